@@ -152,6 +152,7 @@ class ThreeNodes(Composed):
         with subprocess.Popen(
                 [sys.executable, "-B", HERE / "leader_aware_test.py", "--client", *gateways],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+            self.assertEqual(process.stdout.readline(), "follows\n")
             for node, role in zip((*NODES, 0), harness.ROLES):
                 container = f"test_{role}{node}_1"
                 podman("kill", container)
