@@ -168,8 +168,8 @@ static enum nk_err look_at_batches(struct look *look)
     return NK_OK;
 }
 
-/* There is no valid batch at `end_offset`.  A later group commit behind it proves damage; else the
- * log ends here.  *out_next: where to go on. */
+/* There is no valid batch at `end_offset`.  A later group commit or a sync marker behind it proves
+ * damage; else the log ends here.  *out_next: where to go on. */
 static enum nk_err look_behind(struct look *look, uint64_t end_offset, uint64_t *out_next)
 {
     for (uint64_t offset = end_offset + RAFTLOG_SECTOR_BYTES; offset < look->file_size;
@@ -182,6 +182,11 @@ static enum nk_err look_behind(struct look *look, uint64_t end_offset, uint64_t 
         }
         if (valid && head.commit_start > end_offset) {
             tell_damage(look, end_offset, "a bad batch with synced data behind it");
+            *out_next = offset;
+            return NK_OK;
+        }
+        if (raftlog_is_sync_marker(nk_buf_bytes(&look->bytes), look->sequence, offset)) {
+            tell_damage(look, end_offset, "a bad batch that was synced");
             *out_next = offset;
             return NK_OK;
         }
@@ -199,7 +204,7 @@ static enum nk_err read_batch(struct look *look, uint64_t offset,
 {
     *out_valid = false;
     if (look->file_size - offset < RAFTLOG_BATCH_HEAD_BYTES) {
-        return NK_OK;
+        return read_bytes(look, offset, (size_t)(look->file_size - offset)); /* a sync marker? */
     }
     enum nk_err err = read_bytes(look, offset, RAFTLOG_BATCH_HEAD_BYTES);
     if (err != NK_OK || !raftlog_batch_head_decode(look->bytes.data, look->sequence, offset,

@@ -138,6 +138,22 @@ uint64_t raftlog_batch_claim(const uint8_t in[RAFTLOG_BATCH_HEAD_BYTES], uint64_
     return claims ? RAFTLOG_SECTOR_BYTES : 0;
 }
 
+void raftlog_sync_marker_encode(uint64_t sequence, uint64_t offset,
+                                uint8_t out[RAFTLOG_SYNC_MARKER_BYTES])
+{
+    memcpy(out, "SYNC", 4);
+    nk_put_u32(out + BATCH_LENGTH, 0); /* so it is no batch */
+    nk_put_u64(out + BATCH_SEQUENCE, sequence);
+    nk_put_u64(out + BATCH_OFFSET, offset);
+}
+
+bool raftlog_is_sync_marker(struct nk_bytes bytes, uint64_t sequence, uint64_t offset)
+{
+    uint8_t marker[RAFTLOG_SYNC_MARKER_BYTES];
+    raftlog_sync_marker_encode(sequence, offset, marker);
+    return bytes.size >= sizeof marker && memcmp(bytes.data, marker, sizeof marker) == 0;
+}
+
 bool raftlog_batch_intact(struct nk_bytes batch)
 {
     NK_ASSERT(batch.size >= RAFTLOG_BATCH_HEAD_BYTES);

@@ -22,6 +22,7 @@ struct raftlog_options {
     uint32_t recycled_max;  /* old segments kept for reuse, see raftlog_set_recycled_max */
     uint64_t reserve_bytes; /* kept for the log on a disk that others may fill; see store.h */
     size_t ahead_bytes;     /* zeros behind the end, which make later syncs faster; see store.c */
+    bool sync_markers;      /* each sync is noted behind the end (FORMAT.md, W5) */
 };
 
 /* Each record is about one shard.  "Voids": recovery ignores the older records. */
@@ -106,8 +107,8 @@ enum nk_err raftlog_open(const struct nk_fs *fs, const char *directory,
                          void *visitor, struct raftlog **out_log, struct raftlog_fault *out_fault);
 
 /* What the open has cut off; NULL: nothing.  A crash in the middle of a write leaves such a tail,
- * and damage of the last group commit looks the same.  In a reused segment, a batch whose head is
- * damaged is cut off without being reported here. */
+ * and damage of the last group commit looks the same if its sync marker is missing.  In a reused
+ * segment, a batch whose head is damaged is cut off without being reported here. */
 const struct raftlog_cut *raftlog_cut(const struct raftlog *log);
 
 /* NULL is a no-op; nulls *log.  What is staged is lost.  No write may be executing. */

@@ -273,7 +273,8 @@ static bool all_zero(struct nk_bytes bytes)
 }
 
 /* Counts the bytes at `offset` as cut off if they are what is left of a write behind the end of the
- * log.  In a reused segment only the head of a batch shows that; in a new one any byte but zero. */
+ * log.  In a reused segment only the head of a batch shows that; in a new one any byte but zero.
+ * NK_CORRUPT: they are a sync marker behind `end`. */
 static enum nk_err note_cut(struct recovery *recovery, uint64_t sequence, uint64_t end,
                             uint64_t offset)
 {
@@ -283,6 +284,10 @@ static enum nk_err note_cut(struct recovery *recovery, uint64_t sequence, uint64
     enum nk_err err = load(recovery, offset, size, &sector);
     if (err != NK_OK) {
         return err;
+    }
+    if (raftlog_is_sync_marker(sector, sequence, offset)) {
+        return offset == end ? NK_OK
+                             : fault(recovery, NK_CORRUPT, end, "a bad batch that was synced");
     }
     uint64_t written = 0;
     if (size >= RAFTLOG_BATCH_HEAD_BYTES) {
@@ -397,7 +402,7 @@ static enum nk_err read_last(struct recovery *recovery, const struct found *foun
     out_end->offset = end;
     /* A segment of an older version gets no records of this one. */
     out_end->closed = found->version < RAFTLOG_FORMAT_VERSION;
-    return NK_OK;
+    return out_end->closed ? NK_OK : raftlog_store_note_sync(recovery->store, end);
 }
 
 static enum nk_err read_segments(struct recovery *recovery, struct raftlog_end *out_end)

@@ -368,6 +368,23 @@ static enum nk_err write_ahead(struct raftlog_store *store, uint64_t end)
     return err;
 }
 
+enum nk_err raftlog_store_note_sync(struct raftlog_store *store, uint64_t end)
+{
+    if (!store->options.sync_markers) {
+        return NK_OK;
+    }
+    uint8_t marker[RAFTLOG_SYNC_MARKER_BYTES];
+    raftlog_sync_marker_encode(store->sequence, end, marker);
+    enum nk_err err =
+        nk_fs_pwrite(&store->fs, store->file, end, nk_bytes_of(marker, sizeof marker));
+    if (err == NK_OK || nk_err_is_shortage(err)) {
+        return NK_OK;
+    }
+    char name[RAFTLOG_NAME_BYTES];
+    raftlog_segment_name(store->sequence, ".log", name);
+    return raftlog_store_fault(store, err, name, end, "a sync marker cannot be written");
+}
+
 enum nk_err raftlog_store_append(struct raftlog_store *store, uint64_t offset,
                                  struct nk_bytes bytes)
 {
@@ -393,7 +410,7 @@ enum nk_err raftlog_store_append(struct raftlog_store *store, uint64_t offset,
     }
     nk_counter_add(&store->stats.syncs, 1);
     nk_counter_add(&store->stats.bytes, bytes.size);
-    return NK_OK;
+    return raftlog_store_note_sync(store, offset + bytes.size);
 }
 
 enum nk_err raftlog_store_drop(struct raftlog_store *store, uint64_t sequence)

@@ -95,3 +95,7 @@ void raftlog_store_fill_reserve(struct raftlog_store *store);
 
 /* Recycles or removes the oldest segment. */
 NK_MUST_CHECK enum nk_err raftlog_store_drop(struct raftlog_store *store, uint64_t sequence);
+
+/* The newest segment is durable up to `end`: writes the sync marker there, without a sync.  On a
+ * full disk it is left out. */
+NK_MUST_CHECK enum nk_err raftlog_store_note_sync(struct raftlog_store *store, uint64_t end);

@@ -1109,6 +1109,31 @@ Test(raftlog, a_damaged_group_commit_before_a_later_one_is_corruption)
     sim_fs_free(&sim);
 }
 
+Test(raftlog, a_sync_marker_tells_a_damaged_last_group_commit_from_a_torn_one)
+{
+    static struct transcript transcript;
+    const struct raftlog_options marking = {.segment_bytes = 4096, .sync_markers = true};
+    struct sim_fs *sim = sim_fs_new(1);
+    struct nk_fs fs = sim_fs_handle(sim);
+    struct raftlog *log;
+    cr_assert_eq(raftlog_open(&fs, "raft", &marking, visit, &transcript, &log, NULL), NK_OK);
+    stage_entry(log, 1, 1, "one");
+    write_group_commit(log);
+    raftlog_close(&log);
+    log = must_open(sim, &transcript);
+    cr_expect_eq(transcript.count, 1);
+    cr_expect_null(raftlog_cut(log), "a marker is no torn tail");
+    raftlog_close(&log);
+    for (uint64_t offset = 512; offset < 512 + 32 + 28 + 3; offset++) {
+        struct raftlog_fault fault = {0};
+        sim_fs_flip(sim, "raft/0000000000000001.log", offset, 1);
+        cr_expect_eq(try_open(sim, &transcript, &fault), NK_CORRUPT);
+        cr_expect_eq(fault.offset, 512);
+        sim_fs_flip(sim, "raft/0000000000000001.log", offset, 1);
+    }
+    sim_fs_free(&sim);
+}
+
 Test(raftlog, the_former_use_of_a_recycled_segment_never_shows)
 {
     struct sim_fs *sim = sim_fs_new(1);
