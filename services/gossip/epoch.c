@@ -50,6 +50,7 @@ static void store_ceiling(struct gossip_epoch *epoch)
         return;
     }
     epoch->wanted = epoch->last + CEILING_STEP;
+    epoch->job_began_us = nk_mono_us(&epoch->env->clock);
     epoch->job = (struct nk_job){.run = store_run, .done = store_done};
     /* NK_BUSY: the next call tries again. */
     epoch->job_runs =
@@ -89,6 +90,15 @@ bool gossip_epoch_seen(struct gossip_epoch *epoch, uint64_t seen)
     }
     epoch->last = nk_max_u64(epoch->last, seen);
     return true;
+}
+
+bool gossip_epoch_awaits_ceiling(struct gossip_epoch *epoch)
+{
+    if (epoch->last < epoch->ceiling || epoch->unsafe) {
+        return false;
+    }
+    store_ceiling(epoch);
+    return epoch->job_runs && nk_mono_us(&epoch->env->clock) < epoch->job_began_us + NK_US_PER_SEC;
 }
 
 void gossip_epoch_mend(struct gossip_epoch *epoch)

@@ -10,8 +10,9 @@
  * above the epochs that are given out.  A worker raises it by a minute at a time, half a minute
  * before it is reached, so nothing waits for the disk.
  *
- * An epoch may be above the ceiling for a moment if the clock or another process jumps ahead.
- * After a crash in that moment it could be given out again, if the clock is set back, too. */
+ * Another process jumps ahead by a minute when it restarts; then changes wait for the new ceiling.
+ * An epoch is above the ceiling for a moment if the clock jumps ahead, or the disk hangs.  After a
+ * crash in that moment it could be given out again. */
 
 #include "common/env/env.h"
 
@@ -24,6 +25,7 @@ struct gossip_epoch {
 
     struct nk_job job; /* stores `wanted` */
     bool job_runs;
+    uint64_t job_began_us;
     uint64_t wanted;
     enum nk_err err;
 };
@@ -39,6 +41,10 @@ NK_MUST_CHECK enum nk_err gossip_epoch_open(struct gossip_epoch *epoch, const st
 /* Another process has seen this epoch: the next one will be above it.  False: it is not a possible
  * epoch, and is ignored. */
 bool gossip_epoch_seen(struct gossip_epoch *epoch, uint64_t seen);
+
+/* Whether changes should wait: an epoch above the ceiling was seen, and a worker stores a new one.
+ * They wait for at most a second. */
+bool gossip_epoch_awaits_ceiling(struct gossip_epoch *epoch);
 
 /* The next epoch; now and then a worker stores a new ceiling.  If that fails, epochs are given out
  * all the same: no view at all would be worse than an epoch that may repeat after a restart with

@@ -632,6 +632,8 @@ static uint64_t role_tick(void *role)
     note_change(gossip, now);
     if (holding_back(gossip, now)) {
         next_us = nk_min_u64(next_us, gossip->hold_until_us);
+    } else if (gossip_epoch_awaits_ceiling(&gossip->epoch)) {
+        next_us = nk_min_u64(next_us, now + SHARDS_INTERVAL_US); /* or when the job ends */
     } else if (is_update_due(gossip, now)) {
         publish_changes(gossip, now);
         catch_up(gossip, now);

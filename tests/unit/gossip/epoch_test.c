@@ -99,6 +99,21 @@ Test(gossip_epoch, the_next_epoch_is_above_any_that_was_seen)
     fake_env_close(&fake);
 }
 
+Test(gossip_epoch, changes_wait_until_the_ceiling_is_above_an_epoch_that_was_seen)
+{
+    struct fake_env fake;
+    fake_env_open(&fake);
+    struct gossip_epoch epoch;
+    cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK);
+    cr_expect_not(gossip_epoch_awaits_ceiling(&epoch));
+    cr_assert(gossip_epoch_seen(&epoch, epoch.ceiling + 1));
+    cr_expect(gossip_epoch_awaits_ceiling(&epoch));
+    fake_env_run_jobs(&fake);
+    cr_expect_not(gossip_epoch_awaits_ceiling(&epoch));
+    cr_expect_lt(gossip_epoch_next(&epoch, WALL_MS), epoch.ceiling);
+    fake_env_close(&fake);
+}
+
 Test(gossip_epoch, an_impossible_epoch_is_ignored)
 {
     struct fake_env fake;
