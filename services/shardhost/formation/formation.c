@@ -1,6 +1,6 @@
-/* A store promises to join the cluster of a store with a lower id, and does so once.  So promises
- * form trees, each with its lowest id at the root.  A root founds a cluster when its tree contains
- * the stores at all seeds of all stores in it.
+/* A store promises to join the cluster of a lower store (by node_id), and does so once.  So
+ * promises form trees, each with its lowest store at the root.  A root founds a cluster when its
+ * tree contains the stores at all seeds of all stores in it.
  *
  * Among stores whose seeds lead to each other there is only one founder.  Two founders would have
  * two trees without a common store, since each store is in one tree.  No seed leads out of the tree
@@ -28,16 +28,27 @@ static const struct formation_store *find(const struct formation_store *stores, 
     return NULL;
 }
 
+/* The order of all stores.  A store never changes its node_id. */
+static bool is_lower(const struct formation_store *a, const struct formation_store *b)
+{
+    int order = nk_bytes_compare(nk_bytes_of_string(a->node_id), nk_bytes_of_string(b->node_id));
+    return order != 0 ? order < 0 : a->id < b->id;
+}
+
 /* ---- Trees ---- */
 
-/* The root of the tree that `id` is in.  Promises come from the network.  Only one to a lower id
+/* The root of the tree that `id` is in.  Promises come from the network.  Only one to a lower store
  * counts, so there is no loop without an end. */
 static uint64_t root_of(const struct formation_store *stores, size_t count, uint64_t id)
 {
     const struct formation_store *store = find(stores, count, id);
-    while (store != NULL && store->promised_to != 0 && store->promised_to < id) {
+    while (store != NULL && store->promised_to != 0) {
+        const struct formation_store *promised = find(stores, count, store->promised_to);
+        if (promised != NULL && !is_lower(promised, store)) {
+            break;
+        }
         id = store->promised_to;
-        store = find(stores, count, id);
+        store = promised;
     }
     return id;
 }
@@ -124,12 +135,12 @@ static bool is_single(const struct formation_options *options)
     return !options->has_seeds && options->bootstrap_expect == 0;
 }
 
-/* The live store with the lowest id below that of stores[0]; NULL: there is none. */
+/* The lowest live store below stores[0]; NULL: there is none. */
 static const struct formation_store *find_lower(const struct formation_store *stores, size_t count)
 {
     const struct formation_store *lowest = &stores[0];
     for (size_t i = 1; i < count; i++) {
-        if (stores[i].alive && stores[i].id < lowest->id) {
+        if (stores[i].alive && is_lower(&stores[i], lowest)) {
             lowest = &stores[i];
         }
     }

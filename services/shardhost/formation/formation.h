@@ -17,7 +17,7 @@ struct formation_store {
     const char *node_id;
     bool alive;
     uint8_t cluster_id[16]; /* zero: it belongs to no cluster yet */
-    uint64_t promised_to;   /* 0: none; it joins the cluster of that store, which has a lower id */
+    uint64_t promised_to;   /* 0: none; it joins the cluster of that store, which is lower */
 
     bool seeds_known;      /* the gossip process of its node has told the next three */
     const uint64_t *seeds; /* the stores at the seeds of its node */
