@@ -88,7 +88,8 @@ void gateway_report_follow(struct gateway_report *report, const struct nk_cluste
     for (size_t i = 0; i < router->node_count; i++) {
         const struct gateway_node *node = &router->nodes[i];
         report->heard += node->heard ? 1 : 0;
-        report->whole = report->whole && (!node->listed || node->state == NK_MEMBER_ALIVE);
+        report->whole =
+            report->whole && (!node->listed || (node->state == NK_MEMBER_ALIVE && node->heard));
     }
     for (uint32_t i = 0; i < router->total_shards; i++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, i);

@@ -20,7 +20,7 @@ struct gateway_report {
     const char *node_id; /* our own; borrowed */
     uint32_t total_shards;
     size_t heard;     /* shardhosts that can be asked */
-    bool whole;       /* every node is alive and every shard in use has its leader */
+    bool whole;       /* every node is alive and heard, and every shard in use has its leader */
     bool port_silent; /* the gRPC port does not answer */
     bool registered;
     bool stopping;
