@@ -76,7 +76,7 @@ static void print_table(const Norikv__V1__ClusterView *cluster, const char *heal
         size_t replicas;
         count_shards(cluster, node->id, &leads, &replicas);
         ctl_table_add(&table, node->id);
-        ctl_table_add(&table, node->addr);
+        ctl_table_add(&table, ctl_view_address(node));
         ctl_table_add(&table, node->role);
         ctl_table_add_number(&table, leads);
         ctl_table_add_number(&table, replicas);

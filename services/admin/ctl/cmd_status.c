@@ -170,7 +170,7 @@ static void print_repairs(const struct status *status)
         (void)fwrite(lines.data, 1, lines.size, stdout);
     }
     nk_buf_deinit(&lines);
-    struct ctl_risk risk = ctl_repair_risk(view);
+    struct ctl_risk risk = ctl_repair_risk(view, status->nodes);
     if (view->n_shards == 0) {
         return;
     }
@@ -217,8 +217,8 @@ static void print_text(const struct status *status)
         const struct ctl_node_state *state = &status->nodes[i];
         char sync[24];
         ctl_view_sync(state, sync);
-        (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, node->addr, node->role, sync,
-                     state->trouble[0] != '\0' ? ": " : "", state->trouble);
+        (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
+                     node->role, sync, state->trouble[0] != '\0' ? ": " : "", state->trouble);
     }
     (void)printf("shards  %zu in use", view->n_shards);
     if (status->shard_count > 0) {
@@ -275,7 +275,7 @@ static void print_json(const struct status *status)
     ctl_json_number(&json, "without_leader", status->leaderless);
     ctl_json_number(&json, "without_all_replicas", status->degraded);
     nk_json_close(&json, '}');
-    struct ctl_risk risk = ctl_repair_risk(status->view);
+    struct ctl_risk risk = ctl_repair_risk(status->view, status->nodes);
     ctl_json_number(&json, "stop_if_a_node_fails", risk.stop);
     ctl_json_number(&json, "with_a_single_copy", risk.single);
     if (status->has_metrics) {

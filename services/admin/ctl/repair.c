@@ -3,6 +3,8 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "common/base/units.h"
+
 static bool is_alive(const Norikv__V1__ClusterView *view, const char *node_id)
 {
     for (size_t i = 0; i < view->n_nodes; i++) {
@@ -34,22 +36,54 @@ static bool has_replica(const Norikv__V1__ShardInfo *shard, const char *node_id)
     return false;
 }
 
-struct ctl_risk ctl_repair_risk(const Norikv__V1__ClusterView *view)
+static bool has_room(const Norikv__V1__ClusterView *view, const struct ctl_node_state *nodes,
+                     const char *node_id)
+{
+    for (size_t i = 0; i < view->n_nodes; i++) {
+        if (strcmp(view->nodes[i]->id, node_id) == 0) {
+            return strstr(nodes[i].trouble, "disk full") == NULL;
+        }
+    }
+    return true;
+}
+
+/* Shards grow a few at a time.  Those that have fewer replicas than any that the node holds are
+ * still to come. */
+static size_t count_to_come(const Norikv__V1__ClusterView *view, const char *node_id)
+{
+    size_t fewest = SIZE_MAX;
+    for (size_t i = 0; i < view->n_shards; i++) {
+        const Norikv__V1__ShardInfo *shard = view->shards[i];
+        if (has_replica(shard, node_id) && !copies(shard, node_id)) {
+            fewest = nk_min_size(fewest, shard->n_replicas);
+        }
+    }
+    size_t count = 0;
+    for (size_t i = 0; i < view->n_shards && fewest != SIZE_MAX; i++) {
+        count += !has_replica(view->shards[i], node_id) && view->shards[i]->n_replicas < fewest;
+    }
+    return count;
+}
+
+struct ctl_risk ctl_repair_risk(const Norikv__V1__ClusterView *view,
+                                const struct ctl_node_state *nodes)
 {
     struct ctl_risk risk = {0};
     for (size_t i = 0; i < view->n_shards; i++) {
         const Norikv__V1__ShardInfo *shard = view->shards[i];
         size_t whole = 0; /* copies on nodes that are alive */
+        size_t full = 0;  /* of these */
         size_t all = shard->lost;
         for (size_t j = 0; j < shard->n_replicas; j++) {
             const char *node_id = shard->replicas[j]->node_id;
             if (!copies(shard, node_id)) {
                 all++;
                 whole += is_alive(view, node_id);
+                full += is_alive(view, node_id) && !has_room(view, nodes, node_id);
             }
         }
         /* Of two replicas one votes: without its node the shard stops. */
-        risk.stop += all <= 2 || whole < all / 2 + 2;
+        risk.stop += all <= 2 || whole - full < all / 2 + 2;
         risk.single += whole <= 1;
     }
     return risk;
@@ -70,20 +104,22 @@ void ctl_repair_add(const Norikv__V1__ClusterView *view, const char *prefix, str
         const char *node_id = view->nodes[i]->id;
         size_t copying = 0;
         size_t held = 0;
+        size_t led = 0; /* of these, by any node */
         for (size_t j = 0; j < view->n_shards; j++) {
             bool gets_it = copies(view->shards[j], node_id);
             copying += gets_it;
-            held += !gets_it && has_replica(view->shards[j], node_id);
+            bool holds = !gets_it && has_replica(view->shards[j], node_id);
+            held += holds;
+            led += holds && ctl_view_leader(view->shards[j])[0] != '\0';
         }
         if (copying > 0) {
             (void)snprintf(line, sizeof line, "%s copies shards: %zu of %zu are there", node_id,
-                           held, held + copying);
+                           held, held + copying + count_to_come(view, node_id));
             add_line(out, prefix, line);
         }
-        if (held > 0 && !is_alive(view, node_id)) {
+        if (led > 0 && !is_alive(view, node_id)) {
             (void)snprintf(line, sizeof line,
-                           "%s does not answer: %zu shards go on without its copies", node_id,
-                           held);
+                           "%s does not answer: %zu shards go on without its copies", node_id, led);
             add_line(out, prefix, line);
         }
     }

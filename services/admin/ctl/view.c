@@ -168,3 +168,8 @@ bool ctl_view_all_nodes(const Norikv__V1__ClusterView *cluster)
     }
     return true;
 }
+
+const char *ctl_view_address(const Norikv__V1__ClusterNode *node)
+{
+    return strcmp(node->role, "failed") == 0 ? "-" : node->addr;
+}

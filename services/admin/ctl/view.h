@@ -69,3 +69,6 @@ size_t ctl_view_leaderless(const Norikv__V1__ClusterView *cluster);
 
 /* Whether none of the nodes is suspect or has failed. */
 bool ctl_view_all_nodes(const Norikv__V1__ClusterView *cluster);
+
+/* For people: "-" for a node that has failed, in whose place clients are told another gateway. */
+const char *ctl_view_address(const Norikv__V1__ClusterNode *node);
