@@ -12,6 +12,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 
@@ -39,6 +40,8 @@ struct piece {
     uint64_t size; /* of the file */
     struct nk_buf data;
     enum nk_err err;
+    bool came_damaged;     /* to the follower, the last time */
+    enum nk_err check_err; /* of the file here */
 };
 
 /* ---- Making ---- */
@@ -150,6 +153,9 @@ static void piece_run(struct nk_job *job)
     piece->err = lsm_checkpoint_read(checkpoint->tables, piece->file, piece->offset,
                                      (size_t)host->config->raft.snapshot_chunk_bytes, &piece->data,
                                      &piece->size);
+    if ((piece->came_damaged || piece->err != NK_OK) && !NK_BUG_INJECTED(damaged_table_served)) {
+        piece->check_err = lsm_checkpoint_check(checkpoint->tables, piece->file);
+    }
 }
 
 static void send_piece(struct host *host, nk_peer to,
@@ -169,6 +175,10 @@ static void piece_done(struct nk_job *job)
     struct host *host = checkpoint->shard->host;
     host->jobs_running--;
     checkpoint->reads--;
+    if (piece->check_err == NK_CORRUPT || piece->check_err == NK_IO) {
+        shard_quarantine(checkpoint->shard, piece->check_err, "sending a checkpoint",
+                         lsm_last_fault(checkpoint->shard->db));
+    }
     Norikv__Internal__V1__CheckpointPiece message = NORIKV__INTERNAL__V1__CHECKPOINT_PIECE__INIT;
     message.shard = checkpoint->shard->id;
     message.checkpoint = checkpoint->named.id;
@@ -220,6 +230,7 @@ void checkpoints_serve(struct host *host, nk_peer from, struct nk_bytes content)
         piece->to = from;
         memcpy(piece->file, request->file, strlen(request->file));
         piece->offset = request->offset;
+        piece->came_damaged = request->came_damaged;
         checkpoint->active_us = host_now_us(host);
         if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &piece->job) == NK_OK) {
             checkpoint->reads++;

@@ -171,7 +171,9 @@ static enum nk_err join(struct host *host, const struct formation_store *store,
     memcpy(host->identity.cluster_id, store->cluster_id, sizeof host->identity.cluster_id);
     err = identity_write(host->context, &host->identity, reason);
     if (err == NK_OK) {
-        host->forming.joined_us = host->identity.promised_to == 0 ? host_now_us(host) : 0;
+        /* A founder has missed nothing; lost_data_open marks a store that replaces a lost one. */
+        bool is_late = host->identity.promised_to == 0 || host->forming.joined_us != 0;
+        host->forming.joined_us = is_late ? host_now_us(host) : 0;
         log_cluster(host, "joined a cluster: data_dir was empty", store->node_id);
     }
     return err;

@@ -260,6 +260,9 @@ static bool look(struct host *host, struct stores *stores, bool spreads)
         for (size_t i = 0; i < now.count; i++) {
             now.replicas[i].lost = (shard->lost_told >> i & 1) != 0;
         }
+        if (shard->lost_told != 0) {
+            shard->move = (struct shard_move){0}; /* the repair comes first */
+        }
         if (is_growing(host, &now, stores)) {
             growing++;
             if (now.count > placements_factor(host->config, shard->id) &&

@@ -27,6 +27,7 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
     const struct raft_configuration *members = raft_current_configuration(shard->raft);
     for (size_t i = 0; i < members->count; i++) {
         out_replica->stores[out_replica->store_count++] = members->members[i].store;
+        out_replica->voter_count += members->members[i].after == RAFT_VOTER;
     }
     return true;
 }

@@ -155,6 +155,8 @@ const char *leaderships_obstacle(const struct shard *shard)
 
 void leaderships_explain(const struct host *host, struct nk_text *out)
 {
+    uint32_t slow_links = peers_slow_count(host->peers); /* a peer that is down has none */
+    slow_links -= (uint32_t)nk_min_size(slow_links, peers_missing(host->peers));
     const struct {
         bool holds;
         const char *text;
@@ -165,7 +167,7 @@ void leaderships_explain(const struct host *host, struct nk_text *out)
          host->disk.log_full ? "no room for the log" : "disk hangs"},
         {trouble_counts(&host->disk.slow_log), "disk slow"},
         {trouble_counts(&host->late_loop), "processor busy"},
-        {peers_slow_count(host->peers) > 0, "slow links: "},
+        {slow_links > 0, "slow links: "},
     };
     for (size_t i = 0; i < NK_COUNT_OF(reasons); i++) {
         if (reasons[i].holds) {
@@ -173,7 +175,7 @@ void leaderships_explain(const struct host *host, struct nk_text *out)
             nk_text_add(out, reasons[i].text);
         }
     }
-    if (peers_slow_count(host->peers) > 0) {
-        nk_text_add_u64(out, peers_slow_count(host->peers));
+    if (slow_links > 0) {
+        nk_text_add_u64(out, slow_links);
     }
 }

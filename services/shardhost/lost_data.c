@@ -20,7 +20,7 @@ static const char shards_key[] = "lost-shards"; /* struct host has the value */
 /* ---- Setting aside ---- */
 
 /* Without its identity the store knows no other one, but a node with seeds belongs to a cluster. */
-static bool has_other_copies(const struct host *host)
+bool lost_data_has_copies(const struct host *host)
 {
     uint64_t stores[NK_MEMBERS_MAX];
     size_t others = peer_addresses_stores(host, stores, NK_COUNT_OF(stores));
@@ -122,8 +122,9 @@ bool lost_data_set_aside(struct host *host, struct nk_text *reason)
 {
     const struct nk_fs *fs = &host->env->fs;
     char place[64];
-    if (!has_other_copies(host) || make_place(fs, place) != NK_OK || note_shards(host) != NK_OK ||
-        move_files(fs, place) != NK_OK || begin_anew(host, reason) != NK_OK) {
+    if (!lost_data_has_copies(host) || make_place(fs, place) != NK_OK ||
+        note_shards(host) != NK_OK || move_files(fs, place) != NK_OK ||
+        begin_anew(host, reason) != NK_OK) {
         return false;
     }
     nk_text_add(reason, "; other nodes have copies, so the data was set aside in data_dir/");

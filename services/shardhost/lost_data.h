@@ -11,6 +11,9 @@
 
 #include "services/shardhost/host.h"
 
+/* Whether the cluster can do without this store. */
+bool lost_data_has_copies(const struct host *host);
+
 /* During the start, which must fail then, also if this succeeds: the caller has locked and read the
  * old data.  Adds what has happened to `reason`.  False: the data stays as it is, because the store
  * may have the only copy, or the disk refuses. */

@@ -317,3 +317,10 @@ bool peer_addresses_lost(const struct host *host, uint64_t store)
     struct entry entry = find(host, store);
     return entry.store != 0 && is_lost(&entry);
 }
+
+bool peer_addresses_unknown(const struct host *host, uint64_t store)
+{
+    return store != host->identity.store && !peers_heard(host->peers, store) &&
+           find(host, store).store == 0 &&
+           nk_cluster_node_of(nk_member_cluster(host->member), store)[0] == '\0';
+}

@@ -40,5 +40,8 @@ void peer_addresses_remove(struct host *host, const char *node_id);
 /* Whether a store belongs to the node, or did. */
 bool peer_addresses_knows(const struct host *host, const char *node_id);
 
-/* Also of the own store, if that was removed. */
+/* Its node has another store now, or it was removed; the latter also of the own store. */
 bool peer_addresses_lost(const struct host *host, uint64_t store);
+
+/* Neither this host nor gossip has ever known the store: it was gone before this one joined. */
+bool peer_addresses_unknown(const struct host *host, uint64_t store);

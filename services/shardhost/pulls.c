@@ -194,6 +194,7 @@ static void ask(struct pull *pull, const char *file, uint64_t offset)
     request.checkpoint = pull->named.id;
     request.file = (char *)(uintptr_t)file;
     request.offset = offset;
+    request.came_damaged = pull->err == NK_CORRUPT;
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_REQUEST, &request.base);
     bool sent = net->ops->send(net->ctx, pull->link, nk_buf_bytes(&frame)) == NK_OK;

@@ -1,5 +1,7 @@
 #include "services/shardhost/readiness.h"
 
+#include "common/base/limits.h"
+#include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/shard.h"
 
 #define LOOK_FIRST_US (100 * NK_US_PER_MS)
@@ -61,6 +63,46 @@ static bool is_lacking(const struct host *host, const struct nk_cluster_shard *s
     return false;
 }
 
+/* Whether the group has too few replicas and none here, so that it is about to grow. */
+static bool is_to_come(const struct host *host, const struct nk_cluster_shard *shard)
+{
+    return shard->shard < host->shard_count && host->by_id[shard->shard] == NULL &&
+           shard->leader_node[0] != '\0' &&
+           shard->replica_count < host->config->cluster.replication_factor;
+}
+
+/* Only leaders tell which replicas their groups count on.  A store without any replica learns
+ * nothing while not even the system shard has one. */
+static bool hears_no_leader(const struct host *host)
+{
+    const struct nk_cluster_shard *system =
+        nk_cluster_shard(nk_member_cluster(host->member), host->total_shards);
+    return !host->readiness.was_ready && nk_list_empty(&host->shards) &&
+           (system == NULL || system->leader_node[0] == '\0');
+}
+
+/* Leaders send no entries to a disk that has used half of its reserve (disk_quorum.h). */
+static bool is_left_behind(const struct host *host)
+{
+    uint64_t others[2];
+    return disk_room(&host->disk) >= DISK_SCARCE &&
+           peer_addresses_stores(host, others, NK_COUNT_OF(others)) == NK_COUNT_OF(others);
+}
+
+/* A gossip process that has just started may not know yet what the other hosts lead. */
+static bool gossip_knows_peers(const struct host *host)
+{
+    uint64_t stores[NK_MEMBERS_MAX];
+    size_t count = peer_addresses_stores(host, stores, NK_COUNT_OF(stores));
+    for (size_t i = 0; i < count; i++) {
+        if (peers_heard(host->peers, stores[i]) &&
+            nk_cluster_node_of(nk_member_cluster(host->member), stores[i])[0] == '\0') {
+            return false;
+        }
+    }
+    return true;
+}
+
 static void explain(const struct host *host, size_t count, uint32_t first)
 {
     char memory[160];
@@ -84,6 +126,7 @@ static const char *look(const struct host *host)
     uint32_t first = UINT32_MAX;
     bool current = host->forming.joined_us == 0 || host->readiness.was_ready ||
                    host_now_us(host) >= host->forming.joined_us + JOIN_US;
+    current = current && (host->readiness.was_ready || gossip_knows_peers(host));
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
         if (host->quarantined_count > 0 && is_damaged(shard)) {
@@ -98,12 +141,15 @@ static const char *look(const struct host *host)
             lacking++;
             first = shard->shard < first ? shard->shard : first;
         }
+        current = current && (host->readiness.was_ready || !is_to_come(host, shard));
     }
     explain(host, damaged + lacking, first);
-    return damaged > 0   ? "replicas-damaged"
-           : lacking > 0 ? "replicas-lost"
-           : current     ? ""
-                         : "catching-up";
+    return damaged > 0             ? "replicas-damaged"
+           : lacking > 0           ? "replicas-lost"
+           : is_left_behind(host)  ? "disk-full"
+           : hears_no_leader(host) ? "no-leaders"
+           : current               ? ""
+                                   : "catching-up";
 }
 
 const char *readiness_obstacle(struct host *host)
@@ -120,6 +166,9 @@ const char *readiness_obstacle(struct host *host)
         return "no-cluster"; /* forming.c explains it */
     }
     if (now_us >= readiness->look_due_us) {
+        if (host->forming.joined_us != 0 && hears_no_leader(host)) {
+            host->forming.joined_us = now_us; /* the other groups elect at about the same time */
+        }
         readiness->obstacle = look(host);
         readiness->was_ready |= readiness->obstacle[0] == '\0';
         readiness->look_due_us = now_us + (readiness->was_ready ? LOOK_LATER_US : LOOK_FIRST_US);

@@ -16,7 +16,8 @@ struct readiness {
 
 /* What keeps the host from being ready; "": nothing.
  *
- * It becomes ready once its replicas have applied what was committed when the process started.
+ * It becomes ready once its replicas have applied what was committed when the process started, and
+ * no group with too few replicas has still to grow on to it.
  * After that neither gossip nor peers change it, only what this host lacks: replicas that are
- * damaged, and those that groups still count on although their data is lost. */
+ * damaged, those that groups still count on although their data is lost, and room for entries. */
 const char *readiness_obstacle(struct host *host);

@@ -18,8 +18,10 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "services/shardhost/data_parts.h"
 #include "services/shardhost/founding.h"
+#include "services/shardhost/lost_data.h"
 #include "services/shardhost/pulls.h"
 #include "services/shardhost/replay.h"
 #include "services/shardhost/replicas.h"
@@ -64,6 +66,8 @@ static void warn_of_contradiction(const struct host *host, uint32_t id, const st
 static void set_damaged(struct recovered *shard, uint32_t id, enum nk_err err, const char *what);
 static enum nk_err open_shard(struct host *host, uint32_t id, struct recovered *recovered);
 static bool open_without_tables(struct host *host, uint32_t id, const struct recovered *recovered);
+static bool needs_new_store(const struct host *host, uint32_t id,
+                            const struct recovered *recovered);
 static struct raft_entry *restore_of(const struct replay *replay, struct raft_restore *restore);
 
 enum nk_err recovery_identify(struct host *host, struct nk_text *reason)
@@ -127,7 +131,12 @@ enum nk_err recovery_run(struct host *host, struct nk_text *reason)
         }
         if (recovery.by_id[id] != NULL) {
             err = start_recovered(host, id, recovery.by_id[id]);
-            if (err != NK_OK) {
+            if (err == NK_CORRUPT) {
+                recovery.err = err;
+                recovery.shard = id;
+                recovery.fault = recovery.by_id[id]->fault;
+                explain_shard(&recovery, reason);
+            } else if (err != NK_OK) {
                 nk_text_add(reason, "a shard's state cannot be read: ");
                 nk_text_add(reason, nk_err_name(err));
             }
@@ -171,6 +180,7 @@ static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fau
         .recycled_max = 0, /* log_space.c raises it with the load */
         .reserve_bytes = LOG_RESERVE_BYTES,
         .ahead_bytes = LOG_AHEAD_BYTES,
+        .sync_markers = true,
     };
     enum nk_err err = raftlog_open(&host->env->fs, DATA_LOG_DIRECTORY, &options, recover_record,
                                    recovery, &host->log, fault);
@@ -402,10 +412,24 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
                     err == NK_IO ? "the state of the shard cannot be read"
                                  : "the state of the shard makes no sense");
     }
-    if (!replay->tables_lost || !open_without_tables(host, id, recovered)) {
-        replicas_open_damaged(host, id, &recovered->fault);
+    if (replay->tables_lost && open_without_tables(host, id, recovered)) {
+        return NK_OK;
     }
+    if (needs_new_store(host, id, recovered)) {
+        return NK_CORRUPT;
+    }
+    replicas_open_damaged(host, id, &recovered->fault);
     return NK_OK;
+}
+
+/* Of a replica that cannot take part in its group: the log has lost records of it, such as those of
+ * the oldest segment.  That is damage of the log, unless the replica is known to be alone. */
+static bool needs_new_store(const struct host *host, uint32_t id, const struct recovered *recovered)
+{
+    bool members_known = raftlog_configuration(host->log, id, UINT64_MAX).size > 0;
+    return recovered->fault.err != NK_IO && lost_data_has_copies(host) &&
+           (!members_known || replicas_elsewhere(host, id)) &&
+           !NK_BUG_INJECTED(incomplete_log_kept);
 }
 
 /* If the group has other replicas, this one goes on with its log and its vote, and gets the tables
@@ -416,9 +440,11 @@ static bool open_without_tables(struct host *host, uint32_t id, const struct rec
     const char *what;
     struct raft_restore restore = {.damaged = true};
     struct nk_bytes members = raftlog_configuration(host->log, id, replay->applied.index);
+    /* A replica that was added later begins without members, and learns them from its entries. */
+    bool is_learner = members.size == 0 && replay->applied.index == 0;
     if (replay->replica == 0 || (replay->applied.index > 0 && replay->applied.term == 0) ||
         replay_check(replay, &what) != NK_OK ||
-        !raft_configuration_decode(members, &restore.configuration) ||
+        (!is_learner && !raft_configuration_decode(members, &restore.configuration)) ||
         !replicas_elsewhere(host, id)) {
         return false;
     }

@@ -138,6 +138,9 @@ static void take_message(struct host *host, const struct peers_event *event)
         /* A follower whose disk does not keep up takes no more than all requests may. */
         bool room = host_bytes(host) < NK_SHARDHOST_BYTES_MAX / 2;
         step_within(shard, room ? SHARD_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
+        if (message->gone) {
+            host->growth.settled_generation = UINT64_MAX; /* a member may have to be replaced */
+        }
     } else if (raft_answer_absent(message, exists || is_for_next(shard, message), &reply)) {
         peers_send(host->peers, event->shard, &reply, (struct peers_time){0});
     }

@@ -434,12 +434,17 @@ static void refuse_deferred(struct shard *shard)
     }
 }
 
-/* Bit i: the node of member i has another data directory now. */
-static uint32_t lost_members(const struct host *host, const struct raft_configuration *members)
+/* Bit i: the store of member i is lost or unknown, or says that it has no such replica. */
+static uint32_t lost_members(const struct shard *shard)
 {
+    const struct raft_configuration *members = raft_current_configuration(shard->raft);
     uint32_t lost = 0;
     for (size_t i = 0; i < members->count; i++) {
-        lost |= (uint32_t)peer_addresses_lost(host, members->members[i].store) << i;
+        const struct raft_member *member = &members->members[i];
+        bool gone = raft_is_gone(shard->raft, member->id) && !NK_BUG_INJECTED(gone_member_kept);
+        lost |= (uint32_t)(gone || peer_addresses_lost(shard->host, member->store) ||
+                           peer_addresses_unknown(shard->host, member->store))
+                << i;
     }
     return lost;
 }
@@ -453,7 +458,7 @@ void shard_describe(const struct shard *shard, struct nk_cluster_shard *out_info
 {
     const struct host *host = shard->host;
     const struct raft_configuration *members = members_of(shard);
-    uint32_t lost = members != NULL ? lost_members(host, members) : 0;
+    uint32_t lost = members != NULL ? lost_members(shard) : 0;
     *out_info = (struct nk_cluster_shard){.shard = shard->id, .term = shard->term};
     for (size_t i = 0; members != NULL && i < members->count; i++) {
         const char *node = shard_node_of(host, members->members[i].store);
@@ -488,14 +493,14 @@ static void report_leader(struct shard *shard)
     const struct raft_configuration *members = members_of(shard);
     struct nk_cluster_shard info;
     shard->members_told = members != NULL ? members->count : 0;
-    shard->lost_told = members != NULL ? lost_members(shard->host, members) : 0;
+    shard->lost_told = members != NULL ? lost_members(shard) : 0;
     shard_describe(shard, &info);
     nk_member_report_shard(shard->host->member, &info);
 }
 
 void shard_tell_repair(struct shard *shard, uint32_t copying)
 {
-    uint32_t lost = lost_members(shard->host, raft_current_configuration(shard->raft));
+    uint32_t lost = lost_members(shard);
     if (shard->leads && (lost != shard->lost_told || copying != shard->copying_told)) {
         shard->copying_told = copying;
         report_leader(shard);
@@ -620,6 +625,9 @@ enum nk_err shard_reopen(struct shard *shard, raft_index index)
     shard->kv = kv;
     if (shard->state == SHARD_DAMAGED) {
         shard->state = SHARD_RUNNING;
+        if (!NK_BUG_INJECTED(repaired_stays_paused)) {
+            shard->apply_paused = false; /* the fetch of an apply may have met the damage */
+        }
         set_quarantined_count(host, host->quarantined_count - 1);
         nk_log_info(&host->env->log, "shardhost.shard",
                     "the shard is whole again: its data came from another replica",
@@ -695,7 +703,9 @@ void shard_quarantine(struct shard *shard, enum nk_err err, const char *while_do
     if (shard->state != SHARD_RUNNING) {
         return;
     }
-    bool alone = shard->raft == NULL || raft_current_configuration(shard->raft)->count == 1;
+    const struct raft_configuration *members = members_of(shard);
+    bool alone =
+        members == NULL || (members->count == 1 && members->members[0].id == shard->replica);
     shard->state = alone ? SHARD_QUARANTINED : SHARD_DAMAGED;
     if (err == NK_NOT_FOUND && !alone) {
         nk_log_warn(&host->env->log, "shardhost.shard",

@@ -265,7 +265,9 @@ static void show_numbers(struct host *host)
             struct lsm_shape shape;
             lsm_get_shape(shard->db, &shape);
             uint64_t session_records = kv_session_record_count(shard->kv);
-            keys += shape.key_count - nk_min_u64(shape.key_count, session_records);
+            if (shard->id < host->total_shards) { /* not the system shard */
+                keys += shape.key_count - nk_min_u64(shape.key_count, session_records);
+            }
             data_bytes += shape.table_bytes + shape.memtable_bytes;
             metrics_shard_tree(shard->metrics, &shape);
         }

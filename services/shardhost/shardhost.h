@@ -22,6 +22,7 @@ struct shardhost_replica {
     uint64_t digest;       /* ... have the same digest */
     uint64_t stores[SHARDHOST_MEMBERS_MAX]; /* of all members of the group, as far as it knows */
     size_t store_count;
+    size_t voter_count; /* among them */
 };
 
 /* False: no replica of the shard runs here. */

@@ -121,16 +121,28 @@ static const struct raft_member *find_at(const struct shard *shard, uint64_t sto
     return NULL;
 }
 
+/* A voter that does not answer goes first: the group is no weaker without it. */
+static uint64_t choose_leaving(const struct shard *shard, uint64_t to,
+                               const struct placement_plan *now)
+{
+    const struct host *host = shard->host;
+    for (size_t i = 0; i < now->count; i++) {
+        uint64_t store = now->replicas[i].store;
+        if (now->replicas[i].voter && store != host->identity.store &&
+            !peers_heard(host->peers, store)) {
+            return store;
+        }
+    }
+    return placement_displaced(shard->id, to, now->replicas, now->count);
+}
+
 /* The store `to` gets a replica; `leaving`, or any, gives its place to it. */
 static void move(const struct request *request, uint64_t to, const struct raft_member *leaving)
 {
     struct shard *shard = request->shard;
     struct placement_plan now;
     if (placements_now(shard->raft, &now)) { /* else a change is under way */
-        uint64_t from = leaving != NULL
-                            ? leaving->store
-                            : placement_displaced(shard->id, to, now.replicas, now.count);
-        growth_move(shard, from, to);
+        growth_move(shard, leaving != NULL ? leaving->store : choose_leaving(shard, to, &now), to);
     }
     ask_again(request, shard->host->config->node_id);
 }

@@ -12,9 +12,9 @@ endif()
 set(sim_sources main.c run.c consensus/seed.c consensus/single_fault.c consensus/rivals.c
   shardhosts/hosts.c shardhosts/net.c shardhosts/worker.c shardhosts/state.c shardhosts/clients.c shardhosts/illness.c shardhosts/moves.c
   shardhosts/run.c
-  world.c clock.c profile.c node.c process.c net.c udp.c worker.c meta.c nemesis.c
+  world.c clock.c profile.c node.c process.c net.c udp.c worker.c meta.c nemesis.c damage.c moves.c
   workload.c choice.c client.c filler.c request.c session.c watcher.c
-  check/linearizable.c check/register.c check/visits.c check/wire.c check/quiet.c)
+  check/linearizable.c check/register.c check/visits.c check/wire.c check/quiet.c check/groups.c)
 set(sim_deps gateway shardhost gossip admin nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})

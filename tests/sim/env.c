@@ -243,6 +243,12 @@ void sim_meta_deinit(struct sim_meta *meta)
     nk_map_deinit(&meta->facts);
 }
 
+void sim_meta_clear(struct sim_meta *meta)
+{
+    sim_meta_deinit(meta);
+    nk_map_init(&meta->facts);
+}
+
 struct nk_meta sim_meta_handle(struct sim_meta *meta)
 {
     static const struct nk_meta_ops ops = {meta_get, meta_put, meta_remove, meta_list};

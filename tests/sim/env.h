@@ -76,6 +76,7 @@ struct sim_meta {
 
 void sim_meta_init(struct sim_meta *meta);
 void sim_meta_deinit(struct sim_meta *meta);
+void sim_meta_clear(struct sim_meta *meta); /* all facts are lost */
 struct nk_meta sim_meta_handle(struct sim_meta *meta);
 
 /* ---- The context of a role ---- */

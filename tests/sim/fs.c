@@ -563,6 +563,14 @@ void sim_fs_put(struct sim_fs *fs, const char *name, struct nk_bytes contents)
     sim_names_sync(&fs->names, directory, SIZE_MAX);
 }
 
+void sim_fs_remove(struct sim_fs *fs, const char *name)
+{
+    struct nk_bytes last;
+    struct sim_node *directory = sim_names_walk(&fs->names, name, &last);
+    sim_names_change(&fs->names, sim_names_find(&fs->names, name), directory, last, NULL, last);
+    sim_names_sync(&fs->names, directory, SIZE_MAX);
+}
+
 void sim_fs_flip(struct sim_fs *fs, const char *name, uint64_t offset, uint8_t mask)
 {
     struct sim_node *node = sim_names_find(&fs->names, name);

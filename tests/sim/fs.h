@@ -83,6 +83,9 @@ void sim_fs_list(const struct sim_fs *fs, const char *directory, struct nk_buf *
 /* Makes the file `name` with these contents, durably; missing directories too. */
 void sim_fs_put(struct sim_fs *fs, const char *name, struct nk_bytes contents);
 
+/* Removes a file, or a directory with all that is below it, durably. */
+void sim_fs_remove(struct sim_fs *fs, const char *name);
+
 /* A fault at rest: `mask` is XORed onto the byte at `offset`, which the file must have. */
 void sim_fs_flip(struct sim_fs *fs, const char *name, uint64_t offset, uint8_t mask);
 

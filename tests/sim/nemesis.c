@@ -80,7 +80,7 @@ static struct sim_process *draw_process(struct sim_world *world)
     return sim_process_at(world, nk_prng_below(&world->prng_faults, sim_process_count(world)));
 }
 
-static struct sim_node *draw_node(struct sim_world *world, struct nk_prng *prng)
+struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng)
 {
     return &world->nodes[world->node_count > 1 ? nk_prng_below(prng, world->node_count) : 0];
 }
@@ -154,7 +154,7 @@ static void change_files(struct sim_event *event)
     struct sim_node *node = nemesis->short_of_files;
     bool refuse = !sim_fs_refuses_files(node->fs);
     if (refuse) {
-        node = nemesis->short_of_files = draw_node(world, &nemesis->prng_files);
+        node = nemesis->short_of_files = sim_draw_node(world, &nemesis->prng_files);
     }
     sim_trace(world, refuse ? "no-files" : "files-again", "", 0);
     sim_clock_disturb(world, world->now_us + TROUBLE_US_MAX);
@@ -270,11 +270,11 @@ static void cause(struct sim_world *world, enum trouble trouble)
         sim_process_kill(draw_process(world), sim_nemesis_down_us(world));
         break;
     case TROUBLE_KILL_HOST:
-        sim_process_kill(&draw_node(world, prng)->processes[SIM_SHARDHOST],
+        sim_process_kill(&sim_draw_node(world, prng)->processes[SIM_SHARDHOST],
                          sim_nemesis_down_us(world));
         break;
     case TROUBLE_KILL_AT_IO:
-        sim_nemesis_cut(draw_node(world, prng), draw_operations(world), false);
+        sim_nemesis_cut(sim_draw_node(world, prng), draw_operations(world), false);
         break;
     case TROUBLE_KILL_AT_SEND:
         draw_process(world)->sends_left = nk_prng_between(prng, 1, 20);
@@ -286,19 +286,19 @@ static void cause(struct sim_world *world, enum trouble trouble)
         sim_process_pause(draw_process(world), sim_nemesis_down_us(world));
         break;
     case TROUBLE_POWER_LOSS:
-        sim_node_power_loss(draw_node(world, prng), sim_nemesis_down_us(world));
+        sim_node_power_loss(sim_draw_node(world, prng), sim_nemesis_down_us(world));
         break;
     case TROUBLE_POWER_CUT:
-        sim_nemesis_cut(draw_node(world, prng), draw_operations(world), true);
+        sim_nemesis_cut(sim_draw_node(world, prng), draw_operations(world), true);
         break;
     case TROUBLE_DISK_ERROR:
-        sim_fs_fail_at(draw_node(world, prng)->fs, draw_operations(world), NK_IO);
+        sim_fs_fail_at(sim_draw_node(world, prng)->fs, draw_operations(world), NK_IO);
         break;
     case TROUBLE_DISK_FULL:
-        fill_disk(draw_node(world, prng));
+        fill_disk(sim_draw_node(world, prng));
         break;
     case TROUBLE_DISK_SLOW:
-        slow_disk(draw_node(world, prng));
+        slow_disk(sim_draw_node(world, prng));
         break;
     case TROUBLE_META_FAULT:
         break_meta(world);
@@ -307,10 +307,10 @@ static void cause(struct sim_world *world, enum trouble trouble)
         break_connection(world);
         break;
     case TROUBLE_CLOCK_JUMP:
-        jump(draw_node(world, prng));
+        jump(sim_draw_node(world, prng));
         break;
     case TROUBLE_KILL_NODE:
-        sim_node_kill(draw_node(world, prng), sim_nemesis_down_us(world));
+        sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));
         break;
     case TROUBLE_BLACKOUT:
         for (size_t i = 0; i < world->node_count; i++) {
@@ -444,81 +444,4 @@ void sim_nemesis_close(struct sim_world *world)
     sim_cancel(world, &world->nemesis->files);
     nk_free(world->nemesis);
     world->nemesis = NULL;
-}
-
-/* ---- Rot ---- */
-
-struct pick {
-    struct sim_node *node;
-    const char *ending; /* of the names that count */
-    char name[128];     /* of the chosen file; "": none yet */
-    uint64_t seen;
-};
-
-static bool ends_with(const char *name, const char *ending)
-{
-    size_t size = strlen(name);
-    size_t ending_size = strlen(ending);
-    return size >= ending_size && strcmp(name + size - ending_size, ending) == 0;
-}
-
-/* Each with the same chance; of the log all but the last: damage to what was written last cannot be
- * told from a torn write (services/shardhost/raftlog/FORMAT.md, 7). */
-static void consider_directory(struct pick *pick, const char *directory)
-{
-    if (!sim_fs_exists(pick->node->fs, directory)) {
-        return;
-    }
-    struct nk_buf names = {0};
-    sim_fs_list(pick->node->fs, directory, &names);
-    nk_buf_append_u8(&names, '\0');
-    bool is_log = strcmp(directory, "raft") == 0;
-    char before[64] = "";
-    for (char *name = (char *)names.data, *end; (end = strchr(name, '\n')) != NULL;
-         name = end + 1) {
-        *end = '\0';
-        if (!ends_with(name, pick->ending)) {
-            continue;
-        }
-        const char *candidate = is_log ? before : name;
-        if (candidate[0] != '\0' &&
-            nk_prng_below(&pick->node->world->prng_faults, ++pick->seen) == 0) {
-            (void)snprintf(pick->name, sizeof pick->name, "%s/%s", directory, candidate);
-        }
-        (void)snprintf(before, sizeof before, "%s", name);
-    }
-    nk_buf_deinit(&names);
-}
-
-static void pick_file(struct pick *pick)
-{
-    static const char *const endings[] = {".sst", ".sst", "manifest", ".log"};
-    pick->ending = endings[nk_prng_below(&pick->node->world->prng_faults, NK_COUNT_OF(endings))];
-    consider_directory(pick, "raft");
-    for (uint32_t shard = 0; shard < pick->node->config.cluster.total_shards; shard++) {
-        char directory[64];
-        (void)snprintf(directory, sizeof directory, "lsm/shard-%u", shard);
-        consider_directory(pick, directory);
-    }
-}
-
-bool sim_nemesis_flip(struct sim_world *world)
-{
-    struct pick pick = {.node = draw_node(world, &world->prng_faults)};
-    pick_file(&pick);
-    if (pick.name[0] == '\0') {
-        return false;
-    }
-    struct nk_buf contents = {0};
-    sim_fs_read(pick.node->fs, pick.name, &contents);
-    size_t size = contents.size;
-    nk_buf_deinit(&contents);
-    if (size == 0) {
-        return false;
-    }
-    uint64_t offset = nk_prng_below(&world->prng_faults, size);
-    sim_trace(world, "flip", pick.name, offset);
-    sim_fs_flip(pick.node->fs, pick.name, offset,
-                (uint8_t)(1U << nk_prng_below(&world->prng_faults, 8)));
-    return true;
 }

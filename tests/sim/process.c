@@ -55,7 +55,7 @@ static bool is_excused(const struct sim_process *process, const char *err_name)
     if (strcmp(err_name, nk_err_name(NK_TIMEOUT)) == 0) { /* the log waits for the disk */
         return owns_disk && world->now_us <= node->disk_slow_latest_us + NK_US_PER_SEC;
     }
-    return world->rotten && strcmp(err_name, nk_err_name(NK_CORRUPT)) == 0;
+    return node->damaged && strcmp(err_name, nk_err_name(NK_CORRUPT)) == 0;
 }
 
 /* Every event that a role logs at "error" must have a reason that we know of. */

@@ -17,6 +17,8 @@
  *   fs*.c        the disk; likewise
  *   workload.c, client.c, request.c, session.c, watcher.c    clients and what they saw
  *   nemesis.c    what goes wrong
+ *   moves.c      an operator who moves replicas
+ *   damage.c     files that are damaged or gone
  *   check/       is what was seen possible?
  *   run.c        seeds one after the other and side by side
  *   main.c       the command line */
@@ -61,6 +63,7 @@ enum sim_check {
     SIM_CHECK_LOG,        /* a process said "error" without a fault */
     SIM_CHECK_SERVE,      /* the faults stopped, and a client was still not served */
     SIM_CHECK_QUIET,      /* all is over, and something was left behind */
+    SIM_CHECK_REPAIR,     /* a group did not get whole again by itself */
     SIM_CHECK_COUNT,
 };
 
@@ -144,6 +147,7 @@ struct sim_node {
     bool cut_is_power;            /* with all processes; else the shardhost is killed there */
     uint64_t io_faults_seen;      /* of the fs, when the shardhost last started */
     uint64_t space_faults_seen;
+    bool damaged; /* its data was: it may say so */
 };
 
 struct sim_options {
@@ -211,7 +215,6 @@ struct sim_world {
     struct sim_workload *workload;
     struct sim_nemesis *nemesis;
     struct sim_wire *wire;
-    bool rotten;
     bool ending; /* events only release what they hold */
     bool failed;
     enum sim_check failed_check;
@@ -326,6 +329,7 @@ void sim_workload_shardhost_starts(struct sim_world *world); /* after sim_clock_
 
 /* Clients finish, send some old writes once more, and read all keys. */
 void sim_workload_settle(struct sim_world *world);
+void sim_workload_go_on(struct sim_world *world); /* after that: as before */
 bool sim_workload_settled(const struct sim_world *world);
 void sim_workload_read_rotten(struct sim_world *world); /* reads all keys, answers or not */
 void sim_workload_check(struct sim_world *world);
@@ -337,11 +341,15 @@ void sim_nemesis_close(struct sim_world *world);
 void sim_nemesis_shardhost_starts(struct sim_node *node);
 void sim_nemesis_stop(struct sim_world *world);        /* and mends what is broken */
 uint64_t sim_nemesis_down_us(struct sim_world *world); /* how long something stays away */
+struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng);
 bool sim_nemesis_stopped(const struct sim_world *world);
 
 /* After `operations` more the disk stops: power loss, or only the shardhost is killed. */
 void sim_nemesis_cut(struct sim_node *node, uint64_t operations, bool power);
-bool sim_nemesis_flip(struct sim_world *world); /* one bit of some file; false: there is none */
+
+/* ---- moves.c ---- */
+
+void sim_move(struct sim_node *through); /* its gateway, if that runs: another node is to lead */
 
 /* ---- check/ ---- */
 

@@ -198,6 +198,12 @@ void sim_workload_settle(struct sim_world *world)
     begin_settling(world->workload);
 }
 
+void sim_workload_go_on(struct sim_world *world)
+{
+    begin_settling(world->workload); /* wakes the clients */
+    world->workload->settling = false;
+}
+
 void sim_workload_read_rotten(struct sim_world *world)
 {
     world->workload->rotten = true;

@@ -9,8 +9,13 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
+#include "services/shardhost/shardhost.h"
+#include "tests/sim/check/groups.h"
+#include "tests/sim/damage.h"
 
-#define EVENTS_MAX UINT64_C(5000000) /* a run that needs more does not end */
+#define EVENTS_MAX    UINT64_C(5000000) /* a run that needs more does not end */
+#define UNREST_STEPS  5
+#define UNREST_US_MAX (600 * NK_US_PER_MS) /* from one to the next */
 
 static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_HISTORY] = "history",
@@ -27,6 +32,7 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_LOG] = "log",
     [SIM_CHECK_SERVE] = "serve",
     [SIM_CHECK_QUIET] = "quiet",
+    [SIM_CHECK_REPAIR] = "repair",
 };
 
 const char *sim_check_name(enum sim_check check)
@@ -165,6 +171,44 @@ static void run_until(struct sim_world *world, uint64_t end_us,
     }
 }
 
+/* For a reader of the trace: how it ended. */
+static void print_replicas(struct sim_world *world)
+{
+    for (size_t i = 0; i < world->node_count; i++) {
+        const struct sim_process *host = &world->nodes[i].processes[SIM_SHARDHOST];
+        for (uint32_t id = 0; host->role != NULL && id <= world->config.cluster.total_shards;
+             id++) {
+            char memory[512];
+            struct nk_text text;
+            nk_text_init(&text, memory, sizeof memory);
+            shardhost_describe(host->role, id, &text);
+            sim_trace(world, host->name, memory, id);
+        }
+    }
+}
+
+/* The check fails unless the condition holds before `end_us`. */
+static void await(struct sim_world *world, uint64_t end_us,
+                  bool (*holds)(struct sim_world *world, struct nk_text *reason),
+                  enum sim_check check, const char *after)
+{
+    char memory[1024];
+    struct nk_text reason;
+    for (;;) {
+        nk_text_init(&reason, memory, sizeof memory);
+        if (world->failed || holds(world, &reason)) {
+            return;
+        }
+        if (world->now_us >= end_us) {
+            print_replicas(world);
+            sim_fail(world, check, "%llu ms after %s: %s",
+                     (unsigned long long)world->options.settle_ms, after, memory);
+            return;
+        }
+        run_until(world, world->now_us + 100 * NK_US_PER_MS, NULL);
+    }
+}
+
 /* All clients finish and read all keys; then the node has time to become quiet. */
 static void settle(struct sim_world *world, const char *after)
 {
@@ -185,18 +229,7 @@ static void settle(struct sim_world *world, const char *after)
                  quiet ? "all are well" : memory);
         return;
     }
-    for (;;) {
-        nk_text_init(&reason, memory, sizeof memory);
-        if (world->failed || sim_quiet(world, &reason)) {
-            return;
-        }
-        if (world->now_us >= end_us) {
-            sim_fail(world, SIM_CHECK_QUIET, "%llu ms after %s: %s",
-                     (unsigned long long)world->options.settle_ms, after, memory);
-            return;
-        }
-        run_until(world, world->now_us + 100 * NK_US_PER_MS, NULL);
-    }
+    await(world, end_us, sim_quiet, SIM_CHECK_QUIET, after);
 }
 
 /* A bit flips while all nodes are off: they may refuse, they may not lie. */
@@ -206,11 +239,66 @@ static void rot(struct sim_world *world)
     for (size_t i = 0; i < world->node_count; i++) {
         sim_node_kill(&world->nodes[i], 100 * NK_US_PER_MS);
     }
-    if (sim_nemesis_flip(world)) {
-        world->rotten = true;
+    struct sim_node *node = sim_draw_node(world, &world->prng_faults);
+    struct sim_damage damage =
+        sim_damage_flip(node->fs, world->config.cluster.total_shards, &world->prng_faults);
+    if (damage.what != NULL) {
+        sim_trace(world, damage.what, damage.file, damage.offset);
+        node->damaged = true;
         sim_workload_read_rotten(world);
         run_until(world, world->now_us + world->options.settle_ms * NK_US_PER_MS,
                   sim_workload_settled);
+    }
+}
+
+static bool is_whole(struct sim_world *world, struct nk_text *reason)
+{
+    void *hosts[SIM_NODES_MAX];
+    for (size_t i = 0; i < world->node_count; i++) {
+        hosts[i] = world->nodes[i].processes[SIM_SHARDHOST].role;
+    }
+    return sim_quiet(world, reason) &&
+           sim_groups_whole(hosts, world->node_count, &world->config, reason);
+}
+
+static void await_whole(struct sim_world *world, const char *after)
+{
+    await(world, world->now_us + world->options.settle_ms * NK_US_PER_MS, is_whole,
+          SIM_CHECK_REPAIR, after);
+}
+
+/* Clients work, an operator moves replicas, and nodes are killed. */
+static void run_unrest(struct sim_world *world, const char *what)
+{
+    struct nk_prng *prng = &world->prng_faults;
+    sim_workload_go_on(world);
+    for (size_t i = 0; i < UNREST_STEPS && !world->failed; i++) {
+        sim_move(sim_draw_node(world, prng));
+        run_until(world, world->now_us + nk_prng_below(prng, UNREST_US_MAX), NULL);
+        if (nk_prng_chance(prng, 400000)) {
+            sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));
+        }
+    }
+    settle(world, what);
+    await_whole(world, what);
+}
+
+/* One of three or more nodes comes back with damage, and the cluster gets whole by itself. */
+static void damage_and_repair(struct sim_world *world)
+{
+    await_whole(world, "a last power loss");
+    if (world->failed) {
+        return;
+    }
+    struct sim_node *node = sim_draw_node(world, &world->prng_faults);
+    sim_node_power_loss(node, sim_nemesis_down_us(world));
+    struct sim_damage damage =
+        sim_damage_any(node->fs, &node->processes[SIM_SHARDHOST].meta,
+                       world->config.cluster.total_shards + 1, &world->prng_faults);
+    if (damage.what != NULL) {
+        sim_trace(world, damage.what, damage.file, damage.offset);
+        node->damaged = true;
+        run_unrest(world, damage.what);
     }
 }
 
@@ -267,6 +355,8 @@ bool sim_world_run(struct sim_world *world)
     }
     if (!world->failed && world->profile.rots) {
         rot(world);
+    } else if (!world->failed && world->node_count >= 3) {
+        damage_and_repair(world);
     }
     if (!world->failed) {
         sim_workload_check(world);

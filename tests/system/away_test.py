@@ -7,7 +7,6 @@ NK_KILLS=50: it is killed at so many random moments while it comes back."""
 import contextlib
 import os
 import random
-import re
 import threading
 import time
 import unittest
@@ -25,13 +24,6 @@ FLAGS = ("--total-shards", str(SHARDS))
 if not SECONDS:
     FLAGS += ("--set", "raft.snapshot_log_bytes=1MiB", "--set", "raft.segment_bytes=4MiB",
               "--set", "lsm.memtable_bytes=1MiB")
-
-
-def metric(node, name):
-    """The sum over all shards."""
-    text = node.http("shardhost", "GET", "/metrics").body.decode()
-    return sum(int(value) for value in re.findall(rf"^{name}(?:{{[^}}]*}})? (\d+)", text,
-                                                  re.MULTILINE))
 
 
 class Writers:
@@ -90,8 +82,8 @@ class Away(unittest.TestCase):
         writers = Writers(nodes)
         self.addCleanup(writers.stop)
         harness.wait_for(lambda: len(writers.values) == KEYS, "all shards to be written", 600)
-        harness.wait_for(lambda: metric(away, "raft_commit_index")
-                         >= metric(nodes[0], "raft_commit_index") * 0.9, "the third replicas", 600)
+        harness.wait_for(lambda: away.metric("raft_commit_index")
+                         >= nodes[0].metric("raft_commit_index") * 0.9, "the third replicas", 600)
 
         away.kill()
         gone, before = time.monotonic(), writers.bytes
@@ -108,12 +100,12 @@ class Away(unittest.TestCase):
         away.wait_ready()
         ready, written = time.monotonic(), writers.bytes - before
         writers.stop()
-        harness.wait_for(lambda: metric(away, "raft_commit_index")
-                         == metric(nodes[0], "raft_commit_index"), "the last entries")
+        harness.wait_for(lambda: away.metric("raft_commit_index")
+                         == nodes[0].metric("raft_commit_index"), "the last entries")
 
-        received = metric(away, "shardhost_peer_received_bytes_total")
-        fed = sum(metric(node, "shardhost_log_sent_bytes_total") for node in nodes[:2])
-        read = sum(metric(node, "shardhost_log_read_bytes_total") for node in nodes[:2])
+        received = away.metric("shardhost_peer_received_bytes_total")
+        fed = sum(node.metric("shardhost_log_sent_bytes_total") for node in nodes[:2])
+        read = sum(node.metric("shardhost_log_read_bytes_total") for node in nodes[:2])
         print(f"ready after {ready - back:.1f} s; {written / 1e6:.0f} MB were written since it was "
               f"killed, it received {received / 1e6:.0f} MB, {fed / 1e6:.0f} MB of them from logs, "
               f"of which {read / 1e6:.0f} MB were read; "
@@ -121,7 +113,7 @@ class Away(unittest.TestCase):
               f"{writers.p99_ms(back, ready):.0f} ms while it came back")
         if not SECONDS:  # by hand it may be in memory
             self.assertGreater(fed, 0)
-        self.assertEqual(metric(away, "shardhost_snapshot_received_bytes_total"), 0)
+        self.assertEqual(away.metric("shardhost_snapshot_received_bytes_total"), 0)
         self.assertLess(received, 2 * written)
         for other in nodes[:2]:
             other.kill()

@@ -1,16 +1,18 @@
 """One node finds its files damaged or missing when it starts.  It answers nothing wrong, loses no
-write, and is complete again by itself.  NORIKV_DAMAGES=20: so many rounds, with other files and
-bytes each time, and in every second one another node restarts at the same time."""
+write, and is complete again by itself.
+
+    NK_DAMAGES       rounds with any damage, in which the node is killed during its repair; in every
+                     second one another node restarts, too (default 2; the acceptance run is 50)"""
 
 import os
 import random
 import shutil
-import unittest
+import time
 
 import harness
 import members
 
-ROUNDS = int(os.environ.get("NORIKV_DAMAGES", "0"))
+ROUNDS = int(os.environ.get("NK_DAMAGES", "2"))
 
 
 def flip(chance, path):
@@ -35,7 +37,7 @@ class ThreeNodes(members.Cluster):
     def files(self, node, pattern):
         return sorted(path for path in node.data_dir.glob(pattern) if path.stat().st_size > 0)
 
-    def damage(self, pattern, do, another=None):
+    def damage(self, pattern, do, another=None, killed=False):
         """Something happens to one file while its node is down."""
         node = self.chance.choice(self.nodes)
         node.kill()
@@ -47,6 +49,10 @@ class ThreeNodes(members.Cluster):
             another.kill()
             another.start(wait=False)
         node.start(wait=False)
+        if killed:
+            time.sleep(self.chance.uniform(0, 2))
+            node.kill()
+            node.start(wait=False)
         node.wait_ready()
         if another is not None:
             another.wait_ready()
@@ -73,6 +79,24 @@ class ThreeNodes(members.Cluster):
                 self.damage("raft/*.log", do)
         self.expect_removed()
 
+    def test_the_last_write_of_the_log_is_damaged_and_only_one_other_node_has_it(self):
+        other, absent, damaged = self.nodes
+        absent.kill()
+        for i in range(members.KEYS):  # all elections are over
+            self.put(f"key{i}", "second")
+        self.put("key0", "the very last value")
+        damaged.kill()
+        other.kill()
+        newest = self.files(damaged, "raft/*.log")[-1]
+        self.assertIn(b"very last", newest.read_bytes())
+        newest.write_bytes(newest.read_bytes().replace(b"very last", b"very lost"))
+        absent.start(wait=False)
+        damaged.start(wait=False)
+        harness.wait_for(lambda: (damaged.data_dir / "lost").exists(), "the damage to be noticed")
+        other.start()
+        damaged.wait_ready()
+        self.expect_values(damaged)
+
     def test_the_metadata_are_damaged_or_gone(self):
         def cut(path):
             os.truncate(path, 5000)
@@ -95,15 +119,18 @@ class ThreeNodes(members.Cluster):
         node.wait_ready()
         tells("health  healthy", "risk    any one node may fail: no shard would stop")
 
-    @unittest.skipIf(ROUNDS == 0, "by hand: NORIKV_DAMAGES=20")
+    @staticmethod
+    def empty(path):
+        shutil.rmtree(next(parent for parent in path.parents if parent.name == "data"))
+
     def test_anything_while_another_node_restarts(self):
         patterns = ("lsm/shard-*/*.sst", "lsm/shard-*/manifest*", "raft/*.log", "raft/*.log",
                     "meta/*/data.mdb")
         for number in range(ROUNDS):
             pattern = self.chance.choice(patterns)
-            do = self.chance.choice((self.flip, os.unlink))
+            do = self.chance.choice((self.flip, self.flip, os.unlink, self.empty))
             with self.subTest(number=number, pattern=pattern, do=do.__name__):
-                self.damage(pattern, do, another=number % 2 == 0 or None)
+                self.damage(pattern, do, another=number % 2 == 0 or None, killed=True)
 
 
 if __name__ == "__main__":

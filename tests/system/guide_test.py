@@ -23,6 +23,9 @@ ELSEWHERE = {  # sign: the test, and the words there
     "everything is slow": ("illness_test.py", "test_a_slow_disk"),
     "DISK_FULL": ("full_disk_test.py", "DISK_FULL"),
     "disk full: it takes no more puts": ("full_disk_test.py", "disk-full"),
+    "catching-up": ("replication_test.py", "catching-up"),
+    "no-leaders": ("replication_test.py", "no-leaders"),
+    "disk-full": ("../unit/shardhost/readiness_test.c", "disk-full"),
     "a node does not get ready": ("replication_test.py", "(no answer)"),
     "missing: 10.0.0.3:7447 (no answer)": ("replication_test.py", "(no answer)"),
     "the cluster has 16 shards, the configuration says 32":

@@ -188,6 +188,12 @@ class Process:
         except (OSError, http.client.HTTPException, KeyError, ValueError):
             return False
 
+    def obstacle(self):
+        """The first line of the shardhost's /readyz; None: it does not answer."""
+        with contextlib.suppress(OSError, http.client.HTTPException, KeyError, ValueError):
+            return self.http("shardhost", "GET", "/readyz").body.decode().split("\n")[0]
+        return None
+
     def run_file(self, role):
         """What the process wrote into data_dir/run."""
         return json.loads((self.data_dir / "run" / f"{role}.json").read_text(encoding="utf-8"))
@@ -217,6 +223,11 @@ class Process:
             response = link.getresponse()
             response.body = response.read()
             return response
+
+    def metric(self, name):
+        """Of the shardhost: the sum over all shards."""
+        text = self.http("shardhost", "GET", "/metrics").body.decode()
+        return sum(int(value) for value in re.findall(rf"(?m)^{name}(?:{{[^}}]*}})? (\d+)", text))
 
     def value_of(self, key):
         """The answer for the key, 200 or 404, once the gateway has a leader for it."""

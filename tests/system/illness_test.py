@@ -4,7 +4,7 @@ meanwhile, and clients notice it for a moment only.
 
     NK_ILL_SECONDS   how long it is ill (default 8; the acceptance run is 30)
 
-How long requests took is printed, not judged."""
+How long requests took and how many elections there were is printed, not judged."""
 
 import contextlib
 import json
@@ -118,29 +118,34 @@ class Illness(unittest.TestCase):
         finally:
             tc("qdisc", "delete", "dev", node.cable, "clsact")
 
-    def fall_ill(self, ill, illness, clients):
-        """Without one failed request."""
+    def fall_ill(self, ill, illness, clients, afterwards=1):
+        """Without one failed request.  It leads nothing for some seconds `afterwards`, either."""
         load = Load(clients)
         try:
             time.sleep(LEAVE_SECONDS)
+            led, elected = ill.metric("raft_leader"), self.elections()
             began = time.monotonic()
             with illness:
                 time.sleep(LEAVE_SECONDS)
                 left = time.monotonic()
-                seen = self.watch(ill)
+                seen = self.watch(ill, ILL_SECONDS)
             ended = time.monotonic()
-            time.sleep(1)
+            seen |= self.watch(ill, afterwards)
         finally:
             load.finish()
         print(f"{self.id().rsplit('.', 1)[-1]}: p99 {load.p99(0, began):.0f} ms before, "
               f"{load.p99(began, left):.0f} in the first {LEAVE_SECONDS} s, "
-              f"{load.p99(left, ended):.0f} after that", flush=True)
+              f"{load.p99(left, ended):.0f} after that; it led {led} shards, "
+              f"{self.elections() - elected} elections", flush=True)
         self.assertEqual(load.failures(), [])
         self.assertEqual(seen, {0}, "it leads, or does so again")
 
-    def watch(self, ill):
+    def elections(self):
+        return sum(node.metric("raft_elections_total") for node in self.nodes)
+
+    def watch(self, ill, seconds):
         seen = set()
-        end = time.monotonic() + ILL_SECONDS
+        end = time.monotonic() + seconds
         while time.monotonic() < end:
             seen.add(leaderships(self.nodes, ill))
             time.sleep(0.3)
@@ -161,15 +166,7 @@ class Illness(unittest.TestCase):
 
     def test_a_shardhost_that_stands_still(self):
         ill = self.nodes[1]
-        load = Load(self.nodes)
-        try:
-            with ill.frozen("shardhost"):
-                time.sleep(ILL_SECONDS)
-            seen = self.watch(ill)
-        finally:
-            load.finish()
-        self.assertEqual(load.failures(), [])
-        self.assertEqual(seen, {0}, "it leads again before it has been well for a while")
+        self.fall_ill(ill, ill.frozen("shardhost"), self.nodes, afterwards=8)
 
 
 @unittest.skipUnless(os.geteuid() == 0, "only root may mount")

@@ -1,10 +1,15 @@
 """deploy/prometheus and deploy/grafana with a real Prometheus: it finds the whole cluster through
-one node, each alert has its test, and every query of every dashboard has an answer."""
+one node, each alert has its test, and every query of every dashboard has an answer.
+
+    NK_LOAD_SECONDS  so long 1,024 shards are under full load, without an alert or an election; for
+                     the release build on an idle machine (default 0; the acceptance run is 900)"""
 
 import json
 import math
+import os
 import re
 import subprocess
+import time
 import unittest
 import urllib.error
 import urllib.parse
@@ -14,6 +19,19 @@ import harness
 
 PROMETHEUS = harness.SOURCE / "deploy/prometheus"
 DASHBOARDS = sorted((harness.SOURCE / "deploy/grafana/dashboards").glob("*.json"))
+LOAD_SECONDS = int(os.environ.get("NK_LOAD_SECONDS", "0"))
+
+# Dashboards and alerts that were made for other servers of NoriKV select these series.
+PUBLIC_SERIES = (
+    'up{job="norikv"}', 'kv_requests_total{operation="put"}', 'kv_requests_total{status="error"}',
+    'kv_request_duration_ms_bucket{operation="get",result="found"}',
+    'kv_request_duration_ms_bucket{operation="put",le="64.0"}',
+    'kv_request_duration_ms_bucket{le="128.0"}', "kv_request_duration_ms_sum",
+    "kv_request_duration_ms_count", 'lsm_compaction_duration_ms_bucket{level="L0"}',
+    "lsm_compaction_duration_ms_sum", "lsm_compaction_duration_ms_count", "lsm_memtable_size_bytes",
+    'lsm_sstable_count{level="L0"}', "raft_leader_changes_total", 'raft_commit_index{shard_id="0"}',
+    "raft_term", "swim_cluster_size", "swim_failed_members_total", "swim_gossip_latency_ms_bucket",
+    "process_cpu_seconds_total", "process_resident_memory_bytes")
 
 
 class Rules(unittest.TestCase):
@@ -27,9 +45,9 @@ class Rules(unittest.TestCase):
         self.assertEqual(sorted(alerts), sorted(tested))
 
 
-class Scraping(unittest.TestCase):
-    def setUp(self):
-        self.nodes = harness.make_cluster("cluster", 3, "--total-shards", "8")
+class Watched(unittest.TestCase):
+    def start(self, shards, interval):
+        self.nodes = harness.make_cluster("cluster", 3, "--total-shards", str(shards))
         self.addCleanup(lambda: [node.kill() for node in self.nodes])
         for node in self.nodes:
             node.start(wait=False)
@@ -41,7 +59,7 @@ class Scraping(unittest.TestCase):
         first = self.nodes[0].http_address()
         text = re.sub(r"http://(norikv|gateway0):8080", f"http://{first}", text)
         text = re.sub(r".*http://gateway\d.*\n", "", text)
-        text = text.replace("interval: 5s", "interval: 1s").replace(
+        text = text.replace("interval: 5s", f"interval: {interval}").replace(
             "[alerts.yml]", f"[{PROMETHEUS}/alerts.yml]")
         (directory / "prometheus.yml").write_text(text, encoding="utf-8")
         with open(directory / "prometheus.txt", "wb") as log:
@@ -51,6 +69,11 @@ class Scraping(unittest.TestCase):
                 stdout=log, stderr=log)
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
+        harness.wait_for(self.all_are_up, "Prometheus to find and scrape the three nodes")
+
+    def all_are_up(self):
+        data = self.ask("targets")
+        return data and [target["health"] for target in data["activeTargets"]] == ["up"] * 3
 
     def ask(self, path, **fields):
         """None: Prometheus does not answer yet."""
@@ -65,6 +88,8 @@ class Scraping(unittest.TestCase):
         except OSError:
             return None
 
+
+class Scraping(Watched):
     def use(self):
         """A little of everything that has a metric."""
         for number in range(20):
@@ -91,15 +116,12 @@ class Scraping(unittest.TestCase):
                                                                    "not_leader"})
 
     def test_queries_and_names_have_an_answer(self):
-        def all_are_up():
-            data = self.ask("targets")
-            return data and [target["health"] for target in data["activeTargets"]] == ["up"] * 3
-        harness.wait_for(all_are_up, "Prometheus to find and scrape the three nodes")
+        self.start(8, "1s")
         queries = {target["expr"] for file in DASHBOARDS
                    for panel in json.loads(file.read_text("utf-8"))["panels"]
                    for target in panel["targets"]}
         self.assertGreater(len(queries), 30)
-        for query in sorted(queries):
+        for query in (*sorted(queries), *PUBLIC_SERIES):
             harness.wait_for(lambda query=query: self.has_answer(query), f"data for {query}")
         known = {re.sub("_bucket$", "", name) for name in self.ask("label/__name__/values")}
         self.assertLessEqual(self.named_metrics(), known)
@@ -113,6 +135,36 @@ class Scraping(unittest.TestCase):
         return any(alert["labels"]["alertname"] == "NorikvProcessDown" and
                    alert["annotations"]["summary"] == "n2 does not answer: the whole node"
                    for alert in self.ask("alerts")["alerts"])
+
+
+@unittest.skipIf(LOAD_SECONDS == 0, "by hand: NK_LOAD_SECONDS=900")
+class FullLoad(Watched):
+    def load(self, *words):
+        targets = [word for node in self.nodes for word in ("--target", node.rpc_address)]
+        return json.loads(subprocess.run(
+            harness.dying_with_us(harness.BUILD / "tests/bench/bench_load", *targets, *words),
+            capture_output=True, check=False).stdout)
+
+    def elections(self):
+        return sum(node.metric("raft_elections_total") for node in self.nodes)
+
+    def are_spread(self):
+        before = self.elections()
+        time.sleep(3)  # leaderships are spread once a second
+        return self.elections() == before
+
+    def test_no_alert_and_no_election(self):
+        self.start(1024, "5s")
+        self.load("--fill")
+        harness.wait_for(self.are_spread, "the leaderships to be spread")
+        before = self.elections()
+        result = self.load("--put-percent", "50", "--seconds", str(LOAD_SECONDS))
+        elections = self.elections() - before
+        fired = self.ask("query", query='max_over_time(ALERTS{alertstate="firing"}[1d])')["result"]
+        print(f"{result}; {elections} elections, {len(fired)} alerts")
+        self.assertFalse(result["errors"])
+        self.assertEqual(elections, 0)
+        self.assertEqual(fired, [])
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 """Replicas move from node to node on command, whoever dies meanwhile.  The long form, with
-NORIKV_MOVES=50, kills a node at so many random moments of a move."""
+NK_MOVES=50, kills a node at so many random moments of a move."""
 
 import os
 import random
@@ -8,7 +8,7 @@ import time
 import harness
 import members
 
-MOVES = int(os.environ.get("NORIKV_MOVES", "3"))
+MOVES = int(os.environ.get("NK_MOVES", "3"))
 
 
 class FourNodes(members.Cluster):

@@ -79,14 +79,25 @@ class ThreeNodes(unittest.TestCase):
         for i in range(KEYS):
             self.put(self.nodes[i % 2], f"key{i}", "first")
         roles = {node["id"]: node["role"] for node in self.view(self.nodes[0])["nodes"]}
-        self.assertEqual(sorted(roles.values()), ["follower", "leader"])
-        second, first = sorted(self.nodes, key=lambda node: roles[node.node_id])
+        self.assertEqual(roles, {"n0": "leader", "n1": "follower"})
+        first, second = self.nodes
         second.kill()
         self.expect_values(first, "first")
         for i in range(2 * KEYS):  # shards that are new, too
             self.put(first, f"key{i}", "second")
         second.start()
         self.expect_values(second, "second")
+
+    def test_an_empty_node_is_not_ready_while_no_shard_has_a_leader(self):
+        self.start_all()
+        self.put(self.nodes[0], "key", "first")
+        self.end()
+        shutil.rmtree(self.nodes[2].data_dir)
+        for node in self.nodes[1:]:
+            node.start(wait=False)
+        harness.wait_for(lambda: self.nodes[2].obstacle() == "no-leaders", "/readyz to say why")
+        self.nodes[0].start()
+        self.nodes[2].wait_ready()
 
     def view(self, node):
         return json.loads(node.http("gateway", "GET", "/meta/cluster").body)
@@ -142,6 +153,21 @@ class ThreeNodes(unittest.TestCase):
         for i in range(KEYS):
             self.put(others[i % 2], f"key{i}", "second")
         self.assertEqual(len(self.founders()), 1)
+
+    def test_nodes_that_join_are_ready_when_the_first_one_may_die(self):
+        first, *others = self.nodes
+        first.flags = ()
+        first.start()
+        for i in range(5 * KEYS):  # shards grow a few at a time
+            self.put(first, f"key{i}", "first")
+        for node in others:
+            node.start(wait=False)
+        harness.wait_for(lambda: others[0].obstacle() == "catching-up", "/readyz to say why")
+        for node in others:
+            node.wait_ready()
+        first.kill()
+        for i in range(5 * KEYS):
+            self.assertEqual(others[0].value_of(f"key{i}"), b"first")
 
 
 class Strangers(unittest.TestCase):

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "services/shardhost/lsm/directory.h"
+#include "services/shardhost/lsm/table_check.h"
 
 struct lsm_checkpoint {
     struct lsm_db *db;
@@ -151,5 +152,32 @@ enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *checkpoint, const c
     nk_buf_append(out_data,
                   nk_bytes_of(manifest.data + start, nk_min_size(size_max, manifest.size - start)));
     nk_buf_deinit(&manifest);
+    return NK_OK;
+}
+
+/* Opens the file anew: the database may have parts of it in memory from before the damage. */
+static enum nk_err check_table(struct lsm_db *db, const struct lsm_table_meta *meta)
+{
+    struct lsm_table *table;
+    lsm_table_new(&db->engine->io, db->versions.directory, db->versions.faults, meta, &table);
+    enum nk_err err = lsm_table_check(table);
+    lsm_table_release(&table);
+    return err;
+}
+
+enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint, const char *file)
+{
+    uint64_t number;
+    if (!lsm_table_name_parse(file, &number)) {
+        return NK_OK;
+    }
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &checkpoint->version->levels[i];
+        for (size_t t = 0; t < level->count; t++) {
+            if (lsm_table_meta(level->tables[t])->number == number) {
+                return check_table(checkpoint->db, lsm_table_meta(level->tables[t]));
+            }
+        }
+    }
     return NK_OK;
 }

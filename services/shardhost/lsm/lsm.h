@@ -343,6 +343,11 @@ NK_MUST_CHECK enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *check
                                               const char *file, uint64_t offset, size_t size_max,
                                               struct nk_buf *out_data, uint64_t *out_size);
 
+/* Reads the table `file` of the checkpoint and compares it with its checksums; NK_OK for any other
+ * name.  May block; any thread.  NK_CORRUPT, NK_IO: see lsm_last_fault; NK_BUSY. */
+NK_MUST_CHECK enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint,
+                                               const char *file);
+
 /* ---- Copies of checkpoints ----
  *
  * A copy gets the files of a checkpoint of another host, one after the other: first the manifest,

@@ -391,7 +391,9 @@ void raft_receive_resign(struct raft_node *node, const struct raft_message *mess
         return;
     }
     raft_leader_lost(node);
-    if (message->successor == node->options.id && may_vote(node)) {
+    /* A replica that has lost its checkpoint may not know yet that it votes. */
+    if (message->successor == node->options.id && may_vote(node) &&
+        raft_is_voter(&node->configuration, node->options.id)) {
         stand(node, true); /* C3 */
     }
 }

@@ -93,6 +93,9 @@ void raft_progress_refused(struct raft_progress *progress, raft_index refused, r
         return; /* nothing new: another append was refused for the same reason */
     }
     NK_ASSERT(meeting < refused);
+    if (refused <= progress->match) {
+        progress->match = 0; /* the end of its log was damaged, and its start has cut that off */
+    }
     progress->next = nk_max_u64(meeting, progress->match) + 1;
     progress->probing = true;
     progress->probed = false;

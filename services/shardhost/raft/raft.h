@@ -383,6 +383,9 @@ raft_index raft_match(const struct raft_node *node, raft_id id);
  * ones, or a checkpoint, may take minutes to acknowledge a new entry. */
 bool raft_keeps_up(const struct raft_node *node, raft_id id);
 
+/* Leader: the host of the replica has answered that it does not exist (G10). */
+bool raft_is_gone(const struct raft_node *node, raft_id id);
+
 /* The configuration in force: the last one in the log. */
 const struct raft_configuration *raft_current_configuration(const struct raft_node *node);
 

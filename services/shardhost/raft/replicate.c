@@ -112,6 +112,12 @@ bool raft_keeps_up(const struct raft_node *node, raft_id id)
            (follower != NULL && !follower->gone && !follower->behind && !follower->older);
 }
 
+bool raft_is_gone(const struct raft_node *node, raft_id id)
+{
+    const struct raft_progress *follower = raft_follower(node, id);
+    return follower != NULL && follower->gone;
+}
+
 /* ---- Appends ---- */
 
 size_t raft_leader_find_due(const struct raft_node *node)
@@ -228,11 +234,18 @@ static void check_stream(const struct raft_node *node, struct raft_progress *fol
 
 /* ---- Entries that are no longer in memory ---- */
 
+/* A replica that was removed gets none: its store may have a new one, which needs other entries. */
+static bool needs_older(const struct raft_node *node, const struct raft_progress *follower)
+{
+    return follower->older && !follower->gone &&
+           raft_member_position(&node->configuration, follower->id) < node->configuration.count;
+}
+
 bool raft_next_lack(const struct raft_node *node, size_t *position, struct raft_lack *out_lack)
 {
     while (*position < node->leading.count) {
         const struct raft_progress *follower = &node->leading.followers[(*position)++];
-        if (follower->older && !follower->gone) {
+        if (needs_older(node, follower)) {
             *out_lack = (struct raft_lack){
                 .store = follower->store,
                 .next = follower->next,
@@ -282,7 +295,7 @@ static struct raft_progress *older_follower(const struct raft_node *node, uint64
 {
     for (size_t i = 0; i < node->leading.count; i++) {
         struct raft_progress *follower = &node->leading.followers[i];
-        if (follower->store == store && follower->older && !follower->gone) {
+        if (follower->store == store && needs_older(node, follower)) {
             return follower;
         }
     }

@@ -8,6 +8,7 @@
 #include "common/base/hash.h"
 #include "services/gossip/gossip.h"
 #include "services/shardhost/shardhost.h"
+#include "tests/sim/damage.h"
 
 #define EVENTS_MAX    UINT64_C(3000000) /* a run that needs more does not end */
 #define WALL_START_MS UINT64_C(1600000000000)
@@ -95,7 +96,7 @@ static uint64_t clock_wall_ms(void *ctx)
 
 static const struct nk_clock_ops clock_ops = {clock_mono_us, clock_wall_ms};
 
-/* No disk fails here, so nothing is an error but a disk that takes seconds. */
+/* No disk fails here, so nothing is an error but a disk that takes seconds, and damage. */
 static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
                       const struct nk_log_field *fields, size_t field_count)
 {
@@ -113,8 +114,11 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
                      fields[i].text != NULL ? fields[i].text : "",
                      (unsigned long long)fields[i].number);
     }
-    if (level >= NK_LOG_ERROR && !process->dying && strncmp(message, "disk stalled", 12) != 0) {
-        const char *check = strstr(message, "quarantined") != NULL ? "quarantine" : "log";
+    process->joins |= strstr(message, "joined a cluster") != NULL;
+    bool quarantine = strstr(message, "quarantined") != NULL;
+    bool excused = quarantine ? process->damaged : strncmp(message, "disk stalled", 12) == 0;
+    if (level >= NK_LOG_ERROR && !process->dying && !excused) {
+        const char *check = quarantine ? "quarantine" : "log";
         hosts_fail(process->hosts, check, "%s %s: %s", process->node_id, target, message);
     }
 }
@@ -177,7 +181,11 @@ static void start(struct hosts_process *process)
     char memory[512];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    if (process->ops->init(&process->context, &process->role, &reason) != NK_OK) {
+    enum nk_err err = process->ops->init(&process->context, &process->role, &reason);
+    if (process->damaged && (err == NK_CORRUPT || err == NK_NO_SPACE)) {
+        hosts_trace(hosts, process->number, memory, err);
+        hosts_kill(process, false, 100 * NK_US_PER_MS);
+    } else if (err != NK_OK) {
         hosts_fail(hosts, "start", "%s did not start: %s", process->node_id, memory);
     }
     hosts_soon(process);
@@ -243,6 +251,22 @@ void hosts_fill(struct hosts_process *process, uint64_t percent)
     sim_fs_limit_space(process->fs, sim_fs_used(process->fs) * 800 / (800 - percent));
 }
 
+void hosts_damage(struct hosts_process *process, uint64_t down_us)
+{
+    static const char *const seeds[] = {"node0:7447"};
+    struct hosts *hosts = process->hosts;
+    hosts_kill(process, true, down_us);
+    struct sim_damage damage =
+        sim_damage_any(process->fs, &process->meta, HOSTS_SHARDS + 1, &hosts->prng);
+    if (damage.what != NULL) {
+        hosts_trace(hosts, process->number, damage.what, 0);
+        hosts_trace(hosts, process->number, damage.file, damage.offset);
+        process->damaged = true;
+        /* A host without identity and seeds takes itself for a single node. */
+        process->config.cluster.seed_nodes = (struct nk_config_list){seeds, 1};
+    }
+}
+
 void hosts_make_room(struct hosts_process *process)
 {
     sim_fs_limit_space(process->fs, UINT64_MAX);
@@ -259,13 +283,15 @@ static enum nk_err count_meta_call(void *ctx, enum sim_meta_call call, bool *out
 
 void hosts_loop_begins(struct hosts_process *process)
 {
+    process->joins = false;
     process->disk_calls = sim_fs_operations(process->fs) + process->meta_calls;
 }
 
 void hosts_loop_ends(struct hosts_process *process, const char *with)
 {
     uint64_t calls = sim_fs_operations(process->fs) + process->meta_calls;
-    if (calls != process->disk_calls && process->hosts->clients != NULL) { /* else it is founded */
+    bool has_cluster = process->hosts->clients != NULL && !process->joins;
+    if (calls != process->disk_calls && has_cluster) {
         hosts_fail(process->hosts, "loop", "%s calls the disk %llu times on its loop, in %s",
                    process->node_id, (unsigned long long)(calls - process->disk_calls), with);
     }

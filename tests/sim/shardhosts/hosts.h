@@ -57,8 +57,10 @@ struct hosts_process {
     uint64_t slow_until_us; /* the disk */
     uint64_t sync_us;       /* what each job for the log takes; 0: as drawn */
     bool stays_full;        /* illness.c */
+    bool damaged;           /* its data was: it may say so, and end to become a new store */
     uint64_t meta_calls;
     uint64_t disk_calls; /* when the loop began to run */
+    bool joins;          /* in this turn of the loop: it writes its identity there */
     uint64_t client_arrival_us;
     bool dying; /* sends nothing more */
 };
@@ -114,6 +116,7 @@ void hosts_fail(struct hosts *hosts, const char *check, const char *format, ...)
 void hosts_kill(struct hosts_process *process, bool power_loss, uint64_t down_us);
 void hosts_pause(struct hosts_process *process, uint64_t span_us);
 void hosts_isolate(struct hosts *hosts, size_t number, bool sends, bool receives);
+void hosts_damage(struct hosts_process *process, uint64_t down_us); /* damage.h */
 void hosts_heal(struct hosts *hosts);
 void hosts_soon(struct hosts_process *process); /* a tick: the end of a burst */
 
@@ -147,6 +150,9 @@ void hosts_check_leaders(struct hosts_process *process);
 /* Every shard has a leader, and all its replicas have applied all of its log, with the same result.
  * `reason`: what is missing. */
 bool hosts_converged(struct hosts *hosts, struct nk_text *reason);
+
+/* Also: all hosts are ready, and all groups have their voters. */
+bool hosts_whole(struct hosts *hosts, struct nk_text *reason);
 void hosts_leaders_free(struct hosts *hosts);
 
 /* How many changes of leaders there were, and whether the process leads any of the first `count`

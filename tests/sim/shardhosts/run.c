@@ -101,33 +101,39 @@ static void print_replicas(struct hosts *hosts)
     }
 }
 
+/* The check fails unless the condition holds before `end_us`. */
+static void await(struct hosts *hosts, uint64_t end_us,
+                  bool (*holds)(struct hosts *hosts, struct nk_text *reason), const char *check)
+{
+    char memory[128];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    while (hosts->result.check == NULL && !holds(hosts, &reason)) {
+        if (hosts->now_us >= end_us) {
+            print_replicas(hosts);
+            hosts_fail(hosts, check, "%s", memory);
+        }
+        hosts_run(hosts, hosts->now_us + 50 * NK_US_PER_MS, NULL);
+    }
+}
+
 static void settle(struct hosts *hosts)
 {
     uint64_t end_us = hosts->now_us + SETTLE_US;
     clients_settle(hosts);
     hosts_run(hosts, end_us, clients_settled);
     if (hosts->result.check == NULL && !clients_settled(hosts)) {
+        print_replicas(hosts);
         hosts_fail(hosts, "serve", "not every client was served after the faults");
     }
-    char memory[128];
-    struct nk_text reason;
-    nk_text_init(&reason, memory, sizeof memory);
-    while (hosts->result.check == NULL && !hosts_converged(hosts, &reason)) {
-        if (hosts->now_us >= end_us) {
-            print_replicas(hosts);
-            hosts_fail(hosts, "settle", "%s", memory);
-        }
-        hosts_run(hosts, hosts->now_us + 50 * NK_US_PER_MS, NULL);
-    }
+    await(hosts, end_us, hosts_converged, "settle");
 }
 
-void hosts_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
+static void run_faults(struct hosts *hosts, uint64_t span_us)
 {
-    struct hosts *hosts = nk_alloc(sizeof *hosts);
-    hosts_open(hosts, seed, trace);
     hosts->profile.death = (uint32_t)nk_prng_below(&hosts->prng, 3) * 100000;
     uint64_t calm_us = nk_prng_between(&hosts->prng, 20, 1000) * NK_US_PER_MS;
-    uint64_t end_us = hosts->now_us + RUN_US;
+    uint64_t end_us = hosts->now_us + span_us;
     uint64_t move_us = 0;
     bool moves = nk_prng_below(&hosts->prng, 2) == 0;
     while (hosts->result.check == NULL && hosts->now_us < end_us) {
@@ -140,9 +146,32 @@ void hosts_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
     }
     mend(hosts);
     settle(hosts);
+}
+
+/* One host comes back with damage, all other faults go on, and the groups get whole again. */
+static void damage_and_repair(struct hosts *hosts)
+{
+    await(hosts, hosts->now_us + SETTLE_US, hosts_whole, "settle");
+    if (hosts->result.check != NULL) {
+        return;
+    }
+    struct hosts_process *process = &hosts->processes[draw_victim(hosts)];
+    hosts_damage(process, nk_prng_between(&hosts->prng, 1, DOWN_MS_MAX) * NK_US_PER_MS);
+    clients_go_on(hosts);
+    run_faults(hosts, nk_prng_below(&hosts->prng, RUN_US));
+    await(hosts, hosts->now_us + SETTLE_US, hosts_whole, "repair");
+}
+
+void hosts_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
+{
+    struct hosts *hosts = nk_alloc(sizeof *hosts);
+    hosts_open(hosts, seed, trace);
+    run_faults(hosts, RUN_US);
     if (hosts->result.check == NULL && seed % ILLNESS_SHARE == 0) {
         hosts_fall_ill(hosts);
         settle(hosts);
+    } else if (seed % 2 == 1) {
+        damage_and_repair(hosts);
     }
     if (hosts->result.check == NULL) {
         clients_check(hosts);

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "services/shardhost/shardhost.h"
+#include "tests/sim/check/groups.h"
 #include "tests/sim/shardhosts/hosts.h"
 
 /* Who led each term of each shard. */
@@ -150,4 +151,25 @@ bool hosts_converged(struct hosts *hosts, struct nk_text *reason)
         converged = group_converged(hosts, id, reason);
     }
     return converged;
+}
+
+bool hosts_whole(struct hosts *hosts, struct nk_text *reason)
+{
+    if (!hosts_converged(hosts, reason)) {
+        return false;
+    }
+    reason->size = 0;
+    void *roles[HOSTS_MAX];
+    for (size_t i = 1; i <= hosts->count; i++) {
+        const struct hosts_process *process = &hosts->processes[i];
+        const char *obstacle = "it does not run";
+        if (process->role == NULL || !nk_health_ready(process->context.health, &obstacle)) {
+            nk_text_add(reason, process->node_id);
+            nk_text_add(reason, " is not ready: ");
+            nk_text_add(reason, obstacle);
+            return false;
+        }
+        roles[i - 1] = process->role;
+    }
+    return sim_groups_whole(roles, hosts->count, &hosts->processes[1].config, reason);
 }

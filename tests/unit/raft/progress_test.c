@@ -112,3 +112,14 @@ Test(raft_progress, a_follower_that_has_what_a_checkpoint_would_bring_may_need_a
     cr_assert_eq(progress.needs, 25);
     cr_assert(progress.asked);
 }
+
+Test(raft_progress, a_follower_that_has_lost_acknowledged_entries_gets_them_again)
+{
+    struct raft_progress progress = begin(10);
+    progress.match = 9;
+    raft_progress_restart(&progress, 2);
+    raft_progress_sent(&progress, 9, 0);
+    raft_progress_refused(&progress, 9, 6, 0, false);
+    cr_assert_eq(progress.next, 7);
+    cr_assert_lt(progress.match, 7);
+}

@@ -64,12 +64,28 @@ Test(shardhost_readiness, a_host_whose_replica_cannot_be_used_is_not_ready)
     cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "");
     trio_kill(&trio, 2);
     log_entry_behind_a_gap(&trio.hosts[2].fake.env.fs);
+    trio.hosts[2].fake.config.cluster.replication_factor = 2; /* so the store is not given up */
     trio_start(&trio, 2);
     trio_run(&trio, 1000);
     struct host *host = trio.hosts[2].role;
     cr_assert_null(host->by_id[HOSTING_SHARD]->raft);
     cr_expect_str_eq(readiness_obstacle(host), "replicas-damaged");
     expect_only_copies_damaged(&trio.hosts[2], "");
+    trio_close(&trio);
+}
+
+Test(shardhost_readiness, a_store_whose_log_lacks_entries_gives_way_to_a_new_one)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 200);
+    trio_kill(&trio, 2);
+    log_entry_behind_a_gap(&trio.hosts[2].fake.env.fs);
+    const char *reason;
+    cr_expect_eq(hosting_try_start(&trio.hosts[2], &reason), NK_CORRUPT);
+    cr_expect_not_null(strstr(reason, "the log lacks an entry; other nodes have copies"), "%s",
+                       reason);
+    trio_start(&trio, 2);
     trio_close(&trio);
 }
 
@@ -196,5 +212,19 @@ Test(shardhost_readiness, a_leader_tells_whose_replica_is_lost)
     size_t leader = trio_leader(&trio, 5000);
     trio_run(&trio, 2500);
     cr_expect_eq(lost_as_reported(&trio.hosts[leader]), 1 << 2);
+    trio_close(&trio);
+}
+
+Test(shardhost_readiness, a_host_that_gets_no_entries_for_want_of_room_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 1000);
+    trio_limit_disk(&trio, 2, 25);
+    trio_run(&trio, 3000);
+    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "disk-full");
+    trio_limit_disk(&trio, 2, TRIO_NO_LIMIT);
+    trio_run(&trio, 3000);
+    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "");
     trio_close(&trio);
 }

@@ -67,6 +67,9 @@ void trio_tell(struct hosting *hosting, size_t count, const char *system_leader)
     system.shard = hosting->fake.config.cluster.total_shards;
     system.term = 1;
     system.leader_node = (char *)(uintptr_t)system_leader;
+    char *nodes[] = {names[1], names[2], (char *)(uintptr_t) "n3"};
+    system.replica_nodes = nodes;
+    system.n_replica_nodes = NK_COUNT_OF(nodes);
     update.shards = shards;
     update.n_shards = system_leader[0] != '\0' ? 1 : 0;
     fake_env_deliver(ops, hosting->role, gossip, NK_FRAME_STATE_UPDATE, &update.base);

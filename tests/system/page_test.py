@@ -1,0 +1,99 @@
+"""The status page in headless Chromium, while a node of three is killed and comes back.  How long
+the page took to show it is printed, not judged.
+
+    NK_PICTURES      a directory for screenshots (default: none are taken)"""
+
+import os
+import shutil
+import sys
+import time
+import unittest
+
+import harness
+import members
+
+try:
+    from selenium import webdriver
+    from selenium.webdriver.chrome.service import Service
+    from selenium.webdriver.common.keys import Keys
+except ImportError:
+    webdriver = None
+
+PICTURES = os.environ.get("NK_PICTURES")
+OFFLINE = ("--disable-background-networking", "--disable-component-update", "--disable-quic",
+           "--disable-sync", "--no-first-run",
+           "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+
+
+def setUpModule():
+    if webdriver is None or not shutil.which("chromium") or not shutil.which("chromedriver"):
+        print("no browser here: deploy/install-deps browser installs one", file=sys.stderr)
+        raise unittest.SkipTest("no browser")
+
+
+class Page(members.Cluster):
+    def setUp(self):
+        super().setUp()
+        options = webdriver.ChromeOptions()
+        options.binary_location = shutil.which("chromium")
+        for flag in ("--headless", "--disable-gpu", "--window-size=1100,1000", *OFFLINE):
+            options.add_argument(flag)
+        if os.geteuid() == 0:
+            options.add_argument("--no-sandbox")
+        options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+        self.browser = webdriver.Chrome(service=Service(shutil.which("chromedriver")),
+                                        options=options)
+        self.addCleanup(self.browser.quit)
+        self.browser.get(f"http://{self.nodes[0].http_address()}/")
+
+    def text(self, name):
+        return self.browser.find_element("id", name).text
+
+    def shows(self, name, words):
+        harness.wait_for(lambda: words in self.text(name), f"#{name} to say {words}")
+
+    def picture(self, name):
+        if PICTURES:
+            self.browser.save_screenshot(f"{PICTURES}/{name}.png")
+
+    def counts_requests(self):
+        self.put("key0", "again")
+        return self.text("rate") not in ("–", "0.0")
+
+    def expect_narrow_and_dark(self):
+        colour = "return getComputedStyle(document.body).backgroundColor"
+        light = self.browser.execute_script(colour)
+        self.browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {
+            "features": [{"name": "prefers-color-scheme", "value": "dark"}]})
+        self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {
+            "width": 360, "height": 1100, "deviceScaleFactor": 1, "mobile": True})
+        self.assertNotEqual(self.browser.execute_script(colour), light)
+        self.assertEqual(self.browser.execute_script("return document.body.scrollWidth"), 360)
+
+    def test_it_shows_a_node_that_dies_and_comes_back(self):
+        self.assertLess(len(self.nodes[0].http("gateway", "GET", "/").body), 100 << 10)
+        harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster")
+        harness.wait_for(self.counts_requests, "a rate of requests")
+        self.browser.find_element("id", "map").send_keys(Keys.ARROW_RIGHT, Keys.ARROW_RIGHT)
+        self.shows("shard", "Shard 1: healthy, led by n")
+        self.picture("before")
+
+        killed = time.monotonic()
+        self.nodes[2].kill()
+        harness.wait_for(lambda: self.text("state") != "healthy", "another state")
+        noticed = time.monotonic()
+        self.shows("todo", "n2")
+        print(f"the state changed after {noticed - killed:.1f} s, "
+              f"the node was named after {time.monotonic() - killed:.1f} s")
+        self.shows("todo", "n2 is down")
+        self.picture("after")
+        self.expect_narrow_and_dark()
+        self.picture("narrow")
+
+        self.nodes[2].start()
+        harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster again")
+        self.assertEqual(self.browser.get_log("browser"), [])
+
+
+if __name__ == "__main__":
+    harness.main()
