@@ -1,38 +1,36 @@
-/* Two tables: "facts" holds what the role puts, the unnamed one the format's version (FORMAT.md).
+/* Two tables: "facts" holds what the role puts, the unnamed one version and checksum (FORMAT.md).
  *
  * LMDB maps its file, and the file may not outgrow the map.  The map starts small and doubles when
  * a transaction meets its end; nothing else is open then, as every call is one transaction of its
  * own.
  *
- * A damaged file is found at open where it can be: LMDB checks its two header pages, and we check
- * that the file is as long as they say, as reading a page that is not there would be SIGBUS. */
+ * The file is verified before LMDB opens it.  From then on the sum of the facts is kept in memory
+ * and never computed from the file again, so a later commit does not make damage valid. */
 #include "common/meta_lmdb/meta_lmdb.h"
 
 #include <errno.h>
 #include <lmdb.h>
 #include <pthread.h>
 #include <stdio.h>
-#include <sys/stat.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/codec.h"
 #include "common/base/limits.h"
+#include "common/meta_lmdb/verify.h"
 
-#define FORMAT_VERSION  1
 #define KEY_BYTES_MAX   ((size_t)255)
 #define VALUE_BYTES_MAX ((size_t)(64 * NK_KIB))
 #define MAP_BYTES_FIRST ((size_t)(1 * NK_MIB))
 #define MAP_BYTES_MAX   ((size_t)(1 * NK_GIB))
 #define FILE_MODE       0640
 
-static const char format_key[] = "format";
-static const char facts_name[] = "facts";
-
 struct nk_meta_lmdb {
     pthread_mutex_t mutex; /* held by each call of the contract: see NOLOCK */
     MDB_env *env;
+    MDB_dbi unnamed;
     MDB_dbi facts;
+    uint32_t sum;     /* of meta_fact_crc of all committed facts */
     size_t map_bytes; /* MAP_BYTES_FIRST .. MAP_BYTES_MAX, a power of two */
     int last_code;    /* of an open that failed: an errno or an error of LMDB */
 };
@@ -53,8 +51,6 @@ static enum nk_err err_of(int code)
     case MDB_PAGE_NOTFOUND:
     case MDB_INCOMPATIBLE:
         return NK_CORRUPT;
-    case MDB_VERSION_MISMATCH:
-        return NK_FORMAT_TOO_NEW;
     default:
         return NK_IO;
     }
@@ -84,52 +80,55 @@ static int grow_map(struct nk_meta_lmdb *lmdb)
     return code;
 }
 
-/* ---- Open ---- */
-
-/* The file must have every page that its header counts. */
-static int check_length(const struct nk_meta_lmdb *lmdb, const char *directory)
+static int put_unnamed(const struct nk_meta_lmdb *lmdb, MDB_txn *txn, const char *key,
+                       struct nk_bytes value)
 {
-    char path[NK_PATH_BYTES_MAX + 16];
-    struct stat file;
-    MDB_envinfo info;
-    MDB_stat shape;
-    (void)snprintf(path, sizeof path, "%s/data.mdb", directory);
-    if (stat(path, &file) != 0) {
-        return errno;
-    }
-    int code = mdb_env_info(lmdb->env, &info);
+    MDB_val mdb_key = val_of(nk_bytes_of_string(key));
+    MDB_val mdb_value = val_of(value);
+    return mdb_put(txn, lmdb->unnamed, &mdb_key, &mdb_value, 0);
+}
+
+/* Commits with version and checksum.  Frees the transaction, whatever it returns. */
+static int commit(struct nk_meta_lmdb *lmdb, MDB_txn *txn, uint32_t sum)
+{
+    uint8_t version[4];
+    uint8_t checksum[META_CHECKSUM_BYTES];
+    nk_put_u32(version, META_FORMAT_VERSION);
+    meta_checksum_encode(mdb_txn_id(txn), sum, checksum);
+    int code = put_unnamed(lmdb, txn, META_FORMAT_KEY, nk_bytes_of(version, sizeof version));
     if (code == 0) {
-        code = mdb_env_stat(lmdb->env, &shape);
+        code = put_unnamed(lmdb, txn, META_CHECKSUM_KEY, nk_bytes_of(checksum, sizeof checksum));
     }
-    if (code == 0 && (uint64_t)file.st_size < ((uint64_t)info.me_last_pgno + 1) * shape.ms_psize) {
-        code = MDB_CORRUPTED;
+    if (code != 0) {
+        mdb_txn_abort(txn);
+        return code;
+    }
+    code = mdb_txn_commit(txn);
+    if (code == 0) {
+        lmdb->sum = sum;
     }
     return code;
 }
 
-/* A new environment gets its version; an old one must have ours. */
-static enum nk_err check_format(MDB_txn *txn, MDB_dbi about)
+/* ---- Open ---- */
+
+/* Returns an errno.  A missing file is empty. */
+static int read_file(const char *directory, struct nk_buf *out)
 {
-    MDB_val key = val_of(nk_bytes_of_string(format_key));
-    MDB_val value;
-    int code = mdb_get(txn, about, &key, &value);
-    if (code == MDB_NOTFOUND) {
-        uint8_t version[4];
-        nk_put_u32(version, FORMAT_VERSION);
-        value = val_of(nk_bytes_of(version, sizeof version));
-        return err_of(mdb_put(txn, about, &key, &value, 0));
+    char path[NK_PATH_BYTES_MAX + 16];
+    (void)snprintf(path, sizeof path, "%s/data.mdb", directory);
+    FILE *file = fopen(path, "rbe");
+    if (file == NULL) {
+        return errno == ENOENT ? 0 : errno;
     }
-    if (code != 0) {
-        return err_of(code);
+    uint8_t part[16 * NK_KIB];
+    size_t size;
+    while (out->size < MAP_BYTES_MAX && (size = fread(part, 1, sizeof part, file)) > 0) {
+        nk_buf_append(out, nk_bytes_of(part, size));
     }
-    if (value.mv_size != 4) {
-        return NK_CORRUPT;
-    }
-    uint32_t version = nk_get_u32(value.mv_data);
-    if (version > FORMAT_VERSION) {
-        return NK_FORMAT_TOO_NEW;
-    }
-    return version == FORMAT_VERSION ? NK_OK : NK_CORRUPT;
+    int code = ferror(file) ? errno : 0;
+    (void)fclose(file);
+    return code;
 }
 
 /* The result of one step of an open. */
@@ -139,30 +138,44 @@ static enum nk_err step(struct nk_meta_lmdb *lmdb, int code)
     return err_of(code);
 }
 
-static enum nk_err open_tables(struct nk_meta_lmdb *lmdb)
+static enum nk_err verify_file(struct nk_meta_lmdb *lmdb, const char *directory,
+                               struct meta_verified *out_verified)
+{
+    struct nk_buf file = {0};
+    enum nk_err err = step(lmdb, read_file(directory, &file));
+    if (err == NK_OK) {
+        err = meta_verify(nk_buf_bytes(&file), out_verified);
+    }
+    nk_buf_deinit(&file);
+    return err;
+}
+
+static int open_tables(struct nk_meta_lmdb *lmdb, bool write_checksum)
 {
     MDB_txn *txn;
-    MDB_dbi about;
     int code = mdb_txn_begin(lmdb->env, NULL, 0, &txn);
     if (code != 0) {
-        return step(lmdb, code);
+        return code;
     }
-    enum nk_err err = step(lmdb, mdb_dbi_open(txn, NULL, 0, &about));
-    if (err == NK_OK) {
-        err = check_format(txn, about);
+    code = mdb_dbi_open(txn, NULL, 0, &lmdb->unnamed);
+    if (code == 0) {
+        code = mdb_dbi_open(txn, META_FACTS_KEY, MDB_CREATE, &lmdb->facts);
     }
-    if (err == NK_OK) {
-        err = step(lmdb, mdb_dbi_open(txn, facts_name, MDB_CREATE, &lmdb->facts));
-    }
-    if (err != NK_OK) {
+    if (code != 0) {
         mdb_txn_abort(txn);
-        return err;
+        return code;
     }
-    return step(lmdb, mdb_txn_commit(txn));
+    return write_checksum ? commit(lmdb, txn, lmdb->sum) : mdb_txn_commit(txn);
 }
 
 static enum nk_err open_env(struct nk_meta_lmdb *lmdb, const char *directory)
 {
+    struct meta_verified verified;
+    enum nk_err err = verify_file(lmdb, directory, &verified);
+    if (err != NK_OK) {
+        return err;
+    }
+    lmdb->sum = verified.sum;
     int code = mdb_env_create(&lmdb->env);
     if (code != 0) {
         lmdb->env = NULL;
@@ -187,9 +200,12 @@ static enum nk_err open_env(struct nk_meta_lmdb *lmdb, const char *directory)
         code = grow_map(lmdb);
     }
     if (code == 0) {
-        code = check_length(lmdb, directory);
+        code = open_tables(lmdb, verified.version < META_FORMAT_VERSION);
+        if (err_of(code) == NK_NO_SPACE && verified.version > 0) {
+            code = open_tables(lmdb, false); /* the first change writes the checksum */
+        }
     }
-    return code == 0 ? open_tables(lmdb) : step(lmdb, code);
+    return step(lmdb, code);
 }
 
 static void explain(const struct nk_meta_lmdb *lmdb, enum nk_err err, const char *directory,
@@ -199,7 +215,7 @@ static void explain(const struct nk_meta_lmdb *lmdb, enum nk_err err, const char
     nk_text_add(reason, "/data.mdb: ");
     switch (err) {
     case NK_CORRUPT:
-        nk_text_add(reason, "damaged or not a metadata file of this program; it is left as it is");
+        nk_text_add(reason, "damaged or not a metadata file of this program");
         break;
     case NK_FORMAT_TOO_NEW:
         nk_text_add(reason, "written by a newer version of this program; it is left as it is");
@@ -278,20 +294,21 @@ static int change_once(struct nk_meta_lmdb *lmdb, struct nk_bytes key, const str
         return code;
     }
     MDB_val mdb_key = val_of(key);
-    if (value != NULL) {
+    MDB_val before;
+    code = mdb_get(txn, lmdb->facts, &mdb_key, &before);
+    uint32_t sum = lmdb->sum - (code == 0 ? meta_fact_crc(key, bytes_of(before)) : 0);
+    if (value != NULL && (code == 0 || code == MDB_NOTFOUND)) {
         MDB_val mdb_value = val_of(*value);
+        sum += meta_fact_crc(key, *value);
         code = mdb_put(txn, lmdb->facts, &mdb_key, &mdb_value, 0);
-    } else {
+    } else if (code == 0) {
         code = mdb_del(txn, lmdb->facts, &mdb_key, NULL);
-        if (code == MDB_NOTFOUND) {
-            code = 0;
-        }
     }
     if (code != 0) {
         mdb_txn_abort(txn);
-        return code;
+        return code == MDB_NOTFOUND && value == NULL ? 0 : code;
     }
-    return mdb_txn_commit(txn); /* frees the transaction, whatever it returns */
+    return commit(lmdb, txn, sum);
 }
 
 static enum nk_err change(struct nk_meta_lmdb *lmdb, struct nk_bytes key,

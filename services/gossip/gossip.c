@@ -16,6 +16,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/service/published.h"
+#include "common/service/refusal.h"
 #include "proto/frame.h"
 
 #include "epoch.h"
@@ -211,6 +212,19 @@ static enum nk_err recall(struct gossip *gossip, struct nk_text *reason)
     return err;
 }
 
+static bool knows_a_cluster(const struct gossip *gossip)
+{
+    size_t position = 0;
+    const struct gossip_registration *known;
+    static const uint8_t none[sizeof known->member.cluster_id] = {0};
+    while ((known = gossip_registry_next(&gossip->processes.registry, &position)) != NULL) {
+        if (memcmp(known->member.cluster_id, none, sizeof none) != 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
 static enum nk_err role_init(const struct nk_service_context *context, void **out_role,
                              struct nk_text *reason)
 {
@@ -226,14 +240,18 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_arena_init(&gossip->arena, 64 * NK_KIB, MESSAGE_MEMORY_MAX);
     nk_buf_init(&gossip->frame);
     gossip_saver_open(gossip->env, &gossip->saver);
-    gossip_membership_open(context, &gossip->metrics, &gossip->membership);
     gossip_peers_open(gossip->env, &gossip->processes, &gossip->epoch, &gossip->peers);
     *out_role = gossip;
-    enum nk_err err = recall(gossip, reason);
+    enum nk_err err = nk_refusal_check(context, reason);
+    if (err == NK_OK) {
+        err = recall(gossip, reason);
+    }
     if (err != NK_OK) {
         role_deinit(out_role);
         return err;
     }
+    gossip_membership_open(context, !knows_a_cluster(gossip), &gossip->metrics,
+                           &gossip->membership);
     if (gossip_registry_incomplete(&gossip->processes.registry)) {
         gossip->hold_until_us = now_us(gossip) + HOLD_US;
     }
@@ -664,12 +682,10 @@ static bool role_stopped(void *role)
     return ((struct gossip *)role)->stopping;
 }
 
-/* No error ends this process: an old view is better than none. */
+/* No other error ends this process: an old view is better than none. */
 static enum nk_err role_fault(void *role, struct nk_text *reason)
 {
-    (void)role;
-    (void)reason;
-    return NK_OK;
+    return gossip_membership_fault(((struct gossip *)role)->membership, reason);
 }
 
 void gossip_cluster_json(struct gossip *gossip, struct nk_buf *out)

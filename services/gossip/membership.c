@@ -1,6 +1,7 @@
 #include "membership.h"
 
 #include "common/base/alloc.h"
+#include "common/service/refusal.h"
 #include "proto/locate.h"
 
 #define DATAGRAMS_PER_TICK 64 /* then frames have their turn */
@@ -28,6 +29,8 @@ struct gossip_membership {
     bool looking_up;
     struct seed *seeds; /* as configured */
     size_t seed_next;   /* the name that is looked up now, or next */
+    bool is_new;
+    bool was_member; /* it has had its name in a cluster */
     bool namesake_told;
     uint64_t cluster;      /* the first half of its id, which tells it from others */
     uint64_t foreign_told; /* the last other one that was logged */
@@ -35,7 +38,15 @@ struct gossip_membership {
     void *ctx;
 };
 
-void gossip_membership_open(const struct nk_service_context *context,
+/* A process whose seeds answer late takes its name unchecked, and the greater incarnation keeps it.
+ * A new node must lose then.  So it begins below all incarnations that come from the clock, and
+ * below those of new nodes that started earlier. */
+static uint64_t incarnation_of_new_node(uint64_t incarnation)
+{
+    return ((UINT64_MAX - incarnation) >> 8) + 1;
+}
+
+void gossip_membership_open(const struct nk_service_context *context, bool is_new,
                             struct gossip_metrics *metrics,
                             struct gossip_membership **out_membership)
 {
@@ -44,12 +55,14 @@ void gossip_membership_open(const struct nk_service_context *context,
     bool has_seeds = context->config->cluster.seed_nodes.count > 0;
     struct swim_options options = {
         .node_id = context->config->node_id,
-        .incarnation = context->incarnation,
+        .incarnation = is_new && has_seeds ? incarnation_of_new_node(context->incarnation)
+                                           : context->incarnation,
         .seed = context->env->random_seed,
         .bus_port = net->ops->bus_port(net->ctx),
         .has_seeds = has_seeds,
     };
     membership->context = context;
+    membership->is_new = is_new;
     membership->seeds =
         nk_alloc_zero(context->config->cluster.seed_nodes.count + 1, sizeof *membership->seeds);
     membership->udp = &context->env->udp;
@@ -238,23 +251,52 @@ static void tell_foreign(struct gossip_membership *membership)
                  NK_LOG_TEXT("its_cluster", theirs), NK_LOG_TEXT("our_cluster", ours));
 }
 
-/* ---- The tick ---- */
+/* ---- Two nodes with one node_id ---- */
 
+static void explain_namesake(const struct swim_member *namesake, struct nk_text *out)
+{
+    nk_text_add(out, "another node of the cluster has this node_id and is alive (");
+    nk_text_add(out, namesake->node_id);
+    nk_text_add(out, " at ");
+    nk_endpoint_add(out, &namesake->address);
+    nk_text_add(out, ")");
+}
+
+enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
+                                    struct nk_text *reason)
+{
+    const struct swim_member *namesake = swim_namesake(membership->swim);
+    if (namesake == NULL || membership->was_member) {
+        return NK_OK;
+    }
+    explain_namesake(namesake, reason);
+    if (membership->is_new) {
+        nk_text_add(reason, ": start this one with another node_id and an empty data directory");
+        nk_refusal_record(membership->context);
+    } else {
+        nk_text_add(reason, ": only one of the two may run");
+    }
+    return NK_CONFLICT;
+}
+
+/* A member that has lost its name goes on: it may have data, and the other node may be stopped. */
 static void tell_namesake(struct gossip_membership *membership)
 {
     const struct swim_member *namesake = swim_namesake(membership->swim);
-    if (namesake != NULL && !membership->namesake_told) {
-        char memory[NK_ENDPOINT_TEXT_BYTES];
-        struct nk_text address;
-        nk_text_init(&address, memory, sizeof memory);
-        nk_endpoint_add(&address, &namesake->address);
+    membership->was_member |= membership->cluster != 0 && swim_has_name(membership->swim);
+    if (namesake != NULL && membership->was_member && !membership->namesake_told) {
+        char memory[256];
+        struct nk_text reason;
+        nk_text_init(&reason, memory, sizeof memory);
+        explain_namesake(namesake, &reason);
         nk_log_error(&membership->context->env->log, target,
-                     "another node of the cluster has this node_id and is alive: start this one "
-                     "with another node_id and an empty data directory",
-                     NK_LOG_TEXT("node_id", namesake->node_id), NK_LOG_TEXT("address", memory));
+                     "this node has lost its node_id: stop one of the two",
+                     NK_LOG_TEXT("reason", memory));
     }
     membership->namesake_told = namesake != NULL;
 }
+
+/* ---- The tick ---- */
 
 static void show_metrics(const struct gossip_membership *membership, uint64_t rtt_count)
 {

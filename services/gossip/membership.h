@@ -10,8 +10,9 @@
 
 struct gossip_membership;
 
-/* Without datagrams in `context->env` this process stays alone. */
-void gossip_membership_open(const struct nk_service_context *context,
+/* Without datagrams in `context->env` this process stays alone.  `is_new`: its data_dir knows no
+ * cluster from an earlier start. */
+void gossip_membership_open(const struct nk_service_context *context, bool is_new,
                             struct gossip_metrics *metrics,
                             struct gossip_membership **out_membership);
 void gossip_membership_close(struct gossip_membership **membership);
@@ -33,3 +34,7 @@ struct gossip_seed gossip_membership_seed(const struct gossip_membership *member
 uint64_t gossip_membership_tick(struct gossip_membership *membership, uint64_t now_us,
                                 void (*changed)(void *ctx, const struct swim_member *member),
                                 void *ctx);
+
+/* NK_CONFLICT, with one line in `reason`: a live node has the node_id, so this process ends. */
+NK_MUST_CHECK enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
+                                                  struct nk_text *reason);

@@ -91,6 +91,15 @@ static bool may_replace(const struct nk_cluster_member *known,
     return known->store == member->store && known->incarnation <= member->incarnation;
 }
 
+/* A gateway or admin has no store.  Its predecessor is known to be gone if it has the same HTTP
+ * address, or if norikv-server has started it.  Any other one may belong to a second node. */
+static bool is_same_node(const struct nk_cluster_member *known,
+                         const struct nk_cluster_member *member)
+{
+    return member->store != 0 || member->supervised || known->incarnation == member->incarnation ||
+           strcmp(known->http_address, member->http_address) == 0;
+}
+
 enum nk_err gossip_registry_register(struct gossip_registry *registry,
                                      const struct nk_cluster_member *member, uint64_t now_us,
                                      enum gossip_registered *out_what)
@@ -108,7 +117,8 @@ enum nk_err gossip_registry_register(struct gossip_registry *registry,
         /* A process that is known only from meta may have ended long ago, so any claim replaces
          * it. */
         if (registration->here && registration->member.state == NK_MEMBER_ALIVE &&
-            !may_replace(&registration->member, member)) {
+            !(may_replace(&registration->member, member) &&
+              is_same_node(&registration->member, member))) {
             return NK_CONFLICT;
         }
         what = compare(registration, member);

@@ -45,8 +45,8 @@ enum gossip_registered {
     GOSSIP_REGISTERED_BACK,    /* had failed, the same incarnation */
 };
 
-/* Registers or renews, and begins a lease.  NK_CONFLICT: a process with a higher incarnation lives;
- * NK_BUSY: too many. */
+/* Registers or renews, and begins a lease.  NK_CONFLICT: a process with a higher incarnation lives,
+ * or one of another node with this node_id; NK_BUSY: too many. */
 NK_MUST_CHECK enum nk_err gossip_registry_register(struct gossip_registry *registry,
                                                    const struct nk_cluster_member *member,
                                                    uint64_t now_us,

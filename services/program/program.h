@@ -120,12 +120,14 @@ struct program_front_ops {
 struct program {
     const char *name; /* "norikv-gateway" */
     const struct nk_role_ops *role;
-    bool has_bus;                          /* offers a bus address */
-    bool publishes;                        /* offers a second one, for subscribers */
-    bool takes_datagrams;                  /* at the number of rpc_addr */
-    bool meets_nodes;                      /* other nodes reach its bus, */
-    uint16_t bus_port_step;                /* at bus.port plus this */
-    bool remembers;                        /* needs nk_meta: data_dir/meta/<role> */
+    bool has_bus;           /* offers a bus address */
+    bool publishes;         /* offers a second one, for subscribers */
+    bool takes_datagrams;   /* at the number of rpc_addr */
+    bool meets_nodes;       /* other nodes reach its bus, */
+    uint16_t bus_port_step; /* at bus.port plus this */
+    bool remembers;         /* needs nk_meta: data_dir/meta/<role> */
+    /* Whether other nodes can replace damaged metadata; NULL: the role does not depend on it. */
+    bool (*meta_is_replaceable)(const struct nk_config *config, const struct nk_fs *fs);
     bool works;                            /* has jobs for more than one worker thread */
     const struct program_front_ops *front; /* NULL: none */
 

@@ -205,7 +205,9 @@ static bool set_meta_aside(const struct process *process, const char *reason)
     struct nk_fs fs = env_posix_fs(process->base.fs);
     (void)snprintf(file, sizeof file, "meta/%s/data.mdb", role);
     (void)snprintf(damaged, sizeof damaged, "meta/%s/damaged.mdb", role);
-    if (process->base.config->cluster.seed_nodes.count == 0 ||
+    const struct program *program = process->program;
+    if ((program->meta_is_replaceable != NULL &&
+         !program->meta_is_replaceable(process->base.config, &fs)) ||
         nk_fs_rename(&fs, file, damaged) != NK_OK) {
         return false;
     }
@@ -230,6 +232,10 @@ static enum nk_err open_meta(struct process *process, struct nk_text *reason)
     enum nk_err err = nk_meta_lmdb_open(path, &process->meta, &first);
     if (err == NK_CORRUPT && set_meta_aside(process, line)) {
         err = nk_meta_lmdb_open(path, &process->meta, reason);
+    } else if (err == NK_CORRUPT) {
+        nk_text_add(reason, line);
+        nk_text_add(reason, "; it is left as it is: a single node needs data_dir from a backup");
+        err = NK_INVALID; /* another start would find the same */
     } else {
         nk_text_add(reason, line);
     }

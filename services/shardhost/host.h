@@ -78,6 +78,8 @@ struct host {
     uint64_t worse_since_us;  /* than another host; 0: it is not */
     uint64_t leaderships_due_us;
     struct readiness readiness;
+    bool marked;               /* lost_data.c: the file `replicated` exists */
+    bool marking;              /* likewise; a worker creates or removes it */
     bool lost_data_checked;    /* lost_data.c */
     struct nk_buf lost_shards; /* likewise; byte i: shard i had a replica in what was set aside */
     uint64_t ready_since_us;   /* likewise; 0: it is not */

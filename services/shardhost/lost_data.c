@@ -6,8 +6,10 @@
 #include "common/base/alloc.h"
 #include "services/shardhost/founding.h"
 #include "services/shardhost/peer_addresses.h"
+#include "services/shardhost/shardhost.h"
 
 #define DIRECTORY    "lost"
+#define MARK_FILE    "replicated"
 #define DEPTH_MAX    ((size_t)4) /* lost/1/lsm/shard-7 */
 #define OTHERS_MIN   ((size_t)2) /* stores: with fewer, this one may have a group's only vote */
 #define FACTOR_MIN   ((uint32_t)3)
@@ -17,17 +19,86 @@
 
 static const char shards_key[] = "lost-shards"; /* struct host has the value */
 
-/* ---- Setting aside ---- */
+/* ---- Other copies ---- */
 
-/* Without its identity the store knows no other one, but a node with seeds belongs to a cluster. */
+static bool has_mark(const struct nk_fs *fs)
+{
+    struct nk_file *mark = NULL;
+    enum nk_err err = nk_fs_open(fs, MARK_FILE, NK_FS_READ, &mark);
+    nk_fs_close(fs, &mark);
+    return err == NK_OK;
+}
+
+/* A node with seeds belongs to a cluster.  The first node of a cluster may have none. */
+bool shardhost_is_replaceable(const struct nk_config *config, const struct nk_fs *fs)
+{
+    return config->cluster.replication_factor >= FACTOR_MIN &&
+           (config->cluster.seed_nodes.count > 0 || has_mark(fs));
+}
+
+struct marking {
+    struct nk_job job;
+    struct host *host;
+    bool wanted;
+    enum nk_err err;
+};
+
+static void mark_run(struct nk_job *job)
+{
+    struct marking *marking = NK_CONTAINER_OF(job, struct marking, job);
+    const struct nk_fs *fs = &marking->host->env->fs;
+    struct nk_file *mark = NULL;
+    enum nk_err err = marking->wanted ? nk_fs_open(fs, MARK_FILE, NK_FS_CREATE, &mark)
+                                      : nk_fs_remove(fs, MARK_FILE);
+    nk_fs_close(fs, &mark);
+    bool done = err == NK_OK || err == NK_CONFLICT || err == NK_NOT_FOUND;
+    marking->err = done ? nk_fs_sync_dir(fs, "") : err;
+}
+
+static void mark_done(struct nk_job *job)
+{
+    struct marking *marking = NK_CONTAINER_OF(job, struct marking, job);
+    struct host *host = marking->host;
+    host->jobs_running--;
+    host->marking = false;
+    if (marking->err == NK_OK) {
+        host->marked = marking->wanted;
+    }
+    nk_free(marking);
+}
+
+static void keep_mark(struct host *host)
+{
+    uint64_t stores[OTHERS_MIN];
+    bool wanted = host->config->cluster.seed_nodes.count == 0 &&
+                  peer_addresses_stores(host, stores, OTHERS_MIN) == OTHERS_MIN;
+    if (wanted == host->marked || host->marking || host->stopping ||
+        !identity_has_cluster(&host->identity)) {
+        return;
+    }
+    struct marking *marking = nk_alloc_zero(1, sizeof *marking);
+    *marking = (struct marking){
+        .job = {.run = mark_run, .done = mark_done}, .host = host, .wanted = wanted};
+    host->marking =
+        nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &marking->job) == NK_OK;
+    if (host->marking) {
+        host->jobs_running++;
+    } else {
+        nk_free(marking);
+    }
+}
+
+/* Without its identity the store knows no other one. */
 static bool has_other_copies(const struct host *host)
 {
     uint64_t stores[NK_MEMBERS_MAX];
     size_t others = peer_addresses_stores(host, stores, NK_COUNT_OF(stores));
     bool unknown = others == 0 && !identity_has_cluster(&host->identity);
-    return host->config->cluster.replication_factor >= FACTOR_MIN &&
-           (others >= OTHERS_MIN || (unknown && host->config->cluster.seed_nodes.count > 0));
+    return unknown ? shardhost_is_replaceable(host->config, &host->env->fs)
+                   : host->config->cluster.replication_factor >= FACTOR_MIN && others >= OTHERS_MIN;
 }
+
+/* ---- Setting aside ---- */
 
 static void read_shards(const struct host *host, struct nk_buf *out_shards)
 {
@@ -199,6 +270,7 @@ static void remove_done(struct nk_job *job)
 
 void lost_data_open(struct host *host)
 {
+    host->marked = has_mark(&host->env->fs);
     read_shards(host, &host->lost_shards);
     if (memchr(host->lost_shards.data, 1, host->lost_shards.size) != NULL) {
         host->forming.joined_us = host_now_us(host); /* this store takes the place of another one */
@@ -223,6 +295,7 @@ static bool all_have_leaders(const struct host *host)
 /* Once for each process: what stays goes at the next start. */
 void lost_data_tick(struct host *host)
 {
+    keep_mark(host);
     const struct readiness *readiness = &host->readiness;
     bool ready = readiness->was_ready && readiness->obstacle[0] == '\0';
     if (!ready || host->ready_since_us == 0) {

@@ -18,5 +18,6 @@ bool lost_data_set_aside(struct host *host, struct nk_text *reason);
 
 void lost_data_open(struct host *host); /* at a start that has succeeded */
 
-/* Once a second.  A worker removes what was set aside. */
+/* Once a second.  A worker removes what was set aside.  On a node without seeds it also keeps the
+ * empty file `replicated`, which exists while the store knows two other ones. */
 void lost_data_tick(struct host *host);

@@ -11,6 +11,7 @@ int main(int argc, char **argv)
         .meets_nodes = true,
         .bus_port_step = 1,
         .remembers = true,
+        .meta_is_replaceable = shardhost_is_replaceable,
         .works = true,
     };
     return program_main(&program, argc, argv);

@@ -11,6 +11,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
+#include "common/service/refusal.h"
 #include "services/shardhost/apply.h"
 #include "services/shardhost/assignments.h"
 #include "services/shardhost/checkpoints.h"
@@ -412,6 +413,9 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
     }
     if (nk_member_fault(host->member) != NK_OK) {
         nk_text_add(reason, "another live shardhost has this node_id");
+        if (nk_list_empty(&host->shards)) {
+            nk_refusal_record(host->context);
+        }
     }
     return nk_member_fault(host->member);
 }
@@ -450,6 +454,9 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     shardhost->housekeeping_us = shardhost->started_us;
     host->log_space.checked_us = shardhost->housekeeping_us;
     enum nk_err err = recovery_identify(host, reason);
+    if (err == NK_OK) {
+        err = nk_refusal_check(context, reason);
+    }
     if (err == NK_OK) {
         err = replica_ids_open(context, &host->replica_ids, reason);
     }

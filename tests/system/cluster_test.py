@@ -169,9 +169,9 @@ class Cluster(unittest.TestCase):
         impostor = ClusterNode(harness.make_directory("impostor"), first.name, first.seeds)
         self.addCleanup(impostor.kill)
         impostor.start(harness.free_port())
-        harness.wait_for(lambda: any("has this node_id" in line["message"]
-                                     for line in impostor.gossip.log()),
-                         "the second node to be told")
+        for process in impostor.processes:
+            self.assertEqual(process.wait_ended(), 78, process.program)
+        self.assertIn("has this node_id", impostor.gossip.log_tail())
         self.wait_for_all()
         for node in self.nodes:
             answer = node.gateway.http("gateway", "PUT", f"/kv/{node.name}", b"value")

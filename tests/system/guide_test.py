@@ -21,6 +21,7 @@ HANG, BROKEN = 0xffffffff, 0xfffffffe  # slow_disk.c
 
 ELSEWHERE = {  # sign: the test, and the words there
     "everything is slow": ("illness_test.py", "test_a_slow_disk"),
+    "data.mdb: damaged": ("metadata_test.py", ": damaged"),
     "DISK_FULL": ("full_disk_test.py", "DISK_FULL"),
     "disk full: it takes no more puts": ("full_disk_test.py", "disk-full"),
     "a node does not get ready": ("replication_test.py", "(no answer)"),
@@ -196,6 +197,8 @@ class Signs(unittest.TestCase):
         shutil.rmtree(other.data_dir)
         other.start(wait=False)
         self.told(other, "another node of the cluster has this node_id and is alive")
+        other.wait_ended()
+        self.told(other.start(wait=False), "this data directory was refused")
         alone = self.node("seeds-n2")
         alone.flags += ("--seed-nodes", f"127.0.0.1:{alone.rpc_port}")
         alone.start(wait=False)

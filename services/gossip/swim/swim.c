@@ -241,6 +241,11 @@ const struct swim_member *swim_member_at(const struct swim *swim, size_t i)
     return &swim->entries[i]->member;
 }
 
+bool swim_has_name(const struct swim *swim)
+{
+    return swim->self != NULL;
+}
+
 const struct swim_member *swim_namesake(const struct swim *swim)
 {
     const struct swim_entry *holder = swim_name_holder(swim);

@@ -43,7 +43,7 @@ struct swim_member {
 
 struct swim_options {
     const char *node_id;  /* copied */
-    uint64_t incarnation; /* above that of every earlier process of this node; != 0 */
+    uint64_t incarnation; /* != 0; raised above that of a predecessor when the name is taken */
     uint64_t seed;        /* who is probed when; same seed, same run */
     uint16_t bus_port;    /* what others are told */
     bool has_seeds;       /* swim_set_seeds will follow: ask there first whether the name is free */
@@ -101,6 +101,9 @@ void swim_receive(struct swim *swim, const struct nk_endpoint *from, struct nk_b
 /* All members by node id, this process among them once it has its name. */
 size_t swim_member_count(const struct swim *swim);
 const struct swim_member *swim_member_at(const struct swim *swim, size_t i);
+
+/* This process is the member of its node id. */
+bool swim_has_name(const struct swim *swim);
 
 /* Another live process has this node id, so this one is no member; NULL: there is none. */
 const struct swim_member *swim_namesake(const struct swim *swim);

@@ -122,15 +122,15 @@ void swim_sync_receive(struct swim *swim, const struct swim_head *head, size_t a
 void swim_sync_receive_answer(struct swim *swim, const struct swim_head *head, const char *last)
 {
     struct swim_sync *sync = &swim->sync;
+    if (swim_name_holder(swim) != NULL && swim->probe.target == NULL && !swim->namesake_answers) {
+        swim->period_due_us = swim->now_us; /* to probe who has the name */
+    }
     if (sync->number == 0 || head->number != sync->number) {
         return;
     }
     sync->number = 0;
     swim->ask_until_us = swim->now_us;
     swim_name_settle(swim);
-    if (swim_name_holder(swim) != NULL && swim->probe.target == NULL && !swim->namesake_answers) {
-        swim->period_due_us = swim->now_us; /* to probe who has the name */
-    }
     const char *next = sync->last;
     if (head->more && (next[0] == '\0' || strcmp(last, next) < 0)) {
         next = last;

@@ -267,6 +267,10 @@ static void set_format(const struct keeping *keeping, const void *data, size_t s
     MDB_val key = {6, (void *)(uintptr_t) "format"};
     MDB_val value = {size, (void *)(uintptr_t)data};
     cr_assert_eq(mdb_put(txn, about, &key, &value, 0), 0);
+    if (size == 4 && nk_get_u32(data) == 1) {
+        MDB_val checksum = {8, (void *)(uintptr_t) "checksum"};
+        (void)mdb_del(txn, about, &checksum, NULL);
+    }
     cr_assert_eq(mdb_txn_commit(txn), 0);
     mdb_env_close(env);
 }
@@ -279,7 +283,7 @@ Test(meta_lmdb, another_format_is_refused_and_left_as_it_is)
         enum nk_err err;
         const char *words;
     } cases[] = {
-        {"\x02\x00\x00\x00", 4, NK_FORMAT_TOO_NEW, "newer version"},
+        {"\x03\x00\x00\x00", 4, NK_FORMAT_TOO_NEW, "newer version"},
         {"\x00\x00\x00\x00", 4, NK_CORRUPT, "damaged"},
         {"\x01\x00\x00", 3, NK_CORRUPT, "damaged"},
         {"\x01\x00\x00\x00", 4, NK_OK, ""},
@@ -313,6 +317,131 @@ static void write_data(const struct keeping *keeping, const void *data, size_t s
     cr_assert_not_null(file);
     cr_assert_eq(fwrite(data, 1, size, file), size);
     cr_assert_eq(fclose(file), 0);
+}
+
+static struct nk_buf read_data(const struct keeping *keeping)
+{
+    char path[96];
+    (void)snprintf(path, sizeof path, "%s/data.mdb", keeping->directory);
+    FILE *file = fopen(path, "rb");
+    cr_assert_not_null(file);
+    struct nk_buf data = {0};
+    uint8_t part[4096];
+    for (size_t size; (size = fread(part, 1, sizeof part, file)) > 0;) {
+        nk_buf_append(&data, nk_bytes_of(part, size));
+    }
+    cr_assert_eq(fclose(file), 0);
+    return data;
+}
+
+static struct nk_buf list_all(const struct keeping *keeping)
+{
+    struct nk_buf listed = {0};
+    const struct nk_meta *meta = &keeping->meta;
+    cr_assert_eq(meta->ops->list(meta->ctx, nk_bytes_of(NULL, 0), note_key, &listed), NK_OK);
+    return listed;
+}
+
+static bool has_facts(const struct keeping *keeping, const struct nk_buf *facts)
+{
+    struct nk_buf listed = list_all(keeping);
+    bool equal = nk_bytes_equal(nk_buf_bytes(&listed), nk_buf_bytes(facts));
+    nk_buf_deinit(&listed);
+    return equal;
+}
+
+/* For tests with thousands of commits, which a disk would have to sync. */
+static void open_in_memory(struct keeping *keeping)
+{
+    (void)snprintf(keeping->directory, sizeof keeping->directory, "/dev/shm/meta_lmdb.XXXXXX");
+    if (mkdtemp(keeping->directory) == NULL) {
+        make_directory(keeping);
+    }
+    cr_assert_eq(try_open(keeping), NK_OK, "%s", keeping->reason);
+}
+
+/* A branch, two leaves and a value with pages of its own. */
+static void put_tree(struct keeping *keeping)
+{
+    static const uint8_t zeros[5000];
+    for (char key[] = "a"; key[0] <= 'f'; key[0]++) {
+        size_t size = key[0] == 'c' ? sizeof zeros : 901;
+        cr_assert_eq(put(keeping, key, nk_bytes_of(zeros, size)), NK_OK);
+    }
+}
+
+static bool is_in_long_run_of_zeros(const struct nk_buf *data, size_t at)
+{
+    static const uint8_t zeros[16];
+    return at >= 8 && at + 8 <= data->size && memcmp(data->data + at - 8, zeros, sizeof zeros) == 0;
+}
+
+/* The last transaction is number 7, so one of the flips makes LMDB prefer number 6. */
+Test(meta_lmdb, a_flipped_byte_is_found_at_open_or_changes_nothing)
+{
+    static const uint8_t masks[] = {1, 2, 4, 8, 16, 32, 64, 128, 255};
+    struct keeping keeping;
+    open_in_memory(&keeping);
+    put_tree(&keeping);
+    struct nk_buf facts = list_all(&keeping);
+    nk_meta_lmdb_close(&keeping.lmdb);
+    struct nk_buf data = read_data(&keeping);
+    for (size_t i = 0; i < data.size * sizeof masks; i++) {
+        size_t at = i / sizeof masks;
+        uint8_t mask = masks[i % sizeof masks];
+        if (is_in_long_run_of_zeros(&data, at) && i % 1009 != 0) {
+            continue;
+        }
+        data.data[at] ^= mask;
+        write_data(&keeping, data.data, data.size);
+        data.data[at] ^= mask;
+        enum nk_err err = try_open(&keeping);
+        if (err != NK_CORRUPT) {
+            cr_assert(err == NK_OK && has_facts(&keeping, &facts), "byte %zu ^ %d", at, mask);
+            put_tree(&keeping);
+            nk_meta_lmdb_close(&keeping.lmdb);
+            cr_assert(try_open(&keeping) == NK_OK && has_facts(&keeping, &facts),
+                      "byte %zu ^ %d, after more commits", at, mask);
+            nk_meta_lmdb_close(&keeping.lmdb);
+        }
+    }
+    nk_buf_deinit(&data);
+    nk_buf_deinit(&facts);
+    remove_directory(&keeping);
+}
+
+/* Long keys make a tree of three levels.  It grows and shrinks in turn. */
+Test(meta_lmdb, a_commit_that_ends_before_its_header_is_no_damage)
+{
+    static const uint8_t zeros[9000];
+    struct keeping keeping;
+    open_in_memory(&keeping);
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    for (size_t step = 0; step < 2000; step++) {
+        char key[256];
+        int number = (int)nk_prng_below(&prng, 150);
+        (void)snprintf(key, sizeof key, "%0*d", 250 - number % 9, number);
+        struct nk_buf facts = list_all(&keeping);
+        struct nk_buf before = read_data(&keeping);
+        size_t size = nk_prng_below(&prng, step % 8 == 0 ? sizeof zeros : 1000);
+        enum nk_err err = step % 1000 < 400
+                              ? put(&keeping, key, nk_bytes_of(zeros, size))
+                              : keeping.meta.ops->remove(keeping.meta.ctx, nk_bytes_of_string(key));
+        cr_assert_eq(err, NK_OK);
+        if (nk_prng_below(&prng, 4) == 0) {
+            struct nk_buf after = read_data(&keeping);
+            size_t page_bytes = nk_get_u32(before.data + 40);
+            memcpy(after.data, before.data, 2 * page_bytes);
+            write_data(&keeping, after.data, after.size);
+            reopen(&keeping);
+            cr_assert(has_facts(&keeping, &facts), "step %zu", step);
+            nk_buf_deinit(&after);
+        }
+        nk_buf_deinit(&before);
+        nk_buf_deinit(&facts);
+    }
+    remove_directory(&keeping);
 }
 
 Test(meta_lmdb, what_is_no_environment_is_corrupt_and_not_overwritten)

@@ -1,0 +1,116 @@
+#include "common/meta_lmdb/verify.h"
+
+#include "common/base/codec.h"
+#include "common/base/crc32c.h"
+#include "common/meta_lmdb/pages.h"
+
+enum { CHECKSUM_TRANSACTION = 4, CHECKSUM_SUM = 12 };
+
+/* The records of the unnamed table.  A missing one is zero. */
+struct unnamed {
+    uint32_t version;
+    struct nk_bytes checksum;
+    const uint8_t *facts;
+    bool has_others;
+};
+
+uint32_t meta_fact_crc(struct nk_bytes key, struct nk_bytes value)
+{
+    uint8_t key_size = (uint8_t)key.size;
+    return nk_crc32c_extend(nk_crc32c_extend(nk_crc32c(nk_bytes_of(&key_size, 1)), key), value);
+}
+
+void meta_checksum_encode(uint64_t transaction, uint32_t sum, uint8_t out[META_CHECKSUM_BYTES])
+{
+    nk_put_u32(out, META_FORMAT_VERSION);
+    nk_put_u64(out + CHECKSUM_TRANSACTION, transaction);
+    nk_put_u32(out + CHECKSUM_SUM, sum);
+}
+
+static bool has_key(const struct meta_record *record, const char *key)
+{
+    return nk_bytes_equal(record->key, nk_bytes_of_string(key));
+}
+
+static bool note_unnamed(void *visitor, const struct meta_record *record)
+{
+    struct unnamed *unnamed = visitor;
+    if (has_key(record, META_FORMAT_KEY) && record->value.size == 4) {
+        unnamed->version = nk_get_u32(record->value.data);
+    } else if (has_key(record, META_CHECKSUM_KEY)) {
+        unnamed->checksum = record->value;
+    } else if (has_key(record, META_FACTS_KEY) && record->is_table) {
+        unnamed->facts = record->value.data;
+    } else {
+        unnamed->has_others = true;
+    }
+    return true;
+}
+
+static bool add_fact(void *visitor, const struct meta_record *record)
+{
+    uint32_t *sum = visitor;
+    *sum += meta_fact_crc(record->key, record->value);
+    return !record->is_table;
+}
+
+/* Whether this version wrote the checksum in that transaction. */
+static bool is_written_in(const struct unnamed *unnamed, uint64_t transaction)
+{
+    return unnamed->checksum.size == META_CHECKSUM_BYTES &&
+           nk_get_u32(unnamed->checksum.data) == META_FORMAT_VERSION &&
+           nk_get_u64(unnamed->checksum.data + CHECKSUM_TRANSACTION) == transaction;
+}
+
+static enum nk_err verify_snapshot(struct meta_snapshot *snapshot, struct meta_verified *verified)
+{
+    struct unnamed unnamed = {0};
+    if (!meta_snapshot_walk(snapshot, snapshot->unnamed_table, note_unnamed, &unnamed)) {
+        return NK_CORRUPT;
+    }
+    bool ours = is_written_in(&unnamed, snapshot->transaction);
+    if (unnamed.version > META_FORMAT_VERSION) {
+        return ours || unnamed.checksum.size == 0 ? NK_CORRUPT : NK_FORMAT_TOO_NEW;
+    }
+    verified->version = unnamed.version;
+    bool valid = unnamed.version == 0
+                     ? snapshot->transaction == 0 && unnamed.facts == NULL
+                     : unnamed.facts != NULL &&
+                           meta_snapshot_walk(snapshot, unnamed.facts, add_fact, &verified->sum);
+    bool matches = unnamed.version == META_FORMAT_VERSION
+                       ? ours && nk_get_u32(unnamed.checksum.data + CHECKSUM_SUM) == verified->sum
+                       : unnamed.checksum.size == 0;
+    valid = valid && matches && !unnamed.has_others && meta_snapshot_check_free(snapshot);
+    return valid ? NK_OK : NK_CORRUPT;
+}
+
+/* Headers 6 and 7 become 6 and 5 by one flipped bit, and state 6 is valid in itself.  The checksum
+ * below header "5" still says 7.  An interrupted transaction 7 does not look like this, because
+ * LMDB overwrites no page of the last two states. */
+static bool hides_later_state(struct meta_snapshot *older, uint64_t newer_transaction)
+{
+    struct unnamed unnamed = {0};
+    return meta_snapshot_walk(older, older->unnamed_table, note_unnamed, &unnamed) &&
+           is_written_in(&unnamed, newer_transaction + 1);
+}
+
+enum nk_err meta_verify(struct nk_bytes file, struct meta_verified *out_verified)
+{
+    *out_verified = (struct meta_verified){0};
+    if (file.size == 0) {
+        return NK_OK;
+    }
+    struct meta_snapshot newer;
+    struct meta_snapshot older;
+    enum nk_err err = meta_snapshots_open(file, &newer, &older);
+    if (err != NK_OK) {
+        return err;
+    }
+    err = verify_snapshot(&newer, out_verified);
+    if (err == NK_OK && hides_later_state(&older, newer.transaction)) {
+        err = NK_CORRUPT;
+    }
+    meta_snapshot_close(&newer);
+    meta_snapshot_close(&older);
+    return err;
+}
