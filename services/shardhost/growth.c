@@ -275,7 +275,9 @@ static bool look(struct host *host, struct stores *stores, bool spreads)
         if (growing < GROWING_MAX) {
             growing += change(shard, &now, stores);
         }
-        if (shard->id < host->total_shards && handed_over < hand_overs_max) {
+        /* The next leader of a group with a surplus replica would wait for a move anew. */
+        if (shard->id < host->total_shards && handed_over < hand_overs_max &&
+            now.count <= placements_factor(host->config, shard->id)) {
             handed_over += hand_over(shard, &now, stores);
         }
     }

@@ -225,8 +225,9 @@ static void answer(const struct request *get, enum nk_err err, const struct kv_v
         return;
     }
     if (err != NK_OK) {
-        refuse(get, NK_QUARANTINED, SHARD_QUARANTINED_TEXT);
+        struct caller caller = get->caller;
         shard_quarantine(shard, err, "reading", lsm_last_fault(shard->db));
+        shard_refuse_damaged(shard, caller); /* another replica may have the value */
         return;
     }
     if (value->expire_at_ms == 0) {
