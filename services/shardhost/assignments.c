@@ -409,6 +409,8 @@ static void take_answer(struct host *host, struct use *use,
         ask(host, use, true);
     } else if (err == NK_OK) {
         use->known = !use->reads || read_answer(&host->assignments->arena, reply, &use->first);
+    } else if (err == NK_NO_SPACE) {
+        refuse(host, use, err, reply->message);
     }
 }
 

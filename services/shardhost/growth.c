@@ -95,7 +95,7 @@ static bool is_growing(const struct host *host, const struct placement_plan *now
 {
     for (size_t i = 0; i < now->count; i++) {
         uint64_t store = now->replicas[i].store;
-        if (!now->replicas[i].voter && !now->replicas[i].caught_up &&
+        if (!now->replicas[i].voter && !now->replicas[i].caught_up && !now->replicas[i].lost &&
             load_of(stores, store) != NULL && has_room(host, store)) {
             return true;
         }
@@ -312,7 +312,8 @@ void growth_tick(struct host *host)
         count_leaders(host, stores);
     }
     bool busy = stores->count > 0 && look(host, stores, spreads);
-    if (!busy && spreads) {
+    bool awaits_room = stores->with_room_count < stores->count; /* gossip does not tell of it */
+    if (!busy && spreads && !awaits_room) {
         growth->settled_generation = generation;
     }
     if (growth->stepped_us != 0 && now_us < growth->stepped_us + LOOK_US) {

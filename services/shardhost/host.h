@@ -14,6 +14,7 @@
 #include "services/shardhost/peers.h"
 #include "services/shardhost/pending.h"
 #include "services/shardhost/readiness.h"
+#include "services/shardhost/scrub.h"
 #include "services/shardhost/replica_ids.h"
 
 struct host {
@@ -78,6 +79,7 @@ struct host {
     uint64_t worse_since_us;  /* than another host; 0: it is not */
     uint64_t leaderships_due_us;
     struct readiness readiness;
+    struct scrub scrub;
     bool marked;               /* lost_data.c: the file `replicated` exists */
     bool marking;              /* likewise; a worker creates or removes it */
     bool lost_data_checked;    /* lost_data.c */

@@ -80,6 +80,9 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_counter(registry, "shardhost_snapshot_sent_bytes_total",
                         "Bytes of snapshots that other shardhosts have pulled from this one.",
                         &metrics->served_bytes);
+    nk_registry_counter(registry, "shardhost_scrubbed_bytes_total",
+                        "Bytes of tables that were read only to find damage.",
+                        &metrics->scrubbed_bytes);
     nk_registry_counter(registry, "shardhost_log_sent_bytes_total",
                         "Bytes of entries that were read from the log for replicas that had been "
                         "away.",

@@ -22,6 +22,7 @@ struct metrics {
     struct nk_gauge missing_peers;
     struct nk_counter pulled_bytes;
     struct nk_counter served_bytes; /* the same, of checkpoints that are here */
+    struct nk_counter scrubbed_bytes;
     struct nk_counter fed_bytes;
     struct nk_counter feed_read_bytes;
     struct nk_counter installed_checkpoints;

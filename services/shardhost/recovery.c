@@ -426,7 +426,9 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
  * the oldest segment.  That is damage of the log, unless the replica is known to be alone. */
 static bool needs_new_store(const struct host *host, uint32_t id, const struct recovered *recovered)
 {
-    bool members_known = raftlog_configuration(host->log, id, UINT64_MAX).size > 0;
+    const struct replay *replay = &recovered->replay;
+    bool has_gap = replay->missing != 0 && !replay_tables_behind(replay); /* it may hide changes */
+    bool members_known = !has_gap && raftlog_configuration(host->log, id, UINT64_MAX).size > 0;
     return recovered->fault.err != NK_IO && lost_data_has_copies(host) &&
            (!members_known || replicas_elsewhere(host, id)) &&
            !NK_BUG_INJECTED(incomplete_log_kept);

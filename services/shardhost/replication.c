@@ -130,7 +130,8 @@ static void take_message(struct host *host, const struct peers_event *event)
                                                 message->first_configuration, &shard) != NK_OK) {
         return; /* the next stream or campaign tries again */
     }
-    bool exists = shard != NULL && shard->replica == message->to;
+    /* One that could not be opened does not know its id, and may be whole at the next start. */
+    bool exists = shard != NULL && (shard->replica == message->to || shard->replica == 0);
     struct raft_message reply;
     if (exists && shard_takes_part(shard)) {
         struct raft_event received = {.type = RAFT_EVENT_MESSAGE, .u.message = message};

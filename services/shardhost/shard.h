@@ -86,7 +86,7 @@ struct shard {
     struct nk_list awaiting_read_point; /* gets */
     struct nk_list awaiting_tables;     /* a read worker reads tables for them */
 
-    size_t reads;   /* of tables under way (table_read.c) */
+    size_t reads;   /* of tables under way (table_read.c, scrub.c) */
     size_t works;   /* flushes and compactions under way */
     bool tree_full; /* the last one found no room on the disk */
     bool paused;    /* it lacked space, files or memory: none begins until the next retry */

@@ -113,6 +113,7 @@ static uint64_t role_tick(void *ctx)
     run_snapshots(host);
     feeds_run(host);
     tree_work_begin(host);
+    scrub_tick(host);
     replication_flush(host);
     check_stop(shardhost, now_us);
     next_us = nk_min_u64(next_us, replies_flush(host->replies, now_us));

@@ -90,7 +90,9 @@ static enum nk_err refusal(const struct request *write, const char **out_message
         *out_message = "NOT_LEADER";
         return NK_NOT_LEADER;
     }
-    bool is_put = write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT;
+    /* A first use is recorded like a delete: gets and deletes need the record, too. */
+    bool is_put = write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT &&
+                  write->shard->id != host->total_shards;
     enum nk_err err = disk_quorum_refusal(write->shard, is_put, out_message);
     if (err == NK_OK) {
         err = group_commit_refusal(host->commit, out_message);

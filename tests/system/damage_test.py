@@ -73,6 +73,18 @@ class ThreeNodes(members.Cluster):
                 with self.subTest(pattern=pattern, do=do.__name__):
                     self.damage(pattern, do)
 
+    def test_a_damaged_table_that_no_request_reads_is_replaced(self):
+        node = self.nodes[2]
+        harness.wait_for(lambda: node.metric("lsm_sstable_count") > 0, "a table")
+        self.assertEqual(node.stop(), 0)
+        for table in self.files(node, "lsm/shard-*/*.sst"):
+            self.flip(table)
+        node.start(wait=False)
+        harness.wait_for(lambda: "checking its tables" in node.log_path.read_text("utf-8"),
+                         "the damage to be found")
+        harness.wait_for(lambda: node.metric("shardhost_snapshots_installed_total") > 0, "a repair")
+        self.expect_values(node)
+
     def test_the_log_is_damaged_or_gone(self):
         for do in (self.flip, os.unlink, lambda path: shutil.rmtree(path.parent)):
             with self.subTest(do=do.__name__):

@@ -219,6 +219,15 @@ class FullDisks(unittest.TestCase):
             (self.nodes[number].data_dir / "other").unlink()
         harness.wait_for(lambda: self.call("PUT", "k0").status == 200, "room for a put")
 
+    def test_shards_that_were_never_used_answer_like_others(self):
+        for node in self.nodes[1:]:
+            self.fill(node)
+        harness.wait_for(lambda: b"no room on n" in self.call("PUT", "k0").body,
+                         "the node with room to refuse")
+        for i in range(1, 20):
+            self.assertEqual(self.call("GET", f"k{i}").status, 404)
+            self.assertEqual(self.call("DELETE", f"k{i}").status, 200)
+
 
 if __name__ == "__main__":
     partition_test.main_in_own_network()

@@ -165,19 +165,35 @@ static enum nk_err check_table(struct lsm_db *db, const struct lsm_table_meta *m
     return err;
 }
 
-enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint, const char *file)
+/* The table with the highest number that is not above `number`; NULL: there is none. */
+static const struct lsm_table_meta *find_table(const struct lsm_version *version, uint64_t number)
 {
-    uint64_t number;
-    if (!lsm_table_name_parse(file, &number)) {
-        return NK_OK;
-    }
+    const struct lsm_table_meta *found = NULL;
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        const struct lsm_level *level = &checkpoint->version->levels[i];
-        for (size_t t = 0; t < level->count; t++) {
-            if (lsm_table_meta(level->tables[t])->number == number) {
-                return check_table(checkpoint->db, lsm_table_meta(level->tables[t]));
+        for (size_t t = 0; t < version->levels[i].count; t++) {
+            const struct lsm_table_meta *meta = lsm_table_meta(version->levels[i].tables[t]);
+            if (meta->number <= number && (found == NULL || meta->number > found->number)) {
+                found = meta;
             }
         }
     }
-    return NK_OK;
+    return found;
+}
+
+enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint, const char *file)
+{
+    uint64_t number;
+    const struct lsm_table_meta *meta =
+        lsm_table_name_parse(file, &number) ? find_table(checkpoint->version, number) : NULL;
+    return meta != NULL && meta->number == number ? check_table(checkpoint->db, meta) : NK_OK;
+}
+
+enum nk_err lsm_checkpoint_check_next(const struct lsm_checkpoint *checkpoint, uint64_t *number,
+                                      uint64_t *out_bytes)
+{
+    const struct lsm_table_meta *meta =
+        find_table(checkpoint->version, *number != 0 ? *number - 1 : UINT64_MAX);
+    *number = meta != NULL ? meta->number : 0;
+    *out_bytes = meta != NULL ? meta->size_bytes : 0;
+    return meta != NULL ? check_table(checkpoint->db, meta) : NK_OK;
 }

@@ -348,6 +348,12 @@ NK_MUST_CHECK enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *check
 NK_MUST_CHECK enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint,
                                                const char *file);
 
+/* The same for all tables, one a call, from the newest to the oldest.  *number is the place: 0 at
+ * the beginning, and again after the last one.  It stays valid for later checkpoints of the
+ * database.  *out_bytes is the size of the table. */
+NK_MUST_CHECK enum nk_err lsm_checkpoint_check_next(const struct lsm_checkpoint *checkpoint,
+                                                    uint64_t *number, uint64_t *out_bytes);
+
 /* ---- Copies of checkpoints ----
  *
  * A copy gets the files of a checkpoint of another host, one after the other: first the manifest,
