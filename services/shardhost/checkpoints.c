@@ -12,7 +12,6 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
-#include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 
@@ -153,7 +152,7 @@ static void piece_run(struct nk_job *job)
     piece->err = lsm_checkpoint_read(checkpoint->tables, piece->file, piece->offset,
                                      (size_t)host->config->raft.snapshot_chunk_bytes, &piece->data,
                                      &piece->size);
-    if ((piece->came_damaged || piece->err != NK_OK) && !NK_BUG_INJECTED(damaged_table_served)) {
+    if (piece->came_damaged || piece->err != NK_OK) {
         piece->check_err = lsm_checkpoint_check(checkpoint->tables, piece->file);
     }
 }

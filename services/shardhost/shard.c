@@ -441,7 +441,7 @@ static uint32_t lost_members(const struct shard *shard)
     uint32_t lost = 0;
     for (size_t i = 0; i < members->count; i++) {
         const struct raft_member *member = &members->members[i];
-        bool gone = raft_is_gone(shard->raft, member->id) && !NK_BUG_INJECTED(gone_member_kept);
+        bool gone = raft_is_gone(shard->raft, member->id);
         lost |= (uint32_t)(gone || peer_addresses_lost(shard->host, member->store) ||
                            peer_addresses_unknown(shard->host, member->store))
                 << i;

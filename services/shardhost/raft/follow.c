@@ -120,7 +120,7 @@ static void take_entries(struct raft_node *node, const struct raft_message *appe
 /* Of a damaged replica. */
 static raft_index checkpoint_min(const struct raft_node *node)
 {
-    return NK_BUG_INJECTED(old_checkpoint_installed) ? 0 : nk_max_u64(node->log.base, node->tables);
+    return nk_max_u64(node->log.base, node->tables);
 }
 
 static struct raft_message *reply_to_leader(struct raft_node *node)

@@ -11,6 +11,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
 /* An empty log keeps at most this many slots, so that an idle group costs little. */
@@ -188,7 +189,7 @@ bool raft_log_install(struct raft_log *log, raft_index index, raft_term term)
 {
     NK_ASSERT(index >= log->base);
     bool continues = index <= raft_log_last(log) && raft_log_term(log, index) == term;
-    if (!continues) {
+    if (!continues || NK_BUG_INJECTED(old_checkpoint_installed)) {
         raft_log_deinit(log);
         raft_log_init(log, index, term);
         return false;

@@ -392,6 +392,42 @@ Test(shardhost_replication, tables_that_are_damaged_at_the_start_come_back_from_
     trio_close(&trio);
 }
 
+Test(shardhost_replication, a_leader_whose_table_arrives_damaged_finds_the_damage_in_its_own)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 1000); /* the first scrub is over */
+    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    const struct host *leader = trio.hosts[0].role;
+    const struct host *follower = trio.hosts[2].role;
+    lsm_request_flush(leader->by_id[HOSTING_SHARD]->db);
+    trio_run(&trio, 200);
+    damage(&trio, 0, "lsm/shard-3/0000000001.sst");
+    struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
+    shard_quarantine(follower->by_id[HOSTING_SHARD], NK_CORRUPT, "reading", &fault);
+    trio_run(&trio, 6000);
+    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
+    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
+/* As if all its records had been in the oldest segment, and that was gone. */
+Test(shardhost_replication, a_member_that_its_host_has_forgotten_is_replaced)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    trio_run(&trio, 1000);
+    raftlog_forget(((struct host *)trio.hosts[2].role)->log, HOSTING_SHARD);
+    trio_run(&trio, 10);
+    trio_kill(&trio, 2);
+    trio_start(&trio, 2);
+    cr_assert_null(((struct host *)trio.hosts[2].role)->by_id[HOSTING_SHARD]);
+    trio_run(&trio, 5000);
+    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
 static void remove_tables(const struct fake_env *fake)
 {
     struct nk_buf names = {0};
