@@ -2,6 +2,10 @@
 #
 #   docker build -f deploy/docker/Dockerfile --target server -t norikv-server .
 #
+# Two labels say where an image comes from:
+#
+#   --build-arg SOURCE=URL_OF_THE_REPOSITORY --build-arg REVISION="$(git rev-parse HEAD)"
+#
 # All have the same layers and differ in the program that they start.  There is no shell in them,
 # only the programs and the libraries that they are linked with.
 
@@ -19,10 +23,12 @@ RUN deploy/docker/collect /programs /files
 FROM scratch AS node
 ARG VERSION=0.2.0
 ARG REVISION=unknown
+ARG SOURCE=unknown
 LABEL org.opencontainers.image.title="NoriKV" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="$VERSION" \
-      org.opencontainers.image.revision="$REVISION"
+      org.opencontainers.image.revision="$REVISION" \
+      org.opencontainers.image.source="$SOURCE"
 COPY --from=files /files /
 ENV PATH=/usr/bin NORIKV_DATA_DIR=/var/lib/norikv
 USER 10001:10001

@@ -1,12 +1,12 @@
 """What the files below deploy/ say about the programs is so: settings, versions, ports, times."""
 
 import os
-import pathlib
 import re
 import subprocess
 import unittest
 
 import harness
+import manifests
 
 DEPLOY = harness.SOURCE / "deploy"
 SETTING = r"\b(NORIKV_[A-Z0-9_]+)(?:=|: )\"?([^\s\",}]+)"
@@ -48,9 +48,9 @@ class Files(unittest.TestCase):
     def test_images_carry_the_version_of_the_programs(self):
         version = self.version()
         self.assertIn(f"ARG VERSION={version}\n", read("docker/Dockerfile")["docker/Dockerfile"])
-        for name, text in self.kubernetes.items():
-            if "/overlays/" in name:
-                self.assertIn(f"newTag: {version}", text, name)
+        tags = [tag for text in self.kubernetes.values()
+                for tag in re.findall(r"newTag: ([\w.-]+)", text)]
+        self.assertEqual(tags, [version], "the image is named in one place")
 
     def test_pods_have_time_for_an_ordered_stop(self):
         base = self.kubernetes["kubernetes/base/kustomization.yaml"]
@@ -68,16 +68,46 @@ class Files(unittest.TestCase):
             self.assertIn(f"{{name: bus, containerPort: {port}}}",
                           self.kubernetes[f"kubernetes/base/{role}.yaml"])
 
-    def test_overlays_build(self):
-        if subprocess.run(["sh", "-c", "command -v kubectl"], capture_output=True,
-                          check=False).returncode != 0:
-            self.skipTest("kubectl is not installed")
-        for overlay in (DEPLOY / "kubernetes/overlays").iterdir():
-            run = subprocess.run(["kubectl", "kustomize", pathlib.Path(overlay)], text=True,
-                                 capture_output=True, check=False)
-            self.assertEqual(run.returncode, 0, run.stderr)
-            self.assertEqual(set(re.findall(r"image: (\S+)", run.stdout)),
-                             {f"registry.example/norikv-server:{self.version()}"})
+
+class Overlays(unittest.TestCase):
+    names = sorted(path.name for path in manifests.OVERLAYS.iterdir())
+
+    def test_all_objects_fit_their_schemas(self):
+        objects = [each for name in self.names for each in manifests.build(name)]
+        self.assertEqual(manifests.schema_mistakes(objects), [])
+        print(f"{len(objects)} objects of {len(self.names)} overlays fit their schemas")
+
+    def test_the_schemas_refuse_a_wrong_type_and_a_misspelled_field(self):
+        first, second = manifests.build("small", "StatefulSet")
+        first["spec"]["replicas"] = "three"
+        second["spec"]["template"]["spec"]["containers"][0]["livenessProbe"]["period"] = 1
+        wrong_type, misspelled = manifests.schema_mistakes([first, second])
+        self.assertIn("replicas must be integer", wrong_type)
+        self.assertIn("livenessProbe/period is unknown", misspelled)
+
+    def test_all_pods_have_the_one_image(self):
+        for name in self.names:
+            images = {container["image"]
+                      for each in manifests.build(name, "StatefulSet", "Deployment")
+                      for container in each["spec"]["template"]["spec"]["containers"]}
+            self.assertEqual(images, {f"registry.example/norikv-server:{Files.version()}"})
+
+    def test_no_port_is_open_to_all_sources(self):
+        for name in self.names:
+            for policy in manifests.build(name, "NetworkPolicy"):
+                for rule in policy["spec"]["ingress"]:
+                    self.assertTrue(rule.get("from"), policy)
+
+    def test_the_monitor_selects_each_pod_once(self):
+        monitor, = manifests.build("production", "ServiceMonitor")
+        service, = (each for each in manifests.build("production", "Service") if manifests.selects(
+            monitor["spec"]["selector"]["matchLabels"], each["metadata"]["labels"]))
+        self.assertEqual(service["metadata"]["labels"][monitor["spec"]["jobLabel"]], "norikv")
+        self.assertEqual([each["port"] for each in monitor["spec"]["endpoints"]],
+                         [each["name"] for each in service["spec"]["ports"]])
+        for each in manifests.build("production", "StatefulSet", "Deployment"):
+            self.assertTrue(manifests.selects(service["spec"]["selector"],
+                                              each["spec"]["template"]["metadata"]["labels"]))
 
 
 if __name__ == "__main__":

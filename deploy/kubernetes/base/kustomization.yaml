@@ -1,7 +1,9 @@
-# A cluster of three nodes, a pod for each role.  Use it through an overlay, which names the image.
+# A cluster of three nodes, a pod for each role.  Use it through an overlay.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [gossip.yaml, shardhost.yaml, gateway.yaml, admin.yaml, network.yaml]
+# The image of all pods.  Write here where you have pushed it.
+images: [{name: norikv-server, newName: registry.example/norikv-server, newTag: 0.2.0}]
 labels:
   - pairs: {app.kubernetes.io/name: norikv}
     includeSelectors: true
@@ -12,7 +14,7 @@ configMapGenerator:
       - NORIKV_CLUSTER_SEED_NODES=norikv-gossip:7447
       # How many shardhosts found the cluster together.  It keeps this value when more are added.
       - NORIKV_CLUSTER_BOOTSTRAP_EXPECT=3
-      - NORIKV_BUS_PORT=7500 # gossip; shardhosts have 7501: network.yaml
+      - NORIKV_BUS_PORT=7500 # gossip; shardhosts have 7501
       # Ready ends at once, service after this: balancers need the time to notice.
       - NORIKV_SERVER_STOP_DELAY_MS=10000
       # New gateways get their part of the clients within minutes.

@@ -1,4 +1,5 @@
-# The ports between processes are open to whoever reaches them: only pods of the cluster may.
+# The ports between processes have no authentication, so only pods of NoriKV may reach them.
+# Policies do not apply to the probes of the kubelet.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: norikv}
@@ -7,7 +8,6 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from: [{podSelector: {matchLabels: {app.kubernetes.io/name: norikv}}}]
-    - ports: [{port: http}] # metrics
 ---
 # There is no access control yet: name here who may read and write.
 apiVersion: networking.k8s.io/v1
@@ -18,4 +18,4 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from: [{podSelector: {}}] # all pods of this namespace
-      ports: [{port: grpc}]
+      ports: [{port: grpc}, {port: http}]

@@ -1,4 +1,4 @@
-# For clusters with the Prometheus operator, which defines these kinds.
+# For clusters with the Prometheus operator, which defines the kind ServiceMonitor.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
-resources: [podmonitor.yaml]
+resources: [servicemonitor.yaml, network.yaml]

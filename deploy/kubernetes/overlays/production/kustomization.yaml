@@ -3,10 +3,9 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base]
 components: [../../components/monitoring]
-images: [{name: norikv-server, newName: registry.example/norikv-server, newTag: 0.2.0}]
 replicas: [{name: norikv-gateway, count: 3}]
 patches:
-  - target: {kind: StatefulSet, name: norikv-(shardhost|gossip)}
+  - target: {kind: StatefulSet, name: norikv-gossip}
     patch: |
       - op: replace
         path: /spec/template/spec/topologySpreadConstraints/0/whenUnsatisfiable
@@ -16,3 +15,12 @@ patches:
       - op: replace
         path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage
         value: 200Gi
+      - op: replace
+        path: /spec/template/spec/affinity/podAntiAffinity
+        value:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: norikv
+                  app.kubernetes.io/component: shardhost

@@ -2,7 +2,6 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../../base]
-images: [{name: norikv-server, newName: registry.example/norikv-server, newTag: 0.2.0}]
 configMapGenerator:
   - name: norikv
     behavior: merge

@@ -1,0 +1,30 @@
+# All processes, also those that are not ready: their metrics say why.
+apiVersion: v1
+kind: Service
+metadata:
+  name: norikv-metrics
+  labels: {app.kubernetes.io/name: norikv, app.kubernetes.io/component: metrics}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: norikv}
+  ports:
+    - {name: http, port: 8080, targetPort: http}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: norikv
+  labels: {app.kubernetes.io/name: norikv}
+spec:
+  selector: {matchLabels: {app.kubernetes.io/name: norikv, app.kubernetes.io/component: metrics}}
+  jobLabel: app.kubernetes.io/name # job="norikv", as in the alert rules
+  endpoints:
+    - port: http
+      path: /metrics
+      honorLabels: true # node_id and role mean the same on both sides
+      relabelings:
+        - sourceLabels: [__meta_kubernetes_pod_name]
+          targetLabel: node_id
+        - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]
+          targetLabel: role

@@ -1,0 +1,72 @@
+"""The objects that kustomize makes of deploy/kubernetes, and their check against the schemas."""
+
+import functools
+import hashlib
+import json
+import os
+import pathlib
+import shutil
+import subprocess
+import tempfile
+import unittest
+
+import yaml
+
+import harness
+
+OVERLAYS = harness.SOURCE / "deploy/kubernetes/overlays"
+SCHEMA = pathlib.Path(__file__).parent / "schema"
+
+
+def _skip(reason):
+    print(f"skipped: {reason}", flush=True)
+    raise unittest.SkipTest(reason)
+
+
+def has_kustomize():
+    """An old kubectl, such as that of Debian 12, has one that cannot read our files."""
+    return shutil.which("kubectl") is not None and "kustomizeVersion" in subprocess.run(
+        ["kubectl", "version", "--client", "--output=json"], capture_output=True, text=True,
+        check=False).stdout
+
+
+@functools.cache
+def _text_of(overlay):
+    if not has_kustomize():
+        _skip("no kubectl 1.27 or newer")
+    return subprocess.check_output(["kubectl", "kustomize", OVERLAYS / overlay], text=True)
+
+
+def build(overlay, *kinds):
+    """Its objects of these kinds; without kinds, all."""
+    return [each for each in yaml.safe_load_all(_text_of(overlay))
+            if not kinds or each["kind"] in kinds]
+
+
+def selects(selector, labels):
+    return selector.items() <= labels.items()
+
+
+def _validators():
+    """Installs the packages of schema/package-lock.json below the build, once."""
+    if not (shutil.which("npm") and shutil.which("node")):
+        _skip("no npm, so no schemas of Kubernetes")
+    locked = hashlib.sha256((SCHEMA / "package-lock.json").read_bytes()).hexdigest()
+    target = harness.BUILD / "tests/system" / f"schemas-{locked[:16]}"
+    if not (target / "node_modules").exists():
+        target.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=target) as fresh:
+            shutil.copytree(SCHEMA, fresh, dirs_exist_ok=True)
+            run = subprocess.run(["npm", "ci", "--ignore-scripts", "--no-audit", "--prefer-offline",
+                                  "--fetch-retries=0", "--fetch-timeout=60000"],
+                                 cwd=fresh, capture_output=True, text=True, check=False)
+            if run.returncode != 0:
+                _skip(f"npm cannot install the schemas of Kubernetes: {run.stderr}")
+            os.rename(f"{fresh}/node_modules", target / "node_modules")
+    return target / "node_modules"
+
+
+def schema_mistakes(objects):
+    return subprocess.check_output(
+        ["node", SCHEMA / "check.cjs"], input=json.dumps(objects), text=True,
+        env={**os.environ, "NODE_PATH": str(_validators())}).splitlines()
