@@ -6,6 +6,7 @@ call fail.  Then the same from a network that reaches only a TCP balancer in fro
     NK_CALLERS       how many calls at once (default 4)"""
 
 import contextlib
+import itertools
 import json
 import os
 import random
@@ -63,8 +64,9 @@ def shard_of(key, total):
 
 
 class LeaderAwareClient:
-    def __init__(self, seeds):
+    def __init__(self, seeds, total_shards=TOTAL_SHARDS):
         self.seeds = seeds
+        self.total_shards = total_shards
         self.leaders = {}  # shard -> address
         self.links = {}
         self.lock = threading.Lock()
@@ -87,23 +89,27 @@ class LeaderAwareClient:
                     addresses = {node.id: node.addr for node in view.nodes}
                     self.leaders = {shard.id: addresses[replica.node_id] for shard in view.shards
                                     for replica in shard.replicas if replica.leader}
-                    if len(addresses) == 3 and len(self.leaders) == TOTAL_SHARDS:
+                    if len(addresses) == 3 and len(self.leaders) == self.total_shards:
                         self.counts["whole_views"] += 1
                         self.follows.set()
             except grpc.RpcError:
                 time.sleep(0.05)
 
     def put(self, key, value, tag):
+        return self.call("put", key, value=value, idempotency_key=tag)
+
+    def call(self, method, key, **fields):
+        """The answer; None if the call failed."""
         self.counts["calls"] += 1
         hint = None
+        seeds = itertools.cycle(random.sample(self.seeds, len(self.seeds)))  # one may be down
         for attempt in range(ATTEMPTS):
-            leader = self.leaders.get(shard_of(key, TOTAL_SHARDS))
+            leader = self.leaders.get(shard_of(key, self.total_shards))
             self.counts["attempts"] += 1
             self.counts["to_leaders"] += leader is not None
             try:
-                self.link(hint or (leader if attempt < 2 else None) or random.choice(self.seeds)) \
-                    .put(key=key, value=value, idempotency_key=tag, timeout=5)
-                return
+                address = hint or (leader if attempt < 2 else None) or next(seeds)
+                return getattr(self.link(address), method)(key=key, timeout=5, **fields)
             except grpc.RpcError as error:
                 hint = dict(error.trailing_metadata() or ()).get("leader-hint")
                 reason = f"{error.code().name}: {error.details()}"
@@ -112,6 +118,7 @@ class LeaderAwareClient:
                 time.sleep(0.1 * 2 ** attempt)
         self.counts["failed"] += 1
         self.counts["reason"] = reason
+        return None
 
 
 def work(seeds):

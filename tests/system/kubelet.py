@@ -1,0 +1,209 @@
+"""The parts of Kubernetes that `podman kube play` lacks, for kubernetes_test.py.
+
+    kubelet       fills in the fields of the pod in its environment, runs its probes, and stops it
+    controllers   make pods of the templates of StatefulSets and Deployments, and replace them
+    Services      a headless one is a name of its pods in podman's DNS; the other one is an address
+                  that iptables translates to a ready pod, as kube-proxy does
+
+No container is started again.  Where a kubelet would do so, the test fails."""
+
+import copy
+import itertools
+import json
+import pathlib
+import re
+import threading
+
+import harness
+import manifests
+import podman
+
+NAMESPACE = "test"
+NETWORK = "pods"
+SUBNET = "10.244.0"
+SERVICE_ADDRESS = "10.96.0.10"
+
+
+class Pod:
+    def __init__(self, cluster, workload, name):
+        self.cluster, self.name = cluster, name
+        self.address = f"{SUBNET}.{next(cluster.addresses)}"  # each one is new
+        template = copy.deepcopy(workload["spec"]["template"])
+        self.labels, self.spec = template["metadata"]["labels"], template["spec"]
+        self.container, = self.spec["containers"]
+        self.role = self.container["name"]
+        self.container_name = f"{name}-{self.role}"
+        self.declared_ports = self.container.pop("ports")  # podman would publish them on the host
+        self.ports = {port["name"]: port["containerPort"] for port in self.declared_ports}
+        # Podman would run curl in the container for these.
+        self.readiness = self.container.pop("readinessProbe")
+        self.liveness = self.container.pop("livenessProbe")
+        self.ready = False
+        self.terminating = threading.Event()
+        self._fill_environment()
+        self._name_volumes(workload["spec"].get("volumeClaimTemplates", ()))
+        self._play()
+        self.probers = [threading.Thread(target=probe, daemon=True)
+                        for probe in (self._probe_readiness, self._probe_liveness)]
+        cluster.pods[name] = self
+        for thread in self.probers:
+            thread.start()
+
+    def _fill_environment(self):
+        fields = {"metadata.name": self.name, "metadata.namespace": NAMESPACE,
+                  "status.podIP": self.address}
+        known = {}
+        for entry in self.container["env"]:
+            if "valueFrom" in entry:
+                entry["value"] = fields[entry.pop("valueFrom")["fieldRef"]["fieldPath"]]
+            entry["value"] = re.sub(r"\$\((\w+)\)", lambda match: known[match[1]], entry["value"])
+            known[entry["name"]] = entry["value"]
+
+    def _name_volumes(self, claim_templates):
+        """Podman 4.3 gives all pods the same emptyDir, so each pod gets a new claim for it."""
+        volumes = self.spec.setdefault("volumes", [])
+        for volume in volumes:
+            if volume.pop("emptyDir", None) is not None:
+                volume["persistentVolumeClaim"] = {"claimName": f"{volume['name']}-{self.address}"}
+        for name in (claim["metadata"]["name"] for claim in claim_templates):
+            volumes.append({"name": name,
+                            "persistentVolumeClaim": {"claimName": f"{name}-{self.name}"}})
+
+    def _play(self):
+        options = [f"ip={self.address}"] + [
+            f"alias={service['metadata']['name']}" for service in self.cluster.services
+            if service["spec"].get("publishNotReadyAddresses")
+            and manifests.selects(service["spec"]["selector"], self.labels)]
+        pod = {"apiVersion": "v1", "kind": "Pod", "spec": {**self.spec, "restartPolicy": "Never"},
+               "metadata": {"name": self.name, "labels": self.labels}}
+        with self.cluster.podman_lock:
+            podman.run("kube", "play", "--network", f"{NETWORK}:{','.join(options)}", "-",
+                       input=f"{json.dumps(self.cluster.config_map)}\n---\n{json.dumps(pod)}")
+        self.pid = podman.inspect(self.container_name)[0]["State"]["Pid"]
+
+    def get(self, port, path, timeout=harness.PATIENCE):
+        return podman.http_get(self.address, self.ports[port], path, timeout)
+
+    def _failures(self, probe):
+        """After each period: how often the probe has failed in a row."""
+        count = 0
+        while not self.terminating.wait(probe["periodSeconds"]):
+            status, _ = self.get(**probe["httpGet"], timeout=probe["timeoutSeconds"])
+            count = 0 if status == 200 else count + 1
+            yield count
+
+    def _probe_readiness(self):
+        for count in self._failures(self.readiness):
+            ready = count == 0 or (self.ready and count < self.readiness["failureThreshold"])
+            if ready != self.ready:
+                self.ready = ready
+                self.cluster.update_endpoints()
+
+    def _probe_liveness(self):
+        for count in self._failures(self.liveness):
+            self.cluster.liveness_results.append(count == 0)
+            if count == self.liveness["failureThreshold"]:
+                self.cluster.killed.append(self.name)
+
+    def wait_ready(self):
+        def ready():
+            assert pathlib.Path(f"/proc/{self.pid}").exists(), f"{self.name} has ended"
+            return self.ready
+        harness.wait_for(ready, f"{self.name} to be ready", 3 * harness.PATIENCE)
+        self.cluster.update_endpoints()
+
+    def end_probes(self):
+        self.terminating.set()
+        for thread in self.probers:
+            thread.join()
+
+    def delete(self):
+        """It must have run until now, and end with code 0 within its grace time."""
+        self.end_probes()
+        self.cluster.update_endpoints()
+        assert pathlib.Path(f"/proc/{self.pid}").exists(), f"{self.name} has ended"
+        podman.run("stop", "--time", str(self.spec["terminationGracePeriodSeconds"]),
+                   self.container_name)
+        ended, = podman.inspect(self.container_name)
+        assert ended["State"]["ExitCode"] == 0, f"{self.name}: {ended['State']}"
+        podman.keep_logs(ended)
+        with self.cluster.podman_lock:
+            podman.run("pod", "rm", "--force", self.name)
+        del self.cluster.pods[self.name]
+
+
+class Cluster:
+    def __init__(self, overlay):
+        self.config_map, = manifests.build(overlay, "ConfigMap")
+        self.services = manifests.build(overlay, "Service")
+        self.service, = (each for each in self.services if "clusterIP" not in each["spec"])
+        self.workloads = {each["spec"]["template"]["spec"]["containers"][0]["name"]: each
+                          for each in manifests.build(overlay, "StatefulSet", "Deployment")}
+        self.pods = {}
+        self.killed = []  # names of the pods that a kubelet would have killed
+        self.liveness_results = []
+        self.addresses, self.suffixes = itertools.count(2), itertools.count()
+        self.podman_lock = threading.Lock()  # one change of the network at a time
+        self.endpoints_lock = threading.Lock()
+        podman.run("network", "create", "--subnet", f"{SUBNET}.0/24", NETWORK)
+        podman.command("ip", "address", "add", SERVICE_ADDRESS, "dev", "lo")
+        podman.command("iptables", "-t", "nat", "-N", "SERVICE")
+        podman.command("iptables", "-t", "nat", "-A", "OUTPUT", "-d", SERVICE_ADDRESS,
+                       "-j", "SERVICE")
+
+    def close(self):
+        podman.at_once(Pod.end_probes, self.pods_of())
+        podman.remove_all()
+
+    def pods_of(self, role=None):
+        return [pod for _, pod in sorted(self.pods.copy().items()) if role in (None, pod.role)]
+
+    def pod_spec(self, role):
+        """The template.  A change holds for the pods that are made after it."""
+        return self.workloads[role]["spec"]["template"]["spec"]
+
+    def update_endpoints(self):
+        """New connections go to any ready pod.  Open connections stay."""
+        with self.endpoints_lock:
+            spec = self.service["spec"]
+            ready = [pod for pod in self.pods_of() if pod.ready and not pod.terminating.is_set()
+                     and manifests.selects(spec["selector"], pod.labels)]
+            rules = [f"-A SERVICE -p tcp --dport {port['port']} "
+                     f"-m statistic --mode random --probability {1 / (len(ready) - number)} "
+                     f"-j DNAT --to-destination {pod.address}:{pod.ports[port['targetPort']]}"
+                     for port in spec["ports"] for number, pod in enumerate(ready)]
+            podman.command("iptables-restore", "--wait", "--noflush",
+                           input="\n".join(["*nat", ":SERVICE - [0:0]", *rules, "COMMIT", ""]))
+
+    def create(self, role, ordinal=None):
+        workload = self.workloads[role]
+        suffix = ordinal if workload["kind"] == "StatefulSet" else \
+            f"5d8f7c9b64-{next(self.suffixes):05}"
+        return Pod(self, workload, f"{workload['metadata']['name']}-{suffix}")
+
+    def start(self):
+        """Gossip comes last: the name of the seed does not exist when the others start."""
+        for role in sorted(self.workloads, key=lambda role: role == "gossip"):
+            workload = self.workloads[role]
+            for ordinal in range(workload["spec"]["replicas"]):
+                pod = self.create(role, ordinal)
+                if workload["kind"] == "StatefulSet" and \
+                        workload["spec"].get("podManagementPolicy") != "Parallel":
+                    pod.wait_ready()
+        for pod in self.pods_of():
+            pod.wait_ready()
+
+    def roll(self, role):
+        """A StatefulSet stops a pod, starts it, and goes on when it is ready.  A Deployment of up
+        to three starts a new pod first, and does not wait for the end of the old one."""
+        if self.workloads[role]["kind"] == "StatefulSet":
+            for ordinal, old in reversed(list(enumerate(self.pods_of(role)))):
+                old.delete()
+                self.create(role, ordinal).wait_ready()
+            return
+
+        def replaced():
+            for old in self.pods_of(role):
+                self.create(role).wait_ready()
+                yield old
+        podman.at_once(Pod.delete, replaced())

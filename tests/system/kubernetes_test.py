@@ -1,0 +1,188 @@
+"""The pods of deploy/kubernetes, run by `podman kube play` with their own probes and limits;
+kubelet.py acts as Kubernetes.  Clients come through the Service and retry with idempotency keys.
+
+    NK_LONG      1: the acceptance run (podman.py)
+    NK_OVERLAY   which overlay (default production)"""
+
+import contextlib
+import json
+import os
+import pathlib
+import re
+import shutil
+import time
+
+import harness
+import kubelet
+import manifests
+import podman
+from leader_aware_test import LeaderAwareClient
+
+OVERLAY = os.environ.get("NK_OVERLAY", "production")
+SERVICE_NAME = f"norikv.{kubelet.NAMESPACE}.svc"
+
+
+def setUpModule():
+    if not manifests.has_kustomize():
+        podman.skip("no kubectl 1.27 or newer")
+    podman.set_up(["server"])
+
+
+class ClientInCluster(LeaderAwareClient):
+    """It can resolve the name of the Service."""
+
+    def link(self, address):
+        return super().link(address.replace(SERVICE_NAME, kubelet.SERVICE_ADDRESS))
+
+
+def cgroup_value(pod, *files):
+    """The first number in one of these files of its cgroup; versions 1 and 2 have other names."""
+    paths = [pathlib.Path(f"/proc/{pod.pid}/root/sys/fs/cgroup", file) for file in files]
+    return int(next(path for path in paths if path.exists()).read_text("utf-8").split()[0])
+
+
+def peak_mib(pod):
+    status = pathlib.Path(f"/proc/{pod.pid}/status").read_text("utf-8")
+    return int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
+
+
+class Pods(podman.Test):
+    def setUp(self):
+        self.cluster = kubelet.Cluster(OVERLAY)
+        self.addCleanup(self.cluster.close)
+        self.cluster.config_map["data"].update(podman.SETTINGS)
+        if not podman.LONG:
+            self.cluster.config_map["data"]["NORIKV_SERVER_STOP_DELAY_MS"] = "1000"
+        self.cluster.workloads["gateway"]["spec"]["replicas"] = 3
+        podman.run("tag", "norikv-server", self.template("gateway")["image"])
+        self.cluster.start()
+        self.acknowledged = []
+        self.client = ClientInCluster([f"{SERVICE_NAME}:7447"], podman.TOTAL_SHARDS)
+
+    def template(self, role):
+        return self.cluster.pod_spec(role)["containers"][0]
+
+    def test_no_request_fails_and_nothing_is_killed(self):
+        self.expect_as_declared()
+        with podman.Load(self, "rolling update of all pods"):
+            podman.at_once(self.cluster.roll, harness.ROLES)
+        self.assertEqual(set(self.client.leaders.values()), {f"{SERVICE_NAME}:7447"})
+        self.lose_a_volume()
+        self.hang_a_disk()
+        with self.nothing_killed("full load"):
+            self.full_load(podman.FAULT_SECONDS, value_bytes=256)
+            if podman.LONG:  # fills all buffers and caches
+                self.full_load(podman.FAULT_SECONDS, value_bytes=65536)
+        self.limit_processors()
+        self.expect_complete()
+
+    def expect_as_declared(self):
+        pods = self.cluster.pods_of()
+        self.expect_confined(*(pod.container_name for pod in pods))
+        for pod in pods:
+            limit = cgroup_value(pod, "memory.max", "memory/memory.limit_in_bytes")
+            self.assertEqual({"memory": f"{limit >> 20}Mi"}, pod.container["resources"]["limits"])
+            for port in pod.declared_ports:
+                sockets = podman.command(
+                    "nsenter", "--net", f"--target={pod.pid}", "ss", "--listening", "--no-header",
+                    f"--{port.get('protocol', 'TCP').lower()}", f"sport = {port['containerPort']}")
+                self.assertNotEqual(sockets.stdout, "", f"{pod.name}: {port}")
+            self.assertEqual(pod.get(**pod.liveness["httpGet"])[0], 200, pod.name)
+        for monitor in manifests.build(OVERLAY, "ServiceMonitor"):
+            endpoint, = monitor["spec"]["endpoints"]
+            for pod in pods:
+                self.assertIn("# TYPE ", pod.get(endpoint["port"], endpoint["path"])[1], pod.name)
+
+    def wait_healthy(self):
+        gateway = self.cluster.pods_of("gateway")[0].container_name
+        harness.wait_for(lambda: podman.run("exec", gateway, "norikvctl", "status",
+                                            check=False).returncode == 0, "a healthy cluster")
+
+    def lose_a_volume(self):
+        """The next pod is stopped as soon as the emptied one is ready.  So each quorum needs the
+        replicas that the emptied one has received."""
+        _, following, emptied = self.cluster.pods_of("shardhost")
+        with podman.Load(self, "a volume emptied, then the next pod stopped") as load:
+            emptied.delete()
+            podman.run("volume", "rm", f"data-{emptied.name}")
+            self.cluster.create("shardhost", 2).wait_ready()
+            following.delete()
+            load.wait_for_service()
+            with self.template_with_slow_disk():
+                self.cluster.create("shardhost", 1).wait_ready()
+            self.wait_healthy()
+
+    @contextlib.contextmanager
+    def template_with_slow_disk(self):
+        """A shardhost that is made meanwhile has slow_disk.c, which reads the file self.delay."""
+        directory = podman.STATE / "slow-disk"
+        directory.mkdir()
+        shutil.copy(harness.BUILD / "tests/system/libslow_disk.so", directory)
+        self.delay = directory / "delay"
+        self.delay.write_bytes(bytes(4))
+        podman.command("chmod", "-R", "a+rX", directory)
+        spec, container = self.cluster.pod_spec("shardhost"), self.template("shardhost")
+        spec["volumes"] = [{"name": "test", "hostPath": {"path": str(directory)}}]
+        container["volumeMounts"].append({"name": "test", "mountPath": "/test"})
+        container["env"] += [{"name": "LD_PRELOAD", "value": "/test/libslow_disk.so"},
+                             {"name": "NK_SLOW_DISK", "value": "/test/delay"}]
+        yield
+        del spec["volumes"], container["volumeMounts"][-1], container["env"][-2:]
+
+    def hang_a_disk(self):
+        """Service goes on.  A write that waits for this disk may get OVERLOADED, which the client
+        does not retry; illness_test.py judges what clients notice."""
+        ill = self.cluster.pods_of("shardhost")[1]
+        self.assertIn("/test/delay", pathlib.Path(f"/proc/{ill.pid}/maps").read_text("utf-8"))
+        what = f"a disk hangs for {podman.FAULT_SECONDS} s"
+        with self.nothing_killed(what), podman.Load(self, what, may_fail=True) as load, \
+                open(self.delay, "r+b") as delay:
+            os.pwrite(delay.fileno(), b"\xff" * 4, 0)
+            time.sleep(podman.FAULT_SECONDS)
+            load.wait_for_service()
+            self.assertEqual(ill.get(**ill.liveness["httpGet"])[0], 200)
+            os.pwrite(delay.fileno(), bytes(4), 0)
+
+    def limit_processors(self):
+        """All pods start again, so they also read their logs under the limit."""
+        podman.at_once(kubelet.Pod.delete, self.cluster.pods_of())
+        for role in harness.ROLES:
+            for resources in self.template(role)["resources"].values():
+                resources["cpu"] = "250m"
+        with self.nothing_killed("start and full load with a quarter of a processor"):
+            self.cluster.start()
+            for pod in self.cluster.pods_of():
+                self.assertEqual(cgroup_value(pod, "cpu.max", "cpu/cpu.cfs_quota_us"), 25000)
+            self.full_load(podman.FAULT_SECONDS, value_bytes=256)
+
+    def full_load(self, seconds, value_bytes):
+        """Callers without a pause and without retries.  Overload may refuse some of their calls."""
+        targets = [word for pod in self.cluster.pods_of("gateway")
+                   for word in ("--target", f"{pod.address}:{pod.ports['grpc']}")]
+        result = json.loads(podman.command(
+            harness.BUILD / "tests/bench/bench_load", *targets, "--connections", "6",
+            "--callers", "256" if podman.LONG else "32", "--put-percent", "70", "--keys", "20000",
+            "--value-bytes", str(value_bytes), "--warmup", "0", "--seconds", str(seconds),
+            check=False).stdout)
+        podman.report(f"{result['per_second']} requests/s of {value_bytes} bytes for {seconds} s, "
+                      f"p99 {result['p99_ms']:.0f} ms, errors by gRPC code: {result['errors']}")
+        self.assertGreater(result["requests"], 0)
+
+    @contextlib.contextmanager
+    def nothing_killed(self, what):
+        """Neither by a liveness probe nor for its memory.  The cluster is healthy afterwards."""
+        first = len(self.cluster.liveness_results)
+        yield
+        self.assertEqual(self.cluster.killed, [])
+        for each in podman.inspect(*(pod.container_name for pod in self.cluster.pods_of())):
+            self.assertTrue(each["State"]["Running"], f"{each['Name']}: {each['State']}")
+        self.wait_healthy()
+        probes = self.cluster.liveness_results[first:]
+        peaks = ", ".join(f"{role} {max(map(peak_mib, self.cluster.pods_of(role)))}"
+                          for role in harness.ROLES)
+        podman.report(f"{what}: nothing killed, {probes.count(False)} of {len(probes)} liveness "
+                      f"probes failed; peak MiB: {peaks}")
+
+
+if __name__ == "__main__":
+    podman.main()

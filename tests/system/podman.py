@@ -1,0 +1,286 @@
+"""What containers_test.py and kubernetes_test.py share: podman, images, checks of a container, and
+a load that remembers its writes.
+
+The images get the programs of this build; deploy/docker/Dockerfile makes the rest.  The test
+program runs in namespaces of its own, which are the host for its containers.  So it does not meet
+the containers of the user or of another test, and all processes, mounts and ports end with it.
+
+    NK_LONG   1: the acceptance run, with 1,024 shards and faults of a minute (default: 16 shards,
+              and seconds)"""
+
+import atexit
+import concurrent.futures
+import contextlib
+import http.client
+import itertools
+import json
+import os
+import pathlib
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+import unittest
+
+import harness
+
+LONG = os.environ.get("NK_LONG") == "1"
+TOTAL_SHARDS = 1024 if LONG else 16
+FAULT_SECONDS = 60 if LONG else 4
+# The acceptance run changes no setting.
+SETTINGS = {} if LONG else {"NORIKV_TOTAL_SHARDS": str(TOTAL_SHARDS)}
+DEPLOY = harness.SOURCE / "deploy"
+SOURCE_URL = "https://git.example/norikv"
+USER = 10001
+STATE = pathlib.Path("/run/test")  # in memory: podman syncs its database at each step
+
+# File locks keep our podman from the locks of the user's.  runc and cgroupfs work without systemd.
+CONTAINERS_CONF = """
+[containers]
+default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
+log_driver = "k8s-file"
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+lock_type = "file"
+runtime = "runc"
+tmp_dir = "{directory}/tmp"
+[network]
+network_backend = "netavark"
+network_config_dir = "{directory}/networks"
+"""
+STORAGE_CONF = """
+[storage]
+driver = "overlay"
+graphroot = "{directory}/images"
+runroot = "{directory}/run"
+"""
+
+
+def command(*words, check=True, **options):
+    result = subprocess.run(words, capture_output=True, text=True, check=False,
+                            timeout=4 * harness.PATIENCE, **options)
+    if check and result.returncode != 0:
+        raise AssertionError(f"{' '.join(map(str, words))}: {result.returncode}\n"
+                             f"{result.stdout}{result.stderr}")
+    return result
+
+
+def run(*words, **options):
+    return command("podman", *words, **options)
+
+
+def inspect(*containers):
+    return json.loads(run("container", "inspect", *containers).stdout)
+
+
+def http_get(address, port, path, timeout):
+    """(status, body); without an answer (None, the reason)."""
+    try:
+        with contextlib.closing(http.client.HTTPConnection(address, port, timeout=timeout)) as link:
+            link.request("GET", path)
+            answer = link.getresponse()
+            return answer.status, answer.read().decode()
+    except (OSError, http.client.HTTPException) as error:
+        return None, str(error)
+
+
+def at_once(function, items):
+    """function(item) for all items, each on a thread; the results."""
+    with concurrent.futures.ThreadPoolExecutor(16) as pool:
+        return list(pool.map(function, items))
+
+
+_began = time.monotonic()
+
+
+def report(text):
+    print(f"{time.monotonic() - _began:4.0f} s  {text}", flush=True)
+
+
+def skip(reason):
+    """ctest looks for these words."""
+    print(f"no containers here: {reason}", file=sys.stderr)
+    raise unittest.SkipTest(reason)
+
+
+def _deny_all_names(server):
+    """Podman's name server passes unknown names on.  The answer is NXDOMAIN (RFC 1035, 4.1.1)."""
+    while True:
+        query, sender = server.recvfrom(512)
+        server.sendto(query[:2] + b"\x81\x83" + query[4:], sender)
+
+
+def _make_host():
+    command("ip", "link", "set", "lo", "up")
+    # Podman's bridge changes its MAC address when containers come and go.  Without an announcement
+    # the other containers cannot reach the host or its name server for up to a minute.
+    command("sysctl", "net.ipv4.conf.all.arp_notify=1")
+    resolver = pathlib.Path("/etc/resolv.conf").resolve()
+    command("mount", "-t", "tmpfs", "run", "/run")  # podman has fixed paths there
+    shutil.rmtree(harness.own_work(), ignore_errors=True)  # of a run that had our number
+    volumes = harness.own_work() / "volumes"  # these are on a real disk
+    volumes.mkdir(parents=True)
+    command("mount", "--mkdir", "--bind", volumes, STATE / "images/volumes")
+    if resolver.is_relative_to("/run"):
+        resolver.parent.mkdir(parents=True, exist_ok=True)
+        resolver.touch()
+    (STATE / "resolv.conf").write_text("nameserver 127.0.0.1\n", encoding="utf-8")
+    command("mount", "--bind", STATE / "resolv.conf", resolver)
+    server = socket.socket(type=socket.SOCK_DGRAM)
+    server.bind(("127.0.0.1", 53))
+    threading.Thread(target=_deny_all_names, args=(server,), daemon=True).start()
+
+
+def set_up(targets, tools=()):
+    """Builds the images norikv-TARGET, or skips."""
+    missing = [name for name in ("podman", "runc", "catatonit", "iptables", *tools)
+               if shutil.which(name) is None]
+    if missing:
+        skip(f"no {', '.join(missing)}; deploy/install-deps containers installs what is missing")
+    if harness.SANITIZED:
+        skip("images have no sanitizers")
+    if "NK_OUTER_PID" not in os.environ:
+        skip("the test needs root, and the right to make namespaces")
+    _make_host()
+    for name, text in (("CONTAINERS_CONF", CONTAINERS_CONF),
+                       ("CONTAINERS_STORAGE_CONF", STORAGE_CONF)):
+        (STATE / name).write_text(text.format(directory=STATE), encoding="utf-8")
+        os.environ[name] = str(STATE / name)
+    os.environ["BUILDAH_FORMAT"] = "docker"  # the other one has no health checks
+    command("cmake", "--install", harness.BUILD, "--prefix", "/usr", "--strip",
+            env={**os.environ, "DESTDIR": str(STATE / "programs")})
+    command(DEPLOY / "docker/collect", STATE / "programs", STATE / "context/files")
+    probe = run("run", "--rm", "--rootfs", f"{STATE}/context/files:O",
+                "/usr/bin/norikv-server", "--version", check=False)
+    if probe.returncode != 0:
+        skip(f"podman cannot run containers: {probe.stderr.strip()}")
+    for target in targets:
+        run("build", "--build-context", f"files={STATE}/context", "--target", target,
+            "--build-arg", f"SOURCE={SOURCE_URL}", "--tag", f"norikv-{target}",
+            "--file", DEPLOY / "docker/Dockerfile", harness.SOURCE)
+
+
+def keep_logs(*containers):
+    """Copies their logs to the directory that stays after a failure."""
+    harness.own_work().mkdir(parents=True, exist_ok=True)
+    for each in containers:
+        log = pathlib.Path(each["HostConfig"]["LogConfig"]["Path"])
+        if log.exists() and not each["IsInfra"]:
+            with open(harness.own_work() / f"{each['Name']}.log", "ab") as kept:
+                kept.write(log.read_bytes())
+
+
+def remove_all():
+    try:
+        if containers := run("ps", "--all", "--quiet").stdout.split():
+            keep_logs(*inspect(*containers))
+    finally:
+        at_once(lambda pod: run("pod", "rm", "--force", "--time", "0", pod, check=False),
+                run("pod", "ps", "--quiet").stdout.split())
+        run("rm", "--force", "--all", "--time", "0", check=False)
+        run("volume", "rm", "--all", check=False)
+
+
+class Load:
+    """A context in which callers write new keys through a LeaderAwareClient, and read each one
+    back.  At its end no call has failed, unless calls `may_fail`."""
+
+    CALLERS = 8 if LONG else 3
+    PAUSE_SECONDS = 0.04  # bounds the number of keys, which are all read again
+    numbers = itertools.count()
+
+    def __init__(self, test, what, may_fail=False):
+        self.test, self.what, self.may_fail = test, what, may_fail
+        self.client = test.client
+        self.rounds = [0] * self.CALLERS
+        self.failed, self.wrong = [], []
+        self.slowest = 0
+        self.ending = threading.Event()
+        self.pool = concurrent.futures.ThreadPoolExecutor(self.CALLERS)
+        self.callers = []
+
+    def __enter__(self):
+        self.callers = [self.pool.submit(self._call, number) for number in range(self.CALLERS)]
+        try:
+            self.wait_for_service()
+            harness.wait_for(lambda: self.client.leaders, "a view with leaders")
+        except BaseException:
+            self.ending.set()
+            raise
+        return self
+
+    def _call(self, caller):
+        while not self.ending.wait(self.PAUSE_SECONDS):
+            key, began, answer = b"load-%d" % next(self.numbers), time.monotonic(), None
+            if self.client.put(key, key, key.decode()) is not None:
+                self.test.acknowledged.append(key)
+                answer = self.client.call("get", key)
+            self.slowest = max(self.slowest, time.monotonic() - began)
+            if answer is None:
+                self.failed.append(f"{time.strftime('%T')} {key}: {self.client.counts['reason']}")
+            elif answer.value != key:
+                self.wrong.append(key)
+            else:
+                self.rounds[caller] += 1
+
+    def wait_for_service(self):
+        """Each caller writes and reads five more keys."""
+        before = list(self.rounds)
+        harness.wait_for(lambda: all(now >= then + 5 for now, then in zip(self.rounds, before)),
+                         f"service: {self.what}")
+
+    def __exit__(self, error, *_):
+        try:
+            if error is None:
+                self.wait_for_service()
+        finally:
+            self.ending.set()
+            for caller in self.callers:
+                caller.result()
+            self.pool.shutdown()
+            report(f"{self.what}: {sum(self.rounds)} keys written and read, "
+                   f"{len(self.failed)} failed, slowest {self.slowest:.1f} s")
+            if self.failed:
+                report(f"  the first failure: {self.failed[0][:90]}")
+        self.test.assertEqual(self.wrong, [])
+        if not self.may_fail:
+            self.test.assertEqual(self.failed, [])
+
+
+class Test(unittest.TestCase):
+    client = None        # a LeaderAwareClient
+    acknowledged = None  # the keys that Load has written; the value of each is the key
+
+    def expect_complete(self):
+        def is_there(key):
+            answer = self.client.call("get", key)
+            self.assertIsNotNone(answer, f"{key}: {self.client.counts}")
+            self.assertEqual(answer.value, key)
+        at_once(is_there, self.acknowledged)
+        report(f"all {len(self.acknowledged)} acknowledged keys are there")
+
+    def expect_confined(self, *containers):
+        for each in inspect(*containers):
+            process = pathlib.Path(f"/proc/{each['State']['Pid']}")
+            status = (process / "status").read_text("utf-8")
+            for line in (rf"Uid:(\t{USER}){{4}}", rf"Gid:(\t{USER}){{4}}", r"CapBnd:\t0+",
+                         r"NoNewPrivs:\t1"):
+                self.assertRegex(status, f"(?m)^{line}$", each["Name"])
+            self.assertRegex((process / "mountinfo").read_text("utf-8"),
+                             r"(?m)^\S+ \S+ \S+ \S+ / ro\b", each["Name"])
+        report(f"user {USER}, read-only root, no capabilities: {len(containers)} container(s)")
+
+
+def main():
+    """harness.main, in namespaces of its own if that is allowed."""
+    inside = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child", "catatonit", "--")
+    if "NK_OUTER_PID" in os.environ:
+        harness.WORK /= f"podman-{os.environ['NK_OUTER_PID']}"  # our own pid is always 2
+        atexit.register(command, "rmdir", harness.WORK, check=False)
+    elif command(*inside, "true", check=False).returncode == 0:
+        os.execvpe("unshare", [*inside, sys.executable, "-B", *sys.argv],
+                   {**os.environ, "NK_OUTER_PID": str(os.getpid())})
+    harness.main()
