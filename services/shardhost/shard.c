@@ -520,10 +520,11 @@ static void update_status(struct shard *shard)
                !shard->apply_paused && !shard->installing &&
                    raft_committed(shard->raft, 1, &entry) > 0);
     bool leads = status.role == RAFT_ROLE_LEADER && shard->state == SHARD_RUNNING;
+    bool awaits_successor = shard->state == SHARD_DAMAGED; /* which has to support it (P7) */
     set_listed(&host->unconfirmed, &shard->unconfirmed,
-               status.role == RAFT_ROLE_LEADER &&
-                   (!status.established || (!nk_list_empty(&shard->awaiting_read_point) &&
-                                            !NK_BUG_INJECTED(waiting_reads_forgotten))));
+               status.role == RAFT_ROLE_LEADER && (!status.established || awaits_successor ||
+                                                   (!nk_list_empty(&shard->awaiting_read_point) &&
+                                                    !NK_BUG_INJECTED(waiting_reads_forgotten))));
     shard->transferring = status.transferring;
     shard->leader_store = status.leader_store;
     shard->may_lead = leads || raft_current_configuration(shard->raft)->count == 1 ||

@@ -2,9 +2,11 @@
 FIN, no RST.  The others go on; when the network is back, there is one view, and no acknowledged
 write is lost.  Clients reach every node all the time, and are told what it can do.
 
-`partition_test.py --rounds N` prints how long the first write after each cut took."""
+    NK_CUTS          so often a node is cut off that leads some of 1,024 shards, and it is printed how
+                     long the first writes to them took (default 0; the acceptance run is 50)"""
 
 import os
+import re
 import subprocess
 import sys
 import time
@@ -14,9 +16,11 @@ import grpc
 
 import clients
 import harness
+import leader_aware_test
 
 ADDRESS = "10.99.0.{}"
 ROUNDS = 2
+CUTS = int(os.environ.get("NK_CUTS", "0"))
 
 
 def ip(*words):
@@ -189,9 +193,41 @@ class Partition(unittest.TestCase):
         harness.wait_for(names_leader, "the leader to be named")
 
 
+@unittest.skipIf(CUTS == 0, "by hand: NK_CUTS=50")
+class AllShards(unittest.TestCase):
+    @staticmethod
+    def led(node):
+        text = node.http("shardhost", "GET", "/metrics").body.decode()
+        return {int(shard) for shard in re.findall(r'(?m)^raft_leader{shard_id="(\d+)"} 1', text)}
+
+    @staticmethod
+    def put_all(client, keys, tag):
+        """At once."""
+        put = client.method("Kv", "Put")
+        calls = [put.future(client.request("Kv", "Put", {"key": key, "idempotency_key": tag}),
+                            timeout=30) for key in keys]
+        for call in calls:
+            call.result()
+
+    def test_the_first_write_to_each_shard_of_a_node_that_is_cut_off(self):
+        nodes = start_private_cluster(self)
+        links = [clients.StubClient(clients.channel(f"{node.address}:7447")) for node in nodes]
+        keys = {leader_aware_test.shard_of(b"%d" % i, 1024): b"%d" % i for i in range(20000)}
+        times = []
+        for number in range(CUTS):
+            for link in links:
+                self.put_all(link, keys.values(), f"before {number}")
+            time.sleep(2)  # the cluster is idle
+            victim = max(nodes, key=lambda node: len(self.led(node)))
+            led = [keys[shard] for shard in self.led(victim) & keys.keys()]
+            victim.plug(False)
+            began = time.monotonic()
+            self.put_all(links[nodes.index(victim) - 1], led, f"after {number}")
+            times.append(time.monotonic() - began)
+            print(f"{len(led)} shards written after {times[-1]:.3f} s", flush=True)
+            victim.plug(True)
+        print(f"{sum(took <= 0.7 for took in times)} of {CUTS} within 700 ms")
+
+
 if __name__ == "__main__":
-    if "--rounds" in sys.argv and "--inside" in sys.argv:
-        at = sys.argv.index("--rounds")
-        ROUNDS = int(sys.argv[at + 1])
-        del sys.argv[at:at + 2]
     main_in_own_network()

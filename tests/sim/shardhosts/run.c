@@ -6,6 +6,7 @@
 
 #define RUN_US        (5 * NK_US_PER_SEC)
 #define SETTLE_US     (20 * NK_US_PER_SEC) /* bounds a hang */
+#define WHOLE_US      (60 * NK_US_PER_SEC) /* each new leader waits 10 s for a move */
 #define DOWN_MS_MAX   1500
 #define MOVE_MS_MAX   1000 /* from one to the next */
 #define ILLNESS_SHARE 8    /* of the seeds */
@@ -151,7 +152,7 @@ static void run_faults(struct hosts *hosts, uint64_t span_us)
 /* One host comes back with damage, all other faults go on, and the groups get whole again. */
 static void damage_and_repair(struct hosts *hosts)
 {
-    await(hosts, hosts->now_us + SETTLE_US, hosts_whole, "settle");
+    await(hosts, hosts->now_us + WHOLE_US, hosts_whole, "settle");
     if (hosts->result.check != NULL) {
         return;
     }
@@ -159,7 +160,7 @@ static void damage_and_repair(struct hosts *hosts)
     hosts_damage(process, nk_prng_between(&hosts->prng, 1, DOWN_MS_MAX) * NK_US_PER_MS);
     clients_go_on(hosts);
     run_faults(hosts, nk_prng_below(&hosts->prng, RUN_US));
-    await(hosts, hosts->now_us + SETTLE_US, hosts_whole, "repair");
+    await(hosts, hosts->now_us + WHOLE_US, hosts_whole, "repair");
 }
 
 void hosts_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
