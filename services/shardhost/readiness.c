@@ -152,6 +152,14 @@ static const char *look(const struct host *host)
                                    : "catching-up";
 }
 
+/* A look at thousands of shards takes a millisecond, so a host at rest does without it. */
+static bool stays_ready(const struct host *host)
+{
+    const struct readiness *readiness = &host->readiness;
+    return readiness->was_ready && readiness->obstacle[0] == '\0' && host->quarantined_count == 0 &&
+           readiness->generation == nk_member_generation(host->member) && !is_left_behind(host);
+}
+
 const char *readiness_obstacle(struct host *host)
 {
     struct readiness *readiness = &host->readiness;
@@ -165,7 +173,8 @@ const char *readiness_obstacle(struct host *host)
     if (!identity_has_cluster(&host->identity)) {
         return "no-cluster"; /* forming.c explains it */
     }
-    if (now_us >= readiness->look_due_us) {
+    if (now_us >= readiness->look_due_us && !stays_ready(host)) {
+        readiness->generation = nk_member_generation(host->member);
         if (host->forming.joined_us != 0 && hears_no_leader(host)) {
             host->forming.joined_us = now_us; /* the other groups elect at about the same time */
         }

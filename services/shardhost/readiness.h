@@ -11,6 +11,7 @@ struct host;
 struct readiness {
     bool was_ready;
     uint64_t look_due_us;
+    uint64_t generation;  /* of the cluster's state, at the last look */
     const char *obstacle; /* as it was found then */
 };
 

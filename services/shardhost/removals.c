@@ -139,6 +139,7 @@ void removals_ask(struct host *host)
         if (!shard_takes_part(shard) || shard->leads || shard->leader_store != 0) {
             continue;
         }
+        host->shards_changed = true; /* it asks again in a second */
         /* G9: a leader answers with an append.  The id of its replica is not known here. */
         const struct raft_message question = {
             .type = RAFT_MESSAGE_PRE_VOTE,

@@ -143,12 +143,15 @@ static void add_led(struct replies *replies, bool all, Norikv__Internal__V1__Sha
     message->n_led_term = count;
 }
 
-uint64_t replies_flush(struct replies *replies, uint64_t now_us)
+uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_us)
 {
     bool beat = now_us >= replies->beat_us;
     if (beat) {
         replies->beat_us =
             now_us + replies->context->config->raft.heartbeat_ms * (uint64_t)NK_US_PER_MS;
+        if (wake_us > now_us) {
+            replies->beat_us = nk_min_u64(replies->beat_us, wake_us);
+        }
     }
     size_t position = 0;
     struct nk_map_entry *entry;

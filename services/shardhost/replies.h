@@ -35,5 +35,6 @@ void replies_greet(struct replies *replies, nk_peer gateway);
 void replies_lead(struct replies *replies, uint32_t shard, uint64_t term);
 
 /* Sends what the tick has gathered, and heartbeats when they are due.  Returns when the next ones
- * are; UINT64_MAX: no gateway is there. */
-uint64_t replies_flush(struct replies *replies, uint64_t now_us);
+ * are; UINT64_MAX: no gateway is there.  They leave early if the host wakes at `wake_us` anyway:
+ * so they fall in step with the heartbeats to peers, and an idle host wakes once for both. */
+uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_us);

@@ -155,6 +155,9 @@ static bool has_others(const struct host *host, uint32_t id)
 /* Shards whose only copy is damaged: "1, 7 and 3 more". */
 static void list_damaged(const struct host *host, struct nk_text *out)
 {
+    if (host->quarantined_count == 0) {
+        return;
+    }
     size_t count = 0;
     for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);

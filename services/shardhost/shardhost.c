@@ -116,7 +116,8 @@ static uint64_t role_tick(void *ctx)
     scrub_tick(host);
     replication_flush(host);
     check_stop(shardhost, now_us);
-    next_us = nk_min_u64(next_us, replies_flush(host->replies, now_us));
+    next_us =
+        nk_min_u64(next_us, replies_flush(host->replies, now_us, peers_next_tick_us(host->peers)));
     show_health(shardhost);
     if (assignments_complete(host)) { /* else nobody hears of this store yet */
         next_us = nk_min_u64(next_us, nk_member_tick(host->member));
@@ -209,7 +210,6 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     assignments_expire(host, now_us);
     disk_check_space(&host->disk);
     versions_tick(host);
-    removals_ask(host);
     lost_data_tick(host);
     host->left = host->left || departures_over(host);
     replication_check_delays(host);
@@ -218,6 +218,7 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     log_space_check(host, now_us);
     if (shards_due(shardhost, now_us, wall_ms)) {
         look_after_shards(host, now_us, wall_ms);
+        removals_ask(host);
     }
     nk_gauge_set(&host->metrics.missing_peers, (int64_t)peers_missing(host->peers));
     nk_gauge_set(&host->metrics.pending_requests, (int64_t)host->pending.count);

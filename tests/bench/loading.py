@@ -1,4 +1,4 @@
-"""What `run`, `cluster` and `idle` have in common: nodes and the load generator."""
+"""What the benchmarks of nodes have in common: nodes and the load generator."""
 
 import json
 import pathlib

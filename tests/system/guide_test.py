@@ -91,6 +91,13 @@ class Commands(unittest.TestCase):
                                      check=False)
                 self.assertEqual(run.returncode, 0, run.stderr)
 
+    def test_the_settings_for_three_machines_are_valid(self):
+        file = harness.make_directory("three-machines") / "norikv.yaml"
+        file.write_text(re.search(r"(?s)```yaml\n(node_id.*?)```", GUIDE)[1], "utf-8")
+        run = subprocess.run([harness.program("server"), "--config", file, "--print-config"],
+                             capture_output=True, text=True, check=False)
+        self.assertEqual(run.returncode, 0, run.stderr)
+
     def test_scripts_and_files_of_the_blocks_are_there(self):
         blocks = re.findall(r"^```sh\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
         self.assertGreater(len(blocks), 3)

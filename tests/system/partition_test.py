@@ -16,7 +16,7 @@ import grpc
 
 import clients
 import harness
-import leader_aware_test
+import sharding
 
 ADDRESS = "10.99.0.{}"
 ROUNDS = 2
@@ -212,7 +212,7 @@ class AllShards(unittest.TestCase):
     def test_the_first_write_to_each_shard_of_a_node_that_is_cut_off(self):
         nodes = start_private_cluster(self)
         links = [clients.StubClient(clients.channel(f"{node.address}:7447")) for node in nodes]
-        keys = {leader_aware_test.shard_of(b"%d" % i, 1024): b"%d" % i for i in range(20000)}
+        keys = sharding.one_key_each(1024)
         times = []
         for number in range(CUTS):
             for link in links:

@@ -238,7 +238,7 @@ static void print_text(const struct status *status)
         print_bytes(status->data_bytes);
         (void)putchar('\n');
     } else {
-        (void)puts("keys    unknown: no /metrics at the node's HTTP port (see --http)");
+        (void)puts("keys    unknown: this gateway has no metrics of a shardhost (see --http)");
     }
 }
 
