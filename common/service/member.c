@@ -57,6 +57,7 @@ struct nk_member {
     uint64_t send_due_us; /* the next Register or Heartbeat */
     uint64_t beat_us;     /* the distance to the heartbeat after it */
     uint64_t conflict_us; /* since when registering is refused for another process; 0: it is not */
+    uint64_t refused_us;  /* when that was last answered */
     bool accepted_once;   /* by any gossip process, in this incarnation */
 
     bool state_due;         /* ask for the whole state */
@@ -240,10 +241,12 @@ static void accepted(struct nk_member *member, const Norikv__Internal__V1__Regis
 static void conflicting(struct nk_member *member, const Norikv__Internal__V1__Registered *answer)
 {
     uint64_t now = now_us(member);
-    if (member->conflict_us == 0) {
+    uint64_t patience_us = 2 * nk_min_u64(answer->lease_ms, LEASE_MS_MAX) * NK_US_PER_MS;
+    /* While gossip stands still, so does that lease. */
+    if (member->conflict_us == 0 || now - member->refused_us >= patience_us / 2) {
         member->conflict_us = now;
     }
-    uint64_t patience_us = 2 * nk_min_u64(answer->lease_ms, LEASE_MS_MAX) * NK_US_PER_MS;
+    member->refused_us = now;
     if (member->accepted_once || now - member->conflict_us >= patience_us) {
         member->fault = NK_CONFLICT;
     }

@@ -463,10 +463,12 @@ Test(service_member, a_conflict_ends_the_process_only_when_the_other_outlives_it
     (void)tick(&joining);
     answer(&joining, NK_CONFLICT); /* it may be our own predecessor */
     cr_expect_eq(nk_member_fault(joining.member), NK_OK);
-    advance(&joining, 2 * LEASE_MS - 1);
-    answer(&joining, NK_CONFLICT);
-    cr_expect_eq(nk_member_fault(joining.member), NK_OK);
-    advance(&joining, 1);
+    advance(&joining, 3 * LEASE_MS); /* gossip stands still, and so does that lease */
+    for (size_t ms = 0; ms < 2 * LEASE_MS; ms++) {
+        answer(&joining, NK_CONFLICT);
+        cr_assert_eq(nk_member_fault(joining.member), NK_OK);
+        advance(&joining, 1);
+    }
     answer(&joining, NK_CONFLICT);
     cr_expect_eq(nk_member_fault(joining.member), NK_CONFLICT);
     leave(&joining);
