@@ -204,7 +204,8 @@ enum nk_err raft_transfer(struct raft_node *node, raft_id successor)
     return NK_OK;
 }
 
-/* The voter that has most of the log among those that support this leader now; 0: none. */
+/* The voter that has most of the log among those that support this leader now; 0: none.  A leader
+ * with damaged tables takes none that needs a checkpoint: two damaged ones would take turns. */
 static raft_id best_successor(const struct raft_node *node)
 {
     raft_id best = 0;
@@ -212,7 +213,8 @@ static raft_id best_successor(const struct raft_node *node)
     for (size_t i = 0; i < node->configuration.count; i++) {
         const struct raft_member *member = &node->configuration.members[i];
         bool possible = member->after == RAFT_VOTER && member->id != node->options.id &&
-                        raft_supported_by(node, member->id);
+                        raft_supported_by(node, member->id) &&
+                        (!node->damaged || raft_follower(node, member->id)->needs == 0);
         if (possible && raft_match(node, member->id) > most) {
             most = raft_match(node, member->id);
             best = member->id;

@@ -411,6 +411,27 @@ Test(shardhost_replication, a_leader_whose_table_arrives_damaged_finds_the_damag
     trio_close(&trio);
 }
 
+Test(shardhost_replication, two_damaged_replicas_do_not_hand_the_leadership_back_and_forth)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    trio_run(&trio, 1000);
+    trio_kill(&trio, 2);
+    struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
+    struct shard *shard;
+    for (size_t at = 0; at < 2; at++) {
+        shard = ((struct host *)trio.hosts[at].role)->by_id[HOSTING_SHARD];
+        shard_quarantine(shard, NK_CORRUPT, "reading", &fault);
+    }
+    trio_run(&trio, 5000);
+    cr_expect_lt(shard->term, 20);
+    trio_start(&trio, 2);
+    trio_run(&trio, 8000);
+    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
 /* As if all its records had been in the oldest segment, and that was gone. */
 Test(shardhost_replication, a_member_that_its_host_has_forgotten_is_replaced)
 {
