@@ -32,6 +32,17 @@ static uint32_t own_trouble(const struct host *host)
            full * LEADERSHIPS_FULL + hangs * LEADERSHIPS_HANGS;
 }
 
+/* A slow link counts at both ends, also if the peer has not noticed it: else hosts would hand over
+ * to the very peer that they find slow.  False: the peer is not heard. */
+static bool state_of(const struct host *host, uint64_t store, struct peers_state *out_state)
+{
+    bool heard = peers_state_of(host->peers, store, out_state);
+    if (heard && out_state->penalty == 0 && peers_is_slow(host->peers, store)) {
+        out_state->penalty = LEADERSHIPS_SLOW_PEER;
+    }
+    return heard;
+}
+
 /* The replica that leads better; of equal ones each shard takes another, so that the load spreads.
  * 0: there is none. */
 static raft_id find_better(const struct shard *shard)
@@ -48,7 +59,7 @@ static raft_id find_better(const struct shard *shard)
         size_t at = (i + shard->id) % now.count;
         struct peers_state state;
         if (now.replicas[at].voter && now.replicas[at].caught_up &&
-            peers_state_of(host->peers, now.replicas[at].store, &state) && state.penalty < lowest) {
+            state_of(host, now.replicas[at].store, &state) && state.penalty < lowest) {
             lowest = state.penalty;
             better = members->members[at].id;
         }

@@ -29,11 +29,9 @@ static bool has_mark(const struct nk_fs *fs)
     return err == NK_OK;
 }
 
-/* A node with seeds belongs to a cluster.  The first node of a cluster may have none. */
 bool shardhost_is_replaceable(const struct nk_config *config, const struct nk_fs *fs)
 {
-    return config->cluster.replication_factor >= FACTOR_MIN &&
-           (config->cluster.seed_nodes.count > 0 || has_mark(fs));
+    return config->cluster.replication_factor >= FACTOR_MIN && has_mark(fs);
 }
 
 struct marking {
@@ -67,11 +65,10 @@ static void mark_done(struct nk_job *job)
     nk_free(marking);
 }
 
-static void keep_mark(struct host *host)
+void lost_data_keep_mark(struct host *host)
 {
     uint64_t stores[OTHERS_MIN];
-    bool wanted = host->config->cluster.seed_nodes.count == 0 &&
-                  peer_addresses_stores(host, stores, OTHERS_MIN) == OTHERS_MIN;
+    bool wanted = peer_addresses_stores(host, stores, OTHERS_MIN) == OTHERS_MIN;
     if (wanted == host->marked || host->marking || host->stopping ||
         !identity_has_cluster(&host->identity)) {
         return;
@@ -296,7 +293,7 @@ static bool all_have_leaders(const struct host *host)
 /* Once for each process: what stays goes at the next start. */
 void lost_data_tick(struct host *host)
 {
-    keep_mark(host);
+    lost_data_keep_mark(host);
     const struct readiness *readiness = &host->readiness;
     bool ready = readiness->was_ready && readiness->obstacle[0] == '\0';
     if (!ready || host->ready_since_us == 0) {

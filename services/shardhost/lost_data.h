@@ -21,6 +21,9 @@ bool lost_data_set_aside(struct host *host, struct nk_text *reason);
 
 void lost_data_open(struct host *host); /* at a start that has succeeded */
 
-/* Once a second.  A worker removes what was set aside.  On a node without seeds it also keeps the
- * empty file `replicated`, which exists while the store knows two other ones. */
+/* A worker keeps the empty file `replicated`, which exists while the store knows two other ones: a
+ * store that has lost its identity learns from it that there are copies. */
+void lost_data_keep_mark(struct host *host);
+
+/* Once a second: that, and a worker removes what was set aside. */
 void lost_data_tick(struct host *host);

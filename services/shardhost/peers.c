@@ -738,6 +738,12 @@ bool peers_lack_room(const struct peers *peers)
     return lack;
 }
 
+bool peers_is_slow(const struct peers *peers, uint64_t store)
+{
+    const struct peer *peer = find(peers, store);
+    return peer != NULL && trouble_counts(&peer->late);
+}
+
 uint32_t peers_slow_count(const struct peers *peers)
 {
     uint32_t count = 0;

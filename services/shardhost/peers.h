@@ -56,6 +56,7 @@ bool peers_lack_room(const struct peers *peers);
 
 /* How many peers answer heartbeats late (trouble.h): they, their links or this host are slow. */
 uint32_t peers_slow_count(const struct peers *peers);
+bool peers_is_slow(const struct peers *peers, uint64_t store); /* it is one of them */
 
 /* ---- */
 

@@ -6,6 +6,7 @@
 
 #define LOOK_FIRST_US (100 * NK_US_PER_MS)
 #define LOOK_LATER_US (1 * NK_US_PER_SEC)
+#define SAFE_COUNT    ((size_t)3)         /* so many replicas survive the stop of one */
 #define JOIN_US       (2 * NK_US_PER_SEC) /* until gossip has told which replicas were lost here */
 
 /* A replica that cannot serve although its group has others: they are one less until it is
@@ -41,7 +42,8 @@ static bool is_current(const struct shard *shard)
         return true;
     }
     raft_get_status(shard->raft, host_now_us(shard->host) / NK_US_PER_MS, &status);
-    return (status.established || raft_fresh_ms(shard->raft) != 0) && has_its_vote(shard);
+    uint64_t fresh_ms = raft_fresh_ms(shard->raft);
+    return (status.established || fresh_ms > shard->host->readiness.full_ms) && has_its_vote(shard);
 }
 
 /* Whether a group counts on a replica of this node that is not here.  Its data was lost, if the
@@ -68,7 +70,7 @@ static bool is_to_come(const struct host *host, const struct nk_cluster_shard *s
 {
     return shard->shard < host->shard_count && host->by_id[shard->shard] == NULL &&
            shard->leader_node[0] != '\0' &&
-           shard->replica_count < host->config->cluster.replication_factor;
+           shard->replica_count < nk_min_size(host->config->cluster.replication_factor, SAFE_COUNT);
 }
 
 /* Only leaders tell which replicas their groups count on.  A store without any replica learns
@@ -133,7 +135,7 @@ static const char *look(const struct host *host)
             damaged++;
             first = shard->id < first ? shard->id : first;
         }
-        current = current && (host->readiness.was_ready || is_current(shard));
+        current = current && (host->readiness.keeps_up || is_current(shard));
     }
     for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard_at(cluster, i);
@@ -178,8 +180,13 @@ const char *readiness_obstacle(struct host *host)
         if (host->forming.joined_us != 0 && hears_no_leader(host)) {
             host->forming.joined_us = now_us; /* the other groups elect at about the same time */
         }
+        if (is_left_behind(host)) {
+            readiness->full_ms = now_us / NK_US_PER_MS;
+        }
         readiness->obstacle = look(host);
         readiness->was_ready |= readiness->obstacle[0] == '\0';
+        readiness->keeps_up =
+            readiness->obstacle[0] == '\0' || (readiness->keeps_up && !is_left_behind(host));
         readiness->look_due_us = now_us + (readiness->was_ready ? LOOK_LATER_US : LOOK_FIRST_US);
     }
     return readiness->obstacle;

@@ -10,6 +10,8 @@ struct host;
 
 struct readiness {
     bool was_ready;
+    bool keeps_up;    /* and has had room for entries since */
+    uint64_t full_ms; /* when it last had none; 0: never */
     uint64_t look_due_us;
     uint64_t generation;  /* of the cluster's state, at the last look */
     const char *obstacle; /* as it was found then */

@@ -16,6 +16,7 @@
 #include "common/base/limits.h"
 #include "services/shardhost/disk_quorum.h"
 #include "services/shardhost/leaderships.h"
+#include "services/shardhost/lost_data.h"
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/removals.h"
 #include "services/shardhost/replicas.h"
@@ -401,6 +402,7 @@ void replication_tick(struct host *host)
         host->connected_generation = generation;
         if (peer_addresses_follow(host)) {
             host->growth.due_us = 0; /* a store may be lost, which people should know at once */
+            lost_data_keep_mark(host);
         }
     }
     peers_tick(host->peers);

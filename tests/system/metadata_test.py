@@ -60,6 +60,12 @@ class OneNode(unittest.TestCase):
         self.expect_one_line(path)
         self.assertEqual(path.read_bytes(), damaged)
 
+    def test_seeds_do_not_make_it_give_up_its_only_copy(self):
+        flip(self.node, "shardhost", "node offset")
+        self.node.flags = ("--seed-nodes", f"127.0.0.1:{harness.free_port()}")
+        self.assertEqual(self.node.start(wait=False).wait_ended(), 78)
+        self.assertFalse((self.node.data_dir / "lost").exists())
+
     def test_the_files_of_other_roles_are_named_and_replaced(self):
         paths = [flip(self.node, role, "node offset") for role in ("gossip", "admin")]
         self.assertEqual(self.node.start().value_of("key"), b"value")

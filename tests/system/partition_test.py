@@ -2,8 +2,8 @@
 FIN, no RST.  The others go on; when the network is back, there is one view, and no acknowledged
 write is lost.  Clients reach every node all the time, and are told what it can do.
 
-    NK_CUTS          so often a node is cut off that leads some of 1,024 shards, and it is printed how
-                     long the first writes to them took (default 0; the acceptance run is 50)"""
+    NK_CUTS          so often a node is cut off that leads some of 1,024 shards, and it is printed
+                     how long the first writes to them took (default 0; the acceptance run is 50)"""
 
 import os
 import re

@@ -253,7 +253,6 @@ void hosts_fill(struct hosts_process *process, uint64_t percent)
 
 void hosts_damage(struct hosts_process *process, uint64_t down_us)
 {
-    static const char *const seeds[] = {"node0:7447"};
     struct hosts *hosts = process->hosts;
     hosts_kill(process, true, down_us);
     struct sim_damage damage =
@@ -262,8 +261,6 @@ void hosts_damage(struct hosts_process *process, uint64_t down_us)
         hosts_trace(hosts, process->number, damage.what, 0);
         hosts_trace(hosts, process->number, damage.file, damage.offset);
         process->damaged = true;
-        /* A host without identity and seeds takes itself for a single node. */
-        process->config.cluster.seed_nodes = (struct nk_config_list){seeds, 1};
     }
 }
 

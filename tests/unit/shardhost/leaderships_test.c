@@ -392,3 +392,17 @@ Test(shardhost_leaderships, it_says_what_no_other_host_can_lead)
     cr_expect_eq(trio_put(&trio, 0, "a", "2"), NK_OK, "it goes on");
     trio_close(&trio);
 }
+
+/* The others have found the peer slow while it was down; its new process knows of no trouble. */
+Test(shardhost_leaderships, none_goes_to_a_peer_because_that_peer_is_slow)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 1000);
+    trio_kill(&trio, 2);
+    trio_run(&trio, 5000);
+    trio_start(&trio, 2);
+    trio_run(&trio, 5000);
+    cr_expect_eq(trio_leader(&trio, 0), 0);
+    trio_close(&trio);
+}
