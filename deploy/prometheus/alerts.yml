@@ -11,6 +11,17 @@ groups:
           summary: "{{ $labels.node_id }} does not answer: {{ or $labels.role `the whole node` }}"
           action: Look at its log. Stop no other node until it is back.
 
+      # Service discovery drops pods that are deleted or pending, so `up` does not tell of them.
+      - alert: NorikvRoleMissing
+        expr: >-
+          absent(norikv_build_info{role="gateway"}) or absent(norikv_build_info{role="shardhost"})
+          or absent(norikv_build_info{role="gossip"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "no {{ $labels.role }} process answers"
+          action: Start them. If they run, Prometheus does not find or reach them.
+
       - alert: NorikvShardWithoutLeader
         expr: count(sum by (shard_id) (raft_leader) == 0) > 0
         for: 30s

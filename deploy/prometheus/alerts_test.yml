@@ -172,3 +172,17 @@ tests:
             exp_annotations:
               summary: "gateway of node0 has few open files left"
               action: "Raise its limit of open files (LimitNOFILE, ulimit -n)."
+
+  - interval: 1m
+    name: NorikvRoleMissing
+    input_series:
+      - {series: 'norikv_build_info{role="shardhost"}', values: '1x20'}
+      - {series: 'norikv_build_info{role="gossip"}', values: '1x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: NorikvRoleMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, role: gateway}
+            exp_annotations:
+              summary: "no gateway process answers"
+              action: "Start them. If they run, Prometheus does not find or reach them."
