@@ -219,7 +219,7 @@ class Apart(unittest.TestCase):
         view = self.view(role, name)
         return (sorted(node["id"] for node in view["nodes"]) == sorted(NAMES) and
                 all(node["role"] in ("leader", "follower") for node in view["nodes"]) and
-                all(len(shard["replicas"]) == len(NAMES) for shard in view["shards"]))
+                {len(shard["replicas"]) for shard in view["shards"]} == {len(NAMES)})
 
     def test_one_cluster_that_does_not_need_the_volume_of_gossip(self):
         self.expect_service(b"first")
