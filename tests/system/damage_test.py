@@ -92,6 +92,12 @@ class ThreeNodes(members.Cluster):
         self.expect_removed()
 
     def test_the_last_write_of_the_log_is_damaged_and_only_one_other_node_has_it(self):
+        self.damage_the_last_write(lambda log: log.replace(b"very last", b"very lost"))
+
+    def test_the_end_of_the_log_is_gone_and_only_one_other_node_has_it(self):
+        self.damage_the_last_write(lambda log: log[:log.index(b"very last") // 4096 * 4096])
+
+    def damage_the_last_write(self, change):
         other, absent, damaged = self.nodes
         absent.kill()
         for i in range(members.KEYS):  # all elections are over
@@ -101,7 +107,7 @@ class ThreeNodes(members.Cluster):
         other.kill()
         newest = self.files(damaged, "raft/*.log")[-1]
         self.assertIn(b"very last", newest.read_bytes())
-        newest.write_bytes(newest.read_bytes().replace(b"very last", b"very lost"))
+        newest.write_bytes(change(newest.read_bytes()))
         absent.start(wait=False)
         damaged.start(wait=False)
         harness.wait_for(lambda: (damaged.data_dir / "lost").exists(), "the damage to be noticed")

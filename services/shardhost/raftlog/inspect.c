@@ -12,6 +12,7 @@ struct look {
     struct nk_file *file;
     uint64_t file_size;
     uint64_t sequence;
+    uint64_t synced;     /* up to this offset, as the mark beside it says; 0: not known */
     struct nk_buf bytes; /* the batch at hand */
     uint64_t batch_count;
     uint64_t record_count;
@@ -21,6 +22,7 @@ struct look {
 };
 
 static enum nk_err look_at_head(struct look *look);
+static enum nk_err look_at_mark(struct look *look);
 static enum nk_err look_at_batches(struct look *look);
 static enum nk_err look_behind(struct look *look, uint64_t end, uint64_t *out_next);
 static enum nk_err read_batch(struct look *look, uint64_t offset,
@@ -100,6 +102,9 @@ enum nk_err raftlog_inspect(const struct raftlog_inspect *inspect, const char *n
         err = look_at_head(&look);
     }
     if (err == NK_OK) {
+        err = look_at_mark(&look);
+    }
+    if (err == NK_OK) {
         err = look_at_batches(&look);
     }
     if (err == NK_OK) {
@@ -148,9 +153,17 @@ static enum nk_err look_at_head(struct look *look)
     return NK_OK;
 }
 
+static enum nk_err look_at_mark(struct look *look)
+{
+    char name[RAFTLOG_NAME_BYTES];
+    raftlog_segment_name(look->sequence, ".top", name);
+    return raftlog_read_sync_marker(look->inspect->fs, name, look->sequence, &look->synced);
+}
+
 static enum nk_err look_at_batches(struct look *look)
 {
     uint64_t offset = RAFTLOG_SECTOR_BYTES;
+    uint64_t valid_end = offset;
     while (offset < look->file_size) {
         struct raftlog_batch_head head;
         bool valid;
@@ -158,6 +171,7 @@ static enum nk_err look_at_batches(struct look *look)
         if (err == NK_OK && valid) {
             err = look_at_records(look, &head);
             offset += raftlog_sectors(head.length);
+            valid_end = offset;
         } else if (err == NK_OK) {
             err = look_behind(look, offset, &offset);
         }
@@ -165,11 +179,14 @@ static enum nk_err look_at_batches(struct look *look)
             return err;
         }
     }
+    if (valid_end < look->synced) {
+        tell_damage(look, valid_end, "a bad batch that was synced");
+    }
     return NK_OK;
 }
 
-/* There is no valid batch at `end_offset`.  A later group commit or a sync marker behind it proves
- * damage; else the log ends here.  *out_next: where to go on. */
+/* There is no valid batch at `end_offset`.  A later group commit behind it proves damage; else the
+ * log ends here.  *out_next: where to go on. */
 static enum nk_err look_behind(struct look *look, uint64_t end_offset, uint64_t *out_next)
 {
     for (uint64_t offset = end_offset + RAFTLOG_SECTOR_BYTES; offset < look->file_size;
@@ -182,11 +199,6 @@ static enum nk_err look_behind(struct look *look, uint64_t end_offset, uint64_t 
         }
         if (valid && head.commit_start > end_offset) {
             tell_damage(look, end_offset, "a bad batch with synced data behind it");
-            *out_next = offset;
-            return NK_OK;
-        }
-        if (raftlog_is_sync_marker(nk_buf_bytes(&look->bytes), look->sequence, offset)) {
-            tell_damage(look, end_offset, "a bad batch that was synced");
             *out_next = offset;
             return NK_OK;
         }
@@ -204,7 +216,7 @@ static enum nk_err read_batch(struct look *look, uint64_t offset,
 {
     *out_valid = false;
     if (look->file_size - offset < RAFTLOG_BATCH_HEAD_BYTES) {
-        return read_bytes(look, offset, (size_t)(look->file_size - offset)); /* a sync marker? */
+        return NK_OK;
     }
     enum nk_err err = read_bytes(look, offset, RAFTLOG_BATCH_HEAD_BYTES);
     if (err != NK_OK || !raftlog_batch_head_decode(look->bytes.data, look->sequence, offset,

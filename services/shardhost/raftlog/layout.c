@@ -16,6 +16,9 @@ static const uint8_t magic[8] = {'N', 'K', 'R', 'A', 'F', 'T', 'L', 'G'};
 #define HEAD_SEQUENCE        16
 #define HEAD_PREVIOUS_LENGTH 24
 
+#define MARKER_END           8
+#define MARKER_CRC           16
+
 /* The checksum of a head sector is taken with its own field zero. */
 static uint32_t head_crc(const uint8_t sector[RAFTLOG_SECTOR_BYTES])
 {
@@ -138,20 +141,18 @@ uint64_t raftlog_batch_claim(const uint8_t in[RAFTLOG_BATCH_HEAD_BYTES], uint64_
     return claims ? RAFTLOG_SECTOR_BYTES : 0;
 }
 
-void raftlog_sync_marker_encode(uint64_t sequence, uint64_t offset,
+void raftlog_sync_marker_encode(uint64_t sequence, uint64_t end,
                                 uint8_t out[RAFTLOG_SYNC_MARKER_BYTES])
 {
-    memcpy(out, "SYNC", 4);
-    nk_put_u32(out + BATCH_LENGTH, 0); /* so it is no batch */
-    nk_put_u64(out + BATCH_SEQUENCE, sequence);
-    nk_put_u64(out + BATCH_OFFSET, offset);
+    nk_put_u64(out, sequence);
+    nk_put_u64(out + MARKER_END, end);
+    nk_put_u32(out + MARKER_CRC, nk_crc32c(nk_bytes_of(out, MARKER_CRC)));
 }
 
-bool raftlog_is_sync_marker(struct nk_bytes bytes, uint64_t sequence, uint64_t offset)
+uint64_t raftlog_sync_marker_decode(const uint8_t in[RAFTLOG_SYNC_MARKER_BYTES], uint64_t sequence)
 {
-    uint8_t marker[RAFTLOG_SYNC_MARKER_BYTES];
-    raftlog_sync_marker_encode(sequence, offset, marker);
-    return bytes.size >= sizeof marker && memcmp(bytes.data, marker, sizeof marker) == 0;
+    bool valid = nk_get_u32(in + MARKER_CRC) == nk_crc32c(nk_bytes_of(in, MARKER_CRC));
+    return valid && nk_get_u64(in) == sequence ? nk_get_u64(in + MARKER_END) : 0;
 }
 
 bool raftlog_batch_intact(struct nk_bytes batch)

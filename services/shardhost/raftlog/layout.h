@@ -61,13 +61,13 @@ bool raftlog_batch_head_decode(const uint8_t in[RAFTLOG_BATCH_HEAD_BYTES], uint6
 uint64_t raftlog_batch_claim(const uint8_t in[RAFTLOG_BATCH_HEAD_BYTES], uint64_t sequence,
                              uint64_t offset, uint64_t limit);
 
-/* A sync marker at `offset` of segment `sequence`: everything before it was durable. */
-#define RAFTLOG_SYNC_MARKER_BYTES ((size_t)24)
-void raftlog_sync_marker_encode(uint64_t sequence, uint64_t offset,
+/* The sync marker: segment `sequence` was durable up to the offset `end`. */
+#define RAFTLOG_SYNC_MARKER_BYTES ((size_t)20)
+void raftlog_sync_marker_encode(uint64_t sequence, uint64_t end,
                                 uint8_t out[RAFTLOG_SYNC_MARKER_BYTES]);
 
-/* Whether `bytes`, which lie at that place, begin with its marker. */
-bool raftlog_is_sync_marker(struct nk_bytes bytes, uint64_t sequence, uint64_t offset);
+/* Returns `end`; 0: the marker is damaged, or that of another segment. */
+uint64_t raftlog_sync_marker_decode(const uint8_t in[RAFTLOG_SYNC_MARKER_BYTES], uint64_t sequence);
 
 /* Whether the checksum of the batch is right; `batch` has the length that its head says. */
 bool raftlog_batch_intact(struct nk_bytes batch);

@@ -22,7 +22,7 @@ struct raftlog_options {
     uint32_t recycled_max;  /* old segments kept for reuse, see raftlog_set_recycled_max */
     uint64_t reserve_bytes; /* kept for the log on a disk that others may fill; see store.h */
     size_t ahead_bytes;     /* zeros behind the end, which make later syncs faster; see store.c */
-    bool sync_markers;      /* each sync is noted behind the end (FORMAT.md, W5) */
+    bool sync_markers;      /* each sync is noted in the mark (FORMAT.md, W5) */
 };
 
 /* Each record is about one shard.  "Voids": recovery ignores the older records. */

@@ -273,8 +273,7 @@ static bool all_zero(struct nk_bytes bytes)
 }
 
 /* Counts the bytes at `offset` as cut off if they are what is left of a write behind the end of the
- * log.  In a reused segment only the head of a batch shows that; in a new one any byte but zero.
- * NK_CORRUPT: they are a sync marker behind `end`. */
+ * log.  In a reused segment only the head of a batch shows that; in a new one any byte but zero. */
 static enum nk_err note_cut(struct recovery *recovery, uint64_t sequence, uint64_t end,
                             uint64_t offset)
 {
@@ -284,10 +283,6 @@ static enum nk_err note_cut(struct recovery *recovery, uint64_t sequence, uint64
     enum nk_err err = load(recovery, offset, size, &sector);
     if (err != NK_OK) {
         return err;
-    }
-    if (raftlog_is_sync_marker(sector, sequence, offset)) {
-        return offset == end ? NK_OK
-                             : fault(recovery, NK_CORRUPT, end, "a bad batch that was synced");
     }
     uint64_t written = 0;
     if (size >= RAFTLOG_BATCH_HEAD_BYTES) {
@@ -338,6 +333,21 @@ static enum nk_err judge_tail(struct recovery *recovery, uint64_t sequence, uint
     return NK_OK;
 }
 
+/* The mark tells how far the newest segment was synced at least. */
+static enum nk_err check_synced(struct recovery *recovery, uint64_t sequence, uint64_t end)
+{
+    char name[RAFTLOG_NAME_BYTES];
+    raftlog_segment_name(sequence, ".top", name);
+    char *path = raftlog_store_path(recovery->store, name);
+    uint64_t synced;
+    enum nk_err err = raftlog_read_sync_marker(&recovery->store->fs, path, sequence, &synced);
+    nk_free(path);
+    if (err != NK_OK) {
+        return raftlog_store_fault(recovery->store, err, name, 0, "the mark cannot be read");
+    }
+    return end < synced ? fault(recovery, NK_CORRUPT, end, "a bad batch that was synced") : NK_OK;
+}
+
 /* Makes the log durable as it was read.  The last write of a killed process may be in the page
  * cache only, and after a failed sync no later sync reports that.  So the last group commit is
  * written once more. */
@@ -384,6 +394,9 @@ static enum nk_err read_last(struct recovery *recovery, const struct found *foun
         err = judge_tail(recovery, found->sequence, end, &leftover);
     }
     if (err == NK_OK) {
+        err = check_synced(recovery, found->sequence, end);
+    }
+    if (err == NK_OK) {
         err = settle_tail(recovery, commit_start, end, leftover);
     }
     if (err != NK_OK) {
@@ -402,7 +415,7 @@ static enum nk_err read_last(struct recovery *recovery, const struct found *foun
     out_end->offset = end;
     /* A segment of an older version gets no records of this one. */
     out_end->closed = found->version < RAFTLOG_FORMAT_VERSION;
-    return out_end->closed ? NK_OK : raftlog_store_note_sync(recovery->store, end);
+    return NK_OK;
 }
 
 static enum nk_err read_segments(struct recovery *recovery, struct raftlog_end *out_end)
@@ -469,6 +482,7 @@ enum nk_err raftlog_recover(struct raftlog_store *store, struct raftlog_ledger *
     }
     if (err == NK_OK) {
         err = raftlog_store_mark(store);
+        err = err == NK_OK ? raftlog_store_note_sync(store, out_end->offset) : err;
         err = nk_err_is_shortage(err) ? NK_OK : err; /* the first group commit tries it again */
     }
     raftlog_scan_deinit(&recovery.scan);

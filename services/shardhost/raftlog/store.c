@@ -19,6 +19,7 @@ void raftlog_store_init(struct raftlog_store *store, const struct nk_fs *fs, con
 void raftlog_store_deinit(struct raftlog_store *store)
 {
     nk_fs_close(&store->fs, &store->file);
+    nk_fs_close(&store->fs, &store->mark);
     nk_free(store->spares);
     nk_free(store->directory);
 }
@@ -373,16 +374,39 @@ enum nk_err raftlog_store_note_sync(struct raftlog_store *store, uint64_t end)
     if (!store->options.sync_markers) {
         return NK_OK;
     }
-    uint8_t marker[RAFTLOG_SYNC_MARKER_BYTES];
-    raftlog_sync_marker_encode(store->sequence, end, marker);
-    enum nk_err err =
-        nk_fs_pwrite(&store->fs, store->file, end, nk_bytes_of(marker, sizeof marker));
-    if (err == NK_OK || nk_err_is_shortage(err)) {
-        return NK_OK;
-    }
+    NK_ASSERT(store->marked == store->sequence);
     char name[RAFTLOG_NAME_BYTES];
-    raftlog_segment_name(store->sequence, ".log", name);
-    return raftlog_store_fault(store, err, name, end, "a sync marker cannot be written");
+    raftlog_segment_name(store->marked, ".top", name);
+    enum nk_err err = NK_OK;
+    if (store->mark == NULL) {
+        char *path = raftlog_store_path(store, name);
+        err = nk_fs_open(&store->fs, path, NK_FS_WRITE, &store->mark);
+        nk_free(path);
+    }
+    if (err == NK_OK) {
+        uint8_t marker[RAFTLOG_SYNC_MARKER_BYTES];
+        raftlog_sync_marker_encode(store->sequence, end, marker);
+        err = nk_fs_pwrite(&store->fs, store->mark, 0, nk_bytes_of(marker, sizeof marker));
+    }
+    return err == NK_OK || nk_err_is_shortage(err)
+               ? NK_OK
+               : raftlog_store_fault(store, err, name, 0, "the sync marker cannot be written");
+}
+
+enum nk_err raftlog_read_sync_marker(const struct nk_fs *fs, const char *mark_path,
+                                     uint64_t sequence, uint64_t *out_end)
+{
+    uint8_t marker[RAFTLOG_SYNC_MARKER_BYTES];
+    size_t size = 0;
+    struct nk_file *file = NULL;
+    enum nk_err err = nk_fs_open(fs, mark_path, NK_FS_READ, &file);
+    if (err == NK_OK) {
+        err = nk_fs_pread(fs, file, 0, marker, sizeof marker, &size);
+    }
+    nk_fs_close(fs, &file);
+    bool whole = err == NK_OK && size == sizeof marker;
+    *out_end = whole ? raftlog_sync_marker_decode(marker, sequence) : 0;
+    return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
 enum nk_err raftlog_store_append(struct raftlog_store *store, uint64_t offset,

@@ -8,7 +8,8 @@
  *   <sequence>.old  a segment that was dropped and waits to be used again
  *   <sequence>.new  a file that is being made into a segment
  *   reserve         bytes without meaning; see raftlog_store_fill_reserve
- *   <sequence>.top  the mark: an empty file whose name says which segment is the newest
+ *   <sequence>.top  the mark: its name says which segment is the newest, its bytes how far that one
+ *                   was synced
  * with the sequence in sixteen hexadecimal digits.  `.old` and `.new` are spares; their contents
  * are never read.  Every change of a name is made durable before the next one, so the existing
  * segments are consecutive after any crash. */
@@ -30,6 +31,7 @@ struct raftlog_store {
     uint64_t file_bytes;          /* its length */
     uint64_t sequence;            /* of `file`; 0 before there is any */
     uint64_t marked;              /* the segment that the mark names; 0: there is no mark */
+    struct nk_file *mark;         /* open for writing; NULL: no sync was noted yet */
     struct raftlog_spare *spares; /* the last one is used first */
     size_t spare_count;
     size_t spare_capacity;
@@ -96,6 +98,10 @@ void raftlog_store_fill_reserve(struct raftlog_store *store);
 /* Recycles or removes the oldest segment. */
 NK_MUST_CHECK enum nk_err raftlog_store_drop(struct raftlog_store *store, uint64_t sequence);
 
-/* The newest segment is durable up to `end`: writes the sync marker there, without a sync.  On a
- * full disk it is left out. */
+/* The newest segment is durable up to `end`: writes that into the mark, without a sync.  Without
+ * room or a file descriptor it is left out. */
 NK_MUST_CHECK enum nk_err raftlog_store_note_sync(struct raftlog_store *store, uint64_t end);
+
+/* *out_end: the offset up to which segment `sequence` was durable; 0: the mark does not tell. */
+NK_MUST_CHECK enum nk_err raftlog_read_sync_marker(const struct nk_fs *fs, const char *mark_path,
+                                                   uint64_t sequence, uint64_t *out_end);

@@ -1134,6 +1134,34 @@ Test(raftlog, a_sync_marker_tells_a_damaged_last_group_commit_from_a_torn_one)
     sim_fs_free(&sim);
 }
 
+Test(raftlog, a_log_that_ends_before_its_sync_marker_is_corrupt)
+{
+    static struct transcript transcript;
+    const struct raftlog_options marking = {.segment_bytes = 4096, .sync_markers = true};
+    struct sim_fs *sim = sim_fs_new(1);
+    struct nk_fs fs = sim_fs_handle(sim);
+    struct raftlog *log;
+    cr_assert_eq(raftlog_open(&fs, "raft", &marking, visit, &transcript, &log, NULL), NK_OK);
+    for (uint64_t index = 1; index <= 3; index++) {
+        stage_entry(log, 1, index, "one");
+        write_group_commit(log);
+    }
+    raftlog_close(&log);
+    struct nk_file *file = NULL;
+    cr_assert_eq(nk_fs_open(&fs, "raft/0000000000000001.log", NK_FS_WRITE, &file), NK_OK);
+    for (uint64_t end = 3 * 512; end >= 512; end -= 512) {
+        struct raftlog_fault fault = {0};
+        cr_assert_eq(nk_fs_truncate(&fs, file, end), NK_OK);
+        cr_expect_eq(try_open(sim, &transcript, &fault), NK_CORRUPT);
+        cr_expect_eq(fault.offset, end);
+    }
+    nk_fs_close(&fs, &file);
+    sim_fs_flip(sim, "raft/0000000000000001.top", 9, 1);
+    log = must_open(sim, &transcript); /* a damaged marker says nothing */
+    raftlog_close(&log);
+    sim_fs_free(&sim);
+}
+
 Test(raftlog, the_former_use_of_a_recycled_segment_never_shows)
 {
     struct sim_fs *sim = sim_fs_new(1);

@@ -789,7 +789,8 @@ Test(shardhost_recovery, a_cut_end_of_the_log_is_told)
         end--;
     }
     nk_buf_deinit(&log);
-    sim_fs_flip(hosting.fake.fs, "raft/0000000000000001.log", end - 1, 1);
+    end = (end + 511) / 512 * 512; /* where the next group commit would begin */
+    sim_fs_flip(hosting.fake.fs, "raft/0000000000000001.log", end, 1);
     warnings = hosting.fake.log_counts[NK_LOG_WARN];
     must_start(&hosting);
     cr_expect_eq(hosting.fake.log_counts[NK_LOG_WARN], warnings + 1);
