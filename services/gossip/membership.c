@@ -6,11 +6,13 @@
 
 #define DATAGRAMS_PER_TICK 64 /* then frames have their turn */
 
-/* Names are looked up one after the other, often until each has an address, then for changes. */
+/* Names are looked up one after the other, often until each has an address and another node
+ * answers, then for changes. */
 #define LOOKUP_FIRST_US    NK_US_PER_SEC
 #define LOOKUP_LATER_US    (30 * NK_US_PER_SEC)
-#define LOOKUP_POLL_US     (5 * NK_US_PER_MS) /* for its end */
-#define PLACES_MAX         ((size_t)16)       /* addresses of one name */
+#define LOOKUP_POLL_US     (5 * NK_US_PER_MS)  /* for its end */
+#define ALONE_US           (5 * NK_US_PER_SEC) /* then a node of a cluster warns */
+#define PLACES_MAX         ((size_t)16)        /* addresses of one name */
 
 static const char target[] = "gossip";
 
@@ -32,6 +34,7 @@ struct gossip_membership {
     bool is_new;
     bool was_member; /* it has had its name in a cluster */
     bool namesake_told;
+    uint64_t alone_due_us; /* when it warns that it has found no other node; UINT64_MAX: never */
     uint64_t cluster;      /* the first half of its id, which tells it from others */
     uint64_t foreign_told; /* the last other one that was logged */
     void (*changed)(void *ctx, const struct swim_member *member);
@@ -68,6 +71,8 @@ void gossip_membership_open(const struct nk_service_context *context, bool is_ne
     membership->udp = &context->env->udp;
     membership->metrics = metrics;
     membership->lookup_due_us = has_seeds && membership->udp->ops != NULL ? 0 : UINT64_MAX;
+    membership->alone_due_us =
+        has_seeds && !is_new ? nk_mono_us(&context->env->clock) + ALONE_US : UINT64_MAX;
     swim_open(&options, &membership->swim);
     *out_membership = membership;
 }
@@ -155,6 +160,16 @@ static void receive_all(struct gossip_membership *membership, uint64_t now_us)
 
 /* ---- Seeds ---- */
 
+/* This process included. */
+static size_t count_alive(const struct gossip_membership *membership)
+{
+    size_t alive = 0;
+    for (size_t i = 0; i < swim_member_count(membership->swim); i++) {
+        alive += swim_member_at(membership->swim, i)->state == SWIM_STATE_ALIVE;
+    }
+    return alive;
+}
+
 /* The places of all names; false: one has none. */
 static bool set_seeds(struct gossip_membership *membership)
 {
@@ -185,7 +200,8 @@ static void look_up_seeds(struct gossip_membership *membership, uint64_t now_us)
         membership->lookup_due_us = now_us;
         if (membership->seed_next == names->count) {
             membership->seed_next = 0;
-            membership->lookup_due_us += set_seeds(membership) ? LOOKUP_LATER_US : LOOKUP_FIRST_US;
+            bool found = set_seeds(membership) && count_alive(membership) > 1;
+            membership->lookup_due_us += found ? LOOKUP_LATER_US : LOOKUP_FIRST_US;
         }
     }
     if (!membership->looking_up && now_us >= membership->lookup_due_us) {
@@ -210,6 +226,30 @@ struct gossip_seed gossip_membership_seed(const struct gossip_membership *member
         answer.node_id = node_id != NULL ? node_id : answer.node_id;
     }
     return answer;
+}
+
+/* Once after a start.  A new node is not concerned: its shardhost says for whom it waits. */
+static void tell_alone(struct gossip_membership *membership, uint64_t now_us)
+{
+    if (now_us < membership->alone_due_us) {
+        return;
+    }
+    membership->alone_due_us = UINT64_MAX;
+    char memory[512];
+    struct nk_text silent;
+    nk_text_init(&silent, memory, sizeof memory);
+    for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
+        struct gossip_seed seed = gossip_membership_seed(membership, i);
+        if (seed.node_id == NULL) {
+            nk_text_add(&silent, silent.size > 0 ? ", " : "");
+            nk_text_add(&silent, seed.address);
+        }
+    }
+    if (silent.size > 0 && count_alive(membership) <= 1) {
+        nk_log_warn(&membership->context->env->log, target,
+                    "no other node answers: start them, or correct cluster.seed_nodes",
+                    NK_LOG_TEXT("seeds", memory));
+    }
 }
 
 /* ---- Clusters ---- */
@@ -302,11 +342,7 @@ static void show_metrics(const struct gossip_membership *membership, uint64_t rt
 {
     const struct swim_counts *counts = swim_counts(membership->swim);
     struct gossip_metrics *metrics = membership->metrics;
-    size_t alive = 0;
-    for (size_t i = 0; i < swim_member_count(membership->swim); i++) {
-        alive += swim_member_at(membership->swim, i)->state == SWIM_STATE_ALIVE;
-    }
-    nk_gauge_set(&metrics->swim_cluster_size, (int64_t)alive);
+    nk_gauge_set(&metrics->swim_cluster_size, (int64_t)count_alive(membership));
     nk_counter_add(&metrics->swim_probes, counts->probes - nk_counter_get(&metrics->swim_probes));
     nk_counter_add(&metrics->swim_malformed,
                    counts->malformed - nk_counter_get(&metrics->swim_malformed));
@@ -333,6 +369,7 @@ uint64_t gossip_membership_tick(struct gossip_membership *membership, uint64_t n
     }
     tell_namesake(membership);
     tell_foreign(membership);
+    tell_alone(membership, now_us);
     show_metrics(membership, rtt_count);
     return nk_min_u64(membership->swim_due_us, membership->lookup_due_us);
 }

@@ -53,6 +53,7 @@ static void view_open(const struct host *host, struct view *out_view)
         .id = host->identity.store,
         .node_id = host->config->node_id,
         .alive = true,
+        .total_shards = host->total_shards,
         .promised_to = host->identity.promised_to,
     };
     memcpy(view.stores[0].cluster_id, host->identity.cluster_id, sizeof host->identity.cluster_id);
@@ -64,6 +65,7 @@ static void view_open(const struct host *host, struct view *out_view)
                 .id = member->store,
                 .node_id = member->node_id,
                 .alive = member->state != NK_MEMBER_FAILED,
+                .total_shards = member->total_shards,
                 .promised_to = member->promised_to,
             };
             memcpy(store->cluster_id, member->cluster_id, sizeof store->cluster_id);

@@ -229,6 +229,23 @@ class Signs(unittest.TestCase):
             node.start(wait=False)
         self.told(nodes[0], "several nodes: set cluster.bootstrap_expect")
 
+    def test_numbers_of_shards_differ_and_then_the_other_node_is_gone(self):
+        one, other = harness.make_cluster("shards", 2, "--total-shards", "4")
+        right, one.flags = one.flags, (*one.flags[:-1], "8")
+        for node in (one, other):
+            self.addCleanup(node.kill)
+            node.start(wait=False)
+        for node in (one, other):
+            self.told(node, "cluster.total_shards differs")
+        one.kill()
+        one.flags = right
+        one.start()
+        other.wait_ready()
+        self.assertEqual(other.http("gateway", "PUT", "/kv/key", "value").status, 200)
+        other.stop()
+        one.stop()
+        self.told(one.start(wait=False), "no other node answers", f"127.0.0.1:{other.rpc_port}")
+
     def test_the_founder_dies(self):
         """Two of three are there, so one has promised to join the other's cluster."""
         nodes = harness.make_cluster("founder", 3, "--total-shards", "4")

@@ -35,6 +35,13 @@ static bool is_lower(const struct formation_store *a, const struct formation_sto
     return order != 0 ? order < 0 : a->id < b->id;
 }
 
+/* A store with another number of shards than its founder could not join, and would be a voter of
+ * the system shard that never comes. */
+static bool may_promise(const struct formation_store *store, const struct formation_store *to)
+{
+    return is_lower(to, store) && to->total_shards == store->total_shards;
+}
+
 /* ---- Trees ---- */
 
 /* The root of the tree that `id` is in.  Promises come from the network.  Only one to a lower store
@@ -44,7 +51,7 @@ static uint64_t root_of(const struct formation_store *stores, size_t count, uint
     const struct formation_store *store = find(stores, count, id);
     while (store != NULL && store->promised_to != 0) {
         const struct formation_store *promised = find(stores, count, store->promised_to);
-        if (promised != NULL && !is_lower(promised, store)) {
+        if (promised != NULL && !may_promise(store, promised)) {
             break;
         }
         id = store->promised_to;
@@ -182,9 +189,10 @@ struct formation_decision formation_decide(const struct formation_options *optio
         }
         decision.until_us = heard_us;
     }
-    if (!is_single(options)) {
-        decision.store = find_lower(stores, count);
-        decision.action = decision.store != NULL ? FORMATION_PROMISE : FORMATION_WAIT;
+    const struct formation_store *lower = find_lower(stores, count);
+    if (!is_single(options) && lower != NULL && may_promise(&stores[0], lower)) {
+        decision.action = FORMATION_PROMISE;
+        decision.store = lower;
     }
     return decision;
 }
@@ -244,6 +252,23 @@ static void explain_seeds(const struct formation_store *stores, size_t count, ui
     }
 }
 
+/* False: all live stores have the same number of shards. */
+static bool explain_shards(const struct formation_store *stores, size_t count, struct nk_text *out)
+{
+    for (size_t i = 1; i < count; i++) {
+        if (stores[i].alive && stores[i].total_shards != stores[0].total_shards) {
+            nk_text_add(out, "cluster.total_shards differs: ");
+            nk_text_add_u64(out, stores[0].total_shards);
+            nk_text_add(out, " here, ");
+            nk_text_add_u64(out, stores[i].total_shards);
+            nk_text_add(out, " on ");
+            nk_text_add(out, stores[i].node_id);
+            return true;
+        }
+    }
+    return false;
+}
+
 /* The stores that wait together. */
 static void explain_tree(const struct formation_store *stores, size_t count, uint64_t root,
                          struct nk_text *out)
@@ -274,6 +299,9 @@ void formation_explain(const struct formation_options *options,
     if (member != NULL) {
         nk_text_add(out, "waiting for a cluster whose processes do not answer: ");
         add_cluster(member, out);
+        return;
+    }
+    if (explain_shards(stores, count, out)) {
         return;
     }
     uint64_t root = root_of(stores, count, stores[0].id);

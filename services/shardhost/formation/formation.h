@@ -16,6 +16,7 @@ struct formation_store {
     uint64_t id; /* never 0 */
     const char *node_id;
     bool alive;
+    uint32_t total_shards;  /* as configured there */
     uint8_t cluster_id[16]; /* zero: it belongs to no cluster yet */
     uint64_t promised_to;   /* 0: none; it joins the cluster of that store, which is lower */
 

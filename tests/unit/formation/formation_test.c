@@ -44,6 +44,22 @@ static void expect_text(const struct formation_options *options,
     cr_expect_str_eq(memory, expected);
 }
 
+Test(formation, stores_with_different_numbers_of_shards_found_no_cluster)
+{
+    const uint64_t both[] = {1, 2};
+    struct formation_store stores[] = {store_of(2, "n2", both, 2), store_of(1, "n1", both, 2)};
+    stores[0].total_shards = 1024;
+    stores[1].total_shards = 8;
+    expect_action(&seeded, stores, 2, FORMATION_WAIT, 0);
+    expect_text(&seeded, stores, 2, "cluster.total_shards differs: 1024 here, 8 on n1");
+
+    stores[0].promised_to = 1; /* before its setting was changed */
+    struct formation_store at_root[] = {stores[1], stores[0]};
+    expect_action(&seeded, at_root, 2, FORMATION_WAIT, 0);
+    at_root[1].total_shards = 8;
+    expect_action(&seeded, at_root, 2, FORMATION_FOUND, 0);
+}
+
 Test(formation, a_store_without_seeds_listens_for_a_second_and_founds)
 {
     struct formation_store stores[] = {store_of(5, "n5", none, 0)};
