@@ -33,6 +33,13 @@ static bool all_have_joined(const struct nk_cluster *cluster)
     return true;
 }
 
+/* No shard can be used for the first time while the system shard has no leader. */
+static bool has_system_leader(const struct nk_cluster *cluster, const struct gateway_router *router)
+{
+    const struct nk_cluster_shard *system = nk_cluster_shard(cluster, router->total_shards);
+    return system != NULL ? system->leader_node[0] != '\0' : router->node_count <= 1;
+}
+
 static struct nk_health_node *find_node(struct gateway_report *report, const char *node_id)
 {
     size_t i = 0;
@@ -84,7 +91,7 @@ void gateway_report_follow(struct gateway_report *report, const struct nk_cluste
 {
     follow_nodes(report, cluster, router);
     report->heard = 0;
-    report->whole = all_have_joined(cluster);
+    report->whole = all_have_joined(cluster) && has_system_leader(cluster, router);
     for (size_t i = 0; i < router->node_count; i++) {
         const struct gateway_node *node = &router->nodes[i];
         report->heard += node->heard ? 1 : 0;

@@ -118,6 +118,7 @@ Test(gateway_report, a_cluster_that_is_not_whole_is_degraded)
         nodes_put(cluster, "n1", 7, NK_MEMBER_ALIVE, NULL);
         nodes_put(cluster, "n2", 7, cases[i].n2, NULL);
         nodes_shard(cluster, 1, cases[i].leader, cases[i].replicas);
+        nodes_shard(cluster, SHARDS, "n1", "n1,n2");
         follow(&reporting, cluster);
         gateway_report_show(&reporting.report, true);
         struct nk_health_row *row = nk_health_row(reporting.health, 1);
@@ -130,6 +131,27 @@ Test(gateway_report, a_cluster_that_is_not_whole_is_degraded)
         nk_cluster_free(&cluster);
         close_report(&reporting);
     }
+}
+
+Test(gateway_report, a_cluster_is_degraded_while_its_system_shard_has_no_leader)
+{
+    struct reporting reporting;
+    open_report(&reporting);
+    struct nk_cluster *cluster;
+    nk_cluster_new(&cluster);
+    nodes_put(cluster, "n1", 7, NK_MEMBER_ALIVE, NULL);
+    nodes_put(cluster, "n2", 7, NK_MEMBER_ALIVE, NULL);
+    const char *const leaders[] = {NULL, "", "n2"}; /* NULL: it has never had one */
+    for (size_t i = 0; i < NK_COUNT_OF(leaders); i++) {
+        if (leaders[i] != NULL) {
+            nodes_shard(cluster, SHARDS, leaders[i], "n1,n2");
+        }
+        follow(&reporting, cluster);
+        gateway_report_show(&reporting.report, true);
+        cr_expect_eq(nk_health_status(reporting.health), i == 2 ? NK_HEALTHY : NK_DEGRADED);
+    }
+    nk_cluster_free(&cluster);
+    close_report(&reporting);
 }
 
 Test(gateway_report, an_assigned_shard_is_unused_until_it_had_a_leader)
