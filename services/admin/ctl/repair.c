@@ -60,7 +60,9 @@ static size_t count_to_come(const Norikv__V1__ClusterView *view, const char *nod
     }
     size_t count = 0;
     for (size_t i = 0; i < view->n_shards && fewest != SIZE_MAX; i++) {
-        count += !has_replica(view->shards[i], node_id) && view->shards[i]->n_replicas < fewest;
+        const Norikv__V1__ShardInfo *shard = view->shards[i];
+        count +=
+            !has_replica(shard, node_id) && !copies(shard, node_id) && shard->n_replicas < fewest;
     }
     return count;
 }
