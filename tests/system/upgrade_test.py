@@ -54,9 +54,14 @@ class Upgrade(harness.unittest.TestCase):
                 self.assertEqual(node.stop(), 0)
 
     def test_old_data_and_two_empty_nodes_become_one_cluster(self):
+        for archive in sorted(GOLDEN.glob("*.tar.xz")):
+            with self.subTest(archive.name):
+                self.grow(archive)
+            self.doCleanups()
+
+    def grow(self, archive):
         """The node with the data is killed at any moments of its first starts."""
-        archive = max(GOLDEN.glob("*.tar.xz"))
-        nodes = [harness.Node(harness.make_directory(f"cluster-{i}"), keep_ports=True)
+        nodes = [harness.Node(harness.make_directory(f"{archive.name}-{i}"), keep_ports=True)
                  for i in range(3)]
         seeds = ",".join(f"127.0.0.1:{node.rpc_port}" for node in nodes)
         for i, node in enumerate(nodes):
