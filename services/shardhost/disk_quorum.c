@@ -2,6 +2,8 @@
 
 #include "common/base/injected_bug.h"
 
+#define SPARE_SHARE 4 /* of the data: the trees of another host may be larger by so much */
+
 /* How much room there is for entries where the member is.  DISK_HANGS: it acknowledges none soon,
  * because it is not heard, far behind, or its log hangs. */
 static enum disk_room room_of(const struct shard *shard, const struct raft_member *member)
@@ -102,6 +104,29 @@ bool disk_quorum_spares(const struct shard *shard, uint64_t store)
     return peers_state_of(shard->host->peers, store, &state) &&
            (state.disk_room == DISK_SCARCE || state.disk_room == DISK_NONE) &&
            has_quorum(shard, DISK_FULL);
+}
+
+uint64_t disk_quorum_fitting_bytes(const struct host *host)
+{
+    const struct disk *disk = &host->disk;
+    if (disk_room(disk) < DISK_SCARCE || host->replica_count == 0) {
+        return 0;
+    }
+    uint64_t usable = disk->free_bytes + lsm_engine_space(host->engine).table_bytes;
+    return (usable - nk_min_u64(disk->reserve_bytes, usable)) / host->replica_count;
+}
+
+bool disk_quorum_replaces(const struct shard *shard, uint64_t store)
+{
+    const struct host *host = shard->host;
+    struct peers_state state;
+    if (shard->id == host->total_shards || !peers_state_of(host->peers, store, &state) ||
+        !disk_quorum_spares(shard, store)) {
+        return false;
+    }
+    struct lsm_space space = lsm_engine_space(host->engine);
+    uint64_t bytes = (space.table_bytes + space.memtable_bytes) / host->replica_count;
+    return bytes + bytes / SPARE_SHARE < state.fitting_bytes;
 }
 
 bool disk_quorum_may_elect(const struct shard *shard)

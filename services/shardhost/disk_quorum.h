@@ -7,6 +7,8 @@
  *   - It takes puts if a quorum has DISK_ROOM, and deletes unless a quorum has DISK_NONE.
  *   - A follower whose disk is DISK_SCARCE gets entries only if there is no quorum without it.  So
  *     one full disk stops no puts, and keeps room for votes, for deletes and for compactions.
+ *   - Such a follower gets no deletes either.  When the data have shrunk so that they would fit
+ *     there, its replicas are replaced (growth.c): their tables go, and make room for new ones.
  *
  * Loop thread. */
 
@@ -24,6 +26,14 @@ bool disk_quorum_is_short(const struct host *host);
 /* Of a shard that is led here: whether the replica on that store gets no entries now.  They leave
  * with a later heartbeat, once its disk has room or the group needs it. */
 bool disk_quorum_spares(const struct shard *shard, uint64_t store);
+
+/* Of a host whose disk is DISK_SCARCE or worse: with how many bytes of tables for each replica, on
+ * average, it would have room.  0: it has room, or would have none even without tables. */
+uint64_t disk_quorum_fitting_bytes(const struct host *host);
+
+/* Of a shard that is led here: whether the replica on that store is spared, and the replicas here
+ * are so small that they would fit there.  Keys are spread by hash, so averages can be compared. */
+bool disk_quorum_replaces(const struct shard *shard, uint64_t store);
 
 /* Whether another replica could be elected: a quorum does not say that its disks write no votes. */
 bool disk_quorum_may_elect(const struct shard *shard);

@@ -8,6 +8,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "services/shardhost/disk_quorum.h"
 #include "services/shardhost/leaderships.h"
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/placements.h"
@@ -181,35 +182,69 @@ static bool change(struct shard *shard, const struct placement_plan *now,
     return true;
 }
 
+/* The replica on the store `heir` gets the only vote of the group, which is here. */
+static void pass_vote(struct shard *shard, uint64_t heir, const char *reason)
+{
+    struct raft_configuration wanted = *raft_current_configuration(shard->raft);
+    for (size_t i = 0; i < wanted.count; i++) {
+        wanted.members[i].after = wanted.members[i].store == heir ? RAFT_VOTER : RAFT_LEARNER;
+    }
+    if (shard_configure(shard, &wanted) == NK_OK) { /* else the next tick tries again */
+        nk_log_info(&shard->host->env->log, "shardhost", reason, NK_LOG_NUMBER("shard", shard->id));
+    }
+}
+
 /* Of a group with a single vote, here, whose tables are damaged: no other replica can lead and send
  * it tables.  But it still sends what its log has, so a replica that follows gets the vote, leads,
  * and then has the tables for this one.  True: that is to be done. */
 static bool give_vote_away(struct shard *shard)
 {
-    struct raft_configuration wanted = *raft_current_configuration(shard->raft);
     struct placement_plan now;
     bool settled = placements_now(shard->raft, &now);
-    size_t own = 0;
-    size_t heir = now.count;
+    uint64_t heir = 0;
     for (size_t i = 0; settled && i < now.count; i++) {
-        if (now.replicas[i].store == shard->host->identity.store) {
-            own = i;
-        } else if (now.replicas[i].voter) {
+        const struct placement_replica *replica = &now.replicas[i];
+        if (replica->store != shard->host->identity.store && replica->voter) {
             return false;
-        } else if (now.replicas[i].caught_up) {
-            heir = i;
         }
+        heir = !replica->voter && replica->caught_up ? replica->store : heir;
     }
-    if (settled && heir < now.count) {
-        wanted.members[own].after = RAFT_LEARNER;
-        wanted.members[heir].after = RAFT_VOTER;
-        if (shard_configure(shard, &wanted) == NK_OK) { /* else the next tick tries again */
-            nk_log_info(&shard->host->env->log, "shardhost",
-                        "another replica gets the vote of one with damaged tables",
-                        NK_LOG_NUMBER("shard", shard->id));
-        }
+    if (heir != 0) {
+        pass_vote(shard, heir, "another replica gets the vote of one with damaged tables");
     }
     return now.count > 1;
+}
+
+/* The store with the only vote of a group of two; 0: the group is of another kind. */
+static uint64_t only_voter(const struct placement_plan *now)
+{
+    const struct placement_replica *pair = now->replicas;
+    return now->count == 2 && pair[0].voter != pair[1].voter ? pair[pair[1].voter].store : 0;
+}
+
+/* Of two nodes one may die if all votes are on the other: the one that has the vote of the system
+ * shard.  A vote that was given away returns when its replica is whole.  True: it is to return. */
+static bool give_vote_back(struct shard *shard, const struct placement_plan *now)
+{
+    const struct host *host = shard->host;
+    const struct shard *system = host->by_id[host->total_shards];
+    struct placement_plan of_system;
+    if (only_voter(now) == 0 || system == NULL || !shard_takes_part(system) ||
+        !placements_now(system->raft, &of_system)) {
+        return false;
+    }
+    size_t other = now->replicas[0].voter;
+    const struct placement_replica *heir = &now->replicas[other];
+    if (heir->store != only_voter(&of_system)) {
+        return false;
+    }
+    raft_id id = raft_current_configuration(shard->raft)->members[other].id;
+    if (heir->caught_up && !raft_needs_checkpoint(shard->raft, id) &&
+        leaderships_may_go_to(host, heir->store)) {
+        pass_vote(shard, heir->store,
+                  "the vote goes to the node that has the votes of other shards");
+    }
+    return true;
 }
 
 /* ---- Leaderships ---- */
@@ -258,7 +293,8 @@ static bool look(struct host *host, struct stores *stores, bool spreads)
             continue;
         }
         for (size_t i = 0; i < now.count; i++) {
-            now.replicas[i].lost = (shard->lost_told >> i & 1) != 0;
+            now.replicas[i].lost = (shard->lost_told >> i & 1) != 0 ||
+                                   disk_quorum_replaces(shard, now.replicas[i].store);
         }
         if (shard->lost_told != 0) {
             shard->move = (struct shard_move){0}; /* the repair comes first */
@@ -272,6 +308,7 @@ static bool look(struct host *host, struct stores *stores, bool spreads)
             continue; /* under another leader its learner would begin anew */
         }
         changing = changing || awaits_move(shard, &now);
+        changing |= give_vote_back(shard, &now);
         if (growing < GROWING_MAX) {
             growing += change(shard, &now, stores);
         }

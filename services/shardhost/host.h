@@ -49,6 +49,7 @@ struct host {
     uint32_t shard_count;    /* total_shards and the system shard, which is the last */
     struct shard **by_id;    /* shard_count pointers; NULL: never used */
     struct nk_list shards;   /* the used ones, in the order in which they were opened */
+    size_t replica_count;    /* of `shards` */
     struct nk_list removals; /* replicas that are being deleted (removals.c) */
     bool shards_changed;     /* some of them, since housekeeping looked at them */
     struct nk_heap timers;   /* shard->timer */
@@ -84,9 +85,10 @@ struct host {
     bool marking;              /* likewise; a worker creates or removes it */
     bool lost_data_checked;    /* lost_data.c */
     struct nk_buf lost_shards; /* likewise; byte i: shard i had a replica in what was set aside */
-    uint64_t ready_since_us;   /* likewise; 0: it is not */
-    size_t entry_bytes;        /* proposed and not applied, also if the caller has gone */
-    size_t retained_bytes;     /* of applied entries that are kept for other replicas */
+    uint64_t
+        lost_data_wanted_us; /* likewise: since when it is ready, or short of room; 0: neither */
+    size_t entry_bytes;      /* proposed and not applied, also if the caller has gone */
+    size_t retained_bytes;   /* of applied entries that are kept for other replicas */
     size_t quarantined_count;
     size_t jobs_running; /* all but the group commit */
     bool stopping;       /* new requests are refused */

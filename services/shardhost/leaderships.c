@@ -109,7 +109,8 @@ void leaderships_tick(struct host *host)
     nk_gauge_set(&host->metrics.penalty, trouble);
     uint32_t told = penalty + !host->readiness.was_ready * LEADERSHIPS_BEHIND +
                     host->stopping * LEADERSHIPS_STOPPING;
-    peers_tell_state(host->peers, (struct peers_state){disk_room_told(&host->disk, now_us), told});
+    peers_tell_state(host->peers, (struct peers_state){disk_room_told(&host->disk, now_us), told,
+                                                       disk_quorum_fitting_bytes(host)});
     if (penalty == 0 || peers_lowest_penalty(host->peers) >= penalty) {
         host->worse_since_us = 0;
     } else if (host->worse_since_us == 0) {

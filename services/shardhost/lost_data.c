@@ -14,7 +14,7 @@
 #define OTHERS_MIN   ((size_t)2) /* stores: with fewer, this one may have a group's only vote */
 #define FACTOR_MIN   ((uint32_t)3)
 #define NOBODY       ((uint64_t)1)        /* no store has this id */
-#define READY_US     (10 * NK_US_PER_SEC) /* gossip that has just started may not know all */
+#define WAIT_US      (10 * NK_US_PER_SEC) /* gossip that has just started may not know all */
 #define INCIDENT_MAX 100
 
 static const char shards_key[] = "lost-shards"; /* struct host has the value */
@@ -290,17 +290,19 @@ static bool all_have_leaders(const struct host *host)
     return true;
 }
 
-/* Once for each process: what stays goes at the next start. */
+/* Once for each process: what stays goes at the next start.  A host that is short of room does not
+ * wait until it is ready: its new replicas need the room of the old ones. */
 void lost_data_tick(struct host *host)
 {
     lost_data_keep_mark(host);
     const struct readiness *readiness = &host->readiness;
     bool ready = readiness->was_ready && readiness->obstacle[0] == '\0';
-    if (!ready || host->ready_since_us == 0) {
-        host->ready_since_us = ready ? host_now_us(host) : 0;
+    bool wanted = ready || host->disk.nearly_full;
+    if (!wanted || host->lost_data_wanted_us == 0) {
+        host->lost_data_wanted_us = wanted ? host_now_us(host) : 0;
     }
-    if (!ready || host->lost_data_checked || host->stopping ||
-        host_now_us(host) - host->ready_since_us < READY_US || !all_have_leaders(host)) {
+    if (!wanted || host->lost_data_checked || host->stopping ||
+        host_now_us(host) - host->lost_data_wanted_us < WAIT_US || !all_have_leaders(host)) {
         return;
     }
     struct removal *removal = nk_alloc_zero(1, sizeof *removal);

@@ -5,9 +5,9 @@
  * The votes of its replicas are lost with it, so they must never come back.  If the cluster has
  * other copies, the data is set aside below `lost/`, and the next start is that of a new store
  * under the same node_id: the groups replace the old one by themselves.  What was set aside is
- * removed when the node has been ready for a while and each group that had a replica there has a
- * leader, so a quorum without it.  Until then it may be the last copy of something: a power failure
- * may damage several logs at once.  Loop thread. */
+ * removed when the node has been ready, or short of room, for a while, and each group that had a
+ * replica there has a leader, so a quorum without it.  Until then it may be the last copy of
+ * something: a power failure may damage several logs at once.  Loop thread. */
 
 #include "services/shardhost/host.h"
 

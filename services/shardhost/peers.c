@@ -321,7 +321,8 @@ static void take_heartbeat(struct peers *peers, uint64_t from,
 {
     struct peer *peer = find(peers, from);
     peers->penalty_changes += peer->state.penalty != message->penalty;
-    peer->state = (struct peers_state){message->disk_room, message->penalty};
+    peer->state =
+        (struct peers_state){message->disk_room, message->penalty, message->fitting_bytes};
     peer->state_known = true;
     struct liveness_heartbeat heartbeat = {
         .number = message->number,
@@ -597,6 +598,7 @@ static void queue_liveness(struct peers *peers, const struct liveness_message *m
         heartbeat.hears_you = message->u.heartbeat.hears_you;
         heartbeat.disk_room = peers->state.disk_room;
         heartbeat.penalty = peers->state.penalty;
+        heartbeat.fitting_bytes = peers->state.fitting_bytes;
         packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT;
         packed.heartbeat = &heartbeat;
         break;

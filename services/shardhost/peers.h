@@ -35,8 +35,9 @@ void peers_disconnect(struct peers *peers, uint64_t store);
 /* ---- How the hosts are: each heartbeat says it ---- */
 
 struct peers_state {
-    uint32_t disk_room; /* enum disk_room */
-    uint32_t penalty;   /* how bad a leader the host is (leaderships.h); 0: it is well */
+    uint32_t disk_room;     /* enum disk_room */
+    uint32_t penalty;       /* how bad a leader the host is (leaderships.h); 0: it is well */
+    uint64_t fitting_bytes; /* disk_quorum_fitting_bytes */
 };
 
 /* What this host says from now on. */

@@ -143,7 +143,7 @@ static const char *look(const struct host *host)
             lacking++;
             first = shard->shard < first ? shard->shard : first;
         }
-        current = current && (host->readiness.was_ready || !is_to_come(host, shard));
+        current = current && (host->readiness.keeps_up || !is_to_come(host, shard));
     }
     explain(host, damaged + lacking, first);
     return damaged > 0             ? "replicas-damaged"

@@ -29,6 +29,7 @@ static struct shard *add_shard(struct host *host, uint32_t id)
     metrics_shard_open(host->context, &host->metrics, id, &shard->metrics);
     host->by_id[id] = shard;
     nk_list_append(&host->shards, &shard->link);
+    host->replica_count++;
     return shard;
 }
 
@@ -298,6 +299,7 @@ void replicas_free(struct shard *shard)
     raft_close(&shard->raft);
     replicas_close_tables(shard);
     host->by_id[shard->id] = NULL;
+    host->replica_count--;
     nk_free(shard);
 }
 

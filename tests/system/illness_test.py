@@ -219,6 +219,39 @@ class FullDisks(unittest.TestCase):
             (self.nodes[number].data_dir / "other").unlink()
         harness.wait_for(lambda: self.call("PUT", "k0").status == 200, "room for a put")
 
+    def put_large(self, key):
+        return self.nodes[2].http("gateway", "PUT", f"/kv/{key}", os.urandom(500000)).status
+
+    def test_a_disk_that_its_own_data_have_filled_gets_room_by_deletes(self):
+        """It is smaller than the others, so it gets no entries any more, nor the deletes."""
+        small = self.nodes[0]
+        subprocess.run(["mount", "-o", "remount,size=64m", small.data_dir], check=True)
+        keys = []
+        while small.obstacle() != "disk-full":
+            keys.append(f"k{len(keys)}")
+            harness.wait_for(lambda: self.put_large(keys[-1]) == 200, "the others to take a put")
+        for _ in range(20):  # the deletes are behind more puts than it can take
+            keys.append(f"k{len(keys)}")
+            harness.wait_for(lambda: self.put_large(keys[-1]) == 200, "the others to take a put")
+        for key in keys[1:]:
+            harness.wait_for(lambda k=key: self.call("DELETE", k, 2).status == 200, "a delete")
+        harness.wait_for(lambda: small.metric("disk_free_bytes") > 32 << 20, "room")
+        small.wait_ready()
+        self.nodes[1].kill()
+        for key in keys[:20]:
+            self.assertEqual(len(small.value_of(key)) == 500000, key == keys[0])
+            harness.wait_for(lambda k=key: self.call("PUT", k).status == 200, "a put")
+
+    def test_a_damaged_log_is_replaced_on_a_disk_that_is_more_than_half_full(self):
+        for i in range(140):
+            harness.wait_for(lambda i=i: self.put_large(f"k{i}") == 200, "a put")
+        node = self.nodes[0]
+        node.kill()
+        max(node.data_dir.glob("raft/*.log")).unlink()
+        node.start()
+        self.nodes[1].kill()
+        self.assertEqual(len(node.value_of("k139")), 500000)
+
     def test_shards_that_were_never_used_answer_like_others(self):
         for node in self.nodes[1:]:
             self.fill(node)

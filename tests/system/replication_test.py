@@ -88,6 +88,23 @@ class ThreeNodes(unittest.TestCase):
         second.start()
         self.expect_values(second, "second")
 
+    def test_of_two_nodes_the_first_one_gets_its_vote_back_after_a_repair(self):
+        self.nodes = harness.make_cluster("vote", 2, "--total-shards", "1",
+                                          "--set", "lsm.memtable_bytes=65536")
+        first, second = self.nodes
+        self.start_all()
+        for i in range(KEYS):
+            self.assertEqual(first.http("gateway", "PUT", f"/kv/key{i}", b"x" * 10000).status, 200)
+        self.put(first, "key0", "second")
+        self.assertEqual(first.stop(), 0)
+        for manifest in first.data_dir.glob("lsm/shard-0/manifest*"):
+            manifest.write_bytes(b"damage" * 300)
+        first.start()
+        self.assertGreater(first.metric("shardhost_snapshots_installed_total"), 0)
+        harness.wait_for(lambda: first.metric("raft_leader") == 2, "the vote to return")
+        second.kill()
+        self.assertEqual(first.value_of("key0"), b"second")
+
     def test_an_empty_node_is_not_ready_while_no_shard_has_a_leader(self):
         self.start_all()
         self.put(self.nodes[0], "key", "first")

@@ -383,6 +383,9 @@ raft_index raft_match(const struct raft_node *node, raft_id id);
  * ones, or a checkpoint, may take minutes to acknowledge a new entry. */
 bool raft_keeps_up(const struct raft_node *node, raft_id id);
 
+/* Leader: the replica is behind, or its tables are damaged (S1). */
+bool raft_needs_checkpoint(const struct raft_node *node, raft_id id);
+
 /* Leader: the host of the replica has answered that it does not exist (G10). */
 bool raft_is_gone(const struct raft_node *node, raft_id id);
 

@@ -112,6 +112,12 @@ bool raft_keeps_up(const struct raft_node *node, raft_id id)
            (follower != NULL && !follower->gone && !follower->behind && !follower->older);
 }
 
+bool raft_needs_checkpoint(const struct raft_node *node, raft_id id)
+{
+    const struct raft_progress *follower = raft_follower(node, id);
+    return follower != NULL && follower->needs != 0;
+}
+
 bool raft_is_gone(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
