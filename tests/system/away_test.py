@@ -109,7 +109,8 @@ class Away(unittest.TestCase):
         print(f"ready after {ready - back:.1f} s; {written / 1e6:.0f} MB were written since it was "
               f"killed, it received {received / 1e6:.0f} MB, {fed / 1e6:.0f} MB of them from logs, "
               f"of which {read / 1e6:.0f} MB were read; "
-              f"p99 of puts {writers.p99_ms(gone, back):.0f} ms before and "
+              f"p99 of puts {writers.p99_ms(gone - 10, gone - 1):.0f} ms before, "
+              f"{writers.p99_ms(gone, back):.0f} ms while it was away and "
               f"{writers.p99_ms(back, ready):.0f} ms while it came back")
         if not SECONDS:  # by hand it may be in memory
             self.assertGreater(fed, 0)
