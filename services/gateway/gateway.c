@@ -337,10 +337,10 @@ static enum nk_err gateway_fault(void *role, struct nk_text *reason)
     uint32_t theirs = nk_cluster_total_shards(nk_member_cluster(gateway->member));
     uint32_t ours = gateway->context.config->cluster.total_shards;
     if (theirs != 0 && theirs != ours) {
-        nk_text_add(reason, "cluster.total_shards is ");
-        nk_text_add_u64(reason, ours);
-        nk_text_add(reason, " here, but the cluster's data was created with ");
+        nk_text_add(reason, "cluster.total_shards: the cluster has ");
         nk_text_add_u64(reason, theirs);
+        nk_text_add(reason, " shards, the configuration says ");
+        nk_text_add_u64(reason, ours);
         return NK_CONFLICT;
     }
     return NK_OK;

@@ -384,9 +384,11 @@ Test(gateway_role, other_data_than_ours_is_a_fault)
         struct nk_text reason;
         nk_text_init(&reason, memory, sizeof memory);
         cr_expect_eq(ops->fault(serving.role, &reason), cases[i].err, "case %zu", i);
-        cr_expect_str_eq(memory, cases[i].err == NK_OK ? ""
-                                                       : "cluster.total_shards is 16 here, but the "
-                                                         "cluster's data was created with 32");
+        cr_expect_str_eq(
+            memory,
+            cases[i].err == NK_OK
+                ? ""
+                : "cluster.total_shards: the cluster has 32 shards, the configuration says 16");
         close_gateway(&serving);
     }
 }
