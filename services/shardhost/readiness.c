@@ -22,13 +22,16 @@ static bool is_damaged(const struct shard *shard)
 }
 
 /* Of two replicas one may never vote.  Of more, one without a vote is new, and the group goes on
- * without the others only when it votes. */
+ * without one of the others only when it votes.  In a joint configuration it does not count yet:
+ * of two old voters both are needed. */
 static bool has_its_vote(const struct shard *shard)
 {
     const struct raft_configuration *members = raft_current_configuration(shard->raft);
     for (size_t i = 0; i < members->count; i++) {
-        if (members->members[i].id == shard->replica) {
-            return members->count == 2 || members->members[i].after == RAFT_VOTER;
+        const struct raft_member *member = &members->members[i];
+        if (member->id == shard->replica) {
+            return members->count == 2 ||
+                   (member->before == RAFT_VOTER && member->after == RAFT_VOTER);
         }
     }
     return false;
@@ -39,7 +42,7 @@ static bool is_current(const struct shard *shard)
 {
     struct raft_status status;
     if (!shard_has_others(shard)) {
-        return true;
+        return shard->state != SHARD_REMOVED; /* its successor may come here */
     }
     raft_get_status(shard->raft, host_now_us(shard->host) / NK_US_PER_MS, &status);
     uint64_t fresh_ms = raft_fresh_ms(shard->raft);
@@ -47,11 +50,11 @@ static bool is_current(const struct shard *shard)
 }
 
 /* Whether a group counts on a replica of this node that is not here.  Its data was lost, if the
- * leader says so; then it is not replaced yet.  A node that has just started takes the leader's
- * list for enough: the leader may not know of the loss yet. */
+ * leader says so; then it is not replaced yet.  A node that has just started, or was left behind,
+ * takes the leader's list for enough: the leader may not know of the loss yet. */
 static bool is_lacking(const struct host *host, const struct nk_cluster_shard *shard)
 {
-    bool missing = !host->readiness.was_ready && shard->shard < host->shard_count &&
+    bool missing = !host->readiness.keeps_up && shard->shard < host->shard_count &&
                    host->by_id[shard->shard] == NULL;
     if (!missing && shard->lost == 0) {
         return false;

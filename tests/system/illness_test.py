@@ -223,19 +223,23 @@ class FullDisks(unittest.TestCase):
         return self.nodes[2].http("gateway", "PUT", f"/kv/{key}", os.urandom(500000)).status
 
     def test_a_disk_that_its_own_data_have_filled_gets_room_by_deletes(self):
-        """It is smaller than the others, so it gets no entries any more, nor the deletes."""
+        """It is smaller than the others, so it gets no entries any more, nor the deletes.  The
+        others are small, too: large disks take minutes to free what was deleted."""
         small = self.nodes[0]
-        subprocess.run(["mount", "-o", "remount,size=64m", small.data_dir], check=True)
-        keys = []
-        while small.obstacle() != "disk-full":
+        for node in self.nodes:
+            size = "48m" if node is small else "88m"
+            subprocess.run(["mount", "-o", f"remount,size={size}", node.data_dir], check=True)
+        keys = ["first"]
+        self.assertEqual(self.put_large(keys[0]), 200)
+
+        def is_full():
             keys.append(f"k{len(keys)}")
-            harness.wait_for(lambda: self.put_large(keys[-1]) == 200, "the others to take a put")
-        for _ in range(20):  # the deletes are behind more puts than it can take
-            keys.append(f"k{len(keys)}")
-            harness.wait_for(lambda: self.put_large(keys[-1]) == 200, "the others to take a put")
+            self.put_large(keys[-1])
+            return small.obstacle() == "disk-full"
+        harness.wait_for(is_full, "the small disk to be full")
         for key in keys[1:]:
             harness.wait_for(lambda k=key: self.call("DELETE", k, 2).status == 200, "a delete")
-        harness.wait_for(lambda: small.metric("disk_free_bytes") > 32 << 20, "room")
+        harness.wait_for(lambda: small.metric("disk_free_bytes") > 24 << 20, "room")
         small.wait_ready()
         self.nodes[1].kill()
         for key in keys[:20]:
