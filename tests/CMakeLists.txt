@@ -9,9 +9,13 @@ if(NOT NK_PYTHON)
   message(STATUS "no tests: deploy/install-deps test installs what they need")
   return()
 endif()
-# System tests wait for servers more than half of the time, so tests/run lets two of them share a
-# core.  A test that computes takes the place of both.
-set(NK_SLOTS_PER_CORE 2)
+# System tests wait for servers most of the time, so tests/run lets several of them share a core.
+# A test that computes takes all places of one.
+set(NK_SLOTS_PER_CORE 3)
+if(NK_SANITIZE)
+  set(NK_SLOTS_PER_CORE 2)
+endif()
+file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/slots_per_core.txt CONTENT "${NK_SLOTS_PER_CORE}\n")
 add_subdirectory(script)
 add_subdirectory(sim)
 add_subdirectory(stress)

@@ -43,15 +43,17 @@ class Hang(AssertionError):
 
 
 def wait_for(condition, what, patience=PATIENCE):
-    """The first true result of condition()."""
+    """The first true result of condition().  One that takes long is asked less often, so that the
+    processors are left to the servers."""
     deadline = time.monotonic() + patience
     while True:
+        began = time.monotonic()
         result = condition()
         if result:
             return result
         if time.monotonic() > deadline:
             raise Hang(f"waited {patience} s for {what}")
-        time.sleep(0.01)
+        time.sleep(min(max(2 * (time.monotonic() - began), 0.01), 0.1))
 
 
 _taken = []  # sockets whose names say that a port is ours until this program ends

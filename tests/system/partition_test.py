@@ -76,7 +76,8 @@ def start_private_cluster(case, *flags, prepare=lambda node: None):
     ip("addr", "add", ADDRESS.format(254) + "/24", "dev", "bridge")
     ip("link", "set", "bridge", "up")
     seeds = ",".join(ADDRESS.format(i + 1) + ":7447" for i in range(3))
-    nodes = [PrivateNode(i, harness.make_directory(f"n{i}"), "--seed-nodes", seeds, *flags)
+    nodes = [PrivateNode(i, harness.make_directory(f"{case._testMethodName}-n{i}"),
+                         "--seed-nodes", seeds, *flags)
              for i in range(3)]
 
     def end():
