@@ -159,6 +159,21 @@ static uint32_t copying(const struct placement_plan *now)
     return bits;
 }
 
+/* Whether the replica on a full disk is to be replaced.  Until the group has grown again it may
+ * need all others, so none of them may be stopping, catching up or damaged. */
+static bool gives_way(const struct shard *shard, uint64_t store)
+{
+    const struct raft_configuration *members = raft_current_configuration(shard->raft);
+    bool may = disk_quorum_replaces(shard, store);
+    for (size_t i = 0; may && i < members->count; i++) {
+        const struct raft_member *other = &members->members[i];
+        may = other->store == store || other->after != RAFT_VOTER ||
+              (leaderships_may_go_to(shard->host, other->store) &&
+               !raft_needs_checkpoint(shard->raft, other->id));
+    }
+    return may && !shard->host->stopping;
+}
+
 /* True: there is a step to be taken. */
 static bool change(struct shard *shard, const struct placement_plan *now,
                    const struct stores *stores)
@@ -293,8 +308,8 @@ static bool look(struct host *host, struct stores *stores, bool spreads)
             continue;
         }
         for (size_t i = 0; i < now.count; i++) {
-            now.replicas[i].lost = (shard->lost_told >> i & 1) != 0 ||
-                                   disk_quorum_replaces(shard, now.replicas[i].store);
+            now.replicas[i].lost =
+                (shard->lost_told >> i & 1) != 0 || gives_way(shard, now.replicas[i].store);
         }
         if (shard->lost_told != 0) {
             shard->move = (struct shard_move){0}; /* the repair comes first */

@@ -149,9 +149,10 @@ static const char *look(const struct host *host)
         current = current && (host->readiness.keeps_up || !is_to_come(host, shard));
     }
     explain(host, damaged + lacking, first);
+    bool awaits_room = is_left_behind(host) || (host->disk.full && (lacking > 0 || !current));
     return damaged > 0             ? "replicas-damaged"
+           : awaits_room           ? "disk-full"
            : lacking > 0           ? "replicas-lost"
-           : is_left_behind(host)  ? "disk-full"
            : hears_no_leader(host) ? "no-leaders"
            : current               ? ""
                                    : "catching-up";
