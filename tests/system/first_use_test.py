@@ -97,6 +97,7 @@ class Quickstart(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stdout)
         self.assertEqual([done.stdout.count(f"\n== starting node{node}\n") for node in range(3)],
                          [2, 1, 1], done.stdout)
+        self.assertEqual(len(re.findall(r"(?m)^  kill( \d+){3} ", done.stdout)), 2, done.stdout)
 
     def test_the_client_in_python_works(self):
         client = self.directory / "client"

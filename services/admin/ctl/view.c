@@ -171,5 +171,6 @@ bool ctl_view_all_nodes(const Norikv__V1__ClusterView *cluster)
 
 const char *ctl_view_address(const Norikv__V1__ClusterNode *node)
 {
-    return strcmp(node->role, "failed") == 0 ? "-" : node->addr;
+    bool silent = strcmp(node->role, "suspect") == 0 || strcmp(node->role, "failed") == 0;
+    return silent ? "-" : node->addr;
 }

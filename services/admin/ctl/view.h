@@ -70,5 +70,5 @@ size_t ctl_view_leaderless(const Norikv__V1__ClusterView *cluster);
 /* Whether none of the nodes is suspect or has failed. */
 bool ctl_view_all_nodes(const Norikv__V1__ClusterView *cluster);
 
-/* For people: "-" for a node that has failed, in whose place clients are told another gateway. */
+/* For people: "-" for a node that does not answer: clients are told another gateway for it. */
 const char *ctl_view_address(const Norikv__V1__ClusterNode *node);
