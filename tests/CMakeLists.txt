@@ -12,10 +12,12 @@ endif()
 # System tests wait for servers most of the time, so tests/run lets several of them share a core.
 # A test that computes takes all places of one.
 set(NK_SLOTS_PER_CORE 3)
+set(sim_slots 1) # see nk_sim_test
 if(NK_SANITIZE)
   set(NK_SLOTS_PER_CORE 2)
+  set(sim_slots 0)
 endif()
-file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/slots_per_core.txt CONTENT "${NK_SLOTS_PER_CORE}\n")
+file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/slots.txt CONTENT "${NK_SLOTS_PER_CORE} ${sim_slots}\n")
 add_subdirectory(script)
 add_subdirectory(sim)
 add_subdirectory(stress)

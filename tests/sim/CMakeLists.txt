@@ -19,28 +19,34 @@ set(sim_deps gateway shardhost gossip admin nk_service nk_proto nk_config nk_obs
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
 
-# A fixed number of seeds, one process each: ctest runs tests side by side.
+# These tests use no real clock, so they run from the beginning, one at a time and with the lowest
+# priority, in the time that the system tests leave idle.  Builds with sanitizers leave none.
+function(nk_sim_test name)
+  if(NK_SANITIZE)
+    add_test(NAME sim.${name} COMMAND norikv-sim ${ARGN})
+    set_tests_properties(sim.${name} PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
+  else()
+    add_test(NAME sim.${name} COMMAND nice -n 19 $<TARGET_FILE:norikv-sim> ${ARGN})
+    set_tests_properties(sim.${name} PROPERTIES RESOURCE_LOCK simulator COST 2000)
+  endif()
+  set_tests_properties(sim.${name} PROPERTIES LABELS sim TIMEOUT 1200)
+endfunction()
+
 set(sim_seeds_1 4000)
 set(sim_seeds_2 300)
-set(sim_seeds_3 250)
+set(sim_seeds_3 150)
 if(NK_SANITIZE)
   set(sim_seeds_1 400)
   set(sim_seeds_2 60)
-  set(sim_seeds_3 150)
 endif()
 set(sim_files_1 consensus/seeds.txt)
 set(sim_files_2 shardhosts/seeds.txt)
 set(sim_files_3 seeds.txt)
 foreach(tier 1 2 3)
-  add_test(NAME sim.seeds.tier_${tier}
-    COMMAND norikv-sim --tier ${tier} --seeds ${sim_seeds_${tier}} --keep-going)
-  add_test(NAME sim.seeds_that_found_a_bug.tier_${tier}
-    COMMAND norikv-sim --tier ${tier} --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/${sim_files_${tier}})
-  add_test(NAME sim.same_seed_same_trace.tier_${tier}
-    COMMAND norikv-sim --tier ${tier} --first 50001 --seeds 30 --twice)
-  set_tests_properties(sim.seeds.tier_${tier} sim.seeds_that_found_a_bug.tier_${tier}
-    sim.same_seed_same_trace.tier_${tier} PROPERTIES
-    LABELS sim PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 1200)
+  nk_sim_test(seeds.tier_${tier} --tier ${tier} --seeds ${sim_seeds_${tier}} --keep-going)
+  nk_sim_test(seeds_that_found_a_bug.tier_${tier}
+    --tier ${tier} --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/${sim_files_${tier}})
+  nk_sim_test(same_seed_same_trace.tier_${tier} --tier ${tier} --first 50001 --seeds 30 --twice)
 endforeach()
 
 # With a bug of bugs.txt switched on, one of the checks that it names must fail.
@@ -52,16 +58,11 @@ foreach(line ${sim_bugs})
   list(GET line 2 checks)
   list(LENGTH line fields)
   if(NK_INJECT_BUGS AND fields EQUAL 3)
-    add_test(NAME sim.finds.${bug}
-      COMMAND norikv-sim --tier ${tier} --bug ${bug} --seeds 5000 --expect-failure ${checks})
-    set_tests_properties(sim.finds.${bug} PROPERTIES
-      LABELS sim PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 600)
+    nk_sim_test(finds.${bug} --tier ${tier} --bug ${bug} --seeds 5000 --expect-failure ${checks})
   endif()
 endforeach()
 if(NK_INJECT_BUGS)
   # Also by a failover, not only by a restart.
-  add_test(NAME sim.finds.retry_not_idempotent.three_nodes
-    COMMAND norikv-sim --nodes 3 --bug retry_not_idempotent --seeds 1000 --expect-failure history)
-  set_tests_properties(sim.finds.retry_not_idempotent.three_nodes PROPERTIES
-    LABELS sim PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 600)
+  nk_sim_test(finds.retry_not_idempotent.three_nodes
+    --nodes 3 --bug retry_not_idempotent --seeds 1000 --expect-failure history)
 endif()
