@@ -41,8 +41,11 @@ static bool has_its_vote(const struct shard *shard)
 static bool is_current(const struct shard *shard)
 {
     struct raft_status status;
-    if (!shard_has_others(shard)) {
+    if (shard->state != SHARD_RUNNING) {
         return shard->state != SHARD_REMOVED; /* its successor may come here */
+    }
+    if (!shard_has_others(shard)) {
+        return has_its_vote(shard); /* a new one knows no members, or only the first */
     }
     raft_get_status(shard->raft, host_now_us(shard->host) / NK_US_PER_MS, &status);
     uint64_t fresh_ms = raft_fresh_ms(shard->raft);
@@ -164,6 +167,13 @@ static bool stays_ready(const struct host *host)
     const struct readiness *readiness = &host->readiness;
     return readiness->was_ready && readiness->obstacle[0] == '\0' && host->quarantined_count == 0 &&
            readiness->generation == nk_member_generation(host->member) && !is_left_behind(host);
+}
+
+void readiness_fall_behind(struct host *host)
+{
+    host->readiness.keeps_up = false;
+    host->readiness.obstacle = "disk-full";
+    host->readiness.look_due_us = host_now_us(host) + LOOK_LATER_US;
 }
 
 const char *readiness_obstacle(struct host *host)

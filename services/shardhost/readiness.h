@@ -24,3 +24,7 @@ struct readiness {
  * After that neither gossip nor peers change it, only what this host lacks: replicas that are
  * damaged, those that groups still count on although their data is lost, and room for entries. */
 const char *readiness_obstacle(struct host *host);
+
+/* A replica here is deleted while the disk is full, so its group may have to grow again.  The host
+ * is not ready until a look has shown that no group does. */
+void readiness_fall_behind(struct host *host);

@@ -13,6 +13,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "services/shardhost/founding.h"
+#include "services/shardhost/readiness.h"
 #include "services/shardhost/replicas.h"
 
 #define RETRY_US NK_US_PER_SEC
@@ -38,6 +39,9 @@ void removals_begin(struct shard *shard)
                 "the group goes on without the replica here, which is deleted",
                 NK_LOG_NUMBER("shard", shard->id), NK_LOG_NUMBER("replica", shard->replica));
     shard_end(shard);
+    if (host->disk.full) {
+        readiness_fall_behind(host);
+    }
     if (shard->installing) {
         lsm_resume_work(shard->db); /* the installation has to end */
     }
