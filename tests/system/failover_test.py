@@ -44,9 +44,11 @@ class Failover(unittest.TestCase):
                     for shard in view["shards"]))
 
     def leader(self):
-        """The node that leads, and the other two."""
-        shard = self.view(self.nodes[0])["shards"][0]
-        name = next(replica["node_id"] for replica in shard["replicas"] if replica.get("leader"))
+        """The node that leads, and the other two.  A node that a former test has slowed down may
+        be handing over just now."""
+        name = harness.wait_for(lambda: next(
+            (replica["node_id"] for replica in self.view(self.nodes[0])["shards"][0]["replicas"]
+             if replica.get("leader")), None), "a leader")
         return (next(node for node in self.nodes if node.node_id == name),
                 [node for node in self.nodes if node.node_id != name])
 
