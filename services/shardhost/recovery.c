@@ -494,7 +494,10 @@ static enum nk_err open_shard(struct host *host, uint32_t id, struct recovered *
     const struct replay *replay = &recovered->replay;
     struct raft_restore restore = {0};
     struct raft_entry *entries = restore_of(replay, &restore);
-    struct nk_bytes configuration = raftlog_configuration(host->log, id, replay->applied.index);
+    /* After damage of a manifest's last edit the tables end before the released index.  The log may
+     * still have those entries, but it knows the members only from that index on. */
+    struct nk_bytes configuration = raftlog_configuration(
+        host->log, id, nk_max_u64(replay->applied.index, replay->released.index));
     if (configuration.size > 0 &&
         !raft_configuration_decode(configuration, &restore.configuration)) {
         nk_free(entries);
