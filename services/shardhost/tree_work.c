@@ -71,7 +71,7 @@ void tree_work_retry(struct host *host)
 {
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
-        if (shard->paused && shard->state == SHARD_RUNNING) {
+        if (shard->paused && (shard->state == SHARD_RUNNING || shard->installing)) {
             shard->paused = false;
             lsm_resume_work(shard->db);
         } else if (shard->tree_full && shard->works == 0 && !lsm_flush_pending(shard->db)) {
