@@ -437,10 +437,24 @@ enum nk_err raftlog_store_append(struct raftlog_store *store, uint64_t offset,
     return raftlog_store_note_sync(store, offset + bytes.size);
 }
 
+/* The last group commit may be the only one that tells what a dropped segment had.  If it is
+ * damaged later, it must not pass for a torn tail (W3). */
+static enum nk_err sync_mark(struct raftlog_store *store)
+{
+    enum nk_err err = store->mark != NULL ? nk_fs_sync(&store->fs, store->mark) : NK_OK;
+    if (err == NK_OK || nk_err_is_shortage(err)) {
+        return NK_OK;
+    }
+    char name[RAFTLOG_NAME_BYTES];
+    raftlog_segment_name(store->marked, ".top", name);
+    return raftlog_store_fault(store, err, name, 0, "the mark cannot be synced");
+}
+
 enum nk_err raftlog_store_drop(struct raftlog_store *store, uint64_t sequence)
 {
     NK_ASSERT(sequence < store->sequence);
     enum nk_err err = raftlog_store_settle_names(store);
+    err = err == NK_OK ? sync_mark(store) : err;
     if (err != NK_OK) {
         return err;
     }
