@@ -85,10 +85,9 @@ struct host {
     bool marking;              /* likewise; a worker creates or removes it */
     bool lost_data_checked;    /* lost_data.c */
     struct nk_buf lost_shards; /* likewise; byte i: shard i had a replica in what was set aside */
-    uint64_t
-        lost_data_wanted_us; /* likewise: since when it is ready, or short of room; 0: neither */
-    size_t entry_bytes;      /* proposed and not applied, also if the caller has gone */
-    size_t retained_bytes;   /* of applied entries that are kept for other replicas */
+    uint64_t lost_data_wanted_us; /* likewise; since when it is ready or short of room */
+    size_t entry_bytes;           /* proposed and not applied, also if the caller has gone */
+    size_t retained_bytes;        /* of applied entries that are kept for other replicas */
     size_t quarantined_count;
     size_t jobs_running; /* all but the group commit */
     bool stopping;       /* new requests are refused */
