@@ -1,3 +1,4 @@
+#include "services/shardhost/placements.h"
 #include "services/shardhost/shard.h"
 #include "services/shardhost/shardhost.h"
 
@@ -28,6 +29,10 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
     for (size_t i = 0; i < members->count; i++) {
         out_replica->stores[out_replica->store_count++] = members->members[i].store;
         out_replica->voter_count += members->members[i].after == RAFT_VOTER;
+    }
+    uint64_t now_us = host_now_us(host);
+    if (shard->leads && members->count > placements_factor(host->config, id)) {
+        out_replica->move_wait_us = nk_max_u64(shard->move.until_us, now_us) - now_us;
     }
     return true;
 }

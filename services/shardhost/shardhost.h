@@ -18,6 +18,7 @@ struct shardhost_replica {
     uint64_t last; /* entry of its log */
     uint64_t applied;
     bool awaits_clock;     /* gets of expired keys wait for a CLOCK command */
+    uint64_t move_wait_us; /* so long a leader still keeps the copy of a move for its caller */
     uint64_t digest_first; /* two that have applied as much and began at the same entry ... */
     uint64_t digest;       /* ... have the same digest */
     uint64_t stores[SHARDHOST_MEMBERS_MAX]; /* of all members of the group, as far as it knows */

@@ -16,6 +16,7 @@
 #define EVENTS_MAX    UINT64_C(5000000) /* a run that needs more does not end */
 #define UNREST_STEPS  5
 #define UNREST_US_MAX (600 * NK_US_PER_MS) /* from one to the next */
+#define MOVE_END_US   (3 * NK_US_PER_SEC)  /* the leader's next look, and the removal */
 
 static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_HISTORY] = "history",
@@ -187,25 +188,35 @@ static void print_replicas(struct sim_world *world)
     }
 }
 
-/* The check fails unless the condition holds before `end_us`. */
-static void await(struct sim_world *world, uint64_t end_us,
-                  bool (*holds)(struct sim_world *world, struct nk_text *reason),
-                  enum sim_check check, const char *after)
+typedef bool condition(struct sim_world *world, struct nk_text *reason);
+
+/* Runs until the condition holds, or a check has failed.  False: `end_us` came first, and `memory`
+ * has the reason. */
+static bool comes_true(struct sim_world *world, uint64_t end_us, condition *holds, char *memory,
+                       size_t size)
 {
-    char memory[1024];
-    struct nk_text reason;
     for (;;) {
-        nk_text_init(&reason, memory, sizeof memory);
+        struct nk_text reason;
+        nk_text_init(&reason, memory, size);
         if (world->failed || holds(world, &reason)) {
-            return;
+            return true;
         }
         if (world->now_us >= end_us) {
-            print_replicas(world);
-            sim_fail(world, check, "%llu ms after %s: %s",
-                     (unsigned long long)world->options.settle_ms, after, memory);
-            return;
+            return false;
         }
         run_until(world, world->now_us + 100 * NK_US_PER_MS, NULL);
+    }
+}
+
+/* The check fails unless the condition holds before `end_us`. */
+static void await(struct sim_world *world, uint64_t end_us, condition *holds, enum sim_check check,
+                  const char *after)
+{
+    char memory[1024];
+    if (!comes_true(world, end_us, holds, memory, sizeof memory)) {
+        print_replicas(world);
+        sim_fail(world, check, "%llu ms after %s: %s", (unsigned long long)world->options.settle_ms,
+                 after, memory);
     }
 }
 
@@ -261,10 +272,32 @@ static bool is_whole(struct sim_world *world, struct nk_text *reason)
            sim_groups_whole(hosts, world->node_count, &world->config, reason);
 }
 
+/* The longest time for which a leader still keeps the copy of a move that was given up. */
+static uint64_t move_wait_us(const struct sim_world *world)
+{
+    uint64_t wait_us = 0;
+    for (size_t i = 0; i < world->node_count; i++) {
+        const void *host = world->nodes[i].processes[SIM_SHARDHOST].role;
+        for (uint32_t shard = 0; shard < world->config.cluster.total_shards; shard++) {
+            struct shardhost_replica replica;
+            if (host != NULL && shardhost_inspect(host, shard, &replica)) {
+                wait_us = nk_max_u64(wait_us, replica.move_wait_us);
+            }
+        }
+    }
+    return wait_us;
+}
+
+/* Slow frames outlast the other faults and may cause an election.  The new leader waits anew for
+ * the caller of a move, so the cluster gets that time once more. */
 static void await_whole(struct sim_world *world, const char *after)
 {
-    await(world, world->now_us + world->options.settle_ms * NK_US_PER_MS, is_whole,
-          SIM_CHECK_REPAIR, after);
+    uint64_t end_us = world->now_us + world->options.settle_ms * NK_US_PER_MS;
+    char memory[1024];
+    if (!comes_true(world, end_us, is_whole, memory, sizeof memory) && move_wait_us(world) > 0) {
+        end_us = world->now_us + move_wait_us(world) + MOVE_END_US;
+    }
+    await(world, end_us, is_whole, SIM_CHECK_REPAIR, after);
 }
 
 /* Clients work, an operator moves replicas, and nodes are killed. */
