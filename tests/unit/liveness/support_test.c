@@ -57,6 +57,26 @@ Test(liveness_support, a_heartbeat_extends_support_and_is_answered /* P2 */)
     solo_close(&solo);
 }
 
+Test(liveness_support, heartbeats_fall_in_step_with_those_of_a_peer /* P8 */)
+{
+    struct solo solo;
+    solo_open(&solo);
+    solo_meet(&solo);
+    solo_tick(&solo, SOLO_HEARTBEAT_MS);
+    solo.now_ms += SOLO_HEARTBEAT_MS / 2 - 1;
+    solo_heartbeat(&solo, 1, true);
+    solo_tick(&solo, 1);
+    cr_assert_eq(solo.ready.message_count, 0, "so they are at most twice as many");
+    solo_heartbeat(&solo, 2, true);
+    solo_tick(&solo, 0);
+    cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT));
+    solo_tick(&solo, SOLO_HEARTBEAT_MS - 1);
+    cr_assert_eq(solo.ready.message_count, 0);
+    solo_tick(&solo, 1);
+    cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT));
+    solo_close(&solo);
+}
+
 Test(liveness_support, support_ends_in_a_tick_and_not_by_the_clock /* P3 */)
 {
     struct solo solo;
