@@ -21,6 +21,8 @@
  * had their last callback.  A stop is complete when they are equal.  A front increments
  * `handed_over` before it checks `stopping`, so none is missed. */
 
+/* A probe that is due waits for the next heartbeat of a shardhost, which is awake then anyway. */
+#define PROBE_SLACK_US    ((uint64_t)(100 * NK_US_PER_MS))
 #define PROBE_INTERVAL_US ((uint64_t)NK_US_PER_SEC)
 #define BEAT_INTERVAL_US  ((uint64_t)(NK_US_PER_SEC / 2))
 #define DRAIN_US          ((uint64_t)(5 * NK_US_PER_SEC))
@@ -263,7 +265,7 @@ static uint64_t gateway_tick(void *role)
     nk_gauge_set(&gateway->metrics.watches, (int64_t)gateway->watches.count);
     next_us = nk_min_u64(next_us, now + BEAT_INTERVAL_US);
     if (!stopping && !gateway->probe_running) {
-        next_us = nk_min_u64(next_us, gateway->probe_due_us);
+        next_us = nk_min_u64(next_us, gateway->probe_due_us + PROBE_SLACK_US);
     }
     return next_us;
 }
@@ -528,7 +530,7 @@ static void probe(struct gateway *gateway)
 {
     uint64_t now = now_us(gateway);
     gateway->probe_running = true;
-    gateway->probe_due_us = now + PROBE_INTERVAL_US;
+    gateway->probe_due_us = now + PROBE_INTERVAL_US - PROBE_SLACK_US / 2;
     memset(&gateway->probe, 0, sizeof gateway->probe);
     gateway->probe.op = GATEWAY_OP_PROBE;
     gateway->probe.deadline_us = now + PROBE_INTERVAL_US;

@@ -22,7 +22,8 @@
 #define CONNECT_US    (5 * NK_US_PER_MS)   /* until a question is repeated that could not leave, */
 #define ANSWER_US     (500 * NK_US_PER_MS) /* or was not answered; doubled each time */
 #define ANSWER_US_MAX (2 * NK_US_PER_SEC)
-#define SETTLED_US    (1 * NK_US_PER_SEC) /* a shard of other stores is not looked up again */
+#define SETTLED_US    (1 * NK_US_PER_SEC)  /* a shard of other stores is not looked up again */
+#define LINK_IDLE_US  (10 * NK_US_PER_SEC) /* then it is closed: it carries heartbeats */
 
 /* A shard without a replica here, for which a request has come. */
 struct use {
@@ -42,6 +43,7 @@ struct assignments {
     struct nk_list uses;
     nk_peer link; /* to the shardhost that leads the system shard; 0: none */
     char address[NK_ADDRESS_BYTES_MAX + 1];
+    uint64_t used_us;       /* when the link was needed last */
     uint64_t id_last;       /* of questions */
     raft_index own_last;    /* of the system shard: ours, and we knew all before it */
     bool unrecorded;        /* shards in use here have no record yet */
@@ -309,6 +311,7 @@ static bool open_link(struct host *host, const struct nk_cluster_member *leader)
 {
     struct assignments *assignments = host->assignments;
     const struct nk_net *net = &host->env->net;
+    assignments->used_us = host_now_us(host);
     if (assignments->link != 0 && strcmp(assignments->address, leader->bus_address) != 0) {
         close_link(host);
     }
@@ -611,8 +614,12 @@ uint64_t assignments_tick(struct host *host)
 
 void assignments_expire(struct host *host, uint64_t now_us)
 {
-    struct nk_list *uses = &host->assignments->uses;
+    struct assignments *assignments = host->assignments;
+    struct nk_list *uses = &assignments->uses;
     for (struct nk_list *at = uses->next; at != uses; at = at->next) {
         pending_expire(&host->pending, &NK_CONTAINER_OF(at, struct use, link)->waiting, now_us);
+    }
+    if (assignments->link != 0 && now_us >= assignments->used_us + LINK_IDLE_US) {
+        close_link(host);
     }
 }

@@ -30,5 +30,5 @@ bool assignments_receive(struct host *host, nk_peer from, struct nk_bytes messag
  * before 0.3 has none, and gets them before other nodes hear of this one. */
 bool assignments_complete(const struct host *host);
 
-/* Drops requests whose deadline has passed. */
+/* Drops requests whose deadline has passed, and closes a link that is not needed any more. */
 void assignments_expire(struct host *host, uint64_t now_us);

@@ -344,13 +344,18 @@ void growth_move(struct shard *shard, uint64_t from, uint64_t to)
     host->growth.due_us = nk_min_u64(host->growth.due_us, host_now_us(host) + STEP_US);
 }
 
+bool growth_settled(const struct host *host)
+{
+    return nk_member_generation(host->member) == host->growth.settled_generation;
+}
+
 void growth_tick(struct host *host)
 {
     struct growth *growth = &host->growth;
     uint64_t now_us = host_now_us(host);
     uint64_t generation = nk_member_generation(host->member);
     growth->due_us = now_us + LOOK_US;
-    if (generation == growth->settled_generation) {
+    if (growth_settled(host)) {
         return;
     }
     bool spreads = now_us >= growth->spread_due_us;

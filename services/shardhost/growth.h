@@ -3,6 +3,7 @@
 /* Groups that are led here get the replicas that common/placement plans for them, as stores join
  * the cluster, and leaderships spread over the stores.  Loop thread. */
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -24,3 +25,6 @@ void growth_tick(struct host *host);
  * `from`.  Forgotten after SHARD_MOVE_US unless it is said again: then a copy that was begun goes.
  * So a move needs no record of its own, and ends when its caller has gone. */
 void growth_move(struct shard *shard, uint64_t from, uint64_t to);
+
+/* Nothing is to be done until the cluster changes: the host need not wake for `due_us`. */
+bool growth_settled(const struct host *host);

@@ -35,7 +35,8 @@
 #define PUT_OFF_US           (100 * NK_US_PER_MS) /* a campaign */
 #define SNAPSHOTS_US         (50 * NK_US_PER_MS)
 #define HOUSEKEEPING_US      NK_US_PER_SEC
-#define SHARDS_REST_US       (10 * NK_US_PER_SEC)
+#define SLACK_US             (100 * NK_US_PER_MS) /* so long housekeeping waits for another event */
+#define SHARDS_REST_US       (30 * NK_US_PER_SEC)
 #define CLOCK_SET_MS         ((uint64_t)500)
 #define STOP_US              (3 * NK_US_PER_SEC)  /* what an ordered stop gives the disk */
 #define LATE_US              (100 * NK_US_PER_MS) /* and gateways, to hear who leads now */
@@ -342,12 +343,12 @@ static bool has_failed(const struct shardhost *shardhost)
 static uint64_t next_tick_us(const struct shardhost *shardhost)
 {
     const struct host *host = &shardhost->host;
-    uint64_t next_us = nk_min_u64(shardhost->housekeeping_us + HOUSEKEEPING_US,
+    uint64_t next_us = nk_min_u64(shardhost->housekeeping_us + HOUSEKEEPING_US + SLACK_US,
                                   nk_min_u64(writes_next_us(host), replication_next_tick_us(host)));
     next_us = nk_min_u64(next_us, apply_next_us(host));
     next_us = nk_min_u64(next_us, feeds_next_us(host));
     next_us = nk_min_u64(next_us, host->assignments_due_us);
-    if (!host->stopping) {
+    if (!host->stopping && !growth_settled(host)) {
         next_us = nk_min_u64(next_us, host->growth.due_us);
     }
     if (!nk_list_empty(&host->snapshots) || !nk_list_empty(&host->removals)) {

@@ -118,6 +118,9 @@ Test(shardhost_assignments, a_late_answer_counts)
                      &batch.base);
     trio_run(&trio, 5);
     cr_expect_not_null(unused_shard(&trio));
+    size_t links = fake_env_link_count(&trio.hosts[0].fake);
+    trio_run(&trio, 12000);
+    cr_expect_eq(fake_env_link_count(&trio.hosts[0].fake), links - 1, "the idle link is closed");
     trio_close(&trio);
 }
 
