@@ -1134,6 +1134,36 @@ Test(raftlog, a_sync_marker_tells_a_damaged_last_group_commit_from_a_torn_one)
     sim_fs_free(&sim);
 }
 
+/* Only the last group commit has the vote, and the power goes off. */
+Test(raftlog, the_sync_marker_is_durable_when_a_segment_is_dropped)
+{
+    static struct transcript transcript;
+    const struct raftlog_options marking = {.segment_bytes = 4096, .sync_markers = true};
+    for (uint64_t seed = 1; seed <= 50; seed++) {
+        struct sim_fs *sim = sim_fs_new(seed);
+        struct nk_fs fs = sim_fs_handle(sim);
+        struct raftlog *log;
+        cr_assert_eq(raftlog_open(&fs, "raft", &marking, visit, &transcript, &log, NULL), NK_OK);
+        stage_state(log, 1, 4, 2);
+        stage_bulk(log, 1, 1, 2500);
+        write_group_commit(log);
+        stage_bulk(log, 1, 2, 2200); /* in the second segment, up to byte 3,072 */
+        write_group_commit(log);
+        raftlog_release(log, 1, 1, 0);
+        write_group_commit(log);
+        cr_assert_not(sim_fs_exists(sim, "raft/0000000000000001.log"));
+        struct nk_prng prng;
+        nk_prng_init(&prng, seed);
+        sim_fs_crash(sim, &prng);
+        raftlog_close(&log);
+        sim_fs_flip(sim, "raft/0000000000000002.log", 3072 + 40, 1);
+        struct raftlog_fault fault = {0};
+        cr_assert_eq(try_open(sim, &transcript, &fault), NK_CORRUPT, "%s", transcript.text);
+        cr_assert_eq(fault.offset, 3072);
+        sim_fs_free(&sim);
+    }
+}
+
 Test(raftlog, a_log_that_ends_before_its_sync_marker_is_corrupt)
 {
     static struct transcript transcript;

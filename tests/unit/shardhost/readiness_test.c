@@ -4,6 +4,8 @@
 
 #include "services/shardhost/raftlog/raftlog.h"
 #include "services/shardhost/readiness.h"
+#include "services/shardhost/removals.h"
+#include "services/shardhost/replicas.h"
 #include "services/shardhost/shard.h"
 #include "services/shardhost/shardhost.h"
 
@@ -226,5 +228,69 @@ Test(shardhost_readiness, a_host_that_gets_no_entries_for_want_of_room_is_not_re
     trio_limit_disk(&trio, 2, TRIO_NO_LIMIT);
     trio_run(&trio, 3000);
     cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "");
+    trio_close(&trio);
+}
+
+/* Its look at the shards comes once a second, and the deletion makes room sooner. */
+Test(shardhost_readiness, a_host_whose_replica_gives_way_on_a_full_disk_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 1000);
+    trio_limit_disk(&trio, 2, 75);
+    trio_run(&trio, 1500);
+    struct host *host = trio.hosts[2].role;
+    cr_assert_str_eq(readiness_obstacle(host), "");
+    removals_begin(host->by_id[HOSTING_SHARD]);
+    cr_expect_str_eq(readiness_obstacle(host), "disk-full");
+    trio_close(&trio);
+}
+
+Test(shardhost_readiness, a_host_whose_new_replica_knows_no_members_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 200);
+    trio_kill(&trio, 2);
+    trio_start(&trio, 2);
+    struct shard *shard;
+    cr_assert_eq(replicas_create(trio.hosts[2].role, 5, 3, NULL, &shard), NK_OK);
+    trio_run(&trio, 1000);
+    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "catching-up");
+    trio_close(&trio);
+}
+
+static void set_third_member(struct trio *trio, enum raft_membership membership)
+{
+    struct shard *shard = ((struct host *)trio->hosts[0].role)->by_id[HOSTING_SHARD];
+    struct raft_configuration wanted = *raft_current_configuration(shard->raft);
+    wanted.members[2].before = membership;
+    wanted.members[2].after = membership;
+    cr_assert_eq(shard_configure(shard, &wanted), NK_OK);
+    trio_run(trio, 500);
+}
+
+/* Until the joint configuration ends, the group needs both old voters. */
+Test(shardhost_readiness, a_host_whose_replica_is_getting_its_vote_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 200);
+    trio_kill(&trio, 2);
+    set_third_member(&trio, RAFT_LEARNER);
+    ((struct host *)trio.hosts[0].role)->growth.due_us = UINT64_MAX; /* the test gives the vote */
+    trio_start(&trio, 2);
+    trio_run(&trio, 1000);
+    struct host *host = trio.hosts[2].role;
+    cr_expect_str_eq(readiness_obstacle(host), "catching-up");
+    trio.disk_hangs[1] = true;
+    set_third_member(&trio, RAFT_VOTER);
+    const struct raft_member *own =
+        &raft_current_configuration(host->by_id[HOSTING_SHARD]->raft)->members[2];
+    cr_assert(own->before == RAFT_LEARNER && own->after == RAFT_VOTER);
+    cr_expect_str_eq(readiness_obstacle(host), "catching-up");
+    trio.disk_hangs[1] = false;
+    trio_run(&trio, 500);
+    cr_expect_str_eq(readiness_obstacle(host), "");
     trio_close(&trio);
 }
