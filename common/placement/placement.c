@@ -86,7 +86,7 @@ struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint
         }
     }
     if (all.count < now_count) {
-        all.reason = "a copy whose data is lost";
+        all.reason = "a copy goes that is lost or has no room";
         return all;
     }
     if (live.count < wanted_count(factor) && all.count < PLACEMENT_REPLICAS_MAX &&
@@ -105,7 +105,7 @@ struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint
     }
     size_t lost = all.count - live.count;
     if (lost > 0 && live.count == voters && voters > lost) {
-        live.reason = "a replica whose data is lost, and that no other node can replace";
+        live.reason = "a replica goes that is lost or has no room; no other node can replace it";
         return live;
     }
     if (ready > 0 && voters + ready > 2) {

@@ -173,7 +173,7 @@ void leaderships_explain(const struct host *host, struct nk_text *out)
         bool holds;
         const char *text;
     } reasons[] = {
-        {host->unwanted_us != 0, "leads nothing, as an operator wants"},
+        {host->unwanted_us != 0, "an operator has taken its leaderships away"},
         {trouble_counts(&host->disk.fullness), "disk full"},
         {trouble_counts(&host->disk.hanging_log),
          host->disk.log_full ? "no room for the log" : "disk hangs"},

@@ -235,7 +235,7 @@ class Failures(unittest.TestCase):
                 code, out, error = self.run_until_an_attempt_ends(address, *command)
                 self.assertEqual((code, out), (2, b""))
                 self.assertEqual(error, f"norikvctl {command[0]}: cannot connect to {address}: "
-                                        "Connection refused")
+                                        "Connection refused (--addr names another node)")
 
     def test_a_node_that_does_not_answer(self):
         with socket.socket() as silent:

@@ -273,6 +273,9 @@ static void explain(const struct client *client, const struct attempt *attempt,
         nk_text_add(reason, ": ");
     }
     nk_text_add_escaped(reason, text);
+    if (failure == FAILURE_CONNECT) {
+        nk_text_add(reason, " (--addr names another node)");
+    }
 }
 
 static enum client_result take(const struct client *client, const struct client_method *method,
