@@ -58,8 +58,9 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                 .epoch = from->given_epoch,
                 .lasts_ms = liveness->options.support_ms,
             };
-        if (liveness->heartbeats_due_ms <= now_ms + liveness->options.heartbeat_ms / 2) {
-            liveness->heartbeats_due_ms = now_ms; /* P8 */
+        uint64_t due_ms = liveness->heartbeats_due_ms;
+        if (due_ms > now_ms && due_ms - now_ms <= liveness->options.heartbeat_ms / 2) {
+            liveness->heartbeats_due_ms = now_ms; /* P8; overdue ones show that the loop is late */
         }
     }
     liveness_end(liveness, out_ready);

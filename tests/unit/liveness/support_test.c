@@ -74,6 +74,10 @@ Test(liveness_support, heartbeats_fall_in_step_with_those_of_a_peer /* P8 */)
     cr_assert_eq(solo.ready.message_count, 0);
     solo_tick(&solo, 1);
     cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT));
+    uint64_t due_ms = solo.now_ms + SOLO_HEARTBEAT_MS;
+    solo.now_ms += 2 * SOLO_HEARTBEAT_MS;
+    solo_heartbeat(&solo, 3, true);
+    cr_assert_eq(liveness_next_tick_ms(solo.liveness), due_ms, "the host sees that it is late");
     solo_close(&solo);
 }
 
