@@ -105,6 +105,13 @@ static void name_when_flushed(struct checkpoint *checkpoint)
     (void)shard_step(shard, &event, NULL);
 }
 
+/* Raft names the checkpoint no more, and asks for another one if a follower needs it. */
+static void withdraw(struct shard *shard)
+{
+    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT};
+    (void)shard_step(shard, &event, NULL);
+}
+
 static void end_when_needless(struct checkpoint *checkpoint, bool serves)
 {
     struct shard *shard = checkpoint->shard;
@@ -113,8 +120,7 @@ static void end_when_needless(struct checkpoint *checkpoint, bool serves)
         checkpoint->over = true;
     } else if (host_now_us(shard->host) - checkpoint->active_us >= IDLE_US) {
         checkpoint->over = true; /* else its tables would take space for as long */
-        struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT};
-        (void)shard_step(shard, &event, NULL);
+        withdraw(shard);
     }
 }
 
@@ -126,6 +132,8 @@ void checkpoints_run(struct shard *shard)
         if (serves && shard->checkpoint_wanted && raft_checkpoint_awaited(shard->raft) &&
             !others_are_busy(shard->host)) {
             begin(shard);
+        } else if (serves && !shard->checkpoint_wanted && shard->checkpoint_named != NULL) {
+            withdraw(shard); /* it ended for a newer one, whose follower has gone since */
         }
         return;
     }

@@ -7,6 +7,7 @@
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
 #include "proto/norikv/v1/meta.pb-c.h"
+#include "services/shardhost/checkpoints.h"
 #include "services/shardhost/leaderships.h"
 #include "services/shardhost/reads.h"
 #include "services/shardhost/replicas.h"
@@ -354,6 +355,36 @@ Test(shardhost_replication, a_follower_that_needs_older_entries_gets_a_checkpoin
     cr_expect_str_eq(trio_get(&trio, 2, "last", "stale_ok"), "2");
     trio_kill(&trio, 1 - leader);
     cr_expect_eq(trio_put(&trio, leader, "last", "3"), NK_OK, "it counts");
+    trio_close(&trio);
+}
+
+/* A leader ends a checkpoint when another follower needs a newer one.  That follower may be gone
+ * before the newer one is begun. */
+Test(shardhost_replication, a_checkpoint_that_has_ended_is_not_named_for_ever)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_kill(&trio, 2);
+    char key[24];
+    for (size_t i = 0; i < 12; i++) {
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+    }
+    for (size_t at = 0; at < 2; at++) {
+        trio_kill(&trio, at);
+        trio_start(&trio, at);
+        trio_run(&trio, 1500);
+    }
+    struct host *leader = trio.hosts[trio_leader(&trio, 0)].role;
+    struct shard *shard = leader->by_id[HOSTING_SHARD];
+    trio_start(&trio, 2);
+    for (size_t ms = 0; shard->checkpoint_named == NULL; ms++) {
+        cr_assert_lt(ms, 2000);
+        trio_run(&trio, 1);
+    }
+    checkpoints_close(shard);
+    trio_run(&trio, 3000);
+    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
     trio_close(&trio);
 }
 
