@@ -136,8 +136,9 @@ void nk_cluster_view_json(const struct nk_cluster *cluster, const char *node_id,
 /* Appends what is to be scraped in the form of Prometheus' HTTP service discovery: the body of
  * /meta/targets.  A node that norikv-server runs is one target, its gateway, with the label
  * node_id; the series themselves carry the role.  A process that runs alone is a target of its own,
- * with the labels role and node_id.  `node_id`: as in the reader.  The processes of that node have
- * "*:port", for nk_cluster_json_tell. */
+ * with the labels role and node_id.  All processes name a target alike, or it would be scraped
+ * twice.  Only a single target is "*:port", for nk_cluster_json_tell, if it is on `node_id`: as in
+ * the reader. */
 void nk_cluster_targets_json(const struct nk_cluster *cluster, const char *node_id,
                              struct nk_buf *out);
 

@@ -314,22 +314,31 @@ void nk_cluster_json_tell(struct nk_buf *json, struct nk_bytes host_header)
     *json = told;
 }
 
+static bool is_target(const struct nk_cluster_member *member)
+{
+    return member->http_address[0] != '\0' &&
+           (!member->supervised || strcmp(member->role, "gateway") == 0);
+}
+
 void nk_cluster_targets_json(const struct nk_cluster *cluster, const char *node_id,
                              struct nk_buf *out)
 {
+    size_t count = 0;
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        count += is_target(nk_cluster_member_at(cluster, i));
+    }
     struct nk_json json;
     nk_json_init(&json, out);
     nk_json_open(&json, '[');
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        bool is_gateway = strcmp(member->role, "gateway") == 0;
-        if (member->http_address[0] == '\0' || (member->supervised && !is_gateway)) {
+        if (!is_target(member)) {
             continue;
         }
         nk_json_open(&json, '{');
         nk_json_name(&json, "targets");
         nk_json_open(&json, '[');
-        nk_json_text(&json, strcmp(member->node_id, node_id) == 0
+        nk_json_text(&json, count == 1 && strcmp(member->node_id, node_id) == 0
                                 ? any_host(member->http_address).address
                                 : member->http_address);
         nk_json_close(&json, ']');

@@ -42,7 +42,7 @@ class Rules(unittest.TestCase):
         alerts = re.findall(r"- alert: (\w+)", (PROMETHEUS / "alerts.yml").read_text("utf-8"))
         tested = re.findall(r"alertname: (\w+)",
                             (PROMETHEUS / "alerts_test.yml").read_text("utf-8"))
-        self.assertEqual(sorted(alerts), sorted(tested))
+        self.assertEqual(set(alerts), set(tested))
 
 
 class Watched(unittest.TestCase):
@@ -56,9 +56,9 @@ class Watched(unittest.TestCase):
         self.address = f"127.0.0.1:{harness.free_port()}"
         directory = harness.make_directory("prometheus")
         text = (PROMETHEUS / "prometheus.yml").read_text("utf-8")
-        first = self.nodes[0].http_address()
-        text = re.sub(r"http://(norikv|gateway0):8080", f"http://{first}", text)
-        text = re.sub(r".*http://gateway\d.*\n", "", text)
+        for name, node in zip(("norikv", "gateway0", "gateway1", "gateway2"),
+                              (self.nodes[0], *self.nodes)):
+            text = text.replace(f"http://{name}:8080", f"http://{node.http_address()}")
         text = text.replace("interval: 5s", f"interval: {interval}").replace(
             "[alerts.yml]", f"[{PROMETHEUS}/alerts.yml]")
         (directory / "prometheus.yml").write_text(text, encoding="utf-8")

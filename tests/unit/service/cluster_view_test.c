@@ -256,7 +256,7 @@ Test(service_cluster_view, a_node_of_norikv_server_is_one_target)
     nk_cluster_targets_json(cluster, "n1", &out);
     nk_cluster_json_tell(&out, nk_bytes_of_string("db.example:18080"));
     expect_text(&out,
-                "[{\"targets\":[\"db.example:80\"],\"labels\":{\"node_id\":\"n1\"}},"
+                "[{\"targets\":[\"h1:80\"],\"labels\":{\"node_id\":\"n1\"}},"
                 "{\"targets\":[\"h3:81\"],\"labels\":{\"role\":\"shardhost\",\"node_id\":\"n3\"}},"
                 "{\"targets\":[\"h5:83\"],\"labels\":{\"role\":\"admin\",\"node_id\":\"n5\"}}]\n");
     nk_buf_deinit(&out);
