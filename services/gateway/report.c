@@ -98,11 +98,16 @@ void gateway_report_follow(struct gateway_report *report, const struct nk_cluste
         report->whole =
             report->whole && (!node->listed || (node->state == NK_MEMBER_ALIVE && node->heard));
     }
+    size_t used = 0;
+    size_t led = 0;
     for (uint32_t i = 0; i < router->total_shards; i++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, i);
         uint64_t term = nk_max_u64(router->routes[i].term, shard != NULL ? shard->term : 0);
         report->whole = show_row(report, i, term, router) && report->whole;
+        used += term != 0;
+        led += term != 0 && gateway_router_has_leader(router, i);
     }
+    report->leaderless = used > 0 && led == 0;
     report->changed = true;
 }
 
@@ -185,6 +190,8 @@ void gateway_report_show(struct gateway_report *report, bool registered)
         nk_health_set(report->health, NK_UNHEALTHY, missing);
     } else if (has_damaged(report)) { /* first: it does not end by itself */
         nk_health_set(report->health, NK_DEGRADED, "shard-quarantined");
+    } else if (report->leaderless) {
+        nk_health_set(report->health, NK_UNHEALTHY, "no-leaders");
     } else if (!registered) {
         nk_health_set(report->health, NK_DEGRADED, "no-gossip");
     } else if (!report->whole) {

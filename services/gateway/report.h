@@ -21,6 +21,7 @@ struct gateway_report {
     uint32_t total_shards;
     size_t heard;     /* shardhosts that can be asked */
     bool whole;       /* every node is alive and heard, and every shard in use has its leader */
+    bool leaderless;  /* shards are in use, and none has a leader */
     bool port_silent; /* the gRPC port does not answer */
     bool registered;
     bool stopping;

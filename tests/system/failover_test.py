@@ -97,6 +97,23 @@ class Failover(unittest.TestCase):
             leader.kill()
             self.expect_service(others)
 
+    def test_health_gets_worse_with_each_node_that_dies_and_good_again(self):
+        def becomes(code, status, reason):
+            def holds():
+                answer = self.nodes[0].http("gateway", "GET", "/health")
+                page = json.loads(answer.body)
+                return (answer.status, page["status"], page["reason"]) == (code, status, reason)
+            harness.wait_for(holds, f"the health {status}")
+        becomes(200, "healthy", "")
+        self.nodes[2].kill()
+        becomes(200, "degraded", "cluster-not-whole")
+        self.nodes[1].kill()
+        becomes(503, "unhealthy", "no-leaders")
+        self.nodes[1].start(wait=False)
+        becomes(200, "degraded", "cluster-not-whole")
+        self.nodes[2].start(wait=False)
+        becomes(200, "healthy", "")
+
     def test_without_a_majority_old_values_can_be_read_and_nothing_written(self):
         leader, others = self.leader()
         harness.wait_for(lambda: self.get(others[0], "stale_ok") == (200, str(self.number)),

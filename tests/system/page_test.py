@@ -85,6 +85,8 @@ class Page(members.Cluster):
         self.shows("todo", "n2")
         print(f"the state changed after {noticed - killed:.1f} s, "
               f"the node was named after {time.monotonic() - killed:.1f} s")
+        if PICTURES:  # by hand, on a machine that does nothing else
+            self.assertLess(time.monotonic() - killed, 2)
         self.shows("todo", "n2 is down")
         self.picture("after")
         self.expect_narrow_and_dark()

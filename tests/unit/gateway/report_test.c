@@ -118,6 +118,7 @@ Test(gateway_report, a_cluster_that_is_not_whole_is_degraded)
         nodes_put(cluster, "n1", 7, NK_MEMBER_ALIVE, NULL);
         nodes_put(cluster, "n2", 7, cases[i].n2, NULL);
         nodes_shard(cluster, 1, cases[i].leader, cases[i].replicas);
+        nodes_shard(cluster, 3, "n1", "n1");
         nodes_shard(cluster, SHARDS, "n1", "n1,n2");
         follow(&reporting, cluster);
         gateway_report_show(&reporting.report, true);
@@ -131,6 +132,22 @@ Test(gateway_report, a_cluster_that_is_not_whole_is_degraded)
         nk_cluster_free(&cluster);
         close_report(&reporting);
     }
+}
+
+Test(gateway_report, a_cluster_without_any_leader_is_unhealthy_and_its_gateway_ready)
+{
+    struct reporting reporting;
+    open_report(&reporting);
+    struct nk_cluster *cluster;
+    nk_cluster_new(&cluster);
+    nodes_put(cluster, "n1", 7, NK_MEMBER_ALIVE, NULL);
+    nodes_put(cluster, "n2", 7, NK_MEMBER_FAILED, NULL);
+    nodes_shard(cluster, 1, "", "n1,n2");
+    follow(&reporting, cluster);
+    gateway_report_show(&reporting.report, true);
+    expect(&reporting, NK_UNHEALTHY, "", "stale reads go on");
+    nk_cluster_free(&cluster);
+    close_report(&reporting);
 }
 
 Test(gateway_report, a_cluster_is_degraded_while_its_system_shard_has_no_leader)
