@@ -171,7 +171,7 @@ static void print_repairs(const struct status *status)
     }
     nk_buf_deinit(&lines);
     struct ctl_risk risk = ctl_repair_risk(view, status->nodes);
-    if (view->n_shards == 0) {
+    if (status->leaderless == view->n_shards) { /* nothing is left that could stop */
         return;
     }
     if (risk.stop == 0 &&
@@ -219,6 +219,11 @@ static void print_text(const struct status *status)
         ctl_view_sync(state, sync);
         (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
                      node->role, sync, state->trouble[0] != '\0' ? ": " : "", state->trouble);
+        if (state->known && strcmp(node->role, "failed") == 0) {
+            (void)puts(
+                "        Its shardhost answers, but not its gossip process.  The shards that it\n"
+                "        leads work, and count below as shards without a leader.");
+        }
     }
     (void)printf("shards  %zu in use", view->n_shards);
     if (status->shard_count > 0) {

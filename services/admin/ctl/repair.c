@@ -36,12 +36,15 @@ static bool has_replica(const Norikv__V1__ShardInfo *shard, const char *node_id)
     return false;
 }
 
-static bool has_room(const Norikv__V1__ClusterView *view, const struct ctl_node_state *nodes,
+/* Its disk takes entries. */
+static bool keeps_up(const Norikv__V1__ClusterView *view, const struct ctl_node_state *nodes,
                      const char *node_id)
 {
     for (size_t i = 0; i < view->n_nodes; i++) {
         if (strcmp(view->nodes[i]->id, node_id) == 0) {
-            return strstr(nodes[i].trouble, "disk full") == NULL;
+            return strstr(nodes[i].trouble, "disk full") == NULL &&
+                   strstr(nodes[i].trouble, "disk hangs") == NULL &&
+                   strstr(nodes[i].trouble, "no room") == NULL;
         }
     }
     return true;
@@ -73,19 +76,19 @@ struct ctl_risk ctl_repair_risk(const Norikv__V1__ClusterView *view,
     struct ctl_risk risk = {0};
     for (size_t i = 0; i < view->n_shards; i++) {
         const Norikv__V1__ShardInfo *shard = view->shards[i];
-        size_t whole = 0; /* copies on nodes that are alive */
-        size_t full = 0;  /* of these */
+        size_t whole = 0;  /* copies on nodes that are alive */
+        size_t behind = 0; /* of these */
         size_t all = shard->lost;
         for (size_t j = 0; j < shard->n_replicas; j++) {
             const char *node_id = shard->replicas[j]->node_id;
             if (!copies(shard, node_id)) {
                 all++;
                 whole += is_alive(view, node_id);
-                full += is_alive(view, node_id) && !has_room(view, nodes, node_id);
+                behind += is_alive(view, node_id) && !keeps_up(view, nodes, node_id);
             }
         }
         /* Of two replicas one votes: without its node the shard stops. */
-        risk.stop += all <= 2 || whole - full < all / 2 + 2;
+        risk.stop += all <= 2 || whole - behind < all / 2 + 2;
         risk.single += whole <= 1;
     }
     return risk;

@@ -12,7 +12,8 @@ struct ctl_risk {
 };
 
 /* If the node that hurts most fails now.  A node that is not alive has failed already, and
- * so has one whose disk is full: its copies may be far behind.  `nodes`: as in the view. */
+ * so has one whose disk is full or hangs: its copies may be far behind.  `nodes`: as in
+ * the view. */
 struct ctl_risk ctl_repair_risk(const Norikv__V1__ClusterView *view,
                                 const struct ctl_node_state *nodes);
 
