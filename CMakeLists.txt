@@ -88,7 +88,9 @@ endfunction()
 enable_testing()
 add_subdirectory(common) # with proto, which stands between its floors
 add_subdirectory(services)
-add_subdirectory(tests)
+if(EXISTS ${PROJECT_SOURCE_DIR}/tests) # images are built without them
+  add_subdirectory(tests)
+endif()
 add_subdirectory(deploy)
 
 # What tests/tidy reads: one line a library, name|floor|pure|interface|directory|dependencies, and one

@@ -96,7 +96,9 @@ groups:
           action: The dashboard "NoriKV overview" shows with which status.
 
       - alert: NorikvLeadersChange
-        expr: max by (node_id) (increase(raft_leader_changes_total[15m])) > 5
+        # It has to go on for longer than an upgrade, which hands each leadership over some times.
+        expr: max by (node_id) (increase(raft_leader_changes_total[5m])) > 1.5
+        for: 15m
         labels: {severity: warning}
         annotations:
           summary: "shards on {{ $labels.node_id }} change their leader again and again"

@@ -149,9 +149,10 @@ tests:
     name: NorikvLeadersChange
     input_series:
       - {series: 'raft_leader_changes_total{node_id="node0",shard_id="3"}', values: '0+1x30'}
-      - {series: 'raft_leader_changes_total{node_id="node1",shard_id="3"}', values: '0 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1 1'}
+      - {series: 'raft_leader_changes_total{node_id="node1",shard_id="3"}', values: '0 2 4 6 8 8+0x26'} # an upgrade
     alert_rule_test:
-      - eval_time: 16m
+      - {eval_time: 6m, alertname: NorikvLeadersChange, exp_alerts: []}
+      - eval_time: 18m
         alertname: NorikvLeadersChange
         exp_alerts:
           - exp_labels: {severity: warning, node_id: node0}
