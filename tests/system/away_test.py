@@ -114,6 +114,10 @@ class Away(unittest.TestCase):
               f"{writers.p99_ms(back, ready):.0f} ms while it came back")
         if not SECONDS:  # by hand it may be in memory
             self.assertGreater(fed, 0)
+        elif not KILLS:
+            self.assertLess(ready - back, 60)
+            self.assertLessEqual(writers.p99_ms(back, ready),
+                                 2 * writers.p99_ms(gone - 10, gone - 1))
         self.assertEqual(away.metric("shardhost_snapshot_received_bytes_total"), 0)
         self.assertLess(received, 2 * written)
         for other in nodes[:2]:

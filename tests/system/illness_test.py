@@ -4,7 +4,8 @@ meanwhile, and clients notice it for a moment only.
 
     NK_ILL_SECONDS   how long it is ill (default 8; the acceptance run is 30)
 
-How long requests took and how many elections there were is printed, not judged."""
+How long requests took and how many elections there were is printed.  Only the acceptance run
+judges it: it needs a machine that does nothing else."""
 
 import contextlib
 import json
@@ -139,6 +140,8 @@ class Illness(unittest.TestCase):
               f"{self.elections() - elected} elections", flush=True)
         self.assertEqual(load.failures(), [])
         self.assertEqual(seen, {0}, "it leads, or does so again")
+        if "NK_ILL_SECONDS" in os.environ:
+            self.assertLessEqual(load.p99(left, ended), 3 * load.p99(0, began))
 
     def elections(self):
         return sum(node.metric("raft_elections_total") for node in self.nodes)
