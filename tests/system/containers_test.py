@@ -119,6 +119,9 @@ class ThreeNodes(Composed):
         self.acknowledged = []
         self.client = LeaderAwareClient([f"127.0.0.1:{7447 + node}" for node in NODES],
                                         podman.TOTAL_SHARDS)
+        guide = (podman.DEPLOY / "README.md").read_text("utf-8")
+        quick_start = re.search(r"(?s)```sh\ndocker compose.*?\n(.*?)```", guide)[1]
+        self.assertTrue(podman.command("sh", "-ec", quick_start).stdout.endswith("good morning"))
         for node in NODES:
             self.http(8080 + node, "/kv/greeting", "-X", "PUT", "--data", f"from {node}")
             self.assertEqual(self.http(8080 + (node + 1) % 3, "/kv/greeting"), f"from {node}")

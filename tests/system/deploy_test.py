@@ -1,9 +1,12 @@
 """What the files below deploy/ say about the programs is so: settings, versions, ports, times."""
 
+import json
 import os
 import re
 import subprocess
 import unittest
+
+import yaml
 
 import harness
 import manifests
@@ -51,6 +54,44 @@ class Files(unittest.TestCase):
         tags = [tag for text in self.kubernetes.values()
                 for tag in re.findall(r"newTag: ([\w.-]+)", text)]
         self.assertEqual(tags, [version], "the image is named in one place")
+
+    def test_the_sources_that_an_image_gets_can_be_configured(self):
+        copy = harness.make_directory("image-sources")
+        ignored = (harness.SOURCE / ".dockerignore").read_text("utf-8")
+        for name in re.findall(r"(?m)^!/(.+)", ignored):
+            subprocess.run(["cp", "-r", "--parents", name, copy], cwd=harness.SOURCE, check=True)
+        run = subprocess.run(["cmake", "--preset", "release"], cwd=copy, capture_output=True,
+                             text=True, check=False)
+        self.assertEqual(run.returncode, 0, run.stderr)
+
+    def test_clients_inside_are_told_the_names_of_the_gateways(self):
+        three, inside = (yaml.safe_load(self.compose[f"compose/{name}.yaml"])["services"]
+                         for name in ("three-nodes", "inside"))
+        self.assertEqual(inside, {
+            name: {"environment": {"NORIKV_ADVERTISE_RPC_ADDR": f"{name}:7447"}}
+            for name, service in three.items() if service["image"] == "norikv-gateway"})
+
+    def test_grafana_finds_prometheus_and_the_dashboards(self):
+        services = yaml.safe_load(self.compose["compose/monitoring.yaml"])["services"]
+        mounted = {inner: DEPLOY / "compose" / outer for service in services.values()
+                   for outer, inner, *_ in (each.split(":") for each in service["volumes"])
+                   if outer.startswith(".")}
+        self.assertTrue((mounted["/etc/prometheus"] / "prometheus.yml").exists())
+
+        def provisioned(kind, key):
+            path, = (mounted["/etc/grafana/provisioning"] / kind).iterdir()
+            only, = yaml.safe_load(path.read_text("utf-8"))[key]
+            return only
+        source = provisioned("datasources", "datasources")
+        port = services["prometheus"]["ports"][0].split(":")[-1]
+        self.assertEqual(source["url"], f"http://prometheus:{port}")
+        directory = provisioned("dashboards", "providers")["options"]["path"]
+        dashboards = {f"{directory}/{path.name}": json.loads(path.read_text("utf-8"))
+                      for path in mounted[directory].iterdir()}
+        home = services["grafana"]["environment"]["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"]
+        self.assertIn(home, dashboards)
+        self.assertEqual({panel["datasource"]["uid"] for each in dashboards.values()
+                          for panel in each["panels"]}, {source["uid"]})
 
     def test_pods_have_time_for_an_ordered_stop(self):
         base = self.kubernetes["kubernetes/base/kustomization.yaml"]

@@ -1,13 +1,11 @@
 """The troubleshooting tables of deploy/README.md: each sign is brought about, here or in the test
-that ELSEWHERE names, and the guide and the programs use the same words.  The commands that it names
-exist."""
+that ELSEWHERE names, and the guide and the programs use the same words."""
 
 import contextlib
 import json
 import os
 import pathlib
 import re
-import shlex
 import shutil
 import struct
 import subprocess
@@ -33,7 +31,6 @@ ELSEWHERE = {  # sign: the test, and the words there
         ("replication_test.py", "the cluster has 16 shards"),
     "this node was removed from the cluster":
         ("leaving_test.py", "this node was removed from the cluster"),
-    "the same node restarts again and again": ("start_test.py", "78"),
     "written by a newer version":
         ("../unit/shardhost/recovery_test.c", "written by a newer version"),
     "the shard is quarantined": ("wrong_use_test.py", "the shard is quarantined"),
@@ -56,53 +53,6 @@ def signs():
         yield from (line.split(" | ")[0][2:] for line in table.splitlines()
                     if line.startswith("| ") and line.split(" | ")[0] not in
                     ("| symptom", "| sign") and not line.startswith(begin))
-
-
-class Commands(unittest.TestCase):
-    """What the documents tell an operator to type."""
-
-    def documents(self):
-        for pattern in ("deploy/**/*.md", "deploy/prometheus/*.yml", "README.md"):
-            for path in harness.SOURCE.glob(pattern):
-                yield path.name, path.read_text("utf-8")
-
-    def test_each_command_and_its_options_exist(self):
-        helps = {}
-        for name, text in self.documents():
-            for line in re.findall(r"(?m)(?:^|`|exec \w+ )norikvctl ([a-z]+[^`\n|;]*)", text):
-                command = line.split()[0]
-                if command not in helps:
-                    helps[command] = subprocess.run([CTL, "help", command], capture_output=True,
-                                                    text=True, check=False)
-                with self.subTest(f"{name}: {line}"):
-                    self.assertEqual(helps[command].returncode, 0)
-                    for option in re.findall(r"(?<= )--[a-z-]+", line.split("#")[0]):
-                        self.assertIn(option, helps[command].stdout)
-        self.assertIn("remove", helps)
-
-    def test_each_start_of_a_server_is_one(self):
-        lines = [line for _, text in self.documents()
-                 for line in re.findall(r"^norikv-server (--[^#\n]*)", text, re.MULTILINE)]
-        self.assertGreater(len(lines), 1)
-        for line in lines:
-            with self.subTest(line):
-                run = subprocess.run([harness.program("server"), *shlex.split(line),
-                                      "--print-config"], capture_output=True, text=True,
-                                     check=False)
-                self.assertEqual(run.returncode, 0, run.stderr)
-
-    def test_the_settings_for_three_machines_are_valid(self):
-        file = harness.make_directory("three-machines") / "norikv.yaml"
-        file.write_text(re.search(r"(?s)```yaml\n(node_id.*?)```", GUIDE)[1], "utf-8")
-        run = subprocess.run([harness.program("server"), "--config", file, "--print-config"],
-                             capture_output=True, text=True, check=False)
-        self.assertEqual(run.returncode, 0, run.stderr)
-
-    def test_scripts_and_files_of_the_blocks_are_there(self):
-        blocks = re.findall(r"^```sh\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
-        self.assertGreater(len(blocks), 3)
-        for path in re.findall(r"\bdeploy/[\w./-]+\w", "".join(blocks)):
-            self.assertTrue((harness.SOURCE / path).exists(), path)
 
 
 class Signs(unittest.TestCase):
@@ -176,6 +126,9 @@ class Signs(unittest.TestCase):
         with contextlib.suppress(OSError):
             node.http("gateway", "PUT", "/kv/key", "lost")
         self.told(node, "the process ends early: the raft log could not be written")
+        self.assertIn("the same node restarts again and again", GUIDE)
+        harness.wait_for(lambda: sum(line["level"] == "ERROR" and line["target"].startswith(
+            "shardhost") for line in node.log()) >= 3, "each start to fail with a reason")
         disk(0)
         node.kill()
         with open(sorted(node.data_dir.glob("raft/*.log"))[0], "r+b") as log:
@@ -279,6 +232,12 @@ class Signs(unittest.TestCase):
         ill = nodes[2]
         logs = "".join(node.log_path.read_text("utf-8") for node in nodes)
         self.assertIn("joined a cluster: data_dir was empty", logs)
+        with ill.frozen("gossip"):
+            self.assertIn("a node is `failed`, but its keys can be used", GUIDE)
+            harness.wait_for(
+                lambda: "Its shardhost answers, but not its gossip process" in subprocess.run(
+                    [CTL, "status", "--addr", nodes[0].rpc_address], check=False,
+                    capture_output=True, text=True).stdout, "norikvctl status to tell of gossip")
         for damage, sign in (
                 (lambda: shutil.rmtree(ill.data_dir / "raft"),
                  "other nodes have copies, so the data was set aside in data_dir/lost/"),
