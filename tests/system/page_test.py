@@ -1,7 +1,8 @@
 """The status page in headless Chromium, while a node of three is killed and comes back.  How long
 the page took to show it is printed, not judged.
 
-    NK_PICTURES      a directory for screenshots (default: none are taken)"""
+    NK_PICTURES      a directory for screenshots (default: none are taken); the page must also
+                     show the death within 2 s then"""
 
 import os
 import shutil
