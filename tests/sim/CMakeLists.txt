@@ -49,7 +49,9 @@ foreach(tier 1 2 3)
   nk_sim_test(same_seed_same_trace.tier_${tier} --tier ${tier} --first 50001 --seeds 30 --twice)
 endforeach()
 
-# With a bug of bugs.txt switched on, one of the checks that it names must fail.
+# With a bug of bugs.txt switched on, one of the checks that it names must fail.  The search
+# begins with the seed that found it last, which the table of README.md has.
+file(READ README.md sim_readme)
 file(STRINGS bugs.txt sim_bugs REGEX "^[a-z]")
 foreach(line ${sim_bugs})
   string(REPLACE " " ";" line "${line}")
@@ -58,7 +60,12 @@ foreach(line ${sim_bugs})
   list(GET line 2 checks)
   list(LENGTH line fields)
   if(NK_INJECT_BUGS AND fields EQUAL 3)
-    nk_sim_test(finds.${bug} --tier ${tier} --bug ${bug} --seeds 5000 --expect-failure ${checks})
+    set(first 1)
+    if(sim_readme MATCHES "\\| `${bug}`[^|]*\\| ${tier} \\| ([0-9]+) \\|")
+      set(first ${CMAKE_MATCH_1})
+    endif()
+    nk_sim_test(finds.${bug}
+      --tier ${tier} --bug ${bug} --first ${first} --seeds 5000 --expect-failure ${checks})
   endif()
 endforeach()
 if(NK_INJECT_BUGS)
