@@ -103,6 +103,7 @@ class CatchingUp(unittest.TestCase):
               f"{metric(away, 'shardhost_snapshot_received_bytes_total') / 1e6:.0f} MB")
         self.stopping.set()
         writer.join()
+        away.wait_ready()  # the shardhost may have caught up before the gateway has started
         # Alone it commits nothing more, so it must know that the last write is committed.
         last = next(reversed(self.values))
         harness.wait_for(lambda: self.has(away, last), "the last entry")

@@ -220,10 +220,11 @@ class Failures(unittest.TestCase):
     @staticmethod
     def run_until_an_attempt_ends(address, *words):
         """norikvctl tries until the timeout, and then tells why the last attempt failed.  On a busy
-        machine a short timeout may be over before one has ended."""
+        machine a short timeout may be over before one has ended, or cut off a later one, whose
+        outcome is not known then."""
         for timeout in ("100ms", "1s", "10s", "60s"):
             result = run(address, *words, "--timeout", timeout)
-            if "no answer from" not in result[2]:
+            if "no answer from" not in result[2] and "nevertheless" not in result[2]:
                 break
         return result
 
