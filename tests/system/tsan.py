@@ -33,6 +33,7 @@ def options(build):
     into place."""
     lines = [f"called_from_lib:{name}" for name in libraries(build)]
     lines += ["race:libgrpc.so", "deadlock:libgrpc.so", "deadlock:libzmq.so"]
+    lines += ["thread:libgpr.so"]  # now and then gRPC ends without joining a thread of its own
     place = build / "tests/system/tsan.suppressions"
     place.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile("w", dir=place.parent, delete=False) as file:
