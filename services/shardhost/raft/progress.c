@@ -83,8 +83,9 @@ void raft_progress_refused(struct raft_progress *progress, raft_index refused, r
         progress->needs = base; /* it had no use for the checkpoint, and the log begins later now */
         progress->asked = true;
     }
-    if (progress->older && progress->probed && meeting > progress->previous) {
-        /* It took the entries of the probe, and lost its leader before it could say so. */
+    if (progress->older && progress->probed && meeting >= progress->previous) {
+        /* Another append was refused, and the probe may never be answered: the follower took it and
+         * lost its leader before it could say so, or was closed when it came. */
         progress->probed = false;
         progress->probe_last = 0;
         return;

@@ -123,3 +123,18 @@ Test(raft_progress, a_follower_that_has_lost_acknowledged_entries_gets_them_agai
     cr_assert_eq(progress.next, 7);
     cr_assert_lt(progress.match, 7);
 }
+
+/* Appends that only tell the commit index do not fit its log, so they cannot stand in for it. */
+Test(raft_progress, a_probe_of_older_entries_that_a_closed_replica_missed_is_sent_again)
+{
+    struct raft_progress progress;
+    raft_progress_init(&progress, 2, 2, 1, 5);
+    raft_progress_sent(&progress, 4, 1);
+    raft_progress_refused(&progress, 4, 3, 4, true);
+    cr_assert(progress.older && raft_progress_open(&progress));
+    raft_progress_sent(&progress, 3, 1);
+    cr_assert_not(raft_progress_open(&progress));
+    raft_progress_refused(&progress, 8, 3, 8, true);
+    cr_assert(raft_progress_open(&progress));
+    cr_assert_eq(progress.next, 4);
+}
