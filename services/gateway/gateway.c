@@ -21,7 +21,8 @@
  * had their last callback.  A stop is complete when they are equal.  A front increments
  * `handed_over` before it checks `stopping`, so none is missed. */
 
-/* A probe that is due waits for the next heartbeat of a shardhost, which is awake then anyway. */
+/* A probe that is due waits for the next heartbeat of a shardhost, which is awake then anyway.  It
+ * is due half of that wait early, so that probes stay a second apart on average. */
 #define PROBE_SLACK_US    ((uint64_t)(100 * NK_US_PER_MS))
 #define PROBE_INTERVAL_US ((uint64_t)NK_US_PER_SEC)
 #define BEAT_INTERVAL_US  ((uint64_t)(NK_US_PER_SEC / 2))

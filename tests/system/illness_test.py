@@ -161,6 +161,11 @@ class Illness(unittest.TestCase):
     def test_a_disk_that_hangs(self):
         ill = self.nodes[1]
         self.fall_ill(ill, self.slow_disk(ill, HANG), self.nodes)
+        status = subprocess.run(  # the trouble counts for half a minute more
+            [harness.BUILD / "services/admin/ctl/norikvctl", "status", "--addr",
+             self.nodes[0].rpc_address], capture_output=True, text=True, check=False).stdout
+        self.assertIn("disk hangs", status)
+        self.assertIn("risk    if a node fails now", status)
 
     def test_a_network_that_loses_a_third_of_the_packets(self):
         """Clients of the node itself cannot be served well."""

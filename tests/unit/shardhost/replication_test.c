@@ -358,23 +358,29 @@ Test(shardhost_replication, a_follower_that_needs_older_entries_gets_a_checkpoin
     trio_close(&trio);
 }
 
+/* Host 2 is down, and needs a checkpoint when it starts.  `out_key`: the last one that it lacks. */
+static void leave_behind(struct trio *trio, char out_key[24])
+{
+    trio_kill(trio, 2);
+    for (size_t i = 0; i < 12; i++) {
+        (void)snprintf(out_key, 24, "k%zu", i);
+        cr_assert_eq(trio_put(trio, 0, out_key, hosting_long_value()), NK_OK);
+    }
+    for (size_t at = 0; at < 2; at++) { /* their memory has nothing for a follower */
+        trio_kill(trio, at);
+        trio_start(trio, at);
+        trio_run(trio, 1500);
+    }
+}
+
 /* A leader ends a checkpoint when another follower needs a newer one.  That follower may be gone
  * before the newer one is begun. */
 Test(shardhost_replication, a_checkpoint_that_has_ended_is_not_named_for_ever)
 {
     struct trio trio;
     trio_open(&trio);
-    trio_kill(&trio, 2);
     char key[24];
-    for (size_t i = 0; i < 12; i++) {
-        (void)snprintf(key, sizeof key, "k%zu", i);
-        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
-    }
-    for (size_t at = 0; at < 2; at++) {
-        trio_kill(&trio, at);
-        trio_start(&trio, at);
-        trio_run(&trio, 1500);
-    }
+    leave_behind(&trio, key);
     struct host *leader = trio.hosts[trio_leader(&trio, 0)].role;
     struct shard *shard = leader->by_id[HOSTING_SHARD];
     trio_start(&trio, 2);
@@ -877,17 +883,8 @@ Test(shardhost_replication, a_pull_survives_links_that_fail)
 {
     struct trio trio;
     trio_open(&trio);
-    trio_kill(&trio, 2);
     char key[24];
-    for (size_t i = 0; i < 12; i++) {
-        (void)snprintf(key, sizeof key, "k%zu", i);
-        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
-    }
-    for (size_t at = 0; at < 2; at++) { /* their memory has nothing for a follower */
-        trio_kill(&trio, at);
-        trio_start(&trio, at);
-        trio_run(&trio, 1500);
-    }
+    leave_behind(&trio, key);
     trio_start(&trio, 2);
     trio_run(&trio, 5);
     struct hosting *behind = &trio.hosts[2];
