@@ -18,7 +18,7 @@ install(CODE "
 ")
 install(FILES ${CMAKE_CURRENT_BINARY_DIR}/norikv.service DESTINATION lib/systemd/system)
 install(FILES config/norikv.yaml DESTINATION ${CMAKE_INSTALL_DOCDIR}/examples)
-install(FILES README.md DESTINATION ${CMAKE_INSTALL_DOCDIR})
+install(FILES README.md backups.md DESTINATION ${CMAKE_INSTALL_DOCDIR})
 install(FILES ../LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR} RENAME copyright)
 install(FILES man/norikv-server.1 man/norikvctl.1 DESTINATION ${CMAKE_INSTALL_MANDIR}/man1)
 install(FILES completion/norikvctl.bash
@@ -38,7 +38,8 @@ set(CPACK_PACKAGE_DESCRIPTION_SUMMARY "sharded, replicated, log-structured key-v
 set(CPACK_DEBIAN_FILE_NAME DEB-DEFAULT)
 set(CPACK_DEBIAN_PACKAGE_SECTION database)
 set(CPACK_DEBIAN_PACKAGE_SHLIBDEPS ON)
-set(CPACK_DEBIAN_PACKAGE_DEPENDS passwd)
+set(CPACK_DEBIAN_PACKAGE_DEPENDS "ca-certificates, passwd")
+set(CPACK_DEBIAN_PACKAGE_RECOMMENDS ca-certificates)
 set(CPACK_DEBIAN_PACKAGE_CONTROL_STRICT_PERMISSION ON)
 set(CPACK_DEBIAN_PACKAGE_CONTROL_EXTRA
   ${CMAKE_CURRENT_SOURCE_DIR}/debian/conffiles ${CMAKE_CURRENT_SOURCE_DIR}/debian/postinst

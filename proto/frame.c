@@ -96,3 +96,11 @@ ProtobufCMessage *nk_unpack(const ProtobufCMessageDescriptor *type, struct nk_by
     return protobuf_c_message_unpack(type, &allocator, bytes.size,
                                      bytes.size > 0 ? bytes.data : &nothing);
 }
+
+void nk_pack(const ProtobufCMessage *message, struct nk_buf *out)
+{
+    size_t size = protobuf_c_message_get_packed_size(message);
+    if (size > 0) {
+        (void)protobuf_c_message_pack(message, nk_buf_extend(out, size));
+    }
+}

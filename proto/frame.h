@@ -51,6 +51,9 @@ void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type);
 NK_MUST_CHECK enum nk_err nk_frame_parse(struct nk_bytes frame, enum nk_frame_type *out_type,
                                          struct nk_bytes *out_message);
 
+/* Appends the packed message to `out`. */
+void nk_pack(const ProtobufCMessage *message, struct nk_buf *out);
+
 /* Decodes a message into `arena`, whose limit bounds what hostile bytes can cost; the message lives
  * until the arena is reset and is never freed by itself.  NULL: not a message of that type, or too
  * large for the arena.  Text fields are not checked for UTF-8 here. */

@@ -14,7 +14,7 @@ endfunction()
 nk_role_program(gateway front_grpc front_http front_metrics nk_base)
 nk_role_program(shardhost)
 nk_role_program(gossip)
-nk_role_program(admin)
+nk_role_program(admin admin_target)
 
 add_subdirectory(server)
 

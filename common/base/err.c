@@ -41,6 +41,8 @@ const char *nk_err_name(enum nk_err err)
         return "expired";
     case NK_QUARANTINED:
         return "quarantined";
+    case NK_RESTORING:
+        return "restoring";
     case NK_IO:
         return "io";
     case NK_CORRUPT:

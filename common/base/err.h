@@ -30,6 +30,7 @@ enum nk_err {
     NK_NO_QUORUM = 16,   /* a majority of the replicas is down; nothing was done */
     NK_EXPIRED = 17,     /* the caller's deadline passed before anything was done */
     NK_QUARANTINED = 18, /* the shard's data is damaged here; nothing was done */
+    NK_RESTORING = 19,   /* the shard waits for a restore; nothing was done */
     NK_IO = 100,
     NK_CORRUPT = 101,
     NK_FORMAT_TOO_NEW = 102,

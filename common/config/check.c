@@ -50,7 +50,15 @@ static bool key_and_value_fit_a_request(const struct nk_config *config)
            config->limits.request_max_bytes;
 }
 
+static bool s3_has_credentials(const struct nk_config *config)
+{
+    return strncmp(config->backup.target, "s3://", 5) != 0 ||
+           config->backup.s3.credentials_file[0] != '\0';
+}
+
 static const struct rule rules[] = {
+    {"backup.target", "backup.s3.credentials_file", s3_has_credentials,
+     "an S3 target needs credentials"},
     {"raft.election_timeout_max_ms", "raft.election_timeout_min_ms", election_range_is_open,
      "the maximum must be greater than the minimum"},
     {"raft.heartbeat_ms", "raft.lease_ms", heartbeats_fit_into_the_lease,

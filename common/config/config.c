@@ -5,6 +5,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/units.h"
 
 #include "settings.h"
 #include "value.h"
@@ -59,4 +60,13 @@ void nk_settings_free(struct nk_settings **settings)
 const struct nk_config *nk_settings_values(const struct nk_settings *settings)
 {
     return &settings->values;
+}
+
+/* With a reserve of more than half of the disk a new node on a small disk would refuse its first
+ * puts.  Without any, a store that has filled its disk could neither log a delete nor compact. */
+uint64_t nk_config_reserve_bytes(const struct nk_config *config, uint64_t disk_bytes)
+{
+    uint64_t wanted = config->disk.reserve_bytes;
+    uint64_t least = nk_min_u64(64 * NK_MIB, disk_bytes / 8);
+    return wanted > disk_bytes / 2 ? disk_bytes / 4 : nk_max_u64(wanted, least);
 }

@@ -122,6 +122,16 @@ struct nk_config {
         uint64_t reserve_bytes;
     } disk;
     struct {
+        const char *target; /* "/path", "s3://bucket/prefix", or "": backups/ below data_dir */
+        uint64_t rate_limit_bytes_per_s; /* 0: none */
+        bool await_restore;
+        struct {
+            const char *endpoint; /* "": Amazon's, of the region */
+            const char *region;
+            const char *credentials_file;
+        } s3;
+    } backup;
+    struct {
         enum nk_config_log_level level;
         enum nk_config_log_format format;
     } log;
@@ -183,6 +193,9 @@ void nk_settings_print(const struct nk_settings *settings, struct nk_buf *out);
 
 /* Appends the text of --help for `program`, made from the table. */
 void nk_config_help(const char *program, struct nk_buf *out);
+
+/* What disk.reserve_bytes comes to on a disk of that size. */
+uint64_t nk_config_reserve_bytes(const struct nk_config *config, uint64_t disk_bytes);
 
 /* ---- Addresses ---- */
 

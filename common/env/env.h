@@ -10,6 +10,7 @@
 #include "common/env/meta.h"
 #include "common/env/meter.h"
 #include "common/env/net.h"
+#include "common/env/target.h"
 #include "common/env/udp.h"
 #include "common/env/worker.h"
 
@@ -21,6 +22,7 @@ struct nk_env {
     struct nk_worker worker;
     struct nk_log log;
     struct nk_meta meta;
+    struct nk_target target; /* admin, if backup.target is set; else without ops */
     uint64_t random_seed;    /* different at each start in production */
     uint64_t open_files_max; /* that the role may have; 0: unknown */
 };

@@ -72,6 +72,9 @@ struct nk_process env_posix_process(struct env_posix_process *process);
 NK_MUST_CHECK enum nk_err env_posix_read_file(const char *path, size_t bytes_max,
                                               struct nk_buf *out, struct nk_text *reason);
 
+/* Whether two paths are on one file system.  For a path that does not exist its parent counts. */
+bool env_posix_same_disk(const char *a, const char *b);
+
 struct env_posix_fs;
 
 /* Opens the directory `root`, made if it is missing (with its parents), as the root of a file

@@ -2,6 +2,10 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <libgen.h>
+#include <limits.h>
+#include <stdio.h>
+#include <sys/stat.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -53,4 +57,20 @@ enum nk_err env_posix_read_file(const char *path, size_t bytes_max, struct nk_bu
         nk_text_add(reason, strerror(error));
     }
     return NK_INVALID;
+}
+
+static dev_t device_of(const char *path)
+{
+    char memory[PATH_MAX];
+    (void)snprintf(memory, sizeof memory, "%s", path);
+    struct stat status = {0};
+    for (char *at = memory; stat(at, &status) != 0 && strlen(at) > 1;) {
+        at = dirname(at);
+    }
+    return status.st_dev;
+}
+
+bool env_posix_same_disk(const char *a, const char *b)
+{
+    return device_of(a) == device_of(b);
 }

@@ -248,6 +248,18 @@ const char *nk_cluster_node_of(const struct nk_cluster *cluster, uint64_t store)
     return "";
 }
 
+const struct nk_cluster_member *nk_cluster_active_admin(const struct nk_cluster *cluster)
+{
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (strcmp(member->role, "admin") == 0 && member->state != NK_MEMBER_FAILED &&
+            member->bus_address[0] != '\0') { /* before 0.4.0 it had none */
+            return member;
+        }
+    }
+    return NULL;
+}
+
 size_t nk_cluster_shard_count(const struct nk_cluster *cluster)
 {
     return cluster->shard_count;

@@ -89,6 +89,10 @@ const struct nk_cluster_member *nk_cluster_member(const struct nk_cluster *clust
 /* The node of the shardhost with that store; "": not known. */
 const char *nk_cluster_node_of(const struct nk_cluster *cluster, uint64_t store);
 
+/* The admin process that takes calls and runs operations: of those that have not failed, the one
+ * with the lowest node id.  NULL: there is none. */
+const struct nk_cluster_member *nk_cluster_active_admin(const struct nk_cluster *cluster);
+
 size_t nk_cluster_shard_count(const struct nk_cluster *cluster);
 const struct nk_cluster_shard *nk_cluster_shard_at(const struct nk_cluster *cluster, size_t i);
 const struct nk_cluster_shard *nk_cluster_shard(const struct nk_cluster *cluster, uint32_t shard);

@@ -2,11 +2,13 @@
 _norikvctl() {
     local word=${COMP_WORDS[COMP_CWORD]} command=${COMP_WORDS[1]} words=
     if [ "$COMP_CWORD" -eq 1 ]; then
-        words="put get delete status nodes shards transfer move remove inspect help --help --version"
+        words="put get delete status nodes shards transfer move remove snapshot backup restore operations inspect help --help --version"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = inspect ]; then
         words="sst manifest shard log"
+    elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = backup ]; then
+        words="create list show verify delete schedule"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = help ]; then
-        words="put get delete status nodes shards transfer move remove inspect"
+        words="put get delete status nodes shards transfer move remove snapshot backup restore operations inspect"
     elif [ "${COMP_WORDS[COMP_CWORD - 1]}" = --consistency ]; then
         words="lease linearizable bounded_staleness stale_ok"
     elif [ "${COMP_WORDS[COMP_CWORD - 1]}" = --by ]; then
@@ -20,6 +22,9 @@ _norikvctl() {
         nodes) words="--watch" ;;
         shards) words="--watch --by" ;;
         transfer) words="--from --to" ;;
+        backup) words="--no-wait --shards --verify --keep-last --keep-daily --keep-weekly" ;;
+        restore) words="--prefix --start --end --to-prefix --skip-damaged --no-wait" ;;
+        operations) words="--cancel" ;;
         inspect) words="--entries --values --full-keys --check" ;;
         esac
         if [ "$command" != inspect ]; then

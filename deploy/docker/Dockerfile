@@ -21,7 +21,7 @@ FROM build AS files
 RUN deploy/docker/collect /programs /files
 
 FROM scratch AS node
-ARG VERSION=0.3.0
+ARG VERSION=0.4.0
 ARG REVISION=unknown
 ARG SOURCE=unknown
 LABEL org.opencontainers.image.title="NoriKV" \

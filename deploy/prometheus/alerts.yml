@@ -111,3 +111,27 @@ groups:
         annotations:
           summary: "{{ $labels.role }} of {{ $labels.node_id }} has few open files left"
           action: Raise its limit of open files (LimitNOFILE, ulimit -n).
+
+      - alert: NorikvBackupOld
+        # A day and some time for the backup.  A cluster that never had a good one has no age.
+        expr: max(backup_age_seconds) > 26 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the last good backup is {{ $value | humanizeDuration }} old"
+          action: See `norikvctl backup schedule` and `norikvctl operations`.
+
+      - alert: NorikvBackupMissing
+        expr: count(max_over_time(backup_age_seconds[3d])) unless count(backup_age_seconds)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: there was a good backup, and now none is known
+          action: See `norikvctl backup list`; is an admin process running?
+
+      - alert: NorikvBackupFails
+        expr: sum by (operation) (increase(admin_operations_total{operation=~"backup|verify",result="failed"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "a {{ $labels.operation }} has failed"
+          action: "`norikvctl operations` says why."

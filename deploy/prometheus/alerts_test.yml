@@ -187,3 +187,46 @@ tests:
             exp_annotations:
               summary: "no gateway process answers"
               action: "Start them. If they run, Prometheus does not find or reach them."
+
+  - interval: 1m
+    name: NorikvBackupOld
+    input_series:
+      - {series: 'backup_age_seconds{node_id="node0"}', values: '93000+60x30'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: NorikvBackupOld, exp_alerts: []}
+      - eval_time: 30m
+        alertname: NorikvBackupOld
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "the last good backup is 1d 2h 20m 0s old"
+              action: "See `norikvctl backup schedule` and `norikvctl operations`."
+
+  - interval: 1m
+    name: NorikvBackupMissing
+    input_series:
+      - {series: 'backup_age_seconds{node_id="n0"}', values: '60+60x10 stale'}
+      - {series: 'backup_age_seconds{node_id="n1"}', values: '_x12 60+60x30 stale'}
+    alert_rule_test:
+      - {eval_time: 40m, alertname: NorikvBackupMissing, exp_alerts: []}
+      - eval_time: 65m
+        alertname: NorikvBackupMissing
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: there was a good backup, and now none is known
+              action: "See `norikvctl backup list`; is an admin process running?"
+
+  - interval: 1m
+    name: NorikvBackupFails
+    input_series:
+      - {series: 'admin_operations_total{operation="verify",result="failed"}', values: '0x5 1x5'}
+      - {series: 'admin_operations_total{operation="backup",result="done"}', values: '0x5 1x5'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: NorikvBackupFails
+        exp_alerts:
+          - exp_labels: {severity: warning, operation: verify}
+            exp_annotations:
+              summary: "a verify has failed"
+              action: "`norikvctl operations` says why."

@@ -1,5 +1,5 @@
 nk_library(gateway FLOOR 4
-  SOURCES report.c check.c gateway.c inflight.c links.c metrics.c dispatcher.c retry.c router.c status.c
+  SOURCES admin_calls.c report.c check.c gateway.c inflight.c links.c metrics.c dispatcher.c retry.c router.c status.c
     utf8.c watch.c wire.c
   DEPS nk_service nk_proto nk_config nk_observe nk_env nk_base)
 add_subdirectory(front_grpc)

@@ -7,6 +7,7 @@
 #include "common/base/limits.h"
 #include "common/service/member.h"
 #include "proto/frame.h"
+#include "services/gateway/admin_calls.h"
 #include "services/gateway/report.h"
 #include "services/gateway/metrics.h"
 #include "services/gateway/dispatcher.h"
@@ -27,6 +28,7 @@
 #define PROBE_INTERVAL_US ((uint64_t)NK_US_PER_SEC)
 #define BEAT_INTERVAL_US  ((uint64_t)(NK_US_PER_SEC / 2))
 #define DRAIN_US          ((uint64_t)(5 * NK_US_PER_SEC))
+#define ADMIN_TIMEOUT_US  ((uint64_t)(600 * NK_US_PER_SEC)) /* a snapshot takes its time */
 #define PORT_SILENCE_US   ((uint64_t)(5 * NK_US_PER_SEC))
 #define LEAVE_US          ((uint64_t)(300 * NK_US_PER_MS)) /* until all clients have the view */
 
@@ -49,6 +51,7 @@ struct gateway {
     uint64_t generation; /* of the cluster's state that dispatcher and watches have */
     uint64_t reported;   /* generation of the router that the report has */
     struct gateway_dispatcher dispatcher;
+    struct gateway_admin_calls admin;
     struct gateway_watches watches; /* its published texts: any thread */
     struct gateway_metrics metrics; /* the registry is not rendered after deinit */
     struct nk_published processes;  /* struct process_address of this node: any thread */
@@ -215,6 +218,10 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     gateway_report_init(&gateway->report, context->health, config->node_id,
                         config->cluster.total_shards);
     open_member(gateway);
+    gateway->admin = (struct gateway_admin_calls){
+        .timeout_us = ADMIN_TIMEOUT_US, .ended = request_ended, .ctx = gateway};
+    nk_prng_init(&gateway->admin.prng, ~context->env->random_seed);
+    nk_calls_open(context->env, gateway->member, &gateway->admin.calls);
     *out_role = gateway;
     return NK_OK;
 }
@@ -227,7 +234,8 @@ static void gateway_receive(void *role, nk_peer from, struct nk_bytes frame)
     if (nk_frame_parse(frame, &type, &message) != NK_OK) {
         nk_counter_add(&gateway->metrics.garbage, 1);
     } else if (type == NK_FRAME_SHARD_REPLIES) {
-        if (!gateway_dispatcher_receive(&gateway->dispatcher, from, message, now_us(gateway))) {
+        if (!nk_calls_receive(gateway->admin.calls, from, message) &&
+            !gateway_dispatcher_receive(&gateway->dispatcher, from, message, now_us(gateway))) {
             nk_counter_add(&gateway->metrics.garbage, 1);
         }
     } else if (!nk_member_receive(gateway->member, from, type, message)) {
@@ -247,6 +255,10 @@ static uint64_t gateway_tick(void *role)
     take_watches(gateway);
     uint64_t now = now_us(gateway);
     bool stopping = atomic_load(&gateway->stopping);
+    if (stopping) {
+        nk_calls_abandon(gateway->admin.calls); /* their operations go on */
+    }
+    next_us = nk_min_u64(next_us, nk_calls_tick(gateway->admin.calls));
     if (stopping && now >= gateway->drain_end_us) {
         gateway_dispatcher_abandon(&gateway->dispatcher);
     } else if (!stopping && !gateway->probe_running && now >= gateway->probe_due_us) {
@@ -313,6 +325,7 @@ void gateway_end(struct gateway *gateway)
     while (!gateway_stopped(gateway)) { /* a front may be in the middle of a submit or a cancel */
         take_requests(gateway);
         take_watches(gateway);
+        nk_calls_abandon(gateway->admin.calls);
     }
 }
 
@@ -321,6 +334,7 @@ static void gateway_deinit(void **role)
     struct gateway *gateway = *role;
     gateway_end(gateway);
     gateway_dispatcher_deinit(&gateway->dispatcher);
+    nk_calls_close(&gateway->admin.calls);
     gateway_watches_deinit(&gateway->watches);
     nk_published_deinit(&gateway->processes);
     nk_member_close(&gateway->member);
@@ -428,13 +442,21 @@ static void take_requests(struct gateway *gateway)
         struct gateway_request *request =
             NK_CONTAINER_OF(node, struct gateway_request, submit_node);
         node = node->next;
-        gateway_dispatcher_accept(&gateway->dispatcher, request, now);
+        if (request->op == GATEWAY_OP_ADMIN) {
+            gateway_admin_accept(&gateway->admin, request, now);
+        } else {
+            gateway_dispatcher_accept(&gateway->dispatcher, request, now);
+        }
     }
     while (cancels != NULL) {
         struct gateway_request *request =
             NK_CONTAINER_OF(cancels, struct gateway_request, cancel_node);
         cancels = cancels->next;
-        gateway_dispatcher_withdraw(&gateway->dispatcher, request);
+        if (request->op == GATEWAY_OP_ADMIN) {
+            gateway_admin_withdraw(request);
+        } else {
+            gateway_dispatcher_withdraw(&gateway->dispatcher, request);
+        }
         give_back_request(gateway, request);
     }
 }

@@ -21,6 +21,7 @@ enum gateway_op {
     GATEWAY_OP_TRANSFER = 6,      /* ShardInfo -> ShardInfo, once the replicas are as asked */
     GATEWAY_OP_TRANSFER_NODE = 7, /* TransferNodeRequest -> TransferNodeResponse */
     GATEWAY_OP_REMOVE_NODE = 8,   /* RemoveNodeRequest -> RemoveNodeResponse */
+    GATEWAY_OP_ADMIN = 18,        /* any other method of norikv.v1.Admin */
 };
 
 #define GATEWAY_TEXT_BYTES_MAX ((size_t)256)
@@ -31,6 +32,7 @@ enum gateway_op {
 struct gateway_request {
     /* Set by the front, constant until done. */
     enum gateway_op op;
+    const char *method;      /* GATEWAY_OP_ADMIN: "CreateBackup" */
     struct nk_bytes message; /* packed public request; the bytes are the front's */
     uint64_t deadline_us;    /* nk_mono_us clock; UINT64_MAX: the configured default */
     void (*done)(struct gateway_request *request);

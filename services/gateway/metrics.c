@@ -85,6 +85,7 @@ enum gateway_outcome gateway_outcome_of(enum nk_err err)
         return GATEWAY_OUTCOME_NOT_LEADER;
     case NK_NO_QUORUM:
     case NK_QUARANTINED:
+    case NK_RESTORING:
         return GATEWAY_OUTCOME_UNAVAILABLE;
     case NK_TIMEOUT:
     case NK_EXPIRED:

@@ -113,16 +113,17 @@ void gateway_report_follow(struct gateway_report *report, const struct nk_cluste
 
 void gateway_report_ask(struct gateway_report *report)
 {
-    report->disks = report->disks_again;
-    report->disks_again = (struct gateway_disks){0};
+    report->troubles = report->troubles_again;
+    report->troubles_again = (struct gateway_troubles){0};
     report->changed = true;
 }
 
-static void add_disk(struct gateway_disks *disks,
-                     const Norikv__Internal__V1__ShardPositions *positions)
+static void add_troubles(struct gateway_troubles *troubles,
+                         const Norikv__Internal__V1__ShardPositions *positions)
 {
-    disks->full = disks->full || positions->disk_full;
-    disks->stalled = disks->stalled || positions->disk_stalled;
+    troubles->disk_full = troubles->disk_full || positions->disk_full;
+    troubles->disk_stalled = troubles->disk_stalled || positions->disk_stalled;
+    troubles->restoring = troubles->restoring || positions->restoring;
 }
 
 bool gateway_report_positions(struct gateway_report *report, const char *node_id,
@@ -145,8 +146,8 @@ bool gateway_report_positions(struct gateway_report *report, const char *node_id
         }
     }
     if (valid) {
-        add_disk(&report->disks, positions);
-        add_disk(&report->disks_again, positions);
+        add_troubles(&report->troubles, positions);
+        add_troubles(&report->troubles_again, positions);
         describe_node(report, node_id, positions);
         report->changed = true;
     }
@@ -192,13 +193,15 @@ void gateway_report_show(struct gateway_report *report, bool registered)
         nk_health_set(report->health, NK_DEGRADED, "shard-quarantined");
     } else if (report->leaderless) {
         nk_health_set(report->health, NK_UNHEALTHY, "no-leaders");
+    } else if (report->troubles.restoring) {
+        nk_health_set(report->health, NK_DEGRADED, "restoring");
     } else if (!registered) {
         nk_health_set(report->health, NK_DEGRADED, "no-gossip");
     } else if (!report->whole) {
         nk_health_set(report->health, NK_DEGRADED, "cluster-not-whole");
-    } else if (report->disks.stalled) {
+    } else if (report->troubles.disk_stalled) {
         nk_health_set(report->health, NK_DEGRADED, "disk-stalled");
-    } else if (report->disks.full) {
+    } else if (report->troubles.disk_full) {
         nk_health_set(report->health, NK_DEGRADED, "disk-full");
     } else {
         nk_health_set(report->health, NK_HEALTHY, "");

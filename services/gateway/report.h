@@ -9,10 +9,11 @@
 #include "common/service/health.h"
 #include "services/gateway/router.h"
 
-/* What shardhosts say about their disks: true if it is so for any of them. */
-struct gateway_disks {
-    bool full;
-    bool stalled;
+/* What shardhosts say of themselves: true if it is so for any of them. */
+struct gateway_troubles {
+    bool disk_full;
+    bool disk_stalled;
+    bool restoring;
 };
 
 struct gateway_report {
@@ -26,8 +27,8 @@ struct gateway_report {
     bool registered;
     bool stopping;
     bool changed; /* since the last show */
-    struct gateway_disks disks;
-    struct gateway_disks disks_again; /* since the last question */
+    struct gateway_troubles troubles;
+    struct gateway_troubles troubles_again; /* since the last question */
     struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
     size_t node_count;
 };

@@ -31,6 +31,7 @@ enum gateway_verdict gateway_verdict_answered(const struct gateway_history *hist
     case NK_BUSY:
     case NK_NO_SPACE:
     case NK_NO_QUORUM:
+    case NK_RESTORING:
     case NK_EXPIRED:
     case NK_CANCELLED:
         break;

@@ -129,7 +129,14 @@ struct program {
     /* Whether other nodes can replace damaged metadata; NULL: the role does not depend on it. */
     bool (*meta_is_replaceable)(const struct nk_config *config, const struct nk_fs *fs);
     bool works;                            /* has jobs for more than one worker thread */
+    unsigned background_threads;           /* else so many; 0: one */
     const struct program_front_ops *front; /* NULL: none */
+
+    /* Add to the environment what only this role has, before its init, and release that at the end,
+     * also after a failure; NULL: nothing. */
+    enum nk_err (*open_env)(const struct nk_config *config, struct nk_env *env,
+                            struct nk_text *reason);
+    void (*close_env)(void);
 
     /* The role's further HTTP routes; NULL: none.  Valid from init to deinit.  `front` is NULL if
      * there is none. */

@@ -126,6 +126,9 @@ static enum nk_err open_all(struct process *process, struct nk_text *reason)
     if (err == NK_OK && program->remembers) {
         err = open_meta(process, reason);
     }
+    if (err == NK_OK && program->open_env != NULL) {
+        err = program->open_env(process->base.config, &process->env, reason);
+    }
     if (err == NK_OK) {
         err = open_addresses(process, reason);
     }
@@ -182,7 +185,10 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
     process->env.fs = env_posix_fs(process->base.fs);
     unsigned core_count = env_posix_core_count();
     uint32_t jobs = config->lsm.max_background_jobs;
-    struct env_posix_worker_options workers = {.read_threads = 1, .background_threads = 1};
+    struct env_posix_worker_options workers = {
+        .read_threads = 1,
+        .background_threads = (unsigned)nk_max_u64(process->program->background_threads, 1),
+    };
     if (process->program->works) {
         env_posix_keep_heap();
         workers.read_threads = core_count < WORKER_READ_MAX ? core_count : WORKER_READ_MAX;
@@ -624,6 +630,9 @@ static void close_all(struct process *process)
     env_zmq_close(&process->zmq);
     env_posix_udp_close(&process->udp);
     env_posix_worker_close(&process->worker);
+    if (program->close_env != NULL) {
+        program->close_env();
+    }
     nk_meta_lmdb_close(&process->meta);
     program_close(&process->base);
 }

@@ -11,6 +11,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
 #define SLICE_ENTRIES_MAX ((size_t)64)
@@ -37,6 +38,7 @@ static void log_members(const struct shard *shard, const struct raft_entry *entr
 static void answer_applied(struct shard *shard, const struct raft_entry *entry,
                            const struct kv_result *result);
 static void answer_write(const struct request *request, const struct kv_result *result);
+static void answer_restore(const struct request *request, const struct kv_result *result);
 
 void apply_run(struct host *host)
 {
@@ -245,7 +247,8 @@ static void answer_applied(struct shard *shard, const struct raft_entry *entry,
             continue;
         }
         if (pending->index == entry->index && pending->term == entry->term) {
-            answer_write(&pending->request, result);
+            bool restores = pending->request.op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
+            (restores ? answer_restore : answer_write)(&pending->request, result);
         } else {
             replies_not_leader(host->replies, pending->request.caller, shard_leader_node(shard));
         }
@@ -286,8 +289,22 @@ static void answer_write(const struct request *request, const struct kv_result *
         (void)snprintf(message, sizeof message,
                        "idempotency_key was used before with a different request");
         break;
+    case NK_RESTORING:
+        (void)snprintf(message, sizeof message, SHARD_RESTORING_TEXT);
+        break;
     default:
         NK_ASSERT(!"kv_apply gives no other outcome");
     }
     replies_add(replies, request->caller, result->err, message, NULL);
+}
+
+static void answer_restore(const struct request *request, const struct kv_result *result)
+{
+    Norikv__Internal__V1__RestoreOutcome outcome = NORIKV__INTERNAL__V1__RESTORE_OUTCOME__INIT;
+    outcome.written = result->written;
+    const char *message = result->err == NK_OK          ? NULL
+                          : result->err == NK_RESTORING ? SHARD_RESTORING_TEXT
+                                                        : "the shard belongs to another restore";
+    replies_add(request->shard->host->replies, request->caller, result->err, message,
+                &outcome.base);
 }

@@ -3,8 +3,6 @@
 #include "common/base/text.h"
 #include "common/base/units.h"
 
-#define RESERVE_BYTES_MIN ((uint64_t)(64 * NK_MIB)) /* whatever the setting, */
-#define RESERVE_SHARE_MIN 8                         /* or an eighth of a small disk */
 #define NEARLY_FULL_BYTES ((uint64_t)(64 * NK_MIB)) /* above the reserve, or a quarter of it */
 #define LOOK_BYTES        ((uint64_t)(4 * NK_MIB)) /* of group commits between two looks, at most */
 #define STALLED_US        (5 * NK_US_PER_SEC)      /* a disk that works never takes so long */
@@ -92,13 +90,10 @@ void disk_log_written(struct disk *disk, uint64_t bytes)
     }
 }
 
-/* With a reserve of more than half of the disk a new node on a small disk would refuse its first
- * puts.  Without any, a store that has filled its disk could neither log a delete nor compact. */
 static void set_reserve(struct disk *disk, uint64_t total_bytes)
 {
     uint64_t wanted = disk->context->config->disk.reserve_bytes;
-    uint64_t least = nk_min_u64(RESERVE_BYTES_MIN, total_bytes / RESERVE_SHARE_MIN);
-    uint64_t reserve = wanted > total_bytes / 2 ? total_bytes / 4 : nk_max_u64(wanted, least);
+    uint64_t reserve = nk_config_reserve_bytes(disk->context->config, total_bytes);
     if (reserve != disk->reserve_bytes && reserve < wanted) {
         nk_log_warn(&disk->context->env->log, "shardhost",
                     "disk.reserve_bytes is more than half of the disk: a quarter is kept free",

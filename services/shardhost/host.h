@@ -67,6 +67,7 @@ struct host {
     struct nk_list snapshots;      /* a checkpoint is made, served or pulled */
     struct nk_list lacking;        /* followers lack entries that are only in the log (feeds.c) */
     struct nk_list feeds;
+    struct nk_list held;   /* checkpoints for backups (backups.c) */
     uint64_t feeds_due_us; /* when to look for new ones */
     size_t pull_count;
     uint64_t pulled_until_us; /* by when the rate limit allows what was pulled (pulls.c) */

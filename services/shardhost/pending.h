@@ -24,7 +24,8 @@ struct request {
 static inline bool request_is_write(const struct request *request)
 {
     return request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT ||
-           request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE;
+           request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE ||
+           request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
 }
 
 /* A request that waits: in one list at a time, by `link`. */

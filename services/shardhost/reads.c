@@ -22,6 +22,7 @@
 #include "common/base/injected_bug.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/backups.h"
 #include "services/shardhost/table_read.h"
 
 enum read_mode {
@@ -124,8 +125,8 @@ static bool parse(const struct request *get, struct nk_bytes *out_key, enum read
     };
     *out_key = nk_bytes_of(NULL, 0);
     *out_mode = READ_LEASE;
-    if (get->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE) {
-        return true;
+    if (get->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET) {
+        return true; /* it has no key */
     }
     struct nk_arena *arena = &get->shard->host->decode;
     nk_arena_reset(arena);
@@ -169,6 +170,15 @@ static void look_up(const struct request *get, struct nk_bytes key)
     struct host *host = shard->host;
     if (get->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE) {
         replies_add(host->replies, get->caller, NK_OK, NULL, NULL);
+        return;
+    }
+    if (get->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_READ_POINT) {
+        backups_answer_read_point(get);
+        return;
+    }
+    const char *closed = shard_closed_for_restore(shard);
+    if (closed != NULL && !NK_BUG_INJECTED(restoring_shard_serves)) {
+        refuse(get, NK_RESTORING, closed);
         return;
     }
     struct kv_value value;

@@ -57,7 +57,7 @@ static bool is_used(const struct removal *removal)
     const struct shard *shard = removal->shard;
     const struct group_commit *commit = shard->host->commit;
     return shard->works > 0 || shard->reads > 0 || shard->apply_fetching || shard->pull != NULL ||
-           shard->checkpoint != NULL ||
+           shard->checkpoint != NULL || shard->held != NULL ||
            (!group_commit_written(commit, removal->commit) && !group_commit_idle(commit));
 }
 

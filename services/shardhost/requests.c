@@ -7,6 +7,7 @@
 #include "common/base/limits.h"
 #include "proto/frame.h"
 #include "services/shardhost/assignments.h"
+#include "services/shardhost/backups.h"
 #include "services/shardhost/checkpoints.h"
 #include "services/shardhost/departures.h"
 #include "services/shardhost/leaderships.h"
@@ -101,8 +102,13 @@ static void take(struct host *host, struct caller caller,
                              nk_bytes_of(request->request.data, request->request.len));
         return;
     }
+    if (request->op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_FLUSH &&
+        request->op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DROP_CHECKPOINTS) {
+        backups_serve(host, caller, request);
+        return;
+    }
     if (request->op < NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT ||
-        request->op > NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER ||
+        request->op > NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE ||
         request->shard >= host->shard_count) {
         replies_add(host->replies, caller, NK_INVALID, "unknown operation or shard", NULL);
         return;
@@ -195,6 +201,7 @@ static void reply_positions(struct host *host, struct caller caller)
     positions.n_last_applied = count;
     positions.disk_full = host->disk.full;
     positions.disk_stalled = disk_stalled(&host->disk);
+    positions.restoring = backups_refuse_clients(host);
     positions.sync_us =
         (uint32_t)nk_min_u64(disk_commit_us(&host->disk, host_now_us(host)), UINT32_MAX);
     char memory[NK_HEALTH_TROUBLE_BYTES];
@@ -225,10 +232,11 @@ static void serve(const struct request *request)
         transfers_serve(request);
     } else if (!request_is_write(request)) {
         reads_serve(request);
-    } else if (shard->leads) {
-        writes_serve(request);
-    } else {
+    } else if (!shard->leads) {
         replies_not_leader(host->replies, request->caller, shard_leader_node(shard));
+    } else if (request->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE ||
+               backups_admit_restore(request)) {
+        writes_serve(request);
     }
 }
 

@@ -392,6 +392,18 @@ static void charge_entries(struct shard *shard, size_t unapplied_bytes, size_t r
     shard->retained_bytes = retained_bytes;
 }
 
+const char *shard_closed_for_restore(const struct shard *shard)
+{
+    const struct host *host = shard->host;
+    struct kv_restore restore = kv_restore(shard->kv);
+    if (restore.phase != KV_PHASE_OPEN) {
+        return SHARD_RESTORING_TEXT;
+    }
+    bool awaits =
+        host->config->backup.await_restore && !restore.restored && shard->id < host->total_shards;
+    return awaits ? "RESTORING: backup.await_restore is set, and no backup was restored yet" : NULL;
+}
+
 bool shard_has_others(const struct shard *shard)
 {
     return shard->state == SHARD_RUNNING && raft_current_configuration(shard->raft)->count > 1;

@@ -52,6 +52,8 @@ struct shard {
     const struct raft_checkpoint *checkpoint_named;
     struct checkpoint *checkpoint; /* of a leader (checkpoints.c) */
     struct pull *pull;             /* of a follower (pulls.c) */
+    struct held *held;             /* for a backup (backups.c) */
+    uint64_t compacted_for;        /* the last operation that asked for a compaction */
     bool installing;               /* nothing is applied meanwhile */
 
     bool leads;
@@ -96,6 +98,7 @@ struct shard {
 #define SHARD_ENTRY_BYTES_MAX  ((size_t)(16 * NK_MIB))
 
 #define SHARD_QUARANTINED_TEXT "SHARD_QUARANTINED: the shard's data on its node is damaged"
+#define SHARD_RESTORING_TEXT   "RESTORING: a restore of a backup into this cluster has not ended"
 
 /* Where the tree of a shard is, below the root of the fs. */
 void shard_directory(uint32_t shard, char *out, size_t size);
@@ -150,6 +153,9 @@ void shard_tell_repair(struct shard *shard, uint32_t copying);
 
 /* The requests that wait for a leader are looked at again: there is one, or there will be none. */
 void shard_serve_waiting(struct shard *shard);
+
+/* Why the shard serves no clients: a restore is under way or awaited.  NULL: it does serve. */
+const char *shard_closed_for_restore(const struct shard *shard);
 
 /* Whether it runs, and its group has more replicas. */
 bool shard_has_others(const struct shard *shard);

@@ -14,6 +14,7 @@
 #include "common/service/refusal.h"
 #include "services/shardhost/apply.h"
 #include "services/shardhost/assignments.h"
+#include "services/shardhost/backups.h"
 #include "services/shardhost/checkpoints.h"
 #include "services/shardhost/departures.h"
 #include "services/shardhost/feeds.h"
@@ -210,6 +211,7 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     uint64_t wall_ms = nk_wall_ms(&host->env->clock);
     assignments_expire(host, now_us);
     disk_check_space(&host->disk);
+    backups_tick(host);
     versions_tick(host);
     lost_data_tick(host);
     host->left = host->left || departures_over(host);
@@ -450,6 +452,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_list_init(&host->snapshots);
     nk_list_init(&host->lacking);
     nk_list_init(&host->feeds);
+    nk_list_init(&host->held);
     nk_heap_init(&host->timers);
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
@@ -594,6 +597,7 @@ static void role_deinit(void **ctx)
     pending_expire(&host->pending, &host->ready, UINT64_MAX);
     removals_close(host);
     feeds_close(host);
+    backups_close(host);
     replicas_close(host);
     metrics_close(&host->metrics);
     assignments_close(host);

@@ -4,7 +4,7 @@
  * version.h).  Loop thread.
  *
  * Code that writes what an earlier release cannot read, to the log or to a peer, first asks
- * versions_cluster.  In this release nothing has to ask: earlier ones form no clusters.
+ * versions_cluster.  The commands of a restore do (backups.c).
  *
  * It is a key of the system shard, "version", and only rises, since what was written meanwhile
  * stays.  So a program that is older than the cluster does not join it. */

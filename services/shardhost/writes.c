@@ -78,6 +78,13 @@ uint64_t writes_next_us(const struct host *host)
     return first != NULL ? nk_min_u64(first->order, host->trees_take_us) : UINT64_MAX;
 }
 
+static enum kv_op op_of(const struct request *write)
+{
+    return write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT      ? KV_OP_PUT
+           : write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE ? KV_OP_DELETE
+                                                                          : KV_OP_RESTORE;
+}
+
 /* NK_OK; or why a write has no use in waiting. */
 static enum nk_err refusal(const struct request *write, const char **out_message)
 {
@@ -90,9 +97,12 @@ static enum nk_err refusal(const struct request *write, const char **out_message
         *out_message = "NOT_LEADER";
         return NK_NOT_LEADER;
     }
+    *out_message = shard_closed_for_restore(write->shard);
+    if (*out_message != NULL && op_of(write) != KV_OP_RESTORE) {
+        return NK_RESTORING;
+    }
     /* A first use is recorded like a delete: gets and deletes need the record, too. */
-    bool is_put = write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT &&
-                  write->shard->id != host->total_shards;
+    bool is_put = op_of(write) != KV_OP_DELETE && write->shard->id != host->total_shards;
     enum nk_err err = disk_quorum_refusal(write->shard, is_put, out_message);
     if (err == NK_OK) {
         err = group_commit_refusal(host->commit, out_message);
@@ -196,8 +206,7 @@ static void propose(const struct request *write)
 {
     struct shard *shard = write->shard;
     struct host *host = shard->host;
-    enum kv_op op =
-        write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT ? KV_OP_PUT : KV_OP_DELETE;
+    enum kv_op op = op_of(write);
     struct kv_stamp stamp = shard_stamp(shard);
     const char *message = "NOT_LEADER";
     /* NK_WOULD_BLOCK: the apply looks at the blocks that host->value names. */

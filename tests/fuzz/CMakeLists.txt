@@ -16,6 +16,7 @@ function(nk_fuzz name)
   set_tests_properties(fuzz.${name} PROPERTIES LABELS fuzz TIMEOUT 300)
 endfunction()
 
+nk_fuzz(backup DEPS admin)
 nk_fuzz(block DEPS lsm)
 nk_fuzz(command DEPS kv sim_fs)
 nk_fuzz(config DEPS nk_config)

@@ -5,6 +5,8 @@
  *     level 0 a-z:32MiB c-t:32MiB          newest first
  *     level 6 a-f:16MiB g-z:16MiB,dead=60  60 % tombstones
  *     level 5 a-f:9MiB,expire=100..200     all of it expires between these times
+ *     level 5 a-f:9MiB,index=7,number=3    of its oldest record, and of its file
+ *     given request=100 number=10          struct lsm_pick_request
  *     running 5 6 a f                      a compaction that has a..f of levels 5 to 6
  *     clear                                no tables, nothing running
  *     targets | debt | pick
@@ -49,6 +51,7 @@ struct script {
     uint64_t parts_max;
     uint64_t cost_max;
     bool overwrites;
+    struct lsm_pick_request request;
 };
 
 static void *lsm_open_script(struct nk_buf *out)
@@ -101,7 +104,7 @@ static bool parse_key(const char *text, size_t size, uint8_t *memory, struct nk_
     return true;
 }
 
-/* "each=30", "dead=60" and "expire=100..200". */
+/* "each=30", "dead=60", "index=7", "number=3" and "expire=100..200". */
 static bool parse_detail(const char *text, struct lsm_table_meta *meta)
 {
     unsigned long long first = 0;
@@ -112,6 +115,14 @@ static bool parse_detail(const char *text, struct lsm_table_meta *meta)
     }
     if (sscanf(text, "dead=%llu", &first) == 1) {
         meta->tombstone_count = meta->record_count * first / 100;
+        return true;
+    }
+    if (sscanf(text, "index=%llu", &first) == 1) {
+        meta->index_min = first;
+        return true;
+    }
+    if (sscanf(text, "number=%llu", &first) == 1) {
+        meta->number = first;
         return true;
     }
     if (sscanf(text, "expire=%llu..%llu", &first, &last) == 2) {
@@ -227,6 +238,10 @@ static bool set_number(struct script *script, const char *word)
         script->overwrites = number != 0;
     } else if (nk_bytes_equal(name, nk_bytes_of_string("cost"))) {
         script->cost_max = number;
+    } else if (nk_bytes_equal(name, nk_bytes_of_string("request"))) {
+        script->request.index = number;
+    } else if (nk_bytes_equal(name, nk_bytes_of_string("number"))) {
+        script->request.number_next = number;
     } else {
         return false;
     }
@@ -247,6 +262,7 @@ static void make_input(const struct script *script, struct lsm_pick_input *input
     input->parts_max = script->parts_max;
     input->cost_max = script->cost_max;
     input->overwrites = script->overwrites;
+    input->request = script->request;
 }
 
 static void say(struct script *script, const struct nk_text *line)

@@ -9,13 +9,13 @@ if(NK_FUZZ OR NOT TARGET shardhost OR NOT TARGET gateway OR NOT TARGET gossip OR
   return()
 endif()
 
-set(sim_sources main.c run.c consensus/seed.c consensus/single_fault.c consensus/rivals.c
+set(sim_sources main.c run.c backups.c consensus/seed.c consensus/single_fault.c consensus/rivals.c
   shardhosts/hosts.c shardhosts/net.c shardhosts/worker.c shardhosts/state.c shardhosts/clients.c shardhosts/illness.c shardhosts/moves.c
   shardhosts/run.c
   world.c clock.c profile.c node.c process.c net.c udp.c worker.c meta.c nemesis.c damage.c moves.c
   workload.c choice.c client.c filler.c request.c session.c watcher.c
   check/linearizable.c check/register.c check/visits.c check/wire.c check/quiet.c check/groups.c)
-set(sim_deps gateway shardhost gossip admin nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
+set(sim_deps gateway shardhost gossip admin archive nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
 
@@ -48,6 +48,10 @@ foreach(tier 1 2 3)
     --tier ${tier} --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/${sim_files_${tier}})
   nk_sim_test(same_seed_same_trace.tier_${tier} --tier ${tier} --first 50001 --seeds 30 --twice)
 endforeach()
+foreach(tier 2 3)
+  nk_sim_test(backups.tier_${tier} --tier ${tier} --backups --seeds 40 --keep-going)
+  nk_sim_test(backups.same_trace.tier_${tier} --tier ${tier} --backups --first 50001 --seeds 3 --twice)
+endforeach()
 
 # With a bug of bugs.txt switched on, one of the checks that it names must fail.  The search
 # begins with the seed that found it last, which the table of README.md has.
@@ -64,6 +68,7 @@ foreach(line ${sim_bugs})
     if(sim_readme MATCHES "\\| `${bug}`[^|]*\\| ${tier} \\| ([0-9]+) \\|")
       set(first ${CMAKE_MATCH_1})
     endif()
+    string(REPLACE "b" ";--backups" tier ${tier})
     nk_sim_test(finds.${bug}
       --tier ${tier} --bug ${bug} --first ${first} --seeds 5000 --expect-failure ${checks})
   endif()

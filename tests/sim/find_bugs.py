@@ -19,13 +19,13 @@ def meanings():
 
 
 def find(program, bug, tier, checks):
-    command = [program, "--tier", tier, "--bug", bug, "--seeds", str(SEEDS_MAX[tier]),
-               "--expect-failure", checks]
+    command = [program, "--tier", tier[0], "--bug", bug, "--seeds", str(SEEDS_MAX[tier[0]]),
+               "--expect-failure", checks, *["--backups"] * tier.endswith("b")]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
     found = re.search(r"^found: (\d+) of", output, re.MULTILINE)
     by = [check for check in re.findall(r"^seed \d+: \[(\w+)\]", output, re.MULTILINE)
           if check in checks.split(",")]
-    return (found.group(1), by[0]) if found else (f"> {SEEDS_MAX[tier]}", "")
+    return (found.group(1), by[0]) if found else (f"> {SEEDS_MAX[tier[0]]}", "")
 
 
 def main(arguments):

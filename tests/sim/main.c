@@ -11,6 +11,7 @@ static const char usage[] =
     "Runs a cluster on simulated clocks, networks and disks, and checks what its clients saw.\n"
     "  --tier 1         run Raft groups instead, of which many more fit into a day\n"
     "  --tier 2         run three to five shardhosts instead\n"
+    "  --backups        in tier 2 or 3: take backups, and restore one into another cluster\n"
     "  --seeds N        run N seeds (default 100)\n"
     "  --first N        the first of them (default 1)\n"
     "  --seed N         run just this one\n"
@@ -92,6 +93,7 @@ int main(int argc, char **argv)
                    !text_flag(argc, argv, &i, "--seeds-file", &command.seeds_file) &&
                    !text_flag(argc, argv, &i, "--expect-failure", &command.expected) &&
                    !text_flag(argc, argv, &i, "--bug", &command.bug) &&
+                   !switch_flag(argv[i], "--backups", &command.backups) &&
                    !switch_flag(argv[i], "--twice", &command.twice) &&
                    !switch_flag(argv[i], "--keep-going", &command.keep_going) &&
                    !switch_flag(argv[i], "--trace", &command.options.trace) &&
@@ -110,6 +112,10 @@ int main(int argc, char **argv)
     }
     if (command.tier < 1 || command.tier > 3) {
         (void)fprintf(stderr, "norikv-sim: there are the tiers 1, 2 and 3\n");
+        return 2;
+    }
+    if (command.backups && (command.tier == 1 || command.options.nodes != 0)) {
+        (void)fprintf(stderr, "norikv-sim: --backups goes neither with tier 1 nor with --nodes\n");
         return 2;
     }
     if (command.options.nodes > SIM_NODES_MAX) {

@@ -307,7 +307,9 @@ static void cause(struct sim_world *world, enum trouble trouble)
         break_connection(world);
         break;
     case TROUBLE_CLOCK_JUMP:
-        jump(sim_draw_node(world, prng));
+        if (world->options.backups == NULL) {
+            jump(sim_draw_node(world, prng));
+        }
         break;
     case TROUBLE_KILL_NODE:
         sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));

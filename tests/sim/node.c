@@ -12,6 +12,9 @@ void sim_node_open(struct sim_world *world, size_t number, uint64_t disk_seed)
     node->world = world;
     node->number = number;
     node->wall_start_ms = SIM_WALL_START_MS;
+    if (world->options.backups != NULL) {
+        node->wall_start_ms += (int64_t)world->options.backups->wall_ahead_ms;
+    }
     node->fs = sim_fs_new(disk_seed);
     (void)snprintf(node->node_id, sizeof node->node_id, "node%zu", number);
     (void)snprintf(node->rpc_address, sizeof node->rpc_address, "10.0.0.%zu:7447", number + 1);

@@ -279,6 +279,9 @@ void sim_process_start(struct sim_process *process)
     process->incarnation_last = nk_max_u64(incarnation, process->incarnation_last + 1);
     process->env.clock = (struct nk_clock){&clock_ops, node};
     process->env.fs = sim_fs_handle(node->fs);
+    if (world->options.backups != NULL) {
+        process->env.target = world->options.backups->target;
+    }
     process->env.log = (struct nk_log){&log_ops, process, NK_LOG_INFO};
     process->env.random_seed = nk_prng_next(&world->prng);
     sim_worker_attach(process);

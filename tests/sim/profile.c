@@ -112,4 +112,8 @@ void sim_profile_draw(struct sim_world *world)
     if (world->node_count > 1) {
         draw_cluster(world, &prng);
     }
+    if (world->options.backups != NULL) {
+        backups_configure(world->options.backups, &world->config);
+        world->profile.clocks = false;
+    }
 }

@@ -45,6 +45,9 @@ static void print_command(void)
     if (command->tier != 3) {
         (void)printf(" --tier %llu", (unsigned long long)command->tier);
     }
+    if (command->backups) {
+        (void)printf(" --backups");
+    }
     if (command->options.nodes != 0) {
         (void)printf(" --nodes %llu", (unsigned long long)command->options.nodes);
     }
@@ -113,13 +116,8 @@ static void run_world(uint64_t seed, const struct sim_options *options,
 {
     struct sim_world *world;
     sim_world_open(seed, options, &world);
-    *out_result = (struct sim_result){0};
-    if (!sim_world_run(world)) {
-        out_result->check = sim_check_name(world->failed_check);
-        (void)snprintf(out_result->failure, sizeof out_result->failure, "%s", world->failure);
-    }
-    out_result->trace_hash = world->trace_hash;
-    out_result->events = world->event_count;
+    (void)sim_world_run(world);
+    sim_world_result(world, out_result);
     sim_world_close(&world);
 }
 
@@ -129,7 +127,10 @@ static bool run_once(uint64_t seed, const struct run_command *command, uint64_t 
     current_seed = seed;
     limit_work(SEED_SECONDS);
     struct sim_result result;
-    if (command->tier == 1) {
+    if (command->backups) {
+        backups_run_seed(command->tier == 2 ? &backups_tier_2 : &backups_tier_3, seed,
+                         command->options.trace, &result);
+    } else if (command->tier == 1) {
         consensus_run(seed, command->options.trace, &result);
     } else if (command->tier == 2) {
         hosts_run_seed(seed, command->options.trace, &result);

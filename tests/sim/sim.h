@@ -18,6 +18,7 @@
  *   workload.c, client.c, request.c, session.c, watcher.c    clients and what they saw
  *   nemesis.c    what goes wrong
  *   moves.c      an operator who moves replicas
+ *   backups.c    backups and restores, instead of the clients
  *   damage.c     files that are damaged or gone
  *   check/       is what was seen possible?
  *   run.c        seeds one after the other and side by side
@@ -31,6 +32,7 @@
 #include "common/base/prng.h"
 #include "common/base/units.h"
 #include "common/service/service.h"
+#include "tests/sim/backups.h"
 #include "tests/sim/env.h"
 #include "tests/sim/fs.h"
 
@@ -151,10 +153,11 @@ struct sim_node {
 };
 
 struct sim_options {
-    bool trace;         /* print every event */
-    uint64_t run_ms;    /* with faults */
-    uint64_t settle_ms; /* without: all clients must have been served by then */
-    uint64_t nodes;     /* 0: as the seed draws */
+    bool trace;                            /* print every event */
+    uint64_t run_ms;                       /* with faults */
+    uint64_t settle_ms;                    /* without: all clients must have been served by then */
+    uint64_t nodes;                        /* 0: as the seed draws */
+    const struct backups_setting *backups; /* NULL: the clients of workload.c */
 };
 
 /* The kind of world that a seed is.  Chances are per million. */
@@ -228,6 +231,7 @@ void sim_world_close(struct sim_world **world);
 
 /* Runs workload and faults, then the quiet end and the checks.  True: all is well. */
 bool sim_world_run(struct sim_world *world);
+void sim_world_result(const struct sim_world *world, struct sim_result *out_result);
 
 void sim_at(struct sim_world *world, uint64_t due_us, struct sim_event *event);
 void sim_cancel(struct sim_world *world, struct sim_event *event);

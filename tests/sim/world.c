@@ -124,6 +124,16 @@ void sim_world_close(struct sim_world **world_p)
     *world_p = NULL;
 }
 
+void sim_world_result(const struct sim_world *world, struct sim_result *out_result)
+{
+    *out_result =
+        (struct sim_result){.trace_hash = world->trace_hash, .events = world->event_count};
+    if (world->failed) {
+        out_result->check = sim_check_name(world->failed_check);
+        (void)snprintf(out_result->failure, sizeof out_result->failure, "%s", world->failure);
+    }
+}
+
 /* The operation at which the disk was to stop has been tried. */
 static void stop_disk(struct sim_node *node)
 {
@@ -396,3 +406,56 @@ bool sim_world_run(struct sim_world *world)
     }
     return !world->failed;
 }
+
+/* ---- For backups.c ---- */
+
+static void *tier_open(uint64_t seed, bool trace, const struct backups_setting *setting)
+{
+    struct sim_world *world;
+    sim_world_open(seed, &(struct sim_options){.trace = trace, .backups = setting}, &world);
+    sim_nemesis_open(world);
+    for (size_t i = 0; i < sim_process_count(world); i++) {
+        sim_process_start(sim_process_at(world, i));
+    }
+    return world;
+}
+
+static void tier_close(void *cluster, struct sim_result *out_result)
+{
+    struct sim_world *world = cluster;
+    sim_world_result(world, out_result);
+    sim_world_close(&world);
+}
+
+static uint64_t tier_now_us(void *cluster)
+{
+    return ((struct sim_world *)cluster)->now_us;
+}
+
+static bool tier_run(void *cluster, uint64_t span_us)
+{
+    struct sim_world *world = cluster;
+    run_until(world, world->now_us + span_us, NULL);
+    return !world->failed;
+}
+
+static void tier_calm(void *cluster)
+{
+    sim_nemesis_stop(cluster);
+}
+
+static bool tier_submit(void *cluster, struct gateway_request *request, uint64_t timeout_us)
+{
+    struct sim_world *world = cluster;
+    struct gateway *gateway =
+        sim_draw_node(world, &world->prng_clients)->processes[SIM_GATEWAY].role;
+    request->deadline_us = world->now_us + timeout_us;
+    if (gateway != NULL) {
+        gateway_submit(gateway, request);
+    }
+    return gateway != NULL;
+}
+
+const struct backups_tier backups_tier_3 = {
+    tier_open, tier_close, tier_now_us, tier_run, tier_calm, tier_submit,
+};

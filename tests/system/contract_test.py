@@ -409,10 +409,14 @@ class Semantics:
         self.expect_error(Code.INVALID_ARGUMENT, "exactly one", call,
                           request=self.client.request("Admin", "TransferShard", {"id": 1}))
 
-    def test_snapshots_are_known_and_not_served(self):
+    def test_a_snapshot_of_a_shard(self):
         call = self.client.method("Admin", "SnapshotShard")
-        self.expect_error(Code.UNIMPLEMENTED, "", call,
-                          request=self.client.request("Admin", "SnapshotShard", {"id": 1}))
+        info = call(self.client.request("Admin", "SnapshotShard", {"id": 0}), timeout=60)
+        described = self.client.method("Admin", "DescribeBackup")(
+            self.client.request("Admin", "DescribeBackup", {"backup_id": info.backup_id}))
+        self.assertEqual([shard.id for shard in described.shards], [0])
+        self.expect_error(Code.INVALID_ARGUMENT, "there is no such shard", call,
+                          request=self.client.request("Admin", "SnapshotShard", {"id": 1024}))
 
 
 class ByStubs(Semantics, ContractTest):

@@ -46,6 +46,13 @@ def server_help():
     return output(harness.program("server"), "--help")
 
 
+def manual_of(command):
+    """With those that it refers to."""
+    text = output(CTL, "help", command)
+    return text + "".join(output(CTL, *words.split())
+                          for words in re.findall(r"see ([a-z ]+ --help)", text))
+
+
 class Commands(unittest.TestCase):
     def test_each_command_of_norikvctl_and_its_options_exist(self):
         lines = {line for _, text in documents() for line in re.findall(
@@ -53,14 +60,14 @@ class Commands(unittest.TestCase):
         self.assertGreater(len(lines), 15)
         for line in lines:
             with self.subTest(line):
-                manual = output(CTL, "help", line.split()[0])
+                manual = manual_of(line.split()[0])
                 for option in re.findall(r"(?<= )--[a-z-]+", line):
                     self.assertIn(option, manual)
 
     def test_each_flag_exists(self):
         commands = re.findall(r"(?m)^  (?!help)([a-z]+) ", output(CTL, "--help"))
         manuals = "".join((server_help(), (harness.SOURCE / "deploy/quickstart").read_text("utf-8"),
-                           *(output(CTL, "help", command) for command in commands)))
+                           *map(manual_of, commands)))
         known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS
         for path, piece in code():
             if re.search(OTHER_PROGRAMS, piece):  # what is ours begins with the program

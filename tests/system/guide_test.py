@@ -7,15 +7,14 @@ import os
 import pathlib
 import re
 import shutil
-import struct
 import subprocess
 import unittest
 
 import harness
+from slow_disk import BROKEN, HANG, SlowDisk
 
 GUIDE = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
 CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
-HANG, BROKEN = 0xffffffff, 0xfffffffe  # slow_disk.c
 
 ELSEWHERE = {  # sign: the test, and the words there
     "everything is slow": ("illness_test.py", "test_a_slow_disk"),
@@ -91,12 +90,9 @@ class Signs(unittest.TestCase):
                     self.assertIn(words, text)
 
     def test_a_single_node(self):
-        delay = harness.make_directory("delay") / "delay"
-        delay.write_bytes(bytes(4))
         reserve = shutil.disk_usage(harness.BUILD).total * 3 // 4
-        node = self.node("one-n0", "--set", f"disk.reserve_bytes={reserve}", environment={
-            "LD_PRELOAD": str(harness.BUILD / "tests/system/libslow_disk.so"),
-            "NK_SLOW_DISK": str(delay), "ASAN_OPTIONS": "verify_asan_link_order=0"})
+        node = self.node("one-n0", "--set", f"disk.reserve_bytes={reserve}")
+        disk = SlowDisk(node)
         node.start()
         self.told(node, "founded a new cluster", "data_dir was empty")
         self.told(node, "disk.reserve_bytes is more than half of the disk")
@@ -106,10 +102,7 @@ class Signs(unittest.TestCase):
         harness.wait_for(lambda: all((node.data_dir / f"run/{role}.json").exists()
                                      for role in (*harness.ROLES, "server")), "run/ to be back")
 
-        def disk(state):
-            with open(delay, "r+b") as file:
-                file.write(struct.pack("=I", state))
-        disk(HANG)
+        disk.set(HANG)
         waiting = subprocess.Popen([CTL, "put", "key", "more", "--addr", node.rpc_address,
                                     "--timeout", "60s"], stdout=subprocess.DEVNULL)
         self.addCleanup(waiting.kill)
@@ -120,16 +113,16 @@ class Signs(unittest.TestCase):
                                   "--timeout", "1s"], capture_output=True, text=True, check=False)
             return "OVERLOADED" in put.stderr
         harness.wait_for(refused, "a put to be refused")
-        disk(0)
+        disk.set(0)
         self.assertEqual(waiting.wait(harness.PATIENCE), 0)
-        disk(BROKEN)
+        disk.set(BROKEN)
         with contextlib.suppress(OSError):
             node.http("gateway", "PUT", "/kv/key", "lost")
         self.told(node, "the process ends early: the raft log could not be written")
         self.assertIn("the same node restarts again and again", GUIDE)
         harness.wait_for(lambda: sum(line["level"] == "ERROR" and line["target"].startswith(
             "shardhost") for line in node.log()) >= 3, "each start to fail with a reason")
-        disk(0)
+        disk.set(0)
         node.kill()
         with open(sorted(node.data_dir.glob("raft/*.log"))[0], "r+b") as log:
             log.seek(600)

@@ -11,7 +11,6 @@ import contextlib
 import json
 import os
 import random
-import struct
 import subprocess
 import threading
 import time
@@ -19,11 +18,11 @@ import unittest
 
 import harness
 import partition_test
+from slow_disk import HANG, SlowDisk
 
 ILL_SECONDS = float(os.environ.get("NK_ILL_SECONDS", "8"))
 LEAVE_SECONDS = 5  # so long leaderships may take to leave
 SHARDS = 6
-HANG = 0xffffffff
 FLAGS = ("--total-shards", str(SHARDS), "--set", "limits.request_timeout_ms=15000")
 
 # Classic BPF: random number < 2^32 / 3 -> drop (TC_ACT_SHOT).
@@ -79,7 +78,7 @@ def leaderships(nodes, node):
 @unittest.skipUnless(os.geteuid() == 0, "only root may mount, and lose packets")
 class Illness(unittest.TestCase):
     def setUp(self):
-        self.delays = {}
+        self.disks = {}
         self.nodes = partition_test.start_private_cluster(self, *FLAGS, prepare=self.prepare)
         for i in range(100):
             self.assertEqual(self.nodes[0].http("gateway", "PUT", f"/kv/k{i}", b"").status, 200)
@@ -87,24 +86,7 @@ class Illness(unittest.TestCase):
                          "the load to be spread")
 
     def prepare(self, node):
-        """Its disk can be made slow."""
-        path = node.directory / "slow-disk"
-        path.write_bytes(bytes(4))
-        self.delays[node] = path
-        node.environment = {"LD_PRELOAD": str(harness.BUILD / "tests/system/libslow_disk.so"),
-                            "NK_SLOW_DISK": str(path),
-                            "ASAN_OPTIONS": "verify_asan_link_order=0"}
-
-    @contextlib.contextmanager
-    def slow_disk(self, node, delay_us):
-        with open(self.delays[node], "r+b") as file:
-            file.write(struct.pack("=I", delay_us))
-            file.flush()
-            try:
-                yield
-            finally:
-                file.seek(0)
-                file.write(bytes(4))
+        self.disks[node] = SlowDisk(node)
 
     @contextlib.contextmanager
     def lost_packets(self, node):
@@ -156,11 +138,11 @@ class Illness(unittest.TestCase):
 
     def test_a_slow_disk(self):
         ill = self.nodes[1]
-        self.fall_ill(ill, self.slow_disk(ill, 1000000), self.nodes)
+        self.fall_ill(ill, self.disks[ill].delayed(1000000), self.nodes)
 
     def test_a_disk_that_hangs(self):
         ill = self.nodes[1]
-        self.fall_ill(ill, self.slow_disk(ill, HANG), self.nodes)
+        self.fall_ill(ill, self.disks[ill].delayed(HANG), self.nodes)
         status = subprocess.run(  # the trouble counts for half a minute more
             [harness.BUILD / "services/admin/ctl/norikvctl", "status", "--addr",
              self.nodes[0].rpc_address], capture_output=True, text=True, check=False).stdout

@@ -159,7 +159,7 @@ class LeaderAware(unittest.TestCase):
         for node in self.nodes:
             warned = [line["target"] for line in node.log()
                       if "listens for other nodes without authentication" in line["message"]]
-            self.assertEqual(sorted(warned), ["gossip", "shardhost"])
+            self.assertEqual(sorted(warned), ["admin", "gossip", "shardhost"])
         ours, theirs = socket.socketpair(socket.AF_UNIX)
         with ours, subprocess.Popen(
                 ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net",

@@ -16,6 +16,7 @@ import urllib.parse
 import urllib.request
 
 import harness
+import members
 
 PROMETHEUS = harness.SOURCE / "deploy/prometheus"
 DASHBOARDS = sorted((harness.SOURCE / "deploy/grafana/dashboards").glob("*.json"))
@@ -111,12 +112,15 @@ class Scraping(Watched):
             "utf-8"), re.DOTALL))
         guide = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
         guide = guide[guide.index("\n## Metrics\n"):guide.index("\n## Logs\n")]
-        return (set(re.findall(r"\b(?:kv|norikv|process|raft|shardhost|swim)_\w+", alerts)) |
+        return (set(re.findall(r"\b(?:admin|backup|kv|norikv|process|raft|shardhost|swim)_\w+",
+                               alerts)) |
                 set(re.findall(r"`([a-z]+_[a-z_]+)[`{]", guide)) - {"disk_full", "not_found",
                                                                    "not_leader"})
 
     def test_queries_and_names_have_an_answer(self):
         self.start(8, "1s")
+        subprocess.run([members.CTL, "backup", "create", "--addr", self.nodes[0].rpc_address],
+                       capture_output=True, check=True)
         queries = {target["expr"] for file in DASHBOARDS
                    for panel in json.loads(file.read_text("utf-8"))["panels"]
                    for target in panel["targets"]}

@@ -18,7 +18,10 @@ FAMILIES = (
            ("services/gateway/front_grpc", "services/admin/ctl/client_grpc.c", "tests")),
     Family("libmicrohttpd", r"microhttpd.h", r"MHD_.*",
            ("common/ops_http", "services/gateway/front_http")),
-    Family("libcurl", r"curl/.*", r"curl_.*", ("services/gateway/front_metrics",)),
+    Family("libcurl", r"curl/.*", r"curl_.*",
+           ("services/gateway/front_metrics", "services/admin/target")),
+    Family("Expat", r"expat.h", r"XML_.*", ("services/admin/target",)),
+    Family("OpenSSL", r"openssl/.*", r"SHA256|EVP_.*", ("services/admin/archive",)),
     # Its test writes what another version would have written.
     Family("LMDB", r"lmdb.h", r"mdb_.*", ("common/meta_lmdb", "tests/unit/meta_lmdb")),
     Family("threads, clocks and files of the system",

@@ -1,4 +1,4 @@
-# Placement of replicas.  Reads and writes go on without it.
+# Backups and restores.  Reads and writes go on without it.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: norikv-admin}
@@ -49,7 +49,7 @@ spec:
             failureThreshold: 6
           resources: # without a CPU limit, which would stop leaders for parts of a second
             requests: {cpu: 50m, memory: 64Mi}
-            limits: {memory: 256Mi}
+            limits: {memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

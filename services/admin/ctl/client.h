@@ -18,7 +18,7 @@ struct client {
 
 enum client_result {
     CLIENT_OK,
-    CLIENT_CONDITION, /* the version or the existence of the key is not the one asked for */
+    CLIENT_CONDITION, /* a key has another version; a backup is not there; and so on */
     CLIENT_REFUSED,   /* or not reached in time; nothing was written */
     CLIENT_UNKNOWN,   /* no answer: a write may have happened or not */
 };

@@ -47,9 +47,13 @@ static const struct {
     const char *text;
     enum failure failure;
 } failure_texts[] = {
-    {"NOT_LEADER", FAILURE_PASSING},        {"QUORUM_UNAVAILABLE", FAILURE_PASSING},
-    {"OVERLOADED", FAILURE_PASSING},        {"SHARD_QUARANTINED", FAILURE_LASTING},
-    {"failed to connect", FAILURE_CONNECT}, {"DNS resolution failed", FAILURE_CONNECT},
+    {"NOT_LEADER", FAILURE_PASSING},
+    {"QUORUM_UNAVAILABLE", FAILURE_PASSING},
+    {"OVERLOADED", FAILURE_PASSING},
+    {"SHARD_QUARANTINED", FAILURE_LASTING},
+    {"RESTORING", FAILURE_LASTING},
+    {"failed to connect", FAILURE_CONNECT},
+    {"DNS resolution failed", FAILURE_CONNECT},
 };
 
 static void try(const struct client *client, const struct client_method *method, grpc_slice request,
@@ -235,6 +239,7 @@ static enum failure classify(const struct attempt *attempt)
     switch (attempt->status) {
     case GRPC_STATUS_FAILED_PRECONDITION:
     case GRPC_STATUS_ALREADY_EXISTS:
+    case GRPC_STATUS_NOT_FOUND:
         return FAILURE_CONDITION;
     case GRPC_STATUS_UNAVAILABLE:
     case GRPC_STATUS_DEADLINE_EXCEEDED:

@@ -195,11 +195,12 @@ static void print_damage(const struct status *status)
 {
     for (size_t i = 0; i < status->view->n_nodes; i++) {
         if (status->nodes[i].damaged[0] != '\0') {
-            (void)printf("damage  %s has the only copy of these shards, and it is damaged: %s\n"
-                         "        Their keys cannot be used, all others can.  The log of its "
-                         "shardhost names the files.\n"
-                         "        Stop the node, put data_dir back from a backup, and start it.\n",
-                         status->view->nodes[i]->id, status->nodes[i].damaged);
+            (void)printf(
+                "damage  %s has the only copy of these shards, and it is damaged: %s\n"
+                "        Their keys cannot be used, all others can.  The log of its "
+                "shardhost names the files.\n"
+                "        Restore a backup into a new cluster, or put a copy of data_dir back.\n",
+                status->view->nodes[i]->id, status->nodes[i].damaged);
         }
     }
 }

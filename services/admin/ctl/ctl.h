@@ -23,4 +23,10 @@ enum ctl_exit ctl_transfer(int argc, char **argv);
 enum ctl_exit ctl_move(int argc, char **argv);
 enum ctl_exit ctl_remove(int argc, char **argv);
 
+enum ctl_exit ctl_snapshot(int argc, char **argv);
+enum ctl_exit ctl_backup(int argc, char **argv);
+enum ctl_exit ctl_backup_schedule(int argc, char **argv);
+enum ctl_exit ctl_restore(int argc, char **argv);
+enum ctl_exit ctl_operations(int argc, char **argv);
+
 enum ctl_exit ctl_inspect(int argc, char **argv);

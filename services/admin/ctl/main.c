@@ -21,6 +21,11 @@ static const char help[] =
     "  transfer --from NODE                 other nodes lead all shards of the node\n"
     "  move SHARD FROM TO                   move a replica of the shard to another node\n"
     "  remove NODE                          a node that is gone for good leaves the cluster\n"
+    "  snapshot SHARD                       a backup of one shard\n"
+    "  backup create|list|show|verify|delete|schedule\n"
+    "                                       backups of the cluster\n"
+    "  restore BACKUP                       into an empty cluster; --prefix: some keys\n"
+    "  operations [ID]                      backups and restores that run or have ended\n"
     "  inspect sst|manifest|shard PATH...   what is in files of the store\n"
     "\n"
     "  help COMMAND, --version\n"
@@ -35,10 +40,13 @@ static const struct {
     const char *name;
     enum ctl_exit (*run)(int argc, char **argv);
 } commands[] = {
-    {"put", ctl_put},           {"get", ctl_get},     {"delete", ctl_delete},
-    {"status", ctl_status},     {"nodes", ctl_nodes}, {"shards", ctl_shards},
-    {"transfer", ctl_transfer}, {"move", ctl_move},   {"remove", ctl_remove},
-    {"inspect", ctl_inspect},
+    {"put", ctl_put},           {"get", ctl_get},
+    {"delete", ctl_delete},     {"status", ctl_status},
+    {"nodes", ctl_nodes},       {"shards", ctl_shards},
+    {"transfer", ctl_transfer}, {"move", ctl_move},
+    {"remove", ctl_remove},     {"inspect", ctl_inspect},
+    {"snapshot", ctl_snapshot}, {"backup", ctl_backup},
+    {"restore", ctl_restore},   {"operations", ctl_operations},
 };
 
 /* Fails if not all output could be written. */

@@ -76,6 +76,16 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
         *(const char **)option->value = value;
         return true;
     }
+    if (option->type == CTL_OPTION_COUNT) {
+        uint64_t number;
+        if (!nk_text_parse_u64(nk_bytes_of_string(value), &number) || number > UINT32_MAX) {
+            nk_text_add(reason, option->name);
+            nk_text_add(reason, " takes a whole number");
+            return false;
+        }
+        *(uint32_t *)option->value = (uint32_t)number;
+        return true;
+    }
     bool is_version = option->type == CTL_OPTION_VERSION;
     if (is_version ? parse_version(value, option->value) : parse_duration(value, option->value)) {
         return true;

@@ -14,6 +14,7 @@
 enum ctl_option_type {
     CTL_OPTION_FLAG,     /* bool; takes no value */
     CTL_OPTION_TEXT,     /* const char * */
+    CTL_OPTION_COUNT,    /* uint32_t */
     CTL_OPTION_DURATION, /* uint64_t, milliseconds: "500ms", "30s", "5m", "2h", "7d"; above 0 */
     CTL_OPTION_VERSION,  /* struct ctl_version: "TERM.INDEX", or "none" for 0.0 */
 };

@@ -1,6 +1,8 @@
 #include "output.h"
 
+#include <ctype.h>
 #include <stdio.h>
+#include <time.h>
 
 #include "common/base/alloc.h"
 #include "common/base/text.h"
@@ -102,4 +104,99 @@ void ctl_table_end(struct ctl_table *table)
     }
     nk_free(widths);
     nk_buf_deinit(&table->cells);
+}
+
+/* ---- Values ---- */
+
+const char *ctl_bytes(uint64_t bytes, char out[CTL_CELL_SIZE])
+{
+    static const char *const units[] = {"B", "KiB", "MiB", "GiB", "TiB"};
+    size_t unit = 0;
+    double value = (double)bytes;
+    for (; value >= 1024 && unit + 1 < sizeof units / sizeof *units; unit++) {
+        value /= 1024;
+    }
+    (void)snprintf(out, CTL_CELL_SIZE, "%.*f %s", unit > 0, value, units[unit]);
+    return out;
+}
+
+const char *ctl_time(uint64_t wall_ms, char out[CTL_CELL_SIZE])
+{
+    time_t seconds = (time_t)(wall_ms / 1000);
+    struct tm time;
+    if (wall_ms == 0 || gmtime_r(&seconds, &time) == NULL ||
+        strftime(out, CTL_CELL_SIZE, "%Y-%m-%d %H:%M:%S", &time) == 0) {
+        return strcpy(out, "-");
+    }
+    return out;
+}
+
+const char *ctl_enum(const ProtobufCEnumDescriptor *type, int value, char out[CTL_CELL_SIZE])
+{
+    const ProtobufCEnumValue *found = protobuf_c_enum_descriptor_get_value(type, value);
+    (void)snprintf(out, CTL_CELL_SIZE, "%s", found != NULL ? found->name : "unknown");
+    for (char *at = out; *at != '\0'; at++) {
+        *at = (char)tolower((unsigned char)*at);
+    }
+    return out;
+}
+
+/* ---- Messages ---- */
+
+static void json_fields(struct nk_json *json, const ProtobufCMessage *message);
+
+/* Value number `i` of a field. */
+static void json_value(struct nk_json *json, const ProtobufCFieldDescriptor *field,
+                       const void *values, size_t i)
+{
+    char cell[CTL_CELL_SIZE];
+    switch (field->type) {
+    case PROTOBUF_C_TYPE_UINT64:
+        nk_json_number(json, ((const uint64_t *)values)[i]);
+        break;
+    case PROTOBUF_C_TYPE_BOOL:
+        nk_json_bool(json, ((const protobuf_c_boolean *)values)[i]);
+        break;
+    case PROTOBUF_C_TYPE_ENUM:
+        nk_json_text(json, ctl_enum(field->descriptor, ((const int *)values)[i], cell));
+        break;
+    case PROTOBUF_C_TYPE_STRING:
+        nk_json_text(json, ((char *const *)values)[i]);
+        break;
+    case PROTOBUF_C_TYPE_MESSAGE:
+        nk_json_open(json, '{');
+        json_fields(json, ((ProtobufCMessage *const *)values)[i]);
+        nk_json_close(json, '}');
+        break;
+    default:
+        nk_json_number(json, ((const uint32_t *)values)[i]);
+    }
+}
+
+static void json_fields(struct nk_json *json, const ProtobufCMessage *message)
+{
+    for (unsigned f = 0; message != NULL && f < message->descriptor->n_fields; f++) {
+        const ProtobufCFieldDescriptor *field = &message->descriptor->fields[f];
+        const void *member = (const char *)message + field->offset;
+        nk_json_name(json, field->name);
+        if (field->label != PROTOBUF_C_LABEL_REPEATED) {
+            json_value(json, field, member, 0);
+            continue;
+        }
+        const void *count = (const char *)message + field->quantifier_offset;
+        nk_json_open(json, '[');
+        for (size_t i = 0; i < *(const size_t *)count; i++) {
+            json_value(json, field, *(void *const *)member, i);
+        }
+        nk_json_close(json, ']');
+    }
+}
+
+void ctl_json_message(const ProtobufCMessage *message)
+{
+    struct nk_buf memory;
+    struct nk_json json;
+    ctl_json_begin(&json, &memory);
+    json_fields(&json, message);
+    ctl_json_end(&json);
 }

@@ -2,6 +2,8 @@
 
 /* How answers are printed: tables for people, --json for programs. */
 
+#include <protobuf-c/protobuf-c.h>
+
 #include "common/service/json.h"
 
 /* An object on one line of standard output: begin, write its fields, end. */
@@ -13,6 +15,17 @@ void ctl_json_number(struct nk_json *json, const char *name, uint64_t number);
 
 void ctl_json_numbers(struct nk_json *json, const char *name, const uint32_t *numbers,
                       size_t count);
+
+/* All fields of a message by their names, on one line; the values of enums in lower case.  It has
+ * only numbers, booleans, texts, enums and such messages. */
+void ctl_json_message(const ProtobufCMessage *message);
+
+#define CTL_CELL_SIZE ((size_t)32)
+
+/* For people; each returns `out`.  "1.5 GiB"; "2026-12-26 02:30:00" in UTC or "-"; "running". */
+const char *ctl_bytes(uint64_t bytes, char out[CTL_CELL_SIZE]);
+const char *ctl_time(uint64_t wall_ms, char out[CTL_CELL_SIZE]);
+const char *ctl_enum(const ProtobufCEnumDescriptor *type, int value, char out[CTL_CELL_SIZE]);
 
 /* Cells, row after row; the first row has the heads.  Each column is as wide as its widest cell. */
 struct ctl_table {

@@ -102,6 +102,7 @@ static void call_begin(struct front_grpc *front, struct call *call)
     front_start(call->arrival.call, &close, 1, &call->closed_tag);
 
     request->op = call->arrival.endpoint->method->op;
+    request->method = strrchr(call->arrival.endpoint->method->name, '/') + 1;
     request->deadline_us = front_deadline_us(front, call->arrival.deadline);
     request->done = call_done;
     gateway_submit(front->gateway, request);

@@ -27,7 +27,7 @@ struct front_method {
     void (*ask)(struct front_endpoint *endpoint); /* requests one more call from gRPC */
 };
 
-#define FRONT_METHODS_MAX ((size_t)16)
+#define FRONT_METHODS_MAX ((size_t)32)
 
 struct front_endpoint {
     const struct front_method *method;

@@ -60,6 +60,13 @@
 #define ASK_MANY                64
 #define ASK_FEW                 4
 
+/* One that the admin process answers. */
+#define ADMIN_METHOD(method)                                                                       \
+    {                                                                                              \
+        .name = "/norikv.v1.Admin/" #method, .has_payload = true, .ask_count = ASK_FEW,            \
+        .op = GATEWAY_OP_ADMIN, .ask = front_call_ask                                              \
+    }
+
 static const struct front_method methods[] = {
     {.name = "/norikv.v1.Kv/Put",
      .has_payload = true,
@@ -91,6 +98,21 @@ static const struct front_method methods[] = {
      .ask_count = ASK_FEW,
      .op = GATEWAY_OP_REMOVE_NODE,
      .ask = front_call_ask},
+    ADMIN_METHOD(SnapshotShard),
+    ADMIN_METHOD(CreateBackup),
+    ADMIN_METHOD(ListBackups),
+    ADMIN_METHOD(DescribeBackup),
+    ADMIN_METHOD(VerifyBackup),
+    ADMIN_METHOD(DeleteBackup),
+    ADMIN_METHOD(Restore),
+    ADMIN_METHOD(FlushShard),
+    ADMIN_METHOD(CompactShard),
+    ADMIN_METHOD(GetOperation),
+    ADMIN_METHOD(ListOperations),
+    ADMIN_METHOD(CancelOperation),
+    ADMIN_METHOD(PutSchedule),
+    ADMIN_METHOD(DeleteSchedule),
+    ADMIN_METHOD(ListSchedules),
     {.name = "/grpc.health.v1.Health/Check",
      .has_payload = true,
      .ask_count = ASK_FEW,

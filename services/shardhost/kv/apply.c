@@ -17,6 +17,7 @@
 
 #include "command.h"
 #include "expire.h"
+#include "restore.h"
 #include "session.h"
 #include "state.h"
 
@@ -69,6 +70,13 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
     if (!kv_request_within_limits(command)) {
         struct kv_result refused = {.err = NK_INVALID};
         *result = refused;
+        return NK_OK;
+    }
+    if (command->op == KV_OP_RESTORE) {
+        return kv_restore_execute(kv, version, command, result);
+    }
+    if (kv->restore.phase != KV_PHASE_OPEN) {
+        *result = (struct kv_result){.err = NK_RESTORING};
         return NK_OK;
     }
     if (!kv_session_wanted(command)) {

@@ -107,6 +107,10 @@ bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *
         return decode_delete(request, arena, command);
     case KV_OP_CLOCK:
         return request.size == 0;
+    case KV_OP_RESTORE:
+        command->restore = (const Norikv__Internal__V1__RestoreCommand *)nk_unpack(
+            &norikv__internal__v1__restore_command__descriptor, request, arena);
+        return command->restore != NULL;
     }
     return false;
 }
@@ -140,8 +144,27 @@ static bool decode_delete(struct nk_bytes request, struct nk_arena *arena,
     return true;
 }
 
+static bool restore_within_limits(const Norikv__Internal__V1__RestoreCommand *command)
+{
+    bool imports = command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT;
+    bool within = (uint32_t)command->step <= NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON &&
+                  (imports || command->operation > 0) &&
+                  command->n_records <= KV_RESTORE_RECORDS_MAX;
+    for (size_t i = 0; i < command->n_records && within; i++) {
+        const Norikv__Internal__V1__RestoredRecord *record = command->records[i];
+        size_t key_max = record->session ? NK_IDEMPOTENCY_KEY_BYTES_MAX : NK_KEY_BYTES_MAX;
+        within = record->key.len >= 1 && record->key.len <= key_max &&
+                 record->value.len <= NK_VALUE_BYTES_MAX &&
+                 (!record->session || record->ttl_ms > 0);
+    }
+    return within;
+}
+
 bool kv_request_within_limits(const struct kv_command *command)
 {
+    if (command->restore != NULL) {
+        return restore_within_limits(command->restore);
+    }
     return command->key.size >= 1 && command->key.size <= NK_KEY_BYTES_MAX &&
            command->value.size <= NK_VALUE_BYTES_MAX &&
            command->idempotency_key.size <= NK_IDEMPOTENCY_KEY_BYTES_MAX;

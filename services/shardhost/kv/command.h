@@ -4,6 +4,7 @@
 
 #include "common/base/arena.h"
 #include "common/base/limits.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/kv/kv.h"
 
 struct kv_command {
@@ -17,7 +18,11 @@ struct kv_command {
     uint64_t ttl_ms;                 /* 0: for ever */
     bool has_if_match;
     struct lsm_sequence if_match; /* {0,0}: the key must not exist */
+
+    const Norikv__Internal__V1__RestoreCommand *restore; /* KV_OP_RESTORE; else NULL */
 };
+
+#define KV_RESTORE_RECORDS_MAX     ((size_t)1024) /* of one command */
 
 /* What a request may cost to decode: its bytes once more, and room for fields we do not know. */
 #define KV_REQUEST_ARENA_BYTES_MAX ((size_t)(2 * NK_REQUEST_BYTES_MAX))

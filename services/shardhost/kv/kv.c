@@ -11,8 +11,9 @@
 #include "expire.h"
 #include "state.h"
 
-#define STATE_VERSION     3
-#define STATE_BYTES       ((size_t)61)
+#define STATE_VERSION     4
+#define STATE_BYTES       ((size_t)79)
+#define STATE_BYTES_3     ((size_t)61)
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
 
 static_assert(STATE_BYTES <= LSM_STATE_BYTES_MAX, "the image fits");
@@ -206,9 +207,14 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->queue.next = nk_read_u64(&reader);
     kv->digest.first = version < 3 ? applied + 1 : nk_read_u64(&reader);
     kv->digest.hash = version < 3 ? 0 : nk_read_u64(&reader);
+    uint8_t phase = version < 4 ? KV_PHASE_OPEN : nk_read_u8(&reader);
+    kv->restore.phase = (enum kv_phase)phase;
+    kv->restore.restored = version >= 4 && nk_read_u8(&reader) != 0;
+    kv->restore.operation = version < 4 ? 0 : nk_read_u64(&reader);
+    kv->restore.backup = version < 4 ? 0 : nk_read_u64(&reader);
     bool whole = !reader.failed && nk_reader_left(&reader) == 0;
     bool sane = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
-                kv->digest.first <= applied + 1;
+                kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING;
     return version >= 1 && whole && sane ? NK_OK : NK_CORRUPT;
 }
 
@@ -216,7 +222,9 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
 {
     NK_ASSERT(kv->queue.first <= kv->queue.next);
     uint8_t image[STATE_BYTES];
-    image[0] = STATE_VERSION;
+    /* Replicas of 0.3.0 can read the checkpoints of a shard that no restore has touched. */
+    bool touched = kv->restore.operation != 0;
+    image[0] = touched ? STATE_VERSION : 3;
     nk_put_u32(image + 1, kv->shard);
     nk_put_u64(image + 5, kv->time.log_ms);
     nk_put_u64(image + 13, kv->time.wall_ms);
@@ -225,5 +233,10 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 37, kv->queue.next);
     nk_put_u64(image + 45, kv->digest.first);
     nk_put_u64(image + 53, kv->digest.hash);
-    lsm_commit(kv->db, version, kv->time.log_ms, nk_bytes_of(image, sizeof image));
+    image[61] = (uint8_t)kv->restore.phase;
+    image[62] = kv->restore.restored;
+    nk_put_u64(image + 63, kv->restore.operation);
+    nk_put_u64(image + 71, kv->restore.backup);
+    lsm_commit(kv->db, version, kv->time.log_ms,
+               nk_bytes_of(image, touched ? STATE_BYTES : STATE_BYTES_3));
 }

@@ -20,9 +20,10 @@
 #include "services/shardhost/lsm/lsm.h"
 
 enum kv_op {
-    KV_OP_PUT = 1,    /* request: norikv.v1.PutRequest */
-    KV_OP_DELETE = 2, /* request: norikv.v1.DeleteRequest */
-    KV_OP_CLOCK = 3,  /* no request: only moves log time */
+    KV_OP_PUT = 1,     /* request: norikv.v1.PutRequest */
+    KV_OP_DELETE = 2,  /* request: norikv.v1.DeleteRequest */
+    KV_OP_CLOCK = 3,   /* no request: only moves log time */
+    KV_OP_RESTORE = 4, /* request: norikv.internal.v1.RestoreCommand */
 };
 
 /* A moment, as the leader of that moment knew it. */
@@ -109,13 +110,14 @@ NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct
 
 struct kv_result {
     /* NK_OK; NK_CONFLICT; NK_EXISTS; NK_INVALID: the idempotency key was used by another request,
-     * or the request is beyond the hard limits. */
+     * or the request is beyond the hard limits; NK_RESTORING: the shard is closed. */
     enum nk_err err;
     struct lsm_sequence version;  /* NK_OK: of this write; of a retry: of the first attempt */
     struct lsm_sequence found;    /* NK_CONFLICT, NK_EXISTS: of the key; {0,0}: it is missing */
     struct lsm_sequence expected; /* NK_CONFLICT: what the command asked for */
     bool tombstoned;              /* delete: a live key was there */
     bool replayed;                /* a retry: this is the answer of the first attempt */
+    uint32_t written;             /* restore: keys that were missing */
 };
 
 /* Applies one committed command of the log at `version`; also NOOP entries, with an empty payload.
@@ -178,3 +180,44 @@ enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
 /* Reads what kv_prefetch named, so that it is cached.  NK_OK, or a fault. */
 NK_MUST_CHECK
 enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes names);
+
+/* Whether any key is live.  Any thread; reads until it finds one.  NK_OK, NK_BUSY, or a fault. */
+NK_MUST_CHECK enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has);
+
+/* ---- Restores (restore.c) ---- */
+
+enum kv_phase {
+    KV_PHASE_OPEN = 0,    /* it serves clients */
+    KV_PHASE_CLOSED = 1,  /* for a restore */
+    KV_PHASE_FILLING = 2, /* and has imported records */
+};
+
+struct kv_restore {
+    enum kv_phase phase;
+    bool restored;      /* a restore has ended here */
+    uint64_t operation; /* the last restore that changed the phase; 0: none */
+    uint64_t backup;    /* which that one restores */
+};
+struct kv_restore kv_restore(const struct kv *kv);
+
+/* The live records of a tree, for a restore: the keys in their order, then the sessions, oldest
+ * first.  Any thread, one at a time; may block. */
+struct kv_export;
+
+struct kv_exported {
+    struct nk_bytes key;
+    struct nk_bytes value;
+    uint64_t ttl_ms; /* what is left at the time of the call; 0: for ever */
+    bool session;
+    uint64_t key_hash; /* session: of its command's key (nk_jump_hash); 0: not known */
+};
+
+/* Keys from `start` on and before `limit`; empty: no bound.  `db` is borrowed until the close. */
+void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes limit,
+                    bool with_sessions, struct kv_export **out_export);
+void kv_export_close(struct kv_export **export);
+
+/* The next record that is live at log time `time_ms`, or at the tree's if that is later; borrowed
+ * until the next call.  NK_NOT_FOUND: the end; or a fault. */
+NK_MUST_CHECK enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
+                                         struct kv_exported *out_record);

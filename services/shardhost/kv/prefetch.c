@@ -11,6 +11,7 @@
 
 #include "command.h"
 #include "expire.h"
+#include "restore.h"
 #include "session.h"
 #include "state.h"
 
@@ -63,6 +64,10 @@ static void check_command(struct kv *kv, const struct kv_command *command, struc
 {
     struct kv_key key;
     struct lsm_entry entry;
+    for (size_t i = 0; command->restore != NULL && i < command->restore->n_records; i++) {
+        kv_restore_key(&key, command->restore->records[i]);
+        (void)check_record(kv, &key, &entry, out_names);
+    }
     if (kv_session_wanted(command)) {
         kv_key_make(&key, KV_SPACE_SESSION, command->idempotency_key);
         if (check_record(kv, &key, &entry, out_names) == NK_OK &&

@@ -31,9 +31,6 @@
 
 static enum nk_err read_queue(struct kv *kv, uint64_t place, struct kv_queue_entry *out_entry);
 static void evict(struct kv *kv, struct lsm_sequence version, const struct kv_eviction *eviction);
-static void write_outcome(struct kv *kv, struct lsm_sequence version,
-                          const struct kv_command *command, const struct kv_result *result,
-                          uint64_t expire_at_ms);
 static void write_queue_entry(struct kv *kv, struct lsm_sequence version,
                               struct nk_bytes idempotency_key, uint64_t expire_at_ms);
 static void outcome_encode(const struct kv_command *command, const struct kv_result *result,
@@ -81,26 +78,25 @@ void kv_session_remember(struct kv *kv, struct lsm_sequence version,
     NK_ASSERT(command->stamp.session_count_max > 0);
     NK_ASSERT(!result->replayed);
     evict(kv, version, eviction);
-    uint64_t expire_at_ms = kv_expire_at(kv->time.log_ms, command->stamp.session_ttl_ms);
-    write_outcome(kv, version, command, result, expire_at_ms);
-    write_queue_entry(kv, version, command->idempotency_key, expire_at_ms);
-}
-
-static void write_outcome(struct kv *kv, struct lsm_sequence version,
-                          const struct kv_command *command, const struct kv_result *result,
-                          uint64_t expire_at_ms)
-{
-    struct kv_key key;
     uint8_t outcome[SESSION_BYTES];
     outcome_encode(command, result, outcome);
-    kv_key_make(&key, KV_SPACE_SESSION, command->idempotency_key);
+    kv_session_add(kv, version, command->idempotency_key, nk_bytes_of(outcome, sizeof outcome),
+                   kv_expire_at(kv->time.log_ms, command->stamp.session_ttl_ms));
+}
+
+void kv_session_add(struct kv *kv, struct lsm_sequence version, struct nk_bytes idempotency_key,
+                    struct nk_bytes outcome, uint64_t expire_at_ms)
+{
+    struct kv_key key;
+    kv_key_make(&key, KV_SPACE_SESSION, idempotency_key);
     struct lsm_record record = {
         .key = kv_key_bytes(&key),
-        .value = nk_bytes_of(outcome, sizeof outcome),
+        .value = outcome,
         .sequence = version,
         .expire_at_ms = expire_at_ms,
     };
     kv_write(kv, &record);
+    write_queue_entry(kv, version, idempotency_key, expire_at_ms);
 }
 
 static void write_queue_entry(struct kv *kv, struct lsm_sequence version,
@@ -168,7 +164,11 @@ static enum nk_err read_queue(struct kv *kv, uint64_t place, struct kv_queue_ent
     if (err != NK_OK) {
         return err;
     }
-    struct nk_bytes record = nk_buf_bytes(&kv->scratch);
+    return kv_session_decode_queue(nk_buf_bytes(&kv->scratch), out_entry);
+}
+
+enum nk_err kv_session_decode_queue(struct nk_bytes record, struct kv_queue_entry *out_entry)
+{
     if (record.size > 0 && record.data[0] > QUEUE_ENTRY_VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
@@ -256,6 +256,13 @@ static enum nk_err outcome_decode(struct nk_bytes record, struct kv_result *out_
     result.expected = get_version(record.data + 52);
     *out_result = result;
     return NK_OK;
+}
+
+bool kv_session_check_outcome(struct nk_bytes record, uint64_t *out_key_hash)
+{
+    struct kv_result result;
+    *out_key_hash = record.size == SESSION_BYTES ? nk_get_u64(record.data + 68) : 0;
+    return outcome_decode(record, &result) == NK_OK;
 }
 
 /* Hashes the fields, not the bytes of the request: a client that encodes the same request in

@@ -34,3 +34,15 @@ void kv_session_remember(struct kv *kv, struct lsm_sequence version,
 
 /* The name of the entry at `place` of the queue. */
 void kv_session_queue_key(struct kv_key *key, uint64_t place);
+
+/* The idempotency key and the end of the session that a record of the queue names.  NK_CORRUPT,
+ * NK_FORMAT_TOO_NEW. */
+NK_MUST_CHECK enum nk_err kv_session_decode_queue(struct nk_bytes record,
+                                                  struct kv_queue_entry *out_entry);
+
+/* False: the record is no outcome.  *out_key_hash is 0 in one of version 1. */
+bool kv_session_check_outcome(struct nk_bytes record, uint64_t *out_key_hash);
+
+/* Writes the records of a session for which none was found, and evicts nothing.  Memory only. */
+void kv_session_add(struct kv *kv, struct lsm_sequence version, struct nk_bytes idempotency_key,
+                    struct nk_bytes outcome, uint64_t expire_at_ms);

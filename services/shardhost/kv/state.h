@@ -32,6 +32,7 @@ struct kv {
     uint64_t expire_max_ms; /* see kv_expire_max_ms */
     struct kv_queue queue;
     struct kv_digest digest;
+    struct kv_restore restore;
     uint64_t sessions_after_index; /* sessions of entries up to here are ignored: an injected bug */
     struct nk_arena *arena;        /* borrowed: the request of the command being applied */
     struct nk_buf scratch;         /* the session record being read */

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "services/shardhost/lsm/directory.h"
 #include "services/shardhost/lsm/table_check.h"
 
@@ -17,6 +18,14 @@ struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db)
     struct lsm_checkpoint *checkpoint = nk_alloc_zero(1, sizeof *checkpoint);
     checkpoint->db = db;
     checkpoint->version = lsm_version_ref(db->versions.current);
+    const struct lsm_level *l0 = &db->versions.current->levels[0];
+    if (NK_BUG_INJECTED(checkpoint_lacks_table) && l0->count > 1) {
+        struct lsm_level_table oldest = {.level = 0, .table = l0->tables[l0->count - 1]};
+        lsm_version_release(&checkpoint->version);
+        lsm_version_apply(db->versions.current,
+                          &(struct lsm_change){.removed = &oldest, .removed_count = 1},
+                          &checkpoint->version);
+    }
     checkpoint->position = db->versions.durable;
     checkpoint->number_next = atomic_load_explicit(&db->versions.number_next, memory_order_relaxed);
     db->snapshot_count++;
@@ -45,6 +54,27 @@ void lsm_checkpoint_applied(const struct lsm_checkpoint *checkpoint,
 }
 
 /* ---- Any thread ---- */
+
+void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
+                         void (*visit)(void *visitor, const char *file, uint64_t size,
+                                       uint32_t digest),
+                         void *visitor)
+{
+    struct nk_buf manifest = {0};
+    lsm_manifest_encode(&checkpoint->position, checkpoint->number_next, checkpoint->version,
+                        &manifest);
+    visit(visitor, LSM_MANIFEST_NAME, manifest.size, 0);
+    nk_buf_deinit(&manifest);
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &checkpoint->version->levels[i];
+        for (size_t t = 0; t < level->count; t++) {
+            const struct lsm_table_meta *meta = lsm_table_meta(level->tables[t]);
+            char name[LSM_FILE_NAME_BYTES_MAX];
+            lsm_table_name(meta->number, name);
+            visit(visitor, name, meta->size_bytes, meta->digest);
+        }
+    }
+}
 
 static enum nk_err make_directory(const struct nk_fs *fs, const char *directory)
 {

@@ -69,6 +69,7 @@ static void make_input(const struct lsm_db *db, const struct lsm_table_meta *new
     input->batch_bytes = flush_bytes * settings_of(db->engine).l0_trigger;
     input->time_ms = db->versions.durable.time_ms;
     input->parts_max = 1;
+    input->request = db->request;
     input->upper_max = (db->engine->free_bytes + FREE_SHARE - 1) / FREE_SHARE;
     input->overwrites = db->engine->space_short;
     input->cost_max = db->engine->space_short ? LSM_RECLAIM_COST_MAX_SHORT : LSM_RECLAIM_COST_MAX;
@@ -100,6 +101,9 @@ static bool pick_now(struct lsm_db *db, struct lsm_pick *out_pick)
     }
     input.parts_max = nk_max_size(nk_min_size(parts_free, count_idle_parts(db)), 1);
     lsm_pick_next(&settings, &input, out_pick);
+    if (!lsm_pick_request_pending(&settings, &input)) {
+        db->request = (struct lsm_pick_request){0};
+    }
     uint64_t level_bytes[LSM_LEVEL_COUNT];
     struct lsm_targets targets;
     lsm_pick_level_bytes(&input, level_bytes);
@@ -122,6 +126,20 @@ void lsm_db_measure(struct lsm_db *db)
     struct lsm_pick pick;
     db->due_score = pick_now(db, &pick) ? pick.score : 0;
     lsm_db_changed(db);
+}
+
+void lsm_request_compaction(struct lsm_db *db)
+{
+    db->request = (struct lsm_pick_request){
+        .index = db->versions.durable.applied.index,
+        .number_next = atomic_load_explicit(&db->versions.number_next, memory_order_relaxed),
+    };
+    lsm_db_measure(db);
+}
+
+bool lsm_compaction_pending(const struct lsm_db *db)
+{
+    return db->request.index > 0;
 }
 
 void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *position,

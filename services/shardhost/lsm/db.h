@@ -93,14 +93,15 @@ struct lsm_db {
     bool flush_requested;       /* switch the memtable at the next commit */
     struct nk_list compactions; /* under way */
     size_t compaction_count;
-    uint64_t due_score;           /* of the next one; 0: none is due */
-    uint64_t debt_bytes;          /* see lsm_debt_of */
-    uint64_t table_bytes;         /* of all levels, as engine->table_bytes has them */
-    struct lsm_throttle throttle; /* for level 0 */
-    uint64_t l0_left;             /* tables that compaction took out of level 0, ever */
-    uint64_t flush_bytes_mean;    /* of the tables that flushes have made lately; 0: unknown */
-    bool paused;                  /* from a fault on, or as the owner wishes */
-    size_t workers;               /* busy with this database */
+    struct lsm_pick_request request; /* until it is fulfilled */
+    uint64_t due_score;              /* of the next one; 0: none is due */
+    uint64_t debt_bytes;             /* see lsm_debt_of */
+    uint64_t table_bytes;            /* of all levels, as engine->table_bytes has them */
+    struct lsm_throttle throttle;    /* for level 0 */
+    uint64_t l0_left;                /* tables that compaction took out of level 0, ever */
+    uint64_t flush_bytes_mean;       /* of the tables that flushes have made lately; 0: unknown */
+    bool paused;                     /* from a fault on, or as the owner wishes */
+    size_t workers;                  /* busy with this database */
 
     struct lsm_job jobs[LSM_JOB_COUNT];
     struct lsm_flush flush;    /* the flush job's */

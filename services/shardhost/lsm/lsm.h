@@ -208,6 +208,11 @@ uint64_t lsm_engine_next_us(const struct lsm_engine *engine);
 void lsm_request_flush(struct lsm_db *db);
 bool lsm_flush_pending(const struct lsm_db *db); /* a full or requested one is not durable yet */
 
+/* Asks that the records that are in tables now go to the last level, without those that are dead.
+ * Compactions that are due come first.  Loop thread. */
+void lsm_request_compaction(struct lsm_db *db);
+bool lsm_compaction_pending(const struct lsm_db *db); /* the requested one has not ended */
+
 /* Does about `budget_bytes` (of output) of one job, or removes a few files; *out_more: this job has
  * more to do.  Any thread; at most one call at a time for each worker.  A worker may call it again
  * before lsm_work_ended, but a job that waits for the results of another one goes on only after
@@ -330,6 +335,13 @@ void lsm_checkpoint_end(struct lsm_checkpoint **checkpoint);
 /* Its position and state; borrowed until its end. */
 void lsm_checkpoint_applied(const struct lsm_checkpoint *checkpoint,
                             struct lsm_sequence *out_applied, struct nk_bytes *out_state);
+
+/* Calls `visit` for each file that lsm_checkpoint_write would make, the manifest first.  `digest`
+ * is of the contents of a table; 0: there is none. */
+void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
+                         void (*visit)(void *visitor, const char *file, uint64_t size,
+                                       uint32_t digest),
+                         void *visitor);
 
 /* Makes `directory`, which must be new.  When it returns NK_OK all of it is durable.  May block;
  * any thread.  NK_CONFLICT: the directory is there; NK_NO_SPACE, NK_IO: lsm_remove what is left. */

@@ -4,7 +4,8 @@
  *      target.  From 1 on a level is due; the highest score goes first, and level 0 before all when
  *      it is near to slowing writers down;
  *   2. where nothing is due, tables go down, or are written again where nothing lies below them, if
- *      that frees a good part of what it writes.
+ *      that frees a good part of what it writes;
+ *   3. on request they do so whatever it costs.
  *
  * A compaction has its key range, from the smallest to the largest key of all its tables, for
  * itself in every level from `from` to `to`.  So those under way are disjoint where they meet, and
@@ -559,6 +560,53 @@ static bool pick_dead(const struct picker *picker, struct lsm_pick *out_pick)
     return pick_dead_l0(picker, out_pick);
 }
 
+/* ---- On request ---- */
+
+/* Old records go down, level by level.  In the last one a table is written again at most once. */
+static bool is_requested(const struct picker *picker, uint32_t number, size_t at)
+{
+    const struct lsm_pick_request *request = &picker->input->request;
+    const struct lsm_table_meta *table = picker->input->levels[number].tables[at];
+    if (number < picker->targets.bottom) {
+        return table->index_min <= request->index;
+    }
+    return table->number < request->number_next && dead_records(picker, table) > 0;
+}
+
+static bool pick_requested_l0(const struct picker *picker, struct lsm_pick *out_pick)
+{
+    size_t seed = picker->input->levels[0].count;
+    struct range range;
+    while (next_cluster(picker, &seed, out_pick, &range)) {
+        if (is_requested(picker, 0, out_pick->upper[out_pick->upper_count - 1]) &&
+            meet_lower(picker, range, out_pick)) {
+            shorten(picker, out_pick);
+            return true;
+        }
+    }
+    return false;
+}
+
+static bool pick_requested(const struct picker *picker, struct lsm_pick *out_pick)
+{
+    if (pick_requested_l0(picker, out_pick)) {
+        return true;
+    }
+    for (uint32_t number = 1; number < LSM_LEVEL_COUNT; number++) {
+        const struct lsm_pick_level *level = &picker->input->levels[number];
+        for (size_t i = 0; i < level->count; i++) {
+            uint32_t to = number + (number < picker->targets.bottom);
+            *out_pick = (struct lsm_pick){.from = number, .to = to, .upper_count = 1};
+            out_pick->upper[0] = (uint32_t)i;
+            if (is_requested(picker, number, i) &&
+                meet_lower(picker, range_of(level->tables[i]), out_pick)) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
 /* ---- All together ---- */
 
 static bool pick_due(struct picker *picker, struct lsm_pick *out_pick)
@@ -617,6 +665,21 @@ bool lsm_pick_frees_space(const struct lsm_pick_settings *settings,
     return pick_dead(&picker, &pick);
 }
 
+bool lsm_pick_request_pending(const struct lsm_pick_settings *settings,
+                              const struct lsm_pick_input *input)
+{
+    struct picker picker;
+    picker_init(&picker, settings, input);
+    for (uint32_t number = 0; number < LSM_LEVEL_COUNT && input->request.index > 0; number++) {
+        for (size_t i = 0; i < input->levels[number].count; i++) {
+            if (is_requested(&picker, number, i)) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
 void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input,
                    struct lsm_pick *out_pick)
 {
@@ -627,6 +690,12 @@ void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pi
     }
     if (pick_dead(&picker, out_pick)) {
         out_pick->reason = LSM_PICK_FREE_SPACE;
+        out_pick->score = SCORE_DUE;
+        return;
+    }
+    if (input->request.index > 0 && !picker.l0_waits && pick_requested(&picker, out_pick)) {
+        complete(&picker, out_pick);
+        out_pick->reason = LSM_PICK_REQUEST;
         out_pick->score = SCORE_DUE;
         return;
     }
@@ -684,6 +753,9 @@ static void add_reason(struct nk_text *out, const struct lsm_pick_settings *sett
         break;
     case LSM_PICK_FREE_SPACE:
         nk_text_add(out, "to free space");
+        break;
+    case LSM_PICK_REQUEST:
+        nk_text_add(out, "on request");
         break;
     }
 }

@@ -21,6 +21,12 @@ struct lsm_pick_span {
     struct nk_bytes largest;
 };
 
+/* lsm_request_compaction: what the tables had then.  Zero: nothing is requested. */
+struct lsm_pick_request {
+    uint64_t index;       /* the durable position */
+    uint64_t number_next; /* tables from this number on were written later */
+};
+
 struct lsm_pick_input {
     struct lsm_pick_level levels[LSM_LEVEL_COUNT];
     const struct lsm_pick_span *running;
@@ -32,6 +38,7 @@ struct lsm_pick_input {
     bool overwrites;      /* assume that every record of level 0 replaces an older one */
     uint64_t upper_max;   /* bytes of `from` in a compaction, but for one table; 0: no limit */
     size_t parts_max;     /* parts that a large one may have; >= 1 */
+    struct lsm_pick_request request;
 };
 
 enum lsm_pick_kind {
@@ -45,6 +52,7 @@ enum lsm_pick_reason {
     LSM_PICK_L0_COUNT,
     LSM_PICK_LEVEL_SIZE,
     LSM_PICK_FREE_SPACE,
+    LSM_PICK_REQUEST,
 };
 
 /* Tables of level `from` and those of level `to` that they overlap become tables of level `to`.
@@ -72,6 +80,10 @@ void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pi
 /* Whether a compaction would free enough space to be worth it, due or not. */
 bool lsm_pick_frees_space(const struct lsm_pick_settings *settings,
                           const struct lsm_pick_input *input);
+
+/* Whether input->request still needs a table compacted. */
+bool lsm_pick_request_pending(const struct lsm_pick_settings *settings,
+                              const struct lsm_pick_input *input);
 
 /* "L0 -> L6: merge 4 + 3 tables, 96 MiB in 2 parts; level 0 has 5 tables, 4 are enough" */
 void lsm_pick_describe(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input,

@@ -173,6 +173,19 @@ void raft_campaign(struct raft_node *node)
     count_pre_votes(node);
 }
 
+/* As if a message of the term before had come.  The followers hear of the resignation first, so
+ * they are free to vote. */
+void raft_skip_terms(struct raft_node *node, raft_term term)
+{
+    if (node->role != RAFT_ROLE_LEADER || term <= node->term || term >= RAFT_NUMBER_LIMIT) {
+        return;
+    }
+    raft_enter_term(node, term - 1);
+    if (raft_is_voter(&node->configuration, node->options.id)) {
+        stand(node, false);
+    }
+}
+
 /* P5: whether it is the only voter in every configuration from the last one that it knows to be
  * committed to the end of its log. */
 static bool leads_alone(const struct raft_node *node)

@@ -193,10 +193,11 @@ enum raft_event_type {
                                      * latter */
 
     /* Wishes of the host. */
-    RAFT_EVENT_CAMPAIGN,  /* campaign now if that is allowed */
-    RAFT_EVENT_CONFIGURE, /* change the members; leader only */
-    RAFT_EVENT_TRANSFER,  /* hand over the leadership, once the successor has the whole log */
-    RAFT_EVENT_RESIGN,    /* stop leading at once */
+    RAFT_EVENT_CAMPAIGN,   /* campaign now if that is allowed */
+    RAFT_EVENT_CONFIGURE,  /* change the members; leader only */
+    RAFT_EVENT_TRANSFER,   /* hand over the leadership, once the successor has the whole log */
+    RAFT_EVENT_RESIGN,     /* stop leading at once */
+    RAFT_EVENT_SKIP_TERMS, /* a leader of a term below u.term resigns, and campaigns for that one */
 
     /* Checkpoints (S1 to S3). */
     RAFT_EVENT_CHECKPOINT_BEGUN, /* leader: the host makes one, as ready.checkpoint_wanted asked,
@@ -234,8 +235,9 @@ struct raft_event {
         struct raft_older older;
         uint64_t store;                                 /* the events of liveness */
         const struct raft_configuration *configuration; /* the members wanted, in `after` */
-        raft_id successor;                              /* 0: the voter that has most of the log */
-        const struct raft_checkpoint *checkpoint;       /* copied */
+        raft_term term;
+        raft_id successor;                        /* 0: the voter that has most of the log */
+        const struct raft_checkpoint *checkpoint; /* copied */
     } u;
 };
 

@@ -104,6 +104,9 @@ static enum nk_err dispatch(struct raft_node *node, const struct raft_event *eve
             raft_resign(node, 0);
         }
         break;
+    case RAFT_EVENT_SKIP_TERMS:
+        raft_skip_terms(node, event->u.term);
+        break;
     case RAFT_EVENT_CHECKPOINT_BEGUN:
         if (node->role == RAFT_ROLE_LEADER) {
             node->leading.checkpoint_begun = node->log.applied;

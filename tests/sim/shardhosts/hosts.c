@@ -6,6 +6,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
+#include "services/admin/admin.h"
 #include "services/gossip/gossip.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/damage.h"
@@ -91,7 +92,9 @@ static uint64_t time_of(const struct hosts_process *process, uint64_t clock_us)
 static uint64_t clock_wall_ms(void *ctx)
 {
     const struct hosts_process *process = ctx;
-    return WALL_START_MS + process->hosts->now_us / NK_US_PER_MS;
+    const struct hosts *hosts = process->hosts;
+    return WALL_START_MS + hosts->now_us / NK_US_PER_MS +
+           (hosts->backups != NULL ? hosts->backups->wall_ahead_ms : 0);
 }
 
 static const struct nk_clock_ops clock_ops = {clock_mono_us, clock_wall_ms};
@@ -155,7 +158,7 @@ static void tick_fire(struct hosts_event *event)
         hosts_at(hosts, nk_max_u64(time_of(process, next_us), hosts->now_us + 1), event);
     }
     check_fault(process);
-    if (process->number > 0) {
+    if (process->ops == &shardhost_role_ops) {
         hosts_check_leaders(process);
     }
 }
@@ -287,7 +290,8 @@ void hosts_loop_begins(struct hosts_process *process)
 void hosts_loop_ends(struct hosts_process *process, const char *with)
 {
     uint64_t calls = sim_fs_operations(process->fs) + process->meta_calls;
-    bool has_cluster = process->hosts->clients != NULL && !process->joins;
+    bool is_formed = process->hosts->clients != NULL || process->hosts->strike_us != 0;
+    bool has_cluster = is_formed && !process->joins && process->ops != &admin_role_ops;
     if (calls != process->disk_calls && has_cluster) {
         hosts_fail(process->hosts, "loop", "%s calls the disk %llu times on its loop, in %s",
                    process->node_id, (unsigned long long)(calls - process->disk_calls), with);
@@ -299,7 +303,7 @@ void hosts_loop_ends(struct hosts_process *process, const char *with)
 void hosts_isolate(struct hosts *hosts, size_t number, bool sends, bool receives)
 {
     hosts_trace(hosts, number, "is cut off", (uint64_t)sends << 1 | receives);
-    for (size_t other = 1; other <= hosts->count; other++) {
+    for (size_t other = 1; other <= hosts->last; other++) {
         hosts->cut[number][other] |= other != number && !sends;
         hosts->cut[other][number] |= other != number && !receives;
     }
@@ -354,7 +358,10 @@ static void open_process(struct hosts *hosts, size_t number, const struct nk_con
     struct hosts_process *process = &hosts->processes[number];
     process->hosts = hosts;
     process->number = number;
-    process->ops = number == 0 ? &gossip_role_ops : &shardhost_role_ops;
+    process->ops = number == 0                  ? &gossip_role_ops
+                   : number <= hosts->count     ? &shardhost_role_ops
+                   : number == hosts->count + 1 ? &gateway_role_ops
+                                                : &admin_role_ops;
     process->rate_permille = nk_prng_between(&hosts->prng, HOSTS_RATE_MIN, HOSTS_RATE_MAX);
     process->tick.fire = tick_fire;
     process->restart.fire = restart_fire;
@@ -369,13 +376,14 @@ static void open_process(struct hosts *hosts, size_t number, const struct nk_con
     process->env.clock = (struct nk_clock){&clock_ops, process};
     process->env.fs = sim_fs_handle(process->fs);
     process->env.meta = sim_meta_handle(&process->meta);
+    process->env.target = hosts->backups != NULL ? hosts->backups->target : (struct nk_target){0};
     process->env.log = (struct nk_log){&log_ops, process, NK_LOG_INFO};
     hosts_net_attach(process);
     hosts_worker_attach(process);
     process->context = (struct nk_service_context){
         .env = &process->env,
         .config = &process->config,
-        .rpc_address = "",
+        .rpc_address = process->ops == &gateway_role_ops ? "gateway:7447" : "",
         .http_address = "",
     };
 }
@@ -387,34 +395,43 @@ static void form(struct hosts *hosts)
     start(&hosts->processes[0]);
     start(&hosts->processes[1]);
     while (hosts->result.check == NULL &&
-           !shardhost_inspect(hosts->processes[1].role, HOSTS_SHARDS, &system)) {
+           !shardhost_inspect(hosts->processes[1].role,
+                              hosts->processes[1].config.cluster.total_shards, &system)) {
         hosts_run(hosts, hosts->now_us + FORMING_US, NULL);
     }
-    for (size_t i = 2; i <= hosts->count; i++) {
+    for (size_t i = 2; i <= hosts->last; i++) {
         start(&hosts->processes[i]);
     }
     hosts_run(hosts, hosts->now_us + FORMING_US, NULL);
 }
 
-void hosts_open(struct hosts *hosts, uint64_t seed, bool trace)
+void hosts_open(struct hosts *hosts, uint64_t seed, bool trace,
+                const struct backups_setting *backups)
 {
-    *hosts = (struct hosts){.trace = trace};
+    *hosts = (struct hosts){.trace = trace, .backups = backups};
     nk_prng_init(&hosts->prng, seed);
     nk_heap_init(&hosts->events);
     hosts->count = nk_prng_below(&hosts->prng, 4) == 0 ? 5 : 3;
     struct nk_config common;
     draw_settings(hosts, &common);
-    for (size_t i = 0; i <= hosts->count; i++) {
+    hosts->last = hosts->count;
+    if (backups != NULL) {
+        hosts->last += 3;
+        backups_configure(backups, &common);
+    }
+    for (size_t i = 0; i <= hosts->last; i++) {
         open_process(hosts, i, &common);
     }
     form(hosts);
-    clients_open(hosts);
+    if (backups == NULL) {
+        clients_open(hosts);
+    }
 }
 
 void hosts_close(struct hosts *hosts)
 {
     hosts->ending = true;
-    for (size_t i = 0; i <= hosts->count; i++) {
+    for (size_t i = 0; i <= hosts->last; i++) {
         end(&hosts->processes[i]);
         hosts_cancel(hosts, &hosts->processes[i].restart);
         hosts_cancel(hosts, &hosts->processes[i].death);
@@ -422,14 +439,16 @@ void hosts_close(struct hosts *hosts)
         sim_fs_free(&hosts->processes[i].fs);
         sim_meta_deinit(&hosts->processes[i].meta);
     }
-    clients_close(hosts);
+    if (hosts->clients != NULL) {
+        clients_close(hosts);
+    }
     struct nk_heap_node *due;
     while ((due = nk_heap_peek(&hosts->events)) != NULL) { /* frames belong to the queue */
         nk_heap_remove(&hosts->events, due);
         struct hosts_event *event = NK_CONTAINER_OF(due, struct hosts_event, due);
         event->fire(event);
     }
-    for (size_t i = 0; i <= hosts->count; i++) {
+    for (size_t i = 0; i <= hosts->last; i++) {
         sim_net_deinit(&hosts->processes[i].net);
     }
     nk_heap_deinit(&hosts->events);

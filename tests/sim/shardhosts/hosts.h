@@ -17,6 +17,7 @@
 #include "common/base/list.h"
 #include "common/base/prng.h"
 #include "common/base/units.h"
+#include "tests/sim/backups.h"
 #include "tests/sim/env.h"
 #include "tests/sim/fs.h"
 #include "tests/sim/result.h"
@@ -24,7 +25,7 @@
 struct Norikv__Internal__V1__ShardRequest;
 
 #define HOSTS_MAX       ((size_t)5)
-#define HOSTS_PROCESSES (HOSTS_MAX + 1) /* number 0 is gossip, the others are shardhosts */
+#define HOSTS_PROCESSES (HOSTS_MAX + 4) /* gossip, shardhosts; for backups a gateway, two admins */
 #define HOSTS_SHARDS    ((uint32_t)3)   /* and the system shard */
 #define HOSTS_RATE_MIN  ((uint64_t)960) /* of their clocks, per 1000 */
 #define HOSTS_RATE_MAX  ((uint64_t)1040)
@@ -88,7 +89,10 @@ struct hosts {
     struct nk_heap events;
     uint64_t event_count;
     uint64_t trace_hash;
-    size_t count; /* shardhosts */
+    size_t count;                          /* shardhosts */
+    size_t last;                           /* the number of the last process */
+    const struct backups_setting *backups; /* NULL: the clients of clients.c */
+    uint64_t strike_us;                    /* with backups: the next fault; 0: there are none */
     struct hosts_process processes[HOSTS_PROCESSES];
     bool cut[HOSTS_PROCESSES][HOSTS_PROCESSES]; /* frames from the first to the second are lost */
     struct hosts_leaders *leaders;              /* state.c */
@@ -99,7 +103,8 @@ struct hosts {
 
 /* ---- hosts.c ---- */
 
-void hosts_open(struct hosts *hosts, uint64_t seed, bool trace);
+void hosts_open(struct hosts *hosts, uint64_t seed, bool trace,
+                const struct backups_setting *backups);
 void hosts_close(struct hosts *hosts);
 void hosts_at(struct hosts *hosts, uint64_t due_us, struct hosts_event *event);
 void hosts_cancel(struct hosts *hosts, struct hosts_event *event);

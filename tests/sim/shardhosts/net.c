@@ -83,7 +83,7 @@ static void send_frame(struct hosts *hosts, const struct frame *head, struct nk_
 
 static struct hosts_process *process_at(struct hosts *hosts, const char *address)
 {
-    for (size_t i = 0; i <= hosts->count; i++) {
+    for (size_t i = 0; i <= hosts->last; i++) {
         if (strcmp(hosts->processes[i].net.bus_address, address) == 0) {
             return &hosts->processes[i];
         }
@@ -129,7 +129,7 @@ static void net_publish(void *ctx, struct nk_bytes bytes)
 {
     struct hosts_process *from = ctx;
     struct hosts *hosts = from->hosts;
-    for (size_t i = 0; i <= hosts->count && !from->dying; i++) {
+    for (size_t i = 0; i <= hosts->last && !from->dying; i++) {
         struct hosts_process *to = &hosts->processes[i];
         for (size_t p = 0; to->role != NULL && p < to->net.peer_count; p++) {
             struct sim_peer *peer = &to->net.peers[p];

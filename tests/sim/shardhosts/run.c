@@ -33,10 +33,9 @@ static void make_room(struct hosts *hosts)
     }
 }
 
-static void strike(struct hosts *hosts)
+static void strike(struct hosts *hosts, size_t number)
 {
     struct nk_prng *prng = &hosts->prng;
-    size_t number = draw_victim(hosts);
     struct hosts_process *process = &hosts->processes[number];
     uint64_t span_us = nk_prng_between(prng, 1, DOWN_MS_MAX) * NK_US_PER_MS;
     bool up = process->role != NULL;
@@ -83,7 +82,7 @@ static void mend(struct hosts *hosts)
     hosts->profile.frame_lost = 0;
     hosts->profile.frame_slow = 0;
     hosts->profile.death = 0;
-    for (size_t i = 1; i <= hosts->count; i++) {
+    for (size_t i = 1; i <= hosts->last; i++) {
         hosts->processes[i].slow_until_us = 0;
     }
 }
@@ -139,7 +138,7 @@ static void run_faults(struct hosts *hosts, uint64_t span_us)
     bool moves = nk_prng_below(&hosts->prng, 2) == 0;
     while (hosts->result.check == NULL && hosts->now_us < end_us) {
         hosts_run(hosts, hosts->now_us + nk_prng_between(&hosts->prng, 1, 2 * calm_us), NULL);
-        strike(hosts);
+        strike(hosts, draw_victim(hosts));
         if (moves && hosts->now_us >= move_us) {
             hosts_move(hosts);
             move_us = hosts->now_us + nk_prng_between(&hosts->prng, 1, MOVE_MS_MAX) * NK_US_PER_MS;
@@ -163,10 +162,20 @@ static void damage_and_repair(struct hosts *hosts)
     await(hosts, hosts->now_us + WHOLE_US, hosts_whole, "repair");
 }
 
+static void close_hosts(void *cluster, struct sim_result *out_result)
+{
+    struct hosts *hosts = cluster;
+    *out_result = hosts->result;
+    out_result->trace_hash = hosts->trace_hash;
+    out_result->events = hosts->event_count;
+    hosts_close(hosts);
+    nk_free(hosts);
+}
+
 void hosts_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
 {
     struct hosts *hosts = nk_alloc(sizeof *hosts);
-    hosts_open(hosts, seed, trace);
+    hosts_open(hosts, seed, trace, NULL);
     run_faults(hosts, RUN_US);
     if (hosts->result.check == NULL && seed % ILLNESS_SHARE == 0) {
         hosts_fall_ill(hosts);
@@ -177,9 +186,53 @@ void hosts_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
     if (hosts->result.check == NULL) {
         clients_check(hosts);
     }
-    *out_result = hosts->result;
-    out_result->trace_hash = hosts->trace_hash;
-    out_result->events = hosts->event_count;
-    hosts_close(hosts);
-    nk_free(hosts);
+    close_hosts(hosts, out_result);
 }
+
+/* ---- For backups.c ---- */
+
+static void *tier_open(uint64_t seed, bool trace, const struct backups_setting *setting)
+{
+    struct hosts *hosts = nk_alloc(sizeof *hosts);
+    hosts_open(hosts, seed, trace, setting);
+    hosts->profile.death = (uint32_t)nk_prng_below(&hosts->prng, 3) * 50000;
+    hosts->strike_us = hosts->now_us;
+    return hosts;
+}
+
+static uint64_t tier_now_us(void *cluster)
+{
+    return ((struct hosts *)cluster)->now_us;
+}
+
+static bool tier_run(void *cluster, uint64_t span_us)
+{
+    struct hosts *hosts = cluster;
+    if (hosts->strike_us != 0 && hosts->now_us >= hosts->strike_us) {
+        strike(hosts, (size_t)nk_prng_between(&hosts->prng, 1, hosts->last));
+        hosts->strike_us = hosts->now_us + nk_prng_between(&hosts->prng, 1, NK_US_PER_SEC);
+    }
+    hosts_run(hosts, hosts->now_us + span_us, NULL);
+    return hosts->result.check == NULL;
+}
+
+static void tier_calm(void *cluster)
+{
+    ((struct hosts *)cluster)->strike_us = 0;
+    mend(cluster);
+}
+
+static bool tier_submit(void *cluster, struct gateway_request *request, uint64_t timeout_us)
+{
+    struct hosts *hosts = cluster;
+    const struct hosts_process *gateway = &hosts->processes[hosts->count + 1];
+    request->deadline_us = nk_mono_us(&gateway->env.clock) + timeout_us;
+    if (gateway->role != NULL) {
+        gateway_submit(gateway->role, request);
+    }
+    return gateway->role != NULL;
+}
+
+const struct backups_tier backups_tier_2 = {
+    tier_open, close_hosts, tier_now_us, tier_run, tier_calm, tier_submit,
+};

@@ -1,1 +1,2 @@
-nk_unit_test(admin SOURCES admin_test.c catalogue_test.c DEPS admin unit_fake_env)
+nk_unit_test(admin SOURCES admin_test.c archive_test.c cron_test.c identity_test.c retention_test.c
+  DEPS admin sim_fs unit_fake_env)

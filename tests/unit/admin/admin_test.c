@@ -117,7 +117,7 @@ Test(admin_role, another_cluster_than_the_known_one_is_shown)
     close_admin(&ruling);
 }
 
-Test(admin_role, a_catalogue_that_cannot_be_saved_is_tried_again_with_each_tick)
+Test(admin_role, a_identity_that_cannot_be_saved_is_tried_again_with_each_tick)
 {
     struct ruling ruling;
     open_admin(&ruling);
@@ -132,7 +132,7 @@ Test(admin_role, a_catalogue_that_cannot_be_saved_is_tried_again_with_each_tick)
     close_admin(&ruling);
 }
 
-Test(admin_role, a_catalogue_that_cannot_be_read_stops_the_start)
+Test(admin_role, a_identity_that_cannot_be_read_stops_the_start)
 {
     struct ruling ruling;
     fake_env_open(&ruling.fake);

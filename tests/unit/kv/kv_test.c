@@ -152,7 +152,7 @@ Test(kv, the_state_image_is_checked)
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     image[0] = 0;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
-    image[0] = 4;
+    image[0] = 5;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0),
                  NK_FORMAT_TOO_NEW);
     memcpy(image, golden, sizeof golden);

@@ -428,3 +428,24 @@ Test(raft_election, a_node_at_the_end_of_all_terms_does_not_overflow)
     cr_assert_eq(solo_status(&solo).term, last);
     solo_close(&solo);
 }
+
+Test(raft_election, a_leader_that_skips_terms_resigns_and_campaigns_for_the_wanted_one)
+{
+    struct solo solo;
+    solo_open(&solo, 3);
+    struct raft_event skip = {.type = RAFT_EVENT_SKIP_TERMS, .u.term = 1000};
+    cr_assert_eq(solo_step(&solo, &skip), NK_OK);
+    cr_assert_eq(solo_status(&solo).term, 0, "only a leader does");
+    solo_establish(&solo);
+    raft_term term = solo_status(&solo).term;
+    cr_assert_eq(solo_step(&solo, &skip), NK_OK);
+    cr_assert_not(solo_status(&solo).lease_valid);
+    cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 2)->term, term);
+    cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_VOTE, 2)->term, 1000);
+    cr_assert_neq(solo.ready.persist_id, 0);
+    solo_persisted(&solo);
+    receive_reply(&solo, RAFT_MESSAGE_VOTE_REPLY, 2, 1000, false);
+    cr_assert_eq(solo_step(&solo, &skip), NK_OK);
+    cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_LEADER);
+    solo_close(&solo);
+}

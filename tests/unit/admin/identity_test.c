@@ -2,10 +2,10 @@
 
 #include <criterion/criterion.h>
 
-#include "services/admin/catalogue.h"
+#include "services/admin/identity.h"
 #include "tests/unit/fake_env/fake_env.h"
 
-TestSuite(admin_catalogue, .timeout = 10);
+TestSuite(admin_identity, .timeout = 10);
 
 static void put(struct nk_cluster *cluster, const char *node_id, const char *role,
                 enum nk_member_state state, uint8_t id, uint32_t total_shards)
@@ -18,7 +18,7 @@ static void put(struct nk_cluster *cluster, const char *node_id, const char *rol
     cr_assert_eq(nk_cluster_put_member(cluster, &member), NK_OK);
 }
 
-Test(admin_catalogue, only_a_live_shardhost_that_knows_its_cluster_tells)
+Test(admin_identity, only_a_live_shardhost_that_knows_its_cluster_tells)
 {
     static const struct {
         const char *role;
@@ -37,22 +37,22 @@ Test(admin_catalogue, only_a_live_shardhost_that_knows_its_cluster_tells)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fake_env fake;
         fake_env_open(&fake);
-        struct admin_catalogue catalogue;
-        cr_assert_eq(admin_catalogue_open(&catalogue, &fake.env.meta), NK_OK);
-        cr_expect(!catalogue.known);
+        struct admin_identity identity;
+        cr_assert_eq(admin_identity_open(&identity, &fake.env.meta), NK_OK);
+        cr_expect(!identity.known);
         struct nk_cluster *cluster;
         nk_cluster_new(&cluster);
         put(cluster, "n1", cases[i].role, cases[i].state, cases[i].id, cases[i].total_shards);
-        cr_expect_eq(admin_catalogue_learn(&catalogue, cluster), NK_OK, "case %zu", i);
-        cr_expect_eq(catalogue.known, cases[i].known, "case %zu", i);
+        cr_expect_eq(admin_identity_learn(&identity, cluster), NK_OK, "case %zu", i);
+        cr_expect_eq(identity.known, cases[i].known, "case %zu", i);
         cr_expect_eq(fake.calls[FAKE_ENV_META_PUT], cases[i].known ? 1 : 0, "case %zu", i);
-        cr_expect_eq(catalogue.total_shards, cases[i].known ? 16 : 0, "case %zu", i);
+        cr_expect_eq(identity.total_shards, cases[i].known ? 16 : 0, "case %zu", i);
         nk_cluster_free(&cluster);
         fake_env_close(&fake);
     }
 }
 
-Test(admin_catalogue, what_was_learnt_survives_and_another_cluster_is_a_conflict)
+Test(admin_identity, what_was_learnt_survives_and_another_cluster_is_a_conflict)
 {
     static const struct {
         uint8_t id;
@@ -62,47 +62,47 @@ Test(admin_catalogue, what_was_learnt_survives_and_another_cluster_is_a_conflict
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fake_env fake;
         fake_env_open(&fake);
-        struct admin_catalogue catalogue;
-        cr_assert_eq(admin_catalogue_open(&catalogue, &fake.env.meta), NK_OK);
+        struct admin_identity identity;
+        cr_assert_eq(admin_identity_open(&identity, &fake.env.meta), NK_OK);
         struct nk_cluster *cluster;
         nk_cluster_new(&cluster);
         put(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, 7, 16);
-        cr_assert_eq(admin_catalogue_learn(&catalogue, cluster), NK_OK);
-        cr_assert_eq(admin_catalogue_open(&catalogue, &fake.env.meta), NK_OK);
-        cr_expect(catalogue.known);
-        cr_expect_eq(catalogue.cluster_id[15], 7);
-        cr_expect_eq(catalogue.total_shards, 16);
+        cr_assert_eq(admin_identity_learn(&identity, cluster), NK_OK);
+        cr_assert_eq(admin_identity_open(&identity, &fake.env.meta), NK_OK);
+        cr_expect(identity.known);
+        cr_expect_eq(identity.cluster_id[15], 7);
+        cr_expect_eq(identity.total_shards, 16);
         put(cluster, "n2", "shardhost", NK_MEMBER_ALIVE, cases[i].id, cases[i].total_shards);
-        cr_expect_eq(admin_catalogue_learn(&catalogue, cluster), cases[i].err, "case %zu", i);
-        cr_expect_eq(catalogue.cluster_id[15], 7, "case %zu", i);
+        cr_expect_eq(admin_identity_learn(&identity, cluster), cases[i].err, "case %zu", i);
+        cr_expect_eq(identity.cluster_id[15], 7, "case %zu", i);
         cr_expect_eq(fake.calls[FAKE_ENV_META_PUT], 1, "case %zu", i);
         nk_cluster_free(&cluster);
         fake_env_close(&fake);
     }
 }
 
-Test(admin_catalogue, what_could_not_be_saved_is_not_known_yet)
+Test(admin_identity, what_could_not_be_saved_is_not_known_yet)
 {
     static const enum nk_err errs[] = {NK_NO_SPACE, NK_IO};
     for (size_t i = 0; i < NK_COUNT_OF(errs); i++) {
         struct fake_env fake;
         fake_env_open(&fake);
-        struct admin_catalogue catalogue;
-        cr_assert_eq(admin_catalogue_open(&catalogue, &fake.env.meta), NK_OK);
+        struct admin_identity identity;
+        cr_assert_eq(admin_identity_open(&identity, &fake.env.meta), NK_OK);
         struct nk_cluster *cluster;
         nk_cluster_new(&cluster);
         put(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, 7, 16);
         fake_env_fail(&fake, FAKE_ENV_META_PUT, 1, errs[i]);
-        cr_expect_eq(admin_catalogue_learn(&catalogue, cluster), errs[i], "case %zu", i);
-        cr_expect(!catalogue.known, "case %zu", i);
-        cr_expect_eq(admin_catalogue_learn(&catalogue, cluster), NK_OK, "case %zu", i);
-        cr_expect(catalogue.known, "case %zu", i);
+        cr_expect_eq(admin_identity_learn(&identity, cluster), errs[i], "case %zu", i);
+        cr_expect(!identity.known, "case %zu", i);
+        cr_expect_eq(admin_identity_learn(&identity, cluster), NK_OK, "case %zu", i);
+        cr_expect(identity.known, "case %zu", i);
         nk_cluster_free(&cluster);
         fake_env_close(&fake);
     }
 }
 
-Test(admin_catalogue, what_is_stored_and_no_catalogue_is_refused)
+Test(admin_identity, what_is_stored_and_no_identity_is_refused)
 {
     static const struct {
         const char *bytes;
@@ -146,19 +146,19 @@ Test(admin_catalogue, what_is_stored_and_no_catalogue_is_refused)
         cr_assert_eq(meta->ops->put(meta->ctx, nk_bytes_of_string("cluster"),
                                     nk_bytes_of(cases[i].bytes, cases[i].size)),
                      NK_OK);
-        struct admin_catalogue catalogue;
-        cr_expect_eq(admin_catalogue_open(&catalogue, meta), cases[i].err, "case %zu", i);
-        cr_expect_eq(catalogue.known, cases[i].err == NK_OK, "case %zu", i);
+        struct admin_identity identity;
+        cr_expect_eq(admin_identity_open(&identity, meta), cases[i].err, "case %zu", i);
+        cr_expect_eq(identity.known, cases[i].err == NK_OK, "case %zu", i);
         fake_env_close(&fake);
     }
 }
 
-Test(admin_catalogue, a_failed_read_is_passed_up)
+Test(admin_identity, a_failed_read_is_passed_up)
 {
     struct fake_env fake;
     fake_env_open(&fake);
     fake_env_fail(&fake, FAKE_ENV_META_GET, 1, NK_IO);
-    struct admin_catalogue catalogue;
-    cr_expect_eq(admin_catalogue_open(&catalogue, &fake.env.meta), NK_IO);
+    struct admin_identity identity;
+    cr_expect_eq(admin_identity_open(&identity, &fake.env.meta), NK_IO);
     fake_env_close(&fake);
 }

@@ -1,0 +1,357 @@
+#include "common/service/calls.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/map.h"
+
+#define PAUSE_FIRST_US (5 * NK_US_PER_MS) /* between attempts; it doubles */
+#define PAUSE_LAST_US  (160 * NK_US_PER_MS)
+#define ANSWER_US      NK_US_PER_SEC /* for the first attempt; it doubles, too */
+#define ANSWER_US_MAX  (4 * NK_US_PER_SEC)
+#define LINK_IDLE_US   (2 * NK_US_PER_SEC) /* then it is closed: shardhosts send heartbeats */
+
+struct link {
+    nk_peer peer;
+    uint64_t used_us;
+    uint64_t heard_us; /* or opened */
+};
+
+struct nk_calls {
+    const struct nk_env *env;
+    const struct nk_member *member;
+    struct nk_list calls;
+    struct nk_map links; /* bus address -> link */
+    uint64_t id_last;
+    uint64_t generation; /* of the cluster's state, at the last tick */
+};
+
+void nk_calls_open(const struct nk_env *env, const struct nk_member *member,
+                   struct nk_calls **out_calls)
+{
+    struct nk_calls *calls = nk_alloc_zero(1, sizeof *calls);
+    calls->env = env;
+    calls->member = member;
+    nk_list_init(&calls->calls);
+    nk_map_init(&calls->links);
+    *out_calls = calls;
+}
+
+static void end(struct nk_call *call, enum nk_err err, const char *text, struct nk_bytes response)
+{
+    char copy[sizeof call->obstacle];
+    if (text == call->obstacle) { /* `done` may free the call */
+        (void)snprintf(copy, sizeof copy, "%s", text);
+        text = copy;
+    }
+    nk_list_remove(&call->link);
+    call->done(call, err, text, response);
+}
+
+void nk_calls_abandon(struct nk_calls *calls)
+{
+    while (!nk_list_empty(&calls->calls)) {
+        end(NK_CONTAINER_OF(calls->calls.next, struct nk_call, link), NK_CANCELLED,
+            "the process stops", (struct nk_bytes){0});
+    }
+}
+
+static void close_link(struct nk_calls *calls, const struct nk_map_entry *entry)
+{
+    struct link *link = entry->value;
+    calls->env->net.ops->close(calls->env->net.ctx, link->peer);
+    nk_free(nk_map_remove(&calls->links, nk_bytes_of(entry->key, entry->key_size)));
+}
+
+void nk_calls_close(struct nk_calls **calls)
+{
+    if (*calls == NULL) {
+        return;
+    }
+    nk_calls_abandon(*calls);
+    size_t position = 0;
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&(*calls)->links, &position)) != NULL) {
+        close_link(*calls, entry);
+    }
+    nk_map_deinit(&(*calls)->links);
+    nk_free(*calls);
+    *calls = NULL;
+}
+
+static void note(struct nk_call *call, const char *obstacle)
+{
+    (void)snprintf(call->obstacle, sizeof call->obstacle, "%s", obstacle);
+}
+
+void nk_call_begin(struct nk_calls *calls, struct nk_call *call)
+{
+    call->id = ++calls->id_last;
+    call->heard_us = nk_mono_us(&calls->env->clock);
+    call->due_us = call->heard_us;
+    call->attempts = 0;
+    call->timeouts = 0;
+    call->peer = 0;
+    note(call, "no answer");
+    nk_list_append(&calls->calls, &call->link);
+}
+
+void nk_call_cancel(struct nk_call *call)
+{
+    nk_list_remove(&call->link);
+}
+
+/* ---- Whom to ask ---- */
+
+static const struct nk_cluster_member *living(const struct nk_cluster *cluster, const char *node_id,
+                                              const char *role)
+{
+    const struct nk_cluster_member *member = nk_cluster_member(cluster, node_id, role);
+    return member != NULL && member->state != NK_MEMBER_FAILED ? member : NULL;
+}
+
+/* The node that the last answer named; else, by turns, the one that gossip names and any. */
+static const struct nk_cluster_member *find_leader(const struct nk_cluster *cluster,
+                                                   const struct nk_call *call)
+{
+    const struct nk_cluster_member *found = living(cluster, call->node_id, "shardhost");
+    const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, call->shard);
+    if (found == NULL && shard != NULL && call->attempts % 2 == 0) {
+        found = living(cluster, shard->leader_node, "shardhost");
+    }
+    if (found != NULL) {
+        return found;
+    }
+    const struct nk_cluster_member *hosts[NK_MEMBERS_MAX];
+    size_t count = 0;
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->store != 0 && member->state != NK_MEMBER_FAILED) {
+            hosts[count++] = member;
+        }
+    }
+    return count > 0 ? hosts[(call->shard + call->attempts / 2) % count] : NULL;
+}
+
+static const struct nk_cluster_member *find_callee(const struct nk_calls *calls,
+                                                   const struct nk_call *call)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(calls->member);
+    switch (call->callee) {
+    case NK_CALLEE_LEADER:
+        return find_leader(cluster, call);
+    case NK_CALLEE_SHARDHOST:
+        return living(cluster, call->node_id, "shardhost");
+    case NK_CALLEE_ADMIN:
+        return living(cluster, call->node_id, "admin");
+    case NK_CALLEE_ACTIVE_ADMIN:
+        break;
+    }
+    return nk_cluster_active_admin(cluster);
+}
+
+/* ---- Attempts ---- */
+
+static struct nk_map_entry *find_link(const struct nk_calls *calls, nk_peer peer)
+{
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&calls->links, &position)) != NULL &&
+           ((struct link *)entry->value)->peer != peer) {
+    }
+    return entry;
+}
+
+/* NULL: it cannot be opened. */
+static struct link *link_to(struct nk_calls *calls, const char *address, uint64_t now_us)
+{
+    const struct nk_net *net = &calls->env->net;
+    struct link *link = nk_map_get(&calls->links, nk_bytes_of_string(address));
+    nk_peer peer;
+    if (link == NULL && net->ops->open(net->ctx, address, NK_LINK_REQUEST, &peer) == NK_OK) {
+        link = nk_alloc(sizeof *link);
+        *link = (struct link){.peer = peer, .heard_us = now_us};
+        (void)nk_map_put(&calls->links, nk_bytes_of_string(address), link);
+    }
+    return link;
+}
+
+static void pause_call(struct nk_call *call, uint64_t now_us)
+{
+    call->peer = 0;
+    call->due_us =
+        now_us + nk_min_u64(PAUSE_FIRST_US << nk_min_u64(call->attempts, 8), PAUSE_LAST_US);
+    call->attempts++;
+}
+
+static bool send_call(const struct nk_calls *calls, const struct nk_call *call, nk_peer peer,
+                      uint64_t wait_us)
+{
+    Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
+    request.id = call->id;
+    request.shard = call->shard;
+    request.op = call->op;
+    request.request = (ProtobufCBinaryData){call->request.size, (uint8_t *)call->request.data};
+    request.timeout_ms = (uint32_t)(wait_us / NK_US_PER_MS);
+    Norikv__Internal__V1__ShardRequest *list[] = {&request};
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.incarnation = call->incarnation;
+    batch.requests = list;
+    batch.n_requests = 1;
+    struct nk_buf frame = {0};
+    nk_frame_pack(&frame, NK_FRAME_SHARD_REQUESTS, &batch.base);
+    enum nk_err err = calls->env->net.ops->send(calls->env->net.ctx, peer, nk_buf_bytes(&frame));
+    nk_buf_deinit(&frame);
+    return err == NK_OK;
+}
+
+/* The last attempt got no answer.  If its link has brought nothing either, the connection may be
+ * dead. */
+static void time_out(struct nk_calls *calls, struct nk_call *call)
+{
+    const struct nk_map_entry *entry = find_link(calls, call->peer);
+    if (entry != NULL && ((struct link *)entry->value)->heard_us <= call->sent_us) {
+        close_link(calls, entry);
+    }
+    call->timeouts++;
+    call->attempts++;
+    note(call, "no answer");
+}
+
+static void attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_us)
+{
+    if (call->peer != 0) {
+        time_out(calls, call);
+    }
+    const struct nk_cluster_member *callee = find_callee(calls, call);
+    struct link *link = callee != NULL ? link_to(calls, callee->bus_address, now_us) : NULL;
+    uint64_t wait_us = nk_min_u64(ANSWER_US << nk_min_u64(call->timeouts, 8), ANSWER_US_MAX);
+    if (call->callee == NK_CALLEE_LEADER) {
+        call->node_id[0] = '\0';
+    }
+    if (link != NULL) {
+        link->used_us = now_us + wait_us;
+        call->incarnation = callee->incarnation;
+    }
+    if (link != NULL && send_call(calls, call, link->peer, wait_us)) {
+        call->peer = link->peer;
+        call->sent_us = now_us;
+        call->due_us = now_us + wait_us;
+        return;
+    }
+    if (callee == NULL) {
+        note(call, call->callee >= NK_CALLEE_ADMIN ? "no admin process is alive"
+                                                   : "no shardhost is alive there");
+    }
+    pause_call(call, now_us);
+}
+
+static void take_reply(struct nk_call *call, const Norikv__Internal__V1__ShardReply *reply,
+                       uint64_t now_us)
+{
+    enum nk_err err = (enum nk_err)reply->err;
+    bool elsewhere = /* another replica may lead soon */
+        (err == NK_QUARANTINED || err == NK_NO_SPACE) && call->callee == NK_CALLEE_LEADER;
+    bool overloaded = err == NK_BUSY && call->callee != NK_CALLEE_ACTIVE_ADMIN;
+    if (err != NK_NOT_LEADER && err != NK_UNAVAILABLE && err != NK_TIMEOUT &&
+        err != NK_WOULD_BLOCK && !elsewhere && !overloaded) {
+        end(call, err, reply->message, nk_bytes_of(reply->response.data, reply->response.len));
+        return;
+    }
+    if (err == NK_WOULD_BLOCK && call->polls) {
+        call->heard_us = now_us;
+    }
+    if (call->callee == NK_CALLEE_LEADER) {
+        (void)snprintf(call->node_id, sizeof call->node_id, "%s", reply->leader_node);
+    }
+    note(call, reply->message);
+    pause_call(call, now_us);
+}
+
+bool nk_calls_receive(struct nk_calls *calls, nk_peer from, struct nk_bytes message)
+{
+    const struct nk_map_entry *entry = find_link(calls, from);
+    if (entry == NULL) {
+        return false;
+    }
+    uint64_t now_us = nk_mono_us(&calls->env->clock);
+    ((struct link *)entry->value)->heard_us = now_us;
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
+    const Norikv__Internal__V1__ShardReplies *batch =
+        (const Norikv__Internal__V1__ShardReplies *)nk_unpack(
+            &norikv__internal__v1__shard_replies__descriptor, message, &arena);
+    for (size_t i = 0; batch != NULL && i < batch->n_replies; i++) {
+        for (struct nk_list *at = calls->calls.next; at != &calls->calls; at = at->next) {
+            struct nk_call *call = NK_CONTAINER_OF(at, struct nk_call, link);
+            if (call->id == batch->replies[i]->id) {
+                take_reply(call, batch->replies[i], now_us);
+                break;
+            }
+        }
+    }
+    nk_arena_deinit(&arena);
+    return true;
+}
+
+/* ---- The tick ---- */
+
+static bool is_running(const struct nk_cluster *cluster, uint64_t incarnation)
+{
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->incarnation == incarnation && member->state != NK_MEMBER_FAILED) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static uint64_t end_us(const struct nk_call *call)
+{
+    return call->heard_us + nk_min_u64(call->patience_us, UINT64_MAX - call->heard_us);
+}
+
+static struct nk_call *find_expired(const struct nk_calls *calls, uint64_t now_us)
+{
+    for (struct nk_list *at = calls->calls.next; at != &calls->calls; at = at->next) {
+        struct nk_call *call = NK_CONTAINER_OF(at, struct nk_call, link);
+        if (now_us >= end_us(call)) {
+            return call;
+        }
+    }
+    return NULL;
+}
+
+uint64_t nk_calls_tick(struct nk_calls *calls)
+{
+    if (nk_list_empty(&calls->calls) && calls->links.count == 0) {
+        return UINT64_MAX;
+    }
+    uint64_t now_us = nk_mono_us(&calls->env->clock);
+    uint64_t next_us = UINT64_MAX;
+    struct nk_call *call;
+    while ((call = find_expired(calls, now_us)) != NULL) {
+        end(call, NK_UNAVAILABLE, call->obstacle, (struct nk_bytes){0});
+        next_us = now_us; /* the owner goes on */
+    }
+    bool changed = calls->generation != nk_member_generation(calls->member);
+    calls->generation = nk_member_generation(calls->member);
+    for (struct nk_list *at = calls->calls.next; at != &calls->calls; at = at->next) {
+        call = NK_CONTAINER_OF(at, struct nk_call, link);
+        if (now_us >= call->due_us ||
+            (changed && call->peer != 0 &&
+             !is_running(nk_member_cluster(calls->member), call->incarnation))) {
+            attempt(calls, call, now_us);
+        }
+        next_us = nk_min_u64(next_us, nk_min_u64(call->due_us, end_us(call)));
+    }
+    size_t position = 0;
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&calls->links, &position)) != NULL) {
+        if (now_us >= ((struct link *)entry->value)->used_us + LINK_IDLE_US) {
+            close_link(calls, entry);
+        }
+    }
+    return next_us;
+}

@@ -1,0 +1,575 @@
+/* A method runs on the journal once that is known to be current, and its answer leaves once the
+ * journal is saved.  If another admin process has changed the journal meanwhile, the method runs
+ * again.  Methods that read the target run on a worker instead.
+ *
+ * A gateway repeats a request until it has an answer.  The token tells that it is the same. */
+
+#include "services/admin/api.h"
+
+#include <stdlib.h>
+
+#include "common/base/alloc.h"
+#include "common/base/hash.h"
+#include "services/admin/operations.h"
+#include "services/admin/schedules.h"
+
+#define REQUESTS_MAX ((size_t)256)
+#define SILENCE_US   (10 * NK_US_PER_SEC) /* of its gateway: then a request is dropped */
+
+typedef Norikv__Internal__V1__Order order_message;
+
+struct request {
+    struct nk_list link;
+    struct admin *admin;
+    nk_peer peer;
+    uint64_t id; /* of the sender */
+    uint64_t token;
+    uint64_t heard_us;
+    const struct method *method;
+    ProtobufCMessage *message; /* from malloc */
+    enum { NEW, CHECKING, SAVING, READING, ANSWERED } state;
+    uint64_t ticket;
+    uint64_t epoch;
+    struct nk_job job;
+
+    enum nk_err err;
+    struct nk_text text;
+    struct nk_buf response;
+    char text_memory[ADMIN_TEXT_SIZE];
+};
+
+struct method {
+    const char *name;
+    const ProtobufCMessageDescriptor *type;
+    enum nk_err (*run)(struct request *request);
+    bool reads_target;
+};
+
+static enum nk_err refuse(struct request *request, enum nk_err err, const char *text)
+{
+    nk_text_add(&request->text, text);
+    return err;
+}
+
+static enum nk_err respond(struct request *request, const ProtobufCMessage *response)
+{
+    nk_pack(response, &request->response);
+    return NK_OK;
+}
+
+static enum nk_err check_id(struct request *request, const char *id)
+{
+    return archive_backup_id_valid(id)
+               ? NK_OK
+               : refuse(request, NK_INVALID,
+                        "the id of a backup is like 20261226-023000-1a2b3c4d-7");
+}
+
+/* ---- Operations ---- */
+
+/* Finds the operation that an earlier attempt has added, or adds one that is like `model`. */
+static enum nk_err add_order(struct request *request, Norikv__V1__Operation__Kind kind,
+                             const char *idempotency_key, const char *backup_id,
+                             const order_message *model, order_message **out_order)
+{
+    const Norikv__Internal__V1__Journal *record = request->admin->journal.record;
+    uint64_t token = idempotency_key[0] != '\0' ? nk_xxh64(nk_bytes_of_string(idempotency_key), 0)
+                                                : request->token;
+    for (size_t i = 0; i < record->n_orders; i++) {
+        const Norikv__V1__Operation *operation = record->orders[i]->operation;
+        if (record->orders[i]->token == (token | 1)) {
+            *out_order = record->orders[i];
+            bool same = operation->kind == kind &&
+                        (kind == KIND(BACKUP) || strcmp(operation->backup_id, backup_id) == 0);
+            if (same && kind == KIND(RESTORE)) {
+                same = record->orders[i]->restore != NULL &&
+                       message_equal(&record->orders[i]->restore->base, &model->restore->base);
+            }
+            return same ? NK_OK
+                        : refuse(request, NK_INVALID,
+                                 "idempotency_key was used before with a different request");
+        }
+    }
+    order_message *order = operations_add(request->admin, kind, token | 1);
+    if (order == NULL) {
+        return refuse(request, NK_BUSY, "OVERLOADED: 16 operations wait already");
+    }
+    if (kind != KIND(BACKUP)) {
+        message_set_text(&order->operation->backup_id, backup_id);
+    }
+    if (model != NULL) {
+        order->one_shard = model->one_shard;
+        order->shard = model->shard;
+        order->restore = model->restore != NULL ? message_copy(&model->restore->base) : NULL;
+    }
+    *out_order = order;
+    return NK_OK;
+}
+
+static enum nk_err begin(struct request *request, Norikv__V1__Operation__Kind kind,
+                         const char *idempotency_key, const char *backup_id,
+                         const order_message *model)
+{
+    order_message *order;
+    enum nk_err err = add_order(request, kind, idempotency_key, backup_id, model, &order);
+    return err == NK_OK ? respond(request, &operations_shown(request->admin, order)->base) : err;
+}
+
+static enum nk_err model_of_shard(struct request *request, order_message *out_model)
+{
+    uint32_t total_shards = request->admin->identity.total_shards;
+    *out_model = (order_message)NORIKV__INTERNAL__V1__ORDER__INIT;
+    out_model->one_shard = true;
+    out_model->shard = ((const Norikv__V1__ShardInfo *)request->message)->id;
+    if (out_model->shard < total_shards) {
+        return NK_OK;
+    }
+    nk_text_add(&request->text, "there is no such shard; the last one is ");
+    nk_text_add_u64(&request->text, total_shards - 1);
+    return NK_INVALID;
+}
+
+static enum nk_err snapshot_shard(struct request *request)
+{
+    order_message model;
+    order_message *order;
+    enum nk_err err = model_of_shard(request, &model);
+    err = err == NK_OK ? add_order(request, KIND(BACKUP), "", "", &model, &order) : err;
+    if (err != NK_OK) {
+        return err;
+    }
+    if (!operations_ended(order->operation)) {
+        nk_text_add(&request->text, "the snapshot goes on as operation ");
+        nk_text_add_u64(&request->text, order->operation->id);
+        return NK_WOULD_BLOCK;
+    }
+    if (order->operation->state != STATE(DONE)) {
+        return refuse(request, NK_CONFLICT, order->operation->message);
+    }
+    const struct nk_cluster_shard *known =
+        nk_cluster_shard(nk_member_cluster(request->admin->member), model.shard);
+    Norikv__V1__ShardReplica replicas[NK_CLUSTER_REPLICAS_MAX];
+    Norikv__V1__ShardReplica *list[NK_CLUSTER_REPLICAS_MAX];
+    Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
+    info.id = model.shard;
+    info.backup_id = order->operation->backup_id;
+    info.replicas = list;
+    for (size_t i = 0; known != NULL && i < known->replica_count; i++) {
+        replicas[i] = (Norikv__V1__ShardReplica)NORIKV__V1__SHARD_REPLICA__INIT;
+        replicas[i].node_id = (char *)known->replica_nodes[i];
+        replicas[i].leader = strcmp(known->replica_nodes[i], known->leader_node) == 0;
+        list[info.n_replicas++] = &replicas[i];
+    }
+    return respond(request, &info.base);
+}
+
+static enum nk_err flush_shard(struct request *request)
+{
+    order_message model;
+    enum nk_err err = model_of_shard(request, &model);
+    return err == NK_OK ? begin(request, KIND(FLUSH), "", "", &model) : err;
+}
+
+static enum nk_err compact_shard(struct request *request)
+{
+    order_message model;
+    enum nk_err err = model_of_shard(request, &model);
+    return err == NK_OK ? begin(request, KIND(COMPACT), "", "", &model) : err;
+}
+
+static enum nk_err create_backup(struct request *request)
+{
+    const Norikv__V1__CreateBackupRequest *asked = (void *)request->message;
+    return begin(request, KIND(BACKUP), asked->idempotency_key, "", NULL);
+}
+
+static enum nk_err verify_backup(struct request *request)
+{
+    const Norikv__V1__BackupRequest *asked = (void *)request->message;
+    enum nk_err err = asked->backup_id[0] != '\0' ? check_id(request, asked->backup_id) : NK_OK;
+    return err == NK_OK
+               ? begin(request, KIND(VERIFY), asked->idempotency_key, asked->backup_id, NULL)
+               : err;
+}
+
+static enum nk_err delete_backup(struct request *request)
+{
+    const Norikv__V1__BackupRequest *asked = (void *)request->message;
+    enum nk_err err = check_id(request, asked->backup_id);
+    return err == NK_OK
+               ? begin(request, KIND(DELETE), asked->idempotency_key, asked->backup_id, NULL)
+               : err;
+}
+
+static enum nk_err restore(struct request *request)
+{
+    Norikv__V1__RestoreRequest *asked = (void *)request->message;
+    const Norikv__V1__RestoreRange *range = asked->range;
+    enum nk_err err = check_id(request, asked->backup_id);
+    if (err == NK_OK && range != NULL &&
+        nk_max_size(nk_max_size(range->prefix.len, range->new_prefix.len),
+                    nk_max_size(range->start.len, range->end.len)) > NK_KEY_BYTES_MAX) {
+        return refuse(request, NK_INVALID, "a prefix or a bound has at most 1024 bytes");
+    }
+    order_message model = NORIKV__INTERNAL__V1__ORDER__INIT;
+    model.restore = asked;
+    return err == NK_OK
+               ? begin(request, KIND(RESTORE), asked->idempotency_key, asked->backup_id, &model)
+               : err;
+}
+
+static enum nk_err show_operation(struct request *request, bool cancels)
+{
+    order_message **order = journal_find(
+        &request->admin->journal, ((const Norikv__V1__OperationRequest *)request->message)->id);
+    if (order == NULL) {
+        return refuse(request, NK_NOT_FOUND, "there is no such operation, or it ended long ago");
+    }
+    if (cancels) {
+        operations_cancel(request->admin, *order);
+    }
+    return respond(request, &operations_shown(request->admin, *order)->base);
+}
+
+static enum nk_err get_operation(struct request *request)
+{
+    return show_operation(request, false);
+}
+
+static enum nk_err cancel_operation(struct request *request)
+{
+    return show_operation(request, true);
+}
+
+static enum nk_err list_operations(struct request *request)
+{
+    const Norikv__Internal__V1__Journal *record = request->admin->journal.record;
+    Norikv__V1__ListOperationsResponse list = NORIKV__V1__LIST_OPERATIONS_RESPONSE__INIT;
+    list.operations = nk_alloc_zero(record->n_orders + 1, sizeof *list.operations);
+    for (; list.n_operations < record->n_orders; list.n_operations++) {
+        list.operations[list.n_operations] =
+            operations_shown(request->admin, record->orders[list.n_operations]);
+    }
+    (void)respond(request, &list.base);
+    nk_free(list.operations);
+    return NK_OK;
+}
+
+/* ---- Schedules ---- */
+
+static enum nk_err put_schedule(struct request *request)
+{
+    const Norikv__V1__Schedule *asked = (void *)request->message;
+    enum nk_err err = schedules_put(request->admin, asked, &request->text);
+    return err == NK_OK ? respond(request, &schedules_find(request->admin, asked->name)->base)
+                        : err;
+}
+
+static enum nk_err delete_schedule(struct request *request)
+{
+    const Norikv__V1__ScheduleRequest *asked = (void *)request->message;
+    const Norikv__V1__Schedule *schedule = schedules_find(request->admin, asked->name);
+    if (schedule == NULL) {
+        return refuse(request, NK_NOT_FOUND, "there is no such schedule");
+    }
+    (void)respond(request, &schedule->base);
+    schedules_remove(request->admin, schedule);
+    return NK_OK;
+}
+
+static enum nk_err list_schedules(struct request *request)
+{
+    Norikv__V1__ListSchedulesResponse list = NORIKV__V1__LIST_SCHEDULES_RESPONSE__INIT;
+    list.schedules = request->admin->journal.record->schedules;
+    list.n_schedules = request->admin->journal.record->n_schedules;
+    return respond(request, &list.base);
+}
+
+/* ---- The target: on a worker ---- */
+
+/* Ids begin with the second in which the backup was asked for. */
+static int by_time(const void *a, const void *b)
+{
+    const char *left = (*(Norikv__V1__Backup *const *)a)->id;
+    const char *right = (*(Norikv__V1__Backup *const *)b)->id;
+    int order = strncmp(left, right, (size_t)(strrchr(left, '-') - left));
+    uint64_t first = archive_operation_of(left);
+    uint64_t second = archive_operation_of(right);
+    return order != 0 ? order : (first > second) - (first < second);
+}
+
+static enum nk_err list_backups(struct request *request)
+{
+    const struct admin *admin = request->admin;
+    Norikv__V1__ListBackupsResponse empty = NORIKV__V1__LIST_BACKUPS_RESPONSE__INIT;
+    empty.target = (char *)admin->target.name;
+    Norikv__V1__ListBackupsResponse *list = message_copy(&empty.base);
+    struct archive *archives;
+    size_t count;
+    enum nk_err err = archive_list(&admin->target, &archives, &count, &request->text);
+    for (size_t i = 0; i < count && err == NK_OK; i++) {
+        struct archive_catalogue catalogue;
+        err = archive_catalogue_read(&archives[i], &catalogue, &request->text);
+        for (size_t k = 0; k < catalogue.count; k++) {
+            catalogue.backups[k]->own =
+                strcmp(archives[i].cluster_id, admin->archive.cluster_id) == 0;
+            message_append(&list->backups, &list->n_backups,
+                           message_copy(&catalogue.backups[k]->base));
+        }
+        archive_catalogue_deinit(&catalogue);
+    }
+    if (list->n_backups > 0) {
+        qsort(list->backups, list->n_backups, sizeof *list->backups, by_time);
+    }
+    err = err == NK_OK ? respond(request, &list->base) : err;
+    message_free(list);
+    nk_free(archives);
+    return err;
+}
+
+static enum nk_err describe_backup(struct request *request)
+{
+    const char *id = ((const Norikv__V1__BackupRequest *)request->message)->backup_id;
+    struct archive archive;
+    struct archive_catalogue catalogue = {0};
+    Norikv__Internal__V1__Manifest *manifest;
+    enum nk_err err = check_id(request, id);
+    err = err == NK_OK ? archive_find(&request->admin->target, id, &archive, &request->text) : err;
+    err = err == NK_OK ? archive_catalogue_read(&archive, &catalogue, &request->text) : err;
+    if (err == NK_OK) {
+        err = archive_manifest_get(&archive, id, &catalogue.arena, &manifest, &request->text);
+    }
+    if (err == NK_OK) {
+        Norikv__V1__Backup backup = *manifest->summary;
+        for (size_t i = 0; i < catalogue.count; i++) {
+            const Norikv__V1__Backup *listed = catalogue.backups[i];
+            backup.state = strcmp(listed->id, id) == 0 ? listed->state : backup.state;
+        }
+        backup.own = strcmp(archive.cluster_id, request->admin->archive.cluster_id) == 0;
+        backup.shards = nk_arena_alloc(&catalogue.arena, (manifest->n_shards + 1) * sizeof(void *));
+        for (backup.n_shards = 0; backup.n_shards < manifest->n_shards; backup.n_shards++) {
+            backup.shards[backup.n_shards] = manifest->shards[backup.n_shards]->summary;
+        }
+        err = respond(request, &backup.base);
+    }
+    archive_catalogue_deinit(&catalogue);
+    return err;
+}
+
+static enum nk_err read_marker(struct request *request)
+{
+    const Norikv__Internal__V1__TreeRequest *asked = (void *)request->message;
+    return archive_marker_find(&request->admin->archive, asked->operation, &request->text);
+}
+
+static const struct method marker_method = {"", &norikv__internal__v1__tree_request__descriptor,
+                                            read_marker, true};
+
+static const struct method methods[] = {
+    {"SnapshotShard", &norikv__v1__shard_info__descriptor, snapshot_shard, false},
+    {"CreateBackup", &norikv__v1__create_backup_request__descriptor, create_backup, false},
+    {"ListBackups", &norikv__v1__list_backups_request__descriptor, list_backups, true},
+    {"DescribeBackup", &norikv__v1__backup_request__descriptor, describe_backup, true},
+    {"VerifyBackup", &norikv__v1__backup_request__descriptor, verify_backup, false},
+    {"DeleteBackup", &norikv__v1__backup_request__descriptor, delete_backup, false},
+    {"Restore", &norikv__v1__restore_request__descriptor, restore, false},
+    {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
+    {"CompactShard", &norikv__v1__shard_info__descriptor, compact_shard, false},
+    {"GetOperation", &norikv__v1__operation_request__descriptor, get_operation, false},
+    {"ListOperations", &norikv__v1__list_operations_request__descriptor, list_operations, false},
+    {"CancelOperation", &norikv__v1__operation_request__descriptor, cancel_operation, false},
+    {"PutSchedule", &norikv__v1__schedule__descriptor, put_schedule, false},
+    {"DeleteSchedule", &norikv__v1__schedule_request__descriptor, delete_schedule, false},
+    {"ListSchedules", &norikv__v1__list_schedules_request__descriptor, list_schedules, false},
+};
+
+/* ---- The life of a request ---- */
+
+static void reply(const struct admin *admin, nk_peer peer, uint64_t id, enum nk_err err,
+                  const char *text, struct nk_bytes response)
+{
+    Norikv__Internal__V1__ShardReply message = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
+    message.id = id;
+    message.err = nk_err_is_fault(err) ? NK_CONFLICT : err; /* the target's, not ours */
+    message.message = (char *)text;
+    message.response = (ProtobufCBinaryData){response.size, (uint8_t *)response.data};
+    if (response.size > NK_FRAME_BYTES_MAX / 2) {
+        message.err = NK_CONFLICT;
+        message.message = (char *)"the answer would have more than 4 MiB";
+        message.response.len = 0;
+    }
+    Norikv__Internal__V1__ShardReply *list[] = {&message};
+    Norikv__Internal__V1__ShardReplies batch = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    batch.incarnation = admin->context->incarnation;
+    batch.replies = list;
+    batch.n_replies = 1;
+    struct nk_buf frame = {0};
+    nk_frame_pack(&frame, NK_FRAME_SHARD_REPLIES, &batch.base);
+    /* The sender asks again for what is lost. */
+    (void)!admin->env->net.ops->send(admin->env->net.ctx, peer, nk_buf_bytes(&frame));
+    nk_buf_deinit(&frame);
+}
+
+static void free_request(struct request *request)
+{
+    nk_list_remove(&request->link);
+    message_free(request->message);
+    nk_buf_deinit(&request->response);
+    nk_free(request);
+}
+
+static void run(struct request *request)
+{
+    nk_text_init(&request->text, request->text_memory, sizeof request->text_memory);
+    nk_buf_clear(&request->response);
+    request->err = request->method->run(request);
+}
+
+static void job_run(struct nk_job *job)
+{
+    run(NK_CONTAINER_OF(job, struct request, job));
+}
+
+static void job_done(struct nk_job *job)
+{
+    struct request *request = NK_CONTAINER_OF(job, struct request, job);
+    request->admin->jobs_running--;
+    request->state = ANSWERED;
+}
+
+static void advance_on_journal(struct request *request)
+{
+    struct journal *journal = &request->admin->journal;
+    if (request->state == NEW || (request->state == SAVING && request->epoch != journal->epoch)) {
+        request->ticket = journal_check(journal);
+        request->state = CHECKING;
+    }
+    if (request->state == CHECKING && journal_through(journal, request->ticket) &&
+        journal->record != NULL) {
+        run(request);
+        request->ticket = journal->asked; /* it may show what others have changed */
+        request->epoch = journal->epoch;
+        request->state = SAVING;
+    }
+    if (request->state == SAVING && journal_through(journal, request->ticket)) {
+        request->state = ANSWERED;
+    }
+}
+
+void api_tick(struct admin *admin)
+{
+    for (struct nk_list *at = admin->requests.next; at != &admin->requests;) {
+        struct request *request = NK_CONTAINER_OF(at, struct request, link);
+        at = at->next;
+        bool reads = request->method->reads_target;
+        if (reads && request->state == NEW &&
+            nk_worker_submit(&admin->env->worker, NK_LANE_READ, &request->job) == NK_OK) {
+            admin->jobs_running++;
+            request->state = READING;
+        } else if (!reads && admin->active) {
+            advance_on_journal(request);
+        }
+        if (request->state == ANSWERED) {
+            reply(admin, request->peer, request->id, request->err, request->text.data,
+                  nk_buf_bytes(&request->response));
+            free_request(request);
+        } else if (request->state != READING &&
+                   ((!reads && !admin->active) ||
+                    admin_now_us(admin) - request->heard_us >= SILENCE_US)) {
+            free_request(request);
+        }
+    }
+}
+
+void api_close(struct admin *admin)
+{
+    while (!nk_list_empty(&admin->requests)) {
+        free_request(NK_CONTAINER_OF(admin->requests.next, struct request, link));
+    }
+}
+
+/* On failure *out_text says why. */
+static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
+                               const struct method *method, uint64_t token, struct nk_bytes bytes,
+                               const char **out_text)
+{
+    size_t count = 0;
+    struct request *request = NULL;
+    for (struct nk_list *at = admin->requests.next; at != &admin->requests;
+         at = at->next, count++) {
+        struct request *other = NK_CONTAINER_OF(at, struct request, link);
+        request = other->token == token && other->method == method ? other : request;
+    }
+    if (request == NULL && count >= REQUESTS_MAX) {
+        *out_text = "OVERLOADED: too many calls wait for the admin process";
+        return NK_BUSY;
+    }
+    if (request == NULL) {
+        ProtobufCMessage *message =
+            protobuf_c_message_unpack(method->type, NULL, bytes.size, bytes.data);
+        if (message == NULL) {
+            *out_text = "the request is no valid protobuf message of its type";
+            return NK_INVALID;
+        }
+        request = nk_alloc_zero(1, sizeof *request);
+        request->admin = admin;
+        request->token = token;
+        request->method = method;
+        request->message = message;
+        request->job = (struct nk_job){.run = job_run, .done = job_done};
+        nk_list_append(&admin->requests, &request->link);
+    }
+    request->peer = from;
+    request->id = id;
+    request->heard_us = admin_now_us(admin);
+    return NK_OK;
+}
+
+static enum nk_err take(struct admin *admin, nk_peer from,
+                        const Norikv__Internal__V1__ShardRequest *request, struct nk_arena *arena,
+                        const char **out_text)
+{
+    struct nk_bytes bytes = nk_bytes_of(request->request.data, request->request.len);
+    if (admin->archive.target == NULL || (request->op == SHARD_OP(ADMIN) && !admin->active)) {
+        *out_text = admin->identity.known
+                        ? "the admin processes do not agree which is the active one"
+                        : "the admin process knows of no cluster yet";
+        return NK_UNAVAILABLE;
+    }
+    if (request->op == SHARD_OP(READ_MARKER)) {
+        return add_request(admin, from, request->id, &marker_method, nk_xxh64(bytes, 0), bytes,
+                           out_text);
+    }
+    const Norikv__Internal__V1__AdminCall *call =
+        request->op == SHARD_OP(ADMIN)
+            ? (const Norikv__Internal__V1__AdminCall *)nk_unpack(
+                  &norikv__internal__v1__admin_call__descriptor, bytes, arena)
+            : NULL;
+    for (size_t i = 0; call != NULL && i < NK_COUNT_OF(methods); i++) {
+        if (strcmp(call->method, methods[i].name) == 0) {
+            return add_request(admin, from, request->id, &methods[i], call->token,
+                               nk_bytes_of(call->request.data, call->request.len), out_text);
+        }
+    }
+    *out_text = "the admin process does not know this method";
+    return NK_UNSUPPORTED;
+}
+
+bool api_receive(struct admin *admin, nk_peer from, struct nk_bytes message)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, NK_MIB);
+    const Norikv__Internal__V1__ShardRequests *batch =
+        (const Norikv__Internal__V1__ShardRequests *)nk_unpack(
+            &norikv__internal__v1__shard_requests__descriptor, message, &arena);
+    bool is_ours = batch != NULL && batch->incarnation == admin->context->incarnation;
+    for (size_t i = 0; is_ours && i < batch->n_requests; i++) {
+        const char *text;
+        enum nk_err err = take(admin, from, batch->requests[i], &arena, &text);
+        if (err != NK_OK) {
+            reply(admin, from, batch->requests[i]->id, err, text, (struct nk_bytes){0});
+        }
+    }
+    nk_arena_deinit(&arena);
+    return batch != NULL;
+}

@@ -1,0 +1,289 @@
+#include "services/admin/check.h"
+
+#include "common/base/alloc.h"
+#include "services/admin/kinds.h"
+#include "services/admin/tidy.h"
+
+struct checked {
+    struct archive_object object;
+    size_t size;
+    bool damaged;
+};
+
+void check_deinit(struct check *check)
+{
+    for (size_t i = 0; i < check->objects.entry_count; i++) {
+        nk_free(check->objects.entries[i].value);
+    }
+    nk_map_deinit(&check->objects);
+}
+
+static struct checked *find(const struct check *check, const struct archive_object *object)
+{
+    return nk_map_get(&check->objects, nk_bytes_of(object, sizeof *object));
+}
+
+static void add_object(void *visitor, uint32_t shard, const struct archive_object *object)
+{
+    (void)shard;
+    struct check *check = visitor;
+    if (find(check, object) == NULL) {
+        struct checked *checked = nk_alloc_zero(1, sizeof *checked);
+        checked->object = *object;
+        (void)nk_map_put(&check->objects, nk_bytes_of(object, sizeof *object), checked);
+    }
+}
+
+void check_add(struct check *check, const Norikv__Internal__V1__Manifest *manifest)
+{
+    archive_manifest_visit(manifest, add_object, check);
+}
+
+size_t check_count(struct work *work)
+{
+    work->operation->bytes = 0;
+    return ((struct check *)work->state)->objects.count;
+}
+
+static struct checked *checked_of(const struct task *task)
+{
+    return ((struct check *)task->work->state)->objects.entries[task->index].value;
+}
+
+static void read_run(struct task *task)
+{
+    const struct check *check = task->work->state;
+    struct checked *checked = checked_of(task);
+    task->err = archive_object_get(check->archive, &checked->object, ARCHIVE_OBJECT_BYTES,
+                                   &task->response, &task->reason);
+    checked->size = task->response.size;
+}
+
+static void rested(struct task *task)
+{
+    (void)task;
+}
+
+static void was_read(struct task *task)
+{
+    struct check *check = task->work->state;
+    struct checked *checked = checked_of(task);
+    if (task->err == NK_CORRUPT) {
+        nk_log_warn(&task->work->admin->env->log, "admin.check", "a backup is damaged",
+                    NK_LOG_TEXT("what", task->reason.data));
+        checked->damaged = true;
+        check->damaged_count++;
+    } else if (task_succeeded(task)) {
+        task->work->operation->bytes += checked->size;
+    }
+    if (check->paced) {
+        task_pace(task, checked->size, rested);
+    }
+}
+
+void check_begin(struct task *task)
+{
+    task_job(task, read_run, was_read);
+}
+
+struct search {
+    const struct check *check;
+    bool *shards;
+    bool found;
+};
+
+static void look_for_damage(void *visitor, uint32_t shard, const struct archive_object *object)
+{
+    struct search *search = visitor;
+    const struct checked *checked = find(search->check, object);
+    if (checked != NULL && checked->damaged) {
+        search->shards[shard] = true;
+        search->found = true;
+    }
+}
+
+bool check_find_damage(const struct check *check, const Norikv__Internal__V1__Manifest *manifest,
+                       bool *shards)
+{
+    struct search search = {check, shards, false};
+    archive_manifest_visit(manifest, look_for_damage, &search);
+    return search.found;
+}
+
+void check_report(struct work *work, const bool *shards)
+{
+    Norikv__V1__Operation *operation = work->operation;
+    operation->n_damaged_shards = 0;
+    operation->damaged_shards =
+        nk_realloc(operation->damaged_shards, NK_SHARDS_MAX * sizeof *operation->damaged_shards);
+    for (uint32_t shard = 0; shard < NK_SHARDS_MAX; shard++) {
+        if (shards[shard]) {
+            operation->damaged_shards[operation->n_damaged_shards++] = shard;
+        }
+    }
+}
+
+/* ---- The operation that verifies ---- */
+
+struct verify {
+    struct check check;
+    struct archive archive;
+    struct archive_catalogue catalogue;
+    size_t backup_count;
+    size_t bad_count;
+    char first_bad[ADMIN_TEXT_SIZE]; /* for people */
+    bool shards[NK_SHARDS_MAX];      /* that are damaged in any backup */
+    struct tidy tidy;
+};
+
+static void add_bad(struct verify *verify, const char *id, const char *what)
+{
+    if (verify->bad_count++ == 0) {
+        struct nk_text text;
+        nk_text_init(&text, verify->first_bad, sizeof verify->first_bad);
+        nk_text_add(&text, id);
+        nk_text_add(&text, what);
+    }
+}
+
+/* Reads the manifests of the backups that are meant: to collect their objects, or afterwards to see
+ * which of them have damaged ones. */
+static enum nk_err read_manifests(struct task *task, bool afterwards)
+{
+    struct verify *verify = task->work->state;
+    const char *wanted = task->work->operation->backup_id;
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; i < verify->catalogue.count && err == NK_OK; i++) {
+        const char *id = verify->catalogue.backups[i]->id;
+        if (wanted[0] != '\0' && strcmp(id, wanted) != 0) {
+            continue;
+        }
+        struct nk_arena arena;
+        nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+        Norikv__Internal__V1__Manifest *manifest;
+        err = archive_manifest_get(&verify->archive, id, &arena, &manifest, &task->reason);
+        verify->backup_count += !afterwards;
+        if (err == NK_OK && !afterwards) {
+            check_add(&verify->check, manifest);
+        } else if (err == NK_OK && check_find_damage(&verify->check, manifest, verify->shards)) {
+            add_bad(verify, id, " is damaged");
+        } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+            if (!afterwards) {
+                add_bad(verify, "", task->reason.data);
+            }
+            nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+            err = NK_OK;
+        }
+        nk_arena_deinit(&arena);
+    }
+    return err;
+}
+
+static void collect_run(struct task *task)
+{
+    struct verify *verify = task->work->state;
+    const struct admin *admin = task->work->admin;
+    const char *id = task->work->operation->backup_id;
+    verify->archive = admin->archive;
+    verify->check = (struct check){.archive = &verify->archive, .paced = true};
+    enum nk_err err =
+        id[0] != '\0' ? archive_find(&admin->target, id, &verify->archive, &task->reason) : NK_OK;
+    if (err == NK_OK) {
+        err = archive_catalogue_read(&verify->archive, &verify->catalogue, &task->reason);
+    }
+    task->err = err == NK_OK ? read_manifests(task, false) : err;
+}
+
+static void collect(struct task *task)
+{
+    task_job(task, collect_run, task_end);
+}
+
+/* Marks tell the next backup what to write again. */
+static enum nk_err mark(struct task *task)
+{
+    const struct verify *verify = task->work->state;
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; i < verify->check.objects.entry_count && err == NK_OK; i++) {
+        const struct checked *checked = verify->check.objects.entries[i].value;
+        char name[ARCHIVE_NAME_SIZE];
+        archive_object_name(&checked->object, name);
+        bool marked = nk_map_get(&verify->catalogue.damaged, nk_bytes_of_string(name)) != NULL;
+        if (marked != checked->damaged) {
+            err = archive_object_mark(&verify->archive, name, checked->damaged, &task->reason);
+        }
+    }
+    return err;
+}
+
+static void conclude_run(struct task *task)
+{
+    struct verify *verify = task->work->state;
+    task->err = verify->check.damaged_count > 0 ? read_manifests(task, true) : NK_OK;
+    if (task->err == NK_OK &&
+        strcmp(verify->archive.cluster_id, task->work->admin->archive.cluster_id) == 0 &&
+        (task->err = mark(task)) == NK_OK) {
+        tidy_run(task, &verify->tidy);
+    }
+}
+
+static void concluded(struct task *task)
+{
+    struct work *work = task->work;
+    const struct verify *verify = work->state;
+    const Norikv__Internal__V1__Journal *record = work->admin->journal.record;
+    if (task->err == NK_OK && verify->backup_count == 0 && record->good_backup_ms != 0) {
+        work_fail(work, "the backups of this cluster are gone from the target");
+        return;
+    }
+    tidy_record(work, &verify->tidy);
+    check_report(work, verify->shards);
+    if (verify->bad_count == 0) {
+        if (task_succeeded(task) && work->operation->backup_id[0] != '\0') {
+            work_say(work, "%s is good", work->operation->backup_id);
+        } else if (task->err == NK_OK && verify->backup_count == 0) {
+            work_say(work, "nothing was verified: this cluster has made no backup");
+        } else if (task->err == NK_OK) {
+            work_say(work, "backups of this cluster: %zu, all good", verify->backup_count);
+        }
+        return;
+    }
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    nk_text_add(&text, verify->first_bad);
+    if (verify->bad_count > 1) {
+        nk_text_add(&text, ", and ");
+        nk_text_add_u64(&text, verify->bad_count - 1);
+        nk_text_add(&text, " more (see the list)");
+    }
+    nk_text_add(&text, work->operation->n_damaged_shards > 0 ? "; damage in " : "");
+    work_list_shards(work->operation->damaged_shards, work->operation->n_damaged_shards, &text);
+    message_set_text(&work->operation->warning, task->reason.data);
+    work_fail(work, "%s", memory);
+}
+
+static void conclude(struct task *task)
+{
+    task_job(task, conclude_run, concluded);
+}
+
+static void release(struct work *work)
+{
+    struct verify *verify = work->state;
+    check_deinit(&verify->check);
+    archive_catalogue_deinit(&verify->catalogue);
+}
+
+static const struct step verify_steps[] = {
+    {.name = "reading the catalogue", .stage = 1, .begin = collect},
+    {"verifying files", 1, check_count, CHECK_PARALLEL, check_begin, NULL},
+    {.name = "recording the result", .stage = 1, .begin = conclude},
+    {0},
+};
+
+const struct work_kind verify_kind = {
+    .steps = verify_steps,
+    .state_size = sizeof(struct verify),
+    .release = release,
+};

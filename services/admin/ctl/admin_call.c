@@ -1,0 +1,153 @@
+#include "admin_call.h"
+
+#include <inttypes.h>
+#include <poll.h>
+#include <stdio.h>
+#include <unistd.h>
+
+#include "common/base/units.h"
+#include "common/env_posix/env_posix.h"
+
+#define TEXT_BYTES_MAX 1024
+#define TIMEOUT_MS     ((uint64_t)30000) /* another admin process has taken over by then */
+#define LOOK_FIRST_MS  10
+#define LOOK_LAST_MS   320
+#define BAR_WIDTH      24
+
+bool ctl_admin_begin(struct ctl_admin *command, const char *help, const struct ctl_option *options,
+                     size_t option_count, int argc, char **argv, int words_min, int words_max)
+{
+    ctl_common_init(&command->common);
+    command->usual_timeout_ms = TIMEOUT_MS;
+    nk_arena_init(&command->arena, 64 * NK_KIB, 64 * NK_MIB);
+    (void)snprintf(command->retry_key, sizeof command->retry_key, "%016" PRIx64 "%016" PRIx64,
+                   env_posix_random_seed(), env_posix_random_seed());
+    char line[TEXT_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, line, sizeof line);
+    if (!ctl_options_parse(options, option_count, argc, argv, &command->word_count, &reason)) {
+        ctl_admin_refuse(command, line);
+    } else if (command->common.help) {
+        (void)fputs(help, stdout);
+    } else if (command->word_count < words_min || command->word_count > words_max) {
+        ctl_admin_refuse(command, command->word_count < words_min ? "a word is missing; see --help"
+                                                                  : "too many words; see --help");
+    } else {
+        return true;
+    }
+    return false;
+}
+
+enum ctl_exit ctl_admin_end(struct ctl_admin *command)
+{
+    nk_arena_deinit(&command->arena);
+    return command->exit;
+}
+
+void ctl_admin_refuse(struct ctl_admin *command, const char *what)
+{
+    command->exit = ctl_fail(command->name, what);
+}
+
+static void *call(struct ctl_admin *command, struct client client, const char *name,
+                  const ProtobufCMessage *request, const ProtobufCMessageDescriptor *type)
+{
+    char path[64];
+    (void)snprintf(path, sizeof path, "/norikv.v1.Admin/%s", name);
+    const struct client_method method = {.path = path, .response = type};
+    char line[TEXT_BYTES_MAX];
+    struct nk_text reason;
+    nk_text_init(&reason, line, sizeof line);
+    client.timeout_ms =
+        command->common.timeout_ms != 0 ? client.timeout_ms : command->usual_timeout_ms;
+    ProtobufCMessage *response = NULL;
+    enum client_result result = client_call(&client, &method, request, &response, NULL, &reason);
+    if (result != CLIENT_OK) {
+        (void)ctl_fail(command->name, line);
+        command->exit = result == CLIENT_CONDITION ? CTL_BAD : CTL_FAILURE;
+    }
+    return result == CLIENT_OK ? response : NULL;
+}
+
+void *ctl_admin_call(struct ctl_admin *command, const char *method, const ProtobufCMessage *request,
+                     const ProtobufCMessageDescriptor *response)
+{
+    return call(command, ctl_client(&command->common, &command->arena), method, request, response);
+}
+
+/* ---- Operations ---- */
+
+static void draw_bar(const Norikv__V1__Operation *operation)
+{
+    char bar[BAR_WIDTH + 1] = "";
+    uint64_t total = nk_max_u64(operation->total, 1);
+    memset(bar, '#', (size_t)(nk_min_u64(operation->done, total) * BAR_WIDTH / total));
+    const char *step = operation->step[0] != '\0' ? operation->step : "waiting";
+    (void)fprintf(stderr, "\r\033[Koperation %" PRIu64 ": %s [%-*s] %" PRIu64 "/%" PRIu64,
+                  operation->id, step, BAR_WIDTH, bar, operation->done, operation->total);
+}
+
+static void print_result(struct ctl_admin *command, const Norikv__V1__Operation *operation)
+{
+    bool ended = operation->state >= NORIKV__V1__OPERATION__STATE__DONE;
+    bool failed =
+        ended && operation->state != (command->cancels ? NORIKV__V1__OPERATION__STATE__CANCELLED
+                                                       : NORIKV__V1__OPERATION__STATE__DONE);
+    if (command->common.json) {
+        ctl_json_message(&operation->base);
+    } else if (ended && !failed) {
+        (void)puts(operation->message);
+    } else if (!ended) {
+        (void)printf("operation %" PRIu64 "; " CTL_PROGRAM " operations %" PRIu64 " waits for it\n",
+                     operation->id, operation->id);
+    }
+    if (failed) {
+        char text[1024];
+        (void)snprintf(text, sizeof text, "%s%s",
+                       command->cancels ? "too late, it has ended: " : "", operation->message);
+        (void)ctl_fail(command->name, text);
+        command->exit = CTL_BAD;
+    }
+    if (operation->warning[0] != '\0') {
+        (void)fprintf(stderr, "warning: %s\n", operation->warning);
+    }
+}
+
+void ctl_admin_follow(struct ctl_admin *command, const Norikv__V1__Operation *operation)
+{
+    if (operation == NULL) {
+        return;
+    }
+    bool draws = isatty(STDERR_FILENO) != 0;
+    Norikv__V1__OperationRequest request = NORIKV__V1__OPERATION_REQUEST__INIT;
+    request.id = operation->id;
+    struct client client = ctl_client(&command->common, &command->arena);
+    client.connect_ms = nk_max_u64(client.connect_ms, TIMEOUT_MS); /* its node may restart */
+    for (int pause_ms = LOOK_FIRST_MS; operation != NULL && !command->no_wait &&
+                                       operation->state < NORIKV__V1__OPERATION__STATE__DONE;
+         pause_ms += pause_ms < LOOK_LAST_MS ? pause_ms : 0) {
+        if (draws) {
+            draw_bar(operation);
+        }
+        (void)poll(NULL, 0, pause_ms);
+        nk_arena_reset(&command->arena);
+        operation = call(command, client, "GetOperation", &request.base,
+                         &norikv__v1__operation__descriptor);
+    }
+    if (draws) {
+        (void)fputs("\r\033[K", stderr);
+    }
+    if (operation != NULL) {
+        print_result(command, operation);
+    } else {
+        (void)fprintf(stderr, "it may go on: see " CTL_PROGRAM " operations %" PRIu64 "\n",
+                      request.id);
+    }
+}
+
+void ctl_admin_operate(struct ctl_admin *command, const char *method,
+                       const ProtobufCMessage *request)
+{
+    ctl_admin_follow(command,
+                     ctl_admin_call(command, method, request, &norikv__v1__operation__descriptor));
+}

@@ -1,0 +1,239 @@
+/* norikvctl snapshot, and backup create, list, show, verify, delete */
+
+#include <inttypes.h>
+#include <stdio.h>
+
+#include "common/base/units.h"
+
+#include "admin_call.h"
+
+#define SNAPSHOT_TIMEOUT_MS ((uint64_t)3600 * 1000)
+
+static const char snapshot_help[] =
+    "Usage: " CTL_PROGRAM " snapshot [OPTION...] SHARD\n"
+    "\n"
+    "Makes a backup of one shard.  It is listed, verified, restored and deleted like any other.\n"
+    "Without --timeout it waits for an hour.\n"
+    "\n" CTL_ADMIN_HELP "\n"
+    "Exit codes: 0 it is durable at the target; 1 it has failed; 2 an error.\n";
+
+static const char help[] =
+    "Usage: " CTL_PROGRAM " backup COMMAND [OPTION...]\n"
+    "\n"
+    "  create            a backup of all shards, at backup.target\n"
+    "  list              the backups that lie there, also those of other clusters\n"
+    "  show BACKUP       what it has; --shards: shard by shard\n"
+    "  verify [BACKUP]   read every byte of it; without BACKUP: of all backups of this cluster\n"
+    "  delete BACKUP     and the files that no other backup needs\n"
+    "  schedule ...      make or verify backups regularly; see backup schedule --help\n"
+    "\n"
+    "create, verify and delete run in the cluster, and go on when this command is ended: "
+    "see\n" CTL_PROGRAM " operations.\n"
+    "\n" CTL_ADMIN_HELP CTL_NO_WAIT_HELP "\n"
+    "Exit codes: 0 well; 1 it has failed, is damaged or is not there; 2 an error.\n";
+
+/* The answer of SnapshotShard has only the id of the backup; its operation says more. */
+static void print_snapshot(struct ctl_admin *command, const char *backup_id)
+{
+    Norikv__V1__ListOperationsRequest request = NORIKV__V1__LIST_OPERATIONS_REQUEST__INIT;
+    const Norikv__V1__ListOperationsResponse *list =
+        ctl_admin_call(command, "ListOperations", &request.base,
+                       &norikv__v1__list_operations_response__descriptor);
+    for (size_t i = 0; list != NULL && i < list->n_operations; i++) {
+        if (strcmp(list->operations[i]->backup_id, backup_id) == 0) {
+            ctl_admin_follow(command, list->operations[i]);
+            return;
+        }
+    }
+}
+
+enum ctl_exit ctl_snapshot(int argc, char **argv)
+{
+    struct ctl_admin command = {.name = "snapshot"};
+    const struct ctl_option options[] = {CTL_COMMON_OPTIONS(&command.common)};
+    if (!ctl_admin_begin(&command, snapshot_help, options, NK_COUNT_OF(options), argc, argv, 1,
+                         1)) {
+        return ctl_admin_end(&command);
+    }
+    uint64_t shard;
+    if (!nk_text_parse_u64(nk_bytes_of_string(argv[0]), &shard) || shard > UINT32_MAX) {
+        ctl_admin_refuse(&command, "it takes the number of a shard");
+        return ctl_admin_end(&command);
+    }
+    Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
+    request.id = (uint32_t)shard;
+    command.usual_timeout_ms = SNAPSHOT_TIMEOUT_MS;
+    const Norikv__V1__ShardInfo *info = ctl_admin_call(&command, "SnapshotShard", &request.base,
+                                                       &norikv__v1__shard_info__descriptor);
+    if (info != NULL) {
+        print_snapshot(&command, info->backup_id);
+    }
+    return ctl_admin_end(&command);
+}
+
+static const char *state_of(const Norikv__V1__Backup *backup, char out[CTL_CELL_SIZE])
+{
+    return ctl_enum(&norikv__v1__backup__state__descriptor, backup->state, out);
+}
+
+static void print_list(const Norikv__V1__ListBackupsResponse *list)
+{
+    static const char *const heads[] = {"BACKUP", "BEGAN (UTC)", "STATE",    "SHARDS",
+                                        "SIZE",   "COPIED",      "SCHEDULE", "CLUSTER"};
+    struct ctl_table table;
+    ctl_table_init(&table, NK_COUNT_OF(heads));
+    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
+        ctl_table_add(&table, heads[i]);
+    }
+    for (size_t i = 0; i < list->n_backups; i++) {
+        const Norikv__V1__Backup *backup = list->backups[i];
+        bool known = backup->state != NORIKV__V1__BACKUP__STATE__UNREADABLE;
+        char cell[CTL_CELL_SIZE];
+        ctl_table_add(&table, backup->id);
+        ctl_table_add(&table, ctl_time(backup->began_ms, cell));
+        ctl_table_add(&table, state_of(backup, cell));
+        ctl_table_add(&table, !known ? "-" : backup->whole ? "all" : "one");
+        ctl_table_add(&table, known ? ctl_bytes(backup->bytes, cell) : "-");
+        ctl_table_add(&table, known ? ctl_bytes(backup->copied_bytes, cell) : "-");
+        ctl_table_add(&table, backup->schedule[0] != '\0' ? backup->schedule : "-");
+        (void)snprintf(cell, sizeof cell, "%.8s", backup->cluster_id);
+        ctl_table_add(&table, backup->own ? "this" : cell);
+    }
+    ctl_table_end(&table);
+}
+
+static void list(struct ctl_admin *command)
+{
+    Norikv__V1__ListBackupsRequest request = NORIKV__V1__LIST_BACKUPS_REQUEST__INIT;
+    const Norikv__V1__ListBackupsResponse *found = ctl_admin_call(
+        command, "ListBackups", &request.base, &norikv__v1__list_backups_response__descriptor);
+    if (found != NULL && command->common.json) {
+        ctl_json_message(&found->base);
+    } else if (found != NULL && found->n_backups == 0) {
+        (void)printf("there are no backups at %s\n", found->target);
+    } else if (found != NULL) {
+        print_list(found);
+    }
+}
+
+static void print_shards(const Norikv__V1__Backup *backup)
+{
+    static const char *const heads[] = {"SHARD",       "FROM",  "TERM", "INDEX",
+                                        "TAKEN (UTC)", "FILES", "SIZE"};
+    struct ctl_table table;
+    ctl_table_init(&table, NK_COUNT_OF(heads));
+    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
+        ctl_table_add(&table, heads[i]);
+    }
+    for (size_t i = 0; i < backup->n_shards; i++) {
+        const Norikv__V1__BackupShard *shard = backup->shards[i];
+        char cell[CTL_CELL_SIZE];
+        ctl_table_add_number(&table, shard->id);
+        ctl_table_add(&table, shard->node_id);
+        ctl_table_add_number(&table, shard->term);
+        ctl_table_add_number(&table, shard->index);
+        ctl_table_add(&table, ctl_time(shard->wall_ms, cell));
+        ctl_table_add_number(&table, shard->files);
+        ctl_table_add(&table, ctl_bytes(shard->bytes, cell));
+    }
+    (void)puts("");
+    ctl_table_end(&table);
+}
+
+static void print_backup(const Norikv__V1__Backup *backup)
+{
+    char a[CTL_CELL_SIZE];
+    char b[CTL_CELL_SIZE];
+    (void)printf("backup    %s, %s\n", backup->id, state_of(backup, a));
+    (void)printf("cluster   %s (%s)\n", backup->cluster_id,
+                 backup->own ? "this one" : "another one");
+    (void)printf("interval  %s to %s UTC (%" PRIu64 " ms): each shard is as at one moment of it\n",
+                 ctl_time(backup->began_ms, a), ctl_time(backup->cut_ms, b),
+                 backup->cut_ms - backup->began_ms);
+    (void)printf("complete  %s UTC\n", ctl_time(backup->ended_ms, a));
+    if (backup->whole) {
+        (void)printf("shards    all: %u of %u were in use\n", backup->shard_count,
+                     backup->total_shards);
+    } else if (backup->n_shards > 0) {
+        (void)printf("shards    only shard %u of %u\n", backup->shards[0]->id,
+                     backup->total_shards);
+    } else {
+        (void)puts("shards    one that was never used");
+    }
+    (void)printf("size      %s, of which it copied %s\n", ctl_bytes(backup->bytes, a),
+                 ctl_bytes(backup->copied_bytes, b));
+    (void)printf("schedule  %s\n", backup->schedule[0] != '\0' ? backup->schedule : "-");
+}
+
+static void show(struct ctl_admin *command, const Norikv__V1__BackupRequest *request, bool shards)
+{
+    const Norikv__V1__Backup *backup =
+        ctl_admin_call(command, "DescribeBackup", &request->base, &norikv__v1__backup__descriptor);
+    if (backup == NULL) {
+        return;
+    }
+    if (command->common.json) {
+        ctl_json_message(&backup->base);
+    } else {
+        print_backup(backup);
+    }
+    if (shards && !command->common.json) {
+        print_shards(backup);
+    }
+    command->exit = backup->state == NORIKV__V1__BACKUP__STATE__GOOD ? CTL_OK : CTL_BAD;
+}
+
+enum ctl_exit ctl_backup(int argc, char **argv)
+{
+    static const struct {
+        const char *name;
+        int words_min;
+        int words_max;
+        const char *method; /* that begins an operation; NULL: none */
+    } verbs[] = {
+        {"backup create", 0, 0, "CreateBackup"},
+        {"backup list", 0, 0, NULL},
+        {"backup show", 1, 1, NULL},
+        {"backup verify", 0, 1, "VerifyBackup"},
+        {"backup delete", 1, 1, "DeleteBackup"},
+    };
+    const char *word = argc > 0 ? argv[0] : "";
+    if (strcmp(word, "schedule") == 0) {
+        return ctl_backup_schedule(argc - 1, argv + 1);
+    }
+    if (strcmp(word, "--help") == 0) {
+        (void)fputs(help, stdout);
+        return CTL_OK;
+    }
+    size_t verb = 0;
+    while (verb < NK_COUNT_OF(verbs) && strcmp(strchr(verbs[verb].name, ' ') + 1, word) != 0) {
+        verb++;
+    }
+    if (verb == NK_COUNT_OF(verbs)) {
+        return ctl_fail("backup", "create, list, show, verify, delete or schedule must follow");
+    }
+    struct ctl_admin command = {.name = verbs[verb].name};
+    bool shards = false;
+    bool shows = strcmp(word, "show") == 0;
+    const struct ctl_option options[] = {
+        CTL_COMMON_OPTIONS(&command.common),
+        shows ? (struct ctl_option){"--shards", CTL_OPTION_FLAG, &shards}
+              : (struct ctl_option)CTL_NO_WAIT_OPTION(&command),
+    };
+    size_t option_count = NK_COUNT_OF(options) - (verbs[verb].method == NULL && !shows);
+    if (ctl_admin_begin(&command, help, options, option_count, argc - 1, argv + 1,
+                        verbs[verb].words_min, verbs[verb].words_max)) {
+        /* Without an id it is a CreateBackupRequest, too. */
+        Norikv__V1__BackupRequest request = NORIKV__V1__BACKUP_REQUEST__INIT;
+        request.idempotency_key = command.retry_key;
+        request.backup_id = command.word_count > 0 ? argv[1] : request.backup_id;
+        if (verbs[verb].method != NULL) {
+            ctl_admin_operate(&command, verbs[verb].method, &request.base);
+        } else if (shows) {
+            show(&command, &request, shards);
+        } else {
+            list(&command);
+        }
+    }
+    return ctl_admin_end(&command);
+}

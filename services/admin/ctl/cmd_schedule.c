@@ -1,0 +1,157 @@
+/* norikvctl backup schedule: Admin.PutSchedule, DeleteSchedule, ListSchedules */
+
+#include <stdio.h>
+
+#include "common/base/units.h"
+
+#include "admin_call.h"
+
+static const char help[] =
+    "Usage: " CTL_PROGRAM " backup schedule [COMMAND] [OPTION...]\n"
+    "\n"
+    "  list                 also without a command\n"
+    "  set NAME CRON        add or replace one; CRON is \"30 2 * * *\" (UTC), @hourly, @daily,\n"
+    "                       @weekly or \"@every 10m\"\n"
+    "  pause NAME, resume NAME\n"
+    "  delete NAME          its backups stay\n"
+    "\n"
+    "After each of its backups a schedule deletes its older ones, but for those that a --keep "
+    "option\n"
+    "keeps.  Without any it keeps all.  Other backups stay until they are deleted by hand.\n"
+    "\n"
+    "  --keep-last N     the last N good ones\n"
+    "  --keep-daily N    the last good one of each of N days\n"
+    "  --keep-weekly N   the last good one of each of N weeks\n"
+    "  --verify          it verifies all backups of this cluster, and makes none\n" CTL_ADMIN_HELP
+    "\n"
+    "Exit codes: 0 well; 1 there is no such schedule; 2 an error.\n";
+
+static void add_keep(struct nk_text *text, uint32_t count, const char *what)
+{
+    if (count > 0) {
+        nk_text_add(text, text->size > 0 ? ", " : "");
+        nk_text_add_u64(text, count);
+        nk_text_add(text, what);
+    }
+}
+
+static void print(Norikv__V1__Schedule *const *schedules, size_t count)
+{
+    static const char *const heads[] = {"NAME", "CRON", "DOES", "KEEPS", "NEXT (UTC)"};
+    struct ctl_table table;
+    ctl_table_init(&table, NK_COUNT_OF(heads));
+    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
+        ctl_table_add(&table, heads[i]);
+    }
+    for (size_t i = 0; i < count; i++) {
+        const Norikv__V1__Schedule *schedule = schedules[i];
+        char cell[CTL_CELL_SIZE];
+        char memory[64];
+        struct nk_text keeps;
+        nk_text_init(&keeps, memory, sizeof memory);
+        add_keep(&keeps, schedule->keep_last, " last");
+        add_keep(&keeps, schedule->keep_daily, " daily");
+        add_keep(&keeps, schedule->keep_weekly, " weekly");
+        ctl_table_add(&table, schedule->name);
+        ctl_table_add(&table, schedule->cron);
+        ctl_table_add(&table, schedule->verify ? "verify" : "backup");
+        ctl_table_add(&table, schedule->verify ? "-" : keeps.size > 0 ? memory : "all");
+        ctl_table_add(&table, schedule->paused ? "paused" : ctl_time(schedule->next_ms, cell));
+    }
+    ctl_table_end(&table);
+}
+
+static Norikv__V1__ListSchedulesResponse *fetch(struct ctl_admin *command)
+{
+    Norikv__V1__ListSchedulesRequest request = NORIKV__V1__LIST_SCHEDULES_REQUEST__INIT;
+    return ctl_admin_call(command, "ListSchedules", &request.base,
+                          &norikv__v1__list_schedules_response__descriptor);
+}
+
+static void list(struct ctl_admin *command)
+{
+    const Norikv__V1__ListSchedulesResponse *found = fetch(command);
+    if (found != NULL && command->common.json) {
+        ctl_json_message(&found->base);
+    } else if (found != NULL) {
+        print(found->schedules, found->n_schedules);
+    }
+}
+
+static void put(struct ctl_admin *command, const Norikv__V1__Schedule *schedule)
+{
+    Norikv__V1__Schedule *saved =
+        ctl_admin_call(command, "PutSchedule", &schedule->base, &norikv__v1__schedule__descriptor);
+    if (saved != NULL && command->common.json) {
+        ctl_json_message(&saved->base);
+    } else if (saved != NULL) {
+        print(&saved, 1);
+    }
+}
+
+static void set_paused(struct ctl_admin *command, const char *name, bool paused)
+{
+    const Norikv__V1__ListSchedulesResponse *found = fetch(command);
+    for (size_t i = 0; found != NULL && i < found->n_schedules; i++) {
+        if (strcmp(found->schedules[i]->name, name) == 0) {
+            found->schedules[i]->paused = paused;
+            put(command, found->schedules[i]);
+            return;
+        }
+    }
+    if (found != NULL) {
+        ctl_admin_refuse(command, "there is no such schedule");
+        command->exit = CTL_BAD;
+    }
+}
+
+static void delete_schedule(struct ctl_admin *command, char *name)
+{
+    Norikv__V1__ScheduleRequest request = NORIKV__V1__SCHEDULE_REQUEST__INIT;
+    request.name = name;
+    const Norikv__V1__Schedule *deleted =
+        ctl_admin_call(command, "DeleteSchedule", &request.base, &norikv__v1__schedule__descriptor);
+    if (deleted != NULL && command->common.json) {
+        ctl_json_message(&deleted->base);
+    } else if (deleted != NULL) {
+        (void)printf("%s is deleted; its backups stay\n", deleted->name);
+    }
+}
+
+enum ctl_exit ctl_backup_schedule(int argc, char **argv)
+{
+    struct ctl_admin command = {.name = "backup schedule"};
+    Norikv__V1__Schedule schedule = NORIKV__V1__SCHEDULE__INIT;
+    bool verify = false;
+    const struct ctl_option options[] = {
+        CTL_COMMON_OPTIONS(&command.common),
+        {"--keep-last", CTL_OPTION_COUNT, &schedule.keep_last},
+        {"--keep-daily", CTL_OPTION_COUNT, &schedule.keep_daily},
+        {"--keep-weekly", CTL_OPTION_COUNT, &schedule.keep_weekly},
+        {"--verify", CTL_OPTION_FLAG, &verify},
+    };
+    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 3)) {
+        return ctl_admin_end(&command);
+    }
+    int count = command.word_count;
+    const char *verb = count > 0 ? argv[0] : "list";
+    if (strcmp(verb, "set") == 0 && count == 3) {
+        schedule.name = argv[1];
+        schedule.cron = argv[2];
+        schedule.verify = verify;
+        put(&command, &schedule);
+    } else if (strcmp(verb, "set") == 0) {
+        ctl_admin_refuse(&command, "set takes a name and a cron expression, in quotes");
+    } else if (verify || (schedule.keep_last | schedule.keep_daily | schedule.keep_weekly) != 0) {
+        ctl_admin_refuse(&command, "--verify and the --keep options belong to set");
+    } else if (strcmp(verb, "list") == 0 && count <= 1) {
+        list(&command);
+    } else if ((strcmp(verb, "pause") == 0 || strcmp(verb, "resume") == 0) && count == 2) {
+        set_paused(&command, argv[1], strcmp(verb, "pause") == 0);
+    } else if (strcmp(verb, "delete") == 0 && count == 2) {
+        delete_schedule(&command, argv[1]);
+    } else {
+        ctl_admin_refuse(&command, "it takes list, set NAME CRON, or pause, resume or delete NAME");
+    }
+    return ctl_admin_end(&command);
+}

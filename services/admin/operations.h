@@ -1,0 +1,31 @@
+#pragma once
+
+/* The queue of operations in the journal.  Loop thread; the journal has its record. */
+
+#include "services/admin/state.h"
+
+/* Adds an operation that waits, and returns its order; the caller fills in what it is about.  NULL:
+ * too many wait. */
+Norikv__Internal__V1__Order *operations_add(struct admin *admin, Norikv__V1__Operation__Kind kind,
+                                            uint64_t token);
+
+/* Adds those of the schedules that are due. */
+void operations_add_due(struct admin *admin);
+
+/* With its progress, if it runs here. */
+Norikv__V1__Operation *operations_shown(const struct admin *admin,
+                                        const Norikv__Internal__V1__Order *order);
+
+static inline bool operations_ended(const Norikv__V1__Operation *operation)
+{
+    return operation->state >= STATE(DONE);
+}
+
+void operations_cancel(struct admin *admin, Norikv__Internal__V1__Order *order);
+
+/* Begins the next operation, and goes on with the one that runs.  Also without a record.  Returns
+ * when it wants to be called again. */
+uint64_t operations_tick(struct admin *admin);
+
+/* "backup", "verify" ... */
+const char *operations_kind_name(Norikv__V1__Operation__Kind kind);

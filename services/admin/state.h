@@ -1,0 +1,54 @@
+#pragma once
+
+/* What the parts of this process share.  Loop thread. */
+
+#include "common/service/calls.h"
+#include "services/admin/archive/archive.h"
+#include "services/admin/identity.h"
+#include "services/admin/journal.h"
+
+/* The names of protobuf-c are long. */
+#define KIND(name)       NORIKV__V1__OPERATION__KIND__##name
+#define STATE(name)      NORIKV__V1__OPERATION__STATE__##name
+#define SHARD_OP(name)   NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
+
+#define ADMIN_KIND_COUNT 7
+#define ADMIN_TEXT_SIZE  ((size_t)512)
+
+struct admin_metrics {
+    struct nk_gauge active;
+    struct nk_gauge backup_age; /* seconds */
+    struct nk_gauge backup_bytes;
+    struct nk_series *age_series; /* shown while there is a good backup */
+    struct nk_series *bytes_series;
+    struct nk_counter copied_bytes;
+    struct nk_counter done[ADMIN_KIND_COUNT];
+    struct nk_counter failed[ADMIN_KIND_COUNT];
+};
+
+struct admin {
+    const struct nk_service_context *context;
+    const struct nk_env *env;
+    const struct nk_config *config;
+    struct nk_member *member;
+    struct nk_calls *calls;
+    struct admin_identity identity;
+    struct admin_metrics metrics;
+
+    /* Constant once the identity is known: any thread. */
+    struct archive_directory own_directory; /* if no target is set */
+    struct nk_target target;
+    struct archive archive;
+
+    bool active; /* it takes calls and runs operations */
+    struct journal journal;
+    struct work *work;       /* the operation that runs; NULL: none */
+    uint64_t work_from_us;   /* none begins before */
+    struct nk_list requests; /* that wait (api.c) */
+    size_t jobs_running;
+};
+
+static inline uint64_t admin_now_us(const struct admin *admin)
+{
+    return nk_mono_us(&admin->env->clock);
+}

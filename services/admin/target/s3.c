@@ -1,0 +1,441 @@
+/* Requests in path style, signed by libcurl (AWS Signature Version 4).  libcurl 7.88 signs path and
+ * query as they are written, so parameters are escaped and in the order of their names, and it does
+ * not add x-amz-content-sha256 by itself.
+ *
+ * Objects are small, so none needs a multipart upload. */
+
+#include "s3.h"
+
+#include <poll.h>
+#include <stdatomic.h>
+#include <stdio.h>
+
+#include <curl/curl.h>
+#include <expat.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/units.h"
+#include "services/admin/archive/archive.h"
+
+#define HANDLES_MAX     8 /* that keep their connections */
+#define ATTEMPTS_MAX    5
+#define PAUSE_FIRST_MS  100 /* between them; it doubles */
+#define CONNECT_S       10L
+#define STALL_S         30L
+#define IDLE_PAGES_MAX  100 /* of a listing that does not advance */
+#define PAGE_BYTES_MAX  ((size_t)(4 * NK_MIB))
+#define NAME_CHARACTERS "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
+
+struct s3 {
+    const struct nk_config *config;
+    const struct admin_target_system *system;
+    char bucket_url[1024];
+    char prefix[1024]; /* "" or with a slash at its end */
+    char signing[128];
+    _Atomic(CURL *) handles[HANDLES_MAX]; /* that are not in use */
+    _Atomic bool interrupted;
+};
+
+struct request {
+    struct s3 *s3;
+    const char *method;
+    char url[4096];
+    struct nk_bytes body;
+    struct nk_buf *answer;
+    size_t answer_max;
+    long status;
+};
+
+/* ---- XML: the text of each element, with the name of its parent ---- */
+
+struct xml {
+    void (*visit)(void *visitor, const char *parent, const char *name, const char *text);
+    void *visitor;
+    char names[4][32];
+    size_t depth;
+    struct nk_buf text;
+};
+
+static void xml_start(void *ctx, const XML_Char *name, const XML_Char **attributes)
+{
+    (void)attributes;
+    struct xml *xml = ctx;
+    if (++xml->depth < NK_COUNT_OF(xml->names)) {
+        (void)snprintf(xml->names[xml->depth], sizeof xml->names[0], "%s", name);
+    }
+    nk_buf_clear(&xml->text);
+}
+
+static void xml_text(void *ctx, const XML_Char *text, int size)
+{
+    nk_buf_append(&((struct xml *)ctx)->text, nk_bytes_of(text, (size_t)size));
+}
+
+static void xml_end(void *ctx, const XML_Char *name)
+{
+    struct xml *xml = ctx;
+    if (--xml->depth < NK_COUNT_OF(xml->names)) {
+        nk_buf_append_u8(&xml->text, 0);
+        xml->visit(xml->visitor, xml->names[xml->depth], name, (const char *)xml->text.data);
+    }
+    nk_buf_clear(&xml->text);
+}
+
+static bool xml_parse(const struct nk_buf *document,
+                      void (*visit)(void *visitor, const char *parent, const char *name,
+                                    const char *text),
+                      void *visitor)
+{
+    struct xml xml = {.visit = visit, .visitor = visitor};
+    XML_Parser parser = XML_ParserCreate(NULL);
+    NK_ASSERT(parser != NULL);
+    XML_SetUserData(parser, &xml);
+    XML_SetElementHandler(parser, xml_start, xml_end);
+    XML_SetCharacterDataHandler(parser, xml_text);
+    bool parsed =
+        XML_Parse(parser, (const char *)document->data, (int)document->size, 1) == XML_STATUS_OK;
+    XML_ParserFree(parser);
+    nk_buf_deinit(&xml.text);
+    return parsed;
+}
+
+/* ---- One request ---- */
+
+static size_t receive(char *data, size_t size, size_t count, void *ctx)
+{
+    struct request *request = ctx;
+    if (request->answer->size + size * count > nk_max_size(request->answer_max, PAGE_BYTES_MAX)) {
+        return 0;
+    }
+    nk_buf_append(request->answer, nk_bytes_of(data, size * count));
+    return size * count;
+}
+
+static int progress(void *ctx, curl_off_t a, curl_off_t b, curl_off_t c, curl_off_t d)
+{
+    (void)a, (void)b, (void)c, (void)d;
+    return atomic_load(&((struct s3 *)ctx)->interrupted);
+}
+
+static CURL *take_handle(struct s3 *s3)
+{
+    CURL *curl = NULL;
+    for (size_t i = 0; i < HANDLES_MAX && curl == NULL; i++) {
+        curl = atomic_exchange(&s3->handles[i], NULL);
+    }
+    curl = curl != NULL ? curl : curl_easy_init();
+    NK_ASSERT(curl != NULL);
+    return curl;
+}
+
+static void give_handle(struct s3 *s3, CURL *curl)
+{
+    curl_easy_reset(curl);
+    for (size_t i = 0; i < HANDLES_MAX && curl != NULL; i++) {
+        curl = atomic_exchange(&s3->handles[i], curl);
+    }
+    curl_easy_cleanup(curl);
+}
+
+static struct curl_slist *headers_of(struct nk_bytes body)
+{
+    uint8_t sha256[ARCHIVE_HASH_BYTES];
+    archive_hash(body, sha256);
+    char memory[128];
+    struct nk_text line;
+    nk_text_init(&line, memory, sizeof memory);
+    nk_text_add(&line, "x-amz-content-sha256: ");
+    for (size_t i = 0; i < sizeof sha256; i++) {
+        nk_text_add_hex(&line, sha256[i], 2);
+    }
+    return curl_slist_append(curl_slist_append(NULL, memory),
+                             "Content-Type: application/octet-stream");
+}
+
+static CURLcode perform(struct request *request, const char *access_key, const char *secret)
+{
+    struct s3 *s3 = request->s3;
+    CURL *curl = take_handle(s3);
+    struct curl_slist *headers = headers_of(request->body);
+    nk_buf_clear(request->answer);
+    (void)curl_easy_setopt(curl, CURLOPT_URL, request->url);
+    (void)curl_easy_setopt(curl, CURLOPT_CUSTOMREQUEST, request->method);
+    (void)curl_easy_setopt(curl, CURLOPT_HTTPHEADER, headers);
+    (void)curl_easy_setopt(curl, CURLOPT_AWS_SIGV4, s3->signing);
+    (void)curl_easy_setopt(curl, CURLOPT_USERNAME, access_key);
+    (void)curl_easy_setopt(curl, CURLOPT_PASSWORD, secret);
+    (void)curl_easy_setopt(curl, CURLOPT_WRITEFUNCTION, receive);
+    (void)curl_easy_setopt(curl, CURLOPT_WRITEDATA, request);
+    (void)curl_easy_setopt(curl, CURLOPT_XFERINFOFUNCTION, progress);
+    (void)curl_easy_setopt(curl, CURLOPT_XFERINFODATA, s3);
+    (void)curl_easy_setopt(curl, CURLOPT_NOPROGRESS, 0L);
+    (void)curl_easy_setopt(curl, CURLOPT_NOSIGNAL, 1L);
+    (void)curl_easy_setopt(curl, CURLOPT_CONNECTTIMEOUT, CONNECT_S);
+    (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_LIMIT, 1L);
+    (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_TIME, STALL_S);
+    if (strcmp(request->method, "PUT") == 0) {
+        (void)curl_easy_setopt(curl, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t)request->body.size);
+        (void)curl_easy_setopt(curl, CURLOPT_POSTFIELDS,
+                               request->body.size > 0 ? (const char *)request->body.data : "");
+    }
+    CURLcode code = curl_easy_perform(curl);
+    (void)curl_easy_getinfo(curl, CURLINFO_RESPONSE_CODE, &request->status);
+    give_handle(s3, curl);
+    curl_slist_free_all(headers);
+    return code;
+}
+
+/* Makes two texts of the two lines of the file. */
+static enum nk_err read_credentials(const struct s3 *s3, struct nk_buf *file, char **out_secret,
+                                    struct nk_text *reason)
+{
+    const char *path = s3->config->backup.s3.credentials_file;
+    if (s3->system->read_file(path, 4 * NK_KIB, file, reason) != NK_OK) {
+        return NK_IO;
+    }
+    nk_buf_append_u8(file, 0);
+    char *key = (char *)file->data;
+    char *end = key + strcspn(key, "\r\n");
+    char *secret = end + strspn(end, "\r\n");
+    secret[strcspn(secret, "\r\n")] = '\0';
+    *end = '\0';
+    if (key[0] == '\0' || secret[0] == '\0') {
+        nk_text_add(reason, path);
+        nk_text_add(reason, " must have two lines: the access key and its secret");
+        return NK_IO;
+    }
+    *out_secret = secret;
+    return NK_OK;
+}
+
+static void take_code(void *visitor, const char *parent, const char *name, const char *text)
+{
+    if (strcmp(parent, "Error") == 0 && strcmp(name, "Code") == 0) {
+        nk_text_add_escaped(visitor, nk_bytes_of_string(text));
+    }
+}
+
+static enum nk_err judge(const struct request *request, CURLcode code, struct nk_text *reason)
+{
+    bool succeeded = request->status / 100 == 2;
+    if (succeeded && (code == CURLE_OK || code == CURLE_WRITE_ERROR)) {
+        return code == CURLE_OK && request->answer->size <= request->answer_max ? NK_OK
+                                                                                : NK_TOO_LARGE;
+    }
+    char memory[64];
+    struct nk_text error;
+    nk_text_init(&error, memory, sizeof memory);
+    (void)xml_parse(request->answer, take_code, &error);
+    if (code == CURLE_OK && strcmp(memory, "NoSuchKey") == 0) {
+        return NK_NOT_FOUND;
+    }
+    nk_text_add(reason, "the target ");
+    nk_text_add(reason, request->s3->config->backup.target);
+    if (code != CURLE_OK) {
+        nk_text_add(reason, " cannot be reached: ");
+        nk_text_add(reason, curl_easy_strerror(code));
+        return NK_IO;
+    }
+    nk_text_add(reason, " answers ");
+    nk_text_add_u64(reason, (uint64_t)request->status);
+    nk_text_add(reason, " ");
+    nk_text_add(reason, memory);
+    return request->status == 507 ? NK_NO_SPACE : NK_IO;
+}
+
+/* S3 asks its clients to repeat a request after a server error. */
+static enum nk_err send_request(struct request *request, struct nk_text *reason)
+{
+    struct nk_buf credentials = {0};
+    char *secret;
+    enum nk_err err = read_credentials(request->s3, &credentials, &secret, reason);
+    for (int attempt = 1; err == NK_OK; attempt++) {
+        CURLcode code = perform(request, (const char *)credentials.data, secret);
+        bool passes = code != CURLE_OK ? code != CURLE_WRITE_ERROR
+                                       : request->status >= 500 || request->status == 429;
+        if (!passes || attempt == ATTEMPTS_MAX || atomic_load(&request->s3->interrupted)) {
+            err = judge(request, code, reason);
+            break;
+        }
+        (void)poll(NULL, 0, PAUSE_FIRST_MS << (attempt - 1));
+    }
+    nk_buf_deinit(&credentials);
+    return err;
+}
+
+static enum nk_err request_object(struct s3 *s3, const char *method, const char *name,
+                                  struct nk_bytes body, size_t answer_max, struct nk_buf *answer,
+                                  struct nk_text *reason)
+{
+    struct request request = {
+        .s3 = s3, .method = method, .body = body, .answer = answer, .answer_max = answer_max};
+    (void)snprintf(request.url, sizeof request.url, "%s/%s%s", s3->bucket_url, s3->prefix, name);
+    return send_request(&request, reason);
+}
+
+/* ---- The target ---- */
+
+static enum nk_err s3_put(void *ctx, const char *name, struct nk_bytes data, struct nk_text *reason)
+{
+    struct nk_buf answer = {0};
+    enum nk_err err = request_object(ctx, "PUT", name, data, PAGE_BYTES_MAX, &answer, reason);
+    nk_buf_deinit(&answer);
+    return err;
+}
+
+static enum nk_err s3_get(void *ctx, const char *name, size_t size_max, struct nk_buf *out_data,
+                          struct nk_text *reason)
+{
+    return request_object(ctx, "GET", name, (struct nk_bytes){0}, size_max, out_data, reason);
+}
+
+static enum nk_err s3_remove(void *ctx, const char *name, struct nk_text *reason)
+{
+    struct nk_buf answer = {0};
+    enum nk_err err =
+        request_object(ctx, "DELETE", name, (struct nk_bytes){0}, PAGE_BYTES_MAX, &answer, reason);
+    nk_buf_deinit(&answer);
+    return err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+struct page {
+    const char *prefix;
+    void (*visit)(void *visitor, const char *name);
+    void *visitor;
+    bool is_listing;
+    bool truncated;
+    char token[1024];   /* of the next page */
+    char greatest[256]; /* of all names so far: S3 lists them in their order */
+    size_t idle_pages;  /* since the last greater name */
+};
+
+static void take_entry(void *visitor, const char *parent, const char *name, const char *text)
+{
+    struct page *page = visitor;
+    bool is_entry = (strcmp(parent, "Contents") == 0 && strcmp(name, "Key") == 0) ||
+                    (strcmp(parent, "CommonPrefixes") == 0 && strcmp(name, "Prefix") == 0);
+    size_t size = strlen(page->prefix);
+    if (is_entry && strncmp(text, page->prefix, size) == 0 &&
+        strspn(text, NAME_CHARACTERS) == strlen(text)) {
+        char part[256];
+        (void)snprintf(part, sizeof part, "%.*s", (int)strcspn(text + size, "/"), text + size);
+        page->visit(page->visitor, part);
+        if (strcmp(part, page->greatest) > 0) {
+            memcpy(page->greatest, part, sizeof part);
+            page->idle_pages = 0;
+        }
+    } else if (strcmp(name, "NextContinuationToken") == 0) {
+        (void)snprintf(page->token, sizeof page->token, "%s", text);
+    }
+    page->truncated |= strcmp(name, "IsTruncated") == 0 && strcmp(text, "true") == 0;
+    page->is_listing |= strcmp(name, "ListBucketResult") == 0;
+}
+
+static enum nk_err list_page(struct s3 *s3, struct page *page, struct nk_text *reason)
+{
+    struct nk_buf answer = {0};
+    struct request request = {
+        .s3 = s3, .method = "GET", .answer = &answer, .answer_max = PAGE_BYTES_MAX};
+    char *token = curl_easy_escape(NULL, page->token, 0);
+    char *prefix = curl_easy_escape(NULL, page->prefix, 0);
+    (void)snprintf(request.url, sizeof request.url, "%s?%s%s%sdelimiter=%%2F&list-type=2&prefix=%s",
+                   s3->bucket_url, token[0] != '\0' ? "continuation-token=" : "", token,
+                   token[0] != '\0' ? "&" : "", prefix);
+    curl_free(token);
+    curl_free(prefix);
+    page->token[0] = '\0';
+    page->is_listing = false;
+    page->truncated = false;
+    enum nk_err err = send_request(&request, reason);
+    /* A list that is taken for complete and is not would let a sweep remove too much. */
+    if (err == NK_NOT_FOUND || err == NK_TOO_LARGE ||
+        (err == NK_OK &&
+         (!xml_parse(&answer, take_entry, page) || !page->is_listing ||
+          (page->truncated && page->token[0] == '\0') || ++page->idle_pages > IDLE_PAGES_MAX))) {
+        nk_text_add(reason, "the target does not answer ListObjectsV2 as S3 does");
+        err = NK_IO;
+    }
+    nk_buf_deinit(&answer);
+    return err;
+}
+
+static enum nk_err s3_list(void *ctx, const char *directory,
+                           void (*visit)(void *visitor, const char *name), void *visitor,
+                           struct nk_text *reason)
+{
+    struct s3 *s3 = ctx;
+    char prefix[sizeof s3->prefix + 256];
+    (void)snprintf(prefix, sizeof prefix, "%s%s%s", s3->prefix, directory,
+                   directory[0] != '\0' ? "/" : "");
+    struct page page = {.prefix = prefix, .visit = visit, .visitor = visitor};
+    enum nk_err err;
+    do {
+        err = list_page(s3, &page, reason);
+    } while (err == NK_OK && page.truncated);
+    return err;
+}
+
+static void s3_interrupt(void *ctx)
+{
+    atomic_store(&((struct s3 *)ctx)->interrupted, true);
+}
+
+struct nk_target s3_target(struct s3 *s3)
+{
+    static const struct nk_target_ops ops = {s3_put, s3_get, s3_remove, s3_list, s3_interrupt};
+    return (struct nk_target){.ops = &ops, .ctx = s3, .name = s3->config->backup.target};
+}
+
+/* ---- Open and close ---- */
+
+enum nk_err s3_open(const struct nk_config *config, const struct admin_target_system *system,
+                    struct s3 **out_s3, struct nk_text *reason)
+{
+    const char *bucket = config->backup.target + strlen("s3://");
+    const char *endpoint = config->backup.s3.endpoint;
+    int bucket_size = (int)strcspn(bucket, "/");
+    if (bucket_size == 0 || strspn(bucket, NAME_CHARACTERS) != strlen(bucket) ||
+        strstr(bucket, "//") != NULL || strstr(bucket, "/.") != NULL) {
+        nk_text_add(reason, "backup.target: bucket and prefix must be of A-Z, a-z, 0-9, dot, _ and "
+                            "-, and no part of the prefix may be empty or begin with a dot");
+        return NK_INVALID;
+    }
+    if (endpoint[0] != '\0' && strncmp(endpoint, "http://", 7) != 0 &&
+        strncmp(endpoint, "https://", 8) != 0) {
+        nk_text_add(reason, "backup.s3.endpoint: it must begin with https:// or http://");
+        return NK_INVALID;
+    }
+    CURLcode failed = curl_global_init(CURL_GLOBAL_DEFAULT);
+    NK_ASSERT(failed == CURLE_OK);
+    struct s3 *s3 = nk_alloc_zero(1, sizeof *s3);
+    s3->config = config;
+    s3->system = system;
+    if (endpoint[0] != '\0') {
+        int size = (int)strlen(endpoint) - (endpoint[strlen(endpoint) - 1] == '/');
+        (void)snprintf(s3->bucket_url, sizeof s3->bucket_url, "%.*s/%.*s", size, endpoint,
+                       bucket_size, bucket);
+    } else {
+        (void)snprintf(s3->bucket_url, sizeof s3->bucket_url, "https://s3.%s.amazonaws.com/%.*s",
+                       config->backup.s3.region, bucket_size, bucket);
+    }
+    const char *prefix = bucket + bucket_size + (bucket[bucket_size] == '/');
+    bool lacks_slash = prefix[0] != '\0' && prefix[strlen(prefix) - 1] != '/';
+    (void)snprintf(s3->prefix, sizeof s3->prefix, "%s%s", prefix, lacks_slash ? "/" : "");
+    (void)snprintf(s3->signing, sizeof s3->signing, "aws:amz:%s:s3", config->backup.s3.region);
+    *out_s3 = s3;
+    return NK_OK;
+}
+
+void s3_close(struct s3 **s3)
+{
+    if (*s3 == NULL) {
+        return;
+    }
+    for (size_t i = 0; i < HANDLES_MAX; i++) {
+        curl_easy_cleanup((*s3)->handles[i]);
+    }
+    curl_global_cleanup();
+    nk_free(*s3);
+    *s3 = NULL;
+}

@@ -1,0 +1,26 @@
+#pragma once
+
+/* The last step of operations that change the target.  Any thread, but for tidy_record. */
+
+#include "services/admin/work.h"
+
+struct tidy {
+    /* What to do. */
+    const char *removed;            /* the id of a backup to be deleted; NULL: none */
+    Norikv__V1__Schedule *schedule; /* whose retention applies; NULL: none.  The owner frees it */
+    bool sweeps;
+
+    /* What came of it. */
+    size_t expired_count;
+    bool counted;            /* the next three are known */
+    uint64_t operation_last; /* of any backup */
+    uint64_t good_backup_ms;
+    uint64_t good_backup_bytes;
+};
+
+/* Deletes backups, then the objects that no backup has, and finds the last good backup.  Sets
+ * task->err and task->reason. */
+void tidy_run(struct task *task, struct tidy *tidy);
+
+/* Writes the last good backup into the journal. */
+void tidy_record(struct work *work, const struct tidy *tidy);

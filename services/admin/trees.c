@@ -1,0 +1,54 @@
+/* Flush and compaction of one shard: each replica is asked until it has done it. */
+
+#include "services/admin/kinds.h"
+
+#include <stdio.h>
+
+#define PATIENCE_US (10 * NK_US_PER_SEC) /* for a replica that does not answer */
+
+static void ended(struct task *task)
+{
+    struct work *work = task->work;
+    if (task_succeeded(task)) {
+        work_say(work, "shard %u is %s on all its replicas", work->order->shard,
+                 work->operation->kind == KIND(FLUSH) ? "flushed" : "compacted");
+    }
+}
+
+static void ask_replicas(struct task *task)
+{
+    struct work *work = task->work;
+    if (task->err == NK_NOT_FOUND) {
+        work_say(work, "shard %u was never used", work->order->shard);
+        return;
+    }
+    const Norikv__Internal__V1__ReadPoint *point =
+        task_succeeded(task) ? task_response(task, &norikv__internal__v1__read_point__descriptor)
+                             : NULL;
+    Norikv__Internal__V1__TreeRequest request = NORIKV__INTERNAL__V1__TREE_REQUEST__INIT;
+    request.operation = work->operation->id;
+    for (size_t i = 0; point != NULL && i < point->n_nodes; i++) {
+        struct nk_call call = {
+            .callee = NK_CALLEE_SHARDHOST,
+            .shard = work->order->shard,
+            .op = work->operation->kind == KIND(FLUSH) ? SHARD_OP(FLUSH) : SHARD_OP(COMPACT),
+            .patience_us = PATIENCE_US,
+            .polls = true,
+        };
+        (void)snprintf(call.node_id, sizeof call.node_id, "%s", point->nodes[i]);
+        request.index = point->index;
+        task_call(task, call, &request.base, ended);
+    }
+}
+
+static void begin(struct task *task)
+{
+    task_read_point(task, task->work->order->shard, false, ask_replicas);
+}
+
+static const struct step steps[] = {
+    {.name = "waiting for the replicas", .stage = 1, .begin = begin},
+    {0},
+};
+
+const struct work_kind trees_kind = {.steps = steps};

@@ -1,0 +1,24 @@
+#pragma once
+
+/* What admin processes ask of replicas for backups, restores, flushes and compactions
+ * (proto/norikv/internal/v1/backup.proto).  Loop thread. */
+
+#include "services/shardhost/shard.h"
+
+/* Answers a request for the tables of a replica: SHARD_OP_FLUSH to SHARD_OP_DROP_CHECKPOINTS. */
+void backups_serve(struct host *host, struct caller caller,
+                   const Norikv__Internal__V1__ShardRequest *request);
+
+/* Answers a SHARD_OP_READ_POINT whose read point has been applied. */
+void backups_answer_read_point(const struct request *request);
+
+/* Whether the leader may propose a SHARD_OP_RESTORE now.  If not, it has been answered. */
+bool backups_admit_restore(const struct request *request);
+
+/* Once a second: drops checkpoints that are not wanted any more, or that the disk cannot afford. */
+void backups_tick(struct host *host);
+
+void backups_close(struct host *host); /* no job is running */
+
+/* Whether a restore is under way or awaited, as far as this host knows. */
+bool backups_refuse_clients(const struct host *host);

@@ -1,0 +1,267 @@
+/* Records leave a tree of a backup (kv_export), and come into a shard as commands of its log.
+ *
+ *     OPEN --close--> CLOSED --import--> FILLING --open--> OPEN, restored
+ *       ^--abandon------'
+ *
+ * An import writes only what is missing, so any command may come twice.  It may also come late,
+ * from an admin process that was replaced: operations have rising numbers, and the shard ignores
+ * those below the last one that it has seen. */
+
+#include "restore.h"
+
+#include "common/base/alloc.h"
+#include "common/base/units.h"
+
+#include "expire.h"
+#include "session.h"
+
+typedef Norikv__Internal__V1__RestoreCommand restore_command;
+typedef Norikv__Internal__V1__RestoredRecord restored_record;
+
+static struct nk_bytes bytes_of(ProtobufCBinaryData data)
+{
+    return nk_bytes_of(data.data, data.len);
+}
+
+/* ---- Commands ---- */
+
+void kv_restore_key(struct kv_key *key, const restored_record *record)
+{
+    kv_key_make(key, record->session ? KV_SPACE_SESSION : KV_SPACE_USER, bytes_of(record->key));
+}
+
+struct kv_restore kv_restore(const struct kv *kv)
+{
+    return kv->restore;
+}
+
+/* Goes on after NK_WOULD_BLOCK, so that one fetch brings all blocks. */
+static enum nk_err find_missing(struct kv *kv, const restore_command *command, bool *out_missing)
+{
+    enum nk_err outcome = NK_OK;
+    for (size_t i = 0; i < command->n_records; i++) {
+        struct kv_key key;
+        struct lsm_entry entry;
+        kv_restore_key(&key, command->records[i]);
+        enum nk_err err = kv_read(kv, &key, &entry, NULL);
+        if (err == NK_WOULD_BLOCK) {
+            outcome = err;
+        } else if (err != NK_OK && err != NK_NOT_FOUND) {
+            return err;
+        }
+        out_missing[i] = err != NK_OK || !kv_entry_lives(&entry, kv->time.log_ms);
+    }
+    return outcome;
+}
+
+static void write_record(struct kv *kv, struct lsm_sequence version, const restored_record *record,
+                         uint64_t ttl_ms)
+{
+    uint64_t expire_at_ms = ttl_ms > 0 ? kv_expire_at(kv->time.log_ms, ttl_ms) : 0;
+    if (record->session) {
+        kv_session_add(kv, version, bytes_of(record->key), bytes_of(record->value), expire_at_ms);
+        return;
+    }
+    struct kv_key key;
+    kv_restore_key(&key, record);
+    kv_write(kv, &(struct lsm_record){.key = kv_key_bytes(&key),
+                                      .value = bytes_of(record->value),
+                                      .sequence = version,
+                                      .expire_at_ms = expire_at_ms});
+}
+
+static enum nk_err import(struct kv *kv, struct lsm_sequence version,
+                          const restore_command *command, uint64_t wall_ms,
+                          struct kv_result *result)
+{
+    bool is_open = kv->restore.phase == KV_PHASE_OPEN;
+    if (command->operation == 0 && !is_open) {
+        result->err = NK_RESTORING;
+        return NK_OK;
+    }
+    if (command->operation != 0 && (is_open || command->operation != kv->restore.operation)) {
+        result->err = NK_CONFLICT;
+        return NK_OK;
+    }
+    bool missing[KV_RESTORE_RECORDS_MAX];
+    enum nk_err err = find_missing(kv, command, missing);
+    if (err != NK_OK) {
+        return err;
+    }
+    uint64_t passed_ms = wall_ms - nk_min_u64(command->wall_ms, wall_ms); /* on its way here */
+    for (size_t i = 0; i < command->n_records; i++) {
+        const restored_record *record = command->records[i];
+        uint64_t key_hash;
+        bool whole =
+            !record->session || kv_session_check_outcome(bytes_of(record->value), &key_hash);
+        if (missing[i] && whole && (record->ttl_ms == 0 || record->ttl_ms > passed_ms)) {
+            write_record(kv, version, record, record->ttl_ms > 0 ? record->ttl_ms - passed_ms : 0);
+            result->written += !record->session;
+        }
+    }
+    kv->restore.phase = is_open ? KV_PHASE_OPEN : KV_PHASE_FILLING;
+    return NK_OK;
+}
+
+/* False: the command does not fit. */
+static bool change_phase(struct kv_restore *restore, const restore_command *command)
+{
+    bool is_new = command->operation > restore->operation;
+    bool filling = restore->phase == KV_PHASE_FILLING;
+    if (command->operation < restore->operation) {
+        return false;
+    }
+    if (command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__OPEN) {
+        if (!is_new && restore->phase != KV_PHASE_OPEN) {
+            restore->phase = KV_PHASE_OPEN;
+            restore->restored = true;
+        }
+        return !is_new;
+    }
+    if (command->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__ABANDON) {
+        restore->phase = filling ? KV_PHASE_FILLING : KV_PHASE_OPEN;
+    } else if (filling && command->backup != restore->backup) {
+        return false;
+    } else if (is_new) {
+        restore->phase = filling ? KV_PHASE_FILLING : KV_PHASE_CLOSED;
+        restore->backup = command->backup;
+    }
+    restore->operation = command->operation;
+    return true;
+}
+
+enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
+                               const struct kv_command *command, struct kv_result *result)
+{
+    if (command->restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT) {
+        return import(kv, version, command->restore, command->stamp.time.wall_ms, result);
+    }
+    result->err = change_phase(&kv->restore, command->restore) ? NK_OK : NK_CONFLICT;
+    return NK_OK;
+}
+
+/* ---- Export ---- */
+
+struct kv_export {
+    struct lsm_snapshot *snapshot;
+    struct lsm_iter *iter;
+    uint64_t tree_time_ms;
+    bool with_sessions;
+    bool in_queue; /* the keys have ended */
+    struct kv_queue_entry session;
+    struct nk_buf outcome;
+};
+
+/* Over the records of one space, between two names. */
+static void open_space(struct lsm_snapshot *snapshot, enum kv_space space, struct nk_bytes start,
+                       struct nk_bytes limit, struct lsm_iter **out_iter)
+{
+    struct kv_key from = {.bytes = {(uint8_t)space}, .size = 1};
+    struct kv_key to = {.bytes = {(uint8_t)(space + 1)}, .size = 1};
+    if (start.size > 0) {
+        kv_key_make(&from, space, start);
+    }
+    if (limit.size > 0) {
+        kv_key_make(&to, space, limit);
+    }
+    lsm_iter_open(snapshot, kv_key_bytes(&from), kv_key_bytes(&to), out_iter);
+}
+
+static enum nk_err next_live(struct lsm_iter *iter, uint64_t time_ms, struct kv_exported *out)
+{
+    struct lsm_entry entry;
+    struct nk_bytes key;
+    struct nk_bytes value;
+    enum nk_err err;
+    do {
+        err = lsm_iter_next(iter, &key, &entry, &value);
+    } while (err == NK_OK && !kv_entry_lives(&entry, time_ms));
+    if (err == NK_OK) {
+        *out = (struct kv_exported){
+            .key = nk_bytes_of(key.data + 1, key.size - 1),
+            .value = value,
+            .ttl_ms = entry.expire_at_ms != 0 ? entry.expire_at_ms - time_ms : 0,
+        };
+    }
+    return err;
+}
+
+enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has)
+{
+    struct lsm_iter *iter;
+    struct kv_exported record;
+    open_space(reader->snapshot, KV_SPACE_USER, (struct nk_bytes){0}, (struct nk_bytes){0}, &iter);
+    enum nk_err err = next_live(iter, reader->time_ms, &record);
+    lsm_iter_close(&iter);
+    *out_has = err == NK_OK;
+    return err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes limit,
+                    bool with_sessions, struct kv_export **out_export)
+{
+    struct kv_export *export = nk_alloc_zero(1, sizeof *export);
+    export->snapshot = lsm_snapshot_acquire(db);
+    export->tree_time_ms = lsm_applied_time_ms(db);
+    export->with_sessions = with_sessions;
+    open_space(export->snapshot, KV_SPACE_USER, start, limit, &export->iter);
+    *out_export = export;
+}
+
+void kv_export_close(struct kv_export **export)
+{
+    if (*export == NULL) {
+        return;
+    }
+    lsm_iter_close(&(*export)->iter);
+    lsm_snapshot_release(&(*export)->snapshot);
+    nk_buf_deinit(&(*export)->outcome);
+    nk_free(*export);
+    *export = NULL;
+}
+
+/* A session that is in the queue and has not ended has its outcome (README.md, D3). */
+static enum nk_err next_session(struct kv_export *export, uint64_t time_ms, struct kv_exported *out)
+{
+    struct kv_queue_entry *session = &export->session;
+    do {
+        enum nk_err err = next_live(export->iter, time_ms, out);
+        err = err == NK_OK ? kv_session_decode_queue(out->value, session) : err;
+        if (err != NK_OK) {
+            return err;
+        }
+    } while (session->expire_at_ms <= time_ms);
+    *out = (struct kv_exported){
+        .key = nk_bytes_of(session->key, session->key_size),
+        .ttl_ms = session->expire_at_ms - time_ms,
+        .session = true,
+    };
+    struct kv_key key;
+    struct lsm_entry entry;
+    kv_key_make(&key, KV_SPACE_SESSION, out->key);
+    enum nk_err err =
+        lsm_snapshot_get(export->snapshot, kv_key_bytes(&key), LSM_DISK, &entry, &export->outcome);
+    out->value = nk_buf_bytes(&export->outcome);
+    if (err == NK_NOT_FOUND ||
+        (err == NK_OK && !kv_session_check_outcome(out->value, &out->key_hash))) {
+        return NK_CORRUPT;
+    }
+    return err;
+}
+
+enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
+                           struct kv_exported *out_record)
+{
+    time_ms = nk_max_u64(time_ms, export->tree_time_ms);
+    if (!export->in_queue) {
+        enum nk_err err = next_live(export->iter, time_ms, out_record);
+        if (err != NK_NOT_FOUND || !export->with_sessions) {
+            return err;
+        }
+        lsm_iter_close(&export->iter);
+        open_space(export->snapshot, KV_SPACE_QUEUE, (struct nk_bytes){0}, (struct nk_bytes){0},
+                   &export->iter);
+        export->in_queue = true;
+    }
+    return next_session(export, time_ms, out_record);
+}

@@ -1,0 +1,172 @@
+"""Backups and restores under load, and while processes are killed.
+
+    NK_BACKUP_BYTES   of data under load (default 16 MiB; the acceptance run is 1 GiB, and only that
+                      one judges latencies)
+    NK_KILLS          at so many random moments of backups and restores (default 4; 50)"""
+
+import contextlib
+import json
+import os
+import random
+import statistics
+import subprocess
+import threading
+import time
+
+import grpc
+
+import backups
+import harness
+from backups import Values
+from sharding import shard_of
+
+BYTES = int(os.environ.get("NK_BACKUP_BYTES", 16 << 20))
+KILLS = int(os.environ.get("NK_KILLS", "4"))
+LONG = BYTES >= 1 << 30
+SHARDS = 1024 if LONG else 100
+VALUE_BYTES = 16384
+
+
+def put_p99_ms(cluster, seconds):
+    targets = [word for address in cluster.addresses() for word in ("--target", address)]
+    result = json.loads(subprocess.run(
+        [harness.BUILD / "tests/bench/bench_load", *targets, "--callers", "16", "--keys", "10000",
+         "--warmup", "0", "--seconds", str(seconds)], stdout=subprocess.PIPE, check=True).stdout)
+    return result["p99_ms"]
+
+
+@contextlib.contextmanager
+def repeating(action):
+    """Calls it in a thread, until the end of the block."""
+    ended = threading.Event()
+
+    def repeat():
+        while not ended.wait(0.01):
+            action()
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+@contextlib.contextmanager
+def client_that_keeps_trying(cluster, values):
+    """It is served in the end, and never with a value that is missing or wrong."""
+    keys = list(values)
+    answers = []
+
+    def attempt():
+        key = random.choice(keys)
+        with contextlib.suppress(grpc.RpcError):
+            cluster.link().put(key=b"other", value=b"x")
+        with contextlib.suppress(grpc.RpcError):
+            found = cluster.link().get(key=key, consistency=random.choice(("", "stale_ok")))
+            answers.append(found.value == values[key])
+    with repeating(attempt):
+        yield
+        harness.wait_for(lambda: answers, "a client to be served")
+    assert all(answers), "a client was served before the restore had ended"
+
+
+class UnderLoad(backups.Test):
+    def test_backed_up_destroyed_and_restored(self):
+        old = self.cluster("old", 3, SHARDS)
+        values = Values(BYTES // VALUE_BYTES, VALUE_BYTES)
+        old.fill(values)
+        late = {}
+
+        def write():
+            key = b"late%d" % len(late)
+            old.call("put", key=key, value=key)
+            late[key] = key
+        seconds = 10 if LONG else 0.5
+        with repeating(write):
+            before = [put_p99_ms(old, seconds) for _ in range(4 if LONG else 1)]
+            acknowledged = dict(late)
+            began = time.monotonic()
+            operation = old.json("backup", "create", "--no-wait")
+            during = [put_p99_ms(old, seconds)]
+            while old.admin("GetOperation", id=operation["id"]).ended_ms == 0:
+                during.append(put_p99_ms(old, seconds))
+            first = old.json("operations", operation["id"])
+        print(f"{first['bytes'] >> 20} MiB were copied in {time.monotonic() - began:.0f} s; "
+              f"p99 of puts in each {seconds} s: {before} ms before, {during} ms meanwhile")
+
+        old.back_up()
+        changed = Values(0, VALUE_BYTES)
+        for key in values:
+            if shard_of(key, SHARDS) % 100 == 0:
+                changed[key] = 1
+        old.fill(changed)
+        second = old.json("backup", "show", old.back_up())
+        print(f"after changes in 1 % of the shards: {second['copied_bytes']} of {second['bytes']}")
+        self.assertLessEqual(second["copied_bytes"], 0.05 * first["bytes"])
+
+        old.destroy()
+        new = backups.Cluster(self, "new", 2, SHARDS, *self.settings, "backup.await_restore=true")
+        seeds = ",".join(f"127.0.0.1:{node.rpc_port}" for node in old.nodes[:2])
+        for node, former in zip(new.nodes, old.nodes):
+            node.rpc_port = former.rpc_port
+            node.flags = ("--seed-nodes", seeds, *node.flags[2:])
+        new.start()
+        with client_that_keeps_trying(new, values):
+            began = time.monotonic()
+            restored = new.json("restore", first["backup_id"])
+            print(f"{restored['keys']} keys were restored in {time.monotonic() - began:.0f} s")
+        self.assertEqual(new.wrong_keys(values) + new.wrong_keys(acknowledged), [])
+        if LONG:
+            self.assertLessEqual(statistics.mean(during), 1.5 * statistics.mean(before))
+
+
+class Kills(backups.Test):
+    def kill_during(self, cluster, operation, seconds):
+        """Kills a process at some moment of it; how it ends, and whether that was soon enough."""
+        time.sleep(self.chance.random() * seconds)
+        role = self.chance.choice(("admin", "admin", "gateway", "shardhost", "shardhost"))
+        node = cluster.nodes[0] if role == "admin" else self.chance.choice(cluster.nodes)
+        hit = cluster.admin("GetOperation", id=operation["id"]).ended_ms == 0
+        if hit and node.kill_role(role):
+            self.kills += 1
+        return hit
+
+    def run_with_kills(self, cluster, kills, *words):
+        operation = cluster.json(*words, "--no-wait")
+        while self.kills < kills and self.kill_during(cluster, operation, 0.6):
+            for node in cluster.nodes:
+                node.wait_ready()
+        return cluster.json("operations", operation["id"])
+
+    def test_each_ends_complete(self):
+        self.chance = random.Random(KILLS)
+        self.kills = 0
+        old = self.cluster("old", 3, 16, "backup.rate_limit_bytes_per_s=24MiB")
+        values = Values(600, VALUE_BYTES)
+        made = []
+        while self.kills < KILLS // 2:
+            for key in values:
+                values.change(key)
+            old.fill(values)
+            made.append(self.run_with_kills(old, KILLS // 2, "backup", "create")["backup_id"])
+            self.assertEqual(list(old.backups()), made)
+            old.json("backup", "verify", made[-1])
+        for backup in made[:-1]:
+            old.json("backup", "delete", backup)
+        size = old.backups()[made[-1]]["bytes"]
+        self.assertLessEqual(sum(path.stat().st_size for path in self.files("*/objects/*")), size)
+        old.destroy()
+        while self.kills < KILLS:
+            new = self.cluster(f"new{self.kills}", 3, self.chance.choice((16, 50)),
+                               "backup.await_restore=true")
+            with client_that_keeps_trying(new, values):
+                restored = self.run_with_kills(new, KILLS, "restore", made[-1])
+            self.assertEqual(restored["keys"], len(values))
+            self.assertEqual(new.wrong_keys(values), [])
+            new.destroy()
+        print(f"{self.kills} kills, {len(made)} backups")
+
+
+if __name__ == "__main__":
+    harness.main()

@@ -1,0 +1,449 @@
+"""Backups, schedules and restores, as an operator uses them."""
+
+import hashlib
+import os
+import pty
+import random
+import re
+import shutil
+import subprocess
+import sys
+import time
+import unittest
+
+import grpc
+
+import backups
+import harness
+from backups import Values
+from sharding import shard_of
+from slow_disk import SlowDisk
+
+NO_BACKUP = "20260101-000000-00000000-1"
+
+
+def flip(path, chance):
+    data = bytearray(path.read_bytes())
+    data[chance.randrange(len(data))] ^= 1 << chance.randrange(8)
+    path.write_bytes(data)
+
+
+def metric(node, name):
+    found = re.search(rf"(?m)^{name} (\S+)", node.http("admin", "GET", "/metrics").body.decode())
+    return found and float(found[1])
+
+
+class Commands(backups.Test):
+    def test_tables_json_and_errors(self):
+        cluster = self.cluster("one")
+        ctl = cluster.ctl
+        self.assertEqual(ctl("backup", "list").stdout, f"there are no backups at {self.target}\n")
+        self.assertIsNone(metric(cluster.nodes[0], "backup_age_seconds"))
+        self.assertIn("nothing was verified", ctl("backup", "verify").stdout)
+        cluster.fill(Values(40, 1000))
+        first = re.fullmatch(r"(\S+) is complete\n", ctl("backup", "create").stdout)[1]
+        one = re.fullmatch(r"(\S+) is complete\n", ctl("snapshot", 2).stdout)[1]
+        self.assertRegex(ctl("backup", "list").stdout,
+                         rf"BACKUP +BEGAN.*\n{first} .* good +all +4\d\.\d KiB .* this\n"
+                         rf"{one} .* good +one .* 0 B +- +this\n")
+        shown = ctl("backup", "show", first, "--shards").stdout
+        self.assertRegex(shown, r"interval  20\S+ \S+ to 20.*\n.*\nshards    all: 4 of 4")
+        self.assertRegex(shown, r"SHARD +FROM +TERM.*\n0 +n0 +1 ")
+        self.assertEqual([shard["id"] for shard in cluster.json("backup", "show", one)["shards"]],
+                         [2])
+        self.assertEqual(metric(cluster.nodes[0], "backup_size_bytes"),
+                         cluster.backups()[first]["bytes"])
+        self.assertLess(metric(cluster.nodes[0], "backup_age_seconds"), harness.PATIENCE)
+        self.assertEqual(ctl("backup", "verify", first).stdout, f"{first} is good\n")
+        self.assertEqual(cluster.json("backup", "verify")["message"],
+                         "backups of this cluster: 2, all good")
+        self.expect_error(ctl("restore", one), 1, "has only one shard")
+        self.assertEqual(ctl("backup", "delete", one).stdout, f"{one} is deleted\n")
+        other = cluster.json("snapshot", 1)["backup_id"]
+        self.assertEqual(cluster.json("backup", "delete", other)["state"], "done")
+        self.assertRegex(ctl("operations").stdout,
+                         rf"ID +KIND.*\n.*\n2 +backup +done .* n0 +{first} is complete\n")
+        self.assertEqual([each["kind"] for each in cluster.json("operations")["operations"]],
+                         ["verify", "backup", "backup", "verify", "verify", "restore", "delete",
+                          "backup", "delete"])
+        self.assertRegex(ctl("backup", "create", "--no-wait").stdout, r"^operation 10; ")
+        self.assertEqual(cluster.json("operations", 10)["state"], "done")
+
+        for words in (("backup", "show"), ("backup", "verify"), ("backup", "delete"), ("restore",)):
+            self.expect_error(ctl(*words, NO_BACKUP), 1, f"no backup {NO_BACKUP} at {self.target}")
+            self.expect_error(ctl(*words, "../x"), 2, "the id of a backup is like")
+        for words, code, text in (
+                (("snapshot", 4), 2, "no such shard; the last one is 3"),
+                (("snapshot", "x"), 2, "the number of a shard"),
+                (("backup", "make"), 2, "create, list, show"),
+                (("backup", "create", "now"), 2, "too many words"),
+                (("backup", "list", "--no-wait"), 2, "no such option"),
+                (("restore", first), 1, "the cluster has keys"),
+                (("restore", first, "--to-prefix", "x"), 2, "needs --prefix"),
+                (("restore", first, "--prefix", "k", "--to-prefix", "x" * 1024), 1, "1024 bytes"),
+                (("operations", 999), 1, "no such operation"),
+                (("operations", 1, "--cancel"), 1, "too late"),
+                (("backup", "schedule", "set", "a", "61 * * * *"), 2, "cron must be"),
+                (("backup", "schedule", "set", "a b", "@daily"), 2, "a name has"),
+                (("backup", "schedule", "pause", "a"), 1, "no such schedule"),
+                (("backup", "schedule", "delete", "a"), 1, "no such schedule")):
+            self.expect_error(ctl(*words), code, text)
+        self.assertEqual(cluster.wrong_keys(Values(40, 1000)), [])
+
+        self.assertRegex(ctl("backup", "schedule", "set", "nightly", "30 2 29 2 *", "--keep-last",
+                             2, "--keep-weekly", 4).stdout,
+                         r"nightly +30 2 29 2 \* +backup +2 last, 4 weekly +20\d\d-02-29 02:30:00")
+        self.assertTrue(cluster.json("backup", "schedule", "pause", "nightly")["paused"])
+        self.assertRegex(ctl("backup", "schedule").stdout, r"nightly .* paused\n")
+        self.assertFalse(cluster.json("backup", "schedule", "resume", "nightly")["paused"])
+        self.assertIn("is deleted", ctl("backup", "schedule", "delete", "nightly").stdout)
+        self.assertEqual(cluster.json("backup", "schedule", "list"), {"schedules": []})
+
+    def test_a_progress_bar_and_a_cancellation(self):
+        cluster = self.cluster("one", 1, 4, "backup.rate_limit_bytes_per_s=8KiB")
+        cluster.fill(Values(40, 100000))
+        ours, theirs = pty.openpty()
+        with subprocess.Popen([backups.members.CTL, "backup", "create", "--addr",
+                               cluster.addresses()[0]], stderr=theirs) as create:
+            seen = b""
+            while not re.search(rb"copying shards \[ *\] 0/4", seen):
+                seen += os.read(ours, 1000)
+            waiting = cluster.json("backup", "verify", "--no-wait")
+            self.assertEqual(cluster.json("operations", waiting["id"], "--cancel")["state"],
+                             "cancelled")
+            self.assertEqual(cluster.ctl("operations", 1, "--cancel").stdout, "it was cancelled\n")
+            self.assertEqual(create.wait(harness.PATIENCE), 1)
+        os.close(ours)
+        os.close(theirs)
+        self.assertEqual(self.files(), [])
+
+    def test_without_a_target_it_lies_below_data_dir(self):
+        self.settings = ()
+        cluster = self.cluster("one")
+        cluster.fill(Values(20, 100))
+        info = cluster.admin("SnapshotShard", id=1)
+        self.assertEqual([replica.node_id for replica in info.replicas], ["n0"])
+        self.assertEqual(len(list(cluster.nodes[0].data_dir.glob(f"backups/*/*/{info.backup_id}"))),
+                         1)
+        self.assertIn("on the same disk", cluster.ctl("backup", "create").stderr)
+        node = cluster.nodes[0]
+        node.kill()
+        shutil.move(next(node.data_dir.glob("backups/*")), self.target)
+        node.flags += ("--set", f"backup.target={self.target}")
+        self.assertIn("2, all good", cluster.start().ctl("backup", "verify").stdout)
+
+    def test_flush_and_compact(self):
+        cluster = self.cluster("three", 3, 1)
+        values = Values(30, 10000)
+
+        def table_bytes(method):
+            self.assertEqual(cluster.json("operations", cluster.admin(method, id=0).id)["state"],
+                             "done")
+            return lambda: [sum(path.stat().st_size for path in node.data_dir.glob("lsm/shard-0/*"))
+                            // 100000 for node in cluster.nodes]
+        cluster.fill(values)
+        self.assertEqual(table_bytes("FlushShard")(), [3, 3, 3])
+        cluster.fill(values)
+        self.assertEqual(table_bytes("FlushShard")(), [6, 6, 6])
+        sizes = table_bytes("CompactShard")
+        harness.wait_for(lambda: sizes() == [3, 3, 3], "the replaced tables to go")
+        self.assertEqual(cluster.wrong_keys(values), [])
+
+
+class Restores(backups.Test):
+    def test_into_another_number_of_nodes_and_shards(self):
+        old = self.cluster("old", 3, 4)
+        values = Values(200, 20000)
+        old.fill(values)
+        first = old.call("put", key=b"once", value=b"1", idempotency_key="only once")
+        old.call("put", key=b"once", value=b"2")
+        old.call("delete", key=b"key0")
+        values.pop(b"key0")
+        old.call("put", key=b"long", value=b"x", ttl_ms=3600000)
+        old.json("backup", "schedule", "set", "nightly", "0 0 29 2 *")
+        old.call("put", key=b"short", value=b"x", ttl_ms=2000)
+        began = time.monotonic()
+        backup = old.back_up()
+        old.destroy()
+
+        new = self.cluster("new", 1, 7, "backup.await_restore=true")
+        harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout, "the health")
+        self.expect_error(new.ctl("restore", backup, "--prefix", "key1"), 1, "takes no range")
+        self.expect_error(new.ctl("get", "key1"), 2, "RESTORING: backup.await_restore is set")
+        self.expect_error(new.ctl("put", "key1", "x"), 2, "RESTORING")
+        self.expect_error(new.ctl("backup", "create"), 1, "a restore into this cluster has not")
+        harness.wait_for(lambda: time.monotonic() > began + 2, "the short ttl to be over")
+        self.assertEqual(new.ctl("restore", backup).stdout, f"{backup} is restored; keys: 201\n")
+        self.assertEqual(new.wrong_keys({**dict.fromkeys((b"key0", b"short"), b""), b"once": b"2"}),
+                         [])
+        self.assertEqual(new.wrong_keys(values), [])
+        self.assertLess(int(new.call("get", key=b"long").meta["ttl_ms"]), 3600000 - 2000)
+        self.assertEqual(new.call("put", key=b"once", value=b"1", idempotency_key="only once"),
+                         first)
+        self.assertGreater(new.call("put", key=b"new", value=b"x").version.term, time.time() - 600)
+        self.assertTrue(new.json("backup", "schedule")["schedules"][0]["paused"])
+        harness.wait_for(lambda: new.ctl("status").returncode == 0, "the cluster to be healthy")
+        new.nodes[0].kill()
+        new.start()
+        self.assertEqual(new.wrong_keys(values), [])
+
+    def test_a_range_into_the_cluster_that_runs(self):
+        cluster = self.cluster("one")
+        cluster.fill({key: key for key in (b"a", b"user/1", b"user/2", b"user/3", b"user0")})
+        backup = cluster.back_up()
+        for key in (b"a", b"user/1", b"user/3", b"user0"):
+            cluster.call("delete", key=key)
+        cluster.fill({b"user/2": b"newer"})
+        self.assertIn("keys written: 1 of the 2 that",
+                      cluster.ctl("restore", backup, "--prefix", "user/", "--end", "user/3").stdout)
+        self.assertEqual(cluster.json("restore", backup, "--prefix", "user/", "--to-prefix",
+                                      "old/")["keys_written"], 3)
+        self.assertEqual(cluster.json("restore", backup, "--start", "z", "--end", "b")["keys"], 0)
+        asked = {"idempotency_key": "once", "backup_id": backup, "range": {"prefix": b"z"}}
+        self.assertEqual(cluster.admin("Restore", **asked).id, cluster.admin("Restore", **asked).id)
+        with self.assertRaisesRegex(grpc.RpcError, "with a different request"):
+            cluster.admin("Restore", **{**asked, "range": {"prefix": b"a"}})
+        self.assertEqual(cluster.wrong_keys({
+            b"a": b"", b"user/1": b"user/1", b"user/2": b"newer", b"user/3": b"", b"user0": b"",
+            b"old/1": b"user/1", b"old/2": b"user/2", b"old/3": b"user/3"}), [])
+
+
+class BrokenOff(backups.Test):
+    def test_a_restore_is_resumed_and_no_other_backup_is_taken(self):
+        old = self.cluster("old", 1, 64)
+        other = old.back_up()
+        values = Values(400, 50000)
+        old.fill(values)
+        backup = old.back_up()
+        old.destroy()
+        new = backups.Cluster(self, "new", 1, 4, *self.settings)
+        node = new.nodes[0]
+        disk = SlowDisk(node)
+        new.start()
+        with disk.delayed(200000):  # the restore needs 16 syncs or more, its cancellation two
+            operation = new.admin("Restore", backup_id=backup)
+            harness.wait_for(lambda: node.metric("wal_bytes_total") > 100000, "the first keys")
+            new.admin("CancelOperation", id=operation.id)
+        self.assertIn("serves no clients until", new.json("operations", operation.id,
+                                                          code=1)["warning"])
+        self.expect_error(new.ctl("get", "key1"), 2, "RESTORING")
+        harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout, "the health")
+        self.expect_error(new.ctl("restore", other), 1, "a restore of another backup")
+        self.expect_error(new.ctl("put", "key1", "x"), 2, "RESTORING")
+        new.json("restore", backup)
+        self.assertEqual(new.wrong_keys(values), [])
+
+    def test_a_backup_waits_only_once_for_a_node_that_stands_still(self):
+        cluster = self.cluster("three", 3, 60, "backup.rate_limit_bytes_per_s=16MiB")
+        cluster.fill(Values(400, 10000))
+        operation = cluster.admin("CreateBackup")
+        harness.wait_for(lambda: cluster.admin("GetOperation", id=operation.id).step ==
+                         "copying shards", "the checkpoints")
+        with cluster.nodes[1].frozen("shardhost"):
+            self.assertEqual(cluster.json("operations", operation.id)["state"], "done")
+        said = [line["message"] for line in cluster.nodes[0].log()]
+        self.assertIn(said.count("a shard is taken anew"), range(1, 9))
+
+
+class Damage(backups.Test):
+    def test_every_file_of_a_backup(self):
+        old = self.cluster("old")
+        values = Values(100, 60000)
+        old.fill(values)
+        backup = old.back_up()
+        new = self.cluster("new")
+        chance = random.Random(1)
+        for path in self.files():
+            whole = path.read_bytes()
+            for harm in (lambda: flip(path, chance), path.unlink):
+                harm()
+                self.assertEqual(old.ctl("backup", "verify", backup).returncode, 1, path)
+                self.assertEqual(new.ctl("restore", backup).returncode, 1, path)
+                path.write_bytes(whole)
+        self.assertEqual(old.ctl("backup", "verify").returncode, 0)
+        self.assertEqual(new.wrong_keys({b"key1": b""}), [])
+
+        flip(max(self.files("*/objects/*"), key=lambda path: path.stat().st_size), chance)
+        shard, = old.json("backup", "verify", code=1)["damaged_shards"]
+        self.assertEqual(old.backups()[backup]["state"], "damaged")
+        self.assertIsNone(metric(old.nodes[0], "backup_age_seconds"))
+        self.assertIn(f"keys are missing: the backup is damaged in shard {shard}\n",
+                      new.ctl("restore", backup, "--skip-damaged").stderr)
+        self.assertEqual(new.wrong_keys(values),
+                         [key for key in values if shard_of(key, 4) == shard])
+
+        self.assertEqual(old.json("backup", "create")["bytes"], 1 << 20)
+        self.assertEqual([each["state"] for each in old.backups().values()], ["good", "good"])
+        self.assertEqual(old.ctl("backup", "verify").returncode, 0)
+
+    def test_the_files_of_an_unreadable_backup_stay(self):
+        cluster = self.cluster("one")
+        cluster.fill(Values(20, 100))
+        first = cluster.back_up()
+        objects = self.files("*/objects/*")
+        flip(self.files("*/backups/*")[0], random.Random(1))
+        cluster.json("backup", "delete", cluster.back_up())
+        self.assertEqual(self.files("*/objects/*"), objects)
+        self.assertRegex(cluster.ctl("backup", "list").stdout, rf"{first} +- +unreadable")
+        cluster.json("backup", "delete", first)
+        self.assertEqual(self.files(), [])
+
+    def test_backups_that_have_vanished(self):
+        cluster = self.cluster("one")
+        cluster.back_up()
+        shutil.rmtree(self.files("*")[0])
+        self.expect_error(cluster.ctl("backup", "verify"), 1, "are gone from the target")
+
+    def test_a_damaged_table_is_taken_from_another_replica(self):
+        cluster = self.cluster("three", 3, 1)
+        values = Values(30, 10000)
+        cluster.fill(values)
+        cluster.json("operations", cluster.admin("FlushShard", id=0).id)
+        first = cluster.back_up()
+        source = cluster.json("backup", "show", first)["shards"][0]["node_id"]
+        cluster.json("backup", "delete", first)
+        node = next(node for node in cluster.nodes if node.node_id == source)
+        flip(next(node.data_dir.glob("lsm/shard-0/*.sst")), random.Random(1))
+        backup = cluster.back_up()
+        self.assertNotEqual(cluster.json("backup", "show", backup)["shards"][0]["node_id"], source)
+        harness.wait_for(lambda: "the shard is whole again" in node.log_tail(100), "the repair")
+        new = self.cluster("new", 1, 1)
+        new.json("restore", backup)
+        self.assertEqual(new.wrong_keys(values), [])
+
+
+class Targets(backups.Test):
+    def mount(self, directory, size):
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "nk-test", directory],
+                       check=True)
+        self.addCleanup(subprocess.run, ["umount", "--lazy", directory], check=True)
+
+    @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
+    def test_a_full_one(self):
+        self.mount(self.target, "3m")
+        cluster = self.cluster("one")
+        cluster.fill(Values(10, 100000))
+        first = cluster.back_up()
+        files = self.files()
+        cluster.fill(Values(40, 100000, b"more"))
+        self.expect_error(cluster.ctl("backup", "create"), 1, f"the target {self.target} is full")
+        self.assertEqual(self.files(), files)
+        cluster.json("backup", "verify", first)
+
+    @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
+    def test_a_backup_gives_up_before_the_reserve(self):
+        cluster = backups.Cluster(self, "one", 1, 1, *self.settings, "disk.reserve_bytes=16MiB",
+                                  "raft.segment_bytes=4MiB")
+        disk = cluster.nodes[0].data_dir
+        disk.mkdir()
+        self.mount(disk, "128m")
+        cluster.start().fill(Values(10, 1000))
+        (disk / "ballast").write_bytes(bytes(100 << 20))
+        harness.wait_for(lambda: cluster.nodes[0].metric("disk_free_bytes") < 32 << 20, "a look")
+        self.expect_error(cluster.ctl("backup", "create"), 1, "on n0: its disk is nearly full")
+        cluster.fill(Values(10, 1000))
+
+    @unittest.skipUnless(os.geteuid() == 0, "only root may mount")
+    def test_one_on_the_disk_of_the_data_leaves_the_reserve_free(self):
+        cluster = backups.Cluster(self, "three", 3, 1, f"backup.target={self.target}/backups",
+                                  "disk.reserve_bytes=16MiB", "raft.segment_bytes=4MiB")
+        self.mount(self.target, "128m")
+        (self.target / "backups").mkdir()
+        cluster.nodes[0].data_dir = self.target / "data"
+        cluster.start().fill(Values(200, 100000))
+        cluster.json("operations", cluster.admin("FlushShard", id=0).id)
+        (self.target / "ballast").write_bytes(
+            bytes(shutil.disk_usage(self.target).free - (40 << 20)))
+        self.expect_error(cluster.ctl("backup", "create"), 1, "is beside data_dir of n0")
+        self.assertEqual(self.files("backups/*/*/*"), [])
+
+    def test_one_that_is_not_there_or_not_shared(self):
+        cluster = backups.Cluster(self, "two", 2, 4)
+        for node in cluster.nodes:
+            node.flags += ("--set", f"backup.target={self.target}/{node.node_id}")
+        cluster.start()
+        self.expect_error(cluster.ctl("backup", "create"), 1, "/n0 does not exist")
+        self.expect_error(cluster.ctl("backup", "list"), 1, "/n0 does not exist")
+        for node in cluster.nodes:
+            (self.target / node.node_id).mkdir()
+        self.expect_error(cluster.ctl("backup", "create"), 1, "n1 does not see the file that n0")
+        self.assertEqual(self.files("*/*/*/*"), [])
+
+    def test_s3(self):
+        port, _ = harness.free_ports_apart(5)
+        server = subprocess.Popen(harness.dying_with_us(
+            sys.executable, "-B", harness.SOURCE / "tests/system/s3_server.py", self.target,
+            str(port)))
+        self.addCleanup(server.wait)
+        self.addCleanup(server.kill)
+        credentials = self.target / "credentials"
+        credentials.write_text("test:tester\nwrong\n")
+        self.settings = ("backup.target=s3://bucket/some/prefix",
+                         f"backup.s3.endpoint=http://127.0.0.1:{port}",
+                         f"backup.s3.credentials_file={credentials}")
+        old = self.cluster("old")
+        values = Values(100, 60000)
+        old.fill(values)
+        harness.wait_for(lambda: subprocess.run(
+            ["curl", "-sf", "-X", "PUT", "--aws-sigv4", "aws:amz:us-east-1:s3",
+             "-H", f"x-amz-content-sha256: {hashlib.sha256().hexdigest()}",
+             f"http://test%3Atester:testing@127.0.0.1:{port}/bucket"],
+            check=False).returncode == 0, "the bucket")
+        self.expect_error(old.ctl("backup", "list"), 1, "answers 403 SignatureDoesNotMatch")
+        credentials.write_text("test:tester\ntesting\n")
+        first = old.back_up()
+        old.fill(values.change(b"key1"))
+        second = old.json("backup", "create")
+        self.assertLess(second["bytes"], 70000)
+        old.json("backup", "delete", first)
+        new = self.cluster("new")
+        new.json("restore", second["backup_id"])
+        self.assertEqual(new.wrong_keys(values), [])
+        old.json("backup", "delete", second["backup_id"])
+        self.assertEqual(list(self.target.glob("devices/d1/objects/**/*.data")), [])
+        server.kill()
+        self.expect_error(old.ctl("backup", "create"), 1, "cannot be reached")
+
+
+class Schedules(backups.Test):
+    def test_they_run_and_keep_and_another_admin_goes_on(self):
+        cluster = self.cluster("three", 3)
+        values = Values(40, 1000)
+        cluster.fill(values)
+        by_hand = cluster.back_up()
+        cluster.json("backup", "schedule", "set", "often", "@every 1s", "--keep-last", 2)
+        cluster.json("backup", "schedule", "set", "check", "@every 2s", "--verify")
+
+        def done(schedule, node):
+            cluster.fill(values.change(b"key1"))
+            return [each["id"] for each in cluster.json("operations")["operations"]
+                    if each["state"] == "done" and
+                    (each["schedule"], each["node_id"]) == (schedule, node)]
+        harness.wait_for(lambda: len(done("often", "n0")) >= 3 and done("check", "n0"), "backups")
+        before = done("often", "n0")
+        cluster.nodes[0].kill()
+        harness.wait_for(lambda: len(done("often", "n1")) >= 2, "backups by the next admin")
+        self.assertEqual(done("often", "n0")[:len(before)], before)
+        for name in ("often", "check"):
+            cluster.json("backup", "schedule", "pause", name)
+        cluster.json("backup", "verify")
+        self.assertNotIn("failed", [each["state"]
+                                    for each in cluster.json("operations")["operations"]])
+        kept = cluster.backups()
+        self.assertEqual([each["schedule"] for each in kept.values()], ["", "often", "often"])
+
+        files = {path: path.stat().st_mtime_ns for path in self.files()}
+        twin = self.cluster("twin")
+        twin.json("restore", max(kept))
+        twin.json("backup", "schedule", "set", "often", "@every 1s", "--keep-last", 1)
+        harness.wait_for(lambda: "older backups deleted" in twin.ctl("operations").stdout, "them")
+        self.expect_error(twin.ctl("backup", "delete", by_hand), 1, "of another cluster")
+        self.assertEqual({path: path.stat().st_mtime_ns for path in files}, files)
+
+        for backup in kept:
+            cluster.json("backup", "delete", backup)
+        self.assertEqual([path for path in files if path.exists()], [])
+
+
+if __name__ == "__main__":
+    harness.main()

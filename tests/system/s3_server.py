@@ -1,0 +1,100 @@
+"""An S3 server for tests: OpenStack Swift with its S3 API, on 127.0.0.1, as one process group.
+
+    s3_server.py DIR PORT       (PORT + 100, + 200 ... + 400 are used, too)
+
+Access key test:tester, secret testing.  Data stay below DIR.  Ready when PORT answers (3 to 7 s).
+Listings have 7 entries a page.  Ending this process ends all the others.
+"""
+import ctypes
+import os
+import pwd
+import sys
+
+from swift.common import utils, wsgi
+from swift.common.ring import RingBuilder
+
+HOST = "127.0.0.1"
+PORTS = {"proxy": 0, "account": 100, "container": 200, "object": 300, "memcached": 400}
+
+CONFIG = """\
+[DEFAULT]
+bind_ip = {host}
+bind_port = {port}
+workers = 0
+user = {user}
+swift_dir = {top}
+devices = {top}/devices
+mount_check = false
+fallocate_reserve = 0
+
+[pipeline:main]
+pipeline = {filters} {role}-server
+
+[app:{role}-server]
+use = egg:swift#{role}
+account_autocreate = true
+
+[filter:cache]
+use = egg:swift#memcache
+memcache_servers = {host}:{memcached}
+
+[filter:tempauth]
+use = egg:swift#tempauth
+user_test_tester = testing .admin
+
+[filter:s3api]
+use = egg:swift#s3api
+max_bucket_listing = 7
+
+[filter:bulk]
+use = egg:swift#bulk
+
+[filter:slo]
+use = egg:swift#slo
+"""
+
+
+def write_ring(top, role, port):
+    """Two partitions, one replica, one device."""
+    ring = RingBuilder(1, 1, 0)
+    ring.add_dev(dict(id=0, region=1, zone=1, ip=HOST, port=port, device="d1", weight=1))
+    ring.rebalance()
+    ring.get_ring().save(f"{top}/{role}.ring.gz")
+
+
+def run(top, role, base, user):
+    """The child: becomes the server of one role, and ends with its parent."""
+    ctypes.CDLL(None).prctl(1, 9)  # PR_SET_PDEATHSIG, SIGKILL
+    log = os.open(f"{top}/{role}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.dup2(log, 1)
+    os.dup2(log, 2)
+    if role == "memcached":
+        os.execlp(role, role, "-l", HOST, "-p", str(base + PORTS[role]), "-U0", "-m16", "-t1",
+                  "-u", user)
+    sys.exit(wsgi.run_wsgi(f"{top}/{role}.conf", f"{role}-server", verbose=True))
+
+
+def main():
+    top, base = os.path.abspath(sys.argv[1]), int(sys.argv[2])
+    user = pwd.getpwuid(os.getuid()).pw_name
+    os.makedirs(f"{top}/devices/d1", exist_ok=True)
+    with open(f"{top}/swift.conf", "w") as file:
+        file.write("[swift-hash]\nswift_hash_path_suffix = test\n")
+    utils.set_swift_dir(top)
+    for role, offset in PORTS.items():
+        if role in ("account", "container", "object"):
+            write_ring(top, role, base + offset)
+        with open(f"{top}/{role}.conf", "w") as file:
+            filters = "cache s3api tempauth bulk slo" if role == "proxy" else ""
+            file.write(CONFIG.format(host=HOST, port=base + offset, user=user, top=top, role=role,
+                                     filters=filters, memcached=base + PORTS["memcached"]))
+    for role in ("memcached", "account", "container", "object", "proxy"):
+        if os.fork() == 0:
+            run(top, role, base, user)
+    os.wait()  # one of them ended: so does this process, and the others with it
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
+    main()

@@ -1,0 +1,200 @@
+#include <criterion/criterion.h>
+
+#include "common/base/codec.h"
+#include "services/admin/archive/archive.h"
+#include "tests/sim/fs.h"
+
+TestSuite(admin_archive, .timeout = 30);
+
+struct rig {
+    struct sim_fs *fs;
+    struct archive_directory directory;
+    struct nk_target target;
+    struct archive archive;
+    struct nk_text reason;
+    char memory[256];
+};
+
+static void rig_open(struct rig *rig)
+{
+    *rig = (struct rig){.fs = sim_fs_new(1)};
+    rig->directory.fs = sim_fs_handle(rig->fs);
+    rig->directory.path = rig->directory.shown = "target";
+    rig->directory.creates = true;
+    rig->target = archive_directory_target(&rig->directory);
+    archive_init(&rig->archive, &rig->target, (const uint8_t[16]){0x1a, 0x2b, 0x3c, 0x4d});
+    nk_text_init(&rig->reason, rig->memory, sizeof rig->memory);
+}
+
+static struct archive_object put_object(struct rig *rig, const char *text, uint64_t operation)
+{
+    struct archive_object object = {.operation = operation};
+    archive_hash(nk_bytes_of_string(text), object.sha256);
+    cr_assert_eq(archive_object_put(&rig->archive, &object, nk_bytes_of_string(text), &rig->reason),
+                 NK_OK);
+    return object;
+}
+
+static bool has(struct rig *rig, const struct archive_object *object)
+{
+    struct nk_buf data = {0};
+    enum nk_err err = archive_object_get(&rig->archive, object, 100, &data, &rig->reason);
+    nk_buf_deinit(&data);
+    return err == NK_OK;
+}
+
+/* Of a backup with one file of one object. */
+static void encode(char *id, struct archive_object object, struct nk_buf *out)
+{
+    Norikv__Internal__V1__ArchivedObject part = NORIKV__INTERNAL__V1__ARCHIVED_OBJECT__INIT;
+    part.sha256 = (ProtobufCBinaryData){sizeof object.sha256, object.sha256};
+    part.operation = object.operation;
+    Norikv__Internal__V1__ArchivedFile file = NORIKV__INTERNAL__V1__ARCHIVED_FILE__INIT;
+    file.size = 1;
+    file.objects = (Norikv__Internal__V1__ArchivedObject *[]){&part};
+    file.n_objects = 1;
+    Norikv__Internal__V1__ArchivedShard shard = NORIKV__INTERNAL__V1__ARCHIVED_SHARD__INIT;
+    shard.summary = &(Norikv__V1__BackupShard)NORIKV__V1__BACKUP_SHARD__INIT;
+    shard.files = (Norikv__Internal__V1__ArchivedFile *[]){&file};
+    shard.n_files = 1;
+    Norikv__Internal__V1__Manifest manifest = NORIKV__INTERNAL__V1__MANIFEST__INIT;
+    manifest.summary = &(Norikv__V1__Backup)NORIKV__V1__BACKUP__INIT;
+    manifest.summary->id = id;
+    manifest.summary->total_shards = 1;
+    manifest.shards = (Norikv__Internal__V1__ArchivedShard *[]){&shard};
+    manifest.n_shards = 1;
+    archive_manifest_encode(&manifest, out);
+}
+
+static void publish(struct rig *rig, uint64_t operation, struct archive_object object)
+{
+    char id[ARCHIVE_NAME_SIZE];
+    struct nk_buf bytes = {0};
+    archive_backup_id(&rig->archive, 0, operation, id);
+    encode(id, object, &bytes);
+    cr_assert_eq(archive_manifest_put(&rig->archive, id, nk_buf_bytes(&bytes), &rig->reason),
+                 NK_OK);
+    nk_buf_deinit(&bytes);
+}
+
+Test(admin_archive, each_flipped_bit_and_each_cut_of_a_manifest_is_found)
+{
+    char id[] = "20261226-023000-1a2b3c4d-7";
+    struct nk_buf bytes = {0};
+    struct nk_arena arena;
+    Norikv__Internal__V1__Manifest *manifest;
+    nk_arena_init(&arena, 4096, 0);
+    encode(id, (struct archive_object){0}, &bytes);
+    cr_assert_eq(archive_manifest_decode(nk_buf_bytes(&bytes), &arena, &manifest), NK_OK);
+    for (size_t bit = 0; bit < 8 * bytes.size; bit++) {
+        bytes.data[bit / 8] ^= (uint8_t)(1 << bit % 8);
+        cr_assert_eq(archive_manifest_decode(nk_buf_bytes(&bytes), &arena, &manifest), NK_CORRUPT);
+        bytes.data[bit / 8] ^= (uint8_t)(1 << bit % 8);
+        cr_assert_eq(archive_manifest_decode(nk_bytes_of(bytes.data, bit / 8), &arena, &manifest),
+                     NK_CORRUPT);
+    }
+    size_t end = bytes.size - ARCHIVE_HASH_BYTES;
+    nk_put_u32(bytes.data + 8, 2);
+    archive_hash(nk_bytes_of(bytes.data, end), bytes.data + end);
+    cr_expect_eq(archive_manifest_decode(nk_buf_bytes(&bytes), &arena, &manifest),
+                 NK_FORMAT_TOO_NEW);
+    nk_arena_deinit(&arena);
+    nk_buf_deinit(&bytes);
+}
+
+Test(admin_archive, a_late_sweep_removes_nothing_that_later_operations_have_written)
+{
+    struct rig rig;
+    rig_open(&rig);
+    struct archive_object kept = put_object(&rig, "kept", 1);
+    struct archive_object orphan = put_object(&rig, "same", 2);
+    publish(&rig, 2, kept);
+    struct archive_catalogue catalogue;
+    cr_assert_eq(archive_catalogue_read(&rig.archive, &catalogue, &rig.reason), NK_OK);
+
+    struct nk_map stock = {0};
+    cr_assert_eq(archive_stock_read(&rig.archive, &catalogue, 3, &stock, &rig.reason), NK_OK);
+    cr_expect_eq(stock.count, 1, "the next backup does not count on the orphan");
+    struct archive_object later = put_object(&rig, "same", 3);
+
+    cr_assert_eq(archive_sweep(&rig.archive, &catalogue, 2, &rig.reason), NK_OK);
+    cr_expect(has(&rig, &kept));
+    cr_expect(has(&rig, &later));
+    cr_expect_not(has(&rig, &orphan));
+    nk_map_deinit(&stock);
+    archive_catalogue_deinit(&catalogue);
+    sim_fs_free(&rig.fs);
+}
+
+static enum nk_err list_without_backups(void *ctx, const char *directory,
+                                        void (*visit)(void *visitor, const char *name),
+                                        void *visitor, struct nk_text *reason)
+{
+    return strstr(directory, "/backups") != NULL
+               ? NK_OK
+               : archive_directory_target(ctx).ops->list(ctx, directory, visit, visitor, reason);
+}
+
+Test(admin_archive, a_sweep_keeps_the_objects_of_a_recent_backup_that_is_not_listed_yet)
+{
+    struct rig rig;
+    rig_open(&rig);
+    struct nk_target_ops lagging = *rig.target.ops;
+    lagging.list = list_without_backups;
+    rig.target.ops = &lagging;
+    struct archive_object orphan = put_object(&rig, "orphan", 1);
+    struct archive_object kept = put_object(&rig, "kept", 2);
+    publish(&rig, 2, kept);
+    static const char recent[] = "19700101-000000-1a2b3c4d-1\0"
+                                 "19700101-000000-1a2b3c4d-2";
+    struct archive_catalogue catalogue;
+    cr_assert_eq(archive_catalogue_read_with(&rig.archive, nk_bytes_of(recent, sizeof recent),
+                                             &catalogue, &rig.reason),
+                 NK_OK);
+    cr_expect_eq(catalogue.count, 1);
+    cr_assert_eq(archive_sweep(&rig.archive, &catalogue, 2, &rig.reason), NK_OK);
+    cr_expect(has(&rig, &kept));
+    cr_expect_not(has(&rig, &orphan));
+    archive_catalogue_deinit(&catalogue);
+    sim_fs_free(&rig.fs);
+}
+
+static enum nk_err read_bad_sector(void *ctx, struct nk_file *file, uint64_t offset, void *data,
+                                   size_t size, size_t *out_size)
+{
+    (void)ctx, (void)file, (void)offset, (void)data, (void)size, (void)out_size;
+    return NK_IO;
+}
+
+Test(admin_archive, a_bad_sector_is_damage_of_one_file)
+{
+    struct rig rig;
+    rig_open(&rig);
+    struct archive_object object = put_object(&rig, "bytes", 1);
+    publish(&rig, 1, object);
+    struct nk_fs_ops failing = *rig.directory.fs.ops;
+    failing.pread = read_bad_sector;
+    rig.directory.fs.ops = &failing;
+    struct nk_buf data = {0};
+    cr_expect_eq(archive_object_get(&rig.archive, &object, 100, &data, &rig.reason), NK_CORRUPT);
+    struct archive_catalogue catalogue;
+    cr_assert_eq(archive_catalogue_read(&rig.archive, &catalogue, &rig.reason), NK_OK);
+    cr_expect_eq(catalogue.backups[0]->state, NORIKV__V1__BACKUP__STATE__UNREADABLE);
+    archive_catalogue_deinit(&catalogue);
+    nk_buf_deinit(&data);
+    sim_fs_free(&rig.fs);
+}
+
+Test(admin_archive, an_object_that_was_put_survives_a_power_loss)
+{
+    for (uint64_t seed = 1; seed <= 20; seed++) {
+        struct rig rig;
+        struct nk_prng prng;
+        nk_prng_init(&prng, seed);
+        rig_open(&rig);
+        struct archive_object object = put_object(&rig, "durable", 1);
+        sim_fs_crash(rig.fs, &prng);
+        cr_expect(has(&rig, &object));
+        sim_fs_free(&rig.fs);
+    }
+}

@@ -1,0 +1,171 @@
+/* The commands of a restore, and the records that a tree gives for one. */
+
+#include <criterion/criterion.h>
+
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+
+#include "store.h"
+
+TestSuite(kv_restore, .timeout = 30);
+
+#define STEP(name) NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__##name
+#define BACKUP     77
+
+typedef Norikv__Internal__V1__RestoreCommand restore_command;
+
+static restore_command command_of(int step, uint64_t operation)
+{
+    restore_command command = NORIKV__INTERNAL__V1__RESTORE_COMMAND__INIT;
+    command.step = step;
+    command.operation = operation;
+    command.backup = BACKUP;
+    return command;
+}
+
+static struct kv_result apply(struct store *store, const restore_command *command)
+{
+    struct nk_buf request = {0};
+    struct nk_buf payload = {0};
+    nk_pack(&command->base, &request);
+    kv_command_encode(KV_OP_RESTORE, &store->stamp, nk_buf_bytes(&request), &payload);
+    struct kv_result result = store_apply_payload(store, nk_buf_bytes(&payload));
+    nk_buf_deinit(&request);
+    nk_buf_deinit(&payload);
+    return result;
+}
+
+static enum nk_err step(struct store *store, int which, uint64_t operation)
+{
+    restore_command command = command_of(which, operation);
+    return apply(store, &command).err;
+}
+
+/* `age_ms`: how long ago its ttl was computed. */
+static struct kv_result import(struct store *store, uint64_t operation,
+                               const struct kv_exported *exported, uint64_t age_ms)
+{
+    Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
+    record.key = (ProtobufCBinaryData){exported->key.size, (uint8_t *)exported->key.data};
+    record.value = (ProtobufCBinaryData){exported->value.size, (uint8_t *)exported->value.data};
+    record.ttl_ms = exported->ttl_ms;
+    record.session = exported->session;
+    Norikv__Internal__V1__RestoredRecord *records[] = {&record};
+    restore_command command = command_of(STEP(IMPORT), operation);
+    command.records = records;
+    command.n_records = 1;
+    command.wall_ms = store->stamp.time.wall_ms - age_ms;
+    return apply(store, &command);
+}
+
+static struct kv_result import_key(struct store *store, uint64_t operation, const char *key)
+{
+    struct kv_exported record = {nk_bytes_of_string(key), nk_bytes_of_string("old"), 0, false, 0};
+    return import(store, operation, &record, 0);
+}
+
+Test(kv_restore, a_closed_shard_refuses_writes_also_after_a_restart)
+{
+    struct store store;
+    store_start(&store);
+    cr_expect_eq(step(&store, STEP(CLOSE), 1), NK_OK);
+    store_flush(&store);
+    store_close(&store);
+    store_recover(&store);
+    cr_expect_eq(store_put(&store, "a", "1").err, NK_RESTORING);
+    cr_expect_eq(import_key(&store, 0, "a").err, NK_RESTORING);
+    cr_expect_eq(import_key(&store, 1, "b").written, 1);
+    cr_expect_eq(step(&store, STEP(OPEN), 1), NK_OK);
+    cr_expect(kv_restore(store.kv).restored);
+    cr_expect_str_eq(store_get(&store, "a"), "");
+    cr_expect_str_eq(store_get(&store, "b"), "old");
+    cr_expect_eq(store_put(&store, "a", "1").err, NK_OK);
+    store_stop(&store);
+}
+
+Test(kv_restore, commands_that_come_late_change_nothing)
+{
+    struct store store;
+    store_start(&store);
+    cr_expect_eq(step(&store, STEP(ABANDON), 1), NK_OK);
+    cr_expect_eq(step(&store, STEP(CLOSE), 1), NK_OK);
+    cr_expect_eq(kv_restore(store.kv).phase, KV_PHASE_OPEN);
+    cr_expect_eq(step(&store, STEP(CLOSE), 2), NK_OK);
+    cr_expect_eq(step(&store, STEP(ABANDON), 1), NK_CONFLICT);
+    cr_expect_eq(step(&store, STEP(OPEN), 1), NK_CONFLICT);
+    cr_expect_eq(import_key(&store, 1, "a").err, NK_CONFLICT);
+    cr_expect_eq(step(&store, STEP(OPEN), 2), NK_OK);
+    cr_expect_eq(step(&store, STEP(CLOSE), 2), NK_OK);
+    cr_expect_eq(import_key(&store, 2, "a").err, NK_CONFLICT);
+    cr_expect_eq(kv_restore(store.kv).phase, KV_PHASE_OPEN);
+    cr_expect_str_eq(store_get(&store, "a"), "");
+    store_stop(&store);
+}
+
+Test(kv_restore, a_shard_with_records_of_a_backup_takes_no_other_one_and_is_not_abandoned)
+{
+    struct store store;
+    store_start(&store);
+    cr_expect_eq(step(&store, STEP(CLOSE), 1), NK_OK);
+    cr_expect_eq(import_key(&store, 1, "a").written, 1);
+    restore_command other = command_of(STEP(CLOSE), 2);
+    other.backup = BACKUP + 1;
+    cr_expect_eq(apply(&store, &other).err, NK_CONFLICT);
+    cr_expect_eq(step(&store, STEP(ABANDON), 2), NK_OK);
+    cr_expect_eq(kv_restore(store.kv).phase, KV_PHASE_FILLING);
+    cr_expect_eq(step(&store, STEP(CLOSE), 3), NK_OK);
+    cr_expect_eq(import_key(&store, 3, "a").written, 0);
+    cr_expect_eq(step(&store, STEP(OPEN), 3), NK_OK);
+    cr_expect_eq(kv_restore(store.kv).phase, KV_PHASE_OPEN);
+    store_stop(&store);
+}
+
+Test(kv_restore, an_import_replaces_no_value_and_counts_the_time_on_its_way)
+{
+    struct store store;
+    store_start(&store);
+    (void)store_put(&store, "a", "new");
+    cr_expect_eq(import_key(&store, 0, "a").written, 0);
+    cr_expect_str_eq(store_get(&store, "a"), "new");
+    struct kv_exported record = {nk_bytes_of_string("b"), nk_bytes_of_string("x"), 100, false, 0};
+    cr_expect_eq(import(&store, 0, &record, 100).written, 0);
+    cr_expect_eq(import(&store, 0, &record, 60).written, 1);
+    store_clock(&store, 1039);
+    cr_expect_str_eq(store_get(&store, "b"), "x");
+    store_clock(&store, 1040);
+    cr_expect_str_eq(store_get(&store, "b"), "");
+    store_stop(&store);
+}
+
+Test(kv_restore, live_keys_and_sessions_go_from_one_tree_to_another)
+{
+    struct store old;
+    struct store new;
+    store_start(&old);
+    store_start(&new);
+    struct request keyed = {.op = KV_OP_PUT, .key = "a", .value = "1", .idempotency_key = "x"};
+    struct kv_result first = store_apply(&old, &keyed);
+    (void)store_apply(&old, &(struct request){KV_OP_PUT, "expires", "2", .ttl_ms = 50});
+    (void)store_put(&old, "deleted", "3");
+    (void)store_delete(&old, "deleted");
+    for (int round = 0; round < 2; round++) {
+        struct kv_export *export;
+        struct kv_exported record;
+        size_t count = 0;
+        kv_export_open(old.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
+        for (; kv_export_next(export, 1050, &record) == NK_OK; count++) {
+            cr_expect_eq(import(&new, 0, &record, 0).err, NK_OK);
+        }
+        kv_export_close(&export);
+        cr_expect_eq(count, 2);
+    }
+    cr_expect_eq(store_count(&new, 'k'), 1);
+    cr_expect_eq(store_count(&new, 'q'), 1);
+    struct kv_result again = store_apply(&new, &keyed);
+    cr_expect(again.replayed);
+    cr_expect(version_equal(again.version, first.version));
+    store_clock(&new, 1000 + 450); /* of its 500 ms, 50 had passed */
+    cr_expect_not(store_apply(&new, &keyed).replayed);
+    store_stop(&old);
+    store_stop(&new);
+}
