@@ -415,7 +415,7 @@ static const struct config_key keys[] = {
     {.name = "backup.rate_limit_bytes_per_s",
      .type = CONFIG_BYTES,
      FIELD(backup.rate_limit_bytes_per_s),
-     .fallback = "32MiB",
+     .fallback = "16MiB",
      .max = BYTES_MAX,
      .help =
          "what backups and verifies write to the target and read there per second; 0: no limit"},
