@@ -9,16 +9,20 @@ install(CODE "
   if(CMAKE_INSTALL_PREFIX STREQUAL \"/usr\")
     set(SYSCONFDIR /etc)
   endif()
-  configure_file(\"${CMAKE_CURRENT_SOURCE_DIR}/systemd/norikv.service.in\"
-    \"${CMAKE_CURRENT_BINARY_DIR}/norikv.service\" @ONLY)
+  foreach(unit norikv norikv-secret)
+    configure_file(\"${CMAKE_CURRENT_SOURCE_DIR}/systemd/\${unit}.service.in\"
+      \"${CMAKE_CURRENT_BINARY_DIR}/\${unit}.service\" @ONLY)
+  endforeach()
   if(NOT EXISTS \"\$ENV{DESTDIR}\${SYSCONFDIR}/norikv/norikv.yaml\") # it may have been changed
     file(INSTALL \"${CMAKE_CURRENT_SOURCE_DIR}/config/norikv.yaml\"
       DESTINATION \"\${SYSCONFDIR}/norikv\")
   endif()
 ")
-install(FILES ${CMAKE_CURRENT_BINARY_DIR}/norikv.service DESTINATION lib/systemd/system)
+install(FILES ${CMAKE_CURRENT_BINARY_DIR}/norikv.service ${CMAKE_CURRENT_BINARY_DIR}/norikv-secret.service
+  DESTINATION lib/systemd/system)
 install(FILES config/norikv.yaml DESTINATION ${CMAKE_INSTALL_DOCDIR}/examples)
-install(FILES README.md backups.md DESTINATION ${CMAKE_INSTALL_DOCDIR})
+install(FILES README.md backups.md security.md DESTINATION ${CMAKE_INSTALL_DOCDIR})
+install(PROGRAMS make-certs make-secrets DESTINATION ${CMAKE_INSTALL_DATADIR}/norikv)
 install(FILES ../LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR} RENAME copyright)
 install(FILES man/norikv-server.1 man/norikvctl.1 DESTINATION ${CMAKE_INSTALL_MANDIR}/man1)
 install(FILES completion/norikvctl.bash
@@ -38,7 +42,7 @@ set(CPACK_PACKAGE_DESCRIPTION_SUMMARY "sharded, replicated, log-structured key-v
 set(CPACK_DEBIAN_FILE_NAME DEB-DEFAULT)
 set(CPACK_DEBIAN_PACKAGE_SECTION database)
 set(CPACK_DEBIAN_PACKAGE_SHLIBDEPS ON)
-set(CPACK_DEBIAN_PACKAGE_DEPENDS "ca-certificates, passwd")
+set(CPACK_DEBIAN_PACKAGE_DEPENDS "ca-certificates, openssl, passwd")
 set(CPACK_DEBIAN_PACKAGE_RECOMMENDS ca-certificates)
 set(CPACK_DEBIAN_PACKAGE_CONTROL_STRICT_PERMISSION ON)
 set(CPACK_DEBIAN_PACKAGE_CONTROL_EXTRA

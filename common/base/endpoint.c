@@ -1,5 +1,7 @@
 #include "common/base/endpoint.h"
 
+#include <netinet/in.h>
+
 static const uint8_t ipv4_prefix[12] = {[10] = 0xff, [11] = 0xff};
 
 static bool is_ipv4(const struct nk_endpoint *endpoint)
@@ -12,6 +14,30 @@ bool nk_endpoint_is_loopback(const struct nk_endpoint *endpoint)
     static const uint8_t ipv6_loopback[16] = {[15] = 1};
     return is_ipv4(endpoint) ? endpoint->ip[12] == 127
                              : memcmp(endpoint->ip, ipv6_loopback, sizeof ipv6_loopback) == 0;
+}
+
+bool nk_endpoint_is_localhost(const struct nk_endpoint *endpoint)
+{
+    static const uint8_t last[3] = {0, 0, 1};
+    return nk_endpoint_is_loopback(endpoint) && memcmp(endpoint->ip + 13, last, sizeof last) == 0;
+}
+
+struct nk_endpoint nk_endpoint_of(const void *address)
+{
+    const struct sockaddr_in *ipv4 = address;
+    const struct sockaddr_in6 *ipv6 = address;
+    const uint8_t *port = (const uint8_t *)&ipv4->sin_port; /* at one place in both families */
+    struct nk_endpoint endpoint = {.port = 0};
+    if (ipv4->sin_family == AF_INET) {
+        memcpy(endpoint.ip, ipv4_prefix, sizeof ipv4_prefix);
+        memcpy(endpoint.ip + sizeof ipv4_prefix, &ipv4->sin_addr, 4);
+    } else if (ipv4->sin_family == AF_INET6) {
+        memcpy(endpoint.ip, &ipv6->sin6_addr, sizeof endpoint.ip);
+    } else {
+        return endpoint;
+    }
+    endpoint.port = (uint16_t)(port[0] << 8 | port[1]);
+    return endpoint;
 }
 
 static void add_group(struct nk_text *text, unsigned group)

@@ -18,8 +18,19 @@ static inline bool nk_endpoint_equal(const struct nk_endpoint *a, const struct n
     return memcmp(a, b, sizeof *a) == 0;
 }
 
+/* `address` is a struct sockaddr_in or sockaddr_in6.  Of another family: all zeros. */
+struct nk_endpoint nk_endpoint_of(const void *address);
+
 /* The address of another process on this machine, which means nothing to other machines. */
 bool nk_endpoint_is_loopback(const struct nk_endpoint *endpoint);
+
+/* 127.0.0.1 or ::1, from where a proxy on this machine brings the requests of many clients. */
+bool nk_endpoint_is_localhost(const struct nk_endpoint *endpoint);
+
+static inline bool nk_endpoint_same_host(const struct nk_endpoint *a, const struct nk_endpoint *b)
+{
+    return memcmp(a->ip, b->ip, sizeof a->ip) == 0;
+}
 
 /* "10.0.0.1:7447", "[2001:db8:0:0:0:0:0:1]:7447". */
 void nk_endpoint_add(struct nk_text *text, const struct nk_endpoint *endpoint);

@@ -13,6 +13,8 @@
 #define NK_ADDRESS_BYTES_MAX          ((size_t)255)
 #define NK_PATH_BYTES_MAX             ((size_t)1024)
 
+#define NK_USER_NAME_BYTES_MAX        NK_NODE_ID_BYTES_MAX
+
 #define NK_SHARDS_MAX                 ((uint32_t)65536)
 #define NK_SHARD_SYSTEM               ((uint32_t)0xFFFFFFFF) /* holds what the cluster agrees on */
 

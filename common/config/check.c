@@ -56,7 +56,34 @@ static bool s3_has_credentials(const struct nk_config *config)
            config->backup.s3.credentials_file[0] != '\0';
 }
 
+static bool certificate_has_key(const struct nk_config *config)
+{
+    return (config->tls.cert_file[0] == '\0') == (config->tls.key_file[0] == '\0');
+}
+
+static bool client_ca_has_tls(const struct nk_config *config)
+{
+    return config->tls.client_ca_file[0] == '\0' || config->tls.cert_file[0] != '\0';
+}
+
+static bool required_has_secret(const struct nk_config *config)
+{
+    return !config->auth.required || config->cluster.secret_file[0] != '\0';
+}
+
+static bool admin_token_has_secret(const struct nk_config *config)
+{
+    return config->auth.admin_token_file[0] == '\0' || config->cluster.secret_file[0] != '\0';
+}
+
+static const char users_need_secret[] =
+    "users need a secret, or a caller could go around the gateway";
+
 static const struct rule rules[] = {
+    {"tls.cert_file", "tls.key_file", certificate_has_key, "TLS needs both"},
+    {"tls.client_ca_file", "tls.cert_file", client_ca_has_tls, "client certificates need TLS"},
+    {"auth.required", "cluster.secret_file", required_has_secret, users_need_secret},
+    {"auth.admin_token_file", "cluster.secret_file", admin_token_has_secret, users_need_secret},
     {"backup.target", "backup.s3.credentials_file", s3_has_credentials,
      "an S3 target needs credentials"},
     {"raft.election_timeout_max_ms", "raft.election_timeout_min_ms", election_range_is_open,

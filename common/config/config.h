@@ -59,7 +59,19 @@ struct nk_config {
         uint32_t bootstrap_expect; /* stores that found a cluster together; 0: those at all seeds */
         uint32_t total_shards;
         uint32_t replication_factor;
+        const char *secret_file; /* "": the bus and gossip are open, and there are no users */
     } cluster;
+    struct {
+        const char *cert_file; /* "": clients are served without TLS */
+        const char *key_file;
+        const char *client_ca_file; /* "": clients need no certificate */
+    } tls;
+    struct {
+        bool required;
+        const char *admin_token_file;
+        const char *metrics_token_file; /* "": metrics are open */
+        uint32_t users_max_age_ms;
+    } auth;
     struct {
         uint32_t http_port_step; /* 0: any free port */
         uint32_t stop_delay_ms;  /* a gateway that stops is not ready for so long, and serves */

@@ -47,7 +47,7 @@ const struct config_key *config_key_nearest(struct nk_bytes name);
 /* Whether keys exist below `name`, as below "raft". */
 bool config_key_is_section(struct nk_bytes name);
 
-#define CONFIG_KEYS_MAX       ((size_t)64)
+#define CONFIG_KEYS_MAX       ((size_t)96)
 #define CONFIG_NAME_BYTES_MAX ((size_t)64)
 #define CONFIG_VARIABLE_BYTES (sizeof "NORIKV_" + CONFIG_NAME_BYTES_MAX)
 

@@ -4,7 +4,7 @@
  * HTTP library.  Implementation of exchanges: common/ops_http.  Implementation of handlers:
  * services/gateway/front_http. */
 
-#include "common/base/bytes.h"
+#include "common/base/endpoint.h"
 
 struct nk_http_field {
     const char *name;
@@ -27,7 +27,9 @@ struct nk_http_exchange {
     const char *path;     /* as it came, still percent-encoded, without the query */
     const char *query;    /* as it came, without the '?'; "" if there is none */
     struct nk_bytes body; /* empty in begin() */
-    void *user;           /* the handler's */
+    struct nk_endpoint peer;
+    const char *certificate_name; /* common name of a valid client certificate; NULL: none */
+    void *user;                   /* the handler's */
 };
 
 struct nk_http_exchange_ops {
@@ -60,4 +62,9 @@ struct nk_http_handler {
     void (*request)(void *ctx, struct nk_http_exchange *exchange);
 
     void *ctx;
+
+    /* Asked where metrics need a token and the caller has not shown it: whether it is a user who
+     * may look at the cluster.  False: answered.  NULL: the handler has no users, and all its
+     * routes are for monitors. */
+    bool (*admits)(void *ctx, struct nk_http_exchange *exchange);
 };

@@ -36,21 +36,6 @@ union address {
 
 static const uint8_t ipv4_prefix[12] = {[10] = 0xff, [11] = 0xff};
 
-/* Of another family than IP: port 0. */
-static struct nk_endpoint endpoint_of(const union address *address)
-{
-    struct nk_endpoint endpoint = {.port = 0};
-    if (address->any.sa_family == AF_INET) {
-        memcpy(endpoint.ip, ipv4_prefix, sizeof ipv4_prefix);
-        memcpy(endpoint.ip + sizeof ipv4_prefix, &address->ipv4.sin_addr, 4);
-        endpoint.port = ntohs(address->ipv4.sin_port);
-    } else if (address->any.sa_family == AF_INET6) {
-        memcpy(endpoint.ip, &address->ipv6.sin6_addr, sizeof endpoint.ip);
-        endpoint.port = ntohs(address->ipv6.sin6_port);
-    }
-    return endpoint;
-}
-
 /* ---- Lookups ---- */
 
 /* getaddrinfo cannot be ended, and one silent name server holds it for many seconds: a thread of
@@ -87,7 +72,7 @@ static void look_up_one(struct lookup *lookup, const struct nk_config_address *a
         union address found = {.any.sa_family = AF_UNSPEC};
         if (place->ai_addrlen <= sizeof found) {
             memcpy(&found, place->ai_addr, place->ai_addrlen);
-            lookup->found[lookup->count] = endpoint_of(&found);
+            lookup->found[lookup->count] = nk_endpoint_of(&found);
             lookup->found[lookup->count].port = address->port;
             lookup->count++;
         }
@@ -171,7 +156,7 @@ enum nk_err env_posix_udp_open(const char *address, struct env_posix_udp **out_u
             break;
         }
         udp->families[i] = bound.any.sa_family;
-        udp->port = endpoint_of(&bound).port;
+        udp->port = nk_endpoint_of(&bound).port;
     }
     if (err != NK_OK) {
         env_posix_udp_close(&udp);
@@ -239,7 +224,7 @@ static bool udp_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_da
         socklen_t address_size = sizeof address;
         ssize_t size = recvfrom(fd, out_data, capacity, 0, &address.any, &address_size);
         if (size >= 0) {
-            *out_from = endpoint_of(&address);
+            *out_from = nk_endpoint_of(&address);
             *out_size = (size_t)size;
             return true;
         }

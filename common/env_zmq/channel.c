@@ -32,7 +32,12 @@
 #define KEEPALIVE_COUNT      3
 #define UNACKNOWLEDGED_MS    15000
 
-#define IPC_PREFIX           "ipc://"
+#define HANDSHAKE_FAILED                                                                           \
+    (ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL | ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL |                  \
+     ZMQ_EVENT_HANDSHAKE_FAILED_AUTH)
+#define LINK_EVENTS (ZMQ_EVENT_HANDSHAKE_SUCCEEDED | ZMQ_EVENT_DISCONNECTED | HANDSHAKE_FAILED)
+
+#define IPC_PREFIX  "ipc://"
 
 static void remember_file(struct channel *channel, const char *address);
 static bool find_file(const char *address, struct stat *out_file);
@@ -40,11 +45,12 @@ static void set_options(const struct channel *channel, const char *address);
 static void set_option(void *socket, int option, int value);
 static bool is_bound(const struct channel *channel);
 static int descriptor_of(void *socket);
-static int open_monitor(void *context, struct channel *channel);
+static void set_keys(const struct channel *channel, const char *address);
 static enum nk_err explain(const char *address, int error, struct nk_text *reason);
 
 enum nk_err channel_open(void *context, enum channel_kind kind, const char *address,
-                         struct channel **out_channel, struct nk_text *reason)
+                         const struct channel_keys *keys, struct channel **out_channel,
+                         struct nk_text *reason)
 {
     static const int types[] = {
         [CHANNEL_ROUTER] = ZMQ_ROUTER,
@@ -56,6 +62,7 @@ enum nk_err channel_open(void *context, enum channel_kind kind, const char *addr
     nk_list_init(&channel->hot);
     nk_list_init(&channel->grave);
     channel->kind = kind;
+    channel->keys = keys;
     channel->socket = zmq_socket(context, types[kind]);
     if (channel->socket == NULL) {
         enum nk_err err = explain(address, errno, reason);
@@ -63,7 +70,12 @@ enum nk_err channel_open(void *context, enum channel_kind kind, const char *addr
         return err;
     }
     set_options(channel, address);
-    int failed = kind == CHANNEL_REQUEST_LINK ? open_monitor(context, channel) : 0;
+    set_keys(channel, address);
+    int failed = 0;
+    if (kind == CHANNEL_REQUEST_LINK) {
+        channel->address = nk_strdup(address);
+        failed = !channel_open_monitor(context, channel, LINK_EVENTS);
+    }
     if (failed == 0) {
         failed = is_bound(channel) ? zmq_bind(channel->socket, address)
                                    : zmq_connect(channel->socket, address);
@@ -96,6 +108,7 @@ void channel_close(struct channel **channel)
     }
     int failed = zmq_close((*channel)->socket);
     NK_ASSERT(failed == 0);
+    nk_free((*channel)->address);
     nk_free(*channel);
     *channel = NULL;
 }
@@ -112,6 +125,7 @@ enum nk_err channel_keep_bound(struct channel *channel, const char *address, boo
          file.st_ino == channel->file_number)) {
         return NK_OK;
     }
+    set_keys(channel, address);
     if (zmq_bind(channel->socket, address) != 0) {
         return explain(address, errno, reason);
     }
@@ -126,6 +140,7 @@ enum nk_err channel_bind_too(struct channel *channel, const char *address, uint1
     char endpoint[NK_ADDRESS_BYTES_MAX + 1];
     size_t size = sizeof endpoint;
     set_option(channel->socket, ZMQ_IPV6, 1); /* "*" is then each address of both families */
+    set_keys(channel, address);
     if (zmq_bind(channel->socket, address) != 0) {
         return explain(address, errno, reason);
     }
@@ -140,7 +155,7 @@ enum nk_err channel_bind_too(struct channel *channel, const char *address, uint1
 }
 
 /* An event is two parts: its number (16 bits) and a value (32 bits), then the address. */
-void channel_read_monitor(struct channel *channel)
+bool channel_event(struct channel *channel, uint16_t *out_event, uint32_t *out_value)
 {
     uint8_t part[6];
     for (;;) {
@@ -149,17 +164,43 @@ void channel_read_monitor(struct channel *channel)
             continue;
         }
         if (size < 0) {
-            return;
+            return false;
         }
         int more = 0;
         size_t more_size = sizeof more;
         int failed = zmq_getsockopt(channel->monitor, ZMQ_RCVMORE, &more, &more_size);
         NK_ASSERT(failed == 0);
         if (more != 0) {
-            uint16_t event;
-            memcpy(&event, part, sizeof event); /* in the byte order of this machine */
-            channel->connected = event == ZMQ_EVENT_HANDSHAKE_SUCCEEDED;
+            memcpy(out_event, part, sizeof *out_event); /* in the byte order of this machine */
+            memcpy(out_value, part + sizeof *out_event, sizeof *out_value);
+            return true;
         }
+    }
+}
+
+/* A server has the key of its first line, which may be any of ours. */
+void channel_retry(struct channel *channel)
+{
+    channel->failed = false;
+    channel->key = (channel->key + 1) % nk_max_size(channel->keys->count, 1);
+    (void)zmq_disconnect(channel->socket, channel->address);
+    set_keys(channel, channel->address);
+    (void)zmq_connect(channel->socket, channel->address); /* it has taken the address before */
+}
+
+void channel_read_monitor(struct channel *channel)
+{
+    uint16_t event;
+    uint32_t value;
+    bool had_failed = channel->failed;
+    while (channel_event(channel, &event, &value)) {
+        channel->connected = event == ZMQ_EVENT_HANDSHAKE_SUCCEEDED;
+        channel->failed =
+            !channel->connected && (channel->failed || (event & HANDSHAKE_FAILED) != 0);
+    }
+    if (channel->failed && !had_failed && channel->keys->count > 1 &&
+        ++channel->failures % channel->keys->count != 0) {
+        channel_retry(channel);
     }
 }
 
@@ -237,6 +278,28 @@ static void set_options(const struct channel *channel, const char *address)
     }
 }
 
+static void set_key(void *socket, int option, const uint8_t key[NK_SECRET_BYTES])
+{
+    int failed = zmq_setsockopt(socket, option, key, NK_SECRET_BYTES);
+    NK_ASSERT(failed == 0);
+}
+
+/* For the next bind or connect: each keeps the options that the socket has then. */
+static void set_keys(const struct channel *channel, const char *address)
+{
+    const struct nk_key_pair *pair = &channel->keys->pairs[channel->key];
+    if (channel->keys->count == 0 || strncmp(address, IPC_PREFIX, strlen(IPC_PREFIX)) == 0) {
+        set_option(channel->socket, ZMQ_CURVE_SERVER, 0); /* no mechanism */
+    } else if (is_bound(channel)) {
+        set_option(channel->socket, ZMQ_CURVE_SERVER, 1);
+        set_key(channel->socket, ZMQ_CURVE_SECRETKEY, pair->secret_key);
+    } else {
+        set_key(channel->socket, ZMQ_CURVE_SERVERKEY, pair->public_key);
+        set_key(channel->socket, ZMQ_CURVE_PUBLICKEY, pair->public_key);
+        set_key(channel->socket, ZMQ_CURVE_SECRETKEY, pair->secret_key);
+    }
+}
+
 static void set_option(void *socket, int option, int value)
 {
     int failed = zmq_setsockopt(socket, option, &value, sizeof value);
@@ -252,31 +315,30 @@ static int descriptor_of(void *socket)
     return fd;
 }
 
-/* 0, or -1 and errno.  ZeroMQ signals the descriptor only to a reader that has found nothing:
- * without the first read, which finds nothing yet, no event would ever be heard of. */
-/* ZeroMQ gives an address back some time after its socket was closed, so none is used twice. */
-static int open_monitor(void *context, struct channel *channel)
+/* ZeroMQ gives an address back some time after its socket was closed, so none is used twice.  It
+ * signals the descriptor only to a reader that has found nothing: without the first read no event
+ * would ever be heard of. */
+bool channel_open_monitor(void *context, struct channel *channel, int events)
 {
     static _Atomic uint64_t number_last;
     char address[48];
     (void)snprintf(address, sizeof address, "inproc://monitor-%llu",
                    (unsigned long long)++number_last);
-    int events = ZMQ_EVENT_HANDSHAKE_SUCCEEDED | ZMQ_EVENT_DISCONNECTED;
     if (zmq_socket_monitor(channel->socket, address, events) != 0) {
-        return -1;
+        return false;
     }
     channel->monitor = zmq_socket(context, ZMQ_PAIR);
     if (channel->monitor == NULL) {
-        return -1;
+        return false;
     }
     set_option(channel->monitor, ZMQ_LINGER, 0);
     set_option(channel->monitor, ZMQ_RCVHWM, 0);
     channel->monitor_fd = descriptor_of(channel->monitor);
     if (zmq_connect(channel->monitor, address) != 0) {
-        return -1;
+        return false;
     }
     channel_read_monitor(channel);
-    return 0;
+    return true;
 }
 
 static bool is_bound(const struct channel *channel)

@@ -31,6 +31,11 @@ struct env_zmq_options {
     const char *node_hosts[ENV_ZMQ_NODE_HOSTS_MAX];
     size_t node_host_count;
     uint16_t node_port; /* 0: any free one */
+
+    /* With it the port for other nodes and all links over TCP are encrypted, and only for processes
+     * that have it; NULL: they are open. */
+    const struct nk_secret *secret;
+    struct nk_audit *audit; /* borrowed until close */
 };
 
 /* Binds.  NK_INVALID: not an address; NK_CONFLICT: taken by another process; NK_IO. */

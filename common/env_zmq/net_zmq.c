@@ -31,9 +31,11 @@
 #include "common/base/units.h"
 
 #include "channel.h"
+#include "guard.h"
 
 #define FRAMES_PER_TURN 128 /* of one socket, before the others and the role have theirs */
 #define EVENTS_PER_WAIT 64
+#define RETRY_US        (100 * NK_US_PER_MS) /* between attempts after a failed handshake */
 
 /* The other end of a link of ours, or a caller: a process with a link to us. */
 struct peer {
@@ -49,6 +51,8 @@ struct env_zmq {
     int epoll_fd;
     struct channel *router;    /* NULL: not offered */
     struct channel *publisher; /* NULL: not offered */
+    struct channel_keys keys;
+    struct guard *guard; /* NULL: no secret, or no port for other nodes */
     char bus_address[NK_ADDRESS_BYTES_MAX + 1];
     char publish_address[NK_ADDRESS_BYTES_MAX + 1];
     uint16_t node_port; /* 0: the bus is not offered to other nodes */
@@ -56,7 +60,9 @@ struct env_zmq {
     struct nk_list hot;    /* channels that may have frames */
     bool frames_wait;      /* the last pump has left some */
     struct nk_list graves; /* closed links that the pump may still have in hand */
-    size_t link_count;     /* <= NK_PEERS_MAX */
+    bool links_failed;
+    uint64_t retry_us;
+    size_t link_count; /* <= NK_PEERS_MAX */
 
     nk_peer last_peer;
     struct nk_map peers;         /* by number; all of them */
@@ -77,6 +83,7 @@ struct env_zmq {
  */
 #define EVENT_MONITOR ((uint64_t)1) /* with a channel */
 #define EVENT_WATCHED ((uint64_t)2) /* with enum env_zmq_wake above it */
+#define EVENT_GUARD   ((uint64_t)4) /* alone */
 
 enum got {
     GOT_NOTHING,
@@ -102,6 +109,7 @@ static void forget(struct env_zmq *zmq, struct peer *peer);
 static void touch(struct env_zmq *zmq, struct peer *caller);
 static void mark_hot(struct env_zmq *zmq, struct channel *channel);
 static void refresh_connected(struct env_zmq *zmq, struct channel *channel);
+static void retry_links(struct env_zmq *zmq, uint64_t now_us);
 static void bury_closed(struct env_zmq *zmq);
 
 enum nk_err env_zmq_open(const struct env_zmq_options *options, struct env_zmq **out_zmq,
@@ -114,6 +122,9 @@ enum nk_err env_zmq_open(const struct env_zmq_options *options, struct env_zmq *
     nk_map_init(&zmq->peers);
     nk_map_init(&zmq->callers_by_id);
     nk_histogram_init(&zmq->turns, nk_latency_bounds_us, NK_LATENCY_BOUND_COUNT);
+    for (; options->secret != NULL && zmq->keys.count < options->secret->count; zmq->keys.count++) {
+        zmq->keys.pairs[zmq->keys.count] = nk_secret_key_pair(options->secret, zmq->keys.count);
+    }
     zmq->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
     zmq->context = zmq_ctx_new();
     enum nk_err err = NK_OK;
@@ -157,6 +168,7 @@ void env_zmq_close(struct env_zmq **zmq_p)
     bury_closed(zmq);
     channel_close(&zmq->publisher);
     channel_close(&zmq->router);
+    guard_close(&zmq->guard);
     nk_map_deinit(&zmq->peers);
     nk_map_deinit(&zmq->callers_by_id);
     if (zmq->context != NULL) {
@@ -228,7 +240,7 @@ static enum nk_err net_open(void *ctx, const char *address, enum nk_link_kind ki
     }
     enum nk_err err = channel_open(
         zmq->context, kind == NK_LINK_REQUEST ? CHANNEL_REQUEST_LINK : CHANNEL_SUBSCRIBE_LINK,
-        address, &channel, &reason);
+        address, &zmq->keys, &channel, &reason);
     if (err != NK_OK) {
         return err;
     }
@@ -326,6 +338,9 @@ void env_zmq_unwatch(struct env_zmq *zmq, int fd)
 
 size_t env_zmq_pump(struct env_zmq *zmq, const struct nk_clock *clock, env_zmq_sink sink, void *ctx)
 {
+    if (zmq->links_failed && nk_mono_us(clock) >= zmq->retry_us) {
+        retry_links(zmq, nk_mono_us(clock));
+    }
     /* One turn for each channel that is hot now; those that stay or become so come next time. */
     struct nk_list turn;
     nk_list_init(&turn);
@@ -357,6 +372,8 @@ unsigned env_zmq_wait(struct env_zmq *zmq, int timeout_ms)
         struct channel *channel = (struct channel *)(uintptr_t)(data & ~EVENT_MONITOR);
         if ((data & EVENT_WATCHED) != 0) {
             wakes |= (unsigned)(data >> 8);
+        } else if (data == EVENT_GUARD) {
+            guard_serve(zmq->guard);
         } else if ((data & EVENT_MONITOR) != 0) {
             refresh_connected(zmq, channel);
         } else {
@@ -378,7 +395,7 @@ static enum nk_err open_bound(struct env_zmq *zmq, enum channel_kind kind, const
 {
     bool router = kind == CHANNEL_ROUTER;
     struct channel **channel = router ? &zmq->router : &zmq->publisher;
-    enum nk_err err = channel_open(zmq->context, kind, address, channel, reason);
+    enum nk_err err = channel_open(zmq->context, kind, address, &zmq->keys, channel, reason);
     if (err != NK_OK) {
         return err;
     }
@@ -399,6 +416,14 @@ static enum nk_err bind_for_nodes(struct env_zmq *zmq, const struct env_zmq_opti
                                   struct nk_text *reason)
 {
     enum nk_err err = NK_OK;
+    if (options->secret != NULL) {
+        zmq->guard = guard_open(zmq->context, zmq->router, options->audit);
+        if (zmq->guard == NULL || !watch(zmq, guard_fd(zmq->guard), EVENT_GUARD) ||
+            !watch(zmq, zmq->router->monitor_fd, EVENT_GUARD)) {
+            nk_text_add(reason, "too many open files");
+            return NK_IO;
+        }
+    }
     zmq->node_port = options->node_port;
     for (size_t i = 0; i < options->node_host_count && err == NK_OK; i++) {
         char address[NK_ADDRESS_BYTES_MAX + 1];
@@ -476,6 +501,9 @@ static size_t drain(struct env_zmq *zmq, struct channel *channel, const struct n
                 from = caller_of(zmq,
                                  nk_bytes_of(zmq_msg_data(&routing_id), zmq_msg_size(&routing_id)))
                            ->number;
+                if (zmq->guard != NULL) {
+                    guard_heard(zmq->guard, &frame);
+                }
             }
             count++;
             sink(ctx, from, nk_bytes_of(zmq_msg_data(&frame), zmq_msg_size(&frame)));
@@ -611,8 +639,28 @@ static void mark_hot(struct env_zmq *zmq, struct channel *channel)
 static void refresh_connected(struct env_zmq *zmq, struct channel *channel)
 {
     bool before = channel->connected;
+    size_t failures = channel->failures;
     channel_read_monitor(channel);
+    zmq->links_failed |= channel->failed;
+    if (channel->failures != failures) {
+        mark_hot(zmq, channel); /* a new connect may take the note off the descriptor, as a send */
+    }
     nk_gauge_add(&zmq->links_connected, (int64_t)channel->connected - (int64_t)before);
+}
+
+static void retry_links(struct env_zmq *zmq, uint64_t now_us)
+{
+    zmq->links_failed = false;
+    zmq->retry_us = now_us + RETRY_US;
+    size_t position = 0;
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&zmq->peers, &position)) != NULL) {
+        struct channel *channel = ((struct peer *)entry->value)->channel;
+        if (channel->failed) {
+            channel_retry(channel);
+            mark_hot(zmq, channel);
+        }
+    }
 }
 
 static void bury_closed(struct env_zmq *zmq)

@@ -172,6 +172,9 @@ static void answer_with(struct exchange *exchange, unsigned status, const char *
     if (content_type != NULL) {
         add_field(response, MHD_HTTP_HEADER_CONTENT_TYPE, content_type);
     }
+    if (status == MHD_HTTP_UNAUTHORIZED) { /* a browser then asks for the token */
+        add_field(response, MHD_HTTP_HEADER_WWW_AUTHENTICATE, "Basic realm=\"NoriKV\"");
+    }
     if (atomic_load_explicit(&all->stopping, memory_order_relaxed)) {
         add_field(response, MHD_HTTP_HEADER_CONNECTION, "close");
     }

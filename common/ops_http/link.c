@@ -25,6 +25,7 @@ void link_free(struct link **link)
         return;
     }
     nk_list_remove(&(*link)->place);
+    nk_tls_release(&(*link)->files);
     nk_free((*link)->target);
     nk_free(*link);
     *link = NULL;
@@ -62,18 +63,33 @@ void link_refuse(struct link *link, unsigned status, const char *title, const ch
     NK_ASSERT(body_size < (int)sizeof body);
     NK_ASSERT(size < (int)sizeof answer);
     /* The earlier answers have been sent, so there is room for this one. */
-    (void)send(link->fd, answer, (size_t)size, MSG_DONTWAIT | MSG_NOSIGNAL);
+    if (link->session != NULL) {
+        nk_tls_send(link->session, nk_bytes_of(answer, (size_t)size));
+    } else {
+        (void)send(link->fd, answer, (size_t)size, MSG_DONTWAIT | MSG_NOSIGNAL);
+    }
     (void)shutdown(link->fd, SHUT_WR);
     nk_free(link->target);
     link->target = NULL;
 }
 
-void link_end_first(struct nk_list *line)
+static void end(struct link *link)
 {
-    if (!nk_list_empty(line)) {
-        struct link *first = NK_CONTAINER_OF(line->next, struct link, place);
-        nk_list_remove(&first->place); /* once is enough */
-        (void)shutdown(first->fd, SHUT_RDWR);
+    nk_list_remove(&link->place); /* once is enough */
+    (void)shutdown(link->fd, SHUT_RDWR);
+}
+
+void link_end_one(struct nk_list *line)
+{
+    struct link *chosen = NULL;
+    for (struct nk_list *at = line->next; at != line; at = at->next) {
+        struct link *link = NK_CONTAINER_OF(at, struct link, place);
+        if (chosen == NULL || link->host->link_count > chosen->host->link_count) {
+            chosen = link;
+        }
+    }
+    if (chosen != NULL) {
+        end(chosen);
     }
 }
 
@@ -81,6 +97,6 @@ void link_end_older(struct nk_list *line, uint64_t since_us)
 {
     while (!nk_list_empty(line) &&
            NK_CONTAINER_OF(line->next, struct link, place)->since_us < since_us) {
-        link_end_first(line);
+        end(NK_CONTAINER_OF(line->next, struct link, place));
     }
 }

@@ -19,7 +19,9 @@
 #include "ops_http.h"
 
 #include <errno.h>
+#include <linux/tcp.h>
 #include <microhttpd.h>
+#include <netinet/in.h>
 #include <poll.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -29,7 +31,9 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/base/map.h"
 
+#include "access.h"
 #include "exchange.h"
 #include "head.h"
 #include "link.h"
@@ -47,15 +51,8 @@ struct ops_http {
     struct MHD_Daemon *daemon;
     int listen_fd; /* -1 after stop */
     char address[ADDRESS_BYTES];
-    struct nk_health *health;
-    struct nk_registry *metrics; /* NULL: not offered */
-    bool has_handler;
+    struct ops_http_options options; /* with the defaults, and `handler` is the one below */
     struct nk_http_handler handler;
-    struct nk_clock clock;
-    struct nk_log log;
-    unsigned connection_max;
-    unsigned idle_timeout_s;
-    size_t body_total_bytes_max;
 
     struct exchanges exchanges;
 
@@ -63,6 +60,7 @@ struct ops_http {
     size_t body_total_bytes;
     size_t link_count;
     struct nk_list waiting; /* link.h */
+    struct nk_map hosts;    /* by IP address */
 };
 
 static enum nk_err start_daemon(struct ops_http *http);
@@ -99,25 +97,27 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     http->listen_fd = options->listen_fd;
     int size = snprintf(http->address, sizeof http->address, "%s", options->address);
     NK_ASSERT((size_t)size < sizeof http->address);
-    http->health = options->health;
-    http->metrics = options->metrics;
-    http->has_handler = options->handler != NULL;
-    if (http->has_handler) {
+    http->options = *options;
+    if (options->handler != NULL) {
         http->handler = *options->handler;
+        http->options.handler = &http->handler;
     }
-    http->clock = options->clock;
-    http->log = options->log;
-    http->connection_max =
-        options->connection_max > 0 ? options->connection_max : OPS_HTTP_CONNECTIONS;
-    http->idle_timeout_s =
-        options->idle_timeout_s > 0 ? options->idle_timeout_s : OPS_HTTP_IDLE_TIMEOUT_S;
-    http->body_total_bytes_max = options->body_total_bytes_max > 0 ? options->body_total_bytes_max
-                                                                   : OPS_HTTP_BODY_TOTAL_BYTES;
+    if (options->connection_max == 0) {
+        http->options.connection_max = OPS_HTTP_CONNECTIONS;
+    }
+    if (options->idle_timeout_s == 0) {
+        http->options.idle_timeout_s = OPS_HTTP_IDLE_TIMEOUT_S;
+    }
+    if (options->body_total_bytes_max == 0) {
+        http->options.body_total_bytes_max = OPS_HTTP_BODY_TOTAL_BYTES;
+    }
+    nk_map_init(&http->hosts);
     nk_list_init(&http->waiting);
     enum nk_err err = start_daemon(http);
     if (err != NK_OK) {
         nk_text_add(reason, http->address);
         nk_text_add(reason, ": the HTTP server does not start");
+        nk_map_deinit(&http->hosts);
         nk_free(http);
         return err;
     }
@@ -168,6 +168,7 @@ void ops_http_close(struct ops_http **http_p)
     NK_ASSERT(http->exchanges.owed_count == 0);
     NK_ASSERT(http->exchanges.count == 0);
     NK_ASSERT(http->link_count == 0);
+    nk_map_deinit(&http->hosts);
     nk_free(http);
     *http_p = NULL;
 }
@@ -176,45 +177,98 @@ static enum nk_err start_daemon(struct ops_http *http)
 {
     unsigned flags =
         MHD_USE_EPOLL_INTERNAL_THREAD | MHD_ALLOW_SUSPEND_RESUME | MHD_USE_ITC | MHD_USE_ERROR_LOG;
+    /* The library wants a certificate at its start.  Each connection gets the latest one. */
+    const struct nk_tls_files *files =
+        http->options.tls != NULL ? nk_tls_acquire(http->options.tls) : NULL;
+    struct MHD_OptionItem tls[4] = {{MHD_OPTION_END, 0, NULL}};
+    if (files != NULL) {
+        /* With epoll 0.9.75 spins while a handshake waits for the client. */
+        flags = (flags & ~(unsigned)MHD_USE_EPOLL) | MHD_USE_POLL | MHD_USE_TLS;
+        tls[0] = (struct MHD_OptionItem){MHD_OPTION_HTTPS_MEM_CERT, 0, (char *)files->chain};
+        tls[1] = (struct MHD_OptionItem){MHD_OPTION_HTTPS_MEM_KEY, 0, (char *)files->key};
+        tls[2] = (struct MHD_OptionItem){MHD_OPTION_HTTPS_PRIORITIES, 0, (char *)NK_TLS_PRIORITIES};
+    }
     /* The logger comes first, so that it hears about the options that follow. */
     http->daemon = MHD_start_daemon(
         flags, 0, NULL, NULL, handle, http, MHD_OPTION_EXTERNAL_LOGGER, log_line, http,
         MHD_OPTION_LISTEN_SOCKET, http->listen_fd, MHD_OPTION_CONNECTION_LIMIT,
-        http->connection_max, MHD_OPTION_CONNECTION_TIMEOUT, http->idle_timeout_s,
+        http->options.connection_max, MHD_OPTION_CONNECTION_TIMEOUT, http->options.idle_timeout_s,
         MHD_OPTION_CONNECTION_MEMORY_LIMIT, CONNECTION_MEMORY_BYTES, MHD_OPTION_NOTIFY_CONNECTION,
         link_changed, http, MHD_OPTION_URI_LOG_CALLBACK, note_target, http,
         MHD_OPTION_NOTIFY_COMPLETED, end_exchange, http, MHD_OPTION_UNESCAPE_CALLBACK,
-        leave_as_it_is, http, MHD_OPTION_END);
+        leave_as_it_is, http, MHD_OPTION_ARRAY, tls, MHD_OPTION_END);
+    nk_tls_release(&files);
     return http->daemon != NULL ? NK_OK : NK_IO;
 }
 
 /* ---- Connections, on the HTTP thread ---- */
 
-static void link_changed(void *ctx, struct MHD_Connection *connection, void **link_p,
-                         enum MHD_ConnectionNotificationCode change)
+static struct link *begin_link(struct ops_http *http, struct MHD_Connection *connection)
 {
-    struct ops_http *http = ctx;
-    if (change == MHD_CONNECTION_NOTIFY_STARTED) {
-        const union MHD_ConnectionInfo *info =
-            MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD);
-        end_the_slow(http);
-        if (++http->link_count >= http->connection_max) {
-            link_end_first(&http->waiting);
-        }
-        *link_p = link_new(connection, &http->waiting, info->connect_fd, nk_mono_us(&http->clock));
-        return;
+    int fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
+    end_the_slow(http);
+    if (++http->link_count >= http->options.connection_max) {
+        link_end_one(&http->waiting);
+    }
+    struct link *link = link_new(connection, &http->waiting, fd, nk_mono_us(&http->options.clock));
+    link->peer = nk_endpoint_of(
+        MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS)->client_addr);
+    struct nk_bytes ip = nk_bytes_of(link->peer.ip, sizeof link->peer.ip);
+    link->host = nk_map_get(&http->hosts, ip);
+    if (link->host == NULL) {
+        link->host = nk_alloc_zero(1, sizeof *link->host);
+        (void)nk_map_put(&http->hosts, ip, link->host);
+    }
+    link->host->link_count++;
+    if (http->options.tls != NULL) {
+        link->session =
+            MHD_get_connection_info(connection, MHD_CONNECTION_INFO_GNUTLS_SESSION)->tls_session;
+        link->files = nk_tls_acquire(http->options.tls);
+        nk_tls_serve(link->files, link->session, &link->established);
+    }
+    return link;
+}
+
+/* A load balancer that only looks whether the port is open sends nothing; a FIN counts as 1. */
+static bool has_sent(int fd)
+{
+    struct tcp_info info = {0};
+    socklen_t size = sizeof info;
+    return getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 && info.tcpi_bytes_received > 1;
+}
+
+static void end_link(struct ops_http *http, struct link *link)
+{
+    if (link->session != NULL && !link->established && has_sent(link->fd)) {
+        nk_audit(http->options.audit,
+                 &(struct nk_audit_event){.check = NK_AUDIT_TLS,
+                                          .address = link->peer,
+                                          .action = "HTTP connection",
+                                          .reason = "the TLS handshake did not succeed"});
     }
     NK_ASSERT(http->link_count > 0);
     http->link_count--;
-    struct link *link = *link_p;
+    if (--link->host->link_count == 0) {
+        nk_free(nk_map_remove(&http->hosts, nk_bytes_of(link->peer.ip, sizeof link->peer.ip)));
+    }
     link_free(&link);
-    *link_p = NULL;
+}
+
+static void link_changed(void *ctx, struct MHD_Connection *connection, void **link_p,
+                         enum MHD_ConnectionNotificationCode change)
+{
+    if (change == MHD_CONNECTION_NOTIFY_STARTED) {
+        *link_p = begin_link(ctx, connection);
+    } else {
+        end_link(ctx, *link_p);
+        *link_p = NULL;
+    }
 }
 
 static void end_the_slow(struct ops_http *http)
 {
-    uint64_t now_us = nk_mono_us(&http->clock);
-    uint64_t turn_us = http->idle_timeout_s * NK_US_PER_SEC;
+    uint64_t now_us = nk_mono_us(&http->options.clock);
+    uint64_t turn_us = http->options.idle_timeout_s * NK_US_PER_SEC;
     link_end_older(&http->waiting, now_us > turn_us ? now_us - turn_us : 0);
 }
 
@@ -233,7 +287,8 @@ static void *note_target(void *ctx, const char *target, struct MHD_Connection *c
     struct ops_http *http = ctx;
     struct link *link = link_of(connection);
     link_set_target(link, target);
-    link_waits_for_client(link, &http->waiting, nk_mono_us(&http->clock)); /* for the rest of it */
+    link_waits_for_client(link, &http->waiting,
+                          nk_mono_us(&http->options.clock)); /* for the rest of it */
     char *query = strchr((char *)(uintptr_t)target, '?');
     if (query != NULL) {
         query[1] = '\0';
@@ -254,6 +309,7 @@ static struct exchange *begin_exchange(struct ops_http *http, struct MHD_Connect
     link->target = NULL;
     exchange->link = link;
     exchange->plain.method = method;
+    exchange->plain.peer = link->peer;
     atomic_fetch_add_explicit(&http->exchanges.count, 1, memory_order_relaxed);
     if (refusal != NULL) {
         exchange_refuse(exchange, refusal);
@@ -277,7 +333,8 @@ static void end_exchange(void *ctx, struct MHD_Connection *connection, void **ex
     }
     NK_ASSERT(http->body_total_bytes >= exchange->body.size);
     http->body_total_bytes -= exchange->body.size;
-    link_waits_for_client(exchange->link, &http->waiting, nk_mono_us(&http->clock));
+    exchange->link->host->body_bytes -= exchange->body.size;
+    link_waits_for_client(exchange->link, &http->waiting, nk_mono_us(&http->options.clock));
     exchange_free(&exchange);
     *exchange_p = NULL;
     size_t before = atomic_fetch_sub_explicit(&http->exchanges.count, 1, memory_order_release);
@@ -333,10 +390,13 @@ static struct head head_of(struct MHD_Connection *connection, const struct link 
 static void look_at_head(struct ops_http *http, struct exchange *exchange)
 {
     struct nk_http_exchange *plain = &exchange->plain;
-    if (!read_announced_bytes(exchange) || routes_serve(exchange, http->health, http->metrics)) {
+    if (!read_announced_bytes(exchange) ||
+        (!routes_is_probe(exchange) && !access_admits(&http->options, exchange)) ||
+        routes_serve(exchange, http->options.health, http->options.metrics)) {
         return;
     }
-    if (!http->has_handler || !http->handler.begin(http->handler.ctx, plain, &exchange->body_max)) {
+    if (http->options.handler == NULL ||
+        !http->handler.begin(http->handler.ctx, plain, &exchange->body_max)) {
         exchange_answer_error(exchange, MHD_HTTP_NOT_FOUND, "UNIMPLEMENTED", "no such route");
     } else if (!exchange_has_answer(exchange) && exchange->announced_bytes != UINT64_MAX) {
         (void)body_fits(http, exchange, exchange->announced_bytes);
@@ -380,6 +440,7 @@ static bool take_body(struct ops_http *http, struct exchange *exchange, struct n
     if (!exchange_has_answer(exchange) && body_fits(http, exchange, piece.size)) {
         nk_buf_append(&exchange->body, piece);
         http->body_total_bytes += piece.size;
+        exchange->link->host->body_bytes += piece.size;
         return true;
     }
     exchange->thrown_away_bytes += piece.size;
@@ -399,7 +460,10 @@ static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t
         exchange_answer_error(exchange, MHD_HTTP_CONTENT_TOO_LARGE, "INVALID_ARGUMENT", message);
         return false;
     }
-    if (more > http->body_total_bytes_max - http->body_total_bytes) {
+    const struct link *link = exchange->link;
+    size_t budget = http->options.body_total_bytes_max;
+    if (more > budget - http->body_total_bytes ||
+        (link->host->body_bytes + more > budget / 2 && !nk_endpoint_is_localhost(&link->peer))) {
         exchange_answer_error(exchange, MHD_HTTP_TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED",
                               "OVERLOADED: too many bytes of requests are under way");
         return false;
@@ -430,7 +494,7 @@ static enum MHD_Result serve(struct ops_http *http, struct exchange *exchange)
 
 static enum MHD_Result send_answer(struct ops_http *http, struct exchange *exchange)
 {
-    link_waits_for_client(exchange->link, &http->waiting, nk_mono_us(&http->clock));
+    link_waits_for_client(exchange->link, &http->waiting, nk_mono_us(&http->options.clock));
     return MHD_queue_response(exchange->connection, exchange->status, exchange->response);
 }
 
@@ -476,7 +540,7 @@ static void log_line(void *ctx, const char *format, va_list arguments)
     int size = vsnprintf(text, sizeof text, format, arguments);
     if (size > 0) {
         text[strcspn(text, "\n")] = '\0';
-        nk_log_debug(&http->log, "ops_http", "remark of the HTTP library",
+        nk_log_debug(&http->options.log, "ops_http", "remark of the HTTP library",
                      NK_LOG_TEXT("text", text));
     }
 }

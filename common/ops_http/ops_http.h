@@ -12,7 +12,8 @@
  *
  * Slow clients: silence ends a connection after a time.  So does a request that takes long to come,
  * or an answer that takes long to be read, as soon as others want to be served.  When all
- * connections are taken, each new one ends the one that has waited longest for its client. */
+ * connections are taken, each new one ends the one that has waited longest for its client, of the
+ * host that has most.  One host gets half of the budget of bodies, unless it is localhost. */
 
 #include "common/base/err.h"
 #include "common/base/text.h"
@@ -21,7 +22,9 @@
 #include "common/env/http.h"
 #include "common/env/log.h"
 #include "common/observe/observe.h"
+#include "common/service/audit.h"
 #include "common/service/health.h"
+#include "common/tls/tls.h"
 
 struct ops_http;
 
@@ -37,6 +40,11 @@ struct ops_http_options {
     unsigned idle_timeout_s;               /* 0: OPS_HTTP_IDLE_TIMEOUT_S; for each of: silence,
                                             * a whole request, an answer that is read */
     size_t body_total_bytes_max;           /* 0: OPS_HTTP_BODY_TOTAL_BYTES */
+
+    /* Borrowed until close; NULL: none.  access.h says who gets in. */
+    struct nk_tls *tls;
+    const char *metrics_token;
+    struct nk_audit *audit;
 };
 
 #define OPS_HTTP_CONNECTIONS      1024u

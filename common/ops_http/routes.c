@@ -63,14 +63,25 @@ static const struct route {
     {"/readyz", render_ready},       {"/metrics", render_metrics},
 };
 
-bool routes_serve(struct exchange *exchange, struct nk_health *health, struct nk_registry *metrics)
+static const struct route *route_of(const struct exchange *exchange)
 {
-    const struct route *route = NULL;
-    for (size_t i = 0; i < NK_COUNT_OF(routes) && route == NULL; i++) {
+    for (size_t i = 0; i < NK_COUNT_OF(routes); i++) {
         if (strcmp(routes[i].path, exchange->plain.path) == 0) {
-            route = &routes[i];
+            return &routes[i];
         }
     }
+    return NULL;
+}
+
+bool routes_is_probe(const struct exchange *exchange)
+{
+    const struct route *route = route_of(exchange);
+    return route != NULL && route->render != render_metrics;
+}
+
+bool routes_serve(struct exchange *exchange, struct nk_health *health, struct nk_registry *metrics)
+{
+    const struct route *route = route_of(exchange);
     if (route == NULL || (route->render == render_metrics && metrics == NULL)) {
         return false;
     }

@@ -7,3 +7,5 @@
 
 /* Answers the exchange if its path is one of ours; false: it is not. */
 bool routes_serve(struct exchange *exchange, struct nk_health *health, struct nk_registry *metrics);
+
+bool routes_is_probe(const struct exchange *exchange); /* of health */

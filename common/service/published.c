@@ -3,23 +3,13 @@
 #include <stdalign.h>
 
 #include "common/base/alloc.h"
+#include "common/base/spin.h"
 
 struct nk_published_block {
     _Atomic size_t users; /* readers, and the published value while this block is current */
     size_t size;
     alignas(16) uint8_t data[];
 };
-
-static void lock(struct nk_published *published)
-{
-    while (atomic_flag_test_and_set_explicit(&published->flag, memory_order_acquire)) {
-    }
-}
-
-static void unlock(struct nk_published *published)
-{
-    atomic_flag_clear_explicit(&published->flag, memory_order_release);
-}
 
 void nk_published_init(struct nk_published *published)
 {
@@ -41,22 +31,22 @@ void nk_published_set(struct nk_published *published, struct nk_bytes bytes)
     if (bytes.size > 0) {
         memcpy(block->data, bytes.data, bytes.size);
     }
-    lock(published);
+    nk_spin_lock(&published->flag);
     struct nk_published_block *former = published->block;
     published->block = block;
-    unlock(published);
+    nk_spin_unlock(&published->flag);
     nk_published_release(former);
 }
 
 struct nk_bytes nk_published_ref(struct nk_published *published,
                                  struct nk_published_block **out_block)
 {
-    lock(published);
+    nk_spin_lock(&published->flag);
     struct nk_published_block *block = published->block;
     if (block != NULL) {
         atomic_fetch_add_explicit(&block->users, 1, memory_order_relaxed);
     }
-    unlock(published);
+    nk_spin_unlock(&published->flag);
     *out_block = block;
     return block != NULL ? nk_bytes_of(block->data, block->size) : nk_bytes_of(NULL, 0);
 }

@@ -9,7 +9,10 @@
 #include "common/config/config.h"
 #include "common/env/env.h"
 #include "common/observe/observe.h"
+#include "common/service/audit.h"
 #include "common/service/health.h"
+
+struct nk_secret;
 
 /* What a role is given; borrowed from init to deinit. */
 struct nk_service_context {
@@ -20,6 +23,13 @@ struct nk_service_context {
     uint64_t incarnation;     /* incarnation of this process: another one at each start, never 0 */
     const char *rpc_address;  /* host:port to tell others; "" where the process serves no gRPC */
     const char *http_address; /* host:port to tell others; "" in the simulator */
+    struct nk_audit *audit;   /* NULL in the simulator */
+    bool exposed;             /* other machines can reach its ports for clients */
+
+    /* What the files of the settings have; NULL: not set. */
+    const struct nk_secret *secret;
+    const char *admin_token; /* gateways only */
+    const char *metrics_token;
 };
 
 struct nk_role_ops {

@@ -2,13 +2,15 @@
 _norikvctl() {
     local word=${COMP_WORDS[COMP_CWORD]} command=${COMP_WORDS[1]} words=
     if [ "$COMP_CWORD" -eq 1 ]; then
-        words="put get delete status nodes shards transfer move remove snapshot backup restore operations inspect help --help --version"
+        words="put get delete status nodes shards transfer move remove snapshot backup restore operations user inspect help --help --version"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = inspect ]; then
         words="sst manifest shard log"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = backup ]; then
         words="create list show verify delete schedule"
+    elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = user ]; then
+        words="add set list rotate remove"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = help ]; then
-        words="put get delete status nodes shards transfer move remove snapshot backup restore operations inspect"
+        words="put get delete status nodes shards transfer move remove snapshot backup restore operations user inspect"
     elif [ "${COMP_WORDS[COMP_CWORD - 1]}" = --consistency ]; then
         words="lease linearizable bounded_staleness stale_ok"
     elif [ "${COMP_WORDS[COMP_CWORD - 1]}" = --by ]; then
@@ -25,13 +27,14 @@ _norikvctl() {
         backup) words="--no-wait --shards --verify --keep-last --keep-daily --keep-weekly" ;;
         restore) words="--prefix --start --end --to-prefix --skip-damaged --no-wait" ;;
         operations) words="--cancel" ;;
+        user) words="--read --write --admin --certificate" ;;
         inspect) words="--entries --values --full-keys --check" ;;
         esac
         if [ "$command" != inspect ]; then
-            words="$words --addr --timeout --json"
+            words="$words --addr --timeout --json --tls --ca-file --cert-file --key-file --token-file --secret-file"
         fi
         words="$words --help"
-    elif [ "$command" = inspect ]; then
+    elif [ "$command" = inspect ] || [[ ${COMP_WORDS[COMP_CWORD - 1]} == --*-file ]]; then
         mapfile -t COMPREPLY < <(compgen -f -- "$word")
         return
     fi

@@ -1,16 +1,26 @@
 # One node, for one machine:  docker compose -f deploy/compose/one-node.yaml up --detach --wait
-# Ports are published on 127.0.0.1 only: a published port goes past the host's firewall, and every
-# client that reaches it may read and write all keys.
+# Ports are published on 127.0.0.1 only: a published port goes past the host's firewall.
 name: norikv
 
 services:
+  secrets: # makes them at the first start, and ends
+    image: norikv-secrets
+    build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: secrets}
+    command: [make-secrets, /etc/norikv/secrets, norikv, localhost, 127.0.0.1]
+    volumes: ["secrets:/etc/norikv/secrets"]
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+
   norikv:
     image: norikv-server
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: server}
     environment:
       NORIKV_NODE_ID: node0
     ports: ["127.0.0.1:7447:7447", "127.0.0.1:8080:8080"]
-    volumes: ["data:/var/lib/norikv"]
+    volumes: ["data:/var/lib/norikv", "secrets:/etc/norikv/secrets:ro"]
+    env_file: ["${CLIENTS:-closed}.env"]
+    depends_on: {secrets: {condition: service_completed_successfully}}
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
@@ -19,3 +29,4 @@ services:
 
 volumes:
   data:
+  secrets:

@@ -10,6 +10,9 @@ x-settings: &settings
   NORIKV_SEED_NODES: gossip0:7447,gossip1:7447,gossip2:7447
 
 x-process: &process
+  env_file: ["${CLIENTS:-closed}.env"]
+  depends_on: {secrets: {condition: service_completed_successfully}}
+  volumes: ["secrets:/etc/norikv/secrets:ro"]
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -37,6 +40,15 @@ x-admin: &admin
   build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: admin}
 
 services:
+  secrets: # makes them at the first start, and ends
+    image: norikv-secrets
+    build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: secrets}
+    command: [make-secrets, /etc/norikv/secrets, norikv, gateway0, gateway1, gateway2, localhost, 127.0.0.1]
+    volumes: ["secrets:/etc/norikv/secrets"]
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+
   gateway0:
     <<: *gateway
     environment:
@@ -70,7 +82,7 @@ services:
       <<: *settings
       NORIKV_NODE_ID: node0
       NORIKV_ADVERTISE_HOST: shardhost0
-    volumes: ["data0:/var/lib/norikv"]
+    volumes: ["data0:/var/lib/norikv", "secrets:/etc/norikv/secrets:ro"]
 
   shardhost1:
     <<: *shardhost
@@ -78,7 +90,7 @@ services:
       <<: *settings
       NORIKV_NODE_ID: node1
       NORIKV_ADVERTISE_HOST: shardhost1
-    volumes: ["data1:/var/lib/norikv"]
+    volumes: ["data1:/var/lib/norikv", "secrets:/etc/norikv/secrets:ro"]
 
   shardhost2:
     <<: *shardhost
@@ -86,7 +98,7 @@ services:
       <<: *settings
       NORIKV_NODE_ID: node2
       NORIKV_ADVERTISE_HOST: shardhost2
-    volumes: ["data2:/var/lib/norikv"]
+    volumes: ["data2:/var/lib/norikv", "secrets:/etc/norikv/secrets:ro"]
 
   gossip0:
     <<: *gossip
@@ -134,3 +146,4 @@ volumes:
   data0:
   data1:
   data2:
+  secrets:

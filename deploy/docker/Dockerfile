@@ -7,7 +7,8 @@
 #   --build-arg SOURCE=URL_OF_THE_REPOSITORY --build-arg REVISION="$(git rev-parse HEAD)"
 #
 # All have the same layers and differ in the program that they start.  There is no shell in them,
-# only the programs and the libraries that they are linked with.
+# only the programs and the libraries that they are linked with.  The image `secrets` is apart: it
+# has deploy/make-secrets, for the compose files.
 
 FROM debian:12-slim AS build
 COPY deploy/install-deps /src/deploy/install-deps
@@ -18,10 +19,15 @@ RUN cmake --preset release && cmake --build --preset release --target node && \
     DESTDIR=/programs cmake --install build/release --prefix /usr --strip
 
 FROM build AS files
-RUN deploy/docker/collect /programs /files
+RUN deploy/docker/collect /programs /files /tools
+
+FROM scratch AS secrets
+COPY --from=files /tools /
+ENV PATH=/usr/bin
+USER 10001:10001
 
 FROM scratch AS node
-ARG VERSION=0.4.0
+ARG VERSION=0.5.0
 ARG REVISION=unknown
 ARG SOURCE=unknown
 LABEL org.opencontainers.image.title="NoriKV" \

@@ -135,3 +135,27 @@ groups:
         annotations:
           summary: "a {{ $labels.operation }} has failed"
           action: "`norikvctl operations` says why."
+
+      - alert: NorikvOpenDoor
+        expr: count by (door) (norikv_open_door == 1)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "other machines can reach ports that are open: {{ $labels.door }}"
+          action: See deploy/security.md.
+
+      - alert: NorikvCertificateExpires
+        expr: min by (file) (tls_certificate_days_left) < 14
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a certificate in tls.{{ $labels.file }} expires in {{ $value }} days"
+          action: Replace the file; no restart is needed.
+
+      - alert: NorikvCertificateUnusable
+        expr: max by (node_id) (tls_files_unusable) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} cannot use its TLS files, and would not start again"
+          action: Its log says why.

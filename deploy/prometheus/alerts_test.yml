@@ -230,3 +230,45 @@ tests:
             exp_annotations:
               summary: "a verify has failed"
               action: "`norikvctl operations` says why."
+
+  - interval: 1m
+    name: NorikvOpenDoor
+    input_series:
+      - {series: 'norikv_open_door{door="bus"}', values: '0x20'}
+      - {series: 'norikv_open_door{door="anonymous"}', values: '1x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvOpenDoor
+        exp_alerts:
+          - exp_labels: {severity: warning, door: anonymous}
+            exp_annotations:
+              summary: "other machines can reach ports that are open: anonymous"
+              action: See deploy/security.md.
+
+  - interval: 1m
+    name: NorikvCertificateExpires
+    input_series:
+      - {series: 'tls_certificate_days_left{file="cert_file"}', values: '13x20'}
+      - {series: 'tls_certificate_days_left{file="client_ca_file"}', values: '14x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, file: cert_file}
+            exp_annotations:
+              summary: "a certificate in tls.cert_file expires in 13 days"
+              action: Replace the file; no restart is needed.
+
+  - interval: 1m
+    name: NorikvCertificateUnusable
+    input_series:
+      - {series: 'tls_files_unusable{node_id="n0"}', values: '0x20'}
+      - {series: 'tls_files_unusable{node_id="n1"}', values: '1x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvCertificateUnusable
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: n1}
+            exp_annotations:
+              summary: "n1 cannot use its TLS files, and would not start again"
+              action: Its log says why.

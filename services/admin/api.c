@@ -12,6 +12,7 @@
 #include "common/base/hash.h"
 #include "services/admin/operations.h"
 #include "services/admin/schedules.h"
+#include "services/admin/users.h"
 
 #define REQUESTS_MAX ((size_t)256)
 #define SILENCE_US   (10 * NK_US_PER_SEC) /* of its gateway: then a request is dropped */
@@ -285,6 +286,40 @@ static enum nk_err list_schedules(struct request *request)
     return respond(request, &list.base);
 }
 
+/* ---- Users ---- */
+
+static enum nk_err change_user(struct request *request, users_method *method)
+{
+    return method(request->admin, (const Norikv__V1__User *)request->message, &request->response,
+                  &request->text);
+}
+
+static enum nk_err add_user(struct request *request)
+{
+    return change_user(request, users_add);
+}
+
+static enum nk_err set_user(struct request *request)
+{
+    return change_user(request, users_set);
+}
+
+static enum nk_err rotate_user(struct request *request)
+{
+    return change_user(request, users_rotate);
+}
+
+static enum nk_err remove_user(struct request *request)
+{
+    return change_user(request, users_remove);
+}
+
+static enum nk_err list_users(struct request *request)
+{
+    users_list(request->admin, &request->response);
+    return NK_OK;
+}
+
 /* ---- The target: on a worker ---- */
 
 /* Ids begin with the second in which the backup was asked for. */
@@ -381,6 +416,11 @@ static const struct method methods[] = {
     {"PutSchedule", &norikv__v1__schedule__descriptor, put_schedule, false},
     {"DeleteSchedule", &norikv__v1__schedule_request__descriptor, delete_schedule, false},
     {"ListSchedules", &norikv__v1__list_schedules_request__descriptor, list_schedules, false},
+    {"AddUser", &norikv__v1__user__descriptor, add_user, false},
+    {"SetUser", &norikv__v1__user__descriptor, set_user, false},
+    {"RotateUser", &norikv__v1__user__descriptor, rotate_user, false},
+    {"RemoveUser", &norikv__v1__user__descriptor, remove_user, false},
+    {"ListUsers", &norikv__v1__list_users_request__descriptor, list_users, false},
 };
 
 /* ---- The life of a request ---- */

@@ -642,6 +642,8 @@ static void encode_manifest(struct task *task)
     manifest.summary = &summary;
     manifest.schedules = admin->journal.record->schedules;
     manifest.n_schedules = admin->journal.record->n_schedules;
+    manifest.users = admin->journal.record->users;
+    manifest.n_users = admin->journal.record->n_users;
     manifest.shards = nk_alloc(backup->source_count * sizeof *manifest.shards);
     for (size_t i = 0; i < backup->source_count; i++) {
         archived_shard *entry = backup->sources[i].entry;

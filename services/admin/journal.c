@@ -2,12 +2,13 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/service/users.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
 #define PATIENCE_US (10 * NK_US_PER_SEC)
 #define RETRY_US    (200 * NK_US_PER_MS)
 
-static const char key[] = "admin";
+static const char key[] = NK_JOURNAL_KEY;
 
 void journal_init(struct journal *journal, struct nk_calls *calls, const struct nk_clock *clock,
                   uint32_t system_shard, uint64_t writer)

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Operations and schedules: one record of the system shard, of which this is a copy.  It is written
- * by compare-and-set, so of two admin processes that both take themselves for the active one only
- * one can change it.  The other one notices, and its copy is replaced.  Loop thread. */
+/* Operations, schedules and users: one record of the system shard, of which this is a copy.  It is
+ * written by compare-and-set, so of two admin processes that both take themselves for the active
+ * one only one can change it.  The other one notices, and its copy is replaced.  Loop thread. */
 
 #include "common/service/calls.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"

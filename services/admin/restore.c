@@ -4,8 +4,9 @@
  *   2  close    each shard enters a new term, and serves no clients
  *      look     again: a client may have been faster
  *      verify   all objects of the backup are whole
- *   3  import   the records that are missing
- *   4  open
+ *   3  import   the records that are missing; then schedules and users
+ *   4  wait     until the gateways have the users
+ *      open
  *
  * A restore of a range only verifies and imports. */
 
@@ -17,8 +18,10 @@
 #include "common/base/alloc.h"
 #include "common/base/hash.h"
 #include "common/base/injected_bug.h"
+#include "common/service/users.h"
 #include "services/admin/check.h"
 #include "services/admin/schedules.h"
+#include "services/admin/users.h"
 #include "services/shardhost/kv/kv.h"
 
 #define STAGE_LOOK          1
@@ -449,9 +452,16 @@ static void save_progress(struct work *work)
 /* ---- The end ---- */
 
 /* They are saved together with the next stage. */
-static void restore_schedules(struct work *work)
+static void restore_journal(struct work *work)
 {
     const struct restore *restore = work->state;
+    for (size_t i = 0; i < restore->manifest->n_users && range_of(work) == NULL; i++) {
+        users_restore(work->admin, restore->manifest->users[i]);
+        if (work->admin->context->secret == NULL) {
+            message_set_text(&work->operation->warning,
+                             "the backup has users, who count only with cluster.secret_file");
+        }
+    }
     for (size_t i = 0; i < restore->manifest->n_schedules && range_of(work) == NULL; i++) {
         Norikv__V1__Schedule schedule = *restore->manifest->schedules[i];
         char memory[1];
@@ -462,6 +472,16 @@ static void restore_schedules(struct work *work)
             (void)!schedules_put(work->admin, &schedule, &ignored); /* this cluster's come first */
         }
     }
+}
+
+static size_t count_waits(struct work *work)
+{
+    return range_of(work) == NULL && work->admin->journal.record->n_users > 0;
+}
+
+static void wait_for_gateways(struct task *task)
+{
+    task_pause(task, NK_USERS_KNOWN_US, task_end);
 }
 
 static void report(struct work *work)
@@ -523,7 +543,8 @@ static const struct step steps[] = {
     {"looking for keys", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, look, NULL},
     {"verifying files", STAGE_CLOSE, check_count, CHECK_PARALLEL, check_begin, judge_damage},
     {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard,
-     restore_schedules},
+     restore_journal},
+    {"waiting for gateways", STAGE_OPEN, count_waits, 1, wait_for_gateways, NULL},
     {"opening shards", STAGE_OPEN, count_shards, SHARDS_PARALLEL, open_shard, report},
     {0},
 };

@@ -150,6 +150,12 @@ void task_job(struct task *task, task_function *run, task_function *next)
     task->next = next;
 }
 
+void task_pause(struct task *task, uint64_t pause_us, task_function *next)
+{
+    task->wake_us = admin_now_us(task->work->admin) + pause_us;
+    task->next = next;
+}
+
 void task_pace(struct task *task, uint64_t bytes, task_function *next)
 {
     struct work *work = task->work;

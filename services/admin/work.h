@@ -140,6 +140,8 @@ void *task_response(struct task *task, const ProtobufCMessageDescriptor *type);
  * during the step, and change what only this task uses. */
 void task_job(struct task *task, task_function *run, task_function *next);
 
+void task_pause(struct task *task, uint64_t pause_us, task_function *next);
+
 /* Waits until backup.rate_limit_bytes_per_s allows that many more. */
 void task_pace(struct task *task, uint64_t bytes, task_function *next);
 

@@ -55,6 +55,14 @@ void gateway_admin_accept(struct gateway_admin_calls *admin, struct gateway_requ
         answer(admin, request, NK_TOO_LARGE, "a request of this method has at most 16384 bytes");
         return;
     }
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    enum nk_err err = gateway_access_admit_admin(admin->access, request, &text);
+    if (err != NK_OK) {
+        answer(admin, request, err, memory);
+        return;
+    }
     if (admin->count >= CALLS_MAX) {
         answer(admin, request, NK_BUSY, "OVERLOADED: too many calls wait for the admin process");
         return;

@@ -5,9 +5,10 @@
 
 #include "common/base/prng.h"
 #include "common/service/calls.h"
-#include "services/gateway/gateway.h"
+#include "services/gateway/access.h"
 
 struct gateway_admin_calls {
+    struct gateway_access *access;
     struct nk_calls *calls; /* the owner gives them frames and ticks, and closes them */
     uint64_t timeout_us;    /* of requests that name no deadline */
     struct nk_prng prng;

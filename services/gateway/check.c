@@ -86,7 +86,7 @@ enum nk_err gateway_check(enum gateway_op op, struct nk_bytes message,
         return NK_INVALID;
     }
     out_checked->key = request.key;
-    out_checked->has_idempotency_key = request.idempotency_key.size > 0;
+    out_checked->idempotency_key = request.idempotency_key;
     return NK_OK;
 }
 

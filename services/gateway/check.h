@@ -14,9 +14,9 @@ struct gateway_limits {
 };
 
 struct gateway_checked {
-    struct nk_bytes key; /* borrowed from the message */
-    bool has_idempotency_key;
-    bool any_replica; /* a get that a follower may answer */
+    struct nk_bytes key;             /* borrowed from the message */
+    struct nk_bytes idempotency_key; /* likewise; empty: none */
+    bool any_replica;                /* a get that a follower may answer */
 };
 
 /* NK_INVALID: no such message, or a field makes no sense; NK_TOO_LARGE: a field is above its limit.

@@ -248,7 +248,13 @@ static enum nk_err admit(struct gateway_dispatcher *dispatcher, struct gateway_r
 {
     struct gateway_checked checked = {0};
     uint32_t shard = 0; /* of a probe */
-    enum nk_err err = NK_OK;
+    struct gateway_access *access = dispatcher->options.access;
+    enum nk_err err = access != NULL && request->op >= GATEWAY_OP_TRANSFER
+                          ? gateway_access_admit_admin(access, request, text)
+                          : NK_OK;
+    if (err != NK_OK) {
+        return err;
+    }
     if (request->op == GATEWAY_OP_TRANSFER) {
         nk_arena_reset(&dispatcher->arena);
         err = gateway_check_transfer(request->message, dispatcher->options.total_shards,
@@ -260,6 +266,9 @@ static enum nk_err admit(struct gateway_dispatcher *dispatcher, struct gateway_r
         err = gateway_check(request->op, request->message, &dispatcher->options.limits, &checked,
                             text);
         shard = err == NK_OK ? nk_shard_of_key(checked.key, dispatcher->options.total_shards) : 0;
+    }
+    if (err == NK_OK && access != NULL && request->op <= GATEWAY_OP_DELETE) {
+        err = gateway_access_admit(access, request, checked.key, checked.idempotency_key, text);
     }
     if (err != NK_OK) {
         return err;
@@ -280,7 +289,7 @@ static enum nk_err admit(struct gateway_dispatcher *dispatcher, struct gateway_r
     }
     entry->accepted_us = dispatcher->now_us;
     entry->shard = shard;
-    entry->has_idempotency_key = checked.has_idempotency_key;
+    entry->has_idempotency_key = checked.idempotency_key.size > 0;
     entry->any_replica = checked.any_replica;
     if (deadline_us <= dispatcher->now_us) {
         expire(dispatcher, entry);

@@ -14,6 +14,7 @@
 #include "common/base/arena.h"
 #include "common/base/prng.h"
 #include "common/observe/observe.h"
+#include "services/gateway/access.h"
 #include "services/gateway/check.h"
 #include "services/gateway/links.h"
 #include "services/gateway/retry.h"
@@ -27,6 +28,8 @@ struct gateway_dispatcher_options {
     uint64_t request_timeout_us; /* of requests that name no deadline */
     size_t inflight_max;         /* requests */
     size_t inflight_bytes_max;   /* their payloads */
+
+    struct gateway_access *access; /* borrowed until deinit; NULL: all requests are let in */
 
     /* The request has its answer and has left the dispatcher; called exactly once for each.  Must
      * not call back into the dispatcher. */

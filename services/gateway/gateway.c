@@ -52,6 +52,8 @@ struct gateway {
     uint64_t reported;   /* generation of the router that the report has */
     struct gateway_dispatcher dispatcher;
     struct gateway_admin_calls admin;
+    struct gateway_access access;   /* its judgement: any thread */
+    uint64_t judged;                /* generation of `access` by which the watches were judged */
     struct gateway_watches watches; /* its published texts: any thread */
     struct gateway_metrics metrics; /* the registry is not rendered after deinit */
     struct nk_published processes;  /* struct process_address of this node: any thread */
@@ -80,6 +82,8 @@ static void give_back_request(struct gateway *gateway, struct gateway_request *r
 static void end_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
 static void give_back_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
 static void end_all_watches(struct gateway *gateway);
+static enum nk_err judge_watch(struct gateway *gateway, struct gateway_watch *watch);
+static void judge_all_watches(struct gateway *gateway);
 static bool port_answers(struct gateway *gateway, uint64_t now);
 static void probe(struct gateway *gateway);
 static void probe_done(struct gateway_request *request);
@@ -102,6 +106,12 @@ void gateway_beat(struct gateway *gateway)
 const char *gateway_http_address(const struct gateway *gateway)
 {
     return gateway->context.http_address;
+}
+
+enum nk_err gateway_judge(struct gateway *gateway, const struct gateway_caller *caller,
+                          enum gateway_need need, struct nk_bytes key, struct nk_text *text)
+{
+    return gateway_access_judge(&gateway->access, caller, need, key, text);
 }
 
 void gateway_submit(struct gateway *gateway, struct gateway_request *request)
@@ -200,6 +210,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .request_timeout_us = config->limits.request_timeout_ms * NK_US_PER_MS,
         .inflight_max = nk_min_size(config->limits.inflight_max, NK_GATEWAY_INFLIGHT_MAX),
         .inflight_bytes_max = NK_GATEWAY_INFLIGHT_BYTES_MAX,
+        .access = &gateway->access,
         .ended = request_ended,
         .positions = positions_received,
         .ctx = gateway,
@@ -218,10 +229,13 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     gateway_report_init(&gateway->report, context->health, config->node_id,
                         config->cluster.total_shards);
     open_member(gateway);
-    gateway->admin = (struct gateway_admin_calls){
-        .timeout_us = ADMIN_TIMEOUT_US, .ended = request_ended, .ctx = gateway};
+    gateway->admin = (struct gateway_admin_calls){.access = &gateway->access,
+                                                  .timeout_us = ADMIN_TIMEOUT_US,
+                                                  .ended = request_ended,
+                                                  .ctx = gateway};
     nk_prng_init(&gateway->admin.prng, ~context->env->random_seed);
     nk_calls_open(context->env, gateway->member, &gateway->admin.calls);
+    gateway_access_init(&gateway->access, &gateway->context, gateway->admin.calls);
     *out_role = gateway;
     return NK_OK;
 }
@@ -257,6 +271,13 @@ static uint64_t gateway_tick(void *role)
     bool stopping = atomic_load(&gateway->stopping);
     if (stopping) {
         nk_calls_abandon(gateway->admin.calls); /* their operations go on */
+    } else {
+        next_us = nk_min_u64(next_us, gateway_access_tick(&gateway->access, now));
+    }
+    if (gateway->judged != gateway->access.generation) {
+        gateway->judged = gateway->access.generation;
+        gateway_report_users(&gateway->report, gateway->access.current);
+        judge_all_watches(gateway);
     }
     next_us = nk_min_u64(next_us, nk_calls_tick(gateway->admin.calls));
     if (stopping && now >= gateway->drain_end_us) {
@@ -335,6 +356,7 @@ static void gateway_deinit(void **role)
     gateway_end(gateway);
     gateway_dispatcher_deinit(&gateway->dispatcher);
     nk_calls_close(&gateway->admin.calls);
+    gateway_access_deinit(&gateway->access);
     gateway_watches_deinit(&gateway->watches);
     nk_published_deinit(&gateway->processes);
     nk_member_close(&gateway->member);
@@ -468,9 +490,9 @@ static void take_watches(struct gateway *gateway)
     while (node != NULL) {
         struct gateway_watch *watch = NK_CONTAINER_OF(node, struct gateway_watch, node);
         node = node->next;
-        enum nk_err err = atomic_load(&gateway->stopping)
-                              ? NK_UNAVAILABLE
-                              : gateway_watches_add(&gateway->watches, watch);
+        enum nk_err err =
+            atomic_load(&gateway->stopping) ? NK_UNAVAILABLE : judge_watch(gateway, watch);
+        err = err == NK_OK ? gateway_watches_add(&gateway->watches, watch) : err;
         if (err != NK_OK) {
             end_watch(gateway, watch, err);
         }
@@ -511,6 +533,7 @@ static void give_back_request(struct gateway *gateway, struct gateway_request *r
     if (request->op <= GATEWAY_OP_DELETE) {
         gateway_metrics_count(&gateway->metrics, request, now_us(gateway) - request->submitted_us);
     }
+    nk_buf_deinit(&request->rewritten);
     gateway->given_back++;
     request->done(request);
 }
@@ -536,8 +559,28 @@ static void give_back_watch(struct gateway *gateway, struct gateway_watch *watch
 static void end_all_watches(struct gateway *gateway)
 {
     struct gateway_watch *watch = NULL;
-    while ((watch = gateway_watches_first(&gateway->watches)) != NULL) {
+    while ((watch = gateway_watches_next(&gateway->watches, NULL)) != NULL) {
         end_watch(gateway, watch, NK_UNAVAILABLE);
+    }
+}
+
+static enum nk_err judge_watch(struct gateway *gateway, struct gateway_watch *watch)
+{
+    struct nk_text text;
+    nk_text_init(&text, watch->text, sizeof watch->text);
+    return gateway_judge(gateway, &watch->caller, GATEWAY_NEED_LOOK, (struct nk_bytes){0}, &text);
+}
+
+static void judge_all_watches(struct gateway *gateway)
+{
+    struct gateway_watch *next = gateway_watches_next(&gateway->watches, NULL);
+    while (next != NULL) {
+        struct gateway_watch *watch = next;
+        next = gateway_watches_next(&gateway->watches, watch);
+        enum nk_err err = judge_watch(gateway, watch);
+        if (err != NK_OK) {
+            end_watch(gateway, watch, err);
+        }
     }
 }
 

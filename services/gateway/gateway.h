@@ -7,6 +7,8 @@
 #include "common/base/buf.h"
 #include "common/base/err.h"
 #include "common/base/mpsc.h"
+#include "common/base/limits.h"
+#include "common/secret/secret.h"
 #include "common/service/service.h"
 
 extern const struct nk_role_ops gateway_role_ops;
@@ -26,13 +28,29 @@ enum gateway_op {
 
 #define GATEWAY_TEXT_BYTES_MAX ((size_t)256)
 
+/* Who asks, as far as a front knows.  Zeros: a caller without credentials. */
+struct gateway_caller {
+    struct nk_endpoint address;
+    char token[NK_TOKEN_SIZE];                         /* nk_token_of_header; "": none was shown */
+    char certificate_name[NK_USER_NAME_BYTES_MAX + 1]; /* of a valid one; "": none */
+};
+
+enum gateway_need {
+    GATEWAY_NEED_LOOK, /* at the cluster: its view, the status page */
+    GATEWAY_NEED_READ,
+    GATEWAY_NEED_WRITE,
+    GATEWAY_NEED_ADMIN,
+    GATEWAY_NEED_USERS, /* admin, and not anonymous */
+};
+
 /* One request.  The front owns it and keeps it in place from gateway_submit until `done`.  `done`
  * is called exactly once, on the loop thread (but see gateway_submit), and may free the request
  * (but see gateway_cancel). */
 struct gateway_request {
-    /* Set by the front, constant until done. */
+    /* Set by the front, which reads none of it afterwards but `op`. */
     enum gateway_op op;
-    const char *method;      /* GATEWAY_OP_ADMIN: "CreateBackup" */
+    const char *method; /* of norikv.v1.Admin: "CreateBackup" */
+    struct gateway_caller caller;
     struct nk_bytes message; /* packed public request; the bytes are the front's */
     uint64_t deadline_us;    /* nk_mono_us clock; UINT64_MAX: the configured default */
     void (*done)(struct gateway_request *request);
@@ -48,9 +66,10 @@ struct gateway_request {
     /* The gateway's own; zeroed by the front. */
     struct nk_mpsc_node submit_node;
     struct nk_mpsc_node cancel_node;
-    _Atomic int progress;  /* enum gateway_progress */
-    uint64_t submitted_us; /* nk_mono_us clock */
-    void *entry;           /* its place in the in-flight table */
+    _Atomic int progress;    /* enum gateway_progress */
+    uint64_t submitted_us;   /* nk_mono_us clock */
+    void *entry;             /* its place in the in-flight table */
+    struct nk_buf rewritten; /* `message` with the user's own idempotency key */
 };
 
 /* How a request or a watch ends: the first change from LIVE decides. */
@@ -70,6 +89,14 @@ void gateway_beat(struct gateway *gateway);
 /* host:port of this process's HTTP routes, as others are told; "" if it has none.  Constant,
  * borrowed until deinit.  Any thread. */
 const char *gateway_http_address(const struct gateway *gateway);
+
+/* Whether the caller may do that; `key` is for READ and WRITE.  Requests and watches are judged
+ * when they are handed over; a front asks for what it answers itself, or to refuse early.
+ * NK_UNAUTHENTICATED, NK_DENIED: the audit is told.  NK_UNAVAILABLE: the users are not known.
+ * `text` then has the message.  Any thread. */
+NK_MUST_CHECK enum nk_err gateway_judge(struct gateway *gateway,
+                                        const struct gateway_caller *caller, enum gateway_need need,
+                                        struct nk_bytes key, struct nk_text *text);
 
 /* Hands a request over.  Any thread.  Once a stop has begun, done is called at once with
  * NK_UNAVAILABLE, on the caller's thread. */
@@ -91,10 +118,12 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
 struct gateway_watch {
     uint64_t epoch;      /* in: what the subscriber knows, 0 nothing; then kept by the gateway */
     const char *address; /* in: host[:port] that the client connected to; NULL: unknown; borrowed */
+    struct gateway_caller caller; /* in */
     void (*changed)(struct gateway_watch *watch, struct nk_bytes view);
 
     /* The last call: it may free the watch (but see gateway_watch_close). */
     void (*closed)(struct gateway_watch *watch, enum nk_err err);
+    char text[GATEWAY_TEXT_BYTES_MAX]; /* in `closed`: why the caller was refused; else "" */
 
     /* The gateway's own; zeroed by the subscriber. */
     struct nk_mpsc_node node;
@@ -104,7 +133,8 @@ struct gateway_watch {
 };
 
 /* Any thread.  `closed` comes with NK_BUSY if there are too many watches, and with NK_UNAVAILABLE
- * when the role stops; once a stop has begun, at once and on the caller's thread. */
+ * when the role stops; once a stop has begun, at once and on the caller's thread.  It comes with
+ * the errors of gateway_judge as soon as the caller may not look. */
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch);
 
 /* `closed` follows, with NK_CANCELLED.  Any thread, at most once, after open; rules as for

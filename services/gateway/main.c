@@ -12,24 +12,27 @@ struct front {
     struct front_metrics *metrics; /* NULL: this process answers for itself, or has no metrics */
 };
 
-static enum nk_err front_open(const struct nk_service_context *context, void **out_front,
-                              const char **out_address, struct nk_text *reason)
+static enum nk_err front_open(const struct nk_service_context *context, struct nk_tls *tls,
+                              void **out_front, const char **out_address, struct nk_text *reason)
 {
     const struct nk_config *config = context->config;
     const struct front_grpc_options options = {
         .address = config->rpc_addr,
         .request_bytes_max = config->limits.request_max_bytes,
         /* The role itself refuses what is too much; this bounds what it never hears of. */
-        .inflight_max = NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX,
+        .inflight_max =
+            NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX + FRONT_GRPC_PUBLIC_STREAMS_MAX,
         .connection_age_ms = config->limits.connection_age_ms,
         .clock = context->env->clock,
         .log = context->env->log,
         .health = context->health,
+        .tls = tls,
+        .audit = context->audit,
     };
     struct front *front = nk_alloc_zero(1, sizeof *front);
     *out_front = front;
     if (config->server.supervised && config->telemetry.prometheus.enabled) {
-        front_metrics_open(context->metrics, &front->metrics);
+        front_metrics_open(context->metrics, context->metrics_token, &front->metrics);
     }
     enum nk_err err = front_grpc_open(&options, &front->grpc, reason);
     if (err == NK_OK) {

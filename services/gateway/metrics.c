@@ -7,8 +7,8 @@
 static const char *const operations[GATEWAY_OPERATION_COUNT] = {"put", "get", "delete"};
 
 static const char *const outcomes[GATEWAY_OUTCOME_COUNT] = {
-    "success", "invalid",    "conflict",  "not_leader", "unavailable",
-    "timeout", "overloaded", "disk_full", "cancelled",  "error",
+    "success",    "invalid",   "conflict",  "not_leader", "unavailable", "timeout",
+    "overloaded", "disk_full", "cancelled", "refused",    "error",
 };
 
 static void add_duration(struct nk_registry *registry, struct nk_histogram *histogram,
@@ -96,6 +96,9 @@ enum gateway_outcome gateway_outcome_of(enum nk_err err)
         return GATEWAY_OUTCOME_DISK_FULL;
     case NK_CANCELLED:
         return GATEWAY_OUTCOME_CANCELLED;
+    case NK_UNAUTHENTICATED:
+    case NK_DENIED:
+        return GATEWAY_OUTCOME_REFUSED;
     default:
         return GATEWAY_OUTCOME_ERROR;
     }

@@ -161,6 +161,12 @@ void gateway_report_port(struct gateway_report *report, bool answers)
     report->port_silent = !answers;
 }
 
+void gateway_report_users(struct gateway_report *report, bool current)
+{
+    report->changed |= report->no_users == current;
+    report->no_users = !current;
+}
+
 void gateway_report_stop(struct gateway_report *report)
 {
     report->stopping = true;
@@ -217,7 +223,7 @@ static const char *missing_of(const struct gateway_report *report)
     if (report->port_silent) {
         return "grpc-port";
     }
-    return report->heard > 0 ? "" : "no-shardhost";
+    return report->heard == 0 ? "no-shardhost" : report->no_users ? "no-users" : "";
 }
 
 /* `term` 0: the shard was never used.  False: its leader or a replica is missing. */

@@ -24,6 +24,7 @@ struct gateway_report {
     bool whole;       /* every node is alive and heard, and every shard in use has its leader */
     bool leaderless;  /* shards are in use, and none has a leader */
     bool port_silent; /* the gRPC port does not answer */
+    bool no_users;    /* the list of users is not known, or too old */
     bool registered;
     bool stopping;
     bool changed; /* since the last show */
@@ -47,6 +48,7 @@ bool gateway_report_positions(struct gateway_report *report, const char *node_id
                               struct nk_bytes message);
 
 void gateway_report_port(struct gateway_report *report, bool answers); /* the gRPC port */
+void gateway_report_users(struct gateway_report *report, bool current);
 void gateway_report_stop(struct gateway_report *report);
 
 /* Publishes what changed; every tick. */

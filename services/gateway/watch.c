@@ -60,12 +60,13 @@ void gateway_watches_remove(struct gateway_watches *watches, struct gateway_watc
     watches->count--;
 }
 
-struct gateway_watch *gateway_watches_first(const struct gateway_watches *watches)
+struct gateway_watch *gateway_watches_next(const struct gateway_watches *watches,
+                                           const struct gateway_watch *watch)
 {
-    if (nk_list_empty(&watches->places)) {
-        return NULL;
-    }
-    return NK_CONTAINER_OF(watches->places.next, struct watch_place, list)->watch;
+    const struct nk_list *next = watch != NULL
+                                     ? ((const struct watch_place *)watch->place)->list.next
+                                     : watches->places.next;
+    return next != &watches->places ? NK_CONTAINER_OF(next, struct watch_place, list)->watch : NULL;
 }
 
 void gateway_watches_publish(struct gateway_watches *watches, const struct nk_cluster *cluster)

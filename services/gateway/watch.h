@@ -31,8 +31,9 @@ NK_MUST_CHECK
 enum nk_err gateway_watches_add(struct gateway_watches *watches, struct gateway_watch *watch);
 void gateway_watches_remove(struct gateway_watches *watches, struct gateway_watch *watch);
 
-/* Some open watch; NULL: none. */
-struct gateway_watch *gateway_watches_first(const struct gateway_watches *watches);
+/* The open watch after that one, after NULL the first; NULL: none. */
+struct gateway_watch *gateway_watches_next(const struct gateway_watches *watches,
+                                           const struct gateway_watch *watch);
 
 /* Builds the forms anew and tells every watch that knows an older epoch.  The cluster is borrowed:
  * after each change of it this must be called before the next gateway_watches_add. */

@@ -42,6 +42,6 @@ static void request(void *ctx, struct nk_http_exchange *exchange)
 
 struct nk_http_handler gossip_http_handler(struct gossip *gossip)
 {
-    struct nk_http_handler handler = {begin, request, gossip};
+    struct nk_http_handler handler = {.begin = begin, .request = request, .ctx = gossip};
     return handler;
 }

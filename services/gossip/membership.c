@@ -247,7 +247,8 @@ static void tell_alone(struct gossip_membership *membership, uint64_t now_us)
     }
     if (silent.size > 0 && count_alive(membership) <= 1) {
         nk_log_warn(&membership->context->env->log, target,
-                    "no other node answers: start them, or correct cluster.seed_nodes",
+                    "no other node answers: start them, or correct cluster.seed_nodes or "
+                    "cluster.secret_file",
                     NK_LOG_TEXT("seeds", memory));
     }
 }

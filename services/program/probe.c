@@ -40,17 +40,19 @@ static int connect_to(const struct addrinfo *address, int timeout_ms)
     return fd;
 }
 
-static bool ask(int fd, int timeout_ms)
+static bool ask(int fd, bool tls, int timeout_ms)
 {
     static const char request[] =
         "GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     static const char ready[] = "HTTP/1.1 200 ";
     char answer[sizeof ready - 1];
     size_t size = 0;
-    if (send(fd, request, sizeof request - 1, MSG_NOSIGNAL) != (ssize_t)sizeof request - 1) {
+    if (tls) {
+        size = nk_tls_ask(fd, timeout_ms, nk_bytes_of_string(request), answer, sizeof answer);
+    } else if (send(fd, request, sizeof request - 1, MSG_NOSIGNAL) != (ssize_t)sizeof request - 1) {
         return false;
     }
-    while (size < sizeof answer && wait_for(fd, POLLIN, timeout_ms)) {
+    while (!tls && size < sizeof answer && wait_for(fd, POLLIN, timeout_ms)) {
         ssize_t got = read(fd, answer + size, sizeof answer - size);
         if (got <= 0) {
             return false;
@@ -62,7 +64,7 @@ static bool ask(int fd, int timeout_ms)
 
 /* An address of all hosts is reached at the loopback.  A name may have addresses at which the
  * process does not listen: all are tried. */
-bool program_answers_ready(const char *http_address, int timeout_ms)
+bool program_answers_ready(const char *http_address, bool tls, int timeout_ms)
 {
     struct nk_config_address address;
     if (nk_config_address_parse(http_address, &address) != NK_OK) {
@@ -81,7 +83,7 @@ bool program_answers_ready(const char *http_address, int timeout_ms)
         fd = connect_to(place, timeout_ms);
     }
     freeaddrinfo(found);
-    bool ready = fd >= 0 && ask(fd, timeout_ms);
+    bool ready = fd >= 0 && ask(fd, tls, timeout_ms);
     if (fd >= 0) {
         (void)close(fd);
     }
@@ -94,7 +96,7 @@ static bool role_ready(const struct nk_fs *fs, const char *role)
 {
     struct program_run_file file;
     bool ready = program_run_file_read(fs, role, &file) == NK_OK &&
-                 program_answers_ready(file.http_addr, READY_TIMEOUT_MS);
+                 program_answers_ready(file.http_addr, file.tls, READY_TIMEOUT_MS);
     if (!ready) {
         (void)fprintf(stderr, "the %s is not ready\n", role);
     }

@@ -8,7 +8,9 @@
 
 #include "common/env/http.h"
 #include "common/env_posix/env_posix.h"
+#include "common/secret/secret.h"
 #include "common/service/service.h"
+#include "common/tls/tls.h"
 
 /* ---- A program from its start to its end ---- */
 
@@ -57,6 +59,21 @@ NK_MUST_CHECK enum nk_err program_lock(struct env_posix_fs *fs, const char *role
                                        struct program_lock **out_lock, struct nk_text *reason);
 void program_unlock(struct program_lock **lock);
 
+/* ---- Secret and tokens ---- */
+
+struct program_credentials {
+    struct nk_secret secret;
+    char admin_token[NK_TOKEN_SIZE];
+    char metrics_token[NK_TOKEN_SIZE];
+};
+
+/* Reads the files that context->config names, and points the context to what they have.  Only a
+ * process that `has_users` reads the administrator's token.  NK_INVALID. */
+NK_MUST_CHECK enum nk_err program_credentials_read(struct program_credentials *credentials,
+                                                   bool has_users,
+                                                   struct nk_service_context *context,
+                                                   struct nk_text *reason);
+
 /* ---- data_dir/run/<role>.json: a running process and its addresses ---- */
 
 #define PROGRAM_ADDRESS_BYTES ((size_t)272) /* host, brackets, port */
@@ -65,6 +82,7 @@ struct program_run_file {
     uint64_t pid;
     char rpc_addr[PROGRAM_ADDRESS_BYTES]; /* "": it serves no gRPC */
     char http_addr[PROGRAM_ADDRESS_BYTES];
+    bool tls; /* at both */
 };
 
 /* Writes the file in one step, so that a reader sees the former one or the new one.  The directory
@@ -89,7 +107,7 @@ void program_run_file_remove(const struct nk_fs *fs, const char *role);
 
 /* GET /readyz at `http_address` (host:port).  True: 200.  Waits for `timeout_ms` at most in each of
  * connecting, writing and reading, and however long it takes to resolve a host that is a name. */
-bool program_answers_ready(const char *http_address, int timeout_ms);
+bool program_answers_ready(const char *http_address, bool tls, int timeout_ms);
 
 /* Asks the process of `role` that runs on this data directory, for "server" all four of the node.
  * One that is not ready is named on standard error. */
@@ -108,9 +126,9 @@ uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t 
 /* The port for clients, where a role has one (gRPC of the gateway).  Main thread only. */
 struct program_front_ops {
     /* Binds, without serving.  `*out_address` is host:port as bound, borrowed until close.
-     * NK_INVALID, NK_CONFLICT, NK_IO: `reason` says what is wrong. */
-    enum nk_err (*open)(const struct nk_service_context *context, void **out_front,
-                        const char **out_address, struct nk_text *reason);
+     * NK_INVALID, NK_CONFLICT, NK_IO: `reason` says what is wrong.  `tls` may be NULL. */
+    enum nk_err (*open)(const struct nk_service_context *context, struct nk_tls *tls,
+                        void **out_front, const char **out_address, struct nk_text *reason);
     void (*serve)(void *front, void *role); /* begins; the role is borrowed until close */
     void (*stop)(void *front);              /* takes nothing new; the role finishes what it has */
     /* Ends what is left and releases; the role has given everything back.  NULL is a no-op. */

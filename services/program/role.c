@@ -42,14 +42,18 @@ struct process {
     uint64_t http_connection_max;
     struct env_posix_worker *worker;
     struct nk_meta_lmdb *meta;
-    struct env_zmq *zmq;
-    struct env_posix_udp *udp; /* NULL: none */
     struct env_posix_process usage;
     struct nk_process usage_contract;
     struct nk_env env;
     struct nk_registry *metrics;
     struct nk_health *health;
+    struct nk_audit *audit;
     struct nk_service_context context;
+    struct program_credentials credentials;
+    struct nk_tls *tls; /* NULL: none */
+    struct env_zmq *zmq;
+    struct env_posix_udp *udp; /* NULL: none */
+    struct nk_seal *seal;      /* NULL: none */
     char host_name[ENV_POSIX_HOST_NAME_BYTES];
     const char *rpc_bound;        /* host:port; "": none */
     char rpc_told[ADDRESS_BYTES]; /* as clients and other processes are told */
@@ -67,6 +71,7 @@ struct process {
 static enum nk_err open_all(struct process *process, struct nk_text *reason);
 static enum nk_err open_workers(struct process *process, struct nk_text *reason);
 static enum nk_err open_meta(struct process *process, struct nk_text *reason);
+static enum nk_err open_security(struct process *process, struct nk_text *reason);
 static enum nk_err open_addresses(struct process *process, struct nk_text *reason);
 static enum nk_err init_role(struct process *process, struct nk_text *reason);
 static enum nk_err open_udp(struct process *process, struct nk_text *reason);
@@ -76,7 +81,7 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason);
 static enum nk_err write_run_file(struct process *process, struct nk_text *reason);
 static void close_all(struct process *process);
 static enum nk_err run(struct process *process, struct nk_text *reason);
-static void restore_run_dir(void *ctx);
+static void each_second(void *ctx);
 static void stopping(void *ctx);
 
 int program_main(const struct program *program, int argc, char **argv)
@@ -128,6 +133,10 @@ static enum nk_err open_all(struct process *process, struct nk_text *reason)
     }
     if (err == NK_OK && program->open_env != NULL) {
         err = program->open_env(process->base.config, &process->env, reason);
+    }
+    if (err == NK_OK) {
+        open_observation(process);
+        err = open_security(process, reason);
     }
     if (err == NK_OK) {
         err = open_addresses(process, reason);
@@ -251,6 +260,50 @@ static enum nk_err open_meta(struct process *process, struct nk_text *reason)
     return err;
 }
 
+static enum nk_err open_security(struct process *process, struct nk_text *reason)
+{
+    bool has_clients = process->program->front != NULL;
+    enum nk_err err =
+        program_credentials_read(&process->credentials, has_clients, &process->context, reason);
+    if (err != NK_OK || !has_clients || process->base.config->tls.cert_file[0] == '\0') {
+        return err;
+    }
+    const struct nk_tls_options options = {
+        .config = process->base.config,
+        .read_file = env_posix_read_file,
+        .clock = process->env.clock,
+        .log = process->env.log,
+        .metrics = process->metrics,
+    };
+    return nk_tls_open(&options, &process->tls, reason);
+}
+
+static bool is_exposed(const char *address)
+{
+    char line[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, line, sizeof line);
+    struct env_posix_hosts hosts;
+    return env_posix_hosts(address, &hosts, &ignored) != NK_OK ||
+           !env_posix_hosts_are_loopback(&hosts);
+}
+
+/* Under norikv-server the gateway speaks for the node, so that each warning comes once. */
+static void show_doors(struct process *process)
+{
+    const struct nk_config *config = process->base.config;
+    bool has_clients = process->program->front != NULL;
+    bool rpc_exposed = is_exposed(config->rpc_addr);
+    if (has_clients || !config->server.supervised) {
+        nk_audit_door(process->audit, NK_DOOR_BUS, rpc_exposed && process->context.secret == NULL);
+    }
+    if (has_clients) {
+        process->context.exposed = rpc_exposed || is_exposed(config->http_addr);
+        nk_audit_door(process->audit, NK_DOOR_PLAINTEXT,
+                      process->context.exposed && process->tls == NULL);
+    }
+}
+
 /* The addresses of this process.  One that another process has now may be free at the next start,
  * so it is no error of the configuration. */
 static enum nk_err open_addresses(struct process *process, struct nk_text *reason)
@@ -263,10 +316,20 @@ static enum nk_err open_addresses(struct process *process, struct nk_text *reaso
         err = open_udp(process, reason);
     }
     if (err == NK_OK) {
-        open_observation(process);
         err = open_ports(process, reason);
     }
+    if (err == NK_OK) {
+        show_doors(process);
+    }
     return err == NK_CONFLICT ? NK_UNAVAILABLE : err;
+}
+
+static void refuse_packet(void *audit, const struct nk_endpoint *from, const char *reason)
+{
+    nk_audit(audit, &(struct nk_audit_event){.check = NK_AUDIT_GOSSIP,
+                                             .address = *from,
+                                             .action = "gossip packet",
+                                             .reason = reason});
 }
 
 /* Gossip listens at the number of the gRPC port, so that one list of seeds serves clients and
@@ -284,6 +347,12 @@ static enum nk_err open_udp(struct process *process, struct nk_text *reason)
         return err;
     }
     process->env.udp = env_posix_udp(process->udp);
+    if (process->context.secret != NULL) {
+        const struct nk_seal_options options = {process->context.secret, process->env.udp,
+                                                refuse_packet, process->audit};
+        nk_seal_open(&options, &process->seal);
+        process->env.udp = nk_seal_udp(process->seal);
+    }
     return NK_OK;
 }
 
@@ -360,6 +429,8 @@ static enum nk_err open_bus(struct process *process, struct nk_text *reason)
         .node_port =
             (uint16_t)(config->bus.port > 0 ? config->bus.port + process->program->bus_port_step
                                             : 0),
+        .secret = process->context.secret,
+        .audit = process->audit,
     };
     for (size_t i = 0; i < hosts.count; i++) {
         options.node_hosts[i] = hosts.names[i];
@@ -370,13 +441,7 @@ static enum nk_err open_bus(struct process *process, struct nk_text *reason)
     }
     process->env.net = env_zmq_net(process->zmq);
     keep_bus_port(process);
-    if (hosts.count > 0 && !env_posix_hosts_are_loopback(&hosts)) {
-        nk_log_warn(&process->base.log, process->base.role,
-                    "the bus listens for other nodes without authentication: whoever reaches this "
-                    "port has all data",
-                    NK_LOG_TEXT("host", hosts.names[0]),
-                    NK_LOG_NUMBER("port", process->env.net.ops->bus_port(process->env.net.ctx)));
-    }
+    env_zmq_register(process->zmq, process->metrics);
     return NK_OK;
 }
 
@@ -390,7 +455,7 @@ static void open_observation(struct process *process)
     process->usage_contract = env_posix_process(&process->usage);
     nk_registry_add_build_info(process->metrics, NK_BUILD_VERSION, role);
     nk_registry_add_process(process->metrics, &process->usage_contract);
-    env_zmq_register(process->zmq, process->metrics);
+    nk_audit_open(&process->env.log, process->metrics, &process->audit);
     nk_health_open(&process->env.clock, role, config->node_id, config->cluster.total_shards,
                    &process->health);
     process->context = (struct nk_service_context){
@@ -402,19 +467,33 @@ static void open_observation(struct process *process)
                                            process->env.random_seed),
         .rpc_address = "",
         .http_address = "",
+        .audit = process->audit,
     };
     process->rpc_bound = "";
+}
+
+/* False: answered. */
+static bool gate_is_open(struct gate *gate, struct nk_http_exchange *exchange)
+{
+    bool open = atomic_load(&gate->open);
+    if (!open) {
+        exchange->ops->answer_error(exchange, 503, "UNAVAILABLE", "this process is starting", NULL,
+                                    0);
+    }
+    return open;
 }
 
 static bool gate_begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     struct gate *gate = ctx;
-    if (!atomic_load(&gate->open)) {
-        exchange->ops->answer_error(exchange, 503, "UNAVAILABLE", "this process is starting", NULL,
-                                    0);
-        return true;
-    }
-    return gate->inner.begin(gate->inner.ctx, exchange, out_body_max);
+    return !gate_is_open(gate, exchange) ||
+           gate->inner.begin(gate->inner.ctx, exchange, out_body_max);
+}
+
+static bool gate_admits(void *ctx, struct nk_http_exchange *exchange)
+{
+    struct gate *gate = ctx;
+    return gate_is_open(gate, exchange) && gate->inner.admits(gate->inner.ctx, exchange);
 }
 
 static void gate_request(void *ctx, struct nk_http_exchange *exchange)
@@ -475,15 +554,16 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
     if (program->front != NULL) {
         enum nk_err err = check_address(config->rpc_addr, reason);
         if (err == NK_OK) {
-            err = program->front->open(&process->context, &process->front, &process->rpc_bound,
-                                       reason);
+            err = program->front->open(&process->context, process->tls, &process->front,
+                                       &process->rpc_bound, reason);
         }
         if (err != NK_OK) {
             return err;
         }
         process->context.rpc_address = told(process, process->rpc_bound, process->rpc_told);
     }
-    struct nk_http_handler handler = {gate_begin, gate_request, &process->gate};
+    struct nk_http_handler handler = {gate_begin, gate_request, &process->gate,
+                                      program->front != NULL ? gate_admits : NULL};
     struct env_posix_listener listener;
     enum nk_err err = listen_http(process, &listener, reason);
     if (err != NK_OK) {
@@ -502,6 +582,9 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         .idle_timeout_s =
             (unsigned)((config->limits.http_idle_timeout_ms + NK_MS_PER_SEC - 1) / NK_MS_PER_SEC),
         .connection_max = (unsigned)process->http_connection_max,
+        .tls = process->tls,
+        .metrics_token = process->context.metrics_token,
+        .audit = process->audit,
     };
     err = ops_http_open(&options, &process->http, reason);
     if (err != NK_OK) {
@@ -519,7 +602,7 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
 static enum nk_err write_run_file(struct process *process, struct nk_text *reason)
 {
     const struct nk_net *net = &process->env.net;
-    struct program_run_file file = {.pid = (uint64_t)getpid()};
+    struct program_run_file file = {.pid = (uint64_t)getpid(), .tls = process->tls != NULL};
     (void)snprintf(file.rpc_addr, sizeof file.rpc_addr, "%s", process->rpc_bound);
     (void)snprintf(file.http_addr, sizeof file.http_addr, "%s", ops_http_address(process->http));
     enum nk_err err =
@@ -535,9 +618,8 @@ static enum nk_err write_run_file(struct process *process, struct nk_text *reaso
 
 /* run/ may be deleted under a running process, for instance by a cleaner of /tmp.  Processes that
  * start later look there for the bus and the addresses of this one. */
-static void restore_run_dir(void *ctx)
+static void restore_run_dir(struct process *process)
 {
-    struct process *process = ctx;
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
@@ -561,6 +643,16 @@ static void restore_run_dir(void *ctx)
 
 /* ---- Running and closing ---- */
 
+static void each_second(void *ctx)
+{
+    struct process *process = ctx;
+    restore_run_dir(process);
+    nk_audit_tick(process->audit, nk_mono_us(&process->env.clock));
+    if (process->tls != NULL) {
+        nk_tls_refresh(process->tls);
+    }
+}
+
 static enum nk_err run(struct process *process, struct nk_text *reason)
 {
     struct nk_run_options options = {
@@ -578,7 +670,7 @@ static enum nk_err run(struct process *process, struct nk_text *reason)
         .stop_timeout_ms = STOP_TIMEOUT_MS,
         .finish_timeout_ms = FINISH_TIMEOUT_MS,
         .stopping = stopping,
-        .each_second = restore_run_dir,
+        .each_second = each_second,
         .ctx = process,
     };
     nk_log_info(&process->env.log, process->base.role, "serving",
@@ -625,10 +717,13 @@ static void close_all(struct process *process)
     if (process->role != NULL) {
         program->role->deinit(&process->role);
     }
+    nk_seal_close(&process->seal);
+    env_posix_udp_close(&process->udp);
+    env_zmq_close(&process->zmq);
+    nk_tls_close(&process->tls);
+    nk_audit_close(&process->audit);
     nk_health_close(&process->health);
     nk_registry_close(&process->metrics);
-    env_zmq_close(&process->zmq);
-    env_posix_udp_close(&process->udp);
     env_posix_worker_close(&process->worker);
     if (program->close_env != NULL) {
         program->close_env();

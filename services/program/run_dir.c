@@ -55,6 +55,10 @@ enum nk_err program_run_file_write(const struct nk_fs *fs, const char *role, con
     nk_json_text(&json, file->rpc_addr);
     nk_json_name(&json, "http_addr");
     nk_json_text(&json, file->http_addr);
+    if (file->tls) {
+        nk_json_name(&json, "tls");
+        nk_json_bool(&json, true);
+    }
     nk_json_name(&json, "bus_addr");
     nk_json_text(&json, bus_addr);
     nk_json_close(&json, '}');
@@ -93,6 +97,8 @@ enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role,
         !read_text(text, "http_addr", file.http_addr, sizeof file.http_addr)) {
         return NK_INVALID;
     }
+    static const char tls[] = ",\"tls\":true";
+    file.tls = memmem(text.data, text.size, tls, strlen(tls)) != NULL;
     *out_file = file;
     return NK_OK;
 }

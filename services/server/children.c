@@ -345,7 +345,7 @@ static void look(struct children *children, enum supervise_child which)
         child->serving = true;
         supervise_serving(&children->policy, which);
     }
-    if (child->serving && program_answers_ready(child->runs.http_addr, PROBE_MS)) {
+    if (child->serving && program_answers_ready(child->runs.http_addr, child->runs.tls, PROBE_MS)) {
         child->look_due_ms = UINT64_MAX;
         supervise_ready(&children->policy, which);
         nk_log_info(&children->options.log, target, "a child process is ready",

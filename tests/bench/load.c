@@ -3,7 +3,7 @@
  *
  * usage: load --target ADDRESS... [--etcd] [--callers 64] [--connections 4] [--put-percent 100]
  *             [--keys 100000] [--value-bytes 256] [--seconds 5] [--warmup 1] [--seed 1] [--fill]
- *             [--pid N]...
+ *             [--pid N]... [--ca-file FILE] [--token-file FILE]
  * Requests go to the targets in turn.  --etcd speaks etcd's API; --fill puts every key once, in
  * order, and ends; --pid adds a server process, whose CPU time is reported per request, by name. */
 
@@ -32,6 +32,7 @@
 
 struct caller {
     grpc_call *call;
+    grpc_metadata authorization;
     grpc_metadata_array initial;
     grpc_metadata_array trailing;
     grpc_status_code status;
@@ -58,6 +59,8 @@ static struct {
     const char *targets[TARGETS_MAX];
     size_t target_count;
     bool etcd;
+    char authority[8192];    /* PEM; "": no TLS */
+    char authorization[256]; /* "": none */
     size_t callers;
     size_t connections;
     unsigned put_percent;
@@ -157,7 +160,11 @@ static void start(struct caller *caller)
     grpc_metadata_array_init(&caller->trailing);
     grpc_op ops[6];
     memset(ops, 0, sizeof ops);
+    caller->authorization.key = grpc_slice_from_static_string("authorization");
+    caller->authorization.value = grpc_slice_from_static_string(options.authorization);
     ops[0].op = GRPC_OP_SEND_INITIAL_METADATA;
+    ops[0].data.send_initial_metadata.metadata = &caller->authorization;
+    ops[0].data.send_initial_metadata.count = options.authorization[0] != '\0';
     ops[1].op = GRPC_OP_SEND_MESSAGE;
     ops[1].data.send_message.send_message = caller->request;
     ops[2].op = GRPC_OP_SEND_CLOSE_FROM_CLIENT;
@@ -247,6 +254,20 @@ static double own_cpu_seconds(void)
            (double)(usage.ru_utime.tv_usec + usage.ru_stime.tv_usec) / 1e6;
 }
 
+/* Appends the file without its last newline. */
+static void read_text(const char *path, char *text, size_t capacity)
+{
+    size_t size = strlen(text);
+    FILE *file = fopen(path, "r");
+    if (file == NULL) {
+        perror(path);
+        exit(2);
+    }
+    size += fread(text + size, 1, capacity - size - 1, file);
+    text[size - (size > 0 && text[size - 1] == '\n')] = '\0';
+    (void)fclose(file);
+}
+
 static void connect_all(void)
 {
     for (size_t i = 0; i < options.connections; i++) {
@@ -254,7 +275,10 @@ static void connect_all(void)
         grpc_arg arg = {.type = GRPC_ARG_INTEGER, .key = (char *)(uintptr_t) "load.connection"};
         arg.value.integer = (int)i;
         grpc_channel_args args = {1, &arg};
-        grpc_channel_credentials *credentials = grpc_insecure_credentials_create();
+        grpc_channel_credentials *credentials =
+            options.authority[0] != '\0'
+                ? grpc_ssl_credentials_create(options.authority, NULL, NULL, NULL)
+                : grpc_insecure_credentials_create();
         connections[i].channel =
             grpc_channel_create(options.targets[i % options.target_count], credentials, &args);
         grpc_channel_credentials_release(credentials);
@@ -380,6 +404,11 @@ static void parse(int argc, char **argv)
             options.keys = (uint64_t)number;
         } else if (strcmp(flag, "--value-bytes") == 0 && number >= 0 && number <= 1 << 20) {
             options.value_bytes = (size_t)number;
+        } else if (strcmp(flag, "--ca-file") == 0) {
+            read_text(text, options.authority, sizeof options.authority);
+        } else if (strcmp(flag, "--token-file") == 0) {
+            strcpy(options.authorization, "Bearer ");
+            read_text(text, options.authorization, sizeof options.authorization);
         } else if (strcmp(flag, "--seconds") == 0) {
             options.seconds = number;
         } else if (strcmp(flag, "--warmup") == 0) {

@@ -16,6 +16,7 @@ function(nk_fuzz name)
   set_tests_properties(fuzz.${name} PROPERTIES LABELS fuzz TIMEOUT 300)
 endfunction()
 
+nk_fuzz(access SOURCES ${PROJECT_SOURCE_DIR}/services/gateway/front_grpc/frames.c DEPS gateway)
 nk_fuzz(backup DEPS admin)
 nk_fuzz(block DEPS lsm)
 nk_fuzz(command DEPS kv sim_fs)

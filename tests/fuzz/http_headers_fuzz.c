@@ -56,7 +56,7 @@ static void check_message(const struct http_request *request, struct nk_bytes va
     enum nk_err err = gateway_check(request->op, nk_buf_bytes(&packed), &limits, &checked, &text);
     if (err == NK_OK) {
         NK_ASSERT(nk_bytes_equal(checked.key, nk_bytes_of(request->key, request->key_size)));
-        NK_ASSERT(checked.has_idempotency_key == (request->idempotency_key[0] != '\0'));
+        NK_ASSERT((checked.idempotency_key.size > 0) == (request->idempotency_key[0] != '\0'));
     } else {
         /* No UTF-8; all else is fine. */
         NK_ASSERT(err == NK_INVALID);

@@ -55,7 +55,7 @@ static void check_write(enum gateway_op op, struct nk_bytes message, struct nk_a
     NK_ASSERT(decodes);
     NK_ASSERT(kv_request_within_limits(&command));
     NK_ASSERT(nk_bytes_equal(command.key, checked->key));
-    NK_ASSERT((command.idempotency_key.size > 0) == checked->has_idempotency_key);
+    NK_ASSERT((command.idempotency_key.size > 0) == (checked->idempotency_key.size > 0));
 }
 
 static void check_get(struct nk_bytes message, struct nk_arena *arena,
@@ -65,7 +65,7 @@ static void check_get(struct nk_bytes message, struct nk_arena *arena,
         &norikv__v1__get_request__descriptor, message, arena);
     NK_ASSERT(get != NULL);
     NK_ASSERT(nk_bytes_equal(nk_bytes_of(get->key.data, get->key.len), checked->key));
-    NK_ASSERT(!checked->has_idempotency_key);
+    NK_ASSERT(checked->idempotency_key.size == 0);
 }
 
 static void check_repacked(enum gateway_op op, struct nk_bytes message,
@@ -82,7 +82,7 @@ static void check_repacked(enum gateway_op op, struct nk_bytes message,
     bool passes = checks(op, nk_buf_bytes(&packed), &again);
     NK_ASSERT(passes);
     NK_ASSERT(nk_bytes_equal(again.key, checked->key));
-    NK_ASSERT(again.has_idempotency_key == checked->has_idempotency_key);
+    NK_ASSERT(nk_bytes_equal(again.idempotency_key, checked->idempotency_key));
     nk_buf_deinit(&packed);
     nk_arena_deinit(&arena);
 }

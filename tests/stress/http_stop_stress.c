@@ -369,7 +369,7 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
 static void open_http(const struct nk_clock *clock)
 {
     static const struct nk_log_ops log_ops = {log_event};
-    static const struct nk_http_handler handler = {handler_begin, handler_request, NULL};
+    static const struct nk_http_handler handler = {handler_begin, handler_request, NULL, NULL};
     nk_health_open(clock, "shardhost", "node0", 4, &stress.health);
     nk_health_beat(stress.health);
     nk_health_set(stress.health, NK_HEALTHY, "");

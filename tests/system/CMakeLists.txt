@@ -6,13 +6,14 @@ endif()
 # Delays the calls of a process for its disk; only a test loads it.
 add_library(slow_disk MODULE slow_disk.c)
 target_link_libraries(slow_disk PRIVATE dl)
-foreach(subject away backup backup_faults catching_up cluster containers contract crash ctl damage deploy descriptors documents failover faults first_use format full_disk guide hostile http illness inspect install kubernetes leader_aware leaving memory metadata monitoring move node_id ops page partition replication start upgrade watch wrong_use)
+target_compile_options(slow_disk PRIVATE -fno-sanitize=thread) # programs without it load it, too
+foreach(subject away backup backup_faults catching_up cluster containers contract crash ctl damage deploy descriptors documents failover faults first_use format full_disk guide hostile http illness inspect install intruder kubernetes leader_aware leaving memory metadata monitoring move node_id ops page partition replication start tls upgrade users watch wrong_use)
   add_test(NAME system.${subject}
     COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/${subject}_test.py)
   set(labels system)
   # Not load, which is too slow, sizes, which are not ours, files and installation, which no thread
   # is about.
-  if(NOT subject MATCHES "away|backup_faults|catching_up|containers|crash|damage|deploy|failover|faults|kubernetes|leader_aware|leaving|move|partition|descriptors|documents|memory|metadata|node_id|page|monitoring|format|guide|inspect|install|first_use|full_disk|illness|upgrade")
+  if(NOT subject MATCHES "away|backup_faults|catching_up|containers|crash|damage|deploy|failover|faults|kubernetes|leader_aware|leaving|move|partition|descriptors|documents|memory|metadata|node_id|page|monitoring|format|guide|inspect|install|first_use|full_disk|illness|intruder|upgrade")
     list(APPEND labels threads) # also runs under ThreadSanitizer
   endif()
   set_tests_properties(system.${subject} PROPERTIES LABELS "${labels}" TIMEOUT 900 COST 100
@@ -20,7 +21,7 @@ foreach(subject away backup backup_faults catching_up cluster containers contrac
 endforeach()
 # The longest begin first, and all before the tests that compute: those use all cores to the end.
 set_tests_properties(system.backup system.damage system.illness system.containers system.memory system.full_disk
-  system.kubernetes system.replication system.ops system.start PROPERTIES COST 1000)
+  system.kubernetes system.replication system.ops system.start system.intruder PROPERTIES COST 1000)
 # Its requests have three seconds, and a change of leader must fit into them.
 set_tests_properties(system.partition PROPERTIES PROCESSORS ${NK_SLOTS_PER_CORE})
 # Where there is no podman, and in builds with sanitizers.

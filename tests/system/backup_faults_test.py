@@ -10,14 +10,13 @@ import os
 import random
 import statistics
 import subprocess
-import threading
 import time
 
 import grpc
 
 import backups
 import harness
-from backups import Values
+from backups import Values, repeating
 from sharding import shard_of
 
 BYTES = int(os.environ.get("NK_BACKUP_BYTES", 16 << 20))
@@ -33,23 +32,6 @@ def put_p99_ms(cluster, seconds):
         [harness.BUILD / "tests/bench/bench_load", *targets, "--callers", "16", "--keys", "10000",
          "--warmup", "0", "--seconds", str(seconds)], stdout=subprocess.PIPE, check=True).stdout)
     return result["p99_ms"]
-
-
-@contextlib.contextmanager
-def repeating(action):
-    """Calls it in a thread, until the end of the block."""
-    ended = threading.Event()
-
-    def repeat():
-        while not ended.wait(0.01):
-            action()
-    thread = threading.Thread(target=repeat)
-    thread.start()
-    try:
-        yield
-    finally:
-        ended.set()
-        thread.join()
 
 
 @contextlib.contextmanager

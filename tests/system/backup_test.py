@@ -352,9 +352,17 @@ class Targets(backups.Test):
         cluster.nodes[0].data_dir = self.target / "data"
         cluster.start().fill(Values(200, 100000))
         cluster.json("operations", cluster.admin("FlushShard", id=0).id)
-        (self.target / "ballast").write_bytes(
-            bytes(shutil.disk_usage(self.target).free - (40 << 20)))
-        self.expect_error(cluster.ctl("backup", "create"), 1, "is beside data_dir of n0")
+
+        def leave_40_mib():
+            """The raft log gives its space back some time after the flush."""
+            with open(self.target / "ballast", "ab") as ballast:
+                page = cluster.nodes[0].http("admin", "GET", "/metrics").body.decode()
+                free = shutil.disk_usage(self.target).free
+                free += int(re.search(r"(?m)^backup_copied_bytes_total (\d+)", page)[1])
+                ballast.write(bytes(max(0, free - (40 << 20))))
+        leave_40_mib()
+        with backups.repeating(leave_40_mib):
+            self.expect_error(cluster.ctl("backup", "create"), 1, "is beside data_dir of n0")
         self.assertEqual(self.files("backups/*/*/*"), [])
 
     def test_one_that_is_not_there_or_not_shared(self):

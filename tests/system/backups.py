@@ -1,10 +1,12 @@
 """Clusters that share a target, and what tests of backups do with them."""
 
 import concurrent.futures
+import contextlib
 import json
 import random
 import shutil
 import subprocess
+import threading
 import unittest
 
 import grpc
@@ -15,6 +17,23 @@ import members
 
 PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED,
            grpc.StatusCode.RESOURCE_EXHAUSTED)
+
+
+@contextlib.contextmanager
+def repeating(action):
+    """Calls it in a thread, until the end of the block."""
+    ended = threading.Event()
+
+    def repeat():
+        while not ended.wait(0.01):
+            action()
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
 
 
 class Cluster:

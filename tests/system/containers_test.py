@@ -14,6 +14,7 @@ import time
 import clients
 import harness
 import podman
+from keys import Keys
 from leader_aware_test import LeaderAwareClient
 
 NODES = range(3)
@@ -21,7 +22,7 @@ TARGETS = ("server", *harness.ROLES)
 
 
 def setUpModule():
-    podman.set_up(TARGETS, tools=("podman-compose",))
+    podman.set_up((*TARGETS, "secrets"), tools=("podman-compose",))
 
 
 def address_of(container):
@@ -29,8 +30,9 @@ def address_of(container):
     return network["IPAddress"]
 
 
-def is_ready(address):
-    return podman.http_get(address, 8080, "/readyz", timeout=5)[0] == 200
+def is_ready(container):
+    tls = re.search("gateway|norikv", container["Name"]) is not None
+    return podman.http_get(address_of(container), 8080, "/readyz", 5, tls)[0] == 200
 
 
 class Images(podman.Test):
@@ -56,22 +58,27 @@ class Composed(podman.Test):
         podman.command("podman-compose", "-p", "test", "-f", file, "-f", overlay, "up", "--detach",
                        "--no-build")
         self.containers = [f"test_{service}_1" for service in services]
+        self.assertEqual(podman.run("wait", "test_secrets_1").stdout, "0\n")
         self.assertCountEqual(podman.run("ps", "--format", "{{.Names}}").stdout.split(),
                               self.containers)
+        copy = harness.make_directory("copy")
+        podman.run("cp", f"{self.containers[0]}:/etc/norikv/secrets", copy)
+        self.keys = Keys(copy / "secrets")
         self.wait_healthy(*self.containers)
         self.expect_confined(*self.containers)
+        self.expect_closed("127.0.0.1")
 
-    @staticmethod
-    def http(port, path, *options):
-        return podman.command("curl", "-sS", "--fail-with-body", *options,
-                              f"http://127.0.0.1:{port}{path}").stdout
+    def http(self, port, path, *options):
+        return podman.command("curl", "-sS", "--fail-with-body", "--cacert", self.keys.ca,
+                              "--oauth2-bearer", self.keys.root, *options,
+                              f"https://127.0.0.1:{port}{path}").stdout
 
     @staticmethod
     def wait_healthy(*containers):
         """By the health checks of their images.  Asking /readyz first saves processor time."""
         for each in podman.inspect(*containers):
             harness.wait_for(
-                lambda each=each: is_ready(address_of(each)) and podman.run(
+                lambda each=each: is_ready(each) and podman.run(
                     "healthcheck", "run", each["Name"], check=False).returncode == 0,
                 f"{each['Name']} to be healthy")
 
@@ -97,11 +104,12 @@ class OneNode(Composed):
         self.up("one-node", ["norikv"])
         node, = self.containers
         self.http(8080, "/kv/greeting", "-X", "PUT", "--data", "good morning")
-        with contextlib.closing(clients.StubClient(clients.channel("127.0.0.1:7447"))) as seed:
+        channel = self.keys.root_channel("127.0.0.1:7447")
+        with contextlib.closing(clients.StubClient(channel)) as seed:
             views = seed.method("Meta", "WatchCluster")(seed.request("Meta", "WatchCluster", {}),
                                                         timeout=harness.PATIENCE)
             address = next(view.nodes[0].addr for view in views if view.nodes)
-        with contextlib.closing(clients.StubClient(clients.channel(address))) as leader:
+        with contextlib.closing(clients.StubClient(self.keys.root_channel(address))) as leader:
             self.assertEqual(leader.get(key=b"greeting").value, b"good morning")
             leader.put(key=b"farewell", value=b"good night")
         self.assertIn("healthy", podman.run("exec", node, "norikvctl", "status").stdout)
@@ -118,10 +126,11 @@ class ThreeNodes(Composed):
         self.up("three-nodes", [f"{role}{node}" for node in NODES for role in harness.ROLES])
         self.acknowledged = []
         self.client = LeaderAwareClient([f"127.0.0.1:{7447 + node}" for node in NODES],
-                                        podman.TOTAL_SHARDS)
+                                        podman.TOTAL_SHARDS, self.keys.root_channel)
         guide = (podman.DEPLOY / "README.md").read_text("utf-8")
-        quick_start = re.search(r"(?s)```sh\ndocker compose.*?\n(.*?)```", guide)[1]
-        self.assertTrue(podman.command("sh", "-ec", quick_start).stdout.endswith("good morning"))
+        quick_start = re.search(r"(?s)```sh\ndocker compose.*?\n(curl.*?)```", guide)[1]
+        self.assertTrue(podman.command("sh", "-ec", quick_start, cwd=self.keys.directory.parent)
+                        .stdout.endswith("good morning"))
         for node in NODES:
             self.http(8080 + node, "/kv/greeting", "-X", "PUT", "--data", f"from {node}")
             self.assertEqual(self.http(8080 + (node + 1) % 3, "/kv/greeting"), f"from {node}")

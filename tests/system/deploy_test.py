@@ -22,7 +22,7 @@ def read(pattern):
 
 class Files(unittest.TestCase):
     def setUp(self):
-        self.compose = read("compose/*.yaml")
+        self.compose = read("compose/*")
         self.kubernetes = read("kubernetes/**/*.yaml")
         self.assertGreater(len(self.compose), 3)
         self.assertGreater(len(self.kubernetes), 8)

@@ -50,7 +50,7 @@ def manual_of(command):
     """With those that it refers to."""
     text = output(CTL, "help", command)
     return text + "".join(output(CTL, *words.split())
-                          for words in re.findall(r"see ([a-z ]+ --help)", text))
+                          for words in re.findall(r"see (?:norikvctl )?([a-z ]*--help)", text))
 
 
 class Commands(unittest.TestCase):
@@ -94,7 +94,8 @@ class Names(unittest.TestCase):
         used = named(rf"(?<![\w./-])(?:{sections})\.[a-z_0-9]+(?![\w./-])")
         removed = {"bus.addr", "bus.gossip_addrs"}  # the guide says so
         self.assertGreater(len(used), 20)
-        self.assertEqual({key for key in used - keys if not key.endswith((".c", ".h"))}, removed)
+        files = (".c", ".h", ".key", ".pem", ".secret", ".token")
+        self.assertEqual({key for key in used - keys if not key.endswith(files)}, removed)
         variables = {"NORIKV_" + key.upper().replace(".", "_") for key in keys}
         variables |= set(re.findall(r"NORIKV_\w+", server_help() + output(CTL, "--help")))
         self.assertEqual(named(r"\bNORIKV_[A-Z0-9_]*[A-Z0-9]\b") - variables,
@@ -121,14 +122,14 @@ class Names(unittest.TestCase):
                              set(re.findall(r" AS (\w+)", dockerfile)))
         quick_start = GUIDE[GUIDE.index("## Quick start"):GUIDE.index("## Checklist")]
         published = {port.rsplit(":", 1)[0] for each in services.values() for port in each}
-        self.assertLessEqual(set(re.findall(r"http://(127.0.0.1:\d+)", quick_start)), published)
+        self.assertLessEqual(set(re.findall(r"https?://(127.0.0.1:\d+)", quick_start)), published)
 
 
 class OfANode(harness.NodeTest):
     def test_each_route_answers(self):
         routes = {route.replace("{key}", "greeting") for route in named(
-            r"(?:^|(?:GET|HEAD|PUT|DELETE) |http://[\w.]+:8\d+)"
-            r"(/(?!etc/|proc/|tmp|usr|var/)[\w/{}]*)")}
+            r"(?:^|(?:GET|HEAD|PUT|DELETE) |https?://[\w.]+:8\d+)"
+            r"(/(?!etc/|proc/|run/|tmp|usr|var/)[\w/{}]*)")}
         self.assertLessEqual({"/", "/health/quick", "/meta/targets", "/kv/greeting"}, routes)
         for route in routes:
             if route.startswith("/kv/"):

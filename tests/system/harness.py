@@ -18,6 +18,7 @@ import re
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import time
@@ -33,6 +34,9 @@ SANITIZED = re.search(r"^NK_SANITIZE:\w+=.", (BUILD / "CMakeCache.txt").read_tex
 
 ROLES = ("gateway", "shardhost", "gossip", "admin")
 PATIENCE = 120  # seconds; bounds a hang, decides nothing
+
+TRUSTING = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+TRUSTING.check_hostname, TRUSTING.verify_mode = False, ssl.CERT_NONE
 
 if tsan.is_used(BUILD):
     os.environ["TSAN_OPTIONS"] = tsan.options(BUILD)
@@ -217,10 +221,14 @@ class Process:
                 return pid
         return None
 
-    def http(self, role, method, path, body=None, headers=None):
-        """One request on a connection of its own; the response has its body in `.body`."""
-        host, port = self.http_address(role).rsplit(":", 1)
-        with contextlib.closing(http.client.HTTPConnection(host, int(port), timeout=30)) as link:
+    def http(self, role, method, path, body=None, headers=None, tls=None):
+        """One request on a connection of its own; the response has its body in `.body`.  Without
+        `tls`, an SSLContext, any certificate is taken."""
+        file = self.run_file(role)
+        host, port = file["http_addr"].rsplit(":", 1)
+        link = http.client.HTTPSConnection(host, int(port), timeout=30, context=tls or TRUSTING) \
+            if file.get("tls") else http.client.HTTPConnection(host, int(port), timeout=30)
+        with contextlib.closing(link):
             link.request(method, path, body=body, headers=headers or {})
             response = link.getresponse()
             response.body = response.read()
@@ -388,7 +396,8 @@ def make_directory(name):
     directory = own_work() / name
     shutil.rmtree(directory, ignore_errors=True)  # of a process that failed and had our number
     directory.mkdir(parents=True)
-    short = pathlib.Path(f"/tmp/norikv-{os.getpid()}-{len(_short_names)}")
+    pid = os.environ.get("NK_OUTER_PID", os.getpid())  # in namespaces of podman.py all have one
+    short = pathlib.Path(f"/tmp/norikv-{pid}-{len(_short_names)}")
     short.unlink(missing_ok=True)  # of a process that was killed and had our number
     short.symlink_to(directory)
     _short_names.append(short)

@@ -36,7 +36,15 @@ class Installed(unittest.TestCase):
 
     def starts(self, program, settings):
         """The unit's command line, with addresses that are free and data of the test's own."""
-        node = harness.Node(self.directory, "--config", str(settings))
+        units = program.parents[1] / "lib/systemd/system"
+        *make, secret, size = exec_start(units / "norikv-secret.service")
+        self.assertIn(f"\nLoadCredential=cluster.secret:{secret}\n",
+                      (units / "norikv.service").read_text("utf-8"))
+        self.assertIn("secret_file: /run/credentials/norikv.service/cluster.secret\n",
+                      settings.read_text("utf-8"))
+        run(*make, str(self.directory / "copy"), size)
+        node = harness.Node(self.directory, "--config", str(settings),
+                            "--set", f"cluster.secret_file={self.directory}/copy")
         node.command_path = str(program)
         node.start()
         self.assertEqual(node.stop(), 0)
@@ -51,7 +59,7 @@ class Installed(unittest.TestCase):
         self.assertEqual(command, [str(prefix / "bin/norikv-server"), "--config", str(settings)])
         self.assertRegex((prefix / UNIT).read_text("utf-8"), r"(?m)^After=.*\btime-sync\.target\b")
         run("systemd-analyze", "verify", "--man=no", str(prefix / UNIT))
-        self.starts(*command[0::2])
+        self.starts(prefix / "bin/norikv-server", settings)
         settings.write_text("node_id: mine\n", "utf-8")
         run("cmake", "--install", str(harness.BUILD), "--prefix", str(prefix))
         self.assertEqual(settings.read_text("utf-8"), "node_id: mine\n")
@@ -88,7 +96,7 @@ class Installed(unittest.TestCase):
         bash = (deploy / "completion/norikvctl.bash").read_text("utf-8")
         zsh = (deploy / "completion/_norikvctl").read_text("utf-8")
         for command in ("put", "get", "delete", "status", "nodes", "shards", "transfer", "move",
-                        "remove"):
+                        "remove", "user"):
             options = re.findall(r"^  (--[a-z0-9-]+)", run(program, "help", command), re.MULTILINE)
             self.assertGreater(len(options), 2)
             for option in options:

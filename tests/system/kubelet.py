@@ -2,6 +2,7 @@
 
     kubelet       fills in the fields of the pod in its environment, runs its probes, and stops it
     controllers   make pods of the templates of StatefulSets and Deployments, and replace them
+    Secrets       a volume of one is a directory of the host
     Services      a headless one is a name of its pods in podman's DNS; the other one is an address
                   that iptables translates to a ready pod, as kube-proxy does
 
@@ -12,16 +13,20 @@ import itertools
 import json
 import pathlib
 import re
+import shutil
 import threading
 
 import harness
 import manifests
 import podman
+from keys import Keys
 
 NAMESPACE = "test"
 NETWORK = "pods"
 SUBNET = "10.244.0"
 SERVICE_ADDRESS = "10.96.0.10"
+SECRET_KEYS = re.findall(r'--from-file "\$2/([\w.]+)"',
+                         (podman.DEPLOY / "kubernetes/make-secret").read_text("utf-8"))
 
 
 class Pod:
@@ -65,9 +70,20 @@ class Pod:
         for volume in volumes:
             if volume.pop("emptyDir", None) is not None:
                 volume["persistentVolumeClaim"] = {"claimName": f"{volume['name']}-{self.address}"}
+            if secret := volume.pop("secret", None):
+                volume["hostPath"] = {"path": self._project(secret)}
         for name in (claim["metadata"]["name"] for claim in claim_templates):
             volumes.append({"name": name,
                             "persistentVolumeClaim": {"claimName": f"{name}-{self.name}"}})
+
+    def _project(self, secret):
+        directory = podman.STATE / f"secret-{self.address}"
+        directory.mkdir()
+        for item in secret.get("items", [{"key": key, "path": key} for key in SECRET_KEYS]):
+            file = shutil.copy(self.cluster.keys.directory / item["key"], directory / item["path"])
+            shutil.chown(file, group=self.spec["securityContext"]["fsGroup"])
+            file.chmod(secret["defaultMode"])
+        return str(directory)
 
     def _play(self):
         options = [f"ip={self.address}"] + [
@@ -81,8 +97,8 @@ class Pod:
                        input=f"{json.dumps(self.cluster.config_map)}\n---\n{json.dumps(pod)}")
         self.pid = podman.inspect(self.container_name)[0]["State"]["Pid"]
 
-    def get(self, port, path, timeout=harness.PATIENCE):
-        return podman.http_get(self.address, self.ports[port], path, timeout)
+    def get(self, port, path, timeout=harness.PATIENCE, scheme="HTTP"):
+        return podman.http_get(self.address, self.ports[port], path, timeout, scheme == "HTTPS")
 
     def _failures(self, probe):
         """After each period: how often the probe has failed in a row."""
@@ -139,6 +155,8 @@ class Cluster:
         self.service, = (each for each in self.services if "clusterIP" not in each["spec"])
         self.workloads = {each["spec"]["template"]["spec"]["containers"][0]["name"]: each
                           for each in manifests.build(overlay, "StatefulSet", "Deployment")}
+        self.keys = Keys(names=("127.0.0.1", SERVICE_ADDRESS,
+                                *(f"{SUBNET}.{i}" for i in range(2, 99))))
         self.pods = {}
         self.killed = []  # names of the pods that a kubelet would have killed
         self.liveness_results = []

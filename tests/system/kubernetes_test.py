@@ -57,13 +57,15 @@ class Pods(podman.Test):
         podman.run("tag", "norikv-server", self.template("gateway")["image"])
         self.cluster.start()
         self.acknowledged = []
-        self.client = ClientInCluster([f"{SERVICE_NAME}:7447"], podman.TOTAL_SHARDS)
+        self.client = ClientInCluster([f"{SERVICE_NAME}:7447"], podman.TOTAL_SHARDS,
+                                      self.cluster.keys.root_channel)
 
     def template(self, role):
         return self.cluster.pod_spec(role)["containers"][0]
 
     def test_no_request_fails_and_nothing_is_killed(self):
         self.expect_as_declared()
+        self.expect_closed(kubelet.SERVICE_ADDRESS)
         with podman.Load(self, "rolling update of all pods"):
             podman.at_once(self.cluster.roll, harness.ROLES)
         self.assertEqual(set(self.client.leaders.values()), {f"{SERVICE_NAME}:7447"})
@@ -91,7 +93,10 @@ class Pods(podman.Test):
         for monitor in manifests.build(OVERLAY, "ServiceMonitor"):
             endpoint, = monitor["spec"]["endpoints"]
             for pod in pods:
-                self.assertIn("# TYPE ", pod.get(endpoint["port"], endpoint["path"])[1], pod.name)
+                scheme = next((rule["replacement"].upper() for rule in endpoint["relabelings"]
+                               if rule.get("regex") == pod.role), "HTTP")
+                self.assertIn("# TYPE ", pod.get(endpoint["port"], endpoint["path"],
+                                                 scheme=scheme)[1], pod.name)
 
     def wait_healthy(self):
         gateway = self.cluster.pods_of("gateway")[0].container_name
@@ -122,12 +127,12 @@ class Pods(podman.Test):
         self.delay.write_bytes(bytes(4))
         podman.command("chmod", "-R", "a+rX", directory)
         spec, container = self.cluster.pod_spec("shardhost"), self.template("shardhost")
-        spec["volumes"] = [{"name": "test", "hostPath": {"path": str(directory)}}]
+        spec["volumes"].append({"name": "test", "hostPath": {"path": str(directory)}})
         container["volumeMounts"].append({"name": "test", "mountPath": "/test"})
         container["env"] += [{"name": "LD_PRELOAD", "value": "/test/libslow_disk.so"},
                              {"name": "NK_SLOW_DISK", "value": "/test/delay"}]
         yield
-        del spec["volumes"], container["volumeMounts"][-1], container["env"][-2:]
+        del spec["volumes"][-1], container["volumeMounts"][-1], container["env"][-2:]
 
     def hang_a_disk(self):
         """Service goes on.  A write that waits for this disk may get OVERLOADED, which the client
@@ -163,6 +168,7 @@ class Pods(podman.Test):
             harness.BUILD / "tests/bench/bench_load", *targets, "--connections", "6",
             "--callers", "256" if podman.LONG else "32", "--put-percent", "70", "--keys", "20000",
             "--value-bytes", str(value_bytes), "--warmup", "0", "--seconds", str(seconds),
+            "--ca-file", self.cluster.keys.ca, "--token-file", self.cluster.keys.root_file,
             check=False).stdout)
         podman.report(f"{result['per_second']} requests/s of {value_bytes} bytes for {seconds} s, "
                       f"p99 {result['p99_ms']:.0f} ms, errors by gRPC code: {result['errors']}")

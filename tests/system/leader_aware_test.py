@@ -31,7 +31,8 @@ REPEATED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)  # o
 
 
 class LeaderAwareClient:
-    def __init__(self, seeds, total_shards=TOTAL_SHARDS):
+    def __init__(self, seeds, total_shards=TOTAL_SHARDS, channel=clients.channel):
+        self.channel = channel
         self.seeds = seeds
         self.total_shards = total_shards
         self.leaders = {}  # shard -> address
@@ -44,7 +45,7 @@ class LeaderAwareClient:
     def link(self, address):
         with self.lock:
             if address not in self.links:
-                self.links[address] = clients.StubClient(clients.channel(address))
+                self.links[address] = clients.StubClient(self.channel(address))
             return self.links[address]
 
     def _follow(self):
@@ -157,9 +158,8 @@ class LeaderAware(unittest.TestCase):
         there is handed out to the balancer, which connects to the nodes."""
         self.start(NodeAnywhere)
         for node in self.nodes:
-            warned = [line["target"] for line in node.log()
-                      if "listens for other nodes without authentication" in line["message"]]
-            self.assertEqual(sorted(warned), ["admin", "gossip", "shardhost"])
+            warned = [line["fields"]["door"] for line in node.log() if "door" in line["fields"]]
+            self.assertEqual(sorted(warned), ["anonymous", "bus", "plaintext"])
         ours, theirs = socket.socketpair(socket.AF_UNIX)
         with ours, subprocess.Popen(
                 ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net",

@@ -47,21 +47,21 @@ def selects(selector, labels):
     return selector.items() <= labels.items()
 
 
-def _validators():
-    """Installs the packages of schema/package-lock.json below the build, once."""
+def npm_packages(directory):
+    """Installs those of its package-lock.json below the build, once; their node_modules."""
     if not (shutil.which("npm") and shutil.which("node")):
-        _skip("no npm, so no schemas of Kubernetes")
-    locked = hashlib.sha256((SCHEMA / "package-lock.json").read_bytes()).hexdigest()
-    target = harness.BUILD / "tests/system" / f"schemas-{locked[:16]}"
+        _skip(f"no npm for {directory}")
+    locked = hashlib.sha256((directory / "package-lock.json").read_bytes()).hexdigest()
+    target = harness.BUILD / "tests/system" / f"{directory.name}-{locked[:16]}"
     if not (target / "node_modules").exists():
         target.mkdir(exist_ok=True)
         with tempfile.TemporaryDirectory(dir=target) as fresh:
-            shutil.copytree(SCHEMA, fresh, dirs_exist_ok=True)
+            shutil.copytree(directory, fresh, dirs_exist_ok=True)
             run = subprocess.run(["npm", "ci", "--ignore-scripts", "--no-audit", "--prefer-offline",
                                   "--fetch-retries=0", "--fetch-timeout=60000"],
                                  cwd=fresh, capture_output=True, text=True, check=False)
             if run.returncode != 0:
-                _skip(f"npm cannot install the schemas of Kubernetes: {run.stderr}")
+                _skip(f"npm cannot install the packages of {directory}: {run.stderr}")
             os.rename(f"{fresh}/node_modules", target / "node_modules")
     return target / "node_modules"
 
@@ -69,4 +69,4 @@ def _validators():
 def schema_mistakes(objects):
     return subprocess.check_output(
         ["node", SCHEMA / "check.cjs"], input=json.dumps(objects), text=True,
-        env={**os.environ, "NODE_PATH": str(_validators())}).splitlines()
+        env={**os.environ, "NODE_PATH": str(npm_packages(SCHEMA))}).splitlines()

@@ -17,6 +17,7 @@ import urllib.request
 
 import harness
 import members
+from keys import Keys
 
 PROMETHEUS = harness.SOURCE / "deploy/prometheus"
 DASHBOARDS = sorted((harness.SOURCE / "deploy/grafana/dashboards").glob("*.json"))
@@ -48,7 +49,9 @@ class Rules(unittest.TestCase):
 
 class Watched(unittest.TestCase):
     def start(self, shards, interval):
-        self.nodes = harness.make_cluster("cluster", 3, "--total-shards", str(shards))
+        self.keys = Keys()
+        self.nodes = harness.make_cluster("cluster", 3, "--total-shards", str(shards),
+                                          *self.keys.tls)
         self.addCleanup(lambda: [node.kill() for node in self.nodes])
         for node in self.nodes:
             node.start(wait=False)
@@ -59,7 +62,8 @@ class Watched(unittest.TestCase):
         text = (PROMETHEUS / "prometheus.yml").read_text("utf-8")
         for name, node in zip(("norikv", "gateway0", "gateway1", "gateway2"),
                               (self.nodes[0], *self.nodes)):
-            text = text.replace(f"http://{name}:8080", f"http://{node.http_address()}")
+            text = text.replace(f"//{name}:8080", f"//{node.http_address()}")
+        text = text.replace("/etc/norikv/secrets", str(self.keys.directory))
         text = text.replace("interval: 5s", f"interval: {interval}").replace(
             "[alerts.yml]", f"[{PROMETHEUS}/alerts.yml]")
         (directory / "prometheus.yml").write_text(text, encoding="utf-8")
@@ -112,15 +116,15 @@ class Scraping(Watched):
             "utf-8"), re.DOTALL))
         guide = (harness.SOURCE / "deploy/README.md").read_text("utf-8")
         guide = guide[guide.index("\n## Metrics\n"):guide.index("\n## Logs\n")]
-        return (set(re.findall(r"\b(?:admin|backup|kv|norikv|process|raft|shardhost|swim)_\w+",
+        return (set(re.findall(r"\b(?:admin|backup|kv|norikv|process|raft|shardhost|swim|tls)_\w+",
                                alerts)) |
                 set(re.findall(r"`([a-z]+_[a-z_]+)[`{]", guide)) - {"disk_full", "not_found",
                                                                    "not_leader"})
 
     def test_queries_and_names_have_an_answer(self):
         self.start(8, "1s")
-        subprocess.run([members.CTL, "backup", "create", "--addr", self.nodes[0].rpc_address],
-                       capture_output=True, check=True)
+        subprocess.run([members.CTL, "backup", "create", "--addr", self.nodes[0].rpc_address,
+                        "--ca-file", self.keys.ca], capture_output=True, check=True)
         queries = {target["expr"] for file in DASHBOARDS
                    for panel in json.loads(file.read_text("utf-8"))["panels"]
                    for target in panel["targets"]}
@@ -146,7 +150,8 @@ class FullLoad(Watched):
     def load(self, *words):
         targets = [word for node in self.nodes for word in ("--target", node.rpc_address)]
         return json.loads(subprocess.run(
-            harness.dying_with_us(harness.BUILD / "tests/bench/bench_load", *targets, *words),
+            harness.dying_with_us(harness.BUILD / "tests/bench/bench_load", *targets, *words,
+                                  "--ca-file", self.keys.ca),
             capture_output=True, check=False).stdout)
 
     def elections(self):

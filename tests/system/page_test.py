@@ -12,6 +12,8 @@ import unittest
 
 import harness
 import members
+from keys import Keys as Secrets
+from leader_aware_test import NodeAnywhere
 
 try:
     from selenium import webdriver
@@ -96,6 +98,20 @@ class Page(members.Cluster):
         self.nodes[2].start()
         harness.wait_for(lambda: self.text("state") == "healthy", "a healthy cluster again")
         self.assertEqual(self.browser.get_log("browser"), [])
+
+    def test_it_names_open_doors_and_takes_a_token_as_the_password(self):
+        keys = Secrets()
+        node = NodeAnywhere(harness.make_directory("open"), *keys.secret, keep_ports=True).start()
+        self.addCleanup(node.kill)
+        token = keys.user(node, "add", "watcher")
+        self.browser.get(f"http://{node.http_address()}/")
+        self.shows("open", "Callers without credentials may do everything")
+        self.picture("open")
+        keys.user(node, "remove", "anonymous")
+        self.browser.get(f"http://any:{token}@{node.http_address()}/")
+        self.shows("state", "healthy")
+        self.shows("open", "not encrypted")
+        self.assertNotIn("credentials", self.text("open"))
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ import itertools
 import json
 import os
 import pathlib
+import re
 import shutil
 import socket
 import subprocess
@@ -76,10 +77,12 @@ def inspect(*containers):
     return json.loads(run("container", "inspect", *containers).stdout)
 
 
-def http_get(address, port, path, timeout):
+def http_get(address, port, path, timeout, tls=False):
     """(status, body); without an answer (None, the reason)."""
+    link = http.client.HTTPSConnection(address, port, timeout=timeout, context=harness.TRUSTING) \
+        if tls else http.client.HTTPConnection(address, port, timeout=timeout)
     try:
-        with contextlib.closing(http.client.HTTPConnection(address, port, timeout=timeout)) as link:
+        with contextlib.closing(link):
             link.request("GET", path)
             answer = link.getresponse()
             return answer.status, answer.read().decode()
@@ -152,7 +155,8 @@ def set_up(targets, tools=()):
     os.environ["BUILDAH_FORMAT"] = "docker"  # the other one has no health checks
     command("cmake", "--install", harness.BUILD, "--prefix", "/usr", "--strip",
             env={**os.environ, "DESTDIR": str(STATE / "programs")})
-    command(DEPLOY / "docker/collect", STATE / "programs", STATE / "context/files")
+    command(DEPLOY / "docker/collect", STATE / "programs", STATE / "context/files",
+            STATE / "context/tools")
     probe = run("run", "--rm", "--rootfs", f"{STATE}/context/files:O",
                 "/usr/bin/norikv-server", "--version", check=False)
     if probe.returncode != 0:
@@ -261,6 +265,14 @@ class Test(unittest.TestCase):
             self.assertEqual(answer.value, key)
         at_once(is_there, self.acknowledged)
         report(f"all {len(self.acknowledged)} acknowledged keys are there")
+
+    def expect_closed(self, address):
+        """The gateway at this host."""
+        self.assertIsNone(http_get(address, 8080, "/kv/a", 5)[0])
+        self.assertEqual(http_get(address, 8080, "/kv/a", 5, tls=True)[0], 401)
+        doors = re.findall(r"(?m)^norikv_open_door{.*} (\d)$",
+                           http_get(address, 8080, "/metrics", 5, tls=True)[1])
+        self.assertEqual(doors, ["0"] * 3)
 
     def expect_confined(self, *containers):
         for each in inspect(*containers):

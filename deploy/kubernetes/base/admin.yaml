@@ -49,10 +49,18 @@ spec:
             failureThreshold: 6
           resources: # without a CPU limit, which would stop leaders for parts of a second
             requests: {cpu: 50m, memory: 64Mi}
-            limits: {memory: 1Gi}
+            limits: {memory: 1024Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          volumeMounts: [{name: data, mountPath: /var/lib/norikv}]
-      volumes: [{name: data, emptyDir: {}}]
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/norikv}
+            - {name: secrets, mountPath: /etc/norikv/secrets, readOnly: true}
+      volumes:
+        - {name: data, emptyDir: {}}
+        - name: secrets
+          secret:
+            secretName: norikv
+            defaultMode: 0440
+            items: [{key: cluster.secret, path: cluster.secret}]

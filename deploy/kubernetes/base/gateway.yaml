@@ -45,16 +45,21 @@ spec:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             # Clients that follow the cluster's view are told the Service.
             - {name: NORIKV_ADVERTISE_RPC_ADDR, value: "norikv.$(POD_NAMESPACE).svc:7447"}
+            - {name: NORIKV_TLS_CERT_FILE, value: /etc/norikv/secrets/server.pem}
+            - {name: NORIKV_TLS_KEY_FILE, value: /etc/norikv/secrets/server.key}
+            - {name: NORIKV_AUTH_ADMIN_TOKEN_FILE, value: /etc/norikv/secrets/admin.token}
+            - {name: NORIKVCTL_CA_FILE, value: /etc/norikv/secrets/ca.pem}
+            - {name: NORIKVCTL_TOKEN_FILE, value: /etc/norikv/secrets/admin.token}
           ports:
             - {name: grpc, containerPort: 7447}
             - {name: http, containerPort: 8080}
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2
           livenessProbe: # fails only for what a restart mends, never for a slow disk
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: http, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
@@ -65,8 +70,15 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          volumeMounts: [{name: data, mountPath: /var/lib/norikv}]
-      volumes: [{name: data, emptyDir: {}}]
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/norikv}
+            - {name: secrets, mountPath: /etc/norikv/secrets, readOnly: true}
+      volumes:
+        - {name: data, emptyDir: {}}
+        - name: secrets
+          secret:
+            secretName: norikv
+            defaultMode: 0440
 ---
 apiVersion: v1
 kind: Service
@@ -74,7 +86,7 @@ metadata: {name: norikv}
 spec:
   selector: {app.kubernetes.io/component: gateway}
   ports:
-    - {name: grpc, port: 7447, targetPort: grpc, appProtocol: kubernetes.io/h2c}
+    - {name: grpc, port: 7447, targetPort: grpc}
     - {name: http, port: 8080, targetPort: http}
 ---
 apiVersion: policy/v1

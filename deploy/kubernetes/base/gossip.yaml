@@ -65,8 +65,16 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          volumeMounts: [{name: data, mountPath: /var/lib/norikv}]
-      volumes: [{name: data, emptyDir: {}}]
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/norikv}
+            - {name: secrets, mountPath: /etc/norikv/secrets, readOnly: true}
+      volumes:
+        - {name: data, emptyDir: {}}
+        - name: secrets
+          secret:
+            secretName: norikv
+            defaultMode: 0440
+            items: [{key: cluster.secret, path: cluster.secret}]
 ---
 # The seed of the cluster.  Processes find each other here before they are ready.
 apiVersion: v1

@@ -1,4 +1,4 @@
-# The ports between processes have no authentication, so only pods of NoriKV may reach them.
+# Only pods of NoriKV have a reason to reach the ports between processes.
 # Policies do not apply to the probes of the kubelet.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -9,7 +9,7 @@ spec:
   ingress:
     - from: [{podSelector: {matchLabels: {app.kubernetes.io/name: norikv}}}]
 ---
-# There is no access control yet: name here who may read and write.
+# Name here who may reach the gateways.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: norikv-clients}

@@ -66,7 +66,15 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          volumeMounts: [{name: data, mountPath: /var/lib/norikv}]
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/norikv}
+            - {name: secrets, mountPath: /etc/norikv/secrets, readOnly: true}
+      volumes:
+        - name: secrets
+          secret:
+            secretName: norikv
+            defaultMode: 0440
+            items: [{key: cluster.secret, path: cluster.secret}]
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

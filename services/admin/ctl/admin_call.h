@@ -24,7 +24,7 @@ struct ctl_admin {
     "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR, else " CTL_ADDRESS_DEFAULT  \
     "\n"                                                                                           \
     "  --timeout TIME    how long to try for each answer; default 30s\n"                           \
-    "  --json            the answer as JSON, on one line\n"
+    "  --json            the answer as JSON, on one line\n" CTL_CREDENTIALS_HELP
 
 #define CTL_NO_WAIT_OPTION(command)                                                                \
     {                                                                                              \

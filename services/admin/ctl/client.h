@@ -9,10 +9,13 @@
 #include "common/base/arena.h"
 #include "common/base/text.h"
 
+#include "credentials.h"
+
 struct client {
-    const char *address;    /* host:port of a gateway */
-    uint64_t timeout_ms;    /* for one call, with all its attempts */
-    uint64_t connect_ms;    /* for how much of it a connection may be refused */
+    const char *address; /* host:port of a gateway */
+    uint64_t timeout_ms; /* for one call, with all its attempts */
+    uint64_t connect_ms; /* for how much of it a connection may be refused */
+    struct credential_files files;
     struct nk_arena *arena; /* responses live in it */
 };
 

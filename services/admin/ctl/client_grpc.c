@@ -23,6 +23,9 @@
 #define BACKOFF_FIRST_MS ((uint64_t)20)
 #define BACKOFF_MAX_MS   ((uint64_t)500)
 
+/* What gRPC says if it cannot load them. */
+#define BAD_TLS_FILES    "empty address list"
+
 #define HTTP_PORT_KEY    "norikv-http-port"
 
 /* What one attempt came to. */
@@ -47,18 +50,16 @@ static const struct {
     const char *text;
     enum failure failure;
 } failure_texts[] = {
-    {"NOT_LEADER", FAILURE_PASSING},
-    {"QUORUM_UNAVAILABLE", FAILURE_PASSING},
-    {"OVERLOADED", FAILURE_PASSING},
-    {"SHARD_QUARANTINED", FAILURE_LASTING},
-    {"RESTORING", FAILURE_LASTING},
-    {"failed to connect", FAILURE_CONNECT},
-    {"DNS resolution failed", FAILURE_CONNECT},
+    {"NOT_LEADER", FAILURE_PASSING},        {"QUORUM_UNAVAILABLE", FAILURE_PASSING},
+    {"OVERLOADED", FAILURE_PASSING},        {"SHARD_QUARANTINED", FAILURE_LASTING},
+    {"RESTORING", FAILURE_LASTING},         {BAD_TLS_FILES, FAILURE_LASTING},
+    {"failed to connect", FAILURE_CONNECT}, {"DNS resolution failed", FAILURE_CONNECT},
 };
 
-static void try(const struct client *client, const struct client_method *method, grpc_slice request,
-                uint64_t timeout_ms, struct attempt *out_attempt);
-static grpc_channel *open_channel(const char *address);
+static void try(const struct client *client, const struct credentials *credentials,
+                const struct client_method *method, grpc_slice request, uint64_t timeout_ms,
+                struct attempt *out_attempt);
+static grpc_channel *open_channel(const char *address, const struct credentials *credentials);
 static uint16_t find_http_port(const grpc_metadata_array *metadata);
 static enum failure classify(const struct attempt *attempt);
 static void explain(const struct client *client, const struct attempt *attempt,
@@ -78,6 +79,11 @@ enum client_result client_call(const struct client *client, const struct client_
         nk_text_add(reason, ": an address is HOST:PORT");
         return CLIENT_REFUSED;
     }
+    struct credentials credentials;
+    if (!credentials_read(&client->files, &credentials, reason)) {
+        credentials_deinit(&credentials);
+        return CLIENT_REFUSED;
+    }
     (void)setenv("GRPC_VERBOSITY", "NONE", 0); /* errors are told once, by us */
     grpc_init();
     grpc_slice bytes = grpc_slice_malloc(protobuf_c_message_get_packed_size(request));
@@ -91,7 +97,7 @@ enum client_result client_call(const struct client *client, const struct client_
     enum client_result result = CLIENT_OK;
     for (bool again = true; again;) {
         struct attempt attempt;
-        try(client, method, bytes, client->timeout_ms - passed_ms, &attempt);
+        try(client, &credentials, method, bytes, client->timeout_ms - passed_ms, &attempt);
         passed_ms = (nk_mono_us(&clock) - start_us) / NK_US_PER_MS + backoff_ms;
         if (attempt.message != NULL) {
             nk_text_init(reason, reason->data, reason->capacity);
@@ -116,6 +122,7 @@ enum client_result client_call(const struct client *client, const struct client_
             backoff_ms = nk_min_u64(backoff_ms * 2, BACKOFF_MAX_MS);
         }
     }
+    credentials_deinit(&credentials);
     grpc_slice_unref(bytes);
     grpc_shutdown_blocking();
     return result;
@@ -132,11 +139,12 @@ static void run_batch(grpc_call *call, grpc_completion_queue *queue, const grpc_
     (void)grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_REALTIME), NULL);
 }
 
-static void try(const struct client *client, const struct client_method *method, grpc_slice request,
-                uint64_t timeout_ms, struct attempt *out_attempt)
+static void try(const struct client *client, const struct credentials *credentials,
+                const struct client_method *method, grpc_slice request, uint64_t timeout_ms,
+                struct attempt *out_attempt)
 {
     grpc_completion_queue *queue = grpc_completion_queue_create_for_next(NULL);
-    grpc_channel *channel = open_channel(client->address);
+    grpc_channel *channel = open_channel(client->address, credentials);
     gpr_timespec deadline = gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC),
                                          gpr_time_from_millis((int64_t)timeout_ms, GPR_TIMESPAN));
     grpc_call *call =
@@ -151,7 +159,12 @@ static void try(const struct client *client, const struct client_method *method,
 
     grpc_op ops[5];
     memset(ops, 0, sizeof ops);
+    grpc_metadata authorization = {.key = grpc_slice_from_static_string("authorization"),
+                                   .value =
+                                       grpc_slice_from_static_string(credentials->authorization)};
     ops[0].op = GRPC_OP_SEND_INITIAL_METADATA;
+    ops[0].data.send_initial_metadata.metadata = &authorization;
+    ops[0].data.send_initial_metadata.count = credentials->authorization[0] != '\0';
     ops[1].op = GRPC_OP_SEND_MESSAGE;
     ops[1].data.send_message.send_message = message;
     ops[2].op = GRPC_OP_SEND_CLOSE_FROM_CLIENT;
@@ -161,7 +174,7 @@ static void try(const struct client *client, const struct client_method *method,
     ops[4].data.recv_message.recv_message = &out_attempt->message;
     run_batch(call, queue, ops, NK_COUNT_OF(ops));
     out_attempt->http_port = find_http_port(&initial);
-    if (method->streams) {
+    if (method->streams && out_attempt->message != NULL) { /* else the status says why not */
         (void)grpc_call_cancel(call, NULL);
     }
     memset(ops, 0, sizeof ops);
@@ -183,7 +196,7 @@ static void try(const struct client *client, const struct client_method *method,
     grpc_completion_queue_destroy(queue);
 }
 
-static grpc_channel *open_channel(const char *address)
+static grpc_channel *open_channel(const char *address, const struct credentials *credentials)
 {
     /* A proxy of the environment is meant for the web, not for a node. */
     static char http_proxy[] = GRPC_ARG_ENABLE_HTTP_PROXY;
@@ -193,9 +206,15 @@ static grpc_channel *open_channel(const char *address)
         {.type = GRPC_ARG_INTEGER, .key = local_pool, .value.integer = 1},
     };
     grpc_channel_args all = {.num_args = NK_COUNT_OF(args), .args = args};
-    grpc_channel_credentials *credentials = grpc_insecure_credentials_create();
-    grpc_channel *channel = grpc_channel_create(address, credentials, &all);
-    grpc_channel_credentials_release(credentials);
+    grpc_ssl_pem_key_cert_pair pair = {(const char *)credentials->key.data,
+                                       (const char *)credentials->cert.data};
+    grpc_channel_credentials *security =
+        credentials->tls
+            ? grpc_ssl_credentials_create((const char *)credentials->ca.data,
+                                          pair.private_key != NULL ? &pair : NULL, NULL, NULL)
+            : grpc_insecure_credentials_create();
+    grpc_channel *channel = grpc_channel_create(address, security, &all);
+    grpc_channel_credentials_release(security);
     return channel;
 }
 
@@ -249,6 +268,29 @@ static enum failure classify(const struct attempt *attempt)
     }
 }
 
+static bool has_text(const struct attempt *attempt, const char *text)
+{
+    struct nk_bytes details = details_of(attempt);
+    return memmem(details.data, details.size, text, strlen(text)) != NULL;
+}
+
+static const char *hint_of(const struct client *client, const struct attempt *attempt)
+{
+    if (has_text(attempt, "Ssl handshake failed")) {
+        return " (does the node have TLS, and is --ca-file its authority?)";
+    }
+    if (has_text(attempt, "Peer name")) {
+        return " (--addr must be a name or an address in the node's certificate)";
+    }
+    if (has_text(attempt, "Socket closed") || has_text(attempt, "reset by peer") ||
+        has_text(attempt, "Broken pipe") || has_text(attempt, "TSI_")) {
+        return client->files.ca != NULL || client->files.tls
+                   ? " (a node with tls.client_ca_file needs a valid --cert-file)"
+                   : " (a node with TLS needs --ca-file)";
+    }
+    return " (--addr names another node)";
+}
+
 /* One line: what the server says, or why there is no connection. */
 static void explain(const struct client *client, const struct attempt *attempt,
                     enum failure failure, struct nk_text *reason)
@@ -265,6 +307,11 @@ static void explain(const struct client *client, const struct attempt *attempt,
         return;
     }
     nk_text_init(reason, reason->data, reason->capacity);
+    if (nk_bytes_starts_with(text, nk_bytes_of_string(BAD_TLS_FILES))) {
+        nk_text_add(reason,
+                    "--ca-file has no certificate, or --key-file is not the key of --cert-file");
+        return;
+    }
     if (failure == FAILURE_CONNECT) {
         /* "failed to connect to all addresses; last error: ...: Connection refused" */
         for (size_t i = text.size; i > 1; i--) {
@@ -279,7 +326,10 @@ static void explain(const struct client *client, const struct attempt *attempt,
     }
     nk_text_add_escaped(reason, text);
     if (failure == FAILURE_CONNECT) {
-        nk_text_add(reason, " (--addr names another node)");
+        nk_text_add(reason, hint_of(client, attempt));
+    } else if (attempt->status == GRPC_STATUS_UNAUTHENTICATED && client->files.token == NULL &&
+               client->files.secret == NULL) {
+        nk_text_add(reason, " (--token-file, --secret-file)");
     }
 }
 

@@ -1,70 +1,56 @@
 #include "http.h"
 
-#include <netdb.h>
+#include <curl/curl.h>
 #include <stdio.h>
-#include <sys/socket.h>
-#include <sys/time.h>
-#include <unistd.h>
 
-#include "common/base/units.h"
-
-#define READ_BYTES ((size_t)(64 * NK_KIB))
-
-static int connect_to(const struct addrinfo *place, uint64_t timeout_ms);
-
-bool http_get(const char *host, uint16_t port, const char *path, uint64_t timeout_ms,
-              struct nk_buf *out)
+static size_t take_bytes(char *data, size_t size, size_t count, void *out)
 {
-    char service[8];
-    char request[256];
-    (void)snprintf(service, sizeof service, "%u", port);
-    /* HTTP/1.0: the body ends with the connection and is not chunked. */
-    int size = snprintf(request, sizeof request, "GET %s HTTP/1.0\r\n\r\n", path);
-    const struct addrinfo wanted = {.ai_socktype = SOCK_STREAM, .ai_flags = AI_NUMERICSERV};
-    struct addrinfo *found = NULL;
-    if (getaddrinfo(host, service, &wanted, &found) != 0) {
-        return false;
-    }
-    int fd = -1;
-    for (const struct addrinfo *place = found; place != NULL && fd < 0; place = place->ai_next) {
-        fd = connect_to(place, timeout_ms);
-    }
-    freeaddrinfo(found);
-    if (fd < 0) {
-        return false;
-    }
-    bool good = send(fd, request, (size_t)size, MSG_NOSIGNAL) == size;
-    size_t before = out->size;
-    while (good) {
-        nk_buf_reserve(out, READ_BYTES);
-        ssize_t got = read(fd, out->data + out->size, READ_BYTES);
-        if (got <= 0) {
-            good = got == 0 && out->size > before;
-            break;
-        }
-        out->size += (size_t)got;
-    }
-    (void)close(fd);
-    return good;
+    nk_buf_append(out, nk_bytes_of(data, size * count));
+    return size * count;
 }
 
-/* -1: nothing listens there. */
-static int connect_to(const struct addrinfo *place, uint64_t timeout_ms)
+static void set_pem(CURL *transfer, CURLoption option, const struct nk_buf *text)
 {
-    int fd = socket(place->ai_family, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    if (fd < 0) {
-        return -1;
+    if (text->size > 0) {
+        struct curl_blob blob = {text->data, text->size - 1, CURL_BLOB_COPY};
+        (void)curl_easy_setopt(transfer, option, &blob);
     }
-    const struct timeval timeout = {
-        .tv_sec = (time_t)(timeout_ms / NK_MS_PER_SEC),
-        .tv_usec = (suseconds_t)(timeout_ms % NK_MS_PER_SEC * NK_US_PER_MS),
-    };
-    /* connect() keeps the time for sending. */
-    if (setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout) != 0 ||
-        setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &timeout, sizeof timeout) != 0 ||
-        connect(fd, place->ai_addr, place->ai_addrlen) != 0) {
-        (void)close(fd);
-        return -1;
-    }
-    return fd;
+}
+
+static bool get(const struct credentials *credentials, const char *url, uint64_t timeout_ms,
+                struct nk_buf *out)
+{
+    char header[sizeof "Authorization: " + sizeof credentials->authorization];
+    (void)snprintf(header, sizeof header, "Authorization: %s", credentials->authorization);
+    struct curl_slist *headers = curl_slist_append(NULL, header); /* an empty one is not sent */
+    CURL *transfer = curl_easy_init();
+    (void)curl_easy_setopt(transfer, CURLOPT_URL, url);
+    (void)curl_easy_setopt(transfer, CURLOPT_PROXY, ""); /* not that of the environment */
+    (void)curl_easy_setopt(transfer, CURLOPT_TIMEOUT_MS, (long)timeout_ms);
+    (void)curl_easy_setopt(transfer, CURLOPT_HTTPHEADER, headers);
+    (void)curl_easy_setopt(transfer, CURLOPT_WRITEFUNCTION, take_bytes);
+    (void)curl_easy_setopt(transfer, CURLOPT_WRITEDATA, out);
+    set_pem(transfer, CURLOPT_CAINFO_BLOB, &credentials->ca);
+    set_pem(transfer, CURLOPT_SSLCERT_BLOB, &credentials->cert);
+    set_pem(transfer, CURLOPT_SSLKEY_BLOB, &credentials->key);
+    bool done = curl_easy_perform(transfer) == CURLE_OK;
+    curl_easy_cleanup(transfer);
+    curl_slist_free_all(headers);
+    return done;
+}
+
+bool http_get(const struct client *client, const struct nk_config_address *address,
+              const char *path, struct nk_buf *out)
+{
+    char memory[1];
+    struct nk_text ignored; /* the call over gRPC has read the same files */
+    nk_text_init(&ignored, memory, sizeof memory);
+    struct credentials credentials;
+    bool read = credentials_read(&client->files, &credentials, &ignored);
+    char url[512];
+    (void)snprintf(url, sizeof url, address->ipv6 ? "%s://[%s]:%u%s" : "%s://%s:%u%s",
+                   credentials.tls ? "https" : "http", address->host, address->port, path);
+    bool done = read && get(&credentials, url, client->timeout_ms, out);
+    credentials_deinit(&credentials);
+    return done;
 }

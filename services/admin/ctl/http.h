@@ -2,9 +2,11 @@
 
 /* Reads a page of a node's HTTP port. */
 
-#include "common/base/buf.h"
+#include "common/config/config.h"
 
-/* Appends the response to GET `path`, head and body, whatever its status.  False: none came within
- * `timeout_ms` per step. */
-bool http_get(const char *host, uint16_t port, const char *path, uint64_t timeout_ms,
-              struct nk_buf *out);
+#include "client.h"
+
+/* Appends the body of the response to GET `path`, whatever its status.  False: none came within the
+ * client's time. */
+bool http_get(const struct client *client, const struct nk_config_address *address,
+              const char *path, struct nk_buf *out);

@@ -26,12 +26,21 @@ static const char help[] =
     "                                       backups of the cluster\n"
     "  restore BACKUP                       into an empty cluster; --prefix: some keys\n"
     "  operations [ID]                      backups and restores that run or have ended\n"
+    "  user add|set|list|rotate|remove      who may do what\n"
     "  inspect sst|manifest|shard PATH...   what is in files of the store\n"
     "\n"
     "  help COMMAND, --version\n"
     "\n"
     "All but inspect ask the node at --addr HOST:PORT, else NORIKV_ADDR, "
     "else\n" CTL_ADDRESS_DEFAULT ".\n"
+    "\n"
+    "  --ca-file FILE       TLS, and the node's certificate is of this authority; "
+    "NORIKVCTL_CA_FILE\n"
+    "  --tls                TLS, and it is of an authority that the system knows\n"
+    "  --cert-file FILE     a client certificate; NORIKVCTL_CERT_FILE\n"
+    "  --key-file FILE      its key; NORIKVCTL_KEY_FILE\n"
+    "  --token-file FILE    the token of a user; NORIKVCTL_TOKEN_FILE\n"
+    "  --secret-file FILE   the cluster's secret, in place of an administrator's token\n"
     "\n"
     "Exit codes: 0 well; 1 the answer is no: no such key, another version, damage, not healthy;\n"
     "2 no answer.\n";
@@ -47,6 +56,7 @@ static const struct {
     {"remove", ctl_remove},     {"inspect", ctl_inspect},
     {"snapshot", ctl_snapshot}, {"backup", ctl_backup},
     {"restore", ctl_restore},   {"operations", ctl_operations},
+    {"user", ctl_user},
 };
 
 /* Fails if not all output could be written. */

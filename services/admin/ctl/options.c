@@ -76,6 +76,16 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
         *(const char **)option->value = value;
         return true;
     }
+    if (option->type == CTL_OPTION_TEXTS) {
+        struct ctl_texts *texts = option->value;
+        if (texts->count == NK_COUNT_OF(texts->items)) {
+            nk_text_add(reason, option->name);
+            nk_text_add(reason, " is given more than 64 times");
+            return false;
+        }
+        texts->items[texts->count++] = value;
+        return true;
+    }
     if (option->type == CTL_OPTION_COUNT) {
         uint64_t number;
         if (!nk_text_parse_u64(nk_bytes_of_string(value), &number) || number > UINT32_MAX) {
@@ -142,6 +152,7 @@ void ctl_common_init(struct ctl_common *common)
     *common = (struct ctl_common){
         .address = address != NULL && address[0] != '\0' ? address : CTL_ADDRESS_DEFAULT,
     };
+    credentials_from_environment(&common->files);
 }
 
 struct client ctl_client(const struct ctl_common *common, struct nk_arena *arena)
@@ -151,6 +162,7 @@ struct client ctl_client(const struct ctl_common *common, struct nk_arena *arena
         .address = common->address,
         .timeout_ms = given ? common->timeout_ms : CTL_TIMEOUT_MS_DEFAULT,
         .connect_ms = given ? common->timeout_ms : CTL_CONNECT_MS_DEFAULT,
+        .files = common->files,
         .arena = arena,
     };
 }

@@ -87,11 +87,12 @@ bool ctl_view_page(const struct ctl_view_command *command, const struct ctl_view
 {
     struct nk_config_address place;
     const char *address = http_address != NULL ? http_address : command->common.address;
-    bool found =
-        nk_config_address_parse(address, &place) == NK_OK &&
-        http_get(place.host,
-                 http_address != NULL || view->http_port == 0 ? place.port : view->http_port, path,
-                 ctl_client(&command->common, NULL).timeout_ms, out);
+    const struct client client = ctl_client(&command->common, NULL);
+    bool found = nk_config_address_parse(address, &place) == NK_OK;
+    if (http_address == NULL && view->http_port != 0) {
+        place.port = view->http_port;
+    }
+    found = found && http_get(&client, &place, path, out);
     nk_buf_append_u8(out, 0);
     return found;
 }

@@ -32,8 +32,8 @@ set_source_files_properties(descriptors.S PROPERTIES
   COMPILE_DEFINITIONS FRONT_DESCRIPTORS="${descriptors}" OBJECT_DEPENDS ${descriptors})
 
 nk_library(front_grpc FLOOR 5
-  SOURCES accept.c arrival.c bind.c call.c descriptors.c descriptors.S health.c log.c reflection.c server.c stream.c
+  SOURCES accept.c arrival.c bind.c call.c caller.c connections.c frames.c hooks.c descriptors.c descriptors.S health.c log.c reflection.c server.c stream.c
     unknown.c watch.c ${made}
-  DEPS gateway nk_service nk_proto nk_config nk_observe nk_env nk_base
-  SYSTEM grpc gpr pthread)
+  DEPS gateway nk_tls nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base
+  SYSTEM grpc gpr ssl crypto dl pthread)
 target_include_directories(front_grpc SYSTEM PRIVATE ${CMAKE_CURRENT_BINARY_DIR})

@@ -31,6 +31,8 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
+#include "connections.h"
+
 /* A higher limit of the process is not used: the kernel's table would grow to the highest number,
  * 8 bytes for each. */
 #define DESCRIPTORS_MAX       ((uint64_t)65536)
@@ -74,7 +76,9 @@ int accept4(int listener, __SOCKADDR_ARG address, socklen_t *restrict size, int 
         atomic_fetch_add(&accept_count, 1);
         if (fd >= 0) {
             fd = move_to_upper_half(fd);
-            if (fd >= 0) {
+            if (fd >= 0 && !connections_add(fd, (size_t)descriptor_limit() / 2)) {
+                (void)close(fd);
+            } else if (fd >= 0) {
                 atomic_fetch_add(&served_count, 1);
                 return fd;
             }

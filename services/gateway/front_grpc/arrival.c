@@ -64,6 +64,25 @@ void front_arrival_ask(struct front_arrival *arrival, struct front_endpoint *end
     NK_ASSERT(error == GRPC_CALL_OK);
 }
 
+/* Changes how many public streams the host of the call has; returns that. */
+static uintptr_t count_public(const struct front_arrival *arrival, int change)
+{
+    struct front_grpc *front = arrival->endpoint->front;
+    struct nk_bytes host = nk_bytes_of(arrival->peer.ip, sizeof arrival->peer.ip);
+    uintptr_t count = (uintptr_t)nk_map_get(&front->public_by_host, host) + (uintptr_t)change;
+    front->public_count += (size_t)change;
+    (void)(count > 0 ? nk_map_put(&front->public_by_host, host, (void *)count)
+                     : nk_map_remove(&front->public_by_host, host));
+    return count;
+}
+
+static bool has_public_room(const struct front_arrival *arrival)
+{
+    return arrival->endpoint->front->public_count < FRONT_GRPC_PUBLIC_STREAMS_MAX &&
+           (count_public(arrival, 0) < FRONT_GRPC_PUBLIC_STREAMS_MAX / 2 ||
+            nk_endpoint_is_localhost(&arrival->peer));
+}
+
 bool front_arrival_admit(struct front_arrival *arrival, bool ok)
 {
     struct front_grpc *front = arrival->endpoint->front;
@@ -72,9 +91,34 @@ bool front_arrival_admit(struct front_arrival *arrival, bool ok)
         front_leave(front);
         return false;
     }
-    atomic_fetch_sub(&front->arriving_count, 1);
+    atomic_fetch_add(&front->arrived_count, 1);
     method->ask(arrival->endpoint);
-    return front_admit(front, arrival->call, !method->has_payload || arrival->payload != NULL);
+    arrival->peer = front_peer(arrival->call);
+    if (method->public_stream && !has_public_room(arrival)) {
+        static const char text[] = "OVERLOADED: too many streams of health and reflection";
+        nk_audit(front->options.audit, &(struct nk_audit_event){.check = NK_AUDIT_LIMIT,
+                                                                .address = arrival->peer,
+                                                                .action = method->name,
+                                                                .reason = text});
+        front_reply(front, arrival->call, NULL, NK_BUSY, text);
+        return false;
+    }
+    bool admitted =
+        front_admit(front, arrival->call, !method->has_payload || arrival->payload != NULL);
+    if (admitted && method->public_stream) {
+        (void)count_public(arrival, 1);
+    }
+    return admitted;
+}
+
+void front_arrival_end(struct front_arrival *arrival)
+{
+    struct front_grpc *front = arrival->endpoint->front;
+    NK_ASSERT(front->open_count > 0);
+    front->open_count--;
+    if (arrival->endpoint->method->public_stream) {
+        (void)count_public(arrival, -1);
+    }
 }
 
 bool front_admit(struct front_grpc *front, grpc_call *call, bool is_whole)

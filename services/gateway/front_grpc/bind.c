@@ -8,9 +8,7 @@
 
 #include "common/base/assert.h"
 
-static void refuse_if_stopping(void *state, grpc_auth_context *context,
-                               const grpc_metadata *metadata, size_t metadata_count,
-                               grpc_process_auth_metadata_done_cb done, void *done_ctx);
+static grpc_server_credentials *make_credentials(struct front_grpc *front);
 static void explain(struct nk_text *reason, const char *address, const char *what);
 
 enum nk_err front_bind(struct front_grpc *front, const char *address, struct nk_text *reason)
@@ -20,9 +18,7 @@ enum nk_err front_bind(struct front_grpc *front, const char *address, struct nk_
         explain(reason, address, "not an address; host:port is wanted, IPv6 hosts in brackets");
         return NK_INVALID;
     }
-    grpc_server_credentials *credentials = grpc_insecure_server_credentials_create();
-    grpc_auth_metadata_processor processor = {.process = refuse_if_stopping, .state = front};
-    grpc_server_credentials_set_auth_metadata_processor(credentials, processor);
+    grpc_server_credentials *credentials = make_credentials(front);
     int port = grpc_server_add_http2_port(front->server, address, credentials);
     grpc_server_credentials_release(credentials);
     if (port <= 0) {
@@ -38,25 +34,40 @@ enum nk_err front_bind(struct front_grpc *front, const char *address, struct nk_
     return NK_OK;
 }
 
-/* Some calls arrive after grpc_server_shutdown_and_notify, since their clients had not yet heard of
- * it.  gRPC answers them with CANCELLED, which no client tries again.  This function sees the
- * metadata of each call before that.  For those that it has let in, front_grpc_stop waits. */
-static void refuse_if_stopping(void *state, grpc_auth_context *context,
-                               const grpc_metadata *metadata, size_t metadata_count,
-                               grpc_process_auth_metadata_done_cb done, void *done_ctx)
+/* Called before each handshake.  gRPC aborts without authorities, even if it asks for no client
+ * certificate. */
+static grpc_ssl_certificate_config_reload_status fetch(void *ctx,
+                                                       grpc_ssl_server_certificate_config **out)
 {
-    (void)context;
-    (void)metadata;
-    (void)metadata_count;
-    struct front_grpc *front = state;
-    atomic_fetch_add(&front->arriving_count, 1);
-    if (atomic_load(&front->stopping)) {
-        atomic_fetch_sub(&front->arriving_count, 1);
-        done(done_ctx, NULL, 0, NULL, 0, GRPC_STATUS_UNAVAILABLE,
-             "NOT_LEADER: this gateway is stopping; nothing was proposed");
-    } else {
-        done(done_ctx, NULL, 0, NULL, 0, GRPC_STATUS_OK, NULL);
+    struct front_grpc *front = ctx;
+    const struct nk_tls_files *files = nk_tls_acquire(front->options.tls);
+    bool is_new = atomic_exchange(&front->tls_number, files->number) != files->number;
+    if (is_new) {
+        const grpc_ssl_pem_key_cert_pair pair = {files->key, files->chain};
+        *out = grpc_ssl_server_certificate_config_create(
+            files->client_ca != NULL ? files->client_ca : files->chain, &pair, 1);
     }
+    nk_tls_release(&files);
+    return is_new ? GRPC_SSL_CERTIFICATE_CONFIG_RELOAD_NEW
+                  : GRPC_SSL_CERTIFICATE_CONFIG_RELOAD_UNCHANGED;
+}
+
+/* They must get no metadata processor: with one, gRPC 1.51 aborts at the request header
+ * grpclb_client_stats. */
+static grpc_server_credentials *make_credentials(struct front_grpc *front)
+{
+    if (front->options.tls == NULL) {
+        return grpc_insecure_server_credentials_create();
+    }
+    const struct nk_tls_files *files = nk_tls_acquire(front->options.tls);
+    front->has_client_certificates = files->client_ca != NULL;
+    nk_tls_release(&files);
+    return grpc_ssl_server_credentials_create_with_options(
+        grpc_ssl_server_credentials_create_options_using_config_fetcher(
+            front->has_client_certificates
+                ? GRPC_SSL_REQUEST_AND_REQUIRE_CLIENT_CERTIFICATE_AND_VERIFY
+                : GRPC_SSL_DONT_REQUEST_CLIENT_CERTIFICATE,
+            fetch, front));
 }
 
 static void explain(struct nk_text *reason, const char *address, const char *what)

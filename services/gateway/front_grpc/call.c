@@ -85,7 +85,7 @@ static void call_begin(struct front_grpc *front, struct call *call)
     memset(request, 0, sizeof *request);
     if (!front_message(call->arrival.payload, &call->message, &request->message)) {
         front_reply(front, call->arrival.call, NULL, NK_INVALID, "the message cannot be read");
-        front->open_count--;
+        front_arrival_end(&call->arrival);
         front_arrival_release(&call->arrival);
         call_recycle(front, call);
         return;
@@ -101,6 +101,8 @@ static void call_begin(struct front_grpc *front, struct call *call)
     close.data.recv_close_on_server.cancelled = &call->cancelled;
     front_start(call->arrival.call, &close, 1, &call->closed_tag);
 
+    request->caller.address = call->arrival.peer;
+    front_read_caller(front, call->arrival.call, &call->arrival.metadata, &request->caller);
     request->op = call->arrival.endpoint->method->op;
     request->method = strrchr(call->arrival.endpoint->method->name, '/') + 1;
     request->deadline_us = front_deadline_us(front, call->arrival.deadline);
@@ -175,8 +177,7 @@ static void call_event(struct call *call)
     }
     front_arrival_release(&call->arrival);
     grpc_call_unref(call->arrival.call);
-    NK_ASSERT(front->open_count > 0);
-    front->open_count--;
+    front_arrival_end(&call->arrival);
     call_recycle(front, call);
     front_leave(front);
 }

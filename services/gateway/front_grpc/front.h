@@ -9,6 +9,7 @@
 
 #include "common/base/limits.h"
 #include "common/base/list.h"
+#include "common/base/map.h"
 #include "services/gateway/front_grpc/front_grpc.h"
 
 /* gRPC ends each operation with exactly one event, which has the tag of the operation. */
@@ -23,11 +24,12 @@ struct front_method {
     const char *name;
     bool has_payload;   /* one message of the client, read with the call */
     unsigned ask_count; /* how many calls are requested in advance */
+    bool public_stream; /* it stays open, and needs no credentials */
     enum gateway_op op; /* Kv and Admin methods */
     void (*ask)(struct front_endpoint *endpoint); /* requests one more call from gRPC */
 };
 
-#define FRONT_METHODS_MAX ((size_t)32)
+#define FRONT_METHODS_MAX ((size_t)40)
 
 struct front_endpoint {
     const struct front_method *method;
@@ -48,14 +50,19 @@ struct front_grpc {
     pthread_t thread;
     bool serving; /* the thread runs */
 
+    bool has_client_certificates;
+
+    _Atomic uint64_t tls_number; /* of the files that gRPC has */
     _Atomic bool stopping;
-    _Atomic size_t arriving_count; /* calls that bind.c has let in and gRPC has not delivered yet */
+    _Atomic uint64_t arrived_count; /* calls that gRPC has delivered */
     struct front_tag stopped_tag;
     _Atomic size_t holder_count; /* references to `queue` (server.c) */
 
     /* The event thread's own. */
-    size_t open_count;         /* calls and streams that are being served */
-    struct nk_list free_calls; /* of call.c */
+    size_t open_count;            /* calls and streams that are being served */
+    size_t public_count;          /* of them, streams that need no credentials */
+    struct nk_map public_by_host; /* IP address -> how many of these, as the pointer */
+    struct nk_list free_calls;    /* of call.c */
     size_t free_count;
     struct nk_list health_watches; /* of health.c */
     bool health_told;              /* what was sent to them last: does this process serve? */
@@ -104,6 +111,7 @@ struct front_arrival {
     gpr_timespec deadline;
     grpc_metadata_array metadata;
     grpc_byte_buffer *payload; /* NULL for a method that has one: it was incomplete */
+    struct nk_endpoint peer;   /* set by front_arrival_admit */
 };
 
 /* Takes a reference (front_enter) and requests a call.  tag.event follows, with `ok` false if the
@@ -118,6 +126,9 @@ bool front_arrival_admit(struct front_arrival *arrival, bool ok);
 /* For a call that was not requested with front_arrival_ask: counts it.  False: it has been refused
  * and released. */
 bool front_admit(struct front_grpc *front, grpc_call *call, bool is_whole);
+
+/* The end of a call that front_arrival_admit has counted. */
+void front_arrival_end(struct front_arrival *arrival);
 
 /* Frees what came with the call, not the call itself. */
 void front_arrival_release(struct front_arrival *arrival);
@@ -154,17 +165,24 @@ void front_accept_end(void);
 void front_accept_make_room(void);
 bool front_accept_works(void);
 
+/* The client's address.  caller.c */
+struct nk_endpoint front_peer(grpc_call *call);
+
+/* The credentials of a call; `out_caller` is zeros, but for its address.  caller.c */
+void front_read_caller(const struct front_grpc *front, grpc_call *call,
+                       const grpc_metadata_array *metadata, struct gateway_caller *out_caller);
+
 void front_call_ask(struct front_endpoint *endpoint); /* call.c */
 void front_call_forget(struct front_grpc *front);     /* frees recycled calls */
-void front_watch_begin(struct front_grpc *front, grpc_call *call,
-                       struct nk_bytes authority);            /* takes the call over; watch.c */
+void front_watch_begin(struct front_grpc *front, grpc_call *call, struct nk_bytes authority,
+                       const struct gateway_caller *caller);  /* takes the call over; watch.c */
 void front_health_check_ask(struct front_endpoint *endpoint); /* health.c */
 void front_health_watch_ask(struct front_endpoint *endpoint);
 void front_health_poll(struct front_grpc *front); /* tells the watches if something changed */
 void front_reflection_ask(struct front_endpoint *endpoint); /* reflection.c */
 void front_unknown_ask(struct front_grpc *front);           /* unknown.c: all other methods */
 
-/* gRPC's own log lines go to `log` (borrowed; NULL: nowhere) from begin to end.  Any thread; log.c.
- */
-void front_log_begin(const struct nk_log *log);
+/* gRPC's own log lines go to our log (borrowed; NULL: nowhere) from begin to end.  Any
+ * thread; log.c. */
+void front_log_begin(const struct front_grpc_options *options);
 void front_log_end(void);

@@ -7,9 +7,13 @@
 
 #include "common/env/clock.h"
 #include "common/env/log.h"
+#include "common/tls/tls.h"
 #include "services/gateway/gateway.h"
 
 struct front_grpc;
+
+/* Health watches and reflection need no credentials, so they get only a part of `inflight_max`. */
+#define FRONT_GRPC_PUBLIC_STREAMS_MAX ((size_t)2048)
 
 struct front_grpc_options {
     const char *address;        /* "host:port", "[ipv6]:port"; port 0: any free one */
@@ -18,7 +22,9 @@ struct front_grpc_options {
     uint32_t connection_age_ms; /* 0: no limit */
     struct nk_clock clock;
     struct nk_log log;
-    struct nk_health *health; /* borrowed until close */
+    struct nk_health *health; /* borrowed until close, as are the next two */
+    struct nk_tls *tls;       /* NULL: none */
+    struct nk_audit *audit;
 };
 
 /* Binds.  NK_CONFLICT: the port is taken; NK_INVALID: not an address; NK_IO.  `reason` has one line

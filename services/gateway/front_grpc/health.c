@@ -85,7 +85,7 @@ static void check_arrived(struct front_tag *tag, bool ok)
             front_reply(front, call->arrival.call, pack(serves(front) ? SERVING : NOT_SERVING),
                         NK_OK, "");
         }
-        front->open_count--;
+        front_arrival_end(&call->arrival);
     }
     front_arrival_release(&call->arrival);
     nk_free(call);
@@ -105,7 +105,7 @@ static void health_watch_arrived(struct front_tag *tag, bool ok)
     if (err != NK_OK) {
         front_reply(front, watch->arrival.call, NULL, err,
                     "the request is no valid grpc.health.v1.HealthCheckRequest");
-        front->open_count--;
+        front_arrival_end(&watch->arrival);
         nk_free(watch);
         return;
     }
@@ -121,8 +121,7 @@ static void health_watch_arrived(struct front_tag *tag, bool ok)
 static void health_watch_closed(struct front_stream *stream)
 {
     struct health_watch *watch = NK_CONTAINER_OF(stream, struct health_watch, stream);
-    NK_ASSERT(stream->front->open_count > 0);
-    stream->front->open_count--;
+    front_arrival_end(&watch->arrival);
     nk_list_remove(&watch->list);
     front_stream_end(stream, NK_CANCELLED, "the caller has gone");
 }

@@ -184,8 +184,7 @@ static void event_over(struct conversation *talk)
     struct front_grpc *front = talk->arrival.endpoint->front;
     NK_ASSERT(talk->question == NULL);
     NK_ASSERT(talk->answer == NULL);
-    NK_ASSERT(front->open_count > 0);
-    front->open_count--;
+    front_arrival_end(&talk->arrival);
     front_arrival_release(&talk->arrival);
     grpc_call_unref(talk->arrival.call);
     nk_free(talk);

@@ -17,10 +17,11 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 
+#include "connections.h"
+
 /* Calls at once on one connection.  A client with more keeps them back. */
 #define CONNECTION_STREAMS_MAX  1024
 
-/* This version reads no metadata that clients add. */
 #define METADATA_BYTES_MAX      (16 * (int)NK_KIB)
 
 /* A connection that has not become HTTP/2 by then is closed. */
@@ -113,6 +114,11 @@ static const struct front_method methods[] = {
     ADMIN_METHOD(PutSchedule),
     ADMIN_METHOD(DeleteSchedule),
     ADMIN_METHOD(ListSchedules),
+    ADMIN_METHOD(AddUser),
+    ADMIN_METHOD(SetUser),
+    ADMIN_METHOD(RotateUser),
+    ADMIN_METHOD(RemoveUser),
+    ADMIN_METHOD(ListUsers),
     {.name = "/grpc.health.v1.Health/Check",
      .has_payload = true,
      .ask_count = ASK_FEW,
@@ -120,12 +126,15 @@ static const struct front_method methods[] = {
     {.name = "/grpc.health.v1.Health/Watch",
      .has_payload = true,
      .ask_count = ASK_FEW,
+     .public_stream = true,
      .ask = front_health_watch_ask},
     {.name = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
      .ask_count = ASK_FEW,
+     .public_stream = true,
      .ask = front_reflection_ask},
     {.name = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
      .ask_count = ASK_FEW,
+     .public_stream = true,
      .ask = front_reflection_ask},
 };
 static_assert(NK_COUNT_OF(methods) <= FRONT_METHODS_MAX, "front.h has no room for all methods");
@@ -140,13 +149,16 @@ static void stopped(struct front_tag *tag, bool ok);
 enum nk_err front_grpc_open(const struct front_grpc_options *options, struct front_grpc **out_front,
                             struct nk_text *reason)
 {
+    hooks_init();
     grpc_init();
     front_log_begin(NULL); /* no log lines about a port that is taken: see `reason` */
     struct front_grpc *front = nk_alloc_zero(1, sizeof *front);
     front->options = *options;
+    connections_begin(&front->options);
     front->stopped_tag.event = stopped;
     atomic_init(&front->holder_count, 1); /* the server */
     nk_list_init(&front->free_calls);
+    nk_map_init(&front->public_by_host);
     nk_list_init(&front->health_watches);
     front->view = grpc_empty_slice();
     front->queue = grpc_completion_queue_create_for_next(NULL);
@@ -158,7 +170,7 @@ enum nk_err front_grpc_open(const struct front_grpc_options *options, struct fro
         front_grpc_close(&front);
         return err;
     }
-    front_log_begin(&front->options.log);
+    front_log_begin(&front->options);
     *out_front = front;
     return NK_OK;
 }
@@ -193,7 +205,11 @@ void front_grpc_stop(struct front_grpc *front)
     if (atomic_exchange(&front->stopping, true)) {
         return;
     }
-    for (int ms = 0; ms < ARRIVAL_MS_MAX && atomic_load(&front->arriving_count) > 0; ms++) {
+    /* After its shutdown gRPC answers new calls with CANCELLED, which no client tries again. */
+    connections_close_doors();
+    for (int ms = 0;
+         ms < ARRIVAL_MS_MAX && atomic_load(&front->arrived_count) < connections_stream_count();
+         ms++) {
         gpr_sleep_until(
             gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_millis(1, GPR_TIMESPAN)));
     }
@@ -216,11 +232,13 @@ void front_grpc_close(struct front_grpc **front_p)
         (void)run_events(front);
     }
     front_call_forget(front);
+    nk_map_deinit(&front->public_by_host);
     grpc_slice_unref(front->view);
     grpc_server_destroy(front->server);
     grpc_completion_queue_destroy(front->queue);
     grpc_shutdown();
     front_accept_end();
+    connections_end();
     front_log_end();
     nk_free(front);
     *front_p = NULL;

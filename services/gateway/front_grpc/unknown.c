@@ -43,14 +43,17 @@ static void unknown_arrived(struct front_tag *tag, bool ok)
 {
     struct unknown_call *call = NK_CONTAINER_OF(tag, struct unknown_call, tag);
     if (ok) {
-        atomic_fetch_sub(&call->front->arriving_count, 1);
+        atomic_fetch_add(&call->front->arrived_count, 1);
         front_unknown_ask(call->front);
         struct nk_bytes method = nk_bytes_of(GRPC_SLICE_START_PTR(call->details.method),
                                              GRPC_SLICE_LENGTH(call->details.method));
+        struct gateway_caller caller = {.address = front_peer(call->call)};
         if (nk_bytes_equal(method, nk_bytes_of_string("/norikv.v1.Meta/WatchCluster"))) {
+            front_read_caller(call->front, call->call, &call->metadata, &caller);
             front_watch_begin(call->front, call->call,
                               nk_bytes_of(GRPC_SLICE_START_PTR(call->details.host),
-                                          GRPC_SLICE_LENGTH(call->details.host)));
+                                          GRPC_SLICE_LENGTH(call->details.host)),
+                              &caller);
         } else {
             refuse(call->front, call->call, method);
         }

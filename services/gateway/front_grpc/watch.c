@@ -31,11 +31,13 @@ static void watch_over(struct gateway_watch *watch, enum nk_err err);
 static void watch_closed(struct front_stream *stream);
 static void watch_release(struct front_stream *stream);
 
-void front_watch_begin(struct front_grpc *front, grpc_call *grpc_call, struct nk_bytes authority)
+void front_watch_begin(struct front_grpc *front, grpc_call *grpc_call, struct nk_bytes authority,
+                       const struct gateway_caller *caller)
 {
     struct watch_call *call = nk_alloc_zero(1, sizeof *call);
     call->front = front;
     call->call = grpc_call;
+    call->watch.caller = *caller;
     read_authority(authority, call->address);
     call->received_tag.event = watch_received;
     grpc_op op;
@@ -131,9 +133,10 @@ static void watch_changed(struct gateway_watch *watch, struct nk_bytes view)
 static void watch_over(struct gateway_watch *watch, enum nk_err err)
 {
     struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
-    const char *text = err == NK_BUSY        ? "OVERLOADED: as many watches are open as may be"
-                       : err == NK_CANCELLED ? "the caller has gone"
-                                             : "NOT_LEADER: this gateway is stopping";
+    const char *text = watch->text[0] != '\0' ? watch->text
+                       : err == NK_BUSY       ? "OVERLOADED: as many watches are open as may be"
+                       : err == NK_CANCELLED  ? "the caller has gone"
+                                              : "NOT_LEADER: this gateway is stopping";
     front_stream_end(&call->stream, err, text);
 }
 

@@ -4,6 +4,8 @@
 
 #include "call.h"
 
+#include <stdio.h>
+
 #include "common/base/alloc.h"
 #include "common/base/units.h"
 #include "common/env/http.h"
@@ -29,6 +31,35 @@ static void answer_write(struct nk_http_exchange *exchange, enum gateway_op op,
 static void answer_error(struct nk_http_exchange *exchange, const struct gateway_status *status,
                          const char *text);
 
+static void read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller)
+{
+    *out_caller = (struct gateway_caller){.address = exchange->peer};
+    size_t count;
+    struct nk_bytes value = exchange->ops->header(exchange, "Authorization", &count);
+    if (count > 0) {
+        nk_token_of_header(count == 1 ? value : nk_bytes_of_string(""), out_caller->token);
+    }
+    if (exchange->certificate_name != NULL) {
+        (void)snprintf(out_caller->certificate_name, sizeof out_caller->certificate_name, "%s",
+                       exchange->certificate_name);
+    }
+}
+
+bool http_call_may(struct gateway *gateway, struct nk_http_exchange *exchange,
+                   enum gateway_need need, struct nk_bytes key)
+{
+    struct gateway_caller caller;
+    read_caller(exchange, &caller);
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    enum nk_err err = gateway_judge(gateway, &caller, need, key, &text);
+    if (err != NK_OK) {
+        answer_error(exchange, gateway_status_of(err), memory);
+    }
+    return err == NK_OK;
+}
+
 void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
                       const struct http_request *request)
 {
@@ -36,6 +67,7 @@ void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange
     call->gateway = gateway;
     call->exchange = exchange;
     http_message_write(request, exchange->body, &call->message);
+    read_caller(exchange, &call->request.caller);
     call->request.op = request->op;
     call->request.message = nk_buf_bytes(&call->message);
     call->request.deadline_us = UINT64_MAX; /* the configured one */

@@ -10,3 +10,7 @@ struct nk_http_exchange;
  * thread, or at once when it takes nothing new. */
 void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
                       const struct http_request *request);
+
+/* gateway_judge for the caller of the exchange.  False: refused, and answered.  HTTP thread. */
+bool http_call_may(struct gateway *gateway, struct nk_http_exchange *exchange,
+                   enum gateway_need need, struct nk_bytes key);

@@ -22,9 +22,10 @@ static const struct method {
 static const struct page {
     const char *path;
     void (*write)(struct gateway *gateway, struct nk_buf *out);
+    bool for_monitors; /* the HTTP server has judged the caller */
 } pages[] = {
-    {"/meta/cluster", gateway_view_json},
-    {"/meta/targets", gateway_targets_json},
+    {"/meta/cluster", gateway_view_json, false},
+    {"/meta/targets", gateway_targets_json, true},
 };
 
 /* status.S */
@@ -43,17 +44,26 @@ static void answer_status(struct nk_http_exchange *exchange);
 static bool reads(struct nk_http_exchange *exchange);
 static void refuse_method(struct nk_http_exchange *exchange, const char *allowed);
 
+static bool admits(void *gateway, struct nk_http_exchange *exchange)
+{
+    return http_call_may(gateway, exchange, GATEWAY_NEED_LOOK, (struct nk_bytes){0});
+}
+
 static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     struct gateway *gateway = ctx;
     for (size_t i = 0; i < NK_COUNT_OF(pages); i++) {
         if (strcmp(pages[i].path, exchange->path) == 0) {
-            answer_page(gateway, exchange, &pages[i]);
+            if (pages[i].for_monitors || admits(gateway, exchange)) {
+                answer_page(gateway, exchange, &pages[i]);
+            }
             return true;
         }
     }
     if (strcmp(exchange->path, "/") == 0) {
-        answer_status(exchange);
+        if (admits(gateway, exchange)) {
+            answer_status(exchange);
+        }
         return true;
     }
     if (strncmp(exchange->path, KV_PREFIX, strlen(KV_PREFIX)) == 0) {
@@ -72,7 +82,9 @@ static bool begin_kv(struct gateway *gateway, struct nk_http_exchange *exchange,
     struct http_request request;
     if (method == NULL) {
         refuse_method(exchange, "GET, HEAD, PUT, DELETE");
-    } else if (read_kv(gateway, exchange, method->op, &request) && method->op == GATEWAY_OP_PUT) {
+    } else if (read_kv(gateway, exchange, method->op, &request) && method->op == GATEWAY_OP_PUT &&
+               http_call_may(gateway, exchange, GATEWAY_NEED_WRITE,
+                             nk_bytes_of(request.key, request.key_size))) {
         /* The gateway knows the limit of a value and says so; this is the limit of what is read. */
         *out_body_max = gateway_config(gateway)->limits.request_max_bytes;
     }
@@ -182,5 +194,5 @@ static void refuse_method(struct nk_http_exchange *exchange, const char *allowed
 
 struct nk_http_handler front_http_handler(struct gateway *gateway)
 {
-    return (struct nk_http_handler){begin, serve, gateway};
+    return (struct nk_http_handler){begin, serve, gateway, admits};
 }

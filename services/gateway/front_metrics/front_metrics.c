@@ -30,7 +30,7 @@ struct front_metrics {
     struct nk_mpsc asked; /* struct page: from the HTTP thread to ours */
     _Atomic size_t page_count;
     _Atomic bool ended;
-    struct curl_slist *accept[2]; /* by enum nk_metrics_format */
+    struct curl_slist *headers[2]; /* by enum nk_metrics_format */
     CURLM *transfers;
 };
 
@@ -59,7 +59,8 @@ static size_t take_bytes(char *data, size_t size, size_t count, void *ctx);
 static void end_transfers(struct front_metrics *front);
 static void end_page(struct front_metrics *front, struct page *page);
 
-void front_metrics_open(struct nk_registry *metrics, struct front_metrics **out_front)
+void front_metrics_open(struct nk_registry *metrics, const char *token,
+                        struct front_metrics **out_front)
 {
     struct front_metrics *front = nk_alloc_zero(1, sizeof *front);
     front->metrics = metrics;
@@ -75,12 +76,16 @@ void front_metrics_open(struct nk_registry *metrics, struct front_metrics **out_
     CURLcode failed = curl_global_init(CURL_GLOBAL_NOTHING);
     NK_ASSERT(failed == CURLE_OK);
     front->transfers = curl_multi_init();
-    for (size_t format = 0; format < NK_COUNT_OF(front->accept); format++) {
-        char line[128];
+    for (size_t format = 0; format < NK_COUNT_OF(front->headers); format++) {
+        char line[64 + NK_TOKEN_SIZE];
         (void)snprintf(line, sizeof line, "Accept: %s",
                        nk_metrics_content_type((enum nk_metrics_format)format));
-        front->accept[format] = curl_slist_append(NULL, line);
-        NK_ASSERT(front->accept[format] != NULL);
+        front->headers[format] = curl_slist_append(NULL, line);
+        if (token != NULL) {
+            (void)snprintf(line, sizeof line, "Authorization: Bearer %s", token);
+            front->headers[format] = curl_slist_append(front->headers[format], line);
+        }
+        NK_ASSERT(front->headers[format] != NULL);
     }
     NK_ASSERT(front->transfers != NULL);
     int error = pthread_create(&front->thread, NULL, run, front);
@@ -107,8 +112,8 @@ void front_metrics_close(struct front_metrics **front_p)
     front_metrics_end(front);
     NK_ASSERT(front->page_count == 0);
     (void)curl_multi_cleanup(front->transfers);
-    for (size_t format = 0; format < NK_COUNT_OF(front->accept); format++) {
-        curl_slist_free_all(front->accept[format]);
+    for (size_t format = 0; format < NK_COUNT_OF(front->headers); format++) {
+        curl_slist_free_all(front->headers[format]);
     }
     curl_global_cleanup();
     nk_free(front);
@@ -167,12 +172,18 @@ static void request(void *ctx, struct nk_http_exchange *exchange)
     (void)curl_multi_wakeup(front->transfers);
 }
 
+static bool admits(void *ctx, struct nk_http_exchange *exchange)
+{
+    const struct front_metrics *front = ctx;
+    return front->others.admits(front->others.ctx, exchange);
+}
+
 struct nk_http_handler front_metrics_handler(struct front_metrics *front, struct gateway *gateway,
                                              struct nk_http_handler others)
 {
     front->gateway = gateway;
     front->others = others;
-    return (struct nk_http_handler){begin, request, front};
+    return (struct nk_http_handler){begin, request, front, admits};
 }
 
 /* ---- The thread ---- */
@@ -240,7 +251,7 @@ static void begin_transfer(struct front_metrics *front, struct part *part, const
     (void)curl_easy_setopt(transfer, CURLOPT_TIMEOUT_MS, FRONT_METRICS_TIMEOUT_MS);
     (void)curl_easy_setopt(transfer, CURLOPT_FORBID_REUSE, 1L);
     (void)curl_easy_setopt(transfer, CURLOPT_FAILONERROR, 1L);
-    (void)curl_easy_setopt(transfer, CURLOPT_HTTPHEADER, front->accept[part->page->format]);
+    (void)curl_easy_setopt(transfer, CURLOPT_HTTPHEADER, front->headers[part->page->format]);
     (void)curl_easy_setopt(transfer, CURLOPT_WRITEFUNCTION, take_bytes);
     (void)curl_easy_setopt(transfer, CURLOPT_WRITEDATA, part);
     (void)curl_easy_setopt(transfer, CURLOPT_PRIVATE, part);

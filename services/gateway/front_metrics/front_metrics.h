@@ -19,8 +19,10 @@
 
 struct front_metrics;
 
-/* Adds norikv_role_up to `metrics` and starts the thread.  `metrics` is borrowed until close. */
-void front_metrics_open(struct nk_registry *metrics, struct front_metrics **out_front);
+/* Adds norikv_role_up to `metrics` and starts the thread.  `metrics` is borrowed until close.
+ * `token` is shown to the other processes; NULL: none. */
+void front_metrics_open(struct nk_registry *metrics, const char *token,
+                        struct front_metrics **out_front);
 
 /* Serves /metrics, and everything else by `others`.  At most once; `gateway` is borrowed until
  * close.  The handler is valid until close. */

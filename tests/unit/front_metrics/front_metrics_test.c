@@ -120,7 +120,7 @@ static void node_open(struct node *node, const char *http_address)
     cr_assert_eq(err, NK_OK, "%s", memory);
     (void)gateway_role_ops.tick(node->gateway);
     learn_cluster(node, http_address);
-    front_metrics_open(node->fake.context.metrics, &node->front);
+    front_metrics_open(node->fake.context.metrics, NULL, &node->front);
     const struct nk_http_handler others = {.begin = no_route};
     node->handler = front_metrics_handler(node->front, node->gateway, others);
 }

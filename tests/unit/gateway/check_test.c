@@ -66,7 +66,7 @@ Test(gateway_check, a_good_request_gives_its_key)
         cr_expect_eq(check(cases[i].op, cases[i].message, &checked, text, sizeof text), NK_OK,
                      "case %zu: %s", i, text);
         cr_expect(nk_bytes_equal(checked.key, nk_bytes_of_string(cases[i].key)), "case %zu", i);
-        cr_expect_eq(checked.has_idempotency_key, cases[i].idempotency, "case %zu", i);
+        cr_expect_eq(checked.idempotency_key.size > 0, cases[i].idempotency, "case %zu", i);
         cr_expect_str_eq(text, "", "case %zu", i);
     }
 }
@@ -207,8 +207,8 @@ Test(gateway_check, what_protobuf_reads_is_what_was_checked)
             both++;
             cr_assert(nk_bytes_equal(checked.key, nk_bytes_of(put->key.data, put->key.len)),
                       "run %zu", run);
-            cr_assert_eq(checked.has_idempotency_key, put->idempotency_key[0] != '\0', "run %zu",
-                         run);
+            cr_assert_eq(checked.idempotency_key.size > 0, put->idempotency_key[0] != '\0',
+                         "run %zu", run);
             cr_assert_leq(put->value.len, limits.value_bytes_max, "run %zu", run);
         }
         nk_arena_deinit(&arena);

@@ -82,11 +82,11 @@ Test(gateway_watch, there_are_only_so_many)
     cr_expect_eq(gateway_watches_add(&watches, &hearings[1].watch), NK_OK);
     cr_expect_eq(gateway_watches_add(&watches, &hearings[2].watch), NK_BUSY);
     gateway_watches_remove(&watches, &hearings[0].watch);
-    cr_expect_eq(gateway_watches_first(&watches), &hearings[1].watch);
+    cr_expect_eq(gateway_watches_next(&watches, NULL), &hearings[1].watch);
     cr_expect_eq(gateway_watches_add(&watches, &hearings[2].watch), NK_OK);
     gateway_watches_remove(&watches, &hearings[1].watch);
     gateway_watches_remove(&watches, &hearings[2].watch);
-    cr_expect_null(gateway_watches_first(&watches));
+    cr_expect_null(gateway_watches_next(&watches, NULL));
     gateway_watches_deinit(&watches);
 }
 

@@ -130,7 +130,7 @@ void rig_open(struct rig *rig, const struct rig_limits *limits)
     nk_registry_open(&rig->metrics);
     nk_registry_add_build_info(rig->metrics, "1.2.3", "test");
     nk_health_open(&rig->clock, "test", "node7", 16, &rig->health);
-    const struct nk_http_handler handler = {begin, request, rig};
+    const struct nk_http_handler handler = {begin, request, rig, NULL};
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);

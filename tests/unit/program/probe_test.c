@@ -89,7 +89,8 @@ Test(program_probe, ready_is_an_answer_of_200_and_nothing_else)
         char address[32];
         int listener = listen_somewhere(address, sizeof address);
         pid_t child = answer_in_child(listener, cases[i].pieces);
-        cr_expect_eq(program_answers_ready(address, TIMEOUT_MS), cases[i].ready, "case %zu", i);
+        cr_expect_eq(program_answers_ready(address, false, TIMEOUT_MS), cases[i].ready, "case %zu",
+                     i);
         int status = -1;
         cr_assert_eq(waitpid(child, &status, 0), child);
         cr_expect_eq(status, 0, "case %zu: another request than expected", i);
@@ -101,11 +102,12 @@ Test(program_probe, who_does_not_answer_is_not_ready)
 {
     char address[32];
     int listener = listen_somewhere(address, sizeof address);
-    cr_expect_not(program_answers_ready(address, TIMEOUT_MS), "it listens and says nothing");
+    cr_expect_not(program_answers_ready(address, false, TIMEOUT_MS), "it listens and says nothing");
     (void)close(listener);
-    cr_expect_not(program_answers_ready(address, TIMEOUT_MS), "nobody listens");
-    cr_expect_not(program_answers_ready("nonsense", TIMEOUT_MS), "no address");
-    cr_expect_not(program_answers_ready("no-such-host.invalid:80", TIMEOUT_MS), "no such host");
+    cr_expect_not(program_answers_ready(address, false, TIMEOUT_MS), "nobody listens");
+    cr_expect_not(program_answers_ready("nonsense", false, TIMEOUT_MS), "no address");
+    cr_expect_not(program_answers_ready("no-such-host.invalid:80", false, TIMEOUT_MS),
+                  "no such host");
 }
 
 Test(program_probe, a_name_is_tried_at_all_its_addresses)
@@ -119,7 +121,7 @@ Test(program_probe, a_name_is_tried_at_all_its_addresses)
     (void)snprintf(named, sizeof named, "localhost%s", strchr(address, ':'));
     static const char *const pieces[] = {"HTTP/1.1 200 OK\r\n\r\n", NULL};
     pid_t child = answer_in_child(listener, pieces);
-    cr_expect(program_answers_ready(named, TIMEOUT_MS));
+    cr_expect(program_answers_ready(named, false, TIMEOUT_MS));
     cr_assert_eq(waitpid(child, NULL, 0), child);
     (void)close(listener);
 }

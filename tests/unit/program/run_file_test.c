@@ -9,7 +9,7 @@
 
 TestSuite(program_run_file, .timeout = 10);
 
-static const struct program_run_file gossip = {4711, "", "[::1]:8080"};
+static const struct program_run_file gossip = {4711, "", "[::1]:8080", false};
 
 /* Of a former process: its run file, and one that it had not finished. */
 static struct sim_fs *with_leftovers(void)

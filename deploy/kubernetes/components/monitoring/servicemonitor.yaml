@@ -23,7 +23,12 @@ spec:
     - port: http
       path: /metrics
       honorLabels: true # node_id and role mean the same on both sides
+      tlsConfig: {ca: {secret: {name: norikv, key: ca.pem}}, serverName: norikv}
       relabelings:
+        - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]
+          regex: gateway
+          targetLabel: __scheme__
+          replacement: https
         - sourceLabels: [__meta_kubernetes_pod_name]
           targetLabel: node_id
         - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component]

@@ -1,0 +1,61 @@
+#include "access.h"
+
+#include "common/secret/secret.h"
+
+#include "link.h"
+
+static bool refuse(const struct ops_http_options *options, struct exchange *exchange,
+                   enum nk_audit_check check, const char *reason)
+{
+    nk_audit(options->audit, &(struct nk_audit_event){.check = check,
+                                                      .address = exchange->plain.peer,
+                                                      .action = "HTTP request",
+                                                      .reason = reason});
+    exchange_answer_error(exchange, MHD_HTTP_UNAUTHORIZED, "UNAUTHENTICATED", reason);
+    return false;
+}
+
+static bool has_metrics_token(const struct ops_http_options *options,
+                              struct nk_http_exchange *exchange)
+{
+    size_t count;
+    char token[NK_TOKEN_SIZE];
+    nk_token_of_header(exchange->ops->header(exchange, "Authorization", &count), token);
+    return count == 1 && nk_token_equal(token, options->metrics_token);
+}
+
+/* A connection keeps the verdict until the certificate expires. */
+static bool check_certificate(const struct ops_http_options *options, struct exchange *exchange)
+{
+    struct link *link = exchange->link;
+    if (link->files == NULL || link->files->client_ca == NULL) {
+        return true;
+    }
+    if (link->client.refusal == NULL && nk_wall_ms(&options->clock) >= link->client.expires_ms) {
+        nk_tls_verify(link->session, &link->client);
+    }
+    if (link->client.refusal != NULL) {
+        return refuse(options, exchange, NK_AUDIT_TLS, link->client.refusal);
+    }
+    exchange->plain.certificate_name = link->client.name;
+    return true;
+}
+
+bool access_admits(const struct ops_http_options *options, struct exchange *exchange)
+{
+    struct nk_http_exchange *plain = &exchange->plain;
+    const struct nk_http_handler *handler = options->handler;
+    bool has_users = handler != NULL && handler->admits != NULL;
+    if (has_users && strcmp(plain->path, "/metrics") != 0 &&
+        strcmp(plain->path, "/meta/targets") != 0) {
+        return check_certificate(options, exchange);
+    }
+    if (options->metrics_token == NULL || has_metrics_token(options, plain)) {
+        return true;
+    }
+    if (has_users) {
+        return check_certificate(options, exchange) && handler->admits(handler->ctx, plain);
+    }
+    return refuse(options, exchange, NK_AUDIT_AUTHENTICATION,
+                  "the token of auth.metrics_token_file is needed");
+}

@@ -1,0 +1,356 @@
+/* Sealed datagrams: README.md has the packet and the protocol. */
+
+#include "common/secret/secret.h"
+
+#include <sodium.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/buf.h"
+#include "common/base/codec.h"
+#include "common/base/map.h"
+#include "common/base/units.h"
+
+#define SESSION_BYTES    ((size_t)16)
+#define NONCE_BYTES      (SESSION_BYTES + 8)
+#define HEAD_BYTES       ((size_t)11)
+#define TAG_BYTES        ((size_t)crypto_aead_xchacha20poly1305_ietf_ABYTES)
+#define PACKET_BYTES_MAX (NONCE_BYTES + HEAD_BYTES + NK_SEAL_DATAGRAM_BYTES_MAX + TAG_BYTES)
+
+#define SENDERS_MAX      ((size_t)4096)
+#define PLACES_MAX       ((size_t)4096)
+#define KEPT_BYTES_MAX   ((size_t)(16 * NK_KIB)) /* for one place */
+#define PACKETS_PER_CALL 256
+#define WINDOW           64
+
+enum kind {
+    KIND_DATA = 1,
+    KIND_HELLO = 2,
+    KIND_WELCOME = 3,
+};
+
+struct packet {
+    const uint8_t *session; /* of the sender */
+    uint64_t counter;
+    uint64_t receiver; /* the first 8 bytes of its session */
+    enum kind kind;
+    uint16_t place;
+    struct nk_bytes payload;
+};
+
+/* A session that has sent packets to ours. */
+struct sender {
+    uint64_t highest;
+    uint64_t seen; /* bit i: the counter highest - i */
+};
+
+/* An address that datagrams are sent to. */
+struct place {
+    struct nk_endpoint endpoint;
+    uint16_t number;
+    uint64_t receiver;      /* 0: not known */
+    uint64_t hello_counter; /* of the first hello without an answer; 0: there is none */
+    struct nk_buf kept;     /* u16 size and datagram: all without a receiver, else the last one */
+};
+
+struct nk_seal {
+    struct nk_seal_options options;
+    uint8_t keys[NK_SECRET_LINES_MAX][NK_SECRET_BYTES];
+    size_t key_count;
+    uint8_t session[SESSION_BYTES];
+    uint64_t counter;
+    struct nk_map senders; /* by session */
+    struct nk_map places;  /* by endpoint */
+    struct place *numbered[PLACES_MAX];
+};
+
+/* Packets for the former session do not count any more, so its senders can be forgotten. */
+static void new_session(struct nk_seal *seal)
+{
+    size_t position = 0;
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&seal->senders, &position)) != NULL) {
+        nk_free(nk_map_remove(&seal->senders, nk_bytes_of(entry->key, entry->key_size)));
+    }
+    randombytes_buf(seal->session, sizeof seal->session);
+    seal->session[0] |= 1;
+}
+
+static void forget_places(struct nk_seal *seal)
+{
+    for (size_t i = 0; i < seal->places.count; i++) {
+        nk_buf_deinit(&seal->numbered[i]->kept);
+        nk_free(seal->numbered[i]);
+    }
+    nk_map_deinit(&seal->places);
+    nk_map_init(&seal->places);
+}
+
+void nk_seal_open(const struct nk_seal_options *options, struct nk_seal **out_seal)
+{
+    int failed = sodium_init();
+    NK_ASSERT(failed >= 0);
+    struct nk_seal *seal = nk_alloc_zero(1, sizeof *seal);
+    seal->options = *options;
+    for (; seal->key_count < options->secret->count; seal->key_count++) {
+        nk_secret_derive(options->secret, seal->key_count, "norikv datagram 1",
+                         seal->keys[seal->key_count]);
+    }
+    nk_map_init(&seal->senders);
+    nk_map_init(&seal->places);
+    new_session(seal);
+    *out_seal = seal;
+}
+
+void nk_seal_close(struct nk_seal **seal)
+{
+    if (*seal != NULL) {
+        new_session(*seal);
+        forget_places(*seal);
+        nk_map_deinit(&(*seal)->senders);
+        nk_map_deinit(&(*seal)->places);
+        nk_free(*seal);
+        *seal = NULL;
+    }
+}
+
+/* ---- Sending ---- */
+
+static void send_packet(struct nk_seal *seal, const struct nk_endpoint *to, struct packet packet)
+{
+    NK_ASSERT(packet.payload.size <= NK_SEAL_DATAGRAM_BYTES_MAX);
+    uint8_t bytes[PACKET_BYTES_MAX];
+    uint8_t *body = bytes + NONCE_BYTES;
+    size_t size = HEAD_BYTES + packet.payload.size;
+    memcpy(bytes, seal->session, SESSION_BYTES);
+    nk_put_u64(bytes + SESSION_BYTES, ++seal->counter);
+    nk_put_u64(body, packet.receiver);
+    body[8] = (uint8_t)packet.kind;
+    nk_put_u16(body + 9, packet.place);
+    memcpy(body + HEAD_BYTES, packet.payload.data, packet.payload.size);
+    (void)crypto_aead_xchacha20poly1305_ietf_encrypt(body, NULL, body, size, NULL, 0, NULL, bytes,
+                                                     seal->keys[0]);
+    const struct nk_udp *udp = &seal->options.udp;
+    udp->ops->send(udp->ctx, to, nk_bytes_of(bytes, NONCE_BYTES + size + TAG_BYTES));
+}
+
+/* It is as long as its answer. */
+static void send_hello(struct nk_seal *seal, struct place *place)
+{
+    static const uint8_t padding[8];
+    send_packet(seal, &place->endpoint,
+                (struct packet){.kind = KIND_HELLO,
+                                .place = place->number,
+                                .payload = nk_bytes_of(padding, sizeof padding)});
+    place->hello_counter = place->hello_counter != 0 ? place->hello_counter : seal->counter;
+}
+
+static void send_welcome(struct nk_seal *seal, const struct nk_endpoint *to,
+                         const struct packet *answered)
+{
+    uint8_t counter[8];
+    nk_put_u64(counter, answered->counter);
+    send_packet(seal, to,
+                (struct packet){.receiver = nk_get_u64(answered->session),
+                                .kind = KIND_WELCOME,
+                                .place = answered->place,
+                                .payload = nk_bytes_of(counter, sizeof counter)});
+}
+
+static void send_kept(struct nk_seal *seal, const struct place *place)
+{
+    for (size_t at = 0; at < place->kept.size;) {
+        struct nk_bytes datagram =
+            nk_bytes_of(place->kept.data + at + 2, nk_get_u16(place->kept.data + at));
+        send_packet(seal, &place->endpoint,
+                    (struct packet){.receiver = place->receiver,
+                                    .kind = KIND_DATA,
+                                    .place = place->number,
+                                    .payload = datagram});
+        at += 2 + datagram.size;
+    }
+}
+
+static struct place *place_of(struct nk_seal *seal, const struct nk_endpoint *endpoint)
+{
+    struct nk_bytes key = nk_bytes_of(endpoint, sizeof *endpoint);
+    struct place *place = nk_map_get(&seal->places, key);
+    if (place == NULL) {
+        if (seal->places.count == PLACES_MAX) {
+            forget_places(seal);
+        }
+        place = nk_alloc_zero(1, sizeof *place);
+        place->endpoint = *endpoint;
+        place->number = (uint16_t)seal->places.count;
+        seal->numbered[place->number] = place;
+        (void)nk_map_put(&seal->places, key, place);
+    }
+    return place;
+}
+
+static void seal_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
+{
+    struct nk_seal *seal = ctx;
+    struct place *place = place_of(seal, to);
+    if (place->receiver != 0 || place->kept.size + datagram.size > KEPT_BYTES_MAX) {
+        nk_buf_clear(&place->kept);
+    }
+    nk_put_u16(nk_buf_extend(&place->kept, 2), (uint16_t)datagram.size);
+    nk_buf_append(&place->kept, datagram);
+    if (place->receiver != 0) {
+        send_kept(seal, place);
+    } else {
+        send_hello(seal, place);
+    }
+}
+
+/* ---- Receiving ---- */
+
+/* The packet points into `bytes` and `memory`. */
+static bool open_packet(const struct nk_seal *seal, struct nk_bytes bytes,
+                        uint8_t memory[PACKET_BYTES_MAX], struct packet *out_packet)
+{
+    if (bytes.size < NONCE_BYTES + HEAD_BYTES + TAG_BYTES) {
+        return false;
+    }
+    for (size_t i = 0; i < seal->key_count; i++) {
+        unsigned long long size;
+        if (crypto_aead_xchacha20poly1305_ietf_decrypt(
+                memory, &size, NULL, bytes.data + NONCE_BYTES, bytes.size - NONCE_BYTES, NULL, 0,
+                bytes.data, seal->keys[i]) == 0) {
+            *out_packet = (struct packet){
+                .session = bytes.data,
+                .counter = nk_get_u64(bytes.data + SESSION_BYTES),
+                .receiver = nk_get_u64(memory),
+                .kind = memory[8],
+                .place = nk_get_u16(memory + 9),
+                .payload = nk_bytes_of(memory + HEAD_BYTES, (size_t)size - HEAD_BYTES),
+            };
+            return true;
+        }
+    }
+    return false;
+}
+
+/* The window of RFC 4303, 3.4.3.  False: the packet has come before, or may have. */
+static bool count_packet(struct nk_seal *seal, const struct packet *packet)
+{
+    struct nk_bytes session = nk_bytes_of(packet->session, SESSION_BYTES);
+    struct sender *sender = nk_map_get(&seal->senders, session);
+    if (sender == NULL) {
+        sender = nk_alloc_zero(1, sizeof *sender);
+        (void)nk_map_put(&seal->senders, session, sender);
+    }
+    if (packet->counter > sender->highest) {
+        uint64_t step = packet->counter - sender->highest;
+        sender->seen = step < WINDOW ? sender->seen << step : 0;
+        sender->highest = packet->counter;
+    }
+    uint64_t age = sender->highest - packet->counter;
+    if (age >= WINDOW || (sender->seen >> age & 1) != 0) {
+        return false;
+    }
+    sender->seen |= (uint64_t)1 << age;
+    return true;
+}
+
+/* A recorded packet can make any process of the cluster send a welcome.  So only the answer to a
+ * hello that is still open names the receiver. */
+static void take_welcome(struct nk_seal *seal, const struct packet *packet)
+{
+    if (packet->place >= seal->places.count || packet->payload.size != 8) {
+        return;
+    }
+    struct place *place = seal->numbered[packet->place];
+    uint64_t receiver = nk_get_u64(packet->session);
+    bool is_new = receiver != place->receiver;
+    if (place->hello_counter != 0 && nk_get_u64(packet->payload.data) >= place->hello_counter) {
+        place->hello_counter = 0;
+        place->receiver = receiver;
+        if (is_new) {
+            send_kept(seal, place);
+        }
+    } else if (is_new) {
+        send_hello(seal, place);
+    }
+}
+
+/* True: it has a datagram for the caller. */
+static bool take_packet(struct nk_seal *seal, const struct nk_endpoint *from,
+                        const struct packet *packet)
+{
+    if (seal->senders.count >= SENDERS_MAX) {
+        new_session(seal);
+    }
+    if (packet->receiver != nk_get_u64(seal->session)) {
+        if (packet->kind != KIND_WELCOME) {
+            send_welcome(seal, from, packet);
+        }
+        return false;
+    }
+    if (!count_packet(seal, packet)) {
+        seal->options.refused(seal->options.ctx, from, "it has come before");
+        return false;
+    }
+    if (packet->kind == KIND_WELCOME) {
+        take_welcome(seal, packet);
+    }
+    return packet->kind == KIND_DATA;
+}
+
+static bool seal_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data,
+                         size_t capacity, size_t *out_size)
+{
+    struct nk_seal *seal = ctx;
+    const struct nk_udp *udp = &seal->options.udp;
+    uint8_t bytes[PACKET_BYTES_MAX];
+    uint8_t memory[PACKET_BYTES_MAX];
+    size_t size;
+    for (int i = 0;
+         i < PACKETS_PER_CALL && udp->ops->receive(udp->ctx, out_from, bytes, sizeof bytes, &size);
+         i++) {
+        struct packet packet;
+        if (!open_packet(seal, nk_bytes_of(bytes, size), memory, &packet)) {
+            seal->options.refused(seal->options.ctx, out_from,
+                                  "it is not sealed with a line of cluster.secret_file");
+        } else if (take_packet(seal, out_from, &packet)) {
+            *out_size = nk_min_size(packet.payload.size, capacity);
+            memcpy(out_data, packet.payload.data, *out_size);
+            return true;
+        }
+    }
+    return false;
+}
+
+/* ---- What a seal does not change ---- */
+
+static enum nk_err seal_look_up(void *ctx, const char *const *addresses, size_t count)
+{
+    const struct nk_udp *udp = &((struct nk_seal *)ctx)->options.udp;
+    return udp->ops->look_up(udp->ctx, addresses, count);
+}
+
+static bool seal_found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
+                       size_t *out_count)
+{
+    const struct nk_udp *udp = &((struct nk_seal *)ctx)->options.udp;
+    return udp->ops->found(udp->ctx, out_endpoints, capacity, out_count);
+}
+
+static uint16_t seal_port(void *ctx)
+{
+    const struct nk_udp *udp = &((struct nk_seal *)ctx)->options.udp;
+    return udp->ops->port(udp->ctx);
+}
+
+struct nk_udp nk_seal_udp(struct nk_seal *seal)
+{
+    static const struct nk_udp_ops ops = {
+        .send = seal_send,
+        .receive = seal_receive,
+        .look_up = seal_look_up,
+        .found = seal_found,
+        .port = seal_port,
+    };
+    return (struct nk_udp){&ops, seal};
+}

@@ -1,0 +1,218 @@
+/* norikvctl user: Admin.AddUser, SetUser, RotateUser, RemoveUser, ListUsers */
+
+#include <poll.h>
+#include <stdio.h>
+
+#include "common/base/limits.h"
+#include "common/service/users.h"
+
+#include "admin_call.h"
+
+static const char help[] =
+    "Usage: " CTL_PROGRAM " user COMMAND [OPTION...]\n"
+    "\n"
+    "  list\n"
+    "  add NAME      prints its token, which cannot be shown again\n"
+    "  set NAME      its rights are those of the options from now on\n"
+    "  rotate NAME   prints a new token; the former one ends\n"
+    "  remove NAME\n"
+    "\n"
+    "Callers without credentials are the user anonymous, who may do everything but this command\n"
+    "until it is set or removed.  The first administrator is added with --secret-file.\n"
+    "\n"
+    "  --read PREFIX     it may get keys that begin so; \"\": all; may be given many times\n"
+    "  --write PREFIX    it may put and delete them\n"
+    "  --admin           it may do everything\n"
+    "  --certificate     it has no token, but a client certificate with NAME as the common "
+    "name\n" CTL_ADMIN_HELP "\n"
+    "Exit codes: 0 well; 1 there is no such user, or there is one already; 2 an error.\n";
+
+static const struct verb {
+    const char *name;
+    const char *method;
+    bool has_rights;
+    bool has_credentials;
+} verbs[] = {
+    {"add", "AddUser", true, true},
+    {"set", "SetUser", true, false},
+    {"rotate", "RotateUser", false, true},
+    {"remove", "RemoveUser", false, false},
+};
+
+static const char *escaped(ProtobufCBinaryData prefix, char out[4 * NK_KEY_BYTES_MAX + 1])
+{
+    struct nk_text text;
+    nk_text_init(&text, out, 4 * NK_KEY_BYTES_MAX + 1);
+    nk_text_add_escaped(&text, nk_bytes_of(prefix.data, prefix.len));
+    return out;
+}
+
+static void add_cell(struct ctl_table *table, bool all, const ProtobufCBinaryData *prefixes,
+                     size_t count)
+{
+    char memory[4 * NK_KEY_BYTES_MAX + 1];
+    for (size_t i = 0; i < count && !all; i++) {
+        nk_buf_append_string(&table->cells, i > 0 ? " \"" : "\"");
+        nk_buf_append_string(&table->cells, escaped(prefixes[i], memory));
+        nk_buf_append_string(&table->cells, "\"");
+    }
+    ctl_table_add(table, all ? "all" : count > 0 ? "" : "-");
+}
+
+static void print_table(Norikv__V1__User *const *users, size_t count)
+{
+    static const char *const heads[] = {"NAME", "CREDENTIAL", "ADMIN", "READS", "WRITES"};
+    struct ctl_table table;
+    ctl_table_init(&table, NK_COUNT_OF(heads));
+    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
+        ctl_table_add(&table, heads[i]);
+    }
+    for (size_t i = 0; i < count; i++) {
+        const Norikv__V1__User *user = users[i];
+        ctl_table_add(&table, user->name);
+        ctl_table_add(&table, strcmp(user->name, NK_USER_ANONYMOUS) == 0 ? "none"
+                              : user->certificate                        ? "certificate"
+                                                                         : "token");
+        ctl_table_add(&table, user->admin ? "yes" : "no");
+        add_cell(&table, user->admin, user->read, user->n_read);
+        add_cell(&table, user->admin, user->write, user->n_write);
+    }
+    ctl_table_end(&table);
+}
+
+static void json_prefixes(struct nk_json *json, const char *name,
+                          const ProtobufCBinaryData *prefixes, size_t count)
+{
+    char memory[4 * NK_KEY_BYTES_MAX + 1];
+    nk_json_name(json, name);
+    nk_json_open(json, '[');
+    for (size_t i = 0; i < count; i++) {
+        nk_json_text(json, escaped(prefixes[i], memory));
+    }
+    nk_json_close(json, ']');
+}
+
+static void json_user(struct nk_json *json, const Norikv__V1__User *user)
+{
+    ctl_json_text(json, "name", user->name);
+    nk_json_name(json, "admin");
+    nk_json_bool(json, user->admin);
+    json_prefixes(json, "read", user->read, user->n_read);
+    json_prefixes(json, "write", user->write, user->n_write);
+    nk_json_name(json, "certificate");
+    nk_json_bool(json, user->certificate);
+}
+
+static void list(struct ctl_admin *command)
+{
+    Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
+    const Norikv__V1__ListUsersResponse *found = ctl_admin_call(
+        command, "ListUsers", &request.base, &norikv__v1__list_users_response__descriptor);
+    if (found != NULL && command->common.json) {
+        struct nk_json json;
+        struct nk_buf memory;
+        ctl_json_begin(&json, &memory);
+        nk_json_name(&json, "users");
+        nk_json_open(&json, '[');
+        for (size_t i = 0; i < found->n_users; i++) {
+            nk_json_open(&json, '{');
+            json_user(&json, found->users[i]);
+            nk_json_close(&json, '}');
+        }
+        nk_json_close(&json, ']');
+        ctl_json_end(&json);
+    } else if (found != NULL) {
+        print_table(found->users, found->n_users);
+    }
+}
+
+/* A token is drawn here, and only its hash leaves this machine. */
+static void change(struct ctl_admin *command, const struct verb *verb, Norikv__V1__User request)
+{
+    char token[NK_TOKEN_SIZE] = "";
+    uint8_t hash[NK_TOKEN_HASH_BYTES];
+    if (verb->has_credentials && !request.certificate) {
+        nk_token_new(token);
+        nk_token_hash(nk_bytes_of_string(token), hash);
+        request.token_sha256 = (ProtobufCBinaryData){sizeof hash, hash};
+    }
+    Norikv__V1__User *user =
+        ctl_admin_call(command, verb->method, &request.base, &norikv__v1__user__descriptor);
+    if (user == NULL) {
+        return;
+    }
+    if (command->common.json) {
+        struct nk_json json;
+        struct nk_buf memory;
+        ctl_json_begin(&json, &memory);
+        json_user(&json, user);
+        if (token[0] != '\0') {
+            ctl_json_text(&json, "token", token);
+        }
+        ctl_json_end(&json);
+    } else if (token[0] != '\0') {
+        (void)puts(token);
+    } else if (verb->has_rights || verb->has_credentials) {
+        print_table(&user, 1);
+    } else {
+        (void)printf("%s may do nothing any more\n", user->name);
+    }
+    /* The next command of a script may use the change, so the gateways get time to ask once. */
+    (void)fflush(stdout);
+    (void)poll(NULL, 0, (int)(3 * NK_USERS_ASK_US / 2 / NK_US_PER_MS));
+}
+
+static void set_prefixes(const struct ctl_texts *texts, ProtobufCBinaryData *out_prefixes)
+{
+    for (size_t i = 0; i < texts->count; i++) {
+        out_prefixes[i] =
+            (ProtobufCBinaryData){strlen(texts->items[i]), (uint8_t *)texts->items[i]};
+    }
+}
+
+enum ctl_exit ctl_user(int argc, char **argv)
+{
+    struct ctl_admin command = {.name = "user"};
+    struct ctl_texts read = {0};
+    struct ctl_texts write = {0};
+    bool admin = false;
+    bool certificate = false;
+    const struct ctl_option options[] = {
+        CTL_COMMON_OPTIONS(&command.common),
+        {"--read", CTL_OPTION_TEXTS, &read},
+        {"--write", CTL_OPTION_TEXTS, &write},
+        {"--admin", CTL_OPTION_FLAG, &admin},
+        {"--certificate", CTL_OPTION_FLAG, &certificate},
+    };
+    if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 2)) {
+        return ctl_admin_end(&command);
+    }
+    const struct verb *verb = NULL;
+    for (size_t i = 0; i < NK_COUNT_OF(verbs) && command.word_count == 2; i++) {
+        verb = strcmp(verbs[i].name, argv[0]) == 0 ? &verbs[i] : verb;
+    }
+    if (verb == NULL && (command.word_count > 1 || strcmp(argv[0], "list") != 0)) {
+        ctl_admin_refuse(&command, "it takes list, or add, set, rotate or remove NAME");
+    } else if ((admin || read.count + write.count > 0) && (verb == NULL || !verb->has_rights)) {
+        ctl_admin_refuse(&command, "--read, --write and --admin belong to add and set");
+    } else if (certificate && (verb == NULL || !verb->has_credentials)) {
+        ctl_admin_refuse(&command, "--certificate belongs to add and rotate");
+    } else if (verb == NULL) {
+        list(&command);
+    } else {
+        ProtobufCBinaryData reads[NK_COUNT_OF(read.items)];
+        ProtobufCBinaryData writes[NK_COUNT_OF(write.items)];
+        set_prefixes(&read, reads);
+        set_prefixes(&write, writes);
+        Norikv__V1__User request = NORIKV__V1__USER__INIT;
+        request.name = argv[1];
+        request.admin = admin;
+        request.certificate = certificate;
+        request.read = reads;
+        request.n_read = read.count;
+        request.write = writes;
+        request.n_write = write.count;
+        change(&command, verb, request);
+    }
+    return ctl_admin_end(&command);
+}

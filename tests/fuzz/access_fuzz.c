@@ -1,0 +1,142 @@
+/* Bytes as all that decides who gets in: the file of a secret, an Authorization header, a sealed
+ * packet, the journal with its users, and the frames of an HTTP/2 connection.  Nothing is taken
+ * for a credential, no user gets more than its message says, and frames are judged alike however
+ * they are cut. */
+
+#include "common/base/assert.h"
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "services/gateway/front_grpc/frames.h"
+#include "services/gateway/users.h"
+
+int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
+
+static const struct nk_secret secret = {2, {{1}, {2}}};
+
+static void try_credentials(struct nk_bytes bytes)
+{
+    char memory[128];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_secret parsed;
+    if (nk_secret_parse(bytes, &parsed, &reason) == NK_OK) {
+        NK_ASSERT((bytes.size + 1) / 65 == parsed.count);
+    }
+    char token[NK_TOKEN_SIZE];
+    char again[NK_TOKEN_SIZE];
+    nk_token_of_header(bytes, token);
+    NK_ASSERT(strcmp(token, "?") == 0 ||
+              nk_token_parse(nk_bytes_of_string(token), again, &reason) == NK_OK);
+    NK_ASSERT(nk_proof_check(&secret, 0, token) != NK_OK);
+}
+
+static bool receive_once(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data,
+                         size_t capacity, size_t *out_size)
+{
+    struct nk_bytes *packet = ctx;
+    *out_from = (struct nk_endpoint){.port = 1};
+    *out_size = nk_min_size(packet->size, capacity);
+    memcpy(out_data, packet->data, *out_size);
+    packet->size = 0;
+    return *out_size > 0;
+}
+
+static void count_refusal(void *count, const struct nk_endpoint *from, const char *reason)
+{
+    (void)from, (void)reason;
+    ++*(size_t *)count;
+}
+
+static void try_packet(struct nk_bytes bytes)
+{
+    static const struct nk_udp_ops ops = {.receive = receive_once};
+    size_t refused = 0;
+    struct nk_seal *seal;
+    nk_seal_open(&(struct nk_seal_options){&secret, {&ops, &bytes}, count_refusal, &refused},
+                 &seal);
+    struct nk_udp udp = nk_seal_udp(seal);
+    struct nk_endpoint from;
+    uint8_t datagram[64];
+    size_t size;
+    NK_ASSERT(!udp.ops->receive(udp.ctx, &from, datagram, sizeof datagram, &size));
+    NK_ASSERT(refused == 1);
+    nk_seal_close(&seal);
+}
+
+static bool any_may_read(const Norikv__Internal__V1__Journal *journal, const char *name,
+                         struct nk_bytes key)
+{
+    bool may = false;
+    for (size_t i = 0; i < journal->n_users; i++) {
+        const Norikv__V1__User *user = journal->users[i];
+        bool is_named = user->certificate && strcmp(user->name, name) == 0;
+        may = may || (is_named && user->admin);
+        for (size_t k = 0; k < user->n_read && is_named; k++) {
+            may = may ||
+                  nk_bytes_starts_with(key, nk_bytes_of(user->read[k].data, user->read[k].len));
+        }
+    }
+    return may;
+}
+
+static void try_users(struct nk_bytes bytes)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, 16 * NK_MIB);
+    const Norikv__Internal__V1__Journal *journal =
+        (const void *)nk_unpack(&norikv__internal__v1__journal__descriptor, bytes, &arena);
+    if (journal != NULL) {
+        const struct gateway_caller caller = {.certificate_name = "a"};
+        const struct nk_bytes key = nk_bytes_of_string("key");
+        struct nk_buf table = {0};
+        gateway_users_build(journal->users, journal->n_users, true, &table);
+        const struct gateway_user *user = gateway_users_find(nk_buf_bytes(&table), &caller);
+        NK_ASSERT(!gateway_user_may(user, GATEWAY_NEED_READ, key) ||
+                  any_may_read(journal, "a", key));
+        nk_buf_deinit(&table);
+    }
+    nk_arena_deinit(&arena);
+}
+
+/* The second half is also what the server sends. */
+static void follow(struct frames *frames, struct nk_bytes bytes, size_t step)
+{
+    struct nk_buf copy = {0};
+    nk_buf_append(&copy, bytes);
+    frames_init(frames);
+    frames->closing = bytes.data[0] == 0;
+    for (size_t at = 0; at < bytes.size; at += step) {
+        frames_received(frames, copy.data + at, nk_min_size(step, bytes.size - at), 0);
+    }
+    for (size_t at = bytes.size / 2; at < bytes.size; at += step) {
+        frames_sent(frames, nk_bytes_of(bytes.data + at, nk_min_size(step, bytes.size - at)));
+    }
+    frames_drained(frames);
+    NK_ASSERT(frames->closing || nk_bytes_equal(nk_buf_bytes(&copy), bytes));
+    NK_ASSERT(frames->cost_bytes >= frames->streams.count * FRAMES_STREAM_BYTES);
+    NK_ASSERT((frames->cost_bytes == 0) == (frames->streams.count == 0));
+    nk_buf_deinit(&copy);
+    frames_deinit(frames);
+}
+
+static void try_frames(struct nk_bytes bytes)
+{
+    struct frames whole;
+    struct frames cut;
+    follow(&whole, bytes, bytes.size);
+    follow(&cut, bytes, 1 + bytes.data[0] % 16);
+    NK_ASSERT(whole.refusal == cut.refusal);
+    NK_ASSERT(whole.idle_count == cut.idle_count);
+    NK_ASSERT(whole.cost_bytes == cut.cost_bytes);
+}
+
+int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
+{
+    if (size > 0) {
+        try_credentials(nk_bytes_of(data, size));
+        try_packet(nk_bytes_of(data, size));
+        try_users(nk_bytes_of(data, size));
+        try_frames(nk_bytes_of(data, size));
+    }
+    return 0;
+}

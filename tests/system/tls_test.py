@@ -1,0 +1,222 @@
+"""TLS at both ports of a gateway: clients in Python and TypeScript, client certificates, and
+certificates that are replaced under load.
+
+    NK_CERTIFICATES   how often (default 3; the acceptance run is 20)"""
+
+import collections
+import contextlib
+import os
+import pathlib
+import re
+import shutil
+import socket
+import ssl
+import subprocess
+import threading
+import time
+import unittest
+
+import clients
+import harness
+import hostile_test as h2
+import manifests
+from keys import Keys, audit, bearer, refusals, settings, status_of
+
+CERTIFICATES = int(os.environ.get("NK_CERTIFICATES", "3"))
+TYPESCRIPT = pathlib.Path(__file__).parent / "typescript"
+
+
+def put(keys, node, token=None, pair=()):
+    """Over gRPC, on a connection of its own."""
+    with contextlib.closing(keys.channel(node.rpc_address, token, pair)) as channel:
+        return status_of(clients.StubClient(channel).put, key=b"shop/a", value=b"v")
+
+
+def http_put(keys, node, token=None, pair=()):
+    return node.http("gateway", "PUT", "/kv/shop/a", b"v", bearer(token), keys.context(pair)).status
+
+
+def start(test, keys, name, *flags):
+    node = harness.Node(harness.make_directory(name), "--total-shards", "4", *keys.closed, *flags)
+    test.addCleanup(node.kill)
+    return node.start()
+
+
+class Certificates(unittest.TestCase):
+    def setUp(self):
+        self.keys = keys = Keys()
+        self.node = start(self, keys, "clients", *settings(tls__client_ca_file=keys.ca))
+        self.good = keys.issue("client", "shop")
+        self.as_shop = ("--cert-file", self.good[0], "--key-file", self.good[1])
+        keys.user(self.node, "add", "shop", "--certificate", "--read", "shop/", "--write", "shop/",
+                  *self.as_shop)
+        harness.wait_for(lambda: put(keys, self.node, pair=self.good) == "OK", "the user")
+        expired = keys.directory / "expired.pem"
+        request = subprocess.check_output(["openssl", "req", "-new", "-key", self.good[1],
+                                           "-subj", "/CN=shop"])
+        subprocess.run(["openssl", "x509", "-req", "-days", "-1", "-out", expired, "-CA", keys.ca,
+                        "-CAkey", keys.directory / "ca.key"], input=request, capture_output=True,
+                       check=True)
+        self.bad = {"is needed": (), "has expired": (expired, self.good[1]),
+                    "another authority": Keys().issue("client", "shop"),
+                    "not valid for a client": (keys.directory / "server.pem",
+                                               keys.directory / "server.key")}
+
+    def expect_counted(self, attempt, outcome):
+        before = refusals(self.node, "tls")
+        self.assertEqual(attempt(), outcome)
+        harness.wait_for(lambda: refusals(self.node, "tls") > before, "the refusal to be counted")
+
+    def test_python_and_norikvctl(self):
+        keys, node = self.keys, self.node
+        self.assertEqual(http_put(keys, node, pair=self.good), 200)
+        for reason, pair in self.bad.items():
+            with self.subTest(reason):
+                self.expect_counted(lambda p=pair: put(keys, node, keys.root, p), "UNAVAILABLE")
+                self.expect_counted(lambda p=pair: http_put(keys, node, keys.root, p), 401)
+                self.assertTrue([line for line in audit(node) if reason in line["reason"]
+                                 and line["address"].startswith("127.0.0.1:")], audit(node))
+                for path in ("/readyz", "/health/quick", "/metrics"):
+                    self.assertEqual(node.http("gateway", "GET", path,
+                                               tls=keys.context(pair)).status, 200)
+        for name in ("root", "secret", "nobody"):  # valid, and of no user
+            pair = keys.issue("client", name)
+            self.assertEqual((put(keys, node, pair=pair), http_put(keys, node, pair=pair)),
+                             ("UNAUTHENTICATED", 401))
+            self.assertEqual(put(keys, node, keys.root, pair), "OK")
+        self.assertEqual(put(keys, node, "wrong", self.good), "UNAUTHENTICATED")
+        status = keys.ctl(node, "status", *self.as_shop, as_holder=False)
+        self.assertEqual(status.returncode, 0, status)
+        self.assertIn("no user has the certificate of nobody",
+                      keys.ctl(node, "get", "a", "--cert-file", pair[0], "--key-file", pair[1],
+                               as_holder=False).stderr)
+        self.assertIn("is not the key",
+                      keys.ctl(node, "status", *self.as_shop[:3], pair[1]).stderr)
+        subprocess.run([harness.program("server"), "--ready", node.data_dir], check=True)
+
+    def test_a_resumed_session_does_not_outlive_its_certificate(self):
+        directory = self.keys.directory
+        (directory / "index").touch()
+        (directory / "ca.cnf").write_text(
+            "[ca]\ndefault_ca=c\n[c]\ndatabase=index\nnew_certs_dir=.\ndefault_md=sha256\n"
+            "rand_serial=yes\npolicy=p\n[p]\ncommonName=supplied\n", "utf-8")
+        end = int(time.time()) + 10
+        subprocess.run(
+            "openssl req -new -key shop.key -subj /CN=shop -out brief.csr && "
+            "openssl ca -batch -config ca.cnf -cert ca.pem -keyfile ca.key -in brief.csr -notext "
+            f"-out brief.pem -enddate {time.strftime('%y%m%d%H%M%SZ', time.gmtime(end))}",
+            shell=True, cwd=directory, capture_output=True, check=True)
+        context = self.keys.context((directory / "brief.pem", self.good[1]))
+        context.set_alpn_protocols(["h2"])
+
+        def connect(session=None):
+            return self.enterContext(context.wrap_socket(
+                socket.create_connection(self.node.rpc_address.split(":")),
+                server_hostname="127.0.0.1", session=session))
+
+        def is_answered(link, frames=h2.PREFACE + h2.frame(h2.SETTINGS, 0, 0)):
+            with contextlib.suppress(ConnectionError, ssl.SSLError):
+                link.sendall(frames + h2.frame(h2.PING, 0, 0, b"12345678"))
+                return any(b"12345678" in data for data in iter(lambda: link.recv(1000), b""))
+            return False
+        first = connect()
+        self.assertTrue(is_answered(first))
+        session = first.session
+        harness.wait_for(lambda: time.time() > end + 1, "the certificate to expire")
+        resumed = connect(session)
+        self.assertTrue(resumed.session_reused)
+        self.expect_counted(lambda: is_answered(resumed), False)
+        self.expect_counted(lambda: is_answered(first, b""), False)
+
+    def test_typescript(self):
+        packages = manifests.npm_packages(TYPESCRIPT)
+        directory = harness.make_directory("typescript")
+        (directory / "node_modules").symlink_to(packages)
+        shutil.copy(TYPESCRIPT / "client.ts", directory)
+        subprocess.run([packages / ".bin/tsc", "--strict", "--skipLibCheck", "--lib", "es2020",
+                        "--target", "es2020", "--module", "node16", "client.ts"], cwd=directory,
+                       check=True)
+
+        def run(node, pair=(), token=""):
+            return subprocess.check_output(
+                ["node", "--no-warnings", directory / "client.js", harness.SOURCE / "proto",
+                 node.rpc_address, self.keys.ca, *pair], env={**os.environ, "TOKEN": token},
+                text=True).strip()
+        self.assertEqual(run(self.node, self.good), "good morning")
+        for reason in ("is needed", "has expired", "another authority"):
+            self.expect_counted(lambda r=reason: run(self.node, self.bad[r]), "UNAVAILABLE")
+        plain = start(self, self.keys, "tokens")
+        self.assertEqual(run(plain, token=self.keys.root), "good morning")
+        self.assertEqual(run(plain), "UNAUTHENTICATED")
+
+
+class Server(unittest.TestCase):
+    def setUp(self):
+        self.keys = Keys()
+        self.node = start(self, self.keys, self._testMethodName[5:20])
+
+    def metric(self, name):
+        page = self.node.http("gateway", "GET", "/metrics").body.decode()
+        return int(re.search(rf"(?m)^{name}\S* (\d+)", page)[1])
+
+    def shown(self):
+        """The certificates of the two ports."""
+        found = set()
+        context = self.keys.context()
+        context.set_alpn_protocols(["h2"])
+        for address in (self.node.rpc_address, self.node.http_address()):
+            host, port = address.split(":")
+            with context.wrap_socket(socket.create_connection((host, port)),
+                                     server_hostname=host) as link:
+                found.add(link.getpeercert(binary_form=True))
+        return found
+
+    def test_certificates_are_replaced_under_load(self):
+        keys, node = self.keys, self.node
+        kept = clients.StubClient(keys.root_channel(node.rpc_address))
+        self.addCleanup(kept.close)
+        outcomes = collections.Counter()
+        ended = threading.Event()
+
+        def repeat(attempt):
+            while not ended.wait(0.005):
+                try:
+                    outcomes[attempt()] += 1
+                except OSError as error:
+                    outcomes[repr(error)] += 1
+        threads = [threading.Thread(target=repeat, args=(attempt,)) for attempt in (
+            lambda: put(keys, node, keys.root), lambda: http_put(keys, node, keys.root),
+            lambda: status_of(kept.put, key=b"b", value=b"v"))]
+        for thread in threads:
+            thread.start()
+        self.addCleanup(ended.set)
+        file = keys.directory / "server.pem"
+        for _ in range(CERTIFICATES):
+            keys.issue("server", *keys.names)
+            wanted = {ssl.PEM_cert_to_DER_cert(file.read_text("utf-8"))}
+            harness.wait_for(lambda w=wanted: self.shown() == w, "the new certificate")
+        self.assertEqual(self.metric("tls_certificate_days_left"), 364)
+
+        shutil.copy(Keys().directory / "server.pem", file)  # it has another key
+        harness.wait_for(lambda: self.metric("tls_files_unusable"), "the mistake to be told")
+        self.assertEqual(self.shown(), wanted)
+        ended.set()
+        for thread in threads:
+            thread.join()
+        print(f"{CERTIFICATES} certificates: {dict(outcomes)}")
+        self.assertEqual(set(outcomes), {"OK", 200})
+        self.assertEqual(node.stop(), 0)
+
+    def test_plain_text_and_old_versions_are_refused(self):
+        for address in (self.node.rpc_address, self.node.http_address()):
+            for command in (("curl", "--noproxy", "*", f"http://{address}/readyz"),
+                            ("openssl", "s_client", "-connect", address, "-tls1_1", "-cipher",
+                             "DEFAULT@SECLEVEL=0")):
+                before = refusals(self.node, "tls")
+                self.assertNotEqual(subprocess.run(command, input=b"", capture_output=True,
+                                                   check=False).returncode, 0, command)
+                harness.wait_for(lambda b=before: refusals(self.node, "tls") > b, "a refusal")
+
+
+if __name__ == "__main__":
+    harness.main()

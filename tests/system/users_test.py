@@ -1,0 +1,368 @@
+"""Who may what: users, their rights, the audit trail, and that no token gets out.
+
+    NK_REQUESTS   random requests that are compared with a model (default 2000; the acceptance run
+                  is 1000000)"""
+
+import collections
+import contextlib
+import hashlib
+import http.client
+import json
+import os
+import pathlib
+import random
+import re
+import subprocess
+import time
+import unittest
+import urllib.parse
+from base64 import b64encode
+
+import clients
+import harness
+from keys import Keys, audit, bearer, refusals, settings, status_of
+from leader_aware_test import NodeAnywhere
+
+REQUESTS = int(os.environ.get("NK_REQUESTS", "2000"))
+SHARDS = ("--total-shards", "4")
+
+
+class Test(unittest.TestCase):
+    def setUp(self):
+        self.keys = Keys()
+        self.name = self._testMethodName[5:25]
+
+    def start(self, *flags, name="", kind=harness.Node):
+        node = kind(harness.make_directory(self.name + name), *SHARDS, *flags)
+        self.addCleanup(node.kill)
+        return node.start()
+
+    def client(self, node):
+        client = clients.StubClient(clients.channel(node.rpc_address))
+        self.addCleanup(client.close)
+        return client
+
+    @staticmethod
+    def call(client, token, service, method, **fields):
+        return client.method(service, method)(client.request(service, method, fields), timeout=60,
+                                              metadata=bearer(token).items())
+
+    @staticmethod
+    def get(node, token, path="/kv/a"):
+        return node.http("gateway", "GET", path, headers=bearer(token)).status
+
+    def wait_for_status(self, node, token, status, path="/kv/a"):
+        harness.wait_for(lambda: self.get(node, token, path) == status, f"{status} for {path}")
+
+
+class Rights(Test):
+    PREFIXES = (b"", b"a", b"ab", b"a\0", b"a/", b"\xff", b"\xff\xff", b"b%2F", b"../")
+    ADMIN = (("ListSchedules", {}), ("ListOperations", {}), ("TransferNode", {"node_id": "none"}),
+             ("RemoveNode", {"node_id": "none"}), ("ListUsers", {}), ("RemoveUser", {"name": "x"}))
+
+    @staticmethod
+    def model(users, token, operation, key):
+        """The status that refuses it; None: it is let in."""
+        if token not in users:
+            return "UNAUTHENTICATED"
+        user = users[token]
+        if operation in ("Get", "Put", "Delete"):
+            prefixes = user["read" if operation == "Get" else "write"]
+            may = user["admin"] or any(key.startswith(prefix) for prefix in prefixes)
+        elif operation == "look":
+            may = token is not None or user["admin"] or user["read"] or user["write"]
+        else:
+            may = user["admin"] and not (token is None and "User" in operation)
+        return None if may else "UNAUTHENTICATED" if token is None else "PERMISSION_DENIED"
+
+    def draw_users(self, node, client, chance, number):
+        """Replaces them.  The gateway has all once it has the last."""
+        users = {}
+        for i in range(12):
+            token = None if i == 0 else f"{number:016}{i:016}"
+            users[token] = {"admin": chance.random() < 0.15, **{
+                right: chance.sample(self.PREFIXES, chance.choice((0, 1, 1, 2, 4)))
+                for right in ("read", "write")}}
+            if token is None:
+                self.call(client, self.keys.root, "Admin", "SetUser", name="anonymous",
+                          **users[token])
+                continue
+            if number > 0:
+                self.call(client, self.keys.root, "Admin", "RemoveUser", name=f"user{i}")
+            self.call(client, self.keys.root, "Admin", "AddUser", name=f"user{i}", **users[token],
+                      token_sha256=hashlib.sha256(token.encode()).digest())
+        self.wait_for_status(node, token, 200, "/meta/cluster")
+        return users
+
+    @staticmethod
+    def over_http(link, token, operation, key):
+        path = "/meta/cluster" if operation == "look" else f"/kv/{urllib.parse.quote(key, '')}"
+        link.request("GET" if operation == "look" else operation.upper(), path,
+                     b"v" if operation == "Put" else None, bearer(token))
+        answer = link.getresponse()
+        answer.read()
+        return {200: None, 404: None, 401: "UNAUTHENTICATED",
+                403: "PERMISSION_DENIED"}[answer.status]
+
+    def test_random_requests_are_decided_as_the_model_does(self):
+        node = self.start(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
+        client = self.client(node)
+        link = http.client.HTTPConnection(node.http_address())
+        self.addCleanup(link.close)
+        chance = random.Random(REQUESTS)
+        seen = collections.Counter()
+        rounds = max(4, REQUESTS // 10000)
+        for number in range(rounds):
+            users = self.draw_users(node, client, chance, number)
+            tokens = [*users, None, "short", f"{number - 1:016}{1:016}", self.keys.root[:-1] + "g"]
+            for _ in range(REQUESTS // rounds // 100):
+                calls = []
+                for _ in range(100):
+                    token = chance.choice(tokens)
+                    key = chance.choice(self.PREFIXES)[:chance.randrange(5)]
+                    key += chance.randbytes(chance.randrange(0 if key else 1, 3))
+                    operation = chance.choice(("Get", "Put", "Delete"))
+                    service, fields, way = "Kv", {"key": key}, chance.random()
+                    if way < 0.02:
+                        service, (operation, fields) = "Admin", chance.choice(self.ADMIN)
+                    elif way < 0.1:
+                        operation = "look" if way < 0.04 else operation
+                        self.assertEqual(self.over_http(link, token, operation, key),
+                                         self.model(users, token, operation, key))
+                        seen["over HTTP"] += 1
+                        continue
+                    calls.append((token, operation, key, client.method(service, operation).future(
+                        client.request(service, operation, fields), timeout=60,
+                        metadata=bearer(token).items())))
+                for token, operation, key, call in calls:
+                    status = call.code().name
+                    let_in = status in ("OK", "NOT_FOUND", "FAILED_PRECONDITION")
+                    self.assertEqual(None if let_in else status,
+                                     self.model(users, token, operation, key),
+                                     (token, users.get(token), operation, key))
+                    seen["let in" if let_in else status] += 1
+        print(f"{seen.total()} requests: {dict(seen)}")
+        self.assertEqual(len(seen), 4)
+
+    def test_users_have_idempotency_keys_of_their_own(self):
+        node = self.start(*self.keys.secret)
+        client = self.client(node)
+        tokens = [None, *(self.keys.user(node, "add", name, "--admin") for name in ("a", "b"))]
+        self.wait_for_status(node, tokens[-1], 404)
+        tag = "k" * 128
+        first, again = ([self.call(client, token, "Kv", "Put", key=b"a", value=b"%d" % i,
+                                   idempotency_key=tag).version.index
+                         for i, token in enumerate(tokens)] for _ in range(2))
+        self.assertEqual(first, again)
+        self.assertEqual(len(set(first)), 3)
+        self.assertEqual([self.call(client, token, "Kv", "Delete", key=b"a",
+                                    idempotency_key="d").tombstoned for token in tokens[1:] * 2],
+                         [True, False] * 2)
+
+    def test_without_a_secret_there_are_no_users(self):
+        node = self.start()
+        self.assertEqual(self.get(node, "for a proxy in front"), 404)
+        self.assertIn("no cluster.secret_file", self.keys.ctl(node, "user", "add", "a").stderr)
+
+
+class Commands(Test):
+    def expect_error(self, result, code, text):
+        self.assertEqual(result.returncode, code, result)
+        self.assertIn(text, result.stderr)
+
+    def test_from_the_first_administrator_to_a_closed_store(self):
+        node = self.start(*self.keys.secret)
+        self.expect_error(self.keys.ctl(node, "user", "add", "first", "--admin", as_holder=False),
+                          2, "anonymous may not administer users")
+        self.expect_error(Keys().ctl(node, "user", "list"), 2, "not the secret of this cluster")
+        token = self.keys.user(node, "add", "shop", "--read", "a", "--read", "", "--write", "a\tb")
+        self.assertRegex(token, "^nk_[0-9a-f]{64}$")
+        self.assertEqual([line.split() for line in self.keys.user(node, "list").splitlines()],
+                         [["NAME", "CREDENTIAL", "ADMIN", "READS", "WRITES"],
+                          ["anonymous", "none", "yes", "all", "all"],
+                          ["shop", "token", "no", '"a"', '""', r'"a\x09b"']])
+        for words, code, text in (
+                (("add", "shop"), 1, "already"), (("add", "anonymous"), 1, "already"),
+                (("add", "root"), 2, "is not root"), (("add", "a b"), 2, "a name has"),
+                (("set", "none"), 1, "no such user"), (("rotate", "none"), 1, "no such user"),
+                (("remove", "none"), 1, "no such user"), (("rotate", "anonymous"), 2, "has no"),
+                (("list", "--admin"), 2, "belong to"), (("grant", "shop"), 2, "it takes")):
+            self.expect_error(self.keys.ctl(node, "user", *words), code, text)
+
+        self.keys.user(node, "remove", "anonymous")
+        self.wait_for_status(node, None, 401)
+        self.expect_error(self.keys.ctl(node, "status", as_holder=False), 2, "anonymous may not")
+        self.assertEqual(self.get(node, token), 404)
+        for path in ("/", "/meta/cluster", "/health", "/readyz", "/metrics"):
+            answer = node.http("gateway", "GET", path)
+            self.assertEqual(answer.status, 401 if path in ("/", "/meta/cluster") else 200, path)
+        self.assertIn("Basic", node.http("gateway", "GET", "/").getheader("WWW-Authenticate"))
+        basic = {"Authorization": "Basic " + b64encode(f"any:{token}".encode()).decode()}
+        self.assertEqual(node.http("gateway", "GET", "/", headers=basic).status, 200)
+
+        rotated = json.loads(self.keys.user(node, "rotate", "shop", "--json"))
+        self.wait_for_status(node, token, 401)
+        self.assertEqual(self.get(node, rotated["token"]), 404)
+        self.keys.user(node, "set", "shop", "--read", "b")
+        self.wait_for_status(node, rotated["token"], 403)
+        self.assertEqual(json.loads(self.keys.user(node, "list", "--json"))["users"][1], {
+            "name": "shop", "admin": False, "read": ["b"], "write": [], "certificate": False})
+
+        before = refusals(node, "authorization")
+        for _ in range(50):
+            self.get(node, rotated["token"])
+        self.assertEqual(refusals(node, "authorization"), before + 50)
+        self.assertEqual(node.stop(), 0)
+        trail = audit(node)
+        self.assertIn(("allowed", "secret", "RemoveUser anonymous"),
+                      [(line["message"], line["user"], line["action"]) for line in trail])
+        denied = [line for line in trail if line["reason"] == "shop may not read this key"]
+        self.assertLess(len(denied), 5)
+        self.assertEqual(sum(line.get("repeated", 1) for line in denied), before + 50)
+        self.assertRegex(denied[0]["address"], r"^127\.0\.0\.1:\d+$")
+
+    def test_the_trail_is_neither_forged_nor_drowned(self):
+        node = self.start(*self.keys.secret, *settings(auth__admin_token_file=self.keys.root_file))
+        client = self.client(node)
+        user = client.request("Admin", "AddUser", {"name": "b", "admin": True, "certificate": True})
+        add = client.link.unary_unary("/norikv.v1.Admin/AddUser")
+        for beginning, status in ((b"\x0a\1a\x80\0\0", "INVALID_ARGUMENT"), (b"\x0a\1a", "OK")):
+            self.assertEqual(status_of(add, beginning + user.SerializeToString(), timeout=60,
+                                       metadata=bearer(self.keys.root).items()), status)
+        self.assertEqual([line["action"] for line in audit(node)], ["AddUser b admin=1"])
+        for number in range(300):
+            status_of(self.call, client, None, "Admin", "RemoveUser", name=f"x{number}")
+        self.assertEqual(status_of(self.call, client, None, "Admin", "Restore", backup_id="x"),
+                         "UNAUTHENTICATED")
+        self.assertEqual({line["action"] for line in audit(node)[1:]}, {"RemoveUser", "Restore"})
+
+    def test_wrong_files_refuse_the_start(self):
+        line = self.keys.secret_file.read_text("utf-8")
+        file = self.keys.directory / "wrong"
+        for flags, text, reason in (
+                (settings(cluster__secret_file=file), line[1:], "line 1 is not 64"),
+                (settings(cluster__secret_file=file), f"{line}\n{line}", "line 2 is not 64"),
+                (settings(cluster__secret_file="/none"), "", "No such file"),
+                (settings(auth__required="true"), "", "users need a secret"),
+                ((*self.keys.secret, *settings(auth__admin_token_file=file)), "weak", "32 to 128"),
+                (self.keys.tls[:2], "", "TLS needs both"),
+                ((*self.keys.tls[:2], *settings(tls__key_file=self.keys.directory / "ca.key")), "",
+                 "must have the certificate's key")):
+            file.write_text(text, "utf-8")
+            node = harness.Node(harness.make_directory("wrong"), *flags).start(wait=False)
+            self.assertEqual(node.wait_ended(), 78)
+            self.assertIn(reason, node.log_tail(100))
+            self.assertNotIn(line[1:-1], node.log_tail(100))
+
+    def test_open_doors_are_told(self):
+        def doors(node):
+            page = node.http("gateway", "GET", "/metrics").body.decode()
+            return re.findall(r'norikv_open_door{.*door="(\w+)".*} 1', page)
+        self.assertEqual(doors(self.start(name="local")), [])
+        self.assertEqual(doors(self.start(name="open", kind=NodeAnywhere)),
+                         ["bus", "plaintext", "anonymous"])
+        node = self.start(*self.keys.secret, kind=NodeAnywhere)
+        self.assertEqual(doors(node), ["plaintext", "anonymous"])
+        self.keys.user(node, "set", "anonymous", "--read", "public/")
+        harness.wait_for(lambda: doors(node) == ["plaintext"], "the door to close")
+        self.assertEqual([line["door"] for line in audit(node) if "door" in line],
+                         ["plaintext", "anonymous"])
+
+
+class Leaks(Test):
+    def test_no_secret_gets_out_and_users_come_back_from_a_backup(self):
+        metrics = "m" * 16 + os.urandom(16).hex()
+        (self.keys.directory / "metrics.token").write_text(metrics, "utf-8")
+        target = harness.make_directory("target")
+        node = self.start(*self.keys.secret, *self.keys.tls, *settings(
+            auth__admin_token_file=self.keys.root_file, log__level="debug", backup__target=target,
+            auth__metrics_token_file=self.keys.directory / "metrics.token"))
+        token = self.keys.user(node, "add", "shop", "--read", "a")
+        self.keys.user(node, "remove", "anonymous")
+        self.wait_for_status(node, None, 401)
+        wrong = "nk_" + os.urandom(32).hex()
+        for each in (token, wrong, metrics, self.keys.root):
+            self.get(node, each)
+            with contextlib.closing(self.keys.channel(node.rpc_address, each)) as channel:
+                status_of(clients.StubClient(channel).put, key=b"a", value=b"kept")
+        for role in harness.ROLES:
+            for each, status in ((None, 401), (wrong, 401), (metrics, 200),
+                                 (token, 200 if role == "gateway" else 401)):
+                self.assertEqual(node.http(role, "GET", "/metrics", headers=bearer(each)).status,
+                                 status, (role, each))
+        self.assertEqual(node.http("gossip", "GET", "/meta/cluster").status, 401)
+        self.assertEqual(self.get(node, metrics), 401)
+        backup = json.loads(self.keys.ctl(node, "backup", "create", "--json").stdout)["backup_id"]
+
+        places = {path: node.http("gateway", "GET", path, headers=bearer(token)).body
+                  for path in ("/metrics", "/health", "/meta/cluster", "/meta/targets", "/")}
+        self.assertEqual(re.findall(rb"norikv_role_up{.*} (\d)", places["/metrics"]), [b"1"] * 4)
+        places["settings"] = subprocess.check_output([*node.command(), "--print-config"])
+        places["users"] = self.keys.user(node, "list", "--json").encode()
+        for path in (*(pathlib.Path(f"/proc/{pid}", name) for pid in node.processes()
+                       for name in ("cmdline", "environ")),
+                     *node.directory.rglob("*"), *target.rglob("*")):
+            if path.is_file():
+                places[path] = path.read_bytes()
+        secret = self.keys.secret_file.read_text("utf-8").strip()
+        key = (self.keys.directory / "server.key").read_text("utf-8").splitlines()[2]
+        for known in (secret, self.keys.root, token[3:], wrong[3:], metrics[16:]):
+            for place, content in places.items():
+                for form in (known.encode(), bytes.fromhex(known), key.encode()):
+                    self.assertFalse(form in content, place)
+
+        self.keys = Keys()
+        new = self.start(*self.keys.secret, *settings(backup__target=target), name="new")
+        self.assertEqual(self.keys.ctl(new, "restore", backup).returncode, 0)
+        self.assertEqual([self.get(new, each) for each in (None, token)], [401, 200])
+
+
+class Gateways(Test):
+    def test_a_removed_user_is_out_everywhere_and_an_old_list_serves_nobody(self):
+        nodes = harness.make_cluster("three", 3, *SHARDS, *self.keys.secret,
+                                     *settings(auth__users_max_age_ms=4000))
+        for node in nodes:
+            self.addCleanup(node.kill)
+            node.start(wait=False)
+        for node in nodes:
+            node.wait_ready()
+        token, other = (self.keys.user(nodes[0], "add", name, "--admin") for name in "ab")
+        streams = []
+        for node in nodes:
+            self.wait_for_status(node, other, 404)
+            streams.append(self.call(self.client(node), token, "Meta", "WatchCluster"))
+            next(streams[-1])
+        with contextlib.ExitStack() as frozen:
+            for node in nodes:
+                frozen.enter_context(node.frozen("gossip"))
+            harness.wait_for(
+                lambda: b"no-gossip" in nodes[0].http("gateway", "GET", "/health").body,
+                "the gateway to miss gossip")
+            began = time.monotonic()
+            self.call(self.client(nodes[0]), other, "Admin", "RemoveUser", name="a")
+            for node, stream in zip(nodes, streams):
+                self.assertEqual(status_of(list, stream), "UNAUTHENTICATED")
+                self.assertEqual(self.get(node, token), 401)
+            print(f"out at three gateways after {time.monotonic() - began:.2f} s")
+            if REQUESTS >= 1000000:  # by hand, on a machine that does nothing else
+                self.assertLess(time.monotonic() - began, 2)
+
+        for node in nodes[1:]:
+            node.kill()
+        harness.wait_for(lambda: b"no-users" in nodes[0].http("gateway", "GET", "/readyz").body,
+                         "the list to be too old")
+        self.assertEqual(self.get(nodes[0], other, "/meta/cluster"), 503)
+        nodes[0].kill_role("gateway")
+        harness.wait_for(lambda: self.answers(nodes[0]), "a new gateway")
+        self.assertEqual(self.get(nodes[0], None, "/meta/cluster"), 503)
+        nodes[1].start()
+        self.wait_for_status(nodes[0], other, 404)
+
+    def answers(self, node):
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            return self.get(node, None, "/healthz") == 200
+        return False
+
+
+if __name__ == "__main__":
+    harness.main()

@@ -1,0 +1,164 @@
+/* Which links get a frame into a bus that has a secret. */
+
+#include <criterion/criterion.h>
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <unistd.h>
+#include <zmq.h>
+
+#include "common/env_zmq/net_zmq.h"
+#include "common/secret/secret.h"
+
+TestSuite(env_zmq_secret, .timeout = 60);
+
+/* Each look is a second later, so links never pause. */
+static uint64_t fast_time(void *ctx)
+{
+    static uint64_t now_us;
+    (void)ctx;
+    return now_us += NK_US_PER_SEC;
+}
+
+static const struct nk_clock_ops clock_ops = {.mono_us = fast_time};
+static const struct nk_clock fast_clock = {&clock_ops, NULL};
+
+static void ignore_line(void *ctx, enum nk_log_level level, const char *target, const char *message,
+                        const struct nk_log_field *fields, size_t field_count)
+{
+    (void)ctx, (void)level, (void)target, (void)message, (void)fields, (void)field_count;
+}
+
+static void count_frame(void *count, nk_peer from, struct nk_bytes frame)
+{
+    (void)from, (void)frame;
+    ++*(size_t *)count;
+}
+
+/* Each character of `lines` is a line of the secret. */
+static struct env_zmq *open_zmq(const char *lines, struct env_zmq_options options)
+{
+    struct nk_secret secret = {.count = strlen(lines)};
+    for (size_t i = 0; i < secret.count; i++) {
+        secret.lines[i][0] = (uint8_t)lines[i];
+    }
+    options.secret = secret.count > 0 ? &secret : NULL;
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct env_zmq *zmq;
+    cr_assert_eq(env_zmq_open(&options, &zmq, &reason), NK_OK, "%s", memory);
+    return zmq;
+}
+
+static bool has_refused(struct nk_registry *metrics, long times)
+{
+    struct nk_buf page = {0};
+    nk_registry_render(metrics, NK_METRICS_TEXT, &page);
+    nk_buf_append_u8(&page, 0);
+    const char *count = strstr((const char *)page.data, "\"bus\"} ") + strlen("\"bus\"} ");
+    bool has = atol(count) >= times;
+    nk_buf_deinit(&page);
+    return has;
+}
+
+/* It knows the public key of the server of line `server_line`, and has another pair itself. */
+static void *open_forger(void *context, char server_line, const char *address)
+{
+    const struct nk_secret secret = {2, {{(uint8_t)server_line}, {'?'}}};
+    const struct nk_key_pair server = nk_secret_key_pair(&secret, 0);
+    const struct nk_key_pair own = nk_secret_key_pair(&secret, 1);
+    void *socket = zmq_socket(context, ZMQ_DEALER);
+    cr_assert_eq(zmq_setsockopt(socket, ZMQ_CURVE_SERVERKEY, server.public_key, NK_SECRET_BYTES) |
+                     zmq_setsockopt(socket, ZMQ_CURVE_PUBLICKEY, own.public_key, NK_SECRET_BYTES) |
+                     zmq_setsockopt(socket, ZMQ_CURVE_SECRETKEY, own.secret_key, NK_SECRET_BYTES) |
+                     zmq_setsockopt(socket, ZMQ_LINGER, &(int){0}, sizeof(int)) |
+                     zmq_connect(socket, address),
+                 0);
+    return socket;
+}
+
+/* A link with these lines, and a forger beside it.  False: neither got in, and they were refused
+ * more often than the link has keys. */
+static bool gets_in(const char *client_lines, const char *server_lines)
+{
+    static const struct nk_log_ops log_ops = {ignore_line};
+    struct nk_registry *metrics;
+    struct nk_audit *audit;
+    nk_registry_open(&metrics);
+    nk_audit_open(&(struct nk_log){.ops = &log_ops}, metrics, &audit);
+    char address[64];
+    (void)snprintf(address, sizeof address, "ipc://@norikv-secret-%d-%s-%s", getpid(), client_lines,
+                   server_lines);
+    struct env_zmq *server =
+        open_zmq(server_lines, (struct env_zmq_options){.bus_bind = address,
+                                                        .node_hosts = {"127.0.0.1"},
+                                                        .node_host_count = 1,
+                                                        .audit = audit});
+    struct env_zmq *client = open_zmq(client_lines, (struct env_zmq_options){0});
+    struct nk_net net = env_zmq_net(server);
+    (void)snprintf(address, sizeof address, "tcp://127.0.0.1:%u", net.ops->bus_port(net.ctx));
+    net = env_zmq_net(client);
+    nk_peer peer;
+    cr_assert_eq(net.ops->open(net.ctx, address, NK_LINK_REQUEST, &peer), NK_OK);
+    void *context = zmq_ctx_new();
+    void *forger = open_forger(context, server_lines[0], address);
+    size_t count = 0;
+    while (count == 0 && !has_refused(metrics, 20)) {
+        (void)zmq_send(forger, "x", 1, ZMQ_DONTWAIT);
+        (void)net.ops->send(net.ctx, peer, nk_bytes_of_string("x"));
+        (void)env_zmq_wait(client, 1);
+        (void)env_zmq_wait(server, 1);
+        (void)env_zmq_pump(server, &fast_clock, count_frame, &count);
+        (void)env_zmq_pump(client, &fast_clock, count_frame, &count);
+    }
+    cr_assert_eq(zmq_close(forger), 0);
+    cr_assert_eq(zmq_ctx_term(context), 0);
+    env_zmq_close(&client);
+    env_zmq_close(&server);
+    nk_audit_close(&audit);
+    nk_registry_close(&metrics);
+    return count > 0;
+}
+
+Test(env_zmq_secret, a_link_needs_the_first_line_of_the_server)
+{
+    cr_expect(gets_in("a", "a"));
+    cr_expect(gets_in("a", "ab"));
+    cr_expect(gets_in("ab", "ba"));
+    cr_expect(gets_in("abcd", "d"));
+    cr_expect_not(gets_in("a", "b"));
+    cr_expect_not(gets_in("ac", "b"));
+}
+
+/* The loop ends only if the link has come back. */
+Test(env_zmq_secret, a_link_comes_back_after_a_server_without_the_secret)
+{
+    struct env_zmq_options options = {.node_hosts = {"127.0.0.1"}, .node_host_count = 1};
+    char address[64];
+    (void)snprintf(address, sizeof address, "ipc://@norikv-secret-%d", getpid());
+    options.bus_bind = address;
+    struct env_zmq *server = open_zmq("", options);
+    struct env_zmq *client = open_zmq("a", (struct env_zmq_options){0});
+    struct nk_net net = env_zmq_net(server);
+    options.node_port = net.ops->bus_port(net.ctx);
+    char target[64];
+    (void)snprintf(target, sizeof target, "tcp://127.0.0.1:%u", options.node_port);
+    net = env_zmq_net(client);
+    nk_peer peer;
+    cr_assert_eq(net.ops->open(net.ctx, target, NK_LINK_REQUEST, &peer), NK_OK);
+    for (size_t turn = 0, count = 0; count == 0; turn++) {
+        if (turn == 200) {
+            env_zmq_close(&server);
+            server = open_zmq("a", options);
+        }
+        (void)net.ops->send(net.ctx, peer, nk_bytes_of_string("x"));
+        (void)env_zmq_wait(client, 1);
+        (void)env_zmq_wait(server, 1);
+        (void)env_zmq_pump(server, &fast_clock, count_frame, &count);
+        (void)env_zmq_pump(client, &fast_clock, count_frame, &count);
+        cr_assert(count == 0 || turn >= 200);
+    }
+    env_zmq_close(&client);
+    env_zmq_close(&server);
+}

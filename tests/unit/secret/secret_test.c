@@ -1,0 +1,98 @@
+#include <criterion/criterion.h>
+
+#include "common/base/units.h"
+#include "common/secret/secret.h"
+
+#define HALF  "000102030405060708090a0b0c0d0e0f"
+#define FIRST HALF "101112131415161718191A1B1C1D1E1F"
+#define OTHER HALF HALF
+
+TestSuite(secret, .timeout = 10);
+
+static struct nk_secret parse(const char *text)
+{
+    char memory[128];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_secret secret = {.count = 0};
+    cr_expect_eq(nk_secret_parse(nk_bytes_of_string(text), &secret, &reason) == NK_OK,
+                 secret.count > 0);
+    return secret;
+}
+
+Test(secret, a_file_has_one_to_four_lines_of_64_digits)
+{
+    static const struct {
+        const char *text;
+        size_t count;
+    } cases[] = {
+        {FIRST, 1},
+        {FIRST "\n", 1},
+        {FIRST "\n" OTHER, 2},
+        {"", 0},
+        {"\n", 0},
+        {HALF, 0},
+        {FIRST "0", 0},
+        {FIRST "\r\n", 0},
+        {FIRST "\n\n", 0},
+        {" " FIRST, 0},
+        {HALF "g01112131415161718191a1b1c1d1e1f", 0},
+        {HALF "101112131415161718191a1b1c1d1e\n\n", 0},
+        {FIRST "\n" FIRST "\n" FIRST "\n" FIRST "\n", 4},
+        {FIRST "\n" FIRST "\n" FIRST "\n" FIRST "\n" FIRST, 0},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        cr_expect_eq(parse(cases[i].text).count, cases[i].count, "case %zu", i);
+    }
+}
+
+/* Another implementation of HKDF has computed it.  Nodes of two releases must agree on it. */
+Test(secret, keys_are_those_of_rfc_5869)
+{
+    struct nk_secret secret = parse(FIRST);
+    cr_expect_arr_eq(
+        nk_secret_key_pair(&secret, 0).secret_key,
+        parse("de56a5cab4e44558c43951fbc84b2fc33a5713f511232626a605cc77d10abd24").lines[0],
+        NK_SECRET_BYTES);
+}
+
+Test(secret, a_proof_holds_for_any_line_and_for_five_minutes)
+{
+    const uint64_t now_ms = UINT64_C(1798252200000);
+    struct nk_secret first = parse(FIRST);
+    struct nk_secret other = parse(OTHER);
+    struct nk_secret both = parse(OTHER "\n" FIRST);
+    char proof[NK_TOKEN_SIZE];
+    nk_proof_make(&first, now_ms, proof);
+    cr_expect_eq(nk_proof_check(&both, now_ms + NK_PROOF_MS, proof), NK_OK);
+    cr_expect_eq(nk_proof_check(&both, now_ms + NK_PROOF_MS + 1, proof), NK_EXPIRED);
+    cr_expect_eq(nk_proof_check(&both, now_ms - NK_PROOF_MS - 1, proof), NK_EXPIRED);
+    cr_expect_eq(nk_proof_check(&other, now_ms, proof), NK_UNAUTHENTICATED);
+    for (size_t i = 0; proof[i] != '\0'; i++) {
+        proof[i] ^= 1;
+        cr_expect_neq(nk_proof_check(&first, now_ms, proof), NK_OK, "byte %zu", i);
+        proof[i] ^= 1;
+    }
+}
+
+Test(secret, a_header_that_is_wrong_never_counts_as_none)
+{
+    static const char *const cases[][2] = {
+        {"Bearer " HALF, HALF},
+        {"bearer   " HALF, HALF},
+        {"Basic eDowMDAxMDIwMzA0MDUwNjA3MDgwOTBhMGIwYzBkMGUwZg==", HALF},
+        {"Basic MDAwMTAyMDMwNDA1MDYwNzA4MDkwYTBiMGMwZDBlMGY=", "?"},
+        {"", "?"},
+        {"Bearer ", "?"},
+        {"Bearer short", "?"},
+        {HALF, "?"},
+        {"Basic " HALF "!", "?"},
+        {"Bearer " HALF " " HALF, "?"},
+        {"Bearer " FIRST FIRST "0", "?"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        char token[NK_TOKEN_SIZE];
+        nk_token_of_header(nk_bytes_of_string(cases[i][0]), token);
+        cr_expect_str_eq(token, cases[i][1], "case %zu", i);
+    }
+}
