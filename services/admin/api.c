@@ -25,6 +25,7 @@ struct request {
     nk_peer peer;
     uint64_t id; /* of the sender */
     uint64_t token;
+    uint64_t user;
     uint64_t heard_us;
     const struct method *method;
     ProtobufCMessage *message; /* from malloc */
@@ -74,8 +75,9 @@ static enum nk_err add_order(struct request *request, Norikv__V1__Operation__Kin
                              const order_message *model, order_message **out_order)
 {
     const Norikv__Internal__V1__Journal *record = request->admin->journal.record;
-    uint64_t token = idempotency_key[0] != '\0' ? nk_xxh64(nk_bytes_of_string(idempotency_key), 0)
-                                                : request->token;
+    uint64_t token = idempotency_key[0] != '\0'
+                         ? nk_xxh64(nk_bytes_of_string(idempotency_key), request->user)
+                         : request->token;
     for (size_t i = 0; i < record->n_orders; i++) {
         const Norikv__V1__Operation *operation = record->orders[i]->operation;
         if (record->orders[i]->token == (token | 1)) {
@@ -530,8 +532,8 @@ void api_close(struct admin *admin)
 
 /* On failure *out_text says why. */
 static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
-                               const struct method *method, uint64_t token, struct nk_bytes bytes,
-                               const char **out_text)
+                               const struct method *method, uint64_t token, uint64_t user,
+                               struct nk_bytes bytes, const char **out_text)
 {
     size_t count = 0;
     struct request *request = NULL;
@@ -554,6 +556,7 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
         request = nk_alloc_zero(1, sizeof *request);
         request->admin = admin;
         request->token = token;
+        request->user = user;
         request->method = method;
         request->message = message;
         request->job = (struct nk_job){.run = job_run, .done = job_done};
@@ -577,7 +580,7 @@ static enum nk_err take(struct admin *admin, nk_peer from,
         return NK_UNAVAILABLE;
     }
     if (request->op == SHARD_OP(READ_MARKER)) {
-        return add_request(admin, from, request->id, &marker_method, nk_xxh64(bytes, 0), bytes,
+        return add_request(admin, from, request->id, &marker_method, nk_xxh64(bytes, 0), 0, bytes,
                            out_text);
     }
     const Norikv__Internal__V1__AdminCall *call =
@@ -587,7 +590,7 @@ static enum nk_err take(struct admin *admin, nk_peer from,
             : NULL;
     for (size_t i = 0; call != NULL && i < NK_COUNT_OF(methods); i++) {
         if (strcmp(call->method, methods[i].name) == 0) {
-            return add_request(admin, from, request->id, &methods[i], call->token,
+            return add_request(admin, from, request->id, &methods[i], call->token, call->user,
                                nk_bytes_of(call->request.data, call->request.len), out_text);
         }
     }

@@ -2,6 +2,7 @@
 
 #include <stdio.h>
 
+#include "common/base/hash.h"
 #include "common/service/users.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
@@ -293,7 +294,7 @@ static bool describe(const struct gateway_access *access, const struct gateway_r
 }
 
 enum nk_err gateway_access_admit_admin(struct gateway_access *access,
-                                       const struct gateway_request *request, struct nk_text *text)
+                                       struct gateway_request *request, struct nk_text *text)
 {
     char action[ACTION_SIZE];
     struct nk_text line;
@@ -307,6 +308,8 @@ enum nk_err gateway_access_admit_admin(struct gateway_access *access,
         return NK_INVALID;
     }
     if (err == NK_OK) {
+        bool anonymous = strcmp(question.user, NK_USER_ANONYMOUS) == 0;
+        request->user = anonymous ? 0 : nk_xxh64(nk_bytes_of_string(question.user), 0);
         nk_audit(access->context->audit,
                  &(struct nk_audit_event){.check = NK_AUDIT_PASSED,
                                           .user = question.user,

@@ -45,9 +45,9 @@ NK_MUST_CHECK enum nk_err gateway_access_judge(struct gateway_access *access,
                                                struct nk_text *text);
 
 /* The same for a call of Admin.  One that is let in goes to the audit, too.  NK_INVALID: its
- * message is none. */
+ * message is none.  Sets request->user. */
 NK_MUST_CHECK enum nk_err gateway_access_admit_admin(struct gateway_access *access,
-                                                     const struct gateway_request *request,
+                                                     struct gateway_request *request,
                                                      struct nk_text *text);
 
 /* The same for a put, get or delete that has been checked, and has that key.  An idempotency key is

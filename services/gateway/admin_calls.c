@@ -71,6 +71,7 @@ void gateway_admin_accept(struct gateway_admin_calls *admin, struct gateway_requ
     message.method = (char *)request->method;
     message.request =
         (ProtobufCBinaryData){request->message.size, (uint8_t *)request->message.data};
+    message.user = request->user;
     message.token = nk_prng_next(&admin->prng);
     struct admin_call *call = nk_alloc_zero(1, sizeof *call);
     call->admin = admin;

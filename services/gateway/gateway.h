@@ -70,6 +70,7 @@ struct gateway_request {
     uint64_t submitted_us;   /* nk_mono_us clock */
     void *entry;             /* its place in the in-flight table */
     struct nk_buf rewritten; /* `message` with the user's own idempotency key */
+    uint64_t user;           /* of a call of Admin: as in AdminCall */
 };
 
 /* How a request or a watch ends: the first change from LIVE decides. */

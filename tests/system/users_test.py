@@ -158,6 +158,10 @@ class Rights(Test):
         self.assertEqual([self.call(client, token, "Kv", "Delete", key=b"a",
                                     idempotency_key="d").tombstoned for token in tokens[1:] * 2],
                          [True, False] * 2)
+        backups = [self.call(client, token, "Admin", "CreateBackup", idempotency_key=tag).id
+                   for token in tokens * 2]
+        self.assertEqual(backups[:3], backups[3:])
+        self.assertEqual(len(set(backups)), 3)
 
     def test_without_a_secret_there_are_no_users(self):
         node = self.start()
