@@ -34,6 +34,19 @@ def put_p99_ms(cluster, seconds):
     return result["p99_ms"]
 
 
+def settle(cluster):
+    """A minute or two after a fill, shardhosts flush all memtables to free their logs (log_space.h).
+    That slows puts with or without a backup, so it has to be over before the two are compared."""
+    windows = []
+
+    def flushed():
+        windows.append(put_p99_ms(cluster, 10))
+        return all(node.metric("wal_segment_count") <= 2 for node in cluster.nodes)
+    harness.wait_for(flushed, "the logs of the fill to be freed", patience=240)
+    windows.append(put_p99_ms(cluster, 10))  # compactions follow the flushes
+    print(f"p99 of puts in each 10 s until the logs of the fill were freed: {windows} ms")
+
+
 @contextlib.contextmanager
 def client_that_keeps_trying(cluster, values):
     """It is served in the end, and never with a value that is missing or wrong."""
@@ -58,6 +71,8 @@ class UnderLoad(backups.Test):
         old = self.cluster("old", 3, SHARDS)
         values = Values(BYTES // VALUE_BYTES, VALUE_BYTES)
         old.fill(values)
+        if LONG:
+            settle(old)
         late = {}
 
         def write():
