@@ -195,7 +195,9 @@ class Server(unittest.TestCase):
             keys.issue("server", *keys.names)
             wanted = {ssl.PEM_cert_to_DER_cert(file.read_text("utf-8"))}
             harness.wait_for(lambda w=wanted: self.shown() == w, "the new certificate")
-        self.assertEqual(self.metric("tls_certificate_days_left"), 364)
+        # In the second in which it was issued, a certificate has all of its 365 days.
+        harness.wait_for(lambda: self.metric("tls_certificate_days_left") == 364,
+                         "its first second to pass")
 
         shutil.copy(Keys().directory / "server.pem", file)  # it has another key
         harness.wait_for(lambda: self.metric("tls_files_unusable"), "the mistake to be told")
