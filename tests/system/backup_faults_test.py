@@ -35,8 +35,9 @@ def put_p99_ms(cluster, seconds):
 
 
 def settle(cluster):
-    """A minute or two after a fill, shardhosts flush all memtables to free their logs (log_space.h).
-    That slows puts with or without a backup, so it has to be over before the two are compared."""
+    """A minute or two after a fill, shardhosts flush all memtables to free their logs
+    (log_space.h).  That slows puts with or without a backup, so it has to be over before the two
+    are compared."""
     windows = []
 
     def flushed():
