@@ -47,10 +47,14 @@ def selects(selector, labels):
     return selector.items() <= labels.items()
 
 
+def _has_registry():
+    return subprocess.run(["npm", "view", "typescript", "version", "--fetch-retries=0",
+                           "--fetch-timeout=60000"], capture_output=True,
+                          check=False).returncode == 0
+
+
 def npm_packages(directory):
     """Installs those of its package-lock.json below the build, once; their node_modules."""
-    if not (shutil.which("npm") and shutil.which("node")):
-        _skip(f"no npm for {directory}")
     locked = hashlib.sha256((directory / "package-lock.json").read_bytes()).hexdigest()
     target = harness.BUILD / "tests/system" / f"{directory.name}-{locked[:16]}"
     if not (target / "node_modules").exists():
@@ -60,8 +64,9 @@ def npm_packages(directory):
             run = subprocess.run(["npm", "ci", "--ignore-scripts", "--no-audit", "--prefer-offline",
                                   "--fetch-retries=0", "--fetch-timeout=60000"],
                                  cwd=fresh, capture_output=True, text=True, check=False)
-            if run.returncode != 0:
-                _skip(f"npm cannot install the packages of {directory}: {run.stderr}")
+            if run.returncode != 0 and not _has_registry():
+                _skip(f"no npm registry for the packages of {directory}: {run.stderr}")
+            assert run.returncode == 0, run.stderr
             os.rename(f"{fresh}/node_modules", target / "node_modules")
     return target / "node_modules"
 
