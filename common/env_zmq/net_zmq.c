@@ -643,7 +643,7 @@ static void refresh_connected(struct env_zmq *zmq, struct channel *channel)
     channel_read_monitor(channel);
     zmq->links_failed |= channel->failed;
     if (channel->failures != failures) {
-        mark_hot(zmq, channel); /* a new connect may take the note off the descriptor, as a send */
+        mark_hot(zmq, channel); /* zmq_connect, like a send, may consume the edge of ZMQ_FD */
     }
     nk_gauge_add(&zmq->links_connected, (int64_t)channel->connected - (int64_t)before);
 }

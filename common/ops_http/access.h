@@ -1,6 +1,6 @@
 #pragma once
 
-/* Who may ask for a route that is no health probe:
+/* Access to the routes other than health probes:
  *
  *   a route for monitors   any caller, if no token is set for metrics; else one with that token,
  *                          or a user that the handler admits

@@ -41,7 +41,7 @@ struct ops_http_options {
                                             * a whole request, an answer that is read */
     size_t body_total_bytes_max;           /* 0: OPS_HTTP_BODY_TOTAL_BYTES */
 
-    /* Borrowed until close; NULL: none.  access.h says who gets in. */
+    /* Borrowed until close; NULL: none.  access.h has the rules. */
     struct nk_tls *tls;
     const char *metrics_token;
     struct nk_audit *audit;

@@ -11,17 +11,17 @@
 #include "common/base/map.h"
 #include "common/base/units.h"
 
-#define SESSION_BYTES    ((size_t)16)
-#define NONCE_BYTES      (SESSION_BYTES + 8)
-#define HEAD_BYTES       ((size_t)11)
-#define TAG_BYTES        ((size_t)crypto_aead_xchacha20poly1305_ietf_ABYTES)
-#define PACKET_BYTES_MAX (NONCE_BYTES + HEAD_BYTES + NK_SEAL_DATAGRAM_BYTES_MAX + TAG_BYTES)
+#define INCARNATION_BYTES ((size_t)16)
+#define NONCE_BYTES       (INCARNATION_BYTES + 8)
+#define HEAD_BYTES        ((size_t)11)
+#define TAG_BYTES         ((size_t)crypto_aead_xchacha20poly1305_ietf_ABYTES)
+#define PACKET_BYTES_MAX  (NONCE_BYTES + HEAD_BYTES + NK_SEAL_DATAGRAM_BYTES_MAX + TAG_BYTES)
 
-#define SENDERS_MAX      ((size_t)4096)
-#define PLACES_MAX       ((size_t)4096)
-#define KEPT_BYTES_MAX   ((size_t)(16 * NK_KIB)) /* for one place */
-#define PACKETS_PER_CALL 256
-#define WINDOW           64
+#define SENDERS_MAX       ((size_t)4096)
+#define DESTINATIONS_MAX  ((size_t)4096)
+#define KEPT_BYTES_MAX    ((size_t)(16 * NK_KIB)) /* for one destination */
+#define PACKETS_PER_CALL  256
+#define WINDOW            64
 
 enum kind {
     KIND_DATA = 1,
@@ -30,22 +30,22 @@ enum kind {
 };
 
 struct packet {
-    const uint8_t *session; /* of the sender */
+    const uint8_t *incarnation; /* of the sender */
     uint64_t counter;
-    uint64_t receiver; /* the first 8 bytes of its session */
+    uint64_t receiver; /* the first 8 bytes of its incarnation */
     enum kind kind;
-    uint16_t place;
+    uint16_t destination;
     struct nk_bytes payload;
 };
 
-/* A session that has sent packets to ours. */
+/* An incarnation that has sent packets to ours. */
 struct sender {
     uint64_t highest;
     uint64_t seen; /* bit i: the counter highest - i */
 };
 
 /* An address that datagrams are sent to. */
-struct place {
+struct destination {
     struct nk_endpoint endpoint;
     uint16_t number;
     uint64_t receiver;      /* 0: not known */
@@ -57,33 +57,33 @@ struct nk_seal {
     struct nk_seal_options options;
     uint8_t keys[NK_SECRET_LINES_MAX][NK_SECRET_BYTES];
     size_t key_count;
-    uint8_t session[SESSION_BYTES];
+    uint8_t incarnation[INCARNATION_BYTES];
     uint64_t counter;
-    struct nk_map senders; /* by session */
-    struct nk_map places;  /* by endpoint */
-    struct place *numbered[PLACES_MAX];
+    struct nk_map senders;      /* by incarnation */
+    struct nk_map destinations; /* by endpoint */
+    struct destination *numbered[DESTINATIONS_MAX];
 };
 
-/* Packets for the former session do not count any more, so its senders can be forgotten. */
-static void new_session(struct nk_seal *seal)
+/* Packets for the former incarnation do not count any more, so its senders can be forgotten. */
+static void new_incarnation(struct nk_seal *seal)
 {
     size_t position = 0;
     const struct nk_map_entry *entry;
     while ((entry = nk_map_next(&seal->senders, &position)) != NULL) {
         nk_free(nk_map_remove(&seal->senders, nk_bytes_of(entry->key, entry->key_size)));
     }
-    randombytes_buf(seal->session, sizeof seal->session);
-    seal->session[0] |= 1;
+    randombytes_buf(seal->incarnation, sizeof seal->incarnation);
+    seal->incarnation[0] |= 1;
 }
 
-static void forget_places(struct nk_seal *seal)
+static void forget_destinations(struct nk_seal *seal)
 {
-    for (size_t i = 0; i < seal->places.count; i++) {
+    for (size_t i = 0; i < seal->destinations.count; i++) {
         nk_buf_deinit(&seal->numbered[i]->kept);
         nk_free(seal->numbered[i]);
     }
-    nk_map_deinit(&seal->places);
-    nk_map_init(&seal->places);
+    nk_map_deinit(&seal->destinations);
+    nk_map_init(&seal->destinations);
 }
 
 void nk_seal_open(const struct nk_seal_options *options, struct nk_seal **out_seal)
@@ -97,18 +97,18 @@ void nk_seal_open(const struct nk_seal_options *options, struct nk_seal **out_se
                          seal->keys[seal->key_count]);
     }
     nk_map_init(&seal->senders);
-    nk_map_init(&seal->places);
-    new_session(seal);
+    nk_map_init(&seal->destinations);
+    new_incarnation(seal);
     *out_seal = seal;
 }
 
 void nk_seal_close(struct nk_seal **seal)
 {
     if (*seal != NULL) {
-        new_session(*seal);
-        forget_places(*seal);
+        new_incarnation(*seal);
+        forget_destinations(*seal);
         nk_map_deinit(&(*seal)->senders);
-        nk_map_deinit(&(*seal)->places);
+        nk_map_deinit(&(*seal)->destinations);
         nk_free(*seal);
         *seal = NULL;
     }
@@ -122,11 +122,11 @@ static void send_packet(struct nk_seal *seal, const struct nk_endpoint *to, stru
     uint8_t bytes[PACKET_BYTES_MAX];
     uint8_t *body = bytes + NONCE_BYTES;
     size_t size = HEAD_BYTES + packet.payload.size;
-    memcpy(bytes, seal->session, SESSION_BYTES);
-    nk_put_u64(bytes + SESSION_BYTES, ++seal->counter);
+    memcpy(bytes, seal->incarnation, INCARNATION_BYTES);
+    nk_put_u64(bytes + INCARNATION_BYTES, ++seal->counter);
     nk_put_u64(body, packet.receiver);
     body[8] = (uint8_t)packet.kind;
-    nk_put_u16(body + 9, packet.place);
+    nk_put_u16(body + 9, packet.destination);
     memcpy(body + HEAD_BYTES, packet.payload.data, packet.payload.size);
     (void)crypto_aead_xchacha20poly1305_ietf_encrypt(body, NULL, body, size, NULL, 0, NULL, bytes,
                                                      seal->keys[0]);
@@ -135,14 +135,15 @@ static void send_packet(struct nk_seal *seal, const struct nk_endpoint *to, stru
 }
 
 /* It is as long as its answer. */
-static void send_hello(struct nk_seal *seal, struct place *place)
+static void send_hello(struct nk_seal *seal, struct destination *destination)
 {
     static const uint8_t padding[8];
-    send_packet(seal, &place->endpoint,
+    send_packet(seal, &destination->endpoint,
                 (struct packet){.kind = KIND_HELLO,
-                                .place = place->number,
+                                .destination = destination->number,
                                 .payload = nk_bytes_of(padding, sizeof padding)});
-    place->hello_counter = place->hello_counter != 0 ? place->hello_counter : seal->counter;
+    destination->hello_counter =
+        destination->hello_counter != 0 ? destination->hello_counter : seal->counter;
 }
 
 static void send_welcome(struct nk_seal *seal, const struct nk_endpoint *to,
@@ -151,56 +152,56 @@ static void send_welcome(struct nk_seal *seal, const struct nk_endpoint *to,
     uint8_t counter[8];
     nk_put_u64(counter, answered->counter);
     send_packet(seal, to,
-                (struct packet){.receiver = nk_get_u64(answered->session),
+                (struct packet){.receiver = nk_get_u64(answered->incarnation),
                                 .kind = KIND_WELCOME,
-                                .place = answered->place,
+                                .destination = answered->destination,
                                 .payload = nk_bytes_of(counter, sizeof counter)});
 }
 
-static void send_kept(struct nk_seal *seal, const struct place *place)
+static void send_kept(struct nk_seal *seal, const struct destination *destination)
 {
-    for (size_t at = 0; at < place->kept.size;) {
+    for (size_t at = 0; at < destination->kept.size;) {
         struct nk_bytes datagram =
-            nk_bytes_of(place->kept.data + at + 2, nk_get_u16(place->kept.data + at));
-        send_packet(seal, &place->endpoint,
-                    (struct packet){.receiver = place->receiver,
+            nk_bytes_of(destination->kept.data + at + 2, nk_get_u16(destination->kept.data + at));
+        send_packet(seal, &destination->endpoint,
+                    (struct packet){.receiver = destination->receiver,
                                     .kind = KIND_DATA,
-                                    .place = place->number,
+                                    .destination = destination->number,
                                     .payload = datagram});
         at += 2 + datagram.size;
     }
 }
 
-static struct place *place_of(struct nk_seal *seal, const struct nk_endpoint *endpoint)
+static struct destination *destination_of(struct nk_seal *seal, const struct nk_endpoint *endpoint)
 {
     struct nk_bytes key = nk_bytes_of(endpoint, sizeof *endpoint);
-    struct place *place = nk_map_get(&seal->places, key);
-    if (place == NULL) {
-        if (seal->places.count == PLACES_MAX) {
-            forget_places(seal);
+    struct destination *destination = nk_map_get(&seal->destinations, key);
+    if (destination == NULL) {
+        if (seal->destinations.count == DESTINATIONS_MAX) {
+            forget_destinations(seal);
         }
-        place = nk_alloc_zero(1, sizeof *place);
-        place->endpoint = *endpoint;
-        place->number = (uint16_t)seal->places.count;
-        seal->numbered[place->number] = place;
-        (void)nk_map_put(&seal->places, key, place);
+        destination = nk_alloc_zero(1, sizeof *destination);
+        destination->endpoint = *endpoint;
+        destination->number = (uint16_t)seal->destinations.count;
+        seal->numbered[destination->number] = destination;
+        (void)nk_map_put(&seal->destinations, key, destination);
     }
-    return place;
+    return destination;
 }
 
 static void seal_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
 {
     struct nk_seal *seal = ctx;
-    struct place *place = place_of(seal, to);
-    if (place->receiver != 0 || place->kept.size + datagram.size > KEPT_BYTES_MAX) {
-        nk_buf_clear(&place->kept);
+    struct destination *destination = destination_of(seal, to);
+    if (destination->receiver != 0 || destination->kept.size + datagram.size > KEPT_BYTES_MAX) {
+        nk_buf_clear(&destination->kept);
     }
-    nk_put_u16(nk_buf_extend(&place->kept, 2), (uint16_t)datagram.size);
-    nk_buf_append(&place->kept, datagram);
-    if (place->receiver != 0) {
-        send_kept(seal, place);
+    nk_put_u16(nk_buf_extend(&destination->kept, 2), (uint16_t)datagram.size);
+    nk_buf_append(&destination->kept, datagram);
+    if (destination->receiver != 0) {
+        send_kept(seal, destination);
     } else {
-        send_hello(seal, place);
+        send_hello(seal, destination);
     }
 }
 
@@ -219,11 +220,11 @@ static bool open_packet(const struct nk_seal *seal, struct nk_bytes bytes,
                 memory, &size, NULL, bytes.data + NONCE_BYTES, bytes.size - NONCE_BYTES, NULL, 0,
                 bytes.data, seal->keys[i]) == 0) {
             *out_packet = (struct packet){
-                .session = bytes.data,
-                .counter = nk_get_u64(bytes.data + SESSION_BYTES),
+                .incarnation = bytes.data,
+                .counter = nk_get_u64(bytes.data + INCARNATION_BYTES),
                 .receiver = nk_get_u64(memory),
                 .kind = memory[8],
-                .place = nk_get_u16(memory + 9),
+                .destination = nk_get_u16(memory + 9),
                 .payload = nk_bytes_of(memory + HEAD_BYTES, (size_t)size - HEAD_BYTES),
             };
             return true;
@@ -235,11 +236,11 @@ static bool open_packet(const struct nk_seal *seal, struct nk_bytes bytes,
 /* The window of RFC 4303, 3.4.3.  False: the packet has come before, or may have. */
 static bool count_packet(struct nk_seal *seal, const struct packet *packet)
 {
-    struct nk_bytes session = nk_bytes_of(packet->session, SESSION_BYTES);
-    struct sender *sender = nk_map_get(&seal->senders, session);
+    struct nk_bytes incarnation = nk_bytes_of(packet->incarnation, INCARNATION_BYTES);
+    struct sender *sender = nk_map_get(&seal->senders, incarnation);
     if (sender == NULL) {
         sender = nk_alloc_zero(1, sizeof *sender);
-        (void)nk_map_put(&seal->senders, session, sender);
+        (void)nk_map_put(&seal->senders, incarnation, sender);
     }
     if (packet->counter > sender->highest) {
         uint64_t step = packet->counter - sender->highest;
@@ -258,20 +259,21 @@ static bool count_packet(struct nk_seal *seal, const struct packet *packet)
  * hello that is still open names the receiver. */
 static void take_welcome(struct nk_seal *seal, const struct packet *packet)
 {
-    if (packet->place >= seal->places.count || packet->payload.size != 8) {
+    if (packet->destination >= seal->destinations.count || packet->payload.size != 8) {
         return;
     }
-    struct place *place = seal->numbered[packet->place];
-    uint64_t receiver = nk_get_u64(packet->session);
-    bool is_new = receiver != place->receiver;
-    if (place->hello_counter != 0 && nk_get_u64(packet->payload.data) >= place->hello_counter) {
-        place->hello_counter = 0;
-        place->receiver = receiver;
+    struct destination *destination = seal->numbered[packet->destination];
+    uint64_t receiver = nk_get_u64(packet->incarnation);
+    bool is_new = receiver != destination->receiver;
+    if (destination->hello_counter != 0 &&
+        nk_get_u64(packet->payload.data) >= destination->hello_counter) {
+        destination->hello_counter = 0;
+        destination->receiver = receiver;
         if (is_new) {
-            send_kept(seal, place);
+            send_kept(seal, destination);
         }
     } else if (is_new) {
-        send_hello(seal, place);
+        send_hello(seal, destination);
     }
 }
 
@@ -280,9 +282,9 @@ static bool take_packet(struct nk_seal *seal, const struct nk_endpoint *from,
                         const struct packet *packet)
 {
     if (seal->senders.count >= SENDERS_MAX) {
-        new_session(seal);
+        new_incarnation(seal);
     }
-    if (packet->receiver != nk_get_u64(seal->session)) {
+    if (packet->receiver != nk_get_u64(seal->incarnation)) {
         if (packet->kind != KIND_WELCOME) {
             send_welcome(seal, from, packet);
         }

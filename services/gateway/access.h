@@ -1,6 +1,6 @@
 #pragma once
 
-/* Who may what at this gateway: its copy of the users, the judgement of callers, and the audit.
+/* Authentication and authorization of callers, from this gateway's copy of the users.
  *
  * Without a secret there are no users: every caller is "anonymous", whatever it shows.  With one,
  * the gateway reads the journal of the admin processes twice a second.  It serves no user before

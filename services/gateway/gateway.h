@@ -28,7 +28,7 @@ enum gateway_op {
 
 #define GATEWAY_TEXT_BYTES_MAX ((size_t)256)
 
-/* Who asks, as far as a front knows.  Zeros: a caller without credentials. */
+/* A client's address and credentials, before they are matched to a user.  Zeros: it has none. */
 struct gateway_caller {
     struct nk_endpoint address;
     char token[NK_TOKEN_SIZE];                         /* nk_token_of_header; "": none was shown */

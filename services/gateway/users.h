@@ -24,5 +24,5 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
 const struct gateway_user *gateway_users_find(struct nk_bytes table,
                                               const struct gateway_caller *caller);
 
-/* The one function that decides. */
+/* Every authorization of the gateway ends in this function. */
 bool gateway_user_may(const struct gateway_user *user, enum gateway_need need, struct nk_bytes key);

@@ -1,4 +1,4 @@
-/* Bytes as all that decides who gets in: the file of a secret, an Authorization header, a sealed
+/* Bytes as each input of authentication: the file of a secret, an Authorization header, a sealed
  * packet, the journal with its users, and the frames of an HTTP/2 connection.  Nothing is taken
  * for a credential, no user gets more than its message says, and frames are judged alike however
  * they are cut. */

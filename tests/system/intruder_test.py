@@ -399,7 +399,7 @@ class Greed(Closed):
             batch = [*itertools.islice(streams, 400)]
             link.sendall(b"".join(h2.call(stream, h2.PUT, h2.message(h2.GOOD_PUT))
                                   for stream in batch))
-            time.sleep(0.05)  # it stays below the limit of resets
+            time.sleep(0.05)  # 8,000 resets a second: half of FRAMES_IDLE_MAX
             link.sendall(b"".join(h2.frame(h2.RST_STREAM, 0, each, h2.CANCEL) for each in batch))
 
         def is_answered(_):

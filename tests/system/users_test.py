@@ -1,4 +1,4 @@
-"""Who may what: users, their rights, the audit trail, and that no token gets out.
+"""Users, their rights, the audit trail, and that no token gets out.
 
     NK_REQUESTS   random requests that are compared with a model (default 2000; the acceptance run
                   is 1000000)"""

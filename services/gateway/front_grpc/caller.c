@@ -50,7 +50,7 @@ void front_read_caller(const struct front_grpc *front, grpc_call *call,
     for (size_t i = 0; i < metadata->count; i++) {
         if (grpc_slice_str_cmp(metadata->metadata[i].key, "authorization") == 0) {
             const grpc_slice *value = &metadata->metadata[i].value;
-            bool is_first = out_caller->token[0] == '\0'; /* two are none that is valid */
+            bool is_first = out_caller->token[0] == '\0'; /* a second header is invalid */
             nk_token_of_header(
                 nk_bytes_of(GRPC_SLICE_START_PTR(*value), is_first ? GRPC_SLICE_LENGTH(*value) : 0),
                 out_caller->token);

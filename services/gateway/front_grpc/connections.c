@@ -173,7 +173,7 @@ void connections_end(void)
     unlock();
 }
 
-void connections_close_doors(void)
+void connections_hide_new_streams(void)
 {
     lock();
     port.closing = true;
@@ -304,15 +304,15 @@ struct connection_id connections_claim(const uint8_t random[CONNECTIONS_RANDOM_B
     return id;
 }
 
-static void end_dearest(const struct host *host)
+static void end_costliest(const struct host *host)
 {
-    struct connection *dearest = NULL;
+    struct connection *costliest = NULL;
     for (struct nk_list *at = host->connections.next; at != &host->connections; at = at->next) {
         struct connection *connection = NK_CONTAINER_OF(at, struct connection, link);
-        dearest =
-            dearest == NULL || connection->cost_bytes > dearest->cost_bytes ? connection : dearest;
+        costliest = costliest == NULL || connection->cost_bytes > costliest->cost_bytes ? connection
+                                                                                        : costliest;
     }
-    refuse(dearest, NK_AUDIT_LIMIT, "the unfinished calls of its host take too much memory");
+    refuse(costliest, NK_AUDIT_LIMIT, "the unfinished calls of its host take too much memory");
 }
 
 static void receive(struct connection *connection, uint8_t *data, size_t size)
@@ -336,7 +336,7 @@ static void receive(struct connection *connection, uint8_t *data, size_t size)
     if (host->cost_bytes > COST_BYTES_MAX && !nk_endpoint_is_localhost(&connection->peer)) {
         sweep(connection);
         while (host->cost_bytes > COST_BYTES_MAX) {
-            end_dearest(host);
+            end_costliest(host);
         }
     }
 }

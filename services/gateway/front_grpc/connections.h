@@ -5,7 +5,7 @@
  *
  *   - half of the port's connections;
  *   - 1,024 connections that have brought no call yet, which covers unfinished handshakes;
- *   - open streams that cost 320 MiB (frames.h).  Beyond that its dearest connection is ended.
+ *   - open streams that cost 320 MiB (frames.h).  Beyond that its costliest connection is ended.
  *
  * The hooks have no context, so the table exists once in a process.  Any thread. */
 
@@ -15,7 +15,7 @@ void connections_begin(const struct front_grpc_options *options); /* borrowed un
 void connections_end(void);
 
 /* gRPC sees no new stream from now on. */
-void connections_close_doors(void);
+void connections_hide_new_streams(void);
 
 /* How many streams gRPC has been shown. */
 uint64_t connections_stream_count(void);

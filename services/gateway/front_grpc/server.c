@@ -206,7 +206,7 @@ void front_grpc_stop(struct front_grpc *front)
         return;
     }
     /* After its shutdown gRPC answers new calls with CANCELLED, which no client tries again. */
-    connections_close_doors();
+    connections_hide_new_streams();
     for (int ms = 0;
          ms < ARRIVAL_MS_MAX && atomic_load(&front->arrived_count) < connections_stream_count();
          ms++) {
