@@ -17,6 +17,10 @@
 
 #define NK_SHARDS_MAX                 ((uint32_t)65536)
 #define NK_SHARD_SYSTEM               ((uint32_t)0xFFFFFFFF) /* holds what the cluster agrees on */
+#define NK_REPLICAS_MAX               ((size_t)7)            /* the highest replication factor */
+
+/* The number of records in the cluster registry, including replaced and removed stores. */
+#define NK_STORES_MAX                 ((size_t)2048)
 
 /* One frame between two processes: a batch of requests or replies.  A sender closes a batch at the
  * soft limit; one request may exceed it up to the hard limit. */

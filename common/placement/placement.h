@@ -9,7 +9,10 @@
 
 #include "common/base/bytes.h"
 
-#define PLACEMENT_REPLICAS_MAX ((size_t)7)
+#define PLACEMENT_REPLICAS_MAX    ((size_t)7)
+
+/* The replication factor of the system shard. */
+#define PLACEMENT_SYSTEM_REPLICAS ((uint32_t)5)
 
 struct placement_replica {
     uint64_t store;

@@ -1,0 +1,330 @@
+#include "common/service/cluster_registry.h"
+
+#include "common/base/alloc.h"
+#include "common/placement/placement.h"
+#include "common/service/cluster.h"
+#include "proto/frame.h"
+
+#include "field.h"
+
+#define FORMAT               ((uint32_t)1)
+#define DECODE_BYTES_MAX     ((size_t)(32 * NK_MIB))
+
+/* Higher replica IDs are reserved for the replicas that leaders add later. */
+#define FIRST_REPLICA_ID_MAX ((uint64_t)1 << 59)
+
+void nk_cluster_registry_deinit(struct nk_cluster_registry *registry)
+{
+    nk_free(registry->stores);
+    nk_free(registry->first_configurations);
+    *registry = (struct nk_cluster_registry){0};
+}
+
+static void *duplicate_array(const void *array, size_t count, size_t element_size)
+{
+    return array != NULL ? memcpy(nk_alloc_zero(count, element_size), array, count * element_size)
+                         : NULL;
+}
+
+void nk_cluster_registry_copy(const struct nk_cluster_registry *registry,
+                              struct nk_cluster_registry *out_copy)
+{
+    *out_copy = *registry;
+    out_copy->stores =
+        duplicate_array(registry->stores, registry->store_count, sizeof *registry->stores);
+    out_copy->first_configurations =
+        duplicate_array(registry->first_configurations, registry->settings.total_shards,
+                        sizeof *registry->first_configurations);
+}
+
+int nk_registry_version_compare(struct nk_registry_version a, struct nk_registry_version b)
+{
+    if (a.recovery != b.recovery) {
+        return a.recovery < b.recovery ? -1 : 1;
+    }
+    return a.index < b.index ? -1 : a.index > b.index;
+}
+
+/* ---- Queries ---- */
+
+const struct nk_store_record *nk_cluster_registry_find(const struct nk_cluster_registry *registry,
+                                                       uint64_t store)
+{
+    for (size_t i = 0; i < registry->store_count; i++) {
+        if (registry->stores[i].store == store) {
+            return &registry->stores[i];
+        }
+    }
+    return NULL;
+}
+
+const struct nk_store_record *
+nk_cluster_registry_find_node(const struct nk_cluster_registry *registry, const char *node_id)
+{
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        if (nk_store_in_service(record->state) && strcmp(record->node_id, node_id) == 0) {
+            return record;
+        }
+    }
+    return NULL;
+}
+
+enum nk_store_state nk_cluster_registry_state(const struct nk_cluster_registry *registry,
+                                              uint64_t store)
+{
+    const struct nk_store_record *record = nk_cluster_registry_find(registry, store);
+    return record != NULL ? record->state : NK_STORE_UNKNOWN;
+}
+
+size_t nk_cluster_registry_count(const struct nk_cluster_registry *registry,
+                                 enum nk_store_state state)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < registry->store_count; i++) {
+        count += registry->stores[i].state == state;
+    }
+    return count;
+}
+
+size_t nk_cluster_registry_expected_replicas(const struct nk_cluster_registry *registry,
+                                             uint32_t shard)
+{
+    size_t factor = shard == registry->settings.total_shards
+                        ? PLACEMENT_SYSTEM_REPLICAS
+                        : (size_t)registry->settings.replication_factor;
+    return nk_min_size(factor, nk_cluster_registry_count(registry, NK_STORE_ACTIVE));
+}
+
+/* ---- State transitions ---- */
+
+enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *registry, uint64_t store,
+                                    const char *node_id, enum nk_store_state state)
+{
+    if (nk_cluster_registry_find(registry, store) != NULL) {
+        return NK_EXISTS;
+    }
+    if (store == 0 || !nk_cluster_node_id_valid(node_id) ||
+        (nk_store_in_service(state) && nk_cluster_registry_find_node(registry, node_id) != NULL)) {
+        return NK_INVALID;
+    }
+    if (registry->store_count == NK_STORES_MAX) {
+        return NK_BUSY;
+    }
+    registry->stores =
+        nk_realloc(registry->stores, (registry->store_count + 1) * sizeof *registry->stores);
+    struct nk_store_record *record = &registry->stores[registry->store_count++];
+    *record = (struct nk_store_record){.store = store, .state = state};
+    field_copy(record->node_id, sizeof record->node_id, node_id);
+    return NK_OK;
+}
+
+enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry, uint64_t store,
+                                     const char *node_id)
+{
+    const struct nk_store_record *known = nk_cluster_registry_find(registry, store);
+    if (known == NULL) {
+        enum nk_err err = nk_cluster_registry_add(registry, store, node_id, NK_STORE_REPLACED);
+        if (err != NK_OK) {
+            return err;
+        }
+    } else if (known->state == NK_STORE_REMOVED || strcmp(known->node_id, node_id) != 0) {
+        return NK_CONFLICT;
+    } else if (nk_store_in_service(known->state)) {
+        return NK_EXISTS;
+    }
+    for (size_t i = 0; i < registry->store_count; i++) {
+        struct nk_store_record *record = &registry->stores[i];
+        if (record->store == store) {
+            record->state = NK_STORE_ACTIVE;
+        } else if (nk_store_in_service(record->state) && strcmp(record->node_id, node_id) == 0) {
+            record->state = NK_STORE_REPLACED;
+        }
+    }
+    return NK_OK;
+}
+
+size_t nk_cluster_registry_remove_node(struct nk_cluster_registry *registry, const char *node_id)
+{
+    size_t changed = 0;
+    for (size_t i = 0; i < registry->store_count; i++) {
+        struct nk_store_record *record = &registry->stores[i];
+        if (record->state != NK_STORE_REMOVED && strcmp(record->node_id, node_id) == 0) {
+            record->state = NK_STORE_REMOVED;
+            changed++;
+        }
+    }
+    return changed;
+}
+
+size_t nk_cluster_registry_retire_replaced(struct nk_cluster_registry *registry)
+{
+    size_t changed = 0;
+    for (size_t i = 0; i < registry->store_count; i++) {
+        if (registry->stores[i].state == NK_STORE_REPLACED) {
+            registry->stores[i].state = NK_STORE_REMOVED;
+            changed++;
+        }
+    }
+    return changed;
+}
+
+/* ---- Encoding ----
+ *
+ * Protobuf joins the repeated fields of messages that are packed one after the other, so each
+ * record is packed by itself and no array of messages has to be built. */
+
+static void encode_store(const struct nk_store_record *record, struct nk_buf *out)
+{
+    Norikv__Internal__V1__StoreRecord message = NORIKV__INTERNAL__V1__STORE_RECORD__INIT;
+    message.store = record->store;
+    message.node_id = (char *)record->node_id;
+    message.zone = (char *)record->zone;
+    message.state = (Norikv__Internal__V1__StoreState)record->state;
+    Norikv__Internal__V1__StoreRecord *list[] = {&message};
+    Norikv__Internal__V1__ClusterRegistry part = NORIKV__INTERNAL__V1__CLUSTER_REGISTRY__INIT;
+    part.stores = list;
+    part.n_stores = 1;
+    nk_pack(&part.base, out);
+}
+
+static void encode_first_configuration(const struct nk_first_configuration *first,
+                                       struct nk_buf *out)
+{
+    uint32_t positions[NK_REPLICAS_MAX];
+    for (size_t i = 0; i < first->member_count; i++) {
+        positions[i] = first->members[i];
+    }
+    Norikv__Internal__V1__FirstConfiguration message =
+        NORIKV__INTERNAL__V1__FIRST_CONFIGURATION__INIT;
+    message.voters = positions;
+    message.n_voters = first->voter_count;
+    message.learners = positions + first->voter_count;
+    message.n_learners = first->member_count - first->voter_count;
+    message.first_replica_id = first->first_replica_id;
+    Norikv__Internal__V1__FirstConfiguration *list[] = {&message};
+    Norikv__Internal__V1__ClusterRegistry part = NORIKV__INTERNAL__V1__CLUSTER_REGISTRY__INIT;
+    part.first_configurations = list;
+    part.n_first_configurations = 1;
+    nk_pack(&part.base, out);
+}
+
+void nk_cluster_registry_encode(const struct nk_cluster_registry *registry,
+                                enum nk_registry_extent extent, struct nk_buf *out)
+{
+    Norikv__Internal__V1__ClusterSettings settings;
+    nk_cluster_settings_write(&registry->settings, &settings);
+    Norikv__Internal__V1__ClusterRegistry head = NORIKV__INTERNAL__V1__CLUSTER_REGISTRY__INIT;
+    head.format = FORMAT;
+    head.cluster_id =
+        (ProtobufCBinaryData){sizeof registry->cluster_id, (uint8_t *)registry->cluster_id};
+    head.recovery = registry->version.recovery;
+    head.index = registry->version.index;
+    head.cluster_version = registry->cluster_version;
+    head.settings = &settings;
+    nk_pack(&head.base, out);
+    for (size_t i = 0; i < registry->store_count; i++) {
+        encode_store(&registry->stores[i], out);
+    }
+    for (size_t i = 0; extent == NK_REGISTRY_COMPLETE && i < registry->settings.total_shards; i++) {
+        encode_first_configuration(&registry->first_configurations[i], out);
+    }
+}
+
+static bool decode_store(const Norikv__Internal__V1__StoreRecord *message,
+                         struct nk_cluster_registry *registry)
+{
+    if (message->state < NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_ACTIVE ||
+        message->state > NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_REMOVED ||
+        strlen(message->zone) > NK_ZONE_BYTES_MAX ||
+        nk_cluster_registry_add(registry, message->store, message->node_id,
+                                (enum nk_store_state)message->state) != NK_OK) {
+        return false;
+    }
+    struct nk_store_record *record = &registry->stores[registry->store_count - 1];
+    field_copy(record->zone, sizeof record->zone, message->zone);
+    return true;
+}
+
+static bool decode_first_configuration(const Norikv__Internal__V1__FirstConfiguration *message,
+                                       size_t store_count, struct nk_first_configuration *out_first)
+{
+    size_t count = message->n_voters + message->n_learners;
+    if (message->n_voters == 0 || count > NK_REPLICAS_MAX || message->first_replica_id == 0 ||
+        message->first_replica_id > FIRST_REPLICA_ID_MAX) {
+        return false;
+    }
+    for (size_t i = 0; i < count; i++) {
+        uint32_t position =
+            i < message->n_voters ? message->voters[i] : message->learners[i - message->n_voters];
+        if (position >= store_count) {
+            return false;
+        }
+        for (size_t earlier = 0; earlier < i; earlier++) {
+            if (out_first->members[earlier] == position) {
+                return false;
+            }
+        }
+        out_first->members[i] = (uint16_t)position;
+    }
+    out_first->first_replica_id = message->first_replica_id;
+    out_first->member_count = (uint8_t)count;
+    out_first->voter_count = (uint8_t)message->n_voters;
+    return true;
+}
+
+static bool decode_message(const Norikv__Internal__V1__ClusterRegistry *message,
+                           enum nk_registry_extent extent, struct nk_cluster_registry *registry)
+{
+    if (message->format != FORMAT || message->cluster_id.len != sizeof registry->cluster_id ||
+        !nk_cluster_settings_read(message->settings, &registry->settings)) {
+        return false;
+    }
+    memcpy(registry->cluster_id, message->cluster_id.data, sizeof registry->cluster_id);
+    registry->version = (struct nk_registry_version){message->recovery, message->index};
+    registry->cluster_version = message->cluster_version;
+    for (size_t i = 0; i < message->n_stores; i++) {
+        if (!decode_store(message->stores[i], registry)) {
+            return false;
+        }
+    }
+    if (extent == NK_REGISTRY_SUMMARY) {
+        return true;
+    }
+    if (message->n_first_configurations != registry->settings.total_shards) {
+        return false;
+    }
+    registry->first_configurations =
+        nk_alloc_zero(message->n_first_configurations, sizeof *registry->first_configurations);
+    for (size_t i = 0; i < message->n_first_configurations; i++) {
+        if (!decode_first_configuration(message->first_configurations[i], registry->store_count,
+                                        &registry->first_configurations[i])) {
+            return false;
+        }
+    }
+    return true;
+}
+
+enum nk_err nk_cluster_registry_decode(struct nk_bytes bytes, enum nk_registry_extent extent,
+                                       struct nk_cluster_registry *out_registry)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, DECODE_BYTES_MAX);
+    const Norikv__Internal__V1__ClusterRegistry *message =
+        (const Norikv__Internal__V1__ClusterRegistry *)nk_unpack(
+            &norikv__internal__v1__cluster_registry__descriptor, bytes, &arena);
+    struct nk_cluster_registry registry = {0};
+    enum nk_err err = NK_CORRUPT;
+    if (message != NULL && message->format > FORMAT) {
+        err = NK_FORMAT_TOO_NEW;
+    } else if (message != NULL && decode_message(message, extent, &registry)) {
+        err = NK_OK;
+    }
+    nk_arena_deinit(&arena);
+    if (err == NK_OK) {
+        *out_registry = registry;
+    } else {
+        nk_cluster_registry_deinit(&registry);
+    }
+    return err;
+}
