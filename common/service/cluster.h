@@ -38,7 +38,7 @@ struct nk_cluster_member {
     bool supervised;        /* by norikv-server: /metrics of the node's gateway answers for it */
     uint32_t revision;      /* grows with each change of what the process says of itself */
 
-    uint32_t version;         /* shardhosts: of the program (version.h) */
+    uint32_t version;         /* of the program (version.h); 0: not reported */
     uint32_t cluster_version; /* shardhosts: of the cluster; 0: not known there */
 
     /* Shardhosts: stores that were removed from the cluster, those first that gossip names. */

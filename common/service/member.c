@@ -15,6 +15,7 @@
 #include "common/base/list.h"
 #include "common/base/map.h"
 #include "common/service/gossip_search.h"
+#include "common/service/version.h"
 
 #include "field.h"
 
@@ -96,6 +97,7 @@ void nk_member_open(const struct nk_service_context *context, const struct nk_cl
     member->context = context;
     member->self = *self;
     member->self.supervised = context->config->server.supervised;
+    member->self.version = nk_version_own();
     member->fault = NK_OK;
     nk_cluster_new(&member->cluster);
     struct nk_text address;
@@ -204,6 +206,7 @@ void nk_member_change(struct nk_member *member, const struct nk_cluster_member *
     uint32_t revision = member->self.revision + 1;
     member->self = *self;
     member->self.revision = revision;
+    member->self.version = nk_version_own();
     member->self.supervised = member->context->config->server.supervised;
     member->confirmed = false;
     member->send_due_us = 0;

@@ -1,5 +1,10 @@
 #include "common/service/version.h"
 
+uint32_t nk_version_own(void)
+{
+    return nk_version_parse(NK_BUILD_VERSION);
+}
+
 uint32_t nk_version_parse(const char *text)
 {
     uint32_t version = 0;

@@ -17,6 +17,7 @@
 #include "common/base/assert.h"
 #include "common/service/published.h"
 #include "common/service/refusal.h"
+#include "common/service/version.h"
 #include "proto/frame.h"
 
 #include "epoch.h"
@@ -170,6 +171,7 @@ static void describe_self(const struct gossip *gossip, struct nk_cluster_member 
     self->bus_port = net->ops->bus_port(net->ctx);
     self->incarnation = gossip->context->incarnation;
     self->state = NK_MEMBER_ALIVE;
+    self->version = nk_version_own();
     self->supervised = gossip->context->config->server.supervised;
 }
 
