@@ -60,6 +60,10 @@ struct nk_cluster_shard {
     size_t replica_count;
     uint32_t lost;    /* bit i: the group counts on replica i, but its node has lost that data */
     uint32_t copying; /* bit i: node i gets the data of the shard now */
+
+    /* Set when the leader reports that the shard has applied a command. Only written shards count
+     * as active. Every shard that a 0.5.0 leader reports counts as written. */
+    bool written;
 };
 
 struct nk_cluster;

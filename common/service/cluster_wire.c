@@ -131,6 +131,7 @@ enum nk_err nk_cluster_shard_read(const Norikv__Internal__V1__ShardState *messag
     out_shard->replica_count = message->n_replica_nodes;
     out_shard->lost = message->lost;
     out_shard->copying = message->copying;
+    out_shard->written = !message->never_written;
     return NK_OK;
 }
 
@@ -182,4 +183,5 @@ void nk_cluster_shard_write(const struct nk_cluster_shard *shard, char **replica
     out_message->n_replica_nodes = shard->replica_count;
     out_message->lost = shard->lost;
     out_message->copying = shard->copying;
+    out_message->never_written = !shard->written;
 }

@@ -9,7 +9,7 @@
 #include "services/gateway/utf8.h"
 
 static const char *missing_of(const struct gateway_report *report);
-static bool show_row(struct gateway_report *report, uint32_t shard, uint64_t term,
+static bool show_row(struct gateway_report *report, uint32_t shard, uint64_t term, bool written,
                      const struct gateway_router *router);
 static enum nk_shard_health health_of(const struct gateway_router *router, uint32_t shard);
 
@@ -103,7 +103,8 @@ void gateway_report_follow(struct gateway_report *report, const struct nk_cluste
     for (uint32_t i = 0; i < router->total_shards; i++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, i);
         uint64_t term = nk_max_u64(router->routes[i].term, shard != NULL ? shard->term : 0);
-        report->whole = show_row(report, i, term, router) && report->whole;
+        bool written = shard != NULL && shard->written;
+        report->whole = show_row(report, i, term, written, router) && report->whole;
         used += term != 0;
         led += term != 0 && gateway_router_has_leader(router, i);
     }
@@ -226,8 +227,9 @@ static const char *missing_of(const struct gateway_report *report)
     return report->heard == 0 ? "no-shardhost" : report->no_users ? "no-users" : "";
 }
 
-/* `term` 0: the shard was never used.  False: its leader or a replica is missing. */
-static bool show_row(struct gateway_report *report, uint32_t shard, uint64_t term,
+/* Updates the shard's row in /health, which is shown only if the shard has been written. A `term`
+ * of 0 means that the shard has no group. Returns false if its leader or a replica is missing. */
+static bool show_row(struct gateway_report *report, uint32_t shard, uint64_t term, bool written,
                      const struct gateway_router *router)
 {
     enum nk_shard_health status = term != 0 ? health_of(router, shard) : NK_SHARD_UNUSED;
@@ -235,7 +237,8 @@ static bool show_row(struct gateway_report *report, uint32_t shard, uint64_t ter
     bool is_leader =
         leader != GATEWAY_NODE_NONE && strcmp(router->nodes[leader].node_id, report->node_id) == 0;
     struct nk_health_row *row = nk_health_row(report->health, shard);
-    atomic_store_explicit(&row->status, (int)status, memory_order_relaxed);
+    atomic_store_explicit(&row->status, (int)(written ? status : NK_SHARD_UNUSED),
+                          memory_order_relaxed);
     atomic_store_explicit(&row->raft_term, term, memory_order_relaxed);
     atomic_store_explicit(&row->is_leader, is_leader, memory_order_relaxed);
     return status == NK_SHARD_HEALTHY || status == NK_SHARD_UNUSED;

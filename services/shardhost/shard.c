@@ -404,6 +404,11 @@ const char *shard_closed_for_restore(const struct shard *shard)
     return awaits ? "RESTORING: backup.await_restore is set, and no backup was restored yet" : NULL;
 }
 
+bool shard_is_written(const struct shard *shard)
+{
+    return shard->kv == NULL || kv_is_written(shard->kv);
+}
+
 bool shard_has_others(const struct shard *shard)
 {
     return shard->state == SHARD_RUNNING && raft_current_configuration(shard->raft)->count > 1;
@@ -472,6 +477,7 @@ void shard_describe(const struct shard *shard, struct nk_cluster_shard *out_info
     const struct raft_configuration *members = members_of(shard);
     uint32_t lost = members != NULL ? lost_members(shard) : 0;
     *out_info = (struct nk_cluster_shard){.shard = shard->id, .term = shard->term};
+    out_info->written = shard_is_written(shard);
     for (size_t i = 0; members != NULL && i < members->count; i++) {
         const char *node = shard_node_of(host, members->members[i].store);
         size_t at = 0; /* a node has two while a lost replica is being replaced */
@@ -507,6 +513,7 @@ static void report_leader(struct shard *shard)
     shard->members_told = members != NULL ? members->count : 0;
     shard->lost_told = members != NULL ? lost_members(shard) : 0;
     shard_describe(shard, &info);
+    shard->written_reported = info.written;
     nk_member_report_shard(shard->host->member, &info);
 }
 
@@ -547,7 +554,8 @@ static void update_status(struct shard *shard)
     }
     if (leads != shard->leads || status.term != shard->term) {
         change_leader(shard, leads, status.term);
-    } else if (leads && raft_current_configuration(shard->raft)->count != shard->members_told) {
+    } else if (leads && (raft_current_configuration(shard->raft)->count != shard->members_told ||
+                         shard_is_written(shard) != shard->written_reported)) {
         report_leader(shard);
     }
     if (shard->state == SHARD_DAMAGED) {

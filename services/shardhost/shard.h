@@ -60,6 +60,7 @@ struct shard {
     size_t members_told;   /* how many the group had when gossip was last told */
     uint32_t lost_told;    /* which of them had lost their data */
     uint32_t copying_told; /* which of them were getting it */
+    bool written_reported; /* shard_is_written at the time of the last report to gossip */
     struct shard_move move;
     uint32_t ids_given;    /* to new replicas, in this term */
     bool transferring;     /* it leads, but hands over: writes wait for the next leader */
@@ -156,6 +157,11 @@ void shard_serve_waiting(struct shard *shard);
 
 /* Why the shard serves no clients: a restore is under way or awaited.  NULL: it does serve. */
 const char *shard_closed_for_restore(const struct shard *shard);
+
+/* Returns false only if this replica is known never to have applied a command. Such a replica has
+ * no directory, no per-shard metrics and no row in /health. A replica whose tables cannot be opened
+ * counts as written. */
+bool shard_is_written(const struct shard *shard);
 
 /* Whether it runs, and its group has more replicas. */
 bool shard_has_others(const struct shard *shard);

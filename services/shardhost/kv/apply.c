@@ -52,6 +52,7 @@ enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes
             kv->time = before;
             return err;
         }
+        kv->written = true;
     }
     digest(kv, version, payload, &result);
     kv_commit(kv, version);

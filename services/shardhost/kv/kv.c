@@ -39,7 +39,8 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
     struct nk_bytes image;
     lsm_applied(db, &applied, &image);
     enum nk_err err = NK_OK;
-    if (applied.index > 0 || image.size > 0) {
+    kv->written = applied.index > 0 || image.size > 0;
+    if (kv->written) {
         err = state_decode(kv, applied.index, image);
     }
     if (err == NK_OK && kv->time.log_ms < lsm_applied_time_ms(db)) {
@@ -77,6 +78,11 @@ enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes reque
 }
 
 /* ---- Reading ---- */
+
+bool kv_is_written(const struct kv *kv)
+{
+    return kv->written;
+}
 
 struct kv_time kv_time(const struct kv *kv)
 {

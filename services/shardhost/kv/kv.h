@@ -94,6 +94,10 @@ NK_MUST_CHECK enum nk_err kv_open(struct lsm_db *db, const struct kv_options *op
                                   struct kv **out_kv);
 void kv_close(struct kv **kv);
 
+/* Returns whether the state machine has applied a command or was opened on a tree with a stored
+ * position. No-op entries do not count. Once true, the result never changes. */
+bool kv_is_written(const struct kv *kv);
+
 /* Must return NK_OK before a request is proposed: a command in the log that cannot be decoded stops
  * the shard on every replica.  NK_INVALID: not a request of that operation, or beyond the limits of
  * common/base/limits.h. */

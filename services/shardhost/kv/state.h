@@ -28,6 +28,7 @@ struct kv_queue {
 struct kv {
     struct lsm_db *db; /* borrowed */
     uint32_t shard;
+    bool written;           /* see kv_is_written */
     struct kv_time time;    /* of the highest stamp applied */
     uint64_t expire_max_ms; /* see kv_expire_max_ms */
     struct kv_queue queue;

@@ -28,7 +28,7 @@ void nodes_put(struct nk_cluster *cluster, const char *node_id, uint64_t incarna
 void nodes_shard(struct nk_cluster *cluster, uint32_t shard, const char *leader,
                  const char *replicas)
 {
-    struct nk_cluster_shard state = {.shard = shard, .term = 3};
+    struct nk_cluster_shard state = {.shard = shard, .term = 3, .written = true};
     (void)snprintf(state.leader_node, sizeof state.leader_node, "%s", leader);
     while (*replicas != '\0') {
         size_t size = strcspn(replicas, ",");

@@ -166,6 +166,14 @@ Test(service_cluster_wire, a_shard_comes_back_as_it_was)
     cr_expect_eq(memcmp(&back, &shard, sizeof back), 0);
 }
 
+Test(service_cluster_wire, a_shard_reported_by_version_0_5_counts_as_written)
+{
+    Norikv__Internal__V1__ShardState message = NORIKV__INTERNAL__V1__SHARD_STATE__INIT;
+    struct nk_cluster_shard shard;
+    cr_assert_eq(nk_cluster_shard_read(&message, &shard), NK_OK);
+    cr_expect(shard.written);
+}
+
 Test(service_cluster_wire, a_shard_with_one_wrong_field_is_refused)
 {
     static const char *const replicas[] = {"n1", "n2", "n3", "n4", "n5", "n6", "n7", "n8"};
