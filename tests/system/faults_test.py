@@ -12,7 +12,7 @@ import time
 
 import crash_test
 import harness
-import partition_test
+import network
 
 FAULTS = int(os.environ.get("NK_FAULTS", "20"))
 ROLES = ("gateway", "shardhost", "shardhost", "gossip", "admin")
@@ -23,7 +23,7 @@ class Faults(crash_test.HistoryTest):
         print(f"replay: NK_SEED={crash_test.SEED} NK_FAULTS={FAULTS} tests/system/faults_test.py",
               flush=True)
         self.choice = random.Random(crash_test.SEED)
-        self.nodes = partition_test.start_private_cluster(self, *self.FLAGS)
+        self.nodes = network.start_three_nodes(self, *self.FLAGS)
 
     def pause(self, longest):
         time.sleep(self.choice.uniform(0.05, longest))
@@ -51,17 +51,15 @@ class Faults(crash_test.HistoryTest):
 
     def cut_off(self, node):
         others = [other for other in self.nodes if other is not node]
-        for other in others:
-            node.lose(other)
+        network.cut(node, *others)
         self.pause(2)
-        for other in others:
-            node.find(other)
+        network.heal(node, *others)
 
     def cut_one_link(self, node):
         other = self.choice.choice([other for other in self.nodes if other is not node])
-        node.lose(other)
+        network.cut(node, other)
         self.pause(2)
-        node.find(other)
+        network.heal(node, other)
 
     def kill_two_nodes(self, node):
         """No majority for a moment."""
@@ -101,4 +99,4 @@ class Faults(crash_test.HistoryTest):
 
 
 if __name__ == "__main__":
-    partition_test.main_in_own_network()
+    network.main()

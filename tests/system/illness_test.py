@@ -17,7 +17,7 @@ import time
 import unittest
 
 import harness
-import partition_test
+import network
 from slow_disk import HANG, SlowDisk
 
 ILL_SECONDS = float(os.environ.get("NK_ILL_SECONDS", "8"))
@@ -79,7 +79,7 @@ def leaderships(nodes, node):
 class Illness(unittest.TestCase):
     def setUp(self):
         self.disks = {}
-        self.nodes = partition_test.start_private_cluster(self, *FLAGS, prepare=self.prepare)
+        self.nodes = network.start_three_nodes(self, *FLAGS, prepare=self.prepare)
         for i in range(100):
             self.assertEqual(self.nodes[0].http("gateway", "PUT", f"/kv/k{i}", b"").status, 200)
         harness.wait_for(lambda: all(leaderships(self.nodes, node) > 0 for node in self.nodes),
@@ -93,13 +93,14 @@ class Illness(unittest.TestCase):
         """In both directions."""
         def tc(*words):
             subprocess.run(["tc", *words], check=True)
-        tc("qdisc", "add", "dev", node.cable, "clsact")
+        tc("qdisc", "add", "dev", node.machine.cable, "clsact")
         for direction in ("ingress", "egress"):
-            tc("filter", "add", "dev", node.cable, direction, "bpf", "da", "bytecode", LOSE_A_THIRD)
+            tc("filter", "add", "dev", node.machine.cable, direction, "bpf", "da", "bytecode",
+               LOSE_A_THIRD)
         try:
             yield
         finally:
-            tc("qdisc", "delete", "dev", node.cable, "clsact")
+            tc("qdisc", "delete", "dev", node.machine.cable, "clsact")
 
     def fall_ill(self, ill, illness, clients, afterwards=1):
         """Without one failed request.  It leads nothing for some seconds `afterwards`, either."""
@@ -164,7 +165,7 @@ class FullDisks(unittest.TestCase):
     """Each node has a small disk of its own."""
 
     def setUp(self):
-        self.nodes = partition_test.start_private_cluster(
+        self.nodes = network.start_three_nodes(
             self, *FLAGS, "--set", "disk.reserve_bytes=24MiB", "--set", "raft.segment_bytes=8MiB",
             prepare=self.prepare)
 
@@ -257,4 +258,4 @@ class FullDisks(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    partition_test.main_in_own_network()
+    network.main()

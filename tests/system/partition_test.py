@@ -7,7 +7,6 @@ write is lost.  Clients reach every node all the time, and are told what it can 
 
 import os
 import re
-import subprocess
 import sys
 import time
 import unittest
@@ -16,99 +15,17 @@ import grpc
 
 import clients
 import harness
+import network
 import sharding
 
-ADDRESS = "10.99.0.{}"
 ROUNDS = 2
 CUTS = int(os.environ.get("NK_CUTS", "0"))
 
 
-def ip(*words):
-    subprocess.run(["ip", *words], check=True)
-
-
-class PrivateNode(harness.Node):
-    """A node in a network namespace, with a cable to the bridge of the test."""
-
-    def __init__(self, number, directory, *flags):
-        super().__init__(directory, *flags)
-        self.node_id = f"n{number}"
-        self.address = ADDRESS.format(number + 1)
-        self.cable = f"cable{number}"
-        # pylint: disable-next=consider-using-with
-        self.keeper = subprocess.Popen(harness.dying_with_us("unshare", "--net", "sleep", "inf"))
-        own = os.readlink("/proc/self/ns/net")
-        harness.wait_for(lambda: os.readlink(f"/proc/{self.keeper.pid}/ns/net") != own,
-                         "a network namespace")
-        ip("link", "add", self.cable, "type", "veth", "peer", "name", "eth0", "netns",
-           str(self.keeper.pid))
-        ip("link", "set", self.cable, "master", "bridge", "up")
-        self.wrapper = ("nsenter", f"--net=/proc/{self.keeper.pid}/ns/net")
-        self.ip("addr", "add", f"{self.address}/24", "dev", "eth0")
-        self.ip("link", "set", "eth0", "up")
-        self.ip("link", "set", "lo", "up")
-
-    def ip(self, *words):
-        subprocess.run([*self.wrapper, "ip", *words], check=True)
-
-    def address_flags(self):
-        return ("--rpc-addr", f"{self.address}:7447", "--http-addr", f"{self.address}:8080")
-
-    def plug(self, is_in):
-        ip("link", "set", self.cable, "up" if is_in else "down")
-
-    def lose(self, other):
-        """The two send each other packets that no interface takes."""
-        for here, there in ((self, other), (other, self)):
-            here.ip("neighbour", "replace", there.address, "lladdr", "02:00:00:00:00:01",
-                    "nud", "permanent", "dev", "eth0")
-
-    def find(self, other):
-        for here, there in ((self, other), (other, self)):
-            here.ip("neighbour", "delete", there.address, "dev", "eth0")
-
-
-def start_private_cluster(case, *flags, prepare=lambda node: None):
-    """Three nodes for the test `case`; they and their networks end with it.  `prepare` gets each
-    before it starts."""
-    ip("link", "set", "lo", "up")
-    ip("link", "add", "bridge", "type", "bridge")
-    ip("addr", "add", ADDRESS.format(254) + "/24", "dev", "bridge")
-    ip("link", "set", "bridge", "up")
-    seeds = ",".join(ADDRESS.format(i + 1) + ":7447" for i in range(3))
-    nodes = [PrivateNode(i, harness.make_directory(f"{case._testMethodName}-n{i}"),
-                         "--seed-nodes", seeds, *flags)
-             for i in range(3)]
-
-    def end():
-        for node in nodes:
-            node.kill()
-            ip("link", "delete", node.cable)
-            node.keeper.kill()
-            node.keeper.wait()
-        ip("link", "delete", "bridge")
-    case.addCleanup(end)
-    for node in nodes:
-        prepare(node)
-        node.start(wait=False)
-    for node in nodes:
-        node.wait_ready()
-    return nodes
-
-
-def main_in_own_network():
-    """The program once more, in a network namespace in which it may do what it likes."""
-    if "--inside" not in sys.argv:
-        os.execvp("unshare", ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]),
-                              "--net", sys.executable, "-B", *sys.argv, "--inside"])
-    sys.argv.remove("--inside")
-    harness.main()
-
-
 class Partition(unittest.TestCase):
     def setUp(self):
-        self.nodes = start_private_cluster(self, "--total-shards", "1",
-                                           "--set", "limits.request_timeout_ms=3000")
+        self.nodes = network.start_three_nodes(self, "--total-shards", "1",
+                                               "--set", "limits.request_timeout_ms=3000")
         self.number = 0
 
     def put(self, node):
@@ -132,14 +49,14 @@ class Partition(unittest.TestCase):
     def test_a_silent_network(self):
         for _ in range(ROUNDS):
             leader, others = self.leader_and_others()
-            leader.plug(False)
+            leader.machine.plug(False)
             began = time.monotonic()
             self.assertEqual(self.put(others[0]), 200)
             print(f"first write after {time.monotonic() - began:.3f} s", file=sys.stderr)
             written = str(self.number)
             for node in others:
                 self.assertEqual(node.http("gateway", "GET", "/kv/key").body.decode(), written)
-            leader.plug(True)
+            leader.machine.plug(True)
             harness.wait_for(
                 lambda node=leader: node.http(
                     "gateway", "GET", "/kv/key?consistency=stale_ok").body.decode() == written,
@@ -166,8 +83,7 @@ class Partition(unittest.TestCase):
     def test_a_minority_refuses(self):
         leader, others = self.leader_and_others()
         before = str(self.number)
-        for node in others:
-            leader.lose(node)
+        network.cut(leader, *others)
         for node in others:
             harness.wait_for(lambda node=node: self.put(node) == 200, "the majority to go on")
         after = str(self.number)
@@ -175,8 +91,7 @@ class Partition(unittest.TestCase):
         for level in ("lease", "linearizable", "bounded_staleness"):
             self.assertEqual(self.get(leader, level)[0], 503, level)
         self.assertEqual(self.get(leader, "stale_ok"), (200, before))
-        for node in others:
-            leader.find(node)
+        network.heal(leader, *others)
         harness.wait_for(lambda: self.get(leader, "linearizable") == (200, after),
                          "the node to be back")
         harness.wait_for(lambda: self.get(leader, "stale_ok") == (200, after),
@@ -187,9 +102,9 @@ class Partition(unittest.TestCase):
         spread."""
         def names_leader():
             leader, others = self.leader_and_others()
-            others[0].lose(leader)
+            network.cut(others[0], leader)
             told = self.refusal(others[0]) or self.refusal(others[0])
-            others[0].find(leader)
+            network.heal(others[0], leader)
             return told == ("NOT_LEADER", f"{leader.address}:7447")
         harness.wait_for(names_leader, "the leader to be named")
 
@@ -211,7 +126,7 @@ class AllShards(unittest.TestCase):
             call.result()
 
     def test_the_first_write_to_each_shard_of_a_node_that_is_cut_off(self):
-        nodes = start_private_cluster(self)
+        nodes = network.start_three_nodes(self)
         links = [clients.StubClient(clients.channel(f"{node.address}:7447")) for node in nodes]
         keys = sharding.one_key_each(1024)
         times = []
@@ -221,14 +136,14 @@ class AllShards(unittest.TestCase):
             time.sleep(2)  # the cluster is idle
             victim = max(nodes, key=lambda node: len(self.led(node)))
             led = [keys[shard] for shard in self.led(victim) & keys.keys()]
-            victim.plug(False)
+            victim.machine.plug(False)
             began = time.monotonic()
             self.put_all(links[nodes.index(victim) - 1], led, f"after {number}")
             times.append(time.monotonic() - began)
             print(f"{len(led)} shards written after {times[-1]:.3f} s", flush=True)
-            victim.plug(True)
+            victim.machine.plug(True)
         print(f"{sum(took <= 0.7 for took in times)} of {CUTS} within 700 ms")
 
 
 if __name__ == "__main__":
-    main_in_own_network()
+    network.main()
