@@ -28,19 +28,20 @@
     X(repaired_stays_paused)       /* shardhost: no apply after the one that met the damage */     \
     X(backup_before_flush)         /* shardhost: a checkpoint for a backup lacks the memtables */  \
     X(restore_keeps_term) /* shardhost: a restored shard gives versions that were given before */  \
-    X(restoring_shard_serves)   /* shardhost: a get finds a key missing that is yet to come */     \
-    X(file_not_in_manifest)     /* admin: a table that is there already is left out */             \
-    X(checkpoint_lacks_table)   /* lsm: a checkpoint has later writes and lacks earlier ones */    \
-    X(sessions_not_restored)    /* admin: a restore leaves idempotency keys out */                 \
-    X(ttl_stands_still)         /* admin: the time since the backup does not count */              \
-    X(shared_object_swept)      /* admin: an object goes with the backup that wrote it */          \
-    X(old_checkpoint_installed) /* raft S2: a checkpoint replaces a log that is newer */           \
-    X(retry_not_idempotent)     /* gateway: a write without an idempotency key is sent again */    \
-    X(ended_stream_accepted)    /* liveness L3: frames of an ended stream are processed */         \
-    X(lost_frame_unnoticed)     /* liveness L4: a gap in the frame numbers does not matter */      \
-    X(deaf_node_supported)      /* liveness P1: heartbeats of a node that hears nothing count */   \
-    X(epoch_kept_at_end)        /* liveness P3: the next support has the same epoch */             \
-    X(lease_from_reply)         /* liveness P4: a lease counts from the arrival of the reply */    \
+    X(restoring_shard_serves)    /* shardhost: a get finds a key missing that is yet to come */    \
+    X(file_not_in_manifest)      /* admin: a table that is there already is left out */            \
+    X(checkpoint_lacks_table)    /* lsm: a checkpoint has later writes and lacks earlier ones */   \
+    X(sessions_not_restored)     /* admin: a restore leaves idempotency keys out */                \
+    X(ttl_stands_still)          /* admin: the time since the backup does not count */             \
+    X(shared_object_swept)       /* admin: an object goes with the backup that wrote it */         \
+    X(old_checkpoint_installed)  /* raft S2: a checkpoint replaces a log that is newer */          \
+    X(alive_counts_as_following) /* health: a voter that appears alive counts as following */      \
+    X(retry_not_idempotent)      /* gateway: a write without an idempotency key is sent again */   \
+    X(ended_stream_accepted)     /* liveness L3: frames of an ended stream are processed */        \
+    X(lost_frame_unnoticed)      /* liveness L4: a gap in the frame numbers does not matter */     \
+    X(deaf_node_supported)       /* liveness P1: heartbeats of a node that hears nothing count */  \
+    X(epoch_kept_at_end)         /* liveness P3: the next support has the same epoch */            \
+    X(lease_from_reply)          /* liveness P4: a lease counts from the arrival of the reply */   \
     X(lease_ignores_peer_settings) /* liveness P4: support lasts as long as here */                \
     X(epoch_kept_at_restart)       /* liveness P5: epochs begin anew at a restart */               \
     X(votes_right_after_restart)   /* liveness P5: it does not wait for old leases */              \

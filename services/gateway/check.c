@@ -227,6 +227,7 @@ static enum meaning meaning_of(enum gateway_op op, uint32_t number)
     case GATEWAY_OP_TRANSFER:
     case GATEWAY_OP_TRANSFER_NODE:
     case GATEWAY_OP_REMOVE_NODE:
+    case GATEWAY_OP_OK_TO_STOP:
     case GATEWAY_OP_ADMIN:
         break;
     }

@@ -11,6 +11,7 @@
 #include "services/gateway/report.h"
 #include "services/gateway/metrics.h"
 #include "services/gateway/dispatcher.h"
+#include "services/gateway/stop_checks.h"
 #include "services/gateway/watch.h"
 
 /* Threads.  The fronts hand requests and watches over through four lock-free queues; everything
@@ -31,6 +32,14 @@
 #define ADMIN_TIMEOUT_US  ((uint64_t)(600 * NK_US_PER_SEC)) /* a snapshot takes its time */
 #define PORT_SILENCE_US   ((uint64_t)(5 * NK_US_PER_SEC))
 #define LEAVE_US          ((uint64_t)(300 * NK_US_PER_MS)) /* until all clients have the view */
+
+/* Shardhosts are normally polled for their reports with each probe. While the cluster is not
+ * healthy and has changed within SETTLE_US, they are polled more often, so that /health shows the
+ * recovery promptly. A pending ok-to-stop check polls at the shortest interval. */
+#define POLL_MIN_US       ((uint64_t)(40 * NK_US_PER_MS))
+#define POLL_US_PER_SHARD ((uint64_t)10)
+#define SETTLE_POLLS      4
+#define SETTLE_US         ((uint64_t)(5 * NK_US_PER_SEC))
 
 struct gateway {
     /* Constant after init. */
@@ -58,6 +67,12 @@ struct gateway {
     struct gateway_metrics metrics; /* the registry is not rendered after deinit */
     struct nk_published processes;  /* struct process_address of this node: any thread */
     struct gateway_report report;
+    struct evidence evidence;
+    struct stop_checks *stop_checks;
+
+    /* When the shardhosts were last polled, and when the routes last changed. */
+    uint64_t polled_us;
+    uint64_t routes_changed_us;
     struct gateway_request probe;
     bool probe_running;
     uint64_t probe_due_us;
@@ -85,6 +100,9 @@ static void end_all_watches(struct gateway *gateway);
 static enum nk_err judge_watch(struct gateway *gateway, struct gateway_watch *watch);
 static void judge_all_watches(struct gateway *gateway);
 static bool port_answers(struct gateway *gateway, uint64_t now);
+static uint64_t poll_interval_min_us(const struct gateway *gateway);
+static void poll_reports(struct gateway *gateway, uint64_t now);
+static uint64_t poll_reports_if_urgent(struct gateway *gateway, uint64_t now);
 static void probe(struct gateway *gateway);
 static void probe_done(struct gateway_request *request);
 static bool leave_live(_Atomic int *progress, enum gateway_progress to);
@@ -228,6 +246,17 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
                         &gateway->dispatcher.losses);
     gateway_report_init(&gateway->report, context->health, config->node_id,
                         config->cluster.total_shards);
+    evidence_init(&gateway->evidence, config->cluster.total_shards);
+    uint64_t poll_us = poll_interval_min_us(gateway);
+    struct stop_checks_options checks = {
+        .access = &gateway->access,
+        .evidence = &gateway->evidence,
+        .timeout_us = options.patience.broken_us + SETTLE_POLLS * poll_us,
+        .interval_us = poll_us,
+        .ended = request_ended,
+        .ctx = gateway,
+    };
+    stop_checks_open(&checks, &gateway->stop_checks);
     open_member(gateway);
     gateway->admin = (struct gateway_admin_calls){.access = &gateway->access,
                                                   .timeout_us = ADMIN_TIMEOUT_US,
@@ -270,6 +299,7 @@ static uint64_t gateway_tick(void *role)
     uint64_t now = now_us(gateway);
     bool stopping = atomic_load(&gateway->stopping);
     if (stopping) {
+        stop_checks_abandon(gateway->stop_checks);
         nk_calls_abandon(gateway->admin.calls); /* their operations go on */
     } else {
         next_us = nk_min_u64(next_us, gateway_access_tick(&gateway->access, now));
@@ -288,12 +318,21 @@ static uint64_t gateway_tick(void *role)
     next_us = nk_min_u64(next_us, gateway_dispatcher_tick(&gateway->dispatcher, now));
     if (gateway->dispatcher.router.generation != gateway->reported) {
         gateway->reported = gateway->dispatcher.router.generation;
+        gateway->routes_changed_us = now;
         gateway_report_follow(&gateway->report, nk_member_cluster(gateway->member),
                               &gateway->dispatcher.router);
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)gateway->report.heard);
     }
     gateway_report_port(&gateway->report, port_answers(gateway, now));
     gateway_report_show(&gateway->report, nk_member_registered(gateway->member));
+    next_us = nk_min_u64(next_us,
+                         stop_checks_tick(gateway->stop_checks,
+                                          nk_cluster_version(nk_member_cluster(gateway->member)) <
+                                              NK_REGISTRY_SINCE_VERSION,
+                                          now));
+    if (!stopping) {
+        next_us = nk_min_u64(next_us, poll_reports_if_urgent(gateway, now));
+    }
     nk_gauge_set(&gateway->metrics.inflight_requests, (int64_t)gateway->dispatcher.inflight.count);
     nk_gauge_set(&gateway->metrics.inflight_bytes, (int64_t)gateway->dispatcher.inflight.bytes);
     nk_gauge_set(&gateway->metrics.watches, (int64_t)gateway->watches.count);
@@ -347,6 +386,7 @@ void gateway_end(struct gateway *gateway)
         take_requests(gateway);
         take_watches(gateway);
         nk_calls_abandon(gateway->admin.calls);
+        stop_checks_abandon(gateway->stop_checks);
     }
 }
 
@@ -355,6 +395,8 @@ static void gateway_deinit(void **role)
     struct gateway *gateway = *role;
     gateway_end(gateway);
     gateway_dispatcher_deinit(&gateway->dispatcher);
+    stop_checks_close(&gateway->stop_checks);
+    evidence_deinit(&gateway->evidence);
     nk_calls_close(&gateway->admin.calls);
     gateway_access_deinit(&gateway->access);
     gateway_watches_deinit(&gateway->watches);
@@ -466,6 +508,8 @@ static void take_requests(struct gateway *gateway)
         node = node->next;
         if (request->op == GATEWAY_OP_ADMIN) {
             gateway_admin_accept(&gateway->admin, request, now);
+        } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
+            stop_checks_accept(gateway->stop_checks, request, now);
         } else {
             gateway_dispatcher_accept(&gateway->dispatcher, request, now);
         }
@@ -476,6 +520,8 @@ static void take_requests(struct gateway *gateway)
         cancels = cancels->next;
         if (request->op == GATEWAY_OP_ADMIN) {
             gateway_admin_withdraw(request);
+        } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
+            stop_checks_withdraw(gateway->stop_checks, request);
         } else {
             gateway_dispatcher_withdraw(&gateway->dispatcher, request);
         }
@@ -516,7 +562,16 @@ static void request_ended(void *ctx, struct gateway_request *request)
 static void positions_received(void *ctx, const char *node_id, struct nk_bytes message)
 {
     struct gateway *gateway = ctx;
-    if (!gateway_report_positions(&gateway->report, node_id, message)) {
+    struct nk_arena arena;
+    nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
+    const Norikv__Internal__V1__ShardPositions *positions =
+        (const Norikv__Internal__V1__ShardPositions *)nk_unpack(
+            &norikv__internal__v1__shard_positions__descriptor, message, &arena);
+    bool valid =
+        positions == NULL || positions->report == NULL ||
+        evidence_add_report(&gateway->evidence, node_id, positions->report, now_us(gateway));
+    nk_arena_deinit(&arena);
+    if (!valid || !gateway_report_positions(&gateway->report, node_id, message)) {
         nk_counter_add(&gateway->metrics.garbage, 1);
     }
 }
@@ -584,6 +639,47 @@ static void judge_all_watches(struct gateway *gateway)
     }
 }
 
+/* ---- Replication reports ---- */
+
+/* The interval grows with the number of shards, because the cost of a report does. */
+static uint64_t poll_interval_min_us(const struct gateway *gateway)
+{
+    return POLL_MIN_US + POLL_US_PER_SHARD * gateway->context.config->cluster.total_shards;
+}
+
+static void poll_reports(struct gateway *gateway, uint64_t now)
+{
+    struct nk_registry_version known = gateway->evidence.registry.version;
+    Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
+    request.asked_us = now;
+    request.probe_links = stop_checks_pending(gateway->stop_checks);
+    request.registry_recovery = known.recovery;
+    request.registry_index = known.index;
+    struct nk_buf packed = {0};
+    nk_pack(&request.base, &packed);
+    gateway_links_ask_positions(&gateway->dispatcher.links, nk_buf_bytes(&packed), now);
+    nk_buf_deinit(&packed);
+    gateway_report_ask(&gateway->report);
+    gateway->polled_us = now;
+}
+
+/* Returns the time of the next urgent poll, or UINT64_MAX. */
+static uint64_t poll_reports_if_urgent(struct gateway *gateway, uint64_t now)
+{
+    uint64_t interval_us = poll_interval_min_us(gateway);
+    if (!stop_checks_pending(gateway->stop_checks)) {
+        if (now - gateway->routes_changed_us >= SETTLE_US ||
+            nk_health_status(gateway->context.health) == NK_HEALTHY) {
+            return UINT64_MAX;
+        }
+        interval_us *= SETTLE_POLLS;
+    }
+    if (now - gateway->polled_us >= interval_us) {
+        poll_reports(gateway, now);
+    }
+    return gateway->polled_us + interval_us;
+}
+
 /* ---- Does this gateway answer? ---- */
 
 static bool port_answers(struct gateway *gateway, uint64_t now)
@@ -603,8 +699,9 @@ static void probe(struct gateway *gateway)
     gateway->probe.done = probe_done;
     atomic_fetch_add(&gateway->handed_over, 1);
     gateway_dispatcher_accept(&gateway->dispatcher, &gateway->probe, now);
-    gateway_report_ask(&gateway->report);
-    gateway_links_ask_positions(&gateway->dispatcher.links, now);
+    if (now - gateway->polled_us >= poll_interval_min_us(gateway)) {
+        poll_reports(gateway, now);
+    }
 }
 
 static void probe_done(struct gateway_request *request)

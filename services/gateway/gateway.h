@@ -23,6 +23,7 @@ enum gateway_op {
     GATEWAY_OP_TRANSFER = 6,      /* ShardInfo -> ShardInfo, once the replicas are as asked */
     GATEWAY_OP_TRANSFER_NODE = 7, /* TransferNodeRequest -> TransferNodeResponse */
     GATEWAY_OP_REMOVE_NODE = 8,   /* RemoveNodeRequest -> RemoveNodeResponse */
+    GATEWAY_OP_OK_TO_STOP = 9,    /* OkToStopRequest -> OkToStopResponse */
     GATEWAY_OP_ADMIN = 18,        /* any other method of norikv.v1.Admin */
 };
 

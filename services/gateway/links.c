@@ -12,6 +12,7 @@
 #define BATCH_REQUESTS_MAX     ((size_t)8192)
 /* What a request costs in a frame besides its payload, at most. */
 #define REQUEST_OVERHEAD_BYTES ((size_t)32)
+#define POSITIONS_RETRY_US     ((uint64_t)(500 * NK_US_PER_MS))
 #define GREET_PAUSE_US_MIN     ((uint64_t)(2 * NK_US_PER_MS))
 
 typedef Norikv__Internal__V1__ShardRequest shard_request;
@@ -218,11 +219,13 @@ void gateway_links_flush(struct gateway_links *links, struct gateway_inflight *i
     }
 }
 
-void gateway_links_ask_positions(struct gateway_links *links, uint64_t now_us)
+void gateway_links_ask_positions(struct gateway_links *links, struct nk_bytes message,
+                                 uint64_t now_us)
 {
     shard_request request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
     request.id = GATEWAY_POSITIONS_ID;
     request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS;
+    request.request = (ProtobufCBinaryData){message.size, (uint8_t *)message.data};
     request.timeout_ms = 1000;
     shard_request *requests[] = {&request};
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
@@ -230,7 +233,8 @@ void gateway_links_ask_positions(struct gateway_links *links, uint64_t now_us)
     batch.n_requests = 1;
     for (uint32_t i = 0; i < links->count; i++) {
         struct gateway_link *link = &links->links[i];
-        if (link->number != 0 && send_requests(links, link, &batch) == NK_OK) {
+        bool waiting = link->asked_us != 0 && now_us - link->asked_us < POSITIONS_RETRY_US;
+        if (link->number != 0 && !waiting && send_requests(links, link, &batch) == NK_OK) {
             link->asked_us = now_us;
         }
     }

@@ -88,10 +88,12 @@ void gateway_link_enqueue(struct gateway_links *links, struct gateway_inflight *
 /* Tells the shardhost that has this entry, if any, that it can drop it. */
 void gateway_link_cancel(struct gateway_links *links, const struct gateway_entry *entry);
 
-/* Asks each shardhost for its ShardPositions.  The reply has this id, which no entry has.  Failed
- * sends are ignored. */
+/* Asks each shardhost for its ShardPositions, unless it is still working on a recent request.
+ * `message` is a packed ReportRequest. The reply has this ID, which no entry has. Failed sends are
+ * ignored. */
 #define GATEWAY_POSITIONS_ID ((uint64_t)0)
-void gateway_links_ask_positions(struct gateway_links *links, uint64_t now_us);
+void gateway_links_ask_positions(struct gateway_links *links, struct nk_bytes message,
+                                 uint64_t now_us);
 
 /* Sends what has gathered.  Entries of a frame that could not be handed over stay in `unsent`, and
  * `refused` is called once for each such link: NK_BUSY or NK_UNAVAILABLE; it must take the entries

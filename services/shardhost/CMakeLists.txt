@@ -13,6 +13,7 @@ nk_library(shardhost FLOOR 4
           disk.c disk_stall.c metrics.c peers.c apply.c replication.c forming.c founding.c
           growth.c removals.c lost_data.c assignments.c placements.c checkpoints.c pulls.c feeds.c transfers.c departures.c
           peer_addresses.c kept_value.c
+          health_report.c
           backups.c trouble.c disk_quorum.c data_parts.c leaderships.c
   DEPS kv lsm raft liveness formation placement raftlog nk_service nk_proto nk_config nk_observe
        nk_env nk_base)

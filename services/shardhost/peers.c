@@ -8,10 +8,18 @@
 #include "services/shardhost/raftlog/raftlog.h"
 #include "services/shardhost/trouble.h"
 
-#define FRAME_MEMORY_MAX (4 * NK_FRAME_BYTES_MAX) /* what a received frame may unpack to */
-#define FLIGHTS_MAX      64
-#define DOUBLINGS_MAX    2 /* of the wait before a link is opened anew */
-#define STOOD_HEARTBEATS 3 /* a host without a tick for so long stood still */
+#define FRAME_MEMORY_MAX      (4 * NK_FRAME_BYTES_MAX) /* what a received frame may unpack to */
+#define FLIGHTS_MAX           64
+#define DOUBLINGS_MAX         2 /* of the wait before a link is opened anew */
+#define STOOD_HEARTBEATS      3 /* a host without a tick for so long stood still */
+
+/* A probe is larger than a jumbo frame, so it fills at least one packet of the path's MTU. */
+#define PROBE_BYTES           ((size_t)(10 * NK_KIB))
+#define PROBE_INTERVAL_US     (2 * NK_US_PER_SEC)
+#define PROBE_INTERVAL_MIN_US (20 * NK_US_PER_MS)
+
+/* How long a successful probe counts. One late probe does not make a link count as down. */
+#define PROBE_VALID_US        (3 * PROBE_INTERVAL_US)
 
 /* Frames up to `number` that the peer has not confirmed, behind those of the flight before. */
 struct flight {
@@ -33,6 +41,13 @@ struct peer {
     bool state_known;
     uint64_t incarnation; /* that has sent the last frame */
     struct trouble late;  /* its answers are */
+
+    /* The time and the stream of the last probe that was sent to the peer. */
+    uint64_t probe_sent_us;
+    uint64_t probe_stream;
+
+    /* When the last probe started that this incarnation of the peer has completed, or 0. */
+    uint64_t probed_us;
 
     uint64_t stream; /* in which the flights left */
     struct flight flights[FLIGHTS_MAX];
@@ -192,6 +207,74 @@ static void excuse_standstill(struct peers *peers, uint64_t now)
     }
 }
 
+/* ---- Link probes ---- */
+
+static void queue_probe(struct peers *peers, struct peer *peer, uint64_t sent_us, bool response)
+{
+    static const uint8_t padding[PROBE_BYTES];
+    Norikv__Internal__V1__PeerProbe probe = NORIKV__INTERNAL__V1__PEER_PROBE__INIT;
+    probe.sent_us = sent_us;
+    probe.response = response;
+    probe.padding = (ProtobufCBinaryData){sizeof padding, (uint8_t *)padding};
+    Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
+    packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_PROBE;
+    packed.probe = &probe;
+    queue(peers, peer, &packed);
+}
+
+/* Sends a probe if the last one is older than `interval_us`, or was lost with its stream. */
+static void probe_link(struct peers *peers, struct peer *peer, uint64_t interval_us)
+{
+    uint64_t now_us = nk_mono_us(&peers->env->clock);
+    uint64_t stream = liveness_stream(peers->liveness, peer->store);
+    bool lost = stream != peer->probe_stream && peer->probed_us < peer->probe_sent_us;
+    bool due = peer->probe_sent_us == 0 || lost || now_us - peer->probe_sent_us >= interval_us;
+    if (due && stream != 0 && peer->address[0] != '\0' && peers_heard(peers, peer->store)) {
+        peer->probe_sent_us = now_us;
+        peer->probe_stream = stream;
+        queue_probe(peers, peer, now_us, false);
+    }
+}
+
+static void receive_probe(struct peers *peers, uint64_t from,
+                          const Norikv__Internal__V1__PeerProbe *probe)
+{
+    struct peer *peer = find(peers, from);
+    if (probe->padding.len < PROBE_BYTES) {
+        return;
+    }
+    if (!probe->response) {
+        queue_probe(peers, peer, probe->sent_us, true);
+    } else if (probe->sent_us <= peer->probe_sent_us) {
+        peer->probed_us = nk_max_u64(peer->probed_us, probe->sent_us);
+    }
+}
+
+void peers_probe_links(struct peers *peers)
+{
+    for (size_t i = 0; i < peers->count; i++) {
+        probe_link(peers, peers->list[i], PROBE_INTERVAL_MIN_US);
+    }
+}
+
+bool peers_next_working_link(const struct peers *peers, size_t *position,
+                             struct peers_link *out_link)
+{
+    uint64_t now_us = nk_mono_us(&peers->env->clock);
+    uint64_t silence_max_ms = 2 * (uint64_t)peers->config->raft.election_timeout_max_ms;
+    while (*position < peers->count) {
+        const struct peer *peer = peers->list[(*position)++];
+        uint64_t silence_ms =
+            now_us / NK_US_PER_MS - liveness_heard_ms(peers->liveness, peer->store);
+        if (peer->probed_us != 0 && now_us - peer->probed_us < PROBE_VALID_US &&
+            silence_ms < silence_max_ms) {
+            *out_link = (struct peers_link){peer->store, peer->probed_us};
+            return true;
+        }
+    }
+    return false;
+}
+
 /* ---- What has come ---- */
 
 bool peers_next(struct peers *peers, struct peers_event *out_event)
@@ -263,6 +346,9 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
         case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT_REPLY:
             take_heartbeat_reply(peers, from, message->heartbeat_reply);
             break;
+        case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_PROBE:
+            receive_probe(peers, from, message->probe);
+            break;
         case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_GROUP:
             if (unpack_group(peers, from, message->group)) {
                 *out_event = (struct peers_event){
@@ -308,6 +394,7 @@ bool peers_receive(struct peers *peers, struct nk_bytes content)
         confirm_flights(peer, &header);
         if (peer->incarnation != header.from_incarnation) {
             peer->incarnation = header.from_incarnation;
+            peer->probed_us = 0;
             peer->late = (struct trouble){0}; /* it was down, and now it is well */
         }
     } else {
@@ -349,6 +436,7 @@ static void take_heartbeat_reply(struct peers *peers, uint64_t from,
     note_gap(peers, peer);
     peer->alive_ms = now_ms(peers);
     peer->doublings = 0;
+    probe_link(peers, peer, PROBE_INTERVAL_US);
     if (reply.sent_ms <= now_ms(peers)) {
         peers->round_trip_ms = nk_max_u64(peers->round_trip_ms, now_ms(peers) - reply.sent_ms);
     }

@@ -59,6 +59,27 @@ bool peers_lack_room(const struct peers *peers);
 uint32_t peers_slow_count(const struct peers *peers);
 bool peers_is_slow(const struct peers *peers, uint64_t store); /* it is one of them */
 
+/* ---- Link probes ----
+ *
+ * Heartbeats do not prove that a link can carry entries, because a path with a wrong MTU drops only
+ * large packets. Each host therefore exchanges large probes with every peer, over the connections
+ * that carry Raft traffic. */
+
+struct peers_link {
+    uint64_t store;
+
+    /* When the last successful probe started, on the monotonic clock. */
+    uint64_t probed_us;
+};
+
+/* Finds the next peer that has recently completed a probe and is still sending frames. Set
+ * *position to 0 before the first call. Returns false if there are no more. */
+bool peers_next_working_link(const struct peers *peers, size_t *position,
+                             struct peers_link *out_link);
+
+/* Probes every link now, unless it was probed a moment ago. */
+void peers_probe_links(struct peers *peers);
+
 /* ---- */
 
 /* Log time at the sender of a message (kv_clock_follow). */

@@ -10,7 +10,7 @@
 #include "services/shardhost/backups.h"
 #include "services/shardhost/checkpoints.h"
 #include "services/shardhost/departures.h"
-#include "services/shardhost/leaderships.h"
+#include "services/shardhost/health_report.h"
 #include "services/shardhost/pulls.h"
 #include "services/shardhost/reads.h"
 #include "services/shardhost/replicas.h"
@@ -18,13 +18,10 @@
 #include "services/shardhost/transfers.h"
 #include "services/shardhost/writes.h"
 
-#define LISTED_MAX ((size_t)12) /* shards by number */
-
 static void take(struct host *host, struct caller caller,
                  const Norikv__Internal__V1__ShardRequest *request);
 static const char *other_leader(const struct host *host, uint32_t id);
 static bool has_others(const struct host *host, uint32_t id);
-static void reply_positions(struct host *host, struct caller caller);
 static void serve(const struct request *request);
 static void await_leader(const struct request *request);
 
@@ -85,12 +82,12 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
 static void take(struct host *host, struct caller caller,
                  const Norikv__Internal__V1__ShardRequest *request)
 {
-    if (host->stopping && !has_others(host, request->shard)) {
-        replies_add(host->replies, caller, NK_UNAVAILABLE, HOST_STOPPING_TEXT, NULL);
+    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS) {
+        health_report_serve(host, caller, nk_bytes_of(request->request.data, request->request.len));
         return;
     }
-    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS) {
-        reply_positions(host, caller);
+    if (host->stopping && !has_others(host, request->shard)) {
+        replies_add(host->replies, caller, NK_UNAVAILABLE, HOST_STOPPING_TEXT, NULL);
         return;
     }
     if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_REMOVE_NODE) {
@@ -156,68 +153,6 @@ static bool has_others(const struct host *host, uint32_t id)
     const struct shard *shard = id < host->shard_count ? host->by_id[id] : NULL;
     return shard != NULL && shard->state == SHARD_RUNNING &&
            raft_current_configuration(shard->raft)->count > 1;
-}
-
-/* Shards whose only copy is damaged: "1, 7 and 3 more". */
-static void list_damaged(const struct host *host, struct nk_text *out)
-{
-    if (host->quarantined_count == 0) {
-        return;
-    }
-    size_t count = 0;
-    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        const struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
-        bool only_copy = shard->state == SHARD_QUARANTINED && !replicas_elsewhere(host, shard->id);
-        if (only_copy && ++count <= LISTED_MAX) {
-            nk_text_add(out, count > 1 ? ", " : "");
-            nk_text_add_u64(out, shard->id);
-        }
-    }
-    if (count > LISTED_MAX) {
-        nk_text_add(out, " and ");
-        nk_text_add_u64(out, count - LISTED_MAX);
-        nk_text_add(out, " more");
-    }
-}
-
-/* For /health of the gateway: what /health of this process says, and how this node is. */
-static void reply_positions(struct host *host, struct caller caller)
-{
-    Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
-    positions.shard = nk_alloc(host->total_shards * sizeof *positions.shard);
-    positions.commit_index = nk_alloc(host->total_shards * sizeof *positions.commit_index);
-    positions.last_applied = nk_alloc(host->total_shards * sizeof *positions.last_applied);
-    size_t count = 0;
-    for (uint32_t i = 0; i < host->total_shards; i++) {
-        struct nk_health_row *row = nk_health_row(host->context->health, i);
-        if (row->is_leader) {
-            positions.shard[count] = i;
-            positions.commit_index[count] = row->commit_index;
-            positions.last_applied[count++] = row->last_applied;
-        }
-    }
-    positions.n_shard = count;
-    positions.n_commit_index = count;
-    positions.n_last_applied = count;
-    positions.disk_full = host->disk.full;
-    positions.disk_stalled = disk_stalled(&host->disk);
-    positions.restoring = backups_refuse_clients(host);
-    positions.sync_us =
-        (uint32_t)nk_min_u64(disk_commit_us(&host->disk, host_now_us(host)), UINT32_MAX);
-    char memory[NK_HEALTH_TROUBLE_BYTES];
-    struct nk_text trouble;
-    nk_text_init(&trouble, memory, sizeof memory);
-    leaderships_explain(host, &trouble);
-    positions.trouble = memory;
-    char damaged_memory[NK_HEALTH_TROUBLE_BYTES];
-    struct nk_text damaged;
-    nk_text_init(&damaged, damaged_memory, sizeof damaged_memory);
-    list_damaged(host, &damaged);
-    positions.damaged = damaged_memory;
-    replies_add(host->replies, caller, NK_OK, NULL, &positions.base);
-    nk_free(positions.shard);
-    nk_free(positions.commit_index);
-    nk_free(positions.last_applied);
 }
 
 static void serve(const struct request *request)

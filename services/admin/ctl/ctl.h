@@ -21,6 +21,7 @@ enum ctl_exit ctl_nodes(int argc, char **argv);
 enum ctl_exit ctl_shards(int argc, char **argv);
 enum ctl_exit ctl_transfer(int argc, char **argv);
 enum ctl_exit ctl_move(int argc, char **argv);
+enum ctl_exit ctl_ok_to_stop(int argc, char **argv);
 enum ctl_exit ctl_remove(int argc, char **argv);
 
 enum ctl_exit ctl_snapshot(int argc, char **argv);

@@ -17,6 +17,7 @@ static const char help[] =
     "  status                               nodes, shards, health, keys, bytes\n"
     "  nodes                                where they are, how they are, what they lead\n"
     "  shards                               who leads them and has replicas; --by node\n"
+    "  ok-to-stop NODE...                   check that every shard keeps a quorum without them\n"
     "  transfer SHARD NODE                  make the node lead the shard\n"
     "  transfer --from NODE                 other nodes lead all shards of the node\n"
     "  move SHARD FROM TO                   move a replica of the shard to another node\n"
@@ -56,7 +57,7 @@ static const struct {
     {"remove", ctl_remove},     {"inspect", ctl_inspect},
     {"snapshot", ctl_snapshot}, {"backup", ctl_backup},
     {"restore", ctl_restore},   {"operations", ctl_operations},
-    {"user", ctl_user},
+    {"user", ctl_user},         {"ok-to-stop", ctl_ok_to_stop},
 };
 
 /* Fails if not all output could be written. */

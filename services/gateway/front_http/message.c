@@ -47,6 +47,7 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
     case GATEWAY_OP_TRANSFER:
     case GATEWAY_OP_TRANSFER_NODE:
     case GATEWAY_OP_REMOVE_NODE:
+    case GATEWAY_OP_OK_TO_STOP:
     case GATEWAY_OP_ADMIN:
         NK_ASSERT(!"not for this front");
     }

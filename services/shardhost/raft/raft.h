@@ -385,6 +385,11 @@ raft_index raft_match(const struct raft_node *node, raft_id id);
  * ones, or a checkpoint, may take minutes to acknowledge a new entry. */
 bool raft_keeps_up(const struct raft_node *node, raft_id id);
 
+/* Returns whether this leader is replicating to the given member normally: the member has responded
+ * on the current connection, receives its entries from memory and needs no snapshot. Returns true
+ * for the leader itself. */
+bool raft_is_replicating(const struct raft_node *node, raft_id id);
+
 /* Leader: the replica is behind, or its tables are damaged (S1). */
 bool raft_needs_checkpoint(const struct raft_node *node, raft_id id);
 

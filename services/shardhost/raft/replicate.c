@@ -112,6 +112,14 @@ bool raft_keeps_up(const struct raft_node *node, raft_id id)
            (follower != NULL && !follower->gone && !follower->behind && !follower->older);
 }
 
+bool raft_is_replicating(const struct raft_node *node, raft_id id)
+{
+    const struct raft_progress *follower = raft_follower(node, id);
+    return id == node->options.id ||
+           (raft_keeps_up(node, id) && follower->answered && follower->needs == 0 &&
+            follower->stream == raft_stream(node, follower->store));
+}
+
 bool raft_needs_checkpoint(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);

@@ -378,7 +378,7 @@ Test(shardhost_peers, what_is_under_way_is_bounded_until_the_peer_confirms_it)
     mesh_open(&mesh);
     struct peers *peers = mesh.hosts[0].peers;
     cr_expect_eq(peers_room(peers, 77), 0, "no peer");
-    run(&mesh, 50);
+    run(&mesh, 500); /* The first probes have been confirmed by then. */
     size_t whole = peers_room(peers, 101);
     cr_expect_leq(whole, NK_PEER_BYTES_MAX);
     uint8_t *value = nk_alloc_zero(1, NK_MIB);
