@@ -26,8 +26,9 @@
     X(fed_behind_wrong_term)       /* shardhost: entries from the log do not fit the one before */ \
     X(incomplete_log_kept)         /* shardhost: a store goes on without the oldest segment */     \
     X(repaired_stays_paused)       /* shardhost: no apply after the one that met the damage */     \
-    X(backup_before_flush)         /* shardhost: a checkpoint for a backup lacks the memtables */  \
-    X(restore_keeps_term) /* shardhost: a restored shard gives versions that were given before */  \
+    X(written_taken_for_never_written) /* shardhost: commands are released without a flush */      \
+    X(backup_before_flush) /* shardhost: a checkpoint for a backup lacks the memtables */          \
+    X(restore_keeps_term)  /* shardhost: a restored shard gives versions that were given before */ \
     X(restoring_shard_serves)    /* shardhost: a get finds a key missing that is yet to come */    \
     X(file_not_in_manifest)      /* admin: a table that is there already is left out */            \
     X(checkpoint_lacks_table)    /* lsm: a checkpoint has later writes and lacks earlier ones */   \

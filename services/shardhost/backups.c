@@ -70,6 +70,7 @@ static void reply_read_point(const struct request *request, bool has_keys)
     point.n_nodes = info.replica_count;
     point.history = kv_digest(shard->kv).hash;
     point.has_keys = has_keys;
+    point.never_written = !shard_is_written(shard);
     point.closed = shard_closed_for_restore(shard) != NULL;
     point.filled_from = restore.phase == KV_PHASE_FILLING ? restore.backup : 0;
     replies_add(shard->host->replies, request->caller, NK_OK, NULL, &point.base);
@@ -105,7 +106,7 @@ void backups_answer_read_point(const struct request *request)
     const Norikv__Internal__V1__ReadPointRequest *asked =
         (const Norikv__Internal__V1__ReadPointRequest *)unpack(
             host, &norikv__internal__v1__read_point_request__descriptor, request->bytes);
-    if (asked == NULL || !asked->find_keys) {
+    if (asked == NULL || !asked->find_keys || !shard_is_written(request->shard)) {
         reply_read_point(request, false);
     } else if (table_read_begin(request, (struct nk_bytes){0}, find_keys_run, find_keys_done) !=
                NK_OK) {
@@ -167,6 +168,9 @@ static enum nk_err flush(struct shard *shard, uint64_t index)
     struct lsm_sequence applied;
     struct nk_bytes state;
     lsm_applied(shard->db, &applied, &state);
+    if (applied.index >= index && !shard_is_written(shard)) {
+        return NK_OK; /* There is nothing to flush, and a flush would create the directory. */
+    }
     if (applied.index >= index && !lsm_flush_pending(shard->db)) {
         lsm_request_flush(shard->db);
     }
@@ -176,7 +180,7 @@ static enum nk_err flush(struct shard *shard, uint64_t index)
 static enum nk_err compact(struct shard *shard, const Norikv__Internal__V1__TreeRequest *request)
 {
     enum nk_err err = flush(shard, request->index);
-    if (err == NK_OK && shard->compacted_for != request->operation) {
+    if (err == NK_OK && shard_is_written(shard) && shard->compacted_for != request->operation) {
         shard->compacted_for = request->operation;
         lsm_request_compaction(shard->db);
     }
@@ -234,7 +238,7 @@ static enum nk_err take(struct shard *shard, const Norikv__Internal__V1__TreeReq
         .operation = request->operation,
         .id = nk_prng_next(&host->prng),
         .heard_us = host_now_us(host),
-        .tables = lsm_checkpoint_begin(shard->db),
+        .tables = shard_begin_checkpoint(shard),
     };
     nk_list_append(&host->held, &held->link);
     shard->held = held;

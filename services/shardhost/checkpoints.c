@@ -6,7 +6,10 @@
  *   end      raft names it no more, no follower asks for it, or the replica does not lead any more
  *
  * From the flush on the leader keeps the entries that the checkpoint may lack (S3).  That takes
- * memory, so a host makes a few at a time, as fast as they are pulled. */
+ * memory, so a host limits how many it makes at a time (snapshot_budget.h).
+ *
+ * A never-written replica is not flushed. Its checkpoint is a manifest that exists only in
+ * memory. */
 
 #include "services/shardhost/checkpoints.h"
 
@@ -16,7 +19,7 @@
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 
 #define FILE_NAME_SIZE ((size_t)64)
-#define BUSY_MAX       ((size_t)8) /* that are made or pulled at a time */
+#define BUDGET_BYTES   (8 * SNAPSHOT_CHARGE_BYTES_MAX)
 #define BUSY_US        (5 * NK_US_PER_SEC)
 #define IDLE_US        (60 * NK_US_PER_SEC) /* without a request: the follower is away */
 
@@ -26,6 +29,7 @@ struct checkpoint {
     uint64_t active_us;            /* when it was begun, or last asked for */
     struct lsm_checkpoint *tables; /* NULL: they are being flushed */
     struct raft_checkpoint named;  /* as the followers are told */
+    uint64_t charge;               /* of host->checkpoint_budget; 0 while it is not charged */
     size_t reads;                  /* pieces under way */
     bool over;                     /* it ends when there are none */
 };
@@ -47,23 +51,32 @@ struct piece {
 
 static void end(struct checkpoint *checkpoint)
 {
+    snapshot_budget_release(&checkpoint->shard->host->checkpoint_budget, &checkpoint->charge);
     lsm_checkpoint_end(&checkpoint->tables);
     checkpoint->shard->checkpoint = NULL;
     nk_free(checkpoint);
 }
 
-/* One that a follower is named but does not pull counts for a short while only. */
-static bool others_are_busy(const struct host *host)
+/* Records activity and charges the checkpoint to the budget. The charge lapses after BUSY_US
+ * without activity, so that a follower that does not fetch its checkpoint cannot block other
+ * shards. */
+static void mark_active(struct checkpoint *checkpoint)
 {
-    size_t count = 0;
-    uint64_t now_us = host_now_us(host);
-    for (const struct nk_list *at = host->snapshots.next; at != &host->snapshots; at = at->next) {
-        const struct checkpoint *checkpoint =
-            NK_CONTAINER_OF(at, struct shard, snapshots)->checkpoint;
-        count +=
-            checkpoint != NULL && !checkpoint->over && now_us - checkpoint->active_us < BUSY_US;
+    struct host *host = checkpoint->shard->host;
+    checkpoint->active_us = host_now_us(host);
+    if (checkpoint->charge == 0) {
+        struct lsm_shape shape;
+        lsm_get_shape(checkpoint->shard->db, &shape);
+        uint64_t size_bytes = nk_max_u64(shape.table_bytes + shape.memtable_bytes, 1);
+        checkpoint->charge = snapshot_budget_acquire(&host->checkpoint_budget, size_bytes);
     }
-    return count >= BUSY_MAX;
+}
+
+static void add_file_size(void *visitor, const char *file, uint64_t size, uint32_t digest)
+{
+    (void)file;
+    (void)digest;
+    *(uint64_t *)visitor += size;
 }
 
 static void begin(struct shard *shard)
@@ -74,7 +87,7 @@ static void begin(struct shard *shard)
     struct checkpoint *checkpoint = nk_alloc_zero(1, sizeof *checkpoint);
     checkpoint->shard = shard;
     checkpoint->target = status.applied;
-    checkpoint->active_us = host_now_us(host);
+    mark_active(checkpoint);
     checkpoint->named.id = nk_prng_next(&host->prng) | 1;
     shard->checkpoint = checkpoint;
     struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT_BEGUN};
@@ -84,13 +97,15 @@ static void begin(struct shard *shard)
 static void name_when_flushed(struct checkpoint *checkpoint)
 {
     struct shard *shard = checkpoint->shard;
-    if (lsm_durable(shard->db).index < checkpoint->target) {
+    if (shard_is_written(shard) && lsm_durable(shard->db).index < checkpoint->target) {
         if (!lsm_flush_pending(shard->db)) {
             lsm_request_flush(shard->db);
         }
         return;
     }
-    checkpoint->tables = lsm_checkpoint_begin(shard->db);
+    checkpoint->tables = shard_begin_checkpoint(shard);
+    checkpoint->named.never_written = !shard_is_written(shard);
+    lsm_checkpoint_list(checkpoint->tables, add_file_size, &checkpoint->named.size_bytes);
     struct lsm_sequence applied;
     struct nk_bytes state;
     lsm_checkpoint_applied(checkpoint->tables, &applied, &state);
@@ -100,7 +115,7 @@ static void name_when_flushed(struct checkpoint *checkpoint)
         raft_configuration_decode(raftlog_configuration(shard->host->log, shard->id, applied.index),
                                   &checkpoint->named.configuration);
     NK_ASSERT(known); /* the log has had the group's first configuration */
-    checkpoint->active_us = host_now_us(shard->host);
+    mark_active(checkpoint);
     struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.checkpoint = &checkpoint->named};
     (void)shard_step(shard, &event, NULL);
 }
@@ -130,23 +145,25 @@ void checkpoints_run(struct shard *shard)
     bool serves = shard->state == SHARD_RUNNING && shard->leads && !shard->host->stopping;
     if (checkpoint == NULL) {
         if (serves && shard->checkpoint_wanted && raft_checkpoint_awaited(shard->raft) &&
-            !others_are_busy(shard->host)) {
+            snapshot_budget_admits(&shard->host->checkpoint_budget, BUDGET_BYTES)) {
             begin(shard);
+            name_when_flushed(shard->checkpoint);
         } else if (serves && !shard->checkpoint_wanted && shard->checkpoint_named != NULL) {
             withdraw(shard); /* it ended for a newer one, whose follower has gone since */
         }
         return;
     }
-    if (checkpoint->over) {
-        if (checkpoint->reads == 0) {
-            end(checkpoint);
-        }
-    } else if (checkpoint->tables != NULL) {
-        end_when_needless(checkpoint, serves);
-    } else if (serves) {
+    if (checkpoint->tables == NULL && serves) {
         name_when_flushed(checkpoint);
-    } else {
+    } else if (checkpoint->tables == NULL) {
+        checkpoint->over = true;
+    } else if (!checkpoint->over) {
+        end_when_needless(checkpoint, serves);
+    }
+    if (checkpoint->over && checkpoint->reads == 0) {
         end(checkpoint);
+    } else if (host_now_us(shard->host) - checkpoint->active_us >= BUSY_US) {
+        snapshot_budget_release(&shard->host->checkpoint_budget, &checkpoint->charge);
     }
 }
 
@@ -238,7 +255,7 @@ void checkpoints_serve(struct host *host, nk_peer from, struct nk_bytes content)
         memcpy(piece->file, request->file, strlen(request->file));
         piece->offset = request->offset;
         piece->came_damaged = request->came_damaged;
-        checkpoint->active_us = host_now_us(host);
+        mark_active(checkpoint);
         if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &piece->job) == NK_OK) {
             checkpoint->reads++;
             host->jobs_running++;

@@ -15,6 +15,7 @@
 #include "services/shardhost/pending.h"
 #include "services/shardhost/readiness.h"
 #include "services/shardhost/scrub.h"
+#include "services/shardhost/snapshot_budget.h"
 #include "services/shardhost/replica_ids.h"
 
 struct host {
@@ -67,9 +68,11 @@ struct host {
     struct nk_list snapshots;      /* a checkpoint is made, served or pulled */
     struct nk_list lacking;        /* followers lack entries that are only in the log (feeds.c) */
     struct nk_list feeds;
-    struct nk_list held;   /* checkpoints for backups (backups.c) */
-    uint64_t feeds_due_us; /* when to look for new ones */
-    size_t pull_count;
+    struct nk_list held;                      /* checkpoints for backups (backups.c) */
+    uint64_t feeds_due_us;                    /* when to look for new ones */
+    struct snapshot_budget checkpoint_budget; /* checkpoints.c */
+    struct snapshot_budget pull_budget;       /* pulls.c */
+    struct nk_list pull_links;                /* pulls.c */
     uint64_t pulled_until_us; /* by when the rate limit allows what was pulled (pulls.c) */
 
     uint64_t delays_due_us; /* replication_check_delays */

@@ -1,7 +1,9 @@
 #include "services/shardhost/log_space.h"
 
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "services/shardhost/shard.h"
+#include "services/shardhost/versions.h"
 
 #define SEGMENTS_CALM      ((int64_t)4)
 #define RECYCLED_MAX       2
@@ -33,17 +35,43 @@ static bool is_quarantined_or_flushing(void *ctx, uint32_t shard)
     return is_quarantined(ctx, shard) || lsm_flush_pending(host->by_id[shard]->db);
 }
 
-/* Requests a flush of the memtable that keeps the oldest closed segment.  Ignores shards for which
- * `skip` is true.  False: no other shard keeps a closed segment. */
+/* Releases the applied entries of a never-written replica, which needs no flush. Returns the index
+ * of the last released entry, or 0 if the replica has to be flushed instead. */
+static uint64_t release_never_written(struct shard *shard)
+{
+    bool written = NK_BUG_INJECTED(written_taken_for_never_written)
+                       ? lsm_durable(shard->db).index > 0
+                       : shard_is_written(shard);
+    if (written || !versions_allow_never_written(shard->host)) {
+        return 0;
+    }
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    lsm_applied(shard->db, &applied, &state);
+    raftlog_release_never_written(shard->host->log, shard->id, applied.index, applied.term);
+    return applied.index;
+}
+
+/* Requests a flush of the memtable that keeps the oldest closed segment, after releasing the
+ * entries of the never-written replicas that come before it. Ignores shards for which `skip` is
+ * true. Returns false if no other shard keeps a closed segment. */
 static bool flush_oldest(struct host *host, bool (*skip)(void *ctx, uint32_t shard))
 {
     uint32_t id;
     uint64_t index;
-    if (!raftlog_oldest_holder(host->log, skip, host, &id, &index)) {
-        return false;
+    uint64_t released;
+    struct shard *shard;
+    do {
+        if (!raftlog_oldest_holder(host->log, skip, host, &id, &index)) {
+            return false;
+        }
+        shard = host->by_id[id];
+        NK_ASSERT(shard != NULL);
+        released = release_never_written(shard);
+    } while (released >= index);
+    if (released > 0) {
+        return true; /* The remaining entries have not been applied yet. */
     }
-    struct shard *shard = host->by_id[id];
-    NK_ASSERT(shard != NULL);
     struct lsm_sequence durable = lsm_durable(shard->db);
     if (durable.index >= index) {
         raftlog_release(host->log, id, durable.index, durable.term);

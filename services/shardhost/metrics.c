@@ -226,6 +226,9 @@ void metrics_shard_open(const struct nk_service_context *context, struct metrics
 
 void metrics_shard_close(struct shard_metrics **metrics)
 {
+    if (*metrics == NULL) {
+        return;
+    }
     show(*metrics, false);
     atomic_store_explicit(&(*metrics)->health->status, NK_SHARD_UNUSED, memory_order_relaxed);
     atomic_store_explicit(&(*metrics)->health->is_leader, false, memory_order_relaxed);

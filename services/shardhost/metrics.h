@@ -50,8 +50,9 @@ void metrics_add_log(struct nk_registry *registry, struct raftlog_stats *log);
 
 void metrics_close(struct metrics *metrics); /* they are not rendered any more */
 
-/* The series of one shard, and its row in /health.  They are shown while there is a replica.  The
- * memory stays until metrics_close, because the registry points to it. */
+/* The series of one shard, and its row in /health.  They are shown while there is a written
+ * replica. The memory stays until metrics_close, because the registry points to it. Closing NULL is
+ * a no-op. */
 void metrics_shard_open(const struct nk_service_context *context, struct metrics *metrics,
                         uint32_t shard, struct shard_metrics **out_metrics);
 void metrics_shard_close(struct shard_metrics **metrics);

@@ -570,6 +570,8 @@ static bool unpack_group(struct peers *peers, uint64_t store,
         peers->checkpoint.id = from->checkpoint->id;
         peers->checkpoint.index = from->checkpoint->index;
         peers->checkpoint.term = from->checkpoint->term;
+        peers->checkpoint.size_bytes = from->checkpoint->size_bytes;
+        peers->checkpoint.never_written = from->checkpoint->never_written;
         if (!unpack_configuration(&from->checkpoint->configuration,
                                   &peers->checkpoint.configuration)) {
             return false;
@@ -638,6 +640,8 @@ void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *
         checkpoint.id = message->checkpoint->id;
         checkpoint.index = message->checkpoint->index;
         checkpoint.term = message->checkpoint->term;
+        checkpoint.size_bytes = message->checkpoint->size_bytes;
+        checkpoint.never_written = message->checkpoint->never_written;
         checkpoint.configuration = binary(&peers->configuration);
         group.checkpoint = &checkpoint;
     }

@@ -1,6 +1,6 @@
 /* A pull, from the name of a checkpoint to the state machine that has it:
  *
- *   copy     one piece after the other, over a link of its own; what does not come is asked again
+ *   copy     one piece after the other, over a link that all pulls from that leader share
  *   add      a worker adds the piece to the copy (lsm.h), which checks each file
  *   log      the log has to know the checkpoint before the tables change (raftlog/README.md)
  *   install  the engine replaces the tables; nothing is applied meanwhile
@@ -8,7 +8,11 @@
  *   remove   after a while
  *
  * Under load the entries behind a checkpoint may be gone when it is installed.  Then the next one
- * is due, but only the tables that have changed since are pulled (S3). */
+ * is due, but only the tables that have changed since are pulled (S3).
+ *
+ * If both the leader and this replica have never been written, there is nothing to copy. The
+ * replica records the checkpoint's position in the log and continues from there, without a
+ * directory. */
 
 #include "services/shardhost/pulls.h"
 
@@ -20,9 +24,10 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "services/shardhost/versions.h"
 
 #define DIRECTORY    "pulled"
-#define PULLS_MAX    ((size_t)4) /* at a time; the others wait */
+#define BUDGET_BYTES (4 * SNAPSHOT_CHARGE_BYTES_MAX)
 #define ASK_AGAIN_US NK_US_PER_SEC
 #define SILENCE_US   (3 * NK_US_PER_SEC)
 #define KEEP_US      (60 * NK_US_PER_SEC)
@@ -35,7 +40,17 @@ enum stage {
     STAGE_LOG,
     STAGE_REPLACE,
     STAGE_INSTALL,
+    STAGE_SKIP, /* the position of a never-written checkpoint is being written to the log */
     STAGE_REMOVE,
+};
+
+/* The connection to one store, which exists while a pull from that store is active. */
+struct pull_link {
+    struct nk_list node; /* host->pull_links */
+    uint64_t store;
+    size_t references;
+    nk_peer peer;      /* 0 if the connection is not open */
+    uint64_t heard_us; /* when a piece last arrived, or the connection was opened */
 };
 
 struct pull {
@@ -44,9 +59,8 @@ struct pull {
     enum stage stage;
     uint64_t kept_us; /* since when */
     struct raft_checkpoint named;
-    uint64_t store;    /* of the leader */
-    nk_peer link;      /* 0: it could not be opened */
-    uint64_t heard_us; /* when a piece came over it, or it was opened */
+    struct pull_link *link; /* to the leader; NULL unless files are being fetched or installed */
+    uint64_t charge;        /* of host->pull_budget; 0 likewise */
 
     uint64_t number;       /* names the directory of the copy; each copy has a higher one */
     struct lsm_copy *copy; /* of the checkpoint `named`; kept: the last one */
@@ -81,6 +95,39 @@ static struct pull *pull_new(struct shard *shard)
     return pull;
 }
 
+static struct pull_link *acquire_link(struct host *host, uint64_t store)
+{
+    for (struct nk_list *at = host->pull_links.next; at != &host->pull_links; at = at->next) {
+        struct pull_link *link = NK_CONTAINER_OF(at, struct pull_link, node);
+        if (link->store == store) {
+            link->references++;
+            return link;
+        }
+    }
+    struct pull_link *link = nk_alloc(sizeof *link);
+    *link = (struct pull_link){.store = store, .references = 1};
+    nk_list_append(&host->pull_links, &link->node);
+    return link;
+}
+
+static void release_link(struct host *host, struct pull_link **link)
+{
+    if (*link != NULL && --(*link)->references == 0) {
+        host->env->net.ops->close(host->env->net.ctx, (*link)->peer);
+        nk_list_remove(&(*link)->node);
+        nk_free(*link);
+    }
+    *link = NULL;
+}
+
+/* Returns whether the checkpoint that the leader offers can be installed without any file. */
+static bool can_skip(const struct shard *shard)
+{
+    return shard->checkpoint_named->never_written && shard->state == SHARD_RUNNING &&
+           !shard_is_written(shard) && versions_allow_never_written(shard->host) &&
+           raft_may_install(shard->raft, shard->checkpoint_named->index);
+}
+
 static bool may_begin(const struct shard *shard)
 {
     const struct host *host = shard->host;
@@ -89,7 +136,8 @@ static bool may_begin(const struct shard *shard)
     }
     bool leads = shard->leads || shard->leader_store == host->identity.store; /* it hands over */
     return shard->checkpoint_named != NULL && !leads && shard->leader_store != 0 &&
-           host->pull_count < PULLS_MAX && !host->stopping;
+           !host->stopping &&
+           (can_skip(shard) || snapshot_budget_admits(&host->pull_budget, BUDGET_BYTES));
 }
 
 static void begin(struct pull *pull)
@@ -99,13 +147,13 @@ static void begin(struct pull *pull)
     char directory[64];
     pull->stage = STAGE_COPY;
     pull->named = *shard->checkpoint_named;
-    pull->store = shard->leader_store;
+    pull->link = acquire_link(host, shard->leader_store);
+    pull->charge = snapshot_budget_acquire(&host->pull_budget, pull->named.size_bytes);
     pull->asked_us = 0;
     pull->commit = 0;
     directory_of(shard->id, ++pull->number, directory);
     struct lsm_copy *former = pull->copy;
     lsm_copy_new(host->engine, directory, &former, &pull->copy);
-    host->pull_count++;
     nk_log_info(&host->env->log, "shardhost.pulls", "a replica is behind and pulls a checkpoint",
                 NK_LOG_NUMBER("shard", shard->id), NK_LOG_NUMBER("index", pull->named.index));
 }
@@ -113,18 +161,15 @@ static void begin(struct pull *pull)
 static void keep(struct pull *pull)
 {
     struct host *host = pull->shard->host;
-    host->env->net.ops->close(host->env->net.ctx, pull->link);
-    pull->link = 0;
+    release_link(host, &pull->link);
+    snapshot_budget_release(&host->pull_budget, &pull->charge);
     pull->stage = STAGE_KEEP;
     pull->kept_us = host_now_us(host);
-    host->pull_count--;
 }
 
 static void free_pull(struct pull *pull)
 {
-    if (pull->stage != STAGE_KEEP && pull->stage != STAGE_REMOVE) {
-        keep(pull);
-    }
+    keep(pull);
     pull->shard->pull = NULL;
     lsm_copy_free(&pull->copy);
     nk_buf_deinit(&pull->data);
@@ -163,17 +208,18 @@ static const char *address_of(const struct host *host, uint64_t store)
 static void check_link(struct pull *pull)
 {
     struct host *host = pull->shard->host;
+    struct pull_link *link = pull->link;
     const struct nk_net *net = &host->env->net;
     uint64_t now_us = host_now_us(host);
-    if (pull->link != 0 && now_us - pull->heard_us < SILENCE_US) {
+    if (link->peer != 0 && now_us - link->heard_us < SILENCE_US) {
         return;
     }
-    net->ops->close(net->ctx, pull->link);
-    pull->link = 0;
-    pull->heard_us = now_us;
-    const char *address = address_of(host, pull->store);
+    net->ops->close(net->ctx, link->peer);
+    link->peer = 0;
+    link->heard_us = now_us;
+    const char *address = address_of(host, link->store);
     if (address[0] != '\0') { /* what fails is tried again */
-        (void)net->ops->open(net->ctx, address, NK_LINK_REQUEST, &pull->link);
+        (void)net->ops->open(net->ctx, address, NK_LINK_REQUEST, &link->peer);
     }
 }
 
@@ -189,7 +235,7 @@ static void ask(struct pull *pull, const char *file, uint64_t offset)
     check_link(pull);
     Norikv__Internal__V1__CheckpointRequest request =
         NORIKV__INTERNAL__V1__CHECKPOINT_REQUEST__INIT;
-    request.store = pull->store;
+    request.store = pull->link->store;
     request.shard = pull->shard->id;
     request.checkpoint = pull->named.id;
     request.file = (char *)(uintptr_t)file;
@@ -197,7 +243,7 @@ static void ask(struct pull *pull, const char *file, uint64_t offset)
     request.came_damaged = pull->err == NK_CORRUPT;
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_REQUEST, &request.base);
-    bool sent = net->ops->send(net->ctx, pull->link, nk_buf_bytes(&frame)) == NK_OK;
+    bool sent = net->ops->send(net->ctx, pull->link->peer, nk_buf_bytes(&frame)) == NK_OK;
     nk_buf_deinit(&frame);
     /* A link that is not connected yet is tried again soon. */
     pull->asked_us = sent ? now_us : now_us - ASK_AGAIN_US + ASK_AGAIN_US / 20;
@@ -219,9 +265,13 @@ static void charge(struct host *host, size_t bytes)
 static void add_run(struct nk_job *job)
 {
     struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
-    pull->err = pull->data.size > 0
-                    ? lsm_copy_add(pull->copy, pull->size, nk_buf_bytes(&pull->data))
-                    : lsm_copy_link(pull->copy);
+    pull->err = NK_OK;
+    if (pull->data.size > 0) {
+        pull->err = lsm_copy_add(pull->copy, pull->size, nk_buf_bytes(&pull->data));
+    }
+    if (pull->err == NK_OK && lsm_copy_links(pull->copy)) {
+        pull->err = lsm_copy_link(pull->copy);
+    }
 }
 
 static void add_done(struct nk_job *job)
@@ -264,7 +314,9 @@ static void take(struct pull *pull, const Norikv__Internal__V1__CheckpointPiece 
 {
     uint64_t offset;
     struct host *host = pull->shard->host;
-    pull->heard_us = host_now_us(host);
+    if (pull->link != NULL) {
+        pull->link->heard_us = host_now_us(host);
+    }
     charge(host, piece->data.len);
     const char *file = pull->stage == STAGE_COPY && pull->named.id == piece->checkpoint
                            ? lsm_copy_file(pull->copy, &offset)
@@ -361,6 +413,18 @@ static void install(struct pull *pull)
     }
 }
 
+static void notify_installed(struct pull *pull)
+{
+    struct shard *shard = pull->shard;
+    struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.checkpoint = &pull->named};
+    if (!raft_may_install(shard->raft, pull->named.index)) {
+        struct raft_event resign = {.type = RAFT_EVENT_RESIGN}; /* it was elected meanwhile */
+        (void)shard_step(shard, &resign, NULL);
+    }
+    (void)shard_step(shard, &event, NULL);
+    nk_counter_add(&shard->host->metrics.installed_checkpoints, 1);
+}
+
 static void finish_install(struct pull *pull)
 {
     struct shard *shard = pull->shard;
@@ -386,15 +450,48 @@ static void finish_install(struct pull *pull)
     if (shard_reopen(shard, pull->named.index) != NK_OK) {
         return;
     }
-    struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.checkpoint = &pull->named};
-    if (!raft_may_install(shard->raft, pull->named.index)) {
-        struct raft_event resign = {.type = RAFT_EVENT_RESIGN}; /* it was elected meanwhile */
-        (void)shard_step(shard, &resign, NULL);
-    }
-    (void)shard_step(shard, &event, NULL);
-    nk_counter_add(&host->metrics.installed_checkpoints, 1);
+    notify_installed(pull);
     nk_log_info(&host->env->log, "shardhost.pulls", "a checkpoint was installed",
                 NK_LOG_NUMBER("shard", shard->id), NK_LOG_NUMBER("index", pull->named.index));
+}
+
+/* Starts to install a never-written checkpoint. The first record gives the log the checkpoint's
+ * configuration, and the second record takes the place of the tables. If a crash leaves only the
+ * first record, the checkpoint was not installed and the replica is unchanged. */
+static void begin_skip(struct pull *pull)
+{
+    struct shard *shard = pull->shard;
+    struct raftlog *log = shard->host->log;
+    pull->stage = STAGE_SKIP;
+    pull->named = *shard->checkpoint_named;
+    shard->installing = true;
+    nk_list_remove(&shard->applying);
+    log_base(pull);
+    raftlog_release_never_written(log, shard->id, pull->named.index, pull->named.term);
+    struct raftlog_record state = {
+        .kind = RAFTLOG_STATE,
+        .shard = shard->id,
+        .term = shard->term_staged,
+        .index = shard->vote_staged,
+    };
+    raftlog_stage(log, &state);
+}
+
+/* Raft acknowledges the checkpoint to the leader, so it is told only once the log is durable. */
+static void finish_skip(struct pull *pull)
+{
+    struct shard *shard = pull->shard;
+    if (!group_commit_written(shard->host->commit, pull->commit)) {
+        return;
+    }
+    shard->installing = false;
+    keep(pull);
+    if (shard->state != SHARD_RUNNING) {
+        return;
+    }
+    kv_skip_to(shard->kv, (struct lsm_sequence){pull->named.term, pull->named.index});
+    shard_fail_skipped(shard, pull->named.index);
+    notify_installed(pull);
 }
 
 /* ---- The order ---- */
@@ -416,15 +513,9 @@ static void submit(struct pull *pull, enum stage stage, void (*run)(struct nk_jo
     }
 }
 
-void pulls_run(struct shard *shard)
+static void run_stage(struct pull *pull)
 {
-    struct pull *pull = shard->pull;
-    if (pull == NULL) {
-        if (!may_begin(shard)) {
-            return;
-        }
-        pull = pull_new(shard);
-    }
+    struct shard *shard = pull->shard;
     const struct host *host = shard->host;
     if ((pull->stage == STAGE_COPY || pull->stage == STAGE_LOG) && !still_needed(pull)) {
         keep(pull);
@@ -432,7 +523,7 @@ void pulls_run(struct shard *shard)
     switch (pull->stage) {
     case STAGE_KEEP:
         if (may_begin(shard)) {
-            begin(pull);
+            (can_skip(shard) ? begin_skip : begin)(pull);
         } else if (host_now_us(host) - pull->kept_us >= KEEP_US || host->disk.nearly_full ||
                    shard->state == SHARD_REMOVED) {
             pull->stage = STAGE_REMOVE;
@@ -447,6 +538,9 @@ void pulls_run(struct shard *shard)
     case STAGE_INSTALL:
         finish_install(pull);
         break;
+    case STAGE_SKIP:
+        finish_skip(pull);
+        break;
     case STAGE_REMOVE:
         if (pull->job.run != remove_run) {
             submit(pull, STAGE_REMOVE, remove_run, remove_done);
@@ -455,6 +549,26 @@ void pulls_run(struct shard *shard)
     case STAGE_ADD:
     case STAGE_REPLACE:
         break;
+    }
+}
+
+void pulls_run(struct shard *shard)
+{
+    struct pull *pull = shard->pull;
+    if (pull == NULL) {
+        if (!may_begin(shard)) {
+            return;
+        }
+        pull = pull_new(shard);
+    }
+    enum stage before = pull->stage;
+    run_stage(pull);
+    /* No event announces that these two stages can start, so they must not wait for a tick. */
+    if (pull->stage != before && (pull->stage == STAGE_COPY || pull->stage == STAGE_LOG)) {
+        run_stage(pull);
+    }
+    if (pull->stage == STAGE_KEEP && pull->copy == NULL) {
+        free_pull(pull);
     }
 }
 

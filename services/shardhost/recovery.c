@@ -10,6 +10,10 @@
  * crash while they were replaced (pulls.c).  Then the log is read once more, for these shards alone
  * and as if they had no tables.
  *
+ * Never-written replicas. A replica has released entries without having tables only if its last
+ * STATE says that none of those entries was a command. That STATE may follow the entries that are
+ * still needed, so the log is read again for such replicas, starting at their released positions.
+ *
  * Damage of one shard quarantines that shard, as it does while the process runs; the log keeps its
  * records, since nothing of them is released.  If no other store has a replica, but the log still
  * has all entries, the tables are made again.  Damage of the log ends the start. */
@@ -40,7 +44,7 @@ struct recovered {
 struct recovery {
     struct host *host;
     struct recovered **by_id;
-    bool again; /* the log is read for the second time */
+    bool again; /* the log has been read before */
     enum nk_err err;
     uint32_t shard; /* where err happened */
     struct lsm_fault fault;
@@ -49,7 +53,10 @@ struct recovery {
 static enum nk_err give_store(struct host *host, struct nk_text *reason);
 static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason);
 static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fault);
-static bool drop_tables_behind(struct recovery *recovery);
+static enum nk_err reread_log(struct recovery *recovery,
+                              bool (*restart_replay)(struct recovery *recovery, uint32_t id),
+                              struct raftlog_fault *fault);
+static bool skip_never_written(struct recovery *recovery, uint32_t id);
 static bool give_up_tables(struct recovery *recovery, uint32_t id);
 static void warn_of_cut(const struct host *host);
 static void explain_log(const struct raftlog_fault *fault, struct nk_text *reason);
@@ -154,10 +161,11 @@ static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason)
     struct host *host = recovery->host;
     struct raftlog_fault fault = {0};
     enum nk_err err = read_log(recovery, &fault);
-    if (err == NK_OK && recovery->err == NK_OK && drop_tables_behind(recovery)) {
-        raftlog_close(&host->log);
-        recovery->again = true;
-        err = read_log(recovery, &fault);
+    if (err == NK_OK && recovery->err == NK_OK) {
+        err = reread_log(recovery, skip_never_written, &fault);
+    }
+    if (err == NK_OK && recovery->err == NK_OK) {
+        err = reread_log(recovery, give_up_tables, &fault);
     }
     if (err != NK_OK) {
         explain_log(&fault, reason);
@@ -191,14 +199,38 @@ static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fau
     return err;
 }
 
-/* False: the log need not be read again. */
-static bool drop_tables_behind(struct recovery *recovery)
+/* Calls `restart_replay` for each shard, and reads the log again for the shards for which it
+ * returns true. Does nothing if there is no such shard. */
+static enum nk_err reread_log(struct recovery *recovery,
+                              bool (*restart_replay)(struct recovery *recovery, uint32_t id),
+                              struct raftlog_fault *fault)
 {
     bool any = false;
     for (uint32_t id = 0; id < recovery->host->shard_count; id++) {
-        any |= recovery->by_id[id] != NULL && give_up_tables(recovery, id);
+        struct recovered *shard = recovery->by_id[id];
+        if (shard != NULL) {
+            shard->read_again = restart_replay(recovery, id);
+            any |= shard->read_again;
+        }
     }
-    return any;
+    if (!any) {
+        return NK_OK;
+    }
+    raftlog_close(&recovery->host->log);
+    recovery->again = true;
+    return read_log(recovery, fault);
+}
+
+static bool skip_never_written(struct recovery *recovery, uint32_t id)
+{
+    struct recovered *shard = recovery->by_id[id];
+    struct lsm_sequence position = replay_empty_position(&shard->replay);
+    if (shard->db == NULL || lsm_durable(shard->db).index > 0 || position.index == 0) {
+        return false;
+    }
+    replay_deinit(&shard->replay);
+    replay_init(&shard->replay, position);
+    return true;
 }
 
 static bool give_up_tables(struct recovery *recovery, uint32_t id)
@@ -206,24 +238,24 @@ static bool give_up_tables(struct recovery *recovery, uint32_t id)
     struct host *host = recovery->host;
     struct recovered *shard = recovery->by_id[id];
     const char *what;
-    if (shard->db != NULL && replay_tables_behind(&shard->replay) &&
-        replay_check(&shard->replay, &what) == NK_CORRUPT) {
+    bool behind = shard->db != NULL && replay_tables_behind(&shard->replay) &&
+                  replay_check(&shard->replay, &what) == NK_CORRUPT;
+    if (behind) {
         warn_of_contradiction(host, id, &shard->replay, what);
-        bool gone = shard->replay.applied.index == 0; /* removals.c may have deleted them */
+        bool gone = lsm_durable(shard->db).index == 0; /* removals.c may have deleted them */
         set_damaged(shard, id, gone ? NK_NOT_FOUND : NK_CORRUPT, what);
-        shard->read_again = true;
     }
     bool alone = shard->db == NULL && !replicas_elsewhere(host, id);
-    if (shard->read_again || alone) {
-        shard->read_again = true;
+    if (behind || alone) {
+        struct lsm_sequence empty = replay_empty_position(&shard->replay);
         replay_deinit(&shard->replay);
         if (alone) {
-            replay_init(&shard->replay, (struct lsm_sequence){0}); /* replay_is_complete */
+            replay_init(&shard->replay, empty); /* replay_is_complete */
         } else {
             replay_init_lost(&shard->replay);
         }
     }
-    return shard->read_again;
+    return behind || alone;
 }
 
 static void warn_of_cut(const struct host *host)
@@ -400,9 +432,15 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
         }
     }
     if (recovered->db != NULL) {
+        bool has_tables = lsm_durable(recovered->db).index > 0;
         enum nk_err err = open_shard(host, id, recovered);
         if (err == NK_OK) {
-            raftlog_release(host->log, id, replay->applied.index, replay->applied.term);
+            struct lsm_sequence applied = replay->applied;
+            if (has_tables) {
+                raftlog_release(host->log, id, applied.index, applied.term);
+            } else {
+                raftlog_release_never_written(host->log, id, applied.index, applied.term);
+            }
             return NK_OK;
         }
         if (!is_damage(err)) {

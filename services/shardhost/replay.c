@@ -43,6 +43,7 @@ void replay_add(struct replay *replay, const struct raftlog_record *record)
         replay->vote = record->index;
         replay->replica = record->state.replica;
         replay->released = record->state.released;
+        replay->never_written = record->state.never_written;
         replay->base = record->state.base;
         replay->had_base |= replay->base.index > 0;
         if (replay->tables_lost && replay->released.index >= replay->applied.index) {
@@ -175,12 +176,18 @@ bool replay_tables_behind(const struct replay *replay)
     return replay->applied.term <= replay->term && replay_whole_up_to(replay) < had;
 }
 
+struct lsm_sequence replay_empty_position(const struct replay *replay)
+{
+    struct lsm_sequence released = {replay->released.term, replay->released.index};
+    return replay->never_written ? released : (struct lsm_sequence){0};
+}
+
 /* Entries from the first one on prove it: logs of 0.2.0 do not tell of what they have given up. */
 bool replay_is_complete(const struct replay *replay)
 {
     const char *what;
-    return replay->applied.index == 0 && replay->count > 0 && !replay->had_base &&
-           replay_check(replay, &what) == NK_OK;
+    return replay->applied.index == replay_empty_position(replay).index && replay->count > 0 &&
+           !replay->had_base && replay_check(replay, &what) == NK_OK;
 }
 
 /* Raft asserts what is checked here. */

@@ -37,6 +37,7 @@ struct replay {
     raft_id vote;
     uint64_t replica; /* 0: the log knows none */
     struct raftlog_position released;
+    bool never_written; /* no entry up to `released` was a command */
     struct raftlog_position base;
     bool had_base; /* or one before it: a checkpoint has replaced entries that the log still has */
 
@@ -63,8 +64,12 @@ NK_MUST_CHECK enum nk_err replay_check(const struct replay *replay, const char *
 /* The tables end before entries that only they can have had: they are lost, or older ones. */
 bool replay_tables_behind(const struct replay *replay);
 
-/* After replay_init with an empty position: whether the log alone has every entry of the shard, so
- * that new tables can be made of it. */
+/* Returns the position at which a replica without tables may start with an empty state machine:
+ * the released position if the last STATE says that the replica was never written, or else zero. */
+struct lsm_sequence replay_empty_position(const struct replay *replay);
+
+/* After replay_init with replay_empty_position: whether the log alone has every command of the
+ * shard, so that new tables can be made of it. */
 bool replay_is_complete(const struct replay *replay);
 
 /* The highest index up to which tables and log together have every entry. */

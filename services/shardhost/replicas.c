@@ -26,7 +26,6 @@ static struct shard *add_shard(struct host *host, uint32_t id)
     nk_list_init(&shard->unconfirmed);
     nk_list_init(&shard->snapshots);
     nk_list_init(&shard->lacking);
-    metrics_shard_open(host->context, &host->metrics, id, &shard->metrics);
     host->by_id[id] = shard;
     nk_list_append(&host->shards, &shard->link);
     host->replica_count++;
@@ -78,6 +77,9 @@ static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **
     enum nk_err err = kv_open(*db, &kv_options, &kv);
     if (err != NK_OK) {
         return err;
+    }
+    if (!kv_is_written(kv) && state->applied > 0) {
+        kv_skip_to(kv, (struct lsm_sequence){state->applied_term, state->applied});
     }
     struct shard *shard = add_shard(host, id);
     shard->db = *db;

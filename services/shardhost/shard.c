@@ -406,7 +406,14 @@ const char *shard_closed_for_restore(const struct shard *shard)
 
 bool shard_is_written(const struct shard *shard)
 {
-    return shard->kv == NULL || kv_is_written(shard->kv);
+    return shard->kv == NULL || kv_is_written(shard->kv) || lsm_durable(shard->db).index > 0 ||
+           lsm_flush_pending(shard->db);
+}
+
+struct lsm_checkpoint *shard_begin_checkpoint(struct shard *shard)
+{
+    return shard_is_written(shard) ? lsm_checkpoint_begin(shard->db)
+                                   : lsm_checkpoint_begin_empty(shard->db);
 }
 
 bool shard_has_others(const struct shard *shard)
@@ -526,6 +533,14 @@ void shard_tell_repair(struct shard *shard, uint32_t copying)
     }
 }
 
+static void open_metrics(struct shard *shard)
+{
+    struct host *host = shard->host;
+    if (shard->metrics == NULL) {
+        metrics_shard_open(host->context, &host->metrics, shard->id, &shard->metrics);
+    }
+}
+
 /* After an event: passes on what raft says about the shard, to gossip and the metrics, and lets the
  * requests go on that waited for a leader. */
 static void update_status(struct shard *shard)
@@ -548,7 +563,10 @@ static void update_status(struct shard *shard)
     shard->leader_store = status.leader_store;
     shard->may_lead = leads || raft_current_configuration(shard->raft)->count == 1 ||
                       (status.role != RAFT_ROLE_FOLLOWER && status.last == 0);
-    if (status.leader != 0 && status.term != shard->leader_term) {
+    if (shard_is_written(shard)) {
+        open_metrics(shard);
+    }
+    if (shard->metrics != NULL && status.leader != 0 && status.term != shard->leader_term) {
         shard->leader_term = status.term;
         metrics_shard_elected(shard->metrics);
     }
@@ -561,7 +579,9 @@ static void update_status(struct shard *shard)
     if (shard->state == SHARD_DAMAGED) {
         return;
     }
-    metrics_shard_raft(shard->metrics, &status);
+    if (shard->metrics != NULL) {
+        metrics_shard_raft(shard->metrics, &status);
+    }
     if (leads || !shard->may_lead) {
         shard_serve_waiting(shard);
     }
@@ -654,6 +674,13 @@ enum nk_err shard_reopen(struct shard *shard, raft_index index)
                     "the shard is whole again: its data came from another replica",
                     NK_LOG_NUMBER("shard", shard->id));
     }
+    shard_fail_skipped(shard, index);
+    return NK_OK;
+}
+
+void shard_fail_skipped(struct shard *shard, raft_index index)
+{
+    struct host *host = shard->host;
     enum nk_err outcome = NK_BUG_INJECTED(skipped_write_refused) ? NK_NOT_LEADER : NK_TIMEOUT;
     struct pending *pending;
     while ((pending = pending_first(&shard->awaiting_apply)) != NULL && pending->index <= index) {
@@ -661,7 +688,6 @@ enum nk_err shard_reopen(struct shard *shard, raft_index index)
                     "COMMIT_TIMEOUT: the outcome is not known after a checkpoint", NULL);
         pending_free(&host->pending, &pending);
     }
-    return NK_OK;
 }
 
 /* ---- Quarantine ---- */
@@ -743,6 +769,7 @@ void shard_quarantine(struct shard *shard, enum nk_err err, const char *while_do
     shard->leads = false;
     report_leader(shard);
     set_quarantined_count(host, host->quarantined_count + 1);
+    open_metrics(shard);
     metrics_shard_quarantined(shard->metrics);
     stop_serving(shard);
     if (shard->state == SHARD_DAMAGED) {

@@ -30,10 +30,10 @@ struct shard {
     struct lsm_db *db; /* NULL, like the next two: quarantined at the start */
     struct kv *kv;
     struct raft_node *raft;
-    struct shard_metrics *metrics;
-    struct nk_list link;       /* host->shards */
-    struct nk_list deferring;  /* host->deferring */
-    struct nk_heap_node timer; /* next raft tick; order in us */
+    struct shard_metrics *metrics; /* NULL until the replica is written or quarantined */
+    struct nk_list link;           /* host->shards */
+    struct nk_list deferring;      /* host->deferring */
+    struct nk_heap_node timer;     /* next raft tick; order in us */
 
     raft_id replica;
     struct nk_list unkept;      /* host->unkept */
@@ -160,8 +160,12 @@ const char *shard_closed_for_restore(const struct shard *shard);
 
 /* Returns false only if this replica is known never to have applied a command. Such a replica has
  * no directory, no per-shard metrics and no row in /health. A replica whose tables cannot be opened
- * counts as written. */
+ * counts as written, and so does a replica that was flushed before the cluster reached 0.6.0. */
 bool shard_is_written(const struct shard *shard);
+
+/* Begins a checkpoint of a running replica. It contains the flushed entries of a written replica,
+ * and all applied entries of a never-written one. The caller ends it with lsm_checkpoint_end. */
+struct lsm_checkpoint *shard_begin_checkpoint(struct shard *shard);
 
 /* Whether it runs, and its group has more replicas. */
 bool shard_has_others(const struct shard *shard);
@@ -212,6 +216,9 @@ void shard_refuse_damaged(const struct shard *shard, struct caller caller);
 /* Opens the state machine anew, after the tables were replaced by a checkpoint that ends at
  * `index`.  Fails like kv_open; then the shard is quarantined. */
 NK_MUST_CHECK enum nk_err shard_reopen(struct shard *shard, raft_index index);
+
+/* Fails the requests that wait for entries up to `index`, which a checkpoint has replaced. */
+void shard_fail_skipped(struct shard *shard, raft_index index);
 
 /* Drops requests whose deadline has passed. */
 void shard_expire(struct shard *shard, uint64_t now_us);

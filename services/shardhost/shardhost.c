@@ -109,10 +109,10 @@ static uint64_t role_tick(void *ctx)
     if (now_us >= host->growth.due_us && !host->stopping) {
         growth_tick(host);
     }
+    run_snapshots(host);
     advance(host);
     removals_tick(host);
     log_space_flush(host);
-    run_snapshots(host);
     feeds_run(host);
     tree_work_begin(host);
     scrub_tick(host);
@@ -267,7 +267,8 @@ static void show_numbers(struct host *host)
     uint64_t data_bytes = 0;
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
-        if (shard->kv != NULL) { /* NULL: quarantined at the start, also while it is repaired */
+        /* A replica that was quarantined at startup has no state machine until it is repaired. */
+        if (shard->kv != NULL && shard->metrics != NULL) {
             struct lsm_shape shape;
             lsm_get_shape(shard->db, &shape);
             uint64_t session_records = kv_session_record_count(shard->kv);
@@ -453,6 +454,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_list_init(&host->lacking);
     nk_list_init(&host->feeds);
     nk_list_init(&host->held);
+    nk_list_init(&host->pull_links);
     nk_heap_init(&host->timers);
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);

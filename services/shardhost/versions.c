@@ -1,6 +1,7 @@
 #include "services/shardhost/versions.h"
 
 #include "common/base/codec.h"
+#include "common/service/cluster_registry.h"
 #include "common/service/version.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/shardhost/peer_addresses.h"
@@ -16,6 +17,11 @@ uint32_t versions_own(void)
 uint32_t versions_cluster(const struct host *host)
 {
     return nk_cluster_version(nk_member_cluster(host->member));
+}
+
+bool versions_allow_never_written(const struct host *host)
+{
+    return versions_cluster(host) >= NK_REGISTRY_SINCE_VERSION;
 }
 
 /* The lowest of all shardhosts, also of those that do not live now: they come back as they were.

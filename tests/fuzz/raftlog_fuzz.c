@@ -42,9 +42,10 @@ static void see(void *visitor, const struct raftlog_record *record)
     uint64_t head[] = {record->kind,          record->shard,        record->term,
                        record->index,         record->entry_kind,   state->replica,
                        state->released.index, state->released.term, state->base.index,
-                       state->base.term};
+                       state->base.term,      state->never_written};
     NK_ASSERT(record->kind >= RAFTLOG_ENTRY);
     NK_ASSERT(record->kind <= RAFTLOG_FORGET);
+    NK_ASSERT(!state->never_written || (state->released.index > 0 && state->released.term > 0));
     seen->digest = nk_xxh64(nk_bytes_of(head, sizeof head), seen->digest);
     seen->digest = nk_xxh64(record->payload, seen->digest);
     seen->digest = nk_xxh64(state->configuration, seen->digest);

@@ -54,10 +54,23 @@ enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes
         }
         kv->written = true;
     }
-    digest(kv, version, payload, &result);
-    kv_commit(kv, version);
+    if (kv->written) {
+        digest(kv, version, payload, &result);
+        kv_commit(kv, version);
+    } else {
+        kv_skip_to(kv, version);
+    }
     *out_result = result;
     return NK_OK;
+}
+
+/* The digest starts at the first command, so that it is the same on replicas that applied the
+ * preceding entries and on replicas that skipped them. */
+void kv_skip_to(struct kv *kv, struct lsm_sequence position)
+{
+    NK_ASSERT(!kv->written);
+    kv->digest = (struct kv_digest){.first = position.index + 1};
+    kv_commit(kv, position);
 }
 
 /* A retry gets the answer of the first attempt and has no effect.  On entry *result is success at

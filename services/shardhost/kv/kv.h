@@ -98,6 +98,10 @@ void kv_close(struct kv **kv);
  * position. No-op entries do not count. Once true, the result never changes. */
 bool kv_is_written(const struct kv *kv);
 
+/* Advances a state machine that is not written (asserted) to `position`. The caller guarantees that
+ * no entry up to `position` is a command. Changes only memory. */
+void kv_skip_to(struct kv *kv, struct lsm_sequence position);
+
 /* Must return NK_OK before a request is proposed: a command in the log that cannot be decoded stops
  * the shard on every replica.  NK_INVALID: not a request of that operation, or beyond the limits of
  * common/base/limits.h. */

@@ -70,6 +70,11 @@ struct raft_checkpoint {
     raft_index index;                        /* the last entry that it contains */
     raft_term term;                          /* of that entry */
     struct raft_configuration configuration; /* as of that entry */
+
+    /* Raft passes these fields from the leader's host to the follower's without interpreting them:
+     * the size of the files (0 if unknown), and whether no entry up to `index` is a command. */
+    uint64_t size_bytes;
+    bool never_written;
 };
 
 enum raft_message_type {

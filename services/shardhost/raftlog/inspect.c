@@ -309,6 +309,9 @@ static void add_state(struct look *look, const struct raftlog_state *state)
         add(look, "replica", state->replica);
     }
     add_position(look, "released", state->released);
+    if (state->never_written) {
+        add(look, "never_written", 1);
+    }
     add_hex(look, "configuration", state->configuration);
     add_position(look, "base", state->base);
     add_hex(look, "base_configuration", state->base_configuration);

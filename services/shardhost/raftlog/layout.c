@@ -170,6 +170,10 @@ bool raftlog_batch_intact(struct nk_bytes batch)
 #define RECORD_TERM              12
 #define RECORD_INDEX             20
 
+/* A STATE with `never_written` is stored under a kind of its own, so that earlier versions reject
+ * the log as too new instead of taking the missing tables for data loss. */
+#define KIND_NEVER_WRITTEN       4
+
 /* In the payload of a STATE. */
 #define STATE_RELEASED           0
 #define STATE_RELEASED_TERM      8
@@ -187,6 +191,9 @@ static bool state_empty(const struct raftlog_state *state)
 
 static bool state_sane(const struct raftlog_state *state)
 {
+    if (state->never_written && (state->released.index == 0 || state->released.term == 0)) {
+        return false; /* R6 */
+    }
     if (state->base.index == 0) {
         return state->base.term == 0 && state->base_configuration.size == 0;
     }
@@ -238,7 +245,7 @@ void raftlog_record_encode(const struct raftlog_record *record, struct nk_buf *o
     NK_ASSERT(body_size(record) <= RAFTLOG_PAYLOAD_BYTES_MAX);
     uint8_t *head = nk_buf_extend(out, RAFTLOG_RECORD_HEAD_BYTES);
     nk_put_u32(head + RECORD_LENGTH, (uint32_t)body_size(record));
-    head[RECORD_KIND] = (uint8_t)record->kind;
+    head[RECORD_KIND] = record->state.never_written ? KIND_NEVER_WRITTEN : (uint8_t)record->kind;
     head[RECORD_ENTRY_KIND] = record->entry_kind;
     nk_put_u16(head + RECORD_ZERO, 0);
     nk_put_u32(head + RECORD_SHARD, record->shard);
@@ -297,6 +304,10 @@ enum nk_err raftlog_record_decode(struct nk_bytes *bytes, struct raftlog_record 
         .entry_kind = head[RECORD_ENTRY_KIND],
         .payload = nk_bytes_of(head + RAFTLOG_RECORD_HEAD_BYTES, length),
     };
+    if (head[RECORD_KIND] == KIND_NEVER_WRITTEN) {
+        record.kind = RAFTLOG_STATE;
+        record.state.never_written = true;
+    }
     if (record.kind == RAFTLOG_STATE) {
         if (!state_decode(record.payload, &record.state)) {
             return NK_CORRUPT;
@@ -304,7 +315,7 @@ enum nk_err raftlog_record_decode(struct nk_bytes *bytes, struct raftlog_record 
         record.payload = nk_bytes_of(NULL, 0);
     }
     if (head[RECORD_KIND] < RAFTLOG_OPTIONAL_KIND && !record_sane(&record)) {
-        return head[RECORD_KIND] > RAFTLOG_FORGET ? NK_FORMAT_TOO_NEW : NK_CORRUPT;
+        return head[RECORD_KIND] > KIND_NEVER_WRITTEN ? NK_FORMAT_TOO_NEW : NK_CORRUPT;
     }
     size_t taken = RAFTLOG_RECORD_HEAD_BYTES + length;
     *bytes = nk_bytes_of(head + taken, bytes->size - taken);

@@ -242,6 +242,7 @@ static void note_state(struct raftlog_shard *shard, const struct raftlog_record 
     shard->vote = record->index;
     shard->replica = state->replica;
     shard->told = state->released;
+    shard->told_never_written = state->never_written;
     shard->base = state->base;
     add_configuration(shard, state->released.index, state->configuration, false);
     if (state->base.index > 0) {
@@ -272,14 +273,15 @@ void raftlog_ledger_note(struct raftlog_ledger *ledger, const struct raftlog_rec
     link_state(shard, newest(ledger));
 }
 
-void raftlog_ledger_release(struct raftlog_ledger *ledger, uint32_t shard_id,
-                            struct raftlog_position position)
+static void release_entries(struct raftlog_ledger *ledger, uint32_t shard_id,
+                            struct raftlog_position position, bool never_written)
 {
     struct raftlog_shard *shard = nk_map_get(&ledger->shards, key_of(&shard_id));
     if (shard == NULL || position.index <= shard->released.index) {
         return;
     }
     shard->released = position;
+    shard->released_never_written = never_written;
     while (!nk_list_empty(&shard->holds)) {
         struct raftlog_hold *hold = hold_of_shard(shard->holds.next);
         /* Later entries with a lower term conflict with the released one: they are void. */
@@ -290,14 +292,23 @@ void raftlog_ledger_release(struct raftlog_ledger *ledger, uint32_t shard_id,
     }
 }
 
-static struct raftlog_position released_by(const struct raftlog_shard *shard)
+void raftlog_ledger_release(struct raftlog_ledger *ledger, uint32_t shard_id,
+                            struct raftlog_position position)
 {
-    return shard->released.index >= shard->told.index ? shard->released : shard->told;
+    release_entries(ledger, shard_id, position, false);
+}
+
+void raftlog_ledger_release_never_written(struct raftlog_ledger *ledger, uint32_t shard_id,
+                                          struct raftlog_position position)
+{
+    release_entries(ledger, shard_id, position, true);
 }
 
 static void complete(const struct raftlog_shard *shard, struct raftlog_state *state)
 {
-    state->released = released_by(shard);
+    bool advanced = shard->released.index >= shard->told.index;
+    state->released = advanced ? shard->released : shard->told;
+    state->never_written = advanced ? shard->released_never_written : shard->told_never_written;
     if (state->replica == 0) {
         state->replica = shard->replica;
         state->configuration = configuration_bytes(shard, state->released.index);

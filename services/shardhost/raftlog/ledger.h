@@ -31,6 +31,7 @@ struct raftlog_segment {
 struct raftlog_shard {
     uint32_t id;
     struct raftlog_position released; /* entries up to here are not needed */
+    bool released_never_written;      /* none of these entries was a command */
     struct nk_list holds;             /* oldest segment first */
     struct nk_list state;    /* in raftlog_segment.states; unlinked: the log has no state of it */
     uint64_t state_sequence; /* of that segment */
@@ -40,6 +41,7 @@ struct raftlog_shard {
     uint64_t vote;
     uint64_t replica;
     struct raftlog_position told; /* `released` */
+    bool told_never_written;
     struct raftlog_position base;
 
     struct nk_list configurations; /* by rising index; the first may be below `told` */
@@ -84,6 +86,8 @@ void raftlog_ledger_note(struct raftlog_ledger *ledger, const struct raftlog_rec
 
 void raftlog_ledger_release(struct raftlog_ledger *ledger, uint32_t shard,
                             struct raftlog_position position);
+void raftlog_ledger_release_never_written(struct raftlog_ledger *ledger, uint32_t shard,
+                                          struct raftlog_position position);
 
 /* Fills in what a STATE has to say besides what it is told.  Borrowed until the next
  * raftlog_ledger_note. */

@@ -255,6 +255,14 @@ void raftlog_release(struct raftlog *log, uint32_t shard, uint64_t index, uint64
     raftlog_ledger_release(&log->ledger, shard, (struct raftlog_position){index, term});
 }
 
+void raftlog_release_never_written(struct raftlog *log, uint32_t shard, uint64_t index,
+                                   uint64_t term)
+{
+    NK_ASSERT(index == 0 || term > 0);
+    raftlog_ledger_release_never_written(&log->ledger, shard,
+                                         (struct raftlog_position){index, term});
+}
+
 struct nk_bytes raftlog_configuration(const struct raftlog *log, uint32_t shard, uint64_t index)
 {
     return raftlog_ledger_configuration(&log->ledger, shard, index);

@@ -55,6 +55,10 @@ struct raftlog_state {
      * so the tables may be there although the log ends before. */
     struct raftlog_position base;
     struct nk_bytes base_configuration;
+
+    /* Set if no entry up to `released` was a command, so that the replica needs no tables for the
+     * released entries. Only the log fills it in; see raftlog_release_never_written. */
+    bool never_written;
 };
 
 struct raftlog_record {
@@ -140,6 +144,13 @@ void raftlog_end(struct raftlog *log);
  * copies their newest STATE records.  So the STATE of a shard says that an entry was released
  * before the entry is gone.  Loop thread. */
 void raftlog_release(struct raftlog *log, uint32_t shard, uint64_t index, uint64_t term);
+
+/* Releases the entries of `shard` up to `index` like raftlog_release, for a replica that has no
+ * tables because none of these entries was a command. The shard's STATE records carry
+ * `never_written` until raftlog_release is called with a higher index. `term` must not be 0 unless
+ * `index` is 0. Versions before 0.6.0 reject a log with such records. Loop thread. */
+void raftlog_release_never_written(struct raftlog *log, uint32_t shard, uint64_t index,
+                                   uint64_t term);
 
 /* The configuration of the shard's group in force at `index`, which has been released or is later;
  * empty: the log was told none.  Borrowed until the next raftlog_stage.  Loop thread. */

@@ -155,7 +155,7 @@ Test(raftlog_layout, records_that_make_no_sense_are_refused)
         enum nk_err err;
     } cases[] = {
         {"payload longer than what is left", 0, 5, NK_CORRUPT},
-        {"unknown kind", 4, 4, NK_FORMAT_TOO_NEW},
+        {"unknown kind", 4, 5, NK_FORMAT_TOO_NEW},
         {"the last kind that is not optional", 4, 127, NK_FORMAT_TOO_NEW},
         {"kind zero", 4, 0, NK_CORRUPT},
         {"a state with a payload of four bytes", 4, 2, NK_CORRUPT},
@@ -230,6 +230,36 @@ Test(raftlog_layout, of_an_optional_kind_only_the_head_is_read)
     cr_assert_eq(raftlog_record_decode(&left, &record), NK_OK);
     cr_expect_eq((int)record.kind, RAFTLOG_OPTIONAL_KIND);
     cr_expect_eq(left.size, 0);
+}
+
+Test(raftlog_layout, the_state_of_a_never_written_replica_has_kind_4)
+{
+    uint8_t golden[RAFTLOG_RECORD_HEAD_BYTES + 45] = {
+        [0] = 45, [4] = 4,  [8] = 7,  [12] = 3, [20] = 2,
+        [28] = 6, [36] = 3, [44] = 1, [68] = 1, [72] = 'a',
+    };
+    struct raftlog_record record = {.kind = RAFTLOG_STATE, .shard = 7, .term = 3, .index = 2};
+    record.state = (struct raftlog_state){
+        .replica = 1,
+        .released = {6, 3},
+        .configuration = nk_bytes_of_string("a"),
+        .never_written = true,
+    };
+    struct nk_buf encoded = {0};
+    raftlog_record_encode(&record, &encoded);
+    struct nk_bytes left = nk_bytes_of(golden, sizeof golden);
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&encoded), left));
+    nk_buf_deinit(&encoded);
+
+    struct raftlog_record decoded;
+    cr_assert_eq(raftlog_record_decode(&left, &decoded), NK_OK);
+    cr_expect_eq(decoded.kind, RAFTLOG_STATE);
+    cr_expect_eq(decoded.state.released.index, 6);
+    cr_expect(decoded.state.never_written);
+
+    golden[36] = 0; /* The term of the released entry is required. */
+    left = nk_bytes_of(golden, sizeof golden);
+    cr_expect_eq(raftlog_record_decode(&left, &decoded), NK_CORRUPT);
 }
 
 Test(raftlog_layout, an_entry_zero_is_a_programmer_error, .signal = SIGABRT)

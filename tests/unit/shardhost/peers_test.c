@@ -234,7 +234,7 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
     struct raft_configuration members = {
         .members = {{7, 100, RAFT_VOTER, RAFT_VOTER}, {8, 101, RAFT_LEARNER, RAFT_VOTER}},
         .count = 2};
-    struct raft_checkpoint checkpoint = {5, 90, 3, members};
+    struct raft_checkpoint checkpoint = {5, 90, 3, members, 2048, true};
     struct raft_entry entries[] = {
         {41, 3, RAFT_ENTRY_NOOP, {0}},
         {42, 4, RAFT_ENTRY_COMMAND, nk_bytes_of_string("a command")},
@@ -293,6 +293,8 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
     cr_assert_not_null(got->checkpoint);
     cr_expect_eq(got->checkpoint->id, 5);
     cr_expect_eq(got->checkpoint->index, 90);
+    cr_expect_eq(got->checkpoint->size_bytes, 2048);
+    cr_expect(got->checkpoint->never_written);
     cr_expect_eq(got->checkpoint->term, 3);
     expect_same_configuration(&got->checkpoint->configuration, &members);
     cr_assert_eq(got->entry_count, 2);
