@@ -19,6 +19,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 #include "services/admin/schedules.h"
 #include "services/admin/tidy.h"
@@ -38,7 +39,8 @@ typedef Norikv__Internal__V1__ArchivedFile archived_file;
 typedef Norikv__Internal__V1__ArchivedShard archived_shard;
 
 struct source {
-    archived_shard *entry; /* of the manifest, from malloc; NULL: the shard was never used */
+    archived_shard *entry; /* of the manifest, from malloc; NULL: there is none yet, or `empty` */
+    bool empty;            /* its read point says that the shard has never been written */
     uint64_t checkpoint;   /* at entry->summary->node_id */
     bool complete;
     uint32_t attempts;
@@ -305,6 +307,16 @@ static void set_entry(struct task *task, const archived_shard *entry, bool compl
     }
 }
 
+static void set_empty(struct task *task)
+{
+    struct backup *backup = task->work->state;
+    struct source *source = source_of(task);
+    message_free(source->entry);
+    source->entry = NULL;
+    source->empty = true;
+    backup->cut_ms = nk_wall_ms(&task->work->admin->env->clock);
+}
+
 static void taken(struct task *task)
 {
     struct copy *copy = task->state;
@@ -371,7 +383,7 @@ static const char *choose_replica(const struct task *task, const archived_shard 
 static void at_read_point(struct task *task)
 {
     struct copy *copy = task->state;
-    if (task->err == NK_NOT_FOUND || !task_succeeded(task)) {
+    if (!task_succeeded(task)) {
         return;
     }
     const Norikv__Internal__V1__ReadPoint *point =
@@ -381,6 +393,10 @@ static void at_read_point(struct task *task)
     }
     if (point->closed) {
         work_fail(task->work, "a restore into this cluster has not ended");
+        return;
+    }
+    if (point->never_written) {
+        set_empty(task);
         return;
     }
     message_free(copy->point);
@@ -645,9 +661,15 @@ static void encode_manifest(struct task *task)
     manifest.users = admin->journal.record->users;
     manifest.n_users = admin->journal.record->n_users;
     manifest.shards = nk_alloc(backup->source_count * sizeof *manifest.shards);
+    manifest.empty_shards = nk_alloc(backup->source_count * sizeof *manifest.empty_shards);
+    manifest.lists_empty_shards = true;
     for (size_t i = 0; i < backup->source_count; i++) {
         archived_shard *entry = backup->sources[i].entry;
-        if (entry != NULL) {
+        NK_ASSERT(backup->sources[i].empty || backup->sources[i].complete);
+        if (backup->sources[i].empty) {
+            manifest.empty_shards[manifest.n_empty_shards++] =
+                summary.whole ? (uint32_t)i : work->order->shard;
+        } else {
             if (NK_BUG_INJECTED(file_not_in_manifest)) {
                 leave_out_old_table(task, entry);
             }
@@ -658,6 +680,7 @@ static void encode_manifest(struct task *task)
     summary.shard_count = (uint32_t)manifest.n_shards;
     archive_manifest_encode(&manifest, &backup->manifest);
     nk_free(manifest.shards);
+    nk_free(manifest.empty_shards);
 }
 
 static struct archive_object manifest_object(const struct task *task)

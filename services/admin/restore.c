@@ -190,9 +190,8 @@ static void looked(struct task *task)
     struct work *work = task->work;
     const struct restore *restore = work->state;
     const Norikv__Internal__V1__ReadPoint *point =
-        task->err != NK_NOT_FOUND && task_succeeded(task)
-            ? task_response(task, &norikv__internal__v1__read_point__descriptor)
-            : NULL;
+        task_succeeded(task) ? task_response(task, &norikv__internal__v1__read_point__descriptor)
+                             : NULL;
     if (point == NULL) {
         return;
     }

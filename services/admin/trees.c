@@ -18,13 +18,13 @@ static void ended(struct task *task)
 static void ask_replicas(struct task *task)
 {
     struct work *work = task->work;
-    if (task->err == NK_NOT_FOUND) {
-        work_say(work, "shard %u was never used", work->order->shard);
-        return;
-    }
     const Norikv__Internal__V1__ReadPoint *point =
         task_succeeded(task) ? task_response(task, &norikv__internal__v1__read_point__descriptor)
                              : NULL;
+    if (point != NULL && point->never_written) {
+        work_say(work, "shard %u has never been written", work->order->shard);
+        return;
+    }
     Norikv__Internal__V1__TreeRequest request = NORIKV__INTERNAL__V1__TREE_REQUEST__INIT;
     request.operation = work->operation->id;
     for (size_t i = 0; point != NULL && i < point->n_nodes; i++) {

@@ -5,6 +5,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/service/cluster_registry.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
 #define TELL_US        (2 * NK_US_PER_SEC)
@@ -100,32 +101,70 @@ static struct nk_call to_leader(uint32_t shard, Norikv__Internal__V1__ShardOp op
 
 static void ask_read_point(struct task *task)
 {
-    if (task->err == NK_OK && task->response.size == 0) { /* a GetResponse without a version */
-        task->err = NK_NOT_FOUND;
-    }
-    if (task->err != NK_OK) {
-        task->read_point.next(task);
-        return;
-    }
     Norikv__Internal__V1__ReadPointRequest request = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
     request.find_keys = task->read_point.find_keys;
     task_call(task, to_leader(task->read_point.shard, SHARD_OP(READ_POINT)), &request.base,
               task->read_point.next);
 }
 
-/* A request to a shard would create it, so this first looks for the record of its first use
- * (services/shardhost/assignments.h). */
-void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next)
+static void get_system_key(struct task *task, char *key, task_function *next)
 {
-    char key[24];
-    (void)snprintf(key, sizeof key, "shard/%05u", shard);
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
     get.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)key};
+    task_call(task, to_leader(task->work->admin->identity.total_shards, SHARD_OP(GET)), &get.base,
+              next);
+}
+
+/* A missing key results in an empty GetResponse. */
+static bool key_was_found(const struct task *task)
+{
+    return task->err == NK_OK && task->response.size > 0;
+}
+
+/* A group's first configuration is committed before any of its replicas exists, either as a key of
+ * its own or in the cluster registry. If the system shard has neither, the shard has no group and
+ * has never been written. */
+static void handle_registry(struct task *task)
+{
+    if (key_was_found(task)) {
+        ask_read_point(task);
+        return;
+    }
+    if (task->err == NK_OK) {
+        Norikv__Internal__V1__ReadPoint point = NORIKV__INTERNAL__V1__READ_POINT__INIT;
+        point.never_written = true;
+        nk_pack(&point.base, &task->response);
+    }
+    task->read_point.next(task);
+}
+
+static void handle_first_configuration(struct task *task)
+{
+    if (key_was_found(task)) {
+        ask_read_point(task);
+    } else if (task->err == NK_OK) {
+        char key[] = "registry";
+        get_system_key(task, key, handle_registry);
+    } else {
+        task->read_point.next(task);
+    }
+}
+
+/* Before version 0.6.0, a shard may have no group, and a request would create one. The gossiped
+ * version may be unknown or out of date, so the system shard decides whether that is the case. */
+void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(task->work->admin->member);
     task->read_point.shard = shard;
     task->read_point.find_keys = find_keys;
     task->read_point.next = next;
-    task_call(task, to_leader(task->work->admin->identity.total_shards, SHARD_OP(GET)), &get.base,
-              ask_read_point);
+    if (nk_cluster_version(cluster) >= NK_REGISTRY_SINCE_VERSION) {
+        ask_read_point(task);
+        return;
+    }
+    char key[24];
+    (void)snprintf(key, sizeof key, "shard/%05u", shard);
+    get_system_key(task, key, handle_first_configuration);
 }
 
 /* ---- Jobs and pauses ---- */

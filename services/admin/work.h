@@ -145,5 +145,6 @@ void task_pause(struct task *task, uint64_t pause_us, task_function *next);
 /* Waits until backup.rate_limit_bytes_per_s allows that many more. */
 void task_pace(struct task *task, uint64_t bytes, task_function *next);
 
-/* Asks the leader of the shard for a ReadPoint.  NK_NOT_FOUND: the shard was never used. */
+/* Obtains a ReadPoint of the shard in task->response. Only its `never_written` field shows that the
+ * shard is empty; every error is a failure. */
 void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next);

@@ -73,6 +73,25 @@ static bool file_valid(const Norikv__Internal__V1__ArchivedFile *file)
     return valid;
 }
 
+/* Returns whether the manifest lists each shard that it covers exactly once, either with files or
+ * as empty. The shards with files must have been validated. */
+static bool accounts_for_all_shards(const Norikv__Internal__V1__Manifest *manifest)
+{
+    const Norikv__V1__Backup *summary = manifest->summary;
+    size_t expected = summary->whole ? summary->total_shards : 1;
+    bool valid = manifest->n_shards + manifest->n_empty_shards == expected;
+    size_t written = 0;
+    for (size_t i = 0; i < manifest->n_empty_shards && valid; i++) {
+        uint32_t id = manifest->empty_shards[i];
+        while (written < manifest->n_shards && manifest->shards[written]->summary->id < id) {
+            written++;
+        }
+        valid = id < summary->total_shards && (i == 0 || manifest->empty_shards[i - 1] < id) &&
+                (written == manifest->n_shards || manifest->shards[written]->summary->id != id);
+    }
+    return valid;
+}
+
 static bool manifest_valid(const Norikv__Internal__V1__Manifest *manifest)
 {
     const Norikv__V1__Backup *summary = manifest->summary;
@@ -87,7 +106,7 @@ static bool manifest_valid(const Norikv__Internal__V1__Manifest *manifest)
             valid = file_valid(shard->files[k]);
         }
     }
-    return valid;
+    return valid && (!manifest->lists_empty_shards || accounts_for_all_shards(manifest));
 }
 
 enum nk_err archive_manifest_decode(struct nk_bytes bytes, struct nk_arena *arena,

@@ -152,13 +152,13 @@ static void print_backup(const Norikv__V1__Backup *backup)
                  backup->cut_ms - backup->began_ms);
     (void)printf("complete  %s UTC\n", ctl_time(backup->ended_ms, a));
     if (backup->whole) {
-        (void)printf("shards    all: %u of %u were in use\n", backup->shard_count,
+        (void)printf("shards    all: %u of %u had been written\n", backup->shard_count,
                      backup->total_shards);
     } else if (backup->n_shards > 0) {
         (void)printf("shards    only shard %u of %u\n", backup->shards[0]->id,
                      backup->total_shards);
     } else {
-        (void)puts("shards    one that was never used");
+        (void)puts("shards    one that had never been written");
     }
     (void)printf("size      %s, of which it copied %s\n", ctl_bytes(backup->bytes, a),
                  ctl_bytes(backup->copied_bytes, b));

@@ -77,6 +77,46 @@ static void publish(struct rig *rig, uint64_t operation, struct archive_object o
     nk_buf_deinit(&bytes);
 }
 
+Test(admin_archive, a_manifest_that_lists_empty_shards_must_account_for_every_shard)
+{
+    static struct {
+        uint32_t empty[3];
+        size_t empty_count;
+        bool whole;
+        bool lists_empty_shards;
+        enum nk_err err;
+    } cases[] = {
+        {{0, 2}, 2, true, true, NK_OK},      {{0}, 1, true, true, NK_CORRUPT},
+        {{0}, 0, true, true, NK_CORRUPT},    {{0, 1}, 2, true, true, NK_CORRUPT},
+        {{0, 0}, 2, true, true, NK_CORRUPT}, {{0, 3}, 2, true, true, NK_CORRUPT},
+        {{0}, 0, false, true, NK_OK},        {{0}, 1, false, true, NK_CORRUPT},
+        {{0}, 0, true, false, NK_OK}, /* Written by 0.5.0. */
+    };
+    char id[] = "20261226-023000-1a2b3c4d-7";
+    struct nk_buf bytes = {0};
+    struct nk_arena arena;
+    Norikv__Internal__V1__Manifest *manifest;
+    nk_arena_init(&arena, 4096, 0);
+    encode(id, (struct archive_object){0}, &bytes);
+    cr_assert_eq(archive_manifest_decode(nk_buf_bytes(&bytes), &arena, &manifest), NK_OK);
+    manifest->summary->total_shards = 3;
+    manifest->shards[0]->summary->id = 1;
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        manifest->summary->whole = cases[i].whole;
+        manifest->lists_empty_shards = cases[i].lists_empty_shards;
+        manifest->empty_shards = cases[i].empty;
+        manifest->n_empty_shards = cases[i].empty_count;
+        struct nk_buf changed = {0};
+        Norikv__Internal__V1__Manifest *decoded;
+        archive_manifest_encode(manifest, &changed);
+        cr_expect_eq(archive_manifest_decode(nk_buf_bytes(&changed), &arena, &decoded),
+                     cases[i].err, "case %zu", i);
+        nk_buf_deinit(&changed);
+    }
+    nk_arena_deinit(&arena);
+    nk_buf_deinit(&bytes);
+}
+
 Test(admin_archive, each_flipped_bit_and_each_cut_of_a_manifest_is_found)
 {
     char id[] = "20261226-023000-1a2b3c4d-7";
