@@ -43,6 +43,8 @@
     X(deaf_node_supported)       /* liveness P1: heartbeats of a node that hears nothing count */  \
     X(epoch_kept_at_end)         /* liveness P3: the next support has the same epoch */            \
     X(lease_from_reply)          /* liveness P4: a lease counts from the arrival of the reply */   \
+    X(highest_incarnation_wins)  /* lineage: a clone displaces the live process of its store */    \
+    X(rollback_undetected)       /* lineage: a store that was rolled back keeps participating */   \
     X(lease_ignores_peer_settings) /* liveness P4: support lasts as long as here */                \
     X(epoch_kept_at_restart)       /* liveness P5: epochs begin anew at a restart */               \
     X(votes_right_after_restart)   /* liveness P5: it does not wait for old leases */              \

@@ -45,6 +45,13 @@ groups:
           summary: "{{ $value }} shards of {{ $labels.node_id }} are damaged"
           action: Stop no other node. Check the disk. A cluster restores them from other replicas.
 
+      - alert: NorikvStoreFenced
+        expr: shardhost_store_fenced > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node_id }} is fenced because its disk was rolled back or cloned"
+          action: Once all shards have leaders, restart the node with an empty data directory.
+
       - alert: NorikvDiskFull
         expr: shardhost_leader_penalty % 100000 >= 10000
         for: 1m

@@ -63,6 +63,20 @@ tests:
               action: "Stop no other node. Check the disk. A cluster restores them from other replicas."
 
   - interval: 1m
+    name: NorikvStoreFenced
+    input_series:
+      - {series: 'shardhost_store_fenced{node_id="node0"}', values: '1x20'}
+      - {series: 'shardhost_store_fenced{node_id="node1"}', values: '0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: NorikvStoreFenced
+        exp_alerts:
+          - exp_labels: {severity: critical, node_id: node0}
+            exp_annotations:
+              summary: "node0 is fenced because its disk was rolled back or cloned"
+              action: Once all shards have leaders, restart the node with an empty data directory.
+
+  - interval: 1m
     name: NorikvDiskFull
     input_series:
       - {series: 'shardhost_leader_penalty{node_id="node0"}', values: '10000x20'}

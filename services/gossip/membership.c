@@ -42,9 +42,10 @@ struct gossip_membership {
 };
 
 /* A process whose seeds answer late takes its name unchecked, and the greater incarnation keeps it.
- * A new node must lose then.  So it begins below all incarnations that come from the clock, and
- * below those of new nodes that started earlier. */
-static uint64_t incarnation_of_new_node(uint64_t incarnation)
+ * The process that started later must lose then, because it may be a clone or have a mistyped node
+ * ID. It therefore begins below all incarnations that come from the clock, and below those of
+ * processes that started earlier. It raises its incarnation if the holder does not respond. */
+static uint64_t initial_incarnation(uint64_t incarnation)
 {
     return ((UINT64_MAX - incarnation) >> 8) + 1;
 }
@@ -58,8 +59,7 @@ void gossip_membership_open(const struct nk_service_context *context, bool is_ne
     bool has_seeds = context->config->cluster.seed_nodes.count > 0;
     struct swim_options options = {
         .node_id = context->config->node_id,
-        .incarnation = is_new && has_seeds ? incarnation_of_new_node(context->incarnation)
-                                           : context->incarnation,
+        .incarnation = has_seeds ? initial_incarnation(context->incarnation) : context->incarnation,
         .seed = context->env->random_seed,
         .bus_port = net->ops->bus_port(net->ctx),
         .has_seeds = has_seeds,

@@ -91,6 +91,30 @@ static bool may_replace(const struct nk_cluster_member *known,
     return known->store == member->store && known->incarnation <= member->incarnation;
 }
 
+static bool is_local_address(const char *bus_address)
+{
+    return strncmp(bus_address, "ipc:", 4) == 0;
+}
+
+/* Returns the length of a bus address without its port. */
+static size_t host_length(const char *bus_address)
+{
+    const char *colon = strrchr(bus_address, ':');
+    return colon != NULL ? (size_t)(colon - bus_address) : 0;
+}
+
+/* The lock on a data directory excludes only processes on the same machine. A shardhost with the
+ * same store on another machine may be a clone, so it must wait until the lease has expired. */
+static bool may_be_clone(const struct nk_cluster_member *known,
+                         const struct nk_cluster_member *member)
+{
+    size_t length = host_length(member->bus_address);
+    return member->store != 0 && known->incarnation != member->incarnation &&
+           !is_local_address(member->bus_address) &&
+           (length != host_length(known->bus_address) ||
+            memcmp(known->bus_address, member->bus_address, length) != 0);
+}
+
 /* A gateway or admin has no store.  Its predecessor is known to be gone if it has the same HTTP
  * address, or if norikv-server has started it.  Any other one may belong to a second node. */
 static bool is_same_node(const struct nk_cluster_member *known,
@@ -118,7 +142,8 @@ enum nk_err gossip_registry_register(struct gossip_registry *registry,
          * it. */
         if (registration->here && registration->member.state == NK_MEMBER_ALIVE &&
             !(may_replace(&registration->member, member) &&
-              is_same_node(&registration->member, member))) {
+              is_same_node(&registration->member, member) &&
+              !may_be_clone(&registration->member, member))) {
             return NK_CONFLICT;
         }
         what = compare(registration, member);

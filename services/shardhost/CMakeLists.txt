@@ -1,4 +1,5 @@
 add_subdirectory(formation)
+add_subdirectory(lineage)
 add_subdirectory(liveness)
 add_subdirectory(raft)
 add_subdirectory(raftlog)
@@ -14,7 +15,8 @@ nk_library(shardhost FLOOR 4
           growth.c removals.c lost_data.c assignments.c placements.c checkpoints.c pulls.c feeds.c transfers.c departures.c
           peer_addresses.c kept_value.c
           health_report.c
+          fencing.c
           backups.c trouble.c disk_quorum.c data_parts.c leaderships.c
-  DEPS kv lsm raft liveness formation placement raftlog nk_service nk_proto nk_config nk_observe
+  DEPS kv lsm raft lineage liveness formation placement raftlog nk_service nk_proto nk_config nk_observe
        nk_env nk_base)
 endif()

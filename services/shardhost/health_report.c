@@ -5,6 +5,7 @@
 #include "common/service/node_condition.h"
 #include "proto/frame.h"
 #include "services/shardhost/backups.h"
+#include "services/shardhost/fencing.h"
 #include "services/shardhost/leaderships.h"
 #include "services/shardhost/replicas.h"
 #include "services/shardhost/shard.h"
@@ -87,6 +88,7 @@ uint32_t health_report_conditions(const struct host *host)
         [NK_CONDITION_RESTORING] = backups_refuse_clients(host),
         [NK_CONDITION_REPLICAS_CORRUPT] = host->quarantined_count > 0,
         [NK_CONDITION_ONLY_COPY_CORRUPT] = list_corrupt_only_copies(host, NULL) > 0,
+        [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
     };
     uint32_t conditions = 0;
     for (size_t i = 0; i < NK_CONDITION_COUNT; i++) {

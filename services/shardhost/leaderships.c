@@ -1,5 +1,6 @@
 #include "services/shardhost/leaderships.h"
 
+#include "services/shardhost/fencing.h"
 #include "common/base/injected_bug.h"
 #include "services/shardhost/disk_quorum.h"
 #include "services/shardhost/placements.h"
@@ -173,6 +174,7 @@ void leaderships_explain(const struct host *host, struct nk_text *out)
         bool holds;
         const char *text;
     } reasons[] = {
+        {fencing_is_fenced(host), "store fenced, restart with an empty data directory"},
         {host->unwanted_us != 0, "an operator has taken its leaderships away"},
         {trouble_counts(&host->disk.fullness), "disk full"},
         {trouble_counts(&host->disk.hanging_log),

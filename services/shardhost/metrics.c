@@ -74,6 +74,13 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_gauge(registry, "shardhost_peers_missing",
                       "Other nodes of the cluster that this one does not hear.",
                       &metrics->missing_peers);
+    nk_registry_counter(
+        registry, "shardhost_unadmitted_frames_total",
+        "Frames dropped because their sender was not the admitted process of its store.",
+        &metrics->unadmitted_frames);
+    nk_registry_gauge(registry, "shardhost_store_fenced",
+                      "1 if the store does not participate because it was rolled back or cloned.",
+                      &metrics->store_fenced);
     nk_registry_counter(registry, "shardhost_snapshot_received_bytes_total",
                         "Bytes of snapshots that replicas here have pulled.",
                         &metrics->pulled_bytes);

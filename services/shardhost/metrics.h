@@ -20,6 +20,8 @@ struct metrics {
     struct nk_counter peer_received_bytes;
     struct nk_counter peer_losses;
     struct nk_gauge missing_peers;
+    struct nk_counter unadmitted_frames;
+    struct nk_gauge store_fenced;
     struct nk_counter pulled_bytes;
     struct nk_counter served_bytes; /* the same, of checkpoints that are here */
     struct nk_counter scrubbed_bytes;

@@ -21,6 +21,24 @@
 /* How long a successful probe counts. One late probe does not make a link count as down. */
 #define PROBE_VALID_US        (3 * PROBE_INTERVAL_US)
 
+/* A process that is still not admitted after this time is logged. */
+#define ADMISSION_WARNING_MS  5000
+
+/* The latest process that sent frames for a store without being admitted. */
+struct claimant {
+    /* Both are 0 if there is no such process. Version 0.5 has no run ID. */
+    uint64_t incarnation;
+    uint64_t run;
+
+    /* The link over which its latest frame arrived. */
+    nk_peer link;
+
+    /* The time of its first frame, and the number of the last heartbeat sent before that frame. */
+    uint64_t since_ms;
+    uint64_t heartbeat;
+    bool logged;
+};
+
 /* Frames up to `number` that the peer has not confirmed, behind those of the flight before. */
 struct flight {
     uint64_t number;
@@ -36,6 +54,12 @@ struct peer {
     struct nk_buf frame; /* of this turn: its messages */
     bool frame_due;      /* also if it has none */
     bool asked;          /* peers_ask */
+
+    /* The address last passed to peers_connect, and the address at which an admitted process last
+     * responded to a heartbeat. `address` is one of the two. */
+    char announced_address[NK_ADDRESS_BYTES_MAX + 1];
+    char proven_address[NK_ADDRESS_BYTES_MAX + 1];
+    struct claimant claimant;
 
     struct peers_state state; /* as it said last */
     bool state_known;
@@ -65,6 +89,8 @@ struct peers {
     uint64_t penalty_changes;
     uint64_t ticked_ms; /* the last peers_tick */
     struct liveness *liveness;
+    struct lineage *lineage;
+    uint64_t unadmitted_frames;
     bool asked; /* one of the peers */
     struct peer **list;
     size_t count;
@@ -136,6 +162,31 @@ static void open_link(struct peers *peers, struct peer *peer)
     (void)net->ops->open(net->ctx, peer->address, NK_LINK_REQUEST, &peer->link); /* tried again */
 }
 
+static bool is_alive(const struct peers *peers, const struct peer *peer)
+{
+    return peers->lineage != NULL && lineage_is_alive(peers->lineage, peer->store, now_ms(peers));
+}
+
+/* Moves the link to the announced address, unless the admitted process is alive. */
+static void follow_announcement(struct peers *peers, struct peer *peer)
+{
+    if (strcmp(peer->address, peer->announced_address) != 0 &&
+        (peer->address[0] == '\0' || !is_alive(peers, peer))) {
+        memcpy(peer->address, peer->announced_address, sizeof peer->address);
+        open_link(peers, peer);
+    }
+}
+
+/* Selects the address for a link that brings no responses. If the admitted process is alive, either
+ * its address has changed or a clone was announced, so both addresses are tried in turn. */
+static void select_address(const struct peers *peers, struct peer *peer)
+{
+    bool use_proven = is_alive(peers, peer) && peer->proven_address[0] != '\0' &&
+                      strcmp(peer->address, peer->proven_address) != 0;
+    memcpy(peer->address, use_proven ? peer->proven_address : peer->announced_address,
+           sizeof peer->address);
+}
+
 void peers_connect(struct peers *peers, uint64_t store, const char *bus_address)
 {
     struct peer *peer = find(peers, store);
@@ -146,11 +197,9 @@ void peers_connect(struct peers *peers, uint64_t store, const char *bus_address)
         peers->list[peers->count++] = peer;
         liveness_add_peer(peers->liveness, store);
     }
-    if (strcmp(peer->address, bus_address) != 0) {
-        NK_ASSERT(strlen(bus_address) <= NK_ADDRESS_BYTES_MAX);
-        memcpy(peer->address, bus_address, strlen(bus_address) + 1);
-        open_link(peers, peer);
-    }
+    NK_ASSERT(strlen(bus_address) <= NK_ADDRESS_BYTES_MAX);
+    memcpy(peer->announced_address, bus_address, strlen(bus_address) + 1);
+    follow_announcement(peers, peer);
 }
 
 void peers_disconnect(struct peers *peers, uint64_t store)
@@ -188,6 +237,7 @@ static void check_link(struct peers *peers, struct peer *peer)
     }
     if (now_ms(peers) - peer->alive_ms >= silent_ms << peer->doublings) {
         note_gap(peers, peer);
+        select_address(peers, peer);
         open_link(peers, peer);
         peer->doublings += heard && peer->doublings < DOUBLINGS_MAX;
     }
@@ -273,6 +323,167 @@ bool peers_next_working_link(const struct peers *peers, size_t *position,
         }
     }
     return false;
+}
+
+/* ---- Admission (lineage/README.md) ---- */
+
+static struct history_point unpack_point(const Norikv__Internal__V1__HistoryPoint *point)
+{
+    if (point == NULL) {
+        return (struct history_point){0};
+    }
+    return (struct history_point){point->generation, point->incarnation, point->run,
+                                  point->position};
+}
+
+static struct lineage_header unpack_lineage(const Norikv__Internal__V1__PeerFrame *frame)
+{
+    const Norikv__Internal__V1__PeerLineage *lineage = frame->lineage;
+    if (lineage == NULL) {
+        return (struct lineage_header){.sender.incarnation = frame->from_incarnation};
+    }
+    return (struct lineage_header){
+        .sender = unpack_point(lineage->sender),
+        .seen = unpack_point(lineage->seen),
+        .sent_ms = lineage->sent_ms,
+        .echo_run = lineage->echo_run,
+        .echo_ms = lineage->echo_ms,
+        .fenced = lineage->fenced,
+    };
+}
+
+static Norikv__Internal__V1__HistoryPoint pack_point(struct history_point point)
+{
+    Norikv__Internal__V1__HistoryPoint packed = NORIKV__INTERNAL__V1__HISTORY_POINT__INIT;
+    packed.generation = point.generation;
+    packed.incarnation = point.incarnation;
+    packed.run = point.run;
+    packed.position = point.position;
+    return packed;
+}
+
+static void append_lineage(struct nk_buf *frame, const struct lineage_header *header)
+{
+    Norikv__Internal__V1__HistoryPoint sender = pack_point(header->sender);
+    Norikv__Internal__V1__HistoryPoint seen = pack_point(header->seen);
+    Norikv__Internal__V1__PeerLineage lineage = NORIKV__INTERNAL__V1__PEER_LINEAGE__INIT;
+    lineage.sender = &sender;
+    lineage.seen = &seen;
+    lineage.sent_ms = header->sent_ms;
+    lineage.echo_run = header->echo_run;
+    lineage.echo_ms = header->echo_ms;
+    lineage.fenced = header->fenced;
+    Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
+    part.lineage = &lineage;
+    nk_frame_add(frame, &part.base);
+}
+
+static void log_claimant(const struct peers *peers, struct peer *peer, const char *reason)
+{
+    if (peer->claimant.logged) {
+        return;
+    }
+    peer->claimant.logged = true;
+    char store[20];
+    struct nk_text text;
+    nk_text_init(&text, store, sizeof store);
+    nk_text_add_hex(&text, peer->store, 16);
+    nk_log_warn(&peers->env->log, "shardhost", "rejected peer process",
+                NK_LOG_TEXT("reason", reason), NK_LOG_TEXT("store", store),
+                NK_LOG_TEXT("store_address", peer->address),
+                NK_LOG_NUMBER("incarnation", peer->claimant.incarnation),
+                NK_LOG_NUMBER("admitted_incarnation", peer->incarnation));
+}
+
+/* Sends the admitted process a heartbeat when a new claimant appears. A response proves that both
+ * processes are running at the same time, which a delayed frame of a predecessor cannot do. */
+static void track_claimant(struct peers *peers, struct peer *peer, nk_peer link,
+                           const struct lineage_header *header)
+{
+    struct claimant *claimant = &peer->claimant;
+    peers->unadmitted_frames++;
+    if (claimant->run != header->sender.run ||
+        claimant->incarnation != header->sender.incarnation) {
+        *claimant = (struct claimant){
+            .incarnation = header->sender.incarnation,
+            .run = header->sender.run,
+            .since_ms = now_ms(peers),
+            .heartbeat = liveness_last_heartbeat(peers->liveness),
+        };
+        if (is_alive(peers, peer)) {
+            peers_ask(peers, peer->store);
+        }
+    }
+    claimant->link = link;
+    if (header->fenced) {
+        log_claimant(peers, peer, "its store is fenced");
+    } else if (now_ms(peers) - claimant->since_ms >= ADMISSION_WARNING_MS) {
+        log_claimant(peers, peer, "it has not completed the admission handshake");
+    }
+}
+
+/* Notifies the claimant if the admitted process has responded to a heartbeat that was sent after
+ * the claimant appeared. A lost notification is repeated after the claimant's next frame. */
+static void reject_duplicate(struct peers *peers, struct peer *peer)
+{
+    struct claimant *claimant = &peer->claimant;
+    if (claimant->link == 0 || claimant->run == 0 ||
+        liveness_received_support(peers->liveness, peer->store).heartbeat <= claimant->heartbeat) {
+        return;
+    }
+    log_claimant(peers, peer, "another process with the same store ID is alive");
+    Norikv__Internal__V1__PeerFrame notice = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
+    notice.from = peers->store;
+    notice.to = peer->store;
+    notice.duplicate_run = claimant->run;
+    struct nk_buf frame = {0};
+    nk_frame_pack(&frame, NK_FRAME_PEER, &notice.base);
+    (void)peers->env->net.ops->send(peers->env->net.ctx, claimant->link, nk_buf_bytes(&frame));
+    nk_buf_deinit(&frame);
+    claimant->link = 0;
+}
+
+/* Returns whether the frame may be passed on to liveness. */
+static bool admit_frame(struct peers *peers, nk_peer link,
+                        const Norikv__Internal__V1__PeerFrame *frame)
+{
+    struct peer *peer = find(peers, frame->from);
+    if (peer == NULL || frame->to != peers->store) {
+        return false;
+    }
+    if (frame->duplicate_run != 0) {
+        lineage_receive_duplicate(peers->lineage, peer->store, frame->duplicate_run);
+        return false;
+    }
+    struct lineage_header header = unpack_lineage(frame);
+    struct lineage_decision decision =
+        lineage_receive(peers->lineage, peer->store, &header, now_ms(peers));
+    peer->frame_due |= decision.respond;
+    if (decision.newly_admitted) {
+        peer->claimant = (struct claimant){0};
+    }
+    if (decision.outcome == LINEAGE_NOT_ADMITTED || decision.outcome == LINEAGE_SENDER_FENCED) {
+        track_claimant(peers, peer, link, &header);
+    }
+
+    /* Waiting for admission is not a sign of a slow or broken link. */
+    if (decision.newly_admitted ||
+        (decision.outcome == LINEAGE_ACCEPTED && peer->incarnation == 0)) {
+        peer->alive_ms = now_ms(peers);
+    }
+    return decision.outcome == LINEAGE_ACCEPTED;
+}
+
+void peers_set_lineage(struct peers *peers, struct lineage *lineage)
+{
+    peers->lineage = lineage;
+}
+
+uint64_t peers_take_unadmitted_frames(struct peers *peers)
+{
+    uint64_t count = peers->unadmitted_frames;
+    peers->unadmitted_frames = 0;
+    return count;
 }
 
 /* ---- What has come ---- */
@@ -370,7 +581,7 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
     return false;
 }
 
-bool peers_receive(struct peers *peers, struct nk_bytes content)
+bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
 {
     nk_arena_reset(&peers->arena);
     peers->frame = (const Norikv__Internal__V1__PeerFrame *)nk_unpack(
@@ -378,6 +589,10 @@ bool peers_receive(struct peers *peers, struct nk_bytes content)
     peers->frame_taken = 0;
     if (peers->frame == NULL) {
         return false;
+    }
+    if (!admit_frame(peers, link, peers->frame)) {
+        peers->frame = NULL;
+        return true;
     }
     struct liveness_header header = {
         .from = peers->frame->from,
@@ -437,6 +652,8 @@ static void take_heartbeat_reply(struct peers *peers, uint64_t from,
     peer->alive_ms = now_ms(peers);
     peer->doublings = 0;
     probe_link(peers, peer, PROBE_INTERVAL_US);
+    memcpy(peer->proven_address, peer->address, sizeof peer->proven_address);
+    reject_duplicate(peers, peer);
     if (reply.sent_ms <= now_ms(peers)) {
         peers->round_trip_ms = nk_max_u64(peers->round_trip_ms, now_ms(peers) - reply.sent_ms);
     }
@@ -484,6 +701,7 @@ void peers_tick(struct peers *peers)
         liveness_tick(peers->liveness, now, net->ops->frames_wait(net->ctx), &peers->ready);
         for (size_t i = 0; i < peers->count; i++) {
             if (peers->list[i]->address[0] != '\0') {
+                follow_announcement(peers, peers->list[i]);
                 check_link(peers, peers->list[i]);
             }
         }
@@ -713,6 +931,14 @@ static void send_frame(struct peers *peers, struct peer *peer)
     if (!liveness_send(peers->liveness, peer->store, &header)) {
         nk_buf_clear(&peer->frame); /* L2 */
     }
+
+    /* A fenced store sends only its lineage. Version 0.5 ignores a frame without an incarnation. */
+    struct lineage_header lineage = lineage_send(peers->lineage, peer->store, now_ms(peers));
+    if (lineage.fenced) {
+        nk_buf_clear(&peer->frame);
+        header.from_incarnation = 0;
+    }
+    append_lineage(&peer->frame, &lineage);
     Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
     part.from = header.from;
     part.to = header.to;

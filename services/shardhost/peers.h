@@ -11,6 +11,7 @@
  * becomes of the next.  Loop thread. */
 
 #include "services/shardhost/identity.h"
+#include "services/shardhost/lineage/lineage.h"
 #include "services/shardhost/liveness/liveness.h"
 #include "services/shardhost/raft/raft.h"
 
@@ -22,11 +23,16 @@ void peers_open(const struct nk_service_context *context, const struct identity 
                 uint32_t support_ms_last, struct peers **out_peers);
 void peers_close(struct peers **peers);
 
+/* Sets the lineage that decides which process of each peer is admitted. It is borrowed until
+ * peers_close, and must be set before any frame is sent or received. */
+void peers_set_lineage(struct peers *peers, struct lineage *lineage);
+
 /* For the replicas of this host; lives as long as the peers. */
 struct liveness *peers_liveness(const struct peers *peers);
 
 /* The shardhost with that data directory is reached at `bus_address`.  It is a peer from now on;
- * one that has moved gets a new link. */
+ * one that has moved gets a new link. While the admitted process of the store still responds at the
+ * previous address, the link stays there, because the new address may belong to a clone. */
 void peers_connect(struct peers *peers, uint64_t store, const char *bus_address);
 
 /* The peer is gone for good, and its link is closed; peers_connect brings it back. */
@@ -114,7 +120,7 @@ struct peers_event {
 
 /* Takes the content of a frame; false: it is none that a shardhost sends.  The caller then takes
  * all events. */
-bool peers_receive(struct peers *peers, struct nk_bytes content);
+bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content);
 
 /* Lets support end and heartbeats leave, if that is due, and opens silent links anew (L6).  After
  * the frames that had come; the net says if some still wait (P3).  The caller then takes all
@@ -152,6 +158,10 @@ size_t peers_room(const struct peers *peers, uint64_t store);
 void peers_flush(struct peers *peers);
 
 uint64_t peers_sent_bytes(const struct peers *peers); /* since the open */
+
+/* Returns the number of frames that were dropped since the last call because their sender was not
+ * admitted or was fenced. */
+uint64_t peers_take_unadmitted_frames(struct peers *peers);
 
 /* The longest time from a heartbeat to its answer since the last call. */
 uint64_t peers_take_round_trip_ms(struct peers *peers);

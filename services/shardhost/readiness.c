@@ -1,6 +1,7 @@
 #include "services/shardhost/readiness.h"
 
 #include "common/base/limits.h"
+#include "services/shardhost/fencing.h"
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/shard.h"
 
@@ -182,6 +183,10 @@ const char *readiness_obstacle(struct host *host)
     uint64_t now_us = host_now_us(host);
     if (host->stopping) {
         return "stopping";
+    }
+    if (fencing_is_fenced(host)) {
+        nk_health_explain(host->context->health, fencing_explanation(host));
+        return "store-fenced";
     }
     if (!readiness->was_ready && !nk_member_registered(host->member)) {
         return "not-registered";

@@ -33,10 +33,10 @@ static void tell_followers(struct nk_list *list, uint64_t store);
 static void send_due(struct shard *shard, uint64_t store, size_t room);
 static void free_entries(struct host *host);
 
-void replication_receive(struct host *host, struct nk_bytes content)
+void replication_receive(struct host *host, nk_peer from, struct nk_bytes content)
 {
     nk_counter_add(&host->metrics.peer_received_bytes, content.size);
-    if (!peers_receive(host->peers, content)) {
+    if (!peers_receive(host->peers, from, content)) {
         nk_counter_add(&host->metrics.dropped_frames, 1);
     }
     carry_out(host);
@@ -258,6 +258,7 @@ void replication_flush(struct host *host)
     uint64_t sent_bytes = peers_sent_bytes(host->peers);
     nk_counter_add(&host->metrics.peer_sent_bytes,
                    sent_bytes - nk_counter_get(&host->metrics.peer_sent_bytes));
+    nk_counter_add(&host->metrics.unadmitted_frames, peers_take_unadmitted_frames(host->peers));
 }
 
 /* ---- Entries kept for other replicas ---- */

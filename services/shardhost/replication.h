@@ -6,7 +6,7 @@
 #include "services/shardhost/shard.h"
 
 /* A frame of another shardhost. */
-void replication_receive(struct host *host, struct nk_bytes content);
+void replication_receive(struct host *host, nk_peer from, struct nk_bytes content);
 
 /* Connects to the shardhosts of this cluster that the cluster's state names, if it has changed, and
  * lets support end and heartbeats leave.  After all frames that had come. */

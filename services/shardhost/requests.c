@@ -10,6 +10,7 @@
 #include "services/shardhost/backups.h"
 #include "services/shardhost/checkpoints.h"
 #include "services/shardhost/departures.h"
+#include "services/shardhost/fencing.h"
 #include "services/shardhost/health_report.h"
 #include "services/shardhost/pulls.h"
 #include "services/shardhost/reads.h"
@@ -37,7 +38,7 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
         return;
     }
     if (type == NK_FRAME_PEER) {
-        replication_receive(host, message);
+        replication_receive(host, from, message);
         return;
     }
     if (type == NK_FRAME_CHECKPOINT_REQUEST) {
@@ -79,6 +80,17 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
     nk_arena_deinit(&arena);
 }
 
+/* Redirects the gateway if another node leads the shard. */
+static void reject_fenced(struct host *host, struct caller caller, uint32_t shard)
+{
+    const char *leader = other_leader(host, shard);
+    if (leader[0] != '\0') {
+        replies_not_leader(host->replies, caller, leader);
+    } else {
+        replies_add(host->replies, caller, NK_UNAVAILABLE, fencing_explanation(host), NULL);
+    }
+}
+
 static void take(struct host *host, struct caller caller,
                  const Norikv__Internal__V1__ShardRequest *request)
 {
@@ -88,6 +100,10 @@ static void take(struct host *host, struct caller caller,
     }
     if (host->stopping && !has_others(host, request->shard)) {
         replies_add(host->replies, caller, NK_UNAVAILABLE, HOST_STOPPING_TEXT, NULL);
+        return;
+    }
+    if (fencing_is_fenced(host)) {
+        reject_fenced(host, caller, request->shard);
         return;
     }
     if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_REMOVE_NODE) {

@@ -18,6 +18,7 @@
 #include "services/shardhost/checkpoints.h"
 #include "services/shardhost/departures.h"
 #include "services/shardhost/feeds.h"
+#include "services/shardhost/fencing.h"
 #include "services/shardhost/growth.h"
 #include "services/shardhost/leaderships.h"
 #include "services/shardhost/log_space.h"
@@ -93,6 +94,7 @@ static uint64_t role_tick(void *ctx)
     struct shardhost *shardhost = ctx;
     struct host *host = &shardhost->host;
     uint64_t now_us = host_now_us(host);
+    fencing_tick(host);
     disk_check_calls(&host->disk, now_us);
     estimate_space(host);
     leaderships_tick(host);
@@ -213,7 +215,9 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     disk_check_space(&host->disk);
     backups_tick(host);
     versions_tick(host);
-    lost_data_tick(host);
+    if (!fencing_is_fenced(host)) {
+        lost_data_tick(host);
+    }
     host->left = host->left || departures_over(host);
     replication_check_delays(host);
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
@@ -320,6 +324,8 @@ static void show_health(struct shardhost *shardhost)
     nk_health_set_ready(health, obstacle[0] == '\0', obstacle);
     if (has_failed(shardhost)) {
         nk_health_set(health, NK_UNHEALTHY, "failed");
+    } else if (fencing_is_fenced(host)) {
+        nk_health_set(health, NK_DEGRADED, "store-fenced");
     } else if (host->quarantined_count > 0) { /* first: it does not end by itself */
         nk_health_set(health, NK_DEGRADED, "shard-quarantined");
     } else if (disk_stalled(&host->disk)) {
@@ -409,6 +415,9 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
         nk_text_add(reason, "; writes that were not answered may be lost");
         return shardhost->stop_fault;
     }
+    if (fencing_fault(host, reason) != NK_OK) {
+        return NK_CONFLICT;
+    }
     if (host->left) {
         nk_text_add(reason,
                     "this node was removed from the cluster: to join as a new one, start it "
@@ -482,6 +491,10 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         err = recovery_run(host, reason);
     }
     if (err == NK_OK) {
+        err = fencing_open(host, reason);
+    }
+    if (err == NK_OK) {
+        peers_set_lineage(host->peers, fencing_lineage(host));
         assignments_open(host);
         err = forming_open_system(host, reason);
     }
@@ -570,6 +583,7 @@ static void role_stop(void *ctx)
     shardhost->host.stopping = true;
     shardhost->stop_us = host_now_us(&shardhost->host);
     shardhost->busy_us = shardhost->stop_us;
+    fencing_stop(&shardhost->host);
     replication_stop(&shardhost->host);
 }
 
@@ -612,6 +626,7 @@ static void role_deinit(void **ctx)
     }
     disk_close(&host->disk);
     peers_close(&host->peers);
+    fencing_close(host);
     kept_value_deinit(&host->peer_addresses);
     kept_value_deinit(&host->kept_identity);
     nk_member_close(&host->member);

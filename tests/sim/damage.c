@@ -78,8 +78,9 @@ static void flip(struct sim_fs *fs, struct nk_prng *prng, bool at_end, struct si
     }
 }
 
-static void remove_all(struct sim_fs *fs)
+void sim_damage_wipe(struct sim_fs *fs, struct sim_meta *meta)
 {
+    sim_meta_clear(meta);
     struct nk_buf names = {0};
     sim_fs_list(fs, "", &names);
     nk_buf_append_u8(&names, '\0');
@@ -109,8 +110,7 @@ struct sim_damage sim_damage_any(struct sim_fs *fs, struct sim_meta *meta, uint3
         sim_meta_clear(meta);
         damage = (struct sim_damage){.what = "the metadata are gone"};
     } else if (kind == 1 || damage.file[0] == '\0') {
-        sim_meta_clear(meta);
-        remove_all(fs);
+        sim_damage_wipe(fs, meta);
         damage = (struct sim_damage){.what = "the disk is empty"};
     } else if (kind < 4) {
         sim_fs_remove(fs, damage.file);

@@ -16,6 +16,9 @@ struct sim_damage {
  * without another copy, damage to the last group commit loses it (raftlog/FORMAT.md, 7). */
 struct sim_damage sim_damage_flip(struct sim_fs *fs, uint32_t shard_count, struct nk_prng *prng);
 
+/* Deletes all files and metadata, as an operator does to make a node join as a new store. */
+void sim_damage_wipe(struct sim_fs *fs, struct sim_meta *meta);
+
 /* For a host whose data other hosts have, too: a bit flips in any file, a file is gone, the
  * metadata are gone, or everything is. */
 struct sim_damage sim_damage_any(struct sim_fs *fs, struct sim_meta *meta, uint32_t shard_count,

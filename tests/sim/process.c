@@ -9,6 +9,7 @@
 #include "services/gateway/gateway.h"
 #include "services/gossip/gossip.h"
 #include "services/shardhost/shardhost.h"
+#include "tests/sim/damage.h"
 
 #define BURST_US_MAX    60                   /* how long a burst may gather before the tick */
 #define STOP_TIMEOUT_US (10 * NK_US_PER_SEC) /* services/program.c */
@@ -65,6 +66,10 @@ static void judge_error(struct sim_process *process, const char *message,
     const char *err_name = strncmp(message, "disk full", 9) == 0       ? nk_err_name(NK_NO_SPACE)
                            : strncmp(message, "disk stalled", 12) == 0 ? nk_err_name(NK_TIMEOUT)
                                                                        : "";
+    if (process->node->damaged && strcmp(message, "store fenced") == 0) {
+        process->node->wipe_due = true;
+        return;
+    }
     const char *what = "";
     for (size_t i = 0; i < field_count; i++) {
         const char *text = fields[i].text != NULL ? fields[i].text : "";
@@ -159,6 +164,16 @@ static void look_at_stop(struct sim_process *process)
     }
 }
 
+/* Applies the documented remedy for a fenced store. */
+static void wipe_if_fenced(struct sim_node *node)
+{
+    if (node->wipe_due) {
+        node->wipe_due = false;
+        sim_node_power_loss(node, 100 * NK_US_PER_MS);
+        sim_damage_wipe(node->fs, &node->processes[SIM_SHARDHOST].meta);
+    }
+}
+
 static void tick_fire(struct sim_event *event)
 {
     struct sim_process *process = NK_CONTAINER_OF(event, struct sim_process, tick);
@@ -182,6 +197,7 @@ static void tick_fire(struct sim_event *event)
     }
     look_at_fault(process);
     look_at_stop(process);
+    wipe_if_fenced(process->node);
 }
 
 void sim_process_soon(struct sim_process *process)

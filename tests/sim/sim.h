@@ -150,6 +150,9 @@ struct sim_node {
     uint64_t io_faults_seen;      /* of the fs, when the shardhost last started */
     uint64_t space_faults_seen;
     bool damaged; /* its data was: it may say so */
+
+    /* Set when corruption has cost the store acknowledged log records, so that it was fenced. */
+    bool wipe_due;
 };
 
 struct sim_options {

@@ -286,6 +286,11 @@ uint64_t raftlog_newest_bytes(const struct raftlog *log)
     return log->end.offset;
 }
 
+uint64_t raftlog_durable_position(const struct raftlog *log)
+{
+    return (log->durable.sequence << 32) + log->durable.offset / RAFTLOG_SECTOR_BYTES;
+}
+
 uint64_t raftlog_bytes(const struct raftlog *log)
 {
     return log->ledger.closed_bytes + log->dropped_bytes + log->end.offset;

@@ -168,6 +168,10 @@ void raftlog_close_segment(struct raftlog *log);
 /* Length of the newest segment, without the last batch that is staged.  Loop thread. */
 uint64_t raftlog_newest_bytes(const struct raftlog *log);
 
+/* Returns a number that identifies the durable end of the log. It increases with every group commit
+ * that writes a record, and no crash or power loss decreases it. Loop thread. */
+uint64_t raftlog_durable_position(const struct raftlog *log);
+
 /* Length of all segments, likewise.  A reused one may take more on the disk.  Loop thread. */
 uint64_t raftlog_bytes(const struct raftlog *log);
 

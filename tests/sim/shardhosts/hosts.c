@@ -118,6 +118,10 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
                      (unsigned long long)fields[i].number);
     }
     process->joins |= strstr(message, "joined a cluster") != NULL;
+    if (process->damaged && strcmp(message, "store fenced") == 0) {
+        process->wipe_due = true;
+        return;
+    }
     bool quarantine = strstr(message, "quarantined") != NULL;
     bool excused = quarantine ? process->damaged : strncmp(message, "disk stalled", 12) == 0;
     if (level >= NK_LOG_ERROR && !process->dying && !excused) {
@@ -160,6 +164,13 @@ static void tick_fire(struct hosts_event *event)
     check_fault(process);
     if (process->ops == &shardhost_role_ops) {
         hosts_check_leaders(process);
+    }
+
+    /* The documented remedy for a fenced store is to wipe it. */
+    if (process->wipe_due) {
+        process->wipe_due = false;
+        hosts_kill(process, true, 100 * NK_US_PER_MS);
+        sim_damage_wipe(process->fs, &process->meta);
     }
 }
 

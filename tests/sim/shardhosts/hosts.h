@@ -59,6 +59,9 @@ struct hosts_process {
     uint64_t sync_us;       /* what each job for the log takes; 0: as drawn */
     bool stays_full;        /* illness.c */
     bool damaged;           /* its data was: it may say so, and end to become a new store */
+
+    /* Set when corruption has cost the store acknowledged log records, so that it was fenced. */
+    bool wipe_due;
     uint64_t meta_calls;
     uint64_t disk_calls; /* when the loop began to run */
     bool joins;          /* in this turn of the loop: it writes its identity there */

@@ -297,3 +297,25 @@ Test(gossip_registry, registering_a_dead_process_is_a_programmer_error, .signal 
     enum gossip_registered what;
     cr_expect_eq(gossip_registry_register(&registry, &member, 0, &what), NK_OK);
 }
+
+Test(gossip_registry, same_store_on_another_machine_waits_for_the_lease)
+{
+    struct gossip_registry registry;
+    gossip_registry_init(&registry);
+    enum gossip_registered what;
+    struct nk_cluster_member member = process("n1", "shardhost", 1);
+    member.store = 7;
+    (void)snprintf(member.bus_address, sizeof member.bus_address, "tcp://10.0.0.1:7000");
+    cr_assert_eq(gossip_registry_register(&registry, &member, 0, &what), NK_OK);
+
+    member.incarnation = 2;
+    (void)snprintf(member.bus_address, sizeof member.bus_address, "tcp://10.0.0.1:7001");
+    cr_expect_eq(gossip_registry_register(&registry, &member, 0, &what), NK_OK);
+
+    member.incarnation = 3;
+    (void)snprintf(member.bus_address, sizeof member.bus_address, "tcp://10.0.0.2:7001");
+    cr_expect_eq(gossip_registry_register(&registry, &member, 0, &what), NK_CONFLICT);
+    expect_expired(&registry, LEASE_US, "n1/shardhost failed;");
+    cr_expect_eq(gossip_registry_register(&registry, &member, LEASE_US, &what), NK_OK);
+    gossip_registry_deinit(&registry);
+}

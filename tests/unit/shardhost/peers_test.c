@@ -23,6 +23,8 @@ struct host_of {
     struct nk_service_context context;
     struct sim_net net;
     struct peers *peers;
+    struct history history;
+    struct lineage *lineage;
     size_t seen[PEERS_HEARTBEAT_LEAVES + 1]; /* events by type */
     struct nk_text log;                      /* the messages that came, by term */
     char log_memory[256];
@@ -101,6 +103,10 @@ static void start(struct mesh *mesh, size_t at, uint64_t incarnation)
     peers_close(&host->peers);
     struct identity identity = {.store = store_of(at), .incarnation = incarnation};
     peers_open(&host->context, &identity, 0, &host->peers);
+    lineage_close(&host->lineage);
+    history_start_run(&host->history, incarnation, 1000 * incarnation + at, 0);
+    lineage_open(&host->history, nk_bytes_of(NULL, 0), mesh->config.raft.lease_ms, &host->lineage);
+    peers_set_lineage(host->peers, host->lineage);
     for (size_t other = 0; other < HOSTS; other++) {
         if (other != at) {
             peers_connect(host->peers, store_of(other), address_of(other));
@@ -141,6 +147,7 @@ static void mesh_close(struct mesh *mesh)
     }
     for (size_t at = 0; at < HOSTS; at++) {
         peers_close(&mesh->hosts[at].peers);
+        lineage_close(&mesh->hosts[at].lineage);
         sim_net_deinit(&mesh->hosts[at].net);
     }
 }
@@ -168,7 +175,7 @@ static void deliver(struct mesh *mesh)
         struct nk_bytes content;
         cr_assert_eq(nk_frame_parse(nk_buf_bytes(&frame->bytes), &type, &content), NK_OK);
         cr_assert_eq(type, NK_FRAME_PEER);
-        cr_assert(peers_receive(frame->to->peers, content));
+        cr_assert(peers_receive(frame->to->peers, 1, content));
         take_events(frame->to);
         free_frame(frame);
     }
@@ -271,9 +278,9 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
     peers_flush(mesh.hosts[0].peers);
     struct frame *frame = NK_CONTAINER_OF(mesh.frames.prev, struct frame, link);
     cr_assert_eq(frame->to, &mesh.hosts[1], "all in one frame");
-    cr_assert(
-        peers_receive(mesh.hosts[1].peers, nk_bytes_of(frame->bytes.data + NK_FRAME_HEADER_BYTES,
-                                                       frame->bytes.size - NK_FRAME_HEADER_BYTES)));
+    cr_assert(peers_receive(mesh.hosts[1].peers, 1,
+                            nk_bytes_of(frame->bytes.data + NK_FRAME_HEADER_BYTES,
+                                        frame->bytes.size - NK_FRAME_HEADER_BYTES)));
     struct peers_event event;
     cr_assert(peers_next(mesh.hosts[1].peers, &event));
     const struct raft_message *got = event.message;
@@ -494,13 +501,39 @@ Test(shardhost_peers, a_restarted_peer_ends_support_and_is_heard_again)
     run(&mesh, 150); /* the second heartbeat is the first that counts */
     cr_expect_eq(mesh.hosts[0].seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
     start(&mesh, 1, 2);
-    run(&mesh, 10);
+
+    /* The new process is admitted by the time that it may vote. */
+    run(&mesh, mesh.config.raft.election_timeout_min_ms);
     cr_expect_eq(mesh.hosts[0].seen[PEERS_SUPPORT_GIVEN_ENDED], 1);
     send_term(&mesh, 0, 1, 6);
     send_term(&mesh, 1, 0, 7);
     run(&mesh, 2);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
     cr_expect_str_eq(mesh.hosts[0].log_memory, "7 ");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, live_peer_keeps_its_link_when_another_address_is_announced)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 150);
+    peers_connect(mesh.hosts[0].peers, store_of(1), address_of(2));
+    run(&mesh, 2000);
+    send_term(&mesh, 0, 1, 6);
+    run(&mesh, 2);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
+    cr_expect_eq(mesh.hosts[0].links_opened, HOSTS - 1);
+
+    /* The link moves while the peer is silent, and returns once the peer sends frames again. */
+    mesh.cut[1][0] = true;
+    run(&mesh, 500);
+    cr_expect_gt(mesh.hosts[0].links_opened, HOSTS - 1);
+    mesh.cut[1][0] = false;
+    run(&mesh, 3000);
+    send_term(&mesh, 0, 1, 7);
+    run(&mesh, 2);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "6 7 ");
     mesh_close(&mesh);
 }
 
@@ -522,10 +555,10 @@ Test(shardhost_peers, what_makes_no_sense_is_refused_or_left_out)
     mesh_open(&mesh);
     run(&mesh, 50);
     struct peers *peers = mesh.hosts[1].peers;
-    cr_expect_not(peers_receive(peers, nk_bytes_of_string("\xff\xff")));
+    cr_expect_not(peers_receive(peers, 1, nk_bytes_of_string("\xff\xff")));
     struct peers_event event;
     cr_expect_not(peers_next(peers, &event));
-    cr_expect(peers_receive(peers, nk_bytes_of(NULL, 0)), "an empty message is one");
+    cr_expect(peers_receive(peers, 1, nk_bytes_of(NULL, 0)), "an empty message is one");
     cr_expect_not(peers_next(peers, &event), "but from nobody");
     mesh_close(&mesh);
 }

@@ -907,6 +907,7 @@ Test(shardhost_replication, the_loop_does_not_write_the_addresses_of_peers)
     const struct fake_env *fake = &trio.hosts[0].fake;
     const struct nk_meta *meta = &fake->env.meta;
     trio.gossip_is_down = true;
+    trio_cut_off(&trio, 0, true); /* Frames from peers would cause writes of their history. */
     trio_kill(&trio, 0);
     cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("stores")), NK_OK);
     trio_start(&trio, 0);

@@ -1,0 +1,157 @@
+"""A node is cloned, or its data directory is restored from an earlier copy."""
+
+import contextlib
+import shutil
+
+import harness
+import members
+
+EXIT_CONFIGURATION = 78
+
+
+class Copies(members.Cluster):
+    def setUp(self):
+        super().setUp()
+        self.victim = self.nodes[2]
+
+    def snapshot(self, node, name):
+        """Returns a crash-consistent copy of the node's data directory."""
+        copy = harness.make_directory(f"{self._testMethodName}-{name}") / "data"
+        with contextlib.ExitStack() as stack:
+            if node.process is not None:
+                for role in harness.ROLES:
+                    stack.enter_context(node.frozen(role))
+            shutil.copytree(node.data_dir, copy, ignore=shutil.ignore_patterns("run"))
+        return copy
+
+    @staticmethod
+    def restore(node, copy):
+        shutil.rmtree(node.data_dir)
+        shutil.copytree(copy, node.data_dir)
+
+    def overwrite_values(self, value):
+        for key in list(self.values):
+            self.put(key, value)
+
+    def expect_in_quorum(self, node):
+        """Writes while another node is stopped, which needs the acknowledgments of `node`."""
+        other = self.nodes[1]
+        self.assertEqual(other.stop(), 0)
+        self.overwrite_values("needs the victim")
+        self.expect_values(node)
+        other.start()
+
+    def expect_fenced(self, node):
+        harness.wait_for(lambda: node.obstacle() == "store-fenced", "the store to be fenced")
+        self.assertIn(b"empty data directory", node.http("shardhost", "GET", "/readyz").body)
+        self.assertEqual(node.metric("shardhost_store_fenced"), 1)
+        harness.wait_for(lambda: "store fenced" in node.log_path.read_text("utf-8"), "the log line")
+
+
+class Clones(Copies):
+    def make_clone(self):
+        clone = harness.Node(self.snapshot(self.victim, "clone").parent, *self.victim.flags,
+                             keep_ports=True)
+        clone.node_id = self.victim.node_id
+        self.addCleanup(clone.kill)
+        return clone
+
+    def expect_original_unaffected(self):
+        self.assertEqual(self.victim.metric("shardhost_store_fenced"), 0)
+        self.expect_in_quorum(self.victim)
+        self.assertEqual(self.victim.stop(), 0)
+        self.victim.start()
+        self.expect_in_quorum(self.victim)
+
+    def test_restarting_clone_does_not_displace_the_original(self):
+        clone = self.make_clone()
+        for _ in range(5):
+            self.assertEqual(clone.start(wait=False).wait_ended(), EXIT_CONFIGURATION)
+        self.expect_original_unaffected()
+
+    def test_clone_that_gossip_does_not_reject_exits_and_stays_rejected(self):
+        clone = self.make_clone()
+        with contextlib.ExitStack() as stack:
+            for node in self.nodes:
+                stack.enter_context(node.frozen("gossip"))
+            self.assertEqual(clone.start(wait=False).wait_ended(), EXIT_CONFIGURATION)
+        self.assertIn("is a copy of a running node", clone.log_path.read_text("utf-8"))
+        self.assertTrue(any("another process with the same store ID is alive"
+                            in node.log_path.read_text("utf-8") for node in self.nodes[:2]))
+        self.assertGreater(sum(node.metric("shardhost_unadmitted_frames_total")
+                               for node in self.nodes[:2]), 0)
+
+        self.assertEqual(self.victim.stop(), 0)
+        self.assertEqual(clone.start(wait=False).wait_ended(), EXIT_CONFIGURATION)
+        self.victim.start()
+        self.expect_original_unaffected()
+
+
+class Rollbacks(Copies):
+    def test_snapshot_of_a_running_node_is_fenced_until_the_node_is_wiped(self):
+        copy = self.snapshot(self.victim, "snapshot")
+        self.expect_in_quorum(self.victim)
+        self.victim.kill()
+        self.restore(self.victim, copy)
+        self.expect_fenced(self.victim.start(wait=False))
+        self.expect_values(self.victim)
+        harness.wait_for(lambda: "empty data directory" in self.run_ctl("status")[1],
+                         "norikvctl status to name the remedy")
+
+        # The store stays fenced and keeps its files, even if no peer is there to accuse it.
+        for node in self.nodes:
+            self.assertEqual(node.stop(), 0)
+        self.expect_fenced(self.victim.start(wait=False))
+        self.assertFalse((self.victim.data_dir / "lost").exists())
+        for path in (copy / "raft").glob("*.log"):
+            self.assertTrue((self.victim.data_dir / "raft" / path.name).exists())
+
+        self.assertEqual(self.victim.stop(), 0)
+        shutil.rmtree(self.victim.data_dir)
+        for node in self.nodes:
+            node.start(wait=False)
+        for node in self.nodes:
+            node.wait_ready()
+        self.expect_only_members()
+        self.expect_values(self.victim)
+
+    def test_copy_of_a_stopped_node_is_fenced_after_its_incarnation_has_caught_up(self):
+        self.assertEqual(self.victim.stop(), 0)
+        copy = self.snapshot(self.victim, "snapshot")
+        self.victim.start()
+        for node in reversed(self.nodes):
+            self.assertEqual(node.stop(), 0)
+        self.restore(self.victim, copy)
+        for _ in range(3):
+            self.victim.start(wait=False)
+            harness.wait_for(lambda: self.victim.obstacle() not in (None, "starting"), "a start")
+            self.assertEqual(self.victim.stop(), 0)
+        for node in self.nodes:
+            node.start(wait=False)
+        self.expect_fenced(self.victim)
+        self.expect_values(self.nodes[0])
+
+    def test_operator_can_accept_the_rollback_of_all_nodes(self):
+        copies = []
+        for node in self.nodes:
+            self.put("between-snapshots", node.node_id)
+            copies.append(self.snapshot(node, node.node_id))
+        del self.values["between-snapshots"]
+        for node, copy in zip(self.nodes, copies):
+            node.kill()
+            self.restore(node, copy)
+            (node.data_dir / "accept-rollback").touch()
+        newest = self.nodes[1:]
+        for node in newest:
+            node.start(wait=False)
+        for node in newest:
+            node.wait_ready()
+        self.overwrite_values("restored")
+        self.nodes[0].start()
+        for node in self.nodes:
+            self.assertFalse((node.data_dir / "accept-rollback").exists())
+        self.expect_in_quorum(self.nodes[0])
+
+
+if __name__ == "__main__":
+    harness.main()
