@@ -5,7 +5,13 @@
 #include "common/base/crc32c.h"
 #include "common/base/limits.h"
 
-#define FRAME_MAGIC 0x4B4E
+#define FRAME_MAGIC      0x4B4E
+
+/* The protobuf tag of field 2047 with wire type 2, read as a little-endian u16. The identity comes
+ * first because a client controls the last bytes of some messages and could imitate a trailer. */
+#define IDENTITY_TAG     0x7FFA
+
+#define NAME_FIXED_BYTES ((size_t)10)
 
 static uint32_t frame_crc(const uint8_t *header, struct nk_bytes message)
 {
@@ -52,8 +58,83 @@ void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type)
     seal(frame->data, frame->size, type);
 }
 
-enum nk_err nk_frame_parse(struct nk_bytes frame, enum nk_frame_type *out_type,
-                           struct nk_bytes *out_message)
+static size_t name_size(const struct nk_process_name *name)
+{
+    return NAME_FIXED_BYTES + strlen(name->role) + strlen(name->node_id);
+}
+
+static void encode_text(const char *text, struct nk_buf *out)
+{
+    struct nk_bytes bytes = nk_bytes_of_string(text);
+    nk_buf_append_u8(out, (uint8_t)bytes.size);
+    nk_buf_append(out, bytes);
+}
+
+static void encode_name(const struct nk_process_name *name, struct nk_buf *out)
+{
+    nk_put_u64(nk_buf_extend(out, 8), name->store);
+    encode_text(name->role, out);
+    encode_text(name->node_id, out);
+}
+
+void nk_frame_add_identity(struct nk_bytes frame, const struct nk_frame_identity *identity,
+                           struct nk_buf *out)
+{
+    NK_ASSERT(frame.size >= NK_FRAME_HEADER_BYTES);
+    size_t start = out->size;
+    (void)nk_buf_extend(out, NK_FRAME_HEADER_BYTES);
+    nk_put_u16(nk_buf_extend(out, 2), IDENTITY_TAG);
+    uint8_t length[NK_VARINT_BYTES_MAX];
+    size_t size =
+        NK_CLUSTER_ID_BYTES + name_size(&identity->sender) + name_size(&identity->receiver);
+    nk_buf_append(out, nk_bytes_of(length, nk_put_varint(length, size)));
+    nk_buf_append(out, nk_bytes_of(identity->cluster_id, NK_CLUSTER_ID_BYTES));
+    encode_name(&identity->sender, out);
+    encode_name(&identity->receiver, out);
+    nk_buf_append(
+        out, nk_bytes_of(frame.data + NK_FRAME_HEADER_BYTES, frame.size - NK_FRAME_HEADER_BYTES));
+    seal(out->data + start, out->size - start, (enum nk_frame_type)frame.data[3]);
+}
+
+/* Copies a text of printable ASCII characters to `out_text`, which must be filled with zeros. */
+static void decode_text(struct nk_reader *reader, char *out_text, size_t capacity)
+{
+    struct nk_bytes text = nk_read_bytes(reader, nk_read_u8(reader));
+    reader->failed |= text.size >= capacity;
+    for (size_t i = 0; !reader->failed && i < text.size; i++) {
+        reader->failed = text.data[i] < ' ' || text.data[i] > '~';
+        out_text[i] = (char)text.data[i];
+    }
+}
+
+static void decode_name(struct nk_reader *reader, struct nk_process_name *out_name)
+{
+    out_name->store = nk_read_u64(reader);
+    decode_text(reader, out_name->role, sizeof out_name->role);
+    decode_text(reader, out_name->node_id, sizeof out_name->node_id);
+}
+
+/* Moves the identity, if there is one, out of frame->message. Returns false if it is malformed. */
+static bool decode_identity(struct nk_frame *frame)
+{
+    struct nk_reader message = nk_reader_of(frame->message);
+    if (nk_read_u16(&message) != IDENTITY_TAG) {
+        return true;
+    }
+    struct nk_reader field = nk_reader_of(nk_read_bytes(&message, nk_read_varint(&message)));
+    struct nk_bytes cluster_id = nk_read_bytes(&field, NK_CLUSTER_ID_BYTES);
+    decode_name(&field, &frame->identity.sender);
+    decode_name(&field, &frame->identity.receiver);
+    if (message.failed || field.failed) {
+        return false;
+    }
+    memcpy(frame->identity.cluster_id, cluster_id.data, NK_CLUSTER_ID_BYTES);
+    frame->has_identity = true;
+    frame->message = nk_read_bytes(&message, nk_reader_left(&message));
+    return true;
+}
+
+enum nk_err nk_frame_decode(struct nk_bytes frame, struct nk_frame *out_frame)
 {
     if (frame.size < NK_FRAME_HEADER_BYTES || frame.size > NK_FRAME_BYTES_MAX ||
         nk_get_u16(frame.data) != FRAME_MAGIC) {
@@ -72,9 +153,24 @@ enum nk_err nk_frame_parse(struct nk_bytes frame, enum nk_frame_type *out_type,
         frame.data[3] >= NK_FRAME_TYPE_LIMIT) {
         return NK_CORRUPT;
     }
-    *out_type = (enum nk_frame_type)frame.data[3];
-    *out_message = message;
+    struct nk_frame decoded = {.type = (enum nk_frame_type)frame.data[3], .message = message};
+    if (!decode_identity(&decoded)) {
+        return NK_CORRUPT;
+    }
+    *out_frame = decoded;
     return NK_OK;
+}
+
+enum nk_err nk_frame_parse(struct nk_bytes frame, enum nk_frame_type *out_type,
+                           struct nk_bytes *out_message)
+{
+    struct nk_frame decoded;
+    enum nk_err err = nk_frame_decode(frame, &decoded);
+    if (err == NK_OK) {
+        *out_type = decoded.type;
+        *out_message = decoded.message;
+    }
+    return err;
 }
 
 static void *arena_allocate(void *arena, size_t size)

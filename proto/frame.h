@@ -10,16 +10,31 @@
  *  12       the message, protobuf
  *
  * A frame with a higher version is NK_FORMAT_TOO_NEW; everything else that is wrong with one is
- * NK_CORRUPT.  Within a version messages only gain fields. */
+ * NK_CORRUPT.  Within a version messages only gain fields.
+ *
+ * Since 0.6.0, the message starts with an identity. It is encoded as the length-delimited protobuf
+ * field 2047, which earlier releases skip. No message may use that field number. The field holds:
+ *
+ *   16   cluster ID of the sender, or zeros if the sender has not joined a cluster
+ *        the sender and then the intended receiver, each as:
+ *          u64  store ID
+ *          u8   length of the role, followed by the role
+ *          u8   length of the node ID, followed by the node ID
+ *
+ * Receivers ignore any further bytes in the field, so later releases can extend it. */
 
 #include <protobuf-c/protobuf-c.h>
 
 #include "common/base/arena.h"
 #include "common/base/buf.h"
 #include "common/base/err.h"
+#include "common/base/process_name.h"
 
-#define NK_FRAME_HEADER_BYTES ((size_t)12)
-#define NK_FRAME_VERSION      1
+#define NK_FRAME_HEADER_BYTES       ((size_t)12)
+#define NK_FRAME_VERSION            1
+
+/* Upper bound of the bytes that nk_frame_add_identity adds to a frame. */
+#define NK_FRAME_IDENTITY_BYTES_MAX ((size_t)200)
 
 enum nk_frame_type {
     NK_FRAME_SHARD_REQUESTS = 1,   /* gateway -> shardhost: ShardRequests */
@@ -37,6 +52,22 @@ enum nk_frame_type {
     NK_FRAME_TYPE_LIMIT,
 };
 
+struct nk_frame_identity {
+    uint8_t cluster_id[NK_CLUSTER_ID_BYTES];
+    struct nk_process_name sender;
+    struct nk_process_name receiver;
+};
+
+/* A decoded frame. */
+struct nk_frame {
+    enum nk_frame_type type;
+    /* False for a frame from a release before 0.6.0. `identity` is then all zeros. */
+    bool has_identity;
+    struct nk_frame_identity identity;
+    /* The message without the identity. It is borrowed from the bytes of the frame. */
+    struct nk_bytes message;
+};
+
 /* Appends one whole frame to `out`.  The message must fit NK_FRAME_BYTES_MAX (asserted: senders
  * bound their batches). */
 void nk_frame_pack(struct nk_buf *out, enum nk_frame_type type, const ProtobufCMessage *message);
@@ -47,7 +78,16 @@ void nk_frame_pack(struct nk_buf *out, enum nk_frame_type type, const ProtobufCM
 void nk_frame_add(struct nk_buf *frame, const ProtobufCMessage *part);
 void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type);
 
-/* Checks a received frame.  *out_message is borrowed from `frame`. */
+/* Appends a copy of `frame` that carries `identity` to `out`. `frame` must be sealed, must not have
+ * an identity, and must leave NK_FRAME_IDENTITY_BYTES_MAX of NK_FRAME_BYTES_MAX unused. */
+void nk_frame_add_identity(struct nk_bytes frame, const struct nk_frame_identity *identity,
+                           struct nk_buf *out);
+
+/* Validates and decodes a frame. Returns NK_FORMAT_TOO_NEW or NK_CORRUPT as described above. */
+NK_MUST_CHECK enum nk_err nk_frame_decode(struct nk_bytes frame, struct nk_frame *out_frame);
+
+/* Like nk_frame_decode, but discards the identity. Roles must use nk_bus_accept instead.
+ * *out_message is borrowed from `frame`. */
 NK_MUST_CHECK enum nk_err nk_frame_parse(struct nk_bytes frame, enum nk_frame_type *out_type,
                                          struct nk_bytes *out_message);
 

@@ -10,17 +10,19 @@
 #define NUMBER_OFFSET 4
 #define IP_OFFSET     8
 #define PORT_OFFSET   24
+#define FLAGS_OFFSET  26
 #define CRC_OFFSET    28
 
-static void write(uint8_t type, uint32_t number, const struct nk_endpoint *asker, uint16_t bus_port,
-                  uint8_t *out)
+static void write(uint8_t type, uint32_t number, const uint8_t ip_or_cluster[16], uint16_t bus_port,
+                  uint16_t flags, uint8_t *out)
 {
     memset(out, 0, NK_LOCATE_BYTES);
     nk_put_u16(out, MAGIC);
     out[2] = VERSION;
     out[3] = type;
     nk_put_u32(out + NUMBER_OFFSET, number);
-    memcpy(out + IP_OFFSET, asker->ip, sizeof asker->ip);
+    memcpy(out + IP_OFFSET, ip_or_cluster, 16);
+    nk_put_u16(out + FLAGS_OFFSET, flags);
     nk_put_u16(out + PORT_OFFSET, bus_port);
     nk_put_u32(out + CRC_OFFSET, nk_crc32c(nk_bytes_of(out, CRC_OFFSET)));
 }
@@ -33,10 +35,20 @@ static bool is(struct nk_bytes datagram, uint8_t type)
                nk_crc32c(nk_bytes_of(datagram.data, CRC_OFFSET));
 }
 
-void nk_locate_ask(uint32_t number, uint8_t out_question[NK_LOCATE_BYTES])
+void nk_locate_ask(uint32_t number, const struct nk_locate_filter *filter,
+                   uint8_t out_question[NK_LOCATE_BYTES])
 {
-    static const struct nk_endpoint nobody;
-    write(QUESTION, number, &nobody, 0, out_question);
+    write(QUESTION, number, filter->cluster_id, 0, filter->members_only, out_question);
+}
+
+bool nk_locate_read_filter(struct nk_bytes datagram, struct nk_locate_filter *out_filter)
+{
+    if (!is(datagram, QUESTION)) {
+        return false;
+    }
+    memcpy(out_filter->cluster_id, datagram.data + IP_OFFSET, NK_CLUSTER_ID_BYTES);
+    out_filter->members_only = (nk_get_u16(datagram.data + FLAGS_OFFSET) & 1) != 0;
+    return true;
 }
 
 bool nk_locate_answer(struct nk_bytes datagram, const struct nk_endpoint *from, uint16_t bus_port,
@@ -45,7 +57,7 @@ bool nk_locate_answer(struct nk_bytes datagram, const struct nk_endpoint *from, 
     if (!is(datagram, QUESTION)) {
         return false;
     }
-    write(ANSWER, nk_get_u32(datagram.data + NUMBER_OFFSET), from, bus_port, out_answer);
+    write(ANSWER, nk_get_u32(datagram.data + NUMBER_OFFSET), from->ip, bus_port, 0, out_answer);
     return true;
 }
 

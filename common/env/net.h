@@ -10,6 +10,7 @@
 
 #include "common/base/bytes.h"
 #include "common/base/err.h"
+#include "common/base/process_name.h"
 
 typedef uint64_t nk_peer; /* 0: none */
 
@@ -22,6 +23,10 @@ struct nk_net_ops {
     /* Opens a link to `address` ("tcp://host:port", "ipc://path", or the simulator's).  Connecting
      * goes on in the background for ever.  NK_INVALID: not an address; NK_BUSY: too many links. */
     enum nk_err (*open)(void *ctx, const char *address, enum nk_link_kind kind, nk_peer *out_peer);
+
+    /* Names the process that an open link is meant to reach. NULL in transports, which do not
+     * interpret frames; common/service/bus.h implements it. Use nk_net_connect. */
+    void (*set_receiver)(void *ctx, nk_peer peer, const struct nk_process_name *receiver);
 
     /* Forgets a link; what waits on it is dropped.  0 and unknown peers are no-ops. */
     void (*close)(void *ctx, nk_peer peer);
@@ -52,3 +57,15 @@ struct nk_net {
     const struct nk_net_ops *ops;
     void *ctx;
 };
+
+/* Opens a request link to the process `receiver` at `address`. Any other process at that address
+ * rejects the frames of the link. Returns the errors of `open`. */
+static inline enum nk_err nk_net_connect(const struct nk_net *net, const char *address,
+                                         struct nk_process_name receiver, nk_peer *out_peer)
+{
+    enum nk_err err = net->ops->open(net->ctx, address, NK_LINK_REQUEST, out_peer);
+    if (err == NK_OK && net->ops->set_receiver != NULL) {
+        net->ops->set_receiver(net->ctx, *out_peer, &receiver);
+    }
+    return err;
+}

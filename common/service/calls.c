@@ -21,7 +21,7 @@ struct nk_calls {
     const struct nk_env *env;
     const struct nk_member *member;
     struct nk_list calls;
-    struct nk_map links; /* bus address -> link */
+    struct nk_map links; /* "node_id/role/bus_address" -> link */
     uint64_t id_last;
     uint64_t generation; /* of the cluster's state, at the last tick */
 };
@@ -163,15 +163,20 @@ static struct nk_map_entry *find_link(const struct nk_calls *calls, nk_peer peer
 }
 
 /* NULL: it cannot be opened. */
-static struct link *link_to(struct nk_calls *calls, const char *address, uint64_t now_us)
+static struct link *link_to(struct nk_calls *calls, const struct nk_cluster_member *callee,
+                            uint64_t now_us)
 {
-    const struct nk_net *net = &calls->env->net;
-    struct link *link = nk_map_get(&calls->links, nk_bytes_of_string(address));
+    /* A link is bound to its receiver, so a process that takes over an address gets a new link. */
+    char key[sizeof callee->node_id + sizeof callee->role + sizeof callee->bus_address];
+    (void)snprintf(key, sizeof key, "%s/%s/%s", callee->node_id, callee->role, callee->bus_address);
+    struct link *link = nk_map_get(&calls->links, nk_bytes_of_string(key));
     nk_peer peer;
-    if (link == NULL && net->ops->open(net->ctx, address, NK_LINK_REQUEST, &peer) == NK_OK) {
+    if (link == NULL &&
+        nk_net_connect(&calls->env->net, callee->bus_address,
+                       nk_process_name_of(callee->role, callee->node_id, 0), &peer) == NK_OK) {
         link = nk_alloc(sizeof *link);
         *link = (struct link){.peer = peer, .heard_us = now_us};
-        (void)nk_map_put(&calls->links, nk_bytes_of_string(address), link);
+        (void)nk_map_put(&calls->links, nk_bytes_of_string(key), link);
     }
     return link;
 }
@@ -224,7 +229,7 @@ static void attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_u
         time_out(calls, call);
     }
     const struct nk_cluster_member *callee = find_callee(calls, call);
-    struct link *link = callee != NULL ? link_to(calls, callee->bus_address, now_us) : NULL;
+    struct link *link = callee != NULL ? link_to(calls, callee, now_us) : NULL;
     uint64_t wait_us = nk_min_u64(ANSWER_US << nk_min_u64(call->timeouts, 8), ANSWER_US_MAX);
     if (call->callee == NK_CALLEE_LEADER) {
         call->node_id[0] = '\0';

@@ -289,6 +289,42 @@ uint32_t nk_cluster_total_shards(const struct nk_cluster *cluster)
     return 0;
 }
 
+bool nk_cluster_member_has_joined(const struct nk_cluster_member *member)
+{
+    static const uint8_t none[sizeof member->cluster_id];
+    return memcmp(member->cluster_id, none, sizeof none) != 0;
+}
+
+const uint8_t *nk_cluster_unanimous_id(const struct nk_cluster *cluster)
+{
+    const uint8_t *cluster_id = NULL;
+    for (size_t i = 0; i < cluster->member_count; i++) {
+        const struct nk_cluster_member *member = cluster->members[i];
+        if (strcmp(member->role, "shardhost") != 0 || member->state == NK_MEMBER_FAILED ||
+            !nk_cluster_member_has_joined(member)) {
+            continue;
+        }
+        if (cluster_id != NULL &&
+            memcmp(cluster_id, member->cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
+            return NULL;
+        }
+        cluster_id = member->cluster_id;
+    }
+    return cluster_id;
+}
+
+const struct nk_cluster_member *nk_cluster_publishing_member(const struct nk_cluster *cluster)
+{
+    for (size_t i = 0; i < cluster->member_count; i++) {
+        const struct nk_cluster_member *member = cluster->members[i];
+        if (member->incarnation == cluster->publisher && member->gossip_address.port == 0 &&
+            strcmp(member->role, "gossip") == 0) {
+            return member;
+        }
+    }
+    return NULL;
+}
+
 uint32_t nk_cluster_version(const struct nk_cluster *cluster)
 {
     uint32_t version = 0;

@@ -34,7 +34,7 @@ struct nk_cluster_member {
     enum nk_member_state state;
     uint32_t total_shards;  /* shardhosts */
     uint64_t store;         /* shardhosts: the id of their data_dir; 0: not known */
-    uint8_t cluster_id[16]; /* shardhosts; zero: it belongs to none yet */
+    uint8_t cluster_id[16]; /* shardhosts and gossip; zero: it belongs to none yet */
     bool supervised;        /* by norikv-server: /metrics of the node's gateway answers for it */
     uint32_t revision;      /* grows with each change of what the process says of itself */
 
@@ -44,6 +44,9 @@ struct nk_cluster_member {
     /* Shardhosts: stores that were removed from the cluster, those first that gossip names. */
     uint64_t removed_stores[NK_CLUSTER_REMOVED_MAX];
     size_t removed_count;
+
+    /* The UDP address of a gossip process on another node. The port is 0 if it is unknown. */
+    struct nk_endpoint gossip_address;
 
     /* How stores without a cluster become one (services/shardhost/formation). */
     uint64_t promised_to;                       /* shardhosts; 0: no promise */
@@ -104,6 +107,16 @@ const struct nk_cluster_shard *nk_cluster_shard(const struct nk_cluster *cluster
 /* What the cluster's data was created with: of the live shardhosts; 0 while none is known.  One
  * that belongs to no cluster yet has no data, and may be configured with another number. */
 uint32_t nk_cluster_total_shards(const struct nk_cluster *cluster);
+
+/* Returns the cluster ID of the shardhosts that have not failed, borrowed until the next update.
+ * Returns NULL if none of them has joined a cluster, or if they belong to different clusters. */
+const uint8_t *nk_cluster_unanimous_id(const struct nk_cluster *cluster);
+
+/* Returns the gossip process that published this state, or NULL if the state does not list it. */
+const struct nk_cluster_member *nk_cluster_publishing_member(const struct nk_cluster *cluster);
+
+/* Returns true if the member has joined a cluster. */
+bool nk_cluster_member_has_joined(const struct nk_cluster_member *member);
 
 /* The lowest release that all shardhosts run, as recorded in the cluster; 0: not known. */
 uint32_t nk_cluster_version(const struct nk_cluster *cluster);

@@ -46,6 +46,12 @@ static bool seeds_valid(const Norikv__Internal__V1__Member *message)
                       sizeof((struct nk_cluster_member *)0)->seeds_missing - 1);
 }
 
+static bool gossip_address_valid(const Norikv__Internal__V1__Member *message)
+{
+    size_t ip_size = message->gossip_port != 0 ? sizeof((struct nk_endpoint *)0)->ip : 0;
+    return message->gossip_port <= UINT16_MAX && message->gossip_ip.len == ip_size;
+}
+
 void nk_cluster_node_bus_address(const struct nk_endpoint *host, uint16_t port,
                                  char out_address[NK_NODE_BUS_ADDRESS_BYTES])
 {
@@ -68,7 +74,8 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
         message->state < NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE ||
         message->state > NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_FAILED ||
         message->total_shards > NK_SHARDS_MAX || message->bus_port > UINT16_MAX ||
-        !seeds_valid(message) || message->n_removed_stores > NK_CLUSTER_REMOVED_MAX ||
+        !gossip_address_valid(message) || !seeds_valid(message) ||
+        message->n_removed_stores > NK_CLUSTER_REMOVED_MAX ||
         (message->cluster_id.len != 0 &&
          message->cluster_id.len != sizeof out_member->cluster_id)) {
         return NK_INVALID;
@@ -100,6 +107,10 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
         out_member->seed_stores[i] = message->seed_stores[i];
     }
     field_copy(out_member->seeds_missing, sizeof out_member->seeds_missing, message->seeds_missing);
+    if (message->gossip_port != 0) {
+        memcpy(out_member->gossip_address.ip, message->gossip_ip.data, message->gossip_ip.len);
+        out_member->gossip_address.port = (uint16_t)message->gossip_port;
+    }
     if (message->cluster_id.len > 0) {
         memcpy(out_member->cluster_id, message->cluster_id.data, sizeof out_member->cluster_id);
     }
@@ -162,6 +173,11 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->seed_stores = (uint64_t *)member->seed_stores;
     out_message->n_seed_stores = member->seed_count;
     out_message->seeds_missing = (char *)member->seeds_missing;
+    if (member->gossip_address.port != 0) {
+        out_message->gossip_ip.data = (uint8_t *)member->gossip_address.ip;
+        out_message->gossip_ip.len = sizeof member->gossip_address.ip;
+        out_message->gossip_port = member->gossip_address.port;
+    }
     static const uint8_t unknown[sizeof member->cluster_id] = {0};
     if (memcmp(member->cluster_id, unknown, sizeof unknown) != 0) {
         out_message->cluster_id.data = (uint8_t *)member->cluster_id;

@@ -1,6 +1,7 @@
 #include "common/service/gossip_search.h"
 
 #include "common/base/limits.h"
+#include "common/service/bus.h"
 #include "proto/locate.h"
 
 #define POLL_US    (5 * NK_US_PER_MS)
@@ -9,22 +10,27 @@
 void nk_gossip_search_begin(struct nk_gossip_search *search,
                             const struct nk_service_context *context)
 {
+    search->bus = context->bus;
     search->udp = &context->env->udp;
     search->seeds = &context->config->cluster.seed_nodes;
     search->again_us = 0;
+    search->number++;
 }
 
-static void ask(struct nk_gossip_search *search, const struct nk_endpoint *places, size_t count)
+static void ask(const struct nk_gossip_search *search, const struct nk_endpoint *places,
+                size_t count, bool members_only)
 {
+    struct nk_locate_filter filter = {.members_only = members_only};
+    memcpy(filter.cluster_id, nk_bus_cluster_id(search->bus), sizeof filter.cluster_id);
     uint8_t question[NK_LOCATE_BYTES];
-    nk_locate_ask(++search->number, question);
+    nk_locate_ask(search->number, &filter, question);
     for (size_t i = 0; i < count; i++) {
         search->udp->ops->send(search->udp->ctx, &places[i],
                                nk_bytes_of(question, sizeof question));
     }
 }
 
-static bool take_answer(const struct nk_gossip_search *search, struct nk_endpoint *out_bus,
+static bool take_answer(struct nk_gossip_search *search, struct nk_endpoint *out_bus,
                         struct nk_endpoint *out_self)
 {
     uint8_t datagram[NK_LOCATE_BYTES + 1]; /* a longer one is cut, and refused for that */
@@ -32,6 +38,7 @@ static bool take_answer(const struct nk_gossip_search *search, struct nk_endpoin
     size_t size;
     while (search->udp->ops->receive(search->udp->ctx, &from, datagram, sizeof datagram, &size)) {
         if (nk_locate_read(nk_bytes_of(datagram, size), &from, search->number, out_bus, out_self)) {
+            search->responder = from;
             return true;
         }
     }
@@ -49,16 +56,21 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
     if (udp->ops == NULL || search->seeds->count == 0) {
         return false;
     }
-    if (search->number != 0 && take_answer(search, out_bus, out_self)) {
+    if (take_answer(search, out_bus, out_self)) {
         return true;
     }
     if (search->looking_up && udp->ops->found(udp->ctx, places, PLACES_MAX, &count)) {
         search->looking_up = false;
-        ask(search, places, count);
+        ask(search, places, count, false);
     }
-    if (!search->looking_up && now_us >= search->again_us) {
-        search->looking_up =
-            udp->ops->look_up(udp->ctx, search->seeds->items, search->seeds->count) == NK_OK;
+    if (now_us >= search->again_us) {
+        /* A remembered address may have been reassigned, so only a member may respond there. These
+         * questions do not wait for the name lookup, which can take many seconds. */
+        const struct nk_endpoint *remembered;
+        count = nk_bus_remembered_gossip(search->bus, &remembered);
+        ask(search, remembered, count, true);
+        search->looking_up = search->looking_up || udp->ops->look_up(udp->ctx, search->seeds->items,
+                                                                     search->seeds->count) == NK_OK;
         search->again_us = now_us + NK_GOSSIP_SEARCH_AGAIN_US;
     }
     *out_next_us = now_us + POLL_US;

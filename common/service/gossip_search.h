@@ -1,7 +1,7 @@
 #pragma once
 
-/* Finds a gossip process through the seeds, for a process that has none on its own data_dir.  Loop
- * thread. */
+/* Finds a gossip process for a process that has none on its own data_dir. The search queries the
+ * seeds and the addresses that the bus remembers. Must be used on the event loop thread. */
 
 #include "common/service/service.h"
 
@@ -9,11 +9,14 @@
 #define NK_GOSSIP_SEARCH_AGAIN_US (500 * NK_US_PER_MS)
 
 struct nk_gossip_search {
+    const struct nk_bus *bus;
     const struct nk_udp *udp;           /* without ops: it finds nothing */
     const struct nk_config_list *seeds; /* of the configuration */
     bool looking_up;                    /* their names */
     uint32_t number;                    /* of the questions */
     uint64_t again_us;
+    /* The UDP address of the gossip process that responded last. */
+    struct nk_endpoint responder;
 };
 
 void nk_gossip_search_begin(struct nk_gossip_search *search,

@@ -14,6 +14,8 @@
 #include "common/base/alloc.h"
 #include "common/base/list.h"
 #include "common/base/map.h"
+#include "common/service/bus.h"
+#include "common/service/cluster_registry.h"
 #include "common/service/gossip_search.h"
 #include "common/service/version.h"
 
@@ -88,6 +90,22 @@ static void close_link(struct nk_member *member, nk_peer *link)
     *link = 0;
 }
 
+static bool is_shardhost(const struct nk_member *member)
+{
+    return strcmp(member->self.role, "shardhost") == 0;
+}
+
+/* A shardhost takes its identity from its store. Other roles take it from the cluster's state. */
+static void set_bus_identity(const struct nk_member *member)
+{
+    struct nk_bus *bus = member->context->bus;
+    if (is_shardhost(member)) {
+        nk_bus_set_store(bus, member->self.store, member->self.cluster_id);
+    }
+    nk_bus_set_cluster_version(bus, member->self.cluster_version);
+    nk_bus_set_cluster_version(bus, nk_cluster_version(member->cluster));
+}
+
 /* ---- Open and close ---- */
 
 void nk_member_open(const struct nk_service_context *context, const struct nk_cluster_member *self,
@@ -100,6 +118,7 @@ void nk_member_open(const struct nk_service_context *context, const struct nk_cl
     member->self.version = nk_version_own();
     member->fault = NK_OK;
     nk_cluster_new(&member->cluster);
+    set_bus_identity(member);
     struct nk_text address;
     nk_text_init(&address, member->local_address, sizeof member->local_address);
     nk_service_bus_address(context->config, "gossip", &address);
@@ -192,7 +211,7 @@ static void report_everything(struct nk_member *member)
             nk_list_append(&member->unsent, &report->unsent);
         }
     }
-    member->report_due = strcmp(member->self.role, "shardhost") == 0;
+    member->report_due = is_shardhost(member);
     member->report_all = true;
 }
 
@@ -208,6 +227,7 @@ void nk_member_change(struct nk_member *member, const struct nk_cluster_member *
     member->self.revision = revision;
     member->self.version = nk_version_own();
     member->self.supervised = member->context->config->server.supervised;
+    set_bus_identity(member);
     member->confirmed = false;
     member->send_due_us = 0;
 }
@@ -294,6 +314,66 @@ static void name_for_others(struct nk_member *member, Norikv__Internal__V1__Stat
     }
 }
 
+/* A gossip process that has not joined a cluster, or that runs 0.5.0, may list the processes of
+ * another cluster. They are removed from the update before it is applied. */
+static void remove_foreign_members(struct nk_bus *bus, Norikv__Internal__V1__StateUpdate *update)
+{
+    size_t kept = 0;
+    for (size_t i = 0; i < update->n_members; i++) {
+        Norikv__Internal__V1__Member *other = update->members[i];
+        if (other->cluster_id.len == NK_CLUSTER_ID_BYTES &&
+            nk_bus_is_foreign(bus, other->cluster_id.data)) {
+            nk_bus_reject_process(bus, other->cluster_id.data,
+                                  nk_process_name_of(other->role, other->node_id, other->store));
+        } else {
+            update->members[kept++] = other;
+        }
+    }
+    update->n_members = kept;
+}
+
+/* Gateways and admin processes join the cluster of their gossip process. Gossip did not report its
+ * cluster before 0.6.0, so the shardhosts that it lists decide in that case. */
+static void join_cluster(const struct nk_member *member)
+{
+    const struct nk_cluster_member *gossip = nk_cluster_publishing_member(member->cluster);
+    const uint8_t *cluster_id = gossip != NULL && gossip->version >= NK_REGISTRY_SINCE_VERSION
+                                    ? gossip->cluster_id
+                                    : nk_cluster_unanimous_id(member->cluster);
+    if (cluster_id != NULL) {
+        nk_bus_join(member->context->bus, cluster_id);
+    }
+}
+
+/* Lets a standalone process find gossip again after all of its seeds have been replaced. Live
+ * processes come first, because the list is bounded. */
+static void remember_gossip_addresses(const struct nk_member *member)
+{
+    struct nk_endpoint addresses[NK_BUS_GOSSIP_ADDRESSES_MAX] = {member->search.responder};
+    size_t count = 1;
+    for (enum nk_member_state state = NK_MEMBER_ALIVE; state <= NK_MEMBER_FAILED; state++) {
+        for (size_t i = 0; i < nk_cluster_member_count(member->cluster); i++) {
+            const struct nk_cluster_member *other = nk_cluster_member_at(member->cluster, i);
+            if (other->state == state && other->gossip_address.port != 0 &&
+                count < NK_COUNT_OF(addresses)) {
+                addresses[count++] = other->gossip_address;
+            }
+        }
+    }
+    nk_bus_remember_gossip(member->context->bus, addresses, count);
+}
+
+static void apply_state_to_bus(const struct nk_member *member)
+{
+    if (!is_shardhost(member)) {
+        join_cluster(member);
+    }
+    set_bus_identity(member);
+    if (member->gossip.port != 0) {
+        remember_gossip_addresses(member);
+    }
+}
+
 static void receive_update(struct nk_member *member,
                            const Norikv__Internal__V1__StateUpdate *update)
 {
@@ -305,6 +385,7 @@ static void receive_update(struct nk_member *member,
     switch (nk_cluster_update(member->cluster, update)) {
     case NK_OK:
         member->generation++;
+        apply_state_to_bus(member);
         member->state_due = false;
         member->state_due_us = 0;
         break;
@@ -345,6 +426,7 @@ bool nk_member_receive(struct nk_member *member, nk_peer from, enum nk_frame_typ
         receive_registered(member, (const Norikv__Internal__V1__Registered *)unpacked);
     } else {
         Norikv__Internal__V1__StateUpdate *update = (Norikv__Internal__V1__StateUpdate *)unpacked;
+        remove_foreign_members(member->context->bus, update);
         name_for_others(member, update);
         receive_update(member, update);
     }
@@ -441,7 +523,8 @@ static bool open_link(struct nk_member *member)
         char found[NK_NODE_BUS_ADDRESS_BYTES];
         nk_cluster_node_bus_address(&member->gossip, member->gossip.port, found);
         const char *address = member->gossip.port != 0 ? found : member->local_address;
-        if (net->ops->open(net->ctx, address, NK_LINK_REQUEST, &member->request_link) != NK_OK) {
+        if (nk_net_connect(net, address, nk_process_name_of("gossip", "", 0),
+                           &member->request_link) != NK_OK) {
             member->request_link = 0;
         }
     }
@@ -524,6 +607,7 @@ static void request_state(struct nk_member *member, uint64_t now)
 uint64_t nk_member_tick(struct nk_member *member)
 {
     uint64_t now = now_us(member);
+    nk_bus_tick(member->context->bus);
     leave_silent_gossip(member, now);
     uint64_t next_us = search(member, now);
     if (!open_link(member)) {

@@ -11,7 +11,10 @@
 struct nk_member;
 
 /* `self` is what gossip shall tell the others; copied.  Borrows context; its metrics borrow a
- * counter of the member, so they are not rendered after nk_member_close. */
+ * counter of the member, so they are not rendered after nk_member_close.
+ *
+ * `context` must come from nk_bus_context. The member passes the cluster ID and the cluster version
+ * to the bus, and calls nk_bus_tick. */
 void nk_member_open(const struct nk_service_context *context, const struct nk_cluster_member *self,
                     struct nk_member **out_member);
 void nk_member_close(struct nk_member **member);

@@ -12,6 +12,7 @@
 #include "common/service/audit.h"
 #include "common/service/health.h"
 
+struct nk_bus;
 struct nk_secret;
 
 /* What a role is given; borrowed from init to deinit. */
@@ -30,6 +31,9 @@ struct nk_service_context {
     const struct nk_secret *secret;
     const char *admin_token; /* gateways only */
     const char *metrics_token;
+
+    /* Set only in the context that nk_bus_context returns. */
+    struct nk_bus *bus;
 };
 
 struct nk_role_ops {

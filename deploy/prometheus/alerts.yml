@@ -151,6 +151,14 @@ groups:
           summary: "other machines can reach ports that are open: {{ $labels.door }}"
           action: See deploy/security.md.
 
+      - alert: NorikvPeerRejected
+        expr: sum by (node_id, reason) (rate(norikv_bus_identity_rejections_total{reason=~"wrong_.*|no_identity"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} is rejecting messages because of their identity ({{ $labels.reason }})"
+          action: Search its log for "rejected peer", and see "Rejected peers" in deploy/README.md.
+
       - alert: NorikvCertificateExpires
         expr: min by (file) (tls_certificate_days_left) < 14
         for: 10m

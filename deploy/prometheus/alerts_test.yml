@@ -260,6 +260,21 @@ tests:
               action: See deploy/security.md.
 
   - interval: 1m
+    name: NorikvPeerRejected
+    input_series:
+      - {series: 'norikv_bus_identity_rejections_total{node_id="n0",reason="wrong_cluster"}', values: '0+60x20'}
+      - {series: 'norikv_bus_identity_rejections_total{node_id="n1",reason="wrong_receiver"}', values: '0x15 9x5'}
+      - {series: 'norikv_bus_identity_rejections_total{node_id="n2",reason="not_joined"}', values: '0+60x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvPeerRejected
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: n0, reason: wrong_cluster}
+            exp_annotations:
+              summary: "n0 is rejecting messages because of their identity (wrong_cluster)"
+              action: Search its log for "rejected peer", and see "Rejected peers" in deploy/README.md.
+
+  - interval: 1m
     name: NorikvCertificateExpires
     input_series:
       - {series: 'tls_certificate_days_left{file="cert_file"}', values: '13x20'}

@@ -6,6 +6,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/service/bus.h"
 #include "services/admin/api.h"
 #include "services/admin/operations.h"
 #include "services/admin/work.h"
@@ -17,6 +18,7 @@ static const char target[] = "admin";
 
 struct role {
     struct admin admin;
+    struct nk_bus *bus;
     enum nk_err learned;         /* of the last look at the cluster's state */
     uint64_t generation;         /* of the state that was looked at */
     uint64_t journal_generation; /* of the state when the journal was checked last, */
@@ -111,6 +113,7 @@ static void role_deinit(void **ctx)
     journal_forget(&admin->journal);
     nk_calls_close(&admin->calls);
     nk_member_close(&admin->member);
+    nk_bus_close(&role->bus);
     nk_free(role);
     *ctx = NULL;
 }
@@ -118,20 +121,29 @@ static void role_deinit(void **ctx)
 static enum nk_err role_init(const struct nk_service_context *context, void **out_role,
                              struct nk_text *reason)
 {
+    struct nk_bus *bus;
+    enum nk_err err = nk_bus_open(context, admin_role_ops.name, &bus, reason);
+    if (err != NK_OK) {
+        *out_role = NULL;
+        return err;
+    }
+    context = nk_bus_context(bus);
     struct role *role = nk_alloc_zero(1, sizeof *role);
+    role->bus = bus;
     struct admin *admin = &role->admin;
     admin->context = context;
     admin->env = context->env;
     admin->config = context->config;
     nk_list_init(&admin->requests);
     *out_role = role;
-    enum nk_err err = admin_identity_open(&admin->identity, &admin->env->meta);
+    err = admin_identity_open(&admin->identity, &admin->env->meta);
     if (err != NK_OK) {
         nk_text_add(reason, "admin's identity cannot be read: ");
         nk_text_add(reason, nk_err_name(err));
         role_deinit(out_role);
         return err;
     }
+    nk_bus_join(bus, admin->identity.cluster_id);
     open_member(admin);
     nk_calls_open(admin->env, admin->member, &admin->calls);
     choose_target(role);
@@ -145,7 +157,11 @@ static void role_receive(void *ctx, nk_peer from, struct nk_bytes frame)
     struct admin *admin = &role->admin;
     enum nk_frame_type type;
     struct nk_bytes message;
-    bool taken = nk_frame_parse(frame, &type, &message) == NK_OK;
+    enum nk_err err = nk_bus_accept(role->bus, from, frame, &type, &message);
+    if (err == NK_CONFLICT) {
+        return;
+    }
+    bool taken = err == NK_OK;
     if (taken && type == NK_FRAME_SHARD_REQUESTS) {
         taken = role->stopping || api_receive(admin, from, message);
     } else if (taken && type == NK_FRAME_SHARD_REPLIES) {
@@ -168,7 +184,8 @@ static void learn(struct role *role)
     role->generation = generation;
     const struct nk_cluster *cluster = nk_member_cluster(admin->member);
     enum nk_err before = role->learned;
-    role->learned = admin_identity_learn(&admin->identity, cluster);
+    role->learned =
+        nk_bus_has_cluster(role->bus) ? admin_identity_learn(&admin->identity, cluster) : NK_OK;
     if (role->learned != before && role->learned != NK_OK) {
         nk_log_error(&admin->env->log, target,
                      role->learned == NK_CONFLICT

@@ -9,6 +9,7 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
+#include "common/service/bus.h"
 #include "common/base/hash.h"
 #include "services/admin/operations.h"
 #include "services/admin/schedules.h"
@@ -606,6 +607,10 @@ bool api_receive(struct admin *admin, nk_peer from, struct nk_bytes message)
         (const Norikv__Internal__V1__ShardRequests *)nk_unpack(
             &norikv__internal__v1__shard_requests__descriptor, message, &arena);
     bool is_ours = batch != NULL && batch->incarnation == admin->context->incarnation;
+    if (batch != NULL && !is_ours) {
+        struct nk_bus *bus = admin->context->bus;
+        nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));
+    }
     for (size_t i = 0; is_ours && i < batch->n_requests; i++) {
         const char *text;
         enum nk_err err = take(admin, from, batch->requests[i], &arena, &text);

@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/service/bus.h"
 #include "common/service/member.h"
 #include "proto/frame.h"
 #include "services/gateway/admin_calls.h"
@@ -207,7 +208,13 @@ bool gateway_process_address(struct gateway *gateway, const char *role, char *ou
 static enum nk_err gateway_init(const struct nk_service_context *context, void **out_role,
                                 struct nk_text *reason)
 {
-    (void)reason; /* nothing here can fail */
+    struct nk_bus *bus;
+    enum nk_err err = nk_bus_open(context, GATEWAY_ROLE, &bus, reason);
+    if (err != NK_OK) {
+        *out_role = NULL;
+        return err;
+    }
+    context = nk_bus_context(bus);
     const struct nk_config *config = context->config;
     struct gateway *gateway = nk_alloc_zero(1, sizeof *gateway);
     gateway->context = *context;
@@ -274,8 +281,9 @@ static void gateway_receive(void *role, nk_peer from, struct nk_bytes frame)
     struct gateway *gateway = role;
     enum nk_frame_type type;
     struct nk_bytes message;
-    if (nk_frame_parse(frame, &type, &message) != NK_OK) {
-        nk_counter_add(&gateway->metrics.garbage, 1);
+    enum nk_err err = nk_bus_accept(gateway->context.bus, from, frame, &type, &message);
+    if (err != NK_OK) {
+        nk_counter_add(&gateway->metrics.garbage, err != NK_CONFLICT);
     } else if (type == NK_FRAME_SHARD_REPLIES) {
         if (!nk_calls_receive(gateway->admin.calls, from, message) &&
             !gateway_dispatcher_receive(&gateway->dispatcher, from, message, now_us(gateway))) {
@@ -402,6 +410,7 @@ static void gateway_deinit(void **role)
     gateway_watches_deinit(&gateway->watches);
     nk_published_deinit(&gateway->processes);
     nk_member_close(&gateway->member);
+    nk_bus_close(&gateway->context.bus);
     nk_free(gateway);
     *role = NULL;
 }

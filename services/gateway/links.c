@@ -71,13 +71,15 @@ bool gateway_link_follow(struct gateway_links *links, uint32_t number,
 {
     struct gateway_link *link = &links->links[number];
     const char *address = node->listed || node->heard ? node->bus_address : "";
-    if (strcmp(link->address, address) == 0) {
+    if (strcmp(link->address, address) == 0 &&
+        (address[0] == '\0' || strcmp(link->node_id, node->node_id) == 0)) {
         return false;
     }
     links->count = number < links->count ? links->count : number + 1;
     close_link(links, link);
     memset(link->address, 0, sizeof link->address);
     memcpy(link->address, address, strlen(address));
+    memcpy(link->node_id, node->node_id, sizeof link->node_id);
     open_link(links, link, now_us);
     return true;
 }
@@ -154,7 +156,8 @@ static void open_link(struct gateway_links *links, struct gateway_link *link, ui
     if (link->address[0] == '\0') {
         return;
     }
-    enum nk_err err = net->ops->open(net->ctx, link->address, NK_LINK_REQUEST, &link->peer);
+    enum nk_err err = nk_net_connect(
+        net, link->address, nk_process_name_of(GATEWAY_SHARDHOST, link->node_id, 0), &link->peer);
     if (err != NK_OK) {
         link->peer = 0; /* the next check that finds it silent tries again */
         nk_log_warn(&links->env->log, "gateway.links", "cannot open a link to a shardhost",

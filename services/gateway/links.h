@@ -18,6 +18,7 @@
 struct gateway_link {
     nk_peer peer; /* 0: not open */
     char address[256];
+    char node_id[NK_NODE_ID_BYTES_MAX + 1];
     uint64_t incarnation;  /* of the shardhost, as its frames say; 0: none has come */
     uint64_t number;       /* of its last frame on this connection; 0: none has come */
     uint64_t heard_us;     /* when that came, or the link was opened */

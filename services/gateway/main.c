@@ -82,6 +82,7 @@ int main(int argc, char **argv)
     static const struct program program = {
         .name = "norikv-gateway",
         .role = &gateway_role_ops,
+        .remembers = true,
         .front = &front,
         .http_handler = http_handler,
         .metrics_of_node = true,

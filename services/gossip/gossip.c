@@ -15,6 +15,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/service/bus.h"
 #include "common/service/published.h"
 #include "common/service/refusal.h"
 #include "common/service/version.h"
@@ -43,6 +44,7 @@ static const char member_key_prefix[] = "member/"; /* then "node_id/role" */
 struct gossip {
     const struct nk_service_context *context;
     const struct nk_env *env;
+    struct nk_bus *bus;
     struct gossip_processes processes;
     struct gossip_epoch epoch;
     struct gossip_saver *saver;
@@ -190,6 +192,7 @@ static void role_deinit(void **role)
     nk_published_deinit(&gossip->targets_page);
     nk_arena_deinit(&gossip->arena);
     nk_buf_deinit(&gossip->frame);
+    nk_bus_close(&gossip->bus);
     nk_free(gossip);
     *role = NULL;
 }
@@ -227,10 +230,51 @@ static bool knows_a_cluster(const struct gossip *gossip)
     return false;
 }
 
+/* Returns the ID of the cluster to join, or NULL if it is not known yet. Gossip joins the cluster
+ * of the shardhost on its node. If there is no such shardhost, as with one container for each role,
+ * it joins the cluster that all known shardhosts belong to. */
+static const uint8_t *cluster_to_join(const struct gossip *gossip)
+{
+    const struct nk_config *config = gossip->context->config;
+    const struct nk_cluster *cluster = gossip_view_cluster(view_of(gossip));
+    const struct nk_cluster_member *own = nk_cluster_member(cluster, config->node_id, "shardhost");
+    if (own != NULL && (nk_cluster_member_has_joined(own) || own->state != NK_MEMBER_FAILED)) {
+        return own->cluster_id;
+    }
+    return config->server.supervised ? NULL : nk_cluster_unanimous_id(cluster);
+}
+
+/* Joins a cluster once, and passes the cluster version to the bus. */
+static void follow_cluster(struct gossip *gossip)
+{
+    struct nk_bus *bus = gossip->bus;
+    const uint8_t *cluster_id = nk_bus_has_cluster(bus) ? NULL : cluster_to_join(gossip);
+    if (cluster_id != NULL) {
+        nk_bus_join(bus, cluster_id);
+    }
+    if (nk_bus_has_cluster(bus) && !nk_cluster_member_has_joined(&gossip->processes.self)) {
+        struct nk_cluster_member self = gossip->processes.self;
+        memcpy(self.cluster_id, nk_bus_cluster_id(bus), sizeof self.cluster_id);
+        gossip_processes_change_self(&gossip->processes, &self);
+        gossip_processes_forget_foreign(&gossip->processes, forget_saved, gossip);
+        gossip_membership_set_cluster(gossip->membership, self.cluster_id);
+        gossip_peers_refetch(gossip->peers);
+    }
+    nk_bus_set_cluster_version(bus, nk_cluster_version(gossip_view_cluster(view_of(gossip))));
+}
+
 static enum nk_err role_init(const struct nk_service_context *context, void **out_role,
                              struct nk_text *reason)
 {
+    struct nk_bus *bus;
+    enum nk_err err = nk_bus_open(context, gossip_role_ops.name, &bus, reason);
+    if (err != NK_OK) {
+        *out_role = NULL;
+        return err;
+    }
+    context = nk_bus_context(bus);
     struct gossip *gossip = nk_alloc_zero(1, sizeof *gossip);
+    gossip->bus = bus;
     gossip->context = context;
     gossip->env = context->env;
     struct nk_cluster_member self = {.bus_port = 0};
@@ -242,9 +286,9 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_arena_init(&gossip->arena, 64 * NK_KIB, MESSAGE_MEMORY_MAX);
     nk_buf_init(&gossip->frame);
     gossip_saver_open(gossip->env, &gossip->saver);
-    gossip_peers_open(gossip->env, &gossip->processes, &gossip->epoch, &gossip->peers);
+    gossip_peers_open(context, &gossip->processes, &gossip->epoch, &gossip->peers);
     *out_role = gossip;
-    enum nk_err err = nk_refusal_check(context, reason);
+    err = nk_refusal_check(context, reason);
     if (err == NK_OK) {
         err = recall(gossip, reason);
     }
@@ -254,6 +298,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     }
     gossip_membership_open(context, !knows_a_cluster(gossip), &gossip->metrics,
                            &gossip->membership);
+    follow_cluster(gossip);
     if (gossip_registry_incomplete(&gossip->processes.registry)) {
         gossip->hold_until_us = now_us(gossip) + HOLD_US;
     }
@@ -307,6 +352,9 @@ static void receive_register(struct gossip *gossip, nk_peer from, struct nk_byte
     struct gossip_wire_register request;
     if (gossip_wire_read_register(message, &gossip->arena, &request) != NK_OK) {
         drop(gossip);
+        return;
+    }
+    if (gossip_peers_reject_foreign(gossip->peers, &request.member)) {
         return;
     }
     notice_epoch(gossip, request.epoch_seen);
@@ -387,8 +435,9 @@ static void role_receive(void *role, nk_peer from, struct nk_bytes frame)
     struct gossip *gossip = role;
     enum nk_frame_type type;
     struct nk_bytes message;
-    if (nk_frame_parse(frame, &type, &message) != NK_OK) {
-        drop(gossip);
+    enum nk_err err = nk_bus_accept(gossip->bus, from, frame, &type, &message);
+    if (err != NK_OK) {
+        nk_counter_add(&gossip->metrics.dropped, err != NK_CONFLICT);
         return;
     }
     switch (type) {
@@ -475,25 +524,6 @@ static void tell_seeds(struct gossip *gossip)
     if (memcmp(&self, &gossip->processes.self, sizeof self) != 0) {
         gossip_processes_change_self(&gossip->processes, &self);
     }
-}
-
-/* That of the shardhost of this node.  If there is none, as where each role has a container of its
- * own, that of any. */
-static void follow_cluster(struct gossip *gossip)
-{
-    const struct gossip_registry *registry = &gossip->processes.registry;
-    const struct gossip_registration *owner = gossip_registry_find(
-        &gossip->processes.registry, gossip->context->config->node_id, "shardhost");
-    static const uint8_t none[sizeof owner->member.cluster_id] = {0};
-    size_t position = 0;
-    const struct gossip_registration *other;
-    while (owner == NULL && (other = gossip_registry_next(registry, &position)) != NULL) {
-        if (memcmp(other->member.cluster_id, none, sizeof none) != 0) {
-            owner = other;
-        }
-    }
-    gossip_membership_set_cluster(gossip->membership,
-                                  owner != NULL ? owner->member.cluster_id : none);
 }
 
 static bool holding_back(struct gossip *gossip, uint64_t now)
@@ -634,6 +664,7 @@ static uint64_t keep_time(struct gossip *gossip, uint64_t now)
     if (gossip->tick_due_us != 0 && now > gossip->tick_due_us + PAUSE_US) {
         gossip_registry_extend(&gossip->processes.registry, now - gossip->tick_due_us);
     }
+    gossip_membership_probe_known(gossip->membership, gossip_view_cluster(view_of(gossip)), now);
     uint64_t next_us = gossip_membership_tick(gossip->membership, now, node_changed, gossip);
     gossip_processes_expire(&gossip->processes, now, forget_saved, gossip);
     next_us = nk_min_u64(next_us, gossip_peers_tick(gossip->peers, now));
@@ -662,6 +693,7 @@ static uint64_t role_tick(void *role)
         next_us = nk_min_u64(next_us, gossip->shards_due_us);
     }
     save_changed(gossip);
+    nk_bus_tick(gossip->bus);
     mend_epoch(gossip, now);
     show_pages(gossip, now);
     if (gossip->pages_stale) {

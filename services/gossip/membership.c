@@ -1,6 +1,7 @@
 #include "membership.h"
 
 #include "common/base/alloc.h"
+#include "common/service/bus.h"
 #include "common/service/refusal.h"
 #include "proto/locate.h"
 
@@ -36,7 +37,9 @@ struct gossip_membership {
     bool namesake_told;
     uint64_t alone_due_us; /* when it warns that it has found no other node; UINT64_MAX: never */
     uint64_t cluster;      /* the first half of its id, which tells it from others */
-    uint64_t foreign_told; /* the last other one that was logged */
+    /* When known peers are probed next, and the number of the last probe. */
+    uint64_t known_due_us;
+    uint32_t known_probe;
     void (*changed)(void *ctx, const struct swim_member *member);
     void *ctx;
 };
@@ -131,12 +134,38 @@ static bool answer_question(const struct gossip_membership *membership,
                             const struct nk_endpoint *from, struct nk_bytes datagram)
 {
     const struct nk_net *net = &membership->context->env->net;
+    struct nk_bus *bus = membership->context->bus;
+    struct nk_locate_filter filter;
     uint8_t answer[NK_LOCATE_BYTES];
-    if (!nk_locate_answer(datagram, from, net->ops->bus_port(net->ctx), answer)) {
+    if (!nk_locate_read_filter(datagram, &filter) ||
+        !nk_locate_answer(datagram, from, net->ops->bus_port(net->ctx), answer)) {
         return false;
     }
-    membership->udp->ops->send(membership->udp->ctx, from, nk_bytes_of(answer, sizeof answer));
+    bool foreign = nk_bus_is_foreign(bus, filter.cluster_id);
+    if (foreign || (filter.members_only && !nk_bus_has_cluster(bus))) {
+        /* The datagram does not name its sender, so the address stands in for the node ID. */
+        struct nk_frame_identity claimed = {.cluster_id = {0}};
+        struct nk_text address;
+        nk_text_init(&address, claimed.sender.node_id, sizeof claimed.sender.node_id);
+        nk_endpoint_add(&address, from);
+        memcpy(claimed.cluster_id, filter.cluster_id, sizeof claimed.cluster_id);
+        nk_bus_reject(bus, foreign ? NK_BUS_WRONG_CLUSTER : NK_BUS_NOT_JOINED, &claimed);
+    } else {
+        membership->udp->ops->send(membership->udp->ctx, from, nk_bytes_of(answer, sizeof answer));
+    }
     return true;
+}
+
+/* Reports the SWIM packet from another cluster that was just dropped. */
+static void report_foreign_packet(const struct gossip_membership *membership)
+{
+    const struct swim_member *foreign = swim_foreign(membership->swim);
+    uint8_t cluster_id[NK_CLUSTER_ID_BYTES] = {0};
+    for (size_t i = 0; i < sizeof foreign->cluster; i++) {
+        cluster_id[i] = (uint8_t)(foreign->cluster >> (56 - 8 * i));
+    }
+    nk_bus_reject_process(membership->context->bus, cluster_id,
+                          nk_process_name_of("gossip", foreign->node_id, 0));
 }
 
 static void receive_all(struct gossip_membership *membership, uint64_t now_us)
@@ -153,8 +182,56 @@ static void receive_all(struct gossip_membership *membership, uint64_t now_us)
             continue;
         }
         struct swim_output output;
-        swim_receive(membership->swim, &from, nk_bytes_of(datagram, size), now_us, &output);
+        struct nk_endpoint unused;
+        uint64_t foreign_count = swim_counts(membership->swim)->foreign;
+        if (membership->known_probe != 0 &&
+            nk_locate_read(nk_bytes_of(datagram, size), &from, membership->known_probe, &unused,
+                           &unused)) {
+            swim_contact(membership->swim, &from, now_us, &output);
+        } else {
+            swim_receive(membership->swim, &from, nk_bytes_of(datagram, size), now_us, &output);
+        }
         carry_out(membership, &output);
+        if (swim_counts(membership->swim)->foreign != foreign_count) {
+            report_foreign_packet(membership);
+        }
+    }
+}
+
+/* ---- Known peers ---- */
+
+static bool is_swim_member(const struct gossip_membership *membership, const char *node_id)
+{
+    for (size_t i = 0; i < swim_member_count(membership->swim); i++) {
+        if (strcmp(swim_member_at(membership->swim, i)->node_id, node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* A SWIM packet would introduce this cluster to whichever process has the address now, and a new
+ * node that is meant for another cluster would then join this one. The probe reveals no members,
+ * and only a process of this cluster responds to it. */
+void gossip_membership_probe_known(struct gossip_membership *membership,
+                                   const struct nk_cluster *known, uint64_t now_us)
+{
+    const struct nk_bus *bus = membership->context->bus;
+    if (now_us < membership->known_due_us || membership->udp->ops == NULL ||
+        !nk_bus_has_cluster(bus)) {
+        return;
+    }
+    membership->known_due_us = now_us + SWIM_PERIOD_US;
+    struct nk_locate_filter filter = {.members_only = true};
+    memcpy(filter.cluster_id, nk_bus_cluster_id(bus), sizeof filter.cluster_id);
+    uint8_t question[NK_LOCATE_BYTES];
+    nk_locate_ask(++membership->known_probe, &filter, question);
+    for (size_t i = 0; i < nk_cluster_member_count(known); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(known, i);
+        if (member->gossip_address.port != 0 && !is_swim_member(membership, member->node_id)) {
+            membership->udp->ops->send(membership->udp->ctx, &member->gossip_address,
+                                       nk_bytes_of(question, sizeof question));
+        }
     }
 }
 
@@ -269,29 +346,6 @@ void gossip_membership_set_cluster(struct gossip_membership *membership,
     }
 }
 
-static void tell_foreign(struct gossip_membership *membership)
-{
-    const struct swim_member *foreign = swim_foreign(membership->swim);
-    if (foreign == NULL || foreign->cluster == membership->foreign_told) {
-        return;
-    }
-    membership->foreign_told = foreign->cluster;
-    char address[NK_ENDPOINT_TEXT_BYTES];
-    char ours[20];
-    char theirs[20];
-    struct nk_text text;
-    nk_text_init(&text, address, sizeof address);
-    nk_endpoint_add(&text, &foreign->address);
-    nk_text_init(&text, ours, sizeof ours);
-    nk_text_add_hex(&text, membership->cluster, 16);
-    nk_text_init(&text, theirs, sizeof theirs);
-    nk_text_add_hex(&text, foreign->cluster, 16);
-    nk_log_error(&membership->context->env->log, target,
-                 "a node of another cluster is refused: the seeds of one name nodes of the other",
-                 NK_LOG_TEXT("node_id", foreign->node_id), NK_LOG_TEXT("address", address),
-                 NK_LOG_TEXT("its_cluster", theirs), NK_LOG_TEXT("our_cluster", ours));
-}
-
 /* ---- Two nodes with one node_id ---- */
 
 static void explain_namesake(const struct swim_member *namesake, struct nk_text *out)
@@ -369,7 +423,6 @@ uint64_t gossip_membership_tick(struct gossip_membership *membership, uint64_t n
         carry_out(membership, &output);
     }
     tell_namesake(membership);
-    tell_foreign(membership);
     tell_alone(membership, now_us);
     show_metrics(membership, rtt_count);
     return nk_min_u64(membership->swim_due_us, membership->lookup_due_us);

@@ -3,6 +3,7 @@
 /* SWIM (swim/) with its socket: which other gossip processes are alive.  Finds the first ones at
  * the configured seeds, whose names are looked up again and again. */
 
+#include "common/service/cluster.h"
 #include "common/service/service.h"
 #include "services/gossip/swim/swim.h"
 
@@ -28,6 +29,11 @@ struct gossip_seed {
     bool several;        /* its name leads to more than one node */
 };
 struct gossip_seed gossip_membership_seed(const struct gossip_membership *membership, size_t i);
+
+/* Once a second, probes the gossip processes in `known` that SWIM does not list, and contacts
+ * those that respond as members of this cluster. Known peers thus serve as additional seeds. */
+void gossip_membership_probe_known(struct gossip_membership *membership,
+                                   const struct nk_cluster *known, uint64_t now_us);
 
 /* Takes what has come and does what is due.  `changed` is called for each other gossip process that
  * is new or changed.  Returns when it wants to be called again. */

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/service/bus.h"
 #include "proto/frame.h"
 
 #define ASK_INTERVAL_US   NK_US_PER_SEC
@@ -30,6 +31,7 @@ struct follower {
 
 struct gossip_peers {
     const struct nk_env *env;
+    struct nk_bus *bus;
     struct gossip_processes *processes;
     struct gossip_epoch *epoch;
     struct nk_map peers;     /* node id -> struct peer */
@@ -38,11 +40,12 @@ struct gossip_peers {
     struct nk_buf frame;
 };
 
-void gossip_peers_open(const struct nk_env *env, struct gossip_processes *processes,
+void gossip_peers_open(const struct nk_service_context *context, struct gossip_processes *processes,
                        struct gossip_epoch *epoch, struct gossip_peers **out_peers)
 {
     struct gossip_peers *peers = nk_alloc_zero(1, sizeof *peers);
-    peers->env = env;
+    peers->env = context->env;
+    peers->bus = context->bus;
     peers->processes = processes;
     peers->epoch = epoch;
     nk_map_init(&peers->peers);
@@ -137,7 +140,8 @@ static bool open_link(struct gossip_peers *peers, struct peer *peer)
     if (peer->link == 0) {
         char address[NK_NODE_BUS_ADDRESS_BYTES];
         nk_cluster_node_bus_address(&peer->address, peer->bus_port, address);
-        if (net->ops->open(net->ctx, address, NK_LINK_REQUEST, &peer->link) != NK_OK) {
+        if (nk_net_connect(net, address, nk_process_name_of("gossip", peer->node_id, 0),
+                           &peer->link) != NK_OK) {
             peer->link = 0;
             return false;
         }
@@ -165,6 +169,30 @@ static void ask(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
     }
 }
 
+void gossip_peers_refetch(struct gossip_peers *peers)
+{
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&peers->peers, &position)) != NULL) {
+        struct peer *peer = entry->value;
+        if (peer->cluster != NULL) {
+            nk_cluster_free(&peer->cluster);
+            nk_cluster_new(&peer->cluster);
+            peer->ask_due_us = 0;
+        }
+    }
+}
+
+bool gossip_peers_reject_foreign(struct gossip_peers *peers, const struct nk_cluster_member *member)
+{
+    bool foreign = nk_bus_is_foreign(peers->bus, member->cluster_id);
+    if (foreign) {
+        nk_bus_reject_process(peers->bus, member->cluster_id,
+                              nk_process_name_of(member->role, member->node_id, member->store));
+    }
+    return foreign;
+}
+
 /* Other nodes reach a process at the address of its node; its own word is a socket file there. */
 static void learn_member(struct gossip_peers *peers, const struct peer *peer,
                          const Norikv__Internal__V1__Member *message, uint64_t now_us)
@@ -172,6 +200,12 @@ static void learn_member(struct gossip_peers *peers, const struct peer *peer,
     struct nk_cluster_member member;
     enum nk_err err = nk_cluster_member_read(message, &member);
     NK_ASSERT(err == NK_OK); /* the update has been checked */
+    if (gossip_peers_reject_foreign(peers, &member)) {
+        return;
+    }
+    if (strcmp(member.role, "gossip") == 0) {
+        member.gossip_address = peer->address;
+    }
     if (strncmp(member.bus_address, "ipc:", 4) == 0) {
         memset(member.bus_address, 0, sizeof member.bus_address);
         nk_cluster_node_bus_address(&peer->address, member.bus_port, member.bus_address);
@@ -190,6 +224,13 @@ static void learn(struct gossip_peers *peers, const struct peer *peer,
     }
     if (update->snapshot || update->n_removed > 0) {
         gossip_processes_learn_absent(peers->processes, peer->node_id, peer->cluster, now_us);
+    }
+    /* This process may still join another cluster than the peer's. The highest term of a shard
+     * wins, so the peer's shards could never be removed from the view again. */
+    if (memcmp(nk_bus_last_identity(peers->bus)->cluster_id, nk_bus_cluster_id(peers->bus),
+               NK_CLUSTER_ID_BYTES) != 0 &&
+        !nk_bus_has_cluster(peers->bus)) {
+        return;
     }
     for (size_t i = 0; i < update->n_shards; i++) {
         struct nk_cluster_shard shard;

@@ -8,7 +8,7 @@
  * what has come, so a lost change is made up for with the next one.  SWIM says who is there and
  * where (swim/). */
 
-#include "common/env/env.h"
+#include "common/service/service.h"
 #include "services/gossip/swim/swim.h"
 
 #include "epoch.h"
@@ -17,13 +17,21 @@
 struct gossip_peers;
 
 /* All are borrowed until close. */
-void gossip_peers_open(const struct nk_env *env, struct gossip_processes *processes,
+void gossip_peers_open(const struct nk_service_context *context, struct gossip_processes *processes,
                        struct gossip_epoch *epoch, struct gossip_peers **out_peers);
 void gossip_peers_close(struct gossip_peers **peers);
 
 /* An event of SWIM about another gossip process. */
 void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *member,
                           uint64_t now_us);
+
+/* Requests the full state from every peer again. Call it after joining a cluster, because a process
+ * without a cluster ignores the shards that the members of a cluster report. */
+void gossip_peers_refetch(struct gossip_peers *peers);
+
+/* Returns true, and reports the rejection, if `member` belongs to another cluster. */
+bool gossip_peers_reject_foreign(struct gossip_peers *peers,
+                                 const struct nk_cluster_member *member);
 
 /* False: not from the gossip process of another node, or senseless. */
 bool gossip_peers_receive_request(struct gossip_peers *peers, nk_peer from, struct nk_bytes message,

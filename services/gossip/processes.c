@@ -1,6 +1,7 @@
 #include "processes.h"
 
 #include "common/base/assert.h"
+#include "common/service/version.h"
 
 static const char target[] = "gossip";
 
@@ -85,6 +86,43 @@ static void show_failed(struct gossip_processes *processes,
     }
 }
 
+/* Logs each change that matters to an operator. `before` and `after` are the same incarnation. */
+static void log_changes(const struct gossip_processes *processes,
+                        const struct nk_cluster_member *before,
+                        const struct nk_cluster_member *after)
+{
+    if (before->state != after->state) {
+        log_member(processes, NK_LOG_INFO,
+                   after->state == NK_MEMBER_SUSPECT ? "process is unreachable"
+                                                     : "process is reachable again",
+                   after);
+    }
+    if (strcmp(before->bus_address, after->bus_address) != 0 ||
+        strcmp(before->rpc_address, after->rpc_address) != 0 ||
+        strcmp(before->http_address, after->http_address) != 0) {
+        nk_log_info(processes->log, target, "process address changed",
+                    NK_LOG_TEXT("node_id", after->node_id), NK_LOG_TEXT("role", after->role),
+                    NK_LOG_TEXT("bus_address", after->bus_address),
+                    NK_LOG_TEXT("rpc_address", after->rpc_address),
+                    NK_LOG_TEXT("http_address", after->http_address));
+    }
+    if (!nk_cluster_member_has_joined(before) && nk_cluster_member_has_joined(after)) {
+        log_member(processes, NK_LOG_INFO, "process joined the cluster", after);
+    }
+    if (!before->leaving && after->leaving) {
+        log_member(processes, NK_LOG_INFO, "process is shutting down", after);
+    }
+    if (before->cluster_version != after->cluster_version) {
+        char version[16];
+        struct nk_text text;
+        nk_text_init(&text, version, sizeof version);
+        nk_version_add(&text, after->cluster_version);
+        nk_log_info(processes->log, target, "process reported a new cluster version",
+                    NK_LOG_TEXT("node_id", after->node_id), NK_LOG_TEXT("role", after->role),
+                    NK_LOG_TEXT("cluster_version", version));
+    }
+}
+
 static void changed(struct gossip_processes *processes,
                     const struct gossip_registration *registration, enum gossip_registered what)
 {
@@ -96,7 +134,11 @@ static void changed(struct gossip_processes *processes,
         log_member(processes, NK_LOG_INFO, "a process has registered", member);
         break;
     case GOSSIP_REGISTERED_CHANGED:
-        log_member(processes, NK_LOG_INFO, "a process has changed", member);
+        /* The view still has the previous record. */
+        log_changes(
+            processes,
+            nk_cluster_member(gossip_view_cluster(processes->all), member->node_id, member->role),
+            member);
         break;
     case GOSSIP_REGISTERED_REBORN:
         log_member(processes, NK_LOG_INFO, "a process was started anew", member);
@@ -179,6 +221,24 @@ void gossip_processes_expire(struct gossip_processes *processes, uint64_t now_us
     struct expiry expiry = {processes, forget, ctx};
     gossip_registry_dismiss(&processes->registry, now_us);
     gossip_registry_expire(&processes->registry, now_us, expired, &expiry);
+}
+
+void gossip_processes_forget_foreign(struct gossip_processes *processes,
+                                     void (*forget)(void *ctx,
+                                                    const struct nk_cluster_member *member),
+                                     void *ctx)
+{
+    struct expiry expiry = {processes, forget, ctx};
+    size_t position = 0;
+    struct gossip_registration *registration;
+    while ((registration = gossip_registry_next(&processes->registry, &position)) != NULL) {
+        const struct nk_cluster_member *member = &registration->member;
+        if (nk_cluster_member_has_joined(member) &&
+            memcmp(member->cluster_id, processes->self.cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
+            expired(&expiry, registration, true);
+            gossip_registry_remove(&processes->registry, registration);
+        }
+    }
 }
 
 /* ---- What others say ---- */

@@ -51,6 +51,13 @@ void gossip_processes_expire(struct gossip_processes *processes, uint64_t now_us
                              void (*forget)(void *ctx, const struct nk_cluster_member *member),
                              void *ctx);
 
+/* Removes the processes of other clusters, which were learned before this process joined its own.
+ * `forget` is called for each of them. */
+void gossip_processes_forget_foreign(struct gossip_processes *processes,
+                                     void (*forget)(void *ctx,
+                                                    const struct nk_cluster_member *member),
+                                     void *ctx);
+
 /* ---- What the gossip process of another node says: `home`, its node id ---- */
 
 void gossip_processes_learn(struct gossip_processes *processes, const char *home,

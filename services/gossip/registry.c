@@ -50,6 +50,15 @@ struct gossip_registration *gossip_registry_next(const struct gossip_registry *r
     return entry != NULL ? entry->value : NULL;
 }
 
+void gossip_registry_remove(struct gossip_registry *registry,
+                            struct gossip_registration *registration)
+{
+    char memory[NAME_BYTES_MAX];
+    (void)nk_map_remove(&registry->registrations,
+                        name_of(registration->member.node_id, registration->member.role, memory));
+    nk_free(registration);
+}
+
 /* ---- Registering ---- */
 
 /* NULL: too many. */
@@ -312,11 +321,7 @@ void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,
         registration->due_us = now_us + FORGET_AFTER_US;
         changed(ctx, registration, forgotten);
         if (forgotten) {
-            char memory[NAME_BYTES_MAX];
-            (void)nk_map_remove(
-                &registry->registrations,
-                name_of(registration->member.node_id, registration->member.role, memory));
-            nk_free(registration);
+            gossip_registry_remove(registry, registration);
         }
     }
 }

@@ -80,6 +80,10 @@ struct gossip_registration *gossip_registry_find(struct gossip_registry *registr
  * the next gossip_registry_expire. */
 void gossip_registry_dismiss(struct gossip_registry *registry, uint64_t now_us);
 
+/* Removes and frees a registration. It may be called while iterating over the registry. */
+void gossip_registry_remove(struct gossip_registry *registry,
+                            struct gossip_registration *registration);
+
 /* Lets leases end.  `changed` is called for each registration that has failed, and for each that is
  * being forgotten, which is freed afterwards. */
 void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,

@@ -14,16 +14,17 @@
 #define SHARD_BYTES_MAX  ((NK_CLUSTER_REPLICAS_MAX + 1) * (NK_NODE_ID_BYTES_MAX + 2) + 32)
 #define MEMBER_BYTES_MAX                                                                           \
     (3 * (NK_ADDRESS_BYTES_MAX + 3) + NK_NODE_ID_BYTES_MAX +                                       \
-     11 * (NK_CLUSTER_SEEDS_MAX + NK_CLUSTER_REMOVED_MAX) + 256)
+     11 * (NK_CLUSTER_SEEDS_MAX + NK_CLUSTER_REMOVED_MAX) + 288)
 #define MEMBERS_BYTES_MAX (NK_MEMBERS_MAX * MEMBER_BYTES_MAX)
 
 static_assert(MEMBERS_BYTES_MAX * 2 + SHARDS_PER_DELTA * SHARD_BYTES_MAX <
-                  NK_FRAME_BYTES_MAX - NK_FRAME_HEADER_BYTES - 64,
+                  NK_FRAME_BYTES_MAX - NK_FRAME_HEADER_BYTES - NK_FRAME_IDENTITY_BYTES_MAX - 64,
               "a delta always fits a frame");
 
 /* What a snapshot may spend on shards. */
 #define SNAPSHOT_SHARD_BYTES_MAX                                                                   \
-    (NK_FRAME_BYTES_MAX - NK_FRAME_HEADER_BYTES - 64 - MEMBERS_BYTES_MAX)
+    (NK_FRAME_BYTES_MAX - NK_FRAME_HEADER_BYTES - NK_FRAME_IDENTITY_BYTES_MAX - 64 -               \
+     MEMBERS_BYTES_MAX)
 
 struct changed_member {
     char node_id[NK_NODE_ID_BYTES_MAX + 1];

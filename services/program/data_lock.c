@@ -27,7 +27,7 @@ static const struct {
     {"shardhost", {"raft", "lsm", "meta/shardhost"}},
     {"gossip", {"meta/gossip"}},
     {"admin", {"meta/admin"}},
-    {"gateway", {"meta/gateway"}}, /* stays empty: the gateway writes only to run/ */
+    {"gateway", {"meta/gateway"}},
 };
 
 struct program_lock {

@@ -15,6 +15,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/service/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 
@@ -240,8 +241,15 @@ void checkpoints_serve(struct host *host, nk_peer from, struct nk_bytes content)
     const Norikv__Internal__V1__CheckpointRequest *request =
         (const Norikv__Internal__V1__CheckpointRequest *)nk_unpack(
             &norikv__internal__v1__checkpoint_request__descriptor, content, &arena);
-    if (request == NULL || request->store != host->identity.store) {
+    if (request == NULL) {
         nk_counter_add(&host->metrics.dropped_frames, 1);
+        nk_arena_deinit(&arena);
+        return;
+    }
+    if (request->store != host->identity.store) {
+        struct nk_frame_identity claimed = *nk_bus_last_identity(host->context->bus);
+        claimed.receiver = nk_process_name_of("shardhost", "", request->store);
+        nk_bus_reject(host->context->bus, NK_BUS_WRONG_RECEIVER, &claimed);
         nk_arena_deinit(&arena);
         return;
     }

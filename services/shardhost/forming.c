@@ -208,6 +208,16 @@ enum nk_err forming_open_system(struct host *host, struct nk_text *reason)
 
 /* ---- The tick ---- */
 
+/* Returns true if the gossip process of this shardhost has already joined a cluster. An empty store
+ * must not bootstrap another cluster then, because gossip would reject the store permanently, and
+ * the disk may only be unmounted. */
+static bool gossip_has_cluster(const struct host *host)
+{
+    const struct nk_cluster_member *gossip =
+        nk_cluster_publishing_member(nk_member_cluster(host->member));
+    return gossip != NULL && nk_cluster_member_has_joined(gossip);
+}
+
 /* Until nothing is left to do now. */
 static void decide(struct host *host, const struct view *view,
                    const struct formation_options *options, struct nk_text *reason)
@@ -223,6 +233,9 @@ static void decide(struct host *host, const struct view *view,
         forming->fault = promise(host, decision.store, reason);
         break;
     case FORMATION_FOUND:
+        if (gossip_has_cluster(host)) {
+            return;
+        }
         forming->fault = found(host, view, reason);
         break;
     case FORMATION_JOIN:
@@ -244,6 +257,15 @@ static void explain(struct host *host, const struct view *view,
     nk_text_init(&text, memory, sizeof memory);
     if (!identity_has_cluster(&host->identity)) {
         formation_explain(options, view->stores, view->count, &text);
+        if (gossip_has_cluster(host) &&
+            formation_decide(options, view->stores, view->count, host_now_us(host)).action ==
+                FORMATION_FOUND) {
+            nk_text_init(&text, memory, sizeof memory);
+            nk_text_add(&text, "this store is empty, but its gossip process belongs to an existing "
+                               "cluster; restore the disk or start another node of that cluster. "
+                               "To create a new cluster, stop all processes and empty their data "
+                               "directories");
+        }
         uint64_t tell_us = forming->listening_since_us + TELL_US;
         if (!forming->told && host_now_us(host) >= tell_us) {
             forming->told = true;

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/service/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/raftlog/raftlog.h"
@@ -82,6 +83,7 @@ struct peer {
 struct peers {
     const struct nk_env *env;
     const struct nk_config *config;
+    struct nk_bus *bus;
     uint64_t store; /* of this host */
     uint64_t sent_bytes;
     uint64_t round_trip_ms;
@@ -159,7 +161,9 @@ static void open_link(struct peers *peers, struct peer *peer)
     net->ops->close(net->ctx, peer->link);
     peer->link = 0;
     peer->alive_ms = now_ms(peers);
-    (void)net->ops->open(net->ctx, peer->address, NK_LINK_REQUEST, &peer->link); /* tried again */
+    /* If this fails, check_link tries again. */
+    (void)nk_net_connect(net, peer->address, nk_process_name_of("shardhost", "", peer->store),
+                         &peer->link);
 }
 
 static bool is_alive(const struct peers *peers, const struct peer *peer)
@@ -581,6 +585,20 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
     return false;
 }
 
+/* Reports a frame that liveness drops because of its store IDs. The bus cannot check the receiver
+ * of a frame from 0.5.0, and it does not know which stores are peers. */
+static void report_store_mismatch(const struct peers *peers, const struct liveness_header *header)
+{
+    bool misaddressed = header->to != peers->store;
+    if (misaddressed || find(peers, header->from) == NULL) {
+        struct nk_frame_identity claimed = *nk_bus_last_identity(peers->bus);
+        claimed.sender = nk_process_name_of("shardhost", claimed.sender.node_id, header->from);
+        claimed.receiver = nk_process_name_of("shardhost", "", header->to);
+        nk_bus_reject(peers->bus, misaddressed ? NK_BUS_WRONG_RECEIVER : NK_BUS_UNKNOWN_STORE,
+                      &claimed);
+    }
+}
+
 bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
 {
     nk_arena_reset(&peers->arena);
@@ -613,6 +631,7 @@ bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
             peer->late = (struct trouble){0}; /* it was down, and now it is well */
         }
     } else {
+        report_store_mismatch(peers, &header);
         peers->frame = NULL;
     }
     return true;
@@ -1101,6 +1120,7 @@ void peers_open(const struct nk_service_context *context, const struct identity 
     struct peers *peers = nk_alloc_zero(1, sizeof *peers);
     peers->env = context->env;
     peers->config = context->config;
+    peers->bus = context->bus;
     peers->store = identity->store;
     nk_arena_init(&peers->arena, 64 * NK_KIB, FRAME_MEMORY_MAX);
     struct liveness_options options = {

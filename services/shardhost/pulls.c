@@ -219,7 +219,8 @@ static void check_link(struct pull *pull)
     link->heard_us = now_us;
     const char *address = address_of(host, link->store);
     if (address[0] != '\0') { /* what fails is tried again */
-        (void)net->ops->open(net->ctx, address, NK_LINK_REQUEST, &link->peer);
+        (void)nk_net_connect(net, address, nk_process_name_of("shardhost", "", link->store),
+                             &link->peer);
     }
 }
 

@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/injected_bug.h"
 #include "common/base/limits.h"
+#include "common/service/bus.h"
 #include "proto/frame.h"
 #include "services/shardhost/assignments.h"
 #include "services/shardhost/backups.h"
@@ -30,8 +31,10 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
 {
     enum nk_frame_type type;
     struct nk_bytes message;
-    if (nk_frame_parse(frame, &type, &message) != NK_OK) {
-        nk_counter_add(&host->metrics.dropped_frames, 1);
+    struct nk_bus *bus = host->context->bus;
+    enum nk_err err = nk_bus_accept(bus, from, frame, &type, &message);
+    if (err != NK_OK) {
+        nk_counter_add(&host->metrics.dropped_frames, err != NK_CONFLICT);
         return;
     }
     if (nk_member_receive(host->member, from, type, message)) {
@@ -76,6 +79,8 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
         for (size_t i = 0; i < batch->n_requests; i++) {
             take(host, (struct caller){from, batch->requests[i]->id}, batch->requests[i]);
         }
+    } else if (batch->n_requests > 0) {
+        nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));
     }
     nk_arena_deinit(&arena);
 }

@@ -11,6 +11,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/hash.h"
+#include "common/service/bus.h"
 #include "common/service/refusal.h"
 #include "services/shardhost/apply.h"
 #include "services/shardhost/assignments.h"
@@ -440,6 +441,13 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
 static enum nk_err role_init(const struct nk_service_context *context, void **out_role,
                              struct nk_text *reason)
 {
+    struct nk_bus *bus;
+    enum nk_err err = nk_bus_open(context, shardhost_role_ops.name, &bus, reason);
+    if (err != NK_OK) {
+        *out_role = NULL;
+        return err;
+    }
+    context = nk_bus_context(bus);
     struct shardhost *shardhost = nk_alloc_zero(1, sizeof *shardhost);
     struct host *host = &shardhost->host;
     host->context = context;
@@ -472,7 +480,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     shardhost->started_us = host_now_us(host);
     shardhost->housekeeping_us = shardhost->started_us;
     host->log_space.checked_us = shardhost->housekeeping_us;
-    enum nk_err err = recovery_identify(host, reason);
+    err = recovery_identify(host, reason);
     if (err == NK_OK) {
         err = nk_refusal_check(context, reason);
     }
@@ -638,6 +646,8 @@ static void role_deinit(void **ctx)
     nk_buf_deinit(&host->scratch);
     nk_buf_deinit(&host->value);
     nk_free(host->by_id);
+    struct nk_bus *bus = host->context->bus;
+    nk_bus_close(&bus);
     nk_free(shardhost);
     *ctx = NULL;
 }

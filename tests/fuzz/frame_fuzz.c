@@ -18,6 +18,7 @@
 #include "proto/norikv/v1/meta.pb-c.h"
 
 #define ARENA_LIMIT_BYTES ((size_t)(256 * NK_KIB))
+#define IDENTITY_TAG      0x7FFA
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
@@ -82,6 +83,55 @@ static void check_message(const ProtobufCMessageDescriptor *type, struct nk_byte
     nk_arena_deinit(&arena);
 }
 
+static bool names_equal(const struct nk_process_name *a, const struct nk_process_name *b)
+{
+    return a->store == b->store && strcmp(a->role, b->role) == 0 &&
+           strcmp(a->node_id, b->node_id) == 0;
+}
+
+/* An identity that was decoded survives being encoded again, and the message stays the same. */
+static void check_identity(struct nk_bytes bytes)
+{
+    struct nk_frame first;
+    struct nk_frame second;
+    enum nk_err err = nk_frame_decode(bytes, &first);
+    NK_ASSERT(err == NK_OK);
+    NK_ASSERT(first.has_identity == (first.message.size < bytes.size - NK_FRAME_HEADER_BYTES));
+    struct nk_buf plain = {0};
+    struct nk_buf identified = {0};
+    (void)nk_buf_extend(&plain, NK_FRAME_HEADER_BYTES);
+    nk_buf_append(&plain, first.message);
+    nk_frame_seal(&plain, first.type);
+    nk_frame_add_identity(nk_buf_bytes(&plain), &first.identity, &identified);
+    NK_ASSERT(identified.size <= plain.size + NK_FRAME_IDENTITY_BYTES_MAX);
+    err = nk_frame_decode(nk_buf_bytes(&identified), &second);
+    NK_ASSERT(err == NK_OK);
+    NK_ASSERT(nk_bytes_equal(first.message, second.message));
+    NK_ASSERT(memcmp(first.identity.cluster_id, second.identity.cluster_id, NK_CLUSTER_ID_BYTES) ==
+              0);
+    NK_ASSERT(names_equal(&first.identity.sender, &second.identity.sender));
+    NK_ASSERT(names_equal(&first.identity.receiver, &second.identity.receiver));
+    nk_buf_deinit(&identified);
+    nk_buf_deinit(&plain);
+}
+
+/* Decodes the input as the contents of an identity field, followed by a message. */
+static void check_as_identity(struct nk_bytes bytes)
+{
+    struct nk_buf frame = {0};
+    struct nk_frame decoded;
+    (void)nk_buf_extend(&frame, NK_FRAME_HEADER_BYTES);
+    nk_put_u16(nk_buf_extend(&frame, 2), IDENTITY_TAG);
+    nk_buf_append(&frame, bytes);
+    nk_frame_seal(&frame, NK_FRAME_PEER);
+    enum nk_err err = nk_frame_decode(nk_buf_bytes(&frame), &decoded);
+    NK_ASSERT(err == NK_OK ? decoded.has_identity : err == NK_CORRUPT);
+    if (err == NK_OK) {
+        check_identity(nk_buf_bytes(&frame));
+    }
+    nk_buf_deinit(&frame);
+}
+
 static enum nk_err check_frame(struct nk_bytes bytes)
 {
     enum nk_frame_type type;
@@ -93,12 +143,12 @@ static enum nk_err check_frame(struct nk_bytes bytes)
     }
     NK_ASSERT(type >= NK_FRAME_SHARD_REQUESTS);
     NK_ASSERT(type < NK_FRAME_TYPE_LIMIT);
-    NK_ASSERT(message.size == bytes.size - NK_FRAME_HEADER_BYTES);
+    check_identity(bytes);
     check_message(types[type - 1], message);
     return NK_OK;
 }
 
-/* With length and checksum right, magic, version and type decide alone. */
+/* With length and checksum right, magic, version, type and the identity decide alone. */
 static void check_sealed(struct nk_bytes bytes)
 {
     if (bytes.size < NK_FRAME_HEADER_BYTES) {
@@ -118,7 +168,10 @@ static void check_sealed(struct nk_bytes bytes)
     } else if (frame[2] < NK_FRAME_VERSION || frame[3] == 0 || frame[3] >= NK_FRAME_TYPE_LIMIT) {
         expected = NK_CORRUPT;
     }
-    NK_ASSERT(check_frame(nk_bytes_of(frame, bytes.size)) == expected);
+    bool identified = bytes.size >= NK_FRAME_HEADER_BYTES + 2 &&
+                      nk_get_u16(frame + NK_FRAME_HEADER_BYTES) == IDENTITY_TAG;
+    enum nk_err err = check_frame(nk_bytes_of(frame, bytes.size));
+    NK_ASSERT(err == expected || (expected == NK_OK && identified && err == NK_CORRUPT));
     nk_free(frame);
 }
 
@@ -127,6 +180,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct nk_bytes bytes = nk_bytes_of(data, size);
     (void)check_frame(bytes);
     check_sealed(bytes);
+    check_as_identity(bytes);
     if (size > 0) {
         check_message(types[data[0] % NK_COUNT_OF(types)], nk_bytes_of(data + 1, size - 1));
     }

@@ -220,7 +220,9 @@ static void inject(struct scene *scene, const char *peer, uint8_t type, struct n
     uint32_t crc = nk_crc32c(nk_bytes_of(header, 8));
     nk_put_u32(header + 8, nk_crc32c_extend(crc, message));
     nk_buf_append(&frame, message);
-    if (type == NK_FRAME_SHARD_REQUESTS) {
+    enum nk_frame_type parsed_type;
+    if (nk_frame_parse(nk_buf_bytes(&frame), &parsed_type, &message) == NK_OK &&
+        parsed_type == NK_FRAME_SHARD_REQUESTS) {
         note_asked(scene, message);
     }
     sim_cluster_inject(scene->cluster, scene->ops->name, peer, nk_buf_bytes(&frame));

@@ -4,6 +4,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "proto/frame.h"
 #include "common/base/hash.h"
 #include "common/base/list.h"
 #include "common/base/map.h"
@@ -277,7 +278,14 @@ void sim_cluster_inject(struct sim_cluster *cluster, const char *role, const cha
     for (size_t i = 0; i < cluster->member_count; i++) {
         struct member *member = &cluster->members[i];
         if (strcmp(member->ops->name, role) == 0) {
-            hand_over(member, test_peer(&member->net, address), frame);
+            struct nk_buf copy = {0};
+            struct nk_frame decoded;
+            nk_buf_append(&copy, frame);
+            if (nk_frame_decode(frame, &decoded) == NK_OK && !decoded.has_identity) {
+                sim_net_add_identity(&member->net, &copy);
+            }
+            hand_over(member, test_peer(&member->net, address), nk_buf_bytes(&copy));
+            nk_buf_deinit(&copy);
         }
     }
 }

@@ -1,6 +1,7 @@
 #include "tests/sim/env.h"
 
 #include "common/base/alloc.h"
+#include "proto/frame.h"
 
 /* ---- Frames ---- */
 
@@ -75,10 +76,31 @@ static void net_close(void *ctx, nk_peer number)
     }
 }
 
+void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame)
+{
+    struct nk_frame_identity identity = {.cluster_id = {0}};
+    if (memcmp(identity.cluster_id, net->cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
+        struct nk_buf identified = {0};
+        memcpy(identity.cluster_id, net->cluster_id, NK_CLUSTER_ID_BYTES);
+        nk_frame_add_identity(nk_buf_bytes(frame), &identity, &identified);
+        nk_buf_deinit(frame);
+        *frame = identified;
+    }
+}
+
+static void note_cluster_id(struct sim_net *net, struct nk_bytes frame)
+{
+    struct nk_frame decoded;
+    if (nk_frame_decode(frame, &decoded) == NK_OK) {
+        memcpy(net->cluster_id, decoded.identity.cluster_id, NK_CLUSTER_ID_BYTES);
+    }
+}
+
 static enum nk_err net_send(void *ctx, nk_peer number, struct nk_bytes frame)
 {
     struct sim_net *net = ctx;
     struct sim_peer *peer = sim_net_peer(net, number);
+    note_cluster_id(net, frame);
     bool only_hears = peer != NULL && peer->address[0] != '\0' && peer->kind == NK_LINK_SUBSCRIBE;
     return peer == NULL || only_hears ? NK_UNAVAILABLE : net->ops->send(net->ctx, peer, frame);
 }
@@ -86,6 +108,7 @@ static enum nk_err net_send(void *ctx, nk_peer number, struct nk_bytes frame)
 static void net_publish(void *ctx, struct nk_bytes frame)
 {
     struct sim_net *net = ctx;
+    note_cluster_id(net, frame);
     if (net->publish_address[0] != '\0') {
         net->ops->publish(net->ctx, frame);
     }

@@ -42,6 +42,8 @@ struct sim_net {
     size_t peer_count;
     size_t peer_capacity;
     nk_peer number_next;
+    /* The cluster ID in the last frame that the process tried to send. */
+    uint8_t cluster_id[NK_CLUSTER_ID_BYTES];
 };
 
 void sim_net_init(struct sim_net *net, const struct sim_net_ops *ops, void *ctx);
@@ -53,6 +55,10 @@ struct sim_peer *sim_net_peer(struct sim_net *net, nk_peer number); /* NULL: the
 /* The conversation that link `from_number` of another process began; made if it is new. */
 nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_incarnation,
                         nk_peer from_number);
+
+/* Turns a frame that a test has packed into one from an unnamed process of the same cluster as the
+ * process that owns `net`. The frame is unchanged while that process has not shown a cluster ID. */
+void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame);
 
 /* Ends the conversations that `from` began; NULL: all conversations and links. */
 void sim_net_forget(struct sim_net *net, const void *from);

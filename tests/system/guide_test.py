@@ -147,7 +147,7 @@ class Signs(unittest.TestCase):
         other.stop()
         other.flags += ("--seed-nodes", f"127.0.0.1:{one.rpc_port}")
         other.start(wait=False)
-        self.told(other, "a node of another cluster is refused")
+        self.told(other, "rejected peer: cluster ID mismatch")
         other.kill()
         other.node_id = "n0"
         shutil.rmtree(other.data_dir)

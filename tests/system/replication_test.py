@@ -209,7 +209,7 @@ class Strangers(unittest.TestCase):
         other.flags = self.seeds_of(one, other)
         other.start()
         for node in (one, other):
-            harness.wait_for(lambda n=node: any("of another cluster is refused" in line["message"]
+            harness.wait_for(lambda n=node: any("cluster ID mismatch" in line["message"]
                                                 for line in n.log()),
                              f"{node.node_id} to notice the other one")
             self.assertEqual(node.http("gateway", "GET", "/kv/key").body, node.node_id.encode())

@@ -14,6 +14,7 @@ bool swim_cluster_refuses(struct swim *swim, const struct swim_member *member, b
         return false;
     }
     if (heard) {
+        swim->counts.foreign++;
         swim->foreign = *member;
         swim->foreign.state = SWIM_STATE_ALIVE;
     }

@@ -164,6 +164,7 @@ void swim_news_write(struct swim *swim, struct swim_writer *writer);
 /* ---- sync.c ---- */
 
 void swim_sync_begin(struct swim *swim);
+void swim_sync_call_address(struct swim *swim, const struct nk_endpoint *address);
 void swim_sync_receive(struct swim *swim, const struct swim_head *head, size_t answer_max);
 void swim_sync_receive_answer(struct swim *swim, const struct swim_head *head, const char *last);
 

@@ -151,6 +151,14 @@ void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_outpu
     end_step(swim, out_output);
 }
 
+void swim_contact(struct swim *swim, const struct nk_endpoint *address, uint64_t now_us,
+                  struct swim_output *out_output)
+{
+    begin_step(swim, now_us);
+    swim_sync_call_address(swim, address);
+    end_step(swim, out_output);
+}
+
 static void learn(struct swim *swim, const struct swim_member *report, bool heard)
 {
     if (swim_cluster_refuses(swim, report, false)) {

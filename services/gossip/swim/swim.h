@@ -67,6 +67,7 @@ struct swim_output {
 struct swim_counts {
     uint64_t probes;      /* periods in which a member was probed */
     uint64_t malformed;   /* packets dropped: not of this protocol, damaged or senseless */
+    uint64_t foreign;     /* packets dropped because the sender is in another cluster */
     uint64_t refused;     /* members not taken because NK_MEMBERS_MAX are here */
     uint64_t rtt_us_last; /* of the last probe that was answered at once */
     uint64_t rtt_count;   /* how many were */
@@ -97,6 +98,10 @@ const char *swim_seed_node(const struct swim *swim, const struct nk_endpoint *se
 void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_output);
 void swim_receive(struct swim *swim, const struct nk_endpoint *from, struct nk_bytes packet,
                   uint64_t now_us, struct swim_output *out_output);
+
+/* Starts one state exchange with the process at `address`, as if the address were a seed. */
+void swim_contact(struct swim *swim, const struct nk_endpoint *address, uint64_t now_us,
+                  struct swim_output *out_output);
 
 /* All members by node id, this process among them once it has its name. */
 size_t swim_member_count(const struct swim *swim);

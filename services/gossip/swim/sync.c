@@ -36,6 +36,12 @@ static void call(struct swim *swim, const struct swim_member *to, const char *be
     swim_packet_end(&writer, true);
 }
 
+void swim_sync_call_address(struct swim *swim, const struct nk_endpoint *address)
+{
+    const struct swim_member unknown = {.address = *address};
+    call(swim, &unknown, "");
+}
+
 /* ---- Whom to call ---- */
 
 static bool is_partner(const struct swim *swim, const struct swim_entry *entry)
@@ -72,8 +78,7 @@ static void call_seeds(struct swim *swim, bool alone)
     for (size_t i = 0; i < swim->seed_count; i++) {
         struct swim_seed *seed = &swim->seeds[(first + i) % swim->seed_count];
         if (!is_reached(swim, &seed->address) && !is_self(swim, seed)) {
-            const struct swim_member unknown = {.address = seed->address};
-            call(swim, &unknown, "");
+            swim_sync_call_address(swim, &seed->address);
             seed->number = swim->sync.number;
             if (!alone) {
                 return;

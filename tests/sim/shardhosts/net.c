@@ -154,6 +154,7 @@ void hosts_ask(struct hosts_process *process, struct Norikv__Internal__V1__Shard
     batch.n_requests = 1;
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_SHARD_REQUESTS, &batch.base);
+    sim_net_add_identity(&process->net, &frame);
     struct frame head = {
         .from_link = 1, .to = process, .to_incarnation = process->incarnation, .to_peer = 0};
     send_frame(process->hosts, &head, nk_buf_bytes(&frame), &process->client_arrival_us);

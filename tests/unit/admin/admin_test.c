@@ -102,12 +102,25 @@ Test(admin_role, it_is_ready_while_gossip_keeps_its_lease)
     close_admin(&ruling);
 }
 
-Test(admin_role, another_cluster_than_the_known_one_is_shown)
+Test(admin_role, a_shardhost_of_another_cluster_is_rejected)
 {
     struct ruling ruling;
     open_admin(&ruling);
     know(&ruling, 1, 7, 16);
     know(&ruling, 2, 8, 16);
+    cr_expect_eq(fake_env_metric(&ruling.fake,
+                                 "norikv_bus_identity_rejections_total{reason=\"wrong_cluster\"}"),
+                 1);
+    cr_expect_str_eq(ruling.fake.log_message, "rejected peer: cluster ID mismatch");
+    close_admin(&ruling);
+}
+
+Test(admin_role, a_shard_count_that_differs_from_the_saved_one_is_reported)
+{
+    struct ruling ruling;
+    open_admin(&ruling);
+    know(&ruling, 1, 7, 16);
+    know(&ruling, 2, 7, 32);
     expect_health(&ruling, NK_DEGRADED, "");
     cr_expect_eq(ruling.fake.log_counts[NK_LOG_ERROR], 1);
     (void)ops->tick(ruling.role);

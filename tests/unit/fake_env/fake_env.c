@@ -14,6 +14,9 @@ struct fake_env_job {
     struct nk_job *job;
 };
 
+/* The network of the role that sent a frame last. fake_env_deliver uses its cluster ID. */
+static const struct sim_net *last_sender;
+
 /* Counts a call; not NK_OK: it has to fail with that. */
 static enum nk_err call(struct fake_env *fake, enum fake_env_call which)
 {
@@ -83,6 +86,7 @@ static void keep(struct fake_env *fake, nk_peer to, struct nk_bytes bytes)
 
 static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes frame)
 {
+    last_sender = &((struct fake_env *)ctx)->net;
     enum nk_err err = call(ctx, FAKE_ENV_NET_SEND);
     if (err == NK_OK) {
         keep(ctx, to->number, frame);
@@ -92,6 +96,7 @@ static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes fram
 
 static void net_publish(void *ctx, struct nk_bytes frame)
 {
+    last_sender = &((struct fake_env *)ctx)->net;
     keep(ctx, 0, frame);
 }
 
@@ -229,6 +234,7 @@ void fake_env_close(struct fake_env *fake)
     NK_ASSERT(nk_list_empty(&fake->jobs));
     sim_context_close(&fake->context);
     fake_env_forget_sent(fake);
+    last_sender = last_sender != &fake->net ? last_sender : NULL;
     nk_free(fake->frames);
     sim_meta_deinit(&fake->meta);
     sim_net_deinit(&fake->net);
@@ -352,6 +358,9 @@ void fake_env_deliver(const struct nk_role_ops *ops, void *role, nk_peer from,
 {
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, type, message);
+    if (last_sender != NULL) {
+        sim_net_add_identity(last_sender, &frame);
+    }
     ops->receive(role, from, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);
 }

@@ -497,7 +497,9 @@ Test(gossip_role, what_it_remembers_must_be_readable_to_start)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fake_env fake;
         fake_env_open(&fake);
-        fake_env_fail(&fake, cases[i].call, 1, cases[i].err);
+        /* The bus makes the first read. */
+        uint64_t nth = cases[i].call == FAKE_ENV_META_GET ? 2 : 1;
+        fake_env_fail(&fake, cases[i].call, nth, cases[i].err);
         char memory[256];
         struct nk_text reason;
         nk_text_init(&reason, memory, sizeof memory);

@@ -39,6 +39,7 @@ struct node {
     nk_peer asker;            /* a process of this node that wants the whole state */
     uint64_t shardhost;       /* incarnation of the one that registers here; 0: none */
     uint8_t data;             /* of that shardhost: its store id */
+    uint8_t cluster_id[16];   /* of that shardhost */
     bool shardhost_elsewhere; /* it registers with the next node */
     uint32_t led_shards;      /* [0, led_shards) lead, in term `term` */
     uint64_t term;
@@ -185,6 +186,17 @@ static char *text(const char *constant)
     return (char *)(uintptr_t)constant; /* protobuf-c has no const texts */
 }
 
+/* The nodes may belong to different clusters, so the frame takes the receiver's cluster ID. */
+static void deliver(const struct node *node, enum nk_frame_type type,
+                    const ProtobufCMessage *message)
+{
+    struct nk_buf frame = {0};
+    nk_frame_pack(&frame, type, message);
+    sim_net_add_identity(&node->fake.net, &frame);
+    ops->receive(node->role, node->asker, nk_buf_bytes(&frame));
+    nk_buf_deinit(&frame);
+}
+
 static void keep_shardhost(const struct node *owner, const struct node *home)
 {
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
@@ -194,9 +206,11 @@ static void keep_shardhost(const struct node *owner, const struct node *home)
     member.bus_address = text("ipc:///data/run/shardhost.bus");
     member.bus_port = 9001;
     member.store = owner->data;
+    member.cluster_id =
+        (ProtobufCBinaryData){sizeof owner->cluster_id, (uint8_t *)owner->cluster_id};
     Norikv__Internal__V1__Register message = NORIKV__INTERNAL__V1__REGISTER__INIT;
     message.member = &member;
-    fake_env_deliver(ops, home->role, home->asker, NK_FRAME_REGISTER, &message.base);
+    deliver(home, NK_FRAME_REGISTER, &message.base);
 }
 
 static void report(const struct node *node)
@@ -215,7 +229,7 @@ static void report(const struct node *node)
     message.incarnation = node->shardhost;
     message.shards = list;
     message.n_shards = node->led_shards;
-    fake_env_deliver(ops, node->role, node->asker, NK_FRAME_SHARD_REPORT, &message.base);
+    deliver(node, NK_FRAME_SHARD_REPORT, &message.base);
 }
 
 static void start(struct node *node)
@@ -292,7 +306,7 @@ static void advance(struct cluster *cluster, uint64_t span_ms)
 static const Norikv__Internal__V1__StateUpdate *state_of(struct node *node)
 {
     Norikv__Internal__V1__StateRequest message = NORIKV__INTERNAL__V1__STATE_REQUEST__INIT;
-    fake_env_deliver(ops, node->role, node->asker, NK_FRAME_STATE_REQUEST, &message.base);
+    deliver(node, NK_FRAME_STATE_REQUEST, &message.base);
     (void)ops->tick(node->role);
     const Norikv__Internal__V1__StateUpdate *state =
         (const Norikv__Internal__V1__StateUpdate *)fake_env_sent(&node->fake,
@@ -496,5 +510,82 @@ Test(gossip_nodes, a_second_after_the_last_change_all_have_the_highest_epoch)
     }
     advance(cluster, 10000);
     cr_expect_eq(state_of(&cluster->nodes[0])->epoch, epoch, "nothing has changed since");
+    close_cluster(cluster);
+}
+
+/* Forms a cluster and then stops all nodes. The seed no longer resolves afterwards. */
+static struct cluster *open_stopped_cluster_without_seeds(void)
+{
+    struct cluster *cluster = open_cluster();
+    for (size_t i = 0; i < NODES; i++) {
+        cluster->nodes[i].cluster_id[0] = 1;
+    }
+    advance(cluster, 5000);
+    cluster->seed_known = false;
+    for (size_t i = 0; i < NODES; i++) {
+        stop(&cluster->nodes[i]);
+        cluster->nodes[i].datagram_count = 0;
+    }
+    return cluster;
+}
+
+/* Starts a new node with an empty disk and no seeds at the address of `node`. */
+static void reuse_address(struct node *node, uint8_t cluster_id)
+{
+    fake_env_close(&node->fake);
+    fake_env_open(&node->fake);
+    (void)snprintf(node->node_id, sizeof node->node_id, "other");
+    node->fake.config.node_id = node->node_id;
+    node->fake.net.bus_port = BUS_PORT;
+    node->fake.env.udp = (struct nk_udp){&udp_ops, node};
+    node->cluster_id[0] = cluster_id;
+    start(node);
+}
+
+Test(gossip_nodes, known_peers_serve_as_seeds_after_a_restart)
+{
+    struct cluster *cluster = open_stopped_cluster_without_seeds();
+    cluster->nodes[0].fake.config.cluster.seed_nodes.count = 0;
+    for (size_t i = 0; i < NODES; i++) {
+        start(&cluster->nodes[i]);
+        advance(cluster, 10000);
+    }
+    for (size_t i = 0; i < NODES; i++) {
+        for (size_t j = 0; j < NODES; j++) {
+            cr_expect_eq(state_in(&cluster->nodes[i], cluster->nodes[j].node_id), NK_MEMBER_ALIVE);
+        }
+    }
+    close_cluster(cluster);
+}
+
+Test(gossip_nodes, a_new_node_at_a_remembered_address_is_not_drawn_into_the_cluster)
+{
+    /* The new node first has no cluster, and then belongs to another one. */
+    for (uint8_t cluster_id = 0; cluster_id <= 2; cluster_id += 2) {
+        struct cluster *cluster = open_stopped_cluster_without_seeds();
+        struct node *other = &cluster->nodes[2];
+        start(&cluster->nodes[0]);
+        start(&cluster->nodes[1]);
+        reuse_address(other, cluster_id);
+        advance(cluster, 10000);
+        cr_expect_eq(state_in(&cluster->nodes[0], "n2"), NK_MEMBER_ALIVE);
+        cr_expect_null(shardhost_in(&cluster->nodes[0], "other"));
+        cr_expect_null(shardhost_in(other, "n1"));
+        const char *series = cluster_id == 0
+                                 ? "norikv_bus_identity_rejections_total{reason=\"not_joined\"}"
+                                 : "norikv_bus_identity_rejections_total{reason=\"wrong_cluster\"}";
+        cr_expect_gt(fake_env_metric(&other->fake, series), 0);
+        close_cluster(cluster);
+    }
+}
+
+Test(gossip_nodes, the_log_names_what_changed_about_a_process)
+{
+    struct cluster *cluster = open_cluster();
+    advance(cluster, 3000);
+    struct node *node = &cluster->nodes[0];
+    node->cluster_id[0] = 1;
+    keep_shardhost(node, node);
+    cr_expect_str_eq(node->fake.log_message, "process joined the cluster");
     close_cluster(cluster);
 }

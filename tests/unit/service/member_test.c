@@ -4,6 +4,7 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
+#include "common/service/bus.h"
 #include "common/service/member.h"
 #include "proto/locate.h"
 #include "tests/unit/fake_env/fake_env.h"
@@ -34,6 +35,11 @@ static void join(struct joining *joining, const char *role)
         .node_id = "n1", .incarnation = 1000, .state = NK_MEMBER_ALIVE};
     (void)snprintf(self.role, sizeof self.role, "%s", role);
     (void)snprintf(self.bus_address, sizeof self.bus_address, "fake://bus");
+    char memory[128];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_service_context *context = &joining->fake.context;
+    cr_assert_eq(nk_bus_open(context, role, &context->bus, &reason), NK_OK);
     nk_member_open(&joining->fake.context, &self, &joining->member);
     norikv__internal__v1__registered__init(&joining->answer);
     joining->answer.incarnation = 1000;
@@ -45,6 +51,7 @@ static void join(struct joining *joining, const char *role)
 static void leave(struct joining *joining)
 {
     nk_member_close(&joining->member);
+    nk_bus_close(&joining->fake.context.bus);
     fake_env_close(&joining->fake);
 }
 

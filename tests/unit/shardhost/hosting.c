@@ -59,7 +59,8 @@ static void found(struct hosting *hosting)
         "%s", reason_memory);
 }
 
-void hosting_open(struct hosting *hosting)
+/* Creates the environment and the store, but does not start the role. */
+static void prepare(struct hosting *hosting)
 {
     *hosting = (struct hosting){.id_next = 1, .shard = HOSTING_SHARD};
     fake_env_open(&hosting->fake);
@@ -67,6 +68,11 @@ void hosting_open(struct hosting *hosting)
     hosting->fake.config.disk.reserve_bytes = 0;
     hosting->fake.config.lsm.memtable_bytes = 8 * NK_KIB;
     found(hosting);
+}
+
+void hosting_open(struct hosting *hosting)
+{
+    prepare(hosting);
     start(hosting);
 }
 
@@ -118,13 +124,14 @@ static enum nk_err tables_pread(void *ctx, struct nk_file *file, uint64_t offset
 
 void hosting_open_tables(struct hosting *hosting)
 {
-    hosting_open(hosting);
+    prepare(hosting);
     watched = hosting;
     hosting->tables.inner = hosting->fake.env.fs.ops;
     hosting->tables.ops = *hosting->tables.inner;
     hosting->tables.ops.open = tables_open;
     hosting->tables.ops.pread = tables_pread;
     hosting->fake.env.fs.ops = &hosting->tables.ops;
+    start(hosting);
 }
 
 void hosting_restart_cold(struct hosting *hosting)

@@ -5,10 +5,12 @@
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
 #include "common/base/list.h"
+#include "common/service/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/peers.h"
 #include "tests/sim/env.h"
+#include "tests/unit/fake_env/fake_env.h"
 
 TestSuite(shardhost_peers, .timeout = 20);
 
@@ -20,6 +22,7 @@ struct host_of {
     struct mesh *mesh;
     size_t at;
     struct nk_env env;
+    struct fake_env fake;
     struct nk_service_context context;
     struct sim_net net;
     struct peers *peers;
@@ -114,6 +117,16 @@ static void start(struct mesh *mesh, size_t at, uint64_t incarnation)
     }
 }
 
+/* The bus only counts rejections here. Frames bypass it, as if they came from 0.5.0. */
+static void open_bus(struct host_of *host)
+{
+    char memory[128];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    fake_env_open(&host->fake);
+    cr_assert_eq(nk_bus_open(&host->fake.context, "shardhost", &host->context.bus, &reason), NK_OK);
+}
+
 static void mesh_open(struct mesh *mesh)
 {
     *mesh = (struct mesh){.now_us = 5 * NK_US_PER_SEC};
@@ -128,6 +141,7 @@ static void mesh_open(struct mesh *mesh)
         host->env.net = sim_net_handle(&host->net);
         host->context.env = &host->env;
         host->context.config = &mesh->config;
+        open_bus(host);
         nk_text_init(&host->log, host->log_memory, sizeof host->log_memory);
         start(mesh, at, 1);
     }
@@ -148,6 +162,8 @@ static void mesh_close(struct mesh *mesh)
     for (size_t at = 0; at < HOSTS; at++) {
         peers_close(&mesh->hosts[at].peers);
         lineage_close(&mesh->hosts[at].lineage);
+        nk_bus_close(&mesh->hosts[at].context.bus);
+        fake_env_close(&mesh->hosts[at].fake);
         sim_net_deinit(&mesh->hosts[at].net);
     }
 }

@@ -37,7 +37,9 @@ Test(shardhost_role, an_identity_that_cannot_be_read_or_kept_stops_the_start)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct hosting hosting;
         fake_env_open(&hosting.fake);
-        fake_env_fail(&hosting.fake, cases[i].call, 1, cases[i].err);
+        /* The bus makes the first read. */
+        uint64_t nth = cases[i].call == FAKE_ENV_META_GET ? 2 : 1;
+        fake_env_fail(&hosting.fake, cases[i].call, nth, cases[i].err);
         const char *reason;
         cr_expect_eq(hosting_try_start(&hosting, &reason), cases[i].err, "case %zu", i);
         cr_expect_null(hosting.role, "case %zu", i);

@@ -1,0 +1,101 @@
+#pragma once
+
+/* Binds every frame of a process to a cluster, a sender and an intended receiver.
+ *
+ * A role opens its bus first and then uses nk_bus_context in place of the context that it was
+ * given. The network of that context adds an identity to every outgoing frame. The role passes
+ * every incoming frame to nk_bus_accept. proto/README.md describes the rules and their reasons.
+ *
+ * All functions must be called on the event loop thread. */
+
+#include "common/service/service.h"
+#include "proto/frame.h"
+
+/* Maximum number of gossip addresses that a process remembers. */
+#define NK_BUS_GOSSIP_ADDRESSES_MAX ((size_t)16)
+
+/* Maximum number of distinct rejections that a process logs per hour. */
+#define NK_BUS_LOGGED_MAX           ((size_t)128)
+
+enum nk_bus_rejection {
+    /* The sender belongs to another cluster. */
+    NK_BUS_WRONG_CLUSTER,
+    /* The frame is addressed to another process. */
+    NK_BUS_WRONG_RECEIVER,
+    /* The frame arrived on a link that was opened to another process. */
+    NK_BUS_WRONG_SENDER,
+    /* The frame has no identity, and the cluster version requires one. */
+    NK_BUS_NO_IDENTITY,
+    /* The frame is not part of discovery, and one side has not joined a cluster yet. */
+    NK_BUS_NOT_JOINED,
+    /* The sending store belongs to this cluster, but its address is not known yet. */
+    NK_BUS_UNKNOWN_STORE,
+    /* The frame is addressed to an earlier incarnation of this process. */
+    NK_BUS_STALE_INCARNATION,
+    NK_BUS_REJECTION_COUNT,
+};
+
+struct nk_bus;
+
+/* Opens the bus of a process and loads the cluster ID that an earlier start saved. Reads from the
+ * disk, so it must be called during startup. `context` is copied, and everything that it points to
+ * is borrowed until nk_bus_close. The metrics of `context` must not be rendered after that call.
+ *
+ * Returns the error of the metadata store, or NK_FORMAT_TOO_NEW, with one line in `reason`. */
+NK_MUST_CHECK enum nk_err nk_bus_open(const struct nk_service_context *context, const char *role,
+                                      struct nk_bus **out_bus, struct nk_text *reason);
+
+/* Frees the bus and sets *bus to NULL. The worker must have finished all jobs. */
+void nk_bus_close(struct nk_bus **bus);
+
+/* Returns the context that the role must use. It remains valid until nk_bus_close. */
+const struct nk_service_context *nk_bus_context(const struct nk_bus *bus);
+
+/* Parses a received frame and checks its identity. *out_message is borrowed from `frame`.
+ *
+ * Returns NK_CONFLICT if the identity was rejected, which has then been counted and logged.
+ * Otherwise, returns the result of nk_frame_parse. */
+NK_MUST_CHECK enum nk_err nk_bus_accept(struct nk_bus *bus, nk_peer from, struct nk_bytes frame,
+                                        enum nk_frame_type *out_type, struct nk_bytes *out_message);
+
+/* Returns the identity of the frame that was accepted last. It is all zeros if the frame had no
+ * identity, and it changes with the next call of nk_bus_accept. */
+const struct nk_frame_identity *nk_bus_last_identity(const struct nk_bus *bus);
+
+/* Counts a message that the role itself rejects because of its identity, and logs the first
+ * occurrence. `claimed` holds whatever is known about the message, and is zero otherwise. */
+void nk_bus_reject(struct nk_bus *bus, enum nk_bus_rejection rejection,
+                   const struct nk_frame_identity *claimed);
+
+/* Reports a process of the cluster `cluster_id` as NK_BUS_WRONG_CLUSTER. */
+void nk_bus_reject_process(struct nk_bus *bus, const uint8_t cluster_id[NK_CLUSTER_ID_BYTES],
+                           struct nk_process_name name);
+
+/* Returns the ID of the cluster that this process belongs to, or all zeros before it has joined. */
+const uint8_t *nk_bus_cluster_id(const struct nk_bus *bus);
+bool nk_bus_has_cluster(const struct nk_bus *bus);
+
+/* Returns true if `cluster_id` and the ID of this process are both known and differ. */
+bool nk_bus_is_foreign(const struct nk_bus *bus, const uint8_t cluster_id[NK_CLUSTER_ID_BYTES]);
+
+/* Pins the cluster ID. Does nothing if the process already has one. */
+void nk_bus_join(struct nk_bus *bus, const uint8_t cluster_id[NK_CLUSTER_ID_BYTES]);
+
+/* Sets the identity of a shardhost. It replaces a saved cluster ID, because the store is the
+ * authority on the cluster that its data belongs to. */
+void nk_bus_set_store(struct nk_bus *bus, uint64_t store,
+                      const uint8_t cluster_id[NK_CLUSTER_ID_BYTES]);
+
+/* Reports the cluster version. Once a process that has joined sees 0.6.0 or later, it rejects
+ * frames without an identity and starts saving its state. A lower version does not undo this. */
+void nk_bus_set_cluster_version(struct nk_bus *bus, uint32_t version);
+
+/* Replaces the remembered UDP addresses of gossip processes with a copy of `addresses`. `count`
+ * must not exceed NK_BUS_GOSSIP_ADDRESSES_MAX. */
+void nk_bus_remember_gossip(struct nk_bus *bus, const struct nk_endpoint *addresses, size_t count);
+
+/* Returns the number of remembered addresses. *out_addresses is borrowed from the bus. */
+size_t nk_bus_remembered_gossip(const struct nk_bus *bus, const struct nk_endpoint **out_addresses);
+
+/* Saves changed state on a worker, and retries after a failure. Call it at least once a second. */
+void nk_bus_tick(struct nk_bus *bus);
