@@ -8,8 +8,8 @@
  * From the flush on the leader keeps the entries that the checkpoint may lack (S3).  That takes
  * memory, so a host limits how many it makes at a time (snapshot_budget.h).
  *
- * A never-written replica is not flushed. Its checkpoint is a manifest that exists only in
- * memory. */
+ * A replica without records in its memtables is not flushed, because the checkpoint's manifest is
+ * generated in memory and can carry the latest position. This includes never-written replicas. */
 
 #include "services/shardhost/checkpoints.h"
 
@@ -98,7 +98,7 @@ static void begin(struct shard *shard)
 static void name_when_flushed(struct checkpoint *checkpoint)
 {
     struct shard *shard = checkpoint->shard;
-    if (shard_is_written(shard) && lsm_durable(shard->db).index < checkpoint->target) {
+    if (lsm_has_unflushed_records(shard->db) && lsm_durable(shard->db).index < checkpoint->target) {
         if (!lsm_flush_pending(shard->db)) {
             lsm_request_flush(shard->db);
         }

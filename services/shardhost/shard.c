@@ -412,8 +412,8 @@ bool shard_is_written(const struct shard *shard)
 
 struct lsm_checkpoint *shard_begin_checkpoint(struct shard *shard)
 {
-    return shard_is_written(shard) ? lsm_checkpoint_begin(shard->db)
-                                   : lsm_checkpoint_begin_empty(shard->db);
+    return lsm_has_unflushed_records(shard->db) ? lsm_checkpoint_begin(shard->db)
+                                                : lsm_checkpoint_begin_latest(shard->db);
 }
 
 bool shard_has_others(const struct shard *shard)

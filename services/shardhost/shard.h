@@ -163,8 +163,8 @@ const char *shard_closed_for_restore(const struct shard *shard);
  * counts as written, and so does a replica that was flushed before the cluster reached 0.6.0. */
 bool shard_is_written(const struct shard *shard);
 
-/* Begins a checkpoint of a running replica. It contains the flushed entries of a written replica,
- * and all applied entries of a never-written one. The caller ends it with lsm_checkpoint_end. */
+/* Begins a checkpoint of a running replica. It contains all applied entries if no record is waiting
+ * for a flush, and otherwise the flushed entries. The caller ends it with lsm_checkpoint_end. */
 struct lsm_checkpoint *shard_begin_checkpoint(struct shard *shard);
 
 /* Whether it runs, and its group has more replicas. */

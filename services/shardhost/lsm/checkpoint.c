@@ -32,9 +32,14 @@ struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db)
     return checkpoint;
 }
 
-struct lsm_checkpoint *lsm_checkpoint_begin_empty(struct lsm_db *db)
+bool lsm_has_unflushed_records(const struct lsm_db *db)
 {
-    NK_ASSERT(db->memtable_bytes == 0 && lsm_version_table_count(db->versions.current) == 0);
+    return db->memtable_bytes > 0;
+}
+
+struct lsm_checkpoint *lsm_checkpoint_begin_latest(struct lsm_db *db)
+{
+    NK_ASSERT(!lsm_has_unflushed_records(db));
     struct lsm_checkpoint *checkpoint = lsm_checkpoint_begin(db);
     checkpoint->position = db->position;
     return checkpoint;

@@ -28,6 +28,7 @@ struct lsm_rate {
 struct lsm_engine {
     struct lsm_io io;
     struct lsm_files files;
+    _Atomic uint64_t durable_parent;
     struct lsm_options options;
     struct lsm_stats stats;
     struct lsm_chunk_pool chunks;

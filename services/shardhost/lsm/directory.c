@@ -4,9 +4,11 @@
 
 #include "services/shardhost/lsm/directory.h"
 
+#include <stdatomic.h>
 #include <string.h>
 
 #include "common/base/buf.h"
+#include "common/base/hash.h"
 
 enum nk_err lsm_directory_make(const struct nk_fs *fs, const char *directory)
 {
@@ -30,6 +32,29 @@ enum nk_err lsm_directory_make(const struct nk_fs *fs, const char *directory)
         parent_size = end;
     }
     return NK_OK;
+}
+
+enum nk_err lsm_directory_make_cached(const struct nk_fs *fs, const char *directory,
+                                      _Atomic uint64_t *durable_parent)
+{
+    char parent[NK_PATH_BYTES_MAX];
+    const char *slash = strrchr(directory, '/');
+    size_t size = slash == NULL ? 0 : (size_t)(slash - directory);
+    memcpy(parent, directory, size);
+    parent[size] = '\0';
+    uint64_t hash = nk_xxh64(nk_bytes_of(parent, size), 0);
+    if (atomic_load(durable_parent) == hash) {
+        enum nk_err err = nk_fs_mkdir(fs, directory);
+        if (err != NK_NOT_FOUND) {
+            return err == NK_OK || err == NK_CONFLICT ? nk_fs_sync_dir(fs, parent) : err;
+        }
+    }
+    atomic_store(durable_parent, 0);
+    enum nk_err err = lsm_directory_make(fs, directory);
+    if (err == NK_OK) {
+        atomic_store(durable_parent, hash);
+    }
+    return err;
 }
 
 /* ---- Removing ---- */

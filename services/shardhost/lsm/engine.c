@@ -66,6 +66,7 @@ void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
     engine->io.fs = fs;
     engine->io.stats = &engine->stats;
     engine->io.files = &engine->files;
+    engine->io.durable_parent = &engine->durable_parent;
     lsm_files_init(&engine->files, fs, engine->options.open_files_max);
     lsm_cache_open(options->block_cache_bytes, &engine->stats, &engine->io.cache);
     nk_mpsc_init(&engine->opened);

@@ -331,10 +331,12 @@ void lsm_iter_seek_end(struct lsm_iter *iter);
 struct lsm_checkpoint;
 struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db);
 
-/* Begins a checkpoint of a database that has never held a record (asserted). The checkpoint has the
- * position and state of the last commit, which need not be durable, so no flush is required. Its
- * only file is the manifest. */
-struct lsm_checkpoint *lsm_checkpoint_begin_empty(struct lsm_db *db);
+/* Returns whether any record is only in a memtable. */
+bool lsm_has_unflushed_records(const struct lsm_db *db);
+
+/* Begins a checkpoint of a database without unflushed records (asserted). The checkpoint has the
+ * position and state of the last commit, which need not be durable, so no flush is required. */
+struct lsm_checkpoint *lsm_checkpoint_begin_latest(struct lsm_db *db);
 
 void lsm_checkpoint_end(struct lsm_checkpoint **checkpoint);
 

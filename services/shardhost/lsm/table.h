@@ -17,6 +17,7 @@ struct lsm_io {
     struct lsm_cache *cache;
     struct lsm_files *files;
     struct lsm_stats *stats;
+    _Atomic uint64_t *durable_parent; /* see lsm_directory_make_cached */
 };
 
 #define LSM_TABLE_BYTES_MAX ((uint64_t)1 << 62) /* so every offset in a table fits in off_t */

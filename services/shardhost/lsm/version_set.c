@@ -36,7 +36,9 @@ enum nk_err lsm_version_set_create(struct lsm_version_set *versions)
     if (versions->created) {
         return NK_OK;
     }
-    enum nk_err err = check(versions, lsm_directory_make(versions->io->fs, versions->directory),
+    enum nk_err err = check(versions,
+                            lsm_directory_make_cached(versions->io->fs, versions->directory,
+                                                      versions->io->durable_parent),
                             "cannot make directory");
     if (err == NK_OK) {
         err = lsm_manifest_rewrite(

@@ -294,6 +294,24 @@ Test(shardhost_never_written, before_version_0_6_a_release_requires_a_flush)
     trio_close(&trio);
 }
 
+Test(shardhost_never_written, a_checkpoint_needs_no_flush_for_entries_without_records)
+{
+    struct hosting hosting;
+    open_released(&hosting);
+    put(&hosting, "key", "value");
+    truncate_log(&hosting);
+    restart(&hosting);
+    cr_assert_str_eq(get(&hosting, "key"), "value");
+    cr_assert_lt(lsm_durable(replica_of(&hosting)->db).index, applied_index(&hosting));
+    struct lsm_checkpoint *checkpoint = shard_begin_checkpoint(replica_of(&hosting));
+    struct lsm_sequence position;
+    struct nk_bytes state;
+    lsm_checkpoint_applied(checkpoint, &position, &state);
+    cr_expect_eq(position.index, applied_index(&hosting));
+    lsm_checkpoint_end(&checkpoint);
+    hosting_close(&hosting);
+}
+
 Test(shardhost_snapshot_budget, admits_many_small_snapshots_but_few_large_ones)
 {
     static const struct {
