@@ -453,6 +453,14 @@ static bool admit_frame(struct peers *peers, nk_peer link,
 {
     struct peer *peer = find(peers, frame->from);
     if (peer == NULL || frame->to != peers->store) {
+        /* The bus cannot check the receiver of a frame from 0.5.0, and it does not know which
+         * stores are peers. */
+        struct nk_frame_identity claimed = *nk_bus_last_identity(peers->bus);
+        claimed.sender = nk_process_name_of("shardhost", claimed.sender.node_id, frame->from);
+        claimed.receiver = nk_process_name_of("shardhost", "", frame->to);
+        nk_bus_reject(peers->bus,
+                      frame->to != peers->store ? NK_BUS_WRONG_RECEIVER : NK_BUS_UNKNOWN_STORE,
+                      &claimed);
         return false;
     }
     if (frame->duplicate_run != 0) {
@@ -585,20 +593,6 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
     return false;
 }
 
-/* Reports a frame that liveness drops because of its store IDs. The bus cannot check the receiver
- * of a frame from 0.5.0, and it does not know which stores are peers. */
-static void report_store_mismatch(const struct peers *peers, const struct liveness_header *header)
-{
-    bool misaddressed = header->to != peers->store;
-    if (misaddressed || find(peers, header->from) == NULL) {
-        struct nk_frame_identity claimed = *nk_bus_last_identity(peers->bus);
-        claimed.sender = nk_process_name_of("shardhost", claimed.sender.node_id, header->from);
-        claimed.receiver = nk_process_name_of("shardhost", "", header->to);
-        nk_bus_reject(peers->bus, misaddressed ? NK_BUS_WRONG_RECEIVER : NK_BUS_UNKNOWN_STORE,
-                      &claimed);
-    }
-}
-
 bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
 {
     nk_arena_reset(&peers->arena);
@@ -631,7 +625,6 @@ bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
             peer->late = (struct trouble){0}; /* it was down, and now it is well */
         }
     } else {
-        report_store_mismatch(peers, &header);
         peers->frame = NULL;
     }
     return true;

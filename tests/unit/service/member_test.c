@@ -6,6 +6,7 @@
 #include "common/base/alloc.h"
 #include "common/service/bus.h"
 #include "common/service/member.h"
+#include "common/service/version.h"
 #include "proto/locate.h"
 #include "tests/unit/fake_env/fake_env.h"
 
@@ -214,6 +215,7 @@ Test(service_member, without_an_answer_within_the_lease_it_registers_anew)
 
 /* The seeds as the test plays them: one process answers questions if `answers`. */
 struct seeds {
+    bool unresolvable;
     bool looked_up;
     bool answers;
     struct nk_endpoint from;
@@ -235,7 +237,7 @@ static bool found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
     struct seeds *seeds = ctx;
     cr_assert_geq(capacity, 1);
     out_endpoints[0] = seeds->from;
-    *out_count = 1;
+    *out_count = !seeds->unresolvable;
     bool had = seeds->looked_up;
     seeds->looked_up = false;
     return had;
@@ -245,7 +247,10 @@ static void send_datagram(void *ctx, const struct nk_endpoint *to, struct nk_byt
 {
     static const struct nk_endpoint asker = {{[10] = 0xff, 0xff, 10, 0, 0, 5}, 999};
     struct seeds *seeds = ctx;
-    cr_expect(nk_endpoint_equal(to, &seeds->from));
+    if (!nk_endpoint_equal(to, &seeds->from)) {
+        cr_expect(seeds->unresolvable, "only a remembered address may differ from the seed");
+        return;
+    }
     seeds->answered = seeds->answers && nk_locate_answer(datagram, &asker, 4711, seeds->answer);
 }
 
@@ -319,6 +324,58 @@ Test(service_member, registered_elsewhere_it_uses_addresses_of_the_network)
     cr_expect_str_eq(
         nk_cluster_member(nk_member_cluster(joining.member), "n2", "shardhost")->bus_address,
         "tcp://10.0.0.9:6000");
+    leave(&joining);
+}
+
+Test(service_member, a_standalone_process_finds_a_remembered_gossip_process_without_its_seeds)
+{
+    struct joining joining;
+    struct seeds seeds;
+    join(&joining, "gateway");
+    give_seeds(&joining, &seeds);
+    for (size_t i = 0; i < 5; i++) {
+        advance(&joining, i == 0 ? 1000 : 1);
+    }
+    nk_peer gossip = gossip_peer(&joining, ELSEWHERE);
+    cr_expect(receive_from(&joining, gossip, NK_FRAME_REGISTERED, &joining.answer.base));
+    struct nk_endpoint other = {{[10] = 0xff, 0xff, 10, 0, 0, 10}, 7447};
+    struct telling *telling = telling_new(joining.answer.publisher, 1, 100, true);
+    (void)telling_member(telling, "n2", "gossip");
+    telling->members[0].gossip_ip = (ProtobufCBinaryData){sizeof other.ip, other.ip};
+    telling->members[0].gossip_port = other.port;
+    cr_expect(receive_from(&joining, gossip, NK_FRAME_STATE_UPDATE, &telling->message.base));
+    nk_free(telling);
+    seeds.unresolvable = true;
+    seeds.from = other;
+    for (size_t i = 0; i < 5; i++) {
+        advance(&joining, i == 0 ? LEASE_MS : 1);
+    }
+    cr_expect_neq(fake_env_link(&joining.fake, "tcp://10.0.0.10:4711"), 0);
+    leave(&joining);
+}
+
+Test(service_member, a_gateway_joins_the_cluster_of_its_gossip_process_and_ignores_other_clusters)
+{
+    struct joining joining;
+    join(&joining, "gateway");
+    settle(&joining, 1);
+    const struct nk_bus *bus = joining.fake.context.bus;
+    uint8_t ours[NK_CLUSTER_ID_BYTES] = {1};
+    uint8_t theirs[NK_CLUSTER_ID_BYTES] = {2};
+    /* Gossip has not joined a cluster in the first update, which lists a foreign shardhost. */
+    for (uint64_t i = 0; i < 3; i++) {
+        struct telling *telling = telling_new(joining.answer.publisher, 2 + i, 101 + i, true);
+        (void)telling_member(telling, "n1", "gossip");
+        (void)telling_member(telling, "other", "shardhost");
+        telling->members[0].incarnation = joining.answer.publisher;
+        telling->members[0].version = nk_version_own();
+        telling->members[0].cluster_id = (ProtobufCBinaryData){i > 0 ? sizeof ours : 0, ours};
+        telling->members[1].cluster_id = (ProtobufCBinaryData){sizeof theirs, theirs};
+        update(&joining, telling);
+        cr_expect_eq(nk_bus_has_cluster(bus), i > 0);
+    }
+    cr_expect_arr_eq(nk_bus_cluster_id(bus), ours, sizeof ours);
+    cr_expect_null(nk_cluster_member(nk_member_cluster(joining.member), "other", "shardhost"));
     leave(&joining);
 }
 

@@ -4,6 +4,7 @@
 
 #include "services/shardhost/forming.h"
 #include "services/shardhost/host.h"
+#include "services/shardhost/shardhost.h"
 
 #include "trio.h"
 
@@ -68,4 +69,38 @@ Test(shardhost_forming, a_promise_is_told_again_after_a_restart)
     hosting_tick(&hosting);
     cr_expect_str_eq(hosting.fake.log_message, "no cluster yet", "and why");
     hosting_close(&hosting);
+}
+
+Test(shardhost_forming, an_empty_store_does_not_bootstrap_while_gossip_belongs_to_a_cluster)
+{
+    for (size_t gossip_has_joined = 0; gossip_has_joined <= 1; gossip_has_joined++) {
+        struct hosting hosting = {.id_next = 1, .shard = HOSTING_SHARD};
+        fake_env_open(&hosting.fake);
+        const char *why;
+        cr_assert_eq(hosting_try_start(&hosting, &why), NK_OK, "%s", why);
+        hosting_tick(&hosting);
+        hosting_register(&hosting);
+        struct nk_cluster_member gossip = {
+            .node_id = "n1", .role = "gossip", .incarnation = 50, .state = NK_MEMBER_ALIVE};
+        gossip.cluster_id[0] = (uint8_t)gossip_has_joined;
+        Norikv__Internal__V1__Member member;
+        nk_cluster_member_write(&gossip, &member);
+        Norikv__Internal__V1__Member *members[] = {&member};
+        Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
+        update.publisher = gossip.incarnation;
+        update.sequence = 1;
+        update.epoch = 1;
+        update.snapshot = true;
+        update.members = members;
+        update.n_members = 1;
+        fake_env_deliver(&shardhost_role_ops, hosting.role,
+                         fake_env_link(&hosting.fake, "ipc:///data/run/gossip.bus"),
+                         NK_FRAME_STATE_UPDATE, &update.base);
+        hosting_settle(&hosting);
+        fake_env_advance(&hosting.fake, 20000);
+        hosting_settle(&hosting);
+        const struct host *host = hosting.role;
+        cr_expect_eq(identity_has_cluster(&host->identity), !gossip_has_joined);
+        hosting_close(&hosting);
+    }
 }

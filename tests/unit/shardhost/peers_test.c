@@ -578,3 +578,32 @@ Test(shardhost_peers, what_makes_no_sense_is_refused_or_left_out)
     cr_expect_not(peers_next(peers, &event), "but from nobody");
     mesh_close(&mesh);
 }
+
+Test(shardhost_peers, a_frame_for_another_store_or_from_an_unknown_store_is_reported)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    struct host_of *host = &mesh.hosts[1];
+    const struct {
+        uint64_t from;
+        uint64_t to;
+        const char *series;
+    } cases[] = {
+        {store_of(0), store_of(2),
+         "norikv_bus_identity_rejections_total{reason=\"wrong_receiver\"}"},
+        {999, store_of(1), "norikv_bus_identity_rejections_total{reason=\"unknown_store\"}"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        Norikv__Internal__V1__PeerFrame frame = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
+        frame.from = cases[i].from;
+        frame.to = cases[i].to;
+        struct nk_buf packed = {0};
+        nk_pack(&frame.base, &packed);
+        cr_expect(peers_receive(host->peers, 1, nk_buf_bytes(&packed)));
+        cr_expect_eq(fake_env_metric(&host->fake, cases[i].series), 1);
+        nk_buf_deinit(&packed);
+    }
+    cr_expect_eq(host->fake.log_counts[NK_LOG_WARN], 1);
+    cr_expect_eq(host->fake.log_counts[NK_LOG_INFO], 1);
+    mesh_close(&mesh);
+}
