@@ -21,6 +21,10 @@
     X(full_disk_leads)       /* shardhost: a host with a full disk keeps its leaderships */        \
     X(full_quorum_ignored)   /* shardhost: puts are taken that only full disks can take */         \
     X(slow_disk_leads)       /* shardhost: a host with a slow disk keeps its leaderships */        \
+    X(unknown_store_is_lost) /* shardhost: a leader evicts a member that gossip does not list */   \
+    X(bootstrap_from_known_peers)  /* shardhost: a group starts with the reachable members only */ \
+    X(group_waits_for_client)      /* shardhost: a group is created only when a request arrives */ \
+    X(local_replication_factor)    /* shardhost: the local settings override the cluster's */      \
     X(checkpoint_taken_for_damage) /* shardhost: a start on tables that came from another node */  \
     X(void_entries_fed)            /* shardhost: a follower gets what later leaders overwrote */   \
     X(fed_behind_wrong_term)       /* shardhost: entries from the log do not fit the one before */ \

@@ -62,7 +62,7 @@ struct placement_plan placement_begin(uint32_t shard, uint32_t factor, uint64_t 
     if (plan.count == 2) {
         plan.replicas[1].voter = false;
     }
-    plan.reason = "the shard is used for the first time";
+    plan.reason = "the group is created";
     return plan;
 }
 

@@ -27,9 +27,9 @@ struct placement_plan {
     const char *reason; /* for people; NULL: nothing has to change */
 };
 
-/* The replicas of a shard that is used for the first time by a request that reached `first`.
- * `stores`: the live ones of the cluster, in any order, `first` among them.  `factor`:
- * cluster.replication_factor. */
+/* Returns the replicas with which a group starts. The first replica is on the store `first` and
+ * always votes. `stores` lists the eligible stores in any order, including `first`. `factor` is the
+ * replication factor. */
 struct placement_plan placement_begin(uint32_t shard, uint32_t factor, uint64_t first,
                                       const uint64_t *stores, size_t store_count);
 

@@ -7,6 +7,7 @@
 #include "common/base/endpoint.h"
 #include "common/base/err.h"
 #include "common/base/limits.h"
+#include "common/service/cluster_settings.h"
 #include "common/service/health.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 
@@ -53,6 +54,9 @@ struct nk_cluster_member {
     uint64_t seed_stores[NK_CLUSTER_SEEDS_MAX]; /* gossip: the stores at its seeds */
     size_t seed_count;
     char seeds_missing[128]; /* gossip: seeds at which there is no store, for people */
+
+    /* The values in a shardhost's configuration, or zero for other roles and older releases. */
+    struct nk_cluster_settings settings;
 };
 
 struct nk_cluster_shard {

@@ -119,24 +119,44 @@ enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *registry, uint64
     return NK_OK;
 }
 
+void nk_store_placeholder_name(uint64_t store, char out_name[NK_NODE_ID_BYTES_MAX + 1])
+{
+    struct nk_text name;
+    nk_text_init(&name, out_name, NK_NODE_ID_BYTES_MAX + 1);
+    nk_text_add(&name, "unknown-");
+    nk_text_add_hex(&name, store, 16);
+}
+
+static enum nk_err check_rejoin(const struct nk_store_record *record, const char *node_id)
+{
+    char placeholder[NK_NODE_ID_BYTES_MAX + 1];
+    nk_store_placeholder_name(record->store, placeholder);
+    if (record->state == NK_STORE_REMOVED) {
+        return NK_CONFLICT;
+    }
+    if (strcmp(record->node_id, node_id) == 0) {
+        return nk_store_in_service(record->state) ? NK_EXISTS : NK_OK;
+    }
+    return strcmp(record->node_id, placeholder) == 0 && nk_cluster_node_id_valid(node_id)
+               ? NK_OK
+               : NK_CONFLICT;
+}
+
 enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry, uint64_t store,
                                      const char *node_id)
 {
     const struct nk_store_record *known = nk_cluster_registry_find(registry, store);
-    if (known == NULL) {
-        enum nk_err err = nk_cluster_registry_add(registry, store, node_id, NK_STORE_REPLACED);
-        if (err != NK_OK) {
-            return err;
-        }
-    } else if (known->state == NK_STORE_REMOVED || strcmp(known->node_id, node_id) != 0) {
-        return NK_CONFLICT;
-    } else if (nk_store_in_service(known->state)) {
-        return NK_EXISTS;
+    enum nk_err err = known != NULL
+                          ? check_rejoin(known, node_id)
+                          : nk_cluster_registry_add(registry, store, node_id, NK_STORE_REPLACED);
+    if (err != NK_OK) {
+        return err;
     }
     for (size_t i = 0; i < registry->store_count; i++) {
         struct nk_store_record *record = &registry->stores[i];
         if (record->store == store) {
             record->state = NK_STORE_ACTIVE;
+            field_copy(record->node_id, sizeof record->node_id, node_id);
         } else if (nk_store_in_service(record->state) && strcmp(record->node_id, node_id) == 0) {
             record->state = NK_STORE_REPLACED;
         }

@@ -148,6 +148,10 @@ NK_MUST_CHECK enum nk_err nk_cluster_registry_add(struct nk_cluster_registry *re
 NK_MUST_CHECK enum nk_err nk_cluster_registry_join(struct nk_cluster_registry *registry,
                                                    uint64_t store, const char *node_id);
 
+/* Writes the name under which a store is recorded while its node ID is unknown. The record gets the
+ * real node ID when the store joins. */
+void nk_store_placeholder_name(uint64_t store, char out_name[NK_NODE_ID_BYTES_MAX + 1]);
+
 /* Marks every store of a node as removed. Returns the number of records that changed. */
 size_t nk_cluster_registry_remove_node(struct nk_cluster_registry *registry, const char *node_id);
 

@@ -10,7 +10,8 @@
 #include "common/config/config.h"
 #include "proto/norikv/internal/v1/registry.pb-c.h"
 
-/* Each field has the meaning and the unit of the setting with the same name. */
+/* Each field has the meaning and the unit of the setting with the same name. Gossip transmits the
+ * struct as an array, so a new field must be a uint64_t and must be added at the end. */
 struct nk_cluster_settings {
     uint64_t total_shards;
     uint64_t replication_factor;

@@ -10,6 +10,9 @@ static_assert(sizeof((struct nk_cluster_member *)0)->node_id == NK_NODE_ID_BYTES
 static_assert(sizeof((struct nk_cluster_member *)0)->bus_address == NK_ADDRESS_BYTES_MAX + 1,
               "room for every address");
 
+/* The settings travel as an array, so that a message can borrow them. */
+#define SETTING_COUNT (sizeof(struct nk_cluster_settings) / sizeof(uint64_t))
+
 bool nk_cluster_node_id_valid(const char *node_id)
 {
     static const char allowed[] =
@@ -98,6 +101,9 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
     out_member->version = message->version;
     out_member->cluster_version = message->cluster_version;
     out_member->promised_to = message->promised_to;
+    if (message->n_settings >= SETTING_COUNT) {
+        memcpy(&out_member->settings, message->settings, sizeof out_member->settings);
+    }
     out_member->removed_count = message->n_removed_stores;
     for (size_t i = 0; i < message->n_removed_stores; i++) {
         out_member->removed_stores[i] = message->removed_stores[i];
@@ -168,6 +174,8 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->version = member->version;
     out_message->cluster_version = member->cluster_version;
     out_message->promised_to = member->promised_to;
+    out_message->settings = (uint64_t *)&member->settings;
+    out_message->n_settings = member->settings.total_shards != 0 ? SETTING_COUNT : 0;
     out_message->removed_stores = (uint64_t *)member->removed_stores;
     out_message->n_removed_stores = member->removed_count;
     out_message->seed_stores = (uint64_t *)member->seed_stores;

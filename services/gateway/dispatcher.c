@@ -543,6 +543,11 @@ static void expire(struct gateway_dispatcher *dispatcher, struct gateway_entry *
             "the deadline passed before there was an answer; nothing was done");
     } else if (err == NK_NO_QUORUM) {
         end(dispatcher, entry, err, no_quorum_text);
+    } else if (dispatcher->router.upgrading &&
+               dispatcher->router.routes[entry->shard].replica_count == 0) {
+        end(dispatcher, entry, err,
+            "the key's shard has no leader; a shard that was never used becomes available when "
+            "every process has been upgraded; nothing was proposed");
     } else {
         hint_leader(dispatcher, entry);
         end(dispatcher, entry, err, "no leader of the key's shard in time; nothing was proposed");

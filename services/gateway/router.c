@@ -5,6 +5,7 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "common/base/limits.h"
+#include "common/service/cluster_registry.h"
 
 static void forget_missing(struct gateway_router *router, const struct nk_cluster *cluster);
 static void take_node(struct gateway_router *router, const struct nk_cluster *cluster,
@@ -41,6 +42,8 @@ void gateway_router_deinit(struct gateway_router *router)
 
 void gateway_router_update(struct gateway_router *router, const struct nk_cluster *cluster)
 {
+    uint32_t version = nk_cluster_version(cluster);
+    router->upgrading = version != 0 && version < NK_REGISTRY_SINCE_VERSION;
     forget_missing(router, cluster);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);

@@ -40,6 +40,9 @@ struct gateway_router {
     struct gateway_route *routes; /* by shard */
     uint32_t total_shards;
     uint64_t generation; /* grows with each change */
+
+    /* The cluster is being upgraded from 0.5, so shards that were never used have no group yet. */
+    bool upgrading;
 };
 
 void gateway_router_init(struct gateway_router *router, const char *node_id, uint32_t total_shards);

@@ -147,9 +147,9 @@ static void log_members(const struct shard *shard, const struct raft_entry *entr
         }
         voters += now.members[i].after == RAFT_VOTER;
     }
-    nk_log_info(&shard->host->env->log, "shardhost", "the replicas of a shard have changed",
-                NK_LOG_NUMBER("shard", shard->id), NK_LOG_NUMBER("voters", voters),
-                NK_LOG_NUMBER("learners", now.count - voters));
+    nk_log_debug(&shard->host->env->log, "shardhost", "the replicas of a shard have changed",
+                 NK_LOG_NUMBER("shard", shard->id), NK_LOG_NUMBER("voters", voters),
+                 NK_LOG_NUMBER("learners", now.count - voters));
 }
 
 /* ---- Entries that wait ---- */

@@ -2,7 +2,10 @@
 
 #include "proto/frame.h"
 #include "proto/norikv/v1/admin.pb-c.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
+#include "services/shardhost/registry_leader.h"
+#include "services/shardhost/versions.h"
 
 #define ARENA_BYTES_MAX ((size_t)(16 * NK_KIB))
 
@@ -28,6 +31,11 @@ static unsigned heard_by(const struct host *host, const char *node_id)
     }
     return (unsigned)(member->state == NK_MEMBER_ALIVE) + peers_heard(host->peers, member->store);
 }
+
+/* ---- Removal during an upgrade from 0.5 ----
+ *
+ * There is no registry yet, and hosts that run 0.5 do not respond to surveys, so the checks rely on
+ * gossip. A dead node must be removable at this stage, because it blocks the end of the upgrade. */
 
 /* Whether the others can decide without the node.  If one of two replicas is down, the other one
  * leads only if it votes alone. */
@@ -94,14 +102,14 @@ static const char *find_other(const struct host *host)
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (member->store != 0 && member->store != host->identity.store &&
-            member->state == NK_MEMBER_ALIVE && !peer_addresses_lost(host, member->store)) {
+            member->state == NK_MEMBER_ALIVE && !peer_addresses_is_removed(host, member->store)) {
             return member->node_id;
         }
     }
     return "";
 }
 
-static void serve(struct host *host, struct caller caller, const char *node_id)
+static void remove_without_registry(struct host *host, struct caller caller, const char *node_id)
 {
     char memory[256];
     struct nk_text why;
@@ -125,11 +133,46 @@ static void serve(struct host *host, struct caller caller, const char *node_id)
     nk_log_warn(&host->env->log, "shardhost", "a node is removed from the cluster",
                 NK_LOG_TEXT("node_id", node_id));
     peer_addresses_remove(host, node_id);
-    host->connected_generation = 0; /* peer_addresses_follow */
-    host->growth.settled_generation = 0;
-    host->growth.due_us = 0;
+    host->connected_generation = UINT64_MAX; /* peer_addresses_follow */
+    growth_wake_now(&host->growth);
     Norikv__V1__RemoveNodeResponse done = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
     replies_add(host->replies, caller, NK_OK, NULL, &done.base);
+}
+
+/* ---- Removal through the registry ---- */
+
+static const char *system_leader_node(const struct host *host)
+{
+    const struct shard *system = host->by_id[host->total_shards];
+    const struct nk_cluster_shard *gossiped =
+        nk_cluster_shard(nk_member_cluster(host->member), host->total_shards);
+    if (system != NULL && shard_takes_part(system)) {
+        return shard_leader_node(system);
+    }
+    return gossiped != NULL ? gossiped->leader_node : "";
+}
+
+/* The gateway repeats the request at the named node until the removal is committed or rejected. */
+static void remove_through_registry(struct host *host, struct caller caller, const char *node_id)
+{
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    enum nk_err err =
+        registry_leader_remove_node(host, node_id, heard_by(host, node_id) > 0, &reason);
+    Norikv__V1__RemoveNodeResponse done = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
+    if (err == NK_OK) {
+        replies_add(host->replies, caller, NK_OK, NULL, &done.base);
+    } else if (err == NK_CONFLICT) {
+        replies_add(host->replies, caller, err, memory, NULL);
+    } else if (system_leader_node(host)[0] == '\0' && peers_missing(host->peers) > 0) {
+        replies_add(host->replies, caller, NK_CONFLICT,
+                    "the system shard has no leader, so the removal cannot be recorded; start the "
+                    "nodes that are down until it has a majority",
+                    NULL);
+    } else {
+        replies_not_leader(host->replies, caller, system_leader_node(host));
+    }
 }
 
 void departures_serve(struct host *host, struct caller caller, struct nk_bytes message)
@@ -140,8 +183,10 @@ void departures_serve(struct host *host, struct caller caller, struct nk_bytes m
         &norikv__v1__remove_node_request__descriptor, message, &arena);
     if (request == NULL) {
         replies_add(host->replies, caller, NK_INVALID, "no node is named", NULL);
+    } else if (membership_registry(host) == NULL && versions_upgrade_in_progress(host)) {
+        remove_without_registry(host, caller, request->node_id);
     } else {
-        serve(host, caller, request->node_id);
+        remove_through_registry(host, caller, request->node_id);
     }
     nk_arena_deinit(&arena);
 }
@@ -149,12 +194,15 @@ void departures_serve(struct host *host, struct caller caller, struct nk_bytes m
 bool departures_over(const struct host *host)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
-    if (!peer_addresses_lost(host, host->identity.store) || !nk_member_registered(host->member)) {
+    if (!peer_addresses_is_removed(host, host->identity.store) ||
+        !nk_member_registered(host->member)) {
         return false;
     }
-    for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
-        const struct nk_cluster_shard *shard = nk_cluster_shard_at(cluster, i);
-        if (place_of(shard, host->config->node_id) < shard->replica_count) {
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct nk_cluster_shard *shard =
+            nk_cluster_shard(cluster, NK_CONTAINER_OF(at, struct shard, link)->id);
+        if (shard == NULL || shard->leader_node[0] == '\0' ||
+            place_of(shard, host->config->node_id) < shard->replica_count) {
             return false;
         }
     }

@@ -14,6 +14,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/hash.h"
 #include "common/service/version.h"
 #include "services/shardhost/formation/formation.h"
 #include "services/shardhost/founding.h"
@@ -44,6 +45,11 @@ static void take_seeds(const struct nk_cluster *cluster, struct formation_store 
     }
 }
 
+static uint64_t hash_settings(const struct nk_cluster_settings *settings)
+{
+    return nk_xxh64(nk_bytes_of(settings, sizeof *settings), 0);
+}
+
 static void view_open(const struct host *host, struct view *out_view)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
@@ -54,6 +60,7 @@ static void view_open(const struct host *host, struct view *out_view)
         .node_id = host->config->node_id,
         .alive = true,
         .total_shards = host->total_shards,
+        .settings_hash = hash_settings(&nk_member_self(host->member)->settings),
         .promised_to = host->identity.promised_to,
     };
     memcpy(view.stores[0].cluster_id, host->identity.cluster_id, sizeof host->identity.cluster_id);
@@ -66,6 +73,7 @@ static void view_open(const struct host *host, struct view *out_view)
                 .node_id = member->node_id,
                 .alive = member->state != NK_MEMBER_FAILED,
                 .total_shards = member->total_shards,
+                .settings_hash = hash_settings(&member->settings),
                 .promised_to = member->promised_to,
             };
             memcpy(store->cluster_id, member->cluster_id, sizeof store->cluster_id);
@@ -106,8 +114,8 @@ enum nk_err forming_found(const struct nk_service_context *context, struct ident
 {
     NK_ASSERT(store_count > 0 && stores[0] == identity->store);
     uint32_t system = context->config->cluster.total_shards;
-    uint32_t factor = placements_factor(context->config, system);
-    struct placement_plan plan = placement_begin(system, factor, stores[0], stores, store_count);
+    struct placement_plan plan =
+        placement_begin(system, PLACEMENT_SYSTEM_REPLICAS, stores[0], stores, store_count);
     struct founding founding = {.first = placements_first(&plan, 1)};
     enum nk_err err = founding_write(&context->env->meta, &founding);
     if (err != NK_OK) {
@@ -247,6 +255,33 @@ static void decide(struct host *host, const struct view *view,
     }
 }
 
+/* Explains that a store which is waiting for the same bootstrap has other cluster-wide settings.
+ * Returns false if there is no such store. */
+static bool explain_settings(const struct host *host, struct nk_text *out)
+{
+    static const uint8_t no_cluster[sizeof host->identity.cluster_id];
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        struct nk_setting_difference difference;
+        size_t position = 0;
+        if (member->settings.total_shards != 0 && member->state != NK_MEMBER_FAILED &&
+            memcmp(member->cluster_id, no_cluster, sizeof no_cluster) == 0 &&
+            nk_cluster_settings_next_difference(&nk_member_self(host->member)->settings,
+                                                &member->settings, &position, &difference)) {
+            nk_text_add(out, difference.name);
+            nk_text_add(out, " differs: ");
+            nk_text_add_u64(out, difference.ours);
+            nk_text_add(out, " here, ");
+            nk_text_add_u64(out, difference.theirs);
+            nk_text_add(out, " on ");
+            nk_text_add(out, member->node_id);
+            return true;
+        }
+    }
+    return false;
+}
+
 /* To /readyz; and to the log once, if it takes long. */
 static void explain(struct host *host, const struct view *view,
                     const struct formation_options *options)
@@ -256,7 +291,9 @@ static void explain(struct host *host, const struct view *view,
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
     if (!identity_has_cluster(&host->identity)) {
-        formation_explain(options, view->stores, view->count, &text);
+        if (!explain_settings(host, &text)) {
+            formation_explain(options, view->stores, view->count, &text);
+        }
         if (gossip_has_cluster(host) &&
             formation_decide(options, view->stores, view->count, host_now_us(host)).action ==
                 FORMATION_FOUND) {

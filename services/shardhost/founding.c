@@ -17,7 +17,6 @@ static enum nk_err decode(struct nk_bytes image, struct founding *out_founding)
     if (nk_get_u32(image.data) > VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
-    out_founding->unrecorded = image.data[4] != 0;
     struct nk_bytes first = nk_bytes_of(image.data + HEAD_BYTES, image.size - HEAD_BYTES - 4);
     return raft_configuration_decode(first, &out_founding->first) ? NK_OK : NK_CORRUPT;
 }
@@ -38,7 +37,7 @@ enum nk_err founding_write(const struct nk_meta *meta, const struct founding *fo
     struct nk_buf image = {0};
     uint8_t *head = nk_buf_extend(&image, HEAD_BYTES);
     nk_put_u32(head, VERSION);
-    head[4] = founding->unrecorded;
+    head[4] = 0;
     raft_configuration_encode(&founding->first, &image);
     uint32_t crc = nk_crc32c(nk_buf_bytes(&image));
     nk_put_u32(nk_buf_extend(&image, 4), crc);

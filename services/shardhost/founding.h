@@ -6,7 +6,7 @@
  *
  * Little-endian:
  *   0   4   version, 1
- *   4   1   1: shards are in use that the system shard does not know yet
+ *   4   1   unused
  *   5   n   the configuration (raft_configuration_encode)
  *  ..   4   crc32c of all before */
 
@@ -15,7 +15,6 @@
 
 struct founding {
     struct raft_configuration first;
-    bool unrecorded; /* data of a release before 0.3 (assignments.h) */
 };
 
 /* NK_NOT_FOUND: this store has not founded its cluster, if it has one. */

@@ -2,7 +2,7 @@
  * has to be there for that.  A step is an entry of the group's log, so a new leader goes on where
  * the last one was.
  *
- * A new replica may have to copy all tables of its shard, so only few grow at a time. */
+ * A new replica must copy all data of its shard, so the concurrent copies are limited by size. */
 
 #include "services/shardhost/growth.h"
 
@@ -10,27 +10,48 @@
 #include "common/base/assert.h"
 #include "services/shardhost/disk_quorum.h"
 #include "services/shardhost/leaderships.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/placements.h"
 #include "services/shardhost/shard.h"
+#include "services/shardhost/versions.h"
 
-#define GROWING_MAX    ((size_t)8)  /* groups of this host with a learner that catches up */
-#define HAND_OVERS     ((size_t)16) /* at a time one, and one of so many that are led here */
-#define NEW_SHARDS_MAX ((size_t)8)  /* since the last look; else the counts are out of date */
+/* Limits on the groups of this host whose new replicas are catching up. COPIES_MIN groups may do so
+ * regardless of their size. */
+#define COPIES_MIN      ((size_t)8)
+#define COPIES_MAX      ((size_t)1024)
+#define COPY_BYTES_MAX  ((uint64_t)(64 * NK_MIB))
+
+/* The number of leader transfers per second. Each one delays the writes to its shard briefly. */
+#define TRANSFERS_MAX   ((size_t)256)
 
 /* 0.2.0 made ids of stores, up to 2^40.  A host takes only a higher id than it has had. */
-#define FIRST_IDS      ((raft_id)1 << 41)
-#define IDS_PER_TERM   ((raft_id)1 << 24)
-#define STEP_US        (50 * NK_US_PER_MS) /* while groups change */
-#define LOOK_US        (1 * NK_US_PER_SEC)
-#define SPREAD_US      (1 * NK_US_PER_SEC) /* then gossip has told who leads what */
+#define FIRST_IDS       ((raft_id)1 << 41)
+#define IDS_PER_TERM    ((raft_id)1 << 24)
 
-/* The live stores of this cluster, and how many shards each one leads. */
+/* The intervals between reviews while configurations change, while other work is pending, and
+ * while there is nothing to do. Leaders are balanced at most once per BUSY_US, so that heartbeats
+ * have reported the previous transfers. */
+#define STEP_US         (50 * NK_US_PER_MS)
+#define BUSY_US         (1 * NK_US_PER_SEC)
+#define IDLE_US         (5 * NK_US_PER_SEC)
+
+#define LOG_INTERVAL_US (2 * NK_US_PER_SEC)
+
+/* The active stores that this host can reach, including itself. The arrays are parallel. */
 struct stores {
     struct placement_load loads[NK_MEMBERS_MAX];
+    bool has_room[NK_MEMBERS_MAX];
+
+    /* The number of replicas in the groups that have a replica on this host. */
+    size_t replicas[NK_MEMBERS_MAX];
     size_t count;
-    uint64_t with_room[NK_MEMBERS_MAX]; /* those that may get replicas */
-    size_t with_room_count;
+};
+
+/* The copies that are in progress, or were started, in one review. */
+struct copies {
+    size_t count;
+    uint64_t bytes;
 };
 
 /* A full disk takes no entries that the group can do without, so a copy there never gets whole. */
@@ -40,20 +61,27 @@ static bool has_room(const struct host *host, uint64_t store)
     return !peers_state_of(host->peers, store, &state) || state.disk_room == DISK_ROOM;
 }
 
-static void take_stores(const struct host *host, struct stores *out_stores)
+/* During an upgrade from 0.5 there is no registry, and every store that was not removed counts. */
+static bool is_active(const struct host *host, uint64_t store)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    return membership_registry(host) != NULL
+               ? membership_store_state(host, store) == NK_STORE_ACTIVE
+               : versions_upgrade_in_progress(host) && !peer_addresses_is_removed(host, store);
+}
+
+static void list_stores(const struct host *host, struct stores *out_stores)
+{
+    size_t peer_count = peers_count(host->peers);
     out_stores->count = 0;
-    out_stores->with_room_count = 0;
-    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
-        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (member->store != 0 && member->state == NK_MEMBER_ALIVE &&
-            !peer_addresses_lost(host, member->store) &&
-            memcmp(member->cluster_id, host->identity.cluster_id, sizeof member->cluster_id) == 0) {
-            out_stores->loads[out_stores->count++].store = member->store;
-            if (has_room(host, member->store)) {
-                out_stores->with_room[out_stores->with_room_count++] = member->store;
-            }
+    for (size_t i = 0; i <= peer_count && out_stores->count < NK_MEMBERS_MAX; i++) {
+        uint64_t store = i < peer_count ? peers_store_at(host->peers, i) : host->identity.store;
+        struct peers_state state = {.leader_count = (uint32_t)host->leader_count};
+        if (is_active(host, store) &&
+            (i == peer_count || peers_state_of(host->peers, store, &state))) {
+            out_stores->loads[out_stores->count] =
+                (struct placement_load){store, state.leader_count};
+            out_stores->has_room[out_stores->count] = has_room(host, store);
+            out_stores->replicas[out_stores->count++] = 0;
         }
     }
 }
@@ -68,25 +96,49 @@ static struct placement_load *load_of(struct stores *stores, uint64_t store)
     return NULL;
 }
 
-static void count_leaders(const struct host *host, struct stores *stores)
+static void count_replica(struct stores *stores, uint64_t store)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
-    for (size_t i = 0; i < stores->count; i++) {
-        stores->loads[i].leads = 0;
+    const struct placement_load *load = load_of(stores, store);
+    if (load != NULL) {
+        stores->replicas[load - stores->loads]++;
     }
-    for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
-        const struct nk_cluster_member *leader =
-            nk_cluster_member(cluster, nk_cluster_shard_at(cluster, i)->leader_node, "shardhost");
-        struct placement_load *load = leader != NULL ? load_of(stores, leader->store) : NULL;
-        if (load != NULL) {
-            load->leads++;
+}
+
+static void count_replicas(const struct host *host, struct stores *stores)
+{
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
+        const struct raft_configuration *members =
+            shard_takes_part(shard) ? raft_current_configuration(shard->raft) : NULL;
+        for (size_t i = 0; members != NULL && i < members->count; i++) {
+            count_replica(stores, members->members[i].store);
         }
     }
+}
+
+/* Excludes the stores that must not receive leaders, and returns how many leaders this host may
+ * transfer now. That is its
+ * surplus over the mean, so that several hosts together do not overload the same store. It may
+ * always transfer one, because a store below the mean may have to pass leaders on to a store that
+ * shares no shard with the busiest one. */
+static size_t plan_transfers(const struct host *host, struct stores *stores)
+{
+    size_t total = 0;
+    size_t eligible = 0;
     for (size_t i = 0; i < stores->count; i++) {
-        if (!leaderships_may_go_to(host, stores->loads[i].store)) {
+        if (leaderships_may_go_to(host, stores->loads[i].store)) {
+            total += stores->loads[i].leads;
+            eligible++;
+        } else {
             stores->loads[i].leads = SIZE_MAX / 2; /* it gets none */
         }
     }
+    const struct placement_load *own = load_of(stores, host->identity.store);
+    if (own == NULL || membership_registry(host) == NULL) {
+        return 0;
+    }
+    size_t mean = total / eligible;
+    return own->leads > mean ? nk_min_size(own->leads - mean, TRANSFERS_MAX) : 1;
 }
 
 /* ---- Replicas ---- */
@@ -110,32 +162,7 @@ static bool awaits_move(const struct shard *shard, const struct placement_plan *
 {
     const struct host *host = shard->host;
     return host_now_us(host) < shard->move.until_us &&
-           (shard->move.to != 0 || now->count > placements_factor(host->config, shard->id));
-}
-
-/* What the group needs next. */
-static struct placement_plan plan_next(const struct shard *shard, const struct placement_plan *now,
-                                       const struct stores *stores)
-{
-    const struct shard_move *move = &shard->move;
-    const struct host *host = shard->host;
-    uint32_t factor = placements_factor(host->config, shard->id);
-    struct placement_plan plan = {0};
-    if (host_now_us(host) < move->until_us && move->to != 0) {
-        plan = placement_move(move->from, move->to, now->replicas, now->count);
-    }
-    if (plan.reason == NULL && !awaits_move(shard, now)) {
-        plan = placement_grow(shard->id, factor, stores->with_room, stores->with_room_count,
-                              now->replicas, now->count);
-    }
-    return plan;
-}
-
-/* Ids are given once: a term has one leader, which counts those that it gives. */
-static raft_id next_id(const struct shard *shard)
-{
-    NK_ASSERT(shard->ids_given < IDS_PER_TERM);
-    return FIRST_IDS + shard->term * IDS_PER_TERM + shard->ids_given;
+           (shard->move.to != 0 || now->count > shard_replication_factor(shard));
 }
 
 static bool has_place_on(const struct placement_plan *plan, uint64_t store)
@@ -145,6 +172,50 @@ static bool has_place_on(const struct placement_plan *plan, uint64_t store)
         i++;
     }
     return i < plan->count;
+}
+
+/* Lists the stores with the fewest replicas among those that could take one of this shard. A wiped
+ * node therefore gets its share back, and a new node gets the replicas of a removed one. */
+static size_t list_targets(const struct stores *stores, const struct placement_plan *now,
+                           uint64_t out_targets[NK_MEMBERS_MAX])
+{
+    size_t count = 0;
+    size_t fewest = SIZE_MAX;
+    for (size_t i = 0; i < stores->count; i++) {
+        if (stores->has_room[i] && stores->replicas[i] <= fewest &&
+            !has_place_on(now, stores->loads[i].store)) {
+            count = stores->replicas[i] < fewest ? 0 : count;
+            fewest = stores->replicas[i];
+            out_targets[count++] = stores->loads[i].store;
+        }
+    }
+    return count;
+}
+
+/* What the group needs next. */
+static struct placement_plan plan_next(const struct shard *shard, const struct placement_plan *now,
+                                       const struct stores *stores)
+{
+    const struct shard_move *move = &shard->move;
+    const struct host *host = shard->host;
+    uint32_t factor = shard_replication_factor(shard);
+    struct placement_plan plan = {0};
+    if (host_now_us(host) < move->until_us && move->to != 0) {
+        plan = placement_move(move->from, move->to, now->replicas, now->count);
+    }
+    if (plan.reason == NULL && !awaits_move(shard, now)) {
+        uint64_t targets[NK_MEMBERS_MAX];
+        size_t target_count = list_targets(stores, now, targets);
+        plan = placement_grow(shard->id, factor, targets, target_count, now->replicas, now->count);
+    }
+    return plan;
+}
+
+/* Ids are given once: a term has one leader, which counts those that it gives. */
+static raft_id next_id(const struct shard *shard)
+{
+    NK_ASSERT(shard->ids_given < IDS_PER_TERM);
+    return FIRST_IDS + shard->term * IDS_PER_TERM + shard->ids_given;
 }
 
 /* Bit i: replica i does not have the whole shard yet, or not its vote.  Of two replicas one may
@@ -174,9 +245,35 @@ static bool gives_way(const struct shard *shard, uint64_t store)
     return may && !shard->host->stopping;
 }
 
+/* Counts a configuration change for the next summary. `reason` must be a static string. */
+static void record_change(struct host *host, const char *reason)
+{
+    struct growth *growth = &host->growth;
+    growth->changed_us = host_now_us(host);
+    if (growth->unlogged[0].reason == NULL) {
+        growth->log_due_us = growth->changed_us + LOG_INTERVAL_US;
+    }
+    size_t i = 0;
+    while (growth->unlogged[i].reason != NULL && growth->unlogged[i].reason != reason) {
+        i++;
+        NK_ASSERT(i < GROWTH_REASONS_MAX);
+    }
+    growth->unlogged[i].reason = reason;
+    growth->unlogged[i].count++;
+}
+
+static void log_changes(struct host *host)
+{
+    struct growth *growth = &host->growth;
+    for (size_t i = 0; i < GROWTH_REASONS_MAX && growth->unlogged[i].reason != NULL; i++) {
+        nk_log_info(&host->env->log, "shardhost", growth->unlogged[i].reason,
+                    NK_LOG_NUMBER("shards", growth->unlogged[i].count));
+    }
+    memset(growth->unlogged, 0, sizeof growth->unlogged);
+}
+
 /* True: there is a step to be taken. */
-static bool change(struct shard *shard, const struct placement_plan *now,
-                   const struct stores *stores)
+static bool change(struct shard *shard, const struct placement_plan *now, struct stores *stores)
 {
     struct host *host = shard->host;
     struct placement_plan plan = plan_next(shard, now, stores);
@@ -190,9 +287,10 @@ static bool change(struct shard *shard, const struct placement_plan *now,
         placements_next(&plan, raft_current_configuration(shard->raft), next_id(shard));
     if (shard_configure(shard, &wanted) == NK_OK) { /* else the next tick tries again */
         shard->ids_given++;
-        host->growth.stepped_us = host_now_us(host);
-        nk_log_info(&host->env->log, "shardhost", plan.reason, NK_LOG_NUMBER("shard", shard->id),
-                    NK_LOG_NUMBER("replicas", plan.count));
+        record_change(host, plan.reason);
+        if (plan.count > now->count) {
+            count_replica(stores, plan.replicas[plan.count - 1].store);
+        }
     }
     return true;
 }
@@ -205,7 +303,7 @@ static void pass_vote(struct shard *shard, uint64_t heir, const char *reason)
         wanted.members[i].after = wanted.members[i].store == heir ? RAFT_VOTER : RAFT_LEARNER;
     }
     if (shard_configure(shard, &wanted) == NK_OK) { /* else the next tick tries again */
-        nk_log_info(&shard->host->env->log, "shardhost", reason, NK_LOG_NUMBER("shard", shard->id));
+        record_change(shard->host, reason);
     }
 }
 
@@ -283,13 +381,40 @@ static bool hand_over(struct shard *shard, const struct placement_plan *now, str
 
 /* ---- The tick ---- */
 
+static void add_copy(struct copies *copies, const struct shard *shard)
+{
+    struct lsm_shape shape;
+    lsm_get_shape(shard->db, &shape);
+    copies->count++;
+    copies->bytes += shape.table_bytes + shape.memtable_bytes;
+}
+
+static bool may_start_copy(const struct copies *copies)
+{
+    return copies->count < COPIES_MIN ||
+           (copies->count < COPIES_MAX && copies->bytes < COPY_BYTES_MAX);
+}
+
+/* Counts the copies in progress before the review starts any, so that the limits hold regardless of
+ * the order of the shards. */
+static struct copies count_copies(const struct host *host, struct stores *stores)
+{
+    struct copies copies = {0};
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
+        struct placement_plan now;
+        if (shard->leads && placements_now(shard->raft, &now) && is_growing(host, &now, stores)) {
+            add_copy(&copies, shard);
+        }
+    }
+    return copies;
+}
+
 /* Goes through the groups that are led here.  False: nothing is to be done and nothing is under
  * way. */
-static bool look(struct host *host, struct stores *stores, bool spreads)
+static bool review_groups(struct host *host, struct stores *stores, size_t hand_overs_max)
 {
-    const struct placement_load *own = load_of(stores, host->identity.store);
-    size_t hand_overs_max = spreads && own != NULL ? 1 + own->leads / HAND_OVERS : 0;
-    size_t growing = 0;
+    struct copies copies = count_copies(host, stores);
     size_t handed_over = 0;
     bool changing = false;
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
@@ -315,66 +440,55 @@ static bool look(struct host *host, struct stores *stores, bool spreads)
             shard->move = (struct shard_move){0}; /* the repair comes first */
         }
         if (is_growing(host, &now, stores)) {
-            growing++;
-            if (now.count > placements_factor(host->config, shard->id) &&
-                !awaits_move(shard, &now)) {
+            if (now.count > shard_replication_factor(shard) && !awaits_move(shard, &now)) {
                 (void)change(shard, &now, stores); /* a copy that is not needed never gets whole */
             }
             continue; /* under another leader its learner would begin anew */
         }
         changing = changing || awaits_move(shard, &now);
         changing |= give_vote_back(shard, &now);
-        if (growing < GROWING_MAX) {
-            growing += change(shard, &now, stores);
+        if (may_start_copy(&copies) && change(shard, &now, stores)) {
+            add_copy(&copies, shard);
+            continue;
         }
         /* The next leader of a group with a surplus replica would wait for a move anew. */
         if (shard->id < host->total_shards && handed_over < hand_overs_max &&
-            now.count <= placements_factor(host->config, shard->id)) {
+            now.count <= shard_replication_factor(shard)) {
             handed_over += hand_over(shard, &now, stores);
         }
     }
-    return growing > 0 || handed_over > 0 || changing;
+    return copies.count > 0 || handed_over > 0 || changing;
 }
 
 void growth_move(struct shard *shard, uint64_t from, uint64_t to)
 {
     struct host *host = shard->host;
     shard->move = (struct shard_move){from, to, host_now_us(host) + SHARD_MOVE_US};
-    host->growth.settled_generation = 0;
     host->growth.due_us = nk_min_u64(host->growth.due_us, host_now_us(host) + STEP_US);
-}
-
-bool growth_settled(const struct host *host)
-{
-    return nk_member_generation(host->member) == host->growth.settled_generation;
 }
 
 void growth_tick(struct host *host)
 {
     struct growth *growth = &host->growth;
     uint64_t now_us = host_now_us(host);
-    uint64_t generation = nk_member_generation(host->member);
-    growth->due_us = now_us + LOOK_US;
-    if (growth_settled(host)) {
-        return;
-    }
-    bool spreads = now_us >= growth->spread_due_us;
     struct stores *stores = nk_alloc(sizeof *stores);
-    take_stores(host, stores);
-    if (spreads) {
-        size_t shards = nk_cluster_shard_count(nk_member_cluster(host->member));
-        spreads = shards <= growth->shards_seen + NEW_SHARDS_MAX;
-        growth->shards_seen = shards;
-        growth->spread_due_us = now_us + SPREAD_US;
-        count_leaders(host, stores);
+    list_stores(host, stores);
+    count_replicas(host, stores);
+    bool balances = now_us >= growth->balance_due_us;
+    if (balances) {
+        growth->balance_due_us = now_us + BUSY_US;
     }
-    bool busy = stores->count > 0 && look(host, stores, spreads);
-    bool awaits_room = stores->with_room_count < stores->count; /* gossip does not tell of it */
-    if (!busy && spreads && !awaits_room) {
-        growth->settled_generation = generation;
-    }
-    if (growth->stepped_us != 0 && now_us < growth->stepped_us + LOOK_US) {
-        growth->due_us = now_us + STEP_US;
-    }
+    bool busy = review_groups(host, stores, balances ? plan_transfers(host, stores) : 0);
     nk_free(stores);
+    if (now_us >= growth->log_due_us) {
+        log_changes(host);
+    }
+    if (growth->changed_us != 0 && now_us < growth->changed_us + BUSY_US) {
+        growth->due_us = now_us + STEP_US;
+    } else if (busy || !balances || growth->unlogged[0].reason != NULL ||
+               disk_quorum_is_short(host)) {
+        growth->due_us = growth->balance_due_us;
+    } else {
+        growth->due_us = now_us + IDLE_US;
+    }
 }

@@ -1,7 +1,11 @@
 #pragma once
 
-/* Groups that are led here get the replicas that common/placement plans for them, as stores join
- * the cluster, and leaderships spread over the stores.  Loop thread. */
+/* Each leader maintains its own group: it replaces lost replicas, adds replicas up to the
+ * replication factor, carries out moves, and transfers leadership to even out the load.
+ *
+ * The module is level-triggered. It reviews all groups that this host leads at regular intervals
+ * and derives the next step from their present state, so a missed event only causes a delay. All
+ * functions must be called on the event loop thread. */
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -10,21 +14,45 @@
 struct host;
 struct shard;
 
+#define GROWTH_REASONS_MAX ((size_t)12)
+
+/* The zero value is the initial state. Times are on the monotonic clock. */
 struct growth {
-    uint64_t due_us;             /* the next look at all groups */
-    uint64_t spread_due_us;      /* at the leaderships, too */
-    size_t shards_seen;          /* in use when that was done last */
-    uint64_t stepped_us;         /* when a group last began to change */
-    uint64_t settled_generation; /* of the cluster's state for which there was nothing to do */
+    /* The time of the next review. */
+    uint64_t due_us;
+
+    /* The earliest time of the next review that also balances leaders. */
+    uint64_t balance_due_us;
+
+    /* The time at which a configuration change was last proposed. */
+    uint64_t changed_us;
+
+    /* The configuration changes since the last summary in the log, counted by reason. */
+    struct {
+        const char *reason;
+        size_t count;
+    } unlogged[GROWTH_REASONS_MAX];
+    uint64_t log_due_us;
 };
 
-/* Begins what is due, and sets due_us. */
+/* Reviews the groups and sets due_us. Call it when due_us has passed. */
 void growth_tick(struct host *host);
 
-/* The shard, which is led here, is to have a replica on the store `to` in place of the one on
- * `from`.  Forgotten after SHARD_MOVE_US unless it is said again: then a copy that was begun goes.
- * So a move needs no record of its own, and ends when its caller has gone. */
+/* Requests that the shard, which this host leads, get a replica on the store `to` in place of the
+ * one on `from`. The request expires after SHARD_MOVE_US unless it is repeated, and an incomplete
+ * copy is then removed. A move therefore needs no durable record and ends when its caller stops. */
 void growth_move(struct shard *shard, uint64_t from, uint64_t to);
 
-/* Nothing is to be done until the cluster changes: the host need not wake for `due_us`. */
-bool growth_settled(const struct host *host);
+/* Schedules a review within a second, because something may have changed. */
+static inline void growth_wake(struct growth *growth)
+{
+    if (growth->due_us > growth->balance_due_us) {
+        growth->due_us = growth->balance_due_us;
+    }
+}
+
+/* Schedules a review for the next event loop iteration. */
+static inline void growth_wake_now(struct growth *growth)
+{
+    growth->due_us = 0;
+}

@@ -7,6 +7,7 @@
 #include "services/shardhost/backups.h"
 #include "services/shardhost/fencing.h"
 #include "services/shardhost/leaderships.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/replicas.h"
 #include "services/shardhost/shard.h"
 
@@ -171,6 +172,11 @@ static void build_report(const struct host *host,
     for (size_t position = 0; peers_next_working_link(host->peers, &position, &link);) {
         append_u64(&arrays->link_store, link.store);
         append_u64(&arrays->link_age_us, now_us - nk_min_u64(link.probed_us, now_us));
+    }
+    struct nk_registry_version known = {request->registry_recovery, request->registry_index};
+    if (nk_registry_version_compare(membership_version(host), known) > 0) {
+        nk_cluster_registry_encode(membership_registry(host), NK_REGISTRY_SUMMARY,
+                                   &arrays->registry);
     }
     out->asked_us = request->asked_us;
     out->store = host->identity.store;

@@ -5,6 +5,7 @@
 #include "common/base/heap.h"
 #include "common/base/prng.h"
 #include "common/service/member.h"
+#include "services/shardhost/first_replicas.h"
 #include "services/shardhost/forming.h"
 #include "services/shardhost/group_commit.h"
 #include "services/shardhost/growth.h"
@@ -44,13 +45,16 @@ struct host {
     bool unkept_job_runs;
     enum nk_err unkept_err; /* of that job */
     struct forming forming;
-    struct assignments *assignments;
-    uint64_t assignments_due_us;
+    struct membership *membership;
+    struct joins *joins;
+    struct registry_leader *registry_leader;
+    struct first_replicas first_replicas;
     struct growth growth;
     uint32_t total_shards;
     uint32_t shard_count;    /* total_shards and the system shard, which is the last */
-    struct shard **by_id;    /* shard_count pointers; NULL: never used */
-    struct nk_list shards;   /* the used ones, in the order in which they were opened */
+    struct shard **by_id;    /* shard_count pointers; NULL: no replica here */
+    struct nk_list shards;   /* the replicas here, in the order in which they were opened */
+    size_t leader_count;     /* data shards that this host leads */
     size_t replica_count;    /* of `shards` */
     struct nk_list removals; /* replicas that are being deleted (removals.c) */
     bool shards_changed;     /* some of them, since housekeeping looked at them */
@@ -86,13 +90,11 @@ struct host {
     uint64_t leaderships_due_us;
     struct readiness readiness;
     struct scrub scrub;
-    bool marked;               /* lost_data.c: the file `replicated` exists */
-    bool marking;              /* likewise; a worker creates or removes it */
-    bool lost_data_checked;    /* lost_data.c */
-    struct nk_buf lost_shards; /* likewise; byte i: shard i had a replica in what was set aside */
-    uint64_t lost_data_wanted_us; /* likewise; since when it is ready or short of room */
-    size_t entry_bytes;           /* proposed and not applied, also if the caller has gone */
-    size_t retained_bytes;        /* of applied entries that are kept for other replicas */
+    bool marked;            /* lost_data.c: the file `replicated` exists */
+    bool marking;           /* likewise; a worker creates or removes it */
+    bool lost_data_present; /* likewise; the directory `lost` has yet to be deleted */
+    size_t entry_bytes;     /* proposed and not applied, also if the caller has gone */
+    size_t retained_bytes;  /* of applied entries that are kept for other replicas */
     size_t quarantined_count;
     size_t jobs_running; /* all but the group commit */
     bool stopping;       /* new requests are refused */

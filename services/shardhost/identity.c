@@ -6,7 +6,8 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 
-#define VERSION         ((uint32_t)4)
+#define VERSION         ((uint32_t)5)
+#define LEGACY_VERSION  ((uint32_t)4)
 #define VERSION_1_BYTES ((size_t)20)
 #define HEAD_BYTES_3    ((size_t)26) /* of versions 2 and 3 */
 #define HEAD_BYTES      ((size_t)54)
@@ -85,7 +86,7 @@ void identity_encode(const struct nk_config *config, const struct identity *iden
     NK_ASSERT(id_size <= NK_NODE_ID_BYTES_MAX);
     size_t size = HEAD_BYTES + id_size;
     uint8_t *image = nk_buf_extend(out, size + 4);
-    nk_put_u32(image, VERSION);
+    nk_put_u32(image, identity->legacy ? LEGACY_VERSION : VERSION);
     memcpy(image + 4, identity->cluster_id, sizeof identity->cluster_id);
     nk_put_u32(image + 20, config->cluster.total_shards);
     image[24] = identity->log_made;
@@ -118,6 +119,7 @@ static enum nk_err decode(struct nk_bytes image, struct identity *out_identity,
     if (image.size == VERSION_1_BYTES) {
         memcpy(out_identity->cluster_id, image.data, sizeof out_identity->cluster_id);
         out_owner->total_shards = nk_get_u32(image.data + 16);
+        out_identity->legacy = true;
         return NK_OK;
     }
     if (image.size < HEAD_BYTES_3 + 4 || nk_get_u32(image.data + image.size - 4) !=
@@ -143,6 +145,7 @@ static enum nk_err decode(struct nk_bytes image, struct identity *out_identity,
     }
     memcpy(out_identity->cluster_id, image.data + 4, sizeof out_identity->cluster_id);
     out_identity->log_made = image.data[24] != 0;
+    out_identity->legacy = version <= LEGACY_VERSION && identity_has_cluster(out_identity);
     out_owner->total_shards = nk_get_u32(image.data + 20);
     memcpy(out_owner->node_id, image.data + head_size, id_size);
     return NK_OK;

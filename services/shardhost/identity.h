@@ -3,7 +3,10 @@
 /* The identity of data_dir: the store, and the node and the cluster that it belongs to.  One value
  * in meta/shardhost, written at each start.  A new store belongs to no cluster yet (forming.h).
  *
- * Version 4, little-endian:
+ * Version 5 has the same layout as version 4, which release 0.5 writes. A store keeps version 4
+ * until it has a cluster registry, so that it can be downgraded until then.
+ *
+ * Little-endian:
  *   0   4   version
  *   4  16   cluster id; zero: none yet
  *  20   4   total_shards
@@ -46,6 +49,9 @@ struct identity {
     uint64_t promised_to;
 
     bool log_made; /* a raft log that is missing now has been lost */
+
+    /* The store joined its cluster under release 0.5 or earlier, and has no registry yet. */
+    bool legacy;
 };
 
 /* A new store, which belongs to no cluster; not written yet. */

@@ -1,4 +1,3 @@
-#include "services/shardhost/placements.h"
 #include "services/shardhost/shard.h"
 #include "services/shardhost/shardhost.h"
 
@@ -31,7 +30,7 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
         out_replica->voter_count += members->members[i].after == RAFT_VOTER;
     }
     uint64_t now_us = host_now_us(host);
-    if (shard->leads && members->count > placements_factor(host->config, id)) {
+    if (shard->leads && members->count > shard_replication_factor(shard)) {
         out_replica->move_wait_us = nk_max_u64(shard->move.until_us, now_us) - now_us;
     }
     return true;

@@ -3,6 +3,7 @@
 #include "services/shardhost/fencing.h"
 #include "common/base/injected_bug.h"
 #include "services/shardhost/disk_quorum.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/placements.h"
 #include "services/shardhost/shard.h"
 
@@ -105,13 +106,15 @@ void leaderships_tick(struct host *host)
     if (penalty != host->penalty || changes != host->penalty_changes) {
         host->penalty = penalty;
         host->penalty_changes = changes;
-        host->growth.settled_generation = UINT64_MAX; /* it spreads the load anew */
+        growth_wake(&host->growth); /* it spreads the load anew */
     }
     nk_gauge_set(&host->metrics.penalty, trouble);
     uint32_t told = penalty + !host->readiness.was_ready * LEADERSHIPS_BEHIND +
                     host->stopping * LEADERSHIPS_STOPPING;
-    peers_tell_state(host->peers, (struct peers_state){disk_room_told(&host->disk, now_us), told,
-                                                       disk_quorum_fitting_bytes(host)});
+    peers_tell_state(host->peers,
+                     (struct peers_state){disk_room_told(&host->disk, now_us), told,
+                                          disk_quorum_fitting_bytes(host), membership_version(host),
+                                          (uint32_t)host->leader_count});
     if (penalty == 0 || peers_lowest_penalty(host->peers) >= penalty) {
         host->worse_since_us = 0;
     } else if (host->worse_since_us == 0) {
@@ -131,15 +134,6 @@ bool leaderships_may_go_to(const struct host *host, uint64_t store)
 }
 
 /* ---- For people ---- */
-
-size_t leaderships_count(const struct host *host)
-{
-    size_t count = 0;
-    for (uint32_t id = 0; id < host->total_shards; id++) {
-        count += host->by_id[id] != NULL && host->by_id[id]->leads;
-    }
-    return count;
-}
 
 const char *leaderships_obstacle(const struct shard *shard)
 {

@@ -35,9 +35,6 @@ enum {
 /* Every tick, before heartbeats leave. */
 void leaderships_tick(struct host *host);
 
-/* How many shards are led here, without the system shard. */
-size_t leaderships_count(const struct host *host);
-
 /* Why a shard is still led here although others should lead, for people. */
 const char *leaderships_obstacle(const struct shard *shard);
 

@@ -1,10 +1,10 @@
 #include "services/shardhost/lost_data.h"
 
-#include <inttypes.h>
 #include <stdio.h>
 
 #include "common/base/alloc.h"
 #include "services/shardhost/founding.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/shardhost.h"
 
@@ -13,11 +13,8 @@
 #define DEPTH_MAX    ((size_t)4) /* lost/1/lsm/shard-7 */
 #define OTHERS_MIN   ((size_t)2) /* stores: with fewer, this one may have a group's only vote */
 #define FACTOR_MIN   ((uint32_t)3)
-#define NOBODY       ((uint64_t)1)        /* no store has this id */
-#define WAIT_US      (10 * NK_US_PER_SEC) /* gossip that has just started may not know all */
+#define NOBODY       ((uint64_t)1) /* no store has this id */
 #define INCIDENT_MAX 100
-
-static const char shards_key[] = "lost-shards"; /* struct host has the value */
 
 /* ---- Other copies ---- */
 
@@ -65,10 +62,23 @@ static void mark_done(struct nk_job *job)
     nk_free(marking);
 }
 
+/* Returns whether the cluster keeps enough replicas on other stores. During an upgrade from 0.5
+ * there is no registry, and the peer list takes its place. */
+static bool has_other_copies(const struct host *host)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    uint64_t stores[OTHERS_MIN];
+    size_t others =
+        registry == NULL
+            ? peer_addresses_stores(host, stores, OTHERS_MIN)
+            : nk_cluster_registry_count(registry, NK_STORE_ACTIVE) -
+                  (membership_store_state(host, host->identity.store) == NK_STORE_ACTIVE);
+    return others >= OTHERS_MIN && membership_settings(host).replication_factor >= FACTOR_MIN;
+}
+
 void lost_data_keep_mark(struct host *host)
 {
-    uint64_t stores[OTHERS_MIN];
-    bool wanted = peer_addresses_stores(host, stores, OTHERS_MIN) == OTHERS_MIN;
+    bool wanted = has_other_copies(host);
     if (wanted == host->marked || host->marking || host->stopping ||
         !identity_has_cluster(&host->identity)) {
         return;
@@ -88,59 +98,12 @@ void lost_data_keep_mark(struct host *host)
 /* Without its identity the store knows no other one. */
 bool lost_data_has_copies(const struct host *host)
 {
-    uint64_t stores[NK_MEMBERS_MAX];
-    size_t others = peer_addresses_stores(host, stores, NK_COUNT_OF(stores));
-    bool unknown = others == 0 && !identity_has_cluster(&host->identity);
-    return unknown ? shardhost_is_replaceable(host->config, &host->env->fs)
-                   : host->config->cluster.replication_factor >= FACTOR_MIN && others >= OTHERS_MIN;
+    return identity_has_cluster(&host->identity)
+               ? has_other_copies(host)
+               : shardhost_is_replaceable(host->config, &host->env->fs);
 }
 
 /* ---- Setting aside ---- */
-
-static void read_shards(const struct host *host, struct nk_buf *out_shards)
-{
-    const struct nk_meta *meta = &host->env->meta;
-    enum nk_err err = meta->ops->get(meta->ctx, nk_bytes_of_string(shards_key), out_shards);
-    if (err != NK_OK || out_shards->size != host->shard_count) {
-        nk_buf_clear(out_shards);
-        memset(nk_buf_extend(out_shards, host->shard_count), 0, host->shard_count);
-    }
-}
-
-static void note_tree(void *visitor, const char *name)
-{
-    const struct nk_buf *shards = visitor;
-    uint32_t id;
-    char rest;
-    if (sscanf(name, "shard-%" SCNu32 "%c", &id, &rest) == 1 && id < shards->size) {
-        shards->data[id] = 1;
-    }
-}
-
-/* Adds them to those of former incidents.  Without the ids of its replicas, which may be lost with
- * the identity, the trees tell most of them. */
-static enum nk_err note_shards(const struct host *host)
-{
-    const struct nk_meta *meta = &host->env->meta;
-    struct nk_buf shards = {0};
-    struct replica_ids ids;
-    char memory[128];
-    struct nk_text why;
-    nk_text_init(&why, memory, sizeof memory);
-    read_shards(host, &shards);
-    if (replica_ids_open(host->context, &ids, &why) == NK_OK) {
-        for (uint32_t id = 0; id < host->shard_count; id++) {
-            shards.data[id] |= ids.highest[id] != 0;
-        }
-        replica_ids_close(&ids);
-    }
-    enum nk_err err = nk_fs_list(&host->env->fs, "lsm", note_tree, &shards);
-    if (err == NK_OK || err == NK_NOT_FOUND) {
-        err = meta->ops->put(meta->ctx, nk_bytes_of_string(shards_key), nk_buf_bytes(&shards));
-    }
-    nk_buf_deinit(&shards);
-    return err;
-}
 
 static enum nk_err make_place(const struct nk_fs *fs, char out_path[64])
 {
@@ -191,8 +154,7 @@ bool lost_data_set_aside(struct host *host, struct nk_text *reason)
     const struct nk_fs *fs = &host->env->fs;
     char place[64];
     if (!lost_data_has_copies(host) || make_place(fs, place) != NK_OK ||
-        note_shards(host) != NK_OK || move_files(fs, place) != NK_OK ||
-        begin_anew(host, reason) != NK_OK) {
+        move_files(fs, place) != NK_OK || begin_anew(host, reason) != NK_OK) {
         return false;
     }
     nk_text_add(reason, "; other nodes have copies, so the data was set aside in data_dir/");
@@ -247,10 +209,6 @@ static void remove_run(struct nk_job *job)
     while (!gone && removal->err == NK_OK) {
         removal->err = remove_one(&removal->host->env->fs, &gone);
     }
-    if (removal->err == NK_OK) {
-        const struct nk_meta *meta = &removal->host->env->meta;
-        (void)!meta->ops->remove(meta->ctx, nk_bytes_of_string(shards_key));
-    }
 }
 
 static void remove_done(struct nk_job *job)
@@ -266,43 +224,57 @@ static void remove_done(struct nk_job *job)
     nk_free(removal);
 }
 
+static void ignore_name(void *visitor, const char *name)
+{
+    (void)visitor;
+    (void)name;
+}
+
 void lost_data_open(struct host *host)
 {
     host->marked = has_mark(&host->env->fs);
-    read_shards(host, &host->lost_shards);
-    if (memchr(host->lost_shards.data, 1, host->lost_shards.size) != NULL) {
+    host->lost_data_present = nk_fs_list(&host->env->fs, DIRECTORY, ignore_name, NULL) == NK_OK;
+    if (host->lost_data_present) {
         host->forming.joined_us = host_now_us(host); /* this store takes the place of another one */
     }
 }
 
-/* After a restart of the whole cluster gossip knows only groups that have found a leader, so a host
- * may be ready while others cannot go on. */
-static bool all_have_leaders(const struct host *host)
+/* Returns whether every shard is fully replicated without the node's earlier stores.
+ *
+ * The registry provides the evidence, because it marks a replaced store as removed only after all
+ * leaders have confirmed this. An operator can remove a store earlier, so gossip must not show an
+ * incomplete group either. */
+static bool earlier_stores_are_replaced(const struct host *host)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
-    for (uint32_t id = 0; id < host->shard_count; id++) {
-        const struct nk_cluster_shard *told = nk_cluster_shard(cluster, id);
-        bool has_leader = told != NULL && told->leader_node[0] != '\0';
-        if (!has_leader && (host->lost_shards.data[id] != 0 || id == host->total_shards)) {
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    if (membership_store_state(host, host->identity.store) != NK_STORE_ACTIVE) {
+        return false;
+    }
+    bool any_removed = false;
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        if (strcmp(record->node_id, host->config->node_id) == 0) {
+            if (record->state == NK_STORE_REPLACED) {
+                return false;
+            }
+            any_removed |= record->state == NK_STORE_REMOVED;
+        }
+    }
+    for (uint32_t id = 0; any_removed && id < host->shard_count; id++) {
+        const struct nk_cluster_shard *shard =
+            nk_cluster_shard(nk_member_cluster(host->member), id);
+        if (shard == NULL || shard->leader_node[0] == '\0' || (shard->lost | shard->copying) != 0 ||
+            shard->replica_count < nk_cluster_registry_expected_replicas(registry, id)) {
             return false;
         }
     }
-    return true;
+    return any_removed;
 }
 
-/* Once for each process: what stays goes at the next start.  A host that is short of room does not
- * wait until it is ready: its new replicas need the room of the old ones. */
 void lost_data_tick(struct host *host)
 {
     lost_data_keep_mark(host);
-    const struct readiness *readiness = &host->readiness;
-    bool ready = readiness->was_ready && readiness->obstacle[0] == '\0';
-    bool wanted = ready || host->disk.nearly_full;
-    if (!wanted || host->lost_data_wanted_us == 0) {
-        host->lost_data_wanted_us = wanted ? host_now_us(host) : 0;
-    }
-    if (!wanted || host->lost_data_checked || host->stopping ||
-        host_now_us(host) - host->lost_data_wanted_us < WAIT_US || !all_have_leaders(host)) {
+    if (!host->lost_data_present || host->stopping || !earlier_stores_are_replaced(host)) {
         return;
     }
     struct removal *removal = nk_alloc_zero(1, sizeof *removal);
@@ -310,7 +282,7 @@ void lost_data_tick(struct host *host)
     removal->job = (struct nk_job){.run = remove_run, .done = remove_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &removal->job) == NK_OK) {
         host->jobs_running++;
-        host->lost_data_checked = true;
+        host->lost_data_present = false; /* after a failure, the next start tries again */
     } else {
         nk_free(removal);
     }

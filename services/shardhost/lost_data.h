@@ -5,9 +5,9 @@
  * The votes of its replicas are lost with it, so they must never come back.  If the cluster has
  * other copies, the data is set aside below `lost/`, and the next start is that of a new store
  * under the same node_id: the groups replace the old one by themselves.  What was set aside is
- * removed when the node has been ready, or short of room, for a while, and each group that had a
- * replica there has a leader, so a quorum without it.  Until then it may be the last copy of
- * something: a power failure may damage several logs at once.  Loop thread. */
+ * kept until every shard is fully replicated again, even if the disk is short of space.  Until then
+ * it may be the last copy of some data, because a power failure can corrupt several logs at once.
+ * Loop thread. */
 
 #include "services/shardhost/host.h"
 
@@ -21,8 +21,8 @@ bool lost_data_set_aside(struct host *host, struct nk_text *reason);
 
 void lost_data_open(struct host *host); /* at a start that has succeeded */
 
-/* A worker keeps the empty file `replicated`, which exists while the store knows two other ones: a
- * store that has lost its identity learns from it that there are copies. */
+/* Has a worker maintain the empty file `replicated`, which exists while other stores hold two more
+ * copies. A store that has lost its identity learns from the file that it can be replaced. */
 void lost_data_keep_mark(struct host *host);
 
 /* Once a second: that, and a worker removes what was set aside. */

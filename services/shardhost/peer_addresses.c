@@ -3,9 +3,11 @@
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
 #include "common/base/limits.h"
+#include "services/shardhost/membership.h"
 
-#define VALUE_BYTES_MAX ((size_t)(60 * NK_KIB)) /* hundreds of peers; others are found by gossip */
-#define REMOVED         "-"
+#define VALUE_BYTES_MAX     ((size_t)(60 * NK_KIB)) /* hundreds of peers; gossip has the rest */
+#define REMOVED_ENTRIES_MAX ((size_t)256)           /* leaves space for the stores in service */
+#define REMOVED             "-"
 
 /* ---- The value ---- */
 
@@ -20,7 +22,7 @@ static bool is_removed(const struct entry *entry)
     return strcmp(entry->address, REMOVED) == 0;
 }
 
-static bool is_lost(const struct entry *entry)
+static bool lacks_address(const struct entry *entry)
 {
     return entry->address[0] == '\0' || is_removed(entry);
 }
@@ -94,7 +96,7 @@ void peer_addresses_connect(struct host *host)
     struct nk_reader entries = entries_of(host);
     struct entry entry;
     while (next_entry(&entries, &entry)) {
-        if (entry.store != host->identity.store && !is_lost(&entry)) {
+        if (entry.store != host->identity.store && !lacks_address(&entry)) {
             peers_connect(host->peers, entry.store, entry.address);
         }
     }
@@ -144,9 +146,30 @@ static void add_removed(const struct host *host, struct nk_buf *value, uint64_t 
     }
 }
 
-static void add_told_removals(const struct host *host, struct nk_buf *value)
+/* Adds the stores that the registry marks as removed, newest first. */
+static void add_committed_removals(const struct nk_cluster_registry *registry, struct nk_buf *value)
+{
+    size_t count = 0;
+    for (size_t i = registry->store_count; i > 0 && count < REMOVED_ENTRIES_MAX; i--) {
+        const struct nk_store_record *record = &registry->stores[i - 1];
+        if (record->state == NK_STORE_REMOVED) {
+            add_entry(value, record->store, record->node_id, REMOVED);
+            count++;
+        }
+    }
+}
+
+/* Adds the removals that this host and its peers have recorded without a registry. */
+static void add_legacy_removals(const struct host *host, struct nk_buf *value)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    while (next_entry(&entries, &entry)) {
+        if (is_removed(&entry)) {
+            add_removed(host, value, entry.store);
+        }
+    }
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         for (size_t j = 0; is_peer(host, member) && j < member->removed_count; j++) {
@@ -165,12 +188,10 @@ static void build(const struct host *host, const uint64_t *removed, size_t remov
     for (size_t i = 0; i < removed_count; i++) {
         add_removed(host, value, removed[i]);
     }
-    add_told_removals(host, value);
-    struct nk_reader entries = entries_of(host);
-    while (next_entry(&entries, &entry)) {
-        if (is_removed(&entry)) {
-            add_removed(host, value, entry.store);
-        }
+    if (membership_registry(host) != NULL) {
+        add_committed_removals(membership_registry(host), value);
+    } else {
+        add_legacy_removals(host, value);
     }
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
@@ -178,9 +199,9 @@ static void build(const struct host *host, const uint64_t *removed, size_t remov
             add_entry(value, member->store, member->node_id, member->bus_address);
         }
     }
-    entries = entries_of(host);
+    struct nk_reader entries = entries_of(host);
     while (next_entry(&entries, &entry)) {
-        if (!contains(value, entry.store)) {
+        if (!contains(value, entry.store) && !is_removed(&entry)) {
             add_entry(value, entry.store, entry.node,
                       store_of(host, entry.node) == 0 ? entry.address : "");
         }
@@ -188,20 +209,30 @@ static void build(const struct host *host, const uint64_t *removed, size_t remov
     nk_put_u32(value->data, nk_crc32c(nk_bytes_of(value->data + 4, value->size - 4)));
 }
 
-/* A store that was removed while it was alive stays connected until its groups go on without it. */
+/* Returns whether the host needs a link to a store that gossip lists. A removed store gets one
+ * while it runs, because it must learn of its removal and votes in the groups that list it. */
+static bool needs_link(const struct host *host, const struct nk_cluster_member *member)
+{
+    return is_peer(host, member) &&
+           (member->state == NK_MEMBER_ALIVE || !peer_addresses_is_removed(host, member->store));
+}
+
 static void connect(struct host *host)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (is_peer(host, member) && !peer_addresses_lost(host, member->store)) {
+        if (needs_link(host, member)) {
             peers_connect(host->peers, member->store, member->bus_address);
         }
     }
     struct nk_reader entries = entries_of(host);
     struct entry entry;
     while (next_entry(&entries, &entry)) {
-        if (is_lost(&entry) && !peers_heard(host->peers, entry.store)) {
+        const struct nk_cluster_member *member =
+            nk_cluster_member(cluster, entry.node, "shardhost");
+        bool linked = member != NULL && member->store == entry.store && needs_link(host, member);
+        if (lacks_address(&entry) && !linked && !peers_heard(host->peers, entry.store)) {
             peers_disconnect(host->peers, entry.store);
         }
     }
@@ -229,25 +260,21 @@ static void tell_removals(struct host *host)
     }
 }
 
-static bool keep(struct host *host, const uint64_t *removed, size_t removed_count)
+static void keep(struct host *host, const uint64_t *removed, size_t removed_count)
 {
     struct nk_buf value = {0};
     build(host, removed, removed_count, &value);
-    bool changed = value.size > 4 &&
-                   !nk_bytes_equal(nk_buf_bytes(&value), kept_value_last(&host->peer_addresses));
     if (value.size > 4) {
         kept_value_put(&host->peer_addresses, nk_buf_bytes(&value));
     }
     nk_buf_deinit(&value);
-    return changed;
 }
 
-bool peer_addresses_follow(struct host *host)
+void peer_addresses_follow(struct host *host)
 {
-    bool changed = keep(host, NULL, 0);
+    keep(host, NULL, 0);
     connect(host);
     tell_removals(host);
-    return changed;
 }
 
 void peer_addresses_remove(struct host *host, const char *node_id)
@@ -265,7 +292,7 @@ void peer_addresses_remove(struct host *host, const char *node_id)
             stores[count++] = entry.store;
         }
     }
-    (void)keep(host, stores, count);
+    keep(host, stores, count);
 }
 
 bool peer_addresses_knows(const struct host *host, const char *node_id)
@@ -288,7 +315,7 @@ size_t peer_addresses_stores(const struct host *host, uint64_t *out_stores, size
     struct entry entry;
     size_t count = 0;
     while (count < capacity && next_entry(&entries, &entry)) {
-        if (entry.store != host->identity.store && !is_lost(&entry)) {
+        if (entry.store != host->identity.store && !lacks_address(&entry)) {
             out_stores[count++] = entry.store;
         }
     }
@@ -300,27 +327,22 @@ const char *peer_addresses_node(const struct host *host, uint64_t store)
     return find(host, store).node;
 }
 
-bool peer_addresses_are_named(const struct host *host)
+size_t peer_addresses_all_stores(const struct host *host, uint64_t *out_stores, size_t capacity)
 {
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
     struct nk_reader entries = entries_of(host);
     struct entry entry;
-    bool named = true;
-    while (next_entry(&entries, &entry)) {
-        named = named && (is_lost(&entry) || nk_cluster_node_of(cluster, entry.store)[0] != '\0');
+    size_t count = 0;
+    while (count < capacity && next_entry(&entries, &entry)) {
+        out_stores[count++] = entry.store;
     }
-    return named;
+    return count;
 }
 
-bool peer_addresses_lost(const struct host *host, uint64_t store)
+bool peer_addresses_is_removed(const struct host *host, uint64_t store)
 {
+    if (membership_registry(host) != NULL) {
+        return membership_store_state(host, store) == NK_STORE_REMOVED;
+    }
     struct entry entry = find(host, store);
-    return entry.store != 0 && is_lost(&entry);
-}
-
-bool peer_addresses_unknown(const struct host *host, uint64_t store)
-{
-    return store != host->identity.store && !peers_heard(host->peers, store) &&
-           find(host, store).store == 0 &&
-           nk_cluster_node_of(nk_member_cluster(host->member), store)[0] == '\0';
+    return is_removed(&entry);
 }

@@ -1,47 +1,46 @@
 #pragma once
 
-/* What is known of the stores of this cluster: the node that each belongs to, and its last address.
- * Kept in meta/shardhost, so a restarted host reaches its peers without gossip, and can tell whose
- * a replica is whose store was lost.  One value, little-endian:
- *   0   4   crc32c of all after
- *   4       for each store: its id (8), two texts with their lengths before (1): node, address; no
- *           address: the node has another store now; "-": it was removed from the cluster
+/* The peer list: the node and the last known address of each store of this cluster. It is saved in
+ * meta/shardhost, so that a restarted host reaches its peers without gossip.
  *
- * Stores of the last two kinds are lost: their data never comes back.  A removal is for ever.  The
- * hosts tell each other of it through gossip, so each one has it.  Loop thread. */
+ * The list comes from gossip, so it is never evidence that a store is lost. The one exception is
+ * the upgrade from 0.5: until the cluster registry exists, the list also records the stores that an
+ * operator has removed, and hosts exchange those records through gossip.
+ *
+ * The value is little-endian. It starts with a CRC-32C of the remaining bytes (4 bytes). For each
+ * store, it then has the store ID (8 bytes), the node ID and the address. Each text ends with a NUL
+ * and is preceded by its length including the NUL (1 byte). The address is empty if the node now
+ * runs another store, and "-" if the store was removed.
+ *
+ * All functions must be called on the event loop thread. */
 
 #include "services/shardhost/host.h"
 
-/* Reads what the last start has kept; damage is ignored, since gossip knows it, too. */
+/* Reads the saved list. A corrupt list is ignored, because gossip supplies the addresses again. */
 void peer_addresses_open(struct host *host);
 
-/* Connects to the peers of the last start. */
+/* Connects to the peers in the saved list. */
 void peer_addresses_connect(struct host *host);
 
-/* Connects to the shardhosts of this cluster that its state names, and keeps what has changed.
- * False: nothing has. */
-bool peer_addresses_follow(struct host *host);
+/* Updates the list from gossip and the registry, connects to new peers, and reports the removed
+ * stores to gossip so that it forgets their processes. */
+void peer_addresses_follow(struct host *host);
 
-/* The stores of the other nodes that are not lost, also those that gossip does not name now;
- * returns how many. */
+/* Write store IDs to `out_stores` and return their number. The first function lists the other
+ * stores that have an address, and the second lists every store. */
 size_t peer_addresses_stores(const struct host *host, uint64_t *out_stores, size_t capacity);
+size_t peer_addresses_all_stores(const struct host *host, uint64_t *out_stores, size_t capacity);
 
-/* The node of a store that gossip does not name now; "": not known.  Borrowed until the next
- * peer_addresses_follow. */
+/* Returns the node ID of a store, or "" if the list does not have it. The result is valid until
+ * the list is updated. */
 const char *peer_addresses_node(const struct host *host, uint64_t store);
 
-/* Whether gossip names all stores that are not lost. */
-bool peer_addresses_are_named(const struct host *host);
-
-/* The node is gone for good: its stores were removed from the cluster.  Followed by
- * peer_addresses_follow. */
-void peer_addresses_remove(struct host *host, const char *node_id);
-
-/* Whether a store belongs to the node, or did. */
+/* Returns whether any store in the list belongs to the node. */
 bool peer_addresses_knows(const struct host *host, const char *node_id);
 
-/* Its node has another store now, or it was removed; the latter also of the own store. */
-bool peer_addresses_lost(const struct host *host, uint64_t store);
+/* Returns whether a store, which may be this one, was removed from the cluster. The registry
+ * decides this if the host has one. */
+bool peer_addresses_is_removed(const struct host *host, uint64_t store);
 
-/* Neither this host nor gossip has ever known the store: it was gone before this one joined. */
-bool peer_addresses_unknown(const struct host *host, uint64_t store);
+/* Records that an operator has removed a node while the cluster has no registry. */
+void peer_addresses_remove(struct host *host, const char *node_id);

@@ -153,6 +153,17 @@ static struct peer *find(const struct peers *peers, uint64_t store)
     return NULL;
 }
 
+size_t peers_count(const struct peers *peers)
+{
+    return peers->count;
+}
+
+uint64_t peers_store_at(const struct peers *peers, size_t position)
+{
+    NK_ASSERT(position < peers->count);
+    return peers->list[position]->store;
+}
+
 /* ---- Links ---- */
 
 static void open_link(struct peers *peers, struct peer *peer)
@@ -583,6 +594,10 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
                 return true;
             }
             break;
+        case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_MEMBERSHIP:
+            *out_event = (struct peers_event){
+                .type = PEERS_MEMBERSHIP_MESSAGE, .store = from, .membership = message->membership};
+            return true;
         default: /* of a later version */
             break;
         }
@@ -635,8 +650,11 @@ static void take_heartbeat(struct peers *peers, uint64_t from,
 {
     struct peer *peer = find(peers, from);
     peers->penalty_changes += peer->state.penalty != message->penalty;
-    peer->state =
-        (struct peers_state){message->disk_room, message->penalty, message->fitting_bytes};
+    peer->state = (struct peers_state){message->disk_room,
+                                       message->penalty,
+                                       message->fitting_bytes,
+                                       {message->registry_recovery, message->registry_index},
+                                       message->leader_count};
     peer->state_known = true;
     struct liveness_heartbeat heartbeat = {
         .number = message->number,
@@ -890,6 +908,28 @@ void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *
 
 /* ---- What leaves ---- */
 
+void peers_send_membership(struct peers *peers, uint64_t store,
+                           const Norikv__Internal__V1__MembershipMessage *message)
+{
+    struct peer *peer = find(peers, store);
+    if (peer != NULL) {
+        Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
+        packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_MEMBERSHIP;
+        packed.membership = (Norikv__Internal__V1__MembershipMessage *)message;
+        queue(peers, peer, &packed);
+    }
+}
+
+void peers_broadcast_membership(struct peers *peers,
+                                const Norikv__Internal__V1__MembershipMessage *message)
+{
+    for (size_t i = 0; i < peers->count; i++) {
+        if (peers_heard(peers, peers->list[i]->store)) {
+            peers_send_membership(peers, peers->list[i]->store, message);
+        }
+    }
+}
+
 static void queue(struct peers *peers, struct peer *peer,
                   Norikv__Internal__V1__PeerMessage *message)
 {
@@ -921,6 +961,9 @@ static void queue_liveness(struct peers *peers, const struct liveness_message *m
         heartbeat.disk_room = peers->state.disk_room;
         heartbeat.penalty = peers->state.penalty;
         heartbeat.fitting_bytes = peers->state.fitting_bytes;
+        heartbeat.registry_recovery = peers->state.registry.recovery;
+        heartbeat.registry_index = peers->state.registry.index;
+        heartbeat.leader_count = peers->state.leader_count;
         packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT;
         packed.heartbeat = &heartbeat;
         break;

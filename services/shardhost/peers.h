@@ -10,6 +10,8 @@
  * What has come is taken with peers_next, one thing after the other, since each may change what
  * becomes of the next.  Loop thread. */
 
+#include "common/service/cluster_registry.h"
+#include "proto/norikv/internal/v1/membership.pb-c.h"
 #include "services/shardhost/identity.h"
 #include "services/shardhost/lineage/lineage.h"
 #include "services/shardhost/liveness/liveness.h"
@@ -38,12 +40,22 @@ void peers_connect(struct peers *peers, uint64_t store, const char *bus_address)
 /* The peer is gone for good, and its link is closed; peers_connect brings it back. */
 void peers_disconnect(struct peers *peers, uint64_t store);
 
+/* Enumerate the store IDs of the peers, including those that are disconnected. */
+size_t peers_count(const struct peers *peers);
+uint64_t peers_store_at(const struct peers *peers, size_t position);
+
 /* ---- How the hosts are: each heartbeat says it ---- */
 
 struct peers_state {
     uint32_t disk_room;     /* enum disk_room */
     uint32_t penalty;       /* how bad a leader the host is (leaderships.h); 0: it is well */
     uint64_t fitting_bytes; /* disk_quorum_fitting_bytes */
+
+    /* The version of the host's copy of the cluster registry. */
+    struct nk_registry_version registry;
+
+    /* The number of data shards that the host leads. Release 0.5 does not send it. */
+    uint32_t leader_count;
 };
 
 /* What this host says from now on. */
@@ -98,6 +110,7 @@ struct peers_time {
 
 enum peers_event_type {
     PEERS_MESSAGE, /* for a replica of `shard` */
+    PEERS_MEMBERSHIP_MESSAGE,
 
     /* About the peer: liveness.h. */
     PEERS_STREAM_BEGAN,
@@ -116,6 +129,9 @@ struct peers_event {
     uint32_t shard;
     const struct raft_message *message; /* borrowed until the next peers_next */
     struct peers_time time;
+
+    /* For PEERS_MEMBERSHIP_MESSAGE. It is valid until the next peers_receive. */
+    const Norikv__Internal__V1__MembershipMessage *membership;
 };
 
 /* Takes the content of a frame; false: it is none that a shardhost sends.  The caller then takes
@@ -137,6 +153,12 @@ bool peers_next(struct peers *peers, struct peers_event *out_event);
  * copied. */
 void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *message,
                 struct peers_time time);
+
+/* Queue a copy of the message for one peer, or for every peer that is heard. It may be lost. */
+void peers_send_membership(struct peers *peers, uint64_t store,
+                           const Norikv__Internal__V1__MembershipMessage *message);
+void peers_broadcast_membership(struct peers *peers,
+                                const Norikv__Internal__V1__MembershipMessage *message);
 
 /* A read waits until the peer has answered a heartbeat that is sent from now on (R2).  The next
  * peers_next sends one. */

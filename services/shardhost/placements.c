@@ -4,12 +4,6 @@
 
 #define CAUGHT_UP_WITHIN ((raft_index)100) /* entries */
 
-uint32_t placements_factor(const struct nk_config *config, uint32_t shard)
-{
-    bool is_system = shard == config->cluster.total_shards;
-    return is_system ? PLACEMENT_SYSTEM_REPLICAS : config->cluster.replication_factor;
-}
-
 static struct raft_member member_of(raft_id id, const struct placement_replica *replica)
 {
     enum raft_membership membership = replica->voter ? RAFT_VOTER : RAFT_LEARNER;

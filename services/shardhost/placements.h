@@ -2,12 +2,8 @@
 
 /* Plans of common/placement as configurations of raft groups, and the other way round. */
 
-#include "common/config/config.h"
 #include "common/placement/placement.h"
 #include "services/shardhost/raft/raft.h"
-
-/* How many replicas the shard has, if there are enough stores. */
-uint32_t placements_factor(const struct nk_config *config, uint32_t shard);
 
 /* The configuration that a group begins with.  Its replicas get the ids from `id` on. */
 struct raft_configuration placements_first(const struct placement_plan *plan, raft_id id);

@@ -2,6 +2,7 @@
 
 #include "common/base/limits.h"
 #include "services/shardhost/fencing.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/shard.h"
 
@@ -77,7 +78,8 @@ static bool is_to_come(const struct host *host, const struct nk_cluster_shard *s
 {
     return shard->shard < host->shard_count && host->by_id[shard->shard] == NULL &&
            shard->leader_node[0] != '\0' &&
-           shard->replica_count < nk_min_size(host->config->cluster.replication_factor, SAFE_COUNT);
+           shard->replica_count <
+               nk_min_size(membership_settings(host).replication_factor, SAFE_COUNT);
 }
 
 /* Only leaders tell which replicas their groups count on.  A store without any replica learns
@@ -193,6 +195,17 @@ const char *readiness_obstacle(struct host *host)
     }
     if (!identity_has_cluster(&host->identity)) {
         return "no-cluster"; /* forming.c explains it */
+    }
+    char memory[256];
+    struct nk_text explanation;
+    nk_text_init(&explanation, memory, sizeof memory);
+    const char *membership_check = membership_readiness(host, &explanation);
+    if (membership_check[0] != '\0') {
+        nk_health_explain(host->context->health, memory);
+        readiness->keeps_up = false;
+        readiness->obstacle = membership_check;
+        readiness->look_due_us = 0;
+        return membership_check;
     }
     if (now_us >= readiness->look_due_us && !stays_ready(host)) {
         readiness->generation = nk_member_generation(host->member);

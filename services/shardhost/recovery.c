@@ -108,7 +108,6 @@ static enum nk_err give_store(struct host *host, struct nk_text *reason)
     host->identity.store = store.store;
     const struct founding founding = {
         .first = {.members = {{1, store.store, RAFT_VOTER, RAFT_VOTER}}, .count = 1},
-        .unrecorded = true,
     };
     enum nk_err err = founding_write(&host->env->meta, &founding);
     if (err != NK_OK) {

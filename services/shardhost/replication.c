@@ -15,9 +15,12 @@
 #include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "services/shardhost/disk_quorum.h"
+#include "services/shardhost/joins.h"
 #include "services/shardhost/leaderships.h"
 #include "services/shardhost/lost_data.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
+#include "services/shardhost/registry_leader.h"
 #include "services/shardhost/removals.h"
 #include "services/shardhost/replicas.h"
 
@@ -42,6 +45,31 @@ void replication_receive(struct host *host, nk_peer from, struct nk_bytes conten
     carry_out(host);
 }
 
+static void receive_membership_message(struct host *host, uint64_t store,
+                                       const Norikv__Internal__V1__MembershipMessage *message)
+{
+    bool valid = true;
+    switch (message->body_case) {
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_REGISTRY:
+        valid =
+            membership_receive(host, nk_bytes_of(message->registry.data, message->registry.len));
+        break;
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_JOIN_REQUEST:
+        valid = joins_receive(host, store, message->join_request);
+        break;
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_REQUEST:
+        survey_respond(host, store, message->survey_request);
+        break;
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_RESPONSE:
+        registry_leader_receive_survey(host, message->survey_response);
+        break;
+    default:
+        /* A later release sent the message. */
+        break;
+    }
+    nk_counter_add(&host->metrics.dropped_frames, !valid);
+}
+
 static void carry_out(struct host *host)
 {
     struct peers_event event;
@@ -50,8 +78,12 @@ static void carry_out(struct host *host)
         case PEERS_MESSAGE:
             take_message(host, &event);
             break;
+        case PEERS_MEMBERSHIP_MESSAGE:
+            receive_membership_message(host, event.store, event.membership);
+            break;
         case PEERS_STREAM_BEGAN:
             nk_counter_add(&host->metrics.peer_losses, 1);
+            growth_wake(&host->growth);
             step_all(host, RAFT_EVENT_STREAM_BEGAN, event.store);
             break;
         case PEERS_SUPPORT_GIVEN_ENDED:
@@ -141,7 +173,7 @@ static void take_message(struct host *host, const struct peers_event *event)
         bool room = host_bytes(host) < NK_SHARDHOST_BYTES_MAX / 2;
         step_within(shard, room ? SHARD_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
         if (message->gone) {
-            host->growth.settled_generation = UINT64_MAX; /* a member may have to be replaced */
+            growth_wake(&host->growth); /* a member may have to be replaced */
         }
     } else if (raft_answer_absent(message, exists || is_for_next(shard, message), &reply)) {
         peers_send(host->peers, event->shard, &reply, (struct peers_time){0});
@@ -401,10 +433,9 @@ void replication_tick(struct host *host)
     uint64_t generation = nk_member_generation(host->member);
     if (generation != host->connected_generation) {
         host->connected_generation = generation;
-        if (peer_addresses_follow(host)) {
-            host->growth.due_us = 0; /* a store may be lost, which people should know at once */
-            lost_data_keep_mark(host);
-        }
+        peer_addresses_follow(host);
+        lost_data_keep_mark(host);
+        growth_wake(&host->growth);
     }
     peers_tick(host->peers);
     carry_out(host);

@@ -7,11 +7,11 @@
 #include "common/base/limits.h"
 #include "common/service/bus.h"
 #include "proto/frame.h"
-#include "services/shardhost/assignments.h"
 #include "services/shardhost/backups.h"
 #include "services/shardhost/checkpoints.h"
 #include "services/shardhost/departures.h"
 #include "services/shardhost/fencing.h"
+#include "services/shardhost/first_replicas.h"
 #include "services/shardhost/health_report.h"
 #include "services/shardhost/pulls.h"
 #include "services/shardhost/reads.h"
@@ -50,9 +50,6 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
     }
     if (type == NK_FRAME_CHECKPOINT_PIECE) {
         pulls_receive(host, message);
-        return;
-    }
-    if (type == NK_FRAME_SHARD_REPLIES && assignments_receive(host, from, message)) {
         return;
     }
     /* The requests stay decoded while they are carried out, and each get decodes its own inside: so
@@ -145,18 +142,16 @@ static void take(struct host *host, struct caller caller,
         .deadline_us = host_now_us(host) + (uint64_t)request->timeout_ms * NK_US_PER_MS,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
     };
+    const char *leader =
+        host->by_id[request->shard] == NULL ? other_leader(host, request->shard) : "";
+    if (leader[0] == '\0') {
+        first_replicas_create(host, request->shard);
+    }
     taken.shard = host->by_id[request->shard];
-    const char *leader = taken.shard == NULL ? other_leader(host, request->shard) : "";
     if (taken.shard != NULL) {
         serve(&taken);
-    } else if (leader[0] != '\0') {
-        replies_not_leader(host->replies, caller, leader);
-    } else if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER) {
-        replies_add(host->replies, caller, NK_CONFLICT, "the shard was never used", NULL);
-    } else if (identity_has_cluster(&host->identity) && request->shard < host->total_shards) {
-        assignments_await(host, request->shard, &taken);
     } else {
-        replies_not_leader(host->replies, caller, "");
+        replies_not_leader(host->replies, caller, leader);
     }
 }
 

@@ -21,7 +21,9 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "common/placement/placement.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
 
 /* By how much log time may be wrong after a restart, because the wall clock was set. */
@@ -354,10 +356,11 @@ struct kv_stamp shard_stamp(const struct shard *shard)
     if (NK_BUG_INJECTED(log_time_by_wall_clock)) {
         log_ms = nk_max_u64(wall_ms, kv_time(shard->kv).log_ms);
     }
+    struct nk_cluster_settings settings = membership_settings(host);
     return (struct kv_stamp){
         .time = {log_ms, wall_ms},
-        .session_ttl_ms = host->config->limits.idempotency_ttl_ms,
-        .session_count_max = host->config->limits.idempotency_max_per_shard,
+        .session_ttl_ms = settings.idempotency_ttl_ms,
+        .session_count_max = (uint32_t)settings.idempotency_max_per_shard,
     };
 }
 
@@ -431,6 +434,12 @@ const char *shard_node_of(const struct host *host, uint64_t store)
     if (store == host->identity.store) {
         return host->config->node_id;
     }
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    const struct nk_store_record *record =
+        registry != NULL ? nk_cluster_registry_find(registry, store) : NULL;
+    if (record != NULL) {
+        return record->node_id;
+    }
     const char *node = nk_cluster_node_of(nk_member_cluster(host->member), store);
     return node[0] != '\0' ? node : peer_addresses_node(host, store);
 }
@@ -458,17 +467,46 @@ static void refuse_deferred(struct shard *shard)
     }
 }
 
-/* Bit i: the store of member i is lost or unknown, or says that it has no such replica. */
+bool shard_member_is_lost(const struct shard *shard, const struct raft_member *member)
+{
+    const struct host *host = shard->host;
+    if (NK_BUG_INJECTED(unknown_store_is_lost) && member->store != host->identity.store &&
+        !peers_heard(host->peers, member->store) &&
+        nk_cluster_node_of(nk_member_cluster(host->member), member->store)[0] == '\0') {
+        return true;
+    }
+    return raft_is_gone(shard->raft, member->id) ||
+           membership_store_state(host, member->store) == NK_STORE_REPLACED ||
+           peer_addresses_is_removed(host, member->store);
+}
+
+uint32_t shard_replication_factor(const struct shard *shard)
+{
+    const struct host *host = shard->host;
+    if (shard->id == host->total_shards) {
+        return PLACEMENT_SYSTEM_REPLICAS;
+    }
+    uint32_t factor = (uint32_t)membership_settings(host).replication_factor;
+    if (membership_registry(host) != NULL) {
+        return factor;
+    }
+
+    /* Without a registry, the configured value is only a guess, so it must not shrink the group. */
+    const struct raft_configuration *members = raft_current_configuration(shard->raft);
+    uint32_t voters = 0;
+    for (size_t i = 0; i < members->count; i++) {
+        voters += members->members[i].after == RAFT_VOTER;
+    }
+    return (uint32_t)nk_max_u64(factor, voters == 1 && members->count > 1 ? 2 : voters);
+}
+
+/* Returns a mask in which bit i is set if member i is lost. */
 static uint32_t lost_members(const struct shard *shard)
 {
     const struct raft_configuration *members = raft_current_configuration(shard->raft);
     uint32_t lost = 0;
     for (size_t i = 0; i < members->count; i++) {
-        const struct raft_member *member = &members->members[i];
-        bool gone = raft_is_gone(shard->raft, member->id);
-        lost |= (uint32_t)(gone || peer_addresses_lost(shard->host, member->store) ||
-                           peer_addresses_unknown(shard->host, member->store))
-                << i;
+        lost |= (uint32_t)shard_member_is_lost(shard, &members->members[i]) << i;
     }
     return lost;
 }
@@ -596,11 +634,20 @@ static void set_listed(struct nk_list *list, struct nk_list *link, bool listed)
     }
 }
 
+static void set_leads(struct shard *shard, bool leads)
+{
+    struct host *host = shard->host;
+    if (shard->id < host->total_shards) {
+        host->leader_count = host->leader_count - shard->leads + leads;
+    }
+    shard->leads = leads;
+}
+
 static void change_leader(struct shard *shard, bool leads, raft_term term)
 {
     struct host *host = shard->host;
     bool led = shard->leads;
-    shard->leads = leads;
+    set_leads(shard, leads);
     shard->ids_given = term != shard->term ? 0 : shard->ids_given;
     shard->term = term;
     shard->copying_told = 0; /* growth.c finds out */
@@ -608,6 +655,7 @@ static void change_leader(struct shard *shard, bool leads, raft_term term)
     if (leads) {
         shard->move = (struct shard_move){.until_us = host_now_us(host) + SHARD_MOVE_US};
         shard->clock.known = true;
+        growth_wake(&host->growth);
         nk_counter_add(&host->metrics.elections, 1);
     }
     if (leads || led) {
@@ -766,15 +814,15 @@ void shard_quarantine(struct shard *shard, enum nk_err err, const char *while_do
                      NK_LOG_NUMBER("offset", fault->offset),
                      NK_LOG_TEXT("what", fault->what != NULL ? fault->what : ""));
     }
-    shard->leads = false;
+    set_leads(shard, false);
     report_leader(shard);
     set_quarantined_count(host, host->quarantined_count + 1);
     open_metrics(shard);
     metrics_shard_quarantined(shard->metrics);
     stop_serving(shard);
     if (shard->state == SHARD_DAMAGED) {
-        host->growth.settled_generation = UINT64_MAX; /* it may have the only vote */
-        shard_ask_repair(shard);                      /* a leader hands over */
+        growth_wake(&host->growth); /* it may have the only vote */
+        shard_ask_repair(shard);    /* a leader hands over */
     } else {
         leave_group(shard);
     }

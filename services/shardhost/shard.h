@@ -176,6 +176,14 @@ bool shard_takes_part(const struct shard *shard);
 /* The node whose shardhost has that store, or had it; "": not known. */
 const char *shard_node_of(const struct host *host, uint64_t store);
 
+/* Returns whether a leader may evict the member. That requires positive evidence: the cluster
+ * registry marks its store as replaced or removed, or the store itself has reported that it no
+ * longer has the replica. A store that the registry does not list is never lost. */
+bool shard_member_is_lost(const struct shard *shard, const struct raft_member *member);
+
+/* Returns the number of replicas that the group should have if there are enough stores. */
+uint32_t shard_replication_factor(const struct shard *shard);
+
 /* The node that leads the shard, as far as this one knows; "": none. */
 const char *shard_leader_node(const struct shard *shard);
 

@@ -14,19 +14,21 @@
 #include "common/service/bus.h"
 #include "common/service/refusal.h"
 #include "services/shardhost/apply.h"
-#include "services/shardhost/assignments.h"
 #include "services/shardhost/backups.h"
 #include "services/shardhost/checkpoints.h"
 #include "services/shardhost/departures.h"
 #include "services/shardhost/feeds.h"
 #include "services/shardhost/fencing.h"
 #include "services/shardhost/growth.h"
+#include "services/shardhost/joins.h"
 #include "services/shardhost/leaderships.h"
 #include "services/shardhost/log_space.h"
 #include "services/shardhost/lost_data.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/pulls.h"
 #include "services/shardhost/recovery.h"
+#include "services/shardhost/registry_leader.h"
 #include "services/shardhost/removals.h"
 #include "services/shardhost/replicas.h"
 #include "services/shardhost/replication.h"
@@ -73,7 +75,7 @@ static_assert((int)NK_CONFIG_COMPRESSION_NONE == (int)LSM_COMPRESSION_NONE &&
 static void shorten_support(struct host *host);
 static void run_timers(struct host *host, uint64_t now_us);
 static void run_snapshots(struct host *host);
-static void advance(struct host *host);
+static uint64_t advance(struct host *host);
 static bool tell_durable(struct host *host);
 static void estimate_space(struct host *host);
 static void housekeeping(struct shardhost *shardhost, uint64_t now_us);
@@ -109,11 +111,14 @@ static uint64_t role_tick(void *ctx)
         }
     }
     uint64_t next_us = forming_tick(host);
+    next_us = nk_min_u64(next_us, joins_tick(host));
+    next_us = nk_min_u64(next_us, first_replicas_tick(host));
     if (now_us >= host->growth.due_us && !host->stopping) {
         growth_tick(host);
     }
     run_snapshots(host);
-    advance(host);
+    next_us = nk_min_u64(next_us, advance(host));
+    next_us = nk_min_u64(next_us, membership_tick(host));
     removals_tick(host);
     log_space_flush(host);
     feeds_run(host);
@@ -124,9 +129,7 @@ static uint64_t role_tick(void *ctx)
     next_us =
         nk_min_u64(next_us, replies_flush(host->replies, now_us, peers_next_tick_us(host->peers)));
     show_health(shardhost);
-    if (assignments_complete(host)) { /* else nobody hears of this store yet */
-        next_us = nk_min_u64(next_us, nk_member_tick(host->member));
-    }
+    next_us = nk_min_u64(next_us, nk_member_tick(host->member));
     return nk_min_u64(next_us, next_tick_us(shardhost));
 }
 
@@ -172,17 +175,19 @@ static void run_snapshots(struct host *host)
 }
 
 /* Goes on with everything that the last group commit has finished, and begins the next one with
- * what that stages. */
-static void advance(struct host *host)
+ * what that stages.  Returns when it must be called again at the latest. */
+static uint64_t advance(struct host *host)
 {
+    uint64_t next_us;
     (void)tell_durable(host);
     do {
         apply_run(host);
-        host->assignments_due_us = assignments_tick(host);
+        next_us = registry_leader_tick(host);
         requests_resume(host);
         (void)writes_resume(host);
         group_commit_begin(host->commit);
     } while (tell_durable(host) || writes_resume(host)); /* the next group commit is empty again */
+    return next_us;
 }
 
 /* Tells the shards what has become durable: they commit, apply and answer.  False: nothing has. */
@@ -212,10 +217,8 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
 {
     struct host *host = &shardhost->host;
     uint64_t wall_ms = nk_wall_ms(&host->env->clock);
-    assignments_expire(host, now_us);
     disk_check_space(&host->disk);
     backups_tick(host);
-    versions_tick(host);
     if (!fencing_is_fenced(host)) {
         lost_data_tick(host);
     }
@@ -357,8 +360,7 @@ static uint64_t next_tick_us(const struct shardhost *shardhost)
                                   nk_min_u64(writes_next_us(host), replication_next_tick_us(host)));
     next_us = nk_min_u64(next_us, apply_next_us(host));
     next_us = nk_min_u64(next_us, feeds_next_us(host));
-    next_us = nk_min_u64(next_us, host->assignments_due_us);
-    if (!host->stopping && !growth_settled(host)) {
+    if (!host->stopping) {
         next_us = nk_min_u64(next_us, host->growth.due_us);
     }
     if (!nk_list_empty(&host->snapshots) || !nk_list_empty(&host->removals)) {
@@ -481,6 +483,9 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     shardhost->housekeeping_us = shardhost->started_us;
     host->log_space.checked_us = shardhost->housekeeping_us;
     err = recovery_identify(host, reason);
+    membership_open(host);
+    joins_open(host);
+    registry_leader_open(host);
     if (err == NK_OK) {
         err = nk_refusal_check(context, reason);
     }
@@ -493,6 +498,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         metrics_open(&host->metrics, context->metrics, lsm_engine_stats(host->engine));
         replies_open(context, &host->metrics, &host->replies);
         open_member(shardhost);
+        versions_announce(host, membership_registry(host));
         peers_open(context, &host->identity, host->support_ms_last, &host->peers);
         peer_addresses_open(host);
         peer_addresses_connect(host);
@@ -503,7 +509,6 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     }
     if (err == NK_OK) {
         peers_set_lineage(host->peers, fencing_lineage(host));
-        assignments_open(host);
         err = forming_open_system(host, reason);
     }
     *out_role = shardhost;
@@ -582,6 +587,7 @@ static void open_member(struct shardhost *shardhost)
     self.version = versions_own();
     memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
     self.promised_to = host->identity.promised_to;
+    self.settings = nk_cluster_settings_of(host->config);
     nk_member_open(host->context, &self, &host->member);
 }
 
@@ -624,7 +630,9 @@ static void role_deinit(void **ctx)
     backups_close(host);
     replicas_close(host);
     metrics_close(&host->metrics);
-    assignments_close(host);
+    registry_leader_close(host);
+    joins_close(host);
+    membership_close(host);
     pending_close(&host->pending);
     nk_heap_deinit(&host->timers);
     group_commit_close(&host->commit);
@@ -642,7 +650,6 @@ static void role_deinit(void **ctx)
     replica_ids_close(&host->replica_ids);
     nk_arena_deinit(&host->decode);
     nk_arena_deinit(&host->commands);
-    nk_buf_deinit(&host->lost_shards);
     nk_buf_deinit(&host->scratch);
     nk_buf_deinit(&host->value);
     nk_free(host->by_id);

@@ -5,6 +5,7 @@
 #include "proto/norikv/v1/admin.pb-c.h"
 #include "services/shardhost/growth.h"
 #include "services/shardhost/leaderships.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/placements.h"
 
 typedef Norikv__V1__ShardInfo shard_info;
@@ -168,7 +169,7 @@ static void serve(const struct request *request, const struct wish *wish)
     const struct raft_member *leaving = find_on(shard, wish->from, to);
     size_t count = raft_current_configuration(shard->raft)->count;
     bool is_copy = there != NULL && leaving == NULL &&
-                   count <= placements_factor(host->config, shard->id); /* not of a move */
+                   count <= shard_replication_factor(shard); /* not of a move */
     if (to == 0) {
         refuse(request, absence_of(host, wish->to));
     } else if (there != NULL && there->before == RAFT_VOTER && there->after == RAFT_VOTER) {
@@ -181,6 +182,9 @@ static void serve(const struct request *request, const struct wish *wish)
         refuse(request, "the node has no replica of the shard that votes");
     } else if (is_copy) {
         ask_again(request, host->config->node_id); /* it gets its vote when it has caught up */
+    } else if (there == NULL && membership_registry(host) != NULL &&
+               membership_store_state(host, to) != NK_STORE_ACTIVE) {
+        refuse(request, "the node is not an active member of the cluster");
     } else if (there == NULL && leaving == NULL && wish->from[0] != '\0') {
         refuse(request, "the node that is to leave has no replica of the shard");
     } else {
@@ -232,7 +236,7 @@ static void reply_leads(const struct host *host, struct caller caller)
     Norikv__V1__KeptShards messages[KEPT_REASONS_MAX];
     Norikv__V1__KeptShards *pointers[KEPT_REASONS_MAX];
     Norikv__V1__TransferNodeResponse response = NORIKV__V1__TRANSFER_NODE_RESPONSE__INIT;
-    size_t leads = leaderships_count(host);
+    size_t leads = host->leader_count;
     response.handed_over =
         (uint32_t)(host->unwanted_leads - nk_min_size(host->unwanted_leads, leads));
     response.kept = pointers;
@@ -263,9 +267,9 @@ static void leave(struct host *host, struct caller caller, bool may_lead)
         host->unwanted_leads = 0;
     } else if (host->unwanted_us == 0) {
         host->unwanted_us = now_us;
-        host->unwanted_leads = leaderships_count(host);
+        host->unwanted_leads = host->leader_count;
     }
-    bool over = may_lead || leaderships_count(host) == 0 || now_us >= host->unwanted_us + LEAVE_US;
+    bool over = may_lead || host->leader_count == 0 || now_us >= host->unwanted_us + LEAVE_US;
     if (over) {
         reply_leads(host, caller);
     } else {

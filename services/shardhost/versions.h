@@ -1,28 +1,38 @@
 #pragma once
 
-/* The version of the cluster: the lowest release that all its shardhosts run (common/service/
- * version.h).  Loop thread.
+/* The cluster version: the oldest release that may run in the cluster, in the format of
+ * common/service/version.h.
  *
- * Code that writes what an earlier release cannot read, to the log or to a peer, first asks
- * versions_cluster.  The commands of a restore do (backups.c).
- *
- * It is a key of the system shard, "version", and only rises, since what was written meanwhile
- * stays.  So a program that is older than the cluster does not join it. */
+ * Code must check versions_cluster before it writes anything to the disk or to a peer that an
+ * earlier release cannot read. The version is recorded in the cluster registry and never
+ * decreases, so an older program cannot join the cluster. All functions must be called on the
+ * event loop thread. */
 
-#include <stdbool.h>
-#include <stdint.h>
+#include "common/service/cluster.h"
+#include "common/service/cluster_registry.h"
 
 struct host;
 
-/* Of this program. */
+/* Returns the version of this program. */
 uint32_t versions_own(void);
 
-/* As far as this host knows; 0: not known, so nothing new may be written. */
+/* Returns the cluster version as far as this host knows it, or 0 if it is unknown. */
 uint32_t versions_cluster(const struct host *host);
 
 /* Returns whether the log may record that a replica has never been written. Until then, such a
  * replica has to be flushed like any other, so that the node can still be downgraded to 0.5.0. */
 bool versions_allow_never_written(const struct host *host);
 
-/* Once a second: the leader of the system shard raises it, and its replicas tell the others. */
-void versions_tick(struct host *host);
+/* Returns whether the cluster was created by release 0.5 and has no registry yet. */
+bool versions_upgrade_in_progress(const struct host *host);
+
+/* Returns a running process of any role that is older than `version` according to gossip, or NULL
+ * if there is none. The pointer is valid until the next update from gossip. */
+const struct nk_cluster_member *versions_find_older(const struct host *host, uint32_t version);
+
+/* Announces the cluster version through gossip. `registry` is the host's copy, or NULL. */
+void versions_announce(struct host *host, const struct nk_cluster_registry *registry);
+
+/* Upgrades the format of the identity in the background, so that release 0.5 rejects the data
+ * directory from now on. Call it once the host has a registry. */
+void versions_prevent_downgrade(struct host *host);

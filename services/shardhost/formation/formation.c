@@ -36,10 +36,12 @@ static bool is_lower(const struct formation_store *a, const struct formation_sto
 }
 
 /* A store with another number of shards than its founder could not join, and would be a voter of
- * the system shard that never comes. */
+ * the system shard that never comes.  The other cluster-wide settings must match as well, because
+ * otherwise the choice of the founder would decide which values the cluster gets. */
 static bool may_promise(const struct formation_store *store, const struct formation_store *to)
 {
-    return is_lower(to, store) && to->total_shards == store->total_shards;
+    return is_lower(to, store) && to->total_shards == store->total_shards &&
+           to->settings_hash == store->settings_hash;
 }
 
 /* ---- Trees ---- */

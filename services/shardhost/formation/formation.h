@@ -17,6 +17,7 @@ struct formation_store {
     const char *node_id;
     bool alive;
     uint32_t total_shards;  /* as configured there */
+    uint64_t settings_hash; /* of all configured settings on which the founders must agree */
     uint8_t cluster_id[16]; /* zero: it belongs to no cluster yet */
     uint64_t promised_to;   /* 0: none; it joins the cluster of that store, which is lower */
 

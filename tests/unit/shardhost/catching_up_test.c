@@ -31,6 +31,7 @@ static void fill_others(struct trio *trio, size_t puts)
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
         first.members[at] = (struct raft_member){at + 1, 100 + at, RAFT_VOTER, RAFT_VOTER};
     }
+    ((struct host *)trio->hosts[0].role)->growth.balance_due_us = UINT64_MAX;
     for (uint32_t id = 4; id < 4 + OTHER_SHARDS; id++) {
         struct shard *shard;
         cr_assert_eq(replicas_create(trio->hosts[0].role, id, 1, &first, &shard), NK_OK);

@@ -29,7 +29,7 @@ static void open_full(struct hosting *hosting)
 static void fall_below_reserve(struct hosting *hosting)
 {
     uint64_t used = sim_fs_used(hosting->fake.fs);
-    hosting->fake.config.disk.reserve_bytes = used - used / 20;
+    hosting->fake.config.disk.reserve_bytes = used - used / 16; /* less than half of the disk */
     sim_fs_limit_space(hosting->fake.fs, 2 * used - used / 10);
     disk_look(&((struct host *)hosting->role)->disk);
 }

@@ -374,7 +374,7 @@ Test(shardhost_disk, a_log_that_takes_nothing_refuses_at_once_whatever_needs_it)
             hosting_send_put(&hosting, "b", "1"),
             hosting_send_delete(&hosting, "small"),
             hosting_send_get(&hosting, "expired", ""),
-            (hosting.shard++, hosting_send_get(&hosting, "in a shard that nobody has used", "")),
+            (hosting.shard++, hosting_send_put(&hosting, "in a shard that nobody has used", "1")),
         };
         hosting_tick(&hosting);
         for (size_t j = 0; j < NK_COUNT_OF(refused); j++) {

@@ -70,10 +70,16 @@ static void prepare(struct hosting *hosting)
     found(hosting);
 }
 
-void hosting_open(struct hosting *hosting)
+void hosting_open_unformed(struct hosting *hosting)
 {
     prepare(hosting);
     start(hosting);
+}
+
+void hosting_open(struct hosting *hosting)
+{
+    hosting_open_unformed(hosting);
+    hosting_settle(hosting);
 }
 
 void hosting_open_leading(struct hosting *hosting)
@@ -132,6 +138,7 @@ void hosting_open_tables(struct hosting *hosting)
     hosting->tables.ops.pread = tables_pread;
     hosting->fake.env.fs.ops = &hosting->tables.ops;
     start(hosting);
+    hosting_settle(hosting);
 }
 
 void hosting_restart_cold(struct hosting *hosting)

@@ -37,6 +37,8 @@ struct hosting {
     uint64_t id_next;
 };
 
+/* Starts a single-node cluster. hosting_open also runs it until all of its groups have formed. */
+void hosting_open_unformed(struct hosting *hosting);
 void hosting_open(struct hosting *hosting);
 void hosting_open_leading(struct hosting *hosting); /* every shard has a leader and "first" = "1" */
 void hosting_open_tables(struct hosting *hosting);

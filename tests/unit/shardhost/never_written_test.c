@@ -27,15 +27,13 @@ static uint64_t applied_index(const struct hosting *hosting)
     return replica.applied;
 }
 
-/* Adds a member that announces the cluster version to the host's copy of the gossiped state. */
+/* Overrides the cluster version that the host knows. */
 static void set_cluster_version(struct hosting *hosting, uint32_t version)
 {
     const struct host *host = hosting->role;
-    struct nk_cluster *cluster = (struct nk_cluster *)(uintptr_t)nk_member_cluster(host->member);
-    const struct nk_cluster_member *known = nk_cluster_member(cluster, "n0", "shardhost");
-    struct nk_cluster_member member = known != NULL ? *known : *nk_member_self(host->member);
-    member.cluster_version = version;
-    cr_assert_eq(nk_cluster_put_member(cluster, &member), NK_OK);
+    struct nk_cluster_member self = *nk_member_self(host->member);
+    self.cluster_version = version;
+    nk_member_change(host->member, &self);
 }
 
 /* Makes the host drop every segment that it has written so far. */

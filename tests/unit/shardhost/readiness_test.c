@@ -53,6 +53,11 @@ static void expect_only_copies_damaged(struct hosting *hosting, const char *shar
     norikv__internal__v1__shard_positions__free_unpacked(positions, NULL);
 }
 
+static void keep_two_copies(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 2;
+}
+
 /* Two replicas are left: the next host must not be stopped. */
 Test(shardhost_readiness, a_host_whose_replica_cannot_be_used_is_not_ready)
 {
@@ -64,9 +69,10 @@ Test(shardhost_readiness, a_host_whose_replica_cannot_be_used_is_not_ready)
     trio_start(&trio, 2);
     trio_run(&trio, 1000);
     cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "");
+    trio_change_registry(&trio, keep_two_copies); /* so the store is not given up */
+    trio_run(&trio, 1);
     trio_kill(&trio, 2);
     log_entry_behind_a_gap(&trio.hosts[2].fake.env.fs);
-    trio.hosts[2].fake.config.cluster.replication_factor = 2; /* so the store is not given up */
     trio_start(&trio, 2);
     trio_run(&trio, 1000);
     struct host *host = trio.hosts[2].role;
@@ -192,7 +198,11 @@ static uint32_t lost_as_reported(struct hosting *hosting)
     return UINT32_MAX;
 }
 
-/* Also after a restart, when gossip has forgotten the lost store. */
+static void replace_third_store(struct nk_cluster_registry *registry)
+{
+    cr_assert_eq(nk_cluster_registry_join(registry, 999, "n2"), NK_OK);
+}
+
 Test(shardhost_readiness, a_leader_tells_whose_replica_is_lost)
 {
     struct trio trio;
@@ -204,16 +214,10 @@ Test(shardhost_readiness, a_leader_tells_whose_replica_is_lost)
         tell_new_store(&trio.hosts[at], 2);
     }
     trio_run(&trio, 2500);
+    cr_expect_eq(lost_as_reported(&trio.hosts[0]), 0, "gossip is not evidence");
+    trio_change_registry(&trio, replace_third_store);
+    hosting_tick(&trio.hosts[0]);
     cr_expect_eq(lost_as_reported(&trio.hosts[0]), 1 << 2);
-    trio.gossip_is_down = true;
-    for (size_t at = 0; at < 2; at++) {
-        trio_kill(&trio, at);
-        trio_start(&trio, at);
-        trio_tell(&trio.hosts[at], 2, "");
-    }
-    size_t leader = trio_leader(&trio, 5000);
-    trio_run(&trio, 2500);
-    cr_expect_eq(lost_as_reported(&trio.hosts[leader]), 1 << 2);
     trio_close(&trio);
 }
 
@@ -278,7 +282,9 @@ Test(shardhost_readiness, a_host_whose_replica_is_getting_its_vote_is_not_ready)
     trio_run(&trio, 200);
     trio_kill(&trio, 2);
     set_third_member(&trio, RAFT_LEARNER);
-    ((struct host *)trio.hosts[0].role)->growth.due_us = UINT64_MAX; /* the test gives the vote */
+    struct growth *growth = &((struct host *)trio.hosts[0].role)->growth;
+    growth->due_us = UINT64_MAX; /* the test gives the vote */
+    growth->balance_due_us = UINT64_MAX;
     trio_start(&trio, 2);
     trio_run(&trio, 1000);
     struct host *host = trio.hosts[2].role;

@@ -7,9 +7,11 @@
 #include "common/base/crc32c.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
 #include "services/shardhost/identity.h"
+#include "services/shardhost/membership.h"
 #include "services/shardhost/shard.h"
 #include "services/shardhost/raft/raft.h"
 #include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/registry_file.h"
 #include "services/shardhost/replica_ids.h"
 
 #include "hosting.h"
@@ -204,7 +206,7 @@ Test(shardhost_recovery, an_identity_of_a_later_version_stops_the_node)
     open_with_data(&hosting);
     struct nk_buf image = {0};
     get_identity(&hosting, &image);
-    nk_put_u32(image.data, 5);
+    nk_put_u32(image.data, 6);
     seal(&image);
     set_identity(&hosting, nk_buf_bytes(&image));
     nk_buf_deinit(&image);
@@ -228,6 +230,7 @@ Test(shardhost_recovery, an_identity_of_an_earlier_version_gets_a_store_and_keep
     for (uint32_t version = 1; version <= 3; version++) {
         struct hosting hosting;
         open_with_data(&hosting);
+        cr_assert_eq(nk_fs_remove(&hosting.fake.env.fs, REGISTRY_FILE), NK_OK);
         struct identity before = stored_identity(&hosting);
         if (version == 1) {
             struct nk_buf image = {0};
@@ -491,8 +494,11 @@ Test(shardhost_recovery, a_tree_that_cannot_be_read_quarantines_its_shard_and_no
         size_t told = hosting.fake.log_counts[NK_LOG_ERROR] - errors;
         hosting_meet(&hosting);
         const struct host *host = hosting.role; /* the role begins with it */
-        int system = host->by_id[host->total_shards]->state == SHARD_QUARANTINED;
-        cr_expect_eq(is_quarantined(&hosting, 3) + is_quarantined(&hosting, 5) + system, told);
+        size_t found = host->by_id[host->total_shards]->state == SHARD_QUARANTINED;
+        for (uint32_t id = 0; id < host->total_shards; id++) {
+            found += (size_t)is_quarantined(&hosting, id);
+        }
+        cr_expect_eq(found, told);
         quarantined += told;
         hosting_kill(&hosting);
     }
@@ -566,12 +572,16 @@ static void replace_log(struct hosting *hosting, const struct raftlog_record *re
         raftlog_end(log);
     }
     raftlog_close(&log);
-    /* The system shard is not what these tests are about: it begins anew. */
+    /* The other shards are not what these tests are about: they begin anew. */
     const struct nk_meta *meta = &hosting->fake.env.meta;
     const struct nk_bytes key = nk_bytes_of_string("replica-ids/0");
     struct nk_buf ids = {0};
     if (meta->ops->get(meta->ctx, key, &ids) == NK_OK) {
-        nk_put_u64(ids.data + 4 + (size_t)8 * hosting->fake.config.cluster.total_shards, 0);
+        for (size_t id = 0; id <= hosting->fake.config.cluster.total_shards; id++) {
+            if (id != HOSTING_SHARD) {
+                nk_put_u64(ids.data + 4 + 8 * id, 0);
+            }
+        }
         seal(&ids);
         cr_assert_eq(meta->ops->put(meta->ctx, key, nk_buf_bytes(&ids)), NK_OK);
     }
@@ -655,7 +665,7 @@ Test(shardhost_recovery, replicas_of_earlier_versions_get_an_id)
         {.kind = RAFTLOG_STATE, .shard = 3, .term = 4, .index = UINT64_C(0x123456789ABCDEF1)},
     };
     struct hosting hosting;
-    hosting_open(&hosting);
+    hosting_open_unformed(&hosting);
     hosting_kill(&hosting);
     replace_log(&hosting, states, 1);
     must_start(&hosting);
@@ -709,11 +719,21 @@ static uint64_t highest_id(struct hosting *hosting, uint32_t shard)
     return highest;
 }
 
+/* Stops at the moment when the registry is known and no data shard has a replica yet. */
+static void open_before_shard_exists(struct hosting *hosting)
+{
+    hosting_open_unformed(hosting);
+    while (membership_registry(hosting->role) == NULL) {
+        hosting_tick(hosting);
+        cr_assert_gt(fake_env_run_jobs(&hosting->fake), 0);
+    }
+}
+
 /* Its vote makes it the leader, so it waits for that. */
 Test(shardhost_recovery, a_new_replica_votes_once_its_id_is_written)
 {
     struct hosting hosting;
-    hosting_open(&hosting);
+    open_before_shard_exists(&hosting);
     fake_env_fail_from(&hosting.fake, FAKE_ENV_META_PUT, 1, NK_NO_SPACE);
     uint64_t put = hosting_send_put(&hosting, "a", "1");
     hosting_settle(&hosting);
@@ -728,14 +748,13 @@ Test(shardhost_recovery, a_new_replica_votes_once_its_id_is_written)
     hosting_settle(&hosting);
     expect_served(&hosting, 3);
     cr_expect_eq(highest_id(&hosting, 3), 1);
-    cr_expect_eq(highest_id(&hosting, 4), 0);
     hosting_close(&hosting);
 }
 
 Test(shardhost_recovery, the_loop_does_not_write_the_ids_of_new_replicas)
 {
     struct hosting hosting;
-    hosting_open(&hosting);
+    open_before_shard_exists(&hosting);
     uint64_t by_loop = hosting.fake.loop_calls[FAKE_ENV_META_PUT];
     expect_served(&hosting, 3);
     cr_expect_eq(hosting.fake.loop_calls[FAKE_ENV_META_PUT], by_loop);
@@ -752,16 +771,18 @@ Test(shardhost_recovery, a_replica_never_gets_the_id_of_one_before_it)
     hosting_kill(&hosting);
     replace_log(&hosting, NULL, 0);
     must_start(&hosting);
-    expect_served(&hosting, 3);
-    cr_expect_eq(highest_id(&hosting, 3), 2);
+    uint64_t put = hosting_send_put(&hosting, "a", "1");
+    hosting_settle(&hosting);
+    cr_expect_eq(hosting_err(&hosting, put), NK_NOT_LEADER);
+    cr_expect_null(((const struct host *)hosting.role)->by_id[3]);
     hosting_close(&hosting);
 }
 
 Test(shardhost_recovery, a_node_that_cannot_write_the_id_of_a_replica_ends)
 {
     struct hosting hosting;
-    hosting_open(&hosting);
-    fake_env_fail(&hosting.fake, FAKE_ENV_META_PUT, 1, NK_IO);
+    open_before_shard_exists(&hosting);
+    fake_env_fail_from(&hosting.fake, FAKE_ENV_META_PUT, 1, NK_IO);
     (void)hosting_send_put(&hosting, "a", "1");
     hosting_settle(&hosting);
     const char *reason;

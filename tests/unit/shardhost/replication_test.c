@@ -644,30 +644,6 @@ Test(shardhost_replication, a_removed_replica_is_deleted_and_the_next_one_has_a_
     trio_close(&trio);
 }
 
-/* Gossip tells the first host that it leads `count` shards, more than the others. */
-static void tell_of_many_shards(struct trio *trio, uint64_t sequence, uint32_t count)
-{
-    Norikv__Internal__V1__ShardState shards[64];
-    Norikv__Internal__V1__ShardState *list[64];
-    for (uint32_t i = 0; i < count; i++) {
-        norikv__internal__v1__shard_state__init(&shards[i]);
-        shards[i].shard = i;
-        shards[i].term = 1000;
-        shards[i].leader_node = (char *)(uintptr_t) "n0";
-        list[i] = &shards[i];
-    }
-    Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
-    update.publisher = 50;
-    update.sequence = sequence;
-    update.epoch = 100 + sequence;
-    update.shards = list;
-    update.n_shards = count;
-    struct hosting *hosting = &trio->hosts[0];
-    nk_peer gossip = fake_env_link(&hosting->fake, "ipc:///data/run/gossip.bus");
-    fake_env_deliver(&shardhost_role_ops, hosting->role, gossip, NK_FRAME_STATE_UPDATE,
-                     &update.base);
-}
-
 /* The next leader would make a checkpoint of its own, and the learner pull that from the start. */
 Test(shardhost_replication, a_group_with_a_learner_that_is_behind_keeps_its_leader)
 {
@@ -687,7 +663,6 @@ Test(shardhost_replication, a_group_with_a_learner_that_is_behind_keeps_its_lead
     const struct host *host = trio.hosts[0].role;
     cr_assert(growing->leads);
     cr_assert(host->by_id[HOSTING_SHARD]->leads);
-    tell_of_many_shards(&trio, 2, 8);
     trio_run(&trio, 3000);
     cr_expect_not(host->by_id[HOSTING_SHARD]->leads, "leaderships spread");
     cr_expect(growing->leads);
@@ -742,11 +717,16 @@ Test(shardhost_replication, a_lost_learner_keeps_no_other_replica_out)
     trio_close(&trio);
 }
 
+static void keep_one_copy(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 1;
+}
+
 Test(shardhost_replication, a_copy_that_nobody_waits_for_goes_although_it_is_not_whole)
 {
     struct trio trio;
     trio_open(&trio);
-    trio.hosts[0].fake.config.cluster.replication_factor = 1;
+    trio_change_registry(&trio, keep_one_copy);
     trio.disk_hangs[2] = true;
     const struct shard *shard = begin_with_a_learner(&trio, 5, 2);
     trio_run(&trio, 5000);
@@ -783,7 +763,7 @@ Test(shardhost_replication, a_store_gets_a_replica_again_after_one_of_an_earlier
     wanted.count = 2;
     cr_assert_eq(shard_configure(shard, &wanted), NK_OK);
     trio_run(&trio, 300);
-    host->growth.settled_generation = 0; /* as after news of gossip */
+    growth_wake_now(&host->growth); /* as after news of gossip */
     trio_run(&trio, 3000);
     const struct host *other = trio.hosts[2].role;
     cr_assert_not_null(other->by_id[5]);
@@ -862,19 +842,29 @@ Test(shardhost_replication, what_a_dead_node_lacks_is_not_looked_at_in_each_turn
     trio_close(&trio);
 }
 
-/* They come into use faster than gossip tells who leads them. */
-Test(shardhost_replication, leaderships_are_not_spread_while_many_shards_are_new)
+/* Gossip reports no leaders here, so the hosts must rely on each other's heartbeats. */
+Test(shardhost_replication, leaders_are_balanced_again_after_a_partition)
 {
     struct trio trio;
     trio_open(&trio);
-    const struct host *host = trio.hosts[0].role;
-    for (uint32_t second = 1; second <= 3; second++) {
-        tell_of_many_shards(&trio, second + 1, 20 * second);
-        trio_run(&trio, 1000);
-        cr_expect(host->by_id[HOSTING_SHARD]->leads);
+    struct host *first = trio.hosts[0].role;
+    struct raft_configuration members =
+        *raft_current_configuration(first->by_id[HOSTING_SHARD]->raft);
+    for (uint32_t id = 4; id < 15; id++) {
+        struct shard *shard;
+        cr_assert_eq(replicas_create(first, id, 1, &members, &shard), NK_OK);
+        shard_campaign(shard);
     }
-    trio_run(&trio, 2500);
-    cr_expect_not(host->by_id[HOSTING_SHARD]->leads);
+    trio_run(&trio, 3000);
+    trio.cut[1][2] = trio.cut[2][1] = true;
+    trio_run(&trio, 8000);
+    cr_assert_eq(first->leader_count, 12, "only the first host reaches both others");
+    trio.cut[1][2] = trio.cut[2][1] = false;
+    trio_run(&trio, 36000);
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        const struct host *host = trio.hosts[at].role;
+        cr_expect_eq(host->leader_count, 4, "host %zu leads %zu", at, host->leader_count);
+    }
     trio_close(&trio);
 }
 

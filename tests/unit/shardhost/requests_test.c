@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/limits.h"
+#include "services/shardhost/shard.h"
 #include "services/shardhost/shardhost.h"
 
 #include "hosting.h"
@@ -82,6 +83,7 @@ Test(shardhost_requests, what_waits_past_its_deadline_is_dropped)
 {
     struct hosting hosting;
     hosting_open(&hosting);
+    hosting_restart(&hosting);
     uint64_t put = hosting_send_put(&hosting, "a", "1"); /* waits for a leader */
     fake_env_advance(&hosting.fake, 1000);
     hosting_settle(&hosting);
@@ -109,7 +111,7 @@ Test(shardhost_requests, a_gateway_that_greets_is_told_who_leads_and_gets_heartb
 {
     struct hosting hosting;
     hosting_open(&hosting);
-    uint64_t put = hosting_send_put(&hosting, "a", "1"); /* HOSTING_SHARD has a leader now */
+    uint64_t put = hosting_send_put(&hosting, "a", "1");
     hosting_settle(&hosting);
     cr_expect_eq(hosting_err(&hosting, put), NK_OK);
     nk_peer gateway = fake_env_partner(&hosting.fake);
@@ -121,11 +123,11 @@ Test(shardhost_requests, a_gateway_that_greets_is_told_who_leads_and_gets_heartb
     cr_assert_not_null(frame);
     cr_expect_eq(frame->number, 1);
     cr_expect_eq(frame->incarnation, hosting.incarnation);
-    cr_assert_eq(frame->n_led_shard, 2);
-    cr_assert_eq(frame->n_led_term, 2);
-    cr_expect_eq(frame->led_shard[0], HOSTING_SHARD);
-    cr_expect_gt(frame->led_term[0], 0);
-    cr_expect_eq(frame->led_shard[1], 16); /* the system shard */
+    cr_assert_eq(frame->n_led_shard, 17); /* including the system shard */
+    cr_assert_eq(frame->n_led_term, 17);
+    cr_expect_eq(frame->led_shard[HOSTING_SHARD], HOSTING_SHARD);
+    cr_expect_gt(frame->led_term[HOSTING_SHARD], 0);
+    cr_expect_eq(frame->led_shard[16], 16);
     fake_env_forget_sent(&hosting.fake);
     hosting_tick(&hosting);
     cr_expect_null(frame_to(&hosting, gateway));
@@ -137,13 +139,14 @@ Test(shardhost_requests, a_gateway_that_greets_is_told_who_leads_and_gets_heartb
     cr_expect_eq(frame->number, 2);
     cr_expect_eq(frame->n_led_shard, 0); /* nothing has changed */
 
-    hosting.shard = 5;
-    (void)hosting_send_put(&hosting, "b", "1"); /* by the other gateway */
-    hosting_settle(&hosting);
+    const struct raft_event resign = {.type = RAFT_EVENT_RESIGN};
+    cr_assert_eq(shard_step(((struct host *)hosting.role)->by_id[5], &resign, NULL), NK_OK);
+    hosting_tick(&hosting);
     frame = frame_to(&hosting, gateway);
     cr_expect_eq(frame->number, 3);
     cr_assert_eq(frame->n_led_shard, 1);
     cr_expect_eq(frame->led_shard[0], 5);
+    cr_expect_eq(frame->led_term[0], 0);
     hosting_close(&hosting);
 }
 

@@ -162,20 +162,16 @@ Test(shardhost_shard, a_new_shard_is_reported_when_it_has_a_leader_and_when_it_i
 {
     struct hosting hosting;
     hosting_open(&hosting);
-    hosting.shard = 0; /* The first write to the system shard causes a report of its own. */
-    (void)hosting_send_put(&hosting, "a", "1");
-    hosting.shard = HOSTING_SHARD;
-    hosting_settle(&hosting);
     hosting_register(&hosting);
     size_t before = fake_env_sent_count(&hosting.fake, NK_FRAME_SHARD_REPORT);
     (void)hosting_send_get(&hosting, "a", "");
     hosting_settle(&hosting);
-    cr_expect_eq(fake_env_sent_count(&hosting.fake, NK_FRAME_SHARD_REPORT), before + 1);
+    cr_expect_eq(fake_env_sent_count(&hosting.fake, NK_FRAME_SHARD_REPORT), before);
     cr_expect_str_eq(leader_reported(&hosting), "n1");
     for (size_t i = 0; i < 2; i++) {
         (void)hosting_send_put(&hosting, "a", "1");
         hosting_settle(&hosting);
-        cr_expect_eq(fake_env_sent_count(&hosting.fake, NK_FRAME_SHARD_REPORT), before + 2);
+        cr_expect_eq(fake_env_sent_count(&hosting.fake, NK_FRAME_SHARD_REPORT), before + 1);
     }
     hosting_close(&hosting);
 }

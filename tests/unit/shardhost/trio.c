@@ -3,7 +3,11 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "common/base/alloc.h"
+#include "services/shardhost/founding.h"
 #include "services/shardhost/identity.h"
+#include "services/shardhost/membership.h"
+#include "services/shardhost/registry_file.h"
 #include "services/shardhost/replicas.h"
 #include "services/shardhost/shardhost.h"
 
@@ -50,6 +54,7 @@ void trio_tell(struct hosting *hosting, size_t count, const char *system_leader)
         members[i].bus_address = addresses[i];
         members[i].state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
         members[i].store = store_of(i);
+        members[i].version = NK_REGISTRY_SINCE_VERSION;
         members[i].total_shards = hosting->fake.config.cluster.total_shards;
         members[i].cluster_id =
             (ProtobufCBinaryData){sizeof cluster_id, (uint8_t *)(uintptr_t)cluster_id};
@@ -113,7 +118,36 @@ void trio_limit_disk(struct trio *trio, size_t at, uint64_t percent)
     sim_fs_limit_space(fs, limited ? sim_fs_used(fs) * 800 / (800 - percent) : UINT64_MAX);
 }
 
-static void open_host(struct trio *trio, size_t at, uint64_t retained_log_bytes)
+/* Saves a registry that lists the three hosts. Its first configurations name only a removed store,
+ * so that no group exists unless a test creates it. */
+static void save_registry(struct fake_env *fake)
+{
+    struct nk_cluster_registry registry = {
+        .version = {.index = 1},
+        .cluster_version = NK_REGISTRY_SINCE_VERSION,
+        .settings = nk_cluster_settings_of(&fake->config),
+    };
+    memcpy(registry.cluster_id, cluster_id, sizeof cluster_id);
+    cr_assert_eq(nk_cluster_registry_add(&registry, 99, "removed", NK_STORE_REMOVED), NK_OK);
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        char name[8];
+        name_of(at, name);
+        cr_assert_eq(nk_cluster_registry_join(&registry, store_of(at), name), NK_OK);
+    }
+    size_t shards = fake->config.cluster.total_shards;
+    registry.first_configurations = nk_alloc_zero(shards, sizeof *registry.first_configurations);
+    for (size_t i = 0; i < shards; i++) {
+        registry.first_configurations[i] = (struct nk_first_configuration){
+            .first_replica_id = 1, .member_count = 1, .voter_count = 1};
+    }
+    struct nk_buf encoded = {0};
+    nk_cluster_registry_encode(&registry, NK_REGISTRY_COMPLETE, &encoded);
+    cr_assert_eq(registry_file_write(&fake->env.fs, nk_buf_bytes(&encoded)), NK_OK);
+    nk_buf_deinit(&encoded);
+    nk_cluster_registry_deinit(&registry);
+}
+
+static void create_store(struct trio *trio, size_t at, uint64_t retained_log_bytes)
 {
     struct hosting *hosting = &trio->hosts[at];
     struct fake_env *fake = &hosting->fake;
@@ -135,10 +169,8 @@ static void open_host(struct trio *trio, size_t at, uint64_t retained_log_bytes)
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     cr_assert_eq(identity_write(&fake->context, &identity, &reason), NK_OK, "%s", memory);
-    trio_start(trio, at);
 }
 
-/* The first request of a shard does this, once assignments are recorded. */
 static void create_group(struct hosting *hosting)
 {
     struct host *host = hosting->role; /* the role begins with it */
@@ -160,11 +192,90 @@ void trio_open_retaining(struct trio *trio, uint64_t retained_log_bytes)
 {
     *trio = (struct trio){0};
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        open_host(trio, at, retained_log_bytes);
+        create_store(trio, at, retained_log_bytes);
+        save_registry(&trio->hosts[at].fake);
+        trio_start(trio, at);
     }
     trio_run(trio, 150);
     create_group(&trio->hosts[0]);
     cr_assert_eq(trio_leader(trio, 200), 0);
+}
+
+void trio_found(struct trio *trio)
+{
+    *trio = (struct trio){0};
+    struct founding founding = {.first.count = TRIO_HOSTS};
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        founding.first.members[at] =
+            (struct raft_member){at + 1, store_of(at), RAFT_VOTER, RAFT_VOTER};
+        create_store(trio, at, 0);
+    }
+    cr_assert_eq(founding_write(&trio->hosts[0].fake.env.meta, &founding), NK_OK);
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio_start(trio, at);
+    }
+}
+
+void trio_open_bootstrapped(struct trio *trio)
+{
+    trio_found(trio);
+    trio_run(trio, 2000);
+}
+
+static void send_gossip(struct trio *trio, size_t to, const struct nk_cluster_member *member,
+                        const struct nk_cluster_shard *shard)
+{
+    Norikv__Internal__V1__Member member_message;
+    Norikv__Internal__V1__Member *members[] = {&member_message};
+    Norikv__Internal__V1__ShardState shard_message;
+    Norikv__Internal__V1__ShardState *shards[] = {&shard_message};
+    char *replicas[NK_CLUSTER_REPLICAS_MAX];
+    struct hosting *hosting = &trio->hosts[to];
+    const struct nk_cluster *cluster = nk_member_cluster(((struct host *)hosting->role)->member);
+    Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
+    update.publisher = 50;
+    update.sequence = nk_cluster_sequence(cluster) + 1;
+    update.epoch = nk_cluster_epoch(cluster) + 1;
+    if (member != NULL) {
+        nk_cluster_member_write(member, &member_message);
+        update.members = members;
+        update.n_members = 1;
+    } else {
+        nk_cluster_shard_write(shard, replicas, &shard_message);
+        update.shards = shards;
+        update.n_shards = 1;
+    }
+    fake_env_deliver(ops, hosting->role,
+                     fake_env_link(&hosting->fake, "ipc:///data/run/gossip.bus"),
+                     NK_FRAME_STATE_UPDATE, &update.base);
+}
+
+static void gossip_about(struct trio *trio, size_t about, size_t to)
+{
+    const struct host *host = trio->hosts[trio->runs[about] ? about : to].role;
+    struct nk_cluster_member member = *nk_member_self(host->member);
+    if (!trio->runs[about]) {
+        member = *nk_cluster_member(nk_member_cluster(host->member),
+                                    trio->hosts[about].fake.config.node_id, "shardhost");
+        member.state = NK_MEMBER_FAILED;
+    }
+    send_gossip(trio, to, &member, NULL);
+    for (uint32_t id = 0; trio->runs[about] && id < host->shard_count; id++) {
+        if (host->by_id[id] != NULL && host->by_id[id]->leads) {
+            struct nk_cluster_shard shard;
+            shard_describe(host->by_id[id], &shard);
+            send_gossip(trio, to, NULL, &shard);
+        }
+    }
+}
+
+void trio_gossip(struct trio *trio)
+{
+    for (size_t to = 0; to < TRIO_HOSTS; to++) {
+        for (size_t about = 0; trio->runs[to] && about < TRIO_HOSTS; about++) {
+            gossip_about(trio, about, to);
+        }
+    }
 }
 
 void trio_close(struct trio *trio)
@@ -174,6 +285,19 @@ void trio_close(struct trio *trio)
             hosting_close(&trio->hosts[at]);
         } else {
             fake_env_close(&trio->hosts[at].fake);
+        }
+    }
+}
+
+void trio_change_registry(struct trio *trio, void (*change)(struct nk_cluster_registry *registry))
+{
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        if (trio->runs[at]) {
+            struct nk_cluster_registry registry;
+            nk_cluster_registry_copy(membership_registry(trio->hosts[at].role), &registry);
+            registry.version.index++;
+            change(&registry);
+            membership_adopt(trio->hosts[at].role, &registry);
         }
     }
 }

@@ -4,6 +4,8 @@
  * clocks go together, and the test can cut the network.  A turn is a millisecond: all hosts tick,
  * disks finish their jobs, and frames arrive in the next turn. */
 
+#include "common/service/cluster_registry.h"
+
 #include "hosting.h"
 
 #define TRIO_HOSTS 3
@@ -24,6 +26,16 @@ struct trio {
  * `retained_log_bytes` for them. */
 void trio_open(struct trio *trio);
 void trio_open_retaining(struct trio *trio, uint64_t retained_log_bytes);
+
+/* Starts three hosts that are founding a cluster. trio_open_bootstrapped also runs them until every
+ * group has formed. */
+void trio_found(struct trio *trio);
+void trio_open_bootstrapped(struct trio *trio);
+
+/* Makes gossip report the present state to the running hosts: their stores, which hosts are down,
+ * and the groups that they lead. */
+void trio_gossip(struct trio *trio);
+
 void trio_close(struct trio *trio);
 
 void trio_run(struct trio *trio, uint64_t span_ms);
@@ -39,6 +51,9 @@ void trio_limit_disk(struct trio *trio, size_t at, uint64_t percent);
 /* Gossip says that the first `count` of the three are all that it knows, and which node leads the
  * system shard; "": none. */
 void trio_tell(struct hosting *hosting, size_t count, const char *system_leader);
+
+/* Gives every running host a newer registry, which `change` derives from the present one. */
+void trio_change_registry(struct trio *trio, void (*change)(struct nk_cluster_registry *registry));
 
 /* The host that leads the shard that requests ask, after at most `span_ms`; asserts that there is
  * one. */

@@ -115,7 +115,7 @@ static void expect_complete(struct hosting *hosting)
     struct replica_ids ids;
     cr_assert_eq(replica_ids_open(&hosting->fake.context, &ids, &text), NK_OK);
     cr_expect_eq(ids.highest[3], 1);
-    cr_expect_eq(ids.highest[4], 0);
+    cr_expect_eq(ids.highest[4], 1);
     cr_expect_eq(ids.highest[5], 1);
     replica_ids_close(&ids);
 }

@@ -1,0 +1,44 @@
+#pragma once
+
+/* Join requests. A store that the registry does not list as the store of its node asks to be
+ * recorded, and repeats the request until it is. The request goes to every peer, because the store
+ * may not know which one leads the system shard. Each host remembers the latest request of each
+ * store, and the leader acts on them (registry_leader.h).
+ *
+ * While a cluster is being upgraded from 0.5, no store is listed yet. The requests then show which
+ * stores run this release, and carry the information from which the registry is seeded.
+ *
+ * All functions must be called on the event loop thread. */
+
+#include "common/service/cluster_registry.h"
+#include "proto/norikv/internal/v1/membership.pb-c.h"
+
+struct host;
+
+struct join_request {
+    uint64_t store;
+    char node_id[NK_NODE_ID_BYTES_MAX + 1];
+    struct nk_cluster_settings settings;
+
+    /* The stores that the sender knows, as described in membership.proto. */
+    struct nk_store_record *known_stores;
+    size_t known_store_count;
+
+    /* The monotonic time at which the request arrived. */
+    uint64_t received_us;
+};
+
+void joins_open(struct host *host);
+void joins_close(struct host *host);
+
+/* Sends this store's request if one is due, and discards expired requests. Returns the monotonic
+ * time in microseconds at which it must be called again. */
+uint64_t joins_tick(struct host *host);
+
+/* Records the request of the peer `store`. Returns false if the request is malformed. */
+bool joins_receive(struct host *host, uint64_t store,
+                   const Norikv__Internal__V1__JoinRequest *message);
+
+/* Returns the recent requests, including this store's own. The array is valid until the next call
+ * of joins_tick or joins_receive. */
+const struct join_request *joins_pending(const struct host *host, size_t *out_count);

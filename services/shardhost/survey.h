@@ -1,0 +1,58 @@
+#pragma once
+
+/* A survey asks the leader of every shard how its group depends on some stores. The leader of the
+ * system shard uses the responses as evidence before it marks a store as removed.
+ *
+ * Only responses to the current round count, so a shard whose replicas do not respond confirms
+ * nothing. All functions must be called on the event loop thread. */
+
+#include "common/base/buf.h"
+#include "proto/norikv/internal/v1/membership.pb-c.h"
+
+struct host;
+
+enum survey_question {
+    /* Can the group make progress without the stores? This is confirmed if the other members follow
+     * the leader and form a quorum. It is also confirmed if the group has no leader for another
+     * reason, which means that a replica responds and no responding replica lists the stores. */
+    SURVEY_STORES_NOT_NEEDED,
+
+    /* Does the leader confirm that the group lists none of the stores? */
+    SURVEY_STORES_UNLISTED,
+
+    /* Does the leader also confirm that the group has its expected number of complete replicas? */
+    SURVEY_STORES_REPLACED,
+};
+
+/* The zero value is a survey that has not started. Only survey.c accesses the fields. */
+struct survey {
+    uint64_t id;
+    uint64_t started_us;
+
+    /* The IDs of the stores in question, as uint64_t. */
+    struct nk_buf stores;
+
+    /* The combined responses: one byte of findings for each shard. */
+    struct nk_buf findings;
+};
+
+void survey_deinit(struct survey *survey);
+
+/* Makes sure that a recent round about exactly these stores is in progress, and starts a new round
+ * otherwise. The host must have a registry. */
+void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count);
+
+/* Returns the number of shards below `shard_limit` for which the question is not confirmed. If
+ * there is such a shard, *out_first is set to the first one. */
+size_t survey_count_unconfirmed(const struct survey *survey, enum survey_question question,
+                                uint32_t shard_limit, uint32_t *out_first);
+
+/* Returns whether the leaders have had enough time to respond to the current round. */
+bool survey_timed_out(const struct host *host, const struct survey *survey);
+
+/* Responds to the request of the peer `store`. */
+void survey_respond(struct host *host, uint64_t store,
+                    const Norikv__Internal__V1__SurveyRequest *request);
+
+/* Adds a response to the survey. A response to another round is ignored. */
+void survey_receive(struct survey *survey, const Norikv__Internal__V1__SurveyResponse *response);
