@@ -46,7 +46,7 @@ ELSEWHERE = {  # sign: the test, and the words there
 
 def signs():
     """The first column of the tables, entry by entry."""
-    for begin, end in (("| what the log or `/readyz`", "Addresses of nodes may change"),
+    for begin, end in (("| what the log or `/readyz`", "The address of a node may"),
                        ("## When something is wrong", None)):
         table = GUIDE[GUIDE.index(begin):GUIDE.index(end) if end else None]
         yield from (line.split(" | ")[0][2:] for line in table.splitlines()
