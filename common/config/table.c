@@ -101,7 +101,7 @@ static const struct config_key keys[] = {
      .max = 7,
      .flag = "--replication-factor",
      .variable_alias = "NORIKV_REPLICATION_FACTOR",
-     .help = "replicas of each shard; fewer nodes than that: one on each"},
+     .help = "number of replicas of each shard, fixed when the cluster is created"},
     {.name = "cluster.secret_file",
      .type = CONFIG_PATH,
      FIELD(cluster.secret_file),

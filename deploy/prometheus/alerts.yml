@@ -159,6 +159,14 @@ groups:
           summary: "{{ $labels.node_id }} is rejecting messages because of their identity ({{ $labels.reason }})"
           action: Search its log for "rejected peer", and see "Rejected peers" in deploy/README.md.
 
+      - alert: NorikvSettingsMismatch
+        expr: max by (node_id) (shardhost_mismatched_settings) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the configuration of {{ $labels.node_id }} differs from the cluster-wide settings"
+          action: Its log names the settings. See "Cluster-wide settings" in deploy/README.md.
+
       - alert: NorikvCertificateExpires
         expr: min by (file) (tls_certificate_days_left) < 14
         for: 10m

@@ -289,6 +289,20 @@ tests:
               action: Replace the file; no restart is needed.
 
   - interval: 1m
+    name: NorikvSettingsMismatch
+    input_series:
+      - {series: 'shardhost_mismatched_settings{node_id="n0"}', values: '0x20'}
+      - {series: 'shardhost_mismatched_settings{node_id="n1"}', values: '1x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: NorikvSettingsMismatch
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: n1}
+            exp_annotations:
+              summary: "the configuration of n1 differs from the cluster-wide settings"
+              action: Its log names the settings. See "Cluster-wide settings" in deploy/README.md.
+
+  - interval: 1m
     name: NorikvCertificateUnusable
     input_series:
       - {series: 'tls_files_unusable{node_id="n0"}', values: '0x20'}

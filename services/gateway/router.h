@@ -66,7 +66,7 @@ void gateway_router_measure(struct gateway_router *router, uint32_t node, uint64
 
 /* The node to ask for `shard` at this attempt (0 the first): `hint` if it can be asked, else the
  * leader, else the replicas in turn, else, for a shard without known replicas, the nodes in turn
- * from one that depends on the shard, so that first uses spread.  GATEWAY_NODE_NONE: none. */
+ * from one that depends on the shard, so that the attempts spread.  GATEWAY_NODE_NONE: none. */
 uint32_t gateway_router_pick(const struct gateway_router *router, uint32_t shard, uint32_t hint,
                              uint32_t attempt);
 

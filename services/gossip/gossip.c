@@ -537,7 +537,7 @@ static bool holding_back(struct gossip *gossip, uint64_t now)
 
 /* Each update is a new view for every client that watches the cluster, and a view lists all shards.
  * So the first shard that changes is told at once, and what follows within SHARDS_INTERVAL_US with
- * one update: a thousand shards that are used for the first time make tens of views.  Members do
+ * one update: a thousand elections then produce only tens of views.  Members do
  * not wait, and neither does a process that has no state yet. */
 static bool is_update_due(const struct gossip *gossip, uint64_t now)
 {

@@ -377,7 +377,7 @@ static void find_unnamed(struct recovery *recovery)
             continue;
         }
         if (recovered_shard(recovery, id) != NULL) {
-            drop_empty(recovery, id); /* never used: opened when it is */
+            drop_empty(recovery, id); /* the replica is created again if it is needed */
         }
     }
     nk_free(trees.seen);

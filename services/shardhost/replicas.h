@@ -1,6 +1,6 @@
 #pragma once
 
-/* The replicas of this host: opened at the start or when they are first used, and closed at the
+/* The replicas of this host: opened at the start or when their group needs them, and closed at the
  * end. */
 
 #include "services/shardhost/shard.h"

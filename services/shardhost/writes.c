@@ -101,7 +101,7 @@ static enum nk_err refusal(const struct request *write, const char **out_message
     if (*out_message != NULL && op_of(write) != KV_OP_RESTORE) {
         return NK_RESTORING;
     }
-    /* A first use is recorded like a delete: gets and deletes need the record, too. */
+    /* The system shard is written like a delete, because a repair may depend on it. */
     bool is_put = op_of(write) != KV_OP_DELETE && write->shard->id != host->total_shards;
     enum nk_err err = disk_quorum_refusal(write->shard, is_put, out_message);
     if (err == NK_OK) {

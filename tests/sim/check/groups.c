@@ -3,7 +3,7 @@
 #include "common/base/units.h"
 #include "services/shardhost/shardhost.h"
 
-/* NULL: the group is whole, or was never used. */
+/* Returns NULL if the group is fully replicated. */
 static const char *group_defect(void *const *hosts, size_t count, uint32_t shard, size_t wanted)
 {
     struct shardhost_replica replicas[SHARDHOST_MEMBERS_MAX];
@@ -16,7 +16,7 @@ static const char *group_defect(void *const *hosts, size_t count, uint32_t shard
         }
     }
     if (leader == NULL) {
-        return found > 0 ? " has no leader" : NULL;
+        return " has no leader";
     }
     if (leader->voter_count < wanted || leader->voter_count != leader->store_count) {
         return " has too few voters, or a learner";

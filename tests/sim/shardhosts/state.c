@@ -113,7 +113,7 @@ static bool group_converged(struct hosts *hosts, uint32_t id, struct nk_text *re
     nk_text_add_u64(reason, id);
     if (group.leader == NULL) {
         nk_text_add(reason, " has no leader");
-        return group.count == 0; /* never used */
+        return false;
     }
     if (group.count > group.leader->store_count) {
         nk_text_add(reason, ": a replica that is no member is not deleted");

@@ -82,6 +82,16 @@ Test(cluster_registry, a_rejected_join_changes_nothing)
     cr_expect_eq(nk_cluster_registry_count(&registry, NK_STORE_ACTIVE), 3);
 }
 
+Test(cluster_registry, a_store_with_a_placeholder_name_gets_its_node_id_when_it_joins)
+{
+    char placeholder[NK_NODE_ID_BYTES_MAX + 1];
+    nk_store_placeholder_name(14, placeholder);
+    cr_assert_eq(nk_cluster_registry_add(&registry, 14, placeholder, NK_STORE_ACTIVE), NK_OK);
+    cr_assert_eq(nk_cluster_registry_join(&registry, 14, "d"), NK_OK);
+    cr_expect_eq(nk_cluster_registry_find_node(&registry, "d")->store, 14);
+    cr_expect_null(nk_cluster_registry_find_node(&registry, placeholder));
+}
+
 Test(cluster_registry, removing_a_node_removes_all_of_its_stores)
 {
     cr_assert_eq(nk_cluster_registry_join(&registry, 22, "b"), NK_OK);
