@@ -7,6 +7,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
+#include "common/service/node_condition.h"
 #include "common/service/published.h"
 #include "common/service/version.h"
 
@@ -37,6 +38,7 @@ struct nk_health {
 
     struct nk_published nodes; /* of struct nk_health_node */
     struct nk_published explanation;
+    struct nk_published replication;
 };
 
 static const char *const status_names[] = {"healthy", "degraded", "unhealthy"};
@@ -62,6 +64,7 @@ void nk_health_open(const struct nk_clock *clock, const char *role, const char *
     atomic_init(&health->ready_reason, "starting");
     atomic_init(&health->shard0_answers, strcmp(role, "gateway") != 0);
     nk_published_init(&health->nodes);
+    nk_published_init(&health->replication);
     nk_published_init(&health->explanation);
     *out_health = health;
 }
@@ -72,6 +75,7 @@ void nk_health_close(struct nk_health **health)
         return;
     }
     nk_published_deinit(&(*health)->nodes);
+    nk_published_deinit(&(*health)->replication);
     nk_published_deinit(&(*health)->explanation);
     nk_free((*health)->rows);
     nk_free(*health);
@@ -129,6 +133,12 @@ void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *
     nk_published_set(&health->nodes, nk_bytes_of(nodes, count * sizeof *nodes));
 }
 
+void nk_health_set_replication(struct nk_health *health,
+                               const struct nk_health_replication *replication)
+{
+    nk_published_set(&health->replication, nk_bytes_of(replication, sizeof *replication));
+}
+
 /* ---- Any thread reads ---- */
 
 /* The beat of another core may be newer than our own look at the clock. */
@@ -182,6 +192,59 @@ enum nk_health_status nk_health_status(struct nk_health *health)
     return (enum nk_health_status)atomic_load_explicit(&health->status, memory_order_relaxed);
 }
 
+static void write_count(struct nk_json *json, const char *name, uint32_t count)
+{
+    nk_json_name(json, name);
+    nk_json_number(json, count);
+}
+
+static void write_conditions(struct nk_json *json, uint32_t conditions)
+{
+    nk_json_name(json, "conditions");
+    nk_json_open(json, '[');
+    for (enum nk_node_condition condition = 0; condition < NK_CONDITION_COUNT; condition++) {
+        if ((conditions >> condition & 1) != 0) {
+            nk_json_text(json, nk_node_condition_code(condition));
+        }
+    }
+    nk_json_close(json, ']');
+}
+
+static void write_node_replication(struct nk_json *json, const struct nk_health_node *node)
+{
+    nk_json_name(json, "reporting");
+    nk_json_bool(json, node->reporting);
+    write_count(json, "replicas_following", node->replicas_following);
+    write_count(json, "replicas_not_following", node->replicas_not_following);
+    write_count(json, "shards_at_risk", node->shards_at_risk);
+    write_count(json, "links_down", node->links_down);
+}
+
+static void write_replication(struct nk_json *json, struct nk_health *health)
+{
+    struct nk_published_block *block;
+    struct nk_bytes bytes = nk_published_ref(&health->replication, &block);
+    if (bytes.size > 0) {
+        const struct nk_health_replication *state = (const void *)bytes.data;
+        nk_json_name(json, "replication");
+        nk_json_open(json, '{');
+        write_count(json, "healthy", state->healthy);
+        write_count(json, "under_replicated", state->under_replicated);
+        write_count(json, "unavailable", state->unavailable);
+        write_count(json, "unknown", state->unknown);
+        write_count(json, "single_copy", state->single_copy);
+        write_count(json, "at_risk_if_a_node_fails", state->at_risk_if_a_node_fails);
+        nk_json_name(json, "first_unavailable");
+        nk_json_open(json, '[');
+        for (size_t i = 0; i < nk_min_size(state->unavailable, NK_HEALTH_LISTED_SHARDS_MAX); i++) {
+            nk_json_number(json, state->first_unavailable[i]);
+        }
+        nk_json_close(json, ']');
+        nk_json_close(json, '}');
+    }
+    nk_published_release(block);
+}
+
 void field_write_nodes(struct nk_json *json, const struct nk_health_node *nodes, size_t count)
 {
     nk_json_name(json, "nodes");
@@ -201,6 +264,10 @@ void field_write_nodes(struct nk_json *json, const struct nk_health_node *nodes,
             nk_json_text(json, nodes[i].trouble);
             nk_json_name(json, "damaged");
             nk_json_text(json, nodes[i].damaged);
+            write_conditions(json, nodes[i].conditions);
+        }
+        if (nodes[i].registered) {
+            write_node_replication(json, &nodes[i]);
         }
         nk_json_close(json, '}');
     }
@@ -290,6 +357,7 @@ void nk_health_json(struct nk_health *health, struct nk_buf *out)
     nk_json_number(&json, health->total_shards);
     nk_json_name(&json, "active_shards");
     nk_json_number(&json, active_shards(health));
+    write_replication(&json, health);
     field_write_nodes(&json, (const struct nk_health_node *)nodes.data,
                       nodes.size / sizeof(struct nk_health_node));
     write_shards(&json, health);

@@ -43,6 +43,35 @@ struct nk_health_node {
     uint32_t sync_us;                      /* how long its log needs for a sync, on average */
     char trouble[NK_HEALTH_TROUBLE_BYTES]; /* why other nodes should lead; "": nothing */
     char damaged[NK_HEALTH_TROUBLE_BYTES]; /* shards whose only copy is there and damaged */
+
+    /* A set of conditions (node_condition.h). Valid if `described` is set. */
+    uint32_t conditions;
+
+    /* Whether the cluster registry lists the node. The remaining fields are valid only if it does.
+     * They have the meanings of struct store_health in services/gateway/cluster_health.h. */
+    bool registered;
+    bool reporting;
+    uint32_t replicas_following;
+    uint32_t replicas_not_following;
+    uint32_t shards_at_risk;
+    uint32_t links_down;
+};
+
+#define NK_HEALTH_LISTED_SHARDS_MAX ((size_t)16)
+
+/* The replication state of the cluster. Every count of shards includes the system shard. */
+struct nk_health_replication {
+    /* Each shard is in exactly one of these states. */
+    uint32_t healthy;
+    uint32_t under_replicated;
+    uint32_t unavailable;
+    uint32_t unknown;
+
+    uint32_t single_copy;
+    uint32_t at_risk_if_a_node_fails;
+
+    /* The first unavailable shards. The system shard has the number total_shards. */
+    uint32_t first_unavailable[NK_HEALTH_LISTED_SHARDS_MAX];
 };
 
 #define NK_HEALTH_NODES_MAX ((size_t)256)
@@ -76,6 +105,10 @@ struct nk_health_row *nk_health_row(struct nk_health *health, uint32_t shard);  
 void nk_health_set_cluster_version(struct nk_health *health, uint32_t version); /* version.h */
 void nk_health_set_nodes(struct nk_health *health, const struct nk_health_node *nodes,
                          size_t count);
+
+/* Publishes a copy as the `replication` object of /health. Only gateways have one. */
+void nk_health_set_replication(struct nk_health *health,
+                               const struct nk_health_replication *replication);
 
 /* ---- Any thread reads ---- */
 

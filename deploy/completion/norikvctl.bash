@@ -2,7 +2,7 @@
 _norikvctl() {
     local word=${COMP_WORDS[COMP_CWORD]} command=${COMP_WORDS[1]} words=
     if [ "$COMP_CWORD" -eq 1 ]; then
-        words="put get delete status nodes shards transfer move remove snapshot backup restore operations user inspect help --help --version"
+        words="put get delete status nodes shards ok-to-stop transfer move remove snapshot backup restore operations user inspect help --help --version"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = inspect ]; then
         words="sst manifest shard log"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = backup ]; then
@@ -10,7 +10,7 @@ _norikvctl() {
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = user ]; then
         words="add set list rotate remove"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = help ]; then
-        words="put get delete status nodes shards transfer move remove snapshot backup restore operations user inspect"
+        words="put get delete status nodes shards ok-to-stop transfer move remove snapshot backup restore operations user inspect"
     elif [ "${COMP_WORDS[COMP_CWORD - 1]}" = --consistency ]; then
         words="lease linearizable bounded_staleness stale_ok"
     elif [ "${COMP_WORDS[COMP_CWORD - 1]}" = --by ]; then
@@ -23,6 +23,7 @@ _norikvctl() {
         status) words="--watch --http" ;;
         nodes) words="--watch" ;;
         shards) words="--watch --by" ;;
+        ok-to-stop) words="--wait" ;;
         transfer) words="--from --to" ;;
         backup) words="--no-wait --shards --verify --keep-last --keep-daily --keep-weekly" ;;
         restore) words="--prefix --start --end --to-prefix --skip-damaged --no-wait" ;;

@@ -23,15 +23,39 @@ groups:
           action: Start them. If they run, Prometheus does not find or reach them.
 
       - alert: NorikvShardWithoutLeader
-        expr: count(sum by (shard_id) (raft_leader) == 0) > 0
+        expr: max(cluster_shards{state="unavailable"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} shards have no leader: their keys cannot be read or written"
-          action: "`norikvctl shards` names them. Start the nodes that are down."
+          action: "`norikvctl status` names them. Start the nodes that are down."
+
+      - alert: NorikvShardsUnderReplicated
+        expr: max(cluster_shards{state="under_replicated"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} shards have fewer following replicas than expected"
+          action: "`norikvctl status` names the nodes. Run `norikvctl ok-to-stop` before you stop any node."
+
+      - alert: NorikvReplicationUnknown
+        expr: max(cluster_shards{state="unknown"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "the replication state of {{ $value }} shards is unknown"
+          action: "Finish the upgrade if one is in progress. Otherwise, see `norikvctl status`."
+
+      - alert: NorikvLinkDown
+        expr: max(cluster_links_down) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} pairs of running nodes have no working link"
+          action: "`norikvctl status` names the nodes. Check the firewall and the MTU between them."
 
       - alert: NorikvNodeMissing
-        expr: max(shardhost_peers_missing) > 0
+        expr: max(cluster_absent_nodes) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -21,10 +21,8 @@ tests:
   - interval: 1m
     name: NorikvShardWithoutLeader
     input_series:
-      - {series: 'raft_leader{shard_id="7",node_id="node0"}', values: '0x20'}
-      - {series: 'raft_leader{shard_id="7",node_id="node1"}', values: '0x20'}
-      - {series: 'raft_leader{shard_id="8",node_id="node0"}', values: '0x20'}
-      - {series: 'raft_leader{shard_id="8",node_id="node1"}', values: '1x20'}
+      - {series: 'cluster_shards{state="unavailable",node_id="node0"}', values: '1x20'}
+      - {series: 'cluster_shards{state="healthy",node_id="node0"}', values: '1024x20'}
     alert_rule_test:
       - eval_time: 5m
         alertname: NorikvShardWithoutLeader
@@ -32,13 +30,61 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "1 shards have no leader: their keys cannot be read or written"
-              action: "`norikvctl shards` names them. Start the nodes that are down."
+              action: "`norikvctl status` names them. Start the nodes that are down."
+
+  - interval: 1m
+    name: NorikvShardsUnderReplicated
+    input_series:
+      - {series: 'cluster_shards{state="under_replicated",node_id="node0"}', values: '342x40'}
+      - {series: 'cluster_shards{state="under_replicated",node_id="node1"}', values: '0x40'}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: NorikvShardsUnderReplicated
+      - eval_time: 15m
+        alertname: NorikvShardsUnderReplicated
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "342 shards have fewer following replicas than expected"
+              action: "`norikvctl status` names the nodes. Run `norikvctl ok-to-stop` before you stop any node."
+
+  - interval: 1m
+    name: NorikvReplicationUnknown
+    input_series:
+      - {series: 'cluster_shards{state="unknown",node_id="node0"}', values: '5x40'}
+      - {series: 'cluster_shards{state="unknown",node_id="node1"}', values: '0x40'}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: NorikvReplicationUnknown
+      - eval_time: 35m
+        alertname: NorikvReplicationUnknown
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "the replication state of 5 shards is unknown"
+              action: "Finish the upgrade if one is in progress. Otherwise, see `norikvctl status`."
+
+  - interval: 1m
+    name: NorikvLinkDown
+    input_series:
+      - {series: 'cluster_links_down{node_id="node0"}', values: '2x40'}
+      - {series: 'cluster_links_down{node_id="node1"}', values: '0x40'}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: NorikvLinkDown
+      - eval_time: 5m
+        alertname: NorikvLinkDown
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "2 pairs of running nodes have no working link"
+              action: "`norikvctl status` names the nodes. Check the firewall and the MTU between them."
 
   - interval: 1m
     name: NorikvNodeMissing
     input_series:
-      - {series: 'shardhost_peers_missing{node_id="node0"}', values: '0x10 1x20'}
-      - {series: 'shardhost_peers_missing{node_id="node1"}', values: '0x30'}
+      - {series: 'cluster_absent_nodes{node_id="node0"}', values: '0x10 1x20'}
+      - {series: 'cluster_absent_nodes{node_id="node1"}', values: '0x30'}
     alert_rule_test:
       - eval_time: 20m
         alertname: NorikvNodeMissing

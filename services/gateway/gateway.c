@@ -67,8 +67,7 @@ struct gateway {
     struct gateway_watches watches; /* its published texts: any thread */
     struct gateway_metrics metrics; /* the registry is not rendered after deinit */
     struct nk_published processes;  /* struct process_address of this node: any thread */
-    struct gateway_report report;
-    struct evidence evidence;
+    struct gateway_report *report;
     struct stop_checks *stop_checks;
 
     /* When the shardhosts were last polled, and when the routes last changed. */
@@ -251,13 +250,11 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     nk_registry_counter(context->metrics, "gateway_shardhosts_lost_total",
                         "How often a shardhost was silent or restarted, or a frame of it was lost.",
                         &gateway->dispatcher.losses);
-    gateway_report_init(&gateway->report, context->health, config->node_id,
-                        config->cluster.total_shards);
-    evidence_init(&gateway->evidence, config->cluster.total_shards);
+    gateway_report_open(&gateway->context, &gateway->report);
     uint64_t poll_us = poll_interval_min_us(gateway);
     struct stop_checks_options checks = {
         .access = &gateway->access,
-        .evidence = &gateway->evidence,
+        .evidence = gateway_report_evidence(gateway->report),
         .timeout_us = options.patience.broken_us + SETTLE_POLLS * poll_us,
         .interval_us = poll_us,
         .ended = request_ended,
@@ -314,7 +311,7 @@ static uint64_t gateway_tick(void *role)
     }
     if (gateway->judged != gateway->access.generation) {
         gateway->judged = gateway->access.generation;
-        gateway_report_users(&gateway->report, gateway->access.current);
+        gateway_report_users(gateway->report, gateway->access.current);
         judge_all_watches(gateway);
     }
     next_us = nk_min_u64(next_us, nk_calls_tick(gateway->admin.calls));
@@ -327,17 +324,14 @@ static uint64_t gateway_tick(void *role)
     if (gateway->dispatcher.router.generation != gateway->reported) {
         gateway->reported = gateway->dispatcher.router.generation;
         gateway->routes_changed_us = now;
-        gateway_report_follow(&gateway->report, nk_member_cluster(gateway->member),
-                              &gateway->dispatcher.router);
-        nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)gateway->report.heard);
+        size_t heard = gateway_report_follow(gateway->report, nk_member_cluster(gateway->member),
+                                             &gateway->dispatcher.router);
+        nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)heard);
     }
-    gateway_report_port(&gateway->report, port_answers(gateway, now));
-    gateway_report_show(&gateway->report, nk_member_registered(gateway->member));
-    next_us = nk_min_u64(next_us,
-                         stop_checks_tick(gateway->stop_checks,
-                                          nk_cluster_version(nk_member_cluster(gateway->member)) <
-                                              NK_REGISTRY_SINCE_VERSION,
-                                          now));
+    gateway_report_port(gateway->report, port_answers(gateway, now));
+    gateway_report_show(gateway->report, nk_member_registered(gateway->member), now);
+    next_us = nk_min_u64(next_us, stop_checks_tick(gateway->stop_checks,
+                                                   gateway_report_upgrading(gateway->report), now));
     if (!stopping) {
         next_us = nk_min_u64(next_us, poll_reports_if_urgent(gateway, now));
     }
@@ -374,7 +368,7 @@ static void gateway_stop(void *role)
         return;
     }
     gateway->drain_end_us = now_us(gateway) + DRAIN_US;
-    gateway_report_stop(&gateway->report);
+    gateway_report_stop(gateway->report);
     gateway_dispatcher_stop(&gateway->dispatcher);
     end_all_watches(gateway);
 }
@@ -404,7 +398,7 @@ static void gateway_deinit(void **role)
     gateway_end(gateway);
     gateway_dispatcher_deinit(&gateway->dispatcher);
     stop_checks_close(&gateway->stop_checks);
-    evidence_deinit(&gateway->evidence);
+    gateway_report_close(&gateway->report);
     nk_calls_close(&gateway->admin.calls);
     gateway_access_deinit(&gateway->access);
     gateway_watches_deinit(&gateway->watches);
@@ -571,16 +565,7 @@ static void request_ended(void *ctx, struct gateway_request *request)
 static void positions_received(void *ctx, const char *node_id, struct nk_bytes message)
 {
     struct gateway *gateway = ctx;
-    struct nk_arena arena;
-    nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
-    const Norikv__Internal__V1__ShardPositions *positions =
-        (const Norikv__Internal__V1__ShardPositions *)nk_unpack(
-            &norikv__internal__v1__shard_positions__descriptor, message, &arena);
-    bool valid =
-        positions == NULL || positions->report == NULL ||
-        evidence_add_report(&gateway->evidence, node_id, positions->report, now_us(gateway));
-    nk_arena_deinit(&arena);
-    if (!valid || !gateway_report_positions(&gateway->report, node_id, message)) {
+    if (!gateway_report_positions(gateway->report, node_id, message, now_us(gateway))) {
         nk_counter_add(&gateway->metrics.garbage, 1);
     }
 }
@@ -658,7 +643,7 @@ static uint64_t poll_interval_min_us(const struct gateway *gateway)
 
 static void poll_reports(struct gateway *gateway, uint64_t now)
 {
-    struct nk_registry_version known = gateway->evidence.registry.version;
+    struct nk_registry_version known = gateway_report_evidence(gateway->report)->registry.version;
     Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
     request.asked_us = now;
     request.probe_links = stop_checks_pending(gateway->stop_checks);
@@ -668,7 +653,6 @@ static void poll_reports(struct gateway *gateway, uint64_t now)
     nk_pack(&request.base, &packed);
     gateway_links_ask_positions(&gateway->dispatcher.links, nk_buf_bytes(&packed), now);
     nk_buf_deinit(&packed);
-    gateway_report_ask(&gateway->report);
     gateway->polled_us = now;
 }
 

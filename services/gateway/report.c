@@ -3,53 +3,160 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
-#include "common/base/limits.h"
+#include "common/observe/observe.h"
+#include "common/service/node_condition.h"
 #include "proto/frame.h"
-#include "proto/norikv/internal/v1/shard.pb-c.h"
+#include "services/gateway/cluster_health.h"
+#include "services/gateway/health_events.h"
 #include "services/gateway/utf8.h"
 
-static const char *missing_of(const struct gateway_report *report);
-static bool show_row(struct gateway_report *report, uint32_t shard, uint64_t term, bool written,
-                     const struct gateway_router *router);
-static enum nk_shard_health health_of(const struct gateway_router *router, uint32_t shard);
+/* Evidence becomes stale without any event, so it is evaluated at least this often. */
+#define EVALUATION_INTERVAL_MAX_US (2 * NK_US_PER_SEC)
 
-void gateway_report_init(struct gateway_report *report, struct nk_health *health,
-                         const char *node_id, uint32_t total_shards)
+/* Two evaluations are at least one millisecond apart for each so many shards, which bounds their
+ * share of the event loop. */
+#define SHARDS_PER_MS              128
+
+/* What the routing table and gossip say about a shard. */
+struct shard_route {
+    bool ever_led;
+    bool has_leader;
+    bool written;
+};
+
+struct report_metrics {
+    struct nk_gauge healthy;
+    struct nk_gauge under_replicated;
+    struct nk_gauge unavailable;
+    struct nk_gauge unknown;
+    struct nk_gauge at_risk;
+    struct nk_gauge absent_nodes;
+    struct nk_gauge links_down;
+};
+
+struct gateway_report {
+    const struct nk_service_context *context;
+    uint32_t total_shards;
+    struct evidence evidence;
+    struct health_events *events;
+    struct report_metrics metrics;
+
+    /* total_shards + 1 entries. The last entry is the system shard. */
+    struct shard_route *routes;
+
+    /* The nodes that gossip lists, followed by the registered nodes that it does not list. */
+    struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
+    size_t listed_count;
+    size_t node_count;
+
+    /* The number of shardhosts that respond. */
+    size_t heard;
+
+    /* Set if gossip suspects a node, or lists one whose shardhost does not respond. */
+    bool node_suspected;
+    uint32_t cluster_version;
+
+    bool port_silent; /* the gRPC port does not answer */
+    bool no_users;    /* the list of users is not known, or too old */
+    bool registered;
+    bool stopping;
+
+    /* Set if the evidence or the routes have changed since `evaluated_us`. */
+    bool changed;
+    uint64_t evaluated_us;
+
+    /* The result of the last evaluation. The reason is a static string. */
+    enum nk_health_status status;
+    const char *reason;
+};
+
+static void add_shard_gauge(struct nk_registry *registry, const char *state, struct nk_gauge *gauge)
 {
-    *report = (struct gateway_report){
-        .health = health, .node_id = node_id, .total_shards = total_shards, .changed = true};
+    struct nk_metric metric = {
+        .name = "cluster_shards",
+        .help = "Shards by replication state, including the system shard.",
+        .labels = {{"state", state}},
+    };
+    (void)nk_registry_add_gauge(registry, &metric, gauge);
 }
 
-/* A shardhost without a cluster has no replicas yet. */
-static bool all_have_joined(const struct nk_cluster *cluster)
+void gateway_report_open(const struct nk_service_context *context,
+                         struct gateway_report **out_report)
 {
-    static const uint8_t none[16];
-    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
-        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (member->store != 0 && memcmp(member->cluster_id, none, sizeof none) == 0) {
-            return false;
-        }
+    struct gateway_report *report = nk_alloc_zero(1, sizeof *report);
+    report->context = context;
+    report->total_shards = context->config->cluster.total_shards;
+    report->routes = nk_alloc_zero(report->total_shards + 1, sizeof *report->routes);
+    report->changed = true;
+    report->status = NK_DEGRADED;
+    report->reason = "no-registry";
+    evidence_init(&report->evidence, report->total_shards);
+    health_events_open(&context->env->log, &report->events);
+    struct report_metrics *metrics = &report->metrics;
+    add_shard_gauge(context->metrics, "healthy", &metrics->healthy);
+    add_shard_gauge(context->metrics, "under_replicated", &metrics->under_replicated);
+    add_shard_gauge(context->metrics, "unavailable", &metrics->unavailable);
+    add_shard_gauge(context->metrics, "unknown", &metrics->unknown);
+    nk_registry_gauge(context->metrics, "cluster_shards_at_risk",
+                      "The highest number of shards that could have no quorum if one node failed.",
+                      &metrics->at_risk);
+    nk_registry_gauge(context->metrics, "cluster_absent_nodes",
+                      "Registered nodes from which this gateway has no recent report.",
+                      &metrics->absent_nodes);
+    nk_registry_gauge(context->metrics, "cluster_links_down",
+                      "Pairs of running nodes that cannot exchange large packets.",
+                      &metrics->links_down);
+    *out_report = report;
+}
+
+void gateway_report_close(struct gateway_report **report)
+{
+    health_events_close(&(*report)->events);
+    evidence_deinit(&(*report)->evidence);
+    nk_free((*report)->routes);
+    nk_free(*report);
+    *report = NULL;
+}
+
+const struct evidence *gateway_report_evidence(const struct gateway_report *report)
+{
+    return &report->evidence;
+}
+
+static bool has_registry(const struct gateway_report *report)
+{
+    return report->evidence.registry.store_count > 0;
+}
+
+bool gateway_report_upgrading(const struct gateway_report *report)
+{
+    bool old = report->cluster_version != 0 && report->cluster_version < NK_REGISTRY_SINCE_VERSION;
+    for (size_t i = 0; i < report->listed_count; i++) {
+        old |= report->nodes[i].described &&
+               evidence_find_host(&report->evidence, report->nodes[i].id) == NULL;
     }
-    return true;
+    return old && !has_registry(report);
 }
 
-/* No shard can be used for the first time while the system shard has no leader. */
-static bool has_system_leader(const struct nk_cluster *cluster, const struct gateway_router *router)
-{
-    const struct nk_cluster_shard *system = nk_cluster_shard(cluster, router->total_shards);
-    return system != NULL ? system->leader_node[0] != '\0' : router->node_count <= 1;
-}
+/* ---- Inputs ---- */
 
 static struct nk_health_node *find_node(struct gateway_report *report, const char *node_id)
 {
-    size_t i = 0;
-    while (i < report->node_count && strcmp(report->nodes[i].id, node_id) != 0) {
-        i++;
+    for (size_t i = 0; i < report->node_count; i++) {
+        if (strcmp(report->nodes[i].id, node_id) == 0) {
+            return &report->nodes[i];
+        }
     }
-    return i < report->node_count ? &report->nodes[i] : NULL;
+    return NULL;
 }
 
-/* What a shardhost has said of itself stays until it is silent. */
+static bool responds(const struct gateway_router *router, const char *node_id)
+{
+    uint32_t number = gateway_router_find(router, node_id);
+    return number != GATEWAY_NODE_NONE && router->nodes[number].heard;
+}
+
+/* Replaces the list of nodes. A node keeps its description for as long as it responds. */
 static void follow_nodes(struct gateway_report *report, const struct nk_cluster *cluster,
                          const struct gateway_router *router)
 {
@@ -58,27 +165,97 @@ static void follow_nodes(struct gateway_report *report, const struct nk_cluster 
     size_t count = nk_cluster_nodes(cluster, &nobody, nodes, NK_HEALTH_NODES_MAX);
     for (size_t i = 0; i < count; i++) {
         const struct nk_health_node *before = find_node(report, nodes[i].id);
-        uint32_t number = gateway_router_find(router, nodes[i].id);
-        if (before != NULL && number != GATEWAY_NODE_NONE && router->nodes[number].heard) {
+        if (before != NULL && responds(router, nodes[i].id)) {
             nodes[i].described = before->described;
             nodes[i].sync_us = before->sync_us;
+            nodes[i].conditions = before->conditions;
             memcpy(nodes[i].trouble, before->trouble, sizeof before->trouble);
             memcpy(nodes[i].damaged, before->damaged, sizeof before->damaged);
         }
     }
     memcpy(report->nodes, nodes, count * sizeof *nodes);
+    report->listed_count = count;
     report->node_count = count;
     nk_free(nodes);
-    nk_health_set_cluster_version(report->health, nk_cluster_version(cluster));
 }
 
-static void describe_node(struct gateway_report *report, const char *node_id,
-                          const Norikv__Internal__V1__ShardPositions *positions)
+static void follow_routes(struct gateway_report *report, const struct nk_cluster *cluster,
+                          const struct gateway_router *router)
 {
+    for (uint32_t i = 0; i < report->total_shards; i++) {
+        const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, i);
+        uint64_t term = nk_max_u64(router->routes[i].term, shard != NULL ? shard->term : 0);
+        uint32_t leader = router->routes[i].leader;
+        report->routes[i] = (struct shard_route){
+            .ever_led = term != 0,
+            .has_leader = gateway_router_has_leader(router, i),
+            .written = shard != NULL && shard->written,
+        };
+        bool is_leader = leader != GATEWAY_NODE_NONE &&
+                         strcmp(router->nodes[leader].node_id, router->node_id) == 0;
+        struct nk_health_row *row = nk_health_row(report->context->health, i);
+        atomic_store_explicit(&row->raft_term, term, memory_order_relaxed);
+        atomic_store_explicit(&row->is_leader, is_leader, memory_order_relaxed);
+    }
+    const struct nk_cluster_shard *system = nk_cluster_shard(cluster, report->total_shards);
+    report->routes[report->total_shards] = (struct shard_route){
+        .ever_led = system != NULL,
+        .has_leader = system != NULL && responds(router, system->leader_node),
+    };
+}
+
+size_t gateway_report_follow(struct gateway_report *report, const struct nk_cluster *cluster,
+                             const struct gateway_router *router)
+{
+    follow_nodes(report, cluster, router);
+    follow_routes(report, cluster, router);
+    for (size_t i = report->evidence.host_count; i-- > 0;) {
+        if (!responds(router, report->evidence.hosts[i].node_id)) {
+            evidence_forget_host(&report->evidence, report->evidence.hosts[i].node_id);
+        }
+    }
+    report->heard = 0;
+    report->node_suspected = false;
+    for (size_t i = 0; i < router->node_count; i++) {
+        const struct gateway_node *node = &router->nodes[i];
+        report->heard += node->heard ? 1 : 0;
+        report->node_suspected |= node->listed && (node->state != NK_MEMBER_ALIVE || !node->heard);
+    }
+    report->cluster_version = nk_cluster_version(cluster);
+    nk_health_set_cluster_version(report->context->health, report->cluster_version);
+    report->changed = true;
+    return report->heard;
+}
+
+/* A 0.5.0 shardhost sends no report, and describes its conditions in separate fields. */
+static uint32_t conditions_of(const Norikv__Internal__V1__ShardPositions *positions)
+{
+    if (positions->report != NULL) {
+        return positions->report->conditions;
+    }
+    return (positions->disk_full ? NK_CONDITION(DISK_FULL) : 0) |
+           (positions->disk_stalled ? NK_CONDITION(DISK_STALLED) : 0) |
+           (positions->restoring ? NK_CONDITION(RESTORING) : 0) |
+           (positions->damaged[0] != '\0' ? NK_CONDITION(ONLY_COPY_CORRUPT) : 0);
+}
+
+static void take_positions(struct gateway_report *report, const char *node_id,
+                           const Norikv__Internal__V1__ShardPositions *positions)
+{
+    for (size_t i = 0; i < positions->n_shard; i++) {
+        if (positions->shard[i] < report->total_shards) {
+            struct nk_health_row *row = nk_health_row(report->context->health, positions->shard[i]);
+            atomic_store_explicit(&row->commit_index, positions->commit_index[i],
+                                  memory_order_relaxed);
+            atomic_store_explicit(&row->last_applied, positions->last_applied[i],
+                                  memory_order_relaxed);
+        }
+    }
     struct nk_health_node *node = find_node(report, node_id);
     if (node != NULL) {
         node->described = true;
         node->sync_us = positions->sync_us;
+        node->conditions = conditions_of(positions);
         (void)snprintf(node->trouble, sizeof node->trouble, "%s", positions->trouble);
         gateway_utf8_sanitize(node->trouble);
         (void)snprintf(node->damaged, sizeof node->damaged, "%s", positions->damaged);
@@ -86,49 +263,8 @@ static void describe_node(struct gateway_report *report, const char *node_id,
     }
 }
 
-void gateway_report_follow(struct gateway_report *report, const struct nk_cluster *cluster,
-                           const struct gateway_router *router)
-{
-    follow_nodes(report, cluster, router);
-    report->heard = 0;
-    report->whole = all_have_joined(cluster) && has_system_leader(cluster, router);
-    for (size_t i = 0; i < router->node_count; i++) {
-        const struct gateway_node *node = &router->nodes[i];
-        report->heard += node->heard ? 1 : 0;
-        report->whole =
-            report->whole && (!node->listed || (node->state == NK_MEMBER_ALIVE && node->heard));
-    }
-    size_t used = 0;
-    size_t led = 0;
-    for (uint32_t i = 0; i < router->total_shards; i++) {
-        const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, i);
-        uint64_t term = nk_max_u64(router->routes[i].term, shard != NULL ? shard->term : 0);
-        bool written = shard != NULL && shard->written;
-        report->whole = show_row(report, i, term, written, router) && report->whole;
-        used += term != 0;
-        led += term != 0 && gateway_router_has_leader(router, i);
-    }
-    report->leaderless = used > 0 && led == 0;
-    report->changed = true;
-}
-
-void gateway_report_ask(struct gateway_report *report)
-{
-    report->troubles = report->troubles_again;
-    report->troubles_again = (struct gateway_troubles){0};
-    report->changed = true;
-}
-
-static void add_troubles(struct gateway_troubles *troubles,
-                         const Norikv__Internal__V1__ShardPositions *positions)
-{
-    troubles->disk_full = troubles->disk_full || positions->disk_full;
-    troubles->disk_stalled = troubles->disk_stalled || positions->disk_stalled;
-    troubles->restoring = troubles->restoring || positions->restoring;
-}
-
 bool gateway_report_positions(struct gateway_report *report, const char *node_id,
-                              struct nk_bytes message)
+                              struct nk_bytes message, uint64_t now_us)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
@@ -137,19 +273,13 @@ bool gateway_report_positions(struct gateway_report *report, const char *node_id
             &norikv__internal__v1__shard_positions__descriptor, message, &arena);
     bool valid = positions != NULL && positions->n_commit_index == positions->n_shard &&
                  positions->n_last_applied == positions->n_shard;
-    for (size_t i = 0; valid && i < positions->n_shard; i++) {
-        if (positions->shard[i] < report->total_shards) {
-            struct nk_health_row *row = nk_health_row(report->health, positions->shard[i]);
-            atomic_store_explicit(&row->commit_index, positions->commit_index[i],
-                                  memory_order_relaxed);
-            atomic_store_explicit(&row->last_applied, positions->last_applied[i],
-                                  memory_order_relaxed);
-        }
+    if (valid && positions->report != NULL) {
+        valid = evidence_add_report(&report->evidence, node_id, positions->report, now_us);
+    } else if (valid) {
+        evidence_forget_host(&report->evidence, node_id);
     }
     if (valid) {
-        add_troubles(&report->troubles, positions);
-        add_troubles(&report->troubles_again, positions);
-        describe_node(report, node_id, positions);
+        take_positions(report, node_id, positions);
         report->changed = true;
     }
     nk_arena_deinit(&arena);
@@ -158,61 +288,167 @@ bool gateway_report_positions(struct gateway_report *report, const char *node_id
 
 void gateway_report_port(struct gateway_report *report, bool answers)
 {
-    report->changed = report->changed || report->port_silent == answers;
     report->port_silent = !answers;
 }
 
 void gateway_report_users(struct gateway_report *report, bool current)
 {
-    report->changed |= report->no_users == current;
     report->no_users = !current;
 }
 
 void gateway_report_stop(struct gateway_report *report)
 {
     report->stopping = true;
-    report->changed = true;
 }
 
-static bool has_damaged(const struct gateway_report *report)
+/* ---- Results ---- */
+
+/* Updates the rows of /health and counts the shards by state. A shard without a report is
+ * unavailable if the gateway cannot route to a leader either; otherwise its state is unknown. A
+ * 0.5.0 cluster has no groups for unused shards, so those shards are unknown as well. */
+static struct nk_health_replication publish_shards(struct gateway_report *report,
+                                                   const struct cluster_health *health)
 {
-    bool damaged = false;
+    struct nk_health_replication summary = {
+        .healthy = health->healthy,
+        .under_replicated = health->under_replicated,
+        .single_copy = health->single_copy,
+        .at_risk_if_a_node_fails = health->at_risk_if_a_node_fails,
+    };
+    for (uint32_t id = 0; id <= report->total_shards; id++) {
+        const struct shard_route *route = &report->routes[id];
+        enum shard_replication replication = health->shards[id].replication;
+        enum nk_shard_health status =
+            replication == SHARD_REPLICATION_HEALTHY ? NK_SHARD_HEALTHY : NK_SHARD_DEGRADED;
+        if (replication == SHARD_REPLICATION_UNREPORTED) {
+            if (route->has_leader || (!route->ever_led && !has_registry(report))) {
+                summary.unknown++;
+            } else {
+                status = NK_SHARD_UNAVAILABLE;
+                if (summary.unavailable < NK_HEALTH_LISTED_SHARDS_MAX) {
+                    summary.first_unavailable[summary.unavailable] = id;
+                }
+                summary.unavailable++;
+            }
+        }
+        if (id < report->total_shards) {
+            atomic_store_explicit(&nk_health_row(report->context->health, id)->status,
+                                  (int)(route->written ? status : NK_SHARD_UNUSED),
+                                  memory_order_relaxed);
+        }
+    }
+    nk_health_set_replication(report->context->health, &summary);
+    return summary;
+}
+
+/* Adds the state of each registered store to its node. Returns how many links are down. */
+static uint32_t publish_nodes(struct gateway_report *report, const struct cluster_health *health)
+{
+    report->node_count = report->listed_count;
     for (size_t i = 0; i < report->node_count; i++) {
-        damaged = damaged || report->nodes[i].damaged[0] != '\0';
+        report->nodes[i].registered = false;
     }
-    return damaged;
+    uint32_t link_ends = 0;
+    for (size_t i = 0; i < health->store_count; i++) {
+        const struct nk_store_record *record = &report->evidence.registry.stores[i];
+        if (!nk_store_in_service(record->state)) {
+            continue;
+        }
+        struct nk_health_node *node = find_node(report, record->node_id);
+        if (node == NULL && report->node_count < NK_HEALTH_NODES_MAX) {
+            node = &report->nodes[report->node_count++];
+            *node = (struct nk_health_node){.role = "failed"};
+            memcpy(node->id, record->node_id, sizeof record->node_id);
+        }
+        const struct store_health *store = &health->stores[i];
+        link_ends += store->links_down;
+        if (node != NULL) {
+            node->registered = true;
+            node->reporting = store->reporting;
+            node->replicas_following = store->following;
+            node->replicas_not_following = store->not_following;
+            node->shards_at_risk = store->shards_at_risk;
+            node->links_down = store->links_down;
+        }
+    }
+    nk_health_set_nodes(report->context->health, report->nodes, report->node_count);
+    return link_ends / 2;
 }
 
-void gateway_report_show(struct gateway_report *report, bool registered)
+/* Returns whether the cluster has data shards but none of them has a leader. */
+static bool is_leaderless(const struct gateway_report *report)
 {
-    if (!report->changed && report->registered == registered) {
-        return;
+    bool formed = has_registry(report);
+    for (uint32_t id = 0; id < report->total_shards; id++) {
+        if (report->routes[id].has_leader) {
+            return false;
+        }
+        formed |= report->routes[id].ever_led;
     }
-    report->registered = registered;
+    return formed;
+}
+
+/* Selects the status and its reason. Causes come before their consequences. */
+static void classify(struct gateway_report *report, const struct cluster_health *health,
+                     const struct nk_health_replication *summary)
+{
+    uint32_t conditions = 0;
+    bool joining = false;
+    for (size_t i = 0; i < report->node_count; i++) {
+        conditions |= report->nodes[i].conditions;
+        joining |= !report->nodes[i].registered;
+    }
+    const struct {
+        bool holds;
+        enum nk_health_status status;
+        const char *reason;
+    } rules[] = {
+        {(conditions & NK_CONDITION(ONLY_COPY_CORRUPT)) != 0, NK_DEGRADED, "shard-quarantined"},
+        {is_leaderless(report), NK_UNHEALTHY, "no-leaders"},
+        {(conditions & NK_CONDITION(RESTORING)) != 0, NK_DEGRADED, "restoring"},
+        {!report->registered, NK_DEGRADED, "no-gossip"},
+        {(conditions & NK_CONDITION(STORE_FENCED)) != 0, NK_DEGRADED, "store-fenced"},
+        {health->absent_stores > 0 || report->node_suspected, NK_DEGRADED, "node-down"},
+        {(conditions & NK_CONDITION(DISK_STALLED)) != 0, NK_DEGRADED, "disk-stalled"},
+        {(conditions & NK_CONDITION(DISK_FULL)) != 0, NK_DEGRADED, "disk-full"},
+        {gateway_report_upgrading(report), NK_DEGRADED, "upgrade-in-progress"},
+        {!has_registry(report), NK_DEGRADED, "no-registry"},
+        {summary->unavailable > 0, NK_DEGRADED, "shards-unavailable"},
+        {health->links_down, NK_DEGRADED, "link-down"},
+        {summary->under_replicated > 0, NK_DEGRADED, "under-replicated"},
+        {summary->unknown > 0, NK_DEGRADED, "replication-unknown"},
+        {joining, NK_DEGRADED, "node-not-joined"},
+        {true, NK_HEALTHY, ""},
+    };
+    size_t first = 0;
+    while (!rules[first].holds) {
+        first++;
+    }
+    report->status = rules[first].status;
+    report->reason = rules[first].reason;
+}
+
+static void evaluate(struct gateway_report *report, uint64_t now_us)
+{
+    struct cluster_health health;
+    cluster_health_evaluate(&report->evidence, &(struct health_query){.now_us = now_us}, &health);
+    struct nk_health_replication summary = publish_shards(report, &health);
+    uint32_t links_down = publish_nodes(report, &health);
+    classify(report, &health, &summary);
+    struct report_metrics *metrics = &report->metrics;
+    nk_gauge_set(&metrics->healthy, summary.healthy);
+    nk_gauge_set(&metrics->under_replicated, summary.under_replicated);
+    nk_gauge_set(&metrics->unavailable, summary.unavailable);
+    nk_gauge_set(&metrics->unknown, summary.unknown);
+    nk_gauge_set(&metrics->at_risk, summary.at_risk_if_a_node_fails);
+    nk_gauge_set(&metrics->absent_nodes, health.absent_stores);
+    nk_gauge_set(&metrics->links_down, links_down);
+    if (has_registry(report) && !report->stopping) {
+        health_events_observe(report->events, &summary, report->nodes, report->node_count, now_us);
+    }
+    cluster_health_deinit(&health);
     report->changed = false;
-    nk_health_set_nodes(report->health, report->nodes, report->node_count);
-    const char *missing = missing_of(report);
-    bool serves = missing[0] == '\0';
-    nk_health_set_ready(report->health, serves, missing);
-    if (!serves) {
-        nk_health_set(report->health, NK_UNHEALTHY, missing);
-    } else if (has_damaged(report)) { /* first: it does not end by itself */
-        nk_health_set(report->health, NK_DEGRADED, "shard-quarantined");
-    } else if (report->leaderless) {
-        nk_health_set(report->health, NK_UNHEALTHY, "no-leaders");
-    } else if (report->troubles.restoring) {
-        nk_health_set(report->health, NK_DEGRADED, "restoring");
-    } else if (!registered) {
-        nk_health_set(report->health, NK_DEGRADED, "no-gossip");
-    } else if (!report->whole) {
-        nk_health_set(report->health, NK_DEGRADED, "cluster-not-whole");
-    } else if (report->troubles.disk_stalled) {
-        nk_health_set(report->health, NK_DEGRADED, "disk-stalled");
-    } else if (report->troubles.disk_full) {
-        nk_health_set(report->health, NK_DEGRADED, "disk-full");
-    } else {
-        nk_health_set(report->health, NK_HEALTHY, "");
-    }
+    report->evaluated_us = now_us;
 }
 
 /* What keeps this gateway from serving; "" nothing does. */
@@ -227,34 +463,18 @@ static const char *missing_of(const struct gateway_report *report)
     return report->heard == 0 ? "no-shardhost" : report->no_users ? "no-users" : "";
 }
 
-/* Updates the shard's row in /health, which is shown only if the shard has been written. A `term`
- * of 0 means that the shard has no group. Returns false if its leader or a replica is missing. */
-static bool show_row(struct gateway_report *report, uint32_t shard, uint64_t term, bool written,
-                     const struct gateway_router *router)
+void gateway_report_show(struct gateway_report *report, bool registered, uint64_t now_us)
 {
-    enum nk_shard_health status = term != 0 ? health_of(router, shard) : NK_SHARD_UNUSED;
-    uint32_t leader = router->routes[shard].leader;
-    bool is_leader =
-        leader != GATEWAY_NODE_NONE && strcmp(router->nodes[leader].node_id, report->node_id) == 0;
-    struct nk_health_row *row = nk_health_row(report->health, shard);
-    atomic_store_explicit(&row->status, (int)(written ? status : NK_SHARD_UNUSED),
-                          memory_order_relaxed);
-    atomic_store_explicit(&row->raft_term, term, memory_order_relaxed);
-    atomic_store_explicit(&row->is_leader, is_leader, memory_order_relaxed);
-    return status == NK_SHARD_HEALTHY || status == NK_SHARD_UNUSED;
-}
-
-static enum nk_shard_health health_of(const struct gateway_router *router, uint32_t shard)
-{
-    if (!gateway_router_has_leader(router, shard)) {
-        return NK_SHARD_UNAVAILABLE;
+    report->changed |= report->registered != registered;
+    report->registered = registered;
+    uint64_t interval_us = report->changed ? report->total_shards / SHARDS_PER_MS * NK_US_PER_MS
+                                           : EVALUATION_INTERVAL_MAX_US;
+    if (now_us - report->evaluated_us >= interval_us) {
+        evaluate(report, now_us);
     }
-    const struct gateway_route *route = &router->routes[shard];
-    for (uint32_t i = 0; i < route->replica_count; i++) {
-        uint32_t node = route->replicas[i];
-        if (node == GATEWAY_NODE_NONE || router->nodes[node].state != NK_MEMBER_ALIVE) {
-            return NK_SHARD_DEGRADED;
-        }
-    }
-    return NK_SHARD_HEALTHY;
+    const char *missing = missing_of(report);
+    bool serves = missing[0] == '\0';
+    nk_health_set_ready(report->context->health, serves, missing);
+    nk_health_set(report->context->health, serves ? report->status : NK_UNHEALTHY,
+                  serves ? report->reason : missing);
 }

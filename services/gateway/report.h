@@ -1,55 +1,44 @@
 #pragma once
 
-/* What this gateway tells about its health: the rows and nodes of /health from the cluster's state
- * and the router, /health/quick from the probe of shard 0.
+/* Publishes this gateway's view of the cluster's health: /health, /readyz, the cluster_* metrics
+ * and the log events about redundancy. It stores the shardhosts' reports as evidence (evidence.h)
+ * and derives everything from cluster_health_evaluate.
  *
- * Ready: a shardhost is heard (README.md, D4).  Gossip may be gone: reads and writes go on without
- * it, so that is only a degradation.  Loop thread only. */
+ * The gateway is ready while any shardhost responds (README.md, D4), whatever the state of the
+ * cluster. All functions must be called on the event loop thread. */
 
-#include "common/service/health.h"
+#include "common/service/service.h"
+#include "services/gateway/evidence.h"
 #include "services/gateway/router.h"
 
-/* What shardhosts say of themselves: true if it is so for any of them. */
-struct gateway_troubles {
-    bool disk_full;
-    bool disk_stalled;
-    bool restoring;
-};
+struct gateway_report;
 
-struct gateway_report {
-    struct nk_health *health;
-    const char *node_id; /* our own; borrowed */
-    uint32_t total_shards;
-    size_t heard;     /* shardhosts that can be asked */
-    bool whole;       /* every node is alive and heard, and every shard in use has its leader */
-    bool leaderless;  /* shards are in use, and none has a leader */
-    bool port_silent; /* the gRPC port does not answer */
-    bool no_users;    /* the list of users is not known, or too old */
-    bool registered;
-    bool stopping;
-    bool changed; /* since the last show */
-    struct gateway_troubles troubles;
-    struct gateway_troubles troubles_again; /* since the last question */
-    struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
-    size_t node_count;
-};
+/* The context is borrowed until gateway_report_close. Its metrics must not be rendered after that
+ * call. */
+void gateway_report_open(const struct nk_service_context *context,
+                         struct gateway_report **out_report);
+void gateway_report_close(struct gateway_report **report);
 
-void gateway_report_init(struct gateway_report *report, struct nk_health *health,
-                         const char *node_id, uint32_t total_shards);
-void gateway_report_follow(struct gateway_report *report, const struct nk_cluster *cluster,
-                           const struct gateway_router *router);
+/* Copies the nodes and the routes after either has changed, and discards the reports of shardhosts
+ * that no longer respond. Returns the number of shardhosts that do respond. */
+size_t gateway_report_follow(struct gateway_report *report, const struct nk_cluster *cluster,
+                             const struct gateway_router *router);
 
-/* The shardhosts are about to be asked for their ShardPositions once more. */
-void gateway_report_ask(struct gateway_report *report);
-
-/* Shows where the logs are, whether a disk is full or hangs, and how the node is, from the packed
- * ShardPositions of its shardhost.  False: it is none. */
+/* Stores an untrusted, packed ShardPositions from the shardhost of a node. Returns false if it is
+ * malformed. */
 bool gateway_report_positions(struct gateway_report *report, const char *node_id,
-                              struct nk_bytes message);
+                              struct nk_bytes message, uint64_t now_us);
+
+/* Returns the stored evidence. The pointer is valid until gateway_report_close. */
+const struct evidence *gateway_report_evidence(const struct gateway_report *report);
+
+/* Returns whether the cluster has no registry because an upgrade from 0.5.0 is in progress. */
+bool gateway_report_upgrading(const struct gateway_report *report);
 
 void gateway_report_port(struct gateway_report *report, bool answers); /* the gRPC port */
 void gateway_report_users(struct gateway_report *report, bool current);
 void gateway_report_stop(struct gateway_report *report);
 
-/* Publishes what changed; every tick. */
-void gateway_report_show(struct gateway_report *report, bool registered);
+/* Evaluates the evidence if it has changed or aged, and publishes the result. `registered` says
+ * whether the gateway is registered with gossip. Call it on every tick. */
+void gateway_report_show(struct gateway_report *report, bool registered, uint64_t now_us);

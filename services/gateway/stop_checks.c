@@ -200,7 +200,10 @@ static void pack_response(const struct evidence *evidence, const struct cluster_
     }
     response.ok = health->at_risk == 0;
     response.at_risk = listed;
-    response.lagging_nodes = list_lagging_nodes(evidence, health, &response.n_lagging_nodes);
+    /* A check succeeds as early as it can, so the slower nodes need not have reported yet. */
+    if (!response.ok) {
+        response.lagging_nodes = list_lagging_nodes(evidence, health, &response.n_lagging_nodes);
+    }
     nk_pack(&response.base, out);
     nk_free(response.lagging_nodes);
     nk_free(ids);

@@ -88,6 +88,7 @@ struct host {
     uint64_t penalty_changes; /* of peers, that growth.c knows of */
     uint64_t worse_since_us;  /* than another host; 0: it is not */
     uint64_t leaderships_due_us;
+    struct leader_events *leader_events;
     struct readiness readiness;
     struct scrub scrub;
     bool marked;            /* lost_data.c: the file `replicated` exists */

@@ -11,6 +11,9 @@
 #define SAFE_COUNT    ((size_t)3)         /* so many replicas survive the stop of one */
 #define JOIN_US       (2 * NK_US_PER_SEC) /* until gossip has told which replicas were lost here */
 
+/* How long a host may be isolated and still be ready. Gossip detects failed nodes sooner. */
+#define ISOLATED_US   (5 * NK_US_PER_SEC)
+
 /* A replica that cannot serve although its group has others: they are one less until it is
  * repaired.  Without a group, because its log or its tables cannot be used, the log knows. */
 static bool is_damaged(const struct shard *shard)
@@ -172,6 +175,58 @@ static bool stays_ready(const struct host *host)
            readiness->generation == nk_member_generation(host->member) && !is_left_behind(host);
 }
 
+static bool leads_any_shard(const struct host *host)
+{
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        if (NK_CONTAINER_OF(at, struct shard, link)->leads) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns whether other hosts are running but this host has no working link to any of them. Gossip
+ * serves only to tell this apart from the failure of the other hosts. A host that still leads a
+ * shard is serving, and hosts that run 0.5.0 do not respond to probes. */
+static bool is_isolated(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    struct peers_link link;
+    size_t position = 0;
+    if (peers_next_working_link(host->peers, &position, &link) ||
+        !nk_member_registered(host->member) || membership_registry(host) == NULL) {
+        return false;
+    }
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->store != 0 && member->store != host->identity.store &&
+            member->state == NK_MEMBER_ALIVE &&
+            memcmp(member->cluster_id, host->identity.cluster_id, sizeof member->cluster_id) == 0) {
+            return !leads_any_shard(host);
+        }
+    }
+    return false;
+}
+
+/* Returns the name of the check that fails because this host cannot replicate, or "". */
+static const char *check_replication(struct host *host, uint64_t now_us)
+{
+    struct readiness *readiness = &host->readiness;
+    if (now_us >= readiness->links_due_us) {
+        readiness->links_due_us = now_us + LOOK_FIRST_US;
+        if (!is_isolated(host)) {
+            readiness->isolated_us = 0;
+        } else if (readiness->isolated_us == 0) {
+            readiness->isolated_us = now_us;
+        }
+    }
+    if (disk_stalled(&host->disk)) {
+        return "disk-stalled";
+    }
+    bool isolated = readiness->isolated_us != 0 && now_us - readiness->isolated_us >= ISOLATED_US;
+    return isolated ? "cannot-replicate" : "";
+}
+
 void readiness_fall_behind(struct host *host)
 {
     host->readiness.keeps_up = false;
@@ -221,5 +276,6 @@ const char *readiness_obstacle(struct host *host)
             readiness->obstacle[0] == '\0' || (readiness->keeps_up && !is_left_behind(host));
         readiness->look_due_us = now_us + (readiness->was_ready ? LOOK_LATER_US : LOOK_FIRST_US);
     }
-    return readiness->obstacle;
+    const char *replication_check = check_replication(host, now_us);
+    return replication_check[0] != '\0' ? replication_check : readiness->obstacle;
 }

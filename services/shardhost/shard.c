@@ -24,6 +24,7 @@
 #include "common/placement/placement.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "services/shardhost/membership.h"
+#include "services/shardhost/leader_events.h"
 #include "services/shardhost/peer_addresses.h"
 
 /* By how much log time may be wrong after a restart, because the wall clock was set. */
@@ -553,6 +554,7 @@ void shard_describe(const struct shard *shard, struct nk_cluster_shard *out_info
 static void report_leader(struct shard *shard)
 {
     replies_lead(shard->host->replies, shard->id, shard->leads ? shard->term : 0);
+    leader_events_record(shard->host->leader_events, shard->id, shard->leads);
     const struct raft_configuration *members = members_of(shard);
     struct nk_cluster_shard info;
     shard->members_told = members != NULL ? members->count : 0;

@@ -21,6 +21,7 @@
 #include "services/shardhost/fencing.h"
 #include "services/shardhost/growth.h"
 #include "services/shardhost/joins.h"
+#include "services/shardhost/leader_events.h"
 #include "services/shardhost/leaderships.h"
 #include "services/shardhost/log_space.h"
 #include "services/shardhost/lost_data.h"
@@ -224,6 +225,7 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     }
     host->left = host->left || departures_over(host);
     replication_check_delays(host);
+    leader_events_tick(host->leader_events);
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
     lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
     log_space_check(host, now_us);
@@ -478,6 +480,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     pending_open(&host->pending);
+    leader_events_open(host->env, host->shard_count, &host->leader_events);
     kept_value_init(&host->kept_identity, host->env, IDENTITY_KEY, &host->jobs_running);
     shardhost->started_us = host_now_us(host);
     shardhost->housekeeping_us = shardhost->started_us;
@@ -634,6 +637,7 @@ static void role_deinit(void **ctx)
     joins_close(host);
     membership_close(host);
     pending_close(&host->pending);
+    leader_events_close(&host->leader_events);
     nk_heap_deinit(&host->timers);
     group_commit_close(&host->commit);
     raftlog_close(&host->log);

@@ -125,8 +125,11 @@ class Commands(harness.NodeTest):
         self.assertGreater(node.pop("sync_us"), 0)
         self.assertIsInstance(node.pop("trouble"), str)  # the machine may be busy
         self.assertEqual(node.pop("damaged"), "")
+        self.assertLessEqual(set(node.pop("conditions")), {"disk-slow", "event-loop-slow"})
         self.assertEqual(status["nodes"],
-                         [{"id": "node0", "addr": self.node.rpc_address, "role": "leader"}])
+                         [{"id": "node0", "addr": self.node.rpc_address, "role": "leader",
+                           "reporting": True, "replicas_following": 1025,
+                           "replicas_not_following": 0, "shards_at_risk": 1025, "links_down": 0}])
         self.assertEqual(status["shards"]["total"], 1024)
         self.assertEqual(status["shards"]["without_leader"], 0)
         self.assertGreater(status["shards"]["in_use"], 0)

@@ -130,8 +130,8 @@ class ThreeNodes(members.Cluster):
         tells("risk    any one node may fail: no shard would stop")
         node = self.nodes[2]
         node.kill()
-        tells(f"n2 does not answer: {members.SHARDS} shards go on without its copies",
-              f"risk    if a node fails now, up to {members.SHARDS} shards stop until it is back")
+        tells(f"n2 is not reporting: {members.SHARDS + 1} shards continue without its replicas",
+              f"risk    if a node fails now, up to {members.SHARDS + 1} shards stop until it is")
         shutil.rmtree(node.data_dir)
         node.start(wait=False)
         node.wait_ready()

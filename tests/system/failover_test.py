@@ -106,11 +106,11 @@ class Failover(unittest.TestCase):
             harness.wait_for(holds, f"the health {status}")
         becomes(200, "healthy", "")
         self.nodes[2].kill()
-        becomes(200, "degraded", "cluster-not-whole")
+        becomes(200, "degraded", "node-down")
         self.nodes[1].kill()
         becomes(503, "unhealthy", "no-leaders")
         self.nodes[1].start(wait=False)
-        becomes(200, "degraded", "cluster-not-whole")
+        becomes(200, "degraded", "node-down")
         self.nodes[2].start(wait=False)
         becomes(200, "healthy", "")
 

@@ -143,12 +143,20 @@ class Illness(unittest.TestCase):
 
     def test_a_disk_that_hangs(self):
         ill = self.nodes[1]
-        self.fall_ill(ill, self.disks[ill].delayed(HANG), self.nodes)
-        status = subprocess.run(  # the trouble counts for half a minute more
-            [harness.BUILD / "services/admin/ctl/norikvctl", "status", "--addr",
-             self.nodes[0].rpc_address], capture_output=True, text=True, check=False).stdout
-        self.assertIn("disk hangs", status)
-        self.assertIn("risk    if a node fails now", status)
+
+        def is_reported():
+            status = subprocess.run(
+                [harness.BUILD / "services/admin/ctl/norikvctl", "status", "--addr",
+                 self.nodes[0].rpc_address], capture_output=True, text=True, check=False).stdout
+            return "disk hangs" in status and "risk    if a node fails now" in status
+
+        @contextlib.contextmanager
+        def hung_disk():
+            with self.disks[ill].delayed(HANG):
+                yield
+                harness.wait_for(is_reported, "status to report the hung disk and the risk")
+                harness.wait_for(lambda: ill.obstacle() == "disk-stalled", "the node to be unready")
+        self.fall_ill(ill, hung_disk(), self.nodes)
 
     def test_a_network_that_loses_a_third_of_the_packets(self):
         """Clients of the node itself cannot be served well."""

@@ -22,6 +22,7 @@ FAMILIES = (
     Family("libcurl", r"curl/.*", r"curl_.*",
            ("services/gateway/front_metrics", "services/admin/target",
             "services/admin/ctl/http.c")),
+    Family("Jansson", r"jansson.h", r"json_.*", ("services/admin/ctl/health_page",)),
     Family("Expat", r"expat.h", r"XML_.*", ("services/admin/target",)),
     Family("OpenSSL", r"openssl/(?!ssl|err).*", r"SHA256|EVP_.*", ("services/admin/archive",)),
     Family("OpenSSL's TLS", r"openssl/(ssl|err).h", r"SSL_.*",

@@ -1,6 +1,7 @@
 /* norikvctl nodes */
 
 #include "common/base/units.h"
+#include "services/admin/ctl/health_page/health_page.h"
 
 #include "output.h"
 #include "view.h"
@@ -31,7 +32,7 @@ static void count_shards(const Norikv__V1__ClusterView *cluster, const char *nod
     }
 }
 
-static void print_json(const Norikv__V1__ClusterView *cluster, const char *health)
+static void print_json(const Norikv__V1__ClusterView *cluster, const struct ctl_health *health)
 {
     struct nk_buf memory;
     struct nk_json json;
@@ -49,19 +50,14 @@ static void print_json(const Norikv__V1__ClusterView *cluster, const char *healt
         ctl_json_text(&json, "role", node->role);
         ctl_json_number(&json, "leads", leads);
         ctl_json_number(&json, "replicas", replicas);
-        struct ctl_node_state state;
-        ctl_view_node_state(health, node->id, &state);
-        if (state.known) {
-            ctl_json_number(&json, "sync_us", state.sync_us);
-            ctl_json_text(&json, "trouble", state.trouble);
-        }
+        ctl_view_node_json(&json, ctl_health_node(health, node->id));
         nk_json_close(&json, '}');
     }
     nk_json_close(&json, ']');
     ctl_json_end(&json);
 }
 
-static void print_table(const Norikv__V1__ClusterView *cluster, const char *health)
+static void print_table(const Norikv__V1__ClusterView *cluster, const struct ctl_health *health)
 {
     static const char *const heads[] = {"NODE",     "ADDRESS", "ROLE",   "LEADS",
                                         "REPLICAS", "SYNC",    "TROUBLE"};
@@ -80,22 +76,21 @@ static void print_table(const Norikv__V1__ClusterView *cluster, const char *heal
         ctl_table_add(&table, node->role);
         ctl_table_add_number(&table, leads);
         ctl_table_add_number(&table, replicas);
-        struct ctl_node_state state;
+        const struct ctl_health_node *state = ctl_health_node(health, node->id);
         char sync[24];
-        ctl_view_node_state(health, node->id, &state);
-        ctl_view_sync(&state, sync);
+        ctl_view_sync(state, sync);
         ctl_table_add(&table, sync);
-        ctl_table_add(&table, state.trouble[0] != '\0' ? state.trouble : "-");
+        ctl_table_add(&table, state->trouble[0] != '\0' ? state->trouble : "-");
     }
     ctl_table_end(&table);
 }
 
 static enum ctl_exit print(const struct ctl_view_command *command, const struct ctl_view *view)
 {
-    struct nk_buf health = {0};
-    (void)ctl_view_page(command, view, NULL, "/health", &health);
-    (command->common.json ? print_json : print_table)(view->cluster, (const char *)health.data);
-    nk_buf_deinit(&health);
+    struct ctl_health health;
+    ctl_view_health(command, view, NULL, &health);
+    (command->common.json ? print_json : print_table)(view->cluster, &health);
+    ctl_health_deinit(&health);
     return ctl_view_all_nodes(view->cluster) ? CTL_OK : CTL_BAD;
 }
 

@@ -1,6 +1,7 @@
 /* norikvctl shards */
 
 #include "common/base/units.h"
+#include "services/admin/ctl/health_page/health_page.h"
 
 #include "output.h"
 #include "view.h"
@@ -30,7 +31,8 @@ static bool is_part(const Norikv__V1__ShardInfo *shard, const char *node_id, enu
 
 /* ---- By shard ---- */
 
-static void print_shards_json(const Norikv__V1__ClusterView *cluster, const char *health)
+static void print_shards_json(const Norikv__V1__ClusterView *cluster,
+                              const struct ctl_health *health)
 {
     struct nk_buf memory;
     struct nk_json json;
@@ -42,8 +44,7 @@ static void print_shards_json(const Norikv__V1__ClusterView *cluster, const char
         nk_json_open(&json, '{');
         ctl_json_number(&json, "id", shard->id);
         ctl_json_text(&json, "leader", ctl_view_leader(shard));
-        char status[16];
-        ctl_view_shard_health(health, shard->id, status);
+        const char *status = ctl_health_shard_status(health, shard->id);
         ctl_json_text(&json, "health", status);
         nk_json_name(&json, "replicas");
         nk_json_open(&json, '[');
@@ -57,7 +58,7 @@ static void print_shards_json(const Norikv__V1__ClusterView *cluster, const char
     ctl_json_end(&json);
 }
 
-static void print_shards(const Norikv__V1__ClusterView *cluster, const char *health)
+static void print_shards(const Norikv__V1__ClusterView *cluster, const struct ctl_health *health)
 {
     struct ctl_table table;
     ctl_table_init(&table, 4);
@@ -76,8 +77,7 @@ static void print_shards(const Norikv__V1__ClusterView *cluster, const char *hea
             nk_buf_append(&replicas, nk_bytes_of_string(shard->replicas[k]->node_id));
         }
         nk_buf_append_u8(&replicas, 0);
-        char status[16];
-        ctl_view_shard_health(health, shard->id, status);
+        const char *status = ctl_health_shard_status(health, shard->id);
         ctl_table_add_number(&table, shard->id);
         ctl_table_add(&table, status);
         ctl_table_add(&table, leader[0] != '\0' ? leader : "-");
@@ -151,11 +151,10 @@ static enum ctl_exit print(const struct ctl_view_command *command, const struct 
     if (by != NULL) {
         (command->common.json ? print_nodes_json : print_nodes)(cluster);
     } else {
-        struct nk_buf health = {0};
-        (void)ctl_view_page(command, view, NULL, "/health", &health);
-        (command->common.json ? print_shards_json : print_shards)(cluster,
-                                                                  (const char *)health.data);
-        nk_buf_deinit(&health);
+        struct ctl_health health;
+        ctl_view_health(command, view, NULL, &health);
+        (command->common.json ? print_shards_json : print_shards)(cluster, &health);
+        ctl_health_deinit(&health);
     }
     return ctl_view_leaderless(cluster) == 0 ? CTL_OK : CTL_BAD;
 }

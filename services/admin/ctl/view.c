@@ -2,13 +2,14 @@
 
 #include <poll.h>
 #include <stdio.h>
-#include <stdlib.h>
 #include <unistd.h>
 
 #include "common/base/units.h"
 #include "common/config/config.h"
+#include "services/admin/ctl/health_page/health_page.h"
 
 #include "http.h"
+#include "output.h"
 
 #define ARENA_CHUNK_BYTES ((size_t)(256 * NK_KIB))
 #define ARENA_BYTES_MAX   ((size_t)(256 * NK_MIB)) /* 65536 shards with seven replicas */
@@ -97,46 +98,41 @@ bool ctl_view_page(const struct ctl_view_command *command, const struct ctl_view
     return found;
 }
 
-void ctl_view_shard_health(const char *health_page, uint32_t shard, char out[16])
+void ctl_view_health(const struct ctl_view_command *command, const struct ctl_view *view,
+                     const char *http_address, struct ctl_health *out_health)
 {
-    char mark[48];
-    (void)snprintf(mark, sizeof mark, "{\"id\":%u,\"status\":\"", shard);
-    const char *found = strstr(health_page, mark);
-    const char *status = found != NULL ? found + strlen(mark) : "-";
-    (void)snprintf(out, 16, "%.*s", (int)strcspn(status, "\""), status);
+    struct nk_buf page = {0};
+    bool fetched = ctl_view_page(command, view, http_address, "/health", &page);
+    ctl_health_parse(nk_bytes_of(page.data, fetched ? page.size - 1 : 0), out_health);
+    nk_buf_deinit(&page);
 }
 
-/* `field` is `"name":"value"`. */
-static void copy_text(const char *field, char out[128])
+void ctl_view_node_json(struct nk_json *json, const struct ctl_health_node *node)
 {
-    const char *value = strchr(field, ':') + 2;
-    (void)snprintf(out, 128, "%.*s", (int)strcspn(value, "\""), value);
-}
-
-void ctl_view_node_state(const char *health_page, const char *node_id,
-                         struct ctl_node_state *out_state)
-{
-    char mark[96];
-    *out_state = (struct ctl_node_state){0};
-    (void)snprintf(mark, sizeof mark, "{\"id\":\"%s\",", node_id);
-    const char *node = strstr(health_page, mark);
-    const char *end = node != NULL ? strchr(node, '}') : NULL;
-    const char *sync = node != NULL ? strstr(node, "\"sync_us\":") : NULL;
-    const char *trouble = node != NULL ? strstr(node, "\"trouble\":\"") : NULL;
-    if (sync != NULL && trouble != NULL && trouble < end) {
-        out_state->known = true;
-        out_state->sync_us = strtoull(strchr(sync, ':') + 1, NULL, 10);
-        copy_text(trouble, out_state->trouble);
-        const char *damaged = strstr(node, "\"damaged\":\"");
-        if (damaged != NULL && damaged < end) { /* else an earlier release answers */
-            copy_text(damaged, out_state->damaged);
+    if (node->described) {
+        ctl_json_number(json, "sync_us", node->sync_us);
+        ctl_json_text(json, "trouble", node->trouble);
+        ctl_json_text(json, "damaged", node->damaged);
+        nk_json_name(json, "conditions");
+        nk_json_open(json, '[');
+        for (size_t i = 0; i < node->condition_count; i++) {
+            nk_json_text(json, node->conditions[i]);
         }
+        nk_json_close(json, ']');
+    }
+    if (node->registered) {
+        nk_json_name(json, "reporting");
+        nk_json_bool(json, node->reporting);
+        ctl_json_number(json, "replicas_following", node->replicas_following);
+        ctl_json_number(json, "replicas_not_following", node->replicas_not_following);
+        ctl_json_number(json, "shards_at_risk", node->shards_at_risk);
+        ctl_json_number(json, "links_down", node->links_down);
     }
 }
 
-void ctl_view_sync(const struct ctl_node_state *state, char out[24])
+void ctl_view_sync(const struct ctl_health_node *state, char out[24])
 {
-    (void)snprintf(out, 24, state->known && state->sync_us > 0 ? "%.1f ms" : "-",
+    (void)snprintf(out, 24, state->described && state->sync_us > 0 ? "%.1f ms" : "-",
                    (double)state->sync_us / NK_US_PER_MS);
 }
 

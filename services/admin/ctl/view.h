@@ -4,10 +4,14 @@
  * with --watch again every second. */
 
 #include "common/base/buf.h"
+#include "common/service/json.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 
 #include "ctl.h"
 #include "options.h"
+
+struct ctl_health;
+struct ctl_health_node;
 
 struct ctl_view {
     const Norikv__V1__ClusterView *cluster;
@@ -43,23 +47,16 @@ enum ctl_exit ctl_view_show(const struct ctl_view_command *command);
 bool ctl_view_page(const struct ctl_view_command *command, const struct ctl_view *view,
                    const char *http_address, const char *path, struct nk_buf *out);
 
-/* What /health says of a shard, in `out`: "healthy", "degraded" (a replica is missing),
- * "unavailable"; "-": nothing. */
-void ctl_view_shard_health(const char *health_page, uint32_t shard, char out[16]);
+/* Fetches and parses /health. `http_address` is as for ctl_view_page. If the request fails, the
+ * status is "unknown". The caller must release the result with ctl_health_deinit. */
+void ctl_view_health(const struct ctl_view_command *command, const struct ctl_view *view,
+                     const char *http_address, struct ctl_health *out_health);
 
-/* What /health says of a node. */
-struct ctl_node_state {
-    bool known;
-    uint64_t sync_us;  /* how long its log needs for a sync, on average */
-    char trouble[128]; /* why other nodes should lead; "": nothing */
-    char damaged[128]; /* shards whose only copy is there and damaged, for people */
-};
-
-void ctl_view_node_state(const char *health_page, const char *node_id,
-                         struct ctl_node_state *out_state);
+/* Writes the fields of a node's JSON object that come from /health. */
+void ctl_view_node_json(struct nk_json *json, const struct ctl_health_node *node);
 
 /* "0.4 ms"; "-": not known. */
-void ctl_view_sync(const struct ctl_node_state *state, char out[24]);
+void ctl_view_sync(const struct ctl_health_node *state, char out[24]);
 
 /* The node that leads a shard; "": none. */
 const char *ctl_view_leader(const Norikv__V1__ShardInfo *shard);

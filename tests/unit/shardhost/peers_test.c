@@ -14,7 +14,8 @@
 
 TestSuite(shardhost_peers, .timeout = 20);
 
-#define HOSTS 3
+#define HOSTS             3
+#define JUMBO_FRAME_BYTES 9216
 
 struct mesh;
 
@@ -48,6 +49,7 @@ struct mesh {
     struct host_of hosts[HOSTS];
     struct nk_list frames;
     bool cut[HOSTS][HOSTS];
+    bool drops_large_frames[HOSTS][HOSTS];
     size_t frame_count; /* that were sent */
 };
 
@@ -78,7 +80,8 @@ static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes byte
     struct mesh *mesh = host->mesh;
     size_t at = (size_t)(to->address[6] - '0');
     mesh->frame_count++;
-    if (!mesh->cut[host->at][at]) {
+    bool too_large = mesh->drops_large_frames[host->at][at] && bytes.size > JUMBO_FRAME_BYTES;
+    if (!mesh->cut[host->at][at] && !too_large) {
         struct frame *frame = nk_alloc_zero(1, sizeof *frame);
         frame->to = &mesh->hosts[at];
         frame->due_us = mesh->now_us + mesh->way_ms * NK_US_PER_MS;
@@ -605,5 +608,33 @@ Test(shardhost_peers, a_frame_for_another_store_or_from_an_unknown_store_is_repo
     }
     cr_expect_eq(host->fake.log_counts[NK_LOG_WARN], 1);
     cr_expect_eq(host->fake.log_counts[NK_LOG_INFO], 1);
+    mesh_close(&mesh);
+}
+
+static bool has_working_link(const struct mesh *mesh, size_t from, size_t to)
+{
+    struct peers_link link;
+    for (size_t position = 0; peers_next_working_link(mesh->hosts[from].peers, &position, &link);) {
+        if (link.store == store_of(to)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+Test(shardhost_peers, a_link_that_drops_large_frames_in_one_direction_is_down_at_both_ends)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    cr_expect(has_working_link(&mesh, 0, 1) && has_working_link(&mesh, 1, 0));
+    mesh.drops_large_frames[0][1] = true;
+    run(&mesh, 6000);
+    cr_expect_not(has_working_link(&mesh, 0, 1));
+    cr_expect_not(has_working_link(&mesh, 1, 0));
+    cr_expect(has_working_link(&mesh, 0, 2));
+    mesh.drops_large_frames[0][1] = false;
+    run(&mesh, 2500);
+    cr_expect(has_working_link(&mesh, 0, 1) && has_working_link(&mesh, 1, 0));
     mesh_close(&mesh);
 }

@@ -1,0 +1,125 @@
+"""Health, readiness, log events and `norikvctl ok-to-stop` during node and network failures."""
+
+import json
+import subprocess
+import unittest
+
+import harness
+import network
+
+SHARDS = 64
+CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
+
+
+def ctl(node, *words):
+    return subprocess.run([CTL, *words, "--addr", node.rpc_address], capture_output=True,
+                          text=True, check=False, timeout=2 * harness.PATIENCE)
+
+
+def health(node):
+    return json.loads(node.http("gateway", "GET", "/health").body)
+
+
+def events(node, message):
+    return [line["fields"] for line in node.log() if line["message"] == message]
+
+
+class OkToStop(unittest.TestCase):
+    def setUp(self):
+        self.nodes = network.start_three_nodes(self, "--total-shards", str(SHARDS))
+        self.wait_until_healthy()
+
+    def wait_until_healthy(self):
+        for node in self.nodes:
+            harness.wait_for(lambda node=node: health(node)["status"] == "healthy",
+                             f"{node.node_id} to report a healthy cluster")
+
+    def expect_allowed(self, node_id, asked=0):
+        result = ctl(self.nodes[asked], "ok-to-stop", "--wait", "30s", node_id)
+        self.assertEqual((result.returncode, result.stdout),
+                         (0, f"ok to stop {node_id}: every shard keeps a quorum\n"), result.stderr)
+
+    def expect_rejected(self, *node_ids, asked=0):
+        """Returns the response after checking that it lists every shard."""
+        result = ctl(self.nodes[asked], "ok-to-stop", "--json", *node_ids)
+        self.assertEqual(result.returncode, 1, result.stdout + result.stderr)
+        response = json.loads(result.stdout)
+        self.assertFalse(response["ok"])
+        listed = [shard for group in response["at_risk"] for shard in group["shards"]]
+        self.assertEqual(sorted(listed), list(range(SHARDS)))
+        self.assertTrue(any(group["system_shard"] for group in response["at_risk"]))
+        return response
+
+    def test_a_healthy_cluster_allows_one_node_to_stop(self):
+        for node in self.nodes:
+            self.expect_allowed(node.node_id)
+        self.assertIn("any one node may fail", ctl(self.nodes[0], "status").stdout)
+        self.expect_rejected("n1", "n2")
+        self.assertIn(f"system, 0-{SHARDS - 1}\n",
+                      ctl(self.nodes[0], "ok-to-stop", "n1", "n2").stdout)
+        for words, error in ((("n1", "n7"), "unknown node: n7"), (("n 1",), "valid node IDs"),
+                             ((), "at least one")):
+            result = ctl(self.nodes[0], "ok-to-stop", *words)
+            self.assertEqual(result.returncode, 2, words)
+            self.assertIn(error, result.stderr)
+
+    def test_a_node_that_was_just_killed_does_not_count(self):
+        first, second, victim = self.nodes
+        victim.kill()
+        self.assertIn("n2", self.expect_rejected("n1")["lagging_nodes"])
+        self.expect_allowed("n2")
+        self.assertEqual([first.obstacle(), second.obstacle()], ["ok", "ok"])
+        lost = harness.wait_for(lambda: events(first, "redundancy lost"), "the loss to be logged")
+        self.assertEqual(lost[-1]["nodes"], "n2")
+        harness.wait_for(lambda: sum(events(node, "shard leaders changed")[-1]["leading"]
+                                     for node in (first, second)
+                                     if events(node, "shard leaders changed")) == SHARDS + 1,
+                         "the new leaders to be logged")
+        victim.start(wait=False)
+        self.expect_allowed("n1")
+        harness.wait_for(lambda: events(first, "redundancy restored"), "the recovery to be logged")
+        self.assertLess(len(events(first, "shard leaders changed")), SHARDS / 8)
+
+    def test_a_partial_partition_protects_the_node_that_reaches_both_sides(self):
+        first, second, third = self.nodes
+        network.cut(second, third)
+        self.expect_rejected("n0")
+        harness.wait_for(lambda: health(first)["status"] == "degraded", "a degraded cluster")
+        network.heal(second, third)
+        self.expect_allowed("n0")
+
+    def test_an_idle_cluster_detects_a_path_that_drops_jumbo_frames(self):
+        first, second, isolated = self.nodes
+        for node in self.nodes:
+            network.ip("link", "set", node.machine.cable, "mtu", "9000")
+            node.machine.run("ip", "link", "set", "eth0", "mtu", "9000")
+        network.ip("link", "set", network.BRIDGE, "mtu", "9000")
+        network.drop_large_packets(isolated, first, second, max_bytes=8000)
+
+        # Connections negotiate their segment size when they open.
+        isolated.stop()
+        isolated.start(wait=False)
+        self.expect_isolated(isolated)
+
+    def test_an_idle_cluster_detects_a_path_that_drops_large_packets(self):
+        first, second, isolated = self.nodes
+        network.drop_large_packets(isolated, first, second)
+        self.expect_rejected("n1")
+        self.expect_isolated(isolated)
+
+    def expect_isolated(self, isolated):
+        harness.wait_for(lambda: isolated.obstacle() == "cannot-replicate", "n2 to be unready")
+        self.assertEqual([node.obstacle() for node in self.nodes[:2]], ["ok", "ok"])
+        status = ctl(self.nodes[0], "status")
+        self.assertEqual(status.returncode, 1, status.stdout)
+        self.assertNotIn("any one node may fail", status.stdout)
+        self.expect_rejected("n1")
+        self.expect_allowed("n2")
+        network.pass_large_packets(*self.nodes)
+        self.expect_allowed("n1")
+        isolated.wait_ready()
+        self.wait_until_healthy()
+
+
+if __name__ == "__main__":
+    network.main()
