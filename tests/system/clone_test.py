@@ -97,6 +97,8 @@ class Rollbacks(Copies):
         self.expect_values(self.victim)
         harness.wait_for(lambda: "empty data directory" in self.run_ctl("status")[1],
                          "norikvctl status to name the remedy")
+        self.assertEqual(self.run_ctl("status")[0], 1)
+        self.assertNotEqual(self.run_ctl("ok-to-stop", self.nodes[1].node_id)[0], 0)
 
         # The store stays fenced and keeps its files, even if no peer is there to accuse it.
         for node in self.nodes:
