@@ -287,7 +287,7 @@ class Routes(harness.NodeTest):
 
     def test_no_label_names_a_key_a_client_or_an_address(self):
         allowed = {"operation", "status", "result", "level", "shard_id", "node_id", "le", "version",
-                   "commit", "compiler", "role", "check", "door"}
+                   "commit", "compiler", "role", "check", "door", "reason", "state"}
         for role in harness.ROLES:
             with self.subTest(role):
                 _, text = self.metrics(role)
