@@ -52,8 +52,8 @@ struct gateway_report {
     /* The number of shardhosts that respond. */
     size_t heard;
 
-    /* Set if gossip suspects a node, or lists one whose shardhost does not respond. */
-    bool node_suspected;
+    /* For each of `nodes`, whether gossip suspects it or its shardhost does not respond. */
+    bool suspected[NK_HEALTH_NODES_MAX];
     uint32_t cluster_version;
 
     bool port_silent; /* the gRPC port does not answer */
@@ -215,11 +215,16 @@ size_t gateway_report_follow(struct gateway_report *report, const struct nk_clus
         }
     }
     report->heard = 0;
-    report->node_suspected = false;
+    memset(report->suspected, 0, sizeof report->suspected);
     for (size_t i = 0; i < router->node_count; i++) {
         const struct gateway_node *node = &router->nodes[i];
         report->heard += node->heard ? 1 : 0;
-        report->node_suspected |= node->listed && (node->state != NK_MEMBER_ALIVE || !node->heard);
+        const struct nk_health_node *listed =
+            node->listed ? find_node(report, node->node_id) : NULL;
+        if (listed != NULL) {
+            report->suspected[listed - report->nodes] =
+                node->state != NK_MEMBER_ALIVE || !node->heard;
+        }
     }
     report->cluster_version = nk_cluster_version(cluster);
     nk_health_set_cluster_version(report->context->health, report->cluster_version);
@@ -394,9 +399,14 @@ static void classify(struct gateway_report *report, const struct cluster_health 
 {
     uint32_t conditions = 0;
     bool joining = false;
+    bool node_down = health->absent_stores > 0;
     for (size_t i = 0; i < report->node_count; i++) {
         conditions |= report->nodes[i].conditions;
-        joining |= !report->nodes[i].registered;
+
+        /* Gossip may list a dead node that never joined. No shard depends on such a node. */
+        bool registered = report->nodes[i].registered;
+        node_down |= report->suspected[i] && (registered || !has_registry(report));
+        joining |= !report->suspected[i] && !registered;
     }
     const struct {
         bool holds;
@@ -408,7 +418,7 @@ static void classify(struct gateway_report *report, const struct cluster_health 
         {(conditions & NK_CONDITION(RESTORING)) != 0, NK_DEGRADED, "restoring"},
         {!report->registered, NK_DEGRADED, "no-gossip"},
         {(conditions & NK_CONDITION(STORE_FENCED)) != 0, NK_DEGRADED, "store-fenced"},
-        {health->absent_stores > 0 || report->node_suspected, NK_DEGRADED, "node-down"},
+        {node_down, NK_DEGRADED, "node-down"},
         {(conditions & NK_CONDITION(DISK_STALLED)) != 0, NK_DEGRADED, "disk-stalled"},
         {(conditions & NK_CONDITION(DISK_FULL)) != 0, NK_DEGRADED, "disk-full"},
         {gateway_report_upgrading(report), NK_DEGRADED, "upgrade-in-progress"},

@@ -418,6 +418,20 @@ static enum nk_err check_removal(struct host *host, const char *node_id, bool al
     return NK_CONFLICT;
 }
 
+/* Returns the store of a node that obtained the cluster ID but stopped before its join was
+ * committed, or 0. Gossip lists such a node as failed until that store is marked as removed. */
+static uint64_t find_unjoined_store(const struct host *host, const char *node_id)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    const struct nk_cluster_member *member =
+        nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost");
+    bool unjoined =
+        member != NULL && registry->store_count < NK_STORES_MAX &&
+        memcmp(member->cluster_id, registry->cluster_id, sizeof member->cluster_id) == 0 &&
+        nk_cluster_registry_find(registry, member->store) == NULL;
+    return unjoined ? member->store : 0;
+}
+
 enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, bool alive,
                                         struct nk_text *reason)
 {
@@ -442,7 +456,10 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
             count += record->state != NK_STORE_REMOVED;
         }
     }
-    if (!known) {
+    uint64_t unjoined = alive ? 0 : find_unjoined_store(host, node_id);
+    if (unjoined != 0) {
+        stores[count++] = unjoined;
+    } else if (!known) {
         nk_text_add(reason, "the cluster has no node of that name");
         return NK_CONFLICT;
     }
@@ -461,6 +478,10 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
     }
     struct nk_cluster_registry registry;
     nk_cluster_registry_copy(current, &registry);
+    if (unjoined != 0) {
+        err = nk_cluster_registry_add(&registry, unjoined, node_id, NK_STORE_REMOVED);
+        NK_ASSERT(err == NK_OK);
+    }
     (void)nk_cluster_registry_remove_node(&registry, node_id);
     propose_registry(system, &registry);
     return NK_WOULD_BLOCK;

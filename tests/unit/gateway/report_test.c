@@ -240,6 +240,19 @@ Test(gateway_report, a_registered_node_that_gossip_does_not_list_is_reported_as_
     close_report(&reporting);
 }
 
+Test(gateway_report, a_failed_node_that_never_joined_does_not_degrade_the_cluster)
+{
+    struct reporting reporting;
+    open_report(&reporting, 1);
+    struct nk_cluster *cluster = nodes_single(SHARDS);
+    nodes_put(cluster, "n2", 7, NK_MEMBER_FAILED, NULL);
+    follow(&reporting, cluster);
+    poll(&reporting);
+    expect(&reporting, NK_HEALTHY, "", "n2 is not in the registry");
+    nk_cluster_free(&cluster);
+    close_report(&reporting);
+}
+
 Test(gateway_report, an_upgrade_degrades_the_cluster_and_leaves_the_gateway_ready)
 {
     struct reporting reporting;

@@ -237,6 +237,24 @@ Test(shardhost_membership, the_clusters_replication_factor_overrides_the_configu
     trio_close(&trio);
 }
 
+Test(shardhost_membership, removing_a_node_also_removes_a_store_that_never_joined)
+{
+    struct trio trio;
+    trio_open_bootstrapped(&trio);
+    trio_kill(&trio, 2);
+    trio_cut_off(&trio, 2, true);
+    start_as_new_store(&trio, 2);
+    uint64_t store = store_at(&trio, 2);
+    trio_kill(&trio, 2);
+    trio_gossip(&trio);
+    trio_run(&trio, 3000);
+    cr_assert_eq(membership_store_state(host_at(&trio, 0), store), NK_STORE_UNKNOWN);
+    cr_expect_eq(remove_node(&trio, "n2"), NK_OK);
+    trio_run(&trio, 1000);
+    cr_expect_eq(membership_store_state(host_at(&trio, 1), store), NK_STORE_REMOVED);
+    trio_close(&trio);
+}
+
 Test(shardhost_membership, a_node_is_removed_only_when_it_is_down_and_no_quorum_needs_it)
 {
     struct trio trio;
