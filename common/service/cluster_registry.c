@@ -87,13 +87,18 @@ size_t nk_cluster_registry_count(const struct nk_cluster_registry *registry,
     return count;
 }
 
+size_t nk_cluster_registry_replication_factor(const struct nk_cluster_registry *registry,
+                                              uint32_t shard)
+{
+    return shard == registry->settings.total_shards ? PLACEMENT_SYSTEM_REPLICAS
+                                                    : (size_t)registry->settings.replication_factor;
+}
+
 size_t nk_cluster_registry_expected_replicas(const struct nk_cluster_registry *registry,
                                              uint32_t shard)
 {
-    size_t factor = shard == registry->settings.total_shards
-                        ? PLACEMENT_SYSTEM_REPLICAS
-                        : (size_t)registry->settings.replication_factor;
-    return nk_min_size(factor, nk_cluster_registry_count(registry, NK_STORE_ACTIVE));
+    return nk_min_size(nk_cluster_registry_replication_factor(registry, shard),
+                       nk_cluster_registry_count(registry, NK_STORE_ACTIVE));
 }
 
 /* ---- State transitions ---- */

@@ -126,6 +126,10 @@ enum nk_store_state nk_cluster_registry_state(const struct nk_cluster_registry *
 size_t nk_cluster_registry_count(const struct nk_cluster_registry *registry,
                                  enum nk_store_state state);
 
+/* Returns the number of replicas to which a shard grows if there are enough stores. */
+size_t nk_cluster_registry_replication_factor(const struct nk_cluster_registry *registry,
+                                              uint32_t shard);
+
 /* Returns the number of replicas that a shard should have: the smaller of its replication factor
  * and the number of active stores. The system shard has the number settings.total_shards. */
 size_t nk_cluster_registry_expected_replicas(const struct nk_cluster_registry *registry,

@@ -295,6 +295,42 @@ static member_set members_on_node(const struct evaluation *evaluation,
     return members;
 }
 
+static bool has_live_replica(const struct evaluation *evaluation,
+                             const struct evidence_shard *shard, const char *node_id)
+{
+    for (size_t i = 0; i < shard->member_count; i++) {
+        if (shard->members[i].store == EVIDENCE_UNKNOWN_STORE) {
+            continue;
+        }
+        const struct nk_store_record *record =
+            &evaluation->evidence->registry.stores[shard->members[i].store];
+        if (!nk_store_is_lost(record->state) && strcmp(record->node_id, node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* A group below its replication factor may grow onto a stopping node before that node stops, even
+ * if the node has not joined the cluster yet. Each such replica would enlarge the quorum, so it is
+ * added to the group as a learner that is not following. */
+static void add_possible_learners(const struct evaluation *evaluation, uint32_t id,
+                                  struct group *group)
+{
+    const struct evidence *evidence = evaluation->evidence;
+    size_t factor = nk_cluster_registry_replication_factor(&evidence->registry, id);
+    size_t live = set_size((group->new_voters | group->learners) & ~group->lost);
+    for (size_t i = 0; i < evaluation->query->stopping_count && live < factor &&
+                       group->count < EVIDENCE_MEMBERS_MAX;
+         i++) {
+        if (!has_live_replica(evaluation, &evidence->shards[id], evaluation->query->stopping[i])) {
+            group->learners |= (member_set)1 << group->count++;
+            live++;
+            group->expected_replicas = nk_max_size(group->expected_replicas, live);
+        }
+    }
+}
+
 static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_t id,
                                           size_t expected_replicas)
 {
@@ -313,7 +349,9 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
             evaluation->health->stores[store].not_following += !contains(group.following, i);
         }
     }
-    enum shard_risk risk = risk_without(&group, stopped);
+    struct group grown = group;
+    add_possible_learners(evaluation, id, &grown);
+    enum shard_risk risk = risk_without(&grown, stopped);
     for (size_t i = 0; i < group.count && risk == SHARD_RISK_NONE; i++) {
         uint16_t store = shard->members[i].store;
         member_set node =

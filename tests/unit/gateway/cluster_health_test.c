@@ -207,6 +207,18 @@ Test(cluster_health, the_quorum_must_survive_the_promotion_of_learners)
     cr_expect_eq(risk_of("n4"), SHARD_RISK_NONE);
 }
 
+Test(cluster_health, the_quorum_must_survive_growth_onto_a_stopping_node)
+{
+    reports_init(&reports, 4, 5, "VVV-", "VVV-");
+    poll();
+    cr_expect_eq(risk_of("n4"), SHARD_RISK_NONE);
+    cr_expect_eq(risk_of("unregistered"), SHARD_RISK_NONE);
+    reports.stores[2].detached = true;
+    poll();
+    cr_expect_eq(risk_of("n4"), SHARD_RISK_MEMBERSHIP_CHANGE);
+    cr_expect_eq(risk_of("unregistered"), SHARD_RISK_MEMBERSHIP_CHANGE);
+}
+
 Test(cluster_health, the_target_of_a_move_may_become_the_only_voter)
 {
     reports_init(&reports, 2, 1, "VL", "VL");
