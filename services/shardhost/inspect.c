@@ -1,3 +1,4 @@
+#include "services/shardhost/membership.h"
 #include "services/shardhost/shard.h"
 #include "services/shardhost/shardhost.h"
 
@@ -23,6 +24,8 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
         .awaits_clock = shard->clock_index != 0,
         .digest_first = digest.first,
         .digest = digest.hash,
+        .commit = status.commit,
+        .configuration = raft_current_configuration(shard->raft),
     };
     const struct raft_configuration *members = raft_current_configuration(shard->raft);
     for (size_t i = 0; i < members->count; i++) {
@@ -34,6 +37,16 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
         out_replica->move_wait_us = nk_max_u64(shard->move.until_us, now_us) - now_us;
     }
     return true;
+}
+
+void shardhost_inspect_store(const void *role, struct shardhost_store *out_store)
+{
+    const struct host *host = role;
+    *out_store = (struct shardhost_store){
+        .store = host->identity.store,
+        .cluster_id = identity_has_cluster(&host->identity) ? host->identity.cluster_id : NULL,
+        .registry = membership_registry(host),
+    };
 }
 
 void shardhost_describe(const void *role, uint32_t id, struct nk_text *out)

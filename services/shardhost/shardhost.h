@@ -24,10 +24,27 @@ struct shardhost_replica {
     uint64_t stores[SHARDHOST_MEMBERS_MAX]; /* of all members of the group, as far as it knows */
     size_t store_count;
     size_t voter_count; /* among them */
+    uint64_t commit;
+
+    /* The last configuration in the log. It is valid until the role runs again. */
+    const struct raft_configuration *configuration;
 };
 
 /* False: no replica of the shard runs here. */
 bool shardhost_inspect(const void *role, uint32_t shard, struct shardhost_replica *out_replica);
+
+/* The identity of a shardhost. The pointers are valid until the role runs again. */
+struct shardhost_store {
+    uint64_t store;
+
+    /* 16 bytes, or NULL if the store belongs to no cluster yet. */
+    const uint8_t *cluster_id;
+
+    /* NULL if the host has no copy of the cluster registry yet. */
+    const struct nk_cluster_registry *registry;
+};
+
+void shardhost_inspect_store(const void *role, struct shardhost_store *out_store);
 
 /* Its part in the group, for people; nothing if there is no replica. */
 void shardhost_describe(const void *role, uint32_t shard, struct nk_text *out);

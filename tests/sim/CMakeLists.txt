@@ -14,6 +14,7 @@ set(sim_sources main.c run.c backups.c consensus/seed.c consensus/single_fault.c
   shardhosts/run.c
   world.c clock.c profile.c node.c process.c net.c udp.c worker.c meta.c nemesis.c damage.c moves.c
   workload.c choice.c client.c filler.c request.c session.c watcher.c
+  operator/run.c operator/machines.c operator/operator.c operator/incidents.c operator/faults.c operator/oracle.c operator/calls.c
   check/linearizable.c check/register.c check/visits.c check/wire.c check/quiet.c check/groups.c)
 set(sim_deps gateway shardhost gossip admin archive nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
@@ -52,6 +53,10 @@ foreach(tier 2 3)
   nk_sim_test(backups.tier_${tier} --tier ${tier} --backups --seeds 40 --keep-going)
   nk_sim_test(backups.same_trace.tier_${tier} --tier ${tier} --backups --first 50001 --seeds 3 --twice)
 endforeach()
+nk_sim_test(operator --operator --seeds 50 --keep-going)
+nk_sim_test(operator.seeds_that_found_a_bug
+  --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/operator/seeds.txt)
+nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
 
 # With a bug of bugs.txt switched on, one of the checks that it names must fail.  The search
 # begins with the seed that found it last, which the table of README.md has.
@@ -68,7 +73,8 @@ foreach(line ${sim_bugs})
     if(sim_readme MATCHES "\\| `${bug}`[^|]*\\| ${tier} \\| ([0-9]+) \\|")
       set(first ${CMAKE_MATCH_1})
     endif()
-    string(REPLACE "b" ";--backups" tier ${tier})
+    string(REGEX REPLACE "o$" ";--operator" tier "${tier}")
+    string(REGEX REPLACE "b$" ";--backups" tier "${tier}")
     nk_sim_test(finds.${bug}
       --tier ${tier} --bug ${bug} --first ${first} --seeds 5000 --expect-failure ${checks})
   endif()
@@ -77,4 +83,7 @@ if(NK_INJECT_BUGS)
   # Also by a failover, not only by a restart.
   nk_sim_test(finds.retry_not_idempotent.three_nodes
     --nodes 3 --bug retry_not_idempotent --seeds 1000 --expect-failure history)
+  # The same bug also makes the gateways report a degraded cluster as healthy.
+  nk_sim_test(finds.alive_counts_as_following.health
+    --operator --bug alive_counts_as_following --seeds 1000 --expect-failure health)
 endif()

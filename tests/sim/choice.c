@@ -174,6 +174,10 @@ static void choose_last_write(struct client *client)
 static bool choose_last_gateway(struct client *client)
 {
     struct sim_world *world = client->world;
+    while (client->node_next < world->node_count &&
+           world->nodes[client->node_next].use != SIM_NODE_MEMBER) {
+        client->node_next++;
+    }
     if (client->node_next >= world->node_count) {
         return false;
     }

@@ -132,7 +132,7 @@ static void send_attempt(struct client *client)
 {
     struct sim_world *world = client->world;
     struct sim_workload *workload = world->workload;
-    if (!workload->settling) {
+    if (!workload->settling || client->gateway->node->use != SIM_NODE_MEMBER) {
         client->gateway = workload_gateway(workload);
     }
     struct sim_process *gateway = client->gateway;

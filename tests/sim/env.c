@@ -272,6 +272,18 @@ void sim_meta_clear(struct sim_meta *meta)
     nk_map_init(&meta->facts);
 }
 
+void sim_meta_copy(struct sim_meta *from, struct sim_meta *to)
+{
+    sim_meta_clear(to);
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&from->facts, &position)) != NULL) {
+        struct nk_buf *value = nk_alloc_zero(1, sizeof *value);
+        nk_buf_append(value, nk_buf_bytes(entry->value));
+        (void)nk_map_put(&to->facts, nk_bytes_of(entry->key, entry->key_size), value);
+    }
+}
+
 struct nk_meta sim_meta_handle(struct sim_meta *meta)
 {
     static const struct nk_meta_ops ops = {meta_get, meta_put, meta_remove, meta_list};

@@ -83,6 +83,9 @@ struct sim_meta {
 void sim_meta_init(struct sim_meta *meta);
 void sim_meta_deinit(struct sim_meta *meta);
 void sim_meta_clear(struct sim_meta *meta); /* all facts are lost */
+
+/* Replaces the facts of `to` with a copy of the facts of `from`. No fault applies. */
+void sim_meta_copy(struct sim_meta *from, struct sim_meta *to);
 struct nk_meta sim_meta_handle(struct sim_meta *meta);
 
 /* ---- The context of a role ---- */

@@ -12,10 +12,15 @@ void filler_open(struct sim_world *world)
 {
     struct sim_workload *workload = world->workload;
     uint32_t total_shards = world->config.cluster.total_shards;
-    if (!world->profile.large) {
+    if (world->options.with_operator) {
+        /* These keys are rarely overwritten, so a later write does not hide a lost one. */
+        workload->fill_count = (size_t)nk_prng_below(&world->prng_clients, 80);
+    } else if (world->profile.large) {
+        workload->fill_count = (size_t)nk_prng_between(&world->prng_clients, 100, FILLS_MAX);
+    }
+    if (workload->fill_count == 0) {
         return;
     }
-    workload->fill_count = (size_t)nk_prng_between(&world->prng_clients, 100, FILLS_MAX);
     workload->fills = nk_alloc_zero(workload->fill_count, sizeof *workload->fills);
     for (size_t i = 0; i < workload->fill_count; i++) {
         struct key *key = &workload->fills[i].key;

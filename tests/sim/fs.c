@@ -2,12 +2,15 @@
 
 #include "tests/sim/fs.h"
 
+#include <stdio.h>
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
 #include "tests/sim/fs_names.h"
+
+#define PATH_BYTES_MAX 256
 
 struct nk_file {
     struct sim_fs *fs;
@@ -540,16 +543,21 @@ void sim_fs_list(const struct sim_fs *fs, const char *directory, struct nk_buf *
     nk_free(entries);
 }
 
+static void make_directory(struct sim_fs *fs, const char *path)
+{
+    struct nk_bytes last;
+    struct sim_node *parent = sim_names_walk(&fs->names, path, &last);
+    sim_names_change(&fs->names, sim_node_new(&fs->names, true), NULL, last, parent, last);
+    sim_names_sync(&fs->names, parent, SIZE_MAX);
+}
+
 void sim_fs_put(struct sim_fs *fs, const char *name, struct nk_bytes contents)
 {
     char *path = nk_strdup(name);
     for (char *slash = strchr(path, '/'); slash != NULL; slash = strchr(slash + 1, '/')) {
         *slash = '\0';
         if (sim_names_find(&fs->names, path) == NULL) {
-            struct nk_bytes last;
-            struct sim_node *parent = sim_names_walk(&fs->names, path, &last);
-            sim_names_change(&fs->names, sim_node_new(&fs->names, true), NULL, last, parent, last);
-            sim_names_sync(&fs->names, parent, SIZE_MAX);
+            make_directory(fs, path);
         }
         *slash = '/';
     }
@@ -561,6 +569,47 @@ void sim_fs_put(struct sim_fs *fs, const char *name, struct nk_bytes contents)
     sim_data_sync(&node->data);
     sim_names_change(&fs->names, node, NULL, last, directory, last);
     sim_names_sync(&fs->names, directory, SIZE_MAX);
+}
+
+/* Copies the entries of one directory, and appends the paths of its subdirectories to `pending`,
+ * each followed by a NUL. */
+static void copy_directory(const struct sim_fs *fs, const char *directory, struct sim_fs *copy,
+                           struct nk_buf *pending)
+{
+    struct nk_buf names = {0};
+    sim_fs_list(fs, directory, &names);
+    nk_buf_append_u8(&names, '\0');
+    for (char *name = (char *)names.data, *end; (end = strchr(name, '\n')) != NULL;
+         name = end + 1) {
+        *end = '\0';
+        char path[PATH_BYTES_MAX];
+        int size =
+            snprintf(path, sizeof path, "%s%s%s", directory, directory[0] != '\0' ? "/" : "", name);
+        NK_ASSERT(size > 0 && (size_t)size < sizeof path);
+        const struct sim_node *node = sim_names_find(&fs->names, path);
+        if (node->directory) {
+            make_directory(copy, path);
+            nk_buf_append(pending, nk_bytes_of(path, (size_t)size + 1));
+        } else {
+            sim_fs_put(copy, path, nk_bytes_of(node->data.bytes, node->data.size));
+        }
+    }
+    nk_buf_deinit(&names);
+}
+
+struct sim_fs *sim_fs_copy(const struct sim_fs *fs, uint64_t seed)
+{
+    struct sim_fs *copy = sim_fs_new(seed);
+    struct nk_buf pending = {0};
+    nk_buf_append_u8(&pending, '\0');
+    for (size_t at = 0; at < pending.size;) {
+        char directory[PATH_BYTES_MAX];
+        at += (size_t)snprintf(directory, sizeof directory, "%s", (const char *)pending.data + at) +
+              1;
+        copy_directory(fs, directory, copy, &pending);
+    }
+    nk_buf_deinit(&pending);
+    return copy;
 }
 
 void sim_fs_remove(struct sim_fs *fs, const char *name)

@@ -24,6 +24,10 @@ struct sim_fs *sim_fs_new(uint64_t seed);
 /* Asserts that every file was closed.  NULL is a no-op; nulls *fs. */
 void sim_fs_free(struct sim_fs **fs);
 
+/* Returns a new file system with the current contents of `fs`, all of them durable, like a snapshot
+ * of a virtual machine. The caller frees it with sim_fs_free. */
+struct sim_fs *sim_fs_copy(const struct sim_fs *fs, uint64_t seed);
+
 /* The contract; valid until sim_fs_free. */
 struct nk_fs sim_fs_handle(struct sim_fs *fs);
 

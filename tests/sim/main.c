@@ -12,6 +12,8 @@ static const char usage[] =
     "  --tier 1         run Raft groups instead, of which many more fit into a day\n"
     "  --tier 2         run three to five shardhosts instead\n"
     "  --backups        in tier 2 or 3: take backups, and restore one into another cluster\n"
+    "  --operator       in tier 3: stop, wipe, replace and add nodes whenever ok-to-stop allows "
+    "it\n"
     "  --seeds N        run N seeds (default 100)\n"
     "  --first N        the first of them (default 1)\n"
     "  --seed N         run just this one\n"
@@ -24,7 +26,7 @@ static const char usage[] =
     "  --expect-failure CHECK[,CHECK]...\n"
     "                   end with 0 if and only if one of these checks fails (injected bugs)\n"
     "  --nodes N        of the cluster, 1 to 5 (default: the seed draws it)\n"
-    "  --run-ms N       simulated time with faults (default 6000)\n"
+    "  --run-ms N       simulated time with faults (default 6000; with --operator 15000)\n"
     "  --settle-ms N    simulated time without, within which all must be well (default 15000)\n"
     "  --trace          print every event\n";
 
@@ -74,11 +76,8 @@ static bool inject(const char *bug)
 
 int main(int argc, char **argv)
 {
-    struct run_command command = {.tier = 3,
-                                  .first = 1,
-                                  .count = 100,
-                                  .jobs = 1,
-                                  .options = {.run_ms = 6000, .settle_ms = 15000}};
+    struct run_command command = {
+        .tier = 3, .first = 1, .count = 100, .jobs = 1, .options = {.settle_ms = 15000}};
     bool help = false;
     for (int i = 1; i < argc; i++) {
         if (number_flag(argc, argv, &i, "--seed", &command.first)) {
@@ -94,6 +93,7 @@ int main(int argc, char **argv)
                    !text_flag(argc, argv, &i, "--expect-failure", &command.expected) &&
                    !text_flag(argc, argv, &i, "--bug", &command.bug) &&
                    !switch_flag(argv[i], "--backups", &command.backups) &&
+                   !switch_flag(argv[i], "--operator", &command.options.with_operator) &&
                    !switch_flag(argv[i], "--twice", &command.twice) &&
                    !switch_flag(argv[i], "--keep-going", &command.keep_going) &&
                    !switch_flag(argv[i], "--trace", &command.options.trace) &&
@@ -118,8 +118,15 @@ int main(int argc, char **argv)
         (void)fprintf(stderr, "norikv-sim: --backups goes neither with tier 1 nor with --nodes\n");
         return 2;
     }
-    if (command.options.nodes > SIM_NODES_MAX) {
-        (void)fprintf(stderr, "norikv-sim: a cluster has at most %d nodes\n", SIM_NODES_MAX);
+    if (command.options.with_operator && (command.tier != 3 || command.backups)) {
+        (void)fprintf(stderr, "norikv-sim: --operator requires tier 3 and excludes --backups\n");
+        return 2;
+    }
+    if (command.options.run_ms == 0) {
+        command.options.run_ms = command.options.with_operator ? 15000 : 6000;
+    }
+    if (command.options.nodes > SIM_FOUNDERS_MAX) {
+        (void)fprintf(stderr, "norikv-sim: a cluster has at most %d nodes\n", SIM_FOUNDERS_MAX);
         return 2;
     }
     if (command.bug != NULL && !inject(command.bug)) {

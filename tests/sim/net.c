@@ -161,11 +161,13 @@ static enum nk_err admit(struct sim_process *from, struct sim_process *to)
                                                                                         : NK_BUSY;
 }
 
-static bool is_lost(struct sim_process *from, struct sim_process *to)
+static bool is_lost(struct sim_process *from, struct sim_process *to, size_t size)
 {
     struct sim_world *world = from->world;
     return world->now_us < world->broken_until_us[from->number][to->number] ||
            world->cut[from->node->number][to->node->number] ||
+           (size > SIM_SMALL_FRAME_BYTES &&
+            world->drops_large[from->node->number][to->node->number]) ||
            nk_prng_chance(&world->prng, world->profile.frame_lost);
 }
 
@@ -199,7 +201,7 @@ static enum nk_err converse(struct sim_process *from, nk_peer from_link, struct 
                             nk_peer to_peer, struct nk_bytes bytes, uint64_t *arrival_us)
 {
     enum nk_err err = admit(from, to);
-    if (err == NK_OK && !is_lost(from, to)) {
+    if (err == NK_OK && !is_lost(from, to, bytes.size)) {
         send_frame(from, from_link, to, to_peer, bytes, arrival_us);
     }
     return err;
@@ -274,14 +276,12 @@ void sim_net_attach(struct sim_process *process)
     struct sim_net *net = &process->net;
     sim_net_init(net, &ops, process);
     net->bus_port = (uint16_t)(9000 + process->which);
-    (void)snprintf(process->tcp_address, sizeof process->tcp_address, "tcp://10.0.0.%zu:%u",
-                   process->node->number + 1, net->bus_port);
     struct nk_text address;
     nk_text_init(&address, net->bus_address, sizeof net->bus_address);
     nk_service_bus_address(&process->node->config, process->ops->name, &address);
     if (process->which == SIM_GOSSIP) {
         (void)snprintf(net->publish_address, sizeof net->publish_address, "ipc://%s/state",
-                       process->node->node_id);
+                       process->node->data_dir);
     }
     process->env.net = sim_net_handle(net);
 }

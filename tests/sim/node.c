@@ -2,7 +2,7 @@
 
 #include "tests/sim/sim.h"
 
-static const char *const seeds[SIM_NODES_MAX] = {
+static const char *const seeds[SIM_FOUNDERS_MAX] = {
     "node0:7447", "node1:7447", "node2:7447", "node3:7447", "node4:7447",
 };
 
@@ -17,13 +17,25 @@ void sim_node_open(struct sim_world *world, size_t number, uint64_t disk_seed)
     }
     node->fs = sim_fs_new(disk_seed);
     (void)snprintf(node->node_id, sizeof node->node_id, "node%zu", number);
-    (void)snprintf(node->rpc_address, sizeof node->rpc_address, "10.0.0.%zu:7447", number + 1);
+    (void)snprintf(node->data_dir, sizeof node->data_dir, "node%zu", number);
     node->config = world->config;
     node->config.node_id = node->node_id;
-    node->config.data_dir = node->node_id;
+    node->config.data_dir = node->data_dir;
     node->config.cluster.seed_nodes = (struct nk_config_list){seeds, world->profile.seeds};
     for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
         sim_process_open(node, which);
+    }
+    sim_node_set_host(node, (uint8_t)(number + 1));
+}
+
+void sim_node_set_host(struct sim_node *node, uint8_t host)
+{
+    node->host = host;
+    (void)snprintf(node->rpc_address, sizeof node->rpc_address, "10.0.0.%u:7447", host);
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        struct sim_process *process = &node->processes[which];
+        (void)snprintf(process->tcp_address, sizeof process->tcp_address, "tcp://10.0.0.%u:%u",
+                       host, process->net.bus_port);
     }
 }
 

@@ -10,6 +10,7 @@
 #include "services/gossip/gossip.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/damage.h"
+#include "tests/sim/operator/run.h"
 
 #define BURST_US_MAX    60                   /* how long a burst may gather before the tick */
 #define STOP_TIMEOUT_US (10 * NK_US_PER_SEC) /* services/program.c */
@@ -79,8 +80,11 @@ static void judge_error(struct sim_process *process, const char *message,
             what = text;
         }
     }
+    bool quarantine = strstr(message, "is quarantined") != NULL;
+    if (process->world->scenario != NULL && !quarantine && scenario_expects_errors(process)) {
+        return;
+    }
     if (!process->dying && !is_excused(process, err_name)) {
-        bool quarantine = strstr(message, "is quarantined") != NULL;
         sim_fail(process->world, quarantine ? SIM_CHECK_QUARANTINE : SIM_CHECK_LOG,
                  "%s: %s (%s, %s)", process->name, message, err_name, what);
     }
@@ -102,7 +106,8 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
 {
     struct sim_process *process = ctx;
     (void)target;
-    if (strstr(message, "founded a new cluster") != NULL) {
+    if (strstr(message, "founded a new cluster") != NULL &&
+        process->node->use != SIM_NODE_FOREIGN) {
         judge_founder(process);
     }
     if (level >= NK_LOG_INFO) {
@@ -124,6 +129,10 @@ static void exit_by_itself(struct sim_process *process, bool starting, enum nk_e
 {
     struct sim_world *world = process->world;
     sim_trace(world, "exit", reason, err);
+    if (world->scenario != NULL && scenario_accept_exit(process)) {
+        sim_process_kill(process, SIM_NEVER_US);
+        return;
+    }
     if (!is_excused(process, nk_err_name(err))) {
         sim_fail(world, starting ? SIM_CHECK_START : SIM_CHECK_EXIT, "%s %s: %s (%s)",
                  process->name, starting ? "did not start" : "ended by itself", reason,
@@ -194,6 +203,9 @@ static void tick_fire(struct sim_event *event)
     if (next_us != UINT64_MAX && !nk_heap_contains(&process->tick.due)) {
         /* At least a microsecond later, or a role that always wants a tick stops the clock. */
         sim_at(world, nk_max_u64(next_us, world->now_us + 1), &process->tick);
+    }
+    if (world->scenario != NULL && process->which == SIM_SHARDHOST) {
+        scenario_observe_shardhost(process);
     }
     look_at_fault(process);
     look_at_stop(process);

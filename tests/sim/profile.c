@@ -99,6 +99,21 @@ static void draw_cluster(struct sim_world *world, struct nk_prng *prng)
     config->raft.retained_log_bytes = nk_prng_below(prng, 3) * 2 * config->raft.segment_bytes;
 }
 
+/* The operator needs spare machines, and a network and disks that are usually good enough for
+ * ok-to-stop to succeed. Its faults are drawn by operator/faults.c. */
+static void draw_for_operator(struct sim_world *world, struct nk_prng *prng)
+{
+    struct sim_profile *profile = &world->profile;
+    world->config.cluster.total_shards = (uint32_t)nk_prng_between(prng, 2, 6);
+    world->config.cluster.replication_factor = nk_prng_chance(prng, 150000) ? 5 : 3;
+    profile->seeds = 0;
+    profile->clocks = false;
+    profile->torn = false;
+    profile->frame_slow /= 10;
+    profile->frame_lost /= 10;
+    profile->job_slow /= 10;
+}
+
 void sim_profile_draw(struct sim_world *world)
 {
     static const size_t counts[] = {1, 1, 1, 1, 2, 3, 3, 5};
@@ -106,11 +121,17 @@ void sim_profile_draw(struct sim_world *world)
     nk_prng_init(&prng, ~world->seed);
     size_t count = counts[nk_prng_below(&prng, NK_COUNT_OF(counts))];
     world->node_count = world->options.nodes != 0 ? (size_t)world->options.nodes : count;
+    if (world->options.with_operator) {
+        world->node_count = SIM_NODES_MAX;
+    }
     draw_speeds(world);
     world->profile.large = world->profile.large && world->node_count == 1;
     draw_settings(world);
     if (world->node_count > 1) {
         draw_cluster(world, &prng);
+    }
+    if (world->options.with_operator) {
+        draw_for_operator(world, &prng);
     }
     if (world->options.backups != NULL) {
         backups_configure(world->options.backups, &world->config);

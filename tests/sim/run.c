@@ -14,16 +14,21 @@
 #include "common/base/assert.h"
 #include "common/base/text.h"
 #include "tests/sim/consensus/seed.h"
+#include "tests/sim/operator/run.h"
 #include "tests/sim/shardhosts/hosts.h"
 
-#define JOBS_MAX     64
-#define SEED_SECONDS 120 /* of work: a seed that takes more does not end */
+#define JOBS_MAX           64
+#define SEED_SECONDS       120 /* of work: a seed that takes more does not end */
+
+/* A batch of this many operator seeds fails unless every kind of action has occurred. */
+#define COVERAGE_SEEDS_MIN 40
 
 struct share {
     uint64_t next; /* offset of the seed that is run now */
     uint64_t ran;
     uint64_t events;
     uint64_t failed;
+    struct scenario_counts counts;
 };
 
 struct results {
@@ -47,6 +52,9 @@ static void print_command(void)
     }
     if (command->backups) {
         (void)printf(" --backups");
+    }
+    if (command->options.with_operator) {
+        (void)printf(" --operator");
     }
     if (command->options.nodes != 0) {
         (void)printf(" --nodes %llu", (unsigned long long)command->options.nodes);
@@ -121,8 +129,8 @@ static void run_world(uint64_t seed, const struct sim_options *options,
     sim_world_close(&world);
 }
 
-static bool run_once(uint64_t seed, const struct run_command *command, uint64_t *out_hash,
-                     uint64_t *out_events)
+static bool run_once(uint64_t seed, const struct run_command *command,
+                     struct scenario_counts *counts, uint64_t *out_hash, uint64_t *out_events)
 {
     current_seed = seed;
     limit_work(SEED_SECONDS);
@@ -134,6 +142,8 @@ static bool run_once(uint64_t seed, const struct run_command *command, uint64_t 
         consensus_run(seed, command->options.trace, &result);
     } else if (command->tier == 2) {
         hosts_run_seed(seed, command->options.trace, &result);
+    } else if (command->options.with_operator) {
+        scenario_run_seed(seed, &command->options, counts, &result);
     } else {
         run_world(seed, &command->options, &result);
     }
@@ -149,15 +159,15 @@ static bool run_once(uint64_t seed, const struct run_command *command, uint64_t 
     return result.check == NULL;
 }
 
-static bool run_seed(const struct run_command *command, uint64_t seed, uint64_t *events)
+static bool run_seed(const struct run_command *command, uint64_t seed, struct share *share)
 {
     uint64_t hash;
     uint64_t count;
-    bool well = run_once(seed, command, &hash, &count);
-    *events += count;
+    bool well = run_once(seed, command, &share->counts, &hash, &count);
+    share->events += count;
     if (command->twice) {
         uint64_t again;
-        well = run_once(seed, command, &again, &count) && well;
+        well = run_once(seed, command, &share->counts, &again, &count) && well;
         if (hash != again) {
             (void)printf("seed %llu: two runs differ: trace %016llx and %016llx\n",
                          (unsigned long long)seed, (unsigned long long)hash,
@@ -188,7 +198,7 @@ static void run_share(const struct run_command *command, struct share *share)
 {
     while (share->next < command->count && goes_on(command, share)) {
         share->ran++;
-        share->failed += !run_seed(command, command->first + share->next, &share->events);
+        share->failed += !run_seed(command, command->first + share->next, share);
         share->next += command->jobs;
     }
 }
@@ -241,6 +251,25 @@ static bool run_shares(const struct run_command *command)
     return true;
 }
 
+/* Prints how often each action of the operator occurred. Returns false if one never did, although
+ * the batch was large enough to expect it. */
+static bool report_coverage(const struct run_command *command, uint64_t ran)
+{
+    bool required = ran >= COVERAGE_SEEDS_MIN && command->options.nodes == 0;
+    bool covered = true;
+    for (enum scenario_action action = 0; action < ACTION_COUNT; action++) {
+        uint64_t total = 0;
+        for (uint64_t job = 0; job < command->jobs; job++) {
+            total += current_results->shares[job].counts.actions[action];
+        }
+        bool missing = required && total == 0;
+        (void)printf("%8llu %s%s\n", (unsigned long long)total, scenario_action_name(action),
+                     missing ? ": NEVER OCCURRED" : "");
+        covered = covered && !missing;
+    }
+    return covered;
+}
+
 static int report(const struct run_command *command)
 {
     uint64_t ran = 0;
@@ -252,6 +281,9 @@ static int report(const struct run_command *command)
         failed += current_results->shares[job].failed;
     }
     bool good = command->expected == NULL ? failed == 0 : current_results->found > 0;
+    if (command->options.with_operator && command->expected == NULL) {
+        good = report_coverage(command, ran) && good;
+    }
     const char *verdict = command->expected == NULL ? (good ? "clean" : "FAILED")
                           : good                    ? "found"
                                                     : "NOT FOUND";
@@ -300,11 +332,11 @@ int run_seeds_file(const struct run_command *command)
     char line[512];
     int failed = 0;
     int ran = 0;
-    uint64_t events = 0;
+    struct share share = {0};
     while (fgets(line, sizeof line, file) != NULL) {
         uint64_t seed;
         if (nk_text_parse_u64(nk_bytes_of(line, strcspn(line, " \t\n")), &seed)) {
-            failed += !run_seed(command, seed, &events);
+            failed += !run_seed(command, seed, &share);
             ran++;
         }
     }

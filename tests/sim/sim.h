@@ -19,6 +19,7 @@
  *   nemesis.c    what goes wrong
  *   moves.c      an operator who moves replicas
  *   backups.c    backups and restores, instead of the clients
+ *   operator/    an operator who stops, wipes, replaces and adds nodes, instead of nemesis.c
  *   damage.c     files that are damaged or gone
  *   check/       is what was seen possible?
  *   run.c        seeds one after the other and side by side
@@ -36,7 +37,12 @@
 #include "tests/sim/env.h"
 #include "tests/sim/fs.h"
 
-#define SIM_NODES_MAX 5
+/* The number of machines in a world, and the size of the largest cluster that a run starts with. */
+#define SIM_NODES_MAX    9
+#define SIM_FOUNDERS_MAX 5
+
+/* A delay that outlasts every run. */
+#define SIM_NEVER_US     (UINT64_C(1) << 60)
 
 enum sim_role {
     SIM_GOSSIP,
@@ -66,12 +72,24 @@ enum sim_check {
     SIM_CHECK_SERVE,      /* the faults stopped, and a client was still not served */
     SIM_CHECK_QUIET,      /* all is over, and something was left behind */
     SIM_CHECK_REPAIR,     /* a group did not get whole again by itself */
+
+    /* These checks run only with --operator. */
+    SIM_CHECK_QUORUM,
+    SIM_CHECK_HEALTH,
+    SIM_CHECK_GROUP,
+    SIM_CHECK_EVICTION,
+    SIM_CHECK_ISOLATION,
+    SIM_CHECK_CLONE,
+    SIM_CHECK_ROLLBACK,
     SIM_CHECK_COUNT,
 };
 
 const char *sim_check_name(enum sim_check check);
 
-#define SIM_WALL_START_MS INT64_C(1800000000000)
+/* The largest frame that passes a link with a path MTU problem. */
+#define SIM_SMALL_FRAME_BYTES ((size_t)1400)
+
+#define SIM_WALL_START_MS     INT64_C(1800000000000)
 
 struct sim_world;
 struct sim_node;
@@ -94,8 +112,8 @@ struct sim_meta_fault {
 struct sim_udp {
     struct nk_list inbox; /* datagrams that the process has not taken yet */
     bool looking_up;
-    uint64_t found_us; /* when the lookup is over */
-    const struct sim_process *wanted[SIM_NODES_MAX];
+    uint64_t found_us;             /* when the lookup is over */
+    uint8_t wanted[SIM_NODES_MAX]; /* host numbers, as in struct sim_node */
     size_t wanted_count;
 };
 
@@ -131,11 +149,26 @@ struct sim_process {
     bool dying;          /* being killed: it sends nothing any more */
 };
 
+/* What a machine is used for. Without --operator, every machine is a member. */
+enum sim_node_use {
+    SIM_NODE_MEMBER,
+    SIM_NODE_SPARE,
+    SIM_NODE_CLONE,
+
+    /* The machine belongs to a second cluster. */
+    SIM_NODE_FOREIGN,
+};
+
 /* All that the processes of a node share. */
 struct sim_node {
     struct sim_world *world;
     size_t number;
-    char node_id[8];
+    enum sim_node_use use;
+
+    /* The last byte of the IP address. The name "nodeN" resolves to host N + 1. */
+    uint8_t host;
+    char data_dir[8];
+    char node_id[16];
     char rpc_address[24];
     struct nk_config config;
     struct sim_fs *fs;
@@ -161,6 +194,7 @@ struct sim_options {
     uint64_t settle_ms;                    /* without: all clients must have been served by then */
     uint64_t nodes;                        /* 0: as the seed draws */
     const struct backups_setting *backups; /* NULL: the clients of workload.c */
+    bool with_operator;                    /* runs the scenario of operator/ */
 };
 
 /* The kind of world that a seed is.  Chances are per million. */
@@ -218,6 +252,13 @@ struct sim_world {
     uint64_t breaks[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];          /* of a connection; symmetric */
     uint64_t broken_until_us[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX]; /* symmetric */
     size_t under_way[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];         /* frames, from, to */
+
+    /* Frames that the first node sends to the second are lost if they exceed
+     * SIM_SMALL_FRAME_BYTES. */
+    bool drops_large[SIM_NODES_MAX][SIM_NODES_MAX];
+
+    /* NULL without --operator. */
+    struct scenario *scenario;
     struct sim_workload *workload;
     struct sim_nemesis *nemesis;
     struct sim_wire *wire;
@@ -235,6 +276,12 @@ void sim_world_close(struct sim_world **world);
 /* Runs workload and faults, then the quiet end and the checks.  True: all is well. */
 bool sim_world_run(struct sim_world *world);
 void sim_world_result(const struct sim_world *world, struct sim_result *out_result);
+
+/* Handles the events of the next `span_us` microseconds, or until a check fails. */
+void sim_world_advance(struct sim_world *world, uint64_t span_us);
+
+/* Adds the Raft state of every replica to the trace. */
+void sim_world_trace_replicas(struct sim_world *world);
 
 void sim_at(struct sim_world *world, uint64_t due_us, struct sim_event *event);
 void sim_cancel(struct sim_world *world, struct sim_event *event);
@@ -272,6 +319,9 @@ void sim_profile_draw(struct sim_world *world);
 
 void sim_node_open(struct sim_world *world, size_t number, uint64_t disk_seed);
 void sim_node_close(struct sim_node *node);
+
+/* Gives a node whose processes are not running the IP address 10.0.0.`host`. */
+void sim_node_set_host(struct sim_node *node, uint8_t host);
 
 /* Power loss: all processes, and the disk keeps what it must and some of the rest. */
 void sim_node_power_loss(struct sim_node *node, uint64_t restart_us);

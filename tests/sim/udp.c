@@ -3,6 +3,8 @@
 
 #include "tests/sim/sim.h"
 
+#include <stdlib.h>
+
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
@@ -12,17 +14,23 @@ struct datagram {
     struct sim_event event;
     struct nk_list link; /* in to->udp.inbox */
     const struct sim_process *from;
+    struct nk_endpoint from_address;
     struct sim_process *to;
     size_t size;
     uint8_t data[];
 };
 
-static struct nk_endpoint address_of(const struct sim_process *process)
+static struct nk_endpoint endpoint_at(uint8_t host, enum sim_role which)
 {
     return (struct nk_endpoint){
-        .ip = {[10] = 0xff, 0xff, 10, 0, 0, (uint8_t)(process->node->number + 1)},
-        .port = (uint16_t)(GOSSIP_PORT + process->which),
+        .ip = {[10] = 0xff, 0xff, 10, 0, 0, host},
+        .port = (uint16_t)(GOSSIP_PORT + which),
     };
+}
+
+static struct nk_endpoint address_of(const struct sim_process *process)
+{
+    return endpoint_at(process->node->host, process->which);
 }
 
 static void arrive(struct sim_event *event)
@@ -46,6 +54,7 @@ static void send_one(struct sim_process *from, struct sim_process *to, struct nk
     datagram->event.name = "datagram";
     datagram->event.fire = arrive;
     datagram->from = from;
+    datagram->from_address = address_of(from);
     datagram->to = to;
     datagram->size = bytes.size;
     memcpy(datagram->data, bytes.data, bytes.size);
@@ -78,7 +87,7 @@ static bool udp_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_da
     }
     struct datagram *datagram = NK_CONTAINER_OF(process->udp.inbox.next, struct datagram, link);
     nk_list_remove(&datagram->link);
-    *out_from = address_of(datagram->from);
+    *out_from = datagram->from_address;
     *out_size = nk_min_size(datagram->size, capacity);
     memcpy(out_data, datagram->data, *out_size);
     nk_free(datagram);
@@ -95,9 +104,9 @@ static enum nk_err udp_look_up(void *ctx, const char *const *names, size_t count
     process->udp.looking_up = true;
     process->udp.wanted_count = count;
     for (size_t i = 0; i < count; i++) {
-        size_t number = (size_t)(names[i][strlen("node")] - '0'); /* "node2:7447" */
-        NK_ASSERT(i < SIM_NODES_MAX && number < world->node_count);
-        process->udp.wanted[i] = &world->nodes[number].processes[SIM_GOSSIP];
+        unsigned long number = strtoul(names[i] + strlen("node"), NULL, 10); /* "node2:7447" */
+        NK_ASSERT(i < SIM_NODES_MAX && number < UINT8_MAX);
+        process->udp.wanted[i] = (uint8_t)(number + 1);
     }
     process->udp.found_us =
         world->now_us + nk_prng_below(&world->prng, world->profile.frame_slow_us);
@@ -116,7 +125,7 @@ static bool udp_found(void *ctx, struct nk_endpoint *out_endpoints, size_t capac
     bool known = world->now_us >= world->profile.names_known_us;
     *out_count = known ? nk_min_size(process->udp.wanted_count, capacity) : 0;
     for (size_t i = 0; i < *out_count; i++) {
-        out_endpoints[i] = address_of(process->udp.wanted[i]);
+        out_endpoints[i] = endpoint_at(process->udp.wanted[i], SIM_GOSSIP);
     }
     return true;
 }

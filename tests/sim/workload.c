@@ -85,6 +85,13 @@ void sim_workload_open(struct sim_world *world)
     if (world->node_count > 1) {
         workload->watcher_count = world->node_count; /* in the end one at each gateway */
     }
+    if (world->options.with_operator) {
+        /* The clients must stay active for the whole run, and the set of gateways changes. */
+        workload->client_count = nk_min_size(workload->client_count, 4);
+        workload->operations_left = UINT64_MAX;
+        workload->think_us_max = nk_prng_between(prng, 50, 600) * NK_US_PER_MS;
+        workload->watcher_count = 0;
+    }
     filler_open(world);
     for (size_t i = 0; i < workload->client_count; i++) {
         client_open(world, i);
@@ -137,9 +144,11 @@ struct key *workload_key(const struct client *client)
 struct sim_process *workload_gateway(struct sim_workload *workload)
 {
     struct sim_world *world = workload->world;
-    size_t node =
-        world->node_count > 1 ? nk_prng_below(&world->prng_clients, world->node_count) : 0;
-    return &world->nodes[node].processes[SIM_GATEWAY];
+    struct sim_node *node;
+    do {
+        node = sim_draw_node(world, &world->prng_clients);
+    } while (node->use != SIM_NODE_MEMBER);
+    return &node->processes[SIM_GATEWAY];
 }
 
 void workload_add_record(struct sim_workload *workload, size_t number, const struct record *record)

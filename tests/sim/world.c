@@ -34,6 +34,13 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_SERVE] = "serve",
     [SIM_CHECK_QUIET] = "quiet",
     [SIM_CHECK_REPAIR] = "repair",
+    [SIM_CHECK_QUORUM] = "quorum",
+    [SIM_CHECK_HEALTH] = "health",
+    [SIM_CHECK_GROUP] = "group",
+    [SIM_CHECK_EVICTION] = "eviction",
+    [SIM_CHECK_ISOLATION] = "isolation",
+    [SIM_CHECK_CLONE] = "clone",
+    [SIM_CHECK_ROLLBACK] = "rollback",
 };
 
 const char *sim_check_name(enum sim_check check)
@@ -182,8 +189,12 @@ static void run_until(struct sim_world *world, uint64_t end_us,
     }
 }
 
-/* For a reader of the trace: how it ended. */
-static void print_replicas(struct sim_world *world)
+void sim_world_advance(struct sim_world *world, uint64_t span_us)
+{
+    run_until(world, world->now_us + span_us, NULL);
+}
+
+void sim_world_trace_replicas(struct sim_world *world)
 {
     for (size_t i = 0; i < world->node_count; i++) {
         const struct sim_process *host = &world->nodes[i].processes[SIM_SHARDHOST];
@@ -224,7 +235,7 @@ static void await(struct sim_world *world, uint64_t end_us, condition *holds, en
 {
     char memory[1024];
     if (!comes_true(world, end_us, holds, memory, sizeof memory)) {
-        print_replicas(world);
+        sim_world_trace_replicas(world);
         sim_fail(world, check, "%llu ms after %s: %s", (unsigned long long)world->options.settle_ms,
                  after, memory);
     }

@@ -93,6 +93,12 @@ static void see_replies(struct sim_process *from, nk_peer peer,
     if (batch->incarnation != from->context.incarnation) {
         sim_fail(world, SIM_CHECK_WIRE, "a reply names another incarnation than its sender");
     }
+    const struct sim_process *to = sim_net_peer(&from->net, peer)->from;
+    if (to != NULL &&
+        (to->node->use == SIM_NODE_FOREIGN) != (from->node->use == SIM_NODE_FOREIGN)) {
+        sim_fail(world, SIM_CHECK_ISOLATION, "%s serves %s, which belongs to another cluster",
+                 from->name, to->name);
+    }
     struct nk_map *open = &world->wire->open[from->node->number];
     for (size_t i = 0; i < batch->n_replies; i++) {
         uint64_t id[2] = {peer, batch->replies[i]->id};
@@ -143,7 +149,7 @@ void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame
     }
     const ProtobufCMessage *report =
         unpack(wire, frame, NK_FRAME_SHARD_REPORT, &norikv__internal__v1__shard_report__descriptor);
-    if (report != NULL) {
+    if (report != NULL && from->node->use != SIM_NODE_FOREIGN) {
         see_report(from->world, (const Norikv__Internal__V1__ShardReport *)report);
     }
 }
