@@ -6,6 +6,7 @@ import unittest
 
 import harness
 import network
+from keys import Keys
 
 SHARDS = 64
 CTL = str(harness.BUILD / "services/admin/ctl/norikvctl")
@@ -119,6 +120,26 @@ class OkToStop(unittest.TestCase):
         self.expect_allowed("n1")
         isolated.wait_ready()
         self.wait_until_healthy()
+
+
+class Authorization(unittest.TestCase):
+    def test_only_an_administrator_may_run_the_check(self):
+        keys = Keys()
+        directory = harness.make_directory("authorization")
+        node = harness.Node(directory, "--total-shards", "4", *keys.secret).start()
+        self.addCleanup(node.kill)
+        for name, rights in (("reader", ("--read", "")), ("operator", ("--admin",))):
+            (directory / name).write_text(keys.user(node, "add", name, *rights))
+            (directory / name).chmod(0o600)
+        keys.user(node, "remove", "anonymous")
+
+        def check(*credentials):
+            return ctl(node, "ok-to-stop", node.node_id, *credentials)
+        harness.wait_for(lambda: check().returncode == 2, "anonymous callers to be rejected")
+        self.assertIn("administer", check("--token-file", directory / "reader").stderr)
+
+        # The only node of a cluster can never stop safely.
+        self.assertEqual(check("--token-file", directory / "operator").returncode, 1)
 
 
 if __name__ == "__main__":

@@ -58,8 +58,7 @@ class Test(unittest.TestCase):
 class Rights(Test):
     PREFIXES = (b"", b"a", b"ab", b"a\0", b"a/", b"\xff", b"\xff\xff", b"b%2F", b"../")
     ADMIN = (("ListSchedules", {}), ("ListOperations", {}), ("TransferNode", {"node_id": "none"}),
-             ("RemoveNode", {"node_id": "none"}), ("OkToStop", {}),
-             ("ListUsers", {}), ("RemoveUser", {"name": "x"}))
+             ("RemoveNode", {"node_id": "none"}), ("ListUsers", {}), ("RemoveUser", {"name": "x"}))
 
     @staticmethod
     def model(users, token, operation, key):
