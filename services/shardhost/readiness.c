@@ -79,6 +79,12 @@ static bool is_lacking(const struct host *host, const struct nk_cluster_shard *s
 /* Whether the group has too few replicas and none here, so that it is about to grow. */
 static bool is_to_come(const struct host *host, const struct nk_cluster_shard *shard)
 {
+    /* Until the upgrade from 0.5 has finished, each leader applies its own replication factor. A
+     * group with a single replica may therefore not grow before then, and waiting for it would
+     * block the upgrade. */
+    if (membership_registry(host) == NULL && shard->replica_count == 1) {
+        return false;
+    }
     return shard->shard < host->shard_count && host->by_id[shard->shard] == NULL &&
            shard->leader_node[0] != '\0' &&
            shard->replica_count <
