@@ -187,6 +187,10 @@ static void serve(const struct request *request, const struct wish *wish)
         refuse(request, "the node is not an active member of the cluster");
     } else if (there == NULL && leaving == NULL && wish->from[0] != '\0') {
         refuse(request, "the node that is to leave has no replica of the shard");
+    } else if (there == NULL && leaving == NULL && count < shard_replication_factor(shard)) {
+        /* The repair comes first. A move would evict a healthy voter from a group that is already
+         * under-replicated. */
+        ask_again(request, host->config->node_id);
     } else {
         move(request, to, leaving);
     }

@@ -277,3 +277,51 @@ Test(shardhost_membership, a_node_is_removed_only_when_it_is_down_and_no_quorum_
     cr_expect_eq(remove_node(&trio, "n2"), NK_OK, "the request can be repeated");
     trio_close(&trio);
 }
+
+Test(shardhost_membership, a_leader_transfer_does_not_evict_a_voter_of_an_under_replicated_group)
+{
+    struct trio trio;
+    trio_open_bootstrapped(&trio);
+    trio_kill(&trio, 2);
+    trio_gossip(&trio);
+    trio_run(&trio, 2000);
+    cr_assert_eq(remove_node(&trio, "n2"), NK_OK);
+    trio_run(&trio, 3000);
+
+    /* The new store joins through the leader of the system shard. The other host cannot reach the
+     * new store, so its groups still have two replicas when the request arrives. */
+    size_t at = host_at(&trio, 0)->by_id[group_count(&trio) - 1]->leads ? 1 : 0;
+    trio.cut[at][2] = trio.cut[2][at] = true;
+    start_as_new_store(&trio, 2);
+    while (membership_store_state(host_at(&trio, at), store_at(&trio, 2)) != NK_STORE_ACTIVE) {
+        trio_run(&trio, 1);
+    }
+    uint32_t id = 0;
+    while (!host_at(&trio, at)->by_id[id]->leads) {
+        cr_assert_lt(++id, group_count(&trio));
+    }
+    struct raft_configuration before =
+        *raft_current_configuration(host_at(&trio, at)->by_id[id]->raft);
+    cr_assert_eq(before.count, 2);
+
+    Norikv__V1__ShardReplica leader = NORIKV__V1__SHARD_REPLICA__INIT;
+    leader.node_id = (char *)"n2";
+    leader.leader = true;
+    Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
+    request.replicas = (Norikv__V1__ShardReplica *[]){&leader};
+    request.n_replicas = 1;
+    trio.hosts[at].shard = id;
+    (void)hosting_send_message(&trio.hosts[at], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER,
+                               &request.base);
+    trio_run(&trio, 100);
+    trio_cut_off(&trio, 2, false);
+    trio_run(&trio, 15000);
+
+    const struct raft_configuration *after =
+        raft_current_configuration(host_at(&trio, at)->by_id[id]->raft);
+    cr_assert_eq(after->count, 3);
+    for (size_t i = 0; i < before.count; i++) {
+        cr_expect_eq(after->members[i].id, before.members[i].id);
+    }
+    trio_close(&trio);
+}
