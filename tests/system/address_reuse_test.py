@@ -1,0 +1,72 @@
+"""A node of another cluster takes over the IP address and the ports of a stopped node."""
+
+import unittest
+
+import harness
+import keys
+import network
+import operated_cluster
+from operated_cluster import log_fields, metric, request
+
+
+class AddressReuse(unittest.TestCase):
+    def check_isolation(self, *flags):
+        flags = (*keys.settings(bus__port=7500, limits__request_timeout_ms=1000), *flags)
+        ours = operated_cluster.Cluster(self, *flags)
+        theirs = operated_cluster.Cluster(self, *flags, on_network=ours.network)
+        *survivors, stopped = ours.bootstrap()
+
+        # Clusters that are made from one template also have the same node IDs.
+        foreign = theirs.add_node(3, seeds=())
+        foreign.node_id = stopped.node_id
+        foreign.start()
+
+        # Both clusters generate the same keys.
+        ours.write_every_shard(b"ours")
+        theirs.write_every_shard(b"theirs")
+        self.assertEqual(ours.acknowledged.keys(), theirs.acknowledged.keys())
+
+        ours.stop(stopped)
+        self.assertEqual(foreign.stop(), 0)
+        foreign.move_to(stopped.machine)
+        foreign.start()
+        harness.wait_for(lambda: metric(foreign, "norikv_bus_identity_rejections_total",
+                                        reason="wrong_cluster"), "a frame to be rejected")
+
+        for node in survivors:
+            ours.expect_acknowledged_writes(via=[node])
+            for key in ours.acknowledged:
+                self.assertEqual(request(node, "GET", f"{key}?consistency=stale_ok"),
+                                 (200, b"ours"))
+        for key in ours.acknowledged:
+            harness.wait_for(lambda key=key: request(survivors[0], "PUT", key, b"ours")[0] == 200,
+                             f"a write of {key}")
+        theirs.expect_acknowledged_writes()
+        theirs.wait_healthy()
+        theirs.wait_replicas_on(foreign)
+
+        # The foreign node does not count as the stopped one.
+        ours.expect_not_healthy()
+        self.assertEqual(ours.shards_at_risk(survivors[1]), set(range(ours.shards + 1)))
+
+        # Each pair of identities is logged once, although our nodes keep sending.
+        rejections = log_fields(foreign, "rejected peer: cluster ID mismatch")
+        self.assertTrue(rejections)
+        for fields in rejections:
+            self.assertNotEqual(fields["sender_cluster"], fields["local_cluster"])
+            self.assertEqual(rejections.count(fields), 1, fields)
+
+        stopped.move_to(ours.network.machine(4))
+        stopped.start()
+        ours.wait_healthy()
+        ours.expect_acknowledged_writes()
+
+    def test_clusters_without_a_secret_stay_separate(self):
+        self.check_isolation()
+
+    def test_clusters_with_the_same_secret_stay_separate(self):
+        self.check_isolation(*keys.Keys().secret)
+
+
+if __name__ == "__main__":
+    network.main()

@@ -1,0 +1,250 @@
+"""Upgrades of a three-node cluster from version 0.5.0: from recorded data, and one node at a time.
+
+capture_cluster.py describes the recorded data. previous_release.py explains where the programs of
+version 0.5.0 come from."""
+
+import json
+import tarfile
+import time
+import unittest
+
+import harness
+import keys
+import network
+import operated_cluster
+import previous_release
+from operated_cluster import page, request
+
+GOLDEN = harness.SOURCE / "tests/golden/cluster"
+CURRENT_VERSION = "0.6.0"
+HOUR_MS = 60 * 60 * 1000
+
+
+def cluster_version(node):
+    return page(node, "gateway", "/health").get("cluster_version")
+
+
+def wait_for_cluster_version(version, nodes):
+    harness.wait_for(lambda: all(cluster_version(node) == version for node in nodes),
+                     f"cluster version {version}")
+
+
+def file_contents(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*")
+            if path.is_file() and path.parent.name != "run"}
+
+
+class RecordedCluster(unittest.TestCase):
+    def setUp(self):
+        self.manifest = json.loads((GOLDEN / "0.5.0.json").read_text("utf-8"))
+        self.recorded = harness.make_directory(f"{self._testMethodName}-recorded")
+        with tarfile.open(GOLDEN / "0.5.0.tar.xz") as archive:
+            archive.extractall(self.recorded)
+        self.keys = keys.Keys()
+        self.flags = (*self.keys.secret, *keys.settings(backup__target=self.recorded / "backups"))
+
+    def start_recorded_nodes(self):
+        """The shardhosts always start one hour after the capture, whatever the date is. Otherwise
+        the idempotency records would expire a day after the fixture was made."""
+        shift_s = self.manifest["captured_at"] + HOUR_MS // 1000 - int(time.time())
+        cluster = operated_cluster.Cluster(self, *self.flags, shards=self.manifest["total_shards"])
+        for number in range(3):
+            node = cluster.add_node(number)
+            (self.recorded / node.node_id).rename(node.data_dir)
+            node.environment = {
+                "LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
+                "NK_CLOCK_SHIFT_SECONDS": str(shift_s),
+                "ASAN_OPTIONS": "verify_asan_link_order=0"}
+        cluster.start(*cluster.nodes)
+        wait_for_cluster_version(CURRENT_VERSION, cluster.nodes)
+        cluster.wait_healthy()
+        return cluster
+
+    def expect_keys(self, node, entries, elapsed_ms, same_versions=True):
+        """Checks the keys of the manifest. At least `elapsed_ms` have passed since the capture."""
+        for key, entry in entries.items():
+            node.value_of(key)
+            response = node.http("gateway", "GET", f"/kv/{key}")
+            if entry is None or 0 < entry["ttl_ms"] <= elapsed_ms:
+                self.assertEqual(response.status, 404, key)
+                continue
+            self.assertEqual(response.body, entry["text"].encode() * entry["repeat"], key)
+            if same_versions:
+                self.assertEqual(response.headers["ETag"], '"{}.{}"'.format(*entry["version"]), key)
+            remaining_ms = response.headers["Norikv-Ttl-Ms"]
+            if entry["ttl_ms"]:
+                self.assertIn(int(remaining_ms), range(1, entry["ttl_ms"] - elapsed_ms + 1), key)
+            else:
+                self.assertIsNone(remaining_ms, key)
+
+    def expect_recorded_state(self, node):
+        for original in self.manifest["idempotent_requests"]:
+            node.value_of(original["key"])
+            status, body = request(node, "PUT", original["key"], original["value"],
+                                   {"Idempotency-Key": original["idempotency_key"]})
+            self.assertEqual(status, 200, body)
+            version = json.loads(body)["version"]
+            self.assertEqual([version["term"], version["index"]], original["version"])
+        self.expect_keys(node, self.manifest["keys"], HOUR_MS - 1000)
+
+        key = next(key for key in self.manifest["keys"] if key.startswith("app/"))
+        for user, method, path, expected in (("operator", "GET", "missing", 404),
+                                             ("reader", "GET", key, 200),
+                                             ("reader", "GET", "missing", 403),
+                                             ("reader", "DELETE", key, 403),
+                                             ("removed", "GET", key, 401)):
+            status, body = request(node, method, path,
+                                   headers=keys.bearer(self.manifest["tokens"][user]))
+            self.assertEqual(status, expected, (user, method, path, body))
+
+    def test_all_state_survives_and_every_shard_becomes_writable(self):
+        cluster = self.start_recorded_nodes()
+
+        # The unused and the abandoned shards get their groups without any request.
+        cluster.wait_replicas_on(*cluster.nodes)
+        self.expect_recorded_state(cluster.nodes[0])
+        cluster.write_every_shard()
+
+        for node in cluster.nodes:
+            node.kill()
+        cluster.start(*cluster.nodes)
+        cluster.wipe(cluster.nodes[1])
+        cluster.start(cluster.nodes[1])
+        cluster.wait_healthy()
+        self.expect_recorded_state(cluster.nodes[1])
+        cluster.expect_acknowledged_writes()
+        self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
+        self.assertEqual(cluster.ctl("backup", "verify")[0], 0, cluster.last_command)
+
+    def test_the_backup_is_restored_into_a_new_cluster(self):
+        cluster = operated_cluster.Cluster(self, *self.flags, shards=4)
+        node, = cluster.bootstrap([0])
+        self.assertEqual(cluster.ctl("restore", self.manifest["backup_id"],
+                                     "--secret-file", self.keys.secret_file)[0], 0,
+                         cluster.last_command)
+        backed_up = self.manifest["backup_keys"]
+        later = dict.fromkeys(self.manifest["keys"].keys() - backed_up.keys())
+        self.expect_keys(node, {**backed_up, **later}, elapsed_ms=1, same_versions=False)
+
+    def test_the_previous_release_rejects_an_upgraded_directory_without_modifying_it(self):
+        previous_server = previous_release.server()
+        cluster = self.start_recorded_nodes()
+        node = cluster.nodes[0]
+        cluster.stop(node)
+
+        def shardhost_files():
+            return [file_contents(node.data_dir / part)
+                    for part in ("raft", "lsm", "meta/shardhost")]
+        before = shardhost_files()
+        node.command_path = previous_server
+        node.start(wait=False)
+        self.assertEqual(node.wait_ended(), 78, node.log_tail())
+        self.assertTrue(shardhost_files() == before, "the previous release modified the data")
+
+        node.command_path = None
+        node.start()
+        cluster.wait_healthy()
+        self.expect_recorded_state(node)
+
+
+class RollingUpgrade(unittest.TestCase):
+    """The first half of the shards is in use before the upgrade."""
+
+    SHARDS = 16
+    USED_SHARDS = range(SHARDS // 2)
+
+    def start_previous_release(self, replication_factors=(3, 3, 3)):
+        previous_server = previous_release.server()
+        self.cluster = operated_cluster.Cluster(
+            self, *keys.settings(limits__request_timeout_ms=2000), shards=self.SHARDS)
+        for number, factor in enumerate(replication_factors):
+            node = self.cluster.add_node(number, "--replication-factor", str(factor))
+            node.command_path = previous_server
+        self.cluster.start(*self.cluster.nodes)
+        self.write_used_shards()
+        wait_for_cluster_version(previous_release.VERSION, self.cluster.nodes)
+        return list(self.cluster.nodes)
+
+    def write_used_shards(self):
+        for node in self.cluster.running():
+            for shard in self.USED_SHARDS:
+                self.cluster.create(shard, via=[node])
+
+    def restart(self, node, server=None):
+        """Restarts a node with the given program, or with the current release. Version 0.5.0
+        produces no reports for ok-to-stop, so the operator waits for readiness instead."""
+        self.assertEqual(node.stop(), 0, node.log_tail())
+        node.command_path = server
+        node.start()
+        self.write_used_shards()
+
+    def expect_not_upgraded(self):
+        for node in self.cluster.running():
+            self.assertIn(cluster_version(node), (None, previous_release.VERSION))
+
+    def expect_upgrade_to_finish(self):
+        wait_for_cluster_version(CURRENT_VERSION, self.cluster.nodes)
+        self.cluster.wait_healthy()
+        self.cluster.wait_replicas_on(*self.cluster.nodes)
+        self.cluster.write_every_shard()
+        self.cluster.expect_acknowledged_writes()
+
+    def expect_first_use_to_succeed_or_explain(self, node, shard):
+        status, body = self.cluster.try_create(node, self.cluster.new_key(shard), b"first use")
+        if status != 200:
+            self.assertEqual(status, 503, body)
+            self.assertIn("upgrade", json.loads(body)["error"])
+
+    def test_clients_see_no_failure_on_shards_in_use(self):
+        nodes = self.start_previous_release()
+        unused_shards = iter(range(len(self.USED_SHARDS), self.SHARDS))
+        with self.cluster.load(self.USED_SHARDS):
+            for node in nodes[:-1]:
+                self.restart(node)
+                for gateway in nodes:
+                    self.expect_first_use_to_succeed_or_explain(gateway, next(unused_shards))
+                self.expect_not_upgraded()
+            self.restart(nodes[-1])
+            self.expect_upgrade_to_finish()
+        self.cluster.expect_acknowledged_writes()
+
+    def test_nodes_can_be_downgraded_until_the_last_one_is_upgraded(self):
+        nodes = self.start_previous_release()
+        with self.cluster.load(self.USED_SHARDS):
+            for node in nodes[1:]:
+                self.restart(node)
+            for node in nodes[1:]:
+                self.restart(node, previous_release.server())
+            self.expect_not_upgraded()
+            self.cluster.write_every_shard()
+        self.cluster.expect_acknowledged_writes()
+
+    def test_the_upgrade_finishes_after_a_dead_node_is_removed(self):
+        for upgraded_count in (1, 2):
+            with self.subTest(upgraded_count=upgraded_count):
+                self.remove_dead_node(upgraded_count)
+            self.doCleanups()
+
+    def remove_dead_node(self, upgraded_count):
+        *survivors, dead = self.start_previous_release()
+        for node in survivors[:upgraded_count]:
+            self.restart(node)
+        dead.kill()
+        self.write_used_shards()
+
+        # A node that is merely down may come back with the previous release.
+        self.expect_not_upgraded()
+        self.cluster.remove(dead, via=survivors[0])
+        self.cluster.start(self.cluster.add_node(3))
+        for node in survivors[upgraded_count:]:
+            self.restart(node)
+        self.expect_upgrade_to_finish()
+
+    def test_the_highest_configured_replication_factor_wins(self):
+        for node in self.start_previous_release(replication_factors=(1, 3, 1)):
+            self.restart(node)
+        self.expect_upgrade_to_finish()
+
+
+if __name__ == "__main__":
+    network.main()

@@ -1,0 +1,224 @@
+"""Membership comes from the cluster registry, not from what one node has seen or is configured
+with. Nodes join, lose their disks and are replaced, also while links are down."""
+
+import contextlib
+import shutil
+import unittest
+
+import grpc
+
+import clients
+import harness
+import keys
+import network
+import operated_cluster
+from operated_cluster import log_fields, page
+
+SHORT_REQUEST_TIMEOUT = keys.settings(limits__request_timeout_ms=500)
+
+
+class PartialConnectivity(unittest.TestCase):
+    def setUp(self):
+        self.cluster = operated_cluster.Cluster(self, *SHORT_REQUEST_TIMEOUT)
+        self.nodes = self.cluster.bootstrap()
+
+    def test_writes_through_a_node_that_reaches_one_peer_are_fully_replicated(self):
+        cluster = self.cluster
+        reachable, *unreachable = self.nodes
+        joining = cluster.add_node(3)
+        network.cut(joining, *unreachable)
+        joining.start(wait=False)
+
+        # These are the first writes to their shards. The new node can only reach the leaders on
+        # one node, and must not serve the other shards by itself.
+        def first_writes():
+            for shard in range(cluster.shards):
+                cluster.try_create(joining, cluster.new_key(shard), b"acknowledged")
+            return cluster.acknowledged
+        harness.wait_for(first_writes, "a write through the new node")
+        cluster.wait_replicas_on(*self.nodes)
+
+        # The system shard may already count on the new node's vote, but no data shard does.
+        harness.wait_for(lambda: cluster.shards_at_risk(reachable) <= {cluster.shards},
+                         "every data shard to have a quorum without the reachable node")
+        network.heal(joining, *unreachable)
+        cluster.wipe(reachable)
+        cluster.expect_acknowledged_writes(via=unreachable)
+        cluster.start(reachable)
+        cluster.wait_healthy()
+        self.assertEqual([len(nodes) for nodes in cluster.replicas().values()],
+                         [3] * cluster.shards)
+        cluster.expect_acknowledged_writes()
+
+    def test_a_leader_keeps_a_voter_that_it_has_never_reached(self):
+        cluster = self.cluster
+        middle, unreachable, replaced = self.nodes
+        cluster.write_every_shard()
+        cluster.wipe(replaced)
+        network.cut(replaced, unreachable)
+        replaced.start(wait=False)
+
+        # The new store leads every shard for a while, without ever reaching one of the voters.
+        for shard in range(cluster.shards):
+            for leader in (middle, replaced):
+                cluster.wait_for_success("transfer", str(shard), leader.node_id, via=middle)
+            cluster.create(shard, via=[middle])
+        cluster.wait_replicas_on(*self.nodes)
+
+        # Without the middle node, the two others would not form a quorum.
+        self.assertEqual(cluster.shards_at_risk(middle), set(range(cluster.shards + 1)))
+        cluster.expect_not_healthy(via=middle)
+
+        network.heal(replaced, unreachable)
+        cluster.stop(middle)
+        cluster.write_every_shard()
+        cluster.expect_acknowledged_writes()
+        cluster.wait_replicas_on(*self.nodes)
+
+
+class Replacement(unittest.TestCase):
+    def test_shards_whose_first_request_was_abandoned_survive_two_disk_replacements(self):
+        cluster = operated_cluster.Cluster(self, shards=16)
+        nodes = cluster.bootstrap()
+
+        # Every group exists before its first request.
+        cluster.wait_replicas_on(*nodes)
+        with clients.channel(nodes[0].rpc_address) as channel:
+            client = clients.StubClient(channel)
+            client.put(key=cluster.new_key(0).encode(), value=b"opens the connection")
+            for shard in range(1, cluster.shards // 2):
+                with contextlib.suppress(grpc.RpcError):
+                    client.put(key=cluster.new_key(shard).encode(), value=b"abandoned",
+                               timeout=0.001 * (1 + shard % 4))
+
+        for node in nodes[1:]:
+            cluster.wipe(node)
+            cluster.start(node)
+        cluster.stop(nodes[0])
+        cluster.write_every_shard()
+        cluster.start(nodes[0])
+        cluster.wait_healthy()
+        cluster.wait_replicas_on(*nodes)
+        cluster.expect_acknowledged_writes()
+        self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
+
+    def test_nodes_find_each_other_after_all_their_seeds_were_replaced(self):
+        cluster = operated_cluster.Cluster(self)
+        seeds = cluster.bootstrap()
+        cluster.write_every_shard()
+        for number, seed in enumerate(seeds, len(seeds)):
+            cluster.start(cluster.add_node(number))
+            cluster.stop(seed)
+            cluster.remove(seed)
+        cluster.wait_healthy()
+
+        for node in cluster.nodes:
+            node.kill()
+        cluster.start(*cluster.nodes)
+        cluster.wait_healthy()
+        for node in cluster.nodes:
+            def known_nodes(node=node):
+                return {peer["id"] for peer in page(node, "gossip", "/meta/cluster")["nodes"]
+                        if peer["role"] in ("leader", "follower")}
+            harness.wait_for(lambda known=known_nodes: known() == {"n3", "n4", "n5"},
+                             f"the gossip process of {node.node_id} to find its peers")
+        cluster.wait_replicas_on(*cluster.nodes)
+        cluster.write_every_shard()
+        cluster.expect_acknowledged_writes()
+        self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
+
+    def test_two_of_five_nodes_start_without_their_disks_and_get_them_back(self):
+        cluster = operated_cluster.Cluster(self, *SHORT_REQUEST_TIMEOUT, shards=32)
+        nodes = cluster.bootstrap(range(5))
+        cluster.write_every_shard()
+        replicas = cluster.replicas()
+        unmounted = [node for node in nodes if node.node_id in replicas[0][1:]]
+        others = [node for node in nodes if node not in unmounted]
+        without_quorum = {shard for shard, node_ids in replicas.items()
+                          if all(node.node_id in node_ids for node in unmounted)}
+
+        # This is an accident, so nobody asks whether it is safe. Only the original disks can
+        # restore the quorum of the shards that have replicas on both nodes.
+        for node in unmounted:
+            node.kill()
+        for node in unmounted:
+            node.data_dir.rename(node.directory / "unmounted")
+            node.start(wait=False)
+
+        # The other shards are repaired, and accept writes that the original disks do not have.
+        with_quorum = replicas.keys() - without_quorum
+        for node in unmounted:
+            harness.wait_for(lambda node=node: page(node, "shardhost", "/health").get("shards"),
+                             f"the empty store of {node.node_id} to receive replicas")
+        for shard in with_quorum:
+            cluster.create(shard)
+        status, body = cluster.try_create(unmounted[0], cluster.new_key(0), b"no quorum")
+        self.assertIn(status, (503, 504), body)
+        cluster.expect_not_healthy(via=others[0])
+        self.assertLessEqual(without_quorum, cluster.shards_at_risk(others[0]))
+
+        for node in unmounted:
+            node.kill()
+            shutil.rmtree(node.data_dir)
+            (node.directory / "unmounted").rename(node.data_dir)
+        cluster.start(*unmounted)
+        cluster.wait_healthy()
+        cluster.write_every_shard()
+        cluster.expect_acknowledged_writes()
+
+        # The returned stores are full members again, so the cluster can do without another node.
+        cluster.wipe(others[0])
+        cluster.write_every_shard()
+        cluster.expect_acknowledged_writes()
+
+
+class ClusterWideSettings(unittest.TestCase):
+    def test_founders_with_different_settings_do_not_bootstrap(self):
+        cluster = operated_cluster.Cluster(self)
+        nodes = [cluster.add_node(0), cluster.add_node(1),
+                 cluster.add_node(2, "--replication-factor", "1")]
+        for node in nodes:
+            node.start(wait=False)
+        for node, values in zip(nodes, ("3 here, 1 on n2", "3 here, 1 on n2", "1 here, 3 on n")):
+            def explains(node=node, values=values):
+                with contextlib.suppress(OSError):
+                    response = node.http("shardhost", "GET", "/readyz")
+                    self.assertEqual(response.status, 503)
+                    return f"cluster.replication_factor differs: {values}" in response.body.decode()
+                return False
+            harness.wait_for(explains, f"{node.node_id} to report the difference")
+
+        nodes[2].kill()
+        nodes[2].flags = nodes[0].flags
+        cluster.start(nodes[2])
+        cluster.wait_healthy()
+        cluster.wait_replicas_on(*nodes)
+
+    def test_a_joining_node_uses_the_replication_factor_of_the_cluster(self):
+        cluster = operated_cluster.Cluster(self)
+        first, = cluster.bootstrap([0])
+        cluster.write_every_shard()
+        misconfigured = cluster.add_node(1, "--replication-factor", "1", seeds=[0])
+        last = cluster.add_node(2, seeds=[0])
+        cluster.start(misconfigured, last)
+        self.assertEqual(
+            log_fields(misconfigured,
+                       "configured value differs from the cluster's value and is ignored"),
+            [{"setting": "cluster.replication_factor", "configured": 1, "cluster": 3}])
+        self.assertEqual([node.metric("shardhost_mismatched_settings") for node in cluster.nodes],
+                         [0, 1, 0])
+
+        # The node also repairs the shards that it leads to three replicas.
+        cluster.wait_healthy()
+        cluster.wait_leaders_balanced()
+        cluster.wipe(last)
+        cluster.start(last)
+        cluster.wait_healthy()
+        cluster.wait_replicas_on(first, misconfigured, last)
+        cluster.wipe(misconfigured)
+        cluster.write_every_shard()
+        cluster.expect_acknowledged_writes()
+
+
+if __name__ == "__main__":
+    network.main()
