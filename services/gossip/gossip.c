@@ -430,6 +430,21 @@ static void receive_state_request(struct gossip *gossip, nk_peer from)
     (void)nk_map_put(&gossip->state_asked, nk_map_key_u64(&from), gossip);
 }
 
+/* The bus passes the updates of every cluster until this process has joined one. Another cluster
+ * may have taken over a peer's address, and the shardhost must not be offered that cluster to
+ * join. */
+static void receive_peer_update(struct gossip *gossip, nk_peer from, struct nk_bytes message)
+{
+    struct nk_bus *bus = gossip->context->bus;
+    const struct nk_frame_identity *identity = nk_bus_last_identity(bus);
+    if (!nk_bus_has_cluster(bus) &&
+        !gossip_membership_accepts_cluster(gossip->membership, identity->cluster_id)) {
+        nk_bus_reject(bus, NK_BUS_WRONG_CLUSTER, identity);
+    } else if (!gossip_peers_receive_update(gossip->peers, from, message, now_us(gossip))) {
+        drop(gossip);
+    }
+}
+
 static void role_receive(void *role, nk_peer from, struct nk_bytes frame)
 {
     struct gossip *gossip = role;
@@ -459,9 +474,7 @@ static void role_receive(void *role, nk_peer from, struct nk_bytes frame)
         }
         break;
     case NK_FRAME_STATE_UPDATE:
-        if (!gossip_peers_receive_update(gossip->peers, from, message, now_us(gossip))) {
-            drop(gossip);
-        }
+        receive_peer_update(gossip, from, message);
         break;
     default:
         drop(gossip);

@@ -332,13 +332,26 @@ static void tell_alone(struct gossip_membership *membership, uint64_t now_us)
 
 /* ---- Clusters ---- */
 
+/* SWIM identifies a cluster by the first half of its ID. */
+static uint64_t swim_cluster_of(const uint8_t cluster_id[16])
+{
+    uint64_t cluster = 0;
+    for (size_t i = 0; i < sizeof cluster; i++) {
+        cluster = cluster << 8 | cluster_id[i];
+    }
+    return cluster;
+}
+
+bool gossip_membership_accepts_cluster(const struct gossip_membership *membership,
+                                       const uint8_t cluster_id[16])
+{
+    return swim_accepts_cluster(membership->swim, swim_cluster_of(cluster_id));
+}
+
 void gossip_membership_set_cluster(struct gossip_membership *membership,
                                    const uint8_t cluster_id[16])
 {
-    uint64_t cluster = 0;
-    for (size_t i = 0; i < sizeof cluster; i++) { /* its digits are the first ones of the id */
-        cluster = cluster << 8 | cluster_id[i];
-    }
+    uint64_t cluster = swim_cluster_of(cluster_id);
     if (cluster != membership->cluster) {
         membership->cluster = cluster;
         membership->swim_due_us = 0;

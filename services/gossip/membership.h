@@ -18,6 +18,11 @@ void gossip_membership_open(const struct nk_service_context *context, bool is_ne
                             struct gossip_membership **out_membership);
 void gossip_membership_close(struct gossip_membership **membership);
 
+/* Returns whether this process may learn about the processes of a cluster. See
+ * swim_accepts_cluster. */
+bool gossip_membership_accepts_cluster(const struct gossip_membership *membership,
+                                       const uint8_t cluster_id[16]);
+
 /* The cluster that the data of this node belongs to: its id; zero: none yet. */
 void gossip_membership_set_cluster(struct gossip_membership *membership,
                                    const uint8_t cluster_id[16]);

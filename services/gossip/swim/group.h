@@ -57,6 +57,9 @@ struct swim_seed {
     struct nk_endpoint address;
     uint32_t number;                        /* of the last exchange that was begun there */
     char node_id[NK_NODE_ID_BYTES_MAX + 1]; /* who answered it; "": nobody yet */
+
+    /* The cluster of the process that responded last, or 0. */
+    uint64_t cluster;
 };
 
 struct swim {
@@ -64,6 +67,7 @@ struct swim {
     uint16_t bus_port;                      /* constant */
     uint64_t incarnation;
     uint64_t cluster;
+    uint64_t first_cluster;     /* the first that any packet named, or 0 */
     uint64_t cluster_next;      /* from the next tick on */
     struct swim_member foreign; /* state 0: none has been heard */
     struct nk_prng prng;
@@ -137,6 +141,9 @@ void swim_name_heard_self(struct swim *swim, const struct swim_head *head);
 /* Whether the member belongs to another cluster.  `heard`: it has sent a packet itself. */
 bool swim_cluster_refuses(struct swim *swim, const struct swim_member *member, bool heard);
 void swim_cluster_join(struct swim *swim);
+
+/* Records the sender's cluster if the packet is the response of a seed. */
+void swim_cluster_note_seed(struct swim *swim, const struct swim_head *head);
 
 /* ---- suspicion.c ---- */
 

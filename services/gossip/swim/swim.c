@@ -209,7 +209,11 @@ void swim_receive(struct swim *swim, const struct nk_endpoint *from, struct nk_b
     begin_step(swim, now_us);
     struct swim_head head;
     struct nk_reader members;
-    if (!swim_packet_open(packet, from, &head, &members)) {
+    bool valid = swim_packet_open(packet, from, &head, &members);
+    if (valid && head.type == SWIM_SYNC_ANSWER) {
+        swim_cluster_note_seed(swim, &head);
+    }
+    if (!valid) {
         swim->counts.malformed++;
     } else if (strcmp(head.sender.node_id, swim->node_id) == 0 &&
                head.sender.incarnation == swim->incarnation) {

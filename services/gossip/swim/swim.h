@@ -87,6 +87,11 @@ void swim_set_seeds(struct swim *swim, const struct nk_endpoint *seeds, size_t c
  * are none here, and their packets are dropped. */
 void swim_set_cluster(struct swim *swim, uint64_t cluster);
 
+/* Returns whether members of the cluster are accepted, where 0 stands for no cluster. Before
+ * swim_set_cluster, these are the first cluster that a packet names and the clusters of the
+ * seeds. */
+bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster);
+
 /* The last process of another cluster that has sent a packet; NULL: none has. */
 const struct swim_member *swim_foreign(const struct swim *swim);
 

@@ -159,3 +159,25 @@ Test(swim_agreement, the_same_seed_is_the_same_run)
         cr_expect_eq(first, second, "seed %llu", (unsigned long long)seed);
     }
 }
+
+Test(swim_agreement, a_new_process_rejects_another_cluster_at_the_former_address_of_a_member)
+{
+    static const size_t seeds[] = {0};
+    struct lan *lan = lan_open(&(struct lan_options){.seed = 1, .delay_ms_max = 1});
+    lan_start(lan, 0, "n1", NULL, 0);
+    lan_start(lan, 1, "n2", seeds, 1);
+    lan_set_cluster(lan, 0, 'A');
+    lan_set_cluster(lan, 1, 'A');
+    lan_advance(lan, 5000);
+    lan_kill(lan, 1);
+    lan_start(lan, 1, "n2", NULL, 0);
+    lan_set_cluster(lan, 1, 'B');
+    lan_start(lan, 2, "n3", seeds, 1);
+    lan_advance(lan, 10000);
+    const struct swim *swim = lan_swim(lan, 2);
+    cr_expect_not_null(swim_foreign(swim));
+    for (size_t i = 0; i < swim_member_count(swim); i++) {
+        cr_expect_neq(swim_member_at(swim, i)->cluster, 'B');
+    }
+    lan_close(&lan);
+}
