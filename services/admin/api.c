@@ -388,6 +388,12 @@ static enum nk_err describe_backup(struct request *request)
         for (backup.n_shards = 0; backup.n_shards < manifest->n_shards; backup.n_shards++) {
             backup.shards[backup.n_shards] = manifest->shards[backup.n_shards]->summary;
         }
+        /* The snapshot of a single shard names its shard even if the shard was never written. */
+        Norikv__V1__BackupShard empty = NORIKV__V1__BACKUP_SHARD__INIT;
+        if (!backup.whole && manifest->n_empty_shards == 1) {
+            empty.id = manifest->empty_shards[0];
+            backup.shards[backup.n_shards++] = &empty;
+        }
         err = respond(request, &backup.base);
     }
     archive_catalogue_deinit(&catalogue);

@@ -166,10 +166,13 @@ static void remove_through_registry(struct host *host, struct caller caller, con
     } else if (err == NK_CONFLICT) {
         replies_add(host->replies, caller, err, memory, NULL);
     } else if (system_leader_node(host)[0] == '\0' && peers_missing(host->peers) > 0) {
-        replies_add(host->replies, caller, NK_CONFLICT,
-                    "the system shard has no leader, so the removal cannot be recorded; start the "
-                    "nodes that are down until it has a majority",
-                    NULL);
+        /* The request is rejected in any case. Gossip only selects the more specific reason. */
+        nk_text_init(&reason, memory, sizeof memory);
+        if (may_leave(host, node_id, &reason)) {
+            nk_text_add(&reason, "the system shard has no leader, so the removal cannot be "
+                                 "recorded; start the nodes that are down until it has a majority");
+        }
+        replies_add(host->replies, caller, NK_CONFLICT, memory, NULL);
     } else {
         replies_not_leader(host->replies, caller, system_leader_node(host));
     }

@@ -382,23 +382,14 @@ class Semantics:
         version = self.put(self.key(), b"last")
         self.expect_value(self.key(), b"last", version)
 
-    def used_shards(self):
-        view = json.loads(self.node.http("gateway", "GET", "/meta/cluster").body)
-        return [shard["id"] for shard in view["shards"]]
-
     def test_a_shard_can_be_led_by_a_node_that_has_a_replica(self):
         call = self.client.method("Admin", "TransferShard")
+        shard = 1000
 
         def wanted(node_id, number=None):
             return self.client.request("Admin", "TransferShard", {
                 "id": shard if number is None else number,
                 "replicas": [{"node_id": node_id, "leader": True}]})
-        self.put(self.key(), b"value")
-        used = harness.wait_for(self.used_shards, "the view to have a shard")
-        unused = next(shard for shard in range(1024) if shard not in used)
-        self.expect_error(Code.FAILED_PRECONDITION, "the shard was never used", call,
-                          request=wanted("node0", unused))
-        shard = used[0]
         answer = call(wanted("node0"), timeout=30)
         self.assertEqual((answer.id, [(each.node_id, each.leader) for each in answer.replicas]),
                          (shard, [("node0", True)]))

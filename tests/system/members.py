@@ -33,7 +33,6 @@ class Cluster(unittest.TestCase):
         for i in range(KEYS):
             self.put(f"key{i}", "first")
         replicas = min(self.COUNT, 3)
-        # The view names a shard only some time after its first use.
         harness.wait_for(lambda: list(map(len, self.members().values())) == [replicas] * SHARDS,
                          f"all shards to have {replicas} replicas")
 

@@ -111,23 +111,24 @@ class WatchTest(harness.NodeTest):
             answer = self.node.http(role, "GET", "/meta/cluster", headers={"Host": "db.example:80"})
             self.assertEqual(json.loads(answer.body)["nodes"][0]["addr"], f"db.example:{port}")
 
-    def test_a_new_shard_is_a_change(self):
-        watch = self.watch()
-        before = watch.next()
-        known = {shard.id for shard in before.shards}
-        for number in range(64):
-            self.client.put(key=b"new %d" % number, value=b"1")
-        view = watch.until(lambda view: {shard.id for shard in view.shards} - known)
-        self.assertGreater(view.epoch, before.epoch)
+    def leads_all_shards(self, view):
+        return len(view.shards) == 1024 and all(
+            any(replica.leader for replica in shard.replicas) for shard in view.shards)
 
-    def test_many_new_shards_are_few_views(self):
-        """At most a view in 100 ms, and one for each process that may change meanwhile."""
+    def test_the_view_lists_shards_that_were_never_written(self):
+        view = self.watch().until(self.leads_all_shards)
+        self.assertEqual([shard.id for shard in view.shards], list(range(1024)))
+
+    def test_the_elections_of_all_shards_are_coalesced_into_few_views(self):
+        """Views are at least 100 ms apart, except for those that report a process's state."""
         watch = self.watch()
-        known = {shard.id for shard in watch.next().shards}
+        before = watch.until(self.leads_all_shards)
+        watch.seen.clear()
         begin = time.monotonic()
-        for number in range(1000):
-            self.client.put(key=b"many %d" % number, value=b"1")
-        watch.until(lambda view: len(view.shards) > len(known) + 500)
+        self.node.kill_role("shardhost")
+        self.expect_change(watch, before)
+        if not self.leads_all_shards(watch.seen[-1]):
+            watch.until(self.leads_all_shards)
         self.assertLess(len(watch.seen), (time.monotonic() - begin) * 10 + 10)
 
     def test_who_knows_the_view_hears_only_of_changes(self):
