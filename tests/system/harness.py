@@ -339,6 +339,13 @@ class Node(Process):
                 "--set", f"server.http_port_step={self.step}")
 
 
+def ok_to_stop(node):
+    """Returns whether `norikvctl ok-to-stop` allows the node to be stopped."""
+    command = [BUILD / "services/admin/ctl/norikvctl", "ok-to-stop", node.node_id,
+               "--addr", node.rpc_address]
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
 def make_cluster(name, count, *flags, kind=Node):
     """Nodes n0, n1 ... that know each other as seeds; none is started."""
     nodes = [kind(make_directory(f"{name}-{i}"), keep_ports=True) for i in range(count)]

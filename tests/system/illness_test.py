@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import random
+import shutil
 import subprocess
 import threading
 import time
@@ -246,12 +247,22 @@ class FullDisks(unittest.TestCase):
             harness.wait_for(lambda k=key: self.call("PUT", k).status == 200, "a put")
 
     def test_a_damaged_log_is_replaced_on_a_disk_that_is_more_than_half_full(self):
+        """The data that was set aside could be the last copy, so only the operator may free the
+        space that the new replicas need."""
         for i in range(140):
             harness.wait_for(lambda i=i: self.put_large(f"k{i}") == 200, "a put")
         node = self.nodes[0]
         node.kill()
         max(node.data_dir.glob("raft/*.log")).unlink()
-        node.start()
+        node.start(wait=False)
+        lost = node.data_dir / "lost"
+        harness.wait_for(lambda: lost.exists() and node.obstacle() == "disk-full",
+                         "the new replicas to fill the disk")
+        kept = sum(path.stat().st_size for path in lost.rglob("*"))
+        self.assertGreater(kept, 48 << 20)
+        shutil.rmtree(lost)
+        node.wait_ready()
+        harness.wait_for(lambda: harness.ok_to_stop(self.nodes[1]), "the repair to finish")
         self.nodes[1].kill()
         self.assertEqual(len(node.value_of("k139")), 500000)
 

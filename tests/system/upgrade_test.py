@@ -12,7 +12,6 @@ these requests, over HTTP and in this order:
 """
 
 import random
-import subprocess
 import tarfile
 import time
 
@@ -81,17 +80,12 @@ class Upgrade(harness.unittest.TestCase):
         for node in nodes[1:]:
             node.wait_ready()
             self.check(node)
-        harness.wait_for(lambda: self.may_stop(nodes[0]), "ok-to-stop to allow the stop")
+        harness.wait_for(lambda: harness.ok_to_stop(nodes[0]), "ok-to-stop to allow the stop")
         nodes[0].kill()
         for node in nodes[1:]:
             self.check(node)
         messages = [line["message"] for node in nodes for line in node.log()]
         self.assertFalse([line for line in messages if line.startswith("founded")])
-
-    def may_stop(self, node):
-        command = [harness.BUILD / "services/admin/ctl/norikvctl", "ok-to-stop", node.node_id,
-                   "--addr", node.rpc_address]
-        return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 if __name__ == "__main__":
