@@ -73,10 +73,12 @@ void swim_probe_end(struct swim *swim)
     if (target == NULL) {
         return;
     }
-    if (target == swim_name_holder(swim)) {
-        swim_name_take(swim);
-    } else {
+    if (target != swim_name_holder(swim)) {
         swim_suspicion_begin(swim, target);
+    } else if (swim->now_us >= swim->probe.sent_us + SWIM_PERIOD_US) {
+        /* A period ends early when the seeds become known. The holder of the name has not had time
+         * to respond then, so it keeps the name and is probed again. */
+        swim_name_take(swim);
     }
 }
 
