@@ -19,6 +19,10 @@ struct peer {
     nk_peer link;               /* 0: none */
     struct nk_cluster *cluster; /* what is registered there; NULL: there is no link */
     uint64_t ask_due_us;
+
+    /* Set if a live process of the peer was ignored because another home still claimed its name.
+     * The peer sends only changes, so its whole state is requested again. */
+    bool has_conflict;
 };
 
 /* A process that wants to know what is registered here. */
@@ -157,6 +161,11 @@ static void ask(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
     if (!open_link(peers, peer)) {
         return;
     }
+    if (peer->has_conflict) {
+        peer->has_conflict = false;
+        nk_cluster_free(&peer->cluster);
+        nk_cluster_new(&peer->cluster);
+    }
     Norikv__Internal__V1__RegistryRequest message;
     norikv__internal__v1__registry_request__init(&message);
     message.publisher = nk_cluster_publisher(peer->cluster);
@@ -194,7 +203,7 @@ bool gossip_peers_reject_foreign(struct gossip_peers *peers, const struct nk_clu
 }
 
 /* Other nodes reach a process at the address of its node; its own word is a socket file there. */
-static void learn_member(struct gossip_peers *peers, const struct peer *peer,
+static void learn_member(struct gossip_peers *peers, struct peer *peer,
                          const Norikv__Internal__V1__Member *message, uint64_t now_us)
 {
     struct nk_cluster_member member;
@@ -213,10 +222,12 @@ static void learn_member(struct gossip_peers *peers, const struct peer *peer,
     if (member.state < peer->state) {
         member.state = peer->state;
     }
-    gossip_processes_learn(peers->processes, peer->node_id, &member, now_us);
+    if (!gossip_processes_learn(peers->processes, peer->node_id, &member, now_us)) {
+        peer->has_conflict |= member.state != NK_MEMBER_FAILED;
+    }
 }
 
-static void learn(struct gossip_peers *peers, const struct peer *peer,
+static void learn(struct gossip_peers *peers, struct peer *peer,
                   const Norikv__Internal__V1__StateUpdate *update, uint64_t now_us)
 {
     for (size_t i = 0; i < update->n_members; i++) {

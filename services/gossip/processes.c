@@ -243,16 +243,17 @@ void gossip_processes_forget_foreign(struct gossip_processes *processes,
 
 /* ---- What others say ---- */
 
-void gossip_processes_learn(struct gossip_processes *processes, const char *home,
+bool gossip_processes_learn(struct gossip_processes *processes, const char *home,
                             const struct nk_cluster_member *member, uint64_t now_us)
 {
     if (strcmp(member->node_id, processes->self.node_id) == 0 &&
         strcmp(member->role, processes->self.role) == 0) {
-        return; /* a namesake of this process; SWIM deals with it */
+        return true; /* a namesake of this process; SWIM deals with it */
     }
     enum gossip_registered what;
-    if (gossip_registry_learn(&processes->registry, home, member, now_us, &what) != NK_OK) {
-        return;
+    enum nk_err err = gossip_registry_learn(&processes->registry, home, member, now_us, &what);
+    if (err != NK_OK) {
+        return err != NK_CONFLICT;
     }
     const struct gossip_registration *registration =
         gossip_registry_find(&processes->registry, member->node_id, member->role);
@@ -261,6 +262,7 @@ void gossip_processes_learn(struct gossip_processes *processes, const char *home
     } else {
         changed(processes, registration, what);
     }
+    return true;
 }
 
 /* The shared state does not say which process reported a shard.  It is the leader's word if the
@@ -304,7 +306,7 @@ void gossip_processes_home_changed(struct gossip_processes *processes, const cha
             member.state != state) {
             uint64_t due_us = registration->due_us;
             member.state = state;
-            gossip_processes_learn(processes, home, &member, now_us);
+            (void)gossip_processes_learn(processes, home, &member, now_us);
             if (state != NK_MEMBER_FAILED) {
                 registration->due_us = due_us; /* its home may no longer have it */
             }

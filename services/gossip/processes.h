@@ -60,7 +60,8 @@ void gossip_processes_forget_foreign(struct gossip_processes *processes,
 
 /* ---- What the gossip process of another node says: `home`, its node id ---- */
 
-void gossip_processes_learn(struct gossip_processes *processes, const char *home,
+/* Returns false if the process is ignored because a live process at another home has its name. */
+bool gossip_processes_learn(struct gossip_processes *processes, const char *home,
                             const struct nk_cluster_member *member, uint64_t now_us);
 void gossip_processes_learn_shard(struct gossip_processes *processes, const char *home,
                                   const struct nk_cluster_shard *shard);
