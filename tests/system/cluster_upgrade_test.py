@@ -153,12 +153,12 @@ class RollingUpgrade(unittest.TestCase):
     SHARDS = 16
     USED_SHARDS = range(SHARDS // 2)
 
-    def start_previous_release(self, replication_factors=(3, 3, 3)):
+    def start_previous_release(self, replication_factor=3):
         previous_server = previous_release.server()
         self.cluster = operated_cluster.Cluster(
             self, *keys.settings(limits__request_timeout_ms=2000), shards=self.SHARDS)
-        for number, factor in enumerate(replication_factors):
-            node = self.cluster.add_node(number, "--replication-factor", str(factor))
+        for number in range(3):
+            node = self.cluster.add_node(number, "--replication-factor", str(replication_factor))
             node.command_path = previous_server
         self.cluster.start(*self.cluster.nodes)
         self.write_used_shards()
@@ -241,7 +241,11 @@ class RollingUpgrade(unittest.TestCase):
         self.expect_upgrade_to_finish()
 
     def test_the_highest_configured_replication_factor_wins(self):
-        for node in self.start_previous_release(replication_factors=(1, 3, 1)):
+        # The files differ only from the upgrade on, because a 0.5.0 node with a higher factor than
+        # its peers may never become ready.
+        nodes = self.start_previous_release(replication_factor=1)
+        nodes[1].flags = (*nodes[1].flags[:-1], "3")
+        for node in nodes:
             self.restart(node)
         self.expect_upgrade_to_finish()
 
