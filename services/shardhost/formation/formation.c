@@ -184,8 +184,10 @@ struct formation_decision formation_decide(const struct formation_options *optio
         return decision;
     }
     if (is_complete(options, stores, count)) {
-        uint64_t heard_us = options->listening_since_us + FORMATION_LISTEN_US;
-        if (now_us >= heard_us || tree_size(stores, count, stores[0].id) > 1) {
+        bool alone = tree_size(stores, count, stores[0].id) == 1;
+        uint64_t heard_us =
+            options->listening_since_us + (alone ? FORMATION_LISTEN_US : FORMATION_GROUP_LISTEN_US);
+        if (now_us >= heard_us) {
             decision.action = FORMATION_FOUND;
             return decision;
         }
@@ -314,13 +316,13 @@ void formation_explain(const struct formation_options *options,
         add_store(founder, root, out);
         nk_text_add(out, ", which is to found the cluster; if it never comes back, start the"
                          " others with empty data directories");
+    } else if (founder == &stores[0] && is_complete(options, stores, count)) {
+        nk_text_add(out, "nothing: listening for a cluster");
     } else if (options->bootstrap_expect > 0) {
         size_t size = tree_size(stores, count, root);
         nk_text_add_u64(out,
                         options->bootstrap_expect - nk_min_u64(size, options->bootstrap_expect));
         nk_text_add(out, " of the stores that cluster.bootstrap_expect says");
-    } else if (is_single(options)) {
-        nk_text_add(out, "nothing: listening for a cluster");
     } else {
         explain_seeds(stores, count, root, out);
     }

@@ -9,7 +9,11 @@
 #include "common/base/text.h"
 #include "common/base/units.h"
 
-#define FORMATION_LISTEN_US (1 * NK_US_PER_SEC) /* before a store founds a cluster alone */
+/* How long a store listens for an existing cluster before it bootstraps one, alone or with other
+ * empty stores. Members contact their seeds once per second. The second limit is higher, because
+ * replacing all seeds of a large cluster is a legitimate operation. */
+#define FORMATION_LISTEN_US       (1 * NK_US_PER_SEC)
+#define FORMATION_GROUP_LISTEN_US (2 * NK_US_PER_SEC)
 
 /* A store as its shardhost has registered it, and the seeds of its node. */
 struct formation_store {

@@ -4,7 +4,7 @@
 
 TestSuite(formation, .timeout = 10);
 
-#define LISTENED_US (FORMATION_LISTEN_US + 1)
+#define LISTENED_US (FORMATION_GROUP_LISTEN_US + 1)
 
 static const struct formation_options seeded = {.has_seeds = true};
 static const struct formation_options single = {.has_seeds = false};
@@ -67,6 +67,18 @@ Test(formation, a_store_without_seeds_listens_for_a_second_and_founds)
     cr_expect_eq(decision.action, FORMATION_WAIT);
     cr_expect_eq(decision.until_us, FORMATION_LISTEN_US);
     expect_action(&single, stores, 1, FORMATION_FOUND, 0);
+}
+
+/* All seeds of a running cluster may have been wiped together. */
+Test(formation, empty_stores_that_find_each_other_first_listen_for_an_existing_cluster)
+{
+    const uint64_t seeds[] = {1, 2};
+    struct formation_store stores[] = {store_of(1, "n1", seeds, 2), store_of(2, "n2", seeds, 2)};
+    stores[1].promised_to = 1;
+    struct formation_decision decision = formation_decide(&seeded, stores, 2, FORMATION_LISTEN_US);
+    cr_expect_eq(decision.action, FORMATION_WAIT);
+    cr_expect_eq(decision.until_us, FORMATION_GROUP_LISTEN_US);
+    expect_action(&seeded, stores, 2, FORMATION_FOUND, 0);
 }
 
 Test(formation, a_store_without_seeds_makes_no_promise)
