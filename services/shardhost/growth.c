@@ -36,6 +36,9 @@
 #define BUSY_US         (1 * NK_US_PER_SEC)
 #define IDLE_US         (5 * NK_US_PER_SEC)
 
+/* The longest time for which repairs wait for a link to a store that has just joined. */
+#define JOIN_WAIT_US    (3 * NK_US_PER_SEC)
+
 #define LOG_INTERVAL_US (2 * NK_US_PER_SEC)
 
 /* The active stores that this host can reach, including itself. The arrays are parallel. */
@@ -117,10 +120,9 @@ static void count_replicas(const struct host *host, struct stores *stores)
 }
 
 /* Excludes the stores that must not receive leaders, and returns how many leaders this host may
- * transfer now. That is its
- * surplus over the mean, so that several hosts together do not overload the same store. It may
- * always transfer one, because a store below the mean may have to pass leaders on to a store that
- * shares no shard with the busiest one. */
+ * transfer now. That is its surplus over the mean, so that several hosts together do not overload
+ * the same store. It may always transfer one, because a store below the mean may have to pass
+ * leaders on to a store that shares no shard with the busiest one. */
 static size_t plan_transfers(const struct host *host, struct stores *stores)
 {
     size_t total = 0;
@@ -410,13 +412,20 @@ static struct copies count_copies(const struct host *host, struct stores *stores
     return copies;
 }
 
+static bool awaits_new_store(const struct host *host, const struct stores *stores)
+{
+    return host_now_us(host) < host->growth.join_wait_us &&
+           stores->count < nk_cluster_registry_count(membership_registry(host), NK_STORE_ACTIVE);
+}
+
 /* Goes through the groups that are led here.  False: nothing is to be done and nothing is under
  * way. */
 static bool review_groups(struct host *host, struct stores *stores, size_t hand_overs_max)
 {
     struct copies copies = count_copies(host, stores);
     size_t handed_over = 0;
-    bool changing = false;
+    bool waiting = awaits_new_store(host, stores);
+    bool changing = waiting;
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
         struct placement_plan now;
@@ -447,7 +456,7 @@ static bool review_groups(struct host *host, struct stores *stores, size_t hand_
         }
         changing = changing || awaits_move(shard, &now);
         changing |= give_vote_back(shard, &now);
-        if (may_start_copy(&copies) && change(shard, &now, stores)) {
+        if (!waiting && may_start_copy(&copies) && change(shard, &now, stores)) {
             add_copy(&copies, shard);
             continue;
         }
@@ -467,6 +476,11 @@ void growth_move(struct shard *shard, uint64_t from, uint64_t to)
     host->growth.due_us = nk_min_u64(host->growth.due_us, host_now_us(host) + STEP_US);
 }
 
+void growth_await_store(struct host *host)
+{
+    host->growth.join_wait_us = host_now_us(host) + JOIN_WAIT_US;
+}
+
 void growth_tick(struct host *host)
 {
     struct growth *growth = &host->growth;
@@ -483,7 +497,8 @@ void growth_tick(struct host *host)
     if (now_us >= growth->log_due_us) {
         log_changes(host);
     }
-    if (growth->changed_us != 0 && now_us < growth->changed_us + BUSY_US) {
+    if ((growth->changed_us != 0 && now_us < growth->changed_us + BUSY_US) ||
+        now_us < growth->join_wait_us) {
         growth->due_us = now_us + STEP_US;
     } else if (busy || !balances || growth->unlogged[0].reason != NULL ||
                disk_quorum_is_short(host)) {

@@ -27,6 +27,9 @@ struct growth {
     /* The time at which a configuration change was last proposed. */
     uint64_t changed_us;
 
+    /* Until this time, no replica is placed while an active store is unreachable. */
+    uint64_t join_wait_us;
+
     /* The configuration changes since the last summary in the log, counted by reason. */
     struct {
         const char *reason;
@@ -42,6 +45,10 @@ void growth_tick(struct host *host);
  * one on `from`. The request expires after SHARD_MOVE_US unless it is repeated, and an incomplete
  * copy is then removed. A move therefore needs no durable record and ends when its caller stops. */
 void growth_move(struct shard *shard, uint64_t from, uint64_t to);
+
+/* Reports that the registry has a new active store. Replicas are not placed until this host has a
+ * link to the store or a short time has passed, so that the store receives its share. */
+void growth_await_store(struct host *host);
 
 /* Schedules a review within a second, because something may have changed. */
 static inline void growth_wake(struct growth *growth)

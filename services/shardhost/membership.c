@@ -81,8 +81,8 @@ static void warn_about_settings(struct membership *membership)
     nk_gauge_set(&membership->mismatch_gauge, count);
 }
 
-static void log_store_changes(const struct membership *membership,
-                              const struct nk_cluster_registry *next)
+static void announce_store_changes(const struct membership *membership,
+                                   const struct nk_cluster_registry *next)
 {
     static const char *const messages[] = {
         [NK_STORE_ACTIVE] = "store joined the cluster",
@@ -99,6 +99,9 @@ static void log_store_changes(const struct membership *membership,
             nk_text_add_hex(&text, record->store, 16);
             nk_log_info(&membership->host->env->log, target, messages[record->state],
                         NK_LOG_TEXT("node_id", record->node_id), NK_LOG_TEXT("store", store));
+            if (record->state == NK_STORE_ACTIVE) {
+                growth_await_store(membership->host);
+            }
         }
     }
 }
@@ -131,7 +134,7 @@ void membership_adopt(struct host *host, struct nk_cluster_registry *registry)
     if (belongs_to_cluster(host, registry) &&
         nk_registry_version_compare(registry->version, membership->registry.version) > 0) {
         if (membership_registry(host) != NULL) {
-            log_store_changes(membership, registry);
+            announce_store_changes(membership, registry);
         } else {
             nk_log_info(&host->env->log, target, "cluster registry loaded",
                         NK_LOG_NUMBER("active_stores",
@@ -264,6 +267,9 @@ const char *membership_readiness(const struct host *host, struct nk_text *explan
     nk_text_add(explanation,
                 "The cluster registry does not list this store yet. Joining requires a quorum of "
                 "the system shard and a connection to its leader.\n");
+    if (membership_registry(host) == NULL) {
+        nk_text_add(explanation, "If every node prints this line, bootstrap did not finish.\n");
+    }
     return "joining";
 }
 
