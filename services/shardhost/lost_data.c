@@ -8,13 +8,15 @@
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/shardhost.h"
 
-#define DIRECTORY    "lost"
-#define MARK_FILE    "replicated"
-#define DEPTH_MAX    ((size_t)4) /* lost/1/lsm/shard-7 */
-#define OTHERS_MIN   ((size_t)2) /* stores: with fewer, this one may have a group's only vote */
-#define FACTOR_MIN   ((uint32_t)3)
-#define NOBODY       ((uint64_t)1) /* no store has this id */
-#define INCIDENT_MAX 100
+#define DIRECTORY     "lost"
+#define MARK_FILE     "replicated"
+#define DEPTH_MAX     ((size_t)4) /* lost/1/lsm/shard-7 */
+#define OTHERS_MIN    ((size_t)2) /* stores: with fewer, this one may have a group's only vote */
+#define FACTOR_MIN    ((uint32_t)3)
+#define NOBODY        ((uint64_t)1) /* no store has this id */
+#define INCIDENT_MAX  100
+#define METADATA_FILE "data.mdb"
+#define COPY_BYTES    ((size_t)(64 * NK_KIB))
 
 /* ---- Other copies ---- */
 
@@ -118,6 +120,42 @@ static enum nk_err make_place(const struct nk_fs *fs, char out_path[64])
     return err == NK_OK ? nk_fs_sync_dir(fs, DIRECTORY) : err;
 }
 
+static enum nk_err copy_contents(const struct nk_fs *fs, struct nk_file *from, struct nk_file *to)
+{
+    uint8_t *block = nk_alloc(COPY_BYTES);
+    size_t size = COPY_BYTES;
+    enum nk_err err = NK_OK;
+    for (uint64_t offset = 0; err == NK_OK && size > 0; offset += size) {
+        err = nk_fs_pread(fs, from, offset, block, COPY_BYTES, &size);
+        if (err == NK_OK && size > 0) {
+            err = nk_fs_pwrite(fs, to, offset, nk_bytes_of(block, size));
+        }
+    }
+    nk_free(block);
+    return err == NK_OK ? nk_fs_sync(fs, to) : err;
+}
+
+/* Saves the identity and replica IDs that belong to the data. Only local evidence has led here, so
+ * the operator must be able to undo the step. No metadata transaction runs during startup. */
+static enum nk_err copy_metadata(const struct nk_fs *fs, const char *place)
+{
+    struct nk_file *from = NULL;
+    struct nk_file *to = NULL;
+    enum nk_err err = nk_fs_open(fs, "meta/shardhost/" METADATA_FILE, NK_FS_READ, &from);
+    if (err != NK_OK) {
+        return err == NK_NOT_FOUND ? NK_OK : err;
+    }
+    char path[80];
+    (void)snprintf(path, sizeof path, "%s/" METADATA_FILE, place);
+    err = nk_fs_open(fs, path, NK_FS_CREATE, &to);
+    if (err == NK_OK) {
+        err = copy_contents(fs, from, to);
+    }
+    nk_fs_close(fs, &to);
+    nk_fs_close(fs, &from);
+    return err;
+}
+
 static enum nk_err move_files(const struct nk_fs *fs, const char *place)
 {
     static const char *const names[] = {"raft", "lsm", "pulled"};
@@ -154,7 +192,8 @@ bool lost_data_set_aside(struct host *host, struct nk_text *reason)
     const struct nk_fs *fs = &host->env->fs;
     char place[64];
     if (!lost_data_has_copies(host) || make_place(fs, place) != NK_OK ||
-        move_files(fs, place) != NK_OK || begin_anew(host, reason) != NK_OK) {
+        copy_metadata(fs, place) != NK_OK || move_files(fs, place) != NK_OK ||
+        begin_anew(host, reason) != NK_OK) {
         return false;
     }
     nk_text_add(reason, "; other nodes have copies, so the data was set aside in data_dir/");

@@ -7,6 +7,7 @@
  * under the same node_id: the groups replace the old one by themselves.  What was set aside is
  * kept until every shard is fully replicated again, even if the disk is short of space.  Until then
  * it may be the last copy of some data, because a power failure can corrupt several logs at once.
+ * A copy of the old metadata is set aside as well, so that an operator can bring the store back.
  * Loop thread. */
 
 #include "services/shardhost/host.h"

@@ -119,6 +119,26 @@ static enum nk_err give_store(struct host *host, struct nk_text *reason)
 
 /* ---- The log ---- */
 
+/* Rejects a log in which a replica belongs to another store. This happens if data that was set
+ * aside is put back without its metadata. Peers would address the replica under the wrong store. */
+static enum nk_err check_log_owner(const struct host *host, struct nk_text *reason)
+{
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
+        const struct raft_configuration *members =
+            shard->raft != NULL ? raft_current_configuration(shard->raft) : NULL;
+        for (size_t i = 0; members != NULL && i < members->count; i++) {
+            if (members->members[i].id == shard->replica &&
+                members->members[i].store != host->identity.store) {
+                nk_text_add(reason, "data_dir/raft belongs to another store than "
+                                    "data_dir/meta/shardhost; restore both from the same copy");
+                return NK_INVALID;
+            }
+        }
+    }
+    return NK_OK;
+}
+
 enum nk_err recovery_run(struct host *host, struct nk_text *reason)
 {
     struct recovery recovery = {.host = host};
@@ -149,6 +169,9 @@ enum nk_err recovery_run(struct host *host, struct nk_text *reason)
         }
     }
     free_recovered(recovery.by_id, host->shard_count);
+    if (err == NK_OK) {
+        err = check_log_owner(host, reason);
+    }
     if (err == NK_OK) {
         pulls_open(host);
     }

@@ -4,6 +4,7 @@ write, and is complete again by itself.
     NK_DAMAGES       rounds with any damage, in which the node is killed during its repair; in every
                      second one another node restarts, too (default 2; the acceptance run is 50)"""
 
+import json
 import os
 import random
 import shutil
@@ -90,6 +91,35 @@ class ThreeNodes(members.Cluster):
             with self.subTest(do=do.__name__):
                 self.damage("raft/*.log", do)
         self.expect_removed()
+
+    def test_setting_aside_can_be_undone_after_all_logs_were_missing(self):
+        for node in self.nodes:
+            self.assertEqual(node.stop(), 0)
+        for node in self.nodes:
+            (node.data_dir / "raft").rename(node.directory / "unmounted")
+            node.start(wait=False)
+        for node in self.nodes:
+            harness.wait_for(lambda node=node: node.obstacle() == "joining", "a new store")
+        status, output = self.run_ctl("shards", "--json")
+        self.assertEqual((status, [shard["leader"] for shard in json.loads(output)["shards"]]),
+                         (1, [""] * members.SHARDS))
+        for node in self.nodes:
+            self.assertEqual(node.stop(), 0)
+            for part, saved in (("raft", node.directory / "unmounted"),
+                                ("lsm", node.data_dir / "lost/1/lsm")):
+                shutil.rmtree(node.data_dir / part)
+                saved.rename(node.data_dir / part)
+
+        # The new store must not run the replicas of the old one.
+        self.assertEqual(self.nodes[0].start(wait=False).wait_ended(), 78)
+        self.assertIn("belongs to another store", self.nodes[0].log_tail())
+        for node in self.nodes:
+            (node.data_dir / "lost/1/data.mdb").rename(node.data_dir / "meta/shardhost/data.mdb")
+            shutil.rmtree(node.data_dir / "lost")
+            node.start(wait=False)
+        for node in self.nodes:
+            node.wait_ready()
+            self.expect_values(node)
 
     def test_the_last_write_of_the_log_is_damaged_and_only_one_other_node_has_it(self):
         self.damage_the_last_write(lambda log: log.replace(b"very last", b"very lost"))

@@ -1,5 +1,7 @@
 /* norikvctl shards */
 
+#include "common/base/arena.h"
+#include "common/base/limits.h"
 #include "common/base/units.h"
 #include "services/admin/ctl/health_page/health_page.h"
 
@@ -9,8 +11,8 @@
 static const char help[] =
     "Usage: " CTL_PROGRAM " shards [OPTION...]\n"
     "\n"
-    "Tells of each shard in use which node leads it, and which nodes have replicas of it.  It is\n"
-    "degraded if a replica is missing: its node does not answer, or has lost the data.\n"
+    "List every shard with its leader and the nodes that hold its replicas. A shard is degraded\n"
+    "if a replica is missing or is not following the leader.\n"
     "\n"
     "  --by node         of each node the shards that it leads, and those that it follows\n" //
     CTL_WATCH_HELP CTL_COMMON_HELP "\n"
@@ -144,19 +146,47 @@ static void print_nodes(const Norikv__V1__ClusterView *cluster)
     ctl_table_end(&table);
 }
 
+/* The view omits the shards that have had no leader since gossip started. This function adds them,
+ * without replicas, so that the view lists every shard below `total_shards`. */
+static void add_missing_shards(Norikv__V1__ClusterView *cluster, uint32_t total_shards,
+                               struct nk_arena *arena)
+{
+    if (cluster->n_shards >= total_shards || total_shards > NK_SHARDS_MAX) {
+        return;
+    }
+    Norikv__V1__ShardInfo **shards = nk_arena_alloc(arena, total_shards * sizeof(void *));
+    size_t listed = 0;
+    for (uint32_t id = 0; id < total_shards; id++) {
+        if (listed < cluster->n_shards && cluster->shards[listed]->id == id) {
+            shards[id] = cluster->shards[listed++];
+        } else {
+            shards[id] = nk_arena_alloc(arena, sizeof *shards[id]);
+            norikv__v1__shard_info__init(shards[id]);
+            shards[id]->id = id;
+        }
+    }
+    cluster->shards = shards;
+    cluster->n_shards = total_shards;
+}
+
 static enum ctl_exit print(const struct ctl_view_command *command, const struct ctl_view *view)
 {
-    const Norikv__V1__ClusterView *cluster = view->cluster;
     const char *by = *(const char *const *)command->own;
+    struct ctl_health health;
+    ctl_view_health(command, view, NULL, &health);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, SIZE_MAX);
+    Norikv__V1__ClusterView cluster = *view->cluster;
+    add_missing_shards(&cluster, health.has_replication ? health.total_shards : 0, &arena);
     if (by != NULL) {
-        (command->common.json ? print_nodes_json : print_nodes)(cluster);
+        (command->common.json ? print_nodes_json : print_nodes)(&cluster);
     } else {
-        struct ctl_health health;
-        ctl_view_health(command, view, NULL, &health);
-        (command->common.json ? print_shards_json : print_shards)(cluster, &health);
-        ctl_health_deinit(&health);
+        (command->common.json ? print_shards_json : print_shards)(&cluster, &health);
     }
-    return ctl_view_leaderless(cluster) == 0 ? CTL_OK : CTL_BAD;
+    size_t leaderless = ctl_view_leaderless(&cluster);
+    nk_arena_deinit(&arena);
+    ctl_health_deinit(&health);
+    return leaderless == 0 ? CTL_OK : CTL_BAD;
 }
 
 enum ctl_exit ctl_shards(int argc, char **argv)
