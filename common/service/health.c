@@ -218,6 +218,8 @@ static void write_node_replication(struct nk_json *json, const struct nk_health_
     write_count(json, "replicas_not_following", node->replicas_not_following);
     write_count(json, "shards_at_risk", node->shards_at_risk);
     write_count(json, "links_down", node->links_down);
+    nk_json_name(json, "previous_store_needed");
+    nk_json_bool(json, node->previous_store_needed);
 }
 
 static void write_replication(struct nk_json *json, struct nk_health *health)

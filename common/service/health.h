@@ -55,6 +55,9 @@ struct nk_health_node {
     uint32_t replicas_not_following;
     uint32_t shards_at_risk;
     uint32_t links_down;
+
+    /* Whether the registry has a replaced store of this node on which shards may still depend. */
+    bool previous_store_needed;
 };
 
 #define NK_HEALTH_LISTED_SHARDS_MAX ((size_t)16)

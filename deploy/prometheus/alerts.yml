@@ -74,7 +74,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node_id }} is fenced because its disk was rolled back or cloned"
-          action: Once all shards have leaders, restart the node with an empty data directory.
+          action: If ok-to-stop allows it, restart with an empty data directory.
 
       - alert: NorikvDiskFull
         expr: shardhost_leader_penalty % 100000 >= 10000

@@ -120,7 +120,7 @@ tests:
           - exp_labels: {severity: critical, node_id: node0}
             exp_annotations:
               summary: "node0 is fenced because its disk was rolled back or cloned"
-              action: Once all shards have leaders, restart the node with an empty data directory.
+              action: If ok-to-stop allows it, restart with an empty data directory.
 
   - interval: 1m
     name: NorikvDiskFull

@@ -346,6 +346,17 @@ static struct nk_health_replication publish_shards(struct gateway_report *report
     return summary;
 }
 
+static bool has_replaced_store(const struct nk_cluster_registry *registry, const char *node_id)
+{
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        if (record->state == NK_STORE_REPLACED && strcmp(record->node_id, node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Adds the state of each registered store to its node. Returns how many links are down. */
 static uint32_t publish_nodes(struct gateway_report *report, const struct cluster_health *health)
 {
@@ -374,6 +385,8 @@ static uint32_t publish_nodes(struct gateway_report *report, const struct cluste
             node->replicas_not_following = store->not_following;
             node->shards_at_risk = store->shards_at_risk;
             node->links_down = store->links_down;
+            node->previous_store_needed =
+                has_replaced_store(&report->evidence.registry, record->node_id);
         }
     }
     nk_health_set_nodes(report->context->health, report->nodes, report->node_count);

@@ -382,7 +382,8 @@ enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
         nk_text_add(reason, ": start this one with another node_id and an empty data directory");
         nk_refusal_record(membership->context);
     } else {
-        nk_text_add(reason, ": only one of the two may run");
+        nk_text_add(reason, ": only one of the two may run; do not empty this data directory while "
+                            "a shard has no leader");
     }
     return NK_CONFLICT;
 }

@@ -5,6 +5,7 @@
 #include "common/base/hash.h"
 #include "services/shardhost/host.h"
 #include "services/shardhost/peer_addresses.h"
+#include "services/shardhost/shard.h"
 
 #define HISTORY_KEY           "history"
 #define RECORDS_KEY           "peer_history"
@@ -22,8 +23,8 @@ struct fencing {
 
 static const char *const explanations[] = {
     [HISTORY_INTACT] = "",
-    [HISTORY_ROLLED_BACK] = "the data directory lacks changes that a peer has seen; stop "
-                            "the node and start it with an empty data directory",
+    [HISTORY_ROLLED_BACK] = "the data directory lacks changes that a peer has seen; if norikvctl "
+                            "ok-to-stop allows it, restart the node with an empty data directory",
     [HISTORY_DUPLICATE] = "the data directory is a copy of a running node; delete the copy, or "
                           "start it with an empty data directory and another node_id",
 };
@@ -68,21 +69,6 @@ static enum nk_err write_history(const struct host *host, const struct history *
     return err;
 }
 
-/* The file is removed before it takes effect, so that it can never accept a later rollback. */
-static enum nk_err consume_accept_file(const struct host *host, bool *out_found)
-{
-    const struct nk_fs *fs = &host->env->fs;
-    struct nk_file *file = NULL;
-    enum nk_err err = nk_fs_open(fs, FENCING_ACCEPT_FILE, NK_FS_READ, &file);
-    nk_fs_close(fs, &file);
-    *out_found = err == NK_OK;
-    if (err != NK_OK) {
-        return err == NK_NOT_FOUND ? NK_OK : err;
-    }
-    err = nk_fs_remove(fs, FENCING_ACCEPT_FILE);
-    return err == NK_OK ? nk_fs_sync_dir(fs, "") : err;
-}
-
 static uint64_t new_run_id(const struct host *host)
 {
     uint8_t incarnation[8];
@@ -92,19 +78,9 @@ static uint64_t new_run_id(const struct host *host)
 
 static enum nk_err start_run(struct host *host, struct history *history, struct nk_text *reason)
 {
-    bool accepted;
-    enum nk_err err = consume_accept_file(host, &accepted);
+    enum nk_err err = read_history(host, history);
     if (err != NK_OK) {
-        return explain_failure(err, "failed to process the file " FENCING_ACCEPT_FILE, reason);
-    }
-    err = read_history(host, history);
-    if (err != NK_OK && !(accepted && err == NK_CORRUPT)) {
         return explain_failure(err, "failed to read the store history (meta/shardhost)", reason);
-    }
-    if (accepted) {
-        history_accept_rollback(history, nk_wall_ms(&host->env->clock));
-        nk_log_warn(&host->env->log, "shardhost", "rollback accepted by the operator",
-                    NK_LOG_NUMBER("generation", history->generation));
     }
     if (history->verdict == HISTORY_DUPLICATE) {
         nk_text_add(reason, explanations[HISTORY_DUPLICATE]);
@@ -170,6 +146,11 @@ static void report_verdict(struct host *host)
     nk_log_error(&host->env->log, "shardhost", "store fenced",
                  NK_LOG_TEXT("reason", explanations[history->verdict]),
                  NK_LOG_TEXT("reported_by", peer_addresses_node(host, history->reporter)));
+
+    /* A sole voter remains the Raft leader without any peer, so it must withdraw explicitly. */
+    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        shard_tick(NK_CONTAINER_OF(at, struct shard, link));
+    }
 }
 
 static void persist(struct fencing *fencing, struct kept_value *value,

@@ -9,9 +9,6 @@
 #include "common/base/text.h"
 #include "services/shardhost/lineage/lineage.h"
 
-/* An operator creates this file in the data directory to accept a rollback at the next start. */
-#define FENCING_ACCEPT_FILE "accept-rollback"
-
 struct host;
 
 /* Records this run in the store's history and sets host->fencing. Must be called after the Raft log

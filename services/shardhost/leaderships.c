@@ -168,7 +168,8 @@ void leaderships_explain(const struct host *host, struct nk_text *out)
         bool holds;
         const char *text;
     } reasons[] = {
-        {fencing_is_fenced(host), "store fenced, restart with an empty data directory"},
+        {fencing_is_fenced(host),
+         "store fenced; once ok-to-stop allows it, restart with an empty data directory"},
         {host->unwanted_us != 0, "an operator has taken its leaderships away"},
         {trouble_counts(&host->disk.fullness), "disk full"},
         {trouble_counts(&host->disk.hanging_log),

@@ -347,8 +347,7 @@ static struct history_point unpack_point(const Norikv__Internal__V1__HistoryPoin
     if (point == NULL) {
         return (struct history_point){0};
     }
-    return (struct history_point){point->generation, point->incarnation, point->run,
-                                  point->position};
+    return (struct history_point){point->incarnation, point->run, point->position};
 }
 
 static struct lineage_header unpack_lineage(const Norikv__Internal__V1__PeerFrame *frame)
@@ -370,7 +369,6 @@ static struct lineage_header unpack_lineage(const Norikv__Internal__V1__PeerFram
 static Norikv__Internal__V1__HistoryPoint pack_point(struct history_point point)
 {
     Norikv__Internal__V1__HistoryPoint packed = NORIKV__INTERNAL__V1__HISTORY_POINT__INIT;
-    packed.generation = point.generation;
     packed.incarnation = point.incarnation;
     packed.run = point.run;
     packed.position = point.position;

@@ -23,6 +23,7 @@
 #include "common/base/injected_bug.h"
 #include "common/placement/placement.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/fencing.h"
 #include "services/shardhost/membership.h"
 #include "services/shardhost/leader_events.h"
 #include "services/shardhost/peer_addresses.h"
@@ -593,7 +594,8 @@ static void update_status(struct shard *shard)
     set_listed(&host->applying, &shard->applying,
                !shard->apply_paused && !shard->installing &&
                    raft_committed(shard->raft, 1, &entry) > 0);
-    bool leads = status.role == RAFT_ROLE_LEADER && shard->state == SHARD_RUNNING;
+    bool leads = status.role == RAFT_ROLE_LEADER && shard->state == SHARD_RUNNING &&
+                 !fencing_is_fenced(host);
     bool awaits_successor = shard->state == SHARD_DAMAGED; /* which has to support it (P7) */
     set_listed(&host->unconfirmed, &shard->unconfirmed,
                status.role == RAFT_ROLE_LEADER && (!status.established || awaits_successor ||

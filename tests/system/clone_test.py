@@ -12,7 +12,7 @@ EXIT_CONFIGURATION = 78
 class Copies(members.Cluster):
     def setUp(self):
         super().setUp()
-        self.victim = self.nodes[2]
+        self.victim = self.nodes[-1]
 
     def snapshot(self, node, name):
         """Returns a crash-consistent copy of the node's data directory."""
@@ -133,26 +133,42 @@ class Rollbacks(Copies):
         self.expect_fenced(self.victim)
         self.expect_values(self.nodes[0])
 
-    def test_operator_can_accept_the_rollback_of_all_nodes(self):
-        copies = []
+    def test_all_nodes_can_be_restored_from_copies_taken_while_all_were_stopped(self):
         for node in self.nodes:
-            self.put("between-snapshots", node.node_id)
-            copies.append(self.snapshot(node, node.node_id))
-        del self.values["between-snapshots"]
-        for node, copy in zip(self.nodes, copies):
-            node.kill()
-            self.restore(node, copy)
-            (node.data_dir / "accept-rollback").touch()
-        newest = self.nodes[1:]
-        for node in newest:
+            self.assertEqual(node.stop(), 0)
+        copies = [self.snapshot(node, node.node_id) for node in self.nodes]
+        for node in self.nodes:
             node.start(wait=False)
-        for node in newest:
-            node.wait_ready()
-        self.overwrite_values("restored")
-        self.nodes[0].start()
+        self.put("after-the-copies", "lost")
+        del self.values["after-the-copies"]
         for node in self.nodes:
-            self.assertFalse((node.data_dir / "accept-rollback").exists())
-        self.expect_in_quorum(self.nodes[0])
+            node.kill()
+        for node, copy in zip(self.nodes, copies):
+            self.restore(node, copy)
+            node.start(wait=False)
+        for node in self.nodes:
+            node.wait_ready()
+        self.expect_values(self.victim)
+        self.expect_in_quorum(self.victim)
+
+
+class OnlyVoter(Copies):
+    COUNT = 2
+
+    def test_fenced_voter_leads_no_shard_and_may_not_be_wiped(self):
+        voter, learner = self.nodes
+        self.assertEqual(voter.stop(), 0)
+        copy = self.snapshot(voter, "snapshot")
+        voter.start()
+        self.overwrite_values("after the snapshot")
+        self.assertEqual(voter.stop(), 0)
+        self.restore(voter, copy)
+        self.expect_fenced(voter.start(wait=False))
+        self.nodes = [learner, voter]  # the following requests go to the first node
+        harness.wait_for(lambda: not any(any(shard.values()) for shard in self.view().values()),
+                         "the view to name no leader")
+        self.assertEqual(self.run_ctl("shards")[0], 1)
+        self.assertEqual(self.run_ctl("ok-to-stop", voter.node_id)[0], 1)
 
 
 if __name__ == "__main__":

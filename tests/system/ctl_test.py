@@ -129,7 +129,8 @@ class Commands(harness.NodeTest):
         self.assertEqual(status["nodes"],
                          [{"id": "node0", "addr": self.node.rpc_address, "role": "leader",
                            "reporting": True, "replicas_following": 1025,
-                           "replicas_not_following": 0, "shards_at_risk": 1025, "links_down": 0}])
+                           "replicas_not_following": 0, "shards_at_risk": 1025, "links_down": 0,
+                           "previous_store_needed": False}])
         self.assertEqual(status["shards"]["total"], 1024)
         self.assertEqual(status["shards"]["without_leader"], 0)
         self.assertGreater(status["shards"]["in_use"], 0)

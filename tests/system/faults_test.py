@@ -94,7 +94,13 @@ class Faults(crash_test.HistoryTest):
             node.kill()
         for node in self.nodes:
             node.start(wait=False)
-        self.assertEqual(self.verify(load), first, "a restart of all changed something")
+        for key, content in self.verify(load).items():
+            if content != first[key]:
+                # TCP may deliver a request seconds after its link was healed. Only a write whose
+                # outcome the client never learned can therefore replace a value at this point.
+                value, version = content
+                self.assertIsNone(load.by_key[key][value].version, f"a restart changed {key}")
+                self.assertGreater(version, first[key][1], f"a restart reverted {key}")
         self.report(load, outages)
 
 

@@ -156,6 +156,8 @@ class Replacement(unittest.TestCase):
         self.assertIn(status, (503, 504), body)
         cluster.expect_not_healthy(via=others[0])
         self.assertLessEqual(without_quorum, cluster.shards_at_risk(others[0]))
+        self.assertEqual({node["id"] for node in cluster.ctl("status", via=others[0])[1]["nodes"]
+                          if node["previous_store_needed"]}, {node.node_id for node in unmounted})
 
         for node in unmounted:
             node.kill()

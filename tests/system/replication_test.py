@@ -112,7 +112,7 @@ class ThreeNodes(unittest.TestCase):
         shutil.rmtree(self.nodes[2].data_dir)
         for node in self.nodes[1:]:
             node.start(wait=False)
-        harness.wait_for(lambda: self.nodes[2].obstacle() == "no-leaders", "/readyz to say why")
+        harness.wait_for(lambda: self.nodes[2].obstacle() == "joining", "/readyz to say why")
         self.nodes[0].start()
         self.nodes[2].wait_ready()
 
@@ -142,15 +142,13 @@ class ThreeNodes(unittest.TestCase):
     def has_grown(self, node):
         """Each shard has three voters, and each node leads about a third."""
         shards = self.view(node)["shards"]
-        voting = {line["fields"]["shard"] for each in self.nodes for line in each.log()
-                  if line["fields"].get("voters") == 3}
         leads = dict.fromkeys((each.node_id for each in self.nodes), 0)
         for shard in shards:
             for replica in shard["replicas"]:
                 leads[replica["node_id"]] += replica["leader"]
-        return (all(len(shard["replicas"]) == 3 and shard["id"] in voting for shard in shards)
-                and len(voting) == len(shards) + 1  # and the system shard
-                and max(leads.values()) - min(leads.values()) <= 1)
+        return (all(len(shard["replicas"]) == 3 for shard in shards)
+                and max(leads.values()) - min(leads.values()) <= 1
+                and all(harness.ok_to_stop(each) for each in self.nodes))
 
     def test_a_single_node_grows(self):
         """It has data before the others join it."""

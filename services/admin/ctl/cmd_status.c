@@ -138,6 +138,11 @@ static void print_repairs(const struct status *status)
             (void)printf("repair  %s has %u replicas that are not following their leaders\n",
                          node->id, node->replicas_not_following);
         }
+        if (node->previous_store_needed) {
+            (void)printf("repair  %s has a new store: keep its previous disk, because shards may "
+                         "still need it\n",
+                         node->id);
+        }
         if (node->links_down > 0) {
             (void)printf("network %s has no working link to %u of the other nodes\n", node->id,
                          node->links_down);

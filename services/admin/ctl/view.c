@@ -127,6 +127,8 @@ void ctl_view_node_json(struct nk_json *json, const struct ctl_health_node *node
         ctl_json_number(json, "replicas_not_following", node->replicas_not_following);
         ctl_json_number(json, "shards_at_risk", node->shards_at_risk);
         ctl_json_number(json, "links_down", node->links_down);
+        nk_json_name(json, "previous_store_needed");
+        nk_json_bool(json, node->previous_store_needed);
     }
 }
 

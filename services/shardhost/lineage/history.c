@@ -38,17 +38,13 @@ struct history_point history_current(const struct history *history)
 {
     NK_ASSERT(history->run_count > 0);
     const struct history_run *last = &history->runs[history->run_count - 1];
-    return (struct history_point){history->generation, last->incarnation, last->run,
-                                  last->end_position};
+    return (struct history_point){last->incarnation, last->run, last->end_position};
 }
 
 bool history_contradicts(const struct history *history, struct history_point seen)
 {
-    if (seen.run == 0 || seen.generation < history->generation) {
+    if (seen.run == 0) {
         return false;
-    }
-    if (seen.generation > history->generation) {
-        return true;
     }
     for (size_t i = 0; i < history->run_count; i++) {
         if (history->runs[i].run == seen.run) {
@@ -58,19 +54,10 @@ bool history_contradicts(const struct history *history, struct history_point see
     return seen.incarnation > history->discarded_incarnation;
 }
 
-void history_accept_rollback(struct history *history, uint64_t wall_ms)
-{
-    *history = (struct history){
-        .store = history->store,
-        .generation = nk_max_u64(history->generation + 1, wall_ms),
-    };
-}
-
 void history_encode(const struct history *history, struct nk_buf *out)
 {
     size_t start = envelope_begin(out);
     envelope_add(out, history->store);
-    envelope_add(out, history->generation);
     envelope_add(out, history->discarded_incarnation);
     envelope_add(out, history->admitted_incarnation);
     envelope_add(out, history->verdict);
@@ -92,7 +79,6 @@ enum nk_err history_decode(struct nk_bytes bytes, struct history *out_history)
     }
     struct history history = {0};
     history.store = nk_read_u64(&reader);
-    history.generation = nk_read_u64(&reader);
     history.discarded_incarnation = nk_read_u64(&reader);
     history.admitted_incarnation = nk_read_u64(&reader);
     uint64_t verdict = nk_read_u64(&reader);

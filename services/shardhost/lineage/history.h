@@ -12,8 +12,6 @@
 
 /* A state that a store has reached durably. The zero value means that no state is known. */
 struct history_point {
-    /* Increases each time an operator accepts a rollback of the store. */
-    uint64_t generation;
     uint64_t incarnation;
 
     /* A random ID that distinguishes processes with equal incarnations. */
@@ -44,7 +42,6 @@ struct history_run {
 
 struct history {
     uint64_t store;
-    uint64_t generation;
 
     /* Runs up to this incarnation were discarded to make room, so they cannot be checked. */
     uint64_t discarded_incarnation;
@@ -72,10 +69,6 @@ struct history_point history_current(const struct history *history);
 /* Returns whether the data directory lacks the state `seen`, which a peer has recorded. Returns
  * false if the state is too old to be checked. */
 bool history_contradicts(const struct history *history, struct history_point seen);
-
-/* Clears the verdict and starts a generation in which earlier evidence no longer counts. `wall_ms`
- * makes the generation higher than any that the rollback has erased. */
-void history_accept_rollback(struct history *history, uint64_t wall_ms);
 
 /* Appends the history in the format that README.md describes. */
 void history_encode(const struct history *history, struct nk_buf *out);

@@ -69,9 +69,8 @@ static void load_records(struct lineage *lineage, struct nk_bytes bytes)
     if (envelope_open(bytes, &reader) != NK_OK) {
         return;
     }
-    while (nk_reader_left(&reader) >= 5 * sizeof(uint64_t)) {
+    while (nk_reader_left(&reader) >= 4 * sizeof(uint64_t)) {
         struct history_point *seen = &ensure_record(lineage, nk_read_u64(&reader))->seen;
-        seen->generation = nk_read_u64(&reader);
         seen->incarnation = nk_read_u64(&reader);
         seen->run = nk_read_u64(&reader);
         seen->position = nk_read_u64(&reader);
@@ -178,11 +177,7 @@ static bool may_admit(const struct lineage *lineage, const struct record *record
         header->echo_ms < record->alive_until_ms || header->echo_ms > now_ms) {
         return false;
     }
-    /* Liveness and the Raft leaders in this process remember the predecessor, so a store whose
-     * rollback was accepted is admitted only after this process has restarted. */
-    bool same_generation = record->legacy || header->sender.generation == record->seen.generation;
-    return record->incarnation == 0 ||
-           (same_generation && header->sender.incarnation > record->incarnation);
+    return record->incarnation == 0 || header->sender.incarnation > record->incarnation;
 }
 
 static struct lineage_decision receive_current(struct lineage *lineage, struct record *record,
@@ -286,7 +281,6 @@ void lineage_save_records(struct lineage *lineage, struct nk_buf *out)
         record->position_unsaved = false;
         if (record->seen.run != 0 && lineage->record_count - i <= LINEAGE_RECORDS_MAX) {
             envelope_add(out, record->store);
-            envelope_add(out, record->seen.generation);
             envelope_add(out, record->seen.incarnation);
             envelope_add(out, record->seen.run);
             envelope_add(out, record->seen.position);

@@ -83,27 +83,9 @@ Test(lineage_history, discarded_run_is_not_evidence)
     }
 }
 
-Test(lineage_history, accepted_rollback_voids_only_earlier_evidence)
-{
-    struct history snapshot = {.store = 5, .verdict = HISTORY_ROLLED_BACK};
-    struct history_point before = restart(&snapshot, 11, 0);
-    before.position = 99;
-    struct history first = snapshot;
-    history_accept_rollback(&first, 1000);
-    struct history_point after = restart(&first, 12, 0);
-    cr_expect_eq(first.store, 5);
-    cr_expect_eq(first.verdict, HISTORY_INTACT);
-    cr_expect_not(history_contradicts(&first, before));
-    cr_expect(history_contradicts(&snapshot, after));
-
-    history_accept_rollback(&snapshot, 2000);
-    (void)restart(&snapshot, 13, 0);
-    cr_expect_not(history_contradicts(&snapshot, after));
-}
-
 Test(lineage_history, encoding_round_trips_and_detects_corruption)
 {
-    struct history history = {5, 6, 7, 8, HISTORY_DUPLICATE, 9, {{0}}, 0};
+    struct history history = {5, 7, 8, HISTORY_DUPLICATE, 9, {{0}}, 0};
     for (uint64_t i = 0; i < HISTORY_RUNS_MAX; i++) {
         (void)restart(&history, 100 + i, 3 * i);
     }

@@ -201,19 +201,6 @@ Test(lineage, duplicate_report_applies_only_to_the_named_process)
     cr_expect_eq(verdict_of(second), HISTORY_DUPLICATE);
 }
 
-Test(lineage, accepted_rollback_is_admitted_only_after_the_peer_restarts)
-{
-    struct history snapshot = *lineage_history(original);
-    write_log(original, 50);
-    history_accept_rollback(&snapshot, 7);
-    history_start_run(&snapshot, 5, ++last_run, 0);
-    start_second(snapshot);
-    now_ms += SILENCE_MS;
-    cr_expect_eq(handshake(second), LINEAGE_NOT_ADMITTED);
-    restart_peer();
-    cr_expect_eq(handshake(second), LINEAGE_ACCEPTED);
-}
-
 Test(lineage, store_may_be_downgraded_and_upgraded_again)
 {
     cr_expect_eq(receive_legacy(2), LINEAGE_NOT_ADMITTED);

@@ -41,6 +41,7 @@ static struct ctl_health_node parse_node(const json_t *object)
         .replicas_not_following = count_field(object, "replicas_not_following"),
         .shards_at_risk = count_field(object, "shards_at_risk"),
         .links_down = count_field(object, "links_down"),
+        .previous_store_needed = json_is_true(json_object_get(object, "previous_store_needed")),
     };
     const json_t *conditions = json_object_get(object, "conditions");
     for (size_t i = 0; i < nk_min_size(json_array_size(conditions), CTL_CONDITIONS_MAX); i++) {

@@ -25,6 +25,7 @@ struct ctl_health_node {
     uint32_t replicas_not_following;
     uint32_t shards_at_risk;
     uint32_t links_down;
+    bool previous_store_needed;
 };
 
 /* No string is NULL. The strings are valid until ctl_health_deinit. */
