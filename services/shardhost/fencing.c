@@ -5,7 +5,6 @@
 #include "common/base/hash.h"
 #include "services/shardhost/host.h"
 #include "services/shardhost/peer_addresses.h"
-#include "services/shardhost/shard.h"
 
 #define HISTORY_KEY           "history"
 #define RECORDS_KEY           "peer_history"
@@ -135,22 +134,19 @@ static enum history_verdict current_verdict(const struct host *host)
     return lineage_history(host->fencing->lineage)->verdict;
 }
 
-static void report_verdict(struct host *host)
+/* Returns whether the verdict is new. */
+static bool report_verdict(struct host *host)
 {
     const struct history *history = lineage_history(host->fencing->lineage);
     if (history->verdict == host->fencing->logged_verdict) {
-        return;
+        return false;
     }
     host->fencing->logged_verdict = history->verdict;
     nk_gauge_set(&host->metrics.store_fenced, 1);
     nk_log_error(&host->env->log, "shardhost", "store fenced",
                  NK_LOG_TEXT("reason", explanations[history->verdict]),
                  NK_LOG_TEXT("reported_by", peer_addresses_node(host, history->reporter)));
-
-    /* A sole voter remains the Raft leader without any peer, so it must withdraw explicitly. */
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        shard_tick(NK_CONTAINER_OF(at, struct shard, link));
-    }
+    return true;
 }
 
 static void persist(struct fencing *fencing, struct kept_value *value,
@@ -162,12 +158,12 @@ static void persist(struct fencing *fencing, struct kept_value *value,
     nk_buf_deinit(&bytes);
 }
 
-void fencing_tick(struct host *host)
+bool fencing_tick(struct host *host)
 {
     struct fencing *fencing = host->fencing;
     uint64_t now_us = host_now_us(host);
     lineage_set_position(fencing->lineage, raftlog_durable_position(host->log));
-    report_verdict(host);
+    bool newly_fenced = report_verdict(host);
     struct lineage_changes changes = lineage_unsaved(fencing->lineage, now_us / NK_US_PER_MS);
     if (changes.history) {
         persist(fencing, &fencing->history, lineage_save_history);
@@ -177,6 +173,7 @@ void fencing_tick(struct host *host)
         fencing->positions_due_us = now_us + POSITIONS_INTERVAL_US;
         persist(fencing, &fencing->records, lineage_save_records);
     }
+    return newly_fenced;
 }
 
 void fencing_stop(struct host *host)

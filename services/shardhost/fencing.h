@@ -25,8 +25,9 @@ void fencing_close(struct host *host);
 struct lineage *fencing_lineage(const struct host *host);
 
 /* Publishes the durable log position, reports a new verdict, and starts the writes that are due.
- * Must be called in each event loop iteration before replicas learn what has become durable. */
-void fencing_tick(struct host *host);
+ * Must be called in each event loop iteration before replicas learn what has become durable.
+ * Returns true if the store has just been fenced. */
+bool fencing_tick(struct host *host);
 
 /* Starts persisting the latest log positions of the peers, at the start of a graceful shutdown. */
 void fencing_stop(struct host *host);

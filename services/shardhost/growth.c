@@ -36,9 +36,6 @@
 #define BUSY_US         (1 * NK_US_PER_SEC)
 #define IDLE_US         (5 * NK_US_PER_SEC)
 
-/* The longest time for which repairs wait for a link to a store that has just joined. */
-#define JOIN_WAIT_US    (3 * NK_US_PER_SEC)
-
 #define LOG_INTERVAL_US (2 * NK_US_PER_SEC)
 
 /* The active stores that this host can reach, including itself. The arrays are parallel. */
@@ -474,11 +471,6 @@ void growth_move(struct shard *shard, uint64_t from, uint64_t to)
     struct host *host = shard->host;
     shard->move = (struct shard_move){from, to, host_now_us(host) + SHARD_MOVE_US};
     host->growth.due_us = nk_min_u64(host->growth.due_us, host_now_us(host) + STEP_US);
-}
-
-void growth_await_store(struct host *host)
-{
-    host->growth.join_wait_us = host_now_us(host) + JOIN_WAIT_US;
 }
 
 void growth_tick(struct host *host)

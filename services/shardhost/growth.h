@@ -11,10 +11,13 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "common/base/units.h"
+
 struct host;
 struct shard;
 
-#define GROWTH_REASONS_MAX ((size_t)12)
+#define GROWTH_REASONS_MAX  ((size_t)12)
+#define GROWTH_JOIN_WAIT_US (3 * NK_US_PER_SEC)
 
 /* The zero value is the initial state. Times are on the monotonic clock. */
 struct growth {
@@ -47,8 +50,11 @@ void growth_tick(struct host *host);
 void growth_move(struct shard *shard, uint64_t from, uint64_t to);
 
 /* Reports that the registry has a new active store. Replicas are not placed until this host has a
- * link to the store or a short time has passed, so that the store receives its share. */
-void growth_await_store(struct host *host);
+ * link to the store or GROWTH_JOIN_WAIT_US has passed, so that the store receives its share. */
+static inline void growth_await_store(struct growth *growth, uint64_t now_us)
+{
+    growth->join_wait_us = now_us + GROWTH_JOIN_WAIT_US;
+}
 
 /* Schedules a review within a second, because something may have changed. */
 static inline void growth_wake(struct growth *growth)

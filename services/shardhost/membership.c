@@ -100,7 +100,7 @@ static void announce_store_changes(const struct membership *membership,
             nk_log_info(&membership->host->env->log, target, messages[record->state],
                         NK_LOG_TEXT("node_id", record->node_id), NK_LOG_TEXT("store", store));
             if (record->state == NK_STORE_ACTIVE) {
-                growth_await_store(membership->host);
+                growth_await_store(&membership->host->growth, host_now_us(membership->host));
             }
         }
     }
@@ -249,8 +249,9 @@ const char *membership_readiness(const struct host *host, struct nk_text *explan
     case NK_STORE_DECOMMISSIONING:
         return "";
     case NK_STORE_REMOVED:
-        nk_text_add(explanation, "This store was removed from the cluster. To rejoin, start the "
-                                 "node with an empty data directory.\n");
+        nk_text_add(explanation,
+                    "This store was removed from the cluster. Wait until the node exits. "
+                    "To rejoin, start it with an empty data directory.\n");
         return "removed";
     case NK_STORE_REPLACED:
         nk_text_add(explanation,

@@ -119,15 +119,16 @@ static enum nk_err give_store(struct host *host, struct nk_text *reason)
 
 /* ---- The log ---- */
 
-/* Rejects a log in which a replica belongs to another store. This happens if data that was set
- * aside is put back without its metadata. Peers would address the replica under the wrong store. */
+/* Rejects a log in which a replica of a replicated group belongs to another store, because peers
+ * would address the replica under that store. This happens if data that was set aside is put back
+ * without its metadata. */
 static enum nk_err check_log_owner(const struct host *host, struct nk_text *reason)
 {
     for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
         const struct raft_configuration *members =
             shard->raft != NULL ? raft_current_configuration(shard->raft) : NULL;
-        for (size_t i = 0; members != NULL && i < members->count; i++) {
+        for (size_t i = 0; members != NULL && members->count > 1 && i < members->count; i++) {
             if (members->members[i].id == shard->replica &&
                 members->members[i].store != host->identity.store) {
                 nk_text_add(reason, "data_dir/raft belongs to another store than "

@@ -93,12 +93,23 @@ static void role_deinit(void **ctx);
 
 /* ---- The tick ---- */
 
+/* Makes every replica of a fenced store report that it does not lead. A sole voter remains the Raft
+ * leader without any peer, so no other event would cause this. */
+static void withdraw_leaders(struct host *host)
+{
+    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        shard_tick(NK_CONTAINER_OF(at, struct shard, link));
+    }
+}
+
 static uint64_t role_tick(void *ctx)
 {
     struct shardhost *shardhost = ctx;
     struct host *host = &shardhost->host;
     uint64_t now_us = host_now_us(host);
-    fencing_tick(host);
+    if (fencing_tick(host)) {
+        withdraw_leaders(host);
+    }
     disk_check_calls(&host->disk, now_us);
     estimate_space(host);
     leaderships_tick(host);

@@ -6,17 +6,12 @@
 #define RESPONSE_TIMEOUT_US (700 * NK_US_PER_MS)
 #define ROUND_US            NK_US_PER_SEC
 
-/* The bits of SurveyResponse.findings. */
+/* The bits of SurveyResponse.findings. Only a leader that holds its lease reports findings, because
+ * another replica may have an outdated configuration. */
 enum finding {
-    /* Reported by a leader that holds its lease. */
     QUORUM_WITHOUT_STORES = 1,
-    UNLISTED_BY_LEADER = 2,
+    UNLISTED = 2,
     FULLY_REPLICATED = 4,
-    LEADER_FINDINGS = QUORUM_WITHOUT_STORES | UNLISTED_BY_LEADER | FULLY_REPLICATED,
-
-    /* Reported by every replica that knows the members of its group. */
-    UNLISTED_BY_REPLICA = 8,
-    LISTED_BY_REPLICA = 16,
 };
 
 /* ---- Responding ---- */
@@ -76,7 +71,7 @@ static uint8_t examine_as_leader(const struct shard *shard,
     /* The newest configuration may be uncommitted, so the applied one must agree. */
     if (!lists_any(members, request) &&
         !lists_any(raft_applied_configuration(shard->raft), request)) {
-        findings |= UNLISTED_BY_LEADER;
+        findings |= UNLISTED;
     }
     if (complete >= nk_cluster_registry_expected_replicas(membership_registry(host), shard->id)) {
         findings |= FULLY_REPLICATED;
@@ -91,14 +86,7 @@ static void examine_groups(const struct host *host,
     uint8_t *findings = nk_buf_extend(out, host->shard_count);
     for (uint32_t id = 0; id < host->shard_count; id++) {
         const struct shard *shard = host->by_id[id];
-        const struct raft_configuration *members = shard != NULL && shard_takes_part(shard)
-                                                       ? raft_current_configuration(shard->raft)
-                                                       : NULL;
-        findings[id] = 0;
-        if (members != NULL && members->count > 0) {
-            findings[id] = lists_any(members, request) ? LISTED_BY_REPLICA : UNLISTED_BY_REPLICA;
-            findings[id] |= shard->leads ? examine_as_leader(shard, request) : 0;
-        }
+        findings[id] = shard != NULL && shard->leads ? examine_as_leader(shard, request) : 0;
     }
 }
 
@@ -164,11 +152,9 @@ void survey_receive(struct survey *survey, const Norikv__Internal__V1__SurveyRes
         return;
     }
     for (size_t i = 0; i < survey->findings.size; i++) {
-        uint8_t received = response->findings.data[i];
-        if ((received & LEADER_FINDINGS) != 0) {
-            survey->findings.data[i] &= (uint8_t)~LEADER_FINDINGS;
+        if (response->findings.data[i] != 0) {
+            survey->findings.data[i] = response->findings.data[i];
         }
-        survey->findings.data[i] |= received;
     }
 }
 
@@ -176,12 +162,11 @@ static bool is_confirmed(uint8_t findings, enum survey_question question)
 {
     switch (question) {
     case SURVEY_STORES_NOT_NEEDED:
-        return (findings & QUORUM_WITHOUT_STORES) != 0 ||
-               (findings & (UNLISTED_BY_REPLICA | LISTED_BY_REPLICA)) == UNLISTED_BY_REPLICA;
+        return (findings & QUORUM_WITHOUT_STORES) != 0;
     case SURVEY_STORES_UNLISTED:
-        return (findings & UNLISTED_BY_LEADER) != 0;
+        return (findings & UNLISTED) != 0;
     case SURVEY_STORES_REPLACED:
-        return (findings & UNLISTED_BY_LEADER) != 0 && (findings & FULLY_REPLICATED) != 0;
+        return (findings & UNLISTED) != 0 && (findings & FULLY_REPLICATED) != 0;
     }
     return false;
 }

@@ -3,7 +3,7 @@
 /* A survey asks the leader of every shard how its group depends on some stores. The leader of the
  * system shard uses the responses as evidence before it marks a store as removed.
  *
- * Only responses to the current round count, so a shard whose replicas do not respond confirms
+ * Only responses to the current round count, so a shard whose leader does not respond confirms
  * nothing. All functions must be called on the event loop thread. */
 
 #include "common/base/buf.h"
@@ -13,8 +13,7 @@ struct host;
 
 enum survey_question {
     /* Can the group make progress without the stores? This is confirmed if the other members follow
-     * the leader and form a quorum. It is also confirmed if the group has no leader for another
-     * reason, which means that a replica responds and no responding replica lists the stores. */
+     * the leader and form a quorum. */
     SURVEY_STORES_NOT_NEEDED,
 
     /* Does the leader confirm that the group lists none of the stores? */

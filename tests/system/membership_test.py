@@ -3,6 +3,7 @@ with. Nodes join, lose their disks and are replaced, also while links are down."
 
 import contextlib
 import shutil
+import subprocess
 import unittest
 
 import grpc
@@ -10,6 +11,7 @@ import grpc
 import clients
 import harness
 import keys
+import members
 import network
 import operated_cluster
 from operated_cluster import log_fields, page
@@ -101,6 +103,31 @@ class Replacement(unittest.TestCase):
         cluster.wait_replicas_on(*nodes)
         cluster.expect_acknowledged_writes()
         self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
+
+    def test_an_outdated_replica_is_no_evidence_that_a_node_can_be_removed(self):
+        cluster = operated_cluster.Cluster(self, shards=1)
+        nodes = cluster.bootstrap(range(5))
+        harness.wait_for(lambda: len(cluster.replicas().get(0, ())) == 3, "the shard's replicas")
+        *sources, outdated = (node for node in nodes if node.node_id in cluster.replicas()[0])
+        targets = [node for node in nodes if node not in (*sources, outdated)]
+        cluster.stop(outdated)
+        for source, target in zip(sources, targets):
+            cluster.wait_for_success("move", "0", source.node_id, target.node_id)
+        cluster.create(0)
+        for node in targets:
+            node.kill()
+        outdated.start(wait=False)
+        harness.wait_for(lambda: outdated.obstacle() == "catching-up", "the outdated replica")
+
+        def rejected():
+            command = subprocess.run(
+                [members.CTL, "remove", targets[0].node_id, "--addr", sources[0].rpc_address],
+                capture_output=True, text=True, check=False)
+            self.assertNotEqual(command.returncode, 0, command)
+            return "no majority" in command.stdout + command.stderr
+        harness.wait_for(rejected, "the removal to be rejected")
+        cluster.start(*targets)
+        cluster.expect_acknowledged_writes()
 
     def test_nodes_find_each_other_after_all_their_seeds_were_replaced(self):
         cluster = operated_cluster.Cluster(self)

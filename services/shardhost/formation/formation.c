@@ -316,12 +316,12 @@ void formation_explain(const struct formation_options *options,
         add_store(founder, root, out);
         nk_text_add(out, ", which is to found the cluster; if it never comes back, start the"
                          " others with empty data directories");
-    } else if (founder == &stores[0] && is_complete(options, stores, count)) {
+    } else if (is_single(options) ||
+               (options->bootstrap_expect > 0 &&
+                tree_size(stores, count, root) >= options->bootstrap_expect)) {
         nk_text_add(out, "nothing: listening for a cluster");
     } else if (options->bootstrap_expect > 0) {
-        size_t size = tree_size(stores, count, root);
-        nk_text_add_u64(out,
-                        options->bootstrap_expect - nk_min_u64(size, options->bootstrap_expect));
+        nk_text_add_u64(out, options->bootstrap_expect - tree_size(stores, count, root));
         nk_text_add(out, " of the stores that cluster.bootstrap_expect says");
     } else {
         explain_seeds(stores, count, root, out);

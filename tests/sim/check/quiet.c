@@ -11,7 +11,10 @@
 
 /* SEGMENTS_CALM of services/shardhost/log_space.c, what a flush under way still holds, and what is
  * kept for other nodes (profile.c). */
-#define SEGMENTS_MAX 12
+#define SEGMENTS_MAX       12
+
+/* The largest size of a shard's STATE record in the Raft log, with three members. */
+#define STATE_RECORD_BYTES 128
 
 static bool healthy(struct sim_process *process, struct nk_text *reason)
 {
@@ -108,6 +111,14 @@ static bool tells(struct sim_node *node, struct nk_text *reason)
     return true;
 }
 
+/* Every shard has a STATE record, even if it was never written. The log rewrites these records only
+ * when that frees twice their size, so with tiny segments they occupy additional segments. */
+static uint64_t segments_max(const struct nk_config *config)
+{
+    uint64_t state_bytes = (uint64_t)config->cluster.total_shards * STATE_RECORD_BYTES;
+    return SEGMENTS_MAX + 2 * state_bytes / config->raft.segment_bytes;
+}
+
 static bool node_quiet(struct sim_node *node, struct nk_text *reason)
 {
     for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
@@ -120,7 +131,8 @@ static bool node_quiet(struct sim_node *node, struct nk_text *reason)
     }
     return tells(node, reason) &&
            at_most(&node->processes[SIM_GATEWAY], "gateway_inflight_requests", 1, reason) &&
-           at_most(&node->processes[SIM_SHARDHOST], "wal_segment_count", SEGMENTS_MAX, reason);
+           at_most(&node->processes[SIM_SHARDHOST], "wal_segment_count",
+                   segments_max(node->processes[SIM_SHARDHOST].context.config), reason);
 }
 
 bool sim_quiet(struct sim_world *world, struct nk_text *reason)
