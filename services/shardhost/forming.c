@@ -24,7 +24,11 @@
 
 static const char target[] = "shardhost";
 
-#define TELL_US (10 * NK_US_PER_SEC)
+#define TELL_US                (10 * NK_US_PER_SEC)
+
+/* Every shard has a Raft group from bootstrap. With many more groups than this, their simultaneous
+ * elections can delay heartbeats so much that no election completes. */
+#define NEW_CLUSTER_SHARDS_MAX 8192
 
 /* ---- What gossip tells ---- */
 
@@ -142,6 +146,12 @@ static void log_cluster(const struct host *host, const char *message, const char
 
 static enum nk_err found(struct host *host, const struct view *view, struct nk_text *reason)
 {
+    if (host->total_shards > NEW_CLUSTER_SHARDS_MAX) {
+        nk_text_add(reason, "cluster.total_shards: a new cluster can have at most ");
+        nk_text_add_u64(reason, NEW_CLUSTER_SHARDS_MAX);
+        nk_text_add(reason, " shards");
+        return NK_INVALID;
+    }
     uint64_t followers[NK_MEMBERS_MAX];
     size_t count =
         formation_followers(view->stores, view->count, followers, NK_COUNT_OF(followers));

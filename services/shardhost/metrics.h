@@ -11,7 +11,7 @@
 struct shard_metrics;
 
 struct metrics {
-    struct shard_metrics **shards; /* by id; NULL: never used */
+    struct shard_metrics **shards; /* by id; NULL: never written */
     uint32_t shard_count;
     struct nk_counter elections;
     struct nk_counter dropped_frames;

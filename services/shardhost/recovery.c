@@ -3,7 +3,7 @@
  * Replay.  The log is read once, from its start.  The first record of a shard opens its tree, which
  * says up to which entry its tables have everything.  Later entries are collected for the raft
  * group of the shard (replay.c), which commits them anew.  The log always has the term and vote of
- * every shard that was ever used, so it is the list of shards.
+ * every replica of this store, so it is the list of shards.
  *
  * Released entries.  The log also says up to which entry it has given up a shard's entries because
  * tables had them.  If the tables end before that, they are older ones, or are lost, as after a

@@ -8,6 +8,6 @@
  * belongs to another node, has another total_shards, or has no identity or no raft log. */
 NK_MUST_CHECK enum nk_err recovery_identify(struct host *host, struct nk_text *reason);
 
-/* Opens the raft log, the group commit, and every shard that was ever used.  A shard whose data is
+/* Opens the raft log, the group commit, and every replica that the log has.  A shard whose data is
  * damaged is opened quarantined, and the log keeps its records. */
 NK_MUST_CHECK enum nk_err recovery_run(struct host *host, struct nk_text *reason);

@@ -42,6 +42,17 @@ class WrongUse(unittest.TestCase):
         for word in words:
             self.assertIn(word, lines[0])
 
+    def test_a_new_cluster_has_at_most_8192_shards(self):
+        node = harness.Node(self.directory, "--total-shards", "8193")
+        self.addCleanup(node.kill)
+        self.assertEqual(node.start(wait=False).wait_ended(), EXIT_CONFIG)
+        self.assertIn("a new cluster can have at most 8192 shards", node.log_path.read_text("utf-8"))
+        node.flags = ("--total-shards", "8192")
+        node.start()
+        harness.wait_for(
+            lambda: len(json.loads(node.http("gateway", "GET", "/meta/cluster").body)["shards"])
+            == 8192, "the view to list every shard")
+
     def test_bad_configuration_is_one_line_and_78(self):
         file = self.directory / "node.yaml"
         file.write_text("raft:\n  leese_ms: 5\n", encoding="utf-8")

@@ -5,7 +5,7 @@
 #include "common/base/text.h"
 #include "common/config/config.h"
 
-/* Each shard that is in use has a leader and as many voters as it should.  Every member runs on one
+/* Each shard has a leader and as many voters as it should.  Every member runs on one
  * of the hosts and has applied the whole log, and the hosts have no other replica.  `hosts`: the
  * roles of three or more shardhosts, all running.  `reason`: gets what is missing. */
 bool sim_groups_whole(void *const *hosts, size_t count, const struct nk_config *config,
