@@ -156,7 +156,7 @@ size_t nk_bus_remembered_gossip(const struct nk_bus *bus, const struct nk_endpoi
 
 /* ---- Reporting rejections ---- */
 
-/* Appends, for example, "shardhost on node1, store 42". */
+/* Appends, for example, "shardhost on node1, store 000000000000002a". */
 static void format_process(struct nk_text *text, const struct nk_process_name *name)
 {
     nk_text_add(text, name->role[0] != '\0' ? name->role : "unspecified process");
@@ -166,7 +166,7 @@ static void format_process(struct nk_text *text, const struct nk_process_name *n
     }
     if (name->store != 0) {
         nk_text_add(text, ", store ");
-        nk_text_add_u64(text, name->store);
+        nk_text_add_hex(text, name->store, 16);
     }
 }
 

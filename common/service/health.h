@@ -56,7 +56,7 @@ struct nk_health_node {
     uint32_t shards_at_risk;
     uint32_t links_down;
 
-    /* Whether the registry has a replaced store of this node on which shards may still depend. */
+    /* Whether the node has a new store while shards may still depend on its previous one. */
     bool previous_store_needed;
 };
 

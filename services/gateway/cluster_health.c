@@ -366,6 +366,14 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
                                  risk};
 }
 
+/* A fenced store responds to no probe, although its network works. */
+static bool should_be_linked(const struct evaluation *evaluation, size_t store)
+{
+    const struct evidence_host *host = evaluation->stores[store].host;
+    return nk_store_in_service(evaluation->evidence->registry.stores[store].state) &&
+           host != NULL && (host->conditions & NK_CONDITION(STORE_FENCED)) == 0;
+}
+
 static void summarize_stores(const struct evaluation *evaluation)
 {
     struct cluster_health *health = evaluation->health;
@@ -383,10 +391,8 @@ static void summarize_stores(const struct evaluation *evaluation)
             continue;
         }
         health->absent_stores += !store->reporting;
-        for (size_t k = 0; store->reporting && k < health->store_count; k++) {
-            store->links_down += nk_store_in_service(records[k].state) &&
-                                 evaluation->stores[k].host != NULL &&
-                                 !are_linked(evaluation, i, k);
+        for (size_t k = 0; should_be_linked(evaluation, i) && k < health->store_count; k++) {
+            store->links_down += should_be_linked(evaluation, k) && !are_linked(evaluation, i, k);
         }
         health->links_down |= store->links_down > 0;
     }

@@ -346,15 +346,19 @@ static struct nk_health_replication publish_shards(struct gateway_report *report
     return summary;
 }
 
-static bool has_replaced_store(const struct nk_cluster_registry *registry, const char *node_id)
+/* Returns whether the node has a replaced store, or runs a store whose join is not committed. */
+static bool needs_previous_store(const struct evidence *evidence,
+                                 const struct nk_store_record *current)
 {
-    for (size_t i = 0; i < registry->store_count; i++) {
-        const struct nk_store_record *record = &registry->stores[i];
-        if (record->state == NK_STORE_REPLACED && strcmp(record->node_id, node_id) == 0) {
-            return true;
-        }
+    const struct evidence_host *host = evidence_find_host(evidence, current->node_id);
+    bool needed = host != NULL &&
+                  nk_cluster_registry_state(&evidence->registry, host->store) == NK_STORE_UNKNOWN;
+    for (size_t i = 0; i < evidence->registry.store_count; i++) {
+        const struct nk_store_record *record = &evidence->registry.stores[i];
+        needed |=
+            record->state == NK_STORE_REPLACED && strcmp(record->node_id, current->node_id) == 0;
     }
-    return false;
+    return needed;
 }
 
 /* Adds the state of each registered store to its node. Returns how many links are down. */
@@ -385,8 +389,7 @@ static uint32_t publish_nodes(struct gateway_report *report, const struct cluste
             node->replicas_not_following = store->not_following;
             node->shards_at_risk = store->shards_at_risk;
             node->links_down = store->links_down;
-            node->previous_store_needed =
-                has_replaced_store(&report->evidence.registry, record->node_id);
+            node->previous_store_needed = needs_previous_store(&report->evidence, record);
         }
     }
     nk_health_set_nodes(report->context->health, report->nodes, report->node_count);

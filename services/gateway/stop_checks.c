@@ -125,19 +125,23 @@ void stop_checks_accept(struct stop_checks *checks, struct gateway_request *requ
     checks->count++;
     request->entry = check;
     if (!is_valid_request(check->message)) {
-        end_request(checks, request, NK_INVALID, "node_ids must list one or more valid node IDs",
-                    "");
+        end_request(checks, request, NK_INVALID,
+                    "expected one or more valid node IDs, each given separately", "");
     }
 }
 
-/* Returns the first requested node that is neither registered nor running, or NULL. */
+/* Returns the first requested node that is neither a member nor joining, or NULL. */
 static const char *find_unknown_node(const struct evidence *evidence,
                                      const Norikv__V1__OkToStopRequest *message)
 {
     for (size_t i = 0; i < message->n_node_ids; i++) {
-        bool known = evidence_find_host(evidence, message->node_ids[i]) != NULL;
+        const struct evidence_host *host = evidence_find_host(evidence, message->node_ids[i]);
+        bool known = host != NULL && nk_cluster_registry_state(&evidence->registry, host->store) !=
+                                         NK_STORE_REMOVED;
         for (size_t k = 0; !known && k < evidence->registry.store_count; k++) {
-            known = strcmp(evidence->registry.stores[k].node_id, message->node_ids[i]) == 0;
+            const struct nk_store_record *record = &evidence->registry.stores[k];
+            known = record->state != NK_STORE_REMOVED &&
+                    strcmp(record->node_id, message->node_ids[i]) == 0;
         }
         if (!known) {
             return message->node_ids[i];

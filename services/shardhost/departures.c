@@ -83,7 +83,8 @@ static bool may_leave(const struct host *host, const char *node_id, struct nk_te
         nk_text_add(why, node_id);
         nk_text_add(why, " is alive and has copies of ");
         nk_text_add_u64(why, held);
-        nk_text_add(why, " shards: stop it first, or move them to other nodes");
+        nk_text_add(why, " shards: stop it first and wait until it is listed as failed, or move "
+                         "them to other nodes");
     } else if (needed > 0) {
         nk_text_add_u64(why, needed);
         nk_text_add(why, " shards have no majority without ");

@@ -51,14 +51,15 @@ struct host {
     struct first_replicas first_replicas;
     struct growth growth;
     uint32_t total_shards;
-    uint32_t shard_count;    /* total_shards and the system shard, which is the last */
-    struct shard **by_id;    /* shard_count pointers; NULL: no replica here */
-    struct nk_list shards;   /* the replicas here, in the order in which they were opened */
-    size_t leader_count;     /* data shards that this host leads */
-    size_t replica_count;    /* of `shards` */
-    struct nk_list removals; /* replicas that are being deleted (removals.c) */
-    bool shards_changed;     /* some of them, since housekeeping looked at them */
-    struct nk_heap timers;   /* shard->timer */
+    uint32_t shard_count;     /* total_shards and the system shard, which is the last */
+    struct shard **by_id;     /* shard_count pointers; NULL: no replica here */
+    struct nk_list shards;    /* the replicas here, in the order in which they were opened */
+    size_t leader_count;      /* data shards that this host leads */
+    size_t replica_count;     /* of `shards` */
+    struct nk_list removals;  /* replicas that are being deleted (removals.c) */
+    size_t removals_unlogged; /* deletions that began after the last summary in the log */
+    bool shards_changed;      /* some of them, since housekeeping looked at them */
+    struct nk_heap timers;    /* shard->timer */
     struct nk_prng prng;
 
     /* Lists of shards for which something is to be done. */

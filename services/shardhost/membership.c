@@ -269,7 +269,8 @@ const char *membership_readiness(const struct host *host, struct nk_text *explan
                 "The cluster registry does not list this store yet. Joining requires a quorum of "
                 "the system shard and a connection to its leader.\n");
     if (membership_registry(host) == NULL) {
-        nk_text_add(explanation, "If every node prints this line, bootstrap did not finish.\n");
+        nk_text_add(explanation,
+                    "If all nodes report this for a minute, bootstrap did not finish.\n");
     }
     return "joining";
 }

@@ -405,7 +405,8 @@ static enum nk_err check_removal(struct host *host, const char *node_id, bool al
         nk_text_add(reason, node_id);
         nk_text_add(reason, " is alive and has copies of ");
         nk_text_add_u64(reason, held);
-        nk_text_add(reason, " shards: stop it first, or move them to other nodes");
+        nk_text_add(reason, " shards: stop it first and wait until it is listed as failed, or move "
+                            "them to other nodes");
     } else {
         nk_text_add_u64(reason, needed);
         nk_text_add(reason, " shards have no majority without ");

@@ -35,9 +35,9 @@ void removals_begin(struct shard *shard)
     if (shard->state == SHARD_REMOVED) {
         return;
     }
-    nk_log_info(&host->env->log, "shardhost",
-                "the group goes on without the replica here, which is deleted",
-                NK_LOG_NUMBER("shard", shard->id), NK_LOG_NUMBER("replica", shard->replica));
+    nk_log_debug(&host->env->log, "shardhost", "deleting a replica",
+                 NK_LOG_NUMBER("shard", shard->id), NK_LOG_NUMBER("replica", shard->replica));
+    host->removals_unlogged++;
     shard_end(shard);
     if (host->disk.full) {
         readiness_fall_behind(host);
@@ -117,8 +117,19 @@ void removals_tick(struct host *host)
     }
 }
 
+void removals_log_summary(struct host *host)
+{
+    if (host->removals_unlogged > 0) {
+        nk_log_info(&host->env->log, "shardhost",
+                    "deleting replicas that their groups no longer list",
+                    NK_LOG_NUMBER("shards", host->removals_unlogged));
+        host->removals_unlogged = 0;
+    }
+}
+
 void removals_close(struct host *host)
 {
+    removals_log_summary(host);
     while (!nk_list_empty(&host->removals)) { /* the next start finds the replicas again */
         free_removal(NK_CONTAINER_OF(host->removals.next, struct removal, link));
     }

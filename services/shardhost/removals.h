@@ -15,6 +15,9 @@ void removals_begin(struct shard *shard);
 /* Goes on with the replicas that are being deleted.  After the group commit was looked at. */
 void removals_tick(struct host *host);
 
+/* Logs how many deletions have begun since the previous call, if any. Call it once per second. */
+void removals_log_summary(struct host *host);
+
 void removals_close(struct host *host); /* no job is running */
 
 /* Once a second: replicas that have no leader ask the node that leads their shard as gossip says.

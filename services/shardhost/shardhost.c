@@ -237,6 +237,7 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     host->left = host->left || departures_over(host);
     replication_check_delays(host);
     leader_events_tick(host->leader_events);
+    removals_log_summary(host);
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
     lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
     log_space_check(host, now_us);

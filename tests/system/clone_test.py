@@ -98,6 +98,7 @@ class Rollbacks(Copies):
         harness.wait_for(lambda: "empty data directory" in self.run_ctl("status")[1],
                          "norikvctl status to name the remedy")
         self.assertEqual(self.run_ctl("status")[0], 1)
+        self.assertNotIn("no working link", self.run_ctl("status")[1])
         self.assertNotEqual(self.run_ctl("ok-to-stop", self.nodes[1].node_id)[0], 0)
 
         # The store stays fenced and keeps its files, even if no peer is there to accuse it.

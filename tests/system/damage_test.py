@@ -100,6 +100,8 @@ class ThreeNodes(members.Cluster):
             node.start(wait=False)
         for node in self.nodes:
             harness.wait_for(lambda node=node: node.obstacle() == "joining", "a new store")
+        harness.wait_for(lambda: self.run_ctl("status")[1].count("keep its previous disk") == 3,
+                         "status to say that the previous stores are needed")
         status, output = self.run_ctl("shards", "--json")
         self.assertEqual((status, [shard["leader"] for shard in json.loads(output)["shards"]]),
                          (1, [""] * members.SHARDS))

@@ -104,6 +104,29 @@ class Replacement(unittest.TestCase):
         cluster.expect_acknowledged_writes()
         self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
 
+    def test_a_disk_that_returns_after_its_store_was_removed_leaves_the_node_failed(self):
+        cluster = operated_cluster.Cluster(self)
+        node = cluster.bootstrap()[2]
+        cluster.write_every_shard()
+        cluster.stop(node)
+        node.data_dir.rename(node.directory / "unmounted")
+        cluster.start(node)
+        harness.wait_for(lambda: log_fields(cluster.nodes[0], "store was removed from the cluster"),
+                         "the previous store to be removed")
+        cluster.wipe(node)
+        (node.directory / "unmounted").rename(node.data_dir)
+        self.assertEqual(node.start(wait=False).wait_ended(), 78)
+        deletions = log_fields(node, "deleting replicas that their groups no longer list")
+        self.assertEqual(sum(fields["shards"] for fields in deletions), cluster.shards + 1)
+        harness.wait_for(lambda: {each["id"]: each["role"] for each in
+                                  cluster.ctl("nodes")[1]["nodes"]}.get(node.node_id) == "failed",
+                         "norikvctl nodes to list the node as failed")
+        self.assertEqual(cluster.ctl("nodes")[0], 1)
+        cluster.remove(node)
+        harness.wait_for(lambda: cluster.ctl("ok-to-stop", node.node_id)[0] == 2,
+                         "ok-to-stop to reject the removed node")
+        cluster.expect_acknowledged_writes()
+
     def test_an_outdated_replica_is_no_evidence_that_a_node_can_be_removed(self):
         cluster = operated_cluster.Cluster(self, shards=1)
         nodes = cluster.bootstrap(range(5))

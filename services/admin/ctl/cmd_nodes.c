@@ -89,9 +89,15 @@ static enum ctl_exit print(const struct ctl_view_command *command, const struct 
 {
     struct ctl_health health;
     ctl_view_health(command, view, NULL, &health);
-    (command->common.json ? print_json : print_table)(view->cluster, &health);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, SIZE_MAX);
+    Norikv__V1__ClusterView cluster =
+        ctl_view_with_registered_nodes(view->cluster, &health, &arena);
+    (command->common.json ? print_json : print_table)(&cluster, &health);
+    bool all_running = ctl_view_all_nodes(&cluster);
+    nk_arena_deinit(&arena);
     ctl_health_deinit(&health);
-    return ctl_view_all_nodes(view->cluster) ? CTL_OK : CTL_BAD;
+    return all_running ? CTL_OK : CTL_BAD;
 }
 
 enum ctl_exit ctl_nodes(int argc, char **argv)

@@ -27,7 +27,7 @@ static const char help[] =
     "before you stop, restart, wipe or replace a node. The result describes the present state and\n"
     "reserves nothing, so do not run maintenance on other nodes at the same time.\n"
     "\n"
-    "  --wait TIME       repeat the check until it succeeds or TIME has passed\n"
+    "  --wait TIME       repeat the check for up to TIME while shards are at risk\n"
     "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR, else " CTL_ADDRESS_DEFAULT
     "\n"
     "  --timeout TIME    time limit for each check; default 15s\n"

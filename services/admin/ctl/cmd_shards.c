@@ -12,7 +12,8 @@ static const char help[] =
     "Usage: " CTL_PROGRAM " shards [OPTION...]\n"
     "\n"
     "List every shard with its leader and the nodes that hold its replicas. A shard is degraded\n"
-    "if a replica is missing or is not following the leader.\n"
+    "if a replica is missing or is not following the leader. The health of a shard that has a\n"
+    "leader but was never written is shown as \"-\"; use the status command for such shards.\n"
     "\n"
     "  --by node         of each node the shards that it leads, and those that it follows\n" //
     CTL_WATCH_HELP CTL_COMMON_HELP "\n"
@@ -33,6 +34,12 @@ static bool is_part(const Norikv__V1__ShardInfo *shard, const char *node_id, enu
 
 /* ---- By shard ---- */
 
+static const char *shard_status(const struct ctl_health *health, const Norikv__V1__ShardInfo *shard)
+{
+    return ctl_view_leader(shard)[0] == '\0' ? "unavailable"
+                                             : ctl_health_shard_status(health, shard->id);
+}
+
 static void print_shards_json(const Norikv__V1__ClusterView *cluster,
                               const struct ctl_health *health)
 {
@@ -46,7 +53,7 @@ static void print_shards_json(const Norikv__V1__ClusterView *cluster,
         nk_json_open(&json, '{');
         ctl_json_number(&json, "id", shard->id);
         ctl_json_text(&json, "leader", ctl_view_leader(shard));
-        const char *status = ctl_health_shard_status(health, shard->id);
+        const char *status = shard_status(health, shard);
         ctl_json_text(&json, "health", status);
         nk_json_name(&json, "replicas");
         nk_json_open(&json, '[');
@@ -79,7 +86,7 @@ static void print_shards(const Norikv__V1__ClusterView *cluster, const struct ct
             nk_buf_append(&replicas, nk_bytes_of_string(shard->replicas[k]->node_id));
         }
         nk_buf_append_u8(&replicas, 0);
-        const char *status = ctl_health_shard_status(health, shard->id);
+        const char *status = shard_status(health, shard);
         ctl_table_add_number(&table, shard->id);
         ctl_table_add(&table, status);
         ctl_table_add(&table, leader[0] != '\0' ? leader : "-");

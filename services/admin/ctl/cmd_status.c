@@ -57,10 +57,16 @@ enum ctl_exit ctl_status(int argc, char **argv)
 static enum ctl_exit print(const struct ctl_view_command *command, const struct ctl_view *view)
 {
     const struct ctl_common *common = &command->common;
-    struct status status = {.view = view->cluster};
+    struct status status = {0};
     ask_http(command, view, &status);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4 * NK_KIB, SIZE_MAX);
+    Norikv__V1__ClusterView cluster =
+        ctl_view_with_registered_nodes(view->cluster, &status.health, &arena);
+    status.view = &cluster;
     (common->json ? print_json : print_text)(&status);
     bool healthy = strcmp(status.health.status, "healthy") == 0;
+    nk_arena_deinit(&arena);
     ctl_health_deinit(&status.health);
     return healthy ? CTL_OK : CTL_BAD;
 }
@@ -131,7 +137,9 @@ static void print_repairs(const struct status *status)
     nk_buf_deinit(&lines);
     for (size_t i = 0; i < status->health.node_count; i++) {
         const struct ctl_health_node *node = &status->health.nodes[i];
-        if (node->registered && !node->reporting) {
+        if (node->registered && !node->reporting && node->replicas_not_following == 0) {
+            (void)printf("repair  the registered store of %s is not reporting\n", node->id);
+        } else if (node->registered && !node->reporting) {
             (void)printf("repair  %s is not reporting: %u shards continue without its replicas\n",
                          node->id, node->replicas_not_following);
         } else if (node->replicas_not_following > 0) {
@@ -158,6 +166,8 @@ static void print_risk(const struct ctl_health *health)
     } else if (replication->unknown > 0) {
         (void)printf("risk    unknown: no replication report for %u shards\n",
                      replication->unknown);
+    } else if (replication->unavailable > health->total_shards) {
+        (void)puts("risk    every shard is unavailable");
     } else if (replication->at_risk_if_a_node_fails == 0) {
         (void)puts("risk    any one node may fail: no shard would stop");
     } else {

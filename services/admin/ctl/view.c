@@ -157,6 +157,38 @@ size_t ctl_view_leaderless(const Norikv__V1__ClusterView *cluster)
     return count;
 }
 
+static bool lists_node(const Norikv__V1__ClusterView *cluster, const char *node_id)
+{
+    for (size_t i = 0; i < cluster->n_nodes; i++) {
+        if (strcmp(cluster->nodes[i]->id, node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+Norikv__V1__ClusterView ctl_view_with_registered_nodes(const Norikv__V1__ClusterView *cluster,
+                                                       const struct ctl_health *health,
+                                                       struct nk_arena *arena)
+{
+    Norikv__V1__ClusterView result = *cluster;
+    result.nodes =
+        nk_arena_alloc(arena, (cluster->n_nodes + health->node_count + 1) * sizeof(void *));
+    for (size_t i = 0; i < cluster->n_nodes; i++) {
+        result.nodes[i] = cluster->nodes[i];
+    }
+    for (size_t i = 0; i < health->node_count; i++) {
+        if (health->nodes[i].registered && !lists_node(cluster, health->nodes[i].id)) {
+            Norikv__V1__ClusterNode *node = nk_arena_alloc(arena, sizeof *node);
+            norikv__v1__cluster_node__init(node);
+            node->id = (char *)health->nodes[i].id;
+            node->role = (char *)"failed";
+            result.nodes[result.n_nodes++] = node;
+        }
+    }
+    return result;
+}
+
 bool ctl_view_all_nodes(const Norikv__V1__ClusterView *cluster)
 {
     for (size_t i = 0; i < cluster->n_nodes; i++) {

@@ -3,6 +3,7 @@
 /* What status, nodes and shards have in common: each asks for the cluster's view and prints it;
  * with --watch again every second. */
 
+#include "common/base/arena.h"
 #include "common/base/buf.h"
 #include "common/service/json.h"
 #include "proto/norikv/v1/meta.pb-c.h"
@@ -69,3 +70,9 @@ bool ctl_view_all_nodes(const Norikv__V1__ClusterView *cluster);
 
 /* For people: "-" for a node that does not answer: clients are told another gateway for it. */
 const char *ctl_view_address(const Norikv__V1__ClusterNode *node);
+
+/* Returns the view with an additional failed node for each registered node that gossip does not
+ * list. The result borrows from all three arguments. */
+Norikv__V1__ClusterView ctl_view_with_registered_nodes(const Norikv__V1__ClusterView *cluster,
+                                                       const struct ctl_health *health,
+                                                       struct nk_arena *arena);
