@@ -46,7 +46,8 @@ class WrongUse(unittest.TestCase):
         node = harness.Node(self.directory, "--total-shards", "8193")
         self.addCleanup(node.kill)
         self.assertEqual(node.start(wait=False).wait_ended(), EXIT_CONFIG)
-        self.assertIn("a new cluster can have at most 8192 shards", node.log_path.read_text("utf-8"))
+        self.assertIn("a new cluster can have at most 8192 shards",
+                      node.log_path.read_text("utf-8"))
         node.flags = ("--total-shards", "8192")
         node.start()
         harness.wait_for(

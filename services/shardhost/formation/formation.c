@@ -126,6 +126,25 @@ static const struct formation_store *find_cluster(const struct formation_store *
     return first;
 }
 
+/* Returns a live store of the cluster at the seeds of stores[0], or NULL if the seeds lead to no
+ * cluster or to several. */
+static const struct formation_store *find_cluster_at_seeds(const struct formation_store *stores,
+                                                           size_t count)
+{
+    const struct formation_store *found = NULL;
+    for (size_t i = 0; i < stores[0].seed_count; i++) {
+        const struct formation_store *store = find(stores, count, stores[0].seeds[i]);
+        if (store == NULL || !store->alive || is_new(store)) {
+            continue;
+        }
+        if (found != NULL && memcmp(store->cluster_id, found->cluster_id, sizeof no_cluster) != 0) {
+            return NULL;
+        }
+        found = found != NULL ? found : store;
+    }
+    return found;
+}
+
 /* A store of a cluster that does not live now; NULL: there is none. */
 static const struct formation_store *find_silent_cluster(const struct formation_store *stores,
                                                          size_t count)
@@ -173,8 +192,16 @@ struct formation_decision formation_decide(const struct formation_options *optio
     struct formation_decision decision = {FORMATION_WAIT, NULL, UINT64_MAX};
     const struct formation_store *other;
     const struct formation_store *member = find_cluster(stores, count, &other);
+    const struct formation_store *at_seeds = find_cluster_at_seeds(stores, count);
+    if (at_seeds != NULL) {
+        return (struct formation_decision){FORMATION_JOIN, at_seeds, UINT64_MAX};
+    }
     if (member != NULL) {
-        if (other == NULL) {
+        /* Another cluster may remember this node's address and be faster than the seeds. */
+        uint64_t seeds_heard_us = options->listening_since_us + FORMATION_LISTEN_US;
+        if (options->has_seeds && now_us < seeds_heard_us) {
+            decision.until_us = seeds_heard_us;
+        } else if (other == NULL) {
             decision.action = FORMATION_JOIN;
             decision.store = member;
         }

@@ -81,6 +81,20 @@ Test(formation, empty_stores_that_find_each_other_first_listen_for_an_existing_c
     expect_action(&seeded, stores, 2, FORMATION_FOUND, 0);
 }
 
+Test(formation, the_cluster_at_the_seeds_takes_precedence_over_one_that_responds_first)
+{
+    const uint64_t seeds[] = {3};
+    struct formation_store stores[] = {store_of(1, "n1", seeds, 1), store_of(2, "n2", none, 0),
+                                       store_of(3, "n3", none, 0)};
+    stores[1].cluster_id[0] = 'B';
+    stores[2].cluster_id[0] = 'A';
+    struct formation_decision decision = formation_decide(&seeded, stores, 2, 7);
+    cr_expect_eq(decision.action, FORMATION_WAIT);
+    cr_expect_eq(decision.until_us, FORMATION_LISTEN_US);
+    expect_action(&seeded, stores, 3, FORMATION_JOIN, 3);
+    expect_action(&seeded, stores, 2, FORMATION_JOIN, 2);
+}
+
 Test(formation, a_store_without_seeds_makes_no_promise)
 {
     struct formation_store stores[] = {store_of(5, "n5", none, 0), store_of(1, "n1", none, 0)};
