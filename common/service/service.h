@@ -23,7 +23,7 @@ struct nk_service_context {
     struct nk_health *health;    /* the role keeps it up to date */
     uint64_t incarnation;     /* incarnation of this process: another one at each start, never 0 */
     const char *rpc_address;  /* host:port to tell others; "" where the process serves no gRPC */
-    const char *http_address; /* host:port to tell others; "" in the simulator */
+    const char *http_address; /* host:port to tell others */
     struct nk_audit *audit;   /* NULL in the simulator */
     bool exposed;             /* other machines can reach its ports for clients */
 

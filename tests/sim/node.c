@@ -36,6 +36,8 @@ void sim_node_set_host(struct sim_node *node, uint8_t host)
         struct sim_process *process = &node->processes[which];
         (void)snprintf(process->tcp_address, sizeof process->tcp_address, "tcp://10.0.0.%u:%u",
                        host, process->net.bus_port);
+        (void)snprintf(process->http_address, sizeof process->http_address, "10.0.0.%u:%u", host,
+                       8080 + 100 * (unsigned)which);
     }
 }
 

@@ -318,7 +318,7 @@ void sim_process_start(struct sim_process *process)
         .config = &node->config,
         .incarnation = process->incarnation_last,
         .rpc_address = process->which == SIM_GATEWAY ? node->rpc_address : "",
-        .http_address = "",
+        .http_address = process->http_address,
     };
     sim_context_open(&process->context, process->ops->name);
     char memory[512];

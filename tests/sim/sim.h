@@ -123,7 +123,10 @@ struct sim_process {
     enum sim_role which;
     size_t number;        /* of all processes of the world */
     char tcp_address[32]; /* at which other nodes reach it */
-    char name[24];        /* "node0/gossip" */
+
+    /* Nothing listens here, but gossip uses the address to tell a restart from a clone. */
+    char http_address[24];
+    char name[24]; /* "node0/gossip" */
     const struct nk_role_ops *ops;
     void *role;           /* NULL: not running */
     uint64_t incarnation; /* grows at each start */
