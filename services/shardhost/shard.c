@@ -550,6 +550,18 @@ void shard_describe(const struct shard *shard, struct nk_cluster_shard *out_info
     }
 }
 
+/* Returns how many members have a known node ID. A new store can become a leader before it has
+ * received the registry, and its report then lacks the members that gossip does not list. */
+static size_t count_named_members(const struct shard *shard)
+{
+    const struct raft_configuration *members = members_of(shard);
+    size_t count = 0;
+    for (size_t i = 0; members != NULL && i < members->count; i++) {
+        count += shard_node_of(shard->host, members->members[i].store)[0] != '\0';
+    }
+    return count;
+}
+
 /* Tells gateways and gossip that this replica leads the shard, or does not any more, and gossip who
  * has the others. */
 static void report_leader(struct shard *shard)
@@ -559,6 +571,7 @@ static void report_leader(struct shard *shard)
     const struct raft_configuration *members = members_of(shard);
     struct nk_cluster_shard info;
     shard->members_told = members != NULL ? members->count : 0;
+    shard->named_members_reported = count_named_members(shard);
     shard->lost_told = members != NULL ? lost_members(shard) : 0;
     shard_describe(shard, &info);
     shard->written_reported = info.written;
@@ -568,7 +581,8 @@ static void report_leader(struct shard *shard)
 void shard_tell_repair(struct shard *shard, uint32_t copying)
 {
     uint32_t lost = lost_members(shard);
-    if (shard->leads && (lost != shard->lost_told || copying != shard->copying_told)) {
+    if (shard->leads && (lost != shard->lost_told || copying != shard->copying_told ||
+                         count_named_members(shard) != shard->named_members_reported)) {
         shard->copying_told = copying;
         report_leader(shard);
     }

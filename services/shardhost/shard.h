@@ -61,6 +61,10 @@ struct shard {
     uint32_t lost_told;    /* which of them had lost their data */
     uint32_t copying_told; /* which of them were getting it */
     bool written_reported; /* shard_is_written at the time of the last report to gossip */
+
+    /* The number of members whose node ID was known at the last report to gossip. */
+    size_t named_members_reported;
+
     struct shard_move move;
     uint32_t ids_given;    /* to new replicas, in this term */
     bool transferring;     /* it leads, but hands over: writes wait for the next leader */
