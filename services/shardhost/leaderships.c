@@ -106,7 +106,9 @@ void leaderships_tick(struct host *host)
     if (penalty != host->penalty || changes != host->penalty_changes) {
         host->penalty = penalty;
         host->penalty_changes = changes;
-        growth_wake(&host->growth); /* it spreads the load anew */
+
+        /* Penalties determine which hosts may lead, so the leaders may need rebalancing. */
+        growth_wake(&host->growth);
     }
     nk_gauge_set(&host->metrics.penalty, trouble);
     uint32_t told = penalty + !host->readiness.was_ready * LEADERSHIPS_BEHIND +

@@ -478,7 +478,8 @@ static void begin_skip(struct pull *pull)
     raftlog_stage(log, &state);
 }
 
-/* Raft acknowledges the checkpoint to the leader, so it is told only once the log is durable. */
+/* Reports the installed snapshot to Raft once its log record is durable, because Raft then
+ * acknowledges the snapshot to the leader. */
 static void finish_skip(struct pull *pull)
 {
     struct shard *shard = pull->shard;

@@ -187,7 +187,7 @@ class Replacement(unittest.TestCase):
         without_quorum = {shard for shard, node_ids in replicas.items()
                           if all(node.node_id in node_ids for node in unmounted)}
 
-        # This is an accident, so nobody asks whether it is safe. Only the original disks can
+        # The test simulates an accident, so it does not run ok-to-stop. Only the original disks can
         # restore the quorum of the shards that have replicas on both nodes.
         for node in unmounted:
             node.kill()

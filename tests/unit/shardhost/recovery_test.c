@@ -572,7 +572,7 @@ static void replace_log(struct hosting *hosting, const struct raftlog_record *re
         raftlog_end(log);
     }
     raftlog_close(&log);
-    /* The other shards are not what these tests are about: they begin anew. */
+    /* Clears the replica IDs of the other shards, which the rewritten log does not contain. */
     const struct nk_meta *meta = &hosting->fake.env.meta;
     const struct nk_bytes key = nk_bytes_of_string("replica-ids/0");
     struct nk_buf ids = {0};
