@@ -244,7 +244,7 @@ static void place_new_shards(const struct host *host, struct nk_cluster_registry
 static enum nk_err fill_registry(const struct host *host, const struct legacy_records *legacy,
                                  struct nk_cluster_registry *registry, struct nk_text *reason)
 {
-    const struct nk_cluster_member *older = versions_find_older(host, NK_REGISTRY_SINCE_VERSION);
+    const struct nk_cluster_member *older = versions_find_older(host, versions_own());
     if (older != NULL) {
         nk_text_add(reason, "the ");
         nk_text_add(reason, older->role);
@@ -275,7 +275,7 @@ bool registry_seed_build(const struct host *host, const struct legacy_records *l
                          struct nk_cluster_registry *out_registry, struct nk_text *reason)
 {
     struct nk_cluster_registry registry = {
-        .cluster_version = NK_REGISTRY_SINCE_VERSION,
+        .cluster_version = versions_own(),
         .settings = nk_cluster_settings_of(host->config),
     };
     memcpy(registry.cluster_id, host->identity.cluster_id, sizeof registry.cluster_id);

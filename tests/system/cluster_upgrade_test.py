@@ -16,7 +16,7 @@ import previous_release
 from operated_cluster import page, request
 
 GOLDEN = harness.SOURCE / "tests/golden/cluster"
-CURRENT_VERSION = "0.6.0"
+CURRENT_VERSION = "0.7.0"
 HOUR_MS = 60 * 60 * 1000
 
 

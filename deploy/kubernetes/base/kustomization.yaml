@@ -3,7 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [gossip.yaml, shardhost.yaml, gateway.yaml, admin.yaml, network.yaml]
 # The image of all pods.  Write here where you have pushed it.
-images: [{name: norikv-server, newName: registry.example/norikv-server, newTag: 0.6.0}]
+images: [{name: norikv-server, newName: registry.example/norikv-server, newTag: 0.7.0}]
 labels:
   - pairs: {app.kubernetes.io/name: norikv}
     includeSelectors: true

@@ -8,6 +8,7 @@
 #include "services/shardhost/registry_file.h"
 #include "services/shardhost/shard.h"
 #include "services/shardhost/shardhost.h"
+#include "services/shardhost/versions.h"
 
 #include "trio.h"
 
@@ -96,8 +97,7 @@ Test(shardhost_membership, every_group_forms_at_bootstrap_without_a_request)
         cr_expect_eq(count_votes(&trio, at, store_at(&trio, at)), group_count(&trio));
         cr_expect_eq(membership_store_state(host_at(&trio, 0), store_at(&trio, at)),
                      NK_STORE_ACTIVE);
-        cr_expect_eq(nk_member_self(host_at(&trio, at)->member)->cluster_version,
-                     NK_REGISTRY_SINCE_VERSION);
+        cr_expect_eq(nk_member_self(host_at(&trio, at)->member)->cluster_version, versions_own());
         leaders += host_at(&trio, at)->leader_count;
     }
     cr_expect_eq(leaders, host_at(&trio, 0)->total_shards);

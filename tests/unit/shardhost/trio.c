@@ -10,6 +10,7 @@
 #include "services/shardhost/registry_file.h"
 #include "services/shardhost/replicas.h"
 #include "services/shardhost/shardhost.h"
+#include "services/shardhost/versions.h"
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;
 
@@ -54,7 +55,7 @@ void trio_tell(struct hosting *hosting, size_t count, const char *system_leader)
         members[i].bus_address = addresses[i];
         members[i].state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
         members[i].store = store_of(i);
-        members[i].version = NK_REGISTRY_SINCE_VERSION;
+        members[i].version = versions_own();
         members[i].total_shards = hosting->fake.config.cluster.total_shards;
         members[i].cluster_id =
             (ProtobufCBinaryData){sizeof cluster_id, (uint8_t *)(uintptr_t)cluster_id};
@@ -124,7 +125,7 @@ static void save_registry(struct fake_env *fake)
 {
     struct nk_cluster_registry registry = {
         .version = {.index = 1},
-        .cluster_version = NK_REGISTRY_SINCE_VERSION,
+        .cluster_version = versions_own(),
         .settings = nk_cluster_settings_of(&fake->config),
     };
     memcpy(registry.cluster_id, cluster_id, sizeof cluster_id);
