@@ -3,9 +3,12 @@
 A test program that uses this module calls main() instead of harness.main(). The program then runs
 in a new network namespace, in which a bridge connects it to one further namespace per machine. No
 packet leaves these namespaces. Faults affect only the traffic between machines, so the test can
-always reach every node, except after Machine.plug(False)."""
+always reach every node, except after Machine.plug(False). A bandwidth limit also applies to the
+traffic between the machine and the test."""
 
+import itertools
 import os
+import pathlib
 import subprocess
 import sys
 
@@ -14,6 +17,7 @@ import harness
 RPC_PORT = 7447
 HTTP_PORT = 8080
 BRIDGE = "bridge"
+DELAY_DEVICE = "delay"
 
 # No interface has this address, so packets that are sent to it disappear without an error.
 UNUSED_MAC_ADDRESS = "02:00:00:00:00:01"
@@ -21,6 +25,10 @@ UNUSED_MAC_ADDRESS = "02:00:00:00:00:01"
 
 def ip(*words):
     subprocess.run(["ip", *words], check=True)
+
+
+def tc(*words):
+    subprocess.run(["tc", *words], check=True)
 
 
 def address_of(number):
@@ -33,11 +41,53 @@ def seed_flags(numbers):
     return ("--seed-nodes", ",".join(f"{address_of(number)}:{RPC_PORT}" for number in numbers))
 
 
+class DelayLine:
+    """A port of the bridge that returns each frame after a delay; see delay_line.py."""
+
+    def __init__(self):
+        self._process = None
+        self._redirected = set()
+
+    def _start(self):
+        program = pathlib.Path(__file__).with_name("delay_line.py")
+        # pylint: disable-next=consider-using-with
+        self._process = subprocess.Popen([sys.executable, "-B", program, DELAY_DEVICE], text=True,
+                                         stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self._wait_for_acknowledgment()
+        ip("link", "set", DELAY_DEVICE, "master", BRIDGE, "txqueuelen", "20000", "up")
+
+        # The frames carry the MAC addresses of the machines, which must stay on their own ports.
+        ip("link", "set", DELAY_DEVICE, "type", "bridge_slave", "learning", "off", "flood", "off")
+
+    def _wait_for_acknowledgment(self):
+        if not self._process.stdout.readline():
+            raise AssertionError(f"delay_line.py exited with status {self._process.wait()}")
+
+    def set_delay(self, source, destination, delay_ms):
+        """Sets the one-way delay of the IPv4 packets from one Machine to another."""
+        if self._process is None:
+            self._start()
+        print(source.address, destination.address, delay_ms / 1000, file=self._process.stdin,
+              flush=True)
+        self._wait_for_acknowledgment()
+        if (source, destination) not in self._redirected:
+            self._redirected.add((source, destination))
+            tc("qdisc", "replace", "dev", source.cable, "clsact")
+            tc("filter", "add", "dev", source.cable, "ingress", "protocol", "ip", "u32",
+               "match", "ip", "dst", destination.address,
+               "action", "mirred", "egress", "redirect", "dev", DELAY_DEVICE)
+
+    def close(self):
+        if self._process is not None:
+            self._process.communicate()
+
+
 class Machine:
     """A network namespace that is connected to the bridge by the veth device `cable`."""
 
-    def __init__(self, number):
+    def __init__(self, number, delay_line):
         self.address = address_of(number)
+        self.delay_line = delay_line
         self.cable = f"cable{number}"
 
         # The namespace exists as long as this process does.
@@ -92,6 +142,7 @@ class Network:
         self._name = case.id().split(".", 1)[1]
         self._machines = {}
         self._nodes = []
+        self._delay_line = DelayLine()
         ip("link", "add", BRIDGE, "type", "bridge")
         ip("address", "add", f"{address_of(253)}/24", "dev", BRIDGE)
         ip("link", "set", BRIDGE, "up")
@@ -102,12 +153,13 @@ class Network:
             node.kill()
         for machine in self._machines.values():
             machine.close()
+        self._delay_line.close()
         ip("link", "delete", BRIDGE)
 
     def machine(self, number):
         """Returns a machine, and creates it on first use."""
         if number not in self._machines:
-            self._machines[number] = Machine(number)
+            self._machines[number] = Machine(number, self._delay_line)
         return self._machines[number]
 
     def add_node(self, number, *flags):
@@ -150,6 +202,32 @@ def pass_large_packets(*nodes):
     """Reverts drop_large_packets() on the machines of these nodes."""
     for node in nodes:
         node.machine.run("nft", "delete", "table", "ip", "mtu")
+
+
+def delay(node, *others, round_trip_ms):
+    """Sets the round-trip time between a node's machine and each of the others. Each direction
+    gets half of it. The delay can be changed at any time, and 0 removes it."""
+    for source, destination in _directions(node, others):
+        source.machine.delay_line.set_delay(source.machine, destination.machine, round_trip_ms / 2)
+
+
+def delay_all(nodes, round_trip_ms):
+    """Sets the round-trip time between every two of the nodes' machines."""
+    for node, other in itertools.combinations(nodes, 2):
+        delay(node, other, round_trip_ms=round_trip_ms)
+
+
+def limit_bandwidth(*nodes, mbit_per_s, queue_ms=30, incoming=False):
+    """Limits the rate at which each node's machine sends, or receives if `incoming` is set. All
+    connections share one queue, which drops the packets that would wait longer than `queue_ms`.
+    The limit can be changed at any time, and a rate of None removes it."""
+    qdisc = ("pfifo",) if mbit_per_s is None else (
+        "tbf", "rate", f"{mbit_per_s}mbit", "burst", "32k", "latency", f"{queue_ms}ms")
+    for node in nodes:
+        if incoming:
+            tc("qdisc", "replace", "dev", node.machine.cable, "root", *qdisc)
+        else:
+            node.machine.run("tc", "qdisc", "replace", "dev", "eth0", "root", *qdisc)
 
 
 def start_three_nodes(case, *flags, prepare=lambda node: None):
