@@ -1,0 +1,29 @@
+#pragma once
+
+/* Estimates the round-trip time of a network path as the minimum of the recent samples.
+ *
+ * A minimum ignores replies that were delayed by a busy or paused process, so timeouts that are
+ * derived from it stay short on a LAN. The estimate falls at once, and rises within two periods.
+ * It does not change while there are no samples.
+ *
+ * A zeroed struct is valid. All times use one unit, which the caller chooses, and `now` is read
+ * from a monotonic clock. The functions are pure and do not allocate. */
+
+#include <stdbool.h>
+#include <stdint.h>
+
+struct nk_round_trip {
+    bool measured;
+    uint64_t period_start;
+
+    /* The smallest samples of the current period and of the previous one. */
+    uint64_t current;
+    uint64_t previous;
+};
+
+/* Records a sample. The caller passes the same `period` in every call. */
+void nk_round_trip_add(struct nk_round_trip *round_trip, uint64_t sample, uint64_t now,
+                       uint64_t period);
+
+/* Returns the estimate, or 0 before the first sample. */
+uint64_t nk_round_trip_get(const struct nk_round_trip *round_trip);

@@ -1,0 +1,37 @@
+#pragma once
+
+/* Limits the bytes in flight on a connection to what the network path can carry.
+ *
+ * TCP fills every buffer along a path, which delays all other traffic that shares the bottleneck.
+ * This window instead keeps the queueing delay near NK_SEND_WINDOW_DELAY_US. If B bytes were in
+ * flight when a message was sent, and its acknowledgment took R, the path carried B / R bytes per
+ * second. The window is that rate multiplied by the round-trip time of the idle path plus the
+ * permitted delay. See Wei et al., "FAST TCP", IEEE/ACM Transactions on Networking 14(6), 2006,
+ * section III, and RFC 6817 (LEDBAT) for the use of a delay target.
+ *
+ * The caller counts the bytes in flight and sends only while they are below `bytes`. Times are in
+ * microseconds on a monotonic clock. The functions are pure and do not allocate. */
+
+#include "round_trip.h"
+#include "units.h"
+
+#define NK_SEND_WINDOW_DELAY_US  (100 * NK_US_PER_MS)
+#define NK_SEND_WINDOW_BYTES_MIN ((size_t)(32 * NK_KIB))
+
+struct nk_send_window {
+    /* The current limit. NK_SEND_WINDOW_BYTES_MIN <= bytes <= bytes_max. */
+    size_t bytes;
+    size_t bytes_max;
+
+    /* The round-trip time of the path when this sender does not load it. */
+    struct nk_round_trip idle;
+};
+
+/* Starts with the smallest window. `bytes_max` is raised to that size if it is smaller. */
+void nk_send_window_init(struct nk_send_window *window, size_t bytes_max);
+
+/* Adjusts the window to an acknowledgment that the receiver sent without delay. `in_flight` is the
+ * number of unacknowledged bytes just after the acknowledged message was sent, including that
+ * message. Report small exchanges too, because they measure the idle path. */
+void nk_send_window_acknowledge(struct nk_send_window *window, size_t in_flight,
+                                uint64_t round_trip_us, uint64_t now_us);
