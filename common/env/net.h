@@ -14,6 +14,14 @@
 
 typedef uint64_t nk_peer; /* 0: none */
 
+/* How long a caller waits for the first response on a new link before it replaces the link.
+ *
+ * TCP, the CURVE handshake and the first exchange take up to eight round trips, and the round-trip
+ * time is not known yet, so the shorter timeout of an established link must not apply. The long
+ * wait does not delay recovery from an outage, because the transport itself tries to connect at
+ * least once a second. */
+#define NK_LINK_SETUP_TIMEOUT_MS ((uint64_t)10000)
+
 enum nk_link_kind {
     NK_LINK_REQUEST,   /* both ways: send() to it, its answers arrive by receive() */
     NK_LINK_SUBSCRIBE, /* one way: what the other side publishes arrives by receive() */

@@ -4,6 +4,8 @@
  *   - ROUTER_MANDATORY: else frames to a process that has gone vanish without an error;
  *   - IMMEDIATE: else frames to an absent process wait, and are delivered when it is back, long
  *     after their sender has given up;
+ *   - CONNECT_TIMEOUT: TCP doubles the interval between connection attempts, so without it a link
+ *     would stay down for many seconds after an outage has ended;
  *   - MAXMSGSIZE: refuses a declared length before memory is spent on it;
  *   - LINGER: never the default, which keeps the context alive for ever;
  *   - monitors: ZeroMQ's thread sends their events and waits when there is no room, for ever if
@@ -24,9 +26,10 @@
 #include "common/base/limits.h"
 
 #define LINGER_MS            200
+#define CONNECT_MS           1500
 #define HANDSHAKE_MS         5000
 #define RECONNECT_MS         50
-#define RECONNECT_MAX_MS     500
+#define RECONNECT_MAX_MS     250
 #define KEEPALIVE_IDLE_S     10
 #define KEEPALIVE_INTERVAL_S 5
 #define KEEPALIVE_COUNT      3
@@ -266,6 +269,7 @@ static void set_options(const struct channel *channel, const char *address)
     } else {
         set_option(socket, ZMQ_LINGER, 0);
         set_option(socket, ZMQ_IMMEDIATE, 1);
+        set_option(socket, ZMQ_CONNECT_TIMEOUT, CONNECT_MS);
         set_option(socket, ZMQ_RECONNECT_IVL, RECONNECT_MS);
         set_option(socket, ZMQ_RECONNECT_IVL_MAX, RECONNECT_MAX_MS);
     }
