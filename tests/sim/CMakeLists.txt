@@ -12,7 +12,7 @@ endif()
 set(sim_sources main.c run.c backups.c consensus/seed.c consensus/single_fault.c consensus/rivals.c
   shardhosts/hosts.c shardhosts/net.c shardhosts/worker.c shardhosts/state.c shardhosts/clients.c shardhosts/illness.c shardhosts/moves.c
   shardhosts/run.c
-  world.c clock.c profile.c node.c process.c net.c udp.c worker.c meta.c nemesis.c damage.c moves.c
+  world.c clock.c profile.c node.c process.c net.c udp.c links.c slow_network.c worker.c meta.c nemesis.c damage.c moves.c
   workload.c choice.c client.c filler.c request.c session.c watcher.c
   operator/run.c operator/machines.c operator/operator.c operator/incidents.c operator/faults.c operator/oracle.c operator/calls.c
   check/linearizable.c check/register.c check/visits.c check/wire.c check/quiet.c check/groups.c)
@@ -49,6 +49,9 @@ foreach(tier 1 2 3)
     --tier ${tier} --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/${sim_files_${tier}})
   nk_sim_test(same_seed_same_trace.tier_${tier} --tier ${tier} --first 50001 --seeds 30 --twice)
 endforeach()
+# Every seed from 1,000,000,000 on has a slow network in addition to its other faults.
+nk_sim_test(slow_links.tier_2 --tier 2 --first 1000000000 --seeds 20 --keep-going)
+nk_sim_test(slow_links.tier_3 --nodes 3 --first 1000000000 --seeds 15 --keep-going)
 foreach(tier 2 3)
   nk_sim_test(backups.tier_${tier} --tier ${tier} --backups --seeds 40 --keep-going)
   nk_sim_test(backups.same_trace.tier_${tier} --tier ${tier} --backups --first 50001 --seeds 3 --twice)
@@ -74,6 +77,7 @@ foreach(line ${sim_bugs})
       set(first ${CMAKE_MATCH_1})
     endif()
     string(REGEX REPLACE "o$" ";--operator" tier "${tier}")
+    string(REGEX REPLACE "n$" ";--slow-network" tier "${tier}")
     string(REGEX REPLACE "b$" ";--backups" tier "${tier}")
     nk_sim_test(finds.${bug}
       --tier ${tier} --bug ${bug} --first ${first} --seeds 5000 --expect-failure ${checks})

@@ -62,6 +62,7 @@ static enum nk_err net_open(void *ctx, const char *address, enum nk_link_kind ki
     }
     struct sim_peer *peer = add_peer(net);
     peer->kind = kind;
+    peer->opened_us = net->clock_us != NULL ? *net->clock_us : 0;
     memcpy(peer->address, address, strlen(address) + 1);
     *out_peer = peer->number;
     return NK_OK;

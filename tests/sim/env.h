@@ -19,6 +19,9 @@ struct sim_peer {
     uint64_t from_incarnation;
     nk_peer from_number;
     uint64_t arrival_us; /* the owner's: when the last frame to this peer arrives */
+
+    /* When the link was opened, or 0 if the owner has not set `clock_us`. */
+    uint64_t opened_us;
 };
 
 struct sim_net_ops {
@@ -42,6 +45,10 @@ struct sim_net {
     size_t peer_count;
     size_t peer_capacity;
     nk_peer number_next;
+
+    /* The owner's simulated time, or NULL. */
+    const uint64_t *clock_us;
+
     /* The cluster ID in the last frame that the process tried to send. */
     uint8_t cluster_id[NK_CLUSTER_ID_BYTES];
 };

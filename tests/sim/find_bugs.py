@@ -21,7 +21,7 @@ def meanings():
 def find(program, bug, tier, checks):
     command = [program, "--tier", tier[0], "--bug", bug, "--seeds", str(SEEDS_MAX[tier[0]]),
                "--expect-failure", checks, *["--backups"] * tier.endswith("b"),
-               *["--operator"] * tier.endswith("o")]
+               *["--operator"] * tier.endswith("o"), *["--slow-network"] * tier.endswith("n")]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
     found = re.search(r"^found: (\d+) of", output, re.MULTILINE)
     by = [check for check in re.findall(r"^seed \d+: \[(\w+)\]", output, re.MULTILINE)

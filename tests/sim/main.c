@@ -14,6 +14,7 @@ static const char usage[] =
     "  --backups        in tier 2 or 3: take backups, and restore one into another cluster\n"
     "  --operator       in tier 3: stop, wipe, replace and add nodes whenever ok-to-stop allows "
     "it\n"
+    "  --slow-network   in tier 3: run on distant or thin links, without other faults\n"
     "  --seeds N        run N seeds (default 100)\n"
     "  --first N        the first of them (default 1)\n"
     "  --seed N         run just this one\n"
@@ -94,6 +95,7 @@ int main(int argc, char **argv)
                    !text_flag(argc, argv, &i, "--bug", &command.bug) &&
                    !switch_flag(argv[i], "--backups", &command.backups) &&
                    !switch_flag(argv[i], "--operator", &command.options.with_operator) &&
+                   !switch_flag(argv[i], "--slow-network", &command.options.slow_network) &&
                    !switch_flag(argv[i], "--twice", &command.twice) &&
                    !switch_flag(argv[i], "--keep-going", &command.keep_going) &&
                    !switch_flag(argv[i], "--trace", &command.options.trace) &&
@@ -120,6 +122,13 @@ int main(int argc, char **argv)
     }
     if (command.options.with_operator && (command.tier != 3 || command.backups)) {
         (void)fprintf(stderr, "norikv-sim: --operator requires tier 3 and excludes --backups\n");
+        return 2;
+    }
+    if (command.options.slow_network &&
+        (command.tier != 3 || command.backups || command.options.with_operator ||
+         command.options.nodes != 0)) {
+        (void)fprintf(stderr, "norikv-sim: --slow-network requires tier 3 and excludes --backups, "
+                              "--operator and --nodes\n");
         return 2;
     }
     if (command.options.run_ms == 0) {

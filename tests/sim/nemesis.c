@@ -73,6 +73,9 @@ struct sim_nemesis {
     /* For `files`.  With a generator of its own, seeds that found a bug before there was this
      * trouble still do what they did. */
     struct nk_prng prng_files;
+
+    /* Changes the delay and the bandwidth of the links, in the seeds that have a slow network. */
+    struct sim_event reshape;
 };
 
 static struct sim_process *draw_process(struct sim_world *world)
@@ -243,6 +246,13 @@ static void heal_network(struct sim_event *event)
     }
 }
 
+static void reshape_links(struct sim_event *event)
+{
+    struct sim_world *world = NK_CONTAINER_OF(event, struct sim_nemesis, reshape)->world;
+    sim_net_set_shape(world, links_draw_shape(&world->prng_faults, 0, world->node_count - 1));
+    sim_at(world, world->now_us + nk_prng_between(&world->prng_faults, 1, TROUBLE_US_MAX), event);
+}
+
 void sim_nemesis_shardhost_starts(struct sim_node *node)
 {
     struct sim_world *world = node->world;
@@ -392,6 +402,11 @@ void sim_nemesis_open(struct sim_world *world)
         sim_at(world, world->now_us + nk_prng_between(&nemesis->prng_files, 1, NK_US_PER_SEC),
                &nemesis->files);
     }
+    if (world->node_count > 1 && links_seed_is_slow(world->seed)) {
+        nemesis->reshape.name = "reshape";
+        nemesis->reshape.fire = reshape_links;
+        sim_at(world, world->now_us, &nemesis->reshape);
+    }
     if (nemesis->enabled_count > 0) {
         sim_at(world, world->now_us + nk_prng_between(prng, 1000, nemesis->pause_us_max),
                &nemesis->event);
@@ -420,6 +435,10 @@ static void mend_disk(struct sim_node *node)
 void sim_nemesis_stop(struct sim_world *world)
 {
     world->nemesis->stopped = true;
+    sim_cancel(world, &world->nemesis->reshape);
+    if (world->links != NULL) {
+        sim_net_set_shape(world, (struct links_shape){0});
+    }
     world->profile.frame_lost = 0;
     world->profile.lane_full = 0;
     memset(world->broken_until_us, 0, sizeof world->broken_until_us);
@@ -444,6 +463,7 @@ void sim_nemesis_close(struct sim_world *world)
     sim_cancel(world, &world->nemesis->clock);
     sim_cancel(world, &world->nemesis->heal);
     sim_cancel(world, &world->nemesis->files);
+    sim_cancel(world, &world->nemesis->reshape);
     nk_free(world->nemesis);
     world->nemesis = NULL;
 }

@@ -10,9 +10,14 @@
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "proto/frame.h"
+#include "tests/sim/slow_network.h"
 
 struct frame {
     struct sim_event event;
+    struct links_message message;
+
+    /* The receiver, as the sender names it. */
+    nk_peer from_peer;
     struct nk_list link; /* in to->inbox */
     uint64_t breaks;     /* of the connection, when it was sent */
     struct sim_process *from;
@@ -149,6 +154,77 @@ uint64_t sim_net_delay_us(struct sim_world *world)
     return delay_us;
 }
 
+/* ---- Slow links ---- */
+
+static void run_links(struct sim_event *event)
+{
+    struct sim_world *world = NK_CONTAINER_OF(event, struct sim_world, links_event);
+    uint64_t next_us = links_run(world->links, world->now_us);
+    if (next_us != UINT64_MAX) {
+        sim_at(world, next_us, event);
+    }
+}
+
+void sim_net_set_shape(struct sim_world *world, struct links_shape shape)
+{
+    if (world->links == NULL) {
+        world->links = links_open();
+        world->links_event.name = "links";
+        world->links_event.fire = run_links;
+    }
+    sim_trace(world, "round-trip-us", shape.one_distant ? "one node" : "all nodes",
+              shape.round_trip_us);
+    sim_trace(world, "bytes-per-s", "", shape.bytes_per_s);
+    links_set_shape(world->links, shape);
+}
+
+static bool is_connected(struct links_message *message)
+{
+    const struct frame *frame = NK_CONTAINER_OF(message, struct frame, message);
+    return sim_net_peer(&frame->from->net, frame->from_peer) != NULL &&
+           frame->to->incarnation == frame->to_incarnation && frame->to->role != NULL &&
+           (frame->to_peer == 0 || sim_net_peer(&frame->to->net, frame->to_peer) != NULL);
+}
+
+/* The sender's peer also knows the frames that were sent before the links were opened. */
+static void schedule_arrival(struct links_message *message, uint64_t arrival_us)
+{
+    struct frame *frame = NK_CONTAINER_OF(message, struct frame, message);
+    if (arrival_us == 0) {
+        free_frame(frame);
+        return;
+    }
+    const struct sim_peer *peer = sim_net_peer(&frame->from->net, frame->from_peer);
+    sim_at(frame->to->world, nk_max_u64(arrival_us, peer->arrival_us), &frame->event);
+}
+
+static void send_over_link(struct frame *frame)
+{
+    struct sim_world *world = frame->from->world;
+    frame->message = (struct links_message){
+        .unsent_bytes = frame->size,
+        .jitter_us = sim_net_delay_us(world),
+        .is_connected = is_connected,
+        .finish = schedule_arrival,
+    };
+    struct links_route route = {frame->from->node->number, frame->to->node->number, frame->from,
+                                frame->from_peer};
+    links_send(world->links, route, &frame->message);
+    run_links(&world->links_event);
+}
+
+/* A handshake starts when the link has been opened and the receiver is running. */
+static bool is_in_handshake(const struct sim_process *from, const struct sim_peer *link,
+                            const struct sim_process *to)
+{
+    const struct sim_world *world = from->world;
+    return world->links != NULL &&
+           world->now_us - nk_max_u64(link->opened_us, to->started_us) <
+               links_handshake_us(world->links, from->node->number, to->node->number);
+}
+
+/* ---- Sending ---- */
+
 /* What the connection says to a frame. */
 static enum nk_err admit(struct sim_process *from, struct sim_process *to)
 {
@@ -172,7 +248,7 @@ static bool is_lost(struct sim_process *from, struct sim_process *to, size_t siz
 }
 
 static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_process *to,
-                       nk_peer to_peer, struct nk_bytes bytes, uint64_t *arrival_us)
+                       nk_peer to_peer, struct nk_bytes bytes, struct sim_peer *peer)
 {
     struct sim_world *world = from->world;
     struct frame *frame = nk_alloc(sizeof *frame + bytes.size);
@@ -192,17 +268,22 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
         memcpy(frame->data, bytes.data, bytes.size);
     }
     world->under_way[from->number][to->number]++;
-    *arrival_us = nk_max_u64(*arrival_us, world->now_us + sim_net_delay_us(world));
-    sim_at(world, *arrival_us, &frame->event);
+    if (world->links != NULL && from->node != to->node) {
+        frame->from_peer = peer->number;
+        send_over_link(frame);
+        return;
+    }
+    peer->arrival_us = nk_max_u64(peer->arrival_us, world->now_us + sim_net_delay_us(world));
+    sim_at(world, peer->arrival_us, &frame->event);
 }
 
 /* One frame of a conversation: refused, lost or under way. */
 static enum nk_err converse(struct sim_process *from, nk_peer from_link, struct sim_process *to,
-                            nk_peer to_peer, struct nk_bytes bytes, uint64_t *arrival_us)
+                            nk_peer to_peer, struct nk_bytes bytes, struct sim_peer *peer)
 {
     enum nk_err err = admit(from, to);
     if (err == NK_OK && !is_lost(from, to, bytes.size)) {
-        send_frame(from, from_link, to, to_peer, bytes, arrival_us);
+        send_frame(from, from_link, to, to_peer, bytes, peer);
     }
     return err;
 }
@@ -242,12 +323,16 @@ static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes fr
     bool asks = peer->address[0] != '\0';
     struct sim_process *to =
         asks ? process_at(process, peer->address) : (struct sim_process *)(uintptr_t)peer->from;
-    if (to == NULL || to->role == NULL || (!asks && !still_listens(to, peer))) {
+    if (to == NULL || to->role == NULL ||
+        (asks ? is_in_handshake(process, peer, to) : !still_listens(to, peer))) {
         return NK_UNAVAILABLE;
     }
     sim_wire_sent(process, peer->number, frame);
+    if (process->world->slow_network != NULL) {
+        slow_network_observe_frame(process->world, frame);
+    }
     return converse(process, asks ? peer->number : 0, to, asks ? 0 : peer->from_number, frame,
-                    &peer->arrival_us);
+                    peer);
 }
 
 static void net_publish(void *ctx, struct nk_bytes frame)
@@ -264,7 +349,7 @@ static void net_publish(void *ctx, struct nk_bytes frame)
             if (strcmp(peer->address, process->net.publish_address) == 0 &&
                 world->now_us >= world->broken_until_us[process->number][to->number] &&
                 !nk_prng_chance(&world->prng, world->profile.publication_lost)) {
-                send_frame(process, 0, to, peer->number, frame, &peer->arrival_us);
+                send_frame(process, 0, to, peer->number, frame, peer);
             }
         }
     }
@@ -275,6 +360,7 @@ void sim_net_attach(struct sim_process *process)
     static const struct sim_net_ops ops = {net_open, net_send, net_publish};
     struct sim_net *net = &process->net;
     sim_net_init(net, &ops, process);
+    net->clock_us = &process->world->now_us;
     net->bus_port = (uint16_t)(9000 + process->which);
     struct nk_text address;
     nk_text_init(&address, net->bus_address, sizeof net->bus_address);

@@ -295,6 +295,7 @@ void sim_process_start(struct sim_process *process)
     struct sim_node *node = process->node;
     NK_ASSERT(process->role == NULL);
     process->incarnation++;
+    process->started_us = world->now_us;
     process->meta_failed = false;
     if (process->which == SIM_SHARDHOST) {
         begin_with_disk(node);

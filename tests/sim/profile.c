@@ -4,6 +4,8 @@
 
 #include "tests/sim/sim.h"
 
+#include "common/base/limits.h"
+
 /* A chance that is often none, mostly small, sometimes large. */
 static uint32_t draw_chance(struct nk_prng *prng, uint32_t none, uint32_t most)
 {
@@ -114,8 +116,30 @@ static void draw_for_operator(struct sim_world *world, struct nk_prng *prng)
     profile->job_slow /= 10;
 }
 
+/* The slow network is the only fault, and all timeouts have their defaults. Values are stored
+ * uncompressed, so that snapshots are as large as the data that was written. */
+static void draw_for_slow_network(struct sim_world *world)
+{
+    world->node_count = 3;
+    world->profile = (struct sim_profile){
+        .frame_us_max = 200,
+        .frame_slow_us = NK_US_PER_MS,
+        .seeds = world->node_count,
+        .queue_frames_max = NK_PEER_QUEUE_FRAMES_MAX,
+        .job_us_max = 1000,
+    };
+    nk_config_defaults(&world->config);
+    world->config.cluster.total_shards = nk_prng_chance(&world->prng, 500000) ? 3 : 24;
+    world->config.lsm.compression = NK_CONFIG_COMPRESSION_NONE;
+    world->config.raft.segment_bytes = 4 * NK_MIB;
+}
+
 void sim_profile_draw(struct sim_world *world)
 {
+    if (world->options.slow_network) {
+        draw_for_slow_network(world);
+        return;
+    }
     static const size_t counts[] = {1, 1, 1, 1, 2, 3, 3, 5};
     struct nk_prng prng; /* its own: the other draws are the same for any number of nodes */
     nk_prng_init(&prng, ~world->seed);

@@ -16,6 +16,7 @@
 #include "tests/sim/consensus/seed.h"
 #include "tests/sim/operator/run.h"
 #include "tests/sim/shardhosts/hosts.h"
+#include "tests/sim/slow_network.h"
 
 #define JOBS_MAX           64
 #define SEED_SECONDS       120 /* of work: a seed that takes more does not end */
@@ -55,6 +56,9 @@ static void print_command(void)
     }
     if (command->options.with_operator) {
         (void)printf(" --operator");
+    }
+    if (command->options.slow_network) {
+        (void)printf(" --slow-network");
     }
     if (command->options.nodes != 0) {
         (void)printf(" --nodes %llu", (unsigned long long)command->options.nodes);
@@ -144,6 +148,8 @@ static bool run_once(uint64_t seed, const struct run_command *command,
         hosts_run_seed(seed, command->options.trace, &result);
     } else if (command->options.with_operator) {
         scenario_run_seed(seed, &command->options, counts, &result);
+    } else if (command->options.slow_network) {
+        slow_network_run_seed(seed, &command->options, &result);
     } else {
         run_world(seed, &command->options, &result);
     }

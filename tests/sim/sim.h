@@ -10,6 +10,7 @@
  *   process.c    one role with its environment: start, tick, pause, stop, kill, restart
  *   node.c       a node: its settings, its disk, the end of all its processes
  *   net.c        frames between processes: delayed, lost, kept across a restart
+ *   links.c      link delay and bandwidth limits
  *   udp.c        datagrams to gossip processes, and their answers
  *   worker.c     jobs: when they run and when their end is heard
  *   meta.c       the few durable facts of a process
@@ -20,6 +21,7 @@
  *   moves.c      an operator who moves replicas
  *   backups.c    backups and restores, instead of the clients
  *   operator/    an operator who stops, wipes, replaces and adds nodes, instead of nemesis.c
+ *   slow_network.c   a slow network without other faults, instead of nemesis.c and the clients
  *   damage.c     files that are damaged or gone
  *   check/       is what was seen possible?
  *   run.c        seeds one after the other and side by side
@@ -36,6 +38,7 @@
 #include "tests/sim/backups.h"
 #include "tests/sim/env.h"
 #include "tests/sim/fs.h"
+#include "tests/sim/links.h"
 
 /* The number of machines in a world, and the size of the largest cluster that a run starts with. */
 #define SIM_NODES_MAX    9
@@ -81,6 +84,11 @@ enum sim_check {
     SIM_CHECK_ISOLATION,
     SIM_CHECK_CLONE,
     SIM_CHECK_ROLLBACK,
+
+    /* These checks run only with --slow-network. */
+    SIM_CHECK_ELECTION,
+    SIM_CHECK_FAILOVER,
+    SIM_CHECK_SNAPSHOT,
     SIM_CHECK_COUNT,
 };
 
@@ -131,6 +139,7 @@ struct sim_process {
     void *role;           /* NULL: not running */
     uint64_t incarnation; /* grows at each start */
     uint64_t incarnation_last;
+    uint64_t started_us;
     struct nk_env env;
     struct nk_service_context context;
     struct sim_event tick;
@@ -198,6 +207,7 @@ struct sim_options {
     uint64_t nodes;                        /* 0: as the seed draws */
     const struct backups_setting *backups; /* NULL: the clients of workload.c */
     bool with_operator;                    /* runs the scenario of operator/ */
+    bool slow_network;                     /* runs the scenario of slow_network.c */
 };
 
 /* The kind of world that a seed is.  Chances are per million. */
@@ -259,6 +269,13 @@ struct sim_world {
     /* Frames that the first node sends to the second are lost if they exceed
      * SIM_SMALL_FRAME_BYTES. */
     bool drops_large[SIM_NODES_MAX][SIM_NODES_MAX];
+
+    /* NULL unless the seed has a slow network. The event fires when a bottleneck has room. */
+    struct links *links;
+    struct sim_event links_event;
+
+    /* NULL without --slow-network. */
+    struct slow_network *slow_network;
 
     /* NULL without --operator. */
     struct scenario *scenario;
@@ -371,6 +388,9 @@ void sim_net_resume(struct sim_process *process); /* hands over what came during
  * gets through. */
 void sim_net_break(struct sim_process *a, struct sim_process *b, uint64_t down_us);
 uint64_t sim_net_delay_us(struct sim_world *world); /* of a frame */
+
+/* Sets the delay and the bandwidth of the links between nodes. */
+void sim_net_set_shape(struct sim_world *world, struct links_shape shape);
 
 void sim_udp_attach(struct sim_process *process); /* once */
 void sim_udp_detach(struct sim_process *process); /* what it has not taken is gone */

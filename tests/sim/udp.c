@@ -58,7 +58,12 @@ static void send_one(struct sim_process *from, struct sim_process *to, struct nk
     datagram->to = to;
     datagram->size = bytes.size;
     memcpy(datagram->data, bytes.data, bytes.size);
-    sim_at(world, world->now_us + sim_net_delay_us(world), &datagram->event);
+    uint64_t arrival_us = world->now_us;
+    if (world->links != NULL && from->node != to->node) {
+        arrival_us = links_send_datagram(world->links, from->node->number, to->node->number,
+                                         bytes.size, world->now_us);
+    }
+    sim_at(world, arrival_us + sim_net_delay_us(world), &datagram->event);
 }
 
 static void udp_send(void *ctx, const struct nk_endpoint *address, struct nk_bytes bytes)

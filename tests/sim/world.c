@@ -41,6 +41,9 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_ISOLATION] = "isolation",
     [SIM_CHECK_CLONE] = "clone",
     [SIM_CHECK_ROLLBACK] = "rollback",
+    [SIM_CHECK_ELECTION] = "election",
+    [SIM_CHECK_FAILOVER] = "failover",
+    [SIM_CHECK_SNAPSHOT] = "snapshot",
 };
 
 const char *sim_check_name(enum sim_check check)
@@ -118,6 +121,8 @@ void sim_world_close(struct sim_world **world_p)
         sim_node_close(&world->nodes[i]);
     }
     sim_workload_close(world);
+    sim_cancel(world, &world->links_event);
+    links_close(&world->links);
     /* What is left are frames under way; they belong to the queue. */
     while (nk_heap_peek(&world->events) != NULL) {
         struct sim_event *event =

@@ -90,6 +90,7 @@ struct network {
     bool cut[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
     uint64_t clear_ms[NETWORK_STORES_MAX][NETWORK_STORES_MAX]; /* frames sent now come no earlier */
     bool lose_next[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
+    uint64_t delay_ms[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
     char violation[160];
 };
 
@@ -471,6 +472,7 @@ static void send_frame(struct network *network, size_t from, size_t to)
         struct arrival *arrival = &frame->arrivals[i - 1];
         *arrival = (struct arrival){.frame = frame};
         uint64_t delay_ms =
+            network->delay_ms[from][to] +
             nk_prng_between(&network->prng, options->delay_ms_min, options->delay_ms_max);
         arrival->by_time.order = nk_max_u64(network->now_ms + delay_ms, *clear_ms);
         *clear_ms = options->in_order ? arrival->by_time.order : *clear_ms;
@@ -655,6 +657,12 @@ void network_calm(struct network *network)
     network->options.drop_per_million = 0;
     network->options.duplicate_per_million = 0;
     network->options.stall_per_million = 0;
+    memset(network->delay_ms, 0, sizeof network->delay_ms);
+}
+
+void network_delay(struct network *network, uint64_t from, uint64_t to, uint64_t delay_ms)
+{
+    network->delay_ms[from - 1][to - 1] = delay_ms;
 }
 
 void network_cut(struct network *network, uint64_t from, uint64_t to)

@@ -78,6 +78,10 @@ void network_heal(struct network *network);
 bool network_connected(const struct network *network, uint64_t from, uint64_t to);
 void network_lose_next(struct network *network, uint64_t from, uint64_t to); /* one frame */
 
+/* Adds a one-way delay to every frame that is sent from now on, until the next call for that link
+ * or network_calm. */
+void network_delay(struct network *network, uint64_t from, uint64_t to, uint64_t delay_ms);
+
 /* Processes.  A store that is down has no liveness. */
 void network_crash(struct network *network, uint64_t store);
 void network_start(struct network *network, uint64_t store); /* the next incarnation */

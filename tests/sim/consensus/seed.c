@@ -4,6 +4,7 @@
 
 #include "common/base/prng.h"
 #include "common/base/units.h"
+#include "tests/sim/links.h"
 
 #include "rivals.h"
 #include "single_fault.h"
@@ -311,6 +312,18 @@ static void act(struct run *run)
     }
 }
 
+/* Frames have no size in this tier, so only the delay of the shape applies. */
+static void change_link_delays(struct run *run)
+{
+    struct links_shape shape = links_draw_shape(&run->prng, 1, run->store_count);
+    for (size_t from = 1; from <= run->store_count; from++) {
+        for (size_t to = 1; to <= run->store_count; to++) {
+            network_delay(run->network, from, to,
+                          links_round_trip_us(&shape, from, to) / 2 / NK_US_PER_MS);
+        }
+    }
+}
+
 /* ---- The end ---- */
 
 static void mend(struct run *run)
@@ -429,6 +442,9 @@ void consensus_run(uint64_t seed, bool trace, struct sim_result *out_result)
                                       nk_prng_below(&run.prng, 4) == 0 ? ROUNDS_LONG : ROUNDS_MAX);
     bool burst = false;
     while (out_result->events < rounds && cluster_violation(run.cluster) == NULL) {
+        if (links_seed_is_slow(seed) && out_result->events % ROUNDS_MIN == 0) {
+            change_link_delays(&run);
+        }
         burst = nk_prng_below(&run.prng, 4) == 0 ? !burst : burst;
         cluster_advance(run.cluster, nk_prng_between(&run.prng, 1, burst ? BURST_MS : PAUSE_MS));
         act(&run);

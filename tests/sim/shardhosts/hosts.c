@@ -188,6 +188,7 @@ static void start(struct hosts_process *process)
 {
     struct hosts *hosts = process->hosts;
     process->incarnation++;
+    process->started_us = hosts->now_us;
     process->env.random_seed = nk_prng_next(&hosts->prng);
     process->context.incarnation = process->incarnation;
     sim_context_open(&process->context, process->ops->name);
@@ -453,6 +454,8 @@ void hosts_close(struct hosts *hosts)
     if (hosts->clients != NULL) {
         clients_close(hosts);
     }
+    hosts_cancel(hosts, &hosts->links_event);
+    links_close(&hosts->links);
     struct nk_heap_node *due;
     while ((due = nk_heap_peek(&hosts->events)) != NULL) { /* frames belong to the queue */
         nk_heap_remove(&hosts->events, due);

@@ -20,6 +20,7 @@
 #include "tests/sim/backups.h"
 #include "tests/sim/env.h"
 #include "tests/sim/fs.h"
+#include "tests/sim/links.h"
 #include "tests/sim/result.h"
 
 struct Norikv__Internal__V1__ShardRequest;
@@ -49,6 +50,7 @@ struct hosts_process {
     struct nk_service_context context;
     void *role; /* NULL: down */
     uint64_t incarnation;
+    uint64_t started_us;
     uint64_t rate_permille; /* of its clock */
     struct nk_list jobs;
     struct hosts_event tick;
@@ -100,6 +102,10 @@ struct hosts {
     bool cut[HOSTS_PROCESSES][HOSTS_PROCESSES]; /* frames from the first to the second are lost */
     struct hosts_leaders *leaders;              /* state.c */
     struct clients *clients;
+
+    /* NULL unless the seed has a slow network. The event fires when a bottleneck has room. */
+    struct links *links;
+    struct hosts_event links_event;
     bool ending; /* events only release what they hold */
     struct sim_result result;
 };
@@ -144,6 +150,10 @@ void hosts_move(struct hosts *hosts); /* a replica or a leadership, if that can 
 /* ---- net.c, worker.c ---- */
 
 void hosts_net_attach(struct hosts_process *process); /* once */
+
+/* Sets the delay and the bandwidth of the links between shardhosts. */
+void hosts_net_set_shape(struct hosts *hosts, struct links_shape shape);
+
 void hosts_worker_attach(struct hosts_process *process);
 void hosts_worker_drain(struct hosts_process *process); /* before deinit: no job stays */
 

@@ -10,6 +10,10 @@
 
 struct frame {
     struct hosts_event event;
+    struct links_message message;
+
+    /* The receiver, as the sender names it. 0 for a publication or a client's request. */
+    nk_peer from_peer;
     struct hosts *hosts;
     struct hosts_process *from; /* NULL: a client */
     uint64_t from_incarnation;
@@ -60,6 +64,69 @@ static void arrive(struct hosts_event *event)
     nk_free(frame);
 }
 
+static void run_links(struct hosts_event *event)
+{
+    struct hosts *hosts = NK_CONTAINER_OF(event, struct hosts, links_event);
+    uint64_t next_us = links_run(hosts->links, hosts->now_us);
+    if (next_us != UINT64_MAX) {
+        hosts_at(hosts, next_us, event);
+    }
+}
+
+void hosts_net_set_shape(struct hosts *hosts, struct links_shape shape)
+{
+    if (hosts->links == NULL) {
+        hosts->links = links_open();
+        hosts->links_event.fire = run_links;
+    }
+    hosts_trace(hosts, shape.one_distant ? shape.distant_node : 0, "round-trip-us",
+                shape.round_trip_us);
+    hosts_trace(hosts, 0, "bytes-per-s", shape.bytes_per_s);
+    links_set_shape(hosts->links, shape);
+}
+
+/* Clients and the gossip process are local to every shardhost. */
+static bool uses_slow_link(const struct hosts *hosts, const struct frame *frame)
+{
+    return hosts->links != NULL && frame->from != NULL && frame->from->number != 0 &&
+           frame->to != NULL && frame->to->number != 0;
+}
+
+static bool is_connected(struct links_message *message)
+{
+    const struct frame *frame = NK_CONTAINER_OF(message, struct frame, message);
+    return sim_net_peer(&frame->from->net, frame->from_peer) != NULL &&
+           frame->to->incarnation == frame->to_incarnation && frame->to->role != NULL &&
+           (frame->to_peer == 0 || sim_net_peer(&frame->to->net, frame->to_peer) != NULL);
+}
+
+/* The sender's peer also knows the frames that were sent before the links were opened. */
+static void schedule_arrival(struct links_message *message, uint64_t arrival_us)
+{
+    struct frame *frame = NK_CONTAINER_OF(message, struct frame, message);
+    if (arrival_us == 0) {
+        nk_free(frame);
+        return;
+    }
+    const struct sim_peer *peer = sim_net_peer(&frame->from->net, frame->from_peer);
+    hosts_at(frame->hosts, nk_max_u64(arrival_us, peer->arrival_us), &frame->event);
+}
+
+static void send_over_link(struct frame *frame, uint64_t jitter_us)
+{
+    struct hosts *hosts = frame->hosts;
+    frame->message = (struct links_message){
+        .unsent_bytes = frame->size,
+        .jitter_us = jitter_us,
+        .is_connected = is_connected,
+        .finish = schedule_arrival,
+    };
+    struct links_route route = {frame->from->number, frame->to->number, frame->from,
+                                frame->from_peer};
+    links_send(hosts->links, route, &frame->message);
+    run_links(&hosts->links_event);
+}
+
 static void send_frame(struct hosts *hosts, const struct frame *head, struct nk_bytes bytes,
                        uint64_t *arrival_us)
 {
@@ -77,6 +144,10 @@ static void send_frame(struct hosts *hosts, const struct frame *head, struct nk_
     frame->hosts = hosts;
     frame->size = bytes.size;
     memcpy(frame->data, bytes.data, bytes.size);
+    if (uses_slow_link(hosts, frame)) {
+        send_over_link(frame, delay_us);
+        return;
+    }
     *arrival_us = nk_max_u64(*arrival_us, hosts->now_us + delay_us);
     hosts_at(hosts, *arrival_us, &frame->event);
 }
@@ -102,7 +173,8 @@ static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes by
     struct hosts_process *from = ctx;
     struct hosts *hosts = from->hosts;
     bool asks = peer->address[0] != '\0';
-    struct frame head = {.from = from, .from_incarnation = from->incarnation};
+    struct frame head = {
+        .from = from, .from_incarnation = from->incarnation, .from_peer = peer->number};
     if (from->dying) {
         return NK_UNAVAILABLE;
     }
@@ -118,6 +190,11 @@ static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes by
     }
     if (head.to == NULL || head.to->role == NULL ||
         (!asks && head.to->incarnation != peer->from_incarnation)) {
+        return NK_UNAVAILABLE;
+    }
+    if (asks && uses_slow_link(hosts, &head) &&
+        hosts->now_us - nk_max_u64(peer->opened_us, head.to->started_us) <
+            links_handshake_us(hosts->links, from->number, head.to->number)) {
         return NK_UNAVAILABLE;
     }
     head.to_incarnation = head.to->incarnation;
@@ -166,6 +243,7 @@ void hosts_net_attach(struct hosts_process *process)
     static const struct sim_net_ops ops = {net_open, net_send, net_publish};
     struct sim_net *net = &process->net;
     sim_net_init(net, &ops, process);
+    net->clock_us = &process->hosts->now_us;
     (void)snprintf(net->bus_address, sizeof net->bus_address, "sim://%s", process->node_id);
     if (process->number == 0) { /* all look for gossip there */
         struct nk_text address;

@@ -79,6 +79,9 @@ static void mend(struct hosts *hosts)
 {
     hosts_heal(hosts);
     make_room(hosts);
+    if (hosts->links != NULL) {
+        hosts_net_set_shape(hosts, (struct links_shape){0});
+    }
     hosts->profile.frame_lost = 0;
     hosts->profile.frame_slow = 0;
     hosts->profile.death = 0;
@@ -135,8 +138,13 @@ static void run_faults(struct hosts *hosts, uint64_t span_us)
     uint64_t calm_us = nk_prng_between(&hosts->prng, 20, 1000) * NK_US_PER_MS;
     uint64_t end_us = hosts->now_us + span_us;
     uint64_t move_us = 0;
+    uint64_t reshape_us = hosts->links != NULL ? 0 : UINT64_MAX;
     bool moves = nk_prng_below(&hosts->prng, 2) == 0;
     while (hosts->result.check == NULL && hosts->now_us < end_us) {
+        if (hosts->now_us >= reshape_us) {
+            hosts_net_set_shape(hosts, links_draw_shape(&hosts->prng, 1, hosts->count));
+            reshape_us = hosts->now_us + nk_prng_below(&hosts->prng, RUN_US);
+        }
         hosts_run(hosts, hosts->now_us + nk_prng_between(&hosts->prng, 1, 2 * calm_us), NULL);
         strike(hosts, draw_victim(hosts));
         if (moves && hosts->now_us >= move_us) {
@@ -176,6 +184,9 @@ void hosts_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
 {
     struct hosts *hosts = nk_alloc(sizeof *hosts);
     hosts_open(hosts, seed, trace, NULL);
+    if (links_seed_is_slow(seed)) {
+        hosts_net_set_shape(hosts, (struct links_shape){0});
+    }
     run_faults(hosts, RUN_US);
     if (hosts->result.check == NULL && seed % ILLNESS_SHARE == 0) {
         hosts_fall_ill(hosts);
