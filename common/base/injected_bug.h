@@ -39,6 +39,7 @@
     X(sessions_not_restored)     /* admin: a restore leaves idempotency keys out */                \
     X(ttl_stands_still)          /* admin: the time since the backup does not count */             \
     X(shared_object_swept)       /* admin: an object goes with the backup that wrote it */         \
+    X(target_error_not_retried)  /* admin: a transient error of the target fails the backup */     \
     X(old_checkpoint_installed)  /* raft S2: a checkpoint replaces a log that is newer */          \
     X(alive_counts_as_following) /* health: a voter that appears alive counts as following */      \
     X(retry_not_idempotent)      /* gateway: a write without an idempotency key is sent again */   \

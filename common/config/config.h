@@ -137,6 +137,7 @@ struct nk_config {
         const char *target; /* "/path", "s3://bucket/prefix", or "": backups/ below data_dir */
         uint64_t rate_limit_bytes_per_s; /* 0: none */
         bool await_restore;
+        uint32_t retry_timeout_ms;
         struct {
             const char *endpoint; /* "": Amazon's, of the region */
             const char *region;

@@ -5,6 +5,7 @@
  */
 
 #include "common/env/clock.h"
+#include "common/env/detached.h"
 #include "common/env/fs.h"
 #include "common/env/log.h"
 #include "common/env/meta.h"
@@ -20,6 +21,7 @@ struct nk_env {
     struct nk_net net;
     struct nk_udp udp; /* gossip, and processes that look for it; else without ops */
     struct nk_worker worker;
+    struct nk_detached detached;
     struct nk_log log;
     struct nk_meta meta;
     struct nk_target target; /* admin, if backup.target is set; else without ops */

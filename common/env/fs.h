@@ -24,6 +24,7 @@
 
 #include "common/base/bytes.h"
 #include "common/base/err.h"
+#include "common/base/text.h"
 
 struct nk_file; /* defined by each implementation */
 
@@ -66,6 +67,12 @@ struct nk_fs_ops {
 
     /* What may still be written, and the size of the disk. */
     enum nk_err (*space)(void *ctx, uint64_t *out_free, uint64_t *out_total);
+
+    /* Describes the last call on this thread that failed with NK_IO or NK_BUSY, and appends the
+     * system's message to `out_text`. Returns NK_DENIED if a retry cannot succeed, as after a
+     * permission error. Returns NK_IO if the medium may be corrupt, and NK_UNAVAILABLE for other
+     * errors, such as a lost connection to a file server. May be NULL. */
+    enum nk_err (*last_error)(void *ctx, struct nk_text *out_text);
 };
 
 struct nk_fs {

@@ -9,12 +9,21 @@
 #include "common/base/buf.h"
 #include "common/base/text.h"
 #include "common/env/clock.h"
+#include "common/env/detached.h"
 #include "common/env/fs.h"
 #include "common/env/log.h"
 #include "common/env/loop.h"
 #include "common/env/process.h"
 #include "common/env/udp.h"
 #include "common/env/worker.h"
+
+/* ---- Detached calls ---- */
+
+struct nk_detached env_posix_detached(void);
+
+/* Waits up to `timeout_ms` for all detached calls of this process to finish, and returns the number
+ * that are still running. */
+size_t env_posix_detached_drain(uint64_t timeout_ms);
 
 /* ---- Clock, seed, signals, this process ---- */
 

@@ -57,6 +57,9 @@ struct env_posix_fs {
     char root_name[];   /* for messages */
 };
 
+/* The errno of the last call that failed on this thread, or NOT_REGULAR. */
+static _Thread_local int last_errno;
+
 static enum nk_err make_directories(const char *path, struct nk_text *reason);
 static enum nk_err open_root(const char *root, bool writable, struct env_posix_fs **out_fs,
                              struct nk_text *reason);
@@ -402,6 +405,37 @@ static enum nk_err fs_space(void *ctx, uint64_t *out_free, uint64_t *out_total)
     return NK_OK;
 }
 
+static enum nk_err fs_last_error(void *ctx, struct nk_text *out_text)
+{
+    (void)ctx;
+    char memory[128];
+    nk_text_add(out_text, last_errno == NOT_REGULAR
+                              ? "not a regular file"
+                              : strerror_r(last_errno, memory, sizeof memory));
+    switch (last_errno) {
+    case NOT_REGULAR:
+    case EACCES:
+    case EDQUOT:
+    case EINVAL:
+    case EISDIR:
+    case ELOOP:
+    case ENAMETOOLONG:
+    case ENOSPC:
+    case ENOSYS:
+    case ENOTDIR:
+    case ENOTSUP:
+    case EPERM:
+    case EROFS:
+        return NK_DENIED;
+    case EBADMSG:
+    case EIO:
+    case EUCLEAN:
+        return NK_IO;
+    default:
+        return NK_UNAVAILABLE;
+    }
+}
+
 struct nk_fs env_posix_fs(struct env_posix_fs *fs)
 {
     static const struct nk_fs_ops ops = {
@@ -419,6 +453,7 @@ struct nk_fs env_posix_fs(struct env_posix_fs *fs)
         .sync_dir = fs_sync_dir,
         .list = fs_list,
         .space = fs_space,
+        .last_error = fs_last_error,
     };
     return (struct nk_fs){&ops, fs};
 }
@@ -478,6 +513,7 @@ static bool sync_parent(const char *path)
 /* The result of a failed call, after noting faults. */
 static enum nk_err failed(struct env_posix_fs *fs, const char *call, const char *name, int error)
 {
+    last_errno = error;
     switch (error) {
     case ENOENT:
         return NK_NOT_FOUND;

@@ -11,8 +11,11 @@
 #include "services/admin/operations.h"
 #include "services/admin/work.h"
 
-#define BEAT_US (500 * NK_US_PER_MS) /* between two ticks at most: health, schedules */
-#define LOOK_US NK_US_PER_SEC        /* between two looks at the journal, at least */
+#define BEAT_US            (500 * NK_US_PER_MS) /* between two ticks at most: health, schedules */
+#define LOOK_US            NK_US_PER_SEC        /* between two looks at the journal, at least */
+
+/* How long a graceful shutdown waits for the journal to record that the operation was suspended. */
+#define SUSPEND_TIMEOUT_US NK_US_PER_SEC
 
 static const char target[] = "admin";
 
@@ -25,6 +28,12 @@ struct role {
     uint64_t journal_us;         /* and before when it is not checked again */
     uint64_t schedules_us;       /* likewise */
     bool stopping;
+
+    /* While stopping, the role stays active until this journal ticket is through or the deadline
+     * passes. */
+    uint64_t suspend_ticket;
+    uint64_t suspend_deadline_us;
+
     struct nk_gauge registered;
     struct nk_counter dropped; /* frames */
     char own_target[NK_PATH_BYTES_MAX];
@@ -94,11 +103,14 @@ static void choose_target(struct role *role)
     admin->own_directory.shown = role->own_target;
     admin->own_directory.creates = true;
     admin->own_directory.nonce = admin->env->random_seed;
-    admin->target = admin->env->target;
-    if (admin->target.ops == NULL) {
-        admin->target = archive_directory_target(&admin->own_directory);
-        admin->target.on_data_disk = true;
+    struct nk_target unguarded = admin->env->target;
+    if (unguarded.ops == NULL) {
+        unguarded = archive_directory_target(&admin->own_directory);
+        unguarded.on_data_disk = true;
     }
+    admin->guard = target_guard_open(admin->context, &unguarded);
+    admin->target = target_guard_target(admin->guard, TARGET_CALLER_OPERATION);
+    admin->request_target = target_guard_target(admin->guard, TARGET_CALLER_REQUEST);
 }
 
 static void role_deinit(void **ctx)
@@ -110,6 +122,8 @@ static void role_deinit(void **ctx)
     struct admin *admin = &role->admin;
     api_close(admin);
     work_free(&admin->work);
+    work_free(&admin->overtaking_work);
+    target_guard_close(&admin->guard);
     journal_forget(&admin->journal);
     nk_calls_close(&admin->calls);
     nk_member_close(&admin->member);
@@ -196,6 +210,12 @@ static void learn(struct role *role)
     nk_cluster_show_nodes(cluster, admin->context->health);
 }
 
+static bool has_left(const struct role *role)
+{
+    return role->stopping && (journal_through(&role->admin.journal, role->suspend_ticket) ||
+                              admin_now_us(&role->admin) >= role->suspend_deadline_us);
+}
+
 /* Another admin process may have been the active one in between, unnoticed: so the journal is
  * checked after each change of the cluster's state. */
 static void follow_turn(struct role *role)
@@ -208,7 +228,7 @@ static void follow_turn(struct role *role)
     }
     const struct nk_cluster_member *named =
         nk_cluster_active_admin(nk_member_cluster(admin->member));
-    bool active = admin->identity.known && role->learned == NK_OK && !role->stopping &&
+    bool active = admin->identity.known && role->learned == NK_OK && !has_left(role) &&
                   named != NULL && named->incarnation == admin->context->incarnation;
     if (!active && admin->active) {
         journal_forget(&admin->journal);
@@ -222,7 +242,7 @@ static void follow_turn(struct role *role)
     admin->active = active;
 }
 
-static void show_health(struct role *role)
+static void show_health(struct role *role, enum target_health target_health)
 {
     struct nk_health *health = role->admin.context->health;
     bool registered = nk_member_registered(role->admin.member);
@@ -234,6 +254,10 @@ static void show_health(struct role *role)
         nk_health_set(health, NK_DEGRADED, "other-cluster");
     } else if (role->learned != NK_OK) {
         nk_health_set(health, NK_DEGRADED, "metadata-not-written");
+    } else if (target_health != TARGET_HEALTHY) {
+        nk_health_set(health, NK_DEGRADED,
+                      target_health == TARGET_HUNG ? "backup-target-hung"
+                                                   : "backup-target-failing");
     } else {
         nk_health_set(health, NK_HEALTHY, "");
     }
@@ -268,15 +292,18 @@ static uint64_t role_tick(void *ctx)
     uint64_t next_us = nk_min_u64(nk_member_tick(admin->member), now_us + BEAT_US);
     learn(role);
     follow_turn(role);
-    if (admin->journal.record != NULL && now_us >= role->schedules_us) {
+    if (admin->journal.record != NULL && !role->stopping && now_us >= role->schedules_us) {
         role->schedules_us = now_us + BEAT_US / 2;
         operations_add_due(admin);
     }
-    api_tick(admin);
+    if (!role->stopping) {
+        api_tick(admin);
+    }
     next_us = nk_min_u64(next_us, operations_tick(admin));
     next_us = nk_min_u64(next_us, journal_tick(&admin->journal));
     next_us = nk_min_u64(next_us, nk_calls_tick(admin->calls));
-    show_health(role);
+    bool probe = admin->active && admin->config->backup.target[0] != '\0';
+    show_health(role, target_guard_tick(admin->guard, probe));
     show_backups(admin);
     return next_us;
 }
@@ -285,18 +312,18 @@ static uint64_t role_tick(void *ctx)
 static void role_stop(void *ctx)
 {
     struct role *role = ctx;
-    const struct nk_target *own = &role->admin.target;
     role->stopping = true;
+    role->suspend_ticket = operations_suspend(&role->admin);
+    role->suspend_deadline_us = admin_now_us(&role->admin) + SUSPEND_TIMEOUT_US;
     follow_turn(role);
-    if (own->ops->interrupt != NULL) {
-        own->ops->interrupt(own->ctx);
-    }
+    target_guard_stop(role->admin.guard);
 }
 
 static bool role_stopped(void *ctx)
 {
     const struct role *role = ctx;
-    return role->stopping && role->admin.jobs_running == 0;
+    return has_left(role) && role->admin.jobs_running == 0 &&
+           !target_guard_is_probing(role->admin.guard);
 }
 
 static enum nk_err role_fault(void *ctx, struct nk_text *reason)

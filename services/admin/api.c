@@ -344,7 +344,7 @@ static enum nk_err list_backups(struct request *request)
     Norikv__V1__ListBackupsResponse *list = message_copy(&empty.base);
     struct archive *archives;
     size_t count;
-    enum nk_err err = archive_list(&admin->target, &archives, &count, &request->text);
+    enum nk_err err = archive_list(&admin->request_target, &archives, &count, &request->text);
     for (size_t i = 0; i < count && err == NK_OK; i++) {
         struct archive_catalogue catalogue;
         err = archive_catalogue_read(&archives[i], &catalogue, &request->text);
@@ -372,7 +372,8 @@ static enum nk_err describe_backup(struct request *request)
     struct archive_catalogue catalogue = {0};
     Norikv__Internal__V1__Manifest *manifest;
     enum nk_err err = check_id(request, id);
-    err = err == NK_OK ? archive_find(&request->admin->target, id, &archive, &request->text) : err;
+    err = err == NK_OK ? archive_find(&request->admin->request_target, id, &archive, &request->text)
+                       : err;
     err = err == NK_OK ? archive_catalogue_read(&archive, &catalogue, &request->text) : err;
     if (err == NK_OK) {
         err = archive_manifest_get(&archive, id, &catalogue.arena, &manifest, &request->text);
@@ -403,7 +404,9 @@ static enum nk_err describe_backup(struct request *request)
 static enum nk_err read_marker(struct request *request)
 {
     const Norikv__Internal__V1__TreeRequest *asked = (void *)request->message;
-    return archive_marker_find(&request->admin->archive, asked->operation, &request->text);
+    struct archive archive = request->admin->archive;
+    archive.target = &request->admin->request_target;
+    return archive_marker_find(&archive, asked->operation, &request->text);
 }
 
 static const struct method marker_method = {"", &norikv__internal__v1__tree_request__descriptor,
@@ -479,11 +482,62 @@ static void job_run(struct nk_job *job)
     run(NK_CONTAINER_OF(job, struct request, job));
 }
 
+/* Fails a request because the target has timed out. A marker check is inconclusive in that case,
+ * so its sender is asked to retry. */
+static void fail_after_target_timeout(struct request *request)
+{
+    request->err = request->method == &marker_method ? NK_UNAVAILABLE : NK_IO;
+    request->state = ANSWERED;
+}
+
+/* Requests read the target one at a time. When one times out, those that are queued behind it fail
+ * with the same error, so that the timeouts do not add up. */
+static void fail_queued_reads(const struct request *timed_out)
+{
+    struct nk_list *requests = &timed_out->admin->requests;
+    for (struct nk_list *at = requests->next; at != requests; at = at->next) {
+        struct request *request = NK_CONTAINER_OF(at, struct request, link);
+        if (request->method->reads_target && request->state == NEW) {
+            nk_text_init(&request->text, request->text_memory, sizeof request->text_memory);
+            nk_text_add(&request->text, timed_out->text.data);
+            fail_after_target_timeout(request);
+        }
+    }
+}
+
 static void job_done(struct nk_job *job)
 {
     struct request *request = NK_CONTAINER_OF(job, struct request, job);
     request->admin->jobs_running--;
     request->state = ANSWERED;
+    if (request->err != NK_OK &&
+        target_guard_timed_out(request->admin->guard, TARGET_CALLER_REQUEST)) {
+        fail_after_target_timeout(request);
+        fail_queued_reads(request);
+    }
+}
+
+/* Submits a request that reads the target. Returns false if the worker's queue is full. */
+static bool start_read(struct request *request)
+{
+    struct admin *admin = request->admin;
+    target_guard_reset(admin->guard, TARGET_CALLER_REQUEST);
+    if (nk_worker_submit(&admin->env->worker, NK_LANE_READ, &request->job) != NK_OK) {
+        return false;
+    }
+    admin->jobs_running++;
+    request->state = READING;
+    return true;
+}
+
+static bool is_reading(const struct admin *admin)
+{
+    for (const struct nk_list *at = admin->requests.next; at != &admin->requests; at = at->next) {
+        if (NK_CONTAINER_OF(at, struct request, link)->state == READING) {
+            return true;
+        }
+    }
+    return false;
 }
 
 static void advance_on_journal(struct request *request)
@@ -507,14 +561,13 @@ static void advance_on_journal(struct request *request)
 
 void api_tick(struct admin *admin)
 {
+    bool reading = is_reading(admin);
     for (struct nk_list *at = admin->requests.next; at != &admin->requests;) {
         struct request *request = NK_CONTAINER_OF(at, struct request, link);
         at = at->next;
         bool reads = request->method->reads_target;
-        if (reads && request->state == NEW &&
-            nk_worker_submit(&admin->env->worker, NK_LANE_READ, &request->job) == NK_OK) {
-            admin->jobs_running++;
-            request->state = READING;
+        if (reads && request->state == NEW && !reading) {
+            reading = start_read(request);
         } else if (!reads && admin->active) {
             advance_on_journal(request);
         }

@@ -4,11 +4,36 @@
 #include "services/program/program.h"
 
 /* Most of them wait for the target. */
-#define BACKGROUND_THREADS 4
+#define BACKGROUND_THREADS    4
+
+#define DISK_CHECK_TIMEOUT_US UINT64_C(3000000)
 
 static struct env_posix_fs *root;
 static struct admin_target_system system_of_target;
 static struct admin_target *target;
+
+struct disk_check {
+    struct nk_detached_call call;
+    const struct nk_config *config;
+    bool same_disk;
+};
+
+static void run_disk_check(struct nk_detached_call *call)
+{
+    struct disk_check *check = NK_CONTAINER_OF(call, struct disk_check, call);
+    check->same_disk = env_posix_same_disk(check->config->backup.target, check->config->data_dir);
+}
+
+/* Returns whether the target is a directory on the file system of data_dir. A hung mount must not
+ * prevent startup. It is also not the data disk, which this process has just read. */
+static bool is_on_data_disk(const struct nk_config *config, const struct nk_env *env)
+{
+    static struct disk_check check = {.call.run = run_disk_check};
+    check.config = config;
+    return config->backup.target[0] == '/' &&
+           nk_detached_start(&env->detached, &check.call) == NK_OK &&
+           nk_detached_wait(&env->detached, &check.call, DISK_CHECK_TIMEOUT_US) && check.same_disk;
+}
 
 static enum nk_err open_target(const struct nk_config *config, struct nk_env *env,
                                struct nk_text *reason)
@@ -24,8 +49,7 @@ static enum nk_err open_target(const struct nk_config *config, struct nk_env *en
     }
     if (err == NK_OK) {
         env->target = admin_target(target);
-        env->target.on_data_disk = config->backup.target[0] == '/' &&
-                                   env_posix_same_disk(config->backup.target, config->data_dir);
+        env->target.on_data_disk = is_on_data_disk(config, env);
     }
     return err;
 }

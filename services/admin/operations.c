@@ -2,11 +2,16 @@
 
 #include "services/admin/cron.h"
 #include "services/admin/kinds.h"
+#include "services/admin/schedules.h"
 
-#define WAITING_MAX      ((size_t)16)
-#define ENDED_MAX        ((size_t)64)
-#define RECORD_BYTES_MAX ((size_t)(256 * NK_KIB)) /* then fewer are kept that have ended */
-#define YIELD_US         NK_US_PER_SEC /* to another admin process that has taken the operation */
+#define WAITING_MAX        ((size_t)16)
+#define ENDED_MAX          ((size_t)64)
+#define RECORD_BYTES_MAX   ((size_t)(256 * NK_KIB)) /* then fewer are kept that have ended */
+#define YIELD_US           NK_US_PER_SEC /* to another admin process that has taken the operation */
+
+/* The delay before a failed scheduled backup is retried. It doubles with each failure. */
+#define RETRY_DELAY_MIN_MS (10 * NK_MS_PER_SEC)
+#define RETRY_DELAY_MAX_MS (3600 * NK_MS_PER_SEC)
 
 typedef Norikv__Internal__V1__Order order_message;
 
@@ -73,12 +78,21 @@ order_message *operations_add(struct admin *admin, Norikv__V1__Operation__Kind k
     return record->orders[record->n_orders - 1];
 }
 
+/* Returns whether `work` is a running operation whose results this process may still record. */
+static bool is_attached(const struct work *work)
+{
+    return work != NULL && work->epoch == work->admin->journal.epoch;
+}
+
 Norikv__V1__Operation *operations_shown(const struct admin *admin, const order_message *order)
 {
-    const struct work *work = admin->work;
-    bool runs = work != NULL && work->epoch == admin->journal.epoch &&
-                work->operation->id == order->operation->id;
-    return runs ? work->operation : order->operation;
+    const struct work *running[] = {admin->work, admin->overtaking_work};
+    for (size_t i = 0; i < NK_COUNT_OF(running); i++) {
+        if (is_attached(running[i]) && running[i]->operation->id == order->operation->id) {
+            return running[i]->operation;
+        }
+    }
+    return order->operation;
 }
 
 static void set_ended(struct admin *admin, Norikv__V1__Operation *operation,
@@ -104,9 +118,44 @@ void operations_cancel(struct admin *admin, order_message *order)
     (void)journal_changed(&admin->journal);
 }
 
-static void end_work(struct admin *admin)
+/* Counts the schedule's operations that have failed since its last success. */
+static size_t count_consecutive_failures(const Norikv__Internal__V1__Journal *record,
+                                         const char *schedule)
 {
-    struct work *work = admin->work;
+    size_t count = 0;
+    for (size_t i = 0; i < record->n_orders; i++) {
+        const Norikv__V1__Operation *operation = record->orders[i]->operation;
+        if (strcmp(operation->schedule, schedule) == 0) {
+            count =
+                operation->state == STATE(DONE) ? 0 : count + (operation->state == STATE(FAILED));
+        }
+    }
+    return count;
+}
+
+/* Moves the next run of a schedule forward after its backup has failed. The retry is an ordinary
+ * run, so it survives a failover, and the regular times resume after it. */
+static void schedule_retry(struct admin *admin, const char *name)
+{
+    Norikv__V1__Schedule *schedule = schedules_find(admin, name);
+    if (schedule == NULL || schedule->paused) {
+        return;
+    }
+    uint64_t delay_ms = RETRY_DELAY_MIN_MS;
+    for (size_t i = count_consecutive_failures(admin->journal.record, name); i > 1; i--) {
+        delay_ms = nk_min_u64(2 * delay_ms, RETRY_DELAY_MAX_MS);
+    }
+    uint64_t retry_ms = nk_wall_ms(&admin->env->clock) + delay_ms;
+    if (retry_ms < schedule->next_ms) {
+        schedule->next_ms = retry_ms;
+        (void)journal_changed(&admin->journal);
+        nk_log_info(&admin->env->log, "admin.operations", "scheduled backup will be retried",
+                    NK_LOG_TEXT("schedule", name), NK_LOG_NUMBER("delay_ms", delay_ms));
+    }
+}
+
+static void end_work(struct admin *admin, struct work *work)
+{
     Norikv__V1__Operation *operation = work->operation;
     bool cancelled =
         strncmp(operation->message, WORK_CANCELLED_TEXT, sizeof WORK_CANCELLED_TEXT - 1) == 0;
@@ -124,6 +173,27 @@ static void end_work(struct admin *admin)
               NK_LOG_TEXT("backup_id", operation->backup_id),
               NK_LOG_TEXT("message", operation->message),
               NK_LOG_TEXT("warning", operation->warning));
+    if (failed && operation->kind == KIND(BACKUP)) {
+        schedule_retry(admin, operation->schedule);
+    }
+}
+
+/* Returns NULL for an operation of a later release, whose admin process will resume it. */
+static const struct work_kind *kind_of(const Norikv__V1__Operation *operation)
+{
+    bool known = operation->kind > 0 && operation->kind < ADMIN_KIND_COUNT;
+    return known ? kinds[operation->kind].work : NULL;
+}
+
+static struct work *start_operation(struct admin *admin, const order_message *order)
+{
+    const Norikv__V1__Operation *operation = order->operation;
+    nk_log_info(&admin->env->log, "admin.operations",
+                operation->state == STATE(WAITING) ? "an operation begins" : "an operation goes on",
+                NK_LOG_NUMBER("id", operation->id),
+                NK_LOG_TEXT("kind", kinds[operation->kind].name),
+                NK_LOG_TEXT("backup_id", operation->backup_id));
+    return work_begin(admin, kind_of(operation), order);
 }
 
 static void begin_next(struct admin *admin)
@@ -131,37 +201,88 @@ static void begin_next(struct admin *admin)
     const Norikv__Internal__V1__Journal *record = admin->journal.record;
     size_t open_count;
     size_t first = first_open(record, &open_count);
-    if (open_count == 0) {
+    if (open_count > 0 && kind_of(record->orders[first]->operation) != NULL) {
+        target_guard_reset(admin->guard, TARGET_CALLER_OPERATION);
+        admin->work = start_operation(admin, record->orders[first]);
+    }
+}
+
+/* Starts the first queued operation that does not need the target. Operations that use the target
+ * must run in order, because a sweep relies on that (archive/FORMAT.md). */
+static void begin_overtaking(struct admin *admin)
+{
+    const Norikv__Internal__V1__Journal *record = admin->journal.record;
+    for (size_t i = 0; i < record->n_orders && admin->overtaking_work == NULL; i++) {
+        const Norikv__V1__Operation *operation = record->orders[i]->operation;
+        const struct work_kind *kind = kind_of(operation);
+        if (!operations_ended(operation) && kind != NULL && kind->ignores_target) {
+            admin->overtaking_work = start_operation(admin, record->orders[i]);
+        }
+    }
+}
+
+/* Shows whether the operation is waiting for the target, and returns true if it is. An operation
+ * that was cancelled or taken over stops waiting within seconds. */
+static bool track_target(struct admin *admin, struct work *work)
+{
+    if (!is_attached(work) || (*journal_find(&admin->journal, work->operation->id))->cancelled) {
+        target_guard_expedite(admin->guard, TARGET_CALLER_OPERATION);
+    }
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    bool retrying = target_guard_is_retrying(admin->guard, TARGET_CALLER_OPERATION, &reason);
+    if (strcmp(work->operation->retry_reason, memory) != 0) {
+        message_set_text(&work->operation->retry_reason, memory);
+    }
+    return retrying;
+}
+
+/* Advances *work. When the operation has ended, records its result and sets *work to NULL. */
+static void advance_work(struct admin *admin, struct work **work, uint64_t *next_us)
+{
+    if (*work == NULL || !work_tick(*work, next_us)) {
         return;
     }
-    const Norikv__V1__Operation *operation = record->orders[first]->operation;
-    if (operation->kind <= 0 || operation->kind >= ADMIN_KIND_COUNT) {
-        return; /* of a later release, whose admin process will go on with it */
+    if (is_attached(*work)) {
+        end_work(admin, *work);
+    } else {
+        admin->work_from_us = nk_max_u64(admin->work_from_us, admin_now_us(admin) + YIELD_US);
     }
-    nk_log_info(&admin->env->log, "admin.operations",
-                operation->state == STATE(WAITING) ? "an operation begins" : "an operation goes on",
-                NK_LOG_NUMBER("id", operation->id),
-                NK_LOG_TEXT("kind", kinds[operation->kind].name),
-                NK_LOG_TEXT("backup_id", operation->backup_id));
-    admin->work = work_begin(admin, kinds[operation->kind].work, record->orders[first]);
+    work_free(work);
 }
 
 uint64_t operations_tick(struct admin *admin)
 {
     uint64_t next_us = UINT64_MAX;
-    if (admin->work != NULL && work_tick(admin->work, &next_us)) {
-        if (admin->work->epoch == admin->journal.epoch) {
-            end_work(admin);
-        } else {
-            admin->work_from_us = admin_now_us(admin) + YIELD_US;
-        }
-        work_free(&admin->work);
+    advance_work(admin, &admin->work, &next_us);
+    advance_work(admin, &admin->overtaking_work, &next_us);
+    bool blocked = admin->work != NULL && track_target(admin, admin->work);
+    if (admin->journal.record == NULL || admin_now_us(admin) < admin->work_from_us ||
+        admin->overtaking_work != NULL) {
+        return next_us;
     }
-    if (admin->work == NULL && admin->journal.record != NULL &&
-        admin_now_us(admin) >= admin->work_from_us) {
+    if (admin->work == NULL) {
         begin_next(admin);
+    } else if (blocked) {
+        begin_overtaking(admin);
     }
     return next_us;
+}
+
+uint64_t operations_suspend(struct admin *admin)
+{
+    uint64_t ticket = 0;
+    struct work *running[] = {admin->work, admin->overtaking_work};
+    for (size_t i = 0; i < NK_COUNT_OF(running); i++) {
+        if (is_attached(running[i])) {
+            (*journal_find(&admin->journal, running[i]->operation->id))->runner = 0;
+            ticket = journal_changed(&admin->journal);
+            work_detach(running[i]);
+        }
+    }
+    admin->work_from_us = UINT64_MAX;
+    return ticket;
 }
 
 /* ---- Schedules ---- */

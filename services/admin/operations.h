@@ -27,5 +27,10 @@ void operations_cancel(struct admin *admin, Norikv__Internal__V1__Order *order);
  * when it wants to be called again. */
 uint64_t operations_tick(struct admin *admin);
 
+/* Prepares for a graceful shutdown. Halts the running operations, records in the journal that they
+ * did not crash, and starts no others. Returns the journal ticket of that change, or 0 if no
+ * operation was running. */
+uint64_t operations_suspend(struct admin *admin);
+
 /* "backup", "verify" ... */
 const char *operations_kind_name(Norikv__V1__Operation__Kind kind);

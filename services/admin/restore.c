@@ -562,4 +562,5 @@ const struct work_kind restore_kind = {
     .release = release,
     .release_task = release_task,
     .each_second = save_progress,
+    .must_finish = true,
 };

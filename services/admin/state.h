@@ -6,6 +6,7 @@
 #include "services/admin/archive/archive.h"
 #include "services/admin/identity.h"
 #include "services/admin/journal.h"
+#include "services/admin/target_guard.h"
 
 /* The names of protobuf-c are long. */
 #define KIND(name)       NORIKV__V1__OPERATION__KIND__##name
@@ -37,8 +38,14 @@ struct admin {
 
     /* Constant once the identity is known: any thread. */
     struct archive_directory own_directory; /* if no target is set */
+    struct target_guard *guard;
+
+    /* The guarded target for operations, and this cluster's part of it. */
     struct nk_target target;
     struct archive archive;
+
+    /* The guarded target for requests, which has a shorter timeout. */
+    struct nk_target request_target;
 
     bool active; /* it takes calls and runs operations */
     struct journal journal;
@@ -46,6 +53,9 @@ struct admin {
     uint64_t work_from_us;   /* none begins before */
     struct nk_list requests; /* that wait (api.c) */
     size_t jobs_running;
+
+    /* A flush or compaction that has overtaken `work` while the target is down, or NULL. */
+    struct work *overtaking_work;
 };
 
 static inline uint64_t admin_now_us(const struct admin *admin)

@@ -51,4 +51,4 @@ static const struct step steps[] = {
     {0},
 };
 
-const struct work_kind trees_kind = {.steps = steps};
+const struct work_kind trees_kind = {.steps = steps, .ignores_target = true};

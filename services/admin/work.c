@@ -8,9 +8,14 @@
 #include "common/service/cluster_registry.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
-#define TELL_US        (2 * NK_US_PER_SEC)
-#define PACE_BYTES_MIN (256 * NK_KIB) /* a small object costs syncs or a round trip, too */
-#define LISTED_MAX     ((size_t)12)
+#define TELL_US             (2 * NK_US_PER_SEC)
+#define PACE_BYTES_MIN      (256 * NK_KIB) /* a small object costs syncs or a round trip, too */
+#define LISTED_MAX          ((size_t)12)
+
+/* An operation fails after this many crashes without progress. Its cleanup is skipped after further
+ * crashes, because the cleanup may be their cause. */
+#define CRASHES_MAX         5U
+#define CLEANUP_CRASHES_MAX 2U
 
 /* A call of a task, or one for which nothing waits. */
 struct owned_call {
@@ -269,9 +274,15 @@ void work_save(struct work *work)
     }
     Norikv__Internal__V1__Order **place = journal_find(journal, work->operation->id);
     bool cancelled = (*place)->cancelled;
+    if (work->order->stage > (*place)->stage || work->order->shards_done > (*place)->shards_done) {
+        work->order->crashes = 0;
+    }
     message_free(*place);
     *place = message_copy(&work->order->base);
     (*place)->cancelled = cancelled;
+
+    /* The retry state belongs to this process, and must not outlive it in the journal. */
+    message_set_text(&(*place)->operation->retry_reason, "");
     work->ticket = journal_changed(journal);
 }
 
@@ -383,6 +394,46 @@ static void list_recent_backups(const Norikv__Internal__V1__Journal *record, str
     }
 }
 
+static bool is_process_running(const struct admin *admin, uint64_t incarnation)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(admin->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->incarnation == incarnation && member->state != NK_MEMBER_FAILED) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Counts a crash if the previous runner disappeared without suspending the operation, and fails the
+ * operation after too many crashes. The count is saved before the first step runs.
+ *
+ * The cleanup does not run once the final stage has begun. It would delete a published backup,
+ * possibly after retention has deleted the older ones. */
+static void break_crash_loop(struct work *work)
+{
+    Norikv__Internal__V1__Order *order = work->order;
+    const struct work_kind *kind = work->kind;
+    order->crashes += order->runner != 0 && !is_process_running(work->admin, order->runner);
+    order->runner = work->admin->context->incarnation;
+    bool in_final_stage = kind->final_stage != 0 && order->stage >= kind->final_stage;
+    if (order->crashes < CRASHES_MAX || (kind->must_finish && (in_final_stage || order->failed))) {
+        return;
+    }
+    if (!order->failed) {
+        work_say(work,
+                 "the admin process crashed %u times while running this operation; check its log "
+                 "and memory limit on %s",
+                 order->crashes, work->operation->node_id);
+        order->failed = true;
+        turn_to_cleanup(work);
+    }
+    if (in_final_stage || order->crashes >= CRASHES_MAX + CLEANUP_CRASHES_MAX) {
+        work->step = no_steps;
+    }
+}
+
 struct work *work_begin(struct admin *admin, const struct work_kind *kind,
                         const Norikv__Internal__V1__Order *order)
 {
@@ -397,6 +448,7 @@ struct work *work_begin(struct admin *admin, const struct work_kind *kind,
     if (order->failed) {
         turn_to_cleanup(work);
     }
+    break_crash_loop(work);
     nk_list_init(&work->tasks);
     list_recent_backups(admin->journal.record, &work->recent_backups);
     work->operation->state = STATE(RUNNING);
@@ -404,6 +456,12 @@ struct work *work_begin(struct admin *admin, const struct work_kind *kind,
     message_set_text(&work->operation->node_id, admin->config->node_id);
     work_save(work); /* an admin process that still runs it cannot save any more */
     return work;
+}
+
+void work_detach(struct work *work)
+{
+    /* A journal that has a record never has epoch 0. */
+    work->epoch = 0;
 }
 
 void work_free(struct work **work)

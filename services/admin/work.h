@@ -42,6 +42,13 @@ struct work_kind {
     void (*release)(struct work *work); /* free what these hold; may be NULL */
     void (*release_task)(struct task *task);
     void (*each_second)(struct work *work); /* may be NULL */
+
+    /* Set if the operation never accesses the backup target. */
+    bool ignores_target;
+
+    /* Set if the final stage and the cleanup return the cluster to service. They are then resumed
+     * after any number of crashes. */
+    bool must_finish;
 };
 
 struct work {
@@ -103,6 +110,10 @@ struct work *work_begin(struct admin *admin, const struct work_kind *kind,
 /* Goes on.  True: all steps have ended, or the journal is of another epoch and no job runs any
  * more.  Else lowers *next_us to when it wants to be called again. */
 bool work_tick(struct work *work, uint64_t *next_us);
+
+/* Halts the operation without recording a result, so that another process can resume it. The
+ * caller must still call work_tick until it returns true. */
+void work_detach(struct work *work);
 
 void work_free(struct work **work); /* no job runs */
 

@@ -84,6 +84,22 @@ static enum nk_err run(struct process *process, struct nk_text *reason);
 static void each_second(void *ctx);
 static void stopping(void *ctx);
 
+/* A detached call that hangs still refers to the role and its environment, so neither can be
+ * closed. The role has already stopped, and the exit status is therefore unaffected. */
+static void exit_if_calls_hang(const struct process *process, enum nk_err err)
+{
+    size_t count = env_posix_detached_drain(FINISH_TIMEOUT_MS);
+    if (count == 0) {
+        return;
+    }
+    nk_log_warn(&process->env.log, process->base.role, "exiting without waiting for hung calls",
+                NK_LOG_NUMBER("calls", count));
+    if (process->run_file) {
+        program_run_file_remove(&process->env.fs, process->base.role);
+    }
+    _exit(program_exit_code(err));
+}
+
 int program_main(const struct program *program, int argc, char **argv)
 {
     struct process process = {
@@ -115,6 +131,7 @@ int program_main(const struct program *program, int argc, char **argv)
                      NK_LOG_NUMBER("timeout_ms", FINISH_TIMEOUT_MS));
         _exit(program_exit_code(err));
     }
+    exit_if_calls_hang(&process, err);
     close_all(&process);
     return program_exit_code(err);
 }
@@ -190,6 +207,7 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
     process->env.open_files_max = file_max - process->http_connection_max;
     process->env.log = process->base.log;
     process->env.clock = env_posix_clock();
+    process->env.detached = env_posix_detached();
     process->env.random_seed = env_posix_random_seed();
     process->env.fs = env_posix_fs(process->base.fs);
     unsigned core_count = env_posix_core_count();

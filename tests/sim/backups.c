@@ -346,6 +346,9 @@ static void back_up(struct story *story)
     backup->writes_min = story->write_count;
     if (!story->calm) {
         strike_target(story);
+    } else {
+        /* A transient error alone must not fail a backup. */
+        sim_fs_fail_at(story->target, nk_prng_between(&story->prng, 1, 40), NK_IO);
     }
     const operation *ended = operate(story, "CreateBackup", &request.base, write_meanwhile, NULL);
     if (is_done(ended)) {
@@ -584,6 +587,7 @@ void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace
     story->setting.total_shards = story->first_shards;
     run_cluster(story, make_backups);
     if (!story->failed) {
+        sim_fs_fail_at(story->target, 0, NK_IO);
         sim_fs_crash(story->target, &story->prng);
         check_target(story);
     }

@@ -25,6 +25,9 @@ LONG = BYTES >= 1 << 30
 SHARDS = 1024 if LONG else 100
 VALUE_BYTES = 16384
 
+# One more crash of the admin process would fail the operation (backup_target_test.py).
+ADMIN_KILLS_MAX = 4
+
 
 def put_p99_ms(cluster, seconds):
     targets = [word for address in cluster.addresses() for word in ("--target", address)]
@@ -124,14 +127,18 @@ class Kills(backups.Test):
         """Kills a process at some moment of it; how it ends, and whether that was soon enough."""
         time.sleep(self.chance.random() * seconds)
         role = self.chance.choice(("admin", "admin", "gateway", "shardhost", "shardhost"))
+        if role == "admin" and self.admin_kills == ADMIN_KILLS_MAX:
+            role = "gateway"
         node = cluster.nodes[0] if role == "admin" else self.chance.choice(cluster.nodes)
         hit = cluster.admin("GetOperation", id=operation["id"]).ended_ms == 0
         if hit and node.kill_role(role):
             self.kills += 1
+            self.admin_kills += role == "admin"
         return hit
 
     def run_with_kills(self, cluster, kills, *words):
         operation = cluster.json(*words, "--no-wait")
+        self.admin_kills = 0
         while self.kills < kills and self.kill_during(cluster, operation, 0.6):
             for node in cluster.nodes:
                 node.wait_ready()

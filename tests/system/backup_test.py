@@ -410,6 +410,9 @@ class Targets(backups.Test):
         old.json("backup", "delete", second["backup_id"])
         self.assertEqual(list(self.target.glob("devices/d1/objects/**/*.data")), [])
         server.kill()
+        old.nodes[0].kill()
+        old.nodes[0].flags += ("--set", "backup.retry_timeout_ms=1000")
+        old.start()
         self.expect_error(old.ctl("backup", "create"), 1, "cannot be reached")
 
 

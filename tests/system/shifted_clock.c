@@ -1,4 +1,5 @@
-/* A preloaded library that adds NK_CLOCK_SHIFT_SECONDS to the wall clock of norikv-shardhost.
+/* A preloaded library that adds NK_CLOCK_SHIFT_SECONDS to the wall clock of norikv-shardhost, or
+ * of the program that NK_CLOCK_SHIFT_PROGRAM names.
  *
  * The shardhost is the process that expires keys and idempotency records. The other programs keep
  * the real time, because gRPC passes wall clock deadlines to the kernel, and would spin or hang. */
@@ -16,7 +17,9 @@ __attribute__((constructor)) static void initialize(void)
 {
     *(void **)&real_clock_gettime = dlsym(RTLD_NEXT, "clock_gettime");
     const char *shift = getenv("NK_CLOCK_SHIFT_SECONDS");
-    if (shift != NULL && strcmp(program_invocation_short_name, "norikv-shardhost") == 0) {
+    const char *program = getenv("NK_CLOCK_SHIFT_PROGRAM");
+    program = program != NULL ? program : "norikv-shardhost";
+    if (shift != NULL && strcmp(program_invocation_short_name, program) == 0) {
         shift_seconds = strtol(shift, NULL, 10);
     }
 }

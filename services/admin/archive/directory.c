@@ -17,6 +17,25 @@ static void path_of(const struct archive_directory *directory, const char *name,
     (void)snprintf(out, PATH_SIZE, "%s%s%s", directory->path, name[0] != '\0' ? "/" : "", name);
 }
 
+/* Appends the cause of the last file system error to `reason`, and classifies the error as
+ * nk_fs_ops.last_error does. */
+static enum nk_err explain_last_error(const struct nk_fs *fs, struct nk_text *reason)
+{
+    if (fs->ops->last_error != NULL) {
+        return fs->ops->last_error(fs->ctx, reason);
+    }
+    nk_text_add(reason, "I/O error");
+    return NK_IO;
+}
+
+static bool is_media_error(const struct nk_fs *fs)
+{
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    return explain_last_error(fs, &ignored) == NK_IO;
+}
+
 static enum nk_err fail(const struct archive_directory *directory, enum nk_err err,
                         const char *doing, struct nk_text *reason)
 {
@@ -24,12 +43,12 @@ static enum nk_err fail(const struct archive_directory *directory, enum nk_err e
     nk_text_add(reason, directory->shown);
     if (err == NK_NO_SPACE || err == NK_NOT_FOUND) {
         nk_text_add(reason, err == NK_NO_SPACE ? " is full" : " does not exist");
-    } else {
-        nk_text_add(reason, " cannot be ");
-        nk_text_add(reason, doing);
-        nk_text_add(reason, ": no permission, or an error of the disk");
+        return err == NK_NO_SPACE ? err : NK_DENIED;
     }
-    return err == NK_NO_SPACE ? err : NK_IO;
+    nk_text_add(reason, " cannot be ");
+    nk_text_add(reason, doing);
+    nk_text_add(reason, ": ");
+    return explain_last_error(&directory->fs, reason) == NK_DENIED ? NK_DENIED : NK_IO;
 }
 
 /* Makes the name that ends at path[size] durable. */
@@ -93,10 +112,10 @@ static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes da
     err = err == NK_OK ? nk_fs_rename(fs, part, path) : err;
     err = err == NK_OK ? sync_name(fs, path, strlen(path)) : err;
     if (err != NK_OK) {
+        err = fail(directory, err, "written", reason);
         (void)!nk_fs_remove(fs, part); /* else a sweep does */
-        return fail(directory, err, "written", reason);
     }
-    return NK_OK;
+    return err;
 }
 
 static enum nk_err directory_get(void *ctx, const char *name, size_t size_max,
@@ -115,16 +134,16 @@ static enum nk_err directory_get(void *ctx, const char *name, size_t size_max,
     if (err == NK_OK && size > 0) {
         nk_buf_reserve(out_data, (size_t)size);
         err = nk_fs_pread(fs, file, 0, out_data->data, (size_t)size, &out_data->size);
-        err = err == NK_IO ? NK_CORRUPT : err;
+        err = err == NK_IO && is_media_error(fs) ? NK_CORRUPT : err;
     }
     nk_fs_close(fs, &file);
-    if (err == NK_OK || err == NK_NOT_FOUND || err == NK_TOO_LARGE || err == NK_CORRUPT) {
+    if (err == NK_OK || err == NK_NOT_FOUND || err == NK_TOO_LARGE) {
         return err;
     }
-    err = fail(directory, err, "read", reason);
+    enum nk_err failure = fail(directory, err, "read", reason);
     nk_text_add(reason, "; the file is ");
     nk_text_add(reason, name);
-    return err;
+    return err == NK_CORRUPT ? err : failure;
 }
 
 static enum nk_err directory_remove(void *ctx, const char *name, struct nk_text *reason)

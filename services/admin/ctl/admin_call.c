@@ -87,6 +87,17 @@ static void draw_bar(const Norikv__V1__Operation *operation)
                   operation->id, step, BAR_WIDTH, bar, operation->done, operation->total);
 }
 
+/* Prints a line when the operation starts retrying, and whenever the reason changes. */
+static void report_retry(const Norikv__V1__Operation *operation, bool clear_bar,
+                         char last_reason[TEXT_BYTES_MAX])
+{
+    if (operation->retry_reason[0] != '\0' && strcmp(operation->retry_reason, last_reason) != 0) {
+        (void)snprintf(last_reason, TEXT_BYTES_MAX, "%s", operation->retry_reason);
+        (void)fprintf(stderr, "%soperation %" PRIu64 " is retrying: %s\n",
+                      clear_bar ? "\r\033[K" : "", operation->id, last_reason);
+    }
+}
+
 static void print_result(struct ctl_admin *command, const Norikv__V1__Operation *operation)
 {
     bool ended = operation->state >= NORIKV__V1__OPERATION__STATE__DONE;
@@ -123,9 +134,11 @@ void ctl_admin_follow(struct ctl_admin *command, const Norikv__V1__Operation *op
     request.id = operation->id;
     struct client client = ctl_client(&command->common, &command->arena);
     client.connect_ms = nk_max_u64(client.connect_ms, TIMEOUT_MS); /* its node may restart */
+    char retry_reason[TEXT_BYTES_MAX] = "";
     for (int pause_ms = LOOK_FIRST_MS; operation != NULL && !command->no_wait &&
                                        operation->state < NORIKV__V1__OPERATION__STATE__DONE;
          pause_ms += pause_ms < LOOK_LAST_MS ? pause_ms : 0) {
+        report_retry(operation, draws, retry_reason);
         if (draws) {
             draw_bar(operation);
         }

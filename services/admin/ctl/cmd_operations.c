@@ -29,9 +29,11 @@ static void print_list(const Norikv__V1__ListOperationsResponse *list)
     for (size_t i = 0; i < list->n_operations; i++) {
         const Norikv__V1__Operation *operation = list->operations[i];
         char cell[CTL_CELL_SIZE];
-        char progress[128];
-        (void)snprintf(progress, sizeof progress, "%s, %" PRIu64 " of %" PRIu64, operation->step,
-                       operation->done, operation->total);
+        char progress[640];
+        (void)snprintf(progress, sizeof progress, "%s, %" PRIu64 " of %" PRIu64 "%s%s",
+                       operation->step, operation->done, operation->total,
+                       operation->retry_reason[0] != '\0' ? "; retrying: " : "",
+                       operation->retry_reason);
         ctl_table_add_number(&table, operation->id);
         ctl_table_add(&table,
                       ctl_enum(&norikv__v1__operation__kind__descriptor, operation->kind, cell));

@@ -18,14 +18,17 @@
 #include "common/base/units.h"
 #include "services/admin/archive/archive.h"
 
-#define HANDLES_MAX     8 /* that keep their connections */
-#define ATTEMPTS_MAX    5
-#define PAUSE_FIRST_MS  100 /* between them; it doubles */
-#define CONNECT_S       10L
-#define STALL_S         30L
-#define IDLE_PAGES_MAX  100 /* of a listing that does not advance */
-#define PAGE_BYTES_MAX  ((size_t)(4 * NK_MIB))
-#define NAME_CHARACTERS "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
+#define HANDLES_MAX         8 /* that keep their connections */
+#define CONNECT_S           10L
+#define STALL_S             30L
+#define IDLE_PAGES_MAX      100 /* of a listing that does not advance */
+#define PAGE_BYTES_MAX      ((size_t)(4 * NK_MIB))
+#define NAME_CHARACTERS     "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
+
+/* The caller retries a failed listing from its first page. A listing of many pages might then never
+ * complete on a server with occasional errors, so later pages are first retried here. */
+#define PAGE_ATTEMPTS_MAX   5
+#define PAGE_BACKOFF_MIN_MS 100
 
 struct s3 {
     const struct nk_config *config;
@@ -192,7 +195,7 @@ static enum nk_err read_credentials(const struct s3 *s3, struct nk_buf *file, ch
 {
     const char *path = s3->config->backup.s3.credentials_file;
     if (s3->system->read_file(path, 4 * NK_KIB, file, reason) != NK_OK) {
-        return NK_IO;
+        return NK_DENIED;
     }
     nk_buf_append_u8(file, 0);
     char *key = (char *)file->data;
@@ -203,7 +206,7 @@ static enum nk_err read_credentials(const struct s3 *s3, struct nk_buf *file, ch
     if (key[0] == '\0' || secret[0] == '\0') {
         nk_text_add(reason, path);
         nk_text_add(reason, " must have two lines: the access key and its secret");
-        return NK_IO;
+        return NK_DENIED;
     }
     *out_secret = secret;
     return NK_OK;
@@ -214,6 +217,30 @@ static void take_code(void *visitor, const char *parent, const char *name, const
     if (strcmp(parent, "Error") == 0 && strcmp(name, "Code") == 0) {
         nk_text_add_escaped(visitor, nk_bytes_of_string(text));
     }
+}
+
+/* Returns whether a transfer failed because of the configuration. All other failures, including
+ * DNS errors, refused or reset connections and timeouts, may be transient. */
+static bool is_permanent_transfer_error(CURLcode code)
+{
+    return code == CURLE_UNSUPPORTED_PROTOCOL || code == CURLE_URL_MALFORMAT ||
+           code == CURLE_PEER_FAILED_VERIFICATION || code == CURLE_SSL_CACERT_BADFILE;
+}
+
+/* S3 reports an upload that stalled or was corrupted in transit with status 400, and a concurrent
+ * operation with status 409. */
+static bool is_transient_response(long status, const char *error_code)
+{
+    static const char *const transient_codes[] = {
+        "BadDigest",      "IncompleteBody", "OperationAborted",
+        "RequestTimeout", "SlowDown",       "XAmzContentSHA256Mismatch",
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(transient_codes); i++) {
+        if (strcmp(error_code, transient_codes[i]) == 0) {
+            return true;
+        }
+    }
+    return status == 408 || status == 429 || (status >= 500 && status != 501);
 }
 
 static enum nk_err judge(const struct request *request, CURLcode code, struct nk_text *reason)
@@ -232,33 +259,37 @@ static enum nk_err judge(const struct request *request, CURLcode code, struct nk
     }
     nk_text_add(reason, "the target ");
     nk_text_add(reason, request->s3->config->backup.target);
-    if (code != CURLE_OK) {
+
+    /* A server may reject an upload and close the connection before it has read the body. */
+    bool denied = request->status == 401 || request->status == 403;
+    if (code != CURLE_OK && !denied) {
         nk_text_add(reason, " cannot be reached: ");
         nk_text_add(reason, curl_easy_strerror(code));
-        return NK_IO;
+        return is_permanent_transfer_error(code) ? NK_DENIED : NK_IO;
     }
     nk_text_add(reason, " answers ");
     nk_text_add_u64(reason, (uint64_t)request->status);
-    nk_text_add(reason, " ");
+    nk_text_add(reason, error.size > 0 ? " " : "");
     nk_text_add(reason, memory);
-    return request->status == 507 ? NK_NO_SPACE : NK_IO;
+    if (request->status == 507) {
+        return NK_NO_SPACE;
+    }
+    if (is_transient_response(request->status, memory)) {
+        return NK_IO;
+    }
+    nk_text_add(reason, denied ? "; check backup.s3.credentials_file, the bucket's permissions and "
+                                 "the node's clock"
+                               : "; check the bucket, backup.s3.endpoint and backup.s3.region");
+    return NK_DENIED;
 }
 
-/* S3 asks its clients to repeat a request after a server error. */
 static enum nk_err send_request(struct request *request, struct nk_text *reason)
 {
     struct nk_buf credentials = {0};
     char *secret;
     enum nk_err err = read_credentials(request->s3, &credentials, &secret, reason);
-    for (int attempt = 1; err == NK_OK; attempt++) {
-        CURLcode code = perform(request, (const char *)credentials.data, secret);
-        bool passes = code != CURLE_OK ? code != CURLE_WRITE_ERROR
-                                       : request->status >= 500 || request->status == 429;
-        if (!passes || attempt == ATTEMPTS_MAX || atomic_load(&request->s3->interrupted)) {
-            err = judge(request, code, reason);
-            break;
-        }
-        (void)poll(NULL, 0, PAUSE_FIRST_MS << (attempt - 1));
+    if (err == NK_OK) {
+        err = judge(request, perform(request, (const char *)credentials.data, secret), reason);
     }
     nk_buf_deinit(&credentials);
     return err;
@@ -344,17 +375,23 @@ static enum nk_err list_page(struct s3 *s3, struct page *page, struct nk_text *r
                    token[0] != '\0' ? "&" : "", prefix);
     curl_free(token);
     curl_free(prefix);
+    int attempts = page->token[0] != '\0' ? PAGE_ATTEMPTS_MAX : 1;
     page->token[0] = '\0';
     page->is_listing = false;
     page->truncated = false;
     enum nk_err err = send_request(&request, reason);
+    for (int i = 1; i < attempts && err == NK_IO && !atomic_load(&s3->interrupted); i++) {
+        (void)poll(NULL, 0, PAGE_BACKOFF_MIN_MS << (i - 1));
+        nk_text_init(reason, reason->data, reason->capacity);
+        err = send_request(&request, reason);
+    }
     /* A list that is taken for complete and is not would let a sweep remove too much. */
     if (err == NK_NOT_FOUND || err == NK_TOO_LARGE ||
         (err == NK_OK &&
          (!xml_parse(&answer, take_entry, page) || !page->is_listing ||
           (page->truncated && page->token[0] == '\0') || ++page->idle_pages > IDLE_PAGES_MAX))) {
         nk_text_add(reason, "the target does not answer ListObjectsV2 as S3 does");
-        err = NK_IO;
+        err = NK_DENIED;
     }
     nk_buf_deinit(&answer);
     return err;

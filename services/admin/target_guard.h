@@ -1,0 +1,77 @@
+#pragma once
+
+/* Protects the admin process from a backup target that fails or hangs.
+ *
+ * The guard wraps the target and offers the same interface. It retries transient errors with
+ * exponential backoff, and it runs each attempt as a detached call, so that it can abandon an
+ * attempt that hangs. Every call therefore returns within a timeout. Jobs use the guarded target
+ * without any retry logic of their own. README.md explains the design.
+ *
+ * A guarded target never returns NK_DENIED. It returns NK_IO for both a permanent error and an
+ * expired timeout, and `reason` explains which.
+ *
+ * The guarded targets may be used on any worker thread. The functions in this file must be called
+ * on the event loop thread. */
+
+#include "common/service/service.h"
+
+enum target_caller {
+    /* The running operation. Its calls time out after backup.retry_timeout_ms. */
+    TARGET_CALLER_OPERATION,
+
+    /* A request for which a client is waiting. Its calls time out after 10 seconds. */
+    TARGET_CALLER_REQUEST,
+
+    /* The guard's periodic health check. */
+    TARGET_CALLER_PROBE,
+    TARGET_CALLER_COUNT,
+};
+
+enum target_health {
+    TARGET_HEALTHY,
+
+    /* The target returns errors. */
+    TARGET_FAILING,
+
+    /* The target does not respond. */
+    TARGET_HUNG,
+};
+
+struct target_guard;
+
+/* Creates a guard and registers its metrics. Copies `target`, and borrows `context` and the state
+ * behind `target` until the guard is closed. */
+struct target_guard *target_guard_open(const struct nk_service_context *context,
+                                       const struct nk_target *target);
+
+/* Frees the guard and sets *guard to NULL. No call or abandoned attempt may still be running. */
+void target_guard_close(struct target_guard **guard);
+
+/* Returns the guarded target for one kind of caller. It is valid until the guard is closed. */
+struct nk_target target_guard_target(struct target_guard *guard, enum target_caller caller);
+
+/* Restores the caller's full timeout and clears its timeout flag. Call it before each operation or
+ * request. */
+void target_guard_reset(struct target_guard *guard, enum target_caller caller);
+
+/* Shortens the caller's timeout to five seconds until the next reset, including for calls that are
+ * in progress. The guard does the same when one of the caller's calls times out. */
+void target_guard_expedite(struct target_guard *guard, enum target_caller caller);
+
+/* Returns whether one of the caller's calls has timed out since the last reset. */
+bool target_guard_timed_out(const struct target_guard *guard, enum target_caller caller);
+
+/* Returns whether one of the caller's calls is being retried or has hung. If so, appends the last
+ * error to `out_reason`. */
+bool target_guard_is_retrying(struct target_guard *guard, enum target_caller caller,
+                              struct nk_text *out_reason);
+
+/* Updates the health and the metrics, logs changes, and returns the health. Probes the target
+ * periodically while `probe` is set or the target is unhealthy. Call it at least once a second. */
+enum target_health target_guard_tick(struct target_guard *guard, bool probe);
+
+/* Makes all current and future calls fail promptly, because the process is shutting down. */
+void target_guard_stop(struct target_guard *guard);
+
+/* Returns whether the probe job is still running. */
+bool target_guard_is_probing(const struct target_guard *guard);

@@ -1,0 +1,247 @@
+"""Backup targets that fail or hang, and operations that crash the admin process.
+
+    NK_OUTAGE_SECONDS   the minimum length of the S3 outage during a backup (default 0; 120)"""
+
+import concurrent.futures
+import contextlib
+import itertools
+import os
+import signal
+import time
+import unittest
+
+import backups
+import faulty_s3
+import harness
+from backups import Values
+from faulty_s3 import FaultyS3
+from operated_cluster import metric, page
+
+OUTAGE_SECONDS = float(os.environ.get("NK_OUTAGE_SECONDS", "0"))
+CRASHES_MAX = 5
+
+
+def wait_until_retrying(cluster, operation):
+    """Returns the reason for which the operation is retrying."""
+    def retry_reason():
+        current = cluster.admin("GetOperation", id=operation["id"])
+        assert current.ended_ms == 0, current
+        return current.retry_reason
+    return harness.wait_for(retry_reason, "the operation to retry")
+
+
+def wait_for_admin_health(node, status):
+    harness.wait_for(lambda: page(node, "admin", "/health").get("status") == status,
+                     f"the admin process to be {status}")
+
+
+class S3Test(backups.Test):
+    def setUp(self):
+        super().setUp()
+        self.s3 = FaultyS3(self)
+        self.settings = self.s3.settings
+        self.values = Values(40, 1000)
+
+
+class TransientErrors(S3Test):
+    def test_a_backup_survives_an_outage(self):
+        cluster = self.cluster("one")
+        cluster.fill(self.values)
+        puts = itertools.count()
+        outage = []
+
+        def fail_from_the_fourth_put(method, _):
+            if method == "PUT" and next(puts) == 3:
+                outage.append(time.monotonic())
+            return 503 if outage else None
+        with self.s3.injecting(fail_from_the_fourth_put):
+            operation = cluster.json("backup", "create", "--no-wait")
+            self.assertIn("503 SlowDown", wait_until_retrying(cluster, operation))
+            self.assertRegex(cluster.ctl("operations").stdout, "running .* retrying: .* 503")
+            harness.wait_for(lambda: metric(cluster.nodes[0], "backup_target_retries_total") >= 6,
+                             "several retries")
+            wait_for_admin_health(cluster.nodes[0], "degraded")
+            time.sleep(max(0, outage[0] + OUTAGE_SECONDS - time.monotonic()))
+        result = cluster.json("operations", operation["id"])
+        self.assertEqual((result["state"], result["retry_reason"]), ("done", ""))
+        wait_for_admin_health(cluster.nodes[0], "healthy")
+        cluster.json("backup", "verify", result["backup_id"])
+
+    def test_every_operation_retries_every_transient_error(self):
+        old, new = self.cluster("old", 1, 2), self.cluster("new", 1, 2)
+        old.fill(self.values)
+        faults = itertools.cycle((500, 502, 503, 504, 429, 408, 400, faulty_s3.RESET,
+                                  faulty_s3.TRUNCATE))
+        failed = set()
+
+        def fail_each_request_once(*request):
+            if request in failed:
+                return None
+            failed.add(request)
+            return next(faults)
+
+        def run(cluster, *words):
+            failed.clear()
+            result = cluster.json(*words)
+            self.assertEqual(result.get("warning", ""), "")
+            return result
+        with self.s3.injecting(fail_each_request_once):
+            backup = run(old, "backup", "create")["backup_id"]
+            self.assertEqual(len(run(old, "backup", "list")["backups"]), 1)
+            run(old, "backup", "verify", backup)
+            run(new, "restore", backup)
+            run(old, "backup", "delete", backup)
+        self.assertEqual(new.wrong_keys(self.values), [])
+        self.assertEqual([key for key in self.s3.objects if "/objects/" in key], [])
+
+    def test_a_permanent_error_is_not_retried(self):
+        cluster = self.cluster("one")
+        with self.s3.injecting(lambda *_: 403):
+            self.expect_error(cluster.ctl("backup", "create"), 1,
+                              "403 InvalidAccessKeyId; check backup.s3.credentials_file")
+            wait_for_admin_health(cluster.nodes[0], "degraded")
+        self.assertEqual(metric(cluster.nodes[0], "backup_target_retries_total"), 0)
+        wait_for_admin_health(cluster.nodes[0], "healthy")
+
+    def test_a_failed_scheduled_backup_is_retried_before_the_next_run(self):
+        cluster = self.cluster("one", 1, 4, "backup.retry_timeout_ms=5000")
+        node = cluster.nodes[0]
+        cluster.json("backup", "schedule", "set", "daily", "@every 24h")
+        node.kill()
+        node.environment = {"LD_PRELOAD": str(harness.BUILD / "tests/system/libshifted_clock.so"),
+                            "NK_CLOCK_SHIFT_PROGRAM": "norikv-admin",
+                            "NK_CLOCK_SHIFT_SECONDS": "86400",
+                            "ASAN_OPTIONS": "verify_asan_link_order=0"}
+
+        def operations(state):
+            return [each for each in cluster.json("operations")["operations"]
+                    if each["state"] == state]
+        with self.s3.injecting(lambda method, _: 503 if method == "PUT" else None):
+            cluster.start()
+            failed = harness.wait_for(lambda: operations("failed"), "the backup to fail")[0]
+        self.assertIn("503 SlowDown (timed out after", failed["message"])
+        retry, = harness.wait_for(lambda: operations("done"), "the retry")
+        self.assertEqual(cluster.backups()[retry["backup_id"]]["schedule"], "daily")
+        schedule, = cluster.json("backup", "schedule")["schedules"]
+        self.assertGreater(schedule["next_ms"], retry["created_ms"] + 23 * 3600 * 1000)
+
+
+class HungTarget(S3Test):
+    def setUp(self):
+        super().setUp()
+        self.secret_file = self.target / "secret"
+        self.secret_file.write_text(os.urandom(32).hex())
+        self.secret_setting = f"cluster.secret_file={self.secret_file}"
+
+    def check_hung_target(self, cluster, hang):
+        node = cluster.nodes[0]
+        cluster.fill(self.values)
+        first = cluster.back_up()
+        with hang(), concurrent.futures.ThreadPoolExecutor() as pool:
+            operation = cluster.json("backup", "create", "--no-wait")
+            listings = [pool.submit(cluster.ctl, "backup", "list") for _ in range(4)]
+            self.assertIn("is not responding", wait_until_retrying(cluster, operation))
+            wait_for_admin_health(node, "degraded")
+            self.assertEqual(metric(node, "backup_target_degraded"), 1)
+            for listing in listings:
+                self.expect_error(listing.result(), 1, "is not responding (timed out after")
+
+            cluster.json("operations", cluster.admin("FlushShard", id=0).id)
+            cluster.json("user", "add", "reader", "--secret-file", self.secret_file)
+            self.assertEqual(cluster.admin("GetOperation", id=operation["id"]).ended_ms, 0)
+            self.assertEqual(cluster.json("operations", operation["id"], "--cancel")["state"],
+                             "cancelled")
+        wait_for_admin_health(node, "healthy")
+        self.assertEqual(list(cluster.backups()), [first])
+
+        # The node stops and starts during a hang, and then resumes the backup.
+        with hang():
+            operation = cluster.json("backup", "create", "--no-wait")
+            harness.wait_for(lambda: cluster.admin("GetOperation", id=operation["id"]).step,
+                             "the backup to start")
+            self.assertEqual(node.stop(), 0, node.log_tail())
+        return operation
+
+    def test_an_s3_server_that_does_not_respond(self):
+        cluster = self.cluster("one", 1, 4, self.secret_setting)
+        operation = self.check_hung_target(
+            cluster, lambda: self.s3.injecting(lambda *_: faulty_s3.HANG))
+        cluster.start().json("operations", operation["id"])
+
+    @unittest.skipUnless(os.geteuid() == 0 and os.path.exists("/dev/fuse"), "requires FUSE")
+    def test_a_mount_that_does_not_respond(self):
+        """The target is a symbolic link to either a directory or a FUSE mount without a daemon.
+        The mount exists only in the node's namespace, so it cannot block other tests."""
+        link = self.target / "link"
+        for name in ("working", "hung"):
+            (self.target / name).mkdir()
+
+        def point_to(name):
+            (self.target / "new-link").symlink_to(name)
+            (self.target / "new-link").replace(link)
+
+        @contextlib.contextmanager
+        def hang():
+            point_to("hung")
+            yield
+            point_to("working")
+        point_to("working")
+        cluster = backups.Cluster(self, "one", 1, 4, f"backup.target={link}", self.secret_setting)
+        cluster.nodes[0].wrapper = (
+            *harness.with_own_mounts(), "sh", "-ec",
+            'exec 9<>/dev/fuse; mount -i -c -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0 '
+            'hung "$0"; exec "$@"', str(self.target / "hung"))
+        operation = self.check_hung_target(cluster.start(), hang)
+        with hang():
+            cluster.start()
+            self.assertEqual(cluster.admin("GetOperation", id=operation["id"]).ended_ms, 0)
+            self.assertEqual(cluster.nodes[0].stop(), 0)
+        cluster.start().json("operations", operation["id"])
+
+
+class CrashLoops(S3Test):
+    def kill_admin_on(self, node, method):
+        """Returns a fault injector that kills the admin process, and the set of killed PIDs."""
+        killed = set()
+
+        def choose_fault(requested, path):
+            if requested != method or not ("/objects/" in path or "/backups/" in path):
+                return None
+            killed.add(node.pid("admin"))
+            node.kill_role("admin")
+            return faulty_s3.RESET
+        return self.s3.injecting(choose_fault), killed
+
+    def test_an_operation_that_keeps_crashing_fails(self):
+        cluster = self.cluster("one")
+        cluster.fill(self.values)
+        injector, killed = self.kill_admin_on(cluster.nodes[0], "PUT")
+        with injector:
+            self.expect_error(cluster.ctl("backup", "create"), 1, f"crashed {CRASHES_MAX} times")
+        self.assertEqual(len(killed - {None}), CRASHES_MAX)
+        self.assertEqual(cluster.backups(), {})
+        cluster.back_up()
+
+    def test_crashes_after_publication_do_not_delete_the_backup(self):
+        cluster = self.cluster("one")
+        cluster.fill(self.values)
+        injector, _ = self.kill_admin_on(cluster.nodes[0], "DELETE")
+        with injector:
+            failed = cluster.json("backup", "create", code=1)
+        cluster.json("backup", "verify", failed["backup_id"])
+
+    def test_graceful_restarts_are_not_crashes(self):
+        cluster = self.cluster("one")
+        node = cluster.nodes[0]
+        with self.s3.injecting(lambda *_: 503):
+            operation = cluster.json("backup", "create", "--no-wait")
+            for _ in range(CRASHES_MAX):
+                wait_until_retrying(cluster, operation)
+                pid = node.pid("admin")
+                os.kill(pid, signal.SIGTERM)
+                harness.wait_for(lambda pid=pid: node.pid("admin") not in (None, pid), "a restart")
+        cluster.json("operations", operation["id"])
+
+
+if __name__ == "__main__":
+    harness.main()
