@@ -27,6 +27,8 @@
     X(local_replication_factor)    /* shardhost: the local settings override the cluster's */      \
     X(checkpoint_taken_for_damage) /* shardhost: a start on tables that came from another node */  \
     X(void_entries_fed)            /* shardhost: a follower gets what later leaders overwrote */   \
+    X(snapshot_window_ignored)     /* shardhost: snapshot chunks fill the queue of a thin link */  \
+    X(snapshot_setup_cut_short)    /* shardhost: the request timeout also bounds a handshake */    \
     X(fed_behind_wrong_term)       /* shardhost: entries from the log do not fit the one before */ \
     X(incomplete_log_kept)         /* shardhost: a store goes on without the oldest segment */     \
     X(repaired_stays_paused)       /* shardhost: no apply after the one that met the damage */     \

@@ -220,7 +220,7 @@ static const struct config_key keys[] = {
      .fallback = "1MiB",
      .min = 4 * NK_KIB,
      .max = NK_FRAME_BYTES_MAX / 2,
-     .help = "size of the pieces in which a snapshot travels"},
+     .help = "maximum size of a snapshot chunk; chunks are smaller on slow links"},
     {.name = "raft.snapshot_rate_limit_bytes_per_s",
      .type = CONFIG_BYTES,
      FIELD(raft.snapshot_rate_limit_bytes_per_s),

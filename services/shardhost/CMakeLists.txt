@@ -12,7 +12,8 @@ nk_library(shardhost FLOOR 4
   SOURCES shardhost.c recovery.c replay.c identity.c inspect.c readiness.c scrub.c versions.c replica_ids.c requests.c writes.c reads.c
           tree_work.c log_space.c replicas.c table_read.c shard.c group_commit.c pending.c replies.c
           disk.c disk_stall.c metrics.c peers.c apply.c replication.c forming.c founding.c
-          growth.c removals.c lost_data.c placements.c checkpoints.c pulls.c feeds.c transfers.c departures.c
+          growth.c removals.c lost_data.c placements.c checkpoints.c pulls.c
+          snapshot_links.c feeds.c transfers.c departures.c
           peer_addresses.c kept_value.c
           health_report.c leader_events.c
           fencing.c

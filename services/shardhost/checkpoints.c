@@ -41,6 +41,8 @@ struct piece {
     nk_peer to;
     char file[FILE_NAME_SIZE];
     uint64_t offset;
+    size_t max_bytes;
+    uint64_t requested_us;
     uint64_t size; /* of the file */
     struct nk_buf data;
     enum nk_err err;
@@ -174,10 +176,8 @@ static void piece_run(struct nk_job *job)
 {
     struct piece *piece = NK_CONTAINER_OF(job, struct piece, job);
     const struct checkpoint *checkpoint = piece->checkpoint;
-    const struct host *host = checkpoint->shard->host;
     piece->err = lsm_checkpoint_read(checkpoint->tables, piece->file, piece->offset,
-                                     (size_t)host->config->raft.snapshot_chunk_bytes, &piece->data,
-                                     &piece->size);
+                                     piece->max_bytes, &piece->data, &piece->size);
     if (piece->came_damaged || piece->err != NK_OK) {
         piece->check_err = lsm_checkpoint_check(checkpoint->tables, piece->file);
     }
@@ -211,6 +211,7 @@ static void piece_done(struct nk_job *job)
     message.offset = piece->offset;
     message.err = (uint32_t)piece->err;
     message.size = piece->size;
+    message.read_us = host_now_us(host) - piece->requested_us;
     if (piece->err == NK_OK) {
         nk_counter_add(&host->metrics.served_bytes, piece->data.size);
         message.data.data = piece->data.data;
@@ -262,6 +263,10 @@ void checkpoints_serve(struct host *host, nk_peer from, struct nk_bytes content)
         piece->to = from;
         memcpy(piece->file, request->file, strlen(request->file));
         piece->offset = request->offset;
+        piece->max_bytes =
+            (size_t)nk_min_u64(request->max_bytes != 0 ? request->max_bytes : UINT32_MAX,
+                               host->config->raft.snapshot_chunk_bytes);
+        piece->requested_us = host_now_us(host);
         piece->came_damaged = request->came_damaged;
         mark_active(checkpoint);
         if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &piece->job) == NK_OK) {

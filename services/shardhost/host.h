@@ -78,8 +78,7 @@ struct host {
     uint64_t feeds_due_us;                    /* when to look for new ones */
     struct snapshot_budget checkpoint_budget; /* checkpoints.c */
     struct snapshot_budget pull_budget;       /* pulls.c */
-    struct nk_list pull_links;                /* pulls.c */
-    uint64_t pulled_until_us; /* by when the rate limit allows what was pulled (pulls.c) */
+    struct snapshot_links *snapshot_links;
 
     uint64_t delays_due_us; /* replication_check_delays */
     struct trouble late_loop;

@@ -84,6 +84,9 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_counter(registry, "shardhost_snapshot_received_bytes_total",
                         "Bytes of snapshots that replicas here have pulled.",
                         &metrics->pulled_bytes);
+    nk_registry_counter(registry, "shardhost_snapshot_chunk_timeouts_total",
+                        "Requests for snapshot chunks that timed out and were repeated.",
+                        &metrics->snapshot_chunk_timeouts);
     nk_registry_counter(registry, "shardhost_snapshot_sent_bytes_total",
                         "Bytes of snapshots that other shardhosts have pulled from this one.",
                         &metrics->served_bytes);

@@ -23,6 +23,7 @@ struct metrics {
     struct nk_counter unadmitted_frames;
     struct nk_gauge store_fenced;
     struct nk_counter pulled_bytes;
+    struct nk_counter snapshot_chunk_timeouts;
     struct nk_counter served_bytes; /* the same, of checkpoints that are here */
     struct nk_counter scrubbed_bytes;
     struct nk_counter fed_bytes;

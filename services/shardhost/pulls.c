@@ -1,6 +1,6 @@
 /* A pull, from the name of a checkpoint to the state machine that has it:
  *
- *   copy     one piece after the other, over a link that all pulls from that leader share
+ *   copy     one piece after the other, over a link that pulls share (snapshot_links.h)
  *   add      a worker adds the piece to the copy (lsm.h), which checks each file
  *   log      the log has to know the checkpoint before the tables change (raftlog/README.md)
  *   install  the engine replaces the tables; nothing is applied meanwhile
@@ -24,14 +24,16 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "services/shardhost/snapshot_links.h"
 #include "services/shardhost/versions.h"
 
-#define DIRECTORY    "pulled"
-#define BUDGET_BYTES (4 * SNAPSHOT_CHARGE_BYTES_MAX)
-#define ASK_AGAIN_US NK_US_PER_SEC
-#define SILENCE_US   (3 * NK_US_PER_SEC)
-#define KEEP_US      (60 * NK_US_PER_SEC)
-#define BURST_US     (100 * NK_US_PER_MS) /* the rate limit is kept over this time */
+#define DIRECTORY                  "pulled"
+#define BUDGET_BYTES               (4 * SNAPSHOT_CHARGE_BYTES_MAX)
+#define RETRY_US                   NK_US_PER_SEC
+#define KEEP_US                    (60 * NK_US_PER_SEC)
+
+/* This is enough for the manifest of a small shard. */
+#define FIRST_MANIFEST_CHUNK_BYTES NK_KIB
 
 enum stage {
     STAGE_KEEP,
@@ -44,27 +46,22 @@ enum stage {
     STAGE_REMOVE,
 };
 
-/* The connection to one store, which exists while a pull from that store is active. */
-struct pull_link {
-    struct nk_list node; /* host->pull_links */
-    uint64_t store;
-    size_t references;
-    nk_peer peer;      /* 0 if the connection is not open */
-    uint64_t heard_us; /* when a piece last arrived, or the connection was opened */
-};
-
 struct pull {
     struct nk_job job;
     struct shard *shard;
     enum stage stage;
     uint64_t kept_us; /* since when */
     struct raft_checkpoint named;
-    struct pull_link *link; /* to the leader; NULL unless files are being fetched or installed */
-    uint64_t charge;        /* of host->pull_budget; 0 likewise */
+    struct snapshot_link
+        *link;       /* to the leader; NULL unless files are being fetched or installed */
+    uint64_t charge; /* of host->pull_budget; 0 likewise */
 
     uint64_t number;       /* names the directory of the copy; each copy has a higher one */
     struct lsm_copy *copy; /* of the checkpoint `named`; kept: the last one */
-    uint64_t asked_us;     /* for its next piece; 0: not yet */
+    struct chunk_request request;
+
+    /* After an error, copying pauses until this time. */
+    uint64_t retry_us;
 
     /* The piece that has come. */
     struct nk_buf data; /* empty: the worker only links */
@@ -95,31 +92,6 @@ static struct pull *pull_new(struct shard *shard)
     return pull;
 }
 
-static struct pull_link *acquire_link(struct host *host, uint64_t store)
-{
-    for (struct nk_list *at = host->pull_links.next; at != &host->pull_links; at = at->next) {
-        struct pull_link *link = NK_CONTAINER_OF(at, struct pull_link, node);
-        if (link->store == store) {
-            link->references++;
-            return link;
-        }
-    }
-    struct pull_link *link = nk_alloc(sizeof *link);
-    *link = (struct pull_link){.store = store, .references = 1};
-    nk_list_append(&host->pull_links, &link->node);
-    return link;
-}
-
-static void release_link(struct host *host, struct pull_link **link)
-{
-    if (*link != NULL && --(*link)->references == 0) {
-        host->env->net.ops->close(host->env->net.ctx, (*link)->peer);
-        nk_list_remove(&(*link)->node);
-        nk_free(*link);
-    }
-    *link = NULL;
-}
-
 /* Returns whether the checkpoint that the leader offers can be installed without any file. */
 static bool can_skip(const struct shard *shard)
 {
@@ -147,9 +119,9 @@ static void begin(struct pull *pull)
     char directory[64];
     pull->stage = STAGE_COPY;
     pull->named = *shard->checkpoint_named;
-    pull->link = acquire_link(host, shard->leader_store);
+    pull->link = snapshot_link_acquire(host->snapshot_links, shard->leader_store);
     pull->charge = snapshot_budget_acquire(&host->pull_budget, pull->named.size_bytes);
-    pull->asked_us = 0;
+    pull->retry_us = 0;
     pull->commit = 0;
     directory_of(shard->id, ++pull->number, directory);
     struct lsm_copy *former = pull->copy;
@@ -161,7 +133,7 @@ static void begin(struct pull *pull)
 static void keep(struct pull *pull)
 {
     struct host *host = pull->shard->host;
-    release_link(host, &pull->link);
+    snapshot_link_release(&pull->link, &pull->request);
     snapshot_budget_release(&host->pull_budget, &pull->charge);
     pull->stage = STAGE_KEEP;
     pull->kept_us = host_now_us(host);
@@ -189,78 +161,6 @@ static void remove_done(struct nk_job *job)
     free_pull(pull);
 }
 
-/* ---- Asking ---- */
-
-static const char *address_of(const struct host *host, uint64_t store)
-{
-    const struct nk_cluster *cluster = nk_member_cluster(host->member);
-    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
-        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (member->store == store) {
-            return member->bus_address;
-        }
-    }
-    return "";
-}
-
-/* Opens the link, and opens it anew when nothing has come over it for a while: the host may have
- * moved, or the connection be dead. */
-static void check_link(struct pull *pull)
-{
-    struct host *host = pull->shard->host;
-    struct pull_link *link = pull->link;
-    const struct nk_net *net = &host->env->net;
-    uint64_t now_us = host_now_us(host);
-    if (link->peer != 0 && now_us - link->heard_us < SILENCE_US) {
-        return;
-    }
-    net->ops->close(net->ctx, link->peer);
-    link->peer = 0;
-    link->heard_us = now_us;
-    const char *address = address_of(host, link->store);
-    if (address[0] != '\0') { /* what fails is tried again */
-        (void)nk_net_connect(net, address, nk_process_name_of("shardhost", "", link->store),
-                             &link->peer);
-    }
-}
-
-static void ask(struct pull *pull, const char *file, uint64_t offset)
-{
-    struct host *host = pull->shard->host;
-    const struct nk_net *net = &host->env->net;
-    uint64_t now_us = host_now_us(host);
-    bool asked = pull->asked_us != 0 && now_us - pull->asked_us < ASK_AGAIN_US;
-    if (asked || now_us + BURST_US < host->pulled_until_us) {
-        return;
-    }
-    check_link(pull);
-    Norikv__Internal__V1__CheckpointRequest request =
-        NORIKV__INTERNAL__V1__CHECKPOINT_REQUEST__INIT;
-    request.store = pull->link->store;
-    request.shard = pull->shard->id;
-    request.checkpoint = pull->named.id;
-    request.file = (char *)(uintptr_t)file;
-    request.offset = offset;
-    request.came_damaged = pull->err == NK_CORRUPT;
-    struct nk_buf frame = {0};
-    nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_REQUEST, &request.base);
-    bool sent = net->ops->send(net->ctx, pull->link->peer, nk_buf_bytes(&frame)) == NK_OK;
-    nk_buf_deinit(&frame);
-    /* A link that is not connected yet is tried again soon. */
-    pull->asked_us = sent ? now_us : now_us - ASK_AGAIN_US + ASK_AGAIN_US / 20;
-}
-
-/* Counts the bytes for raft.snapshot_rate_limit_bytes_per_s, which all pulls share. */
-static void charge(struct host *host, size_t bytes)
-{
-    uint64_t limit = host->config->raft.snapshot_rate_limit_bytes_per_s;
-    nk_counter_add(&host->metrics.pulled_bytes, bytes);
-    if (limit > 0) {
-        host->pulled_until_us =
-            nk_max_u64(host->pulled_until_us, host_now_us(host)) + bytes * NK_US_PER_SEC / limit;
-    }
-}
-
 /* ---- Copying ---- */
 
 static void add_run(struct nk_job *job)
@@ -283,29 +183,49 @@ static void add_done(struct nk_job *job)
     nk_buf_clear(&pull->data);
     pull->stage = STAGE_COPY;
     if (pull->err == NK_OK) {
-        pull->asked_us = 0;
+        pull->retry_us = 0;
         return;
     }
     /* The disk is full, there is no descriptor, or the file is damaged: later again. */
     const struct lsm_fault *fault = lsm_copy_fault(pull->copy);
-    pull->asked_us = host_now_us(host);
+    pull->retry_us = host_now_us(host) + RETRY_US;
     nk_log_warn(&host->env->log, "shardhost.pulls", "a piece of a checkpoint could not be taken",
                 NK_LOG_NUMBER("shard", pull->shard->id),
                 NK_LOG_TEXT("error", nk_err_name(pull->err)), NK_LOG_TEXT("file", fault->file),
                 NK_LOG_TEXT("what", fault->what));
 }
 
+/* Returns an upper bound for the next chunk. The link reserves that much of its window, so the
+ * bound should be tight. The size of the manifest is unknown until its first chunk arrives. */
+static uint64_t next_chunk_bytes_max(const struct pull *pull, uint64_t offset)
+{
+    uint64_t file_size = lsm_copy_file_size(pull->copy);
+    if (file_size == 0 && offset > 0) {
+        file_size = pull->size;
+    }
+    return file_size > offset ? file_size - offset : FIRST_MANIFEST_CHUNK_BYTES;
+}
+
 static void copy(struct pull *pull)
 {
     uint64_t offset;
     const char *file;
-    uint64_t now_us = host_now_us(pull->shard->host);
+    if (pull->request.state != CHUNK_REQUEST_IDLE ||
+        host_now_us(pull->shard->host) < pull->retry_us) {
+        return;
+    }
     if (lsm_copy_links(pull->copy)) {
-        if (pull->asked_us == 0 || now_us - pull->asked_us >= ASK_AGAIN_US) {
-            submit(pull, STAGE_ADD, add_run, add_done);
-        }
+        submit(pull, STAGE_ADD, add_run, add_done);
     } else if ((file = lsm_copy_file(pull->copy, &offset)) != NULL) {
-        ask(pull, file, offset);
+        pull->request = (struct chunk_request){
+            .shard = pull->shard->id,
+            .checkpoint = pull->named.id,
+            .file = file,
+            .offset = offset,
+            .max_bytes = next_chunk_bytes_max(pull, offset),
+            .came_damaged = pull->err == NK_CORRUPT,
+        };
+        snapshot_link_submit(pull->link, &pull->request);
     } else {
         pull->stage = STAGE_LOG;
     }
@@ -313,22 +233,19 @@ static void copy(struct pull *pull)
 
 static void take(struct pull *pull, const Norikv__Internal__V1__CheckpointPiece *piece)
 {
-    uint64_t offset;
     struct host *host = pull->shard->host;
-    if (pull->link != NULL) {
-        pull->link->heard_us = host_now_us(host);
+    nk_counter_add(&host->metrics.pulled_bytes, piece->data.len);
+    if (pull->link == NULL || !snapshot_link_receive(pull->link, &pull->request, piece)) {
+        return;
     }
-    charge(host, piece->data.len);
-    const char *file = pull->stage == STAGE_COPY && pull->named.id == piece->checkpoint
-                           ? lsm_copy_file(pull->copy, &offset)
-                           : NULL;
-    if (file == NULL || strcmp(file, piece->file) != 0 || offset != piece->offset ||
-        piece->err != NK_OK || piece->data.len == 0) {
-        return; /* it is asked for again, until raft names another checkpoint */
+
+    /* Unless a worker adds the chunk, it is requested again until Raft names another checkpoint. */
+    pull->retry_us = host_now_us(host) + RETRY_US;
+    if (piece->err == NK_OK && piece->data.len > 0) {
+        pull->size = piece->size;
+        nk_buf_append(&pull->data, nk_bytes_of(piece->data.data, piece->data.len));
+        submit(pull, STAGE_ADD, add_run, add_done);
     }
-    pull->size = piece->size;
-    nk_buf_append(&pull->data, nk_bytes_of(piece->data.data, piece->data.len));
-    submit(pull, STAGE_ADD, add_run, add_done);
 }
 
 void pulls_receive(struct host *host, struct nk_bytes content)

@@ -28,6 +28,7 @@
 #include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/pulls.h"
+#include "services/shardhost/snapshot_links.h"
 #include "services/shardhost/recovery.h"
 #include "services/shardhost/registry_leader.h"
 #include "services/shardhost/removals.h"
@@ -184,6 +185,7 @@ static void run_snapshots(struct host *host)
             nk_list_remove(&shard->snapshots);
         }
     }
+    snapshot_links_flush(host->snapshot_links);
 }
 
 /* Goes on with everything that the last group commit has finished, and begins the next one with
@@ -487,7 +489,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_list_init(&host->lacking);
     nk_list_init(&host->feeds);
     nk_list_init(&host->held);
-    nk_list_init(&host->pull_links);
+    snapshot_links_open(host, &host->snapshot_links);
     nk_heap_init(&host->timers);
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
@@ -649,6 +651,7 @@ static void role_deinit(void **ctx)
     joins_close(host);
     membership_close(host);
     pending_close(&host->pending);
+    snapshot_links_close(&host->snapshot_links);
     leader_events_close(&host->leader_events);
     nk_heap_deinit(&host->timers);
     group_commit_close(&host->commit);

@@ -35,10 +35,18 @@ struct written_key {
     size_t value_bytes;
 };
 
+/* Where the leaders find the data that the returning node lacks. */
+enum catch_up_source {
+    SOURCE_SNAPSHOT,
+    SOURCE_LOG,
+    SOURCE_MEMORY,
+};
+
 struct slow_network {
     struct sim_world *world;
     struct nk_prng *prng;
     struct links_shape shape;
+    enum catch_up_source source;
     uint32_t shard_count;
 
     /* The node that is killed and wiped. Clients avoid it from then on. NULL before that. */
@@ -353,23 +361,36 @@ static void fail_over(struct slow_network *run)
     /* The timeouts have adapted to the round-trip time under load, which includes the queues. */
     uint64_t round_trip_us = run->shape.round_trip_us + run->shape.queue_us;
     wait_for(run, is_idle, NK_US_PER_SEC + 10 * round_trip_us, SIM_CHECK_FAILOVER, "the failover");
-    run->term_changed_us = world->now_us;
-    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders of two nodes");
 }
 
-/* Restarts the victim with an empty disk, so that it fetches a snapshot of every shard. */
-static void transfer_snapshots(struct slow_network *run)
+/* Lets the leaders of the two survivors settle. Unless the victim is to catch up from entries in
+ * memory, the survivors have no memory for entries during this time, so they discard them. */
+static void settle_survivors(struct slow_network *run)
+{
+    struct sim_world *world = run->world;
+    for (size_t i = 0; i < world->node_count && run->source != SOURCE_MEMORY; i++) {
+        world->nodes[i].config.raft.snapshot_log_bytes = 0;
+    }
+    run->term_changed_us = world->now_us;
+    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders of two nodes");
+    for (size_t i = 0; i < world->node_count; i++) {
+        world->nodes[i].config.raft.snapshot_log_bytes = world->config.raft.snapshot_log_bytes;
+    }
+}
+
+/* Restarts the victim with an empty disk, so that it has to receive all data. */
+static void catch_up(struct slow_network *run)
 {
     sim_damage_wipe(run->victim->fs, &run->victim->processes[SIM_SHARDHOST].meta);
     for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
         sim_at(run->world, run->world->now_us, &run->victim->processes[which].restart);
     }
-    run->phase_without_elections = "during the snapshot transfers";
+    run->phase_without_elections = "while a node caught up";
     run->load_on = true;
-    wait_for(run, victim_has_all_shards, HANG_US, SIM_CHECK_REPAIR, "the snapshot transfers");
+    wait_for(run, victim_has_all_shards, HANG_US, SIM_CHECK_REPAIR, "the node to catch up");
     stop_load(run);
-    wait_for(run, is_healthy, HANG_US, SIM_CHECK_REPAIR, "a healthy cluster after the transfers");
-    if (run->sent_chunks.count == 0) {
+    wait_for(run, is_healthy, HANG_US, SIM_CHECK_REPAIR, "the cluster to recover");
+    if (run->source == SOURCE_SNAPSHOT && run->sent_chunks.count == 0) {
         sim_fail(run->world, SIM_CHECK_SNAPSHOT, "the node caught up without a snapshot");
     }
 }
@@ -415,6 +436,17 @@ static void draw_network(struct slow_network *run)
     run->large_interval_us = 4 * send_ms * NK_US_PER_MS;
 }
 
+static void draw_source(struct slow_network *run)
+{
+    static const enum catch_up_source sources[] = {SOURCE_SNAPSHOT, SOURCE_LOG, SOURCE_SNAPSHOT,
+                                                   SOURCE_MEMORY};
+    struct sim_world *world = run->world;
+    run->source = sources[world->seed / NETWORK_KIND_COUNT % NK_COUNT_OF(sources)];
+    for (size_t i = 0; i < world->node_count && run->source == SOURCE_SNAPSHOT; i++) {
+        world->nodes[i].config.raft.retained_log_bytes = 0;
+    }
+}
+
 void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
                            struct sim_result *out_result)
 {
@@ -428,11 +460,12 @@ void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
     NK_ASSERT(run.shard_count <= SHARDS_MAX);
     nk_map_init(&run.sent_chunks);
     draw_network(&run);
+    draw_source(&run);
     world->slow_network = &run;
     sim_net_set_shape(world, run.shape);
 
     static void (*const phases[])(struct slow_network * run) = {bootstrap, serve_load, fail_over,
-                                                                transfer_snapshots};
+                                                                settle_survivors, catch_up};
     for (size_t i = 0; i < NK_COUNT_OF(phases) && !world->failed; i++) {
         phases[i](&run);
     }

@@ -153,6 +153,11 @@ const char *lsm_copy_file(struct lsm_copy *copy, uint64_t *out_offset)
     return copy->file;
 }
 
+uint64_t lsm_copy_file_size(const struct lsm_copy *copy)
+{
+    return copy->decoded ? copy->state.tables[copy->next].meta.size_bytes : 0;
+}
+
 /* A file of that name is never written to: it may have other names, also in a database. */
 static enum nk_err remove_old(const struct lsm_copy *copy, const char *path)
 {

@@ -408,6 +408,9 @@ void lsm_copy_remove(struct lsm_copy *copy);
  * NULL: none, since it is complete and can be ingested, or lsm_copy_link has to be called. */
 const char *lsm_copy_file(struct lsm_copy *copy, uint64_t *out_offset);
 
+/* Returns the size of the table that lsm_copy_file has just named, or 0 for the manifest. */
+uint64_t lsm_copy_file_size(const struct lsm_copy *copy);
+
 /* Adds the next bytes of that file, which has `size` bytes.  NK_CORRUPT: the file is damaged, and
  * needed from the start; lsm_copy_fault says more.  NK_NO_SPACE, NK_BUSY, NK_IO: nothing was
  * added. */

@@ -1,0 +1,67 @@
+#pragma once
+
+/* Requests snapshot chunks from other stores, with flow control.
+ *
+ * All snapshots that a host fetches from one store share a link. The link sends their requests in
+ * FIFO order, sizes the chunks so that the data in flight fits its window, and repeats requests
+ * that were lost. README.md gives the reasons under "Snapshots on slow links". All functions must
+ * be called on the event loop thread. */
+
+#include "common/base/list.h"
+#include "proto/norikv/internal/v1/peer.pb-c.h"
+
+struct host;
+struct snapshot_links;
+struct snapshot_link;
+
+enum chunk_request_state {
+    CHUNK_REQUEST_IDLE,
+    CHUNK_REQUEST_QUEUED,
+    CHUNK_REQUEST_SENT,
+};
+
+/* A request for the next chunk of a file. A zeroed request is idle. */
+struct chunk_request {
+    /* The caller sets these fields while the request is idle. `file` is borrowed until the request
+     * is idle again. The chunk has at most `max_bytes`, which must not be 0. */
+    uint32_t shard;
+    uint64_t checkpoint;
+    const char *file;
+    uint64_t offset;
+    uint64_t max_bytes;
+    bool came_damaged;
+
+    /* Only snapshot_links.c writes the remaining fields. */
+    enum chunk_request_state state;
+    struct nk_list node;
+    bool repeated;
+    uint64_t sent_us;
+    size_t reserved_bytes;
+    uint64_t link_bytes_at_send;
+};
+
+/* `host` is borrowed until snapshot_links_close. */
+void snapshot_links_open(struct host *host, struct snapshot_links **out_links);
+
+/* Sets *links to NULL. Every link must have been released. Does nothing if *links is NULL. */
+void snapshot_links_close(struct snapshot_links **links);
+
+/* Sends the queued requests that the windows and raft.snapshot_rate_limit_bytes_per_s allow, and
+ * handles timeouts. Must be called in every tick, after the requests of that tick were queued. */
+void snapshot_links_flush(struct snapshot_links *links);
+
+/* Returns a reference to the link to a store. The link connects when it has a request. */
+struct snapshot_link *snapshot_link_acquire(struct snapshot_links *links, uint64_t store);
+
+/* Cancels `request` if it is not idle, releases the reference and sets *link to NULL. The last
+ * release closes the connection. Does nothing if *link is NULL. */
+void snapshot_link_release(struct snapshot_link **link, struct chunk_request *request);
+
+/* Queues an idle request, which must stay at its address until it is idle again. The request is
+ * repeated until a response arrives or the caller cancels it. */
+void snapshot_link_submit(struct snapshot_link *link, struct chunk_request *request);
+
+/* Accounts for a received chunk. Returns true and makes `request` idle if the chunk is the response
+ * to it, which may report an error. Returns false for a duplicate or an obsolete chunk. */
+bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *request,
+                           const Norikv__Internal__V1__CheckpointPiece *chunk);
