@@ -6,7 +6,7 @@ _norikvctl() {
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = inspect ]; then
         words="sst manifest shard log"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = backup ]; then
-        words="create list show verify delete schedule"
+        words="create list show verify delete resume-deletion schedule"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = user ]; then
         words="add set list rotate remove"
     elif [ "$COMP_CWORD" -eq 2 ] && [ "$command" = help ]; then

@@ -143,6 +143,13 @@ groups:
           summary: "{{ $labels.role }} of {{ $labels.node_id }} has few open files left"
           action: Raise its limit of open files (LimitNOFILE, ulimit -n).
 
+      - alert: NorikvBackupSecondWriter
+        expr: max(backup_deletion_suspended) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: a copy of this cluster has used the same backup directory, so deletion is suspended
+          action: See "Cloned clusters" in deploy/backups.md, then run `norikvctl backup resume-deletion`.
+
       - alert: NorikvBackupOld
         # A day and some time for the backup.  A cluster that never had a good one has no age.
         expr: max(backup_age_seconds) > 26 * 3600

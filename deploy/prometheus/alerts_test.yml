@@ -278,6 +278,22 @@ tests:
               action: "See `norikvctl backup list`; is an admin process running?"
 
   - interval: 1m
+    name: NorikvBackupSecondWriter
+    input_series:
+      - {series: 'backup_deletion_suspended{node_id="n0"}', values: '0x5 1x5'}
+      - {series: 'backup_deletion_suspended{node_id="n1"}', values: '0x10'}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: NorikvBackupSecondWriter
+      - eval_time: 10m
+        alertname: NorikvBackupSecondWriter
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: a copy of this cluster has used the same backup directory, so deletion is suspended
+              action: See "Cloned clusters" in deploy/backups.md, then run `norikvctl backup resume-deletion`.
+
+  - interval: 1m
     name: NorikvBackupFails
     input_series:
       - {series: 'admin_operations_total{operation="verify",result="failed"}', values: '0x5 1x5'}

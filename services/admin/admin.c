@@ -9,6 +9,7 @@
 #include "common/service/bus.h"
 #include "services/admin/api.h"
 #include "services/admin/operations.h"
+#include "services/admin/ownership.h"
 #include "services/admin/work.h"
 
 #define BEAT_US            (500 * NK_US_PER_MS) /* between two ticks at most: health, schedules */
@@ -83,6 +84,9 @@ static void add_metrics(struct role *role)
     add_operation_metrics(&role->admin);
     nk_registry_counter(registry, "backup_copied_bytes_total",
                         "What backups have written to the target.", &metrics->copied_bytes);
+    nk_registry_gauge(registry, "backup_deletion_suspended",
+                      "1 if deletion is suspended because the target has a second writer.",
+                      &metrics->deletion_suspended);
     struct nk_metric age = {.name = "backup_age_seconds",
                             .help = "Since the last good backup of all shards began."};
     struct nk_metric size = {.name = "backup_size_bytes",
@@ -122,6 +126,7 @@ static void role_deinit(void **ctx)
     struct admin *admin = &role->admin;
     api_close(admin);
     work_free(&admin->work);
+    ownership_free(&admin->ownership);
     work_free(&admin->overtaking_work);
     target_guard_close(&admin->guard);
     journal_forget(&admin->journal);
@@ -239,6 +244,9 @@ static void follow_turn(struct role *role)
         role->journal_us = admin_now_us(admin) + LOOK_US;
         (void)journal_check(&admin->journal);
     }
+    if (active && !admin->active) {
+        admin->active_since_us = admin_now_us(admin);
+    }
     admin->active = active;
 }
 
@@ -258,6 +266,9 @@ static void show_health(struct role *role, enum target_health target_health)
         nk_health_set(health, NK_DEGRADED,
                       target_health == TARGET_HUNG ? "backup-target-hung"
                                                    : "backup-target-failing");
+    } else if (role->admin.journal.record != NULL &&
+               role->admin.journal.record->deletion_suspended) {
+        nk_health_set(health, NK_DEGRADED, "backup-second-writer");
     } else {
         nk_health_set(health, NK_HEALTHY, "");
     }
@@ -281,6 +292,7 @@ static void show_backups(struct admin *admin)
     }
     nk_series_show(metrics->age_series, has_good);
     nk_series_show(metrics->bytes_series, has_good);
+    nk_gauge_set(&metrics->deletion_suspended, record != NULL && record->deletion_suspended);
     nk_gauge_set(&metrics->active, admin->active);
 }
 

@@ -12,11 +12,14 @@
 #include "common/service/bus.h"
 #include "common/base/hash.h"
 #include "services/admin/operations.h"
+#include "services/admin/ownership.h"
 #include "services/admin/schedules.h"
 #include "services/admin/users.h"
 
-#define REQUESTS_MAX ((size_t)256)
-#define SILENCE_US   (10 * NK_US_PER_SEC) /* of its gateway: then a request is dropped */
+#define REQUESTS_MAX    ((size_t)256)
+#define SILENCE_US      (10 * NK_US_PER_SEC) /* of its gateway: then a request is dropped */
+
+#define JOURNAL_WAIT_US (3 * NK_US_PER_SEC)
 
 typedef Norikv__Internal__V1__Order order_message;
 
@@ -205,6 +208,14 @@ static enum nk_err delete_backup(struct request *request)
                : err;
 }
 
+static enum nk_err resume_backup_deletion(struct request *request)
+{
+    Norikv__V1__ResumeBackupDeletionResponse response =
+        NORIKV__V1__RESUME_BACKUP_DELETION_RESPONSE__INIT;
+    response.was_suspended = ownership_resume_deletion(request->admin);
+    return respond(request, &response.base);
+}
+
 static enum nk_err restore(struct request *request)
 {
     Norikv__V1__RestoreRequest *asked = (void *)request->message;
@@ -349,8 +360,6 @@ static enum nk_err list_backups(struct request *request)
         struct archive_catalogue catalogue;
         err = archive_catalogue_read(&archives[i], &catalogue, &request->text);
         for (size_t k = 0; k < catalogue.count; k++) {
-            catalogue.backups[k]->own =
-                strcmp(archives[i].cluster_id, admin->archive.cluster_id) == 0;
             message_append(&list->backups, &list->n_backups,
                            message_copy(&catalogue.backups[k]->base));
         }
@@ -384,7 +393,6 @@ static enum nk_err describe_backup(struct request *request)
             const Norikv__V1__Backup *listed = catalogue.backups[i];
             backup.state = strcmp(listed->id, id) == 0 ? listed->state : backup.state;
         }
-        backup.own = strcmp(archive.cluster_id, request->admin->archive.cluster_id) == 0;
         backup.shards = nk_arena_alloc(&catalogue.arena, (manifest->n_shards + 1) * sizeof(void *));
         for (backup.n_shards = 0; backup.n_shards < manifest->n_shards; backup.n_shards++) {
             backup.shards[backup.n_shards] = manifest->shards[backup.n_shards]->summary;
@@ -406,7 +414,42 @@ static enum nk_err read_marker(struct request *request)
     const Norikv__Internal__V1__TreeRequest *asked = (void *)request->message;
     struct archive archive = request->admin->archive;
     archive.target = &request->admin->request_target;
+    if (asked->directory.len == ARCHIVE_DIRECTORY_ID_BYTES) {
+        archive_init(&archive, archive.target, asked->directory.data);
+    }
     return archive_marker_find(&archive, asked->operation, &request->text);
+}
+
+/* Completes a response of ListBackups or DescribeBackup with the fields that come from the journal,
+ * which a worker cannot read. Without the journal, no backup is reported as the cluster's own. */
+static void add_ownership(struct request *request)
+{
+    const struct admin *admin = request->admin;
+    bool is_list = request->method->run == list_backups;
+    if (request->err != NK_OK || admin->journal.record == NULL ||
+        (!is_list && request->method->run != describe_backup)) {
+        return;
+    }
+    ProtobufCMessage *response = protobuf_c_message_unpack(
+        is_list ? &norikv__v1__list_backups_response__descriptor : &norikv__v1__backup__descriptor,
+        NULL, request->response.size, request->response.data);
+    Norikv__V1__Backup *described = (Norikv__V1__Backup *)response;
+    Norikv__V1__Backup **backups = &described;
+    size_t count = 1;
+    if (is_list) {
+        Norikv__V1__ListBackupsResponse *list = (Norikv__V1__ListBackupsResponse *)response;
+        list->deletion_suspended = admin->journal.record->deletion_suspended;
+        backups = list->backups;
+        count = list->n_backups;
+    }
+    struct ownership *ownership = ownership_new(admin);
+    for (size_t i = 0; i < count; i++) {
+        backups[i]->own = ownership_includes(ownership, backups[i]->cluster_id, backups[i]->id);
+    }
+    ownership_free(&ownership);
+    nk_buf_clear(&request->response);
+    nk_pack(response, &request->response);
+    message_free(response);
 }
 
 static const struct method marker_method = {"", &norikv__internal__v1__tree_request__descriptor,
@@ -419,6 +462,8 @@ static const struct method methods[] = {
     {"DescribeBackup", &norikv__v1__backup_request__descriptor, describe_backup, true},
     {"VerifyBackup", &norikv__v1__backup_request__descriptor, verify_backup, false},
     {"DeleteBackup", &norikv__v1__backup_request__descriptor, delete_backup, false},
+    {"ResumeBackupDeletion", &norikv__v1__resume_backup_deletion_request__descriptor,
+     resume_backup_deletion, false},
     {"Restore", &norikv__v1__restore_request__descriptor, restore, false},
     {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
     {"CompactShard", &norikv__v1__shard_info__descriptor, compact_shard, false},
@@ -559,6 +604,15 @@ static void advance_on_journal(struct request *request)
     }
 }
 
+/* A process that has just become active waits briefly for the journal before it lists backups, so
+ * that it can tell which backups are the cluster's own. It does not wait longer, because listing
+ * must also work while the system shard is unavailable. */
+static bool awaits_journal(const struct admin *admin)
+{
+    return admin->active && admin->journal.record == NULL &&
+           admin_now_us(admin) < admin->active_since_us + JOURNAL_WAIT_US;
+}
+
 void api_tick(struct admin *admin)
 {
     bool reading = is_reading(admin);
@@ -566,12 +620,13 @@ void api_tick(struct admin *admin)
         struct request *request = NK_CONTAINER_OF(at, struct request, link);
         at = at->next;
         bool reads = request->method->reads_target;
-        if (reads && request->state == NEW && !reading) {
+        if (reads && request->state == NEW && !reading && !awaits_journal(admin)) {
             reading = start_read(request);
         } else if (!reads && admin->active) {
             advance_on_journal(request);
         }
         if (request->state == ANSWERED) {
+            add_ownership(request);
             reply(admin, request->peer, request->id, request->err, request->text.data,
                   nk_buf_bytes(&request->response));
             free_request(request);

@@ -1,11 +1,13 @@
 /* A backup:
  *
- *   1  marker       all admin processes have the same target
+ *   1  claim        no other cluster writes to the directory (ownership.h)
+ *      marker       all admin processes have the same target
  *      catalogue    which objects are there, and what the last backup had
  *      checkpoints  of all shards: a read point from the leader, then a replica flushes up to it
  *      copy         shard by shard; each file that was copied is read back and checked
  *      manifest     it is written as an object
- *   2  publish      it gets its name: the backup exists
+ *   2  claim        the directory still belongs to this cluster
+ *      publish      it gets its name: the backup exists
  *   3  tidy         retention and sweep
  *
  * Stage 2 is in the journal with the hash of the manifest.  So if two admin processes have both
@@ -21,6 +23,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "services/admin/ownership.h"
 #include "services/admin/schedules.h"
 #include "services/admin/tidy.h"
 
@@ -84,6 +87,11 @@ static struct source *source_of(const struct task *task)
     return &((struct backup *)task->work->state)->sources[task->index];
 }
 
+static const struct archive *archive_of(const struct task *task)
+{
+    return ownership_archive(task->work->admin->ownership);
+}
+
 static uint32_t shard_of(const struct task *task)
 {
     return task->work->order->one_shard ? task->work->order->shard : (uint32_t)task->index;
@@ -118,10 +126,48 @@ static void tell_all_hosts(struct work *work, Norikv__Internal__V1__ShardOp op)
 
 /* ---- The target ---- */
 
+/* Returns the ID that the backup has in the cluster's current directory. */
+static const char *current_backup_id(const struct task *task, char out[ARCHIVE_NAME_SIZE])
+{
+    const Norikv__V1__Operation *operation = task->work->operation;
+    archive_backup_id(archive_of(task), operation->created_ms, operation->id, out);
+    return out;
+}
+
+static void claim_for_copying(struct task *task);
+
+/* If the cluster has moved to a new directory since the backup was requested, the backup gets a new
+ * ID and claims that directory. */
+static void claimed_for_copying(struct task *task)
+{
+    char id[ARCHIVE_NAME_SIZE];
+    if (strcmp(current_backup_id(task, id), task->work->operation->backup_id) != 0) {
+        message_set_text(&task->work->operation->backup_id, id);
+        claim_for_copying(task);
+    }
+}
+
+static void claim_for_copying(struct task *task)
+{
+    ownership_claim(task, false, claimed_for_copying);
+}
+
+/* Fails the backup and returns false if its objects are in a directory that the cluster has left.
+ */
+static bool require_same_directory(struct task *task)
+{
+    char id[ARCHIVE_NAME_SIZE];
+    if (strcmp(current_backup_id(task, id), task->work->operation->backup_id) == 0) {
+        return true;
+    }
+    work_fail(task->work, "a copy of this cluster took over the backup directory during the "
+                          "backup; create the backup again");
+    return false;
+}
+
 static void marker_run(struct task *task)
 {
-    task->err =
-        archive_marker_put(&task->work->admin->archive, task->work->operation->id, &task->reason);
+    task->err = archive_marker_put(archive_of(task), task->work->operation->id, &task->reason);
 }
 
 static void write_marker(struct task *task)
@@ -174,6 +220,11 @@ static void ask_for_marker(struct task *task)
 {
     const struct backup *backup = task->work->state;
     Norikv__Internal__V1__TreeRequest request = tree_request(task->work);
+    const Norikv__Internal__V1__BackupOwnership *ownership =
+        task->work->admin->journal.record->ownership;
+    if (ownership != NULL) {
+        request.directory = ownership->directory;
+    }
     task_call(
         task,
         to_node(NK_CALLEE_ADMIN, backup->admins[task->index], 0, SHARD_OP(READ_MARKER), ANSWER_US),
@@ -183,9 +234,10 @@ static void ask_for_marker(struct task *task)
 static void catalogue_run(struct task *task)
 {
     struct backup *backup = task->work->state;
-    const struct archive *archive = &task->work->admin->archive;
+    const struct archive *archive = archive_of(task);
     struct archive_catalogue *catalogue = &backup->catalogue;
-    enum nk_err err = archive_catalogue_read(archive, catalogue, &task->reason);
+    enum nk_err err =
+        ownership_read_catalogue(task->work->admin->ownership, catalogue, &task->reason);
     if (err == NK_OK) {
         err = archive_stock_read(archive, catalogue, task->work->operation->id, &backup->stock,
                                  &task->reason);
@@ -480,7 +532,7 @@ static enum nk_err check_space(const struct admin *admin, struct nk_text *reason
 static void store_run(struct task *task)
 {
     struct copy *copy = task->state;
-    const struct archive *archive = &task->work->admin->archive;
+    const struct archive *archive = archive_of(task);
     archive_hash(copy->piece, copy->object.sha256);
     const struct archive_stocked *found = stocked(task, copy->object.sha256);
     copy->object.operation = found != NULL ? found->operation : task->work->operation->id;
@@ -538,8 +590,7 @@ static void read_back_run(struct task *task)
     struct copy *copy = task->state;
     const archived_shard *entry = source_of(task)->entry;
     if (copy->tree == NULL) {
-        task->err =
-            archive_tree_open(&task->work->admin->archive, entry, &copy->tree, &task->reason);
+        task->err = archive_tree_open(archive_of(task), entry, &copy->tree, &task->reason);
     } else {
         task->err =
             archive_tree_check(copy->tree, entry->files[copy->checked]->name, &task->reason);
@@ -646,7 +697,7 @@ static void encode_manifest(struct task *task)
     struct admin *admin = work->admin;
     Norikv__V1__Backup summary = NORIKV__V1__BACKUP__INIT;
     summary.id = work->operation->backup_id;
-    summary.cluster_id = admin->archive.cluster_id;
+    summary.cluster_id = (char *)archive_of(task)->cluster_id;
     summary.whole = !work->order->one_shard;
     summary.schedule = work->operation->schedule;
     summary.began_ms = backup->began_ms;
@@ -696,8 +747,8 @@ static void stage_run(struct task *task)
     struct backup *backup = task->work->state;
     archive_hash(nk_buf_bytes(&backup->manifest), backup->manifest_sha256);
     struct archive_object object = manifest_object(task);
-    task->err = archive_object_put(&task->work->admin->archive, &object,
-                                   nk_buf_bytes(&backup->manifest), &task->reason);
+    task->err = archive_object_put(archive_of(task), &object, nk_buf_bytes(&backup->manifest),
+                                   &task->reason);
 }
 
 static void staged(struct task *task)
@@ -722,7 +773,7 @@ static void stage_manifest(struct task *task)
 static void publish_run(struct task *task)
 {
     struct backup *backup = task->work->state;
-    const struct archive *archive = &task->work->admin->archive;
+    const struct archive *archive = archive_of(task);
     const char *id = task->work->operation->backup_id;
     struct archive_object object = manifest_object(task);
     enum nk_err err = archive_object_get(archive, &object, ARCHIVE_MANIFEST_BYTES_MAX,
@@ -747,7 +798,16 @@ static void publish(struct task *task)
     if (hash->len == ARCHIVE_HASH_BYTES) {
         memcpy(backup->manifest_sha256, hash->data, ARCHIVE_HASH_BYTES);
     }
-    task_job(task, publish_run, task_end);
+    if (require_same_directory(task)) {
+        task_job(task, publish_run, task_end);
+    }
+}
+
+static void claim_for_publishing(struct task *task)
+{
+    if (require_same_directory(task)) {
+        ownership_claim(task, true, publish);
+    }
 }
 
 /* ---- The end ---- */
@@ -762,7 +822,6 @@ static void tidied(struct task *task)
 {
     struct work *work = task->work;
     const struct backup *backup = work->state;
-    tidy_record(work, &backup->tidy);
     if (task->err != NK_OK) {
         char text[2 * ADMIN_TEXT_SIZE];
         (void)snprintf(text, sizeof text, "old files were not deleted: %s", task->reason.data);
@@ -776,6 +835,11 @@ static void tidied(struct task *task)
     }
 }
 
+static void record_tidying(struct task *task)
+{
+    tidy_record(task, &((struct backup *)task->work->state)->tidy, tidied);
+}
+
 static void tidy_up(struct task *task)
 {
     struct backup *backup = task->work->state;
@@ -783,7 +847,12 @@ static void tidy_up(struct task *task)
         schedules_find(task->work->admin, task->work->operation->schedule);
     backup->tidy.schedule = schedule != NULL ? message_copy(&schedule->base) : NULL;
     backup->tidy.sweeps = true;
-    task_job(task, tidy_job, tidied);
+    task_job(task, tidy_job, record_tidying);
+}
+
+static void record_discarding(struct task *task)
+{
+    ownership_record(task, task_end);
 }
 
 static void discard(struct task *task)
@@ -792,7 +861,7 @@ static void discard(struct task *task)
     tell_all_hosts(task->work, SHARD_OP(DROP_CHECKPOINTS));
     backup->tidy.removed = task->work->operation->backup_id;
     backup->tidy.sweeps = true;
-    task_job(task, tidy_job, task_end);
+    task_job(task, tidy_job, record_discarding);
 }
 
 static void release_task(struct task *task)
@@ -817,13 +886,14 @@ static void release(struct work *work)
 }
 
 static const struct step steps[] = {
+    {.name = "checking the target", .stage = STAGE_COPY, .begin = claim_for_copying},
     {.name = "checking the target", .stage = STAGE_COPY, .begin = write_marker},
     {"checking the target", STAGE_COPY, count_admins, TAKE_PARALLEL, ask_for_marker, NULL},
     {.name = "reading the catalogue", .stage = STAGE_COPY, .begin = read_catalogue},
     {"taking checkpoints", STAGE_COPY, count_shards, TAKE_PARALLEL, take, NULL},
     {"copying shards", STAGE_COPY, count_shards, COPY_PARALLEL, copy_shard, NULL},
     {.name = "writing the manifest", .stage = STAGE_COPY, .begin = stage_manifest},
-    {.name = "writing the manifest", .stage = STAGE_PUBLISH, .begin = publish},
+    {.name = "writing the manifest", .stage = STAGE_PUBLISH, .begin = claim_for_publishing},
     {.name = "deleting old files", .stage = STAGE_TIDY, .begin = tidy_up},
     {0},
 };

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "services/admin/kinds.h"
+#include "services/admin/ownership.h"
 #include "services/admin/tidy.h"
 
 struct checked {
@@ -155,7 +156,9 @@ static enum nk_err read_manifests(struct task *task, bool afterwards)
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < verify->catalogue.count && err == NK_OK; i++) {
         const char *id = verify->catalogue.backups[i]->id;
-        if (wanted[0] != '\0' && strcmp(id, wanted) != 0) {
+        if (wanted[0] != '\0' ? strcmp(id, wanted) != 0
+                              : !ownership_includes(task->work->admin->ownership,
+                                                    verify->archive.cluster_id, id)) {
             continue;
         }
         struct nk_arena arena;
@@ -184,7 +187,7 @@ static void collect_run(struct task *task)
     struct verify *verify = task->work->state;
     const struct admin *admin = task->work->admin;
     const char *id = task->work->operation->backup_id;
-    verify->archive = admin->archive;
+    verify->archive = *ownership_archive(task->work->admin->ownership);
     verify->check = (struct check){.archive = &verify->archive, .paced = true};
     enum nk_err err =
         id[0] != '\0' ? archive_find(&admin->target, id, &verify->archive, &task->reason) : NK_OK;
@@ -221,7 +224,8 @@ static void conclude_run(struct task *task)
     struct verify *verify = task->work->state;
     task->err = verify->check.damaged_count > 0 ? read_manifests(task, true) : NK_OK;
     if (task->err == NK_OK &&
-        strcmp(verify->archive.cluster_id, task->work->admin->archive.cluster_id) == 0 &&
+        strcmp(verify->archive.cluster_id,
+               ownership_archive(task->work->admin->ownership)->cluster_id) == 0 &&
         (task->err = mark(task)) == NK_OK) {
         tidy_run(task, &verify->tidy);
     }
@@ -231,12 +235,6 @@ static void concluded(struct task *task)
 {
     struct work *work = task->work;
     const struct verify *verify = work->state;
-    const Norikv__Internal__V1__Journal *record = work->admin->journal.record;
-    if (task->err == NK_OK && verify->backup_count == 0 && record->good_backup_ms != 0) {
-        work_fail(work, "the backups of this cluster are gone from the target");
-        return;
-    }
-    tidy_record(work, &verify->tidy);
     check_report(work, verify->shards);
     if (verify->bad_count == 0) {
         if (task_succeeded(task) && work->operation->backup_id[0] != '\0') {
@@ -263,9 +261,21 @@ static void concluded(struct task *task)
     work_fail(work, "%s", memory);
 }
 
+static void record_conclusion(struct task *task)
+{
+    struct work *work = task->work;
+    const struct verify *verify = work->state;
+    const Norikv__Internal__V1__Journal *record = work->admin->journal.record;
+    if (task->err == NK_OK && verify->backup_count == 0 && record->good_backup_ms != 0) {
+        work_fail(work, "the backups of this cluster are gone from the target");
+        return;
+    }
+    tidy_record(task, &verify->tidy, concluded);
+}
+
 static void conclude(struct task *task)
 {
-    task_job(task, conclude_run, concluded);
+    task_job(task, conclude_run, record_conclusion);
 }
 
 static void release(struct work *work)

@@ -2,6 +2,7 @@
 
 #include "services/admin/cron.h"
 #include "services/admin/kinds.h"
+#include "services/admin/ownership.h"
 #include "services/admin/schedules.h"
 
 #define WAITING_MAX        ((size_t)16)
@@ -67,7 +68,8 @@ order_message *operations_add(struct admin *admin, Norikv__V1__Operation__Kind k
     operation.created_ms = nk_wall_ms(&admin->env->clock);
     char id[ARCHIVE_NAME_SIZE];
     if (kind == KIND(BACKUP)) {
-        archive_backup_id(&admin->archive, operation.created_ms, operation.id, id);
+        struct archive archive = ownership_current_archive(admin);
+        archive_backup_id(&archive, operation.created_ms, operation.id, id);
         operation.backup_id = id;
     }
     order_message order = NORIKV__INTERNAL__V1__ORDER__INIT;
@@ -203,6 +205,8 @@ static void begin_next(struct admin *admin)
     size_t first = first_open(record, &open_count);
     if (open_count > 0 && kind_of(record->orders[first]->operation) != NULL) {
         target_guard_reset(admin->guard, TARGET_CALLER_OPERATION);
+        ownership_free(&admin->ownership);
+        admin->ownership = ownership_new(admin);
         admin->work = start_operation(admin, record->orders[first]);
     }
 }

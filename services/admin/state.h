@@ -23,6 +23,7 @@ struct admin_metrics {
     struct nk_series *age_series; /* shown while there is a good backup */
     struct nk_series *bytes_series;
     struct nk_counter copied_bytes;
+    struct nk_gauge deletion_suspended;
     struct nk_counter done[ADMIN_KIND_COUNT];
     struct nk_counter failed[ADMIN_KIND_COUNT];
 };
@@ -48,11 +49,16 @@ struct admin {
     struct nk_target request_target;
 
     bool active; /* it takes calls and runs operations */
+    uint64_t active_since_us;
     struct journal journal;
     struct work *work;       /* the operation that runs; NULL: none */
     uint64_t work_from_us;   /* none begins before */
     struct nk_list requests; /* that wait (api.c) */
     size_t jobs_running;
+
+    /* The view that `work` has of the cluster's backups (ownership.h). It is renewed for each
+     * operation. */
+    struct ownership *ownership;
 
     /* A flush or compaction that has overtaken `work` while the target is down, or NULL. */
     struct work *overtaking_work;

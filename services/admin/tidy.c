@@ -2,24 +2,33 @@
 
 #include "common/base/alloc.h"
 #include "services/admin/kinds.h"
+#include "services/admin/ownership.h"
 #include "services/admin/retention.h"
 
-/* Backups of later operations are left out: this process may have been replaced long ago. */
+static bool is_owned(const struct task *task, const Norikv__V1__Backup *backup)
+{
+    const struct ownership *ownership = task->work->admin->ownership;
+    return ownership_includes(ownership, ownership_archive(ownership)->cluster_id, backup->id);
+}
+
+/* Only owned backups count for retention. That also excludes the backups of later operations, in
+ * case this process was replaced long ago. */
 static enum nk_err remove_expired(struct task *task, struct tidy *tidy)
 {
-    const struct archive *archive = &task->work->admin->archive;
+    struct ownership *ownership = task->work->admin->ownership;
     struct archive_catalogue catalogue;
-    enum nk_err err = archive_catalogue_read(archive, &catalogue, &task->reason);
+    enum nk_err err = ownership_read_catalogue(ownership, &catalogue, &task->reason);
     size_t count = 0;
-    while (count < catalogue.count &&
-           archive_operation_of(catalogue.backups[count]->id) <= task->work->operation->id) {
-        count++;
+    for (size_t i = 0; i < catalogue.count; i++) {
+        if (is_owned(task, catalogue.backups[i])) {
+            catalogue.backups[count++] = catalogue.backups[i];
+        }
     }
     bool *expired = nk_alloc_zero(count + 1, sizeof *expired);
     retention_choose(tidy->schedule, catalogue.backups, count, expired);
     for (size_t i = 0; i < count && err == NK_OK; i++) {
         if (expired[i]) {
-            err = archive_manifest_remove(archive, catalogue.backups[i]->id, &task->reason);
+            err = ownership_remove_backup(ownership, catalogue.backups[i]->id, &task->reason);
             tidy->expired_count += err == NK_OK;
         }
     }
@@ -28,66 +37,89 @@ static enum nk_err remove_expired(struct task *task, struct tidy *tidy)
     return err;
 }
 
+/* Removes nothing while deletion is suspended. The inspection before the sweep reports that. */
+static enum nk_err remove_backups(struct task *task, struct tidy *tidy)
+{
+    struct ownership *ownership = task->work->admin->ownership;
+    enum nk_err err = ownership_check_deletion(ownership, &task->reason);
+    if (err == NK_CONFLICT) {
+        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+        return NK_OK;
+    }
+    if (err == NK_OK && tidy->removed != NULL) {
+        err = ownership_remove_backup(ownership, tidy->removed, &task->reason);
+    }
+    return err == NK_OK && tidy->schedule != NULL ? remove_expired(task, tidy) : err;
+}
+
 void tidy_run(struct task *task, struct tidy *tidy)
 {
-    const struct archive *archive = &task->work->admin->archive;
+    struct ownership *ownership = task->work->admin->ownership;
     struct archive_catalogue catalogue = {0};
-    enum nk_err err = NK_OK;
-    if (tidy->removed != NULL) {
-        err = archive_manifest_remove(archive, tidy->removed, &task->reason);
-    }
-    if (err == NK_OK && tidy->schedule != NULL) {
-        err = remove_expired(task, tidy);
-    }
+    enum nk_err err =
+        tidy->removed != NULL || tidy->schedule != NULL ? remove_backups(task, tidy) : NK_OK;
     if (err == NK_OK) {
-        err = archive_catalogue_read_with(archive, nk_buf_bytes(&task->work->recent_backups),
-                                          &catalogue, &task->reason);
+        err = ownership_read_catalogue(ownership, &catalogue, &task->reason);
     }
     tidy->counted = err == NK_OK;
     for (size_t i = 0; i < catalogue.count; i++) {
         const Norikv__V1__Backup *backup = catalogue.backups[i];
-        tidy->operation_last = archive_operation_of(backup->id);
-        if (backup->whole && backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
+        if (is_owned(task, backup) && backup->whole &&
+            backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
             tidy->good_backup_ms = backup->began_ms;
             tidy->good_backup_bytes = backup->bytes;
         }
     }
+
+    /* This inspection follows the removal of the manifests. Another writer that claims the
+     * directory after it cannot see those manifests, so it does not reuse their objects. */
+    if (err == NK_OK) {
+        err = tidy->sweeps ? ownership_check_deletion(ownership, &task->reason)
+                           : ownership_inspect(ownership, &task->reason);
+    }
     if (err == NK_OK && tidy->sweeps) {
-        err = archive_sweep(archive, &catalogue, task->work->operation->id, &task->reason);
+        err = archive_sweep(ownership_archive(ownership), &catalogue,
+                            ownership_sweep_limit(ownership), &task->reason);
     }
     archive_catalogue_deinit(&catalogue);
     task->err = err;
 }
 
-void tidy_record(struct work *work, const struct tidy *tidy)
+void tidy_record(struct task *task, const struct tidy *tidy, task_function *next)
 {
-    Norikv__Internal__V1__Journal *record = work->admin->journal.record;
+    Norikv__Internal__V1__Journal *record = task->work->admin->journal.record;
     if (tidy->counted) { /* it is saved with the end of the operation */
-        /* The target is ahead if all nodes were put back from copies of their disks. */
-        record->operation_last =
-            nk_max_u64(record->operation_last, nk_min_u64(tidy->operation_last, UINT32_MAX));
         record->good_backup_ms = tidy->good_backup_ms;
         record->good_backup_bytes = tidy->good_backup_bytes;
     }
+    ownership_record(task, next);
 }
 
 /* ---- The operation that deletes a backup ---- */
 
 static void find_run(struct task *task)
 {
-    const struct admin *admin = task->work->admin;
+    struct ownership *ownership = task->work->admin->ownership;
     const char *id = task->work->operation->backup_id;
     struct archive found;
-    task->err = archive_find(&admin->target, id, &found, &task->reason);
-    if (task->err == NK_OK && strcmp(found.cluster_id, admin->archive.cluster_id) != 0) {
+    task->err = archive_find(&task->work->admin->target, id, &found, &task->reason);
+    if (task->err == NK_OK && ownership_includes(ownership, found.cluster_id, id)) {
+        task->err = ownership_check_deletion(ownership, &task->reason);
+    } else if (task->err == NK_OK &&
+               (task->err = ownership_inspect(ownership, &task->reason)) == NK_OK) {
         task->err = NK_CONFLICT;
         nk_text_add(&task->reason, "the backup is of another cluster; only that one deletes it");
     }
 }
 
+static void record_search(struct task *task)
+{
+    ownership_record(task, task_end);
+}
+
 static void find(struct task *task)
 {
-    task_job(task, find_run, task_end);
+    task_job(task, find_run, record_search);
 }
 
 static void delete_run(struct task *task)
@@ -99,15 +131,19 @@ static void delete_run(struct task *task)
 
 static void deleted(struct task *task)
 {
-    tidy_record(task->work, task->work->state);
     if (task_succeeded(task)) {
         work_say(task->work, "%s is deleted", task->work->operation->backup_id);
     }
 }
 
+static void record_deletion(struct task *task)
+{
+    tidy_record(task, task->work->state, deleted);
+}
+
 static void delete_backup(struct task *task)
 {
-    task_job(task, delete_run, deleted);
+    task_job(task, delete_run, record_deletion);
 }
 
 static const struct step delete_steps[] = {

@@ -12,15 +12,14 @@ struct tidy {
 
     /* What came of it. */
     size_t expired_count;
-    bool counted;            /* the next three are known */
-    uint64_t operation_last; /* of any backup */
+    bool counted; /* the next two are known */
     uint64_t good_backup_ms;
     uint64_t good_backup_bytes;
 };
 
 /* Deletes backups, then the objects that no backup has, and finds the last good backup.  Sets
- * task->err and task->reason. */
+ * task->err and task->reason. With `sweeps`, the error is NK_CONFLICT if deletion is suspended. */
 void tidy_run(struct task *task, struct tidy *tidy);
 
-/* Writes the last good backup into the journal. */
-void tidy_record(struct work *work, const struct tidy *tidy);
+/* Writes the last good backup to the journal, then calls ownership_record. */
+void tidy_record(struct task *task, const struct tidy *tidy, task_function *next);

@@ -194,6 +194,13 @@ void task_job(struct task *task, task_function *run, task_function *next)
     task->next = next;
 }
 
+void task_save(struct task *task, task_function *next)
+{
+    work_save(task->work);
+    task->ticket = task->work->ticket;
+    task->next = next;
+}
+
 void task_pause(struct task *task, uint64_t pause_us, task_function *next)
 {
     task->wake_us = admin_now_us(task->work->admin) + pause_us;
@@ -329,7 +336,8 @@ static bool advance(struct task *task, uint64_t *next_us)
     struct admin *admin = work->admin;
     uint64_t now_us = admin_now_us(admin);
     while (!work->halting && task->next != NULL && task->run == NULL &&
-           nk_list_empty(&task->calls) && now_us >= task->wake_us) {
+           nk_list_empty(&task->calls) && now_us >= task->wake_us &&
+           journal_through(&admin->journal, task->ticket)) {
         task_function *next = task->next;
         task->next = NULL;
         next(task);
@@ -381,17 +389,6 @@ static const struct step no_steps[] = {{0}};
 static void turn_to_cleanup(struct work *work)
 {
     work->step = work->kind->cleanup != NULL ? work->kind->cleanup : no_steps;
-}
-
-static void list_recent_backups(const Norikv__Internal__V1__Journal *record, struct nk_buf *out)
-{
-    for (size_t i = 0; i < record->n_orders; i++) {
-        const Norikv__V1__Operation *operation = record->orders[i]->operation;
-        if (operation->kind == KIND(BACKUP) && archive_backup_id_valid(operation->backup_id)) {
-            nk_buf_append_string(out, operation->backup_id);
-            nk_buf_append_u8(out, 0);
-        }
-    }
 }
 
 static bool is_process_running(const struct admin *admin, uint64_t incarnation)
@@ -450,7 +447,6 @@ struct work *work_begin(struct admin *admin, const struct work_kind *kind,
     }
     break_crash_loop(work);
     nk_list_init(&work->tasks);
-    list_recent_backups(admin->journal.record, &work->recent_backups);
     work->operation->state = STATE(RUNNING);
     work->order->stage = (uint32_t)nk_max_u64(order->stage, 1);
     message_set_text(&work->operation->node_id, admin->config->node_id);
@@ -476,7 +472,6 @@ void work_free(struct work **work)
         (*work)->kind->release(*work);
     }
     message_free((*work)->order);
-    nk_buf_deinit(&(*work)->recent_backups);
     nk_free(*work);
     *work = NULL;
 }

@@ -59,9 +59,8 @@ struct work {
     void *state;
 
     /* Of work.c. */
-    uint64_t epoch;               /* of the journal */
-    struct nk_buf recent_backups; /* ids of those in the journal, each with its NUL; any thread */
-    uint64_t ticket;              /* that the next step waits for */
+    uint64_t epoch;  /* of the journal */
+    uint64_t ticket; /* that the next step waits for */
     const struct step *step;
     bool step_begun;
     bool halting; /* the tasks of the step end, and no more begin */
@@ -92,6 +91,7 @@ struct task {
     task_function *run; /* of the job; NULL: there is none */
     bool job_submitted;
     uint64_t wake_us;
+    uint64_t ticket; /* The journal ticket that `next` waits for. */
     task_function *next;
     struct {
         uint32_t shard;
@@ -150,6 +150,9 @@ void *task_response(struct task *task, const ProtobufCMessageDescriptor *type);
 /* `run` happens on a worker, and sets task->err and task->reason.  It may read what is constant
  * during the step, and change what only this task uses. */
 void task_job(struct task *task, task_function *run, task_function *next);
+
+/* Saves the order and all other changes to the journal, and continues once they are durable. */
+void task_save(struct task *task, task_function *next);
 
 void task_pause(struct task *task, uint64_t pause_us, task_function *next);
 

@@ -408,7 +408,9 @@ class Targets(backups.Test):
         new.json("restore", second["backup_id"])
         self.assertEqual(new.wrong_keys(values), [])
         old.json("backup", "delete", second["backup_id"])
-        self.assertEqual(list(self.target.glob("devices/d1/objects/**/*.data")), [])
+        self.assertEqual(sorted(path.read_bytes().isdigit()
+                                for path in self.target.glob("devices/d1/objects/**/*.data")),
+                         [True, True], "only the two token files remain")
         server.kill()
         old.nodes[0].kill()
         old.nodes[0].flags += ("--set", "backup.retry_timeout_ms=1000")

@@ -116,6 +116,10 @@ class RecordedCluster(unittest.TestCase):
         self.assertEqual(cluster.ctl("backup", "create")[0], 0, cluster.last_command)
         self.assertEqual(cluster.ctl("backup", "verify")[0], 0, cluster.last_command)
 
+        # The upgraded cluster owns the backup that version 0.5.0 made.
+        self.assertEqual(cluster.ctl("backup", "delete", self.manifest["backup_id"])[0], 0,
+                         cluster.last_command)
+
     def test_the_backup_is_restored_into_a_new_cluster(self):
         cluster = operated_cluster.Cluster(self, *self.flags, shards=4)
         node, = cluster.bootstrap([0])

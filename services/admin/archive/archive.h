@@ -12,9 +12,11 @@
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/shardhost/lsm/lsm.h"
 
-#define ARCHIVE_OBJECT_BYTES ((size_t)NK_MIB)
-#define ARCHIVE_HASH_BYTES   ((size_t)32)
-#define ARCHIVE_NAME_SIZE    ((size_t)128) /* of objects and backups, with the NUL */
+#define ARCHIVE_OBJECT_BYTES       ((size_t)NK_MIB)
+#define ARCHIVE_HASH_BYTES         ((size_t)32)
+#define ARCHIVE_NAME_SIZE          ((size_t)128) /* of objects and backups, with the NUL */
+
+#define ARCHIVE_DIRECTORY_ID_BYTES ((size_t)16)
 
 /* The part of a target that one cluster writes. */
 struct archive {
@@ -72,6 +74,23 @@ NK_MUST_CHECK enum nk_err archive_marker_put(const struct archive *archive, uint
 NK_MUST_CHECK enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
                                               struct nk_text *reason);
 
+/* Files that hold one random token each. They show which cluster writes to the directory. */
+enum archive_token_file {
+    ARCHIVE_TOKEN_CANDIDATE,
+    ARCHIVE_TOKEN_WRITER,
+    ARCHIVE_TOKEN_NOTICE,
+};
+
+NK_MUST_CHECK enum nk_err archive_token_put(const struct archive *archive,
+                                            enum archive_token_file file, uint64_t token,
+                                            struct nk_text *reason);
+
+/* Returns NK_NOT_FOUND, without a reason, if the file does not exist. If the file does not contain
+ * a token, the result is UINT64_MAX. */
+NK_MUST_CHECK enum nk_err archive_token_get(const struct archive *archive,
+                                            enum archive_token_file file, uint64_t *out_token,
+                                            struct nk_text *reason);
+
 /* ---- Manifests (manifest.c) ---- */
 
 #define ARCHIVE_MANIFEST_BYTES_MAX ((size_t)NK_GIB)
@@ -96,6 +115,10 @@ NK_MUST_CHECK enum nk_err archive_manifest_get(const struct archive *archive, co
                                                Norikv__Internal__V1__Manifest **out_manifest,
                                                struct nk_text *reason);
 
+/* Checks by name whether the manifest exists, because a listing may be out of date. */
+NK_MUST_CHECK enum nk_err archive_manifest_exists(const struct archive *archive, const char *id,
+                                                  bool *out_exists, struct nk_text *reason);
+
 /* With these the backup begins and ends to exist. */
 NK_MUST_CHECK enum nk_err archive_manifest_put(const struct archive *archive, const char *id,
                                                struct nk_bytes encoded, struct nk_text *reason);
@@ -114,6 +137,10 @@ void archive_manifest_visit(const Norikv__Internal__V1__Manifest *manifest,
 NK_MUST_CHECK enum nk_err archive_list(const struct nk_target *target,
                                        struct archive **out_archives, size_t *out_count,
                                        struct nk_text *reason);
+
+/* Appends the ID of each backup that the target lists in the directory, followed by a NUL. */
+NK_MUST_CHECK enum nk_err archive_list_backups(const struct archive *archive,
+                                               struct nk_buf *out_ids, struct nk_text *reason);
 
 /* The cluster that has made the backup.  NK_NOT_FOUND. */
 NK_MUST_CHECK enum nk_err archive_find(const struct nk_target *target, const char *id,
@@ -134,10 +161,10 @@ NK_MUST_CHECK enum nk_err archive_catalogue_read(const struct archive *archive,
                                                  struct archive_catalogue *out_catalogue,
                                                  struct nk_text *reason);
 
-/* The same, with the backups of `recent` even if the target does not list them yet.  `recent` has
- * ids, each followed by a NUL; they need not exist. */
+/* Reads the catalogue like archive_catalogue_read, and includes the backups in `known_ids` even if
+ * the target does not list them yet. Those backups need not exist. */
 NK_MUST_CHECK enum nk_err archive_catalogue_read_with(const struct archive *archive,
-                                                      struct nk_bytes recent,
+                                                      char *const *known_ids, size_t known_count,
                                                       struct archive_catalogue *out_catalogue,
                                                       struct nk_text *reason);
 void archive_catalogue_deinit(struct archive_catalogue *catalogue);

@@ -95,6 +95,22 @@ enum nk_err archive_list(const struct nk_target *target, struct archive **out_ar
     return err;
 }
 
+static void append_backup_id(void *ids, const char *name)
+{
+    if (archive_backup_id_valid(name)) {
+        nk_buf_append(ids, nk_bytes_of(name, strlen(name) + 1));
+    }
+}
+
+enum nk_err archive_list_backups(const struct archive *archive, struct nk_buf *out_ids,
+                                 struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    return target->ops->list(target->ctx, archive_path(archive, ARCHIVE_BACKUPS, "", path),
+                             append_backup_id, out_ids, reason);
+}
+
 enum nk_err archive_find(const struct nk_target *target, const char *id,
                          struct archive *out_archive, struct nk_text *reason)
 {
@@ -194,31 +210,24 @@ static enum nk_err add_unlisted(const struct archive *archive, const char *id, s
     if (has_name(ids, id)) {
         return NK_OK;
     }
-    char path[ARCHIVE_PATH_SIZE];
-    struct nk_buf data = {0};
-    const struct nk_target *target = archive->target;
-    enum nk_err err = target->ops->get(
-        target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path), 0, &data, reason);
-    nk_buf_deinit(&data);
-    if (err == NK_IO) {
-        return err;
-    }
-    if (err != NK_NOT_FOUND) {
+    bool exists = false;
+    enum nk_err err = archive_manifest_exists(archive, id, &exists, reason);
+    if (exists) {
         add_name(ids, id);
         qsort(ids->list, ids->count, sizeof *ids->list, by_operation);
     }
-    nk_text_init(reason, reason->data, reason->capacity);
-    return NK_OK;
+    return err;
 }
 
 enum nk_err archive_catalogue_read(const struct archive *archive,
                                    struct archive_catalogue *catalogue, struct nk_text *reason)
 {
-    return archive_catalogue_read_with(archive, (struct nk_bytes){0}, catalogue, reason);
+    return archive_catalogue_read_with(archive, NULL, 0, catalogue, reason);
 }
 
-enum nk_err archive_catalogue_read_with(const struct archive *archive, struct nk_bytes recent,
-                                        struct archive_catalogue *catalogue, struct nk_text *reason)
+enum nk_err archive_catalogue_read_with(const struct archive *archive, char *const *known_ids,
+                                        size_t known_count, struct archive_catalogue *catalogue,
+                                        struct nk_text *reason)
 {
     *catalogue = (struct archive_catalogue){0};
     nk_arena_init(&catalogue->arena, 64 * NK_KIB, 0);
@@ -233,10 +242,8 @@ enum nk_err archive_catalogue_read_with(const struct archive *archive, struct nk
     if (err == NK_OK) {
         err = list_directory(archive, ARCHIVE_BACKUPS, &ids, reason);
     }
-    for (size_t at = 0; at < recent.size && err == NK_OK;) {
-        const char *id = (const char *)recent.data + at;
-        err = add_unlisted(archive, id, &ids, reason);
-        at += strlen(id) + 1;
+    for (size_t i = 0; i < known_count && err == NK_OK; i++) {
+        err = add_unlisted(archive, known_ids[i], &ids, reason);
     }
     catalogue->backups = nk_arena_alloc(&catalogue->arena, (ids.count + 1) * sizeof(void *));
     for (size_t i = 0; i < ids.count && err == NK_OK; i++) {

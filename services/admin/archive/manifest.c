@@ -167,6 +167,23 @@ enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
     return err;
 }
 
+enum nk_err archive_manifest_exists(const struct archive *archive, const char *id, bool *out_exists,
+                                    struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    struct nk_buf data = {0};
+    const struct nk_target *target = archive->target;
+    enum nk_err err = target->ops->get(
+        target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path), 0, &data, reason);
+    nk_buf_deinit(&data);
+    if (err != NK_OK && err != NK_NOT_FOUND && err != NK_TOO_LARGE && err != NK_CORRUPT) {
+        return err;
+    }
+    nk_text_init(reason, reason->data, reason->capacity);
+    *out_exists = err != NK_NOT_FOUND;
+    return NK_OK;
+}
+
 enum nk_err archive_manifest_put(const struct archive *archive, const char *id,
                                  struct nk_bytes encoded, struct nk_text *reason)
 {

@@ -142,3 +142,53 @@ enum nk_err archive_marker_find(const struct archive *archive, uint64_t operatio
     nk_buf_deinit(&data);
     return err;
 }
+
+#define TOKEN_TEXT_SIZE ((size_t)24)
+
+static const char *token_path(const struct archive *archive, enum archive_token_file file,
+                              char out[ARCHIVE_PATH_SIZE])
+{
+    static const char *const names[] = {
+        [ARCHIVE_TOKEN_CANDIDATE] = "candidate",
+        [ARCHIVE_TOKEN_WRITER] = "writer",
+        [ARCHIVE_TOKEN_NOTICE] = "second-writer",
+    };
+    return archive_path(archive, names[file], "", out);
+}
+
+enum nk_err archive_token_put(const struct archive *archive, enum archive_token_file file,
+                              uint64_t token, struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    char text[TOKEN_TEXT_SIZE];
+    const struct nk_target *target = archive->target;
+    (void)snprintf(text, sizeof text, "%" PRIu64, token);
+    return target->ops->put(target->ctx, token_path(archive, file, path), nk_bytes_of_string(text),
+                            reason);
+}
+
+enum nk_err archive_token_get(const struct archive *archive, enum archive_token_file file,
+                              uint64_t *out_token, struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    struct nk_buf data = {0};
+    const struct nk_target *target = archive->target;
+    enum nk_err err = target->ops->get(target->ctx, token_path(archive, file, path),
+                                       TOKEN_TEXT_SIZE, &data, reason);
+    if (err == NK_TOO_LARGE ||
+        (err == NK_OK && !nk_text_parse_u64(nk_buf_bytes(&data), out_token))) {
+        *out_token = UINT64_MAX;
+        err = NK_OK;
+    }
+    nk_buf_deinit(&data);
+    if (err == NK_OK || err == NK_NOT_FOUND || err == NK_CORRUPT) {
+        nk_text_init(reason, reason->data, reason->capacity);
+    }
+    if (err == NK_CORRUPT) {
+        nk_text_add(reason, "the target cannot read ");
+        nk_text_add(reason, path);
+        nk_text_add(reason, "; if the error persists, delete that file");
+        return NK_IO;
+    }
+    return err;
+}

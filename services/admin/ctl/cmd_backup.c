@@ -25,6 +25,7 @@ static const char help[] =
     "  show BACKUP       what it has; --shards: shard by shard\n"
     "  verify [BACKUP]   read every byte of it; without BACKUP: of all backups of this cluster\n"
     "  delete BACKUP     and the files that no other backup needs\n"
+    "  resume-deletion   allow deletion again after a second writer was detected at the target\n"
     "  schedule ...      make or verify backups regularly; see backup schedule --help\n"
     "\n"
     "create, verify and delete run in the cluster, and go on when this command is ended: "
@@ -114,6 +115,26 @@ static void list(struct ctl_admin *command)
     } else if (found != NULL) {
         print_list(found);
     }
+    if (found != NULL && found->deletion_suspended && !command->common.json) {
+        (void)fputs("warning: deletion is suspended because a copy of this cluster has used the "
+                    "same backup directory.\nSee \"Cloned clusters\" in the backup guide, then "
+                    "run " CTL_PROGRAM " backup resume-deletion.\n",
+                    stderr);
+    }
+}
+
+static void resume_deletion(struct ctl_admin *command)
+{
+    Norikv__V1__ResumeBackupDeletionRequest request =
+        NORIKV__V1__RESUME_BACKUP_DELETION_REQUEST__INIT;
+    const Norikv__V1__ResumeBackupDeletionResponse *response =
+        ctl_admin_call(command, "ResumeBackupDeletion", &request.base,
+                       &norikv__v1__resume_backup_deletion_response__descriptor);
+    if (response != NULL && command->common.json) {
+        ctl_json_message(&response->base);
+    } else if (response != NULL) {
+        (void)puts(response->was_suspended ? "deletion resumed" : "deletion was not suspended");
+    }
 }
 
 static void print_shards(const Norikv__V1__Backup *backup)
@@ -196,6 +217,7 @@ enum ctl_exit ctl_backup(int argc, char **argv)
         {"backup show", 1, 1, NULL},
         {"backup verify", 0, 1, "VerifyBackup"},
         {"backup delete", 1, 1, "DeleteBackup"},
+        {"backup resume-deletion", 0, 0, NULL},
     };
     const char *word = argc > 0 ? argv[0] : "";
     if (strcmp(word, "schedule") == 0) {
@@ -210,7 +232,9 @@ enum ctl_exit ctl_backup(int argc, char **argv)
         verb++;
     }
     if (verb == NK_COUNT_OF(verbs)) {
-        return ctl_fail("backup", "create, list, show, verify, delete or schedule must follow");
+        return ctl_fail(
+            "backup",
+            "create, list, show, verify, delete, resume-deletion or schedule must follow");
     }
     struct ctl_admin command = {.name = verbs[verb].name};
     bool shards = false;
@@ -231,6 +255,8 @@ enum ctl_exit ctl_backup(int argc, char **argv)
             ctl_admin_operate(&command, verbs[verb].method, &request.base);
         } else if (shows) {
             show(&command, &request, shards);
+        } else if (strcmp(word, "resume-deletion") == 0) {
+            resume_deletion(&command);
         } else {
             list(&command);
         }

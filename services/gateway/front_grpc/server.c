@@ -110,6 +110,7 @@ static const struct front_method methods[] = {
     ADMIN_METHOD(DescribeBackup),
     ADMIN_METHOD(VerifyBackup),
     ADMIN_METHOD(DeleteBackup),
+    ADMIN_METHOD(ResumeBackupDeletion),
     ADMIN_METHOD(Restore),
     ADMIN_METHOD(FlushShard),
     ADMIN_METHOD(CompactShard),

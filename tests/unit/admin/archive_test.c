@@ -185,10 +185,10 @@ Test(admin_archive, a_sweep_keeps_the_objects_of_a_recent_backup_that_is_not_lis
     struct archive_object orphan = put_object(&rig, "orphan", 1);
     struct archive_object kept = put_object(&rig, "kept", 2);
     publish(&rig, 2, kept);
-    static const char recent[] = "19700101-000000-1a2b3c4d-1\0"
-                                 "19700101-000000-1a2b3c4d-2";
+    char failed[] = "19700101-000000-1a2b3c4d-1";
+    char published[] = "19700101-000000-1a2b3c4d-2";
     struct archive_catalogue catalogue;
-    cr_assert_eq(archive_catalogue_read_with(&rig.archive, nk_bytes_of(recent, sizeof recent),
+    cr_assert_eq(archive_catalogue_read_with(&rig.archive, (char *[]){failed, published}, 2,
                                              &catalogue, &rig.reason),
                  NK_OK);
     cr_expect_eq(catalogue.count, 1);

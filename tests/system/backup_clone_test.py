@@ -1,0 +1,150 @@
+"""A cluster and a clone made from a copy of its disk share one backup target."""
+
+import json
+import shutil
+
+import backups
+import harness
+from backups import Values
+
+SUSPENDED = "deletion is suspended"
+
+
+def admin_health(cluster):
+    return cluster.nodes[0].http("admin", "GET", "/health").body.decode()
+
+
+def own_backups(cluster):
+    return [name for name, backup in cluster.backups().items() if backup["own"]]
+
+
+class ClonedCluster(backups.Test):
+    def clone(self, original):
+        """Returns a stopped cluster with a copy of the disk of `original`, which must not run."""
+        clone = backups.Cluster(self, "clone", 1, 4, *self.settings)
+        shutil.copytree(original.nodes[0].data_dir, clone.nodes[0].data_dir, dirs_exist_ok=True,
+                        ignore=shutil.ignore_patterns("run"))
+        return clone
+
+    def start_original_and_clone(self):
+        """Returns both clusters and a backup from before the copy. Their data has diverged."""
+        original = self.cluster("original")
+        original.fill(Values(20, 100))
+        common = original.back_up()
+        original.nodes[0].stop()
+        clone = self.clone(original).start()
+        original.start()
+        for cluster, name in ((original, b"original"), (clone, b"clone")):
+            cluster.fill({b"name": name})
+        return original, clone, common
+
+    def run_schedule(self, *clusters):
+        """Runs a schedule that keeps one backup until it has made two more in each cluster."""
+        def completed(cluster):
+            return sum(each["schedule"] == "often" and each["state"] == "done"
+                       for each in cluster.json("operations")["operations"])
+        goals = {cluster: completed(cluster) + 2 for cluster in clusters}
+        for cluster in clusters:
+            cluster.json("backup", "schedule", "set", "often", "@every 1s", "--keep-last", 1)
+        for cluster, goal in goals.items():
+            harness.wait_for(lambda c=cluster, g=goal: completed(c) >= g, "scheduled backups")
+            cluster.json("backup", "schedule", "pause", "often")
+        for cluster in clusters:
+            cluster.json("backup", "verify")
+
+    def expect_warning(self, cluster):
+        node = cluster.nodes[0]
+        harness.wait_for(lambda: "backup-second-writer" in admin_health(cluster), "the health")
+        self.assertEqual(json.loads(admin_health(cluster))["status"], "degraded")
+        self.assertIn(b"\nbackup_deletion_suspended 1", node.http("admin", "GET", "/metrics").body)
+        self.assertIn("second writer detected", node.log_tail(1000))
+        self.assertIn(SUSPENDED, cluster.ctl("backup", "list").stderr)
+
+    def expect_name(self, cluster, backup, name):
+        """Checks from which cluster the backup was taken."""
+        prefix = f"from/{backup}/"
+        cluster.json("restore", backup, "--prefix", "name", "--to-prefix", prefix)
+        self.assertEqual(cluster.call("get", key=prefix.encode()).value, name)
+
+    def test_neither_cluster_deletes_or_claims_the_backups_of_the_other(self):
+        original, clone, common = self.start_original_and_clone()
+        self.run_schedule(original)
+        _, latest = own_backups(original)
+        files = {path: path.read_bytes() for path in self.files()}
+        self.assertEqual(own_backups(clone), [common])
+
+        self.run_schedule(clone)
+        self.assertEqual({path: path.read_bytes() for path in files}, files)
+        self.assertEqual(own_backups(original), [common, latest])
+        of_clone = own_backups(clone)
+        self.assertGreaterEqual(len(of_clone), 2)
+        self.assertFalse({common, latest} & set(of_clone))
+        self.expect_warning(clone)
+        self.expect_error(clone.ctl("backup", "delete", latest), 1, "of another cluster")
+        self.expect_error(clone.ctl("backup", "delete", of_clone[0]), 1, SUSPENDED)
+
+        self.run_schedule(original)
+        self.assertLessEqual({latest, *of_clone}, set(original.backups()))
+        original.nodes[0].kill()
+        self.expect_warning(original.start())
+
+        for cluster in (original, clone):
+            self.assertTrue(cluster.json("backup", "resume-deletion")["was_suspended"])
+        self.run_schedule(original, clone)
+        self.assertEqual(len(original.backups()), 3)
+        for cluster, name in ((original, b"original"), (clone, b"clone")):
+            self.assertNotIn("backup-second-writer", admin_health(cluster))
+            self.expect_name(cluster, own_backups(cluster)[-1], name)
+
+    def test_simultaneous_schedules_do_not_collide(self):
+        original, clone, _ = self.start_original_and_clone()
+        self.run_schedule(original, clone)
+        self.assertFalse(set(own_backups(original)) & set(own_backups(clone)))
+        for cluster, name in ((original, b"original"), (clone, b"clone")):
+            self.expect_warning(cluster)
+            self.expect_name(cluster, own_backups(cluster)[-1], name)
+
+    def test_a_writer_that_leaves_no_token_is_detected_by_its_manifest(self):
+        """Version 0.5.0 is such a writer."""
+        original, clone, common = self.start_original_and_clone()
+        original.back_up()
+        for path in (*self.files("*/writer"), *self.files("*/candidate")):
+            path.unlink()
+        files = self.files()
+        self.expect_error(clone.ctl("backup", "delete", common), 1, SUSPENDED)
+        self.assertEqual(self.files(), files)
+        self.expect_warning(clone)
+
+    def start_slow_backup(self, rate):
+        original = self.cluster("original", 1, 4, f"backup.rate_limit_bytes_per_s={rate}")
+        original.fill(Values(20, 100))
+        operation = original.admin("CreateBackup")
+        harness.wait_for(lambda: self.files("*/objects/[0-9a-f]*"), "the first object")
+        return original, operation
+
+    def test_a_clone_does_not_resume_a_backup_under_the_id_of_the_original(self):
+        original, operation = self.start_slow_backup("8KiB")
+        original.nodes[0].kill()
+        clone = self.clone(original)
+        original.nodes[0].flags = clone.nodes[0].flags  # This removes the rate limit.
+        original.start().json("operations", operation.id)
+        files = {path: path.read_bytes() for path in self.files()}
+
+        resumed = clone.start().json("operations", operation.id)
+        self.assertNotEqual(resumed["backup_id"], operation.backup_id)
+        self.assertIn(SUSPENDED, resumed["warning"])
+        self.assertEqual(own_backups(clone), [resumed["backup_id"]])
+        self.assertEqual({path: path.read_bytes() for path in files}, files)
+
+    def test_a_backup_is_not_published_in_a_directory_that_was_taken_over(self):
+        original, operation = self.start_slow_backup("512KiB")
+        self.files("*/writer")[0].write_text("12345")
+        objects = self.files("*/objects/[0-9a-f]*")
+        self.assertIn("took over", original.json("operations", operation.id, code=1)["message"])
+        self.assertEqual(original.backups(), {})
+        self.assertLessEqual({path for path in objects if ".part" not in path.name},
+                             set(self.files()))
+
+
+if __name__ == "__main__":
+    harness.main()
