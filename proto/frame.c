@@ -45,11 +45,17 @@ void nk_frame_pack(struct nk_buf *out, enum nk_frame_type type, const ProtobufCM
     seal(out->data + start, out->size - start, type);
 }
 
-void nk_frame_add(struct nk_buf *frame, const ProtobufCMessage *part)
+void nk_frame_add_bytes(struct nk_buf *frame, struct nk_bytes packed_part)
 {
     if (frame->size == 0) {
         (void)nk_buf_extend(frame, NK_FRAME_HEADER_BYTES);
     }
+    nk_buf_append(frame, packed_part);
+}
+
+void nk_frame_add(struct nk_buf *frame, const ProtobufCMessage *part)
+{
+    nk_frame_add_bytes(frame, nk_bytes_of(NULL, 0));
     pack(frame, part);
 }
 

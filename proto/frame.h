@@ -76,6 +76,7 @@ void nk_frame_pack(struct nk_buf *out, enum nk_frame_type type, const ProtobufCM
  * are packed one after the other are one message: lists are joined, and of other fields the last
  * one counts (protobuf's encoding).  `frame` begins empty; it is a frame once it is sealed. */
 void nk_frame_add(struct nk_buf *frame, const ProtobufCMessage *part);
+void nk_frame_add_bytes(struct nk_buf *frame, struct nk_bytes packed_part);
 void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type);
 
 /* Appends a copy of `frame` that carries `identity` to `out`. `frame` must be sealed, must not have

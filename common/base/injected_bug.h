@@ -35,24 +35,31 @@
     X(written_taken_for_never_written) /* shardhost: commands are released without a flush */      \
     X(backup_before_flush) /* shardhost: a checkpoint for a backup lacks the memtables */          \
     X(restore_keeps_term)  /* shardhost: a restored shard gives versions that were given before */ \
-    X(restoring_shard_serves)    /* shardhost: a get finds a key missing that is yet to come */    \
-    X(file_not_in_manifest)      /* admin: a table that is there already is left out */            \
-    X(checkpoint_lacks_table)    /* lsm: a checkpoint has later writes and lacks earlier ones */   \
-    X(sessions_not_restored)     /* admin: a restore leaves idempotency keys out */                \
-    X(ttl_stands_still)          /* admin: the time since the backup does not count */             \
-    X(shared_object_swept)       /* admin: an object goes with the backup that wrote it */         \
-    X(target_error_not_retried)  /* admin: a transient error of the target fails the backup */     \
-    X(old_checkpoint_installed)  /* raft S2: a checkpoint replaces a log that is newer */          \
-    X(alive_counts_as_following) /* health: a voter that appears alive counts as following */      \
-    X(retry_not_idempotent)      /* gateway: a write without an idempotency key is sent again */   \
-    X(foreign_cluster_accepted)  /* bus: frames are accepted without checking identities */        \
-    X(ended_stream_accepted)     /* liveness L3: frames of an ended stream are processed */        \
-    X(lost_frame_unnoticed)      /* liveness L4: a gap in the frame numbers does not matter */     \
-    X(deaf_node_supported)       /* liveness P1: heartbeats of a node that hears nothing count */  \
-    X(epoch_kept_at_end)         /* liveness P3: the next support has the same epoch */            \
-    X(lease_from_reply)          /* liveness P4: a lease counts from the arrival of the reply */   \
-    X(highest_incarnation_wins)  /* lineage: a clone displaces the live process of its store */    \
-    X(rollback_undetected)       /* lineage: a store that was rolled back keeps participating */   \
+    X(restoring_shard_serves)     /* shardhost: a get finds a key missing that is yet to come */   \
+    X(file_not_in_manifest)       /* admin: a table that is there already is left out */           \
+    X(checkpoint_lacks_table)     /* lsm: a checkpoint has later writes and lacks earlier ones */  \
+    X(sessions_not_restored)      /* admin: a restore leaves idempotency keys out */               \
+    X(ttl_stands_still)           /* admin: the time since the backup does not count */            \
+    X(shared_object_swept)        /* admin: an object goes with the backup that wrote it */        \
+    X(target_error_not_retried)   /* admin: a transient error of the target fails the backup */    \
+    X(old_checkpoint_installed)   /* raft S2: a checkpoint replaces a log that is newer */         \
+    X(alive_counts_as_following)  /* health: a voter that appears alive counts as following */     \
+    X(retry_not_idempotent)       /* gateway: a write without an idempotency key is sent again */  \
+    X(foreign_cluster_accepted)   /* bus: frames are accepted without checking identities */       \
+    X(ended_stream_accepted)      /* liveness L3: frames of an ended stream are processed */       \
+    X(lost_frame_unnoticed)       /* liveness L4: a gap in the frame numbers does not matter */    \
+    X(deaf_node_supported)        /* liveness P1: heartbeats of a node that hears nothing count */ \
+    X(epoch_kept_at_end)          /* liveness P3: the next support has the same epoch */           \
+    X(lease_from_reply)           /* liveness P4: a lease counts from the arrival of the reply */  \
+    X(resigns_without_lease)      /* liveness P9: a leader resigns when its lease expires */       \
+    X(timeouts_ignore_round_trip) /* liveness P10: timeouts are the same on every network */       \
+    X(lapse_not_reported) /* liveness R3: followers assume that the leader holds its lease */      \
+    X(express_reply_counts_as_fresh) /* liveness R3: a reply that overtook appends counts */       \
+    X(no_express_heartbeats)         /* shardhost L7: heartbeats wait behind entries */            \
+    X(fixed_send_window)        /* shardhost: the data in flight does not adapt to the link */     \
+    X(no_setup_timeout)         /* shardhost L6: the heartbeat timeout also bounds a handshake */  \
+    X(highest_incarnation_wins) /* lineage: a clone displaces the live process of its store */     \
+    X(rollback_undetected)      /* lineage: a store that was rolled back keeps participating */    \
     X(lease_ignores_peer_settings) /* liveness P4: support lasts as long as here */                \
     X(epoch_kept_at_restart)       /* liveness P5: epochs begin anew at a restart */               \
     X(votes_right_after_restart)   /* liveness P5: it does not wait for old leases */              \
@@ -61,8 +68,8 @@
     X(late_vote_request_counts) /* raft G1: a vote request that a heartbeat overtook counts */     \
     X(acknowledges_before_sync) /* raft G2: entries count that are not durable */                  \
     X(lease_in_any_epoch)       /* raft G3: support that has ended in between counts */            \
-    X(commits_without_lease)    /* raft G4: the first commit of a term needs only the log */       \
-    X(leads_without_lease)      /* raft G5: followers trust a leader that was deposed */           \
+    X(commits_without_support)  /* raft G4: the first commit of a term needs only the log */       \
+    X(leads_without_support)    /* raft G5: followers trust a leader that was deposed */           \
     X(never_gives_up)           /* raft G6: a leader that cannot commit stays */                   \
     X(resigns_silently)         /* raft G7: followers do not learn that they lost their leader */  \
     X(former_leader_silent)     /* raft G8: a follower keeps a leader that leads no more */        \

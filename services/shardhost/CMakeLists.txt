@@ -14,7 +14,7 @@ nk_library(shardhost FLOOR 4
           disk.c disk_stall.c metrics.c peers.c apply.c replication.c forming.c founding.c
           growth.c removals.c lost_data.c placements.c checkpoints.c pulls.c
           snapshot_links.c feeds.c transfers.c departures.c
-          peer_addresses.c kept_value.c
+          peer_addresses.c peer_link.c peer_stream.c kept_value.c
           health_report.c leader_events.c
           fencing.c
           membership.c registry_file.c registry_leader.c registry_seed.c joins.c survey.c first_replicas.c

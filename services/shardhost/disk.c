@@ -121,7 +121,6 @@ enum disk_room disk_room_told(const struct disk *disk, uint64_t now_us)
 void disk_note_commit(struct disk *disk, uint64_t now_us, uint64_t took_us)
 {
     nk_histogram_observe(&disk->metrics->sync, took_us);
-    disk->commit_max_us = nk_max_u64(disk->commit_max_us, took_us);
     disk->commit_mean_us = disk->commit_mean_us == 0
                                ? took_us
                                : ((MEAN_OF - 1) * disk->commit_mean_us + took_us) / MEAN_OF;

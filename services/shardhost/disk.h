@@ -52,7 +52,6 @@ struct disk {
     char full_message[128]; /* of disk_full_message */
 
     uint64_t commit_mean_us;  /* of the last ones */
-    uint64_t commit_max_us;   /* the longest one since replication_check_delays looked */
     uint64_t commit_since_us; /* when the running group commit began to be written; 0: none is */
 
     struct trouble slow_log;

@@ -122,13 +122,13 @@ static bool appears_alive(const struct host *host, uint64_t store)
            (member != NULL && member->state == NK_MEMBER_ALIVE);
 }
 
-/* Adds a shard if its replica here is the leader. The lease proves that no other leader has a
- * newer configuration. */
+/* Adds a shard if its replica here is the leader. Only a leader that a quorum has just
+ * confirmed reports, because a deposed leader may have an outdated configuration. */
 static void add_group(const struct shard *shard, uint64_t now_ms, struct report_arrays *arrays)
 {
     struct raft_status status;
     raft_get_status(shard->raft, now_ms, &status);
-    if (!status.lease_valid) {
+    if (!status.confirmed) {
         return;
     }
     const struct raft_configuration *configuration = raft_current_configuration(shard->raft);

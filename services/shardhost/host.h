@@ -80,7 +80,6 @@ struct host {
     struct snapshot_budget pull_budget;       /* pulls.c */
     struct snapshot_links *snapshot_links;
 
-    uint64_t delays_due_us; /* replication_check_delays */
     struct trouble late_loop;
     uint32_t penalty;         /* leaderships.h */
     uint64_t unwanted_us;     /* since then an operator wants other hosts to lead; 0: none does */

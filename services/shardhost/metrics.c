@@ -74,6 +74,16 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
     nk_registry_gauge(registry, "shardhost_peers_missing",
                       "Other nodes of the cluster that this one does not hear.",
                       &metrics->missing_peers);
+    struct nk_metric round_trip = {
+        .name = "shardhost_peer_round_trip_seconds",
+        .help =
+            "Round-trip time to the most distant reachable shardhost, without temporary delays.",
+        .scale = NK_SCALE_US_AS_SECONDS,
+    };
+    (void)nk_registry_add_gauge(registry, &round_trip, &metrics->peer_round_trip);
+    nk_registry_gauge(registry, "shardhost_peer_queued_bytes",
+                      "Bytes that wait for bandwidth on the links to other shardhosts.",
+                      &metrics->peer_queued_bytes);
     nk_registry_counter(
         registry, "shardhost_unadmitted_frames_total",
         "Frames dropped because their sender was not the admitted process of its store.",

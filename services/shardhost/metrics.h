@@ -20,6 +20,8 @@ struct metrics {
     struct nk_counter peer_received_bytes;
     struct nk_counter peer_losses;
     struct nk_gauge missing_peers;
+    struct nk_gauge peer_round_trip;
+    struct nk_gauge peer_queued_bytes;
     struct nk_counter unadmitted_frames;
     struct nk_gauge store_fenced;
     struct nk_counter pulled_bytes;

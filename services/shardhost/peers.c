@@ -2,17 +2,21 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/injected_bug.h"
 #include "common/base/limits.h"
 #include "common/service/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "services/shardhost/peer_link.h"
+#include "services/shardhost/peer_stream.h"
 #include "services/shardhost/raftlog/raftlog.h"
 #include "services/shardhost/trouble.h"
 
 #define FRAME_MEMORY_MAX      (4 * NK_FRAME_BYTES_MAX) /* what a received frame may unpack to */
-#define FLIGHTS_MAX           64
-#define DOUBLINGS_MAX         2 /* of the wait before a link is opened anew */
 #define STOOD_HEARTBEATS      3 /* a host without a tick for so long stood still */
+
+/* If this much waits for a peer that acknowledges nothing, it is discarded and counts as lost. */
+#define QUEUE_BYTES_MAX       NK_FRAME_BYTES_MAX
 
 /* A probe is larger than a jumbo frame, so it fills at least one packet of the path's MTU. */
 #define PROBE_BYTES           ((size_t)(10 * NK_KIB))
@@ -40,21 +44,40 @@ struct claimant {
     bool logged;
 };
 
-/* Frames up to `number` that the peer has not confirmed, behind those of the flight before. */
-struct flight {
-    uint64_t number;
-    size_t bytes;
+/* The second connection to a peer, on which copies of heartbeats bypass a backlog (L7). */
+struct express {
+    struct peer_link link;
+
+    /* When the oldest unanswered copy was sent, or 0 if there is none. */
+    uint64_t waiting_since_ms;
+
+    /* The latest heartbeat in the stream, whether it was queued in this event loop iteration, and
+     * whether the stream still owed the reply to the previous heartbeat at that time. */
+    struct liveness_heartbeat heartbeat;
+    bool heartbeat_queued;
+    bool replies_late;
 };
 
 struct peer {
     uint64_t store;
     char address[NK_ADDRESS_BYTES_MAX + 1]; /* "": peers_disconnect */
-    nk_peer link;                           /* 0: none */
-    uint64_t alive_ms;   /* the link was opened or brought an answer; without own standstills */
-    unsigned doublings;  /* opened anew so often in vain, while the peer was heard */
-    struct nk_buf frame; /* of this turn: its messages */
-    bool frame_due;      /* also if it has none */
-    bool asked;          /* peers_ask */
+    bool asked;                             /* peers_ask */
+
+    /* False for release 0.5, and until the peer has sent a frame. */
+    bool adaptive;
+
+    struct peer_link link;
+    struct peer_stream *stream;
+    struct express express;
+
+    /* When the link was opened or last brought an acknowledgment. Pauses of this host are added. */
+    uint64_t alive_ms;
+
+    /* A frame must be sent in this event loop iteration, even if it has no body. */
+    bool frame_due;
+
+    /* The peer has requested an acknowledgment that has not been sent. */
+    bool acknowledgment_due;
 
     /* The address last passed to peers_connect, and the address at which an admitted process last
      * responded to a heartbeat. `address` is one of the two. */
@@ -67,17 +90,15 @@ struct peer {
     uint64_t incarnation; /* that has sent the last frame */
     struct trouble late;  /* its answers are */
 
+    /* Whether that incarnation has replied to a heartbeat. */
+    bool replied;
+
     /* The time and the stream of the last probe that was sent to the peer. */
     uint64_t probe_sent_us;
     uint64_t probe_stream;
 
     /* When the last probe started that this incarnation of the peer has completed, or 0. */
     uint64_t probed_us;
-
-    uint64_t stream; /* in which the flights left */
-    struct flight flights[FLIGHTS_MAX];
-    size_t flight_count;
-    size_t flying_bytes;
 };
 
 struct peers {
@@ -86,7 +107,6 @@ struct peers {
     struct nk_bus *bus;
     uint64_t store; /* of this host */
     uint64_t sent_bytes;
-    uint64_t round_trip_ms;
     struct peers_state state; /* of this host */
     uint64_t penalty_changes;
     uint64_t ticked_ms; /* the last peers_tick */
@@ -102,10 +122,11 @@ struct peers {
     struct liveness_ready ready; /* of the last call of liveness */
     size_t events_taken;
     size_t messages_taken;
-    bool leaving_told;                            /* PEERS_HEARTBEAT_LEAVES for the next message */
-    uint64_t answered;                            /* this peer has answered a heartbeat; 0: none */
-    const Norikv__Internal__V1__PeerFrame *frame; /* in `arena`; NULL: none */
-    size_t frame_taken;                           /* so many of its messages */
+    bool leaving_told;                      /* PEERS_HEARTBEAT_LEAVES for the next message */
+    uint64_t answered;                      /* this peer has answered a heartbeat; 0: none */
+    Norikv__Internal__V1__PeerFrame *frame; /* in `arena`; NULL: none */
+    nk_peer frame_link;                     /* over which it arrived */
+    size_t frame_taken;                     /* so many of its messages */
     struct nk_arena arena;
 
     /* The message that peers_next has given, and what it points to. */
@@ -120,6 +141,9 @@ struct peers {
     struct nk_buf configuration;
     struct nk_buf members_bytes;
     struct nk_buf entry_records;
+
+    /* The frame that is being sent. */
+    struct nk_buf outgoing;
 };
 
 static bool take_from_liveness(struct peers *peers, struct peers_event *out_event);
@@ -134,9 +158,7 @@ static bool unpack_group(struct peers *peers, uint64_t store,
 static void queue(struct peers *peers, struct peer *peer,
                   Norikv__Internal__V1__PeerMessage *message);
 static void queue_liveness(struct peers *peers, const struct liveness_message *message);
-static void send_frame(struct peers *peers, struct peer *peer);
-static void add_flight(struct peer *peer, const struct liveness_header *header, size_t bytes);
-static void confirm_flights(struct peer *peer, const struct liveness_header *header);
+static void flush_stream(struct peers *peers, struct peer *peer);
 
 static uint64_t now_ms(const struct peers *peers)
 {
@@ -166,15 +188,46 @@ uint64_t peers_store_at(const struct peers *peers, size_t position)
 
 /* ---- Links ---- */
 
+static uint64_t allowance_ms(const struct peers *peers, const struct peer *peer)
+{
+    return liveness_allowance_ms(peers->liveness, peer->store);
+}
+
+/* Returns how long an established link may go without a response. */
+static uint64_t link_timeout_ms(const struct peers *peers, const struct peer *peer)
+{
+    return peers->config->raft.election_timeout_max_ms + allowance_ms(peers, peer);
+}
+
+static void connect_link(struct peers *peers, struct peer *peer, struct peer_link *link)
+{
+    /* TCP and CURVE need four round trips before the first frame can be sent. */
+    uint64_t setup_ms = link_timeout_ms(peers, peer) + 2 * allowance_ms(peers, peer);
+    peer_link_open(link, &peers->env->net, peer->address, peer->store, setup_ms, now_ms(peers));
+}
+
 static void open_link(struct peers *peers, struct peer *peer)
 {
-    const struct nk_net *net = &peers->env->net;
-    net->ops->close(net->ctx, peer->link);
-    peer->link = 0;
+    connect_link(peers, peer, &peer->link);
+    peer_stream_reconnect(peer->stream);
     peer->alive_ms = now_ms(peers);
-    /* If this fails, check_link tries again. */
-    (void)nk_net_connect(net, peer->address, nk_process_name_of("shardhost", "", peer->store),
-                         &peer->link);
+
+    /* A probe shows whether the new link carries large packets. */
+    peer->probe_stream = 0;
+}
+
+static void close_express(struct peers *peers, struct peer *peer)
+{
+    peer_link_close(&peer->express.link, &peers->env->net);
+    peer->express.waiting_since_ms = 0;
+}
+
+static void set_address(struct peers *peers, struct peer *peer, const char *address)
+{
+    if (strcmp(peer->address, address) != 0) {
+        memcpy(peer->address, address, strlen(address) + 1);
+        close_express(peers, peer);
+    }
 }
 
 static bool is_alive(const struct peers *peers, const struct peer *peer)
@@ -187,19 +240,18 @@ static void follow_announcement(struct peers *peers, struct peer *peer)
 {
     if (strcmp(peer->address, peer->announced_address) != 0 &&
         (peer->address[0] == '\0' || !is_alive(peers, peer))) {
-        memcpy(peer->address, peer->announced_address, sizeof peer->address);
+        set_address(peers, peer, peer->announced_address);
         open_link(peers, peer);
     }
 }
 
 /* Selects the address for a link that brings no responses. If the admitted process is alive, either
  * its address has changed or a clone was announced, so both addresses are tried in turn. */
-static void select_address(const struct peers *peers, struct peer *peer)
+static void select_address(struct peers *peers, struct peer *peer)
 {
     bool use_proven = is_alive(peers, peer) && peer->proven_address[0] != '\0' &&
                       strcmp(peer->address, peer->proven_address) != 0;
-    memcpy(peer->address, use_proven ? peer->proven_address : peer->announced_address,
-           sizeof peer->address);
+    set_address(peers, peer, use_proven ? peer->proven_address : peer->announced_address);
 }
 
 void peers_connect(struct peers *peers, uint64_t store, const char *bus_address)
@@ -209,6 +261,7 @@ void peers_connect(struct peers *peers, uint64_t store, const char *bus_address)
         peers->list = nk_grow(peers->list, peers->count, &peers->capacity, sizeof *peers->list);
         peer = nk_alloc_zero(1, sizeof *peer);
         peer->store = store;
+        peer->stream = peer_stream_new();
         peers->list[peers->count++] = peer;
         liveness_add_peer(peers->liveness, store);
     }
@@ -221,40 +274,44 @@ void peers_disconnect(struct peers *peers, uint64_t store)
 {
     struct peer *peer = find(peers, store);
     if (peer != NULL && peer->address[0] != '\0') {
-        const struct nk_net *net = &peers->env->net;
-        net->ops->close(net->ctx, peer->link);
-        peer->link = 0;
-        peer->address[0] = '\0';
+        peer_link_close(&peer->link, &peers->env->net);
+        set_address(peers, peer, "");
         peer->late = (struct trouble){0};
     }
 }
 
-/* Heartbeats leave at fixed intervals, so answers are late if frames are, also because TCP has to
- * send them again, or lost. */
+/* Heartbeats are sent at fixed intervals, so a gap between acknowledgments means that frames were
+ * delayed or lost. Neither a constant latency nor a backlog that keeps moving causes a gap. */
 static void note_gap(const struct peers *peers, struct peer *peer)
 {
     const struct nk_config *config = peers->config;
     uint64_t gap_ms = now_ms(peers) - peer->alive_ms;
-    uint64_t slow_ms = config->raft.heartbeat_ms + config->raft.lease_ms / TROUBLE_LEASE_SHARE;
+    uint64_t slow_ms = config->raft.heartbeat_ms + config->raft.lease_ms / TROUBLE_LEASE_SHARE +
+                       allowance_ms(peers, peer);
     trouble_note_delay(&peer->late, nk_mono_us(&peers->env->clock), gap_ms * NK_US_PER_MS,
                        slow_ms * NK_US_PER_MS);
 }
 
-/* L6.  Each host sends over a link of its own.  If that is broken, the peer answers no heartbeat,
- * also if it is heard itself.  But a peer that is heard may just be slow, and a new link loses what
- * was under way: then the next wait is twice as long. */
-static void check_link(struct peers *peers, struct peer *peer)
+/* Replaces the links that have stopped responding (L6). Each host sends over links of its own, so
+ * they can be broken even while the peer's frames keep arriving. */
+static void check_links(struct peers *peers, struct peer *peer)
 {
-    uint64_t silent_ms = peers->config->raft.election_timeout_max_ms;
-    bool heard = now_ms(peers) - liveness_heard_ms(peers->liveness, peer->store) < silent_ms;
-    if (!heard) {
-        peer->doublings = 0; /* after a cut it is found at once */
-    }
-    if (now_ms(peers) - peer->alive_ms >= silent_ms << peer->doublings) {
+    uint64_t now = now_ms(peers);
+    uint64_t timeout_ms = link_timeout_ms(peers, peer);
+    if (now - peer->alive_ms >= timeout_ms) {
         note_gap(peers, peer);
-        select_address(peers, peer);
-        open_link(peers, peer);
-        peer->doublings += heard && peer->doublings < DOUBLINGS_MAX;
+        peer->alive_ms = now;
+        if (!peer_link_in_setup(&peer->link, now)) {
+            select_address(peers, peer);
+            open_link(peers, peer);
+        }
+    }
+    struct express *express = &peer->express;
+    bool silent = express->waiting_since_ms != 0 && now - express->waiting_since_ms >= timeout_ms;
+    if (peer->adaptive &&
+        (express->link.number == 0 || (silent && !peer_link_in_setup(&express->link, now)))) {
+        connect_link(peers, peer, &express->link);
+        express->waiting_since_ms = 0;
     }
 }
 
@@ -269,6 +326,7 @@ static void excuse_standstill(struct peers *peers, uint64_t now)
     for (size_t i = 0; i < peers->count; i++) {
         struct peer *peer = peers->list[i];
         peer->alive_ms = nk_min_u64(peer->alive_ms + stood_ms, now);
+        peer->express.waiting_since_ms = 0;
     }
 }
 
@@ -292,7 +350,8 @@ static void probe_link(struct peers *peers, struct peer *peer, uint64_t interval
 {
     uint64_t now_us = nk_mono_us(&peers->env->clock);
     uint64_t stream = liveness_stream(peers->liveness, peer->store);
-    bool lost = stream != peer->probe_stream && peer->probed_us < peer->probe_sent_us;
+    bool lost = stream != peer->probe_stream &&
+                (peer->probed_us < peer->probe_sent_us || !peer_stream_carries_data(peer->stream));
     bool due = peer->probe_sent_us == 0 || lost || now_us - peer->probe_sent_us >= interval_us;
     if (due && stream != 0 && peer->address[0] != '\0' && peers_heard(peers, peer->store)) {
         peer->probe_sent_us = now_us;
@@ -326,13 +385,12 @@ bool peers_next_working_link(const struct peers *peers, size_t *position,
                              struct peers_link *out_link)
 {
     uint64_t now_us = nk_mono_us(&peers->env->clock);
-    uint64_t silence_max_ms = 2 * (uint64_t)peers->config->raft.election_timeout_max_ms;
     while (*position < peers->count) {
         const struct peer *peer = peers->list[(*position)++];
         uint64_t silence_ms =
             now_us / NK_US_PER_MS - liveness_heard_ms(peers->liveness, peer->store);
         if (peer->probed_us != 0 && now_us - peer->probed_us < PROBE_VALID_US &&
-            silence_ms < silence_max_ms) {
+            silence_ms < 2 * link_timeout_ms(peers, peer)) {
             *out_link = (struct peers_link){peer->store, peer->probed_us};
             return true;
         }
@@ -540,8 +598,9 @@ static bool take_from_liveness(struct peers *peers, struct peers_event *out_even
     }
     while (peers->messages_taken < peers->ready.message_count) {
         const struct liveness_message *message = &peers->ready.messages[peers->messages_taken];
-        bool tell = message->type == LIVENESS_MESSAGE_HEARTBEAT_REPLY ||
-                    (message->type == LIVENESS_MESSAGE_HEARTBEAT && message->u.heartbeat.hears_you);
+        bool tell =
+            (message->type == LIVENESS_MESSAGE_HEARTBEAT_REPLY && !message->u.reply.express) ||
+            (message->type == LIVENESS_MESSAGE_HEARTBEAT && message->u.heartbeat.hears_you);
         if (tell && !peers->leaving_told) {
             peers->leaving_told = true;
             *out_event =
@@ -564,6 +623,12 @@ static void expect_ready(struct peers *peers)
     peers->messages_taken = 0;
 }
 
+static bool is_heartbeat_or_reply(const Norikv__Internal__V1__PeerMessage *message)
+{
+    return message->body_case == NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT ||
+           message->body_case == NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT_REPLY;
+}
+
 /* Each message of a frame is taken after all that the one before has caused. */
 static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
 {
@@ -571,6 +636,9 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
         const Norikv__Internal__V1__PeerMessage *message =
             peers->frame->messages[peers->frame_taken++];
         uint64_t from = peers->frame->from;
+        if (peers->frame->express && !is_heartbeat_or_reply(message)) {
+            continue;
+        }
         switch (message->body_case) {
         case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT:
             take_heartbeat(peers, from, message->heartbeat);
@@ -606,40 +674,97 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
     return false;
 }
 
+static Norikv__Internal__V1__PeerFrame *unpack_frame(struct peers *peers, struct nk_bytes bytes)
+{
+    return (Norikv__Internal__V1__PeerFrame *)nk_unpack(
+        &norikv__internal__v1__peer_frame__descriptor, bytes, &peers->arena);
+}
+
+/* Passes the header to liveness, and returns whether the body of the frame is to be processed. */
+static bool accept_header(struct peers *peers, struct peer *peer,
+                          const Norikv__Internal__V1__PeerFrame *frame)
+{
+    struct liveness_header header = {
+        .from = frame->from,
+        .to = frame->to,
+        .from_incarnation = frame->from_incarnation,
+        .to_incarnation = frame->to_incarnation,
+        .stream = frame->stream,
+        .number = frame->number,
+        .received = frame->received,
+    };
+    if (frame->express) {
+        return liveness_receive_express(peers->liveness, &header, now_ms(peers));
+    }
+    uint64_t stream = liveness_stream(peers->liveness, peer->store);
+    expect_ready(peers);
+    bool accepted = liveness_receive(peers->liveness, &header, now_ms(peers), &peers->ready);
+    if (liveness_stream(peers->liveness, peer->store) != stream) {
+        peer_stream_reset(peer->stream);
+    }
+    return accepted;
+}
+
+static void receive_acknowledgment(struct peers *peers, struct peer *peer,
+                                   const Norikv__Internal__V1__PeerFrame *frame)
+{
+    if (frame->stream == liveness_stream(peers->liveness, peer->store) &&
+        peer_stream_acknowledge(peer->stream, frame->received, nk_mono_us(&peers->env->clock))) {
+        note_gap(peers, peer);
+        peer->alive_ms = now_ms(peers);
+        peer->link.established = true;
+    }
+}
+
+/* Replaces the fragment in `frame` by the messages that it completes. Returns false if they are
+ * malformed. */
+static bool reassemble(struct peers *peers, struct peer *peer,
+                       Norikv__Internal__V1__PeerFrame *frame)
+{
+    struct nk_bytes fragment = nk_bytes_of(frame->fragment.data, frame->fragment.len);
+    struct nk_bytes messages;
+    if (peer_stream_reassemble(peer->stream, fragment, &messages) != NK_OK) {
+        return false;
+    }
+    const Norikv__Internal__V1__PeerFrame *body = unpack_frame(peers, messages);
+    if (body == NULL) {
+        return false;
+    }
+    frame->messages = body->messages;
+    frame->n_messages = body->n_messages;
+    return true;
+}
+
 bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
 {
     nk_arena_reset(&peers->arena);
-    peers->frame = (const Norikv__Internal__V1__PeerFrame *)nk_unpack(
-        &norikv__internal__v1__peer_frame__descriptor, content, &peers->arena);
-    peers->frame_taken = 0;
-    if (peers->frame == NULL) {
+    peers->frame = NULL;
+    Norikv__Internal__V1__PeerFrame *frame = unpack_frame(peers, content);
+    if (frame == NULL) {
         return false;
     }
-    if (!admit_frame(peers, link, peers->frame)) {
-        peers->frame = NULL;
+    if (!admit_frame(peers, link, frame)) {
         return true;
     }
-    struct liveness_header header = {
-        .from = peers->frame->from,
-        .to = peers->frame->to,
-        .from_incarnation = peers->frame->from_incarnation,
-        .to_incarnation = peers->frame->to_incarnation,
-        .stream = peers->frame->stream,
-        .number = peers->frame->number,
-        .received = peers->frame->received,
-    };
-    expect_ready(peers);
-    if (liveness_receive(peers->liveness, &header, now_ms(peers), &peers->ready)) {
-        struct peer *peer = find(peers, header.from);
-        confirm_flights(peer, &header);
-        if (peer->incarnation != header.from_incarnation) {
-            peer->incarnation = header.from_incarnation;
-            peer->probed_us = 0;
-            peer->late = (struct trouble){0}; /* it was down, and now it is well */
-        }
-    } else {
-        peers->frame = NULL;
+    struct peer *peer = find(peers, frame->from);
+    peer->adaptive = frame->adaptive;
+    peer_stream_set_flow_control(peer->stream, frame->adaptive);
+    if (!accept_header(peers, peer, frame)) {
+        return true;
     }
+    if (peer->incarnation != frame->from_incarnation) {
+        peer->incarnation = frame->from_incarnation;
+        peer->probed_us = 0;
+        peer->replied = false;
+    }
+    receive_acknowledgment(peers, peer, frame);
+    peer->acknowledgment_due |= frame->acknowledge;
+    if (frame->fragment.len > 0 && (frame->express || !reassemble(peers, peer, frame))) {
+        return false;
+    }
+    peers->frame = frame;
+    peers->frame_link = link;
+    peers->frame_taken = 0;
     return true;
 }
 
@@ -647,17 +772,23 @@ static void take_heartbeat(struct peers *peers, uint64_t from,
                            const Norikv__Internal__V1__PeerHeartbeat *message)
 {
     struct peer *peer = find(peers, from);
-    peers->penalty_changes += peer->state.penalty != message->penalty;
-    peer->state = (struct peers_state){message->disk_room,
-                                       message->penalty,
-                                       message->fitting_bytes,
-                                       {message->registry_recovery, message->registry_index},
-                                       message->leader_count};
-    peer->state_known = true;
+
+    /* Only the stream carries the state, so that an older state never replaces a newer one. */
+    if (!peers->frame->express) {
+        peers->penalty_changes += peer->state.penalty != message->penalty;
+        peer->state = (struct peers_state){message->disk_room,
+                                           message->penalty,
+                                           message->fitting_bytes,
+                                           {message->registry_recovery, message->registry_index},
+                                           message->leader_count};
+        peer->state_known = true;
+    }
     struct liveness_heartbeat heartbeat = {
         .number = message->number,
         .sent_ms = message->sent_ms,
         .hears_you = message->hears_you,
+        .express = peers->frame->express,
+        .ignores_lapse = !peers->frame->adaptive,
     };
     expect_ready(peers);
     liveness_receive_heartbeat(peers->liveness, from, &heartbeat, now_ms(peers), &peers->ready);
@@ -671,20 +802,26 @@ static void take_heartbeat_reply(struct peers *peers, uint64_t from,
         .sent_ms = message->sent_ms,
         .epoch = message->epoch,
         .lasts_ms = message->lasts_ms,
+        .lapse_ms = message->lapse_ms,
+        .express = peers->frame->express,
     };
     expect_ready(peers);
     liveness_receive_heartbeat_reply(peers->liveness, from, &reply, now_ms(peers), &peers->ready);
     peers->answered = from;
     struct peer *peer = find(peers, from);
-    note_gap(peers, peer);
-    peer->alive_ms = now_ms(peers);
-    peer->doublings = 0;
+    if (reply.express) {
+        peer->express.waiting_since_ms = 0;
+        peer->express.link.established = true;
+        return;
+    }
+    if (!peer->replied) {
+        /* The earlier gaps were caused by the peer's downtime and by the setup of the links. */
+        peer->replied = true;
+        peer->late = (struct trouble){0};
+    }
     probe_link(peers, peer, PROBE_INTERVAL_US);
     memcpy(peer->proven_address, peer->address, sizeof peer->proven_address);
     reject_duplicate(peers, peer);
-    if (reply.sent_ms <= now_ms(peers)) {
-        peers->round_trip_ms = nk_max_u64(peers->round_trip_ms, now_ms(peers) - reply.sent_ms);
-    }
 }
 
 /* For the reads that wait. */
@@ -730,7 +867,7 @@ void peers_tick(struct peers *peers)
         for (size_t i = 0; i < peers->count; i++) {
             if (peers->list[i]->address[0] != '\0') {
                 follow_announcement(peers, peers->list[i]);
-                check_link(peers, peers->list[i]);
+                check_links(peers, peers->list[i]);
             }
         }
     }
@@ -931,91 +1068,179 @@ void peers_broadcast_membership(struct peers *peers,
 static void queue(struct peers *peers, struct peer *peer,
                   Norikv__Internal__V1__PeerMessage *message)
 {
-    if (peer->frame.size >= NK_FRAME_BYTES_MAX / 2) {
-        send_frame(peers, peer);
+    if (peer_stream_queued_bytes(peer->stream) >= NK_FRAME_BYTES_MAX / 2) {
+        flush_stream(peers, peer);
     }
+    if (peer_stream_queued_bytes(peer->stream) >= QUEUE_BYTES_MAX) {
+        /* Skipping a frame number makes the peer detect the loss (L4). */
+        struct liveness_header skipped;
+        (void)liveness_send(peers->liveness, peer->store, &skipped);
+        peer_stream_discard_queue(peer->stream);
+    }
+    peer_stream_add(peer->stream, message);
+}
+
+/* Completes peers->outgoing with a header and sends it. */
+static void transmit(struct peers *peers, struct peer *peer, nk_peer link,
+                     const struct liveness_header *header, Norikv__Internal__V1__PeerFrame *part)
+{
+    struct nk_buf *frame = &peers->outgoing;
+    part->from = header->from;
+    part->to = header->to;
+    part->from_incarnation = header->from_incarnation;
+    part->to_incarnation = header->to_incarnation;
+    part->stream = header->stream;
+    part->number = header->number;
+    part->received = header->received;
+    part->adaptive = true;
+
+    /* A fenced store sends only its lineage. Version 0.5 ignores a frame without an incarnation. */
+    struct lineage_header lineage = lineage_send(peers->lineage, peer->store, now_ms(peers));
+    if (lineage.fenced) {
+        nk_buf_clear(frame);
+        part->from_incarnation = 0;
+        part->n_messages = 0;
+    }
+    append_lineage(frame, &lineage);
+    nk_frame_add(frame, &part->base);
+    nk_frame_seal(frame, NK_FRAME_PEER);
+    const struct nk_net *net = &peers->env->net;
+    if (net->ops->send(net->ctx, link, nk_buf_bytes(frame)) == NK_OK) {
+        peers->sent_bytes += frame->size;
+    }
+    nk_buf_clear(frame);
+}
+
+/* Sends a frame outside the stream. Without a message, it serves as an acknowledgment. */
+static void send_express(struct peers *peers, struct peer *peer, nk_peer link,
+                         Norikv__Internal__V1__PeerMessage *message)
+{
     Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
+    part.express = true;
     part.messages = &message;
-    part.n_messages = 1;
-    nk_frame_add(&peer->frame, &part.base);
-    peer->frame_due = true;
+    part.n_messages = message != NULL;
+    struct liveness_header header = liveness_express_header(peers->liveness, peer->store);
+    transmit(peers, peer, link, &header, &part);
+}
+
+/* Queues a heartbeat in the stream, or sends a copy of it over the express link. */
+static void send_heartbeat(struct peers *peers, struct peer *peer,
+                           const struct liveness_heartbeat *from, bool express)
+{
+    Norikv__Internal__V1__PeerHeartbeat heartbeat = NORIKV__INTERNAL__V1__PEER_HEARTBEAT__INIT;
+    heartbeat.number = from->number;
+    heartbeat.sent_ms = from->sent_ms;
+    heartbeat.hears_you = from->hears_you;
+    heartbeat.disk_room = peers->state.disk_room;
+    heartbeat.penalty = peers->state.penalty;
+    heartbeat.fitting_bytes = peers->state.fitting_bytes;
+    heartbeat.registry_recovery = peers->state.registry.recovery;
+    heartbeat.registry_index = peers->state.registry.index;
+    heartbeat.leader_count = peers->state.leader_count;
+    Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
+    packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT;
+    packed.heartbeat = &heartbeat;
+    if (express) {
+        send_express(peers, peer, peer->express.link.number, &packed);
+    } else {
+        queue(peers, peer, &packed);
+    }
+}
+
+static void send_heartbeat_reply(struct peers *peers, struct peer *peer,
+                                 const struct liveness_heartbeat_reply *from)
+{
+    Norikv__Internal__V1__PeerHeartbeatReply reply =
+        NORIKV__INTERNAL__V1__PEER_HEARTBEAT_REPLY__INIT;
+    reply.number = from->number;
+    reply.sent_ms = from->sent_ms;
+    reply.epoch = from->epoch;
+    reply.lasts_ms = from->lasts_ms;
+    reply.lapse_ms = from->lapse_ms;
+    Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
+    packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT_REPLY;
+    packed.heartbeat_reply = &reply;
+    if (from->express) {
+        send_express(peers, peer, peers->frame_link, &packed);
+    } else {
+        queue(peers, peer, &packed);
+    }
 }
 
 static void queue_liveness(struct peers *peers, const struct liveness_message *message)
 {
     struct peer *peer = find(peers, message->store);
-    Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
-    Norikv__Internal__V1__PeerHeartbeat heartbeat = NORIKV__INTERNAL__V1__PEER_HEARTBEAT__INIT;
-    Norikv__Internal__V1__PeerHeartbeatReply reply =
-        NORIKV__INTERNAL__V1__PEER_HEARTBEAT_REPLY__INIT;
+    struct express *express = &peer->express;
     switch (message->type) {
     case LIVENESS_MESSAGE_EMPTY:
         peer->frame_due = true;
-        return;
+        break;
     case LIVENESS_MESSAGE_HEARTBEAT:
-        heartbeat.number = message->u.heartbeat.number;
-        heartbeat.sent_ms = message->u.heartbeat.sent_ms;
-        heartbeat.hears_you = message->u.heartbeat.hears_you;
-        heartbeat.disk_room = peers->state.disk_room;
-        heartbeat.penalty = peers->state.penalty;
-        heartbeat.fitting_bytes = peers->state.fitting_bytes;
-        heartbeat.registry_recovery = peers->state.registry.recovery;
-        heartbeat.registry_index = peers->state.registry.index;
-        heartbeat.leader_count = peers->state.leader_count;
-        packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT;
-        packed.heartbeat = &heartbeat;
+        send_heartbeat(peers, peer, &message->u.heartbeat, false);
+
+        /* If the window is full, an empty frame still reveals a loss to the peer (L4). */
+        peer->frame_due = true;
+        express->replies_late =
+            liveness_received_support(peers->liveness, peer->store).ordered_heartbeat <
+            express->heartbeat.number;
+        express->heartbeat = message->u.heartbeat;
+        express->heartbeat_queued = true;
         break;
     case LIVENESS_MESSAGE_HEARTBEAT_REPLY:
-        reply.number = message->u.reply.number;
-        reply.sent_ms = message->u.reply.sent_ms;
-        reply.epoch = message->u.reply.epoch;
-        reply.lasts_ms = message->u.reply.lasts_ms;
-        packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT_REPLY;
-        packed.heartbeat_reply = &reply;
+        send_heartbeat_reply(peers, peer, &message->u.reply);
         break;
     }
-    queue(peers, peer, &packed);
 }
 
-static void send_frame(struct peers *peers, struct peer *peer)
+/* Sends a copy of a new heartbeat, or an acknowledgment, if the stream might delay it (L7).
+ *
+ * Nothing bypasses a link that has not been shown to carry data. Otherwise, the leaders on this
+ * host would keep their followers while no entry can reach them. */
+static void flush_express(struct peers *peers, struct peer *peer)
 {
-    const struct nk_net *net = &peers->env->net;
-    struct liveness_header header;
-    if (!liveness_send(peers->liveness, peer->store, &header)) {
-        nk_buf_clear(&peer->frame); /* L2 */
+    struct express *express = &peer->express;
+    bool heartbeat_queued = express->heartbeat_queued;
+    express->heartbeat_queued = false;
+    if (!peer->adaptive || !peer_stream_carries_data(peer->stream) ||
+        NK_BUG_INJECTED(no_express_heartbeats)) {
+        return;
     }
+    bool backlog = peer_stream_has_backlog(peer->stream);
+    bool established = express->link.established;
+    if (heartbeat_queued && (backlog || express->replies_late || !established)) {
+        send_heartbeat(peers, peer, &express->heartbeat, true);
+        if (express->waiting_since_ms == 0) {
+            express->waiting_since_ms = now_ms(peers);
+        }
+    } else if (peer->acknowledgment_due && backlog && established) {
+        send_express(peers, peer, express->link.number, NULL);
+    }
+}
 
-    /* A fenced store sends only its lineage. Version 0.5 ignores a frame without an incarnation. */
-    struct lineage_header lineage = lineage_send(peers->lineage, peer->store, now_ms(peers));
-    if (lineage.fenced) {
-        nk_buf_clear(&peer->frame);
-        header.from_incarnation = 0;
+/* Sends as much of the queue as the window allows, and at least one frame if one is due. */
+static void flush_stream(struct peers *peers, struct peer *peer)
+{
+    while (peer_stream_take(peer->stream, &peers->outgoing) || peer->frame_due ||
+           peer->acknowledgment_due) {
+        peer->frame_due = false;
+        peer->acknowledgment_due = false;
+        Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
+        struct liveness_header header;
+        if (liveness_send(peers->liveness, peer->store, &header)) {
+            part.acknowledge = peer_stream_track(peer->stream, header.number, peers->outgoing.size,
+                                                 nk_mono_us(&peers->env->clock));
+        } else {
+            nk_buf_clear(&peers->outgoing); /* L2 */
+        }
+        transmit(peers, peer, peer->link.number, &header, &part);
     }
-    append_lineage(&peer->frame, &lineage);
-    Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
-    part.from = header.from;
-    part.to = header.to;
-    part.from_incarnation = header.from_incarnation;
-    part.to_incarnation = header.to_incarnation;
-    part.stream = header.stream;
-    part.number = header.number;
-    part.received = header.received;
-    nk_frame_add(&peer->frame, &part.base);
-    nk_frame_seal(&peer->frame, NK_FRAME_PEER);
-    if (net->ops->send(net->ctx, peer->link, nk_buf_bytes(&peer->frame)) == NK_OK) {
-        add_flight(peer, &header, peer->frame.size);
-        peers->sent_bytes += peer->frame.size;
-    }
-    nk_buf_clear(&peer->frame);
-    peer->frame_due = false;
 }
 
 void peers_flush(struct peers *peers)
 {
     for (size_t i = 0; i < peers->count; i++) {
-        if (peers->list[i]->frame_due) {
-            send_frame(peers, peers->list[i]);
-        }
+        flush_express(peers, peers->list[i]);
+        flush_stream(peers, peers->list[i]);
     }
 }
 
@@ -1024,49 +1249,23 @@ uint64_t peers_sent_bytes(const struct peers *peers)
     return peers->sent_bytes;
 }
 
-uint64_t peers_take_round_trip_ms(struct peers *peers)
+struct peers_network peers_measure_network(const struct peers *peers)
 {
-    uint64_t round_trip_ms = peers->round_trip_ms;
-    peers->round_trip_ms = 0;
-    return round_trip_ms;
-}
-
-/* ---- What is under way ---- */
-
-static void begin_stream(struct peer *peer, uint64_t stream)
-{
-    if (peer->stream != stream) {
-        peer->stream = stream; /* what was under way has arrived or is lost */
-        peer->flight_count = 0;
-        peer->flying_bytes = 0;
+    struct peers_network network = {0};
+    for (size_t i = 0; i < peers->count; i++) {
+        const struct peer *peer = peers->list[i];
+        if (peers_heard(peers, peer->store)) {
+            network.round_trip_ms = nk_max_u64(
+                network.round_trip_ms, liveness_round_trip_ms(peers->liveness, peer->store));
+            network.queued_bytes += peer_stream_queued_bytes(peer->stream);
+        }
     }
-}
-
-static void add_flight(struct peer *peer, const struct liveness_header *header, size_t bytes)
-{
-    begin_stream(peer, header->stream);
-    peer->flying_bytes += bytes;
-    if (peer->flight_count == FLIGHTS_MAX) { /* the last two become one */
-        bytes += peer->flights[--peer->flight_count].bytes;
-    }
-    peer->flights[peer->flight_count++] = (struct flight){header->number, bytes};
-}
-
-static void confirm_flights(struct peer *peer, const struct liveness_header *header)
-{
-    begin_stream(peer, header->stream);
-    size_t confirmed = 0;
-    while (confirmed < peer->flight_count && peer->flights[confirmed].number <= header->received) {
-        peer->flying_bytes -= peer->flights[confirmed++].bytes;
-    }
-    peer->flight_count -= confirmed;
-    memmove(peer->flights, peer->flights + confirmed, peer->flight_count * sizeof *peer->flights);
+    return network;
 }
 
 bool peers_heard(const struct peers *peers, uint64_t store)
 {
-    uint64_t heard_ms = liveness_heard_ms(peers->liveness, store);
-    return heard_ms != 0 && now_ms(peers) - heard_ms < peers->config->raft.lease_ms;
+    return liveness_hears(peers->liveness, store, now_ms(peers));
 }
 
 void peers_tell_state(struct peers *peers, struct peers_state state)
@@ -1142,8 +1341,7 @@ size_t peers_room(const struct peers *peers, uint64_t store)
     if (peer == NULL || !peers_heard(peers, store)) {
         return 0;
     }
-    size_t taken = peer->flying_bytes + peer->frame.size;
-    return NK_PEER_BYTES_MAX - nk_min_size(NK_PEER_BYTES_MAX, taken);
+    return peer_stream_room(peer->stream);
 }
 
 /* ---- Open, close ---- */
@@ -1178,8 +1376,9 @@ void peers_close(struct peers **peers_p)
     }
     for (size_t i = 0; i < peers->count; i++) {
         struct peer *peer = peers->list[i];
-        peers->env->net.ops->close(peers->env->net.ctx, peer->link);
-        nk_buf_deinit(&peer->frame);
+        peer_link_close(&peer->link, &peers->env->net);
+        close_express(peers, peer);
+        peer_stream_free(&peer->stream);
         nk_free(peer);
     }
     liveness_close(&peers->liveness);
@@ -1187,6 +1386,7 @@ void peers_close(struct peers **peers_p)
     nk_buf_deinit(&peers->configuration);
     nk_buf_deinit(&peers->members_bytes);
     nk_buf_deinit(&peers->entry_records);
+    nk_buf_deinit(&peers->outgoing);
     nk_free(peers->entries);
     nk_free(peers->list);
     nk_free(peers);

@@ -5,7 +5,8 @@
  * All that this host has to say to a peer in one turn of the loop leaves as one frame, in the order
  * in which it was said: heartbeats and messages of the Raft groups.  The entries of an append are
  * records of the raft log.  liveness/ numbers the frames and says what was lost, so a frame that
- * the network does not take is forgotten.
+ * the network does not take is forgotten. A backlog is sent in fragments (peer_stream.h), and
+ * copies of the heartbeats bypass it on a second connection.
  *
  * What has come is taken with peers_next, one thing after the other, since each may change what
  * becomes of the next.  Loop thread. */
@@ -171,9 +172,8 @@ bool peers_heard(const struct peers *peers, uint64_t store);
 /* How many peers are not, and should be. */
 size_t peers_missing(const struct peers *peers);
 
-/* How many bytes of entries the peer takes now.  What is under way to it is bounded, so that no
- * heartbeat waits behind much; there is room again when the peer confirms frames.  A peer that is
- * not heard gets none. */
+/* Returns how many bytes of entries fit into the send window to the peer. The window adapts to the
+ * link, and frees up as the peer acknowledges frames. Returns 0 if the peer is not heard. */
 size_t peers_room(const struct peers *peers, uint64_t store);
 
 /* The end of a turn: sends what it has gathered. */
@@ -185,5 +185,13 @@ uint64_t peers_sent_bytes(const struct peers *peers); /* since the open */
  * admitted or was fenced. */
 uint64_t peers_take_unadmitted_frames(struct peers *peers);
 
-/* The longest time from a heartbeat to its answer since the last call. */
-uint64_t peers_take_round_trip_ms(struct peers *peers);
+/* The state of the network between this host and the peers that it hears. */
+struct peers_network {
+    /* The round-trip time to the most distant peer, without temporary delays. */
+    uint64_t round_trip_ms;
+
+    /* The bytes that wait for space in a send window. */
+    size_t queued_bytes;
+};
+
+struct peers_network peers_measure_network(const struct peers *peers);

@@ -24,7 +24,6 @@
 #include "services/shardhost/removals.h"
 #include "services/shardhost/replicas.h"
 
-#define DELAYS_US    (60 * NK_US_PER_SEC)
 #define ID_LIMIT     ((raft_id)1 << 60)  /* above it room for new ones could run out */
 #define LOG_MS_LIMIT ((uint64_t)1 << 60) /* no clock gets there */
 
@@ -352,28 +351,6 @@ static void free_entries(struct host *host)
         if (shard_takes_part(shard)) {
             cut(shard, shard->entries_awaited ? awaited_level : other_level);
         }
-    }
-}
-
-/* ---- Delays ---- */
-
-void replication_check_delays(struct host *host)
-{
-    uint64_t now_us = host_now_us(host);
-    if (now_us < host->delays_due_us) {
-        return;
-    }
-    host->delays_due_us = now_us + DELAYS_US;
-    uint64_t round_trip_ms = peers_take_round_trip_ms(host->peers);
-    uint64_t sync_ms = host->disk.commit_max_us / NK_US_PER_MS;
-    host->disk.commit_max_us = 0;
-    if (round_trip_ms > 0 && round_trip_ms + sync_ms > host->config->raft.lease_ms / 2) {
-        nk_log_warn(&host->env->log, "shardhost.replication",
-                    "the network or the disk is slow for raft.lease_ms: leaders may lose their "
-                    "leases",
-                    NK_LOG_NUMBER("round_trip_ms", round_trip_ms),
-                    NK_LOG_NUMBER("sync_ms", sync_ms),
-                    NK_LOG_NUMBER("lease_ms", host->config->raft.lease_ms));
     }
 }
 

@@ -13,10 +13,6 @@ void replication_receive(struct host *host, nk_peer from, struct nk_bytes conten
 void replication_tick(struct host *host);
 uint64_t replication_next_tick_us(const struct host *host);
 
-/* Once a minute: warns if network and disk are too slow for the lease.  Then leaders are replaced
- * although nothing has failed. */
-void replication_check_delays(struct host *host);
-
 /* Whether replicas that do not lead get ticks, and so may campaign: not while the host stops, nor
  * while its log has waited for a sync for a second (P7). */
 bool replication_may_campaign(const struct host *host);

@@ -237,7 +237,6 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
         lost_data_tick(host);
     }
     host->left = host->left || departures_over(host);
-    replication_check_delays(host);
     leader_events_tick(host->leader_events);
     removals_log_summary(host);
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
@@ -248,6 +247,9 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
         removals_ask(host);
     }
     nk_gauge_set(&host->metrics.missing_peers, (int64_t)peers_missing(host->peers));
+    struct peers_network network = peers_measure_network(host->peers);
+    nk_gauge_set(&host->metrics.peer_round_trip, (int64_t)(network.round_trip_ms * NK_US_PER_MS));
+    nk_gauge_set(&host->metrics.peer_queued_bytes, (int64_t)network.queued_bytes);
     nk_gauge_set(&host->metrics.pending_requests, (int64_t)host->pending.count);
     nk_gauge_set(&host->metrics.pending_bytes, (int64_t)host_bytes(host));
     nk_gauge_set(&host->metrics.deferred_writes, (int64_t)host->pending.deferred.count);
@@ -625,7 +627,11 @@ static bool role_stopped(void *ctx)
     const struct shardhost *shardhost = ctx;
     const struct host *host = &shardhost->host;
     uint64_t now_us = host_now_us(host);
-    uint64_t patience_us = host->config->raft.election_timeout_max_ms * (uint64_t)NK_US_PER_MS;
+
+    /* A transfer takes one round trip to complete the log and two to elect the successor. */
+    uint64_t patience_us = (host->config->raft.election_timeout_max_ms +
+                            3 * peers_measure_network(host->peers).round_trip_ms) *
+                           NK_US_PER_MS;
     uint64_t late_us = replication_has_others(host) ? LATE_US : 0;
     bool handed_over = now_us - shardhost->stop_us >= patience_us ||
                        (replication_stopped(host) && now_us - shardhost->busy_us >= late_us);

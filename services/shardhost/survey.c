@@ -6,8 +6,8 @@
 #define RESPONSE_TIMEOUT_US (700 * NK_US_PER_MS)
 #define ROUND_US            NK_US_PER_SEC
 
-/* The bits of SurveyResponse.findings. Only a leader that holds its lease reports findings, because
- * another replica may have an outdated configuration. */
+/* The bits of SurveyResponse.findings. Only a leader that a quorum has just confirmed reports
+ * findings, because another replica may have an outdated configuration. */
 enum finding {
     QUORUM_WITHOUT_STORES = 1,
     UNLISTED = 2,
@@ -43,7 +43,7 @@ static uint8_t examine_as_leader(const struct shard *shard,
     const struct host *host = shard->host;
     struct raft_status status;
     raft_get_status(shard->raft, host_now_us(host) / NK_US_PER_MS, &status);
-    if (!status.lease_valid) {
+    if (!status.confirmed) {
         return 0;
     }
     const struct raft_configuration *members = raft_current_configuration(shard->raft);

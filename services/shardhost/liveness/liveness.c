@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "common/base/units.h"
 
 /* P5: a node that has restarted does not know which leaders its replicas followed.  It waits until
  * no leader counts on them any more.  Leaders know the settings of its last start. */
@@ -71,7 +72,7 @@ void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_wait,
             liveness_support_end(liveness, &liveness->peers[i]);
         }
     }
-    liveness_leases_check(liveness);
+    liveness_check_received_support(liveness);
     if (now_ms >= liveness->heartbeats_due_ms) {
         liveness->heartbeats_due_ms = now_ms + liveness->options.heartbeat_ms;
         for (size_t i = 0; i < liveness->peer_count; i++) {
@@ -89,8 +90,8 @@ uint64_t liveness_next_tick_ms(const struct liveness *liveness)
         if (peer->given && peer->given_until_ms < next_ms) {
             next_ms = peer->given_until_ms;
         }
-        if (peer->counted && peer->support.until_ms < next_ms) {
-            next_ms = peer->support.until_ms;
+        if (peer->support.active) {
+            next_ms = nk_min_u64(next_ms, liveness_active_until_ms(liveness, peer));
         }
     }
     return next_ms;
@@ -125,9 +126,9 @@ void liveness_describe(const struct liveness *liveness, uint64_t store, struct n
     if (of->given) {
         add_number(out, " until=", of->given_until_ms);
     }
-    add_epoch(out, of->counted ? " supported-by-it epoch=" : " supported-by-it=no epoch=",
+    add_epoch(out, of->support.active ? " supported-by-it epoch=" : " supported-by-it=no epoch=",
               of->support.epoch);
-    if (of->counted) {
+    if (of->support.active) {
         add_number(out, " until=", of->support.until_ms);
     }
 }

@@ -42,6 +42,12 @@ struct liveness_heartbeat {
     uint64_t number;  /* grows with each heartbeat of a node, to whichever peer */
     uint64_t sent_ms; /* clock of the sender; the receiver only returns it */
     bool hears_you; /* false: the sender has received nothing from the receiver for a while (P1) */
+
+    /* Set on a copy that bypassed the stream (L7). */
+    bool express;
+
+    /* Set if the sender runs release 0.5, which ignores `lapse_ms` in replies. */
+    bool ignores_lapse;
 };
 
 struct liveness_heartbeat_reply {
@@ -49,14 +55,29 @@ struct liveness_heartbeat_reply {
     uint64_t sent_ms;
     uint64_t epoch;    /* in which the sender of the reply supports its receiver */
     uint32_t lasts_ms; /* how long, from the arrival of the heartbeat */
+
+    /* Every established leader on the sender was certainly still the leader this long before the
+     * reply was produced. It is 0 if all of them held their leases (R3). */
+    uint32_t lapse_ms;
+
+    /* Set on the reply to an express heartbeat. It also bypasses the stream. */
+    bool express;
 };
 
 /* A peer's support for this node, as its newest heartbeat reply says. */
 struct liveness_support {
     uint64_t epoch;     /* 0: no heartbeat has been answered */
     uint64_t heartbeat; /* number of the newest answered heartbeat */
-    uint64_t sent_ms;   /* when it was sent */
     uint64_t until_ms;  /* a leader may count on the support before this time (P4) */
+
+    /* Whether the support still counts toward a leader's quorum. It does until `until_ms`, and
+     * after that for as long as the peer's heartbeats keep arriving (P9). */
+    bool active;
+
+    /* The newest heartbeat that was answered within the stream, and the time at which it was sent
+     * minus the reply's `lapse_ms` (R3). */
+    uint64_t ordered_heartbeat;
+    uint64_t fresh_ms;
 };
 
 /* Events about a peer.  The host goes through the groups that share a replica with it. */
@@ -64,8 +85,8 @@ enum liveness_event_type {
     /* This node supports the peer no longer (P3): replicas that follow a leader there have no
      * leader now. */
     LIVENESS_SUPPORT_GIVEN_ENDED,
-    /* The peer's support for this node ended or began a new epoch: leaders here look at their
-     * leases (G5). */
+    /* The peer's support for this node ended or began a new epoch: leaders here check that
+     * a quorum still supports them (G5). */
     LIVENESS_SUPPORT_RECEIVED_ENDED,
     /* Frames were lost, or the peer has restarted (L5): replicas that follow a leader there forget
      * the commit index that it told and ask it for an append; leaders here count what was in flight
@@ -132,6 +153,15 @@ bool liveness_send(struct liveness *liveness, uint64_t store, struct liveness_he
 bool liveness_receive(struct liveness *liveness, const struct liveness_header *header,
                       uint64_t now_ms, struct liveness_ready *out_ready);
 
+/* Returns the header of an express frame, which has no number and carries only copies of heartbeats
+ * and the replies to them (L7). */
+struct liveness_header liveness_express_header(const struct liveness *liveness, uint64_t store);
+
+/* Returns whether the body of an express frame may be processed. The frame is accepted only between
+ * the incarnations that the stream has established, and it never begins a stream. */
+bool liveness_receive_express(struct liveness *liveness, const struct liveness_header *header,
+                              uint64_t now_ms);
+
 /* Number of the running stream with the peer; 0: none yet, or no peer. */
 uint64_t liveness_stream(const struct liveness *liveness, uint64_t store);
 
@@ -163,13 +193,20 @@ uint64_t liveness_next_tick_ms(const struct liveness *liveness);
  * a node grow, over restarts, too; never 0. */
 uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64_t now_ms);
 
-/* The peer's support for this node; all 0 for a store that is no peer.  It changes only with a
- * heartbeat reply.
+/* The peer's support for this node; all 0 for a store that is no peer. 
  * A leader here: the follower there supports it before until_ms, if `epoch` is the one that the
  * leader recorded from the follower's append replies (G3).
- * A follower of a leader there: its state is not older than sent_ms, once it has applied the commit
- * index that the leader told (R3). */
+ * A follower of a leader there: its state is not older than fresh_ms, once it has applied the
+ * commit index that the leader told (R3). */
 struct liveness_support liveness_received_support(const struct liveness *liveness, uint64_t store);
+
+/* Returns the smallest recent round-trip time of a heartbeat to the peer. Returns 0 before the
+ * first reply, and for a store that is not a peer. */
+uint64_t liveness_round_trip_ms(const struct liveness *liveness, uint64_t store);
+
+/* Returns the time that is added to every timeout which depends on the peer: two round trips, which
+ * is what TCP needs to deliver a lost packet. It is 0 on a LAN (P10). */
+uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store);
 
 /* Before this time replicas of this node neither vote, grant pre-votes, campaign nor accept a
  * transfer (P5). */
@@ -187,6 +224,9 @@ void liveness_ask(struct liveness *liveness, uint64_t store, uint64_t now_ms,
 
 /* When a frame last came from the peer, or when the peer was added; 0: no peer (L6). */
 uint64_t liveness_heard_ms(const struct liveness *liveness, uint64_t store);
+
+/* Returns whether a frame came from the peer within `lease_ms` plus its allowance (P1). */
+bool liveness_hears(const struct liveness *liveness, uint64_t store, uint64_t now_ms);
 
 /* One line for traces, scripts and `norikvctl inspect`. */
 void liveness_describe(const struct liveness *liveness, uint64_t store, struct nk_text *out);

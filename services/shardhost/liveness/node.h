@@ -8,6 +8,8 @@
  *   ready.c      the events and messages that calls return
  */
 
+#include "common/base/round_trip.h"
+
 #include "liveness.h"
 
 /* Numbers from the network beyond these are garbage; below them nothing overflows. */
@@ -27,8 +29,11 @@ struct liveness_peer {
     uint64_t given_epoch;
     uint64_t given_until_ms;
 
-    bool counted; /* `support` has not ended; its end is an event, once */
     struct liveness_support support;
+    struct nk_round_trip round_trip_ms;
+
+    /* As in the peer's latest heartbeat. */
+    bool ignores_lapse;
 
     uint64_t heartbeat; /* number of the last one sent; in flight if above support.heartbeat */
     bool asked;         /* a read waits for the heartbeat after that */
@@ -43,6 +48,7 @@ struct liveness {
     struct liveness_peer *peers;
     size_t peer_count;
     size_t peer_capacity;
+    int peers_ignoring_lapse;
 
     struct liveness_event *events; /* of the running call */
     size_t event_count;
@@ -74,6 +80,11 @@ uint64_t liveness_epoch_first(const struct liveness *liveness);
 /* Support for the peer ends now (P3); no-op if there is none. */
 void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer);
 
-/* Reports support of peers that ended since it was last looked at. */
-void liveness_leases_check(struct liveness *liveness);
+/* Returns when the peer's support for this node becomes inactive unless a frame arrives, or
+ * UINT64_MAX if that depends on this node's support for the peer. */
+uint64_t liveness_active_until_ms(const struct liveness *liveness,
+                                  const struct liveness_peer *peer);
+
+/* Reports the peers whose support has become inactive since the last call. */
+void liveness_check_received_support(struct liveness *liveness);
 void liveness_heartbeat_send(struct liveness *liveness, struct liveness_peer *peer);

@@ -27,16 +27,35 @@ bool liveness_send(struct liveness *liveness, uint64_t store, struct liveness_he
     struct liveness_peer *to = liveness_peer(liveness, store);
     bool known = to->incarnation != 0;
     to->sent += known; /* L2: without a number as long as it is not known for whom */
-    *out_header = (struct liveness_header){
+    *out_header = liveness_express_header(liveness, store);
+    out_header->number = to->sent;
+    return known;
+}
+
+struct liveness_header liveness_express_header(const struct liveness *liveness, uint64_t store)
+{
+    const struct liveness_peer *to = liveness_peer(liveness, store);
+    return (struct liveness_header){
         .from = liveness->options.store,
         .to = to->store,
         .from_incarnation = liveness->options.incarnation,
         .to_incarnation = to->incarnation,
         .stream = to->stream,
-        .number = to->sent,
         .received = to->received,
     };
-    return known;
+}
+
+bool liveness_receive_express(struct liveness *liveness, const struct liveness_header *header,
+                              uint64_t now_ms)
+{
+    struct liveness_peer *from = liveness_find(liveness, header->from);
+    if (from == NULL || !is_plausible(liveness, header) ||
+        header->from_incarnation != from->incarnation ||
+        header->to_incarnation != liveness->options.incarnation) {
+        return false;
+    }
+    from->heard_ms = now_ms;
+    return true;
 }
 
 bool liveness_receive(struct liveness *liveness, const struct liveness_header *header,

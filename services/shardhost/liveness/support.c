@@ -19,6 +19,13 @@
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
+/* The round-trip estimate rises within two periods. */
+#define ROUND_TRIP_PERIOD_MS 1000
+
+/* Bounds the time for which a failed peer keeps its support. */
+#define ALLOWANCE_MAX_MS     4000
+
+static uint32_t lapse_ms(const struct liveness *liveness);
 static void extend(struct liveness *liveness, struct liveness_peer *peer);
 static uint64_t lease_end_ms(const struct liveness *liveness,
                              const struct liveness_heartbeat_reply *reply);
@@ -49,14 +56,18 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
     liveness_begin(liveness, now_ms);
     if (heartbeat->hears_you || NK_BUG_INJECTED(deaf_node_supported)) { /* P1 */
         struct liveness_peer *from = liveness_peer(liveness, store);
-        extend(liveness, from);          /* P2 */
-        liveness_leases_check(liveness); /* G5: followers there rely on the answer */
+        extend(liveness, from); /* P2 */
+        liveness->peers_ignoring_lapse += heartbeat->ignores_lapse - from->ignores_lapse;
+        from->ignores_lapse = heartbeat->ignores_lapse;
+        liveness_check_received_support(liveness); /* G5: followers there rely on the answer */
         liveness_queue(liveness, LIVENESS_MESSAGE_HEARTBEAT_REPLY, from)->u.reply =
             (struct liveness_heartbeat_reply){
                 .number = heartbeat->number,
                 .sent_ms = heartbeat->sent_ms,
                 .epoch = from->given_epoch,
                 .lasts_ms = liveness->options.support_ms,
+                .lapse_ms = lapse_ms(liveness),
+                .express = heartbeat->express,
             };
         uint64_t due_ms = liveness->heartbeats_due_ms;
         if (due_ms > now_ms && due_ms - now_ms <= liveness->options.heartbeat_ms / 2) {
@@ -66,11 +77,26 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
     liveness_end(liveness, out_ready);
 }
 
-/* Support that a tick has not ended is in force, whatever the clock says (P3). */
+/* Returns how long ago the oldest lease among the peers with active support expired. Every
+ * established leader has a quorum of such peers (G5), so no other leader was elected before that.
+ * The result is rounded up by a ninth, because the peer subtracts it on a clock of another rate. */
+static uint32_t lapse_ms(const struct liveness *liveness)
+{
+    uint64_t oldest_ms = liveness->now_ms;
+    for (size_t i = 0; i < liveness->peer_count && !NK_BUG_INJECTED(lapse_not_reported); i++) {
+        const struct liveness_support *support = &liveness->peers[i].support;
+        oldest_ms = support->active ? nk_min_u64(oldest_ms, support->until_ms) : oldest_ms;
+    }
+    return (uint32_t)nk_min_u64(((liveness->now_ms - oldest_ms) * 10 + 8) / 9, UINT32_MAX);
+}
+
+/* Support that a tick has not ended is in force, whatever the clock says (P3). The allowance is not
+ * promised to the peer, so a restart has to wait only for support_ms (P5). */
 static void extend(struct liveness *liveness, struct liveness_peer *peer)
 {
     peer->given = true;
-    peer->given_until_ms = liveness->now_ms + liveness->options.support_ms;
+    peer->given_until_ms = liveness->now_ms + liveness->options.support_ms +
+                           liveness_allowance_ms(liveness, peer->store);
 }
 
 void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer)
@@ -96,8 +122,27 @@ void liveness_heartbeat_send(struct liveness *liveness, struct liveness_peer *pe
         (struct liveness_heartbeat){
             .number = peer->heartbeat,
             .sent_ms = liveness->now_ms,
-            .hears_you = liveness->now_ms - peer->heard_ms < liveness->options.lease_ms, /* P1 */
+            .hears_you = liveness_hears(liveness, peer->store, liveness->now_ms), /* P1 */
         };
+}
+
+static void renew_support(struct liveness *liveness, struct liveness_peer *from,
+                          const struct liveness_heartbeat_reply *reply)
+{
+    uint64_t now_ms = liveness->now_ms;
+    struct liveness_support *support = &from->support;
+    if (support->active && reply->epoch != support->epoch) {
+        support->active = false;
+        liveness_report(liveness, LIVENESS_SUPPORT_RECEIVED_ENDED, from);
+    }
+    support->epoch = reply->epoch;
+    support->heartbeat = reply->number;
+    support->until_ms = lease_end_ms(liveness, reply);
+    support->active = support->active || now_ms < liveness_active_until_ms(liveness, from);
+    nk_round_trip_add(&from->round_trip_ms, now_ms - reply->sent_ms, now_ms, ROUND_TRIP_PERIOD_MS);
+    if (from->asked && reply->number == from->heartbeat) {
+        liveness_heartbeat_send(liveness, from); /* R2 */
+    }
 }
 
 void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
@@ -106,22 +151,18 @@ void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
 {
     liveness_begin(liveness, now_ms);
     struct liveness_peer *from = liveness_peer(liveness, store);
+    struct liveness_support *support = &from->support;
     bool plausible = reply->number <= from->heartbeat && reply->sent_ms <= now_ms;
-    if (plausible && reply->number > from->support.heartbeat) {
-        if (from->counted && reply->epoch != from->support.epoch) {
-            from->counted = false;
-            liveness_report(liveness, LIVENESS_SUPPORT_RECEIVED_ENDED, from);
-        }
-        from->support = (struct liveness_support){
-            .epoch = reply->epoch,
-            .heartbeat = reply->number,
-            .sent_ms = reply->sent_ms,
-            .until_ms = lease_end_ms(liveness, reply),
-        };
-        from->counted = from->counted || now_ms < from->support.until_ms;
-        if (from->asked && reply->number == from->heartbeat) {
-            liveness_heartbeat_send(liveness, from); /* R2 */
-        }
+    if (plausible && reply->number > support->heartbeat) {
+        renew_support(liveness, from, reply);
+    }
+
+    /* An express reply says nothing about a follower's state, because it may have overtaken the
+     * appends that carry the commit index (R3). */
+    bool ordered = !reply->express || NK_BUG_INJECTED(express_reply_counts_as_fresh);
+    if (plausible && ordered && reply->number > support->ordered_heartbeat) {
+        support->ordered_heartbeat = reply->number;
+        support->fresh_ms = reply->sent_ms - nk_min_u64(reply->sent_ms, reply->lapse_ms);
     }
     liveness_end(liveness, out_ready);
 }
@@ -139,15 +180,43 @@ static uint64_t lease_end_ms(const struct liveness *liveness,
     return from_ms + nk_min_u64(liveness->options.lease_ms, lasts_ms);
 }
 
-void liveness_leases_check(struct liveness *liveness)
+uint64_t liveness_active_until_ms(const struct liveness *liveness, const struct liveness_peer *peer)
+{
+    /* Followers of release 0.5 assume that every leader holds its lease when its node replies to a
+     * heartbeat. */
+    bool needs_lease = liveness->peers_ignoring_lapse > 0 || NK_BUG_INJECTED(resigns_without_lease);
+    return peer->given && !needs_lease ? UINT64_MAX : peer->support.until_ms;
+}
+
+void liveness_check_received_support(struct liveness *liveness)
 {
     for (size_t i = 0; i < liveness->peer_count; i++) {
         struct liveness_peer *peer = &liveness->peers[i];
-        if (peer->counted && liveness->now_ms >= peer->support.until_ms) {
-            peer->counted = false;
+        if (peer->support.active && liveness->now_ms >= liveness_active_until_ms(liveness, peer)) {
+            peer->support.active = false;
             liveness_report(liveness, LIVENESS_SUPPORT_RECEIVED_ENDED, peer);
         }
     }
+}
+
+uint64_t liveness_round_trip_ms(const struct liveness *liveness, uint64_t store)
+{
+    const struct liveness_peer *peer = liveness_find(liveness, store);
+    return peer == NULL ? 0 : nk_round_trip_get(&peer->round_trip_ms);
+}
+
+uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store)
+{
+    return NK_BUG_INJECTED(timeouts_ignore_round_trip)
+               ? 0
+               : nk_min_u64(2 * liveness_round_trip_ms(liveness, store), ALLOWANCE_MAX_MS);
+}
+
+bool liveness_hears(const struct liveness *liveness, uint64_t store, uint64_t now_ms)
+{
+    const struct liveness_peer *peer = liveness_find(liveness, store);
+    return peer != NULL && now_ms - peer->heard_ms <
+                               liveness->options.lease_ms + liveness_allowance_ms(liveness, store);
 }
 
 struct liveness_support liveness_received_support(const struct liveness *liveness, uint64_t store)

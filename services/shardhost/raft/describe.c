@@ -117,7 +117,7 @@ void raft_describe(const struct raft_node *node, struct nk_text *out)
     if (node->role != RAFT_ROLE_LEADER) {
         return;
     }
-    bool lease = node->now_ms < raft_lease_until_ms(node, &node->configuration);
+    bool lease = node->now_ms < raft_lease_until_ms(node);
     nk_text_add(out, lease ? " lease" : " no-lease");
     for (size_t i = 0; i < node->leading.count; i++) {
         add_progress(&node->leading.followers[i], out);

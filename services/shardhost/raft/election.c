@@ -5,8 +5,9 @@
  *     any --an append of this or a later term--> follower
  *
  * Support for a node lapses once, and then all groups that followed it elect.  So that votes do not
- * split, the voters take turns: with R = election_timeout_max_ms - election_timeout_min_ms, the
- * k-th of n campaigns after k * R / n and a little chance; who is first depends on the shard.
+ * split, the voters take turns: with R = election_timeout_max_ms - election_timeout_min_ms plus two
+ * round trips to the most distant voter, the k-th of n campaigns after k * R / n and a short random
+ * time. The shard number determines which voter is first.
  * After a vote or a campaign a replica waits R to 2R, and twice as long after each one that
  * brought no commit: syncs may take longer than R.  Voters count with the candidate, so that no
  * other one begins while it waits for the last vote.
@@ -66,6 +67,14 @@ void raft_leader_lost(struct raft_node *node)
     wait_for_turn(node, lost);
 }
 
+/* Returns R, the length of a round of campaigns. */
+static uint64_t round_ms(const struct raft_node *node)
+{
+    const struct raft_options *options = &node->options;
+    return options->election_timeout_max_ms - options->election_timeout_min_ms +
+           raft_allowance_ms(node);
+}
+
 /* The place of this replica among the voters without the lost leader, counted from number shard
  * mod n.  A leader that resigned comes last, and so does a replica that cannot do the work. */
 static void wait_for_turn(struct raft_node *node, raft_id lost)
@@ -81,10 +90,9 @@ static void wait_for_turn(struct raft_node *node, raft_id lost)
         }
     }
     const struct raft_options *options = &node->options;
-    uint64_t round_ms = options->election_timeout_max_ms - options->election_timeout_min_ms;
-    uint64_t wait_ms = round_ms;
+    uint64_t wait_ms = round_ms(node);
     if (place != UINT64_MAX && !node->damaged && !NK_BUG_INJECTED(campaigns_coincide)) {
-        wait_ms = (place + count - options->shard % count) % count * round_ms / count;
+        wait_ms = (place + count - options->shard % count) % count * wait_ms / count;
     }
     uint64_t from_ms = leads_alone(node) ? 0 : raft_votes_from_ms(node); /* P5 */
     node->campaign_ms = nk_max_u64(node->now_ms, from_ms) + wait_ms +
@@ -99,11 +107,8 @@ static uint64_t random_ms(struct raft_node *node, uint64_t min, uint64_t max)
 
 static void wait_after_campaign(struct raft_node *node)
 {
-    const struct raft_options *options = &node->options;
-    uint64_t round_ms =
-        (uint64_t)(options->election_timeout_max_ms - options->election_timeout_min_ms)
-        << node->failures;
-    node->campaign_ms = node->now_ms + random_ms(node, round_ms, 2 * round_ms);
+    uint64_t wait_ms = round_ms(node) << node->failures;
+    node->campaign_ms = node->now_ms + random_ms(node, wait_ms, 2 * wait_ms);
 }
 
 /* Of this replica or of one that it votes for. */

@@ -58,6 +58,7 @@ void raft_receive_append(struct raft_node *node, const struct raft_message *mess
     } else {
         refuse(node, message);
     }
+    raft_freshness_told(node);
 }
 
 static void follow(struct raft_node *node, const struct raft_message *append)

@@ -4,8 +4,9 @@
  * are committed with it (thesis 3.6.2).  The leader counts itself like any other voter, by what is
  * durable, and sends entries while its own disk writes them (10.2.1).
  *
- * The first commit of a term also needs the lease (G4).  From then on the leader is `established`:
- * its followers rely on what it says is committed, so it resigns when it loses the lease (G5).
+ * The first commit of a term also needs the support of a quorum (G4). From then on the leader is
+ * `established`. It keeps leading without a lease, but it resigns when it loses that support,
+ * because its followers rely on its commit index (G5).
  *
  * Whoever stops leading says so (G7), and the followers elect at once. */
 
@@ -18,7 +19,8 @@
 
 static void append_configuration(struct raft_node *node,
                                  const struct raft_configuration *configuration);
-static bool holds_lease(const struct raft_node *node);
+static bool is_supported(const struct raft_node *node);
+static uint64_t timeout_ms(const struct raft_node *node);
 static void commit(struct raft_node *node);
 static void go_on_with_members(struct raft_node *node);
 static raft_id best_successor(const struct raft_node *node);
@@ -33,9 +35,8 @@ void raft_lead(struct raft_node *node)
     node->following = (struct raft_following){0};
     raft_checkpoint_set(node, NULL);
     struct raft_leading *leading = &node->leading;
-    uint64_t patience_ms = (uint64_t)node->options.election_timeout_max_ms << node->failures;
     leading->first = raft_log_last(&node->log) + 1;
-    leading->give_up_ms = node->now_ms + patience_ms;
+    leading->give_up_ms = node->now_ms + (timeout_ms(node) << node->failures);
     leading->successor = 0;
     leading->count = 0;
     if (leading->first == 1) {
@@ -109,7 +110,7 @@ static void append_configuration(struct raft_node *node,
 
 void raft_leader_review(struct raft_node *node)
 {
-    if (raft_established(node) && !holds_lease(node) && !NK_BUG_INJECTED(leads_without_lease)) {
+    if (raft_established(node) && !is_supported(node) && !NK_BUG_INJECTED(leads_without_support)) {
         raft_resign(node, 0); /* G5 */
         return;
     }
@@ -124,9 +125,15 @@ void raft_leader_review(struct raft_node *node)
     }
 }
 
-static bool holds_lease(const struct raft_node *node)
+static bool is_supported(const struct raft_node *node)
 {
-    return node->now_ms < raft_lease_until_ms(node, &node->configuration);
+    return raft_has_support(node, &node->configuration);
+}
+
+/* Returns how long a leader waits for its followers, after an election or during a transfer. */
+static uint64_t timeout_ms(const struct raft_node *node)
+{
+    return node->options.election_timeout_max_ms + raft_allowance_ms(node);
 }
 
 static void commit(struct raft_node *node)
@@ -141,7 +148,7 @@ static void commit(struct raft_node *node)
         return;
     }
     if (!raft_established(node)) {
-        if (!holds_lease(node) && !NK_BUG_INJECTED(commits_without_lease)) {
+        if (!is_supported(node) && !NK_BUG_INJECTED(commits_without_support)) {
             return; /* G4 */
         }
         raft_campaign_succeeded(node);
@@ -164,7 +171,7 @@ enum nk_err raft_configure(struct raft_node *node, const struct raft_configurati
     /* C1: one change at a time, and only voters that follow already. */
     if (!raft_established(node) || node->configuration_index > node->log.commit ||
         raft_configuration_joint(&node->configuration) || node->leading.successor != 0 ||
-        node->now_ms >= raft_lease_until_ms(node, &next)) {
+        !raft_has_support(node, &next)) {
         return NK_BUSY;
     }
     append_configuration(node, &next);
@@ -226,7 +233,7 @@ static raft_id best_successor(const struct raft_node *node)
 static void begin_transfer(struct raft_node *node, raft_id successor)
 {
     node->leading.successor = successor;
-    node->leading.transfer_ms = node->now_ms + node->options.election_timeout_max_ms;
+    node->leading.transfer_ms = node->now_ms + timeout_ms(node);
     hand_over(node);
 }
 
@@ -251,11 +258,11 @@ void raft_leader_tick(struct raft_node *node)
         node->now_ms < leading->give_up_ms) {
         return;
     }
-    if (!holds_lease(node) && !NK_BUG_INJECTED(never_gives_up)) {
+    if (!is_supported(node) && !NK_BUG_INJECTED(never_gives_up)) {
         raft_resign(node, 0); /* G6 */
         return;
     }
-    leading->give_up_ms = node->now_ms + node->options.election_timeout_max_ms;
+    leading->give_up_ms = node->now_ms + timeout_ms(node);
 }
 
 uint64_t raft_leader_next_tick(const struct raft_node *node)

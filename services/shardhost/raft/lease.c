@@ -33,6 +33,19 @@ uint64_t raft_votes_from_ms(const struct raft_node *node)
     return node->options.liveness != NULL ? liveness_votes_from_ms(node->options.liveness) : 0;
 }
 
+uint64_t raft_allowance_ms(const struct raft_node *node)
+{
+    uint64_t allowance_ms = 0;
+    for (size_t i = 0; node->options.liveness != NULL && i < node->configuration.count; i++) {
+        const struct raft_member *member = &node->configuration.members[i];
+        if (raft_member_votes(member)) {
+            allowance_ms = nk_max_u64(allowance_ms,
+                                      liveness_allowance_ms(node->options.liveness, member->store));
+        }
+    }
+    return allowance_ms;
+}
+
 /* ---- Leaders ---- */
 
 /* Support by the follower's store, if it is in the recorded epoch; else zeroes. */
@@ -51,12 +64,22 @@ static struct liveness_support support_of_follower(const struct raft_node *node,
 
 bool raft_supported_by(const struct raft_node *node, raft_id id)
 {
-    return node->now_ms < support_of_follower(node, id).until_ms;
+    return support_of_follower(node, id).active;
 }
 
-uint64_t raft_lease_until_ms(const struct raft_node *node,
-                             const struct raft_configuration *configuration)
+bool raft_has_support(const struct raft_node *node, const struct raft_configuration *configuration)
 {
+    bool supports[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < configuration->count; i++) {
+        raft_id id = configuration->members[i].id;
+        supports[i] = id == node->options.id || raft_supported_by(node, id);
+    }
+    return raft_has_quorum(configuration, supports);
+}
+
+uint64_t raft_lease_until_ms(const struct raft_node *node)
+{
+    const struct raft_configuration *configuration = &node->configuration;
     uint64_t until_ms[RAFT_MEMBERS_MAX];
     for (size_t i = 0; i < configuration->count; i++) {
         raft_id id = configuration->members[i].id;
@@ -110,13 +133,42 @@ static bool told_in_term(const struct raft_node *node)
            raft_log_term(log, following->told) == node->term;
 }
 
+static struct liveness_support support_of_leader(const struct raft_node *node)
+{
+    return liveness_received_support(node->options.liveness, node->following.leader.store);
+}
+
+/* Returns a time at which nothing beyond following.told was committed, or 0 if none is known.
+ *
+ * A heartbeat reply vouches only for the leaders that were established when it was produced. A
+ * leader without a lease can become established after it has already been replaced, so an earlier
+ * reply must not be combined with its commit index. */
+static uint64_t told_fresh_ms(const struct raft_node *node)
+{
+    const struct raft_following *following = &node->following;
+    if (!following->established || !told_in_term(node)) {
+        return 0;
+    }
+    struct liveness_support support = support_of_leader(node);
+    return support.ordered_heartbeat > following->established_heartbeat ? support.fresh_ms : 0;
+}
+
+void raft_freshness_told(struct raft_node *node)
+{
+    struct raft_following *following = &node->following;
+    if (!following->established && told_in_term(node)) {
+        following->established = true;
+        following->established_heartbeat = support_of_leader(node).ordered_heartbeat;
+    }
+}
+
 void raft_freshness_sample(struct raft_node *node)
 {
     struct raft_freshness *fresh = &node->fresh;
-    if (fresh->index == 0 && told_in_term(node)) {
+    uint64_t sample_ms = fresh->index == 0 ? told_fresh_ms(node) : 0;
+    if (sample_ms != 0) {
         fresh->index = node->following.told;
-        fresh->sample_ms =
-            liveness_received_support(node->options.liveness, node->following.leader.store).sent_ms;
+        fresh->sample_ms = sample_ms;
         raft_freshness_applied(node);
     }
 }
@@ -132,9 +184,6 @@ void raft_freshness_applied(struct raft_node *node)
 
 uint64_t raft_fresh_ms(const struct raft_node *node)
 {
-    if (told_in_term(node) && node->log.applied >= node->following.told) {
-        return liveness_received_support(node->options.liveness, node->following.leader.store)
-            .sent_ms;
-    }
-    return node->fresh.reached_ms;
+    bool caught_up = node->log.applied >= node->following.told;
+    return nk_max_u64(node->fresh.reached_ms, caught_up ? told_fresh_ms(node) : 0);
 }

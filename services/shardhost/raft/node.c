@@ -89,6 +89,8 @@ void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_
 {
     bool leads = node->role == RAFT_ROLE_LEADER;
     bool established = raft_established(node);
+    uint64_t lease_until_ms = established ? raft_lease_until_ms(node) : 0;
+    bool lease_valid = now_ms < lease_until_ms; /* R1 */
     *out_status = (struct raft_status){
         .role = node->role,
         .term = node->term,
@@ -100,8 +102,9 @@ void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_
         .commit = node->log.commit,
         .applied = node->log.applied,
         .established = established,
-        .lease_valid = established && /* R1 */
-                       now_ms < raft_lease_until_ms(node, &node->configuration),
+        .lease_valid = lease_valid,
+        .confirmed = lease_valid ||
+                     (lease_until_ms != 0 && now_ms - lease_until_ms < raft_allowance_ms(node)),
         .transferring = leads && node->leading.successor != 0,
         .unapplied_bytes = node->log.unapplied_bytes,
         .retained_bytes = node->log.retained_bytes,

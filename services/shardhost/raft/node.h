@@ -40,6 +40,11 @@ struct raft_following {
     uint64_t stream;   /* ... in this stream; in another one it does not count (L5) */
     bool full;         /* entries were refused for want of room (G10) */
     bool must_ask;     /* reopened: the next step asks for an append (G13) */
+
+    /* Set once the leader has sent a commit index of its own term. Only the replies to heartbeats
+     * after `established_heartbeat` prove that this replica is up to date (R3). */
+    bool established;
+    uint64_t established_heartbeat;
 };
 
 /* For R3 while applies always lag a little: once `index` is applied, the state is not older than
@@ -53,7 +58,7 @@ struct raft_freshness {
 /* A leader's state; void in other roles. */
 struct raft_leading {
     raft_index first;            /* the first entry of its term */
-    uint64_t give_up_ms;         /* without a commit in the term: look at the lease then (G6) */
+    uint64_t give_up_ms;         /* without a commit in the term: check the support then (G6) */
     raft_id successor;           /* gets the leadership once it has the whole log; 0: none (C3) */
     uint64_t transfer_ms;        /* until then */
     raft_index checkpoint_begun; /* the next checkpoint will end here or later; 0: none is made */
@@ -145,7 +150,7 @@ void raft_resign(struct raft_node *node, raft_id successor);
 /* Whether a leader has committed an entry of its term. */
 bool raft_established(const struct raft_node *node);
 
-/* A follower has more on disk, or a lease may have begun or ended: commits what a quorum has. */
+/* A follower has more on disk, or support may have begun or ended: commits what a quorum has. */
 void raft_leader_review(struct raft_node *node);
 void raft_leader_tick(struct raft_node *node);
 uint64_t raft_leader_next_tick(const struct raft_node *node);
@@ -197,10 +202,18 @@ uint64_t raft_votes_from_ms(const struct raft_node *node);
 /* Whether the follower's store supports this leader now. */
 bool raft_supported_by(const struct raft_node *node, raft_id id);
 
-/* Until when a quorum of `configuration` supports this leader (G3). */
-uint64_t raft_lease_until_ms(const struct raft_node *node,
-                             const struct raft_configuration *configuration);
+/* Returns whether a quorum of `configuration` supports this leader, with or without a lease. */
+bool raft_has_support(const struct raft_node *node, const struct raft_configuration *configuration);
+
+/* Returns the time until which no other leader can be elected (G3). */
+uint64_t raft_lease_until_ms(const struct raft_node *node);
+
+/* Returns the time that is added to the group's timeouts for its most distant voter (P10). */
+uint64_t raft_allowance_ms(const struct raft_node *node);
+
+/* Must be called before and after a follower processes an append, respectively. */
 void raft_freshness_sample(struct raft_node *node);
+void raft_freshness_told(struct raft_node *node);
 void raft_freshness_applied(struct raft_node *node);
 
 /* ---- node.c ---- */

@@ -356,10 +356,14 @@ struct raft_status {
     raft_index persisted; /* commit may run ahead of it, never the other way on one voter */
     raft_index commit;
     raft_index applied;
-    bool established;  /* leader that has committed an entry of its term */
-    bool lease_valid;  /* established, and a quorum supports it now: it may answer reads without
+    bool established; /* leader that has committed an entry of its term */
+    bool lease_valid; /* established, and a quorum supports it now: it may answer reads without
                        * asking, once `commit` is applied (R1) */
-    bool transferring; /* leader that takes no proposals, since it hands over (C3) */
+    /* The leader holds its lease, or held it within the last two round trips. On a slow network,
+     * this is the best evidence of leadership that is available without waiting. Reads must not
+     * rely on it. */
+    bool confirmed;
+    bool transferring;      /* leader that takes no proposals, since it hands over (C3) */
     size_t unapplied_bytes; /* entries above `applied`: payloads and RAFT_ENTRY_BYTES for each */
     size_t retained_bytes;  /* entries up to `applied` */
 };

@@ -39,7 +39,7 @@ struct frame {
     size_t from;
     size_t to;
     uint64_t process; /* that sent it */
-    uint64_t place;   /* among all frames of this process to `to`, from 1 */
+    uint64_t place;   /* among all frames of this process to `to`, from 1; 0 if express */
     struct liveness_header header;
     struct items items;
     size_t copies; /* under way or in an inbox */
@@ -99,6 +99,7 @@ static void turn(struct network *network, size_t at);
 static void send_frame(struct network *network, size_t from, size_t to);
 static void drop(struct network *network, struct frame *frame);
 static void free_items(struct network *network, struct items *items);
+static struct frame *new_frame(struct network *network);
 static void free_copy(struct network *network, struct frame *frame);
 
 /* ---- Time ---- */
@@ -274,17 +275,51 @@ static void carry_out_event(struct network *network, size_t at, const struct liv
     network->host.event(network->host.ctx, at + 1, event);
 }
 
+/* Sends a frame that is not held up by a stall, and so overtakes the stream (L7). */
+static void send_express(struct network *network, size_t from, size_t to, const struct item *item)
+{
+    const struct network_options *options = &network->options;
+    if (network->cut[from][to] || nk_prng_chance(&network->prng, options->drop_per_million)) {
+        return;
+    }
+    struct frame *frame = new_frame(network);
+    frame->from = from;
+    frame->to = to;
+    frame->process = network->stores[from].process;
+    frame->place = 0;
+    frame->copies = 1;
+    frame->header = liveness_express_header(network->stores[from].liveness, to + 1);
+    append_item(&frame->items, item);
+    frame->arrivals[0] = (struct arrival){.frame = frame};
+    frame->arrivals[0].by_time.order =
+        network->now_ms + network->delay_ms[from][to] +
+        nk_prng_between(&network->prng, options->delay_ms_min, options->delay_ms_max);
+    nk_heap_push(&network->under_way, &frame->arrivals[0].by_time);
+}
+
 static void carry_out_message(struct network *network, size_t at,
                               const struct liveness_message *message)
 {
     size_t to = (size_t)message->store - 1;
-    network->stores[at].links[to].frame_due = true;
     if (message->type == LIVENESS_MESSAGE_EMPTY) {
+        network->stores[at].links[to].frame_due = true;
         return;
     }
     struct item item = {.type = ITEM_HEARTBEAT_REPLY, .u.reply = message->u.reply};
     if (message->type == LIVENESS_MESSAGE_HEARTBEAT) {
         item = (struct item){.type = ITEM_HEARTBEAT, .u.heartbeat = message->u.heartbeat};
+    }
+    if (item.type == ITEM_HEARTBEAT_REPLY && item.u.reply.express) {
+        send_express(network, at, to, &item);
+        return;
+    }
+    network->stores[at].links[to].frame_due = true;
+    bool stalled = nk_max_u64(network->clear_ms[at][to], network->clear_ms[to][at]) >
+                   network->now_ms + network->options.delay_ms_max;
+    if (item.type == ITEM_HEARTBEAT && network->options.express && stalled) {
+        struct item copy = item;
+        copy.u.heartbeat.express = true;
+        send_express(network, at, to, &copy);
     }
     if (item.type == ITEM_HEARTBEAT_REPLY || item.u.heartbeat.hears_you) {
         network->host.speak(network->host.ctx, at + 1, message->store);
@@ -341,8 +376,15 @@ static void process_frame(struct network *network, struct frame *frame)
     struct store *store = &network->stores[frame->to];
     struct liveness_ready ready;
     store->links[frame->from].heard_ms = network->now_ms;
-    bool taken = liveness_receive(store->liveness, &frame->header,
-                                  network_clock_ms(network, frame->to + 1), &ready);
+    uint64_t now_ms = network_clock_ms(network, frame->to + 1);
+    if (frame->place == 0) {
+        if (liveness_receive_express(store->liveness, &frame->header, now_ms)) {
+            process_item(network, frame->to, frame->from, &frame->items.list[0]);
+        }
+        free_copy(network, frame);
+        return;
+    }
+    bool taken = liveness_receive(store->liveness, &frame->header, now_ms, &ready);
     carry_out(network, frame->to, &ready);
     if (!taken) {
         trace_frame(network, frame, " (refused)");

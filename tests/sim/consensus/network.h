@@ -17,6 +17,7 @@ struct network_options {
     uint32_t delay_ms_min; /* one way */
     uint32_t delay_ms_max;
     bool in_order; /* as over TCP; otherwise frames overtake each other if delays differ */
+    bool express;  /* copies of heartbeats bypass a stalled link */
     uint32_t drop_per_million;
     uint32_t duplicate_per_million;
     uint32_t stall_per_million; /* a frame, and with it its link, waits for up to 600 ms */

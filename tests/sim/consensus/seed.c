@@ -108,6 +108,7 @@ static void run_open(struct run *run, uint64_t seed, bool with_trace)
     options.network.stall_per_million = strength(run, 30000);
     options.network.drift_permille = nk_prng_below(&run->prng, 8) > 0 ? strength(run, 40) : 300;
     options.network.settings_differ = nk_prng_below(&run->prng, 4) == 0;
+    options.network.express = seed % 2 == 0;
     options.network.trace = with_trace ? print : NULL;
     options.disk_ms_min = 1;
     options.disk_ms_max = 1 + strength(run, 120);

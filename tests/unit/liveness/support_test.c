@@ -160,7 +160,7 @@ Test(liveness_support, a_lease_counts_from_the_sending_of_the_heartbeat /* P4 */
     struct liveness_support support = liveness_received_support(solo.liveness, SOLO_PEER);
     cr_assert_eq(support.epoch, EPOCH(3, 0));
     cr_assert_eq(support.heartbeat, number);
-    cr_assert_eq(support.sent_ms, sent_ms);
+    cr_assert_eq(support.fresh_ms, sent_ms);
     cr_assert_eq(support.until_ms, sent_ms + SOLO_LEASE_MS);
     cr_assert_eq(liveness_received_support(solo.liveness, 99).until_ms, 0, "no peer");
     solo_close(&solo);
@@ -210,17 +210,81 @@ Test(liveness_support, another_epoch_ends_the_support_that_was_counted_on /* G3,
     solo_close(&solo);
 }
 
-Test(liveness_support, leases_are_checked_before_a_heartbeat_is_answered /* G5 */)
+/* Opens a node whose only lease expired 90 ms ago. */
+static void open_with_expired_lease(struct solo *solo)
+{
+    solo_open(solo);
+    solo_meet(solo);
+    solo_tick(solo, 0);
+    solo_reply(solo, 1, solo->now_ms, EPOCH(1, 0));
+    solo->now_ms += SOLO_LEASE_MS + 90;
+}
+
+Test(liveness_support, support_stays_active_without_a_lease_while_heartbeats_arrive /* P9, R3 */)
+{
+    struct solo solo;
+    open_with_expired_lease(&solo);
+    solo_heartbeat(&solo, 1, true);
+    cr_assert_eq(solo.ready.event_count, 0);
+    cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lapse_ms, 100,
+                 "90 ms, and a margin for the clock rate");
+    solo_tick(&solo, SOLO_SUPPORT_MS - 1);
+    cr_assert(liveness_received_support(solo.liveness, SOLO_PEER).active);
+    cr_assert_gt(liveness_next_tick_ms(solo.liveness), solo.now_ms);
+    solo_tick(&solo, 1);
+    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
+    solo_close(&solo);
+}
+
+Test(liveness_support, leases_are_checked_before_a_heartbeat_of_release_0_5_is_answered /* G5 */)
+{
+    struct solo solo;
+    open_with_expired_lease(&solo);
+    struct liveness_heartbeat heartbeat = {.number = 1, .hears_you = true, .ignores_lapse = true};
+    liveness_receive_heartbeat(solo.liveness, SOLO_PEER, &heartbeat, solo.now_ms, &solo.ready);
+    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
+    cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lapse_ms, 0);
+    solo_close(&solo);
+}
+
+Test(liveness_support, support_lasts_two_round_trips_longer_than_promised /* P10 */)
 {
     struct solo solo;
     solo_open(&solo);
     solo_meet(&solo);
     solo_tick(&solo, 0);
-    solo_reply(&solo, 1, solo.now_ms, EPOCH(1, 0));
-    solo.now_ms += SOLO_LEASE_MS;
+    uint64_t sent_ms = solo.now_ms;
+    solo.now_ms += 500;
+    solo_reply(&solo, 1, sent_ms, EPOCH(1, 0));
     solo_heartbeat(&solo, 1, true);
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
-    cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY));
+    cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lasts_ms,
+                 SOLO_SUPPORT_MS);
+    solo_tick(&solo, SOLO_SUPPORT_MS + 999);
+    cr_assert_not(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    solo_tick(&solo, 1);
+    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    solo_close(&solo);
+}
+
+Test(liveness_support, an_express_reply_renews_the_lease_but_not_the_freshness /* L7, R3 */)
+{
+    struct solo solo;
+    solo_open(&solo);
+    solo_meet(&solo);
+    solo_tick(&solo, 1000);
+    struct liveness_heartbeat_reply reply = {.number = 1,
+                                             .sent_ms = solo.now_ms,
+                                             .epoch = EPOCH(1, 0),
+                                             .lasts_ms = SOLO_SUPPORT_MS,
+                                             .lapse_ms = 30,
+                                             .express = true};
+    liveness_receive_heartbeat_reply(solo.liveness, SOLO_PEER, &reply, solo.now_ms, &solo.ready);
+    struct liveness_support support = liveness_received_support(solo.liveness, SOLO_PEER);
+    cr_assert_eq(support.until_ms, solo.now_ms + SOLO_LEASE_MS);
+    cr_assert_eq(support.fresh_ms, 0);
+    reply.express = false;
+    liveness_receive_heartbeat_reply(solo.liveness, SOLO_PEER, &reply, solo.now_ms, &solo.ready);
+    cr_assert_eq(liveness_received_support(solo.liveness, SOLO_PEER).fresh_ms, solo.now_ms - 30);
     solo_close(&solo);
 }
 

@@ -212,7 +212,7 @@ Test(raft_lead, only_entries_of_its_own_term_are_committed_by_counting)
 }
 
 /* G4 */
-Test(raft_lead, the_first_commit_of_a_term_needs_the_lease)
+Test(raft_lead, the_first_commit_of_a_term_needs_the_support_of_a_quorum)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -228,17 +228,46 @@ Test(raft_lead, the_first_commit_of_a_term_needs_the_lease)
 
 /* ---- The end of a leadership ---- */
 
-/* G5, G7 */
-Test(raft_lead, a_leader_that_loses_its_lease_resigns_and_says_so)
+static void tick_liveness(struct solo *solo, uint64_t after_ms)
+{
+    struct liveness_ready ready;
+    solo->now_ms += after_ms;
+    liveness_tick(solo->liveness, solo->now_ms, false, &ready);
+    solo_event_about(solo, RAFT_EVENT_SUPPORT_RECEIVED, 2);
+}
+
+/* P9 */
+Test(raft_lead, a_leader_without_a_lease_keeps_leading_while_it_hears_a_quorum)
 {
     struct solo solo;
     solo_open(&solo, 3);
     solo_establish(&solo);
-    solo.now_ms += SOLO_LEASE_MS - 1;
-    solo_event_about(&solo, RAFT_EVENT_SUPPORT_RECEIVED, 2);
+    for (uint64_t number = 1; number <= 20; number++) {
+        struct liveness_heartbeat heartbeat = {.number = number, .hears_you = true};
+        struct liveness_ready ready;
+        liveness_receive_heartbeat(solo.liveness, SOLO_STORE(2), &heartbeat, solo.now_ms, &ready);
+        tick_liveness(&solo, SOLO_HEARTBEAT_MS);
+    }
+    struct raft_status status = solo_status(&solo);
+    cr_assert(status.established);
+    cr_assert_not(status.lease_valid);
+    cr_assert_not(status.confirmed);
+    cr_assert_eq(solo_propose(&solo, 1, 10), NK_OK);
+    struct raft_read read;
+    cr_assert_eq(raft_read_begin(solo.node, &read), NK_OK);
+    cr_assert_eq(raft_read_check(solo.node, &read), NK_WOULD_BLOCK);
+    solo_close(&solo);
+}
+
+/* G5, G7 */
+Test(raft_lead, a_leader_that_loses_its_quorum_resigns_and_says_so)
+{
+    struct solo solo;
+    solo_open(&solo, 3);
+    solo_establish(&solo);
+    tick_liveness(&solo, SOLO_LEASE_MS - 1);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_LEADER);
-    solo.now_ms += 1;
-    solo_event_about(&solo, RAFT_EVENT_SUPPORT_RECEIVED, 2);
+    tick_liveness(&solo, 1);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_FOLLOWER);
     cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 2)->term, 1);
     cr_assert_not_null(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 3));

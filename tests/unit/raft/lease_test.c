@@ -140,6 +140,8 @@ Test(raft_lease, a_commit_of_an_earlier_term_does_not_make_a_follower_fresh)
     solo_append(&solo, 2, 2, 1, 1, &terms[1], 1, 2);
     solo_persisted(&solo);
     solo_apply(&solo);
+    cr_assert_eq(raft_fresh_ms(solo.node), 0, "the leader was not established when it replied");
+    solo_supported_by(&solo, 2);
     cr_assert_eq(raft_fresh_ms(solo.node), solo.now_ms);
     solo_close(&solo);
 }

@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
 #include "common/base/list.h"
+#include "common/base/send_window.h"
 #include "common/service/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
@@ -15,6 +16,10 @@
 TestSuite(shardhost_peers, .timeout = 20);
 
 #define HOSTS             3
+
+/* Each host opens a link for the stream and an express link to each of the others. */
+#define LINKS             (2 * (HOSTS - 1))
+
 #define JUMBO_FRAME_BYTES 9216
 
 struct mesh;
@@ -38,6 +43,7 @@ struct host_of {
 struct frame {
     struct nk_list link;
     struct host_of *to;
+    nk_peer inbound; /* the link as the receiver knows it */
     uint64_t due_us;
     struct nk_buf bytes;
 };
@@ -50,7 +56,11 @@ struct mesh {
     struct nk_list frames;
     bool cut[HOSTS][HOSTS];
     bool drops_large_frames[HOSTS][HOSTS];
-    size_t frame_count; /* that were sent */
+
+    /* The bandwidth of each link, or 0 if it is unlimited, and the time for which a new link
+     * rejects frames. */
+    uint64_t bytes_per_ms;
+    uint64_t setup_ms;
 };
 
 static uint64_t store_of(size_t at)
@@ -78,13 +88,21 @@ static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes byte
 {
     struct host_of *host = ctx;
     struct mesh *mesh = host->mesh;
-    size_t at = (size_t)(to->address[6] - '0');
-    mesh->frame_count++;
+    bool own_link = to->address[0] != '\0';
+    size_t at = own_link ? (size_t)(to->address[6] - '0') : ((const struct host_of *)to->from)->at;
+    if (own_link && mesh->now_us < to->opened_us + mesh->setup_ms * NK_US_PER_MS) {
+        return NK_UNAVAILABLE;
+    }
     bool too_large = mesh->drops_large_frames[host->at][at] && bytes.size > JUMBO_FRAME_BYTES;
     if (!mesh->cut[host->at][at] && !too_large) {
         struct frame *frame = nk_alloc_zero(1, sizeof *frame);
         frame->to = &mesh->hosts[at];
-        frame->due_us = mesh->now_us + mesh->way_ms * NK_US_PER_MS;
+        frame->inbound =
+            own_link ? sim_net_inbound(&frame->to->net, host, 1, to->number) : to->from_number;
+        to->arrival_us = nk_max_u64(to->arrival_us, mesh->now_us + mesh->way_ms * NK_US_PER_MS);
+        to->arrival_us +=
+            mesh->bytes_per_ms > 0 ? bytes.size * NK_US_PER_MS / mesh->bytes_per_ms : 0;
+        frame->due_us = to->arrival_us;
         nk_buf_append(&frame->bytes, bytes);
         nk_list_init(&frame->link);
         nk_list_append(&mesh->frames, &frame->link);
@@ -140,6 +158,7 @@ static void mesh_open(struct mesh *mesh)
         host->mesh = mesh;
         host->at = at;
         sim_net_init(&host->net, &net_ops, host);
+        host->net.clock_us = &mesh->now_us;
         host->env.clock = (struct nk_clock){&clock_ops, mesh};
         host->env.net = sim_net_handle(&host->net);
         host->context.env = &host->env;
@@ -185,16 +204,17 @@ static void take_events(struct host_of *host)
 
 static void deliver(struct mesh *mesh)
 {
-    while (!nk_list_empty(&mesh->frames)) {
-        struct frame *frame = NK_CONTAINER_OF(mesh->frames.next, struct frame, link);
+    for (struct nk_list *at = mesh->frames.next; at != &mesh->frames;) {
+        struct frame *frame = NK_CONTAINER_OF(at, struct frame, link);
+        at = at->next;
         if (frame->due_us > mesh->now_us) {
-            return;
+            continue;
         }
         enum nk_frame_type type;
         struct nk_bytes content;
         cr_assert_eq(nk_frame_parse(nk_buf_bytes(&frame->bytes), &type, &content), NK_OK);
         cr_assert_eq(type, NK_FRAME_PEER);
-        cr_assert(peers_receive(frame->to->peers, 1, content));
+        cr_assert(peers_receive(frame->to->peers, frame->inbound, content));
         take_events(frame->to);
         free_frame(frame);
     }
@@ -222,6 +242,31 @@ static void send_term(struct mesh *mesh, size_t from, size_t to, raft_term term)
     peers_send(mesh->hosts[from].peers, 3, &message, (struct peers_time){0});
 }
 
+static void send_value(struct mesh *mesh, size_t from, size_t to, raft_term term, size_t size)
+{
+    uint8_t *value = nk_alloc_zero(1, size);
+    struct raft_entry entry = {1, 1, RAFT_ENTRY_COMMAND, nk_bytes_of(value, size)};
+    struct raft_message append = {.type = RAFT_MESSAGE_APPEND,
+                                  .term = term,
+                                  .to_store = store_of(to),
+                                  .entries = &entry,
+                                  .entry_count = 1};
+    peers_send(mesh->hosts[from].peers, 0, &append, (struct peers_time){0});
+    nk_free(value);
+}
+
+/* Expects that no link was replaced, no support has ended and no peer counts as slow. */
+static void expect_undisturbed(const struct mesh *mesh)
+{
+    for (size_t at = 0; at < HOSTS; at++) {
+        const struct host_of *host = &mesh->hosts[at];
+        cr_expect_eq(host->links_opened, LINKS);
+        cr_expect_eq(host->seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
+        cr_expect_eq(host->seen[PEERS_SUPPORT_RECEIVED_ENDED], 0);
+        cr_expect_eq(peers_slow_count(host->peers), 0);
+    }
+}
+
 /* ---- Tests ---- */
 
 Test(shardhost_peers, hosts_that_meet_support_each_other)
@@ -236,7 +281,7 @@ Test(shardhost_peers, hosts_that_meet_support_each_other)
                       liveness_received_support(liveness, store_of(other)).epoch != 0);
         }
         cr_expect_gt(mesh.hosts[at].seen[PEERS_HEARTBEAT_ANSWERED], 2);
-        cr_expect_eq(mesh.hosts[at].links_opened, HOSTS - 1);
+        cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
     }
     mesh_close(&mesh);
 }
@@ -408,26 +453,114 @@ Test(shardhost_peers, what_is_under_way_is_bounded_until_the_peer_confirms_it)
     cr_expect_eq(peers_room(peers, 77), 0, "no peer");
     run(&mesh, 500); /* The first probes have been confirmed by then. */
     size_t whole = peers_room(peers, 101);
-    cr_expect_leq(whole, NK_PEER_BYTES_MAX);
-    uint8_t *value = nk_alloc_zero(1, NK_MIB);
-    struct raft_entry entry = {1, 1, RAFT_ENTRY_COMMAND, nk_bytes_of(value, NK_MIB)};
-    struct raft_message append = {
-        .type = RAFT_MESSAGE_APPEND, .to_store = 101, .entries = &entry, .entry_count = 1};
-    peers_send(peers, 0, &append, (struct peers_time){0});
-    cr_expect_lt(peers_room(peers, 101), whole - NK_MIB, "it has not left yet");
+    cr_expect_leq(whole, 2 * NK_SEND_WINDOW_BYTES_MIN);
+    send_value(&mesh, 0, 1, 1, 20 * NK_KIB);
+    cr_expect_lt(peers_room(peers, 101), whole - 20 * NK_KIB, "it has not left yet");
+    uint64_t sent_bytes = peers_sent_bytes(peers);
+    send_value(&mesh, 0, 1, 2, NK_MIB);
     peers_flush(peers);
-    peers_send(peers, 0, &append, (struct peers_time){0});
-    peers_flush(peers);
+    cr_expect_lt(peers_sent_bytes(peers) - sent_bytes, whole + 20 * NK_KIB);
     cr_expect_eq(peers_room(peers, 101), 0);
-    cr_expect_gt(peers_room(peers, 102), NK_MIB, "each peer has its own bound");
+    cr_expect_gt(peers_room(peers, 102), whole - 4 * NK_KIB, "each peer has its own bound");
     deliver(&mesh);
     cr_expect_eq(peers_room(peers, 101), 0);
-    run(&mesh, 110); /* with the next heartbeat at the latest */
-    cr_expect_gt(peers_room(peers, 101), whole - 4 * NK_KIB);
+    run(&mesh, 20);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 2 ");
+    cr_expect_gt(peers_room(peers, 101), NK_MIB / 2, "the window has grown");
     mesh.cut[1][0] = true;
     run(&mesh, mesh.config.raft.lease_ms + 1);
     cr_expect_eq(peers_room(peers, 101), 0, "it is not heard");
-    nk_free(value);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, heartbeats_bypass_large_values_on_a_link_that_has_become_slow)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    send_value(&mesh, 0, 1, 1, NK_MIB);
+    send_value(&mesh, 1, 0, 1, NK_MIB);
+    run(&mesh, 100);
+    mesh.bytes_per_ms = 500;
+    for (size_t at = 0; at < 2; at++) {
+        send_value(&mesh, at, 1 - at, 2, NK_MIB);
+        send_value(&mesh, at, 1 - at, 3, NK_MIB);
+        send_term(&mesh, at, 1 - at, 4);
+    }
+    struct liveness *liveness = peers_liveness(mesh.hosts[0].peers);
+    for (size_t i = 0; i < 500; i++) {
+        run(&mesh, 10);
+        cr_assert_gt(liveness_received_support(liveness, store_of(1)).until_ms * NK_US_PER_MS,
+                     mesh.now_us, "the lease holds");
+    }
+    cr_expect_str_eq(mesh.hosts[0].log_memory, "1 2 3 4 ");
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 2 3 4 ");
+    cr_expect_lt(peers_room(mesh.hosts[0].peers, 101), 100 * NK_KIB, "the window has shrunk");
+    expect_undisturbed(&mesh);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_lost_fragment_discards_the_rest_of_its_message)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    send_value(&mesh, 0, 1, 1, NK_MIB);
+    run(&mesh, 2);
+    mesh.cut[0][1] = true;
+    run(&mesh, 3);
+    mesh.cut[0][1] = false;
+    run(&mesh, 200);
+    send_value(&mesh, 0, 1, 2, NK_MIB);
+    run(&mesh, 200);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "2 ");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, the_queue_for_a_silent_peer_is_bounded_and_its_loss_is_detected)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    size_t streams = mesh.hosts[1].seen[PEERS_STREAM_BEGAN];
+    for (raft_term term = 1; term <= 12; term++) {
+        send_value(&mesh, 0, 1, term, NK_MIB);
+        cr_assert_leq(peers_measure_network(mesh.hosts[0].peers).queued_bytes,
+                      NK_FRAME_BYTES_MAX + NK_MIB);
+    }
+    run(&mesh, 200);
+    cr_expect_eq(mesh.hosts[1].seen[PEERS_STREAM_BEGAN], streams + 1);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, distant_hosts_connect_despite_a_long_handshake)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    mesh.way_ms = 250;
+    mesh.setup_ms = 2000;
+    run(&mesh, 20000);
+    cr_expect_eq(peers_measure_network(mesh.hosts[0].peers).round_trip_ms, 500);
+    cr_expect(liveness_received_support(peers_liveness(mesh.hosts[0].peers), 101).active);
+    expect_undisturbed(&mesh);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_link_recovers_when_the_latency_has_grown_during_an_outage)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    mesh.cut[0][1] = true;
+    run(&mesh, 700);
+    mesh.cut[0][1] = false;
+    mesh.way_ms = 250;
+    mesh.setup_ms = 2000;
+    run(&mesh, 15000);
+    send_term(&mesh, 0, 1, 6);
+    run(&mesh, 300);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
     mesh_close(&mesh);
 }
 
@@ -436,17 +569,17 @@ Test(shardhost_peers, a_link_over_which_nothing_is_answered_is_opened_anew)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 100);
+    run(&mesh, 500);
     mesh.cut[0][1] = true;
     uint32_t silent_ms = mesh.config.raft.election_timeout_max_ms;
     run(&mesh, silent_ms / 2);
-    cr_expect_eq(mesh.hosts[0].links_opened, HOSTS - 1);
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS);
     run(&mesh, silent_ms);
-    cr_expect_eq(mesh.hosts[0].links_opened, HOSTS);
-    cr_expect_eq(mesh.hosts[2].links_opened, HOSTS - 1);
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS + 2, "both links to host 1");
+    cr_expect_eq(mesh.hosts[2].links_opened, LINKS);
     mesh.cut[0][1] = false;
     run(&mesh, 10 * (uint64_t)silent_ms);
-    cr_expect_leq(mesh.hosts[0].links_opened, HOSTS + 1);
+    cr_expect_leq(mesh.hosts[0].links_opened, LINKS + 3);
     mesh_close(&mesh);
 }
 
@@ -463,7 +596,7 @@ Test(shardhost_peers, a_link_with_late_answers_stays_open)
         run(&mesh, 2000);
     }
     for (size_t at = 0; at < HOSTS; at++) {
-        cr_expect_eq(mesh.hosts[at].links_opened, HOSTS - 1);
+        cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
         cr_expect_eq(mesh.hosts[at].seen[PEERS_STREAM_BEGAN], streams[at]);
     }
     mesh_close(&mesh);
@@ -477,7 +610,7 @@ Test(shardhost_peers, a_host_that_stood_still_keeps_its_links)
     mesh.now_us += NK_US_PER_SEC;
     run(&mesh, 1000);
     for (size_t at = 0; at < HOSTS; at++) {
-        cr_expect_eq(mesh.hosts[at].links_opened, HOSTS - 1);
+        cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
     }
     mesh_close(&mesh);
 }
@@ -500,16 +633,17 @@ Test(shardhost_peers, support_does_not_end_while_frames_wait)
     mesh_close(&mesh);
 }
 
-/* Host 0 hears 1 and gets no answer; host 1 does not hear 0. */
-Test(shardhost_peers, links_to_a_peer_that_is_heard_are_opened_ever_more_rarely)
+Test(shardhost_peers, links_that_are_never_established_are_opened_ever_more_rarely)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 150);
+    run(&mesh, 500);
     mesh.cut[0][1] = true;
     run(&mesh, 10 * (uint64_t)mesh.config.raft.election_timeout_max_ms);
-    cr_expect_eq(mesh.hosts[0].links_opened, HOSTS - 1 + 3, "after 1, 3 and 7 times as long");
-    cr_expect_geq(mesh.hosts[1].links_opened, HOSTS - 1 + 8, "after each");
+
+    /* The express link is replaced once, and the other link after 1, 2, 4 and 8 timeouts. */
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS + 1 + 4);
+    cr_expect_eq(mesh.hosts[1].links_opened, LINKS + 1 + 4);
     mesh_close(&mesh);
 }
 
@@ -542,12 +676,12 @@ Test(shardhost_peers, live_peer_keeps_its_link_when_another_address_is_announced
     send_term(&mesh, 0, 1, 6);
     run(&mesh, 2);
     cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
-    cr_expect_eq(mesh.hosts[0].links_opened, HOSTS - 1);
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS);
 
     /* The link moves while the peer is silent, and returns once the peer sends frames again. */
     mesh.cut[1][0] = true;
     run(&mesh, 500);
-    cr_expect_gt(mesh.hosts[0].links_opened, HOSTS - 1);
+    cr_expect_gt(mesh.hosts[0].links_opened, LINKS);
     mesh.cut[1][0] = false;
     run(&mesh, 3000);
     send_term(&mesh, 0, 1, 7);

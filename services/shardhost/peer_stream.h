@@ -1,0 +1,74 @@
+#pragma once
+
+/* Flow control for the ordered stream of messages between this shardhost and one peer.
+ *
+ * Outgoing messages wait in a queue, encoded as the `messages` field of a PeerFrame. A short queue
+ * is sent at once in a single frame. A longer queue is cut into fragments, regardless of message
+ * boundaries, and only as many fragments are in flight as the send window allows. A large value
+ * therefore cannot fill the buffers of a slow link, and the receiver sees steady progress while the
+ * value arrives.
+ *
+ * The module performs no I/O. liveness/ numbers the frames and detects losses. Times are in
+ * microseconds on the monotonic clock. All functions must be called on the event loop thread. */
+
+#include "common/base/buf.h"
+#include "common/base/err.h"
+#include "proto/norikv/internal/v1/peer.pb-c.h"
+
+struct peer_stream;
+
+/* The caller frees the stream. */
+struct peer_stream *peer_stream_new(void);
+void peer_stream_free(struct peer_stream **stream);
+
+/* Discards all queued, unacknowledged and partly received data. Call it when frames were lost. */
+void peer_stream_reset(struct peer_stream *stream);
+
+/* Sets whether the peer accepts fragments and acknowledges frames on request. Release 0.5 does
+ * neither, so it receives whole messages within a fixed window. The initial value is false. */
+void peer_stream_set_flow_control(struct peer_stream *stream, bool enabled);
+
+/* Forgets what was learned about the network path. Call it when the connection is replaced. */
+void peer_stream_reconnect(struct peer_stream *stream);
+
+/* ---- Sending ---- */
+
+/* Queues a copy of a message. */
+void peer_stream_add(struct peer_stream *stream, const Norikv__Internal__V1__PeerMessage *message);
+
+/* Returns the number of bytes that are queued and not yet sent. */
+size_t peer_stream_queued_bytes(const struct peer_stream *stream);
+
+/* Discards the queue. The caller must make the peer detect the loss. */
+void peer_stream_discard_queue(struct peer_stream *stream);
+
+/* Returns how many bytes of the send window are neither in flight nor queued. */
+size_t peer_stream_room(const struct peer_stream *stream);
+
+/* Returns whether so much data is queued or in flight that a new message might be delayed. */
+bool peer_stream_has_backlog(const struct peer_stream *stream);
+
+/* Returns whether the peer has acknowledged a frame of several packets on the current connection.
+ * Until then, the path may be one that drops large packets. */
+bool peer_stream_carries_data(const struct peer_stream *stream);
+
+/* Adds the body of the next frame to `frame` with nk_frame_add. Returns false, and adds nothing, if
+ * the queue is empty or the window is full. */
+bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame);
+
+/* Records that the frame with this number and size is being sent. Returns whether the frame must
+ * request an acknowledgment. */
+bool peer_stream_track(struct peer_stream *stream, uint64_t number, size_t size, uint64_t now_us);
+
+/* Releases the frames up to `number`. Returns whether any of them was still in flight. */
+bool peer_stream_acknowledge(struct peer_stream *stream, uint64_t number, uint64_t now_us);
+
+/* ---- Receiving ---- */
+
+/* Appends a fragment to those received before it. *out_messages receives the messages that are now
+ * complete, as an encoded PeerFrame that may be empty. It is borrowed until the next call of this
+ * function or of peer_stream_reset. Returns NK_CORRUPT if the fragments are not a sequence of
+ * messages, or if a message exceeds NK_FRAME_BYTES_MAX. */
+NK_MUST_CHECK enum nk_err peer_stream_reassemble(struct peer_stream *stream,
+                                                 struct nk_bytes fragment,
+                                                 struct nk_bytes *out_messages);
