@@ -82,10 +82,11 @@
     X(leader_forgotten_at_reopen) /* raft G13: a replica that was closed for a moment may vote */  \
     X(loss_not_reported)          /* raft L5: a follower does not say that frames were lost */     \
     X(new_voters_decide_alone)    /* raft C1: a joint configuration needs only its new half */     \
-    X(removed_leader_stays)       /* raft C2: a leader without a vote leads on */                  \
-    X(checkpoint_not_offered)     /* raft S1: a follower that missed old entries stays behind */   \
-    X(read_unconfirmed)           /* raft R2: a read does not wait for heartbeat replies */        \
-    X(read_before_first_commit)   /* raft R2: the leader may not know yet what is committed */     \
+    X(distant_successor_overtaken) /* raft C3: a near voter campaigns before the successor */      \
+    X(removed_leader_stays)        /* raft C2: a leader without a vote leads on */                 \
+    X(checkpoint_not_offered)      /* raft S1: a follower that missed old entries stays behind */  \
+    X(read_unconfirmed)            /* raft R2: a read does not wait for heartbeat replies */       \
+    X(read_before_first_commit)    /* raft R2: the leader may not know yet what is committed */    \
     X(vote_for_short_log)       /* raft: a candidate may lack committed entries (thesis 3.6.1) */  \
     X(commits_old_terms)        /* raft: entries of earlier terms are counted (thesis 3.6.2) */    \
     X(campaigns_coincide)       /* raft: candidates wait equally long, and votes split */          \

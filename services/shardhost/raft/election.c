@@ -413,5 +413,9 @@ void raft_receive_resign(struct raft_node *node, const struct raft_message *mess
     if (message->successor == node->options.id && may_vote(node) &&
         raft_is_voter(&node->configuration, node->options.id)) {
         stand(node, true); /* C3 */
+    } else if (message->successor != 0 && !NK_BUG_INJECTED(distant_successor_overtaken)) {
+        /* The vote request of a distant successor needs time to arrive. If this replica campaigned
+         * earlier, it would win, and the transfer would be attempted again and again. */
+        node->campaign_ms += raft_allowance_ms(node);
     }
 }
