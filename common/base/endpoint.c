@@ -4,16 +4,23 @@
 
 static const uint8_t ipv4_prefix[12] = {[10] = 0xff, [11] = 0xff};
 
-static bool is_ipv4(const struct nk_endpoint *endpoint)
+bool nk_endpoint_is_ipv4(const struct nk_endpoint *endpoint)
 {
     return memcmp(endpoint->ip, ipv4_prefix, sizeof ipv4_prefix) == 0;
+}
+
+bool nk_endpoint_has_ip(const struct nk_endpoint *endpoint)
+{
+    static const struct nk_endpoint unknown;
+    return !nk_endpoint_same_host(endpoint, &unknown);
 }
 
 bool nk_endpoint_is_loopback(const struct nk_endpoint *endpoint)
 {
     static const uint8_t ipv6_loopback[16] = {[15] = 1};
-    return is_ipv4(endpoint) ? endpoint->ip[12] == 127
-                             : memcmp(endpoint->ip, ipv6_loopback, sizeof ipv6_loopback) == 0;
+    return nk_endpoint_is_ipv4(endpoint)
+               ? endpoint->ip[12] == 127
+               : memcmp(endpoint->ip, ipv6_loopback, sizeof ipv6_loopback) == 0;
 }
 
 bool nk_endpoint_is_localhost(const struct nk_endpoint *endpoint)
@@ -51,7 +58,7 @@ static void add_group(struct nk_text *text, unsigned group)
 
 void nk_endpoint_add(struct nk_text *text, const struct nk_endpoint *endpoint)
 {
-    if (is_ipv4(endpoint)) {
+    if (nk_endpoint_is_ipv4(endpoint)) {
         for (size_t i = 12; i < 16; i++) {
             nk_text_add(text, i > 12 ? "." : "");
             nk_text_add_u64(text, endpoint->ip[i]);

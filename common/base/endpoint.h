@@ -21,6 +21,11 @@ static inline bool nk_endpoint_equal(const struct nk_endpoint *a, const struct n
 /* `address` is a struct sockaddr_in or sockaddr_in6.  Of another family: all zeros. */
 struct nk_endpoint nk_endpoint_of(const void *address);
 
+bool nk_endpoint_is_ipv4(const struct nk_endpoint *endpoint);
+
+/* Returns false if the IP address is all zeros, which stands for an unknown address. */
+bool nk_endpoint_has_ip(const struct nk_endpoint *endpoint);
+
 /* The address of another process on this machine, which means nothing to other machines. */
 bool nk_endpoint_is_loopback(const struct nk_endpoint *endpoint);
 

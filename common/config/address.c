@@ -141,6 +141,32 @@ bool nk_config_host_is_any(const char *host)
            (inet_pton(AF_INET6, host, &ipv6) == 1 && IN6_IS_ADDR_UNSPECIFIED(&ipv6));
 }
 
+bool nk_config_host_ip(const char *host, struct nk_endpoint *out_ip)
+{
+    struct sockaddr_in ipv4 = {.sin_family = AF_INET};
+    struct sockaddr_in6 ipv6 = {.sin6_family = AF_INET6};
+    if (inet_pton(AF_INET, host, &ipv4.sin_addr) == 1) {
+        *out_ip = nk_endpoint_of(&ipv4);
+        return true;
+    }
+    if (inet_pton(AF_INET6, host, &ipv6.sin6_addr) == 1) {
+        *out_ip = nk_endpoint_of(&ipv6);
+        return true;
+    }
+    return false;
+}
+
+bool nk_config_host_valid(const char *host)
+{
+    return config_host_valid(nk_bytes_of_string(host));
+}
+
+bool nk_config_address_is_any(const char *address)
+{
+    struct nk_config_address parsed;
+    return nk_config_address_parse(address, &parsed) == NK_OK && nk_config_host_is_any(parsed.host);
+}
+
 const char *nk_config_advertised_host(const char *advertise_host, const char *address,
                                       const char *host_name)
 {

@@ -12,6 +12,7 @@
  * Any thread: nothing is shared, and loaded settings never change. */
 
 #include "common/base/buf.h"
+#include "common/base/endpoint.h"
 #include "common/base/err.h"
 #include "common/base/text.h"
 
@@ -224,6 +225,16 @@ enum nk_err nk_config_address_parse(const char *text, struct nk_config_address *
 
 /* Whether `host` stands for all addresses of the machine: 0.0.0.0, ::. */
 bool nk_config_host_is_any(const char *host);
+
+/* Converts an IPv4 or IPv6 address without brackets to an endpoint with port 0. Returns false if
+ * `host` is a name or has an IPv6 zone. */
+bool nk_config_host_ip(const char *host, struct nk_endpoint *out_ip);
+
+/* Returns whether `host` is a syntactically valid name, IPv4 address or IPv6 address. */
+bool nk_config_host_valid(const char *host);
+
+/* Returns whether `address` (host:port) has the host 0.0.0.0 or [::]. */
+bool nk_config_address_is_any(const char *address);
 
 /* The host that other processes and clients are told instead of the one in `address` (host:port as
  * bound): the setting `advertise_host`; if that is empty and the address is 0.0.0.0 or ::, to which

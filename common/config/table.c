@@ -50,8 +50,8 @@ static const struct config_key keys[] = {
      FIELD(advertise_host),
      .fallback = "",
      .help =
-         "what others are told as the host of this process (gRPC, HTTP, bus on TCP); empty: the "
-         "one it listens at, or this machine's host name where that is 0.0.0.0 or [::]"},
+         "name or IP address at which other nodes and clients reach this process; if empty, nodes "
+         "use the source address of its packets"},
     {.name = "data_dir",
      .type = CONFIG_PATH,
      FIELD(data_dir),

@@ -49,6 +49,32 @@ struct nk_cluster_member {
     /* The UDP address of a gossip process on another node. The port is 0 if it is unknown. */
     struct nk_endpoint gossip_address;
 
+    /* The process's advertise_host setting, or "". */
+    char advertise_host[256];
+
+    /* The IP address under which other nodes see the process's machine, or zeros if it is unknown.
+     * The port is always 0. */
+    struct nk_endpoint host_ip;
+
+    /* The DNS name under which the node's own cluster.seed_nodes lists the machine, or "". */
+    char seed_host[256];
+
+    /* Set if `rpc_address` comes from advertise_rpc_addr or advertise_host. */
+    bool rpc_advertised;
+
+    /* Set if the HTTP server listens on a wildcard address and advertise_host is not set. */
+    bool http_any_host;
+
+    /* Set if the process serves its clients over TLS. */
+    bool tls;
+
+    /* Set by a gossip process that cannot reach its seeds because it listens only on loopback. */
+    bool loopback_only;
+
+    /* Set by a gossip process that has received a packet from a member of a cluster, but does not
+     * know any process of that cluster yet. */
+    bool fetching_cluster;
+
     /* How stores without a cluster become one (services/shardhost/formation). */
     uint64_t promised_to;                       /* shardhosts; 0: no promise */
     uint64_t seed_stores[NK_CLUSTER_SEEDS_MAX]; /* gossip: the stores at its seeds */
@@ -127,14 +153,40 @@ uint32_t nk_cluster_version(const struct nk_cluster *cluster);
 
 /* ---- What the outside is told (cluster_view.c) ---- */
 
-/* Who is told.  A client may reach a node by an address that only it knows: a published port of a
- * container, a load balancer, a tunnel.  So nodes without an advertised address are told by the
- * address by which the client has come: the node that answers, and those that listen everywhere,
- * whose host name may mean nothing to the client.  Every gateway serves every key. */
-struct nk_cluster_reader {
-    const char *node_id; /* of the node that answers; "": it has an advertised address */
-    const char *address; /* host:port by which the client has come; "": not known */
+/* How a client has reached the serving process. */
+enum nk_client_route {
+    /* The client dialed an address that does not belong to the process, such as a load balancer,
+     * a published container port or a tunnel. It may be unable to reach any node directly. */
+    NK_ROUTE_INDIRECT,
+    NK_ROUTE_DIRECT_BY_IP,
+    NK_ROUTE_DIRECT_BY_HOST_NAME,
+    NK_ROUTE_DIRECT_BY_SEED_NAME,
+    NK_ROUTE_COUNT,
 };
+
+/* Classifies a client at `peer` that dialed `authority` (host:port) to reach the process `self`.
+ * `own_address` is the rpc_address or the http_address of that process. */
+enum nk_client_route nk_cluster_client_route(const struct nk_cluster_member *self,
+                                             const char *own_address, const char *authority,
+                                             const struct nk_endpoint *peer);
+
+/* The client for which a view is built. Advertised addresses are reported as they are. Otherwise,
+ * the serving node is reported under the address that the client dialed. Other nodes that listen on
+ * a wildcard address are reported under that address too, unless the route is direct. */
+struct nk_cluster_reader {
+    /* The serving node, or "". */
+    const char *node_id;
+
+    /* The host:port that the client dialed, or "" if it is unknown. */
+    const char *address;
+    enum nk_client_route route;
+};
+
+/* Writes the gRPC address of a gateway for use where the client is unknown. A gateway that listens
+ * on a wildcard address is reported under its IP address, because clients often cannot resolve its
+ * host name. With TLS it is reported under its host name, which a certificate can confirm. */
+void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
+                            char out_address[NK_ADDRESS_BYTES_MAX + 1]);
 
 /* One entry per node that holds data, in the order of node ids: its id, the gRPC address that
  * clients should use for it (of its own gateway, else of the first live one, "" while there is
@@ -152,18 +204,28 @@ void nk_cluster_show_nodes(const struct nk_cluster *cluster, struct nk_health *h
 void nk_cluster_view_pack(const struct nk_cluster *cluster, const struct nk_cluster_reader *reader,
                           struct nk_buf *out);
 
-/* Appends the same as JSON: the body of /meta/cluster, for all readers.  `node_id`: as in the
- * reader.  Where the reader's address belongs it has "*:port", the gRPC port of that node;
- * nk_cluster_json_tell then puts the host in, as the client's Host header names it. */
-void nk_cluster_view_json(const struct nk_cluster *cluster, const char *node_id,
+/* The client of an HTTP request. */
+struct nk_http_client {
+    struct nk_bytes host_header;
+    struct nk_endpoint peer;
+};
+
+/* Appends a template of /meta/cluster as served by the process of `node_id` and `role`. The
+ * template is not JSON, and does not refer to `cluster`. */
+void nk_cluster_view_template(const struct nk_cluster *cluster, const char *node_id,
+                              const char *role, struct nk_buf *out);
+
+/* Appends the body of /meta/cluster for one client, or nothing if the template is empty. May be
+ * called on any thread. */
+void nk_cluster_view_json(struct nk_bytes view_template, const struct nk_http_client *client,
                           struct nk_buf *out);
 
 /* Appends what is to be scraped in the form of Prometheus' HTTP service discovery: the body of
  * /meta/targets.  A node that norikv-server runs is one target, its gateway, with the label
  * node_id; the series themselves carry the role.  A process that runs alone is a target of its own,
  * with the labels role and node_id.  All processes name a target alike, or it would be scraped
- * twice.  Only a single target is "*:port", for nk_cluster_json_tell, if it is on `node_id`: as in
- * the reader. */
+ * twice.  Only a single target is "*:port", for nk_cluster_json_tell, if it is on `node_id` and
+ * has no advertised address. */
 void nk_cluster_targets_json(const struct nk_cluster *cluster, const char *node_id,
                              struct nk_buf *out);
 
@@ -188,6 +250,11 @@ void nk_cluster_stamp(struct nk_cluster *cluster, uint64_t publisher, uint64_t s
 #define NK_NODE_BUS_ADDRESS_BYTES (NK_ENDPOINT_TEXT_BYTES + 8)
 void nk_cluster_node_bus_address(const struct nk_endpoint *host, uint16_t port,
                                  char out_address[NK_NODE_BUS_ADDRESS_BYTES]);
+
+/* Sets the fields of `member` that describe the configured addresses of this process. `role` must
+ * be set already. */
+struct nk_config;
+void nk_cluster_member_configure(struct nk_cluster_member *member, const struct nk_config *config);
 
 bool nk_cluster_node_id_valid(const char *node_id); /* 1..64 of [A-Za-z0-9._-] */
 bool nk_cluster_role_valid(const char *role);       /* 1..15 of [a-z] */

@@ -1,6 +1,7 @@
 /* The cluster as clients, operators and Prometheus see it.  One row per node that holds data: its
  * shardhost gives the state, its gateway the address. */
 #include <stdio.h>
+#include <strings.h>
 
 #include "common/base/alloc.h"
 #include "common/config/config.h"
@@ -9,13 +10,147 @@
 
 #include "field.h"
 
-/* The gRPC address of a gateway for this reader. */
-static const char *told_address(const struct nk_cluster_member *gateway,
-                                const struct nk_cluster_reader *reader)
+#define ADDRESS_BYTES (NK_ADDRESS_BYTES_MAX + 1)
+
+/* ---- Addresses ---- */
+
+/* Returns the length of the host in "host:port" or "host", including any brackets. */
+static size_t host_length(const char *address)
 {
-    bool by_reader = gateway->rpc_any_host || strcmp(gateway->node_id, reader->node_id) == 0;
-    return by_reader && reader->address[0] != '\0' ? reader->address : gateway->rpc_address;
+    const char *colon = strrchr(address, ':');
+    return colon != NULL && strchr(colon, ']') == NULL ? (size_t)(colon - address)
+                                                       : strlen(address);
 }
+
+static bool has_same_host(const char *a, const char *b)
+{
+    return host_length(a) == host_length(b) && strncmp(a, b, host_length(a)) == 0;
+}
+
+/* Copies `address`, replacing its host with the host of `other`. */
+static void substitute_host(const char *address, const char *other, char out_address[ADDRESS_BYTES])
+{
+    struct nk_text text;
+    nk_text_init(&text, out_address, ADDRESS_BYTES);
+    nk_text_add_bytes(&text, nk_bytes_of(other, host_length(other)));
+    nk_text_add(&text, address + host_length(address));
+}
+
+/* Copies `address`, replacing its host with `ip` if `ip` is known. */
+static void substitute_ip(const char *address, const struct nk_endpoint *ip,
+                          char out_address[ADDRESS_BYTES])
+{
+    struct nk_config_address parsed;
+    struct nk_text text;
+    nk_text_init(&text, out_address, ADDRESS_BYTES);
+    if (nk_endpoint_has_ip(ip) && nk_config_address_parse(address, &parsed) == NK_OK) {
+        struct nk_endpoint endpoint = *ip;
+        endpoint.port = parsed.port;
+        nk_endpoint_add(&text, &endpoint);
+    } else {
+        nk_text_add(&text, address);
+    }
+}
+
+static void write_own_address(const struct nk_cluster_member *member, const char *address,
+                              bool any_host, char out_address[ADDRESS_BYTES])
+{
+    static const struct nk_endpoint unknown;
+    substitute_ip(address, any_host && !member->tls ? &member->host_ip : &unknown, out_address);
+}
+
+void nk_cluster_rpc_address(const struct nk_cluster_member *gateway,
+                            char out_address[ADDRESS_BYTES])
+{
+    write_own_address(gateway, gateway->rpc_address, gateway->rpc_any_host, out_address);
+}
+
+/* Returns whether `name` is `host_name` or a name that adds a domain to it. */
+static bool is_name_of_host(const char *name, const char *host_name)
+{
+    size_t length = strlen(host_name);
+    return strncasecmp(name, host_name, length) == 0 &&
+           (name[length] == '\0' || name[length] == '.');
+}
+
+enum nk_client_route nk_cluster_client_route(const struct nk_cluster_member *self,
+                                             const char *own_address, const char *authority,
+                                             const struct nk_endpoint *peer)
+{
+    const struct nk_endpoint *own_ip = &self->host_ip;
+    struct nk_config_address own;
+    struct nk_config_address dialed;
+    if (nk_config_address_parse(own_address, &own) != NK_OK ||
+        nk_config_address_parse(authority, &dialed) != NK_OK || dialed.port != own.port) {
+        return NK_ROUTE_INDIRECT;
+    }
+    struct nk_endpoint dialed_ip = {.port = 0};
+    bool is_ip = nk_config_host_ip(dialed.host, &dialed_ip);
+
+    /* A client that uses a published port also dials loopback, but its connection arrives from the
+     * container's network. */
+    if (is_ip ? nk_endpoint_is_loopback(&dialed_ip) : strcasecmp(dialed.host, "localhost") == 0) {
+        return nk_endpoint_is_loopback(peer) ? NK_ROUTE_DIRECT_BY_IP : NK_ROUTE_INDIRECT;
+    }
+    if (is_ip) {
+        struct nk_endpoint bound_ip = *own_ip;
+        (void)nk_config_host_ip(own.host, &bound_ip);
+        bool is_own = nk_endpoint_same_host(&dialed_ip, own_ip) ||
+                      nk_endpoint_same_host(&dialed_ip, &bound_ip);
+        return is_own && nk_endpoint_has_ip(&dialed_ip) ? NK_ROUTE_DIRECT_BY_IP : NK_ROUTE_INDIRECT;
+    }
+
+    if (strcasecmp(dialed.host, self->seed_host) == 0) {
+        return NK_ROUTE_DIRECT_BY_SEED_NAME;
+    }
+
+    /* Only a client that used the plain host name has shown that it can resolve such names. */
+    if (strcasecmp(dialed.host, own.host) == 0) {
+        return NK_ROUTE_DIRECT_BY_HOST_NAME;
+    }
+    return is_name_of_host(dialed.host, own.host) ? NK_ROUTE_DIRECT_BY_IP : NK_ROUTE_INDIRECT;
+}
+
+/* Writes the address of a gateway on a wildcard address for a client with a direct route. */
+static void write_direct_address(const struct nk_cluster *cluster,
+                                 const struct nk_cluster_member *gateway,
+                                 const struct nk_cluster_reader *reader,
+                                 char out_address[ADDRESS_BYTES])
+{
+    const char *address = gateway->rpc_address;
+    const struct nk_cluster_member *serving =
+        nk_cluster_member(cluster, reader->node_id, "gateway");
+
+    /* Nodes that share a machine see each other on loopback, so they have no host_ip. */
+    if (!nk_endpoint_has_ip(&gateway->host_ip) && serving != NULL &&
+        has_same_host(serving->rpc_address, address)) {
+        substitute_host(address, reader->address, out_address);
+    } else if (reader->route == NK_ROUTE_DIRECT_BY_SEED_NAME && gateway->seed_host[0] != '\0') {
+        substitute_host(address, gateway->seed_host, out_address);
+    } else if (reader->route == NK_ROUTE_DIRECT_BY_HOST_NAME) {
+        field_copy(out_address, ADDRESS_BYTES, address);
+    } else {
+        substitute_ip(address, &gateway->host_ip, out_address);
+    }
+}
+
+static void write_address_for_reader(const struct nk_cluster *cluster,
+                                     const struct nk_cluster_member *gateway,
+                                     const struct nk_cluster_reader *reader,
+                                     char out_address[ADDRESS_BYTES])
+{
+    bool is_serving = strcmp(gateway->node_id, reader->node_id) == 0;
+    if (reader->address[0] == '\0' || gateway->rpc_advertised ||
+        !(is_serving || gateway->rpc_any_host)) {
+        nk_cluster_rpc_address(gateway, out_address);
+    } else if (is_serving || reader->route == NK_ROUTE_INDIRECT) {
+        field_copy(out_address, ADDRESS_BYTES, reader->address);
+    } else {
+        write_direct_address(cluster, gateway, reader, out_address);
+    }
+}
+
+/* ---- Nodes ---- */
 
 static bool is_alive(const struct nk_cluster_member *member)
 {
@@ -41,19 +176,16 @@ bool nk_cluster_has_other_gateway(const struct nk_cluster *cluster, const char *
     return other_gateway(cluster, node_id) != NULL;
 }
 
-/* The gRPC address for clients of `node_id`: of its gateway, but of another one as long as that is
- * gone, or about to go.  Client libraries go to any node of the view for a shard that it does not
- * have, because it was never used, and do not look whether the node is up. */
-static const char *client_address(const struct nk_cluster *cluster, const char *node_id,
-                                  const struct nk_cluster_reader *reader)
+/* Returns the gateway for clients of `node_id`, or NULL if there is none. Another gateway stands in
+ * while the node's own is down or shutting down, because client libraries dial any node of the view
+ * without checking whether it is up. */
+static const struct nk_cluster_member *client_gateway(const struct nk_cluster *cluster,
+                                                      const char *node_id)
 {
     const struct nk_cluster_member *own = nk_cluster_member(cluster, node_id, "gateway");
     bool has_own = own != NULL && own->rpc_address[0] != '\0';
     const struct nk_cluster_member *other = other_gateway(cluster, node_id);
-    if (has_own && ((is_alive(own) && !own->leaving) || other == NULL)) {
-        return told_address(own, reader);
-    }
-    return other != NULL ? told_address(other, reader) : "";
+    return has_own && ((is_alive(own) && !own->leaving) || other == NULL) ? own : other;
 }
 
 /* Without the system shard, which comes last: it has no keys of clients. */
@@ -104,8 +236,10 @@ size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluste
             struct nk_health_node *node = &out_nodes[count++];
             memset(node, 0, sizeof *node);
             field_copy(node->id, sizeof node->id, member->node_id);
-            field_copy(node->addr, sizeof node->addr,
-                       client_address(cluster, member->node_id, reader));
+            const struct nk_cluster_member *gateway = client_gateway(cluster, member->node_id);
+            if (gateway != NULL) {
+                write_address_for_reader(cluster, gateway, reader, node->addr);
+            }
             field_copy(node->role, sizeof node->role, node_role(cluster, member));
         }
     }
@@ -114,7 +248,7 @@ size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluste
 
 void nk_cluster_show_nodes(const struct nk_cluster *cluster, struct nk_health *health)
 {
-    static const struct nk_cluster_reader nobody = {"", ""};
+    static const struct nk_cluster_reader nobody = {.node_id = "", .address = ""};
     nk_health_set_cluster_version(health, nk_cluster_version(cluster));
     struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
     nk_health_set_nodes(health, nodes,
@@ -260,20 +394,52 @@ static struct any_host any_host(const char *address)
     return any;
 }
 
-void nk_cluster_view_json(const struct nk_cluster *cluster, const char *node_id, struct nk_buf *out)
+/* A template consists of this header, the start of the page up to the end of "nodes" for each
+ * route, and the rest of the page. The host that the client dialed is written as '*'. */
+struct template_header {
+    struct nk_cluster_member self;
+
+    /* The start of the page for route i lies between offsets[i] and offsets[i + 1]. */
+    size_t offsets[NK_ROUTE_COUNT + 1];
+};
+
+static void write_page_start(const struct nk_cluster *cluster,
+                             const struct nk_cluster_reader *reader, struct nk_json *json)
 {
-    const struct nk_cluster_member *gateway = nk_cluster_member(cluster, node_id, "gateway");
-    const struct any_host any = any_host(gateway != NULL ? gateway->rpc_address : "");
-    const struct nk_cluster_reader reader = {node_id, any.address};
     size_t capacity = nk_cluster_member_count(cluster);
     struct nk_health_node *nodes = nk_alloc(capacity * sizeof *nodes);
-    size_t count = nk_cluster_nodes(cluster, &reader, nodes, capacity);
+    nk_json_open(json, '{');
+    nk_json_name(json, "epoch");
+    nk_json_number(json, nk_cluster_epoch(cluster));
+    field_write_nodes(json, nodes, nk_cluster_nodes(cluster, reader, nodes, capacity));
+    nk_free(nodes);
+}
+
+void nk_cluster_view_template(const struct nk_cluster *cluster, const char *node_id,
+                              const char *role, struct nk_buf *out)
+{
+    const struct nk_cluster_member *self = nk_cluster_member(cluster, node_id, role);
+    const struct nk_cluster_member *gateway = nk_cluster_member(cluster, node_id, "gateway");
+    struct template_header header = {0};
+    if (self != NULL) {
+        header.self = *self;
+    }
+
+    /* The Host header says nothing about a gateway that runs on another machine. */
+    bool gateway_is_remote = self != NULL && gateway != NULL &&
+                             !has_same_host(self->http_address, gateway->http_address);
+    const struct any_host any =
+        any_host(gateway != NULL && !gateway_is_remote ? gateway->rpc_address : "");
+    size_t start = out->size;
+    (void)nk_buf_extend(out, sizeof header);
     struct nk_json json;
-    nk_json_init(&json, out);
-    nk_json_open(&json, '{');
-    nk_json_name(&json, "epoch");
-    nk_json_number(&json, nk_cluster_epoch(cluster));
-    field_write_nodes(&json, nodes, count);
+    for (enum nk_client_route route = 0; route < NK_ROUTE_COUNT; route++) {
+        header.offsets[route] = out->size - start;
+        nk_json_init(&json, out);
+        write_page_start(cluster, &(struct nk_cluster_reader){node_id, any.address, route}, &json);
+    }
+    header.offsets[NK_ROUTE_COUNT] = out->size - start;
+    memcpy(out->data + start, &header, sizeof header);
     nk_json_name(&json, "shards");
     nk_json_open(&json, '[');
     size_t shards = shard_count(cluster);
@@ -283,35 +449,63 @@ void nk_cluster_view_json(const struct nk_cluster *cluster, const char *node_id,
     nk_json_close(&json, ']');
     nk_json_close(&json, '}');
     nk_buf_append_u8(out, '\n');
-    nk_free(nodes);
 }
 
-/* No name in the two pages has a '*' of its own. */
+/* Converts a Host header to host:port. The header may omit the port, and HTTP/1.0 has none. */
+static void read_host_header(struct nk_bytes host_header, char out_authority[ADDRESS_BYTES])
+{
+    struct nk_text text;
+    nk_text_init(&text, out_authority, ADDRESS_BYTES);
+    nk_text_add_bytes(&text, host_header);
+    struct nk_config_address parsed;
+    if (nk_config_address_parse(out_authority, &parsed) != NK_OK) {
+        nk_text_add(&text, ":80");
+    }
+    if (nk_config_address_parse(out_authority, &parsed) != NK_OK) {
+        field_copy(out_authority, ADDRESS_BYTES, "localhost:80");
+    }
+}
+
+/* Appends `json` with each '*' replaced by the host of `authority`. Node IDs and addresses cannot
+ * contain that character. */
+static void append_with_host(struct nk_bytes json, const char *authority, struct nk_buf *out)
+{
+    for (size_t i = 0; i < json.size; i++) {
+        if (json.data[i] == '*') {
+            nk_buf_append(out, nk_bytes_of(authority, host_length(authority)));
+        } else {
+            nk_buf_append_u8(out, json.data[i]);
+        }
+    }
+}
+
+void nk_cluster_view_json(struct nk_bytes view_template, const struct nk_http_client *client,
+                          struct nk_buf *out)
+{
+    if (view_template.size == 0) {
+        return;
+    }
+    struct template_header header;
+    memcpy(&header, view_template.data, sizeof header);
+    char authority[ADDRESS_BYTES];
+    read_host_header(client->host_header, authority);
+    enum nk_client_route route =
+        nk_cluster_client_route(&header.self, header.self.http_address, authority, &client->peer);
+    append_with_host(nk_bytes_of(view_template.data + header.offsets[route],
+                                 header.offsets[route + 1] - header.offsets[route]),
+                     authority, out);
+    size_t rest = header.offsets[NK_ROUTE_COUNT];
+    nk_buf_append(out, nk_bytes_of(view_template.data + rest, view_template.size - rest));
+}
+
 void nk_cluster_json_tell(struct nk_buf *json, struct nk_bytes host_header)
 {
-    char memory[NK_ADDRESS_BYTES_MAX + 1];
-    struct nk_text text;
-    nk_text_init(&text, memory, sizeof memory);
-    nk_text_add_bytes(&text, host_header);
-    struct nk_config_address address;
-    if (nk_config_address_parse(memory, &address) != NK_OK) {
-        nk_text_add(&text, ":80"); /* the port may be left out */
-        if (nk_config_address_parse(memory, &address) != NK_OK) {
-            address = (struct nk_config_address){.host = "localhost"}; /* HTTP/1.0 has no Host */
-        }
-    }
-    struct nk_buf told = {0};
-    for (size_t i = 0; i < json->size; i++) {
-        if (json->data[i] != '*') {
-            nk_buf_append_u8(&told, json->data[i]);
-        } else {
-            nk_buf_append_string(&told, address.ipv6 ? "[" : "");
-            nk_buf_append_string(&told, address.host);
-            nk_buf_append_string(&told, address.ipv6 ? "]" : "");
-        }
-    }
+    char authority[ADDRESS_BYTES];
+    read_host_header(host_header, authority);
+    struct nk_buf result = {0};
+    append_with_host(nk_buf_bytes(json), authority, &result);
     nk_buf_deinit(json);
-    *json = told;
+    *json = result;
 }
 
 static bool is_target(const struct nk_cluster_member *member)
@@ -338,9 +532,11 @@ void nk_cluster_targets_json(const struct nk_cluster *cluster, const char *node_
         nk_json_open(&json, '{');
         nk_json_name(&json, "targets");
         nk_json_open(&json, '[');
-        nk_json_text(&json, count == 1 && strcmp(member->node_id, node_id) == 0
-                                ? any_host(member->http_address).address
-                                : member->http_address);
+        char address[ADDRESS_BYTES];
+        write_own_address(member, member->http_address, member->http_any_host, address);
+        bool use_host_header = count == 1 && strcmp(member->node_id, node_id) == 0 &&
+                               !member->rpc_advertised && member->advertise_host[0] == '\0';
+        nk_json_text(&json, use_host_header ? any_host(address).address : address);
         nk_json_close(&json, ']');
         nk_json_name(&json, "labels");
         nk_json_open(&json, '{');

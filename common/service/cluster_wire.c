@@ -3,6 +3,8 @@
  */
 #include "common/service/cluster.h"
 
+#include "common/config/config.h"
+
 #include "field.h"
 
 static_assert(sizeof((struct nk_cluster_member *)0)->node_id == NK_NODE_ID_BYTES_MAX + 1,
@@ -55,6 +57,27 @@ static bool gossip_address_valid(const Norikv__Internal__V1__Member *message)
     return message->gossip_port <= UINT16_MAX && message->gossip_ip.len == ip_size;
 }
 
+static bool host_valid(const Norikv__Internal__V1__Member *message)
+{
+    return (message->advertise_host[0] == '\0' || nk_config_host_valid(message->advertise_host)) &&
+           (message->seed_host[0] == '\0' || nk_config_host_valid(message->seed_host)) &&
+           (message->host_ip.len == 0 ||
+            message->host_ip.len == sizeof((struct nk_endpoint *)0)->ip);
+}
+
+void nk_cluster_member_configure(struct nk_cluster_member *member, const struct nk_config *config)
+{
+    bool has_host = config->advertise_host[0] != '\0';
+    field_copy(member->advertise_host, sizeof member->advertise_host, config->advertise_host);
+    member->http_any_host = !has_host && nk_config_address_is_any(config->http_addr);
+    if (strcmp(member->role, "gateway") == 0) {
+        member->rpc_advertised = has_host || config->advertise_rpc_addr[0] != '\0';
+        member->rpc_any_host =
+            !member->rpc_advertised && nk_config_address_is_any(config->rpc_addr);
+        member->tls = config->tls.cert_file[0] != '\0';
+    }
+}
+
 void nk_cluster_node_bus_address(const struct nk_endpoint *host, uint16_t port,
                                  char out_address[NK_NODE_BUS_ADDRESS_BYTES])
 {
@@ -77,7 +100,7 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
         message->state < NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE ||
         message->state > NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_FAILED ||
         message->total_shards > NK_SHARDS_MAX || message->bus_port > UINT16_MAX ||
-        !gossip_address_valid(message) || !seeds_valid(message) ||
+        !gossip_address_valid(message) || !host_valid(message) || !seeds_valid(message) ||
         message->n_removed_stores > NK_CLUSTER_REMOVED_MAX ||
         (message->cluster_id.len != 0 &&
          message->cluster_id.len != sizeof out_member->cluster_id)) {
@@ -113,6 +136,17 @@ enum nk_err nk_cluster_member_read(const Norikv__Internal__V1__Member *message,
         out_member->seed_stores[i] = message->seed_stores[i];
     }
     field_copy(out_member->seeds_missing, sizeof out_member->seeds_missing, message->seeds_missing);
+    field_copy(out_member->advertise_host, sizeof out_member->advertise_host,
+               message->advertise_host);
+    field_copy(out_member->seed_host, sizeof out_member->seed_host, message->seed_host);
+    if (message->host_ip.len > 0) {
+        memcpy(out_member->host_ip.ip, message->host_ip.data, message->host_ip.len);
+    }
+    out_member->rpc_advertised = message->rpc_advertised;
+    out_member->http_any_host = message->http_any_host;
+    out_member->tls = message->tls;
+    out_member->loopback_only = message->loopback_only;
+    out_member->fetching_cluster = message->fetching_cluster;
     if (message->gossip_port != 0) {
         memcpy(out_member->gossip_address.ip, message->gossip_ip.data, message->gossip_ip.len);
         out_member->gossip_address.port = (uint16_t)message->gossip_port;
@@ -181,6 +215,17 @@ void nk_cluster_member_write(const struct nk_cluster_member *member,
     out_message->seed_stores = (uint64_t *)member->seed_stores;
     out_message->n_seed_stores = member->seed_count;
     out_message->seeds_missing = (char *)member->seeds_missing;
+    out_message->advertise_host = (char *)member->advertise_host;
+    out_message->seed_host = (char *)member->seed_host;
+    if (nk_endpoint_has_ip(&member->host_ip)) {
+        out_message->host_ip.data = (uint8_t *)member->host_ip.ip;
+        out_message->host_ip.len = sizeof member->host_ip.ip;
+    }
+    out_message->rpc_advertised = member->rpc_advertised;
+    out_message->http_any_host = member->http_any_host;
+    out_message->tls = member->tls;
+    out_message->loopback_only = member->loopback_only;
+    out_message->fetching_cluster = member->fetching_cluster;
     if (member->gossip_address.port != 0) {
         out_message->gossip_ip.data = (uint8_t *)member->gossip_address.ip;
         out_message->gossip_ip.len = sizeof member->gossip_address.ip;

@@ -14,12 +14,16 @@ void nk_gossip_search_begin(struct nk_gossip_search *search,
     search->udp = &context->env->udp;
     search->seeds = &context->config->cluster.seed_nodes;
     search->again_us = 0;
+    search->asked_us = 0;
     search->number++;
 }
 
-static void ask(const struct nk_gossip_search *search, const struct nk_endpoint *places,
-                size_t count, bool members_only)
+static void ask(struct nk_gossip_search *search, const struct nk_endpoint *places, size_t count,
+                bool members_only, uint64_t now_us)
 {
+    if (count > 0 && search->asked_us == 0) {
+        search->asked_us = now_us;
+    }
     struct nk_locate_filter filter = {.members_only = members_only};
     memcpy(filter.cluster_id, nk_bus_cluster_id(search->bus), sizeof filter.cluster_id);
     uint8_t question[NK_LOCATE_BYTES];
@@ -57,18 +61,23 @@ bool nk_gossip_search_run(struct nk_gossip_search *search, uint64_t now_us,
         return false;
     }
     if (take_answer(search, out_bus, out_self)) {
+        search->response_us = search->asked_us != 0 ? now_us - search->asked_us : 0;
         return true;
     }
     if (search->looking_up && udp->ops->found(udp->ctx, places, PLACES_MAX, &count)) {
         search->looking_up = false;
-        ask(search, places, count, false);
+        search->seeds_are_remote = count > 0;
+        for (size_t i = 0; i < count; i++) {
+            search->seeds_are_remote &= !nk_endpoint_is_loopback(&places[i]);
+        }
+        ask(search, places, count, false, now_us);
     }
     if (now_us >= search->again_us) {
         /* A remembered address may have been reassigned, so only a member may respond there. These
          * questions do not wait for the name lookup, which can take many seconds. */
         const struct nk_endpoint *remembered;
         count = nk_bus_remembered_gossip(search->bus, &remembered);
-        ask(search, remembered, count, true);
+        ask(search, remembered, count, true, now_us);
         search->looking_up = search->looking_up || udp->ops->look_up(udp->ctx, search->seeds->items,
                                                                      search->seeds->count) == NK_OK;
         search->again_us = now_us + NK_GOSSIP_SEARCH_AGAIN_US;

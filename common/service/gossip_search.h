@@ -17,6 +17,15 @@ struct nk_gossip_search {
     uint64_t again_us;
     /* The UDP address of the gossip process that responded last. */
     struct nk_endpoint responder;
+
+    /* When the first question with the current number was sent, or 0 if none was. */
+    uint64_t asked_us;
+
+    /* The time from that question to the last response. It is at least one round trip. */
+    uint64_t response_us;
+
+    /* Set if the last name lookup found seeds, and none of them is on a loopback address. */
+    bool seeds_are_remote;
 };
 
 void nk_gossip_search_begin(struct nk_gossip_search *search,

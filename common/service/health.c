@@ -34,6 +34,7 @@ struct nk_health {
     _Atomic bool ready;
     _Atomic(const char *) ready_reason;
     _Atomic bool leaving;
+    _Atomic bool loopback_only;
     _Atomic bool shard0_answers; /* always true but on a gateway */
 
     struct nk_published nodes; /* of struct nk_health_node */
@@ -111,6 +112,11 @@ void nk_health_explain(struct nk_health *health, const char *text)
     nk_published_set(&health->explanation, nk_bytes_of_string(text));
 }
 
+void nk_health_set_loopback_only(struct nk_health *health, bool loopback_only)
+{
+    atomic_store_explicit(&health->loopback_only, loopback_only, memory_order_relaxed);
+}
+
 void nk_health_set_shard0(struct nk_health *health, bool answers)
 {
     atomic_store_explicit(&health->shard0_answers, answers, memory_order_relaxed);
@@ -175,11 +181,20 @@ bool nk_health_ready(struct nk_health *health, const char **out_reason)
     }
     bool ready = atomic_load_explicit(&health->ready, memory_order_relaxed);
     *out_reason = ready ? "" : atomic_load_explicit(&health->ready_reason, memory_order_relaxed);
+    if (!ready && atomic_load_explicit(&health->loopback_only, memory_order_relaxed)) {
+        *out_reason = "loopback-only";
+    }
     return ready;
 }
 
 void nk_health_explanation(struct nk_health *health, struct nk_buf *out)
 {
+    if (atomic_load_explicit(&health->loopback_only, memory_order_relaxed)) {
+        nk_buf_append_string(out,
+                             "rpc_addr resolves only to a loopback address, so this node cannot "
+                             "reach the seeds on other machines; set rpc_addr to 0.0.0.0 or to "
+                             "an external address, or correct the host name in /etc/hosts\n");
+    }
     nk_published_copy(&health->explanation, out);
 }
 

@@ -101,6 +101,10 @@ void nk_health_leave(struct nk_health *health);
 /* What /readyz adds to the reason, for people; "": nothing.  Copied. */
 void nk_health_explain(struct nk_health *health, const char *text);
 
+/* Records whether remote seeds are unreachable because rpc_addr is a loopback address. That is then
+ * reported instead of any other reason for not being ready, because it causes those reasons. */
+void nk_health_set_loopback_only(struct nk_health *health, bool loopback_only);
+
 /* Gateway only: whether shard 0 answered lately; others leave it alone. */
 void nk_health_set_shard0(struct nk_health *health, bool answers);
 

@@ -48,6 +48,7 @@ struct nk_member {
     struct nk_endpoint own;                /* as that one sees this process */
     struct nk_gossip_search search;
     bool searching;
+    bool loopback_logged;
     nk_peer request_link;   /* 0: not open */
     nk_peer subscribe_link; /* 0: not open */
     char publish_address[NK_ADDRESS_BYTES_MAX + 1];
@@ -114,6 +115,7 @@ void nk_member_open(const struct nk_service_context *context, const struct nk_cl
     struct nk_member *member = nk_alloc_zero(1, sizeof *member);
     member->context = context;
     member->self = *self;
+    nk_cluster_member_configure(&member->self, context->config);
     member->self.supervised = context->config->server.supervised;
     member->self.version = nk_version_own();
     member->fault = NK_OK;
@@ -301,15 +303,19 @@ static void receive_registered(struct nk_member *member,
 }
 
 /* A gossip process elsewhere names the sockets of its own data_dir.  The processes behind them are
- * also reached at its IP address. */
+ * also reached at its IP address, unless they advertise another one. */
 static void name_for_others(struct nk_member *member, Norikv__Internal__V1__StateUpdate *update)
 {
     for (size_t i = 0; member->gossip.port != 0 && i < update->n_members; i++) {
         Norikv__Internal__V1__Member *other = update->members[i];
         if (strncmp(other->bus_address, "ipc:", 4) == 0) {
+            struct nk_endpoint host;
+            if (!nk_config_host_ip(other->advertise_host, &host) ||
+                nk_endpoint_is_loopback(&host)) {
+                host = member->gossip;
+            }
             other->bus_address = nk_arena_alloc(&member->arena, NK_NODE_BUS_ADDRESS_BYTES);
-            nk_cluster_node_bus_address(&member->gossip, (uint16_t)other->bus_port,
-                                        other->bus_address);
+            nk_cluster_node_bus_address(&host, (uint16_t)other->bus_port, other->bus_address);
         }
     }
 }
@@ -374,6 +380,33 @@ static void apply_state_to_bus(const struct nk_member *member)
     }
 }
 
+/* Registers again if the IP address or the seed name of this machine has changed. An unknown or
+ * loopback IP address does not replace a known one. */
+static void set_host(struct nk_member *member, const struct nk_endpoint *ip, const char *seed_host)
+{
+    struct nk_cluster_member self = member->self;
+    if (nk_endpoint_has_ip(ip) && !nk_endpoint_is_loopback(ip)) {
+        self.host_ip = *ip;
+    }
+    field_copy(self.seed_host, sizeof self.seed_host, seed_host);
+    if (!nk_endpoint_equal(&self.host_ip, &member->self.host_ip) ||
+        strcmp(self.seed_host, member->self.seed_host) != 0) {
+        nk_member_change(member, &self);
+    }
+}
+
+/* A gossip process on the same data directory runs on the same machine, so its addresses and its
+ * inability to reach the seeds apply to this process too. */
+static void follow_local_gossip(struct nk_member *member)
+{
+    const struct nk_cluster_member *gossip = nk_cluster_publishing_member(member->cluster);
+    bool is_local = gossip != NULL && member->gossip.port == 0;
+    nk_health_set_loopback_only(member->context->health, is_local && gossip->loopback_only);
+    if (is_local) {
+        set_host(member, &gossip->host_ip, gossip->seed_host);
+    }
+}
+
 static void receive_update(struct nk_member *member,
                            const Norikv__Internal__V1__StateUpdate *update)
 {
@@ -386,6 +419,7 @@ static void receive_update(struct nk_member *member,
     case NK_OK:
         member->generation++;
         apply_state_to_bus(member);
+        follow_local_gossip(member);
         member->state_due = false;
         member->state_due_us = 0;
         break;
@@ -483,16 +517,40 @@ static void turn_to(struct nk_member *member, const struct nk_endpoint *gossip)
     }
 }
 
-/* A process that hears nothing from its gossip process for a lease, or from a new one for
- * GOSSIP_TRY_US, asks the seeds for one.  Until one answers it tries that of its data_dir. */
+/* Returns the time for `count` round trips to the gossip process, but at least `minimum_us`. */
+static uint64_t round_trips_us(const struct nk_member *member, uint64_t count, uint64_t minimum_us)
+{
+    uint64_t round_trip_us = member->gossip.port != 0 ? member->search.response_us : 0;
+    return nk_max_u64(nk_min_u64(count * round_trip_us, NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS),
+                      minimum_us);
+}
+
+/* Reports a search that has failed because this process listens only on loopback. */
+static void report_loopback_only(struct nk_member *member)
+{
+    if (member->searching && member->context->loopback_only && member->search.seeds_are_remote) {
+        nk_health_set_loopback_only(member->context->health, true);
+        if (!member->loopback_logged) {
+            member->loopback_logged = true;
+            nk_service_log_loopback_only(member->context, member->self.role);
+        }
+    }
+}
+
+/* A process that hears nothing from its gossip process for a lease, or from a new one within
+ * `timeout_us`, asks the seeds for one.  Until one answers it tries that of its data_dir. */
 static void leave_silent_gossip(struct nk_member *member, uint64_t now)
 {
     static const struct nk_endpoint local;
+
+    /* Setting up the link and registering take up to eight round trips. */
+    uint64_t timeout_us = round_trips_us(member, 10, GOSSIP_TRY_US);
     if (member->publisher != 0 && now - member->answered_us >= member->lease_us) {
         begin_registration(member);
-        member->tried_us = now - GOSSIP_TRY_US;
+        member->tried_us = now - timeout_us;
     }
-    if (member->publisher == 0 && now - member->tried_us >= GOSSIP_TRY_US) {
+    if (member->publisher == 0 && now - member->tried_us >= timeout_us) {
+        report_loopback_only(member);
         member->tried_us = now;
         member->searching = true;
         nk_gossip_search_begin(&member->search, member->context);
@@ -511,6 +569,7 @@ static uint64_t search(struct nk_member *member, uint64_t now)
         member->searching = false;
         member->tried_us = now;
         turn_to(member, &gossip);
+        set_host(member, &member->own, "");
     }
     return next_us;
 }
@@ -601,7 +660,9 @@ static void request_state(struct nk_member *member, uint64_t now)
     Norikv__Internal__V1__StateRequest message;
     norikv__internal__v1__state_request__init(&message);
     (void)send_message(member, NK_FRAME_STATE_REQUEST, &message.base);
-    member->state_due_us = now + RETRY_US; /* asks again unless the answer came */
+
+    /* The request is repeated unless the response arrives first. */
+    member->state_due_us = now + round_trips_us(member, 2, RETRY_US);
 }
 
 uint64_t nk_member_tick(struct nk_member *member)

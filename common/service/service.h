@@ -6,6 +6,7 @@
  * Everything here is called on the role's loop thread. */
 
 #include "common/base/text.h"
+#include "common/base/units.h"
 #include "common/config/config.h"
 #include "common/env/env.h"
 #include "common/observe/observe.h"
@@ -26,6 +27,10 @@ struct nk_service_context {
     const char *http_address; /* host:port to tell others */
     struct nk_audit *audit;   /* NULL in the simulator */
     bool exposed;             /* other machines can reach its ports for clients */
+
+    /* Set if rpc_addr resolves only to loopback addresses, so that the process cannot communicate
+     * with other machines. */
+    bool loopback_only;
 
     /* What the files of the settings have; NULL: not set. */
     const struct nk_secret *secret;
@@ -76,5 +81,13 @@ struct nk_role_ops {
 void nk_service_bus_address(const struct nk_config *config, const char *role,
                             struct nk_text *out_address);
 
-/* For nk_cluster_reader: the node_id, or "" if the gRPC address that clients use is configured. */
-const char *nk_service_reader_node(const struct nk_config *config);
+/* Logs that remote seeds are unreachable because rpc_addr is a loopback address. */
+void nk_service_log_loopback_only(const struct nk_service_context *context, const char *role);
+
+/* The round-trip time that is assumed for a process before any has been measured. It is the longest
+ * one that the default settings support. */
+#define NK_ROUND_TRIP_ASSUMED_US (500 * NK_US_PER_MS)
+
+/* Returns how long the first datagram between this process and another one can take to be delivered
+ * at that round-trip time. */
+uint64_t nk_service_first_contact_us(const struct nk_service_context *context);

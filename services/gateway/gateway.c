@@ -176,14 +176,19 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
     }
 }
 
-void gateway_view_json(struct gateway *gateway, struct nk_buf *out)
+void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
+                       struct nk_buf *out)
 {
-    nk_published_copy(&gateway->watches.view_json, out);
+    struct nk_published_block *block;
+    nk_cluster_view_json(nk_published_ref(&gateway->watches.view_template, &block), client, out);
+    nk_published_release(block);
 }
 
-void gateway_targets_json(struct gateway *gateway, struct nk_buf *out)
+void gateway_targets_json(struct gateway *gateway, const struct nk_http_client *client,
+                          struct nk_buf *out)
 {
     nk_published_copy(&gateway->watches.targets_json, out);
+    nk_cluster_json_tell(out, client->host_header);
 }
 
 bool gateway_process_address(struct gateway *gateway, const char *role, char *out_address)
@@ -240,8 +245,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .ctx = gateway,
     };
     gateway_dispatcher_init(&gateway->dispatcher, &options);
-    gateway_watches_init(&gateway->watches, NK_GATEWAY_WATCHERS_MAX,
-                         nk_service_reader_node(config));
+    gateway_watches_init(&gateway->watches, NK_GATEWAY_WATCHERS_MAX, config->node_id);
     nk_published_init(&gateway->processes);
     gateway_metrics_init(&gateway->metrics, context->metrics);
     nk_registry_counter(context->metrics, "gateway_retries_total",
@@ -456,10 +460,6 @@ static void open_member(struct gateway *gateway)
     nk_text_add(&text, GATEWAY_ROLE);
     nk_text_init(&text, self.rpc_address, sizeof self.rpc_address);
     nk_text_add(&text, rpc_address[0] != '\0' ? rpc_address : context->rpc_address);
-    struct nk_config_address listens;
-    self.rpc_any_host = nk_service_reader_node(context->config)[0] != '\0' &&
-                        nk_config_address_parse(context->config->rpc_addr, &listens) == NK_OK &&
-                        nk_config_host_is_any(listens.host);
     nk_text_init(&text, self.http_address, sizeof self.http_address);
     nk_text_add(&text, context->http_address);
     nk_member_open(context, &self, &gateway->member);

@@ -9,6 +9,7 @@
 #include "common/base/mpsc.h"
 #include "common/base/limits.h"
 #include "common/secret/secret.h"
+#include "common/service/cluster.h"
 #include "common/service/service.h"
 
 extern const struct nk_role_ops gateway_role_ops;
@@ -145,8 +146,10 @@ void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch);
 
 /* A copy of the current view as JSON text (nk_cluster_view_json: the body of /meta/cluster) or of
  * the Prometheus targets (/meta/targets), appended to `out`.  Any thread. */
-void gateway_view_json(struct gateway *gateway, struct nk_buf *out);
-void gateway_targets_json(struct gateway *gateway, struct nk_buf *out);
+void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
+                       struct nk_buf *out);
+void gateway_targets_json(struct gateway *gateway, const struct nk_http_client *client,
+                          struct nk_buf *out);
 
 /* Where another process of this node serves HTTP, as far as the cluster's state says; `out_address`
  * has room for every address.  False: not known.  Any thread. */

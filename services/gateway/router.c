@@ -224,7 +224,7 @@ static void take_node(struct gateway_router *router, const struct nk_cluster *cl
         nk_cluster_member(cluster, member->node_id, GATEWAY_ROLE);
     memset(node->rpc_address, 0, sizeof node->rpc_address);
     if (gateway != NULL) {
-        memcpy(node->rpc_address, gateway->rpc_address, sizeof node->rpc_address);
+        nk_cluster_rpc_address(gateway, node->rpc_address);
     }
 }
 

@@ -17,7 +17,7 @@ void gateway_watches_init(struct gateway_watches *watches, size_t count_max, con
 {
     *watches = (struct gateway_watches){.count_max = count_max, .node_id = node_id};
     nk_list_init(&watches->places);
-    nk_published_init(&watches->view_json);
+    nk_published_init(&watches->view_template);
     nk_published_init(&watches->targets_json);
     struct nk_cluster *nothing = NULL; /* until something is known, that is what is shown */
     nk_cluster_new(&nothing);
@@ -28,7 +28,7 @@ void gateway_watches_init(struct gateway_watches *watches, size_t count_max, con
 void gateway_watches_deinit(struct gateway_watches *watches)
 {
     NK_ASSERT(watches->count == 0);
-    nk_published_deinit(&watches->view_json);
+    nk_published_deinit(&watches->view_template);
     nk_published_deinit(&watches->targets_json);
     nk_buf_deinit(&watches->view);
     nk_buf_deinit(&watches->scratch);
@@ -86,9 +86,17 @@ static void tell(struct gateway_watches *watches, struct gateway_watch *watch)
     if (watches->epoch <= watch->epoch) {
         return;
     }
-    const struct nk_cluster_reader reader = {watches->node_id,
-                                             watch->address != NULL ? watch->address : ""};
-    if (watches->view.size == 0 || strcmp(reader.address, watches->view_address) != 0) {
+    struct nk_cluster_reader reader = {.node_id = watches->node_id,
+                                       .address = watch->address != NULL ? watch->address : ""};
+    const struct nk_cluster_member *self =
+        nk_cluster_member(watches->cluster, watches->node_id, "gateway");
+    if (self != NULL) {
+        reader.route = nk_cluster_client_route(self, self->rpc_address, reader.address,
+                                               &watch->caller.address);
+    }
+    if (watches->view.size == 0 || strcmp(reader.address, watches->view_address) != 0 ||
+        reader.route != watches->view_route) {
+        watches->view_route = reader.route;
         nk_buf_clear(&watches->view);
         nk_cluster_view_pack(watches->cluster, &reader, &watches->view);
         (void)snprintf(watches->view_address, sizeof watches->view_address, "%s", reader.address);
@@ -100,8 +108,8 @@ static void tell(struct gateway_watches *watches, struct gateway_watch *watch)
 static void show_texts(struct gateway_watches *watches, const struct nk_cluster *cluster)
 {
     nk_buf_clear(&watches->scratch);
-    nk_cluster_view_json(cluster, watches->node_id, &watches->scratch);
-    nk_published_set(&watches->view_json, nk_buf_bytes(&watches->scratch));
+    nk_cluster_view_template(cluster, watches->node_id, "gateway", &watches->scratch);
+    nk_published_set(&watches->view_template, nk_buf_bytes(&watches->scratch));
     nk_buf_clear(&watches->scratch);
     nk_cluster_targets_json(cluster, watches->node_id, &watches->scratch);
     nk_published_set(&watches->targets_json, nk_buf_bytes(&watches->scratch));

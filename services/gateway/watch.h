@@ -18,7 +18,8 @@ struct gateway_watches {
     const struct nk_cluster *cluster; /* of which `epoch` is; borrowed; NULL: none yet */
     struct nk_buf view;               /* as the last subscriber was told it */
     char view_address[256];           /* by which that one had come */
-    struct nk_published view_json;
+    enum nk_client_route view_route;
+    struct nk_published view_template;
     struct nk_published targets_json;
     struct nk_buf scratch; /* kept for reuse */
 };

@@ -48,6 +48,7 @@ struct gossip {
     struct gossip_processes processes;
     struct gossip_epoch epoch;
     struct gossip_saver *saver;
+    struct gossip_resolver *resolver;
     struct gossip_membership *membership; /* the gossip processes of other nodes: who is alive, */
     struct gossip_peers *peers;           /* and what is registered with them */
     struct gossip_metrics metrics;
@@ -63,7 +64,7 @@ struct gossip {
 
     bool pages_stale;
     uint64_t pages_due_us;
-    struct nk_published cluster_page; /* JSON */
+    struct nk_published cluster_page;
     struct nk_published targets_page;
 
     bool stopping;
@@ -170,6 +171,7 @@ static void describe_self(const struct gossip *gossip, struct nk_cluster_member 
                    net->ops->bus_address(net->ctx));
     (void)snprintf(self->http_address, sizeof self->http_address, "%s",
                    gossip->context->http_address);
+    nk_cluster_member_configure(self, gossip->context->config);
     self->bus_port = net->ops->bus_port(net->ctx);
     self->incarnation = gossip->context->incarnation;
     self->state = NK_MEMBER_ALIVE;
@@ -185,6 +187,7 @@ static void role_deinit(void **role)
     }
     gossip_peers_close(&gossip->peers);
     gossip_membership_close(&gossip->membership);
+    gossip_resolver_close(&gossip->resolver);
     gossip_processes_deinit(&gossip->processes);
     gossip_saver_close(&gossip->saver);
     nk_map_deinit(&gossip->state_asked);
@@ -286,7 +289,9 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_arena_init(&gossip->arena, 64 * NK_KIB, MESSAGE_MEMORY_MAX);
     nk_buf_init(&gossip->frame);
     gossip_saver_open(gossip->env, &gossip->saver);
-    gossip_peers_open(context, &gossip->processes, &gossip->epoch, &gossip->peers);
+    gossip_resolver_open(context, &gossip->resolver);
+    gossip_peers_open(context, &gossip->processes, &gossip->epoch, gossip->resolver,
+                      &gossip->peers);
     *out_role = gossip;
     err = nk_refusal_check(context, reason);
     if (err == NK_OK) {
@@ -296,7 +301,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         role_deinit(out_role);
         return err;
     }
-    gossip_membership_open(context, !knows_a_cluster(gossip), &gossip->metrics,
+    gossip_membership_open(context, !knows_a_cluster(gossip), gossip->resolver, &gossip->metrics,
                            &gossip->membership);
     follow_cluster(gossip);
     if (gossip_registry_incomplete(&gossip->processes.registry)) {
@@ -357,6 +362,11 @@ static void receive_register(struct gossip *gossip, nk_peer from, struct nk_byte
     if (gossip_peers_reject_foreign(gossip->peers, &request.member)) {
         return;
     }
+    if (gossip_resolver_member(gossip->resolver, &request.member, now_us(gossip)) ==
+        GOSSIP_RESOLVING) {
+        /* The process repeats its registration until it gets a response. */
+        return;
+    }
     notice_epoch(gossip, request.epoch_seen);
     enum nk_err err =
         gossip_processes_register(&gossip->processes, &request.member, now_us(gossip));
@@ -382,6 +392,17 @@ static void note_report(struct gossip_registration *reporter,
     reporter->reported = true;
 }
 
+/* Updates the bus address of a process that is registered here if its advertised name has moved. */
+static void refresh_bus_address(struct gossip *gossip, const struct gossip_registration *process)
+{
+    struct nk_cluster_member member = process->member;
+    if (gossip_resolver_member(gossip->resolver, &member, now_us(gossip)) == GOSSIP_RESOLVED &&
+        strcmp(member.bus_address, process->member.bus_address) != 0) {
+        enum nk_err err = gossip_processes_register(&gossip->processes, &member, now_us(gossip));
+        NK_ASSERT(err == NK_OK);
+    }
+}
+
 static void receive_heartbeat(struct gossip *gossip, nk_peer from, struct nk_bytes message)
 {
     struct gossip_wire_heartbeat heartbeat;
@@ -397,6 +418,9 @@ static void receive_heartbeat(struct gossip *gossip, nk_peer from, struct nk_byt
     }
     const struct gossip_registration *process =
         gossip_registry_find(&gossip->processes.registry, heartbeat.node_id, heartbeat.role);
+    if (err == NK_OK) {
+        refresh_bus_address(gossip, process);
+    }
     bool report_missing = err == NK_OK && is_report_missing(process, &heartbeat);
     answer(gossip, from, heartbeat.incarnation, err, process, report_missing);
 }
@@ -539,6 +563,19 @@ static void tell_seeds(struct gossip *gossip)
     }
 }
 
+static void describe_network(struct gossip *gossip, uint64_t now)
+{
+    struct nk_cluster_member self = gossip->processes.self;
+    self.host_ip = gossip_membership_own_ip(gossip->membership);
+    gossip_membership_seed_host(gossip->membership, self.seed_host);
+    self.loopback_only = gossip_membership_loopback_only(gossip->membership);
+    self.fetching_cluster = gossip_membership_sees_unknown_cluster(
+        gossip->membership, gossip_view_cluster(view_of(gossip)), now);
+    if (memcmp(&self, &gossip->processes.self, sizeof self) != 0) {
+        gossip_processes_change_self(&gossip->processes, &self);
+    }
+}
+
 static bool holding_back(struct gossip *gossip, uint64_t now)
 {
     if (gossip->hold_until_us != 0 && (now >= gossip->hold_until_us ||
@@ -654,8 +691,8 @@ static void show_pages(struct gossip *gossip, uint64_t now)
     gossip->pages_due_us = now + PAGES_INTERVAL_US;
     const struct nk_cluster *cluster = gossip_view_cluster(view_of(gossip));
     nk_buf_clear(&gossip->frame);
-    const char *node_id = nk_service_reader_node(gossip->context->config);
-    nk_cluster_view_json(cluster, node_id, &gossip->frame);
+    const char *node_id = gossip->context->config->node_id;
+    nk_cluster_view_template(cluster, node_id, gossip_role_ops.name, &gossip->frame);
     nk_published_set(&gossip->cluster_page, nk_buf_bytes(&gossip->frame));
     nk_buf_clear(&gossip->frame);
     nk_cluster_targets_json(cluster, node_id, &gossip->frame);
@@ -679,7 +716,18 @@ static uint64_t keep_time(struct gossip *gossip, uint64_t now)
     }
     gossip_membership_probe_known(gossip->membership, gossip_view_cluster(view_of(gossip)), now);
     uint64_t next_us = gossip_membership_tick(gossip->membership, now, node_changed, gossip);
+    if (gossip_peers_connecting(gossip->peers, now)) {
+        /* Connecting to a distant peer can take longer than the lease of its remembered
+         * processes. */
+        gossip_registry_keep_remembered(&gossip->processes.registry, now + BEAT_US);
+    }
     gossip_processes_expire(&gossip->processes, now, forget_saved, gossip);
+    next_us = nk_min_u64(next_us, gossip_resolver_tick(gossip->resolver, now));
+    if (gossip_resolver_take_change(gossip->resolver)) {
+        /* The next tick contacts the senders that were waiting for the name. */
+        next_us = now;
+        gossip_peers_refetch(gossip->peers);
+    }
     next_us = nk_min_u64(next_us, gossip_peers_tick(gossip->peers, now));
     next_us = nk_min_u64(next_us, gossip_registry_next_us(&gossip->processes.registry));
     return nk_min_u64(next_us, now + BEAT_US);
@@ -692,6 +740,7 @@ static uint64_t role_tick(void *role)
     nk_health_beat(gossip->context->health);
     uint64_t next_us = keep_time(gossip, now);
     tell_seeds(gossip);
+    describe_network(gossip, now);
     follow_cluster(gossip);
     note_change(gossip, now);
     if (holding_back(gossip, now)) {
@@ -737,14 +786,19 @@ static enum nk_err role_fault(void *role, struct nk_text *reason)
     return gossip_membership_fault(((struct gossip *)role)->membership, reason);
 }
 
-void gossip_cluster_json(struct gossip *gossip, struct nk_buf *out)
+void gossip_cluster_json(struct gossip *gossip, const struct nk_http_client *client,
+                         struct nk_buf *out)
 {
-    nk_published_copy(&gossip->cluster_page, out);
+    struct nk_published_block *block;
+    nk_cluster_view_json(nk_published_ref(&gossip->cluster_page, &block), client, out);
+    nk_published_release(block);
 }
 
-void gossip_targets_json(struct gossip *gossip, struct nk_buf *out)
+void gossip_targets_json(struct gossip *gossip, const struct nk_http_client *client,
+                         struct nk_buf *out)
 {
     nk_published_copy(&gossip->targets_page, out);
+    nk_cluster_json_tell(out, client->host_header);
 }
 
 const struct nk_role_ops gossip_role_ops = {

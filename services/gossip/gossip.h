@@ -4,6 +4,7 @@
  * How: README.md. */
 
 #include "common/env/http.h"
+#include "common/service/cluster.h"
 #include "common/service/service.h"
 
 extern const struct nk_role_ops gossip_role_ops;
@@ -14,5 +15,7 @@ struct gossip; /* the role */
 struct nk_http_handler gossip_http_handler(struct gossip *gossip);
 
 /* The bodies of the two, appended to `out`: as of at most a tenth of a second ago.  Any thread. */
-void gossip_cluster_json(struct gossip *gossip, struct nk_buf *out);
-void gossip_targets_json(struct gossip *gossip, struct nk_buf *out);
+void gossip_cluster_json(struct gossip *gossip, const struct nk_http_client *client,
+                         struct nk_buf *out);
+void gossip_targets_json(struct gossip *gossip, const struct nk_http_client *client,
+                         struct nk_buf *out);

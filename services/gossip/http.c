@@ -7,9 +7,10 @@ static void answer_page(struct gossip *gossip, struct nk_http_exchange *exchange
 {
     struct nk_buf body;
     nk_buf_init(&body);
-    (cluster ? gossip_cluster_json : gossip_targets_json)(gossip, &body);
     size_t count;
-    nk_cluster_json_tell(&body, exchange->ops->header(exchange, "Host", &count));
+    const struct nk_http_client client = {exchange->ops->header(exchange, "Host", &count),
+                                          exchange->peer};
+    (cluster ? gossip_cluster_json : gossip_targets_json)(gossip, &client, &body);
     struct nk_http_answer answer = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
     exchange->ops->answer(exchange, &answer);

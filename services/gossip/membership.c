@@ -5,15 +5,22 @@
 #include "common/service/refusal.h"
 #include "proto/locate.h"
 
-#define DATAGRAMS_PER_TICK 64 /* then frames have their turn */
+#define DATAGRAMS_PER_TICK   64 /* then frames have their turn */
 
 /* Names are looked up one after the other, often until each has an address and another node
  * answers, then for changes. */
-#define LOOKUP_FIRST_US    NK_US_PER_SEC
-#define LOOKUP_LATER_US    (30 * NK_US_PER_SEC)
-#define LOOKUP_POLL_US     (5 * NK_US_PER_MS)  /* for its end */
-#define ALONE_US           (5 * NK_US_PER_SEC) /* then a node of a cluster warns */
-#define PLACES_MAX         ((size_t)16)        /* addresses of one name */
+#define LOOKUP_FIRST_US      NK_US_PER_SEC
+#define LOOKUP_LATER_US      (30 * NK_US_PER_SEC)
+#define LOOKUP_POLL_US       (5 * NK_US_PER_MS)  /* for its end */
+#define ALONE_US             (5 * NK_US_PER_SEC) /* then a node of a cluster warns */
+#define PLACES_MAX           ((size_t)16)        /* addresses of one name */
+
+/* A seed with an external address of this machine is reachable from loopback, so the seeds get this
+ * long to respond before a loopback listener is reported. */
+#define LOOPBACK_GRACE_US    (2 * NK_US_PER_SEC)
+
+/* How long a sender whose name is being resolved counts as evidence of its cluster. */
+#define UNRESOLVED_SENDER_US (5 * NK_US_PER_SEC)
 
 static const char target[] = "gossip";
 
@@ -26,6 +33,7 @@ struct gossip_membership {
     const struct nk_service_context *context;
     const struct nk_udp *udp;
     struct gossip_metrics *metrics;
+    struct gossip_resolver *resolver;
     struct swim *swim;
     uint64_t swim_due_us;
     uint64_t lookup_due_us; /* UINT64_MAX: there are no seeds */
@@ -40,6 +48,13 @@ struct gossip_membership {
     /* When known peers are probed next, and the number of the last probe. */
     uint64_t known_due_us;
     uint32_t known_probe;
+
+    /* The cluster of the last sender whose name was being resolved, and when that expires. */
+    uint64_t unresolved_cluster;
+    uint64_t unresolved_until_us;
+
+    uint64_t opened_us;
+    bool loopback_only;
     void (*changed)(void *ctx, const struct swim_member *member);
     void *ctx;
 };
@@ -54,7 +69,7 @@ static uint64_t initial_incarnation(uint64_t incarnation)
 }
 
 void gossip_membership_open(const struct nk_service_context *context, bool is_new,
-                            struct gossip_metrics *metrics,
+                            struct gossip_resolver *resolver, struct gossip_metrics *metrics,
                             struct gossip_membership **out_membership)
 {
     struct gossip_membership *membership = nk_alloc_zero(1, sizeof *membership);
@@ -66,7 +81,11 @@ void gossip_membership_open(const struct nk_service_context *context, bool is_ne
         .seed = context->env->random_seed,
         .bus_port = net->ops->bus_port(net->ctx),
         .has_seeds = has_seeds,
+        .advertised = gossip_resolver_advertised(resolver),
+        .first_response_us = 2 * nk_service_first_contact_us(context),
     };
+    membership->resolver = resolver;
+    membership->opened_us = nk_mono_us(&context->env->clock);
     membership->context = context;
     membership->is_new = is_new;
     membership->seeds =
@@ -168,6 +187,36 @@ static void report_foreign_packet(const struct gossip_membership *membership)
                           nk_process_name_of("gossip", foreign->node_id, 0));
 }
 
+/* Passes a packet to SWIM, which records the sender under its advertised address if it has one. */
+static void receive_swim_packet(struct gossip_membership *membership,
+                                const struct nk_endpoint *from, struct nk_bytes packet,
+                                uint64_t now_us, struct swim_output *out_output)
+{
+    struct swim_member sender;
+    struct nk_endpoint address = *from;
+    bool resolving = swim_read_sender(packet, &sender) &&
+                     swim_accepts_cluster(membership->swim, sender.cluster) &&
+                     gossip_resolver_sender(membership->resolver, &sender.address, from, now_us,
+                                            &address) == GOSSIP_RESOLVING;
+    if (resolving && sender.cluster != 0) {
+        membership->unresolved_cluster = sender.cluster;
+        membership->unresolved_until_us = now_us + UNRESOLVED_SENDER_US;
+    }
+    swim_receive_advertised(membership->swim, from, resolving ? NULL : &address, packet, now_us,
+                            out_output);
+}
+
+/* Contacts the senders whose names have just been resolved, so that they become members at once. */
+static void contact_resolved_senders(struct gossip_membership *membership, uint64_t now_us)
+{
+    struct nk_endpoint source;
+    while (gossip_resolver_next_waiting(membership->resolver, &source)) {
+        struct swim_output output;
+        swim_contact(membership->swim, &source, now_us, &output);
+        carry_out(membership, &output);
+    }
+}
+
 static void receive_all(struct gossip_membership *membership, uint64_t now_us)
 {
     uint8_t datagram[SWIM_PACKET_BYTES_MAX + 1]; /* a longer one is cut, and refused for that */
@@ -178,7 +227,8 @@ static void receive_all(struct gossip_membership *membership, uint64_t now_us)
                                            &size)) {
             return;
         }
-        if (answer_question(membership, &from, nk_bytes_of(datagram, size))) {
+        if (answer_question(membership, &from, nk_bytes_of(datagram, size)) ||
+            gossip_resolver_receive(membership->resolver, &from, nk_bytes_of(datagram, size))) {
             continue;
         }
         struct swim_output output;
@@ -189,7 +239,7 @@ static void receive_all(struct gossip_membership *membership, uint64_t now_us)
                            &unused)) {
             swim_contact(membership->swim, &from, now_us, &output);
         } else {
-            swim_receive(membership->swim, &from, nk_bytes_of(datagram, size), now_us, &output);
+            receive_swim_packet(membership, &from, nk_bytes_of(datagram, size), now_us, &output);
         }
         carry_out(membership, &output);
         if (swim_counts(membership->swim)->foreign != foreign_count) {
@@ -284,7 +334,9 @@ static void look_up_seeds(struct gossip_membership *membership, uint64_t now_us)
     if (!membership->looking_up && now_us >= membership->lookup_due_us) {
         const char *const *name = &names->items[membership->seed_next];
         membership->looking_up = udp->ops->look_up(udp->ctx, name, 1) == NK_OK;
-        membership->lookup_due_us = now_us + LOOKUP_FIRST_US;
+
+        /* The lookup fails to start while the resolver is using it, and is then retried. */
+        membership->lookup_due_us = now_us + LOOKUP_POLL_US;
     }
     if (membership->looking_up) {
         membership->lookup_due_us = now_us + LOOKUP_POLL_US;
@@ -298,11 +350,87 @@ struct gossip_seed gossip_membership_seed(const struct gossip_membership *member
                                      membership->context->config->cluster.seed_nodes.items[i]};
     for (size_t j = 0; j < seed->place_count; j++) {
         const char *node_id = swim_seed_node(membership->swim, &seed->places[j]);
+
+        /* Many NAT devices do not forward a node's packets to its own public address. */
+        if (node_id == NULL &&
+            gossip_resolver_is_own(membership->resolver, &seed->places[j],
+                                   nk_mono_us(&membership->context->env->clock))) {
+            node_id = membership->context->config->node_id;
+        }
         answer.several |=
             node_id != NULL && answer.node_id != NULL && strcmp(node_id, answer.node_id) != 0;
         answer.node_id = node_id != NULL ? node_id : answer.node_id;
     }
     return answer;
+}
+
+static bool has_silent_remote_seed(const struct gossip_membership *membership)
+{
+    for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
+        const struct seed *seed = &membership->seeds[i];
+        bool remote = seed->place_count > 0;
+        for (size_t j = 0; j < seed->place_count; j++) {
+            remote &= !nk_endpoint_is_loopback(&seed->places[j]);
+        }
+        if (remote && gossip_membership_seed(membership, i).node_id == NULL) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void check_loopback_only(struct gossip_membership *membership, uint64_t now_us)
+{
+    bool loopback_only = membership->context->loopback_only &&
+                         now_us >= membership->opened_us + LOOPBACK_GRACE_US &&
+                         count_alive(membership) <= 1 && has_silent_remote_seed(membership);
+    if (loopback_only && !membership->loopback_only) {
+        nk_service_log_loopback_only(membership->context, target);
+    }
+    membership->loopback_only = loopback_only;
+}
+
+bool gossip_membership_loopback_only(const struct gossip_membership *membership)
+{
+    return membership->loopback_only;
+}
+
+struct nk_endpoint gossip_membership_own_ip(const struct gossip_membership *membership)
+{
+    return swim_own_ip(membership->swim);
+}
+
+/* Returns whether this process has responded at a seed, and the seed resolves to this machine
+ * rather than to a load balancer in front of it. */
+static bool is_own_seed(const struct gossip_membership *membership, size_t i)
+{
+    const struct seed *seed = &membership->seeds[i];
+    struct nk_endpoint own_ip = swim_own_ip(membership->swim);
+    bool is_local = false;
+    for (size_t j = 0; j < seed->place_count; j++) {
+        is_local |= nk_endpoint_same_host(&seed->places[j], &own_ip) ||
+                    nk_endpoint_is_loopback(&seed->places[j]);
+    }
+    struct gossip_seed state = gossip_membership_seed(membership, i);
+    return is_local && nk_endpoint_has_ip(&own_ip) && !state.several && state.node_id != NULL &&
+           strcmp(state.node_id, membership->context->config->node_id) == 0;
+}
+
+void gossip_membership_seed_host(const struct gossip_membership *membership,
+                                 char out_host[NK_ADDRESS_BYTES_MAX + 1])
+{
+    const struct nk_config_list *names = &membership->context->config->cluster.seed_nodes;
+    memset(out_host, 0, NK_ADDRESS_BYTES_MAX + 1);
+    for (size_t i = 0; i < names->count && out_host[0] == '\0'; i++) {
+        struct nk_config_address seed;
+        struct nk_endpoint ip;
+        if (is_own_seed(membership, i) &&
+            nk_config_address_parse(names->items[i], &seed) == NK_OK && !seed.ipv6 &&
+            !nk_config_host_ip(seed.host, &ip) && nk_config_host_valid(seed.host) &&
+            strcmp(seed.host, "localhost") != 0) {
+            memcpy(out_host, seed.host, strlen(seed.host));
+        }
+    }
 }
 
 /* Once after a start.  A new node is not concerned: its shardhost says for whom it waits. */
@@ -322,7 +450,7 @@ static void tell_alone(struct gossip_membership *membership, uint64_t now_us)
             nk_text_add(&silent, seed.address);
         }
     }
-    if (silent.size > 0 && count_alive(membership) <= 1) {
+    if (silent.size > 0 && count_alive(membership) <= 1 && !membership->loopback_only) {
         nk_log_warn(&membership->context->env->log, target,
                     "no other node answers: start them, or correct cluster.seed_nodes or "
                     "cluster.secret_file",
@@ -346,6 +474,32 @@ bool gossip_membership_accepts_cluster(const struct gossip_membership *membershi
                                        const uint8_t cluster_id[16])
 {
     return swim_accepts_cluster(membership->swim, swim_cluster_of(cluster_id));
+}
+
+static bool is_unknown_cluster(const struct nk_cluster *known, uint64_t cluster)
+{
+    for (size_t i = 0; i < nk_cluster_member_count(known); i++) {
+        if (swim_cluster_of(nk_cluster_member_at(known, i)->cluster_id) == cluster) {
+            return false;
+        }
+    }
+    return cluster != 0;
+}
+
+bool gossip_membership_sees_unknown_cluster(const struct gossip_membership *membership,
+                                            const struct nk_cluster *known, uint64_t now_us)
+{
+    if (membership->cluster != 0) {
+        return false;
+    }
+    for (size_t i = 0; i < swim_member_count(membership->swim); i++) {
+        const struct swim_member *member = swim_member_at(membership->swim, i);
+        if (member->state != SWIM_STATE_FAILED && is_unknown_cluster(known, member->cluster)) {
+            return true;
+        }
+    }
+    return now_us < membership->unresolved_until_us &&
+           is_unknown_cluster(known, membership->unresolved_cluster);
 }
 
 void gossip_membership_set_cluster(struct gossip_membership *membership,
@@ -428,6 +582,7 @@ uint64_t gossip_membership_tick(struct gossip_membership *membership, uint64_t n
     membership->changed = changed;
     membership->ctx = ctx;
     receive_all(membership, now_us);
+    contact_resolved_senders(membership, now_us);
     if (membership->lookup_due_us != UINT64_MAX) {
         look_up_seeds(membership, now_us);
     }
@@ -437,6 +592,7 @@ uint64_t gossip_membership_tick(struct gossip_membership *membership, uint64_t n
         carry_out(membership, &output);
     }
     tell_namesake(membership);
+    check_loopback_only(membership, now_us);
     tell_alone(membership, now_us);
     show_metrics(membership, rtt_count);
     return nk_min_u64(membership->swim_due_us, membership->lookup_due_us);

@@ -8,13 +8,14 @@
 #include "services/gossip/swim/swim.h"
 
 #include "metrics.h"
+#include "resolver.h"
 
 struct gossip_membership;
 
 /* Without datagrams in `context->env` this process stays alone.  `is_new`: its data_dir knows no
  * cluster from an earlier start. */
 void gossip_membership_open(const struct nk_service_context *context, bool is_new,
-                            struct gossip_metrics *metrics,
+                            struct gossip_resolver *resolver, struct gossip_metrics *metrics,
                             struct gossip_membership **out_membership);
 void gossip_membership_close(struct gossip_membership **membership);
 
@@ -34,6 +35,22 @@ struct gossip_seed {
     bool several;        /* its name leads to more than one node */
 };
 struct gossip_seed gossip_membership_seed(const struct gossip_membership *membership, size_t i);
+
+/* Returns whether no other node is alive and a seed on another machine cannot respond, because this
+ * process listens only on loopback. */
+bool gossip_membership_loopback_only(const struct gossip_membership *membership);
+
+/* Returns the IP address under which other machines know this process, or zeros. */
+struct nk_endpoint gossip_membership_own_ip(const struct gossip_membership *membership);
+
+/* Writes the first DNS name among the seeds that leads only to this machine, or "". The remaining
+ * bytes are set to zero. */
+void gossip_membership_seed_host(const struct gossip_membership *membership,
+                                 char out_host[NK_ADDRESS_BYTES_MAX + 1]);
+
+/* Returns whether a running gossip process belongs to a cluster of which `known` has no process. */
+bool gossip_membership_sees_unknown_cluster(const struct gossip_membership *membership,
+                                            const struct nk_cluster *known, uint64_t now_us);
 
 /* Once a second, probes the gossip processes in `known` that SWIM does not list, and contacts
  * those that respond as members of this cluster. Known peers thus serve as additional seeds. */

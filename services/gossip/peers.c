@@ -19,6 +19,7 @@ struct peer {
     nk_peer link;               /* 0: none */
     struct nk_cluster *cluster; /* what is registered there; NULL: there is no link */
     uint64_t ask_due_us;
+    uint64_t link_opened_us;
 
     /* Set if a live process of the peer was ignored because another home still claimed its name.
      * The peer sends only changes, so its whole state is requested again. */
@@ -38,6 +39,7 @@ struct gossip_peers {
     struct nk_bus *bus;
     struct gossip_processes *processes;
     struct gossip_epoch *epoch;
+    struct gossip_resolver *resolver;
     struct nk_map peers;     /* node id -> struct peer */
     struct nk_map followers; /* number -> struct follower */
     struct nk_arena arena;
@@ -45,13 +47,15 @@ struct gossip_peers {
 };
 
 void gossip_peers_open(const struct nk_service_context *context, struct gossip_processes *processes,
-                       struct gossip_epoch *epoch, struct gossip_peers **out_peers)
+                       struct gossip_epoch *epoch, struct gossip_resolver *resolver,
+                       struct gossip_peers **out_peers)
 {
     struct gossip_peers *peers = nk_alloc_zero(1, sizeof *peers);
     peers->env = context->env;
     peers->bus = context->bus;
     peers->processes = processes;
     peers->epoch = epoch;
+    peers->resolver = resolver;
     nk_map_init(&peers->peers);
     nk_map_init(&peers->followers);
     nk_arena_init(&peers->arena, 64 * NK_KIB, UPDATE_MEMORY_MAX);
@@ -138,7 +142,7 @@ void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *
 
 /* ---- What others have ---- */
 
-static bool open_link(struct gossip_peers *peers, struct peer *peer)
+static bool open_link(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
 {
     const struct nk_net *net = &peers->env->net;
     if (peer->link == 0) {
@@ -149,6 +153,7 @@ static bool open_link(struct gossip_peers *peers, struct peer *peer)
             peer->link = 0;
             return false;
         }
+        peer->link_opened_us = now_us;
         nk_cluster_new(&peer->cluster);
     }
     return true;
@@ -158,7 +163,7 @@ static void ask(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
 {
     const struct nk_net *net = &peers->env->net;
     peer->ask_due_us = now_us + RETRY_INTERVAL_US;
-    if (!open_link(peers, peer)) {
+    if (!open_link(peers, peer, now_us)) {
         return;
     }
     if (peer->has_conflict) {
@@ -192,6 +197,21 @@ void gossip_peers_refetch(struct gossip_peers *peers)
     }
 }
 
+bool gossip_peers_connecting(const struct gossip_peers *peers, uint64_t now_us)
+{
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&peers->peers, &position)) != NULL) {
+        const struct peer *peer = entry->value;
+        if (peer->state == NK_MEMBER_ALIVE && peer->cluster != NULL &&
+            nk_cluster_publisher(peer->cluster) == 0 &&
+            now_us < peer->link_opened_us + NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS) {
+            return true;
+        }
+    }
+    return false;
+}
+
 bool gossip_peers_reject_foreign(struct gossip_peers *peers, const struct nk_cluster_member *member)
 {
     bool foreign = nk_bus_is_foreign(peers->bus, member->cluster_id);
@@ -219,6 +239,9 @@ static void learn_member(struct gossip_peers *peers, struct peer *peer,
         memset(member.bus_address, 0, sizeof member.bus_address);
         nk_cluster_node_bus_address(&peer->address, member.bus_port, member.bus_address);
     }
+
+    /* If the name is still being resolved, the member is fetched again afterward. */
+    (void)gossip_resolver_member(peers->resolver, &member, now_us);
     if (member.state < peer->state) {
         member.state = peer->state;
     }

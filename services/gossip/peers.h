@@ -13,12 +13,14 @@
 
 #include "epoch.h"
 #include "processes.h"
+#include "resolver.h"
 
 struct gossip_peers;
 
 /* All are borrowed until close. */
 void gossip_peers_open(const struct nk_service_context *context, struct gossip_processes *processes,
-                       struct gossip_epoch *epoch, struct gossip_peers **out_peers);
+                       struct gossip_epoch *epoch, struct gossip_resolver *resolver,
+                       struct gossip_peers **out_peers);
 void gossip_peers_close(struct gossip_peers **peers);
 
 /* An event of SWIM about another gossip process. */
@@ -28,6 +30,9 @@ void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *
 /* Requests the full state from every peer again. Call it after joining a cluster, because a process
  * without a cluster ignores the shards that the members of a cluster report. */
 void gossip_peers_refetch(struct gossip_peers *peers);
+
+/* Returns whether the first update from a live peer is still expected over a new link. */
+bool gossip_peers_connecting(const struct gossip_peers *peers, uint64_t now_us);
 
 /* Returns true, and reports the rejection, if `member` belongs to another cluster. */
 bool gossip_peers_reject_foreign(struct gossip_peers *peers,

@@ -118,9 +118,15 @@ static bool may_be_clone(const struct nk_cluster_member *known,
                          const struct nk_cluster_member *member)
 {
     size_t length = host_length(member->bus_address);
+
+    /* A clone advertises the same host as the original, so the source addresses are compared
+     * too. */
+    bool other_source = nk_endpoint_has_ip(&known->host_ip) &&
+                        nk_endpoint_has_ip(&member->host_ip) &&
+                        !nk_endpoint_equal(&known->host_ip, &member->host_ip);
     return member->store != 0 && known->incarnation != member->incarnation &&
            !is_local_address(member->bus_address) &&
-           (length != host_length(known->bus_address) ||
+           (other_source || length != host_length(known->bus_address) ||
             memcmp(known->bus_address, member->bus_address, length) != 0);
 }
 
@@ -333,6 +339,17 @@ void gossip_registry_extend(struct gossip_registry *registry, uint64_t span_us)
          registration != NULL; registration = gossip_registry_next(registry, &position)) {
         if (registration->due_us != UINT64_MAX) {
             registration->due_us += span_us;
+        }
+    }
+}
+
+void gossip_registry_keep_remembered(struct gossip_registry *registry, uint64_t until_us)
+{
+    size_t position = 0;
+    struct gossip_registration *registration;
+    while ((registration = gossip_registry_next(registry, &position)) != NULL) {
+        if (!registration->here && registration->member.state != NK_MEMBER_FAILED) {
+            registration->due_us = nk_max_u64(registration->due_us, until_us);
         }
     }
 }

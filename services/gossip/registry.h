@@ -95,6 +95,10 @@ void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,
 /* This process stood still: heartbeats may have come meanwhile and wait to be read. */
 void gossip_registry_extend(struct gossip_registry *registry, uint64_t span_us);
 
+/* Keeps the processes that are only remembered from an earlier run alive until `until_us` at least.
+ * Processes that have already failed are not affected. */
+void gossip_registry_keep_remembered(struct gossip_registry *registry, uint64_t until_us);
+
 uint64_t gossip_registry_next_us(const struct gossip_registry *registry); /* UINT64_MAX: none */
 
 /* A shardhost that was known before this gossip process started has not come back yet, or has not

@@ -13,8 +13,8 @@
 /* Packed sizes at most: names with tags and lengths, and the rest. */
 #define SHARD_BYTES_MAX  ((NK_CLUSTER_REPLICAS_MAX + 1) * (NK_NODE_ID_BYTES_MAX + 2) + 32)
 #define MEMBER_BYTES_MAX                                                                           \
-    (3 * (NK_ADDRESS_BYTES_MAX + 3) + NK_NODE_ID_BYTES_MAX +                                       \
-     11 * (NK_CLUSTER_SEEDS_MAX + NK_CLUSTER_REMOVED_MAX) + 288)
+    (5 * (NK_ADDRESS_BYTES_MAX + 4) + NK_NODE_ID_BYTES_MAX +                                       \
+     11 * (NK_CLUSTER_SEEDS_MAX + NK_CLUSTER_REMOVED_MAX) + 328)
 #define MEMBERS_BYTES_MAX (NK_MEMBERS_MAX * MEMBER_BYTES_MAX)
 
 static_assert(MEMBERS_BYTES_MAX * 2 + SHARDS_PER_DELTA * SHARD_BYTES_MAX <

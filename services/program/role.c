@@ -311,7 +311,7 @@ static void show_doors(struct process *process)
 {
     const struct nk_config *config = process->base.config;
     bool has_clients = process->program->front != NULL;
-    bool rpc_exposed = is_exposed(config->rpc_addr);
+    bool rpc_exposed = !process->context.loopback_only;
     if (has_clients || !config->server.supervised) {
         nk_audit_door(process->audit, NK_DOOR_BUS, rpc_exposed && process->context.secret == NULL);
     }
@@ -337,6 +337,7 @@ static enum nk_err open_addresses(struct process *process, struct nk_text *reaso
         err = open_ports(process, reason);
     }
     if (err == NK_OK) {
+        process->context.loopback_only = !is_exposed(config->rpc_addr);
         show_doors(process);
     }
     return err == NK_CONFLICT ? NK_UNAVAILABLE : err;

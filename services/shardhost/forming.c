@@ -236,6 +236,20 @@ static bool gossip_has_cluster(const struct host *host)
     return gossip != NULL && nk_cluster_member_has_joined(gossip);
 }
 
+/* Returns whether any live gossip process is still fetching the stores of an existing cluster.
+ * Other nodes count too, because the cluster may not have contacted this node yet. */
+static bool gossip_is_fetching_cluster(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->fetching_cluster && member->state != NK_MEMBER_FAILED) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Until nothing is left to do now. */
 static void decide(struct host *host, const struct view *view,
                    const struct formation_options *options, struct nk_text *reason)
@@ -347,6 +361,8 @@ uint64_t forming_tick(struct host *host)
         .has_seeds = host->config->cluster.seed_nodes.count > 0,
         .bootstrap_expect = host->config->cluster.bootstrap_expect,
         .listening_since_us = forming->listening_since_us,
+        .first_contact_us = nk_service_first_contact_us(host->context),
+        .fetching_cluster = gossip_is_fetching_cluster(host),
     };
     struct nk_text reason;
     nk_text_init(&reason, forming->reason, sizeof forming->reason);

@@ -455,12 +455,12 @@ static void end(struct scene *scene)
 {
     struct nk_buf page = {0};
     if (scene->ops == &gossip_role_ops) {
-        gossip_cluster_json(scene->role, &page);
-        gossip_targets_json(scene->role, &page);
+        gossip_cluster_json(scene->role, &(struct nk_http_client){0}, &page);
+        gossip_targets_json(scene->role, &(struct nk_http_client){0}, &page);
         NK_ASSERT(page.size > 0);
     } else if (scene->ops == &gateway_role_ops) {
-        gateway_view_json(scene->role, &page);
-        gateway_targets_json(scene->role, &page);
+        gateway_view_json(scene->role, &(struct nk_http_client){0}, &page);
+        gateway_targets_json(scene->role, &(struct nk_http_client){0}, &page);
         NK_ASSERT(page.size > 0);
     }
     nk_buf_deinit(&page);

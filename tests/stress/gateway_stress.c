@@ -254,11 +254,11 @@ static void watch_closed(struct gateway_watch *gateway_watch, enum nk_err err)
 static void read_pages(struct nk_buf *page)
 {
     nk_buf_clear(page);
-    gateway_view_json(stress.gateway, page);
+    gateway_view_json(stress.gateway, &(struct nk_http_client){0}, page);
     NK_ASSERT(page->size > 2);
     NK_ASSERT(page->data[0] == '{');
     nk_buf_clear(page);
-    gateway_targets_json(stress.gateway, page);
+    gateway_targets_json(stress.gateway, &(struct nk_http_client){0}, page);
     NK_ASSERT(page->size >= 2);
     NK_ASSERT(page->data[0] == '[');
     atomic_fetch_add_explicit(&stress.pages, 2, memory_order_relaxed);

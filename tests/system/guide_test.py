@@ -23,6 +23,7 @@ ELSEWHERE = {  # sign: the test, and the words there
     "disk full: it takes no more puts": ("full_disk_test.py", "disk-full"),
     "catching-up": ("replication_test.py", "catching-up"),
     "cannot-replicate": ("ok_to_stop_test.py", "cannot-replicate"),
+    "loopback-only": ("addresses_test.py", "loopback-only"),
     "joining": ("replication_test.py", "joining"),
     "disk-full": ("../unit/shardhost/readiness_test.c", "disk-full"),
     "a node does not get ready": ("replication_test.py", "(no answer)"),

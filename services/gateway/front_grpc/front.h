@@ -68,10 +68,8 @@ struct front_grpc {
     bool health_told;              /* what was sent to them last: does this process serve? */
     uint64_t beat_due_us;          /* when the gateway is told next that the port answers */
 
-    /* The loop thread's own (watch.c). */
-    uint64_t view_epoch;
-    char view_address[NK_ADDRESS_BYTES_MAX + 1]; /* that the clients of `view` connected to */
-    grpc_slice view;                             /* of that epoch; streams share its bytes */
+    /* The view that was sent last. Only watch.c accesses it, on the event loop thread. */
+    grpc_slice view;
 };
 
 /* ---- Between a tag's owner and the event thread ---- */

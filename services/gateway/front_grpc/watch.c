@@ -114,17 +114,15 @@ static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch)
     return valid && err == NK_NOT_FOUND;
 }
 
-/* Loop thread.  Clients that connected to the same address get the same view, so their streams
- * share its bytes. */
+/* Streams share the bytes of identical views. Must be called on the event loop thread. */
 static void watch_changed(struct gateway_watch *watch, struct nk_bytes view)
 {
     struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
     struct front_grpc *front = call->stream.front;
-    if (front->view_epoch != watch->epoch || strcmp(front->view_address, watch->address) != 0) {
+    if (!nk_bytes_equal(
+            view, nk_bytes_of(GRPC_SLICE_START_PTR(front->view), GRPC_SLICE_LENGTH(front->view)))) {
         grpc_slice_unref(front->view);
         front->view = grpc_slice_from_copied_buffer((const char *)view.data, view.size);
-        front->view_epoch = watch->epoch;
-        memcpy(front->view_address, call->address, sizeof front->view_address);
     }
     front_stream_offer(&call->stream, grpc_raw_byte_buffer_create(&front->view, 1));
 }

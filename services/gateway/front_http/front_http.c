@@ -21,7 +21,7 @@ static const struct method {
 
 static const struct page {
     const char *path;
-    void (*write)(struct gateway *gateway, struct nk_buf *out);
+    void (*write)(struct gateway *gateway, const struct nk_http_client *client, struct nk_buf *out);
     bool for_monitors; /* the HTTP server has judged the caller */
 } pages[] = {
     {"/meta/cluster", gateway_view_json, false},
@@ -148,8 +148,8 @@ static void answer_page(struct gateway *gateway, struct nk_http_exchange *exchan
         return;
     }
     struct nk_buf body = {0};
-    page->write(gateway, &body);
-    nk_cluster_json_tell(&body, header_of(exchange, "Host").value);
+    const struct nk_http_client client = {header_of(exchange, "Host").value, exchange->peer};
+    page->write(gateway, &client, &body);
     const struct nk_http_answer answer = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
     exchange->ops->answer(exchange, &answer);

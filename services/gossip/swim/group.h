@@ -8,6 +8,7 @@
  *   cluster.c        members of other clusters are kept out
  *   suspicion.c      suspects fail or refute; failed members are forgotten
  *   probe.c          ping, ping-req, ack
+ *   timeouts.c       timeouts that follow the round-trip time
  *   dissemination.c  news travel with every packet
  *   sync.c           exchanges of the whole state: joining, and what news have missed
  *   send.c           the beginning of each packet
@@ -15,6 +16,7 @@
 
 #include "common/base/list.h"
 #include "common/base/prng.h"
+#include "common/base/round_trip.h"
 
 #include "packet.h"
 
@@ -27,15 +29,34 @@ struct swim_entry {
     uint64_t round;        /* the last one in which it was probed */
     struct nk_list news;   /* linked while it is to be told */
     uint32_t tellings_due; /* > 0 while linked */
+
+    /* In microseconds. It is kept when the member restarts at the same address. */
+    struct nk_round_trip round_trip;
+
+    /* The first ping of the last probe. The number is 0 once its ack has arrived. */
+    uint32_t timed_ping;
+    uint64_t timed_ping_us;
 };
 
 /* The probe of this period. */
 struct swim_probe {
     struct swim_entry *target; /* NULL: none, or it was answered */
+
+    /* The first ping has this number. Repeated and indirect pings have the next one, so that their
+     * acks do not distort the round-trip time. */
     uint32_t number;
     uint64_t sent_us;
-    bool helped; /* the target has not answered in time, others were asked */
+
+    /* When the ping is repeated and other members are asked for help, or UINT64_MAX if that has
+     * been done in this period. */
+    uint64_t retry_us;
 };
+
+/* Returns whether a probe is in progress and has sent a ping with this number. */
+static inline bool swim_probe_has_number(const struct swim_probe *probe, uint32_t number)
+{
+    return probe->target != NULL && (uint32_t)(number - probe->number) <= 1;
+}
 
 /* A probe for another member, to which the ack is passed on. */
 struct swim_relay {
@@ -55,7 +76,7 @@ struct swim_sync {
 /* An address at which others are looked for. */
 struct swim_seed {
     struct nk_endpoint address;
-    uint32_t number;                        /* of the last exchange that was begun there */
+    uint32_t number;                        /* of the exchanges with it; 0: none yet */
     char node_id[NK_NODE_ID_BYTES_MAX + 1]; /* who answered it; "": nobody yet */
 
     /* The cluster of the process that responded last, or 0. */
@@ -65,6 +86,13 @@ struct swim_seed {
 struct swim {
     char node_id[NK_NODE_ID_BYTES_MAX + 1]; /* constant */
     uint16_t bus_port;                      /* constant */
+    struct nk_endpoint advertised;
+    uint64_t first_response_us;
+
+    /* The result of swim_own_ip, and when a member last reported it. */
+    struct nk_endpoint own_ip;
+    uint64_t own_ip_reported_us;
+
     uint64_t incarnation;
     uint64_t cluster;
     uint64_t first_cluster;     /* the first that any packet named, or 0 */
@@ -162,6 +190,17 @@ void swim_probe_ask_helpers(struct swim *swim); /* if it is time for that */
 void swim_probe_receive_ping(struct swim *swim, const struct swim_head *head, size_t answer_max);
 void swim_probe_receive_request(struct swim *swim, const struct swim_head *head);
 void swim_probe_receive_ack(struct swim *swim, const struct swim_head *head);
+
+/* ---- timeouts.c ---- */
+
+/* Returns the time after which a ping is repeated and other members are asked for help. */
+uint64_t swim_ack_timeout_us(const struct swim_entry *entry);
+
+/* Returns the time after which a probe without an ack has failed. */
+uint64_t swim_probe_timeout_us(const struct swim *swim, const struct swim_entry *entry);
+
+/* Returns the time that a suspect has to refute the suspicion. */
+uint64_t swim_suspicion_timeout_us(const struct swim *swim, const struct swim_entry *entry);
 
 /* ---- dissemination.c ---- */
 

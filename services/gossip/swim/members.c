@@ -63,6 +63,9 @@ struct swim_entry *swim_members_put(struct swim *swim, const struct swim_member 
     if (entry == NULL) {
         entry = add(swim, member->node_id);
     }
+    if (!nk_endpoint_same_host(&entry->member.address, &member->address)) {
+        entry->round_trip = (struct nk_round_trip){0};
+    }
     entry->member = *member;
     entry->since_us = swim->now_us;
     tell_host(swim, member);

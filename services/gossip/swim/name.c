@@ -6,6 +6,10 @@
  * is if the probe comes back to this process, which then has the address of its predecessor. */
 #include "group.h"
 
+/* Members can know a machine under different addresses. To keep the address stable, it is replaced
+ * only after no member has reported it for this long. */
+#define OWN_IP_EXPIRY_US (30 * NK_US_PER_SEC)
+
 struct swim_entry *swim_name_holder(const struct swim *swim)
 {
     struct swim_entry *holder = swim->self == NULL ? swim_members_find(swim, swim->node_id) : NULL;
@@ -38,8 +42,19 @@ void swim_name_take(struct swim *swim)
     };
     memcpy(self.node_id, swim->node_id, sizeof self.node_id);
     swim->namesake_answers = false;
+    swim->probe.target = NULL;
     swim->self = swim_members_put(swim, &self);
     swim->period_due_us = swim->now_us; /* to tell the others */
+}
+
+static void record_own_ip(struct swim *swim, const struct nk_endpoint *reported)
+{
+    if (!nk_endpoint_is_loopback(reported) &&
+        (!nk_endpoint_has_ip(&swim->own_ip) || nk_endpoint_same_host(reported, &swim->own_ip) ||
+         swim->now_us - swim->own_ip_reported_us >= OWN_IP_EXPIRY_US)) {
+        memcpy(swim->own_ip.ip, reported->ip, sizeof swim->own_ip.ip);
+        swim->own_ip_reported_us = swim->now_us;
+    }
 }
 
 void swim_name_reported(struct swim *swim, const struct swim_member *report, bool heard)
@@ -49,11 +64,13 @@ void swim_name_reported(struct swim *swim, const struct swim_member *report, boo
         return; /* a predecessor, or a process that is about to learn that the name is ours */
     }
     if (self != NULL && report->incarnation == self->incarnation) {
+        record_own_ip(swim, &report->address);
         swim_suspicion_refute(swim, report);
         return;
     }
     if (self != NULL) {
         swim->self = NULL;
+        swim->probe.target = NULL;
         swim->period_due_us = swim->now_us; /* to probe it */
     }
     swim_members_learn(swim, report, heard);
@@ -64,8 +81,8 @@ void swim_name_reported(struct swim *swim, const struct swim_member *report, boo
 void swim_name_heard_self(struct swim *swim, const struct swim_head *head)
 {
     const struct swim_probe *probe = &swim->probe;
-    if (probe->target != NULL && probe->target == swim_name_holder(swim) &&
-        head->type == SWIM_PING && head->number == probe->number) {
+    if (swim_probe_has_number(probe, head->number) && probe->target == swim_name_holder(swim) &&
+        head->type == SWIM_PING) {
         swim->probe.target = NULL;
         swim_name_take(swim);
     }

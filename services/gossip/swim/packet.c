@@ -94,13 +94,13 @@ static bool checksum_holds(struct nk_bytes packet)
     return nk_get_u32(packet.data + CRC_OFFSET) == crc;
 }
 
-bool swim_packet_open(struct nk_bytes packet, const struct nk_endpoint *from,
-                      struct swim_head *out_head, struct nk_reader *out_members)
+bool swim_packet_open(struct nk_bytes packet, struct swim_head *out_head,
+                      struct nk_reader *out_members)
 {
     if (packet.size < SENDER_OFFSET || packet.size > SWIM_PACKET_BYTES_MAX ||
         nk_get_u16(packet.data) != MAGIC || packet.data[2] != VERSION ||
         packet.data[3] < SWIM_PING || packet.data[3] > SWIM_SYNC_ANSWER ||
-        !checksum_holds(packet) || packet.data[MORE_OFFSET] > 1 || from->port == 0) {
+        !checksum_holds(packet) || packet.data[MORE_OFFSET] > 1) {
         return false;
     }
     out_head->type = (enum swim_packet_type)packet.data[3];
@@ -109,7 +109,6 @@ bool swim_packet_open(struct nk_bytes packet, const struct nk_endpoint *from,
     struct nk_reader reader =
         nk_reader_of(nk_bytes_of(packet.data + SENDER_OFFSET, packet.size - SENDER_OFFSET));
     read_member(&reader, &out_head->sender);
-    out_head->sender.address = *from;
     read_node_id(&reader, out_head->node_id);
     *out_members = reader;
     return !reader.failed && out_head->sender.state <= SWIM_STATE_ALIVE && members_valid(reader);

@@ -17,8 +17,8 @@
  *    u8 state, u8 size and node id, u64 incarnation, u32 refutations,
  *    16 bytes IP address, u16 port, u16 bus port, u64 cluster
  *
- * The sender does not know its address and writes zeros; a receiver takes the address that the
- * packet has come from.  All other members have one. */
+ * The sender's address is swim_options.advertised, which may be zeros. Versions before 0.7.0 write
+ * zeros and ignore it. All other members have an address. */
 
 #include "common/base/codec.h"
 
@@ -43,8 +43,8 @@ struct swim_head {
 /* ---- Reading ---- */
 
 /* Checks the whole packet.  False: it is none.  `out_members` is then for swim_packet_next. */
-bool swim_packet_open(struct nk_bytes packet, const struct nk_endpoint *from,
-                      struct swim_head *out_head, struct nk_reader *out_members);
+bool swim_packet_open(struct nk_bytes packet, struct swim_head *out_head,
+                      struct nk_reader *out_members);
 bool swim_packet_next(struct nk_reader *members, struct swim_member *out_member);
 
 /* ---- Writing ---- */

@@ -3,6 +3,8 @@
  * that changes (4.3): so a crash is noticed within 2 n - 1 periods at most. */
 #include "group.h"
 
+#define ROUND_TRIP_PERIOD_US (5 * NK_US_PER_SEC)
+
 static bool is_next(const struct swim *swim, const struct swim_entry *entry)
 {
     return entry != swim->self && entry->member.state != SWIM_STATE_FAILED &&
@@ -33,52 +35,63 @@ static void send_ping(struct swim *swim, const struct swim_member *target, uint3
     swim_packet_end(&writer, false);
 }
 
+/* Starts a probe, unless the previous one is still waiting for a distant member. */
 void swim_probe_begin(struct swim *swim)
 {
+    struct swim_probe *probe = &swim->probe;
+    if (probe->target != NULL) {
+        probe->retry_us = probe->retry_us == UINT64_MAX ? swim->now_us : probe->retry_us;
+        swim_probe_ask_helpers(swim);
+        return;
+    }
     struct swim_entry *target = next_target(swim);
-    swim->probe = (struct swim_probe){.target = target, .sent_us = swim->now_us};
+    *probe = (struct swim_probe){.target = target, .sent_us = swim->now_us};
     if (target != NULL) {
         target->round = swim->round;
-        swim->probe.number = ++swim->number_last;
+        probe->number = swim->number_last + 1;
+        swim->number_last += 2;
+        probe->retry_us = swim->now_us + swim_ack_timeout_us(target);
+        target->timed_ping = probe->number;
+        target->timed_ping_us = swim->now_us;
         swim->counts.probes++;
-        send_ping(swim, &target->member, swim->probe.number);
+        send_ping(swim, &target->member, probe->number);
     }
 }
 
 void swim_probe_ask_helpers(struct swim *swim)
 {
     struct swim_probe *probe = &swim->probe;
-    if (probe->target == NULL || probe->helped ||
-        swim->now_us < probe->sent_us + SWIM_ACK_TIMEOUT_US) {
+    if (probe->target == NULL || swim->now_us < probe->retry_us) {
         return;
     }
-    probe->helped = true;
+    probe->retry_us = UINT64_MAX;
     const struct swim_member *target = &probe->target->member;
-    send_ping(swim, target, probe->number);
+    send_ping(swim, target, probe->number + 1);
     struct swim_entry *helpers[SWIM_HELPERS];
     size_t count = swim_members_pick(swim, is_helper, helpers, SWIM_HELPERS);
     for (size_t i = 0; i < count; i++) {
         struct swim_writer writer;
-        swim_send(swim, SWIM_PING_REQUEST, probe->number, target->node_id, &helpers[i]->member,
+        swim_send(swim, SWIM_PING_REQUEST, probe->number + 1, target->node_id, &helpers[i]->member,
                   SWIM_PACKET_BYTES_MAX, &writer);
         swim_news_write(swim, &writer);
         swim_packet_end(&writer, false);
     }
 }
 
+/* Ends the probe if it has timed out. A probe can span several periods, because a member may be
+ * distant and because a period ends early when, for example, the seeds become known. */
 void swim_probe_end(struct swim *swim)
 {
     struct swim_entry *target = swim->probe.target;
-    swim->probe.target = NULL;
-    if (target == NULL) {
+    if (target == NULL ||
+        swim->now_us < swim->probe.sent_us + swim_probe_timeout_us(swim, target)) {
         return;
     }
-    if (target != swim_name_holder(swim)) {
-        swim_suspicion_begin(swim, target);
-    } else if (swim->now_us >= swim->probe.sent_us + SWIM_PERIOD_US) {
-        /* A period ends early when the seeds become known. The holder of the name has not had time
-         * to respond then, so it keeps the name and is probed again. */
+    swim->probe.target = NULL;
+    if (target == swim_name_holder(swim)) {
         swim_name_take(swim);
+    } else {
+        swim_suspicion_begin(swim, target);
     }
 }
 
@@ -130,18 +143,29 @@ static void pass_on(struct swim *swim, const struct swim_head *head)
     }
 }
 
+/* An ack counts even if its probe has ended, so that the timeout can follow a sudden increase. */
+static void measure_round_trip(struct swim *swim, const struct swim_head *head)
+{
+    struct swim_entry *entry = swim_members_find(swim, head->sender.node_id);
+    if (entry == NULL || entry->timed_ping == 0 || entry->timed_ping != head->number) {
+        return;
+    }
+    entry->timed_ping = 0;
+    swim->counts.rtt_us_last = swim->now_us - entry->timed_ping_us;
+    swim->counts.rtt_count++;
+    nk_round_trip_add(&entry->round_trip, swim->counts.rtt_us_last, swim->now_us,
+                      ROUND_TRIP_PERIOD_US);
+}
+
 void swim_probe_receive_ack(struct swim *swim, const struct swim_head *head)
 {
     struct swim_probe *probe = &swim->probe;
-    if (probe->target == NULL || head->number != probe->number ||
+    measure_round_trip(swim, head);
+    if (!swim_probe_has_number(probe, head->number) ||
         strcmp(head->node_id, probe->target->member.node_id) != 0) {
         pass_on(swim, head);
         return;
     }
     swim->namesake_answers = probe->target == swim_name_holder(swim);
-    if (!probe->helped) { /* else it is not known which ping was answered */
-        swim->counts.rtt_us_last = swim->now_us - probe->sent_us;
-        swim->counts.rtt_count++;
-    }
     probe->target = NULL;
 }

@@ -21,6 +21,7 @@ void swim_send(struct swim *swim, enum swim_packet_type type, uint32_t number, c
         head.sender.incarnation = swim->incarnation;
         head.sender.cluster = swim->cluster;
     }
+    head.sender.address = swim->advertised;
     memcpy(head.node_id, node_id, strlen(node_id));
     out_writer->packet = next_packet(swim);
     out_writer->packet->to = to->address;

@@ -37,7 +37,8 @@ void swim_suspicion_expire(struct swim *swim)
     for (size_t i = swim->entry_count; i > 0; i--) {
         struct swim_entry *entry = swim->entries[i - 1];
         uint64_t age_us = swim->now_us - entry->since_us;
-        if (entry->member.state == SWIM_STATE_SUSPECT && age_us >= SWIM_SUSPICION_US) {
+        if (entry->member.state == SWIM_STATE_SUSPECT &&
+            age_us >= swim_suspicion_timeout_us(swim, entry)) {
             put_state(swim, entry, SWIM_STATE_FAILED);
         } else if (entry->member.state == SWIM_STATE_FAILED && age_us >= SWIM_FORGET_US) {
             swim_members_remove(swim, entry);

@@ -10,8 +10,6 @@
 /* A host that comes so late has been stopped or starved, and did not hear answers. */
 #define PAUSE_US      (300 * NK_US_PER_MS)
 
-#define ASK_US        SWIM_PERIOD_US /* for seeds to answer before the name is taken */
-
 /* What an answer may have of the bytes of its question: the sender's address may be forged, and
  * nobody shall be flooded through this process (RFC 9000, 8.1). */
 #define ANSWER_FACTOR 3
@@ -26,6 +24,8 @@ void swim_open(const struct swim_options *options, struct swim **out_swim)
     struct swim *swim = nk_alloc_zero(1, sizeof *swim);
     memcpy(swim->node_id, options->node_id, size + 1);
     swim->bus_port = options->bus_port;
+    swim->advertised = options->advertised;
+    swim->first_response_us = nk_max_u64(options->first_response_us, SWIM_PERIOD_US);
     swim->incarnation = options->incarnation;
     swim->ask_until_us = options->has_seeds ? UINT64_MAX : 0;
     swim->round = 1;
@@ -117,8 +117,8 @@ static void end_step(struct swim *swim, struct swim_output *out_output)
 {
     const struct swim_probe *probe = &swim->probe;
     swim->next_tick_us = swim->period_due_us;
-    if (probe->target != NULL && !probe->helped) {
-        swim->next_tick_us = nk_min_u64(swim->next_tick_us, probe->sent_us + SWIM_ACK_TIMEOUT_US);
+    if (probe->target != NULL) {
+        swim->next_tick_us = nk_min_u64(swim->next_tick_us, probe->retry_us);
     }
     *out_output = (struct swim_output){
         .packets = swim->packets,
@@ -133,7 +133,7 @@ void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_outpu
 {
     begin_step(swim, now_us);
     if (swim->ask_until_us == UINT64_MAX) {
-        swim->ask_until_us = now_us + ASK_US;
+        swim->ask_until_us = now_us + swim->first_response_us;
     }
     if (swim->cluster_next != swim->cluster) {
         swim_cluster_join(swim);
@@ -203,13 +203,45 @@ static void tell_cluster(struct swim *swim, const struct swim_head *head)
     swim_packet_end(&writer, false);
 }
 
+static void learn_sender(struct swim *swim, struct swim_member sender,
+                         const struct nk_endpoint *address)
+{
+    const struct swim_entry *known = swim_members_find(swim, sender.node_id);
+    if (address == NULL && known != NULL && known->member.incarnation == sender.incarnation) {
+        address = &known->member.address;
+    }
+    if (address != NULL && sender.state == SWIM_STATE_ALIVE) {
+        sender.address = *address;
+        learn(swim, &sender, true);
+    }
+}
+
+bool swim_read_sender(struct nk_bytes packet, struct swim_member *out_sender)
+{
+    struct swim_head head;
+    struct nk_reader members;
+    if (!swim_packet_open(packet, &head, &members)) {
+        return false;
+    }
+    *out_sender = head.sender;
+    return true;
+}
+
 void swim_receive(struct swim *swim, const struct nk_endpoint *from, struct nk_bytes packet,
                   uint64_t now_us, struct swim_output *out_output)
+{
+    swim_receive_advertised(swim, from, from, packet, now_us, out_output);
+}
+
+void swim_receive_advertised(struct swim *swim, const struct nk_endpoint *from,
+                             const struct nk_endpoint *address, struct nk_bytes packet,
+                             uint64_t now_us, struct swim_output *out_output)
 {
     begin_step(swim, now_us);
     struct swim_head head;
     struct nk_reader members;
-    bool valid = swim_packet_open(packet, from, &head, &members);
+    bool valid = from->port != 0 && swim_packet_open(packet, &head, &members);
+    head.sender.address = *from;
     if (valid && head.type == SWIM_SYNC_ANSWER) {
         swim_cluster_note_seed(swim, &head);
     }
@@ -226,9 +258,7 @@ void swim_receive(struct swim *swim, const struct nk_endpoint *from, struct nk_b
             tell_cluster(swim, &head);
         }
     } else {
-        if (head.sender.state == SWIM_STATE_ALIVE) {
-            learn(swim, &head.sender, true);
-        }
+        learn_sender(swim, head.sender, address);
         char last[NK_NODE_ID_BYTES_MAX + 1] = "";
         struct swim_member member;
         while (swim_packet_next(&members, &member)) {
@@ -251,6 +281,11 @@ const struct swim_member *swim_member_at(const struct swim *swim, size_t i)
 {
     NK_ASSERT(i < swim->entry_count);
     return &swim->entries[i]->member;
+}
+
+struct nk_endpoint swim_own_ip(const struct swim *swim)
+{
+    return swim->own_ip;
 }
 
 bool swim_has_name(const struct swim *swim)

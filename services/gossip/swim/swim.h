@@ -17,6 +17,7 @@
  * seal around it. */
 #define SWIM_PACKET_BYTES_MAX ((size_t)1152)
 
+/* The first three times are minimums. They grow with the round-trip time to a member. */
 #define SWIM_PERIOD_US        (1 * NK_US_PER_SEC)   /* one probe and one exchange in each */
 #define SWIM_ACK_TIMEOUT_US   (300 * NK_US_PER_MS)  /* then others are asked to probe */
 #define SWIM_SUSPICION_US     (3 * NK_US_PER_SEC)   /* to refute a suspicion */
@@ -47,6 +48,13 @@ struct swim_options {
     uint64_t seed;        /* who is probed when; same seed, same run */
     uint16_t bus_port;    /* what others are told */
     bool has_seeds;       /* swim_set_seeds will follow: ask there first whether the name is free */
+
+    /* Sent in every packet for swim_read_sender. SWIM does not interpret it. */
+    struct nk_endpoint advertised;
+
+    /* The time that a seed, or a member whose round-trip time is unknown, is given to respond. It
+     * is raised to SWIM_PERIOD_US if it is lower. */
+    uint64_t first_response_us;
 };
 
 struct swim_packet {
@@ -69,7 +77,7 @@ struct swim_counts {
     uint64_t malformed;   /* packets dropped: not of this protocol, damaged or senseless */
     uint64_t foreign;     /* packets dropped because the sender is in another cluster */
     uint64_t refused;     /* members not taken because NK_MEMBERS_MAX are here */
-    uint64_t rtt_us_last; /* of the last probe that was answered at once */
+    uint64_t rtt_us_last; /* of the last probe whose first ping was answered */
     uint64_t rtt_count;   /* how many were */
 };
 
@@ -104,6 +112,17 @@ void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_outpu
 void swim_receive(struct swim *swim, const struct nk_endpoint *from, struct nk_bytes packet,
                   uint64_t now_us, struct swim_output *out_output);
 
+/* Reads the sender of a packet without processing the packet. The address is the sender's
+ * `advertised` option. Returns false if the packet is malformed. */
+bool swim_read_sender(struct nk_bytes packet, struct swim_member *out_sender);
+
+/* Works like swim_receive, but records the sender under `address` instead of `from`. The response
+ * still goes to `from`. If `address` is NULL, a known sender keeps its address, and an unknown one
+ * does not become a member. */
+void swim_receive_advertised(struct swim *swim, const struct nk_endpoint *from,
+                             const struct nk_endpoint *address, struct nk_bytes packet,
+                             uint64_t now_us, struct swim_output *out_output);
+
 /* Starts one state exchange with the process at `address`, as if the address were a seed. */
 void swim_contact(struct swim *swim, const struct nk_endpoint *address, uint64_t now_us,
                   struct swim_output *out_output);
@@ -111,6 +130,10 @@ void swim_contact(struct swim *swim, const struct nk_endpoint *address, uint64_t
 /* All members by node id, this process among them once it has its name. */
 size_t swim_member_count(const struct swim *swim);
 const struct swim_member *swim_member_at(const struct swim *swim, size_t i);
+
+/* Returns the IP address under which other machines know this process, with port 0, or zeros if
+ * none has reported one. */
+struct nk_endpoint swim_own_ip(const struct swim *swim);
 
 /* This process is the member of its node id. */
 bool swim_has_name(const struct swim *swim);

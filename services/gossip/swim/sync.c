@@ -25,15 +25,31 @@ static void write_members(struct swim *swim, const char *behind, struct swim_wri
 }
 
 /* Filled up, so that the answer is no longer. */
-static void call(struct swim *swim, const struct swim_member *to, const char *behind)
+static void call_with_number(struct swim *swim, const struct swim_member *to, const char *behind,
+                             uint32_t number)
 {
     struct swim_sync *sync = &swim->sync;
-    sync->number = ++swim->number_last;
+    sync->number = number;
     memmove(sync->behind, behind, strlen(behind) + 1);
     struct swim_writer writer;
     swim_send(swim, SWIM_SYNC, sync->number, sync->behind, to, SWIM_PACKET_BYTES_MAX, &writer);
     write_members(swim, sync->behind, &writer, sync->last);
     swim_packet_end(&writer, true);
+}
+
+static void call(struct swim *swim, const struct swim_member *to, const char *behind)
+{
+    call_with_number(swim, to, behind, ++swim->number_last);
+}
+
+/* All exchanges with a seed have one number, so that a response counts even if it takes longer than
+ * a period. */
+static void call_seed(struct swim *swim, struct swim_seed *seed)
+{
+    if (seed->number == 0) {
+        seed->number = ++swim->number_last;
+    }
+    call_with_number(swim, &(struct swim_member){.address = seed->address}, "", seed->number);
 }
 
 void swim_sync_call_address(struct swim *swim, const struct nk_endpoint *address)
@@ -78,8 +94,7 @@ static void call_seeds(struct swim *swim, bool alone)
     for (size_t i = 0; i < swim->seed_count; i++) {
         struct swim_seed *seed = &swim->seeds[(first + i) % swim->seed_count];
         if (!is_reached(swim, &seed->address) && !is_self(swim, seed)) {
-            swim_sync_call_address(swim, &seed->address);
-            seed->number = swim->sync.number;
+            call_seed(swim, seed);
             if (!alone) {
                 return;
             }

@@ -196,9 +196,13 @@ struct formation_decision formation_decide(const struct formation_options *optio
     if (at_seeds != NULL) {
         return (struct formation_decision){FORMATION_JOIN, at_seeds, UINT64_MAX};
     }
+    if (options->fetching_cluster) {
+        return decision;
+    }
+    uint64_t listening_us = options->listening_since_us + options->first_contact_us;
     if (member != NULL) {
         /* Another cluster may remember this node's address and be faster than the seeds. */
-        uint64_t seeds_heard_us = options->listening_since_us + FORMATION_LISTEN_US;
+        uint64_t seeds_heard_us = listening_us + FORMATION_LISTEN_US;
         if (options->has_seeds && now_us < seeds_heard_us) {
             decision.until_us = seeds_heard_us;
         } else if (other == NULL) {
@@ -213,7 +217,7 @@ struct formation_decision formation_decide(const struct formation_options *optio
     if (is_complete(options, stores, count)) {
         bool alone = tree_size(stores, count, stores[0].id) == 1;
         uint64_t heard_us =
-            options->listening_since_us + (alone ? FORMATION_LISTEN_US : FORMATION_GROUP_LISTEN_US);
+            listening_us + (alone ? FORMATION_LISTEN_US : FORMATION_GROUP_LISTEN_US);
         if (now_us >= heard_us) {
             decision.action = FORMATION_FOUND;
             return decision;
@@ -324,6 +328,11 @@ void formation_explain(const struct formation_options *options,
         add_cluster(member, out);
         nk_text_add(out, ", ");
         add_cluster(other, out);
+        return;
+    }
+    if (options->fetching_cluster) {
+        nk_text_add(out, "found an existing cluster and waiting for its list of nodes; if this "
+                         "persists, check that the TCP ports between the nodes are reachable");
         return;
     }
     member = find_silent_cluster(stores, count);

@@ -35,6 +35,13 @@ struct formation_options {
     bool has_seeds;            /* cluster.seed_nodes is not empty */
     uint32_t bootstrap_expect; /* cluster.bootstrap_expect; 0: the stores at all seeds */
     uint64_t listening_since_us;
+
+    /* The time that the first packet of a distant node can take. It extends the listening
+     * period. */
+    uint64_t first_contact_us;
+
+    /* Set while gossip has been contacted by a cluster whose stores it does not know yet. */
+    bool fetching_cluster;
 };
 
 enum formation_action {

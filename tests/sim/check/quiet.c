@@ -94,11 +94,11 @@ static bool names_node(const struct sim_node *node, struct nk_buf *text, const c
 static bool tells(struct sim_node *node, struct nk_text *reason)
 {
     struct nk_buf text = {0};
-    gateway_view_json(node->processes[SIM_GATEWAY].role, &text);
+    gateway_view_json(node->processes[SIM_GATEWAY].role, &(struct nk_http_client){0}, &text);
     if (!names_node(node, &text, "the gateway's view", reason)) {
         return false;
     }
-    gossip_cluster_json(node->processes[SIM_GOSSIP].role, &text);
+    gossip_cluster_json(node->processes[SIM_GOSSIP].role, &(struct nk_http_client){0}, &text);
     if (!names_node(node, &text, "gossip's view", reason)) {
         return false;
     }

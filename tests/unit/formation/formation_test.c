@@ -225,3 +225,30 @@ Test(formation, promises_in_a_loop_lead_nowhere)
     stores[2].promised_to = 2;
     expect_action(&seeded, stores, 3, FORMATION_WAIT, 0);
 }
+
+Test(formation, the_listening_period_includes_the_first_contact_of_a_distant_node)
+{
+    const struct formation_options options = {.first_contact_us = 1250 * NK_US_PER_MS};
+    const struct formation_store store = store_of(1, "n1", none, 0);
+    uint64_t end_us = FORMATION_LISTEN_US + options.first_contact_us;
+    struct formation_decision decision = formation_decide(&options, &store, 1, end_us - 1);
+    cr_expect_eq(decision.action, FORMATION_WAIT);
+    cr_expect_eq(decision.until_us, end_us);
+    cr_expect_eq(formation_decide(&options, &store, 1, end_us).action, FORMATION_FOUND);
+}
+
+Test(formation, a_store_waits_while_gossip_fetches_an_existing_cluster)
+{
+    const struct formation_options fetching = {.has_seeds = true, .fetching_cluster = true};
+    const uint64_t both[] = {1, 2};
+    struct formation_store stores[] = {store_of(1, "n1", both, 2), store_of(2, "n2", both, 2),
+                                       store_of(3, "n3", both, 2)};
+    stores[1].promised_to = 1;
+    expect_action(&seeded, stores, 2, FORMATION_FOUND, 0);
+    expect_action(&fetching, stores, 2, FORMATION_WAIT, 0);
+
+    /* The cluster that is being fetched may be the one at the seeds. */
+    stores[2].cluster_id[0] = 1;
+    expect_action(&seeded, stores, 3, FORMATION_JOIN, 3);
+    expect_action(&fetching, stores, 3, FORMATION_WAIT, 0);
+}

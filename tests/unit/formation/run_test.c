@@ -106,7 +106,8 @@ static void decide(struct run *run, size_t self)
             store->seeds = node->view[i].seeds;
         }
     }
-    const struct formation_options options = {node->has_seeds, 0, node->started_us};
+    const struct formation_options options = {.has_seeds = node->has_seeds,
+                                              .listening_since_us = node->started_us};
     struct formation_decision decision = formation_decide(&options, stores, count, run->now_us);
     switch (decision.action) {
     case FORMATION_WAIT:

@@ -414,15 +414,15 @@ Test(gateway_role, the_texts_of_the_view_are_there_from_the_first_moment)
     struct serving serving;
     open_gateway(&serving);
     struct nk_buf out = {0};
-    gateway_view_json(serving.role, &out);
+    gateway_view_json(serving.role, &(struct nk_http_client){0}, &out);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&out),
                              nk_bytes_of_string("{\"epoch\":0,\"nodes\":[],\"shards\":[]}\n")));
     know(&serving, 7, 16);
     nk_buf_clear(&out);
-    gateway_view_json(serving.role, &out);
+    gateway_view_json(serving.role, &(struct nk_http_client){0}, &out);
     cr_expect(nk_bytes_starts_with(nk_buf_bytes(&out), nk_bytes_of_string("{\"epoch\":107,")));
     nk_buf_clear(&out);
-    gateway_targets_json(serving.role, &out);
+    gateway_targets_json(serving.role, &(struct nk_http_client){0}, &out);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&out), nk_bytes_of_string("[]\n")));
     nk_buf_deinit(&out);
     close_gateway(&serving);

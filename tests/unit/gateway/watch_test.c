@@ -62,7 +62,10 @@ Test(gateway_watch, before_anything_is_known_nobody_hears_anything)
     cr_assert_eq(gateway_watches_add(&watches, &hearing.watch), NK_OK);
     cr_expect_eq(hearing.heard, 0);
     struct nk_buf text = {0};
-    nk_published_copy(&watches.view_json, &text);
+    struct nk_published_block *block;
+    nk_cluster_view_json(nk_published_ref(&watches.view_template, &block),
+                         &(struct nk_http_client){0}, &text);
+    nk_published_release(block);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&text),
                              nk_bytes_of_string("{\"epoch\":0,\"nodes\":[],\"shards\":[]}\n")));
     nk_buf_clear(&text);

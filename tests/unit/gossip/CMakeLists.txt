@@ -1,3 +1,4 @@
 nk_unit_test(gossip
-  SOURCES epoch_test.c gossip_test.c http_test.c nodes_test.c registry_test.c view_test.c wire_test.c
+  SOURCES epoch_test.c gossip_test.c http_test.c nodes_test.c registry_test.c
+          resolver_test.c view_test.c wire_test.c
   DEPS gossip unit_fake_env)

@@ -474,14 +474,14 @@ Test(gossip_role, the_pages_say_what_was_published)
     send_report(&gossip, 9);
     tick(&gossip);
     struct nk_buf page = {0};
-    gossip_cluster_json(gossip.role, &page);
+    gossip_cluster_json(gossip.role, &(struct nk_http_client){0}, &page);
     nk_buf_append_u8(&page, '\0');
     cr_expect_not_null(strstr((const char *)page.data, "\"id\":\"n1\",\"addr\":\"\","
                                                        "\"role\":\"leader\""));
     nk_buf_clear(&page);
-    gossip_targets_json(gossip.role, &page);
+    gossip_targets_json(gossip.role, &(struct nk_http_client){0}, &page);
     nk_buf_append_u8(&page, '\0');
-    cr_expect_not_null(strstr((const char *)page.data, "{\"targets\":[\"*:8080\"],"
+    cr_expect_not_null(strstr((const char *)page.data, "{\"targets\":[\"localhost:8080\"],"
                                                        "\"labels\":{\"role\":\"gossip\","));
     nk_buf_deinit(&page);
     close_gossip(&gossip);

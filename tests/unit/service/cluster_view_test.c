@@ -5,6 +5,7 @@
 
 #include "common/base/arena.h"
 #include "common/base/units.h"
+#include "common/config/config.h"
 #include "common/service/cluster.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/meta.pb-c.h"
@@ -13,7 +14,7 @@ TestSuite(service_cluster_view, .timeout = 10);
 
 #define SHARDS 16
 
-static const struct nk_cluster_reader nobody = {"", ""};
+static const struct nk_cluster_reader nobody = {.node_id = "", .address = ""};
 
 static void put(struct nk_cluster *cluster, const char *node_id, const char *role,
                 enum nk_member_state state, const char *rpc_address, const char *http_address)
@@ -123,14 +124,15 @@ Test(service_cluster_view, nodes_without_an_advertised_address_are_told_by_that_
 {
     static const struct {
         bool any_host; /* n1 and n3 listen everywhere */
-        struct nk_cluster_reader reader;
+        bool n1_advertised;
+        const char *dialed;
         const char *n1;
         const char *n3;
     } cases[] = {
-        {false, {"n1", "127.0.0.1:17447"}, "127.0.0.1:17447", "g3:7447"},
-        {true, {"n1", "127.0.0.1:17447"}, "127.0.0.1:17447", "127.0.0.1:17447"},
-        {false, {"", "127.0.0.1:17447"}, "g1:7447", "g3:7447"}, /* n1 is advertised */
-        {true, {"n1", ""}, "g1:7447", "g3:7447"},               /* not known how it came */
+        {false, false, "127.0.0.1:17447", "127.0.0.1:17447", "g3:7447"},
+        {true, false, "127.0.0.1:17447", "127.0.0.1:17447", "127.0.0.1:17447"},
+        {false, true, "127.0.0.1:17447", "g1:7447", "g3:7447"},
+        {true, false, "", "g1:7447", "g3:7447"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct nk_cluster *cluster = four_nodes();
@@ -138,15 +140,127 @@ Test(service_cluster_view, nodes_without_an_advertised_address_are_told_by_that_
         for (size_t n = 0; n < NK_COUNT_OF(names); n++) {
             struct nk_cluster_member gateway = *nk_cluster_member(cluster, names[n], "gateway");
             gateway.rpc_any_host = cases[i].any_host;
+            gateway.rpc_advertised = n == 0 && cases[i].n1_advertised;
             cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
         }
         struct nk_health_node nodes[4];
-        cr_assert_eq(nk_cluster_nodes(cluster, &cases[i].reader, nodes, 4), 4);
+        const struct nk_cluster_reader reader = {"n1", cases[i].dialed, NK_ROUTE_INDIRECT};
+        cr_assert_eq(nk_cluster_nodes(cluster, &reader, nodes, 4), 4);
         cr_expect_str_eq(nodes[0].addr, cases[i].n1, "case %zu", i);
         cr_expect_str_eq(nodes[1].addr, cases[i].n1, "case %zu: n2 has no gateway", i);
         cr_expect_str_eq(nodes[2].addr, cases[i].n3, "case %zu", i);
         nk_cluster_free(&cluster);
     }
+}
+
+static void render_view(const struct nk_cluster *cluster, const char *node_id,
+                        const char *host_header, struct nk_buf *out)
+{
+    struct nk_buf view_template = {0};
+    nk_cluster_view_template(cluster, node_id, "gateway", &view_template);
+    const struct nk_http_client client = {.host_header = nk_bytes_of_string(host_header)};
+    nk_cluster_view_json(nk_buf_bytes(&view_template), &client, out);
+    nk_buf_deinit(&view_template);
+}
+
+static struct nk_endpoint ip_of(const char *text)
+{
+    struct nk_endpoint ip;
+    cr_assert(nk_config_host_ip(text, &ip));
+    return ip;
+}
+
+Test(service_cluster_view, a_route_is_direct_only_if_the_client_dialed_the_listener_itself)
+{
+    static const struct {
+        const char *own_address;
+        const char *own_ip;
+        const char *authority;
+        const char *peer;
+        enum nk_client_route route;
+    } cases[] = {
+        {"db1:7447", "10.0.0.1", "10.0.0.1:7447", "10.0.0.9", NK_ROUTE_DIRECT_BY_IP},
+        {"db1:7447", "fd00::1", "[fd00:0::1]:7447", "fd00::9", NK_ROUTE_DIRECT_BY_IP},
+        {"db1:7447", "10.0.0.1", "DB1:7447", "10.0.0.9", NK_ROUTE_DIRECT_BY_HOST_NAME},
+        {"db1:7447", "10.0.0.1", "seed1.example:7447", "10.0.0.9", NK_ROUTE_DIRECT_BY_SEED_NAME},
+        {"db1:7447", "10.0.0.1", "db1.example.com:7447", "10.0.0.9", NK_ROUTE_DIRECT_BY_IP},
+        {"db1:7447", "10.0.0.1", "localhost:7447", "::1", NK_ROUTE_DIRECT_BY_IP},
+        {"10.0.0.1:7447", "::", "10.0.0.1:7447", "10.0.0.9", NK_ROUTE_DIRECT_BY_IP},
+        {"db1:7447", "10.0.0.1", "127.0.0.1:7447", "172.17.0.1", NK_ROUTE_INDIRECT},
+        {"db1:7447", "10.0.0.1", "10.0.0.1:17447", "10.0.0.9", NK_ROUTE_INDIRECT},
+        {"db1:7447", "10.0.0.1", "10.0.0.100:7447", "10.0.0.100", NK_ROUTE_INDIRECT},
+        {"db1:7447", "10.0.0.1", "db1-proxy:7447", "10.0.0.100", NK_ROUTE_INDIRECT},
+        {"db1:7447", "10.0.0.1", "db1", "10.0.0.9", NK_ROUTE_INDIRECT},
+        {"db1:7447", "::", "[::]:7447", "10.0.0.9", NK_ROUTE_INDIRECT},
+        {"db1:7447", "10.0.0.1", "", "10.0.0.9", NK_ROUTE_INDIRECT},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct nk_cluster_member self = {.host_ip = ip_of(cases[i].own_ip),
+                                         .seed_host = "seed1.example"};
+        struct nk_endpoint peer = ip_of(cases[i].peer);
+        cr_expect_eq(
+            nk_cluster_client_route(&self, cases[i].own_address, cases[i].authority, &peer),
+            cases[i].route, "case %zu", i);
+    }
+}
+
+/* Adds a node that listens on wildcard addresses. */
+static void put_wildcard_node(struct nk_cluster *cluster, const char *node_id,
+                              const char *rpc_address, const char *ip, bool tls)
+{
+    char http_address[32];
+    (void)snprintf(http_address, sizeof http_address, "%.3s:8080", rpc_address);
+    put(cluster, node_id, "shardhost", NK_MEMBER_ALIVE, "", "");
+    put(cluster, node_id, "gateway", NK_MEMBER_ALIVE, rpc_address, http_address);
+    struct nk_cluster_member gateway = *nk_cluster_member(cluster, node_id, "gateway");
+    gateway.rpc_any_host = gateway.http_any_host = true;
+    gateway.host_ip = ip_of(ip);
+    gateway.tls = tls;
+    cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
+}
+
+Test(service_cluster_view, direct_clients_learn_the_address_of_each_wildcard_node)
+{
+    static const struct {
+        const char *host_header;
+        const char *addresses[3];
+    } cases[] = {
+        {"10.0.0.1:8080", {"10.0.0.1:7447", "10.0.0.2:7447", "10.0.0.1:7448"}},
+        {"db1:8080", {"db1:7447", "db2:7447", "db1:7448"}},
+        {"proxy:8080", {"proxy:7447", "proxy:7447", "proxy:7447"}},
+    };
+    struct nk_cluster *cluster;
+    nk_cluster_new(&cluster);
+    put_wildcard_node(cluster, "n1", "db1:7447", "10.0.0.1", false);
+    put_wildcard_node(cluster, "n2", "db2:7447", "10.0.0.2", false);
+    put_wildcard_node(cluster, "n3", "db1:7448", "::", false);
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct nk_buf out = {0};
+        render_view(cluster, "n1", cases[i].host_header, &out);
+        nk_buf_append_u8(&out, 0);
+        for (size_t node = 0; node < 3; node++) {
+            char expected[64];
+            (void)snprintf(expected, sizeof expected, "\"n%zu\",\"addr\":\"%s\"", node + 1,
+                           cases[i].addresses[node]);
+            cr_expect_not_null(strstr((const char *)out.data, expected), "%s",
+                               (const char *)out.data);
+        }
+        nk_buf_deinit(&out);
+    }
+    nk_cluster_free(&cluster);
+}
+
+Test(service_cluster_view, an_unknown_client_gets_the_ip_address_unless_the_node_uses_tls)
+{
+    struct nk_cluster *cluster;
+    nk_cluster_new(&cluster);
+    put_wildcard_node(cluster, "n1", "db1:7447", "fd00::1", false);
+    put_wildcard_node(cluster, "n2", "db2:7447", "10.0.0.2", true);
+    struct nk_health_node nodes[2];
+    cr_assert_eq(nk_cluster_nodes(cluster, &nobody, nodes, 2), 2);
+    cr_expect_str_eq(nodes[0].addr, "[fd00:0:0:0:0:0:0:1]:7447");
+    cr_expect_str_eq(nodes[1].addr, "db2:7447");
+    nk_cluster_free(&cluster);
 }
 
 Test(service_cluster_view, the_json_view_names_the_host_that_the_client_names)
@@ -162,8 +276,7 @@ Test(service_cluster_view, the_json_view_names_the_host_that_the_client_names)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct nk_cluster *cluster = four_nodes();
         struct nk_buf out = {0};
-        nk_cluster_view_json(cluster, "n1", &out);
-        nk_cluster_json_tell(&out, nk_bytes_of_string(cases[i].host_header));
+        render_view(cluster, "n1", cases[i].host_header, &out);
         nk_buf_append_u8(&out, 0);
         cr_expect_not_null(strstr((const char *)out.data, cases[i].told), "%s",
                            (const char *)out.data);
@@ -229,13 +342,13 @@ Test(service_cluster_view, the_json_view_says_the_same)
     struct nk_cluster *cluster;
     nk_cluster_new(&cluster);
     struct nk_buf out = {0};
-    nk_cluster_view_json(cluster, "", &out);
+    render_view(cluster, "", "", &out);
     expect_text(&out, "{\"epoch\":0,\"nodes\":[],\"shards\":[]}\n");
     put(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, "", "");
     put_shard(cluster, 3, "n1", "n1", "n2");
     nk_cluster_stamp(cluster, 50, 1, UINT64_MAX);
     nk_buf_clear(&out);
-    nk_cluster_view_json(cluster, "", &out);
+    render_view(cluster, "", "", &out);
     expect_text(&out, "{\"epoch\":18446744073709551615,"
                       "\"nodes\":[{\"id\":\"n1\",\"addr\":\"\",\"role\":\"leader\"}],"
                       "\"shards\":[{\"id\":3,\"replicas\":[{\"node_id\":\"n1\",\"leader\":true},"

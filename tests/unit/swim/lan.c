@@ -27,6 +27,10 @@ struct place {
     bool paused;
     struct event *waiting[WAIT_MAX];
     size_t waiting_count;
+    uint64_t distance_us;
+
+    /* When the handshake with each other place completes, or 0 if it has not started. */
+    uint64_t handshake_done_us[LAN_PLACES_MAX];
 };
 
 struct lan {
@@ -36,6 +40,7 @@ struct lan {
     uint64_t incarnation_last;
     uint64_t hash;
     uint64_t packet_count;
+    uint64_t suspicion_count;
     struct nk_heap events;
     struct place places[LAN_PLACES_MAX];
 };
@@ -150,7 +155,14 @@ static void put_on_wire(struct lan *lan, size_t from, size_t to, struct nk_bytes
     memcpy(event + 1, packet.data, packet.size);
     uint64_t delay_us = nk_prng_between(&lan->prng, lan->options.delay_ms_min * NK_US_PER_MS,
                                         lan->options.delay_ms_max * NK_US_PER_MS);
-    event->due.order = lan->now_us + delay_us;
+    if (from != to) {
+        delay_us += nk_max_u64(lan->places[from].distance_us, lan->places[to].distance_us);
+    }
+    uint64_t *handshake_done_us = &lan->places[from].handshake_done_us[to];
+    if (*handshake_done_us == 0) {
+        *handshake_done_us = lan->now_us + 2 * delay_us * lan->options.handshake_round_trips;
+    }
+    event->due.order = nk_max_u64(lan->now_us, *handshake_done_us) + delay_us;
     nk_heap_push(&lan->events, &event->due);
 }
 
@@ -158,6 +170,7 @@ static void carry_out(struct lan *lan, size_t place, const struct swim_output *o
 {
     for (size_t i = 0; i < output->event_count; i++) {
         trace_event(lan, place, &output->events[i]);
+        lan->suspicion_count += output->events[i].state == SWIM_STATE_SUSPECT;
     }
     lan->packet_count += output->packet_count;
     for (size_t i = 0; i < output->packet_count; i++) {
@@ -236,6 +249,16 @@ void lan_set_side(struct lan *lan, size_t place, unsigned side)
     lan->places[place].side = side;
 }
 
+void lan_set_distance(struct lan *lan, size_t place, uint32_t delay_ms)
+{
+    lan->places[place].distance_us = delay_ms * NK_US_PER_MS;
+}
+
+uint64_t lan_suspicion_count(const struct lan *lan)
+{
+    return lan->suspicion_count;
+}
+
 /* ---- Processes ---- */
 
 void lan_start(struct lan *lan, size_t place, const char *node_id, const size_t *seeds,
@@ -250,6 +273,7 @@ void lan_start(struct lan *lan, size_t place, const char *node_id, const size_t 
         .seed = nk_prng_next(&lan->prng),
         .bus_port = 9000,
         .has_seeds = seed_count > 0,
+        .first_response_us = lan->options.first_response_ms * NK_US_PER_MS,
     };
     swim_open(&options, &here->swim);
     (void)snprintf(here->node_id, sizeof here->node_id, "%s", node_id);

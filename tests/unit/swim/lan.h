@@ -17,6 +17,13 @@ struct lan_options {
     uint32_t drop_per_million;
     uint32_t duplicate_per_million;
 
+    /* Passed on as swim_options.first_response_us. */
+    uint32_t first_response_ms;
+
+    /* The number of extra round trips for the packets that a process sends to another one until
+     * their handshake has completed, as with sealed datagrams. */
+    uint32_t handshake_round_trips;
+
     /* Gets one line for each event; may be NULL. */
     void (*trace)(void *trace_ctx, uint64_t now_ms, const char *line);
     void *trace_ctx;
@@ -49,6 +56,12 @@ void lan_resume(struct lan *lan, size_t place);
 
 /* Packets pass only between places of the same side; all begin on side 0. */
 void lan_set_side(struct lan *lan, size_t place, unsigned side);
+
+/* Adds a one-way delay to all packets between this place and other places. */
+void lan_set_distance(struct lan *lan, size_t place, uint32_t delay_ms);
+
+/* Returns how often any process has reported a member as suspect. */
+uint64_t lan_suspicion_count(const struct lan *lan);
 
 /* A datagram that no process has sent. */
 void lan_inject(struct lan *lan, size_t from, size_t to, struct nk_bytes packet);

@@ -1,0 +1,51 @@
+/* Passes a datagram to a resolver that advertises a name and is waiting for the same name.
+ *
+ * A response is never larger than the request, and no other name is ever looked up. */
+
+#include "common/base/assert.h"
+#include "services/gossip/resolver.h"
+
+int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
+
+static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
+{
+    size_t *sent_bytes = ctx;
+    (void)to;
+    *sent_bytes += datagram.size;
+}
+
+static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t count)
+{
+    (void)ctx;
+    NK_ASSERT(count == 1 && strcmp(addresses[0], "db:0") == 0);
+    return NK_OK;
+}
+
+static uint16_t udp_port(void *ctx)
+{
+    (void)ctx;
+    return 7447;
+}
+
+int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
+{
+    static const struct nk_udp_ops ops = {
+        .send = udp_send, .look_up = udp_look_up, .port = udp_port};
+    static const struct nk_endpoint source = {{[10] = 0xff, 0xff, 10, 0, 0, 1}, 7447};
+    static const struct nk_config config = {.advertise_host = "db"};
+    size_t sent_bytes = 0;
+    const struct nk_env env = {.udp = {&ops, &sent_bytes}};
+    const struct nk_service_context context = {.env = &env, .config = &config};
+    struct gossip_resolver *resolver;
+    gossip_resolver_open(&context, &resolver);
+    struct nk_endpoint tag = gossip_resolver_advertised(resolver);
+    struct nk_endpoint address;
+    enum gossip_resolution result = gossip_resolver_sender(resolver, &tag, &source, 1, &address);
+    NK_ASSERT(result == GOSSIP_RESOLVING);
+    sent_bytes = 0;
+    (void)gossip_resolver_receive(resolver, &source, nk_bytes_of(data, size));
+    NK_ASSERT(sent_bytes <= size);
+    (void)gossip_resolver_tick(resolver, 1);
+    gossip_resolver_close(&resolver);
+    return 0;
+}
