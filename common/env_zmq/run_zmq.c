@@ -43,6 +43,7 @@ struct loop {
     uint64_t second_us;      /* when each_second() is due */
     bool loaded;             /* several frames or jobs came in the last turn */
     uint64_t late_us;        /* of the turn that comes */
+    uint64_t woken_us;       /* when it began; no time is left out between two turns */
     struct turn longest;     /* since the last line */
     uint64_t line_us;        /* when the next one may come */
     uint64_t leave_us; /* when the stop begins, after a stop signal; UINT64_MAX: none has come */
@@ -76,6 +77,7 @@ enum nk_err nk_run(const struct nk_run_options *options, bool *out_stuck, struct
         return err;
     }
     bool end = false;
+    loop.woken_us = nk_mono_us(&options->clock);
     while (!end && err == NK_OK) {
         err = turn(&loop, &end, reason);
     }
@@ -92,15 +94,15 @@ static enum nk_err turn(struct loop *loop, bool *out_end, struct nk_text *reason
 {
     const struct nk_run_options *options = loop->options;
     const struct nk_loop_source *jobs = &options->jobs;
-    uint64_t begun_us = nk_mono_us(&options->clock);
     uint64_t wakeups = jobs->ops->wakeups(jobs->ctx);
     size_t news = env_zmq_pump(options->zmq, &options->clock, deliver, loop);
     uint64_t pumped_us = nk_mono_us(&options->clock);
     news += jobs->ops->run_done(jobs->ctx);
     loop->loaded = news > 1;
     uint64_t now_us = nk_mono_us(&options->clock);
-    struct turn turn = {
-        .late_us = loop->late_us, .frames_us = pumped_us - begun_us, .jobs_us = now_us - pumped_us};
+    struct turn turn = {.late_us = loop->late_us,
+                        .frames_us = pumped_us - loop->woken_us,
+                        .jobs_us = now_us - pumped_us};
     uint64_t done_us = now_us;
     nk_health_beat(options->health);
     if (news > 0 || wakeups != loop->ticked_wakeups || now_us >= loop->next_tick_us) {
@@ -176,6 +178,7 @@ static void wait_for_news(struct loop *loop, uint64_t wakeups, uint64_t now_us)
     }
     uint64_t wanted_us = now_us + (asleep ? (uint64_t)timeout_ms * NK_US_PER_MS : 0);
     uint64_t woken_us = nk_mono_us(&options->clock);
+    loop->woken_us = woken_us;
     loop->late_us = woken_us > wanted_us ? woken_us - wanted_us : 0;
     if ((wakes & ENV_ZMQ_WAKE_UDP) != 0) {
         loop->next_tick_us = 0;

@@ -310,13 +310,18 @@ class Routes(harness.NodeTest):
             self.assertIsInstance(line["fields"], dict)
 
     def test_a_loop_that_stood_still_says_so(self):
+        earlier = len(self.node.log())
         with self.node.frozen("admin"):
             time.sleep(0.8)
 
-        def told():
+        # The signal can arrive in any phase of the event loop, and the time counts for that phase.
+        def stall_ms(line):
+            return sum(line["fields"][f"{phase}_ms"] for phase in ("late", "frames", "jobs", "tick"))
+
+        def logged():
             return any(line["target"] == "admin" and line["message"] == "the loop stood still" and
-                       line["fields"]["late_ms"] >= 200 for line in self.node.log())
-        harness.wait_for(told, "the log to say so")
+                       stall_ms(line) >= 200 for line in self.node.log()[earlier:])
+        harness.wait_for(logged, "the stall to be logged")
         _, text = self.metrics("admin")
         self.assertRegex(text, r'(?m)^norikv_loop_turn_seconds_bucket{.*le="0.512"} \d+$')
 
