@@ -167,15 +167,16 @@ static const struct config_key keys[] = {
      .fallback = "400",
      .min = 1,
      .max = MS_MAX,
-     .help = "silence after which a follower may campaign, at the earliest; no effect with one "
-             "replica"},
+     .help = "how long a follower waits for a heartbeat before it may start an election; two "
+             "measured round trips are added; ignored for single-replica shards"},
     {.name = "raft.election_timeout_max_ms",
      .type = CONFIG_MS,
      FIELD(raft.election_timeout_max_ms),
      .fallback = "600",
      .min = 1,
      .max = MS_MAX,
-     .help = "and at the latest; no effect with one replica"},
+     .help = "upper bound of the first round of elections; measured round trips are added; ignored "
+             "for single-replica shards"},
     {.name = "raft.lease_ms",
      .type = CONFIG_MS,
      FIELD(raft.lease_ms),

@@ -133,7 +133,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "shards on {{ $labels.node_id }} change their leader again and again"
-          action: The network, a disk or the processors are too slow for raft.lease_ms.
+          action: Look for packet loss, a slow disk or a shortage of CPU time.
+
+      - alert: NorikvNetworkLatencyHigh
+        expr: shardhost_peer_round_trip_seconds > 0.6
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the round-trip time from {{ $labels.node_id }} to another node exceeds 600 ms"
+          action: Check the network path between the nodes. See networks.md.
+
+      - alert: NorikvReplicationLinkSaturated
+        expr: shardhost_peer_queued_bytes > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "replication from {{ $labels.node_id }} is limited by network bandwidth"
+          action: Reduce the write rate or add bandwidth. See networks.md.
 
       - alert: NorikvFilesRunOut
         expr: process_open_fds{job="norikv"} / process_max_fds{job="norikv"} > 0.8

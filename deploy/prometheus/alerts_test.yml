@@ -218,7 +218,37 @@ tests:
           - exp_labels: {severity: warning, node_id: node0}
             exp_annotations:
               summary: "shards on node0 change their leader again and again"
-              action: "The network, a disk or the processors are too slow for raft.lease_ms."
+              action: "Look for packet loss, a slow disk or a shortage of CPU time."
+
+  - interval: 1m
+    name: NorikvNetworkLatencyHigh
+    input_series:
+      - {series: 'shardhost_peer_round_trip_seconds{node_id="node0"}', values: '0.8+0x20'}
+      - {series: 'shardhost_peer_round_trip_seconds{node_id="node1"}', values: '0.5+0x20'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: NorikvNetworkLatencyHigh, exp_alerts: []}
+      - eval_time: 11m
+        alertname: NorikvNetworkLatencyHigh
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "the round-trip time from node0 to another node exceeds 600 ms"
+              action: "Check the network path between the nodes. See networks.md."
+
+  - interval: 1m
+    name: NorikvReplicationLinkSaturated
+    input_series:
+      - {series: 'shardhost_peer_queued_bytes{node_id="node0"}', values: '500000+0x20'}
+      - {series: 'shardhost_peer_queued_bytes{node_id="node1"}', values: '9000+0x4 0 9000+0x14'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: NorikvReplicationLinkSaturated, exp_alerts: []}
+      - eval_time: 11m
+        alertname: NorikvReplicationLinkSaturated
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "replication from node0 is limited by network bandwidth"
+              action: "Reduce the write rate or add bandwidth. See networks.md."
 
   - interval: 1m
     name: NorikvFilesRunOut

@@ -36,8 +36,6 @@ ELSEWHERE = {  # sign: the test, and the words there
         ("../unit/shardhost/recovery_test.c", "written by a newer version"),
     "the shard is quarantined": ("wrong_use_test.py", "the shard is quarantined"),
     "the loop stood still": ("ops_test.py", "the loop stood still"),
-    "the network or the disk is slow for raft.lease_ms":
-        ("../unit/shardhost/replication_test.c", "raft.lease_ms"),
     "the stop waits no longer for reads, flushes and compactions":
         ("../unit/shardhost/shardhost_test.c", "the stop waits no longer"),
     "grpc-port": ("hostile_test.py", "grpc-port"),

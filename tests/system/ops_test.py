@@ -316,7 +316,8 @@ class Routes(harness.NodeTest):
 
         # The signal can arrive in any phase of the event loop, and the time counts for that phase.
         def stall_ms(line):
-            return sum(line["fields"][f"{phase}_ms"] for phase in ("late", "frames", "jobs", "tick"))
+            phases = ("late_ms", "frames_ms", "jobs_ms", "tick_ms")
+            return sum(line["fields"][phase] for phase in phases)
 
         def logged():
             return any(line["target"] == "admin" and line["message"] == "the loop stood still" and
