@@ -470,7 +470,7 @@ static const struct config_key keys[] = {
      .min = 1,
      .max = NK_PATH_BYTES_MAX / 2,
      .help = "where backups lie: a directory that all nodes share, or s3://BUCKET/PREFIX; empty: "
-             "backups/ below data_dir"},
+             "backups/ below data_dir, for a single node only"},
     {.name = "backup.rate_limit_bytes_per_s",
      .type = CONFIG_BYTES,
      FIELD(backup.rate_limit_bytes_per_s),

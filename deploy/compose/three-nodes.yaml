@@ -38,6 +38,8 @@ x-admin: &admin
   <<: *process
   image: norikv-admin
   build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: admin}
+  # Any admin process may become the active one, so all of them share the backup volume.
+  volumes: ["backups:/var/lib/norikv-backups", "secrets:/etc/norikv/secrets:ro"]
 
 services:
   secrets: # makes them at the first start, and ends
@@ -127,6 +129,7 @@ services:
       <<: *settings
       NORIKV_NODE_ID: node0
       NORIKV_ADVERTISE_HOST: admin0
+      NORIKV_BACKUP_TARGET: /var/lib/norikv-backups
 
   admin1:
     <<: *admin
@@ -134,6 +137,7 @@ services:
       <<: *settings
       NORIKV_NODE_ID: node1
       NORIKV_ADVERTISE_HOST: admin1
+      NORIKV_BACKUP_TARGET: /var/lib/norikv-backups
 
   admin2:
     <<: *admin
@@ -141,8 +145,10 @@ services:
       <<: *settings
       NORIKV_NODE_ID: node2
       NORIKV_ADVERTISE_HOST: admin2
+      NORIKV_BACKUP_TARGET: /var/lib/norikv-backups
 
 volumes:
+  backups:
   data0:
   data1:
   data2:

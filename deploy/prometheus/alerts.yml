@@ -166,6 +166,15 @@ groups:
           summary: a copy of this cluster has used the same backup directory, so deletion is suspended
           action: See "Cloned clusters" in deploy/backups.md, then run `norikvctl backup resume-deletion`.
 
+      - alert: NorikvBackupTargetDegraded
+        # An operation retries for five minutes by default, so this fires before it fails.
+        expr: backup_target_degraded == 1
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "the backup target of {{ $labels.node_id }} is failing or not responding"
+          action: Run `norikvctl backup list` and `norikvctl operations` to see the error, then check the mount or the S3 server.
+
       - alert: NorikvBackupOld
         # A day and some time for the backup.  A cluster that never had a good one has no age.
         expr: max(backup_age_seconds) > 26 * 3600

@@ -279,6 +279,21 @@ tests:
               action: "Start them. If they run, Prometheus does not find or reach them."
 
   - interval: 1m
+    name: NorikvBackupTargetDegraded
+    input_series:
+      - {series: 'backup_target_degraded{node_id="n0"}', values: '0 1 1 0x2 1x10'}
+      - {series: 'backup_target_degraded{node_id="n1"}', values: '0x16'}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: NorikvBackupTargetDegraded, exp_alerts: []}
+      - eval_time: 12m
+        alertname: NorikvBackupTargetDegraded
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: n0}
+            exp_annotations:
+              summary: the backup target of n0 is failing or not responding
+              action: "Run `norikvctl backup list` and `norikvctl operations` to see the error, then check the mount or the S3 server."
+
+  - interval: 1m
     name: NorikvBackupOld
     input_series:
       - {series: 'backup_age_seconds{node_id="node0"}', values: '93000+60x30'}

@@ -11,6 +11,7 @@
 #include "common/base/alloc.h"
 #include "common/service/bus.h"
 #include "common/base/hash.h"
+#include "services/admin/locations.h"
 #include "services/admin/operations.h"
 #include "services/admin/ownership.h"
 #include "services/admin/schedules.h"
@@ -19,7 +20,7 @@
 #define REQUESTS_MAX    ((size_t)256)
 #define SILENCE_US      (10 * NK_US_PER_SEC) /* of its gateway: then a request is dropped */
 
-#define JOURNAL_WAIT_US (3 * NK_US_PER_SEC)
+#define JOURNAL_WAIT_US (10 * NK_US_PER_SEC)
 
 typedef Norikv__Internal__V1__Order order_message;
 
@@ -96,6 +97,10 @@ static enum nk_err add_order(struct request *request, Norikv__V1__Operation__Kin
                         : refuse(request, NK_INVALID,
                                  "idempotency_key was used before with a different request");
         }
+    }
+    if (kind == KIND(BACKUP) &&
+        locations_check_target(request->admin, model != NULL, &request->text) != NK_OK) {
+        return NK_CONFLICT;
     }
     order_message *order = operations_add(request->admin, kind, token | 1);
     if (order == NULL) {
@@ -275,7 +280,10 @@ static enum nk_err list_operations(struct request *request)
 static enum nk_err put_schedule(struct request *request)
 {
     const Norikv__V1__Schedule *asked = (void *)request->message;
-    enum nk_err err = schedules_put(request->admin, asked, &request->text);
+    enum nk_err err = asked->verify || asked->paused
+                          ? NK_OK
+                          : locations_check_target(request->admin, false, &request->text);
+    err = err == NK_OK ? schedules_put(request->admin, asked, &request->text) : err;
     return err == NK_OK ? respond(request, &schedules_find(request->admin, asked->name)->base)
                         : err;
 }
@@ -347,6 +355,13 @@ static int by_time(const void *a, const void *b)
     return order != 0 ? order : (first > second) - (first < second);
 }
 
+static void sort_backups(Norikv__V1__ListBackupsResponse *list)
+{
+    if (list->n_backups > 0) {
+        qsort(list->backups, list->n_backups, sizeof *list->backups, by_time);
+    }
+}
+
 static enum nk_err list_backups(struct request *request)
 {
     const struct admin *admin = request->admin;
@@ -365,9 +380,7 @@ static enum nk_err list_backups(struct request *request)
         }
         archive_catalogue_deinit(&catalogue);
     }
-    if (list->n_backups > 0) {
-        qsort(list->backups, list->n_backups, sizeof *list->backups, by_time);
-    }
+    sort_backups(list);
     err = err == NK_OK ? respond(request, &list->base) : err;
     message_free(list);
     nk_free(archives);
@@ -439,6 +452,8 @@ static void add_ownership(struct request *request)
     if (is_list) {
         Norikv__V1__ListBackupsResponse *list = (Norikv__V1__ListBackupsResponse *)response;
         list->deletion_suspended = admin->journal.record->deletion_suspended;
+        locations_append_unreachable(admin, list);
+        sort_backups(list);
         backups = list->backups;
         count = list->n_backups;
     }
@@ -450,6 +465,20 @@ static void add_ownership(struct request *request)
     nk_buf_clear(&request->response);
     nk_pack(response, &request->response);
     message_free(response);
+}
+
+/* Adds the recorded location to the error for a backup that is not at this process's target. */
+static void add_location_hint(struct request *request)
+{
+    if (request->method->run == describe_backup && request->err == NK_NOT_FOUND &&
+        request->admin->journal.record != NULL) {
+        const Norikv__V1__BackupRequest *asked = (void *)request->message;
+        const char *location = locations_find_foreign(request->admin, asked->backup_id);
+        if (location != NULL) {
+            nk_text_add(&request->text, "; it was written to ");
+            nk_text_add(&request->text, location);
+        }
+    }
 }
 
 static const struct method marker_method = {"", &norikv__internal__v1__tree_request__descriptor,
@@ -604,13 +633,15 @@ static void advance_on_journal(struct request *request)
     }
 }
 
-/* A process that has just become active waits briefly for the journal before it lists backups, so
- * that it can tell which backups are the cluster's own. It does not wait longer, because listing
- * must also work while the system shard is unavailable. */
+/* A process that has just become active waits for the journal before it lists backups, so that it
+ * can report the cluster's own and unreachable backups. The wait is limited, because a target must
+ * remain listable while the system shard is unavailable. Without a target, only the journal knows
+ * the backups on other nodes, so the wait is unlimited. */
 static bool awaits_journal(const struct admin *admin)
 {
     return admin->active && admin->journal.record == NULL &&
-           admin_now_us(admin) < admin->active_since_us + JOURNAL_WAIT_US;
+           (admin->config->backup.target[0] == '\0' ||
+            admin_now_us(admin) < admin->active_since_us + JOURNAL_WAIT_US);
 }
 
 void api_tick(struct admin *admin)
@@ -625,8 +656,12 @@ void api_tick(struct admin *admin)
         } else if (!reads && admin->active) {
             advance_on_journal(request);
         }
-        if (request->state == ANSWERED) {
+        if (request->state == ANSWERED && request->method->run == list_backups && !admin->active) {
+            /* The list would lack the journal's entries. The gateway retries at the new admin. */
+            free_request(request);
+        } else if (request->state == ANSWERED) {
             add_ownership(request);
+            add_location_hint(request);
             reply(admin, request->peer, request->id, request->err, request->text.data,
                   nk_buf_bytes(&request->response));
             free_request(request);

@@ -23,6 +23,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
+#include "services/admin/locations.h"
 #include "services/admin/ownership.h"
 #include "services/admin/schedules.h"
 #include "services/admin/tidy.h"
@@ -173,6 +174,10 @@ static void marker_run(struct task *task)
 static void write_marker(struct task *task)
 {
     const struct admin *admin = task->work->admin;
+    task->err = locations_check_target(admin, task->work->order->one_shard, &task->reason);
+    if (!task_succeeded(task)) {
+        return;
+    }
     if (admin->config->backup.target[0] == '\0') {
         char text[ADMIN_TEXT_SIZE];
         (void)snprintf(

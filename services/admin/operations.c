@@ -1,7 +1,10 @@
 #include "services/admin/operations.h"
 
+#include <stdio.h>
+
 #include "services/admin/cron.h"
 #include "services/admin/kinds.h"
+#include "services/admin/locations.h"
 #include "services/admin/ownership.h"
 #include "services/admin/schedules.h"
 
@@ -156,6 +159,24 @@ static void schedule_retry(struct admin *admin, const char *name)
     }
 }
 
+/* Records where a completed backup is stored. If an operation on an existing backup has failed,
+ * adds the backup's location as a hint, because this process may be unable to see it. */
+static void record_location(struct admin *admin, struct work *work)
+{
+    Norikv__V1__Operation *operation = work->operation;
+    if (operation->kind == KIND(BACKUP) && operation->state == STATE(DONE)) {
+        struct archive archive = ownership_current_archive(admin);
+        locations_add(admin, work->order, archive.cluster_id);
+        return;
+    }
+    const char *location = locations_find_foreign(admin, operation->backup_id);
+    if (location != NULL && operation->state == STATE(FAILED) && operation->warning[0] == '\0') {
+        char text[ADMIN_TEXT_SIZE];
+        (void)snprintf(text, sizeof text, "the backup was written to %s", location);
+        message_set_text(&operation->warning, text);
+    }
+}
+
 static void end_work(struct admin *admin, struct work *work)
 {
     Norikv__V1__Operation *operation = work->operation;
@@ -165,6 +186,7 @@ static void end_work(struct admin *admin, struct work *work)
               !work->order->failed ? STATE(DONE)
               : cancelled          ? STATE(CANCELLED)
                                    : STATE(FAILED));
+    record_location(admin, work);
     work_save(work);
     bool failed = operation->state == STATE(FAILED);
     nk_counter_add(&admin->metrics.done[operation->kind], !work->order->failed);

@@ -3,6 +3,7 @@
 #include "common/base/alloc.h"
 #include "common/base/codec.h"
 #include "common/base/hash.h"
+#include "services/admin/locations.h"
 
 /* An admin process of an earlier release does not maintain the ownership record. Until the cluster
  * has this version, the record is derived from the journal's operations and is not saved. */
@@ -354,6 +355,7 @@ void ownership_record(struct task *task, task_function *next)
         if (position < record->n_backups) {
             forget_backup(record, position);
         }
+        locations_remove(admin, id);
         at += strlen(id) + 1;
     }
     if (ownership->finding == FINDING_SOLE_WRITER) {

@@ -2,6 +2,7 @@
 
 #include "common/base/alloc.h"
 #include "services/admin/kinds.h"
+#include "services/admin/locations.h"
 #include "services/admin/ownership.h"
 #include "services/admin/retention.h"
 
@@ -112,9 +113,25 @@ static void find_run(struct task *task)
     }
 }
 
+/* Deleting a backup that is stored elsewhere only removes it from the list. */
+static void finish_search(struct task *task)
+{
+    struct work *work = task->work;
+    const char *id = work->operation->backup_id;
+    const char *location = locations_find_foreign(work->admin, id);
+    if (task->err != NK_NOT_FOUND || location == NULL) {
+        task_end(task);
+        return;
+    }
+    work_say(work, "%s was removed from the list; its files were not deleted from %s", id,
+             location);
+    locations_remove(work->admin, id);
+    work_skip_remaining_steps(work);
+}
+
 static void record_search(struct task *task)
 {
-    ownership_record(task, task_end);
+    ownership_record(task, finish_search);
 }
 
 static void find(struct task *task)

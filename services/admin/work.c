@@ -247,6 +247,11 @@ void work_fail(struct work *work, const char *format, ...)
     work->halting = true;
 }
 
+void work_skip_remaining_steps(struct work *work)
+{
+    work->skip_remaining_steps = true;
+}
+
 bool task_succeeded(struct task *task)
 {
     if (task->err != NK_OK) {
@@ -516,7 +521,7 @@ static void end_step(struct work *work)
         work_save(work);
         turn_to_cleanup(work);
     } else {
-        work->step++;
+        work->step = work->skip_remaining_steps ? no_steps : work->step + 1;
     }
     work->halting = false;
     work->step_begun = false;

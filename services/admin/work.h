@@ -63,6 +63,7 @@ struct work {
     uint64_t ticket; /* that the next step waits for */
     const struct step *step;
     bool step_begun;
+    bool skip_remaining_steps;
     bool halting; /* the tasks of the step end, and no more begin */
     size_t next_index;
     size_t task_count;
@@ -124,6 +125,9 @@ void work_fail(struct work *work, const char *format, ...) __attribute__((format
 
 /* What the operation says when it has ended. */
 void work_say(struct work *work, const char *format, ...) __attribute__((format(printf, 2, 3)));
+
+/* Completes the operation successfully when the current step ends. */
+void work_skip_remaining_steps(struct work *work);
 
 /* Copies the order into the journal, which is saved soon. */
 void work_save(struct work *work);

@@ -1,11 +1,13 @@
-"""Backup targets that fail or hang, and operations that crash the admin process.
+"""Backup targets that fail, hang or are not shared, and operations that crash the admin process.
 
     NK_OUTAGE_SECONDS   the minimum length of the S3 outage during a backup (default 0; 120)"""
 
 import concurrent.futures
 import contextlib
 import itertools
+import json
 import os
+import re
 import signal
 import time
 import unittest
@@ -20,6 +22,9 @@ from operated_cluster import metric, page
 OUTAGE_SECONDS = float(os.environ.get("NK_OUTAGE_SECONDS", "0"))
 CRASHES_MAX = 5
 
+requires_fuse = unittest.skipUnless(os.geteuid() == 0 and os.path.exists("/dev/fuse"),
+                                    "requires root and FUSE")
+
 
 def wait_until_retrying(cluster, operation):
     """Returns the reason for which the operation is retrying."""
@@ -33,6 +38,36 @@ def wait_until_retrying(cluster, operation):
 def wait_for_admin_health(node, status):
     harness.wait_for(lambda: page(node, "admin", "/health").get("status") == status,
                      f"the admin process to be {status}")
+
+
+class SwitchableTarget:
+    """A directory target behind a symbolic link, which can point to a faulty location instead.
+
+    "hung" is a FUSE mount that nobody serves, "disconnected" is one that returns ENOTCONN, and
+    "file" is not a directory. The mounts exist only in the node's mount namespace, so they cannot
+    block other tests."""
+
+    def __init__(self, directory, node):
+        self.directory = directory
+        for name in ("working", "hung", "disconnected"):
+            (directory / name).mkdir()
+        (directory / "file").touch()
+        self.point_to("working")
+        mount = "mount -i -c -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0 nk-test"
+        node.flags += ("--set", f"backup.target={directory}/link")
+        node.wrapper = (*harness.with_own_mounts(), "sh", "-ec",
+                        f'{mount} "$0/disconnected" 9<>/dev/fuse; '
+                        f'exec 9<>/dev/fuse; {mount} "$0/hung"; exec "$@"', str(directory))
+
+    def point_to(self, name):
+        (self.directory / "new-link").symlink_to(name)
+        (self.directory / "new-link").replace(self.directory / "link")
+
+    @contextlib.contextmanager
+    def switched_to(self, name):
+        self.point_to(name)
+        yield
+        self.point_to("working")
 
 
 class S3Test(backups.Test):
@@ -103,6 +138,19 @@ class TransientErrors(S3Test):
         self.assertEqual(metric(cluster.nodes[0], "backup_target_retries_total"), 0)
         wait_for_admin_health(cluster.nodes[0], "healthy")
 
+    @requires_fuse
+    def test_only_transient_file_system_errors_are_retried(self):
+        cluster = backups.Cluster(self, "one", 1, 4)
+        target = SwitchableTarget(self.target, cluster.nodes[0])
+        cluster.start().fill(self.values)
+        with target.switched_to("file"):
+            self.expect_error(cluster.ctl("backup", "create"), 1, "Not a directory")
+        self.assertEqual(metric(cluster.nodes[0], "backup_target_retries_total"), 0)
+        with target.switched_to("disconnected"):
+            operation = cluster.json("backup", "create", "--no-wait")
+            self.assertIn("is not connected", wait_until_retrying(cluster, operation))
+        cluster.json("backup", "verify", cluster.json("operations", operation["id"])["backup_id"])
+
     def test_a_failed_scheduled_backup_is_retried_before_the_next_run(self):
         cluster = self.cluster("one", 1, 4, "backup.retry_timeout_ms=5000")
         node = cluster.nodes[0]
@@ -168,35 +216,85 @@ class HungTarget(S3Test):
             cluster, lambda: self.s3.injecting(lambda *_: faulty_s3.HANG))
         cluster.start().json("operations", operation["id"])
 
-    @unittest.skipUnless(os.geteuid() == 0 and os.path.exists("/dev/fuse"), "requires FUSE")
+    @requires_fuse
     def test_a_mount_that_does_not_respond(self):
-        """The target is a symbolic link to either a directory or a FUSE mount without a daemon.
-        The mount exists only in the node's namespace, so it cannot block other tests."""
-        link = self.target / "link"
-        for name in ("working", "hung"):
-            (self.target / name).mkdir()
+        cluster = backups.Cluster(self, "one", 1, 4, self.secret_setting)
+        target = SwitchableTarget(self.target, cluster.nodes[0])
 
-        def point_to(name):
-            (self.target / "new-link").symlink_to(name)
-            (self.target / "new-link").replace(link)
-
-        @contextlib.contextmanager
         def hang():
-            point_to("hung")
-            yield
-            point_to("working")
-        point_to("working")
-        cluster = backups.Cluster(self, "one", 1, 4, f"backup.target={link}", self.secret_setting)
-        cluster.nodes[0].wrapper = (
-            *harness.with_own_mounts(), "sh", "-ec",
-            'exec 9<>/dev/fuse; mount -i -c -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0 '
-            'hung "$0"; exec "$@"', str(self.target / "hung"))
+            return target.switched_to("hung")
         operation = self.check_hung_target(cluster.start(), hang)
         with hang():
             cluster.start()
             self.assertEqual(cluster.admin("GetOperation", id=operation["id"]).ended_ms, 0)
             self.assertEqual(cluster.nodes[0].stop(), 0)
         cluster.start().json("operations", operation["id"])
+
+
+class UnsharedStorage(backups.Test):
+    def grow(self, cluster):
+        """Adds a node whose ID sorts first, so that it becomes the active admin."""
+        node = harness.Node(harness.make_directory("joined"), "--total-shards", "4",
+                            "--seed-nodes", cluster.addresses()[0], keep_ports=True)
+        node.node_id = "a0"
+        cluster.nodes.append(node)
+        return node
+
+    @staticmethod
+    def wait_for_state(cluster, backup, state):
+        """Asserts that every successful listing has the backup while the active admin changes."""
+        def listed():
+            result = cluster.ctl("backup", "list", "--json")
+            if result.returncode != 0:
+                return None
+            entry, = (each for each in json.loads(result.stdout)["backups"] if each["id"] == backup)
+            return entry if entry["state"] == state else None
+        return harness.wait_for(listed, f"the backup to be listed as {state}")
+
+    def test_a_cluster_without_a_target_rejects_backups_and_lists_snapshots(self):
+        self.settings = ()
+        cluster = self.cluster("three", 3)
+        cluster.fill(Values(20, 100))
+        for words in (("backup", "create"), ("backup", "schedule", "set", "daily", "@daily")):
+            self.expect_error(cluster.ctl(*words), 1, "set backup.target on every node")
+        snapshot = cluster.admin("SnapshotShard", id=1).backup_id
+        holder = cluster.nodes[0]
+        holder.kill()
+        entry = self.wait_for_state(cluster, snapshot, "unreachable")
+        self.assertEqual(entry["location"], f"n0:{holder.data_dir}/backups")
+        self.assertIn(entry["location"], cluster.ctl("backup", "list").stderr)
+        for command in ("show", "verify"):
+            self.expect_error(cluster.ctl("backup", command, snapshot), 1, entry["location"])
+        other = cluster.admin("SnapshotShard", id=2).backup_id
+
+        holder.start()
+        self.wait_for_state(cluster, snapshot, "good")
+        self.wait_for_state(cluster, other, "unreachable")
+        cluster.json("restore", snapshot, "--prefix", "")
+        self.assertIn("files were not deleted", cluster.json("backup", "delete", other)["message"])
+        self.assertEqual(list(cluster.backups()), [snapshot])
+
+    def test_a_single_node_with_a_schedule_grows(self):
+        self.settings = ()
+        cluster = self.cluster("one")
+        backup = cluster.back_up()
+        cluster.json("backup", "schedule", "set", "often", "@every 1s")
+        self.grow(cluster).start()
+        self.wait_for_state(cluster, backup, "unreachable")
+        harness.wait_for(lambda: re.search("failed .* a0 .*set backup.target on every node",
+                                           cluster.ctl("operations").stdout), "a rejected run")
+
+    def test_a_node_joins_with_its_own_directory(self):
+        cluster = self.cluster("one")
+        deleted, kept = cluster.back_up(), cluster.back_up()
+        cluster.json("backup", "delete", deleted)
+        node = self.grow(cluster)
+        (self.target / "own").mkdir()
+        node.flags += ("--set", f"backup.target={self.target}/own")
+        node.start()
+        self.wait_for_state(cluster, kept, "unreachable")
+        self.assertEqual(list(cluster.backups()), [kept])
+        self.expect_error(cluster.ctl("backup", "create"), 1, "all nodes need the same")
 
 
 class CrashLoops(S3Test):

@@ -71,6 +71,19 @@ class Files(unittest.TestCase):
             name: {"environment": {"NORIKV_ADVERTISE_RPC_ADDR": f"{name}:7447"}}
             for name, service in three.items() if service["image"] == "norikv-gateway"})
 
+    def test_compose_keeps_backups_on_a_named_volume_that_all_admins_share(self):
+        for name in ("one-node", "three-nodes"):
+            file = yaml.safe_load(self.compose[f"compose/{name}.yaml"])
+            volumes = set()
+            for service in file["services"].values():
+                if service["image"] in ("norikv-admin", "norikv-server"):
+                    directory = service["environment"].get("NORIKV_BACKUP_TARGET",
+                                                           "/var/lib/norikv")
+                    mounts = dict(reversed(each.split(":")[:2]) for each in service["volumes"])
+                    volumes.add(mounts.get(directory))
+            self.assertEqual(len(volumes), 1, name)
+            self.assertIn(volumes.pop(), file["volumes"], name)
+
     def test_grafana_finds_prometheus_and_the_dashboards(self):
         services = yaml.safe_load(self.compose["compose/monitoring.yaml"])["services"]
         mounted = {inner: DEPLOY / "compose" / outer for service in services.values()
@@ -125,6 +138,19 @@ class Overlays(unittest.TestCase):
         wrong_type, misspelled = manifests.schema_mistakes([first, second])
         self.assertIn("replicas must be integer", wrong_type)
         self.assertIn("livenessProbe/period is unknown", misspelled)
+
+    def test_the_backup_volume_is_the_target_of_the_admin_pod(self):
+        objects = manifests.build_with_component("backup-volume")
+        self.assertEqual(manifests.schema_mistakes(objects), [])
+        named = {(each["kind"], each["metadata"]["name"]): each for each in objects}
+        pod = named["Deployment", "norikv-admin"]["spec"]["template"]["spec"]
+        container, = pod["containers"]
+        target, = (each["value"] for each in container["env"]
+                   if each["name"] == "NORIKV_BACKUP_TARGET")
+        mount, = (each for each in container["volumeMounts"] if each["mountPath"] == target)
+        volume, = (each for each in pod["volumes"] if each["name"] == mount["name"])
+        self.assertIn(("PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]),
+                      named)
 
     def test_all_pods_have_the_one_image(self):
         for name in self.names:

@@ -43,6 +43,17 @@ def build(overlay, *kinds):
             if not kinds or each["kind"] in kinds]
 
 
+def build_with_component(component):
+    """Returns the objects of the base with one component added."""
+    if not has_kustomize():
+        _skip("no kubectl 1.27 or newer")
+    directory = harness.make_directory(component).resolve()
+    root = pathlib.Path(os.path.relpath(OVERLAYS.parent, directory))
+    (directory / "kustomization.yaml").write_text(json.dumps({
+        "resources": [str(root / "base")], "components": [str(root / "components" / component)]}))
+    return list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", directory])))
+
+
 def selects(selector, labels):
     return selector.items() <= labels.items()
 

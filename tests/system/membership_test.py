@@ -78,9 +78,14 @@ class PartialConnectivity(unittest.TestCase):
         cluster.wait_replicas_on(*self.nodes)
 
 
+def backup_target(case):
+    """Returns the flags for a backup target that all nodes share."""
+    return "--set", f"backup.target={harness.make_directory(case.id().rsplit('.', 1)[-1][:40])}"
+
+
 class Replacement(unittest.TestCase):
     def test_shards_whose_first_request_was_abandoned_survive_two_disk_replacements(self):
-        cluster = operated_cluster.Cluster(self, shards=16)
+        cluster = operated_cluster.Cluster(self, *backup_target(self), shards=16)
         nodes = cluster.bootstrap()
 
         # Every group exists before its first request.
@@ -153,7 +158,7 @@ class Replacement(unittest.TestCase):
         cluster.expect_acknowledged_writes()
 
     def test_nodes_find_each_other_after_all_their_seeds_were_replaced(self):
-        cluster = operated_cluster.Cluster(self)
+        cluster = operated_cluster.Cluster(self, *backup_target(self))
         seeds = cluster.bootstrap()
         cluster.write_every_shard()
         for number, seed in enumerate(seeds, len(seeds)):

@@ -51,7 +51,8 @@ class Watched(unittest.TestCase):
     def start(self, shards, interval):
         self.keys = Keys()
         self.nodes = harness.make_cluster("cluster", 3, "--total-shards", str(shards),
-                                          *self.keys.tls)
+                                          *self.keys.tls, "--set",
+                                          f"backup.target={harness.make_directory('backups')}")
         self.addCleanup(lambda: [node.kill() for node in self.nodes])
         for node in self.nodes:
             node.start(wait=False)

@@ -89,18 +89,27 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
     for (size_t i = 0; i < list->n_backups; i++) {
         const Norikv__V1__Backup *backup = list->backups[i];
         bool known = backup->state != NORIKV__V1__BACKUP__STATE__UNREADABLE;
+        bool has_sizes = known && backup->state != NORIKV__V1__BACKUP__STATE__UNREACHABLE;
         char cell[CTL_CELL_SIZE];
         ctl_table_add(&table, backup->id);
         ctl_table_add(&table, ctl_time(backup->began_ms, cell));
         ctl_table_add(&table, state_of(backup, cell));
         ctl_table_add(&table, !known ? "-" : backup->whole ? "all" : "one");
-        ctl_table_add(&table, known ? ctl_bytes(backup->bytes, cell) : "-");
-        ctl_table_add(&table, known ? ctl_bytes(backup->copied_bytes, cell) : "-");
+        ctl_table_add(&table, has_sizes ? ctl_bytes(backup->bytes, cell) : "-");
+        ctl_table_add(&table, has_sizes ? ctl_bytes(backup->copied_bytes, cell) : "-");
         ctl_table_add(&table, backup->schedule[0] != '\0' ? backup->schedule : "-");
         (void)snprintf(cell, sizeof cell, "%.8s", backup->cluster_id);
         ctl_table_add(&table, backup->own ? "this" : cell);
     }
     ctl_table_end(&table);
+    for (size_t i = 0; i < list->n_backups; i++) {
+        const Norikv__V1__Backup *backup = list->backups[i];
+        if (backup->state == NORIKV__V1__BACKUP__STATE__UNREACHABLE) {
+            (void)fprintf(stderr,
+                          "warning: %s is not at the current target; it was written to %s\n",
+                          backup->id, backup->location);
+        }
+    }
 }
 
 static void list(struct ctl_admin *command)

@@ -12,6 +12,7 @@ static const char help[] =
     "\n"
     "Lists the backups, verifies, deletes and restores that wait, run or have ended lately.  They\n"
     "run one at a time.  With an ID it waits for that one, and prints its result.\n"
+    "An operation that is retrying after an error of the backup target shows the error.\n"
     "\n"
     "  --cancel          end that operation; one that is in its last step is "
     "completed\n" CTL_ADMIN_HELP "\n"
