@@ -589,3 +589,30 @@ Test(gossip_nodes, the_log_names_what_changed_about_a_process)
     cr_expect_str_eq(node->fake.log_message, "process joined the cluster");
     close_cluster(cluster);
 }
+
+static bool is_fetching_cluster(struct node *node)
+{
+    const Norikv__Internal__V1__StateUpdate *state = state_of(node);
+    for (size_t i = 0; i < state->n_members; i++) {
+        if (state->members[i]->fetching_cluster) {
+            return true;
+        }
+    }
+    return false;
+}
+
+Test(gossip_nodes, a_new_node_reports_a_cluster_before_it_has_fetched_its_processes)
+{
+    struct cluster *cluster = open_cluster();
+    struct node *new_node = &cluster->nodes[2];
+    cluster->nodes[0].cluster_id[0] = cluster->nodes[1].cluster_id[0] = 1;
+    cluster->frames_lost = SIZE_MAX;
+    advance(cluster, 5000);
+    cr_expect_null(shardhost_in(new_node, "n1"));
+    cr_expect(is_fetching_cluster(new_node));
+    cluster->frames_lost = 0;
+    advance(cluster, 3000);
+    cr_expect_not_null(shardhost_in(new_node, "n1"));
+    cr_expect_not(is_fetching_cluster(new_node));
+    close_cluster(cluster);
+}

@@ -319,3 +319,24 @@ Test(gossip_registry, same_store_on_another_machine_waits_for_the_lease)
     cr_expect_eq(gossip_registry_register(&registry, &member, LEASE_US, &what), NK_OK);
     gossip_registry_deinit(&registry);
 }
+
+Test(gossip_registry, a_clone_with_the_same_advertised_host_does_not_replace_the_original)
+{
+    struct gossip_registry registry;
+    gossip_registry_init(&registry);
+    struct nk_cluster_member member = {.node_id = "n1",
+                                       .role = "shardhost",
+                                       .incarnation = 1,
+                                       .state = NK_MEMBER_ALIVE,
+                                       .store = 7,
+                                       .bus_address = "tcp://10.0.0.1:7501",
+                                       .host_ip.ip[15] = 2};
+    enum gossip_registered what;
+    cr_assert_eq(gossip_registry_register(&registry, &member, 0, &what), NK_OK);
+    member.incarnation++;
+    cr_expect_eq(gossip_registry_register(&registry, &member, 1, &what), NK_OK);
+    member.incarnation++;
+    member.host_ip.ip[15]++;
+    cr_expect_eq(gossip_registry_register(&registry, &member, 2, &what), NK_CONFLICT);
+    gossip_registry_deinit(&registry);
+}
