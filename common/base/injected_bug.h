@@ -45,6 +45,7 @@
     X(old_checkpoint_installed)   /* raft S2: a checkpoint replaces a log that is newer */         \
     X(alive_counts_as_following)  /* health: a voter that appears alive counts as following */     \
     X(retry_not_idempotent)       /* gateway: a write without an idempotency key is sent again */  \
+    X(only_first_relay_tried)     /* gateway: the search for a relay never advances */             \
     X(foreign_cluster_accepted)   /* bus: frames are accepted without checking identities */       \
     X(ended_stream_accepted)      /* liveness L3: frames of an ended stream are processed */       \
     X(lost_frame_unnoticed)       /* liveness L4: a gap in the frame numbers does not matter */    \

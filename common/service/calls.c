@@ -4,17 +4,47 @@
 
 #include "common/base/alloc.h"
 #include "common/base/map.h"
+#include "common/base/round_trip.h"
+#include "common/service/relay.h"
 
-#define PAUSE_FIRST_US (5 * NK_US_PER_MS) /* between attempts; it doubles */
-#define PAUSE_LAST_US  (160 * NK_US_PER_MS)
-#define ANSWER_US      NK_US_PER_SEC /* for the first attempt; it doubles, too */
-#define ANSWER_US_MAX  (4 * NK_US_PER_SEC)
-#define LINK_IDLE_US   (2 * NK_US_PER_SEC) /* then it is closed: shardhosts send heartbeats */
+#define PAUSE_FIRST_US        (5 * NK_US_PER_MS) /* between attempts; it doubles */
+#define PAUSE_LAST_US         (160 * NK_US_PER_MS)
+#define ANSWER_US             NK_US_PER_SEC /* for the first attempt; it doubles, too */
+#define ANSWER_US_MAX         (4 * NK_US_PER_SEC)
 
-struct link {
+/* An idle link is closed, because shardhosts send heartbeats on it. */
+#define LINK_IDLE_US          (2 * NK_US_PER_SEC)
+
+/* The timeouts above grow by these multiples of the round-trip time. A distant link stays open
+ * longer because it takes long to set up. */
+#define ANSWER_ROUND_TRIPS    4
+#define LINK_IDLE_ROUND_TRIPS 20
+#define ROUND_TRIP_US_MAX     NK_US_PER_SEC
+
+/* How long the direct connection and then each relay may take to respond before the next relay is
+ * tried. The time doubles whenever every relay has failed. */
+#define RELAY_TRY_US          (500 * NK_US_PER_MS)
+#define RELAY_DOUBLINGS_MAX   4
+
+struct connection {
+    /* 0 if the connection is closed. */
     nk_peer peer;
+
+    /* When the first frame was sent and the last one was received, or 0 if there was none. */
+    uint64_t first_sent_us;
+    uint64_t heard_us;
+};
+
+/* The connections to one process. `relayed` is open only while `direct` has not responded. */
+struct link {
+    struct connection direct;
+    struct connection relayed;
     uint64_t used_us;
-    uint64_t heard_us; /* or opened */
+    struct nk_round_trip round_trip;
+
+    /* The number of relays that have been tried, and when to try the next one. */
+    uint32_t relay_attempts;
+    uint64_t relay_due_us;
 };
 
 struct nk_calls {
@@ -56,10 +86,19 @@ void nk_calls_abandon(struct nk_calls *calls)
     }
 }
 
+static void close_connection(const struct nk_calls *calls, struct connection *connection)
+{
+    if (connection->peer != 0) {
+        calls->env->net.ops->close(calls->env->net.ctx, connection->peer);
+    }
+    *connection = (struct connection){0};
+}
+
 static void close_link(struct nk_calls *calls, const struct nk_map_entry *entry)
 {
     struct link *link = entry->value;
-    calls->env->net.ops->close(calls->env->net.ctx, link->peer);
+    close_connection(calls, &link->direct);
+    close_connection(calls, &link->relayed);
     nk_free(nk_map_remove(&calls->links, nk_bytes_of(entry->key, entry->key_size)));
 }
 
@@ -152,17 +191,34 @@ static const struct nk_cluster_member *find_callee(const struct nk_calls *calls,
 
 /* ---- Attempts ---- */
 
-static struct nk_map_entry *find_link(const struct nk_calls *calls, nk_peer peer)
+/* Returns the connection to `peer` and sets *out_link, or returns NULL. `peer` must not be 0. */
+static struct connection *find_connection(const struct nk_calls *calls, nk_peer peer,
+                                          struct link **out_link)
 {
     size_t position = 0;
-    struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&calls->links, &position)) != NULL &&
-           ((struct link *)entry->value)->peer != peer) {
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&calls->links, &position)) != NULL) {
+        struct link *link = entry->value;
+        if (link->direct.peer == peer || link->relayed.peer == peer) {
+            *out_link = link;
+            return link->direct.peer == peer ? &link->direct : &link->relayed;
+        }
     }
-    return entry;
+    return NULL;
 }
 
-/* NULL: it cannot be opened. */
+/* The connection stays closed if it cannot be opened. */
+static void open_connection(const struct nk_calls *calls, struct connection *connection,
+                            const struct nk_cluster_member *member)
+{
+    close_connection(calls, connection);
+    if (nk_net_connect(&calls->env->net, member->bus_address,
+                       nk_process_name_of(member->role, member->node_id, 0),
+                       &connection->peer) != NK_OK) {
+        connection->peer = 0;
+    }
+}
+
 static struct link *link_to(struct nk_calls *calls, const struct nk_cluster_member *callee,
                             uint64_t now_us)
 {
@@ -170,15 +226,97 @@ static struct link *link_to(struct nk_calls *calls, const struct nk_cluster_memb
     char key[sizeof callee->node_id + sizeof callee->role + sizeof callee->bus_address];
     (void)snprintf(key, sizeof key, "%s/%s/%s", callee->node_id, callee->role, callee->bus_address);
     struct link *link = nk_map_get(&calls->links, nk_bytes_of_string(key));
-    nk_peer peer;
-    if (link == NULL &&
-        nk_net_connect(&calls->env->net, callee->bus_address,
-                       nk_process_name_of(callee->role, callee->node_id, 0), &peer) == NK_OK) {
+    if (link == NULL) {
         link = nk_alloc(sizeof *link);
-        *link = (struct link){.peer = peer, .heard_us = now_us};
+        *link = (struct link){.relay_due_us = now_us + RELAY_TRY_US};
         (void)nk_map_put(&calls->links, nk_bytes_of_string(key), link);
     }
+    if (link->direct.peer == 0) {
+        open_connection(calls, &link->direct, callee);
+    }
     return link;
+}
+
+/* Sends `request` to the callee, or a greeting if it is NULL. Returns false if nothing was sent. */
+static bool send_batch(const struct nk_calls *calls, struct link *link,
+                       struct connection *connection, const struct nk_cluster_member *callee,
+                       Norikv__Internal__V1__ShardRequest *request)
+{
+    if (connection->peer == 0) {
+        return false;
+    }
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.incarnation = callee->incarnation;
+    batch.requests = &request;
+    batch.n_requests = request != NULL ? 1 : 0;
+    if (connection == &link->relayed) {
+        batch.destination_node = (char *)callee->node_id;
+        batch.destination_role = (char *)callee->role;
+    }
+    struct nk_buf frame = {0};
+    nk_frame_pack(&frame, NK_FRAME_SHARD_REQUESTS, &batch.base);
+    const struct nk_net *net = &calls->env->net;
+    bool sent = net->ops->send(net->ctx, connection->peer, nk_buf_bytes(&frame)) == NK_OK;
+    nk_buf_deinit(&frame);
+    if (sent && connection->first_sent_us == 0) {
+        connection->first_sent_us = nk_mono_us(&calls->env->clock);
+    }
+    return sent;
+}
+
+static void try_next_relay(const struct nk_calls *calls, struct link *link,
+                           const struct nk_cluster_member *callee, uint64_t now_us)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(calls->member);
+    const struct nk_cluster_member *relays[NK_MEMBERS_MAX];
+    size_t count = 0;
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->store != 0 && member->state != NK_MEMBER_FAILED &&
+            !nk_address_is_local(member->bus_address) &&
+            strcmp(member->node_id, callee->node_id) != 0) {
+            relays[count++] = member;
+        }
+    }
+    if (count > 0) {
+        size_t doublings = nk_min_size(link->relay_attempts / count, RELAY_DOUBLINGS_MAX);
+        link->relay_due_us = now_us + (RELAY_TRY_US << doublings);
+        open_connection(calls, &link->relayed, relays[link->relay_attempts++ % count]);
+    }
+}
+
+/* Returns the connection for the next attempt. While it is not known whether the callee can be
+ * reached directly or through a relay, greets it on both connections and returns NULL. */
+static struct connection *select_connection(const struct nk_calls *calls, struct link *link,
+                                            const struct nk_cluster_member *callee, uint64_t now_us)
+{
+    if (link->direct.heard_us != 0) {
+        close_connection(calls, &link->relayed);
+        link->relay_attempts = 0;
+        return &link->direct;
+    }
+    if (link->relayed.heard_us == 0 && now_us >= link->relay_due_us &&
+        !nk_address_is_local(callee->bus_address) &&
+        nk_relay_supported(nk_member_cluster(calls->member))) {
+        try_next_relay(calls, link, callee, now_us);
+    }
+    if (link->relayed.peer == 0) {
+        return &link->direct;
+    }
+    (void)send_batch(calls, link, &link->direct, callee, NULL);
+    if (link->relayed.heard_us != 0) {
+        return &link->relayed;
+    }
+    (void)send_batch(calls, link, &link->relayed, callee, NULL);
+    return NULL;
+}
+
+/* The estimate is the minimum over the lifetime of the link, because a sample may include the
+ * callee's work. */
+static void add_round_trip(struct link *link, uint64_t sent_us, uint64_t now_us)
+{
+    nk_round_trip_add(&link->round_trip, nk_min_u64(now_us - sent_us, ROUND_TRIP_US_MAX), now_us,
+                      UINT64_MAX);
 }
 
 static void pause_call(struct nk_call *call, uint64_t now_us)
@@ -189,38 +327,43 @@ static void pause_call(struct nk_call *call, uint64_t now_us)
     call->attempts++;
 }
 
-static bool send_call(const struct nk_calls *calls, const struct nk_call *call, nk_peer peer,
-                      uint64_t wait_us)
+/* The last attempt got no answer.  If its link has brought nothing either, the connection may be
+ * dead. */
+static void time_out(struct nk_calls *calls, struct nk_call *call)
 {
+    struct link *link;
+    struct connection *connection = find_connection(calls, call->peer, &link);
+    if (connection != NULL && connection->heard_us <= call->sent_us) {
+        close_connection(calls, connection);
+    }
+    call->timeouts++;
+    call->attempts++;
+    note(call, "no answer");
+}
+
+/* Returns false if the call could not be sent. */
+static bool send_call(struct nk_calls *calls, struct nk_call *call,
+                      const struct nk_cluster_member *callee, uint64_t now_us)
+{
+    struct link *link = link_to(calls, callee, now_us);
+    uint64_t wait_us = nk_min_u64(ANSWER_US << nk_min_u64(call->timeouts, 8), ANSWER_US_MAX) +
+                       ANSWER_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
+    link->used_us = now_us + wait_us;
+    call->incarnation = callee->incarnation;
     Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
     request.id = call->id;
     request.shard = call->shard;
     request.op = call->op;
     request.request = (ProtobufCBinaryData){call->request.size, (uint8_t *)call->request.data};
     request.timeout_ms = (uint32_t)(wait_us / NK_US_PER_MS);
-    Norikv__Internal__V1__ShardRequest *list[] = {&request};
-    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
-    batch.incarnation = call->incarnation;
-    batch.requests = list;
-    batch.n_requests = 1;
-    struct nk_buf frame = {0};
-    nk_frame_pack(&frame, NK_FRAME_SHARD_REQUESTS, &batch.base);
-    enum nk_err err = calls->env->net.ops->send(calls->env->net.ctx, peer, nk_buf_bytes(&frame));
-    nk_buf_deinit(&frame);
-    return err == NK_OK;
-}
-
-/* The last attempt got no answer.  If its link has brought nothing either, the connection may be
- * dead. */
-static void time_out(struct nk_calls *calls, struct nk_call *call)
-{
-    const struct nk_map_entry *entry = find_link(calls, call->peer);
-    if (entry != NULL && ((struct link *)entry->value)->heard_us <= call->sent_us) {
-        close_link(calls, entry);
+    struct connection *connection = select_connection(calls, link, callee, now_us);
+    if (connection == NULL || !send_batch(calls, link, connection, callee, &request)) {
+        return false;
     }
-    call->timeouts++;
-    call->attempts++;
-    note(call, "no answer");
+    call->peer = connection->peer;
+    call->sent_us = now_us;
+    call->due_us = now_us + wait_us;
+    return true;
 }
 
 static void attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_us)
@@ -229,19 +372,10 @@ static void attempt(struct nk_calls *calls, struct nk_call *call, uint64_t now_u
         time_out(calls, call);
     }
     const struct nk_cluster_member *callee = find_callee(calls, call);
-    struct link *link = callee != NULL ? link_to(calls, callee, now_us) : NULL;
-    uint64_t wait_us = nk_min_u64(ANSWER_US << nk_min_u64(call->timeouts, 8), ANSWER_US_MAX);
     if (call->callee == NK_CALLEE_LEADER) {
         call->node_id[0] = '\0';
     }
-    if (link != NULL) {
-        link->used_us = now_us + wait_us;
-        call->incarnation = callee->incarnation;
-    }
-    if (link != NULL && send_call(calls, call, link->peer, wait_us)) {
-        call->peer = link->peer;
-        call->sent_us = now_us;
-        call->due_us = now_us + wait_us;
+    if (callee != NULL && send_call(calls, call, callee, now_us)) {
         return;
     }
     if (callee == NULL) {
@@ -275,12 +409,16 @@ static void take_reply(struct nk_call *call, const Norikv__Internal__V1__ShardRe
 
 bool nk_calls_receive(struct nk_calls *calls, nk_peer from, struct nk_bytes message)
 {
-    const struct nk_map_entry *entry = find_link(calls, from);
-    if (entry == NULL) {
+    struct link *link;
+    struct connection *connection = from != 0 ? find_connection(calls, from, &link) : NULL;
+    if (connection == NULL) {
         return false;
     }
     uint64_t now_us = nk_mono_us(&calls->env->clock);
-    ((struct link *)entry->value)->heard_us = now_us;
+    if (connection->heard_us == 0) {
+        add_round_trip(link, connection->first_sent_us, now_us);
+    }
+    connection->heard_us = now_us;
     struct nk_arena arena;
     nk_arena_init(&arena, 4 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     const Norikv__Internal__V1__ShardReplies *batch =
@@ -290,6 +428,9 @@ bool nk_calls_receive(struct nk_calls *calls, nk_peer from, struct nk_bytes mess
         for (struct nk_list *at = calls->calls.next; at != &calls->calls; at = at->next) {
             struct nk_call *call = NK_CONTAINER_OF(at, struct nk_call, link);
             if (call->id == batch->replies[i]->id) {
+                if (call->peer == from && call->timeouts == 0) {
+                    add_round_trip(link, call->sent_us, now_us);
+                }
                 take_reply(call, batch->replies[i], now_us);
                 break;
             }
@@ -354,7 +495,10 @@ uint64_t nk_calls_tick(struct nk_calls *calls)
     size_t position = 0;
     const struct nk_map_entry *entry;
     while ((entry = nk_map_next(&calls->links, &position)) != NULL) {
-        if (now_us >= ((struct link *)entry->value)->used_us + LINK_IDLE_US) {
+        const struct link *link = entry->value;
+        uint64_t idle_us =
+            LINK_IDLE_US + LINK_IDLE_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
+        if (now_us >= link->used_us + idle_us) {
             close_link(calls, entry);
         }
     }

@@ -54,6 +54,14 @@ groups:
           summary: "{{ $value }} pairs of running nodes have no working link"
           action: "`norikvctl status` names the nodes. Check the firewall and the MTU between them."
 
+      - alert: NorikvGatewayRelaying
+        expr: gateway_shardhosts_relayed > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} reaches {{ $value }} nodes only through other nodes"
+          action: "The gateway's log names the nodes. Check the firewall and the MTU between them."
+
       - alert: NorikvNodeMissing
         expr: max(cluster_absent_nodes) > 0
         for: 5m

@@ -81,6 +81,22 @@ tests:
               action: "`norikvctl status` names the nodes. Check the firewall and the MTU between them."
 
   - interval: 1m
+    name: NorikvGatewayRelaying
+    input_series:
+      - {series: 'gateway_shardhosts_relayed{node_id="node0"}', values: '2x40'}
+      - {series: 'gateway_shardhosts_relayed{node_id="node1"}', values: '1x2 0x38'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: NorikvGatewayRelaying
+      - eval_time: 10m
+        alertname: NorikvGatewayRelaying
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node0}
+            exp_annotations:
+              summary: "node0 reaches 2 nodes only through other nodes"
+              action: "The gateway's log names the nodes. Check the firewall and the MTU between them."
+
+  - interval: 1m
     name: NorikvNodeMissing
     input_series:
       - {series: 'cluster_absent_nodes{node_id="node0"}', values: '0x10 1x20'}

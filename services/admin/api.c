@@ -511,6 +511,21 @@ static const struct method methods[] = {
 
 /* ---- The life of a request ---- */
 
+/* Sends one reply, or an empty frame if `message` is NULL. */
+static void send_replies(const struct admin *admin, nk_peer peer,
+                         Norikv__Internal__V1__ShardReply *message)
+{
+    Norikv__Internal__V1__ShardReplies batch = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    batch.incarnation = admin->context->incarnation;
+    batch.replies = &message;
+    batch.n_replies = message != NULL ? 1 : 0;
+    struct nk_buf frame = {0};
+    nk_frame_pack(&frame, NK_FRAME_SHARD_REPLIES, &batch.base);
+    /* The sender asks again for what is lost. */
+    (void)!admin->env->net.ops->send(admin->env->net.ctx, peer, nk_buf_bytes(&frame));
+    nk_buf_deinit(&frame);
+}
+
 static void reply(const struct admin *admin, nk_peer peer, uint64_t id, enum nk_err err,
                   const char *text, struct nk_bytes response)
 {
@@ -524,16 +539,7 @@ static void reply(const struct admin *admin, nk_peer peer, uint64_t id, enum nk_
         message.message = (char *)"the answer would have more than 4 MiB";
         message.response.len = 0;
     }
-    Norikv__Internal__V1__ShardReply *list[] = {&message};
-    Norikv__Internal__V1__ShardReplies batch = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-    batch.incarnation = admin->context->incarnation;
-    batch.replies = list;
-    batch.n_replies = 1;
-    struct nk_buf frame = {0};
-    nk_frame_pack(&frame, NK_FRAME_SHARD_REPLIES, &batch.base);
-    /* The sender asks again for what is lost. */
-    (void)!admin->env->net.ops->send(admin->env->net.ctx, peer, nk_buf_bytes(&frame));
-    nk_buf_deinit(&frame);
+    send_replies(admin, peer, &message);
 }
 
 static void free_request(struct request *request)
@@ -755,6 +761,12 @@ bool api_receive(struct admin *admin, nk_peer from, struct nk_bytes message)
     const Norikv__Internal__V1__ShardRequests *batch =
         (const Norikv__Internal__V1__ShardRequests *)nk_unpack(
             &norikv__internal__v1__shard_requests__descriptor, message, &arena);
+
+    /* An admin process sends no heartbeats. This frame shows the caller that the link works, even
+     * if the request takes long. */
+    if (batch != NULL) {
+        send_replies(admin, from, NULL);
+    }
     bool is_ours = batch != NULL && batch->incarnation == admin->context->incarnation;
     if (batch != NULL && !is_ours) {
         struct nk_bus *bus = admin->context->bus;

@@ -141,7 +141,9 @@ static bool has_recent_leader(const struct evaluation *evaluation,
         return false;
     }
     const struct evidence_host *leader = evaluation->stores[shard->leader].host;
-    return leader != NULL && leader->reported_us <= shard->reported_us + HEALTH_HANDOVER_US;
+    uint64_t handover_us =
+        HEALTH_HANDOVER_US + HEALTH_HANDOVER_ROUND_TRIPS * evaluation->evidence->round_trip_us;
+    return leader != NULL && leader->reported_us <= shard->reported_us + handover_us;
 }
 
 static bool is_following(const struct evaluation *evaluation, uint32_t id,

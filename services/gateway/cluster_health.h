@@ -15,11 +15,13 @@
 #include "services/gateway/evidence.h"
 
 /* Evidence that is older than this is stale. */
-#define HEALTH_STALE_US    (5 * NK_US_PER_SEC)
+#define HEALTH_STALE_US             (5 * NK_US_PER_SEC)
 
 /* How long a leader's report remains valid after its host has stopped listing the shard. This
- * covers a leader transfer, during which neither host lists it. */
-#define HEALTH_HANDOVER_US (1500 * NK_US_PER_MS)
+ * covers a leader transfer, during which neither host lists it. The transfer and the new leader's
+ * report add several round trips. */
+#define HEALTH_HANDOVER_US          (1500 * NK_US_PER_MS)
+#define HEALTH_HANDOVER_ROUND_TRIPS 4
 
 enum shard_replication {
     /* No leader has reported recently. */

@@ -11,8 +11,11 @@
 #include "services/gateway/utf8.h"
 
 /* A received batch is unpacked into at most this: its bytes, and the structs around them. */
-#define ARENA_BYTES_MAX   (2 * NK_FRAME_BYTES_MAX)
-#define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
+#define ARENA_BYTES_MAX      (2 * NK_FRAME_BYTES_MAX)
+#define ARENA_CHUNK_BYTES    ((size_t)(64 * NK_KIB))
+
+/* An election or a new connection completes within this many round trips. */
+#define RECOVERY_ROUND_TRIPS 10
 
 typedef Norikv__Internal__V1__ShardReplies shard_replies;
 typedef Norikv__Internal__V1__ShardReply shard_reply;
@@ -21,19 +24,26 @@ static enum nk_err admit(struct gateway_dispatcher *dispatcher, struct gateway_r
                          struct nk_text *text);
 static void dispatch(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 static void pause_before_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t node,
+static void take_leaders(struct gateway_dispatcher *dispatcher, uint32_t node,
+                         const shard_replies *frame, bool complete);
+static bool take_replies(struct gateway_dispatcher *dispatcher, uint32_t number,
+                         const shard_replies *frame);
+static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
                        const shard_reply *reply);
 static void answered(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
                      const shard_reply *reply);
 static void retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry, bool at_once);
 static void resume(struct gateway_dispatcher *dispatcher, bool all);
 static void check_links(struct gateway_dispatcher *dispatcher);
-static void node_silent(struct gateway_dispatcher *dispatcher, uint32_t number);
+static void check_link(struct gateway_dispatcher *dispatcher, uint32_t number);
 static void former_leaders(struct gateway_dispatcher *dispatcher);
 static void ask_others(struct gateway_dispatcher *dispatcher, uint32_t number, bool silent);
-static void stop_asking(struct gateway_dispatcher *dispatcher, uint32_t number);
+static void stop_asking(struct gateway_dispatcher *dispatcher, uint32_t number,
+                        enum gateway_link_state state);
+static void update_reachability(struct gateway_dispatcher *dispatcher, uint32_t node);
 static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void node_lost(struct gateway_dispatcher *dispatcher, uint32_t number);
+static void link_lost(struct gateway_dispatcher *dispatcher, uint32_t number,
+                      enum gateway_link_state state);
 static void reroute_unsent(struct gateway_dispatcher *dispatcher, uint32_t number);
 static void link_refused(void *ctx, uint32_t number, enum nk_err err);
 static void expire(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
@@ -63,6 +73,7 @@ void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,
     gateway_inflight_init(&dispatcher->inflight, options->inflight_max,
                           options->inflight_bytes_max);
     gateway_links_init(&dispatcher->links, options->env, &options->patience);
+    gateway_relays_open(&dispatcher->links, &dispatcher->router, &dispatcher->relays);
     nk_arena_init(&dispatcher->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     nk_prng_init(&dispatcher->prng, options->env->random_seed);
     dispatcher->checked_us = nk_mono_us(&options->env->clock);
@@ -72,6 +83,7 @@ void gateway_dispatcher_deinit(struct gateway_dispatcher *dispatcher)
 {
     gateway_dispatcher_stop(dispatcher);
     gateway_dispatcher_abandon(dispatcher);
+    gateway_relays_close(&dispatcher->relays);
     gateway_links_deinit(&dispatcher->links);
     gateway_inflight_deinit(&dispatcher->inflight);
     gateway_router_deinit(&dispatcher->router);
@@ -108,7 +120,8 @@ void gateway_dispatcher_follow(struct gateway_dispatcher *dispatcher,
     gateway_router_update(&dispatcher->router, cluster);
     for (uint32_t i = 0; i < dispatcher->router.node_count; i++) {
         if (gateway_link_follow(&dispatcher->links, i, &dispatcher->router.nodes[i], now_us)) {
-            node_lost(dispatcher, i);
+            link_lost(dispatcher, i, GATEWAY_LINK_CONNECTING);
+            link_lost(dispatcher, gateway_link_relayed(i), GATEWAY_LINK_CONNECTING);
         }
     }
     dispatcher->check_us = 0; /* greet at once */
@@ -125,46 +138,78 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
     if (replies == NULL || replies->n_led_shard != replies->n_led_term) {
         return false;
     }
-    uint32_t node = gateway_links_find(&dispatcher->links, from);
-    if (node == GATEWAY_NODE_NONE) {
+    struct gateway_links *links = &dispatcher->links;
+    uint32_t number = gateway_links_find(links, from);
+    if (number == GATEWAY_NODE_NONE) {
         return true; /* late: the link is closed */
     }
-    struct gateway_router *router = &dispatcher->router;
-    enum gateway_heard heard =
-        gateway_link_hear(&dispatcher->links, node, replies->incarnation, replies->number, now_us);
-    bool anew = heard == GATEWAY_HEARD_FIRST || !router->nodes[node].heard;
-    if (heard == GATEWAY_HEARD_FIRST) {
-        gateway_router_depose(router, node);
+    uint32_t node = gateway_link_node(number);
+    enum gateway_heard heard = gateway_link_hear(links, number, replies, now_us);
+    bool anew = heard == GATEWAY_HEARD_FIRST || !dispatcher->router.nodes[node].heard;
+
+    /* A draining link may lag behind the direct link, and may be closed before it catches up. */
+    if (!links->links[number].draining) {
+        take_leaders(dispatcher, node, replies, heard == GATEWAY_HEARD_FIRST);
     }
-    for (size_t i = 0; i < replies->n_led_shard; i++) {
-        gateway_router_lead(router, node, replies->led_shard[i], replies->led_term[i]);
-        dispatcher->moved_us = dispatcher->moved_us != 0 ? dispatcher->moved_us : now_us;
-    }
-    for (size_t i = 0; i < replies->n_replies; i++) {
-        take_reply(dispatcher, node, replies->replies[i]);
-    }
+    bool decoded = take_replies(dispatcher, number, replies);
     if (heard != GATEWAY_HEARD_NEXT) {
-        node_lost(dispatcher, node);
+        link_lost(dispatcher, number, GATEWAY_LINK_CONNECTING);
     }
     if (heard == GATEWAY_HEARD_GAP) {
         dispatcher->check_us = 0; /* greet at once */
-    } else {
-        gateway_router_hear(router, node, true);
-        if (anew || replies->n_led_shard > 0) {
-            resume(dispatcher, anew);
-        }
+        return decoded;
     }
-    return true;
+    gateway_link_confirm(links, number, now_us);
+    update_reachability(dispatcher, node);
+    anew = anew && dispatcher->router.nodes[node].heard;
+    if (anew || replies->n_led_shard > 0) {
+        resume(dispatcher, anew);
+    }
+    return decoded;
 }
 
-static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t node,
+/* If `complete` is set, the frame lists every shard that the node leads, and otherwise only the
+ * changes. */
+static void take_leaders(struct gateway_dispatcher *dispatcher, uint32_t node,
+                         const shard_replies *frame, bool complete)
+{
+    if (complete) {
+        gateway_router_depose(&dispatcher->router, node);
+    }
+    for (size_t i = 0; i < frame->n_led_shard; i++) {
+        gateway_router_lead(&dispatcher->router, node, frame->led_shard[i], frame->led_term[i]);
+    }
+    if (frame->n_led_shard > 0 && dispatcher->moved_us == 0) {
+        dispatcher->moved_us = dispatcher->now_us;
+    }
+}
+
+/* Handles the replies in a frame, or in the message that its fragment completes. Returns false if
+ * that message cannot be decoded. */
+static bool take_replies(struct gateway_dispatcher *dispatcher, uint32_t number,
+                         const shard_replies *frame)
+{
+    struct nk_buf *fragments = &dispatcher->links.links[number].fragments;
+    if (fragments->size > 0 && !frame->more_fragments) {
+        frame = (const shard_replies *)nk_unpack(&norikv__internal__v1__shard_replies__descriptor,
+                                                 nk_buf_bytes(fragments), &dispatcher->arena);
+        nk_buf_deinit(fragments);
+    }
+    for (size_t i = 0; frame != NULL && i < frame->n_replies; i++) {
+        take_reply(dispatcher, number, frame->replies[i]);
+    }
+    return frame != NULL;
+}
+
+static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
                        const shard_reply *reply)
 {
     if (reply->id == GATEWAY_POSITIONS_ID) {
-        struct gateway_link *link = &dispatcher->links.links[node];
-        if (link->asked_us != 0) {
-            gateway_router_measure(&dispatcher->router, node, dispatcher->now_us - link->asked_us);
-            link->asked_us = 0;
+        uint32_t node = gateway_link_node(number);
+        uint64_t round_trip_us;
+        if (gateway_link_take_positions(&dispatcher->links, number, dispatcher->now_us,
+                                        &round_trip_us)) {
+            gateway_router_measure(&dispatcher->router, node, round_trip_us);
         }
         dispatcher->options.positions(dispatcher->options.ctx,
                                       dispatcher->router.nodes[node].node_id,
@@ -173,7 +218,7 @@ static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t node,
     }
     /* Late answers to what has ended, or is with another shardhost now, are no garbage. */
     struct gateway_entry *entry = gateway_inflight_find(&dispatcher->inflight, reply->id);
-    if (entry != NULL && entry->state == GATEWAY_ENTRY_SENT && entry->target == node) {
+    if (entry != NULL && entry->state == GATEWAY_ENTRY_SENT && entry->target == number) {
         answered(dispatcher, entry, reply);
     }
 }
@@ -203,8 +248,9 @@ void gateway_dispatcher_stop(struct gateway_dispatcher *dispatcher)
     while ((entry = gateway_inflight_due(&dispatcher->inflight, UINT64_MAX)) != NULL) {
         end_unsent(dispatcher, entry);
     }
-    for (size_t i = 0; i < dispatcher->router.node_count; i++) {
-        struct nk_list *unsent = &dispatcher->links.links[i].unsent;
+    const struct nk_list *dirty = &dispatcher->links.dirty;
+    for (struct nk_list *at = dirty->next; at != dirty; at = at->next) {
+        struct nk_list *unsent = &NK_CONTAINER_OF(at, struct gateway_link, dirty)->unsent;
         while (!nk_list_empty(unsent)) {
             end_unsent(dispatcher, NK_CONTAINER_OF(unsent->next, struct gateway_entry, place));
         }
@@ -316,7 +362,8 @@ static void dispatch(struct gateway_dispatcher *dispatcher, struct gateway_entry
     if (target == entry->hint) { /* else it cannot be asked from here, and is for the caller */
         entry->hint = GATEWAY_NODE_NONE;
     }
-    gateway_link_enqueue(&dispatcher->links, &dispatcher->inflight, target, entry);
+    gateway_link_enqueue(&dispatcher->links, &dispatcher->inflight,
+                         gateway_links_route(&dispatcher->links, target), entry);
 }
 
 /* Whether to end a request before its deadline, so that its caller can ask the gateway of a node on
@@ -325,11 +372,15 @@ static void dispatch(struct gateway_dispatcher *dispatcher, struct gateway_entry
 static bool is_hopeless(const struct gateway_dispatcher *dispatcher,
                         const struct gateway_entry *entry)
 {
-    uint64_t patience_us = 2 * dispatcher->options.patience.broken_us;
-    return dispatcher->now_us - entry->accepted_us >= patience_us && !entry->maybe_done &&
-           dispatcher->router.routes[entry->shard].replica_count > 1 &&
-           !gateway_router_has_leader(&dispatcher->router, entry->shard) &&
-           !gateway_router_has_quorum(&dispatcher->router, entry->shard);
+    if (entry->maybe_done || dispatcher->router.routes[entry->shard].replica_count <= 1 ||
+        gateway_router_has_leader(&dispatcher->router, entry->shard) ||
+        gateway_router_has_quorum(&dispatcher->router, entry->shard)) {
+        return false;
+    }
+    uint64_t patience_us =
+        2 * dispatcher->options.patience.broken_us +
+        RECOVERY_ROUND_TRIPS * gateway_links_longest_round_trip_us(&dispatcher->links);
+    return dispatcher->now_us - entry->accepted_us >= patience_us;
 }
 
 static void pause_before_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
@@ -358,8 +409,8 @@ static void answered(struct gateway_dispatcher *dispatcher, struct gateway_entry
         break;
     case GATEWAY_VERDICT_RETRY: {
         uint32_t hint = gateway_router_find(&dispatcher->router, reply->leader_node);
-        bool at_once =
-            entry->attempt_count == 0 && hint != GATEWAY_NODE_NONE && hint != entry->target;
+        bool at_once = entry->attempt_count == 0 && hint != GATEWAY_NODE_NONE &&
+                       hint != gateway_link_node(entry->target);
         if (hint != GATEWAY_NODE_NONE) {
             entry->hint = hint; /* else what another replica has said stays */
         }
@@ -415,14 +466,12 @@ static void check_links(struct gateway_dispatcher *dispatcher)
     }
     dispatcher->checked_us = now_us;
     dispatcher->check_us = dispatcher->links.count > 0 ? now_us + silent_us / 2 : UINT64_MAX;
-    for (uint32_t i = 0; i < dispatcher->links.count; i++) {
-        enum gateway_silence silence =
-            gateway_link_check(&dispatcher->links, i, now_us, &dispatcher->check_us);
-        if (silence == GATEWAY_SILENCE_BROKEN) {
-            node_lost(dispatcher, i);
-        } else if (silence == GATEWAY_SILENCE_LONG && dispatcher->router.nodes[i].heard) {
-            node_silent(dispatcher, i);
-        }
+    for (uint32_t node = 0; node < dispatcher->links.count; node++) {
+        check_link(dispatcher, node);
+    }
+    for (uint32_t node = 0; node < dispatcher->links.count; node++) {
+        gateway_relays_check(dispatcher->relays, node, now_us, &dispatcher->check_us);
+        check_link(dispatcher, gateway_link_relayed(node));
     }
     if (dispatcher->moved_us != 0 && now_us >= dispatcher->moved_us + silent_us) {
         dispatcher->moved_us = 0;
@@ -435,16 +484,24 @@ static void check_links(struct gateway_dispatcher *dispatcher)
  * safe. */
 static void former_leaders(struct gateway_dispatcher *dispatcher)
 {
-    for (uint32_t i = 0; i < dispatcher->links.count; i++) {
-        ask_others(dispatcher, i, false);
+    for (uint32_t node = 0; node < dispatcher->links.count; node++) {
+        ask_others(dispatcher, node, false);
+        ask_others(dispatcher, gateway_link_relayed(node), false);
     }
 }
 
-static void node_silent(struct gateway_dispatcher *dispatcher, uint32_t number)
+static void check_link(struct gateway_dispatcher *dispatcher, uint32_t number)
 {
-    stop_asking(dispatcher, number);
-    ask_others(dispatcher, number, true);
-    reroute_unsent(dispatcher, number);
+    enum gateway_silence silence =
+        gateway_link_check(&dispatcher->links, number, dispatcher->now_us, &dispatcher->check_us);
+    if (silence == GATEWAY_SILENCE_BROKEN) {
+        link_lost(dispatcher, number, GATEWAY_LINK_SILENT);
+    } else if (silence == GATEWAY_SILENCE_LONG &&
+               dispatcher->links.links[number].state != GATEWAY_LINK_SILENT) {
+        stop_asking(dispatcher, number, GATEWAY_LINK_SILENT);
+        ask_others(dispatcher, number, true);
+        reroute_unsent(dispatcher, number);
+    }
 }
 
 /* What can be done elsewhere is: the shardhost may never answer.  The rest waits for it.  Unless it
@@ -459,7 +516,7 @@ static void ask_others(struct gateway_dispatcher *dispatcher, uint32_t number, b
         struct gateway_history history = history_of(dispatcher, entry);
         uint32_t other =
             gateway_router_pick(&dispatcher->router, entry->shard, GATEWAY_NODE_NONE, 0);
-        bool led_elsewhere = other != number && !entry->any_replica &&
+        bool led_elsewhere = other != gateway_link_node(number) && !entry->any_replica &&
                              gateway_router_has_leader(&dispatcher->router, entry->shard);
         if (gateway_verdict_lost(&history) == GATEWAY_VERDICT_RETRY && other != GATEWAY_NODE_NONE &&
             (silent || led_elsewhere)) {
@@ -469,10 +526,19 @@ static void ask_others(struct gateway_dispatcher *dispatcher, uint32_t number, b
     }
 }
 
-static void stop_asking(struct gateway_dispatcher *dispatcher, uint32_t number)
+static void stop_asking(struct gateway_dispatcher *dispatcher, uint32_t number,
+                        enum gateway_link_state state)
 {
-    nk_counter_add(&dispatcher->losses, dispatcher->router.nodes[number].heard ? 1 : 0);
-    gateway_router_hear(&dispatcher->router, number, false);
+    struct gateway_link *link = &dispatcher->links.links[number];
+    nk_counter_add(&dispatcher->losses, link->state == GATEWAY_LINK_RESPONSIVE ? 1 : 0);
+    link->state = state;
+    update_reachability(dispatcher, gateway_link_node(number));
+}
+
+static void update_reachability(struct gateway_dispatcher *dispatcher, uint32_t node)
+{
+    gateway_router_hear(&dispatcher->router, node,
+                        gateway_links_route(&dispatcher->links, node) != GATEWAY_NODE_NONE);
 }
 
 static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
@@ -482,9 +548,10 @@ static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_ent
 }
 
 /* No answer will come to what link `number` has. */
-static void node_lost(struct gateway_dispatcher *dispatcher, uint32_t number)
+static void link_lost(struct gateway_dispatcher *dispatcher, uint32_t number,
+                      enum gateway_link_state state)
 {
-    stop_asking(dispatcher, number);
+    stop_asking(dispatcher, number, state);
     const struct nk_list *sent = &dispatcher->links.links[number].sent;
     while (!nk_list_empty(sent)) {
         struct gateway_entry *entry = NK_CONTAINER_OF(sent->next, struct gateway_entry, place);
@@ -498,7 +565,7 @@ static void node_lost(struct gateway_dispatcher *dispatcher, uint32_t number)
     reroute_unsent(dispatcher, number);
 }
 
-/* The node cannot be asked now, so none of them comes back to it. */
+/* The link takes no requests now, so none of them comes back to it. */
 static void reroute_unsent(struct gateway_dispatcher *dispatcher, uint32_t number)
 {
     const struct nk_list *unsent = &dispatcher->links.links[number].unsent;

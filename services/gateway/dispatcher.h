@@ -17,6 +17,7 @@
 #include "services/gateway/access.h"
 #include "services/gateway/check.h"
 #include "services/gateway/links.h"
+#include "services/gateway/relays.h"
 #include "services/gateway/retry.h"
 
 struct gateway_dispatcher_options {
@@ -45,6 +46,7 @@ struct gateway_dispatcher {
     struct gateway_router router;
     struct gateway_inflight inflight;
     struct gateway_links links;
+    struct gateway_relays *relays;
     struct nk_arena arena; /* of one received batch */
     struct nk_prng prng;   /* ids of internal errors */
     uint64_t now_us;       /* of the last call */

@@ -72,6 +72,9 @@ struct evidence_shard {
 struct evidence {
     uint32_t total_shards;
 
+    /* The longest round-trip time between the gateway and a shardhost. The owner updates it. */
+    uint64_t round_trip_us;
+
     /* A summary of the newest version that any host has reported. It has no stores until then. */
     struct nk_cluster_registry registry;
     struct evidence_host *hosts;

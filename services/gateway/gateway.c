@@ -34,6 +34,11 @@
 #define PORT_SILENCE_US   ((uint64_t)(5 * NK_US_PER_SEC))
 #define LEAVE_US          ((uint64_t)(300 * NK_US_PER_MS)) /* until all clients have the view */
 
+/* A probe and its ReadIndex take two round trips, and a redirect takes another one. The cluster
+ * view passes through gossip and then to the client. */
+#define PROBE_ROUND_TRIPS 4
+#define LEAVE_ROUND_TRIPS 2
+
 /* Shardhosts are normally polled for their reports with each probe. While the cluster is not
  * healthy and has changed within SETTLE_US, they are polled more often, so that /health shows the
  * recovery promptly. A pending ok-to-stop check polls at the shortest interval. */
@@ -88,6 +93,7 @@ struct process_address {
 static void open_member(struct gateway *gateway);
 static void publish_processes(struct gateway *gateway, const struct nk_cluster *cluster);
 static uint64_t now_us(const struct gateway *gateway);
+static uint64_t longest_round_trip_us(const struct gateway *gateway);
 static void follow_cluster(struct gateway *gateway);
 static void take_requests(struct gateway *gateway);
 static void take_watches(struct gateway *gateway);
@@ -102,7 +108,7 @@ static void judge_all_watches(struct gateway *gateway);
 static bool port_answers(struct gateway *gateway, uint64_t now);
 static uint64_t poll_interval_min_us(const struct gateway *gateway);
 static void poll_reports(struct gateway *gateway, uint64_t now);
-static uint64_t poll_reports_if_urgent(struct gateway *gateway, uint64_t now);
+static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now);
 static void probe(struct gateway *gateway);
 static void probe_done(struct gateway_request *request);
 static bool leave_live(_Atomic int *progress, enum gateway_progress to);
@@ -337,10 +343,11 @@ static uint64_t gateway_tick(void *role)
     next_us = nk_min_u64(next_us, stop_checks_tick(gateway->stop_checks,
                                                    gateway_report_upgrading(gateway->report), now));
     if (!stopping) {
-        next_us = nk_min_u64(next_us, poll_reports_if_urgent(gateway, now));
+        next_us = nk_min_u64(next_us, poll_reports_if_due(gateway, now));
     }
     nk_gauge_set(&gateway->metrics.inflight_requests, (int64_t)gateway->dispatcher.inflight.count);
     nk_gauge_set(&gateway->metrics.inflight_bytes, (int64_t)gateway->dispatcher.inflight.bytes);
+    nk_gauge_set(&gateway->metrics.relayed, gateway_relays_in_use(gateway->dispatcher.relays));
     nk_gauge_set(&gateway->metrics.watches, (int64_t)gateway->watches.count);
     next_us = nk_min_u64(next_us, now + BEAT_INTERVAL_US);
     if (!stopping && !gateway->probe_running) {
@@ -362,7 +369,7 @@ static uint64_t gateway_leave(void *role)
     struct nk_cluster_member self = *nk_member_self(gateway->member);
     self.leaving = true;
     nk_member_change(gateway->member, &self);
-    return LEAVE_US;
+    return LEAVE_US + LEAVE_ROUND_TRIPS * longest_round_trip_us(gateway);
 }
 
 static void gateway_stop(void *role)
@@ -471,6 +478,11 @@ static uint64_t now_us(const struct gateway *gateway)
     return nk_mono_us(&gateway->context.env->clock);
 }
 
+static uint64_t longest_round_trip_us(const struct gateway *gateway)
+{
+    return gateway_links_longest_round_trip_us(&gateway->dispatcher.links);
+}
+
 static void follow_cluster(struct gateway *gateway)
 {
     const struct nk_cluster *cluster = nk_member_cluster(gateway->member);
@@ -565,6 +577,7 @@ static void request_ended(void *ctx, struct gateway_request *request)
 static void positions_received(void *ctx, const char *node_id, struct nk_bytes message)
 {
     struct gateway *gateway = ctx;
+    gateway_report_round_trip(gateway->report, longest_round_trip_us(gateway));
     if (!gateway_report_positions(gateway->report, node_id, message, now_us(gateway))) {
         nk_counter_add(&gateway->metrics.garbage, 1);
     }
@@ -656,16 +669,18 @@ static void poll_reports(struct gateway *gateway, uint64_t now)
     gateway->polled_us = now;
 }
 
-/* Returns the time of the next urgent poll, or UINT64_MAX. */
-static uint64_t poll_reports_if_urgent(struct gateway *gateway, uint64_t now)
+/* Returns the time of the next poll that does not accompany a probe. */
+static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now)
 {
     uint64_t interval_us = poll_interval_min_us(gateway);
     if (!stop_checks_pending(gateway->stop_checks)) {
         if (now - gateway->routes_changed_us >= SETTLE_US ||
             nk_health_status(gateway->context.health) == NK_HEALTHY) {
-            return UINT64_MAX;
+            /* The evidence must stay fresh while a slow probe is running. */
+            interval_us = nk_max_u64(interval_us, PROBE_INTERVAL_US + 2 * PROBE_SLACK_US);
+        } else {
+            interval_us *= SETTLE_POLLS;
         }
-        interval_us *= SETTLE_POLLS;
     }
     if (now - gateway->polled_us >= interval_us) {
         poll_reports(gateway, now);
@@ -688,7 +703,8 @@ static void probe(struct gateway *gateway)
     gateway->probe_due_us = now + PROBE_INTERVAL_US - PROBE_SLACK_US / 2;
     memset(&gateway->probe, 0, sizeof gateway->probe);
     gateway->probe.op = GATEWAY_OP_PROBE;
-    gateway->probe.deadline_us = now + PROBE_INTERVAL_US;
+    gateway->probe.deadline_us =
+        now + PROBE_INTERVAL_US + PROBE_ROUND_TRIPS * longest_round_trip_us(gateway);
     gateway->probe.done = probe_done;
     atomic_fetch_add(&gateway->handed_over, 1);
     gateway_dispatcher_accept(&gateway->dispatcher, &gateway->probe, now);

@@ -29,7 +29,7 @@ struct gateway_entry {
     uint64_t id;
     uint64_t accepted_us;
     uint32_t shard;
-    uint32_t target;        /* UNSENT, SENT: number of the node in the router */
+    uint32_t target;        /* UNSENT, SENT: number of the link */
     uint32_t hint;          /* the leader that a refusal named last; GATEWAY_NODE_NONE: none */
     uint32_t attempt_count; /* retries so far, also when no node was known to send to */
     enum nk_err last_err;   /* of the last refusal; NK_OK: none yet */

@@ -5,8 +5,8 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
+#include "common/service/relay.h"
 #include "proto/frame.h"
-#include "proto/norikv/internal/v1/shard.pb-c.h"
 
 /* Of requests, and of cancelled ids, in a frame.  Requests reach NK_FRAME_BYTES_SOFT first. */
 #define BATCH_REQUESTS_MAX     ((size_t)8192)
@@ -14,6 +14,25 @@
 #define REQUEST_OVERHEAD_BYTES ((size_t)32)
 #define POSITIONS_RETRY_US     ((uint64_t)(500 * NK_US_PER_MS))
 #define GREET_PAUSE_US_MIN     ((uint64_t)(2 * NK_US_PER_MS))
+#define LINKS_MAX              (2 * NK_MEMBERS_MAX)
+
+/* Heartbeats arrive at fixed intervals however long they travel, but a fragment in TCP slow start
+ * or a retransmission holds them up for two round trips. */
+#define SILENT_ROUND_TRIPS     3
+#define BROKEN_ROUND_TRIPS     5
+
+/* There is about one sample per second. The upper bound limits the effect of a first sample that
+ * includes the startup of the shardhost. */
+#define ROUND_TRIP_PERIOD_US   ((uint64_t)(2 * NK_US_PER_SEC))
+#define ROUND_TRIP_US_MAX      ((uint64_t)NK_US_PER_SEC)
+
+/* An acknowledgment is overdue only after the batch has had time to pass a queue in the network and
+ * to be transmitted at this low rate. */
+#define QUEUE_DELAY_US         ((uint64_t)(500 * NK_US_PER_MS))
+#define BYTES_PER_SEC_MIN      ((uint64_t)(256 * NK_KIB))
+
+/* This exceeds the size of a jumbo frame. */
+#define PADDING_BYTES          ((size_t)(10 * NK_KIB))
 
 typedef Norikv__Internal__V1__ShardRequest shard_request;
 typedef Norikv__Internal__V1__ShardRequests shard_requests;
@@ -28,12 +47,13 @@ static_assert((int)GATEWAY_OP_PROBE == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_
 static void open_link(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
 static void close_link(struct gateway_links *links, struct gateway_link *link);
 static void greet(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
-static enum nk_err send_requests(struct gateway_links *links, const struct gateway_link *link,
-                                 shard_requests *batch);
+static enum nk_err send_requests(struct gateway_links *links, struct gateway_link *link,
+                                 shard_requests *batch, uint64_t now_us);
 static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *link,
                               struct gateway_inflight *inflight, uint64_t now_us);
 static size_t gather(struct gateway_links *links, const struct gateway_link *link, uint64_t now_us);
 static void mark_dirty(struct gateway_links *links, struct gateway_link *link);
+static uint64_t silent_at_us(const struct gateway_links *links, const struct gateway_link *link);
 
 void gateway_links_init(struct gateway_links *links, const struct nk_env *env,
                         const struct gateway_patience *patience)
@@ -41,10 +61,10 @@ void gateway_links_init(struct gateway_links *links, const struct nk_env *env,
     *links = (struct gateway_links){
         .env = env,
         .patience = *patience,
-        .links = nk_alloc_zero(NK_MEMBERS_MAX, sizeof *links->links),
+        .links = nk_alloc_zero(LINKS_MAX, sizeof *links->links),
     };
     nk_list_init(&links->dirty);
-    for (size_t i = 0; i < NK_MEMBERS_MAX; i++) {
+    for (size_t i = 0; i < LINKS_MAX; i++) {
         nk_list_init(&links->links[i].unsent);
         nk_list_init(&links->links[i].sent);
         nk_list_init(&links->links[i].dirty);
@@ -53,7 +73,7 @@ void gateway_links_init(struct gateway_links *links, const struct nk_env *env,
 
 void gateway_links_deinit(struct gateway_links *links)
 {
-    for (size_t i = 0; i < NK_MEMBERS_MAX; i++) {
+    for (size_t i = 0; i < LINKS_MAX; i++) {
         struct gateway_link *link = &links->links[i];
         NK_ASSERT(nk_list_empty(&link->unsent));
         NK_ASSERT(nk_list_empty(&link->sent));
@@ -76,7 +96,9 @@ bool gateway_link_follow(struct gateway_links *links, uint32_t number,
         return false;
     }
     links->count = number < links->count ? links->count : number + 1;
+    gateway_link_close_relayed(links, number);
     close_link(links, link);
+    link->round_trip = (struct nk_round_trip){0};
     memset(link->address, 0, sizeof link->address);
     memcpy(link->address, address, strlen(address));
     memcpy(link->node_id, node->node_id, sizeof link->node_id);
@@ -84,29 +106,173 @@ bool gateway_link_follow(struct gateway_links *links, uint32_t number,
     return true;
 }
 
+void gateway_link_open_relayed(struct gateway_links *links, uint32_t node, uint32_t relay,
+                               uint64_t now_us)
+{
+    struct gateway_link *link = &links->links[gateway_link_relayed(node)];
+    gateway_link_close_relayed(links, node);
+    memcpy(link->address, links->links[relay].address, sizeof link->address);
+    memcpy(link->node_id, links->links[relay].node_id, sizeof link->node_id);
+    open_link(links, link, now_us);
+}
+
+void gateway_link_close_relayed(struct gateway_links *links, uint32_t node)
+{
+    struct gateway_link *link = &links->links[gateway_link_relayed(node)];
+    if (link->address[0] != '\0') {
+        close_link(links, link);
+        link->address[0] = '\0';
+        link->state = GATEWAY_LINK_CONNECTING;
+        link->draining = false;
+        link->round_trip = (struct nk_round_trip){0};
+    }
+}
+
+uint32_t gateway_links_route(const struct gateway_links *links, uint32_t node)
+{
+    if (links->links[node].state == GATEWAY_LINK_RESPONSIVE) {
+        return node;
+    }
+    const struct gateway_link *relayed = &links->links[gateway_link_relayed(node)];
+    return relayed->state == GATEWAY_LINK_RESPONSIVE && !relayed->draining
+               ? gateway_link_relayed(node)
+               : GATEWAY_NODE_NONE;
+}
+
+uint64_t gateway_link_round_trip_us(const struct gateway_links *links, uint32_t number)
+{
+    return nk_round_trip_get(&links->links[number].round_trip);
+}
+
+uint64_t gateway_links_longest_round_trip_us(const struct gateway_links *links)
+{
+    uint64_t longest_us = 0;
+    for (uint32_t node = 0; node < links->count; node++) {
+        uint32_t number = gateway_links_route(links, node);
+        number = number != GATEWAY_NODE_NONE ? number : node;
+        longest_us = nk_max_u64(longest_us, gateway_link_round_trip_us(links, number));
+    }
+    return longest_us;
+}
+
 uint32_t gateway_links_find(const struct gateway_links *links, nk_peer peer)
 {
-    for (uint32_t i = 0; i < links->count; i++) {
-        if (links->links[i].peer == peer && peer != 0) {
-            return i;
+    for (uint32_t node = 0; node < links->count && peer != 0; node++) {
+        if (links->links[node].peer == peer) {
+            return node;
+        }
+        if (links->links[gateway_link_relayed(node)].peer == peer) {
+            return gateway_link_relayed(node);
         }
     }
     return GATEWAY_NODE_NONE;
 }
 
+static void add_round_trip(struct gateway_link *link, uint64_t sample_us, uint64_t now_us)
+{
+    nk_round_trip_add(&link->round_trip, nk_min_u64(sample_us, ROUND_TRIP_US_MAX), now_us,
+                      ROUND_TRIP_PERIOD_US);
+}
+
 enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t number,
-                                     uint64_t incarnation, uint64_t frame_number, uint64_t now_us)
+                                     const Norikv__Internal__V1__ShardReplies *frame,
+                                     uint64_t now_us)
 {
     struct gateway_link *link = &links->links[number];
-    bool next = frame_number == link->number + 1 && incarnation == link->incarnation;
-    if (!next && (frame_number != 1 || incarnation == 0)) {
+    bool next = frame->number == link->number + 1 && frame->incarnation == link->incarnation;
+    if (!next) {
+        nk_buf_deinit(&link->fragments);
+    }
+    if ((!next && (frame->number != 1 || frame->incarnation == 0)) ||
+        link->fragments.size + frame->fragment.len > NK_FRAME_BYTES_MAX) {
         open_link(links, link, now_us);
         return GATEWAY_HEARD_GAP;
     }
-    link->incarnation = incarnation;
-    link->number = frame_number;
+    if (!link->round_trip.measured && link->sent_batch > 0) {
+        add_round_trip(link, now_us - link->progress_us, now_us); /* since the first greeting */
+    }
+
+    /* Replies count as progress, because the acknowledgment may be queued behind them. */
+    if (!next || frame->acknowledged != link->acknowledged_batch || frame->n_replies > 0 ||
+        frame->fragment.len > 0) {
+        link->progress_us = now_us;
+    }
+    nk_buf_append(&link->fragments, nk_bytes_of(frame->fragment.data, frame->fragment.len));
+    link->acknowledged_batch = frame->acknowledged;
+    link->incarnation = frame->incarnation;
+    link->number = frame->number;
     link->heard_us = now_us;
+
+    /* The relayed link reports the same leader changes, possibly later. Only the complete list in
+     * the first frame of a new connection can safely take over from it. */
+    if (frame->n_led_shard > 0 && number == gateway_link_node(number) &&
+        links->links[gateway_link_relayed(number)].peer != 0 &&
+        now_us >= silent_at_us(links, link)) {
+        open_link(links, link, now_us);
+        return GATEWAY_HEARD_GAP;
+    }
     return next ? GATEWAY_HEARD_NEXT : GATEWAY_HEARD_FIRST;
+}
+
+/* Returns the time from which the silence of a link counts. Heartbeats prove only that one
+ * direction works, so they do not count while an acknowledgment is overdue. */
+static uint64_t alive_us(const struct gateway_link *link)
+{
+    if (link->acknowledged_batch == 0 || link->acknowledged_batch >= link->sent_batch) {
+        return link->heard_us;
+    }
+    uint64_t transmission_us = link->largest_batch_bytes * NK_US_PER_SEC / BYTES_PER_SEC_MIN;
+    return nk_min_u64(link->heard_us, link->progress_us + QUEUE_DELAY_US + transmission_us);
+}
+
+static uint64_t silent_at_us(const struct gateway_links *links, const struct gateway_link *link)
+{
+    return alive_us(link) + links->patience.silent_us +
+           SILENT_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
+}
+
+static uint64_t broken_at_us(const struct gateway_links *links, const struct gateway_link *link)
+{
+    if (link->peer == 0) {
+        return link->heard_us + links->patience.broken_us;
+    }
+
+    /* A socket file never breaks silently: its partner stands still, and will answer. */
+    if (nk_address_is_local(link->address)) {
+        return UINT64_MAX;
+    }
+    if (link->number == 0) {
+        return link->heard_us + NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS;
+    }
+    return alive_us(link) + links->patience.broken_us +
+           BROKEN_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
+}
+
+void gateway_link_confirm(struct gateway_links *links, uint32_t number, uint64_t now_us)
+{
+    struct gateway_link *link = &links->links[number];
+    if (link->state == GATEWAY_LINK_RESPONSIVE || now_us >= silent_at_us(links, link)) {
+        return;
+    }
+    link->state = GATEWAY_LINK_RESPONSIVE;
+    if (number == gateway_link_node(number)) {
+        struct gateway_link *relayed = &links->links[gateway_link_relayed(number)];
+        relayed->draining = relayed->address[0] != '\0';
+    }
+}
+
+bool gateway_link_take_positions(struct gateway_links *links, uint32_t number, uint64_t now_us,
+                                 uint64_t *out_round_trip_us)
+{
+    struct gateway_link *link = &links->links[number];
+    if (link->asked_us == 0 ||
+        (link->acknowledged_batch != 0 && link->acknowledged_batch < link->asked_batch)) {
+        return false;
+    }
+    *out_round_trip_us = now_us - link->asked_us;
+    add_round_trip(link, *out_round_trip_us, now_us);
+    link->asked_us = 0;
+    return true;
 }
 
 enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t number,
@@ -118,18 +284,16 @@ enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t nu
         return GATEWAY_SILENCE_NONE;
     }
     enum gateway_silence silence = GATEWAY_SILENCE_NONE;
-    /* A socket file never breaks silently: its partner stands still, and will answer. */
-    bool breaks = link->peer == 0 || strncmp(link->address, "ipc:", 4) != 0;
-    if (breaks && now_us >= link->heard_us + patience->broken_us) {
+    if (now_us >= broken_at_us(links, link)) {
         open_link(links, link, now_us);
         silence = GATEWAY_SILENCE_BROKEN;
-    } else if (now_us >= link->heard_us + patience->silent_us) {
+    } else if (now_us >= silent_at_us(links, link)) {
         silence = GATEWAY_SILENCE_LONG;
     }
-    uint64_t due_us = link->heard_us + patience->silent_us;
+    uint64_t due_us = silent_at_us(links, link);
     if (link->number == 0 || silence != GATEWAY_SILENCE_NONE) {
         /* Often at first, when it takes a moment to connect. */
-        uint64_t pause_us = nk_min_u64((now_us - link->heard_us) / 4, patience->heartbeat_us);
+        uint64_t pause_us = nk_min_u64((now_us - alive_us(link)) / 4, patience->heartbeat_us);
         pause_us = nk_max_u64(pause_us, GREET_PAUSE_US_MIN);
         if (now_us >= link->greeted_us + pause_us) {
             greet(links, link, now_us);
@@ -140,10 +304,17 @@ enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t nu
     return silence;
 }
 
+static void excuse_link(struct gateway_link *link, uint64_t span_us, uint64_t now_us)
+{
+    link->heard_us = nk_min_u64(link->heard_us + span_us, now_us);
+    link->progress_us = nk_min_u64(link->progress_us + span_us, now_us);
+}
+
 void gateway_links_excuse(struct gateway_links *links, uint64_t span_us, uint64_t now_us)
 {
-    for (uint32_t i = 0; i < links->count; i++) {
-        links->links[i].heard_us = nk_min_u64(links->links[i].heard_us + span_us, now_us);
+    for (uint32_t node = 0; node < links->count; node++) {
+        excuse_link(&links->links[node], span_us, now_us);
+        excuse_link(&links->links[gateway_link_relayed(node)], span_us, now_us);
     }
 }
 
@@ -173,7 +344,10 @@ static void close_link(struct gateway_links *links, struct gateway_link *link)
     link->number = 0;
     link->greeted_us = 0;
     link->asked_us = 0;
+    link->sent_batch = 0;
+    link->acknowledged_batch = 0;
     nk_buf_clear(&link->cancelled);
+    nk_buf_deinit(&link->fragments);
 }
 
 /* A shardhost that does not know this connection answers with a first frame. */
@@ -181,7 +355,15 @@ static void greet(struct gateway_links *links, struct gateway_link *link, uint64
 {
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     link->greeted_us = now_us;
-    (void)send_requests(links, link, &batch);
+
+    /* A path that drops only large packets must not take the requests back from a relay. */
+    static const uint8_t padding[PADDING_BYTES];
+    uint32_t number = (uint32_t)(link - links->links);
+    uint32_t node = gateway_link_node(number);
+    if (number == node && gateway_links_route(links, node) == gateway_link_relayed(node)) {
+        batch.padding = (ProtobufCBinaryData){sizeof padding, (uint8_t *)padding};
+    }
+    (void)send_requests(links, link, &batch, now_us);
 }
 
 void gateway_link_enqueue(struct gateway_links *links, struct gateway_inflight *inflight,
@@ -234,26 +416,47 @@ void gateway_links_ask_positions(struct gateway_links *links, struct nk_bytes me
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     batch.requests = requests;
     batch.n_requests = 1;
-    for (uint32_t i = 0; i < links->count; i++) {
-        struct gateway_link *link = &links->links[i];
-        bool waiting = link->asked_us != 0 && now_us - link->asked_us < POSITIONS_RETRY_US;
-        if (link->number != 0 && !waiting && send_requests(links, link, &batch) == NK_OK) {
+    for (uint32_t node = 0; node < links->count; node++) {
+        uint32_t number = gateway_links_route(links, node);
+        struct gateway_link *link = &links->links[number != GATEWAY_NODE_NONE ? number : node];
+        uint64_t retry_us = POSITIONS_RETRY_US + 2 * nk_round_trip_get(&link->round_trip);
+        bool waiting = link->asked_us != 0 && now_us - link->asked_us < retry_us;
+        if (link->number != 0 && !waiting && send_requests(links, link, &batch, now_us) == NK_OK) {
             link->asked_us = now_us;
+            link->asked_batch = link->sent_batch;
         }
     }
 }
 
-static enum nk_err send_requests(struct gateway_links *links, const struct gateway_link *link,
-                                 shard_requests *batch)
+static enum nk_err send_requests(struct gateway_links *links, struct gateway_link *link,
+                                 shard_requests *batch, uint64_t now_us)
 {
     if (link->peer == 0) {
         return NK_UNAVAILABLE;
     }
-    batch->incarnation = link->incarnation;
+    shard_requests message = *batch;
+    message.incarnation = link->incarnation;
+    message.number = link->sent_batch + 1;
+    message.accepts_fragments = !nk_address_is_local(link->address);
+    uint32_t number = (uint32_t)(link - links->links);
+    if (number != gateway_link_node(number)) {
+        message.destination_node = links->links[gateway_link_node(number)].node_id;
+        message.destination_role = (char *)GATEWAY_SHARDHOST;
+    }
     nk_buf_clear(&links->frame);
-    nk_frame_pack(&links->frame, NK_FRAME_SHARD_REQUESTS, &batch->base);
+    nk_frame_pack(&links->frame, NK_FRAME_SHARD_REQUESTS, &message.base);
     const struct nk_net *net = &links->env->net;
-    return net->ops->send(net->ctx, link->peer, nk_buf_bytes(&links->frame));
+    enum nk_err err = net->ops->send(net->ctx, link->peer, nk_buf_bytes(&links->frame));
+    if (err != NK_OK) {
+        return err;
+    }
+    if (link->acknowledged_batch >= link->sent_batch) {
+        link->progress_us = now_us;
+        link->largest_batch_bytes = 0;
+    }
+    link->largest_batch_bytes = nk_max_size(link->largest_batch_bytes, links->frame.size);
+    link->sent_batch++;
+    return NK_OK;
 }
 
 static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *link,
@@ -270,7 +473,7 @@ static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *
     batch.n_requests = count;
     batch.cancelled = (uint64_t *)(void *)link->cancelled.data;
     batch.n_cancelled = link->cancelled.size / sizeof(uint64_t);
-    enum nk_err err = send_requests(links, link, &batch);
+    enum nk_err err = send_requests(links, link, &batch, now_us);
     if (err != NK_OK) {
         return err;
     }

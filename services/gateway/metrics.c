@@ -51,6 +51,9 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
                       &metrics->watches);
     nk_registry_gauge(registry, "gateway_shardhosts", "Shardhosts that can be asked.",
                       &metrics->shardhosts);
+    nk_registry_gauge(registry, "gateway_shardhosts_relayed",
+                      "Shardhosts that this gateway can reach only through another shardhost.",
+                      &metrics->relayed);
     nk_registry_counter(registry, "gateway_garbage_frames_total",
                         "Received frames that made no sense and were dropped.", &metrics->garbage);
 }

@@ -33,6 +33,7 @@ struct gateway_metrics {
     struct nk_gauge inflight_requests;
     struct nk_gauge inflight_bytes;
     struct nk_gauge watches;
+    struct nk_gauge relayed;
     struct nk_gauge shardhosts;
     struct nk_counter garbage; /* frames that made no sense */
 };

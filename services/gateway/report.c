@@ -140,6 +140,11 @@ bool gateway_report_upgrading(const struct gateway_report *report)
 
 /* ---- Inputs ---- */
 
+void gateway_report_round_trip(struct gateway_report *report, uint64_t round_trip_us)
+{
+    report->evidence.round_trip_us = round_trip_us;
+}
+
 static struct nk_health_node *find_node(struct gateway_report *report, const char *node_id)
 {
     for (size_t i = 0; i < report->node_count; i++) {

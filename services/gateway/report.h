@@ -35,6 +35,9 @@ const struct evidence *gateway_report_evidence(const struct gateway_report *repo
 /* Returns whether the cluster has no registry because an upgrade from 0.5.0 is in progress. */
 bool gateway_report_upgrading(const struct gateway_report *report);
 
+/* Records the longest round-trip time to a shardhost, by which some time limits are extended. */
+void gateway_report_round_trip(struct gateway_report *report, uint64_t round_trip_us);
+
 void gateway_report_port(struct gateway_report *report, bool answers); /* the gRPC port */
 void gateway_report_users(struct gateway_report *report, bool current);
 void gateway_report_stop(struct gateway_report *report);

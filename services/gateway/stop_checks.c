@@ -11,6 +11,10 @@
 #define CHECKS_MAX        ((size_t)16)
 #define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
 
+/* A check waits for a report that is already on its way, for a request that starts the link probes,
+ * for the probes, and for two reports that show the progress of the followers. */
+#define CHECK_ROUND_TRIPS 8
+
 #define REASON(name)      NORIKV__V1__SHARDS_AT_RISK__REASON__##name
 
 struct stop_check {
@@ -119,7 +123,8 @@ void stop_checks_accept(struct stop_checks *checks, struct gateway_request *requ
         &norikv__v1__ok_to_stop_request__descriptor, request->message, &check->arena);
     check->since_us = nk_max_u64(now_us, 1);
     check->due_us = now_us + checks->options.interval_us;
-    check->deadline_us = now_us + checks->options.timeout_us;
+    check->deadline_us = now_us + checks->options.timeout_us +
+                         CHECK_ROUND_TRIPS * checks->options.evidence->round_trip_us;
     nk_list_init(&check->link);
     nk_list_append(&checks->pending, &check->link);
     checks->count++;

@@ -26,6 +26,7 @@ struct host {
     struct metrics metrics;
     struct nk_member *member;
     struct replies *replies;
+    struct relay *relay;
     struct pending_table pending;
     struct disk disk;
     struct lsm_engine *engine;

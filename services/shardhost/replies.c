@@ -11,6 +11,8 @@
 struct outbox {
     nk_peer peer;
     uint64_t number; /* of the last frame to it; 0: none yet */
+    uint64_t acknowledged;
+    bool accepts_fragments;
     Norikv__Internal__V1__ShardReply **replies;
     size_t count;
     size_t capacity;
@@ -31,6 +33,7 @@ struct replies {
     bool led_changed;       /* one of them at least */
     struct nk_arena arena;  /* the answers of this tick */
     struct nk_buf frame;
+    struct nk_buf fragmented;
 };
 
 static struct outbox *outbox_of(struct replies *replies, nk_peer peer);
@@ -91,9 +94,12 @@ static char *copy_text(struct nk_arena *arena, const char *text)
     return copy;
 }
 
-void replies_greet(struct replies *replies, nk_peer gateway)
+void replies_greet(struct replies *replies, nk_peer gateway,
+                   const Norikv__Internal__V1__ShardRequests *batch)
 {
-    (void)outbox_of(replies, gateway);
+    struct outbox *outbox = outbox_of(replies, gateway);
+    outbox->acknowledged = batch->number;
+    outbox->accepts_fragments = batch->accepts_fragments;
 }
 
 void replies_lead(struct replies *replies, uint32_t shard, uint64_t term)
@@ -105,20 +111,49 @@ void replies_lead(struct replies *replies, uint32_t shard, uint64_t term)
     }
 }
 
+/* Adds the fields that every frame has to `message`, and sends it. */
+static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
+                                 Norikv__Internal__V1__ShardReplies *message)
+{
+    message->incarnation = replies->context->incarnation;
+    message->acknowledged = outbox->acknowledged;
+    message->number = ++outbox->number; /* also if the frame cannot be sent: it is lost then */
+    if (outbox->number == 1 || replies->led_changed) {
+        add_led(replies, outbox->number == 1, message);
+    }
+    nk_buf_clear(&replies->frame);
+    nk_frame_pack(&replies->frame, NK_FRAME_SHARD_REPLIES, &message->base);
+    const struct nk_net *net = &replies->context->env->net;
+    return net->ops->send(net->ctx, outbox->peer, nk_buf_bytes(&replies->frame));
+}
+
+/* Stops at the first error. The gateway then sees a gap and discards the earlier fragments. */
+static enum nk_err send_fragments(struct replies *replies, struct outbox *outbox,
+                                  const Norikv__Internal__V1__ShardReplies *whole)
+{
+    struct nk_buf *packed = &replies->fragmented;
+    nk_buf_clear(packed);
+    nk_pack(&whole->base, packed);
+    enum nk_err err = NK_OK;
+    for (size_t offset = 0; offset < packed->size && err == NK_OK;) {
+        Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+        message.fragment.data = packed->data + offset;
+        message.fragment.len = nk_min_size(packed->size - offset, REPLIES_FRAGMENT_BYTES);
+        offset += message.fragment.len;
+        message.more_fragments = offset < packed->size;
+        err = send_numbered(replies, outbox, &message);
+    }
+    return err;
+}
+
 static enum nk_err send_outbox(struct replies *replies, struct outbox *outbox)
 {
     Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
-    message.incarnation = replies->context->incarnation;
     message.replies = outbox->replies;
     message.n_replies = outbox->count;
-    message.number = ++outbox->number; /* also if the frame cannot be sent: it is lost then */
-    if (outbox->number == 1 || replies->led_changed) {
-        add_led(replies, outbox->number == 1, &message);
-    }
-    nk_buf_clear(&replies->frame);
-    nk_frame_pack(&replies->frame, NK_FRAME_SHARD_REPLIES, &message.base);
-    const struct nk_net *net = &replies->context->env->net;
-    enum nk_err err = net->ops->send(net->ctx, outbox->peer, nk_buf_bytes(&replies->frame));
+    enum nk_err err = outbox->accepts_fragments && outbox->bytes > REPLIES_FRAGMENT_BYTES
+                          ? send_fragments(replies, outbox, &message)
+                          : send_numbered(replies, outbox, &message);
     if (err != NK_OK) {
         nk_counter_add(&replies->metrics->dropped_replies, outbox->count);
     }
@@ -198,6 +233,7 @@ void replies_close(struct replies **replies)
     nk_map_deinit(&(*replies)->outboxes);
     nk_arena_deinit(&(*replies)->arena);
     nk_buf_deinit(&(*replies)->frame);
+    nk_buf_deinit(&(*replies)->fragmented);
     nk_free((*replies)->led);
     nk_free(*replies);
     *replies = NULL;

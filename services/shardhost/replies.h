@@ -14,6 +14,10 @@ struct caller {
     uint64_t id; /* the gateway's number for the request */
 };
 
+/* A gateway sees a frame only when all of it has arrived, so a large frame on a slow link would
+ * look like silence. Larger replies are therefore sent in fragments of this size. */
+#define REPLIES_FRAGMENT_BYTES ((size_t)(64 * NK_KIB))
+
 struct replies;
 
 void replies_open(const struct nk_service_context *context, struct metrics *metrics,
@@ -28,8 +32,10 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
  * as this node knows; "": it knows none. */
 void replies_not_leader(struct replies *replies, struct caller caller, const char *leader_node);
 
-/* A frame has come from this gateway: from now on it is told who leads, and gets heartbeats. */
-void replies_greet(struct replies *replies, nk_peer gateway);
+/* A frame has come from this gateway: from now on it is told who leads, and gets heartbeats.
+ * The next frame to the gateway acknowledges `batch`. */
+void replies_greet(struct replies *replies, nk_peer gateway,
+                   const Norikv__Internal__V1__ShardRequests *batch);
 
 /* This process leads `shard` in `term`; 0: it does not lead it. */
 void replies_lead(struct replies *replies, uint32_t shard, uint64_t term);

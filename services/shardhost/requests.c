@@ -15,6 +15,7 @@
 #include "services/shardhost/health_report.h"
 #include "services/shardhost/pulls.h"
 #include "services/shardhost/reads.h"
+#include "services/shardhost/relay.h"
 #include "services/shardhost/replicas.h"
 #include "services/shardhost/replication.h"
 #include "services/shardhost/transfers.h"
@@ -52,6 +53,9 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
         pulls_receive(host, message);
         return;
     }
+    if (type == NK_FRAME_SHARD_REPLIES && relay_forward_replies(host->relay, from, message)) {
+        return;
+    }
     /* The requests stay decoded while they are carried out, and each get decodes its own inside: so
      * the batch has an arena of its own. */
     struct nk_arena arena;
@@ -66,7 +70,12 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
         nk_arena_deinit(&arena);
         return;
     }
-    replies_greet(host->replies, from);
+    if (batch->destination_node[0] != '\0') {
+        relay_forward_requests(host->relay, from, batch);
+        nk_arena_deinit(&arena);
+        return;
+    }
+    replies_greet(host->replies, from, batch);
     if (batch->incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_run)) {
         for (size_t i = 0; i < batch->n_cancelled; i++) {
             struct caller caller = {from, batch->cancelled[i]};

@@ -31,6 +31,7 @@
 #include "services/shardhost/snapshot_links.h"
 #include "services/shardhost/recovery.h"
 #include "services/shardhost/registry_leader.h"
+#include "services/shardhost/relay.h"
 #include "services/shardhost/removals.h"
 #include "services/shardhost/replicas.h"
 #include "services/shardhost/replication.h"
@@ -238,6 +239,7 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     }
     host->left = host->left || departures_over(host);
     leader_events_tick(host->leader_events);
+    relay_tick(host->relay);
     removals_log_summary(host);
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
     lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
@@ -517,6 +519,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         metrics_open(&host->metrics, context->metrics, lsm_engine_stats(host->engine));
         replies_open(context, &host->metrics, &host->replies);
         open_member(shardhost);
+        relay_open(context, host->member, &host->relay);
         versions_announce(host, membership_registry(host));
         peers_open(context, &host->identity, host->support_ms_last, &host->peers);
         peer_addresses_open(host);
@@ -670,6 +673,7 @@ static void role_deinit(void **ctx)
     fencing_close(host);
     kept_value_deinit(&host->peer_addresses);
     kept_value_deinit(&host->kept_identity);
+    relay_close(&host->relay);
     nk_member_close(&host->member);
     replies_close(&host->replies);
     replica_ids_close(&host->replica_ids);

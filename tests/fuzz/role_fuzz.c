@@ -265,7 +265,8 @@ static void inject_reply(struct scene *scene, struct nk_reader *input, size_t pe
     Norikv__Internal__V1__ShardReply *list[] = {&reply};
     Norikv__Internal__V1__ShardReplies batch = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     static char leaders[][8] = {"", "n1", "n2", "node0"};
-    uint64_t id = scene->dispatched[nk_read_u8(input) % REQUESTS_MAX];
+    uint8_t selector = nk_read_u8(input);
+    uint64_t id = scene->dispatched[selector % REQUESTS_MAX];
     uint8_t how = nk_read_u8(input);
     struct nk_bytes response = read_piece(input);
     reply.id = id;
@@ -285,6 +286,14 @@ static void inject_reply(struct scene *scene, struct nk_reader *input, size_t pe
     batch.number = ++scene->frame_numbers[peer];
     batch.n_replies = 1;
     batch.replies = list;
+
+    /* Half of the frames carry the input as a fragment instead. */
+    if (selector >= 2 * REQUESTS_MAX) {
+        batch.n_replies = 0;
+        batch.fragment = reply.response;
+        batch.more_fragments = selector >= 3 * REQUESTS_MAX;
+        batch.acknowledged = how;
+    }
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(&batch.base);
     (void)protobuf_c_message_pack(&batch.base, nk_buf_extend(&packed, size));

@@ -13,7 +13,7 @@ set(sim_sources main.c run.c backups.c consensus/seed.c consensus/single_fault.c
   shardhosts/hosts.c shardhosts/net.c shardhosts/worker.c shardhosts/state.c shardhosts/clients.c shardhosts/illness.c shardhosts/moves.c
   shardhosts/run.c
   world.c clock.c profile.c node.c process.c net.c udp.c links.c slow_network.c worker.c meta.c nemesis.c damage.c moves.c
-  workload.c choice.c client.c filler.c request.c session.c watcher.c
+  partial_partition.c workload.c choice.c client.c filler.c request.c session.c watcher.c
   operator/run.c operator/machines.c operator/operator.c operator/incidents.c operator/faults.c operator/oracle.c operator/calls.c
   check/linearizable.c check/register.c check/visits.c check/wire.c check/quiet.c check/groups.c)
 set(sim_deps gateway shardhost gossip admin archive nk_service nk_proto nk_config nk_observe sim_env sim_consensus)

@@ -242,6 +242,7 @@ static bool is_lost(struct sim_process *from, struct sim_process *to, size_t siz
     struct sim_world *world = from->world;
     return world->now_us < world->broken_until_us[from->number][to->number] ||
            world->cut[from->node->number][to->node->number] ||
+           world->drops_all[from->number][to->number] ||
            (size > SIM_SMALL_FRAME_BYTES &&
             world->drops_large[from->node->number][to->node->number]) ||
            nk_prng_chance(&world->prng, world->profile.frame_lost);

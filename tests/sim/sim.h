@@ -74,6 +74,7 @@ enum sim_check {
     SIM_CHECK_LOG,        /* a process said "error" without a fault */
     SIM_CHECK_SERVE,      /* the faults stopped, and a client was still not served */
     SIM_CHECK_QUIET,      /* all is over, and something was left behind */
+    SIM_CHECK_ROUTING,    /* A gateway did not work around a partial partition in time. */
     SIM_CHECK_REPAIR,     /* a group did not get whole again by itself */
 
     /* These checks run only with --operator. */
@@ -266,6 +267,9 @@ struct sim_world {
     uint64_t broken_until_us[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX]; /* symmetric */
     size_t under_way[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];         /* frames, from, to */
 
+    /* Frames that the first process sends to the second are silently lost. */
+    bool drops_all[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
+
     /* Frames that the first node sends to the second are lost if they exceed
      * SIM_SMALL_FRAME_BYTES. */
     bool drops_large[SIM_NODES_MAX][SIM_NODES_MAX];
@@ -427,6 +431,12 @@ bool sim_nemesis_stopped(const struct sim_world *world);
 /* After `operations` more the disk stops: power loss, or only the shardhost is killed. */
 void sim_nemesis_cut(struct sim_node *node, uint64_t operations, bool power);
 
+/* ---- partial_partition.c ---- */
+
+/* Makes the network reliable, and then runs the check `routing`. The cluster must be whole and have
+ * at least three nodes. */
+void sim_partial_partition_run(struct sim_world *world);
+
 /* ---- moves.c ---- */
 
 void sim_move(struct sim_node *through); /* its gateway, if that runs: another node is to lead */
@@ -441,3 +451,6 @@ void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame
 
 /* Whether nodes without requests are as they should be; `reason`: what is not. */
 bool sim_quiet(struct sim_world *world, struct nk_text *reason);
+
+/* Returns the value of a metric without labels, or -1 if the process does not have it. */
+double sim_metric(struct sim_process *process, const char *name);

@@ -43,6 +43,7 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_ROLLBACK] = "rollback",
     [SIM_CHECK_ELECTION] = "election",
     [SIM_CHECK_FAILOVER] = "failover",
+    [SIM_CHECK_ROUTING] = "routing",
     [SIM_CHECK_SNAPSHOT] = "snapshot",
 };
 
@@ -416,6 +417,9 @@ bool sim_world_run(struct sim_world *world)
         rot(world);
     } else if (!world->failed && world->node_count >= 3) {
         damage_and_repair(world);
+        if (!world->failed && world->links == NULL) {
+            sim_partial_partition_run(world);
+        }
     }
     if (!world->failed) {
         sim_workload_check(world);

@@ -135,6 +135,17 @@ class Node(harness.Node):
                 "--http-addr", f"{self.address}:{HTTP_PORT}")
 
 
+class Gateway(harness.Role):
+    """A standalone gateway that runs on a Machine."""
+
+    def __init__(self, machine, node_id, directory, *flags):
+        super().__init__(directory, "gateway", *flags, node_id=node_id, host=machine.address,
+                         rpc_port=RPC_PORT)
+        self.machine = machine
+        self.address = machine.address
+        self.wrapper = machine.wrapper
+
+
 class Network:
     """The bridge, its machines and their nodes. All are destroyed when the test case ends."""
 
@@ -169,18 +180,35 @@ class Network:
         self._nodes.append(node)
         return node
 
+    def add_gateway(self, number, *flags):
+        """Returns the new standalone gateway "g<number>" on that machine. It is not started."""
+        gateway = Gateway(self.machine(number), f"g{number}",
+                          harness.make_directory(f"{self._name}-g{number}"), *flags)
+        self._nodes.append(gateway)
+        return gateway
+
 
 def cut(node, *others):
     """Silently drops all packets between a node's machine and the others, in both directions."""
     for source, destination in _directions(node, others):
-        source.machine.run("ip", "neighbour", "replace", destination.address, "lladdr",
-                           UNUSED_MAC_ADDRESS, "nud", "permanent", "dev", "eth0")
+        cut_one_way(source, destination)
 
 
 def heal(node, *others):
     """Reverts cut()."""
     for source, destination in _directions(node, others):
-        source.machine.run("ip", "neighbour", "delete", destination.address, "dev", "eth0")
+        heal_one_way(source, destination)
+
+
+def cut_one_way(source, destination):
+    """Silently drops all packets from one node's machine to another's."""
+    source.machine.run("ip", "neighbour", "replace", destination.address, "lladdr",
+                       UNUSED_MAC_ADDRESS, "nud", "permanent", "dev", "eth0")
+
+
+def heal_one_way(source, destination):
+    """Reverts cut_one_way()."""
+    source.machine.run("ip", "neighbour", "delete", destination.address, "dev", "eth0")
 
 
 def _directions(node, others):

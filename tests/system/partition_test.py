@@ -97,16 +97,11 @@ class Partition(unittest.TestCase):
         harness.wait_for(lambda: self.get(leader, "stale_ok") == (200, after),
                          "its replica to catch up")
 
-    def test_a_gateway_that_cannot_reach_the_leader_names_it(self):
-        """The third node hears both, so the leader stays, unless the leaderships are being
-        spread."""
-        def names_leader():
-            leader, others = self.leader_and_others()
-            network.cut(others[0], leader)
-            told = self.refusal(others[0]) or self.refusal(others[0])
-            network.heal(others[0], leader)
-            return told == ("NOT_LEADER", f"{leader.address}:7447")
-        harness.wait_for(names_leader, "the leader to be named")
+    def test_a_gateway_that_cannot_reach_the_leader_is_served_through_the_third_node(self):
+        leader, others = self.leader_and_others()
+        network.cut(others[0], leader)
+        harness.wait_for(lambda: self.put(others[0]) == 200, "a write through the relay")
+        self.assertEqual(self.get(others[0], "linearizable"), (200, str(self.number)))
 
 
 @unittest.skipIf(CUTS == 0, "by hand: NK_CUTS=50")

@@ -39,8 +39,7 @@ static bool healthy(struct sim_process *process, struct nk_text *reason)
     return false;
 }
 
-/* The value of a series without labels; -1: there is none. */
-static double metric(struct sim_process *process, const char *name)
+double sim_metric(struct sim_process *process, const char *name)
 {
     struct nk_buf text = {0};
     nk_registry_render(process->context.metrics, NK_METRICS_TEXT, &text);
@@ -63,7 +62,7 @@ static double metric(struct sim_process *process, const char *name)
 static bool at_most(struct sim_process *process, const char *name, double limit,
                     struct nk_text *reason)
 {
-    double value = metric(process, name);
+    double value = sim_metric(process, name);
     if (value >= 0 && value <= limit) {
         return true;
     }

@@ -16,6 +16,10 @@
 struct sim_wire {
     /* By node: partner, id -> how often it was delivered and not answered, as a pointer. */
     struct nk_map open[SIM_NODES_MAX];
+
+    /* By node: the partners for which the shardhost is a relay. The destination's replies to them
+     * are checked when the destination sends them. */
+    struct nk_map relayed[SIM_NODES_MAX];
     struct nk_map leaders; /* shard, term -> incarnation of who led, as a pointer */
     struct nk_arena arena;
 };
@@ -25,6 +29,7 @@ void sim_wire_open(struct sim_world *world)
     struct sim_wire *wire = nk_alloc_zero(1, sizeof *wire);
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
         nk_map_init(&wire->open[i]);
+        nk_map_init(&wire->relayed[i]);
     }
     nk_map_init(&wire->leaders);
     nk_arena_init(&wire->arena, 16 * NK_KIB, ARENA_BYTES_MAX);
@@ -35,6 +40,7 @@ void sim_wire_close(struct sim_world *world)
 {
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
         nk_map_deinit(&world->wire->open[i]);
+        nk_map_deinit(&world->wire->relayed[i]);
     }
     nk_map_deinit(&world->wire->leaders);
     nk_arena_deinit(&world->wire->arena);
@@ -47,6 +53,9 @@ void sim_wire_forget(struct sim_process *shardhost)
     struct nk_map *open = &shardhost->world->wire->open[shardhost->node->number];
     nk_map_deinit(open);
     nk_map_init(open);
+    struct nk_map *relayed = &shardhost->world->wire->relayed[shardhost->node->number];
+    nk_map_deinit(relayed);
+    nk_map_init(relayed);
 }
 
 static const ProtobufCMessage *unpack(struct sim_wire *wire, struct nk_bytes frame,
@@ -72,6 +81,10 @@ void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes fr
         (const Norikv__Internal__V1__ShardRequests *)unpack(
             wire, frame, NK_FRAME_SHARD_REQUESTS,
             &norikv__internal__v1__shard_requests__descriptor);
+    if (batch != NULL && batch->destination_node[0] != '\0') {
+        (void)nk_map_put(&wire->relayed[to->node->number], nk_map_key_u64(&peer), to);
+        return;
+    }
     if (batch == NULL || batch->incarnation != to->context.incarnation) {
         return;
     }
@@ -90,14 +103,17 @@ static void see_replies(struct sim_process *from, nk_peer peer,
                         const Norikv__Internal__V1__ShardReplies *batch)
 {
     struct sim_world *world = from->world;
-    if (batch->incarnation != from->context.incarnation) {
-        sim_fail(world, SIM_CHECK_WIRE, "a reply names another incarnation than its sender");
-    }
     const struct sim_process *to = sim_net_peer(&from->net, peer)->from;
     if (to != NULL &&
         (to->node->use == SIM_NODE_FOREIGN) != (from->node->use == SIM_NODE_FOREIGN)) {
         sim_fail(world, SIM_CHECK_ISOLATION, "%s serves %s, which belongs to another cluster",
                  from->name, to->name);
+    }
+    if (nk_map_get(&world->wire->relayed[from->node->number], nk_map_key_u64(&peer)) != NULL) {
+        return;
+    }
+    if (batch->incarnation != from->context.incarnation) {
+        sim_fail(world, SIM_CHECK_WIRE, "a reply names another incarnation than its sender");
     }
     struct nk_map *open = &world->wire->open[from->node->number];
     for (size_t i = 0; i < batch->n_replies; i++) {

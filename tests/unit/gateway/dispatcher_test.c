@@ -8,6 +8,7 @@
 #include "common/base/hash.h"
 #include "common/base/limits.h"
 #include "common/base/prng.h"
+#include "proto/frame.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/gateway/dispatcher.h"
 #include "tests/unit/fake_env/fake_env.h"
@@ -1153,4 +1154,109 @@ Test(gateway_dispatcher, a_write_without_key_is_never_with_two_shardhosts)
         }
         close_dispatcher(dispatching);
     }
+}
+
+/* ---- Relays ---- */
+
+/* Lets 400 ms pass in which only n1 is silent. Returns the connection of the last batch that named
+ * n1 as its destination, or 0 if there was none. */
+static nk_peer silence_leader(struct dispatching *dispatching)
+{
+    for (size_t i = 0; i < 4; i++) {
+        heartbeat(dispatching, "n2");
+        heartbeat(dispatching, "n3");
+        advance_silent(dispatching, 100);
+    }
+    nk_peer relayed = 0;
+    for (size_t i = 0; i < dispatching->fake.frame_count; i++) {
+        const struct fake_env_frame *frame = &dispatching->fake.frames[i];
+        const batch_message *batch = (const void *)fake_env_message(&dispatching->fake, frame);
+        relayed = strcmp(batch->destination_node, "n1") == 0 ? frame->to : relayed;
+    }
+    return relayed;
+}
+
+/* Delivers a frame of n1 through a relay. It acknowledges request `id` unless that is 0. */
+static void say_relayed(struct dispatching *dispatching, nk_peer relayed, uint64_t number,
+                        uint64_t id)
+{
+    reply_message reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
+    reply.id = id;
+    reply_message *list[] = {&reply};
+    replies_message message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    message.incarnation = 7;
+    message.number = number;
+    message.replies = list;
+    message.n_replies = id != 0 ? 1 : 0;
+    uint32_t shard = nk_shard_of_key(nk_bytes_of_string("k"), SHARDS);
+    message.led_shard = &shard;
+    message.led_term = &dispatching->term;
+    message.n_led_shard = message.n_led_term = number == 1 ? 1 : 0;
+    struct nk_buf packed = {0};
+    nk_pack(&message.base, &packed);
+    cr_expect(gateway_dispatcher_receive(&dispatching->dispatcher, relayed, nk_buf_bytes(&packed),
+                                         dispatching->fake.now_us));
+    nk_buf_deinit(&packed);
+}
+
+Test(gateway_dispatcher, no_relay_is_used_before_the_upgrade_is_complete)
+{
+    struct dispatching dispatching;
+    open_three(&dispatching);
+    cr_expect_eq(silence_leader(&dispatching), 0);
+    close_dispatcher(&dispatching);
+}
+
+Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
+{
+    struct dispatching dispatching;
+    open_three(&dispatching);
+    dispatching.dispatcher.router.may_relay = true;
+    struct asking direct_write = put_request(false);
+    dispatch(&dispatching, &direct_write);
+    uint64_t direct_id = last_batch(&dispatching)->requests[0]->id;
+
+    /* The first write may have been applied, so only the second one goes through the relay. */
+    nk_peer relayed = silence_leader(&dispatching);
+    cr_assert_str_eq(fake_env_address(&dispatching.fake, relayed), "fake://n2");
+    say_relayed(&dispatching, relayed, 1, 0);
+    struct asking relayed_write = put_request(false);
+    dispatch(&dispatching, &relayed_write);
+    cr_expect_eq(batches(&dispatching), 2);
+    cr_expect_eq(dispatching.batch_to, relayed);
+    cr_expect_eq(last_batch(&dispatching)->n_requests, 1);
+    uint64_t relayed_id = last_batch(&dispatching)->requests[0]->id;
+
+    /* The direct link returns. It takes new requests, and the relayed link stays open for its
+     * outstanding reply. */
+    answer_request(&dispatching, "n1", direct_id, &(struct said){.err = NK_OK});
+    expect_end(&direct_write, NK_OK, "");
+    struct asking read = get_request();
+    accept(&dispatching, &read);
+    advance_silent(&dispatching, 200);
+    cr_expect_str_eq(last_target(&dispatching), "fake://n1");
+    say_relayed(&dispatching, relayed, 2, relayed_id);
+    expect_end(&relayed_write, NK_OK, "");
+    heartbeat(&dispatching, "n1");
+    advance_silent(&dispatching, 200);
+    cr_expect_str_eq(fake_env_address(&dispatching.fake, relayed), "");
+    close_dispatcher(&dispatching);
+}
+
+Test(gateway_dispatcher, a_write_that_a_relay_loses_is_not_sent_again)
+{
+    struct dispatching dispatching;
+    open_three(&dispatching);
+    dispatching.dispatcher.router.may_relay = true;
+    nk_peer relayed = silence_leader(&dispatching);
+    say_relayed(&dispatching, relayed, 1, 0);
+    struct asking write = put_request(false);
+    dispatch(&dispatching, &write);
+
+    /* The relay has opened a new connection to n1, on which the numbers restart. */
+    say_relayed(&dispatching, relayed, 1, 0);
+    tick(&dispatching);
+    expect_end(&write, NK_TIMEOUT, LOST);
+    cr_expect_eq(batches(&dispatching), 1);
+    close_dispatcher(&dispatching);
 }

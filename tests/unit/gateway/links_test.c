@@ -41,7 +41,10 @@ static bool follow(struct linking *linking)
 
 static enum gateway_heard hear(struct linking *linking, uint64_t incarnation, uint64_t number)
 {
-    return gateway_link_hear(&linking->links, 0, incarnation, number, linking->fake.now_us);
+    Norikv__Internal__V1__ShardReplies frame = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    frame.incarnation = incarnation;
+    frame.number = number;
+    return gateway_link_hear(&linking->links, 0, &frame, linking->fake.now_us);
 }
 
 /* Incarnation 7 has greeted. */
@@ -360,4 +363,127 @@ Test(gateway_links, a_new_connection_hears_nothing_of_what_the_one_before_had)
     flush(&linking);
     cr_expect_eq(linking.fake.frame_count, 0);
     close_links(&linking);
+}
+
+/* ---- Slow and failing paths ---- */
+
+static const struct gateway_patience default_patience = {100 * NK_US_PER_MS, 400 * NK_US_PER_MS,
+                                                         1200 * NK_US_PER_MS};
+
+static enum gateway_silence check_after(struct linking *linking, uint64_t span_ms)
+{
+    uint64_t next_us = UINT64_MAX;
+    fake_env_advance(&linking->fake, span_ms);
+    return gateway_link_check(&linking->links, 0, linking->fake.now_us, &next_us);
+}
+
+/* Delivers the next frame of the shardhost. */
+static enum gateway_heard hear_next(struct linking *linking, uint64_t acknowledged,
+                                    struct nk_bytes fragment)
+{
+    Norikv__Internal__V1__ShardReplies frame = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    frame.incarnation = 7;
+    frame.number = linking->links.links[0].number + 1;
+    frame.acknowledged = acknowledged;
+    frame.fragment = (ProtobufCBinaryData){fragment.size, (uint8_t *)fragment.data};
+    frame.more_fragments = fragment.size > 0;
+    return gateway_link_hear(&linking->links, 0, &frame, linking->fake.now_us);
+}
+
+/* Opens a link with the default timeouts, whose greeting is acknowledged after one round trip. */
+static void open_distant_link(struct linking *linking, uint64_t round_trip_ms)
+{
+    open_links(linking);
+    linking->links.patience = default_patience;
+    cr_expect(follow(linking));
+    (void)check_after(linking, 0);
+    fake_env_advance(&linking->fake, round_trip_ms);
+    cr_expect_eq(hear_next(linking, 1, (struct nk_bytes){0}), GATEWAY_HEARD_FIRST);
+}
+
+Test(gateway_links, a_new_link_is_replaced_only_after_the_setup_timeout)
+{
+    struct linking linking;
+    open_links(&linking);
+    linking.links.patience = default_patience;
+    cr_expect(follow(&linking));
+    cr_expect_eq(check_after(&linking, NK_LINK_SETUP_TIMEOUT_MS - 1), GATEWAY_SILENCE_LONG);
+    cr_expect_eq(check_after(&linking, 1), GATEWAY_SILENCE_BROKEN);
+    close_links(&linking);
+}
+
+Test(gateway_links, timeouts_grow_with_the_round_trip_time)
+{
+    static const struct {
+        uint64_t round_trip_ms;
+        uint64_t silent_ms;
+        uint64_t broken_ms;
+    } cases[] = {{0, 400, 1200}, {50, 550, 1450}, {500, 1900, 3700}};
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct linking linking;
+        open_distant_link(&linking, cases[i].round_trip_ms);
+        cr_expect_eq(check_after(&linking, cases[i].silent_ms - 1), GATEWAY_SILENCE_NONE);
+        cr_expect_eq(check_after(&linking, 1), GATEWAY_SILENCE_LONG);
+        cr_expect_eq(check_after(&linking, cases[i].broken_ms - cases[i].silent_ms - 1),
+                     GATEWAY_SILENCE_LONG);
+        cr_expect_eq(check_after(&linking, 1), GATEWAY_SILENCE_BROKEN);
+        close_links(&linking);
+    }
+}
+
+Test(gateway_links, heartbeats_do_not_hide_a_batch_that_is_never_acknowledged)
+{
+    static const struct {
+        size_t request_bytes;
+        uint64_t acknowledged;
+        const char *fragment;
+        uint64_t silent_ms;
+    } cases[] = {
+        {1, 1, "", 1000},
+
+        /* A large batch gets time for its transmission. */
+        {NK_MIB, 1, "", 5000},
+
+        /* The acknowledgment may be queued behind replies. */
+        {1, 1, "data", UINT64_MAX},
+
+        /* Release 0.5.0 acknowledges nothing. */
+        {1, 0, "", UINT64_MAX},
+        {1, 2, "", UINT64_MAX},
+    };
+    uint8_t *bytes = nk_alloc_zero(1, NK_MIB);
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct linking linking;
+        open_distant_link(&linking, 0);
+        struct gateway_request request = {.op = GATEWAY_OP_PUT,
+                                          .message = nk_bytes_of(bytes, cases[i].request_bytes)};
+        (void)enqueue(&linking, &request, UINT64_MAX);
+        flush(&linking);
+        uint64_t silent_ms = UINT64_MAX;
+        for (uint64_t ms = 100; ms <= 10000 && silent_ms == UINT64_MAX; ms += 100) {
+            (void)hear_next(&linking, cases[i].acknowledged, nk_bytes_of_string(cases[i].fragment));
+            silent_ms = check_after(&linking, 100) != GATEWAY_SILENCE_NONE ? ms : silent_ms;
+        }
+        cr_expect_eq(silent_ms, cases[i].silent_ms, "case %zu", i);
+        close_links(&linking);
+    }
+    nk_free(bytes);
+}
+
+Test(gateway_links, fragments_are_bounded_and_do_not_outlive_their_connection)
+{
+    struct linking linking;
+    open_distant_link(&linking, 0);
+    const struct nk_buf *fragments = &linking.links.links[0].fragments;
+    uint8_t *bytes = nk_alloc_zero(1, NK_FRAME_BYTES_MAX);
+    cr_expect_eq(hear_next(&linking, 1, nk_bytes_of(bytes, 10)), GATEWAY_HEARD_NEXT);
+    cr_expect_eq(fragments->size, 10);
+    cr_expect_eq(hear(&linking, 8, 1), GATEWAY_HEARD_FIRST);
+    cr_expect_eq(fragments->size, 0);
+    cr_expect_eq(hear(&linking, 7, 1), GATEWAY_HEARD_FIRST);
+    cr_expect_eq(hear_next(&linking, 1, nk_bytes_of(bytes, 1)), GATEWAY_HEARD_NEXT);
+    cr_expect_eq(hear_next(&linking, 1, nk_bytes_of(bytes, NK_FRAME_BYTES_MAX)), GATEWAY_HEARD_GAP);
+    cr_expect_eq(fragments->size, 0);
+    close_links(&linking);
+    nk_free(bytes);
 }

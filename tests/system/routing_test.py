@@ -1,0 +1,196 @@
+"""Gateways behind partial partitions and slow links.
+
+The tests print how long the clients had to wait. They do not assert these times."""
+
+import concurrent.futures
+import os
+import re
+import sys
+import time
+import unittest
+
+import grpc
+
+import clients
+import harness
+import keys
+import network
+import sharding
+
+SHARDS = 15
+KEYS = tuple(sharding.one_key_each(SHARDS).values())
+
+# This is shorter than the 30 seconds after which leaders would leave a node with a failed link.
+DEADLINE_S = 20
+
+# Tests that count link failures use longer timers, so that a busy machine does not cause any.
+PATIENT = keys.settings(raft__election_timeout_min_ms=2000, raft__election_timeout_max_ms=2200)
+SLOW_MBIT_PER_S = 3
+
+
+def gateway_metric(gateway, name):
+    page = gateway.http("gateway", "GET", "/metrics").body.decode()
+    return sum(int(value) for value in re.findall(rf"(?m)^{name}(?:{{[^}}]*}})? (\d+)", page))
+
+
+def wait_relayed(gateway, count):
+    harness.wait_for(lambda: gateway_metric(gateway, "gateway_shardhosts_relayed") == count,
+                     f"{gateway.node_id} to reach {count} shardhosts through relays")
+
+
+def wait_healthy(gateway):
+    harness.wait_for(
+        lambda: b'"status":"healthy"' in gateway.http("gateway", "GET", "/health").body[:100],
+        f"{gateway.node_id} to report a healthy cluster")
+
+
+class RoutingTest(unittest.TestCase):
+    def start_nodes(self, count, *flags):
+        """Starts a cluster in which every node leads some shards."""
+        self.network = network.Network(self)
+        self.flags = (*network.seed_flags(range(count)), "--total-shards", str(SHARDS), *flags)
+        self.versions = {}
+        nodes = [self.network.add_node(number, *self.flags) for number in range(count)]
+        for node in nodes:
+            node.start(wait=False)
+        for node in nodes:
+            node.wait_ready()
+        wait_healthy(nodes[0])
+        self.expect_service(self.connect(nodes[0]), "no fault")
+        harness.wait_for(lambda: all(node.metric("raft_leader") > 0 for node in nodes),
+                         "every node to lead a shard")
+        return nodes
+
+    def connect(self, gateway):
+        client = clients.StubClient(clients.channel(gateway.rpc_address))
+        self.addCleanup(client.close)
+        return client
+
+    def write_once(self, client, key, value):
+        """Writes without an idempotency key. The condition would reject a second application, so
+        a version mismatch after a definite response shows that the write was applied twice."""
+        put = client.method("Kv", "Put")
+        fields = {"key": key, "value": value,
+                  "if_match": self.versions.get(key, (0, 0))}
+        try:
+            version = put(client.request("Kv", "Put", fields), timeout=DEADLINE_S).version
+        except grpc.RpcError as error:
+            self.assertEqual(error.details().split(":")[0], "COMMIT_TIMEOUT")
+            fields = {"key": key, "value": value, "idempotency_key": os.urandom(8).hex()}
+            version = put(client.request("Kv", "Put", fields), timeout=DEADLINE_S).version
+        self.versions[key] = (version.term, version.index)
+
+    def expect_service(self, client, situation, value_bytes=8):
+        """Writes and reads every shard at once. Only a write that was sent into a new partition
+        without an idempotency key may fail, and only once."""
+        def use(key):
+            value = os.urandom(value_bytes)
+            self.write_once(client, key, value)
+            get = client.request("Kv", "Get", {"key": key})
+            self.assertEqual(client.method("Kv", "Get")(get, timeout=DEADLINE_S).value, value)
+
+        began = time.monotonic()
+        with concurrent.futures.ThreadPoolExecutor(len(KEYS)) as pool:
+            list(pool.map(use, KEYS))
+        print(f"{situation}: served after {time.monotonic() - began:.2f} s", file=sys.stderr)
+
+
+class PartialPartitions(RoutingTest):
+    def test_a_node_serves_clients_while_one_of_its_links_is_down(self):
+        first, second, third = self.start_nodes(3)
+        client = self.connect(first)
+        for other, situation in ((second, "one link down"), (third, "after a degraded link")):
+            network.cut(first, other)
+            self.expect_service(client, situation)
+            wait_relayed(first, 1)
+            self.expect_service(client, "through the relay")
+            network.heal(first, other)
+            wait_relayed(first, 0)
+            wait_healthy(first)
+
+    def test_a_standalone_gateway_reaches_every_shardhost_through_the_others(self):
+        secret = keys.Keys()
+        nodes = self.start_nodes(5, *secret.secret)
+        gateway = self.network.add_gateway(5, *self.flags).start()
+        client = self.connect(gateway)
+        faults = {
+            "requests lost": (lambda: network.cut_one_way(gateway, nodes[1]),
+                              lambda: network.heal_one_way(gateway, nodes[1]), 1),
+            "responses lost": (lambda: network.cut_one_way(nodes[2], gateway),
+                               lambda: network.heal_one_way(nodes[2], gateway), 1),
+            "large packets lost": (lambda: network.drop_large_packets(gateway, nodes[3]),
+                                   lambda: network.pass_large_packets(gateway, nodes[3]), 1),
+            "four links down": (lambda: network.cut(gateway, *nodes[:4]),
+                                lambda: network.heal(gateway, *nodes[:4]), 4),
+        }
+        for situation, (begin, end, relayed) in faults.items():
+            wait_healthy(gateway)
+            begin()
+            self.expect_service(client, situation, value_bytes=3000)
+            wait_relayed(gateway, relayed)
+            self.expect_service(client, "through the relay", value_bytes=3000)
+            end()
+            wait_relayed(gateway, 0)
+
+        # The first two relays that the gateway tries cannot reach the shardhost either.
+        network.cut(nodes[0], gateway, nodes[1], nodes[2])
+        wait_relayed(gateway, 1)
+        self.expect_service(client, "two relays cut off")
+
+    def test_a_gateway_that_starts_during_a_partition_serves_clients_and_admin_calls(self):
+        secret = keys.Keys()
+        nodes = self.start_nodes(3, *secret.secret)
+        gateway = self.network.add_gateway(3, *self.flags)
+
+        # At least once, the gateway must read the users from a leader that it cannot reach. The
+        # active admin process is on the first node.
+        for reachable in nodes[1:]:
+            others = [node for node in nodes if node is not reachable]
+            network.cut(gateway, *others)
+            gateway.start()
+            self.expect_service(self.connect(gateway), "two links down from the start")
+            result = secret.ctl(gateway, "user", "list")
+            self.assertEqual(result.returncode, 0, result.stderr)
+            wait_healthy(gateway)
+            gateway.stop()
+            network.heal(gateway, *others)
+
+
+class SlowLinks(RoutingTest):
+    def expect_no_disturbance(self, gateway):
+        self.assertEqual(gateway.http("gateway", "GET", "/health/quick").status, 200)
+        self.assertEqual(gateway_metric(gateway, "gateway_shardhosts_lost_total"), 0)
+
+    def test_a_distant_gateway_connects_with_a_secret_and_stays_connected(self):
+        secret = keys.Keys()
+        nodes = self.start_nodes(3, *secret.secret)
+        gateway = self.network.add_gateway(3, *self.flags)
+        network.delay(gateway, *nodes, round_trip_ms=500)
+        gateway.start()
+        wait_healthy(gateway)
+        self.expect_service(self.connect(gateway), "500 ms away")
+        result = secret.ctl(gateway, "user", "list")
+        self.assertEqual(result.returncode, 0, result.stderr)
+        harness.wait_for(lambda: secret.ctl(gateway, "ok-to-stop", "n0").returncode == 0,
+                         "ok-to-stop to succeed")
+        self.expect_no_disturbance(gateway)
+
+    def test_large_values_on_a_slow_link_do_not_count_as_silence(self):
+        lab = network.Network(self)
+        flags = ("--total-shards", "1", *PATIENT)
+        node = lab.add_node(0, *flags).start()
+        gateway = lab.add_gateway(1, *network.seed_flags([0]), *flags).start()
+        wait_healthy(gateway)
+        client = self.connect(gateway)
+
+        # One value takes longer than the timeout after which a link counts as silent.
+        network.limit_bandwidth(node, mbit_per_s=SLOW_MBIT_PER_S)
+        network.limit_bandwidth(node, mbit_per_s=SLOW_MBIT_PER_S, incoming=True)
+        value = os.urandom(1 << 20)
+        client.put(key=b"large", value=value)
+        self.assertEqual(client.get(key=b"large").value, value)
+        self.assertEqual(gateway_metric(gateway, "gateway_shardhosts_lost_total"), 0)
+
+
+if __name__ == "__main__":
+    network.main()
