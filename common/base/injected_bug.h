@@ -14,6 +14,9 @@
     X(version_reused)          /* raft: the term is forgotten at a restart */                      \
     X(ttl_by_reader_clock)     /* shardhost: a read judges expiry by its own clock */              \
     X(log_time_by_wall_clock)  /* shardhost: log time is the highest that a wall clock showed */   \
+    X(wall_clocks_subtracted)  /* shardhost: a restart uses the wall clock of another node */      \
+    X(one_wall_clock_trusted)  /* shardhost: one clock is enough to measure an outage */           \
+    X(outdated_log_time_used)  /* shardhost: a clock from before the last stamp's term is used */  \
     X(stale_batch_run)         /* shardhost: a batch for the former incarnation is carried out */  \
     X(waiting_reads_forgotten) /* shardhost: a read that is not confirmed at once never is */      \
     X(cut_off_clock_awaited) /* shardhost: gets wait for a CLOCK that a new leader has cut off */  \

@@ -62,6 +62,15 @@ groups:
           summary: "{{ $labels.node_id }} reaches {{ $value }} nodes only through other nodes"
           action: "The gateway's log names the nodes. Check the firewall and the MTU between them."
 
+      # A node is named if it disagrees with most of its peers, so correct nodes are not reported.
+      - alert: NorikvClockOffset
+        expr: avg without (peer) (abs(shardhost_clock_offset_seconds) > bool 1) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the clock of {{ $labels.node_id }} differs from most other nodes by more than a second"
+          action: Check time synchronization on that node. It is safe to set the clock while the node runs.
+
       - alert: NorikvNodeMissing
         expr: max(cluster_absent_nodes) > 0
         for: 5m

@@ -97,6 +97,26 @@ tests:
               action: "The gateway's log names the nodes. Check the firewall and the MTU between them."
 
   - interval: 1m
+    name: NorikvClockOffset
+    input_series:
+      - {series: 'shardhost_clock_offset_seconds{node_id="node0",peer="node1"}', values: '0.2x40'}
+      - {series: 'shardhost_clock_offset_seconds{node_id="node0",peer="node2"}', values: '7200x40'}
+      - {series: 'shardhost_clock_offset_seconds{node_id="node1",peer="node0"}', values: '-0.2x40'}
+      - {series: 'shardhost_clock_offset_seconds{node_id="node1",peer="node2"}', values: '7200x40'}
+      - {series: 'shardhost_clock_offset_seconds{node_id="node2",peer="node0"}', values: '-7200x40'}
+      - {series: 'shardhost_clock_offset_seconds{node_id="node2",peer="node1"}', values: '-7200x40'}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: NorikvClockOffset
+      - eval_time: 10m
+        alertname: NorikvClockOffset
+        exp_alerts:
+          - exp_labels: {severity: warning, node_id: node2}
+            exp_annotations:
+              summary: "the clock of node2 differs from most other nodes by more than a second"
+              action: Check time synchronization on that node. It is safe to set the clock while the node runs.
+
+  - interval: 1m
     name: NorikvNodeMissing
     input_series:
       - {series: 'cluster_absent_nodes{node_id="node0"}', values: '0x10 1x20'}

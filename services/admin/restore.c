@@ -48,6 +48,10 @@ struct restore {
     Norikv__Internal__V1__Manifest *manifest;
     uint64_t backup_hash;
     uint64_t term_min;
+
+    /* The median of the nodes' wall clocks, and the monotonic time at which it was received. */
+    uint64_t cluster_wall_ms;
+    uint64_t cluster_wall_at_us;
     struct nk_buf start; /* of the range, with its prefix */
     struct nk_buf limit;
     size_t first; /* the shard of the manifest with which this process began */
@@ -84,6 +88,41 @@ static struct nk_bytes bytes_of(ProtobufCBinaryData data)
 static const Norikv__V1__RestoreRange *range_of(const struct work *work)
 {
     return work->order->restore->range;
+}
+
+/* ---- The time of this cluster ----
+ *
+ * The age of the backup is subtracted from every TTL. It is computed from the median of the nodes'
+ * wall clocks, because keys would expire early if the clock of this node were ahead. */
+
+static size_t count_time_reads(struct work *work)
+{
+    return work->order->stage < STAGE_OPEN;
+}
+
+static void receive_cluster_time(struct task *task)
+{
+    struct restore *restore = task->work->state;
+    const Norikv__Internal__V1__ReadPoint *point =
+        task_succeeded(task) ? task_response(task, &norikv__internal__v1__read_point__descriptor)
+                             : NULL;
+    if (point != NULL) {
+        restore->cluster_wall_ms = point->wall_low_ms != 0 ? point->wall_low_ms : point->wall_ms;
+        restore->cluster_wall_at_us = nk_mono_us(&task->work->admin->env->clock);
+    }
+}
+
+static void read_cluster_time(struct task *task)
+{
+    uint32_t system_shard = task->work->admin->identity.total_shards;
+    task_read_point(task, system_shard, false, receive_cluster_time);
+}
+
+static uint64_t cluster_wall_ms(const struct work *work)
+{
+    const struct restore *restore = work->state;
+    uint64_t elapsed_us = nk_mono_us(&work->admin->env->clock) - restore->cluster_wall_at_us;
+    return restore->cluster_wall_ms + elapsed_us / NK_US_PER_MS;
 }
 
 /* ---- The backup ---- */
@@ -132,7 +171,7 @@ static void loaded(struct task *task)
         work_fail(task->work, "%s has only one shard: restore it as a range, with the prefix \"\"",
                   summary->id);
     }
-    restore->term_min = nk_wall_ms(&task->work->admin->env->clock) / NK_MS_PER_SEC;
+    restore->term_min = cluster_wall_ms(task->work) / NK_MS_PER_SEC;
     for (size_t i = 0; i < restore->manifest->n_shards; i++) {
         restore->term_min =
             nk_max_u64(restore->term_min, restore->manifest->shards[i]->summary->term + 1);
@@ -386,7 +425,7 @@ static void send_items(struct task *task)
     struct import *import = task->state;
     Norikv__Internal__V1__RestoredRecord *records[COMMAND_RECORDS_MAX];
     restore_command command = command_of(task->work, STEP(IMPORT));
-    command.wall_ms = import->wall_ms;
+    command.wall_ms = UINT64_MAX;
     command.records = records;
     uint32_t shard = import->items[import->sent].shard;
     size_t bytes = 0;
@@ -412,7 +451,7 @@ static void send_batch(struct task *task)
     } else if (import->at_end) {
         end_import(task);
     } else {
-        import->wall_ms = nk_wall_ms(&task->work->admin->env->clock);
+        import->wall_ms = cluster_wall_ms(task->work);
         task_job(task, read_run, send_batch);
     }
 }
@@ -536,6 +575,7 @@ static void release(struct work *work)
 }
 
 static const struct step steps[] = {
+    {.name = "reading the time", .count = count_time_reads, .begin = read_cluster_time},
     {.name = "reading the manifest", .count = count_load, .begin = load},
     {"looking for keys", STAGE_LOOK, count_shards, SHARDS_PARALLEL, look, NULL},
     {"closing shards", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, close_shard, NULL},

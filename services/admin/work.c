@@ -163,7 +163,8 @@ void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_fun
     task->read_point.shard = shard;
     task->read_point.find_keys = find_keys;
     task->read_point.next = next;
-    if (nk_cluster_version(cluster) >= NK_REGISTRY_SINCE_VERSION) {
+    if (nk_cluster_version(cluster) >= NK_REGISTRY_SINCE_VERSION ||
+        shard == task->work->admin->identity.total_shards) {
         ask_read_point(task);
         return;
     }

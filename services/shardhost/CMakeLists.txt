@@ -17,6 +17,7 @@ nk_library(shardhost FLOOR 4
           peer_addresses.c peer_link.c peer_stream.c kept_value.c
           health_report.c leader_events.c
           fencing.c relay.c
+          log_clock.c clock_anchors.c clock_offsets.c
           membership.c registry_file.c registry_leader.c registry_seed.c joins.c survey.c first_replicas.c
           backups.c trouble.c disk_quorum.c data_parts.c leaderships.c
   DEPS kv lsm raft lineage liveness formation placement raftlog nk_service nk_proto nk_config nk_observe

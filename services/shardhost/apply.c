@@ -104,9 +104,7 @@ static void apply_slice(struct shard *shard)
         return;
     }
     nk_histogram_observe(&host->metrics.apply, host_now_us(host) - started_us);
-    if (kv_time(shard->kv).log_ms > shard->clock.last.log_ms) { /* stamps of another leader */
-        shard->clock.last = kv_time(shard->kv);
-    }
+    log_clock_set_applied(&shard->clock, kv_time(shard->kv));
     if (done > 0) {
         shard->apply_fetches = err == NK_WOULD_BLOCK ? 1 : 0;
         struct raft_event applied = {.type = RAFT_EVENT_APPLIED,

@@ -11,6 +11,7 @@
 #include "common/service/version.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "services/shardhost/clock_offsets.h"
 #include "services/shardhost/table_read.h"
 #include "services/shardhost/versions.h"
 
@@ -65,7 +66,9 @@ static void reply_read_point(const struct request *request, bool has_keys)
     Norikv__Internal__V1__ReadPoint point = NORIKV__INTERNAL__V1__READ_POINT__INIT;
     point.index = applied.index;
     point.log_time_ms = shard_time_ms(shard);
-    point.wall_ms = nk_wall_ms(&shard->host->env->clock);
+    struct median_wall_time median = clock_offsets_median(shard->host);
+    point.wall_ms = median.high_ms;
+    point.wall_low_ms = median.low_ms;
     point.nodes = nodes;
     point.n_nodes = info.replica_count;
     point.history = kv_digest(shard->kv).hash;

@@ -38,6 +38,8 @@ struct host {
     uint32_t support_ms_last;        /* identity.support_ms before this start; 0: there was none */
     struct kept_value kept_identity; /* once it belongs to a cluster */
     struct fencing *fencing;
+    struct clock_anchors *clock_anchors;
+    struct clock_offsets *clock_offsets;
     struct replica_ids replica_ids;
     struct nk_list unkept;    /* new replicas that wait until their id is written (replicas.c) */
     uint64_t unkept_retry_us; /* when to try that again; 0: it has not failed */

@@ -99,6 +99,7 @@ struct peer {
 
     /* When the last probe started that this incarnation of the peer has completed, or 0. */
     uint64_t probed_us;
+    struct peers_clock_reading clock_reading;
 };
 
 struct peers {
@@ -338,6 +339,7 @@ static void queue_probe(struct peers *peers, struct peer *peer, uint64_t sent_us
     Norikv__Internal__V1__PeerProbe probe = NORIKV__INTERNAL__V1__PEER_PROBE__INIT;
     probe.sent_us = sent_us;
     probe.response = response;
+    probe.wall_ms = response ? nk_max_u64(nk_wall_ms(&peers->env->clock), 1) : 0;
     probe.padding = (ProtobufCBinaryData){sizeof padding, (uint8_t *)padding};
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_PROBE;
@@ -371,7 +373,15 @@ static void receive_probe(struct peers *peers, uint64_t from,
         queue_probe(peers, peer, probe->sent_us, true);
     } else if (probe->sent_us <= peer->probe_sent_us) {
         peer->probed_us = nk_max_u64(peer->probed_us, probe->sent_us);
+        peer->clock_reading = (struct peers_clock_reading){probe->wall_ms, probe->sent_us,
+                                                           nk_mono_us(&peers->env->clock)};
     }
+}
+
+struct peers_clock_reading peers_clock_reading(const struct peers *peers, uint64_t store)
+{
+    const struct peer *peer = find(peers, store);
+    return peer != NULL ? peer->clock_reading : (struct peers_clock_reading){0};
 }
 
 void peers_probe_links(struct peers *peers)
@@ -651,12 +661,13 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
             break;
         case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_GROUP:
             if (unpack_group(peers, from, message->group)) {
-                *out_event = (struct peers_event){
-                    .type = PEERS_MESSAGE,
-                    .store = from,
-                    .shard = message->group->shard,
-                    .message = &peers->message,
-                    .time = {message->group->log_ms, message->group->log_ms_known}};
+                *out_event = (struct peers_event){.type = PEERS_MESSAGE,
+                                                  .store = from,
+                                                  .shard = message->group->shard,
+                                                  .message = &peers->message,
+                                                  .time = {message->group->log_ms,
+                                                           message->group->log_ms_term,
+                                                           message->group->log_ms_known}};
                 return true;
             }
             break;
@@ -1012,6 +1023,7 @@ void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *
     group.send_append = message->send_append;
     group.needs = message->needs;
     group.log_ms = time.log_ms;
+    group.log_ms_term = time.term;
     group.log_ms_known = time.known;
     Norikv__Internal__V1__PeerCheckpoint checkpoint = NORIKV__INTERNAL__V1__PEER_CHECKPOINT__INIT;
     nk_buf_clear(&peers->configuration);

@@ -99,11 +99,25 @@ bool peers_next_working_link(const struct peers *peers, size_t *position,
 /* Probes every link now, unless it was probed a moment ago. */
 void peers_probe_links(struct peers *peers);
 
+/* A reading of a peer's wall clock, in milliseconds since 1970. The peer took it between `sent_us`
+ * and `received_us` on the monotonic clock of this host. */
+struct peers_clock_reading {
+    uint64_t wall_ms;
+    uint64_t sent_us;
+    uint64_t received_us;
+};
+
+/* Returns the reading from the last probe that the peer completed. `wall_ms` is 0 if there is no
+ * such probe, or if the peer runs version 0.5. */
+struct peers_clock_reading peers_clock_reading(const struct peers *peers, uint64_t store);
+
 /* ---- */
 
-/* Log time at the sender of a message (kv_clock_follow). */
+/* Log time at the sender of a message: the fields log_ms, log_ms_term and log_ms_known of
+ * PeerGroupMessage in peer.proto. */
 struct peers_time {
-    uint64_t log_ms; /* 0: it does not say */
+    uint64_t log_ms;
+    raft_term term;
     bool known;
 };
 

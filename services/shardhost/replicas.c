@@ -6,6 +6,7 @@
 #include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "services/shardhost/checkpoints.h"
+#include "services/shardhost/clock_anchors.h"
 #include "services/shardhost/pulls.h"
 
 static struct shard *add_shard(struct host *host, uint32_t id)
@@ -30,22 +31,6 @@ static struct shard *add_shard(struct host *host, uint32_t id)
     nk_list_append(&host->shards, &shard->link);
     host->replica_count++;
     return shard;
-}
-
-/* Log time goes on from the last stamp, which may be in an entry that is not applied yet. */
-static void start_clock(struct shard *shard, const struct raft_restore *restore)
-{
-    const struct nk_clock *clock = &shard->host->env->clock;
-    struct kv_time last = {0, 0};
-    if (shard->kv != NULL) { /* NULL: its tables are lost */
-        last = kv_time(shard->kv);
-    }
-    for (size_t i = 0; i < restore->entry_count; i++) {
-        if (restore->entries[i].kind == RAFT_ENTRY_COMMAND) {
-            kv_time_follow(&last, restore->entries[i].payload);
-        }
-    }
-    kv_clock_start(&shard->clock, last, nk_wall_ms(clock), nk_mono_us(clock));
 }
 
 /* Tells the log of a replica that it does not know. */
@@ -114,8 +99,10 @@ static void open_group(struct shard *shard, raft_id replica, const struct raft_r
         .retained_entries_max = config->raft.snapshot_entry_count,
         .older_entries = config->raft.retained_log_bytes > 0,
     };
-    start_clock(shard, state);
     raft_open(&options, state, host_now_us(host) / NK_US_PER_MS, &shard->raft);
+    log_clock_init(&shard->clock, shard->kv != NULL ? kv_time(shard->kv) : (struct kv_time){0},
+                   state);
+    clock_anchors_restore(shard);
     shard->term_staged = state->term;
     shard->vote_staged = state->voted_for;
 }
@@ -299,6 +286,7 @@ void replicas_free(struct shard *shard)
     pulls_close(shard);
     metrics_shard_close(&shard->metrics);
     raft_close(&shard->raft);
+    log_clock_deinit(&shard->clock);
     replicas_close_tables(shard);
     host->by_id[shard->id] = NULL;
     host->replica_count--;

@@ -126,18 +126,34 @@ static void step_within(struct shard *shard, size_t unapplied_bytes, size_t reta
     raft_set_budget(shard->raft, SHARD_ENTRY_BYTES_MAX, SIZE_MAX);
 }
 
-static void follow_clock(struct shard *shard, const struct peers_event *event)
+static bool carries_log_time(const struct peers_event *event)
 {
-    const struct peers_time *time = &event->time;
-    if (shard->leads || time->log_ms == 0 || time->log_ms >= LOG_MS_LIMIT) {
+    return event->time.log_ms != 0 && event->time.log_ms < LOG_MS_LIMIT;
+}
+
+/* Runs before the step, because the message may be the vote that makes this replica the leader. */
+static void receive_log_time_report(struct shard *shard, const struct peers_event *event)
+{
+    if (!carries_log_time(event) || event->message->type == RAFT_MESSAGE_APPEND) {
         return;
     }
+    const struct raft_configuration *members = raft_current_configuration(shard->raft);
+    struct log_time time = {event->time.log_ms, event->time.term};
+    uint64_t now_us = host_now_us(shard->host);
+    log_clock_receive_report(&shard->clock, members, event->message->from, time, now_us);
+    if (shard->leads) {
+        log_clock_catch_up(&shard->clock, members, shard->replica, now_us);
+    }
+}
+
+/* Runs after the step, because the leader's clock is valid only for a log that has its entries. */
+static void follow_leader_clock(struct shard *shard, const struct peers_event *event)
+{
     const struct raft_message *message = event->message;
-    bool by_leader = message->type == RAFT_MESSAGE_APPEND && message->term >= shard->term;
-    enum kv_clock_source source = by_leader     ? KV_CLOCK_LEADER
-                                  : time->known ? KV_CLOCK_FOLLOWER
-                                                : KV_CLOCK_GUESS;
-    kv_clock_follow(&shard->clock, time->log_ms, source, host_now_us(shard->host));
+    if (carries_log_time(event) && message->type == RAFT_MESSAGE_APPEND && !shard->leads) {
+        log_clock_follow(&shard->clock, (struct log_time){event->time.log_ms, message->term},
+                         host_now_us(shard->host));
+    }
 }
 
 /* The message is for the next replica here, which comes when this one has been deleted: the leader
@@ -167,10 +183,11 @@ static void take_message(struct host *host, const struct peers_event *event)
     struct raft_message reply;
     if (exists && shard_takes_part(shard)) {
         struct raft_event received = {.type = RAFT_EVENT_MESSAGE, .u.message = message};
-        follow_clock(shard, event);
+        receive_log_time_report(shard, event);
         /* A follower whose disk does not keep up takes no more than all requests may. */
         bool room = host_bytes(host) < NK_SHARDHOST_BYTES_MAX / 2;
         step_within(shard, room ? SHARD_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
+        follow_leader_clock(shard, event);
         if (message->gone) {
             growth_wake(&host->growth); /* a member may have to be replaced */
         }

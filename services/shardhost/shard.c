@@ -28,11 +28,11 @@
 #include "services/shardhost/leader_events.h"
 #include "services/shardhost/peer_addresses.h"
 
-/* By how much log time may be wrong after a restart, because the wall clock was set. */
-#define TIME_ERROR_MS_MAX ((uint64_t)1000)
-
 static enum nk_err propose(struct shard *shard, enum kv_op op, const struct kv_stamp *stamp,
                            struct nk_bytes request, raft_index *out_index);
+static void update_clock(struct shard *shard, const struct raft_event *event,
+                         const struct raft_ready *ready);
+static struct peers_time time_to_send(const struct shard *shard, enum raft_message_type type);
 static void stage(struct shard *shard, const struct raft_ready *ready);
 static void list_due(struct shard *shard, const struct raft_ready *ready);
 static void ask_voters(struct shard *shard);
@@ -85,7 +85,6 @@ static enum nk_err propose(struct shard *shard, enum kv_op op, const struct kv_s
     if (err != NK_OK) {
         return err;
     }
-    shard->clock.last = stamp->time;
     if (shard->proposed_at_us == 0) {
         shard->proposed_at_us = host_now_us(host);
     }
@@ -137,9 +136,10 @@ enum nk_err shard_step(struct shard *shard, const struct raft_event *event,
     if (out_proposed != NULL) {
         *out_proposed = ready.proposed_first;
     }
+    update_clock(shard, event, &ready);
     for (size_t i = 0; i < ready.message_count; i++) {
         peers_send(host->peers, shard->id, &ready.messages[i],
-                   (struct peers_time){shard_time_ms(shard), shard->clock.known});
+                   time_to_send(shard, ready.messages[i].type));
     }
     if (ready.persist_id != 0) {
         stage(shard, &ready);
@@ -329,17 +329,58 @@ static void await_applied(struct pending *pending, raft_index index)
 
 uint64_t shard_time_ms(const struct shard *shard)
 {
-    return kv_clock_ms(&shard->clock, host_now_us(shard->host));
+    return log_clock_now_ms(&shard->clock, host_now_us(shard->host));
 }
 
-/* Records that expire after the last stamp count even if they have expired by now.  A restart goes
- * on from that stamp, so they would be live again if the wall clock was set back. */
+/* Reports the changes of the log in one step to the clock, and starts the clock of a new leader. */
+static void update_clock(struct shard *shard, const struct raft_event *event,
+                         const struct raft_ready *ready)
+{
+    bool installed = event->type == RAFT_EVENT_INSTALLED;
+    log_clock_append(&shard->clock, ready->entries, ready->entry_count);
+    if (!installed && (ready->entry_count == 0 || (shard->leads && ready->term == shard->term))) {
+        return;
+    }
+    uint64_t now_us = host_now_us(shard->host);
+    struct raft_status status;
+    raft_get_status(shard->raft, now_us / NK_US_PER_MS, &status);
+    if (installed && shard->kv != NULL) {
+        log_clock_set_applied(&shard->clock, kv_time(shard->kv));
+    }
+    if (installed && status.last == event->u.checkpoint->index) {
+        log_clock_replace_log(&shard->clock, status.last, event->u.checkpoint->term);
+    }
+    if (status.role == RAFT_ROLE_LEADER) {
+        log_clock_lead(&shard->clock, raft_current_configuration(shard->raft), shard->replica,
+                       nk_wall_ms(&shard->host->env->clock), now_us);
+    }
+}
+
+/* An append carries the leader's clock, and every other message carries the replica's report. */
+static struct peers_time time_to_send(const struct shard *shard, enum raft_message_type type)
+{
+    uint64_t now_us = host_now_us(shard->host);
+    struct log_time synced = log_clock_synced(&shard->clock, now_us);
+    struct log_time time =
+        type == RAFT_MESSAGE_APPEND ? synced : log_clock_report(&shard->clock, now_us);
+    return (struct peers_time){time.log_ms, time.term, time.log_ms == synced.log_ms};
+}
+
+bool shard_is_sole_voter(const struct shard *shard)
+{
+    const struct raft_configuration *members = raft_current_configuration(shard->raft);
+    bool is_self[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < members->count; i++) {
+        is_self[i] = members->members[i].id == shard->replica;
+    }
+    return members->count > 0 && raft_has_quorum(members, is_self);
+}
+
 static bool needs_clock(const struct shard *shard, uint64_t now_us, uint64_t wall_ms)
 {
-    uint64_t log_ms = kv_clock_ms(&shard->clock, now_us);
-    bool wall_clock_set = kv_clock_error_ms(&shard->clock, wall_ms, now_us) >= TIME_ERROR_MS_MAX;
-    bool expires_after_stamp = kv_expire_max_ms(shard->kv) > shard->clock.last.log_ms;
-    return (wall_clock_set && expires_after_stamp) || lsm_reclaim_time_ms(shard->db) <= log_ms;
+    return log_clock_needs_stamp(&shard->clock, kv_expire_max_ms(shard->kv),
+                                 shard_is_sole_voter(shard), wall_ms, now_us) ||
+           lsm_reclaim_time_ms(shard->db) <= log_clock_now_ms(&shard->clock, now_us);
 }
 
 void shard_keep_time(struct shard *shard, uint64_t now_us, uint64_t wall_ms)
@@ -672,7 +713,6 @@ static void change_leader(struct shard *shard, bool leads, raft_term term)
     shard->proposed_at_us = 0;
     if (leads) {
         shard->move = (struct shard_move){.until_us = host_now_us(host) + SHARD_MOVE_US};
-        shard->clock.known = true;
         growth_wake(&host->growth);
         nk_counter_add(&host->metrics.elections, 1);
     }

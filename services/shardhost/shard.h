@@ -5,6 +5,7 @@
 
 #include "services/shardhost/host.h"
 #include "services/shardhost/kv/kv.h"
+#include "services/shardhost/log_clock.h"
 
 enum shard_state {
     SHARD_RUNNING,
@@ -79,7 +80,7 @@ struct shard {
     uint64_t hand_over_us;   /* before that it does not look for a better leader again */
     size_t retained_bytes;   /* its part of host->retained_bytes ... */
     bool entries_awaited;    /* ... and whether a replica waits for them (replication.c) */
-    struct kv_clock clock;   /* log time */
+    struct log_clock clock;  /* log time */
     raft_index clock_index;  /* the CLOCK under way; 0: none */
     uint64_t proposed_at_us; /* the oldest proposal that is not committed; 0: none */
     bool apply_paused;       /* the next entry needs something that is not there yet (apply.c) */
@@ -124,8 +125,7 @@ struct kv_stamp shard_stamp(const struct shard *shard);
 uint64_t shard_time_ms(const struct shard *shard);
 
 /* Proposes a CLOCK command if the log needs a new stamp although nothing is written:
- *   - The wall clock was set, and a record expires after the last stamp.  A restart computes log
- *     time from the last stamp and the wall clock.
+ *   - Log time would otherwise be wrong after a restart or a failover (log_clock_needs_stamp).
  *   - So much has expired that a compaction would free space.
  * Called once a second for each shard, with the monotonic and the wall clock; costs a few
  * comparisons for each table. */
@@ -173,6 +173,9 @@ struct lsm_checkpoint *shard_begin_checkpoint(struct shard *shard);
 
 /* Whether it runs, and its group has more replicas. */
 bool shard_has_others(const struct shard *shard);
+
+/* Returns whether the replica forms a quorum by itself. It must take part in its group. */
+bool shard_is_sole_voter(const struct shard *shard);
 
 /* Whether it takes part in its group: SHARD_RUNNING or SHARD_DAMAGED. */
 bool shard_takes_part(const struct shard *shard);

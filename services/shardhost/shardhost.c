@@ -16,6 +16,8 @@
 #include "services/shardhost/apply.h"
 #include "services/shardhost/backups.h"
 #include "services/shardhost/checkpoints.h"
+#include "services/shardhost/clock_anchors.h"
+#include "services/shardhost/clock_offsets.h"
 #include "services/shardhost/departures.h"
 #include "services/shardhost/feeds.h"
 #include "services/shardhost/fencing.h"
@@ -240,12 +242,14 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     host->left = host->left || departures_over(host);
     leader_events_tick(host->leader_events);
     relay_tick(host->relay);
+    clock_offsets_tick(host);
     removals_log_summary(host);
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
     lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
     log_space_check(host, now_us);
     if (shards_due(shardhost, now_us, wall_ms)) {
         look_after_shards(host, now_us, wall_ms);
+        clock_anchors_save(host);
         removals_ask(host);
     }
     nk_gauge_set(&host->metrics.missing_peers, (int64_t)peers_missing(host->peers));
@@ -318,6 +322,9 @@ static void check_stop(struct shardhost *shardhost, uint64_t now_us)
     struct host *host = &shardhost->host;
     if (!host->stopping) {
         return;
+    }
+    if (!shardhost->stop_over) {
+        clock_anchors_save(host);
     }
     if (!replication_stopped(host) || host->pending.count > 0) {
         shardhost->busy_us = now_us;
@@ -524,6 +531,8 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         peers_open(context, &host->identity, host->support_ms_last, &host->peers);
         peer_addresses_open(host);
         peer_addresses_connect(host);
+        clock_anchors_open(host);
+        clock_offsets_open(host);
         err = recovery_run(host, reason);
     }
     if (err == NK_OK) {
@@ -671,6 +680,8 @@ static void role_deinit(void **ctx)
     disk_close(&host->disk);
     peers_close(&host->peers);
     fencing_close(host);
+    clock_anchors_close(host);
+    clock_offsets_close(host);
     kept_value_deinit(&host->peer_addresses);
     kept_value_deinit(&host->kept_identity);
     relay_close(&host->relay);

@@ -7,7 +7,10 @@
  * one.  Both run like the simulated time and move apart at such a restart.
  *
  * With several nodes the slow clock stands still, so nothing must ever have expired: each change of
- * a shard's leader may lose as much as the last message of the former one took. */
+ * a shard's leader may lose as much as the last message of the former one took.
+ *
+ * With --wrong-clock, the fast clock is exactly the simulated time, because a majority of the wall
+ * clocks is correct. */
 
 #include "tests/sim/sim.h"
 
@@ -17,6 +20,8 @@
  * this time. */
 #define LOGGED_US     (4 * NK_US_PER_SEC)
 #define NOT_LOGGED_MS ((int64_t)1000)
+
+#define DAY_MS        (UINT64_C(24) * 3600 * 1000)
 
 #define ROUNDING_MS   2 /* of a start */
 
@@ -76,6 +81,14 @@ int64_t sim_wall_jump(struct sim_node *node, int64_t by_ms)
     return by_ms;
 }
 
+/* A little more than a day exceeds the default retention of idempotency records. */
+int64_t sim_draw_clock_error_ms(struct nk_prng *prng)
+{
+    uint64_t error_ms = nk_prng_between(prng, 1, 10000);
+    error_ms += nk_prng_chance(prng, 800000) ? DAY_MS : 0;
+    return nk_prng_chance(prng, 500000) ? (int64_t)error_ms : -(int64_t)error_ms;
+}
+
 /* A stamp may be from the slowest wall clock, and be compared with the fastest. */
 static uint64_t spread_ms(const struct sim_world *world)
 {
@@ -92,6 +105,9 @@ static uint64_t spread_ms(const struct sim_world *world)
 void sim_clock_restarted(struct sim_world *world)
 {
     struct sim_clock *clock = &world->clock;
+    if (world->options.wrong_clock) {
+        return;
+    }
     sim_clock_disturb(world, world->now_us);
     uint64_t passed_ms = sim_fast_ms(world); /* no more can be lost */
     uint64_t back_ms = nk_min_u64((uint64_t)-clock->jumps_min_ms, passed_ms);

@@ -15,6 +15,7 @@ static const char usage[] =
     "  --operator       in tier 3: stop, wipe, replace and add nodes whenever ok-to-stop allows "
     "it\n"
     "  --slow-network   in tier 3: run on distant or thin links, without other faults\n"
+    "  --wrong-clock    in tier 3: set one of three clocks wrong, and allow no early expiry\n"
     "  --seeds N        run N seeds (default 100)\n"
     "  --first N        the first of them (default 1)\n"
     "  --seed N         run just this one\n"
@@ -96,6 +97,7 @@ int main(int argc, char **argv)
                    !switch_flag(argv[i], "--backups", &command.backups) &&
                    !switch_flag(argv[i], "--operator", &command.options.with_operator) &&
                    !switch_flag(argv[i], "--slow-network", &command.options.slow_network) &&
+                   !switch_flag(argv[i], "--wrong-clock", &command.options.wrong_clock) &&
                    !switch_flag(argv[i], "--twice", &command.twice) &&
                    !switch_flag(argv[i], "--keep-going", &command.keep_going) &&
                    !switch_flag(argv[i], "--trace", &command.options.trace) &&
@@ -131,8 +133,16 @@ int main(int argc, char **argv)
                               "--operator and --nodes\n");
         return 2;
     }
+    if (command.options.wrong_clock &&
+        (command.tier != 3 || command.backups || command.options.with_operator ||
+         command.options.slow_network || command.options.nodes != 0)) {
+        (void)fprintf(stderr, "norikv-sim: --wrong-clock requires tier 3 and excludes --backups, "
+                              "--operator, --slow-network and --nodes\n");
+        return 2;
+    }
     if (command.options.run_ms == 0) {
-        command.options.run_ms = command.options.with_operator ? 15000 : 6000;
+        command.options.run_ms =
+            command.options.with_operator || command.options.wrong_clock ? 15000 : 6000;
     }
     if (command.options.nodes > SIM_FOUNDERS_MAX) {
         (void)fprintf(stderr, "norikv-sim: a cluster has at most %d nodes\n", SIM_FOUNDERS_MAX);

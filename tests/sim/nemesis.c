@@ -63,7 +63,7 @@ struct sim_nemesis {
     struct sim_event files; /* file descriptors run out, or there are some again */
     struct sim_node *short_of_files;
     bool stopped;
-    enum trouble enabled[2 * TROUBLE_COUNT + 4]; /* some twice: they come twice as often */
+    enum trouble enabled[2 * TROUBLE_COUNT + 8]; /* some twice: they come twice as often */
     size_t enabled_count;
     uint64_t pause_us_max;
     uint64_t down_us_max; /* how long a process stays away */
@@ -192,10 +192,24 @@ static void break_connection(struct sim_world *world)
     }
 }
 
+/* Corrects the wrong clock, or gives it a new error. The node may be running or stopped. */
+static void set_wrong_clock(struct sim_world *world)
+{
+    struct nk_prng *prng = &world->prng_faults;
+    struct sim_node *node = &world->nodes[world->profile.wrong_clock_node];
+    bool corrects = node->clock_error_ms != 0 && nk_prng_chance(prng, 500000);
+    int64_t error_ms = corrects ? 0 : sim_draw_clock_error_ms(prng);
+    node->clock_error_ms += sim_wall_jump(node, error_ms - node->clock_error_ms);
+}
+
 static void jump(struct sim_node *node)
 {
     struct sim_world *world = node->world;
     struct nk_prng *prng = &world->prng_faults;
+    if (world->options.wrong_clock) {
+        set_wrong_clock(world);
+        return;
+    }
     int64_t by_ms = (int64_t)nk_prng_between(prng, 1, world->nemesis->jump_ms_max);
     if (nk_prng_chance(prng, 500000)) {
         by_ms = -by_ms;
@@ -356,6 +370,20 @@ static void fire(struct sim_event *event)
     sim_at(world, world->now_us + nk_prng_between(prng, 1000, nemesis->pause_us_max), event);
 }
 
+/* Adds many restarts, with outages that are long enough for the wall clocks to measure, and with
+ * enough time between them for the nodes to save their clock anchors. */
+static void plan_restarts(struct sim_nemesis *nemesis)
+{
+    static const enum trouble restarts[] = {TROUBLE_BLACKOUT, TROUBLE_BLACKOUT, TROUBLE_KILL_NODE,
+                                            TROUBLE_CUT};
+    struct nk_prng *prng = &nemesis->world->prng_faults;
+    for (size_t i = 0; i < NK_COUNT_OF(restarts); i++) {
+        nemesis->enabled[nemesis->enabled_count++] = restarts[i];
+    }
+    nemesis->pause_us_max = nk_prng_between(prng, 1000, 3000) * NK_US_PER_MS;
+    nemesis->down_us_max = nk_prng_between(prng, 100, 2400) * NK_US_PER_MS;
+}
+
 void sim_nemesis_open(struct sim_world *world)
 {
     struct sim_nemesis *nemesis = nk_alloc_zero(1, sizeof *nemesis);
@@ -395,6 +423,9 @@ void sim_nemesis_open(struct sim_world *world)
     static const uint64_t jumps_ms[] = {10, 2000, 10000, 24 * HOUR_MS, 60 * YEAR_MS};
     nemesis->jump_ms_max = jumps_ms[nk_prng_below(prng, NK_COUNT_OF(jumps_ms))];
     nemesis->patient = nk_prng_chance(prng, 200000);
+    if (world->options.wrong_clock) {
+        plan_restarts(nemesis);
+    }
     world->nemesis = nemesis;
     nemesis->short_of_files = &world->nodes[0];
     nk_prng_init(&nemesis->prng_files, ~world->seed);

@@ -15,6 +15,11 @@ void sim_node_open(struct sim_world *world, size_t number, uint64_t disk_seed)
     if (world->options.backups != NULL) {
         node->wall_start_ms += (int64_t)world->options.backups->wall_ahead_ms;
     }
+    if (world->options.wrong_clock && number == world->profile.wrong_clock_node &&
+        nk_prng_chance(&world->prng_faults, 500000)) {
+        node->clock_error_ms = sim_draw_clock_error_ms(&world->prng_faults);
+        node->wall_start_ms += node->clock_error_ms;
+    }
     node->fs = sim_fs_new(disk_seed);
     (void)snprintf(node->node_id, sizeof node->node_id, "node%zu", number);
     (void)snprintf(node->data_dir, sizeof node->data_dir, "node%zu", number);

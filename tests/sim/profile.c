@@ -134,6 +134,19 @@ static void draw_for_slow_network(struct sim_world *world)
     world->config.raft.segment_bytes = 4 * NK_MIB;
 }
 
+/* Every shard has three voters from the start, and two of their clocks are always correct. No key
+ * and no idempotency record may then expire early, measured in simulated time (clock.c). */
+static void draw_for_wrong_clock(struct sim_world *world, struct nk_prng *prng)
+{
+    struct sim_profile *profile = &world->profile;
+    profile->wrong_clock_node = nk_prng_below(prng, world->node_count);
+    profile->seeds = world->node_count;
+    profile->calm_start = true;
+    profile->clocks = true;
+    profile->torn = false;
+    profile->cut_at_start /= 10;
+}
+
 void sim_profile_draw(struct sim_world *world)
 {
     if (world->options.slow_network) {
@@ -148,6 +161,9 @@ void sim_profile_draw(struct sim_world *world)
     if (world->options.with_operator) {
         world->node_count = SIM_NODES_MAX;
     }
+    if (world->options.wrong_clock) {
+        world->node_count = 3;
+    }
     draw_speeds(world);
     world->profile.large = world->profile.large && world->node_count == 1;
     draw_settings(world);
@@ -156,6 +172,9 @@ void sim_profile_draw(struct sim_world *world)
     }
     if (world->options.with_operator) {
         draw_for_operator(world, &prng);
+    }
+    if (world->options.wrong_clock) {
+        draw_for_wrong_clock(world, &prng);
     }
     if (world->options.backups != NULL) {
         backups_configure(world->options.backups, &world->config);

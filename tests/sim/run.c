@@ -60,6 +60,9 @@ static void print_command(void)
     if (command->options.slow_network) {
         (void)printf(" --slow-network");
     }
+    if (command->options.wrong_clock) {
+        (void)printf(" --wrong-clock");
+    }
     if (command->options.nodes != 0) {
         (void)printf(" --nodes %llu", (unsigned long long)command->options.nodes);
     }

@@ -209,6 +209,7 @@ struct sim_options {
     const struct backups_setting *backups; /* NULL: the clients of workload.c */
     bool with_operator;                    /* runs the scenario of operator/ */
     bool slow_network;                     /* runs the scenario of slow_network.c */
+    bool wrong_clock;                      /* see draw_for_wrong_clock in profile.c */
 };
 
 /* The kind of world that a seed is.  Chances are per million. */
@@ -227,13 +228,14 @@ struct sim_profile {
     uint64_t job_us_max;     /* usual time until a job runs, and until its end is heard */
     uint32_t job_slow;
     uint64_t job_slow_us;
-    uint32_t lane_full;    /* that a job is not taken */
-    bool clocks;           /* much expires and is read, and the wall clock is seldom right */
-    bool torn;             /* much is written at once, and the power is seldom there */
-    bool large;            /* much is kept, in small tables */
-    uint32_t cut_at_start; /* that the disk fails while a shardhost starts */
-    bool rots;             /* at the end a bit on the disk flips */
-    bool calm_start;       /* several nodes become a cluster before the first fault */
+    uint32_t lane_full;      /* that a job is not taken */
+    bool clocks;             /* much expires and is read, and the wall clock is seldom right */
+    bool torn;               /* much is written at once, and the power is seldom there */
+    bool large;              /* much is kept, in small tables */
+    uint32_t cut_at_start;   /* that the disk fails while a shardhost starts */
+    bool rots;               /* at the end a bit on the disk flips */
+    size_t wrong_clock_node; /* with --wrong-clock, the only node whose clock is ever wrong */
+    bool calm_start;         /* several nodes become a cluster before the first fault */
 };
 
 /* See clock.c. */
@@ -323,6 +325,9 @@ uint64_t sim_wall_ms(const struct sim_node *node);
 
 /* Sets the wall clock, but never to before 1970.  Returns by how much. */
 int64_t sim_wall_jump(struct sim_node *node, int64_t by_ms);
+
+/* Returns a large error for a wall clock, which is usually a little more than a day. */
+int64_t sim_draw_clock_error_ms(struct nk_prng *prng);
 
 /* Log time advances at most like the fast clock and at least like the slow one.  A restart of the
  * shardhost may put the slow clock back; sim_slow_max_ms is the highest that it has ever shown. */

@@ -51,6 +51,14 @@ static void draw_habits(struct sim_workload *workload, struct nk_prng *prng)
         workload->ttl_chance = 900000;
         workload->ttl_ms_max = 3000;
     }
+    if (workload->world->options.wrong_clock) {
+        /* Keys must outlive an outage, and be read again before they are overwritten. */
+        workload->key_count = KEYS_MAX;
+        workload->hot_count = KEYS_MAX;
+        workload->ttl_ms_max = 10000;
+        workload->session_chance = 500000;
+        workload->operations_left = 3000;
+    }
     if (workload->world->profile.large) {
         workload->operations_left = 3000;
         workload->think_us_max = 5 * NK_US_PER_MS;

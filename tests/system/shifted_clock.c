@@ -1,5 +1,5 @@
 /* A preloaded library that adds NK_CLOCK_SHIFT_SECONDS to the wall clock of norikv-shardhost, or
- * of the program that NK_CLOCK_SHIFT_PROGRAM names.
+ * of the programs that NK_CLOCK_SHIFT_PROGRAM names, separated by spaces.
  *
  * The shardhost is the process that expires keys and idempotency records. The other programs keep
  * the real time, because gRPC passes wall clock deadlines to the kernel, and would spin or hang. */
@@ -19,7 +19,7 @@ __attribute__((constructor)) static void initialize(void)
     const char *shift = getenv("NK_CLOCK_SHIFT_SECONDS");
     const char *program = getenv("NK_CLOCK_SHIFT_PROGRAM");
     program = program != NULL ? program : "norikv-shardhost";
-    if (shift != NULL && strcmp(program_invocation_short_name, program) == 0) {
+    if (shift != NULL && strstr(program, program_invocation_short_name) != NULL) {
         shift_seconds = strtol(shift, NULL, 10);
     }
 }

@@ -17,3 +17,10 @@ bool kv_entry_lives(const struct lsm_entry *entry, uint64_t time_ms)
 {
     return !entry->tombstone && (entry->expire_at_ms == 0 || time_ms < entry->expire_at_ms);
 }
+
+void kv_time_raise(struct kv_time *last, struct kv_time stamp)
+{
+    if (stamp.log_ms >= last->log_ms) {
+        *last = stamp;
+    }
+}

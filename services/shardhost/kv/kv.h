@@ -4,7 +4,7 @@
  * LSM tree, and gives each an answer.  The same commands give the same records on every replica.
  *
  * Log time decides whether a key has expired.  It advances by a millisecond each millisecond and
- * does not follow the wall clock: the leader stamps it into each command (struct kv_clock), and the
+ * does not follow the wall clock: the leader stamps it into each command (../log_clock.h), and the
  * state machine is at the highest stamp applied so far.  A leader that finds a key past its time
  * first moves the state machine there with a CLOCK command, then answers "missing": so an expired
  * key cannot come back at a later leader.
@@ -29,7 +29,7 @@ enum kv_op {
 /* A moment, as the leader of that moment knew it. */
 struct kv_time {
     uint64_t log_ms;  /* log time */
-    uint64_t wall_ms; /* its wall clock, ms since 1970; only kv_clock_start looks at it */
+    uint64_t wall_ms; /* its wall clock, ms since 1970 */
 };
 
 /* What the leader decides when it proposes; stored in the entry, so that all replicas agree. */
@@ -46,36 +46,6 @@ void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_by
 /* Raises *last to the stamp of a command of the log, unless it is of an earlier moment.  Does
  * nothing for other payloads. */
 void kv_time_follow(struct kv_time *last, struct nk_bytes payload);
-
-/* Log time as the leader of a shard stamps it.  `now_us` is the monotonic clock (nk_mono_us). */
-struct kv_clock {
-    struct kv_time last; /* the last stamp in the log; the owner updates it */
-    uint64_t start_ms;   /* log time when the monotonic clock showed start_us */
-    uint64_t start_us;
-    bool known; /* by a leader's clock since the start; false: the wall clocks say so */
-};
-
-/* Starts at the last stamp in the log, plus the wall-clock time since then (0 if the wall clock is
- * behind the stamp).  From here on log time advances with the monotonic clock alone. */
-void kv_clock_start(struct kv_clock *clock, struct kv_time last, uint64_t wall_ms, uint64_t now_us);
-uint64_t kv_clock_ms(const struct kv_clock *clock, uint64_t now_us);
-
-/* Who says what log time is. */
-enum kv_clock_source {
-    KV_CLOCK_GUESS,    /* a replica that has only its wall clock */
-    KV_CLOCK_FOLLOWER, /* one that has followed a leader since its start */
-    KV_CLOCK_LEADER,   /* the leader; each time that it tells replaces the one before */
-};
-
-/* For a replica that does not lead: what log time is at another one.  A follower's counts only
- * where no leader's is known.  Of guesses the smallest counts: of the wall clocks that tell how
- * long all were away, one that is ahead would let keys expire too early. */
-void kv_clock_follow(struct kv_clock *clock, uint64_t log_ms, enum kv_clock_source source,
-                     uint64_t now_us);
-
-/* By how much log time would be wrong, either way, after a restart at this moment: the wall clock
- * has been set since the last stamp.  A new stamp in the log makes it 0. */
-uint64_t kv_clock_error_ms(const struct kv_clock *clock, uint64_t wall_ms, uint64_t now_us);
 
 /* For decoded requests.  All state machines of a thread share one, so that it stays in the
  * processor's cache and a shard costs less memory. */

@@ -88,7 +88,10 @@ static enum nk_err import(struct kv *kv, struct lsm_sequence version,
     if (err != NK_OK) {
         return err;
     }
-    uint64_t passed_ms = wall_ms - nk_min_u64(command->wall_ms, wall_ms); /* on its way here */
+
+    /* This is 0 except in commands from an admin process of version 0.5, which every replica must
+     * still apply in the same way. */
+    uint64_t passed_ms = wall_ms - nk_min_u64(command->wall_ms, wall_ms);
     for (size_t i = 0; i < command->n_records; i++) {
         const restored_record *record = command->records[i];
         uint64_t key_hash;

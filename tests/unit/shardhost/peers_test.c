@@ -323,12 +323,12 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
         .entries = entries,
         .entry_count = 2,
     };
-    peers_send(mesh.hosts[0].peers, 9, &sent, (struct peers_time){5, true});
+    peers_send(mesh.hosts[0].peers, 9, &sent, (struct peers_time){5, 2, true});
     struct raft_message first = {.type = RAFT_MESSAGE_VOTE,
                                  .to_store = 101,
                                  .leader_resigned = true,
                                  .first_configuration = &members};
-    peers_send(mesh.hosts[0].peers, 10, &first, (struct peers_time){5, true});
+    peers_send(mesh.hosts[0].peers, 10, &first, (struct peers_time){5, 2, true});
     struct raft_message reply = {.type = RAFT_MESSAGE_APPEND_REPLY,
                                  .to_store = 101,
                                  .refused = 1,
@@ -338,7 +338,7 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
                                  .gone = true,
                                  .send_append = true,
                                  .needs = 4};
-    peers_send(mesh.hosts[0].peers, 11, &reply, (struct peers_time){5, true});
+    peers_send(mesh.hosts[0].peers, 11, &reply, (struct peers_time){5, 2, true});
     peers_flush(mesh.hosts[0].peers);
     struct frame *frame = NK_CONTAINER_OF(mesh.frames.prev, struct frame, link);
     cr_assert_eq(frame->to, &mesh.hosts[1], "all in one frame");
@@ -348,7 +348,7 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
     struct peers_event event;
     cr_assert(peers_next(mesh.hosts[1].peers, &event));
     const struct raft_message *got = event.message;
-    cr_expect(event.time.log_ms == 5 && event.time.known);
+    cr_expect(event.time.log_ms == 5 && event.time.term == 2 && event.time.known);
     cr_expect_eq(event.type, PEERS_MESSAGE);
     cr_expect_eq(event.store, 100);
     cr_expect_eq(event.shard, 9);
