@@ -76,6 +76,10 @@ struct peer {
     /* A frame must be sent in this event loop iteration, even if it has no body. */
     bool frame_due;
 
+    /* A frame of the stream that the transport had no space for. It is sent before any other,
+     * because a value whose fragments are dropped on every attempt would never arrive. */
+    struct nk_buf rejected;
+
     /* The peer has requested an acknowledgment that has not been sent. */
     bool acknowledgment_due;
 
@@ -712,6 +716,7 @@ static bool accept_header(struct peers *peers, struct peer *peer,
     bool accepted = liveness_receive(peers->liveness, &header, now_ms(peers), &peers->ready);
     if (liveness_stream(peers->liveness, peer->store) != stream) {
         peer_stream_reset(peer->stream);
+        nk_buf_clear(&peer->rejected);
     }
     return accepted;
 }
@@ -1092,9 +1097,23 @@ static void queue(struct peers *peers, struct peer *peer,
     peer_stream_add(peer->stream, message);
 }
 
-/* Completes peers->outgoing with a header and sends it. */
-static void transmit(struct peers *peers, struct peer *peer, nk_peer link,
-                     const struct liveness_header *header, Norikv__Internal__V1__PeerFrame *part)
+/* Sends a frame and empties its buffer. Returns false, and keeps the frame, if the transport is
+ * full. Any other failure counts as a loss. */
+static bool transmit(struct peers *peers, nk_peer link, struct nk_buf *frame)
+{
+    const struct nk_net *net = &peers->env->net;
+    enum nk_err err = net->ops->send(net->ctx, link, nk_buf_bytes(frame));
+    if (err == NK_BUSY) {
+        return false;
+    }
+    peers->sent_bytes += err == NK_OK ? frame->size : 0;
+    nk_buf_clear(frame);
+    return true;
+}
+
+/* Completes peers->outgoing with a header. */
+static void seal_frame(struct peers *peers, struct peer *peer, const struct liveness_header *header,
+                       Norikv__Internal__V1__PeerFrame *part)
 {
     struct nk_buf *frame = &peers->outgoing;
     part->from = header->from;
@@ -1116,11 +1135,6 @@ static void transmit(struct peers *peers, struct peer *peer, nk_peer link,
     append_lineage(frame, &lineage);
     nk_frame_add(frame, &part->base);
     nk_frame_seal(frame, NK_FRAME_PEER);
-    const struct nk_net *net = &peers->env->net;
-    if (net->ops->send(net->ctx, link, nk_buf_bytes(frame)) == NK_OK) {
-        peers->sent_bytes += frame->size;
-    }
-    nk_buf_clear(frame);
 }
 
 /* Sends a frame outside the stream. Without a message, it serves as an acknowledgment. */
@@ -1132,7 +1146,10 @@ static void send_express(struct peers *peers, struct peer *peer, nk_peer link,
     part.messages = &message;
     part.n_messages = message != NULL;
     struct liveness_header header = liveness_express_header(peers->liveness, peer->store);
-    transmit(peers, peer, link, &header, &part);
+    seal_frame(peers, peer, &header, &part);
+    if (!transmit(peers, link, &peers->outgoing)) {
+        nk_buf_clear(&peers->outgoing);
+    }
 }
 
 /* Queues a heartbeat in the stream, or sends a copy of it over the express link. */
@@ -1232,6 +1249,9 @@ static void flush_express(struct peers *peers, struct peer *peer)
 /* Sends as much of the queue as the window allows, and at least one frame if one is due. */
 static void flush_stream(struct peers *peers, struct peer *peer)
 {
+    if (peer->rejected.size > 0 && !transmit(peers, peer->link.number, &peer->rejected)) {
+        return;
+    }
     while (peer_stream_take(peer->stream, &peers->outgoing) || peer->frame_due ||
            peer->acknowledgment_due) {
         peer->frame_due = false;
@@ -1244,7 +1264,12 @@ static void flush_stream(struct peers *peers, struct peer *peer)
         } else {
             nk_buf_clear(&peers->outgoing); /* L2 */
         }
-        transmit(peers, peer, peer->link.number, &header, &part);
+        seal_frame(peers, peer, &header, &part);
+        if (!transmit(peers, peer->link.number, &peers->outgoing)) {
+            nk_buf_append(&peer->rejected, nk_buf_bytes(&peers->outgoing));
+            nk_buf_clear(&peers->outgoing);
+            return;
+        }
     }
 }
 
@@ -1391,6 +1416,7 @@ void peers_close(struct peers **peers_p)
         peer_link_close(&peer->link, &peers->env->net);
         close_express(peers, peer);
         peer_stream_free(&peer->stream);
+        nk_buf_deinit(&peer->rejected);
         nk_free(peer);
     }
     liveness_close(&peers->liveness);

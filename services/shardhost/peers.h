@@ -5,7 +5,7 @@
  * All that this host has to say to a peer in one turn of the loop leaves as one frame, in the order
  * in which it was said: heartbeats and messages of the Raft groups.  The entries of an append are
  * records of the raft log.  liveness/ numbers the frames and says what was lost, so a frame that
- * the network does not take is forgotten. A backlog is sent in fragments (peer_stream.h), and
+ * the network loses is not sent again. A backlog is sent in fragments (peer_stream.h), and
  * copies of the heartbeats bypass it on a second connection.
  *
  * What has come is taken with peers_next, one thing after the other, since each may change what

@@ -38,6 +38,7 @@ struct host_of {
     struct nk_text log;                      /* the messages that came, by term */
     char log_memory[256];
     size_t links_opened;
+    size_t frames_this_ms;
 };
 
 struct frame {
@@ -61,6 +62,9 @@ struct mesh {
      * rejects frames. */
     uint64_t bytes_per_ms;
     uint64_t setup_ms;
+
+    /* How many frames the transport accepts from a host per millisecond, or 0 for any number. */
+    size_t frames_per_ms;
 };
 
 static uint64_t store_of(size_t at)
@@ -92,6 +96,9 @@ static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes byte
     size_t at = own_link ? (size_t)(to->address[6] - '0') : ((const struct host_of *)to->from)->at;
     if (own_link && mesh->now_us < to->opened_us + mesh->setup_ms * NK_US_PER_MS) {
         return NK_UNAVAILABLE;
+    }
+    if (mesh->frames_per_ms > 0 && host->frames_this_ms++ >= mesh->frames_per_ms) {
+        return NK_BUSY;
     }
     bool too_large = mesh->drops_large_frames[host->at][at] && bytes.size > JUMBO_FRAME_BYTES;
     if (!mesh->cut[host->at][at] && !too_large) {
@@ -228,6 +235,7 @@ static void run(struct mesh *mesh, uint64_t span_ms)
         deliver(mesh);
         for (size_t at = 0; at < HOSTS; at++) {
             struct host_of *host = &mesh->hosts[at];
+            host->frames_this_ms = 0;
             peers_tick(host->peers);
             take_events(host);
             peers_flush(host->peers);
@@ -497,6 +505,18 @@ Test(shardhost_peers, heartbeats_bypass_large_values_on_a_link_that_has_become_s
     cr_expect_str_eq(mesh.hosts[1].log_memory, "1 2 3 4 ");
     cr_expect_lt(peers_room(mesh.hosts[0].peers, 101), 100 * NK_KIB, "the window has shrunk");
     expect_undisturbed(&mesh);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, fragments_wait_for_a_full_transport)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    mesh.frames_per_ms = 1;
+    send_value(&mesh, 0, 1, 1, NK_MIB);
+    run(&mesh, 500);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 ");
     mesh_close(&mesh);
 }
 
