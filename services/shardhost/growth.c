@@ -8,6 +8,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
+#include "common/base/hash.h"
 #include "services/shardhost/disk_quorum.h"
 #include "services/shardhost/leaderships.h"
 #include "services/shardhost/membership.h"
@@ -30,8 +31,7 @@
 #define IDS_PER_TERM    ((raft_id)1 << 24)
 
 /* The intervals between reviews while configurations change, while other work is pending, and
- * while there is nothing to do. Leaders are balanced at most once per BUSY_US, so that heartbeats
- * have reported the previous transfers. */
+ * while there is nothing to do. Leaders are balanced at most once per BUSY_US. */
 #define STEP_US         (50 * NK_US_PER_MS)
 #define BUSY_US         (1 * NK_US_PER_SEC)
 #define IDLE_US         (5 * NK_US_PER_SEC)
@@ -473,6 +473,24 @@ void growth_move(struct shard *shard, uint64_t from, uint64_t to)
     host->growth.due_us = nk_min_u64(host->growth.due_us, host_now_us(host) + STEP_US);
 }
 
+/* Returns whether the leader counts have been the same for three round trips. Until then, they may
+ * not reflect the elections in progress, and acting on them would move leaders back and forth. */
+static bool leader_counts_settled(struct host *host, const struct stores *stores)
+{
+    struct growth *growth = &host->growth;
+    uint64_t hash = 0;
+    for (size_t i = 0; i < stores->count; i++) {
+        const uint64_t count = stores->loads[i].leads;
+        hash = nk_xxh64(nk_bytes_of(&count, sizeof count), hash);
+    }
+    if (hash != growth->leader_counts_hash) {
+        growth->leader_counts_hash = hash;
+        growth->leader_counts_changed_us = host_now_us(host);
+    }
+    return host_now_us(host) - growth->leader_counts_changed_us >=
+           3 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+}
+
 void growth_tick(struct host *host)
 {
     struct growth *growth = &host->growth;
@@ -480,11 +498,12 @@ void growth_tick(struct host *host)
     struct stores *stores = nk_alloc(sizeof *stores);
     list_stores(host, stores);
     count_replicas(host, stores);
+    bool settled = leader_counts_settled(host, stores);
     bool balances = now_us >= growth->balance_due_us;
     if (balances) {
         growth->balance_due_us = now_us + BUSY_US;
     }
-    bool busy = review_groups(host, stores, balances ? plan_transfers(host, stores) : 0);
+    bool busy = review_groups(host, stores, balances && settled ? plan_transfers(host, stores) : 0);
     nk_free(stores);
     if (now_us >= growth->log_due_us) {
         log_changes(host);
@@ -492,7 +511,7 @@ void growth_tick(struct host *host)
     if ((growth->changed_us != 0 && now_us < growth->changed_us + BUSY_US) ||
         now_us < growth->join_wait_us) {
         growth->due_us = now_us + STEP_US;
-    } else if (busy || !balances || growth->unlogged[0].reason != NULL ||
+    } else if (busy || !balances || !settled || growth->unlogged[0].reason != NULL ||
                disk_quorum_is_short(host)) {
         growth->due_us = growth->balance_due_us;
     } else {

@@ -27,6 +27,10 @@ struct growth {
     /* The earliest time of the next review that also balances leaders. */
     uint64_t balance_due_us;
 
+    /* A hash of the leader counts of all stores at the last review, and when it last changed. */
+    uint64_t leader_counts_hash;
+    uint64_t leader_counts_changed_us;
+
     /* The time at which a configuration change was last proposed. */
     uint64_t changed_us;
 

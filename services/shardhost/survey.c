@@ -37,6 +37,12 @@ static bool lists_any(const struct raft_configuration *configuration,
     return false;
 }
 
+/* Returns the time that a request and its response spend on the network, with a margin. */
+static uint64_t network_time_us(const struct host *host)
+{
+    return 2 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+}
+
 static uint8_t examine_as_leader(const struct shard *shard,
                                  const Norikv__Internal__V1__SurveyRequest *request)
 {
@@ -124,7 +130,8 @@ void survey_deinit(struct survey *survey)
 void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count)
 {
     struct nk_bytes wanted = nk_bytes_of(stores, count * sizeof *stores);
-    if (survey->id != 0 && host_now_us(host) < survey->started_us + ROUND_US &&
+    if (survey->id != 0 &&
+        host_now_us(host) < survey->started_us + ROUND_US + network_time_us(host) &&
         nk_bytes_equal(wanted, nk_buf_bytes(&survey->stores))) {
         return;
     }
@@ -186,5 +193,5 @@ size_t survey_count_unconfirmed(const struct survey *survey, enum survey_questio
 
 bool survey_timed_out(const struct host *host, const struct survey *survey)
 {
-    return host_now_us(host) >= survey->started_us + RESPONSE_TIMEOUT_US;
+    return host_now_us(host) >= survey->started_us + RESPONSE_TIMEOUT_US + network_time_us(host);
 }
