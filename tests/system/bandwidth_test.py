@@ -1,0 +1,88 @@
+"""Large values and snapshots on thin links do not cause elections.
+
+Set NK_LOAD_SECONDS on an idle machine to run FullRun, which tolerates no election or failed
+request. NK_MBIT sets its bandwidth (default 20), and NK_ROUND_TRIP_MS makes the node that fetches
+the snapshots a distant one."""
+
+import os
+import time
+import unittest
+
+import harness
+import network
+import operated_cluster
+import slow_cluster
+from slow_cluster import MIB
+
+LOAD_SECONDS = int(os.environ.get("NK_LOAD_SECONDS", "0"))
+MBIT_PER_S = int(os.environ.get("NK_MBIT", "20"))
+ROUND_TRIP_MS = int(os.environ.get("NK_ROUND_TRIP_MS", "0"))
+
+
+class ThinLinks(unittest.TestCase):
+    def test_a_leader_stays_in_office_while_it_replicates_a_large_value(self):
+        cluster = operated_cluster.Cluster(self, shards=1)
+        nodes = cluster.bootstrap()
+        network.limit_bandwidth(*nodes, mbit_per_s=10)
+
+        # The two copies take 1.7 s, which is four election timeouts. If heartbeats waited behind
+        # them, every attempt would cause an election. A busy machine can cause one as well, so the
+        # test requires only that some attempt causes none. The simulator requires it of all.
+        def replicated_without_an_election():
+            before = slow_cluster.elections(nodes)
+            cluster.create(0, os.urandom(MIB))
+            commit_index = max(node.metric("raft_commit_index") for node in nodes)
+            harness.wait_for(lambda: all(node.metric("raft_commit_index") >= commit_index
+                                         for node in nodes), "every replica to have the value")
+            return slow_cluster.elections(nodes) == before
+        harness.wait_for(replicated_without_an_election, "a large put without an election")
+
+    def test_snapshots_of_many_shards_cross_a_thin_and_distant_link(self):
+        cluster = operated_cluster.Cluster(self, *slow_cluster.snapshot_flags(1), shards=16)
+        *serving, lagging = cluster.bootstrap()
+        lagging.kill()
+        for _ in range(3):
+            cluster.write_every_shard(os.urandom(60_000))
+        network.limit_bandwidth(*serving, mbit_per_s=5, queue_ms=2000)
+        network.delay(lagging, *serving, round_trip_ms=200)
+        lagging.start(wait=False)
+        slow_cluster.wait_for_snapshot(lagging)
+        cluster.wait_healthy()
+
+        # The node that has caught up is now part of every quorum.
+        network.delay(lagging, *serving, round_trip_ms=0)
+        network.limit_bandwidth(*serving, mbit_per_s=None)
+        cluster.stop(serving[0])
+        cluster.write_every_shard()
+        cluster.expect_acknowledged_writes()
+
+
+@unittest.skipUnless(LOAD_SECONDS, "set NK_LOAD_SECONDS")
+class FullRun(unittest.TestCase):
+    def test_large_puts_and_snapshots_cause_no_election(self):
+        setup = slow_cluster.SnapshotUnderLoad(self)
+        nodes = setup.cluster.nodes
+        if ROUND_TRIP_MS:
+            network.delay(setup.lagging, *setup.serving, round_trip_ms=ROUND_TRIP_MS)
+        setup.start_snapshots(LOAD_SECONDS, MBIT_PER_S)
+        elections, received_bytes = slow_cluster.elections(nodes), setup.received_bytes()
+        started = time.monotonic()
+        small, large = slow_cluster.run_thin_link_load(setup.serving, slow_cluster.put_once,
+                                                       LOAD_SECONDS, MBIT_PER_S)
+        elections = slow_cluster.elections(nodes) - elections
+        rate = (setup.received_bytes() - received_bytes) * 8e-6 / (time.monotonic() - started)
+        print(f"\nsmall puts: {small}\n1 MiB puts: {large}\nelections: {elections}\n"
+              f"snapshots: {rate:.1f} Mbit/s from two nodes, "
+              f"{setup.lagging.metric('shardhost_snapshot_chunk_timeouts_total')} chunk timeouts",
+              flush=True)
+        received_bytes = setup.received_bytes()
+        harness.wait_for(lambda: setup.received_bytes() > received_bytes,
+                         "the snapshot transfers to outlast the load")
+        self.assertEqual((small.errors + large.errors)[:5], [])
+        self.assertEqual(elections, 0)
+        network.limit_bandwidth(*nodes, mbit_per_s=None)
+        setup.cluster.wait_healthy()
+
+
+if __name__ == "__main__":
+    network.main()
