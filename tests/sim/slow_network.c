@@ -240,14 +240,16 @@ void slow_network_observe_frame(struct sim_world *world, struct nk_bytes frame)
 
 static bool is_healthy(const struct slow_network *run)
 {
-    bool healthy = true;
-    for (size_t i = 0; i < sim_process_count(run->world) && healthy; i++) {
+    for (size_t i = 0; i < sim_process_count(run->world); i++) {
         const struct sim_process *process = sim_process_at(run->world, i);
-        const char *reason;
-        healthy = process->role != NULL && nk_health_ready(process->context.health, &reason) &&
-                  nk_health_status(process->context.health) == NK_HEALTHY;
+        const char *reason = "its health is degraded";
+        if (process->role == NULL || !nk_health_ready(process->context.health, &reason) ||
+            nk_health_status(process->context.health) != NK_HEALTHY) {
+            sim_trace(run->world, process->name, process->role != NULL ? reason : "not running", 0);
+            return false;
+        }
     }
-    return healthy;
+    return true;
 }
 
 static bool leaders_are_stable(const struct slow_network *run)
