@@ -24,6 +24,10 @@
 #define BUSY_US        (5 * NK_US_PER_SEC)
 #define IDLE_US        (60 * NK_US_PER_SEC) /* without a request: the follower is away */
 
+/* The longest time for which a chunk yields to log replication. It must stay well below the
+ * receiver's shortest timeout. */
+#define DEFER_US_MAX   (500 * NK_US_PER_MS)
+
 struct checkpoint {
     struct shard *shard;
     raft_index target;             /* it has to reach this entry */
@@ -33,10 +37,14 @@ struct checkpoint {
     uint64_t charge;               /* of host->checkpoint_budget; 0 while it is not charged */
     size_t reads;                  /* pieces under way */
     bool over;                     /* it ends when there are none */
+
+    /* The requested chunks (struct piece) that no worker has yet, oldest first. */
+    struct nk_list deferred;
 };
 
 struct piece {
     struct nk_job job;
+    struct nk_list node;
     struct checkpoint *checkpoint;
     nk_peer to;
     char file[FILE_NAME_SIZE];
@@ -50,10 +58,17 @@ struct piece {
     enum nk_err check_err; /* of the file here */
 };
 
+static void read_deferred_chunks(struct checkpoint *checkpoint);
+
 /* ---- Making ---- */
 
 static void end(struct checkpoint *checkpoint)
 {
+    while (!nk_list_empty(&checkpoint->deferred)) {
+        struct piece *piece = NK_CONTAINER_OF(checkpoint->deferred.next, struct piece, node);
+        nk_list_remove(&piece->node);
+        nk_free(piece);
+    }
     snapshot_budget_release(&checkpoint->shard->host->checkpoint_budget, &checkpoint->charge);
     lsm_checkpoint_end(&checkpoint->tables);
     checkpoint->shard->checkpoint = NULL;
@@ -89,6 +104,7 @@ static void begin(struct shard *shard)
     raft_get_status(shard->raft, host_now_us(host) / NK_US_PER_MS, &status);
     struct checkpoint *checkpoint = nk_alloc_zero(1, sizeof *checkpoint);
     checkpoint->shard = shard;
+    nk_list_init(&checkpoint->deferred);
     checkpoint->target = status.applied;
     mark_active(checkpoint);
     checkpoint->named.id = nk_prng_next(&host->prng) | 1;
@@ -163,6 +179,9 @@ void checkpoints_run(struct shard *shard)
     } else if (!checkpoint->over) {
         end_when_needless(checkpoint, serves);
     }
+    if (!checkpoint->over) {
+        read_deferred_chunks(checkpoint);
+    }
     if (checkpoint->over && checkpoint->reads == 0) {
         end(checkpoint);
     } else if (host_now_us(shard->host) - checkpoint->active_us >= BUSY_US) {
@@ -222,6 +241,27 @@ static void piece_done(struct nk_job *job)
     nk_free(piece);
 }
 
+/* Passes the requested chunks to a worker. While log entries wait for a slow link, a chunk is
+ * deferred for up to DEFER_US_MAX, because clients wait for the entries but not for the chunk. */
+static void read_deferred_chunks(struct checkpoint *checkpoint)
+{
+    struct host *host = checkpoint->shard->host;
+    while (!nk_list_empty(&checkpoint->deferred)) {
+        struct piece *piece = NK_CONTAINER_OF(checkpoint->deferred.next, struct piece, node);
+        if (host_now_us(host) - piece->requested_us < DEFER_US_MAX &&
+            peers_are_congested(host->peers)) {
+            return;
+        }
+        nk_list_remove(&piece->node);
+        if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &piece->job) == NK_OK) {
+            checkpoint->reads++;
+            host->jobs_running++;
+        } else {
+            nk_free(piece); /* the follower asks again */
+        }
+    }
+}
+
 /* The checkpoint that is asked for; NULL: it is not here. */
 static struct checkpoint *find(const struct host *host,
                                const Norikv__Internal__V1__CheckpointRequest *request)
@@ -269,12 +309,8 @@ void checkpoints_serve(struct host *host, nk_peer from, struct nk_bytes content)
         piece->requested_us = host_now_us(host);
         piece->came_damaged = request->came_damaged;
         mark_active(checkpoint);
-        if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &piece->job) == NK_OK) {
-            checkpoint->reads++;
-            host->jobs_running++;
-        } else {
-            nk_free(piece); /* the follower asks again */
-        }
+        nk_list_append(&checkpoint->deferred, &piece->node);
+        read_deferred_chunks(checkpoint);
     } else {
         Norikv__Internal__V1__CheckpointPiece gone = NORIKV__INTERNAL__V1__CHECKPOINT_PIECE__INIT;
         gone.shard = request->shard;

@@ -368,7 +368,11 @@ static bool hand_over(struct shard *shard, const struct placement_plan *now, str
     uint64_t to =
         placement_hand_over(from, stores->loads, stores->count, now->replicas, now->count);
     const struct raft_configuration *members = raft_current_configuration(shard->raft);
-    for (size_t i = 0; to != 0 && i < members->count; i++) {
+
+    /* Balancing can wait. Behind a full send window, the successor would learn of the transfer only
+     * after another replica has started an election. */
+    bool reachable = to != 0 && peers_room(shard->host->peers, to) > 0;
+    for (size_t i = 0; reachable && i < members->count; i++) {
         if (members->members[i].store == to &&
             shard_transfer(shard, members->members[i].id) == NK_OK) { /* else later again */
             load_of(stores, from)->leads--;

@@ -96,6 +96,14 @@ static void hand_over(struct host *host, uint64_t now_us)
     }
 }
 
+/* Returns how long this host must have had a higher penalty than another one before it transfers
+ * its leaders. A distant host notices a peer's recovery later than the others do, by up to the six
+ * round trips that it needs to connect to the peer and get a reply. */
+static uint64_t transfer_delay_us(const struct host *host)
+{
+    return WAIT_US + 3 * peers_allowance_max_ms(host->peers) * NK_US_PER_MS;
+}
+
 void leaderships_tick(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
@@ -121,8 +129,8 @@ void leaderships_tick(struct host *host)
         host->worse_since_us = 0;
     } else if (host->worse_since_us == 0) {
         host->worse_since_us = now_us;
-    } else if (now_us >= host->worse_since_us + WAIT_US && now_us >= host->leaderships_due_us &&
-               !host->stopping) {
+    } else if (now_us >= host->worse_since_us + transfer_delay_us(host) &&
+               now_us >= host->leaderships_due_us && !host->stopping) {
         host->leaderships_due_us = now_us + LOOK_US;
         hand_over(host, now_us);
     }

@@ -150,6 +150,12 @@ size_t peer_stream_room(const struct peer_stream *stream)
     return window - nk_min_size(window, stream->in_flight + peer_stream_queued_bytes(stream));
 }
 
+bool peer_stream_is_congested(const struct peer_stream *stream)
+{
+    return stream->flow_control && peer_stream_room(stream) == 0 &&
+           stream->window.bytes < stream->window.bytes_max;
+}
+
 bool peer_stream_has_backlog(const struct peer_stream *stream)
 {
     return stream->in_flight + peer_stream_queued_bytes(stream) > FRAGMENT_BYTES_MIN;

@@ -45,6 +45,10 @@ void peer_stream_discard_queue(struct peer_stream *stream);
 /* Returns how many bytes of the send window are neither in flight nor queued. */
 size_t peer_stream_room(const struct peer_stream *stream);
 
+/* Returns whether the window is full although it is below its maximum, which means that the network
+ * path limits the stream. */
+bool peer_stream_is_congested(const struct peer_stream *stream);
+
 /* Returns whether so much data is queued or in flight that a new message might be delayed. */
 bool peer_stream_has_backlog(const struct peer_stream *stream);
 

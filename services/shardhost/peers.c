@@ -1381,6 +1381,26 @@ size_t peers_room(const struct peers *peers, uint64_t store)
     return peer_stream_room(peer->stream);
 }
 
+bool peers_are_congested(const struct peers *peers)
+{
+    for (size_t i = 0; i < peers->count; i++) {
+        const struct peer *peer = peers->list[i];
+        if (peer_stream_is_congested(peer->stream) && peers_heard(peers, peer->store)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+uint64_t peers_allowance_max_ms(const struct peers *peers)
+{
+    uint64_t max_ms = 0;
+    for (size_t i = 0; i < peers->count; i++) {
+        max_ms = nk_max_u64(max_ms, allowance_ms(peers, peers->list[i]));
+    }
+    return max_ms;
+}
+
 /* ---- Open, close ---- */
 
 void peers_open(const struct nk_service_context *context, const struct identity *identity,

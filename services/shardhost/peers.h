@@ -190,6 +190,12 @@ size_t peers_missing(const struct peers *peers);
  * link, and frees up as the peer acknowledges frames. Returns 0 if the peer is not heard. */
 size_t peers_room(const struct peers *peers, uint64_t store);
 
+/* Returns whether messages to any peer that is heard are waiting for a slow network path. */
+bool peers_are_congested(const struct peers *peers);
+
+/* Returns the largest allowance for network delay (liveness_allowance_ms) of all peers. */
+uint64_t peers_allowance_max_ms(const struct peers *peers);
+
 /* The end of a turn: sends what it has gathered. */
 void peers_flush(struct peers *peers);
 
