@@ -57,6 +57,10 @@ foreach(tier 2 3)
   nk_sim_test(backups.same_trace.tier_${tier} --tier ${tier} --backups --first 50001 --seeds 3 --twice)
 endforeach()
 nk_sim_test(wrong_clock --wrong-clock --seeds 30 --keep-going)
+nk_sim_test(slow_network --slow-network --seeds 32 --keep-going)
+nk_sim_test(slow_network.seeds_that_found_a_bug
+  --slow-network --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/slow_network_seeds.txt)
+nk_sim_test(slow_network.same_trace --slow-network --first 50001 --seeds 2 --twice)
 nk_sim_test(operator --operator --seeds 50 --keep-going)
 nk_sim_test(operator.seeds_that_found_a_bug
   --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/operator/seeds.txt)

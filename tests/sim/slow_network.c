@@ -147,13 +147,13 @@ static void put_new_key(struct slow_network *run, size_t value_bytes, uint64_t d
     submit_call(run, request, deadline_us);
 }
 
-static void send_small_request(struct slow_network *run)
+static void send_small_request(struct slow_network *run, uint64_t deadline_us)
 {
     static const char *const levels[] = {"lease", "linearizable"};
     const struct written_key *key =
         run->key_count > 0 ? &run->keys[nk_prng_below(run->prng, run->key_count)] : NULL;
     if (key == NULL || key->value_bytes > SMALL_VALUE_BYTES || nk_prng_chance(run->prng, 500000)) {
-        put_new_key(run, SMALL_VALUE_BYTES, UINT64_MAX);
+        put_new_key(run, SMALL_VALUE_BYTES, deadline_us);
         return;
     }
     struct request request = {
@@ -162,23 +162,24 @@ static void send_small_request(struct slow_network *run)
         .value_bytes = key->value_bytes,
         .consistency = levels[nk_prng_below(run->prng, NK_COUNT_OF(levels))],
     };
-    submit_call(run, request, UINT64_MAX);
+    submit_call(run, request, deadline_us);
 }
 
-/* Small requests have the default deadline. A large put gets more time on a distant network,
- * because a sender needs several round trips to open its window. */
+/* A large put gets more than the default timeout on a distant network, because a sender needs
+ * several round trips to open its window. Small requests get that time only if the network is also
+ * thin, because the window then stays small and they wait behind the large values. */
 static void generate_load(struct slow_network *run)
 {
     uint64_t now_us = run->world->now_us;
+    uint64_t extended_us = now_us + run->world->config.limits.request_timeout_ms * NK_US_PER_MS +
+                           20 * run->shape.round_trip_us;
     if (now_us >= run->next_small_us) {
         run->next_small_us = now_us + SMALL_INTERVAL_US;
-        send_small_request(run);
+        send_small_request(run, run->shape.bytes_per_s != 0 ? extended_us : UINT64_MAX);
     }
     if (now_us >= run->next_large_us) {
         run->next_large_us = now_us + run->large_interval_us;
-        uint64_t timeout_us = run->world->config.limits.request_timeout_ms * NK_US_PER_MS +
-                              20 * run->shape.round_trip_us;
-        put_new_key(run, run->large_value_bytes, now_us + timeout_us);
+        put_new_key(run, run->large_value_bytes, extended_us);
     }
 }
 
