@@ -4,6 +4,7 @@
 #include "services/shardhost/shard.h"
 
 #define RESPONSE_TIMEOUT_US (700 * NK_US_PER_MS)
+#define REPEAT_US           (200 * NK_US_PER_MS)
 #define ROUND_US            NK_US_PER_SEC
 
 /* The bits of SurveyResponse.findings. Only a leader that a quorum has just confirmed reports
@@ -127,25 +128,29 @@ void survey_deinit(struct survey *survey)
     *survey = (struct survey){0};
 }
 
-void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count)
+static void merge_findings(struct survey *survey, const uint8_t *findings)
 {
-    struct nk_bytes wanted = nk_bytes_of(stores, count * sizeof *stores);
-    if (survey->id != 0 &&
-        host_now_us(host) < survey->started_us + ROUND_US + network_time_us(host) &&
-        nk_bytes_equal(wanted, nk_buf_bytes(&survey->stores))) {
-        return;
+    for (size_t i = 0; i < survey->findings.size; i++) {
+        if (findings[i] != 0) {
+            survey->findings.data[i] = findings[i];
+        }
     }
-    survey->id = nk_prng_next(&host->prng) | 1;
-    survey->started_us = host_now_us(host);
-    nk_buf_clear(&survey->stores);
-    nk_buf_append(&survey->stores, wanted);
+}
+
+static void send_request(struct host *host, struct survey *survey, const uint64_t *stores,
+                         size_t count)
+{
+    survey->requested_us = host_now_us(host);
     Norikv__Internal__V1__SurveyRequest request = NORIKV__INTERNAL__V1__SURVEY_REQUEST__INIT;
     request.id = survey->id;
     request.stores = (uint64_t *)stores;
     request.n_stores = count;
     request.registry_recovery = membership_version(host).recovery;
     request.registry_index = membership_version(host).index;
-    examine_groups(host, &request, &survey->findings);
+    struct nk_buf findings = {0};
+    examine_groups(host, &request, &findings);
+    merge_findings(survey, findings.data);
+    nk_buf_deinit(&findings);
     Norikv__Internal__V1__MembershipMessage message =
         NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
     message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_REQUEST;
@@ -153,15 +158,28 @@ void survey_refresh(struct host *host, struct survey *survey, const uint64_t *st
     peers_broadcast_membership(host->peers, &message);
 }
 
-void survey_receive(struct survey *survey, const Norikv__Internal__V1__SurveyResponse *response)
+void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count)
 {
-    if (response->id != survey->id || response->findings.len != survey->findings.size) {
+    uint64_t now_us = host_now_us(host);
+    struct nk_bytes wanted = nk_bytes_of(stores, count * sizeof *stores);
+    if (survey->id == 0 || now_us >= survey->started_us + ROUND_US + network_time_us(host) ||
+        !nk_bytes_equal(wanted, nk_buf_bytes(&survey->stores))) {
+        survey->id = nk_prng_next(&host->prng) | 1;
+        survey->started_us = now_us;
+        nk_buf_clear(&survey->stores);
+        nk_buf_append(&survey->stores, wanted);
+        nk_buf_clear(&survey->findings);
+        memset(nk_buf_extend(&survey->findings, host->shard_count), 0, host->shard_count);
+    } else if (now_us < survey->requested_us + REPEAT_US) {
         return;
     }
-    for (size_t i = 0; i < survey->findings.size; i++) {
-        if (response->findings.data[i] != 0) {
-            survey->findings.data[i] = response->findings.data[i];
-        }
+    send_request(host, survey, stores, count);
+}
+
+void survey_receive(struct survey *survey, const Norikv__Internal__V1__SurveyResponse *response)
+{
+    if (response->id == survey->id && response->findings.len == survey->findings.size) {
+        merge_findings(survey, response->findings.data);
     }
 }
 

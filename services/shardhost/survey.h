@@ -27,6 +27,7 @@ enum survey_question {
 struct survey {
     uint64_t id;
     uint64_t started_us;
+    uint64_t requested_us;
 
     /* The IDs of the stores in question, as uint64_t. */
     struct nk_buf stores;
@@ -38,7 +39,8 @@ struct survey {
 void survey_deinit(struct survey *survey);
 
 /* Makes sure that a recent round about exactly these stores is in progress, and starts a new round
- * otherwise. The host must have a registry. */
+ * otherwise. Call it repeatedly: it repeats the request within a round, so that a shard which was
+ * changing its leader is not missed. The host must have a registry. */
 void survey_refresh(struct host *host, struct survey *survey, const uint64_t *stores, size_t count);
 
 /* Returns the number of shards below `shard_limit` for which the question is not confirmed. If
