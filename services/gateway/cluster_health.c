@@ -409,7 +409,8 @@ void cluster_health_evaluate(const struct evidence *evidence, const struct healt
         .stores = nk_alloc_zero(registry->store_count + 1, sizeof *health.stores),
         .store_count = registry->store_count,
     };
-    uint64_t stale_us = query->now_us - nk_min_u64(query->now_us, HEALTH_STALE_US);
+    uint64_t age_max_us = HEALTH_STALE_US + 2 * evidence->congestion_us;
+    uint64_t stale_us = query->now_us - nk_min_u64(query->now_us, age_max_us);
     struct evaluation evaluation = {
         .evidence = evidence,
         .query = query,

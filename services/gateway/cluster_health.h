@@ -14,7 +14,8 @@
 
 #include "services/gateway/evidence.h"
 
-/* Evidence that is older than this is stale. */
+/* Evidence that is older than this is stale. While the gateway's links are congested, the limit
+ * grows by twice the congestion allowance, because a follower's progress takes two reports. */
 #define HEALTH_STALE_US             (5 * NK_US_PER_SEC)
 
 /* How long a leader's report remains valid after its host has stopped listing the shard. This

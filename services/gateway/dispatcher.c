@@ -223,6 +223,19 @@ static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
     }
 }
 
+/* Gives a probe as much time as a client request if it may be waiting behind large messages,
+ * because its shard is then slow rather than unavailable. Returns true if the deadline moved. */
+static bool extend_queued_probe(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+{
+    uint64_t deadline_us = entry->accepted_us + dispatcher->options.request_timeout_us;
+    if (entry->request->op != GATEWAY_OP_PROBE || entry->state != GATEWAY_ENTRY_SENT ||
+        dispatcher->links.congestion_us == 0 || deadline_us <= dispatcher->now_us) {
+        return false;
+    }
+    gateway_inflight_set_deadline(&dispatcher->inflight, entry, deadline_us);
+    return true;
+}
+
 uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t now_us)
 {
     dispatcher->now_us = now_us;
@@ -231,7 +244,9 @@ uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t
     }
     struct gateway_entry *entry = NULL;
     while ((entry = gateway_inflight_expired(&dispatcher->inflight, now_us)) != NULL) {
-        expire(dispatcher, entry);
+        if (!extend_queued_probe(dispatcher, entry)) {
+            expire(dispatcher, entry);
+        }
     }
     while ((entry = gateway_inflight_due(&dispatcher->inflight, now_us)) != NULL) {
         dispatch(dispatcher, entry);

@@ -338,6 +338,7 @@ static uint64_t gateway_tick(void *role)
                                              &gateway->dispatcher.router);
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)heard);
     }
+    gateway_report_congestion(gateway->report, gateway->dispatcher.links.congestion_us);
     gateway_report_port(gateway->report, port_answers(gateway, now));
     gateway_report_show(gateway->report, nk_member_registered(gateway->member), now);
     next_us = nk_min_u64(next_us, stop_checks_tick(gateway->stop_checks,

@@ -116,6 +116,15 @@ void gateway_inflight_wait(struct gateway_inflight *inflight, struct gateway_ent
     nk_heap_push(&inflight->retries, &entry->retry);
 }
 
+void gateway_inflight_set_deadline(struct gateway_inflight *inflight, struct gateway_entry *entry,
+                                   uint64_t deadline_us)
+{
+    NK_ASSERT(entry->state != GATEWAY_ENTRY_FREE);
+    nk_heap_remove(&inflight->deadlines, &entry->deadline);
+    entry->deadline.order = deadline_us;
+    nk_heap_push(&inflight->deadlines, &entry->deadline);
+}
+
 void gateway_inflight_move(struct gateway_inflight *inflight, struct gateway_entry *entry,
                            enum gateway_entry_state state, struct nk_list *list)
 {

@@ -69,6 +69,10 @@ void gateway_inflight_remove(struct gateway_inflight *inflight, struct gateway_e
 void gateway_inflight_wait(struct gateway_inflight *inflight, struct gateway_entry *entry,
                            uint64_t retry_us);
 
+/* Moves the deadline of the entry. */
+void gateway_inflight_set_deadline(struct gateway_inflight *inflight, struct gateway_entry *entry,
+                                   uint64_t deadline_us);
+
 /* Makes the entry UNSENT or SENT, and appends it to `list`. */
 void gateway_inflight_move(struct gateway_inflight *inflight, struct gateway_entry *entry,
                            enum gateway_entry_state state, struct nk_list *list);

@@ -31,6 +31,12 @@
 #define QUEUE_DELAY_US         ((uint64_t)(500 * NK_US_PER_MS))
 #define BYTES_PER_SEC_MIN      ((uint64_t)(256 * NK_KIB))
 
+/* Connections that share a full queue lose packets, and one of them may stall for several
+ * retransmission timeouts while the others use the bandwidth. */
+#define LARGE_BATCH_BYTES      ((size_t)(64 * NK_KIB))
+#define CONGESTION_US_MAX      ((uint64_t)(1500 * NK_US_PER_MS))
+#define CONGESTION_MEMORY_US   ((uint64_t)(3 * NK_US_PER_SEC))
+
 /* This exceeds the size of a jumbo frame. */
 #define PADDING_BYTES          ((size_t)(10 * NK_KIB))
 
@@ -168,10 +174,33 @@ uint32_t gateway_links_find(const struct gateway_links *links, nk_peer peer)
     return GATEWAY_NODE_NONE;
 }
 
+/* Release 0.5.0 acknowledges nothing. */
+static bool awaits_acknowledgment(const struct gateway_link *link)
+{
+    return link->acknowledged_batch != 0 && link->acknowledged_batch < link->sent_batch;
+}
+
 static void add_round_trip(struct gateway_link *link, uint64_t sample_us, uint64_t now_us)
 {
     nk_round_trip_add(&link->round_trip, nk_min_u64(sample_us, ROUND_TRIP_US_MAX), now_us,
                       ROUND_TRIP_PERIOD_US);
+}
+
+/* Updates the congestion allowance with the duration of the large transfers that are in progress on
+ * a link. An acknowledgment may wait for a heartbeat, so shorter durations mean nothing. */
+static void measure_congestion(struct gateway_links *links, const struct gateway_link *link,
+                               uint64_t now_us)
+{
+    uint64_t took_us = link->fragments.size > 0 ? now_us - link->first_fragment_us : 0;
+    if (awaits_acknowledgment(link) && link->largest_batch_bytes >= LARGE_BATCH_BYTES) {
+        took_us = nk_max_u64(took_us, now_us - link->progress_us);
+    }
+    took_us -= nk_min_u64(took_us, links->patience.heartbeat_us);
+    uint64_t congestion_us = nk_min_u64(4 * took_us, CONGESTION_US_MAX);
+    if (congestion_us > 0 && congestion_us >= links->congestion_us / 2) {
+        links->congestion_us = nk_max_u64(links->congestion_us, congestion_us);
+        links->congestion_end_us = now_us + CONGESTION_MEMORY_US;
+    }
 }
 
 enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t number,
@@ -190,6 +219,10 @@ enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t numbe
     }
     if (!link->round_trip.measured && link->sent_batch > 0) {
         add_round_trip(link, now_us - link->progress_us, now_us); /* since the first greeting */
+    }
+    measure_congestion(links, link, now_us);
+    if (link->fragments.size == 0) {
+        link->first_fragment_us = now_us;
     }
 
     /* Replies count as progress, because the acknowledgment may be queued behind them. */
@@ -218,7 +251,7 @@ enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t numbe
  * direction works, so they do not count while an acknowledgment is overdue. */
 static uint64_t alive_us(const struct gateway_link *link)
 {
-    if (link->acknowledged_batch == 0 || link->acknowledged_batch >= link->sent_batch) {
+    if (!awaits_acknowledgment(link)) {
         return link->heard_us;
     }
     uint64_t transmission_us = link->largest_batch_bytes * NK_US_PER_SEC / BYTES_PER_SEC_MIN;
@@ -227,7 +260,7 @@ static uint64_t alive_us(const struct gateway_link *link)
 
 static uint64_t silent_at_us(const struct gateway_links *links, const struct gateway_link *link)
 {
-    return alive_us(link) + links->patience.silent_us +
+    return alive_us(link) + links->patience.silent_us + links->congestion_us +
            SILENT_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
 }
 
@@ -244,7 +277,7 @@ static uint64_t broken_at_us(const struct gateway_links *links, const struct gat
     if (link->number == 0) {
         return link->heard_us + NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS;
     }
-    return alive_us(link) + links->patience.broken_us +
+    return alive_us(link) + links->patience.broken_us + links->congestion_us +
            BROKEN_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
 }
 
@@ -282,6 +315,9 @@ enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t nu
     const struct gateway_patience *patience = &links->patience;
     if (link->address[0] == '\0') {
         return GATEWAY_SILENCE_NONE;
+    }
+    if (now_us >= links->congestion_end_us) {
+        links->congestion_us = 0;
     }
     enum gateway_silence silence = GATEWAY_SILENCE_NONE;
     if (now_us >= broken_at_us(links, link)) {
@@ -356,11 +392,13 @@ static void greet(struct gateway_links *links, struct gateway_link *link, uint64
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     link->greeted_us = now_us;
 
-    /* A path that drops only large packets must not take the requests back from a relay. */
+    /* A path that drops only large packets must not take the requests back from a relay, and must
+     * not be chosen to reach a relay. One padded frame blocks such a connection. */
     static const uint8_t padding[PADDING_BYTES];
     uint32_t number = (uint32_t)(link - links->links);
     uint32_t node = gateway_link_node(number);
-    if (number == node && gateway_links_route(links, node) == gateway_link_relayed(node)) {
+    if (number == node ? gateway_links_route(links, node) == gateway_link_relayed(node)
+                       : link->sent_batch == 0) {
         batch.padding = (ProtobufCBinaryData){sizeof padding, (uint8_t *)padding};
     }
     (void)send_requests(links, link, &batch, now_us);

@@ -65,8 +65,9 @@ struct gateway_link {
 
     struct nk_round_trip round_trip;
 
-    /* The fragments of an incomplete message. */
+    /* The fragments of an incomplete message, and when the first of them arrived. */
     struct nk_buf fragments;
+    uint64_t first_fragment_us;
 };
 
 /* How long a shardhost may say nothing on a LAN. Each link adds a multiple of its round-trip
@@ -85,6 +86,11 @@ struct gateway_links {
     struct nk_list dirty;
     struct nk_buf frame;   /* kept for reuse */
     struct nk_buf scratch; /* ShardRequest messages of one batch, kept for reuse */
+
+    /* Nonzero while large messages take long to transfer, until `congestion_end_us`. It is added to
+     * the timeouts of every link, because the links may share the bottleneck. */
+    uint64_t congestion_us;
+    uint64_t congestion_end_us;
 };
 
 /* Returns the number of the relayed link to `node`. */

@@ -140,6 +140,11 @@ bool gateway_report_upgrading(const struct gateway_report *report)
 
 /* ---- Inputs ---- */
 
+void gateway_report_congestion(struct gateway_report *report, uint64_t congestion_us)
+{
+    report->evidence.congestion_us = congestion_us;
+}
+
 void gateway_report_round_trip(struct gateway_report *report, uint64_t round_trip_us)
 {
     report->evidence.round_trip_us = round_trip_us;

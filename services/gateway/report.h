@@ -38,6 +38,9 @@ bool gateway_report_upgrading(const struct gateway_report *report);
 /* Records the longest round-trip time to a shardhost, by which some time limits are extended. */
 void gateway_report_round_trip(struct gateway_report *report, uint64_t round_trip_us);
 
+/* Records the allowance for congested links, by which reports remain valid for longer. */
+void gateway_report_congestion(struct gateway_report *report, uint64_t congestion_us);
+
 void gateway_report_port(struct gateway_report *report, bool answers); /* the gRPC port */
 void gateway_report_users(struct gateway_report *report, bool current);
 void gateway_report_stop(struct gateway_report *report);

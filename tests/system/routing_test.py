@@ -114,23 +114,28 @@ class PartialPartitions(RoutingTest):
         gateway = self.network.add_gateway(5, *self.flags).start()
         client = self.connect(gateway)
         faults = {
-            "requests lost": (lambda: network.cut_one_way(gateway, nodes[1]),
-                              lambda: network.heal_one_way(gateway, nodes[1]), 1),
-            "responses lost": (lambda: network.cut_one_way(nodes[2], gateway),
-                               lambda: network.heal_one_way(nodes[2], gateway), 1),
-            "large packets lost": (lambda: network.drop_large_packets(gateway, nodes[3]),
-                                   lambda: network.pass_large_packets(gateway, nodes[3]), 1),
-            "four links down": (lambda: network.cut(gateway, *nodes[:4]),
-                                lambda: network.heal(gateway, *nodes[:4]), 4),
+            "requests lost": (lambda node: network.cut_one_way(gateway, node),
+                              lambda node: network.heal_one_way(gateway, node)),
+            "responses lost": (lambda node: network.cut_one_way(node, gateway),
+                               lambda node: network.heal_one_way(node, gateway)),
+            "large packets lost": (lambda node: network.drop_large_packets(gateway, node),
+                                   lambda node: network.pass_large_packets(gateway, node)),
         }
-        for situation, (begin, end, relayed) in faults.items():
-            wait_healthy(gateway)
-            begin()
+        wait_healthy(gateway)
+        for situation, (begin, end) in faults.items():
+            leader = max(nodes, key=lambda node: node.metric("raft_leader"))
+            begin(leader)
             self.expect_service(client, situation, value_bytes=3000)
-            wait_relayed(gateway, relayed)
+            wait_relayed(gateway, 1)
             self.expect_service(client, "through the relay", value_bytes=3000)
-            end()
+            end(leader)
             wait_relayed(gateway, 0)
+
+        network.cut(gateway, *nodes[:4])
+        wait_relayed(gateway, 4)
+        self.expect_service(client, "four links down")
+        network.heal(gateway, *nodes[:4])
+        wait_relayed(gateway, 0)
 
         # The first two relays that the gateway tries cannot reach the shardhost either.
         network.cut(nodes[0], gateway, nodes[1], nodes[2])

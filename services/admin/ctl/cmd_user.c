@@ -4,6 +4,7 @@
 #include <stdio.h>
 
 #include "common/base/limits.h"
+#include "common/env_posix/env_posix.h"
 #include "common/service/users.h"
 
 #include "admin_call.h"
@@ -136,8 +137,11 @@ static void change(struct ctl_admin *command, const struct verb *verb, Norikv__V
         nk_token_hash(nk_bytes_of_string(token), hash);
         request.token_sha256 = (ProtobufCBinaryData){sizeof hash, hash};
     }
+    struct nk_clock clock = env_posix_clock();
+    uint64_t start_us = nk_mono_us(&clock);
     Norikv__V1__User *user =
         ctl_admin_call(command, verb->method, &request.base, &norikv__v1__user__descriptor);
+    uint64_t call_us = nk_mono_us(&clock) - start_us;
     if (user == NULL) {
         return;
     }
@@ -157,9 +161,11 @@ static void change(struct ctl_admin *command, const struct verb *verb, Norikv__V
     } else {
         (void)printf("%s may do nothing any more\n", user->name);
     }
-    /* The next command of a script may use the change, so the gateways get time to ask once. */
+    /* The next command of a script may use the change, so the gateways get time to ask once.
+     * On a slow network, their request takes about as long as this call did. */
     (void)fflush(stdout);
-    (void)poll(NULL, 0, (int)(3 * NK_USERS_ASK_US / 2 / NK_US_PER_MS));
+    uint64_t wait_us = 3 * NK_USERS_ASK_US / 2 + nk_min_u64(call_us, NK_USERS_KNOWN_US);
+    (void)poll(NULL, 0, (int)(wait_us / NK_US_PER_MS));
 }
 
 static void set_prefixes(const struct ctl_texts *texts, ProtobufCBinaryData *out_prefixes)

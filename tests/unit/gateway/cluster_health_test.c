@@ -160,6 +160,19 @@ Test(cluster_health, stale_reports_are_not_healthy)
     cr_expect_eq(health.absent_stores, 3);
 }
 
+Test(cluster_health, congestion_extends_the_validity_of_reports)
+{
+    reports_init(&reports, 3, 3, "VVV", "VVV");
+    poll();
+    evidence.congestion_us = NK_US_PER_SEC;
+    now_us += HEALTH_STALE_US;
+    evaluate((struct health_query){0});
+    cr_expect_eq(health.healthy, ALL_SHARDS);
+    now_us += 2 * NK_US_PER_SEC;
+    evaluate((struct health_query){0});
+    cr_expect_eq(health.unreported, ALL_SHARDS);
+}
+
 Test(cluster_health, a_leader_transfer_is_tolerated_but_a_missing_leader_is_not)
 {
     reports_init(&reports, 3, 3, "VVV", "VVV");

@@ -1156,6 +1156,24 @@ Test(gateway_dispatcher, a_write_without_key_is_never_with_two_shardhosts)
     }
 }
 
+Test(gateway_dispatcher, a_probe_waits_longer_only_on_a_congested_link)
+{
+    for (int congested = 0; congested <= 1; congested++) {
+        struct dispatching dispatching;
+        open_single(&dispatching);
+        dispatching.dispatcher.links.congestion_us = congested ? NK_US_PER_SEC : 0;
+        dispatching.dispatcher.links.congestion_end_us = UINT64_MAX;
+        struct asking probe = {.request = {.op = GATEWAY_OP_PROBE,
+                                           .deadline_us = dispatching.fake.now_us + NK_US_PER_SEC}};
+        dispatch(&dispatching, &probe);
+        advance(&dispatching, 4999);
+        cr_expect_eq(probe.ended, congested ? 0 : 1);
+        advance(&dispatching, 1);
+        expect_end(&probe, NK_EXPIRED, NOT_DONE);
+        close_dispatcher(&dispatching);
+    }
+}
+
 /* ---- Relays ---- */
 
 /* Lets 400 ms pass in which only n1 is silent. Returns the connection of the last batch that named

@@ -441,8 +441,8 @@ Test(gateway_links, heartbeats_do_not_hide_a_batch_that_is_never_acknowledged)
     } cases[] = {
         {1, 1, "", 1000},
 
-        /* A large batch gets time for its transmission. */
-        {NK_MIB, 1, "", 5000},
+        /* A large batch gets time for its transmission, and the congestion allowance. */
+        {NK_MIB, 1, "", 6500},
 
         /* The acknowledgment may be queued behind replies. */
         {1, 1, "data", UINT64_MAX},
@@ -468,6 +468,26 @@ Test(gateway_links, heartbeats_do_not_hide_a_batch_that_is_never_acknowledged)
         close_links(&linking);
     }
     nk_free(bytes);
+}
+
+Test(gateway_links, only_slow_transfers_extend_the_timeouts)
+{
+    static const struct {
+        uint64_t transfer_ms;
+        uint64_t silent_ms;
+    } cases[] = {{100, 400}, {200, 800}, {1000, 1900}};
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct linking linking;
+        open_distant_link(&linking, 0);
+        (void)hear_next(&linking, 1, nk_bytes_of_string("first"));
+        fake_env_advance(&linking.fake, cases[i].transfer_ms);
+        (void)hear_next(&linking, 1, nk_bytes_of_string("second"));
+        cr_expect_eq(check_after(&linking, cases[i].silent_ms - 1), GATEWAY_SILENCE_NONE);
+        cr_expect_eq(check_after(&linking, 1), GATEWAY_SILENCE_LONG);
+        (void)check_after(&linking, 3000);
+        cr_expect_eq(linking.links.congestion_us, 0);
+        close_links(&linking);
+    }
 }
 
 Test(gateway_links, fragments_are_bounded_and_do_not_outlive_their_connection)
