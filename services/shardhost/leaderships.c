@@ -101,7 +101,7 @@ static void hand_over(struct host *host, uint64_t now_us)
  * round trips that it needs to connect to the peer and get a reply. */
 static uint64_t transfer_delay_us(const struct host *host)
 {
-    return WAIT_US + 3 * peers_allowance_max_ms(host->peers) * NK_US_PER_MS;
+    return WAIT_US + 6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
 }
 
 void leaderships_tick(struct host *host)

@@ -1392,15 +1392,6 @@ bool peers_are_congested(const struct peers *peers)
     return false;
 }
 
-uint64_t peers_allowance_max_ms(const struct peers *peers)
-{
-    uint64_t max_ms = 0;
-    for (size_t i = 0; i < peers->count; i++) {
-        max_ms = nk_max_u64(max_ms, allowance_ms(peers, peers->list[i]));
-    }
-    return max_ms;
-}
-
 /* ---- Open, close ---- */
 
 void peers_open(const struct nk_service_context *context, const struct identity *identity,

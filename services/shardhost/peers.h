@@ -193,9 +193,6 @@ size_t peers_room(const struct peers *peers, uint64_t store);
 /* Returns whether messages to any peer that is heard are waiting for a slow network path. */
 bool peers_are_congested(const struct peers *peers);
 
-/* Returns the largest allowance for network delay (liveness_allowance_ms) of all peers. */
-uint64_t peers_allowance_max_ms(const struct peers *peers);
-
 /* The end of a turn: sends what it has gathered. */
 void peers_flush(struct peers *peers);
 
