@@ -141,6 +141,9 @@ class OfANode(harness.NodeTest):
         self.assertEqual(self.node.http("gateway", "PUT", "/kv/a", b"x").status, 200)
         used = named(r"^(?:admin|disk|gateway|gossip|kv|lsm|norikv|process|raft|shardhost|swim|wal)"
                      r"_[a-z_]+(?=$|\{)") - {"disk_full"}
+
+        # A single node has no peer, so monitoring_test.py checks this metric on three nodes.
+        used.remove("shardhost_clock_offset_seconds")
         self.assertGreater(len(used), 60)
         page = self.node.http("gateway", "GET", "/metrics").body.decode()
         self.assertLessEqual(used, set(re.findall(r"# TYPE (\w+)", page)))
