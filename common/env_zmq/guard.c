@@ -142,7 +142,9 @@ static void take_events(struct guard *guard)
             guard->admitted--;
             forget(guard, at);
         } else if (at < guard->count) {
-            refuse(guard, at, "it has not shown a line of cluster.secret_file");
+            refuse(guard, at,
+                   "the handshake did not complete; the peer has a different "
+                   "cluster.secret_file, or it closed the connection");
         }
         if (event == ZMQ_EVENT_ACCEPTED && !is_ipc((int)fd)) {
             guard->strangers[guard->count++] = (struct stranger){(int)fd, peer_of((int)fd)};
