@@ -302,7 +302,10 @@ static void note_gap(const struct peers *peers, struct peer *peer)
 static void check_links(struct peers *peers, struct peer *peer)
 {
     uint64_t now = now_ms(peers);
-    uint64_t timeout_ms = link_timeout_ms(peers, peer);
+
+    /* While the peer's frames keep arriving, the latency may have just risen, and a new link would
+     * take much longer than the late acknowledgment. */
+    uint64_t timeout_ms = link_timeout_ms(peers, peer) * (peers_heard(peers, peer->store) ? 2 : 1);
     if (now - peer->alive_ms >= timeout_ms) {
         note_gap(peers, peer);
         peer->alive_ms = now;

@@ -567,6 +567,17 @@ Test(shardhost_peers, distant_hosts_connect_despite_a_long_handshake)
     mesh_close(&mesh);
 }
 
+Test(shardhost_peers, a_sudden_rise_in_latency_replaces_no_link)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    mesh.way_ms = 255;
+    run(&mesh, 5000);
+    expect_undisturbed(&mesh);
+    mesh_close(&mesh);
+}
+
 Test(shardhost_peers, a_link_recovers_when_the_latency_has_grown_during_an_outage)
 {
     struct mesh mesh;
@@ -592,8 +603,9 @@ Test(shardhost_peers, a_link_over_which_nothing_is_answered_is_opened_anew)
     run(&mesh, 500);
     mesh.cut[0][1] = true;
     uint32_t silent_ms = mesh.config.raft.election_timeout_max_ms;
-    run(&mesh, silent_ms / 2);
-    cr_expect_eq(mesh.hosts[0].links_opened, LINKS);
+    run(&mesh, silent_ms * 3 / 2);
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS, "host 0 still hears host 1, and waits longer");
+    cr_expect_eq(mesh.hosts[1].links_opened, LINKS + 2);
     run(&mesh, silent_ms);
     cr_expect_eq(mesh.hosts[0].links_opened, LINKS + 2, "both links to host 1");
     cr_expect_eq(mesh.hosts[2].links_opened, LINKS);
@@ -659,6 +671,7 @@ Test(shardhost_peers, links_that_are_never_established_are_opened_ever_more_rare
     mesh_open(&mesh);
     run(&mesh, 500);
     mesh.cut[0][1] = true;
+    mesh.cut[1][0] = true;
     run(&mesh, 10 * (uint64_t)mesh.config.raft.election_timeout_max_ms);
 
     /* The express link is replaced once, and the other link after 1, 2, 4 and 8 timeouts. */
