@@ -16,6 +16,7 @@
 #include "common/base/list.h"
 #include "common/base/map.h"
 #include "common/service/cluster_registry.h"
+#include "common/service/relocation.h"
 
 #define STATE_VERSION 1
 #define SAVE_RETRY_US (5 * NK_US_PER_SEC)
@@ -491,12 +492,8 @@ static void finish_save_job(struct nk_job *job)
     bus->save_retry_us = nk_mono_us(&bus->env.clock) + SAVE_RETRY_US;
 }
 
-void nk_bus_tick(struct nk_bus *bus)
+static void encode_state(struct nk_bus *bus)
 {
-    if (!bus->unsaved || !bus->identity_required || bus->saving ||
-        nk_mono_us(&bus->env.clock) < bus->save_retry_us) {
-        return;
-    }
     nk_buf_clear(&bus->record);
     nk_buf_append_u8(&bus->record, STATE_VERSION);
     nk_buf_append(&bus->record, nk_bytes_of(bus->self.cluster_id, NK_CLUSTER_ID_BYTES));
@@ -505,6 +502,15 @@ void nk_bus_tick(struct nk_bus *bus)
         nk_buf_append(&bus->record, nk_bytes_of(address->ip, sizeof address->ip));
         nk_put_u16(nk_buf_extend(&bus->record, 2), address->port);
     }
+}
+
+void nk_bus_tick(struct nk_bus *bus)
+{
+    if (!bus->unsaved || !bus->identity_required || bus->saving ||
+        nk_mono_us(&bus->env.clock) < bus->save_retry_us) {
+        return;
+    }
+    encode_state(bus);
     bus->save_job = (struct nk_job){.run = run_save_job, .done = finish_save_job};
     bus->saving = nk_worker_submit(&bus->env.worker, NK_LANE_BACKGROUND, &bus->save_job) == NK_OK;
     bus->unsaved = !bus->saving;
@@ -547,6 +553,18 @@ static enum nk_err load_state(struct nk_bus *bus)
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
+static enum nk_err forget_gossip_addresses(void *ctx)
+{
+    struct nk_bus *bus = ctx;
+    if (bus->gossip_address_count == 0) {
+        return NK_OK;
+    }
+    bus->gossip_address_count = 0;
+    encode_state(bus);
+    run_save_job(&bus->save_job);
+    return bus->save_err;
+}
+
 /* ---- Open and close ---- */
 
 enum nk_err nk_bus_open(const struct nk_service_context *context, const char *role,
@@ -570,6 +588,7 @@ enum nk_err nk_bus_open(const struct nk_service_context *context, const char *ro
         nk_bus_close(&bus);
         return err;
     }
+    nk_relocation_check(context, "bus-seeds", forget_gossip_addresses, bus);
     for (size_t i = 0; i < NK_BUS_REJECTION_COUNT; i++) {
         struct nk_metric metric = {
             .name = "norikv_bus_identity_rejections_total",

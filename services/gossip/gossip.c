@@ -18,6 +18,7 @@
 #include "common/service/bus.h"
 #include "common/service/published.h"
 #include "common/service/refusal.h"
+#include "common/service/relocation.h"
 #include "common/service/version.h"
 #include "proto/frame.h"
 
@@ -160,6 +161,29 @@ static void remember(void *visitor, struct nk_bytes key, struct nk_bytes value)
     nk_arena_reset(&gossip->arena);
 }
 
+static void collect_key(void *keys, struct nk_bytes key, struct nk_bytes value)
+{
+    (void)value;
+    nk_buf_append(keys, key);
+    nk_buf_append_u8(keys, 0);
+}
+
+/* Removes all saved registrations, because their addresses belong to another environment. */
+static enum nk_err forget_registrations(void *ctx)
+{
+    const struct nk_meta *meta = &((struct gossip *)ctx)->env->meta;
+    struct nk_buf keys = {0};
+    enum nk_err err =
+        meta->ops->list(meta->ctx, nk_bytes_of_string(member_key_prefix), collect_key, &keys);
+    for (size_t at = 0; at < keys.size && err == NK_OK;) {
+        struct nk_bytes key = nk_bytes_of_string((const char *)keys.data + at);
+        err = meta->ops->remove(meta->ctx, key);
+        at += key.size + 1;
+    }
+    nk_buf_deinit(&keys);
+    return err;
+}
+
 /* ---- Init ---- */
 
 static void describe_self(const struct gossip *gossip, struct nk_cluster_member *self)
@@ -211,6 +235,7 @@ static enum nk_err recall(struct gossip *gossip, struct nk_text *reason)
                     NK_LOG_NUMBER("epoch", gossip->epoch.last));
     }
     if (err == NK_OK) {
+        nk_relocation_check(gossip->context, "seeds", forget_registrations, gossip);
         err = meta->ops->list(meta->ctx, nk_bytes_of_string(member_key_prefix), remember, gossip);
     }
     if (err != NK_OK) {

@@ -3,11 +3,13 @@
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
 #include "common/base/limits.h"
+#include "common/service/relocation.h"
 #include "services/shardhost/membership.h"
 
 #define VALUE_BYTES_MAX     ((size_t)(60 * NK_KIB)) /* hundreds of peers; gossip has the rest */
 #define REMOVED_ENTRIES_MAX ((size_t)256)           /* leaves space for the stores in service */
 #define REMOVED             "-"
+#define UNKNOWN             "?"
 
 /* ---- The value ---- */
 
@@ -84,11 +86,32 @@ static void add_entry(struct nk_buf *value, uint64_t store, const char *node, co
 
 /* ---- Peers ---- */
 
+/* Keeps the stores in the list, but replaces their addresses until gossip supplies new ones. */
+static enum nk_err forget_addresses(void *ctx)
+{
+    struct host *host = ctx;
+    struct nk_buf value = {0};
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    nk_put_u32(nk_buf_extend(&value, 4), 0);
+    while (next_entry(&entries, &entry)) {
+        add_entry(&value, entry.store, entry.node, lacks_address(&entry) ? entry.address : UNKNOWN);
+    }
+    nk_put_u32(value.data, nk_crc32c(nk_bytes_of(value.data + 4, value.size - 4)));
+    const struct nk_meta *meta = &host->env->meta;
+    enum nk_err err = meta->ops->put(meta->ctx, nk_bytes_of_string(host->peer_addresses.key),
+                                     nk_buf_bytes(&value));
+    nk_buf_deinit(&value);
+    (void)kept_value_read(&host->peer_addresses);
+    return err;
+}
+
 void peer_addresses_open(struct host *host)
 {
     kept_value_deinit(&host->peer_addresses);
     kept_value_init(&host->peer_addresses, host->env, "stores", &host->jobs_running);
     (void)kept_value_read(&host->peer_addresses);
+    nk_relocation_check(host->context, "seeds", forget_addresses, host);
 }
 
 void peer_addresses_connect(struct host *host)
@@ -96,7 +119,8 @@ void peer_addresses_connect(struct host *host)
     struct nk_reader entries = entries_of(host);
     struct entry entry;
     while (next_entry(&entries, &entry)) {
-        if (entry.store != host->identity.store && !lacks_address(&entry)) {
+        if (entry.store != host->identity.store && !lacks_address(&entry) &&
+            strcmp(entry.address, UNKNOWN) != 0) {
             peers_connect(host->peers, entry.store, entry.address);
         }
     }

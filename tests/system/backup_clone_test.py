@@ -146,5 +146,25 @@ class ClonedCluster(backups.Test):
                              set(self.files()))
 
 
+class ClonedNodes(backups.Test):
+    def test_a_clone_with_its_own_seeds_does_not_contact_the_original(self):
+        original = self.cluster("original", 3)
+        original.fill({b"name": b"original"})
+        harness.wait_for(lambda: harness.ok_to_stop(original.nodes[0]), "full replication")
+        clone = backups.Cluster(self, "clone", 3, 4, *self.settings)
+        for node in original.nodes:
+            node.stop()
+        for node, copy in zip(original.nodes, clone.nodes):
+            shutil.copytree(node.data_dir, copy.data_dir, dirs_exist_ok=True,
+                            ignore=shutil.ignore_patterns("run"))
+        original.start()
+        clone.start().fill({b"name": b"clone"})
+        self.assertEqual(original.call("get", key=b"name").value, b"original")
+
+        # After a move, the other admin processes look for the marker in the new directory.
+        made = [original.back_up(), clone.back_up()]
+        self.assertEqual([own_backups(original), own_backups(clone)], [made[:1], made[1:]])
+
+
 if __name__ == "__main__":
     harness.main()

@@ -1,0 +1,18 @@
+#pragma once
+
+/* Detects that a data directory was moved or copied to another environment.
+ *
+ * Processes save the addresses of their peers, so that they find the cluster even if the seeds are
+ * obsolete. A copy of a cluster must not use those addresses, because they lead to the original.
+ * A data directory counts as relocated if none of its previous seeds is configured any longer,
+ * unless the process still listens on the same specific address. It then finds its peers through
+ * the new seeds alone. */
+
+#include "common/service/service.h"
+
+/* Compares the settings with those recorded under `key` in the role's metadata, and records the
+ * current ones. If the data directory was relocated, it first calls `forget_addresses`, which must
+ * durably discard the saved addresses. If that fails, nothing is recorded, so the next start tries
+ * again. This function accesses the disk, so call it before the event loop starts. */
+void nk_relocation_check(const struct nk_service_context *context, const char *key,
+                         enum nk_err (*forget_addresses)(void *ctx), void *ctx);
