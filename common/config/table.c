@@ -474,10 +474,10 @@ static const struct config_key keys[] = {
     {.name = "backup.rate_limit_bytes_per_s",
      .type = CONFIG_BYTES,
      FIELD(backup.rate_limit_bytes_per_s),
-     .fallback = "16MiB",
+     .fallback = "0",
      .max = BYTES_MAX,
-     .help =
-         "what backups and verifies write to the target and read there per second; 0: no limit"},
+     .help = "upper bound on the bytes per second that backups and verifications write to and read "
+             "from the target; 0 means that only client latency limits them"},
     {.name = "backup.await_restore",
      .type = CONFIG_BOOL,
      FIELD(backup.await_restore),

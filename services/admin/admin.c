@@ -87,6 +87,9 @@ static void add_metrics(struct role *role)
     nk_registry_gauge(registry, "backup_deletion_suspended",
                       "1 if deletion is suspended because the target has a second writer.",
                       &metrics->deletion_suspended);
+    nk_registry_gauge(registry, "backup_pace_bytes_per_second",
+                      "The rate that client latency allows a running backup; 0 if not limited.",
+                      &metrics->pace);
     struct nk_metric age = {.name = "backup_age_seconds",
                             .help = "Since the last good backup of all shards began."};
     struct nk_metric size = {.name = "backup_size_bytes",

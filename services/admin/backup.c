@@ -26,18 +26,22 @@
 #include "services/admin/locations.h"
 #include "services/admin/ownership.h"
 #include "services/admin/schedules.h"
+#include "services/admin/throttle.h"
 #include "services/admin/tidy.h"
 
-#define STAGE_COPY    1
-#define STAGE_PUBLISH 2
-#define STAGE_TIDY    3
+#define STAGE_COPY            1
+#define STAGE_PUBLISH         2
+#define STAGE_TIDY            3
 
-#define TAKE_PARALLEL ((size_t)8)
-#define COPY_PARALLEL ((size_t)4)
-#define ATTEMPTS_MAX  12                   /* of a shard, over all its replicas */
-#define TAKE_US       (15 * NK_US_PER_SEC) /* for a replica to flush; then the next one is asked */
-#define ANSWER_US     (5 * NK_US_PER_SEC)
-#define KEEP_SECONDS  5
+#define TAKE_PARALLEL         ((size_t)32)
+#define COPY_PARALLEL         ((size_t)16)
+#define ATTEMPTS_MAX          12                   /* of a shard, over all its replicas */
+#define TAKE_US               (15 * NK_US_PER_SEC) /* for a replica to flush; then the next one is asked */
+#define ANSWER_US             (5 * NK_US_PER_SEC)
+#define KEEP_SECONDS          5
+
+/* For pacing, a checkpoint counts as this many bytes, because its flush needs up to six syncs. */
+#define CHECKPOINT_COST_BYTES (128 * NK_KIB)
 
 typedef Norikv__Internal__V1__ArchivedFile archived_file;
 typedef Norikv__Internal__V1__ArchivedShard archived_shard;
@@ -64,6 +68,7 @@ struct backup {
     struct nk_buf manifest;
     uint8_t manifest_sha256[ARCHIVE_HASH_BYTES];
     struct tidy tidy;
+    struct throttle *throttle;
     uint32_t seconds;
 };
 
@@ -73,8 +78,9 @@ struct copy {
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
     task_function *after_take; /* NULL: the task ends */
     size_t file;
-    size_t checked;        /* files that were read back */
-    struct nk_bytes piece; /* in the task's last response */
+    size_t checked;     /* files that were read back */
+    struct nk_buf data; /* The part of the current object that has arrived. */
+    struct transfer transfer;
     struct archive_object object;
     bool was_put;
     struct archive_tree *tree;
@@ -91,6 +97,11 @@ static struct source *source_of(const struct task *task)
 static const struct archive *archive_of(const struct task *task)
 {
     return ownership_archive(task->work->admin->ownership);
+}
+
+static struct throttle *throttle_of(const struct task *task)
+{
+    return ((struct backup *)task->work->state)->throttle;
 }
 
 static uint32_t shard_of(const struct task *task)
@@ -316,6 +327,7 @@ static size_t count_shards(struct work *work)
 {
     struct backup *backup = work->state;
     if (backup->sources == NULL) {
+        backup->throttle = throttle_new(work->admin);
         backup->began_ms = nk_wall_ms(&work->admin->env->clock);
         backup->source_count = work->order->one_shard ? 1 : work->admin->identity.total_shards;
         backup->sources = nk_alloc_zero(backup->source_count, sizeof *backup->sources);
@@ -478,7 +490,9 @@ static void at_read_point(struct task *task)
 
 static void take(struct task *task)
 {
-    task_read_point(task, shard_of(task), false, at_read_point);
+    if (throttle_admit(throttle_of(task), task, CHECKPOINT_COST_BYTES, take)) {
+        task_read_point(task, shard_of(task), false, at_read_point);
+    }
 }
 
 static void keep_checkpoints(struct work *work)
@@ -499,11 +513,12 @@ static archived_file *file_of(const struct task *task)
 static void ask_for_piece(struct task *task, archived_file *file, bool check, task_function *next)
 {
     const struct source *source = source_of(task);
+    const struct copy *copy = task->state;
     Norikv__Internal__V1__PieceRequest request = NORIKV__INTERNAL__V1__PIECE_REQUEST__INIT;
     request.checkpoint = source->checkpoint;
     request.file = file->name;
-    request.offset = file->n_objects * ARCHIVE_OBJECT_BYTES;
-    request.size = ARCHIVE_OBJECT_BYTES;
+    request.offset = file->n_objects * ARCHIVE_OBJECT_BYTES + copy->data.size;
+    request.size = (uint32_t)copy->transfer.bytes;
     request.check = check;
     task_call(task,
               to_node(NK_CALLEE_SHARDHOST, source->entry->summary->node_id, shard_of(task),
@@ -511,9 +526,11 @@ static void ask_for_piece(struct task *task, archived_file *file, bool check, ta
               &request.base, next);
 }
 
-static uint64_t piece_size(const archived_file *file)
+/* Returns the size of the file's next object. */
+static size_t object_size(const archived_file *file)
 {
-    return nk_min_u64(file->size - file->n_objects * ARCHIVE_OBJECT_BYTES, ARCHIVE_OBJECT_BYTES);
+    return (size_t)nk_min_u64(file->size - file->n_objects * ARCHIVE_OBJECT_BYTES,
+                              ARCHIVE_OBJECT_BYTES);
 }
 
 /* A target on the disk of data_dir leaves twice the reserve free, as checkpoints do. */
@@ -538,12 +555,13 @@ static void store_run(struct task *task)
 {
     struct copy *copy = task->state;
     const struct archive *archive = archive_of(task);
-    archive_hash(copy->piece, copy->object.sha256);
+    archive_hash(nk_buf_bytes(&copy->data), copy->object.sha256);
     const struct archive_stocked *found = stocked(task, copy->object.sha256);
     copy->object.operation = found != NULL ? found->operation : task->work->operation->id;
     copy->was_put = found == NULL || !found->usable || source_of(task)->rewrites;
     if (copy->was_put && (task->err = check_space(task->work->admin, &task->reason)) == NK_OK) {
-        task->err = archive_object_put(archive, &copy->object, copy->piece, &task->reason);
+        task->err =
+            archive_object_put(archive, &copy->object, nk_buf_bytes(&copy->data), &task->reason);
     }
     if (task->err == NK_OK && found != NULL && !found->usable) {
         char name[ARCHIVE_NAME_SIZE];
@@ -555,6 +573,8 @@ static void store_run(struct task *task)
 static void stored(struct task *task)
 {
     struct copy *copy = task->state;
+    throttle_end_target_job(throttle_of(task), &copy->transfer,
+                            task->err == NK_OK && copy->was_put);
     if (!task_succeeded(task)) {
         return;
     }
@@ -564,29 +584,61 @@ static void stored(struct task *task)
     archived_file *file = file_of(task);
     message_append(&file->objects, &file->n_objects, message_copy(&object.base));
     if (copy->was_put) {
-        task->work->operation->bytes += copy->piece.size;
-        nk_counter_add(&task->work->admin->metrics.copied_bytes, copy->piece.size);
+        task->work->operation->bytes += copy->data.size;
+        nk_counter_add(&task->work->admin->metrics.copied_bytes, copy->data.size);
     }
     copy_next(task);
 }
+
+static void store_object(struct task *task)
+{
+    struct copy *copy = task->state;
+    if (throttle_begin_target_job(throttle_of(task), task, copy->data.size, &copy->transfer,
+                                  store_object)) {
+        task_job(task, store_run, stored);
+    }
+}
+
+static void get_piece(struct task *task);
 
 static void piece_came(struct task *task)
 {
     struct copy *copy = task->state;
     const Norikv__Internal__V1__Piece *piece =
         task->err == NK_OK ? task_response(task, &norikv__internal__v1__piece__descriptor) : NULL;
-    if (piece == NULL || piece->data.len != piece_size(file_of(task))) {
+    throttle_end_download(throttle_of(task), &copy->transfer, piece != NULL,
+                          piece != NULL ? piece->service_us : 0);
+    if (piece == NULL || piece->data.len != copy->transfer.bytes) {
         nk_text_add(&task->reason, piece != NULL ? "a table has not the size that it should" : "");
         try_next_replica(task);
         return;
     }
-    copy->piece = nk_bytes_of(piece->data.data, piece->data.len);
-    task_job(task, store_run, stored);
+    nk_buf_append(&copy->data, nk_bytes_of(piece->data.data, piece->data.len));
+    if (copy->data.size < object_size(file_of(task))) {
+        get_piece(task);
+    } else {
+        store_object(task);
+    }
 }
 
+/* On a slow link, an object is fetched in several pieces. */
 static void get_piece(struct task *task)
 {
-    ask_for_piece(task, file_of(task), false, piece_came);
+    struct copy *copy = task->state;
+    archived_file *file = file_of(task);
+    if (throttle_begin_download(throttle_of(task), task, copy->node_id,
+                                object_size(file) - copy->data.size, &copy->transfer, get_piece)) {
+        ask_for_piece(task, file, false, piece_came);
+    }
+}
+
+static void begin_object(struct task *task)
+{
+    struct copy *copy = task->state;
+    nk_buf_clear(&copy->data);
+    if (throttle_admit(throttle_of(task), task, object_size(file_of(task)), begin_object)) {
+        get_piece(task);
+    }
 }
 
 /* One table with each job, so that a stop or a cancellation does not wait for long. */
@@ -595,7 +647,8 @@ static void read_back_run(struct task *task)
     struct copy *copy = task->state;
     const archived_shard *entry = source_of(task)->entry;
     if (copy->tree == NULL) {
-        task->err = archive_tree_open(archive_of(task), entry, &copy->tree, &task->reason);
+        task->err = archive_tree_open(archive_of(task), entry, ARCHIVE_CACHE_FOR_CHECKING,
+                                      &copy->tree, &task->reason);
     } else {
         task->err =
             archive_tree_check(copy->tree, entry->files[copy->checked]->name, &task->reason);
@@ -612,10 +665,34 @@ static void replica_checked(struct task *task)
     try_next_replica(task);
 }
 
+static void read_back(struct task *task);
+
+static void start_read_back(struct task *task)
+{
+    struct copy *copy = task->state;
+    uint64_t size = source_of(task)->entry->files[copy->checked]->size;
+    if (throttle_begin_target_job(throttle_of(task), task,
+                                  (size_t)nk_min_u64(size, ARCHIVE_OBJECT_BYTES), &copy->transfer,
+                                  start_read_back)) {
+        task_job(task, read_back_run, read_back);
+    }
+}
+
+/* Reading back does not involve a shardhost, so it counts for less than copying. */
+static void begin_read_back(struct task *task)
+{
+    const struct copy *copy = task->state;
+    uint64_t size = source_of(task)->entry->files[copy->checked]->size;
+    if (throttle_admit(throttle_of(task), task, size / 4, begin_read_back)) {
+        start_read_back(task);
+    }
+}
+
 static void read_back(struct task *task)
 {
     struct copy *copy = task->state;
     struct source *source = source_of(task);
+    throttle_end_target_job(throttle_of(task), &copy->transfer, false);
     if (task->err == NK_CORRUPT) {
         ask_for_piece(task, source->entry->files[copy->checked], true, replica_checked);
         return;
@@ -633,7 +710,7 @@ static void read_back(struct task *task)
     } while (copy->checked < source->entry->n_files &&
              previous_file(task, source->entry->files[copy->checked]) != NULL);
     if (copy->checked < source->entry->n_files) {
-        task_job(task, read_back_run, read_back);
+        begin_read_back(task);
     } else {
         drop_checkpoint(task);
         source->complete = true;
@@ -651,11 +728,11 @@ static void copy_next(struct task *task)
             message_free(file);
             entry->files[copy->file] = message_copy(&same->base);
         } else if (file->n_objects * ARCHIVE_OBJECT_BYTES < file->size) {
-            task_pace(task, 2 * piece_size(file), get_piece); /* written and read back */
+            task_pace(task, 2 * object_size(file), begin_object); /* written and read back */
             return;
         }
     }
-    task_job(task, read_back_run, read_back);
+    begin_read_back(task);
 }
 
 static void copy_checkpoint(struct task *task)
@@ -873,6 +950,7 @@ static void release_task(struct task *task)
 {
     struct copy *copy = task->state;
     archive_tree_close(&copy->tree);
+    nk_buf_deinit(&copy->data);
     message_free(copy->point);
 }
 
@@ -884,6 +962,7 @@ static void release(struct work *work)
     }
     nk_free(backup->sources);
     nk_free(backup->admins);
+    throttle_free(&backup->throttle);
     nk_map_deinit(&backup->stock);
     archive_catalogue_deinit(&backup->catalogue);
     nk_buf_deinit(&backup->manifest);

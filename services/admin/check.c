@@ -17,6 +17,7 @@ void check_deinit(struct check *check)
         nk_free(check->objects.entries[i].value);
     }
     nk_map_deinit(&check->objects);
+    throttle_free(&check->throttle);
 }
 
 static struct checked *find(const struct check *check, const struct archive_object *object)
@@ -60,9 +61,10 @@ static void read_run(struct task *task)
     checked->size = task->response.size;
 }
 
-static void rested(struct task *task)
+static void wait_for_throttle(struct task *task)
 {
-    (void)task;
+    const struct check *check = task->work->state;
+    (void)throttle_admit(check->throttle, task, checked_of(task)->size, wait_for_throttle);
 }
 
 static void was_read(struct task *task)
@@ -77,8 +79,8 @@ static void was_read(struct task *task)
     } else if (task_succeeded(task)) {
         task->work->operation->bytes += checked->size;
     }
-    if (check->paced) {
-        task_pace(task, checked->size, rested);
+    if (check->throttle != NULL) {
+        task_pace(task, checked->size, wait_for_throttle);
     }
 }
 
@@ -188,7 +190,7 @@ static void collect_run(struct task *task)
     const struct admin *admin = task->work->admin;
     const char *id = task->work->operation->backup_id;
     verify->archive = *ownership_archive(task->work->admin->ownership);
-    verify->check = (struct check){.archive = &verify->archive, .paced = true};
+    verify->check.archive = &verify->archive;
     enum nk_err err =
         id[0] != '\0' ? archive_find(&admin->target, id, &verify->archive, &task->reason) : NK_OK;
     if (err == NK_OK) {
@@ -199,6 +201,7 @@ static void collect_run(struct task *task)
 
 static void collect(struct task *task)
 {
+    ((struct verify *)task->work->state)->check.throttle = throttle_new(task->work->admin);
     task_job(task, collect_run, task_end);
 }
 

@@ -3,14 +3,14 @@
 /* Reads the objects of backups and compares them with their hashes.  Their tables were compared
  * with their own checksums when they were copied, so this finds all damage since. */
 
-#include "services/admin/work.h"
+#include "services/admin/throttle.h"
 
 #define CHECK_PARALLEL ((size_t)4)
 
 /* A zeroed one is empty. */
 struct check {
     const struct archive *archive; /* borrowed */
-    bool paced;                    /* by backup.rate_limit_bytes_per_s */
+    struct throttle *throttle;     /* Owned. NULL if the check is not paced. */
     struct nk_map objects;         /* name -> struct checked; each once */
     size_t damaged_count;
 };

@@ -4,7 +4,7 @@
 #include "services/program/program.h"
 
 /* Most of them wait for the target. */
-#define BACKGROUND_THREADS    4
+#define BACKGROUND_THREADS    16
 
 #define DISK_CHECK_TIMEOUT_US UINT64_C(3000000)
 

@@ -354,8 +354,9 @@ static enum nk_err open_export(struct task *task)
     struct import *import = task->state;
     nk_arena_init(&import->arena, 256 * NK_KIB, 0);
     import->items = nk_alloc(BATCH_RECORDS_MAX * sizeof *import->items);
-    enum nk_err err = archive_tree_open(
-        &restore->archive, restore->manifest->shards[place_of(task)], &import->tree, &task->reason);
+    enum nk_err err =
+        archive_tree_open(&restore->archive, restore->manifest->shards[place_of(task)],
+                          ARCHIVE_CACHE_FOR_ITERATING, &import->tree, &task->reason);
     if (err == NK_OK) {
         bool with_sessions =
             range_of(task->work) == NULL && !NK_BUG_INJECTED(sessions_not_restored);

@@ -24,6 +24,7 @@ struct admin_metrics {
     struct nk_series *bytes_series;
     struct nk_counter copied_bytes;
     struct nk_gauge deletion_suspended;
+    struct nk_gauge pace; /* In bytes per second. */
     struct nk_counter done[ADMIN_KIND_COUNT];
     struct nk_counter failed[ADMIN_KIND_COUNT];
 };

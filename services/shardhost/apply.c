@@ -13,6 +13,7 @@
 #include "common/base/injected_bug.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/backups.h"
 
 #define SLICE_ENTRIES_MAX ((size_t)64)
 #define FETCHES_MAX       ((uint32_t)16)      /* for one entry: it looks at fewer records */
@@ -247,6 +248,7 @@ static void answer_applied(struct shard *shard, const struct raft_entry *entry,
         if (pending->index == entry->index && pending->term == entry->term) {
             bool restores = pending->request.op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
             (restores ? answer_restore : answer_write)(&pending->request, result);
+            backups_record_latency(&pending->request);
         } else {
             replies_not_leader(host->replies, pending->request.caller, shard_leader_node(shard));
         }

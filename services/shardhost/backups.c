@@ -35,6 +35,7 @@ struct piece {
     struct nk_job job;
     struct held *held;
     struct caller caller;
+    uint64_t received_us;
     Norikv__Internal__V1__PieceRequest request; /* its file is the next field */
     char file[32];
     struct nk_buf data;
@@ -158,6 +159,25 @@ bool backups_refuse_clients(const struct host *host)
     /* A restore uses all shards. */
     return host->config->backup.await_restore &&
            nk_cluster_shard(nk_member_cluster(host->member), 0) == NULL;
+}
+
+/* ---- Client latency ---- */
+
+void backups_record_latency(const struct request *request)
+{
+    struct host *host = request->shard->host;
+    if (request->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE &&
+        request->shard->id != host->total_shards) {
+        nk_latencies_add(&host->client_latencies, host_now_us(host) - request->received_us);
+    }
+}
+
+void backups_report_latencies(struct host *host, struct caller caller)
+{
+    Norikv__Internal__V1__ClientLatencies message = NORIKV__INTERNAL__V1__CLIENT_LATENCIES__INIT;
+    message.counts = host->client_latencies.counts;
+    message.n_counts = NK_LATENCY_BUCKETS;
+    replies_add(host->replies, caller, NK_OK, NULL, &message.base);
 }
 
 /* ---- Flushes and compactions ---- */
@@ -307,6 +327,7 @@ static void piece_done(struct nk_job *job)
     }
     Norikv__Internal__V1__Piece message = NORIKV__INTERNAL__V1__PIECE__INIT;
     message.data = (ProtobufCBinaryData){piece->data.size, piece->data.data};
+    message.service_us = host_now_us(shard->host) - piece->received_us;
     replies_add(shard->host->replies, piece->caller, piece->err,
                 piece->err == NK_OK ? NULL : "a table cannot be read",
                 piece->err == NK_OK ? &message.base : NULL);
@@ -337,6 +358,7 @@ static enum nk_err read_piece(struct shard *shard, struct caller caller, struct 
     piece->job = (struct nk_job){.run = piece_run, .done = piece_done};
     piece->held = held;
     piece->caller = caller;
+    piece->received_us = host_now_us(host);
     piece->request = *request;
     piece->request.file = strcpy(piece->file, request->file);
     enum nk_err err = nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &piece->job);

@@ -15,6 +15,13 @@ void backups_answer_read_point(const struct request *request);
 /* Whether the leader may propose a SHARD_OP_RESTORE now.  If not, it has been answered. */
 bool backups_admit_restore(const struct request *request);
 
+/* Records the latency of a request that has waited for a disk and has just been answered. Requests
+ * that do not come from clients are ignored. */
+void backups_record_latency(const struct request *request);
+
+/* Responds to SHARD_OP_CLIENT_LATENCIES. */
+void backups_report_latencies(struct host *host, struct caller caller);
+
 /* Once a second: drops checkpoints that are not wanted any more, or that the disk cannot afford. */
 void backups_tick(struct host *host);
 

@@ -3,6 +3,7 @@
 /* What the shards of this process share.  Loop thread. */
 
 #include "common/base/heap.h"
+#include "common/base/latency.h"
 #include "common/base/prng.h"
 #include "common/service/member.h"
 #include "services/shardhost/first_replicas.h"
@@ -102,6 +103,9 @@ struct host {
     size_t jobs_running; /* all but the group commit */
     bool stopping;       /* new requests are refused */
     bool left;           /* the cluster, for ever: the process ends (departures.h) */
+
+    /* The latencies by which backups are paced (backups.c). */
+    struct nk_latencies client_latencies;
 
     struct nk_list ready; /* requests that can go on (requests.c) */
 

@@ -15,6 +15,7 @@ struct request {
     struct caller caller;
     struct shard *shard;
     Norikv__Internal__V1__ShardOp op;
+    uint64_t received_us;
     uint64_t deadline_us;
     struct nk_bytes bytes; /* the packed public request; empty for a write that has been proposed */
     bool at_read_point;    /* a get: it has its read point and needs only the value */

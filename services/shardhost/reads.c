@@ -160,6 +160,7 @@ static void read_done(struct nk_job *job)
     const struct request *get = table_read_request(read);
     if (get != NULL) {
         answer(get, read->err, &read->found, nk_buf_bytes(&read->value));
+        backups_record_latency(get);
     }
     table_read_end(read);
 }

@@ -109,6 +109,10 @@ static void take(struct host *host, struct caller caller,
         health_report_serve(host, caller, nk_bytes_of(request->request.data, request->request.len));
         return;
     }
+    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_CLIENT_LATENCIES) {
+        backups_report_latencies(host, caller);
+        return;
+    }
     if (host->stopping && !has_others(host, request->shard)) {
         replies_add(host->replies, caller, NK_UNAVAILABLE, HOST_STOPPING_TEXT, NULL);
         return;
@@ -148,6 +152,7 @@ static void take(struct host *host, struct caller caller,
     struct request taken = {
         .caller = caller,
         .op = request->op,
+        .received_us = host_now_us(host),
         .deadline_us = host_now_us(host) + (uint64_t)request->timeout_ms * NK_US_PER_MS,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
     };

@@ -5,7 +5,8 @@
  *             [--keys 100000] [--value-bytes 256] [--seconds 5] [--warmup 1] [--seed 1] [--fill]
  *             [--pid N]... [--ca-file FILE] [--token-file FILE]
  * Requests go to the targets in turn.  --etcd speaks etcd's API; --fill puts every key once, in
- * order, and ends; --pid adds a server process, whose CPU time is reported per request, by name. */
+ * order, and ends; --pid adds a server process, whose CPU time is reported per request, by name.
+ * SIGINT ends a timed run early, and the result is still printed. */
 
 #include <grpc/byte_buffer.h>
 #include <grpc/byte_buffer_reader.h>
@@ -14,6 +15,7 @@
 #include <grpc/slice.h>
 #include <grpc/support/time.h>
 #include <inttypes.h>
+#include <signal.h>
 #include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -329,6 +331,14 @@ static void report(double elapsed, const double *cpu_before, double own_before)
     (void)printf("}}\n");
 }
 
+static volatile sig_atomic_t interrupted;
+
+static void handle_interrupt(int signal_number)
+{
+    (void)signal_number;
+    interrupted = 1;
+}
+
 static void run(void)
 {
     uint64_t begun_ns = now_ns();
@@ -363,7 +373,7 @@ static void run(void)
         }
         bool over = options.fill ? next_fill >= options.keys : now >= end_ns;
         finish(event.tag, measuring && now < end_ns);
-        if (over) {
+        if (over || interrupted) {
             running--;
             continue;
         }
@@ -444,6 +454,7 @@ int main(int argc, char **argv)
     for (size_t i = 0; i < pool; i++) {
         value[i] = (uint8_t)draw(256);
     }
+    (void)signal(SIGINT, handle_interrupt);
     grpc_init();
     queue = grpc_completion_queue_create_for_next(NULL);
     connect_all();

@@ -11,13 +11,13 @@ target_compile_options(shifted_clock PRIVATE -fno-sanitize=all)
 add_library(slow_disk MODULE slow_disk.c)
 target_link_libraries(slow_disk PRIVATE dl)
 target_compile_options(slow_disk PRIVATE -fno-sanitize=thread) # programs without it load it, too
-foreach(subject address_reuse addresses away backup backup_clone backup_faults backup_target bandwidth catching_up clocks clone cluster cluster_upgrade containers contract crash ctl damage deploy descriptors documents failover faults first_use format full_disk guide hostile http illness inspect install intruder kubernetes latency lazy_storage leader_aware leaving membership memory metadata monitoring move network node_id ok_to_stop ops page partition random_operations replication replication_health routing start tls upgrade users watch wrong_use)
+foreach(subject address_reuse addresses away backup backup_clone backup_faults backup_speed backup_target bandwidth catching_up clocks clone cluster cluster_upgrade containers contract crash ctl damage deploy descriptors documents failover faults first_use format full_disk guide hostile http illness inspect install intruder kubernetes latency lazy_storage leader_aware leaving membership memory metadata monitoring move network node_id ok_to_stop ops page partition random_operations replication replication_health routing start tls upgrade users watch wrong_use)
   add_test(NAME system.${subject}
     COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/${subject}_test.py)
   set(labels system)
   # Not load, which is too slow, sizes, which are not ours, files and installation, which no thread
   # is about.
-  if(NOT subject MATCHES "address_reuse|addresses|away|backup_clone|backup_faults|backup_target|bandwidth|catching_up|clocks|clone|containers|crash|damage|deploy|failover|faults|kubernetes|latency|lazy_storage|leader_aware|leaving|membership|move|network|partition|random_operations|replication_health|routing|descriptors|documents|memory|metadata|node_id|ok_to_stop|page|monitoring|format|guide|inspect|install|first_use|full_disk|illness|intruder|upgrade")
+  if(NOT subject MATCHES "address_reuse|addresses|away|backup_clone|backup_faults|backup_speed|backup_target|bandwidth|catching_up|clocks|clone|containers|crash|damage|deploy|failover|faults|kubernetes|latency|lazy_storage|leader_aware|leaving|membership|move|network|partition|random_operations|replication_health|routing|descriptors|documents|memory|metadata|node_id|ok_to_stop|page|monitoring|format|guide|inspect|install|first_use|full_disk|illness|intruder|upgrade")
     list(APPEND labels threads) # also runs under ThreadSanitizer
   endif()
   set_tests_properties(system.${subject} PROPERTIES LABELS "${labels}" TIMEOUT 900 COST 100

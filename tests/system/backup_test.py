@@ -234,15 +234,17 @@ class BrokenOff(backups.Test):
         self.assertEqual(new.wrong_keys(values), [])
 
     def test_a_backup_waits_only_once_for_a_node_that_stands_still(self):
-        cluster = self.cluster("three", 3, 60, "backup.rate_limit_bytes_per_s=16MiB")
-        cluster.fill(Values(400, 10000))
+        cluster = self.cluster("three", 3, 240, "backup.rate_limit_bytes_per_s=64MiB")
+        cluster.fill(Values(1000, 4000))
         operation = cluster.admin("CreateBackup")
         harness.wait_for(lambda: cluster.admin("GetOperation", id=operation.id).step ==
                          "copying shards", "the checkpoints")
         with cluster.nodes[1].frozen("shardhost"):
             self.assertEqual(cluster.json("operations", operation.id)["state"], "done")
         said = [line["message"] for line in cluster.nodes[0].log()]
-        self.assertIn(said.count("a shard is taken anew"), range(1, 9))
+
+        # The node has 80 shards to contribute, and 16 shards are copied at a time.
+        self.assertIn(said.count("a shard is taken anew"), range(1, 33))
 
 
 class Damage(backups.Test):

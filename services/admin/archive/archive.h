@@ -189,15 +189,21 @@ NK_MUST_CHECK enum nk_err archive_sweep(const struct archive *archive,
 
 /* ---- The tree of one shard, read where it lies (tree.c) ----
  *
- * One thread at a time.  It keeps at most 32 objects in memory.  Its calls fail with NK_NOT_FOUND
+ * One thread at a time.  Its calls fail with NK_NOT_FOUND
  * if an object is damaged or missing, with NK_CORRUPT if a file was damaged before the backup. */
 
 struct archive_tree;
 
+/* The number of objects that a tree keeps in memory. Iterating needs one for each table that is
+ * merged, whereas archive_tree_check reads one table at a time. */
+#define ARCHIVE_CACHE_FOR_ITERATING ((size_t)32)
+#define ARCHIVE_CACHE_FOR_CHECKING  ((size_t)3)
+
 /* Borrows `archive` and `shard`.  The caller closes *out_tree in any case. */
 NK_MUST_CHECK enum nk_err archive_tree_open(const struct archive *archive,
                                             const Norikv__Internal__V1__ArchivedShard *shard,
-                                            struct archive_tree **out_tree, struct nk_text *reason);
+                                            size_t cache_size, struct archive_tree **out_tree,
+                                            struct nk_text *reason);
 void archive_tree_close(struct archive_tree **tree); /* does not block */
 
 /* Only to be read.  archive_tree_explain turns an error of such a read into one as above. */

@@ -7,7 +7,6 @@
 #include "common/base/alloc.h"
 
 #define DIRECTORY    "shard"
-#define CACHED_MAX   ((size_t)32) /* objects: one for each table that an iterator merges */
 #define BLOCKS_BYTES ((size_t)(4 * NK_MIB))
 
 typedef Norikv__Internal__V1__ArchivedFile archived_file;
@@ -24,7 +23,8 @@ struct archive_tree {
     struct nk_fs fs;
     struct lsm_engine *engine;
     struct lsm_db *db;
-    struct cached cache[CACHED_MAX];
+    struct cached *cache;
+    size_t cache_size;
     uint64_t use_count;
     enum nk_err err; /* of the last object that could not be read, and why */
     char reason[256];
@@ -37,7 +37,7 @@ static enum nk_err load(struct archive_tree *tree, const archived_file *file, si
 {
     const Norikv__Internal__V1__ArchivedObject *wanted = file->objects[place];
     struct cached *cached = &tree->cache[0];
-    for (size_t i = 1; i < CACHED_MAX && cached->object != wanted; i++) {
+    for (size_t i = 1; i < tree->cache_size && cached->object != wanted; i++) {
         if (tree->cache[i].object == wanted || tree->cache[i].used < cached->used) {
             cached = &tree->cache[i];
         }
@@ -140,7 +140,7 @@ static enum nk_err view_rename(void *ctx, const char *from, const char *to)
 /* ---- The tree ---- */
 
 enum nk_err archive_tree_open(const struct archive *archive,
-                              const Norikv__Internal__V1__ArchivedShard *shard,
+                              const Norikv__Internal__V1__ArchivedShard *shard, size_t cache_size,
                               struct archive_tree **out_tree, struct nk_text *reason)
 {
     static const struct nk_fs_ops ops = {
@@ -161,6 +161,8 @@ enum nk_err archive_tree_open(const struct archive *archive,
     struct archive_tree *tree = nk_alloc_zero(1, sizeof *tree);
     tree->archive = archive;
     tree->shard = shard;
+    tree->cache = nk_alloc_zero(cache_size, sizeof *tree->cache);
+    tree->cache_size = cache_size;
     tree->fs = (struct nk_fs){&ops, tree};
     *out_tree = tree;
     lsm_engine_open(&tree->fs, &options, &tree->engine);
@@ -178,9 +180,10 @@ void archive_tree_close(struct archive_tree **tree)
     }
     lsm_close(&(*tree)->db);
     lsm_engine_close(&(*tree)->engine);
-    for (size_t i = 0; i < CACHED_MAX; i++) {
+    for (size_t i = 0; i < (*tree)->cache_size; i++) {
         nk_buf_deinit(&(*tree)->cache[i].data);
     }
+    nk_free((*tree)->cache);
     nk_free(*tree);
     *tree = NULL;
 }

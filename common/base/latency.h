@@ -1,0 +1,25 @@
+#pragma once
+
+/* A histogram of latencies that is fine enough to compare percentiles. Each power of two from
+ * 128 microseconds to 8 seconds is divided into eight buckets, and the first and last buckets also
+ * count the latencies outside that range. Processes exchange the counts, so the bucket boundaries
+ * must not change.
+ *
+ * A zeroed struct is empty. The functions are pure and do not allocate. */
+
+#include <stddef.h>
+#include <stdint.h>
+
+#define NK_LATENCY_BUCKETS ((size_t)128)
+
+struct nk_latencies {
+    uint64_t counts[NK_LATENCY_BUCKETS];
+};
+
+void nk_latencies_add(struct nk_latencies *latencies, uint64_t latency_us);
+
+uint64_t nk_latencies_count(const struct nk_latencies *latencies);
+
+/* Returns the upper bound in microseconds of the bucket that contains the percentile, which is at
+ * most 12.5% too high. Returns 0 if the histogram is empty. */
+uint64_t nk_latencies_percentile_us(const struct nk_latencies *latencies, unsigned percentile);

@@ -1,0 +1,68 @@
+"""Backups adapt to client activity and to the bandwidth between nodes.
+
+These tests assert no durations. tests/bench/backup measures the speed."""
+
+import re
+
+import backups
+import harness
+import network
+from backups import Values
+
+
+def admin_metric(node, name):
+    page = node.http("admin", "GET", "/metrics").body.decode()
+    return float(re.search(rf"(?m)^{name} (\S+)", page)[1])
+
+
+class Pacing(backups.Test):
+    def test_a_backup_is_paced_only_while_clients_are_active(self):
+        # The fixed limit keeps the backup running for a minute.
+        cluster = self.cluster("one", 1, 64, "backup.rate_limit_bytes_per_s=512KiB")
+        node = cluster.nodes[0]
+        cluster.fill(Values(300, 100))
+        operation = cluster.admin("CreateBackup")
+
+        def is_paced():
+            return admin_metric(node, "backup_pace_bytes_per_second") > 0
+
+        harness.wait_for(lambda: admin_metric(node, "backup_copied_bytes_total"), "the copying")
+        harness.wait_for(lambda: not is_paced(), "the cluster to be measured as idle")
+        with backups.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
+            harness.wait_for(is_paced, "the backup to notice the client")
+            copied = admin_metric(node, "backup_copied_bytes_total")
+            harness.wait_for(lambda: admin_metric(node, "backup_copied_bytes_total") > copied,
+                             "the backup to progress under load")
+        harness.wait_for(lambda: not is_paced(), "the pacing to end")
+        self.assertEqual(cluster.admin("GetOperation", id=operation.id).step, "copying shards")
+
+
+class ThinLink(backups.Test):
+    def test_a_backup_causes_no_election_and_no_timeout(self):
+        nodes = network.start_three_nodes(self, "--total-shards", "6", "--set", *self.settings)
+        cluster = backups.Cluster(self, "client", 0, 0)
+        cluster.addresses = lambda: [nodes[0].rpc_address]
+        harness.wait_for(lambda: harness.ok_to_stop(nodes[0]), "full replication")
+        cluster.fill(Values(70, 100_000))
+
+        # The first node runs the active admin process. Its link can queue two seconds of traffic,
+        # so requesting one object from each shard at once would delay the heartbeats of its peers.
+        network.limit_bandwidth(nodes[0], mbit_per_s=20, queue_ms=2000, incoming=True)
+
+        def disturbances():
+            return (sum(node.metric("raft_elections_total") for node in nodes),
+                    [line["message"] for line in nodes[0].log()].count("a shard is taken anew"))
+
+        # A busy machine can cause an election too, so only one attempt has to be undisturbed.
+        def backed_up_without_disturbance():
+            before = disturbances()
+            backup = cluster.back_up()
+            after = disturbances()
+            cluster.json("backup", "verify", backup)
+            cluster.json("backup", "delete", backup)
+            return after == before
+        harness.wait_for(backed_up_without_disturbance, "a backup without an election")
+
+
+if __name__ == "__main__":
+    network.main()
