@@ -36,6 +36,10 @@ struct ownership {
     ownership_message *record;
     bool deletion_suspended;
 
+    /* False without backup.target. Each node then has a directory of its own, which no clone shares
+     * and whose tokens could be arbitrarily old. */
+    bool uses_tokens;
+
     /* Written by jobs. `removed` holds backup IDs, each followed by a NUL. */
     enum finding finding;
     uint64_t notice;
@@ -131,6 +135,7 @@ static void refresh(struct ownership *ownership, const struct admin *admin)
                                                    : derive_record(journal);
     ownership->archive = ownership_current_archive(admin);
     ownership->deletion_suspended = journal->deletion_suspended;
+    ownership->uses_tokens = admin->config->backup.target[0] != '\0';
     ownership->finding = FINDING_SOLE_WRITER;
     nk_buf_clear(&ownership->removed);
 }
@@ -232,7 +237,8 @@ static enum nk_err check_manifests(struct ownership *ownership, struct nk_text *
 enum nk_err ownership_inspect(struct ownership *ownership, struct nk_text *reason)
 {
     const struct archive *archive = &ownership->archive;
-    enum nk_err err = check_token(ownership, ARCHIVE_TOKEN_WRITER, reason);
+    enum nk_err err =
+        ownership->uses_tokens ? check_token(ownership, ARCHIVE_TOKEN_WRITER, reason) : NK_OK;
     err = err == NK_OK ? check_manifests(ownership, reason) : err;
     if (err != NK_OK || ownership->finding != FINDING_SOLE_WRITER) {
         return err;
@@ -389,7 +395,8 @@ static void claim_run(struct task *task)
     struct ownership *ownership = task->work->admin->ownership;
     const ownership_message *record = ownership->record;
     enum nk_err err = ownership_inspect(ownership, &task->reason);
-    for (size_t i = 0; i < NK_COUNT_OF(rounds) && record->n_tokens > 0 && err == NK_OK &&
+    bool claims = ownership->uses_tokens && record->n_tokens > 0;
+    for (size_t i = 0; i < NK_COUNT_OF(rounds) && claims && err == NK_OK &&
                        ownership->finding != FINDING_DISPLACED;
          i++) {
         err = archive_token_put(&ownership->archive, rounds[i].written,
