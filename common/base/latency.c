@@ -30,6 +30,15 @@ uint64_t nk_latencies_count(const struct nk_latencies *latencies)
     return count;
 }
 
+uint64_t nk_latencies_count_above(const struct nk_latencies *latencies, uint64_t latency_us)
+{
+    uint64_t count = 0;
+    for (size_t i = 1; i < NK_LATENCY_BUCKETS; i++) {
+        count += upper_bound_us(i - 1) >= latency_us ? latencies->counts[i] : 0;
+    }
+    return count;
+}
+
 uint64_t nk_latencies_percentile_us(const struct nk_latencies *latencies, unsigned percentile)
 {
     uint64_t rank = (nk_latencies_count(latencies) * percentile + 99) / 100;

@@ -20,6 +20,9 @@ void nk_latencies_add(struct nk_latencies *latencies, uint64_t latency_us);
 
 uint64_t nk_latencies_count(const struct nk_latencies *latencies);
 
+/* Returns the number of latencies in the buckets that lie entirely at or above `latency_us`. */
+uint64_t nk_latencies_count_above(const struct nk_latencies *latencies, uint64_t latency_us);
+
 /* Returns the upper bound in microseconds of the bucket that contains the percentile, which is at
  * most 12.5% too high. Returns 0 if the histogram is empty. */
 uint64_t nk_latencies_percentile_us(const struct nk_latencies *latencies, unsigned percentile);

@@ -35,8 +35,11 @@
 
 #define TAKE_PARALLEL         ((size_t)32)
 #define COPY_PARALLEL         ((size_t)16)
-#define ATTEMPTS_MAX          12                   /* of a shard, over all its replicas */
-#define TAKE_US               (15 * NK_US_PER_SEC) /* for a replica to flush; then the next one is asked */
+#define ATTEMPTS_MAX          12 /* of a shard, over all its replicas */
+
+/* How long a replica may take to flush before the next replica is asked. */
+#define TAKE_US               (15 * NK_US_PER_SEC)
+
 #define ANSWER_US             (5 * NK_US_PER_SEC)
 #define KEEP_SECONDS          5
 

@@ -4,10 +4,11 @@
  *
  * Time is divided into intervals, and the caller collects the latencies of client requests for each
  * interval. While clients are active, the controller repeats a cycle of ten intervals. It admits no
- * work during three of them. In the first, which is repeated if necessary, the work in progress drains. The other two provide the
- * baseline, which is the latency of the current workload without the backup. Once per cycle, the
- * controller compares the latency of the remaining intervals with the baseline, and raises or
- * lowers the rate. While measurements show that the cluster is idle, it admits all work.
+ * work during three of them. In the first, which is repeated if necessary, the work in progress
+ * drains. The other two provide the baseline, which is the latency of the current workload without
+ * the backup. Once per cycle, the controller counts the requests in the remaining intervals that
+ * were slow compared with the baseline, and raises or lowers the rate. While measurements show that
+ * the cluster is idle, it admits all work.
  *
  * Times are in microseconds on a monotonic clock. The functions are pure and do not allocate. */
 
@@ -38,10 +39,13 @@ struct pace {
     bool measured;
     uint64_t active_until_us;
 
+    /* The number of fast requests that must complete before the rate may grow again. */
+    uint64_t debt;
+
     /* A weighted sum in which older cycles count less. */
     struct nk_latencies baseline;
 
-    /* The latencies outside the baseline intervals since the last comparison. */
+    /* The latencies outside the baseline intervals in this cycle. */
     struct nk_latencies loaded;
 };
 
@@ -49,7 +53,8 @@ struct pace {
 void pace_init(struct pace *pace);
 
 /* Returns true if an interval has just ended. The caller must then request the latencies since its
- * previous request, and pass them to pace_add_latencies together with *out_is_baseline. `drained` states that no admitted work is still in progress. */
+ * previous request, and pass them to pace_add_latencies together with *out_is_baseline. `drained`
+ * states that no admitted work is still in progress. */
 bool pace_end_interval(struct pace *pace, uint64_t now_us, bool drained, bool *out_is_baseline);
 
 /* Adds one node's latencies for one interval. An empty histogram shows that the node was idle. */

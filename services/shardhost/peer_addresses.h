@@ -10,7 +10,8 @@
  * The value is little-endian. It starts with a CRC-32C of the remaining bytes (4 bytes). For each
  * store, it then has the store ID (8 bytes), the node ID and the address. Each text ends with a NUL
  * and is preceded by its length including the NUL (1 byte). The address is empty if the node now
- * runs another store, "-" if the store was removed, and "?" if it was discarded because the data directory was relocated (common/service/relocation.h).
+ * runs another store, "-" if the store was removed, and "?" if it was discarded because the data
+ * directory was relocated (common/service/relocation.h).
  *
  * All functions must be called on the event loop thread. */
 
