@@ -51,6 +51,7 @@ struct piece {
     uint64_t offset;
     size_t max_bytes;
     uint64_t requested_us;
+    bool deferred;
     uint64_t size; /* of the file */
     struct nk_buf data;
     enum nk_err err;
@@ -230,6 +231,7 @@ static void piece_done(struct nk_job *job)
     message.offset = piece->offset;
     message.err = (uint32_t)piece->err;
     message.size = piece->size;
+    message.deferred = piece->deferred;
     message.read_us = host_now_us(host) - piece->requested_us;
     if (piece->err == NK_OK) {
         nk_counter_add(&host->metrics.served_bytes, piece->data.size);
@@ -250,6 +252,7 @@ static void read_deferred_chunks(struct checkpoint *checkpoint)
         struct piece *piece = NK_CONTAINER_OF(checkpoint->deferred.next, struct piece, node);
         if (host_now_us(host) - piece->requested_us < DEFER_US_MAX &&
             peers_are_congested(host->peers)) {
+            piece->deferred = true;
             return;
         }
         nk_list_remove(&piece->node);

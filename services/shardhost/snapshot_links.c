@@ -318,14 +318,21 @@ static void charge_rate_limit(struct snapshot_links *links, size_t bytes, uint64
 /* The bytes that arrived between a request and its response are those that were in flight. The
  * sender's disk time counts for the timeout, but not as queueing delay. */
 static void measure_response(struct snapshot_link *link, const struct chunk_request *request,
-                             uint64_t read_us, uint64_t now_us)
+                             const Norikv__Internal__V1__CheckpointPiece *chunk, uint64_t now_us)
 {
     uint64_t response_us = now_us - request->sent_us;
     link->timeout_us = TIMEOUT_US_MIN + TIMEOUT_ROUND_TRIPS * response_us;
     link->timeout_us = nk_min_u64(link->timeout_us, TIMEOUT_US_MAX);
+    size_t window_bytes = link->window.bytes;
     nk_send_window_acknowledge(&link->window,
                                (size_t)(link->received_bytes - request->link_bytes_at_send),
-                               response_us - nk_min_u64(read_us, response_us), now_us);
+                               response_us - nk_min_u64(chunk->read_us, response_us), now_us);
+
+    /* Deferred chunks leave the sender one by one, so they do not show that the path can carry a
+     * whole window. A window that grew on them would arrive in one burst when the deferrals end. */
+    if (chunk->deferred) {
+        link->window.bytes = nk_min_size(link->window.bytes, window_bytes);
+    }
 }
 
 bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *request,
@@ -346,7 +353,7 @@ bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *req
 
     /* A response to a repeated request may belong to either attempt (Karn's algorithm). */
     if (request->state == CHUNK_REQUEST_SENT && !request->repeated) {
-        measure_response(link, request, chunk->read_us, now_us);
+        measure_response(link, request, chunk, now_us);
     }
     make_idle(link, request);
     return true;
