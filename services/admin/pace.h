@@ -7,8 +7,9 @@
  * work during three of them. In the first, which is repeated if necessary, the work in progress
  * drains. The other two provide the baseline, which is the latency of the current workload without
  * the backup. Once per cycle, the controller counts the requests in the remaining intervals that
- * were slow compared with the baseline, and raises or lowers the rate. While measurements show that
- * the cluster is idle, it admits all work.
+ * were slow compared with the baseline, and raises or lowers the rate. It also lowers the rate
+ * after a cycle in which a node was overloaded. It admits all work only while recent reports from
+ * all nodes show that no client request has completed, is pending or was rejected.
  *
  * Times are in microseconds on a monotonic clock. The functions are pure and do not allocate. */
 
@@ -23,6 +24,26 @@
 #define PACE_RATE_INITIAL ((uint64_t)(16 * NK_MIB))
 #define PACE_RATE_MIN     ((uint64_t)(2 * NK_MIB))
 
+/* A node's client requests. `latencies` and `rejected` are cumulative since the node started. */
+struct pace_report {
+    struct nk_latencies latencies;
+    uint64_t rejected;
+    uint64_t pending;
+};
+
+/* The controller's state for one node. The caller owns it and initializes it to zero. */
+struct pace_node {
+    /* When a report last yielded a measurement, or 0 if none has. */
+    uint64_t measured_us;
+
+    /* The remaining fields are private. */
+    bool has_report;
+    struct pace_report report;
+
+    /* The time of the last report that did not show the node to be waiting without progress. */
+    uint64_t progress_us;
+};
+
 struct pace {
     /* The rate in bytes per second that applies while clients are active. */
     uint64_t rate;
@@ -35,9 +56,12 @@ struct pace {
     uint64_t paid_us;
     uint64_t cycle_bytes;
 
-    /* Whether any measurement has arrived, and until when clients count as active. */
-    bool measured;
+    /* Until when the reports of all nodes are recent, and until when clients count as active. */
+    uint64_t measured_until_us;
     uint64_t active_until_us;
+
+    /* Set if a node has rejected requests, stalled or failed to respond in this cycle. */
+    bool overloaded;
 
     /* The number of fast requests that must complete before the rate may grow again. */
     uint64_t debt;
@@ -52,14 +76,21 @@ struct pace {
 /* Starts with a baseline interval, at the first call of pace_end_interval. */
 void pace_init(struct pace *pace);
 
-/* Returns true if an interval has just ended. The caller must then request the latencies since its
- * previous request, and pass them to pace_add_latencies together with *out_is_baseline. `drained`
+/* Returns true if an interval has just ended. The caller must then request a report from every live
+ * node, and pass each to pace_add_report together with *out_is_baseline. `drained`
  * states that no admitted work is still in progress. */
 bool pace_end_interval(struct pace *pace, uint64_t now_us, bool drained, bool *out_is_baseline);
 
-/* Adds one node's latencies for one interval. An empty histogram shows that the node was idle. */
-void pace_add_latencies(struct pace *pace, const struct nk_latencies *latencies, bool is_baseline,
-                        uint64_t now_us);
+/* Adds the difference between `report` and the node's previous report. The first report of a node,
+ * and the first after its restart, only serve as the starting point. */
+void pace_add_report(struct pace *pace, struct pace_node *node, const struct pace_report *report,
+                     bool is_baseline, uint64_t now_us);
+
+/* Records that a live node did not respond in time, which counts as overload. */
+void pace_add_timeout(struct pace *pace, uint64_t now_us);
+
+/* Sets the lowest `measured_us` of all live nodes. Call it after each report. */
+void pace_set_oldest_measurement(struct pace *pace, uint64_t measured_us);
 
 /* Returns whether measurements show that no client is active. */
 bool pace_is_idle(const struct pace *pace, uint64_t now_us);

@@ -30,10 +30,7 @@ struct link_window {
 
 struct node {
     struct link_window link;
-
-    /* The shardhost's cumulative counts in its last response. */
-    bool has_totals;
-    struct nk_latencies totals;
+    struct pace_node pace;
 };
 
 struct poll {
@@ -104,27 +101,34 @@ static struct node *find_or_add_node(struct throttle *throttle, const char *node
 
 /* ---- Client latency ---- */
 
-/* Passes the increase of the counts to the controller. If a count has decreased, the shardhost has
- * restarted, and the response only serves as the new starting point. */
-static void add_totals(const struct poll *poll, const uint64_t *counts)
+/* A failed node serves no clients, so its silence must not slow the backup down. */
+static bool is_live_shardhost(const struct nk_cluster_member *member)
 {
-    struct throttle *throttle = poll->throttle;
-    struct node *node = find_or_add_node(throttle, poll->call.node_id);
-    struct nk_latencies increase;
-    bool is_valid = node->has_totals;
-    for (size_t i = 0; i < NK_LATENCY_BUCKETS; i++) {
-        is_valid &= counts[i] >= node->totals.counts[i];
-        increase.counts[i] = counts[i] - node->totals.counts[i];
-        node->totals.counts[i] = counts[i];
-    }
-    node->has_totals = true;
-    if (is_valid) {
-        pace_add_latencies(&throttle->pace, &increase, poll->is_baseline,
-                           admin_now_us(throttle->admin));
-    }
+    return member->store != 0 && member->state != NK_MEMBER_FAILED;
 }
 
-/* A shardhost of version 0.5.0 rejects the poll, and so contributes no measurements. */
+static void add_report(const struct poll *poll, const Norikv__Internal__V1__ClientLatencies *totals)
+{
+    struct throttle *throttle = poll->throttle;
+    uint64_t now_us = admin_now_us(throttle->admin);
+    struct pace_report report = {.rejected = totals->rejected, .pending = totals->pending};
+    memcpy(report.latencies.counts, totals->counts, sizeof report.latencies.counts);
+    struct pace_node *node = &find_or_add_node(throttle, poll->call.node_id)->pace;
+    pace_add_report(&throttle->pace, node, &report, poll->is_baseline, now_us);
+
+    uint64_t oldest_us = node->measured_us;
+    const struct nk_cluster *cluster = nk_member_cluster(throttle->admin->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (is_live_shardhost(member)) {
+            node = &find_or_add_node(throttle, member->node_id)->pace;
+            oldest_us = nk_min_u64(oldest_us, node->measured_us);
+        }
+    }
+    pace_set_oldest_measurement(&throttle->pace, oldest_us);
+}
+
+/* A shardhost of version 0.5.0 rejects the poll, so the cluster never counts as idle. */
 static void poll_done(struct nk_call *call, enum nk_err err, const char *text,
                       struct nk_bytes response)
 {
@@ -135,7 +139,9 @@ static void poll_done(struct nk_call *call, enum nk_err err, const char *text,
             ? norikv__internal__v1__client_latencies__unpack(NULL, response.size, response.data)
             : NULL;
     if (totals != NULL && totals->n_counts == NK_LATENCY_BUCKETS) {
-        add_totals(poll, totals->counts);
+        add_report(poll, totals);
+    } else if (err == NK_UNAVAILABLE) {
+        pace_add_timeout(&poll->throttle->pace, admin_now_us(poll->throttle->admin));
     }
     message_free(totals);
     free_poll(poll);
@@ -146,7 +152,7 @@ static void poll_shardhosts(struct throttle *throttle, bool is_baseline)
     const struct nk_cluster *cluster = nk_member_cluster(throttle->admin->member);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (member->store == 0 || member->state == NK_MEMBER_FAILED) {
+        if (!is_live_shardhost(member)) {
             continue;
         }
         struct poll *poll = nk_alloc_zero(1, sizeof *poll);

@@ -166,8 +166,7 @@ bool backups_refuse_clients(const struct host *host)
 void backups_record_latency(const struct request *request)
 {
     struct host *host = request->shard->host;
-    if (request->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE &&
-        request->shard->id != host->total_shards) {
+    if (request->caller.is_client) {
         nk_latencies_add(&host->client_latencies, host_now_us(host) - request->received_us);
     }
 }
@@ -177,6 +176,8 @@ void backups_report_latencies(struct host *host, struct caller caller)
     Norikv__Internal__V1__ClientLatencies message = NORIKV__INTERNAL__V1__CLIENT_LATENCIES__INIT;
     message.counts = host->client_latencies.counts;
     message.n_counts = NK_LATENCY_BUCKETS;
+    message.rejected = replies_rejected_count(host->replies);
+    message.pending = host->pending.client_count;
     replies_add(host->replies, caller, NK_OK, NULL, &message.base);
 }
 

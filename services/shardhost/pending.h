@@ -53,6 +53,9 @@ struct pending_table {
     size_t bytes;            /* of their copies */
     struct nk_heap deferred; /* deferred writes, by the time at which they are refused */
     struct nk_list buckets[PENDING_BUCKETS];
+
+    /* How many of the waiting requests come from clients. */
+    size_t client_count;
 };
 
 void pending_open(struct pending_table *table);

@@ -27,6 +27,7 @@ struct led {
 struct replies {
     const struct nk_service_context *context;
     struct metrics *metrics;
+    uint64_t rejected_count;
     struct nk_map outboxes; /* peer -> outbox */
     uint64_t beat_us;       /* when the next heartbeats are due */
     struct led *led;        /* for each shard, the system shard included */
@@ -50,6 +51,7 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
     norikv__internal__v1__shard_reply__init(reply);
     reply->id = caller.id;
     reply->err = (uint32_t)err;
+    replies->rejected_count += caller.is_client && err == NK_BUSY;
     if (message != NULL) {
         reply->message = copy_text(&replies->arena, message);
     }
@@ -66,6 +68,11 @@ void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
         nk_grow(outbox->replies, outbox->count, &outbox->capacity, sizeof *outbox->replies);
     outbox->replies[outbox->count++] = reply;
     outbox->bytes += bytes;
+}
+
+uint64_t replies_rejected_count(const struct replies *replies)
+{
+    return replies->rejected_count;
 }
 
 void replies_not_leader(struct replies *replies, struct caller caller, const char *leader_node)

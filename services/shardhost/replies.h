@@ -12,6 +12,9 @@
 struct caller {
     nk_peer peer;
     uint64_t id; /* the gateway's number for the request */
+
+    /* Set if the request is a client's put, get or delete. */
+    bool is_client;
 };
 
 /* A gateway sees a frame only when all of it has arrived, so a large frame on a slow link would
@@ -27,6 +30,9 @@ void replies_close(struct replies **replies);
 /* `response` is packed now; NULL: none.  `message` is copied and may be NULL. */
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
                  const char *message, const ProtobufCMessage *response);
+
+/* Returns how many client requests have received NK_BUSY since the process started. */
+uint64_t replies_rejected_count(const struct replies *replies);
 
 /* Answers NK_NOT_LEADER: the request had no effect and will have none.  `leader_node` leads, as far
  * as this node knows; "": it knows none. */

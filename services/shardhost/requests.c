@@ -78,12 +78,16 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
     replies_greet(host->replies, from, batch);
     if (batch->incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_run)) {
         for (size_t i = 0; i < batch->n_cancelled; i++) {
-            struct caller caller = {from, batch->cancelled[i]};
+            struct caller caller = {.peer = from, .id = batch->cancelled[i]};
             struct pending *pending = pending_find(&host->pending, caller);
             pending_free(&host->pending, &pending);
         }
         for (size_t i = 0; i < batch->n_requests; i++) {
-            take(host, (struct caller){from, batch->requests[i]->id}, batch->requests[i]);
+            const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
+            bool is_client = request->op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT &&
+                             request->op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE &&
+                             request->shard < host->total_shards;
+            take(host, (struct caller){from, request->id, is_client}, request);
         }
     } else if (batch->n_requests > 0) {
         nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));

@@ -36,6 +36,26 @@ class Pacing(backups.Test):
         harness.wait_for(lambda: not is_paced(), "the pacing to end")
         self.assertEqual(cluster.admin("GetOperation", id=operation.id).step, "copying shards")
 
+    def test_a_failed_node_does_not_keep_a_backup_paced(self):
+        cluster = self.cluster("three", 3, 64, "backup.rate_limit_bytes_per_s=512KiB")
+        harness.wait_for(lambda: harness.ok_to_stop(cluster.nodes[2]), "full replication")
+        cluster.fill(Values(300, 100))
+        cluster.admin("CreateBackup")
+        active, = harness.wait_for(
+            lambda: [node for node in cluster.nodes
+                     if admin_metric(node, "backup_copied_bytes_total")], "the copying")
+
+        def is_paced():
+            return admin_metric(active, "backup_pace_bytes_per_second") > 0
+
+        with backups.repeating(lambda: cluster.call("put", key=b"busy", value=b"x")):
+            harness.wait_for(is_paced, "the backup to notice the client")
+        next(node for node in cluster.nodes if node is not active).kill()
+        harness.wait_for(lambda: not is_paced(), "the pacing to end")
+        copied = admin_metric(active, "backup_copied_bytes_total")
+        harness.wait_for(lambda: admin_metric(active, "backup_copied_bytes_total") > copied,
+                         "the backup to continue")
+
 
 class ThinLink(backups.Test):
     def test_a_backup_causes_no_election_and_no_timeout(self):

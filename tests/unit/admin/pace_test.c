@@ -21,7 +21,12 @@ struct model {
     uint64_t spare_rate;
     uint64_t backlog_bytes;
 
-    struct nk_latencies interval;
+    struct pace_node node;
+    struct pace_report report;
+
+    /* Whether the node rejects a request in each step, and whether the polls time out. */
+    bool rejects;
+    bool times_out;
 
     /* The latencies of the last run. */
     struct nk_latencies all;
@@ -34,6 +39,16 @@ static void model_init(struct model *model, uint64_t spare_rate)
     pace_init(&model->pace);
 }
 
+static void poll_node(struct model *model, bool is_baseline)
+{
+    if (model->times_out) {
+        pace_add_timeout(&model->pace, model->now_us);
+    } else if (model->reports) {
+        pace_add_report(&model->pace, &model->node, &model->report, is_baseline, model->now_us);
+        pace_set_oldest_measurement(&model->pace, model->node.measured_us);
+    }
+}
+
 /* Offers one piece in each step. Returns the bytes per second that were admitted. */
 static uint64_t run(struct model *model, uint64_t seconds)
 {
@@ -43,11 +58,10 @@ static uint64_t run(struct model *model, uint64_t seconds)
         model->now_us += STEP_US;
         bool is_baseline;
         if (pace_end_interval(&model->pace, model->now_us, model->backlog_bytes == 0,
-                              &is_baseline) &&
-            model->reports) {
-            pace_add_latencies(&model->pace, &model->interval, is_baseline, model->now_us);
-            model->interval = (struct nk_latencies){0};
+                              &is_baseline)) {
+            poll_node(model, is_baseline);
         }
+        model->report.rejected += model->rejects;
         if (model->backlog_bytes < 16 * PIECE_BYTES &&
             pace_admit(&model->pace, PIECE_BYTES, model->now_us) == 0) {
             copied += PIECE_BYTES;
@@ -60,7 +74,7 @@ static uint64_t run(struct model *model, uint64_t seconds)
         uint64_t queued = model->backlog_bytes / PIECE_BYTES;
         uint64_t latency_us = model->baseline_us + model->baseline_us * queued / 16;
         if (model->has_clients) {
-            nk_latencies_add(&model->interval, latency_us);
+            nk_latencies_add(&model->report.latencies, latency_us);
             nk_latencies_add(&model->all, latency_us);
         }
     }
@@ -82,6 +96,52 @@ Test(admin_pace, a_cluster_without_measurements_does_not_count_as_idle)
     model.reports = false;
     cr_expect_leq(run(&model, 30), PACE_RATE_INITIAL);
     cr_expect_eq(model.pace.rate, PACE_RATE_INITIAL);
+}
+
+Test(admin_pace, the_rate_falls_when_the_latency_rises)
+{
+    struct model model;
+    model_init(&model, 100 * NK_MIB);
+    (void)run(&model, 20);
+    uint64_t rate = model.pace.rate;
+    cr_assert_geq(rate, 50 * NK_MIB);
+    model.spare_rate = 5 * NK_MIB;
+    (void)run(&model, 10);
+    cr_expect_leq(model.pace.rate, rate / 4);
+}
+
+Test(admin_pace, an_overloaded_node_lowers_the_rate_although_no_request_completes)
+{
+    enum symptom { STALLS, REJECTS, TIMES_OUT, SYMPTOM_COUNT };
+    for (enum symptom symptom = 0; symptom < SYMPTOM_COUNT; symptom++) {
+        struct model model;
+        model_init(&model, NK_GIB);
+        model.has_clients = false;
+        (void)run(&model, 2);
+        model.report.pending = symptom == STALLS;
+        model.rejects = symptom == REJECTS;
+        model.times_out = symptom == TIMES_OUT;
+        (void)run(&model, 10);
+        cr_expect_leq(run(&model, 10), PACE_RATE_MIN, "symptom %d", symptom);
+
+        model.report.pending = 0;
+        model.rejects = false;
+        model.times_out = false;
+        (void)run(&model, 2);
+        cr_expect_geq(run(&model, 2), 220 * NK_MIB, "symptom %d", symptom);
+    }
+}
+
+Test(admin_pace, old_measurements_do_not_show_that_the_cluster_is_idle)
+{
+    struct model model;
+    model_init(&model, NK_GIB);
+    model.has_clients = false;
+    (void)run(&model, 2);
+    cr_expect(pace_is_idle(&model.pace, model.now_us));
+    model.now_us += NK_US_PER_SEC;
+    cr_expect_not(pace_is_idle(&model.pace, model.now_us));
+    cr_expect_geq(run(&model, 1), 220 * NK_MIB);
 }
 
 Test(admin_pace, the_rate_follows_the_spare_capacity)

@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 #include <stdio.h>
 
+#include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "common/base/limits.h"
 #include "services/shardhost/shardhost.h"
 
@@ -241,6 +242,36 @@ Test(shardhost_writes, a_write_for_which_no_worker_has_room_is_refused)
     cr_expect_eq(hosting_err(&hosting, write), NK_BUSY);
     cr_expect_eq(hosting.tables.by_loop, 0);
     expect_cold(&hosting, "1");
+    hosting_close(&hosting);
+}
+
+static void expect_client_requests(struct hosting *hosting, uint64_t pending, uint64_t rejected)
+{
+    uint64_t poll = hosting_send(hosting, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_CLIENT_LATENCIES,
+                                 nk_bytes_of(NULL, 0));
+    hosting_tick(hosting);
+    cr_assert_eq(hosting_err(hosting, poll), NK_OK);
+    ProtobufCBinaryData response = hosting_reply(hosting, poll)->response;
+    Norikv__Internal__V1__ClientLatencies *report =
+        norikv__internal__v1__client_latencies__unpack(NULL, response.len, response.data);
+    cr_expect_eq(report->pending, pending);
+    cr_expect_eq(report->rejected, rejected);
+    norikv__internal__v1__client_latencies__free_unpacked(report, NULL);
+}
+
+Test(shardhost_writes, pending_and_rejected_writes_are_reported_for_backup_pacing)
+{
+    struct hosting hosting;
+    open_cold(&hosting);
+    expect_client_requests(&hosting, 0, 0);
+    fake_env_fail(&hosting.fake, FAKE_ENV_WORKER_SUBMIT, 1, NK_BUSY);
+    (void)send_write(&hosting, &removal);
+    hosting_settle(&hosting);
+    expect_client_requests(&hosting, 0, 1);
+    (void)send_write(&hosting, &removal);
+    expect_client_requests(&hosting, 1, 1);
+    hosting_settle(&hosting);
+    expect_client_requests(&hosting, 0, 1);
     hosting_close(&hosting);
 }
 
