@@ -39,7 +39,8 @@ ELSEWHERE = {  # sign: the test, and the words there
     "the stop waits no longer for reads, flushes and compactions":
         ("../unit/shardhost/shardhost_test.c", "the stop waits no longer"),
     "grpc-port": ("hostile_test.py", "grpc-port"),
-    "NOT_LEADER": ("partition_test.py", "NOT_LEADER"),
+    "NOT_LEADER": ("contract_test.py", "NOT_LEADER"),
+    "keys expire late": ("clocks_test.py", "shardhost_clock_offset_seconds"),
     "QUORUM_UNAVAILABLE": ("failover_test.py", "QUORUM_UNAVAILABLE"),
 }
 
