@@ -141,6 +141,10 @@ void liveness_close(struct liveness **liveness);
  * (asserted).  Calls that take a `store` assert that it is a peer, if they do not say otherwise. */
 void liveness_add_peer(struct liveness *liveness, uint64_t store);
 
+/* Reports that the peer has left the cluster. If it ran release 0.5, it no longer forces the
+ * leaders here to hold a lease (P9), unless it sends another heartbeat. */
+void liveness_retire_peer(struct liveness *liveness, uint64_t store);
+
 /* ---- Frames ---- */
 
 /* The header of the next frame to the peer, which uses up a number, whether the transport takes the

@@ -49,6 +49,17 @@ uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64
     return to->given_epoch;
 }
 
+static void set_ignores_lapse(struct liveness *liveness, struct liveness_peer *peer, bool ignores)
+{
+    liveness->peers_ignoring_lapse += ignores - peer->ignores_lapse;
+    peer->ignores_lapse = ignores;
+}
+
+void liveness_retire_peer(struct liveness *liveness, uint64_t store)
+{
+    set_ignores_lapse(liveness, liveness_peer(liveness, store), false);
+}
+
 void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                                 const struct liveness_heartbeat *heartbeat, uint64_t now_ms,
                                 struct liveness_ready *out_ready)
@@ -57,8 +68,7 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
     if (heartbeat->hears_you || NK_BUG_INJECTED(deaf_node_supported)) { /* P1 */
         struct liveness_peer *from = liveness_peer(liveness, store);
         extend(liveness, from); /* P2 */
-        liveness->peers_ignoring_lapse += heartbeat->ignores_lapse - from->ignores_lapse;
-        from->ignores_lapse = heartbeat->ignores_lapse;
+        set_ignores_lapse(liveness, from, heartbeat->ignores_lapse);
         liveness_check_received_support(liveness); /* G5: followers there rely on the answer */
         liveness_queue(liveness, LIVENESS_MESSAGE_HEARTBEAT_REPLY, from)->u.reply =
             (struct liveness_heartbeat_reply){

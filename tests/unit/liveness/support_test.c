@@ -244,6 +244,12 @@ Test(liveness_support, leases_are_checked_before_a_heartbeat_of_release_0_5_is_a
     liveness_receive_heartbeat(solo.liveness, SOLO_PEER, &heartbeat, solo.now_ms, &solo.ready);
     cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
     cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lapse_ms, 0);
+
+    /* Once that peer has left the cluster, a late reply is enough again. */
+    liveness_retire_peer(solo.liveness, SOLO_PEER);
+    solo_tick(&solo, 0);
+    solo_reply(&solo, 2, solo.now_ms - SOLO_LEASE_MS, EPOCH(1, 0));
+    cr_assert(liveness_received_support(solo.liveness, SOLO_PEER).active);
     solo_close(&solo);
 }
 
