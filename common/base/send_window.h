@@ -23,6 +23,9 @@ struct nk_send_window {
     size_t bytes;
     size_t bytes_max;
 
+    /* Whether the latest sample showed a queue of at least half the permitted delay. */
+    bool queueing;
+
     /* The round-trip time of the path when this sender does not load it. */
     struct nk_round_trip idle;
 };

@@ -30,8 +30,10 @@ static uint32_t own_trouble(const struct host *host)
     bool hangs = trouble_counts(&host->disk.hanging_log) && !NK_BUG_INJECTED(slow_disk_leads);
     bool slow = (trouble_counts(&host->disk.slow_log) && !NK_BUG_INJECTED(slow_disk_leads)) ||
                 trouble_counts(&host->late_loop);
-    return peers_slow_count(host->peers) * LEADERSHIPS_SLOW_PEER + slow * LEADERSHIPS_SLOW +
-           full * LEADERSHIPS_FULL + hangs * LEADERSHIPS_HANGS;
+    bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
+    return peers_slow_count(host->peers) * LEADERSHIPS_SLOW_PEER +
+           saturated * LEADERSHIPS_SATURATED + slow * LEADERSHIPS_SLOW + full * LEADERSHIPS_FULL +
+           hangs * LEADERSHIPS_HANGS;
 }
 
 /* A slow link counts at both ends, also if the peer has not noticed it: else hosts would hand over
@@ -71,28 +73,34 @@ static raft_id find_better(const struct shard *shard)
 
 static void hand_over(struct host *host, uint64_t now_us)
 {
+    /* On a slow link, a transfer would time out behind the backlog and admit new writes.
+     * Repeating the request keeps the transfer open until the backlog has been sent. */
+    bool congested = peers_are_congested(host->peers);
     size_t count = 0;
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
-        if (!shard->leads || shard->transferring || now_us < shard->hand_over_us) {
+        bool in_progress = shard->transferring;
+        if (!shard->leads || (in_progress ? !congested : now_us < shard->hand_over_us)) {
             continue;
         }
         raft_id better = find_better(shard);
         if (better != 0 && shard_transfer(shard, better) == NK_OK) {
             shard->hand_over_us = now_us + RETRY_US;
-            count++;
+            count += !in_progress;
         }
     }
     if (count > 0) {
         nk_counter_add(&host->metrics.handed_over, count);
-        nk_log_warn(&host->env->log, "shardhost", "leaderships leave this host for better ones",
-                    NK_LOG_NUMBER("shards", count),
-                    NK_LOG_NUMBER("disk_full", trouble_counts(&host->disk.fullness)),
-                    NK_LOG_NUMBER("log_hangs", trouble_counts(&host->disk.hanging_log)),
-                    NK_LOG_NUMBER("log_slow", trouble_counts(&host->disk.slow_log)),
-                    NK_LOG_NUMBER("loop_late", trouble_counts(&host->late_loop)),
-                    NK_LOG_NUMBER("peers_slow", peers_slow_count(host->peers)),
-                    NK_LOG_NUMBER("asked_by_operator", host->unwanted_us != 0));
+        nk_log_warn(
+            &host->env->log, "shardhost", "leaderships leave this host for better ones",
+            NK_LOG_NUMBER("shards", count),
+            NK_LOG_NUMBER("disk_full", trouble_counts(&host->disk.fullness)),
+            NK_LOG_NUMBER("log_hangs", trouble_counts(&host->disk.hanging_log)),
+            NK_LOG_NUMBER("log_slow", trouble_counts(&host->disk.slow_log)),
+            NK_LOG_NUMBER("loop_late", trouble_counts(&host->late_loop)),
+            NK_LOG_NUMBER("peers_slow", peers_slow_count(host->peers)),
+            NK_LOG_NUMBER("network_saturated", peers_saturation(host->peers) == PEERS_SATURATED),
+            NK_LOG_NUMBER("asked_by_operator", host->unwanted_us != 0));
     }
 }
 
@@ -125,7 +133,11 @@ void leaderships_tick(struct host *host)
                      (struct peers_state){disk_room_told(&host->disk, now_us), told,
                                           disk_quorum_fitting_bytes(host), membership_version(host),
                                           (uint32_t)host->leader_count});
-    if (penalty == 0 || peers_lowest_penalty(host->peers) >= penalty) {
+
+    /* Past saturation keeps leaders from returning, but does not move any. After a burst that has
+     * saturated every host, the last one to recover would otherwise give away all its leaders. */
+    bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
+    if (peers_lowest_penalty(host->peers) >= penalty - recovering * LEADERSHIPS_SATURATED) {
         host->worse_since_us = 0;
     } else if (host->worse_since_us == 0) {
         host->worse_since_us = now_us;
@@ -186,6 +198,7 @@ void leaderships_explain(const struct host *host, struct nk_text *out)
          host->disk.log_full ? "no room for the log" : "disk hangs"},
         {trouble_counts(&host->disk.slow_log), "disk slow"},
         {trouble_counts(&host->late_loop), "processor busy"},
+        {peers_saturation(host->peers) != PEERS_NOT_SATURATED, "network saturated"},
         {slow_links > 0, "slow links: "},
     };
     for (size_t i = 0; i < NK_COUNT_OF(reasons); i++) {

@@ -24,6 +24,7 @@ struct shard;
  * nothing. */
 enum {
     LEADERSHIPS_SLOW_PEER = 1,      /* for each: the host with the worst links has the most */
+    LEADERSHIPS_SATURATED = 500,    /* the network cannot carry what the leaders here send */
     LEADERSHIPS_SLOW = 1000,        /* the log or the loop */
     LEADERSHIPS_UNWANTED = 5000,    /* an operator wants other hosts to lead */
     LEADERSHIPS_FULL = 10000,       /* the disk */

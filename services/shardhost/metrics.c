@@ -134,7 +134,8 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
                       &metrics->disk_stalled);
     nk_registry_gauge(
         registry, "shardhost_leader_penalty",
-        "How bad a leader this host is: 1 for each slow peer, 1000 if its log or loop "
+        "How bad a leader this host is: 1 for each slow peer, 500 if its network is saturated, "
+        "1000 if its log or loop "
         "is slow, 10000 if its disk is full.  Leaderships go to hosts with less.",
         &metrics->penalty);
     nk_registry_counter(registry, "shardhost_leaderships_left_total",

@@ -156,6 +156,11 @@ bool peer_stream_is_congested(const struct peer_stream *stream)
            stream->window.bytes < stream->window.bytes_max;
 }
 
+bool peer_stream_is_saturated(const struct peer_stream *stream)
+{
+    return peer_stream_room(stream) == 0 && stream->window.queueing;
+}
+
 bool peer_stream_has_backlog(const struct peer_stream *stream)
 {
     return stream->in_flight + peer_stream_queued_bytes(stream) > FRAGMENT_BYTES_MIN;

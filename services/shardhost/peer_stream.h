@@ -49,6 +49,10 @@ size_t peer_stream_room(const struct peer_stream *stream);
  * path limits the stream. */
 bool peer_stream_is_congested(const struct peer_stream *stream);
 
+/* Returns whether the window is full and the path has a queue, so that the bandwidth of the path
+ * limits the stream. */
+bool peer_stream_is_saturated(const struct peer_stream *stream);
+
 /* Returns whether so much data is queued or in flight that a new message might be delayed. */
 bool peer_stream_has_backlog(const struct peer_stream *stream);
 

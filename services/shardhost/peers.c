@@ -18,6 +18,12 @@
 /* If this much waits for a peer that acknowledges nothing, it is discarded and counts as lost. */
 #define QUEUE_BYTES_MAX       NK_FRAME_BYTES_MAX
 
+/* Time with saturated links adds up, and other time is subtracted SATURATION_DECAY times as fast.
+ * The host counts as saturated from when the sum reaches the limit until it is back at 0. Bursts
+ * that leave the links idle for a fifth of the time therefore never count. */
+#define SATURATION_LIMIT_MS   5000
+#define SATURATION_DECAY      4
+
 /* A probe is larger than a jumbo frame, so it fills at least one packet of the path's MTU. */
 #define PROBE_BYTES           ((size_t)(10 * NK_KIB))
 #define PROBE_INTERVAL_US     (2 * NK_US_PER_SEC)
@@ -115,6 +121,13 @@ struct peers {
     struct peers_state state; /* of this host */
     uint64_t penalty_changes;
     uint64_t ticked_ms; /* the last peers_tick */
+
+    /* See SATURATION_LIMIT_MS. The sum was last updated at `flushed_ms`. */
+    uint64_t saturation_ms;
+    uint64_t flushed_ms;
+    bool saturated;
+    struct trouble recent_saturation;
+
     struct liveness *liveness;
     struct lineage *lineage;
     uint64_t unadmitted_frames;
@@ -1277,12 +1290,50 @@ static void flush_stream(struct peers *peers, struct peer *peer)
     }
 }
 
+/* A single slow peer does not count, because a quorum can do without it. */
+static bool all_links_saturated(const struct peers *peers)
+{
+    bool any = false;
+    for (size_t i = 0; i < peers->count; i++) {
+        if (peers_heard(peers, peers->list[i]->store)) {
+            if (!peer_stream_is_saturated(peers->list[i]->stream)) {
+                return false;
+            }
+            any = true;
+        }
+    }
+    return any;
+}
+
+static void track_saturation(struct peers *peers)
+{
+    uint64_t now = now_ms(peers);
+    uint64_t elapsed_ms = nk_min_u64(now - peers->flushed_ms, peers->config->raft.heartbeat_ms);
+    peers->flushed_ms = now;
+    if (all_links_saturated(peers)) {
+        peers->saturation_ms = nk_min_u64(peers->saturation_ms + elapsed_ms, SATURATION_LIMIT_MS);
+    } else {
+        peers->saturation_ms -= nk_min_u64(peers->saturation_ms, SATURATION_DECAY * elapsed_ms);
+    }
+    peers->saturated = peers->saturation_ms == SATURATION_LIMIT_MS ||
+                       (peers->saturated && peers->saturation_ms > 0);
+    trouble_note(&peers->recent_saturation, now * NK_US_PER_MS, peers->saturated);
+}
+
+enum peers_saturation peers_saturation(const struct peers *peers)
+{
+    return peers->saturated                            ? PEERS_SATURATED
+           : trouble_counts(&peers->recent_saturation) ? PEERS_RECENTLY_SATURATED
+                                                       : PEERS_NOT_SATURATED;
+}
+
 void peers_flush(struct peers *peers)
 {
     for (size_t i = 0; i < peers->count; i++) {
         flush_express(peers, peers->list[i]);
         flush_stream(peers, peers->list[i]);
     }
+    track_saturation(peers);
 }
 
 uint64_t peers_sent_bytes(const struct peers *peers)

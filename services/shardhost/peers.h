@@ -193,6 +193,19 @@ size_t peers_room(const struct peers *peers, uint64_t store);
 /* Returns whether messages to any peer that is heard are waiting for a slow network path. */
 bool peers_are_congested(const struct peers *peers);
 
+/* Whether this host sends more than its network can carry. */
+enum peers_saturation {
+    PEERS_NOT_SATURATED,
+
+    /* The host was saturated within the last 30 seconds. */
+    PEERS_RECENTLY_SATURATED,
+
+    /* The links to all reachable peers have been saturated almost continuously for five seconds. */
+    PEERS_SATURATED,
+};
+
+enum peers_saturation peers_saturation(const struct peers *peers);
+
 /* The end of a turn: sends what it has gathered. */
 void peers_flush(struct peers *peers);
 

@@ -37,6 +37,18 @@ class ThinLinks(unittest.TestCase):
             return slow_cluster.elections(nodes) == before
         harness.wait_for(replicated_without_an_election, "a large put without an election")
 
+    def test_leaders_leave_the_only_node_whose_link_is_saturated(self):
+        cluster = operated_cluster.Cluster(self, shards=6)
+        *fast, slow = cluster.bootstrap()
+        harness.wait_for(lambda: slow.node_id in cluster.leaders().values(), "balanced leaders")
+        network.limit_bandwidth(slow, mbit_per_s=5)
+        puts = slow_cluster.Requests(
+            lambda number: slow_cluster.put_once(fast[0], f"key{number}", bytes(50_000)), 0.025)
+        with puts.running():
+            harness.wait_for(lambda: slow.metric("shardhost_leader_penalty") % 1000 >= 500,
+                             "the node to notice the saturation")
+            harness.wait_for(lambda: slow.metric("raft_leader") == 0, "the leaders to leave")
+
     def test_snapshots_of_many_shards_cross_a_thin_and_distant_link(self):
         cluster = operated_cluster.Cluster(self, *slow_cluster.snapshot_flags(1), shards=16)
         *serving, lagging = cluster.bootstrap()
