@@ -26,14 +26,14 @@
 #define ROUND_TRIP_PERIOD_US   ((uint64_t)(2 * NK_US_PER_SEC))
 #define ROUND_TRIP_US_MAX      ((uint64_t)NK_US_PER_SEC)
 
-/* An acknowledgment is overdue only after the batch has had time to pass a queue in the network and
- * to be transmitted at this low rate. */
+/* An acknowledgment is overdue only after a frame has had time to pass a queue in the network. */
 #define QUEUE_DELAY_US         ((uint64_t)(500 * NK_US_PER_MS))
-#define BYTES_PER_SEC_MIN      ((uint64_t)(256 * NK_KIB))
+
+/* Larger batches are sent in fragments of this size, so that acknowledgments show progress. */
+#define FRAGMENT_BYTES         ((size_t)(64 * NK_KIB))
 
 /* Connections that share a full queue lose packets, and one of them may stall for several
  * retransmission timeouts while the others use the bandwidth. */
-#define LARGE_BATCH_BYTES      ((size_t)(64 * NK_KIB))
 #define CONGESTION_US_MAX      ((uint64_t)(1500 * NK_US_PER_MS))
 #define CONGESTION_MEMORY_US   ((uint64_t)(3 * NK_US_PER_SEC))
 
@@ -87,6 +87,7 @@ void gateway_links_deinit(struct gateway_links *links)
         nk_buf_deinit(&link->cancelled);
     }
     nk_buf_deinit(&links->frame);
+    nk_buf_deinit(&links->fragmented);
     nk_buf_deinit(&links->scratch);
     nk_free(links->links);
     links->links = NULL;
@@ -187,13 +188,14 @@ static void add_round_trip(struct gateway_link *link, uint64_t sample_us, uint64
 }
 
 /* Updates the congestion allowance with the duration of the large transfers that are in progress on
- * a link. An acknowledgment may wait for a heartbeat, so shorter durations mean nothing. */
+ * a link. A batch counts only when `acknowledged` advances, because a path that delivers nothing is
+ * not congested. An acknowledgment may wait for a heartbeat, so shorter durations mean nothing. */
 static void measure_congestion(struct gateway_links *links, const struct gateway_link *link,
-                               uint64_t now_us)
+                               uint64_t acknowledged, uint64_t now_us)
 {
     uint64_t took_us = link->fragments.size > 0 ? now_us - link->first_fragment_us : 0;
-    if (awaits_acknowledgment(link) && link->largest_batch_bytes >= LARGE_BATCH_BYTES) {
-        took_us = nk_max_u64(took_us, now_us - link->progress_us);
+    if (link->acknowledged_batch < link->timed_batch && acknowledged > link->acknowledged_batch) {
+        took_us = nk_max_u64(took_us, now_us - link->timed_since_us);
     }
     took_us -= nk_min_u64(took_us, links->patience.heartbeat_us);
     uint64_t congestion_us = nk_min_u64(4 * took_us, CONGESTION_US_MAX);
@@ -220,7 +222,7 @@ enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t numbe
     if (!link->round_trip.measured && link->sent_batch > 0) {
         add_round_trip(link, now_us - link->progress_us, now_us); /* since the first greeting */
     }
-    measure_congestion(links, link, now_us);
+    measure_congestion(links, link, frame->acknowledged, now_us);
     if (link->fragments.size == 0) {
         link->first_fragment_us = now_us;
     }
@@ -254,8 +256,7 @@ static uint64_t alive_us(const struct gateway_link *link)
     if (!awaits_acknowledgment(link)) {
         return link->heard_us;
     }
-    uint64_t transmission_us = link->largest_batch_bytes * NK_US_PER_SEC / BYTES_PER_SEC_MIN;
-    return nk_min_u64(link->heard_us, link->progress_us + QUEUE_DELAY_US + transmission_us);
+    return nk_min_u64(link->heard_us, link->progress_us + QUEUE_DELAY_US);
 }
 
 static uint64_t silent_at_us(const struct gateway_links *links, const struct gateway_link *link)
@@ -382,6 +383,7 @@ static void close_link(struct gateway_links *links, struct gateway_link *link)
     link->asked_us = 0;
     link->sent_batch = 0;
     link->acknowledged_batch = 0;
+    link->timed_batch = 0;
     nk_buf_clear(&link->cancelled);
     nk_buf_deinit(&link->fragments);
 }
@@ -490,11 +492,40 @@ static enum nk_err send_requests(struct gateway_links *links, struct gateway_lin
     }
     if (link->acknowledged_batch >= link->sent_batch) {
         link->progress_us = now_us;
-        link->largest_batch_bytes = 0;
     }
-    link->largest_batch_bytes = nk_max_size(link->largest_batch_bytes, links->frame.size);
     link->sent_batch++;
     return NK_OK;
+}
+
+/* Stops at the first error. The shardhost then discards the earlier fragments, so none of the
+ * requests in `whole` is executed. */
+static enum nk_err send_fragments(struct gateway_links *links, struct gateway_link *link,
+                                  const shard_requests *whole, uint64_t now_us)
+{
+    struct nk_buf *packed = &links->fragmented;
+    nk_buf_clear(packed);
+    nk_pack(&whole->base, packed);
+    enum nk_err err = NK_OK;
+    for (size_t offset = 0; offset < packed->size && err == NK_OK; offset += FRAGMENT_BYTES) {
+        shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+        batch.fragment.data = packed->data + offset;
+        batch.fragment.len = nk_min_size(packed->size - offset, FRAGMENT_BYTES);
+        batch.fragment_offset = (uint32_t)offset;
+        batch.more_fragments = offset + batch.fragment.len < packed->size;
+        err = send_requests(links, link, &batch, now_us);
+    }
+    if (link->timed_batch <= link->acknowledged_batch) {
+        link->timed_batch = link->sent_batch;
+        link->timed_since_us = now_us;
+    }
+    return err;
+}
+
+/* Release 0.5.0, which acknowledges nothing, cannot reassemble fragments. */
+static bool needs_fragments(const struct gateway_link *link, const shard_requests *batch)
+{
+    return link->acknowledged_batch != 0 && !nk_address_is_local(link->address) &&
+           protobuf_c_message_get_packed_size(&batch->base) > FRAGMENT_BYTES;
 }
 
 static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *link,
@@ -511,7 +542,8 @@ static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *
     batch.n_requests = count;
     batch.cancelled = (uint64_t *)(void *)link->cancelled.data;
     batch.n_cancelled = link->cancelled.size / sizeof(uint64_t);
-    enum nk_err err = send_requests(links, link, &batch, now_us);
+    enum nk_err err = needs_fragments(link, &batch) ? send_fragments(links, link, &batch, now_us)
+                                                    : send_requests(links, link, &batch, now_us);
     if (err != NK_OK) {
         return err;
     }

@@ -59,9 +59,13 @@ struct gateway_link {
     uint64_t acknowledged_batch;
     uint64_t asked_batch;
 
-    /* While batches are unacknowledged: when they last made progress, and the largest of them. */
+    /* While batches are unacknowledged: when they last made progress. */
     uint64_t progress_us;
-    size_t largest_batch_bytes;
+
+    /* One fragmented batch at a time is timed to detect congestion. These are the number of its
+     * last fragment and the time when it was sent. */
+    uint64_t timed_batch;
+    uint64_t timed_since_us;
 
     struct nk_round_trip round_trip;
 
@@ -86,6 +90,9 @@ struct gateway_links {
     struct nk_list dirty;
     struct nk_buf frame;   /* kept for reuse */
     struct nk_buf scratch; /* ShardRequest messages of one batch, kept for reuse */
+
+    /* The packed batch that is being split into fragments. The buffer is kept for reuse. */
+    struct nk_buf fragmented;
 
     /* Nonzero while large messages take long to transfer, until `congestion_end_us`. It is added to
      * the timeouts of every link, because the links may share the bottleneck. */

@@ -17,6 +17,9 @@ struct outbox {
     size_t count;
     size_t capacity;
     size_t bytes;
+
+    /* The fragments of an incomplete batch from the gateway. */
+    struct nk_buf fragments;
 };
 
 struct led {
@@ -105,8 +108,30 @@ void replies_greet(struct replies *replies, nk_peer gateway,
                    const Norikv__Internal__V1__ShardRequests *batch)
 {
     struct outbox *outbox = outbox_of(replies, gateway);
+    if (batch->number != outbox->acknowledged + 1 || batch->fragment_offset == 0) {
+        nk_buf_deinit(&outbox->fragments);
+    }
     outbox->acknowledged = batch->number;
     outbox->accepts_fragments = batch->accepts_fragments;
+}
+
+bool replies_collect_fragment(struct replies *replies, nk_peer gateway,
+                              const Norikv__Internal__V1__ShardRequests *batch,
+                              struct nk_buf *out_packed)
+{
+    struct nk_buf *fragments = &outbox_of(replies, gateway)->fragments;
+    if (batch->fragment_offset != fragments->size ||
+        fragments->size + batch->fragment.len > NK_FRAME_BYTES_MAX) {
+        nk_buf_deinit(fragments);
+        return false;
+    }
+    nk_buf_append(fragments, nk_bytes_of(batch->fragment.data, batch->fragment.len));
+    if (batch->more_fragments) {
+        return false;
+    }
+    *out_packed = *fragments;
+    *fragments = (struct nk_buf){0};
+    return true;
 }
 
 void replies_lead(struct replies *replies, uint32_t shard, uint64_t term)
@@ -250,6 +275,7 @@ static void free_outbox(struct replies *replies, struct outbox *outbox)
 {
     nk_peer peer = outbox->peer;
     (void)nk_map_remove(&replies->outboxes, nk_map_key_u64(&peer));
+    nk_buf_deinit(&outbox->fragments);
     nk_free(outbox->replies);
     nk_free(outbox);
 }

@@ -43,6 +43,14 @@ void replies_not_leader(struct replies *replies, struct caller caller, const cha
 void replies_greet(struct replies *replies, nk_peer gateway,
                    const Norikv__Internal__V1__ShardRequests *batch);
 
+/* Collects the fragment in `batch`, which must have been passed to replies_greet. Returns true if
+ * the fragment completes a packed ShardRequests message, and moves that message to *out_packed,
+ * which the caller must release. A message is discarded if it lacks a fragment or exceeds
+ * NK_FRAME_BYTES_MAX. */
+bool replies_collect_fragment(struct replies *replies, nk_peer gateway,
+                              const Norikv__Internal__V1__ShardRequests *batch,
+                              struct nk_buf *out_packed);
+
 /* This process leads `shard` in `term`; 0: it does not lead it. */
 void replies_lead(struct replies *replies, uint32_t shard, uint64_t term);
 

@@ -28,6 +28,23 @@ static bool has_others(const struct host *host, uint32_t id);
 static void serve(const struct request *request);
 static void await_leader(const struct request *request);
 
+/* Returns the batch that the fragment in `frame` completes, allocated in `arena`. Returns NULL if
+ * that batch is incomplete or cannot be decoded. */
+static const Norikv__Internal__V1__ShardRequests *
+reassemble_batch(struct host *host, nk_peer from, const Norikv__Internal__V1__ShardRequests *frame,
+                 struct nk_arena *arena)
+{
+    struct nk_buf packed;
+    if (!replies_collect_fragment(host->replies, from, frame, &packed)) {
+        return NULL;
+    }
+    const ProtobufCMessage *batch =
+        nk_unpack(&norikv__internal__v1__shard_requests__descriptor, nk_buf_bytes(&packed), arena);
+    nk_buf_deinit(&packed);
+    nk_counter_add(&host->metrics.dropped_frames, batch == NULL);
+    return (const Norikv__Internal__V1__ShardRequests *)batch;
+}
+
 void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
 {
     enum nk_frame_type type;
@@ -76,7 +93,15 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
         return;
     }
     replies_greet(host->replies, from, batch);
-    if (batch->incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_run)) {
+    uint64_t incarnation = batch->incarnation;
+    if (batch->fragment.len > 0) {
+        batch = reassemble_batch(host, from, batch, &arena);
+    }
+    if (batch == NULL) {
+        nk_arena_deinit(&arena);
+        return;
+    }
+    if (incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_run)) {
         for (size_t i = 0; i < batch->n_cancelled; i++) {
             struct caller caller = {.peer = from, .id = batch->cancelled[i]};
             struct pending *pending = pending_find(&host->pending, caller);

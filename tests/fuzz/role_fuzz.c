@@ -235,6 +235,26 @@ static struct nk_bytes read_piece(struct nk_reader *input)
     return nk_read_bytes(input, nk_min_size(size, nk_reader_left(input)));
 }
 
+/* Sends a packed batch to a shardhost in two fragments. */
+static void inject_fragments(struct scene *scene, const char *peer, struct nk_bytes whole)
+{
+    note_asked(scene, whole);
+    size_t bounds[] = {0, whole.size / 2, whole.size};
+    for (size_t i = 0; i < 2; i++) {
+        Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+        batch.incarnation = SESSION;
+        batch.number = i + 1;
+        batch.fragment.data = (uint8_t *)(uintptr_t)whole.data + bounds[i];
+        batch.fragment.len = bounds[i + 1] - bounds[i];
+        batch.fragment_offset = (uint32_t)bounds[i];
+        batch.more_fragments = i == 0;
+        struct nk_buf packed = {0};
+        nk_pack(&batch.base, &packed);
+        inject(scene, peer, NK_FRAME_SHARD_REQUESTS, nk_buf_bytes(&packed));
+        nk_buf_deinit(&packed);
+    }
+}
+
 /* A batch of one request, for a shardhost: id, shard and time in a byte each. */
 static void inject_request(struct scene *scene, struct nk_reader *input, const char *peer)
 {
@@ -254,7 +274,11 @@ static void inject_request(struct scene *scene, struct nk_reader *input, const c
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(&batch.base);
     (void)protobuf_c_message_pack(&batch.base, nk_buf_extend(&packed, size));
-    inject(scene, peer, NK_FRAME_SHARD_REQUESTS, nk_buf_bytes(&packed));
+    if (request.id % 4 == 3) {
+        inject_fragments(scene, peer, nk_buf_bytes(&packed));
+    } else {
+        inject(scene, peer, NK_FRAME_SHARD_REQUESTS, nk_buf_bytes(&packed));
+    }
     nk_buf_deinit(&packed);
 }
 

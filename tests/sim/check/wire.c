@@ -20,6 +20,9 @@ struct sim_wire {
     /* By node: the partners for which the shardhost is a relay. The destination's replies to them
      * are checked when the destination sends them. */
     struct nk_map relayed[SIM_NODES_MAX];
+
+    /* Maps a node and a partner to the nk_buf with the fragments of the partner's last batch. */
+    struct nk_map fragments;
     struct nk_map leaders; /* shard, term -> incarnation of who led, as a pointer */
     struct nk_arena arena;
 };
@@ -31,6 +34,7 @@ void sim_wire_open(struct sim_world *world)
         nk_map_init(&wire->open[i]);
         nk_map_init(&wire->relayed[i]);
     }
+    nk_map_init(&wire->fragments);
     nk_map_init(&wire->leaders);
     nk_arena_init(&wire->arena, 16 * NK_KIB, ARENA_BYTES_MAX);
     world->wire = wire;
@@ -42,6 +46,13 @@ void sim_wire_close(struct sim_world *world)
         nk_map_deinit(&world->wire->open[i]);
         nk_map_deinit(&world->wire->relayed[i]);
     }
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&world->wire->fragments, &position)) != NULL) {
+        nk_buf_deinit(entry->value);
+        nk_free(entry->value);
+    }
+    nk_map_deinit(&world->wire->fragments);
     nk_map_deinit(&world->wire->leaders);
     nk_arena_deinit(&world->wire->arena);
     nk_free(world->wire);
@@ -71,6 +82,32 @@ static const ProtobufCMessage *unpack(struct sim_wire *wire, struct nk_bytes fra
     return nk_unpack(descriptor, message, &wire->arena);
 }
 
+/* Returns the batch that the fragment in `frame` completes, or NULL. */
+static const Norikv__Internal__V1__ShardRequests *
+reassemble_batch(struct sim_process *to, nk_peer peer,
+                 const Norikv__Internal__V1__ShardRequests *frame)
+{
+    struct sim_wire *wire = to->world->wire;
+    uint64_t id[2] = {to->node->number, peer};
+    struct nk_buf *packed = nk_map_get(&wire->fragments, nk_bytes_of(id, sizeof id));
+    if (packed == NULL) {
+        packed = nk_alloc_zero(1, sizeof *packed);
+        (void)nk_map_put(&wire->fragments, nk_bytes_of(id, sizeof id), packed);
+    }
+    if (frame->fragment_offset != packed->size) {
+        nk_buf_clear(packed);
+    }
+    if (frame->fragment_offset != packed->size) {
+        return NULL;
+    }
+    nk_buf_append(packed, nk_bytes_of(frame->fragment.data, frame->fragment.len));
+    if (frame->more_fragments) {
+        return NULL;
+    }
+    return (const Norikv__Internal__V1__ShardRequests *)nk_unpack(
+        &norikv__internal__v1__shard_requests__descriptor, nk_buf_bytes(packed), &wire->arena);
+}
+
 void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes frame)
 {
     if (to->which != SIM_SHARDHOST) {
@@ -88,8 +125,11 @@ void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes fr
     if (batch == NULL || batch->incarnation != to->context.incarnation) {
         return;
     }
+    if (batch->fragment.len > 0) {
+        batch = reassemble_batch(to, peer, batch);
+    }
     struct nk_map *open = &wire->open[to->node->number];
-    for (size_t i = 0; i < batch->n_requests; i++) {
+    for (size_t i = 0; batch != NULL && i < batch->n_requests; i++) {
         uint64_t id[2] = {peer, batch->requests[i]->id};
         struct nk_bytes key = nk_bytes_of(id, sizeof id);
         uintptr_t count = (uintptr_t)nk_map_get(open, key) + 1;

@@ -439,10 +439,10 @@ Test(gateway_links, heartbeats_do_not_hide_a_batch_that_is_never_acknowledged)
         const char *fragment;
         uint64_t silent_ms;
     } cases[] = {
-        {1, 1, "", 1000},
+        {1, 1, "", 900},
 
-        /* A large batch gets time for its transmission, and the congestion allowance. */
-        {NK_MIB, 1, "", 6500},
+        /* The size of the batch does not delay the detection. */
+        {NK_MIB, 1, "", 900},
 
         /* The acknowledgment may be queued behind replies. */
         {1, 1, "data", UINT64_MAX},
@@ -467,6 +467,30 @@ Test(gateway_links, heartbeats_do_not_hide_a_batch_that_is_never_acknowledged)
         cr_expect_eq(silent_ms, cases[i].silent_ms, "case %zu", i);
         close_links(&linking);
     }
+    nk_free(bytes);
+}
+
+Test(gateway_links, a_large_batch_may_be_slow_while_its_fragments_are_acknowledged)
+{
+    struct linking linking;
+    open_distant_link(&linking, 0);
+    uint8_t *bytes = nk_alloc_zero(1, NK_MIB);
+    struct gateway_request request = {.op = GATEWAY_OP_PUT, .message = nk_bytes_of(bytes, NK_MIB)};
+    (void)enqueue(&linking, &request, UINT64_MAX);
+    fake_env_forget_sent(&linking.fake);
+    flush(&linking);
+    cr_assert_eq(linking.fake.frame_count, 17);
+    cr_expect_eq(sent_batch(&linking)->fragment_offset, NK_MIB);
+    cr_expect_not(sent_batch(&linking)->more_fragments);
+
+    /* One fragment arrives every 500 ms, until the path fails after the tenth. */
+    uint64_t ms = 0;
+    while (ms < 10000 && check_after(&linking, 100) == GATEWAY_SILENCE_NONE) {
+        ms += 100;
+        (void)hear_next(&linking, 1 + nk_min_u64(ms / 500, 10), (struct nk_bytes){0});
+    }
+    cr_expect_eq(ms + 100, 5000 + 2400);
+    close_links(&linking);
     nk_free(bytes);
 }
 

@@ -3,6 +3,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/limits.h"
+#include "proto/frame.h"
 #include "services/shardhost/shard.h"
 #include "services/shardhost/shardhost.h"
 
@@ -168,5 +169,61 @@ Test(shardhost_requests, a_frame_that_cannot_be_sent_shows_as_a_gap)
     hosting_settle(&hosting);
     cr_expect_eq(frame_to(&hosting, hosting.gateway)->number, 1);
     cr_expect_eq(frame_to(&hosting, hosting.gateway)->n_led_shard, 17); /* with the system shard */
+    hosting_close(&hosting);
+}
+
+/* Sends one of the three fragments of `packed` as batch `number`. */
+static void send_fragment(struct hosting *hosting, const struct nk_buf *packed, size_t part,
+                          uint64_t number)
+{
+    size_t part_bytes = packed->size / 3;
+    Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.incarnation = hosting->incarnation;
+    batch.number = number;
+    batch.fragment_offset = (uint32_t)(part * part_bytes);
+    batch.more_fragments = part < 2;
+    batch.fragment.data = packed->data + batch.fragment_offset;
+    batch.fragment.len = batch.more_fragments ? part_bytes : packed->size - batch.fragment_offset;
+    fake_env_deliver(&shardhost_role_ops, hosting->role, hosting->gateway, NK_FRAME_SHARD_REQUESTS,
+                     &batch.base);
+}
+
+Test(shardhost_requests, a_fragmented_batch_is_executed_only_if_it_is_complete)
+{
+    static const struct {
+        size_t parts[4];
+        uint64_t numbers[4];
+        bool executed;
+    } cases[] = {
+        {{0, 1, 2}, {1, 2, 3}, true},
+        {{0, 2}, {1, 2}, false},
+        {{1, 2}, {1, 2}, false},
+
+        /* After a gap, the fragments may belong to another batch. */
+        {{0, 1, 2}, {1, 5, 6}, false},
+
+        /* The gateway abandons a batch if its queue is full. */
+        {{0, 0, 1, 2}, {1, 2, 3, 4}, true},
+    };
+    struct hosting hosting;
+    hosting_open_leading(&hosting);
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
+        request.id = hosting.id_next++;
+        request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE;
+        request.timeout_ms = 1000;
+        Norikv__Internal__V1__ShardRequest *requests[] = {&request};
+        Norikv__Internal__V1__ShardRequests whole = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+        whole.requests = requests;
+        whole.n_requests = 1;
+        struct nk_buf packed = {0};
+        nk_pack(&whole.base, &packed);
+        for (size_t j = 0; j < NK_COUNT_OF(cases[i].numbers) && cases[i].numbers[j] != 0; j++) {
+            send_fragment(&hosting, &packed, cases[i].parts[j], cases[i].numbers[j]);
+        }
+        nk_buf_deinit(&packed);
+        hosting_settle(&hosting);
+        cr_expect_eq(hosting_reply(&hosting, request.id) != NULL, cases[i].executed, "case %zu", i);
+    }
     hosting_close(&hosting);
 }
