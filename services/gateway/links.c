@@ -259,10 +259,19 @@ static uint64_t alive_us(const struct gateway_link *link)
     return nk_min_u64(link->heard_us, link->progress_us + QUEUE_DELAY_US);
 }
 
+static uint64_t late_at_us(const struct gateway_links *links, const struct gateway_link *link)
+{
+    return alive_us(link) + links->patience.silent_us + links->congestion_us;
+}
+
+uint64_t gateway_link_late_at_us(const struct gateway_links *links, uint32_t number)
+{
+    return late_at_us(links, &links->links[number]);
+}
+
 static uint64_t silent_at_us(const struct gateway_links *links, const struct gateway_link *link)
 {
-    return alive_us(link) + links->patience.silent_us + links->congestion_us +
-           SILENT_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
+    return late_at_us(links, link) + SILENT_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
 }
 
 static uint64_t broken_at_us(const struct gateway_links *links, const struct gateway_link *link)
@@ -315,6 +324,13 @@ enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t nu
     struct gateway_link *link = &links->links[number];
     const struct gateway_patience *patience = &links->patience;
     if (link->address[0] == '\0') {
+        return GATEWAY_SILENCE_NONE;
+    }
+
+    /* A relayed link that was opened early only connects to its relay. It sends nothing while the
+     * direct link is in use, so that leader changes arrive on one link at a time. */
+    uint32_t node = gateway_link_node(number);
+    if (number != node && link->number == 0 && gateway_links_route(links, node) == node) {
         return GATEWAY_SILENCE_NONE;
     }
     if (now_us >= links->congestion_end_us) {

@@ -136,6 +136,9 @@ uint64_t gateway_link_round_trip_us(const struct gateway_links *links, uint32_t 
 /* Returns the longest round-trip time of the direct links and the relayed links in use. */
 uint64_t gateway_links_longest_round_trip_us(const struct gateway_links *links);
 
+/* Returns the time at which a link would count as silent if its round-trip time were zero. */
+uint64_t gateway_link_late_at_us(const struct gateway_links *links, uint32_t number);
+
 /* The link to this peer; GATEWAY_NODE_NONE: there is none. */
 uint32_t gateway_links_find(const struct gateway_links *links, nk_peer peer);
 

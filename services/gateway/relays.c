@@ -64,7 +64,7 @@ static bool select_next_relay(struct gateway_relays *relays, uint32_t node)
     uint32_t count = relays->links->count;
     for (uint32_t offset = search->offset + 1; offset <= search->offset + count; offset++) {
         uint32_t relay = (node + offset) % count;
-        if (can_relay(relays, relay)) {
+        if (relay != node && can_relay(relays, relay)) {
             search->doublings += offset >= count && search->doublings < DOUBLINGS_MAX;
             search->offset = NK_BUG_INJECTED(only_first_relay_tried) ? 0 : offset % count;
             search->relay = relay;
@@ -121,17 +121,25 @@ void gateway_relays_check(struct gateway_relays *relays, uint32_t node, uint64_t
     if (in_use || !nk_list_empty(&relayed->sent) || !nk_list_empty(&relayed->unsent)) {
         return;
     }
-    if (direct->state == GATEWAY_LINK_RESPONSIVE || direct->address[0] == '\0' ||
-        nk_address_is_local(direct->address) || !relays->router->may_relay) {
+
+    /* On a distant network, a late link has several more round trips until it counts as silent. The
+     * connection to a relay is set up during that time. */
+    uint64_t late_at_us = gateway_link_late_at_us(links, node);
+    bool on_time = direct->state == GATEWAY_LINK_RESPONSIVE && now_us < late_at_us;
+    if (on_time) {
+        *next_us = nk_min_u64(*next_us, late_at_us);
+    }
+    if (on_time || direct->address[0] == '\0' || nk_address_is_local(direct->address) ||
+        !relays->router->may_relay) {
         *search = (struct search){.state = state};
         gateway_link_close_relayed(links, node);
         return;
     }
-    bool attempt_pending =
-        relayed->peer != 0 && now_us < search->deadline_us && can_relay(relays, search->relay);
+    bool attempt_pending = relayed->peer != 0 && !relayed->draining &&
+                           now_us < search->deadline_us && can_relay(relays, search->relay);
     if (attempt_pending) {
         *next_us = nk_min_u64(*next_us, search->deadline_us);
-    } else if (direct->state == GATEWAY_LINK_SILENT && select_next_relay(relays, node)) {
+    } else if (direct->state != GATEWAY_LINK_CONNECTING && select_next_relay(relays, node)) {
         start_attempt(relays, node, now_us);
     }
 }

@@ -1225,6 +1225,38 @@ Test(gateway_dispatcher, no_relay_is_used_before_the_upgrade_is_complete)
     close_dispatcher(&dispatching);
 }
 
+static void set_round_trip(struct dispatching *dispatching, const char *node_id, uint64_t span_ms)
+{
+    uint32_t node = gateway_router_find(&dispatching->dispatcher.router, node_id);
+    struct nk_round_trip *round_trip = &dispatching->dispatcher.links.links[node].round_trip;
+    *round_trip = (struct nk_round_trip){0};
+    nk_round_trip_add(round_trip, span_ms * NK_US_PER_MS, dispatching->fake.now_us, NK_US_PER_SEC);
+}
+
+Test(gateway_dispatcher, the_connection_to_a_relay_is_opened_before_a_distant_link_is_silent)
+{
+    struct dispatching dispatching;
+    open_three(&dispatching);
+    dispatching.dispatcher.router.may_relay = true;
+    set_round_trip(&dispatching, "n1", 100);
+    uint32_t node = gateway_router_find(&dispatching.dispatcher.router, "n1");
+    const struct gateway_link *relayed =
+        &dispatching.dispatcher.links.links[gateway_link_relayed(node)];
+
+    /* The connection is unused, and is closed when the direct link responds in time. */
+    cr_expect_eq(silence_leader(&dispatching), 0);
+    cr_expect_neq(relayed->peer, 0);
+    advance(&dispatching, 200);
+    cr_expect_eq(relayed->peer, 0);
+
+    cr_expect_eq(silence_leader(&dispatching), 0);
+    nk_peer early = relayed->peer;
+    cr_assert_neq(early, 0);
+    cr_expect_str_eq(fake_env_address(&dispatching.fake, early), "fake://n2");
+    cr_expect_eq(silence_leader(&dispatching), early);
+    close_dispatcher(&dispatching);
+}
+
 Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
 {
     struct dispatching dispatching;
