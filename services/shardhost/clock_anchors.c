@@ -112,10 +112,9 @@ void clock_anchors_restore(struct shard *shard)
     uint64_t now_us = host_now_us(host);
     struct log_time estimate = extrapolate_anchor(page, shard->id, wall_ms);
 
-    /* A sole voter has no anchor, because it makes the stamps with its own wall clock. Version 0.5
-     * wrote no anchors, so the stamps are the only record of an outage that began under it. */
-    bool first_start_after_0_5 = host->identity.legacy && page->image.size == 0;
-    if ((estimate.term == 0 && shard_is_sole_voter(shard)) || first_start_after_0_5 ||
+    /* A sole voter has no anchor, because it makes the stamps with its own wall clock. Any other
+     * replica without an anchor has no estimate, because another node may have made the stamp. */
+    if ((estimate.term == 0 && shard_is_sole_voter(shard)) ||
         NK_BUG_INJECTED(wall_clocks_subtracted)) {
         log_clock_estimate_from_stamp(&shard->clock, wall_ms, now_us);
     } else if (estimate.log_ms > MARGIN_MS) {

@@ -115,13 +115,10 @@ struct log_time log_clock_synced(const struct log_clock *clock, uint64_t now_us)
 
 struct log_time log_clock_estimate(const struct log_clock *clock, uint64_t now_us)
 {
-    if (now_us >= clock->recovery_end_us ||
-        (clock->estimate_is_from_stamp && clock->synced.time.term != 0)) {
+    if (now_us >= clock->recovery_end_us) {
         return (struct log_time){0};
     }
-    struct log_time time = read_if_valid(clock, &clock->estimate, now_us);
-    time.term = clock->estimate_is_from_stamp ? 0 : time.term;
-    return time;
+    return read_if_valid(clock, &clock->estimate, now_us);
 }
 
 struct log_time log_clock_report(const struct log_clock *clock, uint64_t now_us)
@@ -152,7 +149,6 @@ void log_clock_estimate_from_stamp(struct log_clock *clock, uint64_t wall_ms, ui
 {
     struct log_time estimate = {extrapolate_stamp_ms(clock->last, wall_ms), clock->terms[0]};
     log_clock_set_estimate(clock, estimate, now_us);
-    clock->estimate_is_from_stamp = true;
 }
 
 /* A replica that has been running with a leader's clock needs no other member to tell the time. */
@@ -170,8 +166,8 @@ void log_clock_receive_report(struct log_clock *clock, const struct raft_configu
         return;
     }
 
-    /* Several members can compute the same wrong time from one stamp, so a majority of such reports
-     * proves nothing. They must not override a running clock during a rolling upgrade. */
+    /* Only version 0.5 reports no term. Several such members can compute the same wrong time from
+     * one stamp, so they must not override a running clock during a rolling upgrade. */
     bool unverified = time.term == 0;
     if (unverified && log_clock_synced(clock, now_us).term != 0) {
         return;

@@ -18,8 +18,8 @@
 #define LOG_CLOCK_TERMS_MAX 8
 
 /* A value of log time that derives from the clock of the leader of `term`. Both fields are 0 if
- * there is no value. Only `term` is 0 if the time may have been computed from the wall clocks of
- * two nodes, as version 0.5 does. Such a time is used only when no better time is known. */
+ * there is no value. Only `term` is 0 in a report from version 0.5, which may have computed the
+ * time from the wall clocks of two nodes. It is used only when no better time is known. */
 struct log_time {
     uint64_t log_ms;
     raft_term term;
@@ -49,7 +49,6 @@ struct log_clock {
 
     /* The estimate that was made from the wall clock when the process started. */
     struct running_log_time estimate;
-    bool estimate_is_from_stamp;
 
     /* When the estimate stops being used. UINT64_MAX until `synced` is first set. */
     uint64_t recovery_end_us;

@@ -44,8 +44,7 @@ class RecordedCluster(unittest.TestCase):
         self.flags = (*self.keys.secret, *keys.settings(backup__target=self.recorded / "backups"))
 
     def start_recorded_nodes(self):
-        """The shardhosts always start one hour after the capture, whatever the date is. Otherwise
-        the idempotency records would expire a day after the fixture was made."""
+        """The shardhosts always start one hour after the capture, whatever the date is."""
         shift_s = self.manifest["captured_at"] + HOUR_MS // 1000 - int(time.time())
         cluster = operated_cluster.Cluster(self, *self.flags, shards=self.manifest["total_shards"])
         for number in range(3):
@@ -85,7 +84,10 @@ class RecordedCluster(unittest.TestCase):
             self.assertEqual(status, 200, body)
             version = json.loads(body)["version"]
             self.assertEqual([version["term"], version["index"]], original["version"])
-        self.expect_keys(node, self.manifest["keys"], HOUR_MS - 1000)
+
+        # Version 0.5.0 recorded nothing that distinguishes the one-hour outage from a wrong clock.
+        # The outage therefore does not count, and the key with a TTL of ten minutes still exists.
+        self.expect_keys(node, self.manifest["keys"], elapsed_ms=1)
 
         key = next(key for key in self.manifest["keys"] if key.startswith("app/"))
         for user, method, path, expected in (("operator", "GET", "missing", 404),

@@ -206,13 +206,12 @@ Test(log_clock, an_estimate_is_dropped_a_minute_after_the_first_contact_with_a_l
     cr_expect_eq(log_clock_report(&clock, 60 * NK_US_PER_SEC).log_ms, 65000);
 }
 
-/* In a rolling upgrade, every node first computes its estimate from the same stamp. */
-Test(log_clock, estimates_from_a_stamp_do_not_override_a_running_clock)
+/* Nodes of version 0.5 compute their times from the same stamp, and report them without a term. */
+Test(log_clock, reports_without_a_term_do_not_override_a_running_clock)
 {
     struct log_clock clock;
     start_replica(&clock);
-    log_clock_estimate_from_stamp(&clock, WALL_MS + HOUR_MS, 0);
-    struct log_time wrong = log_clock_report(&clock, 0);
+    struct log_time wrong = {STAMP_MS + HOUR_MS, 0};
     log_clock_follow(&clock, (struct log_time){5000, 4}, 0);
     cr_expect_eq(log_clock_report(&clock, 0).log_ms, 5000);
     report(&clock, 3, 2, wrong);
