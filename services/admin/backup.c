@@ -7,6 +7,7 @@
  *      copy         shard by shard; each file that was copied is read back and checked
  *      manifest     it is written as an object
  *   2  claim        the directory still belongs to this cluster
+ *      check        every object of the manifest still exists
  *      publish      it gets its name: the backup exists
  *   3  tidy         retention and sweep
  *
@@ -854,6 +855,29 @@ static void stage_manifest(struct task *task)
     task_job(task, stage_run, staged);
 }
 
+/* Checks that no object of the staged manifest was deleted during the backup. A copy of this
+ * cluster can do that by deleting an older backup whose objects this backup reuses. */
+static enum nk_err check_staged_objects(struct task *task)
+{
+    const struct backup *backup = task->work->state;
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+    Norikv__Internal__V1__Manifest *manifest;
+    enum nk_err err = archive_manifest_decode(nk_buf_bytes(&backup->manifest), &arena, &manifest);
+    if (err == NK_OK) {
+        err = archive_check_objects_exist(archive_of(task), manifest, &task->reason);
+    } else {
+        nk_text_add(&task->reason, "cannot decode the staged manifest; create the backup again");
+    }
+    if (err == NK_NOT_FOUND) {
+        nk_text_add(&task->reason,
+                    ", so the backup was not published; make sure that no other program or copy of "
+                    "this cluster deletes files at the target, then create the backup again");
+    }
+    nk_arena_deinit(&arena);
+    return err;
+}
+
 /* The object is gone if a former admin process has come as far as its sweep. */
 static void publish_run(struct task *task)
 {
@@ -864,6 +888,10 @@ static void publish_run(struct task *task)
     enum nk_err err = archive_object_get(archive, &object, ARCHIVE_MANIFEST_BYTES_MAX,
                                          &backup->manifest, &task->reason);
     if (err == NK_OK) {
+        task->err = check_staged_objects(task);
+        if (task->err != NK_OK) {
+            return;
+        }
         err = archive_manifest_put(archive, id, nk_buf_bytes(&backup->manifest), &task->reason);
     }
     if (err == NK_OK || err == NK_CORRUPT) {

@@ -40,13 +40,19 @@ struct ownership {
      * and whose tokens could be arbitrarily old. */
     bool uses_tokens;
 
+    /* False while a copy of this cluster could be running the last backup that the journal records.
+     * A completed claim displaces such a copy, which then cannot publish the backup. */
+    bool may_sweep_unpublished;
+
     /* Written by jobs. `removed` holds backup IDs, each followed by a NUL. */
     enum finding finding;
     uint64_t notice;
+    uint64_t confirmed_token;
     struct nk_buf removed;
 
     /* The state of ownership_claim and ownership_record. */
     struct archive abandoned;
+    bool publishes;
     task_function *after_claim;
     task_function *after_record;
     enum nk_err outcome;
@@ -136,6 +142,8 @@ static void refresh(struct ownership *ownership, const struct admin *admin)
     ownership->archive = ownership_current_archive(admin);
     ownership->deletion_suspended = journal->deletion_suspended;
     ownership->uses_tokens = admin->config->backup.target[0] != '\0';
+    ownership->may_sweep_unpublished = admin->has_claimed_directory || !ownership->uses_tokens;
+    ownership->confirmed_token = ownership->record->confirmed_token;
     ownership->finding = FINDING_SOLE_WRITER;
     nk_buf_clear(&ownership->removed);
 }
@@ -180,9 +188,11 @@ bool ownership_includes(const struct ownership *ownership, const char *directory
             find_backup(record, id) < record->n_backups);
 }
 
-uint64_t ownership_sweep_limit(const struct ownership *ownership)
+uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t published_through)
 {
-    return ownership->record->written_through;
+    uint64_t written_through = ownership->record->written_through;
+    return ownership->may_sweep_unpublished ? written_through
+                                            : nk_min_u64(written_through, published_through);
 }
 
 /* ---- The target ---- */
@@ -196,18 +206,25 @@ enum nk_err ownership_read_catalogue(const struct ownership *ownership,
                                        out_catalogue, reason);
 }
 
+static bool is_own_token(const ownership_message *record, uint64_t token)
+{
+    bool found = token != 0 && token == record->confirmed_token;
+    for (size_t i = 0; i < record->n_tokens && !found; i++) {
+        found = record->tokens[i] == token;
+    }
+    return found;
+}
+
 /* Sets the finding if the file holds a token that this cluster did not draw. */
 static enum nk_err check_token(struct ownership *ownership, enum archive_token_file file,
                                struct nk_text *reason)
 {
     uint64_t token;
     enum nk_err err = archive_token_get(&ownership->archive, file, &token, reason);
-    bool is_ours = err != NK_OK;
-    for (size_t i = 0; i < ownership->record->n_tokens && !is_ours; i++) {
-        is_ours = ownership->record->tokens[i] == token;
-    }
-    if (!is_ours) {
+    if (err == NK_OK && !is_own_token(ownership->record, token)) {
         ownership->finding = FINDING_DISPLACED;
+    } else if (err == NK_OK && file == ARCHIVE_TOKEN_WRITER) {
+        ownership->confirmed_token = token;
     }
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
@@ -355,6 +372,9 @@ void ownership_record(struct task *task, task_function *next)
     ownership->outcome = task->err;
     memcpy(ownership->outcome_reason, task->reason_memory, sizeof ownership->outcome_reason);
     ownership_message *record = writable_record(admin);
+    if (record != NULL) {
+        record->confirmed_token = ownership->confirmed_token;
+    }
     for (size_t at = 0; record != NULL && at < ownership->removed.size;) {
         const char *id = (const char *)ownership->removed.data + at;
         size_t position = find_backup(record, id);
@@ -381,8 +401,7 @@ void ownership_record(struct task *task, task_function *next)
 
 /* Of several clusters that start from the same tokens, at most one passes both checks, although the
  * target has no conditional put. This is the splitter from Lamport, "A Fast Mutual Exclusion
- * Algorithm" (1987). The inspection before it keeps a cluster that was displaced long ago from
- * disturbing the owner. */
+ * Algorithm" (1987). */
 static void claim_run(struct task *task)
 {
     static const struct {
@@ -394,13 +413,16 @@ static void claim_run(struct task *task)
     };
     struct ownership *ownership = task->work->admin->ownership;
     const ownership_message *record = ownership->record;
-    enum nk_err err = ownership_inspect(ownership, &task->reason);
+    enum nk_err err = NK_OK;
     bool claims = ownership->uses_tokens && record->n_tokens > 0;
     for (size_t i = 0; i < NK_COUNT_OF(rounds) && claims && err == NK_OK &&
                        ownership->finding != FINDING_DISPLACED;
          i++) {
-        err = archive_token_put(&ownership->archive, rounds[i].written,
-                                record->tokens[record->n_tokens - 1], &task->reason);
+        uint64_t token = record->tokens[record->n_tokens - 1];
+        err = archive_token_put(&ownership->archive, rounds[i].written, token, &task->reason);
+        if (err == NK_OK && rounds[i].written == ARCHIVE_TOKEN_WRITER) {
+            ownership->confirmed_token = token;
+        }
         err = err == NK_OK ? check_token(ownership, rounds[i].checked, &task->reason) : err;
     }
     task->err = err;
@@ -415,8 +437,10 @@ static void claim_recorded(struct task *task)
 
 static void claim_ended(struct task *task)
 {
-    if (task->err == NK_OK && task->work->admin->ownership->finding == FINDING_DISPLACED &&
-        writable_record(task->work->admin) == NULL) {
+    struct admin *admin = task->work->admin;
+    if (task->err == NK_OK && admin->ownership->finding != FINDING_DISPLACED) {
+        admin->has_claimed_directory = true;
+    } else if (task->err == NK_OK && writable_record(admin) == NULL) {
         task->err = NK_CONFLICT;
         nk_text_add(&task->reason, "a copy of this cluster has used the same backup directory; "
                                    "finish the upgrade to 0.7.0 or set another backup.target");
@@ -426,18 +450,28 @@ static void claim_ended(struct task *task)
 
 static void token_saved(struct task *task)
 {
-    refresh(task->work->admin->ownership, task->work->admin);
+    struct ownership *ownership = task->work->admin->ownership;
+
+    /* A notice that the inspection found is recorded when the claim ends. */
+    enum finding finding = ownership->finding;
+    refresh(ownership, task->work->admin);
+    ownership->finding = finding;
     task_job(task, claim_run, claim_ended);
 }
 
 /* The token reaches the journal before it reaches the target, so that the next admin process
  * recognizes it. */
-void ownership_claim(struct task *task, bool publishes, task_function *next)
+static void save_new_token(struct task *task)
 {
     struct work *work = task->work;
+    const struct ownership *ownership = work->admin->ownership;
+    if (task->err != NK_OK || ownership->finding == FINDING_DISPLACED) {
+        claim_ended(task);
+        return;
+    }
     ownership_message *record = writable_record(work->admin);
-    work->admin->ownership->after_claim = next;
     if (record != NULL) {
+        record->confirmed_token = ownership->confirmed_token;
         if (record->n_tokens >= TOKENS_MAX) {
             memmove(record->tokens, record->tokens + 1,
                     --record->n_tokens * sizeof *record->tokens);
@@ -446,9 +480,25 @@ void ownership_claim(struct task *task, bool publishes, task_function *next)
             nk_realloc(record->tokens, (record->n_tokens + 1) * sizeof *record->tokens);
         record->tokens[record->n_tokens++] = draw_token(work->admin, 0);
         record->written_through = work->operation->id;
-        if (publishes) {
+        if (ownership->publishes) {
             add_backup(record, work->operation->backup_id);
         }
     }
     task_save(task, token_saved);
+}
+
+static void inspect_run(struct task *task)
+{
+    task->err = ownership_inspect(task->work->admin->ownership, &task->reason);
+}
+
+/* The inspection comes first, so that a cluster that was displaced long ago does not disturb the
+ * owner, and so that no token is drawn while the target is unreadable. */
+void ownership_claim(struct task *task, bool publishes, task_function *next)
+{
+    struct ownership *ownership = task->work->admin->ownership;
+    refresh(ownership, task->work->admin);
+    ownership->publishes = publishes;
+    ownership->after_claim = next;
+    task_job(task, inspect_run, save_new_token);
 }

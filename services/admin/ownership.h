@@ -54,8 +54,9 @@ NK_MUST_CHECK enum nk_err ownership_check_deletion(struct ownership *ownership,
 NK_MUST_CHECK enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
                                                   struct nk_text *reason);
 
-/* Returns the highest operation number whose objects a sweep may remove. */
-uint64_t ownership_sweep_limit(const struct ownership *ownership);
+/* Returns the highest operation number whose objects a sweep may remove. `published_through` is the
+ * last operation that is known to have published an owned backup, or 0. */
+uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t published_through);
 
 /* ---- For the only task of a step. These functions use admin->ownership. ---- */
 

@@ -61,6 +61,10 @@ struct admin {
      * operation. */
     struct ownership *ownership;
 
+    /* Set once this process has completed a claim. It is not persisted, because a copy of the disks
+     * must not inherit it. */
+    bool has_claimed_directory;
+
     /* A flush or compaction that has overtaken `work` while the target is down, or NULL. */
     struct work *overtaking_work;
 };

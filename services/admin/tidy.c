@@ -63,10 +63,14 @@ void tidy_run(struct task *task, struct tidy *tidy)
         err = ownership_read_catalogue(ownership, &catalogue, &task->reason);
     }
     tidy->counted = err == NK_OK;
+    uint64_t published_through = tidy->published_through;
     for (size_t i = 0; i < catalogue.count; i++) {
         const Norikv__V1__Backup *backup = catalogue.backups[i];
-        if (is_owned(task, backup) && backup->whole &&
-            backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
+        if (!is_owned(task, backup)) {
+            continue;
+        }
+        published_through = nk_max_u64(published_through, archive_operation_of(backup->id));
+        if (backup->whole && backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
             tidy->good_backup_ms = backup->began_ms;
             tidy->good_backup_bytes = backup->bytes;
         }
@@ -80,7 +84,7 @@ void tidy_run(struct task *task, struct tidy *tidy)
     }
     if (err == NK_OK && tidy->sweeps) {
         err = archive_sweep(ownership_archive(ownership), &catalogue,
-                            ownership_sweep_limit(ownership), &task->reason);
+                            ownership_sweep_limit(ownership, published_through), &task->reason);
     }
     archive_catalogue_deinit(&catalogue);
     task->err = err;
@@ -109,7 +113,13 @@ static void find_run(struct task *task)
     } else if (task->err == NK_OK &&
                (task->err = ownership_inspect(ownership, &task->reason)) == NK_OK) {
         task->err = NK_CONFLICT;
-        nk_text_add(&task->reason, "the backup is of another cluster; only that one deletes it");
+        nk_text_add(&task->reason,
+                    "cannot delete the backup because it belongs to another cluster, or to a "
+                    "directory that this cluster no longer uses; delete it from the cluster that "
+                    "owns it, or, if no cluster uses directory ");
+        nk_text_add(&task->reason, found.cluster_id);
+        nk_text_add(&task->reason,
+                    " and you need none of its backups, remove that directory from the target");
     }
 }
 
@@ -142,7 +152,9 @@ static void find(struct task *task)
 static void delete_run(struct task *task)
 {
     struct tidy *tidy = task->work->state;
-    *tidy = (struct tidy){.removed = task->work->operation->backup_id, .sweeps = true};
+    const char *id = task->work->operation->backup_id;
+    *tidy =
+        (struct tidy){.removed = id, .published_through = archive_operation_of(id), .sweeps = true};
     tidy_run(task, tidy);
 }
 

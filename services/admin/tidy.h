@@ -10,6 +10,9 @@ struct tidy {
     Norikv__V1__Schedule *schedule; /* whose retention applies; NULL: none.  The owner frees it */
     bool sweeps;
 
+    /* The operation that created `removed` if that backup was published, and otherwise 0. */
+    uint64_t published_through;
+
     /* What came of it. */
     size_t expired_count;
     bool counted; /* the next two are known */

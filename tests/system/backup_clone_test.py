@@ -6,8 +6,10 @@ import shutil
 import backups
 import harness
 from backups import Values
+from faulty_s3 import FaultyS3
 
 SUSPENDED = "deletion is suspended"
+TOKENS_MAX = 64
 
 
 def admin_health(cluster):
@@ -80,7 +82,7 @@ class ClonedCluster(backups.Test):
         self.assertGreaterEqual(len(of_clone), 2)
         self.assertFalse({common, latest} & set(of_clone))
         self.expect_warning(clone)
-        self.expect_error(clone.ctl("backup", "delete", latest), 1, "of another cluster")
+        self.expect_error(clone.ctl("backup", "delete", latest), 1, "to another cluster")
         self.expect_error(clone.ctl("backup", "delete", of_clone[0]), 1, SUSPENDED)
 
         self.run_schedule(original)
@@ -144,6 +146,82 @@ class ClonedCluster(backups.Test):
         self.assertEqual(original.backups(), {})
         self.assertLessEqual({path for path in objects if ".part" not in path.name},
                              set(self.files()))
+
+    def test_a_clone_does_not_sweep_the_running_backup_of_the_original(self):
+        original = self.cluster("original")
+        original.fill(Values(20, 100))
+        common = original.back_up()
+        original.fill({b"name": b"original"})
+        node = original.nodes[0]
+        node.stop()
+        flags = node.flags
+        node.flags = (*flags, "--set", "backup.rate_limit_bytes_per_s=8KiB")
+        operation = original.start().admin("CreateBackup")
+        pattern = f"*/objects/{'[0-9a-f]' * 64}-{operation.id}"
+        harness.wait_for(lambda: self.files(pattern), "the first object")
+        node.kill()
+        node.flags = flags
+        unpublished = self.files(pattern)
+
+        # The clone's copy of the operation fails without claiming the directory.
+        unmounted = self.target.rename(f"{self.target}-unmounted")
+        clone = self.clone(original).start()
+        clone.json("operations", operation.id, code=1)
+        unmounted.rename(self.target)
+        clone.json("backup", "delete", common)
+        self.assertEqual(self.files("*/objects/[0-9a-f]*-1"), [])
+        self.assertEqual(self.files(pattern), unpublished)
+
+        original.start().json("operations", operation.id)
+        self.expect_name(original, operation.backup_id, b"original")
+
+    def test_a_backup_is_not_published_if_one_of_its_objects_was_deleted(self):
+        s3 = FaultyS3(self)
+        self.settings = s3.settings
+        cluster = self.cluster("original")
+        cluster.fill(Values(20, 100))
+        first = cluster.back_up()
+        reused = [key for key in s3.objects if "/objects/" in key]
+        claims = []
+
+        def delete_during_second_claim(method, path):
+            if method == "PUT" and path.endswith("/writer"):
+                claims.append(path)
+                if len(claims) == 2:
+                    for key in reused:
+                        del s3.objects[key]
+
+        with s3.injecting(delete_during_second_claim):
+            failed = cluster.json("backup", "create", code=1)
+        self.assertIn("is missing, so the backup was not published", failed["message"])
+        self.assertEqual(list(cluster.backups()), [first])
+        cluster.json("backup", "verify", cluster.back_up())
+
+
+class FailedClaims(backups.Test):
+    def test_failed_backups_do_not_make_a_cluster_report_a_second_writer(self):
+        s3 = FaultyS3(self)
+        self.settings = s3.settings
+        cluster = self.cluster("original", 1, 1)
+        cluster.fill({b"name": b"original"})
+        made = [cluster.back_up()]
+        outages = {
+            "all requests fail": lambda method, path: 403,
+            "writes fail": lambda method, path: 403 if method == "PUT" else None,
+            "writes fail and the token is missing":
+                lambda method, path: {"PUT": 403, "GET": 404}.get(method),
+        }
+        for name, outage in outages.items():
+            with s3.injecting(outage):
+                for _ in range(TOKENS_MAX):
+                    operation = cluster.admin("CreateBackup")
+                    harness.wait_for(
+                        lambda o=operation: cluster.admin("GetOperation", id=o.id).ended_ms,
+                        "the backup to fail")
+            cluster.nodes[0].stop()
+            made.append(cluster.start().back_up())
+            self.assertEqual(own_backups(cluster), made, name)
+        cluster.json("backup", "delete", made[0])
 
 
 class ClonedNodes(backups.Test):

@@ -452,7 +452,7 @@ class Schedules(backups.Test):
         twin.json("restore", max(kept))
         twin.json("backup", "schedule", "set", "often", "@every 1s", "--keep-last", 1)
         harness.wait_for(lambda: "older backups deleted" in twin.ctl("operations").stdout, "them")
-        self.expect_error(twin.ctl("backup", "delete", by_hand), 1, "of another cluster")
+        self.expect_error(twin.ctl("backup", "delete", by_hand), 1, "to another cluster")
         self.assertEqual({path: path.stat().st_mtime_ns for path in files}, files)
 
         for backup in kept:

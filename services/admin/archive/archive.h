@@ -180,6 +180,13 @@ NK_MUST_CHECK enum nk_err archive_stock_read(const struct archive *archive,
                                              uint64_t operation, struct nk_map *out_stock,
                                              struct nk_text *reason);
 
+/* Checks that every object of the manifest exists, without verifying its contents. Lists the
+ * objects once, and looks up by name any object that the listing omits. Returns NK_NOT_FOUND if an
+ * object is missing. */
+NK_MUST_CHECK enum nk_err
+archive_check_objects_exist(const struct archive *archive,
+                            const Norikv__Internal__V1__Manifest *manifest, struct nk_text *reason);
+
 /* Removes the objects of operations up to `operation` that no backup of the catalogue has, and what
  * puts have left.  No such operation may be writing, and the catalogue was read after the last
  * one, with the recent backups. */

@@ -299,6 +299,67 @@ enum nk_err archive_stock_read(const struct archive *archive, struct archive_cat
     return err;
 }
 
+struct existence_check {
+    const struct archive *archive;
+
+    /* The names of the objects that are known to exist. The values are not used. */
+    struct nk_map present;
+    enum nk_err err;
+    struct nk_text *reason;
+};
+
+static void add_present_object(void *visitor, const char *name)
+{
+    struct existence_check *check = visitor;
+    (void)nk_map_put(&check->present, nk_bytes_of_string(name), check);
+}
+
+static void check_object_exists(void *visitor, uint32_t shard, const struct archive_object *object)
+{
+    (void)shard;
+    struct existence_check *check = visitor;
+    char name[ARCHIVE_NAME_SIZE];
+    archive_object_name(object, name);
+    if (check->err != NK_OK || nk_map_get(&check->present, nk_bytes_of_string(name)) != NULL) {
+        return;
+    }
+
+    /* A size limit of zero avoids downloading the object. */
+    char path[ARCHIVE_PATH_SIZE];
+    struct nk_buf data = {0};
+    struct nk_text *reason = check->reason;
+    const struct nk_target *target = check->archive->target;
+    enum nk_err err = target->ops->get(
+        target->ctx, archive_path(check->archive, ARCHIVE_OBJECTS, name, path), 0, &data, reason);
+    nk_buf_deinit(&data);
+    if (err == NK_OK || err == NK_TOO_LARGE) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        add_present_object(check, name);
+        return;
+    }
+    if (err == NK_NOT_FOUND) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        nk_text_add(reason, path);
+        nk_text_add(reason, " is missing");
+    }
+    check->err = err;
+}
+
+enum nk_err archive_check_objects_exist(const struct archive *archive,
+                                        const Norikv__Internal__V1__Manifest *manifest,
+                                        struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    struct existence_check check = {.archive = archive, .reason = reason};
+    nk_map_init(&check.present);
+    check.err = target->ops->list(target->ctx, archive_path(archive, ARCHIVE_OBJECTS, "", path),
+                                  add_present_object, &check, reason);
+    archive_manifest_visit(manifest, check_object_exists, &check);
+    nk_map_deinit(&check.present);
+    return check.err;
+}
+
 static bool is_needless(const struct archive_catalogue *catalogue, const char *directory,
                         const char *name, uint64_t operation)
 {

@@ -166,6 +166,43 @@ Test(admin_archive, a_late_sweep_removes_nothing_that_later_operations_have_writ
     sim_fs_free(&rig.fs);
 }
 
+static enum nk_err list_nothing(void *ctx, const char *directory,
+                                void (*visit)(void *visitor, const char *name), void *visitor,
+                                struct nk_text *reason)
+{
+    (void)ctx;
+    (void)directory;
+    (void)visit;
+    (void)visitor;
+    (void)reason;
+    return NK_OK;
+}
+
+Test(admin_archive, an_object_that_is_not_listed_yet_is_not_reported_as_missing)
+{
+    struct rig rig;
+    rig_open(&rig);
+    struct nk_target_ops lagging = *rig.target.ops;
+    lagging.list = list_nothing;
+    rig.target.ops = &lagging;
+    char id[] = "20261226-023000-1a2b3c4d-7";
+    struct archive_object object = {.operation = 7};
+    archive_hash(nk_bytes_of_string("data"), object.sha256);
+    struct nk_buf bytes = {0};
+    struct nk_arena arena;
+    Norikv__Internal__V1__Manifest *manifest;
+    nk_arena_init(&arena, 4096, 0);
+    encode(id, object, &bytes);
+    cr_assert_eq(archive_manifest_decode(nk_buf_bytes(&bytes), &arena, &manifest), NK_OK);
+
+    cr_expect_eq(archive_check_objects_exist(&rig.archive, manifest, &rig.reason), NK_NOT_FOUND);
+    (void)put_object(&rig, "data", 7);
+    cr_expect_eq(archive_check_objects_exist(&rig.archive, manifest, &rig.reason), NK_OK);
+    nk_arena_deinit(&arena);
+    nk_buf_deinit(&bytes);
+    sim_fs_free(&rig.fs);
+}
+
 static enum nk_err list_without_backups(void *ctx, const char *directory,
                                         void (*visit)(void *visitor, const char *name),
                                         void *visitor, struct nk_text *reason)
