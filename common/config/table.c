@@ -381,7 +381,7 @@ static const struct config_key keys[] = {
      .fallback = "5000",
      .min = 1,
      .max = MS_MAX,
-     .help = "deadline of requests that bring none"},
+     .help = "timeout of requests without a deadline; extended on distant networks"},
     {.name = "limits.http_idle_timeout_ms",
      .type = CONFIG_MS,
      FIELD(limits.http_idle_timeout_ms),

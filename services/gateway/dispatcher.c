@@ -17,6 +17,12 @@
 /* An election or a new connection completes within this many round trips. */
 #define RECOVERY_ROUND_TRIPS 10
 
+/* The default deadline grows by this many round trips. On idle connections, TCP slow start takes
+ * about eight round trips to deliver the largest value to the leader, and as many to the followers.
+ * The part of a round trip that can occur on a LAN does not count. */
+#define DEADLINE_ROUND_TRIPS 16
+#define LAN_ROUND_TRIP_US    ((uint64_t)(10 * NK_US_PER_MS))
+
 typedef Norikv__Internal__V1__ShardReplies shard_replies;
 typedef Norikv__Internal__V1__ShardReply shard_reply;
 
@@ -223,6 +229,14 @@ static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
     }
 }
 
+/* Returns the timeout of a request whose client has set no deadline. */
+static uint64_t default_timeout_us(const struct gateway_dispatcher *dispatcher)
+{
+    uint64_t round_trip_us = nk_max_u64(dispatcher->round_trip_us, LAN_ROUND_TRIP_US);
+    return dispatcher->options.request_timeout_us +
+           DEADLINE_ROUND_TRIPS * (round_trip_us - LAN_ROUND_TRIP_US);
+}
+
 /* Gives a probe as much time as a client request if it may be waiting behind large messages,
  * because its shard is then slow rather than unavailable. Returns true if the deadline moved. */
 static bool extend_queued_probe(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
@@ -340,7 +354,7 @@ static enum nk_err admit(struct gateway_dispatcher *dispatcher, struct gateway_r
     }
     uint64_t deadline_us = request->deadline_us;
     if (deadline_us == UINT64_MAX) {
-        deadline_us = dispatcher->now_us + dispatcher->options.request_timeout_us;
+        deadline_us = dispatcher->now_us + default_timeout_us(dispatcher);
     }
     struct gateway_entry *entry = NULL;
     err = gateway_inflight_add(&dispatcher->inflight, request, deadline_us, &entry);
@@ -488,6 +502,7 @@ static void check_links(struct gateway_dispatcher *dispatcher)
         gateway_relays_check(dispatcher->relays, node, now_us, &dispatcher->check_us);
         check_link(dispatcher, gateway_link_relayed(node));
     }
+    dispatcher->round_trip_us = gateway_links_remote_round_trip_us(&dispatcher->links);
     if (dispatcher->moved_us != 0 && now_us >= dispatcher->moved_us + silent_us) {
         dispatcher->moved_us = 0;
         former_leaders(dispatcher);

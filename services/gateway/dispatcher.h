@@ -56,6 +56,9 @@ struct gateway_dispatcher {
     uint64_t check_us;        /* when they are to be checked next */
     uint64_t moved_us;        /* a leadership has moved since former_leaders; 0: none has */
     bool stopping;
+
+    /* The result of gateway_links_remote_round_trip_us when the links were last checked. */
+    uint64_t round_trip_us;
 };
 
 void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,

@@ -162,6 +162,18 @@ uint64_t gateway_links_longest_round_trip_us(const struct gateway_links *links)
     return longest_us;
 }
 
+uint64_t gateway_links_remote_round_trip_us(const struct gateway_links *links)
+{
+    uint64_t longest_us = 0;
+    for (uint32_t node = 0; node < links->count; node++) {
+        uint32_t number = gateway_links_route(links, node);
+        if (number != GATEWAY_NODE_NONE && !nk_address_is_local(links->links[number].address)) {
+            longest_us = nk_max_u64(longest_us, gateway_link_round_trip_us(links, number));
+        }
+    }
+    return longest_us;
+}
+
 uint32_t gateway_links_find(const struct gateway_links *links, nk_peer peer)
 {
     for (uint32_t node = 0; node < links->count && peer != 0; node++) {

@@ -136,6 +136,10 @@ uint64_t gateway_link_round_trip_us(const struct gateway_links *links, uint32_t 
 /* Returns the longest round-trip time of the direct links and the relayed links in use. */
 uint64_t gateway_links_longest_round_trip_us(const struct gateway_links *links);
 
+/* Returns the longest round-trip time of the links that take requests and cross a network, or 0 if
+ * there is no such link. */
+uint64_t gateway_links_remote_round_trip_us(const struct gateway_links *links);
+
 /* Returns the time at which a link would count as silent if its round-trip time were zero. */
 uint64_t gateway_link_late_at_us(const struct gateway_links *links, uint32_t number);
 

@@ -14,10 +14,13 @@
 
 /* How far writes may be ahead of the rate that the trees allow, so that a group commit gets
  * several. */
-#define WRITE_AHEAD_US (20 * NK_US_PER_MS)
+#define WRITE_AHEAD_US     (20 * NK_US_PER_MS)
 
 /* A write that waits so long, for a quorum or for a disk, shows that others would wait, too. */
-#define COMMIT_US      (5 * NK_US_PER_SEC)
+#define COMMIT_US          (5 * NK_US_PER_SEC)
+
+/* COMMIT_US grows by this many round trips, which a large entry needs to open the send window. */
+#define COMMIT_ROUND_TRIPS 16
 
 static enum nk_err refusal(const struct request *write, const char **out_message);
 static bool host_takes_write(struct host *host);
@@ -85,6 +88,18 @@ static enum kv_op op_of(const struct request *write)
                                                                           : KV_OP_RESTORE;
 }
 
+/* Returns whether the oldest uncommitted proposal of the shard has waited too long. */
+static bool commit_is_overdue(const struct shard *shard)
+{
+    uint64_t now_us = host_now_us(shard->host);
+    uint64_t lan_deadline_us = shard->proposed_at_us + COMMIT_US;
+    if (shard->proposed_at_us == 0 || now_us < lan_deadline_us) {
+        return false;
+    }
+    uint64_t round_trip_us = peers_measure_network(shard->host->peers).round_trip_ms * NK_US_PER_MS;
+    return now_us >= lan_deadline_us + COMMIT_ROUND_TRIPS * round_trip_us;
+}
+
 /* NK_OK; or why a write has no use in waiting. */
 static enum nk_err refusal(const struct request *write, const char **out_message)
 {
@@ -107,8 +122,7 @@ static enum nk_err refusal(const struct request *write, const char **out_message
     if (err == NK_OK) {
         err = group_commit_refusal(host->commit, out_message);
     }
-    uint64_t proposed_us = write->shard->proposed_at_us;
-    if (err == NK_OK && proposed_us != 0 && host_now_us(host) >= proposed_us + COMMIT_US) {
+    if (err == NK_OK && commit_is_overdue(write->shard)) {
         *out_message = "OVERLOADED: earlier writes of the shard have waited for seconds";
         err = NK_BUSY;
     }

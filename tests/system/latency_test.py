@@ -66,7 +66,14 @@ class DistantNodes(unittest.TestCase):
         self.expect_service(cluster, disconnect_a_leader(cluster)[1])
 
     def test_three_distant_nodes_bootstrap_serve_and_fail_over(self):
-        self.check_service_and_failover(start_cluster(self, 3, 500))
+        cluster = start_cluster(self, 3, 500)
+
+        # The value crosses a distant link twice, because the gateway is not on the leader's node.
+        leader = cluster.leaders().get(0)
+        gateway = next(node for node in cluster.nodes if node.node_id != leader)
+        key = cluster.create(0, os.urandom(slow_cluster.MIB), via=[gateway])
+        self.assertEqual(gateway.value_of(key), cluster.acknowledged[key])
+        self.check_service_and_failover(cluster)
 
     def test_a_distant_node_joins_and_replaces_a_near_one_in_the_quorum(self):
         self.check_service_and_failover(start_cluster(self, 3, 300, one_distant=True))

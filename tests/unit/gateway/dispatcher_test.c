@@ -1310,3 +1310,27 @@ Test(gateway_dispatcher, a_write_that_a_relay_loses_is_not_sent_again)
     cr_expect_eq(batches(&dispatching), 1);
     close_dispatcher(&dispatching);
 }
+
+Test(gateway_dispatcher, only_the_default_deadline_grows_with_the_round_trip_time)
+{
+    static const struct {
+        uint64_t round_trip_ms;
+        uint64_t client_timeout_ms;
+        uint32_t timeout_ms;
+    } cases[] = {{0, 0, 5000}, {10, 0, 5000}, {500, 0, 12840}, {500, 2000, 2000}};
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct dispatching dispatching;
+        open_three(&dispatching);
+        set_round_trip(&dispatching, "n3", cases[i].round_trip_ms);
+        advance(&dispatching, 200);
+        struct asking write = put_request(false);
+        write.request.deadline_us =
+            cases[i].client_timeout_ms == 0
+                ? UINT64_MAX
+                : dispatching.fake.now_us + cases[i].client_timeout_ms * NK_US_PER_MS;
+        dispatch(&dispatching, &write);
+        cr_expect_eq(last_batch(&dispatching)->requests[0]->timeout_ms, cases[i].timeout_ms,
+                     "case %zu", i);
+        close_dispatcher(&dispatching);
+    }
+}

@@ -5,9 +5,12 @@
 
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "common/base/limits.h"
+#include "services/shardhost/liveness/node.h"
+#include "services/shardhost/shard.h"
 #include "services/shardhost/shardhost.h"
 
 #include "hosting.h"
+#include "trio.h"
 
 TestSuite(shardhost_writes, .timeout = 60);
 
@@ -446,4 +449,31 @@ Test(shardhost_writes, a_deferred_write_is_applied_whatever_the_cache_keeps)
     cr_expect_gt(hosting.tables.by_loop, 0);
     expect_cold(&hosting, "");
     hosting_close(&hosting);
+}
+
+Test(shardhost_writes, the_wait_for_a_commit_that_rejects_writes_grows_with_the_round_trip)
+{
+    static const struct {
+        uint64_t round_trip_ms;
+        uint64_t waited_ms;
+        bool rejected;
+    } cases[] = {{0, 4999, false}, {0, 5000, true}, {500, 12999, false}, {500, 13000, true}};
+    static struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 13000); /* The clock must be older than the oldest proposal. */
+    struct hosting *leader = &trio.hosts[0];
+    struct host *host = leader->role;
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        for (size_t at = 0; at < peers_count(host->peers); at++) {
+            struct liveness_peer *peer =
+                liveness_find(peers_liveness(host->peers), peers_store_at(host->peers, at));
+            peer->round_trip_ms = (struct nk_round_trip){0};
+            nk_round_trip_add(&peer->round_trip_ms, cases[i].round_trip_ms, 0, 1);
+        }
+        host->by_id[HOSTING_SHARD]->proposed_at_us =
+            host_now_us(host) - cases[i].waited_ms * NK_US_PER_MS;
+        cr_expect_eq(trio_put(&trio, 0, "key", "value"), cases[i].rejected ? NK_BUSY : NK_OK,
+                     "case %zu", i);
+    }
+    trio_close(&trio);
 }
