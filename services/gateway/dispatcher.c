@@ -406,10 +406,10 @@ static bool is_hopeless(const struct gateway_dispatcher *dispatcher,
         gateway_router_has_quorum(&dispatcher->router, entry->shard)) {
         return false;
     }
-    uint64_t patience_us =
+    uint64_t timeout_us =
         2 * dispatcher->options.patience.broken_us +
         RECOVERY_ROUND_TRIPS * gateway_links_longest_round_trip_us(&dispatcher->links);
-    return dispatcher->now_us - entry->accepted_us >= patience_us;
+    return dispatcher->now_us - entry->accepted_us >= timeout_us;
 }
 
 static void pause_before_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)

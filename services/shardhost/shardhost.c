@@ -30,7 +30,6 @@
 #include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
 #include "services/shardhost/pulls.h"
-#include "services/shardhost/snapshot_links.h"
 #include "services/shardhost/recovery.h"
 #include "services/shardhost/registry_leader.h"
 #include "services/shardhost/relay.h"
@@ -38,6 +37,7 @@
 #include "services/shardhost/replicas.h"
 #include "services/shardhost/replication.h"
 #include "services/shardhost/requests.h"
+#include "services/shardhost/snapshot_links.h"
 #include "services/shardhost/tree_work.h"
 #include "services/shardhost/versions.h"
 #include "services/shardhost/writes.h"
@@ -641,11 +641,11 @@ static bool role_stopped(void *ctx)
     uint64_t now_us = host_now_us(host);
 
     /* A transfer takes one round trip to complete the log and two to elect the successor. */
-    uint64_t patience_us = (host->config->raft.election_timeout_max_ms +
-                            3 * peers_measure_network(host->peers).round_trip_ms) *
-                           NK_US_PER_MS;
+    uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
+                           3 * peers_measure_network(host->peers).round_trip_ms) *
+                          NK_US_PER_MS;
     uint64_t late_us = replication_has_others(host) ? LATE_US : 0;
-    bool handed_over = now_us - shardhost->stop_us >= patience_us ||
+    bool handed_over = now_us - shardhost->stop_us >= timeout_us ||
                        (replication_stopped(host) && now_us - shardhost->busy_us >= late_us);
     return handed_over && group_commit_idle(host->commit) &&
            (host->jobs_running == 0 || shardhost->stop_over);
