@@ -10,19 +10,37 @@
  * as invalid credentials, and NK_IO for an error that may be transient. A call may also hang, so
  * the admin process makes all calls through services/admin/target_guard.h, which retries them. */
 
+#include <stdatomic.h>
+
 #include "common/base/buf.h"
 #include "common/base/err.h"
 #include "common/base/text.h"
 
+/* The progress of a put or a get. Another thread may read it while the call is running, to
+ * distinguish a slow target from one that hangs. The caller owns it and initializes it to zero. */
+struct nk_target_progress {
+    _Atomic size_t bytes;
+};
+
+/* Records that `bytes` have been transferred in total. `progress` may be NULL. */
+static inline void nk_target_progress_set(struct nk_target_progress *progress, size_t bytes)
+{
+    if (progress != NULL) {
+        atomic_store(&progress->bytes, bytes);
+    }
+}
+
+/* A caller that does not monitor a put or a get passes NULL as `progress`. */
 struct nk_target_ops {
     /* Adds or replaces an object, durably and in one step.  A put that is cut off may leave an
      * object whose name is `name`, ".part" and more. */
-    enum nk_err (*put)(void *ctx, const char *name, struct nk_bytes data, struct nk_text *reason);
+    enum nk_err (*put)(void *ctx, const char *name, struct nk_bytes data,
+                       struct nk_target_progress *progress, struct nk_text *reason);
 
     /* Replaces *out_data.  NK_NOT_FOUND; NK_TOO_LARGE: it has more than `size_max` bytes;
      * NK_CORRUPT: it is there, and the disk cannot read it. */
     enum nk_err (*get)(void *ctx, const char *name, size_t size_max, struct nk_buf *out_data,
-                       struct nk_text *reason);
+                       struct nk_target_progress *progress, struct nk_text *reason);
 
     /* Durably; NK_OK if there is none. */
     enum nk_err (*remove)(void *ctx, const char *name, struct nk_text *reason);

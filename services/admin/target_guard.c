@@ -44,8 +44,8 @@ struct attempt {
     /* The object for a put or a get. For a list, the names, each followed by a NUL. */
     struct nk_buf data;
 
-    /* The number of names that a list has received so far. */
-    _Atomic size_t name_count;
+    /* The bytes of the object or of the names that have been transferred so far. */
+    struct nk_target_progress progress;
     enum nk_err err;
     char reason[REASON_SIZE];
 
@@ -68,8 +68,9 @@ struct call {
     struct nk_bytes data;
     size_t size_max;
 
-    /* The most names that any attempt has received. A longer listing counts as progress. */
-    size_t name_count;
+    /* The most bytes that any attempt has transferred. Only a higher number counts as progress,
+     * so that a call whose attempts keep failing at the same point still times out. */
+    size_t bytes_max;
 
     /* The total length of the pauses since `progress_us`. It measures the timeout where pauses take
      * no time, as in the simulator. */
@@ -131,7 +132,7 @@ static void collect_name(void *visitor, const char *name)
 {
     struct attempt *attempt = visitor;
     nk_buf_append(&attempt->data, nk_bytes_of(name, strlen(name) + 1));
-    atomic_fetch_add(&attempt->name_count, 1);
+    nk_target_progress_set(&attempt->progress, attempt->data.size);
 }
 
 static void run_attempt(struct nk_detached_call *detached)
@@ -143,10 +144,12 @@ static void run_attempt(struct nk_detached_call *detached)
     nk_text_init(&reason, attempt->reason, sizeof attempt->reason);
     switch (attempt->method) {
     case METHOD_PUT:
-        attempt->err = ops->put(ctx, attempt->name, nk_buf_bytes(&attempt->data), &reason);
+        attempt->err =
+            ops->put(ctx, attempt->name, nk_buf_bytes(&attempt->data), &attempt->progress, &reason);
         break;
     case METHOD_GET:
-        attempt->err = ops->get(ctx, attempt->name, attempt->size_max, &attempt->data, &reason);
+        attempt->err = ops->get(ctx, attempt->name, attempt->size_max, &attempt->data,
+                                &attempt->progress, &reason);
         break;
     case METHOD_REMOVE:
         attempt->err = ops->remove(ctx, attempt->name, &reason);
@@ -266,15 +269,16 @@ static void record_hang(struct call *call)
     record_error(call, memory, true);
 }
 
-/* Restarts the timeout if a listing has grown, because a large bucket takes minutes to list. */
-static void record_progress(struct call *call, size_t name_count)
+/* Restarts the timeout if a transfer has advanced, because a large object or listing can take
+ * minutes. */
+static void record_progress(struct call *call, size_t bytes)
 {
     struct target_guard *guard = call->caller->guard;
-    if (name_count <= call->name_count) {
+    if (bytes <= call->bytes_max) {
         return;
     }
     uint64_t now_us = guard_now_us(guard);
-    call->name_count = name_count;
+    call->bytes_max = bytes;
     call->paused_us = 0;
     nk_spin_lock(&guard->lock);
     call->progress_us = now_us;
@@ -298,10 +302,14 @@ static struct attempt *make_attempt(struct call *call)
         record_error(call, "failed to create a thread to access the target", false);
         return NULL;
     }
-    uint64_t started_us = guard_now_us(guard);
+    uint64_t advanced_us = guard_now_us(guard);
+    size_t previous_bytes = 0;
     while (!nk_detached_wait(&guard->env->detached, &attempt->detached, WAIT_INTERVAL_US)) {
-        record_progress(call, atomic_load(&attempt->name_count));
-        uint64_t silent_us = guard_now_us(guard) - nk_max_u64(started_us, call->progress_us);
+        size_t bytes = atomic_load(&attempt->progress.bytes);
+        record_progress(call, bytes);
+        advanced_us = bytes > previous_bytes ? guard_now_us(guard) : advanced_us;
+        previous_bytes = bytes;
+        uint64_t silent_us = guard_now_us(guard) - advanced_us;
         bool expired = has_expired(call);
 
         /* If the call expires during a retry, the previous error is the better explanation. */
@@ -313,7 +321,7 @@ static struct attempt *make_attempt(struct call *call)
             return NULL;
         }
     }
-    record_progress(call, atomic_load(&attempt->name_count));
+    record_progress(call, atomic_load(&attempt->progress.bytes));
     return attempt;
 }
 
@@ -410,15 +418,18 @@ static enum nk_err run_call(struct call *call, struct nk_buf *out_data, struct n
 /* ---- The guarded target ---- */
 
 static enum nk_err guarded_put(void *ctx, const char *name, struct nk_bytes data,
-                               struct nk_text *reason)
+                               struct nk_target_progress *progress, struct nk_text *reason)
 {
+    NK_ASSERT(progress == NULL);
     struct call call = {.caller = ctx, .method = METHOD_PUT, .name = name, .data = data};
     return run_call(&call, NULL, reason);
 }
 
 static enum nk_err guarded_get(void *ctx, const char *name, size_t size_max,
-                               struct nk_buf *out_data, struct nk_text *reason)
+                               struct nk_buf *out_data, struct nk_target_progress *progress,
+                               struct nk_text *reason)
 {
+    NK_ASSERT(progress == NULL);
     struct call call = {.caller = ctx, .method = METHOD_GET, .name = name, .size_max = size_max};
     nk_buf_clear(out_data);
     return run_call(&call, out_data, reason);

@@ -4,11 +4,12 @@
  *
  * The guard wraps the target and offers the same interface. It retries transient errors with
  * exponential backoff, and it runs each attempt as a detached call, so that it can abandon an
- * attempt that hangs. Every call therefore returns within a timeout. Jobs use the guarded target
- * without any retry logic of their own. README.md explains the design.
+ * attempt that hangs. Every call therefore returns within a timeout after its last progress.
+ * Jobs use the guarded target without any retry logic of their own. README.md explains the design.
  *
  * A guarded target never returns NK_DENIED. It returns NK_IO for both a permanent error and an
- * expired timeout, and `reason` explains which.
+ * expired timeout, and `reason` explains which. The guard monitors the progress itself, so callers
+ * must pass NULL as `progress`.
  *
  * The guarded targets may be used on any worker thread. The functions in this file must be called
  * on the event loop thread. */

@@ -78,6 +78,24 @@ class S3Test(backups.Test):
         self.values = Values(40, 1000)
 
 
+class SlowTarget(S3Test):
+    def test_a_manifest_that_arrives_slowly_is_listed(self):
+        cluster = self.cluster("one")
+        cluster.fill(self.values)
+        backup = cluster.back_up()
+        faults = [faulty_s3.TRICKLE]
+
+        def trickle_manifest_once(method, path):
+            return faults.pop() if faults and method == "GET" and backup in path else None
+
+        with self.s3.injecting(trickle_manifest_once):
+            listed = cluster.json("backup", "list", "--timeout", "5m")["backups"]
+        self.assertEqual(faults, [])
+        self.assertEqual([entry["id"] for entry in listed], [backup])
+        self.assertNotIn("backup target is not responding",
+                         [line["message"] for line in cluster.nodes[0].log()])
+
+
 class TransientErrors(S3Test):
     def test_a_backup_survives_an_outage(self):
         cluster = self.cluster("one")

@@ -5,12 +5,16 @@ import http.server
 import socket
 import struct
 import threading
+import time
 import urllib.parse
 
 import harness
 
 # Faults other than an HTTP status.
-RESET, TRUNCATE, HANG = "reset", "truncate", "hang"
+RESET, TRUNCATE, HANG, TRICKLE = "reset", "truncate", "hang", "trickle"
+
+# TRICKLE sends an object over this period, which exceeds the timeout of a client's request.
+TRICKLE_SECONDS = 12
 
 BUCKET = "/bucket"
 PAGE_SIZE = 5
@@ -32,8 +36,16 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def inject(self, fault):
-        if fault == HANG:
+    def trickle(self, body):
+        self.respond(200, missing_bytes=len(body))
+        for byte in body:
+            time.sleep(TRICKLE_SECONDS / len(body))
+            self.wfile.write(bytes([byte]))
+
+    def inject(self, fault, key):
+        if fault == TRICKLE:
+            self.trickle(self.server.objects[key])
+        elif fault == HANG:
             self.server.closing.wait()
         elif fault == RESET:
             self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -63,7 +75,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         key = url.path.removeprefix(BUCKET).lstrip("/")
         objects = self.server.objects
         if fault := self.server.choose_fault(self.command if key else "LIST", self.path):
-            self.inject(fault)
+            self.inject(fault, key)
         elif not key:
             self.list_objects(dict(urllib.parse.parse_qsl(url.query)))
         elif self.command == "PUT":

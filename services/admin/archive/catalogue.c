@@ -329,8 +329,9 @@ static void check_object_exists(void *visitor, uint32_t shard, const struct arch
     struct nk_buf data = {0};
     struct nk_text *reason = check->reason;
     const struct nk_target *target = check->archive->target;
-    enum nk_err err = target->ops->get(
-        target->ctx, archive_path(check->archive, ARCHIVE_OBJECTS, name, path), 0, &data, reason);
+    enum nk_err err =
+        target->ops->get(target->ctx, archive_path(check->archive, ARCHIVE_OBJECTS, name, path), 0,
+                         &data, NULL, reason);
     nk_buf_deinit(&data);
     if (err == NK_OK || err == NK_TOO_LARGE) {
         nk_text_init(reason, reason->data, reason->capacity);

@@ -8,8 +8,15 @@
 
 #include "common/base/hash.h"
 #include "common/base/limits.h"
+#include "common/base/units.h"
 
-#define PATH_SIZE NK_PATH_BYTES_MAX
+#define PATH_SIZE   NK_PATH_BYTES_MAX
+
+/* Files are read and written in chunks of this size, so that a slow transfer reports progress. */
+#define CHUNK_BYTES ((size_t)(128 * NK_KIB))
+
+/* A sync reports no progress, so a large file is synced whenever this much has been written. */
+#define SYNC_BYTES  ((size_t)NK_MIB)
 
 static void path_of(const struct archive_directory *directory, const char *name,
                     char out[PATH_SIZE])
@@ -94,8 +101,42 @@ static enum nk_err create(struct archive_directory *directory, const char *path,
     return err;
 }
 
+static enum nk_err write_chunks(const struct nk_fs *fs, struct nk_file *file, struct nk_bytes data,
+                                struct nk_target_progress *progress)
+{
+    enum nk_err err = NK_OK;
+    for (size_t offset = 0; offset < data.size && err == NK_OK; offset += CHUNK_BYTES) {
+        size_t size = nk_min_size(data.size - offset, CHUNK_BYTES);
+        err = offset > 0 && offset % SYNC_BYTES == 0 ? nk_fs_sync(fs, file) : NK_OK;
+        err = err == NK_OK ? nk_fs_pwrite(fs, file, offset, nk_bytes_of(data.data + offset, size))
+                           : err;
+        if (err == NK_OK) {
+            nk_target_progress_set(progress, offset + size);
+        }
+    }
+    return err;
+}
+
+/* Reads up to `size` bytes into the empty buffer `out_data`. */
+static enum nk_err read_chunks(const struct nk_fs *fs, struct nk_file *file, size_t size,
+                               struct nk_buf *out_data, struct nk_target_progress *progress)
+{
+    nk_buf_reserve(out_data, size);
+    for (size_t count = CHUNK_BYTES; count == CHUNK_BYTES && out_data->size < size;) {
+        size_t offset = out_data->size;
+        enum nk_err err = nk_fs_pread(fs, file, offset, out_data->data + offset,
+                                      nk_min_size(size - offset, CHUNK_BYTES), &count);
+        if (err != NK_OK) {
+            return err;
+        }
+        out_data->size += count;
+        nk_target_progress_set(progress, out_data->size);
+    }
+    return NK_OK;
+}
+
 static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes data,
-                                 struct nk_text *reason)
+                                 struct nk_target_progress *progress, struct nk_text *reason)
 {
     struct archive_directory *directory = ctx;
     const struct nk_fs *fs = &directory->fs;
@@ -106,7 +147,7 @@ static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes da
                    directory->nonce + atomic_fetch_add(&directory->put_count, 1));
     struct nk_file *file = NULL;
     enum nk_err err = create(directory, part, &file);
-    err = err == NK_OK && data.size > 0 ? nk_fs_pwrite(fs, file, 0, data) : err;
+    err = err == NK_OK ? write_chunks(fs, file, data, progress) : err;
     err = err == NK_OK ? nk_fs_sync(fs, file) : err;
     nk_fs_close(fs, &file);
     err = err == NK_OK ? nk_fs_rename(fs, part, path) : err;
@@ -119,7 +160,8 @@ static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes da
 }
 
 static enum nk_err directory_get(void *ctx, const char *name, size_t size_max,
-                                 struct nk_buf *out_data, struct nk_text *reason)
+                                 struct nk_buf *out_data, struct nk_target_progress *progress,
+                                 struct nk_text *reason)
 {
     const struct archive_directory *directory = ctx;
     const struct nk_fs *fs = &directory->fs;
@@ -132,8 +174,7 @@ static enum nk_err directory_get(void *ctx, const char *name, size_t size_max,
     err = err == NK_OK ? nk_fs_size(fs, file, &size) : err;
     err = err == NK_OK && size > size_max ? NK_TOO_LARGE : err;
     if (err == NK_OK && size > 0) {
-        nk_buf_reserve(out_data, (size_t)size);
-        err = nk_fs_pread(fs, file, 0, out_data->data, (size_t)size, &out_data->size);
+        err = read_chunks(fs, file, (size_t)size, out_data, progress);
         err = err == NK_IO && is_media_error(fs) ? NK_CORRUPT : err;
     }
     nk_fs_close(fs, &file);

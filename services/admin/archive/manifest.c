@@ -148,7 +148,7 @@ enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
     const struct nk_target *target = archive->target;
     enum nk_err err =
         target->ops->get(target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path),
-                         ARCHIVE_MANIFEST_BYTES_MAX, &bytes, reason);
+                         ARCHIVE_MANIFEST_BYTES_MAX, &bytes, NULL, reason);
     if (err == NK_OK) {
         err = archive_manifest_decode(nk_buf_bytes(&bytes), arena, out_manifest);
     }
@@ -174,7 +174,7 @@ enum nk_err archive_manifest_exists(const struct archive *archive, const char *i
     struct nk_buf data = {0};
     const struct nk_target *target = archive->target;
     enum nk_err err = target->ops->get(
-        target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path), 0, &data, reason);
+        target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path), 0, &data, NULL, reason);
     nk_buf_deinit(&data);
     if (err != NK_OK && err != NK_NOT_FOUND && err != NK_TOO_LARGE && err != NK_CORRUPT) {
         return err;
@@ -190,7 +190,7 @@ enum nk_err archive_manifest_put(const struct archive *archive, const char *id,
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
     return target->ops->put(target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path), encoded,
-                            reason);
+                            NULL, reason);
 }
 
 enum nk_err archive_manifest_remove(const struct archive *archive, const char *id,

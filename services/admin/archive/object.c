@@ -78,7 +78,7 @@ enum nk_err archive_object_put(const struct archive *archive, const struct archi
 {
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
-    return target->ops->put(target->ctx, object_path(archive, object, path), data, reason);
+    return target->ops->put(target->ctx, object_path(archive, object, path), data, NULL, reason);
 }
 
 enum nk_err archive_object_get(const struct archive *archive, const struct archive_object *object,
@@ -87,7 +87,7 @@ enum nk_err archive_object_get(const struct archive *archive, const struct archi
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
     enum nk_err err = target->ops->get(target->ctx, object_path(archive, object, path), size_max,
-                                       out_data, reason);
+                                       out_data, NULL, reason);
     if (err == NK_OK) {
         uint8_t sha256[ARCHIVE_HASH_BYTES];
         archive_hash(nk_buf_bytes(out_data), sha256);
@@ -109,7 +109,7 @@ enum nk_err archive_object_mark(const struct archive *archive, const char *name,
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
     (void)archive_path(archive, ARCHIVE_DAMAGED, name, path);
-    return damaged ? target->ops->put(target->ctx, path, (struct nk_bytes){0}, reason)
+    return damaged ? target->ops->put(target->ctx, path, (struct nk_bytes){0}, NULL, reason)
                    : target->ops->remove(target->ctx, path, reason);
 }
 
@@ -128,7 +128,7 @@ enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
     return target->ops->put(target->ctx, marker_path(archive, operation, path),
-                            (struct nk_bytes){0}, reason);
+                            (struct nk_bytes){0}, NULL, reason);
 }
 
 enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
@@ -137,8 +137,8 @@ enum nk_err archive_marker_find(const struct archive *archive, uint64_t operatio
     char path[ARCHIVE_PATH_SIZE];
     struct nk_buf data = {0};
     const struct nk_target *target = archive->target;
-    enum nk_err err =
-        target->ops->get(target->ctx, marker_path(archive, operation, path), 0, &data, reason);
+    enum nk_err err = target->ops->get(target->ctx, marker_path(archive, operation, path), 0, &data,
+                                       NULL, reason);
     nk_buf_deinit(&data);
     return err;
 }
@@ -164,7 +164,7 @@ enum nk_err archive_token_put(const struct archive *archive, enum archive_token_
     const struct nk_target *target = archive->target;
     (void)snprintf(text, sizeof text, "%" PRIu64, token);
     return target->ops->put(target->ctx, token_path(archive, file, path), nk_bytes_of_string(text),
-                            reason);
+                            NULL, reason);
 }
 
 enum nk_err archive_token_get(const struct archive *archive, enum archive_token_file file,
@@ -174,7 +174,7 @@ enum nk_err archive_token_get(const struct archive *archive, enum archive_token_
     struct nk_buf data = {0};
     const struct nk_target *target = archive->target;
     enum nk_err err = target->ops->get(target->ctx, token_path(archive, file, path),
-                                       TOKEN_TEXT_SIZE, &data, reason);
+                                       TOKEN_TEXT_SIZE, &data, NULL, reason);
     if (err == NK_TOO_LARGE ||
         (err == NK_OK && !nk_text_parse_u64(nk_buf_bytes(&data), out_token))) {
         *out_token = UINT64_MAX;

@@ -47,6 +47,7 @@ struct request {
     struct nk_bytes body;
     struct nk_buf *answer;
     size_t answer_max;
+    struct nk_target_progress *progress;
     long status;
 };
 
@@ -115,10 +116,13 @@ static size_t receive(char *data, size_t size, size_t count, void *ctx)
     return size * count;
 }
 
-static int progress(void *ctx, curl_off_t a, curl_off_t b, curl_off_t c, curl_off_t d)
+static int report_progress(void *ctx, curl_off_t download_size, curl_off_t downloaded,
+                           curl_off_t upload_size, curl_off_t uploaded)
 {
-    (void)a, (void)b, (void)c, (void)d;
-    return atomic_load(&((struct s3 *)ctx)->interrupted);
+    (void)download_size, (void)upload_size;
+    struct request *request = ctx;
+    nk_target_progress_set(request->progress, (size_t)(downloaded + uploaded));
+    return atomic_load(&request->s3->interrupted);
 }
 
 static CURL *take_handle(struct s3 *s3)
@@ -170,8 +174,8 @@ static CURLcode perform(struct request *request, const char *access_key, const c
     (void)curl_easy_setopt(curl, CURLOPT_PASSWORD, secret);
     (void)curl_easy_setopt(curl, CURLOPT_WRITEFUNCTION, receive);
     (void)curl_easy_setopt(curl, CURLOPT_WRITEDATA, request);
-    (void)curl_easy_setopt(curl, CURLOPT_XFERINFOFUNCTION, progress);
-    (void)curl_easy_setopt(curl, CURLOPT_XFERINFODATA, s3);
+    (void)curl_easy_setopt(curl, CURLOPT_XFERINFOFUNCTION, report_progress);
+    (void)curl_easy_setopt(curl, CURLOPT_XFERINFODATA, request);
     (void)curl_easy_setopt(curl, CURLOPT_NOPROGRESS, 0L);
     (void)curl_easy_setopt(curl, CURLOPT_NOSIGNAL, 1L);
     (void)curl_easy_setopt(curl, CURLOPT_CONNECTTIMEOUT, CONNECT_S);
@@ -297,35 +301,42 @@ static enum nk_err send_request(struct request *request, struct nk_text *reason)
 
 static enum nk_err request_object(struct s3 *s3, const char *method, const char *name,
                                   struct nk_bytes body, size_t answer_max, struct nk_buf *answer,
-                                  struct nk_text *reason)
+                                  struct nk_target_progress *progress, struct nk_text *reason)
 {
-    struct request request = {
-        .s3 = s3, .method = method, .body = body, .answer = answer, .answer_max = answer_max};
+    struct request request = {.s3 = s3,
+                              .method = method,
+                              .body = body,
+                              .answer = answer,
+                              .answer_max = answer_max,
+                              .progress = progress};
     (void)snprintf(request.url, sizeof request.url, "%s/%s%s", s3->bucket_url, s3->prefix, name);
     return send_request(&request, reason);
 }
 
 /* ---- The target ---- */
 
-static enum nk_err s3_put(void *ctx, const char *name, struct nk_bytes data, struct nk_text *reason)
+static enum nk_err s3_put(void *ctx, const char *name, struct nk_bytes data,
+                          struct nk_target_progress *progress, struct nk_text *reason)
 {
     struct nk_buf answer = {0};
-    enum nk_err err = request_object(ctx, "PUT", name, data, PAGE_BYTES_MAX, &answer, reason);
+    enum nk_err err =
+        request_object(ctx, "PUT", name, data, PAGE_BYTES_MAX, &answer, progress, reason);
     nk_buf_deinit(&answer);
     return err;
 }
 
 static enum nk_err s3_get(void *ctx, const char *name, size_t size_max, struct nk_buf *out_data,
-                          struct nk_text *reason)
+                          struct nk_target_progress *progress, struct nk_text *reason)
 {
-    return request_object(ctx, "GET", name, (struct nk_bytes){0}, size_max, out_data, reason);
+    return request_object(ctx, "GET", name, (struct nk_bytes){0}, size_max, out_data, progress,
+                          reason);
 }
 
 static enum nk_err s3_remove(void *ctx, const char *name, struct nk_text *reason)
 {
     struct nk_buf answer = {0};
-    enum nk_err err =
-        request_object(ctx, "DELETE", name, (struct nk_bytes){0}, PAGE_BYTES_MAX, &answer, reason);
+    enum nk_err err = request_object(ctx, "DELETE", name, (struct nk_bytes){0}, PAGE_BYTES_MAX,
+                                     &answer, NULL, reason);
     nk_buf_deinit(&answer);
     return err == NK_NOT_FOUND ? NK_OK : err;
 }

@@ -275,3 +275,26 @@ Test(admin_archive, an_object_that_was_put_survives_a_power_loss)
         sim_fs_free(&rig.fs);
     }
 }
+
+Test(admin_archive, a_directory_reports_the_progress_of_a_large_object)
+{
+    struct rig rig;
+    rig_open(&rig);
+    struct nk_buf written = {0};
+    for (size_t i = 0; i < 2 * NK_MIB + 5; i++) {
+        nk_buf_append_u8(&written, (uint8_t)(i % 251));
+    }
+    const struct nk_target_ops *ops = rig.target.ops;
+    struct nk_target_progress put = {0};
+    cr_assert_eq(ops->put(rig.target.ctx, "a/b", nk_buf_bytes(&written), &put, &rig.reason), NK_OK);
+    cr_expect_eq(atomic_load(&put.bytes), written.size);
+
+    struct nk_buf read = {0};
+    struct nk_target_progress get = {0};
+    cr_assert_eq(ops->get(rig.target.ctx, "a/b", written.size, &read, &get, &rig.reason), NK_OK);
+    cr_expect_eq(atomic_load(&get.bytes), written.size);
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&read), nk_buf_bytes(&written)));
+    nk_buf_deinit(&read);
+    nk_buf_deinit(&written);
+    sim_fs_free(&rig.fs);
+}

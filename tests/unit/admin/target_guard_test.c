@@ -27,6 +27,13 @@ static struct {
 
     /* If set, each listing returns one more name than the previous one. */
     bool listings_grow;
+
+    /* The progress of the last put or get. */
+    struct nk_target_progress *progress;
+
+    /* If nonzero, the next attempt transfers a byte during each of this many waits. It then
+     * finishes unless `hang_next` is set. */
+    size_t slow_waits;
 } rig;
 
 static enum nk_err scripted_result(struct nk_text *reason)
@@ -40,17 +47,19 @@ static enum nk_err scripted_result(struct nk_text *reason)
 }
 
 static enum nk_err scripted_put(void *ctx, const char *name, struct nk_bytes data,
-                                struct nk_text *reason)
+                                struct nk_target_progress *progress, struct nk_text *reason)
 {
     (void)ctx, (void)name;
+    rig.progress = progress;
     cr_assert(nk_bytes_equal(data, nk_bytes_of_string("value")));
     return scripted_result(reason);
 }
 
 static enum nk_err scripted_get(void *ctx, const char *name, size_t size_max, struct nk_buf *out,
-                                struct nk_text *reason)
+                                struct nk_target_progress *progress, struct nk_text *reason)
 {
     (void)ctx, (void)name, (void)size_max;
+    rig.progress = progress;
     nk_buf_append_string(out, "value");
     return scripted_result(reason);
 }
@@ -81,7 +90,9 @@ static void finish_call(struct nk_detached_call *call)
 static enum nk_err start_call(void *ctx, struct nk_detached_call *call)
 {
     (void)ctx;
-    if (rig.hang_next) {
+    if (rig.slow_waits > 0) {
+        call->run(call);
+    } else if (rig.hang_next) {
         rig.hang_next = false;
         rig.hung = call;
     } else {
@@ -98,8 +109,13 @@ static void advance_clock(void *ctx, uint64_t duration_us)
 
 static void wait_for_call(void *ctx, struct nk_detached_call *call, uint64_t timeout_us)
 {
-    (void)call;
     advance_clock(ctx, timeout_us);
+    if (rig.slow_waits > 0) {
+        cr_assert_eq(target_guard_tick(rig.guard, false), TARGET_HEALTHY);
+        atomic_fetch_add(&rig.progress->bytes, 1);
+        rig.hung = call;
+        atomic_store(&call->finished, --rig.slow_waits == 0 && !rig.hang_next);
+    }
 }
 
 static void set_up(void)
@@ -134,7 +150,8 @@ static struct nk_text *empty_reason(void)
 
 static enum nk_err put_object(const char *name)
 {
-    return rig.target.ops->put(rig.target.ctx, name, nk_bytes_of_string("value"), empty_reason());
+    return rig.target.ops->put(rig.target.ctx, name, nk_bytes_of_string("value"), NULL,
+                               empty_reason());
 }
 
 static enum nk_err remove_object(const char *name)
@@ -188,10 +205,11 @@ Test(target_guard, only_a_persistent_read_error_is_corruption, .init = set_up, .
 {
     struct nk_buf data = {0};
     fail_for(60 * NK_US_PER_SEC, NK_CORRUPT);
-    cr_expect_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, empty_reason()), NK_OK);
+    cr_expect_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, NULL, empty_reason()), NK_OK);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&data), nk_bytes_of_string("value")));
     fail_for(2 * RETRY_TIMEOUT_US, NK_CORRUPT);
-    cr_expect_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, empty_reason()), NK_CORRUPT);
+    cr_expect_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, NULL, empty_reason()),
+                 NK_CORRUPT);
     nk_buf_deinit(&data);
 }
 
@@ -211,6 +229,23 @@ Test(target_guard, a_listing_that_progresses_does_not_time_out, .init = set_up, 
     fail_for(2 * RETRY_TIMEOUT_US, NK_IO);
     cr_expect_eq(rig.target.ops->list(rig.target.ctx, "", count_name, &count, empty_reason()),
                  NK_OK);
+}
+
+Test(target_guard, a_slow_transfer_times_out_only_when_it_stops, .init = set_up, .fini = tear_down)
+{
+    struct nk_buf data = {0};
+    rig.target = target_guard_target(rig.guard, TARGET_CALLER_REQUEST);
+    rig.slow_waits = 600;
+    cr_assert_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, NULL, empty_reason()), NK_OK);
+    nk_buf_deinit(&data);
+    rig.slow_waits = 600;
+    cr_assert_eq(put_object("a"), NK_OK);
+
+    rig.slow_waits = 600;
+    rig.hang_next = true;
+    cr_expect_eq(put_object("a"), NK_IO);
+    cr_expect_str_eq(rig.reason_memory, "the target t is not responding (timed out after 10 s)");
+    atomic_store(&rig.hung->finished, 1);
 }
 
 Test(target_guard, a_remove_never_overtakes_an_abandoned_put, .init = set_up, .fini = tear_down)
