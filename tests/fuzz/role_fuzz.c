@@ -5,7 +5,10 @@
  * a request, time passing.  Whatever they are, the role goes on or says that another process has
  * its name; what it sends are whole frames of known messages; a shardhost answers no request that
  * it was not asked and none twice, and what it answers makes sense; a gateway ends every request
- * and every watch exactly once. */
+ * and every watch exactly once.
+ *
+ * If the high bit of the first byte is set, the steps are preceded by a page of clock anchors,
+ * which a shardhost finds in its metadata store. The page is given a valid checksum. */
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -23,6 +26,7 @@
 #include "services/gateway/gateway.h"
 #include "services/gateway/utf8.h"
 #include "services/gossip/gossip.h"
+#include "services/shardhost/forming.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/cluster.h"
 #include "tests/sim/fs.h"
@@ -70,6 +74,7 @@ struct scene {
     void *role;
     struct sim_cluster *cluster;
     uint64_t now_us;
+    struct nk_bytes clock_page;
     struct nk_map asked; /* id -> struct asked *, all peers */
     struct request requests[REQUESTS_MAX];
     size_t request_count;
@@ -484,6 +489,33 @@ static void configure(struct nk_config *config)
     config->disk.reserve_bytes = 0;
 }
 
+/* Saves the clock page, and bootstraps a single-node cluster so that replicas use the page. */
+static void prepare_store(void *ctx, const struct nk_service_context *context)
+{
+    const struct scene *scene = ctx;
+    if (scene->ops != &shardhost_role_ops || scene->clock_page.size == 0) {
+        return;
+    }
+    const struct nk_meta *meta = &context->env->meta;
+    struct nk_buf page = {0};
+    nk_buf_append(&page, scene->clock_page);
+    nk_put_u32(nk_buf_extend(&page, sizeof(uint32_t)), nk_crc32c(scene->clock_page));
+    enum nk_err err =
+        meta->ops->put(meta->ctx, nk_bytes_of_string("clock_anchors.0"), nk_buf_bytes(&page));
+    NK_ASSERT(err == NK_OK || err == NK_TOO_LARGE);
+    nk_buf_deinit(&page);
+
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    struct nk_prng prng;
+    nk_prng_init(&prng, 1);
+    struct identity identity;
+    identity_begin(&identity, &prng);
+    err = forming_found(context, &identity, &identity.store, 1, &prng, &reason);
+    NK_ASSERT(err == NK_OK);
+}
+
 static void end(struct scene *scene)
 {
     struct nk_buf page = {0};
@@ -529,7 +561,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct nk_config config;
     configure(&config);
     memset(&scene, 0, sizeof scene);
-    scene.ops = roles[nk_read_u8(&input) % NK_COUNT_OF(roles)];
+    uint8_t selector = nk_read_u8(&input);
+    scene.ops = roles[(selector & 0x7f) % NK_COUNT_OF(roles)];
+    if (selector & 0x80) {
+        scene.clock_page = read_piece(&input);
+    }
     scene.now_us = NK_US_PER_SEC;
     nk_map_init(&scene.asked);
     struct sim_fs *sim = sim_fs_new(1);
@@ -538,6 +574,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         .clock = {&clock_ops, &scene},
         .fs = sim_fs_handle(sim),
         .sent = sent,
+        .prepare = prepare_store,
         .ctx = &scene,
     };
     sim_cluster_new(&options, &scene.cluster);

@@ -220,6 +220,9 @@ void *sim_cluster_add(struct sim_cluster *cluster, const struct nk_role_ops *ops
         .http_address = "127.0.0.1:8080",
     };
     sim_context_open(&member->context, ops->name);
+    if (options->prepare != NULL) {
+        options->prepare(options->ctx, &member->context);
+    }
     char memory[512];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);

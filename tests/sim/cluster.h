@@ -24,6 +24,9 @@ struct sim_cluster_options {
 
     /* Sees every frame that a role sends or publishes (`to` 0).  May be NULL. */
     void (*sent)(void *ctx, const char *role, nk_peer to, struct nk_bytes frame);
+
+    /* Fills the empty stores of a role before the role starts. May be NULL. */
+    void (*prepare)(void *ctx, const struct nk_service_context *context);
     void *ctx;
 };
 
