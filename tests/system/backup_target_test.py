@@ -156,6 +156,18 @@ class TransientErrors(S3Test):
         self.assertEqual(metric(cluster.nodes[0], "backup_target_retries_total"), 0)
         wait_for_admin_health(cluster.nodes[0], "healthy")
 
+    def test_a_missing_directory_keeps_the_target_degraded(self):
+        cluster = backups.Cluster(self, "one", 1, 4, f"backup.target={self.target}").start()
+        node = cluster.nodes[0]
+        cluster.fill(self.values)
+        cluster.json("backup", "create")
+        unmounted = self.target.rename(f"{self.target}-unmounted")
+        self.expect_error(cluster.ctl("backup", "create"), 1, "does not exist")
+        wait_for_admin_health(node, "degraded")
+        self.assertNotIn("backup target recovered", [line["message"] for line in node.log()])
+        unmounted.rename(self.target)
+        wait_for_admin_health(node, "healthy")
+
     @requires_fuse
     def test_only_transient_file_system_errors_are_retried(self):
         cluster = backups.Cluster(self, "one", 1, 4)

@@ -58,6 +58,21 @@ static enum nk_err fail(const struct archive_directory *directory, enum nk_err e
     return explain_last_error(&directory->fs, reason) == NK_DENIED ? NK_DENIED : NK_IO;
 }
 
+static void ignore_name(void *visitor, const char *name)
+{
+    (void)visitor;
+    (void)name;
+}
+
+/* Returns whether `err` means that an object does not exist, as opposed to the entire target, for
+ * example because its volume is not mounted. */
+static bool is_missing_object(const struct archive_directory *directory, enum nk_err err)
+{
+    return err == NK_NOT_FOUND &&
+           (directory->creates ||
+            nk_fs_list(&directory->fs, directory->path, ignore_name, NULL) != NK_NOT_FOUND);
+}
+
 /* Makes the name that ends at path[size] durable. */
 static enum nk_err sync_name(const struct nk_fs *fs, const char *path, size_t size)
 {
@@ -178,7 +193,7 @@ static enum nk_err directory_get(void *ctx, const char *name, size_t size_max,
         err = err == NK_IO && is_media_error(fs) ? NK_CORRUPT : err;
     }
     nk_fs_close(fs, &file);
-    if (err == NK_OK || err == NK_NOT_FOUND || err == NK_TOO_LARGE) {
+    if (err == NK_OK || is_missing_object(directory, err) || err == NK_TOO_LARGE) {
         return err;
     }
     enum nk_err failure = fail(directory, err, "read", reason);
@@ -196,7 +211,9 @@ static enum nk_err directory_remove(void *ctx, const char *name, struct nk_text 
     if (err == NK_OK || err == NK_NOT_FOUND) { /* the process that removed it may have died */
         err = sync_name(&directory->fs, path, strlen(path));
     }
-    return err == NK_OK || err == NK_NOT_FOUND ? NK_OK : fail(directory, err, "written", reason);
+    return err == NK_OK || is_missing_object(directory, err)
+               ? NK_OK
+               : fail(directory, err, "written", reason);
 }
 
 static enum nk_err directory_list(void *ctx, const char *name,
@@ -207,8 +224,8 @@ static enum nk_err directory_list(void *ctx, const char *name,
     char path[PATH_SIZE];
     path_of(directory, name, path);
     enum nk_err err = nk_fs_list(&directory->fs, path, visit, visitor);
-    bool is_empty = err == NK_NOT_FOUND && (name[0] != '\0' || directory->creates);
-    return err == NK_OK || is_empty ? NK_OK : fail(directory, err, "read", reason);
+    return err == NK_OK || is_missing_object(directory, err) ? NK_OK
+                                                             : fail(directory, err, "read", reason);
 }
 
 struct nk_target archive_directory_target(struct archive_directory *directory)
