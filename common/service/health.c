@@ -190,10 +190,10 @@ bool nk_health_ready(struct nk_health *health, const char **out_reason)
 void nk_health_explanation(struct nk_health *health, struct nk_buf *out)
 {
     if (atomic_load_explicit(&health->loopback_only, memory_order_relaxed)) {
-        nk_buf_append_string(out,
-                             "rpc_addr resolves only to a loopback address, so this node cannot "
-                             "reach the seeds on other machines; set rpc_addr to 0.0.0.0 or to "
-                             "an external address, or correct the host name in /etc/hosts\n");
+        nk_buf_append_string(
+            out, "rpc_addr resolves only to a loopback address, so this node cannot "
+                 "reach the seeds on other machines; set rpc_addr to 0.0.0.0:PORT or to "
+                 "an external address, or correct the host name in /etc/hosts\n");
     }
     nk_published_copy(&health->explanation, out);
 }

@@ -14,7 +14,7 @@ void nk_service_log_loopback_only(const struct nk_service_context *context, cons
 {
     nk_log_error(&context->env->log, role, "listening only on loopback, but the seeds are remote",
                  NK_LOG_TEXT("rpc_addr", context->config->rpc_addr),
-                 NK_LOG_TEXT("action", "set rpc_addr to 0.0.0.0 or to an external address, or "
+                 NK_LOG_TEXT("action", "set rpc_addr to 0.0.0.0:PORT or to an external address, or "
                                        "correct the host name in /etc/hosts"));
 }
 

@@ -937,7 +937,8 @@ static void tidied(struct task *task)
     const struct backup *backup = work->state;
     if (task->err != NK_OK) {
         char text[2 * ADMIN_TEXT_SIZE];
-        (void)snprintf(text, sizeof text, "old files were not deleted: %s", task->reason.data);
+        (void)snprintf(text, sizeof text, "the cleanup after the backup did not complete: %s",
+                       task->reason.data);
         message_set_text(&work->operation->warning, text);
     }
     if (backup->tidy.expired_count > 0) {
