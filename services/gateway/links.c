@@ -239,13 +239,14 @@ enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t numbe
         link->first_fragment_us = now_us;
     }
 
-    /* Replies count as progress, because the acknowledgment may be queued behind them. */
-    if (!next || frame->acknowledged != link->acknowledged_batch || frame->n_replies > 0 ||
-        frame->fragment.len > 0) {
+    /* Replies count as progress, because the acknowledgment may be queued behind them. An
+     * acknowledgment of an older batch that arrived late does not. */
+    bool acknowledges = !next || frame->acknowledged > link->acknowledged_batch;
+    if (acknowledges || frame->n_replies > 0 || frame->fragment.len > 0) {
         link->progress_us = now_us;
     }
     nk_buf_append(&link->fragments, nk_bytes_of(frame->fragment.data, frame->fragment.len));
-    link->acknowledged_batch = frame->acknowledged;
+    link->acknowledged_batch = acknowledges ? frame->acknowledged : link->acknowledged_batch;
     link->incarnation = frame->incarnation;
     link->number = frame->number;
     link->heard_us = now_us;

@@ -455,6 +455,10 @@ Test(gateway_links, heartbeats_do_not_hide_a_batch_that_is_never_acknowledged)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct linking linking;
         open_distant_link(&linking, 0);
+        if (cases[i].acknowledged == 0) {
+            /* Release 0.5.0 has not acknowledged the greeting either. */
+            linking.links.links[0].acknowledged_batch = 0;
+        }
         struct gateway_request request = {.op = GATEWAY_OP_PUT,
                                           .message = nk_bytes_of(bytes, cases[i].request_bytes)};
         (void)enqueue(&linking, &request, UINT64_MAX);
