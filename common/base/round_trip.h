@@ -12,6 +12,9 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+/* Timeouts that must stay unchanged on a LAN do not count this part of a round trip. */
+#define NK_LAN_ROUND_TRIP_US ((uint64_t)10000)
+
 struct nk_round_trip {
     bool measured;
     uint64_t period_start;

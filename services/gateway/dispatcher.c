@@ -5,6 +5,7 @@
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "common/base/limits.h"
+#include "common/base/round_trip.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/gateway/status.h"
@@ -21,7 +22,6 @@
  * about eight round trips to deliver the largest value to the leader, and as many to the followers.
  * The part of a round trip that can occur on a LAN does not count. */
 #define DEADLINE_ROUND_TRIPS 16
-#define LAN_ROUND_TRIP_US    ((uint64_t)(10 * NK_US_PER_MS))
 
 typedef Norikv__Internal__V1__ShardReplies shard_replies;
 typedef Norikv__Internal__V1__ShardReply shard_reply;
@@ -232,9 +232,9 @@ static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
 /* Returns the timeout of a request whose client has set no deadline. */
 static uint64_t default_timeout_us(const struct gateway_dispatcher *dispatcher)
 {
-    uint64_t round_trip_us = nk_max_u64(dispatcher->round_trip_us, LAN_ROUND_TRIP_US);
+    uint64_t round_trip_us = nk_max_u64(dispatcher->round_trip_us, NK_LAN_ROUND_TRIP_US);
     return dispatcher->options.request_timeout_us +
-           DEADLINE_ROUND_TRIPS * (round_trip_us - LAN_ROUND_TRIP_US);
+           DEADLINE_ROUND_TRIPS * (round_trip_us - NK_LAN_ROUND_TRIP_US);
 }
 
 /* Gives a probe as much time as a client request if it may be waiting behind large messages,

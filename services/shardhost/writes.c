@@ -9,6 +9,7 @@
 #include "services/shardhost/writes.h"
 
 #include "common/base/limits.h"
+#include "common/base/round_trip.h"
 #include "services/shardhost/disk_quorum.h"
 #include "services/shardhost/table_read.h"
 
@@ -19,7 +20,8 @@
 /* A write that waits so long, for a quorum or for a disk, shows that others would wait, too. */
 #define COMMIT_US          (5 * NK_US_PER_SEC)
 
-/* COMMIT_US grows by this many round trips, which a large entry needs to open the send window. */
+/* COMMIT_US grows by this many round trips, which a large entry needs to open the send window.
+ * The round-trip time of a LAN is not counted. */
 #define COMMIT_ROUND_TRIPS 16
 
 static enum nk_err refusal(const struct request *write, const char **out_message);
@@ -97,6 +99,7 @@ static bool commit_is_overdue(const struct shard *shard)
         return false;
     }
     uint64_t round_trip_us = peers_measure_network(shard->host->peers).round_trip_ms * NK_US_PER_MS;
+    round_trip_us -= nk_min_u64(round_trip_us, NK_LAN_ROUND_TRIP_US);
     return now_us >= lan_deadline_us + COMMIT_ROUND_TRIPS * round_trip_us;
 }
 

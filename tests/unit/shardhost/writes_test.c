@@ -457,7 +457,7 @@ Test(shardhost_writes, the_wait_for_a_commit_that_rejects_writes_grows_with_the_
         uint64_t round_trip_ms;
         uint64_t waited_ms;
         bool rejected;
-    } cases[] = {{0, 4999, false}, {0, 5000, true}, {500, 12999, false}, {500, 13000, true}};
+    } cases[] = {{0, 4999, false}, {0, 5000, true}, {510, 12999, false}, {510, 13000, true}};
     static struct trio trio;
     trio_open(&trio);
     trio_run(&trio, 13000); /* The clock must be older than the oldest proposal. */
