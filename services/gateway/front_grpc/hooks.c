@@ -15,7 +15,6 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-#include "common/base/alloc.h"
 #include "common/base/assert.h"
 
 #include "connections.h"
@@ -27,7 +26,11 @@ static struct {
     int (*do_handshake)(SSL *ssl);
     int (*read)(SSL *ssl, void *data, int capacity);
     int (*write)(SSL *ssl, const void *data, int size);
-    int id_index; /* of a session's struct connection_id */
+
+    /* The ex_data slots that hold the fields of a session's connection_id. They hold values instead
+     * of a pointer, because a session can still exist when the process exits. */
+    int fd_index;
+    int number_index;
 } openssl;
 
 /* ---- The system ---- */
@@ -79,19 +82,13 @@ static void find_function(const char *name, void *out_function)
     memcpy(out_function, &function, sizeof function);
 }
 
-static void free_id(void *ssl, void *id, CRYPTO_EX_DATA *data, int index, long number,
-                    void *pointer)
-{
-    (void)ssl, (void)data, (void)index, (void)number, (void)pointer;
-    nk_free(id);
-}
-
 static void find_openssl(void)
 {
     find_function("SSL_do_handshake", &openssl.do_handshake);
     find_function("SSL_read", &openssl.read);
     find_function("SSL_write", &openssl.write);
-    openssl.id_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, free_id);
+    openssl.fd_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
+    openssl.number_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
 }
 
 void hooks_init(void)
@@ -99,17 +96,22 @@ void hooks_init(void)
     (void)pthread_once(&once, find_openssl);
 }
 
-/* NULL: it is a client's session. */
-static struct connection_id *id_of(SSL *ssl)
+_Static_assert(sizeof(uintptr_t) >= sizeof(uint64_t), "a slot must hold a connection number");
+
+/* Returns false for a client's session. */
+static bool get_id(const SSL *ssl, struct connection_id *out_id)
 {
     hooks_init();
-    struct connection_id *id = SSL_get_ex_data(ssl, openssl.id_index);
-    if (id == NULL && SSL_is_server(ssl) != 0) {
-        id = nk_alloc_zero(1, sizeof *id);
-        int stored = SSL_set_ex_data(ssl, openssl.id_index, id);
-        NK_ASSERT(stored == 1);
-    }
-    return id;
+    out_id->fd = (int)(intptr_t)SSL_get_ex_data(ssl, openssl.fd_index);
+    out_id->number = (uintptr_t)SSL_get_ex_data(ssl, openssl.number_index);
+    return SSL_is_server(ssl) != 0;
+}
+
+static void set_id(SSL *ssl, struct connection_id id)
+{
+    int stored = SSL_set_ex_data(ssl, openssl.fd_index, (void *)(intptr_t)id.fd) +
+                 SSL_set_ex_data(ssl, openssl.number_index, (void *)(uintptr_t)id.number);
+    NK_ASSERT(stored == 2);
 }
 
 static const char *failure_of(const SSL *ssl)
@@ -128,22 +130,24 @@ static const char *failure_of(const SSL *ssl)
 int SSL_do_handshake(SSL *ssl)
 {
     static const uint8_t no_random[CONNECTIONS_RANDOM_BYTES]; /* the ClientHello is not read yet */
-    struct connection_id *id = id_of(ssl);
+    struct connection_id id;
+    bool server = get_id(ssl, &id);
     int result = openssl.do_handshake(ssl);
     uint8_t random[CONNECTIONS_RANDOM_BYTES];
     (void)SSL_get_client_random(ssl, random, sizeof random);
-    if (id != NULL && id->number == 0 && memcmp(random, no_random, sizeof random) != 0) {
-        *id = connections_claim(random);
-        id->number = id->number != 0 ? id->number : UINT64_MAX; /* it gets no later one */
+    if (server && id.number == 0 && memcmp(random, no_random, sizeof random) != 0) {
+        id = connections_claim(random);
+        id.number = id.number != 0 ? id.number : UINT64_MAX; /* it gets no later one */
+        set_id(ssl, id);
     }
     const X509 *certificate = SSL_get0_peer_certificate(ssl);
     int days = 0;
     int seconds = 0;
-    if (id != NULL && result == 1 && certificate != NULL) {
+    if (server && result == 1 && certificate != NULL) {
         (void)ASN1_TIME_diff(&days, &seconds, NULL, X509_get0_notAfter(certificate));
-        connections_expire(*id, (days * SECONDS_PER_DAY + seconds) * (int64_t)NK_MS_PER_SEC);
-    } else if (id != NULL && result != 1 && SSL_get_error(ssl, result) == SSL_ERROR_SSL) {
-        connections_tell_tls_failure(*id, failure_of(ssl));
+        connections_expire(id, (days * SECONDS_PER_DAY + seconds) * (int64_t)NK_MS_PER_SEC);
+    } else if (server && result != 1 && SSL_get_error(ssl, result) == SSL_ERROR_SSL) {
+        connections_tell_tls_failure(id, failure_of(ssl));
     }
     return result;
 }
@@ -151,18 +155,20 @@ int SSL_do_handshake(SSL *ssl)
 /* gRPC ends a connection whose read fails. */
 int SSL_read(SSL *ssl, void *data, int capacity)
 {
-    const struct connection_id *id = id_of(ssl);
+    struct connection_id id;
+    bool server = get_id(ssl, &id);
     int size = openssl.read(ssl, data, capacity);
-    return size <= 0 || id == NULL || connections_received(*id, data, (size_t)size) ? size : -1;
+    return size <= 0 || !server || connections_received(id, data, (size_t)size) ? size : -1;
 }
 
 /* gRPC encrypts only when its last write has ended. */
 int SSL_write(SSL *ssl, const void *data, int size)
 {
-    const struct connection_id *id = id_of(ssl);
+    struct connection_id id;
+    bool server = get_id(ssl, &id);
     int written = openssl.write(ssl, data, size);
-    if (written > 0 && id != NULL) {
-        connections_sent(*id, nk_bytes_of(data, (size_t)written), true);
+    if (written > 0 && server) {
+        connections_sent(id, nk_bytes_of(data, (size_t)written), true);
     }
     return written;
 }
