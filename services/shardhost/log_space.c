@@ -183,7 +183,7 @@ static bool is_log_awaited(const struct host *host)
     return awaited;
 }
 
-static void set_retained(struct host *host, uint64_t now_us)
+void log_space_update_retention(struct host *host, uint64_t now_us)
 {
     if (is_log_awaited(host)) {
         host->log_space.retain_us = now_us + RETAIN_US;
@@ -200,7 +200,7 @@ static void set_retained(struct host *host, uint64_t now_us)
 void log_space_check(struct host *host, uint64_t now_us)
 {
     struct log_space *space = &host->log_space;
-    set_retained(host, now_us);
+    log_space_update_retention(host, now_us);
     struct raftlog_stats *stats = raftlog_stats(host->log);
     bool full = host->disk.nearly_full;
     bool over = now_us - space->checked_us >= (full ? CHECK_FULL_US : CHECK_US);

@@ -34,6 +34,10 @@ struct log_space {
     bool flushing;          /* rule 2 or 3 applies, until no closed segment is kept */
 };
 
+/* Starts or stops retaining the log for members that are offline. log_space_check calls it. Also
+ * call it when a peer falls silent, because a busy log can delete segments within a second. */
+void log_space_update_retention(struct host *host, uint64_t now_us);
+
 /* Once a second. */
 void log_space_check(struct host *host, uint64_t now_us);
 

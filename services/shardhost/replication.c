@@ -17,6 +17,7 @@
 #include "services/shardhost/disk_quorum.h"
 #include "services/shardhost/joins.h"
 #include "services/shardhost/leaderships.h"
+#include "services/shardhost/log_space.h"
 #include "services/shardhost/lost_data.h"
 #include "services/shardhost/membership.h"
 #include "services/shardhost/peer_addresses.h"
@@ -86,6 +87,7 @@ static void carry_out(struct host *host)
             step_all(host, RAFT_EVENT_STREAM_BEGAN, event.store);
             break;
         case PEERS_SUPPORT_GIVEN_ENDED:
+            log_space_update_retention(host, host_now_us(host));
             step_all(host, RAFT_EVENT_SUPPORT_GIVEN_ENDED, event.store);
             break;
         case PEERS_SUPPORT_RECEIVED_ENDED:

@@ -33,6 +33,8 @@ class Writers:
         self.nodes = nodes
         self.values = {}  # as last acknowledged; each writer has its own keys
         self.bytes = 0
+        self.may_write = threading.Event()
+        self.may_write.set()
         self.times = []
         self.stopping = threading.Event()
         self.threads = [threading.Thread(target=self.write, args=(i,)) for i in range(WRITERS)]
@@ -42,6 +44,7 @@ class Writers:
     def write(self, number):
         keys = range(number, KEYS, WRITERS)
         for i in range(10**9):
+            self.may_write.wait()
             if self.stopping.is_set():
                 return
             key = f"key{keys[i % len(keys)]}"
@@ -66,6 +69,7 @@ class Writers:
 
     def stop(self):
         self.stopping.set()
+        self.may_write.set()
         for thread in self.threads:
             thread.join()
 
@@ -85,7 +89,17 @@ class Away(unittest.TestCase):
         harness.wait_for(lambda: away.metric("raft_commit_index")
                          >= nodes[0].metric("raft_commit_index") * 0.9, "the third replicas", 600)
 
+        # The log is retained once the others have noticed that the node is offline. Until then, the
+        # writers would fill and release several of this test's small segments.
+        if not SECONDS:
+            writers.may_write.clear()
+            harness.wait_for(lambda: len({node.metric("raft_commit_index") for node in nodes}) == 1,
+                             "the replicas to be equal")
         away.kill()
+        if not SECONDS:
+            harness.wait_for(lambda: all(node.metric("shardhost_peers_missing") == 1
+                                         for node in nodes[:2]), "the others to notice")
+            writers.may_write.set()
         gone, before = time.monotonic(), writers.bytes
         if SECONDS:
             time.sleep(SECONDS)
