@@ -5,6 +5,7 @@ NK_KILLS=0 NK_AWAY_SECONDS=180 /usr/bin/python3 tests/system/away_test.py
 NK_KILLS=50: it is killed at so many random moments while it comes back."""
 
 import contextlib
+import json
 import os
 import random
 import threading
@@ -74,6 +75,16 @@ class Writers:
             thread.join()
 
 
+def replicas_are_equal(nodes):
+    """Returns whether all nodes have the same commit index in every shard. Followers learn the last
+    commit only with the next heartbeat, so two followers can agree and both be behind."""
+    def commit_indexes(node):
+        health = json.loads(node.http("shardhost", "GET", "/health").body)
+        return sorted((shard["id"], shard["commit_index"]) for shard in health["shards"])
+    first, *others = map(commit_indexes, nodes)
+    return all(other == first for other in others)
+
+
 class Away(unittest.TestCase):
     def test_a_node_that_was_away_while_all_shards_were_written(self):
         nodes = harness.make_cluster(self._testMethodName, 3, *FLAGS)
@@ -93,8 +104,7 @@ class Away(unittest.TestCase):
         # writers would fill and release several of this test's small segments.
         if not SECONDS:
             writers.may_write.clear()
-            harness.wait_for(lambda: len({node.metric("raft_commit_index") for node in nodes}) == 1,
-                             "the replicas to be equal")
+            harness.wait_for(lambda: replicas_are_equal(nodes), "the replicas to be equal")
         away.kill()
         if not SECONDS:
             harness.wait_for(lambda: all(node.metric("shardhost_peers_missing") == 1
@@ -114,8 +124,7 @@ class Away(unittest.TestCase):
         away.wait_ready()
         ready, written = time.monotonic(), writers.bytes - before
         writers.stop()
-        harness.wait_for(lambda: away.metric("raft_commit_index")
-                         == nodes[0].metric("raft_commit_index"), "the last entries")
+        harness.wait_for(lambda: replicas_are_equal(nodes), "the last entries")
 
         received = away.metric("shardhost_peer_received_bytes_total")
         fed = sum(node.metric("shardhost_log_sent_bytes_total") for node in nodes[:2])
