@@ -248,11 +248,11 @@ size_t nk_cluster_nodes(const struct nk_cluster *cluster, const struct nk_cluste
 
 void nk_cluster_show_nodes(const struct nk_cluster *cluster, struct nk_health *health)
 {
-    static const struct nk_cluster_reader nobody = {.node_id = "", .address = ""};
+    static const struct nk_cluster_reader anonymous_reader = {.node_id = "", .address = ""};
     nk_health_set_cluster_version(health, nk_cluster_version(cluster));
     struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
     nk_health_set_nodes(health, nodes,
-                        nk_cluster_nodes(cluster, &nobody, nodes, NK_COUNT_OF(nodes)));
+                        nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_COUNT_OF(nodes)));
 }
 
 /* Everything a packed view points at. */

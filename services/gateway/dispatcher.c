@@ -151,7 +151,7 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
     }
     uint32_t node = gateway_link_node(number);
     enum gateway_heard heard = gateway_link_hear(links, number, replies, now_us);
-    bool anew = heard == GATEWAY_HEARD_FIRST || !dispatcher->router.nodes[node].heard;
+    bool reconnected = heard == GATEWAY_HEARD_FIRST || !dispatcher->router.nodes[node].heard;
 
     /* A draining link may lag behind the direct link, and may be closed before it catches up. */
     if (!links->links[number].draining) {
@@ -167,9 +167,9 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
     }
     gateway_link_confirm(links, number, now_us);
     update_reachability(dispatcher, node);
-    anew = anew && dispatcher->router.nodes[node].heard;
-    if (anew || replies->n_led_shard > 0) {
-        resume(dispatcher, anew);
+    reconnected = reconnected && dispatcher->router.nodes[node].heard;
+    if (reconnected || replies->n_led_shard > 0) {
+        resume(dispatcher, reconnected);
     }
     return decoded;
 }

@@ -170,9 +170,9 @@ static bool responds(const struct gateway_router *router, const char *node_id)
 static void follow_nodes(struct gateway_report *report, const struct nk_cluster *cluster,
                          const struct gateway_router *router)
 {
-    static const struct nk_cluster_reader nobody = {.node_id = "", .address = ""};
+    static const struct nk_cluster_reader anonymous_reader = {.node_id = "", .address = ""};
     struct nk_health_node *nodes = nk_alloc(sizeof report->nodes);
-    size_t count = nk_cluster_nodes(cluster, &nobody, nodes, NK_HEALTH_NODES_MAX);
+    size_t count = nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_HEALTH_NODES_MAX);
     for (size_t i = 0; i < count; i++) {
         const struct nk_health_node *before = find_node(report, nodes[i].id);
         if (before != NULL && responds(router, nodes[i].id)) {

@@ -38,8 +38,8 @@ uint64_t replies_rejected_count(const struct replies *replies);
  * as this node knows; "": it knows none. */
 void replies_not_leader(struct replies *replies, struct caller caller, const char *leader_node);
 
-/* A frame has come from this gateway: from now on it is told who leads, and gets heartbeats.
- * The next frame to the gateway acknowledges `batch`. */
+/* Registers the gateway that sent `batch`, so that it receives leader changes and heartbeats.
+ * The next frame to the gateway acknowledges the batch. */
 void replies_greet(struct replies *replies, nk_peer gateway,
                    const Norikv__Internal__V1__ShardRequests *batch);
 

@@ -14,7 +14,7 @@ TestSuite(service_cluster_view, .timeout = 10);
 
 #define SHARDS 16
 
-static const struct nk_cluster_reader nobody = {.node_id = "", .address = ""};
+static const struct nk_cluster_reader anonymous_reader = {.node_id = "", .address = ""};
 
 static void put(struct nk_cluster *cluster, const char *node_id, const char *role,
                 enum nk_member_state state, const char *rpc_address, const char *http_address)
@@ -74,15 +74,15 @@ Test(service_cluster_view, nodes_are_the_shardhosts_with_the_address_clients_sho
 {
     struct nk_cluster *cluster = four_nodes();
     struct nk_health_node nodes[8];
-    cr_assert_eq(nk_cluster_nodes(cluster, &nobody, nodes, NK_COUNT_OF(nodes)),
+    cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_COUNT_OF(nodes)),
                  NK_COUNT_OF(four_rows));
     for (size_t i = 0; i < NK_COUNT_OF(four_rows); i++) {
         cr_expect_str_eq(nodes[i].id, four_rows[i].id, "case %zu", i);
         cr_expect_str_eq(nodes[i].addr, four_rows[i].addr, "case %zu", i);
         cr_expect_str_eq(nodes[i].role, four_rows[i].role, "case %zu", i);
     }
-    cr_expect_eq(nk_cluster_nodes(cluster, &nobody, nodes, 2), 2);
-    cr_expect_eq(nk_cluster_nodes(cluster, &nobody, NULL, 0), 0);
+    cr_expect_eq(nk_cluster_nodes(cluster, &anonymous_reader, nodes, 2), 2);
+    cr_expect_eq(nk_cluster_nodes(cluster, &anonymous_reader, NULL, 0), 0);
     nk_cluster_free(&cluster);
 }
 
@@ -94,7 +94,7 @@ Test(service_cluster_view, a_node_whose_gateway_is_gone_is_reached_through_anoth
         put(cluster, "n1", "shardhost", shardhosts[i], "", "h1:81");
         put(cluster, "n1", "gateway", NK_MEMBER_FAILED, "g1:7447", "h1:80");
         struct nk_health_node node;
-        cr_assert_eq(nk_cluster_nodes(cluster, &nobody, &node, 1), 1);
+        cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, &node, 1), 1);
         cr_expect_str_eq(node.id, "n1");
         cr_expect_str_eq(node.addr, "g3:7447", "case %zu", i);
         nk_cluster_free(&cluster);
@@ -111,7 +111,7 @@ Test(service_cluster_view, a_node_whose_gateway_leaves_is_reached_through_anothe
         gateway.leaving = true;
         cr_assert_eq(nk_cluster_put_member(cluster, &gateway), NK_OK);
         struct nk_health_node node;
-        cr_assert_eq(nk_cluster_nodes(cluster, &nobody, &node, 1), 1);
+        cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, &node, 1), 1);
         cr_expect_str_eq(node.addr, told[i]);
         cr_expect(!nk_cluster_has_other_gateway(cluster, "n3"));
         cr_expect_eq(nk_cluster_has_other_gateway(cluster, "n1"), i == 0);
@@ -257,7 +257,7 @@ Test(service_cluster_view, an_unknown_client_gets_the_ip_address_unless_the_node
     put_wildcard_node(cluster, "n1", "db1:7447", "fd00::1", false);
     put_wildcard_node(cluster, "n2", "db2:7447", "10.0.0.2", true);
     struct nk_health_node nodes[2];
-    cr_assert_eq(nk_cluster_nodes(cluster, &nobody, nodes, 2), 2);
+    cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, nodes, 2), 2);
     cr_expect_str_eq(nodes[0].addr, "[fd00:0:0:0:0:0:0:1]:7447");
     cr_expect_str_eq(nodes[1].addr, "db2:7447");
     nk_cluster_free(&cluster);
@@ -293,7 +293,7 @@ Test(service_cluster_view, without_a_live_gateway_a_node_has_no_address)
     put(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, "", "");
     put(cluster, "n2", "gateway", NK_MEMBER_FAILED, "g2:7447", "");
     struct nk_health_node node;
-    cr_assert_eq(nk_cluster_nodes(cluster, &nobody, &node, 1), 1);
+    cr_assert_eq(nk_cluster_nodes(cluster, &anonymous_reader, &node, 1), 1);
     cr_expect_str_eq(node.addr, "");
     cr_expect_str_eq(node.role, "follower");
     nk_cluster_free(&cluster);
@@ -304,7 +304,7 @@ Test(service_cluster_view, the_packed_view_says_what_the_cluster_is)
     struct nk_cluster *cluster = four_nodes();
     struct nk_buf packed = {0};
     nk_buf_append_u8(&packed, 0xee); /* it appends */
-    nk_cluster_view_pack(cluster, &nobody, &packed);
+    nk_cluster_view_pack(cluster, &anonymous_reader, &packed);
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, 0);
     const Norikv__V1__ClusterView *view = (const Norikv__V1__ClusterView *)nk_unpack(
