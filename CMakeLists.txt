@@ -73,6 +73,22 @@ function(nk_library name)
     "${name}|${L_FLOOR}|${L_PURE}|${L_INTERFACE}|${dir}|${L_DEPS}\n")
 endfunction()
 
+# Declares the subdirectories of a role as layers, from the top down. Building `target` fails if a
+# file includes a header of the role that is neither in its own directory nor in a lower layer.
+# Directories joined by commas share a layer and cannot include each other. "." stands for the files
+# directly in the role's directory. Every subdirectory must be listed.
+#
+#   nk_layers(gateway grpc,http . api routing)
+function(nk_layers target)
+  file(RELATIVE_PATH role ${PROJECT_SOURCE_DIR} ${CMAKE_CURRENT_SOURCE_DIR})
+  list(JOIN ARGN " " layers)
+  add_custom_target(${target}_layers
+    COMMAND ${CMAKE_COMMAND} -DROOT=${PROJECT_SOURCE_DIR} -DROLE=${role} -DLAYERS=${layers}
+      -P ${PROJECT_SOURCE_DIR}/services/check_layers.cmake
+    COMMENT "Checking the layers of ${role}" VERBATIM)
+  add_dependencies(${target} ${target}_layers)
+endfunction()
+
 # A program of floor 6.  OWN_ASSERT: it defines nk_assert_fail itself.
 function(nk_program name)
   cmake_parse_arguments(P "OWN_ASSERT" "" "SOURCES;DEPS;SYSTEM" ${ARGN})
