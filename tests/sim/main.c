@@ -22,6 +22,7 @@ static const char usage[] =
     "  --seeds-file F   run the seeds of a file: one a line, text behind it is a remark\n"
     "  --jobs J         processes side by side (default 1)\n"
     "  --twice          run each seed twice and compare the traces\n"
+    "  --hashes         print the trace hash of every seed\n"
     "  --keep-going     do not stop at the first failure\n"
     "  --bug NAME       switch on a bug of common/base/injected_bug.h (builds with "
     "NK_INJECT_BUGS)\n"
@@ -99,6 +100,7 @@ int main(int argc, char **argv)
                    !switch_flag(argv[i], "--slow-network", &command.options.slow_network) &&
                    !switch_flag(argv[i], "--wrong-clock", &command.options.wrong_clock) &&
                    !switch_flag(argv[i], "--twice", &command.twice) &&
+                   !switch_flag(argv[i], "--hashes", &command.print_hashes) &&
                    !switch_flag(argv[i], "--keep-going", &command.keep_going) &&
                    !switch_flag(argv[i], "--trace", &command.options.trace) &&
                    !switch_flag(argv[i], "--help", &help)) {

@@ -185,7 +185,7 @@ static bool run_seed(const struct run_command *command, uint64_t seed, struct sh
             well = false;
         }
     }
-    if (command->count == 1) {
+    if (command->count == 1 || command->print_hashes) {
         (void)printf("seed %llu: trace %016llx, %llu events\n", (unsigned long long)seed,
                      (unsigned long long)hash, (unsigned long long)count);
     }
