@@ -1,5 +1,8 @@
 #include "common/base/buf.h"
 
+#include <stdarg.h>
+#include <stdio.h>
+
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
@@ -53,4 +56,20 @@ void nk_buf_append_string(struct nk_buf *buf, const char *text)
 void nk_buf_append_u8(struct nk_buf *buf, uint8_t value)
 {
     *nk_buf_extend(buf, 1) = value;
+}
+
+void nk_buf_printf(struct nk_buf *buf, const char *format, ...)
+{
+    va_list arguments;
+    va_start(arguments, format);
+    int length = vsnprintf(NULL, 0, format, arguments);
+    va_end(arguments);
+    NK_ASSERT(length >= 0);
+
+    /* vsnprintf also writes a NUL, which does not become part of the contents. */
+    nk_buf_reserve(buf, (size_t)length + 1);
+    va_start(arguments, format);
+    (void)vsnprintf((char *)buf->data + buf->size, (size_t)length + 1, format, arguments);
+    va_end(arguments);
+    buf->size += (size_t)length;
 }

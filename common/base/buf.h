@@ -1,8 +1,9 @@
 #pragma once
 
-/* A growable run of bytes.  Invariants: size <= capacity; data is NULL only while capacity is 0.
- * A zeroed struct is a valid empty buffer.  Pointers into it are borrowed until the next call that
- * may grow it. */
+/* A growable byte buffer. A zeroed struct is a valid empty buffer, and `data` is NULL only while
+ * `capacity` is 0. Any call that may grow the buffer invalidates pointers into it. */
+
+#include <inttypes.h>
 
 #include "common/base/bytes.h"
 
@@ -13,19 +14,28 @@ struct nk_buf {
 };
 
 void nk_buf_init(struct nk_buf *buf);
-void nk_buf_deinit(struct nk_buf *buf); /* frees; the struct is empty and usable afterwards */
 
-/* Make room for `extra` more bytes behind `size`. */
+/* Frees the memory. The buffer is then empty and can be reused. */
+void nk_buf_deinit(struct nk_buf *buf);
+
+/* Ensures that `extra` more bytes can be appended without reallocating. */
 void nk_buf_reserve(struct nk_buf *buf, size_t extra);
 
-/* Grow `size` by `extra` and return the first of the new, uninitialised bytes. */
+/* Increases `size` by `extra` and returns a pointer to the new, uninitialized bytes. */
 uint8_t *nk_buf_extend(struct nk_buf *buf, size_t extra);
 
 void nk_buf_append(struct nk_buf *buf, struct nk_bytes bytes);
-void nk_buf_append_string(struct nk_buf *buf, const char *text); /* without the final NUL */
+
+/* Appends `text` without its terminating NUL. */
+void nk_buf_append_string(struct nk_buf *buf, const char *text);
 void nk_buf_append_u8(struct nk_buf *buf, uint8_t value);
 
-/* Forget the contents, keep the memory. */
+/* Appends formatted output, like printf, without a terminating NUL. No argument may point into the
+ * buffer. */
+__attribute__((format(printf, 2, 3))) void nk_buf_printf(struct nk_buf *buf, const char *format,
+                                                         ...);
+
+/* Empties the buffer without freeing its memory. */
 static inline void nk_buf_clear(struct nk_buf *buf)
 {
     buf->size = 0;

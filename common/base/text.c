@@ -1,5 +1,7 @@
 #include "common/base/text.h"
 
+#include <stdio.h>
+
 #include "common/base/assert.h"
 
 void nk_text_init(struct nk_text *text, char *memory, size_t capacity)
@@ -10,6 +12,27 @@ void nk_text_init(struct nk_text *text, char *memory, size_t capacity)
     text->capacity = capacity;
     text->truncated = false;
     text->data[0] = '\0';
+}
+
+void nk_text_vprintf(struct nk_text *text, const char *format, va_list arguments)
+{
+    size_t available = text->capacity - text->size;
+    int length = vsnprintf(text->data + text->size, available, format, arguments);
+    NK_ASSERT(length >= 0);
+    if ((size_t)length < available) {
+        text->size += (size_t)length;
+    } else {
+        text->size = text->capacity - 1;
+        text->truncated = true;
+    }
+}
+
+void nk_text_printf(struct nk_text *text, const char *format, ...)
+{
+    va_list arguments;
+    va_start(arguments, format);
+    nk_text_vprintf(text, format, arguments);
+    va_end(arguments);
 }
 
 void nk_text_add_bytes(struct nk_text *text, struct nk_bytes bytes)

@@ -47,6 +47,8 @@ FAMILIES = (
 PURE_SYMBOLS = {
     "memcpy", "memmove", "memset", "memcmp", "malloc", "calloc", "realloc", "free", "strlen",
     "strcmp", "strncmp", "nk_assert_fail",
+    # Formatting into memory is deterministic because no NoriKV program sets a locale.
+    "vsnprintf", "__vsnprintf_chk",
     # The compiler's own: stack protection, position independence, processor features.
     "__stack_chk_fail", "_GLOBAL_OFFSET_TABLE_", "__cpu_model",
 }

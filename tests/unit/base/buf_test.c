@@ -69,3 +69,16 @@ Test(base_buf, a_size_that_overflows_is_a_programmer_error, .signal = SIGABRT)
     nk_buf_append_u8(&buf, 1);
     nk_buf_reserve(&buf, SIZE_MAX - 1);
 }
+
+Test(base_buf, printf_grows_the_buffer)
+{
+    struct nk_buf buf = {0};
+    nk_buf_printf(&buf, "%s", "");
+    cr_expect_eq(buf.size, 0);
+    nk_buf_printf(&buf, "%s:", "n");
+    nk_buf_printf(&buf, "%0200d", 7);
+    cr_assert_eq(buf.size, 202);
+    cr_expect_arr_eq(buf.data, "n:00", 4);
+    cr_expect_eq(buf.data[201], '7');
+    nk_buf_deinit(&buf);
+}

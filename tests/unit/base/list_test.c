@@ -49,3 +49,40 @@ Test(base_list, nodes_stand_where_they_were_put)
     nk_list_remove(&items[2].link);
     cr_expect(nk_list_empty(&head));
 }
+
+static void fill_list(struct nk_list *head, struct item *items, int count)
+{
+    nk_list_init(head);
+    for (int i = 0; i < count; i++) {
+        items[i].number = i;
+        nk_list_append(head, &items[i].link);
+    }
+}
+
+Test(base_list, for_each_visits_items_in_order)
+{
+    struct nk_list head;
+    struct item items[3];
+    for (int count = 0; count <= 3; count++) {
+        fill_list(&head, items, count);
+        cr_expect_eq(NK_LIST_FIRST(struct item, &head, link), count > 0 ? items : NULL);
+        int visited = 0;
+        NK_LIST_FOR_EACH (const struct item, item, &head, link) {
+            cr_expect_eq(item->number, visited++);
+        }
+        cr_expect_eq(visited, count);
+    }
+}
+
+Test(base_list, for_each_safe_allows_removing_the_current_item)
+{
+    struct nk_list head;
+    struct item items[5];
+    fill_list(&head, items, 5);
+    NK_LIST_FOR_EACH_SAFE (struct item, item, &head, link) {
+        if (item->number % 2 == 0) {
+            nk_list_remove(&item->link);
+        }
+    }
+    expect_numbers(&head, (int[]){1, 3}, 2);
+}

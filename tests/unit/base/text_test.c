@@ -109,3 +109,20 @@ Test(base_text, seventeen_hex_digits_are_a_programmer_error, .signal = SIGABRT)
     nk_text_init(&text, memory, sizeof memory);
     nk_text_add_hex(&text, 1, 17);
 }
+
+Test(base_text, printf_appends_and_truncates)
+{
+    char memory[8];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    nk_text_printf(&text, "%s=", "n");
+    nk_text_printf(&text, "%" PRIu64, (uint64_t)12345);
+    cr_expect_str_eq(text.data, "n=12345");
+    cr_expect_not(text.truncated);
+
+    nk_text_init(&text, memory, sizeof memory);
+    nk_text_printf(&text, "n=%d", 123456);
+    cr_expect_str_eq(text.data, "n=12345");
+    cr_expect_eq(text.size, 7);
+    cr_expect(text.truncated);
+}
