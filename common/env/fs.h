@@ -1,7 +1,7 @@
 #pragma once
 
 /* Files as the storage code needs them, no more.  Implementations: common/env_posix/fs_posix.c
- * (real, below one directory), tests/sim/fs.c (memory, faults, crash).
+ * (real, below one directory), tests/sim/env/fs.c (memory, faults, crash).
  *
  * Names are relative paths below the root of the fs, parts separated by '/', no "..".
  *

@@ -1,8 +1,8 @@
 #pragma once
 
 /* Structured log: one event, one line.  Roles and shells log; libraries return what happened.
- * Implementations: common/env_posix/log_posix.c (JSON or text on stderr), tests/sim/process.c (the
- * trace).  Any thread. */
+ * Implementations: common/env_posix/log_posix.c (JSON or text on stderr), tests/sim/env/process.c
+ * (the trace).  Any thread. */
 
 #include <stddef.h>
 #include <stdint.h>

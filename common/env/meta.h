@@ -1,7 +1,7 @@
 #pragma once
 
 /* A few small facts of a process that must survive it: identity, catalogues, epochs.  Never user
- * data.  Implementations: common/meta_lmdb (LMDB), tests/sim/meta.c.
+ * data.  Implementations: common/meta_lmdb (LMDB), tests/sim/env/meta.c.
  *
  * Any thread; one call at a time, others wait.  A put or remove is one durable transaction when it
  * returns and costs about two disk syncs, so it is for rare changes, and a worker makes those that

@@ -1,7 +1,7 @@
 #pragma once
 
 /* Frames between the processes of a cluster.  Implementations: common/env_zmq/net_zmq.c (ZeroMQ),
- * tests/sim/net.c.  All calls from the loop thread of the role.
+ * tests/sim/env/net.c.  All calls from the loop thread of the role.
  *
  * A peer is one conversation partner of this process: a link that we opened to an address, or a
  * process that opened one to us.  Peer numbers are never reused while the process lives.  Frames of

@@ -1,7 +1,7 @@
 #pragma once
 
 /* Work beside the loop thread: what may block or take long.  Implementations:
- * common/env_posix/worker_posix.c (threads), tests/sim/worker.c (the scheduler decides when).
+ * common/env_posix/worker_posix.c (threads), tests/sim/env/worker.c (the scheduler decides when).
  *
  * A job is owned by its submitter and must stay in place until `done` was called.  `run` happens on
  * some other thread and touches only what the job owns or what is documented as shared; `done`

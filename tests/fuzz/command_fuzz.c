@@ -6,7 +6,7 @@
 #include "common/base/codec.h"
 #include "common/base/units.h"
 #include "services/shardhost/kv/kv.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 /* Of a command, by version: services/shardhost/kv/FORMAT.md. */
 static const size_t header_bytes[] = {SIZE_MAX, 22, 30};

@@ -16,7 +16,7 @@
 #include "services/shardhost/lsm/inspect/inspect.h"
 #include "services/shardhost/lsm/manifest.h"
 #include "services/shardhost/lsm/names.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -16,7 +16,7 @@
 #include "common/base/units.h"
 #include "services/shardhost/raftlog/layout.h"
 #include "services/shardhost/raftlog/raftlog.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -28,8 +28,8 @@
 #include "services/gossip/gossip.h"
 #include "services/shardhost/forming.h"
 #include "services/shardhost/shardhost.h"
-#include "tests/sim/cluster.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/in_process_cluster.h"
+#include "tests/sim/env/fs.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -1,4 +1,4 @@
-/* The commands of raft scripts, on the cluster of tests/sim/consensus: 10 ms network one way, 2 ms
+/* The commands of raft scripts, on the cluster of tests/sim/raft: 10 ms network one way, 2 ms
  * disk, heartbeats between stores each 100 ms, support 400 ms, first campaigns up to 600 ms, lease
  * 360 ms.  Store N has replica N.
  *
@@ -37,7 +37,7 @@
 
 #include "common/base/alloc.h"
 #include "common/base/units.h"
-#include "tests/sim/consensus/cluster.h"
+#include "tests/sim/raft/cluster.h"
 
 #include "script.h"
 

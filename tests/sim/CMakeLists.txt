@@ -1,21 +1,27 @@
-add_subdirectory(consensus)
+add_subdirectory(raft)
 # Libraries for unit tests and fuzz targets as well: files in memory with faults and crashes, the rest
 # of a simulated environment, and real roles with it on one thread.
-add_library(sim_fs STATIC fs.c fs_data.c fs_names.c)
+add_library(sim_fs STATIC env/fs.c env/fs_data.c env/fs_names.c)
 target_link_libraries(sim_fs PUBLIC nk_base nk_env)
-add_library(sim_env STATIC env.c cluster.c)
+add_library(sim_env STATIC env/env.c env/in_process_cluster.c)
 target_link_libraries(sim_env PUBLIC nk_base nk_env nk_service nk_observe nk_config sim_fs)
 if(NK_FUZZ OR NOT TARGET shardhost OR NOT TARGET gateway OR NOT TARGET gossip OR NOT TARGET admin)
   return()
 endif()
 
-set(sim_sources main.c run.c backups.c consensus/seed.c consensus/single_fault.c consensus/rivals.c
-  shardhosts/hosts.c shardhosts/net.c shardhosts/worker.c shardhosts/state.c shardhosts/clients.c shardhosts/illness.c shardhosts/moves.c
-  shardhosts/run.c
-  world.c clock.c profile.c node.c process.c net.c udp.c links.c slow_network.c worker.c meta.c nemesis.c damage.c moves.c
-  partial_partition.c workload.c choice.c client.c filler.c request.c session.c watcher.c
-  operator/run.c operator/machines.c operator/operator.c operator/incidents.c operator/faults.c operator/oracle.c operator/calls.c
-  check/linearizable.c check/register.c check/visits.c check/wire.c check/quiet.c check/groups.c)
+set(sim_sources
+  main.c runner.c check/linearizable.c check/quiescence.c check/register.c check/replication.c
+  check/visited_set.c check/wire.c cluster/backups.c cluster/nemesis.c cluster/operator/calls.c
+  cluster/operator/faults.c cluster/operator/incidents.c cluster/operator/machines.c
+  cluster/operator/operator.c cluster/operator/oracle.c cluster/operator/run.c
+  cluster/partial_partition.c cluster/profile.c cluster/replica_moves.c cluster/slow_network.c
+  cluster/wall_clock.c cluster/workload/bulk_keys.c cluster/workload/client.c
+  cluster/workload/generator.c cluster/workload/idempotency.c cluster/workload/request.c
+  cluster/workload/watcher.c cluster/workload/workload.c cluster/world.c env/corruption.c
+  env/links.c env/meta.c env/net.c env/node.c env/process.c env/udp.c env/worker.c
+  raft/leader_races.c raft/run.c raft/single_fault.c shardhost/clients.c shardhost/disk_faults.c
+  shardhost/hosts.c shardhost/invariants.c shardhost/net.c shardhost/replica_moves.c shardhost/run.c
+  shardhost/worker.c)
 set(sim_deps gateway shardhost gossip admin archive nk_service nk_proto nk_config nk_observe sim_env sim_consensus)
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
@@ -40,9 +46,9 @@ if(NK_SANITIZE)
   set(sim_seeds_1 400)
   set(sim_seeds_2 60)
 endif()
-set(sim_files_1 consensus/seeds.txt)
-set(sim_files_2 shardhosts/seeds.txt)
-set(sim_files_3 seeds.txt)
+set(sim_files_1 raft/seeds.txt)
+set(sim_files_2 shardhost/seeds.txt)
+set(sim_files_3 cluster/seeds.txt)
 foreach(tier 1 2 3)
   nk_sim_test(seeds.tier_${tier} --tier ${tier} --seeds ${sim_seeds_${tier}} --keep-going)
   nk_sim_test(seeds_that_found_a_bug.tier_${tier}
@@ -59,11 +65,11 @@ endforeach()
 nk_sim_test(wrong_clock --wrong-clock --seeds 30 --keep-going)
 nk_sim_test(slow_network --slow-network --seeds 32 --keep-going)
 nk_sim_test(slow_network.seeds_that_found_a_bug
-  --slow-network --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/slow_network_seeds.txt)
+  --slow-network --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/slow_network_seeds.txt)
 nk_sim_test(slow_network.same_trace --slow-network --first 50001 --seeds 2 --twice)
 nk_sim_test(operator --operator --seeds 50 --keep-going)
 nk_sim_test(operator.seeds_that_found_a_bug
-  --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/operator/seeds.txt)
+  --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/operator/seeds.txt)
 nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
 
 # With a bug of bugs.txt switched on, one of the checks that it names must fail.  The search

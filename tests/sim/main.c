@@ -4,7 +4,7 @@
 
 #include "common/base/injected_bug.h"
 #include "common/base/text.h"
-#include "tests/sim/run.h"
+#include "tests/sim/runner.h"
 
 static const char usage[] =
     "usage: norikv-sim [OPTION]...\n"

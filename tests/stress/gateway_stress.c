@@ -21,7 +21,7 @@
 #include "services/gateway/gateway.h"
 #include "services/gossip/gossip.h"
 #include "services/shardhost/shardhost.h"
-#include "tests/sim/cluster.h"
+#include "tests/sim/env/in_process_cluster.h"
 #include "tests/stress/place.h"
 #include "tests/stress/thread.h"
 

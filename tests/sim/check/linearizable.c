@@ -30,7 +30,7 @@
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "tests/sim/check/register.h"
-#include "tests/sim/check/visits.h"
+#include "tests/sim/check/visited_set.h"
 
 #define CONFIGURATIONS_MAX ((size_t)8000000)
 #define VALUE_UNREAD       UINT64_MAX

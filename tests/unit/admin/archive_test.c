@@ -2,7 +2,7 @@
 
 #include "common/base/codec.h"
 #include "services/admin/archive/archive.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 TestSuite(admin_archive, .timeout = 30);
 

@@ -9,8 +9,8 @@
 #include "common/base/units.h"
 #include "common/service/service.h"
 #include "proto/frame.h"
-#include "tests/sim/env.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/env.h"
+#include "tests/sim/env/fs.h"
 
 /* What a test may let fail. */
 enum fake_env_call {

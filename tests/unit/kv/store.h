@@ -4,7 +4,7 @@
  * can be closed, crash, and be brought back as its host would. */
 
 #include "services/shardhost/kv/kv.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 #define STORE_DIRECTORY "lsm/shard-7"
 #define STORE_SHARD     7

@@ -11,7 +11,7 @@
  *   deaf     a store that has heard nothing from another for long is not supported by it
  * and those of network.h. */
 
-#include "tests/sim/consensus/network.h"
+#include "tests/sim/raft/network.h"
 
 struct mesh;
 

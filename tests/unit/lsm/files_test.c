@@ -4,7 +4,7 @@
 #include <criterion/new/assert.h>
 #include <signal.h>
 
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 TestSuite(lsm_files, .timeout = 10);
 

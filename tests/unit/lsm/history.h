@@ -9,7 +9,7 @@
  * step. */
 
 #include "services/shardhost/lsm/lsm.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 #include "tests/unit/lsm/model.h"
 
 #define HISTORY_SNAPSHOTS_MAX 3

@@ -3,7 +3,7 @@
 /* Manifests with good checksums and any content. */
 
 #include "common/base/buf.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 /* Adds a table of two records and 100 bytes to the payload of a record. */
 void manifest_file_add(struct nk_buf *payload, uint32_t level, uint64_t number,

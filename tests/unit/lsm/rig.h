@@ -3,7 +3,7 @@
 /* One database on files in memory, and short ways to use it. */
 
 #include "services/shardhost/lsm/lsm.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 #define RIG_DIRECTORY "lsm/shard-7"
 

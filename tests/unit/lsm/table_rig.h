@@ -3,7 +3,7 @@
 /* Tables on files in memory, without a database. */
 
 #include "services/shardhost/lsm/table_reader.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 struct table_rig {
     struct sim_fs *sim;

@@ -4,7 +4,7 @@
 
 #include "common/base/units.h"
 #include "services/program/program.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 TestSuite(program_incarnation, .timeout = 10);
 

@@ -5,7 +5,7 @@
 
 #include "common/base/units.h"
 #include "services/program/program.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 TestSuite(program_run_file, .timeout = 10);
 

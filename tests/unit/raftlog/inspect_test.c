@@ -1,7 +1,7 @@
 #include <criterion/criterion.h>
 
 #include "services/shardhost/raftlog/raftlog.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 TestSuite(raftlog_inspect, .timeout = 20);
 

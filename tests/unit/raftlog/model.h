@@ -7,7 +7,7 @@
 
 #include "common/base/prng.h"
 #include "services/shardhost/raftlog/raftlog.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 #define MODEL_SHARDS        5
 #define MODEL_INDEX_MAX     400

@@ -8,7 +8,7 @@
 #include "common/base/units.h"
 #include "services/shardhost/raftlog/layout.h"
 #include "services/shardhost/raftlog/raftlog.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 TestSuite(raftlog, .timeout = 60);
 

@@ -4,7 +4,7 @@
 
 #include "common/base/units.h"
 #include "services/shardhost/raftlog/spans.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 TestSuite(raftlog_retained, .timeout = 20);
 

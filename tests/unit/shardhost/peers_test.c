@@ -10,7 +10,7 @@
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/peers.h"
-#include "tests/sim/env.h"
+#include "tests/sim/env/env.h"
 #include "tests/unit/fake_env/fake_env.h"
 
 TestSuite(shardhost_peers, .timeout = 20);

@@ -2,7 +2,7 @@
 #include <signal.h>
 
 #include "common/base/units.h"
-#include "tests/sim/fs.h"
+#include "tests/sim/env/fs.h"
 
 TestSuite(simfs, .timeout = 30);
 

@@ -1,0 +1,50 @@
+#include "tests/sim/check/replication.h"
+
+#include "common/base/units.h"
+#include "services/shardhost/shardhost.h"
+
+/* Returns NULL if the group is fully replicated. */
+static const char *group_defect(void *const *hosts, size_t count, uint32_t shard, size_t wanted)
+{
+    struct shardhost_replica replicas[SHARDHOST_MEMBERS_MAX];
+    const struct shardhost_replica *leader = NULL;
+    size_t found = 0;
+    for (size_t i = 0; i < count; i++) {
+        if (shardhost_inspect(hosts[i], shard, &replicas[found])) {
+            leader = replicas[found].lease_valid ? &replicas[found] : leader;
+            found++;
+        }
+    }
+    if (leader == NULL) {
+        return " has no leader";
+    }
+    if (leader->voter_count < wanted || leader->voter_count != leader->store_count) {
+        return " has too few voters, or a learner";
+    }
+    size_t current = 0;
+    for (size_t i = 0; i < found; i++) {
+        for (size_t member = 0; member < leader->store_count; member++) {
+            current +=
+                replicas[i].store == leader->stores[member] && replicas[i].applied == leader->last;
+        }
+    }
+    return current < leader->store_count ? " has a member that is missing or behind"
+           : current < found             ? " has a replica that is no member"
+                                         : NULL;
+}
+
+bool sim_groups_whole(void *const *hosts, size_t count, const struct nk_config *config,
+                      struct nk_text *reason)
+{
+    size_t wanted = nk_min_size(count, config->cluster.replication_factor);
+    for (uint32_t shard = 0; shard <= config->cluster.total_shards; shard++) {
+        const char *defect = group_defect(hosts, count, shard, wanted);
+        if (defect != NULL) {
+            nk_text_add(reason, "shard ");
+            nk_text_add_u64(reason, shard);
+            nk_text_add(reason, defect);
+            return false;
+        }
+    }
+    return true;
+}

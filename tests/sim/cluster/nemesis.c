@@ -1,0 +1,500 @@
+/* What goes wrong, drawn from the seed.  Each seed has its own profile: which kinds of trouble
+ * happen at all, and how often. */
+
+#include "tests/sim/cluster/world.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+
+enum trouble {
+    TROUBLE_KILL_ONE,     /* kill -9 of one process */
+    TROUBLE_KILL_HOST,    /* kill -9 of the shardhost */
+    TROUBLE_KILL_AT_IO,   /* of the shardhost, at some disk operation soon */
+    TROUBLE_KILL_AT_SEND, /* of one process, in the middle of what it has to say */
+    TROUBLE_STOP_ONE,     /* an ordered stop */
+    TROUBLE_PAUSE_ONE,    /* its loop stands still */
+    TROUBLE_POWER_LOSS,   /* now */
+    TROUBLE_POWER_CUT,    /* at some disk operation soon */
+    TROUBLE_DISK_ERROR,   /* some disk operation soon fails */
+    TROUBLE_DISK_FULL,
+    TROUBLE_DISK_SLOW,
+    TROUBLE_META_FAULT, /* a call to the meta store fails, or is the last of its process */
+    TROUBLE_BREAK,      /* of the connections between two processes */
+    TROUBLE_CLOCK_JUMP,
+    TROUBLE_NODE_COUNT, /* with one node these are all */
+
+    TROUBLE_KILL_NODE = TROUBLE_NODE_COUNT, /* kill -9 of all processes of a node */
+    TROUBLE_BLACKOUT,                       /* all nodes lose their power */
+    TROUBLE_CUT,                            /* of the network between nodes */
+    TROUBLE_COUNT,
+};
+
+static const char *const trouble_names[TROUBLE_COUNT] = {
+    [TROUBLE_KILL_ONE] = "kill-one",
+    [TROUBLE_KILL_HOST] = "kill-host",
+    [TROUBLE_KILL_AT_IO] = "kill-at-io",
+    [TROUBLE_KILL_AT_SEND] = "kill-at-send",
+    [TROUBLE_STOP_ONE] = "stop-one",
+    [TROUBLE_PAUSE_ONE] = "pause-one",
+    [TROUBLE_POWER_LOSS] = "power-loss",
+    [TROUBLE_POWER_CUT] = "power-cut",
+    [TROUBLE_DISK_ERROR] = "disk-error",
+    [TROUBLE_DISK_FULL] = "disk-full",
+    [TROUBLE_DISK_SLOW] = "disk-slow",
+    [TROUBLE_META_FAULT] = "meta-fault",
+    [TROUBLE_BREAK] = "break",
+    [TROUBLE_CLOCK_JUMP] = "clock-jump",
+    [TROUBLE_KILL_NODE] = "kill-node",
+    [TROUBLE_BLACKOUT] = "blackout",
+    [TROUBLE_CUT] = "cut",
+};
+
+#define TROUBLE_US_MAX (5 * NK_US_PER_SEC) /* none lasts longer */
+
+#define HOUR_MS        UINT64_C(3600000)
+#define YEAR_MS        (8766 * HOUR_MS)
+
+struct sim_nemesis {
+    struct sim_world *world;
+    struct sim_event event; /* the next trouble */
+    struct sim_event space; /* the disks have room again */
+    struct sim_event clock; /* the clocks are put right again */
+    struct sim_event heal;  /* the network is whole again */
+    struct sim_event files; /* file descriptors run out, or there are some again */
+    struct sim_node *short_of_files;
+    bool stopped;
+    enum trouble enabled[2 * TROUBLE_COUNT + 8]; /* some twice: they come twice as often */
+    size_t enabled_count;
+    uint64_t pause_us_max;
+    uint64_t down_us_max; /* how long a process stays away */
+    uint64_t jump_ms_max; /* of the wall clock */
+    bool patient;         /* some stay away for longer than a lease */
+
+    /* For `files`.  With a generator of its own, seeds that found a bug before there was this
+     * trouble still do what they did. */
+    struct nk_prng prng_files;
+
+    /* Changes the delay and the bandwidth of the links, in the seeds that have a slow network. */
+    struct sim_event reshape;
+};
+
+static struct sim_process *draw_process(struct sim_world *world)
+{
+    return sim_process_at(world, nk_prng_below(&world->prng_faults, sim_process_count(world)));
+}
+
+struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng)
+{
+    return &world->nodes[world->node_count > 1 ? nk_prng_below(prng, world->node_count) : 0];
+}
+
+uint64_t sim_nemesis_down_us(struct sim_world *world)
+{
+    const struct sim_nemesis *nemesis = world->nemesis;
+    struct nk_prng *prng = &world->prng_faults;
+    if (nemesis->patient && nk_prng_chance(prng, 100000)) {
+        return nk_prng_between(prng, 2500, 5000) * NK_US_PER_MS;
+    }
+    return nk_prng_between(prng, NK_US_PER_MS, nemesis->down_us_max);
+}
+
+/* ---- Troubles ---- */
+
+void sim_nemesis_cut(struct sim_node *node, uint64_t operations, bool power)
+{
+    NK_ASSERT(operations > 0);
+    if (node->cut_armed) {
+        return; /* or it would be put off for ever */
+    }
+    sim_trace(node->world, "cut", power ? "power" : "kill", operations);
+    sim_fs_cut_power_after(node->fs, operations);
+    node->cut_armed = true;
+    node->cut_is_power = power;
+}
+
+static uint64_t draw_operations(struct sim_world *world)
+{
+    struct nk_prng *prng = &world->prng_faults;
+    return nk_prng_between(prng, 1, nk_prng_chance(prng, 500000) ? 6 : 60);
+}
+
+static void fill_disk(struct sim_node *node)
+{
+    struct sim_world *world = node->world;
+    struct nk_prng *prng = &world->prng_faults;
+    uint64_t left = nk_prng_below(prng, nk_prng_chance(prng, 500000) ? 4 * NK_KIB : 96 * NK_KIB);
+    sim_fs_limit_space(node->fs, sim_fs_used(node->fs) + left);
+    sim_at(world, world->now_us + nk_prng_between(prng, 50, 4000) * NK_US_PER_MS,
+           &world->nemesis->space);
+}
+
+static void slow_disk(struct sim_node *node)
+{
+    struct sim_world *world = node->world;
+    node->disk_slow_until_us = world->now_us + sim_nemesis_down_us(world);
+    node->disk_slow_latest_us = nk_max_u64(node->disk_slow_latest_us, node->disk_slow_until_us);
+}
+
+static void empty_disk(struct sim_event *event)
+{
+    struct sim_nemesis *nemesis = NK_CONTAINER_OF(event, struct sim_nemesis, space);
+    struct sim_world *world = nemesis->world;
+    if (!world->ending) {
+        sim_trace(world, "disk-has-room", "", 0);
+        for (size_t i = 0; i < world->node_count; i++) {
+            sim_fs_limit_space(world->nodes[i].fs, UINT64_MAX);
+        }
+    }
+}
+
+static void change_files(struct sim_event *event)
+{
+    struct sim_nemesis *nemesis = NK_CONTAINER_OF(event, struct sim_nemesis, files);
+    struct sim_world *world = nemesis->world;
+    if (nemesis->stopped || world->ending) {
+        return;
+    }
+    struct sim_node *node = nemesis->short_of_files;
+    bool refuse = !sim_fs_refuses_files(node->fs);
+    if (refuse) {
+        node = nemesis->short_of_files = sim_draw_node(world, &nemesis->prng_files);
+    }
+    sim_trace(world, refuse ? "no-files" : "files-again", "", 0);
+    sim_clock_disturb(world, world->now_us + TROUBLE_US_MAX);
+    sim_fs_refuse_files(node->fs, refuse);
+    node->files_short_us = world->now_us;
+    uint64_t us_max = (nk_prng_chance(&nemesis->prng_files, 300000) ? 2000 : 50) * NK_US_PER_MS;
+    sim_at(world, world->now_us + nk_prng_between(&nemesis->prng_files, 1, us_max), event);
+}
+
+static void break_meta(struct sim_world *world)
+{
+    struct nk_prng *prng = &world->prng_faults;
+    struct sim_process *process = draw_process(world);
+    static const enum nk_err errs[] = {NK_OK, NK_IO, NK_NO_SPACE};
+    process->meta_fault = (struct sim_meta_fault){
+        .countdown = nk_prng_between(prng, 1, 4),
+        .err = errs[nk_prng_below(prng, NK_COUNT_OF(errs))],
+        .happens = nk_prng_chance(prng, 500000),
+    };
+}
+
+static void break_connection(struct sim_world *world)
+{
+    struct nk_prng *prng = &world->prng_faults;
+    struct sim_process *a = draw_process(world);
+    struct sim_process *b = draw_process(world);
+    uint64_t down_us = nk_prng_chance(prng, 500000)
+                           ? 0
+                           : nk_prng_below(prng, nk_prng_chance(prng, 200000) ? 4000 : 500);
+    if (a != b) {
+        sim_net_break(a, b, down_us * NK_US_PER_MS);
+    }
+}
+
+/* Corrects the wrong clock, or gives it a new error. The node may be running or stopped. */
+static void set_wrong_clock(struct sim_world *world)
+{
+    struct nk_prng *prng = &world->prng_faults;
+    struct sim_node *node = &world->nodes[world->profile.wrong_clock_node];
+    bool corrects = node->clock_error_ms != 0 && nk_prng_chance(prng, 500000);
+    int64_t error_ms = corrects ? 0 : sim_draw_clock_error_ms(prng);
+    node->clock_error_ms += sim_wall_jump(node, error_ms - node->clock_error_ms);
+}
+
+static void jump(struct sim_node *node)
+{
+    struct sim_world *world = node->world;
+    struct nk_prng *prng = &world->prng_faults;
+    if (world->options.wrong_clock) {
+        set_wrong_clock(world);
+        return;
+    }
+    int64_t by_ms = (int64_t)nk_prng_between(prng, 1, world->nemesis->jump_ms_max);
+    if (nk_prng_chance(prng, 500000)) {
+        by_ms = -by_ms;
+    }
+    by_ms = sim_wall_jump(node, by_ms);
+    if (nk_prng_chance(prng, 600000)) {
+        node->clock_error_ms += by_ms;
+        sim_at(world, world->now_us + nk_prng_between(prng, 1, 1000) * NK_US_PER_MS,
+               &world->nemesis->clock);
+    }
+}
+
+static void correct_clock(struct sim_event *event)
+{
+    struct sim_nemesis *nemesis = NK_CONTAINER_OF(event, struct sim_nemesis, clock);
+    struct sim_world *world = nemesis->world;
+    if (world->ending) {
+        return;
+    }
+    sim_trace(world, "clock-corrected", "", 0);
+    for (size_t i = 0; i < world->node_count; i++) {
+        (void)sim_wall_jump(&world->nodes[i], -world->nodes[i].clock_error_ms);
+        world->nodes[i].clock_error_ms = 0;
+    }
+}
+
+/* One node loses all others, or one other; what it sends, what it gets, or both. */
+static void cut_network(struct sim_world *world)
+{
+    struct nk_prng *prng = &world->prng_faults;
+    size_t node = nk_prng_below(prng, world->node_count);
+    size_t only = nk_prng_below(prng, 2 * world->node_count);
+    uint64_t ways = nk_prng_between(prng, 1, 3);
+    for (size_t other = 0; other < world->node_count; other++) {
+        bool lost = other != node && (only >= world->node_count || only == other);
+        world->cut[node][other] |= lost && (ways & 1) != 0;
+        world->cut[other][node] |= lost && (ways & 2) != 0;
+    }
+    sim_at(world, world->now_us + 2 * sim_nemesis_down_us(world), &world->nemesis->heal);
+}
+
+static void heal_network(struct sim_event *event)
+{
+    struct sim_world *world = NK_CONTAINER_OF(event, struct sim_nemesis, heal)->world;
+    if (!world->ending) {
+        sim_trace(world, "network-healed", "", 0);
+        memset(world->cut, 0, sizeof world->cut);
+    }
+}
+
+static void reshape_links(struct sim_event *event)
+{
+    struct sim_world *world = NK_CONTAINER_OF(event, struct sim_nemesis, reshape)->world;
+    sim_net_set_shape(world, links_draw_shape(&world->prng_faults, 0, world->node_count - 1));
+    sim_at(world, world->now_us + nk_prng_between(&world->prng_faults, 1, TROUBLE_US_MAX), event);
+}
+
+void sim_nemesis_shardhost_starts(struct sim_node *node)
+{
+    struct sim_world *world = node->world;
+    struct sim_nemesis *nemesis = world->nemesis;
+    if (sim_nemesis_stopped(world)) {
+        return;
+    }
+    if (nk_heap_contains(&nemesis->files.due) &&
+        !sim_fs_refuses_files(nemesis->short_of_files->fs)) {
+        /* While it applies its log: no table is in memory yet. */
+        sim_at(world, world->now_us + nk_prng_between(&nemesis->prng_files, 1, 3000),
+               &nemesis->files);
+    }
+    if (world->profile.clocks && nk_prng_chance(&world->prng_faults, 200000)) {
+        sim_trace(world, "clock-jump-at-start", "", 0);
+        jump(node);
+    }
+}
+
+static void cause(struct sim_world *world, enum trouble trouble)
+{
+    struct nk_prng *prng = &world->prng_faults;
+    switch (trouble) {
+    case TROUBLE_KILL_ONE:
+        sim_process_kill(draw_process(world), sim_nemesis_down_us(world));
+        break;
+    case TROUBLE_KILL_HOST:
+        sim_process_kill(&sim_draw_node(world, prng)->processes[SIM_SHARDHOST],
+                         sim_nemesis_down_us(world));
+        break;
+    case TROUBLE_KILL_AT_IO:
+        sim_nemesis_cut(sim_draw_node(world, prng), draw_operations(world), false);
+        break;
+    case TROUBLE_KILL_AT_SEND:
+        draw_process(world)->sends_left = nk_prng_between(prng, 1, 20);
+        break;
+    case TROUBLE_STOP_ONE:
+        sim_process_stop(draw_process(world), sim_nemesis_down_us(world));
+        break;
+    case TROUBLE_PAUSE_ONE:
+        sim_process_pause(draw_process(world), sim_nemesis_down_us(world));
+        break;
+    case TROUBLE_POWER_LOSS:
+        sim_node_power_loss(sim_draw_node(world, prng), sim_nemesis_down_us(world));
+        break;
+    case TROUBLE_POWER_CUT:
+        sim_nemesis_cut(sim_draw_node(world, prng), draw_operations(world), true);
+        break;
+    case TROUBLE_DISK_ERROR:
+        sim_fs_fail_at(sim_draw_node(world, prng)->fs, draw_operations(world), NK_IO);
+        break;
+    case TROUBLE_DISK_FULL:
+        fill_disk(sim_draw_node(world, prng));
+        break;
+    case TROUBLE_DISK_SLOW:
+        slow_disk(sim_draw_node(world, prng));
+        break;
+    case TROUBLE_META_FAULT:
+        break_meta(world);
+        break;
+    case TROUBLE_BREAK:
+        break_connection(world);
+        break;
+    case TROUBLE_CLOCK_JUMP:
+        if (world->options.backups == NULL) {
+            jump(sim_draw_node(world, prng));
+        }
+        break;
+    case TROUBLE_KILL_NODE:
+        sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));
+        break;
+    case TROUBLE_BLACKOUT:
+        for (size_t i = 0; i < world->node_count; i++) {
+            sim_node_power_loss(&world->nodes[i], sim_nemesis_down_us(world));
+        }
+        break;
+    case TROUBLE_CUT:
+        cut_network(world);
+        break;
+    case TROUBLE_COUNT:
+        break;
+    }
+}
+
+/* ---- The whole ---- */
+
+static void fire(struct sim_event *event)
+{
+    struct sim_nemesis *nemesis = NK_CONTAINER_OF(event, struct sim_nemesis, event);
+    struct sim_world *world = nemesis->world;
+    if (nemesis->stopped || world->ending) {
+        return;
+    }
+    struct nk_prng *prng = &world->prng_faults;
+    enum trouble trouble = nemesis->enabled[nk_prng_below(prng, nemesis->enabled_count)];
+    sim_trace(world, "trouble", trouble_names[trouble], 0);
+    if (trouble != TROUBLE_CLOCK_JUMP) {
+        sim_clock_disturb(world, world->now_us + TROUBLE_US_MAX);
+    }
+    cause(world, trouble);
+    sim_at(world, world->now_us + nk_prng_between(prng, 1000, nemesis->pause_us_max), event);
+}
+
+/* Adds many restarts, with outages that are long enough for the wall clocks to measure, and with
+ * enough time between them for the nodes to save their clock anchors. */
+static void plan_restarts(struct sim_nemesis *nemesis)
+{
+    static const enum trouble restarts[] = {TROUBLE_BLACKOUT, TROUBLE_BLACKOUT, TROUBLE_KILL_NODE,
+                                            TROUBLE_CUT};
+    struct nk_prng *prng = &nemesis->world->prng_faults;
+    for (size_t i = 0; i < NK_COUNT_OF(restarts); i++) {
+        nemesis->enabled[nemesis->enabled_count++] = restarts[i];
+    }
+    nemesis->pause_us_max = nk_prng_between(prng, 1000, 3000) * NK_US_PER_MS;
+    nemesis->down_us_max = nk_prng_between(prng, 100, 2400) * NK_US_PER_MS;
+}
+
+void sim_nemesis_open(struct sim_world *world)
+{
+    struct sim_nemesis *nemesis = nk_alloc_zero(1, sizeof *nemesis);
+    struct nk_prng *prng = &world->prng_faults;
+    nemesis->world = world;
+    nemesis->event.name = "nemesis";
+    nemesis->event.fire = fire;
+    nemesis->space.name = "space";
+    nemesis->space.fire = empty_disk;
+    nemesis->clock.name = "clock";
+    nemesis->clock.fire = correct_clock;
+    nemesis->heal.name = "heal";
+    nemesis->heal.fire = heal_network;
+    nemesis->files.name = "files";
+    nemesis->files.fire = change_files;
+    uint32_t share = (uint32_t)nk_prng_between(prng, 50000, 800000);
+    size_t kinds = world->node_count > 1 ? TROUBLE_COUNT : TROUBLE_NODE_COUNT;
+    for (size_t i = 0; i < kinds; i++) {
+        size_t times = nk_prng_chance(prng, share) ? (size_t)nk_prng_between(prng, 1, 2) : 0;
+        for (size_t j = 0; j < times; j++) {
+            nemesis->enabled[nemesis->enabled_count++] = (enum trouble)i;
+        }
+    }
+    for (size_t i = 0; i < 4; i++) { /* the subject of the seed, if it has one */
+        if (world->profile.clocks) {
+            nemesis->enabled[nemesis->enabled_count++] = TROUBLE_CLOCK_JUMP;
+        } else if (world->profile.torn) {
+            nemesis->enabled[nemesis->enabled_count++] = TROUBLE_POWER_CUT;
+        }
+    }
+    nemesis->pause_us_max = nk_prng_between(prng, 30, 2000) * NK_US_PER_MS;
+    nemesis->down_us_max = nk_prng_between(prng, 2, 600) * NK_US_PER_MS;
+    if (world->profile.torn) {
+        nemesis->pause_us_max = 200 * NK_US_PER_MS;
+        nemesis->down_us_max = 30 * NK_US_PER_MS;
+    }
+    static const uint64_t jumps_ms[] = {10, 2000, 10000, 24 * HOUR_MS, 60 * YEAR_MS};
+    nemesis->jump_ms_max = jumps_ms[nk_prng_below(prng, NK_COUNT_OF(jumps_ms))];
+    nemesis->patient = nk_prng_chance(prng, 200000);
+    if (world->options.wrong_clock) {
+        plan_restarts(nemesis);
+    }
+    world->nemesis = nemesis;
+    nemesis->short_of_files = &world->nodes[0];
+    nk_prng_init(&nemesis->prng_files, ~world->seed);
+    if (nk_prng_chance(&nemesis->prng_files, 300000)) {
+        sim_at(world, world->now_us + nk_prng_between(&nemesis->prng_files, 1, NK_US_PER_SEC),
+               &nemesis->files);
+    }
+    if (world->node_count > 1 && links_seed_is_slow(world->seed)) {
+        nemesis->reshape.name = "reshape";
+        nemesis->reshape.fire = reshape_links;
+        sim_at(world, world->now_us, &nemesis->reshape);
+    }
+    if (nemesis->enabled_count > 0) {
+        sim_at(world, world->now_us + nk_prng_between(prng, 1000, nemesis->pause_us_max),
+               &nemesis->event);
+    }
+}
+
+bool sim_nemesis_stopped(const struct sim_world *world)
+{
+    return world->nemesis == NULL || world->nemesis->stopped;
+}
+
+/* The shardhost goes with its disk, since what it was told once (a read that failed) stays with it
+ * until it starts again. */
+static void mend_disk(struct sim_node *node)
+{
+    sim_fs_limit_space(node->fs, UINT64_MAX);
+    sim_fs_refuse_files(node->fs, false);
+    node->disk_slow_until_us = 0;
+    if (sim_fs_io_faults(node->fs) != node->io_faults_seen || node->cut_armed) {
+        sim_process_kill(&node->processes[SIM_SHARDHOST], 10 * NK_US_PER_MS);
+    }
+    sim_fs_fail_at(node->fs, 0, NK_IO);
+}
+
+/* Faults that were armed and not met are taken back. */
+void sim_nemesis_stop(struct sim_world *world)
+{
+    world->nemesis->stopped = true;
+    sim_cancel(world, &world->nemesis->reshape);
+    if (world->links != NULL) {
+        sim_net_set_shape(world, (struct links_shape){0});
+    }
+    world->profile.frame_lost = 0;
+    world->profile.lane_full = 0;
+    memset(world->broken_until_us, 0, sizeof world->broken_until_us);
+    memset(world->cut, 0, sizeof world->cut);
+    for (size_t i = 0; i < sim_process_count(world); i++) {
+        struct sim_process *process = sim_process_at(world, i);
+        process->meta_fault = (struct sim_meta_fault){0};
+        process->sends_left = 0;
+    }
+    for (size_t i = 0; i < world->node_count; i++) {
+        mend_disk(&world->nodes[i]);
+    }
+}
+
+void sim_nemesis_close(struct sim_world *world)
+{
+    if (world->nemesis == NULL) {
+        return;
+    }
+    sim_cancel(world, &world->nemesis->event);
+    sim_cancel(world, &world->nemesis->space);
+    sim_cancel(world, &world->nemesis->clock);
+    sim_cancel(world, &world->nemesis->heal);
+    sim_cancel(world, &world->nemesis->files);
+    sim_cancel(world, &world->nemesis->reshape);
+    nk_free(world->nemesis);
+    world->nemesis = NULL;
+}

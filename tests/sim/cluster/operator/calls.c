@@ -1,0 +1,110 @@
+#include "tests/sim/cluster/operator/calls.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "proto/frame.h"
+#include "proto/norikv/v1/admin.pb-c.h"
+#include "services/gateway/gateway.h"
+
+#define TIMEOUT_US (5 * NK_US_PER_SEC)
+
+struct call {
+    struct gateway_request request;
+    struct sim_process *gateway;
+    struct nk_buf message;
+    enum call_result result;
+
+    /* Set if the caller has closed a pending call, which is then freed when it completes. */
+    bool closed;
+};
+
+static void free_call(struct call *call)
+{
+    nk_buf_deinit(&call->message);
+    nk_free(call);
+}
+
+static enum call_result read_stop_response(struct nk_bytes bytes)
+{
+    Norikv__V1__OkToStopResponse *response =
+        norikv__v1__ok_to_stop_response__unpack(NULL, bytes.size, bytes.data);
+    NK_ASSERT(response != NULL);
+    enum call_result result = response->ok ? CALL_YES : CALL_NO;
+    norikv__v1__ok_to_stop_response__free_unpacked(response, NULL);
+    return result;
+}
+
+static void complete_call(struct gateway_request *request)
+{
+    struct call *call = NK_CONTAINER_OF(request, struct call, request);
+    if (call->closed) {
+        free_call(call);
+        return;
+    }
+    if (request->err != NK_OK) {
+        call->result = CALL_FAILED;
+    } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
+        call->result = read_stop_response(request->response);
+    } else {
+        call->result = CALL_YES;
+    }
+    sim_trace(call->gateway->world, "call-ended", request->text, call->result);
+}
+
+static struct call *submit_call(struct machine *through, enum gateway_op op,
+                                const ProtobufCMessage *message)
+{
+    struct call *call = nk_alloc_zero(1, sizeof *call);
+    call->gateway = &through->node->processes[SIM_GATEWAY];
+    if (call->gateway->role == NULL) {
+        call->result = CALL_FAILED;
+        return call;
+    }
+    nk_pack(message, &call->message);
+    call->request.op = op;
+    call->request.message = nk_buf_bytes(&call->message);
+    call->request.deadline_us = call->gateway->world->now_us + TIMEOUT_US;
+    call->request.done = complete_call;
+    gateway_submit(call->gateway->role, &call->request);
+    return call;
+}
+
+struct call *call_ok_to_stop(struct machine *through, machine_set targets)
+{
+    char *node_ids[SIM_NODES_MAX];
+    Norikv__V1__OkToStopRequest request = NORIKV__V1__OK_TO_STOP_REQUEST__INIT;
+    request.node_ids = node_ids;
+    for (struct machine *target; (target = machines_take(through->scenario, &targets)) != NULL;) {
+        node_ids[request.n_node_ids++] = target->node->node_id;
+    }
+    return submit_call(through, GATEWAY_OP_OK_TO_STOP, &request.base);
+}
+
+struct call *call_remove_node(struct machine *through, const char *node_id)
+{
+    Norikv__V1__RemoveNodeRequest request = NORIKV__V1__REMOVE_NODE_REQUEST__INIT;
+    request.node_id = (char *)(uintptr_t)node_id;
+    return submit_call(through, GATEWAY_OP_REMOVE_NODE, &request.base);
+}
+
+enum call_result call_result(const struct call *call)
+{
+    return call->result;
+}
+
+void call_close(struct call **call)
+{
+    if (*call != NULL && (*call)->result == CALL_PENDING) {
+        (*call)->closed = true;
+        gateway_cancel((*call)->gateway->role, &(*call)->request);
+    } else if (*call != NULL) {
+        free_call(*call);
+    }
+    *call = NULL;
+}
+
+bool call_reports_healthy(struct machine *through)
+{
+    struct sim_process *gateway = &through->node->processes[SIM_GATEWAY];
+    return gateway->role != NULL && nk_health_status(gateway->context.health) == NK_HEALTHY;
+}

@@ -1,0 +1,32 @@
+#pragma once
+
+/* The requests that norikvctl sends to a gateway. A request runs while simulated time passes, and
+ * the caller polls its result. */
+
+#include "tests/sim/cluster/operator/scenario.h"
+
+enum call_result {
+    CALL_PENDING,
+
+    /* The nodes may be stopped, or the node was removed. */
+    CALL_YES,
+
+    /* The nodes must not be stopped. */
+    CALL_NO,
+
+    /* The request was rejected, canceled or timed out, or the gateway is not running. */
+    CALL_FAILED,
+};
+
+/* Each of these functions submits a request to the gateway of `through`. The caller releases the
+ * result with call_close. */
+struct call *call_ok_to_stop(struct machine *through, machine_set targets);
+struct call *call_remove_node(struct machine *through, const char *node_id);
+
+enum call_result call_result(const struct call *call);
+
+/* Cancels the request if it is pending, and sets *call to NULL. Does nothing if it is NULL. */
+void call_close(struct call **call);
+
+/* Returns whether the machine's gateway is running and reports that the cluster is healthy. */
+bool call_reports_healthy(struct machine *through);

@@ -1,0 +1,251 @@
+/* Mistakes and accidents that give a process the identity or the address of another one.
+ *
+ * Clones and rollbacks can be detected only by peers that have seen the original. These two
+ * incidents therefore start from a healthy cluster and suspend the other faults. */
+
+#include "services/shardhost/shardhost.h"
+#include "tests/sim/cluster/operator/faults.h"
+#include "tests/sim/cluster/operator/scenario.h"
+#include "tests/sim/cluster/operator/oracle.h"
+
+/* How long the operator repeats ok-to-stop before it abandons an incident. */
+#define ASK_TIMEOUT_MS 2000
+
+static struct machine *draw_running_member(struct scenario *scenario)
+{
+    return machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
+}
+
+/* Suspends the faults and waits for a healthy cluster that is large enough to lose a node. Returns
+ * false if the cluster is too small or a check has failed. */
+static bool prepare_healthy_cluster(struct scenario *scenario)
+{
+    if (machine_set_size(machines_used_as(scenario, SIM_NODE_MEMBER)) < SCENARIO_MEMBERS_MIN) {
+        return false;
+    }
+    faults_suspend(scenario->faults);
+    return scenario_await_health(scenario, SIM_CHECK_REPAIR, "the faults were suspended");
+}
+
+/* Returns the sum of the last log indexes of the machine's replicas. The sum grows whenever the
+ * machine accepts an entry. */
+static uint64_t sum_log_indexes(const struct machine *machine)
+{
+    const void *shardhost = machine_shardhost(machine);
+    uint32_t total_shards = machine->node->config.cluster.total_shards;
+    uint64_t sum = 0;
+    for (uint32_t shard = 0; shardhost != NULL && shard <= total_shards; shard++) {
+        struct shardhost_replica replica;
+        sum += shardhost_inspect(shardhost, shard, &replica) ? replica.last : 0;
+    }
+    return sum;
+}
+
+/* Lets a machine that has just started on a copied disk run for a while. Fails `check` if the
+ * machine accepts or appends an entry. `copied_indexes` is sum_log_indexes at the time of the
+ * copy. */
+static bool check_copy_stays_out(struct machine *machine, uint64_t copied_indexes,
+                                 enum sim_check check)
+{
+    struct scenario *scenario = machine->scenario;
+    uint64_t end_us =
+        scenario->world->now_us + nk_prng_between(scenario->prng, 1500, 2500) * NK_US_PER_MS;
+    while (scenario->world->now_us < end_us && scenario_wait(scenario, SCENARIO_STEP_US)) {
+        if (sum_log_indexes(machine) > copied_indexes) {
+            sim_fail(scenario->world, check, "a copy of the disk of %s takes part in replication",
+                     machine->node->node_id);
+        }
+    }
+    return !scenario->world->failed;
+}
+
+/* ---- Clones ---- */
+
+/* Boots a snapshot of a running node at another address. The original must remain a working member
+ * without being restarted. When one process of the clone exits, the others keep running, as they do
+ * if each role has its own container. */
+static void clone_node(struct scenario *scenario)
+{
+    if (!prepare_healthy_cluster(scenario)) {
+        return;
+    }
+    struct machine *original = draw_running_member(scenario);
+    uint64_t copied_indexes = sum_log_indexes(original);
+    struct machine *clone = machine_provision(scenario, SIM_NODE_CLONE);
+    memcpy(clone->node->node_id, original->node->node_id, sizeof clone->node->node_id);
+    machine_overwrite_disk(clone, machine_copy_disk(original));
+    (void)scenario_pause(scenario, 0, 500);
+    scenario_count(scenario, ACTION_CLONE);
+    machine_start(clone);
+    if (check_copy_stays_out(clone, copied_indexes, SIM_CHECK_CLONE)) {
+        machine_retire(clone);
+        (void)scenario_await_health(scenario, SIM_CHECK_CLONE, "a clone was shut down");
+    }
+}
+
+/* ---- Rollbacks ---- */
+
+/* Makes the store reach a state that its peers see and that the snapshot lacks: either a later
+ * incarnation or a longer log. Returns false if it has not reached such a state. */
+static bool advance_past_snapshot(struct machine *machine, uint64_t copied_indexes)
+{
+    struct scenario *scenario = machine->scenario;
+    if (nk_prng_chance(scenario->prng, 500000)) {
+        return scenario_pause(scenario, 300, 1000) && sum_log_indexes(machine) > copied_indexes &&
+               scenario_pause(scenario, 500, 1000);
+    }
+    if (!operator_ask_until(scenario, machine_bit(machine), ASK_TIMEOUT_MS)) {
+        return false;
+    }
+    operator_stop(scenario, machine_bit(machine));
+    if (scenario->world->failed) {
+        return false;
+    }
+    machine_start(machine);
+    return scenario_await_health(scenario, SIM_CHECK_REPAIR, "a restart") &&
+           scenario_pause(scenario, 500, 1000);
+}
+
+static void check_fenced(struct machine *machine, uint64_t store)
+{
+    struct sim_process *shardhost = &machine->node->processes[SIM_SHARDHOST];
+    const char *reason;
+    if (shardhost->role == NULL || nk_health_ready(shardhost->context.health, &reason)) {
+        sim_fail(shardhost->world, SIM_CHECK_ROLLBACK, "%s does not report its rolled-back disk",
+                 machine->node->node_id);
+    } else if (machine->store != store || !sim_fs_exists(machine->node->fs, "raft")) {
+        sim_fail(shardhost->world, SIM_CHECK_ROLLBACK, "%s has discarded its rolled-back data",
+                 machine->node->node_id);
+    }
+}
+
+/* Restores a node from an earlier snapshot. The node must stay out of its groups and keep its data
+ * until the operator wipes it. */
+static void roll_back_disk(struct scenario *scenario)
+{
+    if (!prepare_healthy_cluster(scenario)) {
+        return;
+    }
+    struct machine *machine = draw_running_member(scenario);
+    uint64_t store = machine->store;
+    uint64_t copied_indexes = sum_log_indexes(machine);
+    struct disk_image *snapshot = machine_copy_disk(machine);
+    if (!advance_past_snapshot(machine, copied_indexes) ||
+        !operator_ask_until(scenario, machine_bit(machine), ASK_TIMEOUT_MS)) {
+        disk_image_free(&snapshot);
+        return;
+    }
+    machine_power_off(machine);
+    machine_overwrite_disk(machine, snapshot);
+    machine->rolled_back = true;
+    scenario_count(scenario, ACTION_ROLLBACK);
+    (void)scenario_pause(scenario, 0, 500);
+    machine_start(machine);
+    if (check_copy_stays_out(machine, copied_indexes, SIM_CHECK_ROLLBACK)) {
+        check_fenced(machine, store);
+        machine_power_off(machine);
+        machine_overwrite_disk(machine, NULL);
+        machine_start(machine);
+    }
+}
+
+/* ---- Unmounted disks ---- */
+
+/* Reboots one node, or two of five or more, without their disks and without ok-to-stop. Some shards
+ * may lose their quorum until the disks return. The operator stops no other node in the
+ * meantime. */
+static void unmount_by_accident(struct scenario *scenario)
+{
+    if (!prepare_healthy_cluster(scenario)) {
+        return;
+    }
+    faults_resume(scenario->faults);
+    machine_set members = machines_used_as(scenario, SIM_NODE_MEMBER);
+    machine_set victims = machine_bit(machines_draw(scenario, members));
+    if (machine_set_size(members) >= 5) {
+        victims |= machine_bit(machines_draw(scenario, members & ~victims));
+    }
+    machine_set rest = victims;
+    for (struct machine *machine; (machine = machines_take(scenario, &rest)) != NULL;) {
+        machine_power_off(machine);
+        disk_image_free(&machine->unmounted);
+        machine->missing_store = machine->store;
+        machine->unmounted = machine_swap_disk(machine, NULL);
+        machine_start(machine);
+        scenario_count(scenario, ACTION_UNMOUNT_BY_ACCIDENT);
+    }
+    (void)scenario_pause(scenario, 100, 5000);
+    for (struct machine *machine; (machine = machines_take(scenario, &victims)) != NULL;) {
+        machine_power_off(machine);
+        machine_overwrite_disk(machine, machine->unmounted);
+        machine->unmounted = NULL;
+        machine->missing_store = 0;
+        machine_start(machine);
+        (void)scenario_pause(scenario, 0, 500);
+    }
+}
+
+/* ---- A second cluster ---- */
+
+/* The second cluster has the same number of shards, and its node IDs also occur in ours. */
+void incidents_start_foreign_cluster(struct scenario *scenario)
+{
+    uint64_t size = nk_prng_between(scenario->prng, 1, 2);
+    for (unsigned i = 0; i < size; i++) {
+        struct sim_node *node = machine_provision(scenario, SIM_NODE_FOREIGN)->node;
+        (void)snprintf(node->node_id, sizeof node->node_id, "n%u", i);
+        scenario->foreign_hosts[node->host] = true;
+    }
+    machine_set foreign = machines_used_as(scenario, SIM_NODE_FOREIGN);
+    for (struct machine *machine; (machine = machines_take(scenario, &foreign)) != NULL;) {
+        machine_start(machine);
+    }
+}
+
+/* Returns whether every machine that will see the other cluster has pinned its cluster ID. */
+static bool all_have_cluster_ids(struct scenario *scenario)
+{
+    machine_set used =
+        machines_used_as(scenario, SIM_NODE_MEMBER) | machines_used_as(scenario, SIM_NODE_FOREIGN);
+    for (struct machine *machine; (machine = machines_take(scenario, &used)) != NULL;) {
+        if (!machine->has_cluster) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Reboots a member and a node of the second cluster with each other's addresses. */
+static void swap_addresses(struct scenario *scenario, struct machine *foreign)
+{
+    struct machine *member = draw_running_member(scenario);
+    if (member == NULL || !operator_ask_until(scenario, machine_bit(member), ASK_TIMEOUT_MS) ||
+        !all_have_cluster_ids(scenario)) {
+        return;
+    }
+    uint8_t host = member->node->host;
+    machine_power_off(member);
+    machine_power_off(foreign);
+    sim_node_set_host(member->node, foreign->node->host);
+    sim_node_set_host(foreign->node, host);
+    scenario->foreign_hosts[host] = true;
+    scenario_count(scenario, ACTION_ADDRESS_REUSE);
+    machine_start(foreign);
+    member->start_us =
+        scenario->world->now_us + nk_prng_between(scenario->prng, 1, 4000) * NK_US_PER_MS;
+}
+
+void incidents_cause(struct scenario *scenario)
+{
+    struct machine *foreign = machines_draw(scenario, machines_used_as(scenario, SIM_NODE_FOREIGN));
+    uint64_t kind = nk_prng_below(scenario->prng, 5);
+    if (foreign != NULL) {
+        swap_addresses(scenario, foreign);
+    } else if (kind == 0) {
+        clone_node(scenario);
+    } else if (kind == 1) {
+        roll_back_disk(scenario);
+    } else if (kind == 2) {
+        unmount_by_accident(scenario);
+    }
+}

@@ -1,0 +1,124 @@
+#pragma once
+
+/* The machines of the operator scenario. A machine is a struct sim_node together with what the
+ * operator knows about it. Its node ID, address, configuration file and disk may change while it is
+ * powered off. */
+
+#include "tests/sim/cluster/world.h"
+
+struct scenario;
+
+/* A data directory that is not mounted: the files and the metadata of all four roles. */
+struct disk_image;
+
+/* A set of machines. Bit i stands for scenario->machines[i]. */
+typedef uint32_t machine_set;
+
+enum machine_state {
+    /* The operator has stopped the machine, or has never started it. */
+    MACHINE_OFF,
+
+    /* The operator is stopping the processes one after the other. */
+    MACHINE_STOPPING,
+
+    /* The machine is meant to run. After a crash, its processes restart by themselves. */
+    MACHINE_ON,
+
+    /* A process has exited with an error that a restart does not fix. */
+    MACHINE_REJECTED,
+};
+
+struct machine {
+    struct scenario *scenario;
+    struct sim_node *node;
+    enum machine_state state;
+
+    /* When a machine that is off starts again, or 0 if no start is scheduled. */
+    uint64_t start_us;
+
+    /* The store on the mounted disk, or 0 if no shardhost has run on the disk yet. */
+    uint64_t store;
+
+    /* Whether a shardhost on the mounted disk has been seen with a cluster ID. */
+    bool has_cluster;
+
+    /* Whether the mounted disk is an older copy of the store. */
+    bool rolled_back;
+
+    /* The original disk while the node runs on an empty directory, or NULL. Owned. */
+    struct disk_image *unmounted;
+
+    /* The store on `unmounted` if it is missing because of a fault, otherwise 0. Such a store still
+     * counts toward the quorum that the operator has to preserve. */
+    uint64_t missing_store;
+
+    char seed_names[SIM_NODES_MAX][16];
+    const char *seeds[SIM_NODES_MAX];
+};
+
+/* Initializes all machines as spares. machines_close releases their unmounted disks. */
+void machines_open(struct scenario *scenario);
+void machines_close(struct scenario *scenario);
+
+/* Starts the machines whose start is due, and advances graceful shutdowns. */
+void machines_step(struct scenario *scenario);
+
+/* ---- Sets ---- */
+
+static inline machine_set machine_bit(const struct machine *machine)
+{
+    return (machine_set)1 << machine->node->number;
+}
+
+static inline size_t machine_set_size(machine_set set)
+{
+    return (size_t)__builtin_popcount(set);
+}
+
+machine_set machines_used_as(const struct scenario *scenario, enum sim_node_use use);
+
+/* Returns the members that are in the given state. */
+machine_set machines_members_in(const struct scenario *scenario, enum machine_state state);
+
+/* Removes the first machine from the set and returns it, or returns NULL if the set is empty. */
+struct machine *machines_take(struct scenario *scenario, machine_set *set);
+
+/* Returns a random machine of the set, or NULL if the set is empty. */
+struct machine *machines_draw(struct scenario *scenario, machine_set set);
+
+/* ---- Life cycle ---- */
+
+/* Takes a spare machine, which must exist, and gives it a new node ID, a fresh address, an empty
+ * disk and the cluster's configuration file. The machine is still off. */
+struct machine *machine_provision(struct scenario *scenario, enum sim_node_use use);
+
+/* Powers the machine off, destroys its disks and makes it a spare. */
+void machine_retire(struct machine *machine);
+
+/* Starts all processes of a machine that is off. Its seeds are the current addresses of the other
+ * machines of its cluster. */
+void machine_start(struct machine *machine);
+
+/* Begins a graceful shutdown, which machines_step completes. */
+void machine_stop(struct machine *machine);
+
+/* Cuts the power, so that data that was not synced may be lost. The machine stays off. */
+void machine_power_off(struct machine *machine);
+
+/* Returns the shardhost role of the machine, or NULL if that process is not running. */
+void *machine_shardhost(const struct machine *machine);
+
+/* ---- Disks ---- */
+
+/* Returns a copy of the mounted disk, also while the machine runs. The caller owns the copy. */
+struct disk_image *machine_copy_disk(struct machine *machine);
+
+/* Mounts `disk`, or an empty disk if it is NULL, on a machine that is off. Takes ownership of
+ * `disk`, and returns the disk that was mounted, which the caller then owns. */
+struct disk_image *machine_swap_disk(struct machine *machine, struct disk_image *disk);
+
+/* Like machine_swap_disk, but destroys the disk that was mounted. */
+void machine_overwrite_disk(struct machine *machine, struct disk_image *disk);
+
+/* Frees the disk and sets *disk to NULL. Does nothing if it is already NULL. */
+void disk_image_free(struct disk_image **disk);

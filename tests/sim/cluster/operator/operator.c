@@ -1,0 +1,260 @@
+/* Routine maintenance as deploy/README.md describes it. The operator knows nothing about the faults
+ * and relies only on ok-to-stop. It does not wait for a node to return before it asks about the
+ * next one, so the product alone limits how many nodes are down. */
+
+#include "tests/sim/cluster/operator/calls.h"
+#include "tests/sim/cluster/operator/faults.h"
+#include "tests/sim/cluster/operator/scenario.h"
+#include "tests/sim/cluster/operator/oracle.h"
+
+#define DOWNTIME_MS_MAX 2500
+
+static size_t member_count(const struct scenario *scenario)
+{
+    return machine_set_size(machines_used_as(scenario, SIM_NODE_MEMBER));
+}
+
+static struct machine *draw_running_member(struct scenario *scenario)
+{
+    return machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
+}
+
+/* ---- ok-to-stop ---- */
+
+bool operator_ask(struct scenario *scenario, machine_set targets)
+{
+    struct machine *through = draw_running_member(scenario);
+    if (through == NULL) {
+        return false;
+    }
+    uint64_t cancel_us = UINT64_MAX;
+    if (nk_prng_chance(scenario->prng, 100000)) {
+        cancel_us = scenario->world->now_us + nk_prng_below(scenario->prng, 3 * SCENARIO_STEP_US);
+    }
+    sim_trace(scenario->world, "ok-to-stop", through->node->node_id, targets);
+    oracle_begin_stop_request(scenario->oracle);
+    struct call *call = call_ok_to_stop(through, targets);
+    while (call_result(call) == CALL_PENDING && scenario->world->now_us < cancel_us &&
+           scenario_wait(scenario, SCENARIO_STEP_US)) {
+    }
+    enum call_result result = call_result(call);
+    call_close(&call);
+    if (result == CALL_YES) {
+        oracle_check_stop_allowed(scenario->oracle, targets);
+    }
+    scenario_count(scenario, result == CALL_YES       ? ACTION_STOP_ALLOWED
+                             : result == CALL_PENDING ? ACTION_CANCEL
+                                                      : ACTION_STOP_DENIED);
+    return result == CALL_YES && !scenario->world->failed;
+}
+
+bool operator_ask_until(struct scenario *scenario, machine_set targets, uint64_t timeout_ms)
+{
+    uint64_t deadline_us = scenario->world->now_us + timeout_ms * NK_US_PER_MS;
+    while (!operator_ask(scenario, targets)) {
+        if (scenario->world->now_us >= deadline_us || !scenario_pause(scenario, 10, 200)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+void operator_stop(struct scenario *scenario, machine_set targets)
+{
+    if (faults_in_effect(scenario->faults)) {
+        scenario_count(scenario, ACTION_STOP_DURING_FAULT);
+    }
+    if (machine_set_size(targets | machines_members_in(scenario, MACHINE_OFF)) > 1) {
+        scenario_count(scenario, ACTION_STOP_SECOND_NODE);
+    }
+    bool graceful = nk_prng_chance(scenario->prng, 500000);
+    for (struct machine *machine; (machine = machines_take(scenario, &targets)) != NULL;) {
+        if (graceful) {
+            machine_stop(machine);
+        } else {
+            machine_power_off(machine);
+        }
+    }
+    while (machines_members_in(scenario, MACHINE_STOPPING) != 0 &&
+           scenario_wait(scenario, SCENARIO_STEP_US)) {
+    }
+}
+
+/* ---- Actions ---- */
+
+/* Sometimes gives the machine a configuration file with another replication factor. The founders
+ * have to agree, so this happens only after the bootstrap. */
+static void edit_configuration(struct scenario *scenario, struct machine *machine)
+{
+    static const uint32_t factors[] = {1, 1, 2, 3, 5};
+    uint32_t factor = factors[nk_prng_below(scenario->prng, NK_COUNT_OF(factors))];
+    if (oracle_registry(scenario->oracle)->store_count > 0 &&
+        nk_prng_chance(scenario->prng, 400000) &&
+        factor != scenario->world->config.cluster.replication_factor) {
+        machine->node->config.cluster.replication_factor = factor;
+        scenario_count(scenario, ACTION_MISCONFIGURE);
+    }
+}
+
+static void schedule_start(struct scenario *scenario, struct machine *machine)
+{
+    uint64_t ms_max = nk_prng_chance(scenario->prng, 500000) ? DOWNTIME_MS_MAX : 100;
+    edit_configuration(scenario, machine);
+    machine->start_us =
+        scenario->world->now_us + nk_prng_between(scenario->prng, 1, ms_max) * NK_US_PER_MS;
+}
+
+static void add_node(struct scenario *scenario)
+{
+    struct machine *machine = machine_provision(scenario, SIM_NODE_MEMBER);
+    edit_configuration(scenario, machine);
+    machine_start(machine);
+    if (nk_prng_chance(scenario->prng, 200000)) {
+        faults_cause(scenario->faults);
+    }
+    scenario_count(scenario,
+                   faults_in_effect(scenario->faults) ? ACTION_ADD_DURING_FAULT : ACTION_ADD);
+}
+
+/* Retires a stopped machine and starts a node with a new ID, sometimes at the same address.
+ * operator_step removes the old node from the cluster. */
+static void replace_node(struct scenario *scenario, struct machine *machine)
+{
+    uint8_t host = machine->node->host;
+    machine_retire(machine);
+    struct machine *successor = machine_provision(scenario, SIM_NODE_MEMBER);
+    if (nk_prng_chance(scenario->prng, 500000)) {
+        sim_node_set_host(successor->node, host);
+    }
+    schedule_start(scenario, successor);
+    scenario_count(scenario, ACTION_REPLACE);
+}
+
+/* Performs a random kind of maintenance on a machine that has just been stopped. */
+static void maintain(struct scenario *scenario, struct machine *machine)
+{
+    uint64_t kind = nk_prng_below(scenario->prng, 10);
+    if (machine->unmounted != NULL) {
+        machine_overwrite_disk(machine, machine->unmounted);
+        machine->unmounted = NULL;
+        sim_trace(scenario->world, "remount", machine->node->node_id, machine->store);
+    } else if (kind < 2) {
+        replace_node(scenario, machine);
+        return;
+    } else if (kind < 3 && member_count(scenario) > SCENARIO_MEMBERS_MIN) {
+        machine_retire(machine);
+        scenario_count(scenario, ACTION_SHRINK);
+        return;
+    } else if (kind < 5) {
+        machine_overwrite_disk(machine, NULL);
+        scenario_count(scenario, ACTION_WIPE);
+    } else if (kind < 7) {
+        machine->unmounted = machine_swap_disk(machine, NULL);
+        scenario_count(scenario, ACTION_UNMOUNT);
+    } else {
+        scenario_count(scenario, ACTION_RESTART);
+    }
+    schedule_start(scenario, machine);
+}
+
+/* Chooses one running member, or sometimes two. A node whose disk is not mounted is preferred, so
+ * that some disks return before their stores have been removed. */
+static machine_set choose_targets(struct scenario *scenario)
+{
+    machine_set running = machines_members_in(scenario, MACHINE_ON);
+    struct machine *first = machines_draw(scenario, running);
+    if (first == NULL) {
+        return 0;
+    }
+    machine_set rest = running;
+    for (struct machine *machine; (machine = machines_take(scenario, &rest)) != NULL;) {
+        if (machine->unmounted != NULL && nk_prng_chance(scenario->prng, 600000)) {
+            first = machine;
+        }
+    }
+    bool two = nk_prng_chance(scenario->prng, 150000);
+    return machine_bit(first) | (two ? machine_bit(machines_draw(scenario, running)) : 0);
+}
+
+void operator_act(struct scenario *scenario)
+{
+    size_t members = member_count(scenario);
+    uint32_t add_chance = members < SCENARIO_MEMBERS_MIN   ? 600000
+                          : members < SCENARIO_MEMBERS_MAX ? 80000
+                                                           : 0;
+    if (oracle_has_cluster(scenario->oracle) && nk_prng_chance(scenario->prng, add_chance)) {
+        add_node(scenario);
+        return;
+    }
+    machine_set targets = choose_targets(scenario);
+    if (targets == 0 || !operator_ask_until(scenario, targets, 300)) {
+        return;
+    }
+
+    /* The answer must remain valid while the cluster continues to repair and grow its groups. */
+    if (nk_prng_chance(scenario->prng, 200000) && !scenario_pause(scenario, 1, 1500)) {
+        return;
+    }
+    operator_stop(scenario, targets);
+    for (struct machine *machine;
+         !scenario->world->failed && (machine = machines_take(scenario, &targets)) != NULL;) {
+        maintain(scenario, machine);
+    }
+}
+
+/* ---- Concurrent duties ---- */
+
+static bool is_member(struct scenario *scenario, const char *node_id)
+{
+    machine_set members = machines_used_as(scenario, SIM_NODE_MEMBER);
+    for (struct machine *machine; (machine = machines_take(scenario, &members)) != NULL;) {
+        if (strcmp(machine->node->node_id, node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns the ID of a retired node that the cluster still lists, or NULL. */
+static const char *find_retired_node(struct scenario *scenario)
+{
+    const struct nk_cluster_registry *registry = oracle_registry(scenario->oracle);
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        if (nk_store_in_service(record->state) && !is_member(scenario, record->node_id)) {
+            return record->node_id;
+        }
+    }
+    return NULL;
+}
+
+static void remove_retired_nodes(struct scenario *scenario)
+{
+    if (scenario->removal != NULL) {
+        enum call_result result = call_result(scenario->removal);
+        if (result == CALL_PENDING && !nk_prng_chance(scenario->prng, 50000)) {
+            return;
+        }
+        if (result == CALL_YES || result == CALL_PENDING) {
+            scenario_count(scenario, result == CALL_YES ? ACTION_REMOVE : ACTION_CANCEL);
+        }
+        call_close(&scenario->removal);
+    }
+    const char *node_id = find_retired_node(scenario);
+    if (node_id != NULL && nk_prng_chance(scenario->prng, 50000)) {
+        struct machine *through = draw_running_member(scenario);
+        scenario->removal = through != NULL ? call_remove_node(through, node_id) : NULL;
+    }
+}
+
+void operator_step(struct scenario *scenario)
+{
+    remove_retired_nodes(scenario);
+    machine_set rejected = machines_members_in(scenario, MACHINE_REJECTED);
+    for (struct machine *machine; (machine = machines_take(scenario, &rejected)) != NULL;) {
+        machine_power_off(machine);
+        machine_overwrite_disk(machine, NULL);
+        machine_start(machine);
+        scenario_count(scenario, ACTION_REMOUNT_REMOVED);
+    }
+}

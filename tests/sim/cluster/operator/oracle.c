@@ -1,0 +1,527 @@
+#include "tests/sim/cluster/operator/oracle.h"
+
+#include <inttypes.h>
+
+#include "common/base/alloc.h"
+#include "services/shardhost/raft/raft.h"
+#include "services/shardhost/shardhost.h"
+
+/* How long a gateway may continue to report a healthy cluster after a fault. A link probe is valid
+ * for six seconds, and the gateway learns of its expiry with the next report. */
+#define HEALTH_DELAY_US (8 * NK_US_PER_SEC)
+
+/* What is known about the Raft group of one shard. */
+struct group {
+    /* The highest term in which a leader was seen, or 0, and the store of that leader. */
+    uint64_t term;
+    uint64_t leader_store;
+
+    /* The last configuration in the log of that leader. */
+    struct raft_configuration configuration;
+
+    /* The highest commit index of any replica, and that replica's term at the time. */
+    uint64_t commit;
+    uint64_t commit_term;
+
+    /* When the group last had a leader and its expected number of following replicas, or 0. */
+    uint64_t healthy_us;
+};
+
+struct oracle {
+    struct scenario *scenario;
+    struct sim_world *world;
+
+    /* The number of data shards plus one for the system shard. */
+    uint32_t group_count;
+    struct group *groups;
+
+    /* Maps a shard and a term to the number of the machine that led it, plus one. */
+    struct nk_map leaders;
+
+    /* Sets of store IDs: the stores whose disks were taken away at some time, and the stores that
+     * some version of the registry has marked as replaced or removed. */
+    struct nk_map detached;
+    struct nk_map marked_lost;
+
+    bool has_cluster;
+    uint8_t cluster_id[16];
+    struct nk_cluster_registry registry;
+
+    /* The last time at which the first machine could replicate to the second, or 0. On the
+     * diagonal, this is the last time at which the shardhost was running. */
+    uint64_t linked_us[SIM_NODES_MAX][SIM_NODES_MAX];
+
+    /* When the operator sent its latest ok-to-stop request. */
+    uint64_t stop_request_us;
+};
+
+struct oracle *oracle_open(struct scenario *scenario)
+{
+    struct oracle *oracle = nk_alloc_zero(1, sizeof *oracle);
+    oracle->scenario = scenario;
+    oracle->world = scenario->world;
+    oracle->group_count = scenario->world->config.cluster.total_shards + 1;
+    oracle->groups = nk_alloc_zero(oracle->group_count, sizeof *oracle->groups);
+    nk_map_init(&oracle->leaders);
+    nk_map_init(&oracle->detached);
+    nk_map_init(&oracle->marked_lost);
+    return oracle;
+}
+
+void oracle_close(struct oracle **oracle)
+{
+    nk_map_deinit(&(*oracle)->leaders);
+    nk_map_deinit(&(*oracle)->detached);
+    nk_map_deinit(&(*oracle)->marked_lost);
+    nk_cluster_registry_deinit(&(*oracle)->registry);
+    nk_free((*oracle)->groups);
+    nk_free(*oracle);
+    *oracle = NULL;
+}
+
+static void add_store(struct nk_map *set, uint64_t store)
+{
+    (void)nk_map_put(set, nk_bytes_of(&store, sizeof store), set);
+}
+
+static bool has_store(struct nk_map *set, uint64_t store)
+{
+    return nk_map_get(set, nk_bytes_of(&store, sizeof store)) != NULL;
+}
+
+void oracle_note_detached(struct oracle *oracle, uint64_t store)
+{
+    add_store(&oracle->detached, store);
+}
+
+const struct nk_cluster_registry *oracle_registry(const struct oracle *oracle)
+{
+    return &oracle->registry;
+}
+
+bool oracle_has_cluster(const struct oracle *oracle)
+{
+    return oracle->has_cluster;
+}
+
+uint64_t oracle_commit_index(const struct oracle *oracle, uint32_t shard)
+{
+    return oracle->groups[shard].commit;
+}
+
+/* ---- Observations of one shardhost ---- */
+
+static void observe_cluster_id(struct oracle *oracle, const struct machine *machine,
+                               const uint8_t cluster_id[16])
+{
+    bool foreign = machine->node->use == SIM_NODE_FOREIGN;
+    if (!foreign && !oracle->has_cluster) {
+        oracle->has_cluster = true;
+        memcpy(oracle->cluster_id, cluster_id, sizeof oracle->cluster_id);
+    }
+    bool ours = memcmp(oracle->cluster_id, cluster_id, sizeof oracle->cluster_id) == 0;
+    if (ours == foreign) {
+        sim_fail(oracle->world, foreign ? SIM_CHECK_ISOLATION : SIM_CHECK_CLUSTER,
+                 "%s has joined the wrong cluster", machine->node->node_id);
+    }
+}
+
+static void observe_registry(struct oracle *oracle, const struct nk_cluster_registry *registry)
+{
+    if (nk_registry_version_compare(registry->version, oracle->registry.version) <= 0) {
+        return;
+    }
+    sim_trace(oracle->world, "registry", "", registry->version.index);
+    for (size_t i = 0; i < registry->store_count; i++) {
+        const struct nk_store_record *record = &registry->stores[i];
+        if (!nk_store_is_lost(record->state)) {
+            if (nk_cluster_registry_state(&oracle->registry, record->store) == NK_STORE_REPLACED) {
+                scenario_count(oracle->scenario, ACTION_REMOUNT_REPLACED);
+            }
+            continue;
+        }
+        add_store(&oracle->marked_lost, record->store);
+        if (!has_store(&oracle->detached, record->store)) {
+            sim_fail(oracle->world, SIM_CHECK_EVICTION,
+                     "the registry marks store %" PRIx64 " of %s as lost, but it is in use",
+                     record->store, record->node_id);
+        }
+    }
+    nk_cluster_registry_deinit(&oracle->registry);
+    nk_cluster_registry_copy(registry, &oracle->registry);
+}
+
+static bool is_being_evicted(const struct raft_member *member)
+{
+    return member->before == RAFT_VOTER && member->after == RAFT_NO_MEMBER;
+}
+
+static bool was_being_evicted(const struct group *group, raft_id id)
+{
+    for (size_t i = 0; i < group->configuration.count; i++) {
+        if (group->configuration.members[i].id == id) {
+            return is_being_evicted(&group->configuration.members[i]);
+        }
+    }
+    return false;
+}
+
+/* The scenario neither moves replicas nor damages files, so the only valid reason to remove a voter
+ * is that the registry has marked its store as replaced or removed. */
+static void check_evictions(struct oracle *oracle, const struct machine *leader, uint32_t shard,
+                            const struct raft_configuration *configuration)
+{
+    for (size_t i = 0; i < configuration->count; i++) {
+        const struct raft_member *member = &configuration->members[i];
+        if (!is_being_evicted(member) || was_being_evicted(&oracle->groups[shard], member->id)) {
+            continue;
+        }
+        scenario_count(oracle->scenario, ACTION_EVICTION);
+        if (!has_store(&oracle->marked_lost, member->store)) {
+            sim_fail(oracle->world, SIM_CHECK_EVICTION,
+                     "%s evicts the voter on store %" PRIx64 " from shard %u without evidence",
+                     leader->node->node_id, member->store, shard);
+        }
+    }
+}
+
+/* Two groups of one shard number their terms and entries independently. They therefore show up as
+ * two leaders in one term, or as a leader that lacks entries that were committed before its
+ * term. */
+static void observe_leader(struct oracle *oracle, const struct machine *machine, uint32_t shard,
+                           const struct shardhost_replica *replica)
+{
+    struct group *group = &oracle->groups[shard];
+    uint64_t key[2] = {shard, replica->term};
+    void *self = (void *)(uintptr_t)(machine->node->number + 1);
+    void *other = nk_map_put(&oracle->leaders, nk_bytes_of(key, sizeof key), self);
+    if (other != NULL && other != self) {
+        sim_fail(oracle->world, SIM_CHECK_GROUP, "shard %u has two leaders in term %" PRIu64, shard,
+                 replica->term);
+    }
+    if (replica->term >= group->commit_term && replica->last < group->commit) {
+        sim_fail(oracle->world, SIM_CHECK_GROUP,
+                 "%s leads shard %u with %" PRIu64 " entries, but %" PRIu64 " were committed",
+                 machine->node->node_id, shard, replica->last, group->commit);
+    }
+    if (replica->term < group->term) {
+        if (replica->lease_valid && group->commit_term > replica->term) {
+            sim_fail(oracle->world, SIM_CHECK_GROUP,
+                     "%s has a lease for shard %u in term %" PRIu64 ", but term %" PRIu64
+                     " has committed entries",
+                     machine->node->node_id, shard, replica->term, group->commit_term);
+        }
+        return;
+    }
+    check_evictions(oracle, machine, shard, replica->configuration);
+    group->term = replica->term;
+    group->leader_store = replica->store;
+    group->configuration = *replica->configuration;
+}
+
+/* Replicas that start from different configurations can elect different leaders. A replica that has
+ * no entries must therefore have either no configuration or the one that the registry records. */
+static void check_first_configuration(struct oracle *oracle, const struct machine *machine,
+                                      uint32_t shard,
+                                      const struct raft_configuration *configuration)
+{
+    const struct nk_cluster_registry *registry = &oracle->registry;
+    if (configuration->count == 0 || shard >= registry->settings.total_shards) {
+        return;
+    }
+    const struct nk_first_configuration *first = &registry->first_configurations[shard];
+    bool equal = configuration->count == first->member_count;
+    for (size_t i = 0; equal && i < configuration->count; i++) {
+        equal = configuration->members[i].store == registry->stores[first->members[i]].store;
+    }
+    if (!equal) {
+        sim_fail(oracle->world, SIM_CHECK_GROUP,
+                 "%s starts shard %u with %zu members that differ from the recorded %u",
+                 machine->node->node_id, shard, configuration->count, first->member_count);
+    }
+}
+
+void oracle_observe(struct oracle *oracle, struct machine *machine)
+{
+    const void *shardhost = machine_shardhost(machine);
+    struct shardhost_store store;
+    shardhost_inspect_store(shardhost, &store);
+    machine->store = store.store;
+    machine->has_cluster = store.cluster_id != NULL;
+    if (machine->has_cluster) {
+        observe_cluster_id(oracle, machine, store.cluster_id);
+    }
+    if (machine->node->use == SIM_NODE_FOREIGN) {
+        return;
+    }
+    if (store.registry != NULL) {
+        observe_registry(oracle, store.registry);
+    }
+    for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
+        struct group *group = &oracle->groups[shard];
+        struct shardhost_replica replica;
+        if (!shardhost_inspect(shardhost, shard, &replica)) {
+            continue;
+        }
+        if (replica.last == 0) {
+            check_first_configuration(oracle, machine, shard, replica.configuration);
+        }
+        if (replica.leads) {
+            observe_leader(oracle, machine, shard, &replica);
+        }
+        if (replica.commit > group->commit) {
+            group->commit = replica.commit;
+            group->commit_term = replica.term;
+        }
+    }
+}
+
+/* ---- Stores and links ---- */
+
+/* Returns the member on which an intact copy of the store is mounted, or NULL. */
+static const struct machine *find_member(const struct oracle *oracle, uint64_t store)
+{
+    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+        const struct machine *machine = &oracle->scenario->machines[i];
+        if (machine->node->use == SIM_NODE_MEMBER && machine->store == store &&
+            !machine->rolled_back) {
+            return machine;
+        }
+    }
+    return NULL;
+}
+
+/* Returns the member on which a shardhost is serving the store, or NULL. */
+static const struct machine *find_running(const struct oracle *oracle, uint64_t store)
+{
+    const struct machine *machine = find_member(oracle, store);
+    return machine != NULL && machine_shardhost(machine) != NULL ? machine : NULL;
+}
+
+/* Returns whether the store is available or would be without faults. */
+static bool is_kept_by_operator(const struct oracle *oracle, uint64_t store)
+{
+    for (size_t i = 0; i < SIM_NODES_MAX; i++) {
+        if (oracle->scenario->machines[i].missing_store == store) {
+            return true;
+        }
+    }
+    const struct machine *machine = find_member(oracle, store);
+    return machine != NULL && machine->state == MACHINE_ON;
+}
+
+/* Returns whether entries of any size reach the follower, and acknowledgments reach the leader. */
+static bool can_replicate(const struct oracle *oracle, const struct machine *leader,
+                          const struct machine *follower)
+{
+    const struct sim_world *world = oracle->world;
+    size_t from = leader->node->number;
+    size_t to = follower->node->number;
+    return !world->cut[from][to] && !world->cut[to][from] && !world->drops_large[from][to];
+}
+
+/* Returns the number of replicas that a shard should have. The replication factor is the one with
+ * which the scenario bootstrapped the cluster, not the one that the product has recorded. */
+static size_t expected_replicas(const struct oracle *oracle, uint32_t shard)
+{
+    struct nk_cluster_registry registry = oracle->registry;
+    registry.settings = nk_cluster_settings_of(&oracle->world->config);
+    return nk_cluster_registry_expected_replicas(&registry, shard);
+}
+
+/* ---- Quorums ---- */
+
+static void check_operator_keeps_quorum(struct oracle *oracle, uint32_t shard)
+{
+    const struct raft_configuration *configuration = &oracle->groups[shard].configuration;
+    bool kept[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < configuration->count; i++) {
+        kept[i] = is_kept_by_operator(oracle, configuration->members[i].store);
+    }
+    if (!raft_has_quorum(configuration, kept)) {
+        sim_fail(oracle->world, SIM_CHECK_QUORUM,
+                 "shard %u has lost its quorum, although the operator obeyed ok-to-stop", shard);
+    }
+}
+
+/* Records which shardhosts are running and which links between them work. */
+static void note_working_links(struct oracle *oracle)
+{
+    const struct machine *machines = oracle->scenario->machines;
+    for (size_t from = 0; from < SIM_NODES_MAX; from++) {
+        for (size_t to = 0; machine_shardhost(&machines[from]) != NULL && to < SIM_NODES_MAX;
+             to++) {
+            if (machine_shardhost(&machines[to]) != NULL &&
+                can_replicate(oracle, &machines[from], &machines[to])) {
+                oracle->linked_us[from][to] = oracle->world->now_us;
+            }
+        }
+    }
+}
+
+/* Returns whether the voters on these machines are a quorum, and all of them have reached each
+ * other since the ok-to-stop request. */
+static bool is_connected_quorum(const struct oracle *oracle,
+                                const struct raft_configuration *configuration, machine_set set)
+{
+    bool chosen[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < configuration->count; i++) {
+        const struct machine *machine = find_member(oracle, configuration->members[i].store);
+        chosen[i] = machine != NULL && (machine_bit(machine) & set) != 0;
+        for (size_t to = 0; chosen[i] && to < SIM_NODES_MAX; to++) {
+            if ((set >> to & 1) != 0 &&
+                oracle->linked_us[machine->node->number][to] <= oracle->stop_request_us) {
+                return false;
+            }
+        }
+    }
+    return raft_has_quorum(configuration, chosen);
+}
+
+/* Groups are small enough to try every subset of the remaining machines. */
+static bool survives_stop(const struct oracle *oracle, const struct group *group,
+                          machine_set targets)
+{
+    machine_set remaining = 0;
+    for (size_t i = 0; i < group->configuration.count; i++) {
+        const struct machine *machine = find_member(oracle, group->configuration.members[i].store);
+        remaining |= machine != NULL ? machine_bit(machine) & ~targets : 0;
+    }
+    for (machine_set subset = remaining; subset != 0; subset = (subset - 1) & remaining) {
+        if (is_connected_quorum(oracle, &group->configuration, subset)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+void oracle_begin_stop_request(struct oracle *oracle)
+{
+    oracle->stop_request_us = oracle->world->now_us;
+}
+
+void oracle_check_stop_allowed(struct oracle *oracle, machine_set targets)
+{
+    for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
+        if (!survives_stop(oracle, &oracle->groups[shard], targets)) {
+            sim_fail(oracle->world, SIM_CHECK_QUORUM,
+                     "ok-to-stop succeeded, but the remaining voters of shard %u are not a running "
+                     "and connected quorum",
+                     shard);
+        }
+    }
+}
+
+/* ---- Health ---- */
+
+/* Returns the latest time since which the leader could replicate to the expected number of members,
+ * including itself, though not necessarily to all of them at once. Returns 0 if there is none. */
+static uint64_t find_healthy_us(const struct oracle *oracle, uint32_t shard)
+{
+    const struct group *group = &oracle->groups[shard];
+    const struct machine *leader = find_member(oracle, group->leader_store);
+    size_t count = leader != NULL ? group->configuration.count : 0;
+    uint64_t linked_us[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < count; i++) {
+        const struct machine *member = find_member(oracle, group->configuration.members[i].store);
+        linked_us[i] =
+            member != NULL ? oracle->linked_us[leader->node->number][member->node->number] : 0;
+    }
+    size_t expected = expected_replicas(oracle, shard);
+    uint64_t healthy_us = 0;
+    for (size_t i = 0; i < count; i++) {
+        size_t linked_since = 0;
+        for (size_t j = 0; j < count; j++) {
+            linked_since += linked_us[j] >= linked_us[i];
+        }
+        healthy_us = linked_since >= expected ? nk_max_u64(healthy_us, linked_us[i]) : healthy_us;
+    }
+    return healthy_us;
+}
+
+void oracle_check_healthy_report(struct oracle *oracle, const struct machine *reporter)
+{
+    for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
+        uint64_t healthy_us = oracle->groups[shard].healthy_us;
+        if (healthy_us == 0 || oracle->world->now_us - healthy_us > HEALTH_DELAY_US) {
+            sim_fail(oracle->world, SIM_CHECK_HEALTH,
+                     "%s reports a healthy cluster, but shard %u has been degraded since %" PRIu64
+                     " ms",
+                     reporter->node->node_id, shard, healthy_us / NK_US_PER_MS);
+        }
+    }
+}
+
+void oracle_sample(struct oracle *oracle)
+{
+    note_working_links(oracle);
+    for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
+        struct group *group = &oracle->groups[shard];
+        if (group->term == 0) {
+            continue;
+        }
+        check_operator_keeps_quorum(oracle, shard);
+        group->healthy_us = nk_max_u64(group->healthy_us, find_healthy_us(oracle, shard));
+    }
+}
+
+/* Returns why the shard is not fully replicated, or NULL if it is. */
+static const char *find_replication_defect(const struct oracle *oracle, uint32_t shard)
+{
+    const struct group *group = &oracle->groups[shard];
+    const struct raft_configuration *configuration = &group->configuration;
+    size_t expected = expected_replicas(oracle, shard);
+    if (group->term == 0) {
+        return " has never had a leader";
+    }
+    if (configuration->count != expected) {
+        return configuration->count < expected ? " has too few replicas" : " has too many replicas";
+    }
+    for (size_t i = 0; i < configuration->count; i++) {
+        const struct raft_member *member = &configuration->members[i];
+        const struct machine *machine = find_running(oracle, member->store);
+        struct shardhost_replica replica;
+        if (machine == NULL || !shardhost_inspect(machine_shardhost(machine), shard, &replica)) {
+            return " lists a replica that is not running";
+        }
+
+        /* In a group of two, the second replica is a learner. */
+        if (member->before != member->after || (member->after != RAFT_VOTER && expected != 2)) {
+            return " has a replica that does not vote";
+        }
+        if (replica.last < group->commit) {
+            return " has a replica that is behind";
+        }
+        if (member->store == group->leader_store && !replica.lease_valid) {
+            return " has no leader";
+        }
+    }
+    return NULL;
+}
+
+bool oracle_fully_replicated(struct oracle *oracle, struct nk_text *reason)
+{
+    machine_set members = machines_used_as(oracle->scenario, SIM_NODE_MEMBER);
+    if (nk_cluster_registry_count(&oracle->registry, NK_STORE_ACTIVE) > machine_set_size(members)) {
+        nk_text_add(reason, "the registry lists an active store that no longer exists");
+        return false;
+    }
+    for (struct machine *machine; (machine = machines_take(oracle->scenario, &members)) != NULL;) {
+        if (nk_cluster_registry_state(&oracle->registry, machine->store) != NK_STORE_ACTIVE) {
+            nk_text_add(reason, "the registry does not list the current store of ");
+            nk_text_add(reason, machine->node->node_id);
+            nk_text_add(reason, " as active");
+            return false;
+        }
+    }
+    for (uint32_t shard = 0; shard < oracle->group_count; shard++) {
+        const char *defect = find_replication_defect(oracle, shard);
+        if (defect != NULL) {
+            nk_text_add(reason, "shard ");
+            nk_text_add_u64(reason, shard);
+            nk_text_add(reason, defect);
+            return false;
+        }
+    }
+    return true;
+}

@@ -1,0 +1,51 @@
+#pragma once
+
+/* The ground truth of the operator scenario, and the checks that need it.
+ *
+ * The module reads the Raft state of every replica directly and combines it with what the simulator
+ * knows about processes, disks and links. It does not use the product's replication reports or its
+ * health function, because those are under test. A violation fails the run through sim_fail. */
+
+#include "common/service/cluster_registry.h"
+#include "tests/sim/cluster/operator/scenario.h"
+
+/* The caller releases the result with oracle_close. */
+struct oracle *oracle_open(struct scenario *scenario);
+void oracle_close(struct oracle **oracle);
+
+/* Records and checks the state of a machine whose shardhost is running. */
+void oracle_observe(struct oracle *oracle, struct machine *machine);
+
+/* Checks the invariants that span machines. Must be called at every step, both before and after
+ * faults begin or end. */
+void oracle_sample(struct oracle *oracle);
+
+/* Records that a store's disk was wiped, unmounted or retired. Only such a store may ever be marked
+ * as replaced or removed. */
+void oracle_note_detached(struct oracle *oracle, uint64_t store);
+
+/* Returns the newest registry that any member has had. It is empty before the bootstrap, and it is
+ * valid until simulated time passes. */
+const struct nk_cluster_registry *oracle_registry(const struct oracle *oracle);
+
+/* Returns whether any member has had a cluster ID. */
+bool oracle_has_cluster(const struct oracle *oracle);
+
+/* Returns the highest commit index that any replica of the shard has had. */
+uint64_t oracle_commit_index(const struct oracle *oracle, uint32_t shard);
+
+/* Must be called when the operator sends an ok-to-stop request. */
+void oracle_begin_stop_request(struct oracle *oracle);
+
+/* Checks a positive answer to ok-to-stop. Without `targets`, the current configuration of every
+ * shard must have a quorum of voters that are running and connected to each other. A fault that
+ * began after the request is ignored, because no answer can be guaranteed to reflect it. */
+void oracle_check_stop_allowed(struct oracle *oracle, machine_set targets);
+
+/* Checks a gateway's report that the cluster is healthy. Every shard must recently have had a
+ * leader and its expected number of running replicas with working links to that leader. */
+void oracle_check_healthy_report(struct oracle *oracle, const struct machine *reporter);
+
+/* Returns whether the active stores are exactly those of the members, and every shard has exactly
+ * its expected replicas, all of them running and caught up. Otherwise, appends the reason. */
+bool oracle_fully_replicated(struct oracle *oracle, struct nk_text *reason);

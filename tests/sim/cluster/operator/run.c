@@ -1,0 +1,294 @@
+/* The phases of an operator run: bootstrap, maintenance under faults, and recovery. */
+
+#include "tests/sim/cluster/operator/run.h"
+
+#include <inttypes.h>
+
+#include "tests/sim/cluster/operator/calls.h"
+#include "tests/sim/cluster/operator/faults.h"
+#include "tests/sim/cluster/operator/scenario.h"
+#include "tests/sim/cluster/operator/oracle.h"
+
+static const char *const action_names[ACTION_COUNT] = {
+    [ACTION_STOP_ALLOWED] = "ok-to-stop succeeded",
+    [ACTION_STOP_DENIED] = "ok-to-stop denied or failed",
+    [ACTION_STOP_DURING_FAULT] = "node stopped during a network fault",
+    [ACTION_STOP_SECOND_NODE] = "several nodes stopped at the same time",
+    [ACTION_RESTART] = "node restarted",
+    [ACTION_WIPE] = "node wiped",
+    [ACTION_REPLACE] = "node replaced under a new node ID",
+    [ACTION_SHRINK] = "node retired without a replacement",
+    [ACTION_REMOVE] = "remove succeeded",
+    [ACTION_ADD] = "node added",
+    [ACTION_ADD_DURING_FAULT] = "node added during a network fault",
+    [ACTION_MISCONFIGURE] = "node configured with another replication factor",
+    [ACTION_CANCEL] = "ok-to-stop or remove canceled",
+    [ACTION_UNMOUNT] = "disk unmounted after ok-to-stop",
+    [ACTION_UNMOUNT_BY_ACCIDENT] = "disk unmounted without ok-to-stop",
+    [ACTION_REMOUNT_REPLACED] = "replaced store became active again",
+    [ACTION_REMOUNT_REMOVED] = "removed store returned and was wiped",
+    [ACTION_CLONE] = "node cloned",
+    [ACTION_ROLLBACK] = "disk rolled back",
+    [ACTION_ADDRESS_REUSE] = "address taken over by another cluster",
+    [ACTION_PARTITION] = "node isolated",
+    [ACTION_PARTIAL_PARTITION] = "partial partition",
+    [ACTION_ONE_WAY_PARTITION] = "one-way partition",
+    [ACTION_LARGE_FRAMES_DROPPED] = "link dropped large frames",
+    [ACTION_CRASH] = "node or process crashed",
+    [ACTION_EVICTION] = "eviction of a voter checked",
+    [ACTION_HEALTHY_REPORT] = "report of a healthy cluster checked",
+};
+
+const char *scenario_action_name(enum scenario_action action)
+{
+    return action_names[action];
+}
+
+void scenario_count(struct scenario *scenario, enum scenario_action action)
+{
+    scenario->counts->actions[action]++;
+    if (action != ACTION_HEALTHY_REPORT) {
+        sim_trace(scenario->world, "operator", action_names[action], 0);
+    }
+}
+
+/* ---- Hooks ---- */
+
+static struct machine *machine_of(const struct sim_process *process)
+{
+    return &process->world->scenario->machines[process->node->number];
+}
+
+static bool has_removed_store(const struct machine *machine)
+{
+    const struct nk_cluster_registry *registry = oracle_registry(machine->scenario->oracle);
+    return nk_cluster_registry_state(registry, machine->store) == NK_STORE_REMOVED;
+}
+
+void scenario_observe_shardhost(struct sim_process *shardhost)
+{
+    oracle_observe(shardhost->world->scenario->oracle, machine_of(shardhost));
+}
+
+bool scenario_expects_errors(const struct sim_process *process)
+{
+    const struct machine *machine = machine_of(process);
+    return process->node->use == SIM_NODE_CLONE || machine->rolled_back ||
+           has_removed_store(machine);
+}
+
+bool scenario_accept_exit(struct sim_process *process)
+{
+    struct machine *machine = machine_of(process);
+    bool expected = process->node->use == SIM_NODE_CLONE || has_removed_store(machine);
+    if (expected && machine->state == MACHINE_ON) {
+        machine->state = MACHINE_REJECTED;
+    }
+    return expected;
+}
+
+/* ---- Waiting ---- */
+
+static void check_one_health_report(struct scenario *scenario)
+{
+    struct machine *machine = machines_draw(scenario, machines_members_in(scenario, MACHINE_ON));
+    if (machine != NULL && call_reports_healthy(machine)) {
+        scenario_count(scenario, ACTION_HEALTHY_REPORT);
+        oracle_check_healthy_report(scenario->oracle, machine);
+    }
+}
+
+bool scenario_wait(struct scenario *scenario, uint64_t span_us)
+{
+    struct sim_world *world = scenario->world;
+    uint64_t end_us = world->now_us + span_us;
+    while (!world->failed && world->now_us < end_us) {
+        machines_step(scenario);
+        operator_step(scenario);
+        faults_step(scenario->faults);
+        oracle_sample(scenario->oracle);
+        sim_world_advance(world, SCENARIO_STEP_US);
+        oracle_sample(scenario->oracle);
+        check_one_health_report(scenario);
+    }
+    return !world->failed;
+}
+
+bool scenario_pause(struct scenario *scenario, uint64_t min_ms, uint64_t max_ms)
+{
+    return scenario_wait(scenario, nk_prng_between(scenario->prng, min_ms, max_ms) * NK_US_PER_MS);
+}
+
+static bool member_is_healthy(struct machine *machine, struct nk_text *reason)
+{
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        struct sim_process *process = &machine->node->processes[which];
+        const char *why = "not running";
+        if (process->role == NULL || !nk_health_ready(process->context.health, &why)) {
+            nk_text_add(reason, process->name);
+            nk_text_add(reason, " is not ready: ");
+            nk_text_add(reason, why);
+            return false;
+        }
+    }
+    if (!call_reports_healthy(machine)) {
+        nk_text_add(reason, machine->node->node_id);
+        nk_text_add(reason, " does not report a healthy cluster: ");
+        struct nk_buf json = {0};
+        nk_health_json(machine->node->processes[SIM_GATEWAY].context.health, &json);
+        nk_text_add_bytes(reason, nk_buf_bytes(&json));
+        nk_buf_deinit(&json);
+        return false;
+    }
+    return true;
+}
+
+static bool cluster_is_healthy(struct scenario *scenario, struct nk_text *reason)
+{
+    bool healthy = oracle_fully_replicated(scenario->oracle, reason);
+    machine_set members = machines_used_as(scenario, SIM_NODE_MEMBER);
+    for (struct machine *machine;
+         healthy && (machine = machines_take(scenario, &members)) != NULL;) {
+        healthy = member_is_healthy(machine, reason);
+    }
+    return healthy;
+}
+
+bool scenario_await_health(struct scenario *scenario, enum sim_check check, const char *after)
+{
+    struct sim_world *world = scenario->world;
+    uint64_t deadline_us = world->now_us + world->options.settle_ms * NK_US_PER_MS;
+    while (scenario_wait(scenario, SCENARIO_STEP_US)) {
+        char memory[1024];
+        struct nk_text reason;
+        nk_text_init(&reason, memory, sizeof memory);
+        if (cluster_is_healthy(scenario, &reason)) {
+            return true;
+        }
+        if (world->now_us >= deadline_us) {
+            sim_fail(world, check, "%" PRIu64 " ms after %s: %s", world->options.settle_ms, after,
+                     memory);
+        }
+    }
+    return false;
+}
+
+/* ---- Phases ---- */
+
+static void start_members(struct scenario *scenario)
+{
+    machine_set stopped = machines_members_in(scenario, MACHINE_OFF);
+    for (struct machine *machine; (machine = machines_take(scenario, &stopped)) != NULL;) {
+        machine_start(machine);
+    }
+}
+
+/* Starts the founders. In some seeds, faults and maintenance begin before the cluster has
+ * formed. */
+static void bootstrap(struct scenario *scenario)
+{
+    static const uint64_t sizes[] = {1, 3, 3, 3, 3, 4, 5, 5};
+    struct sim_world *world = scenario->world;
+    uint64_t size = sizes[nk_prng_below(scenario->prng, NK_COUNT_OF(sizes))];
+    for (uint64_t i = 0; i < (world->options.nodes != 0 ? world->options.nodes : size); i++) {
+        (void)machine_provision(scenario, SIM_NODE_MEMBER);
+    }
+    start_members(scenario);
+    if (nk_prng_chance(scenario->prng, 200000)) {
+        incidents_start_foreign_cluster(scenario);
+    }
+    if (world->profile.calm_start) {
+        (void)scenario_await_health(scenario, SIM_CHECK_CLUSTER, "the first start");
+    } else {
+        faults_cause(scenario->faults);
+    }
+    sim_workload_open(world);
+}
+
+static void run_maintenance(struct scenario *scenario)
+{
+    struct sim_world *world = scenario->world;
+    uint64_t end_us = world->now_us + world->options.run_ms * NK_US_PER_MS;
+    uint64_t incident_us =
+        world->now_us + nk_prng_below(scenario->prng, world->options.run_ms) * NK_US_PER_MS;
+    uint64_t pause_ms_max = nk_prng_between(scenario->prng, 10, 1000);
+    faults_resume(scenario->faults);
+    while (!world->failed && world->now_us < end_us) {
+        if (world->now_us >= incident_us) {
+            incident_us = UINT64_MAX;
+            incidents_cause(scenario);
+            faults_resume(scenario->faults);
+        } else {
+            operator_act(scenario);
+        }
+
+        /* A script runs its next command at once, before any failure detector has reacted. */
+        if (nk_prng_chance(scenario->prng, 700000)) {
+            (void)scenario_pause(scenario, 1, pause_ms_max);
+        }
+    }
+}
+
+/* Lets the clients finish and read every key through every gateway. */
+static void verify_data(struct scenario *scenario)
+{
+    struct sim_world *world = scenario->world;
+    uint64_t deadline_us = world->now_us + world->options.settle_ms * NK_US_PER_MS;
+    sim_workload_settle(world);
+    while (!sim_workload_settled(world) && scenario_wait(scenario, SCENARIO_STEP_US)) {
+        if (world->now_us >= deadline_us) {
+            sim_fail(world, SIM_CHECK_SERVE, "a client was not served by a healthy cluster");
+        }
+    }
+    if (!world->failed) {
+        sim_workload_check(world);
+    }
+}
+
+static void recover(struct scenario *scenario)
+{
+    struct sim_world *world = scenario->world;
+    faults_suspend(scenario->faults);
+    world->profile.frame_lost = 0;
+    world->profile.lane_full = 0;
+
+    /* In some seeds, the cluster has to recover from nothing but the contents of its disks. */
+    if (nk_prng_chance(scenario->prng, 250000)) {
+        machine_set running = machines_members_in(scenario, MACHINE_ON);
+        for (struct machine *machine; (machine = machines_take(scenario, &running)) != NULL;) {
+            machine_power_off(machine);
+        }
+    }
+    start_members(scenario);
+    if (scenario_await_health(scenario, SIM_CHECK_REPAIR, "the faults stopped")) {
+        verify_data(scenario);
+    }
+}
+
+void scenario_run_seed(uint64_t seed, const struct sim_options *options,
+                       struct scenario_counts *counts, struct sim_result *out_result)
+{
+    struct sim_world *world;
+    sim_world_open(seed, options, &world);
+    struct scenario scenario = {.world = world, .prng = &world->prng_faults, .counts = counts};
+    world->scenario = &scenario;
+    machines_open(&scenario);
+    scenario.oracle = oracle_open(&scenario);
+    scenario.faults = faults_open(&scenario);
+
+    bootstrap(&scenario);
+    run_maintenance(&scenario);
+    if (!world->failed) {
+        recover(&scenario);
+    }
+    if (world->failed) {
+        sim_world_trace_replicas(world);
+    }
+
+    sim_world_result(world, out_result);
+    call_close(&scenario.removal);
+    sim_world_close(&world);
+    faults_close(&scenario.faults);
+    oracle_close(&scenario.oracle);
+    machines_close(&scenario);
+}

@@ -1,0 +1,72 @@
+#pragma once
+
+/* The scenario of `norikv-sim --operator`: an operator follows the manual and trusts the product,
+ * while the network is partitioned and configuration files disagree. ../README.md describes the
+ * actions and the checks.
+ *
+ *   run.c         the phases of a run, and the work that continues while the operator waits
+ *   operator.c    routine maintenance: stop, restart, wipe, replace, remove and add nodes
+ *   incidents.c   clones, rolled-back disks, unmounted disks and a second cluster
+ *   faults.c      partitions and crashes
+ *   machines.c    machines, their addresses, configuration files and disks
+ *   calls.c       the requests that norikvctl sends
+ *   oracle.c      the actual state of the Raft groups, against which answers are checked
+ *
+ * Everything runs on the simulator's only thread. */
+
+#include "tests/sim/cluster/world.h"
+
+/* The events that are counted to show that the seeds exercise what they are meant to. */
+enum scenario_action {
+    ACTION_STOP_ALLOWED,
+    ACTION_STOP_DENIED,
+    ACTION_STOP_DURING_FAULT,
+    ACTION_STOP_SECOND_NODE,
+    ACTION_RESTART,
+    ACTION_WIPE,
+    ACTION_REPLACE,
+    ACTION_SHRINK,
+    ACTION_REMOVE,
+    ACTION_ADD,
+    ACTION_ADD_DURING_FAULT,
+    ACTION_MISCONFIGURE,
+    ACTION_CANCEL,
+    ACTION_UNMOUNT,
+    ACTION_UNMOUNT_BY_ACCIDENT,
+    ACTION_REMOUNT_REPLACED,
+    ACTION_REMOUNT_REMOVED,
+    ACTION_CLONE,
+    ACTION_ROLLBACK,
+    ACTION_ADDRESS_REUSE,
+    ACTION_PARTITION,
+    ACTION_PARTIAL_PARTITION,
+    ACTION_ONE_WAY_PARTITION,
+    ACTION_LARGE_FRAMES_DROPPED,
+    ACTION_CRASH,
+    ACTION_EVICTION,
+    ACTION_HEALTHY_REPORT,
+    ACTION_COUNT,
+};
+
+struct scenario_counts {
+    uint64_t actions[ACTION_COUNT];
+};
+
+/* Returns a static description of the action. */
+const char *scenario_action_name(enum scenario_action action);
+
+/* Runs one seed and adds its actions to `counts`. */
+void scenario_run_seed(uint64_t seed, const struct sim_options *options,
+                       struct scenario_counts *counts, struct sim_result *out_result);
+
+/* ---- Hooks for process.c, which calls them only if world->scenario is set ---- */
+
+/* Checks the replicas of a running shardhost. Must be called after each of its ticks. */
+void scenario_observe_shardhost(struct sim_process *shardhost);
+
+/* Returns whether the scenario has given the process a reason to log errors. */
+bool scenario_expects_errors(const struct sim_process *process);
+
+/* Returns whether the scenario has given the process a reason to exit. If so, the scenario stops
+ * the rest of the node, and the caller must not restart the process. */
+bool scenario_accept_exit(struct sim_process *process);

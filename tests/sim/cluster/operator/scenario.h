@@ -1,0 +1,80 @@
+#pragma once
+
+/* The state and the functions that the files of this directory share.
+ *
+ * The operator is written as sequential code. Simulated time passes only inside scenario_wait,
+ * which also runs everything that happens concurrently with the operator. */
+
+#include "tests/sim/cluster/operator/machines.h"
+#include "tests/sim/cluster/operator/run.h"
+
+/* The operator keeps the cluster within these sizes once it has grown to the minimum. */
+#define SCENARIO_MEMBERS_MIN 3
+#define SCENARIO_MEMBERS_MAX 6
+
+/* The interval at which the scenario polls requests and samples the ground truth. */
+#define SCENARIO_STEP_US     (10 * NK_US_PER_MS)
+
+struct scenario {
+    struct sim_world *world;
+
+    /* The source of all decisions of the operator and of faults.c. */
+    struct nk_prng *prng;
+    struct scenario_counts *counts;
+    struct machine machines[SIM_NODES_MAX];
+    struct oracle *oracle;
+    struct faults *faults;
+
+    /* The pending `norikvctl remove`, or NULL. */
+    struct call *removal;
+
+    /* Node IDs and fresh addresses are numbered, so that neither is used twice by accident. */
+    unsigned next_node_number;
+    uint8_t next_host;
+
+    /* The addresses that the second cluster has had, indexed by host number. */
+    bool foreign_hosts[UINT8_MAX + 1];
+};
+
+/* ---- run.c ---- */
+
+void scenario_count(struct scenario *scenario, enum scenario_action action);
+
+/* Lets at least `span_us` of simulated time pass. Returns false if a check has failed. */
+bool scenario_wait(struct scenario *scenario, uint64_t span_us);
+
+/* Waits for a random time between the two bounds. Returns false if a check has failed. */
+bool scenario_pause(struct scenario *scenario, uint64_t min_ms, uint64_t max_ms);
+
+/* Waits until every shard is fully replicated and every member reports a healthy cluster. Fails
+ * `check` if that takes longer than --settle-ms. No fault may be in effect. `after` names the
+ * preceding event for the failure message. Returns false if any check has failed. */
+bool scenario_await_health(struct scenario *scenario, enum sim_check check, const char *after);
+
+/* ---- operator.c ---- */
+
+/* Performs one random maintenance action, or nothing if ok-to-stop denies it. */
+void operator_act(struct scenario *scenario);
+
+/* Runs ok-to-stop once for a set of members and checks the answer against the ground truth.
+ * Returns true if the members may be stopped. */
+bool operator_ask(struct scenario *scenario, machine_set targets);
+
+/* Repeats operator_ask until it succeeds or `timeout_ms` has passed. */
+bool operator_ask_until(struct scenario *scenario, machine_set targets, uint64_t timeout_ms);
+
+/* Stops members for which ok-to-stop has just succeeded, gracefully or by cutting their power.
+ * Returns when their processes have exited. */
+void operator_stop(struct scenario *scenario, machine_set targets);
+
+/* Runs `norikvctl remove` for nodes that no longer exist, and wipes nodes that have exited because
+ * their store was removed. Must be called at every step. */
+void operator_step(struct scenario *scenario);
+
+/* ---- incidents.c ---- */
+
+/* Starts a second cluster of one or two nodes, which has no clients. */
+void incidents_start_foreign_cluster(struct scenario *scenario);
+
+/* Causes one random incident and sees it through, if the state of the cluster permits it. */
+void incidents_cause(struct scenario *scenario);

@@ -1,0 +1,149 @@
+/* The check `routing`. One gateway of a whole cluster loses its connections to some shardhosts, in
+ * one direction or in both. It must still write and read every shard, and find a relay for each
+ * of those shardhosts, within RECOVERY_US. */
+
+#include "tests/sim/cluster/world.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/hash.h"
+#include "proto/frame.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/gateway/gateway.h"
+
+#define RECOVERY_US (3 * NK_US_PER_SEC)
+#define STEP_US     (10 * NK_US_PER_MS)
+#define POLL_US     (200 * NK_US_PER_MS)
+
+/* Frames and jobs that were delayed before the network became reliable arrive within this time. */
+#define CALM_US     NK_US_PER_SEC
+
+struct routed_request {
+    struct gateway_request request;
+    struct nk_buf message;
+    struct sim_world *world;
+
+    /* NULL after the caller has stopped waiting. */
+    bool *done;
+};
+
+static void finish_request(struct gateway_request *request)
+{
+    struct routed_request *routed = NK_CONTAINER_OF(request, struct routed_request, request);
+    if (request->err != NK_OK) {
+        sim_fail(routed->world, SIM_CHECK_ROUTING, "a request failed in a partial partition: %s",
+                 request->text);
+    }
+    if (routed->done != NULL) {
+        *routed->done = true;
+    }
+    nk_buf_deinit(&routed->message);
+    nk_free(routed);
+}
+
+static void run_request(struct sim_process *gateway, enum gateway_op op,
+                        const ProtobufCMessage *message, uint64_t deadline_us)
+{
+    struct sim_world *world = gateway->world;
+    bool done = false;
+    struct routed_request *routed = nk_alloc_zero(1, sizeof *routed);
+    nk_pack(message, &routed->message);
+    routed->world = world;
+    routed->done = &done;
+    routed->request.op = op;
+    routed->request.message = nk_buf_bytes(&routed->message);
+    routed->request.deadline_us = deadline_us;
+    routed->request.done = finish_request;
+    gateway_submit(gateway->role, &routed->request);
+    while (!done && !world->failed) {
+        sim_world_advance(world, STEP_US);
+    }
+    if (!done) {
+        routed->done = NULL;
+    }
+}
+
+/* The write has an idempotency key, because the gateway may send it into the partition. */
+static void write_and_read(struct sim_process *gateway, uint32_t shard, uint64_t deadline_us)
+{
+    char key[32];
+    unsigned suffix = 0;
+    do {
+        (void)snprintf(key, sizeof key, "routing-%u", suffix++);
+    } while (nk_shard_of_key(nk_bytes_of_string(key),
+                             gateway->world->config.cluster.total_shards) != shard);
+    Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
+    put.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)key};
+    put.idempotency_key = key;
+    run_request(gateway, GATEWAY_OP_PUT, &put.base, deadline_us);
+    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
+    get.key = put.key;
+    run_request(gateway, GATEWAY_OP_GET, &get.base, deadline_us);
+}
+
+static void drop_frames(const struct sim_process *from, const struct sim_process *to)
+{
+    sim_trace(from->world, "partition", from->name, to->number);
+    from->world->drops_all[from->number][to->number] = true;
+}
+
+/* Cuts the gateway off from all but one or two remote shardhosts. If two remain, one of them cannot
+ * reach a shardhost that is cut off, so the gateway must find the other one. Returns the
+ * number of shardhosts that are cut off. */
+static size_t start_partition(struct sim_process *gateway, struct nk_prng *prng)
+{
+    struct sim_world *world = gateway->world;
+    struct sim_process *hosts[SIM_NODES_MAX];
+    size_t count = 0;
+    for (size_t i = 0; i < world->node_count; i++) {
+        if (&world->nodes[i] != gateway->node) {
+            size_t position = nk_prng_below(prng, count + 1);
+            hosts[count++] = &world->nodes[i].processes[SIM_SHARDHOST];
+            hosts[count - 1] = hosts[position];
+            hosts[position] = &world->nodes[i].processes[SIM_SHARDHOST];
+        }
+    }
+    size_t reachable = count > 2 ? nk_prng_between(prng, 1, 2) : 1;
+    for (size_t i = reachable; i < count; i++) {
+        uint64_t directions = nk_prng_between(prng, 1, 3);
+        if ((directions & 1) != 0) {
+            drop_frames(gateway, hosts[i]);
+        }
+        if ((directions & 2) != 0) {
+            drop_frames(hosts[i], gateway);
+        }
+    }
+    if (reachable == 2) {
+        drop_frames(hosts[0], hosts[2]);
+        drop_frames(hosts[2], hosts[0]);
+    }
+    return count - reachable;
+}
+
+void sim_partial_partition_run(struct sim_world *world)
+{
+    struct sim_profile *profile = &world->profile;
+    profile->frame_lost = 0;
+    profile->frame_slow = 0;
+    profile->job_slow = 0;
+    profile->lane_full = 0;
+    profile->queue_frames_max = NK_PEER_QUEUE_FRAMES_MAX;
+    sim_world_advance(world, CALM_US);
+
+    struct nk_prng *prng = &world->prng_faults;
+    struct sim_process *gateway = &sim_draw_node(world, prng)->processes[SIM_GATEWAY];
+    size_t cut_count = start_partition(gateway, prng);
+    uint64_t deadline_us = world->now_us + RECOVERY_US;
+    for (uint32_t shard = 0; shard < world->config.cluster.total_shards && !world->failed;
+         shard++) {
+        write_and_read(gateway, shard, deadline_us);
+    }
+    while (!world->failed &&
+           sim_metric(gateway, "gateway_shardhosts_relayed") < (double)cut_count) {
+        if (world->now_us >= deadline_us) {
+            sim_fail(world, SIM_CHECK_ROUTING, "%s found no relay for a shardhost", gateway->name);
+        }
+        sim_world_advance(world, POLL_US);
+    }
+}

@@ -1,0 +1,183 @@
+/* What kind of world a seed is.  Each draws its own: in some the network is perfect and the disk
+ * slow, in others nothing is reliable; probabilities that are the same everywhere never let two
+ * rare things meet.  A few seeds have a subject: what it needs is made frequent. */
+
+#include "tests/sim/cluster/world.h"
+
+#include "common/base/limits.h"
+
+/* A chance that is often none, mostly small, sometimes large. */
+static uint32_t draw_chance(struct nk_prng *prng, uint32_t none, uint32_t most)
+{
+    if (nk_prng_chance(prng, none)) {
+        return 0;
+    }
+    uint32_t limit = nk_prng_chance(prng, 250000) ? most : most / 10;
+    return (uint32_t)nk_prng_below(prng, limit + 1);
+}
+
+static void draw_speeds(struct sim_world *world)
+{
+    struct sim_profile *profile = &world->profile;
+    struct nk_prng *prng = &world->prng;
+    profile->frame_us_max = nk_prng_between(prng, 30, nk_prng_chance(prng, 300000) ? 5000 : 400);
+    profile->frame_slow = draw_chance(prng, 300000, 50000);
+    profile->frame_slow_us = nk_prng_between(prng, 1, 400) * NK_US_PER_MS;
+    profile->frame_lost = draw_chance(prng, 600000, 30000);
+    profile->publication_lost = draw_chance(prng, 300000, 300000);
+    profile->frame_waits = (uint32_t)nk_prng_below(prng, 1000000);
+    profile->frame_waits_us = nk_prng_between(prng, 1, 3000) * NK_US_PER_MS;
+    profile->queue_frames_max = nk_prng_chance(prng, 150000) ? nk_prng_between(prng, 2, 12) : 4096;
+    profile->job_us_max = nk_prng_between(prng, 20, nk_prng_chance(prng, 300000) ? 20000 : 500);
+    profile->job_slow = draw_chance(prng, 300000, 100000);
+    profile->job_slow_us = nk_prng_between(prng, 1, 300) * NK_US_PER_MS;
+    profile->lane_full = draw_chance(prng, 800000, 50000);
+    profile->cut_at_start = draw_chance(prng, 600000, 500000);
+    uint64_t subject = nk_prng_below(prng, 10);
+    profile->clocks = subject == 0;
+    profile->torn = subject == 1;
+    profile->large = subject == 2;
+    profile->rots = nk_prng_chance(prng, 150000);
+}
+
+/* Sizes are small, so that a short run flushes, rolls, recycles and merges. */
+static void draw_settings(struct sim_world *world)
+{
+    struct nk_prng *prng = &world->prng;
+    struct nk_config *config = &world->config;
+    nk_config_defaults(config);
+    config->data_dir = "simulated";
+    static const uint32_t shards[] = {1, 2, 3, 8, 64, 1024};
+    config->cluster.total_shards = shards[nk_prng_below(prng, NK_COUNT_OF(shards))];
+    config->lsm.memtable_bytes = nk_prng_between(prng, 4, 32) * NK_KIB;
+    if (world->profile.clocks) {
+        config->cluster.total_shards = 1024; /* a write moves the time of its shard */
+    } else if (world->profile.torn) {
+        config->lsm.memtable_bytes = NK_MIB; /* most of what is written is the log */
+    } else if (world->profile.large) {
+        config->cluster.total_shards = 1;
+        config->lsm.memtable_bytes = 4 * NK_KIB;
+    }
+    config->lsm.write_buffer_total_bytes =
+        config->lsm.memtable_bytes * nk_prng_between(prng, 1, nk_prng_chance(prng, 500000) ? 2 : 8);
+    if (world->profile.large) {
+        config->lsm.table_bytes = nk_prng_between(prng, 1, 3) * NK_KIB;
+        config->lsm.fanout = 2;
+        config->lsm.max_levels = 7;
+    }
+    config->lsm.block_cache_bytes = nk_prng_between(prng, 1, 64) * NK_KIB;
+    config->lsm.filter_bits_per_key = nk_prng_chance(prng, 200000) ? 0 : 10;
+    config->lsm.compression = (enum nk_config_compression)nk_prng_below(prng, 3);
+    config->raft.segment_bytes = nk_prng_between(prng, 4, 64) * NK_KIB;
+    config->disk.reserve_bytes = nk_prng_chance(prng, 500000) ? 0 : 32 * NK_KIB;
+    config->limits.max_value_bytes = 16 * NK_KIB;
+    config->limits.request_timeout_ms = (uint32_t)nk_prng_between(prng, 50, 3000);
+    config->limits.inflight_max = nk_prng_chance(prng, 100000) ? 3 : 1024;
+    if (nk_prng_chance(prng, 300000)) {
+        config->limits.idempotency_ttl_ms = nk_prng_between(prng, 200, 5000);
+    }
+    if (nk_prng_chance(prng, 300000)) {
+        config->limits.idempotency_max_per_shard = (uint32_t)nk_prng_between(prng, 1, 24);
+    }
+}
+
+/* What is different with several nodes.  With many shards or deep trees on each of them a seed
+ * would take seconds.  Idempotency keys are kept for long, since what clients see is not enough to
+ * say when they are forgotten. */
+static void draw_cluster(struct sim_world *world, struct nk_prng *prng)
+{
+    struct nk_config *config = &world->config;
+    struct sim_profile *profile = &world->profile;
+    struct nk_config defaults;
+    nk_config_defaults(&defaults);
+    config->cluster.total_shards = (uint32_t)nk_prng_between(prng, 1, 4);
+    config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
+    config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
+    profile->calm_start = nk_prng_chance(prng, 700000);
+    profile->seeds = nk_prng_chance(prng, 500000) ? world->node_count
+                                                  : nk_prng_between(prng, 1, world->node_count);
+    profile->datagram_lost = draw_chance(prng, 300000, 100000);
+    profile->names_known_us = nk_prng_chance(prng, 200000) ? nk_prng_below(prng, 3000000) : 0;
+    config->raft.retained_log_bytes = nk_prng_below(prng, 3) * 2 * config->raft.segment_bytes;
+}
+
+/* The operator needs spare machines, and a network and disks that are usually good enough for
+ * ok-to-stop to succeed. Its faults are drawn by operator/faults.c. */
+static void draw_for_operator(struct sim_world *world, struct nk_prng *prng)
+{
+    struct sim_profile *profile = &world->profile;
+    world->config.cluster.total_shards = (uint32_t)nk_prng_between(prng, 2, 6);
+    world->config.cluster.replication_factor = nk_prng_chance(prng, 150000) ? 5 : 3;
+    profile->seeds = 0;
+    profile->clocks = false;
+    profile->torn = false;
+    profile->frame_slow /= 10;
+    profile->frame_lost /= 10;
+    profile->job_slow /= 10;
+}
+
+/* The slow network is the only fault, and all timeouts have their defaults. Values are stored
+ * uncompressed, so that snapshots are as large as the data that was written. */
+static void draw_for_slow_network(struct sim_world *world)
+{
+    world->node_count = 3;
+    world->profile = (struct sim_profile){
+        .frame_us_max = 200,
+        .frame_slow_us = NK_US_PER_MS,
+        .seeds = world->node_count,
+        .queue_frames_max = NK_PEER_QUEUE_FRAMES_MAX,
+        .job_us_max = 1000,
+    };
+    nk_config_defaults(&world->config);
+    world->config.cluster.total_shards = nk_prng_chance(&world->prng, 500000) ? 3 : 24;
+    world->config.lsm.compression = NK_CONFIG_COMPRESSION_NONE;
+    world->config.raft.segment_bytes = 4 * NK_MIB;
+}
+
+/* Every shard has three voters from the start, and two of their clocks are always correct. No key
+ * and no idempotency record may then expire early, measured in simulated time (clock.c). */
+static void draw_for_wrong_clock(struct sim_world *world, struct nk_prng *prng)
+{
+    struct sim_profile *profile = &world->profile;
+    profile->wrong_clock_node = nk_prng_below(prng, world->node_count);
+    profile->seeds = world->node_count;
+    profile->calm_start = true;
+    profile->clocks = true;
+    profile->torn = false;
+    profile->cut_at_start /= 10;
+}
+
+void sim_profile_draw(struct sim_world *world)
+{
+    if (world->options.slow_network) {
+        draw_for_slow_network(world);
+        return;
+    }
+    static const size_t counts[] = {1, 1, 1, 1, 2, 3, 3, 5};
+    struct nk_prng prng; /* its own: the other draws are the same for any number of nodes */
+    nk_prng_init(&prng, ~world->seed);
+    size_t count = counts[nk_prng_below(&prng, NK_COUNT_OF(counts))];
+    world->node_count = world->options.nodes != 0 ? (size_t)world->options.nodes : count;
+    if (world->options.with_operator) {
+        world->node_count = SIM_NODES_MAX;
+    }
+    if (world->options.wrong_clock) {
+        world->node_count = 3;
+    }
+    draw_speeds(world);
+    world->profile.large = world->profile.large && world->node_count == 1;
+    draw_settings(world);
+    if (world->node_count > 1) {
+        draw_cluster(world, &prng);
+    }
+    if (world->options.with_operator) {
+        draw_for_operator(world, &prng);
+    }
+    if (world->options.wrong_clock) {
+        draw_for_wrong_clock(world, &prng);
+    }
+    if (world->options.backups != NULL) {
+        backups_configure(world->options.backups, &world->config);
+        world->profile.clocks = false;
+    }
+}

@@ -1,0 +1,490 @@
+#include "tests/sim/cluster/slow_network.h"
+
+#include <inttypes.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/hash.h"
+#include "common/base/limits.h"
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "services/shardhost/shardhost.h"
+#include "tests/sim/env/corruption.h"
+#include "tests/sim/cluster/workload/workload.h"
+
+#define SHARDS_MAX        ((uint32_t)24)
+#define STEP_US           (10 * NK_US_PER_MS)
+#define BYTES_PER_MBIT    ((uint64_t)125000)
+
+/* This timeout only detects a hang. */
+#define HANG_US           (120 * NK_US_PER_SEC)
+
+/* The leaders count as settled when no term has changed for this time. */
+#define STABLE_US         (8 * NK_US_PER_SEC)
+
+/* The first load phase lasts until it has reached both numbers. */
+#define LOAD_US           (8 * NK_US_PER_SEC)
+#define LOAD_BYTES        (2 * NK_MIB)
+
+#define SMALL_VALUE_BYTES ((size_t)64)
+#define SMALL_INTERVAL_US (100 * NK_US_PER_MS)
+
+/* A key that was written once and acknowledged. Its value repeats its number. */
+struct written_key {
+    uint64_t number;
+    size_t value_bytes;
+};
+
+/* Where the leaders find the data that the returning node lacks. */
+enum catch_up_source {
+    SOURCE_SNAPSHOT,
+    SOURCE_LOG,
+    SOURCE_MEMORY,
+};
+
+struct slow_network {
+    struct sim_world *world;
+    struct nk_prng *prng;
+    struct links_shape shape;
+    enum catch_up_source source;
+    uint32_t shard_count;
+
+    /* The node that is killed and wiped. Clients avoid it from then on. NULL before that. */
+    struct sim_node *victim;
+
+    /* The load consists of small puts and gets, and of large puts at a fixed rate. */
+    bool load_on;
+    size_t large_value_bytes;
+    uint64_t large_interval_us;
+    uint64_t next_large_us;
+    uint64_t next_small_us;
+    uint64_t last_key_number;
+    size_t pending_calls;
+    uint64_t written_bytes;
+    struct written_key *keys;
+    size_t key_count;
+    size_t key_capacity;
+
+    /* The highest term of each shard, including the system shard, and the time of the last change.
+     * A change fails the run while `phase_without_elections` is not NULL. */
+    uint64_t terms[SHARDS_MAX + 1];
+    uint64_t term_changed_us;
+    const char *phase_without_elections;
+
+    /* The set of snapshot chunks that were sent, keyed by their positions. */
+    struct nk_map sent_chunks;
+};
+
+struct call {
+    struct gateway_request gateway_request;
+    struct slow_network *run;
+    struct request request;
+    struct nk_buf message;
+};
+
+/* ---- Clients ---- */
+
+static struct key key_of(const struct slow_network *run, uint64_t number)
+{
+    struct key key = {0};
+    key.name_size = (size_t)snprintf((char *)key.name, sizeof key.name, "key%" PRIu64, number);
+    key.shard = nk_shard_of_key(nk_bytes_of(key.name, key.name_size), run->shard_count);
+    return key;
+}
+
+static void complete_call(struct gateway_request *response)
+{
+    struct call *call = NK_CONTAINER_OF(response, struct call, gateway_request);
+    struct slow_network *run = call->run;
+    const struct request *request = &call->request;
+    struct history_op op = {0};
+    if (response->err != NK_OK) {
+        sim_fail(run->world, SIM_CHECK_SERVE,
+                 "a %s of %zu bytes in shard %u failed after %" PRIu64 " ms: %s",
+                 request->kind == HISTORY_GET ? "get" : "put", request->value_bytes,
+                 key_of(run, request->value).shard,
+                 (run->world->now_us - response->submitted_us) / NK_US_PER_MS, response->text);
+    } else if (!request_read_answer(request, response, &op) ||
+               (request->kind == HISTORY_GET && op.value != request->value)) {
+        sim_fail(run->world, SIM_CHECK_HISTORY, "wrong response for key%" PRIu64, request->value);
+    } else if (request->kind == HISTORY_PUT) {
+        run->keys = nk_grow(run->keys, run->key_count, &run->key_capacity, sizeof *run->keys);
+        run->keys[run->key_count++] = (struct written_key){request->value, request->value_bytes};
+        run->written_bytes += request->value_bytes;
+    }
+    sim_trace(run->world, "response-ms", request->kind == HISTORY_GET ? "get" : "put",
+              (run->world->now_us - response->submitted_us) / NK_US_PER_MS);
+    run->pending_calls--;
+    nk_buf_deinit(&call->message);
+    nk_free(call);
+}
+
+/* Sends a request to a random gateway. `request.value` is the number of the key. */
+static void submit_call(struct slow_network *run, struct request request, uint64_t deadline_us)
+{
+    struct sim_node *node;
+    do {
+        node = sim_draw_node(run->world, run->prng);
+    } while (node == run->victim);
+    struct call *call = nk_alloc_zero(1, sizeof *call);
+    struct key key = key_of(run, request.value);
+    call->run = run;
+    call->request = request;
+    request_pack(&request, &key, &call->message);
+    call->gateway_request.op = request_operation(&request);
+    call->gateway_request.message = nk_buf_bytes(&call->message);
+    call->gateway_request.deadline_us = deadline_us;
+    call->gateway_request.done = complete_call;
+    run->pending_calls++;
+    gateway_submit(node->processes[SIM_GATEWAY].role, &call->gateway_request);
+}
+
+static void put_new_key(struct slow_network *run, size_t value_bytes, uint64_t deadline_us)
+{
+    struct request request = {
+        .kind = HISTORY_PUT, .value = ++run->last_key_number, .value_bytes = value_bytes};
+    (void)snprintf(request.session, sizeof request.session, "put%" PRIu64, request.value);
+    submit_call(run, request, deadline_us);
+}
+
+static void send_small_request(struct slow_network *run, uint64_t deadline_us)
+{
+    static const char *const levels[] = {"lease", "linearizable"};
+    const struct written_key *key =
+        run->key_count > 0 ? &run->keys[nk_prng_below(run->prng, run->key_count)] : NULL;
+    if (key == NULL || key->value_bytes > SMALL_VALUE_BYTES || nk_prng_chance(run->prng, 500000)) {
+        put_new_key(run, SMALL_VALUE_BYTES, deadline_us);
+        return;
+    }
+    struct request request = {
+        .kind = HISTORY_GET,
+        .value = key->number,
+        .value_bytes = key->value_bytes,
+        .consistency = levels[nk_prng_below(run->prng, NK_COUNT_OF(levels))],
+    };
+    submit_call(run, request, deadline_us);
+}
+
+/* A large put gets more than the default timeout on a distant network, because a sender needs
+ * several round trips to open its window. Small requests get that time only if the network is also
+ * thin, because the window then stays small and they wait behind the large values. */
+static void generate_load(struct slow_network *run)
+{
+    uint64_t now_us = run->world->now_us;
+    uint64_t extended_us = now_us + run->world->config.limits.request_timeout_ms * NK_US_PER_MS +
+                           20 * run->shape.round_trip_us;
+    if (now_us >= run->next_small_us) {
+        run->next_small_us = now_us + SMALL_INTERVAL_US;
+        send_small_request(run, run->shape.bytes_per_s != 0 ? extended_us : UINT64_MAX);
+    }
+    if (now_us >= run->next_large_us) {
+        run->next_large_us = now_us + run->large_interval_us;
+        put_new_key(run, run->large_value_bytes, extended_us);
+    }
+}
+
+/* ---- Observing the cluster ---- */
+
+static bool inspect(const struct sim_node *node, uint32_t shard, struct shardhost_replica *out)
+{
+    const void *role = node->processes[SIM_SHARDHOST].role;
+    return role != NULL && shardhost_inspect(role, shard, out);
+}
+
+/* Leader balancing may transfer a shard to the node that has returned, so that node's terms do not
+ * count as elections. A replica only raises its term for a transfer or after a successful pre-vote,
+ * and the candidate does so first. */
+static void check_terms(struct slow_network *run)
+{
+    struct sim_world *world = run->world;
+    for (uint32_t shard = 0; shard <= run->shard_count; shard++) {
+        struct shardhost_replica replica;
+        if (run->victim != NULL && inspect(run->victim, shard, &replica)) {
+            run->terms[shard] = nk_max_u64(run->terms[shard], replica.term);
+        }
+        for (size_t i = 0; i < world->node_count; i++) {
+            if (!inspect(&world->nodes[i], shard, &replica) || replica.term <= run->terms[shard]) {
+                continue;
+            }
+            run->terms[shard] = replica.term;
+            run->term_changed_us = world->now_us;
+            if (run->phase_without_elections != NULL) {
+                sim_fail(world, SIM_CHECK_ELECTION, "shard %u had an election %s", shard,
+                         run->phase_without_elections);
+            }
+        }
+    }
+}
+
+/* The network loses nothing, so a chunk is sent twice only if the receiver timed out too early. */
+void slow_network_observe_frame(struct sim_world *world, struct nk_bytes frame)
+{
+    enum nk_frame_type type;
+    struct nk_bytes message;
+    if (nk_frame_parse(frame, &type, &message) != NK_OK || type != NK_FRAME_CHECKPOINT_PIECE) {
+        return;
+    }
+    Norikv__Internal__V1__CheckpointPiece *chunk =
+        norikv__internal__v1__checkpoint_piece__unpack(NULL, message.size, message.data);
+    NK_ASSERT(chunk != NULL);
+    uint64_t position[] = {chunk->checkpoint, nk_xxh64(nk_bytes_of_string(chunk->file), 0),
+                           chunk->offset};
+    sim_trace(world, "chunk", chunk->file, chunk->data.len);
+    if (chunk->data.len > 0 && nk_map_put(&world->slow_network->sent_chunks,
+                                          nk_bytes_of(position, sizeof position), world) != NULL) {
+        sim_fail(world, SIM_CHECK_SNAPSHOT,
+                 "the chunk at offset %" PRIu64 " of %s in shard %u was sent twice", chunk->offset,
+                 chunk->file, chunk->shard);
+    }
+    norikv__internal__v1__checkpoint_piece__free_unpacked(chunk, NULL);
+}
+
+static bool is_healthy(const struct slow_network *run)
+{
+    for (size_t i = 0; i < sim_process_count(run->world); i++) {
+        const struct sim_process *process = sim_process_at(run->world, i);
+        const char *reason = "its health is degraded";
+        if (process->role == NULL || !nk_health_ready(process->context.health, &reason) ||
+            nk_health_status(process->context.health) != NK_HEALTHY) {
+            sim_trace(run->world, process->name, process->role != NULL ? reason : "not running", 0);
+            return false;
+        }
+    }
+    return true;
+}
+
+static bool leaders_are_stable(const struct slow_network *run)
+{
+    return run->world->now_us - run->term_changed_us >= STABLE_US;
+}
+
+static bool is_idle(const struct slow_network *run)
+{
+    return run->pending_calls == 0;
+}
+
+static bool has_enough_data(const struct slow_network *run)
+{
+    return run->written_bytes >= LOAD_BYTES;
+}
+
+static bool victim_has_all_shards(const struct slow_network *run)
+{
+    bool all = true;
+    for (uint32_t shard = 0; shard <= run->shard_count && all; shard++) {
+        struct shardhost_replica replica;
+        all = inspect(run->victim, shard, &replica) && replica.applied > 0 &&
+              replica.store_count == run->world->node_count &&
+              replica.voter_count == replica.store_count;
+    }
+    return all;
+}
+
+/* ---- Phases ---- */
+
+static void step(struct slow_network *run)
+{
+    if (run->load_on) {
+        generate_load(run);
+    }
+    sim_world_advance(run->world, STEP_US);
+    check_terms(run);
+}
+
+static void run_for(struct slow_network *run, uint64_t duration_us)
+{
+    uint64_t end_us = run->world->now_us + duration_us;
+    while (!run->world->failed && run->world->now_us < end_us) {
+        step(run);
+    }
+}
+
+/* Runs until the condition holds. Fails `check` if that takes longer than `timeout_us`. */
+static void wait_for(struct slow_network *run, bool (*condition)(const struct slow_network *run),
+                     uint64_t timeout_us, enum sim_check check, const char *what)
+{
+    struct sim_world *world = run->world;
+    uint64_t start_us = world->now_us;
+    while (!world->failed && !condition(run)) {
+        if (world->now_us - start_us >= timeout_us) {
+            sim_fail(world, check, "waited %" PRIu64 " ms for %s", timeout_us / NK_US_PER_MS, what);
+        } else {
+            step(run);
+        }
+    }
+    sim_trace(world, "waited-ms", what, (world->now_us - start_us) / NK_US_PER_MS);
+}
+
+static void stop_load(struct slow_network *run)
+{
+    run->load_on = false;
+    wait_for(run, is_idle, HANG_US, SIM_CHECK_SERVE, "the last responses");
+    run->phase_without_elections = NULL;
+}
+
+static void bootstrap(struct slow_network *run)
+{
+    for (size_t i = 0; i < sim_process_count(run->world); i++) {
+        sim_process_start(sim_process_at(run->world, i));
+    }
+    wait_for(run, is_healthy, HANG_US / 2, SIM_CHECK_CLUSTER, "a healthy cluster");
+    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders");
+}
+
+static void serve_load(struct slow_network *run)
+{
+    run->phase_without_elections = "under load";
+    run->load_on = true;
+    run_for(run, LOAD_US);
+    wait_for(run, has_enough_data, HANG_US, SIM_CHECK_SERVE, "the writes");
+    stop_load(run);
+}
+
+/* Kills the leader of a random shard. Failover is complete when a write to every shard, sent at the
+ * moment of the kill, has succeeded. */
+static void fail_over(struct slow_network *run)
+{
+    struct sim_world *world = run->world;
+    uint32_t chosen = (uint32_t)nk_prng_below(run->prng, run->shard_count);
+    run->victim = &world->nodes[0];
+    for (size_t i = 0; i < world->node_count; i++) {
+        struct shardhost_replica replica;
+        if (inspect(&world->nodes[i], chosen, &replica) && replica.leads) {
+            run->victim = &world->nodes[i];
+        }
+    }
+    sim_node_kill(run->victim, SIM_NEVER_US);
+    for (uint32_t shard = 0; shard < run->shard_count; shard++) {
+        while (key_of(run, run->last_key_number + 1).shard != shard) {
+            run->last_key_number++;
+        }
+        put_new_key(run, SMALL_VALUE_BYTES, world->now_us + HANG_US);
+    }
+
+    /* The timeouts have adapted to the round-trip time under load, which includes the queues. */
+    uint64_t round_trip_us = run->shape.round_trip_us + run->shape.queue_us;
+    wait_for(run, is_idle, NK_US_PER_SEC + 10 * round_trip_us, SIM_CHECK_FAILOVER, "the failover");
+}
+
+/* Lets the leaders of the two survivors settle. Unless the victim is to catch up from entries in
+ * memory, the survivors have no memory for entries during this time, so they discard them. */
+static void settle_survivors(struct slow_network *run)
+{
+    struct sim_world *world = run->world;
+    for (size_t i = 0; i < world->node_count && run->source != SOURCE_MEMORY; i++) {
+        world->nodes[i].config.raft.snapshot_log_bytes = 0;
+    }
+    run->term_changed_us = world->now_us;
+    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders of two nodes");
+    for (size_t i = 0; i < world->node_count; i++) {
+        world->nodes[i].config.raft.snapshot_log_bytes = world->config.raft.snapshot_log_bytes;
+    }
+}
+
+/* Restarts the victim with an empty disk, so that it has to receive all data. */
+static void catch_up(struct slow_network *run)
+{
+    sim_damage_wipe(run->victim->fs, &run->victim->processes[SIM_SHARDHOST].meta);
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        sim_at(run->world, run->world->now_us, &run->victim->processes[which].restart);
+    }
+    run->phase_without_elections = "while a node caught up";
+    run->load_on = true;
+    wait_for(run, victim_has_all_shards, HANG_US, SIM_CHECK_REPAIR, "the node to catch up");
+    stop_load(run);
+    wait_for(run, is_healthy, HANG_US, SIM_CHECK_REPAIR, "the cluster to recover");
+    if (run->source == SOURCE_SNAPSHOT && run->sent_chunks.count == 0) {
+        sim_fail(run->world, SIM_CHECK_SNAPSHOT, "the node caught up without a snapshot");
+    }
+}
+
+/* ---- Seeds ---- */
+
+enum network_kind {
+    NETWORK_DISTANT,
+    NETWORK_THIN,
+    NETWORK_DISTANT_AND_THIN,
+
+    /* A thin network whose queues hold more than an election timeout of traffic. */
+    NETWORK_BLOATED,
+    NETWORK_KIND_COUNT,
+};
+
+/* The kind depends on the seed alone, so that four consecutive seeds cover all kinds. */
+static void draw_network(struct slow_network *run)
+{
+    static const uint64_t round_trips_ms[] = {50, 150, 300, 500};
+    static const uint64_t rates_mbit[] = {2, 5, 20};
+    enum network_kind kind = (enum network_kind)(run->world->seed % NETWORK_KIND_COUNT);
+    struct links_shape *shape = &run->shape;
+    uint64_t bytes_per_s =
+        rates_mbit[nk_prng_below(run->prng, NK_COUNT_OF(rates_mbit))] * BYTES_PER_MBIT;
+    if (kind == NETWORK_DISTANT || kind == NETWORK_DISTANT_AND_THIN) {
+        shape->round_trip_us =
+            round_trips_ms[nk_prng_below(run->prng, NK_COUNT_OF(round_trips_ms))] * NK_US_PER_MS;
+        shape->one_distant = nk_prng_chance(run->prng, 300000);
+        shape->distant_node = (size_t)nk_prng_below(run->prng, run->world->node_count);
+    }
+    if (kind != NETWORK_DISTANT) {
+        shape->bytes_per_s = bytes_per_s;
+        shape->queue_us =
+            (kind == NETWORK_BLOATED ? 2000 : nk_prng_between(run->prng, 10, 50)) * NK_US_PER_MS;
+    }
+
+    /* A large value takes 420 ms to send, as 1 MiB does at 20 Mbit/s. A gateway forwards a value in
+     * one piece, which a bloated queue would put ahead of the heartbeats, so values are smaller
+     * there. The two copies that a leader sends use half of one link. */
+    uint64_t send_ms = kind == NETWORK_BLOATED ? 40 : 420;
+    run->large_value_bytes = nk_min_size(bytes_per_s * send_ms / 1000 / 8 * 8, NK_VALUE_BYTES_MAX);
+    run->large_interval_us = 4 * send_ms * NK_US_PER_MS;
+}
+
+static void draw_source(struct slow_network *run)
+{
+    static const enum catch_up_source sources[] = {SOURCE_SNAPSHOT, SOURCE_LOG, SOURCE_SNAPSHOT,
+                                                   SOURCE_MEMORY};
+    struct sim_world *world = run->world;
+    run->source = sources[world->seed / NETWORK_KIND_COUNT % NK_COUNT_OF(sources)];
+    for (size_t i = 0; i < world->node_count && run->source == SOURCE_SNAPSHOT; i++) {
+        world->nodes[i].config.raft.retained_log_bytes = 0;
+    }
+}
+
+void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
+                           struct sim_result *out_result)
+{
+    struct sim_world *world;
+    sim_world_open(seed, options, &world);
+    struct slow_network run = {
+        .world = world,
+        .prng = &world->prng_clients,
+        .shard_count = world->config.cluster.total_shards,
+    };
+    NK_ASSERT(run.shard_count <= SHARDS_MAX);
+    nk_map_init(&run.sent_chunks);
+    draw_network(&run);
+    draw_source(&run);
+    world->slow_network = &run;
+    sim_net_set_shape(world, run.shape);
+
+    static void (*const phases[])(struct slow_network * run) = {bootstrap, serve_load, fail_over,
+                                                                settle_survivors, catch_up};
+    for (size_t i = 0; i < NK_COUNT_OF(phases) && !world->failed; i++) {
+        phases[i](&run);
+    }
+    if (world->failed) {
+        sim_world_trace_replicas(world);
+        size_t size = strlen(world->failure);
+        (void)snprintf(world->failure + size, sizeof world->failure - size,
+                       " (at %" PRIu64 " ms; %u shards, %" PRIu64 " ms round trip%s, %" PRIu64
+                       " Mbit/s, %" PRIu64 " ms queue)",
+                       world->now_us / NK_US_PER_MS, run.shard_count,
+                       run.shape.round_trip_us / NK_US_PER_MS,
+                       run.shape.one_distant ? " to one node" : "",
+                       run.shape.bytes_per_s / BYTES_PER_MBIT, run.shape.queue_us / NK_US_PER_MS);
+    }
+    sim_world_result(world, out_result);
+    sim_world_close(&world);
+    nk_map_deinit(&run.sent_chunks);
+    nk_free(run.keys);
+}

@@ -1,0 +1,309 @@
+#include "tests/sim/env/env.h"
+
+#include "common/base/alloc.h"
+#include "proto/frame.h"
+
+/* ---- Frames ---- */
+
+struct sim_peer *sim_net_peer(struct sim_net *net, nk_peer number)
+{
+    for (size_t i = 0; i < net->peer_count; i++) {
+        if (net->peers[i].number == number) {
+            return &net->peers[i];
+        }
+    }
+    return NULL;
+}
+
+static struct sim_peer *add_peer(struct sim_net *net)
+{
+    net->peers = nk_grow(net->peers, net->peer_count, &net->peer_capacity, sizeof *net->peers);
+    struct sim_peer *peer = &net->peers[net->peer_count++];
+    *peer = (struct sim_peer){.number = net->number_next++};
+    return peer;
+}
+
+nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_incarnation,
+                        nk_peer from_number)
+{
+    for (size_t i = 0; i < net->peer_count; i++) {
+        const struct sim_peer *peer = &net->peers[i];
+        if (peer->address[0] == '\0' && peer->from == from &&
+            peer->from_incarnation == from_incarnation && peer->from_number == from_number) {
+            return peer->number;
+        }
+    }
+    struct sim_peer *peer = add_peer(net);
+    peer->from = from;
+    peer->from_incarnation = from_incarnation;
+    peer->from_number = from_number;
+    return peer->number;
+}
+
+void sim_net_forget(struct sim_net *net, const void *from)
+{
+    size_t kept = 0;
+    for (size_t i = 0; i < net->peer_count; i++) {
+        if (from != NULL && (net->peers[i].address[0] != '\0' || net->peers[i].from != from)) {
+            net->peers[kept++] = net->peers[i];
+        }
+    }
+    net->peer_count = kept;
+}
+
+static enum nk_err net_open(void *ctx, const char *address, enum nk_link_kind kind,
+                            nk_peer *out_peer)
+{
+    struct sim_net *net = ctx;
+    bool valid = address[0] != '\0' && strlen(address) < sizeof net->peers->address;
+    enum nk_err err = valid ? net->ops->open(net->ctx, address) : NK_INVALID;
+    if (err != NK_OK) {
+        return err;
+    }
+    struct sim_peer *peer = add_peer(net);
+    peer->kind = kind;
+    peer->opened_us = net->clock_us != NULL ? *net->clock_us : 0;
+    memcpy(peer->address, address, strlen(address) + 1);
+    *out_peer = peer->number;
+    return NK_OK;
+}
+
+static void net_close(void *ctx, nk_peer number)
+{
+    struct sim_net *net = ctx;
+    struct sim_peer *peer = sim_net_peer(net, number);
+    if (peer != NULL && peer->address[0] != '\0') {
+        *peer = net->peers[--net->peer_count];
+    }
+}
+
+void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame)
+{
+    struct nk_frame_identity identity = {.cluster_id = {0}};
+    if (memcmp(identity.cluster_id, net->cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
+        struct nk_buf identified = {0};
+        memcpy(identity.cluster_id, net->cluster_id, NK_CLUSTER_ID_BYTES);
+        nk_frame_add_identity(nk_buf_bytes(frame), &identity, &identified);
+        nk_buf_deinit(frame);
+        *frame = identified;
+    }
+}
+
+static void note_cluster_id(struct sim_net *net, struct nk_bytes frame)
+{
+    struct nk_frame decoded;
+    if (nk_frame_decode(frame, &decoded) == NK_OK) {
+        memcpy(net->cluster_id, decoded.identity.cluster_id, NK_CLUSTER_ID_BYTES);
+    }
+}
+
+static enum nk_err net_send(void *ctx, nk_peer number, struct nk_bytes frame)
+{
+    struct sim_net *net = ctx;
+    struct sim_peer *peer = sim_net_peer(net, number);
+    note_cluster_id(net, frame);
+    bool only_hears = peer != NULL && peer->address[0] != '\0' && peer->kind == NK_LINK_SUBSCRIBE;
+    return peer == NULL || only_hears ? NK_UNAVAILABLE : net->ops->send(net->ctx, peer, frame);
+}
+
+static void net_publish(void *ctx, struct nk_bytes frame)
+{
+    struct sim_net *net = ctx;
+    note_cluster_id(net, frame);
+    if (net->publish_address[0] != '\0') {
+        net->ops->publish(net->ctx, frame);
+    }
+}
+
+static const char *net_bus_address(void *ctx)
+{
+    const struct sim_net *net = ctx;
+    return net->bus_address;
+}
+
+static const char *net_publish_address(void *ctx)
+{
+    const struct sim_net *net = ctx;
+    return net->publish_address;
+}
+
+static uint16_t net_bus_port(void *ctx)
+{
+    return ((const struct sim_net *)ctx)->bus_port;
+}
+
+static bool net_frames_wait(void *ctx)
+{
+    return ((const struct sim_net *)ctx)->frames_wait;
+}
+
+void sim_net_init(struct sim_net *net, const struct sim_net_ops *ops, void *ctx)
+{
+    *net = (struct sim_net){.ops = ops, .ctx = ctx, .number_next = 1};
+}
+
+void sim_net_deinit(struct sim_net *net)
+{
+    nk_free(net->peers);
+    net->peers = NULL;
+}
+
+struct nk_net sim_net_handle(struct sim_net *net)
+{
+    static const struct nk_net_ops ops = {
+        .open = net_open,
+        .close = net_close,
+        .send = net_send,
+        .publish = net_publish,
+        .bus_address = net_bus_address,
+        .publish_address = net_publish_address,
+        .bus_port = net_bus_port,
+        .frames_wait = net_frames_wait,
+    };
+    return (struct nk_net){&ops, net};
+}
+
+/* ---- Facts ---- */
+
+static enum nk_err begin_call(struct sim_meta *meta, enum sim_meta_call call, bool *out_happens)
+{
+    *out_happens = true;
+    return meta->fault != NULL ? meta->fault(meta->ctx, call, out_happens) : NK_OK;
+}
+
+static void free_value(struct nk_buf *value)
+{
+    if (value != NULL) {
+        nk_buf_deinit(value);
+        nk_free(value);
+    }
+}
+
+static enum nk_err meta_get(void *ctx, struct nk_bytes key, struct nk_buf *out_value)
+{
+    struct sim_meta *meta = ctx;
+    bool happens;
+    enum nk_err err = begin_call(meta, SIM_META_GET, &happens);
+    const struct nk_buf *value = nk_map_get(&meta->facts, key);
+    if (err != NK_OK || value == NULL) {
+        return err != NK_OK ? err : NK_NOT_FOUND;
+    }
+    nk_buf_clear(out_value);
+    nk_buf_append(out_value, nk_buf_bytes(value));
+    return NK_OK;
+}
+
+static enum nk_err meta_put(void *ctx, struct nk_bytes key, struct nk_bytes bytes)
+{
+    struct sim_meta *meta = ctx;
+    bool happens;
+    enum nk_err err = begin_call(meta, SIM_META_PUT, &happens);
+    if (happens) {
+        struct nk_buf *value = nk_alloc_zero(1, sizeof *value);
+        nk_buf_append(value, bytes);
+        free_value(nk_map_put(&meta->facts, key, value));
+    }
+    return err;
+}
+
+static enum nk_err meta_remove(void *ctx, struct nk_bytes key)
+{
+    struct sim_meta *meta = ctx;
+    bool happens;
+    enum nk_err err = begin_call(meta, SIM_META_REMOVE, &happens);
+    if (happens) {
+        free_value(nk_map_remove(&meta->facts, key));
+    }
+    return err;
+}
+
+/* The least key above `after` that has the prefix; few keys, so a scan each time is fine. */
+static struct nk_map_entry *next_in_order(struct nk_map *facts, struct nk_bytes prefix,
+                                          const struct nk_map_entry *after)
+{
+    struct nk_map_entry *best = NULL;
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(facts, &position)) != NULL) {
+        struct nk_bytes key = nk_bytes_of(entry->key, entry->key_size);
+        bool passed =
+            after != NULL && nk_bytes_compare(key, nk_bytes_of(after->key, after->key_size)) <= 0;
+        if (nk_bytes_starts_with(key, prefix) && !passed &&
+            (best == NULL || nk_bytes_compare(key, nk_bytes_of(best->key, best->key_size)) < 0)) {
+            best = entry;
+        }
+    }
+    return best;
+}
+
+static enum nk_err
+meta_list(void *ctx, struct nk_bytes prefix,
+          void (*visit)(void *visitor, struct nk_bytes key, struct nk_bytes value), void *visitor)
+{
+    struct sim_meta *meta = ctx;
+    bool happens;
+    enum nk_err err = begin_call(meta, SIM_META_LIST, &happens);
+    struct nk_map_entry *entry = err == NK_OK ? next_in_order(&meta->facts, prefix, NULL) : NULL;
+    while (entry != NULL) {
+        visit(visitor, nk_bytes_of(entry->key, entry->key_size), nk_buf_bytes(entry->value));
+        entry = next_in_order(&meta->facts, prefix, entry);
+    }
+    return err;
+}
+
+void sim_meta_init(struct sim_meta *meta)
+{
+    *meta = (struct sim_meta){0};
+    nk_map_init(&meta->facts);
+}
+
+void sim_meta_deinit(struct sim_meta *meta)
+{
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&meta->facts, &position)) != NULL) {
+        free_value(entry->value);
+    }
+    nk_map_deinit(&meta->facts);
+}
+
+void sim_meta_clear(struct sim_meta *meta)
+{
+    sim_meta_deinit(meta);
+    nk_map_init(&meta->facts);
+}
+
+void sim_meta_copy(struct sim_meta *from, struct sim_meta *to)
+{
+    sim_meta_clear(to);
+    size_t position = 0;
+    struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&from->facts, &position)) != NULL) {
+        struct nk_buf *value = nk_alloc_zero(1, sizeof *value);
+        nk_buf_append(value, nk_buf_bytes(entry->value));
+        (void)nk_map_put(&to->facts, nk_bytes_of(entry->key, entry->key_size), value);
+    }
+}
+
+struct nk_meta sim_meta_handle(struct sim_meta *meta)
+{
+    static const struct nk_meta_ops ops = {meta_get, meta_put, meta_remove, meta_list};
+    return (struct nk_meta){&ops, meta};
+}
+
+/* ---- Context ---- */
+
+void sim_context_open(struct nk_service_context *context, const char *role)
+{
+    nk_registry_open(&context->metrics);
+    nk_health_open(&context->env->clock, role, context->config->node_id,
+                   context->config->cluster.total_shards, &context->health);
+}
+
+void sim_context_close(struct nk_service_context *context)
+{
+    if (context->metrics != NULL) {
+        nk_registry_close(&context->metrics);
+        nk_health_close(&context->health);
+    }
+}

@@ -1,0 +1,358 @@
+#include "tests/sim/env/in_process_cluster.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "proto/frame.h"
+#include "common/base/hash.h"
+#include "common/base/list.h"
+#include "common/base/map.h"
+#include "common/base/units.h"
+
+#define SCHEME    "memory://"
+#define IPC       "ipc://"
+#define TURNS_MAX 10000 /* a cluster that goes on longer never becomes quiet */
+
+/* One role with its environment. */
+struct member {
+    struct sim_cluster *cluster;
+    const struct nk_role_ops *ops;
+    void *role;
+    struct nk_env env;
+    struct nk_service_context context;
+    struct sim_net net;
+    struct sim_meta meta;
+};
+
+struct frame {
+    struct nk_list list;
+    struct member *to;
+    nk_peer from; /* as `to` names it */
+    size_t size;
+    uint8_t data[];
+};
+
+struct sim_cluster {
+    struct sim_cluster_options options;
+    struct member members[SIM_CLUSTER_ROLES_MAX];
+    size_t member_count;
+    struct nk_list frames; /* under way, in order */
+    struct nk_mpsc jobs;   /* submitted, where there is no worker */
+    bool awake;            /* a role asked for a tick */
+    bool ending;
+};
+
+/* ---- Frames ---- */
+
+static void hand_over(struct member *to, nk_peer from, struct nk_bytes bytes)
+{
+    struct frame *frame = nk_alloc(sizeof *frame + bytes.size);
+    nk_list_init(&frame->list);
+    frame->to = to;
+    frame->from = from;
+    frame->size = bytes.size;
+    if (bytes.size > 0) {
+        memcpy(frame->data, bytes.data, bytes.size);
+    }
+    nk_list_append(&to->cluster->frames, &frame->list);
+}
+
+static struct member *member_at(struct sim_cluster *cluster, const char *bus_address)
+{
+    for (size_t i = 0; i < cluster->member_count; i++) {
+        if (strcmp(cluster->members[i].net.bus_address, bus_address) == 0) {
+            return &cluster->members[i];
+        }
+    }
+    return NULL;
+}
+
+static void show(struct member *member, nk_peer to, struct nk_bytes frame)
+{
+    const struct sim_cluster_options *options = &member->cluster->options;
+    if (options->sent != NULL) {
+        options->sent(options->ctx, member->ops->name, to, frame);
+    }
+}
+
+static enum nk_err net_open(void *ctx, const char *address)
+{
+    (void)ctx;
+    return strncmp(address, SCHEME, strlen(SCHEME)) == 0 || strncmp(address, IPC, strlen(IPC)) == 0
+               ? NK_OK
+               : NK_INVALID;
+}
+
+/* The test also plays the gossip process that a role looks for on its data_dir. */
+static bool is_played(const char *address)
+{
+    return strncmp(address, SIM_CLUSTER_TEST, strlen(SIM_CLUSTER_TEST)) == 0 ||
+           strncmp(address, IPC, strlen(IPC)) == 0;
+}
+
+static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes frame)
+{
+    struct member *member = ctx;
+    bool asks = peer->address[0] != '\0';
+    struct member *to =
+        asks ? member_at(member->cluster, peer->address) : (struct member *)(uintptr_t)peer->from;
+    bool test = asks ? is_played(peer->address) : to == NULL;
+    if (member->cluster->ending || (to == NULL && !test)) {
+        return NK_UNAVAILABLE;
+    }
+    show(member, peer->number, frame);
+    if (to != NULL) {
+        nk_peer from =
+            asks ? sim_net_inbound(&to->net, member, 0, peer->number) : peer->from_number;
+        hand_over(to, from, frame);
+    }
+    return NK_OK;
+}
+
+static void net_publish(void *ctx, struct nk_bytes frame)
+{
+    struct member *member = ctx;
+    struct sim_cluster *cluster = member->cluster;
+    show(member, 0, frame);
+    for (size_t i = 0; i < cluster->member_count; i++) {
+        struct member *to = &cluster->members[i];
+        for (size_t p = 0; p < to->net.peer_count; p++) {
+            if (strcmp(to->net.peers[p].address, member->net.publish_address) == 0) {
+                hand_over(to, to->net.peers[p].number, frame);
+            }
+        }
+    }
+}
+
+static const struct sim_net_ops net_ops = {net_open, net_send, net_publish};
+
+/* ---- Jobs, where the caller has no worker ---- */
+
+static enum nk_err submit(void *ctx, enum nk_lane lane, struct nk_job *job)
+{
+    struct sim_cluster *cluster = ctx;
+    (void)lane; /* one after the other, in order of submission: right for every lane */
+    (void)nk_mpsc_push(&cluster->jobs, &job->node);
+    return NK_OK;
+}
+
+static void wake(void *ctx)
+{
+    struct sim_cluster *cluster = ctx;
+    cluster->awake = true;
+}
+
+static const struct nk_worker_ops worker_ops = {submit, wake};
+
+static bool run_jobs(struct sim_cluster *cluster)
+{
+    struct nk_mpsc_node *node = nk_mpsc_take_all(&cluster->jobs);
+    bool any = node != NULL;
+    while (node != NULL) {
+        struct nk_job *job = NK_CONTAINER_OF(node, struct nk_job, node);
+        node = node->next;
+        job->run(job);
+        job->done(job);
+    }
+    return any;
+}
+
+/* ---- Log ---- */
+
+static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
+                      const struct nk_log_field *fields, size_t field_count)
+{
+    (void)ctx;
+    (void)level;
+    NK_ASSERT(target[0] != '\0');
+    NK_ASSERT(message[0] != '\0');
+    for (size_t i = 0; i < field_count; i++) {
+        NK_ASSERT(fields[i].name[0] != '\0');
+    }
+}
+
+static const struct nk_log_ops log_ops = {log_event};
+
+/* ---- Life ---- */
+
+void sim_cluster_new(const struct sim_cluster_options *options, struct sim_cluster **out_cluster)
+{
+    struct sim_cluster *cluster = nk_alloc_zero(1, sizeof *cluster);
+    cluster->options = *options;
+    nk_list_init(&cluster->frames);
+    nk_mpsc_init(&cluster->jobs);
+    if (cluster->options.worker.ops == NULL) {
+        cluster->options.worker = (struct nk_worker){&worker_ops, cluster, 1};
+    }
+    *out_cluster = cluster;
+}
+
+void *sim_cluster_add(struct sim_cluster *cluster, const struct nk_role_ops *ops,
+                      uint64_t incarnation)
+{
+    NK_ASSERT(cluster->member_count < SIM_CLUSTER_ROLES_MAX);
+    struct member *member = &cluster->members[cluster->member_count];
+    const struct sim_cluster_options *options = &cluster->options;
+    member->cluster = cluster;
+    member->ops = ops;
+    sim_net_init(&member->net, &net_ops, member);
+    struct nk_text address;
+    nk_text_init(&address, member->net.bus_address, sizeof member->net.bus_address);
+    nk_service_bus_address(options->config, ops->name, &address);
+    (void)snprintf(member->net.publish_address, sizeof member->net.publish_address,
+                   SCHEME "%s/state", ops->name);
+    sim_meta_init(&member->meta);
+    member->env = (struct nk_env){
+        .clock = options->clock,
+        .fs = options->fs,
+        .net = sim_net_handle(&member->net),
+        .worker = options->worker,
+        .log = {&log_ops, member, NK_LOG_INFO},
+        .meta = sim_meta_handle(&member->meta),
+        .random_seed = incarnation,
+    };
+    member->context = (struct nk_service_context){
+        .env = &member->env,
+        .config = options->config,
+        .incarnation = incarnation,
+        .rpc_address = "127.0.0.1:7447",
+        .http_address = "127.0.0.1:8080",
+    };
+    sim_context_open(&member->context, ops->name);
+    if (options->prepare != NULL) {
+        options->prepare(options->ctx, &member->context);
+    }
+    char memory[512];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    enum nk_err err = ops->init(&member->context, &member->role, &reason);
+    NK_ASSERT(err == NK_OK);
+    cluster->member_count++;
+    return member->role;
+}
+
+static void free_member(struct member *member)
+{
+    member->ops->deinit(&member->role);
+    sim_context_close(&member->context);
+    sim_meta_deinit(&member->meta);
+    sim_net_deinit(&member->net);
+}
+
+void sim_cluster_free(struct sim_cluster **cluster_p)
+{
+    struct sim_cluster *cluster = *cluster_p;
+    if (cluster == NULL) {
+        return;
+    }
+    cluster->ending = true;
+    while (run_jobs(cluster)) {
+    }
+    while (cluster->member_count > 0) {
+        free_member(&cluster->members[cluster->member_count - 1]);
+        cluster->member_count--;
+    }
+    while (!nk_list_empty(&cluster->frames)) {
+        struct frame *frame = NK_CONTAINER_OF(cluster->frames.next, struct frame, list);
+        nk_list_remove(&frame->list);
+        nk_free(frame);
+    }
+    nk_free(cluster);
+    *cluster_p = NULL;
+}
+
+/* ---- Running ---- */
+
+/* How the role names the test's peer of that address. */
+static nk_peer test_peer(struct sim_net *net, const char *address)
+{
+    for (size_t i = 0; i < net->peer_count; i++) {
+        if (strcmp(net->peers[i].address, address) == 0) {
+            return net->peers[i].number;
+        }
+    }
+    return sim_net_inbound(net, NULL, 0, nk_xxh64(nk_bytes_of_string(address), 0));
+}
+
+void sim_cluster_inject(struct sim_cluster *cluster, const char *role, const char *address,
+                        struct nk_bytes frame)
+{
+    for (size_t i = 0; i < cluster->member_count; i++) {
+        struct member *member = &cluster->members[i];
+        if (strcmp(member->ops->name, role) == 0) {
+            struct nk_buf copy = {0};
+            struct nk_frame decoded;
+            nk_buf_append(&copy, frame);
+            if (nk_frame_decode(frame, &decoded) == NK_OK && !decoded.has_identity) {
+                sim_net_add_identity(&member->net, &copy);
+            }
+            hand_over(member, test_peer(&member->net, address), nk_buf_bytes(&copy));
+            nk_buf_deinit(&copy);
+        }
+    }
+}
+
+/* All that is under way now; what it makes its receivers say comes with the next round. */
+static bool deliver(struct sim_cluster *cluster)
+{
+    struct nk_list now;
+    nk_list_init(&now);
+    while (!nk_list_empty(&cluster->frames)) {
+        struct nk_list *node = cluster->frames.next;
+        nk_list_remove(node);
+        nk_list_append(&now, node);
+    }
+    bool any = !nk_list_empty(&now);
+    while (!nk_list_empty(&now)) {
+        struct frame *frame = NK_CONTAINER_OF(now.next, struct frame, list);
+        struct member *to = frame->to;
+        nk_list_remove(&frame->list);
+        if (sim_net_peer(&to->net, frame->from) != NULL) {
+            to->ops->receive(to->role, frame->from, nk_bytes_of(frame->data, frame->size));
+        }
+        nk_free(frame);
+    }
+    return any;
+}
+
+uint64_t sim_cluster_turn(struct sim_cluster *cluster)
+{
+    uint64_t next_us = UINT64_MAX;
+    bool more = true;
+    for (size_t i = 0; more; i++) {
+        NK_ASSERT(i < TURNS_MAX);
+        cluster->awake = false;
+        more = deliver(cluster);
+        more = run_jobs(cluster) || more;
+        next_us = UINT64_MAX;
+        for (size_t s = 0; s < cluster->member_count; s++) {
+            struct member *member = &cluster->members[s];
+            next_us = nk_min_u64(next_us, member->ops->tick(member->role));
+        }
+        more = more || cluster->awake || !nk_list_empty(&cluster->frames);
+    }
+    return next_us;
+}
+
+void sim_cluster_stop(struct sim_cluster *cluster)
+{
+    for (size_t i = 0; i < cluster->member_count; i++) {
+        cluster->members[i].ops->stop(cluster->members[i].role);
+    }
+}
+
+enum nk_err sim_cluster_fault(struct sim_cluster *cluster)
+{
+    for (size_t i = 0; i < cluster->member_count; i++) {
+        char memory[512];
+        struct nk_text reason;
+        nk_text_init(&reason, memory, sizeof memory);
+        enum nk_err err = cluster->members[i].ops->fault(cluster->members[i].role, &reason);
+        if (err != NK_OK) {
+            NK_ASSERT(reason.size > 0);
+            return err;
+        }
+    }
+    return NK_OK;
+}

@@ -1,0 +1,385 @@
+/* Frames between processes, as common/env/net.h promises them and no better.  Each is delayed on
+ * its own; on one link they keep their order and none comes twice, as on a connection.  Any may be
+ * lost, and a connection that breaks loses all that is under way.  A frame for a process that died
+ * is lost, or waits in a queue and reaches its next incarnation: that is what message queues do,
+ * and a role may rely on neither. */
+
+#include "tests/sim/cluster/world.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/hash.h"
+#include "proto/frame.h"
+#include "tests/sim/cluster/slow_network.h"
+
+struct frame {
+    struct sim_event event;
+    struct links_message message;
+
+    /* The receiver, as the sender names it. */
+    nk_peer from_peer;
+    struct nk_list link; /* in to->inbox */
+    uint64_t breaks;     /* of the connection, when it was sent */
+    struct sim_process *from;
+    uint64_t from_incarnation;
+    nk_peer from_link; /* the sender's link; 0: an answer */
+    struct sim_process *to;
+    uint64_t to_incarnation;
+    nk_peer to_peer; /* as the receiver names the sender; 0: find or make an inbound partner */
+    size_t size;
+    uint8_t data[];
+};
+
+/* A socket file is reached from its own node only. */
+static struct sim_process *process_at(struct sim_process *from, const char *address)
+{
+    for (size_t i = 0; i < sim_process_count(from->world); i++) {
+        struct sim_process *process = sim_process_at(from->world, i);
+        if (strcmp(process->tcp_address, address) == 0 ||
+            (process->node == from->node && strcmp(process->net.bus_address, address) == 0)) {
+            return process;
+        }
+    }
+    return NULL;
+}
+
+static void free_frame(struct frame *frame)
+{
+    struct sim_world *world = frame->to->world;
+    NK_ASSERT(world->under_way[frame->from->number][frame->to->number] > 0);
+    world->under_way[frame->from->number][frame->to->number]--;
+    nk_free(frame);
+}
+
+/* Its connection is gone.  What was asked may wait in a queue for the next incarnation. */
+static void not_there(struct frame *frame)
+{
+    struct sim_process *to = frame->to;
+    struct sim_world *world = to->world;
+    bool asks = frame->from_link != 0 && frame->to_peer == 0;
+    if (world->ending || !asks || !nk_prng_chance(&world->prng, world->profile.frame_waits)) {
+        free_frame(frame);
+        return;
+    }
+    frame->to_incarnation = to->role == NULL ? to->incarnation + 1 : to->incarnation;
+    frame->breaks = world->breaks[frame->from->number][to->number];
+    sim_at(world,
+           world->now_us + nk_prng_between(&world->prng, 1000, world->profile.frame_waits_us),
+           &frame->event);
+}
+
+/* For the trace. */
+static const char *type_name(struct nk_bytes frame)
+{
+    static const char *const names[NK_FRAME_TYPE_LIMIT] = {
+        [NK_FRAME_SHARD_REQUESTS] = "requests", [NK_FRAME_SHARD_REPLIES] = "replies",
+        [NK_FRAME_REGISTER] = "register",       [NK_FRAME_REGISTERED] = "registered",
+        [NK_FRAME_HEARTBEAT] = "heartbeat",     [NK_FRAME_SHARD_REPORT] = "report",
+        [NK_FRAME_STATE_REQUEST] = "state?",    [NK_FRAME_STATE_UPDATE] = "state",
+    };
+    enum nk_frame_type type;
+    struct nk_bytes message;
+    bool good = nk_frame_parse(frame, &type, &message) == NK_OK && names[type] != NULL;
+    return good ? names[type] : "frame";
+}
+
+static void hand_over(struct frame *frame)
+{
+    struct sim_process *to = frame->to;
+    struct sim_world *world = to->world;
+    nk_peer peer = frame->to_peer;
+    bool known = peer == 0 || sim_net_peer(&to->net, peer) != NULL;
+    if (peer == 0) {
+        peer = sim_net_inbound(&to->net, frame->from, frame->from_incarnation, frame->from_link);
+    }
+    if (known) {
+        struct nk_bytes bytes = nk_bytes_of(frame->data, frame->size);
+        sim_trace(world, type_name(bytes), to->name, nk_xxh64(bytes, peer));
+        sim_wire_delivered(to, peer, bytes);
+        to->ops->receive(to->role, peer, bytes);
+        sim_process_soon(to);
+    }
+    free_frame(frame);
+}
+
+static void deliver(struct sim_event *event)
+{
+    struct frame *frame = NK_CONTAINER_OF(event, struct frame, event);
+    struct sim_process *to = frame->to;
+    struct sim_world *world = to->world;
+    if (world->ending || frame->breaks != world->breaks[frame->from->number][to->number]) {
+        free_frame(frame);
+    } else if (frame->to_incarnation != to->incarnation || to->role == NULL) {
+        not_there(frame);
+    } else if (sim_process_paused(to) || !nk_list_empty(&to->inbox)) {
+        nk_list_append(&to->inbox, &frame->link);
+    } else {
+        hand_over(frame);
+    }
+}
+
+void sim_net_resume(struct sim_process *process)
+{
+    while (process->role != NULL && !process->kill_due && !nk_list_empty(&process->inbox)) {
+        struct frame *frame = NK_CONTAINER_OF(process->inbox.next, struct frame, link);
+        nk_list_remove(&frame->link);
+        if (frame->breaks != process->world->breaks[frame->from->number][process->number]) {
+            free_frame(frame);
+        } else {
+            hand_over(frame);
+        }
+    }
+}
+
+void sim_net_break(struct sim_process *a, struct sim_process *b, uint64_t down_us)
+{
+    struct sim_world *world = a->world;
+    sim_trace(world, "break", a->name, b->number);
+    world->breaks[a->number][b->number]++;
+    world->broken_until_us[a->number][b->number] = world->now_us + down_us;
+    world->breaks[b->number][a->number] = world->breaks[a->number][b->number];
+    world->broken_until_us[b->number][a->number] = world->now_us + down_us;
+    /* A process that connects again begins a new conversation. */
+    sim_net_forget(&a->net, b);
+    sim_net_forget(&b->net, a);
+}
+
+uint64_t sim_net_delay_us(struct sim_world *world)
+{
+    const struct sim_profile *profile = &world->profile;
+    uint64_t delay_us = nk_prng_between(&world->prng, 20, profile->frame_us_max);
+    if (nk_prng_chance(&world->prng, profile->frame_slow)) {
+        delay_us += nk_prng_below(&world->prng, profile->frame_slow_us);
+    }
+    return delay_us;
+}
+
+/* ---- Slow links ---- */
+
+static void run_links(struct sim_event *event)
+{
+    struct sim_world *world = NK_CONTAINER_OF(event, struct sim_world, links_event);
+    uint64_t next_us = links_run(world->links, world->now_us);
+    if (next_us != UINT64_MAX) {
+        sim_at(world, next_us, event);
+    }
+}
+
+void sim_net_set_shape(struct sim_world *world, struct links_shape shape)
+{
+    if (world->links == NULL) {
+        world->links = links_open();
+        world->links_event.name = "links";
+        world->links_event.fire = run_links;
+    }
+    sim_trace(world, "round-trip-us", shape.one_distant ? "one node" : "all nodes",
+              shape.round_trip_us);
+    sim_trace(world, "bytes-per-s", "", shape.bytes_per_s);
+    links_set_shape(world->links, shape);
+}
+
+static bool is_connected(struct links_message *message)
+{
+    const struct frame *frame = NK_CONTAINER_OF(message, struct frame, message);
+    return sim_net_peer(&frame->from->net, frame->from_peer) != NULL &&
+           frame->to->incarnation == frame->to_incarnation && frame->to->role != NULL &&
+           (frame->to_peer == 0 || sim_net_peer(&frame->to->net, frame->to_peer) != NULL);
+}
+
+/* The sender's peer also knows the frames that were sent before the links were opened. */
+static void schedule_arrival(struct links_message *message, uint64_t arrival_us)
+{
+    struct frame *frame = NK_CONTAINER_OF(message, struct frame, message);
+    if (arrival_us == 0) {
+        free_frame(frame);
+        return;
+    }
+    const struct sim_peer *peer = sim_net_peer(&frame->from->net, frame->from_peer);
+    sim_at(frame->to->world, nk_max_u64(arrival_us, peer->arrival_us), &frame->event);
+}
+
+static void send_over_link(struct frame *frame)
+{
+    struct sim_world *world = frame->from->world;
+    frame->message = (struct links_message){
+        .unsent_bytes = frame->size,
+        .jitter_us = sim_net_delay_us(world),
+        .is_connected = is_connected,
+        .finish = schedule_arrival,
+    };
+    struct links_route route = {frame->from->node->number, frame->to->node->number, frame->from,
+                                frame->from_peer};
+    links_send(world->links, route, &frame->message);
+    run_links(&world->links_event);
+}
+
+/* A handshake starts when the link has been opened and the receiver is running. */
+static bool is_in_handshake(const struct sim_process *from, const struct sim_peer *link,
+                            const struct sim_process *to)
+{
+    const struct sim_world *world = from->world;
+    return world->links != NULL &&
+           world->now_us - nk_max_u64(link->opened_us, to->started_us) <
+               links_handshake_us(world->links, from->node->number, to->node->number);
+}
+
+/* ---- Sending ---- */
+
+/* What the connection says to a frame. */
+static enum nk_err admit(struct sim_process *from, struct sim_process *to)
+{
+    struct sim_world *world = from->world;
+    if (world->now_us < world->broken_until_us[from->number][to->number] &&
+        nk_prng_chance(&world->prng, 500000)) {
+        return NK_UNAVAILABLE;
+    }
+    return world->under_way[from->number][to->number] < world->profile.queue_frames_max ? NK_OK
+                                                                                        : NK_BUSY;
+}
+
+static bool is_lost(struct sim_process *from, struct sim_process *to, size_t size)
+{
+    struct sim_world *world = from->world;
+    return world->now_us < world->broken_until_us[from->number][to->number] ||
+           world->cut[from->node->number][to->node->number] ||
+           world->drops_all[from->number][to->number] ||
+           (size > SIM_SMALL_FRAME_BYTES &&
+            world->drops_large[from->node->number][to->node->number]) ||
+           nk_prng_chance(&world->prng, world->profile.frame_lost);
+}
+
+static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_process *to,
+                       nk_peer to_peer, struct nk_bytes bytes, struct sim_peer *peer)
+{
+    struct sim_world *world = from->world;
+    struct frame *frame = nk_alloc(sizeof *frame + bytes.size);
+    memset(frame, 0, sizeof *frame);
+    frame->event.name = "frame";
+    frame->event.fire = deliver;
+    nk_list_init(&frame->link);
+    frame->from = from;
+    frame->from_incarnation = from->incarnation;
+    frame->from_link = from_link;
+    frame->to = to;
+    frame->to_incarnation = to->incarnation;
+    frame->to_peer = to_peer;
+    frame->breaks = world->breaks[from->number][to->number];
+    frame->size = bytes.size;
+    if (bytes.size > 0) {
+        memcpy(frame->data, bytes.data, bytes.size);
+    }
+    world->under_way[from->number][to->number]++;
+    if (world->links != NULL && from->node != to->node) {
+        frame->from_peer = peer->number;
+        send_over_link(frame);
+        return;
+    }
+    peer->arrival_us = nk_max_u64(peer->arrival_us, world->now_us + sim_net_delay_us(world));
+    sim_at(world, peer->arrival_us, &frame->event);
+}
+
+/* One frame of a conversation: refused, lost or under way. */
+static enum nk_err converse(struct sim_process *from, nk_peer from_link, struct sim_process *to,
+                            nk_peer to_peer, struct nk_bytes bytes, struct sim_peer *peer)
+{
+    enum nk_err err = admit(from, to);
+    if (err == NK_OK && !is_lost(from, to, bytes.size)) {
+        send_frame(from, from_link, to, to_peer, bytes, peer);
+    }
+    return err;
+}
+
+/* A process that dies in the middle of its burst: this one does not leave any more. */
+static bool is_mute(struct sim_process *process)
+{
+    if (process->dying || process->kill_due) {
+        return true;
+    }
+    if (process->sends_left > 0 && --process->sends_left == 0) {
+        process->kill_due = true;
+        return true;
+    }
+    return false;
+}
+
+static enum nk_err net_open(void *ctx, const char *address)
+{
+    (void)ctx;
+    return strstr(address, "://") != NULL ? NK_OK : NK_INVALID;
+}
+
+/* The process that began the conversation has not closed its link. */
+static bool still_listens(struct sim_process *process, const struct sim_peer *peer)
+{
+    return process->incarnation == peer->from_incarnation &&
+           sim_net_peer(&process->net, peer->from_number) != NULL;
+}
+
+static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes frame)
+{
+    struct sim_process *process = ctx;
+    if (is_mute(process)) {
+        return NK_UNAVAILABLE;
+    }
+    bool asks = peer->address[0] != '\0';
+    struct sim_process *to =
+        asks ? process_at(process, peer->address) : (struct sim_process *)(uintptr_t)peer->from;
+    if (to == NULL || to->role == NULL ||
+        (asks ? is_in_handshake(process, peer, to) : !still_listens(to, peer))) {
+        return NK_UNAVAILABLE;
+    }
+    sim_wire_sent(process, peer->number, frame);
+    if (process->world->slow_network != NULL) {
+        slow_network_observe_frame(process->world, frame);
+    }
+    return converse(process, asks ? peer->number : 0, to, asks ? 0 : peer->from_number, frame,
+                    peer);
+}
+
+static void net_publish(void *ctx, struct nk_bytes frame)
+{
+    struct sim_process *process = ctx;
+    struct sim_world *world = process->world;
+    if (is_mute(process)) {
+        return;
+    }
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        struct sim_process *to = &process->node->processes[which];
+        for (size_t i = 0; to->role != NULL && i < to->net.peer_count; i++) {
+            struct sim_peer *peer = &to->net.peers[i];
+            if (strcmp(peer->address, process->net.publish_address) == 0 &&
+                world->now_us >= world->broken_until_us[process->number][to->number] &&
+                !nk_prng_chance(&world->prng, world->profile.publication_lost)) {
+                send_frame(process, 0, to, peer->number, frame, peer);
+            }
+        }
+    }
+}
+
+void sim_net_attach(struct sim_process *process)
+{
+    static const struct sim_net_ops ops = {net_open, net_send, net_publish};
+    struct sim_net *net = &process->net;
+    sim_net_init(net, &ops, process);
+    net->clock_us = &process->world->now_us;
+    net->bus_port = (uint16_t)(9000 + process->which);
+    struct nk_text address;
+    nk_text_init(&address, net->bus_address, sizeof net->bus_address);
+    nk_service_bus_address(&process->node->config, process->ops->name, &address);
+    if (process->which == SIM_GOSSIP) {
+        (void)snprintf(net->publish_address, sizeof net->publish_address, "ipc://%s/state",
+                       process->node->data_dir);
+    }
+    process->env.net = sim_net_handle(net);
+}
+
+void sim_net_detach(struct sim_process *process)
+{
+    while (!nk_list_empty(&process->inbox)) {
+        struct frame *frame = NK_CONTAINER_OF(process->inbox.next, struct frame, link);
+        nk_list_remove(&frame->link);
+        not_there(frame);
+    }
+    process->sends_left = 0;
+    sim_net_forget(&process->net, NULL);
+}

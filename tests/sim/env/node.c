@@ -1,0 +1,88 @@
+/* What the processes of a node share: settings, disk, wall clock and power. */
+
+#include "tests/sim/cluster/world.h"
+
+static const char *const seeds[SIM_FOUNDERS_MAX] = {
+    "node0:7447", "node1:7447", "node2:7447", "node3:7447", "node4:7447",
+};
+
+void sim_node_open(struct sim_world *world, size_t number, uint64_t disk_seed)
+{
+    struct sim_node *node = &world->nodes[number];
+    node->world = world;
+    node->number = number;
+    node->wall_start_ms = SIM_WALL_START_MS;
+    if (world->options.backups != NULL) {
+        node->wall_start_ms += (int64_t)world->options.backups->wall_ahead_ms;
+    }
+    if (world->options.wrong_clock && number == world->profile.wrong_clock_node &&
+        nk_prng_chance(&world->prng_faults, 500000)) {
+        node->clock_error_ms = sim_draw_clock_error_ms(&world->prng_faults);
+        node->wall_start_ms += node->clock_error_ms;
+    }
+    node->fs = sim_fs_new(disk_seed);
+    (void)snprintf(node->node_id, sizeof node->node_id, "node%zu", number);
+    (void)snprintf(node->data_dir, sizeof node->data_dir, "node%zu", number);
+    node->config = world->config;
+    node->config.node_id = node->node_id;
+    node->config.data_dir = node->data_dir;
+    node->config.cluster.seed_nodes = (struct nk_config_list){seeds, world->profile.seeds};
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        sim_process_open(node, which);
+    }
+    sim_node_set_host(node, (uint8_t)(number + 1));
+}
+
+void sim_node_set_host(struct sim_node *node, uint8_t host)
+{
+    node->host = host;
+    (void)snprintf(node->rpc_address, sizeof node->rpc_address, "10.0.0.%u:7447", host);
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        struct sim_process *process = &node->processes[which];
+        (void)snprintf(process->tcp_address, sizeof process->tcp_address, "tcp://10.0.0.%u:%u",
+                       host, process->net.bus_port);
+        (void)snprintf(process->http_address, sizeof process->http_address, "10.0.0.%u:%u", host,
+                       8080 + 100 * (unsigned)which);
+    }
+}
+
+void sim_node_close(struct sim_node *node)
+{
+    sim_fs_cut_power_after(node->fs, 0);
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        sim_process_close(&node->processes[which]);
+    }
+    sim_fs_kill(node->fs);
+    sim_fs_free(&node->fs);
+}
+
+void sim_node_kill(struct sim_node *node, uint64_t restart_us)
+{
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        sim_process_kill(&node->processes[which], restart_us);
+    }
+}
+
+void sim_node_power_loss(struct sim_node *node, uint64_t restart_us)
+{
+    struct sim_world *world = node->world;
+    sim_trace(world, "power-loss", node->node_id, restart_us);
+    sim_fs_cut_power_after(node->fs, 0);
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        sim_process_end(&node->processes[which]);
+    }
+    sim_fs_crash(node->fs, &world->prng_faults);
+    node->cut_armed = false;
+    for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
+        struct sim_process *process = &node->processes[which];
+        for (size_t other = 0; other < sim_process_count(world); other++) {
+            /* Frames do not survive either. */
+            sim_net_break(process, sim_process_at(world, other), 0);
+        }
+        if (nk_prng_chance(&world->prng, 500000)) {
+            process->incarnation_last = 0; /* its file was not synced */
+        }
+        uint64_t extra_us = nk_prng_below(&world->prng, 50 * NK_US_PER_MS);
+        sim_at(world, world->now_us + restart_us + extra_us, &process->restart);
+    }
+}

@@ -1,0 +1,158 @@
+/* Datagrams, as common/env/udp.h promises them and no better: each comes late, twice or never, and
+ * others may overtake it.  The name of a node has an address when some time has passed. */
+
+#include "tests/sim/cluster/world.h"
+
+#include <stdlib.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+
+#define GOSSIP_PORT 7447 /* the others have any */
+
+struct datagram {
+    struct sim_event event;
+    struct nk_list link; /* in to->udp.inbox */
+    const struct sim_process *from;
+    struct nk_endpoint from_address;
+    struct sim_process *to;
+    size_t size;
+    uint8_t data[];
+};
+
+static struct nk_endpoint endpoint_at(uint8_t host, enum sim_role which)
+{
+    return (struct nk_endpoint){
+        .ip = {[10] = 0xff, 0xff, 10, 0, 0, host},
+        .port = (uint16_t)(GOSSIP_PORT + which),
+    };
+}
+
+static struct nk_endpoint address_of(const struct sim_process *process)
+{
+    return endpoint_at(process->node->host, process->which);
+}
+
+static void arrive(struct sim_event *event)
+{
+    struct datagram *datagram = NK_CONTAINER_OF(event, struct datagram, event);
+    struct sim_process *to = datagram->to;
+    struct sim_world *world = to->world;
+    if (world->ending || to->role == NULL ||
+        world->cut[datagram->from->node->number][to->node->number]) {
+        nk_free(datagram);
+        return;
+    }
+    nk_list_append(&to->udp.inbox, &datagram->link);
+    sim_process_soon(to);
+}
+
+static void send_one(struct sim_process *from, struct sim_process *to, struct nk_bytes bytes)
+{
+    struct sim_world *world = from->world;
+    struct datagram *datagram = nk_alloc_zero(1, sizeof *datagram + bytes.size);
+    datagram->event.name = "datagram";
+    datagram->event.fire = arrive;
+    datagram->from = from;
+    datagram->from_address = address_of(from);
+    datagram->to = to;
+    datagram->size = bytes.size;
+    memcpy(datagram->data, bytes.data, bytes.size);
+    uint64_t arrival_us = world->now_us;
+    if (world->links != NULL && from->node != to->node) {
+        arrival_us = links_send_datagram(world->links, from->node->number, to->node->number,
+                                         bytes.size, world->now_us);
+    }
+    sim_at(world, arrival_us + sim_net_delay_us(world), &datagram->event);
+}
+
+static void udp_send(void *ctx, const struct nk_endpoint *address, struct nk_bytes bytes)
+{
+    struct sim_process *from = ctx;
+    struct sim_world *world = from->world;
+    for (size_t i = 0; i < sim_process_count(world) && !from->dying; i++) {
+        struct sim_process *to = sim_process_at(world, i);
+        struct nk_endpoint there = address_of(to);
+        if (nk_endpoint_equal(&there, address)) {
+            size_t copies = !nk_prng_chance(&world->prng, world->profile.datagram_lost);
+            copies += nk_prng_chance(&world->prng, world->profile.datagram_lost);
+            while (copies-- > 0) {
+                send_one(from, to, bytes);
+            }
+        }
+    }
+}
+
+static bool udp_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data, size_t capacity,
+                        size_t *out_size)
+{
+    struct sim_process *process = ctx;
+    if (nk_list_empty(&process->udp.inbox)) {
+        return false;
+    }
+    struct datagram *datagram = NK_CONTAINER_OF(process->udp.inbox.next, struct datagram, link);
+    nk_list_remove(&datagram->link);
+    *out_from = datagram->from_address;
+    *out_size = nk_min_size(datagram->size, capacity);
+    memcpy(out_data, datagram->data, *out_size);
+    nk_free(datagram);
+    return true;
+}
+
+static enum nk_err udp_look_up(void *ctx, const char *const *names, size_t count)
+{
+    struct sim_process *process = ctx;
+    struct sim_world *world = process->world;
+    if (process->udp.looking_up) {
+        return NK_BUSY;
+    }
+    process->udp.looking_up = true;
+    process->udp.wanted_count = count;
+    for (size_t i = 0; i < count; i++) {
+        unsigned long number = strtoul(names[i] + strlen("node"), NULL, 10); /* "node2:7447" */
+        NK_ASSERT(i < SIM_NODES_MAX && number < UINT8_MAX);
+        process->udp.wanted[i] = (uint8_t)(number + 1);
+    }
+    process->udp.found_us =
+        world->now_us + nk_prng_below(&world->prng, world->profile.frame_slow_us);
+    return NK_OK;
+}
+
+static bool udp_found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
+                      size_t *out_count)
+{
+    struct sim_process *process = ctx;
+    const struct sim_world *world = process->world;
+    if (!process->udp.looking_up || world->now_us < process->udp.found_us) {
+        return false;
+    }
+    process->udp.looking_up = false;
+    bool known = world->now_us >= world->profile.names_known_us;
+    *out_count = known ? nk_min_size(process->udp.wanted_count, capacity) : 0;
+    for (size_t i = 0; i < *out_count; i++) {
+        out_endpoints[i] = endpoint_at(process->udp.wanted[i], SIM_GOSSIP);
+    }
+    return true;
+}
+
+static uint16_t udp_port(void *ctx)
+{
+    return address_of(ctx).port;
+}
+
+void sim_udp_attach(struct sim_process *process)
+{
+    static const struct nk_udp_ops ops = {udp_send, udp_receive, udp_look_up, udp_found, udp_port};
+    nk_list_init(&process->udp.inbox);
+    process->env.udp = (struct nk_udp){&ops, process};
+}
+
+void sim_udp_detach(struct sim_process *process)
+{
+    while (!nk_list_empty(&process->udp.inbox)) {
+        struct datagram *datagram = NK_CONTAINER_OF(process->udp.inbox.next, struct datagram, link);
+        nk_list_remove(&datagram->link);
+        nk_free(datagram);
+    }
+    process->udp.looking_up = false;
+}

@@ -1,0 +1,1266 @@
+#include "tests/sim/raft/cluster.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/hash.h"
+#include "common/base/injected_bug.h"
+#include "common/base/prng.h"
+#include "common/base/units.h"
+
+#include "tests/sim/raft/disk.h"
+#include "tests/sim/raft/invariants.h"
+
+#define REPLICAS_MAX    ((size_t)512) /* with those that are gone */
+#define DUE_MAX         ((size_t)64)
+#define OLDER_ENTRIES   ((size_t)4)      /* at a time */
+#define SYNC_STALLED_MS ((uint64_t)1000) /* P7 */
+#define CLOCK_DRIFT_MAX ((uint32_t)50)   /* permille; a lease lasts 90 % of the support */
+
+/* A message of raft/ with all that it points to.  Payloads are those of truth.h. */
+struct message {
+    struct raft_message raft;
+    struct raft_configuration first_configuration;
+    struct raft_configuration members;
+    struct raft_checkpoint checkpoint;
+    struct raft_entry entries[];
+};
+
+/* A checkpoint that a leader's host keeps. */
+struct kept {
+    uint64_t id; /* 0: none */
+    struct disk_state state;
+};
+
+struct replica {
+    raft_id id;
+    size_t group;
+    uint64_t store;
+    bool gone; /* its log was lost or it was deleted, so it never comes back */
+    bool shut; /* closed within its process */
+    struct disk disk;
+
+    struct raft_node *node; /* NULL: not open; then only the above counts, and `last` */
+    uint64_t process;       /* unique for each time that it was opened */
+    struct disk_log log;    /* as the node has it */
+    struct disk_state state;
+    struct raft_due due[DUE_MAX];
+    size_t due_count;
+    uint64_t tick_ms; /* all times are on the clock of the store */
+    uint64_t apply_ms;
+    uint64_t transfer_ms; /* the host may order the next one then (P7) */
+    bool checkpoint_wanted;
+    struct kept kept;
+    struct raft_checkpoint pulled; /* id 0: none */
+    uint64_t pull_ms;
+
+    struct raft_status last; /* after the last step; what traces and checks compare with */
+    raft_index durable_shown;
+};
+
+struct open_read {
+    uint64_t id;
+    struct replica *replica;
+    struct raft_read read;
+    raft_index commit_max; /* when it arrived */
+};
+
+struct cluster {
+    struct cluster_options options;
+    struct network *network;
+    struct nk_prng prng;
+    struct truth *truths[CLUSTER_GROUPS_MAX];
+    struct raft_configuration first[CLUSTER_GROUPS_MAX];
+    struct replica replicas[REPLICAS_MAX];
+    size_t replica_count;
+    raft_id next_ids[CLUSTER_GROUPS_MAX]; /* never used */
+    uint64_t processes;
+    uint64_t checkpoints;
+    uint64_t disk_free_ms[NETWORK_STORES_MAX]; /* on the store's clock */
+    bool disk_held[NETWORK_STORES_MAX];
+    struct open_read *reads;
+    size_t read_count;
+    size_t read_capacity;
+    uint64_t trace_hash;
+};
+
+static enum nk_err step(struct cluster *cluster, struct replica *replica,
+                        const struct raft_event *event);
+static void observe(struct cluster *cluster, struct replica *replica);
+static void look_at_reads(struct cluster *cluster, const struct replica *replica);
+static void delete_log(struct cluster *cluster, raft_id id, bool for_good);
+
+static uint64_t now_ms(const struct cluster *cluster)
+{
+    return network_now_ms(cluster->network);
+}
+
+static uint64_t clock_ms(const struct cluster *cluster, const struct replica *replica)
+{
+    return network_clock_ms(cluster->network, replica->store);
+}
+
+static struct replica *find(const struct cluster *cluster, raft_id id)
+{
+    for (size_t i = 0; i < cluster->replica_count; i++) {
+        if (cluster->replicas[i].id == id) {
+            return (struct replica *)&cluster->replicas[i];
+        }
+    }
+    return NULL;
+}
+
+/* A member may have no replica yet, and its store answers in its name. */
+static size_t group_of(raft_id id)
+{
+    return id / CLUSTER_GROUP_IDS;
+}
+
+static struct replica *find_open(const struct cluster *cluster, raft_id id)
+{
+    struct replica *replica = find(cluster, id);
+    NK_ASSERT(replica != NULL);
+    NK_ASSERT(replica->node != NULL);
+    return replica;
+}
+
+static bool is_member(const struct raft_configuration *members, raft_id id)
+{
+    for (size_t i = 0; i < members->count; i++) {
+        if (members->members[i].id == id) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* The next open replica on `store` from number *at on; NULL: no more. */
+static struct replica *next_on(struct cluster *cluster, uint64_t store, size_t *at)
+{
+    while (*at < cluster->replica_count) {
+        struct replica *replica = &cluster->replicas[(*at)++];
+        if (replica->store == store && replica->node != NULL) {
+            return replica;
+        }
+    }
+    return NULL;
+}
+
+/* ---- Traces ---- */
+
+static void mix(struct cluster *cluster, uint64_t number)
+{
+    cluster->trace_hash = nk_xxh64(nk_bytes_of(&number, sizeof number), cluster->trace_hash);
+}
+
+static void trace(struct cluster *cluster, const struct replica *replica, const char *what,
+                  uint64_t number)
+{
+    if (cluster->options.network.trace != NULL) {
+        char line[128];
+        (void)snprintf(line, sizeof line, "%llu %s%llu", (unsigned long long)replica->id, what,
+                       (unsigned long long)number);
+        network_trace(cluster->network, line);
+    }
+}
+
+static void trace_position(struct cluster *cluster, const struct replica *replica, const char *what,
+                           raft_term term, raft_index index)
+{
+    if (cluster->options.trace_disks && cluster->options.network.trace != NULL) {
+        char line[128];
+        (void)snprintf(line, sizeof line, "%llu %s%llu.%llu", (unsigned long long)replica->id, what,
+                       (unsigned long long)term, (unsigned long long)index);
+        network_trace(cluster->network, line);
+    }
+}
+
+/* Tells a reader nothing new: the commit index on its way, and replies to that. */
+static bool is_routine(struct replica *from, const struct raft_message *message)
+{
+    if (message->type == RAFT_MESSAGE_APPEND) {
+        return message->entry_count == 0 && message->checkpoint == NULL;
+    }
+    bool plain = message->type == RAFT_MESSAGE_APPEND_REPLY && message->refused == 0 &&
+                 !message->no_room && !message->gone && message->needs == 0 && message->epoch != 0;
+    bool news = message->durable > from->durable_shown;
+    from->durable_shown = news ? message->durable : from->durable_shown;
+    return plain && !news;
+}
+
+static void trace_message(struct cluster *cluster, struct replica *from,
+                          const struct raft_message *message)
+{
+    mix(cluster, now_ms(cluster) << 8 | message->type);
+    mix(cluster, message->from << 32 | message->to);
+    mix(cluster, message->term << 32 | message->index);
+    mix(cluster, message->commit << 32 | message->entry_count);
+    if (cluster->options.network.trace == NULL ||
+        (is_routine(from, message) && !cluster->options.trace_routine)) {
+        return;
+    }
+    char line[384];
+    struct nk_text text;
+    nk_text_init(&text, line, sizeof line);
+    raft_describe_message(message, &text);
+    network_trace(cluster->network, line);
+}
+
+/* ---- Messages ---- */
+
+static void send(struct cluster *cluster, struct replica *from, const struct raft_message *message)
+{
+    trace_message(cluster, from, message);
+    if (message->type == RAFT_MESSAGE_APPEND) {
+        const struct liveness *liveness = network_liveness(cluster->network, from->store);
+        truth_send(cluster->truths[from->group], now_ms(cluster), message->to, message->term,
+                   liveness_stream(liveness, message->to_store), message->entries,
+                   message->entry_count);
+    }
+    size_t size = sizeof(struct message) + message->entry_count * sizeof message->entries[0];
+    struct message *copy = nk_alloc(size);
+    copy->raft = *message;
+    if (message->first_configuration != NULL) {
+        copy->first_configuration = *message->first_configuration;
+        copy->raft.first_configuration = &copy->first_configuration;
+    }
+    if (message->members != NULL) {
+        copy->members = *message->members;
+        copy->raft.members = &copy->members;
+    }
+    if (message->checkpoint != NULL) {
+        copy->checkpoint = *message->checkpoint;
+        copy->raft.checkpoint = &copy->checkpoint;
+    }
+    for (size_t i = 0; i < message->entry_count; i++) {
+        copy->entries[i] = truth_entry(cluster->truths[from->group], message->entries[i].index,
+                                       message->entries[i].term);
+    }
+    copy->raft.entries = copy->entries;
+    network_send(cluster->network, from->store, message->to_store, copy);
+}
+
+static void describe_message(const void *message, struct nk_text *out)
+{
+    raft_describe_message(&((const struct message *)message)->raft, out);
+}
+
+/* ---- One step ---- */
+
+static raft_term log_term(const struct replica *replica, raft_index index)
+{
+    return index == replica->state.index ? replica->state.term
+                                         : disk_log_term(&replica->log, index);
+}
+
+/* The node's log as its ready says, and the disk's work. */
+static void persist(struct cluster *cluster, struct replica *replica,
+                    const struct raft_ready *ready)
+{
+    struct truth *truth = cluster->truths[replica->group];
+    for (size_t i = 0; i < ready->entry_count; i++) {
+        const struct raft_entry *entry = &ready->entries[i];
+        truth_append(truth, now_ms(cluster), replica->id, entry,
+                     log_term(replica, entry->index - 1));
+        disk_log_put(&replica->log, entry->index, entry->term);
+    }
+    if (ready->persist_id != 0) {
+        uint64_t *free_ms = &cluster->disk_free_ms[replica->store - 1];
+        uint64_t clock = clock_ms(cluster, replica);
+        *free_ms = nk_max_u64(*free_ms, clock) + nk_prng_between(&cluster->prng,
+                                                                 cluster->options.disk_ms_min,
+                                                                 cluster->options.disk_ms_max);
+        disk_sync_begin(&replica->disk, ready, clock, *free_ms);
+    }
+}
+
+static void carry_out_checkpoints(struct cluster *cluster, struct replica *replica,
+                                  const struct raft_ready *ready)
+{
+    replica->checkpoint_wanted = ready->checkpoint_wanted;
+    uint64_t id = ready->checkpoint != NULL ? ready->checkpoint->id : 0;
+    if (replica->kept.id != id) {
+        replica->kept.id = 0;
+    }
+    if (replica->kept.id != 0 || id == 0) {
+        replica->pulled.id = 0;
+    } else if (replica->pulled.id != id) {
+        replica->pulled = *ready->checkpoint;
+        replica->pull_ms = clock_ms(cluster, replica) +
+                           nk_prng_between(&cluster->prng, 0, cluster->options.pull_ms_max);
+    }
+}
+
+static enum nk_err step(struct cluster *cluster, struct replica *replica,
+                        const struct raft_event *event)
+{
+    struct raft_ready ready;
+    enum nk_err err = raft_step(replica->node, event, clock_ms(cluster, replica), &ready);
+    persist(cluster, replica, &ready);
+    for (size_t i = 0; i < ready.message_count; i++) {
+        send(cluster, replica, &ready.messages[i]);
+    }
+    NK_ASSERT(ready.due_count <= DUE_MAX);
+    replica->due_count = ready.due_count;
+    for (size_t i = 0; i < ready.due_count; i++) {
+        replica->due[i] = ready.due[i];
+    }
+    replica->tick_ms = ready.next_tick_ms;
+    carry_out_checkpoints(cluster, replica, &ready);
+    observe(cluster, replica);
+    network_wake(cluster->network, replica->store);
+    return err;
+}
+
+/* ---- Checks ---- */
+
+static bool durable_on(const struct cluster *cluster, raft_id id, raft_index index, raft_term term)
+{
+    const struct replica *replica = find(cluster, id);
+    return replica != NULL && !replica->gone &&
+           (replica->disk.state.index >= index || disk_log_term(&replica->disk.log, index) == term);
+}
+
+static bool durable_on_quorum(const struct cluster *cluster, const struct replica *leader,
+                              raft_index index, raft_term term)
+{
+    const struct raft_configuration *configuration = raft_current_configuration(leader->node);
+    size_t voters[2] = {0};
+    size_t durable[2] = {0};
+    for (size_t i = 0; i < configuration->count; i++) {
+        const struct raft_member *member = &configuration->members[i];
+        const enum raft_membership halves[2] = {member->before, member->after};
+        for (size_t half = 0; half < 2; half++) {
+            if (halves[half] == RAFT_VOTER) {
+                voters[half]++;
+                durable[half] += durable_on(cluster, member->id, index, term);
+            }
+        }
+    }
+    return durable[0] > voters[0] / 2 && durable[1] > voters[1] / 2;
+}
+
+static void check_new_leader(struct cluster *cluster, const struct replica *replica, raft_term term)
+{
+    struct truth *truth = cluster->truths[replica->group];
+    truth_lead(truth, now_ms(cluster), replica->id, replica->process, term);
+    for (raft_index i = replica->state.index + 1; i <= truth_commit_max(truth); i++) {
+        raft_term committed = truth_committed_before(truth, i, term);
+        if (committed != 0 && disk_log_term(&replica->log, i) != committed) {
+            truth_violate(truth, now_ms(cluster), replica->id,
+                          "leader completeness: a new leader lacks", i);
+        }
+    }
+}
+
+static void check_commits(struct cluster *cluster, const struct replica *replica,
+                          const struct raft_status *status)
+{
+    struct truth *truth = cluster->truths[replica->group];
+    raft_index known = truth_commit_max(truth);
+    for (raft_index i = nk_max_u64(replica->last.commit, replica->state.index) + 1;
+         i <= status->commit; i++) {
+        truth_commit(truth, now_ms(cluster), replica->id, i, disk_log_term(&replica->log, i),
+                     status->term);
+    }
+    if (truth_commit_max(truth) > known &&
+        !durable_on_quorum(cluster, replica, status->commit,
+                           disk_log_term(&replica->log, status->commit))) {
+        truth_violate(truth, now_ms(cluster), replica->id, "committed without a quorum of disks",
+                      status->commit);
+    }
+}
+
+/* Leases, and with them the reads that trust them, need clocks of about the same rate.  Everything
+ * else does not. */
+static bool clocks_are_good(const struct cluster *cluster)
+{
+    return cluster->options.network.drift_permille <= CLOCK_DRIFT_MAX;
+}
+
+/* Nobody who may answer reads by its lease misses a commit (R1). */
+static void check_leases(struct cluster *cluster, size_t group)
+{
+    if (!clocks_are_good(cluster)) {
+        return;
+    }
+    struct truth *truth = cluster->truths[group];
+    for (size_t i = 0; i < cluster->replica_count; i++) {
+        const struct replica *replica = &cluster->replicas[i];
+        if (replica->group == group && replica->node != NULL) {
+            struct raft_status status;
+            raft_get_status(replica->node, clock_ms(cluster, replica), &status);
+            if (status.lease_valid && status.commit < truth_commit_max(truth)) {
+                truth_violate(truth, now_ms(cluster), replica->id, "a lease holder misses commit",
+                              truth_commit_max(truth));
+            }
+        }
+    }
+}
+
+/* R3.  What was committed in the same millisecond may be missing. */
+static void check_freshness(struct cluster *cluster, const struct replica *replica)
+{
+    struct truth *truth = cluster->truths[replica->group];
+    uint64_t fresh_ms = raft_fresh_ms(replica->node);
+    if (fresh_ms == 0 || !clocks_are_good(cluster)) {
+        return;
+    }
+    uint64_t time_ms = network_time_of(cluster->network, replica->store, fresh_ms);
+    raft_index committed = time_ms == 0 ? 0 : truth_commit_at(truth, time_ms - 1);
+    if (replica->state.index < committed) {
+        truth_violate(truth, now_ms(cluster), replica->id,
+                      "a follower's state is older than it says, it misses", committed);
+    }
+}
+
+static void observe(struct cluster *cluster, struct replica *replica)
+{
+    static const char *const names[] = {
+        [RAFT_ROLE_FOLLOWER] = "is follower in term ",
+        [RAFT_ROLE_PRE_CANDIDATE] = "is pre-candidate in term ",
+        [RAFT_ROLE_CANDIDATE] = "is candidate in term ",
+        [RAFT_ROLE_LEADER] = "is leader in term ",
+    };
+    struct raft_status status;
+    raft_get_status(replica->node, clock_ms(cluster, replica), &status);
+    const struct raft_status *last = &replica->last;
+    if (status.term < last->term) {
+        truth_violate(cluster->truths[replica->group], now_ms(cluster), replica->id,
+                      "the term fell to", status.term);
+    }
+    if (status.role != last->role || status.term != last->term) {
+        trace(cluster, replica, names[status.role], status.term);
+        if (status.role == RAFT_ROLE_LEADER) {
+            check_new_leader(cluster, replica, status.term);
+        }
+    }
+    if (status.commit > last->commit) {
+        trace(cluster, replica, "commits up to ", status.commit);
+        check_commits(cluster, replica, &status);
+    }
+    replica->last = status;
+    check_leases(cluster, replica->group);
+    check_freshness(cluster, replica);
+}
+
+/* ---- What a host does for a replica ---- */
+
+static void send_due(struct cluster *cluster, struct replica *replica, uint64_t store)
+{
+    struct raft_event event = {
+        .type = RAFT_EVENT_SEND,
+        .u.send = {store, cluster->options.append_bytes_max},
+    };
+    (void)step(cluster, replica, &event);
+}
+
+/* All that must leave before the turn ends; one append for each store. */
+static void send_all_due(struct cluster *cluster, struct replica *replica)
+{
+    struct raft_due due[DUE_MAX];
+    size_t count = replica->due_count;
+    for (size_t i = 0; i < count; i++) {
+        due[i] = replica->due[i];
+    }
+    for (size_t i = 0; i < count; i++) {
+        if (due[i].now) {
+            send_due(cluster, replica, due[i].store);
+        }
+    }
+}
+
+static void apply(struct cluster *cluster, struct replica *replica)
+{
+    const struct cluster_options *options = &cluster->options;
+    const struct raft_entry *entries;
+    size_t count;
+    while (clock_ms(cluster, replica) >= replica->apply_ms &&
+           (count = raft_committed(replica->node, 8, &entries)) > 0) {
+        struct disk_state *state = &replica->state;
+        for (size_t i = 0; i < count; i++) {
+            state->index = entries[i].index;
+            state->term = entries[i].term;
+            state->hash = nk_xxh64(entries[i].payload, state->hash + state->index);
+            trace_position(cluster, replica, "applies ", state->term, state->index);
+            truth_apply(cluster->truths[replica->group], now_ms(cluster), replica->id, state->index,
+                        state->term, state->hash);
+        }
+        replica->apply_ms =
+            clock_ms(cluster, replica) + nk_prng_between(&cluster->prng, 0, options->apply_ms_max);
+        struct raft_event event = {.type = RAFT_EVENT_APPLIED, .u.applied = state->index};
+        (void)step(cluster, replica, &event);
+        state->configuration = *raft_applied_configuration(replica->node);
+        if (nk_prng_chance(&cluster->prng, options->flush_per_million)) {
+            disk_flush(&replica->disk, state);
+        }
+    }
+}
+
+/* Entries that are no longer in memory, from the disk, which does not have all. */
+static void send_older(struct cluster *cluster, struct replica *replica)
+{
+    const struct disk *disk = &replica->disk;
+    size_t position = 0;
+    struct raft_lack lack;
+    while (raft_next_lack(replica->node, &position, &lack)) {
+        struct raft_entry entries[OLDER_ENTRIES];
+        struct raft_event event = {.type = RAFT_EVENT_OLDER, .u.older = {.store = lack.store}};
+        struct raft_older *older = &event.u.older;
+        bool there = (disk->skipped == 0 || lack.next > disk->skipped + 1) &&
+                     lack.next <= disk->log.last &&
+                     disk->log.last - lack.next < cluster->options.older_max;
+        size_t count = there ? (size_t)nk_prng_between(&cluster->prng, 1, OLDER_ENTRIES) : 0;
+        while (older->count < count && lack.next + older->count <= disk->log.last) {
+            raft_index index = lack.next + older->count;
+            entries[older->count++] = truth_entry(cluster->truths[replica->group], index,
+                                                  disk_log_term(&disk->log, index));
+        }
+        older->entries = entries;
+        older->previous_term = disk_log_term(&disk->log, lack.next - 1);
+        if (lack.open) {
+            (void)step(cluster, replica, &event);
+        }
+    }
+}
+
+static void make_checkpoint(struct cluster *cluster, struct replica *replica)
+{
+    const struct disk_state *state = &replica->state;
+    replica->kept = (struct kept){.id = ++cluster->checkpoints, .state = *state};
+    struct raft_checkpoint checkpoint = {
+        .id = replica->kept.id,
+        .index = state->index,
+        .term = state->term,
+        .configuration = state->configuration,
+    };
+    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.checkpoint = &checkpoint};
+    (void)step(cluster, replica, &event);
+}
+
+/* The replica on the leader's store that keeps the checkpoint; NULL: it cannot be had now. */
+static const struct replica *find_kept(const struct cluster *cluster, const struct replica *to)
+{
+    for (size_t i = 0; i < cluster->replica_count; i++) {
+        const struct replica *from = &cluster->replicas[i];
+        if (from->node != NULL && from->kept.id == to->pulled.id &&
+            network_connected(cluster->network, from->store, to->store) &&
+            network_connected(cluster->network, to->store, from->store)) {
+            return from;
+        }
+    }
+    return NULL;
+}
+
+static void install_checkpoint(struct cluster *cluster, struct replica *replica)
+{
+    const struct replica *from = find_kept(cluster, replica);
+    /* The log notes the checkpoint before it is installed, behind all that it has to write. */
+    if (from == NULL || replica->disk.syncs != NULL ||
+        !raft_may_install(replica->node, replica->pulled.index)) {
+        replica->pull_ms = clock_ms(cluster, replica) + 1 + cluster->options.pull_ms_max;
+        return;
+    }
+    struct raft_checkpoint checkpoint = replica->pulled;
+    if (log_term(replica, checkpoint.index) != checkpoint.term) {
+        disk_log_cut(&replica->log, checkpoint.index); /* S2 */
+    }
+    replica->state = from->kept.state;
+    disk_install(&replica->disk, &replica->state);
+    trace(cluster, replica, "installs a checkpoint up to ", checkpoint.index);
+    struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.checkpoint = &checkpoint};
+    (void)step(cluster, replica, &event);
+}
+
+static void end_syncs(struct cluster *cluster, struct replica *replica)
+{
+    uint64_t id;
+    while (!cluster->disk_held[replica->store - 1] &&
+           (id = disk_sync_end(&replica->disk, clock_ms(cluster, replica))) != 0) {
+        const struct disk_log *log = &replica->disk.log;
+        trace_position(cluster, replica, "has on disk ", disk_log_term(log, log->last), log->last);
+        struct raft_event event = {.type = RAFT_EVENT_PERSISTED, .u.persist_id = id};
+        (void)step(cluster, replica, &event);
+    }
+}
+
+/* A replica whose log waits for its disk does not campaign, and hands over its leadership (P7). */
+static void tick(struct cluster *cluster, struct replica *replica)
+{
+    uint64_t clock = clock_ms(cluster, replica);
+    const struct disk_sync *sync = replica->disk.syncs;
+    bool stalled = sync != NULL && clock - sync->begun_ms >= SYNC_STALLED_MS;
+    bool leads = replica->last.role == RAFT_ROLE_LEADER;
+    if (clock >= replica->tick_ms && (leads || !stalled)) {
+        struct raft_event event = {.type = RAFT_EVENT_TICK};
+        (void)step(cluster, replica, &event);
+    }
+    if (leads && stalled && replica->last.commit > replica->last.persisted &&
+        clock >= replica->transfer_ms) {
+        replica->transfer_ms = clock + SYNC_STALLED_MS;
+        struct raft_event event = {.type = RAFT_EVENT_TRANSFER};
+        (void)step(cluster, replica, &event);
+    }
+}
+
+/* When the replica needs its host again, on the clock of its store. */
+static uint64_t next_ms(const struct cluster *cluster, const struct replica *replica)
+{
+    uint64_t next = replica->tick_ms;
+    const struct raft_entry *entries;
+    if (replica->disk.syncs != NULL && !cluster->disk_held[replica->store - 1]) {
+        next = nk_min_u64(next, replica->disk.syncs->done_ms);
+    }
+    if (raft_committed(replica->node, 1, &entries) > 0) {
+        next = nk_min_u64(next, replica->apply_ms);
+    }
+    if (replica->pulled.id != 0) {
+        next = nk_min_u64(next, replica->pull_ms);
+    }
+    for (size_t i = 0; i < replica->due_count; i++) {
+        next = replica->due[i].now ? 0 : next;
+    }
+    return next;
+}
+
+/* ---- The host, as network.h calls it ---- */
+
+static void on_event(void *ctx, uint64_t store, const struct liveness_event *event)
+{
+    static const enum raft_event_type types[] = {
+        [LIVENESS_SUPPORT_GIVEN_ENDED] = RAFT_EVENT_SUPPORT_GIVEN_ENDED,
+        [LIVENESS_SUPPORT_RECEIVED_ENDED] = RAFT_EVENT_SUPPORT_RECEIVED,
+        [LIVENESS_STREAM_BEGAN] = RAFT_EVENT_STREAM_BEGAN,
+    };
+    struct raft_event for_raft = {.type = types[event->type], .u.store = event->store};
+    struct replica *replica;
+    for (size_t at = 0; (replica = next_on(ctx, store, &at)) != NULL;) {
+        (void)step(ctx, replica, &for_raft);
+    }
+}
+
+static void on_answered(void *ctx, uint64_t store, uint64_t peer)
+{
+    struct raft_event event = {.type = RAFT_EVENT_SUPPORT_RECEIVED, .u.store = peer};
+    struct replica *replica;
+    for (size_t at = 0; (replica = next_on(ctx, store, &at)) != NULL;) {
+        if (replica->last.role == RAFT_ROLE_LEADER) {
+            (void)step(ctx, replica, &event);
+        }
+        check_freshness(ctx, replica);
+        look_at_reads(ctx, replica);
+    }
+}
+
+static void on_speak(void *ctx, uint64_t store, uint64_t peer)
+{
+    struct replica *replica;
+    for (size_t at = 0; (replica = next_on(ctx, store, &at)) != NULL;) {
+        bool due = false;
+        for (size_t i = 0; i < replica->due_count; i++) {
+            due = due || replica->due[i].store == peer;
+        }
+        if (due) {
+            send_due(ctx, replica, peer); /* G11 */
+        }
+    }
+}
+
+static struct replica *add_replica(struct cluster *cluster, size_t group, uint64_t store,
+                                   raft_id id)
+{
+    NK_ASSERT(cluster->replica_count < REPLICAS_MAX);
+    struct replica *replica = &cluster->replicas[cluster->replica_count++];
+    *replica = (struct replica){.id = id, .group = group, .store = store};
+    disk_init(&replica->disk, &cluster->first[group]);
+    return replica;
+}
+
+/* A store creates a replica when a message for it comes, but only with an id above every one that
+ * it has had for the group: a late message must not bring back a replica that has lost its vote. */
+static struct replica *create_for(struct cluster *cluster, uint64_t store,
+                                  const struct raft_message *message)
+{
+    size_t group = group_of(message->from);
+    raft_id highest = 0;
+    for (size_t i = 0; i < cluster->replica_count; i++) {
+        const struct replica *replica = &cluster->replicas[i];
+        if (replica->group == group && replica->store == store) {
+            highest = nk_max_u64(highest, replica->id);
+        }
+    }
+    if (message->to <= highest || cluster->replica_count == REPLICAS_MAX) {
+        return NULL;
+    }
+    (void)add_replica(cluster, group, store, message->to);
+    cluster_open_replica(cluster, message->to);
+    return find(cluster, message->to);
+}
+
+/* The replica of the group that `member` belongs to; NULL: the store has none. */
+static struct replica *replica_of(const struct cluster *cluster, raft_id member, uint64_t store)
+{
+    return find(cluster, cluster_replica(cluster, group_of(member), store));
+}
+
+/* As a shardhost does when the message says that its replica is no member. */
+static void delete_removed(struct cluster *cluster, uint64_t store,
+                           const struct raft_message *message)
+{
+    const struct replica *replica = replica_of(cluster, message->from, store);
+    if (!cluster->options.deletes_removed || replica == NULL || replica->node == NULL ||
+        replica->last.role == RAFT_ROLE_LEADER ||
+        !raft_removes(message, replica->id, replica->last.term)) {
+        return;
+    }
+    raft_id leader = cluster_leader(cluster, replica->group);
+    if (leader != 0 && is_member(cluster_configuration(cluster, leader), replica->id)) {
+        truth_violate(cluster->truths[replica->group], now_ms(cluster), replica->id,
+                      "a member is deleted by", message->from);
+    }
+    delete_log(cluster, replica->id, true);
+}
+
+static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *content)
+{
+    struct cluster *cluster = ctx;
+    struct raft_message message = ((const struct message *)content)->raft;
+    message.from_store = from;
+    struct replica *replica = find(cluster, message.to);
+    if (message.type == RAFT_MESSAGE_APPEND_REPLY) {
+        truth_reply(cluster->truths[group_of(message.from)], message.from, message.epoch,
+                    message.refused != 0 || message.send_append || message.no_room);
+    }
+    bool request = message.type == RAFT_MESSAGE_APPEND || message.type == RAFT_MESSAGE_VOTE ||
+                   message.type == RAFT_MESSAGE_PRE_VOTE;
+    const struct replica *present = replica_of(cluster, message.from, store);
+    bool is_next = present != NULL && present->id < message.to; /* it waits for that one's end */
+    if (replica == NULL && request && present == NULL) {
+        replica = create_for(cluster, store, &message);
+    }
+    struct raft_message reply;
+    if (replica != NULL && replica->node != NULL) {
+        struct raft_event event = {.type = RAFT_EVENT_MESSAGE, .u.message = &message};
+        (void)step(cluster, replica, &event);
+    } else if (raft_answer_absent(&message, is_next || (replica != NULL && !replica->gone),
+                                  &reply)) {
+        struct message *copy = nk_alloc_zero(1, sizeof *copy);
+        copy->raft = reply;
+        network_send(cluster->network, store, from, copy);
+    }
+    delete_removed(cluster, store, &message);
+}
+
+static uint64_t on_turn(void *ctx, uint64_t store, uint64_t clock)
+{
+    struct cluster *cluster = ctx;
+    (void)clock;
+    uint64_t next = UINT64_MAX;
+    struct replica *replica;
+    for (size_t at = 0; (replica = next_on(cluster, store, &at)) != NULL;) {
+        end_syncs(cluster, replica);
+        apply(cluster, replica);
+        send_older(cluster, replica);
+        if (replica->checkpoint_wanted && !replica->disk.damaged) {
+            make_checkpoint(cluster, replica);
+        }
+        if (replica->pulled.id != 0 && clock_ms(cluster, replica) >= replica->pull_ms) {
+            install_checkpoint(cluster, replica);
+        }
+        tick(cluster, replica);
+        look_at_reads(cluster, replica);
+        send_all_due(cluster, replica);
+        next = nk_min_u64(next, next_ms(cluster, replica));
+    }
+    return next;
+}
+
+/* ---- Reads ---- */
+
+/* Answers those that a quorum has confirmed, and gives up those of a former leader. */
+static void look_at_reads(struct cluster *cluster, const struct replica *replica)
+{
+    size_t left = 0;
+    for (size_t i = 0; i < cluster->read_count; i++) {
+        const struct open_read *read = &cluster->reads[i];
+        enum nk_err err =
+            read->replica == replica ? raft_read_check(replica->node, &read->read) : NK_WOULD_BLOCK;
+        if (err == NK_WOULD_BLOCK) {
+            cluster->reads[left++] = *read;
+            continue;
+        }
+        trace(cluster, replica, err == NK_OK ? "confirms read " : "gives up read ", read->id);
+        if (err == NK_OK && read->read.index < read->commit_max) {
+            truth_violate(cluster->truths[replica->group], now_ms(cluster), replica->id,
+                          "a confirmed read misses commit", read->commit_max);
+        }
+    }
+    cluster->read_count = left;
+}
+
+/* The replica closes, and those who asked get no answer. */
+static void forget_reads(struct cluster *cluster, const struct replica *replica)
+{
+    size_t left = 0;
+    for (size_t i = 0; i < cluster->read_count; i++) {
+        if (cluster->reads[i].replica != replica) {
+            cluster->reads[left++] = cluster->reads[i];
+        }
+    }
+    cluster->read_count = left;
+}
+
+enum nk_err cluster_read(struct cluster *cluster, raft_id id, uint64_t read_id)
+{
+    struct replica *replica = find_open(cluster, id);
+    struct open_read read = {
+        .id = read_id,
+        .replica = replica,
+        .commit_max = truth_commit_max(cluster->truths[replica->group]),
+    };
+    enum nk_err err = raft_read_begin(replica->node, &read.read);
+    if (err != NK_OK) {
+        return err;
+    }
+    cluster->reads = nk_grow(cluster->reads, cluster->read_count, &cluster->read_capacity,
+                             sizeof *cluster->reads);
+    cluster->reads[cluster->read_count++] = read;
+    struct raft_configuration members = *raft_current_configuration(replica->node);
+    for (size_t i = 0; i < members.count; i++) {
+        if (members.members[i].store != replica->store) {
+            network_ask(cluster->network, replica->store, members.members[i].store);
+        }
+    }
+    network_wake(cluster->network, replica->store);
+    return NK_OK;
+}
+
+size_t cluster_reads_open(const struct cluster *cluster)
+{
+    return cluster->read_count;
+}
+
+/* ---- Replicas ---- */
+
+void cluster_open_replica(struct cluster *cluster, raft_id id)
+{
+    struct replica *replica = find(cluster, id);
+    NK_ASSERT(replica->node == NULL);
+    NK_ASSERT(!replica->gone);
+    const struct cluster_options *options = &cluster->options;
+    const struct liveness_options *settings = network_settings(cluster->network, replica->store);
+    struct raft_options raft_options = {
+        .id = id,
+        .store = replica->store,
+        .liveness = network_liveness(cluster->network, replica->store),
+        .shard = (uint32_t)replica->group,
+        .seed = nk_prng_next(&cluster->prng),
+        .heartbeat_ms = settings->heartbeat_ms,
+        .election_timeout_min_ms = settings->support_ms,
+        .election_timeout_max_ms = settings->support_ms + 200,
+        .entries_per_append_max = options->entries_per_append_max,
+        .unapplied_bytes_max = options->unapplied_bytes_max,
+        .retained_bytes_max = options->retained_bytes_max,
+        .older_entries = options->older_max > 0,
+    };
+    struct raft_restore restore;
+    disk_restore(&replica->disk, cluster->truths[replica->group], &restore);
+    if (replica->shut) { /* G13 */
+        restore.leader = replica->last.leader;
+        restore.leader_store = replica->last.leader_store;
+        restore.leader_epoch = replica->last.leader_epoch;
+    }
+    raft_open(&raft_options, &restore, clock_ms(cluster, replica), &replica->node);
+    replica->shut = false;
+    replica->process = ++cluster->processes;
+    replica->state = replica->disk.damaged ? replica->disk.base : replica->disk.state;
+    replica->log.last = 0;
+    if (restore.applied > 0) {
+        disk_log_put(&replica->log, restore.applied, restore.applied_term);
+    }
+    for (size_t i = 0; i < restore.entry_count; i++) {
+        disk_log_put(&replica->log, restore.entries[i].index, restore.entries[i].term);
+    }
+    nk_free((void *)restore.entries);
+    replica->tick_ms = 0;
+    replica->apply_ms = 0;
+    replica->transfer_ms = 0;
+    replica->due_count = 0;
+    replica->checkpoint_wanted = false;
+    replica->kept.id = 0;
+    replica->pulled.id = 0;
+    replica->durable_shown = 0;
+    replica->last =
+        (struct raft_status){.term = replica->disk.term, .commit = replica->state.index};
+    network_wake(cluster->network, replica->store);
+}
+
+/* Within the process, whose support for other stores goes on: so a leader resigns first (G13). */
+static void shut_down(struct cluster *cluster, struct replica *replica)
+{
+    struct raft_event event = {.type = RAFT_EVENT_RESIGN};
+    (void)step(cluster, replica, &event);
+    forget_reads(cluster, replica);
+    raft_close(&replica->node);
+}
+
+void cluster_close_replica(struct cluster *cluster, raft_id id)
+{
+    struct replica *replica = find_open(cluster, id);
+    shut_down(cluster, replica);
+    while (disk_sync_end(&replica->disk, UINT64_MAX) != 0) {
+        continue; /* the process lives on, and so does its log */
+    }
+    replica->shut = true;
+}
+
+void cluster_lose_log(struct cluster *cluster, raft_id id)
+{
+    delete_log(cluster, id, !NK_BUG_INJECTED(lost_log_keeps_id));
+}
+
+static void delete_log(struct cluster *cluster, raft_id id, bool for_good)
+{
+    struct replica *replica = find(cluster, id);
+    NK_ASSERT(!replica->gone);
+    if (replica->node != NULL) {
+        shut_down(cluster, replica);
+    }
+    disk_deinit(&replica->disk);
+    replica->gone = for_good;
+    if (!replica->gone) {
+        disk_init(&replica->disk, &cluster->first[replica->group]);
+    }
+}
+
+void cluster_damage(struct cluster *cluster, raft_id id)
+{
+    struct replica *replica = find_open(cluster, id);
+    replica->disk.damaged = true;
+    struct raft_event event = {.type = RAFT_EVENT_DAMAGED};
+    (void)step(cluster, replica, &event);
+}
+
+void cluster_campaign(struct cluster *cluster, raft_id id)
+{
+    struct raft_event event = {.type = RAFT_EVENT_CAMPAIGN};
+    (void)step(cluster, find_open(cluster, id), &event);
+}
+
+void cluster_ask(struct cluster *cluster, raft_id id)
+{
+    const struct replica *replica = find_open(cluster, id);
+    raft_id leader = cluster_leader(cluster, replica->group);
+    if (leader == 0 || leader == id || replica->last.leader != 0) {
+        return;
+    }
+    struct message *question = nk_alloc_zero(1, sizeof *question);
+    question->raft = (struct raft_message){
+        .type = RAFT_MESSAGE_PRE_VOTE,
+        .from = id,
+        .to = leader,
+        .to_store = cluster_store(cluster, leader),
+        .term = replica->last.term + 1,
+    };
+    network_send(cluster->network, replica->store, question->raft.to_store, question);
+}
+
+enum nk_err cluster_propose(struct cluster *cluster, raft_id id, struct nk_bytes payload)
+{
+    struct raft_event event = {.type = RAFT_EVENT_PROPOSE, .u.propose = {&payload, 1}};
+    return step(cluster, find_open(cluster, id), &event);
+}
+
+enum nk_err cluster_transfer(struct cluster *cluster, raft_id id, raft_id successor)
+{
+    struct raft_event event = {.type = RAFT_EVENT_TRANSFER, .u.successor = successor};
+    return step(cluster, find_open(cluster, id), &event);
+}
+
+enum nk_err cluster_configure(struct cluster *cluster, raft_id id,
+                              const struct raft_configuration *wanted)
+{
+    struct raft_event event = {.type = RAFT_EVENT_CONFIGURE, .u.configuration = wanted};
+    return step(cluster, find_open(cluster, id), &event);
+}
+
+void cluster_status(const struct cluster *cluster, raft_id id, struct raft_status *out_status)
+{
+    const struct replica *replica = find_open(cluster, id);
+    raft_get_status(replica->node, clock_ms(cluster, replica), out_status);
+}
+
+const struct raft_configuration *cluster_configuration(const struct cluster *cluster, raft_id id)
+{
+    return raft_current_configuration(find_open(cluster, id)->node);
+}
+
+void cluster_describe(const struct cluster *cluster, raft_id id, struct nk_text *out)
+{
+    raft_describe(find_open(cluster, id)->node, out);
+}
+
+raft_id cluster_replica(const struct cluster *cluster, size_t group, uint64_t store)
+{
+    for (size_t i = cluster->replica_count; i > 0; i--) {
+        const struct replica *replica = &cluster->replicas[i - 1];
+        if (replica->group == group && replica->store == store && !replica->gone) {
+            return replica->id;
+        }
+    }
+    return 0;
+}
+
+bool cluster_is_open(const struct cluster *cluster, raft_id id)
+{
+    const struct replica *replica = find(cluster, id);
+    return replica != NULL && replica->node != NULL;
+}
+
+bool cluster_is_lost(const struct cluster *cluster, raft_id id)
+{
+    const struct replica *replica = find(cluster, id);
+    return replica != NULL && replica->gone;
+}
+
+uint64_t cluster_store(const struct cluster *cluster, raft_id id)
+{
+    return find(cluster, id)->store;
+}
+
+/* ---- Stores ---- */
+
+void cluster_crash(struct cluster *cluster, uint64_t store)
+{
+    for (size_t i = 0; i < cluster->replica_count; i++) {
+        struct replica *replica = &cluster->replicas[i];
+        if (replica->store == store && !replica->gone) {
+            forget_reads(cluster, replica);
+            raft_close(&replica->node);
+            disk_crash(&replica->disk, &cluster->prng);
+            replica->shut = false;
+        }
+    }
+    network_crash(cluster->network, store);
+    cluster->disk_held[store - 1] = false;
+    cluster->disk_free_ms[store - 1] = 0;
+}
+
+void cluster_restart(struct cluster *cluster, uint64_t store)
+{
+    network_start(cluster->network, store);
+    for (size_t i = 0; i < cluster->replica_count; i++) {
+        const struct replica *replica = &cluster->replicas[i];
+        if (replica->store == store && !replica->gone &&
+            !nk_prng_chance(&cluster->prng, cluster->options.late_per_million)) {
+            cluster_open_replica(cluster, replica->id);
+        }
+    }
+}
+
+void cluster_disks(struct cluster *cluster, uint32_t ms_min, uint32_t ms_max)
+{
+    cluster->options.disk_ms_min = ms_min;
+    cluster->options.disk_ms_max = ms_max;
+}
+
+void cluster_disk_hold(struct cluster *cluster, uint64_t store, bool held)
+{
+    cluster->disk_held[store - 1] = held;
+    if (network_liveness(cluster->network, store) != NULL) {
+        network_wake(cluster->network, store);
+    }
+}
+
+/* ---- The cluster ---- */
+
+struct cluster_options cluster_options_calm(size_t store_count, uint64_t seed)
+{
+    return (struct cluster_options){
+        .network = network_options_calm(store_count, seed),
+        .group_count = 1,
+        .voter_count = store_count,
+        .disk_ms_min = 2,
+        .disk_ms_max = 2,
+        .entries_per_append_max = 100,
+        .append_bytes_max = 4096,
+        .unapplied_bytes_max = (size_t)NK_MIB,
+        .retained_bytes_max = (size_t)(16 * NK_MIB),
+    };
+}
+
+struct cluster *cluster_open(const struct cluster_options *options)
+{
+    NK_ASSERT(options->group_count <= CLUSTER_GROUPS_MAX);
+    struct cluster *cluster = nk_alloc_zero(1, sizeof *cluster);
+    cluster->options = *options;
+    nk_prng_init(&cluster->prng, options->network.seed + 1);
+    struct network_host host = {
+        .ctx = cluster,
+        .event = on_event,
+        .answered = on_answered,
+        .speak = on_speak,
+        .receive = on_receive,
+        .turn = on_turn,
+        .release = nk_free,
+        .describe = describe_message,
+    };
+    cluster->network = network_open(&options->network, &host);
+    network_advance(cluster->network, options->meet_ms);
+    for (size_t group = 0; group < options->group_count; group++) {
+        cluster->truths[group] = truth_open();
+        cluster->next_ids[group] = group * CLUSTER_GROUP_IDS + options->network.store_count + 1;
+        struct raft_configuration *first = &cluster->first[group];
+        for (uint64_t store = 1; store <= options->voter_count; store++) {
+            first->members[first->count++] = (struct raft_member){
+                .id = store + group * CLUSTER_GROUP_IDS,
+                .store = store,
+                .before = RAFT_VOTER,
+                .after = RAFT_VOTER,
+            };
+        }
+        for (size_t i = 0; i < first->count; i++) {
+            (void)add_replica(cluster, group, first->members[i].store, first->members[i].id);
+            cluster_open_replica(cluster, first->members[i].id);
+        }
+    }
+    return cluster;
+}
+
+void cluster_close(struct cluster **cluster)
+{
+    struct cluster *c = *cluster;
+    for (size_t i = 0; i < c->replica_count; i++) {
+        raft_close(&c->replicas[i].node);
+        disk_deinit(&c->replicas[i].disk);
+        nk_free(c->replicas[i].log.terms);
+    }
+    network_close(&c->network);
+    for (size_t group = 0; group < c->options.group_count; group++) {
+        truth_close(&c->truths[group]);
+    }
+    nk_free(c->reads);
+    nk_free(c);
+    *cluster = NULL;
+}
+
+struct network *cluster_network(const struct cluster *cluster)
+{
+    return cluster->network;
+}
+
+size_t cluster_store_count(const struct cluster *cluster)
+{
+    return cluster->options.network.store_count;
+}
+
+void cluster_advance(struct cluster *cluster, uint64_t span_ms)
+{
+    network_advance(cluster->network, span_ms);
+}
+
+void cluster_calm(struct cluster *cluster)
+{
+    network_calm(cluster->network);
+    cluster->options.late_per_million = 0;
+    for (uint64_t store = 1; store <= cluster->options.network.store_count; store++) {
+        cluster_disk_hold(cluster, store, false);
+    }
+}
+
+raft_id cluster_member_id(struct cluster *cluster, size_t group, uint64_t store)
+{
+    raft_id leader = cluster_leader(cluster, group);
+    const struct raft_configuration *members =
+        leader != 0 ? cluster_configuration(cluster, leader) : &cluster->first[group];
+    for (size_t i = 0; i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        if (member->store == store && member->after != RAFT_NO_MEMBER &&
+            !cluster_is_lost(cluster, member->id)) {
+            return member->id;
+        }
+    }
+    return cluster->next_ids[group]++;
+}
+
+bool cluster_has_damage(const struct cluster *cluster, size_t group)
+{
+    bool damage = false;
+    for (size_t i = 0; i < cluster->replica_count; i++) {
+        const struct replica *replica = &cluster->replicas[i];
+        damage = damage || (replica->group == group && replica->disk.damaged);
+    }
+    return damage;
+}
+
+bool cluster_can_bear_loss(const struct cluster *cluster, raft_id id)
+{
+    size_t group = find(cluster, id)->group;
+    raft_id leader = cluster_leader(cluster, group);
+    if (leader == 0 || !find(cluster, leader)->last.lease_valid) {
+        return false;
+    }
+    const struct raft_configuration *configuration = cluster_configuration(cluster, leader);
+    size_t voters = 0;
+    bool well = find(cluster, leader)->last.commit == find(cluster, leader)->last.last;
+    for (size_t i = 0; i < configuration->count; i++) {
+        const struct raft_member *member = &configuration->members[i];
+        const struct replica *replica = find(cluster, member->id);
+        well = well && member->before == member->after && replica != NULL && !replica->gone;
+        voters += member->after == RAFT_VOTER;
+    }
+    return well && voters >= 3 && !cluster_has_damage(cluster, group);
+}
+
+raft_id cluster_leader(const struct cluster *cluster, size_t group)
+{
+    raft_id leader = 0;
+    raft_term term = 0;
+    for (size_t i = 0; i < cluster->replica_count; i++) {
+        const struct replica *replica = &cluster->replicas[i];
+        if (replica->group == group && replica->node != NULL &&
+            replica->last.role == RAFT_ROLE_LEADER && replica->last.term >= term) {
+            leader = replica->id;
+            term = replica->last.term;
+        }
+    }
+    return leader;
+}
+
+raft_index cluster_commit_max(const struct cluster *cluster, size_t group)
+{
+    return truth_commit_max(cluster->truths[group]);
+}
+
+bool cluster_converged(const struct cluster *cluster, size_t group)
+{
+    raft_id leader = cluster_leader(cluster, group);
+    if (leader == 0) {
+        return false;
+    }
+    struct raft_status status;
+    cluster_status(cluster, leader, &status);
+    const struct raft_configuration *configuration = cluster_configuration(cluster, leader);
+    bool converged = status.lease_valid && status.commit == status.last;
+    for (size_t i = 0; i < configuration->count; i++) {
+        const struct replica *replica = find(cluster, configuration->members[i].id);
+        converged = converged && replica != NULL && replica->node != NULL &&
+                    replica->state.index == status.commit && !replica->disk.damaged;
+    }
+    return converged;
+}
+
+const char *cluster_violation(const struct cluster *cluster)
+{
+    const char *violation = network_violation(cluster->network);
+    for (size_t group = 0; group < cluster->options.group_count && violation == NULL; group++) {
+        violation = truth_violation(cluster->truths[group]);
+    }
+    return violation;
+}
+
+uint64_t cluster_trace_hash(const struct cluster *cluster)
+{
+    return cluster->trace_hash;
+}

@@ -1,0 +1,147 @@
+#include "tests/sim/raft/single_fault.h"
+
+#define STEP_MS       ((uint64_t)10)
+#define DEATHS        ((uint64_t)4)
+#define DEATHS_MAX    ((uint64_t)20)
+#define FAILOVER_MS   ((uint64_t)1200) /* the mean; support may last 600 ms */
+#define CUT_MS        ((uint64_t)3000)
+#define SLOW_DISKS_MS ((uint64_t)60000)
+#define RECOVERY_MS   ((uint64_t)2000)
+
+/* Until the group has committed more than before; a new leader does so by itself. */
+static uint64_t wait_for_commit(struct cluster *cluster, uint64_t limit_ms)
+{
+    raft_index before = cluster_commit_max(cluster, 0);
+    uint64_t waited_ms = 0;
+    while (waited_ms < limit_ms && cluster_commit_max(cluster, 0) == before) {
+        cluster_advance(cluster, STEP_MS);
+        waited_ms += STEP_MS;
+    }
+    return waited_ms;
+}
+
+static uint64_t leader_store(const struct cluster *cluster)
+{
+    return cluster_store(cluster, cluster_leader(cluster, 0));
+}
+
+/* The mean, because now and then two candidates do meet, and in one run of 25,000 again and again:
+ * a mean that is too high counts when it is that of many deaths. */
+static const char *leaders_die(struct cluster *cluster)
+{
+    uint64_t waited_ms = 0;
+    uint64_t deaths = 0;
+    cluster_disks(cluster, 2, 2);
+    while (deaths < DEATHS || (deaths < DEATHS_MAX && waited_ms > deaths * FAILOVER_MS)) {
+        uint64_t store = leader_store(cluster);
+        cluster_crash(cluster, store);
+        waited_ms += wait_for_commit(cluster, CUT_MS);
+        cluster_restart(cluster, store);
+        cluster_advance(cluster, RECOVERY_MS);
+        deaths++;
+    }
+    return waited_ms > deaths * FAILOVER_MS ? "elections take long after a leader's death" : NULL;
+}
+
+static const char *leader_dies_on_slow_disks(struct cluster *cluster, struct nk_prng *prng)
+{
+    cluster_disks(cluster, 1, (uint32_t)nk_prng_between(prng, 300, 3000));
+    cluster_crash(cluster, leader_store(cluster));
+    return wait_for_commit(cluster, SLOW_DISKS_MS) < SLOW_DISKS_MS
+               ? NULL
+               : "no leader while syncs take longer than election timeouts";
+}
+
+static const char *leader_is_cut_off(struct cluster *cluster, bool sends, bool receives)
+{
+    struct network *network = cluster_network(cluster);
+    uint64_t store = leader_store(cluster);
+    for (uint64_t other = 1; other <= cluster_store_count(cluster); other++) {
+        if (other != store && !sends) {
+            network_cut(network, store, other);
+        }
+        if (other != store && !receives) {
+            network_cut(network, other, store);
+        }
+    }
+    return wait_for_commit(cluster, CUT_MS) < CUT_MS ? NULL
+                                                     : "no new leader for one that is cut off";
+}
+
+/* Every member follows the leader: nobody is left alone. */
+static bool all_follow(const struct cluster *cluster, raft_id leader)
+{
+    const struct raft_configuration *configuration = cluster_configuration(cluster, leader);
+    bool all = true;
+    for (size_t i = 0; i < configuration->count; i++) {
+        struct raft_status status;
+        cluster_status(cluster, configuration->members[i].id, &status);
+        all = all && status.leader == leader;
+    }
+    return all;
+}
+
+static const char *follower_returns(struct cluster *cluster, struct nk_prng *prng)
+{
+    enum { RESTART, CUT, STALL } fault = (int)nk_prng_below(prng, 3);
+    struct raft_status before;
+    struct raft_status after;
+    raft_id leader = cluster_leader(cluster, 0);
+    cluster_status(cluster, leader, &before);
+    uint64_t store = cluster_store(cluster, leader) % cluster_store_count(cluster) + 1;
+    uint64_t span_ms = nk_prng_between(prng, 1, CUT_MS);
+    if (fault == RESTART) {
+        cluster_crash(cluster, store);
+    } else if (fault == CUT) {
+        network_isolate(cluster_network(cluster), store);
+    } else {
+        network_stall(cluster_network(cluster), cluster_store(cluster, leader), store, span_ms);
+    }
+    cluster_advance(cluster, span_ms);
+    if (fault == RESTART) {
+        cluster_restart(cluster, store);
+    }
+    network_heal(cluster_network(cluster));
+    cluster_advance(cluster, RECOVERY_MS);
+    cluster_status(cluster, leader, &after);
+    bool leads_on = after.role == RAFT_ROLE_LEADER && after.term == before.term;
+    if (!leads_on) {
+        return "a follower that returns deposes a healthy leader";
+    }
+    return all_follow(cluster, leader) ? NULL : "a follower does not find its leader again";
+}
+
+/* Whether the group goes on without any one of its stores. */
+static bool can_bear_a_fault(const struct cluster *cluster)
+{
+    const struct raft_configuration *configuration =
+        cluster_configuration(cluster, cluster_leader(cluster, 0));
+    size_t voters = 0;
+    for (size_t i = 0; i < configuration->count; i++) {
+        voters += configuration->members[i].after == RAFT_VOTER;
+    }
+    return voters >= 3;
+}
+
+const char *single_fault_try(struct cluster *cluster, struct nk_prng *prng)
+{
+    if (!can_bear_a_fault(cluster)) {
+        return NULL;
+    }
+    const char *failure = follower_returns(cluster, prng);
+    if (failure != NULL) {
+        return failure;
+    }
+    switch (nk_prng_below(prng, 6)) {
+    case 0:
+        return leader_is_cut_off(cluster, true, false);
+    case 1:
+        return leader_is_cut_off(cluster, false, true);
+    case 2:
+        return leader_is_cut_off(cluster, false, false);
+    case 3:
+        return leader_dies_on_slow_disks(cluster, prng);
+    default:
+        return leaders_die(cluster);
+    }
+}

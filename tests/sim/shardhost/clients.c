@@ -1,0 +1,443 @@
+/* Clients that talk to the shardhosts directly, and what they saw.
+ *
+ * A client carries out one operation at a time.  It asks the node that led last, goes on to the one
+ * that an answer names, and asks another one when no answer comes.  A write without an idempotency
+ * key is never sent again when it may have happened. */
+
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/shard.pb-c.h"
+#include "tests/sim/shardhost/hosts.h"
+#include "tests/sim/cluster/workload/workload.h"
+
+#define CLIENTS         6
+#define KEYS            9
+#define THINK_US_MAX    (60 * NK_US_PER_MS)
+#define PATIENCE_MS_MAX 1500
+#define CALM_AFTER_US   (2 * NK_US_PER_SEC) /* after the last fault each request is served */
+#define ORDERS_A_US     8 /* operations that can begin or end in one microsecond */
+
+struct hosts_client {
+    struct hosts *hosts;
+    size_t number;
+    struct hosts_event next;    /* the next attempt or operation */
+    struct hosts_event timeout; /* no answer has come */
+    bool busy;                  /* with an operation */
+    struct request request;
+    struct history_op op;
+    bool uncertain;   /* an attempt may have had an effect */
+    uint64_t attempt; /* id of the last one; 0: its answer has come or is not waited for */
+    size_t host;      /* whom it asks */
+    uint64_t asked_incarnation;
+    uint64_t asked_us;
+    size_t read_next; /* settling: the next key to read */
+};
+
+struct history {
+    struct key key;
+    struct history_op *ops;
+    size_t count;
+    size_t capacity;
+    struct history_version seen; /* by any client, last: for conditions */
+};
+
+struct clients {
+    struct nk_prng prng;
+    struct hosts_client list[CLIENTS];
+    struct history histories[KEYS];
+    uint64_t order; /* of the last beginning or end */
+    uint64_t values;
+    uint64_t attempts;
+    uint64_t staleness_us;
+    bool settling;
+    uint64_t calm_us; /* from then on each request is served */
+    struct clients_counts counts;
+};
+
+static uint64_t next_order(struct clients *clients, uint64_t now_us)
+{
+    clients->order = nk_max_u64(clients->order + 1, now_us * ORDERS_A_US);
+    return clients->order;
+}
+
+/* ---- What a client wants ---- */
+
+static void choose_write(struct clients *clients, const struct hosts_profile *profile,
+                         struct request *request)
+{
+    const struct history *history = &clients->histories[request->key];
+    static const enum history_kind kinds[] = {HISTORY_PUT, HISTORY_PUT,    HISTORY_PUT,
+                                              HISTORY_CAS, HISTORY_CREATE, HISTORY_DELETE};
+    request->kind = kinds[nk_prng_below(&clients->prng, NK_COUNT_OF(kinds))];
+    request->value = ++clients->values;
+    if (nk_prng_chance(&clients->prng, profile->expiring)) {
+        request->ttl_ms = nk_prng_between(&clients->prng, 20, profile->ttl_ms_max);
+    }
+    request->value_bytes =
+        8 * (size_t)nk_prng_between(&clients->prng, 1, profile->value_bytes_max / 8);
+    if (request->kind == HISTORY_CAS && history->seen.index == 0) {
+        request->kind = HISTORY_PUT;
+    }
+    request->conditional = request->kind == HISTORY_CAS || request->kind == HISTORY_CREATE;
+    request->expected =
+        request->kind == HISTORY_CAS ? history->seen : (struct history_version){0, 0};
+    if (nk_prng_below(&clients->prng, 2) == 0) {
+        (void)snprintf(request->session, sizeof request->session, "s%llu",
+                       (unsigned long long)clients->values);
+    }
+}
+
+static void choose(struct hosts_client *client)
+{
+    static const struct {
+        const char *name;
+        enum read_age age;
+    } reads[] = {{"", READ_NOW},         {"lease", READ_NOW},
+                 {"strong", READ_NOW},   {"linearizable", READ_NOW},
+                 {"stale_ok", READ_ANY}, {"bounded_staleness", READ_BOUNDED}};
+    struct clients *clients = client->hosts->clients;
+    struct request *request = &client->request;
+    *request = (struct request){.kind = HISTORY_GET, .consistency = "linearizable"};
+    if (clients->settling) {
+        request->key = client->read_next++;
+        return;
+    }
+    request->key = (size_t)nk_prng_below(&clients->prng, KEYS);
+    if (nk_prng_below(&clients->prng, 2) == 0) {
+        choose_write(clients, &client->hosts->profile, request);
+    } else {
+        size_t read = (size_t)nk_prng_below(&clients->prng, NK_COUNT_OF(reads));
+        request->consistency = reads[read].name;
+        request->age = reads[read].age;
+    }
+}
+
+static void begin(struct hosts_client *client)
+{
+    struct hosts *hosts = client->hosts;
+    struct clients *clients = hosts->clients;
+    const struct request *request = &client->request;
+    client->busy = true;
+    client->uncertain = false;
+    client->op = (struct history_op){
+        .kind = request->kind,
+        .invoked = next_order(clients, hosts->now_us),
+        .returned = UINT64_MAX,
+        .value = request->kind == HISTORY_GET ? 0 : request->value,
+        .expected = request->expected,
+        .time_max = UINT64_MAX,
+    };
+    if (request->ttl_ms != 0) {
+        /* Log time is that of the leaders' clocks.  It may be late, and runs as fast as they do. */
+        client->op.expires_first =
+            hosts->now_us / NK_US_PER_MS + (request->ttl_ms - 1) * 1000 / HOSTS_RATE_MAX - 1;
+        client->op.expires_last = UINT64_MAX;
+    }
+    if (request->age == READ_ANY) {
+        client->op.invoked = 0;
+    } else if (request->age == READ_BOUNDED) {
+        uint64_t now_us = hosts->now_us;
+        client->op.invoked =
+            now_us > clients->staleness_us ? (now_us - clients->staleness_us) * ORDERS_A_US : 0;
+    }
+}
+
+/* ---- Attempts ---- */
+
+static void again_in(struct hosts_client *client, uint64_t span_us)
+{
+    hosts_at(client->hosts, client->hosts->now_us + span_us, &client->next);
+}
+
+static void ask_another(struct hosts_client *client)
+{
+    client->host = (size_t)nk_prng_between(&client->hosts->clients->prng, 1, client->hosts->count);
+}
+
+static void send_attempt(struct hosts_client *client)
+{
+    struct hosts *hosts = client->hosts;
+    struct clients *clients = hosts->clients;
+    struct hosts_process *process = &hosts->processes[client->host];
+    if (process->role == NULL) {
+        ask_another(client);
+        again_in(client, 10 * NK_US_PER_MS);
+        return;
+    }
+    struct nk_buf bytes = {0};
+    request_pack(&client->request, &clients->histories[client->request.key].key, &bytes);
+    uint64_t patience_ms =
+        clients->settling ? PATIENCE_MS_MAX : nk_prng_between(&clients->prng, 20, PATIENCE_MS_MAX);
+    client->attempt = ++clients->attempts << 8 | client->number;
+    Norikv__Internal__V1__ShardRequest message = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
+    message.id = client->attempt;
+    message.shard = clients->histories[client->request.key].key.shard;
+    message.op = client->request.kind == HISTORY_GET ? NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET
+                 : client->request.kind == HISTORY_DELETE
+                     ? NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE
+                     : NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT;
+    message.request = (ProtobufCBinaryData){bytes.size, bytes.data};
+    message.timeout_ms = (uint32_t)patience_ms;
+    hosts_ask(process, &message);
+    nk_buf_deinit(&bytes);
+    client->asked_incarnation = process->incarnation;
+    client->asked_us = hosts->now_us;
+    hosts_at(hosts, hosts->now_us + (patience_ms + 100) * NK_US_PER_MS, &client->timeout);
+}
+
+static void next_fire(struct hosts_event *event)
+{
+    struct hosts_client *client = NK_CONTAINER_OF(event, struct hosts_client, next);
+    const struct clients *clients = client->hosts->clients;
+    if (client->hosts->ending) {
+        return;
+    }
+    if (!client->busy) {
+        if (clients->settling && client->read_next == KEYS) {
+            return;
+        }
+        choose(client);
+        begin(client);
+    }
+    send_attempt(client);
+}
+
+/* ---- Ends ---- */
+
+static void end_operation(struct hosts_client *client)
+{
+    struct clients *clients = client->hosts->clients;
+    struct history *history = &clients->histories[client->request.key];
+    history->ops = nk_grow(history->ops, history->count, &history->capacity, sizeof *history->ops);
+    history->ops[history->count++] = client->op;
+    client->busy = false;
+    again_in(client, clients->settling ? 1 : nk_prng_below(&clients->prng, THINK_US_MAX));
+}
+
+/* A read that was not answered tells nothing; a write that was not, and cannot be repeated, may
+ * have happened or not. */
+static void no_answer(struct hosts_client *client, bool nothing)
+{
+    const struct clients *clients = client->hosts->clients;
+    bool write = client->request.kind != HISTORY_GET;
+    client->attempt = 0;
+    client->uncertain = client->uncertain || !nothing;
+    hosts_cancel(client->hosts, &client->timeout);
+    if (!write && !clients->settling) {
+        client->busy = false;
+    } else if (write && client->uncertain && client->request.session[0] == '\0') {
+        client->op.outcome = HISTORY_UNKNOWN;
+        end_operation(client);
+        return;
+    }
+    again_in(client, nk_prng_between(&client->hosts->clients->prng, 1, 50) * NK_US_PER_MS);
+}
+
+static void timeout_fire(struct hosts_event *event)
+{
+    struct hosts_client *client = NK_CONTAINER_OF(event, struct hosts_client, timeout);
+    struct hosts *hosts = client->hosts;
+    if (!hosts->ending) {
+        hosts_trace(hosts, client->host, "does not answer client", client->number);
+        if (hosts->clients->settling && client->asked_us > hosts->clients->calm_us &&
+            client->asked_incarnation == hosts->processes[client->host].incarnation) {
+            hosts_fail(hosts, "serve", "node%zu lets a request wait until its end", client->host);
+        }
+        ask_another(client);
+        no_answer(client, false);
+    }
+}
+
+static void take_success(struct hosts_client *client, const struct gateway_request *answer)
+{
+    struct clients *clients = client->hosts->clients;
+    if (!request_read_answer(&client->request, answer, &client->op)) {
+        hosts_fail(client->hosts, "answer", "an answer makes no sense: %s \"%s\"",
+                   nk_err_name(answer->err), answer->text);
+    }
+    client->attempt = 0;
+    hosts_cancel(client->hosts, &client->timeout);
+    if (client->asked_us >= clients->counts.since_us && client->op.outcome == HISTORY_DONE) {
+        clients->counts.deletes += client->request.kind == HISTORY_DELETE;
+        clients->counts.puts +=
+            client->request.kind != HISTORY_DELETE && client->request.kind != HISTORY_GET;
+    }
+    client->op.returned = next_order(clients, client->hosts->now_us);
+    client->op.time_max = client->hosts->now_us / NK_US_PER_MS + 1;
+    if (client->op.outcome == HISTORY_DONE && client->request.age == READ_NOW) {
+        clients->histories[client->request.key].seen = client->op.version;
+    }
+    end_operation(client);
+}
+
+static void take_reply(struct hosts_client *client, const Norikv__Internal__V1__ShardReply *reply)
+{
+    struct hosts *hosts = client->hosts;
+    struct gateway_request answer = {
+        .err = (enum nk_err)reply->err,
+        .response = nk_bytes_of(reply->response.data, reply->response.len),
+    };
+    (void)snprintf(answer.text, sizeof answer.text, "%s", reply->message);
+    hosts_trace(hosts, client->host, nk_err_name(answer.err), client->number);
+    switch (answer.err) {
+    case NK_OK:
+    case NK_CONFLICT:
+    case NK_EXISTS:
+        take_success(client, &answer);
+        break;
+    case NK_NOT_LEADER:
+        ask_another(client);
+        for (size_t i = 1; i <= hosts->count; i++) {
+            if (strcmp(hosts->processes[i].node_id, reply->leader_node) == 0) {
+                client->host = i;
+            }
+        }
+        no_answer(client, true);
+        break;
+    case NK_NO_SPACE:
+        hosts->clients->counts.no_space++;
+        ask_another(client);
+        no_answer(client, true);
+        break;
+    case NK_UNAVAILABLE:
+    case NK_BUSY:
+    case NK_NO_QUORUM:
+    case NK_EXPIRED:
+        ask_another(client);
+        no_answer(client, true);
+        break;
+    case NK_TIMEOUT:
+        ask_another(client);
+        no_answer(client, false);
+        break;
+    default:
+        hosts_fail(hosts, "answer", "a request was answered with %s \"%s\"",
+                   nk_err_name(answer.err), answer.text);
+        break;
+    }
+}
+
+void clients_receive(struct hosts *hosts, const struct hosts_process *from, struct nk_bytes frame)
+{
+    enum nk_frame_type type;
+    struct nk_bytes message;
+    if (nk_frame_parse(frame, &type, &message) != NK_OK || type != NK_FRAME_SHARD_REPLIES) {
+        hosts_fail(hosts, "wire", "node%zu sends a client what is no answer", from->number);
+        return;
+    }
+    Norikv__Internal__V1__ShardReplies *batch =
+        norikv__internal__v1__shard_replies__unpack(NULL, message.size, message.data);
+    NK_ASSERT(batch != NULL);
+    for (size_t i = 0; i < batch->n_replies; i++) {
+        struct hosts_client *client = &hosts->clients->list[batch->replies[i]->id & 0xff];
+        if (client->attempt == batch->replies[i]->id) {
+            take_reply(client, batch->replies[i]);
+        }
+    }
+    norikv__internal__v1__shard_replies__free_unpacked(batch, NULL);
+}
+
+/* ---- Open, settle, check, close ---- */
+
+void clients_open(struct hosts *hosts)
+{
+    struct clients *clients = nk_alloc_zero(1, sizeof *clients);
+    hosts->clients = clients;
+    nk_prng_init(&clients->prng, nk_prng_next(&hosts->prng));
+    clients->staleness_us = /* by a slow clock, whose milliseconds are cut off */
+        (hosts->processes[1].config.limits.max_staleness_ms + 1) * NK_US_PER_SEC / HOSTS_RATE_MIN;
+    for (size_t i = 0; i < KEYS; i++) {
+        struct key *key = &clients->histories[i].key;
+        key->shard = (uint32_t)i % HOSTS_SHARDS;
+        key->name_size = (size_t)snprintf((char *)key->name, sizeof key->name, "key%zu", i);
+    }
+    for (size_t i = 0; i < CLIENTS; i++) {
+        struct hosts_client *client = &clients->list[i];
+        client->hosts = hosts;
+        client->number = i;
+        client->next.fire = next_fire;
+        client->timeout.fire = timeout_fire;
+        client->host = i % hosts->count + 1;
+        again_in(client, nk_prng_below(&clients->prng, 200 * NK_US_PER_MS));
+    }
+}
+
+void clients_close(struct hosts *hosts)
+{
+    struct clients *clients = hosts->clients;
+    for (size_t i = 0; i < CLIENTS; i++) {
+        hosts_cancel(hosts, &clients->list[i].next);
+        hosts_cancel(hosts, &clients->list[i].timeout);
+    }
+    for (size_t i = 0; i < KEYS; i++) {
+        nk_free(clients->histories[i].ops);
+    }
+    nk_free(clients);
+}
+
+void clients_settle(struct hosts *hosts)
+{
+    struct clients *clients = hosts->clients;
+    clients->settling = true;
+    clients->calm_us = hosts->now_us + CALM_AFTER_US;
+    for (size_t i = 0; i < CLIENTS; i++) {
+        struct hosts_client *client = &clients->list[i];
+        client->read_next = 0;
+        if (!client->busy) {
+            again_in(client, 1);
+        }
+    }
+}
+
+void clients_go_on(struct hosts *hosts)
+{
+    hosts->clients->settling = false;
+    for (size_t i = 0; i < CLIENTS; i++) {
+        again_in(&hosts->clients->list[i], 1);
+    }
+}
+
+struct clients_counts *clients_counts(struct hosts *hosts)
+{
+    return &hosts->clients->counts;
+}
+
+bool clients_settled(struct hosts *hosts)
+{
+    const struct clients *clients = hosts->clients;
+    bool settled = true;
+    for (size_t i = 0; i < CLIENTS; i++) {
+        settled = settled && clients->list[i].read_next == KEYS && !clients->list[i].busy;
+    }
+    return settled;
+}
+
+static int compare_ops(const void *left, const void *right)
+{
+    const struct history_op *a = left;
+    const struct history_op *b = right;
+    return (a->invoked > b->invoked) - (a->invoked < b->invoked);
+}
+
+void clients_check(struct hosts *hosts)
+{
+    for (size_t i = 0; i < KEYS; i++) {
+        struct history *history = &hosts->clients->histories[i];
+        if (history->count == 0) {
+            continue;
+        }
+        qsort(history->ops, history->count, sizeof *history->ops, compare_ops);
+        struct history_report report;
+        enum history_verdict verdict = history_check(history->ops, history->count, &report);
+        if (verdict != HISTORY_LINEARIZABLE) {
+            history_print(history->ops, history->count, report.stuck);
+            hosts_fail(hosts, "history", "key %zu: no order explains operation %zu of %zu%s", i,
+                       report.stuck, history->count,
+                       verdict == HISTORY_UNDECIDED ? " (undecided)" : "");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+/* What must hold among the replicas, seen from inside the processes. */
+
+#include "common/base/alloc.h"
+#include "services/shardhost/shardhost.h"
+#include "tests/sim/check/replication.h"
+#include "tests/sim/shardhost/hosts.h"
+
+/* Who led each term of each shard. */
+struct hosts_leaders {
+    struct leader {
+        uint32_t shard;
+        uint64_t term;
+        size_t process;
+        uint64_t incarnation;
+    } * list;
+    size_t count;
+    size_t capacity;
+};
+
+static void note_leader(struct hosts_process *process, uint32_t shard, uint64_t term)
+{
+    struct hosts_leaders *leaders = process->hosts->leaders;
+    for (size_t i = leaders->count; i > 0; i--) {
+        const struct leader *leader = &leaders->list[i - 1];
+        if (leader->shard == shard && leader->term == term) {
+            if (leader->process != process->number || leader->incarnation != process->incarnation) {
+                hosts_fail(process->hosts, "term",
+                           "shard %u has two leaders in term %llu: node%zu and node%zu", shard,
+                           (unsigned long long)term, leader->process, process->number);
+            }
+            return;
+        }
+    }
+    leaders->list =
+        nk_grow(leaders->list, leaders->count, &leaders->capacity, sizeof *leaders->list);
+    leaders->list[leaders->count++] =
+        (struct leader){shard, term, process->number, process->incarnation};
+    hosts_trace(process->hosts, process->number, "leads a shard", shard);
+}
+
+void hosts_check_leaders(struct hosts_process *process)
+{
+    if (process->hosts->leaders == NULL) {
+        process->hosts->leaders = nk_alloc_zero(1, sizeof *process->hosts->leaders);
+    }
+    for (uint32_t id = 0; id <= HOSTS_SHARDS; id++) {
+        struct shardhost_replica replica;
+        if (shardhost_inspect(process->role, id, &replica) && replica.leads) {
+            note_leader(process, id, replica.term);
+        }
+    }
+}
+
+size_t hosts_leader_changes(const struct hosts *hosts)
+{
+    return hosts->leaders->count;
+}
+
+bool hosts_leads(const struct hosts_process *process, uint32_t count)
+{
+    bool leads = false;
+    for (uint32_t id = 0; id < count; id++) {
+        struct shardhost_replica replica;
+        leads |= shardhost_inspect(process->role, id, &replica) && replica.leads;
+    }
+    return leads;
+}
+
+void hosts_leaders_free(struct hosts *hosts)
+{
+    if (hosts->leaders != NULL) {
+        nk_free(hosts->leaders->list);
+        nk_free(hosts->leaders);
+    }
+}
+
+/* ---- The end ---- */
+
+struct group {
+    struct shardhost_replica replicas[HOSTS_MAX];
+    size_t count;
+    const struct shardhost_replica *leader; /* NULL: none */
+};
+
+static void look(const struct hosts *hosts, uint32_t id, struct group *out_group)
+{
+    *out_group = (struct group){0};
+    for (size_t i = 1; i <= hosts->count; i++) {
+        struct shardhost_replica *replica = &out_group->replicas[out_group->count];
+        if (hosts->processes[i].role != NULL &&
+            shardhost_inspect(hosts->processes[i].role, id, replica)) {
+            out_group->count++;
+            out_group->leader = replica->lease_valid ? replica : out_group->leader;
+        }
+    }
+}
+
+static const struct shardhost_replica *find(const struct group *group, uint64_t store)
+{
+    for (size_t i = 0; i < group->count; i++) {
+        if (group->replicas[i].store == store) {
+            return &group->replicas[i];
+        }
+    }
+    return NULL;
+}
+
+static bool group_converged(struct hosts *hosts, uint32_t id, struct nk_text *reason)
+{
+    struct group group;
+    look(hosts, id, &group);
+    nk_text_add(reason, "shard ");
+    nk_text_add_u64(reason, id);
+    if (group.leader == NULL) {
+        nk_text_add(reason, " has no leader");
+        return false;
+    }
+    if (group.count > group.leader->store_count) {
+        nk_text_add(reason, ": a replica that is no member is not deleted");
+        return false;
+    }
+    for (size_t i = 0; i < group.leader->store_count; i++) {
+        const struct shardhost_replica *replica = find(&group, group.leader->stores[i]);
+        if (replica == NULL || replica->applied != group.leader->last) {
+            nk_text_add(reason, ": a replica has applied ");
+            nk_text_add_u64(reason, replica != NULL ? replica->applied : 0);
+            nk_text_add(reason, " of ");
+            nk_text_add_u64(reason, group.leader->last);
+            return false;
+        }
+        if (replica->awaits_clock && replica->last == replica->applied) {
+            hosts_fail(hosts, "serve", "shard %u: gets wait for an entry that was cut off", id);
+            return false;
+        }
+        if (replica->applied == group.leader->applied &&
+            replica->digest_first == group.leader->digest_first &&
+            replica->digest != group.leader->digest) {
+            hosts_fail(hosts, "equal", "two replicas of shard %u differ at %llu", id,
+                       (unsigned long long)replica->applied);
+            return false;
+        }
+    }
+    return true;
+}
+
+bool hosts_converged(struct hosts *hosts, struct nk_text *reason)
+{
+    bool converged = true;
+    for (uint32_t id = 0; id <= HOSTS_SHARDS && converged; id++) {
+        reason->size = 0;
+        converged = group_converged(hosts, id, reason);
+    }
+    return converged;
+}
+
+bool hosts_whole(struct hosts *hosts, struct nk_text *reason)
+{
+    if (!hosts_converged(hosts, reason)) {
+        return false;
+    }
+    reason->size = 0;
+    void *roles[HOSTS_MAX];
+    for (size_t i = 1; i <= hosts->count; i++) {
+        const struct hosts_process *process = &hosts->processes[i];
+        const char *obstacle = "it does not run";
+        if (process->role == NULL || !nk_health_ready(process->context.health, &obstacle)) {
+            nk_text_add(reason, process->node_id);
+            nk_text_add(reason, " is not ready: ");
+            nk_text_add(reason, obstacle);
+            return false;
+        }
+        roles[i - 1] = process->role;
+    }
+    return sim_groups_whole(roles, hosts->count, &hosts->processes[1].config, reason);
+}
