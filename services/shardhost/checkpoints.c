@@ -136,7 +136,7 @@ static void name_when_flushed(struct checkpoint *checkpoint)
                                   &checkpoint->named.configuration);
     NK_ASSERT(known); /* the log has had the group's first configuration */
     mark_active(checkpoint);
-    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.checkpoint = &checkpoint->named};
+    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.snapshot = &checkpoint->named};
     (void)shard_step(shard, &event, NULL);
 }
 

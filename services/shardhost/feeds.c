@@ -177,7 +177,7 @@ static size_t join(struct feed *feed, struct raftlog_place *out_earliest)
             continue;
         }
         if (feed->passes > PASSES_MAX || !raftlog_find(host->log, shard->id, lack.next, &place)) {
-            struct raft_event none = {.type = RAFT_EVENT_OLDER, .u.older.store = feed->store};
+            struct raft_event none = {.type = RAFT_EVENT_OLDER, .u.catchup.store = feed->store};
             (void)shard_step(shard, &none, NULL); /* it needs a checkpoint */
             continue;
         }
@@ -264,7 +264,7 @@ static void send_entries(struct feed *feed, struct shard *shard, struct part *pa
         return;
     }
     struct raft_event event = {.type = RAFT_EVENT_OLDER};
-    event.u.older = (struct raft_older){
+    event.u.catchup = (struct raft_older){
         .store = feed->store,
         .previous_term = NK_BUG_INJECTED(fed_behind_wrong_term) ? entries[0].term : previous_term,
         .entries = entries,

@@ -38,7 +38,7 @@ static void discard_reports(struct log_clock *clock)
 void log_clock_init(struct log_clock *clock, struct kv_time applied, const struct raft_restore *log)
 {
     /* A time of 0 means that the shard was never written, which is unknown if its data is lost. */
-    applied.log_ms = nk_max_u64(applied.log_ms, log->damaged);
+    applied.log_ms = nk_max_u64(applied.log_ms, log->corrupt);
     *clock = (struct log_clock){.applied = applied, .recovery_end_us = UINT64_MAX};
     log_clock_replace_log(clock, log->applied, log->applied_term);
     log_clock_append(clock, log->entries, log->entry_count);

@@ -961,13 +961,13 @@ static bool unpack_group(struct peers *peers, uint64_t store,
         .index = from->index,
         .index_term = from->index_term,
         .commit = from->commit,
-        .refused = from->refused,
+        .rejected_index = from->refused,
         .durable = from->durable,
         .epoch = from->epoch,
         .no_room = from->no_room,
-        .gone = from->gone,
+        .not_found = from->gone,
         .send_append = from->send_append,
-        .needs = from->needs,
+        .snapshot_min_index = from->needs,
     };
     if (from->first_configuration.len > 0) {
         message->first_configuration = &peers->first_configuration;
@@ -982,7 +982,7 @@ static bool unpack_group(struct peers *peers, uint64_t store,
         }
     }
     if (from->checkpoint != NULL) {
-        message->checkpoint = &peers->checkpoint;
+        message->snapshot = &peers->checkpoint;
         peers->checkpoint.id = from->checkpoint->id;
         peers->checkpoint.index = from->checkpoint->index;
         peers->checkpoint.term = from->checkpoint->term;
@@ -1037,13 +1037,13 @@ void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *
     group.index = message->index;
     group.index_term = message->index_term;
     group.commit = message->commit;
-    group.refused = message->refused;
+    group.refused = message->rejected_index;
     group.durable = message->durable;
     group.epoch = message->epoch;
     group.no_room = message->no_room;
-    group.gone = message->gone;
+    group.gone = message->not_found;
     group.send_append = message->send_append;
-    group.needs = message->needs;
+    group.needs = message->snapshot_min_index;
     group.log_ms = time.log_ms;
     group.log_ms_term = time.term;
     group.log_ms_known = time.known;
@@ -1052,13 +1052,13 @@ void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *
     if (message->first_configuration != NULL) {
         raft_configuration_encode(message->first_configuration, &peers->configuration);
         group.first_configuration = binary(&peers->configuration);
-    } else if (message->checkpoint != NULL) {
-        raft_configuration_encode(&message->checkpoint->configuration, &peers->configuration);
-        checkpoint.id = message->checkpoint->id;
-        checkpoint.index = message->checkpoint->index;
-        checkpoint.term = message->checkpoint->term;
-        checkpoint.size_bytes = message->checkpoint->size_bytes;
-        checkpoint.never_written = message->checkpoint->never_written;
+    } else if (message->snapshot != NULL) {
+        raft_configuration_encode(&message->snapshot->configuration, &peers->configuration);
+        checkpoint.id = message->snapshot->id;
+        checkpoint.index = message->snapshot->index;
+        checkpoint.term = message->snapshot->term;
+        checkpoint.size_bytes = message->snapshot->size_bytes;
+        checkpoint.never_written = message->snapshot->never_written;
         checkpoint.configuration = binary(&peers->configuration);
         group.checkpoint = &checkpoint;
     }

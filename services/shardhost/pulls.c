@@ -334,7 +334,7 @@ static void install(struct pull *pull)
 static void notify_installed(struct pull *pull)
 {
     struct shard *shard = pull->shard;
-    struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.checkpoint = &pull->named};
+    struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.snapshot = &pull->named};
     if (!raft_may_install(shard->raft, pull->named.index)) {
         struct raft_event resign = {.type = RAFT_EVENT_RESIGN}; /* it was elected meanwhile */
         (void)shard_step(shard, &resign, NULL);

@@ -501,7 +501,7 @@ static bool open_without_tables(struct host *host, uint32_t id, const struct rec
 {
     const struct replay *replay = &recovered->replay;
     const char *what;
-    struct raft_restore restore = {.damaged = true};
+    struct raft_restore restore = {.corrupt = true};
     struct nk_bytes members = raftlog_configuration(host->log, id, replay->applied.index);
     /* A replica that was added later begins without members, and learns them from its entries. */
     bool is_learner = members.size == 0 && replay->applied.index == 0;

@@ -190,7 +190,7 @@ static void take_message(struct host *host, const struct peers_event *event)
         bool room = host_bytes(host) < NK_SHARDHOST_BYTES_MAX / 2;
         step_within(shard, room ? SHARD_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
         follow_leader_clock(shard, event);
-        if (message->gone) {
+        if (message->not_found) {
             growth_wake(&host->growth); /* a member may have to be replaced */
         }
     } else if (raft_answer_absent(message, exists || is_for_next(shard, message), &reply)) {

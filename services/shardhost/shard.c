@@ -148,8 +148,8 @@ enum nk_err shard_step(struct shard *shard, const struct raft_event *event,
     list_due(shard, &ready);
     set_listed(&host->lacking, &shard->lacking, ready.older_wanted);
     shard->checkpoint_wanted = ready.checkpoint_wanted;
-    shard->checkpoint_named = ready.checkpoint;
-    if (ready.checkpoint_wanted || ready.checkpoint != NULL) {
+    shard->checkpoint_named = ready.snapshot;
+    if (ready.checkpoint_wanted || ready.snapshot != NULL) {
         set_listed(&host->snapshots, &shard->snapshots, true);
     }
     confirm_read_points(shard);
@@ -347,8 +347,8 @@ static void update_clock(struct shard *shard, const struct raft_event *event,
     if (installed && shard->kv != NULL) {
         log_clock_set_applied(&shard->clock, kv_time(shard->kv));
     }
-    if (installed && status.last == event->u.checkpoint->index) {
-        log_clock_replace_log(&shard->clock, status.last, event->u.checkpoint->term);
+    if (installed && status.last == event->u.snapshot->index) {
+        log_clock_replace_log(&shard->clock, status.last, event->u.snapshot->term);
     }
     if (status.role == RAFT_ROLE_LEADER) {
         log_clock_lead(&shard->clock, raft_current_configuration(shard->raft), shard->replica,
@@ -901,7 +901,7 @@ void shard_end(struct shard *shard)
 void shard_ask_repair(struct shard *shard)
 {
     struct raft_event event = {.type = RAFT_EVENT_DAMAGED};
-    event.u.tables = shard->db != NULL ? lsm_durable(shard->db).index : 0;
+    event.u.snapshot_min_index = shard->db != NULL ? lsm_durable(shard->db).index : 0;
     (void)shard_step(shard, &event, NULL);
 }
 

@@ -14,7 +14,7 @@
 #include "common/base/crc32c.h"
 #include "common/base/hash.h"
 #include "common/base/units.h"
-#include "services/shardhost/raftlog/layout.h"
+#include "services/shardhost/raftlog/format.h"
 #include "services/shardhost/raftlog/raftlog.h"
 #include "tests/sim/env/fs.h"
 
@@ -39,14 +39,14 @@ static void see(void *visitor, const struct raftlog_record *record)
 {
     struct seen *seen = visitor;
     const struct raftlog_state *state = &record->state;
-    uint64_t head[] = {record->kind,          record->shard,        record->term,
-                       record->index,         record->entry_kind,   state->replica,
-                       state->released.index, state->released.term, state->base.index,
-                       state->base.term,      state->never_written};
+    uint64_t header[] = {record->kind,          record->shard,        record->term,
+                         record->index,         record->entry_kind,   state->replica,
+                         state->released.index, state->released.term, state->base.index,
+                         state->base.term,      state->never_written};
     NK_ASSERT(record->kind >= RAFTLOG_ENTRY);
     NK_ASSERT(record->kind <= RAFTLOG_FORGET);
     NK_ASSERT(!state->never_written || (state->released.index > 0 && state->released.term > 0));
-    seen->digest = nk_xxh64(nk_bytes_of(head, sizeof head), seen->digest);
+    seen->digest = nk_xxh64(nk_bytes_of(header, sizeof header), seen->digest);
     seen->digest = nk_xxh64(record->payload, seen->digest);
     seen->digest = nk_xxh64(state->configuration, seen->digest);
     seen->digest = nk_xxh64(state->base_configuration, seen->digest);
@@ -60,7 +60,7 @@ static void repair(uint8_t *file, size_t size)
     for (size_t i = sectors; i-- > 1;) {
         uint8_t *batch = file + i * RAFTLOG_SECTOR_BYTES;
         uint32_t length = nk_get_u32(batch + 4);
-        if (length > RAFTLOG_BATCH_HEAD_BYTES && length <= size - i * RAFTLOG_SECTOR_BYTES) {
+        if (length > RAFTLOG_BATCH_HEADER_BYTES && length <= size - i * RAFTLOG_SECTOR_BYTES) {
             (void)raftlog_batch_seal(batch);
         }
     }

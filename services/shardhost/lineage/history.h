@@ -43,7 +43,8 @@ struct history_run {
 struct history {
     uint64_t store;
 
-    /* Runs up to this incarnation were discarded to make room, so they cannot be checked. */
+    /* Runs up to this incarnation were discarded because the history was full, so they cannot be
+     * checked. */
     uint64_t discarded_incarnation;
 
     /* The latest incarnation that a peer is known to have admitted, or 0. */

@@ -272,7 +272,7 @@ void lineage_save_history(struct lineage *lineage, struct nk_buf *out)
     lineage->history_unsaved = false;
 }
 
-/* If there are too many records, the stores that this store met first are left out. */
+/* If there are too many records, the oldest ones are omitted. */
 void lineage_save_records(struct lineage *lineage, struct nk_buf *out)
 {
     size_t start = envelope_begin(out);

@@ -1,4 +1,4 @@
-/* Open, close and time.  The other files: node.h. */
+/* Construction and timers. See node.h for an overview of the files. */
 
 #include "node.h"
 
@@ -7,8 +7,9 @@
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
-/* P5: a node that has restarted does not know which leaders its replicas followed.  It waits until
- * no leader counts on them any more.  Leaders know the settings of its last start. */
+/* Returns the time from which replicas may vote. A restarted node does not know which leaders it
+ * supported, so it waits until all leases that could depend on it have expired. Those leases are
+ * based on the settings of its previous run (P5). */
 static uint64_t votes_from_ms(const struct liveness_options *options, uint64_t now_ms)
 {
     if (options->support_ms_last == 0 || NK_BUG_INJECTED(votes_right_after_restart)) {
@@ -56,19 +57,22 @@ void liveness_add_peer(struct liveness *liveness, uint64_t store)
                               sizeof *liveness->peers);
     liveness->peers[liveness->peer_count++] = (struct liveness_peer){
         .store = store,
-        .heard_ms = liveness->now_ms,
+        .last_received_ms = liveness->now_ms,
         .given_epoch = liveness_epoch_first(liveness),
     };
     liveness->heartbeats_due_ms = liveness->now_ms;
 }
 
-void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_wait,
+void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pending,
                    struct liveness_ready *out_ready)
 {
     liveness_begin(liveness, now_ms);
-    uint64_t longer_ms = frames_wait ? liveness->options.support_ms : 0; /* P3 */
+
+    /* Unprocessed frames may include a heartbeat that extends the support, so postpone the expiry
+     * while there is a backlog (P3). */
+    uint64_t grace_ms = frames_pending ? liveness->options.support_ms : 0;
     for (size_t i = 0; i < liveness->peer_count; i++) {
-        if (now_ms >= liveness->peers[i].given_until_ms + longer_ms) {
+        if (now_ms >= liveness->peers[i].given_until_ms + grace_ms) {
             liveness_support_end(liveness, &liveness->peers[i]);
         }
     }
@@ -117,18 +121,19 @@ static void add_epoch(struct nk_text *out, const char *name, uint64_t epoch)
 
 void liveness_describe(const struct liveness *liveness, uint64_t store, struct nk_text *out)
 {
-    const struct liveness_peer *of = liveness_peer(liveness, store);
-    add_number(out, "incarnation=", of->incarnation);
-    add_number(out, " stream=", of->stream);
-    add_number(out, " sent=", of->sent);
-    add_number(out, " received=", of->received);
-    add_epoch(out, of->given ? " supports-it epoch=" : " supports-it=no epoch=", of->given_epoch);
-    if (of->given) {
-        add_number(out, " until=", of->given_until_ms);
+    const struct liveness_peer *peer = liveness_peer(liveness, store);
+    add_number(out, "incarnation=", peer->incarnation);
+    add_number(out, " stream=", peer->stream);
+    add_number(out, " sent=", peer->sent);
+    add_number(out, " received=", peer->received);
+    add_epoch(out,
+              peer->given ? " supports-it epoch=" : " supports-it=no epoch=", peer->given_epoch);
+    if (peer->given) {
+        add_number(out, " until=", peer->given_until_ms);
     }
-    add_epoch(out, of->support.active ? " supported-by-it epoch=" : " supported-by-it=no epoch=",
-              of->support.epoch);
-    if (of->support.active) {
-        add_number(out, " until=", of->support.until_ms);
+    add_epoch(out, peer->support.active ? " supported-by-it epoch=" : " supported-by-it=no epoch=",
+              peer->support.epoch);
+    if (peer->support.active) {
+        add_number(out, " until=", peer->support.until_ms);
     }
 }

@@ -1,47 +1,68 @@
 #pragma once
 
-/* Liveness between nodes as a function: which frames between two nodes were lost, which node
- * supports which, and for how long a leader may count on that.
+/* Store liveness: detects lost frames between nodes, and tracks which nodes support each other and
+ * for how long.
  *
- * A node that supports a peer promises: no replica here that follows a leader there helps to elect
- * another one.  So the cost of liveness depends on the number of nodes, not on the number of Raft
- * groups, and an idle group sends nothing.  README.md has the protocol; comments here and in the
- * code name its rules (L1, P2 ...).
+ * A node that supports a peer promises that none of its replicas that follow a leader on that peer
+ * will help to elect another leader. One heartbeat per pair of nodes thus serves all the Raft
+ * groups that they share, and an idle group sends no messages. The design follows CockroachDB's
+ * store liveness and leader leases. Labels such as "P2" refer to the rules in PROTOCOL.md.
  *
- * No I/O, clock, thread, global or hidden randomness: the host passes `now_ms`, so the same calls
- * give the same results on every machine.  now_ms never goes back (asserted), and its clock also
- * runs while the machine is suspended (P6).
- *
- * The idea is that of CockroachDB's store liveness and fortified leader leases. */
+ * The library performs no I/O and uses no clocks, threads or global variables. The caller, referred
+ * to as the host, passes in `now_ms`, which must never decrease and must keep advancing while the
+ * machine is suspended (P6). An instance may be used by one thread at a time. */
 
 #include "common/base/err.h"
 #include "common/base/text.h"
 
 struct liveness_options {
-    uint64_t store;       /* id of this node's data directory; != 0 */
-    uint64_t incarnation; /* > 0; raised durably at each start, before this call (L1) */
+    /* The nonzero ID of this node's data directory. */
+    uint64_t store;
+
+    /* A positive number that the host increments and persists at every start, before it calls
+     * liveness_open (L1). */
+    uint64_t incarnation;
     uint32_t heartbeat_ms;
-    uint32_t support_ms; /* how long support lasts after a heartbeat; election_timeout_min_ms */
-    uint32_t support_ms_last; /* support_ms of the last start; 0: the store is new */
-    uint32_t lease_ms;        /* <= 90 % of support_ms; >= 3 * heartbeat_ms */
+
+    /* How long support lasts after a heartbeat arrives. This is raft.election_timeout_min_ms. */
+    uint32_t support_ms;
+
+    /* The value of `support_ms` in the previous run, or 0 for a new store. */
+    uint32_t support_ms_last;
+
+    /* The lease duration. It must be at least 3 * heartbeat_ms and at most 90% of `support_ms`. */
+    uint32_t lease_ms;
 };
 
-/* What each frame between two nodes begins with.  Each side numbers its own frames from 1 in each
- * stream; both directions share the stream's number. */
+/* The header of every frame between two nodes. Both directions share the stream number, and each
+ * side numbers its own frames from 1 within a stream. */
 struct liveness_header {
-    uint64_t from; /* store ids */
+    /* The store IDs of the sender and the receiver. */
+    uint64_t from;
     uint64_t to;
     uint64_t from_incarnation;
-    uint64_t to_incarnation; /* 0: the sender does not know it */
+
+    /* This is 0 if the sender does not know the receiver's incarnation yet. */
+    uint64_t to_incarnation;
     uint64_t stream;
-    uint64_t number;   /* 0: of a sender that does not know the receiver's incarnation */
-    uint64_t received; /* highest number received in this stream; it frees bytes in flight */
+
+    /* The frame number, or 0 if the sender does not know the receiver's incarnation yet. */
+    uint64_t number;
+
+    /* The highest frame number that the sender has received in this stream. The host uses it for
+     * flow control. */
+    uint64_t received;
 };
 
 struct liveness_heartbeat {
-    uint64_t number;  /* grows with each heartbeat of a node, to whichever peer */
-    uint64_t sent_ms; /* clock of the sender; the receiver only returns it */
-    bool hears_you; /* false: the sender has received nothing from the receiver for a while (P1) */
+    /* A sequence number that is shared by the heartbeats to all peers. */
+    uint64_t number;
+
+    /* The time on the sender's clock, which the receiver only echoes. */
+    uint64_t sent_ms;
+
+    /* False if the sender has not recently received a frame from the receiver (P1). */
+    bool hears_you;
 
     /* Set on a copy that bypassed the stream (L7). */
     bool express;
@@ -51,10 +72,15 @@ struct liveness_heartbeat {
 };
 
 struct liveness_heartbeat_reply {
-    uint64_t number; /* of the heartbeat */
+    /* The number and send time of the heartbeat, echoed unchanged. */
+    uint64_t number;
     uint64_t sent_ms;
-    uint64_t epoch;    /* in which the sender of the reply supports its receiver */
-    uint32_t lasts_ms; /* how long, from the arrival of the heartbeat */
+
+    /* The epoch in which the sender of the reply supports the receiver. */
+    uint64_t epoch;
+
+    /* How long the support lasts, measured from the arrival of the heartbeat. */
+    uint32_t lasts_ms;
 
     /* Every established leader on the sender was certainly still the leader this long before the
      * reply was produced. It is 0 if all of them held their leases (R3). */
@@ -64,63 +90,72 @@ struct liveness_heartbeat_reply {
     bool express;
 };
 
-/* A peer's support for this node, as its newest heartbeat reply says. */
+/* A peer's support for this node, according to its latest heartbeat reply. */
 struct liveness_support {
-    uint64_t epoch;     /* 0: no heartbeat has been answered */
-    uint64_t heartbeat; /* number of the newest answered heartbeat */
-    uint64_t until_ms;  /* a leader may count on the support before this time (P4) */
+    /* The support epoch, or 0 if the peer has never replied. */
+    uint64_t epoch;
+
+    /* The number of the latest acknowledged heartbeat. */
+    uint64_t heartbeat;
+
+    /* Leases may rely on the support until this time (P4). */
+    uint64_t until_ms;
 
     /* Whether the support still counts toward a leader's quorum. It does until `until_ms`, and
      * after that for as long as the peer's heartbeats keep arriving (P9). */
     bool active;
 
-    /* The newest heartbeat that was answered within the stream, and the time at which it was sent
-     * minus the reply's `lapse_ms` (R3). */
+    /* The latest heartbeat that was acknowledged within the stream, and the time at which it was
+     * sent minus the reply's `lapse_ms` (R3). */
     uint64_t ordered_heartbeat;
     uint64_t fresh_ms;
 };
 
-/* Events about a peer.  The host goes through the groups that share a replica with it. */
+/* An event concerning a peer. The host delivers it to every group that has a replica on that
+ * peer. */
 enum liveness_event_type {
-    /* This node supports the peer no longer (P3): replicas that follow a leader there have no
-     * leader now. */
+    /* This node no longer supports the peer (P3). Local replicas that followed a leader on the peer
+     * lose their leader. */
     LIVENESS_SUPPORT_GIVEN_ENDED,
-    /* The peer's support for this node ended or began a new epoch: leaders here check that
-     * a quorum still supports them (G5). */
+    /* The peer's support for this node ended or changed its epoch. Local leaders must check that a
+     * quorum still supports them (G5). */
     LIVENESS_SUPPORT_RECEIVED_ENDED,
-    /* Frames were lost, or the peer has restarted (L5): replicas that follow a leader there forget
-     * the commit index that it told and ask it for an append; leaders here count what was in flight
-     * to the peer as lost. */
+    /* Frames were lost, or the peer restarted (L5). Local followers of leaders on the peer discard
+     * the last commit index and request an append. Local leaders treat all appends in flight to the
+     * peer as lost. */
     LIVENESS_STREAM_BEGAN,
 };
 
 struct liveness_event {
     enum liveness_event_type type;
-    uint64_t store; /* of the peer */
+    uint64_t store;
 };
 
 enum liveness_message_type {
-    LIVENESS_MESSAGE_EMPTY, /* no message: a frame leaves now, if need be without a body */
+    /* The host must send a frame now, even if it has no body. */
+    LIVENESS_MESSAGE_EMPTY,
     LIVENESS_MESSAGE_HEARTBEAT,
     LIVENESS_MESSAGE_HEARTBEAT_REPLY,
 };
 
 struct liveness_message {
     enum liveness_message_type type;
-    uint64_t store; /* of the peer that gets it */
+    uint64_t store;
     union {
         struct liveness_heartbeat heartbeat;
         struct liveness_heartbeat_reply reply;
     } u;
 };
 
-/* What the host has to do after a call, in this order:
- *   1. events: carry them out, in their order, before it processes anything else, also before the
- *      rest of a frame;
- *   2. messages: before a heartbeat or a reply, leaders here tell their followers on that peer the
- *      commit index, if it is new to them (G11).  Messages to one peer leave in the order in which
- *      they were produced, those of the groups included.
- * Borrowed until the next call that takes a ready. */
+/* The output of a call. The host must do the following, in order:
+ *
+ *   1. Handle the events in order, before it processes anything else, including the rest of the
+ *      current frame.
+ *   2. Send the messages. Before a heartbeat or a reply is sent to a peer, local leaders must send
+ *      any new commit index to their followers on that peer (G11). All messages to a peer,
+ *      including Raft messages, must be sent in the order in which they were produced.
+ *
+ * The pointers are valid until the next call that returns a ready. */
 struct liveness_ready {
     const struct liveness_event *events;
     size_t event_count;
@@ -130,15 +165,16 @@ struct liveness_ready {
 
 struct liveness;
 
-/* The caller closes. */
+/* Creates an instance without peers. The caller must release it with liveness_close. */
 void liveness_open(const struct liveness_options *options, uint64_t now_ms,
                    struct liveness **out_liveness);
 void liveness_close(struct liveness **liveness);
 
-/* ---- Peers: named by their store ids ---- */
+/* ---- Peers ---- */
 
-/* The next tick is due at once and greets the peer.  `store` is not a peer yet, nor this node
- * (asserted).  Calls that take a `store` assert that it is a peer, if they do not say otherwise. */
+/* Adds a peer and makes the next tick due immediately, so that the peer is contacted. `store` must
+ * not be the local store or an existing peer. Unless documented otherwise, the functions below
+ * assert that `store` is a peer. */
 void liveness_add_peer(struct liveness *liveness, uint64_t store);
 
 /* Reports that the peer has left the cluster. If it ran release 0.5, it no longer forces the
@@ -147,13 +183,13 @@ void liveness_retire_peer(struct liveness *liveness, uint64_t store);
 
 /* ---- Frames ---- */
 
-/* The header of the next frame to the peer, which uses up a number, whether the transport takes the
- * frame or not (L4).  False: the peer's incarnation is not known, so the frame leaves without a
- * body; what it would have carried is lost, and a stream begins when the peer is heard. */
+/* Builds the header of the next frame to the peer. This consumes a frame number even if the
+ * transport drops the frame (L4). Returns false if the peer's incarnation is unknown. The frame
+ * must then be sent without its body, and a new stream begins when the peer responds. */
 bool liveness_send(struct liveness *liveness, uint64_t store, struct liveness_header *out_header);
 
-/* Takes the header of a frame.  True: the host processes the body, and `received` counts.  False:
- * it drops both (L1 to L4).  Headers are not trusted; none causes an assertion. */
+/* Processes the untrusted header of a received frame. Returns true if the host should process the
+ * body and the `received` field, or false if it must discard the frame. */
 bool liveness_receive(struct liveness *liveness, const struct liveness_header *header,
                       uint64_t now_ms, struct liveness_ready *out_ready);
 
@@ -166,42 +202,44 @@ struct liveness_header liveness_express_header(const struct liveness *liveness, 
 bool liveness_receive_express(struct liveness *liveness, const struct liveness_header *header,
                               uint64_t now_ms);
 
-/* Number of the running stream with the peer; 0: none yet, or no peer. */
+/* Returns the number of the current stream, or 0 if no stream has begun or `store` is not a
+ * peer. */
 uint64_t liveness_stream(const struct liveness *liveness, uint64_t store);
 
-/* Take a message from the body of a frame whose header was accepted.  The clock is read after the
- * frame was received (P2).  After a reply the host lets those leaders look again that wait for
- * their lease (G4) or for the confirmation of a read (R2). */
+/* Processes a heartbeat from a frame whose header was accepted. `now_ms` must have been read after
+ * the frame was received (P2). */
 void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                                 const struct liveness_heartbeat *heartbeat, uint64_t now_ms,
                                 struct liveness_ready *out_ready);
+
+/* Processes a heartbeat reply from a frame whose header was accepted. The host must then notify the
+ * leaders that are waiting for support (G4) or for the confirmation of a read (R2). */
 void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
                                       const struct liveness_heartbeat_reply *reply, uint64_t now_ms,
                                       struct liveness_ready *out_ready);
 
-/* ---- Time ---- */
+/* ---- Timers ---- */
 
-/* Lets support end and heartbeats leave.  The host calls it at liveness_next_tick_ms or later, when
- * it has processed the frames that were waiting.  If there were too many (`frames_wait`), the
- * heartbeat that extends support may be among the others: support that is given then lasts until a
- * tick without such frames, but at most support_ms longer (P3). */
-void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_wait,
+/* Expires support and sends the heartbeats that are due. The host calls this at or after
+ * liveness_next_tick_ms, once it has processed all received frames. If it cannot process them all
+ * first, it sets `frames_pending`. Support for peers is then extended by up to support_ms, because
+ * a heartbeat may be among the pending frames (P3). */
+void liveness_tick(struct liveness *liveness, uint64_t now_ms, bool frames_pending,
                    struct liveness_ready *out_ready);
 uint64_t liveness_next_tick_ms(const struct liveness *liveness);
 
-/* ---- What Raft groups ask ---- */
+/* ---- Queries for Raft groups ---- */
 
-/* Epoch of this node's support for the peer.  Support starts if there is none; running support is
- * not extended (G2).  For an append that makes its sender the leader: its reply carries the epoch
- * of the moment when the append was processed, also if the reply waits for the disk.  The epochs of
- * a node grow, over restarts, too; never 0. */
+/* Returns the epoch of this node's support for the peer. Starts the support if necessary, but does
+ * not extend existing support (G2). A follower calls this when it accepts an append. Epochs are
+ * nonzero and increase, even across restarts. */
 uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64_t now_ms);
 
-/* The peer's support for this node; all 0 for a store that is no peer. 
- * A leader here: the follower there supports it before until_ms, if `epoch` is the one that the
- * leader recorded from the follower's append replies (G3).
- * A follower of a leader there: its state is not older than fresh_ms, once it has applied the
- * commit index that the leader told (R3). */
+/* Returns the peer's support for this node, or a zeroed struct if `store` is not a peer.
+ *
+ * A local leader may rely on its follower on the peer until `until_ms`, provided that `epoch`
+ * equals the epoch in that follower's append replies (G3). A local follower of a leader on the peer
+ * is up to date as of `fresh_ms` once it has applied the leader's last commit index (R3). */
 struct liveness_support liveness_received_support(const struct liveness *liveness, uint64_t store);
 
 /* Returns the smallest recent round-trip time of a heartbeat to the peer. Returns 0 before the
@@ -212,25 +250,27 @@ uint64_t liveness_round_trip_ms(const struct liveness *liveness, uint64_t store)
  * is what TCP needs to deliver a lost packet. It is 0 on a LAN (P10). */
 uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store);
 
-/* Before this time replicas of this node neither vote, grant pre-votes, campaign nor accept a
- * transfer (P5). */
+/* Returns the time before which local replicas must not vote, grant pre-votes, campaign or accept a
+ * leadership transfer (P5). */
 uint64_t liveness_votes_from_ms(const struct liveness *liveness);
 
-/* Number of the newest heartbeat.  Answers to later ones confirm a read that arrives now (R2). */
+/* Returns the number of the latest heartbeat. A read that arrives now is confirmed by replies to
+ * later heartbeats (R2). */
 uint64_t liveness_last_heartbeat(const struct liveness *liveness);
 
-/* For a read that waits for confirmation (R2): sends the peer a heartbeat now, or when the one in
- * flight is answered. */
+/* Requests a heartbeat to confirm a linearizable read (R2). It is sent immediately, or as soon as
+ * the heartbeat in flight is acknowledged. */
 void liveness_ask(struct liveness *liveness, uint64_t store, uint64_t now_ms,
                   struct liveness_ready *out_ready);
 
-/* ---- For the host ---- */
+/* ---- Queries for the host ---- */
 
-/* When a frame last came from the peer, or when the peer was added; 0: no peer (L6). */
+/* Returns the time at which the last frame from the peer arrived or, before the first frame, at
+ * which the peer was added. Returns 0 if `store` is not a peer. */
 uint64_t liveness_heard_ms(const struct liveness *liveness, uint64_t store);
 
 /* Returns whether a frame came from the peer within `lease_ms` plus its allowance (P1). */
 bool liveness_hears(const struct liveness *liveness, uint64_t store, uint64_t now_ms);
 
-/* One line for traces, scripts and `norikvctl inspect`. */
+/* Appends a one-line description of the peer's state, for traces and script tests. */
 void liveness_describe(const struct liveness *liveness, uint64_t store, struct nk_text *out);

@@ -1,56 +1,69 @@
 #pragma once
 
-/* The state of a node and what its files call in each other.
+/* The private state of the library, and the functions that its files share.
  *
- *   liveness.c   open, close, ticks
- *   stream.c     headers of frames: incarnations, streams, losses (rules L1 to L4)
- *   support.c    heartbeats, support given and received, leases (rules P1 to P5)
- *   ready.c      the events and messages that calls return
- */
+ *   liveness.c   construction and timers
+ *   stream.c     frame headers, incarnations and loss detection
+ *   support.c    heartbeats, support and leases
+ *   ready.c      the events and messages that calls return */
 
 #include "common/base/round_trip.h"
 
 #include "liveness.h"
 
-/* Numbers from the network beyond these are garbage; below them nothing overflows. */
+/* Frames with numbers at or above these limits are dropped, which prevents arithmetic overflow. */
 #define LIVENESS_NUMBER_LIMIT      ((uint64_t)1 << 62)
 #define LIVENESS_INCARNATION_LIMIT ((uint64_t)1 << 32)
 
 struct liveness_peer {
     uint64_t store;
-    uint64_t incarnation; /* 0: not known */
-    uint64_t heard_ms;    /* when a frame last came */
+
+    /* The peer's incarnation, or 0 if it is unknown. */
+    uint64_t incarnation;
+
+    /* The time at which the last frame arrived. */
+    uint64_t last_received_ms;
 
     uint64_t stream;
-    uint64_t sent;     /* number of the last frame sent in `stream` */
-    uint64_t received; /* ... and of the last one received */
 
-    bool given; /* this node supports the peer */
+    /* The numbers of the last frames sent and received in `stream`. */
+    uint64_t sent;
+    uint64_t received;
+
+    /* Set while this node supports the peer. */
+    bool given;
     uint64_t given_epoch;
     uint64_t given_until_ms;
 
     struct liveness_support support;
     struct nk_round_trip round_trip_ms;
 
-    /* As in the peer's latest heartbeat. */
+    /* Copied from the peer's latest heartbeat. */
     bool ignores_lapse;
 
-    uint64_t heartbeat; /* number of the last one sent; in flight if above support.heartbeat */
-    bool asked;         /* a read waits for the heartbeat after that */
+    /* The number of the last heartbeat sent to the peer. It is in flight if it exceeds
+     * support.heartbeat. */
+    uint64_t heartbeat;
+
+    /* Set if a read is waiting for another heartbeat to be sent after the one in flight. */
+    bool heartbeat_requested;
 };
 
 struct liveness {
-    struct liveness_options options; /* constant after liveness_open */
-    uint64_t now_ms;                 /* of the newest call */
-    uint64_t votes_from_ms;          /* constant after liveness_open */
-    uint64_t heartbeat;              /* number of the newest one */
+    struct liveness_options options;
+    uint64_t now_ms;
+    uint64_t votes_from_ms;
+
+    /* The number of the latest heartbeat to any peer. */
+    uint64_t heartbeat;
     uint64_t heartbeats_due_ms;
     struct liveness_peer *peers;
     size_t peer_count;
     size_t peer_capacity;
     int peers_ignoring_lapse;
 
-    struct liveness_event *events; /* of the running call */
+    /* The output of the current call. */
+    struct liveness_event *events;
     size_t event_count;
     size_t event_capacity;
     struct liveness_message *messages;
@@ -60,16 +73,18 @@ struct liveness {
 
 /* ---- ready.c ---- */
 
-/* A public call begins: the clock moves on, and the last ready is void. */
+/* Starts a public call by advancing the clock and discarding the previous ready. */
 void liveness_begin(struct liveness *liveness, uint64_t now_ms);
 void liveness_end(const struct liveness *liveness, struct liveness_ready *out_ready);
 
-struct liveness_peer *liveness_find(const struct liveness *liveness, uint64_t store); /* or NULL */
-struct liveness_peer *liveness_peer(const struct liveness *liveness, uint64_t store); /* asserted */
+/* Both functions look up a peer. liveness_find returns NULL if it does not exist, whereas
+ * liveness_peer asserts that it exists. */
+struct liveness_peer *liveness_find(const struct liveness *liveness, uint64_t store);
+struct liveness_peer *liveness_peer(const struct liveness *liveness, uint64_t store);
 void liveness_report(struct liveness *liveness, enum liveness_event_type type,
                      const struct liveness_peer *peer);
 
-/* Queues a message; the caller fills in the rest. */
+/* Queues a message. The caller fills in the type-specific fields. */
 struct liveness_message *liveness_queue(struct liveness *liveness, enum liveness_message_type type,
                                         const struct liveness_peer *peer);
 
@@ -77,7 +92,7 @@ struct liveness_message *liveness_queue(struct liveness *liveness, enum liveness
 
 uint64_t liveness_epoch_first(const struct liveness *liveness);
 
-/* Support for the peer ends now (P3); no-op if there is none. */
+/* Ends this node's support for the peer, if any, and advances the epoch (P3). */
 void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer);
 
 /* Returns when the peer's support for this node becomes inactive unless a frame arrives, or

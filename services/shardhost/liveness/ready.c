@@ -1,5 +1,4 @@
-/* What calls begin and end with, and what they find and leave in between: peers, events and
- * messages. */
+/* Helpers for looking up peers and for collecting the events and messages that a call returns. */
 
 #include "node.h"
 

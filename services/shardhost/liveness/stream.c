@@ -1,14 +1,14 @@
-/* Headers of frames: which process sent them, and what was lost before them.
+/* Frame headers, which identify the sending process and reveal lost frames.
  *
- * A stream is the frames between two nodes since the last known loss.  Its number is shared by both
- * directions and only grows.  Whoever misses a frame begins the next stream, and the other side
- * follows when it hears of it.  So both sides learn of every loss, also of one in the other
- * direction, and Raft groups need no timers for retransmission:
+ * A stream is the sequence of frames between two nodes since the last detected loss. Both
+ * directions share the stream number, which only increases. A node that detects a gap starts the
+ * next stream, and its peer adopts that stream when it receives a frame from it. Both sides thus
+ * learn of a loss in either direction, so Raft groups need no retransmission timers.
  *
- *     A                                 B
- *     stream 4, frames 1 2 3   ---->    1, (2 is lost), 3: a gap, stream 5 begins
- *     stream 5 begins          <----    stream 5, frame 1
- *     stream 4, frame 4        ---->    dropped (it left before A had heard of stream 5) */
+ *   A                                 B
+ *   stream 4, frames 1, 2, 3  ---->   receives 1 and 3, detects the gap, starts stream 5
+ *   stream 4, frame 4         ---->   drops the frame, because stream 4 has ended
+ *   adopts stream 5           <----   stream 5, frame 1 */
 
 #include "node.h"
 
@@ -16,8 +16,8 @@
 #include "common/base/units.h"
 
 static bool is_plausible(const struct liveness *liveness, const struct liveness_header *header);
-static bool take(struct liveness *liveness, struct liveness_peer *from,
-                 const struct liveness_header *header);
+static bool accept_header(struct liveness *liveness, struct liveness_peer *from,
+                          const struct liveness_header *header);
 static void begin_stream(struct liveness_peer *peer, uint64_t stream);
 static void begin_stream_after(struct liveness *liveness, struct liveness_peer *peer,
                                uint64_t stream);
@@ -26,7 +26,9 @@ bool liveness_send(struct liveness *liveness, uint64_t store, struct liveness_he
 {
     struct liveness_peer *to = liveness_peer(liveness, store);
     bool known = to->incarnation != 0;
-    to->sent += known; /* L2: without a number as long as it is not known for whom */
+
+    /* Frames are not numbered until the peer's incarnation is known (L2). */
+    to->sent += known;
     *out_header = liveness_express_header(liveness, store);
     out_header->number = to->sent;
     return known;
@@ -54,7 +56,7 @@ bool liveness_receive_express(struct liveness *liveness, const struct liveness_h
         header->to_incarnation != liveness->options.incarnation) {
         return false;
     }
-    from->heard_ms = now_ms;
+    from->last_received_ms = now_ms;
     return true;
 }
 
@@ -63,16 +65,16 @@ bool liveness_receive(struct liveness *liveness, const struct liveness_header *h
 {
     liveness_begin(liveness, now_ms);
     struct liveness_peer *from = liveness_find(liveness, header->from);
-    bool taken = false;
+    bool accepted = false;
     if (from != NULL && is_plausible(liveness, header)) {
         uint64_t stream = from->stream;
-        taken = take(liveness, from, header);
+        accepted = accept_header(liveness, from, header);
         if (from->stream != stream) {
             liveness_report(liveness, LIVENESS_STREAM_BEGAN, from);
         }
     }
     liveness_end(liveness, out_ready);
-    return taken;
+    return accepted;
 }
 
 uint64_t liveness_stream(const struct liveness *liveness, uint64_t store)
@@ -84,7 +86,7 @@ uint64_t liveness_stream(const struct liveness *liveness, uint64_t store)
 uint64_t liveness_heard_ms(const struct liveness *liveness, uint64_t store)
 {
     const struct liveness_peer *peer = liveness_find(liveness, store);
-    return peer == NULL ? 0 : peer->heard_ms;
+    return peer == NULL ? 0 : peer->last_received_ms;
 }
 
 static bool is_plausible(const struct liveness *liveness, const struct liveness_header *header)
@@ -94,38 +96,48 @@ static bool is_plausible(const struct liveness *liveness, const struct liveness_
            header->stream < LIVENESS_NUMBER_LIMIT && header->number < LIVENESS_NUMBER_LIMIT;
 }
 
-/* Whether the body of the frame counts. */
-static bool take(struct liveness *liveness, struct liveness_peer *from,
-                 const struct liveness_header *header)
+/* Updates the peer's incarnation and stream, and returns whether the body of the frame may be
+ * processed. */
+static bool accept_header(struct liveness *liveness, struct liveness_peer *from,
+                          const struct liveness_header *header)
 {
     bool for_us = header->to_incarnation == liveness->options.incarnation;
     if (header->from_incarnation < from->incarnation) {
-        return false; /* L1 */
+        /* Drop frames from a previous incarnation of the peer (L1). */
+        return false;
     }
-    from->heard_ms = liveness->now_ms;
+    from->last_received_ms = liveness->now_ms;
     if (header->from_incarnation > from->incarnation) {
-        liveness_support_end(liveness, from); /* P3: the leaders there are gone */
+        /* The peer has restarted, so the leaders that this node supported no longer exist (P3). */
+        liveness_support_end(liveness, from);
         from->incarnation = header->from_incarnation;
-        if (!for_us || header->stream <= from->stream) { /* L2 */
+
+        /* A new incarnation needs a stream with a higher number than either side has used (L2). */
+        if (!for_us || header->stream <= from->stream) {
             begin_stream_after(liveness, from, nk_max_u64(header->stream, from->stream));
             return false;
         }
     }
     if (!for_us) {
-        return false; /* L2 */
+        /* Drop frames addressed to a previous incarnation of this node (L2). */
+        return false;
     }
     if (header->stream < from->stream) {
-        return NK_BUG_INJECTED(ended_stream_accepted); /* L3 */
+        /* Drop frames from a stream that has ended, because they could undo later messages (L3). */
+        return NK_BUG_INJECTED(ended_stream_accepted);
     }
     if (header->stream > from->stream) {
-        begin_stream(from, header->stream); /* L3 */
+        /* The peer has started a new stream, so adopt it (L3). */
+        begin_stream(from, header->stream);
     }
     if (header->number > from->received + 1 && !NK_BUG_INJECTED(lost_frame_unnoticed)) {
-        begin_stream_after(liveness, from, from->stream); /* L4 */
+        /* A gap in the frame numbers means that a frame was lost, which ends the stream (L4). */
+        begin_stream_after(liveness, from, from->stream);
         return false;
     }
     if (header->number <= from->received) {
-        return false; /* it has come before */
+        /* The frame is a duplicate. */
+        return false;
     }
     from->received = header->number;
     return true;
@@ -138,7 +150,8 @@ static void begin_stream(struct liveness_peer *peer, uint64_t stream)
     peer->received = 0;
 }
 
-/* The peer does not know the new stream yet, and all that it sends until then is dropped. */
+/* Starts the stream after `stream` and notifies the peer immediately, because all of the peer's
+ * frames are dropped until it adopts the new stream. */
 static void begin_stream_after(struct liveness *liveness, struct liveness_peer *peer,
                                uint64_t stream)
 {

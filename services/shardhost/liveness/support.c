@@ -1,17 +1,18 @@
-/* Heartbeats, and what follows from them: whom this node supports, and who supports it.
+/* Heartbeats, and the support that they establish between nodes.
  *
- *     A   sends a heartbeat                            its lease ends
- *         |------------------ lease_ms ----------------->|
- *     B        gets it                                          support may end
- *              |--------------------- support_ms -------------->|
+ *   A   sends a heartbeat                             lease expires
+ *       |------------------ lease_ms ----------------->|
+ *   B        receives it                                     support may end
+ *            |--------------------- support_ms -------------->|
  *
- * A counts from the moment when it sent the heartbeat, B from the moment when the heartbeat came.
- * So the lease ends first, however long the way was, as long as A's clock is less than a tenth
- * slower than B's.
+ * A measures its lease from the time it sent the heartbeat, and B measures its support from the
+ * time the heartbeat arrived. The lease therefore expires first regardless of the network delay,
+ * provided that A's clock is at most 10% slower than B's.
  *
- * An epoch is one unbroken period of support: the incarnation of the node that gives it in the
- * upper half, a counter in the lower.  A leader records the epoch in which a replica followed it.
- * A later heartbeat reply with this epoch says that the replica has followed it ever since. */
+ * An epoch identifies one uninterrupted period of support. Its upper 32 bits are the incarnation of
+ * the supporting node, and its lower 32 bits are a counter. A leader records the epoch in which a
+ * replica started to follow it. A later heartbeat reply with the same epoch proves that the replica
+ * has followed it ever since. */
 
 #include "node.h"
 
@@ -26,7 +27,7 @@
 #define ALLOWANCE_MAX_MS     4000
 
 static uint32_t lapse_ms(const struct liveness *liveness);
-static void extend(struct liveness *liveness, struct liveness_peer *peer);
+static void extend_support(struct liveness *liveness, struct liveness_peer *peer);
 static uint64_t lease_end_ms(const struct liveness *liveness,
                              const struct liveness_heartbeat_reply *reply);
 
@@ -35,7 +36,9 @@ static uint64_t lease_end_ms(const struct liveness *liveness,
 uint64_t liveness_epoch_first(const struct liveness *liveness)
 {
     uint64_t start = NK_BUG_INJECTED(epoch_kept_at_restart) ? 1 : liveness->options.incarnation;
-    return start << 32; /* P5 */
+
+    /* Including the incarnation ensures that a restart begins a new epoch (P5). */
+    return start << 32;
 }
 
 uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64_t now_ms)
@@ -44,7 +47,7 @@ uint64_t liveness_give_support(struct liveness *liveness, uint64_t store, uint64
     liveness->now_ms = now_ms;
     struct liveness_peer *to = liveness_peer(liveness, store);
     if (!to->given) {
-        extend(liveness, to);
+        extend_support(liveness, to);
     }
     return to->given_epoch;
 }
@@ -65,11 +68,17 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
                                 struct liveness_ready *out_ready)
 {
     liveness_begin(liveness, now_ms);
-    if (heartbeat->hears_you || NK_BUG_INJECTED(deaf_node_supported)) { /* P1 */
+
+    /* Ignore heartbeats from a peer that does not receive this node's frames. Otherwise, a leader
+     * that can send but not receive would be supported forever (P1). */
+    if (heartbeat->hears_you || NK_BUG_INJECTED(deaf_node_supported)) {
         struct liveness_peer *from = liveness_peer(liveness, store);
-        extend(liveness, from); /* P2 */
+        extend_support(liveness, from);
         set_ignores_lapse(liveness, from, heartbeat->ignores_lapse);
-        liveness_check_received_support(liveness); /* G5: followers there rely on the answer */
+
+        /* Leaders that have lost their support must resign before the reply is sent, because
+         * follower reads rely on the reply (G5). */
+        liveness_check_received_support(liveness);
         liveness_queue(liveness, LIVENESS_MESSAGE_HEARTBEAT_REPLY, from)->u.reply =
             (struct liveness_heartbeat_reply){
                 .number = heartbeat->number,
@@ -81,7 +90,10 @@ void liveness_receive_heartbeat(struct liveness *liveness, uint64_t store,
             };
         uint64_t due_ms = liveness->heartbeats_due_ms;
         if (due_ms > now_ms && due_ms - now_ms <= liveness->options.heartbeat_ms / 2) {
-            liveness->heartbeats_due_ms = now_ms; /* P8; overdue ones show that the loop is late */
+            /* Send this node's heartbeats early, so that the nodes synchronize and an idle node
+             * wakes up once for all peers (P8). An overdue deadline is left unchanged, because it
+             * reveals event loop lag. */
+            liveness->heartbeats_due_ms = now_ms;
         }
     }
     liveness_end(liveness, out_ready);
@@ -100,9 +112,10 @@ static uint32_t lapse_ms(const struct liveness *liveness)
     return (uint32_t)nk_min_u64(((liveness->now_ms - oldest_ms) * 10 + 8) / 9, UINT32_MAX);
 }
 
-/* Support that a tick has not ended is in force, whatever the clock says (P3). The allowance is not
- * promised to the peer, so a restart has to wait only for support_ms (P5). */
-static void extend(struct liveness *liveness, struct liveness_peer *peer)
+/* Extends this node's support for the peer (P2). Support remains in effect until a tick ends it,
+ * even if its deadline has passed (P3). The allowance is not promised to the peer, so a restarted
+ * node only has to wait for support_ms (P5). */
+static void extend_support(struct liveness *liveness, struct liveness_peer *peer)
 {
     peer->given = true;
     peer->given_until_ms = liveness->now_ms + liveness->options.support_ms +
@@ -113,26 +126,30 @@ void liveness_support_end(struct liveness *liveness, struct liveness_peer *peer)
 {
     if (peer->given) {
         peer->given = false;
-        peer->given_epoch += !NK_BUG_INJECTED(epoch_kept_at_end); /* P3 */
+
+        /* Any future support belongs to a new epoch, because followers may vote in the meantime
+         * (P3). */
+        peer->given_epoch += !NK_BUG_INJECTED(epoch_kept_at_end);
         liveness_report(liveness, LIVENESS_SUPPORT_GIVEN_ENDED, peer);
     }
 }
 
-/* ---- Support by a peer ---- */
+/* ---- Support from a peer ---- */
 
 void liveness_heartbeat_send(struct liveness *liveness, struct liveness_peer *peer)
 {
     if (peer->incarnation == 0) {
-        (void)liveness_queue(liveness, LIVENESS_MESSAGE_EMPTY, peer); /* L2 */
+        /* Until the peer's incarnation is known, frames have no body (L2). */
+        (void)liveness_queue(liveness, LIVENESS_MESSAGE_EMPTY, peer);
         return;
     }
     peer->heartbeat = ++liveness->heartbeat;
-    peer->asked = false;
+    peer->heartbeat_requested = false;
     liveness_queue(liveness, LIVENESS_MESSAGE_HEARTBEAT, peer)->u.heartbeat =
         (struct liveness_heartbeat){
             .number = peer->heartbeat,
             .sent_ms = liveness->now_ms,
-            .hears_you = liveness_hears(liveness, peer->store, liveness->now_ms), /* P1 */
+            .hears_you = liveness_hears(liveness, peer->store, liveness->now_ms),
         };
 }
 
@@ -150,8 +167,8 @@ static void renew_support(struct liveness *liveness, struct liveness_peer *from,
     support->until_ms = lease_end_ms(liveness, reply);
     support->active = support->active || now_ms < liveness_active_until_ms(liveness, from);
     nk_round_trip_add(&from->round_trip_ms, now_ms - reply->sent_ms, now_ms, ROUND_TRIP_PERIOD_MS);
-    if (from->asked && reply->number == from->heartbeat) {
-        liveness_heartbeat_send(liveness, from); /* R2 */
+    if (from->heartbeat_requested && reply->number == from->heartbeat) {
+        liveness_heartbeat_send(liveness, from);
     }
 }
 
@@ -167,8 +184,8 @@ void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
         renew_support(liveness, from, reply);
     }
 
-    /* An express reply says nothing about a follower's state, because it may have overtaken the
-     * appends that carry the commit index (R3). */
+    /* An express reply cannot be used for follower reads, because it may have overtaken the appends
+     * that carry the commit index (R3). */
     bool ordered = !reply->express || NK_BUG_INJECTED(express_reply_counts_as_fresh);
     if (plausible && ordered && reply->number > support->ordered_heartbeat) {
         support->ordered_heartbeat = reply->number;
@@ -177,8 +194,9 @@ void liveness_receive_heartbeat_reply(struct liveness *liveness, uint64_t store,
     liveness_end(liveness, out_ready);
 }
 
-/* P4: from the sending of the heartbeat.  While settings are changed, the peer's support may last
- * shorter than this node's own would. */
+/* Returns when the lease from a reply expires, measured from the time the heartbeat was sent. The
+ * lease is limited to 90% of the duration that the peer promised, because the peer may have
+ * different settings during a configuration change (P4). */
 static uint64_t lease_end_ms(const struct liveness *liveness,
                              const struct liveness_heartbeat_reply *reply)
 {
@@ -225,7 +243,7 @@ uint64_t liveness_allowance_ms(const struct liveness *liveness, uint64_t store)
 bool liveness_hears(const struct liveness *liveness, uint64_t store, uint64_t now_ms)
 {
     const struct liveness_peer *peer = liveness_find(liveness, store);
-    return peer != NULL && now_ms - peer->heard_ms <
+    return peer != NULL && now_ms - peer->last_received_ms <
                                liveness->options.lease_ms + liveness_allowance_ms(liveness, store);
 }
 
@@ -235,7 +253,7 @@ struct liveness_support liveness_received_support(const struct liveness *livenes
     return peer == NULL ? (struct liveness_support){0} : peer->support;
 }
 
-/* ---- Reads that wait for confirmation (R2) ---- */
+/* ---- Confirming linearizable reads ---- */
 
 uint64_t liveness_last_heartbeat(const struct liveness *liveness)
 {
@@ -248,7 +266,7 @@ void liveness_ask(struct liveness *liveness, uint64_t store, uint64_t now_ms,
     liveness_begin(liveness, now_ms);
     struct liveness_peer *to = liveness_peer(liveness, store);
     if (to->incarnation == 0 || to->heartbeat > to->support.heartbeat) {
-        to->asked = true;
+        to->heartbeat_requested = true;
     } else {
         liveness_heartbeat_send(liveness, to);
     }

@@ -1,4 +1,4 @@
-/* State and messages as one line of text, for traces, scripts and people. */
+/* Formats replica state and messages as single lines for traces, script tests and debugging. */
 
 #include "node.h"
 
@@ -44,7 +44,7 @@ static void add_number(struct nk_text *out, const char *name, uint64_t number)
     nk_text_add_u64(out, number);
 }
 
-/* term.index, as versions are written everywhere. */
+/* Appends a log position as "term.index". */
 static void add_position(struct nk_text *out, const char *name, raft_term term, raft_index index)
 {
     add_number(out, name, term);
@@ -63,19 +63,19 @@ static void add_progress(const struct raft_progress *follower, struct nk_text *o
     add_number(out, " [", follower->id);
     add_number(out, " match=", follower->match);
     add_number(out, " next=", follower->next);
-    add_flag(out, !follower->answered, " silent");
+    add_flag(out, !follower->responded, " silent");
     add_flag(out, follower->probing, " probing");
     add_flag(out, follower->no_room, " no-room");
-    add_flag(out, follower->older, " older");
-    add_flag(out, follower->behind, " behind");
-    if (follower->needs != 0) {
-        add_number(out, " needs=", follower->needs);
+    add_flag(out, follower->catching_up, " older");
+    add_flag(out, follower->log_unavailable, " behind");
+    if (follower->snapshot_min_index != 0) {
+        add_number(out, " needs=", follower->snapshot_min_index);
     }
-    add_flag(out, follower->gone, " gone");
+    add_flag(out, follower->not_found, " gone");
     nk_text_add(out, "]");
 }
 
-/* Voters as numbers, learners in brackets; both halves of a joint configuration. */
+/* Appends one half of a configuration as a list of IDs, with learners in parentheses. */
 static void add_members(const struct raft_configuration *configuration, bool after,
                         struct nk_text *out)
 {
@@ -112,7 +112,7 @@ void raft_describe(const struct raft_node *node, struct nk_text *out)
         nk_text_add(out, ">");
     }
     add_members(&node->configuration, true, out);
-    add_flag(out, node->damaged, " damaged");
+    add_flag(out, node->corrupt, " damaged");
     add_flag(out, node->following.full, " full");
     if (node->role != RAFT_ROLE_LEADER) {
         return;
@@ -126,8 +126,8 @@ void raft_describe(const struct raft_node *node, struct nk_text *out)
 
 static void describe_append_reply(const struct raft_message *message, struct nk_text *out)
 {
-    if (message->refused != 0) {
-        add_number(out, " refused=", message->refused);
+    if (message->rejected_index != 0) {
+        add_number(out, " refused=", message->rejected_index);
         add_position(out, " meets=", message->index_term, message->index);
     } else {
         add_number(out, " agreed=", message->index);
@@ -135,9 +135,9 @@ static void describe_append_reply(const struct raft_message *message, struct nk_
     }
     add_flag(out, message->epoch == 0, " follows-not");
     add_flag(out, message->no_room, " no-room");
-    add_flag(out, message->gone, " gone");
-    if (message->needs != 0) {
-        add_number(out, " needs=", message->needs);
+    add_flag(out, message->not_found, " gone");
+    if (message->snapshot_min_index != 0) {
+        add_number(out, " needs=", message->snapshot_min_index);
     }
     add_flag(out, message->send_append, " send-append");
 }
@@ -163,9 +163,8 @@ void raft_describe_message(const struct raft_message *message, struct nk_text *o
         add_position(out, " previous=", message->index_term, message->index);
         add_number(out, " entries=", message->entry_count);
         add_number(out, " commit=", message->commit);
-        if (message->checkpoint != NULL) {
-            add_position(out, " checkpoint=", message->checkpoint->term,
-                         message->checkpoint->index);
+        if (message->snapshot != NULL) {
+            add_position(out, " checkpoint=", message->snapshot->term, message->snapshot->index);
         }
         break;
     case RAFT_MESSAGE_APPEND_REPLY:

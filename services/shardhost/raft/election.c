@@ -1,24 +1,25 @@
-/* Elections: who campaigns when, and votes.
+/* Leader election (dissertation sections 3.4 and 9.6).
  *
- *     follower --its turn--> pre-candidate --a quorum would vote--> candidate
- *     candidate --a quorum of votes, own vote durable--> leader (raft_lead)
- *     any --an append of this or a later term--> follower
+ *   follower      --election timer fires--------------------> pre-candidate
+ *   pre-candidate --quorum of pre-votes---------------------> candidate
+ *   candidate     --quorum of votes, own vote persisted-----> leader
+ *   any role      --append from the current or a later term-> follower
  *
- * Support for a node lapses once, and then all groups that followed it elect.  So that votes do not
- * split, the voters take turns: with R = election_timeout_max_ms - election_timeout_min_ms plus two
- * round trips to the most distant voter, the k-th of n campaigns after k * R / n and a short random
- * time. The shard number determines which voter is first.
- * After a vote or a campaign a replica waits R to 2R, and twice as long after each one that
- * brought no commit: syncs may take longer than R.  Voters count with the candidate, so that no
- * other one begins while it waits for the last vote.
+ * When support for a store expires, all groups that had a leader on that store start an election at
+ * the same time. To avoid split votes, the voters of each group stagger their campaigns over an
+ * election round of length R, which is election_timeout_max_ms - election_timeout_min_ms plus two
+ * round trips to the most distant voter. The k-th of n voters campaigns after k * R / n plus a
+ * small jitter, and the shard number determines which voter is first.
  *
- * Two that ask for pre-votes at the same time would split the votes, too: the one with the higher
- * id waits for its next turn.
+ * After voting or campaigning, a replica waits between R and 2R. The wait doubles after every
+ * election that does not lead to a commit, because an fsync may take longer than R. Voters back off
+ * along with the candidate so that they do not start a competing election while it is waiting for
+ * the last vote.
  *
- * Requests for votes leave before the candidate's own vote is durable, so a lost leader costs one
- * sync and not two.  The candidate leads only after that sync, and campaigns for no other term
- * before (G12).  If it crashes first, it may campaign again in the same term; replies to the first
- * campaign were for its former incarnation and are dropped. */
+ * A candidate sends its vote requests while its own vote is being persisted, so an election takes
+ * one fsync instead of two. It cannot become leader or campaign in another term until that fsync
+ * completes. If it crashes first, it may campaign in the same term again. This is safe because
+ * responses to the first campaign are addressed to the previous incarnation and are dropped. */
 
 #include "node.h"
 
@@ -26,21 +27,22 @@
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
-#define RAFT_FAILURES_MAX ((uint32_t)4) /* waits grow at most 16-fold */
+/* Limits the election backoff to a factor of 16. */
+#define RAFT_FAILURES_MAX ((uint32_t)4)
 
 static uint64_t random_ms(struct raft_node *node, uint64_t min, uint64_t max);
-static void wait_for_turn(struct raft_node *node, raft_id lost);
-static void wait_after_campaign(struct raft_node *node);
-static void count_campaign(struct raft_node *node);
-static void ask_for_votes(struct raft_node *node, enum raft_message_type type, bool resigned);
-static void stand(struct raft_node *node, bool leader_resigned);
+static void schedule_campaign(struct raft_node *node, raft_id lost);
+static void schedule_campaign_retry(struct raft_node *node);
+static void record_campaign(struct raft_node *node);
+static void request_votes(struct raft_node *node, enum raft_message_type type, bool resigned);
+static void become_candidate(struct raft_node *node, bool leader_resigned);
 static void count_pre_votes(struct raft_node *node);
 static void count_votes(struct raft_node *node);
 static bool is_quorum(const struct raft_node *node, uint32_t votes);
 static void add_vote(const struct raft_node *node, uint32_t *votes, raft_id from);
-static bool leads_alone(const struct raft_node *node);
+static bool is_always_sole_voter(const struct raft_node *node);
 static bool may_vote(const struct raft_node *node);
-static bool up_to_date(const struct raft_node *node, const struct raft_message *message);
+static bool is_log_up_to_date(const struct raft_node *node, const struct raft_message *message);
 
 void raft_enter_term(struct raft_node *node, raft_term term)
 {
@@ -56,63 +58,68 @@ void raft_enter_term(struct raft_node *node, raft_term term)
         node->hard_state_changed = true;
     }
     node->role = RAFT_ROLE_FOLLOWER;
-    node->asks_pre_votes = false;
+    node->collecting_pre_votes = false;
 }
 
 void raft_leader_lost(struct raft_node *node)
 {
     raft_id lost = node->role == RAFT_ROLE_LEADER ? node->options.id : node->following.leader.id;
     node->role = RAFT_ROLE_FOLLOWER;
-    node->following = (struct raft_following){0};
-    wait_for_turn(node, lost);
+    node->following = (struct raft_follower_state){0};
+    schedule_campaign(node, lost);
 }
 
-/* Returns R, the length of a round of campaigns. */
-static uint64_t round_ms(const struct raft_node *node)
+/* Returns R, the length of an election round. */
+static uint64_t election_round_ms(const struct raft_node *node)
 {
     const struct raft_options *options = &node->options;
     return options->election_timeout_max_ms - options->election_timeout_min_ms +
            raft_allowance_ms(node);
 }
 
-/* The place of this replica among the voters without the lost leader, counted from number shard
- * mod n.  A leader that resigned comes last, and so does a replica that cannot do the work. */
-static void wait_for_turn(struct raft_node *node, raft_id lost)
+/* Schedules the next campaign according to this replica's position among the voters, excluding the
+ * lost leader and starting at voter number shard mod n. A leader that has resigned, a non-voter and
+ * a corrupt replica wait for a full round. */
+static void schedule_campaign(struct raft_node *node, raft_id lost)
 {
     const struct raft_configuration *configuration = &node->configuration;
     uint64_t count = 0;
-    uint64_t place = UINT64_MAX;
+    uint64_t position = UINT64_MAX;
     for (size_t i = 0; i < configuration->count; i++) {
         const struct raft_member *member = &configuration->members[i];
         if (raft_member_votes(member) && member->id != lost) {
-            place = member->id == node->options.id ? count : place;
+            position = member->id == node->options.id ? count : position;
             count++;
         }
     }
     const struct raft_options *options = &node->options;
-    uint64_t wait_ms = round_ms(node);
-    if (place != UINT64_MAX && !node->damaged && !NK_BUG_INJECTED(campaigns_coincide)) {
-        wait_ms = (place + count - options->shard % count) % count * wait_ms / count;
+    uint64_t wait_ms = election_round_ms(node);
+    if (position != UINT64_MAX && !node->corrupt && !NK_BUG_INJECTED(campaigns_coincide)) {
+        wait_ms = (position + count - options->shard % count) % count * wait_ms / count;
     }
-    uint64_t from_ms = leads_alone(node) ? 0 : raft_votes_from_ms(node); /* P5 */
+
+    /* After a restart, a replica must not campaign until the leases that its store may have
+     * supported have expired, unless it is the only voter (P5). */
+    uint64_t from_ms = is_always_sole_voter(node) ? 0 : raft_votes_from_ms(node);
     node->campaign_ms = nk_max_u64(node->now_ms, from_ms) + wait_ms +
                         random_ms(node, options->heartbeat_ms / 8, options->heartbeat_ms / 4);
 }
 
-/* Replicas that campaign at the same time split the votes. */
+/* Returns a random delay. The jitter makes split votes unlikely. */
 static uint64_t random_ms(struct raft_node *node, uint64_t min, uint64_t max)
 {
     return NK_BUG_INJECTED(campaigns_coincide) ? max : nk_prng_between(&node->prng, min, max);
 }
 
-static void wait_after_campaign(struct raft_node *node)
+static void schedule_campaign_retry(struct raft_node *node)
 {
-    uint64_t wait_ms = round_ms(node) << node->failures;
+    uint64_t wait_ms = election_round_ms(node) << node->failures;
     node->campaign_ms = node->now_ms + random_ms(node, wait_ms, 2 * wait_ms);
 }
 
-/* Of this replica or of one that it votes for. */
-static void count_campaign(struct raft_node *node)
+/* Records a campaign by this replica or by a candidate that it voted for, and increases the backoff
+ * if the previous campaign did not lead to a commit. */
+static void record_campaign(struct raft_node *node)
 {
     if (node->campaigned && node->failures < RAFT_FAILURES_MAX &&
         !NK_BUG_INJECTED(waits_do_not_grow)) {
@@ -129,17 +136,20 @@ void raft_campaign_succeeded(struct raft_node *node)
 
 void raft_election_stream_began(struct raft_node *node, uint64_t store)
 {
-    bool of_voter = false;
+    bool hosts_voter = false;
     for (size_t i = 0; i < node->configuration.count; i++) {
         const struct raft_member *member = &node->configuration.members[i];
-        of_voter |= member->store == store && raft_member_votes(member);
+        hosts_voter |= member->store == store && raft_member_votes(member);
     }
-    if (!of_voter || node->failures == 0) {
+    if (!hosts_voter || node->failures == 0) {
         return;
     }
-    raft_campaign_succeeded(node); /* the failures were the network's */
+
+    /* The earlier campaigns probably failed because the voter was unreachable, so reset the
+     * backoff. */
+    raft_campaign_succeeded(node);
     if (node->campaign_ms != UINT64_MAX) {
-        wait_after_campaign(node);
+        schedule_campaign_retry(node);
     }
 }
 
@@ -148,38 +158,45 @@ void raft_election_stream_began(struct raft_node *node, uint64_t store)
 void raft_campaign(struct raft_node *node)
 {
     if (node->role == RAFT_ROLE_LEADER || node->following.leader.id != 0) {
-        return; /* G1 */
-    }
-    bool alone = leads_alone(node);
-    if (node->now_ms < raft_votes_from_ms(node) && !alone) {
-        wait_for_turn(node, 0); /* P5 */
+        /* A replica that has a leader never campaigns (G1). */
         return;
     }
-    count_campaign(node);
-    wait_after_campaign(node);
-    /* G12: until its own vote is durable, it campaigns for no other term. */
+    bool sole_voter = is_always_sole_voter(node);
+    if (node->now_ms < raft_votes_from_ms(node) && !sole_voter) {
+        /* A lease that this store supported before it restarted may still be valid (P5). */
+        schedule_campaign(node, 0);
+        return;
+    }
+    record_campaign(node);
+    schedule_campaign_retry(node);
+    /* A replica must not campaign in a new term until its previous vote is persisted (G12). */
     if (!raft_hard_state_durable(node)) {
         return;
     }
-    if (alone || NK_BUG_INJECTED(no_pre_vote) || NK_BUG_INJECTED(late_vote_request_counts)) {
-        stand(node, false);
+    if (sole_voter || NK_BUG_INJECTED(no_pre_vote) || NK_BUG_INJECTED(late_vote_request_counts)) {
+        become_candidate(node, false);
         return;
     }
-    ask_for_votes(node, RAFT_MESSAGE_PRE_VOTE, false);
+    request_votes(node, RAFT_MESSAGE_PRE_VOTE, false);
     if (!raft_is_voter(&node->configuration, node->options.id) &&
         node->configuration_index <= node->log.commit) {
-        return; /* C2, G9: it may not lead, and only looks for its leader */
+        /* A learner, or a replica whose removal is committed, cannot become leader. It sends
+         * pre-votes only so that the leader responds with an append (C2, G9). */
+        return;
     }
+
+    /* A candidate remains a candidate while it repeats the pre-vote, so that late votes for its
+     * current term still count (G12). */
     if (node->role != RAFT_ROLE_CANDIDATE) {
         node->role = RAFT_ROLE_PRE_CANDIDATE;
-    } /* G12: else it stays one, and late votes still count */
-    node->asks_pre_votes = true;
+    }
+    node->collecting_pre_votes = true;
     node->pre_votes = 0;
     count_pre_votes(node);
 }
 
-/* As if a message of the term before had come.  The followers hear of the resignation first, so
- * they are free to vote. */
+/* Behaves as if a message from term - 1 had arrived. The followers receive the resignation before
+ * the vote request, so they are free to vote. */
 void raft_skip_terms(struct raft_node *node, raft_term term)
 {
     if (node->role != RAFT_ROLE_LEADER || term <= node->term || term >= RAFT_NUMBER_LIMIT) {
@@ -187,13 +204,13 @@ void raft_skip_terms(struct raft_node *node, raft_term term)
     }
     raft_enter_term(node, term - 1);
     if (raft_is_voter(&node->configuration, node->options.id)) {
-        stand(node, false);
+        become_candidate(node, false);
     }
 }
 
-/* P5: whether it is the only voter in every configuration from the last one that it knows to be
- * committed to the end of its log. */
-static bool leads_alone(const struct raft_node *node)
+/* Returns whether this replica is the only voter in every configuration from the last applied one
+ * to the end of its log. */
+static bool is_always_sole_voter(const struct raft_node *node)
 {
     const struct raft_log *log = &node->log;
     if (!raft_is_sole_voter(&node->applied_configuration, node->options.id) ||
@@ -212,55 +229,57 @@ static bool leads_alone(const struct raft_node *node)
     return true;
 }
 
-static void ask_for_votes(struct raft_node *node, enum raft_message_type type, bool resigned)
+static void request_votes(struct raft_node *node, enum raft_message_type type, bool resigned)
 {
     for (size_t i = 0; i < node->configuration.count; i++) {
         const struct raft_member *member = &node->configuration.members[i];
         if (member->id == node->options.id || !raft_member_votes(member)) {
             continue;
         }
-        struct raft_message *ask =
+        struct raft_message *request =
             raft_send(node, type, (struct raft_replica){member->id, member->store});
-        ask->term = type == RAFT_MESSAGE_PRE_VOTE ? node->term + 1 : node->term;
-        ask->index = raft_log_last(&node->log);
-        ask->index_term = raft_log_last_term(&node->log);
-        ask->leader_resigned = resigned;
+        request->term = type == RAFT_MESSAGE_PRE_VOTE ? node->term + 1 : node->term;
+        request->index = raft_log_last(&node->log);
+        request->index_term = raft_log_last_term(&node->log);
+        request->leader_resigned = resigned;
     }
 }
 
-static void stand(struct raft_node *node, bool leader_resigned)
+static void become_candidate(struct raft_node *node, bool leader_resigned)
 {
     if (node->term + 1 >= RAFT_NUMBER_LIMIT) {
-        return; /* a hostile replica used up the terms */
+        /* Only a malicious peer can exhaust the terms. */
+        return;
     }
     node->term++;
     node->voted_for = node->options.id;
     node->hard_state_changed = true;
     node->candidate = (struct raft_replica){node->options.id, node->options.store};
     node->role = RAFT_ROLE_CANDIDATE;
-    node->asks_pre_votes = false;
+    node->collecting_pre_votes = false;
     node->votes = 0;
-    wait_after_campaign(node);
-    ask_for_votes(node, RAFT_MESSAGE_VOTE, leader_resigned);
+    schedule_campaign_retry(node);
+    request_votes(node, RAFT_MESSAGE_VOTE, leader_resigned);
 }
 
 static void count_pre_votes(struct raft_node *node)
 {
-    if (node->asks_pre_votes && is_quorum(node, node->pre_votes)) {
-        stand(node, false);
+    if (node->collecting_pre_votes && is_quorum(node, node->pre_votes)) {
+        become_candidate(node, false);
     }
 }
 
 static void count_votes(struct raft_node *node)
 {
-    bool own_vote_counts = /* G12 */
-        raft_hard_state_durable(node) || NK_BUG_INJECTED(leads_before_own_vote);
+    /* A candidate must not become leader until its own vote is persisted, because it could
+     * otherwise vote again in the same term after a crash (G12). */
+    bool own_vote_counts = raft_hard_state_durable(node) || NK_BUG_INJECTED(leads_before_own_vote);
     if (node->role == RAFT_ROLE_CANDIDATE && own_vote_counts && is_quorum(node, node->votes)) {
-        raft_lead(node);
+        raft_become_leader(node);
     }
 }
 
-/* Whether these members and this one are a quorum. */
+/* Returns whether the members in the bitmap `votes` and this replica form a quorum. */
 static bool is_quorum(const struct raft_node *node, uint32_t votes)
 {
     uint64_t values[RAFT_MEMBERS_MAX];
@@ -281,7 +300,7 @@ static void add_vote(const struct raft_node *node, uint32_t *votes, raft_id from
 
 void raft_receive_pre_vote_reply(struct raft_node *node, const struct raft_message *message)
 {
-    if (!node->asks_pre_votes) {
+    if (!node->collecting_pre_votes) {
         return;
     }
     if (message->reject) {
@@ -309,7 +328,8 @@ void raft_receive_vote_reply(struct raft_node *node, const struct raft_message *
 
 /* ---- Voters ---- */
 
-/* G1: a replica that has a leader does not vote.  P5. */
+/* Returns whether this replica may vote. It must not vote while it has a leader (G1) or shortly
+ * after a restart (P5), because a leader's lease may depend on it. */
 static bool may_vote(const struct raft_node *node)
 {
     bool supports_leader = node->role == RAFT_ROLE_LEADER || node->following.leader.id != 0;
@@ -323,21 +343,27 @@ void raft_receive_pre_vote(struct raft_node *node, const struct raft_message *me
     if (node->role == RAFT_ROLE_LEADER) {
         struct raft_progress *follower = raft_follower_add(node, from);
         if (follower != NULL && !NK_BUG_INJECTED(pre_vote_unanswered)) {
-            follower->asked = true; /* G9 */
+            /* The sender has no leader, so the leader announces itself with an append (G9). */
+            follower->append_requested = true;
         }
         return;
     }
-    bool waits_for_own_vote = /* G12 */
-        node->role == RAFT_ROLE_CANDIDATE && !raft_hard_state_durable(node);
+
+    /* A candidate that is still persisting its own vote does not support a competing campaign
+     * (G12). */
+    bool waits_for_own_vote = node->role == RAFT_ROLE_CANDIDATE && !raft_hard_state_durable(node);
     bool grant = may_vote(node) && !waits_for_own_vote && message->term > node->term &&
-                 up_to_date(node, message);
-    if (grant && node->asks_pre_votes && message->from < node->options.id &&
+                 is_log_up_to_date(node, message);
+
+    /* If two replicas request pre-votes at the same time, the one with the higher ID backs off to
+     * avoid a split vote. */
+    if (grant && node->collecting_pre_votes && message->from < node->options.id &&
         !NK_BUG_INJECTED(campaigns_coincide)) {
-        node->asks_pre_votes = false;
-        wait_after_campaign(node);
+        node->collecting_pre_votes = false;
+        schedule_campaign_retry(node);
     }
-    /* A grant carries the term that was asked for, which this node does not enter.  A refusal
-     * carries this node's own term, so that a replica that is behind learns it. */
+    /* A granted pre-vote carries the requested term, which this replica does not adopt. A rejection
+     * carries this replica's own term so that a stale sender can update its term. */
     struct raft_message *reply = raft_send(node, RAFT_MESSAGE_PRE_VOTE_REPLY, from);
     reply->term = grant ? message->term : node->term;
     reply->reject = !grant;
@@ -347,17 +373,21 @@ void raft_receive_vote(struct raft_node *node, const struct raft_message *messag
 {
     if (message->leader_resigned && message->term == node->term + 1 &&
         node->following.leader.id != 0) {
-        raft_leader_lost(node); /* C3 */
+        /* During a leadership transfer, the successor's vote request proves that the leader of the
+         * previous term has stepped down (C3). */
+        raft_leader_lost(node);
     }
     if (!may_vote(node) && !NK_BUG_INJECTED(late_vote_request_counts)) {
-        return; /* G1: not even the term counts */
+        /* Ignore the request, including its term, so that it cannot disrupt the current leader
+         * (G1). */
+        return;
     }
     if (message->term > node->term) {
         raft_enter_term(node, message->term);
     }
     bool free_to_vote = node->voted_for == 0 || node->voted_for == message->from;
     struct raft_replica from = {message->from, message->from_store};
-    if (message->term < node->term || !free_to_vote || !up_to_date(node, message)) {
+    if (message->term < node->term || !free_to_vote || !is_log_up_to_date(node, message)) {
         raft_send(node, RAFT_MESSAGE_VOTE_REPLY, from)->reject = true;
         return;
     }
@@ -365,11 +395,13 @@ void raft_receive_vote(struct raft_node *node, const struct raft_message *messag
         node->voted_for = message->from;
         node->hard_state_changed = true;
         node->role = RAFT_ROLE_FOLLOWER;
-        node->asks_pre_votes = false;
-        count_campaign(node);
-        wait_after_campaign(node);
+        node->collecting_pre_votes = false;
+        record_campaign(node);
+        schedule_campaign_retry(node);
     }
-    node->candidate = from; /* the vote leaves when it is durable */
+
+    /* The response is sent once the vote has been persisted. */
+    node->candidate = from;
     raft_election_persisted(node);
 }
 
@@ -381,10 +413,12 @@ void raft_election_persisted(struct raft_node *node)
     }
     node->candidate = (struct raft_replica){0};
     if (candidate.id != node->voted_for) {
-        return; /* that was in an earlier term */
+        /* The pending vote belongs to an earlier term. */
+        return;
     }
     if (node->campaign_ms != UINT64_MAX) {
-        wait_after_campaign(node); /* the sync may have taken longer than a round */
+        /* Restart the timer, because the fsync may have taken longer than a round. */
+        schedule_campaign_retry(node);
     }
     if (candidate.id == node->options.id) {
         count_votes(node);
@@ -393,8 +427,9 @@ void raft_election_persisted(struct raft_node *node)
     }
 }
 
-/* Thesis 3.6.1: the sender's log ends in a later term, or in the same and is at least as long. */
-static bool up_to_date(const struct raft_node *node, const struct raft_message *message)
+/* Returns whether the candidate's log is at least as up to date as the local log: its last entry
+ * has a higher term, or the same term and an equal or higher index (dissertation section 3.6.1). */
+static bool is_log_up_to_date(const struct raft_node *node, const struct raft_message *message)
 {
     raft_term last_term = raft_log_last_term(&node->log);
     if (message->index_term != last_term) {
@@ -409,13 +444,14 @@ void raft_receive_resign(struct raft_node *node, const struct raft_message *mess
         return;
     }
     raft_leader_lost(node);
-    /* A replica that has lost its checkpoint may not know yet that it votes. */
+    /* The designated successor campaigns immediately, without a pre-vote (C3). A successor that has
+     * lost its snapshot may not know yet that it is a voter. */
     if (message->successor == node->options.id && may_vote(node) &&
         raft_is_voter(&node->configuration, node->options.id)) {
-        stand(node, true); /* C3 */
+        become_candidate(node, true);
     } else if (message->successor != 0 && !NK_BUG_INJECTED(distant_successor_overtaken)) {
-        /* The vote request of a distant successor needs time to arrive. If this replica campaigned
-         * earlier, it would win, and the transfer would be attempted again and again. */
+        /* Allow time for the vote request of a distant successor to arrive. If this replica
+         * campaigned first, it would win, and the transfer would be retried indefinitely. */
         node->campaign_ms += raft_allowance_ms(node);
     }
 }

@@ -1,12 +1,15 @@
-/* What liveness says about the stores of other replicas, and what a group may conclude from it.
+/* Leader leases and reads (dissertation section 6.4), built on the store-level support that the
+ * liveness library tracks.
  *
- * Lease (G3): a follower's append reply names the epoch in which its store supports this one.  The
- * leader records it.  As long as that store's heartbeat replies carry the same epoch, the follower
- * follows; and no quorum without followers can elect another leader.
+ * Each append reply carries the epoch in which the follower's store supports the leader's store,
+ * and the leader records that epoch. As long as the heartbeat replies from the store carry the same
+ * epoch, the follower has not helped to elect another leader. The leader holds a lease while this
+ * is true of a quorum (G3).
  *
- * Reads (R2): a quorum that answers, in the recorded epochs, a heartbeat that left after the read
- * had arrived still followed this leader then.  A leader learns from its first commit which entries
- * of earlier terms are committed, so the index of a read is at least that of this commit. */
+ * A linearizable read is confirmed when a quorum has replied, in the recorded epochs, to a
+ * heartbeat that was sent after the read arrived (R2). A new leader does not know which entries are
+ * committed until it commits an entry of its own term, so the read index is at least the index of
+ * that entry. */
 
 #include "node.h"
 
@@ -16,7 +19,7 @@
 #include "services/shardhost/liveness/liveness.h"
 
 static struct liveness_support support_of_follower(const struct raft_node *node, raft_id id);
-static bool told_in_term(const struct raft_node *node);
+static bool is_leader_commit_current(const struct raft_node *node);
 
 uint64_t raft_give_support(const struct raft_node *node, uint64_t store)
 {
@@ -48,7 +51,8 @@ uint64_t raft_allowance_ms(const struct raft_node *node)
 
 /* ---- Leaders ---- */
 
-/* Support by the follower's store, if it is in the recorded epoch; else zeroes. */
+/* Returns the support of the follower's store, or a zeroed struct if the epoch differs from the one
+ * that the leader recorded. */
 static struct liveness_support support_of_follower(const struct raft_node *node, raft_id id)
 {
     const struct raft_progress *follower = raft_follower(node, id);
@@ -109,28 +113,31 @@ enum nk_err raft_read_check(const struct raft_node *node, const struct raft_read
         return NK_NOT_LEADER;
     }
     const struct raft_configuration *configuration = &node->configuration;
-    uint64_t answered[RAFT_MEMBERS_MAX];
+    uint64_t acknowledged[RAFT_MEMBERS_MAX];
     for (size_t i = 0; i < configuration->count; i++) {
         raft_id id = configuration->members[i].id;
-        answered[i] = id == node->options.id ? UINT64_MAX : support_of_follower(node, id).heartbeat;
+        acknowledged[i] =
+            id == node->options.id ? UINT64_MAX : support_of_follower(node, id).heartbeat;
     }
-    uint64_t quorum = raft_quorum_value(configuration, answered);
+    uint64_t quorum = raft_quorum_value(configuration, acknowledged);
     bool confirmed = quorum > read->heartbeat || NK_BUG_INJECTED(read_unconfirmed);
     return confirmed ? NK_OK : NK_WOULD_BLOCK;
 }
 
 /* ---- Followers ---- */
 
-/* R3: what the leader told counts only in the stream in which it was told, and if it is an entry of
- * the leader's own term: before that, the leader may not know what is committed. */
-static bool told_in_term(const struct raft_node *node)
+/* Returns whether the leader's commit index can be used for follower reads (R3). It must have been
+ * received in the current stream, and it must refer to an entry of the current term, because a new
+ * leader may not know yet which entries are committed. */
+static bool is_leader_commit_current(const struct raft_node *node)
 {
-    const struct raft_following *following = &node->following;
+    const struct raft_follower_state *following = &node->following;
     const struct raft_log *log = &node->log;
-    return following->leader.id != 0 && following->told > 0 && !node->damaged &&
+    return following->leader.id != 0 && following->leader_commit > 0 && !node->corrupt &&
            following->stream == raft_stream(node, following->leader.store) &&
-           following->told >= log->base && following->told <= raft_log_last(log) &&
-           raft_log_term(log, following->told) == node->term;
+           following->leader_commit >= log->base &&
+           following->leader_commit <= raft_log_last(log) &&
+           raft_log_term(log, following->leader_commit) == node->term;
 }
 
 static struct liveness_support support_of_leader(const struct raft_node *node)
@@ -138,25 +145,26 @@ static struct liveness_support support_of_leader(const struct raft_node *node)
     return liveness_received_support(node->options.liveness, node->following.leader.store);
 }
 
-/* Returns a time at which nothing beyond following.told was committed, or 0 if none is known.
+/* Returns a time at which no entry after following.leader_commit was committed, or 0 if no such
+ * time is known.
  *
- * A heartbeat reply vouches only for the leaders that were established when it was produced. A
- * leader without a lease can become established after it has already been replaced, so an earlier
- * reply must not be combined with its commit index. */
-static uint64_t told_fresh_ms(const struct raft_node *node)
+ * A heartbeat reply covers only the leaders that were established when it was sent. A leader
+ * without a lease can become established after it has already been replaced, so an earlier reply
+ * must not be combined with its commit index. */
+static uint64_t leader_commit_fresh_ms(const struct raft_node *node)
 {
-    const struct raft_following *following = &node->following;
-    if (!following->established || !told_in_term(node)) {
+    const struct raft_follower_state *following = &node->following;
+    if (!following->established || !is_leader_commit_current(node)) {
         return 0;
     }
     struct liveness_support support = support_of_leader(node);
     return support.ordered_heartbeat > following->established_heartbeat ? support.fresh_ms : 0;
 }
 
-void raft_freshness_told(struct raft_node *node)
+void raft_freshness_appended(struct raft_node *node)
 {
-    struct raft_following *following = &node->following;
-    if (!following->established && told_in_term(node)) {
+    struct raft_follower_state *following = &node->following;
+    if (!following->established && is_leader_commit_current(node)) {
         following->established = true;
         following->established_heartbeat = support_of_leader(node).ordered_heartbeat;
     }
@@ -165,9 +173,9 @@ void raft_freshness_told(struct raft_node *node)
 void raft_freshness_sample(struct raft_node *node)
 {
     struct raft_freshness *fresh = &node->fresh;
-    uint64_t sample_ms = fresh->index == 0 ? told_fresh_ms(node) : 0;
+    uint64_t sample_ms = fresh->index == 0 ? leader_commit_fresh_ms(node) : 0;
     if (sample_ms != 0) {
-        fresh->index = node->following.told;
+        fresh->index = node->following.leader_commit;
         fresh->sample_ms = sample_ms;
         raft_freshness_applied(node);
     }
@@ -184,6 +192,6 @@ void raft_freshness_applied(struct raft_node *node)
 
 uint64_t raft_fresh_ms(const struct raft_node *node)
 {
-    bool caught_up = node->log.applied >= node->following.told;
-    return nk_max_u64(node->fresh.reached_ms, caught_up ? told_fresh_ms(node) : 0);
+    bool caught_up = node->log.applied >= node->following.leader_commit;
+    return nk_max_u64(node->fresh.reached_ms, caught_up ? leader_commit_fresh_ms(node) : 0);
 }

@@ -1,11 +1,11 @@
-/* The entries are a sliding window in one array: appended at the end and released at the front.
- * They are moved to the front of the array once the room there is at least as large as they are, so
- * an entry is moved a constant number of times on average.  It is no ring because the host gets
- * pointers to runs of entries (raft_ready.entries, committed, raft_message.entries).
+/* The entries form a sliding window in a single array. They are appended at the back and released
+ * at the front, and they are moved to the start of the array only when at least half of it is free,
+ * so the amortized cost per entry is constant. A ring buffer would not work, because the host
+ * receives pointers to contiguous ranges of entries.
  *
- * Payloads live in blocks, one allocation for each proposed or received batch.  A block covers a
- * run of indexes and is freed with the last of them; blocks are kept in index order, so release
- * looks only at the oldest and truncation only at the newest. */
+ * Payloads are stored in blocks, with one allocation per proposed or received batch. A block covers
+ * a range of indexes and is freed together with its last entry. Blocks are ordered by index, so
+ * releasing entries only affects the oldest blocks, and truncation only affects the newest. */
 
 #include "log.h"
 
@@ -14,20 +14,20 @@
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
-/* An empty log keeps at most this many slots, so that an idle group costs little. */
+/* An empty log retains at most this many slots, so that idle groups use little memory. */
 #define RAFT_LOG_IDLE_SLOTS  ((size_t)16)
 #define RAFT_LOG_FIRST_SLOTS ((size_t)8)
 
 struct raft_log_block {
     struct nk_list link;
-    raft_index first; /* first <= last */
+    raft_index first;
     raft_index last;
     uint8_t data[];
 };
 
 static void drop_oldest(struct raft_log *log);
 static void free_blocks(struct raft_log *log);
-static void reserve(struct raft_log *log, size_t extra);
+static void reserve_slots(struct raft_log *log, size_t extra);
 static uint8_t *block_add(struct raft_log *log, size_t entry_count, size_t size_bytes);
 static struct raft_log_block *block_of(struct nk_list *link);
 
@@ -37,7 +37,7 @@ void raft_log_init(struct raft_log *log, raft_index base, raft_term base_term)
     *log = (struct raft_log){
         .base = base,
         .base_term = base_term,
-        .handed = base,
+        .submitted = base,
         .persisted = base,
         .commit = base,
         .applied = base,
@@ -82,7 +82,7 @@ raft_index raft_log_last_not_after(const struct raft_log *log, raft_index limit,
     if (log->base_term > term) {
         return log->base > 0 ? log->base - 1 : 0;
     }
-    /* Terms never fall, so a binary search finds the border: term(low) <= term always holds. */
+    /* Terms never decrease, so a binary search works. The loop invariant is term(low) <= term. */
     raft_index low = log->base;
     while (low < high) {
         raft_index middle = high - (high - low) / 2;
@@ -103,7 +103,7 @@ void raft_log_append_payloads(struct raft_log *log, raft_term term, enum raft_en
     for (size_t i = 0; i < count; i++) {
         size_bytes += payloads[i].size;
     }
-    reserve(log, count);
+    reserve_slots(log, count);
     uint8_t *data = block_add(log, count, size_bytes);
     struct raft_entry *slot = log->slots + log->head + log->count;
     raft_index index = raft_log_last(log) + 1;
@@ -125,7 +125,7 @@ void raft_log_append_entries(struct raft_log *log, const struct raft_entry *entr
     for (size_t i = 0; i < count; i++) {
         size_bytes += entries[i].payload.size;
     }
-    reserve(log, count);
+    reserve_slots(log, count);
     uint8_t *data = block_add(log, count, size_bytes);
     for (size_t i = 0; i < count; i++) {
         NK_ASSERT(entries[i].index == raft_log_last(log) + 1);
@@ -149,7 +149,7 @@ void raft_log_truncate(struct raft_log *log, raft_index first)
         log->unapplied_bytes -= raft_entry_bytes(raft_log_at(log, raft_log_last(log)));
         log->count--;
     }
-    log->handed = nk_min_u64(log->handed, first - 1);
+    log->submitted = nk_min_u64(log->submitted, first - 1);
     log->persisted = nk_min_u64(log->persisted, first - 1);
     while (!nk_list_empty(&log->blocks)) {
         struct raft_log_block *newest = block_of(log->blocks.prev);
@@ -176,10 +176,10 @@ void raft_log_set_applied(struct raft_log *log, raft_index index)
     log->applied = index;
 }
 
-void raft_log_release(struct raft_log *log, raft_index needless, size_t retained_bytes_max)
+void raft_log_release(struct raft_log *log, raft_index unneeded, size_t retained_bytes_max)
 {
     while (log->base < log->applied &&
-           (log->base < needless || log->retained_bytes > retained_bytes_max)) {
+           (log->base < unneeded || log->retained_bytes > retained_bytes_max)) {
         drop_oldest(log);
     }
     free_blocks(log);
@@ -188,8 +188,8 @@ void raft_log_release(struct raft_log *log, raft_index needless, size_t retained
 bool raft_log_install(struct raft_log *log, raft_index index, raft_term term)
 {
     NK_ASSERT(index >= log->base);
-    bool continues = index <= raft_log_last(log) && raft_log_term(log, index) == term;
-    if (!continues || NK_BUG_INJECTED(old_checkpoint_installed)) {
+    bool matches = index <= raft_log_last(log) && raft_log_term(log, index) == term;
+    if (!matches || NK_BUG_INJECTED(old_checkpoint_installed)) {
         raft_log_deinit(log);
         raft_log_init(log, index, term);
         return false;
@@ -198,12 +198,13 @@ bool raft_log_install(struct raft_log *log, raft_index index, raft_term term)
         drop_oldest(log);
     }
     free_blocks(log);
-    /* What had been applied behind `index` is to be applied again: the tables were damaged. */
+    /* Entries after `index` can have been applied only if the snapshot replaces a corrupt state
+     * machine. They must be applied again. */
     log->unapplied_bytes += log->retained_bytes;
     log->retained_bytes = 0;
     log->applied = index;
     log->commit = nk_max_u64(log->commit, index);
-    log->handed = nk_max_u64(log->handed, index);
+    log->submitted = nk_max_u64(log->submitted, index);
     log->persisted = nk_max_u64(log->persisted, index);
     return true;
 }
@@ -226,8 +227,8 @@ size_t raft_log_batch(const struct raft_log *log, raft_index first, size_t count
 bool raft_log_check(const struct raft_log *log)
 {
     if (log->base > log->applied || log->applied > raft_log_appliable(log) ||
-        log->commit > raft_log_last(log) || log->handed > raft_log_last(log) ||
-        log->persisted > log->handed || log->head + log->count > log->capacity ||
+        log->commit > raft_log_last(log) || log->submitted > raft_log_last(log) ||
+        log->persisted > log->submitted || log->head + log->count > log->capacity ||
         (log->base == 0) != (log->base_term == 0)) {
         return false;
     }
@@ -257,7 +258,7 @@ static void drop_oldest(struct raft_log *log)
     log->count--;
 }
 
-/* Frees the payloads of entries up to `base`, and the slots of a log that has become empty. */
+/* Frees the payloads of the entries up to `base`, and the slot array if the log is empty. */
 static void free_blocks(struct raft_log *log)
 {
     while (!nk_list_empty(&log->blocks)) {
@@ -278,14 +279,14 @@ static void free_blocks(struct raft_log *log)
     }
 }
 
-static void reserve(struct raft_log *log, size_t extra)
+static void reserve_slots(struct raft_log *log, size_t extra)
 {
     size_t needed = log->count + extra;
     if (log->head + needed <= log->capacity) {
         return;
     }
     if (needed <= log->capacity / 2) {
-        /* head > capacity / 2 >= count: source and target do not overlap. */
+        /* The ranges do not overlap, because head > capacity / 2 >= count. */
         memcpy(log->slots, log->slots + log->head, log->count * sizeof *log->slots);
         log->head = 0;
         return;
@@ -301,7 +302,8 @@ static void reserve(struct raft_log *log, size_t extra)
     log->capacity = capacity;
 }
 
-/* Memory for the payloads of the next `entry_count` entries; NULL when they have no bytes. */
+/* Allocates memory for the payloads of the next `entry_count` entries. Returns NULL if `size_bytes`
+ * is 0. */
 static uint8_t *block_add(struct raft_log *log, size_t entry_count, size_t size_bytes)
 {
     if (size_bytes == 0) {

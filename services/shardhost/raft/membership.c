@@ -1,16 +1,17 @@
-/* Format of a configuration entry, little-endian: version (1 byte), count (1), then for each member
- * id (8), store (8), before (1), after (1).
+/* A configuration entry consists of a version (1 byte) and a member count (1), followed by the ID
+ * (8), store (8), `before` (1) and `after` (1) of each member. Integers are little-endian.
  *
- * The voters change in two entries (thesis 4.3).  In between, both halves have to agree, so old and
- * new voters never decide apart from each other:
+ * Changing the voters takes two entries (joint consensus, dissertation section 4.3). While the
+ * joint configuration is in effect, every decision requires a majority of both the old and the new
+ * voters. For example, replica 4 replaces replica 1 as follows:
  *
- *     replica           1        2        3        4
- *     before the change voter    voter    voter    learner
- *     joint: before     voter    voter    voter    learner
- *     joint: after      -        voter    voter    voter
- *     behind it                  voter    voter    voter
+ *   replica          1        2        3        4
+ *   old              voter    voter    voter    learner
+ *   joint, before    voter    voter    voter    learner
+ *   joint, after     -        voter    voter    voter
+ *   new              -        voter    voter    voter
  *
- * Learners come and go in one entry, since no quorum depends on them. */
+ * Adding or removing a learner takes only one entry, because learners do not affect the quorum. */
 
 #include "membership.h"
 
@@ -196,14 +197,14 @@ bool raft_configuration_change(const struct raft_configuration *current,
         voters_change |= (member->before == RAFT_VOTER) != (member->after == RAFT_VOTER);
     }
     if (!voters_change) {
-        raft_configuration_end(&next, &next);
+        raft_configuration_leave_joint(&next, &next);
     }
     *out_next = next;
     return true;
 }
 
-void raft_configuration_end(const struct raft_configuration *joint,
-                            struct raft_configuration *out_next)
+void raft_configuration_leave_joint(const struct raft_configuration *joint,
+                                    struct raft_configuration *out_next)
 {
     struct raft_configuration next = {0};
     for (size_t i = 0; i < joint->count; i++) {

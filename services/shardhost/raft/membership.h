@@ -1,20 +1,20 @@
 #pragma once
 
-/* Configurations, and what a quorum of one has reached (thesis 3.4, 4.3).  Members are named by
- * their position in the configuration. */
+/* Configurations and quorum calculations (dissertation sections 3.4 and 4.3). Arrays of per-member
+ * values are indexed by the member's position in the configuration. */
 
 #include "raft.h"
 
-/* What a host proposes or a peer sends: from 1 to RAFT_VOTERS_MAX voters in both halves, and no
- * replica twice. */
+/* Returns whether each half of the configuration has between 1 and RAFT_VOTERS_MAX voters, and all
+ * members are well formed and distinct. The input may be untrusted. */
 bool raft_configuration_valid(const struct raft_configuration *configuration);
 
 bool raft_configuration_joint(const struct raft_configuration *configuration);
 
-/* Position of `id`; `count` when it is no member. */
+/* Returns the position of `id`, or configuration->count if it is not a member. */
 size_t raft_member_position(const struct raft_configuration *configuration, raft_id id);
 
-/* Whether it votes, in either half. */
+/* Returns whether the member is a voter in either half of the configuration. */
 static inline bool raft_member_votes(const struct raft_member *member)
 {
     return member->before == RAFT_VOTER || member->after == RAFT_VOTER;
@@ -22,19 +22,20 @@ static inline bool raft_member_votes(const struct raft_member *member)
 
 bool raft_is_voter(const struct raft_configuration *configuration, raft_id id);
 
-/* Whether `id` needs no other replica for any decision. */
+/* Returns whether `id` is the only voter in both halves of the configuration. */
 bool raft_is_sole_voter(const struct raft_configuration *configuration, raft_id id);
 
-/* The highest value that a quorum has reached: a majority of the voters, of both halves in a joint
- * configuration (C1).  `values` by position. */
+/* Returns the highest value that a majority of the voters has reached. A joint configuration
+ * requires a majority in both halves (C1). */
 uint64_t raft_quorum_value(const struct raft_configuration *configuration, const uint64_t *values);
 
-/* The configuration that leads from `current` to the members in `after` of `wanted`: a joint one if
- * other replicas vote then.  False: it has too many members, or is not valid. */
+/* Computes the configuration that follows `current` on the way to the `after` half of `wanted`. The
+ * result is a joint configuration if the voters change. Returns false if it would be invalid or
+ * have too many members. */
 NK_MUST_CHECK bool raft_configuration_change(const struct raft_configuration *current,
                                              const struct raft_configuration *wanted,
                                              struct raft_configuration *out_next);
 
-/* What follows a joint configuration: the members after it. */
-void raft_configuration_end(const struct raft_configuration *joint,
-                            struct raft_configuration *out_next);
+/* Computes the final configuration that follows a joint configuration. */
+void raft_configuration_leave_joint(const struct raft_configuration *joint,
+                                    struct raft_configuration *out_next);

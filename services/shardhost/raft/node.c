@@ -1,4 +1,4 @@
-/* Open, close, status and invariants of a node.  The other files: node.h. */
+/* Construction, status and invariant checks of a replica. See node.h for an overview. */
 
 #include "node.h"
 
@@ -20,15 +20,17 @@ void raft_open(const struct raft_options *options, const struct raft_restore *re
     node->now_ms = now_ms;
     node->term = restore->term;
     node->voted_for = restore->voted_for;
-    node->damaged = restore->damaged;
+    node->corrupt = restore->corrupt;
     restore_log(node, restore);
     if (NK_BUG_INJECTED(version_reused)) {
-        /* The next campaign enters the term of the last entry again, so an entry that was lost with
-         * the unsynced tail and a new one get the same (term, index). */
+        /* The next campaign reuses the term of the last entry, so a new entry can have the same
+         * term and index as an unsynced entry that was lost. */
         node->term = raft_log_last_term(&node->log) > 0 ? raft_log_last_term(&node->log) - 1 : 0;
         node->voted_for = 0;
     }
-    raft_leader_lost(node); /* it has none, and waits for its turn */
+
+    /* A replica starts without a leader, so schedule its first campaign. */
+    raft_leader_lost(node);
     restore_leader(node, restore);
     NK_INVARIANT(raft_node_check(node));
     *out_node = node;
@@ -43,13 +45,14 @@ static void restore_log(struct raft_node *node, const struct raft_restore *resto
     node->configuration = restore->configuration;
     raft_log_init(&node->log, restore->applied, restore->applied_term);
     raft_log_append_entries(&node->log, restore->entries, restore->entry_count);
-    node->log.handed = raft_log_last(&node->log);
+    node->log.submitted = raft_log_last(&node->log);
     node->log.persisted = raft_log_last(&node->log);
     NK_ASSERT(raft_log_last_term(&node->log) <= node->term);
     raft_configuration_update(node, restore->applied + 1);
 }
 
-/* G13: the promise to the leader's store outlives the replica, so this keeps the leader. */
+/* Restores the leader of a replica that is reopened by the same process. The store's support for
+ * the leader outlives the replica, so the replica must not vote while that support lasts (G13). */
 static void restore_leader(struct raft_node *node, const struct raft_restore *restore)
 {
     if (restore->leader == 0 || NK_BUG_INJECTED(leader_forgotten_at_reopen) ||
@@ -57,11 +60,11 @@ static void restore_leader(struct raft_node *node, const struct raft_restore *re
         return;
     }
     node->campaign_ms = UINT64_MAX;
-    node->following = (struct raft_following){
+    node->following = (struct raft_follower_state){
         .leader = {restore->leader, restore->leader_store},
         .epoch = restore->leader_epoch,
-        .agreed = node->log.commit,
-        .must_ask = true,
+        .matched = node->log.commit,
+        .must_request_append = true,
     };
 }
 
@@ -71,8 +74,8 @@ void raft_close(struct raft_node **node)
         return;
     }
     raft_log_deinit(&(*node)->log);
-    raft_followers_forget(*node);
-    nk_free((*node)->checkpoint);
+    raft_followers_clear(*node);
+    nk_free((*node)->snapshot);
     nk_free((*node)->messages);
     nk_free(*node);
     *node = NULL;
@@ -90,7 +93,7 @@ void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_
     bool leads = node->role == RAFT_ROLE_LEADER;
     bool established = raft_established(node);
     uint64_t lease_until_ms = established ? raft_lease_until_ms(node) : 0;
-    bool lease_valid = now_ms < lease_until_ms; /* R1 */
+    bool lease_valid = now_ms < lease_until_ms;
     *out_status = (struct raft_status){
         .role = node->role,
         .term = node->term,
@@ -116,7 +119,7 @@ size_t raft_committed(const struct raft_node *node, size_t count_max,
 {
     const struct raft_log *log = &node->log;
     size_t count = (size_t)(raft_log_appliable(log) - log->applied);
-    count = node->damaged ? 0 : count < count_max ? count : count_max;
+    count = node->corrupt ? 0 : count < count_max ? count : count_max;
     *out_entries = count > 0 ? raft_log_at(log, log->applied + 1) : NULL;
     return count;
 }
@@ -136,7 +139,9 @@ const struct raft_configuration *raft_current_configuration(const struct raft_no
 void raft_configuration_update(struct raft_node *node, raft_index first)
 {
     const struct raft_log *log = &node->log;
-    if (first <= node->configuration_index) { /* that entry is gone */
+
+    /* The latest configuration entry was truncated, so rescan from the applied configuration. */
+    if (first <= node->configuration_index) {
         first = log->applied + 1;
         node->configuration = node->applied_configuration;
         node->configuration_index = 0;
@@ -145,26 +150,28 @@ void raft_configuration_update(struct raft_node *node, raft_index first)
         const struct raft_entry *entry = raft_log_at(log, index);
         if (entry->kind == RAFT_ENTRY_CONFIGURATION) {
             bool valid = raft_configuration_decode(entry->payload, &node->configuration);
-            NK_ASSERT(valid); /* checked when it was received, or when the log was read */
+
+            /* The entry was validated when it was received or read from disk. */
+            NK_ASSERT(valid);
             node->configuration_index = index;
         }
     }
 }
 
-void raft_checkpoint_set(struct raft_node *node, const struct raft_checkpoint *checkpoint)
+void raft_set_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot)
 {
-    if (checkpoint == NULL) {
-        nk_free(node->checkpoint);
-        node->checkpoint = NULL;
+    if (snapshot == NULL) {
+        nk_free(node->snapshot);
+        node->snapshot = NULL;
         return;
     }
-    if (node->checkpoint == NULL) {
-        node->checkpoint = nk_alloc(sizeof *node->checkpoint);
+    if (node->snapshot == NULL) {
+        node->snapshot = nk_alloc(sizeof *node->snapshot);
     }
-    *node->checkpoint = *checkpoint;
+    *node->snapshot = *snapshot;
 }
 
-/* ---- For the host ---- */
+/* ---- Replicas that are not open ---- */
 
 bool raft_answer_absent(const struct raft_message *message, bool exists,
                         struct raft_message *out_reply)
@@ -177,18 +184,24 @@ bool raft_answer_absent(const struct raft_message *message, bool exists,
         .term = message->term,
     };
     if (message->type == RAFT_MESSAGE_APPEND_REPLY && message->epoch != 0) {
-        out_reply->type = RAFT_MESSAGE_RESIGN; /* G8 */
+        /* The sender still follows the absent replica. A resignation frees it to elect a new leader
+         * (G8). */
+        out_reply->type = RAFT_MESSAGE_RESIGN;
         return true;
     }
     if (message->type == RAFT_MESSAGE_APPEND && !exists) {
-        out_reply->type = RAFT_MESSAGE_APPEND_REPLY; /* G10 */
-        out_reply->gone = true;
+        /* The leader stops sending to a replica that does not exist (G10). */
+        out_reply->type = RAFT_MESSAGE_APPEND_REPLY;
+        out_reply->not_found = true;
         return true;
     }
-    return false; /* it speaks for itself when it is open (G13) */
+
+    /* A replica that is only closed temporarily contacts its leader when it reopens (G13). */
+    return false;
 }
 
-/* A message from before the replica existed was for an earlier one, or of an earlier term. */
+/* The checks on the ID and the term reject messages that were sent before this replica was added to
+ * the group. */
 bool raft_removes(const struct raft_message *message, raft_id id, raft_term term)
 {
     return message->type == RAFT_MESSAGE_APPEND && message->members != NULL && id != 0 &&

@@ -1,18 +1,17 @@
 #pragma once
 
-/* The parts of a node and what its files call in each other.
+/* The private state of a replica, and the functions that the files of this library share.
  *
- *   node.c       open, close, status
- *   step.c       raft_step: one event in, one ready out
- *   election.c   who campaigns when; votes; leaders found and lost
- *   lead.c       a leader's term: begin, propose, commit, change members, hand over, end
- *   replicate.c  a leader's appends and the replies to them
- *   follow.c     a follower's side of that
- *   lease.c      what liveness says: support, leases, reads
- *   log, membership, persists, progress: the data they work on
+ *   node.c          construction, status and invariants
+ *   step.c          event dispatch, message validation and the ready
+ *   election.c      election timers, pre-votes and votes
+ *   leader.c        proposals, commitment, membership changes and leadership transfer
+ *   replication.c   the leader's side of log replication
+ *   follower.c      the follower's side of log replication
+ *   lease.c         leases and reads
  *
- * A step only changes state and queues messages; step.c turns that into the ready.  The comments
- * name the rules of liveness/README.md where they are applied. */
+ * A step only updates the state and queues messages, and step.c then builds the ready. Labels such
+ * as "G2" refer to the rules in ../liveness/PROTOCOL.md. */
 
 #include "common/base/prng.h"
 
@@ -22,24 +21,37 @@
 #include "progress.h"
 #include "raft.h"
 
-/* Terms and indexes from the network beyond this are garbage; below it nothing overflows. */
+/* Messages with a term or index at or above this limit are dropped, which prevents arithmetic
+ * overflow. */
 #define RAFT_NUMBER_LIMIT ((uint64_t)1 << 62)
 
-/* A replica and where it is; id 0: none. */
+/* The address of a replica. An ID of 0 means no replica. */
 struct raft_replica {
     raft_id id;
     uint64_t store;
 };
 
-/* What a follower knows from its leader; void without one. */
-struct raft_following {
+/* A follower's state for its current leader. All fields are zero if there is no leader. */
+struct raft_follower_state {
     struct raft_replica leader;
-    uint64_t epoch;    /* of the support for its store when the last append came (G2) */
-    raft_index agreed; /* the log is the leader's up to here */
-    raft_index told;   /* the leader's commit index, as told ... */
-    uint64_t stream;   /* ... in this stream; in another one it does not count (L5) */
-    bool full;         /* entries were refused for want of room (G10) */
-    bool must_ask;     /* reopened: the next step asks for an append (G13) */
+
+    /* The epoch of this store's support for the leader's store when the last append arrived
+     * (G2). */
+    uint64_t epoch;
+
+    /* The local log is known to match the leader's log up to this index. */
+    raft_index matched;
+
+    /* The last commit index received from the leader, and the stream in which it arrived. The index
+     * is valid for follower reads only while that stream lasts (L5). */
+    raft_index leader_commit;
+    uint64_t stream;
+
+    /* Set if entries were rejected because the memory budget was exhausted (G10). */
+    bool full;
+
+    /* Set if the replica was reopened and must request an append in its next step (G13). */
+    bool must_request_append;
 
     /* Set once the leader has sent a commit index of its own term. Only the replies to heartbeats
      * after `established_heartbeat` prove that this replica is up to date (R3). */
@@ -47,73 +59,115 @@ struct raft_following {
     uint64_t established_heartbeat;
 };
 
-/* For R3 while applies always lag a little: once `index` is applied, the state is not older than
- * `sample_ms`. */
+/* Tracks the staleness of a follower whose applied index constantly lags the commit index (R3).
+ * Once `index` is applied, the state is at least as recent as `sample_ms`, which then becomes
+ * `reached_ms`. `index` is 0 if no sample is pending. */
 struct raft_freshness {
-    raft_index index; /* 0: no sample */
+    raft_index index;
     uint64_t sample_ms;
     uint64_t reached_ms;
 };
 
-/* A leader's state; void in other roles. */
-struct raft_leading {
-    raft_index first;            /* the first entry of its term */
-    uint64_t give_up_ms;         /* without a commit in the term: check the support then (G6) */
-    raft_id successor;           /* gets the leadership once it has the whole log; 0: none (C3) */
-    uint64_t transfer_ms;        /* until then */
-    raft_index checkpoint_begun; /* the next checkpoint will end here or later; 0: none is made */
+/* The state of a leader. All fields are zero in the other roles. */
+struct raft_leader_state {
+    /* The index of the first entry of this leader's term. */
+    raft_index first;
+
+    /* The time at which a leader that is not established resigns unless a quorum supports it
+     * (G6). */
+    uint64_t establish_deadline_ms;
+
+    /* The target of the leadership transfer in progress, or 0, and the time at which the transfer
+     * is aborted (C3). */
+    raft_id successor;
+    uint64_t transfer_deadline_ms;
+
+    /* The applied index when the host started the snapshot that it is creating, or 0. */
+    raft_index pending_snapshot_index;
     struct raft_progress *followers;
-    struct raft_due *due; /* room for one a follower */
+
+    /* The buffer for raft_ready.due, with one element per follower. */
+    struct raft_due *due;
     size_t count;
     size_t capacity;
 };
 
 struct raft_node {
-    struct raft_options options; /* constant after raft_open, but for the budget */
+    /* The options are constant, except for the limits that raft_set_budget changes. */
+    struct raft_options options;
     struct nk_prng prng;
-    uint64_t now_ms; /* of the newest step */
+    uint64_t now_ms;
 
     raft_term term;
-    raft_id voted_for;       /* in `term`; 0: no vote given */
-    bool hard_state_changed; /* in this step: term or voted_for */
-    uint64_t hard_state_id;  /* the persist id that carries term and voted_for */
+    raft_id voted_for;
+
+    /* Set if `term` or `voted_for` changed during the current step. */
+    bool hard_state_changed;
+
+    /* The persist ID that covers the current `term` and `voted_for`. */
+    uint64_t hard_state_id;
     struct raft_log log;
     struct raft_persists persists;
-    bool damaged;      /* the state machine is lost: nothing is applied */
-    raft_index tables; /* if damaged: it can only be replaced by one that ends here or later */
 
-    struct raft_configuration applied_configuration; /* as of log.applied */
-    struct raft_configuration configuration;         /* in force: the last one in the log */
-    raft_index configuration_index;                  /* of its entry; 0: not in this log */
+    /* Set if the state machine is corrupt. No entries are applied until it is replaced by a
+     * snapshot that ends at or after `snapshot_min_index`. */
+    bool corrupt;
+    raft_index snapshot_min_index;
+
+    /* The configuration as of log.applied. */
+    struct raft_configuration applied_configuration;
+
+    /* The configuration in effect, which is the latest one in the log, and the index of its entry.
+     * The index is 0 if the configuration predates the log. */
+    struct raft_configuration configuration;
+    raft_index configuration_index;
 
     enum raft_role role;
-    struct raft_following following; /* leader.id 0: a follower without a leader */
-    raft_term no_room_term; /* its leader sends no entries until this replica asks (G10); 0: none */
-    struct raft_leading leading;
+    struct raft_follower_state following;
+
+    /* The term whose leader has paused replication until this replica requests an append (G10), or
+     * 0. */
+    raft_term paused_term;
+    struct raft_leader_state leading;
     struct raft_freshness fresh;
-    struct raft_checkpoint *checkpoint; /* leader: named to followers; follower: to pull; or NULL */
 
-    /* Campaigns.  Votes: one bit a member, by position in `configuration`. */
-    uint64_t campaign_ms;          /* no leader: campaign then; else UINT64_MAX */
-    bool campaigned;               /* or voted, since the last commit of a new term */
-    uint32_t failures;             /* campaigns and votes before that one; bounded */
-    bool asks_pre_votes;           /* and counts them */
-    uint32_t pre_votes;            /* of others */
-    uint32_t votes;                /* of others, in `term` */
-    struct raft_replica candidate; /* gets this vote once it is durable; 0: it has it */
+    /* The snapshot that a leader offers or that a follower must fetch, or NULL. */
+    struct raft_checkpoint *snapshot;
 
-    struct raft_message *messages; /* of the running step; entries are filled in when it ends */
+    /* The time of the next campaign, or UINT64_MAX if the replica has a leader or is the leader. */
+    uint64_t campaign_ms;
+
+    /* Set if the replica has campaigned or voted since a leader last became established. */
+    bool campaigned;
+
+    /* The number of consecutive failed elections, which determines the backoff. */
+    uint32_t failures;
+
+    /* Set while the replica is collecting pre-votes. `pre_votes` and `votes` are bitmaps of the
+     * other members that granted a vote, indexed by position in `configuration`. */
+    bool collecting_pre_votes;
+    uint32_t pre_votes;
+    uint32_t votes;
+
+    /* The candidate to respond to once the vote has been persisted. The ID is 0 if no response is
+     * pending. */
+    struct raft_replica candidate;
+
+    /* The messages queued by the current step. Their entries are filled in at the end of the
+     * step. */
+    struct raft_message *messages;
     size_t message_count;
     size_t message_capacity;
 };
 
 /* ---- step.c ---- */
 
-/* Queues a message from this replica in its term; the caller fills in the rest. */
+/* Queues a message from this replica in the current term. The caller fills in the type-specific
+ * fields. */
 struct raft_message *raft_send(struct raft_node *node, enum raft_message_type type,
                                struct raft_replica to);
 
-/* Whether term and voted_for are durable. */
+/* Returns whether the current `term` and `voted_for` have been persisted. */
 static inline bool raft_hard_state_durable(const struct raft_node *node)
 {
     return !node->hard_state_changed && node->hard_state_id <= node->persists.done;
@@ -121,13 +175,14 @@ static inline bool raft_hard_state_durable(const struct raft_node *node)
 
 /* ---- election.c ---- */
 
-/* Enters `term` >= node->term as a follower without a leader.  A leader resigns. */
+/* Becomes a follower without a leader in `term`, which must not be less than the current term. A
+ * leader resigns first. */
 void raft_enter_term(struct raft_node *node, raft_term term);
 
-/* The replica has lost its leader, or found none: it waits for its turn to campaign. */
+/* Forgets the current leader, if any, and schedules a campaign. */
 void raft_leader_lost(struct raft_node *node);
 
-/* An entry of the current term was committed: campaigns are worth their time again. */
+/* Resets the election backoff. Called when an entry of the current term is committed. */
 void raft_campaign_succeeded(struct raft_node *node);
 
 void raft_campaign(struct raft_node *node);
@@ -140,18 +195,21 @@ void raft_receive_vote(struct raft_node *node, const struct raft_message *messag
 void raft_receive_vote_reply(struct raft_node *node, const struct raft_message *message);
 void raft_receive_resign(struct raft_node *node, const struct raft_message *message);
 
-/* ---- lead.c ---- */
+/* ---- leader.c ---- */
 
-void raft_lead(struct raft_node *node); /* the vote is won and durable */
+/* Becomes the leader. The replica must have won the election and persisted its own vote. */
+void raft_become_leader(struct raft_node *node);
 
-/* Stops leading and says so to all followers (G7); `successor` 0: none. */
+/* Steps down and notifies all followers (G7). `successor` is the target of a leadership transfer,
+ * or 0. */
 void raft_resign(struct raft_node *node, raft_id successor);
 
-/* Whether a leader has committed an entry of its term. */
+/* Returns whether this replica is a leader that has committed an entry of its term. */
 bool raft_established(const struct raft_node *node);
 
-/* A follower has more on disk, or support may have begun or ended: commits what a quorum has. */
-void raft_leader_review(struct raft_node *node);
+/* Checks the leader's support, advances the commit index and continues a leadership transfer.
+ * Called whenever a match index or the support of a store may have changed. */
+void raft_leader_advance(struct raft_node *node);
 void raft_leader_tick(struct raft_node *node);
 uint64_t raft_leader_next_tick(const struct raft_node *node);
 NK_MUST_CHECK enum nk_err raft_propose(struct raft_node *node, const struct nk_bytes *payloads,
@@ -160,46 +218,55 @@ NK_MUST_CHECK enum nk_err raft_configure(struct raft_node *node,
                                          const struct raft_configuration *wanted);
 NK_MUST_CHECK enum nk_err raft_transfer(struct raft_node *node, raft_id successor);
 
-/* ---- replicate.c ---- */
+/* ---- replication.c ---- */
 
-/* The progress of a replica; NULL: it is no follower. */
+/* Returns the progress of a follower, or NULL if the leader does not track it. */
 struct raft_progress *raft_follower(const struct raft_node *node, raft_id id);
 
-/* Members, and others that ask for their leader (G9), are followers.  NULL: there are too many. */
+/* Returns the progress of a replica, and starts tracking it if necessary. The leader tracks the
+ * members and any other replica that sends it a pre-vote (G9). Returns NULL if the table is
+ * full. */
 struct raft_progress *raft_follower_add(struct raft_node *node, struct raft_replica replica);
-void raft_followers_update(struct raft_node *node); /* the members have changed */
-void raft_followers_forget(struct raft_node *node);
-void raft_release(struct raft_node *node); /* applied entries that no follower needs */
+
+/* Starts tracking any members that were added to the configuration. */
+void raft_followers_update(struct raft_node *node);
+void raft_followers_clear(struct raft_node *node);
+
+/* Releases applied entries that no follower needs or that exceed the retention limits. */
+void raft_release_entries(struct raft_node *node);
 void raft_leader_send(struct raft_node *node, uint64_t store, size_t bytes_max);
 void raft_leader_stream_began(struct raft_node *node, uint64_t store);
-size_t raft_leader_find_due(const struct raft_node *node); /* writes leading.due */
-bool raft_leader_wants_older(const struct raft_node *node);
-void raft_leader_send_older(struct raft_node *node, const struct raft_older *older);
-bool raft_leader_wants_checkpoint(const struct raft_node *node);
-void raft_leader_checkpoint(struct raft_node *node, const struct raft_checkpoint *checkpoint);
+
+/* Fills in leading.due and returns the number of elements. */
+size_t raft_leader_find_due(const struct raft_node *node);
+bool raft_leader_needs_catchup(const struct raft_node *node);
+void raft_leader_send_catchup(struct raft_node *node, const struct raft_older *catchup);
+bool raft_leader_needs_snapshot(const struct raft_node *node);
+void raft_leader_set_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot);
 void raft_receive_append_reply(struct raft_node *node, const struct raft_message *message);
 
-/* ---- follow.c ---- */
+/* ---- follower.c ---- */
 
 void raft_receive_append(struct raft_node *node, const struct raft_message *message);
 void raft_follower_stream_began(struct raft_node *node, uint64_t store);
 
-/* Tells the leader what the log has, and asks it for an append (L5, G10, G13). */
-void raft_ask_append(struct raft_node *node);
+/* Reports the commit index to the leader and asks it to resume replication from there. */
+void raft_request_append(struct raft_node *node);
 void raft_follower_persisted(struct raft_node *node);
 void raft_follower_applied(struct raft_node *node);
-void raft_install(struct raft_node *node, const struct raft_checkpoint *checkpoint);
+void raft_install_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot);
 
 /* ---- lease.c ---- */
 
-/* The epoch of this store's support for another one, which starts if need be (G2). */
+/* Returns the epoch of this store's support for `store`, starting the support if necessary (G2). */
 uint64_t raft_give_support(const struct raft_node *node, uint64_t store);
 uint64_t raft_stream(const struct raft_node *node, uint64_t store);
 
-/* P5: the store does not know what it supported before its restart. */
+/* Returns the time before which replicas must not vote, because the store does not know which
+ * leaders it supported before it restarted (P5). */
 uint64_t raft_votes_from_ms(const struct raft_node *node);
 
-/* Whether the follower's store supports this leader now. */
+/* Returns whether the follower's store currently supports this leader. */
 bool raft_supported_by(const struct raft_node *node, raft_id id);
 
 /* Returns whether a quorum of `configuration` supports this leader, with or without a lease. */
@@ -213,12 +280,12 @@ uint64_t raft_allowance_ms(const struct raft_node *node);
 
 /* Must be called before and after a follower processes an append, respectively. */
 void raft_freshness_sample(struct raft_node *node);
-void raft_freshness_told(struct raft_node *node);
+void raft_freshness_appended(struct raft_node *node);
 void raft_freshness_applied(struct raft_node *node);
 
 /* ---- node.c ---- */
 
-/* The log has changed from `first` on: finds the configuration in force. */
+/* Recomputes the configuration in effect after the entries at and after `first` have changed. */
 void raft_configuration_update(struct raft_node *node, raft_index first);
-void raft_checkpoint_set(struct raft_node *node, const struct raft_checkpoint *checkpoint);
+void raft_set_snapshot(struct raft_node *node, const struct raft_checkpoint *snapshot);
 bool raft_node_check(const struct raft_node *node);

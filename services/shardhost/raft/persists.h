@@ -1,7 +1,8 @@
 #pragma once
 
-/* The persist ids that the host has not reported yet, each with the last index that it covers.  Ids
- * rise and the host persists in order, so a report covers all smaller ids. */
+/* Tracks the writes that the host has not yet reported as durable. Each write has a persist ID and
+ * covers the log up to some index. IDs increase and the host persists in order, so reporting an ID
+ * also completes all smaller IDs. */
 
 #include "raft.h"
 
@@ -9,13 +10,18 @@
 
 struct raft_persist {
     uint64_t id;
-    raft_index last; /* durable up to here once `id` is; lowered when the log is truncated */
+
+    /* The last index that this write makes durable. It is lowered if the log is truncated. */
+    raft_index last;
 };
 
 struct raft_persists {
-    uint64_t issued; /* done <= issued */
+    /* The highest IDs that have been issued and reported, respectively. done <= issued. */
+    uint64_t issued;
     uint64_t done;
-    size_t first; /* a ring, by rising id */
+
+    /* A ring buffer of the pending writes, in ascending ID order. */
+    size_t first;
     size_t count;
     struct raft_persist ring[RAFT_PERSISTS_MAX];
 };
@@ -25,13 +31,15 @@ static inline bool raft_persists_pending(const struct raft_persists *persists)
     return persists->done < persists->issued;
 }
 
-/* A new id, for the log up to `last`.  If the ring is full, its newest element takes the new id:
- * what the old one covered counts as durable a little later. */
+/* Returns a new ID for a write that covers the log up to `last`. If the ring is full, the write is
+ * merged with the newest pending write, whose entries are then considered durable slightly
+ * later. */
 uint64_t raft_persists_issue(struct raft_persists *persists, raft_index last);
 
-/* Everything up to `id` is durable; asserts id <= issued.  Returns the index up to which the log is
- * durable now; 0: nothing new. */
+/* Completes all writes up to `id`, which must have been issued. Returns the highest index that they
+ * cover, or 0 if they were already complete. */
 raft_index raft_persists_report(struct raft_persists *persists, uint64_t id);
 
-/* Entries from `first` on are void: no earlier id can make their successors durable. */
+/* Excludes the entries at and after `first` from all pending writes, so that those writes are not
+ * mistaken to cover the entries that replace them. */
 void raft_persists_truncate(struct raft_persists *persists, raft_index first);

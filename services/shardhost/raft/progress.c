@@ -3,7 +3,7 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-static void found(struct raft_progress *progress, raft_index index);
+static void stop_probing(struct raft_progress *progress, raft_index index);
 
 void raft_progress_init(struct raft_progress *progress, raft_id id, uint64_t store, uint64_t stream,
                         raft_index next)
@@ -16,38 +16,44 @@ void raft_progress_restart(struct raft_progress *progress, uint64_t stream)
 {
     progress->stream = stream;
     progress->next = progress->match + 1;
-    progress->told = 0;
-    progress->answered = false;
+    progress->sent_commit = 0;
+    progress->responded = false;
     progress->probing = true;
-    progress->probed = true;
+    progress->probe_sent = true;
     progress->probe_last = 0;
     progress->no_room = false;
-    progress->older = false;
-    progress->gone = false; /* its host may have restarted, and have another replica now */
+    progress->catching_up = false;
+
+    /* The follower's store may have restarted and created the replica since. */
+    progress->not_found = false;
 }
 
 void raft_progress_sent(struct raft_progress *progress, raft_index previous, size_t count)
 {
     progress->previous = previous;
-    if (previous >= progress->next) { /* the log begins later: does the follower have that? */
+
+    /* The next entry is no longer in memory, so this append probes whether the follower has the
+     * entry at the base of the log. */
+    if (previous >= progress->next) {
         progress->probing = true;
-        progress->probed = true;
+        progress->probe_sent = true;
     } else if (progress->probing) {
-        progress->probed |= count > 0;
+        progress->probe_sent |= count > 0;
         progress->probe_last = count > 0 ? previous + count : progress->probe_last;
     } else {
         progress->next += count;
     }
 }
 
-void raft_progress_agreed(struct raft_progress *progress, raft_index index)
+void raft_progress_matched(struct raft_progress *progress, raft_index index)
 {
-    bool known_before = progress->probing && index + 1 < progress->next;
+    bool is_stale = progress->probing && index + 1 < progress->next;
     progress->next = nk_max_u64(progress->next, index + 1);
-    if (!known_before) {
-        /* If the reply is to something else, the probe will be accepted all the same. */
+    if (!is_stale) {
+        /* Even if this reply belongs to an earlier append, the follower will accept the outstanding
+         * probe. */
         progress->next = nk_max_u64(progress->next, progress->probe_last + 1);
-        found(progress, index);
+        stop_probing(progress, index);
     }
 }
 
@@ -57,64 +63,73 @@ void raft_progress_resume(struct raft_progress *progress, raft_index index)
     progress->previous = 0;
     progress->probe_last = 0;
     progress->no_room = false;
-    progress->asked = true;
-    found(progress, index);
+    progress->append_requested = true;
+    stop_probing(progress, index);
 }
 
-/* The logs agree up to `index`, unless a checkpoint is still missing. */
-static void found(struct raft_progress *progress, raft_index index)
+/* Stops probing now that the logs match up to `index`, unless the follower still needs a
+ * snapshot. */
+static void stop_probing(struct raft_progress *progress, raft_index index)
 {
-    if (progress->behind && index < progress->needs) {
+    if (progress->log_unavailable && index < progress->snapshot_min_index) {
         return;
     }
     progress->probing = false;
     progress->probe_last = 0;
-    progress->needs = progress->behind ? 0 : progress->needs;
-    progress->behind = false;
+    progress->snapshot_min_index = progress->log_unavailable ? 0 : progress->snapshot_min_index;
+    progress->log_unavailable = false;
 }
 
-void raft_progress_refused(struct raft_progress *progress, raft_index refused, raft_index meeting,
-                           raft_index base, bool older)
+void raft_progress_rejected(struct raft_progress *progress, raft_index rejected_index,
+                            raft_index hint, raft_index base, bool can_catch_up)
 {
-    bool late = progress->probing
-                    ? refused != progress->previous
-                    : refused <= progress->match || refused > progress->previous || progress->older;
-    if (progress->behind && meeting >= progress->needs) {
-        progress->needs = base; /* it had no use for the checkpoint, and the log begins later now */
-        progress->asked = true;
+    bool is_stale = progress->probing
+                        ? rejected_index != progress->previous
+                        : rejected_index <= progress->match ||
+                              rejected_index > progress->previous || progress->catching_up;
+    if (progress->log_unavailable && hint >= progress->snapshot_min_index) {
+        /* The follower did not need the offered snapshot, but the leader has released more entries
+         * since then. */
+        progress->snapshot_min_index = base;
+        progress->append_requested = true;
     }
-    if (progress->older && progress->probed && meeting >= progress->previous) {
-        /* Another append was refused, and the probe may never be answered: the follower took it and
-         * lost its leader before it could say so, or was closed when it came. */
-        progress->probed = false;
+    if (progress->catching_up && progress->probe_sent && hint >= progress->previous) {
+        /* The rejection is for a different append, and the probe may never be acknowledged. The
+         * follower may have accepted the probe and lost its leader before replying, or it may have
+         * been closed when the probe arrived. Allow a new probe. */
+        progress->probe_sent = false;
         progress->probe_last = 0;
         return;
     }
-    if (progress->behind || late) {
-        return; /* nothing new: another append was refused for the same reason */
+    if (progress->log_unavailable || is_stale) {
+        /* This is a duplicate rejection of an append that was already in flight. */
+        return;
     }
-    NK_ASSERT(meeting < refused);
-    if (refused <= progress->match) {
-        progress->match = 0; /* the end of its log was damaged, and its start has cut that off */
+    NK_ASSERT(hint < rejected_index);
+    if (rejected_index <= progress->match) {
+        /* The follower lost acknowledged entries, because recovery truncated a corrupt tail of its
+         * log. */
+        progress->match = 0;
     }
-    progress->next = nk_max_u64(meeting, progress->match) + 1;
+    progress->next = nk_max_u64(hint, progress->match) + 1;
     progress->probing = true;
-    progress->probed = false;
+    progress->probe_sent = false;
     progress->probe_last = 0;
     progress->previous = 0;
-    if (refused > base) {
-        progress->asked = true;
-    } else if (older) {
-        progress->older = true; /* the oldest entry in memory was tried */
+    if (rejected_index > base) {
+        progress->append_requested = true;
+    } else if (can_catch_up) {
+        /* Even the oldest entry in memory did not match, so continue with the log on disk. */
+        progress->catching_up = true;
     } else {
-        raft_progress_needs_checkpoint(progress, base);
+        raft_progress_require_snapshot(progress, base);
     }
 }
 
-void raft_progress_needs_checkpoint(struct raft_progress *progress, raft_index base)
+void raft_progress_require_snapshot(struct raft_progress *progress, raft_index base)
 {
-    progress->older = false;
-    progress->behind = true;
-    progress->needs = base;
-    progress->asked = true;
+    progress->catching_up = false;
+    progress->log_unavailable = true;
+    progress->snapshot_min_index = base;
+    progress->append_requested = true;
 }

@@ -1,69 +1,100 @@
 #pragma once
 
-/* What a leader knows about one follower: a member, or a replica that was one or has asked for its
- * leader.  Appends to it are answered, and in order, as long as a stream lasts; so nothing is
- * counted in flight and nothing is sent again without a reason.
+/* The leader's view of one follower's log. A follower is a member, a former member, or a replica
+ * that is looking for its leader.
  *
- *     entries   1 ..... match ......... next ...... last
- *               durable there   sent there  |  not sent
+ *   1 ............ match ............ next ............ last
+ *      persisted            in flight        not yet sent
  *
- * `probing`: it is not known up to where the logs agree.  One append with entries is out
- * (`probed`), and the next entry to send is still its first. */
+ * Within a stream, appends are delivered and acknowledged in order. The leader therefore needs
+ * neither a list of the appends in flight nor a retransmission timer. */
 
 #include "raft.h"
 
 struct raft_progress {
     raft_id id;
     uint64_t store;
-    uint64_t stream;     /* all below was said in this stream, but for match and epoch */
-    raft_index match;    /* 0 <= match < next; durable there */
-    raft_index next;     /* the first entry to send */
-    raft_index previous; /* the entry before the last append */
-    raft_index told;     /* commit index that it was sent last */
-    uint64_t epoch;      /* the recorded epoch: the highest in its replies of this term (G3) */
-    bool answered;       /* it has answered an append */
+
+    /* The stream to which all other fields refer, except for `match` and `epoch`. */
+    uint64_t stream;
+
+    /* The follower has persisted the log up to `match`, and `next` is the next entry to send. 0 <=
+     * match < next. */
+    raft_index match;
+    raft_index next;
+
+    /* The index of the entry that preceded the last append. */
+    raft_index previous;
+
+    /* The last commit index that was sent to the follower. */
+    raft_index sent_commit;
+
+    /* The highest support epoch in the follower's replies during this term (G3). */
+    uint64_t epoch;
+
+    /* Set once the follower has replied to an append. */
+    bool responded;
+
+    /* Set while the leader does not know where the logs diverge. It then sends one probe at a time
+     * and does not advance `next`. `probe_sent` is set while a probe is outstanding. */
     bool probing;
-    bool probed;
-    raft_index probe_last; /* the last entry of the probe that is out; 0: none is */
-    bool asked;            /* an append has to leave, also an empty one */
-    bool no_room;          /* it takes no entries until it asks for an append (G10) */
-    bool older;            /* it needs entries that only the host's log has now (S1) */
-    bool behind;      /* memory and log lack the entries that it needs: it gets a checkpoint (S1) */
-    raft_index needs; /* a checkpoint that ends here or later; 0: none.  It is behind, or its tables
-                       * are damaged; then it takes entries meanwhile */
-    bool gone;        /* it does not exist: nothing is sent to it in this stream (G10) */
+    bool probe_sent;
+
+    /* The last entry of the outstanding probe, or 0. */
+    raft_index probe_last;
+
+    /* Set if an append must be sent even if it is empty. */
+    bool append_requested;
+
+    /* Set if the follower cannot accept entries until it requests an append (G10). */
+    bool no_room;
+
+    /* Set if the follower needs entries that must be read from the log on disk (S1). */
+    bool catching_up;
+
+    /* Set if the entries that the follower needs are neither in memory nor on disk (S1). */
+    bool log_unavailable;
+
+    /* If nonzero, the follower needs a snapshot that ends at or after this index. Either
+     * `log_unavailable` is set, or the follower's state machine is corrupt, in which case it still
+     * accepts entries. */
+    raft_index snapshot_min_index;
+
+    /* Set if the replica does not exist. Nothing more is sent to it in this stream (G10). */
+    bool not_found;
 };
 
-/* A new leader assumes that the follower has everything before `next`, its own first entry. */
+/* Initializes the progress on the assumption that the follower has all entries before `next`, the
+ * leader's first entry. */
 void raft_progress_init(struct raft_progress *progress, raft_id id, uint64_t store, uint64_t stream,
                         raft_index next);
 
-/* A stream began: what was in flight is lost.  If the replica follows this leader, it asks for an
- * append (L5). */
+/* Resets the progress for a new stream, treating all appends in flight as lost. Replication pauses
+ * until the follower replies or requests an append (L5). */
 void raft_progress_restart(struct raft_progress *progress, uint64_t stream);
 
-/* An append has left: the entry before its own is `previous`. */
+/* Records that an append with `count` entries following index `previous` was sent. */
 void raft_progress_sent(struct raft_progress *progress, raft_index previous, size_t count);
 
-/* The logs agree up to `index`. */
-void raft_progress_agreed(struct raft_progress *progress, raft_index index);
+/* Records that the follower's log matches up to `index`. */
+void raft_progress_matched(struct raft_progress *progress, raft_index index);
 
-/* The follower asks for an append; the logs agree up to `index`, and it knows of nothing that is in
- * flight (L5, G10, G13). */
+/* Handles a follower's request for an append. Replication resumes after `index` or `match`,
+ * whichever is higher, regardless of any appends in flight. */
 void raft_progress_resume(struct raft_progress *progress, raft_index index);
 
-/* The follower lacks the entry `refused`, which preceded an append.  `meeting` is the last entry
- * that may agree, `base` the oldest one that the leader's log knows.  `older`: the host may have
- * those before it. */
-void raft_progress_refused(struct raft_progress *progress, raft_index refused, raft_index meeting,
-                           raft_index base, bool older);
+/* Handles the rejection of an append whose preceding entry was `rejected_index`. `hint` is the last
+ * entry that could match, and `base` is the base of the leader's in-memory log. `can_catch_up` is
+ * true if the host may have earlier entries on disk. */
+void raft_progress_rejected(struct raft_progress *progress, raft_index rejected_index,
+                            raft_index hint, raft_index base, bool can_catch_up);
 
-/* The host does not have them either. */
-void raft_progress_needs_checkpoint(struct raft_progress *progress, raft_index base);
+/* Records that the entries that the follower needs are not on disk either. */
+void raft_progress_require_snapshot(struct raft_progress *progress, raft_index base);
 
-/* Whether it takes entries now, from memory or from the host's log. */
-static inline bool raft_progress_open(const struct raft_progress *progress)
+/* Returns whether entries may be sent to the follower now, from memory or from disk. */
+static inline bool raft_progress_can_send(const struct raft_progress *progress)
 {
-    return !progress->gone && !progress->no_room && !progress->behind &&
-           !(progress->probing && progress->probed);
+    return !progress->not_found && !progress->no_room && !progress->log_unavailable &&
+           !(progress->probing && progress->probe_sent);
 }

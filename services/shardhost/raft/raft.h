@@ -1,16 +1,17 @@
 #pragma once
 
-/* Raft as a function: (state, event, now) -> (state', ready).
+/* The Raft consensus algorithm as a deterministic state machine.
  *
- * One node of this library is one replica of one group.  It keeps term, vote, log and membership.
- * Heartbeats, support for a leader and leases belong to pairs of stores, not to groups: the replica
- * asks liveness/.  So an idle group sends nothing and has no timer.
+ * A raft_node is one replica of one group, and holds its term, vote, log and configuration. The
+ * caller, referred to as the host, passes events to raft_step and performs the I/O that the
+ * returned raft_ready describes. Heartbeats and leases are handled per pair of stores by the
+ * liveness library, so an idle group sends no messages and has no timer.
  *
- * No I/O, clock, thread, global or hidden randomness: the host passes `now_ms` and a seed, so the
- * same events give the same readies on every machine.
+ * The library performs no I/O and uses no clocks, threads or global variables, so the same events
+ * and seed always produce the same output. A node may be used by one thread at a time.
  *
- * Source: Ongaro, "Consensus: Bridging Theory and Practice", 2014 ("thesis" below).  Rules with a
- * letter (G2, C1 ...) are those of liveness/README.md. */
+ * "Dissertation" refers to Ongaro, "Consensus: Bridging Theory and Practice", 2014. Labels such as
+ * "G2" refer to the rules in ../liveness/PROTOCOL.md. */
 
 #include "common/base/buf.h"
 #include "common/base/err.h"
@@ -18,26 +19,33 @@
 
 struct liveness;
 
-typedef uint64_t raft_index; /* 1-based; 0 means "none" */
-typedef uint64_t raft_term;  /* 0 means "before any term" */
-typedef uint64_t raft_id;    /* a replica; unique for all time, never reused; 0 means "none" */
+/* Indexes, terms and replica IDs start at 1, and 0 means "none". Replica IDs are never reused. */
+typedef uint64_t raft_index;
+typedef uint64_t raft_term;
+typedef uint64_t raft_id;
 
 /* ---- Membership ---- */
 
-#define RAFT_VOTERS_MAX  ((size_t)7)  /* in one configuration */
-#define RAFT_MEMBERS_MAX ((size_t)16) /* of a joint one, with learners */
+/* The maximum number of voters in each half of a configuration, and of members in total, including
+ * learners. */
+#define RAFT_VOTERS_MAX  ((size_t)7)
+#define RAFT_MEMBERS_MAX ((size_t)16)
 
 enum raft_membership {
     RAFT_NO_MEMBER,
-    RAFT_LEARNER, /* gets the log, does not vote */
+    /* A learner receives the log but does not vote. */
+    RAFT_LEARNER,
     RAFT_VOTER,
 };
 
-/* A joint configuration (thesis 4.3) has members whose `before` and `after` differ; then decisions
- * need a majority of the voters before and one of the voters after. */
+/* A member of a configuration. In a joint configuration (dissertation section 4.3), `before` and
+ * `after` differ for some members, and decisions require separate majorities of the old and the new
+ * voters. */
 struct raft_member {
     raft_id id;
-    uint64_t store; /* the data directory that holds the replica */
+
+    /* The ID of the store (data directory) that holds the replica. */
+    uint64_t store;
     enum raft_membership before;
     enum raft_membership after;
 };
@@ -50,9 +58,12 @@ struct raft_configuration {
 /* ---- Entries and messages ---- */
 
 enum raft_entry_kind {
-    RAFT_ENTRY_NOOP = 1,          /* a leader's first entry of its term (thesis 6.4); empty */
-    RAFT_ENTRY_COMMAND = 2,       /* for the state machine */
-    RAFT_ENTRY_CONFIGURATION = 3, /* raft_configuration_encode; in force once it is in the log */
+    /* The empty entry with which a leader starts its term (dissertation section 6.4). */
+    RAFT_ENTRY_NOOP = 1,
+    /* A command for the state machine. */
+    RAFT_ENTRY_COMMAND = 2,
+    /* An encoded configuration. It takes effect as soon as it is appended to the log. */
+    RAFT_ENTRY_CONFIGURATION = 3,
 };
 
 struct raft_entry {
@@ -62,14 +73,20 @@ struct raft_entry {
     struct nk_bytes payload;
 };
 
-#define RAFT_ENTRY_BYTES (sizeof(struct raft_entry)) /* what an entry costs besides its payload */
+/* The memory overhead of an entry, in addition to its payload. */
+#define RAFT_ENTRY_BYTES (sizeof(struct raft_entry))
 
-/* A state of the state machine that a leader's host keeps as files, until it names another one. */
+/* Describes a snapshot of the state machine. The leader's host keeps the files while the leader
+ * offers the snapshot. */
 struct raft_checkpoint {
-    uint64_t id;                             /* chosen by that host; 0: none */
-    raft_index index;                        /* the last entry that it contains */
-    raft_term term;                          /* of that entry */
-    struct raft_configuration configuration; /* as of that entry */
+    /* A nonzero ID chosen by the leader's host. */
+    uint64_t id;
+
+    /* The index and term of the last entry in the snapshot, and the configuration as of that
+     * entry. */
+    raft_index index;
+    raft_term term;
+    struct raft_configuration configuration;
 
     /* Raft passes these fields from the leader's host to the follower's without interpreting them:
      * the size of the files (0 if unknown), and whether no entry up to `index` is a command. */
@@ -78,87 +95,148 @@ struct raft_checkpoint {
 };
 
 enum raft_message_type {
-    RAFT_MESSAGE_PRE_VOTE = 1, /* thesis 9.6; does not raise terms */
+    /* A pre-vote does not change the term of either replica (dissertation section 9.6). */
+    RAFT_MESSAGE_PRE_VOTE = 1,
     RAFT_MESSAGE_PRE_VOTE_REPLY = 2,
     RAFT_MESSAGE_VOTE = 3,
     RAFT_MESSAGE_VOTE_REPLY = 4,
     RAFT_MESSAGE_APPEND = 5,
     RAFT_MESSAGE_APPEND_REPLY = 6,
-    RAFT_MESSAGE_RESIGN = 7, /* the sender does not lead in `term`, or not any more (G7, G8) */
+    /* Notifies a follower that the sender is not, or is no longer, the leader of `term` (G7,
+     * G8). */
+    RAFT_MESSAGE_RESIGN = 7,
 };
 
-/* Fields that a type does not use are 0. */
+/* A message between replicas. Fields that do not apply to the type are zero. */
 struct raft_message {
     enum raft_message_type type;
     raft_id from;
     raft_id to;
-    uint64_t from_store; /* received: as the link says, not the message */
+
+    /* In a received message, the host must take this field from the connection, not from the
+     * message body. */
+    uint64_t from_store;
     uint64_t to_store;
     raft_term term;
 
-    bool reject;          /* replies to votes */
-    bool leader_resigned; /* vote: the leader of the term before has asked for it (C3) */
-    raft_id successor;    /* resign: campaigns at once; 0: none (C3) */
+    /* Set in a vote or pre-vote reply if the vote was denied. */
+    bool reject;
 
-    raft_index index;     /* vote: last entry; append: the entry before; append reply: see below */
-    raft_term index_term; /* of the entry `index` */
-    raft_index commit;    /* append */
+    /* Set in a vote request if the leader of the previous term transferred leadership to the sender
+     * (C3). */
+    bool leader_resigned;
 
-    /* Append reply.  The logs agree up to `index`.  If the follower lacks the entry before those of
-     * the append, `refused` is that entry, and `index` the last one that may agree. */
-    raft_index refused; /* 0: not refused */
-    raft_index durable; /* <= index; what the follower has on disk */
-    uint64_t epoch;     /* of its support for the leader's store (G2); 0: it does not follow */
-    bool no_room;       /* takes no entries until it sends send_append (G10) */
-    bool gone;          /* the replica does not exist (G10) */
-    bool send_append;   /* to be answered with an append, even an empty one (L5, G10, G13) */
-    raft_index needs;   /* its tables are damaged: it needs a checkpoint that ends here or later
-                         * (S1); 0: they are not */
+    /* In a resignation, the replica that should campaign immediately, or 0 (C3). */
+    raft_id successor;
 
-    /* The configuration that the group began with, as long as the sender knows of no committed
-     * entry: the receiving host may have to create its replica with it.  NULL: none. */
+    /* In a vote request, the candidate's last entry. In an append, the entry that precedes the new
+     * entries. In an append reply, the last entry that matches or, after a rejection, the last
+     * entry that could match. */
+    raft_index index;
+    raft_term index_term;
+
+    /* In an append, the leader's commit index. */
+    raft_index commit;
+
+    /* In an append reply, the index of the append's preceding entry if the follower's log does not
+     * contain that entry, and otherwise 0. */
+    raft_index rejected_index;
+
+    /* In an append reply, the last matching entry that the follower has persisted. durable <=
+     * index. */
+    raft_index durable;
+
+    /* In an append reply, the epoch of the follower's support for the leader's store (G2), or 0 if
+     * the sender does not follow the recipient. */
+    uint64_t epoch;
+
+    /* Set in an append reply if the follower cannot accept entries until it sets `send_append`
+     * (G10). */
+    bool no_room;
+
+    /* Set in an append reply if the replica does not exist (G10). */
+    bool not_found;
+
+    /* Set in an append reply to request an append, which the leader sends even if it has no new
+     * entries. */
+    bool send_append;
+
+    /* Nonzero in an append reply if the follower's state machine is corrupt and requires a snapshot
+     * that ends at or after this index (S1). */
+    raft_index snapshot_min_index;
+
+    /* The initial configuration of the group, which the receiving host may need to create its
+     * replica. It is NULL once the sender knows of a committed entry. */
     const struct raft_configuration *first_configuration;
 
-    /* Append: the members of the group, committed and without a change under way, if the receiver
-     * may have to learn that its replica is none of them: see raft_removes.  NULL: not said. */
+    /* In an append, the committed, non-joint configuration if the recipient may have been removed
+     * from the group, and otherwise NULL. See raft_removes. */
     const struct raft_configuration *members;
-    const struct raft_checkpoint *checkpoint; /* append: the follower needs it (S1); NULL: none */
-    const struct raft_entry *entries;         /* append; index + 1 onward */
+
+    /* In an append, the snapshot that the follower must fetch (S1), or NULL. */
+    const struct raft_checkpoint *snapshot;
+
+    /* In an append, the entries starting at index + 1. */
+    const struct raft_entry *entries;
     size_t entry_count;
 };
 
-/* ---- Open ---- */
+/* ---- Opening and closing ---- */
 
 struct raft_options {
     raft_id id;
-    uint64_t store;            /* of this replica */
-    struct liveness *liveness; /* of this host, outlives the node; NULL: it has no peers */
-    uint32_t shard;            /* decides whose turn it is to campaign */
-    uint64_t seed;             /* jitter of campaigns; same seed, same run */
-    uint32_t heartbeat_ms;     /* the settings of liveness/ */
+    uint64_t store;
+
+    /* The liveness state of this store, which must outlive the node. It may be NULL if the store
+     * has no peers. */
+    struct liveness *liveness;
+
+    /* The shard number determines the order in which the voters campaign. */
+    uint32_t shard;
+
+    /* The seed for the election jitter. */
+    uint64_t seed;
+
+    /* The timing settings, which must agree with those of `liveness`. */
+    uint32_t heartbeat_ms;
     uint32_t election_timeout_min_ms;
     uint32_t election_timeout_max_ms;
     uint32_t entries_per_append_max;
-    size_t unapplied_bytes_max; /* see raft_set_budget */
+
+    /* The initial memory budget. See raft_set_budget. */
+    size_t unapplied_bytes_max;
     size_t retained_bytes_max;
-    uint64_t retained_entries_max; /* applied entries kept for other replicas; 0: any number */
-    bool older_entries;            /* the host may have entries that are no longer in memory */
+
+    /* The maximum number of applied entries to retain for lagging followers, or 0 for no limit. */
+    uint64_t retained_entries_max;
+
+    /* Set if the host can read entries that are no longer in memory from its log on disk. */
+    bool older_entries;
 };
 
-/* The state of a replica before it was closed. */
+/* The state from which a replica is opened. */
 struct raft_restore {
     raft_term term;
     raft_id voted_for;
-    raft_index applied;     /* state machine's position: entries up to here are in it for good */
-    raft_term applied_term; /* their last term */
-    bool damaged;           /* the state machine is lost; `applied` is where the log begins */
-    struct raft_configuration configuration; /* as of `applied`; of a new group: the first one;
-                                              * empty: it will learn the members from its leader */
-    const struct raft_entry *entries;        /* applied + 1 onward, contiguous; copied */
+
+    /* The index and term of the last entry that is durably applied to the state machine. */
+    raft_index applied;
+    raft_term applied_term;
+
+    /* Set if the state machine is corrupt. `applied` is then the index that precedes the log. */
+    bool corrupt;
+
+    /* The configuration as of `applied`, or the initial configuration of a new group. If it is
+     * empty, the replica learns the configuration from its leader. */
+    struct raft_configuration configuration;
+
+    /* The contiguous entries starting at applied + 1. */
+    const struct raft_entry *entries;
     size_t entry_count;
 
-    /* The replica was closed in this same process: what raft_get_status said then (G13).  It keeps
-     * the leader if support for its store has not ended meanwhile. */
+    /* If this process closed the replica earlier, the values that raft_get_status returned at that
+     * time. The replica keeps its leader if support for the leader's store has not ended since
+     * (G13). */
     raft_id leader;
     uint64_t leader_store;
     uint64_t leader_epoch;
@@ -166,60 +244,82 @@ struct raft_restore {
 
 struct raft_node;
 
-/* Options and restore are copied.  Asserts what the host computed itself (contiguous entries,
- * options in range).  The host gives it a tick at once.  Caller closes; a leader resigns before
- * (RAFT_EVENT_RESIGN). */
+/* Opens a replica, copying `options` and `restore`. Asserts that the options are in range and the
+ * entries are contiguous. The host must deliver a tick immediately afterward. Before it calls
+ * raft_close on a leader, it must deliver RAFT_EVENT_RESIGN. */
 void raft_open(const struct raft_options *options, const struct raft_restore *restore,
                uint64_t now_ms, struct raft_node **out_node);
 void raft_close(struct raft_node **node);
 
-/* Bounds the memory for entries.  `unapplied_bytes`: a leader refuses proposals beyond it, a
- * follower takes no more entries while it has some to apply.  `retained_bytes`: applied entries
- * kept for other replicas, which otherwise need a checkpoint.  A group with one member keeps none.
- * In force from the next step on. */
+/* Limits the memory used for entries, starting with the next step.
+ *
+ * When the unapplied entries exceed `unapplied_bytes`, a leader rejects proposals, and a follower
+ * rejects entries as long as it has some to apply. `retained_bytes` limits the applied entries that
+ * are kept for lagging followers. A group with a single member retains no entries. */
 void raft_set_budget(struct raft_node *node, size_t unapplied_bytes, size_t retained_bytes);
 
 /* ---- Steps ---- */
 
 enum raft_event_type {
-    RAFT_EVENT_TICK,      /* time has passed; nothing else */
-    RAFT_EVENT_MESSAGE,   /* from another replica; never trusted */
-    RAFT_EVENT_PROPOSE,   /* commands from clients; leader only */
-    RAFT_EVENT_PERSISTED, /* the host made everything up to ready.persist_id durable */
-    RAFT_EVENT_APPLIED,   /* the state machine has taken entries up to `index` */
-    RAFT_EVENT_SEND,      /* the append for the replica on a store may leave now: see raft_due */
-    RAFT_EVENT_OLDER,     /* leader: entries for a follower that the host has read from its log */
+    /* Time has passed. */
+    RAFT_EVENT_TICK,
+    /* A message arrived from another replica. The message is treated as untrusted. */
+    RAFT_EVENT_MESSAGE,
+    /* Proposes client commands. Only a leader accepts them. */
+    RAFT_EVENT_PROPOSE,
+    /* All writes up to u.persist_id are durable. */
+    RAFT_EVENT_PERSISTED,
+    /* The state machine has applied the entries up to u.applied. */
+    RAFT_EVENT_APPLIED,
+    /* Produces the pending append for the replica on u.send.store. See raft_due. */
+    RAFT_EVENT_SEND,
+    /* Supplies entries that the host has read from disk for a lagging follower. */
+    RAFT_EVENT_OLDER,
 
-    /* What liveness says about a store that holds another replica of the group. */
-    RAFT_EVENT_STREAM_BEGAN,        /* L5 */
-    RAFT_EVENT_SUPPORT_GIVEN_ENDED, /* P3 */
-    RAFT_EVENT_SUPPORT_RECEIVED,    /* it answered a heartbeat, or its support ended (G4, G5).  A
-                                     * leader whose status says `established` needs only the
-                                     * latter */
+    /* A new stream to u.store has begun, so earlier messages may have been lost (L5). */
+    RAFT_EVENT_STREAM_BEGAN,
+    /* This store no longer supports u.store (P3). */
+    RAFT_EVENT_SUPPORT_GIVEN_ENDED,
+    /* u.store replied to a heartbeat, or its support ended (G4, G5). An established leader needs
+     * this event only in the second case. */
+    RAFT_EVENT_SUPPORT_RECEIVED,
 
-    /* Wishes of the host. */
-    RAFT_EVENT_CAMPAIGN,   /* campaign now if that is allowed */
-    RAFT_EVENT_CONFIGURE,  /* change the members; leader only */
-    RAFT_EVENT_TRANSFER,   /* hand over the leadership, once the successor has the whole log */
-    RAFT_EVENT_RESIGN,     /* stop leading at once */
-    RAFT_EVENT_SKIP_TERMS, /* a leader of a term below u.term resigns, and campaigns for that one */
+    /* Starts an election now, if the protocol allows it. */
+    RAFT_EVENT_CAMPAIGN,
+    /* Starts a membership change. Only a leader accepts it. */
+    RAFT_EVENT_CONFIGURE,
+    /* Transfers leadership to u.successor once it has the whole log. */
+    RAFT_EVENT_TRANSFER,
+    /* Makes a leader step down immediately. */
+    RAFT_EVENT_RESIGN,
+    /* Makes a leader whose term is below u.term resign and campaign in that term. */
+    RAFT_EVENT_SKIP_TERMS,
 
-    /* Checkpoints (S1 to S3). */
-    RAFT_EVENT_CHECKPOINT_BEGUN, /* leader: the host makes one, as ready.checkpoint_wanted asked,
-                                  * that will contain all that is applied now */
-    RAFT_EVENT_CHECKPOINT,       /* leader: it is there; NULL: the one that was there is gone */
-    RAFT_EVENT_INSTALLED,        /* follower: the state machine is now that of the checkpoint */
-    RAFT_EVENT_DAMAGED,          /* the state machine is lost: it needs a checkpoint; said again if
-                            * `tables` has grown */
+    /* The leader's host has started a snapshot in response to ready.checkpoint_wanted. The snapshot
+     * will contain all entries applied so far. */
+    RAFT_EVENT_CHECKPOINT_BEGUN,
+    /* The leader's snapshot is ready. If u.snapshot is NULL, the previous snapshot is no longer
+     * available. */
+    RAFT_EVENT_CHECKPOINT,
+    /* The follower's host has replaced the state machine with u.snapshot. */
+    RAFT_EVENT_INSTALLED,
+    /* The state machine is corrupt and must be replaced by a snapshot. The host repeats the event
+     * if u.snapshot_min_index increases. */
+    RAFT_EVENT_DAMAGED,
 };
 
-/* What raft_next_lack asks for: entries of this log, from the first one that the follower lacks on.
- * They stay in place until the next step. */
+/* Entries that the host has read from disk for a lagging follower, starting at the `next` index
+ * that raft_next_lack returned. They must remain valid until the next step. */
 struct raft_older {
     uint64_t store;
-    raft_term previous_term; /* of the entry before them */
+
+    /* The term of the entry that precedes `entries`. */
+    raft_term previous_term;
     const struct raft_entry *entries;
-    size_t count; /* 0: the host does not have them any more, so the follower gets a checkpoint */
+
+    /* A count of 0 means that the entries are no longer available, so the follower needs a
+     * snapshot. */
+    size_t count;
 };
 
 struct raft_event {
@@ -227,114 +327,151 @@ struct raft_event {
     union {
         const struct raft_message *message;
         struct {
-            const struct nk_bytes *payloads; /* copied */
+            /* The payloads are copied. */
+            const struct nk_bytes *payloads;
             size_t count;
         } propose;
         uint64_t persist_id;
         raft_index applied;
-        raft_index tables; /* damaged: the checkpoint has to end here or later; 0: anywhere */
+
+        /* The lowest index at which the replacement snapshot may end, or 0 for any index. */
+        raft_index snapshot_min_index;
         struct {
             uint64_t store;
-            size_t bytes_max; /* entries take no more, but for a single one; 0: no entries */
+
+            /* The size limit for the entries, which a single entry may exceed. If it is 0, no
+             * entries are sent. */
+            size_t bytes_max;
         } send;
-        struct raft_older older;
-        uint64_t store;                                 /* the events of liveness */
-        const struct raft_configuration *configuration; /* the members wanted, in `after` */
+        struct raft_older catchup;
+        uint64_t store;
+
+        /* The desired membership, given by the `after` field of each member. */
+        const struct raft_configuration *configuration;
         raft_term term;
-        raft_id successor;                        /* 0: the voter that has most of the log */
-        const struct raft_checkpoint *checkpoint; /* copied */
+
+        /* If this is 0, the leader chooses the most up-to-date voter. */
+        raft_id successor;
+        const struct raft_checkpoint *snapshot;
     } u;
 };
 
-/* An append waits for the replica on `store`; RAFT_EVENT_SEND makes it.  So what a turn of the host
- * proposes leaves as one append, and the host bounds what is in flight to a store. */
+/* Indicates that an append is pending for the replica on `store`. The host produces it with
+ * RAFT_EVENT_SEND. This lets the host batch the proposals of one event loop iteration into a single
+ * append and limit the bytes in flight to each store. */
 struct raft_due {
     uint64_t store;
-    bool now; /* true: before the turn ends.  false: before the next heartbeat reply leaves for the
-               * store, or the next heartbeat that says `hears_you` (G11) */
+
+    /* If set, the append must be sent in the current event loop iteration. Otherwise, it must be
+     * sent before the next heartbeat reply to the store, or the next heartbeat with `hears_you` set
+     * (G11). */
+    bool now;
 };
 
-/* What the host has to do after a step:
- *   - messages may leave at once, also while the disk works.  Votes and acknowledgements are not
- *     among them before the host has reported what they promise.  Messages to one store leave in
- *     the order in which they were produced;
- *   - if persist_id != 0, make durable: term and voted_for, then entries.  Entries start at the
- *     first index that is new or overwritten: what the disk has from there on is void.  Then report
- *     RAFT_EVENT_PERSISTED with this persist_id; ids grow, and one report covers all smaller ones.
- * All pointers are borrowed until the next raft_step. */
+/* The output of a step. The host must do the following:
+ *
+ *   1. Send the messages, preserving their order for each store. It need not wait for the disk,
+ *      because votes and acknowledgments are produced only after the corresponding write has been
+ *      reported as durable.
+ *   2. If persist_id is nonzero, persist `term` and `voted_for`, and then the entries. The entries
+ *      replace any entries on disk at or after their first index.
+ *   3. Deliver RAFT_EVENT_PERSISTED once the write is durable. Persist IDs increase, and reporting
+ *      an ID also completes all smaller IDs.
+ *
+ * All pointers are valid until the next call to raft_step. */
 struct raft_ready {
     const struct raft_message *messages;
     size_t message_count;
 
-    uint64_t persist_id; /* 0: nothing to persist */
+    uint64_t persist_id;
     raft_term term;
     raft_id voted_for;
     const struct raft_entry *entries;
     size_t entry_count;
 
-    const struct raft_due *due; /* as of now, not only of this step */
+    /* All pending appends, including those from earlier steps. */
+    const struct raft_due *due;
     size_t due_count;
-    bool older_wanted;      /* leader: raft_next_lack says what followers need */
-    bool checkpoint_wanted; /* leader: a follower needs a new one: RAFT_EVENT_CHECKPOINT */
-    const struct raft_checkpoint *checkpoint; /* leader: followers pull it, so the host keeps it.
-                                               * Follower: pull it from the leader's store, then
-                                               * RAFT_EVENT_INSTALLED.  NULL: neither */
-    raft_index proposed_first; /* PROPOSE: index of the first payload, all in `term` */
-    uint64_t next_tick_ms;     /* absolute, same clock as now_ms; UINT64_MAX: no need */
+
+    /* Set if a follower needs entries from the log on disk. See raft_next_lack. */
+    bool older_wanted;
+
+    /* Set if a follower needs a new snapshot. The host responds with RAFT_EVENT_CHECKPOINT. */
+    bool checkpoint_wanted;
+
+    /* On a leader, the snapshot that the host must keep available for followers. On a follower, the
+     * snapshot that the host must fetch from the leader's store and report with
+     * RAFT_EVENT_INSTALLED. Otherwise NULL. */
+    const struct raft_checkpoint *snapshot;
+
+    /* After a proposal, the index of its first entry. All of its entries have the term `term`. */
+    raft_index proposed_first;
+
+    /* The time at which the next tick is due, or UINT64_MAX if no tick is needed. */
+    uint64_t next_tick_ms;
 };
 
-/* Advance the replica by one event.
+/* Processes one event and writes *out_ready, even on failure. `now_ms` must not decrease between
+ * calls, and must come from the clock that the liveness library uses. No message from the network
+ * can trigger an assertion.
  *
- * A host whose log has waited 1 s for a sync gives no ticks to replicas that do not lead (P7).
+ * Returns NK_OK or one of the following errors, in which case the event had no effect:
  *
- * `now_ms`  never less than in the previous call (asserted); the clock that liveness gets, too.
- * Returns   NK_OK; otherwise nothing has changed:
- *           NK_NOT_LEADER (propose, configure, transfer);
- *           NK_BUSY (propose: the budget is used up, or a transfer is under way; configure: the
- *           last change is not committed, or the new voters do not follow yet);
- *           NK_INVALID (configure: no voter, or too many; transfer: the successor is no voter).
- *           *out_ready is written in every case.
- *           Messages from the network never cause an assertion. */
+ *   - NK_NOT_LEADER if a proposal, membership change or transfer is submitted to a replica that is
+ *     not the leader.
+ *   - NK_BUSY if a transfer is in progress, a proposal exceeds the memory budget, the previous
+ *     membership change is not committed, or the new voters do not support the leader yet.
+ *   - NK_INVALID if a configuration has no voters or too many, or the successor is not a voter.
+ *
+ * While an fsync of its log has been pending for more than one second, the host must not deliver
+ * ticks to followers, so that they do not campaign (P7). */
 NK_MUST_CHECK
 enum nk_err raft_step(struct raft_node *node, const struct raft_event *event, uint64_t now_ms,
                       struct raft_ready *out_ready);
 
 /* ---- Apply ---- */
 
-/* The next entries for the state machine, in order, at most `count_max`: committed, and durable
- * here.  The host applies some or all and reports the last with RAFT_EVENT_APPLIED.  Only those of
- * RAFT_ENTRY_COMMAND have a meaning for it.  *out_entries is borrowed until the next step, payloads
- * until they are reported.  Returns their number. */
+/* Returns the number of entries that are ready to be applied, at most `count_max`, and points
+ * *out_entries to them. These entries are committed and locally persisted. The host applies a
+ * prefix of them, skipping entries other than RAFT_ENTRY_COMMAND, and then delivers
+ * RAFT_EVENT_APPLIED. The array is valid until the next step, and each payload is valid until its
+ * entry is reported as applied. */
 size_t raft_committed(const struct raft_node *node, size_t count_max,
                       const struct raft_entry **out_entries);
 
-/* Whether a pulled checkpoint that ends at `index` may be installed: a late one must not take back
- * what has been applied (S2). */
+/* Returns whether a fetched snapshot that ends at `index` may be installed. A delayed snapshot must
+ * not roll back applied entries (S2). */
 bool raft_may_install(const struct raft_node *node, raft_index index);
 
-/* The configuration as of the applied index, for checkpoints and the next raft_restore. */
+/* Returns the configuration as of the applied index, for use in snapshots and raft_restore. */
 const struct raft_configuration *raft_applied_configuration(const struct raft_node *node);
 
 /* ---- Reads ---- */
 
-/* A linearizable read (R2): the replica led after the read had arrived. */
+/* A linearizable read (ReadIndex, dissertation section 6.4). It may be served once the replica has
+ * confirmed that it was still the leader after the read arrived (R2). */
 struct raft_read {
     raft_term term;
-    uint64_t heartbeat; /* later ones must be answered */
-    raft_index index;   /* serve once this is applied */
+
+    /* A quorum must reply to a heartbeat with a higher number than this. */
+    uint64_t heartbeat;
+
+    /* The read must wait until this index is applied. */
+    raft_index index;
 };
 
-/* Begins a read; the host then lets liveness ask the stores of the voters (liveness_ask).
- * NK_NOT_LEADER. */
+/* Starts a linearizable read. The host must then call liveness_ask for the store of each voter.
+ * Returns NK_NOT_LEADER if this replica is not the leader. */
 NK_MUST_CHECK enum nk_err raft_read_begin(const struct raft_node *node, struct raft_read *out_read);
 
-/* NK_OK: confirmed; NK_WOULD_BLOCK: not yet, look again after the next heartbeat reply;
- * NK_NOT_LEADER: leadership was lost, ask the new leader.  A read that began earlier is confirmed
- * no later. */
+/* Returns NK_OK if the read is confirmed, NK_WOULD_BLOCK if the host should check again after the
+ * next heartbeat reply, or NK_NOT_LEADER if leadership was lost. Reads are confirmed in the order
+ * in which they started. */
 NK_MUST_CHECK enum nk_err raft_read_check(const struct raft_node *node,
                                           const struct raft_read *read);
 
-/* A follower's state is not older than this time (R3); 0: not known. */
+/* Returns a time such that this follower has applied all entries committed before it (R3), or 0 if
+ * no such time is known. */
 uint64_t raft_fresh_ms(const struct raft_node *node);
 
 /* ---- Inspection ---- */
@@ -349,49 +486,74 @@ enum raft_role {
 struct raft_status {
     enum raft_role role;
     raft_term term;
-    raft_id leader; /* 0: not known */
+
+    /* The current leader, or 0 if it is unknown. */
+    raft_id leader;
     uint64_t leader_store;
-    uint64_t leader_epoch; /* follower: of this store's support for the leader's (G2) */
+
+    /* On a follower, the epoch of this store's support for the leader's store (G2). */
+    uint64_t leader_epoch;
     raft_index last;
-    raft_index persisted; /* commit may run ahead of it, never the other way on one voter */
+
+    /* The last locally persisted entry. It may be lower than `commit`. */
+    raft_index persisted;
     raft_index commit;
     raft_index applied;
-    bool established; /* leader that has committed an entry of its term */
-    bool lease_valid; /* established, and a quorum supports it now: it may answer reads without
-                       * asking, once `commit` is applied (R1) */
+
+    /* Set on a leader that has committed an entry of its term. */
+    bool established;
+
+    /* Set on an established leader that holds a lease. It may serve reads locally once `commit` is
+     * applied (R1). */
+    bool lease_valid;
     /* The leader holds its lease, or held it within the last two round trips. On a slow network,
      * this is the best evidence of leadership that is available without waiting. Reads must not
      * rely on it. */
     bool confirmed;
-    bool transferring;      /* leader that takes no proposals, since it hands over (C3) */
-    size_t unapplied_bytes; /* entries above `applied`: payloads and RAFT_ENTRY_BYTES for each */
-    size_t retained_bytes;  /* entries up to `applied` */
+
+    /* Set on a leader that rejects proposals because it is transferring leadership (C3). */
+    bool transferring;
+
+    /* The memory used by the entries after `applied` and up to `applied`, respectively, including
+     * RAFT_ENTRY_BYTES per entry. */
+    size_t unapplied_bytes;
+    size_t retained_bytes;
 };
 
 void raft_get_status(const struct raft_node *node, uint64_t now_ms, struct raft_status *out_status);
 
-/* Leader: whether a follower whose store is alive now lacks entries that are applied here, or needs
- * a checkpoint.  The host makes none for followers that are away. */
+/* Returns whether a follower on a live store is missing entries that this leader has applied. */
 bool raft_entries_awaited(const struct raft_node *node);
+
+/* Returns whether a follower on a live store needs a snapshot. The host does not create snapshots
+ * for offline followers. */
 bool raft_checkpoint_awaited(const struct raft_node *node);
 
-/* A follower that lacks entries which are no longer in memory. */
+/* A follower that needs entries that are no longer in memory. */
 struct raft_lack {
     uint64_t store;
-    raft_index next;  /* the first entry that it was not sent */
-    raft_index match; /* it has the log up to here on disk */
-    bool open;        /* it takes entries now */
+
+    /* The next entry to send. */
+    raft_index next;
+
+    /* The last entry that the follower has persisted. */
+    raft_index match;
+
+    /* Set if the follower can accept entries now. */
+    bool open;
 };
 
-/* Leader: the next such follower from number *position on, which moves; false: there is none.  The
- * host passes it the entries with RAFT_EVENT_OLDER. */
+/* Iterates over the leader's lagging followers. *position must initially be 0. Returns false at the
+ * end. The host supplies the missing entries with RAFT_EVENT_OLDER. */
 bool raft_next_lack(const struct raft_node *node, size_t *position, struct raft_lack *out_lack);
 
-/* Leader: up to where the replica, or this one, has the log on disk; 0: not known. */
+/* Returns the last entry that the given replica, which may be the leader itself, is known to have
+ * persisted. Returns 0 if it is unknown or this replica is not the leader. */
 raft_index raft_match(const struct raft_node *node, raft_id id);
 
-/* Leader: whether the replica, or this one, gets its entries from memory.  One that needs older
- * ones, or a checkpoint, may take minutes to acknowledge a new entry. */
+/* Returns whether this leader can send the given replica its entries from memory. A follower that
+ * needs entries from disk or a snapshot may take minutes to acknowledge a new entry. Returns true
+ * for the leader itself. */
 bool raft_keeps_up(const struct raft_node *node, raft_id id);
 
 /* Returns whether this leader is replicating to the given member normally: the member has responded
@@ -399,36 +561,43 @@ bool raft_keeps_up(const struct raft_node *node, raft_id id);
  * for the leader itself. */
 bool raft_is_replicating(const struct raft_node *node, raft_id id);
 
-/* Leader: the replica is behind, or its tables are damaged (S1). */
+/* Returns whether the given follower needs a snapshot, because it is too far behind or corrupt
+ * (S1). */
 bool raft_needs_checkpoint(const struct raft_node *node, raft_id id);
 
-/* Leader: the host of the replica has answered that it does not exist (G10). */
+/* Returns whether the follower's store has reported to this leader that the replica does not exist
+ * (G10). */
 bool raft_is_gone(const struct raft_node *node, raft_id id);
 
-/* The configuration in force: the last one in the log. */
+/* Returns the configuration in effect, which is the latest one in the log. */
 const struct raft_configuration *raft_current_configuration(const struct raft_node *node);
 
-/* Whether the members for which `counts` is true, by position, include a quorum. */
+/* Returns whether the members for which `counts` is true form a quorum. `counts` is indexed by
+ * position in the configuration. */
 bool raft_has_quorum(const struct raft_configuration *configuration, const bool *counts);
 
-/* ---- For the host ---- */
+/* ---- Message routing ---- */
 
-/* The answer to a message for a replica that is not open here; `exists`: it will be (G8, G10).
- * False: none. */
+/* Builds the reply to a message for a replica that is not open on this store. `exists` is true if
+ * the replica will be opened later. Returns false if no reply should be sent (G8, G10). */
 bool raft_answer_absent(const struct raft_message *message, bool exists,
                         struct raft_message *out_reply);
 
-/* Whether the message says that the replica `id`, whose term is `term`, is not a member any more.
- * Then its host deletes it: ids are given once, so it will never be one again.  The message may be
- * for a later replica on the same store, which waits until this one has gone.  False if `id` is 0:
- * the replica does not know itself. */
+/* Returns whether the message proves that replica `id`, whose current term is `term`, has been
+ * removed from the group. The host then destroys the replica, which can never rejoin because IDs
+ * are not reused. The message may be addressed to a newer replica on the same store, which cannot
+ * be created until then. Returns false if `id` is 0. */
 bool raft_removes(const struct raft_message *message, raft_id id, raft_term term);
 
-/* A configuration as payload of its entry.  Format: membership.c. */
+/* Appends the payload of a configuration entry to `out`. The format is described in
+ * membership.c. */
 void raft_configuration_encode(const struct raft_configuration *configuration, struct nk_buf *out);
+
+/* Decodes an untrusted payload. Returns false if it is malformed or the configuration is
+ * invalid. */
 NK_MUST_CHECK bool raft_configuration_decode(struct nk_bytes payload,
                                              struct raft_configuration *out_configuration);
 
-/* One line for traces, scripts and `norikvctl inspect`. */
+/* Append a one-line description for traces, script tests and diagnostics. */
 void raft_describe(const struct raft_node *node, struct nk_text *out);
 void raft_describe_message(const struct raft_message *message, struct nk_text *out);

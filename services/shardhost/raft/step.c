@@ -1,5 +1,5 @@
-/* raft_step: dispatches one event and collects what the host has to do.  Nothing else writes a
- * raft_ready.  What a received message must look like is checked here, once. */
+/* Implements raft_step, which dispatches an event and then builds the raft_ready. Incoming messages
+ * are validated here so that the handlers can rely on them being well formed. */
 
 #include "node.h"
 
@@ -7,38 +7,38 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-/* An idle group keeps room for so many. */
+/* An idle group retains a buffer for at most this many messages. */
 #define RAFT_MESSAGES_IDLE ((size_t)2)
 
-static void begin(struct raft_node *node, uint64_t now_ms);
-static enum nk_err dispatch(struct raft_node *node, const struct raft_event *event,
-                            raft_index *out_proposed);
-static void end(struct raft_node *node, struct raft_ready *out_ready);
-static void persist(struct raft_node *node, struct raft_ready *out_ready);
-static void tick(struct raft_node *node);
-static void persisted(struct raft_node *node, uint64_t persist_id);
-static void applied(struct raft_node *node, raft_index index);
-static void stream_began(struct raft_node *node, uint64_t store);
-static void support_given_ended(struct raft_node *node, uint64_t store);
-static void damaged(struct raft_node *node, raft_index tables);
-static void receive(struct raft_node *node, const struct raft_message *message);
-static bool sound(const struct raft_node *node, const struct raft_message *message);
-static bool sound_entries(const struct raft_message *append);
-static bool sound_entry(const struct raft_entry *entry);
+static void begin_step(struct raft_node *node, uint64_t now_ms);
+static enum nk_err dispatch_event(struct raft_node *node, const struct raft_event *event,
+                                  raft_index *out_proposed);
+static void finish_step(struct raft_node *node, struct raft_ready *out_ready);
+static void collect_unpersisted(struct raft_node *node, struct raft_ready *out_ready);
+static void handle_tick(struct raft_node *node);
+static void handle_persisted(struct raft_node *node, uint64_t persist_id);
+static void handle_applied(struct raft_node *node, raft_index index);
+static void handle_stream_began(struct raft_node *node, uint64_t store);
+static void handle_support_ended(struct raft_node *node, uint64_t store);
+static void handle_corruption(struct raft_node *node, raft_index snapshot_min_index);
+static void handle_message(struct raft_node *node, const struct raft_message *message);
+static bool is_valid_message(const struct raft_node *node, const struct raft_message *message);
+static bool has_valid_entries(const struct raft_message *append);
+static bool is_valid_entry(const struct raft_entry *entry);
 
 enum nk_err raft_step(struct raft_node *node, const struct raft_event *event, uint64_t now_ms,
                       struct raft_ready *out_ready)
 {
     raft_index proposed_first = 0;
-    begin(node, now_ms);
-    enum nk_err err = dispatch(node, event, &proposed_first);
-    end(node, out_ready);
+    begin_step(node, now_ms);
+    enum nk_err err = dispatch_event(node, event, &proposed_first);
+    finish_step(node, out_ready);
     out_ready->proposed_first = proposed_first;
     return err;
 }
 
-/* The last ready is no longer borrowed, so its memory can be freed. */
-static void begin(struct raft_node *node, uint64_t now_ms)
+/* Prepares for a step. The previous ready is no longer in use, so its memory can be freed. */
+static void begin_step(struct raft_node *node, uint64_t now_ms)
 {
     NK_ASSERT(now_ms >= node->now_ms);
     node->now_ms = now_ms;
@@ -48,48 +48,50 @@ static void begin(struct raft_node *node, uint64_t now_ms)
         node->messages = NULL;
         node->message_capacity = 0;
     }
-    raft_release(node);
-    if (node->following.must_ask) {
-        node->following.must_ask = false;
-        raft_ask_append(node); /* G13 */
+    raft_release_entries(node);
+    if (node->following.must_request_append) {
+        node->following.must_request_append = false;
+
+        /* A reopened follower may have missed appends while it was closed (G13). */
+        raft_request_append(node);
     }
 }
 
-static enum nk_err dispatch(struct raft_node *node, const struct raft_event *event,
-                            raft_index *out_proposed)
+static enum nk_err dispatch_event(struct raft_node *node, const struct raft_event *event,
+                                  raft_index *out_proposed)
 {
     switch (event->type) {
     case RAFT_EVENT_TICK:
-        tick(node);
+        handle_tick(node);
         break;
     case RAFT_EVENT_MESSAGE:
-        receive(node, event->u.message);
+        handle_message(node, event->u.message);
         break;
     case RAFT_EVENT_PROPOSE:
         return raft_propose(node, event->u.propose.payloads, event->u.propose.count, out_proposed);
     case RAFT_EVENT_PERSISTED:
-        persisted(node, event->u.persist_id);
+        handle_persisted(node, event->u.persist_id);
         break;
     case RAFT_EVENT_APPLIED:
-        applied(node, event->u.applied);
+        handle_applied(node, event->u.applied);
         break;
     case RAFT_EVENT_SEND:
         raft_leader_send(node, event->u.send.store, event->u.send.bytes_max);
         break;
     case RAFT_EVENT_OLDER:
         if (node->role == RAFT_ROLE_LEADER) {
-            raft_leader_send_older(node, &event->u.older);
+            raft_leader_send_catchup(node, &event->u.catchup);
         }
         break;
     case RAFT_EVENT_STREAM_BEGAN:
-        stream_began(node, event->u.store);
+        handle_stream_began(node, event->u.store);
         break;
     case RAFT_EVENT_SUPPORT_GIVEN_ENDED:
-        support_given_ended(node, event->u.store);
+        handle_support_ended(node, event->u.store);
         break;
     case RAFT_EVENT_SUPPORT_RECEIVED:
         if (node->role == RAFT_ROLE_LEADER) {
-            raft_leader_review(node);
+            raft_leader_advance(node);
         }
         break;
     case RAFT_EVENT_CAMPAIGN:
@@ -109,19 +111,19 @@ static enum nk_err dispatch(struct raft_node *node, const struct raft_event *eve
         break;
     case RAFT_EVENT_CHECKPOINT_BEGUN:
         if (node->role == RAFT_ROLE_LEADER) {
-            node->leading.checkpoint_begun = node->log.applied;
+            node->leading.pending_snapshot_index = node->log.applied;
         }
         break;
     case RAFT_EVENT_CHECKPOINT:
         if (node->role == RAFT_ROLE_LEADER) {
-            raft_leader_checkpoint(node, event->u.checkpoint);
+            raft_leader_set_snapshot(node, event->u.snapshot);
         }
         break;
     case RAFT_EVENT_INSTALLED:
-        raft_install(node, event->u.checkpoint);
+        raft_install_snapshot(node, event->u.snapshot);
         break;
     case RAFT_EVENT_DAMAGED:
-        damaged(node, event->u.tables);
+        handle_corruption(node, event->u.snapshot_min_index);
         break;
     }
     return NK_OK;
@@ -149,26 +151,28 @@ struct raft_message *raft_send(struct raft_node *node, enum raft_message_type ty
     return message;
 }
 
-/* ---- The ready ---- */
+/* ---- Building the ready ---- */
 
-static void end(struct raft_node *node, struct raft_ready *out_ready)
+static void finish_step(struct raft_node *node, struct raft_ready *out_ready)
 {
     *out_ready = (struct raft_ready){
         .term = node->term,
         .voted_for = node->voted_for,
         .due = node->leading.due,
         .due_count = raft_leader_find_due(node),
-        .older_wanted = raft_leader_wants_older(node),
-        .checkpoint_wanted = raft_leader_wants_checkpoint(node),
-        .checkpoint = node->checkpoint,
+        .older_wanted = raft_leader_needs_catchup(node),
+        .checkpoint_wanted = raft_leader_needs_snapshot(node),
+        .snapshot = node->snapshot,
         .next_tick_ms =
             node->role == RAFT_ROLE_LEADER ? raft_leader_next_tick(node) : node->campaign_ms,
     };
-    persist(node, out_ready);
-    /* The log does not change any more in this step, so appends may point into it. */
+    collect_unpersisted(node, out_ready);
+    /* The log does not change again in this step, so appends can point into it. */
     for (size_t i = 0; i < node->message_count; i++) {
         struct raft_message *message = &node->messages[i];
-        if (message->entry_count > 0 && message->entries == NULL) { /* else they are the host's */
+
+        /* Catch-up appends already point to entries that the host supplied. */
+        if (message->entry_count > 0 && message->entries == NULL) {
             message->entries = raft_log_at(&node->log, message->index + 1);
         }
     }
@@ -177,10 +181,10 @@ static void end(struct raft_node *node, struct raft_ready *out_ready)
     NK_INVARIANT(raft_node_check(node));
 }
 
-static void persist(struct raft_node *node, struct raft_ready *out_ready)
+static void collect_unpersisted(struct raft_node *node, struct raft_ready *out_ready)
 {
     struct raft_log *log = &node->log;
-    if (log->handed == raft_log_last(log) && !node->hard_state_changed) {
+    if (log->submitted == raft_log_last(log) && !node->hard_state_changed) {
         return;
     }
     out_ready->persist_id = raft_persists_issue(&node->persists, raft_log_last(log));
@@ -188,16 +192,16 @@ static void persist(struct raft_node *node, struct raft_ready *out_ready)
         node->hard_state_id = out_ready->persist_id;
         node->hard_state_changed = false;
     }
-    if (log->handed < raft_log_last(log)) {
-        out_ready->entries = raft_log_at(log, log->handed + 1);
-        out_ready->entry_count = (size_t)(raft_log_last(log) - log->handed);
-        log->handed = raft_log_last(log);
+    if (log->submitted < raft_log_last(log)) {
+        out_ready->entries = raft_log_at(log, log->submitted + 1);
+        out_ready->entry_count = (size_t)(raft_log_last(log) - log->submitted);
+        log->submitted = raft_log_last(log);
     }
 }
 
 /* ---- Events ---- */
 
-static void tick(struct raft_node *node)
+static void handle_tick(struct raft_node *node)
 {
     if (node->role == RAFT_ROLE_LEADER) {
         raft_leader_tick(node);
@@ -206,27 +210,29 @@ static void tick(struct raft_node *node)
     }
 }
 
-static void persisted(struct raft_node *node, uint64_t persist_id)
+static void handle_persisted(struct raft_node *node, uint64_t persist_id)
 {
     raft_index before = node->log.persisted;
     raft_index last = raft_persists_report(&node->persists, persist_id);
     node->log.persisted = nk_max_u64(before, last);
     raft_election_persisted(node);
     if (node->role == RAFT_ROLE_LEADER) {
-        raft_leader_review(node);
+        raft_leader_advance(node);
     } else if (node->log.persisted > before) {
         raft_follower_persisted(node);
     }
 }
 
-static void applied(struct raft_node *node, raft_index index)
+static void handle_applied(struct raft_node *node, raft_index index)
 {
-    NK_ASSERT(!node->damaged);
+    NK_ASSERT(!node->corrupt);
     for (raft_index i = node->log.applied + 1; i <= index && i <= node->configuration_index; i++) {
         const struct raft_entry *entry = raft_log_at(&node->log, i);
         if (entry->kind == RAFT_ENTRY_CONFIGURATION) {
             bool valid = raft_configuration_decode(entry->payload, &node->applied_configuration);
-            NK_ASSERT(valid); /* as when it was taken into the log */
+
+            /* The entry was validated when it was appended to the log. */
+            NK_ASSERT(valid);
         }
     }
     raft_log_set_applied(&node->log, index);
@@ -234,37 +240,38 @@ static void applied(struct raft_node *node, raft_index index)
     raft_follower_applied(node);
 }
 
-static void stream_began(struct raft_node *node, uint64_t store)
+static void handle_stream_began(struct raft_node *node, uint64_t store)
 {
     raft_election_stream_began(node, store);
     raft_leader_stream_began(node, store);
     raft_follower_stream_began(node, store);
 }
 
-static void support_given_ended(struct raft_node *node, uint64_t store)
+static void handle_support_ended(struct raft_node *node, uint64_t store)
 {
     if (node->following.leader.id != 0 && node->following.leader.store == store) {
-        raft_leader_lost(node); /* P3 */
+        /* A follower loses its leader when its store stops supporting the leader's store (P3). */
+        raft_leader_lost(node);
     }
 }
 
-static void damaged(struct raft_node *node, raft_index tables)
+static void handle_corruption(struct raft_node *node, raft_index snapshot_min_index)
 {
-    node->damaged = true;
-    node->tables = tables;
+    node->corrupt = true;
+    node->snapshot_min_index = snapshot_min_index;
     node->fresh = (struct raft_freshness){0};
     if (node->role == RAFT_ROLE_LEADER) {
-        raft_leader_review(node);
+        raft_leader_advance(node);
     } else if (node->following.leader.id != 0) {
-        raft_ask_append(node);
+        raft_request_append(node);
     }
 }
 
 /* ---- Messages ---- */
 
-static void receive(struct raft_node *node, const struct raft_message *message)
+static void handle_message(struct raft_node *node, const struct raft_message *message)
 {
-    if (!sound(node, message)) {
+    if (!is_valid_message(node, message)) {
         return;
     }
     switch (message->type) {
@@ -292,10 +299,10 @@ static void receive(struct raft_node *node, const struct raft_message *message)
     }
 }
 
-/* Whether a replica could have sent the message to this one, which need not know it: a node follows
- * a leader and answers votes of members that are new to it.  After this check no message, whatever
- * it contains, may trip an assertion. */
-static bool sound(const struct raft_node *node, const struct raft_message *message)
+/* Returns whether the message is well formed and addressed to this replica. The sender need not be
+ * a known member, because the local configuration may be outdated (dissertation section 4.1). No
+ * message that passes this check may trigger an assertion. */
+static bool is_valid_message(const struct raft_node *node, const struct raft_message *message)
 {
     if (message->from == 0 || message->from == node->options.id || message->from_store == 0 ||
         message->to != node->options.id) {
@@ -308,11 +315,11 @@ static bool sound(const struct raft_node *node, const struct raft_message *messa
     case RAFT_MESSAGE_PRE_VOTE:
     case RAFT_MESSAGE_VOTE:
     case RAFT_MESSAGE_APPEND:
-        /* A request has a term, and its last or previous entry has no later one.  A store has one
-         * replica at a time, so it does not ask itself. */
+        /* A request must have a term, and cannot refer to an entry from a later term. It cannot
+         * come from the local store, which holds only one replica of a group at a time. */
         return message->term > 0 && message->from_store != node->options.store &&
                message->index_term <= message->term &&
-               (message->index == 0) == (message->index_term == 0) && sound_entries(message);
+               (message->index == 0) == (message->index_term == 0) && has_valid_entries(message);
     case RAFT_MESSAGE_PRE_VOTE_REPLY:
     case RAFT_MESSAGE_VOTE_REPLY:
     case RAFT_MESSAGE_APPEND_REPLY:
@@ -322,21 +329,22 @@ static bool sound(const struct raft_node *node, const struct raft_message *messa
     return false;
 }
 
-static bool sound_entries(const struct raft_message *message)
+static bool has_valid_entries(const struct raft_message *message)
 {
     if (message->type != RAFT_MESSAGE_APPEND) {
         return message->entry_count == 0;
     }
-    const struct raft_checkpoint *checkpoint = message->checkpoint;
-    if (checkpoint != NULL && (checkpoint->index == 0 || checkpoint->index >= RAFT_NUMBER_LIMIT ||
-                               checkpoint->term == 0 || checkpoint->term > message->term ||
-                               !raft_configuration_valid(&checkpoint->configuration))) {
+    const struct raft_checkpoint *snapshot = message->snapshot;
+    if (snapshot != NULL &&
+        (snapshot->index == 0 || snapshot->index >= RAFT_NUMBER_LIMIT || snapshot->term == 0 ||
+         snapshot->term > message->term || !raft_configuration_valid(&snapshot->configuration))) {
         return false;
     }
     raft_term term = nk_max_u64(message->index_term, 1);
     for (size_t i = 0; i < message->entry_count; i++) {
         const struct raft_entry *entry = &message->entries[i];
-        if (!sound_entry(entry) || entry->index != message->index + 1 + i || entry->term < term) {
+        if (!is_valid_entry(entry) || entry->index != message->index + 1 + i ||
+            entry->term < term) {
             return false;
         }
         term = entry->term;
@@ -344,7 +352,7 @@ static bool sound_entries(const struct raft_message *message)
     return term <= message->term;
 }
 
-static bool sound_entry(const struct raft_entry *entry)
+static bool is_valid_entry(const struct raft_entry *entry)
 {
     if (entry->payload.size > 0 && entry->payload.data == NULL) {
         return false;

@@ -49,7 +49,7 @@ static void add_part(struct raftlog_buffer *buffer, uint64_t previous_length,
     part->start = buffer->bytes.size;
 }
 
-/* Pads the open batch and writes its head, all but the checksum. */
+/* Pads the open batch to a sector boundary and writes its header, except for the checksum. */
 static void close_batch(struct raftlog_buffer *buffer, struct raftlog_end *end)
 {
     if (buffer->batch_start == NO_BATCH) {
@@ -59,22 +59,22 @@ static void close_batch(struct raftlog_buffer *buffer, struct raftlog_end *end)
     size_t length = buffer->bytes.size - buffer->batch_start;
     size_t padded = (size_t)raftlog_sectors(length);
     memset(nk_buf_extend(&buffer->bytes, padded - length), 0, padded - length);
-    struct raftlog_batch_head head = {
+    struct raftlog_batch_header header = {
         .length = (uint32_t)length,
         .sequence = (uint32_t)part->sequence,
         .record_count = buffer->batch_records,
         .offset = end->offset,
         .commit_start = part->offset,
     };
-    raftlog_batch_head_encode(&head, buffer->bytes.data + buffer->batch_start);
+    raftlog_batch_header_encode(&header, buffer->bytes.data + buffer->batch_start);
     end->offset += padded;
     buffer->batch_start = NO_BATCH;
     buffer->batch_records = 0;
 }
 
-/* Closes what the record does not fit into: the open batch, then the segment. */
-static void make_room(struct raftlog_buffer *buffer, size_t record_size, uint64_t segment_bytes,
-                      struct raftlog_end *end)
+/* Closes the open batch, and then the segment, if the next record does not fit. */
+static void advance_for_record(struct raftlog_buffer *buffer, size_t record_size,
+                               uint64_t segment_bytes, struct raftlog_end *end)
 {
     size_t open_size =
         buffer->batch_start == NO_BATCH ? 0 : buffer->bytes.size - buffer->batch_start;
@@ -82,10 +82,11 @@ static void make_room(struct raftlog_buffer *buffer, size_t record_size, uint64_
         close_batch(buffer, end);
         open_size = 0;
     }
-    size_t head_size = open_size == 0 ? RAFTLOG_BATCH_HEAD_BYTES : 0;
+    size_t header_size = open_size == 0 ? RAFTLOG_BATCH_HEADER_BYTES : 0;
     bool segment_empty = end->offset == RAFTLOG_SECTOR_BYTES && open_size == 0;
-    bool full = !segment_empty &&
-                end->offset + raftlog_sectors(open_size + head_size + record_size) > segment_bytes;
+    bool full =
+        !segment_empty &&
+        end->offset + raftlog_sectors(open_size + header_size + record_size) > segment_bytes;
     if (full || end->closed) {
         close_batch(buffer, end);
         end->closed = false;
@@ -100,13 +101,13 @@ void raftlog_buffer_add(struct raftlog_buffer *buffer, const struct raftlog_reco
                         uint64_t segment_bytes, struct raftlog_end *end)
 {
     NK_ASSERT(end->offset % RAFTLOG_SECTOR_BYTES == 0);
-    make_room(buffer, raftlog_record_size(record), segment_bytes, end);
+    advance_for_record(buffer, raftlog_record_size(record), segment_bytes, end);
     if (buffer->part_count == 0) {
         add_part(buffer, 0, end);
     }
     if (buffer->batch_start == NO_BATCH) {
         buffer->batch_start = buffer->bytes.size;
-        (void)nk_buf_extend(&buffer->bytes, RAFTLOG_BATCH_HEAD_BYTES);
+        (void)nk_buf_extend(&buffer->bytes, RAFTLOG_BATCH_HEADER_BYTES);
     }
     raftlog_record_encode(record, &buffer->bytes);
     buffer->batch_records++;

@@ -1,318 +1,333 @@
-/* A segment as text, for people and scripts: README.md, "norikvctl inspect log".  It reads like
- * recovery (FORMAT.md, 6), but goes on behind damage. */
+/* Prints the contents of a segment for `norikvctl inspect log`. It validates the segment in the
+ * same way as recovery, but continues past corrupt data. README.md describes the output. */
 
-#include "services/shardhost/raftlog/layout.h"
-#include "services/shardhost/raftlog/store.h"
+#include "services/shardhost/raftlog/format.h"
+#include "services/shardhost/raftlog/files.h"
 
 #define LINE_BYTES 4096
 
-struct look {
+struct inspector {
     const struct raftlog_inspect *inspect;
     const char *name;
     struct nk_file *file;
     uint64_t file_size;
     uint64_t sequence;
-    uint64_t synced;     /* up to this offset, as the mark beside it says; 0: not known */
-    struct nk_buf bytes; /* the batch at hand */
+
+    /* The offset up to which the segment was synced according to its marker file, or 0 if
+     * unknown. */
+    uint64_t synced;
+
+    /* The current batch. */
+    struct nk_buf bytes;
     uint64_t batch_count;
     uint64_t record_count;
-    uint64_t damage_count;
+    uint64_t corruption_count;
     char memory[LINE_BYTES];
     struct nk_text line;
 };
 
-static enum nk_err look_at_head(struct look *look);
-static enum nk_err look_at_mark(struct look *look);
-static enum nk_err look_at_batches(struct look *look);
-static enum nk_err look_behind(struct look *look, uint64_t end, uint64_t *out_next);
-static enum nk_err read_batch(struct look *look, uint64_t offset,
-                              struct raftlog_batch_head *out_head, bool *out_valid);
-static enum nk_err look_at_records(struct look *look, const struct raftlog_batch_head *head);
-static void add_record(struct look *look, const struct raftlog_record *record);
-static void add_state(struct look *look, const struct raftlog_state *state);
-static enum nk_err read_bytes(struct look *look, uint64_t offset, size_t size);
+static enum nk_err inspect_header(struct inspector *inspector);
+static enum nk_err inspect_marker(struct inspector *inspector);
+static enum nk_err inspect_batches(struct inspector *inspector);
+static enum nk_err skip_invalid_batch(struct inspector *inspector, uint64_t end,
+                                      uint64_t *out_next);
+static enum nk_err read_batch(struct inspector *inspector, uint64_t offset,
+                              struct raftlog_batch_header *out_header, bool *out_valid);
+static enum nk_err inspect_records(struct inspector *inspector,
+                                   const struct raftlog_batch_header *header);
+static void add_record(struct inspector *inspector, const struct raftlog_record *record);
+static void add_state(struct inspector *inspector, const struct raftlog_state *state);
+static enum nk_err read_bytes(struct inspector *inspector, uint64_t offset, size_t size);
 
-/* ---- Lines ---- */
+/* ---- Output ---- */
 
-static void begin(struct look *look, const char *word)
+static void begin_line(struct inspector *inspector, const char *word)
 {
-    nk_text_init(&look->line, look->memory, sizeof look->memory - 1);
-    nk_text_add(&look->line, word);
+    nk_text_init(&inspector->line, inspector->memory, sizeof inspector->memory - 1);
+    nk_text_add(&inspector->line, word);
 }
 
-static void add(struct look *look, const char *name, uint64_t number)
+static void add_field(struct inspector *inspector, const char *name, uint64_t number)
 {
-    nk_text_add(&look->line, " ");
-    nk_text_add(&look->line, name);
-    nk_text_add(&look->line, "=");
-    nk_text_add_u64(&look->line, number);
+    nk_text_add(&inspector->line, " ");
+    nk_text_add(&inspector->line, name);
+    nk_text_add(&inspector->line, "=");
+    nk_text_add_u64(&inspector->line, number);
 }
 
-static void add_position(struct look *look, const char *name, struct raftlog_position position)
+static void add_position(struct inspector *inspector, const char *name,
+                         struct raftlog_position position)
 {
     if (position.index > 0) {
-        add(look, name, position.term);
-        nk_text_add(&look->line, ".");
-        nk_text_add_u64(&look->line, position.index);
+        add_field(inspector, name, position.term);
+        nk_text_add(&inspector->line, ".");
+        nk_text_add_u64(&inspector->line, position.index);
     }
 }
 
-static void add_hex(struct look *look, const char *name, struct nk_bytes bytes)
+static void add_hex(struct inspector *inspector, const char *name, struct nk_bytes bytes)
 {
     if (bytes.size > 0) {
-        nk_text_add(&look->line, " ");
-        nk_text_add(&look->line, name);
-        nk_text_add(&look->line, "=");
+        nk_text_add(&inspector->line, " ");
+        nk_text_add(&inspector->line, name);
+        nk_text_add(&inspector->line, "=");
         for (size_t i = 0; i < bytes.size; i++) {
-            nk_text_add_hex(&look->line, bytes.data[i], 2);
+            nk_text_add_hex(&inspector->line, bytes.data[i], 2);
         }
     }
 }
 
-static void end(struct look *look)
+static void end_line(struct inspector *inspector)
 {
-    look->line.data[look->line.size++] = '\n';
-    look->inspect->write(look->inspect->ctx, nk_bytes_of(look->line.data, look->line.size));
+    inspector->line.data[inspector->line.size++] = '\n';
+    inspector->inspect->write(inspector->inspect->ctx,
+                              nk_bytes_of(inspector->line.data, inspector->line.size));
 }
 
-static void tell_damage(struct look *look, uint64_t offset, const char *what)
+static void report_corruption(struct inspector *inspector, uint64_t offset, const char *reason)
 {
-    begin(look, "DAMAGE ");
-    nk_text_add_escaped(&look->line, nk_bytes_of_string(look->inspect->prefix));
-    nk_text_add_escaped(&look->line, nk_bytes_of_string(look->name));
-    nk_text_add(&look->line, " at ");
-    nk_text_add_u64(&look->line, offset);
-    nk_text_add(&look->line, ": ");
-    nk_text_add(&look->line, what);
-    end(look);
-    look->damage_count++;
+    begin_line(inspector, "DAMAGE ");
+    nk_text_add_escaped(&inspector->line, nk_bytes_of_string(inspector->inspect->prefix));
+    nk_text_add_escaped(&inspector->line, nk_bytes_of_string(inspector->name));
+    nk_text_add(&inspector->line, " at ");
+    nk_text_add_u64(&inspector->line, offset);
+    nk_text_add(&inspector->line, ": ");
+    nk_text_add(&inspector->line, reason);
+    end_line(inspector);
+    inspector->corruption_count++;
 }
 
-/* ---- The file ---- */
+/* ---- Segments and batches ---- */
 
 enum nk_err raftlog_inspect(const struct raftlog_inspect *inspect, const char *name,
-                            uint64_t *out_damage_count)
+                            uint64_t *out_corruption_count)
 {
-    struct look look = {.inspect = inspect, .name = name};
-    enum nk_err err = nk_fs_open(inspect->fs, name, NK_FS_READ, &look.file);
+    struct inspector inspector = {.inspect = inspect, .name = name};
+    enum nk_err err = nk_fs_open(inspect->fs, name, NK_FS_READ, &inspector.file);
     if (err == NK_OK) {
-        err = nk_fs_size(inspect->fs, look.file, &look.file_size);
+        err = nk_fs_size(inspect->fs, inspector.file, &inspector.file_size);
     }
     if (err == NK_OK) {
-        err = look_at_head(&look);
+        err = inspect_header(&inspector);
     }
     if (err == NK_OK) {
-        err = look_at_mark(&look);
+        err = inspect_marker(&inspector);
     }
     if (err == NK_OK) {
-        err = look_at_batches(&look);
+        err = inspect_batches(&inspector);
     }
     if (err == NK_OK) {
-        begin(&look, "total");
-        add(&look, "batches", look.batch_count);
-        add(&look, "records", look.record_count);
-        end(&look);
-        begin(&look, "end");
-        add(&look, "damage", look.damage_count);
-        end(&look);
+        begin_line(&inspector, "total");
+        add_field(&inspector, "batches", inspector.batch_count);
+        add_field(&inspector, "records", inspector.record_count);
+        end_line(&inspector);
+        begin_line(&inspector, "end");
+        add_field(&inspector, "damage", inspector.corruption_count);
+        end_line(&inspector);
     }
-    nk_fs_close(inspect->fs, &look.file);
-    nk_buf_deinit(&look.bytes);
-    *out_damage_count = look.damage_count;
+    nk_fs_close(inspect->fs, &inspector.file);
+    nk_buf_deinit(&inspector.bytes);
+    *out_corruption_count = inspector.corruption_count;
     return err == NK_OK || err == NK_NOT_FOUND || err == NK_FORMAT_TOO_NEW ? err : NK_IO;
 }
 
-/* Without a good head the name says which segment it is. */
-static enum nk_err look_at_head(struct look *look)
+/* Prints the segment header. If the header is corrupt, the sequence number is taken from the file
+ * name. */
+static enum nk_err inspect_header(struct inspector *inspector)
 {
-    struct raftlog_segment_head head = {0};
+    struct raftlog_segment_header header = {0};
     enum nk_err err = NK_CORRUPT;
-    if (look->file_size >= RAFTLOG_SECTOR_BYTES) {
-        err = read_bytes(look, 0, RAFTLOG_SECTOR_BYTES);
+    if (inspector->file_size >= RAFTLOG_SECTOR_BYTES) {
+        err = read_bytes(inspector, 0, RAFTLOG_SECTOR_BYTES);
         if (err != NK_OK) {
             return err;
         }
-        err = raftlog_segment_head_decode(look->bytes.data, &head);
+        err = raftlog_segment_header_decode(inspector->bytes.data, &header);
     }
     if (err == NK_FORMAT_TOO_NEW) {
         return err;
     }
-    (void)raftlog_segment_name_parse(look->name, &look->sequence);
-    look->sequence = err == NK_OK ? head.sequence : look->sequence;
-    begin(look, "segment");
-    add(look, "sequence", look->sequence);
-    add(look, "bytes", look->file_size);
+    (void)raftlog_segment_name_parse(inspector->name, &inspector->sequence);
+    inspector->sequence = err == NK_OK ? header.sequence : inspector->sequence;
+    begin_line(inspector, "segment");
+    add_field(inspector, "sequence", inspector->sequence);
+    add_field(inspector, "bytes", inspector->file_size);
     if (err == NK_OK) {
-        add(look, "version", head.version);
-        add(look, "previous_length", head.previous_length);
+        add_field(inspector, "version", header.version);
+        add_field(inspector, "previous_length", header.previous_length);
     }
-    end(look);
+    end_line(inspector);
     if (err != NK_OK) {
-        tell_damage(look, 0, "the head of the segment is damaged");
+        report_corruption(inspector, 0, "segment header is corrupt");
     }
     return NK_OK;
 }
 
-static enum nk_err look_at_mark(struct look *look)
+static enum nk_err inspect_marker(struct inspector *inspector)
 {
     char name[RAFTLOG_NAME_BYTES];
-    raftlog_segment_name(look->sequence, ".top", name);
-    return raftlog_read_sync_marker(look->inspect->fs, name, look->sequence, &look->synced);
+    raftlog_segment_name(inspector->sequence, ".top", name);
+    return raftlog_read_sync_marker(inspector->inspect->fs, name, inspector->sequence,
+                                    &inspector->synced);
 }
 
-static enum nk_err look_at_batches(struct look *look)
+static enum nk_err inspect_batches(struct inspector *inspector)
 {
     uint64_t offset = RAFTLOG_SECTOR_BYTES;
     uint64_t valid_end = offset;
-    while (offset < look->file_size) {
-        struct raftlog_batch_head head;
+    while (offset < inspector->file_size) {
+        struct raftlog_batch_header header;
         bool valid;
-        enum nk_err err = read_batch(look, offset, &head, &valid);
+        enum nk_err err = read_batch(inspector, offset, &header, &valid);
         if (err == NK_OK && valid) {
-            err = look_at_records(look, &head);
-            offset += raftlog_sectors(head.length);
+            err = inspect_records(inspector, &header);
+            offset += raftlog_sectors(header.length);
             valid_end = offset;
         } else if (err == NK_OK) {
-            err = look_behind(look, offset, &offset);
+            err = skip_invalid_batch(inspector, offset, &offset);
         }
         if (err != NK_OK) {
             return err;
         }
     }
-    if (valid_end < look->synced) {
-        tell_damage(look, valid_end, "a bad batch that was synced");
+    if (valid_end < inspector->synced) {
+        report_corruption(inspector, valid_end, "corrupt batch before the sync marker");
     }
     return NK_OK;
 }
 
-/* There is no valid batch at `end_offset`.  A later group commit behind it proves damage; else the
- * log ends here.  *out_next: where to go on. */
-static enum nk_err look_behind(struct look *look, uint64_t end_offset, uint64_t *out_next)
+/* Handles an invalid batch at `end_offset`. If a later group commit follows, the batch is reported
+ * as corrupt, and otherwise as the end of the log. Sets *out_next to the offset at which the
+ * inspection continues. */
+static enum nk_err skip_invalid_batch(struct inspector *inspector, uint64_t end_offset,
+                                      uint64_t *out_next)
 {
-    for (uint64_t offset = end_offset + RAFTLOG_SECTOR_BYTES; offset < look->file_size;
+    for (uint64_t offset = end_offset + RAFTLOG_SECTOR_BYTES; offset < inspector->file_size;
          offset += RAFTLOG_SECTOR_BYTES) {
-        struct raftlog_batch_head head;
+        struct raftlog_batch_header header;
         bool valid;
-        enum nk_err err = read_batch(look, offset, &head, &valid);
+        enum nk_err err = read_batch(inspector, offset, &header, &valid);
         if (err != NK_OK) {
             return err;
         }
-        if (valid && head.commit_start > end_offset) {
-            tell_damage(look, end_offset, "a bad batch with synced data behind it");
+        if (valid && header.commit_start > end_offset) {
+            report_corruption(inspector, end_offset, "corrupt batch followed by synced data");
             *out_next = offset;
             return NK_OK;
         }
     }
-    begin(look, "tail");
-    add(look, "offset", end_offset);
-    add(look, "bytes", look->file_size - end_offset);
-    end(look);
-    *out_next = look->file_size;
+    begin_line(inspector, "tail");
+    add_field(inspector, "offset", end_offset);
+    add_field(inspector, "bytes", inspector->file_size - end_offset);
+    end_line(inspector);
+    *out_next = inspector->file_size;
     return NK_OK;
 }
 
-static enum nk_err read_batch(struct look *look, uint64_t offset,
-                              struct raftlog_batch_head *out_head, bool *out_valid)
+static enum nk_err read_batch(struct inspector *inspector, uint64_t offset,
+                              struct raftlog_batch_header *out_header, bool *out_valid)
 {
     *out_valid = false;
-    if (look->file_size - offset < RAFTLOG_BATCH_HEAD_BYTES) {
+    if (inspector->file_size - offset < RAFTLOG_BATCH_HEADER_BYTES) {
         return NK_OK;
     }
-    enum nk_err err = read_bytes(look, offset, RAFTLOG_BATCH_HEAD_BYTES);
-    if (err != NK_OK || !raftlog_batch_head_decode(look->bytes.data, look->sequence, offset,
-                                                   look->file_size, out_head)) {
+    enum nk_err err = read_bytes(inspector, offset, RAFTLOG_BATCH_HEADER_BYTES);
+    if (err != NK_OK || !raftlog_batch_header_decode(inspector->bytes.data, inspector->sequence,
+                                                     offset, inspector->file_size, out_header)) {
         return err;
     }
-    err = read_bytes(look, offset, out_head->length);
-    *out_valid = err == NK_OK && raftlog_batch_intact(nk_buf_bytes(&look->bytes));
+    err = read_bytes(inspector, offset, out_header->length);
+    *out_valid = err == NK_OK && raftlog_batch_intact(nk_buf_bytes(&inspector->bytes));
     return err;
 }
 
-static enum nk_err read_bytes(struct look *look, uint64_t offset, size_t size)
+static enum nk_err read_bytes(struct inspector *inspector, uint64_t offset, size_t size)
 {
     size_t read = 0;
-    nk_buf_clear(&look->bytes);
-    enum nk_err err = nk_fs_pread(look->inspect->fs, look->file, offset,
-                                  nk_buf_extend(&look->bytes, size), size, &read);
+    nk_buf_clear(&inspector->bytes);
+    enum nk_err err = nk_fs_pread(inspector->inspect->fs, inspector->file, offset,
+                                  nk_buf_extend(&inspector->bytes, size), size, &read);
     return err == NK_OK && read != size ? NK_IO : err;
 }
 
 /* ---- Records ---- */
 
-static enum nk_err look_at_records(struct look *look, const struct raftlog_batch_head *head)
+static enum nk_err inspect_records(struct inspector *inspector,
+                                   const struct raftlog_batch_header *header)
 {
-    begin(look, "batch");
-    add(look, "offset", head->offset);
-    add(look, "bytes", head->length);
-    add(look, "commit_start", head->commit_start);
-    add(look, "records", head->record_count);
-    end(look);
-    look->batch_count++;
-    struct nk_bytes left = nk_bytes_of(look->bytes.data + RAFTLOG_BATCH_HEAD_BYTES,
-                                       head->length - RAFTLOG_BATCH_HEAD_BYTES);
-    for (uint32_t i = 0; i < head->record_count; i++) {
+    begin_line(inspector, "batch");
+    add_field(inspector, "offset", header->offset);
+    add_field(inspector, "bytes", header->length);
+    add_field(inspector, "commit_start", header->commit_start);
+    add_field(inspector, "records", header->record_count);
+    end_line(inspector);
+    inspector->batch_count++;
+    struct nk_bytes left = nk_bytes_of(inspector->bytes.data + RAFTLOG_BATCH_HEADER_BYTES,
+                                       header->length - RAFTLOG_BATCH_HEADER_BYTES);
+    for (uint32_t i = 0; i < header->record_count; i++) {
         struct raftlog_record record;
         enum nk_err err = raftlog_record_decode(&left, &record);
         if (err == NK_FORMAT_TOO_NEW) {
             return err;
         }
         if (err != NK_OK) {
-            tell_damage(look, head->offset, "a record makes no sense");
+            report_corruption(inspector, header->offset, "malformed record");
             return NK_OK;
         }
-        add_record(look, &record);
-        look->record_count++;
+        add_record(inspector, &record);
+        inspector->record_count++;
     }
     if (left.size > 0) {
-        tell_damage(look, head->offset, "a batch has more than its records");
+        report_corruption(inspector, header->offset,
+                          "trailing data after the last record of a batch");
     }
     return NK_OK;
 }
 
-static void add_record(struct look *look, const struct raftlog_record *record)
+static void add_record(struct inspector *inspector, const struct raftlog_record *record)
 {
     switch (record->kind) {
     case RAFTLOG_ENTRY:
-        begin(look, "entry");
-        add(look, "shard", record->shard);
-        add_position(look, "version", (struct raftlog_position){record->index, record->term});
-        add(look, "kind", record->entry_kind);
-        add(look, "bytes", record->payload.size);
+        begin_line(inspector, "entry");
+        add_field(inspector, "shard", record->shard);
+        add_position(inspector, "version", (struct raftlog_position){record->index, record->term});
+        add_field(inspector, "kind", record->entry_kind);
+        add_field(inspector, "bytes", record->payload.size);
         if (record->entry_kind == RAFTLOG_CONFIGURATION_KIND) {
-            add_hex(look, "configuration", record->payload);
+            add_hex(inspector, "configuration", record->payload);
         }
         break;
     case RAFTLOG_STATE:
-        begin(look, "state");
-        add(look, "shard", record->shard);
-        add(look, "term", record->term);
-        add(look, "vote", record->index);
-        add_state(look, &record->state);
+        begin_line(inspector, "state");
+        add_field(inspector, "shard", record->shard);
+        add_field(inspector, "term", record->term);
+        add_field(inspector, "vote", record->index);
+        add_state(inspector, &record->state);
         break;
     case RAFTLOG_FORGET:
-        begin(look, "forget");
-        add(look, "shard", record->shard);
+        begin_line(inspector, "forget");
+        add_field(inspector, "shard", record->shard);
         break;
     default:
-        begin(look, "optional");
-        add(look, "shard", record->shard);
-        add(look, "kind", record->kind);
-        add(look, "bytes", record->payload.size);
+        begin_line(inspector, "optional");
+        add_field(inspector, "shard", record->shard);
+        add_field(inspector, "kind", record->kind);
+        add_field(inspector, "bytes", record->payload.size);
         break;
     }
-    end(look);
+    end_line(inspector);
 }
 
-static void add_state(struct look *look, const struct raftlog_state *state)
+static void add_state(struct inspector *inspector, const struct raftlog_state *state)
 {
     if (state->replica != 0) {
-        add(look, "replica", state->replica);
+        add_field(inspector, "replica", state->replica);
     }
-    add_position(look, "released", state->released);
+    add_position(inspector, "released", state->released);
     if (state->never_written) {
-        add(look, "never_written", 1);
+        add_field(inspector, "never_written", 1);
     }
-    add_hex(look, "configuration", state->configuration);
-    add_position(look, "base", state->base);
-    add_hex(look, "base_configuration", state->base_configuration);
+    add_hex(inspector, "configuration", state->configuration);
+    add_position(inspector, "base", state->base);
+    add_hex(inspector, "base_configuration", state->base_configuration);
 }

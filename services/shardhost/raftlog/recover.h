@@ -1,14 +1,15 @@
 #pragma once
 
-/* Reads the log at the open.  Private to raftlog. */
+/* Recovers the log when it is opened. Private to raftlog. */
 
 #include "services/shardhost/raftlog/buffer.h"
-#include "services/shardhost/raftlog/ledger.h"
-#include "services/shardhost/raftlog/store.h"
+#include "services/shardhost/raftlog/segment_index.h"
+#include "services/shardhost/raftlog/files.h"
 
-/* Visits every record and fills the ledger.  Then the store has the newest segment open, and the
- * next record goes to *out_end. */
+/* Passes every record to `visit` and builds the segment index. On success, the newest segment is
+ * open for writing, and *out_end is the position of the next record. */
 NK_MUST_CHECK
-enum nk_err raftlog_recover(struct raftlog_store *store, struct raftlog_ledger *ledger,
+enum nk_err raftlog_recover(struct raftlog_files *files,
+                            struct raftlog_segment_index *segment_index,
                             void (*visit)(void *visitor, const struct raftlog_record *record),
                             void *visitor, struct raftlog_end *out_end);

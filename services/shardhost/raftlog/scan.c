@@ -59,16 +59,16 @@ enum nk_err raftlog_scan_batch(struct raftlog_scan *scan, uint64_t sequence, uin
                                uint64_t limit, struct raftlog_batch *out_batch, bool *out_valid)
 {
     *out_valid = false;
-    if (limit - offset < RAFTLOG_BATCH_HEAD_BYTES) {
+    if (limit - offset < RAFTLOG_BATCH_HEADER_BYTES) {
         return NK_OK;
     }
     struct raftlog_batch batch;
-    enum nk_err err = raftlog_scan_load(scan, offset, RAFTLOG_BATCH_HEAD_BYTES, &batch.bytes);
+    enum nk_err err = raftlog_scan_load(scan, offset, RAFTLOG_BATCH_HEADER_BYTES, &batch.bytes);
     if (err != NK_OK ||
-        !raftlog_batch_head_decode(batch.bytes.data, sequence, offset, limit, &batch.head)) {
+        !raftlog_batch_header_decode(batch.bytes.data, sequence, offset, limit, &batch.header)) {
         return err;
     }
-    err = raftlog_scan_load(scan, offset, batch.head.length, &batch.bytes);
+    err = raftlog_scan_load(scan, offset, batch.header.length, &batch.bytes);
     if (err != NK_OK || !raftlog_batch_intact(batch.bytes)) {
         return err;
     }

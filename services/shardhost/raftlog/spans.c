@@ -14,14 +14,16 @@ static uint64_t last_of(const struct raftlog_spans *spans)
     return spans->count > 0 ? spans->items[spans->count - 1].last : spans->before.index;
 }
 
-/* The entries behind `last` are void. */
-static void cut(struct raftlog_spans *spans, uint64_t last)
+/* Removes the entries after `last`. */
+static void truncate_spans(struct raftlog_spans *spans, uint64_t last)
 {
     uint64_t end = last_of(spans);
     while (spans->count > 0 && end > last) {
         spans->count--;
         end = last_of(spans);
-        if (end < last) { /* some entries of that span stay */
+
+        /* The span straddles `last`, so keep its first part. */
+        if (end < last) {
             spans->items[spans->count++].last = last;
             end = last;
         }
@@ -30,9 +32,9 @@ static void cut(struct raftlog_spans *spans, uint64_t last)
 
 void raftlog_spans_add(struct raftlog_spans *spans, uint64_t segment, struct raftlog_position entry)
 {
-    cut(spans, entry.index - 1);
+    truncate_spans(spans, entry.index - 1);
     if (last_of(spans) != entry.index - 1) {
-        /* What is between came with a snapshot, or was in a segment that is gone. */
+        /* The missing entries were replaced by a snapshot or were in a dropped segment. */
         spans->count = 0;
         spans->before = entry;
         return;
@@ -50,7 +52,8 @@ void raftlog_spans_add(struct raftlog_spans *spans, uint64_t segment, struct raf
 void raftlog_spans_rebase(struct raftlog_spans *spans, struct raftlog_position base)
 {
     if (base.index < spans->before.index) {
-        return; /* said again */
+        /* A later STATE record repeats a base that was already processed. */
+        return;
     }
     const struct raftlog_span *span = raftlog_spans_find(spans, base.index);
     uint64_t term = base.index == spans->before.index ? spans->before.term
@@ -64,15 +67,15 @@ void raftlog_spans_rebase(struct raftlog_spans *spans, struct raftlog_position b
 
 void raftlog_spans_trim(struct raftlog_spans *spans, uint64_t oldest)
 {
-    size_t gone = 0;
-    while (gone < spans->count && spans->items[gone].segment < oldest) {
-        gone++;
+    size_t dropped = 0;
+    while (dropped < spans->count && spans->items[dropped].segment < oldest) {
+        dropped++;
     }
-    if (gone > 0) {
-        const struct raftlog_span *last = &spans->items[gone - 1];
+    if (dropped > 0) {
+        const struct raftlog_span *last = &spans->items[dropped - 1];
         spans->before = (struct raftlog_position){last->last, last->term};
-        spans->count -= gone;
-        memmove(spans->items, spans->items + gone, spans->count * sizeof *spans->items);
+        spans->count -= dropped;
+        memmove(spans->items, spans->items + dropped, spans->count * sizeof *spans->items);
     }
 }
 

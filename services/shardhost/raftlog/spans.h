@@ -1,28 +1,33 @@
 #pragma once
 
-/* Which entries of a shard the log has, and where.  Private to raftlog; loop thread.
+/* Maps a shard's entries to the segments that contain them, so that lagging followers can be served
+ * from disk. It is private to raftlog and is used only on the event loop thread.
  *
- * Entries that tables have are not needed by this host, but as long as their segments are there,
- * other replicas can get them.  A span is a run of entries with one term in one segment, so a shard
- * has about one for each segment, and many entries cost nothing.
+ * A span is a range of entries with the same term in the same segment. A shard typically has one
+ * span per segment, regardless of the number of entries. In this example, the log contains entries
+ * 5 to 13 and also knows the term of entry 4:
  *
- *     before     spans                         The log has the entries 5 to 13, and knows the term
- *     4.1        5-7.1     8-9.1     10-13.3   of entry 4.  (4.1 means index 4, term 1.)
- *                segment 6 segment 7 segment 7
+ *             before   spans
+ *   index     4        5-7    8-9    10-13
+ *   term      1        1      1      3
+ *   segment            6      7      7
  *
- * Void entries are in no span.  Two entries with the same index and term are the same, so the term
- * tells an entry that counts from a void one with its index. */
+ * Overwritten entries belong to no span. An index and a term identify an entry uniquely, so a
+ * reader can recognize an overwritten record by its term. */
 
 #include "services/shardhost/raftlog/raftlog.h"
 
 struct raftlog_span {
     uint64_t segment;
-    uint64_t last; /* it begins behind the span before */
+
+    /* The last index in the span. The span starts right after the previous span. */
+    uint64_t last;
     uint64_t term;
 };
 
 struct raftlog_spans {
-    struct raftlog_position before; /* the last entry that cannot be had */
+    /* The entry that precedes the first span. */
+    struct raftlog_position before;
     struct raftlog_span *items;
     size_t count;
     size_t capacity;
@@ -30,16 +35,17 @@ struct raftlog_spans {
 
 void raftlog_spans_deinit(struct raftlog_spans *spans);
 
-/* The newest segment got this entry, which voids those from its index on. */
+/* Records that an entry was appended to `segment`, overwriting any entries with the same or a
+ * higher index. */
 void raftlog_spans_add(struct raftlog_spans *spans, uint64_t segment,
                        struct raftlog_position entry);
 
-/* A snapshot that ends with `base` takes the place of the tables.  If the log has another entry
- * there, what it has up to there is void. */
+/* Records the installation of a snapshot that ends at `base`. If the log does not contain that
+ * entry, all spans are discarded. */
 void raftlog_spans_rebase(struct raftlog_spans *spans, struct raftlog_position base);
 
-/* Segments before `oldest` are gone. */
+/* Removes the spans in segments before `oldest`. */
 void raftlog_spans_trim(struct raftlog_spans *spans, uint64_t oldest);
 
-/* The span that has the entry; NULL: it cannot be had. */
+/* Returns the span that contains `index`, or NULL. */
 const struct raftlog_span *raftlog_spans_find(const struct raftlog_spans *spans, uint64_t index);

@@ -180,10 +180,11 @@ static void trace_position(struct cluster *cluster, const struct replica *replic
 static bool is_routine(struct replica *from, const struct raft_message *message)
 {
     if (message->type == RAFT_MESSAGE_APPEND) {
-        return message->entry_count == 0 && message->checkpoint == NULL;
+        return message->entry_count == 0 && message->snapshot == NULL;
     }
-    bool plain = message->type == RAFT_MESSAGE_APPEND_REPLY && message->refused == 0 &&
-                 !message->no_room && !message->gone && message->needs == 0 && message->epoch != 0;
+    bool plain = message->type == RAFT_MESSAGE_APPEND_REPLY && message->rejected_index == 0 &&
+                 !message->no_room && !message->not_found && message->snapshot_min_index == 0 &&
+                 message->epoch != 0;
     bool news = message->durable > from->durable_shown;
     from->durable_shown = news ? message->durable : from->durable_shown;
     return plain && !news;
@@ -229,9 +230,9 @@ static void send(struct cluster *cluster, struct replica *from, const struct raf
         copy->members = *message->members;
         copy->raft.members = &copy->members;
     }
-    if (message->checkpoint != NULL) {
-        copy->checkpoint = *message->checkpoint;
-        copy->raft.checkpoint = &copy->checkpoint;
+    if (message->snapshot != NULL) {
+        copy->checkpoint = *message->snapshot;
+        copy->raft.snapshot = &copy->checkpoint;
     }
     for (size_t i = 0; i < message->entry_count; i++) {
         copy->entries[i] = truth_entry(cluster->truths[from->group], message->entries[i].index,
@@ -279,14 +280,14 @@ static void carry_out_checkpoints(struct cluster *cluster, struct replica *repli
                                   const struct raft_ready *ready)
 {
     replica->checkpoint_wanted = ready->checkpoint_wanted;
-    uint64_t id = ready->checkpoint != NULL ? ready->checkpoint->id : 0;
+    uint64_t id = ready->snapshot != NULL ? ready->snapshot->id : 0;
     if (replica->kept.id != id) {
         replica->kept.id = 0;
     }
     if (replica->kept.id != 0 || id == 0) {
         replica->pulled.id = 0;
     } else if (replica->pulled.id != id) {
-        replica->pulled = *ready->checkpoint;
+        replica->pulled = *ready->snapshot;
         replica->pull_ms = clock_ms(cluster, replica) +
                            nk_prng_between(&cluster->prng, 0, cluster->options.pull_ms_max);
     }
@@ -506,8 +507,8 @@ static void send_older(struct cluster *cluster, struct replica *replica)
     struct raft_lack lack;
     while (raft_next_lack(replica->node, &position, &lack)) {
         struct raft_entry entries[OLDER_ENTRIES];
-        struct raft_event event = {.type = RAFT_EVENT_OLDER, .u.older = {.store = lack.store}};
-        struct raft_older *older = &event.u.older;
+        struct raft_event event = {.type = RAFT_EVENT_OLDER, .u.catchup = {.store = lack.store}};
+        struct raft_older *older = &event.u.catchup;
         bool there = (disk->skipped == 0 || lack.next > disk->skipped + 1) &&
                      lack.next <= disk->log.last &&
                      disk->log.last - lack.next < cluster->options.older_max;
@@ -535,7 +536,7 @@ static void make_checkpoint(struct cluster *cluster, struct replica *replica)
         .term = state->term,
         .configuration = state->configuration,
     };
-    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.checkpoint = &checkpoint};
+    struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.snapshot = &checkpoint};
     (void)step(cluster, replica, &event);
 }
 
@@ -569,7 +570,7 @@ static void install_checkpoint(struct cluster *cluster, struct replica *replica)
     replica->state = from->kept.state;
     disk_install(&replica->disk, &replica->state);
     trace(cluster, replica, "installs a checkpoint up to ", checkpoint.index);
-    struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.checkpoint = &checkpoint};
+    struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.snapshot = &checkpoint};
     (void)step(cluster, replica, &event);
 }
 
@@ -730,7 +731,7 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
     struct replica *replica = find(cluster, message.to);
     if (message.type == RAFT_MESSAGE_APPEND_REPLY) {
         truth_reply(cluster->truths[group_of(message.from)], message.from, message.epoch,
-                    message.refused != 0 || message.send_append || message.no_room);
+                    message.rejected_index != 0 || message.send_append || message.no_room);
     }
     bool request = message.type == RAFT_MESSAGE_APPEND || message.type == RAFT_MESSAGE_VOTE ||
                    message.type == RAFT_MESSAGE_PRE_VOTE;

@@ -139,7 +139,7 @@ void disk_restore(const struct disk *disk, const struct truth *truth,
         .voted_for = disk->voted_for,
         .applied = state->index,
         .applied_term = state->term,
-        .damaged = disk->damaged,
+        .corrupt = disk->damaged,
         .configuration = state->configuration,
     };
     /* A log that has another entry where the checkpoint ends has only earlier terms behind it: a

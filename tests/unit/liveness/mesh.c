@@ -5,9 +5,9 @@
 #include "common/base/alloc.h"
 #include "common/base/prng.h"
 
-/* Longer than a lease, a support, a pause and a slow frame together. */
-#define DEAF_MS  ((uint64_t)4000)
-#define LEASE_MS ((uint64_t)360)
+/* This exceeds the sum of a lease, a support period, a pause and the maximum frame delay. */
+#define ONE_WAY_LIMIT_MS ((uint64_t)4000)
+#define LEASE_MS         ((uint64_t)360)
 
 struct message {
     bool reply;
@@ -15,10 +15,14 @@ struct message {
     uint64_t period;
 };
 
-/* What a store knows of its replicas and leaders on another one. */
+/* One store's state with respect to another store. */
 struct pair {
-    uint64_t follows;        /* a period: the replica here follows the leader there; 0: none */
-    uint64_t recorded_epoch; /* leader here: in which the replica there followed */
+    /* Identifies the current uninterrupted period in which the local replica follows the remote
+     * leader, or is 0 if it does not follow. */
+    uint64_t follows;
+
+    /* The epoch and the period in the remote follower's last reply to the local leader. */
+    uint64_t recorded_epoch;
     uint64_t recorded_period;
 };
 
@@ -33,7 +37,7 @@ struct mesh {
     char violation[160];
 };
 
-/* ---- What the stores do ---- */
+/* ---- Store behavior ---- */
 
 static void send(struct mesh *mesh, uint64_t from, uint64_t to, struct message content)
 {
@@ -96,14 +100,15 @@ static void describe(const void *content, struct nk_text *out)
     }
 }
 
-/* ---- The claims ---- */
+/* ---- Invariants ---- */
 
-static void violate(struct mesh *mesh, const char *claim, uint64_t leader, uint64_t follower)
+static void record_violation(struct mesh *mesh, const char *invariant, uint64_t leader,
+                             uint64_t follower)
 {
     if (mesh->violation[0] == '\0') {
         (void)snprintf(mesh->violation, sizeof mesh->violation,
                        "%llu ms, %s: leader on %llu, replica on %llu",
-                       (unsigned long long)network_now_ms(mesh->network), claim,
+                       (unsigned long long)network_now_ms(mesh->network), invariant,
                        (unsigned long long)leader, (unsigned long long)follower);
         network_trace(mesh->network, mesh->violation);
     }
@@ -111,23 +116,24 @@ static void violate(struct mesh *mesh, const char *claim, uint64_t leader, uint6
 
 static void check_pair(struct mesh *mesh, uint64_t leader, uint64_t follower)
 {
-    struct liveness *there = network_liveness(mesh->network, follower);
-    if (network_liveness(mesh->network, leader) == NULL || there == NULL) {
-        return; /* a store that is down helps nobody */
+    struct liveness *remote = network_liveness(mesh->network, follower);
+    if (network_liveness(mesh->network, leader) == NULL || remote == NULL) {
+        /* A store that is down cannot vote. */
+        return;
     }
     uint64_t follows = mesh->pairs[follower - 1][leader - 1].follows;
     if (mesh_supported(mesh, leader, follower) &&
         follows != mesh->pairs[leader - 1][follower - 1].recorded_period &&
-        network_clock_ms(mesh->network, follower) >= liveness_votes_from_ms(there)) {
-        violate(mesh, "lease", leader, follower);
+        network_clock_ms(mesh->network, follower) >= liveness_votes_from_ms(remote)) {
+        record_violation(mesh, "lease", leader, follower);
     }
     uint64_t heard_ms = network_heard_ms(mesh->network, leader, follower);
-    if (follows != 0 && network_now_ms(mesh->network) - heard_ms > DEAF_MS) {
-        violate(mesh, "deaf", leader, follower);
+    if (follows != 0 && network_now_ms(mesh->network) - heard_ms > ONE_WAY_LIMIT_MS) {
+        record_violation(mesh, "one-way", leader, follower);
     }
 }
 
-/* ---- The public calls ---- */
+/* ---- Public interface ---- */
 
 struct mesh *mesh_open(const struct network_options *options, uint32_t append_every_ms)
 {
@@ -161,7 +167,8 @@ struct network *mesh_network(const struct mesh *mesh)
     return mesh->network;
 }
 
-/* A leader that has heard nothing from a replica's store for long has resigned. */
+/* Occasionally sends an append to a random peer. Silent peers are skipped, because a real leader
+ * would have resigned. */
 static void append_at_random(struct mesh *mesh, uint64_t store)
 {
     uint64_t to = nk_prng_between(&mesh->prng, 1, mesh->store_count);

@@ -1,37 +1,40 @@
 #pragma once
 
-/* Stores that support each other, without Raft.
+/* A simulated cluster that runs the liveness protocol without Raft.
  *
- * Each store leads a group that has a replica on every other one: it sends appends, and each reply
- * carries the epoch.  A replica follows until support for its leader's store ends; then it is free
- * to help another one.  After every millisecond these claims are checked, and the first violation
- * is kept as text:
- *   lease    while a leader counts on a store's support, the replica there has followed it without
- *            a break since the epoch was recorded, or the store has restarted and does not vote yet
- *   deaf     a store that has heard nothing from another for long is not supported by it
- * and those of network.h. */
+ * Each store acts as the leader of a group with a replica on every other store. It sends appends,
+ * and each reply carries the support epoch. A replica follows its leader until support for the
+ * leader's store ends. After every simulated millisecond, the mesh checks the invariants of
+ * network.h and the following two, and records the first violation:
+ *
+ *   - "lease": While a leader relies on a store's support, the replica on that store has followed
+ *     it continuously since the epoch was recorded, unless the store has restarted and may not vote
+ *     yet.
+ *   - "one-way": A store that has long received nothing from a peer is not supported by that
+ *     peer. */
 
 #include "tests/sim/raft/network.h"
 
 struct mesh;
 
-/* `append_every_ms`: on average, from each store to some other; 0: only mesh_append. */
+/* Opens a mesh in which each store sends an append to a random peer about every `append_every_ms`.
+ * If the interval is 0, appends are sent only by mesh_append. */
 struct mesh *mesh_open(const struct network_options *options, uint32_t append_every_ms);
 void mesh_close(struct mesh **mesh);
 
-/* For faults and time; time goes on with mesh_advance. */
+/* Returns the network, for injecting faults. Use mesh_advance to advance the time. */
 struct network *mesh_network(const struct mesh *mesh);
 void mesh_advance(struct mesh *mesh, uint64_t span_ms);
 void mesh_crash(struct mesh *mesh, uint64_t store);
 
-/* The leader on `from` sends an append to its replica on `to`. */
+/* Sends an append from the leader on store `from` to its follower on store `to`. */
 void mesh_append(struct mesh *mesh, uint64_t from, uint64_t to);
 
-/* Whether the leader on `store` may count on its replica on `by` now. */
+/* Returns whether the leader on `store` can currently rely on its follower on store `by`. */
 bool mesh_supported(const struct mesh *mesh, uint64_t store, uint64_t by);
 
-/* Events of liveness since the mesh was opened. */
+/* Returns the number of liveness events since the mesh was opened. */
 uint64_t mesh_event_count(const struct mesh *mesh);
 
-/* The first violated claim; NULL: none so far. */
+/* Returns a description of the first violated invariant, or NULL. */
 const char *mesh_violation(const struct mesh *mesh);

@@ -1,5 +1,6 @@
-/* Stores under faults drawn from a seed: the claims of mesh.h hold at every moment, and when the
- * faults end, all support all.  With a rule of the protocol left out, one of these checks fails. */
+/* Runs the mesh under random faults. The invariants of mesh.h must hold throughout, and all stores
+ * must support each other once the faults stop. Each injected protocol bug must violate an
+ * invariant. */
 
 #include <criterion/criterion.h>
 
@@ -18,10 +19,10 @@ TestSuite(liveness_mesh, .timeout = 120);
 
 struct run {
     struct mesh *mesh;
-    struct network *network; /* of the mesh */
+    struct network *network;
     struct nk_prng prng;
     size_t store_count;
-    char problem[160]; /* empty: all claims hold */
+    char problem[160];
 };
 
 static void run_open(struct run *run, uint64_t seed)
@@ -29,7 +30,7 @@ static void run_open(struct run *run, uint64_t seed)
     *run = (struct run){0};
     nk_prng_init(&run->prng, seed);
     run->store_count = nk_prng_between(&run->prng, 2, 5);
-    /* Each kind of fault is off in some seeds and wild in others. */
+    /* Each kind of fault is disabled for some seeds and frequent for others. */
     struct network_options options = network_options_calm(run->store_count, seed);
     options.delay_ms_min = 1;
     options.delay_ms_max = 1 + (uint32_t)nk_prng_below(&run->prng, 3) * 150;
@@ -41,7 +42,7 @@ static void run_open(struct run *run, uint64_t seed)
     run->network = mesh_network(run->mesh);
 }
 
-static void disturb(struct run *run)
+static void inject_fault(struct run *run)
 {
     uint64_t store = nk_prng_between(&run->prng, 1, run->store_count);
     switch (nk_prng_below(&run->prng, 8)) {
@@ -70,7 +71,7 @@ static void disturb(struct run *run)
     }
 }
 
-static bool all_support_all(const struct run *run)
+static bool is_fully_supported(const struct run *run)
 {
     bool all = true;
     for (uint64_t store = 1; store <= run->store_count; store++) {
@@ -81,7 +82,8 @@ static bool all_support_all(const struct run *run)
     return all;
 }
 
-/* The faults end.  What was lost becomes known, all support all, and then nothing happens. */
+/* Stops the faults and checks that all losses are detected, that all stores support each other, and
+ * that no further events occur. Returns a description of the failure, or NULL. */
 static const char *settle(struct run *run)
 {
     network_calm(run->network);
@@ -101,23 +103,23 @@ static const char *settle(struct run *run)
     }
     mesh_advance(run->mesh, 200);
     uint64_t events_before = mesh_event_count(run->mesh);
-    if (!all_support_all(run)) {
-        return "settle: a store does not support another one";
+    if (!is_fully_supported(run)) {
+        return "settle: support was not restored between all stores";
     }
     mesh_advance(run->mesh, 2000);
-    if (mesh_event_count(run->mesh) != events_before || !all_support_all(run)) {
-        return "settle: something happens without a fault";
+    if (mesh_event_count(run->mesh) != events_before || !is_fully_supported(run)) {
+        return "settle: an event occurred without a fault";
     }
-    return network_losses_known(run->network) ? NULL : "settle: a loss has not become known";
+    return network_losses_known(run->network) ? NULL : "settle: a lost frame was not detected";
 }
 
-/* Returns what did not hold; NULL: everything did. */
+/* Runs one seed. Returns a description of the failure, or NULL. */
 static const char *run_seed(struct run *run, uint64_t seed)
 {
     run_open(run, seed);
     for (int i = 0; i < ACTION_COUNT && mesh_violation(run->mesh) == NULL; i++) {
         mesh_advance(run->mesh, nk_prng_between(&run->prng, 1, 800));
-        disturb(run);
+        inject_fault(run);
     }
     const char *problem = settle(run);
     problem = mesh_violation(run->mesh) != NULL ? mesh_violation(run->mesh) : problem;
@@ -130,7 +132,7 @@ static const char *run_seed(struct run *run, uint64_t seed)
     return problem == NULL ? NULL : run->problem;
 }
 
-Test(liveness_mesh, claims_hold_under_faults_and_all_support_all_after_them)
+Test(liveness_mesh, invariants_hold_under_faults_and_support_recovers)
 {
     for (uint64_t seed = 1; seed <= SEED_COUNT; seed++) {
         struct run run;
@@ -140,14 +142,16 @@ Test(liveness_mesh, claims_hold_under_faults_and_all_support_all_after_them)
 }
 
 #ifdef NK_INJECT_BUGS
-Test(liveness_mesh, each_rule_left_out_breaks_its_claim)
+Test(liveness_mesh, detects_each_injected_bug)
 {
     static const struct {
         const char *bug;
-        const char *claim; /* part of the problem that must show */
+
+        /* A substring of the expected failure. */
+        const char *expected;
     } cases[] = {
         {"ended_stream_accepted", "a frame"}, {"lost_frame_unnoticed", "a frame"},
-        {"deaf_node_supported", "deaf"},      {"epoch_kept_at_end", "lease"},
+        {"deaf_node_supported", "one-way"},   {"epoch_kept_at_end", "lease"},
         {"lease_from_reply", "lease"},        {"lease_ignores_peer_settings", "lease"},
         {"epoch_kept_at_restart", "lease"},   {"votes_right_after_restart", "lease"},
     };
@@ -160,7 +164,7 @@ Test(liveness_mesh, each_rule_left_out_breaks_its_claim)
             problem = run_seed(&run, ++seed);
         }
         cr_log_info("%s: seed %llu: %s", cases[i].bug, (unsigned long long)seed, problem);
-        cr_expect(problem != NULL && strstr(problem, cases[i].claim) != NULL, "%s: %s",
+        cr_expect(problem != NULL && strstr(problem, cases[i].expected) != NULL, "%s: %s",
                   cases[i].bug, problem == NULL ? "not found" : problem);
     }
 }

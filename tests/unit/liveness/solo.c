@@ -44,7 +44,7 @@ bool solo_frame(struct solo *solo, uint64_t incarnation, uint64_t stream, uint64
     return liveness_receive(solo->liveness, &header, solo->now_ms, &solo->ready);
 }
 
-void solo_meet(struct solo *solo)
+void solo_connect(struct solo *solo)
 {
     NK_ASSERT(solo_frame(solo, 1, 1, 1));
 }
@@ -68,7 +68,7 @@ void solo_reply(struct solo *solo, uint64_t number, uint64_t sent_ms, uint64_t e
     liveness_receive_heartbeat_reply(solo->liveness, SOLO_PEER, &reply, solo->now_ms, &solo->ready);
 }
 
-bool solo_happened(const struct solo *solo, enum liveness_event_type type)
+bool solo_has_event(const struct solo *solo, enum liveness_event_type type)
 {
     bool happened = false;
     for (size_t i = 0; i < solo->ready.event_count; i++) {

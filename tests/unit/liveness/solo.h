@@ -1,7 +1,7 @@
 #pragma once
 
-/* One node under test, store 1; its peer, store 2, is the test's words.  Each call leaves its ready
- * in `ready`. */
+/* A fixture with a single real node, store 1. The test plays the role of its peer, store 2. Each
+ * call leaves its output in `ready`. */
 
 #include "services/shardhost/liveness/liveness.h"
 
@@ -17,20 +17,23 @@ struct solo {
     struct liveness_ready ready;
 };
 
-void solo_open(struct solo *solo); /* a new store */
+/* Opens the node as a new store. */
+void solo_open(struct solo *solo);
 void solo_open_with(struct solo *solo, const struct liveness_options *options);
 void solo_close(struct solo *solo);
 struct liveness_options solo_options(void);
 
-/* A frame of the peer's `incarnation` for this node's; returns whether its body counts. */
+/* Delivers a frame from the given incarnation of the peer. Returns whether the frame was
+ * accepted. */
 bool solo_frame(struct solo *solo, uint64_t incarnation, uint64_t stream, uint64_t number);
 
-/* The peer is known: incarnation 1, stream 1, one frame received. */
-void solo_meet(struct solo *solo);
+/* Delivers the first frame of stream 1 from incarnation 1 of the peer. */
+void solo_connect(struct solo *solo);
 
 void solo_tick(struct solo *solo, uint64_t after_ms);
 void solo_heartbeat(struct solo *solo, uint64_t number, bool hears_you);
 void solo_reply(struct solo *solo, uint64_t number, uint64_t sent_ms, uint64_t epoch);
 
-bool solo_happened(const struct solo *solo, enum liveness_event_type type); /* in the last ready */
+/* Returns whether the last ready contains an event of the given type. */
+bool solo_has_event(const struct solo *solo, enum liveness_event_type type);
 const struct liveness_message *solo_sent(const struct solo *solo, enum liveness_message_type type);

@@ -6,11 +6,11 @@
 
 TestSuite(liveness_stream, .timeout = 10);
 
-Test(liveness_stream, frames_are_numbered_from_one_in_each_stream)
+Test(liveness_stream, numbers_frames_from_one_in_each_stream)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     struct liveness_header header;
     for (uint64_t number = 1; number <= 3; number++) {
         cr_assert(liveness_send(solo.liveness, SOLO_PEER, &header));
@@ -26,7 +26,7 @@ Test(liveness_stream, frames_are_numbered_from_one_in_each_stream)
     solo_close(&solo);
 }
 
-Test(liveness_stream, frames_of_a_former_incarnation_are_dropped /* L1 */)
+Test(liveness_stream, drops_frames_from_previous_incarnation)
 {
     struct solo solo;
     solo_open(&solo);
@@ -37,7 +37,7 @@ Test(liveness_stream, frames_of_a_former_incarnation_are_dropped /* L1 */)
     solo_close(&solo);
 }
 
-Test(liveness_stream, an_unknown_peer_gets_frames_without_a_body_and_a_number /* L2 */)
+Test(liveness_stream, sends_empty_unnumbered_frames_to_unknown_peer)
 {
     struct solo solo;
     solo_open(&solo);
@@ -52,7 +52,7 @@ Test(liveness_stream, an_unknown_peer_gets_frames_without_a_body_and_a_number /*
     solo_close(&solo);
 }
 
-Test(liveness_stream, a_frame_for_the_former_incarnation_tells_only_who_sent_it /* L2 */)
+Test(liveness_stream, frame_for_previous_incarnation_only_identifies_sender)
 {
     struct liveness_options options = solo_options();
     options.incarnation = 5;
@@ -60,81 +60,83 @@ Test(liveness_stream, a_frame_for_the_former_incarnation_tells_only_who_sent_it 
     solo_open_with(&solo, &options);
     solo.incarnation = 4;
     cr_assert_not(solo_frame(&solo, 3, 7, 20));
-    cr_assert(solo_happened(&solo, LIVENESS_STREAM_BEGAN));
+    cr_assert(solo_has_event(&solo, LIVENESS_STREAM_BEGAN));
     cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_EMPTY));
-    cr_assert_eq(liveness_stream(solo.liveness, SOLO_PEER), 8, "above what either side knows");
+    cr_assert_eq(liveness_stream(solo.liveness, SOLO_PEER), 8,
+                 "the new stream must exceed both sides' numbers");
     struct liveness_header header;
     cr_assert(liveness_send(solo.liveness, SOLO_PEER, &header));
     cr_assert_eq(header.to_incarnation, 3);
 
-    cr_assert_not(solo_frame(&solo, 3, 7, 21), "it has not heard of this incarnation yet");
+    cr_assert_not(solo_frame(&solo, 3, 7, 21),
+                  "the frame is addressed to the previous incarnation");
     cr_assert_eq(solo.ready.event_count, 0);
     solo_close(&solo);
 }
 
-Test(liveness_stream, a_new_incarnation_of_the_peer_begins_a_stream /* L2 */)
+Test(liveness_stream, peer_restart_begins_new_stream)
 {
     struct solo solo;
     solo_open(&solo);
     cr_assert(solo_frame(&solo, 1, 6, 1));
-    cr_assert_not(solo_frame(&solo, 2, 1, 1), "its stream is below the one known here");
-    cr_assert(solo_happened(&solo, LIVENESS_STREAM_BEGAN));
+    cr_assert_not(solo_frame(&solo, 2, 1, 1), "the frame's stream is lower than the current one");
+    cr_assert(solo_has_event(&solo, LIVENESS_STREAM_BEGAN));
     cr_assert_eq(liveness_stream(solo.liveness, SOLO_PEER), 7);
     cr_assert(solo_frame(&solo, 2, 7, 1));
     solo_close(&solo);
 }
 
-Test(liveness_stream, a_frame_of_an_ended_stream_is_dropped_and_a_higher_stream_adopted /* L3 */)
+Test(liveness_stream, adopts_higher_stream_and_drops_old_frames)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     cr_assert(solo_frame(&solo, 1, 4, 1));
-    cr_assert(solo_happened(&solo, LIVENESS_STREAM_BEGAN));
+    cr_assert(solo_has_event(&solo, LIVENESS_STREAM_BEGAN));
     cr_assert_eq(solo.ready.event_count, 1);
     cr_assert_not(solo_frame(&solo, 1, 1, 2));
     cr_assert_eq(solo.ready.event_count, 0);
     solo_close(&solo);
 }
 
-Test(liveness_stream, a_missing_frame_ends_the_stream_at_once /* L4 */)
+Test(liveness_stream, gap_ends_stream)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     cr_assert_not(solo_frame(&solo, 1, 1, 3));
     cr_assert_eq(solo.ready.event_count, 1);
-    cr_assert(solo_happened(&solo, LIVENESS_STREAM_BEGAN));
-    cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_EMPTY), "or the peer would not know");
+    cr_assert(solo_has_event(&solo, LIVENESS_STREAM_BEGAN));
+    cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_EMPTY), "the peer must be notified");
     cr_assert_eq(liveness_stream(solo.liveness, SOLO_PEER), 2);
-    cr_assert_not(solo_frame(&solo, 1, 1, 4), "it left before the peer heard of the new stream");
+    cr_assert_not(solo_frame(&solo, 1, 1, 4), "the frame belongs to the ended stream");
     cr_assert(solo_frame(&solo, 1, 2, 1));
     solo_close(&solo);
 }
 
-Test(liveness_stream, the_first_frame_of_an_adopted_stream_may_be_missing_too /* L4 */)
+Test(liveness_stream, detects_gap_at_start_of_adopted_stream)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     cr_assert_not(solo_frame(&solo, 1, 5, 2));
-    cr_assert_eq(solo.ready.event_count, 1, "one event, whatever the number");
+    cr_assert_eq(solo.ready.event_count, 1, "two stream changes must produce a single event");
     cr_assert_eq(liveness_stream(solo.liveness, SOLO_PEER), 6);
     solo_close(&solo);
 }
 
-Test(liveness_stream, a_frame_that_comes_twice_counts_once)
+Test(liveness_stream, drops_duplicate_frame)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     cr_assert_not(solo_frame(&solo, 1, 1, 1));
     cr_assert_eq(solo.ready.event_count, 0);
     cr_assert(solo_frame(&solo, 1, 1, 2));
     solo_close(&solo);
 }
 
-Test(liveness_stream, silence_is_counted_from_the_last_frame_of_whatever_stream /* L6 */)
+Test(liveness_stream, dropped_frames_update_last_received_time)
 {
     struct solo solo;
     solo_open(&solo);
@@ -143,11 +145,11 @@ Test(liveness_stream, silence_is_counted_from_the_last_frame_of_whatever_stream 
     solo.now_ms += 50;
     cr_assert_not(solo_frame(&solo, 1, 1, 1));
     cr_assert_eq(liveness_heard_ms(solo.liveness, SOLO_PEER), solo.now_ms);
-    cr_assert_eq(liveness_heard_ms(solo.liveness, 99), 0, "no peer");
+    cr_assert_eq(liveness_heard_ms(solo.liveness, 99), 0, "store 99 is not a peer");
     solo_close(&solo);
 }
 
-Test(liveness_stream, hostile_headers_change_nothing)
+Test(liveness_stream, ignores_invalid_headers)
 {
     static const struct liveness_header headers[] = {
         {.from = 9, .to = 1, .from_incarnation = 1, .to_incarnation = 1, .stream = 2, .number = 1},
@@ -159,7 +161,7 @@ Test(liveness_stream, hostile_headers_change_nothing)
     };
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
         cr_expect_not(liveness_receive(solo.liveness, &headers[i], solo.now_ms, &solo.ready),
                       "case %zu", i);

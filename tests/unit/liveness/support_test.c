@@ -13,11 +13,11 @@ static uint64_t epoch_given(const struct solo *solo)
     return solo_sent(solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.epoch;
 }
 
-Test(liveness_support, a_heartbeat_says_whether_its_sender_hears_the_peer /* P1 */)
+Test(liveness_support, heartbeat_reports_whether_peer_frames_arrive)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_tick(&solo, SOLO_LEASE_MS - 1);
     cr_assert(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT)->u.heartbeat.hears_you);
     solo_tick(&solo, SOLO_HEARTBEAT_MS);
@@ -25,48 +25,49 @@ Test(liveness_support, a_heartbeat_says_whether_its_sender_hears_the_peer /* P1 
     solo_close(&solo);
 }
 
-Test(liveness_support, a_node_that_hears_nothing_gets_no_support /* P1 */)
+Test(liveness_support, peer_that_cannot_receive_loses_support)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_heartbeat(&solo, 1, true);
     solo.now_ms += SOLO_SUPPORT_MS / 2;
     solo_heartbeat(&solo, 2, false);
     cr_assert_eq(solo.ready.message_count, 0);
     solo_tick(&solo, SOLO_SUPPORT_MS / 2);
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     solo_close(&solo);
 }
 
-Test(liveness_support, a_heartbeat_extends_support_and_is_answered /* P2 */)
+Test(liveness_support, heartbeat_extends_support_and_gets_reply)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     for (uint64_t number = 1; number <= 5; number++) {
         solo_heartbeat(&solo, number, true);
         const struct liveness_message *reply = solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY);
         cr_assert_eq(reply->u.reply.number, number);
-        cr_assert_eq(reply->u.reply.sent_ms, 77, "as it was received");
+        cr_assert_eq(reply->u.reply.sent_ms, 77, "the send time must be echoed");
         cr_assert_eq(reply->u.reply.epoch, EPOCH(1, 0));
         cr_assert_eq(reply->u.reply.lasts_ms, SOLO_SUPPORT_MS);
         solo_tick(&solo, SOLO_SUPPORT_MS - 1);
-        cr_assert_not(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+        cr_assert_not(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     }
     solo_close(&solo);
 }
 
-Test(liveness_support, heartbeats_fall_in_step_with_those_of_a_peer /* P8 */)
+Test(liveness_support, heartbeats_synchronize_with_peer)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_tick(&solo, SOLO_HEARTBEAT_MS);
     solo.now_ms += SOLO_HEARTBEAT_MS / 2 - 1;
     solo_heartbeat(&solo, 1, true);
     solo_tick(&solo, 1);
-    cr_assert_eq(solo.ready.message_count, 0, "so they are at most twice as many");
+    cr_assert_eq(solo.ready.message_count, 0,
+                 "heartbeats must not be sent more than half an interval early");
     solo_heartbeat(&solo, 2, true);
     solo_tick(&solo, 0);
     cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT));
@@ -77,53 +78,57 @@ Test(liveness_support, heartbeats_fall_in_step_with_those_of_a_peer /* P8 */)
     uint64_t due_ms = solo.now_ms + SOLO_HEARTBEAT_MS;
     solo.now_ms += 2 * SOLO_HEARTBEAT_MS;
     solo_heartbeat(&solo, 3, true);
-    cr_assert_eq(liveness_next_tick_ms(solo.liveness), due_ms, "the host sees that it is late");
+    cr_assert_eq(liveness_next_tick_ms(solo.liveness), due_ms,
+                 "an overdue deadline must be left unchanged");
     solo_close(&solo);
 }
 
-Test(liveness_support, support_ends_in_a_tick_and_not_by_the_clock /* P3 */)
+Test(liveness_support, support_ends_only_in_tick)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_heartbeat(&solo, 1, true);
-    solo.now_ms += 10 * SOLO_SUPPORT_MS; /* a pause; the next heartbeat was waiting */
+
+    /* Simulate a long pause during which the next heartbeat was queued. */
+    solo.now_ms += 10 * SOLO_SUPPORT_MS;
     solo_heartbeat(&solo, 2, true);
     cr_assert_eq(epoch_given(&solo), EPOCH(1, 0));
     solo_tick(&solo, 0);
-    cr_assert_not(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    cr_assert_not(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
 
     solo_tick(&solo, SOLO_SUPPORT_MS);
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     solo_heartbeat(&solo, 3, true);
-    cr_assert_eq(epoch_given(&solo), EPOCH(1, 1), "another period, another epoch");
+    cr_assert_eq(epoch_given(&solo), EPOCH(1, 1), "renewed support must have a new epoch");
     solo_close(&solo);
 }
 
-Test(liveness_support, support_goes_on_while_a_heartbeat_may_wait /* P3 */)
+Test(liveness_support, pending_frames_postpone_end_of_support)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_heartbeat(&solo, 1, true);
     solo.now_ms += 2 * SOLO_SUPPORT_MS - 1;
     liveness_tick(solo.liveness, solo.now_ms, true, &solo.ready);
-    cr_assert_not(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    cr_assert_not(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     cr_assert_not_null(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT));
     solo_heartbeat(&solo, 2, true);
-    cr_assert_eq(epoch_given(&solo), EPOCH(1, 0), "the same period");
+    cr_assert_eq(epoch_given(&solo), EPOCH(1, 0), "the epoch must not change");
 
-    solo.now_ms += 2 * SOLO_SUPPORT_MS; /* frames wait for ever, but none of this peer */
+    /* A permanent backlog of frames from other peers does not extend the support forever. */
+    solo.now_ms += 2 * SOLO_SUPPORT_MS;
     liveness_tick(solo.liveness, solo.now_ms, true, &solo.ready);
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     solo_close(&solo);
 }
 
-Test(liveness_support, a_new_incarnation_of_the_peer_ends_support_for_it /* P3 */)
+Test(liveness_support, peer_restart_ends_support)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_heartbeat(&solo, 1, true);
     cr_assert(solo_frame(&solo, 2, 2, 1));
     cr_assert_eq(solo.ready.event_count, 2);
@@ -134,24 +139,24 @@ Test(liveness_support, a_new_incarnation_of_the_peer_ends_support_for_it /* P3 *
     solo_close(&solo);
 }
 
-Test(liveness_support, an_append_starts_support_but_does_not_extend_it /* G2 */)
+Test(liveness_support, append_starts_but_does_not_extend_support)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     cr_assert_eq(liveness_give_support(solo.liveness, SOLO_PEER, solo.now_ms), EPOCH(1, 0));
     solo.now_ms += SOLO_SUPPORT_MS - 1;
     cr_assert_eq(liveness_give_support(solo.liveness, SOLO_PEER, solo.now_ms), EPOCH(1, 0));
     solo_tick(&solo, 1);
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     solo_close(&solo);
 }
 
-Test(liveness_support, a_lease_counts_from_the_sending_of_the_heartbeat /* P4 */)
+Test(liveness_support, lease_starts_when_heartbeat_is_sent)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_tick(&solo, 0);
     uint64_t sent_ms = solo.now_ms;
     uint64_t number = liveness_last_heartbeat(solo.liveness);
@@ -162,15 +167,16 @@ Test(liveness_support, a_lease_counts_from_the_sending_of_the_heartbeat /* P4 */
     cr_assert_eq(support.heartbeat, number);
     cr_assert_eq(support.fresh_ms, sent_ms);
     cr_assert_eq(support.until_ms, sent_ms + SOLO_LEASE_MS);
-    cr_assert_eq(liveness_received_support(solo.liveness, 99).until_ms, 0, "no peer");
+    cr_assert_eq(liveness_received_support(solo.liveness, 99).until_ms, 0,
+                 "store 99 is not a peer");
     solo_close(&solo);
 }
 
-Test(liveness_support, a_lease_is_clearly_shorter_than_the_support_of_a_peer_with_other_settings)
+Test(liveness_support, lease_is_limited_by_peer_settings)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_tick(&solo, 0);
     struct liveness_heartbeat_reply reply = {
         .number = 1, .sent_ms = solo.now_ms, .epoch = EPOCH(1, 0), .lasts_ms = 200};
@@ -179,33 +185,33 @@ Test(liveness_support, a_lease_is_clearly_shorter_than_the_support_of_a_peer_wit
     solo_close(&solo);
 }
 
-Test(liveness_support, the_end_of_received_support_is_an_event_once /* G5 */)
+Test(liveness_support, end_of_received_support_is_reported_once)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_tick(&solo, 0);
     solo_reply(&solo, 1, solo.now_ms, EPOCH(1, 0));
     cr_assert_eq(solo.ready.event_count, 0);
     solo_tick(&solo, SOLO_LEASE_MS - 1);
-    cr_assert_not(solo_happened(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
+    cr_assert_not(solo_has_event(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
     solo_tick(&solo, 1);
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
+    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
     solo_tick(&solo, 1);
     cr_assert_eq(solo.ready.event_count, 0);
     solo_close(&solo);
 }
 
-Test(liveness_support, another_epoch_ends_the_support_that_was_counted_on /* G3, G5 */)
+Test(liveness_support, epoch_change_ends_received_support)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_tick(&solo, 0);
     solo_reply(&solo, 1, solo.now_ms, EPOCH(1, 0));
     solo_tick(&solo, SOLO_HEARTBEAT_MS);
     solo_reply(&solo, 2, solo.now_ms, EPOCH(1, 1));
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
+    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
     cr_assert_eq(liveness_received_support(solo.liveness, SOLO_PEER).epoch, EPOCH(1, 1));
     solo_close(&solo);
 }
@@ -214,13 +220,13 @@ Test(liveness_support, another_epoch_ends_the_support_that_was_counted_on /* G3,
 static void open_with_expired_lease(struct solo *solo)
 {
     solo_open(solo);
-    solo_meet(solo);
+    solo_connect(solo);
     solo_tick(solo, 0);
     solo_reply(solo, 1, solo->now_ms, EPOCH(1, 0));
     solo->now_ms += SOLO_LEASE_MS + 90;
 }
 
-Test(liveness_support, support_stays_active_without_a_lease_while_heartbeats_arrive /* P9, R3 */)
+Test(liveness_support, support_stays_active_without_a_lease_while_heartbeats_arrive)
 {
     struct solo solo;
     open_with_expired_lease(&solo);
@@ -232,17 +238,17 @@ Test(liveness_support, support_stays_active_without_a_lease_while_heartbeats_arr
     cr_assert(liveness_received_support(solo.liveness, SOLO_PEER).active);
     cr_assert_gt(liveness_next_tick_ms(solo.liveness), solo.now_ms);
     solo_tick(&solo, 1);
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
+    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
     solo_close(&solo);
 }
 
-Test(liveness_support, leases_are_checked_before_a_heartbeat_of_release_0_5_is_answered /* G5 */)
+Test(liveness_support, checks_leases_before_replying_to_release_0_5)
 {
     struct solo solo;
     open_with_expired_lease(&solo);
     struct liveness_heartbeat heartbeat = {.number = 1, .hears_you = true, .ignores_lapse = true};
     liveness_receive_heartbeat(solo.liveness, SOLO_PEER, &heartbeat, solo.now_ms, &solo.ready);
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
+    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_RECEIVED_ENDED));
     cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lapse_ms, 0);
 
     /* Once that peer has left the cluster, a late reply is enough again. */
@@ -253,11 +259,11 @@ Test(liveness_support, leases_are_checked_before_a_heartbeat_of_release_0_5_is_a
     solo_close(&solo);
 }
 
-Test(liveness_support, support_lasts_two_round_trips_longer_than_promised /* P10 */)
+Test(liveness_support, support_lasts_two_round_trips_longer_than_promised)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_tick(&solo, 0);
     uint64_t sent_ms = solo.now_ms;
     solo.now_ms += 500;
@@ -266,17 +272,17 @@ Test(liveness_support, support_lasts_two_round_trips_longer_than_promised /* P10
     cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT_REPLY)->u.reply.lasts_ms,
                  SOLO_SUPPORT_MS);
     solo_tick(&solo, SOLO_SUPPORT_MS + 999);
-    cr_assert_not(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    cr_assert_not(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     solo_tick(&solo, 1);
-    cr_assert(solo_happened(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
+    cr_assert(solo_has_event(&solo, LIVENESS_SUPPORT_GIVEN_ENDED));
     solo_close(&solo);
 }
 
-Test(liveness_support, an_express_reply_renews_the_lease_but_not_the_freshness /* L7, R3 */)
+Test(liveness_support, an_express_reply_renews_the_lease_but_not_the_freshness)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_tick(&solo, 1000);
     struct liveness_heartbeat_reply reply = {.number = 1,
                                              .sent_ms = solo.now_ms,
@@ -294,11 +300,11 @@ Test(liveness_support, an_express_reply_renews_the_lease_but_not_the_freshness /
     solo_close(&solo);
 }
 
-Test(liveness_support, replies_that_are_old_or_invented_do_not_count)
+Test(liveness_support, ignores_stale_and_forged_replies)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     solo_tick(&solo, 0);
     solo_tick(&solo, SOLO_HEARTBEAT_MS);
     solo_reply(&solo, 2, solo.now_ms, EPOCH(1, 1));
@@ -310,7 +316,7 @@ Test(liveness_support, replies_that_are_old_or_invented_do_not_count)
     solo_close(&solo);
 }
 
-Test(liveness_support, a_restarted_node_waits_before_it_votes /* P5 */)
+Test(liveness_support, restarted_node_waits_before_voting)
 {
     static const struct {
         uint32_t support_ms_last;
@@ -325,16 +331,16 @@ Test(liveness_support, a_restarted_node_waits_before_it_votes /* P5 */)
         cr_expect_eq(liveness_votes_from_ms(solo.liveness), solo.now_ms + cases[i].wait_ms,
                      "case %zu", i);
         cr_expect_eq(liveness_give_support(solo.liveness, SOLO_PEER, solo.now_ms), EPOCH(2, 0),
-                     "it supports, in a new epoch");
+                     "a restarted node must give support in a new epoch");
         solo_close(&solo);
     }
 }
 
-Test(liveness_support, reads_share_the_heartbeat_after_the_one_in_flight /* R2 */)
+Test(liveness_support, reads_share_next_heartbeat)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
+    solo_connect(&solo);
     liveness_ask(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
     cr_assert_eq(solo_sent(&solo, LIVENESS_MESSAGE_HEARTBEAT)->u.heartbeat.number, 1);
     liveness_ask(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
@@ -348,20 +354,24 @@ Test(liveness_support, reads_share_the_heartbeat_after_the_one_in_flight /* R2 *
     solo_close(&solo);
 }
 
-Test(liveness_support, a_periodic_heartbeat_takes_the_place_of_the_one_in_flight /* R2 */)
+Test(liveness_support, periodic_heartbeat_replaces_lost_heartbeat)
 {
     struct solo solo;
     solo_open(&solo);
-    solo_meet(&solo);
-    solo_tick(&solo, 0); /* 1, which is lost */
+    solo_connect(&solo);
+
+    /* Heartbeat 1 is lost. */
+    solo_tick(&solo, 0);
     liveness_ask(solo.liveness, SOLO_PEER, solo.now_ms, &solo.ready);
-    solo_tick(&solo, SOLO_HEARTBEAT_MS); /* 2, which the read waits for */
+
+    /* The read waits for the periodic heartbeat 2 instead. */
+    solo_tick(&solo, SOLO_HEARTBEAT_MS);
     solo_reply(&solo, 2, solo.now_ms, EPOCH(1, 0));
     cr_assert_eq(solo.ready.message_count, 0);
     solo_close(&solo);
 }
 
-Test(liveness_support, time_that_goes_back_is_a_bug_of_the_host, .signal = SIGABRT)
+Test(liveness_support, decreasing_time_aborts, .signal = SIGABRT)
 {
     struct solo solo;
     solo_open(&solo);

@@ -15,7 +15,7 @@ static void expect_line(const struct solo *solo, const char *expected)
     cr_expect_str_eq(memory, expected);
 }
 
-Test(raft_describe, a_node_is_one_line)
+Test(raft_describe, formats_node)
 {
     struct raft_configuration wanted = solo_voters(4);
     wanted.members[0].after = RAFT_NO_MEMBER;
@@ -33,9 +33,9 @@ Test(raft_describe, a_node_is_one_line)
     solo_close(&solo);
 }
 
-Test(raft_describe, a_message_is_one_line)
+Test(raft_describe, formats_messages)
 {
-    static const struct raft_checkpoint checkpoint = {.index = 6, .term = 2};
+    static const struct raft_checkpoint snapshot = {.index = 6, .term = 2};
     static const struct {
         struct raft_message message;
         const char *expected;
@@ -49,11 +49,11 @@ Test(raft_describe, a_message_is_one_line)
         {{.type = RAFT_MESSAGE_VOTE_REPLY}, "1>2 vote-reply term=3 granted"},
         {{.type = RAFT_MESSAGE_APPEND, .index = 8, .index_term = 2, .commit = 7, .entry_count = 5},
          "1>2 append term=3 previous=2.8 entries=5 commit=7"},
-        {{.type = RAFT_MESSAGE_APPEND, .checkpoint = &checkpoint},
+        {{.type = RAFT_MESSAGE_APPEND, .snapshot = &snapshot},
          "1>2 append term=3 previous=0.0 entries=0 commit=0 checkpoint=2.6"},
         {{.type = RAFT_MESSAGE_APPEND_REPLY, .index = 8, .durable = 7, .epoch = 1},
          "1>2 append-reply term=3 agreed=8 durable=7"},
-        {{.type = RAFT_MESSAGE_APPEND_REPLY, .refused = 9, .index = 8, .index_term = 2},
+        {{.type = RAFT_MESSAGE_APPEND_REPLY, .rejected_index = 9, .index = 8, .index_term = 2},
          "1>2 append-reply term=3 refused=9 meets=2.8 follows-not"},
         {{.type = RAFT_MESSAGE_APPEND_REPLY, .epoch = 1, .no_room = true, .send_append = true},
          "1>2 append-reply term=3 agreed=0 durable=0 no-room send-append"},

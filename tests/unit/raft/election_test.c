@@ -13,9 +13,11 @@ static void receive_reply(struct solo *solo, enum raft_message_type type, raft_i
                  (struct raft_message){.type = type, .from = from, .term = term, .reject = reject});
 }
 
-/* Asks for a (pre-)vote; returns the answer of this very step; NULL: none yet. */
-static const struct raft_message *ask(struct solo *solo, enum raft_message_type type, raft_id from,
-                                      raft_term term, raft_index index, raft_term index_term)
+/* Delivers a vote or pre-vote request. Returns the reply, or NULL if the step did not produce
+ * one. */
+static const struct raft_message *request_vote(struct solo *solo, enum raft_message_type type,
+                                               raft_id from, raft_term term, raft_index index,
+                                               raft_term index_term)
 {
     solo_receive(
         solo,
@@ -26,7 +28,7 @@ static const struct raft_message *ask(struct solo *solo, enum raft_message_type 
         from);
 }
 
-static void open_of_shard(struct solo *solo, size_t voter_count, uint32_t shard, uint64_t seed)
+static void open_for_shard(struct solo *solo, size_t voter_count, uint32_t shard, uint64_t seed)
 {
     struct raft_options options = solo_options();
     options.shard = shard;
@@ -35,32 +37,32 @@ static void open_of_shard(struct solo *solo, size_t voter_count, uint32_t shard,
     solo_open_with(solo, &options, &restore);
 }
 
-/* ---- Turns ---- */
+/* ---- Campaign timing ---- */
 
-Test(raft_election, the_voters_take_turns_that_depend_on_the_shard)
+Test(raft_election, voters_stagger_campaigns_by_shard)
 {
     uint64_t round_ms = SOLO_TIMEOUT_MAX_MS - SOLO_TIMEOUT_MIN_MS;
     for (uint32_t shard = 0; shard < 6; shard++) {
         for (uint64_t seed = 0; seed < 20; seed++) {
             struct solo solo;
-            open_of_shard(&solo, 3, shard, seed);
+            open_for_shard(&solo, 3, shard, seed);
             solo_append(&solo, 3, 1, 0, 0, NULL, 0, 0);
             cr_assert_eq(solo.ready.next_tick_ms, UINT64_MAX, "an idle follower has no timer");
-            solo_event_about(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 3);
-            /* Replicas 1 and 2 are left. */
-            uint64_t turn_ms = solo.now_ms + shard % 2 * round_ms / 2;
-            cr_assert_geq(solo.ready.next_tick_ms, turn_ms + SOLO_HEARTBEAT_MS / 8);
-            cr_assert_leq(solo.ready.next_tick_ms, turn_ms + SOLO_HEARTBEAT_MS / 4);
+            solo_store_event(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 3);
+            /* The remaining voters are replicas 1 and 2. */
+            uint64_t campaign_ms = solo.now_ms + shard % 2 * round_ms / 2;
+            cr_assert_geq(solo.ready.next_tick_ms, campaign_ms + SOLO_HEARTBEAT_MS / 8);
+            cr_assert_leq(solo.ready.next_tick_ms, campaign_ms + SOLO_HEARTBEAT_MS / 4);
             solo_close(&solo);
         }
     }
 }
 
-Test(raft_election, a_leader_that_resigned_comes_last)
+Test(raft_election, resigned_leader_campaigns_last)
 {
     for (uint32_t shard = 0; shard < 3; shard++) {
         struct solo solo;
-        open_of_shard(&solo, 3, shard, 1);
+        open_for_shard(&solo, 3, shard, 1);
         solo_lead(&solo);
         solo_event(&solo, RAFT_EVENT_RESIGN);
         cr_assert_geq(solo.ready.next_tick_ms,
@@ -69,7 +71,7 @@ Test(raft_election, a_leader_that_resigned_comes_last)
     }
 }
 
-Test(raft_election, waits_double_with_each_campaign_in_vain_and_a_stream_resets_them)
+Test(raft_election, backoff_doubles_and_resets_on_new_stream)
 {
     uint64_t round_ms = SOLO_TIMEOUT_MAX_MS - SOLO_TIMEOUT_MIN_MS;
     struct solo solo;
@@ -83,36 +85,37 @@ Test(raft_election, waits_double_with_each_campaign_in_vain_and_a_stream_resets_
         solo.now_ms += wait_ms;
     }
     solo_event(&solo, RAFT_EVENT_CAMPAIGN);
-    solo_event_about(&solo, RAFT_EVENT_STREAM_BEGAN, 9);
-    cr_assert_gt(solo.ready.next_tick_ms, solo.now_ms + 2 * round_ms, "no voter is there");
-    solo_event_about(&solo, RAFT_EVENT_STREAM_BEGAN, 2);
+    solo_store_event(&solo, RAFT_EVENT_STREAM_BEGAN, 9);
+    cr_assert_gt(solo.ready.next_tick_ms, solo.now_ms + 2 * round_ms,
+                 "a stream to a non-voter must not reset the backoff");
+    solo_store_event(&solo, RAFT_EVENT_STREAM_BEGAN, 2);
     cr_assert_leq(solo.ready.next_tick_ms, solo.now_ms + 2 * round_ms);
     solo_close(&solo);
 }
 
 /* ---- Candidates ---- */
 
-Test(raft_election, a_replica_without_a_leader_asks_before_it_raises_the_term)
+Test(raft_election, pre_vote_does_not_increment_term)
 {
     struct solo solo;
     solo_open(&solo, 3);
-    solo_tick(&solo, SOLO_TURN_MS_MAX);
+    solo_tick(&solo, SOLO_CAMPAIGN_MS_MAX);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_PRE_CANDIDATE);
     cr_assert_eq(solo.ready.persist_id, 0);
     const struct raft_message *pre_vote = solo_sent(&solo, RAFT_MESSAGE_PRE_VOTE, 3);
     cr_assert_not_null(pre_vote);
     cr_assert_eq(pre_vote->term, 1);
     cr_assert_eq(pre_vote->to_store, SOLO_STORE(3));
-    cr_assert_eq(pre_vote->first_configuration->count, 3, "3 may have to create its replica");
+    cr_assert_eq(pre_vote->first_configuration->count, 3,
+                 "the recipient may need to create its replica");
     for (size_t i = 0; i < 10; i++) {
-        solo_tick(&solo, 100 * SOLO_TURN_MS_MAX);
-        cr_assert_eq(solo_status(&solo).term, 0, "cut off, it may ask for ever");
+        solo_tick(&solo, 100 * SOLO_CAMPAIGN_MS_MAX);
+        cr_assert_eq(solo_status(&solo).term, 0, "an isolated replica must not increment its term");
     }
     solo_close(&solo);
 }
 
-/* G12 */
-Test(raft_election, requests_for_votes_do_not_wait_for_the_own_vote_but_leading_does)
+Test(raft_election, candidate_leads_only_after_persisting_own_vote)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -128,23 +131,23 @@ Test(raft_election, requests_for_votes_do_not_wait_for_the_own_vote_but_leading_
     receive_reply(&solo, RAFT_MESSAGE_VOTE_REPLY, 2, 1, false);
     receive_reply(&solo, RAFT_MESSAGE_VOTE_REPLY, 3, 1, false);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_CANDIDATE);
-    cr_assert(ask(&solo, RAFT_MESSAGE_PRE_VOTE, 2, 5, 0, 0)->reject, "nor does it elect others");
-    solo_tick(&solo, 100 * SOLO_TURN_MS_MAX);
-    cr_assert_eq(solo.ready.message_count, 0, "nor does it campaign again");
+    cr_assert(request_vote(&solo, RAFT_MESSAGE_PRE_VOTE, 2, 5, 0, 0)->reject,
+              "pre-votes must be rejected until the own vote is persisted");
+    solo_tick(&solo, 100 * SOLO_CAMPAIGN_MS_MAX);
+    cr_assert_eq(solo.ready.message_count, 0, "the candidate must not start another campaign");
     cr_assert_eq(solo_step(&solo, &persisted), NK_OK);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_LEADER);
     solo_close(&solo);
 }
 
-/* G12 */
-Test(raft_election, late_votes_count_while_the_candidate_asks_again)
+Test(raft_election, late_votes_count_during_next_pre_vote)
 {
     struct solo solo;
     solo_open(&solo, 3);
     solo_event(&solo, RAFT_EVENT_CAMPAIGN);
     receive_reply(&solo, RAFT_MESSAGE_PRE_VOTE_REPLY, 2, 1, false);
     solo_persisted(&solo);
-    solo_tick(&solo, 3 * SOLO_TURN_MS_MAX);
+    solo_tick(&solo, 3 * SOLO_CAMPAIGN_MS_MAX);
     cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_PRE_VOTE, 2)->term, 2);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_CANDIDATE);
     receive_reply(&solo, RAFT_MESSAGE_VOTE_REPLY, 2, 1, false);
@@ -153,7 +156,7 @@ Test(raft_election, late_votes_count_while_the_candidate_asks_again)
     solo_close(&solo);
 }
 
-Test(raft_election, one_voter_counts_once_and_a_stranger_never)
+Test(raft_election, ignores_duplicate_and_non_member_votes)
 {
     struct solo solo;
     solo_open(&solo, 5);
@@ -171,7 +174,7 @@ Test(raft_election, one_voter_counts_once_and_a_stranger_never)
     solo_close(&solo);
 }
 
-Test(raft_election, votes_of_another_term_do_not_count)
+Test(raft_election, ignores_votes_from_other_terms)
 {
     struct solo solo;
     solo_open_log(&solo, 3, 4, NULL, 0);
@@ -187,7 +190,7 @@ Test(raft_election, votes_of_another_term_do_not_count)
     solo_close(&solo);
 }
 
-Test(raft_election, a_refusal_tells_the_newer_term)
+Test(raft_election, adopts_higher_term_from_rejection)
 {
     struct solo solo;
     solo_open_log(&solo, 3, 5, NULL, 0);
@@ -198,7 +201,7 @@ Test(raft_election, a_refusal_tells_the_newer_term)
     solo_close(&solo);
 }
 
-Test(raft_election, a_candidate_follows_the_leader_that_won_its_term)
+Test(raft_election, candidate_follows_winner_of_its_term)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -207,12 +210,11 @@ Test(raft_election, a_candidate_follows_the_leader_that_won_its_term)
     solo_append(&solo, 3, 1, 0, 0, NULL, 0, 0);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_FOLLOWER);
     cr_assert_eq(solo_status(&solo).leader, 3);
-    cr_assert_eq(solo.ready.voted_for, 1, "the vote of the term stays given");
+    cr_assert_eq(solo.ready.voted_for, 1, "the vote must be kept for the whole term");
     solo_close(&solo);
 }
 
-/* C2, G9 */
-Test(raft_election, a_learner_looks_for_its_leader_and_never_leads)
+Test(raft_election, learner_sends_pre_votes_but_never_campaigns)
 {
     struct raft_options options = solo_options();
     struct raft_restore restore = {.configuration = solo_voters(3)};
@@ -220,7 +222,7 @@ Test(raft_election, a_learner_looks_for_its_leader_and_never_leads)
     restore.configuration.members[0].after = RAFT_LEARNER;
     struct solo solo;
     solo_open_with(&solo, &options, &restore);
-    solo_tick(&solo, 2 * SOLO_TURN_MS_MAX);
+    solo_tick(&solo, 2 * SOLO_CAMPAIGN_MS_MAX);
     cr_assert_not_null(solo_sent(&solo, RAFT_MESSAGE_PRE_VOTE, 2));
     receive_reply(&solo, RAFT_MESSAGE_PRE_VOTE_REPLY, 2, 1, false);
     receive_reply(&solo, RAFT_MESSAGE_PRE_VOTE_REPLY, 3, 1, false);
@@ -231,37 +233,38 @@ Test(raft_election, a_learner_looks_for_its_leader_and_never_leads)
 
 /* ---- Voters ---- */
 
-Test(raft_election, a_vote_is_given_once_in_a_term_and_leaves_when_it_is_durable)
+Test(raft_election, votes_once_per_term_and_replies_after_persisting)
 {
     struct solo solo;
     solo_open(&solo, 3);
-    cr_assert_null(ask(&solo, RAFT_MESSAGE_VOTE, 2, 1, 0, 0));
+    cr_assert_null(request_vote(&solo, RAFT_MESSAGE_VOTE, 2, 1, 0, 0));
     cr_assert_eq(solo.ready.voted_for, 2);
     struct raft_event persisted = {.type = RAFT_EVENT_PERSISTED,
                                    .u.persist_id = solo.ready.persist_id};
-    cr_assert(ask(&solo, RAFT_MESSAGE_VOTE, 3, 1, 0, 0)->reject);
+    cr_assert(request_vote(&solo, RAFT_MESSAGE_VOTE, 3, 1, 0, 0)->reject);
     cr_assert_eq(solo_step(&solo, &persisted), NK_OK);
     const struct raft_message *vote = solo_sent(&solo, RAFT_MESSAGE_VOTE_REPLY, 2);
     cr_assert_not_null(vote);
     cr_assert_not(vote->reject);
     cr_assert_eq(vote->to_store, SOLO_STORE(2));
-    cr_assert_not(ask(&solo, RAFT_MESSAGE_VOTE, 2, 1, 0, 0)->reject, "it may ask again");
+    cr_assert_not(request_vote(&solo, RAFT_MESSAGE_VOTE, 2, 1, 0, 0)->reject,
+                  "a repeated request must be granted");
     solo_close(&solo);
 }
 
-Test(raft_election, a_vote_survives_a_restart)
+Test(raft_election, vote_survives_restart)
 {
     struct raft_options options = solo_options();
     struct raft_restore restore = {.term = 5, .voted_for = 2, .configuration = solo_voters(3)};
     struct solo solo;
     solo_open_with(&solo, &options, &restore);
-    cr_assert(ask(&solo, RAFT_MESSAGE_VOTE, 3, 5, 0, 0)->reject);
-    cr_assert_not(ask(&solo, RAFT_MESSAGE_VOTE, 2, 5, 0, 0)->reject);
+    cr_assert(request_vote(&solo, RAFT_MESSAGE_VOTE, 3, 5, 0, 0)->reject);
+    cr_assert_not(request_vote(&solo, RAFT_MESSAGE_VOTE, 2, 5, 0, 0)->reject);
     solo_close(&solo);
 }
 
-/* Thesis 3.6.1. */
-Test(raft_election, only_a_log_as_complete_as_the_own_gets_the_vote)
+/* See dissertation section 3.6.1. */
+Test(raft_election, votes_only_for_up_to_date_log)
 {
     static const raft_term terms[] = {1, 2, 2};
     static const struct {
@@ -274,66 +277,67 @@ Test(raft_election, only_a_log_as_complete_as_the_own_gets_the_vote)
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct solo solo;
         solo_open_log(&solo, 3, 3, terms, 3);
-        const struct raft_message *answer =
-            ask(&solo, RAFT_MESSAGE_PRE_VOTE, 2, 4, cases[i].index, cases[i].term);
-        cr_expect_eq(!answer->reject, cases[i].granted, "pre-vote, case %zu", i);
-        (void)ask(&solo, RAFT_MESSAGE_VOTE, 2, 4, cases[i].index, cases[i].term);
+        const struct raft_message *reply =
+            request_vote(&solo, RAFT_MESSAGE_PRE_VOTE, 2, 4, cases[i].index, cases[i].term);
+        cr_expect_eq(!reply->reject, cases[i].granted, "pre-vote, case %zu", i);
+        (void)request_vote(&solo, RAFT_MESSAGE_VOTE, 2, 4, cases[i].index, cases[i].term);
         cr_expect_eq(solo.ready.voted_for == 2, cases[i].granted, "vote, case %zu", i);
         solo_close(&solo);
     }
 }
 
-Test(raft_election, answering_a_pre_vote_is_no_promise)
+Test(raft_election, granting_pre_vote_changes_no_state)
 {
     struct solo solo;
     solo_open(&solo, 3);
-    cr_assert_eq(ask(&solo, RAFT_MESSAGE_PRE_VOTE, 2, 9, 0, 0)->term, 9);
+    cr_assert_eq(request_vote(&solo, RAFT_MESSAGE_PRE_VOTE, 2, 9, 0, 0)->term, 9);
     cr_assert_eq(solo_status(&solo).term, 0);
     cr_assert_eq(solo.ready.persist_id, 0);
-    cr_assert_not(ask(&solo, RAFT_MESSAGE_PRE_VOTE, 3, 9, 0, 0)->reject);
+    cr_assert_not(request_vote(&solo, RAFT_MESSAGE_PRE_VOTE, 3, 9, 0, 0)->reject);
     solo_close(&solo);
 }
 
-/* G1 */
-Test(raft_election, a_follower_does_not_help_to_elect_another_leader)
+Test(raft_election, follower_with_leader_does_not_vote)
 {
     struct solo solo;
     solo_open(&solo, 3);
     solo_append(&solo, 2, 1, 0, 0, NULL, 0, 0);
-    solo.now_ms += 3600 * NK_MS_PER_SEC; /* what counts is support, not the clock */
-    const struct raft_message *answer = ask(&solo, RAFT_MESSAGE_PRE_VOTE, 3, 7, 0, 0);
-    cr_assert(answer->reject);
-    cr_assert_eq(answer->term, 1);
-    cr_assert_null(ask(&solo, RAFT_MESSAGE_VOTE, 3, 7, 0, 0));
-    cr_assert_eq(solo_status(&solo).term, 1, "not even the term counts");
+
+    /* Elapsed time alone does not free a follower. Only the end of its store's support does. */
+    solo.now_ms += 3600 * NK_MS_PER_SEC;
+    const struct raft_message *reply = request_vote(&solo, RAFT_MESSAGE_PRE_VOTE, 3, 7, 0, 0);
+    cr_assert(reply->reject);
+    cr_assert_eq(reply->term, 1);
+    cr_assert_null(request_vote(&solo, RAFT_MESSAGE_VOTE, 3, 7, 0, 0));
+    cr_assert_eq(solo_status(&solo).term, 1, "the term of the request must be ignored");
     solo_event(&solo, RAFT_EVENT_CAMPAIGN);
     cr_assert_eq(solo.ready.message_count, 0);
-    solo_event_about(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 3);
-    cr_assert_eq(solo_status(&solo).leader, 2, "of another store");
-    solo_event_about(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 2); /* P3 */
+    solo_store_event(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 3);
+    cr_assert_eq(solo_status(&solo).leader, 2, "the event concerns a different store");
+    solo_store_event(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 2);
     cr_assert_eq(solo_status(&solo).leader, 0);
-    (void)ask(&solo, RAFT_MESSAGE_VOTE, 3, 7, 0, 0);
+    (void)request_vote(&solo, RAFT_MESSAGE_VOTE, 3, 7, 0, 0);
     cr_assert_eq(solo.ready.voted_for, 3);
     solo_close(&solo);
 }
 
-/* G9 */
-Test(raft_election, a_leader_answers_a_pre_vote_with_an_append)
+Test(raft_election, leader_responds_to_pre_vote_with_append)
 {
     struct solo solo;
     solo_open(&solo, 3);
     solo_establish(&solo);
     cr_assert_not(solo_is_due(&solo, 8, true));
-    cr_assert_null(ask(&solo, RAFT_MESSAGE_PRE_VOTE, 8, 7, 5, 6)); /* it need not be a member */
+
+    /* The sender does not have to be a member. */
+    cr_assert_null(request_vote(&solo, RAFT_MESSAGE_PRE_VOTE, 8, 7, 5, 6));
     cr_assert(solo_is_due(&solo, 8, true));
     cr_assert_not_null(solo_append_to(&solo, 8));
-    cr_assert_null(ask(&solo, RAFT_MESSAGE_VOTE, 2, 7, 5, 6));
+    cr_assert_null(request_vote(&solo, RAFT_MESSAGE_VOTE, 2, 7, 5, 6));
     cr_assert_eq(solo_status(&solo).term, 1);
     solo_close(&solo);
 }
 
-/* P5 */
-Test(raft_election, a_restarted_store_neither_votes_nor_campaigns_before_old_leases_have_ended)
+Test(raft_election, restarted_store_waits_for_leases_before_voting)
 {
     struct solo solo;
     solo_open_log(&solo, 3, 5, NULL, 0);
@@ -349,31 +353,30 @@ Test(raft_election, a_restarted_store_neither_votes_nor_campaigns_before_old_lea
     solo.options.liveness = solo.liveness;
     struct raft_restore restore = {.term = 5, .configuration = solo_voters(3)};
     raft_open(&solo.options, &restore, solo.now_ms, &solo.node);
-    cr_assert(ask(&solo, RAFT_MESSAGE_PRE_VOTE, 2, 6, 9, 5)->reject);
-    cr_assert_null(ask(&solo, RAFT_MESSAGE_VOTE, 2, 6, 9, 5));
+    cr_assert(request_vote(&solo, RAFT_MESSAGE_PRE_VOTE, 2, 6, 9, 5)->reject);
+    cr_assert_null(request_vote(&solo, RAFT_MESSAGE_VOTE, 2, 6, 9, 5));
     solo_event(&solo, RAFT_EVENT_CAMPAIGN);
     cr_assert_eq(solo.ready.message_count, 0);
     cr_assert_geq(solo.ready.next_tick_ms, solo.now_ms + 700);
     solo.now_ms += 700;
-    (void)ask(&solo, RAFT_MESSAGE_VOTE, 2, 6, 9, 5);
+    (void)request_vote(&solo, RAFT_MESSAGE_VOTE, 2, 6, 9, 5);
     cr_assert_eq(solo.ready.voted_for, 2);
     solo_close(&solo);
 }
 
-Test(raft_election, a_candidate_of_the_past_is_told_the_new_term)
+Test(raft_election, stale_candidate_receives_current_term)
 {
     struct solo solo;
     solo_open_log(&solo, 3, 4, NULL, 0);
-    const struct raft_message *answer = ask(&solo, RAFT_MESSAGE_VOTE, 3, 2, 0, 0);
-    cr_assert(answer->reject);
-    cr_assert_eq(answer->term, 4);
+    const struct raft_message *reply = request_vote(&solo, RAFT_MESSAGE_VOTE, 3, 2, 0, 0);
+    cr_assert(reply->reject);
+    cr_assert_eq(reply->term, 4);
     solo_close(&solo);
 }
 
 /* ---- Resignations ---- */
 
-/* C3 */
-Test(raft_election, the_named_successor_campaigns_at_once_and_frees_the_other_followers)
+Test(raft_election, successor_campaigns_immediately_and_releases_followers)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -389,17 +392,17 @@ Test(raft_election, the_named_successor_campaigns_at_once_and_frees_the_other_fo
 
     solo_open(&solo, 3);
     solo_append(&solo, 2, 1, 0, 0, NULL, 0, 0);
-    struct raft_message freeing = {
+    struct raft_message transfer_vote = {
         .type = RAFT_MESSAGE_VOTE, .from = 3, .term = 2, .leader_resigned = true};
-    solo_receive(&solo, freeing);
+    solo_receive(&solo, transfer_vote);
     cr_assert_eq(solo.ready.voted_for, 3);
     solo_append(&solo, 3, 4, 0, 0, NULL, 0, 0);
-    solo_receive(&solo, freeing);
-    cr_assert_eq(solo_status(&solo).leader, 3, "only followers of the term before");
+    solo_receive(&solo, transfer_vote);
+    cr_assert_eq(solo_status(&solo).leader, 3, "a stale transfer vote must not remove the leader");
     solo_close(&solo);
 }
 
-Test(raft_election, a_resignation_frees_followers_of_its_sender_in_its_term)
+Test(raft_election, resignation_applies_only_to_its_leader_and_term)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -412,7 +415,7 @@ Test(raft_election, a_resignation_frees_followers_of_its_sender_in_its_term)
     solo_close(&solo);
 }
 
-Test(raft_election, a_node_at_the_end_of_all_terms_does_not_overflow)
+Test(raft_election, term_does_not_overflow)
 {
     raft_term last = ((uint64_t)1 << 62) - 1;
     struct raft_options options = solo_options();
@@ -429,13 +432,13 @@ Test(raft_election, a_node_at_the_end_of_all_terms_does_not_overflow)
     solo_close(&solo);
 }
 
-Test(raft_election, a_leader_that_skips_terms_resigns_and_campaigns_for_the_wanted_one)
+Test(raft_election, skip_terms_resigns_and_campaigns_in_requested_term)
 {
     struct solo solo;
     solo_open(&solo, 3);
     struct raft_event skip = {.type = RAFT_EVENT_SKIP_TERMS, .u.term = 1000};
     cr_assert_eq(solo_step(&solo, &skip), NK_OK);
-    cr_assert_eq(solo_status(&solo).term, 0, "only a leader does");
+    cr_assert_eq(solo_status(&solo).term, 0, "a follower must ignore the event");
     solo_establish(&solo);
     raft_term term = solo_status(&solo).term;
     cr_assert_eq(solo_step(&solo, &skip), NK_OK);

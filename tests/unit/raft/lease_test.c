@@ -8,8 +8,7 @@ TestSuite(raft_lease, .timeout = 10);
 
 /* ---- Leases ---- */
 
-/* G3, P4 */
-Test(raft_lease, a_lease_counts_from_when_the_heartbeat_left)
+Test(raft_lease, lease_starts_when_heartbeat_is_sent)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -22,8 +21,7 @@ Test(raft_lease, a_lease_counts_from_when_the_heartbeat_left)
     solo_close(&solo);
 }
 
-/* G3 */
-Test(raft_lease, support_in_another_epoch_than_the_recorded_one_is_no_lease)
+Test(raft_lease, support_in_other_epoch_does_not_count)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -40,7 +38,7 @@ Test(raft_lease, support_in_another_epoch_than_the_recorded_one_is_no_lease)
     solo_close(&solo);
 }
 
-Test(raft_lease, a_sole_voter_always_has_it)
+Test(raft_lease, sole_voter_always_holds_lease)
 {
     struct solo solo;
     solo_open(&solo, 1);
@@ -51,10 +49,9 @@ Test(raft_lease, a_sole_voter_always_has_it)
     solo_close(&solo);
 }
 
-/* ---- Reads at a leader ---- */
+/* ---- Leader reads ---- */
 
-/* R2 */
-Test(raft_lease, a_read_is_confirmed_by_a_quorum_that_answers_later_heartbeats)
+Test(raft_lease, read_requires_quorum_of_later_heartbeat_replies)
 {
     struct solo solo;
     solo_open(&solo, 5);
@@ -69,12 +66,13 @@ Test(raft_lease, a_read_is_confirmed_by_a_quorum_that_answers_later_heartbeats)
     cr_assert_eq(raft_read_begin(solo.node, &later), NK_OK);
     solo_supported_by(&solo, 4);
     cr_assert_eq(raft_read_check(solo.node, &read), NK_OK);
-    cr_assert_eq(raft_read_check(solo.node, &later), NK_WOULD_BLOCK, "2 answered before it");
+    cr_assert_eq(raft_read_check(solo.node, &later), NK_WOULD_BLOCK,
+                 "replica 2 replied before the read started");
     solo_close(&solo);
 }
 
-/* R2: entries of earlier terms may be committed without the new leader knowing it. */
-Test(raft_lease, a_new_leader_reads_at_the_first_entry_of_its_term)
+/* Entries of earlier terms may have been committed without the new leader's knowledge. */
+Test(raft_lease, new_leader_reads_at_first_entry_of_its_term)
 {
     static const raft_term terms[] = {1, 1};
     struct solo solo;
@@ -87,25 +85,25 @@ Test(raft_lease, a_new_leader_reads_at_the_first_entry_of_its_term)
     solo_close(&solo);
 }
 
-Test(raft_lease, a_lost_leadership_fails_its_reads)
+Test(raft_lease, reads_fail_after_leadership_is_lost)
 {
     struct solo solo;
     solo_open(&solo, 1);
     solo_lead(&solo);
     struct raft_read read;
     cr_assert_eq(raft_read_begin(solo.node, &read), NK_OK);
-    cr_assert_eq(raft_read_check(solo.node, &read), NK_OK, "a sole voter asks nobody");
+    cr_assert_eq(raft_read_check(solo.node, &read), NK_OK, "a sole voter needs no confirmation");
     solo_event(&solo, RAFT_EVENT_RESIGN);
     cr_assert_eq(raft_read_check(solo.node, &read), NK_NOT_LEADER);
     solo_lead(&solo);
-    cr_assert_eq(raft_read_check(solo.node, &read), NK_NOT_LEADER, "another term");
+    cr_assert_eq(raft_read_check(solo.node, &read), NK_NOT_LEADER,
+                 "the read belongs to an earlier term");
     solo_close(&solo);
 }
 
-/* ---- Reads at a follower ---- */
+/* ---- Follower reads ---- */
 
-/* R3 */
-Test(raft_lease, a_followers_state_is_as_fresh_as_its_last_answered_heartbeat)
+Test(raft_lease, follower_is_fresh_as_of_last_acknowledged_heartbeat)
 {
     static const raft_term terms[] = {1, 1, 1};
     struct solo solo;
@@ -114,21 +112,21 @@ Test(raft_lease, a_followers_state_is_as_fresh_as_its_last_answered_heartbeat)
     solo_persisted(&solo);
     solo.now_ms += 50;
     solo_supported_by(&solo, 2);
-    uint64_t answered_ms = solo.now_ms;
+    uint64_t replied_ms = solo.now_ms;
     cr_assert_eq(raft_fresh_ms(solo.node), 0, "the entry is not applied");
     solo_apply(&solo);
-    cr_assert_eq(raft_fresh_ms(solo.node), answered_ms);
+    cr_assert_eq(raft_fresh_ms(solo.node), replied_ms);
 
-    /* While applies lag, what was reached before still counts. */
+    /* The follower retains the freshness that it has reached while its applied index lags
+     * behind. */
     solo.now_ms += 50;
     solo_supported_by(&solo, 2);
     solo_append(&solo, 2, 1, 2, 1, terms, 1, 2);
-    cr_assert_eq(raft_fresh_ms(solo.node), answered_ms + 50);
+    cr_assert_eq(raft_fresh_ms(solo.node), replied_ms + 50);
     solo_close(&solo);
 }
 
-/* R3 */
-Test(raft_lease, a_commit_of_an_earlier_term_does_not_make_a_follower_fresh)
+Test(raft_lease, commit_from_earlier_term_does_not_make_follower_fresh)
 {
     static const raft_term terms[] = {1, 2};
     struct solo solo;

@@ -18,16 +18,16 @@ static void append(struct raft_log *log, raft_term term, size_t count, const cha
     raft_log_append_payloads(log, term, RAFT_ENTRY_COMMAND, payloads, count);
 }
 
-/* What the host does with new entries, all at once. */
+/* Marks the whole log as persisted, and commits and applies it up to `index`. */
 static void commit_and_apply(struct raft_log *log, raft_index index)
 {
-    log->handed = raft_log_last(log);
+    log->submitted = raft_log_last(log);
     log->persisted = raft_log_last(log);
     log->commit = index;
     raft_log_set_applied(log, index);
 }
 
-Test(raft_log, payloads_are_copied)
+Test(raft_log, copies_payloads)
 {
     struct raft_log log;
     raft_log_init(&log, 0, 0);
@@ -38,7 +38,7 @@ Test(raft_log, payloads_are_copied)
     raft_log_deinit(&log);
 }
 
-Test(raft_log, a_payload_stays_where_it_is_while_the_array_grows)
+Test(raft_log, payloads_do_not_move_when_array_grows)
 {
     struct raft_log log;
     raft_log_init(&log, 0, 0);
@@ -51,17 +51,17 @@ Test(raft_log, a_payload_stays_where_it_is_while_the_array_grows)
     raft_log_deinit(&log);
 }
 
-Test(raft_log, truncation_inside_a_batch_keeps_its_beginning)
+Test(raft_log, truncation_within_batch_keeps_prefix)
 {
     struct raft_log log;
     raft_log_init(&log, 0, 0);
     append(&log, 1, 3, "old");
     append(&log, 1, 3, "older");
-    log.handed = 6;
+    log.submitted = 6;
     log.persisted = 5;
     raft_log_truncate(&log, 3);
     cr_assert_eq(raft_log_last(&log), 2);
-    cr_assert_eq(log.handed, 2, "what replaces them must be persisted again");
+    cr_assert_eq(log.submitted, 2, "replacement entries must be persisted again");
     cr_assert_eq(log.persisted, 2);
     append(&log, 2, 1, "new");
     cr_assert(nk_bytes_equal(raft_log_at(&log, 2)->payload, nk_bytes_of_string("old")));
@@ -70,7 +70,7 @@ Test(raft_log, truncation_inside_a_batch_keeps_its_beginning)
     raft_log_deinit(&log);
 }
 
-Test(raft_log, only_applied_entries_are_released)
+Test(raft_log, releases_only_applied_entries)
 {
     struct raft_log log;
     raft_log_init(&log, 0, 0);
@@ -85,7 +85,7 @@ Test(raft_log, only_applied_entries_are_released)
     raft_log_deinit(&log);
 }
 
-Test(raft_log, what_is_retained_stays_below_its_limit)
+Test(raft_log, retained_bytes_stay_within_limit)
 {
     struct raft_log log;
     raft_log_init(&log, 0, 0);
@@ -100,7 +100,7 @@ Test(raft_log, what_is_retained_stays_below_its_limit)
     raft_log_deinit(&log);
 }
 
-Test(raft_log, an_empty_log_gives_its_room_back)
+Test(raft_log, empty_log_frees_its_memory)
 {
     struct raft_log log;
     raft_log_init(&log, 0, 0);
@@ -117,7 +117,7 @@ Test(raft_log, an_empty_log_gives_its_room_back)
     raft_log_deinit(&log);
 }
 
-Test(raft_log, a_batch_obeys_both_limits_but_is_never_empty)
+Test(raft_log, batch_respects_limits_but_includes_first_entry)
 {
     struct raft_log log;
     raft_log_init(&log, 0, 0);
@@ -138,7 +138,7 @@ Test(raft_log, a_batch_obeys_both_limits_but_is_never_empty)
     raft_log_deinit(&log);
 }
 
-/* The same by looking at every entry from the end. */
+/* A linear-search reference implementation of raft_log_last_not_after. */
 static raft_index last_not_after(const struct raft_log *log, raft_index limit, raft_term term)
 {
     raft_index index = nk_min_u64(limit, raft_log_last(log));
@@ -151,7 +151,7 @@ static raft_index last_not_after(const struct raft_log *log, raft_index limit, r
     return index;
 }
 
-Test(raft_log, the_search_for_a_term_finds_what_a_walk_finds)
+Test(raft_log, term_search_matches_linear_search)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
@@ -175,7 +175,7 @@ Test(raft_log, the_search_for_a_term_finds_what_a_walk_finds)
     }
 }
 
-Test(raft_log, random_use_agrees_with_a_plain_array)
+Test(raft_log, random_operations_match_model)
 {
     enum { LENGTH_MAX = 4000 };
     static struct {
@@ -226,7 +226,7 @@ Test(raft_log, random_use_agrees_with_a_plain_array)
     raft_log_deinit(&log);
 }
 
-Test(raft_log, cutting_off_what_is_committed_is_a_programmer_error, .signal = SIGABRT)
+Test(raft_log, truncating_committed_entries_aborts, .signal = SIGABRT)
 {
     struct raft_log log;
     raft_log_init(&log, 0, 0);

@@ -5,7 +5,8 @@
 
 TestSuite(raft_membership, .timeout = 5);
 
-/* "VVL" before, "-VV" after: the members 1, 2, 3; without `after` it is no joint configuration. */
+/* Builds a configuration from one letter per member: 'V' for a voter, 'L' for a learner and '-' for
+ * a non-member. If `after` is NULL, the configuration is not joint. */
 static struct raft_configuration members(const char *before, const char *after)
 {
     struct raft_configuration configuration = {.count = strlen(before)};
@@ -36,7 +37,7 @@ static bool equal(const struct raft_configuration *a, const struct raft_configur
     return same;
 }
 
-Test(raft_membership, a_quorum_is_a_majority_of_the_voters_of_each_half)
+Test(raft_membership, quorum_requires_majority_in_each_half)
 {
     static const struct {
         const char *before;
@@ -64,20 +65,20 @@ Test(raft_membership, a_quorum_is_a_majority_of_the_voters_of_each_half)
     }
 }
 
-Test(raft_membership, voters_change_through_a_joint_configuration_learners_at_once)
+Test(raft_membership, only_voter_changes_need_joint_configuration)
 {
     static const struct {
         const char *current;
-        const char *wanted; /* after the change */
-        const char *before; /* NULL: invalid */
+        const char *wanted;
+
+        /* The expected next configuration, or NULL if the change is invalid. */
+        const char *before;
         const char *after;
     } cases[] = {
-        {"VVV", "VVVL", "VVVL", "VVVL"}, /* a learner comes */
-        {"VVVL", "VVV-", "VVV", "VVV"},  /* and goes */
-        {"VVVL", "-VVV", "VVVL", "-VVV"}, {"V", "VV", "V-", "VV"}, {"VVV", "V--", "VVV", "V--"},
-        {"VVV", "VVL", "VVV", "VVL"}, /* a voter becomes a learner */
-        {"VVV", "LLL", NULL, NULL},   /* no voter is left */
-        {"VVV", "VVVVVVVV", NULL, NULL},
+        {"VVV", "VVVL", "VVVL", "VVVL"},  {"VVVL", "VVV-", "VVV", "VVV"},
+        {"VVVL", "-VVV", "VVVL", "-VVV"}, {"V", "VV", "V-", "VV"},
+        {"VVV", "V--", "VVV", "V--"},     {"VVV", "VVL", "VVV", "VVL"},
+        {"VVV", "LLL", NULL, NULL},       {"VVV", "VVVVVVVV", NULL, NULL},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct raft_configuration current = members(cases[i].current, NULL);
@@ -92,11 +93,11 @@ Test(raft_membership, voters_change_through_a_joint_configuration_learners_at_on
     }
 }
 
-Test(raft_membership, a_joint_configuration_ends_with_its_second_half)
+Test(raft_membership, leaving_joint_configuration_keeps_new_half)
 {
     struct raft_configuration joint = members("VVVL", "-VLV");
     struct raft_configuration next;
-    raft_configuration_end(&joint, &next);
+    raft_configuration_leave_joint(&joint, &next);
     cr_assert_eq(next.count, 3);
     cr_assert_eq(next.members[0].id, 2);
     cr_assert_eq(next.members[1].before, RAFT_LEARNER);
@@ -104,7 +105,7 @@ Test(raft_membership, a_joint_configuration_ends_with_its_second_half)
     cr_assert_not(raft_configuration_joint(&next));
 }
 
-Test(raft_membership, a_sole_voter_votes_alone_in_both_halves)
+Test(raft_membership, sole_voter_must_be_alone_in_both_halves)
 {
     static const struct {
         const char *before;
@@ -120,7 +121,7 @@ Test(raft_membership, a_sole_voter_votes_alone_in_both_halves)
     }
 }
 
-Test(raft_membership, what_is_encoded_is_decoded_and_nothing_else)
+Test(raft_membership, encoding_round_trips_and_rejects_corruption)
 {
     struct raft_configuration joint = members("VVVL", "-VVV");
     struct nk_buf buf = {0};
@@ -135,20 +136,27 @@ Test(raft_membership, what_is_encoded_is_decoded_and_nothing_else)
     static const struct {
         size_t offset;
         uint8_t value;
-    } damages[] = {
-        {0, 2},   /* a later version */
-        {1, 3},   /* bytes are left */
-        {1, 200}, /* too many members */
-        {2, 2},   /* the same replica twice */
-        {2, 0},   /* a replica without id */
-        {10, 0},  /* ... without a store */
-        {18, 3},  /* no such membership */
+    } corruptions[] = {
+        /* The version is unknown. */
+        {0, 2},
+        /* The member count leaves trailing bytes. */
+        {1, 3},
+        /* The member count is too high. */
+        {1, 200},
+        /* Two members have the same ID. */
+        {2, 2},
+        /* A member has no ID. */
+        {2, 0},
+        /* A member has no store. */
+        {10, 0},
+        /* The membership value is out of range. */
+        {18, 3},
     };
-    for (size_t i = 0; i < NK_COUNT_OF(damages); i++) {
-        uint8_t was = buf.data[damages[i].offset];
-        buf.data[damages[i].offset] = damages[i].value;
+    for (size_t i = 0; i < NK_COUNT_OF(corruptions); i++) {
+        uint8_t original = buf.data[corruptions[i].offset];
+        buf.data[corruptions[i].offset] = corruptions[i].value;
         cr_expect_not(raft_configuration_decode(nk_buf_bytes(&buf), &decoded), "case %zu", i);
-        buf.data[damages[i].offset] = was;
+        buf.data[corruptions[i].offset] = original;
     }
     nk_buf_deinit(&buf);
 }

@@ -6,7 +6,7 @@
 
 TestSuite(raft_persists, .timeout = 5);
 
-Test(raft_persists, one_report_covers_all_smaller_ids)
+Test(raft_persists, report_completes_all_smaller_ids)
 {
     struct raft_persists persists = {0};
     cr_assert_eq(raft_persists_issue(&persists, 3), 1);
@@ -14,13 +14,13 @@ Test(raft_persists, one_report_covers_all_smaller_ids)
     cr_assert_eq(raft_persists_issue(&persists, 9), 3);
     cr_assert_eq(raft_persists_report(&persists, 2), 5);
     cr_assert(raft_persists_pending(&persists));
-    cr_assert_eq(raft_persists_report(&persists, 1), 0, "an old report tells nothing");
+    cr_assert_eq(raft_persists_report(&persists, 1), 0, "a stale report must have no effect");
     cr_assert(raft_persists_pending(&persists));
     cr_assert_eq(raft_persists_report(&persists, 3), 9);
     cr_assert_not(raft_persists_pending(&persists));
 }
 
-Test(raft_persists, an_id_issued_before_a_truncation_does_not_cover_what_came_after)
+Test(raft_persists, write_before_truncation_does_not_cover_new_entries)
 {
     struct raft_persists persists = {0};
     (void)raft_persists_issue(&persists, 10);
@@ -30,7 +30,7 @@ Test(raft_persists, an_id_issued_before_a_truncation_does_not_cover_what_came_af
     cr_assert_eq(raft_persists_report(&persists, 2), 12);
 }
 
-Test(raft_persists, a_full_ring_learns_late_but_never_wrongly)
+Test(raft_persists, full_ring_delays_but_never_overstates_durability)
 {
     struct raft_persists persists = {0};
     for (uint64_t i = 1; i <= 3 * RAFT_PERSISTS_MAX; i++) {
@@ -48,7 +48,7 @@ Test(raft_persists, a_full_ring_learns_late_but_never_wrongly)
     cr_assert_eq(durable, 30 * RAFT_PERSISTS_MAX);
 }
 
-Test(raft_persists, reporting_an_id_that_was_never_issued_is_a_programmer_error, .signal = SIGABRT)
+Test(raft_persists, reporting_unissued_id_aborts, .signal = SIGABRT)
 {
     struct raft_persists persists = {0};
     (void)raft_persists_report(&persists, 1);

@@ -48,7 +48,7 @@ void solo_open(struct solo *solo, size_t voter_count)
     solo_open_with(solo, &options, &restore);
 }
 
-/* The store has met all others: each has sent a frame. */
+/* Opens the liveness state and establishes a stream with every peer. */
 static void open_liveness(struct solo *solo)
 {
     struct liveness_options options = {
@@ -111,13 +111,14 @@ void solo_event(struct solo *solo, enum raft_event_type type)
     step(solo, &event);
 }
 
-void solo_damage(struct solo *solo, raft_index tables)
+void solo_corrupt(struct solo *solo, raft_index snapshot_min_index)
 {
-    struct raft_event event = {.type = RAFT_EVENT_DAMAGED, .u.tables = tables};
+    struct raft_event event = {.type = RAFT_EVENT_DAMAGED,
+                               .u.snapshot_min_index = snapshot_min_index};
     step(solo, &event);
 }
 
-void solo_event_about(struct solo *solo, enum raft_event_type type, raft_id id)
+void solo_store_event(struct solo *solo, enum raft_event_type type, raft_id id)
 {
     struct raft_event event = {.type = type, .u.store = SOLO_STORE(id)};
     step(solo, &event);
@@ -187,7 +188,7 @@ bool solo_is_due(const struct solo *solo, raft_id id, bool now)
     return false;
 }
 
-static void note_heartbeats(struct solo *solo, const struct liveness_ready *ready)
+static void record_heartbeats(struct solo *solo, const struct liveness_ready *ready)
 {
     for (size_t i = 0; i < ready->message_count; i++) {
         const struct liveness_message *message = &ready->messages[i];
@@ -201,10 +202,11 @@ void solo_supported_by(struct solo *solo, raft_id id)
 {
     struct liveness_ready ready;
     liveness_tick(solo->liveness, solo->now_ms, false, &ready);
-    note_heartbeats(solo, &ready);
+    record_heartbeats(solo, &ready);
     liveness_ask(solo->liveness, SOLO_STORE(id), solo->now_ms, &ready);
-    note_heartbeats(solo, &ready);
-    /* The answer to the one in flight lets the next leave. */
+    record_heartbeats(solo, &ready);
+    /* Replying to the heartbeat in flight may release a queued heartbeat, so reply to that one
+     * too. */
     for (uint64_t sent = 0; solo->heartbeats[id].number > sent;) {
         sent = solo->heartbeats[id].number;
         struct liveness_heartbeat_reply reply = {
@@ -215,9 +217,9 @@ void solo_supported_by(struct solo *solo, raft_id id)
         };
         liveness_receive_heartbeat_reply(solo->liveness, SOLO_STORE(id), &reply, solo->now_ms,
                                          &ready);
-        note_heartbeats(solo, &ready);
+        record_heartbeats(solo, &ready);
     }
-    solo_event_about(solo, RAFT_EVENT_SUPPORT_RECEIVED, id);
+    solo_store_event(solo, RAFT_EVENT_SUPPORT_RECEIVED, id);
 }
 
 void solo_lead(struct solo *solo)
@@ -284,16 +286,16 @@ void solo_acked(struct solo *solo, raft_id from, raft_index index)
                        });
 }
 
-void solo_refused(struct solo *solo, raft_id from, raft_index refused, raft_index meeting,
-                  raft_term meeting_term)
+void solo_rejected(struct solo *solo, raft_id from, raft_index rejected_index, raft_index hint,
+                   raft_term hint_term)
 {
     solo_receive(solo, (struct raft_message){
                            .type = RAFT_MESSAGE_APPEND_REPLY,
                            .from = from,
                            .term = solo_status(solo).term,
-                           .refused = refused,
-                           .index = meeting,
-                           .index_term = meeting_term,
+                           .rejected_index = rejected_index,
+                           .index = hint,
+                           .index_term = hint_term,
                            .epoch = SOLO_EPOCH,
                        });
 }

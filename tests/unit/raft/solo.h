@@ -1,28 +1,34 @@
 #pragma once
 
-/* One replica under test, number 1 of 1 .. voter_count, and the liveness of its store.  The other
- * replicas, their stores, its disk and its state machine are the test's words.  Every call is one
- * step and leaves its ready in `ready`. */
+/* A fixture with a single real replica, which has ID 1, and the liveness state of its store. The
+ * test plays the roles of the other replicas, the disk and the state machine. Each call leaves the
+ * output of its last step in `ready`. */
 
 #include "services/shardhost/liveness/liveness.h"
 #include "services/shardhost/raft/raft.h"
 
-#define SOLO_STORE(id)      ((uint64_t)100 + (id)) /* where replica `id` is */
-#define SOLO_EPOCH          ((uint64_t)7)          /* in which other stores support this one */
+/* The store that holds replica `id`. */
+#define SOLO_STORE(id)       ((uint64_t)100 + (id))
 
-#define SOLO_HEARTBEAT_MS   ((uint64_t)100)
-#define SOLO_TIMEOUT_MIN_MS ((uint64_t)400)
-#define SOLO_TIMEOUT_MAX_MS ((uint64_t)600)
-#define SOLO_LEASE_MS       ((uint64_t)360)
+/* The epoch in which the other stores support this store. */
+#define SOLO_EPOCH           ((uint64_t)7)
 
-/* Longer than any wait for a first campaign. */
-#define SOLO_TURN_MS_MAX    (SOLO_TIMEOUT_MAX_MS - SOLO_TIMEOUT_MIN_MS + SOLO_HEARTBEAT_MS / 4)
+#define SOLO_HEARTBEAT_MS    ((uint64_t)100)
+#define SOLO_TIMEOUT_MIN_MS  ((uint64_t)400)
+#define SOLO_TIMEOUT_MAX_MS  ((uint64_t)600)
+#define SOLO_LEASE_MS        ((uint64_t)360)
 
-#define SOLO_PEERS_MAX      ((raft_id)9) /* replicas on stores that this one knows */
+/* An upper bound on the delay before the first campaign. */
+#define SOLO_CAMPAIGN_MS_MAX (SOLO_TIMEOUT_MAX_MS - SOLO_TIMEOUT_MIN_MS + SOLO_HEARTBEAT_MS / 4)
+
+/* The highest replica ID whose store is registered as a peer. */
+#define SOLO_PEERS_MAX       ((raft_id)9)
 
 struct solo {
     struct raft_options options;
-    struct liveness_heartbeat heartbeats[SOLO_PEERS_MAX + 1]; /* the last that left, by replica */
+
+    /* The last heartbeat sent to each replica's store, indexed by replica ID. */
+    struct liveness_heartbeat heartbeats[SOLO_PEERS_MAX + 1];
     struct liveness *liveness;
     struct raft_node *node;
     uint64_t now_ms;
@@ -30,52 +36,69 @@ struct solo {
 };
 
 struct raft_options solo_options(void);
-struct raft_configuration solo_voters(size_t voter_count); /* replicas 1 .. voter_count */
 
-void solo_open(struct solo *solo, size_t voter_count); /* a new group */
+/* Returns a configuration in which replicas 1 to `voter_count` are voters. */
+struct raft_configuration solo_voters(size_t voter_count);
+
+/* Opens the replica as a member of a new group. */
+void solo_open(struct solo *solo, size_t voter_count);
 void solo_open_with(struct solo *solo, const struct raft_options *options,
                     const struct raft_restore *restore);
-/* A replica that has `count` persisted entries, of `terms`, none applied. */
+/* Opens the replica with `count` persisted but unapplied entries that have the given terms. */
 void solo_open_log(struct solo *solo, size_t voter_count, raft_term term, const raft_term *terms,
                    size_t count);
 void solo_close(struct solo *solo);
 
 NK_MUST_CHECK enum nk_err solo_step(struct solo *solo, const struct raft_event *event);
-void solo_event(struct solo *solo, enum raft_event_type type); /* one without fields */
-void solo_damage(struct solo *solo, raft_index tables);        /* what was durable in them */
-void solo_event_about(struct solo *solo, enum raft_event_type type, raft_id id); /* its store */
-void solo_tick(struct solo *solo, uint64_t after_ms);
-void solo_receive(struct solo *solo, struct raft_message message); /* to this replica */
-void solo_persisted(struct solo *solo);                            /* everything so far */
-void solo_apply(struct solo *solo); /* everything that raft_committed gives */
-enum nk_err solo_propose(struct solo *solo, size_t count, size_t size_bytes); /* payloads of 'x' */
 
-/* The append that waits for a replica; NULL: none leaves. */
+/* Delivers an event that has no arguments. */
+void solo_event(struct solo *solo, enum raft_event_type type);
+
+/* Reports that the state machine is corrupt and was durable up to the given index. */
+void solo_corrupt(struct solo *solo, raft_index snapshot_min_index);
+
+/* Delivers a liveness event for the store of replica `id`. */
+void solo_store_event(struct solo *solo, enum raft_event_type type, raft_id id);
+void solo_tick(struct solo *solo, uint64_t after_ms);
+void solo_receive(struct solo *solo, struct raft_message message);
+
+/* Reports the write in the last ready as durable. */
+void solo_persisted(struct solo *solo);
+
+/* Applies all entries that raft_committed returns. */
+void solo_apply(struct solo *solo);
+
+/* Proposes `count` payloads of `size_bytes` bytes each, filled with 'x'. */
+enum nk_err solo_propose(struct solo *solo, size_t count, size_t size_bytes);
+
+/* Produces and returns the pending append for replica `id`, or NULL if no append is pending. */
 const struct raft_message *solo_append_to(struct solo *solo, raft_id id);
 bool solo_is_due(const struct solo *solo, raft_id id, bool now);
 
-/* The store of `id` answers a heartbeat that has left just now. */
+/* Sends a heartbeat to the store of replica `id` and delivers the reply immediately. */
 void solo_supported_by(struct solo *solo, raft_id id);
 
-/* Elects the replica, with the votes of all others, and persists its first entry. */
+/* Makes the replica win an election and persist the first entry of its term. */
 void solo_lead(struct solo *solo);
 
-/* The same; then all others support it, have its log, and it has committed and applied it. */
+/* Like solo_lead, but also obtains the support of all followers, and commits and applies the
+ * log. */
 void solo_establish(struct solo *solo);
 
-/* An append to the replica as the leader `from` of `term` would send it: entries of `terms` behind
+/* Delivers an append from leader `from`, with entries of the given terms following index
  * `previous`. */
 void solo_append(struct solo *solo, raft_id from, raft_term term, raft_index previous,
                  raft_term previous_term, const raft_term *terms, size_t count, raft_index commit);
 
-/* Replies to the replica's appends, in its term: the log is there up to `index`, on disk; or the
- * entry `refused` is not, and `meeting` of `meeting_term` may be the last one that agrees. */
+/* Delivers an append reply that acknowledges the entries up to `index` as durable. */
 void solo_acked(struct solo *solo, raft_id from, raft_index index);
-void solo_refused(struct solo *solo, raft_id from, raft_index refused, raft_index meeting,
-                  raft_term meeting_term);
+
+/* Delivers an append reply that rejects an append and carries the given hint. */
+void solo_rejected(struct solo *solo, raft_id from, raft_index rejected_index, raft_index hint,
+                   raft_term hint_term);
 
 struct raft_status solo_status(const struct solo *solo);
 
-/* The first message to `to` of that type in the last ready; NULL: none. */
+/* Returns the first message of the given type to `to` in the last ready, or NULL. */
 const struct raft_message *solo_sent(const struct solo *solo, enum raft_message_type type,
                                      raft_id to);

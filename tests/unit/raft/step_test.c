@@ -14,7 +14,7 @@ static size_t committed_count(const struct solo *solo)
     return raft_committed(solo->node, SIZE_MAX, &entries);
 }
 
-Test(raft_step, a_single_voter_goes_the_same_way_as_any_other)
+Test(raft_step, sole_voter_follows_normal_election_and_commit_path)
 {
     struct solo solo;
     solo_open(&solo, 1);
@@ -27,8 +27,9 @@ Test(raft_step, a_single_voter_goes_the_same_way_as_any_other)
     solo_persisted(&solo);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_LEADER);
     cr_assert_eq(solo.ready.entry_count, 1);
-    cr_assert_eq(solo.ready.entries[0].kind, RAFT_ENTRY_CONFIGURATION, "the first of the group");
-    cr_assert_eq(committed_count(&solo), 0, "it is not durable yet");
+    cr_assert_eq(solo.ready.entries[0].kind, RAFT_ENTRY_CONFIGURATION,
+                 "a new group must start with its configuration");
+    cr_assert_eq(committed_count(&solo), 0, "the entry is not durable yet");
     cr_assert_not(solo_status(&solo).lease_valid);
 
     solo_persisted(&solo);
@@ -43,7 +44,7 @@ Test(raft_step, a_single_voter_goes_the_same_way_as_any_other)
     solo_close(&solo);
 }
 
-Test(raft_step, a_batch_is_committed_when_it_is_durable_and_applied_in_slices)
+Test(raft_step, batch_commits_when_persisted_and_applies_incrementally)
 {
     struct solo solo;
     solo_open(&solo, 1);
@@ -72,40 +73,39 @@ Test(raft_step, a_batch_is_committed_when_it_is_durable_and_applied_in_slices)
     solo_close(&solo);
 }
 
-Test(raft_step, a_single_voter_elects_itself_when_nobody_asks)
+Test(raft_step, sole_voter_campaigns_on_timer)
 {
     struct solo solo;
     solo_open(&solo, 1);
-    solo_tick(&solo, SOLO_TURN_MS_MAX);
+    solo_tick(&solo, SOLO_CAMPAIGN_MS_MAX);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_CANDIDATE);
     solo_close(&solo);
 }
 
-/* P5 */
-Test(raft_step, a_restarted_sole_voter_leads_at_once_and_commits_its_old_tail)
+Test(raft_step, restarted_sole_voter_commits_existing_entries)
 {
     static const raft_term terms[] = {1, 1, 2};
     struct solo solo;
     solo_open_log(&solo, 1, 5, terms, 3);
-    cr_assert_eq(solo_status(&solo).commit, 0, "what is in the log may not be committed");
+    cr_assert_eq(solo_status(&solo).commit, 0, "restored entries are not known to be committed");
     solo_lead(&solo);
     cr_assert_eq(solo_status(&solo).term, 6);
     cr_assert_eq(committed_count(&solo), 4);
     solo_close(&solo);
 }
 
-Test(raft_step, a_follower_accepts_no_proposals)
+Test(raft_step, follower_rejects_proposals)
 {
     struct solo solo;
     solo_open(&solo, 3);
     cr_assert_eq(solo_propose(&solo, 1, 1), NK_NOT_LEADER);
     cr_assert_eq(solo.ready.entry_count, 0);
     cr_assert_eq(solo.ready.proposed_first, 0);
-    cr_assert_neq(solo.ready.next_tick_ms, 0, "the ready is written all the same");
+    cr_assert_neq(solo.ready.next_tick_ms, 0, "the ready must be written on failure too");
     solo_close(&solo);
 }
 
-Test(raft_step, proposals_beyond_the_budget_are_busy_until_something_is_applied)
+Test(raft_step, rejects_proposals_beyond_budget_until_entries_are_applied)
 {
     struct solo solo;
     solo_open(&solo, 1);
@@ -124,19 +124,19 @@ Test(raft_step, proposals_beyond_the_budget_are_busy_until_something_is_applied)
     solo_close(&solo);
 }
 
-Test(raft_step, a_batch_larger_than_the_budget_passes_when_nothing_waits)
+Test(raft_step, accepts_oversized_batch_when_nothing_is_pending)
 {
     struct solo solo;
     solo_open(&solo, 1);
     solo_lead(&solo);
-    cr_assert_eq(solo_propose(&solo, 1, 100 * 1024), NK_BUSY, "the first entry waits");
+    cr_assert_eq(solo_propose(&solo, 1, 100 * 1024), NK_BUSY, "the first entry is not applied yet");
     solo_apply(&solo);
     cr_assert_eq(solo_propose(&solo, 1, 100 * 1024), NK_OK);
     cr_assert_eq(solo_propose(&solo, 1, 1), NK_BUSY);
     solo_close(&solo);
 }
 
-Test(raft_step, committed_payloads_stay_until_they_are_reported_applied)
+Test(raft_step, payloads_remain_valid_until_applied)
 {
     struct solo solo;
     solo_open(&solo, 1);
@@ -158,7 +158,7 @@ Test(raft_step, committed_payloads_stay_until_they_are_reported_applied)
     solo_close(&solo);
 }
 
-Test(raft_step, a_node_restored_behind_its_state_machine_continues_there)
+Test(raft_step, restored_node_continues_after_applied_index)
 {
     struct raft_options options = solo_options();
     struct raft_restore restore = {.term = 4,
@@ -178,7 +178,7 @@ Test(raft_step, a_node_restored_behind_its_state_machine_continues_there)
     solo_close(&solo);
 }
 
-Test(raft_step, closing_nothing_is_allowed)
+Test(raft_step, close_accepts_null)
 {
     struct raft_node *node = NULL;
     raft_close(&node);
@@ -186,7 +186,7 @@ Test(raft_step, closing_nothing_is_allowed)
     cr_assert_null(node);
 }
 
-Test(raft_step, time_never_goes_back, .signal = SIGABRT)
+Test(raft_step, decreasing_time_aborts, .signal = SIGABRT)
 {
     struct solo solo;
     solo_open(&solo, 1);
@@ -195,7 +195,7 @@ Test(raft_step, time_never_goes_back, .signal = SIGABRT)
     solo_tick(&solo, 0);
 }
 
-Test(raft_step, applying_what_was_not_handed_out_is_a_programmer_error, .signal = SIGABRT)
+Test(raft_step, applying_uncommitted_entry_aborts, .signal = SIGABRT)
 {
     struct solo solo;
     solo_open(&solo, 1);
@@ -204,7 +204,7 @@ Test(raft_step, applying_what_was_not_handed_out_is_a_programmer_error, .signal 
     (void)!solo_step(&solo, &applied);
 }
 
-Test(raft_step, a_restored_log_with_a_gap_is_a_programmer_error, .signal = SIGABRT)
+Test(raft_step, restoring_log_with_gap_aborts, .signal = SIGABRT)
 {
     struct raft_options options = solo_options();
     struct raft_entry entry = {.index = 3, .term = 1, .kind = RAFT_ENTRY_COMMAND};

@@ -1,4 +1,4 @@
-/* The log against its model, with the power going off and calls failing at every point. */
+/* Compares the log with a model while injecting power failures and I/O errors at every point. */
 
 #include <criterion/criterion.h>
 
@@ -8,7 +8,7 @@ TestSuite(raftlog_crash, .timeout = 400);
 
 static const struct raftlog_options small = {.segment_bytes = 6 * 512, .recycled_max = 2};
 
-/* The directory above the log's exists and is durable. */
+/* Creates a file system in which the log's parent directory exists and is durable. */
 static struct sim_fs *new_sim(uint64_t seed)
 {
     struct sim_fs *sim = sim_fs_new(seed);
@@ -32,8 +32,8 @@ static void expect_few_spares(const struct sim_fs *sim, const struct raftlog_opt
     nk_buf_deinit(&names);
 }
 
-/* Steps until one fails or `steps` are done.  A shortage is no failure: the group commit is written
- * again. */
+/* Runs up to `steps` random operations, stopping at the first permanent error. Writes that fail
+ * because of exhausted resources are retried. */
 static enum nk_err run_steps(struct model *model, size_t steps)
 {
     for (size_t i = 0; i < steps; i++) {
@@ -48,7 +48,7 @@ static enum nk_err run_steps(struct model *model, size_t steps)
     return NK_OK;
 }
 
-static void arm(struct sim_fs *sim, struct nk_prng *prng, uint64_t operations_max)
+static void schedule_fault(struct sim_fs *sim, struct nk_prng *prng, uint64_t operations_max)
 {
     uint64_t operation = nk_prng_between(prng, 1, operations_max);
     switch (nk_prng_below(prng, 4)) {
@@ -64,7 +64,7 @@ static void arm(struct sim_fs *sim, struct nk_prng *prng, uint64_t operations_ma
     }
 }
 
-static void end_process(struct sim_fs *sim, struct nk_prng *prng)
+static void crash_process(struct sim_fs *sim, struct nk_prng *prng)
 {
     if (nk_prng_chance(prng, 700000)) {
         sim_fs_crash(sim, prng);
@@ -73,9 +73,9 @@ static void end_process(struct sim_fs *sim, struct nk_prng *prng)
     }
 }
 
-/* One log through many lives, each ended by a fault at a random place. */
-static void live(uint64_t seed, const struct raftlog_options *options, size_t lives,
-                 size_t payload_bytes_max)
+/* Repeatedly opens and uses one log, ending each run with a fault at a random point. */
+static void run_crash_cycles(uint64_t seed, const struct raftlog_options *options, size_t run_count,
+                             size_t payload_bytes_max)
 {
     static struct model model;
     model_init(&model, seed, options);
@@ -83,15 +83,15 @@ static void live(uint64_t seed, const struct raftlog_options *options, size_t li
     struct nk_prng prng;
     nk_prng_init(&prng, seed + 1);
     struct sim_fs *sim = new_sim(seed);
-    for (size_t life = 0; life < lives; life++) {
-        arm(sim, &prng, nk_prng_chance(&prng, 300000) ? 20 : 150);
+    for (size_t run = 0; run < run_count; run++) {
+        schedule_fault(sim, &prng, nk_prng_chance(&prng, 300000) ? 20 : 150);
         if (model_open(&model, sim) == NK_OK) {
             (void)run_steps(&model, 300);
         }
         model_close(&model);
-        end_process(sim, &prng);
+        crash_process(sim, &prng);
         if (nk_prng_chance(&prng, 500000)) {
-            cr_assert_eq(model_open(&model, sim), NK_OK, "seed %zu life %zu", (size_t)seed, life);
+            cr_assert_eq(model_open(&model, sim), NK_OK, "seed %zu run %zu", (size_t)seed, run);
             expect_few_spares(sim, options);
             model_close(&model);
         }
@@ -101,39 +101,39 @@ static void live(uint64_t seed, const struct raftlog_options *options, size_t li
     sim_fs_free(&sim);
 }
 
-Test(raftlog_crash, many_lives_with_small_segments)
+Test(raftlog_crash, survives_crashes_with_small_segments)
 {
     for (uint64_t seed = 0; seed < 150; seed++) {
-        live(seed, &small, 40, 3000);
+        run_crash_cycles(seed, &small, 40, 3000);
     }
 }
 
-Test(raftlog_crash, many_lives_with_segments_of_one_record)
+Test(raftlog_crash, survives_crashes_with_single_record_segments)
 {
     static const struct raftlog_options tiny = {.segment_bytes = 2 * 512, .recycled_max = 1};
     for (uint64_t seed = 1000; seed < 1080; seed++) {
-        live(seed, &tiny, 30, 3000);
+        run_crash_cycles(seed, &tiny, 30, 3000);
     }
 }
 
-Test(raftlog_crash, many_lives_with_segments_that_are_never_full)
+Test(raftlog_crash, survives_crashes_with_large_segments)
 {
     static const struct raftlog_options large = {.segment_bytes = 1 << 20, .recycled_max = 0};
     for (uint64_t seed = 2000; seed < 2060; seed++) {
-        live(seed, &large, 40, 3000);
+        run_crash_cycles(seed, &large, 40, 3000);
     }
 }
 
-Test(raftlog_crash, many_lives_with_group_commits_of_several_batches)
+Test(raftlog_crash, survives_crashes_with_multi_batch_commits)
 {
     static const struct raftlog_options large = {.segment_bytes = 64 << 20, .recycled_max = 1};
     for (uint64_t seed = 3000; seed < 3015; seed++) {
-        live(seed, &large, 10, 1500000);
+        run_crash_cycles(seed, &large, 10, 1500000);
     }
 }
 
-/* Segments for others go while the group commit that finds no room is not durable yet. */
-Test(raftlog_crash, many_lives_on_full_disks_with_segments_for_others)
+/* On a full disk, retained segments are dropped before the group commit is durable. */
+Test(raftlog_crash, survives_crashes_on_full_disk_with_retained_segments)
 {
     static struct model model;
     for (uint64_t seed = 0; seed < 150; seed++) {
@@ -142,7 +142,7 @@ Test(raftlog_crash, many_lives_on_full_disks_with_segments_for_others)
         struct nk_prng prng;
         nk_prng_init(&prng, seed + 1);
         struct sim_fs *sim = new_sim(seed);
-        for (size_t life = 0; life < 20; life++) {
+        for (size_t run = 0; run < 20; run++) {
             sim_fs_cut_power_after(sim, nk_prng_between(&prng, 1, 300));
             enum nk_err err = model_open(&model, sim);
             while (err == NK_OK) {
@@ -156,7 +156,7 @@ Test(raftlog_crash, many_lives_on_full_disks_with_segments_for_others)
             }
             sim_fs_limit_space(sim, UINT64_MAX);
             model_close(&model);
-            end_process(sim, &prng);
+            crash_process(sim, &prng);
         }
         cr_assert_eq(model_open(&model, sim), NK_OK, "seed %zu", (size_t)seed);
         model_close(&model);
@@ -164,8 +164,8 @@ Test(raftlog_crash, many_lives_on_full_disks_with_segments_for_others)
     }
 }
 
-/* The same life, its power going off after every single operation. */
-Test(raftlog_crash, power_off_at_every_operation)
+/* Repeats the same workload, cutting the power after each file system operation in turn. */
+Test(raftlog_crash, survives_power_loss_at_every_operation)
 {
     static struct model model;
     for (uint64_t seed = 0; seed < 25; seed++) {
@@ -175,7 +175,7 @@ Test(raftlog_crash, power_off_at_every_operation)
             struct sim_fs *sim = new_sim(seed);
             model_init(&model, seed, &small);
             sim_fs_cut_power_after(sim, operation);
-            bool lived = model_open(&model, sim) == NK_OK && run_steps(&model, 150) == NK_OK;
+            bool completed = model_open(&model, sim) == NK_OK && run_steps(&model, 150) == NK_OK;
             model_close(&model);
             sim_fs_crash(sim, &prng);
             cr_assert_eq(model_open(&model, sim), NK_OK);
@@ -185,16 +185,16 @@ Test(raftlog_crash, power_off_at_every_operation)
             cr_assert_eq(model_open(&model, sim), NK_OK);
             model_close(&model);
             sim_fs_free(&sim);
-            if (lived) {
+            if (completed) {
                 break;
             }
         }
     }
 }
 
-/* The same, but only the process dies: what its successor saw and built on must survive the power
- * loss that comes next. */
-Test(raftlog_crash, killed_at_every_operation)
+/* Kills the process after each file system operation in turn. The records that the next process
+ * recovers must survive a subsequent power failure. */
+Test(raftlog_crash, survives_kill_at_every_operation)
 {
     static struct model model;
     for (uint64_t seed = 0; seed < 15; seed++) {
@@ -204,7 +204,7 @@ Test(raftlog_crash, killed_at_every_operation)
             struct sim_fs *sim = new_sim(seed);
             model_init(&model, seed, &small);
             sim_fs_cut_power_after(sim, operation);
-            bool lived = model_open(&model, sim) == NK_OK && run_steps(&model, 150) == NK_OK;
+            bool completed = model_open(&model, sim) == NK_OK && run_steps(&model, 150) == NK_OK;
             model_close(&model);
             sim_fs_kill(sim);
             cr_assert_eq(model_open(&model, sim), NK_OK);
@@ -216,15 +216,16 @@ Test(raftlog_crash, killed_at_every_operation)
             cr_assert_eq(model_open(&model, sim), NK_OK);
             model_close(&model);
             sim_fs_free(&sim);
-            if (lived) {
+            if (completed) {
                 break;
             }
         }
     }
 }
 
-/* A shortage of one moment costs nothing but another attempt. */
-static void run_short_at_every_operation(enum nk_err shortage)
+/* Fails each file system operation in turn with a transient error, and checks that a retry
+ * succeeds. */
+static void inject_shortage_at_every_operation(enum nk_err shortage)
 {
     static struct model model;
     for (uint64_t seed = 0; seed < 15; seed++) {
@@ -250,18 +251,18 @@ static void run_short_at_every_operation(enum nk_err shortage)
     }
 }
 
-Test(raftlog_crash, no_space_at_every_operation)
+Test(raftlog_crash, retries_after_no_space_at_every_operation)
 {
-    run_short_at_every_operation(NK_NO_SPACE);
+    inject_shortage_at_every_operation(NK_NO_SPACE);
 }
 
-Test(raftlog_crash, no_descriptor_at_every_operation)
+Test(raftlog_crash, retries_after_descriptor_shortage_at_every_operation)
 {
-    run_short_at_every_operation(NK_BUSY);
+    inject_shortage_at_every_operation(NK_BUSY);
 }
 
-/* The power goes off at every operation of a recovery, again and again. */
-Test(raftlog_crash, power_off_at_every_operation_of_recovery)
+/* Interrupts recovery with a power failure, one operation later each time, until it succeeds. */
+Test(raftlog_crash, survives_power_loss_during_recovery)
 {
     static struct model model;
     for (uint64_t seed = 0; seed < 200; seed++) {
@@ -287,8 +288,8 @@ Test(raftlog_crash, power_off_at_every_operation_of_recovery)
     }
 }
 
-/* Open, stage, write, roll, release, recycle, forget, close; the same at each run. */
-static void run_tour(void *ctx, struct sim_fs *sim)
+/* Runs a deterministic workload that writes, releases, recycles and forgets. */
+static void run_workload(void *ctx, struct sim_fs *sim)
 {
     struct model *model = ctx;
     model_init(model, 5, &small);
@@ -326,7 +327,7 @@ static void run_tour(void *ctx, struct sim_fs *sim)
     model_close(model);
 }
 
-static void check_tour(void *ctx, struct sim_fs *sim)
+static void check_recovery(void *ctx, struct sim_fs *sim)
 {
     struct model *model = ctx;
     struct nk_fs fs = sim_fs_handle(sim);
@@ -344,10 +345,10 @@ static void check_tour(void *ctx, struct sim_fs *sim)
     model_close(model);
 }
 
-Test(raftlog_crash, every_nth_failure)
+Test(raftlog_crash, recovers_from_failure_of_each_operation)
 {
     static struct model model;
-    struct sim_fs_scenario scenario = {run_tour, check_tour, &model};
+    struct sim_fs_scenario scenario = {run_workload, check_recovery, &model};
     for (uint64_t seed = 0; seed < 10; seed++) {
         cr_assert_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_IO, seed), 100);
         cr_assert_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_NO_SPACE, seed), 100);

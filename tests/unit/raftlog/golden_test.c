@@ -1,5 +1,5 @@
-/* tests/golden/raftlog/v<n>: a log that version n of the format wrote.  It must be read for ever,
- * and what the present version writes must have the same bytes. */
+/* tests/golden/raftlog/v3 holds a log in the current format. It must remain readable, and the
+ * writer must reproduce it byte for byte. */
 
 #include <criterion/criterion.h>
 #include <stdarg.h>
@@ -7,7 +7,7 @@
 
 #include "common/base/buf.h"
 #include "common/base/units.h"
-#include "services/shardhost/raftlog/layout.h"
+#include "services/shardhost/raftlog/format.h"
 #include "services/shardhost/raftlog/raftlog.h"
 #include "tests/sim/env/fs.h"
 
@@ -16,9 +16,9 @@ TestSuite(raftlog_golden, .timeout = 20);
 static const struct raftlog_options options = {.segment_bytes = 2048, .recycled_max = 0};
 static const char *const names[] = {"0000000000000002.log", "0000000000000003.log",
                                     "0000000000000004.log", "0000000000000004.top"};
-#define SEGMENTS 3 /* of the names; version 1 had no more */
+#define SEGMENTS 3
 
-/* What the files hold: segment 1 is gone, its states were carried over. */
+/* The records in the golden files. Segment 1 was dropped after its STATE records were rewritten. */
 static const char *const expected_1 =
     "state 7 1.0 0 ''\n"
     "entry 7 1.1 1 ''\n"
@@ -185,7 +185,7 @@ static struct raftlog *open_golden(struct sim_fs *sim, struct transcript *transc
     return log;
 }
 
-Test(raftlog_golden, every_version_is_read)
+Test(raftlog_golden, reads_golden_files)
 {
     static const char *const expected[] = {expected_1, expected_2, expected_3};
     cr_assert_eq(RAFTLOG_FORMAT_VERSION, NK_COUNT_OF(expected));
@@ -200,8 +200,6 @@ Test(raftlog_golden, every_version_is_read)
     }
 }
 
-/* A reader of that version that finds the log later must be told by a head that it cannot read it:
- * so what we add goes to a segment of ours. */
 static void expect_goes_on_in_a_new_segment(unsigned version)
 {
     struct sim_fs *sim = sim_fs_new(1);
@@ -217,9 +215,9 @@ static void expect_goes_on_in_a_new_segment(unsigned version)
     sim_fs_read(sim, "raft/0000000000000004.log", &after);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&before), nk_buf_bytes(&after)));
     sim_fs_read(sim, "raft/0000000000000005.log", &after);
-    struct raftlog_segment_head head = {0};
-    cr_assert_eq(raftlog_segment_head_decode(after.data, &head), NK_OK);
-    cr_expect_eq(head.version, RAFTLOG_FORMAT_VERSION);
+    struct raftlog_segment_header header = {0};
+    cr_assert_eq(raftlog_segment_header_decode(after.data, &header), NK_OK);
+    cr_expect_eq(header.version, RAFTLOG_FORMAT_VERSION);
     cr_expect(sim_fs_exists(sim, "raft/0000000000000005.top"));
     log = open_golden(sim, &transcript);
     cr_expect_str_eq(transcript.text + transcript.size - strlen("entry 7 2.3 2 'new'\n"),
@@ -230,14 +228,14 @@ static void expect_goes_on_in_a_new_segment(unsigned version)
     sim_fs_free(&sim);
 }
 
-Test(raftlog_golden, a_log_of_an_earlier_version_goes_on_in_a_new_segment)
+Test(raftlog_golden, rejects_formats_before_0_5)
 {
     for (unsigned version = 1; version < RAFTLOG_FORMAT_VERSION; version++) {
         expect_goes_on_in_a_new_segment(version);
     }
 }
 
-Test(raftlog_golden, the_present_version_is_what_we_write)
+Test(raftlog_golden, writes_golden_bytes)
 {
     struct sim_fs *golden = sim_fs_new(1);
     struct sim_fs *sim = sim_fs_new(1);
@@ -247,7 +245,7 @@ Test(raftlog_golden, the_present_version_is_what_we_write)
     struct nk_buf right = {0};
     sim_fs_list(golden, "raft", &left);
     sim_fs_list(sim, "raft", &right);
-    cr_expect(nk_bytes_equal(nk_buf_bytes(&left), nk_buf_bytes(&right)), "other files");
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&left), nk_buf_bytes(&right)), "the file names differ");
     for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
         char name[64];
         (void)snprintf(name, sizeof name, "raft/%s", names[i]);

@@ -11,13 +11,13 @@ static void ignore(void *visitor, const struct raftlog_record *record)
     (void)record;
 }
 
-static void take_line(void *ctx, struct nk_bytes line)
+static void collect_line(void *ctx, struct nk_bytes line)
 {
     nk_buf_append(ctx, line);
 }
 
-/* Three group commits, of which the one in the middle is damaged. */
-Test(raftlog_inspect, what_is_behind_damage_is_told_too)
+/* Writes three group commits and corrupts the second one. */
+Test(raftlog_inspect, continues_past_corrupt_batch)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -36,17 +36,17 @@ Test(raftlog_inspect, what_is_behind_damage_is_told_too)
     sim_fs_flip(sim, "raft/0000000000000001.log", 1030, 1);
     struct nk_buf text = {0};
     const struct raftlog_inspect inspect = {
-        .fs = &fs, .prefix = "data/", .write = take_line, .ctx = &text};
-    uint64_t damage_count = 0;
-    cr_assert_eq(raftlog_inspect(&inspect, "raft/0000000000000001.log", &damage_count), NK_OK);
-    cr_expect_eq(damage_count, 1);
+        .fs = &fs, .prefix = "data/", .write = collect_line, .ctx = &text};
+    uint64_t corruption_count = 0;
+    cr_assert_eq(raftlog_inspect(&inspect, "raft/0000000000000001.log", &corruption_count), NK_OK);
+    cr_expect_eq(corruption_count, 1);
     nk_buf_append_u8(&text, 0);
     cr_expect_str_eq((const char *)text.data,
                      "segment sequence=1 bytes=2048 version=3 previous_length=0\n"
                      "batch offset=512 bytes=60 commit_start=512 records=1\n"
                      "entry shard=7 version=1.1 kind=0 bytes=0\n"
-                     "DAMAGE data/raft/0000000000000001.log at 1024: a bad batch with synced data "
-                     "behind it\n"
+                     "DAMAGE data/raft/0000000000000001.log at 1024: corrupt batch followed by "
+                     "synced data\n"
                      "batch offset=1536 bytes=60 commit_start=1536 records=1\n"
                      "entry shard=7 version=1.3 kind=0 bytes=0\n"
                      "total batches=2 records=2\n"

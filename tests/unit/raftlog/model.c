@@ -13,7 +13,8 @@ static size_t payload_size(const struct model *model, uint32_t shard, uint64_t t
                                             : model->payload_bytes_max / 16 + 1);
 }
 
-/* Cheap, since payloads of megabytes are made again for each comparison; and no two words alike. */
+/* Fills a payload with distinct words. It must be fast, because multi-megabyte payloads are
+ * regenerated for every comparison. */
 static void payload_fill(uint32_t shard, uint64_t term, uint64_t index, uint8_t *out, size_t size)
 {
     struct nk_prng prng;
@@ -38,7 +39,8 @@ static void view_apply(struct model_view *view, const struct model_operation *op
     struct model_shard *shard = &view->shards[operation->shard];
     switch (operation->kind) {
     case MODEL_ENTRY:
-        shard->announced = shard->announced || (shard->last == 0 && shard->state_term != 0);
+        shard->has_initial_state =
+            shard->has_initial_state || (shard->last == 0 && shard->state_term != 0);
         for (uint64_t i = operation->index; i <= MODEL_INDEX_MAX; i++) {
             shard->term_at[i] = 0;
         }
@@ -59,14 +61,15 @@ static void view_apply(struct model_view *view, const struct model_operation *op
     }
 }
 
-static bool view_matches(const struct model_view *seen, const struct model_view *wanted)
+static bool view_matches(const struct model_view *recovered,
+                         const struct model_view *expected_state)
 {
     for (size_t i = 0; i < MODEL_SHARDS; i++) {
-        const struct model_shard *a = &seen->shards[i];
-        const struct model_shard *b = &wanted->shards[i];
+        const struct model_shard *a = &recovered->shards[i];
+        const struct model_shard *b = &expected_state->shards[i];
         size_t first = (size_t)b->released + 1;
         if (a->state_term != b->state_term || a->state_vote != b->state_vote ||
-            a->told > b->released ||
+            a->logged_released > b->released ||
             memcmp(a->term_at + first, b->term_at + first,
                    (MODEL_INDEX_MAX + 1 - first) * sizeof a->term_at[0]) != 0) {
             return false;
@@ -77,7 +80,7 @@ static bool view_matches(const struct model_view *seen, const struct model_view 
 
 struct visitor {
     struct model *model;
-    struct model_view *seen;
+    struct model_view *recovered;
 };
 
 static void expect_entry(struct model *model, uint32_t shard, uint64_t term, uint64_t index,
@@ -86,14 +89,14 @@ static void expect_entry(struct model *model, uint32_t shard, uint64_t term, uin
     size_t size = payload_size(model, shard, term, index);
     uint8_t *expected = nk_alloc(size);
     payload_fill(shard, term, index, expected, size);
-    cr_assert(nk_bytes_equal(found, nk_bytes_of(expected, size)), "a wrong payload");
+    cr_assert(nk_bytes_equal(found, nk_bytes_of(expected, size)), "the payload differs");
     nk_free(expected);
 }
 
 static void visit(void *ctx, const struct raftlog_record *record)
 {
     struct visitor *visitor = ctx;
-    cr_assert_lt(record->shard, MODEL_SHARDS, "a record that was never staged");
+    cr_assert_lt(record->shard, MODEL_SHARDS, "recovered a record that was never staged");
     struct model_operation operation = {
         .shard = record->shard, .term = record->term, .index = record->index};
     switch (record->kind) {
@@ -106,13 +109,13 @@ static void visit(void *ctx, const struct raftlog_record *record)
     }
     case RAFTLOG_STATE:
         operation.kind = MODEL_STATE;
-        visitor->seen->shards[record->shard].told = record->state.released.index;
+        visitor->recovered->shards[record->shard].logged_released = record->state.released.index;
         break;
     case RAFTLOG_FORGET:
         operation.kind = MODEL_FORGET;
         break;
     }
-    view_apply(visitor->seen, &operation);
+    view_apply(visitor->recovered, &operation);
     visitor->model->visited++;
 }
 
@@ -125,53 +128,59 @@ void model_init(struct model *model, uint64_t seed, const struct raftlog_options
     nk_prng_init(&model->prng, seed);
 }
 
-static void check_released(const struct model *model, const struct model_view *seen)
+static void check_released(const struct model *model, const struct model_view *recovered)
 {
     for (size_t i = 0; i < MODEL_SHARDS; i++) {
-        const struct model_shard *found = &seen->shards[i];
-        const struct model_shard *wanted = &model->latest.shards[i];
-        cr_assert_leq(found->told, model->released_max[i], "told of more than was released");
-        for (uint64_t index = found->told + 1; wanted->announced && index <= wanted->released;
-             index++) {
-            cr_assert(found->term_at[index] != 0 || wanted->term_at[index] == 0,
-                      "an entry is gone and nothing tells of it");
+        const struct model_shard *found = &recovered->shards[i];
+        const struct model_shard *expected_state = &model->latest.shards[i];
+        cr_assert_leq(found->logged_released, model->released_max[i],
+                      "the recorded released index is too high");
+        for (uint64_t index = found->logged_released + 1;
+             expected_state->has_initial_state && index <= expected_state->released; index++) {
+            cr_assert(found->term_at[index] != 0 || expected_state->term_at[index] == 0,
+                      "an entry is missing above the recorded released index");
         }
     }
 }
 
-/* From where the log begins on it knows each configuration, though the entry may be gone. */
-static void check_configurations(struct model *model, const struct model_view *seen)
+/* Checks that the log knows every configuration from the released index on, even if the entry was
+ * dropped. */
+static void check_configurations(struct model *model, const struct model_view *recovered)
 {
     for (uint32_t id = 0; id < MODEL_SHARDS; id++) {
-        const struct model_shard *wanted = &model->latest.shards[id];
-        uint64_t last = 0; /* of the entries with a configuration */
-        for (uint64_t index = 1; wanted->announced && index <= MODEL_INDEX_MAX; index++) {
-            uint64_t term = wanted->term_at[index];
+        const struct model_shard *expected_state = &model->latest.shards[id];
+
+        /* The index of the latest configuration entry so far. */
+        uint64_t last = 0;
+        for (uint64_t index = 1; expected_state->has_initial_state && index <= MODEL_INDEX_MAX;
+             index++) {
+            uint64_t term = expected_state->term_at[index];
             if (term != 0 && entry_kind(term, index) == RAFTLOG_CONFIGURATION_KIND) {
                 last = index;
             }
-            if (last > 0 && index >= seen->shards[id].told) {
-                expect_entry(model, id, wanted->term_at[last], last,
+            if (last > 0 && index >= recovered->shards[id].logged_released) {
+                expect_entry(model, id, expected_state->term_at[last], last,
                              raftlog_configuration(model->log, id, index));
             }
         }
     }
 }
 
-/* What was seen is the acknowledged state plus a prefix of what was pending; that is what the log
- * goes on from. */
-static void settle(struct model *model, const struct model_view *seen)
+/* Checks that the recovered state is the acknowledged state plus a prefix of the pending
+ * operations, and makes it the new acknowledged state. */
+static void reconcile(struct model *model, const struct model_view *recovered)
 {
     struct model_view *view = &model->acknowledged;
     size_t i = 0;
-    while (!view_matches(seen, view)) {
-        cr_assert_lt(i, model->pending_count, "the log holds something else than what was staged");
+    while (!view_matches(recovered, view)) {
+        cr_assert_lt(i, model->pending_count,
+                     "the log does not match any prefix of the operations");
         view_apply(view, &model->pending[i]);
         i++;
     }
     model->latest = *view;
-    check_released(model, seen);
-    check_configurations(model, seen);
+    check_released(model, recovered);
+    check_configurations(model, recovered);
     model->pending_count = 0;
     model->begun_count = 0;
     model->running = false;
@@ -180,21 +189,21 @@ static void settle(struct model *model, const struct model_view *seen)
 enum nk_err model_open(struct model *model, struct sim_fs *sim)
 {
     struct nk_fs fs = sim_fs_handle(sim);
-    struct model_view *seen = nk_alloc_zero(1, sizeof *seen);
-    struct visitor visitor = {model, seen};
+    struct model_view *recovered = nk_alloc_zero(1, sizeof *recovered);
+    struct visitor visitor = {model, recovered};
     struct raftlog_fault fault = {0};
     model->visited = 0;
     enum nk_err err =
         raftlog_open(&fs, "data/raft", &model->options, visit, &visitor, &model->log, &fault);
     if (err == NK_OK) {
-        settle(model, seen);
+        reconcile(model, recovered);
         raftlog_set_retained_max(model->log, model->retained_max);
     } else {
         cr_assert_null(model->log);
         cr_assert_eq(fault.err, err);
         cr_assert_not_null(fault.what);
     }
-    nk_free(seen);
+    nk_free(recovered);
     return err;
 }
 
@@ -203,7 +212,7 @@ void model_close(struct model *model)
     raftlog_close(&model->log);
 }
 
-static void add(struct model *model, const struct model_operation *operation)
+static void add_operation(struct model *model, const struct model_operation *operation)
 {
     cr_assert_lt(model->pending_count, MODEL_OPERATION_MAX);
     model->pending[model->pending_count++] = *operation;
@@ -226,7 +235,7 @@ void model_entry(struct model *model, uint32_t shard, uint64_t index)
     };
     raftlog_stage(model->log, &record);
     nk_free(payload);
-    add(model, &operation);
+    add_operation(model, &operation);
 }
 
 void model_state(struct model *model, uint32_t shard)
@@ -237,7 +246,7 @@ void model_state(struct model *model, uint32_t shard)
     struct raftlog_record record = {
         .kind = RAFTLOG_STATE, .shard = shard, .term = operation.term, .index = operation.index};
     raftlog_stage(model->log, &record);
-    add(model, &operation);
+    add_operation(model, &operation);
 }
 
 void model_release(struct model *model, uint32_t shard, uint64_t index)
@@ -247,14 +256,14 @@ void model_release(struct model *model, uint32_t shard, uint64_t index)
     if (index > model->released_max[shard]) {
         model->released_max[shard] = index;
     }
-    add(model, &operation);
+    add_operation(model, &operation);
 }
 
 void model_forget(struct model *model, uint32_t shard)
 {
     struct model_operation operation = {MODEL_FORGET, shard, 0, 0};
     raftlog_forget(model->log, shard);
-    add(model, &operation);
+    add_operation(model, &operation);
 }
 
 bool model_begin(struct model *model)
@@ -290,7 +299,8 @@ static void step_entry(struct model *model, uint32_t id)
 {
     const struct model_shard *shard = &model->latest.shards[id];
     if (shard->last > shard->released && nk_prng_chance(&model->prng, 60000)) {
-        model->term++; /* a new leader overwrites */
+        /* Simulate a new leader that overwrites entries. */
+        model->term++;
         model_entry(model, id, nk_prng_between(&model->prng, shard->released + 1, shard->last));
     } else if (shard->last < MODEL_INDEX_MAX) {
         model_entry(model, id, shard->last + 1);
@@ -313,7 +323,8 @@ enum nk_err model_step(struct model *model)
     } else if (choice < 71) {
         model_forget(model, id);
     } else if (choice < 72 && shard->last + 10 < MODEL_INDEX_MAX) {
-        model_release(model, id, shard->last + 10); /* a snapshot was installed */
+        /* Simulate the installation of a snapshot. */
+        model_release(model, id, shard->last + 10);
     } else if (choice < 74) {
         raftlog_close_segment(model->log);
     } else if (choice < 75) {

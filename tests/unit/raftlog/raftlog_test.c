@@ -6,7 +6,7 @@
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
 #include "common/base/units.h"
-#include "services/shardhost/raftlog/layout.h"
+#include "services/shardhost/raftlog/format.h"
 #include "services/shardhost/raftlog/raftlog.h"
 #include "tests/sim/env/fs.h"
 
@@ -14,7 +14,7 @@ TestSuite(raftlog, .timeout = 60);
 
 static const struct raftlog_options options = {.segment_bytes = 4096, .recycled_max = 1};
 
-/* What an open visited, one line a record. */
+/* The records that raftlog_open visited, one per line. */
 struct transcript {
     char text[65536];
     size_t size;
@@ -115,7 +115,7 @@ static void expect_files(const struct sim_fs *sim, const char *expected)
     nk_buf_deinit(&names);
 }
 
-Test(raftlog, records_come_back_in_the_order_in_which_they_were_staged)
+Test(raftlog, recovers_records_in_staging_order)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -140,7 +140,7 @@ Test(raftlog, records_come_back_in_the_order_in_which_they_were_staged)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, the_loop_stages_the_next_group_commit_while_one_runs)
+Test(raftlog, stages_records_during_running_commit)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -161,7 +161,7 @@ Test(raftlog, the_loop_stages_the_next_group_commit_while_one_runs)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_group_commit_is_one_write_and_one_sync)
+Test(raftlog, group_commit_takes_one_write_and_one_sync)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -175,7 +175,7 @@ Test(raftlog, a_group_commit_is_one_write_and_one_sync)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, zeros_behind_the_end_keep_the_length_of_the_file)
+Test(raftlog, preallocation_keeps_file_size_constant)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -186,7 +186,9 @@ Test(raftlog, zeros_behind_the_end_keep_the_length_of_the_file)
     stage_entry(log, 1, 1, "1");
     write_group_commit(log);
     uint64_t used = sim_fs_used(sim);
-    for (uint64_t i = 2; i <= 9; i++) { /* one sector each */
+
+    /* Each group commit takes one sector. */
+    for (uint64_t i = 2; i <= 9; i++) {
         stage_entry(log, 1, i, "");
         write_group_commit(log);
         cr_expect_eq(sim_fs_used(sim), used, "group commit %u", (unsigned)i);
@@ -204,12 +206,12 @@ Test(raftlog, zeros_behind_the_end_keep_the_length_of_the_file)
     cr_expect_eq(transcript.count, 10);
     stage_entry(log, 1, 11, "");
     write_group_commit(log);
-    cr_expect_eq(sim_fs_used(sim), used + 512 + 4096, "it knows the length");
+    cr_expect_eq(sim_fs_used(sim), used + 512 + 4096, "the file size must be recovered");
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_group_commit_larger_than_a_segment_goes_on_in_the_next)
+Test(raftlog, large_group_commit_spans_segments)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -227,7 +229,7 @@ Test(raftlog, a_group_commit_larger_than_a_segment_goes_on_in_the_next)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_record_larger_than_a_segment_has_one_for_itself)
+Test(raftlog, oversized_record_gets_own_segment)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -247,7 +249,7 @@ Test(raftlog, a_record_larger_than_a_segment_has_one_for_itself)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_batch_is_closed_at_its_limit)
+Test(raftlog, splits_batches_at_size_limit)
 {
     static const struct raftlog_options large = {.segment_bytes = 8 << 20, .recycled_max = 0};
     struct sim_fs *sim = sim_fs_new(1);
@@ -266,13 +268,13 @@ Test(raftlog, a_batch_is_closed_at_its_limit)
     size_t records = 0;
     size_t batches = 0;
     while (offset < bytes.size) {
-        struct raftlog_batch_head head;
-        cr_assert(raftlog_batch_head_decode(bytes.data + offset, 1, offset, bytes.size, &head));
-        cr_expect_eq(head.commit_start, RAFTLOG_SECTOR_BYTES);
-        cr_expect_leq(head.length, RAFTLOG_BATCH_BYTES_MAX);
-        records += head.record_count;
+        struct raftlog_batch_header header;
+        cr_assert(raftlog_batch_header_decode(bytes.data + offset, 1, offset, bytes.size, &header));
+        cr_expect_eq(header.commit_start, RAFTLOG_SECTOR_BYTES);
+        cr_expect_leq(header.length, RAFTLOG_BATCH_BYTES_MAX);
+        records += header.record_count;
         batches++;
-        offset += raftlog_sectors(head.length);
+        offset += raftlog_sectors(header.length);
     }
     cr_expect_eq(records, 5);
     cr_expect_eq(batches, 3);
@@ -280,7 +282,7 @@ Test(raftlog, a_batch_is_closed_at_its_limit)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, released_segments_are_recycled_and_the_rest_removed)
+Test(raftlog, recycles_or_removes_released_segments)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -310,7 +312,7 @@ Test(raftlog, released_segments_are_recycled_and_the_rest_removed)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, states_of_a_dropped_segment_are_carried_over)
+Test(raftlog, rewrites_states_of_dropped_segment)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -335,8 +337,8 @@ Test(raftlog, states_of_a_dropped_segment_are_carried_over)
     sim_fs_free(&sim);
 }
 
-/* The STATE is in a segment that stays, and was written before the release. */
-Test(raftlog, what_was_released_is_told_before_it_goes)
+/* The existing STATE record is in a surviving segment, but it predates the release. */
+Test(raftlog, records_released_index_before_dropping_segment)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -360,8 +362,8 @@ Test(raftlog, what_was_released_is_told_before_it_goes)
     sim_fs_free(&sim);
 }
 
-/* Neither a new state nor a process that has released nothing yet tells of less. */
-Test(raftlog, what_was_told_stays_told_until_the_shard_is_forgotten)
+/* Neither a new STATE record nor a restart may lower the recorded released index. */
+Test(raftlog, released_index_persists_until_shard_is_forgotten)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -390,8 +392,8 @@ Test(raftlog, what_was_told_stays_told_until_the_shard_is_forgotten)
     sim_fs_free(&sim);
 }
 
-/* More states than a segment can take: carried over, they fill the segments that follow. */
-Test(raftlog, many_states_in_small_segments_do_not_chase_themselves)
+/* The STATE records do not fit into one segment, so rewriting them creates further segments. */
+Test(raftlog, rewriting_many_states_terminates)
 {
     static const struct raftlog_options tiny = {.segment_bytes = 1024, .recycled_max = 1};
     struct sim_fs *sim = sim_fs_new(1);
@@ -415,7 +417,7 @@ Test(raftlog, many_states_in_small_segments_do_not_chase_themselves)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_file_that_was_a_larger_segment_is_cut_to_size)
+Test(raftlog, truncates_oversized_recycled_segment)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -437,7 +439,7 @@ Test(raftlog, a_file_that_was_a_larger_segment_is_cut_to_size)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, the_oldest_holder_is_named_until_it_lets_go)
+Test(raftlog, reports_oldest_holder_until_release)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -458,7 +460,7 @@ Test(raftlog, the_oldest_holder_is_named_until_it_lets_go)
 
     log = must_open(sim, NULL);
     cr_expect(raftlog_oldest_holder(log, NULL, NULL, &shard, &index),
-              "releases are not remembered");
+              "the release was not persisted");
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
@@ -469,13 +471,13 @@ static bool is_shard_4(void *ctx, uint32_t shard)
     return shard == 4;
 }
 
-Test(raftlog, a_holder_that_is_skipped_hides_none_behind_it)
+Test(raftlog, oldest_holder_honors_skip_callback)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
     uint32_t shard = 0;
     uint64_t index = 0;
-    stage_entry(log, 4, 17, "damaged");
+    stage_entry(log, 4, 17, "skipped");
     stage_entry(log, 5, 3, "cold");
     stage_bulk(log, 1, 1, 3000);
     stage_bulk(log, 1, 2, 3000);
@@ -486,13 +488,14 @@ Test(raftlog, a_holder_that_is_skipped_hides_none_behind_it)
     cr_expect_eq(index, 3);
     raftlog_release(log, 5, 3, 0);
     cr_expect_not(raftlog_oldest_holder(log, is_shard_4, NULL, &shard, &index));
-    cr_expect(raftlog_oldest_holder(log, NULL, NULL, &shard, &index), "its records are kept");
+    cr_expect(raftlog_oldest_holder(log, NULL, NULL, &shard, &index),
+              "the skipped shard still holds its segment");
     cr_expect_eq(shard, 4);
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
 
-Test(raftlog, forgetting_a_shard_that_the_log_does_not_know_writes_nothing)
+Test(raftlog, forgetting_unknown_shard_writes_nothing)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -502,7 +505,7 @@ Test(raftlog, forgetting_a_shard_that_the_log_does_not_know_writes_nothing)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_full_disk_keeps_the_group_commit_for_another_attempt)
+Test(raftlog, retries_group_commit_after_disk_full)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -526,7 +529,7 @@ Test(raftlog, a_full_disk_keeps_the_group_commit_for_another_attempt)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_full_disk_without_room_for_a_segment_is_told)
+Test(raftlog, reports_no_space_for_new_segment)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -543,16 +546,18 @@ Test(raftlog, a_full_disk_without_room_for_a_segment_is_told)
     sim_fs_free(&sim);
 }
 
-/* Another program has taken the rest of the disk. */
-Test(raftlog, the_reserve_has_room_for_the_records_of_a_start)
+/* Another program has filled the disk. */
+Test(raftlog, reserve_allows_writes_on_full_disk)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
-    struct raftlog_options reserving = {.segment_bytes = 1 << 20, .reserve_bytes = 64 << 10};
+    struct raftlog_options with_reserve = {.segment_bytes = 1 << 20, .reserve_bytes = 64 << 10};
     static struct transcript ignored;
     struct raftlog *log = NULL;
-    for (uint64_t i = 1; i <= 3; i++) { /* it is there again when there is room */
-        cr_assert_eq(raftlog_open(&fs, "raft", &reserving, visit, &ignored, &log, NULL), NK_OK);
+
+    /* The reserve is refilled at each start, once space is available again. */
+    for (uint64_t i = 1; i <= 3; i++) {
+        cr_assert_eq(raftlog_open(&fs, "raft", &with_reserve, visit, &ignored, &log, NULL), NK_OK);
         sim_fs_limit_space(sim, sim_fs_used(sim));
         stage_bulk(log, 1, 2 * i, 20000);
         write_group_commit(log);
@@ -565,8 +570,9 @@ Test(raftlog, the_reserve_has_room_for_the_records_of_a_start)
     sim_fs_free(&sim);
 }
 
-/* What the reserve gives back beyond the group commit is for other small files. */
-Test(raftlog, on_a_full_disk_zeros_take_no_room)
+/* Space that is freed from the reserve but not needed by the group commit must remain available to
+ * other files. */
+Test(raftlog, skips_preallocation_on_full_disk)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -584,7 +590,7 @@ Test(raftlog, on_a_full_disk_zeros_take_no_room)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_full_disk_costs_the_spares_first)
+Test(raftlog, deletes_spares_first_on_full_disk)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -604,8 +610,9 @@ Test(raftlog, a_full_disk_costs_the_spares_first)
     sim_fs_free(&sim);
 }
 
-/* On a full disk writes are refused, so no later record would make room. */
-Test(raftlog, segments_that_nobody_needs_go_without_a_record)
+/* Client writes are rejected while the disk is full, so dropping segments must not depend on a new
+ * record. */
+Test(raftlog, drops_released_segments_without_new_records)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -614,7 +621,7 @@ Test(raftlog, segments_that_nobody_needs_go_without_a_record)
         stage_bulk(log, 1, i, 3000);
         write_group_commit(log);
     }
-    cr_expect_not(raftlog_begin(log), "all are needed");
+    cr_expect_not(raftlog_begin(log), "all segments are needed");
     raftlog_release(log, 1, 3, 0);
     write_group_commit(log);
     expect_files(sim, "0000000000000001.old\n0000000000000004.log\n0000000000000004.top\n");
@@ -627,8 +634,8 @@ Test(raftlog, segments_that_nobody_needs_go_without_a_record)
     sim_fs_free(&sim);
 }
 
-/* After a load all that is left may lie in the newest segment. */
-Test(raftlog, a_closed_segment_goes_although_it_is_the_newest)
+/* After a burst of writes, all remaining data may be in the newest segment. */
+Test(raftlog, drops_newest_segment_once_closed)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -637,7 +644,7 @@ Test(raftlog, a_closed_segment_goes_although_it_is_the_newest)
     write_group_commit(log);
     cr_expect_gt(raftlog_newest_bytes(log), 2000);
     raftlog_release(log, 1, 1, 0);
-    cr_expect_not(raftlog_begin(log), "it may still get records");
+    cr_expect_not(raftlog_begin(log), "the newest segment is still open");
     raftlog_close_segment(log);
     write_group_commit(log);
     cr_expect_lt(raftlog_newest_bytes(log), 2000);
@@ -651,7 +658,7 @@ Test(raftlog, a_closed_segment_goes_although_it_is_the_newest)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_closed_segment_without_a_state_stays_the_only_one)
+Test(raftlog, keeps_only_segment_if_it_has_no_state)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -667,7 +674,7 @@ Test(raftlog, a_closed_segment_without_a_state_stays_the_only_one)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, spares_go_when_none_are_wished_for)
+Test(raftlog, deletes_spares_when_limit_is_lowered)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -686,7 +693,7 @@ Test(raftlog, spares_go_when_none_are_wished_for)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, states_that_fill_the_segments_are_not_written_again_and_again)
+Test(raftlog, does_not_rewrite_states_without_freeing_space)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -700,7 +707,7 @@ Test(raftlog, states_that_fill_the_segments_are_not_written_again_and_again)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, after_a_failed_sync_the_log_is_dead)
+Test(raftlog, failed_sync_is_permanent)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -714,12 +721,12 @@ Test(raftlog, after_a_failed_sync_the_log_is_dead)
     cr_expect_eq(fault->offset, 512);
     uint64_t operations = sim_fs_operations(sim);
     cr_expect_eq(raftlog_write(log), NK_IO);
-    cr_expect_eq(sim_fs_operations(sim), operations, "it does not try");
+    cr_expect_eq(sim_fs_operations(sim), operations, "no I/O may be attempted");
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
 
-Test(raftlog, what_was_visited_survives_although_its_sync_failed_before)
+Test(raftlog, recovered_records_are_durable_after_failed_sync)
 {
     for (uint64_t seed = 0; seed < 200; seed++) {
         struct nk_prng prng;
@@ -745,7 +752,7 @@ Test(raftlog, what_was_visited_survives_although_its_sync_failed_before)
     }
 }
 
-/* Three segments; the last has three group commits. */
+/* Creates a log with three segments, the last of which contains three group commits. */
 static struct sim_fs *three_segments(void)
 {
     struct sim_fs *sim = sim_fs_new(1);
@@ -762,7 +769,7 @@ static struct sim_fs *three_segments(void)
     return sim;
 }
 
-Test(raftlog, a_missing_segment_is_corruption)
+Test(raftlog, rejects_missing_segment)
 {
     static struct transcript transcript;
     struct raftlog_fault fault = {0};
@@ -774,11 +781,13 @@ Test(raftlog, a_missing_segment_is_corruption)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_missing_newest_segment_is_corruption)
+Test(raftlog, rejects_missing_newest_segment)
 {
     static struct transcript transcript;
     struct raftlog_fault fault = {0};
-    for (uint64_t last = 3; last > 0; last--) { /* it alone, then with those before it */
+
+    /* Remove the newest segment, first alone and then together with its predecessors. */
+    for (uint64_t last = 3; last > 0; last--) {
         struct sim_fs *sim = three_segments();
         struct nk_fs fs = sim_fs_handle(sim);
         for (uint64_t i = last; i <= 3; i++) {
@@ -789,13 +798,14 @@ Test(raftlog, a_missing_newest_segment_is_corruption)
         cr_expect_eq(try_open(sim, &transcript, &fault), NK_CORRUPT);
         cr_expect_str_eq(fault.file, "raft/0000000000000003.log");
         cr_expect_eq(transcript.count, 0);
-        cr_expect(sim_fs_exists(sim, "raft/0000000000000003.top"), "nothing was changed");
+        cr_expect(sim_fs_exists(sim, "raft/0000000000000003.top"),
+                  "the files must not be modified");
         sim_fs_free(&sim);
     }
 }
 
-/* It is a second witness: the segments alone are a log, too. */
-Test(raftlog, a_mark_that_is_missing_is_made_again)
+/* The marker file only helps to detect a missing segment. The log is complete without it. */
+Test(raftlog, recreates_missing_marker_file)
 {
     struct sim_fs *sim = three_segments();
     struct nk_fs fs = sim_fs_handle(sim);
@@ -809,7 +819,7 @@ Test(raftlog, a_mark_that_is_missing_is_made_again)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, spares_without_any_segment_are_corruption)
+Test(raftlog, rejects_spares_without_segments)
 {
     static struct transcript transcript;
     struct sim_fs *sim = three_segments();
@@ -822,7 +832,7 @@ Test(raftlog, spares_without_any_segment_are_corruption)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_later_format_is_refused_and_left_alone)
+Test(raftlog, rejects_newer_format_without_modifying_it)
 {
     static struct transcript transcript;
     struct raftlog_fault fault = {0};
@@ -847,7 +857,7 @@ Test(raftlog, a_later_format_is_refused_and_left_alone)
     sim_fs_free(&sim);
 }
 
-/* A log of one group commit, whose second record has the kind `kind`. */
+/* Creates a log with one group commit, whose second record has the given kind. */
 static struct sim_fs *log_with_kind(uint8_t kind)
 {
     struct sim_fs *sim = sim_fs_new(1);
@@ -860,7 +870,7 @@ static struct sim_fs *log_with_kind(uint8_t kind)
     struct nk_buf file = {0};
     sim_fs_read(sim, "raft/0000000000000001.log", &file);
     uint8_t *batch = file.data + RAFTLOG_SECTOR_BYTES;
-    batch[RAFTLOG_BATCH_HEAD_BYTES + RAFTLOG_RECORD_HEAD_BYTES + strlen("one") + 4] = kind;
+    batch[RAFTLOG_BATCH_HEADER_BYTES + RAFTLOG_RECORD_HEADER_BYTES + strlen("one") + 4] = kind;
     (void)raftlog_batch_seal(batch);
     struct nk_fs fs = sim_fs_handle(sim);
     cr_assert_eq(nk_fs_remove(&fs, "raft/0000000000000001.log"), NK_OK);
@@ -869,7 +879,7 @@ static struct sim_fs *log_with_kind(uint8_t kind)
     return sim;
 }
 
-Test(raftlog, optional_records_of_later_versions_are_skipped)
+Test(raftlog, skips_unknown_optional_records)
 {
     static struct transcript transcript;
     struct sim_fs *sim = log_with_kind(200);
@@ -879,17 +889,17 @@ Test(raftlog, optional_records_of_later_versions_are_skipped)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, other_records_of_later_versions_are_refused)
+Test(raftlog, rejects_unknown_required_records)
 {
     static struct transcript transcript;
     struct raftlog_fault fault = {0};
     struct sim_fs *sim = log_with_kind(100);
     cr_expect_eq(try_open(sim, &transcript, &fault), NK_FORMAT_TOO_NEW);
-    cr_expect_str_eq(fault.what, "a later version wrote a record");
+    cr_expect_str_eq(fault.what, "record was written by a newer version");
     sim_fs_free(&sim);
 }
 
-Test(raftlog, foreign_files_are_left_alone)
+Test(raftlog, ignores_foreign_files)
 {
     struct sim_fs *sim = sim_fs_new(1);
     sim_fs_put(sim, "raft/LOCK", nk_bytes_of_string("x"));
@@ -902,19 +912,19 @@ Test(raftlog, foreign_files_are_left_alone)
     sim_fs_free(&sim);
 }
 
-/* Each byte of each file, flipped on its own. */
-Test(raftlog, a_flipped_byte_never_makes_a_wrong_record)
+/* Flips one bit in each byte of each segment in turn. */
+Test(raftlog, bit_flip_never_yields_wrong_record)
 {
-    struct sim_fs *master = three_segments();
-    static struct transcript whole;
+    struct sim_fs *source = three_segments();
+    static struct transcript original;
     static struct transcript transcript;
-    cr_assert_eq(try_open(master, &whole, NULL), NK_OK);
-    cr_assert_eq(whole.count, 10);
+    cr_assert_eq(try_open(source, &original, NULL), NK_OK);
+    cr_assert_eq(original.count, 10);
     struct nk_buf files[3] = {{0}};
     static char names[3][32];
     for (size_t i = 0; i < 3; i++) {
         (void)snprintf(names[i], sizeof names[i], "raft/%016zx.log", i + 1);
-        sim_fs_read(master, names[i], &files[i]);
+        sim_fs_read(source, names[i], &files[i]);
     }
     size_t corrupt = 0;
     size_t cut = 0;
@@ -928,7 +938,7 @@ Test(raftlog, a_flipped_byte_never_makes_a_wrong_record)
             sim_fs_flip(sim, names[i], offset, (uint8_t)(1 << offset % 8));
             struct raftlog_fault fault = {0};
             enum nk_err err = try_open(sim, &transcript, &fault);
-            cr_assert_eq(memcmp(whole.text, transcript.text, transcript.size), 0);
+            cr_assert_eq(memcmp(original.text, transcript.text, transcript.size), 0);
             if (err == NK_CORRUPT) {
                 cr_assert_str_eq(fault.file, names[i], "%zu %s", offset, fault.what);
                 corrupt++;
@@ -937,7 +947,7 @@ Test(raftlog, a_flipped_byte_never_makes_a_wrong_record)
                 cr_assert(transcript.count == 10 || transcript.count == 8, "%s %zu", names[i],
                           offset);
                 cr_assert(transcript.count == 10 || i == 2,
-                          "only the last group commit can be cut");
+                          "only the last group commit may be truncated");
                 *(transcript.count == 10 ? &harmless : &cut) += 1;
             }
             sim_fs_free(&sim);
@@ -949,12 +959,12 @@ Test(raftlog, a_flipped_byte_never_makes_a_wrong_record)
     cr_expect_gt(corrupt, 3 * 512 + 2 * 3000);
     cr_expect_eq(cut, 32 + 2 * 28 + 8 + 200, "the last group commit, without its padding");
     cr_expect_gt(harmless, 0);
-    sim_fs_free(&master);
+    sim_fs_free(&source);
 }
 
-/* A group commit of several batches: the first is torn, the others are whole.  They must never come
- * back.  / */
-Test(raftlog, whole_batches_behind_a_torn_one_are_cut_for_good)
+/* The first batch of a group commit is torn, and the others are intact. The intact batches must
+ * never reappear. */
+Test(raftlog, discards_intact_batches_after_torn_batch)
 {
     static const struct raftlog_options large = {.segment_bytes = 16 << 20, .recycled_max = 0};
     struct sim_fs *sim = sim_fs_new(1);
@@ -977,8 +987,10 @@ Test(raftlog, whole_batches_behind_a_torn_one_are_cut_for_good)
     const struct raftlog_cut *cut = raftlog_cut(log);
     cr_assert_not_null(cut);
     cr_expect_eq(cut->offset, 1024);
-    cr_expect_gt(cut->size_bytes, 3 * 900000, "the whole batches behind it too");
-    stage_bulk(log, 1, 2, 900000); /* the very bytes that were torn */
+    cr_expect_gt(cut->size_bytes, 3 * 900000, "the intact batches must be included");
+
+    /* Write the same bytes as the torn batch, which would make the old batches valid again. */
+    stage_bulk(log, 1, 2, 900000);
     write_group_commit(log);
     raftlog_close(&log);
 
@@ -989,13 +1001,14 @@ Test(raftlog, whole_batches_behind_a_torn_one_are_cut_for_good)
     sim_fs_free(&sim);
 }
 
-/* A tail that is not whole is cut, since a crash leaves such ones, but not in silence: damage of a
- * group commit that was answered looks the same. */
-Test(raftlog, a_cut_tail_is_told_with_file_offset_and_size)
+/* A torn tail is truncated, but it must be reported because corruption of an acknowledged group
+ * commit looks the same. */
+Test(raftlog, reports_location_of_torn_tail)
 {
-    /* Where in the last group commit: head, first record, payload. */
-    static const uint64_t places[] = {0, 5, 9, 17, 25, 40, 100, 700};
-    for (size_t i = 0; i < NK_COUNT_OF(places); i++) {
+    /* The offsets cover the batch header, the record header and the payload of the last group
+     * commit. */
+    static const uint64_t offsets[] = {0, 5, 9, 17, 25, 40, 100, 700};
+    for (size_t i = 0; i < NK_COUNT_OF(offsets); i++) {
         struct sim_fs *sim = sim_fs_new(1);
         struct raftlog *log = must_open(sim, NULL);
         stage_entry(log, 1, 1, "one");
@@ -1005,26 +1018,27 @@ Test(raftlog, a_cut_tail_is_told_with_file_offset_and_size)
         raftlog_close(&log);
         static struct transcript transcript;
         log = must_open(sim, &transcript);
-        cr_expect_null(raftlog_cut(log), "nothing is wrong yet");
+        cr_expect_null(raftlog_cut(log), "the log is still intact");
         cr_expect_eq(transcript.count, 2);
         raftlog_close(&log);
 
-        sim_fs_flip(sim, "raft/0000000000000001.log", 1024 + places[i], 1);
+        sim_fs_flip(sim, "raft/0000000000000001.log", 1024 + offsets[i], 1);
         log = must_open(sim, &transcript);
         cr_expect_eq(transcript.count, 1);
         const struct raftlog_cut *cut = raftlog_cut(log);
-        cr_assert_not_null(cut, "place %zu", i);
+        cr_assert_not_null(cut, "case %zu", i);
         cr_expect_str_eq(cut->file, "raft/0000000000000001.log");
-        cr_expect_eq(cut->offset, 1024, "place %zu", i);
-        cr_expect_eq(cut->size_bytes, 1024, "place %zu: %llu", i,
+        cr_expect_eq(cut->offset, 1024, "case %zu", i);
+        cr_expect_eq(cut->size_bytes, 1024, "case %zu: %llu", i,
                      (unsigned long long)cut->size_bytes);
         raftlog_close(&log);
         sim_fs_free(&sim);
     }
 }
 
-/* What a former use left behind the end is no tail; what was written there since is one. */
-Test(raftlog, in_a_recycled_segment_only_its_own_batches_are_a_tail)
+/* Stale data from a previous use of the file is not reported as a torn tail, but a batch of the
+ * current segment is. */
+Test(raftlog, stale_data_in_recycled_segment_is_not_torn_tail)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -1052,11 +1066,15 @@ Test(raftlog, in_a_recycled_segment_only_its_own_batches_are_a_tail)
     cr_assert_not_null(newest);
     strncat(name, newest, sizeof name - 6);
     nk_buf_deinit(&names);
-    sim_fs_flip(sim, name, 512 + 100, 1); /* each such segment has one group commit or more */
+
+    /* Corrupt the first group commit of the newest segment. */
+    sim_fs_flip(sim, name, 512 + 100, 1);
     static struct transcript transcript;
     struct raftlog_fault fault = {0};
     enum nk_err err = try_open(sim, &transcript, &fault);
-    if (err == NK_OK) { /* it was the last group commit */
+
+    /* The open succeeds only if that was also the last group commit. */
+    if (err == NK_OK) {
         log = must_open(sim, &transcript);
         cr_expect_not_null(raftlog_cut(log));
         raftlog_close(&log);
@@ -1066,7 +1084,7 @@ Test(raftlog, in_a_recycled_segment_only_its_own_batches_are_a_tail)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, whether_there_is_a_log_is_told_without_making_one)
+Test(raftlog, exists_does_not_create_log)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -1080,12 +1098,12 @@ Test(raftlog, whether_there_is_a_log_is_told_without_making_one)
     cr_expect(exists);
     cr_assert_eq(nk_fs_remove(&fs, "raft/0000000000000001.log"), NK_OK);
     cr_assert_eq(raftlog_exists(&fs, "raft", &exists), NK_OK);
-    cr_expect(!exists, "an empty directory is no log");
+    cr_expect(!exists, "a directory without segments is not a log");
     sim_fs_free(&sim);
 }
 
-/* Two group commits: the first is damaged, so the second proves that it had been synced. */
-Test(raftlog, a_damaged_group_commit_before_a_later_one_is_corruption)
+/* The second group commit proves that the corrupt first one had been synced. */
+Test(raftlog, rejects_corrupt_commit_before_later_commit)
 {
     static struct transcript transcript;
     struct sim_fs *sim = sim_fs_new(1);
@@ -1103,26 +1121,27 @@ Test(raftlog, a_damaged_group_commit_before_a_later_one_is_corruption)
     cr_expect_eq(fault.offset, 512);
     struct nk_buf after = {0};
     sim_fs_read(sim, "raft/0000000000000001.log", &after);
-    cr_expect(nk_bytes_equal(nk_buf_bytes(&before), nk_buf_bytes(&after)), "nothing was changed");
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&before), nk_buf_bytes(&after)),
+              "the files must not be modified");
     nk_buf_deinit(&before);
     nk_buf_deinit(&after);
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_sync_marker_tells_a_damaged_last_group_commit_from_a_torn_one)
+Test(raftlog, sync_marker_distinguishes_corruption_from_torn_write)
 {
     static struct transcript transcript;
-    const struct raftlog_options marking = {.segment_bytes = 4096, .sync_markers = true};
+    const struct raftlog_options with_markers = {.segment_bytes = 4096, .sync_markers = true};
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
     struct raftlog *log;
-    cr_assert_eq(raftlog_open(&fs, "raft", &marking, visit, &transcript, &log, NULL), NK_OK);
+    cr_assert_eq(raftlog_open(&fs, "raft", &with_markers, visit, &transcript, &log, NULL), NK_OK);
     stage_entry(log, 1, 1, "one");
     write_group_commit(log);
     raftlog_close(&log);
     log = must_open(sim, &transcript);
     cr_expect_eq(transcript.count, 1);
-    cr_expect_null(raftlog_cut(log), "a marker is no torn tail");
+    cr_expect_null(raftlog_cut(log), "the sync marker must not be reported as a torn tail");
     raftlog_close(&log);
     for (uint64_t offset = 512; offset < 512 + 32 + 28 + 3; offset++) {
         struct raftlog_fault fault = {0};
@@ -1134,20 +1153,23 @@ Test(raftlog, a_sync_marker_tells_a_damaged_last_group_commit_from_a_torn_one)
     sim_fs_free(&sim);
 }
 
-/* Only the last group commit has the vote, and the power goes off. */
-Test(raftlog, the_sync_marker_is_durable_when_a_segment_is_dropped)
+/* The last group commit holds the only copy of the vote when the power fails. */
+Test(raftlog, syncs_marker_before_dropping_segment)
 {
     static struct transcript transcript;
-    const struct raftlog_options marking = {.segment_bytes = 4096, .sync_markers = true};
+    const struct raftlog_options with_markers = {.segment_bytes = 4096, .sync_markers = true};
     for (uint64_t seed = 1; seed <= 50; seed++) {
         struct sim_fs *sim = sim_fs_new(seed);
         struct nk_fs fs = sim_fs_handle(sim);
         struct raftlog *log;
-        cr_assert_eq(raftlog_open(&fs, "raft", &marking, visit, &transcript, &log, NULL), NK_OK);
+        cr_assert_eq(raftlog_open(&fs, "raft", &with_markers, visit, &transcript, &log, NULL),
+                     NK_OK);
         stage_state(log, 1, 4, 2);
         stage_bulk(log, 1, 1, 2500);
         write_group_commit(log);
-        stage_bulk(log, 1, 2, 2200); /* in the second segment, up to byte 3,072 */
+
+        /* This entry fills the second segment up to byte 3,072. */
+        stage_bulk(log, 1, 2, 2200);
         write_group_commit(log);
         raftlog_release(log, 1, 1, 0);
         write_group_commit(log);
@@ -1164,14 +1186,14 @@ Test(raftlog, the_sync_marker_is_durable_when_a_segment_is_dropped)
     }
 }
 
-Test(raftlog, a_log_that_ends_before_its_sync_marker_is_corrupt)
+Test(raftlog, rejects_log_that_ends_before_sync_marker)
 {
     static struct transcript transcript;
-    const struct raftlog_options marking = {.segment_bytes = 4096, .sync_markers = true};
+    const struct raftlog_options with_markers = {.segment_bytes = 4096, .sync_markers = true};
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
     struct raftlog *log;
-    cr_assert_eq(raftlog_open(&fs, "raft", &marking, visit, &transcript, &log, NULL), NK_OK);
+    cr_assert_eq(raftlog_open(&fs, "raft", &with_markers, visit, &transcript, &log, NULL), NK_OK);
     for (uint64_t index = 1; index <= 3; index++) {
         stage_entry(log, 1, index, "one");
         write_group_commit(log);
@@ -1187,12 +1209,14 @@ Test(raftlog, a_log_that_ends_before_its_sync_marker_is_corrupt)
     }
     nk_fs_close(&fs, &file);
     sim_fs_flip(sim, "raft/0000000000000001.top", 9, 1);
-    log = must_open(sim, &transcript); /* a damaged marker says nothing */
+
+    /* A corrupt sync marker is ignored. */
+    log = must_open(sim, &transcript);
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
 
-Test(raftlog, the_former_use_of_a_recycled_segment_never_shows)
+Test(raftlog, ignores_stale_records_in_recycled_segment)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -1211,7 +1235,7 @@ Test(raftlog, the_former_use_of_a_recycled_segment_never_shows)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, it_counts_what_it_does)
+Test(raftlog, updates_statistics)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -1227,7 +1251,7 @@ Test(raftlog, it_counts_what_it_does)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, it_describes_itself_on_one_line)
+Test(raftlog, describes_state_on_one_line)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -1247,7 +1271,7 @@ Test(raftlog, it_describes_itself_on_one_line)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, a_second_group_commit_beside_a_running_one_is_a_programmer_error, .signal = SIGABRT)
+Test(raftlog, concurrent_group_commit_aborts, .signal = SIGABRT)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);
@@ -1256,7 +1280,7 @@ Test(raftlog, a_second_group_commit_beside_a_running_one_is_a_programmer_error, 
     (void)raftlog_begin(log);
 }
 
-Test(raftlog, staging_a_forget_is_a_programmer_error, .signal = SIGABRT)
+Test(raftlog, staging_forget_record_aborts, .signal = SIGABRT)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = must_open(sim, NULL);

@@ -1,4 +1,4 @@
-/* Entries that only other replicas need: which the log still has, and reading them. */
+/* Tests how the log retains, locates and reads entries for lagging followers. */
 
 #include <criterion/criterion.h>
 
@@ -8,7 +8,7 @@
 
 TestSuite(raftlog_retained, .timeout = 20);
 
-/* ---- What the log has ---- */
+/* ---- Spans ---- */
 
 static void add(struct raftlog_spans *spans, uint64_t segment, uint64_t index, uint64_t term)
 {
@@ -21,7 +21,7 @@ static uint64_t term_of(const struct raftlog_spans *spans, uint64_t index)
     return span != NULL ? span->term : 0;
 }
 
-Test(raftlog_retained, entries_are_found_by_segment_and_term)
+Test(raftlog_retained, spans_map_entries_to_segment_and_term)
 {
     struct raftlog_spans spans = {0};
     for (uint64_t index = 1; index <= 9; index++) {
@@ -40,7 +40,7 @@ Test(raftlog_retained, entries_are_found_by_segment_and_term)
     raftlog_spans_deinit(&spans);
 }
 
-Test(raftlog_retained, an_entry_voids_those_from_its_index_on)
+Test(raftlog_retained, entry_overwrites_later_entries)
 {
     struct raftlog_spans spans = {0};
     for (uint64_t index = 1; index <= 9; index++) {
@@ -53,13 +53,14 @@ Test(raftlog_retained, an_entry_voids_those_from_its_index_on)
     raftlog_spans_deinit(&spans);
 }
 
-/* A log whose first segments are gone begins anywhere, perhaps with void entries. */
-Test(raftlog_retained, what_lies_behind_a_gap_does_not_count)
+/* After segments have been dropped, the log can start at any index, and even with overwritten
+ * entries. */
+Test(raftlog_retained, gap_discards_earlier_spans)
 {
     struct raftlog_spans spans = {0};
     add(&spans, 3, 7, 1);
     add(&spans, 3, 8, 1);
-    cr_expect_null(raftlog_spans_find(&spans, 7), "the term before it is not known");
+    cr_expect_null(raftlog_spans_find(&spans, 7), "the preceding term is unknown");
     cr_expect_eq(term_of(&spans, 8), 1);
     add(&spans, 3, 5, 2);
     cr_expect_null(raftlog_spans_find(&spans, 5));
@@ -72,10 +73,12 @@ Test(raftlog_retained, what_lies_behind_a_gap_does_not_count)
     raftlog_spans_deinit(&spans);
 }
 
-Test(raftlog_retained, a_snapshot_voids_entries_that_contradict_it)
+Test(raftlog_retained, snapshot_discards_conflicting_spans)
 {
     const struct raftlog_position bases[] = {{5, 1}, {5, 3}, {9, 3}, {5, 3}};
-    const uint64_t first[] = {1, 6, 10, 10}; /* that can be had from then on */
+
+    /* The first available index after each snapshot. */
+    const uint64_t first[] = {1, 6, 10, 10};
     struct raftlog_spans spans = {0};
     for (uint64_t index = 1; index <= 6; index++) {
         add(&spans, 1, index, 1);
@@ -116,7 +119,7 @@ static void commit(struct raftlog *log)
     raftlog_end(log);
 }
 
-/* Each entry fills most of a segment. */
+/* Appends entries that each fill most of a segment. */
 static void append(struct raftlog *log, uint64_t first, uint64_t last, uint64_t term)
 {
     static uint8_t payload[2500];
@@ -136,7 +139,7 @@ struct seen {
     size_t count;
 };
 
-static void see(void *visitor, const struct raftlog_record *record)
+static void collect_index(void *visitor, const struct raftlog_record *record)
 {
     struct seen *seen = visitor;
     cr_assert_lt(seen->count, NK_COUNT_OF(seen->indexes));
@@ -152,13 +155,13 @@ static struct seen read_from(struct raftlog *log, uint64_t index)
     struct raftlog_place place;
     cr_assert(raftlog_find(log, 1, index, &place));
     while (raftlog_read_begin(log, place, &reading)) {
-        cr_assert_eq(raftlog_read(log, &reading, 100, see, &seen), NK_OK);
+        cr_assert_eq(raftlog_read(log, &reading, 100, collect_index, &seen), NK_OK);
         place = reading.place;
     }
     return seen;
 }
 
-Test(raftlog_retained, segments_stay_for_others_as_far_as_they_may_and_can_be_read)
+Test(raftlog_retained, retains_readable_segments_up_to_limit)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = open_log(sim, 10000);
@@ -170,7 +173,7 @@ Test(raftlog_retained, segments_stay_for_others_as_far_as_they_may_and_can_be_re
     cr_expect_leq(retained, 10000);
     cr_expect_geq(segments, 2);
     struct raftlog_place place;
-    cr_expect_not(raftlog_find(log, 1, 3, &place), "it had to go");
+    cr_expect_not(raftlog_find(log, 1, 3, &place), "the segment exceeds the retention limit");
     struct seen seen = read_from(log, 8);
     cr_assert_eq(seen.count, 2);
     cr_expect_eq(seen.indexes[0], 8);
@@ -179,7 +182,7 @@ Test(raftlog_retained, segments_stay_for_others_as_far_as_they_may_and_can_be_re
 
     raftlog_close(&log);
     log = open_log(sim, 10000);
-    cr_expect_eq(read_from(log, 8).count, 2, "also after a restart");
+    cr_expect_eq(read_from(log, 8).count, 2, "the entries must survive a restart");
     raftlog_release(log, 1, 8, 1);
     raftlog_set_retained_max(log, 0);
     commit(log);
@@ -189,15 +192,15 @@ Test(raftlog_retained, segments_stay_for_others_as_far_as_they_may_and_can_be_re
     sim_fs_free(&sim);
 }
 
-static void see_released(void *visitor, const struct raftlog_record *record)
+static void collect_released(void *visitor, const struct raftlog_record *record)
 {
     if (record->kind == RAFTLOG_STATE) {
         *(uint64_t *)visitor = record->state.released.index;
     }
 }
 
-/* A start without tables takes all entries behind that into memory. */
-Test(raftlog_retained, the_log_says_what_was_released_although_it_stays)
+/* A restart without tables loads all entries after the recorded released index into memory. */
+Test(raftlog_retained, records_released_index_for_retained_segments)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -211,23 +214,24 @@ Test(raftlog_retained, the_log_says_what_was_released_although_it_stays)
     }
     append(log, 9, 9, 1);
     size_t segments;
-    cr_expect_gt(raftlog_retained(log, &segments), 8 * 2500, "all are there");
+    cr_expect_gt(raftlog_retained(log, &segments), 8 * 2500, "all segments must be retained");
     raftlog_close(&log);
     uint64_t released = 0;
-    cr_assert_eq(raftlog_open(&fs, "raft", &options, see_released, &released, &log, NULL), NK_OK);
+    cr_assert_eq(raftlog_open(&fs, "raft", &options, collect_released, &released, &log, NULL),
+                 NK_OK);
     cr_expect_eq(released, 8);
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
 
-/* Another program has taken the rest of the disk, and the log goes on. */
-Test(raftlog_retained, on_a_full_disk_segments_for_others_go_before_the_reserve)
+/* The log must remain writable after another program has filled the disk. */
+Test(raftlog_retained, full_disk_drops_retained_segments_before_using_reserve)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
-    const struct raftlog_options reserving = {.segment_bytes = 4096, .reserve_bytes = 32 << 10};
+    const struct raftlog_options with_reserve = {.segment_bytes = 4096, .reserve_bytes = 32 << 10};
     struct raftlog *log;
-    cr_assert_eq(raftlog_open(&fs, "raft", &reserving, ignore, NULL, &log, NULL), NK_OK);
+    cr_assert_eq(raftlog_open(&fs, "raft", &with_reserve, ignore, NULL, &log, NULL), NK_OK);
     raftlog_set_retained_max(log, 100000);
     for (uint64_t index = 1; index <= 12; index++) {
         append(log, index, index, 1);
@@ -244,17 +248,17 @@ Test(raftlog_retained, on_a_full_disk_segments_for_others_go_before_the_reserve)
         cr_assert_eq(nk_fs_open(&fs, "raft/reserve", NK_FS_READ, &reserve), NK_OK);
         cr_assert_eq(nk_fs_size(&fs, reserve, &reserve_bytes), NK_OK);
         nk_fs_close(&fs, &reserve);
-        cr_expect_eq(reserve_bytes, reserving.reserve_bytes, "entry %zu", (size_t)index);
+        cr_expect_eq(reserve_bytes, with_reserve.reserve_bytes, "entry %zu", (size_t)index);
     }
     (void)raftlog_retained(log, &segments);
-    cr_expect_geq(segments, 1, "only as many as it takes");
+    cr_expect_geq(segments, 1, "no more segments than necessary may be dropped");
     cr_expect_leq(segments, 3);
     cr_expect_eq(read_from(log, 13).count, 10);
     raftlog_close(&log);
     sim_fs_free(&sim);
 }
 
-Test(raftlog_retained, only_what_is_durable_is_read_and_a_segment_that_goes_meanwhile_is_noticed)
+Test(raftlog_retained, reads_only_durable_records_and_detects_dropped_segment)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct raftlog *log = open_log(sim, 100000);
@@ -270,7 +274,7 @@ Test(raftlog_retained, only_what_is_durable_is_read_and_a_segment_that_goes_mean
     raftlog_set_retained_max(log, 0);
     commit(log);
     struct seen seen = {0};
-    cr_expect_eq(raftlog_read(log, &reading, 100, see, &seen), NK_NOT_FOUND);
+    cr_expect_eq(raftlog_read(log, &reading, 100, collect_index, &seen), NK_NOT_FOUND);
     cr_expect_eq(seen.count, 0);
     raftlog_close(&log);
     sim_fs_free(&sim);

@@ -88,7 +88,7 @@ Test(log_clock, a_new_shard_starts_at_the_wall_clock_but_a_shard_with_lost_data_
     log_clock_init(&clock, (struct kv_time){0}, &(struct raft_restore){0});
     cr_expect_eq(elect(&clock, 3, 1, 1), WALL_MS);
     log_clock_init(&clock, (struct kv_time){0},
-                   &(struct raft_restore){.applied = 10, .applied_term = 4, .damaged = true});
+                   &(struct raft_restore){.applied = 10, .applied_term = 4, .corrupt = true});
     cr_expect_lt(elect(&clock, 3, 11, 5), STAMP_MS);
 }
 

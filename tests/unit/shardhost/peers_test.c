@@ -327,7 +327,7 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
         .index = 40,
         .index_term = 2,
         .commit = 39,
-        .checkpoint = &checkpoint,
+        .snapshot = &checkpoint,
         .entries = entries,
         .entry_count = 2,
     };
@@ -339,13 +339,13 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
     peers_send(mesh.hosts[0].peers, 10, &first, (struct peers_time){5, 2, true});
     struct raft_message reply = {.type = RAFT_MESSAGE_APPEND_REPLY,
                                  .to_store = 101,
-                                 .refused = 1,
+                                 .rejected_index = 1,
                                  .durable = 2,
                                  .epoch = 3,
                                  .no_room = true,
-                                 .gone = true,
+                                 .not_found = true,
                                  .send_append = true,
-                                 .needs = 4};
+                                 .snapshot_min_index = 4};
     peers_send(mesh.hosts[0].peers, 11, &reply, (struct peers_time){5, 2, true});
     peers_flush(mesh.hosts[0].peers);
     struct frame *frame = NK_CONTAINER_OF(mesh.frames.prev, struct frame, link);
@@ -369,13 +369,13 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
     cr_expect_eq(got->index_term, 2);
     cr_expect_eq(got->commit, 39);
     cr_expect_null(got->first_configuration);
-    cr_assert_not_null(got->checkpoint);
-    cr_expect_eq(got->checkpoint->id, 5);
-    cr_expect_eq(got->checkpoint->index, 90);
-    cr_expect_eq(got->checkpoint->size_bytes, 2048);
-    cr_expect(got->checkpoint->never_written);
-    cr_expect_eq(got->checkpoint->term, 3);
-    expect_same_configuration(&got->checkpoint->configuration, &members);
+    cr_assert_not_null(got->snapshot);
+    cr_expect_eq(got->snapshot->id, 5);
+    cr_expect_eq(got->snapshot->index, 90);
+    cr_expect_eq(got->snapshot->size_bytes, 2048);
+    cr_expect(got->snapshot->never_written);
+    cr_expect_eq(got->snapshot->term, 3);
+    expect_same_configuration(&got->snapshot->configuration, &members);
     cr_assert_eq(got->entry_count, 2);
     for (size_t i = 0; i < 2; i++) {
         cr_expect_eq(got->entries[i].index, entries[i].index);
@@ -390,11 +390,11 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
     expect_same_configuration(event.message->first_configuration, &members);
     cr_assert(peers_next(mesh.hosts[1].peers, &event));
     cr_expect_eq(event.shard, 11);
-    cr_expect_eq(event.message->refused, 1);
+    cr_expect_eq(event.message->rejected_index, 1);
     cr_expect_eq(event.message->durable, 2);
     cr_expect_eq(event.message->epoch, 3);
-    cr_expect(event.message->no_room && event.message->gone && event.message->send_append);
-    cr_expect_eq(event.message->needs, 4);
+    cr_expect(event.message->no_room && event.message->not_found && event.message->send_append);
+    cr_expect_eq(event.message->snapshot_min_index, 4);
     cr_expect_not(peers_next(mesh.hosts[1].peers, &event));
     free_frame(frame);
     mesh_close(&mesh);

@@ -4,92 +4,93 @@
 #include "common/base/codec.h"
 #include "common/base/crc32c.h"
 #include "common/base/units.h"
-#include "services/shardhost/raftlog/layout.h"
+#include "services/shardhost/raftlog/format.h"
 
-TestSuite(raftlog_layout, .timeout = 20);
+TestSuite(raftlog_format, .timeout = 20);
 
-Test(raftlog_layout, a_head_comes_back)
+Test(raftlog_format, segment_header_round_trips)
 {
-    static const struct raftlog_segment_head cases[] = {
+    static const struct raftlog_segment_header cases[] = {
         {.sequence = 1, .previous_length = 0},
         {.sequence = 2, .previous_length = 512},
         {.sequence = UINT64_C(0x123456789), .previous_length = UINT64_C(0x2000) * 512}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         uint8_t sector[RAFTLOG_SECTOR_BYTES];
-        raftlog_segment_head_encode(&cases[i], sector);
-        struct raftlog_segment_head head = {0};
-        cr_expect_eq(raftlog_segment_head_decode(sector, &head), NK_OK, "case %zu", i);
-        cr_expect_eq(head.sequence, cases[i].sequence, "case %zu", i);
-        cr_expect_eq(head.previous_length, cases[i].previous_length, "case %zu", i);
-        cr_expect_eq(head.version, RAFTLOG_FORMAT_VERSION, "case %zu", i);
+        raftlog_segment_header_encode(&cases[i], sector);
+        struct raftlog_segment_header header = {0};
+        cr_expect_eq(raftlog_segment_header_decode(sector, &header), NK_OK, "case %zu", i);
+        cr_expect_eq(header.sequence, cases[i].sequence, "case %zu", i);
+        cr_expect_eq(header.previous_length, cases[i].previous_length, "case %zu", i);
+        cr_expect_eq(header.version, RAFTLOG_FORMAT_VERSION, "case %zu", i);
     }
 }
 
-Test(raftlog_layout, every_flipped_bit_of_a_head_is_corruption)
+Test(raftlog_format, detects_every_bit_flip_in_segment_header)
 {
-    struct raftlog_segment_head head = {.sequence = 7, .previous_length = 1024};
+    struct raftlog_segment_header header = {.sequence = 7, .previous_length = 1024};
     uint8_t sector[RAFTLOG_SECTOR_BYTES];
-    raftlog_segment_head_encode(&head, sector);
+    raftlog_segment_header_encode(&header, sector);
     for (size_t bit = 0; bit < 8 * sizeof sector; bit++) {
         sector[bit / 8] ^= (uint8_t)(1 << bit % 8);
-        cr_assert_eq(raftlog_segment_head_decode(sector, &head), NK_CORRUPT, "bit %zu", bit);
+        cr_assert_eq(raftlog_segment_header_decode(sector, &header), NK_CORRUPT, "bit %zu", bit);
         sector[bit / 8] ^= (uint8_t)(1 << bit % 8);
     }
 }
 
-/* The checksum lies and counts where it does in every version to come. */
-static void seal_head(uint8_t sector[RAFTLOG_SECTOR_BYTES])
+/* Recomputes the header checksum, whose position and coverage are the same in all versions. */
+static void seal_header(uint8_t sector[RAFTLOG_SECTOR_BYTES])
 {
     nk_put_u32(sector + 12, 0);
     nk_put_u32(sector + 12, nk_crc32c(nk_bytes_of(sector, RAFTLOG_SECTOR_BYTES)));
 }
 
-Test(raftlog_layout, a_head_of_another_version_is_told_apart)
+Test(raftlog_format, rejects_unsupported_versions)
 {
-    struct raftlog_segment_head head = {.sequence = 7, .previous_length = 1024};
+    struct raftlog_segment_header header = {.sequence = 7, .previous_length = 1024};
     uint8_t sector[RAFTLOG_SECTOR_BYTES];
-    raftlog_segment_head_encode(&head, sector);
+    raftlog_segment_header_encode(&header, sector);
     nk_put_u32(sector + 8, RAFTLOG_FORMAT_VERSION + 1);
-    seal_head(sector);
-    cr_expect_eq(raftlog_segment_head_decode(sector, &head), NK_FORMAT_TOO_NEW);
+    seal_header(sector);
+    cr_expect_eq(raftlog_segment_header_decode(sector, &header), NK_FORMAT_TOO_NEW);
     nk_put_u32(sector + 8, 0);
-    seal_head(sector);
-    cr_expect_eq(raftlog_segment_head_decode(sector, &head), NK_CORRUPT);
+    seal_header(sector);
+    cr_expect_eq(raftlog_segment_header_decode(sector, &header), NK_CORRUPT);
 }
 
-Test(raftlog_layout, a_head_with_a_right_checksum_must_make_sense)
+Test(raftlog_format, rejects_invalid_header_with_correct_checksum)
 {
     static const struct {
         uint64_t sequence;
         uint64_t previous_length;
     } cases[] = {{0, 0}, {1, 512}, {2, 0}, {2, 511}, {2, 513}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct raftlog_segment_head head = {.sequence = 7, .previous_length = 1024};
+        struct raftlog_segment_header header = {.sequence = 7, .previous_length = 1024};
         uint8_t sector[RAFTLOG_SECTOR_BYTES];
-        raftlog_segment_head_encode(&head, sector);
+        raftlog_segment_header_encode(&header, sector);
         nk_put_u64(sector + 16, cases[i].sequence);
         nk_put_u64(sector + 24, cases[i].previous_length);
-        seal_head(sector);
-        cr_expect_eq(raftlog_segment_head_decode(sector, &head), NK_CORRUPT, "case %zu", i);
+        seal_header(sector);
+        cr_expect_eq(raftlog_segment_header_decode(sector, &header), NK_CORRUPT, "case %zu", i);
     }
 }
 
-Test(raftlog_layout, a_batch_head_is_refused_in_any_other_place)
+Test(raftlog_format, rejects_batch_header_at_wrong_location)
 {
-    struct raftlog_batch_head head = {
+    struct raftlog_batch_header header = {
         .length = 100, .sequence = 5, .record_count = 2, .offset = 1024, .commit_start = 512};
-    uint8_t bytes[RAFTLOG_BATCH_HEAD_BYTES];
-    raftlog_batch_head_encode(&head, bytes);
-    struct raftlog_batch_head got = {0};
-    cr_expect(raftlog_batch_head_decode(bytes, 5, 1024, 1124, &got));
+    uint8_t bytes[RAFTLOG_BATCH_HEADER_BYTES];
+    raftlog_batch_header_encode(&header, bytes);
+    struct raftlog_batch_header got = {0};
+    cr_expect(raftlog_batch_header_decode(bytes, 5, 1024, 1124, &got));
     cr_expect_eq(got.length, 100);
     cr_expect_eq(got.record_count, 2);
     cr_expect_eq(got.commit_start, 512);
-    cr_expect_not(raftlog_batch_head_decode(bytes, 5, 1024, 1123, &got), "it would be cut off");
-    cr_expect_not(raftlog_batch_head_decode(bytes, 6, 1024, 4096, &got), "another segment");
-    cr_expect_not(raftlog_batch_head_decode(bytes, 5, 512, 4096, &got), "another place");
-    cr_expect(raftlog_batch_head_decode(bytes, (UINT64_C(9) << 32) + 5, 1024, 4096, &got),
-              "the low 32 bits of the sequence count");
+    cr_expect_not(raftlog_batch_header_decode(bytes, 5, 1024, 1123, &got),
+                  "the batch exceeds the limit");
+    cr_expect_not(raftlog_batch_header_decode(bytes, 6, 1024, 4096, &got), "wrong segment");
+    cr_expect_not(raftlog_batch_header_decode(bytes, 5, 512, 4096, &got), "wrong offset");
+    cr_expect(raftlog_batch_header_decode(bytes, (UINT64_C(9) << 32) + 5, 1024, 4096, &got),
+              "only the low 32 bits of the sequence number are compared");
 }
 
 static const uint8_t member[] = "member";
@@ -105,7 +106,7 @@ static void expect_same_state(const struct raftlog_state *got, const struct raft
     cr_expect(nk_bytes_equal(got->base_configuration, wanted->base_configuration));
 }
 
-Test(raftlog_layout, records_come_back_in_order)
+Test(raftlog_format, records_round_trip)
 {
     static const struct raftlog_record records[] = {
         {RAFTLOG_ENTRY, 3, 7, 9, 200, {(const uint8_t *)"payload", 7}, {0}},
@@ -146,15 +147,15 @@ Test(raftlog_layout, records_come_back_in_order)
     nk_buf_deinit(&buf);
 }
 
-Test(raftlog_layout, records_that_make_no_sense_are_refused)
+Test(raftlog_format, rejects_malformed_records)
 {
     static const struct {
-        const char *what;
+        const char *description;
         size_t offset;
         uint8_t value;
         enum nk_err err;
     } cases[] = {
-        {"payload longer than what is left", 0, 5, NK_CORRUPT},
+        {"payload longer than the input", 0, 5, NK_CORRUPT},
         {"unknown kind", 4, 5, NK_FORMAT_TOO_NEW},
         {"the last kind that is not optional", 4, 127, NK_FORMAT_TOO_NEW},
         {"kind zero", 4, 0, NK_CORRUPT},
@@ -171,23 +172,26 @@ Test(raftlog_layout, records_that_make_no_sense_are_refused)
         raftlog_record_encode(&record, &buf);
         buf.data[cases[i].offset] = cases[i].value;
         struct nk_bytes left = nk_buf_bytes(&buf);
-        cr_expect_eq(raftlog_record_decode(&left, &record), cases[i].err, "%s", cases[i].what);
-        cr_expect_eq(left.size, buf.size, "%s", cases[i].what);
+        cr_expect_eq(raftlog_record_decode(&left, &record), cases[i].err, "%s",
+                     cases[i].description);
+        cr_expect_eq(left.size, buf.size, "%s", cases[i].description);
         nk_buf_deinit(&buf);
     }
 }
 
-Test(raftlog_layout, states_that_make_no_sense_are_refused)
+Test(raftlog_format, rejects_malformed_states)
 {
     static const struct {
-        const char *what;
-        size_t offset; /* in the payload */
+        const char *description;
+
+        /* The offset within the payload. */
+        size_t offset;
         uint8_t value;
     } cases[] = {
-        {"the base is not above what was released", 24, 4},
-        {"a base without a term", 32, 0},
-        {"a configuration and a term for no base", 24, 0},
-        {"a configuration that does not end", 40, 10},
+        {"base not above the released index", 24, 4},
+        {"base without a term", 32, 0},
+        {"base term and configuration without a base", 24, 0},
+        {"configuration longer than the payload", 40, 10},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct raftlog_record record = {.kind = RAFTLOG_STATE,
@@ -197,34 +201,33 @@ Test(raftlog_layout, states_that_make_no_sense_are_refused)
                                                   .base_configuration = {member, 6}}};
         struct nk_buf buf = {0};
         raftlog_record_encode(&record, &buf);
-        buf.data[RAFTLOG_RECORD_HEAD_BYTES + cases[i].offset] = cases[i].value;
+        buf.data[RAFTLOG_RECORD_HEADER_BYTES + cases[i].offset] = cases[i].value;
         struct nk_bytes left = nk_buf_bytes(&buf);
-        cr_expect_eq(raftlog_record_decode(&left, &record), NK_CORRUPT, "%s", cases[i].what);
+        cr_expect_eq(raftlog_record_decode(&left, &record), NK_CORRUPT, "%s", cases[i].description);
         nk_buf_deinit(&buf);
     }
 }
 
-/* Versions 1 and 2 wrote states with a payload of 0 or 8 bytes. */
-Test(raftlog_layout, states_of_earlier_versions_are_read)
+Test(raftlog_format, rejects_short_state_payloads)
 {
     for (uint64_t released = 0; released < 10; released += 5) {
-        uint8_t bytes[RAFTLOG_RECORD_HEAD_BYTES + 8] = {released > 0 ? 8 : 0, 0, 0, 0, 2};
-        nk_put_u64(bytes + RAFTLOG_RECORD_HEAD_BYTES, released);
-        struct nk_bytes left = nk_bytes_of(bytes, RAFTLOG_RECORD_HEAD_BYTES + bytes[0]);
+        uint8_t bytes[RAFTLOG_RECORD_HEADER_BYTES + 8] = {released > 0 ? 8 : 0, 0, 0, 0, 2};
+        nk_put_u64(bytes + RAFTLOG_RECORD_HEADER_BYTES, released);
+        struct nk_bytes left = nk_bytes_of(bytes, RAFTLOG_RECORD_HEADER_BYTES + bytes[0]);
         struct raftlog_record record = {0};
         cr_assert_eq(raftlog_record_decode(&left, &record), NK_OK);
         struct raftlog_state expected = {.released = {released, 0}};
         expect_same_state(&record.state, &expected);
     }
-    uint8_t nothing[RAFTLOG_RECORD_HEAD_BYTES + 8] = {8, 0, 0, 0, 2};
+    uint8_t nothing[RAFTLOG_RECORD_HEADER_BYTES + 8] = {8, 0, 0, 0, 2};
     struct nk_bytes left = nk_bytes_of(nothing, sizeof nothing);
     struct raftlog_record record;
     cr_expect_eq(raftlog_record_decode(&left, &record), NK_CORRUPT, "it would have no such bytes");
 }
 
-Test(raftlog_layout, of_an_optional_kind_only_the_head_is_read)
+Test(raftlog_format, skips_payload_of_optional_record)
 {
-    uint8_t bytes[RAFTLOG_RECORD_HEAD_BYTES + 3] = {3, 0, 0, 0, RAFTLOG_OPTIONAL_KIND, 9};
+    uint8_t bytes[RAFTLOG_RECORD_HEADER_BYTES + 3] = {3, 0, 0, 0, RAFTLOG_OPTIONAL_KIND, 9};
     struct nk_bytes left = nk_bytes_of(bytes, sizeof bytes);
     struct raftlog_record record = {0};
     cr_assert_eq(raftlog_record_decode(&left, &record), NK_OK);
@@ -232,9 +235,9 @@ Test(raftlog_layout, of_an_optional_kind_only_the_head_is_read)
     cr_expect_eq(left.size, 0);
 }
 
-Test(raftlog_layout, the_state_of_a_never_written_replica_has_kind_4)
+Test(raftlog_format, never_written_state_has_kind_4)
 {
-    uint8_t golden[RAFTLOG_RECORD_HEAD_BYTES + 45] = {
+    uint8_t golden[RAFTLOG_RECORD_HEADER_BYTES + 45] = {
         [0] = 45, [4] = 4,  [8] = 7,  [12] = 3, [20] = 2,
         [28] = 6, [36] = 3, [44] = 1, [68] = 1, [72] = 'a',
     };
@@ -257,12 +260,13 @@ Test(raftlog_layout, the_state_of_a_never_written_replica_has_kind_4)
     cr_expect_eq(decoded.state.released.index, 6);
     cr_expect(decoded.state.never_written);
 
-    golden[36] = 0; /* The term of the released entry is required. */
+    /* The term of the released entry is required. */
+    golden[36] = 0;
     left = nk_bytes_of(golden, sizeof golden);
     cr_expect_eq(raftlog_record_decode(&left, &decoded), NK_CORRUPT);
 }
 
-Test(raftlog_layout, an_entry_zero_is_a_programmer_error, .signal = SIGABRT)
+Test(raftlog_format, encoding_entry_zero_aborts, .signal = SIGABRT)
 {
     struct nk_buf buf = {0};
     struct raftlog_record record = {.kind = RAFTLOG_ENTRY, .shard = 1, .term = 1};

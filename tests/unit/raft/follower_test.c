@@ -4,7 +4,7 @@
 
 #include "solo.h"
 
-TestSuite(raft_follow, .timeout = 10);
+TestSuite(raft_follower, .timeout = 10);
 
 static const struct raft_message *reply_to(const struct solo *solo, raft_id id)
 {
@@ -13,8 +13,7 @@ static const struct raft_message *reply_to(const struct solo *solo, raft_id id)
     return reply;
 }
 
-/* G2 */
-Test(raft_follow, entries_are_acknowledged_when_they_are_durable)
+Test(raft_follower, acknowledges_entries_after_persisting)
 {
     static const raft_term terms[] = {1, 1, 1};
     struct solo solo;
@@ -31,8 +30,7 @@ Test(raft_follow, entries_are_acknowledged_when_they_are_durable)
     solo_close(&solo);
 }
 
-/* G2 */
-Test(raft_follow, an_append_that_tells_nothing_new_is_answered_at_once_with_what_is_durable)
+Test(raft_follower, duplicate_append_is_acknowledged_with_durable_index)
 {
     static const raft_term terms[] = {1, 1, 1};
     struct solo solo;
@@ -46,22 +44,24 @@ Test(raft_follow, an_append_that_tells_nothing_new_is_answered_at_once_with_what
     cr_assert_eq(reply_to(&solo, 2)->index, 3);
     cr_assert_eq(reply_to(&solo, 2)->durable, 1);
     cr_assert_eq(solo.ready.persist_id, 0);
-    solo_append(&solo, 2, 1, 1, 1, terms, 2, 0); /* the same again, while the sync runs */
+
+    /* Repeat the append while its entries are still being synced. */
+    solo_append(&solo, 2, 1, 1, 1, terms, 2, 0);
     cr_assert_eq(reply_to(&solo, 2)->durable, 1);
     cr_assert_eq(solo_step(&solo, &persisted), NK_OK);
     cr_assert_eq(reply_to(&solo, 2)->durable, 3);
     solo_close(&solo);
 }
 
-/* Thesis 3.5. */
-Test(raft_follow, a_conflicting_tail_is_replaced)
+/* See dissertation section 3.5. */
+Test(raft_follower, replaces_conflicting_entries)
 {
     static const raft_term old_terms[] = {1, 1, 2, 2};
     static const raft_term new_terms[] = {1, 3};
     struct solo solo;
     solo_open_log(&solo, 3, 2, old_terms, 4);
     solo_append(&solo, 2, 3, 1, 1, new_terms, 2, 0);
-    cr_assert_eq(solo.ready.entry_count, 1, "entry 2 was there");
+    cr_assert_eq(solo.ready.entry_count, 1, "entry 2 is already in the log");
     cr_assert_eq(solo.ready.entries[0].index, 3);
     cr_assert_eq(solo.ready.entries[0].term, 3);
     cr_assert_eq(solo_status(&solo).last, 3);
@@ -71,7 +71,7 @@ Test(raft_follow, a_conflicting_tail_is_replaced)
     solo_close(&solo);
 }
 
-Test(raft_follow, a_late_append_does_not_cut_off_what_came_after_it)
+Test(raft_follower, delayed_append_does_not_truncate_log)
 {
     static const raft_term terms[] = {1, 1, 1, 1};
     struct solo solo;
@@ -82,29 +82,33 @@ Test(raft_follow, a_late_append_does_not_cut_off_what_came_after_it)
     solo_close(&solo);
 }
 
-Test(raft_follow, a_commit_reaches_only_as_far_as_the_logs_agree)
+Test(raft_follower, commits_only_matching_entries)
 {
     static const raft_term old_terms[] = {1, 1, 2, 2};
     struct solo solo;
     solo_open_log(&solo, 3, 2, old_terms, 4);
     solo_append(&solo, 2, 3, 2, 1, NULL, 0, 9);
-    cr_assert_eq(solo_status(&solo).commit, 2, "3 and 4 may be wrong");
+    cr_assert_eq(solo_status(&solo).commit, 2, "entries 3 and 4 are not known to match");
     solo_close(&solo);
 }
 
-Test(raft_follow, a_refusal_names_the_last_entry_that_can_match)
+Test(raft_follower, rejection_hints_at_last_possible_match)
 {
     static const raft_term terms[] = {1, 1, 4, 4, 4, 6};
     static const struct {
         raft_index previous;
         raft_term previous_term;
-        raft_index meeting;
-        raft_term meeting_term;
+        raft_index hint;
+        raft_term hint_term;
     } cases[] = {
-        {9, 7, 6, 6}, /* too short */
-        {6, 5, 5, 4}, /* its previous is of term 5: the own 6 cannot match, 5 may */
-        {5, 3, 2, 1}, {3, 2, 2, 1},
-        {4, 5, 3, 4}, /* its is later: earlier ones of term 4 may match */
+        /* The follower's log is too short. */
+        {9, 7, 6, 6},
+        /* Entry 6 has a higher term than the leader's entry, but entry 5 could match. */
+        {6, 5, 5, 4},
+        {5, 3, 2, 1},
+        {3, 2, 2, 1},
+        /* The leader's entry has a higher term, but earlier entries of term 4 could match. */
+        {4, 5, 3, 4},
         {2, 3, 1, 1},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
@@ -112,15 +116,15 @@ Test(raft_follow, a_refusal_names_the_last_entry_that_can_match)
         solo_open_log(&solo, 3, 8, terms, NK_COUNT_OF(terms));
         solo_append(&solo, 2, 8, cases[i].previous, cases[i].previous_term, NULL, 0, 0);
         const struct raft_message *reply = reply_to(&solo, 2);
-        cr_expect_eq(reply->refused, cases[i].previous, "case %zu", i);
-        cr_expect_eq(reply->index, cases[i].meeting, "case %zu", i);
-        cr_expect_eq(reply->index_term, cases[i].meeting_term, "case %zu", i);
+        cr_expect_eq(reply->rejected_index, cases[i].previous, "case %zu", i);
+        cr_expect_eq(reply->index, cases[i].hint, "case %zu", i);
+        cr_expect_eq(reply->index_term, cases[i].hint_term, "case %zu", i);
         cr_expect_eq(reply->durable, 0, "case %zu", i);
         solo_close(&solo);
     }
 }
 
-Test(raft_follow, an_append_that_begins_below_what_is_applied_is_taken)
+Test(raft_follower, accepts_append_that_starts_below_applied_index)
 {
     static const raft_term terms[] = {2, 2, 3, 3};
     struct raft_options options = solo_options();
@@ -132,12 +136,12 @@ Test(raft_follow, an_append_that_begins_below_what_is_applied_is_taken)
     cr_assert_eq(solo_status(&solo).last, 12);
     cr_assert_eq(solo.ready.entries[0].index, 11);
     solo_append(&solo, 2, 3, 4, 1, terms, 2, 0);
-    cr_assert_eq(reply_to(&solo, 2)->refused, 0, "all of it is applied");
+    cr_assert_eq(reply_to(&solo, 2)->rejected_index, 0,
+                 "all entries of the append are already applied");
     solo_close(&solo);
 }
 
-/* G10 */
-Test(raft_follow, a_follower_without_room_says_so_and_asks_when_it_has_applied_something)
+Test(raft_follower, full_follower_pauses_leader_until_entries_are_applied)
 {
     static const raft_term terms[] = {1, 1, 1, 1, 1, 1};
     struct solo solo;
@@ -151,15 +155,17 @@ Test(raft_follow, a_follower_without_room_says_so_and_asks_when_it_has_applied_s
     cr_assert_eq(reply_to(&solo, 2)->index, 6);
     solo_apply(&solo);
     cr_assert(reply_to(&solo, 2)->send_append);
-    /* Only uncommitted entries wait: the commit may need more of them. */
+    /* With nothing to apply, the follower accepts entries beyond its budget, because the next
+     * commit may depend on them. */
     solo_append(&solo, 2, 1, 6, 1, terms, 6, 6);
     solo_append(&solo, 2, 1, 12, 1, terms, 6, 6);
     cr_assert_eq(solo_status(&solo).last, 18);
     solo_close(&solo);
 }
 
-/* G10: the leader waits to be asked, also if the follower had room again while it had no leader. */
-Test(raft_follow, a_follower_that_finds_its_leader_again_asks_if_it_had_no_room)
+/* The leader stays paused until the follower requests an append, even if the follower freed its
+ * memory while it had no leader. */
+Test(raft_follower, full_follower_requests_append_after_regaining_leader)
 {
     static const raft_term terms[] = {1, 1, 1, 1, 1, 1};
     struct solo solo;
@@ -169,17 +175,17 @@ Test(raft_follow, a_follower_that_finds_its_leader_again_asks_if_it_had_no_room)
     solo_persisted(&solo);
     solo_append(&solo, 2, 1, 6, 1, terms, 6, 9);
     cr_assert(reply_to(&solo, 2)->no_room);
-    solo_event_about(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 2);
+    solo_store_event(&solo, RAFT_EVENT_SUPPORT_GIVEN_ENDED, 2);
     solo_apply(&solo);
     cr_assert_null(solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2));
     solo_append(&solo, 2, 1, 6, 1, NULL, 0, 9);
     cr_assert(reply_to(&solo, 2)->send_append);
     solo_append(&solo, 2, 1, 6, 1, NULL, 0, 9);
-    cr_assert_not(reply_to(&solo, 2)->send_append, "once is enough");
+    cr_assert_not(reply_to(&solo, 2)->send_append, "the request must be sent only once");
     solo_close(&solo);
 }
 
-Test(raft_follow, a_configuration_is_in_force_as_soon_as_it_is_in_the_log_and_goes_with_its_entry)
+Test(raft_follower, configuration_takes_effect_on_append_and_reverts_on_truncation)
 {
     static const raft_term terms[] = {2};
     struct raft_configuration configuration = solo_voters(5);
@@ -201,24 +207,22 @@ Test(raft_follow, a_configuration_is_in_force_as_soon_as_it_is_in_the_log_and_go
     solo_close(&solo);
 }
 
-/* L5 */
-Test(raft_follow, a_new_stream_makes_a_follower_ask_for_an_append)
+Test(raft_follower, requests_append_when_stream_begins)
 {
     static const raft_term terms[] = {1, 1, 1};
     struct solo solo;
     solo_open(&solo, 3);
     solo_append(&solo, 2, 1, 0, 0, terms, 3, 2);
     solo_persisted(&solo);
-    solo_event_about(&solo, RAFT_EVENT_STREAM_BEGAN, 3);
-    cr_assert_eq(solo.ready.message_count, 0, "it follows nobody there");
-    solo_event_about(&solo, RAFT_EVENT_STREAM_BEGAN, 2);
+    solo_store_event(&solo, RAFT_EVENT_STREAM_BEGAN, 3);
+    cr_assert_eq(solo.ready.message_count, 0, "the stream does not lead to the leader");
+    solo_store_event(&solo, RAFT_EVENT_STREAM_BEGAN, 2);
     cr_assert(reply_to(&solo, 2)->send_append);
-    cr_assert_eq(reply_to(&solo, 2)->index, 2, "the commit index");
+    cr_assert_eq(reply_to(&solo, 2)->index, 2, "the reply must report the commit index");
     solo_close(&solo);
 }
 
-/* G13 */
-Test(raft_follow, a_reopened_replica_keeps_its_leader_if_support_has_not_ended)
+Test(raft_follower, reopened_replica_keeps_leader_while_support_lasts)
 {
     struct raft_restore restore = {.term = 3, .configuration = solo_voters(3)};
     struct solo solo;
@@ -243,18 +247,18 @@ Test(raft_follow, a_reopened_replica_keeps_its_leader_if_support_has_not_ended)
     solo_close(&solo);
 }
 
-Test(raft_follow, a_leader_of_the_past_is_told_the_new_term)
+Test(raft_follower, stale_leader_receives_current_term)
 {
     struct solo solo;
     solo_open_log(&solo, 3, 4, NULL, 0);
     solo_append(&solo, 2, 3, 0, 0, NULL, 0, 0);
     cr_assert_eq(reply_to(&solo, 2)->term, 4);
-    cr_assert_eq(reply_to(&solo, 2)->epoch, 0, "it does not follow");
+    cr_assert_eq(reply_to(&solo, 2)->epoch, 0, "the replica must not follow a stale leader");
     cr_assert_eq(solo_status(&solo).leader, 0);
     solo_close(&solo);
 }
 
-Test(raft_follow, a_second_leader_of_the_same_term_is_not_believed)
+Test(raft_follower, ignores_second_leader_in_same_term)
 {
     static const raft_term terms[] = {1};
     struct solo solo;
@@ -266,7 +270,7 @@ Test(raft_follow, a_second_leader_of_the_same_term_is_not_believed)
     solo_close(&solo);
 }
 
-Test(raft_follow, nothing_changes_what_is_committed)
+Test(raft_follower, never_overwrites_committed_entries)
 {
     static const raft_term terms[] = {1, 1, 1};
     static const raft_term others[] = {1, 2, 2};

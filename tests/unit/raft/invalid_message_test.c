@@ -1,5 +1,5 @@
-/* Messages that no honest member sends: nothing may stop the process, touch what is committed, or
- * read outside the message. */
+/* Tests messages that no correct replica would send. They must not crash the process, modify
+ * committed entries or cause out-of-bounds reads. */
 
 #include <criterion/criterion.h>
 
@@ -8,10 +8,11 @@
 
 #include "solo.h"
 
-TestSuite(raft_hostile, .timeout = 60);
+TestSuite(raft_invalid_message, .timeout = 60);
 
-/* Mostly near to what the node has, so that messages get past the first checks. */
-static uint64_t any_number(struct nk_prng *prng, uint64_t near)
+/* Returns a random number that is usually close to `near`, so that messages pass the initial
+ * validation. */
+static uint64_t random_number(struct nk_prng *prng, uint64_t near)
 {
     switch (nk_prng_below(prng, 20)) {
     case 0:
@@ -29,49 +30,49 @@ static uint64_t any_number(struct nk_prng *prng, uint64_t near)
     }
 }
 
-static void any_message(struct nk_prng *prng, const struct raft_status *status,
-                        struct raft_entry *entries, size_t entries_max,
-                        struct raft_message *out_message)
+static void random_message(struct nk_prng *prng, const struct raft_status *status,
+                           struct raft_entry *entries, size_t entries_max,
+                           struct raft_message *out_message)
 {
     static const uint8_t payload[16] = "0123456789abcdef";
     uint64_t near = nk_prng_chance(prng, 500000) ? status->commit : status->last;
     *out_message = (struct raft_message){
         .type = (enum raft_message_type)nk_prng_below(prng, 10),
         .from = nk_prng_below(prng, 5),
-        .term = nk_prng_chance(prng, 5000)    ? any_number(prng, status->term)
+        .term = nk_prng_chance(prng, 5000)    ? random_number(prng, status->term)
                 : nk_prng_chance(prng, 10000) ? status->term + 1
                                               : status->term,
         .reject = nk_prng_chance(prng, 500000),
-        .index = any_number(prng, near),
-        .index_term = any_number(prng, status->term),
-        .commit = any_number(prng, status->last),
-        .refused = nk_prng_chance(prng, 500000) ? any_number(prng, status->last) : 0,
-        .durable = any_number(prng, near),
-        .epoch = nk_prng_chance(prng, 900000) ? SOLO_EPOCH : any_number(prng, SOLO_EPOCH),
+        .index = random_number(prng, near),
+        .index_term = random_number(prng, status->term),
+        .commit = random_number(prng, status->last),
+        .rejected_index = nk_prng_chance(prng, 500000) ? random_number(prng, status->last) : 0,
+        .durable = random_number(prng, near),
+        .epoch = nk_prng_chance(prng, 900000) ? SOLO_EPOCH : random_number(prng, SOLO_EPOCH),
         .successor = nk_prng_below(prng, 3),
         .leader_resigned = nk_prng_chance(prng, 100000),
         .no_room = nk_prng_chance(prng, 100000),
-        .gone = nk_prng_chance(prng, 10000),
+        .not_found = nk_prng_chance(prng, 10000),
         .send_append = nk_prng_chance(prng, 100000),
-        .needs = nk_prng_chance(prng, 10000) ? any_number(prng, near) : 0,
+        .snapshot_min_index = nk_prng_chance(prng, 10000) ? random_number(prng, near) : 0,
         .entries = entries,
         .entry_count = (size_t)nk_prng_below(prng, entries_max + 1),
     };
     raft_term term = out_message->index_term;
     for (size_t i = 0; i < out_message->entry_count; i++) {
-        bool odd = nk_prng_chance(prng, 50000);
+        bool malformed = nk_prng_chance(prng, 50000);
         term += nk_prng_below(prng, 2) * nk_prng_below(prng, 2);
         entries[i] = (struct raft_entry){
-            .index = odd ? any_number(prng, near) : out_message->index + 1 + i,
-            .term = odd ? any_number(prng, status->term) : term,
-            .kind = odd ? (enum raft_entry_kind)nk_prng_below(prng, 4) : RAFT_ENTRY_COMMAND,
+            .index = malformed ? random_number(prng, near) : out_message->index + 1 + i,
+            .term = malformed ? random_number(prng, status->term) : term,
+            .kind = malformed ? (enum raft_entry_kind)nk_prng_below(prng, 4) : RAFT_ENTRY_COMMAND,
             .payload = nk_bytes_of(payload, (size_t)nk_prng_below(prng, sizeof payload + 1)),
         };
     }
 }
 
-/* What the host does on its own: it persists and applies now and then, and has clients. */
-static void any_host_event(struct nk_prng *prng, struct solo *solo, uint64_t persist_id)
+/* Delivers a random event from the host, such as a completed write, a tick or a proposal. */
+static void random_host_event(struct nk_prng *prng, struct solo *solo, uint64_t persist_id)
 {
     const struct raft_entry *entries;
     struct raft_event event = {.type = RAFT_EVENT_TICK};
@@ -121,8 +122,9 @@ static bool touch_ready(const struct raft_ready *ready)
     return sum < UINT64_MAX;
 }
 
-/* Counts how often the node acted in each of the two ways that matter. */
-static void attack(uint64_t seed, size_t *out_led, size_t *out_followed)
+/* Runs random events against one replica, and counts how often it commits as a leader and as a
+ * follower. */
+static void run_random_events(uint64_t seed, size_t *out_led, size_t *out_followed)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, seed);
@@ -144,11 +146,11 @@ static void attack(uint64_t seed, size_t *out_led, size_t *out_followed)
     for (size_t i = 0; i < 400; i++) {
         struct raft_status before = solo_status(&solo);
         if (nk_prng_chance(&prng, 300000)) {
-            any_host_event(&prng, &solo, persist_id);
+            random_host_event(&prng, &solo, persist_id);
         } else {
             struct raft_entry entries[6];
             struct raft_message message;
-            any_message(&prng, &before, entries, NK_COUNT_OF(entries), &message);
+            random_message(&prng, &before, entries, NK_COUNT_OF(entries), &message);
             solo_receive(&solo, message);
             cr_assert(touch_ready(&solo.ready));
             (void)solo_append_to(&solo, nk_prng_between(&prng, 2, 4));
@@ -167,19 +169,19 @@ static void attack(uint64_t seed, size_t *out_led, size_t *out_followed)
     solo_close(&solo);
 }
 
-Test(raft_hostile, no_message_stops_a_node_or_takes_back_a_commit)
+Test(raft_invalid_message, random_messages_never_crash_or_revert_commits)
 {
     size_t led = 0;
     size_t followed = 0;
     for (uint64_t seed = 0; seed < 3000; seed++) {
-        attack(seed, &led, &followed);
+        run_random_events(seed, &led, &followed);
     }
-    /* The attack must reach the inner rooms: commits as a leader and as a follower. */
+    /* Verify that the random messages reach the commit paths of both roles. */
     cr_assert_gt(led, 200, "%zu", led);
     cr_assert_gt(followed, 1000, "%zu", followed);
 }
 
-Test(raft_hostile, misdirected_messages_are_ignored)
+Test(raft_invalid_message, ignores_misaddressed_messages)
 {
     static const struct {
         raft_id from;
@@ -204,7 +206,7 @@ Test(raft_hostile, misdirected_messages_are_ignored)
     solo_close(&solo);
 }
 
-Test(raft_hostile, a_malformed_append_changes_nothing)
+Test(raft_invalid_message, ignores_malformed_appends)
 {
     static const struct raft_entry good = {1, 1, RAFT_ENTRY_COMMAND, {NULL, 0}};
     static const struct {
@@ -213,21 +215,29 @@ Test(raft_hostile, a_malformed_append_changes_nothing)
         raft_index index;
         raft_term index_term;
     } cases[] = {
-        {{2, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 0, 0}, /* a gap */
+        /* The entry's index does not follow the preceding index. */
+        {{2, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 0, 0},
         {{0, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 0, 0},
-        {{1, 2, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 0, 0}, /* later than the message */
+        /* The entry's term is higher than the message's term. */
+        {{1, 2, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 0, 0},
         {{1, 0, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 0, 0},
         {{1, 1, (enum raft_entry_kind)0, {NULL, 0}}, 1, 0, 0},
         {{1, 1, (enum raft_entry_kind)9, {NULL, 0}}, 1, 0, 0},
         {{1, 1, RAFT_ENTRY_NOOP, {(const uint8_t *)"x", 1}}, 1, 0, 0},
         {{1, 1, RAFT_ENTRY_CONFIGURATION, {(const uint8_t *)"x", 1}}, 1, 0, 0},
         {{1, 1, RAFT_ENTRY_COMMAND, {NULL, 4}}, 1, 0, 0},
-        {{1, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 0, 0, 0},          /* no term */
-        {{1, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 0, 1},          /* a term of no entry */
-        {{6, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 5, 0},          /* an entry of no term */
-        {{6, 2, RAFT_ENTRY_COMMAND, {NULL, 0}}, 2, 5, 3},          /* terms fall */
-        {{0, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, UINT64_MAX, 1}, /* indexes end */
-        {{1, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, UINT64_MAX, 0, 0}, /* terms end */
+        /* The message has no term. */
+        {{1, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 0, 0, 0},
+        /* Index 0 has a nonzero term. */
+        {{1, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 0, 1},
+        /* A nonzero index has term 0. */
+        {{6, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, 5, 0},
+        /* The terms decrease. */
+        {{6, 2, RAFT_ENTRY_COMMAND, {NULL, 0}}, 2, 5, 3},
+        /* The index overflows. */
+        {{0, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, 1, UINT64_MAX, 1},
+        /* The term is out of range. */
+        {{1, 1, RAFT_ENTRY_COMMAND, {NULL, 0}}, UINT64_MAX, 0, 0},
     };
     struct solo solo;
     solo_open(&solo, 3);
@@ -246,11 +256,11 @@ Test(raft_hostile, a_malformed_append_changes_nothing)
     message.index = 0;
     message.index_term = 0;
     solo_receive(&solo, message);
-    cr_assert_eq(solo_status(&solo).last, 1, "the well-formed one is taken");
+    cr_assert_eq(solo_status(&solo).last, 1, "the well-formed append must be accepted");
     solo_close(&solo);
 }
 
-Test(raft_hostile, an_append_that_contradicts_the_state_machine_is_ignored)
+Test(raft_invalid_message, ignores_append_that_conflicts_with_applied_entries)
 {
     static const raft_term terms[] = {1, 1};
     struct raft_options options = solo_options();
@@ -258,20 +268,24 @@ Test(raft_hostile, an_append_that_contradicts_the_state_machine_is_ignored)
         .term = 3, .applied = 10, .applied_term = 2, .configuration = solo_voters(3)};
     struct solo solo;
     solo_open_with(&solo, &options, &restore);
-    solo_append(&solo, 2, 3, 9, 1, terms, 2, 0); /* 10 is of term 2 */
+
+    /* The append conflicts with entry 10, which has term 2. */
+    solo_append(&solo, 2, 3, 9, 1, terms, 2, 0);
     cr_assert_eq(solo_status(&solo).last, 10);
     cr_assert_eq(solo_status(&solo).leader, 0);
     solo_append(&solo, 2, 3, 10, 1, terms, 2, 0);
     cr_assert_eq(solo_status(&solo).last, 10);
-    solo_append(&solo, 2, 3, 12, 1, terms, 2, 0); /* a later entry of an earlier term */
+
+    /* The append claims that an entry after index 10 has a lower term. */
+    solo_append(&solo, 2, 3, 12, 1, terms, 2, 0);
     const struct raft_message *reply = solo_sent(&solo, RAFT_MESSAGE_APPEND_REPLY, 2);
-    cr_assert_eq(reply->refused, 12);
+    cr_assert_eq(reply->rejected_index, 12);
     cr_assert_eq(reply->index, 10);
     cr_assert_eq(reply->index_term, 2);
     solo_close(&solo);
 }
 
-Test(raft_hostile, an_acknowledgement_of_what_was_never_sent_commits_nothing)
+Test(raft_invalid_message, ignores_acknowledgment_beyond_last_entry)
 {
     struct solo solo;
     solo_open(&solo, 3);

@@ -4,7 +4,7 @@
 
 #include "solo.h"
 
-TestSuite(raft_lead, .timeout = 10);
+TestSuite(raft_leader, .timeout = 10);
 
 static struct raft_event configure(const struct raft_configuration *wanted)
 {
@@ -18,7 +18,7 @@ static struct raft_event transfer(raft_id successor)
 
 /* ---- Appends ---- */
 
-Test(raft_lead, what_a_turn_proposes_leaves_as_one_append_while_the_disk_works)
+Test(raft_leader, batches_proposals_into_one_append_before_persisting)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -34,14 +34,15 @@ Test(raft_lead, what_a_turn_proposes_leaves_as_one_append_while_the_disk_works)
     cr_assert_eq(append->entries[0].index, 2);
     cr_assert_eq(append->entries[2].payload.size, 10);
     cr_assert_eq(append->commit, 1);
-    cr_assert_null(append->first_configuration, "something is committed");
+    cr_assert_null(append->first_configuration,
+                   "the initial configuration is omitted after the first commit");
     cr_assert_not(solo_is_due(&solo, 2, true));
     cr_assert(solo_is_due(&solo, 3, true));
-    cr_assert_null(solo_append_to(&solo, 2), "nothing is sent twice");
+    cr_assert_null(solo_append_to(&solo, 2), "entries must not be sent twice");
     solo_close(&solo);
 }
 
-Test(raft_lead, the_host_bounds_what_is_in_flight)
+Test(raft_leader, append_respects_size_limits)
 {
     struct raft_options options = solo_options();
     options.entries_per_append_max = 4;
@@ -65,13 +66,12 @@ Test(raft_lead, the_host_bounds_what_is_in_flight)
     solo_close(&solo);
 }
 
-/* G11 */
-Test(raft_lead, followers_are_told_the_commit_index_once_and_then_the_group_is_silent)
+Test(raft_leader, sends_commit_index_once_and_then_goes_idle)
 {
     struct solo solo;
     solo_open(&solo, 3);
     solo_establish(&solo);
-    cr_assert(solo_is_due(&solo, 2, false), "before the next heartbeat");
+    cr_assert(solo_is_due(&solo, 2, false), "the append must be due before the next heartbeat");
     const struct raft_message *append = solo_append_to(&solo, 2);
     cr_assert_eq(append->entry_count, 0);
     cr_assert_eq(append->commit, 1);
@@ -81,8 +81,7 @@ Test(raft_lead, followers_are_told_the_commit_index_once_and_then_the_group_is_s
     solo_close(&solo);
 }
 
-/* L5 */
-Test(raft_lead, a_follower_that_lost_frames_says_where_to_go_on)
+Test(raft_leader, resends_from_index_requested_by_follower)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -103,8 +102,7 @@ Test(raft_lead, a_follower_that_lost_frames_says_where_to_go_on)
     solo_close(&solo);
 }
 
-/* G10 */
-Test(raft_lead, a_follower_without_room_gets_no_entries_until_it_asks)
+Test(raft_leader, pauses_full_follower_until_it_requests_append)
 {
     struct raft_message reply = {.type = RAFT_MESSAGE_APPEND_REPLY,
                                  .from = 2,
@@ -120,9 +118,12 @@ Test(raft_lead, a_follower_without_room_gets_no_entries_until_it_asks)
     cr_assert_eq(solo_propose(&solo, 3, 10), NK_OK);
     cr_assert_not(solo_is_due(&solo, 2, true));
     solo_acked(&solo, 3, 4);
-    cr_assert_eq(solo_append_to(&solo, 2)->entry_count, 0, "only the commit index");
+    cr_assert_eq(solo_append_to(&solo, 2)->entry_count, 0,
+                 "the append must carry only the commit index");
     reply.no_room = false;
-    solo_receive(&solo, reply); /* of an append from before */
+
+    /* A delayed reply to an earlier append does not resume replication. */
+    solo_receive(&solo, reply);
     cr_assert_null(solo_append_to(&solo, 2));
     reply.send_append = true;
     solo_receive(&solo, reply);
@@ -130,71 +131,80 @@ Test(raft_lead, a_follower_without_room_gets_no_entries_until_it_asks)
     solo_close(&solo);
 }
 
-/* G10 */
-Test(raft_lead, a_replica_that_does_not_exist_gets_nothing_more_in_this_term)
+Test(raft_leader, stops_sending_to_missing_replica)
 {
     struct solo solo;
     solo_open(&solo, 3);
     solo_establish(&solo);
     cr_assert_eq(solo_propose(&solo, 1, 10), NK_OK);
     const struct raft_message *append = solo_append_to(&solo, 3);
-    struct raft_message gone;
-    cr_assert(raft_answer_absent(append, false, &gone));
-    solo_receive(&solo, gone);
+    struct raft_message not_found_reply;
+    cr_assert(raft_answer_absent(append, false, &not_found_reply));
+    solo_receive(&solo, not_found_reply);
     cr_assert_eq(solo_propose(&solo, 3, 10), NK_OK);
     cr_assert_null(solo_append_to(&solo, 3));
     cr_assert_not(solo_is_due(&solo, 3, true) || solo_is_due(&solo, 3, false));
     solo_close(&solo);
 }
 
-/* Thesis 3.5 end: one round trip skips a whole term. */
-Test(raft_lead, a_refusal_takes_the_leader_back_to_where_the_logs_may_meet)
+/* Each round trip skips at least one term (dissertation section 3.5). */
+Test(raft_leader, rejection_moves_next_index_to_hint)
 {
     static const raft_term terms[] = {1, 1, 1, 4, 4, 5, 5, 6, 6};
     static const struct {
-        raft_index meeting;
-        raft_term meeting_term;
+        raft_index hint;
+        raft_term hint_term;
         raft_index previous;
     } cases[] = {
-        {8, 6, 8},            /* it only lacks the end */
-        {5, 4, 5}, {9, 5, 7}, /* its 8 and 9 are of term 5: the leader's of that term end at 7 */
-        {7, 2, 3},            /* terms that the leader does not have */
-        {6, 3, 3}, {0, 0, 0}, /* it has nothing */
+        /* The follower only lacks the last entry. */
+        {8, 6, 8},
+        /* In the second case, the follower's entries 8 and 9 have term 5, but the leader's entries
+         * of that term end at index 7. */
+        {5, 4, 5},
+        {9, 5, 7},
+        /* The follower has terms that the leader does not have. */
+        {7, 2, 3},
+        /* In the last case, the follower's log is empty. */
+        {6, 3, 3},
+        {0, 0, 0},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct solo solo;
         solo_open_log(&solo, 3, 7, terms, NK_COUNT_OF(terms));
         solo_lead(&solo);
         (void)solo_append_to(&solo, 2);
-        solo_refused(&solo, 2, 9, cases[i].meeting, cases[i].meeting_term);
+        solo_rejected(&solo, 2, 9, cases[i].hint, cases[i].hint_term);
         const struct raft_message *append = solo_append_to(&solo, 2);
         cr_expect_eq(append->index, cases[i].previous, "case %zu", i);
         cr_expect_eq(append->entry_count, 10 - cases[i].previous, "case %zu", i);
-        solo_refused(&solo, 2, 9, cases[i].meeting, cases[i].meeting_term);
-        cr_expect_not(solo_is_due(&solo, 2, true), "case %zu: it tells nothing new", i);
+        solo_rejected(&solo, 2, 9, cases[i].hint, cases[i].hint_term);
+        cr_expect_not(solo_is_due(&solo, 2, true),
+                      "case %zu: a duplicate rejection must be ignored", i);
         solo_close(&solo);
     }
 }
 
 /* ---- Commit ---- */
 
-Test(raft_lead, a_majority_commits_without_the_leaders_own_disk)
+Test(raft_leader, majority_commits_without_leaders_disk)
 {
     struct solo solo;
     solo_open(&solo, 3);
     solo_establish(&solo);
     cr_assert_eq(solo_propose(&solo, 1, 10), NK_OK);
     solo_acked(&solo, 2, 2);
-    cr_assert_eq(solo_status(&solo).commit, 1, "the leader has not persisted it");
+    cr_assert_eq(solo_status(&solo).commit, 1, "the leader has not persisted the entry");
     solo_acked(&solo, 3, 2);
     cr_assert_eq(solo_status(&solo).commit, 2);
     const struct raft_entry *entries;
-    cr_assert_eq(raft_committed(solo.node, SIZE_MAX, &entries), 0, "its log lacks the entry");
+    cr_assert_eq(raft_committed(solo.node, SIZE_MAX, &entries), 0,
+                 "the entry is not locally persisted");
     solo_close(&solo);
 }
 
-/* Thesis 3.6.2, figure 3.7: entry 2 of term 2 is on a majority and still not committed. */
-Test(raft_lead, only_entries_of_its_own_term_are_committed_by_counting)
+/* Entry 2, from an earlier term, is stored on a majority but must not be committed on its own
+ * (dissertation section 3.6.2). */
+Test(raft_leader, commits_only_current_term_entries_by_counting)
 {
     static const raft_term terms[] = {1, 2};
     struct solo solo;
@@ -211,8 +221,7 @@ Test(raft_lead, only_entries_of_its_own_term_are_committed_by_counting)
     solo_close(&solo);
 }
 
-/* G4 */
-Test(raft_lead, the_first_commit_of_a_term_needs_the_support_of_a_quorum)
+Test(raft_leader, first_commit_requires_quorum_support)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -226,18 +235,17 @@ Test(raft_lead, the_first_commit_of_a_term_needs_the_support_of_a_quorum)
     solo_close(&solo);
 }
 
-/* ---- The end of a leadership ---- */
+/* ---- Stepping down ---- */
 
 static void tick_liveness(struct solo *solo, uint64_t after_ms)
 {
     struct liveness_ready ready;
     solo->now_ms += after_ms;
     liveness_tick(solo->liveness, solo->now_ms, false, &ready);
-    solo_event_about(solo, RAFT_EVENT_SUPPORT_RECEIVED, 2);
+    solo_store_event(solo, RAFT_EVENT_SUPPORT_RECEIVED, 2);
 }
 
-/* P9 */
-Test(raft_lead, a_leader_without_a_lease_keeps_leading_while_it_hears_a_quorum)
+Test(raft_leader, keeps_leading_without_lease_while_heartbeats_arrive)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -259,8 +267,7 @@ Test(raft_lead, a_leader_without_a_lease_keeps_leading_while_it_hears_a_quorum)
     solo_close(&solo);
 }
 
-/* G5, G7 */
-Test(raft_lead, a_leader_that_loses_its_quorum_resigns_and_says_so)
+Test(raft_leader, resigns_after_losing_quorum_support)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -274,8 +281,7 @@ Test(raft_lead, a_leader_that_loses_its_quorum_resigns_and_says_so)
     solo_close(&solo);
 }
 
-/* G6 */
-Test(raft_lead, a_leader_that_cannot_commit_gives_up)
+Test(raft_leader, resigns_if_not_established_in_time)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -289,7 +295,7 @@ Test(raft_lead, a_leader_that_cannot_commit_gives_up)
     solo_close(&solo);
 }
 
-Test(raft_lead, a_newer_term_ends_a_leadership)
+Test(raft_leader, steps_down_on_higher_term)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -300,12 +306,12 @@ Test(raft_lead, a_newer_term_ends_a_leadership)
     cr_assert_eq(solo.ready.term, 4);
     cr_assert_eq(solo.ready.voted_for, 0);
     cr_assert_neq(solo.ready.persist_id, 0);
-    cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 2)->term, 1, "it led in term 1");
+    cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 2)->term, 1,
+                 "the resignation must carry the old term");
     solo_close(&solo);
 }
 
-/* G8 */
-Test(raft_lead, a_follower_of_a_replica_that_does_not_lead_is_told_so)
+Test(raft_leader, non_leader_responds_to_follower_with_resignation)
 {
     struct raft_message reply = {
         .type = RAFT_MESSAGE_APPEND_REPLY, .from = 3, .term = 4, .epoch = SOLO_EPOCH};
@@ -313,25 +319,26 @@ Test(raft_lead, a_follower_of_a_replica_that_does_not_lead_is_told_so)
     solo_open_log(&solo, 3, 5, NULL, 0);
     solo_receive(&solo, reply);
     cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 3)->term, 4);
-    reply.epoch = 0; /* it does not follow: it only tells its term */
+
+    /* A reply with epoch 0 only reports the sender's term, so it needs no resignation. */
+    reply.epoch = 0;
     solo_receive(&solo, reply);
     cr_assert_eq(solo.ready.message_count, 0);
     solo_close(&solo);
 
-    struct raft_message answer;
+    struct raft_message response;
     reply.epoch = SOLO_EPOCH;
-    cr_assert(raft_answer_absent(&reply, true, &answer), "also when the replica is not open");
-    cr_assert_eq(answer.type, RAFT_MESSAGE_RESIGN);
-    cr_assert_eq(answer.to, 3);
-    cr_assert_eq(answer.term, 4);
+    cr_assert(raft_answer_absent(&reply, true, &response), "a closed replica must resign too");
+    cr_assert_eq(response.type, RAFT_MESSAGE_RESIGN);
+    cr_assert_eq(response.to, 3);
+    cr_assert_eq(response.term, 4);
     struct raft_message append = {.type = RAFT_MESSAGE_APPEND, .from = 3, .term = 4};
-    cr_assert_not(raft_answer_absent(&append, true, &answer));
+    cr_assert_not(raft_answer_absent(&append, true, &response));
 }
 
-/* ---- Transfer ---- */
+/* ---- Leadership transfer ---- */
 
-/* C3 */
-Test(raft_lead, the_successor_gets_the_rest_of_the_log_first)
+Test(raft_leader, transfer_waits_for_successor_to_catch_up)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -340,7 +347,8 @@ Test(raft_lead, the_successor_gets_the_rest_of_the_log_first)
     struct raft_event event = transfer(3);
     cr_assert_eq(solo_step(&solo, &event), NK_OK);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_LEADER);
-    cr_assert_eq(solo_propose(&solo, 1, 10), NK_BUSY, "else it would never end");
+    cr_assert_eq(solo_propose(&solo, 1, 10), NK_BUSY,
+                 "proposals must be rejected during a transfer");
     solo_acked(&solo, 3, 3);
     cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_FOLLOWER);
     cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 2)->successor, 3);
@@ -348,7 +356,7 @@ Test(raft_lead, the_successor_gets_the_rest_of_the_log_first)
     solo_close(&solo);
 }
 
-Test(raft_lead, a_transfer_to_a_slow_replica_ends_by_itself)
+Test(raft_leader, transfer_to_slow_replica_times_out)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -363,7 +371,7 @@ Test(raft_lead, a_transfer_to_a_slow_replica_ends_by_itself)
     solo_close(&solo);
 }
 
-Test(raft_lead, only_another_voter_can_be_the_successor)
+Test(raft_leader, successor_must_be_another_voter)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -378,12 +386,12 @@ Test(raft_lead, only_another_voter_can_be_the_successor)
     solo_acked(&solo, 3, 2);
     event = transfer(0);
     cr_assert_eq(solo_step(&solo, &event), NK_OK);
-    cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 2)->successor, 3, "it has most of the log");
+    cr_assert_eq(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 2)->successor, 3,
+                 "the most up-to-date voter must be chosen");
     solo_close(&solo);
 }
 
-/* P7 */
-Test(raft_lead, a_leader_whose_tables_are_damaged_hands_over)
+Test(raft_leader, corrupt_leader_transfers_leadership)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -394,10 +402,9 @@ Test(raft_lead, a_leader_whose_tables_are_damaged_hands_over)
     solo_close(&solo);
 }
 
-/* ---- Members ---- */
+/* ---- Membership changes ---- */
 
-/* C1 */
-Test(raft_lead, new_voters_come_in_two_steps_once_they_follow)
+Test(raft_leader, changes_voters_through_joint_consensus)
 {
     struct raft_configuration wanted = solo_voters(4);
     wanted.members[3].after = RAFT_LEARNER;
@@ -406,33 +413,34 @@ Test(raft_lead, new_voters_come_in_two_steps_once_they_follow)
     solo_establish(&solo);
     struct raft_event event = configure(&wanted);
     cr_assert_eq(solo_step(&solo, &event), NK_OK);
-    cr_assert_eq(raft_current_configuration(solo.node)->count, 4, "in force at once");
+    cr_assert_eq(raft_current_configuration(solo.node)->count, 4,
+                 "the change must take effect immediately");
     cr_assert_not_null(solo_append_to(&solo, 4));
     wanted.members[3].after = RAFT_VOTER;
     wanted.members[0].after = RAFT_NO_MEMBER;
-    cr_assert_eq(solo_step(&solo, &event), NK_BUSY, "the last change is not committed");
+    cr_assert_eq(solo_step(&solo, &event), NK_BUSY, "the previous change is not committed");
     solo_acked(&solo, 2, 2);
     solo_acked(&solo, 3, 2);
     solo.now_ms += SOLO_LEASE_MS / 2;
-    cr_assert_eq(solo_step(&solo, &event), NK_OK, "2 and 3 are a majority of 2, 3 and 4");
+    cr_assert_eq(solo_step(&solo, &event), NK_OK,
+                 "replicas 2 and 3 are a majority of the new voters");
     const struct raft_configuration *joint = raft_current_configuration(solo.node);
     cr_assert_eq(joint->members[0].before, RAFT_VOTER);
     cr_assert_eq(joint->members[0].after, RAFT_NO_MEMBER);
     solo_acked(&solo, 2, 3);
     solo_acked(&solo, 3, 3);
     cr_assert_eq(solo_status(&solo).commit, 3);
-    cr_assert_eq(solo_status(&solo).last, 4, "the leader ends the joint configuration");
+    cr_assert_eq(solo_status(&solo).last, 4, "the leader must append the final configuration");
     cr_assert_eq(raft_current_configuration(solo.node)->count, 3);
     solo_acked(&solo, 2, 4);
     solo_acked(&solo, 3, 4);
-    cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_FOLLOWER, "C2: it is no member any more");
+    cr_assert_eq(solo_status(&solo).role, RAFT_ROLE_FOLLOWER, "a removed leader must step down");
     cr_assert_null(solo_sent(&solo, RAFT_MESSAGE_APPEND, 2));
     cr_assert_not_null(solo_sent(&solo, RAFT_MESSAGE_RESIGN, 4));
     solo_close(&solo);
 }
 
-/* C1 */
-Test(raft_lead, voters_that_do_not_follow_yet_are_refused)
+Test(raft_leader, rejects_voters_that_do_not_support_leader)
 {
     struct raft_configuration wanted = solo_voters(3);
     wanted.members[1].id = 4;
@@ -451,8 +459,7 @@ Test(raft_lead, voters_that_do_not_follow_yet_are_refused)
     solo_close(&solo);
 }
 
-/* C1 */
-Test(raft_lead, a_new_leader_ends_the_joint_configuration_that_it_finds)
+Test(raft_leader, new_leader_leaves_inherited_joint_configuration)
 {
     struct raft_options options = solo_options();
     struct raft_restore restore = {.term = 3, .applied = 8, .applied_term = 3};
@@ -471,9 +478,9 @@ Test(raft_lead, a_new_leader_ends_the_joint_configuration_that_it_finds)
     solo_close(&solo);
 }
 
-/* ---- Memory ---- */
+/* ---- Releasing entries ---- */
 
-Test(raft_lead, applied_entries_stay_for_slower_followers_within_the_budget)
+Test(raft_leader, retains_applied_entries_within_byte_budget)
 {
     struct solo solo;
     solo_open(&solo, 3);
@@ -493,7 +500,7 @@ Test(raft_lead, applied_entries_stay_for_slower_followers_within_the_budget)
     solo_close(&solo);
 }
 
-Test(raft_lead, a_follower_that_is_away_for_many_small_entries_needs_a_checkpoint)
+Test(raft_leader, retains_applied_entries_within_entry_limit)
 {
     struct raft_options options = solo_options();
     struct raft_restore restore = {.configuration = solo_voters(3)};

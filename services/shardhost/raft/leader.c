@@ -1,14 +1,16 @@
-/* A leader's term: how it begins, what it commits, how it changes the members, how it ends.
+/* The leader's role: proposals, commitment, membership changes, leadership transfer and stepping
+ * down.
  *
- * Commit: an entry of the leader's own term is committed once a quorum has it on disk; earlier ones
- * are committed with it (thesis 3.6.2).  The leader counts itself like any other voter, by what is
- * durable, and sends entries while its own disk writes them (10.2.1).
+ * An entry of the leader's own term is committed once a quorum has persisted it, which also commits
+ * all earlier entries (dissertation section 3.6.2). The leader replicates entries in parallel with
+ * its own disk write, and counts toward the quorum like any other voter (section 10.2.1).
  *
- * The first commit of a term also needs the support of a quorum (G4). From then on the leader is
- * `established`. It keeps leading without a lease, but it resigns when it loses that support,
- * because its followers rely on its commit index (G5).
+ * The first commit of a term also requires the support of a quorum (G4). After that commit, the
+ * leader is "established". An established leader may continue without a lease, but it resigns when
+ * it loses the support of a quorum, because follower reads rely on its commit index (G5).
  *
- * Whoever stops leading says so (G7), and the followers elect at once. */
+ * A leader that steps down notifies its followers so that they can start an election immediately
+ * (G7). */
 
 #include "node.h"
 
@@ -20,27 +22,28 @@
 static void append_configuration(struct raft_node *node,
                                  const struct raft_configuration *configuration);
 static bool is_supported(const struct raft_node *node);
-static uint64_t timeout_ms(const struct raft_node *node);
-static void commit(struct raft_node *node);
-static void go_on_with_members(struct raft_node *node);
+static uint64_t leader_timeout_ms(const struct raft_node *node);
+static void maybe_commit(struct raft_node *node);
+static void advance_membership_change(struct raft_node *node);
 static raft_id best_successor(const struct raft_node *node);
-static void begin_transfer(struct raft_node *node, raft_id successor);
-static void hand_over(struct raft_node *node);
+static void start_transfer(struct raft_node *node, raft_id successor);
+static void maybe_complete_transfer(struct raft_node *node);
 
-void raft_lead(struct raft_node *node)
+void raft_become_leader(struct raft_node *node)
 {
     node->role = RAFT_ROLE_LEADER;
-    node->asks_pre_votes = false;
+    node->collecting_pre_votes = false;
     node->campaign_ms = UINT64_MAX;
-    node->following = (struct raft_following){0};
-    raft_checkpoint_set(node, NULL);
-    struct raft_leading *leading = &node->leading;
+    node->following = (struct raft_follower_state){0};
+    raft_set_snapshot(node, NULL);
+    struct raft_leader_state *leading = &node->leading;
     leading->first = raft_log_last(&node->log) + 1;
-    leading->give_up_ms = node->now_ms + (timeout_ms(node) << node->failures);
+    leading->establish_deadline_ms = node->now_ms + (leader_timeout_ms(node) << node->failures);
     leading->successor = 0;
     leading->count = 0;
     if (leading->first == 1) {
-        /* So a replica that was created by a message finds the members in its log. */
+        /* The first entry of a new group is its configuration, so that a replica that is created
+         * later finds the members in its log. */
         append_configuration(node, &node->applied_configuration);
         return;
     }
@@ -52,16 +55,19 @@ void raft_lead(struct raft_node *node)
 void raft_resign(struct raft_node *node, raft_id successor)
 {
     NK_ASSERT(node->role == RAFT_ROLE_LEADER);
-    raft_checkpoint_set(node, NULL);
-    raft_leader_lost(node); /* G7: first it stops */
+    raft_set_snapshot(node, NULL);
+
+    /* Step down before notifying the followers, because the notification allows them to elect a new
+     * leader (G7). */
+    raft_leader_lost(node);
     for (size_t i = 0; i < node->leading.count && !NK_BUG_INJECTED(resigns_silently); i++) {
         const struct raft_progress *follower = &node->leading.followers[i];
-        if (!follower->gone) {
+        if (!follower->not_found) {
             struct raft_replica to = {follower->id, follower->store};
             raft_send(node, RAFT_MESSAGE_RESIGN, to)->successor = successor;
         }
     }
-    raft_followers_forget(node);
+    raft_followers_clear(node);
 }
 
 bool raft_established(const struct raft_node *node)
@@ -82,7 +88,8 @@ enum nk_err raft_propose(struct raft_node *node, const struct nk_bytes *payloads
     for (size_t i = 0; i < count; i++) {
         bytes += payloads[i].size;
     }
-    /* A batch above the limit is accepted when no entry waits; otherwise it never would be. */
+    /* A batch that exceeds the budget by itself is admitted when no entries are pending, because it
+     * could otherwise never be proposed. */
     size_t unapplied = node->log.unapplied_bytes;
     bool full = unapplied > 0 && unapplied + bytes > node->options.unapplied_bytes_max;
     if (full || node->leading.successor != 0) {
@@ -108,20 +115,23 @@ static void append_configuration(struct raft_node *node,
 
 /* ---- Commit ---- */
 
-void raft_leader_review(struct raft_node *node)
+void raft_leader_advance(struct raft_node *node)
 {
     if (raft_established(node) && !is_supported(node) && !NK_BUG_INJECTED(leads_without_support)) {
-        raft_resign(node, 0); /* G5 */
+        /* An established leader resigns as soon as it loses the support of a quorum (G5). */
+        raft_resign(node, 0);
         return;
     }
-    commit(node);
+    maybe_commit(node);
     if (node->role != RAFT_ROLE_LEADER) {
         return;
     }
     if (node->leading.successor != 0) {
-        hand_over(node);
-    } else if (node->damaged && best_successor(node) != 0) {
-        begin_transfer(node, best_successor(node)); /* P7 */
+        maybe_complete_transfer(node);
+    } else if (node->corrupt && best_successor(node) != 0) {
+        /* A leader with a corrupt state machine transfers leadership so that it can receive a
+         * snapshot (P7). */
+        start_transfer(node, best_successor(node));
     }
 }
 
@@ -131,33 +141,37 @@ static bool is_supported(const struct raft_node *node)
 }
 
 /* Returns how long a leader waits for its followers, after an election or during a transfer. */
-static uint64_t timeout_ms(const struct raft_node *node)
+static uint64_t leader_timeout_ms(const struct raft_node *node)
 {
     return node->options.election_timeout_max_ms + raft_allowance_ms(node);
 }
 
-static void commit(struct raft_node *node)
+/* Advances the commit index to the highest entry of the current term that a quorum has
+ * persisted. */
+static void maybe_commit(struct raft_node *node)
 {
     uint64_t durable[RAFT_MEMBERS_MAX];
     for (size_t i = 0; i < node->configuration.count; i++) {
         durable[i] = raft_match(node, node->configuration.members[i].id);
     }
     raft_index index = raft_quorum_value(&node->configuration, durable);
-    bool of_term = index >= node->leading.first || NK_BUG_INJECTED(commits_old_terms);
-    if (index <= node->log.commit || !of_term) {
+    bool in_current_term = index >= node->leading.first || NK_BUG_INJECTED(commits_old_terms);
+    if (index <= node->log.commit || !in_current_term) {
         return;
     }
     if (!raft_established(node)) {
         if (!is_supported(node) && !NK_BUG_INJECTED(commits_without_support)) {
-            return; /* G4 */
+            /* The first commit of a term requires the support of a quorum, because the leader would
+             * otherwise have to resign immediately (G4). */
+            return;
         }
         raft_campaign_succeeded(node);
     }
     node->log.commit = index;
-    go_on_with_members(node);
+    advance_membership_change(node);
 }
 
-/* ---- Members ---- */
+/* ---- Membership changes ---- */
 
 enum nk_err raft_configure(struct raft_node *node, const struct raft_configuration *wanted)
 {
@@ -168,7 +182,8 @@ enum nk_err raft_configure(struct raft_node *node, const struct raft_configurati
     if (!raft_configuration_change(&node->configuration, wanted, &next)) {
         return NK_INVALID;
     }
-    /* C1: one change at a time, and only voters that follow already. */
+    /* Only one change may be in progress at a time, and a quorum of the new configuration must
+     * already support this leader (C1). */
     if (!raft_established(node) || node->configuration_index > node->log.commit ||
         raft_configuration_joint(&node->configuration) || node->leading.successor != 0 ||
         !raft_has_support(node, &next)) {
@@ -178,23 +193,26 @@ enum nk_err raft_configure(struct raft_node *node, const struct raft_configurati
     return NK_OK;
 }
 
-/* After each commit: a change of the members goes on, and who has no part in it any more stops. */
-static void go_on_with_members(struct raft_node *node)
+/* Takes the next step of a membership change once its configuration entry is committed. */
+static void advance_membership_change(struct raft_node *node)
 {
     if (node->configuration_index > node->log.commit) {
         return;
     }
     if (raft_configuration_joint(&node->configuration)) {
-        struct raft_configuration next; /* C1: every leader ends it */
-        raft_configuration_end(&node->configuration, &next);
+        /* Leave the joint configuration, even if a previous leader proposed it (C1). */
+        struct raft_configuration next;
+        raft_configuration_leave_joint(&node->configuration, &next);
         append_configuration(node, &next);
     } else if (!raft_is_voter(&node->configuration, node->options.id) &&
                !NK_BUG_INJECTED(removed_leader_stays)) {
-        raft_resign(node, 0); /* C2: before the commit index is told */
+        /* A leader that is no longer a voter resigns before it announces the new commit index
+         * (C2). */
+        raft_resign(node, 0);
     }
 }
 
-/* ---- Transfer ---- */
+/* ---- Leadership transfer (dissertation section 3.10) ---- */
 
 enum nk_err raft_transfer(struct raft_node *node, raft_id successor)
 {
@@ -207,66 +225,73 @@ enum nk_err raft_transfer(struct raft_node *node, raft_id successor)
         node->configuration.members[position].after != RAFT_VOTER) {
         return NK_INVALID;
     }
-    begin_transfer(node, successor);
+    start_transfer(node, successor);
     return NK_OK;
 }
 
-/* The voter that has most of the log among those that support this leader now; 0: none.  A leader
- * with damaged tables takes none that needs a checkpoint: two damaged ones would take turns. */
+/* Returns the voter with the highest match index among those that support this leader, or 0 if
+ * there is no such voter. A corrupt leader skips voters that need a snapshot, because two corrupt
+ * replicas would otherwise pass leadership back and forth. */
 static raft_id best_successor(const struct raft_node *node)
 {
     raft_id best = 0;
-    raft_index most = 0;
+    raft_index best_match = 0;
     for (size_t i = 0; i < node->configuration.count; i++) {
         const struct raft_member *member = &node->configuration.members[i];
-        bool possible = member->after == RAFT_VOTER && member->id != node->options.id &&
-                        raft_supported_by(node, member->id) &&
-                        (!node->damaged || raft_follower(node, member->id)->needs == 0);
-        if (possible && raft_match(node, member->id) > most) {
-            most = raft_match(node, member->id);
+        bool eligible =
+            member->after == RAFT_VOTER && member->id != node->options.id &&
+            raft_supported_by(node, member->id) &&
+            (!node->corrupt || raft_follower(node, member->id)->snapshot_min_index == 0);
+        if (eligible && raft_match(node, member->id) > best_match) {
+            best_match = raft_match(node, member->id);
             best = member->id;
         }
     }
     return best;
 }
 
-static void begin_transfer(struct raft_node *node, raft_id successor)
+static void start_transfer(struct raft_node *node, raft_id successor)
 {
     node->leading.successor = successor;
-    node->leading.transfer_ms = node->now_ms + timeout_ms(node);
-    hand_over(node);
+    node->leading.transfer_deadline_ms = node->now_ms + leader_timeout_ms(node);
+    maybe_complete_transfer(node);
 }
 
-/* C3: once the successor has the whole log, which does not grow meanwhile. */
-static void hand_over(struct raft_node *node)
+/* Resigns in favor of the successor once it has persisted the whole log. The log does not grow in
+ * the meantime, because proposals are rejected during a transfer (C3). */
+static void maybe_complete_transfer(struct raft_node *node)
 {
     if (raft_match(node, node->leading.successor) == raft_log_last(&node->log)) {
         raft_resign(node, node->leading.successor);
     }
 }
 
-/* ---- Time ---- */
+/* ---- Timers ---- */
 
 void raft_leader_tick(struct raft_node *node)
 {
-    struct raft_leading *leading = &node->leading;
-    if (leading->successor != 0 && node->now_ms >= leading->transfer_ms) {
-        leading->successor = 0; /* it is too slow: this replica leads on */
-        raft_leader_review(node);
+    struct raft_leader_state *leading = &node->leading;
+    if (leading->successor != 0 && node->now_ms >= leading->transfer_deadline_ms) {
+        /* Abort the transfer, because the successor did not catch up in time. */
+        leading->successor = 0;
+        raft_leader_advance(node);
     }
     if (node->role != RAFT_ROLE_LEADER || raft_established(node) ||
-        node->now_ms < leading->give_up_ms) {
+        node->now_ms < leading->establish_deadline_ms) {
         return;
     }
     if (!is_supported(node) && !NK_BUG_INJECTED(never_gives_up)) {
-        raft_resign(node, 0); /* G6 */
+        /* A leader that is neither established nor supported by a quorum resigns after a timeout
+         * (G6). */
+        raft_resign(node, 0);
         return;
     }
-    leading->give_up_ms = node->now_ms + timeout_ms(node);
+    leading->establish_deadline_ms = node->now_ms + leader_timeout_ms(node);
 }
 
 uint64_t raft_leader_next_tick(const struct raft_node *node)
 {
-    uint64_t tick_ms = raft_established(node) ? UINT64_MAX : node->leading.give_up_ms;
-    return node->leading.successor != 0 ? nk_min_u64(tick_ms, node->leading.transfer_ms) : tick_ms;
+    uint64_t tick_ms = raft_established(node) ? UINT64_MAX : node->leading.establish_deadline_ms;
+    return node->leading.successor != 0 ? nk_min_u64(tick_ms, node->leading.transfer_deadline_ms)
+                                        : tick_ms;
 }
