@@ -1,4 +1,4 @@
-# Protocol runs to read.  `run_script --rewrite raft FILE...` writes what happens into the scripts.
+# Script tests. `run_script --rewrite LANGUAGE FILE...` regenerates the expected output.
 nk_program(run_script
   SOURCES run_script.c liveness.c lsm.c raft.c swim.c
     ${PROJECT_SOURCE_DIR}/tests/unit/liveness/mesh.c
@@ -9,7 +9,7 @@ foreach(language liveness lsm raft swim)
   add_test(NAME script.${language} COMMAND run_script ${language} ${scripts})
   set_tests_properties(script.${language} PROPERTIES LABELS script TIMEOUT 60)
 endforeach()
-# And what must fail does.
+# These tests verify that the runner detects invalid scripts and wrong output.
 foreach(wrong nothing_compared unknown_command wrong_trace)
   add_test(NAME script.fails.${wrong}
     COMMAND run_script raft ${CMAKE_CURRENT_SOURCE_DIR}/selftest/${wrong}.txt)

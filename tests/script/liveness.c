@@ -1,18 +1,18 @@
-/* The commands of liveness scripts, on the nodes of tests/unit/liveness/mesh.h: 10 ms network one
- * way, heartbeats each 100 ms, support 400 ms, lease 360 ms.
+/* The commands of liveness scripts. They run on the mesh of tests/unit/liveness/mesh.h, with a
+ * one-way delay of 10 ms, heartbeats every 100 ms, 400 ms of support and a 360 ms lease.
  *
- *     nodes N              the nodes, stores 1 to N
- *     frames on|off        show each frame: from>to, incarnations, stream.number, what it carries
- *     append N M           the leader on N sends an append to its replica on M
- *     counts N M           may the leader on N count on its replica on M?
- *     cut N M              frames from N to M are lost
- *     partition N          both ways, to and from all others
- *     heal                 no more of both
- *     crash N, restart N
- *     pause N TIME         it does nothing, but its clock runs
- *     advance TIME         5s, 40ms
- *     describe N M         what N knows of M
- */
+ *   nodes N          Start N nodes, with store IDs 1 to N.
+ *   frames on|off    Trace each frame as from>to, incarnations, stream.number and body.
+ *   append N M       Send an append from the leader on N to its follower on M.
+ *   supported N M    Print whether the leader on N can rely on its follower on M.
+ *   cut N M          Drop all frames from N to M.
+ *   partition N      Drop all frames to and from N.
+ *   heal             Undo all cuts and partitions.
+ *   crash N          Crash the node.
+ *   restart N        Restart a crashed node.
+ *   pause N TIME     Suspend the node while its clock keeps running.
+ *   advance TIME     Advance the time, for example by 5s or 40ms.
+ *   describe N M     Print N's state for its peer M. */
 
 #include <stdio.h>
 
@@ -24,7 +24,9 @@
 
 struct liveness_script {
     struct nk_buf *out;
-    struct mesh *mesh; /* NULL before the command */
+
+    /* The mesh is NULL until the `nodes` command. */
+    struct mesh *mesh;
     struct network *network;
     size_t node_count;
 };
@@ -37,7 +39,7 @@ static void print(void *ctx, uint64_t now_ms, const char *text)
     nk_buf_append_string(script->out, line);
 }
 
-static void begin(struct liveness_script *script, uint64_t node_count)
+static void start_mesh(struct liveness_script *script, uint64_t node_count)
 {
     struct network_options options = network_options_calm(node_count, 1);
     options.trace = print;
@@ -47,11 +49,11 @@ static void begin(struct liveness_script *script, uint64_t node_count)
     script->network = mesh_network(script->mesh);
 }
 
-static void show_counts(struct liveness_script *script, uint64_t store, uint64_t by)
+static void show_support(struct liveness_script *script, uint64_t store, uint64_t by)
 {
     char line[80];
-    (void)snprintf(line, sizeof line, "%llu %s on %llu", (unsigned long long)store,
-                   mesh_supported(script->mesh, store, by) ? "counts" : "cannot count",
+    (void)snprintf(line, sizeof line, "%llu %s rely on %llu", (unsigned long long)store,
+                   mesh_supported(script->mesh, store, by) ? "can" : "cannot",
                    (unsigned long long)by);
     print(script, network_now_ms(script->network), line);
 }
@@ -61,10 +63,7 @@ static void describe(struct liveness_script *script, uint64_t store, uint64_t pe
     char memory[256];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_add_u64(&text, store);
-    nk_text_add(&text, " knows of ");
-    nk_text_add_u64(&text, peer);
-    nk_text_add(&text, ": ");
+    nk_text_printf(&text, "%" PRIu64 " peer %" PRIu64 ": ", store, peer);
     liveness_describe(network_liveness(script->network, store), peer, &text);
     print(script, network_now_ms(script->network), memory);
 }
@@ -73,7 +72,7 @@ enum verb {
     VERB_NODES,
     VERB_FRAMES,
     VERB_APPEND,
-    VERB_COUNTS,
+    VERB_SUPPORTED,
     VERB_CUT,
     VERB_PARTITION,
     VERB_HEAL,
@@ -85,17 +84,20 @@ enum verb {
     VERB_COUNT,
 };
 
-/* Behind the verb: so many numbers of nodes, then perhaps another word. */
+/* The syntax of each command: the number of node arguments, and whether another argument
+ * follows. */
 static const struct {
     const char *name;
     size_t nodes;
     bool word;
-    bool alive; /* the first node has to be */
+
+    /* Set if the first node must be running. */
+    bool alive;
 } verbs[VERB_COUNT] = {
     [VERB_NODES] = {"nodes", 0, true, false},
     [VERB_FRAMES] = {"frames", 0, true, false},
     [VERB_APPEND] = {"append", 2, false, true},
-    [VERB_COUNTS] = {"counts", 2, false, true},
+    [VERB_SUPPORTED] = {"supported", 2, false, true},
     [VERB_CUT] = {"cut", 2, false, false},
     [VERB_PARTITION] = {"partition", 1, false, false},
     [VERB_HEAL] = {"heal", 0, false, false},
@@ -106,22 +108,22 @@ static const struct {
     [VERB_DESCRIBE] = {"describe", 2, false, true},
 };
 
-/* The problem with a command; NULL: none. */
-static const char *parse(const struct liveness_script *script, char *const *words,
-                         size_t word_count, enum verb *out_verb, uint64_t *out_stores)
+/* Validates a command and parses its node arguments. Returns an error message, or NULL. */
+static const char *parse_command(const struct liveness_script *script, char *const *words,
+                                 size_t word_count, enum verb *out_verb, uint64_t *out_stores)
 {
     size_t verb = 0;
     while (verb < VERB_COUNT && strcmp(verbs[verb].name, words[0]) != 0) {
         verb++;
     }
     if (verb == VERB_COUNT) {
-        return "no such command";
+        return "unknown command";
     }
     if (word_count != 1 + verbs[verb].nodes + verbs[verb].word) {
-        return "too many or too few words";
+        return "wrong number of arguments";
     }
     if ((verb == VERB_NODES) != (script->mesh == NULL)) {
-        return "a script begins with its nodes";
+        return "the nodes command must come first and only once";
     }
     for (size_t i = 0; i < verbs[verb].nodes; i++) {
         if (!nk_text_parse_u64(nk_bytes_of_string(words[1 + i]), &out_stores[i]) ||
@@ -136,8 +138,8 @@ static const char *parse(const struct liveness_script *script, char *const *word
     return NULL;
 }
 
-static const char *carry_out(struct liveness_script *script, enum verb verb, const uint64_t *stores,
-                             const char *word)
+static const char *execute_command(struct liveness_script *script, enum verb verb,
+                                   const uint64_t *stores, const char *word)
 {
     struct mesh *mesh = script->mesh;
     struct network *network = script->network;
@@ -145,9 +147,9 @@ static const char *carry_out(struct liveness_script *script, enum verb verb, con
     switch (verb) {
     case VERB_NODES:
         if (!nk_text_parse_u64(nk_bytes_of_string(word), &number) || number > NETWORK_STORES_MAX) {
-            return "how many nodes?";
+            return "invalid number of nodes";
         }
-        begin(script, number);
+        start_mesh(script, number);
         break;
     case VERB_FRAMES:
         network_trace_frames(network, strcmp(word, "on") == 0);
@@ -155,8 +157,8 @@ static const char *carry_out(struct liveness_script *script, enum verb verb, con
     case VERB_APPEND:
         mesh_append(mesh, stores[0], stores[1]);
         break;
-    case VERB_COUNTS:
-        show_counts(script, stores[0], stores[1]);
+    case VERB_SUPPORTED:
+        show_support(script, stores[0], stores[1]);
         break;
     case VERB_CUT:
         network_cut(network, stores[0], stores[1]);
@@ -172,14 +174,14 @@ static const char *carry_out(struct liveness_script *script, enum verb verb, con
         break;
     case VERB_RESTART:
         if (network_liveness(network, stores[0]) != NULL) {
-            return "the node is alive";
+            return "the node is already running";
         }
         network_start(network, stores[0]);
         break;
     case VERB_PAUSE:
     case VERB_ADVANCE:
         if (!script_parse_span(word, &number)) {
-            return "no span of time";
+            return "invalid duration";
         }
         if (verb == VERB_PAUSE) {
             network_pause(network, stores[0], number);
@@ -201,16 +203,14 @@ static bool command(void *ctx, char *const *words, size_t word_count, struct nk_
     struct liveness_script *script = ctx;
     enum verb verb = VERB_COUNT;
     uint64_t stores[2] = {0};
-    const char *wrong = parse(script, words, word_count, &verb, stores);
-    if (wrong == NULL) {
-        wrong = carry_out(script, verb, stores, words[word_count - 1]);
+    const char *error = parse_command(script, words, word_count, &verb, stores);
+    if (error == NULL) {
+        error = execute_command(script, verb, stores, words[word_count - 1]);
     }
-    if (wrong != NULL) {
-        nk_text_add(problem, wrong);
-        nk_text_add(problem, ": ");
-        nk_text_add(problem, words[0]);
+    if (error != NULL) {
+        nk_text_printf(problem, "%s: %s", error, words[0]);
     }
-    return wrong == NULL;
+    return error == NULL;
 }
 
 static void *open_script(struct nk_buf *out)
@@ -220,7 +220,7 @@ static void *open_script(struct nk_buf *out)
     return script;
 }
 
-/* The claims of mesh.h have been checked at every moment. */
+/* Fails if the mesh has recorded a violated invariant. */
 static bool close_script(void *ctx, struct nk_text *problem)
 {
     struct liveness_script *script = ctx;

@@ -1,37 +1,36 @@
-/* The commands of raft scripts, on the cluster of tests/sim/raft: 10 ms network one way, 2 ms
- * disk, heartbeats between stores each 100 ms, support 400 ms, first campaigns up to 600 ms, lease
- * 360 ms.  Store N has replica N.
+/* The commands of Raft scripts. They run on the simulated cluster of tier 1, with a one-way delay
+ * of 10 ms, 2 ms per disk write, heartbeats every 100 ms, 400 ms of support, a maximum election
+ * timeout of 600 ms and a 360 ms lease. Replica N is initially on store N.
  *
- *     cluster stores=3 seed=7 [voters=N] [OPTION]
- *                          the group has its first voters on stores 1 to N; without `voters` on all
- *             disks        show also what becomes durable and is applied
- *             routine      show also messages that tell only the commit index, and their replies
- *             flush        each apply makes the state machine durable
- *             append=N     at most N entries an append
- *             retained=N   at most N bytes of applied entries stay in memory
- *             older=N      the last N entries can also be had from the disk; 0: none
- *             unapplied=N  at most N bytes of others
- *     elect N              campaign, and go on when all follow it; this is not shown
- *     campaign N           start an election
- *     propose N TEXT...    one command for each text
- *     read N ID            ask for a read point
- *     lease N              may it answer without asking?
- *     members N A B (C)    the leader N changes the members: voters A and B, learner C; 5@3 is
- *                          replica 5 on store 3
- *     replace N            its log is lost; says which replica may take its place
- *     transfer N M         the leader N hands over to M
- *     close N, open N      the replica, while its process goes on
- *     damage N             its state machine is lost
- *     cut N M              frames from N to M are lost
- *     lose N M             only the next one
- *     partition N          both ways, to and from all others
- *     heal                 no more of both
- *     crash N, restart N   what was under way to the disk survives in part
- *     pause N TIME         it does nothing, but its clock runs
- *     hold N, release N    its disk finishes nothing in between
- *     advance TIME         5s, 40ms
- *     describe N           its state in one line
- */
+ *   cluster stores=N seed=N [OPTION...]
+ *       voters=N         Make only the first N stores voters. The default is all stores.
+ *       disks            Also trace persisted and applied entries.
+ *       routine          Also trace appends that carry only the commit index, and their replies.
+ *       flush            Make the state machine durable after every apply.
+ *       append=N         Send at most N entries per append.
+ *       retained=N       Keep at most N bytes of applied entries in memory.
+ *       catchup=N        Make the last N entries available from disk. The default is 0.
+ *       unapplied=N      Keep at most N bytes of unapplied entries in memory.
+ *   elect N              Elect replica N without tracing, and wait until the group converges.
+ *   campaign N           Start an election.
+ *   propose N TEXT...    Propose one command for each text.
+ *   read N ID            Start a linearizable read.
+ *   lease N              Print whether the replica holds a lease.
+ *   members N A B (C)    Make leader N change the members to voters A and B and learner C.
+ *                        A member such as 5@3 is replica 5 on store 3.
+ *   replace N            Destroy the replica's log, and print the ID of its replacement.
+ *   transfer N M         Transfer leadership from N to M.
+ *   close N, open N      Close or reopen the replica without restarting its process.
+ *   corrupt N            Corrupt the replica's state machine.
+ *   cut N M              Drop all frames from N to M.
+ *   lose N M             Drop the next frame from N to M.
+ *   partition N          Drop all frames to and from N.
+ *   heal                 Undo all cuts and partitions.
+ *   crash N, restart N   Crash or restart the store. Pending writes may partially survive.
+ *   pause N TIME         Suspend the store while its clock keeps running.
+ *   hold N, release N    Stall or resume the store's disk.
+ *   advance TIME         Advance the time, for example by 5s or 40ms.
+ *   describe N           Print the replica's state. */
 
 #include <stdio.h>
 
@@ -45,7 +44,9 @@
 
 struct raft_script {
     struct nk_buf *out;
-    struct cluster *cluster; /* NULL before the command */
+
+    /* The cluster is NULL until the `cluster` command. */
+    struct cluster *cluster;
     struct network *network;
     size_t store_count;
     bool quiet;
@@ -61,14 +62,14 @@ static void print(void *ctx, uint64_t now_ms, const char *text)
     }
 }
 
-static void say(struct raft_script *script, const char *text)
+static void print_line(struct raft_script *script, const char *text)
 {
     print(script, network_now_ms(script->network), text);
 }
 
-static bool refuse(struct nk_text *problem, const char *what, const char *word)
+static bool fail(struct nk_text *problem, const char *message, const char *word)
 {
-    nk_text_add(problem, what);
+    nk_text_add(problem, message);
     nk_text_add(problem, word);
     return false;
 }
@@ -86,7 +87,7 @@ static bool parse_cluster_option(struct cluster_options *options, const char *wo
         options->entries_per_append_max = (uint32_t)number;
     } else if (script_parse_option(word, "retained=", &number)) {
         options->retained_bytes_max = number;
-    } else if (script_parse_option(word, "older=", &number)) {
+    } else if (script_parse_option(word, "catchup=", &number)) {
         options->older_max = (uint32_t)number;
     } else if (script_parse_option(word, "unapplied=", &number)) {
         options->unapplied_bytes_max = number;
@@ -102,8 +103,8 @@ static bool parse_cluster_option(struct cluster_options *options, const char *wo
     return true;
 }
 
-static bool begin(struct raft_script *script, char *const *words, size_t word_count,
-                  struct nk_text *problem)
+static bool start_cluster(struct raft_script *script, char *const *words, size_t word_count,
+                          struct nk_text *problem)
 {
     struct cluster_options options = cluster_options_calm(0, 0);
     options.network.trace = print;
@@ -111,16 +112,16 @@ static bool begin(struct raft_script *script, char *const *words, size_t word_co
     options.meet_ms = 200;
     for (size_t i = 1; i < word_count; i++) {
         if (!parse_cluster_option(&options, words[i])) {
-            return refuse(problem, "no such option: ", words[i]);
+            return fail(problem, "unknown option: ", words[i]);
         }
     }
     size_t store_count = options.network.store_count;
     options.voter_count = options.voter_count == 0 ? store_count : options.voter_count;
     if (store_count < 1 || store_count > NETWORK_STORES_MAX || options.voter_count > store_count) {
-        return refuse(problem, "how many stores? ", "stores=1 to stores=9");
+        return fail(problem, "invalid number of stores or voters", "");
     }
     if (script->cluster != NULL) {
-        return refuse(problem, "one cluster is enough for a script", "");
+        return fail(problem, "the cluster was already created", "");
     }
     script->store_count = store_count;
     script->quiet = true;
@@ -141,25 +142,25 @@ static bool elect(struct raft_script *script, raft_id id, struct nk_text *proble
     }
     script->quiet = false;
     return (settled && cluster_leader(script->cluster, 0) == id) ||
-           refuse(problem, "another one was elected, or none", "");
+           fail(problem, "the replica was not elected", "");
 }
 
-static void say_if_refused(struct raft_script *script, raft_id id, const char *what,
-                           enum nk_err err)
+static void print_if_rejected(struct raft_script *script, raft_id id, const char *message,
+                              enum nk_err err)
 {
     if (err != NK_OK) {
         char line[128];
-        (void)snprintf(line, sizeof line, "%llu refuses a %s: %s", (unsigned long long)id, what,
+        (void)snprintf(line, sizeof line, "%llu rejects a %s: %s", (unsigned long long)id, message,
                        nk_err_name(err));
-        say(script, line);
+        print_line(script, line);
     }
 }
 
 static bool propose(struct raft_script *script, raft_id id, char *const *texts, size_t count)
 {
     for (size_t i = 0; i < count; i++) {
-        say_if_refused(script, id, "proposal",
-                       cluster_propose(script->cluster, id, nk_bytes_of_string(texts[i])));
+        print_if_rejected(script, id, "proposal",
+                          cluster_propose(script->cluster, id, nk_bytes_of_string(texts[i])));
     }
     return true;
 }
@@ -181,11 +182,11 @@ static bool change_members(struct raft_script *script, raft_id id, char *const *
         if (!nk_text_parse_u64(nk_bytes_of(word.data, id_size), &member->id) ||
             !nk_text_parse_u64(store, &member->store) || member->store < 1 ||
             member->store > script->store_count) {
-            return refuse(problem, "no such replica: ", words[i]);
+            return fail(problem, "no such replica: ", words[i]);
         }
     }
-    say_if_refused(script, id, "change of members",
-                   cluster_configure(script->cluster, id, &wanted));
+    print_if_rejected(script, id, "membership change",
+                      cluster_configure(script->cluster, id, &wanted));
     return true;
 }
 
@@ -194,10 +195,10 @@ static void replace(struct raft_script *script, raft_id id)
     uint64_t store = cluster_store(script->cluster, id);
     cluster_lose_log(script->cluster, id);
     char line[128];
-    (void)snprintf(line, sizeof line, "%llu has lost its log; %llu may take its place",
+    (void)snprintf(line, sizeof line, "%llu lost its log; replacement is %llu",
                    (unsigned long long)id,
                    (unsigned long long)cluster_member_id(script->cluster, 0, store));
-    say(script, line);
+    print_line(script, line);
 }
 
 static void show_lease(struct raft_script *script, raft_id id)
@@ -211,7 +212,7 @@ static void show_lease(struct raft_script *script, raft_id id)
     } else {
         (void)snprintf(line, sizeof line, "%llu holds no lease", (unsigned long long)id);
     }
-    say(script, line);
+    print_line(script, line);
 }
 
 static void describe(struct raft_script *script, raft_id id)
@@ -219,10 +220,9 @@ static void describe(struct raft_script *script, raft_id id)
     char memory[384];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_add_u64(&text, id);
-    nk_text_add(&text, ": ");
+    nk_text_printf(&text, "%" PRIu64 ": ", id);
     cluster_describe(script->cluster, id, &text);
-    say(script, memory);
+    print_line(script, memory);
 }
 
 enum verb {
@@ -236,7 +236,7 @@ enum verb {
     VERB_TRANSFER,
     VERB_CLOSE,
     VERB_OPEN,
-    VERB_DAMAGE,
+    VERB_CORRUPT,
     VERB_REPLACE,
     VERB_CUT,
     VERB_LOSE,
@@ -254,12 +254,14 @@ enum verb {
 
 enum needs {
     NEEDS_NOTHING,
-    NEEDS_OPEN, /* the replica of the first store */
-    NEEDS_UP,   /* the store: its replica is closed */
+    /* The replica on the first store must be open. */
+    NEEDS_OPEN,
+    /* The store must be running, and its replica must be closed. */
+    NEEDS_UP,
     NEEDS_DOWN,
 };
 
-/* What stands behind the verb: so many words, the first of which are numbers of stores. */
+/* The syntax of each command. The first `store_words` arguments are store numbers. */
 static const struct {
     const char *name;
     size_t word_min;
@@ -277,7 +279,7 @@ static const struct {
     [VERB_TRANSFER] = {"transfer", 2, 2, 2, NEEDS_OPEN},
     [VERB_CLOSE] = {"close", 1, 1, 1, NEEDS_OPEN},
     [VERB_OPEN] = {"open", 1, 1, 1, NEEDS_UP},
-    [VERB_DAMAGE] = {"damage", 1, 1, 1, NEEDS_OPEN},
+    [VERB_CORRUPT] = {"corrupt", 1, 1, 1, NEEDS_OPEN},
     [VERB_REPLACE] = {"replace", 1, 1, 1, NEEDS_OPEN},
     [VERB_CUT] = {"cut", 2, 2, 2, NEEDS_NOTHING},
     [VERB_LOSE] = {"lose", 2, 2, 2, NEEDS_NOTHING},
@@ -299,39 +301,40 @@ static bool is_ready(const struct raft_script *script, enum needs needs, uint64_
     return needs == NEEDS_OPEN ? open : needs == NEEDS_UP ? up && !open : !up;
 }
 
-/* Checks verb, number of words and numbers of stores. */
-static bool parse(const struct raft_script *script, char *const *words, size_t word_count,
-                  enum verb *out_verb, uint64_t *out_stores, struct nk_text *problem)
+/* Validates the command name, the number of arguments and the store numbers. */
+static bool parse_command(const struct raft_script *script, char *const *words, size_t word_count,
+                          enum verb *out_verb, uint64_t *out_stores, struct nk_text *problem)
 {
     size_t verb = 0;
     while (verb < VERB_COUNT && strcmp(verbs[verb].name, words[0]) != 0) {
         verb++;
     }
     if (verb == VERB_COUNT) {
-        return refuse(problem, "no such command: ", words[0]);
+        return fail(problem, "unknown command: ", words[0]);
     }
     if (word_count - 1 < verbs[verb].word_min || word_count - 1 > verbs[verb].word_max) {
-        return refuse(problem, "too many or too few words behind ", words[0]);
+        return fail(problem, "wrong number of arguments: ", words[0]);
     }
     if (verb != VERB_CLUSTER && script->cluster == NULL) {
-        return refuse(problem, "there is no cluster for ", words[0]);
+        return fail(problem, "the cluster command must precede ", words[0]);
     }
     for (size_t i = 0; i < verbs[verb].store_words; i++) {
         if (!nk_text_parse_u64(nk_bytes_of_string(words[1 + i]), &out_stores[i]) ||
             out_stores[i] < 1 || out_stores[i] > script->store_count) {
-            return refuse(problem, "no such store: ", words[1 + i]);
+            return fail(problem, "no such store: ", words[1 + i]);
         }
     }
     if (verbs[verb].needs != NEEDS_NOTHING && !is_ready(script, verbs[verb].needs, out_stores[0])) {
-        return refuse(problem, "not in this state: ", words[1]);
+        return fail(problem, "command not allowed in the current state of store ", words[1]);
     }
     *out_verb = (enum verb)verb;
     return true;
 }
 
-/* Commands about the group. */
-static bool ask_replica(struct raft_script *script, enum verb verb, const uint64_t *stores,
-                        char *const *words, size_t word_count, struct nk_text *problem)
+/* Executes a command that is addressed to a replica. */
+static bool execute_replica_command(struct raft_script *script, enum verb verb,
+                                    const uint64_t *stores, char *const *words, size_t word_count,
+                                    struct nk_text *problem)
 {
     struct cluster *cluster = script->cluster;
     raft_id id = stores[0];
@@ -346,9 +349,9 @@ static bool ask_replica(struct raft_script *script, enum verb verb, const uint64
         return propose(script, id, words + 2, word_count - 2);
     case VERB_READ:
         if (!nk_text_parse_u64(nk_bytes_of_string(words[2]), &number)) {
-            return refuse(problem, "no number of a read: ", words[2]);
+            return fail(problem, "invalid read ID: ", words[2]);
         }
-        say_if_refused(script, id, "read", cluster_read(cluster, id, number));
+        print_if_rejected(script, id, "read", cluster_read(cluster, id, number));
         break;
     case VERB_LEASE:
         show_lease(script, id);
@@ -356,7 +359,7 @@ static bool ask_replica(struct raft_script *script, enum verb verb, const uint64
     case VERB_MEMBERS:
         return change_members(script, id, words + 2, word_count - 2, problem);
     case VERB_TRANSFER:
-        say_if_refused(script, id, "transfer", cluster_transfer(cluster, id, stores[1]));
+        print_if_rejected(script, id, "transfer", cluster_transfer(cluster, id, stores[1]));
         break;
     case VERB_CLOSE:
         cluster_close_replica(cluster, id);
@@ -364,7 +367,7 @@ static bool ask_replica(struct raft_script *script, enum verb verb, const uint64
     case VERB_OPEN:
         cluster_open_replica(cluster, id);
         break;
-    case VERB_DAMAGE:
+    case VERB_CORRUPT:
         cluster_damage(cluster, id);
         break;
     case VERB_REPLACE:
@@ -383,16 +386,16 @@ static bool command(void *ctx, char *const *words, size_t word_count, struct nk_
     enum verb verb = VERB_COUNT;
     uint64_t stores[2] = {0};
     uint64_t span_ms = 0;
-    if (!parse(script, words, word_count, &verb, stores, problem)) {
+    if (!parse_command(script, words, word_count, &verb, stores, problem)) {
         return false;
     }
     if ((verb == VERB_ADVANCE || verb == VERB_PAUSE) &&
         !script_parse_span(words[word_count - 1], &span_ms)) {
-        return refuse(problem, "no span of time: ", words[word_count - 1]);
+        return fail(problem, "invalid duration: ", words[word_count - 1]);
     }
     switch (verb) {
     case VERB_CLUSTER:
-        return begin(script, words, word_count, problem);
+        return start_cluster(script, words, word_count, problem);
     case VERB_CUT:
         network_cut(script->network, stores[0], stores[1]);
         break;
@@ -422,7 +425,7 @@ static bool command(void *ctx, char *const *words, size_t word_count, struct nk_
         cluster_advance(script->cluster, span_ms);
         break;
     default:
-        return ask_replica(script, verb, stores, words, word_count, problem);
+        return execute_replica_command(script, verb, stores, words, word_count, problem);
     }
     return true;
 }
@@ -434,7 +437,7 @@ static void *open_script(struct nk_buf *out)
     return script;
 }
 
-/* The claims have been checked in every step. */
+/* Fails if the cluster has recorded a violated invariant. */
 static bool close_script(void *ctx, struct nk_text *problem)
 {
     struct raft_script *script = ctx;
@@ -442,7 +445,7 @@ static bool close_script(void *ctx, struct nk_text *problem)
     if (script->cluster != NULL) {
         const char *violation = cluster_violation(script->cluster);
         if (violation != NULL) {
-            ok = refuse(problem, "violated: ", violation);
+            ok = fail(problem, "invariant violated: ", violation);
         }
         cluster_close(&script->cluster);
     }

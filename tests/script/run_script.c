@@ -1,8 +1,8 @@
-/* run_script [--rewrite] LANGUAGE FILE...
+/* Usage: run_script [--rewrite] LANGUAGE FILE...
  *
- * Runs each script and compares what happened with what it says.  With --rewrite it writes what
- * happened into the file; the difference is then for a reviewer to read.  Exit code 0: all as
- * written (or rewritten); 1: not; 2: wrong use. */
+ * Runs each script and compares its output with the expected output in the file. With --rewrite, it
+ * replaces the expected output, so that the change can be reviewed as a diff. The exit status is 0
+ * if all scripts match or were rewritten, 1 if a script failed, and 2 on a usage error. */
 
 #include <stdio.h>
 
@@ -17,16 +17,24 @@ struct run {
     const struct script_language *language;
     void *ctx;
     const char *path;
-    struct nk_bytes left; /* of the file, not read yet */
-    uint64_t line;        /* number of the line read last */
-    struct nk_buf out;    /* what happened in this block */
-    struct nk_buf result; /* the file as it would be with what happened */
+
+    /* The unread part of the file, and the number of the last line that was read. */
+    struct nk_bytes left;
+    uint64_t line;
+
+    /* The output of the current block. */
+    struct nk_buf out;
+
+    /* The file contents with the actual output in place of the expected output. */
+    struct nk_buf result;
     size_t block_count;
     size_t difference_count;
-    bool failed; /* a command made no sense, or worse */
+
+    /* Set after an invalid command or a violated invariant. */
+    bool failed;
 };
 
-/* The next line without its newline; false: the file has ended. */
+/* Reads the next line, without its newline. Returns false at the end of the file. */
 static bool next_line(struct run *run, struct nk_bytes *out_line)
 {
     if (run->left.size == 0) {
@@ -47,9 +55,9 @@ static void copy_line(struct nk_buf *to, struct nk_bytes line)
     nk_buf_append_u8(to, '\n');
 }
 
-static void complain(struct run *run, const char *what)
+static void report_error(struct run *run, const char *message)
 {
-    (void)printf("%s:%llu: %s\n", run->path, (unsigned long long)run->line, what);
+    (void)printf("%s:%llu: %s\n", run->path, (unsigned long long)run->line, message);
     run->failed = true;
 }
 
@@ -59,14 +67,14 @@ static void run_command(struct run *run, struct nk_bytes line)
     char *words[WORDS_MAX];
     size_t word_count = 0;
     if (line.size >= sizeof text) {
-        complain(run, "the line is too long");
+        report_error(run, "the line is too long");
         return;
     }
     memcpy(text, line.data, line.size);
     text[line.size] = '\0';
     for (char *word = strtok(text, " "); word != NULL; word = strtok(NULL, " ")) {
         if (word_count == WORDS_MAX) {
-            complain(run, "too many words");
+            report_error(run, "too many words");
             return;
         }
         words[word_count++] = word;
@@ -78,7 +86,7 @@ static void run_command(struct run *run, struct nk_bytes line)
     struct nk_text problem;
     nk_text_init(&problem, memory, sizeof memory);
     if (!run->language->command(run->ctx, words, word_count, &problem)) {
-        complain(run, memory);
+        report_error(run, memory);
     }
 }
 
@@ -100,27 +108,28 @@ static void print_lines(char mark, struct nk_bytes text)
     }
 }
 
-/* From the first line that differs on; behind it everything may differ only because it is later. */
+/* Prints the expected and the actual output, starting at the first line that differs. */
 static void show_difference(const struct run *run, uint64_t first_line, struct nk_bytes expected,
-                            struct nk_bytes happened)
+                            struct nk_bytes actual)
 {
     uint64_t line = first_line;
-    while (expected.size > 0 && happened.size > 0) {
+    while (expected.size > 0 && actual.size > 0) {
         struct nk_bytes expected_rest = expected;
-        struct nk_bytes happened_rest = happened;
-        if (!nk_bytes_equal(line_of(&expected_rest), line_of(&happened_rest))) {
+        struct nk_bytes actual_rest = actual;
+        if (!nk_bytes_equal(line_of(&expected_rest), line_of(&actual_rest))) {
             break;
         }
         expected = expected_rest;
-        happened = happened_rest;
+        actual = actual_rest;
         line++;
     }
-    (void)printf("%s:%llu: expected (-), happened (+)\n", run->path, (unsigned long long)line);
+    (void)printf("%s:%llu: expected (-), actual (+)\n", run->path, (unsigned long long)line);
     print_lines('-', expected);
-    print_lines('+', happened);
+    print_lines('+', actual);
 }
 
-/* Behind the dashes: reads what is expected, up to an empty line. */
+/* Reads the expected output, which ends at an empty line, and compares it with the actual
+ * output. */
 static void end_block(struct run *run)
 {
     struct nk_buf expected = {0};
@@ -146,19 +155,21 @@ static void end_block(struct run *run)
 static void run_lines(struct run *run)
 {
     struct nk_bytes line;
-    bool commands = false; /* some wait for their dashes */
+
+    /* Set if commands have run since the last separator. */
+    bool has_unchecked_commands = false;
     while (!run->failed && next_line(run, &line)) {
         copy_line(&run->result, line);
         if (nk_bytes_equal(line, nk_bytes_of_string("----"))) {
             end_block(run);
-            commands = false;
+            has_unchecked_commands = false;
         } else if (line.size > 0 && line.data[0] != '#') {
             run_command(run, line);
-            commands = true;
+            has_unchecked_commands = true;
         }
     }
-    if (!run->failed && (commands || run->block_count == 0)) {
-        complain(run, "no dashes behind the last command, so nothing is compared");
+    if (!run->failed && (has_unchecked_commands || run->block_count == 0)) {
+        report_error(run, "missing \"----\" after the last command");
     }
 }
 
@@ -189,7 +200,7 @@ static bool write_file(const char *path, struct nk_bytes text)
     return fclose(file) == 0 && ok;
 }
 
-/* False: not as written. */
+/* Runs one script. Returns false if it fails or, unless `rewrite` is set, if its output differs. */
 static bool run_file(const struct script_language *language, const char *path, bool rewrite)
 {
     struct nk_buf text = {0};
@@ -205,7 +216,7 @@ static bool run_file(const struct script_language *language, const char *path, b
     struct nk_text problem;
     nk_text_init(&problem, memory, sizeof memory);
     if (!language->close(run.ctx, &problem)) {
-        complain(&run, memory);
+        report_error(&run, memory);
     }
     bool ok = !run.failed && run.difference_count == 0;
     if (rewrite && !run.failed) {
@@ -263,7 +274,7 @@ int main(int argc, char **argv)
     int first = argc > 1 && strcmp(argv[1], "--rewrite") == 0 ? 2 : 1;
     const struct script_language *language = argc > first ? language_of(argv[first]) : NULL;
     if (language == NULL || argc <= first + 1) {
-        (void)fprintf(stderr, "usage: %s [--rewrite] raft FILE...\n", argv[0]);
+        (void)fprintf(stderr, "usage: %s [--rewrite] LANGUAGE FILE...\n", argv[0]);
         return 2;
     }
     bool ok = true;

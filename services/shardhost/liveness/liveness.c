@@ -106,34 +106,24 @@ uint64_t liveness_votes_from_ms(const struct liveness *liveness)
     return liveness->votes_from_ms;
 }
 
-static void add_number(struct nk_text *out, const char *name, uint64_t number)
+/* Appends one direction of support. The epoch is formatted as "incarnation.counter". */
+static void describe_support(struct nk_text *out, const char *name, bool active, uint64_t epoch,
+                             uint64_t until_ms)
 {
-    nk_text_add(out, name);
-    nk_text_add_u64(out, number);
-}
-
-/* incarnation.counter */
-static void add_epoch(struct nk_text *out, const char *name, uint64_t epoch)
-{
-    add_number(out, name, epoch >> 32);
-    add_number(out, ".", (uint32_t)epoch);
+    nk_text_printf(out, " %s=%s epoch=%" PRIu64 ".%" PRIu32, name, active ? "yes" : "no",
+                   epoch >> 32, (uint32_t)epoch);
+    if (active) {
+        nk_text_printf(out, " until=%" PRIu64, until_ms);
+    }
 }
 
 void liveness_describe(const struct liveness *liveness, uint64_t store, struct nk_text *out)
 {
     const struct liveness_peer *peer = liveness_peer(liveness, store);
-    add_number(out, "incarnation=", peer->incarnation);
-    add_number(out, " stream=", peer->stream);
-    add_number(out, " sent=", peer->sent);
-    add_number(out, " received=", peer->received);
-    add_epoch(out,
-              peer->given ? " supports-it epoch=" : " supports-it=no epoch=", peer->given_epoch);
-    if (peer->given) {
-        add_number(out, " until=", peer->given_until_ms);
-    }
-    add_epoch(out, peer->support.active ? " supported-by-it epoch=" : " supported-by-it=no epoch=",
-              peer->support.epoch);
-    if (peer->support.active) {
-        add_number(out, " until=", peer->support.until_ms);
-    }
+    nk_text_printf(out,
+                   "incarnation=%" PRIu64 " stream=%" PRIu64 " sent=%" PRIu64 " received=%" PRIu64,
+                   peer->incarnation, peer->stream, peer->sent, peer->received);
+    describe_support(out, "support-given", peer->given, peer->given_epoch, peer->given_until_ms);
+    describe_support(out, "support-received", peer->support.active, peer->support.epoch,
+                     peer->support.until_ms);
 }

@@ -63,15 +63,15 @@ static void add_progress(const struct raft_progress *follower, struct nk_text *o
     add_number(out, " [", follower->id);
     add_number(out, " match=", follower->match);
     add_number(out, " next=", follower->next);
-    add_flag(out, !follower->responded, " silent");
+    add_flag(out, !follower->responded, " no-response");
     add_flag(out, follower->probing, " probing");
-    add_flag(out, follower->no_room, " no-room");
-    add_flag(out, follower->catching_up, " older");
-    add_flag(out, follower->log_unavailable, " behind");
+    add_flag(out, follower->no_room, " full");
+    add_flag(out, follower->catching_up, " catching-up");
+    add_flag(out, follower->log_unavailable, " log-unavailable");
     if (follower->snapshot_min_index != 0) {
-        add_number(out, " needs=", follower->snapshot_min_index);
+        add_number(out, " needs-snapshot=", follower->snapshot_min_index);
     }
-    add_flag(out, follower->not_found, " gone");
+    add_flag(out, follower->not_found, " not-found");
     nk_text_add(out, "]");
 }
 
@@ -112,7 +112,7 @@ void raft_describe(const struct raft_node *node, struct nk_text *out)
         nk_text_add(out, ">");
     }
     add_members(&node->configuration, true, out);
-    add_flag(out, node->corrupt, " damaged");
+    add_flag(out, node->corrupt, " corrupt");
     add_flag(out, node->following.full, " full");
     if (node->role != RAFT_ROLE_LEADER) {
         return;
@@ -127,17 +127,17 @@ void raft_describe(const struct raft_node *node, struct nk_text *out)
 static void describe_append_reply(const struct raft_message *message, struct nk_text *out)
 {
     if (message->rejected_index != 0) {
-        add_number(out, " refused=", message->rejected_index);
-        add_position(out, " meets=", message->index_term, message->index);
+        add_number(out, " rejected=", message->rejected_index);
+        add_position(out, " hint=", message->index_term, message->index);
     } else {
-        add_number(out, " agreed=", message->index);
+        add_number(out, " matched=", message->index);
         add_number(out, " durable=", message->durable);
     }
-    add_flag(out, message->epoch == 0, " follows-not");
-    add_flag(out, message->no_room, " no-room");
-    add_flag(out, message->not_found, " gone");
+    add_flag(out, message->epoch == 0, " not-following");
+    add_flag(out, message->no_room, " full");
+    add_flag(out, message->not_found, " not-found");
     if (message->snapshot_min_index != 0) {
-        add_number(out, " needs=", message->snapshot_min_index);
+        add_number(out, " needs-snapshot=", message->snapshot_min_index);
     }
     add_flag(out, message->send_append, " send-append");
 }
@@ -164,7 +164,7 @@ void raft_describe_message(const struct raft_message *message, struct nk_text *o
         add_number(out, " entries=", message->entry_count);
         add_number(out, " commit=", message->commit);
         if (message->snapshot != NULL) {
-            add_position(out, " checkpoint=", message->snapshot->term, message->snapshot->index);
+            add_position(out, " snapshot=", message->snapshot->term, message->snapshot->index);
         }
         break;
     case RAFT_MESSAGE_APPEND_REPLY:

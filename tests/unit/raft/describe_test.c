@@ -29,7 +29,7 @@ Test(raft_describe, formats_node)
     cr_assert_eq(solo_step(&solo, &configure), NK_OK);
     expect_line(&solo, "leader term=1 vote=1 leader=1 base=1.1 last=1.2 persisted=1 commit=1 "
                        "applied=1 members=1,2,3>2,3,(4) lease [2 match=1 next=2] "
-                       "[3 match=1 next=2] [4 match=0 next=1 silent]");
+                       "[3 match=1 next=2] [4 match=0 next=1 no-response]");
     solo_close(&solo);
 }
 
@@ -50,13 +50,13 @@ Test(raft_describe, formats_messages)
         {{.type = RAFT_MESSAGE_APPEND, .index = 8, .index_term = 2, .commit = 7, .entry_count = 5},
          "1>2 append term=3 previous=2.8 entries=5 commit=7"},
         {{.type = RAFT_MESSAGE_APPEND, .snapshot = &snapshot},
-         "1>2 append term=3 previous=0.0 entries=0 commit=0 checkpoint=2.6"},
+         "1>2 append term=3 previous=0.0 entries=0 commit=0 snapshot=2.6"},
         {{.type = RAFT_MESSAGE_APPEND_REPLY, .index = 8, .durable = 7, .epoch = 1},
-         "1>2 append-reply term=3 agreed=8 durable=7"},
+         "1>2 append-reply term=3 matched=8 durable=7"},
         {{.type = RAFT_MESSAGE_APPEND_REPLY, .rejected_index = 9, .index = 8, .index_term = 2},
-         "1>2 append-reply term=3 refused=9 meets=2.8 follows-not"},
+         "1>2 append-reply term=3 rejected=9 hint=2.8 not-following"},
         {{.type = RAFT_MESSAGE_APPEND_REPLY, .epoch = 1, .no_room = true, .send_append = true},
-         "1>2 append-reply term=3 agreed=0 durable=0 no-room send-append"},
+         "1>2 append-reply term=3 matched=0 durable=0 full send-append"},
         {{.type = RAFT_MESSAGE_RESIGN, .successor = 4}, "1>2 resign term=3 successor=4"},
         {{.type = (enum raft_message_type)99}, "1>2 unknown term=3"},
     };
