@@ -2,7 +2,7 @@
 
 /* HTTP routes as a role's front writes them: it gets requests and gives answers and never meets the
  * HTTP library.  Implementation of exchanges: common/ops_http.  Implementation of handlers:
- * services/gateway/front_http. */
+ * services/gateway/http. */
 
 #include "common/base/endpoint.h"
 

@@ -48,7 +48,7 @@ struct nk_health_node {
     uint32_t conditions;
 
     /* Whether the cluster registry lists the node. The remaining fields are valid only if it does.
-     * They have the meanings of struct store_health in services/gateway/cluster_health.h. */
+     * They have the meanings of struct store_health in services/gateway/health/cluster_health.h. */
     bool registered;
     bool reporting;
     uint32_t replicas_following;

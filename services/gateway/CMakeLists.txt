@@ -1,7 +1,12 @@
 nk_library(gateway FLOOR 4
-  SOURCES access.c admin_calls.c report.c check.c gateway.c inflight.c links.c metrics.c dispatcher.c retry.c router.c status.c
-    cluster_health.c evidence.c health_events.c relays.c stop_checks.c users.c utf8.c watch.c wire.c
+  SOURCES gateway.c metrics.c
+    api/admin_proxy.c api/cluster_watch.c api/ok_to_stop.c api/validation.c
+    health/cluster_health.c health/evidence.c health/health_events.c health/monitor.c
+    routing/dispatcher.c routing/inflight.c routing/links.c routing/relays.c routing/retry.c
+    routing/router.c
+    auth/authorizer.c auth/users.c
+    request/status.c request/utf8.c request/wire.c
   DEPS nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base)
-add_subdirectory(front_grpc)
-add_subdirectory(front_http)
-add_subdirectory(front_metrics)
+add_subdirectory(grpc)
+add_subdirectory(http)
+add_subdirectory(node_metrics)

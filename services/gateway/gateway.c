@@ -1,4 +1,4 @@
-/* A write in ten files (/README.md): front_grpc/call.c -> this file -> dispatcher.c. */
+/* A write in ten files (/README.md): grpc/call.c -> this file -> dispatcher.c. */
 
 #include "services/gateway/gateway.h"
 
@@ -8,12 +8,12 @@
 #include "common/service/bus.h"
 #include "common/service/member.h"
 #include "proto/frame.h"
-#include "services/gateway/admin_calls.h"
-#include "services/gateway/report.h"
+#include "services/gateway/api/admin_proxy.h"
+#include "services/gateway/health/monitor.h"
 #include "services/gateway/metrics.h"
-#include "services/gateway/dispatcher.h"
-#include "services/gateway/stop_checks.h"
-#include "services/gateway/watch.h"
+#include "services/gateway/routing/dispatcher.h"
+#include "services/gateway/api/ok_to_stop.h"
+#include "services/gateway/api/cluster_watch.h"
 
 /* Threads.  The fronts hand requests and watches over through four lock-free queues; everything
  * else happens on the loop thread.  An answer and a cancellation may come at the same time: the
@@ -66,14 +66,14 @@ struct gateway {
     uint64_t generation; /* of the cluster's state that dispatcher and watches have */
     uint64_t reported;   /* generation of the router that the report has */
     struct gateway_dispatcher dispatcher;
-    struct gateway_admin_calls admin;
-    struct gateway_access access;   /* its judgement: any thread */
-    uint64_t judged;                /* generation of `access` by which the watches were judged */
-    struct gateway_watches watches; /* its published texts: any thread */
-    struct gateway_metrics metrics; /* the registry is not rendered after deinit */
-    struct nk_published processes;  /* struct process_address of this node: any thread */
-    struct gateway_report *report;
-    struct stop_checks *stop_checks;
+    struct admin_proxy admin;
+    struct gateway_authorizer access; /* its judgement: any thread */
+    uint64_t judged;                  /* generation of `access` by which the watches were judged */
+    struct cluster_watches watches;   /* its published texts: any thread */
+    struct gateway_metrics metrics;   /* the registry is not rendered after deinit */
+    struct nk_published processes;    /* struct process_address of this node: any thread */
+    struct health_monitor *report;
+    struct ok_to_stop *ok_to_stop;
 
     /* When the shardhosts were last polled, and when the routes last changed. */
     uint64_t polled_us;
@@ -132,10 +132,11 @@ const char *gateway_http_address(const struct gateway *gateway)
     return gateway->context.http_address;
 }
 
-enum nk_err gateway_judge(struct gateway *gateway, const struct gateway_caller *caller,
-                          enum gateway_need need, struct nk_bytes key, struct nk_text *text)
+enum nk_err gateway_authorize(struct gateway *gateway, const struct gateway_caller *caller,
+                              enum gateway_permission need, struct nk_bytes key,
+                              struct nk_text *text)
 {
-    return gateway_access_judge(&gateway->access, caller, need, key, text);
+    return gateway_authorizer_check(&gateway->access, caller, need, key, text);
 }
 
 void gateway_submit(struct gateway *gateway, struct gateway_request *request)
@@ -148,7 +149,7 @@ void gateway_submit(struct gateway *gateway, struct gateway_request *request)
         return;
     }
     atomic_store(&request->progress, GATEWAY_PROGRESS_ENDED);
-    gateway_dispatcher_refuse(request);
+    gateway_dispatcher_reject_stopping(request);
     request->done(request);
 }
 
@@ -238,7 +239,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .total_shards = config->cluster.total_shards,
         .limits = {.key_bytes_max = config->limits.max_key_bytes,
                    .value_bytes_max = config->limits.max_value_bytes},
-        .patience = {.heartbeat_us = config->raft.heartbeat_ms * (uint64_t)NK_US_PER_MS,
+        .timeouts = {.heartbeat_us = config->raft.heartbeat_ms * (uint64_t)NK_US_PER_MS,
                      .silent_us = config->raft.election_timeout_min_ms * (uint64_t)NK_US_PER_MS,
                      .broken_us =
                          config->raft.election_timeout_max_ms * (uint64_t)(2 * NK_US_PER_MS)},
@@ -251,7 +252,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .ctx = gateway,
     };
     gateway_dispatcher_init(&gateway->dispatcher, &options);
-    gateway_watches_init(&gateway->watches, NK_GATEWAY_WATCHERS_MAX, config->node_id);
+    cluster_watches_init(&gateway->watches, NK_GATEWAY_WATCHERS_MAX, config->node_id);
     nk_published_init(&gateway->processes);
     gateway_metrics_init(&gateway->metrics, context->metrics);
     nk_registry_counter(context->metrics, "gateway_retries_total",
@@ -260,25 +261,25 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     nk_registry_counter(context->metrics, "gateway_shardhosts_lost_total",
                         "How often a shardhost was silent or restarted, or a frame of it was lost.",
                         &gateway->dispatcher.losses);
-    gateway_report_open(&gateway->context, &gateway->report);
+    health_monitor_open(&gateway->context, &gateway->report);
     uint64_t poll_us = poll_interval_min_us(gateway);
-    struct stop_checks_options checks = {
+    struct ok_to_stop_options checks = {
         .access = &gateway->access,
-        .evidence = gateway_report_evidence(gateway->report),
-        .timeout_us = options.patience.broken_us + SETTLE_POLLS * poll_us,
+        .evidence = health_monitor_evidence(gateway->report),
+        .timeout_us = options.timeouts.broken_us + SETTLE_POLLS * poll_us,
         .interval_us = poll_us,
         .ended = request_ended,
         .ctx = gateway,
     };
-    stop_checks_open(&checks, &gateway->stop_checks);
+    ok_to_stop_open(&checks, &gateway->ok_to_stop);
     open_member(gateway);
-    gateway->admin = (struct gateway_admin_calls){.access = &gateway->access,
-                                                  .timeout_us = ADMIN_TIMEOUT_US,
-                                                  .ended = request_ended,
-                                                  .ctx = gateway};
+    gateway->admin = (struct admin_proxy){.access = &gateway->access,
+                                          .timeout_us = ADMIN_TIMEOUT_US,
+                                          .ended = request_ended,
+                                          .ctx = gateway};
     nk_prng_init(&gateway->admin.prng, ~context->env->random_seed);
     nk_calls_open(context->env, gateway->member, &gateway->admin.calls);
-    gateway_access_init(&gateway->access, &gateway->context, gateway->admin.calls);
+    gateway_authorizer_init(&gateway->access, &gateway->context, gateway->admin.calls);
     *out_role = gateway;
     return NK_OK;
 }
@@ -314,19 +315,19 @@ static uint64_t gateway_tick(void *role)
     uint64_t now = now_us(gateway);
     bool stopping = atomic_load(&gateway->stopping);
     if (stopping) {
-        stop_checks_abandon(gateway->stop_checks);
+        ok_to_stop_abort_all(gateway->ok_to_stop);
         nk_calls_abandon(gateway->admin.calls); /* their operations go on */
     } else {
-        next_us = nk_min_u64(next_us, gateway_access_tick(&gateway->access, now));
+        next_us = nk_min_u64(next_us, gateway_authorizer_tick(&gateway->access, now));
     }
     if (gateway->judged != gateway->access.generation) {
         gateway->judged = gateway->access.generation;
-        gateway_report_users(gateway->report, gateway->access.current);
+        health_monitor_set_users_current(gateway->report, gateway->access.current);
         judge_all_watches(gateway);
     }
     next_us = nk_min_u64(next_us, nk_calls_tick(gateway->admin.calls));
     if (stopping && now >= gateway->drain_end_us) {
-        gateway_dispatcher_abandon(&gateway->dispatcher);
+        gateway_dispatcher_abort_all(&gateway->dispatcher);
     } else if (!stopping && !gateway->probe_running && now >= gateway->probe_due_us) {
         probe(gateway);
     }
@@ -334,15 +335,15 @@ static uint64_t gateway_tick(void *role)
     if (gateway->dispatcher.router.generation != gateway->reported) {
         gateway->reported = gateway->dispatcher.router.generation;
         gateway->routes_changed_us = now;
-        size_t heard = gateway_report_follow(gateway->report, nk_member_cluster(gateway->member),
-                                             &gateway->dispatcher.router);
+        size_t heard = health_monitor_update_routes(
+            gateway->report, nk_member_cluster(gateway->member), &gateway->dispatcher.router);
         nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)heard);
     }
-    gateway_report_congestion(gateway->report, gateway->dispatcher.links.congestion_us);
-    gateway_report_port(gateway->report, port_answers(gateway, now));
-    gateway_report_show(gateway->report, nk_member_registered(gateway->member), now);
-    next_us = nk_min_u64(next_us, stop_checks_tick(gateway->stop_checks,
-                                                   gateway_report_upgrading(gateway->report), now));
+    health_monitor_set_congestion(gateway->report, gateway->dispatcher.links.congestion_us);
+    health_monitor_set_port_healthy(gateway->report, port_answers(gateway, now));
+    health_monitor_publish(gateway->report, nk_member_registered(gateway->member), now);
+    next_us = nk_min_u64(next_us, ok_to_stop_tick(gateway->ok_to_stop,
+                                                  health_monitor_upgrading(gateway->report), now));
     if (!stopping) {
         next_us = nk_min_u64(next_us, poll_reports_if_due(gateway, now));
     }
@@ -380,7 +381,7 @@ static void gateway_stop(void *role)
         return;
     }
     gateway->drain_end_us = now_us(gateway) + DRAIN_US;
-    gateway_report_stop(gateway->report);
+    health_monitor_stop(gateway->report);
     gateway_dispatcher_stop(&gateway->dispatcher);
     end_all_watches(gateway);
 }
@@ -395,12 +396,12 @@ static bool gateway_stopped(void *role)
 void gateway_end(struct gateway *gateway)
 {
     gateway_stop(gateway);
-    gateway_dispatcher_abandon(&gateway->dispatcher);
+    gateway_dispatcher_abort_all(&gateway->dispatcher);
     while (!gateway_stopped(gateway)) { /* a front may be in the middle of a submit or a cancel */
         take_requests(gateway);
         take_watches(gateway);
         nk_calls_abandon(gateway->admin.calls);
-        stop_checks_abandon(gateway->stop_checks);
+        ok_to_stop_abort_all(gateway->ok_to_stop);
     }
 }
 
@@ -409,11 +410,11 @@ static void gateway_deinit(void **role)
     struct gateway *gateway = *role;
     gateway_end(gateway);
     gateway_dispatcher_deinit(&gateway->dispatcher);
-    stop_checks_close(&gateway->stop_checks);
-    gateway_report_close(&gateway->report);
+    ok_to_stop_close(&gateway->ok_to_stop);
+    health_monitor_close(&gateway->report);
     nk_calls_close(&gateway->admin.calls);
-    gateway_access_deinit(&gateway->access);
-    gateway_watches_deinit(&gateway->watches);
+    gateway_authorizer_deinit(&gateway->access);
+    cluster_watches_deinit(&gateway->watches);
     nk_published_deinit(&gateway->processes);
     nk_member_close(&gateway->member);
     nk_bus_close(&gateway->context.bus);
@@ -488,8 +489,8 @@ static void follow_cluster(struct gateway *gateway)
 {
     const struct nk_cluster *cluster = nk_member_cluster(gateway->member);
     gateway->generation = nk_member_generation(gateway->member);
-    gateway_dispatcher_follow(&gateway->dispatcher, cluster, now_us(gateway));
-    gateway_watches_publish(&gateway->watches, cluster);
+    gateway_dispatcher_update_cluster(&gateway->dispatcher, cluster, now_us(gateway));
+    cluster_watches_publish(&gateway->watches, cluster);
     publish_processes(gateway, cluster);
     nk_gauge_set(&gateway->metrics.epoch, (int64_t)nk_cluster_epoch(cluster));
     gateway->probe_due_us = 0; /* what was true of shard 0 may have changed with it */
@@ -523,9 +524,9 @@ static void take_requests(struct gateway *gateway)
             NK_CONTAINER_OF(node, struct gateway_request, submit_node);
         node = node->next;
         if (request->op == GATEWAY_OP_ADMIN) {
-            gateway_admin_accept(&gateway->admin, request, now);
+            admin_proxy_accept(&gateway->admin, request, now);
         } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
-            stop_checks_accept(gateway->stop_checks, request, now);
+            ok_to_stop_accept(gateway->ok_to_stop, request, now);
         } else {
             gateway_dispatcher_accept(&gateway->dispatcher, request, now);
         }
@@ -535,11 +536,11 @@ static void take_requests(struct gateway *gateway)
             NK_CONTAINER_OF(cancels, struct gateway_request, cancel_node);
         cancels = cancels->next;
         if (request->op == GATEWAY_OP_ADMIN) {
-            gateway_admin_withdraw(request);
+            admin_proxy_cancel(request);
         } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
-            stop_checks_withdraw(gateway->stop_checks, request);
+            ok_to_stop_cancel(gateway->ok_to_stop, request);
         } else {
-            gateway_dispatcher_withdraw(&gateway->dispatcher, request);
+            gateway_dispatcher_cancel(&gateway->dispatcher, request);
         }
         give_back_request(gateway, request);
     }
@@ -554,7 +555,7 @@ static void take_watches(struct gateway *gateway)
         node = node->next;
         enum nk_err err =
             atomic_load(&gateway->stopping) ? NK_UNAVAILABLE : judge_watch(gateway, watch);
-        err = err == NK_OK ? gateway_watches_add(&gateway->watches, watch) : err;
+        err = err == NK_OK ? cluster_watches_add(&gateway->watches, watch) : err;
         if (err != NK_OK) {
             end_watch(gateway, watch, err);
         }
@@ -578,8 +579,8 @@ static void request_ended(void *ctx, struct gateway_request *request)
 static void positions_received(void *ctx, const char *node_id, struct nk_bytes message)
 {
     struct gateway *gateway = ctx;
-    gateway_report_round_trip(gateway->report, longest_round_trip_us(gateway));
-    if (!gateway_report_positions(gateway->report, node_id, message, now_us(gateway))) {
+    health_monitor_set_round_trip(gateway->report, longest_round_trip_us(gateway));
+    if (!health_monitor_add_report(gateway->report, node_id, message, now_us(gateway))) {
         nk_counter_add(&gateway->metrics.garbage, 1);
     }
 }
@@ -606,14 +607,14 @@ static void end_watch(struct gateway *gateway, struct gateway_watch *watch, enum
     if (leave_live(&watch->progress, GATEWAY_PROGRESS_ENDED)) {
         give_back_watch(gateway, watch, err);
     } else if (watch->place != NULL) {
-        gateway_watches_remove(&gateway->watches, watch);
+        cluster_watches_remove(&gateway->watches, watch);
     }
 }
 
 static void give_back_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
 {
     if (watch->place != NULL) {
-        gateway_watches_remove(&gateway->watches, watch);
+        cluster_watches_remove(&gateway->watches, watch);
     }
     gateway->given_back++;
     watch->closed(watch, err);
@@ -622,7 +623,7 @@ static void give_back_watch(struct gateway *gateway, struct gateway_watch *watch
 static void end_all_watches(struct gateway *gateway)
 {
     struct gateway_watch *watch = NULL;
-    while ((watch = gateway_watches_next(&gateway->watches, NULL)) != NULL) {
+    while ((watch = cluster_watches_next(&gateway->watches, NULL)) != NULL) {
         end_watch(gateway, watch, NK_UNAVAILABLE);
     }
 }
@@ -631,15 +632,16 @@ static enum nk_err judge_watch(struct gateway *gateway, struct gateway_watch *wa
 {
     struct nk_text text;
     nk_text_init(&text, watch->text, sizeof watch->text);
-    return gateway_judge(gateway, &watch->caller, GATEWAY_NEED_LOOK, (struct nk_bytes){0}, &text);
+    return gateway_authorize(gateway, &watch->caller, GATEWAY_PERMISSION_VIEW, (struct nk_bytes){0},
+                             &text);
 }
 
 static void judge_all_watches(struct gateway *gateway)
 {
-    struct gateway_watch *next = gateway_watches_next(&gateway->watches, NULL);
+    struct gateway_watch *next = cluster_watches_next(&gateway->watches, NULL);
     while (next != NULL) {
         struct gateway_watch *watch = next;
-        next = gateway_watches_next(&gateway->watches, watch);
+        next = cluster_watches_next(&gateway->watches, watch);
         enum nk_err err = judge_watch(gateway, watch);
         if (err != NK_OK) {
             end_watch(gateway, watch, err);
@@ -657,10 +659,10 @@ static uint64_t poll_interval_min_us(const struct gateway *gateway)
 
 static void poll_reports(struct gateway *gateway, uint64_t now)
 {
-    struct nk_registry_version known = gateway_report_evidence(gateway->report)->registry.version;
+    struct nk_registry_version known = health_monitor_evidence(gateway->report)->registry.version;
     Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
     request.asked_us = now;
-    request.probe_links = stop_checks_pending(gateway->stop_checks);
+    request.probe_links = ok_to_stop_pending(gateway->ok_to_stop);
     request.registry_recovery = known.recovery;
     request.registry_index = known.index;
     struct nk_buf packed = {0};
@@ -674,7 +676,7 @@ static void poll_reports(struct gateway *gateway, uint64_t now)
 static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now)
 {
     uint64_t interval_us = poll_interval_min_us(gateway);
-    if (!stop_checks_pending(gateway->stop_checks)) {
+    if (!ok_to_stop_pending(gateway->ok_to_stop)) {
         if (now - gateway->routes_changed_us >= SETTLE_US ||
             nk_health_status(gateway->context.health) == NK_HEALTHY) {
             /* The evidence must stay fresh while a slow probe is running. */

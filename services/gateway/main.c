@@ -1,27 +1,27 @@
 /* norikv-gateway: services/gateway behind gRPC and HTTP, on ZeroMQ. */
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
-#include "services/gateway/front_grpc/front_grpc.h"
-#include "services/gateway/front_http/front_http.h"
-#include "services/gateway/front_metrics/front_metrics.h"
+#include "services/gateway/grpc/grpc.h"
+#include "services/gateway/http/http.h"
+#include "services/gateway/node_metrics/node_metrics.h"
 #include "services/program/program.h"
 
 /* How clients and monitors reach the gateway. */
 struct front {
-    struct front_grpc *grpc;
-    struct front_metrics *metrics; /* NULL: this process answers for itself, or has no metrics */
+    struct gateway_grpc *grpc;
+    struct node_metrics *metrics; /* NULL: this process answers for itself, or has no metrics */
 };
 
-static enum nk_err front_open(const struct nk_service_context *context, struct nk_tls *tls,
-                              void **out_front, const char **out_address, struct nk_text *reason)
+static enum nk_err frontend_open(const struct nk_service_context *context, struct nk_tls *tls,
+                                 void **out_front, const char **out_address, struct nk_text *reason)
 {
     const struct nk_config *config = context->config;
-    const struct front_grpc_options options = {
+    const struct gateway_grpc_options options = {
         .address = config->rpc_addr,
         .request_bytes_max = config->limits.request_max_bytes,
         /* The role itself refuses what is too much; this bounds what it never hears of. */
         .inflight_max =
-            NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX + FRONT_GRPC_PUBLIC_STREAMS_MAX,
+            NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX + GATEWAY_GRPC_PUBLIC_STREAMS_MAX,
         .connection_age_ms = config->limits.connection_age_ms,
         .clock = context->env->clock,
         .log = context->env->log,
@@ -32,31 +32,31 @@ static enum nk_err front_open(const struct nk_service_context *context, struct n
     struct front *front = nk_alloc_zero(1, sizeof *front);
     *out_front = front;
     if (config->server.supervised && config->telemetry.prometheus.enabled) {
-        front_metrics_open(context->metrics, context->metrics_token, &front->metrics);
+        node_metrics_open(context->metrics, context->metrics_token, &front->metrics);
     }
-    enum nk_err err = front_grpc_open(&options, &front->grpc, reason);
+    enum nk_err err = gateway_grpc_open(&options, &front->grpc, reason);
     if (err == NK_OK) {
-        *out_address = front_grpc_address(front->grpc);
+        *out_address = gateway_grpc_address(front->grpc);
     }
     return err;
 }
 
-static void front_serve(void *ctx, void *role)
+static void frontend_serve(void *ctx, void *role)
 {
-    front_grpc_serve(((struct front *)ctx)->grpc, role);
+    gateway_grpc_serve(((struct front *)ctx)->grpc, role);
 }
 
-static void front_stop(void *ctx)
+static void frontend_stop(void *ctx)
 {
-    front_grpc_stop(((struct front *)ctx)->grpc);
+    gateway_grpc_stop(((struct front *)ctx)->grpc);
 }
 
-static void front_close(void **ctx)
+static void frontend_close(void **ctx)
 {
     struct front *front = *ctx;
     if (front != NULL) {
-        front_grpc_close(&front->grpc);
-        front_metrics_close(&front->metrics);
+        gateway_grpc_close(&front->grpc);
+        node_metrics_close(&front->metrics);
         nk_free(front);
         *ctx = NULL;
     }
@@ -64,21 +64,21 @@ static void front_close(void **ctx)
 
 static struct nk_http_handler http_handler(void *ctx, void *role)
 {
-    struct front_metrics *metrics = ((struct front *)ctx)->metrics;
-    struct nk_http_handler routes = front_http_handler(role);
-    return metrics != NULL ? front_metrics_handler(metrics, role, routes) : routes;
+    struct node_metrics *metrics = ((struct front *)ctx)->metrics;
+    struct nk_http_handler routes = gateway_http_handler(role);
+    return metrics != NULL ? node_metrics_handler(metrics, role, routes) : routes;
 }
 
 static void end(void *ctx, void *role)
 {
     gateway_end(role);
-    front_metrics_end(((struct front *)ctx)->metrics);
+    node_metrics_stop(((struct front *)ctx)->metrics);
 }
 
 int main(int argc, char **argv)
 {
-    static const struct program_front_ops front = {front_open, front_serve, front_stop,
-                                                   front_close};
+    static const struct program_front_ops front = {frontend_open, frontend_serve, frontend_stop,
+                                                   frontend_close};
     static const struct program program = {
         .name = "norikv-gateway",
         .role = &gateway_role_ops,

@@ -2,7 +2,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/gateway/check.h"
+#include "services/gateway/api/validation.h"
 
 static const char *const operations[GATEWAY_OPERATION_COUNT] = {"put", "get", "delete"};
 
@@ -47,7 +47,7 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
     nk_registry_gauge(registry, "gateway_inflight_bytes",
                       "Payload of the requests accepted and not answered.",
                       &metrics->inflight_bytes);
-    nk_registry_gauge(registry, "gateway_watches", "Open watches of the cluster view.",
+    nk_registry_gauge(registry, "cluster_watches", "Open watches of the cluster view.",
                       &metrics->watches);
     nk_registry_gauge(registry, "gateway_shardhosts", "Shardhosts that can be asked.",
                       &metrics->shardhosts);

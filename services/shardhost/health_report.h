@@ -1,8 +1,9 @@
 #pragma once
 
 /* Reports the state of this host and of the Raft groups that it leads to the gateways, which
- * compute the cluster's health from the reports of all hosts (services/gateway/cluster_health.h).
- * The module keeps no state. All functions must be called on the event loop thread. */
+ * compute the cluster's health from the reports of all hosts
+ * (services/gateway/health/cluster_health.h). The module keeps no state. All functions must be
+ * called on the event loop thread. */
 
 #include "services/shardhost/replies.h"
 

@@ -1,4 +1,4 @@
-/* A write in ten files (/README.md): services/gateway/links.c -> this file -> writes.c. */
+/* A write in ten files (/README.md): services/gateway/routing/links.c -> this file -> writes.c. */
 
 #include "services/shardhost/requests.h"
 

@@ -6,8 +6,8 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "services/gateway/front_grpc/frames.h"
-#include "services/gateway/users.h"
+#include "services/gateway/grpc/compat/frames.h"
+#include "services/gateway/auth/users.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
@@ -91,7 +91,7 @@ static void try_users(struct nk_bytes bytes)
         struct nk_buf table = {0};
         gateway_users_build(journal->users, journal->n_users, true, &table);
         const struct gateway_user *user = gateway_users_find(nk_buf_bytes(&table), &caller);
-        NK_ASSERT(!gateway_user_may(user, GATEWAY_NEED_READ, key) ||
+        NK_ASSERT(!gateway_user_has_permission(user, GATEWAY_PERMISSION_READ, key) ||
                   any_may_read(journal, "a", key));
         nk_buf_deinit(&table);
     }

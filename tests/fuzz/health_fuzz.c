@@ -5,7 +5,7 @@
 #include "common/base/assert.h"
 #include "proto/frame.h"
 #include "services/admin/ctl/health_page/health_page.h"
-#include "services/gateway/cluster_health.h"
+#include "services/gateway/health/cluster_health.h"
 
 #define SHARDS 4
 #define NOW_US ((uint64_t)1000)

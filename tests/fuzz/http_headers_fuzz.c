@@ -7,8 +7,8 @@
 #include "common/base/units.h"
 #include "common/ops_http/head.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/gateway/check.h"
-#include "services/gateway/front_http/message.h"
+#include "services/gateway/api/validation.h"
+#include "services/gateway/http/message.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

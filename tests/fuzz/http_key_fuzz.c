@@ -5,9 +5,9 @@
 #include "common/base/assert.h"
 #include "common/base/buf.h"
 #include "common/base/units.h"
-#include "services/gateway/front_http/percent.h"
-#include "services/gateway/front_http/query.h"
-#include "services/gateway/front_http/request.h"
+#include "services/gateway/http/percent.h"
+#include "services/gateway/http/query.h"
+#include "services/gateway/http/request.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

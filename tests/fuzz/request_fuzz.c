@@ -9,8 +9,8 @@
 #include "common/base/limits.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/gateway/check.h"
-#include "services/gateway/utf8.h"
+#include "services/gateway/api/validation.h"
+#include "services/gateway/request/utf8.h"
 #include "services/shardhost/kv/command.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);

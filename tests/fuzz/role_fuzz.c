@@ -24,7 +24,7 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "services/gateway/gateway.h"
-#include "services/gateway/utf8.h"
+#include "services/gateway/request/utf8.h"
 #include "services/gossip/gossip.h"
 #include "services/shardhost/forming.h"
 #include "services/shardhost/shardhost.h"

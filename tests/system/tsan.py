@@ -2,7 +2,7 @@
 it: their own synchronisation is invisible to it, so everything that they do looks like a race.
 
 Our code is watched all the same; where memory passes through a library from one thread of ours to
-another, the code says so (services/gateway/front_grpc/front.h, common/env_zmq)."""
+another, the code says so (services/gateway/grpc/internal.h, common/env_zmq)."""
 
 import os
 import re

@@ -270,7 +270,7 @@ class Homes(TidyTest):
 
     def test_a_home_may(self):
         self.house.write("common/env_zmq/net_zmq.c", "#include <zmq.h>\n")
-        self.house.write("services/gateway/front_grpc/server.c", "#include <grpc/grpc.h>\n")
+        self.house.write("services/gateway/grpc/server.c", "#include <grpc/grpc.h>\n")
         self.expect(symbols.check_includes)
 
 

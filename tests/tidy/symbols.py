@@ -16,17 +16,17 @@ FAMILIES = (
            r"c?zmq_.*|z(sock|msg|frame|poller|loop|actor|auth|cert|sys)_.*",
            ("common/env_zmq", "tests/unit/env_zmq/secret_test.c")),
     Family("gRPC", r"grpc/.*", r"grpc_.*|gpr_.*",
-           ("services/gateway/front_grpc", "services/admin/ctl/client_grpc.c", "tests")),
+           ("services/gateway/grpc", "services/admin/ctl/client_grpc.c", "tests")),
     Family("libmicrohttpd", r"microhttpd.h", r"MHD_.*",
-           ("common/ops_http", "services/gateway/front_http")),
+           ("common/ops_http", "services/gateway/http")),
     Family("libcurl", r"curl/.*", r"curl_.*",
-           ("services/gateway/front_metrics", "services/admin/target",
+           ("services/gateway/node_metrics", "services/admin/target",
             "services/admin/ctl/http.c")),
     Family("Jansson", r"jansson.h", r"json_.*", ("services/admin/ctl/health_page",)),
     Family("Expat", r"expat.h", r"XML_.*", ("services/admin/target",)),
     Family("OpenSSL", r"openssl/(?!ssl|err).*", r"SHA256|EVP_.*", ("services/admin/archive",)),
     Family("OpenSSL's TLS", r"openssl/(ssl|err).h", r"SSL_.*",
-           ("services/gateway/front_grpc",)),
+           ("services/gateway/grpc",)),
     Family("GnuTLS", r"gnutls/.*", r"gnutls_.*", ("common/tls",)),
     Family("libsodium", r"sodium.h", r"sodium_.*|crypto_.*|randombytes_.*", ("common/secret",)),
     # Its test writes what another version would have written.
@@ -37,11 +37,11 @@ FAMILIES = (
            r"nanosleep|usleep|sleep|open|open64|openat|openat64|creat|fopen|fopen64|fsync|"
            r"fdatasync|rename|renameat|unlink|unlinkat|fork|vfork|execv.*|posix_spawn.*|getrandom|"
            r"rand|srand|random|srandom",
-           # front_grpc: the thread that waits for gRPC's events (services/gateway/README.md, D5);
-           # front_metrics: the thread that waits for the metrics of other processes;
+           # gateway/grpc: the thread that waits for gRPC's events (services/gateway/README.md, D5);
+           # node_metrics: the thread that waits for the metrics of other processes;
            # meta_lmdb: the loop and a worker call it, and LMDB wants one call at a time.
            ("common/env_posix", "common/meta_lmdb", "services/server",
-            "services/gateway/front_grpc", "services/gateway/front_metrics", "tests")),
+            "services/gateway/grpc", "services/gateway/node_metrics", "tests")),
 )
 
 PURE_SYMBOLS = {

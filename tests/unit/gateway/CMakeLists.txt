@@ -1,5 +1,10 @@
 nk_unit_test(gateway
-  SOURCES check_test.c gateway_test.c inflight_test.c links_test.c metrics_test.c nodes.c
-    dispatcher_test.c report_test.c retry_test.c router_test.c status_test.c utf8_test.c watch_test.c
-    cluster_health_test.c reports.c wire_test.c
+  SOURCES gateway_test.c metrics_test.c nodes.c
+    api/cluster_watch_test.c api/validation_test.c
+    health/cluster_health_test.c health/monitor_test.c health/reports.c
+    routing/dispatcher_test.c routing/inflight_test.c routing/links_test.c
+    routing/retry_test.c routing/router_test.c
+    request/status_test.c request/utf8_test.c request/wire_test.c
   DEPS gateway unit_fake_env)
+add_subdirectory(http)
+add_subdirectory(node_metrics)

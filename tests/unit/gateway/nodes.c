@@ -1,4 +1,4 @@
-#include "nodes.h"
+#include "tests/unit/gateway/nodes.h"
 
 #include <criterion/criterion.h>
 #include <stdio.h>

@@ -1,0 +1,100 @@
+#include "services/gateway/api/admin_proxy.h"
+
+#include "common/base/alloc.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "services/gateway/request/utf8.h"
+
+#define CALLS_MAX         ((size_t)64)
+#define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
+
+struct admin_call {
+    struct nk_call call;
+    struct admin_proxy *admin;
+    struct gateway_request *request;
+    struct nk_buf message;
+};
+
+static void answer(struct admin_proxy *admin, struct gateway_request *request, enum nk_err err,
+                   const char *message)
+{
+    struct nk_text text;
+    nk_text_init(&text, request->text, sizeof request->text);
+    nk_text_add(&text, message);
+    gateway_utf8_sanitize(request->text);
+    request->err = err;
+    admin->ended(admin->ctx, request);
+}
+
+static void release(struct admin_call *call)
+{
+    call->admin->count--;
+    call->request->entry = NULL;
+    nk_buf_deinit(&call->message);
+    nk_free(call);
+}
+
+static void done(struct nk_call *ended, enum nk_err err, const char *text, struct nk_bytes response)
+{
+    struct admin_call *call = NK_CONTAINER_OF(ended, struct admin_call, call);
+    struct admin_proxy *admin = call->admin;
+    struct gateway_request *request = call->request;
+    release(call);
+    request->response = response;
+    /* NK_UNAVAILABLE: the deadline has passed.  NK_CANCELLED: this gateway stops. */
+    answer(admin, request,
+           err == NK_UNAVAILABLE ? NK_EXPIRED
+           : err == NK_CANCELLED ? NK_UNAVAILABLE
+                                 : err,
+           text);
+}
+
+void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *request, uint64_t now_us)
+{
+    if (request->message.size > REQUEST_BYTES_MAX) {
+        answer(admin, request, NK_TOO_LARGE, "a request of this method has at most 16384 bytes");
+        return;
+    }
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    enum nk_err err = gateway_authorizer_admit_admin(admin->access, request, &text);
+    if (err != NK_OK) {
+        answer(admin, request, err, memory);
+        return;
+    }
+    if (admin->count >= CALLS_MAX) {
+        answer(admin, request, NK_BUSY, "OVERLOADED: too many calls wait for the admin process");
+        return;
+    }
+    Norikv__Internal__V1__AdminCall message = NORIKV__INTERNAL__V1__ADMIN_CALL__INIT;
+    message.method = (char *)request->method;
+    message.request =
+        (ProtobufCBinaryData){request->message.size, (uint8_t *)request->message.data};
+    message.user = request->user;
+    message.token = nk_prng_next(&admin->prng);
+    struct admin_call *call = nk_alloc_zero(1, sizeof *call);
+    call->admin = admin;
+    call->request = request;
+    nk_pack(&message.base, &call->message);
+    call->call = (struct nk_call){
+        .callee = NK_CALLEE_ACTIVE_ADMIN,
+        .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ADMIN,
+        .request = nk_buf_bytes(&call->message),
+        .patience_us = request->deadline_us == UINT64_MAX
+                           ? admin->timeout_us
+                           : request->deadline_us - nk_min_u64(now_us, request->deadline_us),
+        .done = done,
+    };
+    request->entry = call;
+    admin->count++;
+    nk_call_begin(admin->calls, &call->call);
+}
+
+void admin_proxy_cancel(struct gateway_request *request)
+{
+    struct admin_call *call = request->entry;
+    if (call != NULL) {
+        nk_call_cancel(&call->call);
+        release(call);
+    }
+}

@@ -1,0 +1,116 @@
+#include "services/gateway/api/cluster_watch.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+
+struct watch_place {
+    struct nk_list list;
+    struct gateway_watch *watch;
+};
+
+static void tell(struct cluster_watches *watches, struct gateway_watch *watch);
+static void show_texts(struct cluster_watches *watches, const struct nk_cluster *cluster);
+
+void cluster_watches_init(struct cluster_watches *watches, size_t count_max, const char *node_id)
+{
+    *watches = (struct cluster_watches){.count_max = count_max, .node_id = node_id};
+    nk_list_init(&watches->places);
+    nk_published_init(&watches->view_template);
+    nk_published_init(&watches->targets_json);
+    struct nk_cluster *nothing = NULL; /* until something is known, that is what is shown */
+    nk_cluster_new(&nothing);
+    show_texts(watches, nothing);
+    nk_cluster_free(&nothing);
+}
+
+void cluster_watches_deinit(struct cluster_watches *watches)
+{
+    NK_ASSERT(watches->count == 0);
+    nk_published_deinit(&watches->view_template);
+    nk_published_deinit(&watches->targets_json);
+    nk_buf_deinit(&watches->view);
+    nk_buf_deinit(&watches->scratch);
+}
+
+enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_watch *watch)
+{
+    if (watches->count == watches->count_max) {
+        return NK_BUSY;
+    }
+    struct watch_place *place = nk_alloc(sizeof *place);
+    place->watch = watch;
+    nk_list_init(&place->list);
+    nk_list_append(&watches->places, &place->list);
+    watch->place = place;
+    watches->count++;
+    tell(watches, watch);
+    return NK_OK;
+}
+
+void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watch *watch)
+{
+    struct watch_place *place = watch->place;
+    NK_ASSERT(place != NULL);
+    NK_ASSERT(watches->count > 0);
+    nk_list_remove(&place->list);
+    nk_free(place);
+    watch->place = NULL;
+    watches->count--;
+}
+
+struct gateway_watch *cluster_watches_next(const struct cluster_watches *watches,
+                                           const struct gateway_watch *watch)
+{
+    const struct nk_list *next = watch != NULL
+                                     ? ((const struct watch_place *)watch->place)->list.next
+                                     : watches->places.next;
+    return next != &watches->places ? NK_CONTAINER_OF(next, struct watch_place, list)->watch : NULL;
+}
+
+void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cluster *cluster)
+{
+    watches->epoch = nk_cluster_epoch(cluster);
+    watches->cluster = cluster;
+    nk_buf_clear(&watches->view);
+    show_texts(watches, cluster);
+    for (struct nk_list *node = watches->places.next; node != &watches->places; node = node->next) {
+        tell(watches, NK_CONTAINER_OF(node, struct watch_place, list)->watch);
+    }
+}
+
+/* A watch that knows a later epoch from another gateway hears nothing until ours has passed it. */
+static void tell(struct cluster_watches *watches, struct gateway_watch *watch)
+{
+    if (watches->epoch <= watch->epoch) {
+        return;
+    }
+    struct nk_cluster_reader reader = {.node_id = watches->node_id,
+                                       .address = watch->address != NULL ? watch->address : ""};
+    const struct nk_cluster_member *self =
+        nk_cluster_member(watches->cluster, watches->node_id, "gateway");
+    if (self != NULL) {
+        reader.route = nk_cluster_client_route(self, self->rpc_address, reader.address,
+                                               &watch->caller.address);
+    }
+    if (watches->view.size == 0 || strcmp(reader.address, watches->view_address) != 0 ||
+        reader.route != watches->view_route) {
+        watches->view_route = reader.route;
+        nk_buf_clear(&watches->view);
+        nk_cluster_view_pack(watches->cluster, &reader, &watches->view);
+        (void)snprintf(watches->view_address, sizeof watches->view_address, "%s", reader.address);
+    }
+    watch->epoch = watches->epoch;
+    watch->changed(watch, nk_buf_bytes(&watches->view));
+}
+
+static void show_texts(struct cluster_watches *watches, const struct nk_cluster *cluster)
+{
+    nk_buf_clear(&watches->scratch);
+    nk_cluster_view_template(cluster, watches->node_id, "gateway", &watches->scratch);
+    nk_published_set(&watches->view_template, nk_buf_bytes(&watches->scratch));
+    nk_buf_clear(&watches->scratch);
+    nk_cluster_targets_json(cluster, watches->node_id, &watches->scratch);
+    nk_published_set(&watches->targets_json, nk_buf_bytes(&watches->scratch));
+}

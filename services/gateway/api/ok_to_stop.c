@@ -1,0 +1,279 @@
+#include "services/gateway/api/ok_to_stop.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/list.h"
+#include "common/service/cluster.h"
+#include "proto/frame.h"
+#include "proto/norikv/v1/admin.pb-c.h"
+#include "services/gateway/health/cluster_health.h"
+
+#define CHECKS_MAX        ((size_t)16)
+#define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
+
+/* A check waits for a report that is already on its way, for a request that starts the link probes,
+ * for the probes, and for two reports that show the progress of the followers. */
+#define CHECK_ROUND_TRIPS 8
+
+#define REASON(name)      NORIKV__V1__SHARDS_AT_RISK__REASON__##name
+
+struct stop_check {
+    struct nk_list link;
+    struct gateway_request *request;
+
+    /* The decoded request, which lives in `arena`. */
+    const Norikv__V1__OkToStopRequest *message;
+    struct nk_arena arena;
+    uint64_t since_us;
+    uint64_t due_us;
+    uint64_t deadline_us;
+};
+
+struct ok_to_stop {
+    struct ok_to_stop_options options;
+    struct nk_list pending;
+    size_t count;
+};
+
+void ok_to_stop_open(const struct ok_to_stop_options *options, struct ok_to_stop **out_checks)
+{
+    struct ok_to_stop *checks = nk_alloc_zero(1, sizeof *checks);
+    checks->options = *options;
+    nk_list_init(&checks->pending);
+    *out_checks = checks;
+}
+
+void ok_to_stop_close(struct ok_to_stop **checks)
+{
+    NK_ASSERT((*checks)->count == 0);
+    nk_free(*checks);
+    *checks = NULL;
+}
+
+bool ok_to_stop_pending(const struct ok_to_stop *checks)
+{
+    return checks->count > 0;
+}
+
+void ok_to_stop_cancel(struct ok_to_stop *checks, struct gateway_request *request)
+{
+    struct stop_check *check = request->entry;
+    if (check != NULL) {
+        request->entry = NULL;
+        checks->count--;
+        nk_list_remove(&check->link);
+        nk_arena_deinit(&check->arena);
+        nk_free(check);
+    }
+}
+
+/* Ends a request. The error message is `message` followed by `subject`. */
+static void end_request(struct ok_to_stop *checks, struct gateway_request *request, enum nk_err err,
+                        const char *message, const char *subject)
+{
+    struct nk_text text;
+    nk_text_init(&text, request->text, sizeof request->text);
+    nk_text_add(&text, message);
+    nk_text_add(&text, subject);
+    request->err = err;
+    ok_to_stop_cancel(checks, request);
+    checks->options.ended(checks->options.ctx, request);
+}
+
+void ok_to_stop_abort_all(struct ok_to_stop *checks)
+{
+    while (!nk_list_empty(&checks->pending)) {
+        struct stop_check *check = NK_CONTAINER_OF(checks->pending.next, struct stop_check, link);
+        end_request(checks, check->request, NK_UNAVAILABLE, "the gateway is shutting down", "");
+    }
+}
+
+static bool is_valid_request(const Norikv__V1__OkToStopRequest *message)
+{
+    bool valid = message != NULL && message->n_node_ids > 0;
+    for (size_t i = 0; valid && i < message->n_node_ids; i++) {
+        valid = nk_cluster_node_id_valid(message->node_ids[i]);
+    }
+    return valid;
+}
+
+void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *request, uint64_t now_us)
+{
+    if (request->message.size > REQUEST_BYTES_MAX) {
+        end_request(checks, request, NK_TOO_LARGE, "the request exceeds 16384 bytes", "");
+        return;
+    }
+    char denial[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, denial, sizeof denial);
+    enum nk_err err = gateway_authorizer_admit_admin(checks->options.access, request, &text);
+    if (err != NK_OK) {
+        end_request(checks, request, err, denial, "");
+        return;
+    }
+    if (checks->count >= CHECKS_MAX) {
+        end_request(checks, request, NK_BUSY, "OVERLOADED: too many checks are in progress", "");
+        return;
+    }
+    struct stop_check *check = nk_alloc_zero(1, sizeof *check);
+    nk_arena_init(&check->arena, 4 * NK_KIB, 32 * REQUEST_BYTES_MAX);
+    check->request = request;
+    check->message = (const Norikv__V1__OkToStopRequest *)nk_unpack(
+        &norikv__v1__ok_to_stop_request__descriptor, request->message, &check->arena);
+    check->since_us = nk_max_u64(now_us, 1);
+    check->due_us = now_us + checks->options.interval_us;
+    check->deadline_us = now_us + checks->options.timeout_us +
+                         CHECK_ROUND_TRIPS * checks->options.evidence->round_trip_us;
+    nk_list_init(&check->link);
+    nk_list_append(&checks->pending, &check->link);
+    checks->count++;
+    request->entry = check;
+    if (!is_valid_request(check->message)) {
+        end_request(checks, request, NK_INVALID,
+                    "expected one or more valid node IDs, each given separately", "");
+    }
+}
+
+/* Returns the first requested node that is neither a member nor joining, or NULL. */
+static const char *find_unknown_node(const struct evidence *evidence,
+                                     const Norikv__V1__OkToStopRequest *message)
+{
+    for (size_t i = 0; i < message->n_node_ids; i++) {
+        const struct evidence_host *host = evidence_find_host(evidence, message->node_ids[i]);
+        bool known = host != NULL && nk_cluster_registry_state(&evidence->registry, host->store) !=
+                                         NK_STORE_REMOVED;
+        for (size_t k = 0; !known && k < evidence->registry.store_count; k++) {
+            const struct nk_store_record *record = &evidence->registry.stores[k];
+            known = record->state != NK_STORE_REMOVED &&
+                    strcmp(record->node_id, message->node_ids[i]) == 0;
+        }
+        if (!known) {
+            return message->node_ids[i];
+        }
+    }
+    return NULL;
+}
+
+/* Returns the nodes that are absent or have replicas that are not following, without duplicates.
+ * The caller frees the array; the strings belong to the registry. */
+static char **list_lagging_nodes(const struct evidence *evidence,
+                                 const struct cluster_health *health, size_t *out_count)
+{
+    char **nodes = nk_alloc_zero(health->store_count + 1, sizeof *nodes);
+    size_t count = 0;
+    for (size_t i = 0; i < health->store_count; i++) {
+        struct nk_store_record *record = &evidence->registry.stores[i];
+        bool add = health->stores[i].not_following > 0 ||
+                   (nk_store_in_service(record->state) && !health->stores[i].reporting);
+        for (size_t k = 0; add && k < count; k++) {
+            add = strcmp(nodes[k], record->node_id) != 0;
+        }
+        if (add) {
+            nodes[count++] = record->node_id;
+        }
+    }
+    *out_count = count;
+    return nodes;
+}
+
+static void pack_response(const struct evidence *evidence, const struct cluster_health *health,
+                          struct nk_buf *out)
+{
+    static const Norikv__V1__ShardsAtRisk__Reason reasons[SHARD_RISK_COUNT] = {
+        [SHARD_RISK_NO_LEADER] = REASON(NO_LEADER),
+        [SHARD_RISK_NO_QUORUM] = REASON(NO_QUORUM),
+        [SHARD_RISK_LINK_DOWN] = REASON(LINK_DOWN),
+        [SHARD_RISK_MEMBERSHIP_CHANGE] = REASON(MEMBERSHIP_CHANGE),
+    };
+    Norikv__V1__ShardsAtRisk groups[SHARD_RISK_COUNT];
+    Norikv__V1__ShardsAtRisk *listed[SHARD_RISK_COUNT];
+    Norikv__V1__OkToStopResponse response = NORIKV__V1__OK_TO_STOP_RESPONSE__INIT;
+    uint32_t *ids = nk_alloc_zero(health->at_risk + 1, sizeof *ids);
+    uint32_t *next = ids;
+    for (enum shard_risk risk = SHARD_RISK_NO_LEADER; risk < SHARD_RISK_COUNT; risk++) {
+        Norikv__V1__ShardsAtRisk *group = &groups[risk];
+        norikv__v1__shards_at_risk__init(group);
+        group->reason = reasons[risk];
+        group->system_shard = health->shards[evidence->total_shards].risk == risk;
+        group->shards = next;
+        for (uint32_t id = 0; id < evidence->total_shards; id++) {
+            if (health->shards[id].risk == risk) {
+                group->shards[group->n_shards++] = id;
+            }
+        }
+        next += group->n_shards;
+        if (group->n_shards > 0 || group->system_shard) {
+            listed[response.n_at_risk++] = group;
+        }
+    }
+    response.ok = health->at_risk == 0;
+    response.at_risk = listed;
+    /* A check succeeds as early as it can, so the slower nodes need not have reported yet. */
+    if (!response.ok) {
+        response.lagging_nodes = list_lagging_nodes(evidence, health, &response.n_lagging_nodes);
+    }
+    nk_pack(&response.base, out);
+    nk_free(response.lagging_nodes);
+    nk_free(ids);
+}
+
+/* Ends the check if the nodes may stop, or if `final` is set. */
+static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, bool upgrading,
+                           bool final, uint64_t now_us)
+{
+    const struct evidence *evidence = checks->options.evidence;
+    struct gateway_request *request = check->request;
+    const char *unknown = find_unknown_node(evidence, check->message);
+    if (evidence->registry.store_count == 0) {
+        if (final) {
+            end_request(checks, request, NK_CONFLICT, "cannot determine whether nodes may stop: ",
+                        upgrading ? "an upgrade is in progress, and nodes that run 0.5.0 do not "
+                                    "report their replication state"
+                                  : "no shardhost has reported a cluster registry yet");
+        }
+        return;
+    }
+    if (unknown != NULL) {
+        if (final) {
+            end_request(checks, request, NK_INVALID, "unknown node: ", unknown);
+        }
+        return;
+    }
+    struct health_query query = {
+        .now_us = now_us,
+        .since_us = check->since_us,
+        .stopping = (const char *const *)check->message->node_ids,
+        .stopping_count = check->message->n_node_ids,
+    };
+    struct cluster_health health;
+    cluster_health_evaluate(evidence, &query, &health);
+    if (health.at_risk == 0 || final) {
+        struct nk_buf response = {0};
+        pack_response(evidence, &health, &response);
+        request->response = nk_buf_bytes(&response);
+        end_request(checks, request, NK_OK, "", "");
+        nk_buf_deinit(&response);
+    }
+    cluster_health_deinit(&health);
+}
+
+uint64_t ok_to_stop_tick(struct ok_to_stop *checks, bool upgrading, uint64_t now_us)
+{
+    uint64_t next_us = UINT64_MAX;
+    for (struct nk_list *at = checks->pending.next; at != &checks->pending;) {
+        struct stop_check *check = NK_CONTAINER_OF(at, struct stop_check, link);
+        at = at->next;
+        if (now_us >= check->request->deadline_us) {
+            end_request(checks, check->request, NK_EXPIRED,
+                        "the deadline passed before the shardhosts had reported", "");
+            continue;
+        }
+        bool due = now_us >= check->due_us;
+        check->due_us = due ? now_us + checks->options.interval_us : check->due_us;
+        next_us = nk_min_u64(next_us, nk_min_u64(check->due_us, check->request->deadline_us));
+        if (due) {
+            evaluate_check(checks, check, upgrading, now_us >= check->deadline_us, now_us);
+        }
+    }
+    return next_us;
+}

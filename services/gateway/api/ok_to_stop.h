@@ -1,0 +1,50 @@
+#pragma once
+
+/* Serves GATEWAY_OP_OK_TO_STOP (Admin.OkToStop).
+ *
+ * A check counts only evidence from after its request arrived. While any check is pending, the
+ * gateway polls the shardhosts rapidly and asks them to probe their links. A check succeeds as soon
+ * as the evidence proves that every shard keeps its quorum, and it fails if the evidence does not
+ * prove that within a time limit. All functions must be called on the event loop thread. */
+
+#include "services/gateway/auth/authorizer.h"
+#include "services/gateway/health/evidence.h"
+
+struct ok_to_stop;
+
+struct ok_to_stop_options {
+    /* Both are borrowed until ok_to_stop_close. */
+    struct gateway_authorizer *access;
+    const struct evidence *evidence;
+
+    /* How long a check waits for evidence before it responds that the nodes must not stop. */
+    uint64_t timeout_us;
+
+    /* The minimum time between two evaluations of one check. */
+    uint64_t interval_us;
+
+    /* Called exactly once with the response to each request that is not withdrawn. */
+    void (*ended)(void *ctx, struct gateway_request *request);
+    void *ctx;
+};
+
+void ok_to_stop_open(const struct ok_to_stop_options *options, struct ok_to_stop **out_checks);
+
+/* Releases the module. No check may be pending. */
+void ok_to_stop_close(struct ok_to_stop **checks);
+
+/* Starts a check. An unauthorized or malformed request ends during the call, as does any request
+ * while too many checks are pending (NK_BUSY). */
+void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *request, uint64_t now_us);
+
+/* Drops a canceled request, unless it has already ended. */
+void ok_to_stop_cancel(struct ok_to_stop *checks, struct gateway_request *request);
+
+/* Ends every pending check with NK_UNAVAILABLE, because the gateway is shutting down. */
+void ok_to_stop_abort_all(struct ok_to_stop *checks);
+
+bool ok_to_stop_pending(const struct ok_to_stop *checks);
+
+/* Evaluates the checks that are due. `upgrading` says whether any shardhost runs a release that
+ * sends no reports. Returns the time of the next evaluation, or UINT64_MAX. */
+uint64_t ok_to_stop_tick(struct ok_to_stop *checks, bool upgrading, uint64_t now_us);

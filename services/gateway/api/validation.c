@@ -1,0 +1,281 @@
+#include "services/gateway/api/validation.h"
+
+#include "common/base/limits.h"
+#include "common/service/cluster.h"
+#include "proto/frame.h"
+#include "proto/norikv/v1/meta.pb-c.h"
+#include "services/gateway/request/utf8.h"
+#include "services/gateway/request/wire.h"
+
+/* The fields of the three requests (proto/norikv/v1/kv.proto) that the gateway looks at.  As in
+ * every protobuf parser the last occurrence of a field wins; a Version that occurs twice is merged
+ * by the reader and only has to be a message each time. */
+struct request_fields {
+    struct nk_bytes key;
+    struct nk_bytes value;
+    struct nk_bytes idempotency_key;
+    struct nk_bytes consistency;
+};
+
+/* What one field number of one request is. */
+enum meaning {
+    MEANING_UNKNOWN,
+    MEANING_KEY,
+    MEANING_VALUE,
+    MEANING_NUMBER,
+    MEANING_IDEMPOTENCY_KEY,
+    MEANING_CONSISTENCY,
+    MEANING_VERSION,
+};
+
+/* A message of unknown fields alone would cost the shardhost much memory for each of them; a newer
+ * client sends a handful. */
+#define FIELDS_MAX         64
+#define FIELDS_MAX_TEXT    "64"
+
+/* A ShardInfo with NK_CLUSTER_REPLICAS_MAX replicas has less than a KiB. */
+#define TRANSFER_BYTES_MAX ((size_t)(4 * NK_KIB))
+
+static bool read_request(enum gateway_op op, struct nk_bytes message,
+                         struct request_fields *out_request);
+static enum meaning meaning_of(enum gateway_op op, uint32_t number);
+static bool is_version(struct nk_bytes message);
+static enum nk_err check_size(const char *name, size_t size, size_t limit, struct nk_text *text);
+static bool read_consistency(struct nk_bytes name, bool *out_any_replica);
+
+enum nk_err gateway_check(enum gateway_op op, struct nk_bytes message,
+                          const struct gateway_limits *limits, struct gateway_checked *out_checked,
+                          struct nk_text *text)
+{
+    struct request_fields request = {0};
+    if (!read_request(op, message, &request)) {
+        nk_text_add(text, "the request is no valid protobuf message of its type, or one of more "
+                          "than " FIELDS_MAX_TEXT " fields");
+        return NK_INVALID;
+    }
+    if (request.key.size == 0) {
+        nk_text_add(text, "key is empty; it must have 1 to ");
+        nk_text_add_u64(text, limits->key_bytes_max);
+        nk_text_add(text, " bytes");
+        return NK_INVALID;
+    }
+    enum nk_err err = check_size("key", request.key.size, limits->key_bytes_max, text);
+    if (err == NK_OK) {
+        err = check_size("value", request.value.size, limits->value_bytes_max, text);
+    }
+    if (err == NK_OK) {
+        err = check_size("idempotency_key", request.idempotency_key.size,
+                         NK_IDEMPOTENCY_KEY_BYTES_MAX, text);
+    }
+    if (err != NK_OK) {
+        return err;
+    }
+    /* A NUL would end the key early wherever it is kept as a C string, and make two keys one. */
+    if (!gateway_utf8_valid(request.idempotency_key) ||
+        (request.idempotency_key.size > 0 &&
+         memchr(request.idempotency_key.data, 0, request.idempotency_key.size) != NULL)) {
+        nk_text_add(text, "idempotency_key must be UTF-8 without NUL");
+        return NK_INVALID;
+    }
+    if (!read_consistency(request.consistency, &out_checked->any_replica)) {
+        nk_text_add(text, "consistency \"");
+        nk_text_add_escaped(
+            text, nk_bytes_of(request.consistency.data, nk_min_size(request.consistency.size, 32)));
+        nk_text_add(text, "\" is none of lease, linearizable, strong, bounded_staleness, stale_ok, "
+                          "eventual");
+        return NK_INVALID;
+    }
+    out_checked->key = request.key;
+    out_checked->idempotency_key = request.idempotency_key;
+    return NK_OK;
+}
+
+enum nk_err gateway_check_transfer(struct nk_bytes message, uint32_t total_shards,
+                                   struct nk_arena *arena, uint32_t *out_shard,
+                                   struct nk_text *text)
+{
+    enum nk_err err = check_size("the request", message.size, TRANSFER_BYTES_MAX, text);
+    if (err != NK_OK) {
+        return err;
+    }
+    const Norikv__V1__ShardInfo *shard = (const Norikv__V1__ShardInfo *)nk_unpack(
+        &norikv__v1__shard_info__descriptor, message, arena);
+    if (shard == NULL) {
+        nk_text_add(text, "the request is no valid ShardInfo");
+        return NK_INVALID;
+    }
+    if (shard->id >= total_shards) {
+        nk_text_add(text, "there is no shard ");
+        nk_text_add_u64(text, shard->id);
+        nk_text_add(text, "; the last one is ");
+        nk_text_add_u64(text, total_shards - 1);
+        return NK_INVALID;
+    }
+    size_t leaders = 0;
+    size_t leaving = 0;
+    for (size_t i = 0; i < shard->n_replicas; i++) {
+        leaving += shard->replicas[i]->leaving ? 1 : 0;
+        leaders += shard->replicas[i]->leader && !shard->replicas[i]->leaving ? 1 : 0;
+    }
+    if (leaving == 0 && leaders != 1) {
+        nk_text_add(text, "exactly one replica must be marked as leader");
+        return NK_INVALID;
+    }
+    if (leaving > 1 || leaders > 1 || (leaders == 0 && shard->n_replicas != leaving + 1)) {
+        nk_text_add(text, "one replica that is leaving gives its place to one other");
+        return NK_INVALID;
+    }
+    *out_shard = shard->id;
+    return NK_OK;
+}
+
+enum nk_err gateway_check_node(struct nk_bytes message, struct nk_text *text)
+{
+    char node_id[NK_NODE_ID_BYTES_MAX + 1] = "";
+    size_t position = 0;
+    struct wire_field field;
+    enum nk_err err = check_size("the request", message.size, TRANSFER_BYTES_MAX, text);
+    if (err != NK_OK) {
+        return err;
+    }
+    while ((err = wire_next(message, &position, &field)) == NK_OK) {
+        if (field.number == 1 && field.type == WIRE_BYTES && field.bytes.size < sizeof node_id) {
+            memcpy(node_id, field.bytes.data, field.bytes.size);
+            node_id[field.bytes.size] = '\0';
+        }
+    }
+    if (err != NK_NOT_FOUND || !nk_cluster_node_id_valid(node_id)) {
+        nk_text_add(text, "the request names no node");
+        return NK_INVALID;
+    }
+    return NK_OK;
+}
+
+bool gateway_answer_found(enum gateway_op op, struct nk_bytes response)
+{
+    if (op == GATEWAY_OP_PUT) {
+        return true;
+    }
+    bool found = false;
+    size_t position = 0;
+    struct wire_field field;
+    while (wire_next(response, &position, &field) == NK_OK) {
+        if (op == GATEWAY_OP_GET && field.number == 2) {
+            found = true;
+        } else if (op == GATEWAY_OP_DELETE && field.number == 1) {
+            found = field.value != 0;
+        }
+    }
+    return found;
+}
+
+static bool read_request(enum gateway_op op, struct nk_bytes message,
+                         struct request_fields *out_request)
+{
+    size_t position = 0;
+    size_t count = 0;
+    struct wire_field field;
+    enum nk_err err;
+    while ((err = wire_next(message, &position, &field)) == NK_OK) {
+        enum meaning meaning = meaning_of(op, field.number);
+        enum wire_type type = meaning == MEANING_NUMBER ? WIRE_VARINT : WIRE_BYTES;
+        if (++count > FIELDS_MAX || (meaning != MEANING_UNKNOWN && field.type != type)) {
+            return false;
+        }
+        switch (meaning) {
+        case MEANING_KEY:
+            out_request->key = field.bytes;
+            break;
+        case MEANING_VALUE:
+            out_request->value = field.bytes;
+            break;
+        case MEANING_IDEMPOTENCY_KEY:
+            out_request->idempotency_key = field.bytes;
+            break;
+        case MEANING_CONSISTENCY:
+            out_request->consistency = field.bytes;
+            break;
+        case MEANING_VERSION:
+            if (!is_version(field.bytes)) {
+                return false;
+            }
+            break;
+        case MEANING_NUMBER:
+        case MEANING_UNKNOWN:
+            break;
+        }
+    }
+    return err == NK_NOT_FOUND;
+}
+
+static enum meaning meaning_of(enum gateway_op op, uint32_t number)
+{
+    static const enum meaning put[] = {MEANING_UNKNOWN,         MEANING_KEY,
+                                       MEANING_VALUE,           MEANING_NUMBER,
+                                       MEANING_IDEMPOTENCY_KEY, MEANING_VERSION};
+    static const enum meaning get[] = {MEANING_UNKNOWN, MEANING_KEY, MEANING_CONSISTENCY};
+    static const enum meaning delete[] = {MEANING_UNKNOWN, MEANING_KEY, MEANING_IDEMPOTENCY_KEY,
+                                          MEANING_VERSION};
+    switch (op) {
+    case GATEWAY_OP_PUT:
+        return number < NK_COUNT_OF(put) ? put[number] : MEANING_UNKNOWN;
+    case GATEWAY_OP_GET:
+        return number < NK_COUNT_OF(get) ? get[number] : MEANING_UNKNOWN;
+    case GATEWAY_OP_DELETE:
+        return number < NK_COUNT_OF(delete) ? delete[number] : MEANING_UNKNOWN;
+    case GATEWAY_OP_PROBE:
+    case GATEWAY_OP_TRANSFER:
+    case GATEWAY_OP_TRANSFER_NODE:
+    case GATEWAY_OP_REMOVE_NODE:
+    case GATEWAY_OP_OK_TO_STOP:
+    case GATEWAY_OP_ADMIN:
+        break;
+    }
+    return MEANING_UNKNOWN;
+}
+
+/* norikv.v1.Version: two varints, and what a newer version may add. */
+static bool is_version(struct nk_bytes message)
+{
+    size_t position = 0;
+    size_t count = 0;
+    struct wire_field field;
+    enum nk_err err;
+    while ((err = wire_next(message, &position, &field)) == NK_OK) {
+        if (++count > FIELDS_MAX || (field.number <= 2 && field.type != WIRE_VARINT)) {
+            return false;
+        }
+    }
+    return err == NK_NOT_FOUND;
+}
+
+static enum nk_err check_size(const char *name, size_t size, size_t limit, struct nk_text *text)
+{
+    if (size <= limit) {
+        return NK_OK;
+    }
+    nk_text_add(text, name);
+    nk_text_add(text, " has ");
+    nk_text_add_u64(text, size);
+    nk_text_add(text, " bytes; the limit is ");
+    nk_text_add_u64(text, limit);
+    return NK_TOO_LARGE;
+}
+
+/* False: there is no such level. */
+static bool read_consistency(struct nk_bytes name, bool *out_any_replica)
+{
+    static const struct {
+        const char *name;
+        bool any_replica;
+    } levels[] = {
+        {"", false},        {"lease", false},   {"linearizable", false},    {"strong", false},
+        {"stale_ok", true}, {"eventual", true}, {"bounded_staleness", true}};
+    for (size_t i = 0; i < NK_COUNT_OF(levels); i++) {
+        if (nk_bytes_equal(name, nk_bytes_of_string(levels[i].name))) {
+            *out_any_replica = levels[i].any_replica;
+            return true;
+        }
+    }
+    return false;
+}

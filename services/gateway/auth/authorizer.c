@@ -1,0 +1,367 @@
+#include "services/gateway/auth/authorizer.h"
+
+#include <stdio.h>
+
+#include "common/base/hash.h"
+#include "common/service/users.h"
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/gateway/auth/users.h"
+#include "services/gateway/request/wire.h"
+
+#define RESTORE_RANGE_FIELD 4 /* without it a restore brings the users of the backup */
+#define ACTION_SIZE         ((size_t)160)
+
+/* What the audit says of a call besides its method: the field that names its subject. */
+static const struct subject {
+    const char *ending; /* of the method's name */
+    uint32_t field;
+    enum gateway_permission need;
+} subjects[] = {
+    {"User", 1, GATEWAY_PERMISSION_MANAGE_USERS},
+    {"Users", 0, GATEWAY_PERMISSION_MANAGE_USERS},
+    {"Shard", 1, GATEWAY_PERMISSION_ADMIN},
+    {"Node", 1, GATEWAY_PERMISSION_ADMIN},
+    {"Schedule", 1, GATEWAY_PERMISSION_ADMIN},
+    {"Operation", 1, GATEWAY_PERMISSION_ADMIN},
+    {"Backup", 2, GATEWAY_PERMISSION_ADMIN},
+    {"Restore", 2, GATEWAY_PERMISSION_ADMIN},
+    {"", 0, GATEWAY_PERMISSION_ADMIN},
+};
+
+static const char *const actions[] = {
+    [GATEWAY_PERMISSION_VIEW] = "look at the cluster",
+    [GATEWAY_PERMISSION_READ] = "read this key",
+    [GATEWAY_PERMISSION_WRITE] = "write this key",
+    [GATEWAY_PERMISSION_ADMIN] = "administer the cluster",
+    [GATEWAY_PERMISSION_MANAGE_USERS] = "administer users",
+};
+
+struct question {
+    const struct gateway_caller *caller;
+    enum gateway_permission need;
+    struct nk_bytes key;
+    const char *action;                    /* for the audit */
+    char user[NK_USER_NAME_BYTES_MAX + 1]; /* out; "": not known */
+};
+
+/* ---- The copy ---- */
+
+static void publish(struct gateway_authorizer *access, Norikv__V1__User *const *users, size_t count)
+{
+    const struct nk_service_context *context = access->context;
+    struct nk_buf table = {0};
+    gateway_users_build(users, count, context->config->auth.required, &table);
+    nk_published_set(&access->table, nk_buf_bytes(&table));
+    const struct gateway_caller stranger = {.token = ""};
+    nk_audit_door(context->audit, NK_DOOR_ANONYMOUS,
+                  context->exposed && gateway_users_find(nk_buf_bytes(&table), &stranger)->admin);
+    nk_buf_deinit(&table);
+    access->generation++;
+}
+
+void gateway_authorizer_init(struct gateway_authorizer *access,
+                             const struct nk_service_context *context, struct nk_calls *calls)
+{
+    *access = (struct gateway_authorizer){.context = context, .calls = calls, .generation = 1};
+    nk_published_init(&access->table);
+    if (context->secret == NULL) {
+        publish(access, NULL, 0);
+        atomic_store(&access->good_until_us, UINT64_MAX);
+        access->due_us = UINT64_MAX;
+        access->current = true;
+    }
+    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
+    get.key = (ProtobufCBinaryData){strlen(NK_JOURNAL_KEY), (uint8_t *)NK_JOURNAL_KEY};
+    nk_pack(&get.base, &access->request);
+}
+
+void gateway_authorizer_deinit(struct gateway_authorizer *access)
+{
+    nk_published_deinit(&access->table);
+    nk_buf_deinit(&access->request);
+}
+
+/* False: it cannot be decoded. */
+static bool take_journal(struct gateway_authorizer *access, struct nk_bytes response,
+                         struct nk_arena *arena)
+{
+    const Norikv__V1__GetResponse *found =
+        (const void *)nk_unpack(&norikv__v1__get_response__descriptor, response, arena);
+    if (found == NULL) {
+        return false;
+    }
+    uint64_t term = found->version != NULL ? found->version->term : 0;
+    uint64_t index = found->version != NULL ? found->version->index : 0;
+    if (atomic_load(&access->good_until_us) != 0 && term == access->term &&
+        index == access->index) {
+        return true;
+    }
+    const Norikv__Internal__V1__Journal *journal =
+        (const void *)nk_unpack(&norikv__internal__v1__journal__descriptor,
+                                nk_bytes_of(found->value.data, found->value.len), arena);
+    if (journal != NULL) {
+        publish(access, journal->users, journal->n_users);
+        access->term = term;
+        access->index = index;
+    }
+    return journal != NULL;
+}
+
+static void answered(struct nk_call *call, enum nk_err err, const char *text,
+                     struct nk_bytes response)
+{
+    (void)text;
+    struct gateway_authorizer *access = NK_CONTAINER_OF(call, struct gateway_authorizer, call);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
+    if (err == NK_OK && take_journal(access, response, &arena)) {
+        atomic_store(&access->good_until_us,
+                     access->asked_us +
+                         access->context->config->auth.users_max_age_ms * NK_US_PER_MS);
+    }
+    nk_arena_deinit(&arena);
+    access->calling = false;
+}
+
+uint64_t gateway_authorizer_tick(struct gateway_authorizer *access, uint64_t now_us)
+{
+    bool current = now_us < atomic_load(&access->good_until_us);
+    access->generation += current != access->current;
+    access->current = current;
+    if (!access->calling && now_us >= access->due_us) {
+        access->call = (struct nk_call){
+            .callee = NK_CALLEE_LEADER,
+            .shard = access->context->config->cluster.total_shards,
+            .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
+            .request = nk_buf_bytes(&access->request),
+            .patience_us = UINT64_MAX,
+            .done = answered,
+        };
+        access->calling = true;
+        access->asked_us = now_us;
+        access->due_us = now_us + NK_USERS_ASK_US;
+        nk_call_begin(access->calls, &access->call);
+    }
+    return access->calling ? UINT64_MAX : access->due_us;
+}
+
+/* ---- Judging ---- */
+
+static enum nk_err refuse(const struct gateway_authorizer *access, const struct question *question,
+                          enum nk_err err, const char *reason, struct nk_text *text)
+{
+    nk_text_add(text, reason);
+    nk_audit(access->context->audit,
+             &(struct nk_audit_event){
+                 .check = err == NK_DENIED ? NK_AUDIT_AUTHORIZATION : NK_AUDIT_AUTHENTICATION,
+                 .user = question->user,
+                 .address = question->caller->address,
+                 .action = question->action,
+                 .reason = reason,
+             });
+    return err;
+}
+
+static enum nk_err judge_user(const struct gateway_authorizer *access, struct question *question,
+                              const struct gateway_user *user, struct nk_text *text)
+{
+    if (user == NULL) {
+        return refuse(access, question, NK_UNAUTHENTICATED, "no user has this token", text);
+    }
+    memcpy(question->user, user->name, sizeof question->user);
+    if (gateway_user_has_permission(user, question->need, question->key)) {
+        return NK_OK;
+    }
+    if (question->need == GATEWAY_PERMISSION_MANAGE_USERS && access->context->secret == NULL) {
+        return refuse(access, question, NK_CONFLICT,
+                      "this gateway has no cluster.secret_file, and so no users", text);
+    }
+    char reason[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text line;
+    nk_text_init(&line, reason, sizeof reason);
+    nk_text_add(&line, user->name);
+    nk_text_add(&line, " may not ");
+    nk_text_add(&line, actions[question->need]);
+    if (user->anonymous && question->caller->certificate_name[0] != '\0') {
+        nk_text_add(&line, ", and no user has the certificate of ");
+        nk_text_add_escaped(&line, nk_bytes_of_string(question->caller->certificate_name));
+    } else if (user->anonymous) {
+        nk_text_add(&line, ": a token or the certificate of a user is needed");
+    }
+    return refuse(access, question, user->anonymous ? NK_UNAUTHENTICATED : NK_DENIED, reason, text);
+}
+
+static enum nk_err judge(struct gateway_authorizer *access, struct question *question,
+                         struct nk_text *text)
+{
+    static const struct gateway_user root = {.name = NK_USER_ROOT, .admin = true};
+    static const struct gateway_user holder = {.name = NK_USER_SECRET, .admin = true};
+    static const struct gateway_caller stranger;
+    const struct nk_service_context *context = access->context;
+    const struct gateway_caller *caller = context->secret != NULL ? question->caller : &stranger;
+    if (caller->token[0] != '\0') {
+        if (context->admin_token != NULL && nk_token_equal(caller->token, context->admin_token)) {
+            return judge_user(access, question, &root, text);
+        }
+        enum nk_err err =
+            nk_proof_check(context->secret, nk_wall_ms(&context->env->clock), caller->token);
+        if (err == NK_OK) {
+            return judge_user(access, question, &holder, text);
+        }
+        if (err != NK_NOT_FOUND) {
+            return refuse(access, question, NK_UNAUTHENTICATED,
+                          err == NK_EXPIRED
+                              ? "the proof of the secret is old, or the clocks are 5 minutes apart"
+                              : "this is not the secret of this cluster",
+                          text);
+        }
+    }
+    if (context->secret != NULL &&
+        nk_mono_us(&context->env->clock) >= atomic_load(&access->good_until_us)) {
+        nk_text_add(text, "NOT_LEADER: this gateway has no current list of users");
+        return NK_UNAVAILABLE;
+    }
+    struct nk_published_block *block;
+    struct nk_bytes table = nk_published_ref(&access->table, &block);
+    enum nk_err err = judge_user(access, question, gateway_users_find(table, caller), text);
+    nk_published_release(block);
+    return err;
+}
+
+enum nk_err gateway_authorizer_check(struct gateway_authorizer *access,
+                                     const struct gateway_caller *caller,
+                                     enum gateway_permission need, struct nk_bytes key,
+                                     struct nk_text *text)
+{
+    struct question question = {
+        .caller = caller, .need = need, .key = key, .action = actions[need]};
+    return judge(access, &question, text);
+}
+
+/* ---- Requests ---- */
+
+static void add_value(struct nk_text *text, const char *label, const struct wire_field *field)
+{
+    nk_text_add(text, label);
+    if (field->type == WIRE_BYTES) {
+        nk_text_add_escaped(
+            text, nk_bytes_of(field->bytes.data, nk_min_size(field->bytes.size, ACTION_SIZE)));
+    } else {
+        nk_text_add_u64(text, field->value);
+    }
+}
+
+/* The fields of norikv.v1.User. */
+static void add_rights(struct nk_bytes message, struct nk_text *text)
+{
+    static const char *const labels[] = {[2] = " admin=", [3] = " read=", [4] = " write="};
+    for (uint32_t number = 2; number < NK_COUNT_OF(labels); number++) {
+        size_t position = 0;
+        struct wire_field field;
+        while (wire_next(message, &position, &field) == NK_OK) {
+            if (field.number == number) {
+                add_value(text, labels[number], &field);
+            }
+        }
+    }
+}
+
+/* Writes "AddUser alice admin=1", "FlushShard 3".  The last occurrence of a field counts.  False:
+ * the message cannot be read to its end, so the admin process might see another subject. */
+static bool describe(const struct gateway_authorizer *access, const struct gateway_request *request,
+                     enum gateway_permission *out_need, struct nk_text *text)
+{
+    const char *method = request->method != NULL ? request->method : "";
+    const struct subject *subject = subjects;
+    while (strlen(method) < strlen(subject->ending) ||
+           strcmp(method + strlen(method) - strlen(subject->ending), subject->ending) != 0) {
+        subject++;
+    }
+    size_t position = 0;
+    struct wire_field field;
+    struct wire_field named = {.number = 0};
+    bool has_range = false;
+    enum nk_err err;
+    while ((err = wire_next(request->message, &position, &field)) == NK_OK) {
+        named = field.number == subject->field ? field : named;
+        has_range |= field.number == RESTORE_RANGE_FIELD;
+    }
+    nk_text_add(text, method);
+    if (named.number != 0 || strcmp(subject->ending, "Shard") == 0) {
+        add_value(text, " ", &named);
+    }
+    if (subject->need == GATEWAY_PERMISSION_MANAGE_USERS) {
+        add_rights(request->message, text);
+    }
+    bool restores_users =
+        strcmp(method, "Restore") == 0 && !has_range && access->context->secret != NULL;
+    *out_need = restores_users ? GATEWAY_PERMISSION_MANAGE_USERS : subject->need;
+    return err == NK_NOT_FOUND;
+}
+
+enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
+                                           struct gateway_request *request, struct nk_text *text)
+{
+    char action[ACTION_SIZE];
+    struct nk_text line;
+    nk_text_init(&line, action, sizeof action);
+    struct question question = {.caller = &request->caller,
+                                .action = request->method != NULL ? request->method : ""};
+    bool readable = describe(access, request, &question.need, &line);
+    enum nk_err err = judge(access, &question, text);
+    if (err == NK_OK && !readable) {
+        nk_text_add(text, "the request is no valid protobuf message of its type");
+        return NK_INVALID;
+    }
+    if (err == NK_OK) {
+        bool anonymous = strcmp(question.user, NK_USER_ANONYMOUS) == 0;
+        request->user = anonymous ? 0 : nk_xxh64(nk_bytes_of_string(question.user), 0);
+        nk_audit(access->context->audit,
+                 &(struct nk_audit_event){.check = NK_AUDIT_PASSED,
+                                          .user = question.user,
+                                          .address = request->caller.address,
+                                          .action = action});
+    }
+    return err;
+}
+
+/* Appends the field once more: the last occurrence counts.  The new key is the byte 0xFF, which no
+ * client can send since it is no UTF-8, and the hash of the user's name and key. */
+static void replace_idempotency_key(struct gateway_request *request, const char *user,
+                                    struct nk_bytes key)
+{
+    char both[NK_USER_NAME_BYTES_MAX + 1 + NK_IDEMPOTENCY_KEY_BYTES_MAX + 1];
+    uint8_t hash[NK_TOKEN_HASH_BYTES];
+    char field[2 + 1 + 2 * sizeof hash + 1];
+    (void)snprintf(both, sizeof both, "%s %.*s", user, (int)key.size, (const char *)key.data);
+    nk_token_hash(nk_bytes_of_string(both), hash);
+    const uint8_t head[] = {(request->op == GATEWAY_OP_PUT ? 4 : 2) << 3 | WIRE_BYTES,
+                            1 + 2 * sizeof hash, 0xFF};
+    struct nk_text text;
+    nk_text_init(&text, field, sizeof field);
+    nk_text_add_bytes(&text, nk_bytes_of(head, sizeof head));
+    for (size_t i = 0; i < sizeof hash; i++) {
+        nk_text_add_hex(&text, hash[i], 2);
+    }
+    nk_buf_reserve(&request->rewritten, request->message.size + text.size);
+    nk_buf_append(&request->rewritten, request->message);
+    nk_buf_append_string(&request->rewritten, field);
+    request->message = nk_buf_bytes(&request->rewritten);
+}
+
+enum nk_err gateway_authorizer_admit(struct gateway_authorizer *access,
+                                     struct gateway_request *request, struct nk_bytes key,
+                                     struct nk_bytes idempotency_key, struct nk_text *text)
+{
+    enum gateway_permission need =
+        request->op == GATEWAY_OP_GET ? GATEWAY_PERMISSION_READ : GATEWAY_PERMISSION_WRITE;
+    struct question question = {
+        .caller = &request->caller, .need = need, .key = key, .action = actions[need]};
+    enum nk_err err = judge(access, &question, text);
+    if (err == NK_OK && idempotency_key.size > 0 && strcmp(question.user, NK_USER_ANONYMOUS) != 0) {
+        replace_idempotency_key(request, question.user, idempotency_key);
+    }
+    return err;
+}

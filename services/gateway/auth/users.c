@@ -1,0 +1,130 @@
+#include "services/gateway/auth/users.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "common/base/codec.h"
+#include "common/service/users.h"
+
+/* The grants follow the users. */
+struct table {
+    size_t count;
+    struct gateway_user users[]; /* "anonymous", then the others in order */
+};
+
+/* No token has a blank, so none has this hash. */
+static void hash_certificate(const char *name, uint8_t out_credential[NK_TOKEN_HASH_BYTES])
+{
+    char text[NK_USER_NAME_BYTES_MAX + sizeof "certificate "];
+    (void)snprintf(text, sizeof text, "certificate %s", name);
+    nk_token_hash(nk_bytes_of_string(text), out_credential);
+}
+
+static int by_credential(const void *a, const void *b)
+{
+    return memcmp(a, b, NK_TOKEN_HASH_BYTES);
+}
+
+static void add_grants(enum gateway_permission need, const ProtobufCBinaryData *prefixes,
+                       size_t count, struct nk_buf *grants)
+{
+    for (size_t i = 0; i < count; i++) {
+        if (prefixes[i].len <= NK_KEY_BYTES_MAX) {
+            nk_buf_append_u8(grants, (uint8_t)need);
+            nk_put_u16(nk_buf_extend(grants, 2), (uint16_t)prefixes[i].len);
+            nk_buf_append(grants, nk_bytes_of(prefixes[i].data, prefixes[i].len));
+        }
+    }
+}
+
+static void set_rights(struct gateway_user *user, const Norikv__V1__User *message,
+                       struct nk_buf *grants)
+{
+    user->admin = message->admin;
+    user->grants_offset = (uint32_t)grants->size;
+    add_grants(GATEWAY_PERMISSION_READ, message->read, message->n_read, grants);
+    add_grants(GATEWAY_PERMISSION_WRITE, message->write, message->n_write, grants);
+    user->grants_bytes = (uint32_t)grants->size - user->grants_offset;
+}
+
+void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool required,
+                         struct nk_buf *out)
+{
+    size_t size = sizeof(struct table) + (count + 1) * sizeof(struct gateway_user);
+    struct table *table = memset(nk_buf_extend(out, size), 0, size);
+    struct nk_buf grants = {0};
+    table->users[table->count++] =
+        (struct gateway_user){.name = NK_USER_ANONYMOUS, .admin = !required, .anonymous = true};
+    for (size_t i = 0; i < count; i++) {
+        const Norikv__V1__User *message = users[i];
+        if (strcmp(message->name, NK_USER_ANONYMOUS) == 0) {
+            if (!required) {
+                set_rights(&table->users[0], message, &grants);
+            }
+        } else if (message->name[0] != '\0' && strlen(message->name) <= NK_USER_NAME_BYTES_MAX &&
+                   (message->certificate || message->token_sha256.len == NK_TOKEN_HASH_BYTES)) {
+            struct gateway_user *user = &table->users[table->count++];
+            memcpy(user->name, message->name, strlen(message->name));
+            if (message->certificate) {
+                hash_certificate(message->name, user->credential);
+            } else {
+                memcpy(user->credential, message->token_sha256.data, NK_TOKEN_HASH_BYTES);
+            }
+            set_rights(user, message, &grants);
+        }
+    }
+    qsort(table->users + 1, table->count - 1, sizeof *table->users, by_credential);
+    for (size_t i = 0; i < table->count; i++) {
+        table->users[i].grants_offset += (uint32_t)((count + 1 - i) * sizeof *table->users);
+    }
+    nk_buf_append(out, nk_buf_bytes(&grants));
+    nk_buf_deinit(&grants);
+}
+
+const struct gateway_user *gateway_users_find(struct nk_bytes bytes,
+                                              const struct gateway_caller *caller)
+{
+    const struct table *table = (const void *)bytes.data;
+    uint8_t credential[NK_TOKEN_HASH_BYTES];
+    if (caller->token[0] != '\0') {
+        nk_token_hash(nk_bytes_of_string(caller->token), credential);
+    } else if (caller->certificate_name[0] != '\0') {
+        hash_certificate(caller->certificate_name, credential);
+    } else {
+        return &table->users[0];
+    }
+    const struct gateway_user *user =
+        bsearch(credential, table->users + 1, table->count - 1, sizeof *user, by_credential);
+    return user == NULL && caller->token[0] == '\0' ? &table->users[0] : user;
+}
+
+static bool has_grant(const struct gateway_user *user, enum gateway_permission need,
+                      struct nk_bytes key)
+{
+    const uint8_t *grants = (const uint8_t *)user + user->grants_offset;
+    for (size_t at = 0; at < user->grants_bytes;) {
+        struct nk_bytes prefix = nk_bytes_of(grants + at + 3, nk_get_u16(grants + at + 1));
+        if (grants[at] == need && nk_bytes_starts_with(key, prefix)) {
+            return true;
+        }
+        at += 3 + prefix.size;
+    }
+    return false;
+}
+
+bool gateway_user_has_permission(const struct gateway_user *user, enum gateway_permission need,
+                                 struct nk_bytes key)
+{
+    switch (need) {
+    case GATEWAY_PERMISSION_VIEW:
+        return !user->anonymous || user->admin || user->grants_bytes > 0;
+    case GATEWAY_PERMISSION_READ:
+    case GATEWAY_PERMISSION_WRITE:
+        return user->admin || has_grant(user, need, key);
+    case GATEWAY_PERMISSION_ADMIN:
+        return user->admin;
+    case GATEWAY_PERMISSION_MANAGE_USERS:
+        return user->admin && !user->anonymous;
+    }
+    return false;
+}

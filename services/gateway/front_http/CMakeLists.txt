@@ -1,7 +1,0 @@
-set(page ${CMAKE_CURRENT_SOURCE_DIR}/status.html)
-set_source_files_properties(status.S PROPERTIES
-  COMPILE_DEFINITIONS STATUS_PAGE="${page}" OBJECT_DEPENDS ${page})
-
-nk_library(front_http FLOOR 5
-  SOURCES call.c etag.c front_http.c message.c percent.c query.c request.c status.S
-  DEPS gateway nk_service nk_proto nk_config nk_observe nk_env nk_base)

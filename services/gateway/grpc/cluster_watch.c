@@ -1,0 +1,152 @@
+/* Meta.WatchCluster: sends what a gateway_watch reports to a rpc_stream. */
+
+#include "services/gateway/grpc/stream.h"
+
+#include <grpc/byte_buffer.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/limits.h"
+#include "common/base/units.h"
+#include "services/gateway/request/wire.h"
+
+/* norikv.v1.ClusterView */
+#define FIELD_EPOCH 1
+
+struct watch_call {
+    struct gateway_grpc *front;
+    grpc_call *call;
+    struct rpc_tag received_tag;
+    grpc_byte_buffer *payload;
+    char address[NK_ADDRESS_BYTES_MAX + 1]; /* by which the client has come; "": not known */
+    struct rpc_stream stream;
+    struct gateway_watch watch;
+};
+
+static void read_authority(struct nk_bytes authority, char out_address[NK_ADDRESS_BYTES_MAX + 1]);
+static void watch_received(struct rpc_tag *tag, bool ok);
+static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch);
+static void watch_changed(struct gateway_watch *watch, struct nk_bytes view);
+static void watch_over(struct gateway_watch *watch, enum nk_err err);
+static void watch_closed(struct rpc_stream *stream);
+static void watch_release(struct rpc_stream *stream);
+
+void rpc_cluster_watch_start(struct gateway_grpc *front, grpc_call *grpc_call,
+                             struct nk_bytes authority, const struct gateway_caller *caller)
+{
+    struct watch_call *call = nk_alloc_zero(1, sizeof *call);
+    call->front = front;
+    call->call = grpc_call;
+    call->watch.caller = *caller;
+    read_authority(authority, call->address);
+    call->received_tag.event = watch_received;
+    grpc_op op;
+    memset(&op, 0, sizeof op);
+    op.op = GRPC_OP_RECV_MESSAGE;
+    op.data.recv_message.recv_message = &call->payload;
+    rpc_start_batch(grpc_call, &op, 1, &call->received_tag);
+}
+
+/* Copies the authority, or "" if it is no address.  It may have no port: the client's library then
+ * used its default one, and will again for an address in the view without a port. */
+static void read_authority(struct nk_bytes authority, char out_address[NK_ADDRESS_BYTES_MAX + 1])
+{
+    char with_port[NK_ADDRESS_BYTES_MAX + 1];
+    struct nk_text text;
+    struct nk_text told;
+    nk_text_init(&text, with_port, sizeof with_port);
+    nk_text_init(&told, out_address, NK_ADDRESS_BYTES_MAX + 1);
+    nk_text_add_bytes(&text, authority);
+    struct nk_config_address parsed;
+    if (nk_config_address_parse(with_port, &parsed) != NK_OK) {
+        nk_text_add(&text, ":1"); /* any */
+    }
+    if (!text.truncated && nk_config_address_parse(with_port, &parsed) == NK_OK &&
+        parsed.port != 0) {
+        nk_text_add_bytes(&told, authority);
+    }
+}
+
+static void watch_received(struct rpc_tag *tag, bool ok)
+{
+    (void)ok; /* without a message there is no payload */
+    struct watch_call *call = NK_CONTAINER_OF(tag, struct watch_call, received_tag);
+    struct gateway_grpc *front = call->front;
+    if (!rpc_admit(front, call->call, call->payload != NULL)) {
+        grpc_byte_buffer_destroy(call->payload);
+        nk_free(call);
+        return;
+    }
+    bool valid = read_epoch(call->payload, &call->watch.epoch);
+    grpc_byte_buffer_destroy(call->payload);
+    if (!valid) {
+        rpc_reply(front, call->call, NULL, NK_INVALID,
+                  "the request is no valid norikv.v1.ClusterView");
+        front->open_count--;
+        nk_free(call);
+        return;
+    }
+    call->watch.address = call->address;
+    call->watch.changed = watch_changed;
+    call->watch.closed = watch_over;
+    call->stream.closed = watch_closed;
+    call->stream.release = watch_release;
+    call->stream.metadata = &front->http_port;
+    rpc_stream_start(&call->stream, front, call->call);
+    gateway_watch_open(front->gateway, &call->watch);
+}
+
+static bool read_epoch(grpc_byte_buffer *payload, uint64_t *out_epoch)
+{
+    grpc_slice slice;
+    struct nk_bytes message;
+    bool valid = rpc_read_message(payload, &slice, &message);
+    size_t position = 0;
+    struct wire_field field;
+    enum nk_err err = NK_OK;
+    while (valid && (err = wire_next(message, &position, &field)) == NK_OK) {
+        if (field.number == FIELD_EPOCH) {
+            valid = field.type == WIRE_VARINT;
+            *out_epoch = field.value;
+        }
+    }
+    grpc_slice_unref(slice);
+    return valid && err == NK_NOT_FOUND;
+}
+
+/* Streams share the bytes of identical views. Must be called on the event loop thread. */
+static void watch_changed(struct gateway_watch *watch, struct nk_bytes view)
+{
+    struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
+    struct gateway_grpc *front = call->stream.front;
+    if (!nk_bytes_equal(
+            view, nk_bytes_of(GRPC_SLICE_START_PTR(front->view), GRPC_SLICE_LENGTH(front->view)))) {
+        grpc_slice_unref(front->view);
+        front->view = grpc_slice_from_copied_buffer((const char *)view.data, view.size);
+    }
+    rpc_stream_send_latest(&call->stream, grpc_raw_byte_buffer_create(&front->view, 1));
+}
+
+/* Loop thread; the event thread when the gateway refuses at once. */
+static void watch_over(struct gateway_watch *watch, enum nk_err err)
+{
+    struct watch_call *call = NK_CONTAINER_OF(watch, struct watch_call, watch);
+    const char *text = watch->text[0] != '\0' ? watch->text
+                       : err == NK_BUSY       ? "OVERLOADED: as many watches are open as may be"
+                       : err == NK_CANCELLED  ? "the caller has gone"
+                                              : "NOT_LEADER: this gateway is stopping";
+    rpc_stream_finish(&call->stream, err, text);
+}
+
+static void watch_closed(struct rpc_stream *stream)
+{
+    struct watch_call *call = NK_CONTAINER_OF(stream, struct watch_call, stream);
+    NK_ASSERT(stream->front->open_count > 0);
+    stream->front->open_count--;
+    gateway_watch_close(stream->front->gateway, &call->watch);
+}
+
+static void watch_release(struct rpc_stream *stream)
+{
+    nk_free(NK_CONTAINER_OF(stream, struct watch_call, stream));
+}

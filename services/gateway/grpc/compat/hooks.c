@@ -1,0 +1,174 @@
+/* gRPC shows neither its connections nor their bytes.  As with accept4() (accept.c), the program
+ * has its own of the functions that gRPC reads and writes with.  Each calls the real one, and
+ * shows the bytes to connections.h: recvmsg() and sendmsg() without TLS, SSL_read() and SSL_write()
+ * with it.
+ *
+ * gRPC gives OpenSSL no descriptor.  A session finds its connection by the random of the
+ * ClientHello, which recvmsg() has seen.  A session without a connection cannot read. */
+
+#include <dlfcn.h>
+#include <errno.h>
+#include <openssl/err.h>
+#include <openssl/ssl.h>
+#include <pthread.h>
+#include <sys/socket.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#include "common/base/assert.h"
+
+#include "services/gateway/grpc/compat/connections.h"
+
+#define SECONDS_PER_DAY ((int64_t)(24 * 60 * 60))
+
+static pthread_once_t once = PTHREAD_ONCE_INIT;
+static struct {
+    int (*do_handshake)(SSL *ssl);
+    int (*read)(SSL *ssl, void *data, int capacity);
+    int (*write)(SSL *ssl, const void *data, int size);
+
+    /* The ex_data slots that hold the fields of a session's connection_id. They hold values instead
+     * of a pointer, because a session can still exist when the process exits. */
+    int fd_index;
+    int number_index;
+} openssl;
+
+/* ---- The system ---- */
+
+ssize_t recvmsg(int fd, struct msghdr *message, int flags)
+{
+    ssize_t size = syscall(SYS_recvmsg, fd, message, flags);
+    if (size <= 0 || (flags & MSG_ERRQUEUE) != 0) {
+        return size;
+    }
+    bool plain;
+    struct connection_id id = connections_find(fd, &plain);
+    for (size_t i = 0, left = (size_t)size; id.number != 0 && left > 0; i++) {
+        uint8_t *data = message->msg_iov[i].iov_base;
+        size_t part = nk_min_size(message->msg_iov[i].iov_len, left);
+        left -= part;
+        if (!(plain ? connections_received(id, data, part)
+                    : connections_received_tls(id, nk_bytes_of(data, part)))) {
+            errno = ECONNABORTED;
+            return -1;
+        }
+    }
+    return size;
+}
+
+ssize_t sendmsg(int fd, const struct msghdr *message, int flags)
+{
+    bool plain;
+    struct connection_id id = connections_find(fd, &plain);
+    if (plain) { /* another thread may read the answer before this call has returned */
+        connections_sent(id, nk_bytes_of(NULL, 0), false);
+    }
+    ssize_t size = syscall(SYS_sendmsg, fd, message, flags);
+    for (size_t i = 0, left = size > 0 ? (size_t)size : 0; plain && left > 0; i++) {
+        size_t part = nk_min_size(message->msg_iov[i].iov_len, left);
+        left -= part;
+        bool drained = i + 1 == message->msg_iovlen && part == message->msg_iov[i].iov_len;
+        connections_sent(id, nk_bytes_of(message->msg_iov[i].iov_base, part), drained);
+    }
+    return size;
+}
+
+/* ---- OpenSSL ---- */
+
+static void find_function(const char *name, void *out_function)
+{
+    void *function = dlsym(RTLD_NEXT, name);
+    NK_ASSERT(function != NULL);
+    memcpy(out_function, &function, sizeof function);
+}
+
+static void find_openssl(void)
+{
+    find_function("SSL_do_handshake", &openssl.do_handshake);
+    find_function("SSL_read", &openssl.read);
+    find_function("SSL_write", &openssl.write);
+    openssl.fd_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
+    openssl.number_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
+}
+
+void hooks_init(void)
+{
+    (void)pthread_once(&once, find_openssl);
+}
+
+_Static_assert(sizeof(uintptr_t) >= sizeof(uint64_t), "a slot must hold a connection number");
+
+/* Returns false for a client's session. */
+static bool get_id(const SSL *ssl, struct connection_id *out_id)
+{
+    hooks_init();
+    out_id->fd = (int)(intptr_t)SSL_get_ex_data(ssl, openssl.fd_index);
+    out_id->number = (uintptr_t)SSL_get_ex_data(ssl, openssl.number_index);
+    return SSL_is_server(ssl) != 0;
+}
+
+static void set_id(SSL *ssl, struct connection_id id)
+{
+    int stored = SSL_set_ex_data(ssl, openssl.fd_index, (void *)(intptr_t)id.fd) +
+                 SSL_set_ex_data(ssl, openssl.number_index, (void *)(uintptr_t)id.number);
+    NK_ASSERT(stored == 2);
+}
+
+static const char *failure_of(const SSL *ssl)
+{
+    long verdict = SSL_get_verify_result(ssl);
+    unsigned long error = ERR_peek_error();
+    if (verdict != X509_V_OK) {
+        return X509_verify_cert_error_string(verdict);
+    }
+    const char *reason = ERR_reason_error_string(error);
+    return reason != NULL ? reason : "the TLS handshake did not succeed";
+}
+
+/* OpenSSL checks the client's certificate only in a full handshake.  A connection, and a session
+ * that is resumed, would outlive it. */
+int SSL_do_handshake(SSL *ssl)
+{
+    static const uint8_t no_random[CONNECTIONS_RANDOM_BYTES]; /* the ClientHello is not read yet */
+    struct connection_id id;
+    bool server = get_id(ssl, &id);
+    int result = openssl.do_handshake(ssl);
+    uint8_t random[CONNECTIONS_RANDOM_BYTES];
+    (void)SSL_get_client_random(ssl, random, sizeof random);
+    if (server && id.number == 0 && memcmp(random, no_random, sizeof random) != 0) {
+        id = connections_claim(random);
+        id.number = id.number != 0 ? id.number : UINT64_MAX; /* it gets no later one */
+        set_id(ssl, id);
+    }
+    const X509 *certificate = SSL_get0_peer_certificate(ssl);
+    int days = 0;
+    int seconds = 0;
+    if (server && result == 1 && certificate != NULL) {
+        (void)ASN1_TIME_diff(&days, &seconds, NULL, X509_get0_notAfter(certificate));
+        connections_expire(id, (days * SECONDS_PER_DAY + seconds) * (int64_t)NK_MS_PER_SEC);
+    } else if (server && result != 1 && SSL_get_error(ssl, result) == SSL_ERROR_SSL) {
+        connections_tell_tls_failure(id, failure_of(ssl));
+    }
+    return result;
+}
+
+/* gRPC ends a connection whose read fails. */
+int SSL_read(SSL *ssl, void *data, int capacity)
+{
+    struct connection_id id;
+    bool server = get_id(ssl, &id);
+    int size = openssl.read(ssl, data, capacity);
+    return size <= 0 || !server || connections_received(id, data, (size_t)size) ? size : -1;
+}
+
+/* gRPC encrypts only when its last write has ended. */
+int SSL_write(SSL *ssl, const void *data, int size)
+{
+    struct connection_id id;
+    bool server = get_id(ssl, &id);
+    int written = openssl.write(ssl, data, size);
+    if (written > 0 && server) {
+        connections_sent(id, nk_bytes_of(data, (size_t)written), true);
+    }
+    return written;
+}

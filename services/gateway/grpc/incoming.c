@@ -1,0 +1,237 @@
+/* What all kinds of calls have in common: how they arrive, and how they are refused. */
+
+#include "services/gateway/grpc/internal.h"
+
+#include <grpc/byte_buffer.h>
+#include <grpc/byte_buffer_reader.h>
+#include <grpc/support/time.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/units.h"
+#include "services/gateway/request/status.h"
+
+/* The gateway's deadline is so much before the caller's.  So its answer, which says what happened,
+ * comes before the caller gives up. */
+#define ANSWER_TRAVEL_US_MAX ((uint64_t)(20 * NK_US_PER_MS))
+#define ANSWER_TRAVEL_PART   8 /* but no more than an eighth of the caller's time */
+
+struct reply {
+    struct rpc_tag tag;
+    struct gateway_grpc *front;
+    grpc_call *call;
+    grpc_byte_buffer *message;
+    grpc_slice text;
+    int cancelled;
+};
+
+static void replied(struct rpc_tag *tag, bool ok);
+
+void rpc_queue_ref(struct gateway_grpc *front)
+{
+    atomic_fetch_add(&front->holder_count, 1);
+}
+
+void rpc_queue_unref(struct gateway_grpc *front)
+{
+    if (atomic_fetch_sub(&front->holder_count, 1) == 1) {
+        grpc_completion_queue_shutdown(front->queue);
+    }
+}
+
+void rpc_start_batch(grpc_call *call, const grpc_op *ops, size_t op_count, struct rpc_tag *tag)
+{
+    rpc_tsan_release(tag);
+    grpc_call_error error = grpc_call_start_batch(call, ops, op_count, tag, NULL);
+    NK_ASSERT(error == GRPC_CALL_OK);
+}
+
+void rpc_incoming_request(struct rpc_incoming *arrival, struct rpc_endpoint *endpoint,
+                          void (*event)(struct rpc_tag *tag, bool ok))
+{
+    struct gateway_grpc *front = endpoint->front;
+    arrival->tag.event = event;
+    arrival->endpoint = endpoint;
+    arrival->call = NULL;
+    arrival->payload = NULL;
+    grpc_metadata_array_init(&arrival->metadata);
+    rpc_queue_ref(front);
+    rpc_tsan_release(&arrival->tag);
+    grpc_call_error error = grpc_server_request_registered_call(
+        front->server, endpoint->handle, &arrival->call, &arrival->deadline, &arrival->metadata,
+        endpoint->method->has_payload ? &arrival->payload : NULL, front->queue, front->queue,
+        &arrival->tag);
+    NK_ASSERT(error == GRPC_CALL_OK);
+}
+
+/* Changes how many public streams the host of the call has; returns that. */
+static uintptr_t count_public(const struct rpc_incoming *arrival, int change)
+{
+    struct gateway_grpc *front = arrival->endpoint->front;
+    struct nk_bytes host = nk_bytes_of(arrival->peer.ip, sizeof arrival->peer.ip);
+    uintptr_t count = (uintptr_t)nk_map_get(&front->public_by_host, host) + (uintptr_t)change;
+    front->public_count += (size_t)change;
+    (void)(count > 0 ? nk_map_put(&front->public_by_host, host, (void *)count)
+                     : nk_map_remove(&front->public_by_host, host));
+    return count;
+}
+
+static bool has_public_room(const struct rpc_incoming *arrival)
+{
+    return arrival->endpoint->front->public_count < GATEWAY_GRPC_PUBLIC_STREAMS_MAX &&
+           (count_public(arrival, 0) < GATEWAY_GRPC_PUBLIC_STREAMS_MAX / 2 ||
+            nk_endpoint_is_localhost(&arrival->peer));
+}
+
+bool rpc_incoming_admit(struct rpc_incoming *arrival, bool ok)
+{
+    struct gateway_grpc *front = arrival->endpoint->front;
+    const struct rpc_method *method = arrival->endpoint->method;
+    if (!ok) {
+        rpc_queue_unref(front);
+        return false;
+    }
+    atomic_fetch_add(&front->arrived_count, 1);
+    method->ask(arrival->endpoint);
+    arrival->peer = rpc_peer_address(arrival->call);
+    if (method->public_stream && !has_public_room(arrival)) {
+        static const char text[] = "OVERLOADED: too many streams of health and reflection";
+        nk_audit(front->options.audit, &(struct nk_audit_event){.check = NK_AUDIT_LIMIT,
+                                                                .address = arrival->peer,
+                                                                .action = method->name,
+                                                                .reason = text});
+        rpc_reply(front, arrival->call, NULL, NK_BUSY, text);
+        return false;
+    }
+    bool admitted =
+        rpc_admit(front, arrival->call, !method->has_payload || arrival->payload != NULL);
+    if (admitted && method->public_stream) {
+        (void)count_public(arrival, 1);
+    }
+    return admitted;
+}
+
+void rpc_incoming_finish(struct rpc_incoming *arrival)
+{
+    struct gateway_grpc *front = arrival->endpoint->front;
+    NK_ASSERT(front->open_count > 0);
+    front->open_count--;
+    if (arrival->endpoint->method->public_stream) {
+        (void)count_public(arrival, -1);
+    }
+}
+
+bool rpc_admit(struct gateway_grpc *front, grpc_call *call, bool is_whole)
+{
+    if (!is_whole) {
+        rpc_reply(front, call, NULL, NK_INVALID, "the request message is incomplete");
+        return false;
+    }
+    /* gRPC itself queues without limit, so the gateway refuses what is too much. */
+    if (front->open_count >= front->options.inflight_max) {
+        rpc_reply(front, call, NULL, NK_BUSY,
+                  "OVERLOADED: this gateway serves as many calls as it may");
+        return false;
+    }
+    front->open_count++;
+    return true;
+}
+
+void rpc_incoming_release(struct rpc_incoming *arrival)
+{
+    grpc_metadata_array_destroy(&arrival->metadata);
+    if (arrival->payload != NULL) {
+        grpc_byte_buffer_destroy(arrival->payload);
+        arrival->payload = NULL;
+    }
+}
+
+bool rpc_read_message(grpc_byte_buffer *payload, grpc_slice *out_slice,
+                      struct nk_bytes *out_message)
+{
+    grpc_byte_buffer_reader reader;
+    grpc_slice *first = NULL;
+    grpc_slice *second = NULL;
+    *out_slice = grpc_empty_slice();
+    *out_message = nk_bytes_of(NULL, 0);
+    if (!grpc_byte_buffer_reader_init(&reader, payload)) {
+        return false;
+    }
+    bool any = grpc_byte_buffer_reader_peek(&reader, &first) != 0;
+    bool more = any && grpc_byte_buffer_reader_peek(&reader, &second) != 0;
+    grpc_byte_buffer_reader_destroy(&reader);
+    if (more) {
+        if (!grpc_byte_buffer_reader_init(&reader, payload)) {
+            return false;
+        }
+        *out_slice = grpc_byte_buffer_reader_readall(&reader);
+        grpc_byte_buffer_reader_destroy(&reader);
+        first = out_slice;
+    }
+    if (any) {
+        *out_message = nk_bytes_of(GRPC_SLICE_START_PTR(*first), GRPC_SLICE_LENGTH(*first));
+    }
+    return true;
+}
+
+grpc_byte_buffer *rpc_copy_to_buffer(struct nk_bytes bytes)
+{
+    grpc_slice slice = grpc_slice_malloc(bytes.size);
+    if (bytes.size > 0) {
+        memcpy(GRPC_SLICE_START_PTR(slice), bytes.data, bytes.size);
+    }
+    grpc_byte_buffer *buffer = grpc_raw_byte_buffer_create(&slice, 1);
+    grpc_slice_unref(slice);
+    return buffer;
+}
+
+uint64_t rpc_deadline_us(const struct gateway_grpc *front, gpr_timespec deadline)
+{
+    if (gpr_time_cmp(deadline, gpr_inf_future(deadline.clock_type)) == 0) {
+        return UINT64_MAX;
+    }
+    gpr_timespec left = gpr_time_sub(gpr_convert_clock_type(deadline, GPR_CLOCK_MONOTONIC),
+                                     gpr_now(GPR_CLOCK_MONOTONIC));
+    uint64_t left_us =
+        left.tv_sec < 0 ? 0 : (uint64_t)left.tv_sec * NK_US_PER_SEC + (uint64_t)left.tv_nsec / 1000;
+    uint64_t travel_us = nk_min_u64(left_us / ANSWER_TRAVEL_PART, ANSWER_TRAVEL_US_MAX);
+    return nk_mono_us(&front->options.clock) + left_us - travel_us;
+}
+
+void rpc_reply(struct gateway_grpc *front, grpc_call *call, grpc_byte_buffer *message,
+               enum nk_err err, const char *text)
+{
+    struct reply *reply = nk_alloc_zero(1, sizeof *reply);
+    reply->tag.event = replied;
+    reply->front = front;
+    reply->call = call;
+    reply->message = message;
+    reply->text = grpc_slice_from_copied_string(text);
+    grpc_op ops[4];
+    memset(ops, 0, sizeof ops);
+    size_t count = 0;
+    ops[count++].op = GRPC_OP_SEND_INITIAL_METADATA;
+    if (message != NULL) {
+        ops[count].op = GRPC_OP_SEND_MESSAGE;
+        ops[count++].data.send_message.send_message = message;
+    }
+    ops[count].op = GRPC_OP_SEND_STATUS_FROM_SERVER;
+    ops[count].data.send_status_from_server.status = (grpc_status_code)gateway_status_of(err)->grpc;
+    ops[count++].data.send_status_from_server.status_details = &reply->text;
+    ops[count].op = GRPC_OP_RECV_CLOSE_ON_SERVER;
+    ops[count++].data.recv_close_on_server.cancelled = &reply->cancelled;
+    rpc_start_batch(call, ops, count, &reply->tag);
+}
+
+static void replied(struct rpc_tag *tag, bool ok)
+{
+    (void)ok; /* the client may have disconnected */
+    struct reply *reply = NK_CONTAINER_OF(tag, struct reply, tag);
+    if (reply->message != NULL) {
+        grpc_byte_buffer_destroy(reply->message);
+    }
+    grpc_slice_unref(reply->text);
+    grpc_call_unref(reply->call);
+    rpc_queue_unref(reply->front);
+    nk_free(reply);
+}

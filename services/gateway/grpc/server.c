@@ -1,0 +1,354 @@
+/* The gRPC server: start, dispatch of events, shutdown.
+ *
+ * Shutdown.  The event thread ends when the completion queue is shut down, and from then on gRPC
+ * must not be called with that queue.  So everything that may still use it has a reference
+ * (rpc_queue_ref): each call from its request until its release, and the server until it has
+ * stopped. Releasing the last reference shuts the queue down.  The server alone is not enough: when
+ * it has stopped all connections are closed, but calls may not have been released yet. */
+
+#include "services/gateway/grpc/internal.h"
+
+#include <grpc/grpc_security.h>
+#include <grpc/support/time.h>
+#include <limits.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/limits.h"
+#include "common/base/units.h"
+
+#include "services/gateway/grpc/compat/connections.h"
+
+/* Calls at once on one connection.  A client with more keeps them back. */
+#define CONNECTION_STREAMS_MAX  1024
+
+#define METADATA_BYTES_MAX      (16 * (int)NK_KIB)
+
+/* A connection that has not become HTTP/2 by then is closed. */
+#define HANDSHAKE_TIMEOUT_MS    10000
+
+/* A silent connection gets a ping, and is closed if no answer comes in time.  The timeout is long
+ * enough for a busy client.  Connections without calls are checked too, or dead ones would stay for
+ * ever. */
+#define KEEPALIVE_TIME_MS       60000
+#define KEEPALIVE_TIMEOUT_MS    20000
+
+/* What calls may still take on a connection that has reached its age. */
+#define CONNECTION_GRACE_MS     60000
+
+/* Clients that send pings more often than this are disconnected. */
+#define CLIENT_PING_INTERVAL_MS 5000
+
+/* gRPC takes only the identity: a small compressed message can unfold into hundreds of MiB before
+ * its size is found to be too large. */
+#define IDENTITY_ONLY           (1 << GRPC_COMPRESS_NONE)
+
+/* What gRPC may hold of all callers' requests and answers, also of requests that never become
+ * complete; beyond it resets streams, which callers see as RESOURCE_EXHAUSTED. */
+#define MEMORY_BYTES_MAX        (2 * NK_GATEWAY_INFLIGHT_BYTES_MAX)
+
+/* How soon a change of our health reaches those who watch it. */
+#define HEALTH_POLL_MS          100
+
+/* How often the gateway is told that the port answers. */
+#define BEAT_MS                 500
+
+/* The message of a call follows its metadata at once.  Where the client died in between it never
+ * comes, and gRPC does not tell. */
+#define ARRIVAL_MS_MAX          250
+
+/* How many calls of a method are requested in advance: so many can arrive at once without delay. */
+#define ASK_MANY                64
+#define ASK_FEW                 4
+
+/* One that the admin process answers. */
+#define ADMIN_METHOD(method)                                                                       \
+    {                                                                                              \
+        .name = "/norikv.v1.Admin/" #method, .has_payload = true, .ask_count = ASK_FEW,            \
+        .op = GATEWAY_OP_ADMIN, .ask = rpc_unary_request                                           \
+    }
+
+static const struct rpc_method methods[] = {
+    {.name = "/norikv.v1.Kv/Put",
+     .has_payload = true,
+     .ask_count = ASK_MANY,
+     .op = GATEWAY_OP_PUT,
+     .ask = rpc_unary_request},
+    {.name = "/norikv.v1.Kv/Get",
+     .has_payload = true,
+     .ask_count = ASK_MANY,
+     .op = GATEWAY_OP_GET,
+     .ask = rpc_unary_request},
+    {.name = "/norikv.v1.Kv/Delete",
+     .has_payload = true,
+     .ask_count = ASK_MANY,
+     .op = GATEWAY_OP_DELETE,
+     .ask = rpc_unary_request},
+    {.name = "/norikv.v1.Admin/TransferShard",
+     .has_payload = true,
+     .ask_count = ASK_FEW,
+     .op = GATEWAY_OP_TRANSFER,
+     .ask = rpc_unary_request},
+    {.name = "/norikv.v1.Admin/TransferNode",
+     .has_payload = true,
+     .ask_count = ASK_FEW,
+     .op = GATEWAY_OP_TRANSFER_NODE,
+     .ask = rpc_unary_request},
+    {.name = "/norikv.v1.Admin/RemoveNode",
+     .has_payload = true,
+     .ask_count = ASK_FEW,
+     .op = GATEWAY_OP_REMOVE_NODE,
+     .ask = rpc_unary_request},
+    {.name = "/norikv.v1.Admin/OkToStop",
+     .has_payload = true,
+     .ask_count = ASK_FEW,
+     .op = GATEWAY_OP_OK_TO_STOP,
+     .ask = rpc_unary_request},
+    ADMIN_METHOD(SnapshotShard),
+    ADMIN_METHOD(CreateBackup),
+    ADMIN_METHOD(ListBackups),
+    ADMIN_METHOD(DescribeBackup),
+    ADMIN_METHOD(VerifyBackup),
+    ADMIN_METHOD(DeleteBackup),
+    ADMIN_METHOD(ResumeBackupDeletion),
+    ADMIN_METHOD(Restore),
+    ADMIN_METHOD(FlushShard),
+    ADMIN_METHOD(CompactShard),
+    ADMIN_METHOD(GetOperation),
+    ADMIN_METHOD(ListOperations),
+    ADMIN_METHOD(CancelOperation),
+    ADMIN_METHOD(PutSchedule),
+    ADMIN_METHOD(DeleteSchedule),
+    ADMIN_METHOD(ListSchedules),
+    ADMIN_METHOD(AddUser),
+    ADMIN_METHOD(SetUser),
+    ADMIN_METHOD(RotateUser),
+    ADMIN_METHOD(RemoveUser),
+    ADMIN_METHOD(ListUsers),
+    {.name = "/grpc.health.v1.Health/Check",
+     .has_payload = true,
+     .ask_count = ASK_FEW,
+     .ask = rpc_health_check_request},
+    {.name = "/grpc.health.v1.Health/Watch",
+     .has_payload = true,
+     .ask_count = ASK_FEW,
+     .public_stream = true,
+     .ask = rpc_health_watch_request},
+    {.name = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+     .ask_count = ASK_FEW,
+     .public_stream = true,
+     .ask = rpc_reflection_request},
+    {.name = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+     .ask_count = ASK_FEW,
+     .public_stream = true,
+     .ask = rpc_reflection_request},
+};
+static_assert(NK_COUNT_OF(methods) <= RPC_METHODS_MAX, "front.h has no room for all methods");
+
+static grpc_server *make_server(const struct gateway_grpc_options *options);
+static void register_methods(struct gateway_grpc *front);
+static void *run_events(void *arg);
+static gpr_timespec next_poll(const struct gateway_grpc *front);
+static void beat(struct gateway_grpc *front);
+static void stopped(struct rpc_tag *tag, bool ok);
+
+enum nk_err gateway_grpc_open(const struct gateway_grpc_options *options,
+                              struct gateway_grpc **out_front, struct nk_text *reason)
+{
+    hooks_init();
+    grpc_init();
+    rpc_log_init(NULL); /* no log lines about a port that is taken: see `reason` */
+    struct gateway_grpc *front = nk_alloc_zero(1, sizeof *front);
+    front->options = *options;
+    connections_begin(&front->options);
+    front->stopped_tag.event = stopped;
+    atomic_init(&front->holder_count, 1); /* the server */
+    nk_list_init(&front->free_calls);
+    nk_map_init(&front->public_by_host);
+    nk_list_init(&front->health_watches);
+    front->view = grpc_empty_slice();
+    front->queue = grpc_completion_queue_create_for_next(NULL);
+    front->server = make_server(options);
+    grpc_server_register_completion_queue(front->server, front->queue, NULL);
+    register_methods(front);
+    enum nk_err err = rpc_bind(front, options->address, reason);
+    if (err != NK_OK) {
+        gateway_grpc_close(&front);
+        return err;
+    }
+    rpc_log_init(&front->options);
+    *out_front = front;
+    return NK_OK;
+}
+
+const char *gateway_grpc_address(const struct gateway_grpc *front)
+{
+    return front->address;
+}
+
+void gateway_grpc_serve(struct gateway_grpc *front, struct gateway *gateway)
+{
+    NK_ASSERT(!front->serving);
+    front->gateway = gateway;
+    const char *http_port = strrchr(gateway_http_address(gateway), ':');
+    front->http_port.key = grpc_slice_from_static_string("norikv-http-port");
+    front->http_port.value = grpc_slice_from_static_string(http_port != NULL ? http_port + 1 : "0");
+    grpc_server_start(front->server);
+    for (size_t i = 0; i < front->endpoint_count; i++) {
+        struct rpc_endpoint *endpoint = &front->endpoints[i];
+        for (unsigned ahead = 0; ahead < endpoint->method->ask_count; ahead++) {
+            endpoint->method->ask(endpoint);
+        }
+    }
+    rpc_unregistered_request(front);
+    int error = pthread_create(&front->thread, NULL, run_events, front);
+    NK_ASSERT(error == 0);
+    front->serving = true;
+}
+
+void gateway_grpc_stop(struct gateway_grpc *front)
+{
+    if (atomic_exchange(&front->stopping, true)) {
+        return;
+    }
+    /* After its shutdown gRPC answers new calls with CANCELLED, which no client tries again. */
+    connections_hide_new_streams();
+    for (int ms = 0;
+         ms < ARRIVAL_MS_MAX && atomic_load(&front->arrived_count) < connections_stream_count();
+         ms++) {
+        gpr_sleep_until(
+            gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_millis(1, GPR_TIMESPAN)));
+    }
+    rpc_tsan_release(&front->stopped_tag);
+    grpc_server_shutdown_and_notify(front->server, front->queue, &front->stopped_tag);
+}
+
+void gateway_grpc_close(struct gateway_grpc **front_p)
+{
+    struct gateway_grpc *front = *front_p;
+    if (front == NULL) {
+        return;
+    }
+    gateway_grpc_stop(front);
+    grpc_server_cancel_all_calls(front->server);
+    if (front->serving) {
+        int error = pthread_join(front->thread, NULL);
+        NK_ASSERT(error == 0);
+    } else {
+        (void)run_events(front);
+    }
+    rpc_unary_free_pool(front);
+    nk_map_deinit(&front->public_by_host);
+    grpc_slice_unref(front->view);
+    grpc_server_destroy(front->server);
+    grpc_completion_queue_destroy(front->queue);
+    grpc_shutdown();
+    listener_deinit();
+    connections_end();
+    rpc_log_deinit();
+    nk_free(front);
+    *front_p = NULL;
+}
+
+static grpc_server *make_server(const struct gateway_grpc_options *options)
+{
+    uint32_t age_ms = options->connection_age_ms;
+    const struct {
+        const char *key;
+        int value;
+    } settings[] = {
+        {GRPC_ARG_ALLOW_REUSEPORT, 0}, /* else two servers share a port without a word */
+        {GRPC_ARG_MAX_RECEIVE_MESSAGE_LENGTH, (int)options->request_bytes_max},
+        {GRPC_ARG_MAX_METADATA_SIZE, METADATA_BYTES_MAX},
+        {GRPC_ARG_MAX_CONCURRENT_STREAMS, CONNECTION_STREAMS_MAX},
+        {GRPC_COMPRESSION_CHANNEL_ENABLED_ALGORITHMS_BITSET, IDENTITY_ONLY},
+        {GRPC_ARG_SERVER_HANDSHAKE_TIMEOUT_MS, HANDSHAKE_TIMEOUT_MS},
+        {GRPC_ARG_KEEPALIVE_TIME_MS, KEEPALIVE_TIME_MS},
+        {GRPC_ARG_KEEPALIVE_TIMEOUT_MS, KEEPALIVE_TIMEOUT_MS},
+        {GRPC_ARG_KEEPALIVE_PERMIT_WITHOUT_CALLS, 1},
+        {GRPC_ARG_MAX_CONNECTION_AGE_MS, age_ms > 0 ? (int)age_ms : INT_MAX},
+        {GRPC_ARG_MAX_CONNECTION_AGE_GRACE_MS, CONNECTION_GRACE_MS},
+        {GRPC_ARG_HTTP2_MIN_RECV_PING_INTERVAL_WITHOUT_DATA_MS, CLIENT_PING_INTERVAL_MS},
+    };
+    grpc_resource_quota *quota = grpc_resource_quota_create("norikv");
+    grpc_resource_quota_resize(quota, MEMORY_BYTES_MAX);
+    grpc_arg args[NK_COUNT_OF(settings) + 1];
+    for (size_t i = 0; i < NK_COUNT_OF(settings); i++) {
+        args[i].type = GRPC_ARG_INTEGER;
+        args[i].key = (char *)(uintptr_t)settings[i].key; /* only read */
+        args[i].value.integer = settings[i].value;
+    }
+    grpc_arg *last = &args[NK_COUNT_OF(settings)];
+    last->type = GRPC_ARG_POINTER;
+    last->key = (char *)(uintptr_t)GRPC_ARG_RESOURCE_QUOTA;
+    last->value.pointer.p = quota;
+    last->value.pointer.vtable = grpc_resource_quota_arg_vtable();
+    const grpc_channel_args all = {.num_args = NK_COUNT_OF(args), .args = args};
+    grpc_server *server = grpc_server_create(&all, NULL);
+    grpc_resource_quota_unref(quota);
+    return server;
+}
+
+static void register_methods(struct gateway_grpc *front)
+{
+    for (size_t i = 0; i < NK_COUNT_OF(methods); i++) {
+        struct rpc_endpoint *endpoint = &front->endpoints[front->endpoint_count++];
+        endpoint->method = &methods[i];
+        endpoint->front = front;
+        endpoint->handle = grpc_server_register_method(
+            front->server, methods[i].name, NULL,
+            methods[i].has_payload ? GRPC_SRM_PAYLOAD_READ_INITIAL_BYTE_BUFFER
+                                   : GRPC_SRM_PAYLOAD_NONE,
+            0);
+        NK_ASSERT(endpoint->handle != NULL);
+    }
+}
+
+/* ---- The event thread ---- */
+
+static void *run_events(void *arg)
+{
+    struct gateway_grpc *front = arg;
+    for (;;) {
+        beat(front);
+        grpc_event event = grpc_completion_queue_next(front->queue, next_poll(front), NULL);
+        if (event.type == GRPC_QUEUE_SHUTDOWN) {
+            return NULL;
+        }
+        if (event.type == GRPC_OP_COMPLETE) {
+            struct rpc_tag *tag = event.tag;
+            rpc_tsan_acquire(tag);
+            tag->event(tag, event.success != 0);
+        }
+        if (!nk_list_empty(&front->health_watches)) {
+            rpc_health_poll(front);
+        }
+    }
+}
+
+/* Nothing wakes this thread when the health of this process changes, so while a client watches it
+ * the thread looks more often. */
+static gpr_timespec next_poll(const struct gateway_grpc *front)
+{
+    int64_t ms = nk_list_empty(&front->health_watches) ? BEAT_MS : HEALTH_POLL_MS;
+    return gpr_time_add(gpr_now(GPR_CLOCK_MONOTONIC), gpr_time_from_millis(ms, GPR_TIMESPAN));
+}
+
+/* Tells the gateway that the port answers: this thread runs, and connections are accepted. */
+static void beat(struct gateway_grpc *front)
+{
+    uint64_t now_us = nk_mono_us(&front->options.clock);
+    if (front->gateway != NULL && now_us >= front->beat_due_us) {
+        front->beat_due_us = now_us + BEAT_MS * NK_US_PER_MS;
+        listener_close_idle();
+        if (listener_is_healthy()) {
+            gateway_beat(front->gateway);
+        }
+    }
+}
+
+static void stopped(struct rpc_tag *tag, bool ok)
+{
+    (void)ok;
+    rpc_queue_unref(NK_CONTAINER_OF(tag, struct gateway_grpc, stopped_tag));
+}

@@ -1,0 +1,78 @@
+/* Calls of methods that are not registered with gRPC.
+ *
+ * WatchCluster is served: it needs the address that the client connected to (`:authority`), which
+ * gRPC gives only for such methods.  All others are refused, or they would wait for their
+ * deadlines. */
+
+#include "services/gateway/grpc/internal.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/units.h"
+#include "services/gateway/request/utf8.h"
+
+#define TEXT_BYTES_MAX 160
+
+struct unknown_call {
+    struct rpc_tag tag;
+    struct gateway_grpc *front;
+    grpc_call *call;
+    grpc_call_details details;
+    grpc_metadata_array metadata;
+};
+
+static void unknown_arrived(struct rpc_tag *tag, bool ok);
+static void refuse(struct gateway_grpc *front, grpc_call *call, struct nk_bytes method);
+
+void rpc_unregistered_request(struct gateway_grpc *front)
+{
+    struct unknown_call *call = nk_alloc_zero(1, sizeof *call);
+    call->tag.event = unknown_arrived;
+    call->front = front;
+    grpc_call_details_init(&call->details);
+    grpc_metadata_array_init(&call->metadata);
+    rpc_queue_ref(front);
+    rpc_tsan_release(&call->tag);
+    grpc_call_error error =
+        grpc_server_request_call(front->server, &call->call, &call->details, &call->metadata,
+                                 front->queue, front->queue, &call->tag);
+    NK_ASSERT(error == GRPC_CALL_OK);
+}
+
+static void unknown_arrived(struct rpc_tag *tag, bool ok)
+{
+    struct unknown_call *call = NK_CONTAINER_OF(tag, struct unknown_call, tag);
+    if (ok) {
+        atomic_fetch_add(&call->front->arrived_count, 1);
+        rpc_unregistered_request(call->front);
+        struct nk_bytes method = nk_bytes_of(GRPC_SLICE_START_PTR(call->details.method),
+                                             GRPC_SLICE_LENGTH(call->details.method));
+        struct gateway_caller caller = {.address = rpc_peer_address(call->call)};
+        if (nk_bytes_equal(method, nk_bytes_of_string("/norikv.v1.Meta/WatchCluster"))) {
+            rpc_read_credentials(call->front, call->call, &call->metadata, &caller);
+            rpc_cluster_watch_start(call->front, call->call,
+                                    nk_bytes_of(GRPC_SLICE_START_PTR(call->details.host),
+                                                GRPC_SLICE_LENGTH(call->details.host)),
+                                    &caller);
+        } else {
+            refuse(call->front, call->call, method);
+        }
+    } else {
+        rpc_queue_unref(call->front);
+    }
+    grpc_call_details_destroy(&call->details);
+    grpc_metadata_array_destroy(&call->metadata);
+    nk_free(call);
+}
+
+static void refuse(struct gateway_grpc *front, grpc_call *call, struct nk_bytes method)
+{
+    char memory[TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    bool admin = nk_bytes_starts_with(method, nk_bytes_of_string("/norikv.v1.Admin/"));
+    nk_text_add(&text, admin ? "this version does not serve " : "unknown method ");
+    nk_text_add_bytes(&text, method);
+    gateway_utf8_sanitize(memory);
+    rpc_reply(front, call, NULL, NK_UNSUPPORTED, memory);
+}

@@ -1,0 +1,449 @@
+#include "services/gateway/health/cluster_health.h"
+
+#include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
+#include "common/service/node_condition.h"
+
+/* The search for a quorum is exponential in the group's size. No group that the placement rules
+ * produce exceeds this limit, and a group that does is considered at risk. */
+#define SEARCH_MEMBERS_MAX (NK_REPLICAS_MAX + 1)
+
+/* A set of members of one group. Bit i stands for member i. */
+typedef uint32_t member_set;
+
+struct store_view {
+    /* The store's report, or NULL if it has no recent one. */
+    const struct evidence_host *host;
+
+    /* The position of the first record with the same node ID. */
+    uint16_t node;
+    bool stopping;
+};
+
+struct evaluation {
+    const struct evidence *evidence;
+    const struct health_query *query;
+    struct cluster_health *health;
+
+    /* Evidence counts if its time is later than this. */
+    uint64_t cutoff_us;
+    struct store_view *stores;
+
+    /* A square matrix over evidence->hosts: whether the first host has probed the second. */
+    bool *probed;
+
+    /* By node position: the shards that are safe now, but not if that node stops as well. */
+    uint32_t *added_risk;
+};
+
+struct group {
+    size_t count;
+    size_t expected_replicas;
+    member_set old_voters;
+    member_set new_voters;
+    member_set learners;
+    member_set lost;
+    member_set following;
+
+    /* The members to which each following member has a working link, including itself. */
+    member_set linked[EVIDENCE_MEMBERS_MAX];
+};
+
+static size_t set_size(member_set set)
+{
+    size_t size = 0;
+    for (; set != 0; set &= set - 1) {
+        size++;
+    }
+    return size;
+}
+
+static bool contains(member_set set, size_t member)
+{
+    return (set >> member & 1) != 0;
+}
+
+/* ---- Stores and links ---- */
+
+static void view_stores(struct evaluation *evaluation)
+{
+    const struct evidence *evidence = evaluation->evidence;
+    const struct nk_store_record *records = evidence->registry.stores;
+    for (size_t i = 0; i < evidence->registry.store_count; i++) {
+        struct store_view *store = &evaluation->stores[i];
+        const struct evidence_host *host = evidence_find_host(evidence, records[i].node_id);
+        if (host != NULL && host->store == records[i].store &&
+            host->reported_us > evaluation->cutoff_us && records[i].state != NK_STORE_REMOVED) {
+            store->host = host;
+        }
+        while (strcmp(records[store->node].node_id, records[i].node_id) != 0) {
+            store->node++;
+        }
+        for (size_t k = 0; k < evaluation->query->stopping_count; k++) {
+            store->stopping |= strcmp(evaluation->query->stopping[k], records[i].node_id) == 0;
+        }
+    }
+}
+
+/* A host lists only links that it considers working, so their age matters only for `since_us`. */
+static void view_links(struct evaluation *evaluation)
+{
+    const struct evidence *evidence = evaluation->evidence;
+    uint64_t since_us = evaluation->query->since_us;
+    for (size_t from = 0; from < evidence->host_count; from++) {
+        const struct evidence_host *host = &evidence->hosts[from];
+        for (size_t i = 0; i < host->link_count; i++) {
+            bool fresh = since_us == 0 || host->links[i].probed_us > since_us;
+            for (size_t to = 0; fresh && to < evidence->host_count; to++) {
+                evaluation->probed[from * evidence->host_count + to] |=
+                    evidence->hosts[to].store == host->links[i].store;
+            }
+        }
+    }
+}
+
+static bool are_linked(const struct evaluation *evaluation, size_t a, size_t b)
+{
+    const struct evidence *evidence = evaluation->evidence;
+    if (NK_BUG_INJECTED(alive_counts_as_following)) {
+        return true;
+    }
+    if (evaluation->stores[a].host == NULL || evaluation->stores[b].host == NULL) {
+        return false;
+    }
+    size_t from = (size_t)(evaluation->stores[a].host - evidence->hosts);
+    size_t to = (size_t)(evaluation->stores[b].host - evidence->hosts);
+    return a == b || (evaluation->probed[from * evidence->host_count + to] &&
+                      evaluation->probed[to * evidence->host_count + from]);
+}
+
+static bool is_corrupt(const struct evidence_host *host, uint32_t shard)
+{
+    size_t low = 0;
+    size_t high = host->corrupt_count;
+    while (low < high) {
+        size_t middle = low + (high - low) / 2;
+        if (host->corrupt_shards[middle] < shard) {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    return low < host->corrupt_count && host->corrupt_shards[low] == shard;
+}
+
+/* ---- Groups ---- */
+
+static bool has_recent_leader(const struct evaluation *evaluation,
+                              const struct evidence_shard *shard)
+{
+    if (shard->reported_us <= evaluation->cutoff_us) {
+        return false;
+    }
+    const struct evidence_host *leader = evaluation->stores[shard->leader].host;
+    uint64_t handover_us =
+        HEALTH_HANDOVER_US + HEALTH_HANDOVER_ROUND_TRIPS * evaluation->evidence->round_trip_us;
+    return leader != NULL && leader->reported_us <= shard->reported_us + handover_us;
+}
+
+static bool is_following(const struct evaluation *evaluation, uint32_t id,
+                         const struct evidence_member *member)
+{
+    if (member->store == EVIDENCE_UNKNOWN_STORE ||
+        (member->flags & EVIDENCE_FLAG(REPLICATING)) == 0) {
+        return false;
+    }
+    if (NK_BUG_INJECTED(alive_counts_as_following)) {
+        return true;
+    }
+    const struct evidence_host *host = evaluation->stores[member->store].host;
+    return member->caught_up_us > evaluation->cutoff_us &&
+           are_linked(evaluation, member->store, evaluation->evidence->shards[id].leader) &&
+           !nk_node_conditions_block(host->conditions) && !is_corrupt(host, id);
+}
+
+static void view_group(const struct evaluation *evaluation, uint32_t id, struct group *group)
+{
+    const struct evidence *evidence = evaluation->evidence;
+    const struct evidence_shard *shard = &evidence->shards[id];
+    group->count = shard->member_count;
+    for (size_t i = 0; i < group->count; i++) {
+        const struct evidence_member *member = &shard->members[i];
+        member_set bit = (member_set)1 << i;
+        bool lost = member->store != EVIDENCE_UNKNOWN_STORE &&
+                    nk_store_is_lost(evidence->registry.stores[member->store].state);
+        group->old_voters |= (member->flags & EVIDENCE_FLAG(OLD_VOTER)) != 0 ? bit : 0;
+        group->new_voters |= (member->flags & EVIDENCE_FLAG(NEW_VOTER)) != 0 ? bit : 0;
+        group->learners |= (member->flags & EVIDENCE_FLAG(LEARNER)) != 0 ? bit : 0;
+        group->lost |= lost ? bit : 0;
+        group->following |= is_following(evaluation, id, member) ? bit : 0;
+    }
+    for (size_t i = 0; i < group->count; i++) {
+        for (size_t k = 0; k <= i && contains(group->following, i); k++) {
+            if (contains(group->following, k) &&
+                are_linked(evaluation, shard->members[i].store, shard->members[k].store)) {
+                group->linked[i] |= (member_set)1 << k;
+                group->linked[k] |= (member_set)1 << i;
+            }
+        }
+    }
+}
+
+/* A group with up to two replicas has one voter, so its learner counts as a replica. In a larger
+ * group, a learner is a replica that is still being added. */
+static bool is_fully_replicated(const struct group *group)
+{
+    member_set replicas = group->new_voters | (group->expected_replicas <= 2 ? group->learners : 0);
+    return set_size(replicas & group->following & ~group->lost) >= group->expected_replicas &&
+           ((group->old_voters | group->new_voters) & ~group->following) == 0;
+}
+
+/* ---- Quorums ---- */
+
+static bool is_majority(member_set members, member_set voters)
+{
+    return 2 * set_size(members & voters) > set_size(voters);
+}
+
+/* Returns whether the members are a majority in both halves of the configuration, and also among
+ * the voters of a future configuration. */
+static bool is_quorum(const struct group *group, member_set members, member_set future_voters)
+{
+    return is_majority(members, group->old_voters) && is_majority(members, group->new_voters) &&
+           is_majority(members, future_voters);
+}
+
+static bool is_fully_linked(const struct group *group, member_set members)
+{
+    for (size_t i = 0; i < group->count; i++) {
+        if (contains(members, i) && (members & ~group->linked[i]) != 0) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Returns whether some subset of `remaining` is a quorum whose members are all linked. */
+static bool has_linked_quorum(const struct group *group, member_set remaining,
+                              member_set future_voters)
+{
+    for (member_set subset = remaining; subset != 0; subset = (subset - 1) & remaining) {
+        if (is_quorum(group, subset, future_voters) && is_fully_linked(group, subset)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Checks the changes that a leader makes without further input (common/placement): it evicts lost
+ * voters, promotes any subset of the learners unless the result would be two voters, and completes
+ * a move by exchanging any voter for a surplus learner. */
+static bool survives_membership_changes(const struct group *group, member_set remaining)
+{
+    member_set voters = group->new_voters & ~group->lost;
+    member_set learners = group->learners & ~group->lost;
+    if (group->lost != 0 && voters != 0 && !has_linked_quorum(group, remaining, voters)) {
+        return false;
+    }
+    bool moving = set_size(voters | learners) > group->expected_replicas;
+    for (member_set promoted = learners; promoted != 0; promoted = (promoted - 1) & learners) {
+        member_set future = voters | promoted;
+        if (set_size(future) > 2 && !has_linked_quorum(group, remaining, future)) {
+            return false;
+        }
+        for (size_t i = 0; moving && set_size(promoted) == 1 && i < group->count; i++) {
+            if (contains(voters, i) &&
+                !has_linked_quorum(group, remaining, future & ~((member_set)1 << i))) {
+                return false;
+            }
+        }
+    }
+    return true;
+}
+
+static enum shard_risk risk_without(const struct group *group, member_set stopped)
+{
+    member_set remaining = group->following & ~stopped;
+    if (!is_quorum(group, remaining, group->new_voters)) {
+        return SHARD_RISK_NO_QUORUM;
+    }
+    if (group->count > SEARCH_MEMBERS_MAX) {
+        return SHARD_RISK_MEMBERSHIP_CHANGE;
+    }
+    if (!has_linked_quorum(group, remaining, group->new_voters)) {
+        return SHARD_RISK_LINK_DOWN;
+    }
+    return survives_membership_changes(group, remaining) ? SHARD_RISK_NONE
+                                                         : SHARD_RISK_MEMBERSHIP_CHANGE;
+}
+
+/* ---- The cluster ---- */
+
+/* Returns the members that are on the same node as member `of`, or 0 if an earlier member is. */
+static member_set members_on_node(const struct evaluation *evaluation,
+                                  const struct evidence_shard *shard, size_t of)
+{
+    uint16_t node = evaluation->stores[shard->members[of].store].node;
+    member_set members = 0;
+    for (size_t i = 0; i < shard->member_count; i++) {
+        uint16_t store = shard->members[i].store;
+        if (store != EVIDENCE_UNKNOWN_STORE && evaluation->stores[store].node == node) {
+            if (i < of) {
+                return 0;
+            }
+            members |= (member_set)1 << i;
+        }
+    }
+    return members;
+}
+
+static bool has_live_replica(const struct evaluation *evaluation,
+                             const struct evidence_shard *shard, const char *node_id)
+{
+    for (size_t i = 0; i < shard->member_count; i++) {
+        if (shard->members[i].store == EVIDENCE_UNKNOWN_STORE) {
+            continue;
+        }
+        const struct nk_store_record *record =
+            &evaluation->evidence->registry.stores[shard->members[i].store];
+        if (!nk_store_is_lost(record->state) && strcmp(record->node_id, node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* A group below its replication factor may grow onto a stopping node before that node stops, even
+ * if the node has not joined the cluster yet. Each such replica would enlarge the quorum, so it is
+ * added to the group as a learner that is not following. */
+static void add_possible_learners(const struct evaluation *evaluation, uint32_t id,
+                                  struct group *group)
+{
+    const struct evidence *evidence = evaluation->evidence;
+    size_t factor = nk_cluster_registry_replication_factor(&evidence->registry, id);
+    size_t live = set_size((group->new_voters | group->learners) & ~group->lost);
+    for (size_t i = 0; i < evaluation->query->stopping_count && live < factor &&
+                       group->count < EVIDENCE_MEMBERS_MAX;
+         i++) {
+        if (!has_live_replica(evaluation, &evidence->shards[id], evaluation->query->stopping[i])) {
+            group->learners |= (member_set)1 << group->count++;
+            live++;
+            group->expected_replicas = nk_max_size(group->expected_replicas, live);
+        }
+    }
+}
+
+static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_t id,
+                                          size_t expected_replicas)
+{
+    const struct evidence_shard *shard = &evaluation->evidence->shards[id];
+    if (!has_recent_leader(evaluation, shard)) {
+        return (struct shard_health){SHARD_REPLICATION_UNREPORTED, SHARD_RISK_NO_LEADER};
+    }
+    struct group group = {.expected_replicas = expected_replicas};
+    view_group(evaluation, id, &group);
+    member_set stopped = 0;
+    for (size_t i = 0; i < group.count; i++) {
+        uint16_t store = shard->members[i].store;
+        if (store != EVIDENCE_UNKNOWN_STORE) {
+            stopped |= (member_set)evaluation->stores[store].stopping << i;
+            evaluation->health->stores[store].following += contains(group.following, i);
+            evaluation->health->stores[store].not_following += !contains(group.following, i);
+        }
+    }
+    struct group grown = group;
+    add_possible_learners(evaluation, id, &grown);
+    enum shard_risk risk = risk_without(&grown, stopped);
+    for (size_t i = 0; i < group.count && risk == SHARD_RISK_NONE; i++) {
+        uint16_t store = shard->members[i].store;
+        member_set node =
+            store != EVIDENCE_UNKNOWN_STORE ? members_on_node(evaluation, shard, i) : 0;
+        if (node != 0 && risk_without(&group, stopped | node) != SHARD_RISK_NONE) {
+            evaluation->added_risk[evaluation->stores[store].node]++;
+        }
+    }
+    evaluation->health->single_copy += set_size(group.following) <= 1;
+    return (struct shard_health){is_fully_replicated(&group) ? SHARD_REPLICATION_HEALTHY
+                                                             : SHARD_REPLICATION_UNDER_REPLICATED,
+                                 risk};
+}
+
+/* A fenced store responds to no probe, although its network works. */
+static bool should_be_linked(const struct evaluation *evaluation, size_t store)
+{
+    const struct evidence_host *host = evaluation->stores[store].host;
+    return nk_store_in_service(evaluation->evidence->registry.stores[store].state) &&
+           host != NULL && (host->conditions & NK_CONDITION(STORE_FENCED)) == 0;
+}
+
+static void summarize_stores(const struct evaluation *evaluation)
+{
+    struct cluster_health *health = evaluation->health;
+    const struct nk_store_record *records = evaluation->evidence->registry.stores;
+    health->at_risk_if_a_node_fails = health->at_risk;
+    for (size_t i = 0; i < health->store_count; i++) {
+        struct store_health *store = &health->stores[i];
+        store->reporting = evaluation->stores[i].host != NULL;
+        store->shards_at_risk =
+            health->at_risk + evaluation->added_risk[evaluation->stores[i].node];
+        if (store->shards_at_risk > health->at_risk_if_a_node_fails) {
+            health->at_risk_if_a_node_fails = store->shards_at_risk;
+        }
+        if (!nk_store_in_service(records[i].state)) {
+            continue;
+        }
+        health->absent_stores += !store->reporting;
+        for (size_t k = 0; should_be_linked(evaluation, i) && k < health->store_count; k++) {
+            store->links_down += should_be_linked(evaluation, k) && !are_linked(evaluation, i, k);
+        }
+        health->links_down |= store->links_down > 0;
+    }
+}
+
+void cluster_health_evaluate(const struct evidence *evidence, const struct health_query *query,
+                             struct cluster_health *out_health)
+{
+    const struct nk_cluster_registry *registry = &evidence->registry;
+    struct cluster_health health = {
+        .shards = nk_alloc_zero(evidence->total_shards + 1, sizeof *health.shards),
+        .stores = nk_alloc_zero(registry->store_count + 1, sizeof *health.stores),
+        .store_count = registry->store_count,
+    };
+    uint64_t age_max_us = HEALTH_STALE_US + 2 * evidence->congestion_us;
+    uint64_t stale_us = query->now_us - nk_min_u64(query->now_us, age_max_us);
+    struct evaluation evaluation = {
+        .evidence = evidence,
+        .query = query,
+        .health = &health,
+        .cutoff_us = nk_max_u64(stale_us, query->since_us),
+        .stores = nk_alloc_zero(registry->store_count + 1, sizeof *evaluation.stores),
+        .probed = nk_alloc_zero(evidence->host_count * evidence->host_count + 1, sizeof(bool)),
+        .added_risk = nk_alloc_zero(registry->store_count + 1, sizeof *evaluation.added_risk),
+    };
+    view_stores(&evaluation);
+    view_links(&evaluation);
+    size_t data_replicas = nk_cluster_registry_expected_replicas(registry, 0);
+    size_t system_replicas =
+        nk_cluster_registry_expected_replicas(registry, evidence->total_shards);
+    for (uint32_t id = 0; id <= evidence->total_shards; id++) {
+        struct shard_health shard = evaluate_shard(
+            &evaluation, id, id < evidence->total_shards ? data_replicas : system_replicas);
+        health.shards[id] = shard;
+        health.healthy += shard.replication == SHARD_REPLICATION_HEALTHY;
+        health.under_replicated += shard.replication == SHARD_REPLICATION_UNDER_REPLICATED;
+        health.unreported += shard.replication == SHARD_REPLICATION_UNREPORTED;
+        health.at_risk += shard.risk != SHARD_RISK_NONE;
+    }
+    summarize_stores(&evaluation);
+    nk_free(evaluation.stores);
+    nk_free(evaluation.probed);
+    nk_free(evaluation.added_risk);
+    *out_health = health;
+}
+
+void cluster_health_deinit(struct cluster_health *health)
+{
+    nk_free(health->shards);
+    nk_free(health->stores);
+    *health = (struct cluster_health){0};
+}

@@ -1,0 +1,120 @@
+#pragma once
+
+/* Computes the health of every shard, and whether a set of nodes may stop, from the evidence that
+ * the shardhosts have reported. /health, the metrics, the log events and ok-to-stop all use this
+ * one computation. It is pure: it performs no I/O, reads no clock and keeps no state.
+ *
+ * A replica is *following* if all of these hold:
+ *   - Its leader sends it entries, and it has persisted everything that the leader recently had.
+ *   - Large probes pass in both directions between its host and the leader's host.
+ *   - Its host has reported recently, without a condition that prevents replication.
+ *   - It is not corrupt.
+ *
+ * Missing or stale evidence never counts in favor of a replica. README.md explains the design. */
+
+#include "services/gateway/health/evidence.h"
+
+/* Evidence that is older than this is stale. While the gateway's links are congested, the limit
+ * grows by twice the congestion allowance, because a follower's progress takes two reports. */
+#define HEALTH_STALE_US             (5 * NK_US_PER_SEC)
+
+/* How long a leader's report remains valid after its host has stopped listing the shard. This
+ * covers a leader transfer, during which neither host lists it. The transfer and the new leader's
+ * report add several round trips. */
+#define HEALTH_HANDOVER_US          (1500 * NK_US_PER_MS)
+#define HEALTH_HANDOVER_ROUND_TRIPS 4
+
+enum shard_replication {
+    /* No leader has reported recently. */
+    SHARD_REPLICATION_UNREPORTED,
+    SHARD_REPLICATION_UNDER_REPLICATED,
+    SHARD_REPLICATION_HEALTHY,
+};
+
+/* Whether a shard keeps its quorum if certain nodes stop. */
+enum shard_risk {
+    SHARD_RISK_NONE,
+
+    /* No leader has reported recently. */
+    SHARD_RISK_NO_LEADER,
+
+    /* The remaining voters that are following do not form a quorum. */
+    SHARD_RISK_NO_QUORUM,
+
+    /* They form a quorum, but no quorum has working links between all of its members. */
+    SHARD_RISK_LINK_DOWN,
+
+    /* The quorum would be lost after a membership change that the leader may start at any time. */
+    SHARD_RISK_MEMBERSHIP_CHANGE,
+    SHARD_RISK_COUNT,
+};
+
+struct health_query {
+    uint64_t now_us;
+
+    /* If nonzero, only reports, probes and replication progress from after this time count. */
+    uint64_t since_us;
+
+    /* The nodes that are about to stop. Every store of such a node stops, even a replaced one. */
+    const char *const *stopping;
+    size_t stopping_count;
+};
+
+struct shard_health {
+    enum shard_replication replication;
+
+    /* The result of stopping the nodes in the query. */
+    enum shard_risk risk;
+};
+
+struct store_health {
+    /* Whether the store has a recent report. */
+    bool reporting;
+
+    /* The number of the store's replicas that are following, and that are not. Both count only
+     * shards that have a leader. */
+    uint32_t following;
+    uint32_t not_following;
+
+    /* The number of shards that would be at risk if the store's node stopped as well. */
+    uint32_t shards_at_risk;
+
+    /* The number of reporting stores in service to which this store has no working link. */
+    uint32_t links_down;
+};
+
+/* Every count of shards includes the system shard. */
+struct cluster_health {
+    /* evidence->total_shards + 1 entries. The last entry is the system shard. */
+    struct shard_health *shards;
+
+    /* One entry for each record of the registry, in the same order. */
+    struct store_health *stores;
+    size_t store_count;
+
+    uint32_t healthy;
+    uint32_t under_replicated;
+    uint32_t unreported;
+
+    /* The number of shards with only one replica that is following. */
+    uint32_t single_copy;
+
+    /* The number of shards whose risk is not SHARD_RISK_NONE. The nodes in the query may stop if
+     * and only if it is 0. */
+    uint32_t at_risk;
+
+    /* The highest number of shards that would be at risk if any one further node stopped. */
+    uint32_t at_risk_if_a_node_fails;
+
+    /* The number of stores in service that have no recent report. */
+    uint32_t absent_stores;
+    bool links_down;
+};
+
+/* Evaluates the evidence. The caller must release the result with cluster_health_deinit. Without a
+ * registry, every shard is unreported and at risk. */
+void cluster_health_evaluate(const struct evidence *evidence, const struct health_query *query,
+                             struct cluster_health *out_health);
+
+/* Releases a result. A zeroed struct is also accepted. */
+void cluster_health_deinit(struct cluster_health *health);

@@ -1,0 +1,516 @@
+#include "services/gateway/health/monitor.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/observe/observe.h"
+#include "common/service/node_condition.h"
+#include "proto/frame.h"
+#include "services/gateway/health/cluster_health.h"
+#include "services/gateway/health/health_events.h"
+#include "services/gateway/request/utf8.h"
+
+/* Evidence becomes stale without any event, so it is evaluated at least this often. */
+#define EVALUATION_INTERVAL_MAX_US (2 * NK_US_PER_SEC)
+
+/* Two evaluations are at least one millisecond apart for each so many shards, which bounds their
+ * share of the event loop. */
+#define SHARDS_PER_MS              128
+
+/* What the routing table and gossip say about a shard. */
+struct shard_route {
+    bool ever_led;
+    bool has_leader;
+    bool written;
+};
+
+struct report_metrics {
+    struct nk_gauge healthy;
+    struct nk_gauge under_replicated;
+    struct nk_gauge unavailable;
+    struct nk_gauge unknown;
+    struct nk_gauge at_risk;
+    struct nk_gauge absent_nodes;
+    struct nk_gauge links_down;
+};
+
+struct health_monitor {
+    const struct nk_service_context *context;
+    uint32_t total_shards;
+    struct evidence evidence;
+    struct health_events *events;
+    struct report_metrics metrics;
+
+    /* total_shards + 1 entries. The last entry is the system shard. */
+    struct shard_route *routes;
+
+    /* The nodes that gossip lists, followed by the registered nodes that it does not list. */
+    struct nk_health_node nodes[NK_HEALTH_NODES_MAX];
+    size_t listed_count;
+    size_t node_count;
+
+    /* The number of shardhosts that respond. */
+    size_t heard;
+
+    /* For each of `nodes`, whether gossip suspects it or its shardhost does not respond. */
+    bool suspected[NK_HEALTH_NODES_MAX];
+    uint32_t cluster_version;
+
+    bool port_silent; /* the gRPC port does not answer */
+    bool no_users;    /* the list of users is not known, or too old */
+    bool registered;
+    bool stopping;
+
+    /* Set if the evidence or the routes have changed since `evaluated_us`. */
+    bool changed;
+    uint64_t evaluated_us;
+
+    /* The result of the last evaluation. The reason is a static string. */
+    enum nk_health_status status;
+    const char *reason;
+};
+
+static void add_shard_gauge(struct nk_registry *registry, const char *state, struct nk_gauge *gauge)
+{
+    struct nk_metric metric = {
+        .name = "cluster_shards",
+        .help = "Shards by replication state, including the system shard.",
+        .labels = {{"state", state}},
+    };
+    (void)nk_registry_add_gauge(registry, &metric, gauge);
+}
+
+void health_monitor_open(const struct nk_service_context *context,
+                         struct health_monitor **out_report)
+{
+    struct health_monitor *report = nk_alloc_zero(1, sizeof *report);
+    report->context = context;
+    report->total_shards = context->config->cluster.total_shards;
+    report->routes = nk_alloc_zero(report->total_shards + 1, sizeof *report->routes);
+    report->changed = true;
+    report->status = NK_DEGRADED;
+    report->reason = "no-registry";
+    evidence_init(&report->evidence, report->total_shards);
+    health_events_open(&context->env->log, &report->events);
+    struct report_metrics *metrics = &report->metrics;
+    add_shard_gauge(context->metrics, "healthy", &metrics->healthy);
+    add_shard_gauge(context->metrics, "under_replicated", &metrics->under_replicated);
+    add_shard_gauge(context->metrics, "unavailable", &metrics->unavailable);
+    add_shard_gauge(context->metrics, "unknown", &metrics->unknown);
+    nk_registry_gauge(context->metrics, "cluster_shards_at_risk",
+                      "The highest number of shards that could have no quorum if one node failed.",
+                      &metrics->at_risk);
+    nk_registry_gauge(context->metrics, "cluster_absent_nodes",
+                      "Registered nodes from which this gateway has no recent report.",
+                      &metrics->absent_nodes);
+    nk_registry_gauge(context->metrics, "cluster_links_down",
+                      "Pairs of running nodes that cannot exchange large packets.",
+                      &metrics->links_down);
+    *out_report = report;
+}
+
+void health_monitor_close(struct health_monitor **report)
+{
+    health_events_close(&(*report)->events);
+    evidence_deinit(&(*report)->evidence);
+    nk_free((*report)->routes);
+    nk_free(*report);
+    *report = NULL;
+}
+
+const struct evidence *health_monitor_evidence(const struct health_monitor *report)
+{
+    return &report->evidence;
+}
+
+static bool has_registry(const struct health_monitor *report)
+{
+    return report->evidence.registry.store_count > 0;
+}
+
+bool health_monitor_upgrading(const struct health_monitor *report)
+{
+    bool old = report->cluster_version != 0 && report->cluster_version < NK_REGISTRY_SINCE_VERSION;
+    for (size_t i = 0; i < report->listed_count; i++) {
+        old |= report->nodes[i].described &&
+               evidence_find_host(&report->evidence, report->nodes[i].id) == NULL;
+    }
+    return old && !has_registry(report);
+}
+
+/* ---- Inputs ---- */
+
+void health_monitor_set_congestion(struct health_monitor *report, uint64_t congestion_us)
+{
+    report->evidence.congestion_us = congestion_us;
+}
+
+void health_monitor_set_round_trip(struct health_monitor *report, uint64_t round_trip_us)
+{
+    report->evidence.round_trip_us = round_trip_us;
+}
+
+static struct nk_health_node *find_node(struct health_monitor *report, const char *node_id)
+{
+    for (size_t i = 0; i < report->node_count; i++) {
+        if (strcmp(report->nodes[i].id, node_id) == 0) {
+            return &report->nodes[i];
+        }
+    }
+    return NULL;
+}
+
+static bool responds(const struct gateway_router *router, const char *node_id)
+{
+    uint32_t number = gateway_router_find(router, node_id);
+    return number != GATEWAY_NODE_NONE && router->nodes[number].heard;
+}
+
+/* Replaces the list of nodes. A node keeps its description for as long as it responds. */
+static void follow_nodes(struct health_monitor *report, const struct nk_cluster *cluster,
+                         const struct gateway_router *router)
+{
+    static const struct nk_cluster_reader anonymous_reader = {.node_id = "", .address = ""};
+    struct nk_health_node *nodes = nk_alloc(sizeof report->nodes);
+    size_t count = nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_HEALTH_NODES_MAX);
+    for (size_t i = 0; i < count; i++) {
+        const struct nk_health_node *before = find_node(report, nodes[i].id);
+        if (before != NULL && responds(router, nodes[i].id)) {
+            nodes[i].described = before->described;
+            nodes[i].sync_us = before->sync_us;
+            nodes[i].conditions = before->conditions;
+            memcpy(nodes[i].trouble, before->trouble, sizeof before->trouble);
+            memcpy(nodes[i].damaged, before->damaged, sizeof before->damaged);
+        }
+    }
+    memcpy(report->nodes, nodes, count * sizeof *nodes);
+    report->listed_count = count;
+    report->node_count = count;
+    nk_free(nodes);
+}
+
+static void follow_routes(struct health_monitor *report, const struct nk_cluster *cluster,
+                          const struct gateway_router *router)
+{
+    for (uint32_t i = 0; i < report->total_shards; i++) {
+        const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, i);
+        uint64_t term = nk_max_u64(router->routes[i].term, shard != NULL ? shard->term : 0);
+        uint32_t leader = router->routes[i].leader;
+        report->routes[i] = (struct shard_route){
+            .ever_led = term != 0,
+            .has_leader = gateway_router_has_leader(router, i),
+            .written = shard != NULL && shard->written,
+        };
+        bool is_leader = leader != GATEWAY_NODE_NONE &&
+                         strcmp(router->nodes[leader].node_id, router->node_id) == 0;
+        struct nk_health_row *row = nk_health_row(report->context->health, i);
+        atomic_store_explicit(&row->raft_term, term, memory_order_relaxed);
+        atomic_store_explicit(&row->is_leader, is_leader, memory_order_relaxed);
+    }
+    const struct nk_cluster_shard *system = nk_cluster_shard(cluster, report->total_shards);
+    report->routes[report->total_shards] = (struct shard_route){
+        .ever_led = system != NULL,
+        .has_leader = system != NULL && responds(router, system->leader_node),
+    };
+}
+
+size_t health_monitor_update_routes(struct health_monitor *report, const struct nk_cluster *cluster,
+                                    const struct gateway_router *router)
+{
+    follow_nodes(report, cluster, router);
+    follow_routes(report, cluster, router);
+    for (size_t i = report->evidence.host_count; i-- > 0;) {
+        if (!responds(router, report->evidence.hosts[i].node_id)) {
+            evidence_forget_host(&report->evidence, report->evidence.hosts[i].node_id);
+        }
+    }
+    report->heard = 0;
+    memset(report->suspected, 0, sizeof report->suspected);
+    for (size_t i = 0; i < router->node_count; i++) {
+        const struct gateway_node *node = &router->nodes[i];
+        report->heard += node->heard ? 1 : 0;
+        const struct nk_health_node *listed =
+            node->listed ? find_node(report, node->node_id) : NULL;
+        if (listed != NULL) {
+            report->suspected[listed - report->nodes] =
+                node->state != NK_MEMBER_ALIVE || !node->heard;
+        }
+    }
+    report->cluster_version = nk_cluster_version(cluster);
+    nk_health_set_cluster_version(report->context->health, report->cluster_version);
+    report->changed = true;
+    return report->heard;
+}
+
+/* A 0.5.0 shardhost sends no report, and describes its conditions in separate fields. */
+static uint32_t conditions_of(const Norikv__Internal__V1__ShardPositions *positions)
+{
+    if (positions->report != NULL) {
+        return positions->report->conditions;
+    }
+    return (positions->disk_full ? NK_CONDITION(DISK_FULL) : 0) |
+           (positions->disk_stalled ? NK_CONDITION(DISK_STALLED) : 0) |
+           (positions->restoring ? NK_CONDITION(RESTORING) : 0) |
+           (positions->damaged[0] != '\0' ? NK_CONDITION(ONLY_COPY_CORRUPT) : 0);
+}
+
+static void take_positions(struct health_monitor *report, const char *node_id,
+                           const Norikv__Internal__V1__ShardPositions *positions)
+{
+    for (size_t i = 0; i < positions->n_shard; i++) {
+        if (positions->shard[i] < report->total_shards) {
+            struct nk_health_row *row = nk_health_row(report->context->health, positions->shard[i]);
+            atomic_store_explicit(&row->commit_index, positions->commit_index[i],
+                                  memory_order_relaxed);
+            atomic_store_explicit(&row->last_applied, positions->last_applied[i],
+                                  memory_order_relaxed);
+        }
+    }
+    struct nk_health_node *node = find_node(report, node_id);
+    if (node != NULL) {
+        node->described = true;
+        node->sync_us = positions->sync_us;
+        node->conditions = conditions_of(positions);
+        (void)snprintf(node->trouble, sizeof node->trouble, "%s", positions->trouble);
+        gateway_utf8_sanitize(node->trouble);
+        (void)snprintf(node->damaged, sizeof node->damaged, "%s", positions->damaged);
+        gateway_utf8_sanitize(node->damaged);
+    }
+}
+
+bool health_monitor_add_report(struct health_monitor *report, const char *node_id,
+                               struct nk_bytes message, uint64_t now_us)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
+    const Norikv__Internal__V1__ShardPositions *positions =
+        (const Norikv__Internal__V1__ShardPositions *)nk_unpack(
+            &norikv__internal__v1__shard_positions__descriptor, message, &arena);
+    bool valid = positions != NULL && positions->n_commit_index == positions->n_shard &&
+                 positions->n_last_applied == positions->n_shard;
+    if (valid && positions->report != NULL) {
+        valid = evidence_add_report(&report->evidence, node_id, positions->report, now_us);
+    } else if (valid) {
+        evidence_forget_host(&report->evidence, node_id);
+    }
+    if (valid) {
+        take_positions(report, node_id, positions);
+        report->changed = true;
+    }
+    nk_arena_deinit(&arena);
+    return valid;
+}
+
+void health_monitor_set_port_healthy(struct health_monitor *report, bool answers)
+{
+    report->port_silent = !answers;
+}
+
+void health_monitor_set_users_current(struct health_monitor *report, bool current)
+{
+    report->no_users = !current;
+}
+
+void health_monitor_stop(struct health_monitor *report)
+{
+    report->stopping = true;
+}
+
+/* ---- Results ---- */
+
+/* Updates the rows of /health and counts the shards by state. A shard without a report is
+ * unavailable if the gateway cannot route to a leader either; otherwise its state is unknown. A
+ * 0.5.0 cluster has no groups for unused shards, so those shards are unknown as well. */
+static struct nk_health_replication publish_shards(struct health_monitor *report,
+                                                   const struct cluster_health *health)
+{
+    struct nk_health_replication summary = {
+        .healthy = health->healthy,
+        .under_replicated = health->under_replicated,
+        .single_copy = health->single_copy,
+        .at_risk_if_a_node_fails = health->at_risk_if_a_node_fails,
+    };
+    for (uint32_t id = 0; id <= report->total_shards; id++) {
+        const struct shard_route *route = &report->routes[id];
+        enum shard_replication replication = health->shards[id].replication;
+        enum nk_shard_health status =
+            replication == SHARD_REPLICATION_HEALTHY ? NK_SHARD_HEALTHY : NK_SHARD_DEGRADED;
+        if (replication == SHARD_REPLICATION_UNREPORTED) {
+            if (route->has_leader || (!route->ever_led && !has_registry(report))) {
+                summary.unknown++;
+            } else {
+                status = NK_SHARD_UNAVAILABLE;
+                if (summary.unavailable < NK_HEALTH_LISTED_SHARDS_MAX) {
+                    summary.first_unavailable[summary.unavailable] = id;
+                }
+                summary.unavailable++;
+            }
+        }
+        if (id < report->total_shards) {
+            atomic_store_explicit(&nk_health_row(report->context->health, id)->status,
+                                  (int)(route->written ? status : NK_SHARD_UNUSED),
+                                  memory_order_relaxed);
+        }
+    }
+    nk_health_set_replication(report->context->health, &summary);
+    return summary;
+}
+
+/* Returns whether the node has a replaced store, or runs a store whose join is not committed. */
+static bool needs_previous_store(const struct evidence *evidence,
+                                 const struct nk_store_record *current)
+{
+    const struct evidence_host *host = evidence_find_host(evidence, current->node_id);
+    bool needed = host != NULL &&
+                  nk_cluster_registry_state(&evidence->registry, host->store) == NK_STORE_UNKNOWN;
+    for (size_t i = 0; i < evidence->registry.store_count; i++) {
+        const struct nk_store_record *record = &evidence->registry.stores[i];
+        needed |=
+            record->state == NK_STORE_REPLACED && strcmp(record->node_id, current->node_id) == 0;
+    }
+    return needed;
+}
+
+/* Adds the state of each registered store to its node. Returns how many links are down. */
+static uint32_t publish_nodes(struct health_monitor *report, const struct cluster_health *health)
+{
+    report->node_count = report->listed_count;
+    for (size_t i = 0; i < report->node_count; i++) {
+        report->nodes[i].registered = false;
+    }
+    uint32_t link_ends = 0;
+    for (size_t i = 0; i < health->store_count; i++) {
+        const struct nk_store_record *record = &report->evidence.registry.stores[i];
+        if (!nk_store_in_service(record->state)) {
+            continue;
+        }
+        struct nk_health_node *node = find_node(report, record->node_id);
+        if (node == NULL && report->node_count < NK_HEALTH_NODES_MAX) {
+            node = &report->nodes[report->node_count++];
+            *node = (struct nk_health_node){.role = "failed"};
+            memcpy(node->id, record->node_id, sizeof record->node_id);
+        }
+        const struct store_health *store = &health->stores[i];
+        link_ends += store->links_down;
+        if (node != NULL) {
+            node->registered = true;
+            node->reporting = store->reporting;
+            node->replicas_following = store->following;
+            node->replicas_not_following = store->not_following;
+            node->shards_at_risk = store->shards_at_risk;
+            node->links_down = store->links_down;
+            node->previous_store_needed = needs_previous_store(&report->evidence, record);
+        }
+    }
+    nk_health_set_nodes(report->context->health, report->nodes, report->node_count);
+    return link_ends / 2;
+}
+
+/* Returns whether the cluster has data shards but none of them has a leader. */
+static bool is_leaderless(const struct health_monitor *report)
+{
+    bool formed = has_registry(report);
+    for (uint32_t id = 0; id < report->total_shards; id++) {
+        if (report->routes[id].has_leader) {
+            return false;
+        }
+        formed |= report->routes[id].ever_led;
+    }
+    return formed;
+}
+
+/* Selects the status and its reason. Causes come before their consequences. */
+static void classify(struct health_monitor *report, const struct cluster_health *health,
+                     const struct nk_health_replication *summary)
+{
+    uint32_t conditions = 0;
+    bool joining = false;
+    bool node_down = health->absent_stores > 0;
+    for (size_t i = 0; i < report->node_count; i++) {
+        conditions |= report->nodes[i].conditions;
+
+        /* Gossip may list a dead node that never joined. No shard depends on such a node. */
+        bool registered = report->nodes[i].registered;
+        node_down |= report->suspected[i] && (registered || !has_registry(report));
+        joining |= !report->suspected[i] && !registered;
+    }
+    const struct {
+        bool holds;
+        enum nk_health_status status;
+        const char *reason;
+    } rules[] = {
+        {(conditions & NK_CONDITION(ONLY_COPY_CORRUPT)) != 0, NK_DEGRADED, "shard-quarantined"},
+        {is_leaderless(report), NK_UNHEALTHY, "no-leaders"},
+        {(conditions & NK_CONDITION(RESTORING)) != 0, NK_DEGRADED, "restoring"},
+        {!report->registered, NK_DEGRADED, "no-gossip"},
+        {(conditions & NK_CONDITION(STORE_FENCED)) != 0, NK_DEGRADED, "store-fenced"},
+        {node_down, NK_DEGRADED, "node-down"},
+        {(conditions & NK_CONDITION(DISK_STALLED)) != 0, NK_DEGRADED, "disk-stalled"},
+        {(conditions & NK_CONDITION(DISK_FULL)) != 0, NK_DEGRADED, "disk-full"},
+        {health_monitor_upgrading(report), NK_DEGRADED, "upgrade-in-progress"},
+        {!has_registry(report), NK_DEGRADED, "no-registry"},
+        {summary->unavailable > 0, NK_DEGRADED, "shards-unavailable"},
+        {health->links_down, NK_DEGRADED, "link-down"},
+        {summary->under_replicated > 0, NK_DEGRADED, "under-replicated"},
+        {summary->unknown > 0, NK_DEGRADED, "replication-unknown"},
+        {joining, NK_DEGRADED, "node-not-joined"},
+        {true, NK_HEALTHY, ""},
+    };
+    size_t first = 0;
+    while (!rules[first].holds) {
+        first++;
+    }
+    report->status = rules[first].status;
+    report->reason = rules[first].reason;
+}
+
+static void evaluate(struct health_monitor *report, uint64_t now_us)
+{
+    struct cluster_health health;
+    cluster_health_evaluate(&report->evidence, &(struct health_query){.now_us = now_us}, &health);
+    struct nk_health_replication summary = publish_shards(report, &health);
+    uint32_t links_down = publish_nodes(report, &health);
+    classify(report, &health, &summary);
+    struct report_metrics *metrics = &report->metrics;
+    nk_gauge_set(&metrics->healthy, summary.healthy);
+    nk_gauge_set(&metrics->under_replicated, summary.under_replicated);
+    nk_gauge_set(&metrics->unavailable, summary.unavailable);
+    nk_gauge_set(&metrics->unknown, summary.unknown);
+    nk_gauge_set(&metrics->at_risk, summary.at_risk_if_a_node_fails);
+    nk_gauge_set(&metrics->absent_nodes, health.absent_stores);
+    nk_gauge_set(&metrics->links_down, links_down);
+    if (has_registry(report) && !report->stopping) {
+        health_events_observe(report->events, &summary, report->nodes, report->node_count, now_us);
+    }
+    cluster_health_deinit(&health);
+    report->changed = false;
+    report->evaluated_us = now_us;
+}
+
+/* What keeps this gateway from serving; "" nothing does. */
+static const char *missing_of(const struct health_monitor *report)
+{
+    if (report->stopping) {
+        return "stopping";
+    }
+    if (report->port_silent) {
+        return "grpc-port";
+    }
+    return report->heard == 0 ? "no-shardhost" : report->no_users ? "no-users" : "";
+}
+
+void health_monitor_publish(struct health_monitor *report, bool registered, uint64_t now_us)
+{
+    report->changed |= report->registered != registered;
+    report->registered = registered;
+    uint64_t interval_us = report->changed ? report->total_shards / SHARDS_PER_MS * NK_US_PER_MS
+                                           : EVALUATION_INTERVAL_MAX_US;
+    if (now_us - report->evaluated_us >= interval_us) {
+        evaluate(report, now_us);
+    }
+    const char *missing = missing_of(report);
+    bool serves = missing[0] == '\0';
+    nk_health_set_ready(report->context->health, serves, missing);
+    nk_health_set(report->context->health, serves ? report->status : NK_UNHEALTHY,
+                  serves ? report->reason : missing);
+}

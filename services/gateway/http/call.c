@@ -1,0 +1,162 @@
+/* The call owns the message and, until its answer, the exchange.  A client that disconnects is not
+ * noticed (common/ops_http D2): the request runs to its end, at most the configured
+ * request timeout. */
+
+#include "services/gateway/http/call.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/units.h"
+#include "common/env/http.h"
+#include "common/service/json.h"
+#include "services/gateway/request/status.h"
+
+#include "services/gateway/http/message.h"
+
+/* A cache between client and gateway would break the promises about reads. */
+static const struct nk_http_field no_store = {"Cache-Control", "no-store"};
+
+struct call {
+    struct gateway_request request;
+    struct gateway *gateway;
+    struct nk_http_exchange *exchange;
+    struct nk_buf message;
+};
+
+static void call_done(struct gateway_request *request);
+static void answer_read(struct nk_http_exchange *exchange, const struct http_outcome *outcome);
+static void answer_write(struct nk_http_exchange *exchange, enum gateway_op op,
+                         const struct http_outcome *outcome);
+static void answer_error(struct nk_http_exchange *exchange, const struct gateway_status *status,
+                         const char *text);
+
+static void read_caller(struct nk_http_exchange *exchange, struct gateway_caller *out_caller)
+{
+    *out_caller = (struct gateway_caller){.address = exchange->peer};
+    size_t count;
+    struct nk_bytes value = exchange->ops->header(exchange, "Authorization", &count);
+    if (count > 0) {
+        nk_token_of_header(count == 1 ? value : nk_bytes_of_string(""), out_caller->token);
+    }
+    if (exchange->certificate_name != NULL) {
+        (void)snprintf(out_caller->certificate_name, sizeof out_caller->certificate_name, "%s",
+                       exchange->certificate_name);
+    }
+}
+
+bool http_call_may(struct gateway *gateway, struct nk_http_exchange *exchange,
+                   enum gateway_permission need, struct nk_bytes key)
+{
+    struct gateway_caller caller;
+    read_caller(exchange, &caller);
+    char memory[GATEWAY_TEXT_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    enum nk_err err = gateway_authorize(gateway, &caller, need, key, &text);
+    if (err != NK_OK) {
+        answer_error(exchange, gateway_status_of(err), memory);
+    }
+    return err == NK_OK;
+}
+
+void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
+                      const struct http_request *request)
+{
+    struct call *call = nk_alloc_zero(1, sizeof *call);
+    call->gateway = gateway;
+    call->exchange = exchange;
+    http_message_write(request, exchange->body, &call->message);
+    read_caller(exchange, &call->request.caller);
+    call->request.op = request->op;
+    call->request.message = nk_buf_bytes(&call->message);
+    call->request.deadline_us = UINT64_MAX; /* the configured one */
+    call->request.done = call_done;
+    gateway_submit(gateway, &call->request);
+}
+
+/* The loop thread; the HTTP thread when the gateway refuses at once. */
+static void call_done(struct gateway_request *request)
+{
+    struct call *call = NK_CONTAINER_OF(request, struct call, request);
+    struct http_outcome outcome;
+    if (request->err != NK_OK) {
+        answer_error(call->exchange, gateway_status_of(request->err), request->text);
+    } else if (http_message_read(request->op, request->response, &outcome)) {
+        if (request->op == GATEWAY_OP_GET) {
+            answer_read(call->exchange, &outcome);
+        } else {
+            answer_write(call->exchange, request->op, &outcome);
+        }
+    } else {
+        struct nk_text text;
+        nk_text_init(&text, request->text, sizeof request->text);
+        gateway_report_fault(call->gateway, NK_CORRUPT, "a response that is none", &text);
+        answer_error(call->exchange, gateway_status_of(NK_CORRUPT), request->text);
+    }
+    nk_buf_deinit(&call->message);
+    nk_free(call);
+}
+
+static void answer_read(struct nk_http_exchange *exchange, const struct http_outcome *outcome)
+{
+    if (!outcome->found) {
+        answer_error(exchange, gateway_status_of(NK_NOT_FOUND), "no such key");
+        return;
+    }
+    char etag[HTTP_ETAG_BYTES];
+    http_etag_write(&outcome->version, etag);
+    char ttl_ms[24];
+    struct nk_text text;
+    nk_text_init(&text, ttl_ms, sizeof ttl_ms);
+    nk_text_add_u64(&text, outcome->ttl_ms);
+    const struct nk_http_field fields[] = {no_store, {"ETag", etag}, {"Norikv-Ttl-Ms", ttl_ms}};
+    const struct nk_http_answer answer = {
+        .status = 200,
+        .content_type = "application/octet-stream",
+        .fields = fields,
+        .field_count = outcome->expires ? 3 : 2,
+        .body = outcome->value,
+    };
+    exchange->ops->answer(exchange, &answer);
+}
+
+static void answer_write(struct nk_http_exchange *exchange, enum gateway_op op,
+                         const struct http_outcome *outcome)
+{
+    struct nk_buf body = {0};
+    struct nk_json json;
+    nk_json_init(&json, &body);
+    nk_json_open(&json, '{');
+    if (op == GATEWAY_OP_DELETE) {
+        nk_json_name(&json, "tombstoned");
+        nk_json_bool(&json, outcome->found);
+    }
+    nk_json_name(&json, "version");
+    nk_json_open(&json, '{');
+    nk_json_name(&json, "term");
+    nk_json_number(&json, outcome->version.term);
+    nk_json_name(&json, "index");
+    nk_json_number(&json, outcome->version.index);
+    nk_json_close(&json, '}');
+    nk_json_close(&json, '}');
+    nk_buf_append_u8(&body, '\n');
+    char etag[HTTP_ETAG_BYTES];
+    http_etag_write(&outcome->version, etag);
+    const struct nk_http_field fields[] = {no_store, {"ETag", etag}};
+    const struct nk_http_answer answer = {
+        .status = 200,
+        .content_type = "application/json",
+        .fields = fields,
+        .field_count = op == GATEWAY_OP_PUT ? 2 : 1, /* a deleted key has no entity tag */
+        .body = nk_buf_bytes(&body),
+    };
+    exchange->ops->answer(exchange, &answer);
+    nk_buf_deinit(&body);
+}
+
+static void answer_error(struct nk_http_exchange *exchange, const struct gateway_status *status,
+                         const char *text)
+{
+    exchange->ops->answer_error(exchange, (unsigned)status->http, status->name, text, &no_store, 1);
+}

@@ -1,0 +1,624 @@
+/* A write in ten files (/README.md): dispatcher.c -> this file -> services/shardhost/requests.c. */
+
+#include "services/gateway/routing/links.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/limits.h"
+#include "common/service/relay.h"
+#include "proto/frame.h"
+
+/* Of requests, and of cancelled ids, in a frame.  Requests reach NK_FRAME_BYTES_SOFT first. */
+#define BATCH_REQUESTS_MAX     ((size_t)8192)
+/* What a request costs in a frame besides its payload, at most. */
+#define REQUEST_OVERHEAD_BYTES ((size_t)32)
+#define POSITIONS_RETRY_US     ((uint64_t)(500 * NK_US_PER_MS))
+#define GREET_PAUSE_US_MIN     ((uint64_t)(2 * NK_US_PER_MS))
+#define LINKS_MAX              (2 * NK_MEMBERS_MAX)
+
+/* Heartbeats arrive at fixed intervals however long they travel, but a fragment in TCP slow start
+ * or a retransmission holds them up for two round trips. */
+#define SILENT_ROUND_TRIPS     3
+#define BROKEN_ROUND_TRIPS     5
+
+/* There is about one sample per second. The upper bound limits the effect of a first sample that
+ * includes the startup of the shardhost. */
+#define ROUND_TRIP_PERIOD_US   ((uint64_t)(2 * NK_US_PER_SEC))
+#define ROUND_TRIP_US_MAX      ((uint64_t)NK_US_PER_SEC)
+
+/* An acknowledgment is overdue only after a frame has had time to pass a queue in the network. */
+#define QUEUE_DELAY_US         ((uint64_t)(500 * NK_US_PER_MS))
+
+/* Larger batches are sent in fragments of this size, so that acknowledgments show progress. */
+#define FRAGMENT_BYTES         ((size_t)(64 * NK_KIB))
+
+/* Connections that share a full queue lose packets, and one of them may stall for several
+ * retransmission timeouts while the others use the bandwidth. */
+#define CONGESTION_US_MAX      ((uint64_t)(1500 * NK_US_PER_MS))
+#define CONGESTION_MEMORY_US   ((uint64_t)(3 * NK_US_PER_SEC))
+
+/* This exceeds the size of a jumbo frame. */
+#define PADDING_BYTES          ((size_t)(10 * NK_KIB))
+
+typedef Norikv__Internal__V1__ShardRequest shard_request;
+typedef Norikv__Internal__V1__ShardRequests shard_requests;
+
+static_assert((int)GATEWAY_OP_PUT == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT, "sent as is");
+static_assert((int)GATEWAY_OP_GET == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET, "sent as is");
+static_assert((int)GATEWAY_OP_DELETE == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE,
+              "sent as is");
+static_assert((int)GATEWAY_OP_PROBE == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE,
+              "sent as is");
+
+static void open_link(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
+static void close_link(struct gateway_links *links, struct gateway_link *link);
+static void greet(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
+static enum nk_err send_requests(struct gateway_links *links, struct gateway_link *link,
+                                 shard_requests *batch, uint64_t now_us);
+static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *link,
+                              struct gateway_inflight *inflight, uint64_t now_us);
+static size_t gather(struct gateway_links *links, const struct gateway_link *link, uint64_t now_us);
+static void mark_dirty(struct gateway_links *links, struct gateway_link *link);
+static uint64_t silent_at_us(const struct gateway_links *links, const struct gateway_link *link);
+
+void gateway_links_init(struct gateway_links *links, const struct nk_env *env,
+                        const struct gateway_link_timeouts *timeouts)
+{
+    *links = (struct gateway_links){
+        .env = env,
+        .timeouts = *timeouts,
+        .links = nk_alloc_zero(LINKS_MAX, sizeof *links->links),
+    };
+    nk_list_init(&links->dirty);
+    for (size_t i = 0; i < LINKS_MAX; i++) {
+        nk_list_init(&links->links[i].unsent);
+        nk_list_init(&links->links[i].sent);
+        nk_list_init(&links->links[i].dirty);
+    }
+}
+
+void gateway_links_deinit(struct gateway_links *links)
+{
+    for (size_t i = 0; i < LINKS_MAX; i++) {
+        struct gateway_link *link = &links->links[i];
+        NK_ASSERT(nk_list_empty(&link->unsent));
+        NK_ASSERT(nk_list_empty(&link->sent));
+        close_link(links, link);
+        nk_buf_deinit(&link->cancelled);
+    }
+    nk_buf_deinit(&links->frame);
+    nk_buf_deinit(&links->fragmented);
+    nk_buf_deinit(&links->scratch);
+    nk_free(links->links);
+    links->links = NULL;
+}
+
+bool gateway_link_follow(struct gateway_links *links, uint32_t number,
+                         const struct gateway_node *node, uint64_t now_us)
+{
+    struct gateway_link *link = &links->links[number];
+    const char *address = node->listed || node->heard ? node->bus_address : "";
+    if (strcmp(link->address, address) == 0 &&
+        (address[0] == '\0' || strcmp(link->node_id, node->node_id) == 0)) {
+        return false;
+    }
+    links->count = number < links->count ? links->count : number + 1;
+    gateway_link_close_relayed(links, number);
+    close_link(links, link);
+    link->round_trip = (struct nk_round_trip){0};
+    memset(link->address, 0, sizeof link->address);
+    memcpy(link->address, address, strlen(address));
+    memcpy(link->node_id, node->node_id, sizeof link->node_id);
+    open_link(links, link, now_us);
+    return true;
+}
+
+void gateway_link_open_relayed(struct gateway_links *links, uint32_t node, uint32_t relay,
+                               uint64_t now_us)
+{
+    struct gateway_link *link = &links->links[gateway_link_relayed(node)];
+    gateway_link_close_relayed(links, node);
+    memcpy(link->address, links->links[relay].address, sizeof link->address);
+    memcpy(link->node_id, links->links[relay].node_id, sizeof link->node_id);
+    open_link(links, link, now_us);
+}
+
+void gateway_link_close_relayed(struct gateway_links *links, uint32_t node)
+{
+    struct gateway_link *link = &links->links[gateway_link_relayed(node)];
+    if (link->address[0] != '\0') {
+        close_link(links, link);
+        link->address[0] = '\0';
+        link->state = GATEWAY_LINK_CONNECTING;
+        link->draining = false;
+        link->round_trip = (struct nk_round_trip){0};
+    }
+}
+
+uint32_t gateway_links_route(const struct gateway_links *links, uint32_t node)
+{
+    if (links->links[node].state == GATEWAY_LINK_RESPONSIVE) {
+        return node;
+    }
+    const struct gateway_link *relayed = &links->links[gateway_link_relayed(node)];
+    return relayed->state == GATEWAY_LINK_RESPONSIVE && !relayed->draining
+               ? gateway_link_relayed(node)
+               : GATEWAY_NODE_NONE;
+}
+
+uint64_t gateway_link_round_trip_us(const struct gateway_links *links, uint32_t number)
+{
+    return nk_round_trip_get(&links->links[number].round_trip);
+}
+
+uint64_t gateway_links_longest_round_trip_us(const struct gateway_links *links)
+{
+    uint64_t longest_us = 0;
+    for (uint32_t node = 0; node < links->count; node++) {
+        uint32_t number = gateway_links_route(links, node);
+        number = number != GATEWAY_NODE_NONE ? number : node;
+        longest_us = nk_max_u64(longest_us, gateway_link_round_trip_us(links, number));
+    }
+    return longest_us;
+}
+
+uint64_t gateway_links_remote_round_trip_us(const struct gateway_links *links)
+{
+    uint64_t longest_us = 0;
+    for (uint32_t node = 0; node < links->count; node++) {
+        uint32_t number = gateway_links_route(links, node);
+        if (number != GATEWAY_NODE_NONE && !nk_address_is_local(links->links[number].address)) {
+            longest_us = nk_max_u64(longest_us, gateway_link_round_trip_us(links, number));
+        }
+    }
+    return longest_us;
+}
+
+uint32_t gateway_links_find(const struct gateway_links *links, nk_peer peer)
+{
+    for (uint32_t node = 0; node < links->count && peer != 0; node++) {
+        if (links->links[node].peer == peer) {
+            return node;
+        }
+        if (links->links[gateway_link_relayed(node)].peer == peer) {
+            return gateway_link_relayed(node);
+        }
+    }
+    return GATEWAY_NODE_NONE;
+}
+
+/* Release 0.5.0 acknowledges nothing. */
+static bool awaits_acknowledgment(const struct gateway_link *link)
+{
+    return link->acknowledged_batch != 0 && link->acknowledged_batch < link->sent_batch;
+}
+
+static void add_round_trip(struct gateway_link *link, uint64_t sample_us, uint64_t now_us)
+{
+    nk_round_trip_add(&link->round_trip, nk_min_u64(sample_us, ROUND_TRIP_US_MAX), now_us,
+                      ROUND_TRIP_PERIOD_US);
+}
+
+/* Updates the congestion allowance with the duration of the large transfers that are in progress on
+ * a link. A batch counts only when `acknowledged` advances, because a path that delivers nothing is
+ * not congested. An acknowledgment may wait for a heartbeat, so shorter durations mean nothing. */
+static void measure_congestion(struct gateway_links *links, const struct gateway_link *link,
+                               uint64_t acknowledged, uint64_t now_us)
+{
+    uint64_t took_us = link->fragments.size > 0 ? now_us - link->first_fragment_us : 0;
+    if (link->acknowledged_batch < link->timed_batch && acknowledged > link->acknowledged_batch) {
+        took_us = nk_max_u64(took_us, now_us - link->timed_since_us);
+    }
+    took_us -= nk_min_u64(took_us, links->timeouts.heartbeat_us);
+    uint64_t congestion_us = nk_min_u64(4 * took_us, CONGESTION_US_MAX);
+    if (congestion_us > 0 && congestion_us >= links->congestion_us / 2) {
+        links->congestion_us = nk_max_u64(links->congestion_us, congestion_us);
+        links->congestion_end_us = now_us + CONGESTION_MEMORY_US;
+    }
+}
+
+enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t number,
+                                     const Norikv__Internal__V1__ShardReplies *frame,
+                                     uint64_t now_us)
+{
+    struct gateway_link *link = &links->links[number];
+    bool next = frame->number == link->number + 1 && frame->incarnation == link->incarnation;
+    if (!next) {
+        nk_buf_deinit(&link->fragments);
+    }
+    if ((!next && (frame->number != 1 || frame->incarnation == 0)) ||
+        link->fragments.size + frame->fragment.len > NK_FRAME_BYTES_MAX) {
+        open_link(links, link, now_us);
+        return GATEWAY_HEARD_GAP;
+    }
+    if (!link->round_trip.measured && link->sent_batch > 0) {
+        add_round_trip(link, now_us - link->progress_us, now_us); /* since the first greeting */
+    }
+    measure_congestion(links, link, frame->acknowledged, now_us);
+    if (link->fragments.size == 0) {
+        link->first_fragment_us = now_us;
+    }
+
+    /* Replies count as progress, because the acknowledgment may be queued behind them. An
+     * acknowledgment of an older batch that arrived late does not. */
+    bool acknowledges = !next || frame->acknowledged > link->acknowledged_batch;
+    if (acknowledges || frame->n_replies > 0 || frame->fragment.len > 0) {
+        link->progress_us = now_us;
+    }
+    nk_buf_append(&link->fragments, nk_bytes_of(frame->fragment.data, frame->fragment.len));
+    link->acknowledged_batch = acknowledges ? frame->acknowledged : link->acknowledged_batch;
+    link->incarnation = frame->incarnation;
+    link->number = frame->number;
+    link->heard_us = now_us;
+
+    /* The relayed link reports the same leader changes, possibly later. Only the complete list in
+     * the first frame of a new connection can safely take over from it. */
+    if (frame->n_led_shard > 0 && number == gateway_link_node(number) &&
+        links->links[gateway_link_relayed(number)].peer != 0 &&
+        now_us >= silent_at_us(links, link)) {
+        open_link(links, link, now_us);
+        return GATEWAY_HEARD_GAP;
+    }
+    return next ? GATEWAY_HEARD_NEXT : GATEWAY_HEARD_FIRST;
+}
+
+/* Returns the time from which the silence of a link counts. Heartbeats prove only that one
+ * direction works, so they do not count while an acknowledgment is overdue. */
+static uint64_t alive_us(const struct gateway_link *link)
+{
+    if (!awaits_acknowledgment(link)) {
+        return link->heard_us;
+    }
+    return nk_min_u64(link->heard_us, link->progress_us + QUEUE_DELAY_US);
+}
+
+static uint64_t late_at_us(const struct gateway_links *links, const struct gateway_link *link)
+{
+    return alive_us(link) + links->timeouts.silent_us + links->congestion_us;
+}
+
+uint64_t gateway_link_late_at_us(const struct gateway_links *links, uint32_t number)
+{
+    return late_at_us(links, &links->links[number]);
+}
+
+static uint64_t silent_at_us(const struct gateway_links *links, const struct gateway_link *link)
+{
+    return late_at_us(links, link) + SILENT_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
+}
+
+static uint64_t broken_at_us(const struct gateway_links *links, const struct gateway_link *link)
+{
+    if (link->peer == 0) {
+        return link->heard_us + links->timeouts.broken_us;
+    }
+
+    /* A socket file never breaks silently: its partner stands still, and will answer. */
+    if (nk_address_is_local(link->address)) {
+        return UINT64_MAX;
+    }
+    if (link->number == 0) {
+        return link->heard_us + NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS;
+    }
+    return alive_us(link) + links->timeouts.broken_us + links->congestion_us +
+           BROKEN_ROUND_TRIPS * nk_round_trip_get(&link->round_trip);
+}
+
+void gateway_link_confirm(struct gateway_links *links, uint32_t number, uint64_t now_us)
+{
+    struct gateway_link *link = &links->links[number];
+    if (link->state == GATEWAY_LINK_RESPONSIVE || now_us >= silent_at_us(links, link)) {
+        return;
+    }
+    link->state = GATEWAY_LINK_RESPONSIVE;
+    if (number == gateway_link_node(number)) {
+        struct gateway_link *relayed = &links->links[gateway_link_relayed(number)];
+        relayed->draining = relayed->address[0] != '\0';
+    }
+}
+
+bool gateway_link_take_positions(struct gateway_links *links, uint32_t number, uint64_t now_us,
+                                 uint64_t *out_round_trip_us)
+{
+    struct gateway_link *link = &links->links[number];
+    if (link->asked_us == 0 ||
+        (link->acknowledged_batch != 0 && link->acknowledged_batch < link->asked_batch)) {
+        return false;
+    }
+    *out_round_trip_us = now_us - link->asked_us;
+    add_round_trip(link, *out_round_trip_us, now_us);
+    link->asked_us = 0;
+    return true;
+}
+
+enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t number,
+                                        uint64_t now_us, uint64_t *next_us)
+{
+    struct gateway_link *link = &links->links[number];
+    const struct gateway_link_timeouts *timeouts = &links->timeouts;
+    if (link->address[0] == '\0') {
+        return GATEWAY_SILENCE_NONE;
+    }
+
+    /* A relayed link that was opened early only connects to its relay. It sends nothing while the
+     * direct link is in use, so that leader changes arrive on one link at a time. */
+    uint32_t node = gateway_link_node(number);
+    if (number != node && link->number == 0 && gateway_links_route(links, node) == node) {
+        return GATEWAY_SILENCE_NONE;
+    }
+    if (now_us >= links->congestion_end_us) {
+        links->congestion_us = 0;
+    }
+    enum gateway_silence silence = GATEWAY_SILENCE_NONE;
+    if (now_us >= broken_at_us(links, link)) {
+        open_link(links, link, now_us);
+        silence = GATEWAY_SILENCE_BROKEN;
+    } else if (now_us >= silent_at_us(links, link)) {
+        silence = GATEWAY_SILENCE_LONG;
+    }
+    uint64_t due_us = silent_at_us(links, link);
+    if (link->number == 0 || silence != GATEWAY_SILENCE_NONE) {
+        /* Often at first, when it takes a moment to connect. */
+        uint64_t pause_us = nk_min_u64((now_us - alive_us(link)) / 4, timeouts->heartbeat_us);
+        pause_us = nk_max_u64(pause_us, GREET_PAUSE_US_MIN);
+        if (now_us >= link->greeted_us + pause_us) {
+            greet(links, link, now_us);
+        }
+        due_us = link->greeted_us + pause_us;
+    }
+    *next_us = nk_min_u64(*next_us, due_us);
+    return silence;
+}
+
+static void excuse_link(struct gateway_link *link, uint64_t span_us, uint64_t now_us)
+{
+    link->heard_us = nk_min_u64(link->heard_us + span_us, now_us);
+    link->progress_us = nk_min_u64(link->progress_us + span_us, now_us);
+}
+
+void gateway_links_excuse(struct gateway_links *links, uint64_t span_us, uint64_t now_us)
+{
+    for (uint32_t node = 0; node < links->count; node++) {
+        excuse_link(&links->links[node], span_us, now_us);
+        excuse_link(&links->links[gateway_link_relayed(node)], span_us, now_us);
+    }
+}
+
+/* Begins a new conversation. */
+static void open_link(struct gateway_links *links, struct gateway_link *link, uint64_t now_us)
+{
+    const struct nk_net *net = &links->env->net;
+    close_link(links, link);
+    link->heard_us = now_us;
+    if (link->address[0] == '\0') {
+        return;
+    }
+    enum nk_err err = nk_net_connect(
+        net, link->address, nk_process_name_of(GATEWAY_SHARDHOST, link->node_id, 0), &link->peer);
+    if (err != NK_OK) {
+        link->peer = 0; /* the next check that finds it silent tries again */
+        nk_log_warn(&links->env->log, "gateway.links", "cannot open a link to a shardhost",
+                    NK_LOG_TEXT("address", link->address), NK_LOG_TEXT("reason", nk_err_name(err)));
+    }
+}
+
+static void close_link(struct gateway_links *links, struct gateway_link *link)
+{
+    links->env->net.ops->close(links->env->net.ctx, link->peer);
+    link->peer = 0;
+    link->incarnation = 0;
+    link->number = 0;
+    link->greeted_us = 0;
+    link->asked_us = 0;
+    link->sent_batch = 0;
+    link->acknowledged_batch = 0;
+    link->timed_batch = 0;
+    nk_buf_clear(&link->cancelled);
+    nk_buf_deinit(&link->fragments);
+}
+
+/* A shardhost that does not know this connection answers with a first frame. */
+static void greet(struct gateway_links *links, struct gateway_link *link, uint64_t now_us)
+{
+    shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    link->greeted_us = now_us;
+
+    /* A path that drops only large packets must not take the requests back from a relay, and must
+     * not be chosen to reach a relay. One padded frame blocks such a connection. */
+    static const uint8_t padding[PADDING_BYTES];
+    uint32_t number = (uint32_t)(link - links->links);
+    uint32_t node = gateway_link_node(number);
+    if (number == node ? gateway_links_route(links, node) == gateway_link_relayed(node)
+                       : link->sent_batch == 0) {
+        batch.padding = (ProtobufCBinaryData){sizeof padding, (uint8_t *)padding};
+    }
+    (void)send_requests(links, link, &batch, now_us);
+}
+
+void gateway_link_enqueue(struct gateway_links *links, struct gateway_inflight *inflight,
+                          uint32_t number, struct gateway_entry *entry)
+{
+    struct gateway_link *link = &links->links[number];
+    entry->target = number;
+    gateway_inflight_move(inflight, entry, GATEWAY_ENTRY_UNSENT, &link->unsent);
+    mark_dirty(links, link);
+}
+
+void gateway_link_cancel(struct gateway_links *links, const struct gateway_entry *entry)
+{
+    struct gateway_link *link = &links->links[entry->target];
+    if (entry->state == GATEWAY_ENTRY_SENT &&
+        link->cancelled.size < BATCH_REQUESTS_MAX * sizeof entry->id) {
+        nk_buf_append(&link->cancelled, nk_map_key_u64(&entry->id));
+        mark_dirty(links, link);
+    }
+}
+
+void gateway_links_flush(struct gateway_links *links, struct gateway_inflight *inflight,
+                         uint64_t now_us,
+                         void (*refused)(void *ctx, uint32_t number, enum nk_err err), void *ctx)
+{
+    while (!nk_list_empty(&links->dirty)) {
+        struct gateway_link *link = NK_CONTAINER_OF(links->dirty.next, struct gateway_link, dirty);
+        nk_list_remove(&link->dirty);
+        enum nk_err err = NK_OK;
+        while (err == NK_OK && (!nk_list_empty(&link->unsent) || link->cancelled.size > 0)) {
+            err = send_batch(links, link, inflight, now_us);
+        }
+        if (err != NK_OK) {
+            nk_buf_clear(&link->cancelled); /* they only spare the shardhost work */
+            refused(ctx, (uint32_t)(link - links->links), err);
+            NK_ASSERT(nk_list_empty(&link->unsent));
+        }
+    }
+}
+
+void gateway_links_ask_positions(struct gateway_links *links, struct nk_bytes message,
+                                 uint64_t now_us)
+{
+    shard_request request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
+    request.id = GATEWAY_POSITIONS_ID;
+    request.op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS;
+    request.request = (ProtobufCBinaryData){message.size, (uint8_t *)message.data};
+    request.timeout_ms = 1000;
+    shard_request *requests[] = {&request};
+    shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.requests = requests;
+    batch.n_requests = 1;
+    for (uint32_t node = 0; node < links->count; node++) {
+        uint32_t number = gateway_links_route(links, node);
+        struct gateway_link *link = &links->links[number != GATEWAY_NODE_NONE ? number : node];
+        uint64_t retry_us = POSITIONS_RETRY_US + 2 * nk_round_trip_get(&link->round_trip);
+        bool waiting = link->asked_us != 0 && now_us - link->asked_us < retry_us;
+        if (link->number != 0 && !waiting && send_requests(links, link, &batch, now_us) == NK_OK) {
+            link->asked_us = now_us;
+            link->asked_batch = link->sent_batch;
+        }
+    }
+}
+
+static enum nk_err send_requests(struct gateway_links *links, struct gateway_link *link,
+                                 shard_requests *batch, uint64_t now_us)
+{
+    if (link->peer == 0) {
+        return NK_UNAVAILABLE;
+    }
+    shard_requests message = *batch;
+    message.incarnation = link->incarnation;
+    message.number = link->sent_batch + 1;
+    message.accepts_fragments = !nk_address_is_local(link->address);
+    uint32_t number = (uint32_t)(link - links->links);
+    if (number != gateway_link_node(number)) {
+        message.destination_node = links->links[gateway_link_node(number)].node_id;
+        message.destination_role = (char *)GATEWAY_SHARDHOST;
+    }
+    nk_buf_clear(&links->frame);
+    nk_frame_pack(&links->frame, NK_FRAME_SHARD_REQUESTS, &message.base);
+    const struct nk_net *net = &links->env->net;
+    enum nk_err err = net->ops->send(net->ctx, link->peer, nk_buf_bytes(&links->frame));
+    if (err != NK_OK) {
+        return err;
+    }
+    if (link->acknowledged_batch >= link->sent_batch) {
+        link->progress_us = now_us;
+    }
+    link->sent_batch++;
+    return NK_OK;
+}
+
+/* Stops at the first error. The shardhost then discards the earlier fragments, so none of the
+ * requests in `whole` is executed. */
+static enum nk_err send_fragments(struct gateway_links *links, struct gateway_link *link,
+                                  const shard_requests *whole, uint64_t now_us)
+{
+    struct nk_buf *packed = &links->fragmented;
+    nk_buf_clear(packed);
+    nk_pack(&whole->base, packed);
+    enum nk_err err = NK_OK;
+    for (size_t offset = 0; offset < packed->size && err == NK_OK; offset += FRAGMENT_BYTES) {
+        shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+        batch.fragment.data = packed->data + offset;
+        batch.fragment.len = nk_min_size(packed->size - offset, FRAGMENT_BYTES);
+        batch.fragment_offset = (uint32_t)offset;
+        batch.more_fragments = offset + batch.fragment.len < packed->size;
+        err = send_requests(links, link, &batch, now_us);
+    }
+    if (link->timed_batch <= link->acknowledged_batch) {
+        link->timed_batch = link->sent_batch;
+        link->timed_since_us = now_us;
+    }
+    return err;
+}
+
+/* Release 0.5.0, which acknowledges nothing, cannot reassemble fragments. */
+static bool needs_fragments(const struct gateway_link *link, const shard_requests *batch)
+{
+    return link->acknowledged_batch != 0 && !nk_address_is_local(link->address) &&
+           protobuf_c_message_get_packed_size(&batch->base) > FRAGMENT_BYTES;
+}
+
+static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *link,
+                              struct gateway_inflight *inflight, uint64_t now_us)
+{
+    size_t count = gather(links, link, now_us);
+    shard_request *requests = (shard_request *)(void *)links->scratch.data;
+    shard_request **pointers = (shard_request **)(void *)(requests + count);
+    for (size_t i = 0; i < count; i++) {
+        pointers[i] = &requests[i];
+    }
+    shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    batch.requests = pointers;
+    batch.n_requests = count;
+    batch.cancelled = (uint64_t *)(void *)link->cancelled.data;
+    batch.n_cancelled = link->cancelled.size / sizeof(uint64_t);
+    enum nk_err err = needs_fragments(link, &batch) ? send_fragments(links, link, &batch, now_us)
+                                                    : send_requests(links, link, &batch, now_us);
+    if (err != NK_OK) {
+        return err;
+    }
+    nk_buf_clear(&link->cancelled);
+    for (size_t i = 0; i < count; i++) {
+        struct gateway_entry *entry =
+            NK_CONTAINER_OF(link->unsent.next, struct gateway_entry, place);
+        gateway_inflight_move(inflight, entry, GATEWAY_ENTRY_SENT, &link->sent);
+    }
+    return NK_OK;
+}
+
+/* Fills `scratch` with the messages of the next batch, room for as many pointers behind them;
+ * returns how many. */
+static size_t gather(struct gateway_links *links, const struct gateway_link *link, uint64_t now_us)
+{
+    size_t count = 0;
+    size_t bytes = 0;
+    nk_buf_clear(&links->scratch);
+    for (const struct nk_list *node = link->unsent.next;
+         node != &link->unsent && count < BATCH_REQUESTS_MAX; node = node->next) {
+        const struct gateway_entry *entry = NK_CONTAINER_OF(node, struct gateway_entry, place);
+        struct nk_bytes message = entry->request->message;
+        bytes += message.size + REQUEST_OVERHEAD_BYTES;
+        if (count > 0 && bytes > NK_FRAME_BYTES_SOFT) {
+            break;
+        }
+        shard_request request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
+        request.id = entry->id;
+        request.shard = entry->shard;
+        request.op = (Norikv__Internal__V1__ShardOp)entry->request->op;
+        request.request.data = (uint8_t *)message.data;
+        request.request.len = message.size;
+        uint64_t left_us = entry->deadline.order > now_us ? entry->deadline.order - now_us : 0;
+        request.timeout_ms = /* rounded up: 0 would mean "too late" */
+            (uint32_t)nk_min_u64((left_us + NK_US_PER_MS - 1) / NK_US_PER_MS, UINT32_MAX);
+        nk_buf_append(&links->scratch, nk_bytes_of(&request, sizeof request));
+        count++;
+    }
+    nk_buf_reserve(&links->scratch, count * sizeof(shard_request *));
+    return count;
+}
+
+static void mark_dirty(struct gateway_links *links, struct gateway_link *link)
+{
+    if (!nk_list_linked(&link->dirty)) {
+        nk_list_append(&links->dirty, &link->dirty);
+    }
+}

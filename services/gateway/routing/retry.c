@@ -1,0 +1,71 @@
+#include "services/gateway/routing/retry.h"
+
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "common/base/units.h"
+
+/* Retries mostly wait for an election or a start; each pause doubles, up to the last. */
+#define PAUSE_FIRST_US ((uint64_t)(5 * NK_US_PER_MS))
+#define PAUSE_LAST_US  ((uint64_t)(160 * NK_US_PER_MS))
+
+static bool is_write(enum gateway_op op)
+{
+    return op == GATEWAY_OP_PUT || op == GATEWAY_OP_DELETE;
+}
+
+enum gateway_verdict gateway_verdict_answered(const struct gateway_history *history,
+                                              enum nk_err err)
+{
+    switch (err) {
+    case NK_NOT_LEADER:
+    case NK_UNAVAILABLE:
+        return GATEWAY_VERDICT_RETRY; /* this attempt has no effect, and will have none */
+    case NK_TIMEOUT: /* a former leader that cannot know what has become of the write */
+        return gateway_verdict_lost(history) == GATEWAY_VERDICT_RETRY ? GATEWAY_VERDICT_RETRY
+                                                                      : GATEWAY_VERDICT_ANSWER;
+    case NK_QUARANTINED:
+        if (!history->only_replica) {
+            return GATEWAY_VERDICT_RETRY; /* another replica has the data */
+        }
+        break;
+    case NK_BUSY:
+    case NK_NO_SPACE:
+    case NK_NO_QUORUM:
+    case NK_RESTORING:
+    case NK_EXPIRED:
+    case NK_CANCELLED:
+        break;
+    default:
+        return GATEWAY_VERDICT_ANSWER;
+    }
+    /* This attempt did nothing; a lost one before it may have. */
+    return history->maybe_done ? GATEWAY_VERDICT_UNKNOWN : GATEWAY_VERDICT_ANSWER;
+}
+
+enum gateway_verdict gateway_verdict_lost(const struct gateway_history *history)
+{
+    if (!is_write(history->op) || history->has_idempotency_key ||
+        NK_BUG_INJECTED(retry_not_idempotent)) {
+        return GATEWAY_VERDICT_RETRY;
+    }
+    return GATEWAY_VERDICT_UNKNOWN;
+}
+
+enum nk_err gateway_expired_err(const struct gateway_history *history, bool outstanding,
+                                const struct gateway_outlook *outlook)
+{
+    if (is_write(history->op) && (outstanding || history->maybe_done)) {
+        return NK_TIMEOUT;
+    }
+    if (outstanding || outlook->has_leader) {
+        return NK_EXPIRED;
+    }
+    return outlook->has_quorum ? NK_NOT_LEADER : NK_NO_QUORUM;
+}
+
+uint64_t gateway_retry_pause_us(uint32_t attempt)
+{
+    NK_ASSERT(attempt > 0);
+    uint32_t doublings = attempt - 1 < 8 ? attempt - 1 : 8;
+    return nk_min_u64(PAUSE_FIRST_US << doublings, PAUSE_LAST_US);
+}

@@ -1,1 +1,0 @@
-nk_unit_test(front_metrics SOURCES front_metrics_test.c DEPS front_metrics unit_fake_env)

@@ -1,0 +1,48 @@
+#pragma once
+
+/* Builds the replication reports of a small cluster. Store i has the ID 100 + i and belongs to
+ * node "n<i + 1>" unless a test changes the registry. */
+
+#include "services/gateway/health/evidence.h"
+
+#define REPORTS_STORES_MAX 6
+#define REPORTS_SHARDS     4
+
+struct reports_store {
+    bool silent;
+    uint32_t conditions;
+    bool shard0_corrupt;
+
+    /* Whether leaders have stopped replicating to the store, and how far it is behind. */
+    bool detached;
+    uint64_t lag;
+};
+
+struct reports {
+    struct nk_cluster_registry registry;
+    struct reports_store stores[REPORTS_STORES_MAX];
+    bool link_down[REPORTS_STORES_MAX][REPORTS_STORES_MAX];
+    uint64_t probe_age_us;
+
+    /* For each shard, including the system shard, one character per store: 'V' for a voter, 'L' for
+     * a learner, 'O' or 'N' for a voter in only the old or the new half, and '-' for no replica. */
+    const char *groups[REPORTS_SHARDS + 1];
+
+    /* The store that leads each shard, or -1. */
+    int leaders[REPORTS_SHARDS + 1];
+    uint64_t term;
+    uint64_t last_index;
+};
+
+/* Describes `store_count` active stores. Store 0 leads every shard. All data shards have the given
+ * members, and the system shard has `system_group`. */
+void reports_init(struct reports *reports, size_t store_count, uint64_t replication_factor,
+                  const char *group, const char *system_group);
+void reports_deinit(struct reports *reports);
+
+/* Appends the packed ShardPositions with which a store responds to a request from `asked_us`. */
+void reports_pack(const struct reports *reports, size_t store, uint64_t asked_us,
+                  struct nk_buf *out);
+
+/* Adds a report from every store that is not silent. */
+void reports_deliver(const struct reports *reports, struct evidence *evidence, uint64_t now_us);

@@ -1,0 +1,256 @@
+/* The page of a node.  The gateway role is in a fake environment; the shardhost is a socket whose
+ * answers the test chooses; gossip and admin are not there. */
+
+#include <criterion/criterion.h>
+#include <netinet/in.h>
+#include <poll.h>
+#include <pthread.h>
+#include <stdio.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "common/base/limits.h"
+#include "proto/norikv/internal/v1/gossip.pb-c.h"
+#include "services/gateway/node_metrics/node_metrics.h"
+#include "tests/unit/fake_env/fake_env.h"
+
+TestSuite(node_metrics, .timeout = 30);
+
+#define PATIENCE_MS 20000 /* bounds a hang, decides nothing */
+
+/* ---- A process that answers each connection with the same bytes ---- */
+
+struct shardhost {
+    int listener;
+    char address[32];
+    const char *reply; /* NULL: connections are accepted and never answered */
+    pthread_t thread;
+};
+
+static void *serve(void *ctx)
+{
+    struct shardhost *shardhost = ctx;
+    int fd = accept(shardhost->listener, NULL, NULL);
+    while (fd >= 0) {
+        char request[2048];
+        if (recv(fd, request, sizeof request, 0) > 0 && shardhost->reply != NULL) {
+            (void)send(fd, shardhost->reply, strlen(shardhost->reply), MSG_NOSIGNAL);
+        } else {
+            (void)recv(fd, request, sizeof request, 0); /* until the client gives up */
+        }
+        (void)close(fd);
+        fd = accept(shardhost->listener, NULL, NULL);
+    }
+    return NULL;
+}
+
+static void shardhost_open(struct shardhost *shardhost, const char *reply)
+{
+    struct sockaddr_in place = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+    socklen_t size = sizeof place;
+    shardhost->reply = reply;
+    shardhost->listener = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    cr_assert_eq(bind(shardhost->listener, (struct sockaddr *)&place, size), 0);
+    cr_assert_eq(listen(shardhost->listener, 16), 0);
+    cr_assert_eq(getsockname(shardhost->listener, (struct sockaddr *)&place, &size), 0);
+    (void)snprintf(shardhost->address, sizeof shardhost->address, "elsewhere.example:%u",
+                   ntohs(place.sin_port));
+    cr_assert_eq(pthread_create(&shardhost->thread, NULL, serve, shardhost), 0);
+}
+
+static void shardhost_close(struct shardhost *shardhost)
+{
+    (void)shutdown(shardhost->listener, SHUT_RDWR);
+    (void)pthread_join(shardhost->thread, NULL);
+    (void)close(shardhost->listener);
+}
+
+/* ---- A gateway that knows it ---- */
+
+struct node {
+    struct fake_env fake;
+    void *gateway;
+    struct node_metrics *front;
+    struct nk_http_handler handler;
+};
+
+static void learn_cluster(struct node *node, const char *http_address)
+{
+    char address[NK_PATH_BYTES_MAX];
+    struct nk_text text;
+    nk_text_init(&text, address, sizeof address);
+    nk_service_bus_address(&node->fake.config, "gossip", &text);
+    Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
+    member.node_id = (char *)"n1";
+    member.role = (char *)"shardhost";
+    member.incarnation = 1;
+    member.bus_address = (char *)"fake://shardhost";
+    member.http_address = (char *)(uintptr_t)http_address;
+    member.state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
+    member.total_shards = node->fake.config.cluster.total_shards;
+    Norikv__Internal__V1__Member *members[] = {&member};
+    Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
+    update.publisher = 500;
+    update.sequence = 1;
+    update.epoch = 77;
+    update.snapshot = true;
+    update.members = members;
+    update.n_members = 1;
+    fake_env_deliver(&gateway_role_ops, node->gateway, fake_env_link(&node->fake, address),
+                     NK_FRAME_STATE_UPDATE, &update.base);
+    (void)gateway_role_ops.tick(node->gateway);
+}
+
+static bool no_route(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+{
+    (void)ctx;
+    (void)exchange;
+    (void)out_body_max;
+    return false;
+}
+
+static void node_open(struct node *node, const char *http_address)
+{
+    memset(node, 0, sizeof *node);
+    fake_env_open(&node->fake);
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    enum nk_err err = gateway_role_ops.init(&node->fake.context, &node->gateway, &reason);
+    cr_assert_eq(err, NK_OK, "%s", memory);
+    (void)gateway_role_ops.tick(node->gateway);
+    learn_cluster(node, http_address);
+    node_metrics_open(node->fake.context.metrics, NULL, &node->front);
+    const struct nk_http_handler others = {.begin = no_route};
+    node->handler = node_metrics_handler(node->front, node->gateway, others);
+}
+
+static void node_close(struct node *node)
+{
+    node_metrics_close(&node->front);
+    gateway_role_ops.deinit(&node->gateway);
+    fake_env_close(&node->fake);
+}
+
+/* ---- The monitor ---- */
+
+struct asked {
+    struct nk_http_exchange plain;
+    struct nk_buf body;
+    _Atomic unsigned status; /* 0: not answered yet */
+};
+
+static struct nk_bytes no_header(struct nk_http_exchange *exchange, const char *name,
+                                 size_t *out_count)
+{
+    (void)exchange;
+    (void)name;
+    *out_count = 0;
+    return nk_bytes_of(NULL, 0);
+}
+
+static void answer(struct nk_http_exchange *exchange, const struct nk_http_answer *given)
+{
+    struct asked *asked = (struct asked *)exchange;
+    nk_buf_append(&asked->body, given->body);
+    nk_buf_append_u8(&asked->body, '\0');
+    atomic_store(&asked->status, given->status);
+}
+
+static void answer_error(struct nk_http_exchange *exchange, unsigned status, const char *code,
+                         const char *message, const struct nk_http_field *fields,
+                         size_t field_count)
+{
+    (void)message;
+    (void)fields;
+    (void)field_count;
+    const struct nk_http_answer given = {.status = status, .body = nk_bytes_of_string(code)};
+    answer(exchange, &given);
+}
+
+static const struct nk_http_exchange_ops exchange_ops = {no_header, answer, answer_error};
+
+static void ask(struct node *node, struct asked *asked)
+{
+    memset(asked, 0, sizeof *asked);
+    asked->plain.ops = &exchange_ops;
+    asked->plain.method = "GET";
+    asked->plain.path = "/metrics";
+    size_t body_max = 0;
+    cr_assert(node->handler.begin(node->handler.ctx, &asked->plain, &body_max));
+    node->handler.request(node->handler.ctx, &asked->plain);
+}
+
+static unsigned wait_for(struct asked *asked)
+{
+    for (int waited_ms = 0; atomic_load(&asked->status) == 0; waited_ms++) {
+        cr_assert_lt(waited_ms, PATIENCE_MS, "no answer");
+        (void)poll(NULL, 0, 1);
+    }
+    return atomic_load(&asked->status);
+}
+
+#define GAUGE "# HELP raft_term T.\n# TYPE raft_term gauge\nraft_term{shard_id=\"0\"} 3\n"
+#define OK    "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: "
+
+Test(node_metrics, what_is_no_page_is_left_out_and_the_process_is_not_up)
+{
+    static const struct {
+        const char *reply;
+        bool up;
+    } cases[] = {
+        {OK "69\r\n\r\n" GAUGE, true},
+        {OK "70\r\n\r\n" GAUGE, false}, /* cut */
+        {OK "68\r\n\r\n" GAUGE, false}, /* no newline at its end */
+        {OK "7\r\n\r\n<html>\n", false},
+        {"HTTP/1.1 503 Starting\r\nContent-Length: 0\r\n\r\n", false},
+        {"SSH-2.0\r\n", false},
+        {"", false},
+        {NULL, false},
+    };
+    cr_assert_eq(strlen(GAUGE), 69);
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct shardhost shardhost;
+        struct node node;
+        struct asked asked;
+        shardhost_open(&shardhost, cases[i].reply);
+        node_open(&node, shardhost.address);
+        ask(&node, &asked);
+        cr_expect_eq(wait_for(&asked), 200, "case %zu", i);
+        const char *page = (const char *)asked.body.data;
+        cr_expect_eq(strstr(page, GAUGE) != NULL, cases[i].up, "case %zu", i);
+        cr_expect_not_null(strstr(page, cases[i].up ? "norikv_role_up{role=\"shardhost\"} 1\n"
+                                                    : "norikv_role_up{role=\"shardhost\"} 0\n"),
+                           "case %zu", i);
+        cr_expect_not_null(strstr(page, "norikv_role_up{role=\"gateway\"} 1\n"), "case %zu", i);
+        cr_expect_not_null(strstr(page, "norikv_role_up{role=\"gossip\"} 0\n"), "case %zu", i);
+        nk_buf_deinit(&asked.body);
+        node_close(&node);
+        shardhost_close(&shardhost);
+    }
+}
+
+/* The shardhost never answers, so none of the pages is ready before the last one is asked for. */
+Test(node_metrics, pages_are_bounded_and_an_end_answers_them_all)
+{
+    struct shardhost shardhost;
+    struct node node;
+    struct asked asked[NODE_METRICS_SCRAPES_MAX + 2];
+    shardhost_open(&shardhost, NULL);
+    node_open(&node, shardhost.address);
+    for (size_t i = 0; i <= NODE_METRICS_SCRAPES_MAX; i++) {
+        ask(&node, &asked[i]);
+    }
+    cr_expect_eq(wait_for(&asked[NODE_METRICS_SCRAPES_MAX]), 429);
+    node_metrics_stop(node.front);
+    for (size_t i = 0; i < NODE_METRICS_SCRAPES_MAX; i++) {
+        cr_expect_eq(atomic_load(&asked[i].status), 200, "page %zu", i);
+    }
+    ask(&node, &asked[NODE_METRICS_SCRAPES_MAX + 1]);
+    cr_expect_eq(atomic_load(&asked[NODE_METRICS_SCRAPES_MAX + 1].status), 503);
+    for (size_t i = 0; i < NK_COUNT_OF(asked); i++) {
+        nk_buf_deinit(&asked[i].body);
+    }
+    node_close(&node);
+    shardhost_close(&shardhost);
+}

@@ -1,0 +1,316 @@
+/* Whom to ask for a shard. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+
+#include "common/base/units.h"
+#include "services/gateway/routing/router.h"
+
+#include "tests/unit/gateway/nodes.h"
+
+TestSuite(gateway_router, .timeout = 10);
+
+#define NONE GATEWAY_NODE_NONE
+
+/* Of n1, n2 and n3 only n3 is not heard; what gossip thinks of them does not matter. */
+static struct nk_cluster *three_nodes(void)
+{
+    struct nk_cluster *cluster;
+    nk_cluster_new(&cluster);
+    nodes_put(cluster, "n1", 7, NK_MEMBER_SUSPECT, "g1:1");
+    nodes_put(cluster, "n2", 7, NK_MEMBER_FAILED, NULL);
+    nodes_put(cluster, "n3", 7, NK_MEMBER_ALIVE, "g3:3");
+    return cluster;
+}
+
+static void hear(struct gateway_router *router, const char *node_id, bool heard)
+{
+    gateway_router_set_reachable(router, gateway_router_find(router, node_id), heard);
+}
+
+/* Our own node is n1. */
+static void open_router(struct gateway_router *router, const struct nk_cluster *cluster)
+{
+    gateway_router_init(router, "n1", 4);
+    gateway_router_update(router, cluster);
+    hear(router, "n1", true);
+    hear(router, "n2", true);
+}
+
+static void expect_node(const struct gateway_router *router, uint32_t node, const char *node_id,
+                        size_t where)
+{
+    if (node_id == NULL) {
+        cr_expect_eq(node, NONE, "case %zu", where);
+    } else {
+        cr_assert_neq(node, NONE, "case %zu", where);
+        cr_expect_str_eq(router->nodes[node].node_id, node_id, "case %zu", where);
+    }
+}
+
+Test(gateway_router, before_it_knows_anybody_there_is_nobody_to_ask)
+{
+    struct gateway_router router;
+    gateway_router_init(&router, "n1", 4);
+    cr_expect_eq(gateway_router_pick(&router, 3, NONE, 0), NONE);
+    cr_expect_eq(gateway_router_pick(&router, 3, 0, 0), NONE);
+    cr_expect(!gateway_router_has_leader(&router, 3));
+    cr_expect_eq(gateway_router_find(&router, "n1"), NONE);
+    gateway_router_deinit(&router);
+}
+
+Test(gateway_router, the_hint_comes_first_then_the_leader_then_the_replicas_in_turn)
+{
+    static const struct {
+        const char *leader; /* NULL: none */
+        const char *replicas;
+        const char *hint;
+        uint32_t attempt;
+        const char *picked; /* NULL: none */
+    } cases[] = {
+        {"n1", "n1,n2,n3", NULL, 0, "n1"},
+        {"n1", "n1,n2,n3", "n2", 0, "n2"},
+        {"n1", "n1,n2,n3", "n3", 0, "n1"}, /* the hint cannot be asked */
+        {"n3", "n1,n2,n3", NULL, 0, "n1"}, /* nor can a silent leader be asked */
+        {"n3", "n1,n2,n3", NULL, 1, "n2"},
+        {"n3", "n1,n2,n3", NULL, 2, "n1"}, /* n3 is passed over */
+        {NULL, "n2,n1", NULL, 0, "n2"},
+        {NULL, "n2,n1", NULL, 1, "n1"},
+        {NULL, "n2,n1", NULL, UINT32_MAX, "n1"},
+        {NULL, "n9", NULL, 0, NULL}, /* in use somewhere that is not listed */
+        {NULL, "n3", NULL, 0, NULL},
+        {"n2", "", NULL, 0, "n2"}, /* first used a moment ago */
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct nk_cluster *cluster = three_nodes();
+        nodes_shard(cluster, 2, "", cases[i].replicas);
+        struct gateway_router router;
+        open_router(&router, cluster);
+        if (cases[i].leader != NULL) {
+            gateway_router_set_leader(&router, gateway_router_find(&router, cases[i].leader), 2, 5);
+        }
+        uint32_t hint = cases[i].hint != NULL ? gateway_router_find(&router, cases[i].hint) : NONE;
+        expect_node(&router, gateway_router_pick(&router, 2, hint, cases[i].attempt),
+                    cases[i].picked, i);
+        gateway_router_deinit(&router);
+        nk_cluster_free(&cluster);
+    }
+}
+
+Test(gateway_router, of_two_that_say_they_lead_the_one_of_the_higher_term_does)
+{
+    struct nk_cluster *cluster = three_nodes();
+    nodes_shard(cluster, 2, "n3", "n1,n2,n3"); /* what gossip says about leaders does not count */
+    struct gateway_router router;
+    open_router(&router, cluster);
+    uint32_t n1 = gateway_router_find(&router, "n1");
+    uint32_t n2 = gateway_router_find(&router, "n2");
+    static const struct {
+        int node;
+        uint64_t term; /* 0: it leads no more */
+        int leader;    /* 0: none */
+    } steps[] = {
+        {1, 5, 1}, {2, 0, 1},                       /* it never did */
+        {2, 6, 2}, {1, 5, 2},                       /* an old leader that does not know yet */
+        {1, 0, 2}, {2, 7, 2}, {2, 0, 0}, {2, 7, 2}, /* told again on a new connection */
+        {2, 0, 0}, {1, 8, 1},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(steps); i++) {
+        gateway_router_set_leader(&router, steps[i].node == 1 ? n1 : n2, 2, steps[i].term);
+        uint32_t leader = steps[i].leader == 1 ? n1 : steps[i].leader == 2 ? n2 : NONE;
+        cr_expect_eq(router.routes[2].leader, leader, "step %zu", i);
+        cr_expect_eq(gateway_router_has_leader(&router, 2), leader != NONE, "step %zu", i);
+    }
+    gateway_router_update(&router, cluster);
+    cr_expect_eq(router.routes[2].leader, n1);
+    hear(&router, "n1", false);
+    cr_expect(!gateway_router_has_leader(&router, 2));
+    hear(&router, "n1", true);
+    cr_expect(gateway_router_has_leader(&router, 2));
+    gateway_router_clear_leaders(&router, n1);
+    cr_expect_eq(router.routes[2].leader, NONE);
+    gateway_router_deinit(&router);
+    nk_cluster_free(&cluster);
+}
+
+Test(gateway_router, the_nearest_replica_is_our_own_then_the_one_that_answers_fastest)
+{
+    static const struct {
+        const char *replicas;
+        const char *nearest;
+    } cases[] = {{"n3,n2,n1", "n1"}, {"n3,n4,n2", "n4"}, {"n3,n2", "n2"}, {"n3", NULL}, {"", NULL}};
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct nk_cluster *cluster = three_nodes();
+        nodes_put(cluster, "n4", 7, NK_MEMBER_ALIVE, NULL);
+        nodes_shard(cluster, 2, "", cases[i].replicas);
+        struct gateway_router router;
+        open_router(&router, cluster);
+        hear(&router, "n4", true);
+        gateway_router_record_round_trip(&router, gateway_router_find(&router, "n1"), 9000);
+        for (size_t k = 0; k < 9; k++) {
+            gateway_router_record_round_trip(&router, gateway_router_find(&router, "n2"), 1000);
+            gateway_router_record_round_trip(&router, gateway_router_find(&router, "n4"), 500);
+        }
+        gateway_router_record_round_trip(&router, gateway_router_find(&router, "n4"),
+                                         2000); /* once */
+        expect_node(&router, gateway_router_nearest(&router, 2), cases[i].nearest, i);
+        gateway_router_deinit(&router);
+        nk_cluster_free(&cluster);
+    }
+}
+
+Test(gateway_router, more_than_half_of_the_replicas_are_a_quorum)
+{
+    static const struct {
+        const char *replicas;
+        bool has_quorum;
+    } cases[] = {{"n1,n2,n3", true}, {"n1,n3", false},          {"n1,n3,n9", false},
+                 {"n1", true},       {"n1,n2,n3,n8,n9", false}, {"", true}};
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct nk_cluster *cluster = three_nodes();
+        nodes_shard(cluster, 2, "", cases[i].replicas);
+        struct gateway_router router;
+        open_router(&router, cluster);
+        cr_expect_eq(gateway_router_has_quorum(&router, 2), cases[i].has_quorum, "case %zu", i);
+        gateway_router_deinit(&router);
+        nk_cluster_free(&cluster);
+    }
+}
+
+Test(gateway_router, the_first_use_of_a_shard_has_one_place_whatever_order_the_nodes_came_in)
+{
+    struct gateway_router first;
+    struct gateway_router second;
+    gateway_router_init(&first, "n1", 256);
+    gateway_router_init(&second, "n2", 256);
+    struct nk_cluster *growing;
+    nk_cluster_new(&growing);
+    struct nk_cluster *cluster;
+    nk_cluster_new(&cluster);
+    static const char *const nodes[] = {"n5", "n1", "n4", "n2", "n3"};
+    for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
+        nodes_put(growing, nodes[i], 7, NK_MEMBER_ALIVE, NULL);
+        gateway_router_update(&first, growing); /* one at a time: other places in the table */
+        nodes_put(cluster, nodes[i], 7, NK_MEMBER_ALIVE, NULL);
+    }
+    gateway_router_update(&second, cluster);
+    for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
+        hear(&first, nodes[i], true);
+        hear(&second, nodes[i], true);
+    }
+    size_t used[NK_COUNT_OF(nodes)] = {0};
+    for (uint32_t shard = 0; shard < 256; shard++) {
+        uint32_t home = gateway_router_pick(&first, shard, NONE, 0);
+        uint32_t other = gateway_router_pick(&second, shard, NONE, 0);
+        cr_assert_neq(home, NONE);
+        cr_expect_str_eq(first.nodes[home].node_id, second.nodes[other].node_id, "shard %u", shard);
+        used[first.nodes[home].node_id[1] - '1']++;
+        cr_expect_neq(gateway_router_pick(&first, shard, NONE, 1), home); /* the next attempt */
+        gateway_router_set_reachable(&first, home, false);
+        cr_expect_neq(gateway_router_pick(&first, shard, NONE, 0), NONE); /* another one is there */
+        gateway_router_set_reachable(&first, home, true);
+    }
+    for (size_t i = 0; i < NK_COUNT_OF(used); i++) {
+        cr_expect_gt(used[i], 20, "node %zu", i); /* spread over all of them */
+    }
+    gateway_router_deinit(&first);
+    gateway_router_deinit(&second);
+    nk_cluster_free(&growing);
+    nk_cluster_free(&cluster);
+}
+
+Test(gateway_router, a_node_keeps_its_number_while_it_is_listed_and_one_update_after)
+{
+    struct gateway_router router;
+    gateway_router_init(&router, "n1", 4);
+    struct nk_cluster *cluster = three_nodes();
+    gateway_router_update(&router, cluster);
+    uint32_t number = gateway_router_find(&router, "n2");
+    nk_cluster_remove_member(cluster, "n1", "shardhost");
+    gateway_router_update(&router, cluster);
+    cr_expect_eq(gateway_router_find(&router, "n2"), number);
+    nk_cluster_remove_member(cluster, "n2", "shardhost");
+    nodes_put(cluster, "n0", 7, NK_MEMBER_ALIVE, NULL);
+    gateway_router_update(&router, cluster);
+    cr_expect_eq(gateway_router_find(&router, "n2"), number);
+    cr_expect(!router.nodes[number].listed);
+    cr_expect_eq(router.nodes[number].state, NK_MEMBER_FAILED);
+    nodes_put(cluster, "n8", 7, NK_MEMBER_ALIVE, NULL);
+    gateway_router_update(&router, cluster);
+    cr_expect_eq(gateway_router_find(&router, "n8"), number); /* its place is free now */
+    gateway_router_deinit(&router);
+    nk_cluster_free(&cluster);
+}
+
+Test(gateway_router, a_node_that_is_heard_stays_though_gossip_has_forgotten_it)
+{
+    struct gateway_router router;
+    struct nk_cluster *cluster = three_nodes();
+    open_router(&router, cluster);
+    uint32_t number = gateway_router_find(&router, "n2");
+    gateway_router_set_leader(&router, number, 2, 5);
+    struct nk_cluster *nothing;
+    nk_cluster_new(&nothing);
+    for (size_t i = 0; i < 3; i++) {
+        gateway_router_update(&router, nothing);
+    }
+    cr_expect_eq(gateway_router_pick(&router, 2, NONE, 0), number);
+    hear(&router, "n2", false);
+    for (size_t i = 0; i < 2; i++) {
+        gateway_router_update(&router, nothing);
+    }
+    cr_expect_eq(gateway_router_find(&router, "n2"), NONE);
+    cr_expect_eq(router.routes[2].leader, NONE);
+    gateway_router_deinit(&router);
+    nk_cluster_free(&nothing);
+    nk_cluster_free(&cluster);
+}
+
+Test(gateway_router, nodes_that_come_and_go_do_not_use_up_the_places)
+{
+    struct gateway_router router;
+    gateway_router_init(&router, "n1", 4);
+    for (size_t i = 0; i < 3 * NK_MEMBERS_MAX; i++) {
+        struct nk_cluster *cluster;
+        nk_cluster_new(&cluster);
+        char node_id[16];
+        (void)snprintf(node_id, sizeof node_id, "n%zu", i);
+        nodes_put(cluster, node_id, 7, NK_MEMBER_ALIVE, NULL);
+        gateway_router_update(&router, cluster);
+        cr_assert_neq(gateway_router_find(&router, node_id), NONE, "node %zu", i);
+        nk_cluster_free(&cluster);
+    }
+    cr_expect_leq(router.node_count, 3);
+    gateway_router_deinit(&router);
+}
+
+Test(gateway_router, a_node_has_the_address_of_its_own_gateway_as_hint)
+{
+    struct gateway_router router;
+    gateway_router_init(&router, "n1", 4);
+    struct nk_cluster *cluster = three_nodes();
+    gateway_router_update(&router, cluster);
+    cr_expect_str_eq(router.nodes[gateway_router_find(&router, "n1")].rpc_address, "g1:1");
+    cr_expect_str_eq(router.nodes[gateway_router_find(&router, "n2")].rpc_address, "");
+    nk_cluster_remove_member(cluster, "n1", "gateway");
+    gateway_router_update(&router, cluster);
+    cr_expect_str_eq(router.nodes[gateway_router_find(&router, "n1")].rpc_address, "");
+    gateway_router_deinit(&router);
+    nk_cluster_free(&cluster);
+}
+
+Test(gateway_router, shards_beyond_our_number_are_ignored)
+{
+    struct gateway_router router;
+    gateway_router_init(&router, "n1", 4);
+    struct nk_cluster *cluster = three_nodes();
+    nodes_shard(cluster, 4, "n1", "n1");
+    nodes_shard(cluster, NK_SHARDS_MAX - 1, "n1", "n1");
+    gateway_router_update(&router, cluster);
+    gateway_router_set_reachable(&router, 0, true);
+    gateway_router_set_leader(&router, 0, 4, 5); /* the system shard */
+    gateway_router_set_leader(&router, 0, UINT32_MAX, 5);
+    cr_expect(!gateway_router_has_leader(&router, 3));
+    gateway_router_deinit(&router);
+    nk_cluster_free(&cluster);
+}
