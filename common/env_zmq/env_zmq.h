@@ -54,7 +54,7 @@ NK_MUST_CHECK enum nk_err env_zmq_keep_bound(struct env_zmq *zmq, bool *out_agai
 /* Loop thread only; before nk_run any one thread. */
 struct nk_net env_zmq_net(struct env_zmq *zmq);
 
-/* norikv_bus_* and norikv_loop_turn_seconds (README.md). */
+/* norikv_bus_* and norikv_loop_iteration_seconds (README.md). */
 void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics);
 
 /* ---- The loop ---- */

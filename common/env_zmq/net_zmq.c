@@ -205,7 +205,7 @@ void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics)
                         "Frames that arrived from other processes.", &zmq->received);
     nk_registry_counter(metrics, "norikv_bus_frames_sent_total",
                         "Frames that were handed over for other processes.", &zmq->sent);
-    nk_registry_counter(metrics, "norikv_bus_frames_refused_total",
+    nk_registry_counter(metrics, "norikv_bus_frames_unsent_total",
                         "Frames not sent because the partner was away or its queue was full.",
                         &zmq->refused);
     nk_registry_counter(metrics, "norikv_bus_messages_malformed_total",
@@ -215,7 +215,7 @@ void env_zmq_register(struct env_zmq *zmq, struct nk_registry *metrics)
     nk_registry_gauge(metrics, "norikv_bus_links_connected",
                       "Request links that are connected now.", &zmq->links_connected);
     struct nk_metric turns = {
-        .name = "norikv_loop_turn_seconds",
+        .name = "norikv_loop_iteration_seconds",
         .help = "Turns of the loop thread, for which everything that reaches the process waits.",
         .scale = NK_SCALE_US_AS_SECONDS,
     };

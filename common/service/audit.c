@@ -68,7 +68,7 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
     atomic_flag_clear(&audit->lock);
     for (size_t i = 0; i < NK_COUNT_OF(checks); i++) {
         struct nk_metric metric = {
-            .name = "norikv_refused_total",
+            .name = "norikv_rejected_total",
             .help = "Connections, packets and requests that were refused, by what they failed.",
             .labels = {{"check", checks[i]}},
         };
@@ -76,9 +76,9 @@ void nk_audit_open(const struct nk_log *log, struct nk_registry *metrics,
     }
     for (size_t i = 0; i < NK_DOOR_COUNT; i++) {
         struct nk_metric metric = {
-            .name = "norikv_open_door",
+            .name = "norikv_insecure_listener",
             .help = "1 if other machines can reach a port that lacks this protection.",
-            .labels = {{"door", doors[i].name}},
+            .labels = {{"reason", doors[i].name}},
         };
         audit->door_series[i] = nk_registry_add_gauge(metrics, &metric, &audit->open[i]);
         nk_series_show(audit->door_series[i], false);
@@ -103,7 +103,7 @@ static void write_line(const struct nk_audit *audit, const struct line *line)
         NK_LOG_NUMBER("repeated", line->repeated),
     };
     nk_log_event(&audit->log, passed ? NK_LOG_INFO : NK_LOG_WARN, target,
-                 passed ? "allowed" : "refused", fields,
+                 passed ? "allowed" : "rejected", fields,
                  NK_COUNT_OF(fields) - (line->repeated == 0));
 }
 
@@ -205,7 +205,7 @@ void nk_audit_door(struct nk_audit *audit, enum nk_door door, bool open)
     }
     if (open && !audit->was_open[door]) {
         nk_log_warn(&audit->log, target, doors[door].warning,
-                    NK_LOG_TEXT("door", doors[door].name));
+                    NK_LOG_TEXT("insecure_listener", doors[door].name));
     }
     audit->was_open[door] = open;
     nk_gauge_set(&audit->open[door], open);

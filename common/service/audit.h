@@ -14,7 +14,7 @@
 
 #define NK_AUDIT_PERIOD_US (10 * NK_US_PER_SEC)
 
-/* The label `check` of norikv_refused_total. */
+/* The label `check` of norikv_rejected_total. */
 enum nk_audit_check {
     NK_AUDIT_BUS,
     NK_AUDIT_GOSSIP,
@@ -46,7 +46,8 @@ void nk_audit(struct nk_audit *audit, const struct nk_audit_event *event);
 /* Ends the period if it is time.  One thread. */
 void nk_audit_tick(struct nk_audit *audit, uint64_t now_us);
 
-/* A port beyond loopback is without this protection: the label `door` of norikv_open_door. */
+/* A port beyond loopback is without this protection: the label `reason` of
+ * norikv_insecure_listener. */
 enum nk_door {
     NK_DOOR_BUS,
     NK_DOOR_PLAINTEXT,

@@ -277,9 +277,9 @@ void field_write_nodes(struct nk_json *json, const struct nk_health_node *nodes,
         if (nodes[i].described) {
             nk_json_name(json, "sync_us");
             nk_json_number(json, nodes[i].sync_us);
-            nk_json_name(json, "trouble");
+            nk_json_name(json, "degraded_reason");
             nk_json_text(json, nodes[i].trouble);
-            nk_json_name(json, "damaged");
+            nk_json_name(json, "corrupt_shards");
             nk_json_text(json, nodes[i].damaged);
             write_conditions(json, nodes[i].conditions);
         }

@@ -26,7 +26,7 @@ _norikvctl() {
         ok-to-stop) words="--wait" ;;
         transfer) words="--from --to" ;;
         backup) words="--no-wait --shards --verify --keep-last --keep-daily --keep-weekly" ;;
-        restore) words="--prefix --start --end --to-prefix --skip-damaged --no-wait" ;;
+        restore) words="--prefix --start --end --to-prefix --skip-corrupt --no-wait" ;;
         operations) words="--cancel" ;;
         user) words="--read --write --admin --certificate" ;;
         inspect) words="--entries --values --full-keys --check" ;;

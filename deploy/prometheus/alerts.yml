@@ -79,7 +79,7 @@ groups:
           summary: "nodes that do not answer the others: {{ $value }}"
           action: "`norikvctl nodes` names them. Start them. What is gone for good, `norikvctl remove` removes."
 
-      - alert: NorikvShardDamaged
+      - alert: NorikvShardCorrupt
         expr: shardhost_quarantined_shards > 0
         labels: {severity: critical}
         annotations:
@@ -216,12 +216,12 @@ groups:
           summary: "a {{ $labels.operation }} has failed"
           action: "`norikvctl operations` says why."
 
-      - alert: NorikvOpenDoor
-        expr: count by (door) (norikv_open_door == 1)
+      - alert: NorikvInsecureListener
+        expr: count by (reason) (norikv_insecure_listener == 1)
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "other machines can reach ports that are open: {{ $labels.door }}"
+          summary: "other machines can reach ports that are open: {{ $labels.reason }}"
           action: See deploy/security.md.
 
       - alert: NorikvPeerRejected

@@ -131,13 +131,13 @@ tests:
               action: "`norikvctl nodes` names them. Start them. What is gone for good, `norikvctl remove` removes."
 
   - interval: 1m
-    name: NorikvShardDamaged
+    name: NorikvShardCorrupt
     input_series:
       - {series: 'shardhost_quarantined_shards{node_id="node0"}', values: '2x20'}
       - {series: 'shardhost_quarantined_shards{node_id="node1"}', values: '0x20'}
     alert_rule_test:
       - eval_time: 5m
-        alertname: NorikvShardDamaged
+        alertname: NorikvShardCorrupt
         exp_alerts:
           - exp_labels: {severity: critical, node_id: node0}
             exp_annotations:
@@ -389,15 +389,15 @@ tests:
               action: "`norikvctl operations` says why."
 
   - interval: 1m
-    name: NorikvOpenDoor
+    name: NorikvInsecureListener
     input_series:
-      - {series: 'norikv_open_door{door="bus"}', values: '0x20'}
-      - {series: 'norikv_open_door{door="anonymous"}', values: '1x20'}
+      - {series: 'norikv_insecure_listener{reason="bus"}', values: '0x20'}
+      - {series: 'norikv_insecure_listener{reason="anonymous"}', values: '1x20'}
     alert_rule_test:
       - eval_time: 20m
-        alertname: NorikvOpenDoor
+        alertname: NorikvInsecureListener
         exp_alerts:
-          - exp_labels: {severity: warning, door: anonymous}
+          - exp_labels: {severity: warning, reason: anonymous}
             exp_annotations:
               summary: "other machines can reach ports that are open: anonymous"
               action: See deploy/security.md.

@@ -206,11 +206,11 @@ static void judge_damage(struct work *work)
     char memory[ADMIN_TEXT_SIZE];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_add(&text, work->order->restore->skip_damaged
+    nk_text_add(&text, work->order->restore->skip_corrupt
                            ? "keys are missing: the backup is damaged in "
                            : "nothing was written: the backup is damaged in ");
     work_list_shards(operation->damaged_shards, operation->n_damaged_shards, &text);
-    if (damaged && work->order->restore->skip_damaged) {
+    if (damaged && work->order->restore->skip_corrupt) {
         message_set_text(&work->operation->warning, memory);
     } else if (damaged) {
         work_fail(work, "%s", memory);

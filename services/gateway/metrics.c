@@ -8,7 +8,7 @@ static const char *const operations[GATEWAY_OPERATION_COUNT] = {"put", "get", "d
 
 static const char *const outcomes[GATEWAY_OUTCOME_COUNT] = {
     "success",    "invalid",   "conflict",  "not_leader", "unavailable", "timeout",
-    "overloaded", "disk_full", "cancelled", "refused",    "error",
+    "overloaded", "disk_full", "cancelled", "denied",     "error",
 };
 
 static void add_duration(struct nk_registry *registry, struct nk_histogram *histogram,

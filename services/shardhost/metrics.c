@@ -138,7 +138,7 @@ void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct 
         "1000 if its log or loop "
         "is slow, 10000 if its disk is full.  Leaderships go to hosts with less.",
         &metrics->penalty);
-    nk_registry_counter(registry, "shardhost_leaderships_left_total",
+    nk_registry_counter(registry, "shardhost_leader_evacuations_total",
                         "Leaderships that were handed over because this host was in trouble.",
                         &metrics->handed_over);
     nk_registry_gauge(registry, "disk_free_bytes", "Free space of the file system of data_dir.",

@@ -165,7 +165,7 @@ static const char *look(const struct host *host)
     }
     explain(host, damaged + lacking, first);
     bool awaits_room = is_left_behind(host) || (host->disk.full && (lacking > 0 || !current));
-    return damaged > 0             ? "replicas-damaged"
+    return damaged > 0             ? "replicas-corrupt"
            : awaits_room           ? "disk-full"
            : lacking > 0           ? "replicas-lost"
            : hears_no_leader(host) ? "no-leaders"

@@ -267,10 +267,10 @@ class Damage(backups.Test):
 
         flip(max(self.files("*/objects/*"), key=lambda path: path.stat().st_size), chance)
         shard, = old.json("backup", "verify", code=1)["damaged_shards"]
-        self.assertEqual(old.backups()[backup]["state"], "damaged")
+        self.assertEqual(old.backups()[backup]["state"], "corrupt")
         self.assertIsNone(metric(old.nodes[0], "backup_age_seconds"))
         self.assertIn(f"keys are missing: the backup is damaged in shard {shard}\n",
-                      new.ctl("restore", backup, "--skip-damaged").stderr)
+                      new.ctl("restore", backup, "--skip-corrupt").stderr)
         self.assertEqual(new.wrong_keys(values),
                          [key for key in values if shard_of(key, 4) == shard])
 

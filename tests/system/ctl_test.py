@@ -123,8 +123,8 @@ class Commands(harness.NodeTest):
         status = harness.wait_for(counted, "the keys to be counted")
         node = status["nodes"][0]
         self.assertGreater(node.pop("sync_us"), 0)
-        self.assertIsInstance(node.pop("trouble"), str)  # the machine may be busy
-        self.assertEqual(node.pop("damaged"), "")
+        self.assertIsInstance(node.pop("degraded_reason"), str)  # the machine may be busy
+        self.assertEqual(node.pop("corrupt_shards"), "")
         self.assertLessEqual(set(node.pop("conditions")), {"disk-slow", "event-loop-slow"})
         self.assertEqual(status["nodes"],
                          [{"id": "node0", "addr": self.node.rpc_address, "role": "leader",
@@ -186,7 +186,8 @@ class Cluster(unittest.TestCase):
         self.assertEqual([(each["id"], each["addr"], each["replicas"]) for each in nodes],
                          [(node.node_id, node.rpc_address, 1) for node in self.nodes])
         self.assertEqual(sum(each["leads"] for each in nodes), 1)
-        for words, heads, rows in ((("nodes",), "NODE ADDRESS ROLE LEADS REPLICAS SYNC TROUBLE", 3),
+        node_columns = "NODE ADDRESS ROLE LEADS REPLICAS SYNC DEGRADED"
+        for words, heads, rows in ((("nodes",), node_columns, 3),
                                    (("shards",), "SHARD HEALTH LEADER REPLICAS", 1),
                                    (("shards", "--by", "node"), "NODE LEADS FOLLOWS", 3)):
             code, out, error = self.ctl(*words)

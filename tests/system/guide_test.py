@@ -257,7 +257,7 @@ class Signs(unittest.TestCase):
         for manifest in ill.data_dir.glob("lsm/shard-*/manifest*"):
             manifest.write_bytes(b"damage" * 300)
         ill.start(wait=False)
-        self.told(ill, "replicas-damaged")
+        self.told(ill, "replicas-corrupt")
         ill.kill()
         shutil.rmtree(ill.data_dir)
         for node in nodes:

@@ -26,7 +26,8 @@ def bearer(token):
 
 def refusals(node, check, role="gateway", token=None):
     page = node.http(role, "GET", "/metrics", headers=bearer(token)).body.decode()
-    return sum(int(value) for labels, value in re.findall(r"norikv_refused_total{(.*)} (\d+)", page)
+    return sum(int(value)
+               for labels, value in re.findall(r"norikv_rejected_total{(.*)} (\d+)", page)
                if f'"{check}"' in labels and f'"{role}"' in labels)
 
 

@@ -158,7 +158,8 @@ class LeaderAware(unittest.TestCase):
         there is handed out to the balancer, which connects to the nodes."""
         self.start(NodeAnywhere)
         for node in self.nodes:
-            warned = [line["fields"]["door"] for line in node.log() if "door" in line["fields"]]
+            warned = [line["fields"]["insecure_listener"] for line in node.log()
+                      if "insecure_listener" in line["fields"]]
             self.assertEqual(sorted(warned), ["anonymous", "bus", "plaintext"])
         ours, theirs = socket.socketpair(socket.AF_UNIX)
         with ours, subprocess.Popen(

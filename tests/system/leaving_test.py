@@ -24,7 +24,7 @@ class Leaderships(members.Cluster):
             self.assertEqual(code, 0, out)
             self.assertRegex(out, r"\An1 has handed over \d shards and leads none\n\Z")
             harness.wait_for(lambda: not self.led_by("n1"), "the view to know")
-            harness.wait_for(lambda: "operator" in self.state_of("n1").get("trouble", ""),
+            harness.wait_for(lambda: "operator" in self.state_of("n1").get("degraded_reason", ""),
                              "norikvctl nodes to say so")
             self.put("key0", "meanwhile")  # the load is spread once a second
             self.assertEqual(self.run_ctl("transfer", "--from", "n1", "--json")[0], 0)

@@ -287,7 +287,7 @@ class Routes(harness.NodeTest):
 
     def test_no_label_names_a_key_a_client_or_an_address(self):
         allowed = {"operation", "status", "result", "level", "shard_id", "node_id", "le", "version",
-                   "commit", "compiler", "role", "check", "door", "reason", "state"}
+                   "commit", "compiler", "role", "check", "reason", "state"}
         for role in harness.ROLES:
             with self.subTest(role):
                 _, text = self.metrics(role)
@@ -324,7 +324,7 @@ class Routes(harness.NodeTest):
                        stall_ms(line) >= 200 for line in self.node.log()[earlier:])
         harness.wait_for(logged, "the stall to be logged")
         _, text = self.metrics("admin")
-        self.assertRegex(text, r'(?m)^norikv_loop_turn_seconds_bucket{.*le="0.512"} \d+$')
+        self.assertRegex(text, r'(?m)^norikv_loop_iteration_seconds_bucket{.*le="0.512"} \d+$')
 
 
 class CommandLine(unittest.TestCase):

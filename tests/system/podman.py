@@ -270,7 +270,7 @@ class Test(unittest.TestCase):
         """The gateway at this host."""
         self.assertIsNone(http_get(address, 8080, "/kv/a", 5)[0])
         self.assertEqual(http_get(address, 8080, "/kv/a", 5, tls=True)[0], 401)
-        doors = re.findall(r"(?m)^norikv_open_door{.*} (\d)$",
+        doors = re.findall(r"(?m)^norikv_insecure_listener{.*} (\d)$",
                            http_get(address, 8080, "/metrics", 5, tls=True)[1])
         self.assertEqual(doors, ["0"] * 3)
 

@@ -261,7 +261,7 @@ class Commands(Test):
     def test_open_doors_are_told(self):
         def doors(node):
             page = node.http("gateway", "GET", "/metrics").body.decode()
-            return re.findall(r'norikv_open_door{.*door="(\w+)".*} 1', page)
+            return re.findall(r'norikv_insecure_listener{.*reason="(\w+)".*} 1', page)
         self.assertEqual(doors(self.start(name="local")), [])
         self.assertEqual(doors(self.start(name="open", kind=NodeAnywhere)),
                          ["bus", "plaintext", "anonymous"])
@@ -269,7 +269,8 @@ class Commands(Test):
         self.assertEqual(doors(node), ["plaintext", "anonymous"])
         self.keys.user(node, "set", "anonymous", "--read", "public/")
         harness.wait_for(lambda: doors(node) == ["plaintext"], "the door to close")
-        self.assertEqual([line["door"] for line in audit(node) if "door" in line],
+        self.assertEqual([line["insecure_listener"] for line in audit(node)
+                          if "insecure_listener" in line],
                          ["plaintext", "anonymous"])
 
 

@@ -184,7 +184,7 @@ static enum nk_err read_backup(const struct archive *archive, char *id,
         archive_manifest_visit(manifest, add_object, &reading);
         summary = *manifest->summary;
         summary.state =
-            reading.damaged ? NORIKV__V1__BACKUP__STATE__DAMAGED : NORIKV__V1__BACKUP__STATE__GOOD;
+            reading.damaged ? NORIKV__V1__BACKUP__STATE__CORRUPT : NORIKV__V1__BACKUP__STATE__GOOD;
         add_backup(catalogue, &summary);
     } else if (err == NK_NOT_FOUND) { /* a later backup may have taken its objects over */
         catalogue->unknown_to = UINT64_MAX;

@@ -12,7 +12,7 @@ static const char help[] =
     "Tells the nodes: where clients reach them, how they are, how many shards each leads, and how\n"
     "many it has replicas of.  SYNC is how long its disk needs for a write of the log, on "
     "average:\n"
-    "the slow node has the longest.  TROUBLE is why other nodes should lead.\n"
+    "the slow node has the longest.  DEGRADED is why other nodes should lead.\n"
     "\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
     "Exit codes: 0 all are there; 1 one is suspect or has failed; 2 no node answers.\n";
 
@@ -59,8 +59,8 @@ static void print_json(const Norikv__V1__ClusterView *cluster, const struct ctl_
 
 static void print_table(const Norikv__V1__ClusterView *cluster, const struct ctl_health *health)
 {
-    static const char *const heads[] = {"NODE",     "ADDRESS", "ROLE",   "LEADS",
-                                        "REPLICAS", "SYNC",    "TROUBLE"};
+    static const char *const heads[] = {"NODE",     "ADDRESS", "ROLE",    "LEADS",
+                                        "REPLICAS", "SYNC",    "DEGRADED"};
     struct ctl_table table;
     ctl_table_init(&table, NK_COUNT_OF(heads));
     for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {

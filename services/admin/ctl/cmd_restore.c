@@ -20,7 +20,7 @@ static const char help[] =
     "  --start KEY       keys from this one on\n"
     "  --end KEY         keys before this one\n"
     "  --to-prefix TEXT  write them with this in place of --prefix\n"
-    "  --skip-damaged    go on without the shards that are damaged in the backup, and name "
+    "  --skip-corrupt    go on without the shards that are damaged in the backup, and name "
     "them\n" CTL_ADMIN_HELP CTL_NO_WAIT_HELP "\n"
     "Exit codes: 0 it is restored; 1 it was refused or has failed; 2 an error.\n";
 
@@ -36,7 +36,7 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     const char *start = NULL;
     const char *end = NULL;
     const char *new_prefix = NULL;
-    bool skip_damaged = false;
+    bool skip_corrupt = false;
     const struct ctl_option options[] = {
         CTL_COMMON_OPTIONS(&command.common),
         CTL_NO_WAIT_OPTION(&command),
@@ -44,7 +44,7 @@ enum ctl_exit ctl_restore(int argc, char **argv)
         {"--start", CTL_OPTION_TEXT, &start},
         {"--end", CTL_OPTION_TEXT, &end},
         {"--to-prefix", CTL_OPTION_TEXT, &new_prefix},
-        {"--skip-damaged", CTL_OPTION_FLAG, &skip_damaged},
+        {"--skip-corrupt", CTL_OPTION_FLAG, &skip_corrupt},
     };
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 1, 1)) {
         return ctl_admin_end(&command);
@@ -63,7 +63,7 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     Norikv__V1__RestoreRequest request = NORIKV__V1__RESTORE_REQUEST__INIT;
     request.idempotency_key = command.retry_key;
     request.backup_id = argv[0];
-    request.skip_damaged = skip_damaged;
+    request.skip_corrupt = skip_corrupt;
     request.range = has_range ? &range : NULL;
     ctl_admin_operate(&command, "Restore", &request.base);
     return ctl_admin_end(&command);

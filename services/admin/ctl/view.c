@@ -111,8 +111,8 @@ void ctl_view_node_json(struct nk_json *json, const struct ctl_health_node *node
 {
     if (node->described) {
         ctl_json_number(json, "sync_us", node->sync_us);
-        ctl_json_text(json, "trouble", node->trouble);
-        ctl_json_text(json, "damaged", node->damaged);
+        ctl_json_text(json, "degraded_reason", node->trouble);
+        ctl_json_text(json, "corrupt_shards", node->damaged);
         nk_json_name(json, "conditions");
         nk_json_open(json, '[');
         for (size_t i = 0; i < node->condition_count; i++) {

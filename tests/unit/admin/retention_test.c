@@ -38,7 +38,7 @@ Test(admin_retention, the_rules_add_up_and_count_only_good_backups_of_the_schedu
         for (size_t i = 0; i < count; i++) {
             backups[i] = (Norikv__V1__Backup)NORIKV__V1__BACKUP__INIT;
             backups[i].schedule = (char *)(cases[c].before[i] == 'o' ? "" : "ours");
-            backups[i].state = cases[c].before[i] == 'd' ? NORIKV__V1__BACKUP__STATE__DAMAGED
+            backups[i].state = cases[c].before[i] == 'd' ? NORIKV__V1__BACKUP__STATE__CORRUPT
                                                          : NORIKV__V1__BACKUP__STATE__GOOD;
             backups[i].began_ms = MONDAY_MS + i * 12 * HOUR_MS;
             list[i] = &backups[i];

@@ -240,7 +240,7 @@ Test(shardhost_leaderships, a_host_with_a_slow_disk_hands_over_and_does_not_lead
     const struct host *other = trio.hosts[leader].role;
     cr_expect_eq(slow->penalty, LEADERSHIPS_SLOW);
     cr_expect_not(leaderships_may_go_to(other, slow->identity.store));
-    cr_expect_eq(fake_env_metric(&trio.hosts[0].fake, "shardhost_leaderships_left_total"), 1);
+    cr_expect_eq(fake_env_metric(&trio.hosts[0].fake, "shardhost_leader_evacuations_total"), 1);
     for (size_t i = 0; i < 32; i++) {
         cr_expect_eq(trio_leader(&trio, 0), leader);
         cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);

@@ -77,7 +77,7 @@ Test(shardhost_readiness, a_host_whose_replica_cannot_be_used_is_not_ready)
     trio_run(&trio, 1000);
     struct host *host = trio.hosts[2].role;
     cr_assert_null(host->by_id[HOSTING_SHARD]->raft);
-    cr_expect_str_eq(readiness_obstacle(host), "replicas-damaged");
+    cr_expect_str_eq(readiness_obstacle(host), "replicas-corrupt");
     expect_only_copies_damaged(&trio.hosts[2], "");
     trio_close(&trio);
 }
