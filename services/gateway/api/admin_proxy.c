@@ -14,8 +14,8 @@ struct admin_call {
     struct nk_buf message;
 };
 
-static void answer(struct admin_proxy *admin, struct gateway_request *request, enum nk_err err,
-                   const char *message)
+static void complete_request(struct admin_proxy *admin, struct gateway_request *request,
+                             enum nk_err err, const char *message)
 {
     struct nk_text text;
     nk_text_init(&text, request->text, sizeof request->text);
@@ -25,7 +25,7 @@ static void answer(struct admin_proxy *admin, struct gateway_request *request, e
     admin->ended(admin->ctx, request);
 }
 
-static void release(struct admin_call *call)
+static void free_admin_call(struct admin_call *call)
 {
     call->admin->count--;
     call->request->entry = NULL;
@@ -38,20 +38,21 @@ static void done(struct nk_call *ended, enum nk_err err, const char *text, struc
     struct admin_call *call = NK_CONTAINER_OF(ended, struct admin_call, call);
     struct admin_proxy *admin = call->admin;
     struct gateway_request *request = call->request;
-    release(call);
+    free_admin_call(call);
     request->response = response;
-    /* NK_UNAVAILABLE: the deadline has passed.  NK_CANCELLED: this gateway stops. */
-    answer(admin, request,
-           err == NK_UNAVAILABLE ? NK_EXPIRED
-           : err == NK_CANCELLED ? NK_UNAVAILABLE
-                                 : err,
-           text);
+    /* The client returns NK_UNAVAILABLE after the deadline, and NK_CANCELLED during shutdown. */
+    complete_request(admin, request,
+                     err == NK_UNAVAILABLE ? NK_EXPIRED
+                     : err == NK_CANCELLED ? NK_UNAVAILABLE
+                                           : err,
+                     text);
 }
 
 void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *request, uint64_t now_us)
 {
     if (request->message.size > REQUEST_BYTES_MAX) {
-        answer(admin, request, NK_TOO_LARGE, "a request of this method has at most 16384 bytes");
+        complete_request(admin, request, NK_TOO_LARGE,
+                         "a request of this method has at most 16384 bytes");
         return;
     }
     char memory[GATEWAY_TEXT_BYTES_MAX];
@@ -59,11 +60,12 @@ void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *reque
     nk_text_init(&text, memory, sizeof memory);
     enum nk_err err = gateway_authorizer_admit_admin(admin->access, request, &text);
     if (err != NK_OK) {
-        answer(admin, request, err, memory);
+        complete_request(admin, request, err, memory);
         return;
     }
     if (admin->count >= CALLS_MAX) {
-        answer(admin, request, NK_BUSY, "OVERLOADED: too many calls wait for the admin process");
+        complete_request(admin, request, NK_BUSY,
+                         "OVERLOADED: too many calls wait for the admin process");
         return;
     }
     Norikv__Internal__V1__AdminCall message = NORIKV__INTERNAL__V1__ADMIN_CALL__INIT;
@@ -95,6 +97,6 @@ void admin_proxy_cancel(struct gateway_request *request)
     struct admin_call *call = request->entry;
     if (call != NULL) {
         nk_call_cancel(&call->call);
-        release(call);
+        free_admin_call(call);
     }
 }

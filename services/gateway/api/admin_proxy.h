@@ -1,7 +1,7 @@
 #pragma once
 
-/* Requests with GATEWAY_OP_ADMIN: they go to the active admin process, which checks them.  Loop
- * thread. */
+/* Forwards GATEWAY_OP_ADMIN requests to the active admin process, which validates them. All
+ * functions must be called on the event loop thread. */
 
 #include "common/base/prng.h"
 #include "common/service/calls.h"
@@ -9,12 +9,16 @@
 
 struct admin_proxy {
     struct gateway_authorizer *access;
-    struct nk_calls *calls; /* the owner gives them frames and ticks, and closes them */
-    uint64_t timeout_us;    /* of requests that name no deadline */
+
+    /* The owner delivers frames and ticks to this client, and closes it. */
+    struct nk_calls *calls;
+
+    /* The timeout of requests that have no deadline. */
+    uint64_t timeout_us;
     struct nk_prng prng;
     size_t count;
 
-    /* The request has its answer; called exactly once for each that is not withdrawn. */
+    /* Called exactly once with the response to each request that is not canceled. */
     void (*ended)(void *ctx, struct gateway_request *request);
     void *ctx;
 };
@@ -22,5 +26,6 @@ struct admin_proxy {
 void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *request,
                         uint64_t now_us);
 
-/* Drops a cancelled request, unless it has ended.  An operation that it has begun goes on. */
+/* Drops a canceled request, unless it has already completed. An operation that the request started
+ * continues to run. */
 void admin_proxy_cancel(struct gateway_request *request);

@@ -5,13 +5,13 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-struct watch_place {
+struct watch_entry {
     struct nk_list list;
     struct gateway_watch *watch;
 };
 
-static void tell(struct cluster_watches *watches, struct gateway_watch *watch);
-static void show_texts(struct cluster_watches *watches, const struct nk_cluster *cluster);
+static void send_view(struct cluster_watches *watches, struct gateway_watch *watch);
+static void publish_json(struct cluster_watches *watches, const struct nk_cluster *cluster);
 
 void cluster_watches_init(struct cluster_watches *watches, size_t count_max, const char *node_id)
 {
@@ -19,10 +19,12 @@ void cluster_watches_init(struct cluster_watches *watches, size_t count_max, con
     nk_list_init(&watches->places);
     nk_published_init(&watches->view_template);
     nk_published_init(&watches->targets_json);
-    struct nk_cluster *nothing = NULL; /* until something is known, that is what is shown */
-    nk_cluster_new(&nothing);
-    show_texts(watches, nothing);
-    nk_cluster_free(&nothing);
+
+    /* Publish an empty view until the cluster state is known. */
+    struct nk_cluster *empty = NULL;
+    nk_cluster_new(&empty);
+    publish_json(watches, empty);
+    nk_cluster_free(&empty);
 }
 
 void cluster_watches_deinit(struct cluster_watches *watches)
@@ -39,19 +41,19 @@ enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_
     if (watches->count == watches->count_max) {
         return NK_BUSY;
     }
-    struct watch_place *place = nk_alloc(sizeof *place);
+    struct watch_entry *place = nk_alloc(sizeof *place);
     place->watch = watch;
     nk_list_init(&place->list);
     nk_list_append(&watches->places, &place->list);
     watch->place = place;
     watches->count++;
-    tell(watches, watch);
+    send_view(watches, watch);
     return NK_OK;
 }
 
 void cluster_watches_remove(struct cluster_watches *watches, struct gateway_watch *watch)
 {
-    struct watch_place *place = watch->place;
+    struct watch_entry *place = watch->place;
     NK_ASSERT(place != NULL);
     NK_ASSERT(watches->count > 0);
     nk_list_remove(&place->list);
@@ -64,9 +66,9 @@ struct gateway_watch *cluster_watches_next(const struct cluster_watches *watches
                                            const struct gateway_watch *watch)
 {
     const struct nk_list *next = watch != NULL
-                                     ? ((const struct watch_place *)watch->place)->list.next
+                                     ? ((const struct watch_entry *)watch->place)->list.next
                                      : watches->places.next;
-    return next != &watches->places ? NK_CONTAINER_OF(next, struct watch_place, list)->watch : NULL;
+    return next != &watches->places ? NK_CONTAINER_OF(next, struct watch_entry, list)->watch : NULL;
 }
 
 void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cluster *cluster)
@@ -74,14 +76,15 @@ void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cl
     watches->epoch = nk_cluster_epoch(cluster);
     watches->cluster = cluster;
     nk_buf_clear(&watches->view);
-    show_texts(watches, cluster);
+    publish_json(watches, cluster);
     for (struct nk_list *node = watches->places.next; node != &watches->places; node = node->next) {
-        tell(watches, NK_CONTAINER_OF(node, struct watch_place, list)->watch);
+        send_view(watches, NK_CONTAINER_OF(node, struct watch_entry, list)->watch);
     }
 }
 
-/* A watch that knows a later epoch from another gateway hears nothing until ours has passed it. */
-static void tell(struct cluster_watches *watches, struct gateway_watch *watch)
+/* Sends the current view. A subscriber that received a later epoch from another gateway gets no
+ * update until this gateway has passed that epoch. */
+static void send_view(struct cluster_watches *watches, struct gateway_watch *watch)
 {
     if (watches->epoch <= watch->epoch) {
         return;
@@ -105,7 +108,7 @@ static void tell(struct cluster_watches *watches, struct gateway_watch *watch)
     watch->changed(watch, nk_buf_bytes(&watches->view));
 }
 
-static void show_texts(struct cluster_watches *watches, const struct nk_cluster *cluster)
+static void publish_json(struct cluster_watches *watches, const struct nk_cluster *cluster)
 {
     nk_buf_clear(&watches->scratch);
     nk_cluster_view_template(cluster, watches->node_id, "gateway", &watches->scratch);

@@ -7,9 +7,9 @@
 #include "services/gateway/request/utf8.h"
 #include "services/gateway/request/wire.h"
 
-/* The fields of the three requests (proto/norikv/v1/kv.proto) that the gateway looks at.  As in
- * every protobuf parser the last occurrence of a field wins; a Version that occurs twice is merged
- * by the reader and only has to be a message each time. */
+/* The request fields that the gateway inspects (proto/norikv/v1/kv.proto). As in every protobuf
+ * parser, the last occurrence of a field wins. Repeated Version fields are merged by the decoder,
+ * so each occurrence only has to be well formed. */
 struct request_fields {
     struct nk_bytes key;
     struct nk_bytes value;
@@ -17,7 +17,6 @@ struct request_fields {
     struct nk_bytes consistency;
 };
 
-/* What one field number of one request is. */
 enum meaning {
     MEANING_UNKNOWN,
     MEANING_KEY,
@@ -28,12 +27,12 @@ enum meaning {
     MEANING_VERSION,
 };
 
-/* A message of unknown fields alone would cost the shardhost much memory for each of them; a newer
- * client sends a handful. */
+/* The number of fields is limited because the shardhost allocates memory for each unknown field. A
+ * newer client sends only a few. */
 #define FIELDS_MAX         64
 #define FIELDS_MAX_TEXT    "64"
 
-/* A ShardInfo with NK_CLUSTER_REPLICAS_MAX replicas has less than a KiB. */
+/* A ShardInfo with NK_CLUSTER_REPLICAS_MAX replicas is smaller than 1 KiB. */
 #define TRANSFER_BYTES_MAX ((size_t)(4 * NK_KIB))
 
 static bool read_request(enum gateway_op op, struct nk_bytes message,
@@ -70,7 +69,7 @@ enum nk_err gateway_check(enum gateway_op op, struct nk_bytes message,
     if (err != NK_OK) {
         return err;
     }
-    /* A NUL would end the key early wherever it is kept as a C string, and make two keys one. */
+    /* Reject NUL bytes, because two different keys would be equal when stored as C strings. */
     if (!gateway_utf8_valid(request.idempotency_key) ||
         (request.idempotency_key.size > 0 &&
          memchr(request.idempotency_key.data, 0, request.idempotency_key.size) != NULL)) {
@@ -234,7 +233,7 @@ static enum meaning meaning_of(enum gateway_op op, uint32_t number)
     return MEANING_UNKNOWN;
 }
 
-/* norikv.v1.Version: two varints, and what a newer version may add. */
+/* Returns whether `message` is a well-formed norikv.v1.Version. Unknown fields are allowed. */
 static bool is_version(struct nk_bytes message)
 {
     size_t position = 0;
@@ -262,7 +261,7 @@ static enum nk_err check_size(const char *name, size_t size, size_t limit, struc
     return NK_TOO_LARGE;
 }
 
-/* False: there is no such level. */
+/* Parses a consistency level. Returns false if the name is unknown. */
 static bool read_consistency(struct nk_bytes name, bool *out_any_replica)
 {
     static const struct {

@@ -1,8 +1,7 @@
 #pragma once
 
-/* The check of a public request, before anything is spent on it.  Reads the packed message where it
- * lies and takes from it what routing needs; the message itself travels on as the client sent it.
- * Pure: bytes in, verdict out. */
+/* Validates client requests and extracts the fields needed for routing. Key-value requests are read
+ * in place, and the original bytes are forwarded to the shardhost. This module performs no I/O. */
 
 #include "common/base/arena.h"
 #include "common/base/text.h"
@@ -14,27 +13,30 @@ struct gateway_limits {
 };
 
 struct gateway_checked {
-    struct nk_bytes key;             /* borrowed from the message */
-    struct nk_bytes idempotency_key; /* likewise; empty: none */
-    bool any_replica;                /* a get that a follower may answer */
+    /* Both keys point into the message. The idempotency key is empty if the request has none. */
+    struct nk_bytes key;
+    struct nk_bytes idempotency_key;
+
+    /* Set for a read that a follower may serve. */
+    bool any_replica;
 };
 
-/* NK_INVALID: no such message, or a field makes no sense; NK_TOO_LARGE: a field is above its limit.
- * `text` then has what is wrong, with the limit. */
+/* Validates a put, get or delete. Returns NK_INVALID if the message or a field is malformed, or
+ * NK_TOO_LARGE if a field exceeds its limit. On failure, appends the reason to `text`. */
 NK_MUST_CHECK
 enum nk_err gateway_check(enum gateway_op op, struct nk_bytes message,
                           const struct gateway_limits *limits, struct gateway_checked *out_checked,
                           struct nk_text *text);
 
-/* The same for GATEWAY_OP_TRANSFER, which has a shard instead of a key.  Unpacks it in `arena`. */
+/* Validates a TransferShard request and returns its shard. The message is decoded in `arena`.
+ * Errors are reported as in gateway_check. */
 NK_MUST_CHECK
 enum nk_err gateway_check_transfer(struct nk_bytes message, uint32_t total_shards,
                                    struct nk_arena *arena, uint32_t *out_shard,
                                    struct nk_text *text);
 
-/* The same for requests about a node: their first field is its id. */
+/* Validates a request whose first field is a node ID. Errors are reported as in gateway_check. */
 NK_MUST_CHECK enum nk_err gateway_check_node(struct nk_bytes message, struct nk_text *text);
 
-/* Whether a packed answer says that the key was there: a get's version, a delete's `tombstoned`.
- * True for a put. */
+/* Returns whether a packed response shows that the key existed. Always returns true for a put. */
 bool gateway_answer_found(enum gateway_op op, struct nk_bytes response);

@@ -6,13 +6,15 @@
 #include "common/base/codec.h"
 #include "common/service/users.h"
 
-/* The grants follow the users. */
+/* The header of the table. The grants are stored after the users. */
 struct table {
     size_t count;
-    struct gateway_user users[]; /* "anonymous", then the others in order */
+
+    /* The anonymous user comes first, and the others are sorted by credential. */
+    struct gateway_user users[];
 };
 
-/* No token has a blank, so none has this hash. */
+/* Hashes a certificate name. The input contains a space, so it cannot equal a token. */
 static void hash_certificate(const char *name, uint8_t out_credential[NK_TOKEN_HASH_BYTES])
 {
     char text[NK_USER_NAME_BYTES_MAX + sizeof "certificate "];

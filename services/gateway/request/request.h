@@ -11,85 +11,119 @@
 #include "common/service/service.h"
 
 enum gateway_op {
-    GATEWAY_OP_PUT = 1,           /* message: norikv.v1.PutRequest -> PutResponse */
-    GATEWAY_OP_GET = 2,           /* GetRequest -> GetResponse */
-    GATEWAY_OP_DELETE = 3,        /* DeleteRequest -> DeleteResponse */
-    GATEWAY_OP_PROBE = 4,         /* the gateway's own check that shard 0 answers; not for fronts */
-    GATEWAY_OP_TRANSFER = 6,      /* ShardInfo -> ShardInfo, once the replicas are as asked */
+    /* PutRequest -> PutResponse */
+    GATEWAY_OP_PUT = 1,
+    GATEWAY_OP_GET = 2,    /* GetRequest -> GetResponse */
+    GATEWAY_OP_DELETE = 3, /* DeleteRequest -> DeleteResponse */
+
+    /* The gateway's internal probe of shard 0. Frontends must not submit it. */
+    GATEWAY_OP_PROBE = 4,
+    /* ShardInfo -> ShardInfo */
+    GATEWAY_OP_TRANSFER = 6,
     GATEWAY_OP_TRANSFER_NODE = 7, /* TransferNodeRequest -> TransferNodeResponse */
     GATEWAY_OP_REMOVE_NODE = 8,   /* RemoveNodeRequest -> RemoveNodeResponse */
     GATEWAY_OP_OK_TO_STOP = 9,    /* OkToStopRequest -> OkToStopResponse */
-    GATEWAY_OP_ADMIN = 18,        /* any other method of norikv.v1.Admin */
+
+    /* Any other method of norikv.v1.Admin. */
+    GATEWAY_OP_ADMIN = 18,
 };
 
 #define GATEWAY_TEXT_BYTES_MAX ((size_t)256)
 
-/* A client's address and credentials, before they are matched to a user.  Zeros: it has none. */
+/* A client's address and unverified credentials. A zeroed struct is an anonymous client. */
 struct gateway_caller {
     struct nk_endpoint address;
-    char token[NK_TOKEN_SIZE];                         /* nk_token_of_header; "": none was shown */
-    char certificate_name[NK_USER_NAME_BYTES_MAX + 1]; /* of a valid one; "": none */
+
+    /* The result of nk_token_of_header, or empty if the client sent no token. */
+    char token[NK_TOKEN_SIZE];
+
+    /* The name in a valid client certificate, or empty. */
+    char certificate_name[NK_USER_NAME_BYTES_MAX + 1];
 };
 
 enum gateway_permission {
-    GATEWAY_PERMISSION_VIEW, /* at the cluster: its view, the status page */
+    /* Allows reading the cluster view and the status page. */
+    GATEWAY_PERMISSION_VIEW,
     GATEWAY_PERMISSION_READ,
     GATEWAY_PERMISSION_WRITE,
     GATEWAY_PERMISSION_ADMIN,
-    GATEWAY_PERMISSION_MANAGE_USERS, /* admin, and not anonymous */
+    /* Requires an administrator other than the anonymous user. */
+    GATEWAY_PERMISSION_MANAGE_USERS,
 };
 
-/* One request.  The front owns it and keeps it in place from gateway_submit until `done`.  `done`
- * is called exactly once, on the loop thread (but see gateway_submit), and may free the request
- * (but see gateway_cancel). */
+/* A client request. The frontend owns it and must not move it between gateway_submit and `done`.
+ * `done` is called exactly once, normally on the event loop thread, and may free the request. See
+ * gateway_submit and gateway_cancel for the exceptions. */
 struct gateway_request {
-    /* Set by the front, which reads none of it afterwards but `op`. */
+    /* The frontend sets the fields in this group. After submitting, it may read only `op`. */
     enum gateway_op op;
-    const char *method; /* of norikv.v1.Admin: "CreateBackup" */
+
+    /* The name of the norikv.v1.Admin method, such as "CreateBackup". */
+    const char *method;
     struct gateway_caller caller;
-    struct nk_bytes message; /* packed public request; the bytes are the front's */
-    uint64_t deadline_us;    /* nk_mono_us clock; UINT64_MAX: the configured default */
+
+    /* The packed request, which the frontend owns. */
+    struct nk_bytes message;
+
+    /* A time on the monotonic clock, or UINT64_MAX for the configured default. */
+    uint64_t deadline_us;
     void (*done)(struct gateway_request *request);
 
-    /* The answer, valid in `done`.  err tells the status by the table in
-     * services/gateway/request/status.h; `text` is the message for people, valid UTF-8; `response`
-     * (err == NK_OK) is the packed public response, borrowed for the call of done. */
+    /* The result, which is valid during `done`. status.h maps `err` to a status, and `text` is a
+     * human-readable UTF-8 message. On success, `response` is the packed response. */
     enum nk_err err;
     char text[GATEWAY_TEXT_BYTES_MAX];
     struct nk_bytes response;
-    char leader_hint[256]; /* host:port, with NK_NOT_LEADER where known; else "" */
 
-    /* The gateway's own; zeroed by the front. */
+    /* The leader's host:port if `err` is NK_NOT_LEADER and the leader is known. Otherwise empty. */
+    char leader_hint[256];
+
+    /* The remaining fields are private to the gateway. The frontend must zero them. */
     struct nk_mpsc_node submit_node;
     struct nk_mpsc_node cancel_node;
-    _Atomic int progress;    /* enum gateway_progress */
-    uint64_t submitted_us;   /* nk_mono_us clock */
-    void *entry;             /* its place in the in-flight table */
-    struct nk_buf rewritten; /* `message` with the user's own idempotency key */
-    uint64_t user;           /* of a call of Admin: as in AdminCall */
+
+    /* A value of enum gateway_progress. */
+    _Atomic int progress;
+    uint64_t submitted_us;
+
+    /* The state of the module that is serving the request. */
+    void *entry;
+
+    /* A copy of `message` whose idempotency key is scoped to the user. */
+    struct nk_buf rewritten;
+
+    /* The value of AdminCall.user for an Admin request. */
+    uint64_t user;
 };
 
-/* How a request or a watch ends: the first change from LIVE decides. */
+/* Resolves the race between completion and cancellation. The first transition from LIVE wins. */
 enum gateway_progress {
     GATEWAY_PROGRESS_LIVE = 0,
-    GATEWAY_PROGRESS_CANCELLED = 1, /* the caller: its cancel node is on the way to the loop */
-    GATEWAY_PROGRESS_ENDED = 2,     /* the loop */
+    /* The client canceled, and the cancellation is queued for the event loop. */
+    GATEWAY_PROGRESS_CANCELLED = 1,
+    /* The event loop completed the request or watch. */
+    GATEWAY_PROGRESS_ENDED = 2,
 };
 
-/* One subscriber of the ClusterView.  `changed` is called on the loop thread, at once after
- * gateway_watch_open if the view's epoch is above `epoch`, then at every change; the packed
- * norikv.v1.ClusterView is borrowed for the call.  Epochs of one watch strictly grow. */
+/* A subscription to the cluster view. `changed` is called on the event loop thread after every
+ * change, and immediately if the current epoch is greater than `epoch`. The packed
+ * norikv.v1.ClusterView is valid during the call. Epochs strictly increase. */
 struct gateway_watch {
-    uint64_t epoch;      /* in: what the subscriber knows, 0 nothing; then kept by the gateway */
-    const char *address; /* in: host[:port] that the client connected to; NULL: unknown; borrowed */
-    struct gateway_caller caller; /* in */
+    /* The last epoch that the subscriber has seen, or 0. The gateway updates it. */
+    uint64_t epoch;
+
+    /* The host[:port] that the client dialed, or NULL if unknown. It is borrowed. */
+    const char *address;
+    struct gateway_caller caller;
     void (*changed)(struct gateway_watch *watch, struct nk_bytes view);
 
-    /* The last call: it may free the watch (but see gateway_watch_close). */
+    /* The final callback. It may free the watch, subject to the rules of gateway_watch_close. */
     void (*closed)(struct gateway_watch *watch, enum nk_err err);
-    char text[GATEWAY_TEXT_BYTES_MAX]; /* in `closed`: why the caller was refused; else "" */
 
-    /* The gateway's own; zeroed by the subscriber. */
+    /* The reason why access was denied, or empty. It is valid during `closed`. */
+    char text[GATEWAY_TEXT_BYTES_MAX];
+
+    /* The remaining fields are private to the gateway. The subscriber must zero them. */
     struct nk_mpsc_node node;
     struct nk_mpsc_node close_node;
     _Atomic int progress;

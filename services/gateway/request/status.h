@@ -1,24 +1,30 @@
 #pragma once
 
-/* What a caller is told for each outcome: one table for both fronts.  The gRPC numbers are those of
+/* Maps error codes to gRPC and HTTP statuses. The gRPC codes are defined at
  * https://grpc.io/docs/guides/status-codes. */
 
 #include "common/base/err.h"
 #include "common/base/text.h"
 
-#define GATEWAY_GRPC_INTERNAL 13 /* our bug: its words are not for callers */
+/* The details of an internal error are logged instead of being sent to the client. */
+#define GATEWAY_GRPC_INTERNAL 13
 
 struct gateway_status {
     enum nk_err err;
     int grpc;
-    const char *name; /* of the gRPC status; "code" in HTTP errors */
+
+    /* The name of the gRPC status, which is also the "code" field of HTTP errors. */
+    const char *name;
     int http;
-    const char *prefix; /* the message starts with it, then ": "; "" none */
+
+    /* If not empty, the message starts with this prefix and a colon. */
+    const char *prefix;
 };
 
-/* INTERNAL for every err that is not in the table. */
+/* Returns the status for an error code, or INTERNAL if the code has no mapping. */
 const struct gateway_status *gateway_status_of(enum nk_err err);
 
-/* Writes prefix and message; a message that has the prefix already does not get it twice. */
+/* Appends the prefix and the message. The prefix is omitted if the message already starts with
+ * it. */
 void gateway_status_text(const struct gateway_status *status, const char *message,
                          struct nk_text *text);

@@ -11,7 +11,8 @@ size_t gateway_utf8_character(struct nk_bytes bytes)
     if (c[0] < 0x80) {
         return 1;
     }
-    /* The second byte's range excludes overlong forms, surrogates and what is too large. */
+    /* The range of the second byte excludes overlong encodings, surrogates and code points above
+     * U+10FFFF. */
     size_t size = c[0] < 0xE0 ? 2 : c[0] < 0xF0 ? 3 : 4;
     uint8_t second_min = c[0] == 0xE0 ? 0xA0 : c[0] == 0xF0 ? 0x90 : 0x80;
     uint8_t second_max = c[0] == 0xED ? 0x9F : c[0] == 0xF4 ? 0x8F : 0xBF;

@@ -1,14 +1,15 @@
 #pragma once
 
-/* UTF-8 as RFC 3629 has it: no overlong forms, no surrogates, nothing above U+10FFFF. */
+/* Validates UTF-8 according to RFC 3629, which forbids overlong encodings, surrogates and code
+ * points above U+10FFFF. */
 
 #include "common/base/bytes.h"
 
-/* The length of the valid character that `bytes` starts with; 0: none. */
+/* Returns the length of the first character in `bytes`, or 0 if it is invalid. */
 size_t gateway_utf8_character(struct nk_bytes bytes);
 
 bool gateway_utf8_valid(struct nk_bytes bytes);
 
-/* Makes a NUL-terminated text fit for a status message: each byte that is no valid UTF-8, and each
- * control character, becomes '?'.  Also cuts the half character that a truncation left. */
+/* Prepares a NUL-terminated string for use in a status message by replacing control characters and
+ * invalid bytes with '?'. This includes a partial character left by truncation. */
 void gateway_utf8_sanitize(char *text);

@@ -5,11 +5,13 @@
 #include "common/base/units.h"
 
 #define WIRE_FIELD_NUMBER_MAX ((uint64_t)(1 << 29) - 1)
-#define WIRE_HEAD_BYTES_MAX   ((size_t)5) /* of a tag, of a length */
+
+/* The maximum encoded size of a tag or a length. */
+#define WIRE_HEAD_BYTES_MAX   ((size_t)5)
 
 static bool read_varint(struct nk_bytes message, size_t *position, size_t bytes_max,
                         uint64_t *out_value);
-static bool skip(struct nk_bytes message, size_t *position, uint64_t size, size_t *out_start);
+static bool skip_bytes(struct nk_bytes message, size_t *position, uint64_t size, size_t *out_start);
 
 enum nk_err wire_next(struct nk_bytes message, size_t *position, struct wire_field *out_field)
 {
@@ -25,30 +27,32 @@ enum nk_err wire_next(struct nk_bytes message, size_t *position, struct wire_fie
     }
     struct wire_field field = {.number = (uint32_t)(tag >> 3), .type = (enum wire_type)(tag & 7)};
     size_t start = 0;
-    bool whole = false;
+    bool complete = false;
     switch (field.type) {
     case WIRE_VARINT:
-        whole = read_varint(message, &next, NK_VARINT_BYTES_MAX, &field.value);
+        complete = read_varint(message, &next, NK_VARINT_BYTES_MAX, &field.value);
         break;
     case WIRE_FIXED64:
-        whole = skip(message, &next, 8, &start);
-        field.value = whole ? nk_get_u64(message.data + start) : 0;
+        complete = skip_bytes(message, &next, 8, &start);
+        field.value = complete ? nk_get_u64(message.data + start) : 0;
         break;
     case WIRE_BYTES: {
         uint64_t size = 0;
-        whole = read_varint(message, &next, WIRE_HEAD_BYTES_MAX, &size) &&
-                skip(message, &next, size, &start);
-        field.bytes = whole ? nk_bytes_of(message.data + start, (size_t)size) : field.bytes;
+        complete = read_varint(message, &next, WIRE_HEAD_BYTES_MAX, &size) &&
+                   skip_bytes(message, &next, size, &start);
+        field.bytes = complete ? nk_bytes_of(message.data + start, (size_t)size) : field.bytes;
         break;
     }
     case WIRE_FIXED32:
-        whole = skip(message, &next, 4, &start);
-        field.value = whole ? nk_get_u32(message.data + start) : 0;
+        complete = skip_bytes(message, &next, 4, &start);
+        field.value = complete ? nk_get_u32(message.data + start) : 0;
         break;
-    default: /* groups, and numbers that mean nothing */
+
+    /* Groups and undefined wire types are rejected. */
+    default:
         break;
     }
-    if (!whole) {
+    if (!complete) {
         return NK_INVALID;
     }
     *position = next;
@@ -63,7 +67,9 @@ static bool read_varint(struct nk_bytes message, size_t *position, size_t bytes_
     size_t left = nk_min_size(message.size - *position, bytes_max);
     for (size_t i = 0; i < left; i++) {
         uint8_t byte = message.data[*position + i];
-        value |= (uint64_t)(byte & 0x7f) << (7 * i); /* the tenth byte adds one bit, as elsewhere */
+
+        /* Only the lowest bit of the tenth byte is used. */
+        value |= (uint64_t)(byte & 0x7f) << (7 * i);
         if (byte < 0x80) {
             *position += i + 1;
             *out_value = value;
@@ -73,7 +79,7 @@ static bool read_varint(struct nk_bytes message, size_t *position, size_t bytes_
     return false;
 }
 
-static bool skip(struct nk_bytes message, size_t *position, uint64_t size, size_t *out_start)
+static bool skip_bytes(struct nk_bytes message, size_t *position, uint64_t size, size_t *out_start)
 {
     if (size > message.size - *position) {
         return false;

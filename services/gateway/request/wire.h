@@ -1,11 +1,11 @@
 #pragma once
 
-/* Protobuf bytes read field by field, without building the message: no allocation, no copy, and
- * nothing that the sender can make dear.  https://protobuf.dev/programming-guides/encoding
+/* Iterates over the fields of a protobuf message without allocating or copying. See
+ * https://protobuf.dev/programming-guides/encoding.
  *
- * What is taken here protobuf-c takes too (tests/fuzz/request_fuzz.c): groups are refused, varints
- * longer than needed are taken (some encoders pad lengths), tags and lengths up to 5 bytes, values
- * up to 10. */
+ * Any input that this parser accepts is also accepted by protobuf-c (tests/fuzz/request_fuzz.c).
+ * Groups are rejected. Padded varints are accepted because some encoders produce them. Tags and
+ * lengths may have up to 5 bytes, and values up to 10. */
 
 #include "common/base/bytes.h"
 #include "common/base/err.h"
@@ -18,13 +18,18 @@ enum wire_type {
 };
 
 struct wire_field {
-    uint32_t number; /* 1 .. 2^29 - 1 */
+    /* The field number, from 1 to 2^29 - 1. */
+    uint32_t number;
     enum wire_type type;
-    uint64_t value;        /* varint and fixed types */
-    struct nk_bytes bytes; /* WIRE_BYTES; borrowed from the input */
+
+    /* The value of a varint or fixed-width field. */
+    uint64_t value;
+
+    /* The contents of a WIRE_BYTES field, which point into the input. */
+    struct nk_bytes bytes;
 };
 
-/* The next field of a message; `*position` starts at 0 and moves behind it.  NK_NOT_FOUND: the
- * message has ended; NK_INVALID: these bytes are no message. */
+/* Reads the field at `*position`, which starts at 0, and advances past it. Returns NK_NOT_FOUND at
+ * the end of the message, or NK_INVALID if the message is malformed. */
 NK_MUST_CHECK
 enum nk_err wire_next(struct nk_bytes message, size_t *position, struct wire_field *out_field);
