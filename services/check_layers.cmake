@@ -25,6 +25,9 @@ endfunction()
 
 get_filename_component(role_path ${ROOT}/${ROLE} ABSOLUTE)
 file(GLOB_RECURSE files RELATIVE ${role_path} ${role_path}/*.c ${role_path}/*.h)
+
+# main.c assembles the program, so it may include any layer.
+list(REMOVE_ITEM files main.c)
 set(problems "")
 foreach(file ${files})
   directory_of(${file} from)

@@ -1,12 +1,14 @@
 nk_library(gateway FLOOR 4
   SOURCES gateway.c metrics.c
-    api/admin_proxy.c api/cluster_watch.c api/ok_to_stop.c api/validation.c
+    api/admin_proxy.c api/cluster_watch.c api/ok_to_stop.c
     health/cluster_health.c health/evidence.c health/health_events.c health/monitor.c
     routing/dispatcher.c routing/inflight.c routing/links.c routing/relays.c routing/retry.c
     routing/router.c
     auth/authorizer.c auth/users.c
     request/status.c request/utf8.c request/wire.c
+    request/validation.c
   DEPS nk_secret nk_service nk_proto nk_config nk_observe nk_env nk_base)
 add_subdirectory(grpc)
 add_subdirectory(http)
 add_subdirectory(node_metrics)
+nk_layers(gateway grpc,http,node_metrics . api health routing auth request)

@@ -2,7 +2,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
-#include "services/gateway/api/validation.h"
+#include "services/gateway/request/validation.h"
 
 static const char *const operations[GATEWAY_OPERATION_COUNT] = {"put", "get", "delete"};
 

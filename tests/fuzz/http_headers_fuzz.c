@@ -7,7 +7,7 @@
 #include "common/base/units.h"
 #include "common/ops_http/head.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/gateway/api/validation.h"
+#include "services/gateway/request/validation.h"
 #include "services/gateway/http/message.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);

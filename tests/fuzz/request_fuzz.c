@@ -9,7 +9,7 @@
 #include "common/base/limits.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/gateway/api/validation.h"
+#include "services/gateway/request/validation.h"
 #include "services/gateway/request/utf8.h"
 #include "services/shardhost/kv/command.h"
 

@@ -15,7 +15,7 @@
 #include "common/base/prng.h"
 #include "common/observe/observe.h"
 #include "services/gateway/auth/authorizer.h"
-#include "services/gateway/api/validation.h"
+#include "services/gateway/request/validation.h"
 #include "services/gateway/routing/links.h"
 #include "services/gateway/routing/relays.h"
 #include "services/gateway/routing/retry.h"

@@ -1,4 +1,4 @@
-#include "services/gateway/api/validation.h"
+#include "services/gateway/request/validation.h"
 
 #include "common/base/limits.h"
 #include "common/service/cluster.h"

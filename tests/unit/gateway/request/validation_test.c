@@ -9,7 +9,7 @@
 #include "common/base/prng.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/gateway/api/validation.h"
+#include "services/gateway/request/validation.h"
 
 TestSuite(gateway_check, .timeout = 20);
 
