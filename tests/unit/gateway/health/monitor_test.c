@@ -328,7 +328,8 @@ Test(health_monitor, health_has_what_a_shardhost_says_of_itself_while_it_is_hear
     uint8_t packed[64];
     size_t size = norikv__internal__v1__shard_positions__pack(&positions, packed);
     cr_expect(health_monitor_add_report(reporting.report, "n1", nk_bytes_of(packed, size), 0));
-    static const char said[] = "\"sync_us\":85000,\"trouble\":\"disk slow\",\"damaged\":\"1, 7\"";
+    static const char said[] =
+        "\"sync_us\":85000,\"degraded_reason\":\"disk slow\",\"corrupt_shards\":\"1, 7\"";
     expect_health(&reporting, said, true);
     expect_health(&reporting, "\"reason\":\"shard-quarantined\"", true);
     follow(&reporting, cluster);
