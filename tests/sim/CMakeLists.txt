@@ -19,6 +19,7 @@ set(sim_sources
   cluster/workload/generator.c cluster/workload/idempotency.c cluster/workload/request.c
   cluster/workload/watcher.c cluster/workload/workload.c cluster/world.c env/corruption.c
   env/links.c env/meta.c env/net.c env/node.c env/process.c env/udp.c env/worker.c
+  raft/directed.c
   raft/leader_races.c raft/run.c raft/single_fault.c shardhost/clients.c shardhost/disk_faults.c
   shardhost/hosts.c shardhost/invariants.c shardhost/net.c shardhost/replica_moves.c shardhost/run.c
   shardhost/worker.c)
@@ -72,29 +73,28 @@ nk_sim_test(operator.seeds_that_found_a_bug
   --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/operator/seeds.txt)
 nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
 
-# With a bug of bugs.txt switched on, one of the checks that it names must fail.  The search
-# begins with the seed that found it last, which the table of README.md has.
-file(READ README.md sim_readme)
+nk_sim_test(directed --tier 1 --directed --seeds 400 --keep-going)
+
+# Every injected bug must be listed in bugs.txt, and one of the listed checks must detect it. The
+# search starts at the recorded seed.
+set(sim_bug_header ${PROJECT_SOURCE_DIR}/common/base/injected_bug.h)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS bugs.txt ${sim_bug_header})
+file(READ ${sim_bug_header} sim_bug_declarations)
+string(REGEX MATCHALL " X\\([a-z_]+\\)" sim_unlisted_bugs "${sim_bug_declarations}")
 file(STRINGS bugs.txt sim_bugs REGEX "^[a-z]")
 foreach(line ${sim_bugs})
   string(REPLACE " " ";" line "${line}")
-  list(GET line 0 bug)
-  list(GET line 1 tier)
-  list(GET line 2 checks)
-  list(LENGTH line fields)
-  if(NK_INJECT_BUGS AND fields EQUAL 3)
-    set(first 1)
-    if(sim_readme MATCHES "\\| `${bug}`[^|]*\\| ${tier} \\| ([0-9]+) \\|")
-      set(first ${CMAKE_MATCH_1})
-    endif()
-    string(REGEX REPLACE "o$" ";--operator" tier "${tier}")
-    string(REGEX REPLACE "n$" ";--slow-network" tier "${tier}")
-    string(REGEX REPLACE "c$" ";--wrong-clock" tier "${tier}")
-    string(REGEX REPLACE "b$" ";--backups" tier "${tier}")
+  list(POP_FRONT line bug mode checks first)
+  list(REMOVE_ITEM sim_unlisted_bugs " X(${bug})")
+  string(REPLACE "/" ";--" mode "${mode}")
+  if(NK_INJECT_BUGS)
     nk_sim_test(finds.${bug}
-      --tier ${tier} --bug ${bug} --first ${first} --seeds 5000 --expect-failure ${checks})
+      --tier ${mode} --bug ${bug} --first ${first} --seeds 5000 --expect-failure ${checks})
   endif()
 endforeach()
+if(sim_unlisted_bugs)
+  message(FATAL_ERROR "injected bugs missing from tests/sim/bugs.txt:${sim_unlisted_bugs}")
+endif()
 if(NK_INJECT_BUGS)
   # Also by a failover, not only by a restart.
   nk_sim_test(finds.retry_not_idempotent.three_nodes

@@ -1,50 +1,52 @@
-"""Switches on each bug of bugs.txt, one after the other, and counts the seeds until it is found.
+"""Verifies that the simulator detects every injected bug, and updates the seeds in bugs.txt.
 
-find_bugs.py NORIKV_SIM [BUG...]: writes the table of README.md anew, or only the lines of BUG..."""
+Usage: find_bugs.py NORIKV_SIM [BUG...]
 
+Each search starts at the recorded seed, so a bug whose seed is still valid takes one run. Two
+searches run in parallel. The exit status is 1 if a bug was not detected."""
+
+import concurrent.futures
 import pathlib
 import re
 import subprocess
 import sys
 
-HERE = pathlib.Path(__file__).parent
-ROOT = HERE.parent.parent
-SEEDS_MAX = {"1": 20000, "2": 1000, "3": 1000}
-HEAD = "| bug | tier | seeds | found by |\n|---|---|---|---|\n"
+BUGS_FILE = pathlib.Path(__file__).with_name("bugs.txt")
+SEEDS_MAX = {"1": 20000, "2": 2000, "3": 2000}
 
 
-def meanings():
-    text = (ROOT / "common/base/injected_bug.h").read_text()
-    return dict(re.findall(r"X\((\w+)\)\s*/\* (.*?) \*/", text))
-
-
-def find(program, bug, tier, checks):
-    command = [program, "--tier", tier[0], "--bug", bug, "--seeds", str(SEEDS_MAX[tier[0]]),
-               "--expect-failure", checks, *["--backups"] * tier.endswith("b"),
-               *["--operator"] * tier.endswith("o"), *["--slow-network"] * tier.endswith("n")]
+def find_seed(program, line):
+    """Returns the first seed from the recorded one onward that detects the bug, or None."""
+    bug, mode, checks, first = line.split()
+    tier, *scenario = mode.split("/")
+    command = [program, "--tier", tier, *[f"--{name}" for name in scenario], "--bug", bug,
+               "--first", first, "--seeds", str(SEEDS_MAX[tier]), "--expect-failure", checks]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
-    found = re.search(r"^found: (\d+) of", output, re.MULTILINE)
-    by = [check for check in re.findall(r"^seed \d+: \[(\w+)\]", output, re.MULTILINE)
-          if check in checks.split(",")]
-    return (found.group(1), by[0]) if found else (f"> {SEEDS_MAX[tier[0]]}", "")
+    failures = re.findall(r"^seed (\d+): \[(\w+)\]", output, re.MULTILINE)
+    return next((seed for seed, check in failures if check in checks.split(",")), None)
 
 
 def main(arguments):
-    program, wanted = arguments[0], arguments[1:]
-    readme = HERE / "README.md"
-    before, table, after = re.split(f"({re.escape(HEAD)}(?:\\|.*\n)*)", readme.read_text())
-    rows = {row.split("`")[1]: row for row in table.splitlines()[2:]}
-    meaning = meanings()
-    bugs = [line.split()[:3] for line in (HERE / "bugs.txt").read_text().splitlines()
-            if not line.startswith("#")]
-    for bug, tier, checks in bugs:
-        if not wanted or bug in wanted:
-            seeds, check = find(program, bug, tier, checks)
-            rows[bug] = f"| `{bug}`: {meaning[bug]} | {tier} | {seeds} | {check} |"
-            print(rows[bug], flush=True)
-            lines = [rows[name] for name, _, _ in bugs if name in rows]
-            readme.write_text(before + HEAD + "\n".join(lines) + "\n" + after)
+    if not arguments:
+        return __doc__
+    program, *wanted = arguments
+    lines = BUGS_FILE.read_text().splitlines()
+    bugs = {line.split()[0]: i for i, line in enumerate(lines) if line[:1].isalpha()}
+    if unknown := set(wanted) - set(bugs):
+        return f"not in bugs.txt: {' '.join(sorted(unknown))}"
+    status = 0
+    with concurrent.futures.ThreadPoolExecutor(2) as pool:
+        searches = {pool.submit(find_seed, program, lines[bugs[bug]]): bug for bug in wanted or bugs}
+        for search in concurrent.futures.as_completed(searches):
+            bug, seed = searches[search], search.result()
+            print(f"{bug}: seed {seed}" if seed else f"{bug}: NOT DETECTED", flush=True)
+            if seed:
+                lines[bugs[bug]] = f"{lines[bugs[bug]].rsplit(maxsplit=1)[0]} {seed}"
+                BUGS_FILE.write_text("\n".join(lines) + "\n")
+            else:
+                status = 1
+    return status
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    sys.exit(main(sys.argv[1:]))

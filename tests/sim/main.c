@@ -11,6 +11,7 @@ static const char usage[] =
     "Runs a cluster on simulated clocks, networks and disks, and checks what its clients saw.\n"
     "  --tier 1         run Raft groups instead, of which many more fit into a day\n"
     "  --tier 2         run three to five shardhosts instead\n"
+    "  --directed       in tier 1: run hand-written partition scenarios\n"
     "  --backups        in tier 2 or 3: take backups, and restore one into another cluster\n"
     "  --operator       in tier 3: stop, wipe, replace and add nodes whenever ok-to-stop allows "
     "it\n"
@@ -99,6 +100,7 @@ int main(int argc, char **argv)
                    !switch_flag(argv[i], "--operator", &command.options.with_operator) &&
                    !switch_flag(argv[i], "--slow-network", &command.options.slow_network) &&
                    !switch_flag(argv[i], "--wrong-clock", &command.options.wrong_clock) &&
+                   !switch_flag(argv[i], "--directed", &command.directed) &&
                    !switch_flag(argv[i], "--twice", &command.twice) &&
                    !switch_flag(argv[i], "--hashes", &command.print_hashes) &&
                    !switch_flag(argv[i], "--keep-going", &command.keep_going) &&
@@ -118,6 +120,10 @@ int main(int argc, char **argv)
     }
     if (command.tier < 1 || command.tier > 3) {
         (void)fprintf(stderr, "norikv-sim: there are the tiers 1, 2 and 3\n");
+        return 2;
+    }
+    if (command.directed && command.tier != 1) {
+        (void)fprintf(stderr, "norikv-sim: --directed requires tier 1\n");
         return 2;
     }
     if (command.backups && (command.tier == 1 || command.options.nodes != 0)) {

@@ -13,6 +13,7 @@
 
 #include "common/base/assert.h"
 #include "common/base/text.h"
+#include "tests/sim/raft/directed.h"
 #include "tests/sim/raft/run.h"
 #include "tests/sim/cluster/operator/run.h"
 #include "tests/sim/shardhost/hosts.h"
@@ -50,6 +51,9 @@ static void print_command(void)
     (void)printf("replay: norikv-sim");
     if (command->tier != 3) {
         (void)printf(" --tier %llu", (unsigned long long)command->tier);
+    }
+    if (command->directed) {
+        (void)printf(" --directed");
     }
     if (command->backups) {
         (void)printf(" --backups");
@@ -145,6 +149,8 @@ static bool run_once(uint64_t seed, const struct run_command *command,
     if (command->backups) {
         backups_run_seed(command->tier == 2 ? &backups_tier_2 : &backups_tier_3, seed,
                          command->options.trace, &result);
+    } else if (command->directed) {
+        directed_run_seed(seed, command->options.trace, &result);
     } else if (command->tier == 1) {
         consensus_run(seed, command->options.trace, &result);
     } else if (command->tier == 2) {

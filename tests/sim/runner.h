@@ -11,6 +11,7 @@ struct run_command {
     uint64_t jobs; /* processes side by side */
     bool keep_going;
     bool backups;
+    bool directed;
     bool print_hashes;
     bool twice;           /* run each seed twice and compare the traces */
     const char *expected; /* names of checks, with commas: success is that one of them fails.  NULL:

@@ -355,6 +355,30 @@ static void check_new_leader(struct cluster *cluster, const struct replica *repl
     }
 }
 
+/* Checks the rules for a leader that has just advanced the group's commit index. The entry must be
+ * from the leader's own term (Ongaro's dissertation, section 3.6.2), and the first commit of a term
+ * requires active support from a quorum. */
+static void check_commit_rules(struct cluster *cluster, const struct replica *leader,
+                               const struct raft_status *status)
+{
+    struct truth *truth = cluster->truths[leader->group];
+    if (disk_log_term(&leader->log, status->commit) != status->term) {
+        truth_violate(truth, now_ms(cluster), leader->id,
+                      "committed an earlier term's entry at index", status->commit);
+    }
+    const struct liveness *liveness = network_liveness(cluster->network, leader->store);
+    const struct raft_configuration *configuration = raft_current_configuration(leader->node);
+    bool supports[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < configuration->count; i++) {
+        uint64_t store = configuration->members[i].store;
+        supports[i] = store == leader->store || liveness_received_support(liveness, store).active;
+    }
+    if (!leader->last.established && !raft_has_quorum(configuration, supports)) {
+        truth_violate(truth, now_ms(cluster), leader->id,
+                      "an unsupported leader made its first commit at index", status->commit);
+    }
+}
+
 static void check_commits(struct cluster *cluster, const struct replica *replica,
                           const struct raft_status *status)
 {
@@ -364,6 +388,9 @@ static void check_commits(struct cluster *cluster, const struct replica *replica
          i <= status->commit; i++) {
         truth_commit(truth, now_ms(cluster), replica->id, i, disk_log_term(&replica->log, i),
                      status->term);
+    }
+    if (truth_commit_max(truth) > known && status->role == RAFT_ROLE_LEADER) {
+        check_commit_rules(cluster, replica, status);
     }
     if (truth_commit_max(truth) > known &&
         !durable_on_quorum(cluster, replica, status->commit,
