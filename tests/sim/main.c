@@ -152,8 +152,9 @@ int main(int argc, char **argv)
         command.options.run_ms =
             command.options.with_operator || command.options.wrong_clock ? 15000 : 6000;
     }
-    if (command.options.nodes > SIM_FOUNDERS_MAX) {
-        (void)fprintf(stderr, "norikv-sim: a cluster has at most %d nodes\n", SIM_FOUNDERS_MAX);
+    if (command.options.nodes > SIM_INITIAL_NODES_MAX) {
+        (void)fprintf(stderr, "norikv-sim: a cluster has at most %d nodes\n",
+                      SIM_INITIAL_NODES_MAX);
         return 2;
     }
     if (command.bug != NULL && !inject(command.bug)) {

@@ -1,6 +1,6 @@
-/* Seeds side by side, each share of them in a process of its own: an assertion ends only that one,
- * and its share goes on behind the seed.  What the processes found out is in memory that they
- * share. */
+/* Runs seeds in parallel. Each job is a child process, so that a failed assertion kills only that
+ * job, which is then restarted at its next seed. The jobs report their results through shared
+ * memory. */
 
 #include "tests/sim/runner.h"
 
@@ -20,13 +20,16 @@
 #include "tests/sim/cluster/slow_network.h"
 
 #define JOBS_MAX           64
-#define SEED_SECONDS       120 /* of work: a seed that takes more does not end */
+
+/* A seed that uses more CPU time than this is assumed to hang. */
+#define SEED_SECONDS       120
 
 /* A batch of this many operator seeds fails unless every kind of action has occurred. */
 #define COVERAGE_SEEDS_MIN 40
 
-struct share {
-    uint64_t next; /* offset of the seed that is run now */
+struct job {
+    /* The offset of the current seed from the first one. */
+    uint64_t next;
     uint64_t ran;
     uint64_t events;
     uint64_t failed;
@@ -34,11 +37,13 @@ struct share {
 };
 
 struct results {
-    struct share shares[JOBS_MAX];
-    uint64_t found; /* failures that were expected */
+    struct job jobs[JOBS_MAX];
+
+    /* The number of expected failures that have occurred. */
+    uint64_t found;
 };
 
-/* For the assertion handler and the alarm, which have no other way to know. */
+/* These variables are global because the assertion handler and the signal handler need them. */
 static uint64_t current_seed;
 static struct results *current_results;
 static const struct run_command *current_command;
@@ -96,7 +101,7 @@ static bool is_expected(const struct run_command *command, const char *check)
     return false;
 }
 
-static void note_failure(const char *check)
+static void record_failure(const char *check)
 {
     if (is_expected(current_command, check)) {
         __atomic_fetch_add(&current_results->found, 1, __ATOMIC_RELAXED);
@@ -108,14 +113,14 @@ _Noreturn void nk_assert_fail(const char *condition, const char *file, int line,
     (void)printf("seed %llu: [assert] %s (%s:%d, %s)\n", (unsigned long long)current_seed,
                  condition, file, line, func);
     print_replay(current_seed);
-    note_failure("assert");
+    record_failure("assert");
     abort();
 }
 
-static void too_long(int signal)
+static void handle_cpu_timeout(int signal)
 {
     (void)signal;
-    (void)printf("seed %llu: [serve] no end after %d seconds of work\n",
+    (void)printf("seed %llu: [availability] did not finish within %d seconds of CPU time\n",
                  (unsigned long long)current_seed, SEED_SECONDS);
     print_replay(current_seed);
     abort();
@@ -123,13 +128,12 @@ static void too_long(int signal)
 
 /* ---- One seed ---- */
 
-static void limit_work(int seconds)
+static void set_cpu_limit(int seconds)
 {
     struct itimerval timer = {.it_value = {.tv_sec = seconds}};
     (void)setitimer(ITIMER_PROF, &timer, NULL);
 }
 
-/* A cluster. */
 static void run_world(uint64_t seed, const struct sim_options *options,
                       struct sim_result *out_result)
 {
@@ -144,7 +148,7 @@ static bool run_once(uint64_t seed, const struct run_command *command,
                      struct scenario_counts *counts, uint64_t *out_hash, uint64_t *out_events)
 {
     current_seed = seed;
-    limit_work(SEED_SECONDS);
+    set_cpu_limit(SEED_SECONDS);
     struct sim_result result;
     if (command->backups) {
         backups_run_seed(command->tier == 2 ? &backups_tier_2 : &backups_tier_3, seed,
@@ -166,64 +170,64 @@ static bool run_once(uint64_t seed, const struct run_command *command,
         (void)printf("seed %llu: [%s] %s\n", (unsigned long long)seed, result.check,
                      result.failure);
         print_replay(seed);
-        note_failure(result.check);
+        record_failure(result.check);
     }
     *out_hash = result.trace_hash;
     *out_events = result.events;
-    limit_work(0);
+    set_cpu_limit(0);
     return result.check == NULL;
 }
 
-static bool run_seed(const struct run_command *command, uint64_t seed, struct share *share)
+static bool run_seed(const struct run_command *command, uint64_t seed, struct job *job)
 {
     uint64_t hash;
     uint64_t count;
-    bool well = run_once(seed, command, &share->counts, &hash, &count);
-    share->events += count;
+    bool passed = run_once(seed, command, &job->counts, &hash, &count);
+    job->events += count;
     if (command->twice) {
-        uint64_t again;
-        well = run_once(seed, command, &share->counts, &again, &count) && well;
-        if (hash != again) {
-            (void)printf("seed %llu: two runs differ: trace %016llx and %016llx\n",
+        uint64_t second_hash;
+        passed = run_once(seed, command, &job->counts, &second_hash, &count) && passed;
+        if (hash != second_hash) {
+            (void)printf("seed %llu: nondeterministic: trace hashes %016llx and %016llx\n",
                          (unsigned long long)seed, (unsigned long long)hash,
-                         (unsigned long long)again);
+                         (unsigned long long)second_hash);
             print_replay(seed);
-            well = false;
+            passed = false;
         }
     }
     if (command->count == 1 || command->print_hashes) {
         (void)printf("seed %llu: trace %016llx, %llu events\n", (unsigned long long)seed,
                      (unsigned long long)hash, (unsigned long long)count);
     }
-    return well;
+    return passed;
 }
 
-/* ---- Many ---- */
+/* ---- Batches ---- */
 
-static bool goes_on(const struct run_command *command, const struct share *share)
+static bool should_continue(const struct run_command *command, const struct job *job)
 {
     if (command->expected != NULL) {
         return __atomic_load_n(&current_results->found, __ATOMIC_RELAXED) == 0;
     }
-    return command->keep_going || share->failed == 0;
+    return command->keep_going || job->failed == 0;
 }
 
-/* Every `jobs`-th seed from share->next on. */
-static void run_share(const struct run_command *command, struct share *share)
+/* Runs every `jobs`-th seed, starting at offset job->next. */
+static void run_job(const struct run_command *command, struct job *job)
 {
-    while (share->next < command->count && goes_on(command, share)) {
-        share->ran++;
-        share->failed += !run_seed(command, command->first + share->next, share);
-        share->next += command->jobs;
+    while (job->next < command->count && should_continue(command, job)) {
+        job->ran++;
+        job->failed += !run_seed(command, command->first + job->next, job);
+        job->next += command->jobs;
     }
 }
 
-static pid_t start_share(const struct run_command *command, struct share *share)
+static pid_t start_job(const struct run_command *command, struct job *job)
 {
     (void)fflush(stdout);
     pid_t pid = fork();
     if (pid == 0) {
-        run_share(command, share);
+        run_job(command, job);
         (void)fflush(stdout);
         _exit(0);
     }
@@ -233,34 +237,34 @@ static pid_t start_share(const struct run_command *command, struct share *share)
     return pid;
 }
 
-/* A share whose process died goes on behind the seed that killed it. */
-static bool run_shares(const struct run_command *command)
+/* Starts the jobs and waits for them. A job that crashes is restarted at its next seed. */
+static bool run_jobs(const struct run_command *command)
 {
     pid_t pids[JOBS_MAX];
-    for (uint64_t job = 0; job < command->jobs; job++) {
-        current_results->shares[job].next = job;
-        pids[job] = start_share(command, &current_results->shares[job]);
-        if (pids[job] < 0) {
+    for (uint64_t i = 0; i < command->jobs; i++) {
+        current_results->jobs[i].next = i;
+        pids[i] = start_job(command, &current_results->jobs[i]);
+        if (pids[i] < 0) {
             return false;
         }
     }
     int status;
     for (pid_t pid = wait(&status); pid > 0; pid = wait(&status)) {
-        uint64_t job = 0;
-        while (job < command->jobs && pids[job] != pid) {
-            job++;
+        uint64_t i = 0;
+        while (i < command->jobs && pids[i] != pid) {
+            i++;
         }
-        if (job == command->jobs || (WIFEXITED(status) && WEXITSTATUS(status) == 0)) {
+        if (i == command->jobs || (WIFEXITED(status) && WEXITSTATUS(status) == 0)) {
             continue;
         }
-        struct share *share = &current_results->shares[job];
-        (void)printf("seed %llu: its process died of signal %d\n",
-                     (unsigned long long)(command->first + share->next),
+        struct job *job = &current_results->jobs[i];
+        (void)printf("seed %llu: killed by signal %d\n",
+                     (unsigned long long)(command->first + job->next),
                      WIFSIGNALED(status) ? WTERMSIG(status) : 0);
-        share->failed++;
-        share->next += command->jobs;
-        if (goes_on(command, share)) {
-            pids[job] = start_share(command, share);
+        job->failed++;
+        job->next += command->jobs;
+        if (should_continue(command, job)) {
+            pids[i] = start_job(command, job);
         }
     }
     return true;
@@ -274,8 +278,8 @@ static bool report_coverage(const struct run_command *command, uint64_t ran)
     bool covered = true;
     for (enum scenario_action action = 0; action < ACTION_COUNT; action++) {
         uint64_t total = 0;
-        for (uint64_t job = 0; job < command->jobs; job++) {
-            total += current_results->shares[job].counts.actions[action];
+        for (uint64_t i = 0; i < command->jobs; i++) {
+            total += current_results->jobs[i].counts.actions[action];
         }
         bool missing = required && total == 0;
         (void)printf("%8llu %s%s\n", (unsigned long long)total, scenario_action_name(action),
@@ -285,34 +289,34 @@ static bool report_coverage(const struct run_command *command, uint64_t ran)
     return covered;
 }
 
-static int report(const struct run_command *command)
+static int print_summary(const struct run_command *command)
 {
     uint64_t ran = 0;
     uint64_t events = 0;
     uint64_t failed = 0;
-    for (uint64_t job = 0; job < command->jobs; job++) {
-        ran += current_results->shares[job].ran;
-        events += current_results->shares[job].events;
-        failed += current_results->shares[job].failed;
+    for (uint64_t i = 0; i < command->jobs; i++) {
+        ran += current_results->jobs[i].ran;
+        events += current_results->jobs[i].events;
+        failed += current_results->jobs[i].failed;
     }
-    bool good = command->expected == NULL ? failed == 0 : current_results->found > 0;
+    bool passed = command->expected == NULL ? failed == 0 : current_results->found > 0;
     if (command->options.with_operator && command->expected == NULL) {
-        good = report_coverage(command, ran) && good;
+        passed = report_coverage(command, ran) && passed;
     }
-    const char *verdict = command->expected == NULL ? (good ? "clean" : "FAILED")
-                          : good                    ? "found"
+    const char *verdict = command->expected == NULL ? (passed ? "clean" : "FAILED")
+                          : passed                  ? "found"
                                                     : "NOT FOUND";
-    (void)printf("%s: %llu of the seeds %llu to %llu, %llu failed, %llu events\n", verdict,
+    (void)printf("%s: ran %llu seeds of %llu to %llu, %llu failed, %llu events\n", verdict,
                  (unsigned long long)ran, (unsigned long long)command->first,
                  (unsigned long long)(command->first + command->count - 1),
                  (unsigned long long)failed, (unsigned long long)events);
-    return good ? 0 : 1;
+    return passed ? 0 : 1;
 }
 
 int run_seeds(const struct run_command *command)
 {
     if (command->jobs > JOBS_MAX) {
-        (void)fprintf(stderr, "norikv-sim: at most %d jobs\n", JOBS_MAX);
+        (void)fprintf(stderr, "norikv-sim: --jobs must be at most %d\n", JOBS_MAX);
         return 2;
     }
     current_command = command;
@@ -325,13 +329,14 @@ int run_seeds(const struct run_command *command)
         perror("mmap");
         return 2;
     }
-    (void)signal(SIGPROF, too_long);
+    (void)signal(SIGPROF, handle_cpu_timeout);
     if (command->count == 1 && command->expected == NULL) {
-        run_share(command, &current_results->shares[0]); /* easier for a debugger */
-    } else if (!run_shares(command)) {
+        /* A single seed runs without forking, which makes debugging easier. */
+        run_job(command, &current_results->jobs[0]);
+    } else if (!run_jobs(command)) {
         return 2;
     }
-    int status = report(command);
+    int status = print_summary(command);
     (void)munmap(current_results, sizeof *current_results);
     return status;
 }
@@ -347,16 +352,16 @@ int run_seeds_file(const struct run_command *command)
     char line[512];
     int failed = 0;
     int ran = 0;
-    struct share share = {0};
+    struct job job = {0};
     while (fgets(line, sizeof line, file) != NULL) {
         uint64_t seed;
         if (nk_text_parse_u64(nk_bytes_of(line, strcspn(line, " \t\n")), &seed)) {
-            failed += !run_seed(command, seed, &share);
+            failed += !run_seed(command, seed, &job);
             ran++;
         }
     }
     (void)fclose(file);
-    (void)printf("%s: %d seeds of %s\n", failed == 0 ? "clean" : "FAILED", ran,
+    (void)printf("%s: ran %d seeds from %s\n", failed == 0 ? "clean" : "FAILED", ran,
                  command->seeds_file);
     return failed > 0 || ran == 0;
 }

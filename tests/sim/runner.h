@@ -1,26 +1,36 @@
 #pragma once
 
-/* Runs of many seeds. */
+/* Runs batches of seeds and reports the results. */
 
 #include "tests/sim/cluster/world.h"
 
 struct run_command {
-    uint64_t tier; /* 1: Raft groups (consensus/); 2: shardhosts (shardhosts/); 3: clusters */
+    /* 1 runs Raft groups, 2 runs shardhosts, and 3 runs entire clusters. */
+    uint64_t tier;
     uint64_t first;
     uint64_t count;
-    uint64_t jobs; /* processes side by side */
+
+    /* The number of parallel processes. */
+    uint64_t jobs;
     bool keep_going;
     bool backups;
     bool directed;
     bool print_hashes;
-    bool twice;           /* run each seed twice and compare the traces */
-    const char *expected; /* names of checks, with commas: success is that one of them fails.  NULL:
-                           * success is that none does */
+
+    /* Whether to run each seed twice and compare the traces. */
+    bool twice;
+
+    /* A comma-separated list of checks, one of which must fail. If this is NULL, no check may
+     * fail. */
+    const char *expected;
     const char *seeds_file;
-    const char *bug; /* of common/base/injected_bug.h, switched on; NULL: none */
+
+    /* The name of the injected bug, or NULL. */
+    const char *bug;
     struct sim_options options;
 };
 
-/* Exit codes: 0 success, 1 not, 2 it could not be tried. */
+/* Both functions return the exit status, which is 0 on success, 1 on failure and 2 if the seeds
+ * could not be run. */
 int run_seeds(const struct run_command *command);
 int run_seeds_file(const struct run_command *command);

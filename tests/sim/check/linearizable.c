@@ -1,25 +1,35 @@
-/* Depth-first over configurations: which operations are placed, and what the register then holds.
- * An operation may be placed next if it began before every unplaced answered one returned.
+/* Performs a depth-first search over configurations. A configuration consists of the set of
+ * operations that have been placed in the linearization and the resulting register state. An
+ * operation may be placed next if it was invoked before every unplaced completed operation
+ * returned. An operation is "completed" if the client received a response, and "indeterminate"
+ * otherwise.
  *
- * Rules that prune without losing an answer:
+ * The following rules prune the search without changing its result.
  *
- *   1. Versions rise: answered writes are placed in the order of theirs, and the register goes
- *      beyond a version only when all are placed that saw it.
- *   2. A write without an answer whose value was read has the version that came with it, and was
- *      over when the first of those reads was: it is treated as answered.
- *   3. An answered operation that fits and changes nothing is placed at once: whatever order there
- *      is without it, putting it here breaks nothing, and it takes a limit from the others.
- *   4. Another write without an answer is placed only right before an operation that does not fit
- *      without it.  It has no end, so it can wait until then; if no read needs it, it never
- * happened.
- *   5. Of several such writes that would do the same, the one that began first is taken first: its
- *      value was never read.
- *   6. Where the same answered operations led to the same register with fewer or weaker unanswered
- *      ones, all that can follow has been or will be tried there.  Of two that differ only in when
- *      their value expires, the one that expires first is the stronger: to be there or not, as one
- *      likes, from an earlier time on.
+ * Rule 1: Versions increase. Completed writes are therefore placed in version order, and the
+ * register moves past a version only after all operations that observed it have been placed.
  *
- * What is left to try are which unanswered write explains an answer, and when a value expired. */
+ * Rule 2: An indeterminate write whose value was read has the version that the read returned, and
+ * it took effect before the first such read returned. It is treated as completed.
+ *
+ * Rule 3: A completed operation that is legal and does not change the register is placed
+ * immediately. Doing so invalidates no linearization and only relaxes the constraints on the other
+ * operations.
+ *
+ * Rule 4: Any other indeterminate write is placed only directly before an operation that would be
+ * illegal without it. The write has no response, so it can always be postponed. If no operation
+ * needs it, it is assumed never to have taken effect.
+ *
+ * Rule 5: Indeterminate writes with the same effect are interchangeable, because their values were
+ * never read. They are placed in order of invocation.
+ *
+ * Rule 6: A configuration is skipped if the same completed operations have already produced the
+ * same register state using fewer or weaker indeterminate writes. Of two writes that differ only in
+ * their expiration time, the one that expires first is stronger, because its value may be either
+ * present or absent from an earlier time.
+ *
+ * The remaining choices are which indeterminate write explains a response, and when a value
+ * expired. */
 
 #include "tests/sim/check/linearizable.h"
 
@@ -35,13 +45,21 @@
 #define CONFIGURATIONS_MAX ((size_t)8000000)
 #define VALUE_UNREAD       UINT64_MAX
 
-/* An operation as the search sees it. */
+/* An operation and its search state. */
 struct item {
-    struct history_op op; /* with what rule 2 found out */
-    size_t number;        /* in the history */
-    bool answered;
-    size_t rank; /* answered writes: place among them by version; else SIZE_MAX */
-    size_t twin; /* rule 5: the one of the same effect that comes before it; SIZE_MAX: none */
+    /* Includes the version and return time that rule 2 has inferred. */
+    struct history_op op;
+
+    /* The position in the history. */
+    size_t number;
+    bool completed;
+
+    /* The position among the completed writes in version order, or SIZE_MAX for other
+     * operations. */
+    size_t rank;
+
+    /* The preceding write with the same effect (rule 5), or SIZE_MAX. */
+    size_t equivalent;
     bool placed;
 };
 
@@ -49,40 +67,59 @@ struct step {
     struct history_cell before;
     struct history_cell base_before;
     bool chain_before;
-    bool only; /* rule 3: there is no other way from here */
+
+    /* Set if rule 3 forced this step, so that there is no alternative to try. */
+    bool forced;
     size_t item;
 };
 
 struct search {
-    struct item *items; /* answered ones first, each part in order of `invoked` */
-    size_t answered_count;
+    /* The completed operations in order of invocation, followed by the indeterminate writes. */
+    struct item *items;
+    size_t completed_count;
     size_t count;
-    size_t first_open; /* answered items before it are placed */
-    size_t answered_left;
-    size_t rank_next; /* of the next answered write */
+
+    /* All completed items before this position have been placed. */
+    size_t first_open;
+    size_t completed_left;
+
+    /* The rank of the next completed write. */
+    size_t rank_next;
 
     struct history_cell cell;
-    bool chain;               /* the last step was an unanswered write: what follows must need it */
-    struct history_cell base; /* while chain: the register before it */
+
+    /* Set if the last step placed an indeterminate write, which the next operation must need (rule
+     * 4). */
+    bool chain;
+
+    /* If `chain` is set, the register state before that write. */
+    struct history_cell base;
 
     struct step *steps;
     size_t depth;
     size_t deepest;
     size_t stuck;
 
-    uint64_t placed_hash; /* sum over the placed answered items */
-    uint64_t *used;       /* bit set of the placed unanswered items */
-    uint64_t *useful;     /* those of them that would still be of use, had they not been used */
-    uint64_t *families;   /* bit set: a family of unanswered items starts there */
+    /* The sum of the hashes of the placed completed items. */
+    uint64_t placed_hash;
+
+    /* A bitmap of the indeterminate writes that have been placed. */
+    uint64_t *used;
+
+    /* The subset of `used` that could still be placed if it had not been used. */
+    uint64_t *useful;
+
+    /* A bitmap that marks the first write of each family of indeterminate writes. */
+    uint64_t *families;
     size_t used_words;
     struct history_visits visits;
 };
 
 /* ---- Preparation ---- */
 
-static bool is_answered_write(const struct item *item)
+static bool is_completed_write(const struct item *item)
 {
-    return item->answered && item->op.outcome != HISTORY_MISMATCH &&
+    return item->completed && item->op.outcome != HISTORY_MISMATCH &&
            item->op.outcome != HISTORY_EXISTS && item->op.kind != HISTORY_GET;
 }
 
@@ -97,18 +134,18 @@ static struct item *writer_of_version(struct search *search, struct history_vers
     return NULL;
 }
 
-static struct item *unanswered_writer_of_value(struct search *search, uint64_t value)
+static struct item *indeterminate_writer_of_value(struct search *search, uint64_t value)
 {
     for (size_t i = 0; i < search->count; i++) {
         struct item *item = &search->items[i];
-        if (!item->answered && item->op.value == value && history_no_version(item->op.version)) {
+        if (!item->completed && item->op.value == value && history_no_version(item->op.version)) {
             return item;
         }
     }
     return NULL;
 }
 
-/* Rule 2. */
+/* Infers the versions of indeterminate writes from the reads that observed them (rule 2). */
 static void learn_from_reads(struct search *search)
 {
     for (size_t i = 0; i < search->count; i++) {
@@ -118,7 +155,7 @@ static void learn_from_reads(struct search *search)
         }
         struct item *writer = writer_of_version(search, read->version);
         if (writer == NULL) {
-            writer = unanswered_writer_of_value(search, read->value);
+            writer = indeterminate_writer_of_value(search, read->value);
         }
         if (writer != NULL && writer->op.outcome == HISTORY_UNKNOWN) {
             writer->op.version = read->version;
@@ -128,7 +165,7 @@ static void learn_from_reads(struct search *search)
     }
     for (size_t i = 0; i < search->count; i++) {
         struct item *item = &search->items[i];
-        item->answered = item->answered || !history_no_version(item->op.version);
+        item->completed = item->completed || !history_no_version(item->op.version);
     }
 }
 
@@ -142,7 +179,7 @@ static bool same_family(const struct history_op *a, const struct history_op *b)
     return a->kind == b->kind && history_same_version(a->expected, b->expected);
 }
 
-/* By family, and in each the strongest first. */
+/* Orders writes by family, with the strongest write of each family first. */
 static int compare_strength(const struct history_op *a, const struct history_op *b)
 {
     if (a->kind != b->kind) {
@@ -159,29 +196,30 @@ static int compare_items(const void *left, const void *right)
 {
     const struct item *a = left;
     const struct item *b = right;
-    if (a->answered != b->answered) {
-        return a->answered ? -1 : 1;
+    if (a->completed != b->completed) {
+        return a->completed ? -1 : 1;
     }
-    int order = a->answered ? 0 : compare_strength(&a->op, &b->op);
+    int order = a->completed ? 0 : compare_strength(&a->op, &b->op);
     if (order == 0) {
         order = compare_u64(a->op.invoked, b->op.invoked);
     }
     return order != 0 ? order : compare_u64(a->number, b->number);
 }
 
-/* Rule 1.  False: two writes got the same index. */
+/* Ranks the completed writes by version (rule 1). Returns false if two writes have the same
+ * index. */
 static bool rank_writes(struct search *search)
 {
-    for (size_t i = 0; i < search->answered_count; i++) {
+    for (size_t i = 0; i < search->completed_count; i++) {
         struct item *item = &search->items[i];
         item->rank = SIZE_MAX;
-        if (!is_answered_write(item)) {
+        if (!is_completed_write(item)) {
             continue;
         }
         item->rank = 0;
-        for (size_t j = 0; j < search->answered_count; j++) {
+        for (size_t j = 0; j < search->completed_count; j++) {
             const struct item *other = &search->items[j];
-            if (j == i || !is_answered_write(other)) {
+            if (j == i || !is_completed_write(other)) {
                 continue;
             }
             if (other->op.version.index == item->op.version.index) {
@@ -194,28 +232,28 @@ static bool rank_writes(struct search *search)
     return true;
 }
 
-/* Rules 5 and 6. */
-static void find_twins(struct search *search)
+/* Groups the indeterminate writes into families and links equivalent writes (rules 5 and 6). */
+static void group_equivalent_writes(struct search *search)
 {
-    search->used_words = (search->count - search->answered_count) / 64 + 1;
+    search->used_words = (search->count - search->completed_count) / 64 + 1;
     search->used = nk_alloc_zero(search->used_words, sizeof(uint64_t));
     search->useful = nk_alloc_zero(search->used_words, sizeof(uint64_t));
     search->families = nk_alloc_zero(search->used_words, sizeof(uint64_t));
-    for (size_t i = search->answered_count; i < search->count; i++) {
+    for (size_t i = search->completed_count; i < search->count; i++) {
         struct item *item = &search->items[i];
-        const struct history_op *before = i > search->answered_count ? &item[-1].op : NULL;
+        const struct history_op *before = i > search->completed_count ? &item[-1].op : NULL;
         item->op.value = item->op.value != 0 ? VALUE_UNREAD : 0;
-        item->twin = SIZE_MAX;
+        item->equivalent = SIZE_MAX;
         if (before == NULL || !same_family(before, &item->op)) {
-            size_t bit = i - search->answered_count;
+            size_t bit = i - search->completed_count;
             search->families[bit / 64] |= UINT64_C(1) << (bit % 64);
         } else if (before->expires_first == item->op.expires_first) {
-            item->twin = i - 1;
+            item->equivalent = i - 1;
         }
     }
 }
 
-static bool prepare(struct search *search, const struct history_op *ops, size_t count)
+static bool prepare_search(struct search *search, const struct history_op *ops, size_t count)
 {
     memset(search, 0, sizeof *search);
     search->items = nk_alloc_zero(count + 1, sizeof *search->items);
@@ -224,11 +262,11 @@ static bool prepare(struct search *search, const struct history_op *ops, size_t 
         struct item *item = &search->items[search->count];
         item->op = ops[i];
         item->number = i;
-        item->answered = ops[i].outcome != HISTORY_UNKNOWN;
-        if (item->answered) {
+        item->completed = ops[i].outcome != HISTORY_UNKNOWN;
+        if (item->completed) {
             search->count++;
         } else if (ops[i].kind != HISTORY_GET) {
-            /* It may come whenever it likes. */
+            /* An indeterminate write may take effect at any later time. */
             item->op.version = (struct history_version){0, 0};
             item->op.returned = UINT64_MAX;
             item->op.time_min = 0;
@@ -239,59 +277,60 @@ static bool prepare(struct search *search, const struct history_op *ops, size_t 
     }
     learn_from_reads(search);
     qsort(search->items, search->count, sizeof *search->items, compare_items);
-    while (search->answered_count < search->count &&
-           search->items[search->answered_count].answered) {
-        search->answered_count++;
+    while (search->completed_count < search->count &&
+           search->items[search->completed_count].completed) {
+        search->completed_count++;
     }
-    search->answered_left = search->answered_count;
-    find_twins(search);
+    search->completed_left = search->completed_count;
+    group_equivalent_writes(search);
     search->steps = nk_alloc_zero(search->count + 1, sizeof *search->steps);
     history_visits_init(&search->visits, search->used_words, search->families);
     return rank_writes(search);
 }
 
-/* ---- The search ---- */
+/* ---- Search ---- */
 
 static void set_placed(struct search *search, size_t i, bool placed)
 {
     struct item *item = &search->items[i];
     NK_ASSERT(item->placed != placed);
     item->placed = placed;
-    if (!item->answered) {
-        size_t bit = i - search->answered_count;
+    if (!item->completed) {
+        size_t bit = i - search->completed_count;
         search->used[bit / 64] ^= UINT64_C(1) << (bit % 64);
         return;
     }
     uint64_t number = item->number;
     uint64_t hash = nk_xxh64(nk_bytes_of(&number, sizeof number), 1);
     search->placed_hash += placed ? hash : (uint64_t)0 - hash;
-    search->answered_left += placed ? (size_t)-1 : 1;
+    search->completed_left += placed ? (size_t)-1 : 1;
     if (item->rank != SIZE_MAX) {
         search->rank_next = placed ? item->rank + 1 : item->rank;
     }
     search->first_open = i < search->first_open ? i : search->first_open;
-    while (search->first_open < search->answered_count &&
+    while (search->first_open < search->completed_count &&
            search->items[search->first_open].placed) {
         search->first_open++;
     }
 }
 
-/* An unanswered write that expects a version which is gone for good can never be placed. */
-static bool is_useless(const struct search *search, const struct item *item)
+/* Returns whether an indeterminate write expects a version that has been superseded, so that it can
+ * never be placed. */
+static bool is_obsolete(const struct search *search, const struct item *item)
 {
     const struct history_cell *cell = &search->cell;
     struct history_version expected = item->op.expected;
-    bool shown = cell->value != 0 && history_same_version(cell->version, expected);
-    return !history_no_version(expected) && expected.index <= cell->index_last && !shown;
+    bool current = cell->value != 0 && history_same_version(cell->version, expected);
+    return !history_no_version(expected) && expected.index <= cell->index_last && !current;
 }
 
-/* Whether the present configuration is new; remembers it. */
-static bool is_new(struct search *search)
+/* Records the current configuration and returns whether it is new. */
+static bool visit_configuration(struct search *search)
 {
     memcpy(search->useful, search->used, search->used_words * sizeof(uint64_t));
-    for (size_t i = search->answered_count; i < search->count; i++) {
-        if (is_useless(search, &search->items[i])) {
-            size_t bit = i - search->answered_count;
+    for (size_t i = search->completed_count; i < search->count; i++) {
+        if (is_obsolete(search, &search->items[i])) {
+            size_t bit = i - search->completed_count;
             search->useful[bit / 64] &= ~(UINT64_C(1) << (bit % 64));
         }
     }
@@ -302,12 +341,13 @@ static bool is_new(struct search *search)
     return history_visits_add(&search->visits, hash | 1, search->useful);
 }
 
-/* The first return among the unplaced: who began later must wait. */
-static uint64_t horizon(const struct search *search)
+/* Returns the earliest return time of an unplaced operation. Operations invoked later cannot be
+ * placed yet. */
+static uint64_t earliest_return(const struct search *search)
 {
     uint64_t first = UINT64_MAX;
     for (size_t i = search->first_open;
-         i < search->answered_count && search->items[i].op.invoked < first; i++) {
+         i < search->completed_count && search->items[i].op.invoked < first; i++) {
         const struct item *item = &search->items[i];
         if (!item->placed && item->op.returned < first) {
             first = item->op.returned;
@@ -316,32 +356,33 @@ static uint64_t horizon(const struct search *search)
     return first;
 }
 
-/* The register holds nothing that could still turn out to be one version or another. */
-static bool is_settled(const struct history_cell *cell)
+/* Returns whether the register is empty or its version is known. */
+static bool has_known_version(const struct history_cell *cell)
 {
     return cell->value == 0 || !history_no_version(cell->version);
 }
 
-/* The version that the operation saw in the register, if it did not make it: its index, or 0. */
+/* Returns the index of the existing version that the operation observed, or 0. */
 static uint64_t index_seen(const struct history_op *op)
 {
     if (op->kind == HISTORY_GET) {
         return op->version.index;
     }
-    bool refused = op->outcome == HISTORY_MISMATCH || op->outcome == HISTORY_EXISTS;
-    return refused ? op->found.index : 0;
+    bool rejected = op->outcome == HISTORY_MISMATCH || op->outcome == HISTORY_EXISTS;
+    return rejected ? op->found.index : 0;
 }
 
-/* What it fits may depend on which version that is. */
-static bool names_version(const struct history_op *op)
+/* Returns whether the operation's result can depend on the register's version. */
+static bool depends_on_version(const struct history_op *op)
 {
     return index_seen(op) != 0 || !history_no_version(op->expected);
 }
 
-/* Rule 1: only `item` still has to see a version below `index`. */
-static bool is_past(const struct search *search, const struct item *item, uint64_t index)
+/* Returns whether `item` is the only unplaced operation that observed a version below `index` (rule
+ * 1). */
+static bool is_last_observer(const struct search *search, const struct item *item, uint64_t index)
 {
-    for (size_t i = search->first_open; i < search->answered_count; i++) {
+    for (size_t i = search->first_open; i < search->completed_count; i++) {
         const struct item *other = &search->items[i];
         uint64_t seen = index_seen(&other->op);
         if (!other->placed && other != item && seen != 0 && seen < index) {
@@ -351,33 +392,36 @@ static bool is_past(const struct search *search, const struct item *item, uint64
     return true;
 }
 
-/* Whether the item may come next, and what the register holds then. */
+/* Returns whether the item can be placed next, and stores the resulting register state. */
 static bool can_place(const struct search *search, const struct item *item, uint64_t limit,
                       struct history_cell *out_after)
 {
     if (item->placed || item->op.invoked >= limit ||
-        (item->answered && item->rank != SIZE_MAX && item->rank != search->rank_next) ||
-        (!item->answered && item->twin != SIZE_MAX && !search->items[item->twin].placed) ||
+        (item->completed && item->rank != SIZE_MAX && item->rank != search->rank_next) ||
+        (!item->completed && item->equivalent != SIZE_MAX &&
+         !search->items[item->equivalent].placed) ||
         !history_fits(&search->cell, &item->op, out_after)) {
         return false;
     }
     if (out_after->index_last > search->cell.index_last &&
-        !is_past(search, item, out_after->index_last)) {
+        !is_last_observer(search, item, out_after->index_last)) {
         return false;
     }
     struct history_cell without;
-    if (search->chain && (is_settled(&search->base) || !names_version(&item->op)) &&
+    if (search->chain && (has_known_version(&search->base) || !depends_on_version(&item->op)) &&
         history_fits(&search->base, &item->op, &without)) {
-        return false; /* rule 4 */
+        /* The operation does not need the preceding indeterminate write (rule 4). */
+        return false;
     }
-    return item->answered || !history_cells_equal(&search->cell, out_after);
+    return item->completed || !history_cells_equal(&search->cell, out_after);
 }
 
-/* Rule 3; the number of items if there is none. */
-static size_t find_harmless(const struct search *search, uint64_t limit)
+/* Returns a legal operation that does not change the register (rule 3), or the number of items if
+ * there is none. */
+static size_t find_read_only(const struct search *search, uint64_t limit)
 {
     for (size_t i = search->first_open;
-         i < search->answered_count && search->items[i].op.invoked < limit; i++) {
+         i < search->completed_count && search->items[i].op.invoked < limit; i++) {
         struct history_cell after;
         if (can_place(search, &search->items[i], limit, &after) &&
             history_cells_equal(&search->cell, &after)) {
@@ -387,9 +431,10 @@ static size_t find_harmless(const struct search *search, uint64_t limit)
     return search->count;
 }
 
-/* The next way on from number `from`; the number of items if there is none. */
-static size_t find_way(const struct search *search, uint64_t limit, size_t from,
-                       struct history_cell *out_after)
+/* Returns the first item at or after `from` that can be placed, or the number of items if there is
+ * none. */
+static size_t find_next_candidate(const struct search *search, uint64_t limit, size_t from,
+                                  struct history_cell *out_after)
 {
     for (size_t i = from > search->first_open ? from : search->first_open; i < search->count; i++) {
         if (can_place(search, &search->items[i], limit, out_after)) {
@@ -399,22 +444,23 @@ static size_t find_way(const struct search *search, uint64_t limit, size_t from,
     return search->count;
 }
 
-static void go(struct search *search, size_t i, const struct history_cell *after, bool only)
+static void push_step(struct search *search, size_t i, const struct history_cell *after,
+                      bool forced)
 {
     search->steps[search->depth++] = (struct step){
         .before = search->cell,
         .base_before = search->base,
         .chain_before = search->chain,
-        .only = only,
+        .forced = forced,
         .item = i,
     };
     set_placed(search, i, true);
     search->base = search->cell;
-    search->chain = !search->items[i].answered;
+    search->chain = !search->items[i].completed;
     search->cell = *after;
 }
 
-static const struct step *back(struct search *search)
+static const struct step *pop_step(struct search *search)
 {
     const struct step *step = &search->steps[--search->depth];
     set_placed(search, step->item, false);
@@ -424,14 +470,14 @@ static const struct step *back(struct search *search)
     return step;
 }
 
-static void note_stuck(struct search *search)
+static void record_dead_end(struct search *search)
 {
     if (search->depth < search->deepest) {
         return;
     }
     search->deepest = search->depth;
     search->stuck = search->first_open;
-    for (size_t i = search->first_open; i < search->answered_count; i++) {
+    for (size_t i = search->first_open; i < search->completed_count; i++) {
         if (!search->items[i].placed &&
             search->items[i].op.returned < search->items[search->stuck].op.returned) {
             search->stuck = i;
@@ -439,43 +485,43 @@ static void note_stuck(struct search *search)
     }
 }
 
-static enum history_verdict run(struct search *search)
+static enum history_verdict run_search(struct search *search)
 {
     size_t from = 0;
     for (;;) {
-        if (search->answered_left == 0) {
+        if (search->completed_left == 0) {
             return HISTORY_LINEARIZABLE;
         }
-        uint64_t limit = horizon(search);
+        uint64_t limit = earliest_return(search);
         size_t i = search->count;
-        bool only = false;
+        bool forced = false;
         struct history_cell after = search->cell;
         if (from == 0) {
-            i = find_harmless(search, limit);
-            only = i < search->count;
+            i = find_read_only(search, limit);
+            forced = i < search->count;
         }
-        if (!only) {
-            i = find_way(search, limit, from, &after);
+        if (!forced) {
+            i = find_next_candidate(search, limit, from, &after);
         }
         if (i < search->count) {
-            go(search, i, &after, only);
+            push_step(search, i, &after, forced);
             from = 0;
             if (search->visits.item_count >= CONFIGURATIONS_MAX) {
                 return HISTORY_UNDECIDED;
             }
-            if (is_new(search)) {
+            if (visit_configuration(search)) {
                 continue;
             }
         } else {
-            note_stuck(search);
+            record_dead_end(search);
         }
         const struct step *step;
         do {
             if (search->depth == 0) {
                 return HISTORY_VIOLATION;
             }
-            step = back(search);
-        } while (step->only);
+            step = pop_step(search);
+        } while (step->forced);
         from = step->item + 1;
     }
 }
@@ -485,8 +531,8 @@ enum history_verdict history_check(const struct history_op *ops, size_t count,
 {
     struct search search;
     enum history_verdict verdict = HISTORY_VIOLATION;
-    if (prepare(&search, ops, count)) {
-        verdict = run(&search);
+    if (prepare_search(&search, ops, count)) {
+        verdict = run_search(&search);
     }
     if (out_report != NULL) {
         out_report->stuck = search.count > 0 ? search.items[search.stuck].number : 0;

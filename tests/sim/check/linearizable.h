@@ -1,11 +1,11 @@
 #pragma once
 
-/* Is there an order of the operations on one key, consistent with real time, in which a single
- * register with versions would have given exactly these answers?
+/* Checks whether the operations on one key are linearizable with respect to a versioned register.
  *
- * Keys are independent, so each is checked alone (Herlihy and Wing 1990, locality).  The search is
- * that of Wing and Gong 1993 with Lowe's memory of configurations seen (2017), and with six rules
- * that leave it little to search; linearizable.c says why each of them is safe. */
+ * Keys are checked separately, because linearizability is a local property (Herlihy and Wing,
+ * 1990). The search is that of Wing and Gong (1993) with Lowe's memoization of visited
+ * configurations (2017). linearizable.c describes six additional pruning rules and explains why
+ * each is safe. */
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -14,16 +14,22 @@
 enum history_kind {
     HISTORY_GET,
     HISTORY_PUT,
-    HISTORY_CAS,    /* put with if_match */
-    HISTORY_CREATE, /* put with if_match {0,0} */
+    /* A put with if_match. */
+    HISTORY_CAS,
+    /* A put with if_match set to {0, 0}. */
+    HISTORY_CREATE,
     HISTORY_DELETE,
 };
 
 enum history_outcome {
-    HISTORY_UNKNOWN,  /* it may have happened, at any time after its start, or never */
-    HISTORY_DONE,     /* the answer says it happened; gets: they answered */
-    HISTORY_MISMATCH, /* CAS: `found` is not what was expected */
-    HISTORY_EXISTS,   /* create: the key was there, at `found` */
+    /* The operation may have taken effect at any time after its invocation, or never. */
+    HISTORY_UNKNOWN,
+    /* The operation succeeded. */
+    HISTORY_DONE,
+    /* A conditional write failed, because `found` differs from `expected`. */
+    HISTORY_MISMATCH,
+    /* A create failed, because the key existed with version `found`. */
+    HISTORY_EXISTS,
 };
 
 struct history_version {
@@ -34,37 +40,64 @@ struct history_version {
 struct history_op {
     enum history_kind kind;
     enum history_outcome outcome;
-    uint64_t invoked; /* order of events: op a was over before op b began: a.returned < b.invoked */
-    uint64_t returned;               /* UINT64_MAX when unknown */
-    uint64_t value;                  /* writes: unique, > 0; gets: what they saw, 0 missing */
-    struct history_version version;  /* done: of the write; get: of what it saw */
-    struct history_version expected; /* CAS, delete with a precondition; else {0,0} */
-    struct history_version found;    /* mismatch, exists; {0,0} missing */
-    bool tombstoned;                 /* delete: a live key was there */
 
-    /* Expiry, in ms.  A value with a time to live may be gone for an operation whose time_max
-     * reaches expires_first, and must be for one whose time_min reaches expires_last.  The first
-     * two may be taken from another clock than the last two. */
-    uint64_t expires_first; /* writes with ttl: the earliest end of their life; 0: none */
-    uint64_t expires_last;  /* the latest; UINT64_MAX when unknown */
-    uint64_t time_max;      /* when the operation was over */
-    uint64_t time_min;      /* when it began; 0: not known */
+    /* Logical timestamps. Operation a precedes operation b if a.returned < b.invoked. */
+    uint64_t invoked;
+
+    /* UINT64_MAX if the outcome is unknown. */
+    uint64_t returned;
+
+    /* For a write, a unique positive number. For a get, the value read, or 0 if the key was
+     * missing. */
+    uint64_t value;
+
+    /* The version that a successful write created or a get returned. */
+    struct history_version version;
+
+    /* The precondition of a conditional put or delete, and {0, 0} otherwise. */
+    struct history_version expected;
+
+    /* The version that a failed condition found, or {0, 0} if the key was missing. */
+    struct history_version found;
+
+    /* Whether a delete found an existing key. */
+    bool tombstoned;
+
+    /* The remaining fields are in milliseconds. A value may have expired for an operation with
+     * time_max >= expires_first, and must have expired for an operation with time_min >=
+     * expires_last. The two comparisons may use different clocks.
+     *
+     * expires_first is 0 if the write has no TTL, and expires_last is UINT64_MAX if it is
+     * unknown. */
+    uint64_t expires_first;
+    uint64_t expires_last;
+
+    /* When the operation returned. */
+    uint64_t time_max;
+
+    /* When the operation was invoked, or 0 if that is unknown. */
+    uint64_t time_min;
 };
 
 enum history_verdict {
     HISTORY_LINEARIZABLE,
     HISTORY_VIOLATION,
-    HISTORY_UNDECIDED, /* too many configurations: counts as a failure of the checker */
+    /* The search exceeded its limit on configurations. Callers treat this as a failure. */
+    HISTORY_UNDECIDED,
 };
 
 struct history_report {
-    size_t stuck;          /* violation: the first operation that no order could pass */
-    size_t configurations; /* how many were looked at */
+    /* After a violation, the first operation that could not be linearized. */
+    size_t stuck;
+
+    /* The number of configurations visited. */
+    size_t configurations;
 };
 
-/* `ops` in order of `invoked`, equal ones allowed.  `out_report` may be NULL. */
+/* Checks a history, which must be sorted by `invoked`. Equal timestamps are allowed. `out_report`
+ * may be NULL. */
 enum history_verdict history_check(const struct history_op *ops, size_t count,
                                    struct history_report *out_report);
 
-/* Prints what surrounds the operation `stuck`, for people. */
+/* Prints the operations around `stuck` to standard output. */
 void history_print(const struct history_op *ops, size_t count, size_t stuck);

@@ -1,5 +1,5 @@
-/* Nodes without requests: every process is well and ready, the cluster view shows
- * what there is, nothing waits, and on the disks is what must be there and not more. */
+/* Checks an idle cluster. Every process must be healthy and ready, the cluster views must be
+ * accurate, no request may be pending, and the Raft log must have been truncated. */
 
 #include "common/observe/observe.h"
 #include "services/gateway/gateway.h"
@@ -9,14 +9,14 @@
 
 #include <stdlib.h>
 
-/* SEGMENTS_CALM of services/shardhost/log_space.c, what a flush under way still holds, and what is
- * kept for other nodes (profile.c). */
+/* The limit covers the segments that log truncation normally leaves, those that a flush in progress
+ * still needs, and those retained for offline followers (see profile.c). */
 #define SEGMENTS_MAX       12
 
 /* The largest size of a shard's STATE record in the Raft log, with three members. */
 #define STATE_RECORD_BYTES 128
 
-static bool healthy(struct sim_process *process, struct nk_text *reason)
+static bool is_healthy(struct sim_process *process, struct nk_text *reason)
 {
     nk_text_add(reason, process->name);
     if (process->role == NULL) {
@@ -59,8 +59,8 @@ double sim_metric(struct sim_process *process, const char *name)
     return value;
 }
 
-static bool at_most(struct sim_process *process, const char *name, double limit,
-                    struct nk_text *reason)
+static bool metric_at_most(struct sim_process *process, const char *name, double limit,
+                           struct nk_text *reason)
 {
     double value = sim_metric(process, name);
     if (value >= 0 && value <= limit) {
@@ -76,34 +76,34 @@ static bool at_most(struct sim_process *process, const char *name, double limit,
     return false;
 }
 
-/* The texts that operators read are there, and of this node. */
-static bool names_node(const struct sim_node *node, struct nk_buf *text, const char *what,
-                       struct nk_text *reason)
+/* Returns whether `text` mentions the node ID, and frees `text`. */
+static bool mentions_node(const struct sim_node *node, struct nk_buf *text, const char *what,
+                          struct nk_text *reason)
 {
     nk_buf_append_u8(text, '\0');
     bool has = strstr((const char *)text->data, node->node_id) != NULL;
     if (!has) {
         nk_text_add(reason, what);
-        nk_text_add(reason, " does not name the node");
+        nk_text_add(reason, " does not contain the node ID");
     }
     nk_buf_deinit(text);
     return has;
 }
 
-static bool tells(struct sim_node *node, struct nk_text *reason)
+static bool status_pages_mention_node(struct sim_node *node, struct nk_text *reason)
 {
     struct nk_buf text = {0};
     gateway_view_json(node->processes[SIM_GATEWAY].role, &(struct nk_http_client){0}, &text);
-    if (!names_node(node, &text, "the gateway's view", reason)) {
+    if (!mentions_node(node, &text, "the gateway's view", reason)) {
         return false;
     }
     gossip_cluster_json(node->processes[SIM_GOSSIP].role, &(struct nk_http_client){0}, &text);
-    if (!names_node(node, &text, "gossip's view", reason)) {
+    if (!mentions_node(node, &text, "gossip's view", reason)) {
         return false;
     }
     for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
         nk_health_json(node->processes[which].context.health, &text);
-        if (!names_node(node, &text, "health", reason)) {
+        if (!mentions_node(node, &text, "the health report", reason)) {
             return false;
         }
     }
@@ -118,26 +118,26 @@ static uint64_t segments_max(const struct nk_config *config)
     return SEGMENTS_MAX + 2 * state_bytes / config->raft.segment_bytes;
 }
 
-static bool node_quiet(struct sim_node *node, struct nk_text *reason)
+static bool node_is_quiescent(struct sim_node *node, struct nk_text *reason)
 {
     for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
         size_t size = reason->size;
-        if (!healthy(&node->processes[which], reason)) {
+        if (!is_healthy(&node->processes[which], reason)) {
             return false;
         }
         reason->size = size;
         reason->data[size] = '\0';
     }
-    return tells(node, reason) &&
-           at_most(&node->processes[SIM_GATEWAY], "gateway_inflight_requests", 1, reason) &&
-           at_most(&node->processes[SIM_SHARDHOST], "wal_segment_count",
-                   segments_max(node->processes[SIM_SHARDHOST].context.config), reason);
+    return status_pages_mention_node(node, reason) &&
+           metric_at_most(&node->processes[SIM_GATEWAY], "gateway_inflight_requests", 1, reason) &&
+           metric_at_most(&node->processes[SIM_SHARDHOST], "wal_segment_count",
+                          segments_max(node->processes[SIM_SHARDHOST].context.config), reason);
 }
 
-bool sim_quiet(struct sim_world *world, struct nk_text *reason)
+bool sim_is_quiescent(struct sim_world *world, struct nk_text *reason)
 {
     for (size_t i = 0; i < world->node_count; i++) {
-        if (!node_quiet(&world->nodes[i], reason)) {
+        if (!node_is_quiescent(&world->nodes[i], reason)) {
             return false;
         }
     }

@@ -1,4 +1,5 @@
-/* A value with a time to live is gone, for good, from the first operation on that saw it gone. */
+/* Expiration is irreversible. Once an operation has observed that a value expired, the value is
+ * missing for all later operations. */
 
 #include "tests/sim/check/register.h"
 
@@ -6,8 +7,8 @@
 
 #include "common/base/hash.h"
 
-/* The register shows `version`; false if it cannot. */
-static bool shows(struct history_cell *cell, struct history_version version)
+/* Returns whether the register can have `version`. If its version was unknown, it is set. */
+static bool observe_version(struct history_cell *cell, struct history_version version)
 {
     if (!history_no_version(cell->version)) {
         return history_same_version(cell->version, version);
@@ -20,7 +21,7 @@ static bool shows(struct history_cell *cell, struct history_version version)
     return true;
 }
 
-static void empty(struct history_cell *cell)
+static void clear_register(struct history_cell *cell)
 {
     cell->value = 0;
     cell->version = (struct history_version){0, 0};
@@ -29,7 +30,7 @@ static void empty(struct history_cell *cell)
     cell->expired = false;
 }
 
-/* The operation finds nothing: true if there is nothing, or if it may have expired by then. */
+/* Returns whether the key is missing or may have expired by the end of the operation. */
 static bool is_missing(struct history_cell *cell, const struct history_op *op)
 {
     if (cell->value == 0) {
@@ -51,7 +52,8 @@ static bool is_present(const struct history_cell *cell, const struct history_op 
 static bool raise_version(struct history_cell *cell, const struct history_op *op)
 {
     if (history_no_version(op->version)) {
-        return true; /* not known */
+        /* The version is unknown. */
+        return true;
     }
     if (op->version.index <= cell->index_last) {
         return false;
@@ -75,16 +77,16 @@ static bool apply_get(struct history_cell *cell, const struct history_op *op)
     if (op->value == 0) {
         return is_missing(cell, op);
     }
-    return is_present(cell, op) && cell->value == op->value && shows(cell, op->version);
+    return is_present(cell, op) && cell->value == op->value && observe_version(cell, op->version);
 }
 
-/* A write that found another version than it expected. */
+/* Applies a conditional write that failed because of a version mismatch. */
 static bool apply_mismatch(struct history_cell *cell, const struct history_op *op)
 {
     if (history_no_version(op->found)) {
         return is_missing(cell, op);
     }
-    return is_present(cell, op) && shows(cell, op->found) &&
+    return is_present(cell, op) && observe_version(cell, op->found) &&
            !history_same_version(op->found, op->expected);
 }
 
@@ -93,13 +95,13 @@ static bool apply_cas(struct history_cell *cell, const struct history_op *op)
     if (op->outcome == HISTORY_MISMATCH) {
         return apply_mismatch(cell, op);
     }
-    return is_present(cell, op) && shows(cell, op->expected) && write_value(cell, op);
+    return is_present(cell, op) && observe_version(cell, op->expected) && write_value(cell, op);
 }
 
 static bool apply_create(struct history_cell *cell, const struct history_op *op)
 {
     if (op->outcome == HISTORY_EXISTS) {
-        return is_present(cell, op) && shows(cell, op->found);
+        return is_present(cell, op) && observe_version(cell, op->found);
     }
     return is_missing(cell, op) && write_value(cell, op);
 }
@@ -109,18 +111,19 @@ static bool apply_delete(struct history_cell *cell, const struct history_op *op)
     if (op->outcome == HISTORY_MISMATCH) {
         return apply_mismatch(cell, op);
     }
-    if (!history_no_version(op->expected) && !(is_present(cell, op) && shows(cell, op->expected))) {
+    if (!history_no_version(op->expected) &&
+        !(is_present(cell, op) && observe_version(cell, op->expected))) {
         return false;
     }
     if (op->outcome == HISTORY_DONE &&
         (op->tombstoned ? !is_present(cell, op) : !is_missing(cell, op))) {
         return false;
     }
-    empty(cell);
+    clear_register(cell);
     return raise_version(cell, op);
 }
 
-static bool apply(struct history_cell *cell, const struct history_op *op)
+static bool apply_operation(struct history_cell *cell, const struct history_op *op)
 {
     switch (op->kind) {
     case HISTORY_GET:
@@ -141,7 +144,7 @@ bool history_fits(const struct history_cell *cell, const struct history_op *op,
                   struct history_cell *out_after)
 {
     *out_after = *cell;
-    return apply(out_after, op);
+    return apply_operation(out_after, op);
 }
 
 bool history_cells_equal(const struct history_cell *a, const struct history_cell *b)

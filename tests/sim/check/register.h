@@ -1,20 +1,29 @@
 #pragma once
 
-/* The register that a key is: what it holds, and whether an operation's answer fits. */
+/* The sequential specification of a key, which is a versioned register with expiration. */
 
 #include "tests/sim/check/linearizable.h"
 
 struct history_cell {
-    uint64_t value;                 /* 0: missing */
-    struct history_version version; /* {0,0} while not known */
-    uint64_t index_last;            /* highest version index seen, also of deletes */
-    uint64_t expires_first;         /* 0: never */
+    /* 0 if the key is missing. */
+    uint64_t value;
+
+    /* {0, 0} while the version is unknown. */
+    struct history_version version;
+
+    /* The highest version index so far, including those of deletes. */
+    uint64_t index_last;
+
+    /* 0 if the value never expires. */
+    uint64_t expires_first;
     uint64_t expires_last;
-    bool expired; /* a read saw that it was gone */
+
+    /* Set once an operation has observed that the value expired. */
+    bool expired;
 };
 
-/* Whether `op` can come next; *out_after is the register after it.  A write whose version is not
- * known leaves it open until a read names it. */
+/* Returns whether `op` is legal in state `cell`, and stores the next state in *out_after. After a
+ * write with an unknown version, the first operation that observes the version determines it. */
 bool history_fits(const struct history_cell *cell, const struct history_op *op,
                   struct history_cell *out_after);
 

@@ -19,7 +19,7 @@ static const char *group_defect(void *const *hosts, size_t count, uint32_t shard
         return " has no leader";
     }
     if (leader->voter_count < wanted || leader->voter_count != leader->store_count) {
-        return " has too few voters, or a learner";
+        return " has too few voters or still has a learner";
     }
     size_t current = 0;
     for (size_t i = 0; i < found; i++) {
@@ -29,12 +29,12 @@ static const char *group_defect(void *const *hosts, size_t count, uint32_t shard
         }
     }
     return current < leader->store_count ? " has a member that is missing or behind"
-           : current < found             ? " has a replica that is no member"
+           : current < found             ? " has a replica that is not a member"
                                          : NULL;
 }
 
-bool sim_groups_whole(void *const *hosts, size_t count, const struct nk_config *config,
-                      struct nk_text *reason)
+bool sim_groups_fully_replicated(void *const *hosts, size_t count, const struct nk_config *config,
+                                 struct nk_text *reason)
 {
     size_t wanted = nk_min_size(count, config->cluster.replication_factor);
     for (uint32_t shard = 0; shard <= config->cluster.total_shards; shard++) {

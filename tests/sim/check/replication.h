@@ -1,12 +1,12 @@
 #pragma once
 
-/* Whether the groups of some shardhosts are whole.  For tiers 2 and 3. */
+/* Checks that all Raft groups are fully replicated. Tiers 2 and 3 use this check. */
 
 #include "common/base/text.h"
 #include "common/config/config.h"
 
-/* Each shard has a leader and as many voters as it should.  Every member runs on one
- * of the hosts and has applied the whole log, and the hosts have no other replica.  `hosts`: the
- * roles of three or more shardhosts, all running.  `reason`: gets what is missing. */
-bool sim_groups_whole(void *const *hosts, size_t count, const struct nk_config *config,
-                      struct nk_text *reason);
+/* Returns whether every shard has a leader and the expected number of voters, every member has
+ * applied the entire log, and no other replicas exist. Otherwise, appends the cause to `reason`.
+ * `hosts` contains the roles of at least three shardhosts, all of which must be running. */
+bool sim_groups_fully_replicated(void *const *hosts, size_t count, const struct nk_config *config,
+                                 struct nk_text *reason);

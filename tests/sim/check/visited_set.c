@@ -36,9 +36,10 @@ static void visits_grow(struct history_visits *visits)
     *visits = grown;
 }
 
-/* Word by word; `balance` is how many more of a family the other one has used so far. */
-static bool as_good(const uint64_t *set, const uint64_t *other, const uint64_t *families,
-                    size_t words)
+/* Returns whether `set` dominates `other`. `balance` counts how many more steps of the current
+ * family `other` has used. */
+static bool dominates(const uint64_t *set, const uint64_t *other, const uint64_t *families,
+                      size_t words)
 {
     size_t balance = 0;
     for (size_t i = 0; i < words; i++) {
@@ -66,7 +67,7 @@ bool history_visits_add(struct history_visits *visits, uint64_t hash, const uint
     size_t words = visits->item_words;
     struct history_slot *slot = slot_of(visits, hash);
     for (size_t at = slot->first; at != 0; at = (size_t)visits->items[(at - 1) * words]) {
-        if (as_good(visits->items + (at - 1) * words + 1, set, visits->families, words - 1)) {
+        if (dominates(visits->items + (at - 1) * words + 1, set, visits->families, words - 1)) {
             return false;
         }
     }
@@ -77,10 +78,10 @@ bool history_visits_add(struct history_visits *visits, uint64_t hash, const uint
     for (size_t i = 1; i < words; i++) {
         item[i] = set[i - 1];
     }
-    visits->taken += slot->hash == 0;
+    visits->occupied += slot->hash == 0;
     slot->hash = hash;
     slot->first = ++visits->item_count;
-    if (2 * visits->taken > visits->slot_count) {
+    if (2 * visits->occupied > visits->slot_count) {
         visits_grow(visits);
     }
     return true;

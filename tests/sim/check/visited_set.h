@@ -1,35 +1,47 @@
 #pragma once
 
-/* Configurations that a search has seen: by a hash of all but the optional steps that led there,
- * and then by the set of those.
+/* The set of configurations that the linearizability search has visited. A configuration is
+ * identified by a hash of everything except its optional steps (the indeterminate writes), and by
+ * the set of optional steps that it has used.
  *
- * Optional steps come in families, the strongest of each first: a step can do whatever those behind
- * it in its family can.  One configuration is at least as good as another if each step it used up
- * stands for one of the other's that is at least as strong: it has the stronger ones left. */
+ * Optional steps are grouped into families and sorted from strongest to weakest. A step can
+ * substitute for any later step of its family. Configuration A dominates configuration B if each
+ * step that A has used can be paired with an equal or stronger step that B has used, because A then
+ * has stronger steps left. */
 
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
 struct history_slot {
-    uint64_t hash; /* 0: empty */
-    size_t first;  /* chain in `items`, position + 1 */
+    /* 0 marks an empty slot. */
+    uint64_t hash;
+
+    /* The position in `items` of the head of the chain, plus one. */
+    size_t first;
 };
 
 struct history_visits {
     struct history_slot *slots;
-    size_t slot_count; /* power of two */
-    size_t taken;
-    uint64_t *items; /* each: next in the chain, then the bit set */
+
+    /* Always a power of two. */
+    size_t slot_count;
+    size_t occupied;
+
+    /* Each item consists of a link to the next item in its chain, followed by a bitmap. */
+    uint64_t *items;
     size_t item_words;
-    const uint64_t *families; /* bit set: a family starts here */
+
+    /* A bitmap that marks the first step of each family. */
+    const uint64_t *families;
     size_t item_count;
     size_t item_capacity;
 };
 
-/* `families` is borrowed until deinit. */
+/* Initializes an empty set. `families` must remain valid until history_visits_deinit. */
 void history_visits_init(struct history_visits *visits, size_t set_words, const uint64_t *families);
 void history_visits_deinit(struct history_visits *visits);
 
-/* False if something at least as good was seen; else remembers this.  `hash` != 0. */
+/* Adds a configuration and returns true, unless a visited configuration dominates it. `hash` must
+ * not be 0. */
 bool history_visits_add(struct history_visits *visits, uint64_t hash, const uint64_t *set);

@@ -1,9 +1,10 @@
-/* What shardhosts hear and say, as it passes.
+/* Observes the frames that shardhosts send and receive, and checks the guarantees of
+ * proto/norikv/internal/v1/shard.proto.
  *
- * Claims of proto/norikv/internal/v1/shard.proto: a batch that names another incarnation is dropped
- * whole; every reply answers a request that this incarnation has got from that partner; a request
- * is answered as often as it was asked, at most (a gateway that has given up a shardhost may come
- * back to it with what may be asked twice). */
+ * A batch that is addressed to another incarnation must be dropped entirely. Every reply must match
+ * a request that the current incarnation received from the same peer. A request may have at most
+ * one reply per delivery. It can be delivered more than once, because a gateway resends idempotent
+ * requests when it returns to a shardhost that it had considered dead. */
 
 #include "common/base/alloc.h"
 #include "proto/frame.h"
@@ -14,16 +15,19 @@
 #define ARENA_BYTES_MAX ((size_t)(64 * NK_MIB))
 
 struct sim_wire {
-    /* By node: partner, id -> how often it was delivered and not answered, as a pointer. */
-    struct nk_map open[SIM_NODES_MAX];
+    /* For each node, maps a peer and a request ID to the number of deliveries without a reply. The
+     * number is stored as a pointer. */
+    struct nk_map pending[SIM_NODES_MAX];
 
-    /* By node: the partners for which the shardhost is a relay. The destination's replies to them
-     * are checked when the destination sends them. */
+    /* For each node, the peers for which the shardhost acts as a relay. Relayed replies are checked
+     * when the destination sends them. */
     struct nk_map relayed[SIM_NODES_MAX];
 
-    /* Maps a node and a partner to the nk_buf with the fragments of the partner's last batch. */
+    /* Maps a node and a peer to the nk_buf that holds the fragments of the peer's last batch. */
     struct nk_map fragments;
-    struct nk_map leaders; /* shard, term -> incarnation of who led, as a pointer */
+
+    /* Maps a shard and a term to the leader's incarnation, which is stored as a pointer. */
+    struct nk_map leaders;
     struct nk_arena arena;
 };
 
@@ -31,7 +35,7 @@ void sim_wire_open(struct sim_world *world)
 {
     struct sim_wire *wire = nk_alloc_zero(1, sizeof *wire);
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
-        nk_map_init(&wire->open[i]);
+        nk_map_init(&wire->pending[i]);
         nk_map_init(&wire->relayed[i]);
     }
     nk_map_init(&wire->fragments);
@@ -43,7 +47,7 @@ void sim_wire_open(struct sim_world *world)
 void sim_wire_close(struct sim_world *world)
 {
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
-        nk_map_deinit(&world->wire->open[i]);
+        nk_map_deinit(&world->wire->pending[i]);
         nk_map_deinit(&world->wire->relayed[i]);
     }
     size_t position = 0;
@@ -61,17 +65,17 @@ void sim_wire_close(struct sim_world *world)
 
 void sim_wire_forget(struct sim_process *shardhost)
 {
-    struct nk_map *open = &shardhost->world->wire->open[shardhost->node->number];
-    nk_map_deinit(open);
-    nk_map_init(open);
+    struct nk_map *pending = &shardhost->world->wire->pending[shardhost->node->number];
+    nk_map_deinit(pending);
+    nk_map_init(pending);
     struct nk_map *relayed = &shardhost->world->wire->relayed[shardhost->node->number];
     nk_map_deinit(relayed);
     nk_map_init(relayed);
 }
 
-static const ProtobufCMessage *unpack(struct sim_wire *wire, struct nk_bytes frame,
-                                      enum nk_frame_type wanted,
-                                      const ProtobufCMessageDescriptor *descriptor)
+static const ProtobufCMessage *unpack_frame(struct sim_wire *wire, struct nk_bytes frame,
+                                            enum nk_frame_type wanted,
+                                            const ProtobufCMessageDescriptor *descriptor)
 {
     enum nk_frame_type type;
     struct nk_bytes message;
@@ -115,7 +119,7 @@ void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes fr
     }
     struct sim_wire *wire = to->world->wire;
     const Norikv__Internal__V1__ShardRequests *batch =
-        (const Norikv__Internal__V1__ShardRequests *)unpack(
+        (const Norikv__Internal__V1__ShardRequests *)unpack_frame(
             wire, frame, NK_FRAME_SHARD_REQUESTS,
             &norikv__internal__v1__shard_requests__descriptor);
     if (batch != NULL && batch->destination_node[0] != '\0') {
@@ -128,19 +132,19 @@ void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes fr
     if (batch->fragment.len > 0) {
         batch = reassemble_batch(to, peer, batch);
     }
-    struct nk_map *open = &wire->open[to->node->number];
+    struct nk_map *pending = &wire->pending[to->node->number];
     for (size_t i = 0; batch != NULL && i < batch->n_requests; i++) {
         uint64_t id[2] = {peer, batch->requests[i]->id};
         struct nk_bytes key = nk_bytes_of(id, sizeof id);
-        uintptr_t count = (uintptr_t)nk_map_get(open, key) + 1;
-        (void)nk_map_put(open, key, (void *)count);
+        uintptr_t count = (uintptr_t)nk_map_get(pending, key) + 1;
+        (void)nk_map_put(pending, key, (void *)count);
         const ProtobufCBinaryData *request = &batch->requests[i]->request;
         sim_workload_delivered(to->world, nk_bytes_of(request->data, request->len));
     }
 }
 
-static void see_replies(struct sim_process *from, nk_peer peer,
-                        const Norikv__Internal__V1__ShardReplies *batch)
+static void check_replies(struct sim_process *from, nk_peer peer,
+                          const Norikv__Internal__V1__ShardReplies *batch)
 {
     struct sim_world *world = from->world;
     const struct sim_process *to = sim_net_peer(&from->net, peer)->from;
@@ -153,25 +157,25 @@ static void see_replies(struct sim_process *from, nk_peer peer,
         return;
     }
     if (batch->incarnation != from->context.incarnation) {
-        sim_fail(world, SIM_CHECK_WIRE, "a reply names another incarnation than its sender");
+        sim_fail(world, SIM_CHECK_WIRE, "a reply does not carry its sender's incarnation");
     }
-    struct nk_map *open = &world->wire->open[from->node->number];
+    struct nk_map *pending = &world->wire->pending[from->node->number];
     for (size_t i = 0; i < batch->n_replies; i++) {
         uint64_t id[2] = {peer, batch->replies[i]->id};
         struct nk_bytes key = nk_bytes_of(id, sizeof id);
-        uintptr_t count = (uintptr_t)nk_map_remove(open, key);
+        uintptr_t count = (uintptr_t)nk_map_remove(pending, key);
         if (count > 1) {
-            (void)nk_map_put(open, key, (void *)(count - 1));
+            (void)nk_map_put(pending, key, (void *)(count - 1));
         } else if (count == 0) {
             sim_fail(world, SIM_CHECK_WIRE,
-                     "a reply to %llu.%llu, which was not asked of this incarnation, or is "
-                     "answered already",
+                     "unexpected reply to request %llu.%llu, which this incarnation did not "
+                     "receive or has already completed",
                      (unsigned long long)peer, (unsigned long long)id[1]);
         }
     }
 }
 
-static void see_report(struct sim_world *world, const Norikv__Internal__V1__ShardReport *report)
+static void check_report(struct sim_world *world, const Norikv__Internal__V1__ShardReport *report)
 {
     for (size_t i = 0; i < report->n_shards; i++) {
         const Norikv__Internal__V1__ShardState *shard = report->shards[i];
@@ -197,15 +201,15 @@ void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame
         return;
     }
     struct sim_wire *wire = from->world->wire;
-    const ProtobufCMessage *replies = unpack(wire, frame, NK_FRAME_SHARD_REPLIES,
-                                             &norikv__internal__v1__shard_replies__descriptor);
+    const ProtobufCMessage *replies = unpack_frame(
+        wire, frame, NK_FRAME_SHARD_REPLIES, &norikv__internal__v1__shard_replies__descriptor);
     if (replies != NULL) {
-        see_replies(from, peer, (const Norikv__Internal__V1__ShardReplies *)replies);
+        check_replies(from, peer, (const Norikv__Internal__V1__ShardReplies *)replies);
         return;
     }
-    const ProtobufCMessage *report =
-        unpack(wire, frame, NK_FRAME_SHARD_REPORT, &norikv__internal__v1__shard_report__descriptor);
+    const ProtobufCMessage *report = unpack_frame(wire, frame, NK_FRAME_SHARD_REPORT,
+                                                  &norikv__internal__v1__shard_report__descriptor);
     if (report != NULL && from->node->use != SIM_NODE_FOREIGN) {
-        see_report(from->world, (const Norikv__Internal__V1__ShardReport *)report);
+        check_report(from->world, (const Norikv__Internal__V1__ShardReport *)report);
     }
 }

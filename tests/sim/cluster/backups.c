@@ -1,7 +1,7 @@
-/* The client repeats each write with its idempotency key until it has an answer, and only then
- * begins the next one.  So the writes have one order, and a backup of a shard is right if it is the
- * state after some number of them: at least those before it was asked for, at most those before it
- * had ended. */
+/* The client retries each write with its idempotency key until it succeeds, and only then starts
+ * the next one. The writes are therefore totally ordered. The backup of a shard is correct if it
+ * equals the state after some prefix of the writes that includes all writes before the backup was
+ * requested and none after it finished. */
 
 #include "tests/sim/cluster/backups.h"
 
@@ -17,25 +17,35 @@
 #include "services/admin/archive/archive.h"
 #include "tests/sim/env/fs.h"
 
-#define KEYS         24
-#define WRITES_MAX   400
-#define BACKUPS_MAX  8
-#define FAULTS_S_MAX 20
-#define PATIENCE_US  (200 * NK_US_PER_SEC) /* after the faults; bounds a hang */
-#define HOUR_MS      (3600 * NK_MS_PER_SEC)
-#define AWAY_MS      (2 * HOUR_MS) /* between the two clusters */
-#define TTL_SHORT_MS HOUR_MS       /* live in each backup, expired in each restore */
-#define TTL_LONG_MS  (10 * HOUR_MS)
-#define MISSING      (-1)
+#define KEYS             24
+#define WRITES_MAX       400
+#define BACKUPS_MAX      8
+#define FAULTS_S_MAX     20
+
+/* How long the scenario may continue after the faults stop. This only detects a hang. */
+#define HANG_US          (200 * NK_US_PER_SEC)
+#define HOUR_MS          (3600 * NK_MS_PER_SEC)
+
+/* The time between the two clusters. */
+#define RESTORE_DELAY_MS (2 * HOUR_MS)
+
+/* Keys with this TTL are live in every backup and have expired by the time of the restore. */
+#define TTL_SHORT_MS     HOUR_MS
+#define TTL_LONG_MS      (10 * HOUR_MS)
+#define MISSING          (-1)
 
 typedef Norikv__V1__Operation operation;
 
 struct write {
     unsigned key;
     bool deletes;
-    size_t size; /* of the value, which begins with the number of the write */
+
+    /* The size of the value, which starts with the number of the write. */
+    size_t size;
     uint64_t ttl_ms;
-    uint64_t term; /* of its version */
+
+    /* The version that the write received. */
+    uint64_t term;
     uint64_t index;
 };
 
@@ -45,7 +55,7 @@ struct backup {
     size_t writes_max;
 };
 
-struct story {
+struct backup_scenario {
     const struct backups_tier *tier;
     void *cluster;
     bool trace;
@@ -53,11 +63,17 @@ struct story {
     struct sim_fs *target;
     struct archive_directory directory;
     struct backups_setting setting;
-    uint32_t first_shards; /* of the first cluster */
-    uint64_t calm_us;      /* when the faults end */
-    bool calm;
+
+    /* The shard count of the first cluster. */
+    uint32_t first_shards;
+
+    /* When the faults stop. */
+    uint64_t faults_end_us;
+    bool faults_stopped;
     struct sim_result result;
-    bool failed; /* also a check of the tier */
+
+    /* Also set when one of the tier's own checks fails. */
+    bool failed;
 
     struct write writes[WRITES_MAX];
     size_t write_count;
@@ -65,9 +81,9 @@ struct story {
     size_t backup_count;
     unsigned call_count;
 
-    /* The call under way. */
+    /* The current call. */
     struct gateway_request request;
-    bool answered;
+    bool completed;
     struct nk_buf message;
     struct nk_buf response;
     struct nk_arena arena;
@@ -81,96 +97,106 @@ void backups_configure(const struct backups_setting *setting, struct nk_config *
     config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
     config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
     config->backup.target = "/target";
-    config->backup.rate_limit_bytes_per_s = 8 * NK_MIB; /* faults come in between */
+
+    /* The rate limit makes backups last long enough to overlap with faults. */
+    config->backup.rate_limit_bytes_per_s = 8 * NK_MIB;
     config->backup.await_restore = setting->await_restore;
 }
 
-__attribute__((format(printf, 3, 4))) static void fail(struct story *story, const char *check,
-                                                       const char *format, ...)
+__attribute__((format(printf, 3, 4))) static void
+fail_scenario(struct backup_scenario *scenario, const char *check, const char *format, ...)
 {
-    if (!story->failed) {
+    if (!scenario->failed) {
         va_list arguments;
         va_start(arguments, format);
-        (void)vsnprintf(story->result.failure, sizeof story->result.failure, format, arguments);
+        (void)vsnprintf(scenario->result.failure, sizeof scenario->result.failure, format,
+                        arguments);
         va_end(arguments);
-        story->result.check = check;
+        scenario->result.check = check;
     }
-    story->failed = true;
+    scenario->failed = true;
 }
 
 /* ---- Time and calls ---- */
 
-static void calm_down(struct story *story)
+static void stop_faults(struct backup_scenario *scenario)
 {
-    if (!story->calm) {
-        story->calm = true;
-        story->calm_us = story->tier->now_us(story->cluster);
-        sim_fs_limit_space(story->target, UINT64_MAX);
-        sim_fs_fail_at(story->target, 0, NK_IO);
-        story->tier->calm(story->cluster);
+    if (!scenario->faults_stopped) {
+        scenario->faults_stopped = true;
+        scenario->faults_end_us = scenario->tier->now_us(scenario->cluster);
+        sim_fs_limit_space(scenario->target, UINT64_MAX);
+        sim_fs_fail_at(scenario->target, 0, NK_IO);
+        scenario->tier->stop_faults(scenario->cluster);
     }
 }
 
-static void pass(struct story *story, uint64_t span_us)
+static void advance_time(struct backup_scenario *scenario, uint64_t span_us)
 {
-    story->failed |= !story->tier->run(story->cluster, span_us);
-    uint64_t now_us = story->tier->now_us(story->cluster);
-    if (now_us >= story->calm_us + PATIENCE_US) {
-        fail(story, "serve", "no end long after the faults; the last answer: %s",
-             story->request.text);
-    } else if (now_us >= story->calm_us) {
-        calm_down(story);
+    scenario->failed |= !scenario->tier->run(scenario->cluster, span_us);
+    uint64_t now_us = scenario->tier->now_us(scenario->cluster);
+    if (now_us >= scenario->faults_end_us + HANG_US) {
+        fail_scenario(scenario, "availability",
+                      "timed out after the faults stopped; last error: %s", scenario->request.text);
+    } else if (now_us >= scenario->faults_end_us) {
+        stop_faults(scenario);
     }
 }
 
 static void call_done(struct gateway_request *request)
 {
-    struct story *story = NK_CONTAINER_OF(request, struct story, request);
-    nk_buf_clear(&story->response);
+    struct backup_scenario *scenario = NK_CONTAINER_OF(request, struct backup_scenario, request);
+    nk_buf_clear(&scenario->response);
     if (request->err == NK_OK) {
-        nk_buf_append(&story->response, request->response);
+        nk_buf_append(&scenario->response, request->response);
     }
-    story->answered = true;
+    scenario->completed = true;
 }
 
-/* One attempt.  The response lives until the next one; NULL: story->request.err says why not. */
-static void *attempt(struct story *story, enum gateway_op op, const char *method,
-                     const ProtobufCMessage *request, const ProtobufCMessageDescriptor *type)
+/* Makes one attempt and returns the response, which is valid until the next attempt. Returns NULL
+ * on failure, with the error in scenario->request.err. */
+static void *try_call(struct backup_scenario *scenario, enum gateway_op op, const char *method,
+                      const ProtobufCMessage *request, const ProtobufCMessageDescriptor *type)
 {
-    if (story->failed) {
-        return NULL; /* the last request may still be under way */
+    if (scenario->failed) {
+        /* The previous request may still be pending. */
+        return NULL;
     }
-    nk_buf_clear(&story->message);
-    nk_pack(request, &story->message);
-    story->request = (struct gateway_request){
-        .op = op, .method = method, .message = nk_buf_bytes(&story->message), .done = call_done};
-    story->request.err = NK_UNAVAILABLE;
-    story->answered = false;
-    story->answered |= !story->tier->submit(story->cluster, &story->request, 2 * NK_US_PER_SEC);
+    nk_buf_clear(&scenario->message);
+    nk_pack(request, &scenario->message);
+    scenario->request = (struct gateway_request){
+        .op = op, .method = method, .message = nk_buf_bytes(&scenario->message), .done = call_done};
+    scenario->request.err = NK_UNAVAILABLE;
+    scenario->completed = false;
+    scenario->completed |=
+        !scenario->tier->submit(scenario->cluster, &scenario->request, 2 * NK_US_PER_SEC);
     do {
-        pass(story, story->answered ? 20 * NK_US_PER_MS : 2 * NK_US_PER_MS);
-    } while (!story->answered && !story->failed);
-    if (story->trace) {
-        (void)printf("story: %s: %s %s\n", request->descriptor->short_name,
-                     nk_err_name(story->request.err), story->request.text);
+        advance_time(scenario, scenario->completed ? 20 * NK_US_PER_MS : 2 * NK_US_PER_MS);
+    } while (!scenario->completed && !scenario->failed);
+    if (scenario->trace) {
+        (void)printf("backups: %s: %s %s\n", request->descriptor->short_name,
+                     nk_err_name(scenario->request.err), scenario->request.text);
     }
-    nk_arena_reset(&story->arena);
-    return story->request.err == NK_OK && !story->failed
-               ? nk_unpack(type, nk_buf_bytes(&story->response), &story->arena)
+    nk_arena_reset(&scenario->arena);
+    return scenario->request.err == NK_OK && !scenario->failed
+               ? nk_unpack(type, nk_buf_bytes(&scenario->response), &scenario->arena)
                : NULL;
 }
 
-/* Until there is an answer.  NULL: the story has failed. */
-static void *call(struct story *story, enum gateway_op op, const char *method,
-                  const ProtobufCMessage *request, const ProtobufCMessageDescriptor *type)
+/* Retries a request until it succeeds. Returns NULL if the scenario has failed. */
+static void *call_with_retries(struct backup_scenario *scenario, enum gateway_op op,
+                               const char *method, const ProtobufCMessage *request,
+                               const ProtobufCMessageDescriptor *type)
 {
     void *response;
-    while ((response = attempt(story, op, method, request, type)) == NULL && !story->failed) {
-        enum nk_err err = story->request.err;
-        if (err == NK_INVALID || err == NK_NOT_FOUND || (err == NK_CONFLICT && story->calm)) {
-            fail(story, "answer", "%s: %s", request->descriptor->short_name, story->request.text);
+    while ((response = try_call(scenario, op, method, request, type)) == NULL &&
+           !scenario->failed) {
+        enum nk_err err = scenario->request.err;
+        if (err == NK_INVALID || err == NK_NOT_FOUND ||
+            (err == NK_CONFLICT && scenario->faults_stopped)) {
+            fail_scenario(scenario, "response", "%s: %s", request->descriptor->short_name,
+                          scenario->request.text);
         }
-        pass(story, 20 * NK_US_PER_MS);
+        advance_time(scenario, 20 * NK_US_PER_MS);
     }
     return response;
 }
@@ -182,28 +208,29 @@ static ProtobufCBinaryData key_of(unsigned key, char out[16])
     return (ProtobufCBinaryData){(size_t)snprintf(out, 16, "key%02u", key), (uint8_t *)out};
 }
 
-static uint32_t first_shard_of(const struct story *story, unsigned key)
+static uint32_t first_shard_of(const struct backup_scenario *scenario, unsigned key)
 {
     char memory[16];
     ProtobufCBinaryData name = key_of(key, memory);
-    return nk_shard_of_key(nk_bytes_of(name.data, name.len), story->first_shards);
+    return nk_shard_of_key(nk_bytes_of(name.data, name.len), scenario->first_shards);
 }
 
-static ProtobufCBinaryData value_of(const struct story *story, size_t number, uint8_t out[2048])
+static ProtobufCBinaryData value_of(const struct backup_scenario *scenario, size_t number,
+                                    uint8_t out[2048])
 {
     struct nk_prng prng;
     nk_prng_init(&prng, number);
-    for (size_t i = 0; i < story->writes[number].size; i++) {
+    for (size_t i = 0; i < scenario->writes[number].size; i++) {
         out[i] = (uint8_t)nk_prng_next(&prng);
     }
     memcpy(out, &number, sizeof number);
-    return (ProtobufCBinaryData){story->writes[number].size, out};
+    return (ProtobufCBinaryData){scenario->writes[number].size, out};
 }
 
-/* NULL: the story has failed. */
-static const Norikv__V1__Version *send_write(struct story *story, size_t number)
+/* Sends a write and returns its version, or NULL if the scenario has failed. */
+static const Norikv__V1__Version *send_write(struct backup_scenario *scenario, size_t number)
 {
-    const struct write *write = &story->writes[number];
+    const struct write *write = &scenario->writes[number];
     char key[16];
     char session[24];
     uint8_t value[2048];
@@ -213,46 +240,47 @@ static const Norikv__V1__Version *send_write(struct story *story, size_t number)
         request.key = key_of(write->key, key);
         request.idempotency_key = session;
         const Norikv__V1__DeleteResponse *response =
-            call(story, GATEWAY_OP_DELETE, NULL, &request.base,
-                 &norikv__v1__delete_response__descriptor);
+            call_with_retries(scenario, GATEWAY_OP_DELETE, NULL, &request.base,
+                              &norikv__v1__delete_response__descriptor);
         return response != NULL ? response->version : NULL;
     }
     Norikv__V1__PutRequest request = NORIKV__V1__PUT_REQUEST__INIT;
     request.key = key_of(write->key, key);
-    request.value = value_of(story, number, value);
+    request.value = value_of(scenario, number, value);
     request.ttl_ms = write->ttl_ms;
     request.idempotency_key = session;
-    const Norikv__V1__PutResponse *response =
-        call(story, GATEWAY_OP_PUT, NULL, &request.base, &norikv__v1__put_response__descriptor);
+    const Norikv__V1__PutResponse *response = call_with_retries(
+        scenario, GATEWAY_OP_PUT, NULL, &request.base, &norikv__v1__put_response__descriptor);
     return response != NULL ? response->version : NULL;
 }
 
-static const struct write *write_key(struct story *story, unsigned key, bool deletes)
+static const struct write *write_key(struct backup_scenario *scenario, unsigned key, bool deletes)
 {
     static const uint64_t ttls_ms[] = {0, 0, 0, TTL_SHORT_MS, TTL_LONG_MS};
-    struct write *write = &story->writes[story->write_count];
+    struct write *write = &scenario->writes[scenario->write_count];
     *write = (struct write){
         .key = key,
         .deletes = deletes,
-        .size = (size_t)nk_prng_between(&story->prng, sizeof(size_t), 2000),
-        .ttl_ms = ttls_ms[nk_prng_below(&story->prng, NK_COUNT_OF(ttls_ms))],
+        .size = (size_t)nk_prng_between(&scenario->prng, sizeof(size_t), 2000),
+        .ttl_ms = ttls_ms[nk_prng_below(&scenario->prng, NK_COUNT_OF(ttls_ms))],
     };
-    const Norikv__V1__Version *version = send_write(story, story->write_count++);
+    const Norikv__V1__Version *version = send_write(scenario, scenario->write_count++);
     write->term = version != NULL ? version->term : 0;
     write->index = version != NULL ? version->index : 0;
     return write;
 }
 
-static void write_any(struct story *story)
+static void write_random_key(struct backup_scenario *scenario)
 {
-    if (story->write_count < WRITES_MAX - 2 * KEYS) {
-        (void)write_key(story, (unsigned)nk_prng_below(&story->prng, KEYS),
-                        nk_prng_chance(&story->prng, 200000));
+    if (scenario->write_count < WRITES_MAX - 2 * KEYS) {
+        (void)write_key(scenario, (unsigned)nk_prng_below(&scenario->prng, KEYS),
+                        nk_prng_chance(&scenario->prng, 200000));
     }
 }
 
-/* The number of the write whose value this is, or MISSING. */
-static long number_of(struct story *story, unsigned key, const Norikv__V1__GetResponse *found)
+/* Returns the number of the write that produced the value, or MISSING. */
+static long number_of(struct backup_scenario *scenario, unsigned key,
+                      const Norikv__V1__GetResponse *found)
 {
     size_t number = SIZE_MAX;
     uint8_t value[2048];
@@ -260,55 +288,58 @@ static long number_of(struct story *story, unsigned key, const Norikv__V1__GetRe
         return MISSING;
     }
     memcpy(&number, found->value.data, nk_min_size(found->value.len, sizeof number));
-    if (number >= story->write_count || story->writes[number].key != key ||
-        found->value.len != value_of(story, number, value).len ||
+    if (number >= scenario->write_count || scenario->writes[number].key != key ||
+        found->value.len != value_of(scenario, number, value).len ||
         memcmp(found->value.data, value, found->value.len) != 0) {
-        fail(story, "restore", "key %u has a value that was never written", key);
+        fail_scenario(scenario, "restore", "key %u has a value that was never written", key);
         return MISSING;
     }
     return (long)number;
 }
 
-static long read_key(struct story *story, unsigned key)
+static long read_key(struct backup_scenario *scenario, unsigned key)
 {
     char name[16];
     Norikv__V1__GetRequest request = NORIKV__V1__GET_REQUEST__INIT;
     request.key = key_of(key, name);
-    return number_of(
-        story, key,
-        call(story, GATEWAY_OP_GET, NULL, &request.base, &norikv__v1__get_response__descriptor));
+    return number_of(scenario, key,
+                     call_with_retries(scenario, GATEWAY_OP_GET, NULL, &request.base,
+                                       &norikv__v1__get_response__descriptor));
 }
 
 /* ---- Operations ---- */
 
-/* Begins one, and calls `meanwhile` until it has ended.  NULL: the story has failed. */
-static const operation *operate(struct story *story, const char *method,
-                                const ProtobufCMessage *request,
-                                void (*meanwhile)(struct story *story, void *ctx), void *ctx)
+/* Starts an admin operation and calls `while_running` repeatedly until the operation ends. Returns
+ * NULL if the scenario has failed. */
+static const operation *
+run_operation(struct backup_scenario *scenario, const char *method, const ProtobufCMessage *request,
+              void (*while_running)(struct backup_scenario *scenario, void *ctx), void *ctx)
 {
     const ProtobufCMessageDescriptor *type = &norikv__v1__operation__descriptor;
-    bool was_calm = story->calm && story->tier->now_us(story->cluster) > story->calm_us;
-    const operation *current = call(story, GATEWAY_OP_ADMIN, method, request, type);
+    bool fault_free = scenario->faults_stopped &&
+                      scenario->tier->now_us(scenario->cluster) > scenario->faults_end_us;
+    const operation *current = call_with_retries(scenario, GATEWAY_OP_ADMIN, method, request, type);
     Norikv__V1__OperationRequest which = NORIKV__V1__OPERATION_REQUEST__INIT;
     which.id = current != NULL ? current->id : 0;
-    bool cancels = !story->calm && nk_prng_chance(&story->prng, 150000);
+    bool cancels = !scenario->faults_stopped && nk_prng_chance(&scenario->prng, 150000);
     while (current != NULL && current->state < NORIKV__V1__OPERATION__STATE__DONE) {
-        if (meanwhile != NULL) {
-            meanwhile(story, ctx);
+        if (while_running != NULL) {
+            while_running(scenario, ctx);
         }
-        pass(story, nk_prng_below(&story->prng, 60 * NK_US_PER_MS));
-        bool now = cancels && nk_prng_chance(&story->prng, 300000);
-        current = call(story, GATEWAY_OP_ADMIN, now ? "CancelOperation" : "GetOperation",
-                       &which.base, type);
+        advance_time(scenario, nk_prng_below(&scenario->prng, 60 * NK_US_PER_MS));
+        bool now = cancels && nk_prng_chance(&scenario->prng, 300000);
+        current = call_with_retries(scenario, GATEWAY_OP_ADMIN,
+                                    now ? "CancelOperation" : "GetOperation", &which.base, type);
     }
-    if (current != NULL && story->trace) {
-        (void)printf("story: %s ended: %s\n", method, current->message);
+    if (current != NULL && scenario->trace) {
+        (void)printf("backups: %s ended: %s\n", method, current->message);
     }
-    if (current != NULL && was_calm && current->state != NORIKV__V1__OPERATION__STATE__DONE) {
-        fail(story, current->kind == NORIKV__V1__OPERATION__KIND__RESTORE ? "restore" : "backup",
-             "%s without faults: %s", method, current->message);
+    if (current != NULL && fault_free && current->state != NORIKV__V1__OPERATION__STATE__DONE) {
+        fail_scenario(scenario,
+                      current->kind == NORIKV__V1__OPERATION__KIND__RESTORE ? "restore" : "backup",
+                      "%s failed although no fault was injected: %s", method, current->message);
     }
-    return story->failed ? NULL : current;
+    return scenario->failed ? NULL : current;
 }
 
 static bool is_done(const operation *ended)
@@ -316,58 +347,60 @@ static bool is_done(const operation *ended)
     return ended != NULL && ended->state == NORIKV__V1__OPERATION__STATE__DONE;
 }
 
-static char *new_call_key(struct story *story, char out[24])
+static char *new_call_key(struct backup_scenario *scenario, char out[24])
 {
-    (void)snprintf(out, 24, "call %u", ++story->call_count);
+    (void)snprintf(out, 24, "call %u", ++scenario->call_count);
     return out;
 }
 
-static void write_meanwhile(struct story *story, void *ctx)
+static void write_during_backup(struct backup_scenario *scenario, void *ctx)
 {
     (void)ctx;
-    write_any(story);
+    write_random_key(scenario);
 }
 
-static void strike_target(struct story *story)
+static void inject_target_fault(struct backup_scenario *scenario)
 {
-    uint64_t draw = nk_prng_below(&story->prng, 10);
-    sim_fs_limit_space(story->target, draw == 0 ? sim_fs_used(story->target) +
-                                                      nk_prng_below(&story->prng, 32 * NK_KIB)
-                                                : UINT64_MAX);
-    sim_fs_fail_at(story->target, draw == 1 ? nk_prng_between(&story->prng, 1, 200) : 0, NK_IO);
+    uint64_t draw = nk_prng_below(&scenario->prng, 10);
+    sim_fs_limit_space(scenario->target, draw == 0 ? sim_fs_used(scenario->target) +
+                                                         nk_prng_below(&scenario->prng, 32 * NK_KIB)
+                                                   : UINT64_MAX);
+    sim_fs_fail_at(scenario->target, draw == 1 ? nk_prng_between(&scenario->prng, 1, 200) : 0,
+                   NK_IO);
 }
 
-static void back_up(struct story *story)
+static void create_backup(struct backup_scenario *scenario)
 {
     char key[24];
     Norikv__V1__CreateBackupRequest request = NORIKV__V1__CREATE_BACKUP_REQUEST__INIT;
-    request.idempotency_key = new_call_key(story, key);
-    struct backup *backup = &story->backups[story->backup_count];
-    backup->writes_min = story->write_count;
-    if (!story->calm) {
-        strike_target(story);
+    request.idempotency_key = new_call_key(scenario, key);
+    struct backup *backup = &scenario->backups[scenario->backup_count];
+    backup->writes_min = scenario->write_count;
+    if (!scenario->faults_stopped) {
+        inject_target_fault(scenario);
     } else {
         /* A transient error alone must not fail a backup. */
-        sim_fs_fail_at(story->target, nk_prng_between(&story->prng, 1, 40), NK_IO);
+        sim_fs_fail_at(scenario->target, nk_prng_between(&scenario->prng, 1, 40), NK_IO);
     }
-    const operation *ended = operate(story, "CreateBackup", &request.base, write_meanwhile, NULL);
+    const operation *ended =
+        run_operation(scenario, "CreateBackup", &request.base, write_during_backup, NULL);
     if (is_done(ended)) {
         (void)snprintf(backup->id, sizeof backup->id, "%s", ended->backup_id);
-        backup->writes_max = story->write_count;
-        story->backup_count++;
+        backup->writes_max = scenario->write_count;
+        scenario->backup_count++;
     }
 }
 
-static void delete_backup(struct story *story)
+static void delete_backup(struct backup_scenario *scenario)
 {
     char key[24];
-    size_t at = (size_t)nk_prng_below(&story->prng, story->backup_count);
+    size_t at = (size_t)nk_prng_below(&scenario->prng, scenario->backup_count);
     Norikv__V1__BackupRequest request = NORIKV__V1__BACKUP_REQUEST__INIT;
-    request.idempotency_key = new_call_key(story, key);
-    request.backup_id = story->backups[at].id;
-    sim_fs_fail_at(story->target, 0, NK_IO);
-    if (is_done(operate(story, "DeleteBackup", &request.base, NULL, NULL))) {
-        story->backups[at] = story->backups[--story->backup_count];
+    request.idempotency_key = new_call_key(scenario, key);
+    request.backup_id = scenario->backups[at].id;
+    sim_fs_fail_at(scenario->target, 0, NK_IO);
+    if (is_done(run_operation(scenario, "DeleteBackup", &request.base, NULL, NULL))) {
+        scenario->backups[at] = scenario->backups[--scenario->backup_count];
     }
 }
 
@@ -379,58 +412,63 @@ static void count_name(void *visitor, const char *name)
     ++*(size_t *)visitor;
 }
 
-/* The target has the backups that were made and not deleted, and no object besides theirs. */
-static void check_target(struct story *story)
+/* Checks that the target contains exactly the backups that were created and not deleted, and no
+ * unreferenced objects. */
+static void check_target(struct backup_scenario *scenario)
 {
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    const struct nk_target *target = &story->setting.target;
+    const struct nk_target *target = &scenario->setting.target;
     struct archive archive;
     struct archive_catalogue catalogue = {0};
     char directory[64];
     size_t objects = 0;
-    enum nk_err err = archive_find(target, story->backups[0].id, &archive, &reason);
+    enum nk_err err = archive_find(target, scenario->backups[0].id, &archive, &reason);
     err = err == NK_OK ? archive_catalogue_read(&archive, &catalogue, &reason) : err;
     if (err == NK_OK) {
         (void)snprintf(directory, sizeof directory, "%s/objects", archive.cluster_id);
         err = target->ops->list(target->ctx, directory, count_name, &objects, &reason);
     }
-    if (err != NK_OK || catalogue.count != story->backup_count ||
+    if (err != NK_OK || catalogue.count != scenario->backup_count ||
         objects != catalogue.objects.count) {
-        fail(story, "backup", "%zu backups of %zu, %zu objects of %zu %s", catalogue.count,
-             story->backup_count, objects, catalogue.objects.count, memory);
+        fail_scenario(scenario, "backup",
+                      "the target has %zu backups (expected %zu) and %zu objects (expected %zu) %s",
+                      catalogue.count, scenario->backup_count, objects, catalogue.objects.count,
+                      memory);
     }
     archive_catalogue_deinit(&catalogue);
 }
 
-static void make_backups(struct story *story)
+static void make_backups(struct backup_scenario *scenario)
 {
-    for (uint64_t rounds = nk_prng_between(&story->prng, 1, 4); rounds > 0; rounds--) {
-        for (uint64_t count = nk_prng_below(&story->prng, 40); count > 0; count--) {
-            write_any(story);
+    for (uint64_t rounds = nk_prng_between(&scenario->prng, 1, 4); rounds > 0; rounds--) {
+        for (uint64_t count = nk_prng_below(&scenario->prng, 40); count > 0; count--) {
+            write_random_key(scenario);
         }
-        back_up(story);
-        if (story->backup_count > 1 && nk_prng_chance(&story->prng, 500000)) {
-            delete_backup(story);
+        create_backup(scenario);
+        if (scenario->backup_count > 1 && nk_prng_chance(&scenario->prng, 500000)) {
+            delete_backup(scenario);
         }
     }
-    calm_down(story);
-    pass(story, 10 * NK_US_PER_SEC); /* an admin process that was replaced has noticed */
-    back_up(story);
+    stop_faults(scenario);
+
+    /* Give a replaced admin process time to notice that it was replaced. */
+    advance_time(scenario, 10 * NK_US_PER_SEC);
+    create_backup(scenario);
     char key[24];
     Norikv__V1__BackupRequest all = NORIKV__V1__BACKUP_REQUEST__INIT;
-    all.idempotency_key = new_call_key(story, key);
-    (void)operate(story, "VerifyBackup", &all.base, NULL, NULL);
+    all.idempotency_key = new_call_key(scenario, key);
+    (void)run_operation(scenario, "VerifyBackup", &all.base, NULL, NULL);
 }
 
 /* ---- The second cluster ---- */
 
-/* What a key is to have after so many writes. */
-static long state_after(const struct story *story, unsigned key, size_t count)
+/* Returns the expected state of a key after the first `count` writes. */
+static long state_after(const struct backup_scenario *scenario, unsigned key, size_t count)
 {
     while (count-- > 0) {
-        const struct write *write = &story->writes[count];
+        const struct write *write = &scenario->writes[count];
         if (write->key == key) {
             return write->deletes || write->ttl_ms == TTL_SHORT_MS ? MISSING : (long)count;
         }
@@ -438,169 +476,177 @@ static long state_after(const struct story *story, unsigned key, size_t count)
     return MISSING;
 }
 
-/* The answers that came while the restore ran. */
-struct early {
-    bool came[KEYS];
+/* The results of the reads that succeeded during the restore. */
+struct early_reads {
+    bool succeeded[KEYS];
     long found[KEYS];
 };
 
-static void read_meanwhile(struct story *story, void *ctx)
+static void read_during_restore(struct backup_scenario *scenario, void *ctx)
 {
-    struct early *early = ctx;
+    struct early_reads *early = ctx;
     char name[16];
-    unsigned key = (unsigned)nk_prng_below(&story->prng, KEYS);
+    unsigned key = (unsigned)nk_prng_below(&scenario->prng, KEYS);
     Norikv__V1__GetRequest request = NORIKV__V1__GET_REQUEST__INIT;
     request.key = key_of(key, name);
-    request.consistency = (char *)(nk_prng_chance(&story->prng, 500000) ? "stale_ok" : "");
-    const Norikv__V1__GetResponse *response =
-        attempt(story, GATEWAY_OP_GET, NULL, &request.base, &norikv__v1__get_response__descriptor);
-    if (response != NULL && !early->came[key]) {
-        early->came[key] = true;
-        early->found[key] = number_of(story, key, response);
+    request.consistency = (char *)(nk_prng_chance(&scenario->prng, 500000) ? "stale_ok" : "");
+    const Norikv__V1__GetResponse *response = try_call(
+        scenario, GATEWAY_OP_GET, NULL, &request.base, &norikv__v1__get_response__descriptor);
+    if (response != NULL && !early->succeeded[key]) {
+        early->succeeded[key] = true;
+        early->found[key] = number_of(scenario, key, response);
     }
 }
 
-static void restore(struct story *story, struct backup *backup, Norikv__V1__RestoreRange *range,
-                    struct early *early)
+static void run_restore(struct backup_scenario *scenario, struct backup *backup,
+                        Norikv__V1__RestoreRange *range, struct early_reads *early)
 {
     char key[24];
     Norikv__V1__RestoreRequest request = NORIKV__V1__RESTORE_REQUEST__INIT;
     request.backup_id = backup->id;
     request.range = range;
     do {
-        request.idempotency_key = new_call_key(story, key);
-    } while (!is_done(operate(story, "Restore", &request.base,
-                              early != NULL ? read_meanwhile : NULL, early)) &&
-             !story->failed);
+        request.idempotency_key = new_call_key(scenario, key);
+    } while (!is_done(run_operation(scenario, "Restore", &request.base,
+                                    early != NULL ? read_during_restore : NULL, early)) &&
+             !scenario->failed);
 }
 
-static void check_cut(struct story *story, const struct backup *backup, uint32_t shard,
-                      const long *found)
+static void check_restored_shard(struct backup_scenario *scenario, const struct backup *backup,
+                                 uint32_t shard, const long *found)
 {
     for (size_t count = backup->writes_min; count <= backup->writes_max; count++) {
         bool equal = true;
         for (unsigned key = 0; key < KEYS; key++) {
-            equal &=
-                first_shard_of(story, key) != shard || found[key] == state_after(story, key, count);
+            equal &= first_shard_of(scenario, key) != shard ||
+                     found[key] == state_after(scenario, key, count);
         }
         if (equal) {
             return;
         }
     }
-    fail(story, "restore", "shard %u of %s is not as after any of the writes %zu to %zu", shard,
-         backup->id, backup->writes_min, backup->writes_max);
+    fail_scenario(scenario, "restore",
+                  "shard %u of %s does not match the state after any of writes %zu to %zu", shard,
+                  backup->id, backup->writes_min, backup->writes_max);
 }
 
-/* A write that the backup has is not done again, and gets its first answer. */
-static void check_session(struct story *story, size_t number)
+/* Checks that replaying a write from before the backup returns its original version. */
+static void check_session(struct backup_scenario *scenario, size_t number)
 {
-    const struct write *write = &story->writes[number];
-    const Norikv__V1__Version *version = send_write(story, number);
+    const struct write *write = &scenario->writes[number];
+    const Norikv__V1__Version *version = send_write(scenario, number);
     if (version != NULL && (version->term != write->term || version->index != write->index)) {
-        fail(story, "session", "write %zu was done again after the restore", number);
+        fail_scenario(scenario, "idempotency", "write %zu was executed again after the restore",
+                      number);
     }
 }
 
-static void check_new_version(struct story *story, unsigned key, size_t old_count)
+static void check_new_version(struct backup_scenario *scenario, unsigned key, size_t old_count)
 {
-    const struct write *write = write_key(story, key, true);
+    const struct write *write = write_key(scenario, key, true);
     for (size_t i = 0; i < old_count; i++) {
-        if (story->writes[i].term >= write->term) {
-            fail(story, "version", "term %" PRIu64 " is not above those of the first cluster",
-                 write->term);
+        if (scenario->writes[i].term >= write->term) {
+            fail_scenario(scenario, "version",
+                          "term %" PRIu64 " does not exceed the terms of the first cluster",
+                          write->term);
         }
     }
 }
 
-static void restore_backup(struct story *story)
+static void restore_backup(struct backup_scenario *scenario)
 {
-    struct backup *backup = &story->backups[nk_prng_below(&story->prng, story->backup_count)];
-    struct early early = {0};
+    struct backup *backup =
+        &scenario->backups[nk_prng_below(&scenario->prng, scenario->backup_count)];
+    struct early_reads early = {0};
     long found[KEYS];
-    restore(story, backup, NULL, &early);
+    run_restore(scenario, backup, NULL, &early);
     for (unsigned key = 0; key < KEYS; key++) {
-        found[key] = read_key(story, key);
-        if (early.came[key] && early.found[key] != found[key]) {
-            fail(story, "restore", "key %u was served before it was restored", key);
+        found[key] = read_key(scenario, key);
+        if (early.succeeded[key] && early.found[key] != found[key]) {
+            fail_scenario(scenario, "restore", "key %u was served before it was restored", key);
         }
     }
-    for (uint32_t shard = 0; shard < story->first_shards; shard++) {
-        check_cut(story, backup, shard, found);
+    for (uint32_t shard = 0; shard < scenario->first_shards; shard++) {
+        check_restored_shard(scenario, backup, shard, found);
     }
     for (size_t i = 0; i < 4 && backup->writes_min > 0; i++) {
-        check_session(story, (size_t)nk_prng_below(&story->prng, backup->writes_min));
+        check_session(scenario, (size_t)nk_prng_below(&scenario->prng, backup->writes_min));
     }
 
-    /* Two keys are deleted and one is replaced; a range has the first and the last of them. */
-    size_t old_count = story->write_count;
-    check_new_version(story, 3, old_count);
-    check_new_version(story, 13, old_count);
-    (void)write_key(story, 4, false);
+    /* Delete keys 3 and 13, and overwrite key 4. The restored range contains keys 3 and 4, so only
+     * key 3 must return. */
+    size_t old_count = scenario->write_count;
+    check_new_version(scenario, 3, old_count);
+    check_new_version(scenario, 13, old_count);
+    (void)write_key(scenario, 4, false);
     found[13] = MISSING;
-    found[4] = (long)story->write_count - 1;
+    found[4] = (long)scenario->write_count - 1;
     Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
     range.prefix = (ProtobufCBinaryData){4, (uint8_t *)"key0"};
-    restore(story, backup, &range, NULL);
+    run_restore(scenario, backup, &range, NULL);
     for (unsigned key = 0; key < KEYS; key++) {
-        if (read_key(story, key) != found[key]) {
-            fail(story, "restore", "key %u is wrong after the restore of a range", key);
+        if (read_key(scenario, key) != found[key]) {
+            fail_scenario(scenario, "restore", "key %u has the wrong value after a range restore",
+                          key);
         }
     }
 }
 
-/* ---- The whole ---- */
+/* ---- Scenario ---- */
 
-static void run_cluster(struct story *story, void (*part)(struct story *story))
+static void run_cluster(struct backup_scenario *scenario,
+                        void (*part)(struct backup_scenario *scenario))
 {
-    story->cluster = story->tier->open(nk_prng_next(&story->prng), story->trace, &story->setting);
-    story->calm = false;
-    story->calm_us = story->tier->now_us(story->cluster) +
-                     nk_prng_between(&story->prng, 1, FAULTS_S_MAX) * NK_US_PER_SEC;
-    part(story);
+    scenario->cluster =
+        scenario->tier->open(nk_prng_next(&scenario->prng), scenario->trace, &scenario->setting);
+    scenario->faults_stopped = false;
+    scenario->faults_end_us = scenario->tier->now_us(scenario->cluster) +
+                              nk_prng_between(&scenario->prng, 1, FAULTS_S_MAX) * NK_US_PER_SEC;
+    part(scenario);
     struct sim_result result;
-    story->tier->close(story->cluster, &result);
-    result.trace_hash += story->result.trace_hash;
-    result.events += story->result.events;
-    if (result.check != NULL && story->result.check == NULL) {
-        story->result = result;
-        story->failed = true;
+    scenario->tier->close(scenario->cluster, &result);
+    result.trace_hash += scenario->result.trace_hash;
+    result.events += scenario->result.events;
+    if (result.check != NULL && scenario->result.check == NULL) {
+        scenario->result = result;
+        scenario->failed = true;
     }
-    story->result.trace_hash = result.trace_hash;
-    story->result.events = result.events;
+    scenario->result.trace_hash = result.trace_hash;
+    scenario->result.events = result.events;
 }
 
 void backups_run_seed(const struct backups_tier *tier, uint64_t seed, bool trace,
                       struct sim_result *out_result)
 {
-    struct story *story = nk_alloc_zero(1, sizeof *story);
-    story->tier = tier;
-    story->trace = trace;
-    nk_prng_init(&story->prng, seed);
-    nk_arena_init(&story->arena, 4 * NK_KIB, NK_MIB);
-    story->target = sim_fs_new(seed);
-    story->directory.fs = sim_fs_handle(story->target);
-    story->directory.path = "target";
-    story->directory.shown = "/target";
-    story->directory.creates = true;
-    story->setting.target = archive_directory_target(&story->directory);
-    story->first_shards = (uint32_t)nk_prng_between(&story->prng, 1, 3);
-    story->setting.total_shards = story->first_shards;
-    run_cluster(story, make_backups);
-    if (!story->failed) {
-        sim_fs_fail_at(story->target, 0, NK_IO);
-        sim_fs_crash(story->target, &story->prng);
-        check_target(story);
+    struct backup_scenario *scenario = nk_alloc_zero(1, sizeof *scenario);
+    scenario->tier = tier;
+    scenario->trace = trace;
+    nk_prng_init(&scenario->prng, seed);
+    nk_arena_init(&scenario->arena, 4 * NK_KIB, NK_MIB);
+    scenario->target = sim_fs_new(seed);
+    scenario->directory.fs = sim_fs_handle(scenario->target);
+    scenario->directory.path = "target";
+    scenario->directory.shown = "/target";
+    scenario->directory.creates = true;
+    scenario->setting.target = archive_directory_target(&scenario->directory);
+    scenario->first_shards = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
+    scenario->setting.total_shards = scenario->first_shards;
+    run_cluster(scenario, make_backups);
+    if (!scenario->failed) {
+        sim_fs_fail_at(scenario->target, 0, NK_IO);
+        sim_fs_crash(scenario->target, &scenario->prng);
+        check_target(scenario);
     }
-    if (!story->failed) {
-        story->setting.total_shards = (uint32_t)nk_prng_between(&story->prng, 1, 3);
-        story->setting.await_restore = true;
-        story->setting.wall_ahead_ms = AWAY_MS;
-        run_cluster(story, restore_backup);
+    if (!scenario->failed) {
+        scenario->setting.total_shards = (uint32_t)nk_prng_between(&scenario->prng, 1, 3);
+        scenario->setting.await_restore = true;
+        scenario->setting.wall_ahead_ms = RESTORE_DELAY_MS;
+        run_cluster(scenario, restore_backup);
     }
-    *out_result = story->result;
-    sim_fs_free(&story->target);
-    nk_buf_deinit(&story->message);
-    nk_buf_deinit(&story->response);
-    nk_arena_deinit(&story->arena);
-    nk_free(story);
+    *out_result = scenario->result;
+    sim_fs_free(&scenario->target);
+    nk_buf_deinit(&scenario->message);
+    nk_buf_deinit(&scenario->response);
+    nk_arena_deinit(&scenario->arena);
+    nk_free(scenario);
 }

@@ -1,77 +1,103 @@
-/* What goes wrong, drawn from the seed.  Each seed has its own profile: which kinds of trouble
- * happen at all, and how often. */
+/* Injects the random faults of tier 3. Each seed enables its own subset of the fault kinds and
+ * draws its own fault frequency. */
 
 #include "tests/sim/cluster/world.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-enum trouble {
-    TROUBLE_KILL_ONE,     /* kill -9 of one process */
-    TROUBLE_KILL_HOST,    /* kill -9 of the shardhost */
-    TROUBLE_KILL_AT_IO,   /* of the shardhost, at some disk operation soon */
-    TROUBLE_KILL_AT_SEND, /* of one process, in the middle of what it has to say */
-    TROUBLE_STOP_ONE,     /* an ordered stop */
-    TROUBLE_PAUSE_ONE,    /* its loop stands still */
-    TROUBLE_POWER_LOSS,   /* now */
-    TROUBLE_POWER_CUT,    /* at some disk operation soon */
-    TROUBLE_DISK_ERROR,   /* some disk operation soon fails */
-    TROUBLE_DISK_FULL,
-    TROUBLE_DISK_SLOW,
-    TROUBLE_META_FAULT, /* a call to the meta store fails, or is the last of its process */
-    TROUBLE_BREAK,      /* of the connections between two processes */
-    TROUBLE_CLOCK_JUMP,
-    TROUBLE_NODE_COUNT, /* with one node these are all */
+enum fault {
+    /* Kills a random process. */
+    FAULT_KILL_ONE,
+    /* Kills a shardhost. */
+    FAULT_KILL_HOST,
+    /* Kills a shardhost during one of its next disk operations. */
+    FAULT_KILL_AT_IO,
+    /* Kills a process during one of its next sends. */
+    FAULT_KILL_AT_SEND,
+    /* Shuts a process down gracefully. */
+    FAULT_STOP_ONE,
+    /* Pauses the event loop of a process. */
+    FAULT_PAUSE_ONE,
+    /* Cuts a node's power immediately. */
+    FAULT_POWER_LOSS,
+    /* Cuts a node's power during one of its next disk operations. */
+    FAULT_POWER_CUT,
+    /* Fails one of the next disk operations. */
+    FAULT_DISK_ERROR,
+    FAULT_DISK_FULL,
+    FAULT_DISK_SLOW,
+    /* Fails a metadata call, or kills the process during the call. */
+    FAULT_META_FAULT,
+    /* Breaks the connections between two processes. */
+    FAULT_BREAK,
+    FAULT_CLOCK_JUMP,
+    /* The remaining faults are used only in clusters of several nodes. */
+    FAULT_SINGLE_NODE_COUNT,
 
-    TROUBLE_KILL_NODE = TROUBLE_NODE_COUNT, /* kill -9 of all processes of a node */
-    TROUBLE_BLACKOUT,                       /* all nodes lose their power */
-    TROUBLE_CUT,                            /* of the network between nodes */
-    TROUBLE_COUNT,
+    /* Kills all processes of a node. */
+    FAULT_KILL_NODE = FAULT_SINGLE_NODE_COUNT,
+    /* Cuts the power of all nodes. */
+    FAULT_BLACKOUT,
+    /* Partitions the network between nodes. */
+    FAULT_PARTITION,
+    FAULT_COUNT,
 };
 
-static const char *const trouble_names[TROUBLE_COUNT] = {
-    [TROUBLE_KILL_ONE] = "kill-one",
-    [TROUBLE_KILL_HOST] = "kill-host",
-    [TROUBLE_KILL_AT_IO] = "kill-at-io",
-    [TROUBLE_KILL_AT_SEND] = "kill-at-send",
-    [TROUBLE_STOP_ONE] = "stop-one",
-    [TROUBLE_PAUSE_ONE] = "pause-one",
-    [TROUBLE_POWER_LOSS] = "power-loss",
-    [TROUBLE_POWER_CUT] = "power-cut",
-    [TROUBLE_DISK_ERROR] = "disk-error",
-    [TROUBLE_DISK_FULL] = "disk-full",
-    [TROUBLE_DISK_SLOW] = "disk-slow",
-    [TROUBLE_META_FAULT] = "meta-fault",
-    [TROUBLE_BREAK] = "break",
-    [TROUBLE_CLOCK_JUMP] = "clock-jump",
-    [TROUBLE_KILL_NODE] = "kill-node",
-    [TROUBLE_BLACKOUT] = "blackout",
-    [TROUBLE_CUT] = "cut",
+static const char *const fault_names[FAULT_COUNT] = {
+    [FAULT_KILL_ONE] = "kill-one",     [FAULT_KILL_HOST] = "kill-host",
+    [FAULT_KILL_AT_IO] = "kill-at-io", [FAULT_KILL_AT_SEND] = "kill-at-send",
+    [FAULT_STOP_ONE] = "stop-one",     [FAULT_PAUSE_ONE] = "pause-one",
+    [FAULT_POWER_LOSS] = "power-loss", [FAULT_POWER_CUT] = "power-cut",
+    [FAULT_DISK_ERROR] = "disk-error", [FAULT_DISK_FULL] = "disk-full",
+    [FAULT_DISK_SLOW] = "disk-slow",   [FAULT_META_FAULT] = "meta-fault",
+    [FAULT_BREAK] = "break",           [FAULT_CLOCK_JUMP] = "clock-jump",
+    [FAULT_KILL_NODE] = "kill-node",   [FAULT_BLACKOUT] = "blackout",
+    [FAULT_PARTITION] = "partition",
 };
 
-#define TROUBLE_US_MAX (5 * NK_US_PER_SEC) /* none lasts longer */
+/* The maximum duration of a fault. */
+#define FAULT_US_MAX (5 * NK_US_PER_SEC)
 
-#define HOUR_MS        UINT64_C(3600000)
-#define YEAR_MS        (8766 * HOUR_MS)
+#define HOUR_MS      UINT64_C(3600000)
+#define YEAR_MS      (8766 * HOUR_MS)
 
 struct sim_nemesis {
     struct sim_world *world;
-    struct sim_event event; /* the next trouble */
-    struct sim_event space; /* the disks have room again */
-    struct sim_event clock; /* the clocks are put right again */
-    struct sim_event heal;  /* the network is whole again */
-    struct sim_event files; /* file descriptors run out, or there are some again */
-    struct sim_node *short_of_files;
+
+    /* Injects the next fault. */
+    struct sim_event event;
+
+    /* Frees disk space. */
+    struct sim_event space;
+
+    /* Corrects the wall clocks. */
+    struct sim_event clock;
+
+    /* Heals the partitions. */
+    struct sim_event heal;
+
+    /* Starts or ends a shortage of file descriptors. */
+    struct sim_event files;
+    struct sim_node *descriptor_victim;
     bool stopped;
-    enum trouble enabled[2 * TROUBLE_COUNT + 8]; /* some twice: they come twice as often */
+
+    /* The faults to draw from. A fault that is listed twice is twice as likely. */
+    enum fault enabled[2 * FAULT_COUNT + 8];
     size_t enabled_count;
     uint64_t pause_us_max;
-    uint64_t down_us_max; /* how long a process stays away */
-    uint64_t jump_ms_max; /* of the wall clock */
-    bool patient;         /* some stay away for longer than a lease */
 
-    /* For `files`.  With a generator of its own, seeds that found a bug before there was this
-     * trouble still do what they did. */
+    /* The maximum time for which a process stays down. */
+    uint64_t down_us_max;
+
+    /* The maximum size of a wall clock jump. */
+    uint64_t jump_ms_max;
+
+    /* Whether some outages last longer than a lease. */
+    bool long_outages;
+
+    /* Schedules the `files` event. It has its own generator, so that this fault does not change the
+     * other random choices of a seed. */
     struct nk_prng prng_files;
 
     /* Changes the delay and the bandwidth of the links, in the seeds that have a slow network. */
@@ -92,19 +118,20 @@ uint64_t sim_nemesis_down_us(struct sim_world *world)
 {
     const struct sim_nemesis *nemesis = world->nemesis;
     struct nk_prng *prng = &world->prng_faults;
-    if (nemesis->patient && nk_prng_chance(prng, 100000)) {
+    if (nemesis->long_outages && nk_prng_chance(prng, 100000)) {
         return nk_prng_between(prng, 2500, 5000) * NK_US_PER_MS;
     }
     return nk_prng_between(prng, NK_US_PER_MS, nemesis->down_us_max);
 }
 
-/* ---- Troubles ---- */
+/* ---- Faults ---- */
 
 void sim_nemesis_cut(struct sim_node *node, uint64_t operations, bool power)
 {
     NK_ASSERT(operations > 0);
     if (node->cut_armed) {
-        return; /* or it would be put off for ever */
+        /* Rescheduling the cut could postpone it forever. */
+        return;
     }
     sim_trace(node->world, "cut", power ? "power" : "kill", operations);
     sim_fs_cut_power_after(node->fs, operations);
@@ -135,39 +162,39 @@ static void slow_disk(struct sim_node *node)
     node->disk_slow_latest_us = nk_max_u64(node->disk_slow_latest_us, node->disk_slow_until_us);
 }
 
-static void empty_disk(struct sim_event *event)
+static void free_disk_space(struct sim_event *event)
 {
     struct sim_nemesis *nemesis = NK_CONTAINER_OF(event, struct sim_nemesis, space);
     struct sim_world *world = nemesis->world;
     if (!world->ending) {
-        sim_trace(world, "disk-has-room", "", 0);
+        sim_trace(world, "disk-space-freed", "", 0);
         for (size_t i = 0; i < world->node_count; i++) {
             sim_fs_limit_space(world->nodes[i].fs, UINT64_MAX);
         }
     }
 }
 
-static void change_files(struct sim_event *event)
+static void toggle_descriptor_shortage(struct sim_event *event)
 {
     struct sim_nemesis *nemesis = NK_CONTAINER_OF(event, struct sim_nemesis, files);
     struct sim_world *world = nemesis->world;
     if (nemesis->stopped || world->ending) {
         return;
     }
-    struct sim_node *node = nemesis->short_of_files;
-    bool refuse = !sim_fs_refuses_files(node->fs);
-    if (refuse) {
-        node = nemesis->short_of_files = sim_draw_node(world, &nemesis->prng_files);
+    struct sim_node *node = nemesis->descriptor_victim;
+    bool exhaust = !sim_fs_refuses_files(node->fs);
+    if (exhaust) {
+        node = nemesis->descriptor_victim = sim_draw_node(world, &nemesis->prng_files);
     }
-    sim_trace(world, refuse ? "no-files" : "files-again", "", 0);
-    sim_clock_disturb(world, world->now_us + TROUBLE_US_MAX);
-    sim_fs_refuse_files(node->fs, refuse);
+    sim_trace(world, exhaust ? "descriptors-exhausted" : "descriptors-available", "", 0);
+    sim_clock_disturb(world, world->now_us + FAULT_US_MAX);
+    sim_fs_refuse_files(node->fs, exhaust);
     node->files_short_us = world->now_us;
     uint64_t us_max = (nk_prng_chance(&nemesis->prng_files, 300000) ? 2000 : 50) * NK_US_PER_MS;
     sim_at(world, world->now_us + nk_prng_between(&nemesis->prng_files, 1, us_max), event);
 }
 
-static void break_meta(struct sim_world *world)
+static void inject_meta_fault(struct sim_world *world)
 {
     struct nk_prng *prng = &world->prng_faults;
     struct sim_process *process = draw_process(world);
@@ -202,7 +229,7 @@ static void set_wrong_clock(struct sim_world *world)
     node->clock_error_ms += sim_wall_jump(node, error_ms - node->clock_error_ms);
 }
 
-static void jump(struct sim_node *node)
+static void jump_clock(struct sim_node *node)
 {
     struct sim_world *world = node->world;
     struct nk_prng *prng = &world->prng_faults;
@@ -236,17 +263,17 @@ static void correct_clock(struct sim_event *event)
     }
 }
 
-/* One node loses all others, or one other; what it sends, what it gets, or both. */
-static void cut_network(struct sim_world *world)
+/* Partitions a node from one or all other nodes, in one or both directions. */
+static void partition_network(struct sim_world *world)
 {
     struct nk_prng *prng = &world->prng_faults;
     size_t node = nk_prng_below(prng, world->node_count);
     size_t only = nk_prng_below(prng, 2 * world->node_count);
-    uint64_t ways = nk_prng_between(prng, 1, 3);
+    uint64_t directions = nk_prng_between(prng, 1, 3);
     for (size_t other = 0; other < world->node_count; other++) {
         bool lost = other != node && (only >= world->node_count || only == other);
-        world->cut[node][other] |= lost && (ways & 1) != 0;
-        world->cut[other][node] |= lost && (ways & 2) != 0;
+        world->cut[node][other] |= lost && (directions & 1) != 0;
+        world->cut[other][node] |= lost && (directions & 2) != 0;
     }
     sim_at(world, world->now_us + 2 * sim_nemesis_down_us(world), &world->nemesis->heal);
 }
@@ -264,7 +291,7 @@ static void reshape_links(struct sim_event *event)
 {
     struct sim_world *world = NK_CONTAINER_OF(event, struct sim_nemesis, reshape)->world;
     sim_net_set_shape(world, links_draw_shape(&world->prng_faults, 0, world->node_count - 1));
-    sim_at(world, world->now_us + nk_prng_between(&world->prng_faults, 1, TROUBLE_US_MAX), event);
+    sim_at(world, world->now_us + nk_prng_between(&world->prng_faults, 1, FAULT_US_MAX), event);
 }
 
 void sim_nemesis_shardhost_starts(struct sim_node *node)
@@ -275,85 +302,85 @@ void sim_nemesis_shardhost_starts(struct sim_node *node)
         return;
     }
     if (nk_heap_contains(&nemesis->files.due) &&
-        !sim_fs_refuses_files(nemesis->short_of_files->fs)) {
-        /* While it applies its log: no table is in memory yet. */
+        !sim_fs_refuses_files(nemesis->descriptor_victim->fs)) {
+        /* Exhaust the descriptors during log replay, when no table is open yet. */
         sim_at(world, world->now_us + nk_prng_between(&nemesis->prng_files, 1, 3000),
                &nemesis->files);
     }
     if (world->profile.clocks && nk_prng_chance(&world->prng_faults, 200000)) {
         sim_trace(world, "clock-jump-at-start", "", 0);
-        jump(node);
+        jump_clock(node);
     }
 }
 
-static void cause(struct sim_world *world, enum trouble trouble)
+static void inject_fault(struct sim_world *world, enum fault fault)
 {
     struct nk_prng *prng = &world->prng_faults;
-    switch (trouble) {
-    case TROUBLE_KILL_ONE:
+    switch (fault) {
+    case FAULT_KILL_ONE:
         sim_process_kill(draw_process(world), sim_nemesis_down_us(world));
         break;
-    case TROUBLE_KILL_HOST:
+    case FAULT_KILL_HOST:
         sim_process_kill(&sim_draw_node(world, prng)->processes[SIM_SHARDHOST],
                          sim_nemesis_down_us(world));
         break;
-    case TROUBLE_KILL_AT_IO:
+    case FAULT_KILL_AT_IO:
         sim_nemesis_cut(sim_draw_node(world, prng), draw_operations(world), false);
         break;
-    case TROUBLE_KILL_AT_SEND:
+    case FAULT_KILL_AT_SEND:
         draw_process(world)->sends_left = nk_prng_between(prng, 1, 20);
         break;
-    case TROUBLE_STOP_ONE:
+    case FAULT_STOP_ONE:
         sim_process_stop(draw_process(world), sim_nemesis_down_us(world));
         break;
-    case TROUBLE_PAUSE_ONE:
+    case FAULT_PAUSE_ONE:
         sim_process_pause(draw_process(world), sim_nemesis_down_us(world));
         break;
-    case TROUBLE_POWER_LOSS:
+    case FAULT_POWER_LOSS:
         sim_node_power_loss(sim_draw_node(world, prng), sim_nemesis_down_us(world));
         break;
-    case TROUBLE_POWER_CUT:
+    case FAULT_POWER_CUT:
         sim_nemesis_cut(sim_draw_node(world, prng), draw_operations(world), true);
         break;
-    case TROUBLE_DISK_ERROR:
+    case FAULT_DISK_ERROR:
         sim_fs_fail_at(sim_draw_node(world, prng)->fs, draw_operations(world), NK_IO);
         break;
-    case TROUBLE_DISK_FULL:
+    case FAULT_DISK_FULL:
         fill_disk(sim_draw_node(world, prng));
         break;
-    case TROUBLE_DISK_SLOW:
+    case FAULT_DISK_SLOW:
         slow_disk(sim_draw_node(world, prng));
         break;
-    case TROUBLE_META_FAULT:
-        break_meta(world);
+    case FAULT_META_FAULT:
+        inject_meta_fault(world);
         break;
-    case TROUBLE_BREAK:
+    case FAULT_BREAK:
         break_connection(world);
         break;
-    case TROUBLE_CLOCK_JUMP:
+    case FAULT_CLOCK_JUMP:
         if (world->options.backups == NULL) {
-            jump(sim_draw_node(world, prng));
+            jump_clock(sim_draw_node(world, prng));
         }
         break;
-    case TROUBLE_KILL_NODE:
+    case FAULT_KILL_NODE:
         sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));
         break;
-    case TROUBLE_BLACKOUT:
+    case FAULT_BLACKOUT:
         for (size_t i = 0; i < world->node_count; i++) {
             sim_node_power_loss(&world->nodes[i], sim_nemesis_down_us(world));
         }
         break;
-    case TROUBLE_CUT:
-        cut_network(world);
+    case FAULT_PARTITION:
+        partition_network(world);
         break;
-    case TROUBLE_COUNT:
+    case FAULT_COUNT:
         break;
     }
 }
 
-/* ---- The whole ---- */
+/* ---- Scheduling ---- */
 
-static void fire(struct sim_event *event)
+static void inject_next_fault(struct sim_event *event)
 {
     struct sim_nemesis *nemesis = NK_CONTAINER_OF(event, struct sim_nemesis, event);
     struct sim_world *world = nemesis->world;
@@ -361,12 +388,12 @@ static void fire(struct sim_event *event)
         return;
     }
     struct nk_prng *prng = &world->prng_faults;
-    enum trouble trouble = nemesis->enabled[nk_prng_below(prng, nemesis->enabled_count)];
-    sim_trace(world, "trouble", trouble_names[trouble], 0);
-    if (trouble != TROUBLE_CLOCK_JUMP) {
-        sim_clock_disturb(world, world->now_us + TROUBLE_US_MAX);
+    enum fault fault = nemesis->enabled[nk_prng_below(prng, nemesis->enabled_count)];
+    sim_trace(world, "fault", fault_names[fault], 0);
+    if (fault != FAULT_CLOCK_JUMP) {
+        sim_clock_disturb(world, world->now_us + FAULT_US_MAX);
     }
-    cause(world, trouble);
+    inject_fault(world, fault);
     sim_at(world, world->now_us + nk_prng_between(prng, 1000, nemesis->pause_us_max), event);
 }
 
@@ -374,8 +401,8 @@ static void fire(struct sim_event *event)
  * enough time between them for the nodes to save their clock anchors. */
 static void plan_restarts(struct sim_nemesis *nemesis)
 {
-    static const enum trouble restarts[] = {TROUBLE_BLACKOUT, TROUBLE_BLACKOUT, TROUBLE_KILL_NODE,
-                                            TROUBLE_CUT};
+    static const enum fault restarts[] = {FAULT_BLACKOUT, FAULT_BLACKOUT, FAULT_KILL_NODE,
+                                          FAULT_PARTITION};
     struct nk_prng *prng = &nemesis->world->prng_faults;
     for (size_t i = 0; i < NK_COUNT_OF(restarts); i++) {
         nemesis->enabled[nemesis->enabled_count++] = restarts[i];
@@ -390,28 +417,30 @@ void sim_nemesis_open(struct sim_world *world)
     struct nk_prng *prng = &world->prng_faults;
     nemesis->world = world;
     nemesis->event.name = "nemesis";
-    nemesis->event.fire = fire;
+    nemesis->event.fire = inject_next_fault;
     nemesis->space.name = "space";
-    nemesis->space.fire = empty_disk;
+    nemesis->space.fire = free_disk_space;
     nemesis->clock.name = "clock";
     nemesis->clock.fire = correct_clock;
     nemesis->heal.name = "heal";
     nemesis->heal.fire = heal_network;
     nemesis->files.name = "files";
-    nemesis->files.fire = change_files;
+    nemesis->files.fire = toggle_descriptor_shortage;
     uint32_t share = (uint32_t)nk_prng_between(prng, 50000, 800000);
-    size_t kinds = world->node_count > 1 ? TROUBLE_COUNT : TROUBLE_NODE_COUNT;
+    size_t kinds = world->node_count > 1 ? FAULT_COUNT : FAULT_SINGLE_NODE_COUNT;
     for (size_t i = 0; i < kinds; i++) {
         size_t times = nk_prng_chance(prng, share) ? (size_t)nk_prng_between(prng, 1, 2) : 0;
         for (size_t j = 0; j < times; j++) {
-            nemesis->enabled[nemesis->enabled_count++] = (enum trouble)i;
+            nemesis->enabled[nemesis->enabled_count++] = (enum fault)i;
         }
     }
-    for (size_t i = 0; i < 4; i++) { /* the subject of the seed, if it has one */
+
+    /* Add extra weight to the fault that the seed focuses on, if any. */
+    for (size_t i = 0; i < 4; i++) {
         if (world->profile.clocks) {
-            nemesis->enabled[nemesis->enabled_count++] = TROUBLE_CLOCK_JUMP;
+            nemesis->enabled[nemesis->enabled_count++] = FAULT_CLOCK_JUMP;
         } else if (world->profile.torn) {
-            nemesis->enabled[nemesis->enabled_count++] = TROUBLE_POWER_CUT;
+            nemesis->enabled[nemesis->enabled_count++] = FAULT_POWER_CUT;
         }
     }
     nemesis->pause_us_max = nk_prng_between(prng, 30, 2000) * NK_US_PER_MS;
@@ -422,12 +451,12 @@ void sim_nemesis_open(struct sim_world *world)
     }
     static const uint64_t jumps_ms[] = {10, 2000, 10000, 24 * HOUR_MS, 60 * YEAR_MS};
     nemesis->jump_ms_max = jumps_ms[nk_prng_below(prng, NK_COUNT_OF(jumps_ms))];
-    nemesis->patient = nk_prng_chance(prng, 200000);
+    nemesis->long_outages = nk_prng_chance(prng, 200000);
     if (world->options.wrong_clock) {
         plan_restarts(nemesis);
     }
     world->nemesis = nemesis;
-    nemesis->short_of_files = &world->nodes[0];
+    nemesis->descriptor_victim = &world->nodes[0];
     nk_prng_init(&nemesis->prng_files, ~world->seed);
     if (nk_prng_chance(&nemesis->prng_files, 300000)) {
         sim_at(world, world->now_us + nk_prng_between(&nemesis->prng_files, 1, NK_US_PER_SEC),
@@ -449,9 +478,9 @@ bool sim_nemesis_stopped(const struct sim_world *world)
     return world->nemesis == NULL || world->nemesis->stopped;
 }
 
-/* The shardhost goes with its disk, since what it was told once (a read that failed) stays with it
- * until it starts again. */
-static void mend_disk(struct sim_node *node)
+/* Ends the disk faults. A shardhost that has seen an I/O error is restarted, because it remembers
+ * the error until then. */
+static void repair_disk(struct sim_node *node)
 {
     sim_fs_limit_space(node->fs, UINT64_MAX);
     sim_fs_refuse_files(node->fs, false);
@@ -462,7 +491,7 @@ static void mend_disk(struct sim_node *node)
     sim_fs_fail_at(node->fs, 0, NK_IO);
 }
 
-/* Faults that were armed and not met are taken back. */
+/* Also cancels the faults that have been scheduled but have not occurred. */
 void sim_nemesis_stop(struct sim_world *world)
 {
     world->nemesis->stopped = true;
@@ -480,7 +509,7 @@ void sim_nemesis_stop(struct sim_world *world)
         process->sends_left = 0;
     }
     for (size_t i = 0; i < world->node_count; i++) {
-        mend_disk(&world->nodes[i]);
+        repair_disk(&world->nodes[i]);
     }
 }
 

@@ -1,6 +1,6 @@
-/* The check `routing`. One gateway of a whole cluster loses its connections to some shardhosts, in
- * one direction or in both. It must still write and read every shard, and find a relay for each
- * of those shardhosts, within RECOVERY_US. */
+/* Implements the `routing` check. One gateway of a healthy cluster loses its connections to some
+ * shardhosts, in one direction or in both. Within RECOVERY_US, it must write to and read from every
+ * shard and find a relay for each of those shardhosts. */
 
 #include "tests/sim/cluster/world.h"
 
@@ -17,7 +17,7 @@
 #define POLL_US     (200 * NK_US_PER_MS)
 
 /* Frames and jobs that were delayed before the network became reliable arrive within this time. */
-#define CALM_US     NK_US_PER_SEC
+#define DRAIN_US    NK_US_PER_SEC
 
 struct routed_request {
     struct gateway_request request;
@@ -129,7 +129,7 @@ void sim_partial_partition_run(struct sim_world *world)
     profile->job_slow = 0;
     profile->lane_full = 0;
     profile->queue_frames_max = NK_PEER_QUEUE_FRAMES_MAX;
-    sim_world_advance(world, CALM_US);
+    sim_world_advance(world, DRAIN_US);
 
     struct nk_prng *prng = &world->prng_faults;
     struct sim_process *gateway = &sim_draw_node(world, prng)->processes[SIM_GATEWAY];

@@ -1,18 +1,18 @@
-/* What kind of world a seed is.  Each draws its own: in some the network is perfect and the disk
- * slow, in others nothing is reliable; probabilities that are the same everywhere never let two
- * rare things meet.  A few seeds have a subject: what it needs is made frequent. */
+/* Draws the configuration and the fault probabilities of a tier 3 seed. Each seed has its own
+ * probabilities, as in swarm testing, because fixed probabilities rarely make two rare events
+ * coincide. Some seeds also focus on one area and make the relevant events frequent. */
 
 #include "tests/sim/cluster/world.h"
 
 #include "common/base/limits.h"
 
-/* A chance that is often none, mostly small, sometimes large. */
-static uint32_t draw_chance(struct nk_prng *prng, uint32_t none, uint32_t most)
+/* Draws a probability that is often zero, usually small and sometimes large. */
+static uint32_t draw_chance(struct nk_prng *prng, uint32_t zero_chance, uint32_t max)
 {
-    if (nk_prng_chance(prng, none)) {
+    if (nk_prng_chance(prng, zero_chance)) {
         return 0;
     }
-    uint32_t limit = nk_prng_chance(prng, 250000) ? most : most / 10;
+    uint32_t limit = nk_prng_chance(prng, 250000) ? max : max / 10;
     return (uint32_t)nk_prng_below(prng, limit + 1);
 }
 
@@ -33,14 +33,15 @@ static void draw_speeds(struct sim_world *world)
     profile->job_slow_us = nk_prng_between(prng, 1, 300) * NK_US_PER_MS;
     profile->lane_full = draw_chance(prng, 800000, 50000);
     profile->cut_at_start = draw_chance(prng, 600000, 500000);
-    uint64_t subject = nk_prng_below(prng, 10);
-    profile->clocks = subject == 0;
-    profile->torn = subject == 1;
-    profile->large = subject == 2;
-    profile->rots = nk_prng_chance(prng, 150000);
+    uint64_t focus = nk_prng_below(prng, 10);
+    profile->clocks = focus == 0;
+    profile->torn = focus == 1;
+    profile->large = focus == 2;
+    profile->flips_bit = nk_prng_chance(prng, 150000);
 }
 
-/* Sizes are small, so that a short run flushes, rolls, recycles and merges. */
+/* Sizes are small, so that even a short run flushes memtables, compacts tables, and rolls over and
+ * recycles log segments. */
 static void draw_settings(struct sim_world *world)
 {
     struct nk_prng *prng = &world->prng;
@@ -51,9 +52,12 @@ static void draw_settings(struct sim_world *world)
     config->cluster.total_shards = shards[nk_prng_below(prng, NK_COUNT_OF(shards))];
     config->lsm.memtable_bytes = nk_prng_between(prng, 4, 32) * NK_KIB;
     if (world->profile.clocks) {
-        config->cluster.total_shards = 1024; /* a write moves the time of its shard */
+        /* A write advances the log time of its shard, so many shards are needed to leave some
+         * idle. */
+        config->cluster.total_shards = 1024;
     } else if (world->profile.torn) {
-        config->lsm.memtable_bytes = NK_MIB; /* most of what is written is the log */
+        /* A large memtable directs most disk writes to the log. */
+        config->lsm.memtable_bytes = NK_MIB;
     } else if (world->profile.large) {
         config->cluster.total_shards = 1;
         config->lsm.memtable_bytes = 4 * NK_KIB;
@@ -81,9 +85,9 @@ static void draw_settings(struct sim_world *world)
     }
 }
 
-/* What is different with several nodes.  With many shards or deep trees on each of them a seed
- * would take seconds.  Idempotency keys are kept for long, since what clients see is not enough to
- * say when they are forgotten. */
+/* Adjusts the settings for several nodes. There are few shards, because a seed would otherwise take
+ * seconds. Idempotency keys use the default retention, because clients cannot determine when they
+ * expire. */
 static void draw_cluster(struct sim_world *world, struct nk_prng *prng)
 {
     struct nk_config *config = &world->config;
@@ -93,7 +97,7 @@ static void draw_cluster(struct sim_world *world, struct nk_prng *prng)
     config->cluster.total_shards = (uint32_t)nk_prng_between(prng, 1, 4);
     config->limits.idempotency_ttl_ms = defaults.limits.idempotency_ttl_ms;
     config->limits.idempotency_max_per_shard = defaults.limits.idempotency_max_per_shard;
-    profile->calm_start = nk_prng_chance(prng, 700000);
+    profile->fault_free_bootstrap = nk_prng_chance(prng, 700000);
     profile->seeds = nk_prng_chance(prng, 500000) ? world->node_count
                                                   : nk_prng_between(prng, 1, world->node_count);
     profile->datagram_lost = draw_chance(prng, 300000, 100000);
@@ -135,13 +139,13 @@ static void draw_for_slow_network(struct sim_world *world)
 }
 
 /* Every shard has three voters from the start, and two of their clocks are always correct. No key
- * and no idempotency record may then expire early, measured in simulated time (clock.c). */
+ * or idempotency record may then expire early in simulated time (see wall_clock.c). */
 static void draw_for_wrong_clock(struct sim_world *world, struct nk_prng *prng)
 {
     struct sim_profile *profile = &world->profile;
     profile->wrong_clock_node = nk_prng_below(prng, world->node_count);
     profile->seeds = world->node_count;
-    profile->calm_start = true;
+    profile->fault_free_bootstrap = true;
     profile->clocks = true;
     profile->torn = false;
     profile->cut_at_start /= 10;
@@ -154,7 +158,9 @@ void sim_profile_draw(struct sim_world *world)
         return;
     }
     static const size_t counts[] = {1, 1, 1, 1, 2, 3, 3, 5};
-    struct nk_prng prng; /* its own: the other draws are the same for any number of nodes */
+
+    /* A separate generator makes the other draws independent of the number of nodes. */
+    struct nk_prng prng;
     nk_prng_init(&prng, ~world->seed);
     size_t count = counts[nk_prng_below(&prng, NK_COUNT_OF(counts))];
     world->node_count = world->options.nodes != 0 ? (size_t)world->options.nodes : count;

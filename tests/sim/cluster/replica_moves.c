@@ -1,5 +1,5 @@
-/* An operator who moves replicas and leaderships about, through any gateway.  Many of the requests
- * are refused or time out.  Their answers are not judged, only what becomes of the shards. */
+/* Moves replicas and leaders through a random gateway. Many of the requests are rejected or time
+ * out, so only the resulting state of the shards is checked. */
 
 #include "tests/sim/cluster/world.h"
 
@@ -7,7 +7,7 @@
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "services/gateway/gateway.h"
 
-#define PATIENCE_US_MAX (3 * NK_US_PER_SEC)
+#define TIMEOUT_US_MAX (3 * NK_US_PER_SEC)
 
 struct move {
     struct gateway_request request;
@@ -32,7 +32,9 @@ void sim_move(struct sim_node *through)
     }
     Norikv__V1__ShardReplica to = NORIKV__V1__SHARD_REPLICA__INIT;
     to.node_id = world->nodes[nk_prng_below(prng, world->node_count)].node_id;
-    to.leader = true; /* a node without a replica gets one first */
+
+    /* If the node has no replica, it receives one first. */
+    to.leader = true;
     Norikv__V1__ShardReplica *replicas[] = {&to};
     Norikv__V1__ShardInfo wanted = NORIKV__V1__SHARD_INFO__INIT;
     wanted.id = (uint32_t)nk_prng_below(prng, world->config.cluster.total_shards);
@@ -43,7 +45,7 @@ void sim_move(struct sim_node *through)
     move->request.op = GATEWAY_OP_TRANSFER;
     move->request.message =
         nk_bytes_of(move->message, norikv__v1__shard_info__pack(&wanted, move->message));
-    move->request.deadline_us = world->now_us + nk_prng_between(prng, 1, PATIENCE_US_MAX);
+    move->request.deadline_us = world->now_us + nk_prng_between(prng, 1, TIMEOUT_US_MAX);
     move->request.done = move_done;
     sim_trace(world, "move", to.node_id, wanted.id);
     gateway_submit(gateway, &move->request);

@@ -99,12 +99,12 @@ static void complete_call(struct gateway_request *response)
     const struct request *request = &call->request;
     struct history_op op = {0};
     if (response->err != NK_OK) {
-        sim_fail(run->world, SIM_CHECK_SERVE,
+        sim_fail(run->world, SIM_CHECK_AVAILABILITY,
                  "a %s of %zu bytes in shard %u failed after %" PRIu64 " ms: %s",
                  request->kind == HISTORY_GET ? "get" : "put", request->value_bytes,
                  key_of(run, request->value).shard,
                  (run->world->now_us - response->submitted_us) / NK_US_PER_MS, response->text);
-    } else if (!request_read_answer(request, response, &op) ||
+    } else if (!request_decode_response(request, response, &op) ||
                (request->kind == HISTORY_GET && op.value != request->value)) {
         sim_fail(run->world, SIM_CHECK_HISTORY, "wrong response for key%" PRIu64, request->value);
     } else if (request->kind == HISTORY_PUT) {
@@ -185,7 +185,8 @@ static void generate_load(struct slow_network *run)
 
 /* ---- Observing the cluster ---- */
 
-static bool inspect(const struct sim_node *node, uint32_t shard, struct shardhost_replica *out)
+static bool inspect_replica(const struct sim_node *node, uint32_t shard,
+                            struct shardhost_replica *out)
 {
     const void *role = node->processes[SIM_SHARDHOST].role;
     return role != NULL && shardhost_inspect(role, shard, out);
@@ -199,11 +200,12 @@ static void check_terms(struct slow_network *run)
     struct sim_world *world = run->world;
     for (uint32_t shard = 0; shard <= run->shard_count; shard++) {
         struct shardhost_replica replica;
-        if (run->victim != NULL && inspect(run->victim, shard, &replica)) {
+        if (run->victim != NULL && inspect_replica(run->victim, shard, &replica)) {
             run->terms[shard] = nk_max_u64(run->terms[shard], replica.term);
         }
         for (size_t i = 0; i < world->node_count; i++) {
-            if (!inspect(&world->nodes[i], shard, &replica) || replica.term <= run->terms[shard]) {
+            if (!inspect_replica(&world->nodes[i], shard, &replica) ||
+                replica.term <= run->terms[shard]) {
                 continue;
             }
             run->terms[shard] = replica.term;
@@ -273,7 +275,7 @@ static bool victim_has_all_shards(const struct slow_network *run)
     bool all = true;
     for (uint32_t shard = 0; shard <= run->shard_count && all; shard++) {
         struct shardhost_replica replica;
-        all = inspect(run->victim, shard, &replica) && replica.applied > 0 &&
+        all = inspect_replica(run->victim, shard, &replica) && replica.applied > 0 &&
               replica.store_count == run->world->node_count &&
               replica.voter_count == replica.store_count;
     }
@@ -282,7 +284,7 @@ static bool victim_has_all_shards(const struct slow_network *run)
 
 /* ---- Phases ---- */
 
-static void step(struct slow_network *run)
+static void step_scenario(struct slow_network *run)
 {
     if (run->load_on) {
         generate_load(run);
@@ -295,7 +297,7 @@ static void run_for(struct slow_network *run, uint64_t duration_us)
 {
     uint64_t end_us = run->world->now_us + duration_us;
     while (!run->world->failed && run->world->now_us < end_us) {
-        step(run);
+        step_scenario(run);
     }
 }
 
@@ -309,7 +311,7 @@ static void wait_for(struct slow_network *run, bool (*condition)(const struct sl
         if (world->now_us - start_us >= timeout_us) {
             sim_fail(world, check, "waited %" PRIu64 " ms for %s", timeout_us / NK_US_PER_MS, what);
         } else {
-            step(run);
+            step_scenario(run);
         }
     }
     sim_trace(world, "waited-ms", what, (world->now_us - start_us) / NK_US_PER_MS);
@@ -318,7 +320,7 @@ static void wait_for(struct slow_network *run, bool (*condition)(const struct sl
 static void stop_load(struct slow_network *run)
 {
     run->load_on = false;
-    wait_for(run, is_idle, HANG_US, SIM_CHECK_SERVE, "the last responses");
+    wait_for(run, is_idle, HANG_US, SIM_CHECK_AVAILABILITY, "the last responses");
     run->phase_without_elections = NULL;
 }
 
@@ -336,7 +338,7 @@ static void serve_load(struct slow_network *run)
     run->phase_without_elections = "under load";
     run->load_on = true;
     run_for(run, LOAD_US);
-    wait_for(run, has_enough_data, HANG_US, SIM_CHECK_SERVE, "the writes");
+    wait_for(run, has_enough_data, HANG_US, SIM_CHECK_AVAILABILITY, "the writes");
     stop_load(run);
 }
 
@@ -349,7 +351,7 @@ static void fail_over(struct slow_network *run)
     run->victim = &world->nodes[0];
     for (size_t i = 0; i < world->node_count; i++) {
         struct shardhost_replica replica;
-        if (inspect(&world->nodes[i], chosen, &replica) && replica.leads) {
+        if (inspect_replica(&world->nodes[i], chosen, &replica) && replica.leads) {
             run->victim = &world->nodes[i];
         }
     }
@@ -384,7 +386,7 @@ static void settle_survivors(struct slow_network *run)
 /* Restarts the victim with an empty disk, so that it has to receive all data. */
 static void catch_up(struct slow_network *run)
 {
-    sim_damage_wipe(run->victim->fs, &run->victim->processes[SIM_SHARDHOST].meta);
+    sim_wipe_disk(run->victim->fs, &run->victim->processes[SIM_SHARDHOST].meta);
     for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
         sim_at(run->world, run->world->now_us, &run->victim->processes[which].restart);
     }
@@ -432,8 +434,8 @@ static void draw_network(struct slow_network *run)
     }
 
     /* A large value takes 420 ms to send, as 1 MiB does at 20 Mbit/s. A gateway forwards a value in
-     * one piece, which a bloated queue would put ahead of the heartbeats, so values are smaller
-     * there. The two copies that a leader sends use half of one link. */
+     * a single frame, which a bloated queue would put ahead of the heartbeats, so values are
+     * smaller on such a network. The two copies that a leader sends use half of one link. */
     uint64_t send_ms = kind == NETWORK_BLOATED ? 40 : 420;
     run->large_value_bytes = nk_min_size(bytes_per_s * send_ms / 1000 / 8 * 8, NK_VALUE_BYTES_MAX);
     run->large_interval_us = 4 * send_ms * NK_US_PER_MS;

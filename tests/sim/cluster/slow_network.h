@@ -1,7 +1,8 @@
 #pragma once
 
 /* The scenario of `norikv-sim --slow-network`: three nodes with default timeouts run on a network
- * that is distant, thin or both, but loses nothing. README.md describes the phases and checks. */
+ * that is distant, thin or both, but loses nothing. ../README.md describes the phases and
+ * checks. */
 
 #include "tests/sim/cluster/world.h"
 

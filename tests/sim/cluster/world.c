@@ -1,6 +1,6 @@
-/* The event queue, and the phases of a run.  Time stands still while an event is handled and jumps
- * to the next one's: a run of seconds takes milliseconds.  Equal times keep the order in which they
- * were asked for. */
+/* The event queue and the phases of a tier 3 run. Simulated time is constant while an event is
+ * handled and then jumps to the next event. Events with equal times run in the order in which they
+ * were scheduled. */
 
 #include <stdarg.h>
 
@@ -13,16 +13,21 @@
 #include "tests/sim/check/replication.h"
 #include "tests/sim/env/corruption.h"
 
-#define EVENTS_MAX    UINT64_C(5000000) /* a run that needs more does not end */
-#define UNREST_STEPS  5
-#define UNREST_US_MAX (600 * NK_US_PER_MS) /* from one to the next */
-#define MOVE_END_US   (3 * NK_US_PER_SEC)  /* the leader's next look, and the removal */
+/* A run that needs more events is assumed to hang. */
+#define EVENTS_MAX   UINT64_C(5000000)
+#define CHURN_STEPS  5
+
+/* The maximum time between two steps. */
+#define CHURN_US_MAX (600 * NK_US_PER_MS)
+
+/* The time for the leader to notice an abandoned move and remove the learner. */
+#define MOVE_END_US  (3 * NK_US_PER_SEC)
 
 static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_HISTORY] = "history",
     [SIM_CHECK_VERSION] = "version",
-    [SIM_CHECK_SESSION] = "session",
-    [SIM_CHECK_ANSWER] = "answer",
+    [SIM_CHECK_IDEMPOTENCY] = "idempotency",
+    [SIM_CHECK_RESPONSE] = "response",
     [SIM_CHECK_WIRE] = "wire",
     [SIM_CHECK_TERM] = "term",
     [SIM_CHECK_VIEW] = "view",
@@ -31,8 +36,8 @@ static const char *const check_names[SIM_CHECK_COUNT] = {
     [SIM_CHECK_EXIT] = "exit",
     [SIM_CHECK_QUARANTINE] = "quarantine",
     [SIM_CHECK_LOG] = "log",
-    [SIM_CHECK_SERVE] = "serve",
-    [SIM_CHECK_QUIET] = "quiet",
+    [SIM_CHECK_AVAILABILITY] = "availability",
+    [SIM_CHECK_QUIESCENCE] = "quiescence",
     [SIM_CHECK_REPAIR] = "repair",
     [SIM_CHECK_QUORUM] = "quorum",
     [SIM_CHECK_HEALTH] = "health",
@@ -124,7 +129,7 @@ void sim_world_close(struct sim_world **world_p)
     sim_workload_close(world);
     sim_cancel(world, &world->links_event);
     links_close(&world->links);
-    /* What is left are frames under way; they belong to the queue. */
+    /* The remaining events are frames in flight, which free themselves when they fire. */
     while (nk_heap_peek(&world->events) != NULL) {
         struct sim_event *event =
             NK_CONTAINER_OF(nk_heap_peek(&world->events), struct sim_event, due);
@@ -147,7 +152,7 @@ void sim_world_result(const struct sim_world *world, struct sim_result *out_resu
     }
 }
 
-/* The operation at which the disk was to stop has been tried. */
+/* Completes a scheduled power cut or kill after the disk has reached the chosen operation. */
 static void stop_disk(struct sim_node *node)
 {
     uint64_t restart_us = sim_nemesis_down_us(node->world);
@@ -159,7 +164,7 @@ static void stop_disk(struct sim_node *node)
     }
 }
 
-static void one_event(struct sim_world *world)
+static void run_next_event(struct sim_world *world)
 {
     struct nk_heap_node *due = nk_heap_peek(&world->events);
     NK_ASSERT(due != NULL);
@@ -184,11 +189,11 @@ static void run_until(struct sim_world *world, uint64_t end_us,
     while (!world->failed && nk_heap_peek(&world->events) != NULL &&
            nk_heap_peek(&world->events)->order <= end_us && !(done != NULL && done(world))) {
         if (world->event_count >= EVENTS_MAX) {
-            sim_fail(world, SIM_CHECK_SERVE, "no end after %llu events",
+            sim_fail(world, SIM_CHECK_AVAILABILITY, "did not finish within %llu events",
                      (unsigned long long)EVENTS_MAX);
             return;
         }
-        one_event(world);
+        run_next_event(world);
     }
     if (done == NULL && !world->failed) {
         world->now_us = nk_max_u64(world->now_us, end_us);
@@ -217,9 +222,9 @@ void sim_world_trace_replicas(struct sim_world *world)
 
 typedef bool condition(struct sim_world *world, struct nk_text *reason);
 
-/* Runs until the condition holds, or a check has failed.  False: `end_us` came first, and `memory`
- * has the reason. */
-static bool comes_true(struct sim_world *world, uint64_t end_us, condition *holds, char *memory,
+/* Runs until the condition holds or a check fails. Returns false, with the reason in `memory`, if
+ * `end_us` is reached first. */
+static bool wait_until(struct sim_world *world, uint64_t end_us, condition *holds, char *memory,
                        size_t size)
 {
     for (;;) {
@@ -235,19 +240,19 @@ static bool comes_true(struct sim_world *world, uint64_t end_us, condition *hold
     }
 }
 
-/* The check fails unless the condition holds before `end_us`. */
-static void await(struct sim_world *world, uint64_t end_us, condition *holds, enum sim_check check,
-                  const char *after)
+/* Fails the check unless the condition holds before `end_us`. */
+static void await_condition(struct sim_world *world, uint64_t end_us, condition *holds,
+                            enum sim_check check, const char *after)
 {
     char memory[1024];
-    if (!comes_true(world, end_us, holds, memory, sizeof memory)) {
+    if (!wait_until(world, end_us, holds, memory, sizeof memory)) {
         sim_world_trace_replicas(world);
         sim_fail(world, check, "%llu ms after %s: %s", (unsigned long long)world->options.settle_ms,
                  after, memory);
     }
 }
 
-/* All clients finish and read all keys; then the node has time to become quiet. */
+/* Lets all clients finish and read every key, and then waits for the cluster to become idle. */
 static void settle(struct sim_world *world, const char *after)
 {
     sim_trace(world, "settle", after, 0);
@@ -261,45 +266,46 @@ static void settle(struct sim_world *world, const char *after)
     struct nk_text reason;
     if (!sim_workload_settled(world)) {
         nk_text_init(&reason, memory, sizeof memory);
-        bool quiet = sim_quiet(world, &reason);
-        sim_fail(world, SIM_CHECK_SERVE, "not every client was served within %llu ms after %s: %s",
+        bool quiet = sim_is_quiescent(world, &reason);
+        sim_fail(world, SIM_CHECK_AVAILABILITY,
+                 "not every client was served within %llu ms after %s: %s",
                  (unsigned long long)world->options.settle_ms, after,
-                 quiet ? "all are well" : memory);
+                 quiet ? "all processes are healthy" : memory);
         return;
     }
-    await(world, end_us, sim_quiet, SIM_CHECK_QUIET, after);
+    await_condition(world, end_us, sim_is_quiescent, SIM_CHECK_QUIESCENCE, after);
 }
 
-/* A bit flips while all nodes are off: they may refuse, they may not lie. */
-static void rot(struct sim_world *world)
+/* Flips a bit while all nodes are down. Reads may then fail, but must not return wrong data. */
+static void read_after_bit_flip(struct sim_world *world)
 {
-    sim_trace(world, "rot", "", 0);
+    sim_trace(world, "bit-flip", "", 0);
     for (size_t i = 0; i < world->node_count; i++) {
         sim_node_kill(&world->nodes[i], 100 * NK_US_PER_MS);
     }
     struct sim_node *node = sim_draw_node(world, &world->prng_faults);
-    struct sim_damage damage =
-        sim_damage_flip(node->fs, world->config.cluster.total_shards, &world->prng_faults);
+    struct sim_corruption damage =
+        sim_corrupt_bit(node->fs, world->config.cluster.total_shards, &world->prng_faults);
     if (damage.what != NULL) {
         sim_trace(world, damage.what, damage.file, damage.offset);
-        node->damaged = true;
-        sim_workload_read_rotten(world);
+        node->corrupted = true;
+        sim_workload_read_after_corruption(world);
         run_until(world, world->now_us + world->options.settle_ms * NK_US_PER_MS,
                   sim_workload_settled);
     }
 }
 
-static bool is_whole(struct sim_world *world, struct nk_text *reason)
+static bool is_fully_replicated(struct sim_world *world, struct nk_text *reason)
 {
     void *hosts[SIM_NODES_MAX];
     for (size_t i = 0; i < world->node_count; i++) {
         hosts[i] = world->nodes[i].processes[SIM_SHARDHOST].role;
     }
-    return sim_quiet(world, reason) &&
-           sim_groups_whole(hosts, world->node_count, &world->config, reason);
+    return sim_is_quiescent(world, reason) &&
+           sim_groups_fully_replicated(hosts, world->node_count, &world->config, reason);
 }
 
-/* The longest time for which a leader still keeps the copy of a move that was given up. */
+/* Returns the longest time for which a leader will retain the learner of an abandoned move. */
 static uint64_t move_wait_us(const struct sim_world *world)
 {
     uint64_t wait_us = 0;
@@ -315,54 +321,55 @@ static uint64_t move_wait_us(const struct sim_world *world)
     return wait_us;
 }
 
-/* Slow frames outlast the other faults and may cause an election.  The new leader waits anew for
- * the caller of a move, so the cluster gets that time once more. */
-static void await_whole(struct sim_world *world, const char *after)
+/* Slow frames outlast the other faults and may cause an election. A new leader restarts the timeout
+ * of an abandoned move, so the deadline is extended once. */
+static void await_full_replication(struct sim_world *world, const char *after)
 {
     uint64_t end_us = world->now_us + world->options.settle_ms * NK_US_PER_MS;
     char memory[1024];
-    if (!comes_true(world, end_us, is_whole, memory, sizeof memory) && move_wait_us(world) > 0) {
+    if (!wait_until(world, end_us, is_fully_replicated, memory, sizeof memory) &&
+        move_wait_us(world) > 0) {
         end_us = world->now_us + move_wait_us(world) + MOVE_END_US;
     }
-    await(world, end_us, is_whole, SIM_CHECK_REPAIR, after);
+    await_condition(world, end_us, is_fully_replicated, SIM_CHECK_REPAIR, after);
 }
 
-/* Clients work, an operator moves replicas, and nodes are killed. */
-static void run_unrest(struct sim_world *world, const char *what)
+/* Runs the workload while replicas are moved and nodes are killed. */
+static void run_churn(struct sim_world *world, const char *what)
 {
     struct nk_prng *prng = &world->prng_faults;
-    sim_workload_go_on(world);
-    for (size_t i = 0; i < UNREST_STEPS && !world->failed; i++) {
+    sim_workload_resume(world);
+    for (size_t i = 0; i < CHURN_STEPS && !world->failed; i++) {
         sim_move(sim_draw_node(world, prng));
-        run_until(world, world->now_us + nk_prng_below(prng, UNREST_US_MAX), NULL);
+        run_until(world, world->now_us + nk_prng_below(prng, CHURN_US_MAX), NULL);
         if (nk_prng_chance(prng, 400000)) {
             sim_node_kill(sim_draw_node(world, prng), sim_nemesis_down_us(world));
         }
     }
     settle(world, what);
-    await_whole(world, what);
+    await_full_replication(world, what);
 }
 
-/* One of three or more nodes comes back with damage, and the cluster gets whole by itself. */
-static void damage_and_repair(struct sim_world *world)
+/* Restarts one of at least three nodes with corrupt data. The cluster must repair itself. */
+static void corrupt_and_repair(struct sim_world *world)
 {
-    await_whole(world, "a last power loss");
+    await_full_replication(world, "the final power loss");
     if (world->failed) {
         return;
     }
     struct sim_node *node = sim_draw_node(world, &world->prng_faults);
     sim_node_power_loss(node, sim_nemesis_down_us(world));
-    struct sim_damage damage =
-        sim_damage_any(node->fs, &node->processes[SIM_SHARDHOST].meta,
-                       world->config.cluster.total_shards + 1, &world->prng_faults);
+    struct sim_corruption damage =
+        sim_corrupt_store(node->fs, &node->processes[SIM_SHARDHOST].meta,
+                          world->config.cluster.total_shards + 1, &world->prng_faults);
     if (damage.what != NULL) {
         sim_trace(world, damage.what, damage.file, damage.offset);
-        node->damaged = true;
-        run_unrest(world, damage.what);
+        node->corrupted = true;
+        run_churn(world, damage.what);
     }
 }
 
-static bool formed(const struct sim_world *world)
+static bool is_bootstrapped(const struct sim_world *world)
 {
     const char *reason;
     bool ready = true;
@@ -375,20 +382,21 @@ static bool formed(const struct sim_world *world)
     return ready;
 }
 
-/* Clients and faults are there from the beginning, or once the nodes are a cluster. */
-static void start(struct sim_world *world)
+/* Starts the nodes. The workload and the faults begin either immediately or after the bootstrap. */
+static void start_cluster(struct sim_world *world)
 {
-    if (!world->profile.calm_start) {
+    if (!world->profile.fault_free_bootstrap) {
         sim_workload_open(world);
         sim_nemesis_open(world);
     }
     for (size_t i = 0; i < sim_process_count(world); i++) {
         sim_process_start(sim_process_at(world, i));
     }
-    if (world->profile.calm_start) {
-        run_until(world, world->options.settle_ms * NK_US_PER_MS, formed);
-        if (!world->failed && !formed(world)) {
-            sim_fail(world, SIM_CHECK_CLUSTER, "no cluster within %llu ms without faults",
+    if (world->profile.fault_free_bootstrap) {
+        run_until(world, world->options.settle_ms * NK_US_PER_MS, is_bootstrapped);
+        if (!world->failed && !is_bootstrapped(world)) {
+            sim_fail(world, SIM_CHECK_CLUSTER,
+                     "the bootstrap did not finish within %llu ms without faults",
                      (unsigned long long)world->options.settle_ms);
         }
         sim_workload_open(world);
@@ -398,25 +406,25 @@ static void start(struct sim_world *world)
 
 bool sim_world_run(struct sim_world *world)
 {
-    start(world);
+    start_cluster(world);
     run_until(world, world->now_us + world->options.run_ms * NK_US_PER_MS, NULL);
     sim_nemesis_stop(world);
     settle(world, "the faults stopped");
     if (!world->failed && world->profile.clocks) {
-        /* The last restart is one of those before which every jump of the clock was logged. */
+        /* Give the shardhosts time to log every clock jump before the final restart. */
         run_until(world, world->now_us + 10 * NK_US_PER_SEC, NULL);
     }
     if (!world->failed) {
-        /* What is promised must be there without any help of memory. */
+        /* Every acknowledged write must be recoverable from the disks alone. */
         for (size_t i = 0; i < world->node_count; i++) {
             sim_node_power_loss(&world->nodes[i], 10 * NK_US_PER_MS);
         }
-        settle(world, "a last power loss");
+        settle(world, "the final power loss");
     }
-    if (!world->failed && world->profile.rots) {
-        rot(world);
+    if (!world->failed && world->profile.flips_bit) {
+        read_after_bit_flip(world);
     } else if (!world->failed && world->node_count >= 3) {
-        damage_and_repair(world);
+        corrupt_and_repair(world);
         if (!world->failed && world->links == NULL) {
             sim_partial_partition_run(world);
         }
@@ -427,7 +435,7 @@ bool sim_world_run(struct sim_world *world)
     return !world->failed;
 }
 
-/* ---- For backups.c ---- */
+/* ---- Backup scenario adapter ---- */
 
 static void *tier_open(uint64_t seed, bool trace, const struct backups_setting *setting)
 {
@@ -459,7 +467,7 @@ static bool tier_run(void *cluster, uint64_t span_us)
     return !world->failed;
 }
 
-static void tier_calm(void *cluster)
+static void tier_stop_faults(void *cluster)
 {
     sim_nemesis_stop(cluster);
 }
@@ -477,5 +485,5 @@ static bool tier_submit(void *cluster, struct gateway_request *request, uint64_t
 }
 
 const struct backups_tier backups_tier_3 = {
-    tier_open, tier_close, tier_now_us, tier_run, tier_calm, tier_submit,
+    tier_open, tier_close, tier_now_us, tier_run, tier_stop_faults, tier_submit,
 };

@@ -41,11 +41,11 @@
 #include "tests/sim/env/links.h"
 
 /* The number of machines in a world, and the size of the largest cluster that a run starts with. */
-#define SIM_NODES_MAX    9
-#define SIM_FOUNDERS_MAX 5
+#define SIM_NODES_MAX         9
+#define SIM_INITIAL_NODES_MAX 5
 
 /* A delay that outlasts every run. */
-#define SIM_NEVER_US     (UINT64_C(1) << 60)
+#define SIM_NEVER_US          (UINT64_C(1) << 60)
 
 enum sim_role {
     SIM_GOSSIP,
@@ -60,22 +60,22 @@ enum sim_role {
 /* Which check a failure belongs to; `norikv-sim --expect-failure NAME` asks for one by its name.
  * README.md says what each of them claims. */
 enum sim_check {
-    SIM_CHECK_HISTORY,    /* no order of the operations on a key explains what clients saw */
-    SIM_CHECK_VERSION,    /* a version was given twice, or went back */
-    SIM_CHECK_SESSION,    /* an idempotency key had two effects, or none, or was never forgotten */
-    SIM_CHECK_ANSWER,     /* an answer that the contract does not have */
-    SIM_CHECK_WIRE,       /* an answer to no request, or of the wrong incarnation */
-    SIM_CHECK_TERM,       /* two incarnations led one term of a shard */
-    SIM_CHECK_VIEW,       /* WatchCluster went back, or two views have one epoch */
-    SIM_CHECK_CLUSTER,    /* the nodes did not become one cluster */
-    SIM_CHECK_START,      /* a process did not start on what was left on the disk */
-    SIM_CHECK_EXIT,       /* a process ended by itself without a fault of its disk */
-    SIM_CHECK_QUARANTINE, /* a shard was quarantined although no byte was damaged */
-    SIM_CHECK_LOG,        /* a process said "error" without a fault */
-    SIM_CHECK_SERVE,      /* the faults stopped, and a client was still not served */
-    SIM_CHECK_QUIET,      /* all is over, and something was left behind */
-    SIM_CHECK_ROUTING,    /* A gateway did not work around a partial partition in time. */
-    SIM_CHECK_REPAIR,     /* a group did not get whole again by itself */
+    SIM_CHECK_HISTORY,     /* no order of the operations on a key explains what clients saw */
+    SIM_CHECK_VERSION,     /* a version was given twice, or went back */
+    SIM_CHECK_IDEMPOTENCY, /* an idempotency key had two effects, or none, or was never forgotten */
+    SIM_CHECK_RESPONSE,    /* an answer that the contract does not have */
+    SIM_CHECK_WIRE,        /* an answer to no request, or of the wrong incarnation */
+    SIM_CHECK_TERM,        /* two incarnations led one term of a shard */
+    SIM_CHECK_VIEW,        /* WatchCluster went back, or two views have one epoch */
+    SIM_CHECK_CLUSTER,     /* the nodes did not become one cluster */
+    SIM_CHECK_START,       /* a process did not start on what was left on the disk */
+    SIM_CHECK_EXIT,        /* a process ended by itself without a fault of its disk */
+    SIM_CHECK_QUARANTINE,  /* a shard was quarantined although no byte was damaged */
+    SIM_CHECK_LOG,         /* a process said "error" without a fault */
+    SIM_CHECK_AVAILABILITY, /* the faults stopped, and a client was still not served */
+    SIM_CHECK_QUIESCENCE,   /* all is over, and something was left behind */
+    SIM_CHECK_ROUTING,      /* A gateway did not work around a partial partition in time. */
+    SIM_CHECK_REPAIR,       /* a group did not get whole again by itself */
 
     /* These checks run only with --operator. */
     SIM_CHECK_QUORUM,
@@ -195,7 +195,7 @@ struct sim_node {
     bool cut_is_power;            /* with all processes; else the shardhost is killed there */
     uint64_t io_faults_seen;      /* of the fs, when the shardhost last started */
     uint64_t space_faults_seen;
-    bool damaged; /* its data was: it may say so */
+    bool corrupted; /* its data was: it may say so */
 
     /* Set when corruption has cost the store acknowledged log records, so that it was fenced. */
     bool wipe_due;
@@ -228,14 +228,14 @@ struct sim_profile {
     uint64_t job_us_max;     /* usual time until a job runs, and until its end is heard */
     uint32_t job_slow;
     uint64_t job_slow_us;
-    uint32_t lane_full;      /* that a job is not taken */
-    bool clocks;             /* much expires and is read, and the wall clock is seldom right */
-    bool torn;               /* much is written at once, and the power is seldom there */
-    bool large;              /* much is kept, in small tables */
-    uint32_t cut_at_start;   /* that the disk fails while a shardhost starts */
-    bool rots;               /* at the end a bit on the disk flips */
-    size_t wrong_clock_node; /* with --wrong-clock, the only node whose clock is ever wrong */
-    bool calm_start;         /* several nodes become a cluster before the first fault */
+    uint32_t lane_full;        /* that a job is not taken */
+    bool clocks;               /* much expires and is read, and the wall clock is seldom right */
+    bool torn;                 /* much is written at once, and the power is seldom there */
+    bool large;                /* much is kept, in small tables */
+    uint32_t cut_at_start;     /* that the disk fails while a shardhost starts */
+    bool flips_bit;            /* at the end a bit on the disk flips */
+    size_t wrong_clock_node;   /* with --wrong-clock, the only node whose clock is ever wrong */
+    bool fault_free_bootstrap; /* several nodes become a cluster before the first fault */
 };
 
 /* See clock.c. */
@@ -263,11 +263,11 @@ struct sim_world {
     struct nk_config config; /* of all nodes; each adds its own */
     struct sim_node nodes[SIM_NODES_MAX];
     size_t node_count;
-    const char *founder; /* the node that has founded the cluster; NULL: none has yet */
+    const char *bootstrap_node; /* the node that has founded the cluster; NULL: none has yet */
     bool cut[SIM_NODES_MAX][SIM_NODES_MAX]; /* what the first sends to the second is lost */
     uint64_t breaks[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];          /* of a connection; symmetric */
     uint64_t broken_until_us[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX]; /* symmetric */
-    size_t under_way[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];         /* frames, from, to */
+    size_t in_flight[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];         /* frames, from, to */
 
     /* Frames that the first process sends to the second are silently lost. */
     bool drops_all[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
@@ -382,7 +382,7 @@ bool sim_process_paused(const struct sim_process *process);
 void sim_process_end(struct sim_process *process);
 
 /* Makes the process look at its queues: the end of a burst. */
-void sim_process_soon(struct sim_process *process);
+void sim_process_request_tick(struct sim_process *process);
 
 /* Kills that an event asked for, done when it is over. */
 void sim_process_kill_due(struct sim_world *world);
@@ -413,14 +413,15 @@ void sim_meta_attach(struct sim_process *process);  /* once */
 void sim_workload_open(struct sim_world *world);
 void sim_workload_close(struct sim_world *world);
 void sim_workload_delivered(struct sim_world *world, struct nk_bytes message); /* a shardhost */
-void sim_workload_gateway_dies(struct sim_process *gateway); /* before its role's deinit */
-void sim_workload_shardhost_starts(struct sim_world *world); /* after sim_clock_restarted */
+void sim_workload_gateway_exiting(struct sim_process *gateway); /* before its role's deinit */
+void sim_workload_shardhost_starts(struct sim_world *world);    /* after sim_clock_restarted */
 
 /* Clients finish, send some old writes once more, and read all keys. */
 void sim_workload_settle(struct sim_world *world);
-void sim_workload_go_on(struct sim_world *world); /* after that: as before */
+void sim_workload_resume(struct sim_world *world); /* after that: as before */
 bool sim_workload_settled(const struct sim_world *world);
-void sim_workload_read_rotten(struct sim_world *world); /* reads all keys, answers or not */
+void sim_workload_read_after_corruption(
+    struct sim_world *world); /* reads all keys, answers or not */
 void sim_workload_check(struct sim_world *world);
 
 /* ---- nemesis.c ---- */
@@ -455,7 +456,7 @@ void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes fr
 void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame);
 
 /* Whether nodes without requests are as they should be; `reason`: what is not. */
-bool sim_quiet(struct sim_world *world, struct nk_text *reason);
+bool sim_is_quiescent(struct sim_world *world, struct nk_text *reason);
 
 /* Returns the value of a metric without labels, or -1 if the process does not have it. */
 double sim_metric(struct sim_process *process, const char *name);

@@ -7,19 +7,21 @@
 struct pick {
     struct sim_fs *fs;
     struct nk_prng *prng;
-    const char *ending; /* of the names that count */
+
+    /* Only files with this suffix are candidates. */
+    const char *suffix;
     uint64_t seen;
-    struct sim_damage damage;
+    struct sim_corruption damage;
 };
 
-static bool ends_with(const char *name, const char *ending)
+static bool ends_with(const char *name, const char *suffix)
 {
     size_t size = strlen(name);
-    size_t ending_size = strlen(ending);
-    return size >= ending_size && strcmp(name + size - ending_size, ending) == 0;
+    size_t suffix_size = strlen(suffix);
+    return size >= suffix_size && strcmp(name + size - suffix_size, suffix) == 0;
 }
 
-/* Each file gets the same chance. */
+/* Uses reservoir sampling, so that every candidate is equally likely. */
 static void consider_directory(struct pick *pick, const char *directory, bool with_last)
 {
     if (!sim_fs_exists(pick->fs, directory)) {
@@ -32,7 +34,7 @@ static void consider_directory(struct pick *pick, const char *directory, bool wi
     for (char *name = (char *)names.data, *end; (end = strchr(name, '\n')) != NULL;
          name = end + 1) {
         *end = '\0';
-        if (!ends_with(name, pick->ending)) {
+        if (!ends_with(name, pick->suffix)) {
             continue;
         }
         const char *candidate = with_last ? name : before;
@@ -45,13 +47,13 @@ static void consider_directory(struct pick *pick, const char *directory, bool wi
     nk_buf_deinit(&names);
 }
 
-/* The file is "" if there is none. */
-static struct sim_damage pick_file(struct sim_fs *fs, uint32_t shard_count, struct nk_prng *prng,
-                                   bool with_newest_segment)
+/* Picks a random file. The name in the result is empty if there is no candidate. */
+static struct sim_corruption pick_file(struct sim_fs *fs, uint32_t shard_count,
+                                       struct nk_prng *prng, bool with_newest_segment)
 {
-    static const char *const endings[] = {".sst", ".sst", "manifest", ".log"};
+    static const char *const suffixes[] = {".sst", ".sst", "manifest", ".log"};
     struct pick pick = {.fs = fs, .prng = prng};
-    pick.ending = endings[nk_prng_below(prng, NK_COUNT_OF(endings))];
+    pick.suffix = suffixes[nk_prng_below(prng, NK_COUNT_OF(suffixes))];
     consider_directory(&pick, "raft", with_newest_segment);
     for (uint32_t shard = 0; shard < shard_count; shard++) {
         char directory[64];
@@ -61,8 +63,10 @@ static struct sim_damage pick_file(struct sim_fs *fs, uint32_t shard_count, stru
     return pick.damage;
 }
 
-/* `at_end`: in the last byte that is not zero, where the last group commit of a segment is. */
-static void flip(struct sim_fs *fs, struct nk_prng *prng, bool at_end, struct sim_damage *damage)
+/* If `at_end` is set, flips a bit in the last nonzero byte, which belongs to a segment's last group
+ * commit. */
+static void flip_bit(struct sim_fs *fs, struct nk_prng *prng, bool at_end,
+                     struct sim_corruption *damage)
 {
     struct nk_buf contents = {0};
     sim_fs_read(fs, damage->file, &contents);
@@ -72,13 +76,13 @@ static void flip(struct sim_fs *fs, struct nk_prng *prng, bool at_end, struct si
     }
     nk_buf_deinit(&contents);
     if (size > 0) {
-        damage->what = "a bit flips";
+        damage->what = "a bit flip";
         damage->offset = at_end ? size - 1 : nk_prng_below(prng, size);
         sim_fs_flip(fs, damage->file, damage->offset, (uint8_t)(1U << nk_prng_below(prng, 8)));
     }
 }
 
-void sim_damage_wipe(struct sim_fs *fs, struct sim_meta *meta)
+void sim_wipe_disk(struct sim_fs *fs, struct sim_meta *meta)
 {
     sim_meta_clear(meta);
     struct nk_buf names = {0};
@@ -92,31 +96,31 @@ void sim_damage_wipe(struct sim_fs *fs, struct sim_meta *meta)
     nk_buf_deinit(&names);
 }
 
-struct sim_damage sim_damage_flip(struct sim_fs *fs, uint32_t shard_count, struct nk_prng *prng)
+struct sim_corruption sim_corrupt_bit(struct sim_fs *fs, uint32_t shard_count, struct nk_prng *prng)
 {
-    struct sim_damage damage = pick_file(fs, shard_count, prng, false);
+    struct sim_corruption damage = pick_file(fs, shard_count, prng, false);
     if (damage.file[0] != '\0') {
-        flip(fs, prng, false, &damage);
+        flip_bit(fs, prng, false, &damage);
     }
     return damage;
 }
 
-struct sim_damage sim_damage_any(struct sim_fs *fs, struct sim_meta *meta, uint32_t shard_count,
-                                 struct nk_prng *prng)
+struct sim_corruption sim_corrupt_store(struct sim_fs *fs, struct sim_meta *meta,
+                                        uint32_t shard_count, struct nk_prng *prng)
 {
-    struct sim_damage damage = pick_file(fs, shard_count, prng, true);
+    struct sim_corruption damage = pick_file(fs, shard_count, prng, true);
     uint64_t kind = nk_prng_below(prng, 8);
     if (kind == 0) {
         sim_meta_clear(meta);
-        damage = (struct sim_damage){.what = "the metadata are gone"};
+        damage = (struct sim_corruption){.what = "the loss of the metadata"};
     } else if (kind == 1 || damage.file[0] == '\0') {
-        sim_damage_wipe(fs, meta);
-        damage = (struct sim_damage){.what = "the disk is empty"};
+        sim_wipe_disk(fs, meta);
+        damage = (struct sim_corruption){.what = "a disk wipe"};
     } else if (kind < 4) {
         sim_fs_remove(fs, damage.file);
-        damage.what = "a file is gone";
+        damage.what = "the loss of a file";
     } else {
-        flip(fs, prng, kind < 6, &damage);
+        flip_bit(fs, prng, kind < 6, &damage);
     }
     return damage;
 }

@@ -3,7 +3,7 @@
 #include "common/base/alloc.h"
 #include "proto/frame.h"
 
-/* ---- Frames ---- */
+/* ---- Connections ---- */
 
 struct sim_peer *sim_net_peer(struct sim_net *net, nk_peer number)
 {
@@ -42,13 +42,13 @@ nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_inc
 
 void sim_net_forget(struct sim_net *net, const void *from)
 {
-    size_t kept = 0;
+    size_t remaining = 0;
     for (size_t i = 0; i < net->peer_count; i++) {
         if (from != NULL && (net->peers[i].address[0] != '\0' || net->peers[i].from != from)) {
-            net->peers[kept++] = net->peers[i];
+            net->peers[remaining++] = net->peers[i];
         }
     }
-    net->peer_count = kept;
+    net->peer_count = remaining;
 }
 
 static enum nk_err net_open(void *ctx, const char *address, enum nk_link_kind kind,
@@ -89,7 +89,7 @@ void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame)
     }
 }
 
-static void note_cluster_id(struct sim_net *net, struct nk_bytes frame)
+static void record_cluster_id(struct sim_net *net, struct nk_bytes frame)
 {
     struct nk_frame decoded;
     if (nk_frame_decode(frame, &decoded) == NK_OK) {
@@ -101,15 +101,15 @@ static enum nk_err net_send(void *ctx, nk_peer number, struct nk_bytes frame)
 {
     struct sim_net *net = ctx;
     struct sim_peer *peer = sim_net_peer(net, number);
-    note_cluster_id(net, frame);
-    bool only_hears = peer != NULL && peer->address[0] != '\0' && peer->kind == NK_LINK_SUBSCRIBE;
-    return peer == NULL || only_hears ? NK_UNAVAILABLE : net->ops->send(net->ctx, peer, frame);
+    record_cluster_id(net, frame);
+    bool receive_only = peer != NULL && peer->address[0] != '\0' && peer->kind == NK_LINK_SUBSCRIBE;
+    return peer == NULL || receive_only ? NK_UNAVAILABLE : net->ops->send(net->ctx, peer, frame);
 }
 
 static void net_publish(void *ctx, struct nk_bytes frame)
 {
     struct sim_net *net = ctx;
-    note_cluster_id(net, frame);
+    record_cluster_id(net, frame);
     if (net->publish_address[0] != '\0') {
         net->ops->publish(net->ctx, frame);
     }
@@ -163,12 +163,12 @@ struct nk_net sim_net_handle(struct sim_net *net)
     return (struct nk_net){&ops, net};
 }
 
-/* ---- Facts ---- */
+/* ---- Metadata ---- */
 
-static enum nk_err begin_call(struct sim_meta *meta, enum sim_meta_call call, bool *out_happens)
+static enum nk_err begin_call(struct sim_meta *meta, enum sim_meta_call call, bool *out_applied)
 {
-    *out_happens = true;
-    return meta->fault != NULL ? meta->fault(meta->ctx, call, out_happens) : NK_OK;
+    *out_applied = true;
+    return meta->fault != NULL ? meta->fault(meta->ctx, call, out_applied) : NK_OK;
 }
 
 static void free_value(struct nk_buf *value)
@@ -182,9 +182,9 @@ static void free_value(struct nk_buf *value)
 static enum nk_err meta_get(void *ctx, struct nk_bytes key, struct nk_buf *out_value)
 {
     struct sim_meta *meta = ctx;
-    bool happens;
-    enum nk_err err = begin_call(meta, SIM_META_GET, &happens);
-    const struct nk_buf *value = nk_map_get(&meta->facts, key);
+    bool applied;
+    enum nk_err err = begin_call(meta, SIM_META_GET, &applied);
+    const struct nk_buf *value = nk_map_get(&meta->entries, key);
     if (err != NK_OK || value == NULL) {
         return err != NK_OK ? err : NK_NOT_FOUND;
     }
@@ -196,12 +196,12 @@ static enum nk_err meta_get(void *ctx, struct nk_bytes key, struct nk_buf *out_v
 static enum nk_err meta_put(void *ctx, struct nk_bytes key, struct nk_bytes bytes)
 {
     struct sim_meta *meta = ctx;
-    bool happens;
-    enum nk_err err = begin_call(meta, SIM_META_PUT, &happens);
-    if (happens) {
+    bool applied;
+    enum nk_err err = begin_call(meta, SIM_META_PUT, &applied);
+    if (applied) {
         struct nk_buf *value = nk_alloc_zero(1, sizeof *value);
         nk_buf_append(value, bytes);
-        free_value(nk_map_put(&meta->facts, key, value));
+        free_value(nk_map_put(&meta->entries, key, value));
     }
     return err;
 }
@@ -209,22 +209,23 @@ static enum nk_err meta_put(void *ctx, struct nk_bytes key, struct nk_bytes byte
 static enum nk_err meta_remove(void *ctx, struct nk_bytes key)
 {
     struct sim_meta *meta = ctx;
-    bool happens;
-    enum nk_err err = begin_call(meta, SIM_META_REMOVE, &happens);
-    if (happens) {
-        free_value(nk_map_remove(&meta->facts, key));
+    bool applied;
+    enum nk_err err = begin_call(meta, SIM_META_REMOVE, &applied);
+    if (applied) {
+        free_value(nk_map_remove(&meta->entries, key));
     }
     return err;
 }
 
-/* The least key above `after` that has the prefix; few keys, so a scan each time is fine. */
-static struct nk_map_entry *next_in_order(struct nk_map *facts, struct nk_bytes prefix,
+/* Returns the smallest key after `after` that has the prefix. A linear scan is sufficient because
+ * there are few keys. */
+static struct nk_map_entry *next_in_order(struct nk_map *entries, struct nk_bytes prefix,
                                           const struct nk_map_entry *after)
 {
     struct nk_map_entry *best = NULL;
     size_t position = 0;
     struct nk_map_entry *entry;
-    while ((entry = nk_map_next(facts, &position)) != NULL) {
+    while ((entry = nk_map_next(entries, &position)) != NULL) {
         struct nk_bytes key = nk_bytes_of(entry->key, entry->key_size);
         bool passed =
             after != NULL && nk_bytes_compare(key, nk_bytes_of(after->key, after->key_size)) <= 0;
@@ -241,12 +242,12 @@ meta_list(void *ctx, struct nk_bytes prefix,
           void (*visit)(void *visitor, struct nk_bytes key, struct nk_bytes value), void *visitor)
 {
     struct sim_meta *meta = ctx;
-    bool happens;
-    enum nk_err err = begin_call(meta, SIM_META_LIST, &happens);
-    struct nk_map_entry *entry = err == NK_OK ? next_in_order(&meta->facts, prefix, NULL) : NULL;
+    bool applied;
+    enum nk_err err = begin_call(meta, SIM_META_LIST, &applied);
+    struct nk_map_entry *entry = err == NK_OK ? next_in_order(&meta->entries, prefix, NULL) : NULL;
     while (entry != NULL) {
         visit(visitor, nk_bytes_of(entry->key, entry->key_size), nk_buf_bytes(entry->value));
-        entry = next_in_order(&meta->facts, prefix, entry);
+        entry = next_in_order(&meta->entries, prefix, entry);
     }
     return err;
 }
@@ -254,23 +255,23 @@ meta_list(void *ctx, struct nk_bytes prefix,
 void sim_meta_init(struct sim_meta *meta)
 {
     *meta = (struct sim_meta){0};
-    nk_map_init(&meta->facts);
+    nk_map_init(&meta->entries);
 }
 
 void sim_meta_deinit(struct sim_meta *meta)
 {
     size_t position = 0;
     struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&meta->facts, &position)) != NULL) {
+    while ((entry = nk_map_next(&meta->entries, &position)) != NULL) {
         free_value(entry->value);
     }
-    nk_map_deinit(&meta->facts);
+    nk_map_deinit(&meta->entries);
 }
 
 void sim_meta_clear(struct sim_meta *meta)
 {
     sim_meta_deinit(meta);
-    nk_map_init(&meta->facts);
+    nk_map_init(&meta->entries);
 }
 
 void sim_meta_copy(struct sim_meta *from, struct sim_meta *to)
@@ -278,10 +279,10 @@ void sim_meta_copy(struct sim_meta *from, struct sim_meta *to)
     sim_meta_clear(to);
     size_t position = 0;
     struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&from->facts, &position)) != NULL) {
+    while ((entry = nk_map_next(&from->entries, &position)) != NULL) {
         struct nk_buf *value = nk_alloc_zero(1, sizeof *value);
         nk_buf_append(value, nk_buf_bytes(entry->value));
-        (void)nk_map_put(&to->facts, nk_bytes_of(entry->key, entry->key_size), value);
+        (void)nk_map_put(&to->entries, nk_bytes_of(entry->key, entry->key_size), value);
     }
 }
 
@@ -291,7 +292,7 @@ struct nk_meta sim_meta_handle(struct sim_meta *meta)
     return (struct nk_meta){&ops, meta};
 }
 
-/* ---- Context ---- */
+/* ---- Service context ---- */
 
 void sim_context_open(struct nk_service_context *context, const char *role)
 {

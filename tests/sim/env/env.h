@@ -1,35 +1,45 @@
 #pragma once
 
-/* Parts of a simulated environment (common/env) that the simulator, the in-process cluster
- * (cluster.h) and unit tests share.  Each owner says what becomes of a frame and which calls fail;
- * clocks, workers and logs are its own.  Files: fs.h. */
+/* The parts of a simulated environment (common/env) that are shared by the simulator, the
+ * in-process cluster and the unit tests. The owner decides how frames are delivered and which calls
+ * fail, and provides the clock, the workers and the log. fs.h provides the file system. */
 
 #include "common/base/map.h"
 #include "common/env/env.h"
 #include "common/service/service.h"
 
-/* ---- Frames: common/env/net.h for one process ---- */
+/* ---- Connections (common/env/net.h) ---- */
 
-/* A conversation of the process: a link that it opened, or one that another process began. */
+/* A connection of the process, either outbound (a link that it opened) or inbound. */
 struct sim_peer {
-    nk_peer number;         /* as the process names it; never given twice */
-    enum nk_link_kind kind; /* of a link */
-    char address[256];      /* that the link was opened to; "": the other process began */
-    const void *from; /* it began: which process, in which incarnation, by which link of its own */
+    /* The process's handle for the connection. Handles are never reused. */
+    nk_peer number;
+
+    /* Valid only for an outbound connection. */
+    enum nk_link_kind kind;
+
+    /* The remote address, or an empty string for an inbound connection. */
+    char address[256];
+
+    /* For an inbound connection, the remote process, its incarnation and its handle for the
+     * link. */
+    const void *from;
     uint64_t from_incarnation;
     nk_peer from_number;
-    uint64_t arrival_us; /* the owner's: when the last frame to this peer arrives */
+
+    /* When the last frame sent to this peer arrives. The owner maintains this field. */
+    uint64_t arrival_us;
 
     /* When the link was opened, or 0 if the owner has not set `clock_us`. */
     uint64_t opened_us;
 };
 
 struct sim_net_ops {
-    /* NK_OK: the process may open a link to `address`. */
+    /* Returns NK_OK if the process may open a link to `address`. */
     enum nk_err (*open)(void *ctx, const char *address);
 
-    /* The process sends to a peer that it has.  `to` is valid for the call, as long as no peer
-     * comes or goes. */
+    /* Sends a frame on an existing connection. `to` becomes invalid when a connection is added or
+     * removed. */
     enum nk_err (*send)(void *ctx, struct sim_peer *to, struct nk_bytes frame);
     void (*publish)(void *ctx, struct nk_bytes frame);
 };
@@ -38,9 +48,15 @@ struct sim_net {
     const struct sim_net_ops *ops;
     void *ctx;
     char bus_address[64];
-    char publish_address[64]; /* "": it publishes nothing */
-    uint16_t bus_port;        /* 0: other nodes do not reach it */
-    bool frames_wait;         /* what the process is told */
+
+    /* Empty if the process does not publish. */
+    char publish_address[64];
+
+    /* 0 if the process does not accept connections from other nodes. */
+    uint16_t bus_port;
+
+    /* The value that the frames_wait operation returns. */
+    bool frames_wait;
     struct sim_peer *peers;
     size_t peer_count;
     size_t peer_capacity;
@@ -57,9 +73,11 @@ void sim_net_init(struct sim_net *net, const struct sim_net_ops *ops, void *ctx)
 void sim_net_deinit(struct sim_net *net);
 struct nk_net sim_net_handle(struct sim_net *net);
 
-struct sim_peer *sim_net_peer(struct sim_net *net, nk_peer number); /* NULL: there is none */
+/* Returns the connection with the given handle, or NULL. */
+struct sim_peer *sim_net_peer(struct sim_net *net, nk_peer number);
 
-/* The conversation that link `from_number` of another process began; made if it is new. */
+/* Returns the inbound connection for link `from_number` of another process, creating it if
+ * necessary. */
 nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_incarnation,
                         nk_peer from_number);
 
@@ -67,10 +85,10 @@ nk_peer sim_net_inbound(struct sim_net *net, const void *from, uint64_t from_inc
  * process that owns `net`. The frame is unchanged while that process has not shown a cluster ID. */
 void sim_net_add_identity(const struct sim_net *net, struct nk_buf *frame);
 
-/* Ends the conversations that `from` began; NULL: all conversations and links. */
+/* Closes the inbound connections from `from`, or all connections if `from` is NULL. */
 void sim_net_forget(struct sim_net *net, const void *from);
 
-/* ---- Facts: common/env/meta.h in memory ---- */
+/* ---- In-memory metadata store (common/env/meta.h) ---- */
 
 enum sim_meta_call {
     SIM_META_GET,
@@ -80,23 +98,30 @@ enum sim_meta_call {
 };
 
 struct sim_meta {
-    /* What the call returns; *out_happens (true at the call): whether it does what it should.
-     * NULL: every call succeeds. */
-    enum nk_err (*fault)(void *ctx, enum sim_meta_call call, bool *out_happens);
+    /* Returns the result of a call, and may clear *out_applied so that the call has no effect. If
+     * this is NULL, every call succeeds. */
+    enum nk_err (*fault)(void *ctx, enum sim_meta_call call, bool *out_applied);
     void *ctx;
-    struct nk_map facts; /* key -> struct nk_buf * */
+
+    /* Maps each key to a struct nk_buf. */
+    struct nk_map entries;
 };
 
 void sim_meta_init(struct sim_meta *meta);
 void sim_meta_deinit(struct sim_meta *meta);
-void sim_meta_clear(struct sim_meta *meta); /* all facts are lost */
 
-/* Replaces the facts of `to` with a copy of the facts of `from`. No fault applies. */
+/* Deletes all entries. */
+void sim_meta_clear(struct sim_meta *meta);
+
+/* Replaces the entries of `to` with a copy of the entries of `from`. No fault is injected. */
 void sim_meta_copy(struct sim_meta *from, struct sim_meta *to);
 struct nk_meta sim_meta_handle(struct sim_meta *meta);
 
-/* ---- The context of a role ---- */
+/* ---- Service context ---- */
 
-/* Adds new metrics and health to a context that has its environment and configuration. */
+/* Creates the metrics registry and the health state of a context whose environment and
+ * configuration are set. */
 void sim_context_open(struct nk_service_context *context, const char *role);
-void sim_context_close(struct nk_service_context *context); /* no-op if it is closed */
+
+/* Does nothing if the context is already closed. */
+void sim_context_close(struct nk_service_context *context);

@@ -1,4 +1,5 @@
-/* Faults and the contract; the names are fs_names.c's, the bytes of a file fs_data.c's. */
+/* Implements the file system interface and fault injection. fs_names.c stores the directory tree,
+ * and fs_data.c stores file contents. */
 
 #include "tests/sim/env/fs.h"
 
@@ -14,9 +15,12 @@
 
 struct nk_file {
     struct sim_fs *fs;
-    struct sim_node *node;
+    struct sim_inode *node;
     bool writable;
-    uint64_t incarnation; /* of the fs when it was opened; it is dead when that is over */
+
+    /* The file system's incarnation when the file was opened. The handle is invalid in later
+     * ones. */
+    uint64_t incarnation;
 };
 
 struct sim_fs {
@@ -26,24 +30,35 @@ struct sim_fs {
     size_t open_count;
     uint64_t space_limit;
     uint64_t operations;
-    uint64_t fail_operation; /* that number fails; 0 none */
+
+    /* The number of the operation that will fail, or 0. */
+    uint64_t fail_operation;
     enum nk_err fail_err;
-    bool files_refused;
-    uint64_t power_operation; /* later ones fail; UINT64_MAX none */
-    bool last_gasp;           /* the first of them is under way when the power goes */
-    bool under_way;           /* it is the one being carried out */
-    uint64_t refused;         /* for want of power */
+    bool descriptors_exhausted;
+
+    /* All operations after this one fail. UINT64_MAX if no power cut is scheduled. */
+    uint64_t power_operation;
+
+    /* Whether the first of those operations is in progress when the power fails. */
+    bool interrupts_operation;
+
+    /* Set while that interrupted operation is being executed. */
+    bool interrupted;
+
+    /* The number of operations that have failed because of the power cut. */
+    uint64_t power_failures;
     uint64_t io_faults;
     uint64_t space_faults;
 };
 
-/* --- Faults. */
+/* ---- Fault injection ---- */
 
-/* What an operation needs beyond a disk that works. */
+/* The resources that an operation needs. */
 enum {
     NEEDS_NOTHING = 0,
     NEEDS_SPACE = 1 << 0,
-    NEEDS_FILE = 1 << 1, /* a free file descriptor */
+    /* A free file descriptor. */
+    NEEDS_FILE = 1 << 1,
 };
 
 static bool can_fail(enum nk_err err, unsigned needs)
@@ -53,21 +68,21 @@ static bool can_fail(enum nk_err err, unsigned needs)
                               : true;
 }
 
-/* Every operation begins here and fails with what this returns. */
-static enum nk_err begin(struct sim_fs *fs, unsigned needs)
+/* Counts an operation and returns the error that it must fail with, or NK_OK. */
+static enum nk_err begin_operation(struct sim_fs *fs, unsigned needs)
 {
     enum nk_err err = NK_OK;
-    fs->under_way = false;
+    fs->interrupted = false;
     if (fs->operations >= fs->power_operation) {
         err = NK_IO;
-        fs->under_way = fs->last_gasp;
-        fs->last_gasp = false;
-        fs->refused++;
+        fs->interrupted = fs->interrupts_operation;
+        fs->interrupts_operation = false;
+        fs->power_failures++;
     } else {
         fs->operations++;
         if (fs->operations == fs->fail_operation && can_fail(fs->fail_err, needs)) {
             err = fs->fail_err;
-        } else if (fs->files_refused && (needs & NEEDS_FILE) != 0) {
+        } else if (fs->descriptors_exhausted && (needs & NEEDS_FILE) != 0) {
             err = NK_BUSY;
         }
     }
@@ -76,24 +91,24 @@ static enum nk_err begin(struct sim_fs *fs, unsigned needs)
     return err;
 }
 
-static enum nk_err begin_file(struct nk_file *file, unsigned needs)
+static enum nk_err begin_file_operation(struct nk_file *file, unsigned needs)
 {
-    return file->incarnation == file->fs->incarnation ? begin(file->fs, needs) : NK_IO;
+    return file->incarnation == file->fs->incarnation ? begin_operation(file->fs, needs) : NK_IO;
 }
 
-static bool powered(const struct sim_fs *fs)
+static bool has_power(const struct sim_fs *fs)
 {
     return fs->operations < fs->power_operation;
 }
 
-/* Whether an operation that fails may have happened, or part of it. */
+/* Returns whether a failing operation may still take effect, completely or in part. */
 static bool reaches_disk(const struct sim_fs *fs)
 {
-    return powered(fs) || fs->under_way;
+    return has_power(fs) || fs->interrupted;
 }
 
-/* Whether an operation on names that fails happens nevertheless. */
-static bool happens(struct sim_fs *fs, enum nk_err fault)
+/* Decides whether an operation takes effect. An operation that fails with NK_IO may do so. */
+static bool takes_effect(struct sim_fs *fs, enum nk_err fault)
 {
     return fault == NK_OK ||
            (fault == NK_IO && reaches_disk(fs) && nk_prng_chance(&fs->prng, 500000));
@@ -103,7 +118,7 @@ static uint64_t space_used(const struct sim_fs *fs)
 {
     uint64_t used = 0;
     for (struct nk_list *link = fs->names.nodes.next; link != &fs->names.nodes; link = link->next) {
-        const struct sim_node *node = sim_node_of(link);
+        const struct sim_inode *node = sim_inode_of(link);
         if (node->names > 0 || node->open_count > 0) {
             used += node->data.size;
         }
@@ -111,7 +126,7 @@ static uint64_t space_used(const struct sim_fs *fs)
     return used;
 }
 
-static bool fits(const struct sim_fs *fs, const struct sim_node *node, uint64_t size)
+static bool has_space_for(const struct sim_fs *fs, const struct sim_inode *node, uint64_t size)
 {
     if (fs->space_limit == UINT64_MAX || size <= node->data.size) {
         return true;
@@ -120,22 +135,22 @@ static bool fits(const struct sim_fs *fs, const struct sim_node *node, uint64_t 
     return used <= fs->space_limit && size - node->data.size <= fs->space_limit - used;
 }
 
-/* --- The contract. */
+/* ---- File system interface ---- */
 
 static enum nk_err fs_open(void *ctx, const char *name, enum nk_fs_open mode,
                            struct nk_file **out_file)
 {
     struct sim_fs *fs = ctx;
     enum nk_err fault =
-        begin(fs, NEEDS_FILE | (mode == NK_FS_CREATE ? NEEDS_SPACE : NEEDS_NOTHING));
+        begin_operation(fs, NEEDS_FILE | (mode == NK_FS_CREATE ? NEEDS_SPACE : NEEDS_NOTHING));
     struct nk_bytes last;
-    struct sim_node *directory = sim_names_walk(&fs->names, name, &last);
+    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
     if (directory == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
-    struct sim_node *node = nk_map_get(&directory->live, last);
-    if (mode == NK_FS_CREATE && node == NULL && happens(fs, fault)) {
-        node = sim_node_new(&fs->names, false);
+    struct sim_inode *node = nk_map_get(&directory->live, last);
+    if (mode == NK_FS_CREATE && node == NULL && takes_effect(fs, fault)) {
+        node = sim_inode_new(&fs->names, false);
         sim_names_change(&fs->names, node, NULL, last, directory, last);
     } else if (mode == NK_FS_CREATE && fault == NK_OK) {
         return NK_CONFLICT;
@@ -167,7 +182,7 @@ static void fs_close(void *ctx, struct nk_file **file)
     NK_ASSERT((*file)->fs == fs);
     fs->open_count--;
     (*file)->node->open_count--;
-    sim_node_release((*file)->node);
+    sim_inode_release((*file)->node);
     nk_free(*file);
     *file = NULL;
 }
@@ -176,7 +191,7 @@ static enum nk_err fs_pread(void *ctx, struct nk_file *file, uint64_t offset, vo
                             size_t size, size_t *out_read)
 {
     (void)ctx;
-    enum nk_err fault = begin_file(file, NEEDS_NOTHING);
+    enum nk_err fault = begin_file_operation(file, NEEDS_NOTHING);
     if (fault != NK_OK) {
         return fault;
     }
@@ -193,16 +208,16 @@ static enum nk_err fs_pwrite(void *ctx, struct nk_file *file, uint64_t offset,
 {
     struct sim_fs *fs = ctx;
     NK_ASSERT(file->writable);
-    enum nk_err fault = begin_file(file, NEEDS_SPACE);
-    if (fault == NK_OK && !fits(fs, file->node, offset + bytes.size)) {
+    enum nk_err fault = begin_file_operation(file, NEEDS_SPACE);
+    if (fault == NK_OK && !has_space_for(fs, file->node, offset + bytes.size)) {
         fault = NK_NO_SPACE;
         fs->space_faults++;
     }
     if (fault == NK_OK) {
         sim_data_write(&file->node->data, offset, bytes);
     } else if (file->incarnation == fs->incarnation && reaches_disk(fs) &&
-               fits(fs, file->node, offset + bytes.size)) {
-        sim_data_write_broken(&file->node->data, offset, bytes, &fs->prng);
+               has_space_for(fs, file->node, offset + bytes.size)) {
+        sim_data_write_partially(&file->node->data, offset, bytes, &fs->prng);
     }
     return fault;
 }
@@ -210,7 +225,7 @@ static enum nk_err fs_pwrite(void *ctx, struct nk_file *file, uint64_t offset,
 static enum nk_err fs_size(void *ctx, struct nk_file *file, uint64_t *out_size)
 {
     (void)ctx;
-    enum nk_err fault = begin_file(file, NEEDS_NOTHING);
+    enum nk_err fault = begin_file_operation(file, NEEDS_NOTHING);
     if (fault == NK_OK) {
         *out_size = file->node->data.size;
     }
@@ -222,12 +237,12 @@ static enum nk_err fs_truncate(void *ctx, struct nk_file *file, uint64_t size)
     struct sim_fs *fs = ctx;
     NK_ASSERT(file->writable);
     enum nk_err fault =
-        begin_file(file, size > file->node->data.size ? NEEDS_SPACE : NEEDS_NOTHING);
-    if (fault == NK_OK && !fits(fs, file->node, size)) {
+        begin_file_operation(file, size > file->node->data.size ? NEEDS_SPACE : NEEDS_NOTHING);
+    if (fault == NK_OK && !has_space_for(fs, file->node, size)) {
         fault = NK_NO_SPACE;
         fs->space_faults++;
     }
-    if (file->incarnation == fs->incarnation && happens(fs, fault)) {
+    if (file->incarnation == fs->incarnation && takes_effect(fs, fault)) {
         sim_data_resize(&file->node->data, size);
     }
     return fault;
@@ -236,11 +251,11 @@ static enum nk_err fs_truncate(void *ctx, struct nk_file *file, uint64_t size)
 static enum nk_err fs_sync(void *ctx, struct nk_file *file)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin_file(file, NEEDS_NOTHING);
+    enum nk_err fault = begin_file_operation(file, NEEDS_NOTHING);
     if (fault == NK_OK) {
         sim_data_sync(&file->node->data);
     } else if (file->incarnation == fs->incarnation && reaches_disk(fs)) {
-        sim_data_sync_broken(&file->node->data, &fs->prng);
+        sim_data_sync_partially(&file->node->data, &fs->prng);
     }
     return fault;
 }
@@ -248,23 +263,23 @@ static enum nk_err fs_sync(void *ctx, struct nk_file *file)
 static enum nk_err fs_rename(void *ctx, const char *from, const char *to)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin(fs, NEEDS_SPACE);
+    enum nk_err fault = begin_operation(fs, NEEDS_SPACE);
     struct nk_bytes from_last;
     struct nk_bytes to_last;
-    struct sim_node *from_directory = sim_names_walk(&fs->names, from, &from_last);
-    struct sim_node *to_directory = sim_names_walk(&fs->names, to, &to_last);
-    struct sim_node *node =
+    struct sim_inode *from_directory = sim_names_walk(&fs->names, from, &from_last);
+    struct sim_inode *to_directory = sim_names_walk(&fs->names, to, &to_last);
+    struct sim_inode *node =
         from_directory == NULL ? NULL : nk_map_get(&from_directory->live, from_last);
     if (node == NULL || to_directory == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
-    struct sim_node *former = nk_map_get(&to_directory->live, to_last);
+    struct sim_inode *existing = nk_map_get(&to_directory->live, to_last);
     bool below_itself = strncmp(from, to, strlen(from)) == 0 && to[strlen(from)] == '/';
     if (below_itself ||
-        (former != NULL && former != node && (former->directory || node->directory))) {
+        (existing != NULL && existing != node && (existing->directory || node->directory))) {
         return fault != NK_OK ? fault : NK_CONFLICT;
     }
-    if (former != node && happens(fs, fault)) {
+    if (existing != node && takes_effect(fs, fault)) {
         sim_names_change(&fs->names, node, from_directory, from_last, to_directory, to_last);
     }
     return fault;
@@ -273,17 +288,17 @@ static enum nk_err fs_rename(void *ctx, const char *from, const char *to)
 static enum nk_err fs_link(void *ctx, const char *from, const char *to)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin(fs, NEEDS_SPACE);
+    enum nk_err fault = begin_operation(fs, NEEDS_SPACE);
     struct nk_bytes last;
-    struct sim_node *node = sim_names_find(&fs->names, from);
-    struct sim_node *directory = sim_names_walk(&fs->names, to, &last);
+    struct sim_inode *node = sim_names_find(&fs->names, from);
+    struct sim_inode *directory = sim_names_walk(&fs->names, to, &last);
     if (node == NULL || node->directory || directory == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
     if (nk_map_get(&directory->live, last) != NULL) {
         return fault != NK_OK ? fault : NK_CONFLICT;
     }
-    if (happens(fs, fault)) {
+    if (takes_effect(fs, fault)) {
         sim_names_change(&fs->names, node, NULL, last, directory, last);
     }
     return fault;
@@ -292,17 +307,17 @@ static enum nk_err fs_link(void *ctx, const char *from, const char *to)
 static enum nk_err fs_remove(void *ctx, const char *name)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin(fs, NEEDS_NOTHING);
+    enum nk_err fault = begin_operation(fs, NEEDS_NOTHING);
     struct nk_bytes last;
-    struct sim_node *directory = sim_names_walk(&fs->names, name, &last);
-    struct sim_node *node = directory == NULL ? NULL : nk_map_get(&directory->live, last);
+    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
+    struct sim_inode *node = directory == NULL ? NULL : nk_map_get(&directory->live, last);
     if (node == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
     if (node->live.count > 0) {
         return fault != NK_OK ? fault : NK_CONFLICT;
     }
-    if (happens(fs, fault)) {
+    if (takes_effect(fs, fault)) {
         sim_names_change(&fs->names, node, directory, last, NULL, last);
     }
     return fault;
@@ -311,17 +326,17 @@ static enum nk_err fs_remove(void *ctx, const char *name)
 static enum nk_err fs_mkdir(void *ctx, const char *name)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin(fs, NEEDS_SPACE);
+    enum nk_err fault = begin_operation(fs, NEEDS_SPACE);
     struct nk_bytes last;
-    struct sim_node *directory = sim_names_walk(&fs->names, name, &last);
+    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
     if (directory == NULL) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
     if (nk_map_get(&directory->live, last) != NULL) {
         return fault != NK_OK ? fault : NK_CONFLICT;
     }
-    if (happens(fs, fault)) {
-        sim_names_change(&fs->names, sim_node_new(&fs->names, true), NULL, last, directory, last);
+    if (takes_effect(fs, fault)) {
+        sim_names_change(&fs->names, sim_inode_new(&fs->names, true), NULL, last, directory, last);
     }
     return fault;
 }
@@ -329,8 +344,8 @@ static enum nk_err fs_mkdir(void *ctx, const char *name)
 static enum nk_err fs_sync_dir(void *ctx, const char *name)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin(fs, NEEDS_FILE);
-    struct sim_node *directory = sim_names_find(&fs->names, name);
+    enum nk_err fault = begin_operation(fs, NEEDS_FILE);
+    struct sim_inode *directory = sim_names_find(&fs->names, name);
     if (directory == NULL || !directory->directory) {
         return fault != NK_OK ? fault : NK_NOT_FOUND;
     }
@@ -347,18 +362,18 @@ static enum nk_err fs_list(void *ctx, const char *name,
                            void (*visit)(void *visitor, const char *name), void *visitor)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin(fs, NEEDS_FILE);
+    enum nk_err fault = begin_operation(fs, NEEDS_FILE);
     if (fault != NK_OK) {
         return fault;
     }
-    struct sim_node *directory = sim_names_find(&fs->names, name);
+    struct sim_inode *directory = sim_names_find(&fs->names, name);
     if (directory == NULL || !directory->directory) {
         return NK_NOT_FOUND;
     }
     size_t position = 0;
     for (struct nk_map_entry *entry = nk_map_next(&directory->live, &position); entry != NULL;
          entry = nk_map_next(&directory->live, &position)) {
-        char *text = sim_text_of(nk_bytes_of(entry->key, entry->key_size));
+        char *text = sim_name_to_string(nk_bytes_of(entry->key, entry->key_size));
         visit(visitor, text);
         nk_free(text);
     }
@@ -368,7 +383,7 @@ static enum nk_err fs_list(void *ctx, const char *name,
 static enum nk_err fs_space(void *ctx, uint64_t *out_free, uint64_t *out_total)
 {
     struct sim_fs *fs = ctx;
-    enum nk_err fault = begin(fs, NEEDS_NOTHING);
+    enum nk_err fault = begin_operation(fs, NEEDS_NOTHING);
     if (fault != NK_OK) {
         return fault;
     }
@@ -395,7 +410,7 @@ static const struct nk_fs_ops sim_fs_ops = {
     .space = fs_space,
 };
 
-/* --- The outside. */
+/* ---- Test interface ---- */
 
 struct sim_fs *sim_fs_new(uint64_t seed)
 {
@@ -429,7 +444,7 @@ void sim_fs_kill(struct sim_fs *fs)
     fs->incarnation++;
     fs->fail_operation = 0;
     fs->power_operation = UINT64_MAX;
-    fs->refused = 0;
+    fs->power_failures = 0;
 }
 
 void sim_fs_crash(struct sim_fs *fs, struct nk_prng *prng)
@@ -437,7 +452,7 @@ void sim_fs_crash(struct sim_fs *fs, struct nk_prng *prng)
     sim_fs_kill(fs);
     sim_names_crash(&fs->names, prng);
     for (struct nk_list *link = fs->names.nodes.next; link != &fs->names.nodes; link = link->next) {
-        sim_data_crash(&sim_node_of(link)->data, prng);
+        sim_data_crash(&sim_inode_of(link)->data, prng);
     }
 }
 
@@ -455,24 +470,24 @@ void sim_fs_fail_at(struct sim_fs *fs, uint64_t operation, enum nk_err err)
 
 void sim_fs_refuse_files(struct sim_fs *fs, bool refuse)
 {
-    fs->files_refused = refuse;
+    fs->descriptors_exhausted = refuse;
 }
 
 bool sim_fs_refuses_files(const struct sim_fs *fs)
 {
-    return fs->files_refused;
+    return fs->descriptors_exhausted;
 }
 
 void sim_fs_cut_power_after(struct sim_fs *fs, uint64_t operations)
 {
     fs->power_operation = fs->operations + operations;
-    fs->last_gasp = operations > 0;
-    fs->refused = 0;
+    fs->interrupts_operation = operations > 0;
+    fs->power_failures = 0;
 }
 
 bool sim_fs_power_missed(const struct sim_fs *fs)
 {
-    return fs->refused > 0;
+    return fs->power_failures > 0;
 }
 
 uint64_t sim_fs_io_faults(const struct sim_fs *fs)
@@ -507,7 +522,7 @@ bool sim_fs_exists(const struct sim_fs *fs, const char *name)
 
 void sim_fs_read(const struct sim_fs *fs, const char *name, struct nk_buf *out_contents)
 {
-    const struct sim_node *node = sim_names_find(&fs->names, name);
+    const struct sim_inode *node = sim_names_find(&fs->names, name);
     NK_ASSERT(node != NULL);
     NK_ASSERT(!node->directory);
     nk_buf_clear(out_contents);
@@ -524,7 +539,7 @@ static int compare_entries(const void *a, const void *b)
 
 void sim_fs_list(const struct sim_fs *fs, const char *directory, struct nk_buf *out_names)
 {
-    const struct sim_node *node = sim_names_find(&fs->names, directory);
+    const struct sim_inode *node = sim_names_find(&fs->names, directory);
     NK_ASSERT(node != NULL);
     NK_ASSERT(node->directory);
     struct nk_map_entry **entries = nk_alloc_zero(node->live.count, sizeof entries[0]);
@@ -546,8 +561,8 @@ void sim_fs_list(const struct sim_fs *fs, const char *directory, struct nk_buf *
 static void make_directory(struct sim_fs *fs, const char *path)
 {
     struct nk_bytes last;
-    struct sim_node *parent = sim_names_walk(&fs->names, path, &last);
-    sim_names_change(&fs->names, sim_node_new(&fs->names, true), NULL, last, parent, last);
+    struct sim_inode *parent = sim_names_walk(&fs->names, path, &last);
+    sim_names_change(&fs->names, sim_inode_new(&fs->names, true), NULL, last, parent, last);
     sim_names_sync(&fs->names, parent, SIZE_MAX);
 }
 
@@ -563,8 +578,8 @@ void sim_fs_put(struct sim_fs *fs, const char *name, struct nk_bytes contents)
     }
     nk_free(path);
     struct nk_bytes last;
-    struct sim_node *directory = sim_names_walk(&fs->names, name, &last);
-    struct sim_node *node = sim_node_new(&fs->names, false);
+    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
+    struct sim_inode *node = sim_inode_new(&fs->names, false);
     sim_data_write(&node->data, 0, contents);
     sim_data_sync(&node->data);
     sim_names_change(&fs->names, node, NULL, last, directory, last);
@@ -586,7 +601,7 @@ static void copy_directory(const struct sim_fs *fs, const char *directory, struc
         int size =
             snprintf(path, sizeof path, "%s%s%s", directory, directory[0] != '\0' ? "/" : "", name);
         NK_ASSERT(size > 0 && (size_t)size < sizeof path);
-        const struct sim_node *node = sim_names_find(&fs->names, path);
+        const struct sim_inode *node = sim_names_find(&fs->names, path);
         if (node->directory) {
             make_directory(copy, path);
             nk_buf_append(pending, nk_bytes_of(path, (size_t)size + 1));
@@ -615,14 +630,14 @@ struct sim_fs *sim_fs_copy(const struct sim_fs *fs, uint64_t seed)
 void sim_fs_remove(struct sim_fs *fs, const char *name)
 {
     struct nk_bytes last;
-    struct sim_node *directory = sim_names_walk(&fs->names, name, &last);
+    struct sim_inode *directory = sim_names_walk(&fs->names, name, &last);
     sim_names_change(&fs->names, sim_names_find(&fs->names, name), directory, last, NULL, last);
     sim_names_sync(&fs->names, directory, SIZE_MAX);
 }
 
 void sim_fs_flip(struct sim_fs *fs, const char *name, uint64_t offset, uint8_t mask)
 {
-    struct sim_node *node = sim_names_find(&fs->names, name);
+    struct sim_inode *node = sim_names_find(&fs->names, name);
     NK_ASSERT(node != NULL);
     sim_data_flip(&node->data, offset, mask);
 }
@@ -643,7 +658,7 @@ uint64_t sim_fs_every_nth_failure(const struct sim_fs_scenario *scenario, enum s
                                                             : NK_BUSY);
         }
         scenario->run(scenario->ctx, fs);
-        bool met = fs->operations >= n || !powered(fs);
+        bool injected = fs->operations >= n || !has_power(fs);
         if (fault == SIM_FS_FAULT_POWER_CUT || nk_prng_chance(&prng, 500000)) {
             sim_fs_crash(fs, &prng);
         } else {
@@ -651,7 +666,7 @@ uint64_t sim_fs_every_nth_failure(const struct sim_fs_scenario *scenario, enum s
         }
         scenario->check(scenario->ctx, fs);
         sim_fs_free(&fs);
-        if (!met) {
+        if (!injected) {
             return n;
         }
     }

@@ -1,11 +1,11 @@
 #pragma once
 
-/* The bytes of one simulated file: what readers see, and what a power loss may leave of it. Private
- * to tests/sim/env/fs.c.
+/* The contents of one simulated file, both as readers see them and as they may be after a power
+ * loss. This header is private to the simulated file system.
  *
- * `bytes` is what readers see.  A sector that was changed since the last sync is in `dirty` with
- * its promised contents; every other sector is promised as it is.  Invariants:
- * bytes[size..capacity) are zero; capacity is a multiple of the sector. */
+ * `bytes` holds the current contents. Each sector that has changed since the last sync has an entry
+ * in `dirty` with its durable contents. All other sectors are durable. `capacity` is a multiple of
+ * the sector size, and the bytes from `size` to `capacity` are zero. */
 
 #include "common/base/bytes.h"
 #include "common/base/prng.h"
@@ -14,26 +14,35 @@
 
 struct sim_sector {
     size_t number;
-    bool stuck; /* a sync of it failed: later syncs claim success and promise nothing */
-    uint8_t promised[SIM_SECTOR_BYTES]; /* zero where the promised file had ended */
+
+    /* Set after a sync of the sector has failed. Later syncs report success without writing it. */
+    bool stuck;
+
+    /* Bytes beyond the durable end of the file are zero. */
+    uint8_t durable[SIM_SECTOR_BYTES];
 };
 
 struct sim_data {
     uint8_t *bytes;
     size_t size;
     size_t capacity;
-    size_t size_promised;
-    struct sim_sector *dirty; /* in the order in which they were first changed */
+    size_t durable_size;
+
+    /* Ordered by the time of the first change. */
+    struct sim_sector *dirty;
     size_t dirty_count;
     size_t dirty_capacity;
-    uint32_t *dirty_places; /* per sector of `bytes`: 1 + its place in `dirty`, 0 clean */
+
+    /* For each sector, its position in `dirty` plus one, or 0 if the sector is clean. */
+    uint32_t *dirty_positions;
 };
 
-/* Which of a number of changes, in their order, happened although they were not promised: none,
- * all, a prefix, all but a run (as when pages are written back out of order), or each on its own.
- */
+/* Selects the unsynced changes that survive a crash. Losing a contiguous run in the middle models
+ * pages that are written back out of order. */
 struct sim_survivors {
-    bool each; /* else: those in [first, limit) if `inside`, or those that are not */
+    /* If set, each change survives independently. Otherwise, the survivors are the changes inside
+     * or outside [first, limit), depending on `inside`. */
+    bool each;
     bool inside;
     size_t first;
     size_t limit;
@@ -49,16 +58,16 @@ void sim_data_write(struct sim_data *data, uint64_t offset, struct nk_bytes byte
 void sim_data_resize(struct sim_data *data, uint64_t size);
 void sim_data_sync(struct sim_data *data);
 
-/* A write that failed: an arbitrary part of it happened. */
-void sim_data_write_broken(struct sim_data *data, uint64_t offset, struct nk_bytes bytes,
-                           struct nk_prng *prng);
+/* Applies a random part of a write that has failed. */
+void sim_data_write_partially(struct sim_data *data, uint64_t offset, struct nk_bytes bytes,
+                              struct nk_prng *prng);
 
-/* A sync that failed: an arbitrary part is promised, and the rest never will be by a later sync
- * unless it is written again. */
-void sim_data_sync_broken(struct sim_data *data, struct nk_prng *prng);
+/* Simulates a failed sync. A random subset of the dirty sectors becomes durable. Later syncs skip
+ * the others until they are written again. */
+void sim_data_sync_partially(struct sim_data *data, struct nk_prng *prng);
 
-/* A fault at rest: readers see it, and it is promised. */
+/* Corrupts a byte in both the current and the durable contents. */
 void sim_data_flip(struct sim_data *data, uint64_t offset, uint8_t mask);
 
-/* Power loss: what is left is what is promised from then on. */
+/* Simulates a power loss. The surviving contents become durable. */
 void sim_data_crash(struct sim_data *data, struct nk_prng *prng);

@@ -3,85 +3,85 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-/* --- Nodes. */
+/* ---- Inodes ---- */
 
-struct sim_node *sim_node_new(struct sim_names *names, bool directory)
+struct sim_inode *sim_inode_new(struct sim_names *names, bool directory)
 {
-    struct sim_node *node = nk_alloc_zero(1, sizeof *node);
+    struct sim_inode *node = nk_alloc_zero(1, sizeof *node);
     nk_list_init(&node->link);
     nk_list_append(&names->nodes, &node->link);
     node->directory = directory;
     sim_data_init(&node->data);
     nk_map_init(&node->live);
-    nk_map_init(&node->promised);
+    nk_map_init(&node->durable);
     return node;
 }
 
-static void node_free(struct sim_node *node)
+static void node_free(struct sim_inode *node)
 {
     nk_list_remove(&node->link);
     sim_data_deinit(&node->data);
     nk_map_deinit(&node->live);
-    nk_map_deinit(&node->promised);
+    nk_map_deinit(&node->durable);
     nk_free(node);
 }
 
-static void drop_reference(struct sim_node *node, struct nk_list *dying)
+static void drop_reference(struct sim_inode *node, struct nk_list *unreferenced)
 {
     NK_ASSERT(node->references > 0);
     node->references--;
     if (node->references == 0) {
         nk_list_remove(&node->link);
-        nk_list_append(dying, &node->link);
+        nk_list_append(unreferenced, &node->link);
     }
 }
 
-void sim_node_release(struct sim_node *node)
+void sim_inode_release(struct sim_inode *node)
 {
-    struct nk_list dying;
-    nk_list_init(&dying);
-    drop_reference(node, &dying);
-    while (!nk_list_empty(&dying)) {
-        struct sim_node *dead = sim_node_of(dying.next);
+    struct nk_list unreferenced;
+    nk_list_init(&unreferenced);
+    drop_reference(node, &unreferenced);
+    while (!nk_list_empty(&unreferenced)) {
+        struct sim_inode *victim = sim_inode_of(unreferenced.next);
         size_t position = 0;
-        for (struct nk_map_entry *entry = nk_map_next(&dead->live, &position); entry != NULL;
-             entry = nk_map_next(&dead->live, &position)) {
-            ((struct sim_node *)entry->value)->names--;
-            drop_reference(entry->value, &dying);
+        for (struct nk_map_entry *entry = nk_map_next(&victim->live, &position); entry != NULL;
+             entry = nk_map_next(&victim->live, &position)) {
+            ((struct sim_inode *)entry->value)->names--;
+            drop_reference(entry->value, &unreferenced);
         }
         position = 0;
-        for (struct nk_map_entry *entry = nk_map_next(&dead->promised, &position); entry != NULL;
-             entry = nk_map_next(&dead->promised, &position)) {
-            drop_reference(entry->value, &dying);
+        for (struct nk_map_entry *entry = nk_map_next(&victim->durable, &position); entry != NULL;
+             entry = nk_map_next(&victim->durable, &position)) {
+            drop_reference(entry->value, &unreferenced);
         }
-        node_free(dead);
+        node_free(victim);
     }
 }
 
-static void live_put(struct sim_node *directory, struct nk_bytes name, struct sim_node *node)
+static void live_put(struct sim_inode *directory, struct nk_bytes name, struct sim_inode *node)
 {
     node->references++;
     node->names++;
-    struct sim_node *former = nk_map_put(&directory->live, name, node);
-    if (former != NULL) {
-        former->names--;
-        sim_node_release(former);
+    struct sim_inode *replaced = nk_map_put(&directory->live, name, node);
+    if (replaced != NULL) {
+        replaced->names--;
+        sim_inode_release(replaced);
     }
 }
 
-static void live_remove(struct sim_node *directory, struct nk_bytes name)
+static void live_remove(struct sim_inode *directory, struct nk_bytes name)
 {
-    struct sim_node *former = nk_map_remove(&directory->live, name);
-    NK_ASSERT(former != NULL);
-    former->names--;
-    sim_node_release(former);
+    struct sim_inode *replaced = nk_map_remove(&directory->live, name);
+    NK_ASSERT(replaced != NULL);
+    replaced->names--;
+    sim_inode_release(replaced);
 }
 
 void sim_names_init(struct sim_names *names)
 {
     memset(names, 0, sizeof *names);
     nk_list_init(&names->nodes);
-    names->root = sim_node_new(names, true);
+    names->root = sim_inode_new(names, true);
     names->root->references = 1;
 }
 
@@ -93,16 +93,16 @@ void sim_names_deinit(struct sim_names *names)
     }
     nk_free(names->changes);
     while (!nk_list_empty(&names->nodes)) {
-        node_free(sim_node_of(names->nodes.next));
+        node_free(sim_inode_of(names->nodes.next));
     }
 }
 
-/* --- Paths. */
+/* ---- Paths ---- */
 
-struct sim_node *sim_names_walk(const struct sim_names *names, const char *path,
-                                struct nk_bytes *out_last)
+struct sim_inode *sim_names_walk(const struct sim_names *names, const char *path,
+                                 struct nk_bytes *out_last)
 {
-    struct sim_node *directory = names->root;
+    struct sim_inode *directory = names->root;
     const char *part = path;
     for (;;) {
         const char *slash = strchr(part, '/');
@@ -122,19 +122,19 @@ struct sim_node *sim_names_walk(const struct sim_names *names, const char *path,
     }
 }
 
-struct sim_node *sim_names_find(const struct sim_names *names, const char *path)
+struct sim_inode *sim_names_find(const struct sim_names *names, const char *path)
 {
     if (path[0] == '\0') {
         return names->root;
     }
     struct nk_bytes name;
-    struct sim_node *directory = sim_names_walk(names, path, &name);
+    struct sim_inode *directory = sim_names_walk(names, path, &name);
     return directory == NULL ? NULL : nk_map_get(&directory->live, name);
 }
 
-/* --- Changes of names. */
+/* ---- Directory changes ---- */
 
-char *sim_text_of(struct nk_bytes name)
+char *sim_name_to_string(struct nk_bytes name)
 {
     char *text = nk_alloc(name.size + 1);
     memcpy(text, name.data, name.size);
@@ -142,9 +142,9 @@ char *sim_text_of(struct nk_bytes name)
     return text;
 }
 
-void sim_names_change(struct sim_names *names, struct sim_node *node,
-                      struct sim_node *from_directory, struct nk_bytes from,
-                      struct sim_node *to_directory, struct nk_bytes to)
+void sim_names_change(struct sim_names *names, struct sim_inode *node,
+                      struct sim_inode *from_directory, struct nk_bytes from,
+                      struct sim_inode *to_directory, struct nk_bytes to)
 {
     names->changes = nk_grow(names->changes, names->change_count, &names->change_capacity,
                              sizeof names->changes[0]);
@@ -154,34 +154,34 @@ void sim_names_change(struct sim_names *names, struct sim_node *node,
     node->references++;
     if (from_directory != NULL) {
         change->from_directory = from_directory;
-        change->from = sim_text_of(from);
+        change->from = sim_name_to_string(from);
         from_directory->references++;
         live_remove(from_directory, from);
     }
     if (to_directory != NULL) {
         change->to_directory = to_directory;
-        change->to = sim_text_of(to);
+        change->to = sim_name_to_string(to);
         to_directory->references++;
         live_put(to_directory, to, node);
     }
 }
 
-static void change_promise(const struct sim_change *change)
+static void make_durable(const struct sim_change *change)
 {
     if (change->from_directory != NULL) {
-        struct nk_map *map = &change->from_directory->promised;
+        struct nk_map *map = &change->from_directory->durable;
         struct nk_bytes name = nk_bytes_of_string(change->from);
         if (nk_map_get(map, name) == change->node) {
             (void)nk_map_remove(map, name);
-            sim_node_release(change->node);
+            sim_inode_release(change->node);
         }
     }
     if (change->to_directory != NULL) {
         change->node->references++;
-        struct sim_node *former = nk_map_put(&change->to_directory->promised,
-                                             nk_bytes_of_string(change->to), change->node);
-        if (former != NULL) {
-            sim_node_release(former);
+        struct sim_inode *replaced = nk_map_put(&change->to_directory->durable,
+                                                nk_bytes_of_string(change->to), change->node);
+        if (replaced != NULL) {
+            sim_inode_release(replaced);
         }
     }
 }
@@ -191,12 +191,12 @@ static void change_deinit(struct sim_change *change)
     nk_free(change->from);
     nk_free(change->to);
     if (change->from_directory != NULL) {
-        sim_node_release(change->from_directory);
+        sim_inode_release(change->from_directory);
     }
     if (change->to_directory != NULL) {
-        sim_node_release(change->to_directory);
+        sim_inode_release(change->to_directory);
     }
-    sim_node_release(change->node);
+    sim_inode_release(change->node);
 }
 
 static void mark_directories(const struct sim_change *change, bool marked)
@@ -209,16 +209,15 @@ static void mark_directories(const struct sim_change *change, bool marked)
     }
 }
 
-/* Marks the changes that a sync of `directory` promises: all that touch it and, since a rename out
- * of another directory must not overtake what was done there before, the earlier ones of that too.
- */
-static void mark_due(struct sim_names *names, struct sim_node *directory)
+/* Marks the changes that a sync of `directory` makes durable. These include the earlier changes in
+ * the other directory of a rename, because the rename must not be reordered before them. */
+static void mark_due(struct sim_names *names, struct sim_inode *directory)
 {
     directory->marked = true;
     for (size_t i = names->change_count; i-- > 0;) {
         struct sim_change *change = &names->changes[i];
-        struct sim_node *from = change->from_directory;
-        struct sim_node *to = change->to_directory;
+        struct sim_inode *from = change->from_directory;
+        struct sim_inode *to = change->to_directory;
         change->due = (from != NULL && from->marked) || (to != NULL && to->marked);
         if (change->due) {
             mark_directories(change, true);
@@ -230,37 +229,37 @@ static void mark_due(struct sim_names *names, struct sim_node *directory)
     directory->marked = false;
 }
 
-void sim_names_sync(struct sim_names *names, struct sim_node *directory, size_t count_max)
+void sim_names_sync(struct sim_names *names, struct sim_inode *directory, size_t count_max)
 {
     mark_due(names, directory);
-    size_t kept = 0;
+    size_t remaining = 0;
     size_t count = 0;
     for (size_t i = 0; i < names->change_count; i++) {
         struct sim_change *change = &names->changes[i];
         if (change->due && count < count_max) {
-            change_promise(change);
+            make_durable(change);
             change_deinit(change);
             count++;
         } else {
-            names->changes[kept++] = *change;
+            names->changes[remaining++] = *change;
         }
     }
-    names->change_count = kept;
+    names->change_count = remaining;
 }
 
-/* `live` is what is promised. */
-static void directory_forget(struct sim_node *directory)
+/* Resets the directory's current entries to its durable entries. */
+static void revert_directory(struct sim_inode *directory)
 {
     size_t position = 0;
     for (struct nk_map_entry *entry = nk_map_next(&directory->live, &position); entry != NULL;
          entry = nk_map_next(&directory->live, &position)) {
-        ((struct sim_node *)entry->value)->names--;
-        sim_node_release(entry->value);
+        ((struct sim_inode *)entry->value)->names--;
+        sim_inode_release(entry->value);
     }
     nk_map_deinit(&directory->live);
     position = 0;
-    for (struct nk_map_entry *entry = nk_map_next(&directory->promised, &position); entry != NULL;
-         entry = nk_map_next(&directory->promised, &position)) {
+    for (struct nk_map_entry *entry = nk_map_next(&directory->durable, &position); entry != NULL;
+         entry = nk_map_next(&directory->durable, &position)) {
         live_put(directory, nk_bytes_of(entry->key, entry->key_size), entry->value);
     }
 }
@@ -270,16 +269,16 @@ void sim_names_crash(struct sim_names *names, struct nk_prng *prng)
     struct sim_survivors survivors = sim_survivors_draw(names->change_count, prng);
     for (size_t i = 0; i < names->change_count; i++) {
         if (sim_survives(&survivors, i, prng)) {
-            change_promise(&names->changes[i]);
+            make_durable(&names->changes[i]);
         }
     }
     for (size_t i = 0; i < names->change_count; i++) {
-        struct sim_node *directories[2] = {names->changes[i].from_directory,
-                                           names->changes[i].to_directory};
+        struct sim_inode *directories[2] = {names->changes[i].from_directory,
+                                            names->changes[i].to_directory};
         for (size_t j = 0; j < NK_COUNT_OF(directories); j++) {
             if (directories[j] != NULL && !directories[j]->marked) {
                 directories[j]->marked = true;
-                directory_forget(directories[j]);
+                revert_directory(directories[j]);
             }
         }
     }

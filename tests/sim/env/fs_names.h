@@ -1,13 +1,13 @@
 #pragma once
 
-/* The names of the simulated files: directories, and what a power loss may leave of them.  Private
- * to tests/sim/env/fs.c.
+/* The directory tree of the simulated file system, both as callers see it and as it may be after a
+ * power loss. This header is private to the simulated file system.
  *
- * A directory has two maps: `live` is what callers see, `promised` what is certain to survive.
- * Every change of a name is made in `live` and kept in `changes` until a sync or a crash applies it
- * to `promised`; there it is put so that any subset, in order, makes sense (a removal takes away
- * only the file that it was about).  Invariant: a directory that no pending change names has equal
- * maps. */
+ * A directory has two maps. `live` holds the current entries, and `durable` holds the entries that
+ * survive a crash. Each change is applied to `live` and queued in `changes` until a sync or a crash
+ * applies it to `durable`. Any ordered subset of the changes can be applied, because a removal
+ * affects only the inode that it originally removed. The two maps are equal unless a pending change
+ * involves the directory. */
 
 #include "common/base/list.h"
 #include "common/base/map.h"
@@ -15,68 +15,87 @@
 
 #include "tests/sim/env/fs_data.h"
 
-struct sim_node {
-    struct nk_list link; /* in sim_names.nodes */
-    size_t references;   /* map entries, changes, open files */
-    size_t names;        /* entries of `live` maps */
+struct sim_inode {
+    /* Links the inode into sim_names.nodes. */
+    struct nk_list link;
+
+    /* The number of directory entries, pending changes and open files that refer to the inode. */
+    size_t references;
+
+    /* The number of entries in `live` maps. */
+    size_t names;
     size_t open_count;
     bool directory;
-    bool marked;          /* directory, while changes are walked through */
-    struct sim_data data; /* file */
-    struct nk_map live;   /* directory: name -> node, referenced */
-    struct nk_map promised;
+
+    /* A temporary mark on a directory, used while scanning the pending changes. */
+    bool marked;
+
+    /* The contents of a regular file. */
+    struct sim_data data;
+
+    /* The entries of a directory, which map names to inodes and hold references. */
+    struct nk_map live;
+    struct nk_map durable;
 };
 
-/* A name that went from one place to another; a missing place is NULL (create, link, mkdir: no
- * `from`; remove: no `to`). */
+/* A pending change, expressed as a rename. A create, link or mkdir has no source, and a remove has
+ * no destination. */
 struct sim_change {
-    struct sim_node *from_directory;
+    struct sim_inode *from_directory;
     char *from;
-    struct sim_node *to_directory;
+    struct sim_inode *to_directory;
     char *to;
-    struct sim_node *node;
-    bool due; /* during a sync: to be promised */
+    struct sim_inode *node;
+
+    /* Set during a sync if the change is to become durable. */
+    bool due;
 };
 
 struct sim_names {
-    struct nk_list nodes; /* all of them, in the order in which they were made */
-    struct sim_node *root;
-    struct sim_change *changes; /* pending, in order */
+    /* All inodes in order of creation. */
+    struct nk_list nodes;
+    struct sim_inode *root;
+
+    /* The pending changes, oldest first. */
+    struct sim_change *changes;
     size_t change_count;
     size_t change_capacity;
 };
 
-static inline struct sim_node *sim_node_of(struct nk_list *link)
+static inline struct sim_inode *sim_inode_of(struct nk_list *link)
 {
-    return NK_CONTAINER_OF(link, struct sim_node, link);
+    return NK_CONTAINER_OF(link, struct sim_inode, link);
 }
 
 void sim_names_init(struct sim_names *names);
 void sim_names_deinit(struct sim_names *names);
 
-/* Without references: the caller must give it a name or release it. */
-struct sim_node *sim_node_new(struct sim_names *names, bool directory);
-void sim_node_release(struct sim_node *node); /* one reference; frees it with the last */
+/* Creates an inode without references. The caller must link it into a directory. */
+struct sim_inode *sim_inode_new(struct sim_names *names, bool directory);
 
-/* The directory in which `path` ends and the last part of it; NULL if a directory on the way is
- * missing.  A path that is not well-formed is a programming error. */
-struct sim_node *sim_names_walk(const struct sim_names *names, const char *path,
-                                struct nk_bytes *out_last);
+/* Drops one reference and frees the inode if it was the last one. */
+void sim_inode_release(struct sim_inode *node);
 
-/* What `path` names, NULL: nothing; "" is the root. */
-struct sim_node *sim_names_find(const struct sim_names *names, const char *path);
+/* Returns the parent directory of `path` and stores the last component in *out_last. Returns NULL
+ * if a parent does not exist. The path must be well formed. */
+struct sim_inode *sim_names_walk(const struct sim_names *names, const char *path,
+                                 struct nk_bytes *out_last);
 
-/* Makes a change in the live maps and keeps it for the promised ones.  A directory is NULL where
- * the change has no such place. */
-void sim_names_change(struct sim_names *names, struct sim_node *node,
-                      struct sim_node *from_directory, struct nk_bytes from,
-                      struct sim_node *to_directory, struct nk_bytes to);
+/* Returns the inode at `path`, or NULL. The empty path is the root directory. */
+struct sim_inode *sim_names_find(const struct sim_names *names, const char *path);
 
-/* Promises the changes that a sync of `directory` promises, in order, but at most `count_max`; the
- * others stay pending. */
-void sim_names_sync(struct sim_names *names, struct sim_node *directory, size_t count_max);
+/* Applies a change to the live maps and queues it for the durable maps. Either directory may be
+ * NULL. */
+void sim_names_change(struct sim_names *names, struct sim_inode *node,
+                      struct sim_inode *from_directory, struct nk_bytes from,
+                      struct sim_inode *to_directory, struct nk_bytes to);
 
-/* Power loss; the bytes of the files are not touched. */
+/* Makes durable, in order, at most `count_max` of the changes that a sync of `directory` covers.
+ * The others remain pending. */
+void sim_names_sync(struct sim_names *names, struct sim_inode *directory, size_t count_max);
+
+/* Simulates a power loss. File contents are not affected. */
 void sim_names_crash(struct sim_names *names, struct nk_prng *prng);
 
-char *sim_text_of(struct nk_bytes name); /* with a NUL; the caller frees */
+/* Returns a NUL-terminated copy of `name`, which the caller frees. */
+char *sim_name_to_string(struct nk_bytes name);

@@ -10,11 +10,13 @@
 #include "common/base/map.h"
 #include "common/base/units.h"
 
-#define SCHEME    "memory://"
-#define IPC       "ipc://"
-#define TURNS_MAX 10000 /* a cluster that goes on longer never becomes quiet */
+#define SCHEME         "memory://"
+#define IPC            "ipc://"
 
-/* One role with its environment. */
+/* A cluster that needs more iterations than this is assumed never to become idle. */
+#define ITERATIONS_MAX 10000
+
+/* A role and its environment. */
 struct member {
     struct sim_cluster *cluster;
     const struct nk_role_ops *ops;
@@ -28,7 +30,9 @@ struct member {
 struct frame {
     struct nk_list list;
     struct member *to;
-    nk_peer from; /* as `to` names it */
+
+    /* The receiver's handle for the connection. */
+    nk_peer from;
     size_t size;
     uint8_t data[];
 };
@@ -37,15 +41,21 @@ struct sim_cluster {
     struct sim_cluster_options options;
     struct member members[SIM_CLUSTER_ROLES_MAX];
     size_t member_count;
-    struct nk_list frames; /* under way, in order */
-    struct nk_mpsc jobs;   /* submitted, where there is no worker */
-    bool awake;            /* a role asked for a tick */
-    bool ending;
+
+    /* The frames in flight, oldest first. */
+    struct nk_list frames;
+
+    /* The submitted jobs. Used only if the caller has not provided a worker. */
+    struct nk_mpsc jobs;
+
+    /* Set when a role has requested a tick. */
+    bool tick_requested;
+    bool closing;
 };
 
 /* ---- Frames ---- */
 
-static void hand_over(struct member *to, nk_peer from, struct nk_bytes bytes)
+static void queue_frame(struct member *to, nk_peer from, struct nk_bytes bytes)
 {
     struct frame *frame = nk_alloc(sizeof *frame + bytes.size);
     nk_list_init(&frame->list);
@@ -68,7 +78,7 @@ static struct member *member_at(struct sim_cluster *cluster, const char *bus_add
     return NULL;
 }
 
-static void show(struct member *member, nk_peer to, struct nk_bytes frame)
+static void notify_sent(struct member *member, nk_peer to, struct nk_bytes frame)
 {
     const struct sim_cluster_options *options = &member->cluster->options;
     if (options->sent != NULL) {
@@ -84,8 +94,9 @@ static enum nk_err net_open(void *ctx, const char *address)
                : NK_INVALID;
 }
 
-/* The test also plays the gossip process that a role looks for on its data_dir. */
-static bool is_played(const char *address)
+/* Returns whether the test impersonates the address. This includes the gossip socket in the data
+ * directory. */
+static bool is_test_address(const char *address)
 {
     return strncmp(address, SIM_CLUSTER_TEST, strlen(SIM_CLUSTER_TEST)) == 0 ||
            strncmp(address, IPC, strlen(IPC)) == 0;
@@ -94,18 +105,18 @@ static bool is_played(const char *address)
 static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes frame)
 {
     struct member *member = ctx;
-    bool asks = peer->address[0] != '\0';
-    struct member *to =
-        asks ? member_at(member->cluster, peer->address) : (struct member *)(uintptr_t)peer->from;
-    bool test = asks ? is_played(peer->address) : to == NULL;
-    if (member->cluster->ending || (to == NULL && !test)) {
+    bool outbound = peer->address[0] != '\0';
+    struct member *to = outbound ? member_at(member->cluster, peer->address)
+                                 : (struct member *)(uintptr_t)peer->from;
+    bool test = outbound ? is_test_address(peer->address) : to == NULL;
+    if (member->cluster->closing || (to == NULL && !test)) {
         return NK_UNAVAILABLE;
     }
-    show(member, peer->number, frame);
+    notify_sent(member, peer->number, frame);
     if (to != NULL) {
         nk_peer from =
-            asks ? sim_net_inbound(&to->net, member, 0, peer->number) : peer->from_number;
-        hand_over(to, from, frame);
+            outbound ? sim_net_inbound(&to->net, member, 0, peer->number) : peer->from_number;
+        queue_frame(to, from, frame);
     }
     return NK_OK;
 }
@@ -114,12 +125,12 @@ static void net_publish(void *ctx, struct nk_bytes frame)
 {
     struct member *member = ctx;
     struct sim_cluster *cluster = member->cluster;
-    show(member, 0, frame);
+    notify_sent(member, 0, frame);
     for (size_t i = 0; i < cluster->member_count; i++) {
         struct member *to = &cluster->members[i];
         for (size_t p = 0; p < to->net.peer_count; p++) {
             if (strcmp(to->net.peers[p].address, member->net.publish_address) == 0) {
-                hand_over(to, to->net.peers[p].number, frame);
+                queue_frame(to, to->net.peers[p].number, frame);
             }
         }
     }
@@ -127,23 +138,25 @@ static void net_publish(void *ctx, struct nk_bytes frame)
 
 static const struct sim_net_ops net_ops = {net_open, net_send, net_publish};
 
-/* ---- Jobs, where the caller has no worker ---- */
+/* ---- Synchronous worker ---- */
 
-static enum nk_err submit(void *ctx, enum nk_lane lane, struct nk_job *job)
+static enum nk_err submit_job(void *ctx, enum nk_lane lane, struct nk_job *job)
 {
     struct sim_cluster *cluster = ctx;
-    (void)lane; /* one after the other, in order of submission: right for every lane */
+
+    /* Running jobs in submission order satisfies the ordering rules of every lane. */
+    (void)lane;
     (void)nk_mpsc_push(&cluster->jobs, &job->node);
     return NK_OK;
 }
 
-static void wake(void *ctx)
+static void request_tick(void *ctx)
 {
     struct sim_cluster *cluster = ctx;
-    cluster->awake = true;
+    cluster->tick_requested = true;
 }
 
-static const struct nk_worker_ops worker_ops = {submit, wake};
+static const struct nk_worker_ops worker_ops = {submit_job, request_tick};
 
 static bool run_jobs(struct sim_cluster *cluster)
 {
@@ -174,7 +187,7 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
 
 static const struct nk_log_ops log_ops = {log_event};
 
-/* ---- Life ---- */
+/* ---- Lifecycle ---- */
 
 void sim_cluster_new(const struct sim_cluster_options *options, struct sim_cluster **out_cluster)
 {
@@ -246,7 +259,7 @@ void sim_cluster_free(struct sim_cluster **cluster_p)
     if (cluster == NULL) {
         return;
     }
-    cluster->ending = true;
+    cluster->closing = true;
     while (run_jobs(cluster)) {
     }
     while (cluster->member_count > 0) {
@@ -264,7 +277,7 @@ void sim_cluster_free(struct sim_cluster **cluster_p)
 
 /* ---- Running ---- */
 
-/* How the role names the test's peer of that address. */
+/* Returns the role's handle for the test peer at `address`. */
 static nk_peer test_peer(struct sim_net *net, const char *address)
 {
     for (size_t i = 0; i < net->peer_count; i++) {
@@ -287,14 +300,15 @@ void sim_cluster_inject(struct sim_cluster *cluster, const char *role, const cha
             if (nk_frame_decode(frame, &decoded) == NK_OK && !decoded.has_identity) {
                 sim_net_add_identity(&member->net, &copy);
             }
-            hand_over(member, test_peer(&member->net, address), nk_buf_bytes(&copy));
+            queue_frame(member, test_peer(&member->net, address), nk_buf_bytes(&copy));
             nk_buf_deinit(&copy);
         }
     }
 }
 
-/* All that is under way now; what it makes its receivers say comes with the next round. */
-static bool deliver(struct sim_cluster *cluster)
+/* Delivers the frames that are currently queued. Frames sent in response wait for the next
+ * round. */
+static bool deliver_frames(struct sim_cluster *cluster)
 {
     struct nk_list now;
     nk_list_init(&now);
@@ -321,16 +335,16 @@ uint64_t sim_cluster_turn(struct sim_cluster *cluster)
     uint64_t next_us = UINT64_MAX;
     bool more = true;
     for (size_t i = 0; more; i++) {
-        NK_ASSERT(i < TURNS_MAX);
-        cluster->awake = false;
-        more = deliver(cluster);
+        NK_ASSERT(i < ITERATIONS_MAX);
+        cluster->tick_requested = false;
+        more = deliver_frames(cluster);
         more = run_jobs(cluster) || more;
         next_us = UINT64_MAX;
         for (size_t s = 0; s < cluster->member_count; s++) {
             struct member *member = &cluster->members[s];
             next_us = nk_min_u64(next_us, member->ops->tick(member->role));
         }
-        more = more || cluster->awake || !nk_list_empty(&cluster->frames);
+        more = more || cluster->tick_requested || !nk_list_empty(&cluster->frames);
     }
     return next_us;
 }

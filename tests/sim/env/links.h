@@ -3,7 +3,7 @@
 /* Link delay and bandwidth limits between the nodes of tiers 2 and 3.
  *
  * Everything that a node sends passes one bottleneck, which transmits at a fixed rate from a FIFO
- * queue. The node's connections take turns to add one packet each whenever the queue has room, as
+ * queue. The node's connections take turns to add one packet each whenever the queue has space, as
  * TCP connections do on average. A large message therefore delays later messages of its own
  * connection until it has been sent completely, and messages of other connections by at most the
  * length of the queue. Slow start and retransmissions are not modeled.

@@ -1,8 +1,7 @@
-/* Frames between processes, as common/env/net.h promises them and no better.  Each is delayed on
- * its own; on one link they keep their order and none comes twice, as on a connection.  Any may be
- * lost, and a connection that breaks loses all that is under way.  A frame for a process that died
- * is lost, or waits in a queue and reaches its next incarnation: that is what message queues do,
- * and a role may rely on neither. */
+/* Simulates the bus with only the guarantees of common/env/net.h. Frames on one connection are
+ * delayed, but never reordered or duplicated. Any frame may be lost, and a broken connection loses
+ * all frames in flight. A frame for a dead process is either lost or queued for its next
+ * incarnation, as in ZeroMQ. */
 
 #include "tests/sim/cluster/world.h"
 
@@ -16,21 +15,29 @@ struct frame {
     struct sim_event event;
     struct links_message message;
 
-    /* The receiver, as the sender names it. */
+    /* The sender's handle for the connection. */
     nk_peer from_peer;
-    struct nk_list link; /* in to->inbox */
-    uint64_t breaks;     /* of the connection, when it was sent */
+
+    /* Links the frame into the receiver's inbox. */
+    struct nk_list link;
+
+    /* The connection's break count when the frame was sent. */
+    uint64_t breaks;
     struct sim_process *from;
     uint64_t from_incarnation;
-    nk_peer from_link; /* the sender's link; 0: an answer */
+
+    /* The sender's link, or 0 for a response. */
+    nk_peer from_link;
     struct sim_process *to;
     uint64_t to_incarnation;
-    nk_peer to_peer; /* as the receiver names the sender; 0: find or make an inbound partner */
+
+    /* The receiver's handle for the connection, or 0 to use an inbound connection. */
+    nk_peer to_peer;
     size_t size;
     uint8_t data[];
 };
 
-/* A socket file is reached from its own node only. */
+/* Returns the process at an address. IPC addresses are reachable only from the same node. */
 static struct sim_process *process_at(struct sim_process *from, const char *address)
 {
     for (size_t i = 0; i < sim_process_count(from->world); i++) {
@@ -46,18 +53,18 @@ static struct sim_process *process_at(struct sim_process *from, const char *addr
 static void free_frame(struct frame *frame)
 {
     struct sim_world *world = frame->to->world;
-    NK_ASSERT(world->under_way[frame->from->number][frame->to->number] > 0);
-    world->under_way[frame->from->number][frame->to->number]--;
+    NK_ASSERT(world->in_flight[frame->from->number][frame->to->number] > 0);
+    world->in_flight[frame->from->number][frame->to->number]--;
     nk_free(frame);
 }
 
-/* Its connection is gone.  What was asked may wait in a queue for the next incarnation. */
-static void not_there(struct frame *frame)
+/* Handles a frame whose receiver has exited. A request may be queued for the next incarnation. */
+static void drop_or_requeue(struct frame *frame)
 {
     struct sim_process *to = frame->to;
     struct sim_world *world = to->world;
-    bool asks = frame->from_link != 0 && frame->to_peer == 0;
-    if (world->ending || !asks || !nk_prng_chance(&world->prng, world->profile.frame_waits)) {
+    bool outbound = frame->from_link != 0 && frame->to_peer == 0;
+    if (world->ending || !outbound || !nk_prng_chance(&world->prng, world->profile.frame_waits)) {
         free_frame(frame);
         return;
     }
@@ -68,7 +75,7 @@ static void not_there(struct frame *frame)
            &frame->event);
 }
 
-/* For the trace. */
+/* Returns the name of the frame's type for the trace. */
 static const char *type_name(struct nk_bytes frame)
 {
     static const char *const names[NK_FRAME_TYPE_LIMIT] = {
@@ -79,11 +86,11 @@ static const char *type_name(struct nk_bytes frame)
     };
     enum nk_frame_type type;
     struct nk_bytes message;
-    bool good = nk_frame_parse(frame, &type, &message) == NK_OK && names[type] != NULL;
-    return good ? names[type] : "frame";
+    bool known = nk_frame_parse(frame, &type, &message) == NK_OK && names[type] != NULL;
+    return known ? names[type] : "frame";
 }
 
-static void hand_over(struct frame *frame)
+static void receive_frame(struct frame *frame)
 {
     struct sim_process *to = frame->to;
     struct sim_world *world = to->world;
@@ -97,12 +104,12 @@ static void hand_over(struct frame *frame)
         sim_trace(world, type_name(bytes), to->name, nk_xxh64(bytes, peer));
         sim_wire_delivered(to, peer, bytes);
         to->ops->receive(to->role, peer, bytes);
-        sim_process_soon(to);
+        sim_process_request_tick(to);
     }
     free_frame(frame);
 }
 
-static void deliver(struct sim_event *event)
+static void deliver_frame(struct sim_event *event)
 {
     struct frame *frame = NK_CONTAINER_OF(event, struct frame, event);
     struct sim_process *to = frame->to;
@@ -110,11 +117,11 @@ static void deliver(struct sim_event *event)
     if (world->ending || frame->breaks != world->breaks[frame->from->number][to->number]) {
         free_frame(frame);
     } else if (frame->to_incarnation != to->incarnation || to->role == NULL) {
-        not_there(frame);
+        drop_or_requeue(frame);
     } else if (sim_process_paused(to) || !nk_list_empty(&to->inbox)) {
         nk_list_append(&to->inbox, &frame->link);
     } else {
-        hand_over(frame);
+        receive_frame(frame);
     }
 }
 
@@ -126,7 +133,7 @@ void sim_net_resume(struct sim_process *process)
         if (frame->breaks != process->world->breaks[frame->from->number][process->number]) {
             free_frame(frame);
         } else {
-            hand_over(frame);
+            receive_frame(frame);
         }
     }
 }
@@ -139,7 +146,7 @@ void sim_net_break(struct sim_process *a, struct sim_process *b, uint64_t down_u
     world->broken_until_us[a->number][b->number] = world->now_us + down_us;
     world->breaks[b->number][a->number] = world->breaks[a->number][b->number];
     world->broken_until_us[b->number][a->number] = world->now_us + down_us;
-    /* A process that connects again begins a new conversation. */
+    /* A process that reconnects gets a new inbound connection. */
     sim_net_forget(&a->net, b);
     sim_net_forget(&b->net, a);
 }
@@ -186,7 +193,7 @@ static bool is_connected(struct links_message *message)
            (frame->to_peer == 0 || sim_net_peer(&frame->to->net, frame->to_peer) != NULL);
 }
 
-/* The sender's peer also knows the frames that were sent before the links were opened. */
+/* A frame must not overtake the frames that were sent before the links became slow. */
 static void schedule_arrival(struct links_message *message, uint64_t arrival_us)
 {
     struct frame *frame = NK_CONTAINER_OF(message, struct frame, message);
@@ -225,15 +232,15 @@ static bool is_in_handshake(const struct sim_process *from, const struct sim_pee
 
 /* ---- Sending ---- */
 
-/* What the connection says to a frame. */
-static enum nk_err admit(struct sim_process *from, struct sim_process *to)
+/* Returns the error with which the connection rejects a frame, or NK_OK. */
+static enum nk_err check_connection(struct sim_process *from, struct sim_process *to)
 {
     struct sim_world *world = from->world;
     if (world->now_us < world->broken_until_us[from->number][to->number] &&
         nk_prng_chance(&world->prng, 500000)) {
         return NK_UNAVAILABLE;
     }
-    return world->under_way[from->number][to->number] < world->profile.queue_frames_max ? NK_OK
+    return world->in_flight[from->number][to->number] < world->profile.queue_frames_max ? NK_OK
                                                                                         : NK_BUSY;
 }
 
@@ -255,7 +262,7 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
     struct frame *frame = nk_alloc(sizeof *frame + bytes.size);
     memset(frame, 0, sizeof *frame);
     frame->event.name = "frame";
-    frame->event.fire = deliver;
+    frame->event.fire = deliver_frame;
     nk_list_init(&frame->link);
     frame->from = from;
     frame->from_incarnation = from->incarnation;
@@ -268,7 +275,7 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
     if (bytes.size > 0) {
         memcpy(frame->data, bytes.data, bytes.size);
     }
-    world->under_way[from->number][to->number]++;
+    world->in_flight[from->number][to->number]++;
     if (world->links != NULL && from->node != to->node) {
         frame->from_peer = peer->number;
         send_over_link(frame);
@@ -278,19 +285,20 @@ static void send_frame(struct sim_process *from, nk_peer from_link, struct sim_p
     sim_at(world, peer->arrival_us, &frame->event);
 }
 
-/* One frame of a conversation: refused, lost or under way. */
-static enum nk_err converse(struct sim_process *from, nk_peer from_link, struct sim_process *to,
+/* Rejects, drops or sends one frame. */
+static enum nk_err try_send(struct sim_process *from, nk_peer from_link, struct sim_process *to,
                             nk_peer to_peer, struct nk_bytes bytes, struct sim_peer *peer)
 {
-    enum nk_err err = admit(from, to);
+    enum nk_err err = check_connection(from, to);
     if (err == NK_OK && !is_lost(from, to, bytes.size)) {
         send_frame(from, from_link, to, to_peer, bytes, peer);
     }
     return err;
 }
 
-/* A process that dies in the middle of its burst: this one does not leave any more. */
-static bool is_mute(struct sim_process *process)
+/* Returns whether the process is being killed and can no longer send. Also counts down to a
+ * scheduled kill. */
+static bool is_killed_before_send(struct sim_process *process)
 {
     if (process->dying || process->kill_due) {
         return true;
@@ -308,8 +316,8 @@ static enum nk_err net_open(void *ctx, const char *address)
     return strstr(address, "://") != NULL ? NK_OK : NK_INVALID;
 }
 
-/* The process that began the conversation has not closed its link. */
-static bool still_listens(struct sim_process *process, const struct sim_peer *peer)
+/* Returns whether the process that opened the connection still has it open. */
+static bool is_link_open(struct sim_process *process, const struct sim_peer *peer)
 {
     return process->incarnation == peer->from_incarnation &&
            sim_net_peer(&process->net, peer->from_number) != NULL;
@@ -318,29 +326,29 @@ static bool still_listens(struct sim_process *process, const struct sim_peer *pe
 static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes frame)
 {
     struct sim_process *process = ctx;
-    if (is_mute(process)) {
+    if (is_killed_before_send(process)) {
         return NK_UNAVAILABLE;
     }
-    bool asks = peer->address[0] != '\0';
+    bool outbound = peer->address[0] != '\0';
     struct sim_process *to =
-        asks ? process_at(process, peer->address) : (struct sim_process *)(uintptr_t)peer->from;
+        outbound ? process_at(process, peer->address) : (struct sim_process *)(uintptr_t)peer->from;
     if (to == NULL || to->role == NULL ||
-        (asks ? is_in_handshake(process, peer, to) : !still_listens(to, peer))) {
+        (outbound ? is_in_handshake(process, peer, to) : !is_link_open(to, peer))) {
         return NK_UNAVAILABLE;
     }
     sim_wire_sent(process, peer->number, frame);
     if (process->world->slow_network != NULL) {
         slow_network_observe_frame(process->world, frame);
     }
-    return converse(process, asks ? peer->number : 0, to, asks ? 0 : peer->from_number, frame,
-                    peer);
+    return try_send(process, outbound ? peer->number : 0, to, outbound ? 0 : peer->from_number,
+                    frame, peer);
 }
 
 static void net_publish(void *ctx, struct nk_bytes frame)
 {
     struct sim_process *process = ctx;
     struct sim_world *world = process->world;
-    if (is_mute(process)) {
+    if (is_killed_before_send(process)) {
         return;
     }
     for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
@@ -378,7 +386,7 @@ void sim_net_detach(struct sim_process *process)
     while (!nk_list_empty(&process->inbox)) {
         struct frame *frame = NK_CONTAINER_OF(process->inbox.next, struct frame, link);
         nk_list_remove(&frame->link);
-        not_there(frame);
+        drop_or_requeue(frame);
     }
     process->sends_left = 0;
     sim_net_forget(&process->net, NULL);

@@ -1,8 +1,8 @@
-/* What the processes of a node share: settings, disk, wall clock and power. */
+/* A node holds the configuration, disk, wall clock and power supply that its processes share. */
 
 #include "tests/sim/cluster/world.h"
 
-static const char *const seeds[SIM_FOUNDERS_MAX] = {
+static const char *const seeds[SIM_INITIAL_NODES_MAX] = {
     "node0:7447", "node1:7447", "node2:7447", "node3:7447", "node4:7447",
 };
 
@@ -76,11 +76,12 @@ void sim_node_power_loss(struct sim_node *node, uint64_t restart_us)
     for (enum sim_role which = 0; which < SIM_ROLE_COUNT; which++) {
         struct sim_process *process = &node->processes[which];
         for (size_t other = 0; other < sim_process_count(world); other++) {
-            /* Frames do not survive either. */
+            /* Frames in flight are lost as well. */
             sim_net_break(process, sim_process_at(world, other), 0);
         }
         if (nk_prng_chance(&world->prng, 500000)) {
-            process->incarnation_last = 0; /* its file was not synced */
+            /* The incarnation file had not been synced. */
+            process->incarnation_last = 0;
         }
         uint64_t extra_us = nk_prng_below(&world->prng, 50 * NK_US_PER_MS);
         sim_at(world, world->now_us + restart_us + extra_us, &process->restart);

@@ -1,5 +1,5 @@
-/* One role and its environment, driven as common/env_zmq/run_zmq.c drives it: frames, then a tick.
- * Whatever ends a process, here it is judged whether it had a reason to. */
+/* Runs one role in a simulated environment. As in the real event loop, a tick follows each batch of
+ * frames. Every exit and every logged error must be explained by an injected fault. */
 
 #include "tests/sim/cluster/world.h"
 
@@ -12,8 +12,11 @@
 #include "tests/sim/env/corruption.h"
 #include "tests/sim/cluster/operator/run.h"
 
-#define BURST_US_MAX    60                   /* how long a burst may gather before the tick */
-#define STOP_TIMEOUT_US (10 * NK_US_PER_SEC) /* services/program.c */
+/* The maximum time between an event and the following tick. */
+#define BURST_US_MAX    60
+
+/* The same timeout as in the real programs. */
+#define STOP_TIMEOUT_US (10 * NK_US_PER_SEC)
 
 static const struct nk_role_ops *const role_ops[SIM_ROLE_COUNT] = {
     [SIM_GOSSIP] = &gossip_role_ops,
@@ -35,8 +38,8 @@ static uint64_t clock_wall_ms(void *ctx)
 
 static const struct nk_clock_ops clock_ops = {clock_mono_us, clock_wall_ms};
 
-/* A fault that this end, quarantine or error may come from: nothing but what we did to it. */
-static bool is_excused(const struct sim_process *process, const char *err_name)
+/* Returns whether an injected fault explains the error. */
+static bool is_explained_by_fault(const struct sim_process *process, const char *err_name)
 {
     const struct sim_world *world = process->world;
     const struct sim_node *node = process->node;
@@ -50,24 +53,26 @@ static bool is_excused(const struct sim_process *process, const char *err_name)
         return space_failed || process->meta_failed;
     }
     if (strcmp(err_name, nk_err_name(NK_BUSY)) == 0) {
-        /* What was put off is tried again within a second. */
+        /* Deferred work is retried within a second. */
         return owns_disk && (sim_fs_refuses_files(node->fs) ||
                              world->now_us <= node->files_short_us + NK_US_PER_SEC);
     }
-    if (strcmp(err_name, nk_err_name(NK_TIMEOUT)) == 0) { /* the log waits for the disk */
+
+    /* A log sync has stalled. */
+    if (strcmp(err_name, nk_err_name(NK_TIMEOUT)) == 0) {
         return owns_disk && world->now_us <= node->disk_slow_latest_us + NK_US_PER_SEC;
     }
-    return node->damaged && strcmp(err_name, nk_err_name(NK_CORRUPT)) == 0;
+    return node->corrupted && strcmp(err_name, nk_err_name(NK_CORRUPT)) == 0;
 }
 
-/* Every event that a role logs at "error" must have a reason that we know of. */
-static void judge_error(struct sim_process *process, const char *message,
-                        const struct nk_log_field *fields, size_t field_count)
+/* Fails the run unless an injected fault explains the logged error. */
+static void check_logged_error(struct sim_process *process, const char *message,
+                               const struct nk_log_field *fields, size_t field_count)
 {
     const char *err_name = strncmp(message, "disk full", 9) == 0       ? nk_err_name(NK_NO_SPACE)
                            : strncmp(message, "disk stalled", 12) == 0 ? nk_err_name(NK_TIMEOUT)
                                                                        : "";
-    if (process->node->damaged && strcmp(message, "store fenced") == 0) {
+    if (process->node->corrupted && strcmp(message, "store fenced") == 0) {
         process->node->wipe_due = true;
         return;
     }
@@ -84,21 +89,21 @@ static void judge_error(struct sim_process *process, const char *message,
     if (process->world->scenario != NULL && !quarantine && scenario_expects_errors(process)) {
         return;
     }
-    if (!process->dying && !is_excused(process, err_name)) {
+    if (!process->dying && !is_explained_by_fault(process, err_name)) {
         sim_fail(process->world, quarantine ? SIM_CHECK_QUARANTINE : SIM_CHECK_LOG,
                  "%s: %s (%s, %s)", process->name, message, err_name, what);
     }
 }
 
-static void judge_founder(struct sim_process *process)
+static void check_single_bootstrap(struct sim_process *process)
 {
     struct sim_world *world = process->world;
-    sim_trace(world, "founds", process->node->node_id, 0);
-    if (world->founder != NULL) {
-        sim_fail(world, SIM_CHECK_CLUSTER, "%s founded a cluster, and %s another one",
-                 world->founder, process->node->node_id);
+    sim_trace(world, "bootstrap", process->node->node_id, 0);
+    if (world->bootstrap_node != NULL) {
+        sim_fail(world, SIM_CHECK_CLUSTER, "%s and %s bootstrapped separate clusters",
+                 world->bootstrap_node, process->node->node_id);
     }
-    world->founder = process->node->node_id;
+    world->bootstrap_node = process->node->node_id;
 }
 
 static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
@@ -108,7 +113,7 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
     (void)target;
     if (strstr(message, "founded a new cluster") != NULL &&
         process->node->use != SIM_NODE_FOREIGN) {
-        judge_founder(process);
+        check_single_bootstrap(process);
     }
     if (level >= NK_LOG_INFO) {
         sim_trace(process->world, process->name, message, level);
@@ -118,14 +123,14 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
         }
     }
     if (level >= NK_LOG_ERROR) {
-        judge_error(process, message, fields, field_count);
+        check_logged_error(process, message, fields, field_count);
     }
 }
 
 static const struct nk_log_ops log_ops = {log_event};
 
-static void exit_by_itself(struct sim_process *process, bool starting, enum nk_err err,
-                           const char *reason)
+static void handle_exit(struct sim_process *process, bool starting, enum nk_err err,
+                        const char *reason)
 {
     struct sim_world *world = process->world;
     sim_trace(world, "exit", reason, err);
@@ -133,28 +138,28 @@ static void exit_by_itself(struct sim_process *process, bool starting, enum nk_e
         sim_process_kill(process, SIM_NEVER_US);
         return;
     }
-    if (!is_excused(process, nk_err_name(err))) {
+    if (!is_explained_by_fault(process, nk_err_name(err))) {
         sim_fail(world, starting ? SIM_CHECK_START : SIM_CHECK_EXIT, "%s %s: %s (%s)",
-                 process->name, starting ? "did not start" : "ended by itself", reason,
+                 process->name, starting ? "failed to start" : "exited unexpectedly", reason,
                  nk_err_name(err));
         return;
     }
     sim_process_kill(process, nk_prng_between(&world->prng, 1, 200) * NK_US_PER_MS);
 }
 
-static void look_at_fault(struct sim_process *process)
+static void check_fatal_error(struct sim_process *process)
 {
     char memory[512];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     enum nk_err err = process->ops->fault(process->role, &reason);
     if (err != NK_OK) {
-        exit_by_itself(process, false, err, memory);
+        handle_exit(process, false, err, memory);
     }
 }
 
-/* As run_zmq.c: the role is asked whether it has stopped after each turn. */
-static void look_at_stop(struct sim_process *process)
+/* Completes a graceful shutdown when the role has stopped or its deadline has passed. */
+static void check_shutdown(struct sim_process *process)
 {
     struct sim_world *world = process->world;
     if (process->role == NULL || !process->stopping) {
@@ -167,7 +172,7 @@ static void look_at_stop(struct sim_process *process)
         bool disk_full = process->which == SIM_SHARDHOST &&
                          sim_fs_space_faults(process->node->fs) != process->node->space_faults_seen;
         if (!disk_full) {
-            sim_fail(world, SIM_CHECK_EXIT, "%s had not stopped in time", process->name);
+            sim_fail(world, SIM_CHECK_EXIT, "%s did not shut down in time", process->name);
         }
         sim_process_kill(process, process->stop_restart_us);
     }
@@ -179,7 +184,7 @@ static void wipe_if_fenced(struct sim_node *node)
     if (node->wipe_due) {
         node->wipe_due = false;
         sim_node_power_loss(node, 100 * NK_US_PER_MS);
-        sim_damage_wipe(node->fs, &node->processes[SIM_SHARDHOST].meta);
+        sim_wipe_disk(node->fs, &node->processes[SIM_SHARDHOST].meta);
     }
 }
 
@@ -199,20 +204,21 @@ static void tick_fire(struct sim_event *event)
     if (process->stopping) {
         next_us = nk_min_u64(next_us, process->stop_deadline_us);
     }
-    /* The tick may have asked for another one; that comes first. */
+    /* The role may have requested an earlier tick during this one. */
     if (next_us != UINT64_MAX && !nk_heap_contains(&process->tick.due)) {
-        /* At least a microsecond later, or a role that always wants a tick stops the clock. */
+        /* Wait at least a microsecond, because time could not advance if a role always requested an
+         * immediate tick. */
         sim_at(world, nk_max_u64(next_us, world->now_us + 1), &process->tick);
     }
     if (world->scenario != NULL && process->which == SIM_SHARDHOST) {
         scenario_observe_shardhost(process);
     }
-    look_at_fault(process);
-    look_at_stop(process);
+    check_fatal_error(process);
+    check_shutdown(process);
     wipe_if_fenced(process->node);
 }
 
-void sim_process_soon(struct sim_process *process)
+void sim_process_request_tick(struct sim_process *process)
 {
     struct sim_world *world = process->world;
     if (process->role == NULL || process->dying) {
@@ -240,7 +246,7 @@ static void resume_fire(struct sim_event *event)
     }
     process->paused_until_us = 0;
     sim_net_resume(process);
-    sim_process_soon(process);
+    sim_process_request_tick(process);
 }
 
 struct sim_process *sim_process_at(struct sim_world *world, size_t number)
@@ -276,8 +282,8 @@ void sim_process_open(struct sim_node *node, enum sim_role which)
     sim_meta_attach(process);
 }
 
-/* Some starts meet a disk that fails in the middle of recovery. */
-static void begin_with_disk(struct sim_node *node)
+/* Sometimes schedules a disk failure during recovery. */
+static void prepare_disk(struct sim_node *node)
 {
     struct sim_world *world = node->world;
     node->io_faults_seen = sim_fs_io_faults(node->fs);
@@ -298,12 +304,12 @@ void sim_process_start(struct sim_process *process)
     process->started_us = world->now_us;
     process->meta_failed = false;
     if (process->which == SIM_SHARDHOST) {
-        begin_with_disk(node);
+        prepare_disk(node);
         sim_nemesis_shardhost_starts(node);
         sim_clock_restarted(world);
         sim_workload_shardhost_starts(world);
     }
-    /* As services/start/incarnation.c makes it. */
+    /* Derive the incarnation from the wall clock, as the real programs do. */
     uint64_t incarnation = sim_wall_ms(node) << 16 | (nk_prng_next(&world->prng) & 0xffff) | 1;
     process->incarnation_last = nk_max_u64(incarnation, process->incarnation_last + 1);
     process->env.clock = (struct nk_clock){&clock_ops, node};
@@ -329,10 +335,10 @@ void sim_process_start(struct sim_process *process)
     enum nk_err err = process->ops->init(&process->context, &process->role, &reason);
     if (err != NK_OK) {
         process->role = NULL;
-        exit_by_itself(process, true, err, memory);
+        handle_exit(process, true, err, memory);
         return;
     }
-    sim_process_soon(process);
+    sim_process_request_tick(process);
 }
 
 void sim_process_end(struct sim_process *process)
@@ -340,7 +346,7 @@ void sim_process_end(struct sim_process *process)
     struct sim_world *world = process->world;
     process->dying = true;
     if (process->which == SIM_GATEWAY) {
-        sim_workload_gateway_dies(process);
+        sim_workload_gateway_exiting(process);
     }
     if (process->role != NULL) {
         sim_worker_drain(process);
@@ -367,7 +373,7 @@ void sim_process_kill(struct sim_process *process, uint64_t restart_us)
     sim_trace(world, "kill", process->name, restart_us);
     bool owns_disk = process->which == SIM_SHARDHOST;
     if (owns_disk) {
-        /* What it still has to say to the disk is never said. */
+        /* The process must not write anything more while it is being closed. */
         sim_fs_cut_power_after(process->node->fs, 0);
     }
     sim_process_end(process);
@@ -399,7 +405,7 @@ void sim_process_stop(struct sim_process *process, uint64_t restart_us)
     process->stop_deadline_us = world->now_us + STOP_TIMEOUT_US;
     process->stop_restart_us = restart_us;
     process->ops->stop(process->role);
-    sim_process_soon(process);
+    sim_process_request_tick(process);
 }
 
 void sim_process_pause(struct sim_process *process, uint64_t pause_us)

@@ -1,5 +1,5 @@
-/* Datagrams, as common/env/udp.h promises them and no better: each comes late, twice or never, and
- * others may overtake it.  The name of a node has an address when some time has passed. */
+/* Simulates UDP with the guarantees of common/env/udp.h. Datagrams may be delayed, duplicated,
+ * reordered or lost. Node names resolve after a random delay. */
 
 #include "tests/sim/cluster/world.h"
 
@@ -8,11 +8,14 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-#define GOSSIP_PORT 7447 /* the others have any */
+/* The other roles use the following port numbers. */
+#define GOSSIP_PORT 7447
 
 struct datagram {
     struct sim_event event;
-    struct nk_list link; /* in to->udp.inbox */
+
+    /* Links the datagram into the receiver's inbox. */
+    struct nk_list link;
     const struct sim_process *from;
     struct nk_endpoint from_address;
     struct sim_process *to;
@@ -33,7 +36,7 @@ static struct nk_endpoint address_of(const struct sim_process *process)
     return endpoint_at(process->node->host, process->which);
 }
 
-static void arrive(struct sim_event *event)
+static void deliver_datagram(struct sim_event *event)
 {
     struct datagram *datagram = NK_CONTAINER_OF(event, struct datagram, event);
     struct sim_process *to = datagram->to;
@@ -44,15 +47,15 @@ static void arrive(struct sim_event *event)
         return;
     }
     nk_list_append(&to->udp.inbox, &datagram->link);
-    sim_process_soon(to);
+    sim_process_request_tick(to);
 }
 
-static void send_one(struct sim_process *from, struct sim_process *to, struct nk_bytes bytes)
+static void send_copy(struct sim_process *from, struct sim_process *to, struct nk_bytes bytes)
 {
     struct sim_world *world = from->world;
     struct datagram *datagram = nk_alloc_zero(1, sizeof *datagram + bytes.size);
     datagram->event.name = "datagram";
-    datagram->event.fire = arrive;
+    datagram->event.fire = deliver_datagram;
     datagram->from = from;
     datagram->from_address = address_of(from);
     datagram->to = to;
@@ -72,12 +75,12 @@ static void udp_send(void *ctx, const struct nk_endpoint *address, struct nk_byt
     struct sim_world *world = from->world;
     for (size_t i = 0; i < sim_process_count(world) && !from->dying; i++) {
         struct sim_process *to = sim_process_at(world, i);
-        struct nk_endpoint there = address_of(to);
-        if (nk_endpoint_equal(&there, address)) {
+        struct nk_endpoint endpoint = address_of(to);
+        if (nk_endpoint_equal(&endpoint, address)) {
             size_t copies = !nk_prng_chance(&world->prng, world->profile.datagram_lost);
             copies += nk_prng_chance(&world->prng, world->profile.datagram_lost);
             while (copies-- > 0) {
-                send_one(from, to, bytes);
+                send_copy(from, to, bytes);
             }
         }
     }
@@ -109,7 +112,8 @@ static enum nk_err udp_look_up(void *ctx, const char *const *names, size_t count
     process->udp.looking_up = true;
     process->udp.wanted_count = count;
     for (size_t i = 0; i < count; i++) {
-        unsigned long number = strtoul(names[i] + strlen("node"), NULL, 10); /* "node2:7447" */
+        /* Names have the form "node2:7447". */
+        unsigned long number = strtoul(names[i] + strlen("node"), NULL, 10);
         NK_ASSERT(i < SIM_NODES_MAX && number < UINT8_MAX);
         process->udp.wanted[i] = (uint8_t)(number + 1);
     }

@@ -1,5 +1,6 @@
-/* Jobs: each runs at some moment after its submission, in one piece, and its end is heard at some
- * later moment, not while the loop is paused; the log lane keeps its order, the others do not. */
+/* Simulates worker threads. A job runs atomically after a random delay, and its completion is
+ * delivered after another delay, but not while the event loop is paused. Only the log lane
+ * preserves order. */
 
 #include "tests/sim/cluster/world.h"
 
@@ -8,14 +9,16 @@
 
 struct job {
     struct sim_event event;
-    struct nk_list link; /* process->jobs, in order of submission */
+
+    /* Links the job into process->jobs in submission order. */
+    struct nk_list link;
     struct sim_process *process;
     enum nk_lane lane;
     struct nk_job *job;
     bool ran;
 };
 
-static bool first_of_log(const struct job *job)
+static bool is_first_log_job(const struct job *job)
 {
     for (struct nk_list *link = job->process->jobs.next; link != &job->process->jobs;
          link = link->next) {
@@ -27,7 +30,7 @@ static bool first_of_log(const struct job *job)
     return false;
 }
 
-static void finish(struct job *job)
+static void complete_job(struct job *job)
 {
     struct nk_job *done = job->job;
     nk_list_remove(&job->link);
@@ -35,12 +38,12 @@ static void finish(struct job *job)
     done->done(done);
 }
 
-static void fire(struct sim_event *event)
+static void step_job(struct sim_event *event)
 {
     struct job *job = NK_CONTAINER_OF(event, struct job, event);
     struct sim_process *process = job->process;
     struct sim_world *world = process->world;
-    if (job->lane == NK_LANE_LOG && !first_of_log(job)) {
+    if (job->lane == NK_LANE_LOG && !is_first_log_job(job)) {
         sim_at(world, world->now_us + 10, event);
         return;
     }
@@ -56,11 +59,11 @@ static void fire(struct sim_event *event)
         sim_at(world, process->paused_until_us, event);
         return;
     }
-    finish(job);
-    sim_process_soon(process);
+    complete_job(job);
+    sim_process_request_tick(process);
 }
 
-static uint64_t delay_of(const struct sim_process *process)
+static uint64_t draw_job_delay_us(const struct sim_process *process)
 {
     struct sim_world *world = process->world;
     const struct sim_profile *profile = &world->profile;
@@ -75,7 +78,7 @@ static uint64_t delay_of(const struct sim_process *process)
     return delay_us;
 }
 
-static enum nk_err submit(void *ctx, enum nk_lane lane, struct nk_job *nk_job)
+static enum nk_err submit_job(void *ctx, enum nk_lane lane, struct nk_job *nk_job)
 {
     struct sim_process *process = ctx;
     struct sim_world *world = process->world;
@@ -84,21 +87,21 @@ static enum nk_err submit(void *ctx, enum nk_lane lane, struct nk_job *nk_job)
     }
     struct job *job = nk_alloc_zero(1, sizeof *job);
     job->event.name = "job";
-    job->event.fire = fire;
+    job->event.fire = step_job;
     job->process = process;
     job->lane = lane;
     job->job = nk_job;
     nk_list_append(&process->jobs, &job->link);
-    sim_at(world, world->now_us + delay_of(process), &job->event);
+    sim_at(world, world->now_us + draw_job_delay_us(process), &job->event);
     return NK_OK;
 }
 
-static void wake(void *ctx)
+static void request_tick(void *ctx)
 {
-    sim_process_soon(ctx);
+    sim_process_request_tick(ctx);
 }
 
-static const struct nk_worker_ops worker_ops = {submit, wake};
+static const struct nk_worker_ops worker_ops = {submit_job, request_tick};
 
 void sim_worker_attach(struct sim_process *process)
 {
@@ -113,6 +116,6 @@ void sim_worker_drain(struct sim_process *process)
         if (!job->ran) {
             job->job->run(job->job);
         }
-        finish(job);
+        complete_job(job);
     }
 }

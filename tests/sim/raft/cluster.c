@@ -12,13 +12,21 @@
 #include "tests/sim/raft/disk.h"
 #include "tests/sim/raft/invariants.h"
 
-#define REPLICAS_MAX    ((size_t)512) /* with those that are gone */
+/* This limit includes destroyed replicas. */
+#define REPLICAS_MAX    ((size_t)512)
 #define DUE_MAX         ((size_t)64)
-#define OLDER_ENTRIES   ((size_t)4)      /* at a time */
-#define SYNC_STALLED_MS ((uint64_t)1000) /* P7 */
-#define CLOCK_DRIFT_MAX ((uint32_t)50)   /* permille; a lease lasts 90 % of the support */
 
-/* A message of raft/ with all that it points to.  Payloads are those of truth.h. */
+/* The maximum number of entries that a leader reads from its disk at once. */
+#define OLDER_ENTRIES   ((size_t)4)
+
+/* A disk counts as stalled when a sync has been pending for this long. */
+#define SYNC_STALLED_MS ((uint64_t)1000)
+
+/* The largest clock drift, in permille, that leases tolerate. A lease lasts 90% of the support
+ * period. */
+#define CLOCK_DRIFT_MAX ((uint32_t)50)
+
+/* A deep copy of a Raft message. The invariant checker owns the entry payloads. */
 struct message {
     struct raft_message raft;
     struct raft_configuration first_configuration;
@@ -27,9 +35,10 @@ struct message {
     struct raft_entry entries[];
 };
 
-/* A checkpoint that a leader's host keeps. */
-struct kept {
-    uint64_t id; /* 0: none */
+/* A checkpoint that a leader retains for its followers. */
+struct retained {
+    /* 0 if no checkpoint is retained. */
+    uint64_t id;
     struct disk_state state;
 };
 
@@ -37,59 +46,81 @@ struct replica {
     raft_id id;
     size_t group;
     uint64_t store;
-    bool gone; /* its log was lost or it was deleted, so it never comes back */
-    bool shut; /* closed within its process */
+
+    /* Set when the log has been lost or deleted. The replica is never opened again. */
+    bool gone;
+
+    /* Set if the replica was closed while its process kept running. */
+    bool closed_in_process;
     struct disk disk;
 
-    struct raft_node *node; /* NULL: not open; then only the above counts, and `last` */
-    uint64_t process;       /* unique for each time that it was opened */
-    struct disk_log log;    /* as the node has it */
+    /* NULL while the replica is closed. The fields below, except for `last`, are then invalid. */
+    struct raft_node *node;
+
+    /* Identifies this opening of the replica. */
+    uint64_t process;
+
+    /* The Raft node's view of its log, including unsynced entries. */
+    struct disk_log log;
     struct disk_state state;
     struct raft_due due[DUE_MAX];
     size_t due_count;
-    uint64_t tick_ms; /* all times are on the clock of the store */
-    uint64_t apply_ms;
-    uint64_t transfer_ms; /* the host may order the next one then (P7) */
-    bool checkpoint_wanted;
-    struct kept kept;
-    struct raft_checkpoint pulled; /* id 0: none */
-    uint64_t pull_ms;
 
-    struct raft_status last; /* after the last step; what traces and checks compare with */
+    /* All times are measured on the store's clock. */
+    uint64_t tick_ms;
+    uint64_t apply_ms;
+
+    /* The earliest time at which a stalled disk may trigger another leader transfer. */
+    uint64_t transfer_ms;
+    bool checkpoint_wanted;
+    struct retained retained;
+
+    /* The checkpoint that is being fetched. Its ID is 0 if there is no fetch. */
+    struct raft_checkpoint fetching;
+    uint64_t fetch_done_ms;
+
+    /* The status after the previous step, which is used to detect changes. */
+    struct raft_status last;
     raft_index durable_shown;
 };
 
-struct open_read {
+struct pending_read {
     uint64_t id;
     struct replica *replica;
     struct raft_read read;
-    raft_index commit_max; /* when it arrived */
+
+    /* The group's commit index when the read arrived. */
+    raft_index commit_max;
 };
 
 struct cluster {
     struct cluster_options options;
     struct network *network;
     struct nk_prng prng;
-    struct truth *truths[CLUSTER_GROUPS_MAX];
+    struct invariants *invariants[CLUSTER_GROUPS_MAX];
     struct raft_configuration first[CLUSTER_GROUPS_MAX];
     struct replica replicas[REPLICAS_MAX];
     size_t replica_count;
-    raft_id next_ids[CLUSTER_GROUPS_MAX]; /* never used */
+
+    /* The next unused replica ID of each group. */
+    raft_id next_ids[CLUSTER_GROUPS_MAX];
     uint64_t processes;
     uint64_t checkpoints;
-    uint64_t disk_free_ms[NETWORK_STORES_MAX]; /* on the store's clock */
+
+    /* When each disk finishes its queued syncs, on the store's clock. */
+    uint64_t disk_free_ms[NETWORK_STORES_MAX];
     bool disk_held[NETWORK_STORES_MAX];
-    struct open_read *reads;
+    struct pending_read *reads;
     size_t read_count;
     size_t read_capacity;
     uint64_t trace_hash;
 };
 
-static enum nk_err step(struct cluster *cluster, struct replica *replica,
-                        const struct raft_event *event);
-static void observe(struct cluster *cluster, struct replica *replica);
-static void look_at_reads(struct cluster *cluster, const struct replica *replica);
-static void delete_log(struct cluster *cluster, raft_id id, bool for_good);
+static enum nk_err step_replica(struct cluster *cluster, struct replica *replica,
+                                const struct raft_event *event);
+static void check_replica(struct cluster *cluster, struct replica *replica);
+static void resolve_reads(struct cluster *cluster, const struct replica *replica);
+static void delete_log(struct cluster *cluster, raft_id id, bool permanently);
 
 static uint64_t now_ms(const struct cluster *cluster)
 {
@@ -101,7 +132,7 @@ static uint64_t clock_ms(const struct cluster *cluster, const struct replica *re
     return network_clock_ms(cluster->network, replica->store);
 }
 
-static struct replica *find(const struct cluster *cluster, raft_id id)
+static struct replica *find_replica(const struct cluster *cluster, raft_id id)
 {
     for (size_t i = 0; i < cluster->replica_count; i++) {
         if (cluster->replicas[i].id == id) {
@@ -111,7 +142,7 @@ static struct replica *find(const struct cluster *cluster, raft_id id)
     return NULL;
 }
 
-/* A member may have no replica yet, and its store answers in its name. */
+/* Derives the group from the ID, because a member may not have a replica yet. */
 static size_t group_of(raft_id id)
 {
     return id / CLUSTER_GROUP_IDS;
@@ -119,7 +150,7 @@ static size_t group_of(raft_id id)
 
 static struct replica *find_open(const struct cluster *cluster, raft_id id)
 {
-    struct replica *replica = find(cluster, id);
+    struct replica *replica = find_replica(cluster, id);
     NK_ASSERT(replica != NULL);
     NK_ASSERT(replica->node != NULL);
     return replica;
@@ -135,8 +166,8 @@ static bool is_member(const struct raft_configuration *members, raft_id id)
     return false;
 }
 
-/* The next open replica on `store` from number *at on; NULL: no more. */
-static struct replica *next_on(struct cluster *cluster, uint64_t store, size_t *at)
+/* Returns the next open replica on `store` and advances *at, or returns NULL at the end. */
+static struct replica *next_open_replica(struct cluster *cluster, uint64_t store, size_t *at)
 {
     while (*at < cluster->replica_count) {
         struct replica *replica = &cluster->replicas[(*at)++];
@@ -149,7 +180,7 @@ static struct replica *next_on(struct cluster *cluster, uint64_t store, size_t *
 
 /* ---- Traces ---- */
 
-static void mix(struct cluster *cluster, uint64_t number)
+static void hash_number(struct cluster *cluster, uint64_t number)
 {
     cluster->trace_hash = nk_xxh64(nk_bytes_of(&number, sizeof number), cluster->trace_hash);
 }
@@ -176,7 +207,7 @@ static void trace_position(struct cluster *cluster, const struct replica *replic
     }
 }
 
-/* Tells a reader nothing new: the commit index on its way, and replies to that. */
+/* Returns whether the message is an empty append or a reply without new information. */
 static bool is_routine(struct replica *from, const struct raft_message *message)
 {
     if (message->type == RAFT_MESSAGE_APPEND) {
@@ -185,18 +216,18 @@ static bool is_routine(struct replica *from, const struct raft_message *message)
     bool plain = message->type == RAFT_MESSAGE_APPEND_REPLY && message->rejected_index == 0 &&
                  !message->no_room && !message->not_found && message->snapshot_min_index == 0 &&
                  message->epoch != 0;
-    bool news = message->durable > from->durable_shown;
-    from->durable_shown = news ? message->durable : from->durable_shown;
-    return plain && !news;
+    bool advanced = message->durable > from->durable_shown;
+    from->durable_shown = advanced ? message->durable : from->durable_shown;
+    return plain && !advanced;
 }
 
 static void trace_message(struct cluster *cluster, struct replica *from,
                           const struct raft_message *message)
 {
-    mix(cluster, now_ms(cluster) << 8 | message->type);
-    mix(cluster, message->from << 32 | message->to);
-    mix(cluster, message->term << 32 | message->index);
-    mix(cluster, message->commit << 32 | message->entry_count);
+    hash_number(cluster, now_ms(cluster) << 8 | message->type);
+    hash_number(cluster, message->from << 32 | message->to);
+    hash_number(cluster, message->term << 32 | message->index);
+    hash_number(cluster, message->commit << 32 | message->entry_count);
     if (cluster->options.network.trace == NULL ||
         (is_routine(from, message) && !cluster->options.trace_routine)) {
         return;
@@ -210,14 +241,15 @@ static void trace_message(struct cluster *cluster, struct replica *from,
 
 /* ---- Messages ---- */
 
-static void send(struct cluster *cluster, struct replica *from, const struct raft_message *message)
+static void send_message(struct cluster *cluster, struct replica *from,
+                         const struct raft_message *message)
 {
     trace_message(cluster, from, message);
     if (message->type == RAFT_MESSAGE_APPEND) {
         const struct liveness *liveness = network_liveness(cluster->network, from->store);
-        truth_send(cluster->truths[from->group], now_ms(cluster), message->to, message->term,
-                   liveness_stream(liveness, message->to_store), message->entries,
-                   message->entry_count);
+        invariants_send(cluster->invariants[from->group], now_ms(cluster), message->to,
+                        message->term, liveness_stream(liveness, message->to_store),
+                        message->entries, message->entry_count);
     }
     size_t size = sizeof(struct message) + message->entry_count * sizeof message->entries[0];
     struct message *copy = nk_alloc(size);
@@ -235,8 +267,8 @@ static void send(struct cluster *cluster, struct replica *from, const struct raf
         copy->raft.snapshot = &copy->checkpoint;
     }
     for (size_t i = 0; i < message->entry_count; i++) {
-        copy->entries[i] = truth_entry(cluster->truths[from->group], message->entries[i].index,
-                                       message->entries[i].term);
+        copy->entries[i] = invariants_entry(cluster->invariants[from->group],
+                                            message->entries[i].index, message->entries[i].term);
     }
     copy->raft.entries = copy->entries;
     network_send(cluster->network, from->store, message->to_store, copy);
@@ -255,15 +287,15 @@ static raft_term log_term(const struct replica *replica, raft_index index)
                                          : disk_log_term(&replica->log, index);
 }
 
-/* The node's log as its ready says, and the disk's work. */
-static void persist(struct cluster *cluster, struct replica *replica,
-                    const struct raft_ready *ready)
+/* Appends the ready's entries to the in-memory log and starts the sync. */
+static void start_sync(struct cluster *cluster, struct replica *replica,
+                       const struct raft_ready *ready)
 {
-    struct truth *truth = cluster->truths[replica->group];
+    struct invariants *invariants = cluster->invariants[replica->group];
     for (size_t i = 0; i < ready->entry_count; i++) {
         const struct raft_entry *entry = &ready->entries[i];
-        truth_append(truth, now_ms(cluster), replica->id, entry,
-                     log_term(replica, entry->index - 1));
+        invariants_append(invariants, now_ms(cluster), replica->id, entry,
+                          log_term(replica, entry->index - 1));
         disk_log_put(&replica->log, entry->index, entry->term);
     }
     if (ready->persist_id != 0) {
@@ -276,31 +308,31 @@ static void persist(struct cluster *cluster, struct replica *replica,
     }
 }
 
-static void carry_out_checkpoints(struct cluster *cluster, struct replica *replica,
-                                  const struct raft_ready *ready)
+static void update_checkpoints(struct cluster *cluster, struct replica *replica,
+                               const struct raft_ready *ready)
 {
     replica->checkpoint_wanted = ready->checkpoint_wanted;
     uint64_t id = ready->snapshot != NULL ? ready->snapshot->id : 0;
-    if (replica->kept.id != id) {
-        replica->kept.id = 0;
+    if (replica->retained.id != id) {
+        replica->retained.id = 0;
     }
-    if (replica->kept.id != 0 || id == 0) {
-        replica->pulled.id = 0;
-    } else if (replica->pulled.id != id) {
-        replica->pulled = *ready->snapshot;
-        replica->pull_ms = clock_ms(cluster, replica) +
+    if (replica->retained.id != 0 || id == 0) {
+        replica->fetching.id = 0;
+    } else if (replica->fetching.id != id) {
+        replica->fetching = *ready->snapshot;
+        replica->fetch_done_ms = clock_ms(cluster, replica) +
                            nk_prng_between(&cluster->prng, 0, cluster->options.pull_ms_max);
     }
 }
 
-static enum nk_err step(struct cluster *cluster, struct replica *replica,
-                        const struct raft_event *event)
+static enum nk_err step_replica(struct cluster *cluster, struct replica *replica,
+                                const struct raft_event *event)
 {
     struct raft_ready ready;
     enum nk_err err = raft_step(replica->node, event, clock_ms(cluster, replica), &ready);
-    persist(cluster, replica, &ready);
+    start_sync(cluster, replica, &ready);
     for (size_t i = 0; i < ready.message_count; i++) {
-        send(cluster, replica, &ready.messages[i]);
+        send_message(cluster, replica, &ready.messages[i]);
     }
     NK_ASSERT(ready.due_count <= DUE_MAX);
     replica->due_count = ready.due_count;
@@ -308,8 +340,8 @@ static enum nk_err step(struct cluster *cluster, struct replica *replica,
         replica->due[i] = ready.due[i];
     }
     replica->tick_ms = ready.next_tick_ms;
-    carry_out_checkpoints(cluster, replica, &ready);
-    observe(cluster, replica);
+    update_checkpoints(cluster, replica, &ready);
+    check_replica(cluster, replica);
     network_wake(cluster->network, replica->store);
     return err;
 }
@@ -318,7 +350,7 @@ static enum nk_err step(struct cluster *cluster, struct replica *replica,
 
 static bool durable_on(const struct cluster *cluster, raft_id id, raft_index index, raft_term term)
 {
-    const struct replica *replica = find(cluster, id);
+    const struct replica *replica = find_replica(cluster, id);
     return replica != NULL && !replica->gone &&
            (replica->disk.state.index >= index || disk_log_term(&replica->disk.log, index) == term);
 }
@@ -344,13 +376,13 @@ static bool durable_on_quorum(const struct cluster *cluster, const struct replic
 
 static void check_new_leader(struct cluster *cluster, const struct replica *replica, raft_term term)
 {
-    struct truth *truth = cluster->truths[replica->group];
-    truth_lead(truth, now_ms(cluster), replica->id, replica->process, term);
-    for (raft_index i = replica->state.index + 1; i <= truth_commit_max(truth); i++) {
-        raft_term committed = truth_committed_before(truth, i, term);
+    struct invariants *invariants = cluster->invariants[replica->group];
+    invariants_lead(invariants, now_ms(cluster), replica->id, replica->process, term);
+    for (raft_index i = replica->state.index + 1; i <= invariants_commit_max(invariants); i++) {
+        raft_term committed = invariants_committed_before(invariants, i, term);
         if (committed != 0 && disk_log_term(&replica->log, i) != committed) {
-            truth_violate(truth, now_ms(cluster), replica->id,
-                          "leader completeness: a new leader lacks", i);
+            invariants_violate(invariants, now_ms(cluster), replica->id,
+                               "leader completeness: the new leader is missing committed entry", i);
         }
     }
 }
@@ -361,10 +393,10 @@ static void check_new_leader(struct cluster *cluster, const struct replica *repl
 static void check_commit_rules(struct cluster *cluster, const struct replica *leader,
                                const struct raft_status *status)
 {
-    struct truth *truth = cluster->truths[leader->group];
+    struct invariants *invariants = cluster->invariants[leader->group];
     if (disk_log_term(&leader->log, status->commit) != status->term) {
-        truth_violate(truth, now_ms(cluster), leader->id,
-                      "committed an earlier term's entry at index", status->commit);
+        invariants_violate(invariants, now_ms(cluster), leader->id,
+                           "committed an earlier term's entry at index", status->commit);
     }
     const struct liveness *liveness = network_liveness(cluster->network, leader->store);
     const struct raft_configuration *configuration = raft_current_configuration(leader->node);
@@ -374,76 +406,79 @@ static void check_commit_rules(struct cluster *cluster, const struct replica *le
         supports[i] = store == leader->store || liveness_received_support(liveness, store).active;
     }
     if (!leader->last.established && !raft_has_quorum(configuration, supports)) {
-        truth_violate(truth, now_ms(cluster), leader->id,
-                      "an unsupported leader made its first commit at index", status->commit);
+        invariants_violate(invariants, now_ms(cluster), leader->id,
+                           "an unsupported leader made its first commit at index", status->commit);
     }
 }
 
 static void check_commits(struct cluster *cluster, const struct replica *replica,
                           const struct raft_status *status)
 {
-    struct truth *truth = cluster->truths[replica->group];
-    raft_index known = truth_commit_max(truth);
+    struct invariants *invariants = cluster->invariants[replica->group];
+    raft_index known = invariants_commit_max(invariants);
     for (raft_index i = nk_max_u64(replica->last.commit, replica->state.index) + 1;
          i <= status->commit; i++) {
-        truth_commit(truth, now_ms(cluster), replica->id, i, disk_log_term(&replica->log, i),
-                     status->term);
+        invariants_commit(invariants, now_ms(cluster), replica->id, i,
+                          disk_log_term(&replica->log, i), status->term);
     }
-    if (truth_commit_max(truth) > known && status->role == RAFT_ROLE_LEADER) {
+    if (invariants_commit_max(invariants) > known && status->role == RAFT_ROLE_LEADER) {
         check_commit_rules(cluster, replica, status);
     }
-    if (truth_commit_max(truth) > known &&
+    if (invariants_commit_max(invariants) > known &&
         !durable_on_quorum(cluster, replica, status->commit,
                            disk_log_term(&replica->log, status->commit))) {
-        truth_violate(truth, now_ms(cluster), replica->id, "committed without a quorum of disks",
-                      status->commit);
+        invariants_violate(invariants, now_ms(cluster), replica->id,
+                           "durability: a quorum has not synced committed entry", status->commit);
     }
 }
 
-/* Leases, and with them the reads that trust them, need clocks of about the same rate.  Everything
- * else does not. */
-static bool clocks_are_good(const struct cluster *cluster)
+/* Returns whether the clock drift is within the bound that leases require. No other property
+ * depends on clock rates. */
+static bool drift_is_bounded(const struct cluster *cluster)
 {
     return cluster->options.network.drift_permille <= CLOCK_DRIFT_MAX;
 }
 
-/* Nobody who may answer reads by its lease misses a commit (R1). */
+/* Checks that every leader with a valid lease knows the latest commit index. */
 static void check_leases(struct cluster *cluster, size_t group)
 {
-    if (!clocks_are_good(cluster)) {
+    if (!drift_is_bounded(cluster)) {
         return;
     }
-    struct truth *truth = cluster->truths[group];
+    struct invariants *invariants = cluster->invariants[group];
     for (size_t i = 0; i < cluster->replica_count; i++) {
         const struct replica *replica = &cluster->replicas[i];
         if (replica->group == group && replica->node != NULL) {
             struct raft_status status;
             raft_get_status(replica->node, clock_ms(cluster, replica), &status);
-            if (status.lease_valid && status.commit < truth_commit_max(truth)) {
-                truth_violate(truth, now_ms(cluster), replica->id, "a lease holder misses commit",
-                              truth_commit_max(truth));
+            if (status.lease_valid && status.commit < invariants_commit_max(invariants)) {
+                invariants_violate(invariants, now_ms(cluster), replica->id,
+                                   "stale lease: the lease holder is missing committed entry",
+                                   invariants_commit_max(invariants));
             }
         }
     }
 }
 
-/* R3.  What was committed in the same millisecond may be missing. */
+/* Checks that a follower has applied every entry that was committed before the time for which it
+ * claims to be current. Commits within the same millisecond are exempt. */
 static void check_freshness(struct cluster *cluster, const struct replica *replica)
 {
-    struct truth *truth = cluster->truths[replica->group];
+    struct invariants *invariants = cluster->invariants[replica->group];
     uint64_t fresh_ms = raft_fresh_ms(replica->node);
-    if (fresh_ms == 0 || !clocks_are_good(cluster)) {
+    if (fresh_ms == 0 || !drift_is_bounded(cluster)) {
         return;
     }
     uint64_t time_ms = network_time_of(cluster->network, replica->store, fresh_ms);
-    raft_index committed = time_ms == 0 ? 0 : truth_commit_at(truth, time_ms - 1);
+    raft_index committed = time_ms == 0 ? 0 : invariants_commit_at(invariants, time_ms - 1);
     if (replica->state.index < committed) {
-        truth_violate(truth, now_ms(cluster), replica->id,
-                      "a follower's state is older than it says, it misses", committed);
+        invariants_violate(invariants, now_ms(cluster), replica->id,
+                           "stale follower: the state is reported as current but is missing entry",
+                           committed);
     }
 }
 
-static void observe(struct cluster *cluster, struct replica *replica)
+static void check_replica(struct cluster *cluster, struct replica *replica)
 {
     static const char *const names[] = {
         [RAFT_ROLE_FOLLOWER] = "is follower in term ",
@@ -455,8 +490,8 @@ static void observe(struct cluster *cluster, struct replica *replica)
     raft_get_status(replica->node, clock_ms(cluster, replica), &status);
     const struct raft_status *last = &replica->last;
     if (status.term < last->term) {
-        truth_violate(cluster->truths[replica->group], now_ms(cluster), replica->id,
-                      "the term fell to", status.term);
+        invariants_violate(cluster->invariants[replica->group], now_ms(cluster), replica->id,
+                           "the term decreased to", status.term);
     }
     if (status.role != last->role || status.term != last->term) {
         trace(cluster, replica, names[status.role], status.term);
@@ -473,7 +508,7 @@ static void observe(struct cluster *cluster, struct replica *replica)
     check_freshness(cluster, replica);
 }
 
-/* ---- What a host does for a replica ---- */
+/* ---- Host duties ---- */
 
 static void send_due(struct cluster *cluster, struct replica *replica, uint64_t store)
 {
@@ -481,10 +516,10 @@ static void send_due(struct cluster *cluster, struct replica *replica, uint64_t 
         .type = RAFT_EVENT_SEND,
         .u.send = {store, cluster->options.append_bytes_max},
     };
-    (void)step(cluster, replica, &event);
+    (void)step_replica(cluster, replica, &event);
 }
 
-/* All that must leave before the turn ends; one append for each store. */
+/* Sends one append to each store for which an append is due immediately. */
 static void send_all_due(struct cluster *cluster, struct replica *replica)
 {
     struct raft_due due[DUE_MAX];
@@ -499,7 +534,7 @@ static void send_all_due(struct cluster *cluster, struct replica *replica)
     }
 }
 
-static void apply(struct cluster *cluster, struct replica *replica)
+static void apply_committed(struct cluster *cluster, struct replica *replica)
 {
     const struct cluster_options *options = &cluster->options;
     const struct raft_entry *entries;
@@ -512,13 +547,13 @@ static void apply(struct cluster *cluster, struct replica *replica)
             state->term = entries[i].term;
             state->hash = nk_xxh64(entries[i].payload, state->hash + state->index);
             trace_position(cluster, replica, "applies ", state->term, state->index);
-            truth_apply(cluster->truths[replica->group], now_ms(cluster), replica->id, state->index,
-                        state->term, state->hash);
+            invariants_apply(cluster->invariants[replica->group], now_ms(cluster), replica->id,
+                             state->index, state->term, state->hash);
         }
         replica->apply_ms =
             clock_ms(cluster, replica) + nk_prng_between(&cluster->prng, 0, options->apply_ms_max);
         struct raft_event event = {.type = RAFT_EVENT_APPLIED, .u.applied = state->index};
-        (void)step(cluster, replica, &event);
+        (void)step_replica(cluster, replica, &event);
         state->configuration = *raft_applied_configuration(replica->node);
         if (nk_prng_chance(&cluster->prng, options->flush_per_million)) {
             disk_flush(&replica->disk, state);
@@ -526,7 +561,7 @@ static void apply(struct cluster *cluster, struct replica *replica)
     }
 }
 
-/* Entries that are no longer in memory, from the disk, which does not have all. */
+/* Sends entries that are no longer in memory from the leader's disk, if the disk still has them. */
 static void send_older(struct cluster *cluster, struct replica *replica)
 {
     const struct disk *disk = &replica->disk;
@@ -536,19 +571,19 @@ static void send_older(struct cluster *cluster, struct replica *replica)
         struct raft_entry entries[OLDER_ENTRIES];
         struct raft_event event = {.type = RAFT_EVENT_OLDER, .u.catchup = {.store = lack.store}};
         struct raft_older *older = &event.u.catchup;
-        bool there = (disk->skipped == 0 || lack.next > disk->skipped + 1) &&
+        bool available = (disk->skipped == 0 || lack.next > disk->skipped + 1) &&
                      lack.next <= disk->log.last &&
                      disk->log.last - lack.next < cluster->options.older_max;
-        size_t count = there ? (size_t)nk_prng_between(&cluster->prng, 1, OLDER_ENTRIES) : 0;
+        size_t count = available ? (size_t)nk_prng_between(&cluster->prng, 1, OLDER_ENTRIES) : 0;
         while (older->count < count && lack.next + older->count <= disk->log.last) {
             raft_index index = lack.next + older->count;
-            entries[older->count++] = truth_entry(cluster->truths[replica->group], index,
-                                                  disk_log_term(&disk->log, index));
+            entries[older->count++] = invariants_entry(cluster->invariants[replica->group], index,
+                                                       disk_log_term(&disk->log, index));
         }
         older->entries = entries;
         older->previous_term = disk_log_term(&disk->log, lack.next - 1);
         if (lack.open) {
-            (void)step(cluster, replica, &event);
+            (void)step_replica(cluster, replica, &event);
         }
     }
 }
@@ -556,23 +591,24 @@ static void send_older(struct cluster *cluster, struct replica *replica)
 static void make_checkpoint(struct cluster *cluster, struct replica *replica)
 {
     const struct disk_state *state = &replica->state;
-    replica->kept = (struct kept){.id = ++cluster->checkpoints, .state = *state};
+    replica->retained = (struct retained){.id = ++cluster->checkpoints, .state = *state};
     struct raft_checkpoint checkpoint = {
-        .id = replica->kept.id,
+        .id = replica->retained.id,
         .index = state->index,
         .term = state->term,
         .configuration = state->configuration,
     };
     struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.snapshot = &checkpoint};
-    (void)step(cluster, replica, &event);
+    (void)step_replica(cluster, replica, &event);
 }
 
-/* The replica on the leader's store that keeps the checkpoint; NULL: it cannot be had now. */
-static const struct replica *find_kept(const struct cluster *cluster, const struct replica *to)
+/* Returns the replica that retains the checkpoint, or NULL if the checkpoint is unreachable. */
+static const struct replica *find_checkpoint_source(const struct cluster *cluster,
+                                                    const struct replica *to)
 {
     for (size_t i = 0; i < cluster->replica_count; i++) {
         const struct replica *from = &cluster->replicas[i];
-        if (from->node != NULL && from->kept.id == to->pulled.id &&
+        if (from->node != NULL && from->retained.id == to->fetching.id &&
             network_connected(cluster->network, from->store, to->store) &&
             network_connected(cluster->network, to->store, from->store)) {
             return from;
@@ -583,25 +619,28 @@ static const struct replica *find_kept(const struct cluster *cluster, const stru
 
 static void install_checkpoint(struct cluster *cluster, struct replica *replica)
 {
-    const struct replica *from = find_kept(cluster, replica);
-    /* The log notes the checkpoint before it is installed, behind all that it has to write. */
+    const struct replica *from = find_checkpoint_source(cluster, replica);
+    /* The log must record the checkpoint before it is installed, so earlier writes must be synced
+     * first. */
     if (from == NULL || replica->disk.syncs != NULL ||
-        !raft_may_install(replica->node, replica->pulled.index)) {
-        replica->pull_ms = clock_ms(cluster, replica) + 1 + cluster->options.pull_ms_max;
+        !raft_may_install(replica->node, replica->fetching.index)) {
+        replica->fetch_done_ms = clock_ms(cluster, replica) + 1 + cluster->options.pull_ms_max;
         return;
     }
-    struct raft_checkpoint checkpoint = replica->pulled;
+    struct raft_checkpoint checkpoint = replica->fetching;
     if (log_term(replica, checkpoint.index) != checkpoint.term) {
-        disk_log_cut(&replica->log, checkpoint.index); /* S2 */
+        /* The log conflicts with the checkpoint, so the entries after the checkpoint are
+         * discarded. */
+        disk_log_cut(&replica->log, checkpoint.index);
     }
-    replica->state = from->kept.state;
+    replica->state = from->retained.state;
     disk_install(&replica->disk, &replica->state);
     trace(cluster, replica, "installs a checkpoint up to ", checkpoint.index);
     struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.snapshot = &checkpoint};
-    (void)step(cluster, replica, &event);
+    (void)step_replica(cluster, replica, &event);
 }
 
-static void end_syncs(struct cluster *cluster, struct replica *replica)
+static void complete_syncs(struct cluster *cluster, struct replica *replica)
 {
     uint64_t id;
     while (!cluster->disk_held[replica->store - 1] &&
@@ -609,12 +648,13 @@ static void end_syncs(struct cluster *cluster, struct replica *replica)
         const struct disk_log *log = &replica->disk.log;
         trace_position(cluster, replica, "has on disk ", disk_log_term(log, log->last), log->last);
         struct raft_event event = {.type = RAFT_EVENT_PERSISTED, .u.persist_id = id};
-        (void)step(cluster, replica, &event);
+        (void)step_replica(cluster, replica, &event);
     }
 }
 
-/* A replica whose log waits for its disk does not campaign, and hands over its leadership (P7). */
-static void tick(struct cluster *cluster, struct replica *replica)
+/* Ticks the replica. As in the shardhost, a replica with a stalled disk does not campaign, and a
+ * leader with a stalled disk transfers its leadership. */
+static void tick_replica(struct cluster *cluster, struct replica *replica)
 {
     uint64_t clock = clock_ms(cluster, replica);
     const struct disk_sync *sync = replica->disk.syncs;
@@ -622,17 +662,17 @@ static void tick(struct cluster *cluster, struct replica *replica)
     bool leads = replica->last.role == RAFT_ROLE_LEADER;
     if (clock >= replica->tick_ms && (leads || !stalled)) {
         struct raft_event event = {.type = RAFT_EVENT_TICK};
-        (void)step(cluster, replica, &event);
+        (void)step_replica(cluster, replica, &event);
     }
     if (leads && stalled && replica->last.commit > replica->last.persisted &&
         clock >= replica->transfer_ms) {
         replica->transfer_ms = clock + SYNC_STALLED_MS;
         struct raft_event event = {.type = RAFT_EVENT_TRANSFER};
-        (void)step(cluster, replica, &event);
+        (void)step_replica(cluster, replica, &event);
     }
 }
 
-/* When the replica needs its host again, on the clock of its store. */
+/* Returns the replica's next deadline on the clock of its store. */
 static uint64_t next_ms(const struct cluster *cluster, const struct replica *replica)
 {
     uint64_t next = replica->tick_ms;
@@ -643,8 +683,8 @@ static uint64_t next_ms(const struct cluster *cluster, const struct replica *rep
     if (raft_committed(replica->node, 1, &entries) > 0) {
         next = nk_min_u64(next, replica->apply_ms);
     }
-    if (replica->pulled.id != 0) {
-        next = nk_min_u64(next, replica->pull_ms);
+    if (replica->fetching.id != 0) {
+        next = nk_min_u64(next, replica->fetch_done_ms);
     }
     for (size_t i = 0; i < replica->due_count; i++) {
         next = replica->due[i].now ? 0 : next;
@@ -652,7 +692,7 @@ static uint64_t next_ms(const struct cluster *cluster, const struct replica *rep
     return next;
 }
 
-/* ---- The host, as network.h calls it ---- */
+/* ---- Network callbacks ---- */
 
 static void on_event(void *ctx, uint64_t store, const struct liveness_event *event)
 {
@@ -663,34 +703,35 @@ static void on_event(void *ctx, uint64_t store, const struct liveness_event *eve
     };
     struct raft_event for_raft = {.type = types[event->type], .u.store = event->store};
     struct replica *replica;
-    for (size_t at = 0; (replica = next_on(ctx, store, &at)) != NULL;) {
-        (void)step(ctx, replica, &for_raft);
+    for (size_t at = 0; (replica = next_open_replica(ctx, store, &at)) != NULL;) {
+        (void)step_replica(ctx, replica, &for_raft);
     }
 }
 
-static void on_answered(void *ctx, uint64_t store, uint64_t peer)
+static void on_heartbeat_reply(void *ctx, uint64_t store, uint64_t peer)
 {
     struct raft_event event = {.type = RAFT_EVENT_SUPPORT_RECEIVED, .u.store = peer};
     struct replica *replica;
-    for (size_t at = 0; (replica = next_on(ctx, store, &at)) != NULL;) {
+    for (size_t at = 0; (replica = next_open_replica(ctx, store, &at)) != NULL;) {
         if (replica->last.role == RAFT_ROLE_LEADER) {
-            (void)step(ctx, replica, &event);
+            (void)step_replica(ctx, replica, &event);
         }
         check_freshness(ctx, replica);
-        look_at_reads(ctx, replica);
+        resolve_reads(ctx, replica);
     }
 }
 
-static void on_speak(void *ctx, uint64_t store, uint64_t peer)
+static void on_before_heartbeat(void *ctx, uint64_t store, uint64_t peer)
 {
     struct replica *replica;
-    for (size_t at = 0; (replica = next_on(ctx, store, &at)) != NULL;) {
+    for (size_t at = 0; (replica = next_open_replica(ctx, store, &at)) != NULL;) {
         bool due = false;
         for (size_t i = 0; i < replica->due_count; i++) {
             due = due || replica->due[i].store == peer;
         }
         if (due) {
-            send_due(ctx, replica, peer); /* G11 */
+            /* Followers must receive the commit index before the heartbeat. */
+            send_due(ctx, replica, peer);
         }
     }
 }
@@ -705,10 +746,11 @@ static struct replica *add_replica(struct cluster *cluster, size_t group, uint64
     return replica;
 }
 
-/* A store creates a replica when a message for it comes, but only with an id above every one that
- * it has had for the group: a late message must not bring back a replica that has lost its vote. */
-static struct replica *create_for(struct cluster *cluster, uint64_t store,
-                                  const struct raft_message *message)
+/* Creates the replica that a message is addressed to. The ID must exceed every ID that the store
+ * has had in the group, because a delayed message must not recreate a replica that has lost its
+ * vote. */
+static struct replica *create_recipient(struct cluster *cluster, uint64_t store,
+                                        const struct raft_message *message)
 {
     size_t group = group_of(message->from);
     raft_id highest = 0;
@@ -723,16 +765,16 @@ static struct replica *create_for(struct cluster *cluster, uint64_t store,
     }
     (void)add_replica(cluster, group, store, message->to);
     cluster_open_replica(cluster, message->to);
-    return find(cluster, message->to);
+    return find_replica(cluster, message->to);
 }
 
-/* The replica of the group that `member` belongs to; NULL: the store has none. */
+/* Returns the store's replica of the group that `member` belongs to, or NULL. */
 static struct replica *replica_of(const struct cluster *cluster, raft_id member, uint64_t store)
 {
-    return find(cluster, cluster_replica(cluster, group_of(member), store));
+    return find_replica(cluster, cluster_replica(cluster, group_of(member), store));
 }
 
-/* As a shardhost does when the message says that its replica is no member. */
+/* Deletes the store's replica if the message shows that it was removed, as a shardhost does. */
 static void delete_removed(struct cluster *cluster, uint64_t store,
                            const struct raft_message *message)
 {
@@ -744,8 +786,9 @@ static void delete_removed(struct cluster *cluster, uint64_t store,
     }
     raft_id leader = cluster_leader(cluster, replica->group);
     if (leader != 0 && is_member(cluster_configuration(cluster, leader), replica->id)) {
-        truth_violate(cluster->truths[replica->group], now_ms(cluster), replica->id,
-                      "a member is deleted by", message->from);
+        invariants_violate(cluster->invariants[replica->group], now_ms(cluster), replica->id,
+                           "a current member was deleted after a message from replica",
+                           message->from);
     }
     delete_log(cluster, replica->id, true);
 }
@@ -755,24 +798,26 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
     struct cluster *cluster = ctx;
     struct raft_message message = ((const struct message *)content)->raft;
     message.from_store = from;
-    struct replica *replica = find(cluster, message.to);
+    struct replica *replica = find_replica(cluster, message.to);
     if (message.type == RAFT_MESSAGE_APPEND_REPLY) {
-        truth_reply(cluster->truths[group_of(message.from)], message.from, message.epoch,
+        invariants_reply(cluster->invariants[group_of(message.from)], message.from, message.epoch,
                     message.rejected_index != 0 || message.send_append || message.no_room);
     }
     bool request = message.type == RAFT_MESSAGE_APPEND || message.type == RAFT_MESSAGE_VOTE ||
                    message.type == RAFT_MESSAGE_PRE_VOTE;
     const struct replica *present = replica_of(cluster, message.from, store);
-    bool is_next = present != NULL && present->id < message.to; /* it waits for that one's end */
+
+    /* The recipient cannot be created until its predecessor on this store has been deleted. */
+    bool awaits_predecessor = present != NULL && present->id < message.to;
     if (replica == NULL && request && present == NULL) {
-        replica = create_for(cluster, store, &message);
+        replica = create_recipient(cluster, store, &message);
     }
     struct raft_message reply;
     if (replica != NULL && replica->node != NULL) {
         struct raft_event event = {.type = RAFT_EVENT_MESSAGE, .u.message = &message};
-        (void)step(cluster, replica, &event);
-    } else if (raft_answer_absent(&message, is_next || (replica != NULL && !replica->gone),
-                                  &reply)) {
+        (void)step_replica(cluster, replica, &event);
+    } else if (raft_answer_absent(
+                   &message, awaits_predecessor || (replica != NULL && !replica->gone), &reply)) {
         struct message *copy = nk_alloc_zero(1, sizeof *copy);
         copy->raft = reply;
         network_send(cluster->network, store, from, copy);
@@ -780,24 +825,24 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
     delete_removed(cluster, store, &message);
 }
 
-static uint64_t on_turn(void *ctx, uint64_t store, uint64_t clock)
+static uint64_t on_iteration_end(void *ctx, uint64_t store, uint64_t clock)
 {
     struct cluster *cluster = ctx;
     (void)clock;
     uint64_t next = UINT64_MAX;
     struct replica *replica;
-    for (size_t at = 0; (replica = next_on(cluster, store, &at)) != NULL;) {
-        end_syncs(cluster, replica);
-        apply(cluster, replica);
+    for (size_t at = 0; (replica = next_open_replica(cluster, store, &at)) != NULL;) {
+        complete_syncs(cluster, replica);
+        apply_committed(cluster, replica);
         send_older(cluster, replica);
         if (replica->checkpoint_wanted && !replica->disk.damaged) {
             make_checkpoint(cluster, replica);
         }
-        if (replica->pulled.id != 0 && clock_ms(cluster, replica) >= replica->pull_ms) {
+        if (replica->fetching.id != 0 && clock_ms(cluster, replica) >= replica->fetch_done_ms) {
             install_checkpoint(cluster, replica);
         }
-        tick(cluster, replica);
-        look_at_reads(cluster, replica);
+        tick_replica(cluster, replica);
+        resolve_reads(cluster, replica);
         send_all_due(cluster, replica);
         next = nk_min_u64(next, next_ms(cluster, replica));
     }
@@ -806,12 +851,12 @@ static uint64_t on_turn(void *ctx, uint64_t store, uint64_t clock)
 
 /* ---- Reads ---- */
 
-/* Answers those that a quorum has confirmed, and gives up those of a former leader. */
-static void look_at_reads(struct cluster *cluster, const struct replica *replica)
+/* Completes the reads that a quorum has confirmed, and abandons the reads of a former leader. */
+static void resolve_reads(struct cluster *cluster, const struct replica *replica)
 {
     size_t left = 0;
     for (size_t i = 0; i < cluster->read_count; i++) {
-        const struct open_read *read = &cluster->reads[i];
+        const struct pending_read *read = &cluster->reads[i];
         enum nk_err err =
             read->replica == replica ? raft_read_check(replica->node, &read->read) : NK_WOULD_BLOCK;
         if (err == NK_WOULD_BLOCK) {
@@ -820,15 +865,16 @@ static void look_at_reads(struct cluster *cluster, const struct replica *replica
         }
         trace(cluster, replica, err == NK_OK ? "confirms read " : "gives up read ", read->id);
         if (err == NK_OK && read->read.index < read->commit_max) {
-            truth_violate(cluster->truths[replica->group], now_ms(cluster), replica->id,
-                          "a confirmed read misses commit", read->commit_max);
+            invariants_violate(cluster->invariants[replica->group], now_ms(cluster), replica->id,
+                               "stale read: a confirmed read is missing committed entry",
+                               read->commit_max);
         }
     }
     cluster->read_count = left;
 }
 
-/* The replica closes, and those who asked get no answer. */
-static void forget_reads(struct cluster *cluster, const struct replica *replica)
+/* Drops the pending reads of a replica that is closing. */
+static void drop_reads(struct cluster *cluster, const struct replica *replica)
 {
     size_t left = 0;
     for (size_t i = 0; i < cluster->read_count; i++) {
@@ -842,10 +888,10 @@ static void forget_reads(struct cluster *cluster, const struct replica *replica)
 enum nk_err cluster_read(struct cluster *cluster, raft_id id, uint64_t read_id)
 {
     struct replica *replica = find_open(cluster, id);
-    struct open_read read = {
+    struct pending_read read = {
         .id = read_id,
         .replica = replica,
-        .commit_max = truth_commit_max(cluster->truths[replica->group]),
+        .commit_max = invariants_commit_max(cluster->invariants[replica->group]),
     };
     enum nk_err err = raft_read_begin(replica->node, &read.read);
     if (err != NK_OK) {
@@ -873,7 +919,7 @@ size_t cluster_reads_open(const struct cluster *cluster)
 
 void cluster_open_replica(struct cluster *cluster, raft_id id)
 {
-    struct replica *replica = find(cluster, id);
+    struct replica *replica = find_replica(cluster, id);
     NK_ASSERT(replica->node == NULL);
     NK_ASSERT(!replica->gone);
     const struct cluster_options *options = &cluster->options;
@@ -893,14 +939,16 @@ void cluster_open_replica(struct cluster *cluster, raft_id id)
         .older_entries = options->older_max > 0,
     };
     struct raft_restore restore;
-    disk_restore(&replica->disk, cluster->truths[replica->group], &restore);
-    if (replica->shut) { /* G13 */
+    disk_restore(&replica->disk, cluster->invariants[replica->group], &restore);
+
+    /* A replica that is reopened by the same process remembers its leader. */
+    if (replica->closed_in_process) {
         restore.leader = replica->last.leader;
         restore.leader_store = replica->last.leader_store;
         restore.leader_epoch = replica->last.leader_epoch;
     }
     raft_open(&raft_options, &restore, clock_ms(cluster, replica), &replica->node);
-    replica->shut = false;
+    replica->closed_in_process = false;
     replica->process = ++cluster->processes;
     replica->state = replica->disk.damaged ? replica->disk.base : replica->disk.state;
     replica->log.last = 0;
@@ -916,31 +964,33 @@ void cluster_open_replica(struct cluster *cluster, raft_id id)
     replica->transfer_ms = 0;
     replica->due_count = 0;
     replica->checkpoint_wanted = false;
-    replica->kept.id = 0;
-    replica->pulled.id = 0;
+    replica->retained.id = 0;
+    replica->fetching.id = 0;
     replica->durable_shown = 0;
     replica->last =
         (struct raft_status){.term = replica->disk.term, .commit = replica->state.index};
     network_wake(cluster->network, replica->store);
 }
 
-/* Within the process, whose support for other stores goes on: so a leader resigns first (G13). */
-static void shut_down(struct cluster *cluster, struct replica *replica)
+/* Closes a replica. A leader must resign first, because its store keeps sending heartbeats and the
+ * followers would not otherwise elect a successor. */
+static void resign_and_close(struct cluster *cluster, struct replica *replica)
 {
     struct raft_event event = {.type = RAFT_EVENT_RESIGN};
-    (void)step(cluster, replica, &event);
-    forget_reads(cluster, replica);
+    (void)step_replica(cluster, replica, &event);
+    drop_reads(cluster, replica);
     raft_close(&replica->node);
 }
 
 void cluster_close_replica(struct cluster *cluster, raft_id id)
 {
     struct replica *replica = find_open(cluster, id);
-    shut_down(cluster, replica);
+    resign_and_close(cluster, replica);
     while (disk_sync_end(&replica->disk, UINT64_MAX) != 0) {
-        continue; /* the process lives on, and so does its log */
+        /* The process keeps running, so all pending syncs complete. */
+        continue;
     }
-    replica->shut = true;
+    replica->closed_in_process = true;
 }
 
 void cluster_lose_log(struct cluster *cluster, raft_id id)
@@ -948,15 +998,15 @@ void cluster_lose_log(struct cluster *cluster, raft_id id)
     delete_log(cluster, id, !NK_BUG_INJECTED(lost_log_keeps_id));
 }
 
-static void delete_log(struct cluster *cluster, raft_id id, bool for_good)
+static void delete_log(struct cluster *cluster, raft_id id, bool permanently)
 {
-    struct replica *replica = find(cluster, id);
+    struct replica *replica = find_replica(cluster, id);
     NK_ASSERT(!replica->gone);
     if (replica->node != NULL) {
-        shut_down(cluster, replica);
+        resign_and_close(cluster, replica);
     }
     disk_deinit(&replica->disk);
-    replica->gone = for_good;
+    replica->gone = permanently;
     if (!replica->gone) {
         disk_init(&replica->disk, &cluster->first[replica->group]);
     }
@@ -967,13 +1017,13 @@ void cluster_damage(struct cluster *cluster, raft_id id)
     struct replica *replica = find_open(cluster, id);
     replica->disk.damaged = true;
     struct raft_event event = {.type = RAFT_EVENT_DAMAGED};
-    (void)step(cluster, replica, &event);
+    (void)step_replica(cluster, replica, &event);
 }
 
 void cluster_campaign(struct cluster *cluster, raft_id id)
 {
     struct raft_event event = {.type = RAFT_EVENT_CAMPAIGN};
-    (void)step(cluster, find_open(cluster, id), &event);
+    (void)step_replica(cluster, find_open(cluster, id), &event);
 }
 
 void cluster_ask(struct cluster *cluster, raft_id id)
@@ -983,34 +1033,34 @@ void cluster_ask(struct cluster *cluster, raft_id id)
     if (leader == 0 || leader == id || replica->last.leader != 0) {
         return;
     }
-    struct message *question = nk_alloc_zero(1, sizeof *question);
-    question->raft = (struct raft_message){
+    struct message *query = nk_alloc_zero(1, sizeof *query);
+    query->raft = (struct raft_message){
         .type = RAFT_MESSAGE_PRE_VOTE,
         .from = id,
         .to = leader,
         .to_store = cluster_store(cluster, leader),
         .term = replica->last.term + 1,
     };
-    network_send(cluster->network, replica->store, question->raft.to_store, question);
+    network_send(cluster->network, replica->store, query->raft.to_store, query);
 }
 
 enum nk_err cluster_propose(struct cluster *cluster, raft_id id, struct nk_bytes payload)
 {
     struct raft_event event = {.type = RAFT_EVENT_PROPOSE, .u.propose = {&payload, 1}};
-    return step(cluster, find_open(cluster, id), &event);
+    return step_replica(cluster, find_open(cluster, id), &event);
 }
 
 enum nk_err cluster_transfer(struct cluster *cluster, raft_id id, raft_id successor)
 {
     struct raft_event event = {.type = RAFT_EVENT_TRANSFER, .u.successor = successor};
-    return step(cluster, find_open(cluster, id), &event);
+    return step_replica(cluster, find_open(cluster, id), &event);
 }
 
 enum nk_err cluster_configure(struct cluster *cluster, raft_id id,
                               const struct raft_configuration *wanted)
 {
     struct raft_event event = {.type = RAFT_EVENT_CONFIGURE, .u.configuration = wanted};
-    return step(cluster, find_open(cluster, id), &event);
+    return step_replica(cluster, find_open(cluster, id), &event);
 }
 
 void cluster_status(const struct cluster *cluster, raft_id id, struct raft_status *out_status)
@@ -1042,19 +1092,19 @@ raft_id cluster_replica(const struct cluster *cluster, size_t group, uint64_t st
 
 bool cluster_is_open(const struct cluster *cluster, raft_id id)
 {
-    const struct replica *replica = find(cluster, id);
+    const struct replica *replica = find_replica(cluster, id);
     return replica != NULL && replica->node != NULL;
 }
 
 bool cluster_is_lost(const struct cluster *cluster, raft_id id)
 {
-    const struct replica *replica = find(cluster, id);
+    const struct replica *replica = find_replica(cluster, id);
     return replica != NULL && replica->gone;
 }
 
 uint64_t cluster_store(const struct cluster *cluster, raft_id id)
 {
-    return find(cluster, id)->store;
+    return find_replica(cluster, id)->store;
 }
 
 /* ---- Stores ---- */
@@ -1064,10 +1114,10 @@ void cluster_crash(struct cluster *cluster, uint64_t store)
     for (size_t i = 0; i < cluster->replica_count; i++) {
         struct replica *replica = &cluster->replicas[i];
         if (replica->store == store && !replica->gone) {
-            forget_reads(cluster, replica);
+            drop_reads(cluster, replica);
             raft_close(&replica->node);
             disk_crash(&replica->disk, &cluster->prng);
-            replica->shut = false;
+            replica->closed_in_process = false;
         }
     }
     network_crash(cluster->network, store);
@@ -1127,17 +1177,17 @@ struct cluster *cluster_open(const struct cluster_options *options)
     struct network_host host = {
         .ctx = cluster,
         .event = on_event,
-        .answered = on_answered,
-        .speak = on_speak,
+        .answered = on_heartbeat_reply,
+        .speak = on_before_heartbeat,
         .receive = on_receive,
-        .turn = on_turn,
+        .turn = on_iteration_end,
         .release = nk_free,
         .describe = describe_message,
     };
     cluster->network = network_open(&options->network, &host);
     network_advance(cluster->network, options->meet_ms);
     for (size_t group = 0; group < options->group_count; group++) {
-        cluster->truths[group] = truth_open();
+        cluster->invariants[group] = invariants_open();
         cluster->next_ids[group] = group * CLUSTER_GROUP_IDS + options->network.store_count + 1;
         struct raft_configuration *first = &cluster->first[group];
         for (uint64_t store = 1; store <= options->voter_count; store++) {
@@ -1166,7 +1216,7 @@ void cluster_close(struct cluster **cluster)
     }
     network_close(&c->network);
     for (size_t group = 0; group < c->options.group_count; group++) {
-        truth_close(&c->truths[group]);
+        invariants_close(&c->invariants[group]);
     }
     nk_free(c->reads);
     nk_free(c);
@@ -1214,31 +1264,32 @@ raft_id cluster_member_id(struct cluster *cluster, size_t group, uint64_t store)
 
 bool cluster_has_damage(const struct cluster *cluster, size_t group)
 {
-    bool damage = false;
+    bool corrupt = false;
     for (size_t i = 0; i < cluster->replica_count; i++) {
         const struct replica *replica = &cluster->replicas[i];
-        damage = damage || (replica->group == group && replica->disk.damaged);
+        corrupt = corrupt || (replica->group == group && replica->disk.damaged);
     }
-    return damage;
+    return corrupt;
 }
 
 bool cluster_can_bear_loss(const struct cluster *cluster, raft_id id)
 {
-    size_t group = find(cluster, id)->group;
+    size_t group = find_replica(cluster, id)->group;
     raft_id leader = cluster_leader(cluster, group);
-    if (leader == 0 || !find(cluster, leader)->last.lease_valid) {
+    if (leader == 0 || !find_replica(cluster, leader)->last.lease_valid) {
         return false;
     }
     const struct raft_configuration *configuration = cluster_configuration(cluster, leader);
     size_t voters = 0;
-    bool well = find(cluster, leader)->last.commit == find(cluster, leader)->last.last;
+    bool stable =
+        find_replica(cluster, leader)->last.commit == find_replica(cluster, leader)->last.last;
     for (size_t i = 0; i < configuration->count; i++) {
         const struct raft_member *member = &configuration->members[i];
-        const struct replica *replica = find(cluster, member->id);
-        well = well && member->before == member->after && replica != NULL && !replica->gone;
+        const struct replica *replica = find_replica(cluster, member->id);
+        stable = stable && member->before == member->after && replica != NULL && !replica->gone;
         voters += member->after == RAFT_VOTER;
     }
-    return well && voters >= 3 && !cluster_has_damage(cluster, group);
+    return stable && voters >= 3 && !cluster_has_damage(cluster, group);
 }
 
 raft_id cluster_leader(const struct cluster *cluster, size_t group)
@@ -1258,7 +1309,7 @@ raft_id cluster_leader(const struct cluster *cluster, size_t group)
 
 raft_index cluster_commit_max(const struct cluster *cluster, size_t group)
 {
-    return truth_commit_max(cluster->truths[group]);
+    return invariants_commit_max(cluster->invariants[group]);
 }
 
 bool cluster_converged(const struct cluster *cluster, size_t group)
@@ -1272,7 +1323,7 @@ bool cluster_converged(const struct cluster *cluster, size_t group)
     const struct raft_configuration *configuration = cluster_configuration(cluster, leader);
     bool converged = status.lease_valid && status.commit == status.last;
     for (size_t i = 0; i < configuration->count; i++) {
-        const struct replica *replica = find(cluster, configuration->members[i].id);
+        const struct replica *replica = find_replica(cluster, configuration->members[i].id);
         converged = converged && replica != NULL && replica->node != NULL &&
                     replica->state.index == status.commit && !replica->disk.damaged;
     }
@@ -1283,7 +1334,7 @@ const char *cluster_violation(const struct cluster *cluster)
 {
     const char *violation = network_violation(cluster->network);
     for (size_t group = 0; group < cluster->options.group_count && violation == NULL; group++) {
-        violation = truth_violation(cluster->truths[group]);
+        violation = invariants_violation(cluster->invariants[group]);
     }
     return violation;
 }

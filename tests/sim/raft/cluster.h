@@ -1,14 +1,14 @@
 #pragma once
 
-/* One or two Raft groups with all that they need from a shardhost: liveness/, a shared disk that
- * syncs late, a state machine, checkpoints.  The cores are the real ones; the host does what raft.h
- * and liveness.h ask of it, as shortly as possible.  One seed drives everything.
+/* Runs one or two Raft groups with the real raft and liveness libraries. A minimal host replaces
+ * the shardhost and provides a shared disk with slow syncs, a state machine and checkpoints. The
+ * seed determines all behavior.
  *
- * After every step the claims of truth.h are checked; the first violation is kept as text.
+ * The properties in invariants.h are checked after every step, and the first violation is recorded.
  *
- * The first replicas of group 0 have the ids of their stores, those of group 1 have 1000 more.
- * Faults of the network and of processes: network.h.  A store that crashes loses what its disk has
- * not synced, all but an arbitrary beginning. */
+ * The initial replicas of group 0 have the IDs of their stores, and those of group 1 add 1000.
+ * network.h injects network and process faults. A store that crashes keeps only a random prefix of
+ * its unsynced writes. */
 
 #include "tests/sim/raft/network.h"
 #include "services/shardhost/raft/raft.h"
@@ -19,25 +19,50 @@
 struct cluster_options {
     struct network_options network;
     size_t group_count;
-    size_t voter_count;   /* on stores 1 .. voter_count; the others wait for a configuration */
-    uint32_t meet_ms;     /* the stores run so long before the first replicas are opened */
-    uint32_t disk_ms_min; /* a sync */
+
+    /* Stores 1 to voter_count are the initial voters. The other stores can be added later. */
+    size_t voter_count;
+
+    /* How long the stores exchange heartbeats before the first replicas are opened. */
+    uint32_t meet_ms;
+
+    /* The range of the duration of a sync. */
+    uint32_t disk_ms_min;
     uint32_t disk_ms_max;
-    uint32_t apply_ms_max;      /* an entry */
-    uint32_t pull_ms_max;       /* a checkpoint */
-    uint32_t flush_per_million; /* after an apply: the state machine becomes durable */
-    uint32_t late_per_million;  /* cluster_restart leaves a replica closed */
+
+    /* The maximum delay between two batches of applied entries. */
+    uint32_t apply_ms_max;
+
+    /* The maximum time to fetch a checkpoint. */
+    uint32_t pull_ms_max;
+
+    /* The probability that the state machine is flushed after entries are applied. */
+    uint32_t flush_per_million;
+
+    /* The probability that cluster_restart leaves a replica closed. */
+    uint32_t late_per_million;
     uint32_t entries_per_append_max;
     size_t append_bytes_max;
     size_t unapplied_bytes_max;
     size_t retained_bytes_max;
-    uint32_t older_max;   /* so many entries can be had from a leader's disk; 0: none */
-    bool deletes_removed; /* a host deletes its replica when it learns that it is no member */
-    bool trace_routine;   /* also messages that tell nothing new */
-    bool trace_disks;     /* also what has become durable and what has been applied */
+
+    /* The number of recent entries that a leader can read from its disk, or 0 to disable log
+     * catch-up. */
+    uint32_t older_max;
+
+    /* Whether a host deletes a replica when it learns that the replica was removed from its
+     * group. */
+    bool deletes_removed;
+
+    /* Whether to trace empty appends and their replies. */
+    bool trace_routine;
+
+    /* Whether to trace completed syncs and applied entries. */
+    bool trace_disks;
 };
 
-/* 10 ms network, 2 ms disk, the default settings; nothing is flushed. */
+/* Returns fault-free options with a network delay of 10 ms and a sync time of 2 ms. State machines
+ * are never flushed. */
 struct cluster_options cluster_options_calm(size_t store_count, uint64_t seed);
 
 struct cluster;
@@ -48,39 +73,51 @@ struct network *cluster_network(const struct cluster *cluster);
 size_t cluster_store_count(const struct cluster *cluster);
 void cluster_advance(struct cluster *cluster, uint64_t span_ms);
 
-/* Faults of network and disks end; cuts stay. */
+/* Stops the random network and disk faults. Partitions remain until network_heal is called. */
 void cluster_calm(struct cluster *cluster);
 
 /* ---- Stores ---- */
 
 void cluster_crash(struct cluster *cluster, uint64_t store);
 void cluster_restart(struct cluster *cluster, uint64_t store);
-void cluster_disks(struct cluster *cluster, uint32_t ms_min, uint32_t ms_max); /* from now on */
-void cluster_disk_hold(struct cluster *cluster, uint64_t store, bool held); /* finishes no sync */
 
-/* ---- Replicas: named by their ids; cluster_campaign and what follows needs an open one ---- */
+/* Sets the range of the duration of future syncs. */
+void cluster_disks(struct cluster *cluster, uint32_t ms_min, uint32_t ms_max);
 
-raft_id cluster_replica(const struct cluster *cluster, size_t group, uint64_t store); /* 0: none */
+/* Blocks or unblocks the store's disk. A blocked disk does not complete syncs. */
+void cluster_disk_hold(struct cluster *cluster, uint64_t store, bool held);
+
+/* ---- Replicas ---- */
+
+/* Returns the ID of the group's replica on the store, or 0 if there is no such replica. */
+raft_id cluster_replica(const struct cluster *cluster, size_t group, uint64_t store);
 bool cluster_is_open(const struct cluster *cluster, raft_id id);
-bool cluster_is_lost(const struct cluster *cluster, raft_id id); /* cluster_lose_log */
+
+/* Returns whether the replica's log has been lost or deleted. */
+bool cluster_is_lost(const struct cluster *cluster, raft_id id);
 uint64_t cluster_store(const struct cluster *cluster, raft_id id);
 void cluster_open_replica(struct cluster *cluster, raft_id id);
 
-/* Closes it within its process (G13); a leader resigns first. */
+/* Closes the replica while its process keeps running. A leader resigns first. */
 void cluster_close_replica(struct cluster *cluster, raft_id id);
 
-void cluster_lose_log(struct cluster *cluster, raft_id id); /* and with it the replica */
-void cluster_damage(struct cluster *cluster, raft_id id);   /* its state machine is lost */
+/* Deletes the replica's log, which destroys the replica. */
+void cluster_lose_log(struct cluster *cluster, raft_id id);
+
+/* Corrupts the replica's state machine. This function and the remaining ones in this section
+ * require an open replica. */
+void cluster_damage(struct cluster *cluster, raft_id id);
 
 void cluster_campaign(struct cluster *cluster, raft_id id);
 
-/* Asks the leader whether the replica is still a member: it may know only those that have gone. */
+/* Sends a pre-vote to the current leader on behalf of a leaderless replica. A removed replica may
+ * know only former members, so it could not otherwise learn of its removal. */
 void cluster_ask(struct cluster *cluster, raft_id id);
 enum nk_err cluster_propose(struct cluster *cluster, raft_id id, struct nk_bytes payload);
 enum nk_err cluster_read(struct cluster *cluster, raft_id id, uint64_t read_id);
 enum nk_err cluster_transfer(struct cluster *cluster, raft_id id, raft_id successor);
 
-/* The members in `after` of `wanted`. */
+/* Proposes a configuration change. Only the `after` role of each member of `wanted` is used. */
 enum nk_err cluster_configure(struct cluster *cluster, raft_id id,
                               const struct raft_configuration *wanted);
 
@@ -90,28 +127,33 @@ void cluster_describe(const struct cluster *cluster, raft_id id, struct nk_text 
 
 /* ---- Groups ---- */
 
-/* The id under which the store takes part: that of its member, as the leader knows it, or a new
- * one.  The store creates that replica when a leader sends to it, after the last one is deleted. */
+/* Returns the ID of the store's member in the leader's configuration, or a new ID if the store has
+ * no member. The store creates the new replica when it receives a message for it, after its
+ * previous replica has been deleted. */
 raft_id cluster_member_id(struct cluster *cluster, size_t group, uint64_t store);
 
-/* A state machine waits for a checkpoint. */
+/* Returns whether a corrupt state machine of the group is waiting for a checkpoint. */
 bool cluster_has_damage(const struct cluster *cluster, size_t group);
 
-/* Whether the group can bear to lose this log or state machine now: what was lost before has been
- * repaired, and enough voters are left. */
+/* Returns whether the group can tolerate the loss of this replica's log or state machine. That
+ * requires at least three voters, and all earlier losses must have been repaired. */
 bool cluster_can_bear_loss(const struct cluster *cluster, raft_id id);
 
-raft_id cluster_leader(const struct cluster *cluster, size_t group); /* of the highest term; 0 */
-raft_index cluster_commit_max(const struct cluster *cluster, size_t group); /* ever known */
+/* Returns the leader with the highest term, or 0 if there is no leader. */
+raft_id cluster_leader(const struct cluster *cluster, size_t group);
 
-/* The leader holds its lease, and all members of its configuration have applied all of its log. */
+/* Returns the highest commit index that any replica has reached. */
+raft_index cluster_commit_max(const struct cluster *cluster, size_t group);
+
+/* Returns whether the leader holds its lease and every member has applied the leader's entire
+ * log. */
 bool cluster_converged(const struct cluster *cluster, size_t group);
 
-/* Reads asked and not answered, on processes that still run. */
+/* Returns the number of pending reads on open replicas. */
 size_t cluster_reads_open(const struct cluster *cluster);
 
-/* The first violated claim; NULL: none so far. */
+/* Returns the first invariant violation, or NULL. */
 const char *cluster_violation(const struct cluster *cluster);
 
-/* Changes with everything that happened: the same seed must give the same number. */
+/* Returns a hash of all Raft messages sent so far. The same seed must produce the same hash. */
 uint64_t cluster_trace_hash(const struct cluster *cluster);

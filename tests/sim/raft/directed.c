@@ -12,21 +12,37 @@
 /* This is enough time for several elections. */
 #define SETTLE_MS ((uint64_t)3000)
 
-/* Partitions the leader and one follower from the majority, but lets the majority's heartbeats
- * reach the leader. The leader then outlives its lease, so its heartbeat replies must show the
- * follower how long ago the lease expired. The freshness invariant detects a stale follower. */
+/* Makes the store campaign as often as possible, so that it usually wins the next election. */
+static void campaign_repeatedly(struct cluster *cluster, uint64_t challenger, uint64_t span_ms)
+{
+    raft_id id = cluster_replica(cluster, 0, challenger);
+    for (uint64_t waited_ms = 0; waited_ms < span_ms; waited_ms += 10) {
+        struct raft_status status;
+        cluster_status(cluster, id, &status);
+        if (status.role == RAFT_ROLE_FOLLOWER || status.role == RAFT_ROLE_PRE_CANDIDATE) {
+            cluster_campaign(cluster, id);
+        }
+        cluster_advance(cluster, 10);
+    }
+}
+
+/* Partitions the leader and one follower from the majority. The leader still receives heartbeats
+ * from all but its successor, so it outlives its lease without learning of the new term. Its
+ * heartbeat replies must report the lapse, or the follower violates the freshness invariant. */
 static const char *strand_follower(struct cluster *cluster, struct nk_prng *prng, uint64_t leader)
 {
     struct network *network = cluster_network(cluster);
-    uint64_t follower = (leader + nk_prng_below(prng, STORES - 1)) % STORES + 1;
+    uint64_t follower = leader % STORES + 1;
+    uint64_t challenger = (follower + nk_prng_below(prng, STORES - 2)) % STORES + 1;
     for (uint64_t store = 1; store <= STORES; store++) {
         if (store != leader && store != follower) {
             network_cut(network, leader, store);
             network_cut(network, store, follower);
         }
     }
+    network_cut(network, challenger, leader);
     raft_index commit = cluster_commit_max(cluster, 0);
-    cluster_advance(cluster, SETTLE_MS);
+    campaign_repeatedly(cluster, challenger, SETTLE_MS);
     return cluster_commit_max(cluster, 0) > commit ? NULL : "the majority did not elect a leader";
 }
 
@@ -70,8 +86,8 @@ static const char *block_inbound_frames(struct cluster *cluster, struct nk_prng 
 }
 
 /* Delays the leader's frames until its support has expired and a successor may have been elected
- * behind its back. The delayed heartbeats then start support in a new epoch, which must not renew
- * the old leader's lease. The lease invariant detects a violation. */
+ * without its knowledge. The delayed heartbeats then start support in a new epoch, which must not
+ * renew the old leader's lease. The lease invariant detects a violation. */
 static const char *delay_leader(struct cluster *cluster, struct nk_prng *prng, uint64_t leader)
 {
     struct network *network = cluster_network(cluster);
@@ -83,15 +99,7 @@ static const char *delay_leader(struct cluster *cluster, struct nk_prng *prng, u
     for (uint64_t store = 1; store <= STORES; store++) {
         network_stall(network, leader, store, stall_ms);
     }
-    raft_id id = cluster_replica(cluster, 0, challenger);
-    for (uint64_t waited_ms = 0; waited_ms < stall_ms; waited_ms += 10) {
-        struct raft_status status;
-        cluster_status(cluster, id, &status);
-        if (status.role == RAFT_ROLE_FOLLOWER || status.role == RAFT_ROLE_PRE_CANDIDATE) {
-            cluster_campaign(cluster, id);
-        }
-        cluster_advance(cluster, 10);
-    }
+    campaign_repeatedly(cluster, challenger, stall_ms);
     cluster_advance(cluster, SETTLE_MS);
     return NULL;
 }

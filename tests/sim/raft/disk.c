@@ -36,7 +36,8 @@ raft_term disk_log_term(const struct disk_log *log, raft_index index)
 
 void disk_log_put(struct disk_log *log, raft_index index, raft_term term)
 {
-    for (raft_index i = log->last + 1; i <= index; i++) { /* a gap is below a checkpoint */
+    /* A gap can occur only below a checkpoint. */
+    for (raft_index i = log->last + 1; i <= index; i++) {
         log->terms = nk_grow(log->terms, (size_t)i - 1, &log->capacity, sizeof *log->terms);
         log->terms[i - 1] = 0;
     }
@@ -73,7 +74,7 @@ void disk_sync_begin(struct disk *disk, const struct raft_ready *ready, uint64_t
     *tail = sync;
 }
 
-/* Term and vote, and the first `count` entries. */
+/* Writes the term, the vote and the first `count` entries. */
 static void write_sync(struct disk *disk, const struct disk_sync *sync, size_t count)
 {
     disk->term = sync->term;
@@ -96,11 +97,11 @@ uint64_t disk_sync_end(struct disk *disk, uint64_t now_ms)
 
 void disk_crash(struct disk *disk, struct nk_prng *prng)
 {
-    bool whole = true;
+    bool complete = true;
     while (disk->syncs != NULL) {
-        if (whole) {
-            whole = nk_prng_below(prng, 2) == 0;
-            if (whole) {
+        if (complete) {
+            complete = nk_prng_below(prng, 2) == 0;
+            if (complete) {
                 write_sync(disk, disk->syncs, disk->syncs->count);
             } else if (nk_prng_below(prng, 2) == 0) {
                 write_sync(disk, disk->syncs, (size_t)nk_prng_between(prng, 0, disk->syncs->count));
@@ -130,7 +131,7 @@ void disk_install(struct disk *disk, const struct disk_state *state)
     disk->damaged = false;
 }
 
-void disk_restore(const struct disk *disk, const struct truth *truth,
+void disk_restore(const struct disk *disk, const struct invariants *invariants,
                   struct raft_restore *out_restore)
 {
     const struct disk_state *state = disk->damaged ? &disk->base : &disk->state;
@@ -142,8 +143,9 @@ void disk_restore(const struct disk *disk, const struct truth *truth,
         .corrupt = disk->damaged,
         .configuration = state->configuration,
     };
-    /* A log that has another entry where the checkpoint ends has only earlier terms behind it: a
-     * later leader would have had that entry. */
+    /* If the log conflicts with the checkpoint's last entry, the entries after it have earlier
+     * terms, because any later leader would have had the checkpoint's entry. Such entries are not
+     * restored. */
     if (disk->log.last <= state->index ||
         disk_log_term(&disk->log, state->index + 1) < state->term) {
         return;
@@ -152,7 +154,7 @@ void disk_restore(const struct disk *disk, const struct truth *truth,
     struct raft_entry *entries = nk_alloc(out_restore->entry_count * sizeof *entries);
     for (size_t i = 0; i < out_restore->entry_count; i++) {
         raft_index index = state->index + 1 + i;
-        entries[i] = truth_entry(truth, index, disk_log_term(&disk->log, index));
+        entries[i] = invariants_entry(invariants, index, disk_log_term(&disk->log, index));
     }
     out_restore->entries = entries;
 }

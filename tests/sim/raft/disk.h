@@ -1,21 +1,24 @@
 #pragma once
 
-/* The disk of a replica: its records in the shared log, and the durable state of its state machine.
+/* Models the durable state of a replica, which consists of its records in the shared log and its
+ * flushed state machine.
  *
- * Syncs end in order.  A crash keeps what was synced, and an arbitrary beginning of the rest. */
+ * Syncs complete in order. A crash preserves all synced writes and a random prefix of the
+ * others. */
 
 #include "common/base/prng.h"
 #include "tests/sim/raft/invariants.h"
 
-/* Terms by index - 1; truth.h has the entries.  Those at or below an installed checkpoint may be
- * unknown: 0. */
+/* A log, stored as the term of each entry at position index - 1. The entries themselves are in the
+ * invariant checker. A term at or below an installed checkpoint may be unknown, which is stored as
+ * 0. */
 struct disk_log {
     raft_term *terms;
     raft_index last;
     size_t capacity;
 };
 
-/* A state machine at an index. */
+/* The state machine after a given entry has been applied. */
 struct disk_state {
     raft_index index;
     raft_term term;
@@ -23,15 +26,19 @@ struct disk_state {
     struct raft_configuration configuration;
 };
 
-/* What one ready wants to be durable. */
+/* The writes of one raft_ready that have not been synced yet. */
 struct disk_sync {
     struct disk_sync *next;
-    uint64_t id; /* persist_id */
+
+    /* The persist_id of the ready. */
+    uint64_t id;
     uint64_t begun_ms;
     uint64_t done_ms;
     raft_term term;
     raft_id voted_for;
-    raft_index first; /* of `terms`; 0: no entries */
+
+    /* The index of terms[0], or 0 if there are no entries. */
+    raft_index first;
     raft_term *terms;
     size_t count;
 };
@@ -40,36 +47,49 @@ struct disk {
     raft_term term;
     raft_id voted_for;
     struct disk_log log;
-    raft_index skipped;      /* a checkpoint ended here, and the log had not that entry: what it has
-                             * up to there does not count */
-    struct disk_state base;  /* where the log begins */
-    struct disk_state state; /* base.index <= state.index */
-    bool damaged;            /* `state` is lost */
-    struct disk_sync *syncs; /* under way, oldest first */
+
+    /* The last index of a checkpoint whose last entry was not in the log. Log entries up to this
+     * index are invalid. */
+    raft_index skipped;
+
+    /* The state at the start of the log. */
+    struct disk_state base;
+
+    /* The last flushed state. The invariant is base.index <= state.index. */
+    struct disk_state state;
+
+    /* Set if `state` is corrupt. */
+    bool damaged;
+
+    /* The syncs in progress, oldest first. */
+    struct disk_sync *syncs;
 };
 
 void disk_init(struct disk *disk, const struct raft_configuration *configuration);
 void disk_deinit(struct disk *disk);
 
-raft_term disk_log_term(const struct disk_log *log, raft_index index); /* 0: none, or unknown */
-void disk_log_put(struct disk_log *log, raft_index index,
-                  raft_term term); /* what follows is void */
+/* Returns the term of an entry, or 0 if the entry is missing or its term is unknown. */
+raft_term disk_log_term(const struct disk_log *log, raft_index index);
+
+/* Stores the term of an entry and discards all later entries. */
+void disk_log_put(struct disk_log *log, raft_index index, raft_term term);
 void disk_log_cut(struct disk_log *log, raft_index last);
 
-/* Begins to make the ready durable; it will be at `done_ms`. */
+/* Starts to persist the ready. The sync completes at `done_ms`. */
 void disk_sync_begin(struct disk *disk, const struct raft_ready *ready, uint64_t now_ms,
                      uint64_t done_ms);
 
-/* Ends the oldest sync that is due at `now_ms`; returns its persist_id, 0: none is. */
+/* Completes the oldest sync if it is due at `now_ms`. Returns its persist_id, or 0 if no sync is
+ * due. */
 uint64_t disk_sync_end(struct disk *disk, uint64_t now_ms);
 void disk_crash(struct disk *disk, struct nk_prng *prng);
 
-/* The state machine becomes durable; the log may begin at its last durable state. */
+/* Makes `state` durable. The previously flushed state becomes the start of the log. */
 void disk_flush(struct disk *disk, const struct disk_state *state);
 
-/* A checkpoint takes the place of the state machine.  The log keeps what follows it (S2). */
+/* Replaces the state machine with a checkpoint. Later log entries are preserved. */
 void disk_install(struct disk *disk, const struct disk_state *state);
 
-/* What a replica is opened with; the caller frees out_restore->entries. */
-void disk_restore(const struct disk *disk, const struct truth *truth,
+/* Returns the state with which a replica is opened. The caller frees out_restore->entries. */
+void disk_restore(const struct disk *disk, const struct invariants *invariants,
                   struct raft_restore *out_restore);

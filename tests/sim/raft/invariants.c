@@ -6,19 +6,26 @@
 #include "common/base/units.h"
 
 struct version {
-    struct raft_entry entry; /* owns its payload */
+    /* The payload is owned. */
+    struct raft_entry entry;
     raft_term previous_term;
 };
 
-/* All that was ever appended at one index, and which of it was committed. */
-struct place {
+/* Every entry that was ever appended at one index. */
+struct slot {
     struct version *versions;
     size_t count;
     size_t capacity;
-    raft_term committed; /* 0: not yet */
-    raft_term known_in;  /* term of the leader that committed it */
+
+    /* The term of the committed entry, or 0. */
+    raft_term committed;
+
+    /* The term of the leader that committed the entry. */
+    raft_term known_in;
     bool applied;
-    uint64_t hash; /* of the state after it, once applied */
+
+    /* The hash of the state after the entry. Valid if `applied` is set. */
+    uint64_t hash;
 };
 
 struct commit {
@@ -27,67 +34,79 @@ struct commit {
 };
 
 struct leader {
-    raft_id id; /* 0: this term has had none */
+    /* 0 if the term has had no leader. */
+    raft_id id;
     uint64_t process;
 };
 
-/* What the leader of `term` has sent to a follower in `stream`. */
+/* The entries that the leader of `term` has sent to a follower in `stream`. */
 struct sent {
     raft_id to;
     raft_term term;
     uint64_t stream;
     raft_index last;
-    raft_index excused; /* it may get entries up to here again */
-    uint64_t epoch;     /* in its last reply */
+
+    /* Entries up to this index may be retransmitted. */
+    raft_index resend_limit;
+
+    /* The epoch in the follower's last reply. */
+    uint64_t epoch;
 };
 
-struct truth {
-    struct place *places; /* by index - 1 */
-    size_t place_count;
-    size_t place_capacity;
+struct invariants {
+    /* Indexed by log index - 1. */
+    struct slot *slots;
+    size_t slot_count;
+    size_t slot_capacity;
     raft_index commit_max;
-    struct commit *commits; /* in order */
+
+    /* Ordered by time. */
+    struct commit *commits;
     size_t commit_count;
     size_t commit_capacity;
-    struct leader *leaders; /* by term */
+
+    /* Indexed by term. */
+    struct leader *leaders;
     size_t leader_count;
     size_t leader_capacity;
-    struct sent *sent; /* one for each follower */
+
+    /* One element per follower. */
+    struct sent *sent;
     size_t sent_count;
     size_t sent_capacity;
     char violation[192];
 };
 
-struct truth *truth_open(void)
+struct invariants *invariants_open(void)
 {
-    return nk_alloc_zero(1, sizeof(struct truth));
+    return nk_alloc_zero(1, sizeof(struct invariants));
 }
 
-void truth_close(struct truth **truth)
+void invariants_close(struct invariants **invariants)
 {
-    struct truth *t = *truth;
-    for (size_t i = 0; i < t->place_count; i++) {
-        for (size_t j = 0; j < t->places[i].count; j++) {
-            nk_free((void *)t->places[i].versions[j].entry.payload.data);
+    struct invariants *t = *invariants;
+    for (size_t i = 0; i < t->slot_count; i++) {
+        for (size_t j = 0; j < t->slots[i].count; j++) {
+            nk_free((void *)t->slots[i].versions[j].entry.payload.data);
         }
-        nk_free(t->places[i].versions);
+        nk_free(t->slots[i].versions);
     }
-    nk_free(t->places);
+    nk_free(t->slots);
     nk_free(t->commits);
     nk_free(t->leaders);
     nk_free(t->sent);
     nk_free(t);
-    *truth = NULL;
+    *invariants = NULL;
 }
 
-void truth_violate(struct truth *truth, uint64_t now_ms, raft_id id, const char *what,
-                   uint64_t number)
+void invariants_violate(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                        const char *what, uint64_t number)
 {
-    if (truth->violation[0] != '\0') {
+    if (invariants->violation[0] != '\0') {
         return;
     }
     struct nk_text text;
-    nk_text_init(&text, truth->violation, sizeof truth->violation);
+    nk_text_init(&text, invariants->violation, sizeof invariants->violation);
     nk_text_add_u64(&text, now_ms);
     nk_text_add(&text, " ms, replica ");
     nk_text_add_u64(&text, id);
@@ -97,50 +116,50 @@ void truth_violate(struct truth *truth, uint64_t now_ms, raft_id id, const char 
     nk_text_add_u64(&text, number);
 }
 
-const char *truth_violation(const struct truth *truth)
+const char *invariants_violation(const struct invariants *invariants)
 {
-    return truth->violation[0] == '\0' ? NULL : truth->violation;
+    return invariants->violation[0] == '\0' ? NULL : invariants->violation;
 }
 
 /* ---- Logs ---- */
 
-static struct place *place_at(struct truth *truth, raft_index index)
+static struct slot *slot_at(struct invariants *invariants, raft_index index)
 {
-    while (truth->place_count < index) {
-        truth->places = nk_grow(truth->places, truth->place_count, &truth->place_capacity,
-                                sizeof *truth->places);
-        truth->places[truth->place_count++] = (struct place){0};
+    while (invariants->slot_count < index) {
+        invariants->slots = nk_grow(invariants->slots, invariants->slot_count,
+                                    &invariants->slot_capacity, sizeof *invariants->slots);
+        invariants->slots[invariants->slot_count++] = (struct slot){0};
     }
-    return &truth->places[index - 1];
+    return &invariants->slots[index - 1];
 }
 
-static struct version *find(const struct place *place, raft_term term)
+static struct version *find_version(const struct slot *slot, raft_term term)
 {
-    for (size_t i = 0; i < place->count; i++) {
-        if (place->versions[i].entry.term == term) {
-            return &place->versions[i];
+    for (size_t i = 0; i < slot->count; i++) {
+        if (slot->versions[i].entry.term == term) {
+            return &slot->versions[i];
         }
     }
     return NULL;
 }
 
-void truth_append(struct truth *truth, uint64_t now_ms, raft_id id, const struct raft_entry *entry,
-                  raft_term previous_term)
+void invariants_append(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                       const struct raft_entry *entry, raft_term previous_term)
 {
-    struct place *place = place_at(truth, entry->index);
-    const struct version *version = find(place, entry->term);
+    struct slot *slot = slot_at(invariants, entry->index);
+    const struct version *version = find_version(slot, entry->term);
     if (version != NULL) {
         if (version->entry.kind != entry->kind ||
             !nk_bytes_equal(version->entry.payload, entry->payload) ||
             version->previous_term != previous_term) {
-            truth_violate(truth, now_ms, id, "log matching: another entry of the same term at",
-                          entry->index);
+            invariants_violate(invariants, now_ms, id,
+                               "log matching: two different entries have the same term at index",
+                               entry->index);
         }
         return;
     }
-    place->versions =
-        nk_grow(place->versions, place->count, &place->capacity, sizeof *place->versions);
-    struct version *added = &place->versions[place->count++];
+    slot->versions = nk_grow(slot->versions, slot->count, &slot->capacity, sizeof *slot->versions);
+    struct version *added = &slot->versions[slot->count++];
     *added = (struct version){.entry = *entry, .previous_term = previous_term};
     uint8_t *payload = nk_alloc(entry->payload.size);
     if (entry->payload.size > 0) {
@@ -149,34 +168,35 @@ void truth_append(struct truth *truth, uint64_t now_ms, raft_id id, const struct
     added->entry.payload.data = payload;
 }
 
-struct raft_entry truth_entry(const struct truth *truth, raft_index index, raft_term term)
+struct raft_entry invariants_entry(const struct invariants *invariants, raft_index index,
+                                   raft_term term)
 {
     NK_ASSERT(index >= 1);
-    NK_ASSERT(index <= truth->place_count);
-    const struct version *version = find(&truth->places[index - 1], term);
+    NK_ASSERT(index <= invariants->slot_count);
+    const struct version *version = find_version(&invariants->slots[index - 1], term);
     NK_ASSERT(version != NULL);
     return version->entry;
 }
 
 /* ---- Appends ---- */
 
-static struct sent *sent_to(struct truth *truth, raft_id to)
+static struct sent *sent_to(struct invariants *invariants, raft_id to)
 {
-    for (size_t i = 0; i < truth->sent_count; i++) {
-        if (truth->sent[i].to == to) {
-            return &truth->sent[i];
+    for (size_t i = 0; i < invariants->sent_count; i++) {
+        if (invariants->sent[i].to == to) {
+            return &invariants->sent[i];
         }
     }
-    truth->sent =
-        nk_grow(truth->sent, truth->sent_count, &truth->sent_capacity, sizeof *truth->sent);
-    truth->sent[truth->sent_count] = (struct sent){.to = to};
-    return &truth->sent[truth->sent_count++];
+    invariants->sent = nk_grow(invariants->sent, invariants->sent_count, &invariants->sent_capacity,
+                               sizeof *invariants->sent);
+    invariants->sent[invariants->sent_count] = (struct sent){.to = to};
+    return &invariants->sent[invariants->sent_count++];
 }
 
-void truth_send(struct truth *truth, uint64_t now_ms, raft_id to, raft_term term, uint64_t stream,
-                const struct raft_entry *entries, size_t count)
+void invariants_send(struct invariants *invariants, uint64_t now_ms, raft_id to, raft_term term,
+                     uint64_t stream, const struct raft_entry *entries, size_t count)
 {
-    struct sent *sent = sent_to(truth, to);
+    struct sent *sent = sent_to(invariants, to);
     if (count == 0 || term < sent->term) {
         return;
     }
@@ -184,88 +204,97 @@ void truth_send(struct truth *truth, uint64_t now_ms, raft_id to, raft_term term
         *sent = (struct sent){.to = to, .term = term, .stream = stream, .epoch = sent->epoch};
     }
     raft_index first = entries[0].index;
-    if (first <= sent->last && first > sent->excused) {
-        truth_violate(truth, now_ms, to, "is sent again, without a loss, entry", first);
+    if (first <= sent->last && first > sent->resend_limit) {
+        invariants_violate(invariants, now_ms, to,
+                           "no frame was lost, but the leader retransmitted entry", first);
     }
     sent->last = nk_max_u64(sent->last, entries[count - 1].index);
 }
 
-void truth_reply(struct truth *truth, raft_id from, uint64_t epoch, bool asks)
+void invariants_reply(struct invariants *invariants, raft_id from, uint64_t epoch,
+                      bool requests_append)
 {
-    struct sent *sent = sent_to(truth, from);
-    if (asks || (sent->epoch != 0 && epoch != sent->epoch)) {
-        sent->excused = sent->last;
+    struct sent *sent = sent_to(invariants, from);
+    if (requests_append || (sent->epoch != 0 && epoch != sent->epoch)) {
+        sent->resend_limit = sent->last;
     }
     sent->epoch = epoch;
 }
 
 /* ---- Commits ---- */
 
-void truth_commit(struct truth *truth, uint64_t now_ms, raft_id id, raft_index index,
-                  raft_term term, raft_term known_in)
+void invariants_commit(struct invariants *invariants, uint64_t now_ms, raft_id id, raft_index index,
+                       raft_term term, raft_term known_in)
 {
-    struct place *place = place_at(truth, index);
-    if (place->committed != 0 && place->committed != term) {
-        truth_violate(truth, now_ms, id, "a committed entry was replaced at", index);
+    struct slot *slot = slot_at(invariants, index);
+    if (slot->committed != 0 && slot->committed != term) {
+        invariants_violate(invariants, now_ms, id, "a committed entry was replaced at index",
+                           index);
     }
-    place->committed = term;
-    if (index <= truth->commit_max) {
+    slot->committed = term;
+    if (index <= invariants->commit_max) {
         return;
     }
-    NK_ASSERT(index == truth->commit_max + 1);
-    truth->commit_max = index;
-    place->known_in = known_in;
-    truth->commits = nk_grow(truth->commits, truth->commit_count, &truth->commit_capacity,
-                             sizeof *truth->commits);
-    truth->commits[truth->commit_count++] = (struct commit){now_ms, index};
+    NK_ASSERT(index == invariants->commit_max + 1);
+    invariants->commit_max = index;
+    slot->known_in = known_in;
+    invariants->commits = nk_grow(invariants->commits, invariants->commit_count,
+                                  &invariants->commit_capacity, sizeof *invariants->commits);
+    invariants->commits[invariants->commit_count++] = (struct commit){now_ms, index};
 }
 
-raft_index truth_commit_max(const struct truth *truth)
+raft_index invariants_commit_max(const struct invariants *invariants)
 {
-    return truth->commit_max;
+    return invariants->commit_max;
 }
 
-raft_term truth_committed_before(const struct truth *truth, raft_index index, raft_term limit)
+raft_term invariants_committed_before(const struct invariants *invariants, raft_index index,
+                                      raft_term limit)
 {
-    const struct place *place = index <= truth->commit_max ? &truth->places[index - 1] : NULL;
-    return place != NULL && place->known_in < limit ? place->committed : 0;
+    const struct slot *slot =
+        index <= invariants->commit_max ? &invariants->slots[index - 1] : NULL;
+    return slot != NULL && slot->known_in < limit ? slot->committed : 0;
 }
 
-raft_index truth_commit_at(const struct truth *truth, uint64_t time_ms)
+raft_index invariants_commit_at(const struct invariants *invariants, uint64_t time_ms)
 {
-    size_t count = truth->commit_count;
-    while (count > 0 && truth->commits[count - 1].time_ms > time_ms) {
+    size_t count = invariants->commit_count;
+    while (count > 0 && invariants->commits[count - 1].time_ms > time_ms) {
         count--;
     }
-    return count == 0 ? 0 : truth->commits[count - 1].index;
+    return count == 0 ? 0 : invariants->commits[count - 1].index;
 }
 
-void truth_apply(struct truth *truth, uint64_t now_ms, raft_id id, raft_index index, raft_term term,
-                 uint64_t hash)
+void invariants_apply(struct invariants *invariants, uint64_t now_ms, raft_id id, raft_index index,
+                      raft_term term, uint64_t hash)
 {
-    struct place *place = place_at(truth, index);
-    if (place->committed != term) {
-        truth_violate(truth, now_ms, id, "applied what was not committed, at", index);
+    struct slot *slot = slot_at(invariants, index);
+    if (slot->committed != term) {
+        invariants_violate(invariants, now_ms, id, "applied an uncommitted entry at index", index);
     }
-    if (place->applied && place->hash != hash) {
-        truth_violate(truth, now_ms, id, "another state than that of others at", index);
+    if (slot->applied && slot->hash != hash) {
+        invariants_violate(invariants, now_ms, id,
+                           "state machine safety: the state differs from other replicas at index",
+                           index);
     }
-    place->applied = true;
-    place->hash = hash;
+    slot->applied = true;
+    slot->hash = hash;
 }
 
 /* ---- Leaders ---- */
 
-void truth_lead(struct truth *truth, uint64_t now_ms, raft_id id, uint64_t process, raft_term term)
+void invariants_lead(struct invariants *invariants, uint64_t now_ms, raft_id id, uint64_t process,
+                     raft_term term)
 {
-    while (truth->leader_count <= term) {
-        truth->leaders = nk_grow(truth->leaders, truth->leader_count, &truth->leader_capacity,
-                                 sizeof *truth->leaders);
-        truth->leaders[truth->leader_count++] = (struct leader){0};
+    while (invariants->leader_count <= term) {
+        invariants->leaders = nk_grow(invariants->leaders, invariants->leader_count,
+                                      &invariants->leader_capacity, sizeof *invariants->leaders);
+        invariants->leaders[invariants->leader_count++] = (struct leader){0};
     }
-    struct leader *leader = &truth->leaders[term];
+    struct leader *leader = &invariants->leaders[term];
     if (leader->id != 0 && (leader->id != id || leader->process != process)) {
-        truth_violate(truth, now_ms, id, "election safety: a second leader in term", term);
+        invariants_violate(invariants, now_ms, id, "election safety: a second leader in term",
+                           term);
     }
     *leader = (struct leader){id, process};
 }

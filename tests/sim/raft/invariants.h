@@ -1,61 +1,72 @@
 #pragma once
 
-/* What must hold in one group, whatever happens (thesis, figure 3.2):
- *   election safety         a term has one leader
- *   log matching            an entry (index, term) has one content and one predecessor
- *   leader completeness     a new leader has all that was committed
- *   state machine safety    all apply the same entry at an index, and have the same state then
- * and beyond the thesis:
- *   leases and reads        who answers a read knows of all that was committed before it (R1, R2)
- *   freshness               a follower's state is not older than it says (R3)
- *   durability              a commit is on the disks of a quorum
- *   economy                 an entry is sent again only after a loss
+/* Records the history of one Raft group and checks it against the safety properties in Figure 3.2
+ * of Ongaro's dissertation:
  *
- * Entries are kept here, once; disks and logs of replicas are lists of terms. */
+ *   - Election safety: each term has at most one leader.
+ *   - Log matching: an index and a term identify one entry and its predecessor.
+ *   - Leader completeness: a new leader has every committed entry.
+ *   - State machine safety: all replicas apply the same entry at an index and reach the same state.
+ *
+ * Together with cluster.c, it also checks these properties:
+ *
+ *   - A lease read or a confirmed read reflects every earlier commit.
+ *   - A follower's state is at least as recent as it reports.
+ *   - A committed entry has been synced by a quorum.
+ *   - An entry is retransmitted only after a loss.
+ *
+ * This module stores the only copy of each entry. The simulated logs store only terms. */
 
 #include "common/base/text.h"
 #include "services/shardhost/raft/raft.h"
 
-struct truth;
+struct invariants;
 
-struct truth *truth_open(void);
-void truth_close(struct truth **truth);
+struct invariants *invariants_open(void);
+void invariants_close(struct invariants **invariants);
 
-/* The first violation counts. */
-void truth_violate(struct truth *truth, uint64_t now_ms, raft_id id, const char *what,
-                   uint64_t number);
-const char *truth_violation(const struct truth *truth); /* NULL: none */
+/* Records a violation. Only the first one is retained. */
+void invariants_violate(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                        const char *what, uint64_t number);
 
-/* A replica takes an entry into its log, behind one of `previous_term`. */
-void truth_append(struct truth *truth, uint64_t now_ms, raft_id id, const struct raft_entry *entry,
-                  raft_term previous_term);
+/* Returns the first violation, or NULL. */
+const char *invariants_violation(const struct invariants *invariants);
 
-/* The leader of `term` sends entries to a follower.  It sends one again only if `stream` is a new
- * one, the follower has asked for it (L5), or it had lost its leader in between: then its reply
- * carries another epoch. */
-void truth_send(struct truth *truth, uint64_t now_ms, raft_id to, raft_term term, uint64_t stream,
-                const struct raft_entry *entries, size_t count);
-void truth_reply(struct truth *truth, raft_id from, uint64_t epoch, bool asks);
+/* Records that a replica has appended an entry after an entry of `previous_term`. */
+void invariants_append(struct invariants *invariants, uint64_t now_ms, raft_id id,
+                       const struct raft_entry *entry, raft_term previous_term);
 
-/* An entry that was appended once; its payload is borrowed until the end. */
-struct raft_entry truth_entry(const struct truth *truth, raft_index index, raft_term term);
+/* Records that the leader of `term` has sent entries to a follower. A retransmission is allowed
+ * only if `stream` is new, if the follower has requested it, or if the follower has lost its leader
+ * in the meantime, in which case its reply carries a new epoch. */
+void invariants_send(struct invariants *invariants, uint64_t now_ms, raft_id to, raft_term term,
+                     uint64_t stream, const struct raft_entry *entries, size_t count);
+void invariants_reply(struct invariants *invariants, raft_id from, uint64_t epoch,
+                      bool requests_append);
 
-/* A replica that is in term `known_in` knows that the entry is committed.  The first one to know
- * goes on from truth_commit_max without a gap. */
-void truth_commit(struct truth *truth, uint64_t now_ms, raft_id id, raft_index index,
-                  raft_term term, raft_term known_in);
-raft_index truth_commit_max(const struct truth *truth);
+/* Returns an entry that has been appended. Its payload is valid until the checker is closed. */
+struct raft_entry invariants_entry(const struct invariants *invariants, raft_index index,
+                                   raft_term term);
 
-/* The term of the committed entry, if a leader of a term before `limit` committed it; else 0.  A
- * later leader must have it. */
-raft_term truth_committed_before(const struct truth *truth, raft_index index, raft_term limit);
+/* Records that a replica in term `known_in` has learned that an entry is committed. A new commit
+ * must directly follow the highest recorded one. */
+void invariants_commit(struct invariants *invariants, uint64_t now_ms, raft_id id, raft_index index,
+                       raft_term term, raft_term known_in);
+raft_index invariants_commit_max(const struct invariants *invariants);
 
-/* What was committed at that time. */
-raft_index truth_commit_at(const struct truth *truth, uint64_t time_ms);
+/* Returns the term of the entry if a leader of a term before `limit` committed it, and 0
+ * otherwise. */
+raft_term invariants_committed_before(const struct invariants *invariants, raft_index index,
+                                      raft_term limit);
 
-/* A replica has applied the entry, and has the state `hash` now. */
-void truth_apply(struct truth *truth, uint64_t now_ms, raft_id id, raft_index index, raft_term term,
-                 uint64_t hash);
+/* Returns the commit index at the given time. */
+raft_index invariants_commit_at(const struct invariants *invariants, uint64_t time_ms);
 
-/* `process` tells incarnations of the replica apart: a leader that restarts leads no more. */
-void truth_lead(struct truth *truth, uint64_t now_ms, raft_id id, uint64_t process, raft_term term);
+/* Records that a replica has applied an entry and reached the state `hash`. */
+void invariants_apply(struct invariants *invariants, uint64_t now_ms, raft_id id, raft_index index,
+                      raft_term term, uint64_t hash);
+
+/* Records the leader of a term. `process` distinguishes incarnations of a replica, because a leader
+ * that restarts must not resume its term. */
+void invariants_lead(struct invariants *invariants, uint64_t now_ms, raft_id id, uint64_t process,
+                     raft_term term);

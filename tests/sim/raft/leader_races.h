@@ -1,13 +1,13 @@
 #pragma once
 
-/* Two leaders that follow each other so closely that the earlier one might still count on what its
- * followers have promised, or a later one on a vote that a crash has erased.  Faults drawn one by
- * one seldom meet in the same fraction of a second. */
+/* Provokes elections in quick succession, so that the old leader may still rely on its lease, or a
+ * new leader on a vote that a crash has erased. Independent random faults rarely coincide closely
+ * enough to cause these races. */
 
 #include "tests/sim/raft/cluster.h"
 #include "common/base/prng.h"
 
-/* The group has a leader.  Some stores may be cut off or down afterwards.  Reads are numbered from
- * `reads` + 1; returns the last number. */
-uint64_t rivals_try(struct cluster *cluster, struct nk_prng *prng, size_t group, raft_id leader,
-                    uint64_t reads);
+/* Runs one race against the group's current leader. Stores may remain partitioned or down
+ * afterward. Reads get IDs starting at `reads` + 1, and the last ID is returned. */
+uint64_t leader_race_run(struct cluster *cluster, struct nk_prng *prng, size_t group,
+                         raft_id leader, uint64_t reads);

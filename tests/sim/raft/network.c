@@ -11,7 +11,9 @@
 
 #define STALL_MS_MAX    ((uint64_t)600)
 #define COPIES_MAX      ((size_t)2)
-#define READY_ITEMS_MAX (4 * NETWORK_STORES_MAX) /* more than one call of liveness can return */
+
+/* This exceeds the number of events or messages that one liveness call can return. */
+#define READY_ITEMS_MAX (4 * NETWORK_STORES_MAX)
 
 struct item {
     enum { ITEM_HEARTBEAT, ITEM_HEARTBEAT_REPLY, ITEM_MESSAGE } type;
@@ -28,53 +30,87 @@ struct items {
     size_t capacity;
 };
 
-/* One copy of a frame on its way. */
+/* One copy of a frame in flight. */
 struct arrival {
-    struct nk_heap_node by_time; /* order: ms */
+    /* Ordered by the arrival time in milliseconds. */
+    struct nk_heap_node by_time;
     struct frame *frame;
-    struct arrival *next; /* in the inbox */
+
+    /* The next copy in the receiver's inbox. */
+    struct arrival *next;
 };
 
 struct frame {
     size_t from;
     size_t to;
-    uint64_t process; /* that sent it */
-    uint64_t place;   /* among all frames of this process to `to`, from 1; 0 if express */
+
+    /* The process that sent the frame. */
+    uint64_t process;
+
+    /* Numbers the sender's frames to this receiver, starting at 1. It is 0 for an express frame. */
+    uint64_t sequence;
     struct liveness_header header;
     struct items items;
-    size_t copies; /* under way or in an inbox */
+
+    /* The number of copies that are in flight or in an inbox. */
+    size_t copies;
     struct arrival arrivals[COPIES_MAX];
     struct frame *next_spare;
 };
 
-/* What a store knows of another one; all but the first two only for the checks. */
+/* A store's state for one peer. All fields after `frame_due` exist only for the checks. */
 struct link {
     struct items outbox;
     bool frame_due;
 
-    uint64_t heard_ms;
-    uint64_t sent;       /* frames of this process */
-    uint64_t sent_begun; /* ... when the last stream began here */
-    uint64_t lost;       /* place of the last one that was not processed there */
-    uint64_t taken;      /* place of the last frame that was processed here */
-    uint64_t taken_process;
-    bool begun; /* a stream has begun since */
+    uint64_t received_ms;
+
+    /* The number of frames that this process has sent. */
+    uint64_t sent;
+
+    /* The value of `sent` when the last stream began on this side. */
+    uint64_t sent_begun;
+
+    /* The sequence number of the last frame that the peer did not process. */
+    uint64_t lost;
+
+    /* The sequence number of the last frame that this store processed. */
+    uint64_t processed;
+    uint64_t processed_process;
+
+    /* Whether a stream has begun since that frame. */
+    bool begun;
 };
 
 struct store {
-    struct liveness *liveness;       /* NULL: down */
-    uint64_t process;                /* unique in the network */
-    struct liveness_options options; /* of the last start */
+    /* NULL while the store is down. */
+    struct liveness *liveness;
+
+    /* Identifies the process within the network. */
+    uint64_t process;
+
+    /* The options of the latest start. */
+    struct liveness_options options;
     uint64_t clock_permille;
-    uint64_t clock_start_ms; /* what the clock showed at the start */
-    uint64_t start_ms;       /* time of the network then */
-    uint64_t wake_ms;        /* time of the network; its next turn */
+
+    /* The store's clock reading at startup. */
+    uint64_t clock_start_ms;
+
+    /* The network time at startup. */
+    uint64_t start_ms;
+
+    /* The network time of the next iteration. */
+    uint64_t wake_ms;
     uint64_t paused_from_ms;
     uint64_t paused_until_ms;
-    uint64_t stood_ms; /* how long the clock had stood still before that pause; see stood_ms() */
+
+    /* The value of clock_stopped_ms() before the latest pause. */
+    uint64_t clock_stopped_ms;
     struct arrival *inbox;
     struct arrival **inbox_tail;
-    struct items local; /* messages among its own replicas */
+
+    /* Messages between replicas on this store. */
+    struct items local;
     struct link links[NETWORK_STORES_MAX];
 };
 
@@ -84,40 +120,45 @@ struct network {
     struct nk_prng prng;
     uint64_t now_ms;
     uint64_t processes;
-    struct nk_heap under_way;
-    struct frame *spare; /* used again with the memory of their items */
+    struct nk_heap in_flight;
+
+    /* A free list of frames, which keep their item arrays. */
+    struct frame *spare;
     struct store stores[NETWORK_STORES_MAX];
     bool cut[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
-    uint64_t clear_ms[NETWORK_STORES_MAX][NETWORK_STORES_MAX]; /* frames sent now come no earlier */
+
+    /* The earliest arrival time of a frame that is sent now. */
+    uint64_t clear_ms[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
     bool lose_next[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
     uint64_t delay_ms[NETWORK_STORES_MAX][NETWORK_STORES_MAX];
     char violation[160];
 };
 
-static void carry_out(struct network *network, size_t at, const struct liveness_ready *ready);
-static void turn(struct network *network, size_t at);
+static void process_ready(struct network *network, size_t at, const struct liveness_ready *ready);
+static void run_iteration(struct network *network, size_t at);
 static void send_frame(struct network *network, size_t from, size_t to);
-static void drop(struct network *network, struct frame *frame);
+static void drop_copy(struct network *network, struct frame *frame);
 static void free_items(struct network *network, struct items *items);
 static struct frame *new_frame(struct network *network);
 static void free_copy(struct network *network, struct frame *frame);
 
 /* ---- Time ---- */
 
-/* P6: the clock runs while the machine is suspended, so this is 0. */
-static uint64_t stood_ms(const struct network *network, const struct store *store)
+/* Returns how long the store's clock has been stopped. This is 0 unless the bug is injected,
+ * because the monotonic clock must keep running while the machine is suspended. */
+static uint64_t clock_stopped_ms(const struct network *network, const struct store *store)
 {
     if (!NK_BUG_INJECTED(clock_stops_in_suspend)) {
         return 0;
     }
-    return store->stood_ms + nk_min_u64(network->now_ms, store->paused_until_ms) -
+    return store->clock_stopped_ms + nk_min_u64(network->now_ms, store->paused_until_ms) -
            store->paused_from_ms;
 }
 
 uint64_t network_clock_ms(const struct network *network, uint64_t store)
 {
     const struct store *s = &network->stores[store - 1];
-    uint64_t ran_ms = network->now_ms - s->start_ms - stood_ms(network, s);
+    uint64_t ran_ms = network->now_ms - s->start_ms - clock_stopped_ms(network, s);
     return s->clock_start_ms + ran_ms * s->clock_permille / 1000;
 }
 
@@ -128,20 +169,20 @@ uint64_t network_time_of(const struct network *network, uint64_t store, uint64_t
         return s->start_ms;
     }
     uint64_t span_ms = clock_ms - s->clock_start_ms;
-    return s->start_ms + stood_ms(network, s) +
+    return s->start_ms + clock_stopped_ms(network, s) +
            (span_ms * 1000 + s->clock_permille - 1) / s->clock_permille;
 }
 
-static void deliver(struct network *network)
+static void deliver_arrivals(struct network *network)
 {
     struct nk_heap_node *first;
-    while ((first = nk_heap_peek(&network->under_way)) != NULL && first->order <= network->now_ms) {
-        nk_heap_remove(&network->under_way, first);
+    while ((first = nk_heap_peek(&network->in_flight)) != NULL && first->order <= network->now_ms) {
+        nk_heap_remove(&network->in_flight, first);
         struct arrival *arrival = NK_CONTAINER_OF(first, struct arrival, by_time);
         struct frame *frame = arrival->frame;
         struct store *to = &network->stores[frame->to];
         if (network->cut[frame->from][frame->to] || to->liveness == NULL) {
-            drop(network, frame);
+            drop_copy(network, frame);
             continue;
         }
         arrival->next = NULL;
@@ -150,7 +191,7 @@ static void deliver(struct network *network)
     }
 }
 
-/* When the store has something to do; UINT64_MAX: never. */
+/* Returns the time of the store's next iteration, or UINT64_MAX if the store is down. */
 static uint64_t due_ms(const struct store *store)
 {
     if (store->liveness == NULL) {
@@ -163,25 +204,25 @@ void network_advance(struct network *network, uint64_t span_ms)
 {
     uint64_t until_ms = network->now_ms + span_ms;
     while (network->now_ms < until_ms) {
-        deliver(network);
+        deliver_arrivals(network);
         uint64_t next_ms = until_ms;
         for (size_t at = 0; at < network->options.store_count; at++) {
             uint64_t store_ms = due_ms(&network->stores[at]);
             if (store_ms <= network->now_ms) {
-                turn(network, at);
+                run_iteration(network, at);
                 store_ms = due_ms(&network->stores[at]);
             }
             next_ms = nk_min_u64(next_ms, store_ms);
         }
-        const struct nk_heap_node *first = nk_heap_peek(&network->under_way);
+        const struct nk_heap_node *first = nk_heap_peek(&network->in_flight);
         next_ms = first != NULL ? nk_min_u64(next_ms, first->order) : next_ms;
         network->now_ms = nk_max_u64(next_ms, network->now_ms + 1);
     }
 }
 
-/* ---- A store's turn ---- */
+/* ---- Event loop ---- */
 
-static void violate(struct network *network, const char *what, const struct frame *frame)
+static void record_violation(struct network *network, const char *what, const struct frame *frame)
 {
     if (network->violation[0] == '\0') {
         (void)snprintf(network->violation, sizeof network->violation, "%llu ms, %zu>%zu: %s",
@@ -193,18 +234,18 @@ static void violate(struct network *network, const char *what, const struct fram
 static void check_order(struct network *network, const struct frame *frame)
 {
     struct link *link = &network->stores[frame->to].links[frame->from];
-    bool same = frame->process == link->taken_process;
-    if (same && frame->place <= link->taken) {
-        violate(network, "a frame was processed twice or out of order", frame);
-    } else if (!link->begun && !(same && frame->place == link->taken + 1)) {
-        violate(network, "a frame is missing and no stream has begun", frame);
+    bool same = frame->process == link->processed_process;
+    if (same && frame->sequence <= link->processed) {
+        record_violation(network, "a frame was processed twice or out of order", frame);
+    } else if (!link->begun && !(same && frame->sequence == link->processed + 1)) {
+        record_violation(network, "a frame was skipped without starting a new stream", frame);
     }
-    link->taken = frame->place;
-    link->taken_process = frame->process;
+    link->processed = frame->sequence;
+    link->processed_process = frame->process;
     link->begun = false;
 }
 
-static void trace_frame(struct network *network, const struct frame *frame, const char *fate)
+static void trace_frame(struct network *network, const struct frame *frame, const char *suffix)
 {
     if (network->options.trace == NULL || !network->options.trace_frames) {
         return;
@@ -234,7 +275,7 @@ static void trace_frame(struct network *network, const struct frame *frame, cons
         }
     }
     nk_text_add(&text, frame->items.count == 0 ? " nothing" : "");
-    nk_text_add(&text, fate);
+    nk_text_add(&text, suffix);
     network_trace(network, line);
 }
 
@@ -254,7 +295,7 @@ static void process_local(struct network *network, size_t at)
     free_items(network, &items);
 }
 
-static void carry_out_event(struct network *network, size_t at, const struct liveness_event *event)
+static void process_event(struct network *network, size_t at, const struct liveness_event *event)
 {
     static const char *const names[] = {
         [LIVENESS_SUPPORT_GIVEN_ENDED] = "no longer supports",
@@ -275,7 +316,7 @@ static void carry_out_event(struct network *network, size_t at, const struct liv
     network->host.event(network->host.ctx, at + 1, event);
 }
 
-/* Sends a frame that is not held up by a stall, and so overtakes the stream (L7). */
+/* Sends an express frame, which ignores stalls and can therefore overtake the stream. */
 static void send_express(struct network *network, size_t from, size_t to, const struct item *item)
 {
     const struct network_options *options = &network->options;
@@ -286,7 +327,7 @@ static void send_express(struct network *network, size_t from, size_t to, const 
     frame->from = from;
     frame->to = to;
     frame->process = network->stores[from].process;
-    frame->place = 0;
+    frame->sequence = 0;
     frame->copies = 1;
     frame->header = liveness_express_header(network->stores[from].liveness, to + 1);
     append_item(&frame->items, item);
@@ -294,11 +335,11 @@ static void send_express(struct network *network, size_t from, size_t to, const 
     frame->arrivals[0].by_time.order =
         network->now_ms + network->delay_ms[from][to] +
         nk_prng_between(&network->prng, options->delay_ms_min, options->delay_ms_max);
-    nk_heap_push(&network->under_way, &frame->arrivals[0].by_time);
+    nk_heap_push(&network->in_flight, &frame->arrivals[0].by_time);
 }
 
-static void carry_out_message(struct network *network, size_t at,
-                              const struct liveness_message *message)
+static void queue_liveness_message(struct network *network, size_t at,
+                                   const struct liveness_message *message)
 {
     size_t to = (size_t)message->store - 1;
     if (message->type == LIVENESS_MESSAGE_EMPTY) {
@@ -327,8 +368,9 @@ static void carry_out_message(struct network *network, size_t at,
     append_item(&network->stores[at].links[to].outbox, &item);
 }
 
-/* The host may ask liveness for more meanwhile, so this works on a copy. */
-static void carry_out(struct network *network, size_t at, const struct liveness_ready *ready)
+/* Processes a copy of the ready, because the host's callbacks may call the liveness library
+ * again. */
+static void process_ready(struct network *network, size_t at, const struct liveness_ready *ready)
 {
     struct liveness_event events[READY_ITEMS_MAX];
     struct liveness_message messages[READY_ITEMS_MAX];
@@ -343,10 +385,10 @@ static void carry_out(struct network *network, size_t at, const struct liveness_
         messages[i] = ready->messages[i];
     }
     for (size_t i = 0; i < event_count; i++) {
-        carry_out_event(network, at, &events[i]);
+        process_event(network, at, &events[i]);
     }
     for (size_t i = 0; i < message_count; i++) {
-        carry_out_message(network, at, &messages[i]);
+        queue_liveness_message(network, at, &messages[i]);
     }
 }
 
@@ -358,11 +400,11 @@ static void process_item(struct network *network, size_t at, size_t from, const 
     switch (item->type) {
     case ITEM_HEARTBEAT:
         liveness_receive_heartbeat(liveness, from + 1, &item->u.heartbeat, now_ms, &ready);
-        carry_out(network, at, &ready);
+        process_ready(network, at, &ready);
         break;
     case ITEM_HEARTBEAT_REPLY:
         liveness_receive_heartbeat_reply(liveness, from + 1, &item->u.reply, now_ms, &ready);
-        carry_out(network, at, &ready);
+        process_ready(network, at, &ready);
         network->host.answered(network->host.ctx, at + 1, from + 1);
         break;
     case ITEM_MESSAGE:
@@ -375,20 +417,20 @@ static void process_frame(struct network *network, struct frame *frame)
 {
     struct store *store = &network->stores[frame->to];
     struct liveness_ready ready;
-    store->links[frame->from].heard_ms = network->now_ms;
+    store->links[frame->from].received_ms = network->now_ms;
     uint64_t now_ms = network_clock_ms(network, frame->to + 1);
-    if (frame->place == 0) {
+    if (frame->sequence == 0) {
         if (liveness_receive_express(store->liveness, &frame->header, now_ms)) {
             process_item(network, frame->to, frame->from, &frame->items.list[0]);
         }
         free_copy(network, frame);
         return;
     }
-    bool taken = liveness_receive(store->liveness, &frame->header, now_ms, &ready);
-    carry_out(network, frame->to, &ready);
-    if (!taken) {
+    bool processed = liveness_receive(store->liveness, &frame->header, now_ms, &ready);
+    process_ready(network, frame->to, &ready);
+    if (!processed) {
         trace_frame(network, frame, " (refused)");
-        drop(network, frame);
+        drop_copy(network, frame);
         return;
     }
     check_order(network, frame);
@@ -398,8 +440,9 @@ static void process_frame(struct network *network, struct frame *frame)
     free_copy(network, frame);
 }
 
-/* The messages that have come, then a tick, then one frame to each peer. */
-static void turn(struct network *network, size_t at)
+/* Runs one event loop iteration, which processes the received frames, ticks, and sends at most one
+ * frame to each peer. */
+static void run_iteration(struct network *network, size_t at)
 {
     struct store *store = &network->stores[at];
     while (store->inbox != NULL) {
@@ -413,7 +456,7 @@ static void turn(struct network *network, size_t at)
     if (now_ms >= liveness_next_tick_ms(store->liveness)) {
         struct liveness_ready ready;
         liveness_tick(store->liveness, now_ms, false, &ready);
-        carry_out(network, at, &ready);
+        process_ready(network, at, &ready);
     }
     uint64_t next_ms = network->host.turn(network->host.ctx, at + 1, now_ms);
     next_ms = store->local.count > 0 ? now_ms : next_ms;
@@ -426,7 +469,7 @@ static void turn(struct network *network, size_t at)
     }
 }
 
-/* ---- Frames under way ---- */
+/* ---- Frames in flight ---- */
 
 static void release_items(struct network *network, struct items *items)
 {
@@ -465,15 +508,16 @@ static void free_copy(struct network *network, struct frame *frame)
     }
 }
 
-/* A copy has no effect.  That is a loss, if no other copy had one before. */
-static void drop(struct network *network, struct frame *frame)
+/* Drops one copy of a frame. The frame counts as lost unless another copy was processed earlier. */
+static void drop_copy(struct network *network, struct frame *frame)
 {
     struct store *from = &network->stores[frame->from];
-    const struct link *there = &network->stores[frame->to].links[frame->from];
-    bool came_before = there->taken_process == frame->process && there->taken >= frame->place;
-    if (from->process == frame->process && !came_before) {
+    const struct link *receiver = &network->stores[frame->to].links[frame->from];
+    bool already_processed =
+        receiver->processed_process == frame->process && receiver->processed >= frame->sequence;
+    if (from->process == frame->process && !already_processed) {
         struct link *link = &from->links[frame->to];
-        link->lost = nk_max_u64(link->lost, frame->place);
+        link->lost = nk_max_u64(link->lost, frame->sequence);
     }
     free_copy(network, frame);
 }
@@ -487,7 +531,7 @@ static void send_frame(struct network *network, size_t from, size_t to)
     frame->from = from;
     frame->to = to;
     frame->process = store->process;
-    frame->place = ++link->sent;
+    frame->sequence = ++link->sent;
     frame->copies = 1;
     if (liveness_send(store->liveness, to + 1, &frame->header)) {
         struct items empty = frame->items;
@@ -502,7 +546,7 @@ static void send_frame(struct network *network, size_t from, size_t to)
     network->lose_next[from][to] = false;
     trace_frame(network, frame, lost ? " (lost)" : "");
     if (lost) {
-        drop(network, frame);
+        drop_copy(network, frame);
         return;
     }
     if (nk_prng_chance(&network->prng, options->stall_per_million)) {
@@ -518,7 +562,7 @@ static void send_frame(struct network *network, size_t from, size_t to)
             nk_prng_between(&network->prng, options->delay_ms_min, options->delay_ms_max);
         arrival->by_time.order = nk_max_u64(network->now_ms + delay_ms, *clear_ms);
         *clear_ms = options->in_order ? arrival->by_time.order : *clear_ms;
-        nk_heap_push(&network->under_way, &arrival->by_time);
+        nk_heap_push(&network->in_flight, &arrival->by_time);
     }
 }
 
@@ -536,7 +580,7 @@ void network_ask(struct network *network, uint64_t store, uint64_t peer)
 {
     struct liveness_ready ready;
     liveness_ask(network_liveness(network, store), peer, network_clock_ms(network, store), &ready);
-    carry_out(network, (size_t)store - 1, &ready);
+    process_ready(network, (size_t)store - 1, &ready);
     network_wake(network, store);
 }
 
@@ -560,22 +604,25 @@ void network_start(struct network *network, uint64_t store)
     NK_ASSERT(s->liveness == NULL);
     s->options.store = store;
     s->options.incarnation++;
-    s->options.support_ms_last = s->options.support_ms; /* 0 at the first start */
+
+    /* This is 0 at the first start. */
+    s->options.support_ms_last = s->options.support_ms;
     draw_settings(network, &s->options);
     s->process = ++network->processes;
     s->start_ms = network->now_ms;
     s->clock_start_ms = network->now_ms;
     if (network->options.drift_permille > 0) {
-        s->clock_start_ms = nk_prng_below(&network->prng, 1000000); /* the machine restarted, too */
+        /* The machine has rebooted, so its monotonic clock has a new origin. */
+        s->clock_start_ms = nk_prng_below(&network->prng, 1000000);
     }
     s->wake_ms = network->now_ms;
     s->paused_from_ms = network->now_ms;
     s->paused_until_ms = network->now_ms;
-    s->stood_ms = 0;
+    s->clock_stopped_ms = 0;
     s->inbox_tail = &s->inbox;
     liveness_open(&s->options, s->clock_start_ms, &s->liveness);
     for (uint64_t i = 1; i <= network->options.store_count; i++) {
-        s->links[i - 1] = (struct link){.begun = true, .heard_ms = network->now_ms};
+        s->links[i - 1] = (struct link){.begun = true, .received_ms = network->now_ms};
         if (i != store) {
             liveness_add_peer(s->liveness, i);
         }
@@ -590,7 +637,7 @@ void network_crash(struct network *network, uint64_t store)
     while (s->inbox != NULL) {
         struct arrival *arrival = s->inbox;
         s->inbox = arrival->next;
-        drop(network, arrival->frame);
+        drop_copy(network, arrival->frame);
     }
     free_items(network, &s->local);
     for (size_t i = 0; i < network->options.store_count; i++) {
@@ -602,7 +649,7 @@ void network_crash(struct network *network, uint64_t store)
 void network_pause(struct network *network, uint64_t store, uint64_t span_ms)
 {
     struct store *s = &network->stores[store - 1];
-    s->stood_ms = stood_ms(network, s);
+    s->clock_stopped_ms = clock_stopped_ms(network, s);
     s->paused_from_ms = network->now_ms;
     s->paused_until_ms = network->now_ms + span_ms;
 }
@@ -624,7 +671,7 @@ const struct liveness_options *network_settings(const struct network *network, u
 
 uint64_t network_heard_ms(const struct network *network, uint64_t store, uint64_t from)
 {
-    return network->stores[store - 1].links[from - 1].heard_ms;
+    return network->stores[store - 1].links[from - 1].received_ms;
 }
 
 /* ---- The network ---- */
@@ -642,7 +689,7 @@ struct network *network_open(const struct network_options *options, const struct
     network->options = *options;
     network->host = *host;
     nk_prng_init(&network->prng, options->seed);
-    nk_heap_init(&network->under_way);
+    nk_heap_init(&network->in_flight);
     for (uint64_t store = 1; store <= options->store_count; store++) {
         network->stores[store - 1].clock_permille = nk_prng_between(
             &network->prng, 1000 - options->drift_permille, 1000 + options->drift_permille);
@@ -658,8 +705,8 @@ void network_close(struct network **network)
         network_crash(n, store);
     }
     struct nk_heap_node *first;
-    while ((first = nk_heap_peek(&n->under_way)) != NULL) {
-        nk_heap_remove(&n->under_way, first);
+    while ((first = nk_heap_peek(&n->in_flight)) != NULL) {
+        nk_heap_remove(&n->in_flight, first);
         struct arrival *arrival = NK_CONTAINER_OF(first, struct arrival, by_time);
         free_copy(n, arrival->frame);
     }
@@ -669,7 +716,7 @@ void network_close(struct network **network)
         nk_free(frame->items.list);
         nk_free(frame);
     }
-    nk_heap_deinit(&n->under_way);
+    nk_heap_deinit(&n->in_flight);
     nk_free(n);
     *network = NULL;
 }
@@ -693,9 +740,9 @@ void network_trace_frames(struct network *network, bool on)
 
 void network_calm(struct network *network)
 {
-    struct network_options calm = network_options_calm(0, 0);
-    network->options.delay_ms_min = calm.delay_ms_min;
-    network->options.delay_ms_max = calm.delay_ms_max;
+    struct network_options defaults = network_options_calm(0, 0);
+    network->options.delay_ms_min = defaults.delay_ms_min;
+    network->options.delay_ms_max = defaults.delay_ms_max;
     network->options.drop_per_million = 0;
     network->options.duplicate_per_million = 0;
     network->options.stall_per_million = 0;

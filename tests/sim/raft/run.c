@@ -10,11 +10,17 @@
 #include "tests/sim/raft/single_fault.h"
 
 #define ROUNDS_MIN     15
-#define ROUNDS_MAX     45 /* most seeds: twice as many short runs find more than long ones do */
+
+/* Most seeds use this limit, because many short runs find more bugs than a few long ones. */
+#define ROUNDS_MAX     45
 #define ROUNDS_LONG    150
-#define BURST_MS       ((uint64_t)20)    /* between actions of a burst, at most */
-#define PAUSE_MS       ((uint64_t)400)   /* between others */
-#define SETTLE_MS      ((uint64_t)60000) /* bounds a hang: usually it takes a second or two */
+
+/* The maximum time between two actions, within a burst and otherwise. */
+#define BURST_MS       ((uint64_t)20)
+#define PAUSE_MS       ((uint64_t)400)
+
+/* This timeout only detects a hang. Convergence usually takes a second or two. */
+#define SETTLE_MS      ((uint64_t)60000)
 #define SETTLE_STEP_MS ((uint64_t)100)
 #define IDLE_MS        ((uint64_t)3000)
 
@@ -24,7 +30,8 @@ enum action {
     ACTION_CRASH,
     ACTION_CRASH_LEADER,
     ACTION_RESTART,
-    ACTION_BOUNCE, /* a crash and a restart at once */
+    /* A crash followed by an immediate restart. */
+    ACTION_BOUNCE,
     ACTION_PAUSE,
     ACTION_ISOLATE,
     ACTION_ISOLATE_LEADER,
@@ -34,14 +41,14 @@ enum action {
     ACTION_HEAL,
     ACTION_LOSE_FRAME,
     ACTION_CAMPAIGN,
-    ACTION_RIVALS,
+    ACTION_LEADER_RACE,
     ACTION_TRANSFER,
     ACTION_CONFIGURE,
     ACTION_DISK_HOLD,
     ACTION_DISK_RELEASE,
     ACTION_CLOSE,
     ACTION_OPEN,
-    ACTION_DAMAGE,
+    ACTION_CORRUPT,
     ACTION_LOSE_LOG,
     ACTION_COUNT,
 };
@@ -52,25 +59,29 @@ struct run {
     struct nk_prng prng;
     size_t store_count;
     size_t group_count;
-    uint64_t weights[ACTION_COUNT]; /* how often each action is drawn */
+
+    /* The relative frequency of each action. */
+    uint64_t weights[ACTION_COUNT];
     uint64_t weight_sum;
     uint64_t proposals;
     uint64_t reads;
 };
 
-static void print(void *ctx, uint64_t now_ms, const char *line)
+static void print_trace_line(void *ctx, uint64_t now_ms, const char *line)
 {
     (void)ctx;
     (void)printf("%6llu %s\n", (unsigned long long)now_ms, line);
 }
 
-/* Each kind of fault is off in some seeds and wild in others. */
-static uint32_t strength(struct run *run, uint32_t max)
+/* Returns a fault intensity from 0 to `max`, so that each fault is absent in some seeds and severe
+ * in others. */
+static uint32_t draw_intensity(struct run *run, uint32_t max)
 {
     return (uint32_t)(max * nk_prng_below(&run->prng, 4) / 3);
 }
 
-/* What breaks is mended about as often, so that most of the time there is a leader. */
+/* Draws the action weights. Repairs are about as frequent as faults, so that a leader exists most
+ * of the time. */
 static void draw_weights(struct run *run)
 {
     uint64_t *weights = run->weights;
@@ -80,10 +91,10 @@ static void draw_weights(struct run *run)
     }
     weights[ACTION_PROPOSE] += 4;
     weights[ACTION_READ] += 2;
-    weights[ACTION_RIVALS] *= 3;
+    weights[ACTION_LEADER_RACE] *= 3;
     weights[ACTION_RESTART] += 2 * (weights[ACTION_CRASH] + weights[ACTION_CRASH_LEADER]);
     weights[ACTION_HEAL] += weights[ACTION_ISOLATE] + weights[ACTION_ISOLATE_LEADER] +
-                            weights[ACTION_CUT] + weights[ACTION_RIVALS];
+                            weights[ACTION_CUT] + weights[ACTION_LEADER_RACE];
     weights[ACTION_OPEN] += 2 * (weights[ACTION_CLOSE] + weights[ACTION_RESTART]);
     weights[ACTION_DISK_RELEASE] += 2 * weights[ACTION_DISK_HOLD];
     for (size_t i = 0; i < ACTION_COUNT; i++) {
@@ -101,25 +112,26 @@ static void run_open(struct run *run, uint64_t seed, bool with_trace)
     options.group_count = run->group_count;
     options.voter_count = nk_prng_between(&run->prng, 1, run->store_count);
     options.network.delay_ms_min = 1;
-    options.network.delay_ms_max = 1 + strength(run, 150);
+    options.network.delay_ms_max = 1 + draw_intensity(run, 150);
     options.network.in_order = nk_prng_below(&run->prng, 2) == 0;
-    options.network.drop_per_million = strength(run, 100000);
-    options.network.duplicate_per_million = strength(run, 100000);
-    options.network.stall_per_million = strength(run, 30000);
-    options.network.drift_permille = nk_prng_below(&run->prng, 8) > 0 ? strength(run, 40) : 300;
+    options.network.drop_per_million = draw_intensity(run, 100000);
+    options.network.duplicate_per_million = draw_intensity(run, 100000);
+    options.network.stall_per_million = draw_intensity(run, 30000);
+    options.network.drift_permille =
+        nk_prng_below(&run->prng, 8) > 0 ? draw_intensity(run, 40) : 300;
     options.network.settings_differ = nk_prng_below(&run->prng, 4) == 0;
     options.network.express = seed % 2 == 0;
-    options.network.trace = with_trace ? print : NULL;
+    options.network.trace = with_trace ? print_trace_line : NULL;
     options.disk_ms_min = 1;
-    options.disk_ms_max = 1 + strength(run, 120);
-    options.apply_ms_max = strength(run, 30);
-    options.pull_ms_max = strength(run, 600);
-    options.flush_per_million = strength(run, 300000);
-    options.late_per_million = strength(run, 600000);
+    options.disk_ms_max = 1 + draw_intensity(run, 120);
+    options.apply_ms_max = draw_intensity(run, 30);
+    options.pull_ms_max = draw_intensity(run, 600);
+    options.flush_per_million = draw_intensity(run, 300000);
+    options.late_per_million = draw_intensity(run, 600000);
     options.entries_per_append_max = (uint32_t)nk_prng_between(&run->prng, 1, 8);
     options.unapplied_bytes_max = (size_t)nk_prng_between(&run->prng, 1, 32) * 128;
     options.retained_bytes_max = (size_t)nk_prng_below(&run->prng, 4) * 512;
-    options.older_max = strength(run, 60);
+    options.older_max = draw_intensity(run, 60);
     options.trace_disks = true;
     options.deletes_removed = true;
     draw_weights(run);
@@ -127,7 +139,7 @@ static void run_open(struct run *run, uint64_t seed, bool with_trace)
     run->network = cluster_network(run->cluster);
 }
 
-/* ---- What happens ---- */
+/* ---- Actions ---- */
 
 static enum action draw_action(struct run *run)
 {
@@ -140,7 +152,7 @@ static enum action draw_action(struct run *run)
     return (enum action)action;
 }
 
-static void propose(struct run *run, raft_id leader)
+static void propose_entries(struct run *run, raft_id leader)
 {
     for (uint64_t i = nk_prng_between(&run->prng, 1, 5); i > 0; i--) {
         char text[24];
@@ -149,13 +161,13 @@ static void propose(struct run *run, raft_id leader)
     }
 }
 
-/* Any members, with at least one voter. */
-static void configure(struct run *run, size_t group, raft_id leader)
+/* Proposes a random configuration with at least one voter. */
+static void propose_configuration(struct run *run, size_t group, raft_id leader)
 {
     struct raft_configuration wanted = {0};
-    uint64_t sure = nk_prng_between(&run->prng, 1, run->store_count);
+    uint64_t forced_voter = nk_prng_between(&run->prng, 1, run->store_count);
     for (uint64_t store = 1; store <= run->store_count; store++) {
-        uint64_t drawn = store == sure ? 0 : nk_prng_below(&run->prng, 4);
+        uint64_t drawn = store == forced_voter ? 0 : nk_prng_below(&run->prng, 4);
         if (drawn < 3) {
             wanted.members[wanted.count++] = (struct raft_member){
                 .id = cluster_member_id(run->cluster, group, store),
@@ -167,8 +179,8 @@ static void configure(struct run *run, size_t group, raft_id leader)
     (void)cluster_configure(run->cluster, leader, &wanted);
 }
 
-/* All links of a store in one direction, for a different time each. */
-static void stall(struct run *run, uint64_t store)
+/* Stalls all inbound or all outbound links of a store, each for a random time. */
+static void stall_links(struct run *run, uint64_t store)
 {
     bool outward = nk_prng_below(&run->prng, 2) == 0;
     for (uint64_t other = 1; other <= run->store_count; other++) {
@@ -181,21 +193,21 @@ static void stall(struct run *run, uint64_t store)
 
 static void act_on_store(struct run *run, enum action action, uint64_t store)
 {
-    bool runs = network_liveness(run->network, store) != NULL;
+    bool running = network_liveness(run->network, store) != NULL;
     switch (action) {
     case ACTION_CRASH:
     case ACTION_CRASH_LEADER:
-        if (runs) {
+        if (running) {
             cluster_crash(run->cluster, store);
         }
         break;
     case ACTION_RESTART:
-        if (!runs) {
+        if (!running) {
             cluster_restart(run->cluster, store);
         }
         break;
     case ACTION_BOUNCE:
-        if (runs) {
+        if (running) {
             cluster_crash(run->cluster, store);
             cluster_restart(run->cluster, store);
         }
@@ -212,7 +224,7 @@ static void act_on_store(struct run *run, enum action action, uint64_t store)
         break;
     case ACTION_STALL:
     case ACTION_STALL_LEADER:
-        stall(run, store);
+        stall_links(run, store);
         break;
     case ACTION_LOSE_FRAME:
         network_lose_next(run->network, store, store % run->store_count + 1);
@@ -227,8 +239,8 @@ static void act_on_store(struct run *run, enum action action, uint64_t store)
     }
 }
 
-/* A leader that was replaced and does not know it must not answer. */
-static void read(struct run *run, size_t group, raft_id leader)
+/* Sends a read to a random replica first, because a deposed leader must not serve it. */
+static void start_read(struct run *run, size_t group, raft_id leader)
 {
     uint64_t store = nk_prng_between(&run->prng, 1, run->store_count);
     raft_id id = cluster_replica(run->cluster, group, store);
@@ -242,16 +254,17 @@ static void read(struct run *run, size_t group, raft_id leader)
 static void act_on_leader(struct run *run, enum action action, size_t group, raft_id leader)
 {
     if (action == ACTION_PROPOSE) {
-        propose(run, leader);
+        propose_entries(run, leader);
     } else if (action == ACTION_READ) {
-        read(run, group, leader);
-    } else if (action == ACTION_RIVALS) {
-        run->reads = rivals_try(run->cluster, &run->prng, group, leader, run->reads);
+        start_read(run, group, leader);
+    } else if (action == ACTION_LEADER_RACE) {
+        run->reads = leader_race_run(run->cluster, &run->prng, group, leader, run->reads);
     } else if (action == ACTION_TRANSFER) {
         uint64_t store = nk_prng_between(&run->prng, 1, run->store_count);
         (void)cluster_transfer(run->cluster, leader, cluster_replica(run->cluster, group, store));
     } else if (!cluster_has_damage(run->cluster, group)) {
-        configure(run, group, leader); /* else the last whole state machine might go */
+        /* A change during a repair could remove the last intact state machine. */
+        propose_configuration(run, group, leader);
     }
 }
 
@@ -267,14 +280,14 @@ static void act_on_replica(struct run *run, enum action action, raft_id id)
         if (nk_prng_below(&run->prng, 2) == 0) {
             cluster_open_replica(run->cluster, id);
         }
-    } else if (action == ACTION_DAMAGE && open && cluster_can_bear_loss(run->cluster, id)) {
+    } else if (action == ACTION_CORRUPT && open && cluster_can_bear_loss(run->cluster, id)) {
         cluster_damage(run->cluster, id);
     } else if (action == ACTION_LOSE_LOG && cluster_can_bear_loss(run->cluster, id)) {
         cluster_lose_log(run->cluster, id);
     }
 }
 
-static void act(struct run *run)
+static void perform_action(struct run *run)
 {
     enum action action = draw_action(run);
     uint64_t store = nk_prng_between(&run->prng, 1, run->store_count);
@@ -286,7 +299,7 @@ static void act(struct run *run)
     case ACTION_READ:
     case ACTION_TRANSFER:
     case ACTION_CONFIGURE:
-    case ACTION_RIVALS:
+    case ACTION_LEADER_RACE:
         if (leader != 0) {
             act_on_leader(run, action, group, leader);
         }
@@ -294,7 +307,7 @@ static void act(struct run *run)
     case ACTION_CAMPAIGN:
     case ACTION_CLOSE:
     case ACTION_OPEN:
-    case ACTION_DAMAGE:
+    case ACTION_CORRUPT:
     case ACTION_LOSE_LOG:
         if (id != 0 && network_liveness(run->network, store) != NULL) {
             act_on_replica(run, action, id);
@@ -325,9 +338,9 @@ static void change_link_delays(struct run *run)
     }
 }
 
-/* ---- The end ---- */
+/* ---- Recovery ---- */
 
-static void mend(struct run *run)
+static void stop_faults(struct run *run)
 {
     cluster_calm(run->cluster);
     network_heal(run->network);
@@ -335,7 +348,9 @@ static void mend(struct run *run)
         if (network_liveness(run->network, store) == NULL) {
             cluster_restart(run->cluster, store);
         }
-        network_pause(run->network, store, 0); /* ends one that lasts */
+
+        /* End any pause that is in progress. */
+        network_pause(run->network, store, 0);
         for (size_t group = 0; group < run->group_count; group++) {
             raft_id id = cluster_replica(run->cluster, group, store);
             if (id != 0 && !cluster_is_open(run->cluster, id)) {
@@ -345,7 +360,7 @@ static void mend(struct run *run)
     }
 }
 
-/* A member whose log was lost gets a successor on its store. */
+/* Replaces each member that has lost its log with a new member on the same store. */
 static void replace_lost(struct run *run, size_t group)
 {
     raft_id leader = cluster_leader(run->cluster, group);
@@ -366,8 +381,9 @@ static void replace_lost(struct run *run, size_t group)
     }
 }
 
-/* Whether each store has its member and no other replica. */
-static bool is_tidy(struct run *run, size_t group)
+/* Returns whether the group has exactly one replica per member. Prompts removed replicas to contact
+ * the leader. */
+static bool has_only_members(struct run *run, size_t group)
 {
     raft_id leader = cluster_leader(run->cluster, group);
     size_t members = leader != 0 ? cluster_configuration(run->cluster, leader)->count : SIZE_MAX;
@@ -382,7 +398,7 @@ static bool is_tidy(struct run *run, size_t group)
     return replicas == members;
 }
 
-static bool converge(struct run *run)
+static bool await_convergence(struct run *run)
 {
     bool all = false;
     for (uint64_t waited_ms = 0; !all && waited_ms < SETTLE_MS; waited_ms += SETTLE_STEP_MS) {
@@ -390,34 +406,34 @@ static bool converge(struct run *run)
         all = cluster_reads_open(run->cluster) == 0;
         for (size_t group = 0; group < run->group_count; group++) {
             replace_lost(run, group);
-            all = is_tidy(run, group) && all && cluster_converged(run->cluster, group);
+            all = has_only_members(run, group) && all && cluster_converged(run->cluster, group);
         }
     }
     return all;
 }
 
-static const char *settle(struct run *run)
+static const char *check_recovery(struct run *run)
 {
-    mend(run);
-    if (!converge(run)) {
-        return "a group has no leader, or a member stays behind";
+    stop_faults(run);
+    if (!await_convergence(run)) {
+        return "a group has no leader, or a member did not catch up";
     }
     for (size_t group = 0; group < run->group_count; group++) {
         if (cluster_leader(run->cluster, group) == 0) {
-            return "a replica leads that is no member";
+            return "a group was led by a replica that is not a member";
         }
-        propose(run, cluster_leader(run->cluster, group));
+        propose_entries(run, cluster_leader(run->cluster, group));
     }
-    if (!converge(run)) {
-        return "a group commits no more";
+    if (!await_convergence(run)) {
+        return "a group failed to commit new entries";
     }
     cluster_advance(run->cluster, 1000);
     uint64_t messages = cluster_trace_hash(run->cluster);
     cluster_advance(run->cluster, IDLE_MS);
-    return messages == cluster_trace_hash(run->cluster) ? NULL : "an idle group sends messages";
+    return messages == cluster_trace_hash(run->cluster) ? NULL : "an idle group sent messages";
 }
 
-/* For a reader of the trace: how it ended. */
+/* Adds the final state of every replica to the trace. */
 static void print_replicas(const struct run *run)
 {
     for (size_t i = 0; i < run->group_count * run->store_count; i++) {
@@ -429,7 +445,7 @@ static void print_replicas(const struct run *run)
             nk_text_add_u64(&text, id);
             nk_text_add(&text, ": ");
             cluster_describe(run->cluster, id, &text);
-            print(NULL, network_now_ms(run->network), memory);
+            print_trace_line(NULL, network_now_ms(run->network), memory);
         }
     }
 }
@@ -448,14 +464,14 @@ void consensus_run(uint64_t seed, bool trace, struct sim_result *out_result)
         }
         burst = nk_prng_below(&run.prng, 4) == 0 ? !burst : burst;
         cluster_advance(run.cluster, nk_prng_between(&run.prng, 1, burst ? BURST_MS : PAUSE_MS));
-        act(&run);
+        perform_action(&run);
         out_result->events++;
     }
-    const char *failure = cluster_violation(run.cluster) == NULL ? settle(&run) : NULL;
+    const char *failure = cluster_violation(run.cluster) == NULL ? check_recovery(&run) : NULL;
     out_result->check = failure != NULL ? "settle" : NULL;
-    bool well = failure == NULL && cluster_violation(run.cluster) == NULL;
-    if (well && nk_prng_below(&run.prng, 3) == 0) {
-        failure = single_fault_try(run.cluster, &run.prng);
+    bool passed = failure == NULL && cluster_violation(run.cluster) == NULL;
+    if (passed && nk_prng_below(&run.prng, 3) == 0) {
+        failure = single_fault_run(run.cluster, &run.prng);
         out_result->check = failure != NULL ? "single_fault" : NULL;
     }
     if (cluster_violation(run.cluster) != NULL) {

@@ -1,9 +1,10 @@
 #pragma once
 
-/* One run of whole Raft groups under faults drawn from a seed.
+/* Tier 1 runs Raft groups under random faults.
  *
- * While it lasts, the claims of truth.h and network.h hold.  When the faults end, each group gets a
- * leader that commits, and all members catch up; after that it is silent. */
+ * The properties in invariants.h and network.h must hold throughout. After the faults stop, every
+ * group must elect a leader and commit, all members must catch up, and the idle groups must stop
+ * sending messages. */
 
 #include <stdbool.h>
 

@@ -1,14 +1,17 @@
 #include "tests/sim/raft/single_fault.h"
 
 #define STEP_MS       ((uint64_t)10)
-#define DEATHS        ((uint64_t)4)
-#define DEATHS_MAX    ((uint64_t)20)
-#define FAILOVER_MS   ((uint64_t)1200) /* the mean; support may last 600 ms */
+#define CRASHES_MIN   ((uint64_t)4)
+#define CRASHES_MAX   ((uint64_t)20)
+
+/* The limit for the mean failover time. Support can last up to 600 ms. */
+#define FAILOVER_MS   ((uint64_t)1200)
 #define CUT_MS        ((uint64_t)3000)
 #define SLOW_DISKS_MS ((uint64_t)60000)
 #define RECOVERY_MS   ((uint64_t)2000)
 
-/* Until the group has committed more than before; a new leader does so by itself. */
+/* Runs until the commit index advances, which happens when a new leader commits its first entry.
+ * Returns the elapsed time. */
 static uint64_t wait_for_commit(struct cluster *cluster, uint64_t limit_ms)
 {
     raft_index before = cluster_commit_max(cluster, 0);
@@ -25,34 +28,34 @@ static uint64_t leader_store(const struct cluster *cluster)
     return cluster_store(cluster, cluster_leader(cluster, 0));
 }
 
-/* The mean, because now and then two candidates do meet, and in one run of 25,000 again and again:
- * a mean that is too high counts when it is that of many deaths. */
-static const char *leaders_die(struct cluster *cluster)
+/* Checks the mean failover time, because split votes do occur, and in about one run in 25,000 they
+ * occur repeatedly. A high mean counts as a failure only if it persists over many crashes. */
+static const char *check_failover_time(struct cluster *cluster)
 {
     uint64_t waited_ms = 0;
-    uint64_t deaths = 0;
+    uint64_t crashes = 0;
     cluster_disks(cluster, 2, 2);
-    while (deaths < DEATHS || (deaths < DEATHS_MAX && waited_ms > deaths * FAILOVER_MS)) {
+    while (crashes < CRASHES_MIN || (crashes < CRASHES_MAX && waited_ms > crashes * FAILOVER_MS)) {
         uint64_t store = leader_store(cluster);
         cluster_crash(cluster, store);
         waited_ms += wait_for_commit(cluster, CUT_MS);
         cluster_restart(cluster, store);
         cluster_advance(cluster, RECOVERY_MS);
-        deaths++;
+        crashes++;
     }
-    return waited_ms > deaths * FAILOVER_MS ? "elections take long after a leader's death" : NULL;
+    return waited_ms > crashes * FAILOVER_MS ? "the mean failover time is too high" : NULL;
 }
 
-static const char *leader_dies_on_slow_disks(struct cluster *cluster, struct nk_prng *prng)
+static const char *check_failover_on_slow_disks(struct cluster *cluster, struct nk_prng *prng)
 {
     cluster_disks(cluster, 1, (uint32_t)nk_prng_between(prng, 300, 3000));
     cluster_crash(cluster, leader_store(cluster));
     return wait_for_commit(cluster, SLOW_DISKS_MS) < SLOW_DISKS_MS
                ? NULL
-               : "no leader while syncs take longer than election timeouts";
+               : "no leader was elected while syncs took longer than the election timeout";
 }
 
-static const char *leader_is_cut_off(struct cluster *cluster, bool sends, bool receives)
+static const char *check_partitioned_leader(struct cluster *cluster, bool sends, bool receives)
 {
     struct network *network = cluster_network(cluster);
     uint64_t store = leader_store(cluster);
@@ -65,10 +68,10 @@ static const char *leader_is_cut_off(struct cluster *cluster, bool sends, bool r
         }
     }
     return wait_for_commit(cluster, CUT_MS) < CUT_MS ? NULL
-                                                     : "no new leader for one that is cut off";
+                                                     : "a partitioned leader was not replaced";
 }
 
-/* Every member follows the leader: nobody is left alone. */
+/* Returns whether every member recognizes the leader. */
 static bool all_follow(const struct cluster *cluster, raft_id leader)
 {
     const struct raft_configuration *configuration = cluster_configuration(cluster, leader);
@@ -81,7 +84,7 @@ static bool all_follow(const struct cluster *cluster, raft_id leader)
     return all;
 }
 
-static const char *follower_returns(struct cluster *cluster, struct nk_prng *prng)
+static const char *check_returning_follower(struct cluster *cluster, struct nk_prng *prng)
 {
     enum { RESTART, CUT, STALL } fault = (int)nk_prng_below(prng, 3);
     struct raft_status before;
@@ -104,15 +107,15 @@ static const char *follower_returns(struct cluster *cluster, struct nk_prng *prn
     network_heal(cluster_network(cluster));
     cluster_advance(cluster, RECOVERY_MS);
     cluster_status(cluster, leader, &after);
-    bool leads_on = after.role == RAFT_ROLE_LEADER && after.term == before.term;
-    if (!leads_on) {
-        return "a follower that returns deposes a healthy leader";
+    bool still_leader = after.role == RAFT_ROLE_LEADER && after.term == before.term;
+    if (!still_leader) {
+        return "a returning follower deposed a healthy leader";
     }
-    return all_follow(cluster, leader) ? NULL : "a follower does not find its leader again";
+    return all_follow(cluster, leader) ? NULL : "a returning follower did not rejoin its leader";
 }
 
-/* Whether the group goes on without any one of its stores. */
-static bool can_bear_a_fault(const struct cluster *cluster)
+/* Returns whether the group can tolerate the failure of any one store. */
+static bool tolerates_one_failure(const struct cluster *cluster)
 {
     const struct raft_configuration *configuration =
         cluster_configuration(cluster, cluster_leader(cluster, 0));
@@ -123,25 +126,25 @@ static bool can_bear_a_fault(const struct cluster *cluster)
     return voters >= 3;
 }
 
-const char *single_fault_try(struct cluster *cluster, struct nk_prng *prng)
+const char *single_fault_run(struct cluster *cluster, struct nk_prng *prng)
 {
-    if (!can_bear_a_fault(cluster)) {
+    if (!tolerates_one_failure(cluster)) {
         return NULL;
     }
-    const char *failure = follower_returns(cluster, prng);
+    const char *failure = check_returning_follower(cluster, prng);
     if (failure != NULL) {
         return failure;
     }
     switch (nk_prng_below(prng, 6)) {
     case 0:
-        return leader_is_cut_off(cluster, true, false);
+        return check_partitioned_leader(cluster, true, false);
     case 1:
-        return leader_is_cut_off(cluster, false, true);
+        return check_partitioned_leader(cluster, false, true);
     case 2:
-        return leader_is_cut_off(cluster, false, false);
+        return check_partitioned_leader(cluster, false, false);
     case 3:
-        return leader_dies_on_slow_disks(cluster, prng);
+        return check_failover_on_slow_disks(cluster, prng);
     default:
-        return leaders_die(cluster);
+        return check_failover_time(cluster);
     }
 }

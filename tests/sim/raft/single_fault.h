@@ -1,17 +1,15 @@
 #pragma once
 
-/* What one fault may do to a healthy group.
+/* Checks that a single fault has a bounded effect on a healthy group.
  *
- *   the leader's process dies, or its store cannot send, or not receive, or neither:
- *                another replica leads and commits soon, although the fault lasts
- *   a follower was cut off, hears from its leader late, or its process restarts:
- *                the leader leads on in the same term, and the follower finds it
- *   all disks are slow, and the leader dies:
- *                another replica leads at last, however long a sync takes */
+ * If the leader crashes or is partitioned in either direction, another replica must soon be elected
+ * and commit, even though the fault persists. If a follower is partitioned, delayed or restarted,
+ * the leader must keep its term and the follower must rejoin it. If the leader crashes while all
+ * disks are slow, a new leader must eventually be elected, however long a sync takes. */
 
 #include "tests/sim/raft/cluster.h"
 #include "common/base/prng.h"
 
-/* Tries some of that on group 0, which must have settled.  Returns the claim that failed; NULL:
- * none. */
-const char *single_fault_try(struct cluster *cluster, struct nk_prng *prng);
+/* Injects some of these faults into group 0, which must have converged. Returns a description of
+ * the failure, or NULL on success. */
+const char *single_fault_run(struct cluster *cluster, struct nk_prng *prng);

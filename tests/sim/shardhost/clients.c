@@ -1,8 +1,8 @@
-/* Clients that talk to the shardhosts directly, and what they saw.
+/* Clients that send requests directly to the shardhosts and record their histories.
  *
- * A client carries out one operation at a time.  It asks the node that led last, goes on to the one
- * that an answer names, and asks another one when no answer comes.  A write without an idempotency
- * key is never sent again when it may have happened. */
+ * A client runs one operation at a time. It contacts the last known leader, follows redirects, and
+ * tries another node after a timeout. A write without an idempotency key is never resent if it may
+ * have taken effect. */
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -14,27 +14,39 @@
 #include "tests/sim/shardhost/hosts.h"
 #include "tests/sim/cluster/workload/workload.h"
 
-#define CLIENTS         6
-#define KEYS            9
-#define THINK_US_MAX    (60 * NK_US_PER_MS)
-#define PATIENCE_MS_MAX 1500
-#define CALM_AFTER_US   (2 * NK_US_PER_SEC) /* after the last fault each request is served */
-#define ORDERS_A_US     8 /* operations that can begin or end in one microsecond */
+#define CLIENTS           6
+#define KEYS              9
+#define THINK_US_MAX      (60 * NK_US_PER_MS)
+#define TIMEOUT_MS_MAX    1500
+
+/* Every request that is sent this long after the last fault must be served. */
+#define CALM_AFTER_US     (2 * NK_US_PER_SEC)
+
+/* The number of logical timestamps per microsecond. */
+#define TIMESTAMPS_PER_US 8
 
 struct hosts_client {
     struct hosts *hosts;
     size_t number;
-    struct hosts_event next;    /* the next attempt or operation */
-    struct hosts_event timeout; /* no answer has come */
-    bool busy;                  /* with an operation */
+
+    /* Starts the next attempt or operation. */
+    struct hosts_event next;
+    struct hosts_event timeout;
+    bool busy;
     struct request request;
     struct history_op op;
-    bool uncertain;   /* an attempt may have had an effect */
-    uint64_t attempt; /* id of the last one; 0: its answer has come or is not waited for */
-    size_t host;      /* whom it asks */
-    uint64_t asked_incarnation;
-    uint64_t asked_us;
-    size_t read_next; /* settling: the next key to read */
+
+    /* Whether an attempt may have taken effect. */
+    bool uncertain;
+
+    /* The ID of the pending attempt, or 0. */
+    uint64_t attempt;
+    size_t host;
+    uint64_t target_incarnation;
+    uint64_t sent_us;
+
+    /* The next key to read in the verification phase. */
+    size_t read_next;
 };
 
 struct history {
@@ -42,29 +54,35 @@ struct history {
     struct history_op *ops;
     size_t count;
     size_t capacity;
-    struct history_version seen; /* by any client, last: for conditions */
+
+    /* The last version that any client has seen, for use in conditional writes. */
+    struct history_version seen;
 };
 
 struct clients {
     struct nk_prng prng;
     struct hosts_client list[CLIENTS];
     struct history histories[KEYS];
-    uint64_t order; /* of the last beginning or end */
+
+    /* The latest logical timestamp. */
+    uint64_t order;
     uint64_t values;
     uint64_t attempts;
     uint64_t staleness_us;
     bool settling;
-    uint64_t calm_us; /* from then on each request is served */
+
+    /* Every request that is sent after this time must be served. */
+    uint64_t calm_us;
     struct clients_counts counts;
 };
 
 static uint64_t next_order(struct clients *clients, uint64_t now_us)
 {
-    clients->order = nk_max_u64(clients->order + 1, now_us * ORDERS_A_US);
+    clients->order = nk_max_u64(clients->order + 1, now_us * TIMESTAMPS_PER_US);
     return clients->order;
 }
 
-/* ---- What a client wants ---- */
+/* ---- Choosing operations ---- */
 
 static void choose_write(struct clients *clients, const struct hosts_profile *profile,
                          struct request *request)
@@ -91,7 +109,7 @@ static void choose_write(struct clients *clients, const struct hosts_profile *pr
     }
 }
 
-static void choose(struct hosts_client *client)
+static void choose_operation(struct hosts_client *client)
 {
     static const struct {
         const char *name;
@@ -116,7 +134,7 @@ static void choose(struct hosts_client *client)
     }
 }
 
-static void begin(struct hosts_client *client)
+static void begin_operation(struct hosts_client *client)
 {
     struct hosts *hosts = client->hosts;
     struct clients *clients = hosts->clients;
@@ -132,7 +150,8 @@ static void begin(struct hosts_client *client)
         .time_max = UINT64_MAX,
     };
     if (request->ttl_ms != 0) {
-        /* Log time is that of the leaders' clocks.  It may be late, and runs as fast as they do. */
+        /* Log time follows the leaders' clocks. It may lag, but it advances at most as fast as they
+         * do. */
         client->op.expires_first =
             hosts->now_us / NK_US_PER_MS + (request->ttl_ms - 1) * 1000 / HOSTS_RATE_MAX - 1;
         client->op.expires_last = UINT64_MAX;
@@ -141,19 +160,20 @@ static void begin(struct hosts_client *client)
         client->op.invoked = 0;
     } else if (request->age == READ_BOUNDED) {
         uint64_t now_us = hosts->now_us;
-        client->op.invoked =
-            now_us > clients->staleness_us ? (now_us - clients->staleness_us) * ORDERS_A_US : 0;
+        client->op.invoked = now_us > clients->staleness_us
+                                 ? (now_us - clients->staleness_us) * TIMESTAMPS_PER_US
+                                 : 0;
     }
 }
 
 /* ---- Attempts ---- */
 
-static void again_in(struct hosts_client *client, uint64_t span_us)
+static void schedule_step(struct hosts_client *client, uint64_t span_us)
 {
     hosts_at(client->hosts, client->hosts->now_us + span_us, &client->next);
 }
 
-static void ask_another(struct hosts_client *client)
+static void switch_host(struct hosts_client *client)
 {
     client->host = (size_t)nk_prng_between(&client->hosts->clients->prng, 1, client->hosts->count);
 }
@@ -164,14 +184,14 @@ static void send_attempt(struct hosts_client *client)
     struct clients *clients = hosts->clients;
     struct hosts_process *process = &hosts->processes[client->host];
     if (process->role == NULL) {
-        ask_another(client);
-        again_in(client, 10 * NK_US_PER_MS);
+        switch_host(client);
+        schedule_step(client, 10 * NK_US_PER_MS);
         return;
     }
     struct nk_buf bytes = {0};
     request_pack(&client->request, &clients->histories[client->request.key].key, &bytes);
-    uint64_t patience_ms =
-        clients->settling ? PATIENCE_MS_MAX : nk_prng_between(&clients->prng, 20, PATIENCE_MS_MAX);
+    uint64_t timeout_ms =
+        clients->settling ? TIMEOUT_MS_MAX : nk_prng_between(&clients->prng, 20, TIMEOUT_MS_MAX);
     client->attempt = ++clients->attempts << 8 | client->number;
     Norikv__Internal__V1__ShardRequest message = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
     message.id = client->attempt;
@@ -181,12 +201,12 @@ static void send_attempt(struct hosts_client *client)
                      ? NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE
                      : NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT;
     message.request = (ProtobufCBinaryData){bytes.size, bytes.data};
-    message.timeout_ms = (uint32_t)patience_ms;
-    hosts_ask(process, &message);
+    message.timeout_ms = (uint32_t)timeout_ms;
+    hosts_send_request(process, &message);
     nk_buf_deinit(&bytes);
-    client->asked_incarnation = process->incarnation;
-    client->asked_us = hosts->now_us;
-    hosts_at(hosts, hosts->now_us + (patience_ms + 100) * NK_US_PER_MS, &client->timeout);
+    client->target_incarnation = process->incarnation;
+    client->sent_us = hosts->now_us;
+    hosts_at(hosts, hosts->now_us + (timeout_ms + 100) * NK_US_PER_MS, &client->timeout);
 }
 
 static void next_fire(struct hosts_event *event)
@@ -200,13 +220,13 @@ static void next_fire(struct hosts_event *event)
         if (clients->settling && client->read_next == KEYS) {
             return;
         }
-        choose(client);
-        begin(client);
+        choose_operation(client);
+        begin_operation(client);
     }
     send_attempt(client);
 }
 
-/* ---- Ends ---- */
+/* ---- Responses ---- */
 
 static void end_operation(struct hosts_client *client)
 {
@@ -215,17 +235,17 @@ static void end_operation(struct hosts_client *client)
     history->ops = nk_grow(history->ops, history->count, &history->capacity, sizeof *history->ops);
     history->ops[history->count++] = client->op;
     client->busy = false;
-    again_in(client, clients->settling ? 1 : nk_prng_below(&clients->prng, THINK_US_MAX));
+    schedule_step(client, clients->settling ? 1 : nk_prng_below(&clients->prng, THINK_US_MAX));
 }
 
-/* A read that was not answered tells nothing; a write that was not, and cannot be repeated, may
- * have happened or not. */
-static void no_answer(struct hosts_client *client, bool nothing)
+/* Handles an attempt without a definite response. A read is discarded, and a write that cannot be
+ * retried is recorded as indeterminate. */
+static void retry_or_abandon(struct hosts_client *client, bool had_no_effect)
 {
     const struct clients *clients = client->hosts->clients;
     bool write = client->request.kind != HISTORY_GET;
     client->attempt = 0;
-    client->uncertain = client->uncertain || !nothing;
+    client->uncertain = client->uncertain || !had_no_effect;
     hosts_cancel(client->hosts, &client->timeout);
     if (!write && !clients->settling) {
         client->busy = false;
@@ -234,7 +254,7 @@ static void no_answer(struct hosts_client *client, bool nothing)
         end_operation(client);
         return;
     }
-    again_in(client, nk_prng_between(&client->hosts->clients->prng, 1, 50) * NK_US_PER_MS);
+    schedule_step(client, nk_prng_between(&client->hosts->clients->prng, 1, 50) * NK_US_PER_MS);
 }
 
 static void timeout_fire(struct hosts_event *event)
@@ -242,26 +262,27 @@ static void timeout_fire(struct hosts_event *event)
     struct hosts_client *client = NK_CONTAINER_OF(event, struct hosts_client, timeout);
     struct hosts *hosts = client->hosts;
     if (!hosts->ending) {
-        hosts_trace(hosts, client->host, "does not answer client", client->number);
-        if (hosts->clients->settling && client->asked_us > hosts->clients->calm_us &&
-            client->asked_incarnation == hosts->processes[client->host].incarnation) {
-            hosts_fail(hosts, "serve", "node%zu lets a request wait until its end", client->host);
+        hosts_trace(hosts, client->host, "request timed out for client", client->number);
+        if (hosts->clients->settling && client->sent_us > hosts->clients->calm_us &&
+            client->target_incarnation == hosts->processes[client->host].incarnation) {
+            hosts_fail(hosts, "availability",
+                       "node%zu let a request time out after the faults had stopped", client->host);
         }
-        ask_another(client);
-        no_answer(client, false);
+        switch_host(client);
+        retry_or_abandon(client, false);
     }
 }
 
-static void take_success(struct hosts_client *client, const struct gateway_request *answer)
+static void handle_success(struct hosts_client *client, const struct gateway_request *response)
 {
     struct clients *clients = client->hosts->clients;
-    if (!request_read_answer(&client->request, answer, &client->op)) {
-        hosts_fail(client->hosts, "answer", "an answer makes no sense: %s \"%s\"",
-                   nk_err_name(answer->err), answer->text);
+    if (!request_decode_response(&client->request, response, &client->op)) {
+        hosts_fail(client->hosts, "response", "malformed response: %s \"%s\"",
+                   nk_err_name(response->err), response->text);
     }
     client->attempt = 0;
     hosts_cancel(client->hosts, &client->timeout);
-    if (client->asked_us >= clients->counts.since_us && client->op.outcome == HISTORY_DONE) {
+    if (client->sent_us >= clients->counts.since_us && client->op.outcome == HISTORY_DONE) {
         clients->counts.deletes += client->request.kind == HISTORY_DELETE;
         clients->counts.puts +=
             client->request.kind != HISTORY_DELETE && client->request.kind != HISTORY_GET;
@@ -274,49 +295,49 @@ static void take_success(struct hosts_client *client, const struct gateway_reque
     end_operation(client);
 }
 
-static void take_reply(struct hosts_client *client, const Norikv__Internal__V1__ShardReply *reply)
+static void handle_reply(struct hosts_client *client, const Norikv__Internal__V1__ShardReply *reply)
 {
     struct hosts *hosts = client->hosts;
-    struct gateway_request answer = {
+    struct gateway_request response = {
         .err = (enum nk_err)reply->err,
         .response = nk_bytes_of(reply->response.data, reply->response.len),
     };
-    (void)snprintf(answer.text, sizeof answer.text, "%s", reply->message);
-    hosts_trace(hosts, client->host, nk_err_name(answer.err), client->number);
-    switch (answer.err) {
+    (void)snprintf(response.text, sizeof response.text, "%s", reply->message);
+    hosts_trace(hosts, client->host, nk_err_name(response.err), client->number);
+    switch (response.err) {
     case NK_OK:
     case NK_CONFLICT:
     case NK_EXISTS:
-        take_success(client, &answer);
+        handle_success(client, &response);
         break;
     case NK_NOT_LEADER:
-        ask_another(client);
+        switch_host(client);
         for (size_t i = 1; i <= hosts->count; i++) {
             if (strcmp(hosts->processes[i].node_id, reply->leader_node) == 0) {
                 client->host = i;
             }
         }
-        no_answer(client, true);
+        retry_or_abandon(client, true);
         break;
     case NK_NO_SPACE:
         hosts->clients->counts.no_space++;
-        ask_another(client);
-        no_answer(client, true);
+        switch_host(client);
+        retry_or_abandon(client, true);
         break;
     case NK_UNAVAILABLE:
     case NK_BUSY:
     case NK_NO_QUORUM:
     case NK_EXPIRED:
-        ask_another(client);
-        no_answer(client, true);
+        switch_host(client);
+        retry_or_abandon(client, true);
         break;
     case NK_TIMEOUT:
-        ask_another(client);
-        no_answer(client, false);
+        switch_host(client);
+        retry_or_abandon(client, false);
         break;
     default:
-        hosts_fail(hosts, "answer", "a request was answered with %s \"%s\"",
-                   nk_err_name(answer.err), answer.text);
+        hosts_fail(hosts, "response", "a request failed with unexpected error %s \"%s\"",
+                   nk_err_name(response.err), response.text);
         break;
     }
 }
@@ -326,7 +347,8 @@ void clients_receive(struct hosts *hosts, const struct hosts_process *from, stru
     enum nk_frame_type type;
     struct nk_bytes message;
     if (nk_frame_parse(frame, &type, &message) != NK_OK || type != NK_FRAME_SHARD_REPLIES) {
-        hosts_fail(hosts, "wire", "node%zu sends a client what is no answer", from->number);
+        hosts_fail(hosts, "wire", "node%zu sent a client a frame that is not a reply",
+                   from->number);
         return;
     }
     Norikv__Internal__V1__ShardReplies *batch =
@@ -335,20 +357,22 @@ void clients_receive(struct hosts *hosts, const struct hosts_process *from, stru
     for (size_t i = 0; i < batch->n_replies; i++) {
         struct hosts_client *client = &hosts->clients->list[batch->replies[i]->id & 0xff];
         if (client->attempt == batch->replies[i]->id) {
-            take_reply(client, batch->replies[i]);
+            handle_reply(client, batch->replies[i]);
         }
     }
     norikv__internal__v1__shard_replies__free_unpacked(batch, NULL);
 }
 
-/* ---- Open, settle, check, close ---- */
+/* ---- Lifecycle ---- */
 
 void clients_open(struct hosts *hosts)
 {
     struct clients *clients = nk_alloc_zero(1, sizeof *clients);
     hosts->clients = clients;
     nk_prng_init(&clients->prng, nk_prng_next(&hosts->prng));
-    clients->staleness_us = /* by a slow clock, whose milliseconds are cut off */
+
+    /* Allow for the slowest clock and for truncation to milliseconds. */
+    clients->staleness_us =
         (hosts->processes[1].config.limits.max_staleness_ms + 1) * NK_US_PER_SEC / HOSTS_RATE_MIN;
     for (size_t i = 0; i < KEYS; i++) {
         struct key *key = &clients->histories[i].key;
@@ -362,7 +386,7 @@ void clients_open(struct hosts *hosts)
         client->next.fire = next_fire;
         client->timeout.fire = timeout_fire;
         client->host = i % hosts->count + 1;
-        again_in(client, nk_prng_below(&clients->prng, 200 * NK_US_PER_MS));
+        schedule_step(client, nk_prng_below(&clients->prng, 200 * NK_US_PER_MS));
     }
 }
 
@@ -388,16 +412,16 @@ void clients_settle(struct hosts *hosts)
         struct hosts_client *client = &clients->list[i];
         client->read_next = 0;
         if (!client->busy) {
-            again_in(client, 1);
+            schedule_step(client, 1);
         }
     }
 }
 
-void clients_go_on(struct hosts *hosts)
+void clients_resume(struct hosts *hosts)
 {
     hosts->clients->settling = false;
     for (size_t i = 0; i < CLIENTS; i++) {
-        again_in(&hosts->clients->list[i], 1);
+        schedule_step(&hosts->clients->list[i], 1);
     }
 }
 
@@ -435,7 +459,7 @@ void clients_check(struct hosts *hosts)
         enum history_verdict verdict = history_check(history->ops, history->count, &report);
         if (verdict != HISTORY_LINEARIZABLE) {
             history_print(history->ops, history->count, report.stuck);
-            hosts_fail(hosts, "history", "key %zu: no order explains operation %zu of %zu%s", i,
+            hosts_fail(hosts, "history", "key %zu: operation %zu of %zu is not linearizable%s", i,
                        report.stuck, history->count,
                        verdict == HISTORY_UNDECIDED ? " (undecided)" : "");
         }

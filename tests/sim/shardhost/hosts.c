@@ -11,11 +11,12 @@
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/env/corruption.h"
 
-#define EVENTS_MAX    UINT64_C(3000000) /* a run that needs more does not end */
+/* A run that needs more events is assumed to hang. */
+#define EVENTS_MAX    UINT64_C(3000000)
 #define WALL_START_MS UINT64_C(1600000000000)
 #define BURST_US_MAX  60
 #define DEATH_US_MAX  (20 * NK_US_PER_MS)
-#define FORMING_US    (500 * NK_US_PER_MS)
+#define BOOTSTRAP_US  (500 * NK_US_PER_MS)
 
 /* ---- Time and traces ---- */
 
@@ -66,7 +67,8 @@ void hosts_run(struct hosts *hosts, uint64_t until_us, bool (*done)(struct hosts
         struct hosts_event *event = NK_CONTAINER_OF(due, struct hosts_event, due);
         event->fire(event);
         if (++hosts->event_count >= EVENTS_MAX) {
-            hosts_fail(hosts, "serve", "no end after %llu events", (unsigned long long)EVENTS_MAX);
+            hosts_fail(hosts, "availability", "did not finish within %llu events",
+                       (unsigned long long)EVENTS_MAX);
         }
     }
     if (done == NULL && hosts->result.check == NULL) {
@@ -74,7 +76,7 @@ void hosts_run(struct hosts *hosts, uint64_t until_us, bool (*done)(struct hosts
     }
 }
 
-/* ---- The environment of a process ---- */
+/* ---- Process environment ---- */
 
 static uint64_t clock_mono_us(void *ctx)
 {
@@ -99,7 +101,8 @@ static uint64_t clock_wall_ms(void *ctx)
 
 static const struct nk_clock_ops clock_ops = {clock_mono_us, clock_wall_ms};
 
-/* No disk fails here, so nothing is an error but a disk that takes seconds, and damage. */
+/* This tier injects no I/O errors, so only stalled disks and injected corruption may cause logged
+ * errors. */
 static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
                       const struct nk_log_field *fields, size_t field_count)
 {
@@ -118,13 +121,13 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
                      (unsigned long long)fields[i].number);
     }
     process->joins |= strstr(message, "joined a cluster") != NULL;
-    if (process->damaged && strcmp(message, "store fenced") == 0) {
+    if (process->corrupted && strcmp(message, "store fenced") == 0) {
         process->wipe_due = true;
         return;
     }
     bool quarantine = strstr(message, "quarantined") != NULL;
-    bool excused = quarantine ? process->damaged : strncmp(message, "disk stalled", 12) == 0;
-    if (level >= NK_LOG_ERROR && !process->dying && !excused) {
+    bool explained = quarantine ? process->corrupted : strncmp(message, "disk stalled", 12) == 0;
+    if (level >= NK_LOG_ERROR && !process->dying && !explained) {
         const char *check = quarantine ? "quarantine" : "log";
         hosts_fail(process->hosts, check, "%s %s: %s", process->node_id, target, message);
     }
@@ -132,7 +135,7 @@ static void log_event(void *ctx, enum nk_log_level level, const char *target, co
 
 static const struct nk_log_ops log_ops = {log_event};
 
-/* ---- Starts and ends ---- */
+/* ---- Process lifecycle ---- */
 
 static void check_fault(struct hosts_process *process)
 {
@@ -140,7 +143,7 @@ static void check_fault(struct hosts_process *process)
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     if (process->ops->fault(process->role, &reason) != NK_OK) {
-        hosts_fail(process->hosts, "exit", "%s ended by itself: %s", process->node_id, memory);
+        hosts_fail(process->hosts, "exit", "%s exited unexpectedly: %s", process->node_id, memory);
     }
 }
 
@@ -170,11 +173,11 @@ static void tick_fire(struct hosts_event *event)
     if (process->wipe_due) {
         process->wipe_due = false;
         hosts_kill(process, true, 100 * NK_US_PER_MS);
-        sim_damage_wipe(process->fs, &process->meta);
+        sim_wipe_disk(process->fs, &process->meta);
     }
 }
 
-void hosts_soon(struct hosts_process *process)
+void hosts_request_tick(struct hosts_process *process)
 {
     struct hosts *hosts = process->hosts;
     uint64_t soon_us = hosts->now_us + nk_prng_below(&hosts->prng, BURST_US_MAX);
@@ -184,7 +187,7 @@ void hosts_soon(struct hosts_process *process)
     }
 }
 
-static void start(struct hosts_process *process)
+static void start_process(struct hosts_process *process)
 {
     struct hosts *hosts = process->hosts;
     process->incarnation++;
@@ -197,20 +200,20 @@ static void start(struct hosts_process *process)
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     enum nk_err err = process->ops->init(&process->context, &process->role, &reason);
-    if (process->damaged && (err == NK_CORRUPT || err == NK_NO_SPACE)) {
+    if (process->corrupted && (err == NK_CORRUPT || err == NK_NO_SPACE)) {
         hosts_trace(hosts, process->number, memory, err);
         hosts_kill(process, false, 100 * NK_US_PER_MS);
     } else if (err != NK_OK) {
         hosts_fail(hosts, "start", "%s did not start: %s", process->node_id, memory);
     }
-    hosts_soon(process);
+    hosts_request_tick(process);
 }
 
 static void restart_fire(struct hosts_event *event)
 {
     struct hosts_process *process = NK_CONTAINER_OF(event, struct hosts_process, restart);
     if (!process->hosts->ending && process->role == NULL) {
-        start(process);
+        start_process(process);
     }
 }
 
@@ -223,10 +226,12 @@ static void death_fire(struct hosts_event *event)
     }
 }
 
-static void end(struct hosts_process *process)
+static void close_process(struct hosts_process *process)
 {
     process->dying = true;
-    sim_fs_cut_power_after(process->fs, 0); /* what it still has to say to the disk is never said */
+
+    /* The process must not write anything more while it is being closed. */
+    sim_fs_cut_power_after(process->fs, 0);
     if (process->role != NULL) {
         hosts_worker_drain(process);
         process->ops->deinit(&process->role);
@@ -241,8 +246,8 @@ static void end(struct hosts_process *process)
 void hosts_kill(struct hosts_process *process, bool power_loss, uint64_t down_us)
 {
     struct hosts *hosts = process->hosts;
-    hosts_trace(hosts, process->number, power_loss ? "loses its power" : "is killed", down_us);
-    end(process);
+    hosts_trace(hosts, process->number, power_loss ? "loses power" : "is killed", down_us);
+    close_process(process);
     if (power_loss) {
         sim_fs_crash(process->fs, &hosts->prng);
     } else {
@@ -253,12 +258,12 @@ void hosts_kill(struct hosts_process *process, bool power_loss, uint64_t down_us
 
 void hosts_pause(struct hosts_process *process, uint64_t span_us)
 {
-    hosts_trace(process->hosts, process->number, "stands still", span_us);
+    hosts_trace(process->hosts, process->number, "is paused", span_us);
     process->paused_until_us =
         nk_max_u64(process->paused_until_us, process->hosts->now_us + span_us);
 }
 
-/* ---- The disk ---- */
+/* ---- Disk faults ---- */
 
 void hosts_fill(struct hosts_process *process, uint64_t percent)
 {
@@ -266,20 +271,20 @@ void hosts_fill(struct hosts_process *process, uint64_t percent)
     sim_fs_limit_space(process->fs, sim_fs_used(process->fs) * 800 / (800 - percent));
 }
 
-void hosts_damage(struct hosts_process *process, uint64_t down_us)
+void hosts_corrupt(struct hosts_process *process, uint64_t down_us)
 {
     struct hosts *hosts = process->hosts;
     hosts_kill(process, true, down_us);
-    struct sim_damage damage =
-        sim_damage_any(process->fs, &process->meta, HOSTS_SHARDS + 1, &hosts->prng);
+    struct sim_corruption damage =
+        sim_corrupt_store(process->fs, &process->meta, HOSTS_SHARDS + 1, &hosts->prng);
     if (damage.what != NULL) {
         hosts_trace(hosts, process->number, damage.what, 0);
         hosts_trace(hosts, process->number, damage.file, damage.offset);
-        process->damaged = true;
+        process->corrupted = true;
     }
 }
 
-void hosts_make_room(struct hosts_process *process)
+void hosts_free_disk_space(struct hosts_process *process)
 {
     sim_fs_limit_space(process->fs, UINT64_MAX);
 }
@@ -302,15 +307,16 @@ void hosts_loop_begins(struct hosts_process *process)
 void hosts_loop_ends(struct hosts_process *process, const char *with)
 {
     uint64_t calls = sim_fs_operations(process->fs) + process->meta_calls;
-    bool is_formed = process->hosts->clients != NULL || process->hosts->strike_us != 0;
-    bool has_cluster = is_formed && !process->joins && process->ops != &admin_role_ops;
+    bool is_bootstrapped = process->hosts->clients != NULL || process->hosts->next_fault_us != 0;
+    bool has_cluster = is_bootstrapped && !process->joins && process->ops != &admin_role_ops;
     if (calls != process->disk_calls && has_cluster) {
-        hosts_fail(process->hosts, "loop", "%s calls the disk %llu times on its loop, in %s",
-                   process->node_id, (unsigned long long)(calls - process->disk_calls), with);
+        hosts_fail(process->hosts, "loop",
+                   "%s made %llu disk calls on its event loop while handling %s", process->node_id,
+                   (unsigned long long)(calls - process->disk_calls), with);
     }
 }
 
-/* ---- The network ---- */
+/* ---- Network faults ---- */
 
 void hosts_isolate(struct hosts *hosts, size_t number, bool sends, bool receives)
 {
@@ -329,8 +335,7 @@ void hosts_heal(struct hosts *hosts)
 
 /* ---- Open and close ---- */
 
-/* Sizes are small, so that a short run flushes, rolls, recycles and merges. */
-static void configure(struct hosts_process *process, const struct nk_config *common)
+static void configure_process(struct hosts_process *process, const struct nk_config *common)
 {
     process->config = *common;
     process->config.node_id = process->node_id;
@@ -356,10 +361,15 @@ static void draw_settings(struct hosts *hosts, struct nk_config *config)
     config->lsm.memtable_bytes = nk_prng_between(prng, 4, 32) * NK_KIB;
     config->raft.segment_bytes = nk_prng_between(prng, 4, 64) * NK_KIB;
     config->disk.reserve_bytes = 0;
-    config->raft.snapshot_chunk_bytes = 2 * NK_KIB; /* a pull takes a while */
+
+    /* Small chunks make snapshot transfers last long enough to overlap with faults. */
+    config->raft.snapshot_chunk_bytes = 2 * NK_KIB;
     if (nk_prng_below(prng, 2) == 0) {
-        config->raft.snapshot_log_bytes = 0; /* who was away needs the log, or a checkpoint */
-        uint64_t retained = nk_prng_below(prng, 3); /* none, or few segments, or all */
+        /* A follower that was offline must catch up from the log or from a snapshot. */
+        config->raft.snapshot_log_bytes = 0;
+
+        /* Retain no segments, a few segments or effectively all of them. */
+        uint64_t retained = nk_prng_below(prng, 3);
         config->raft.retained_log_bytes =
             retained * retained * retained * config->raft.segment_bytes * 2;
     }
@@ -379,7 +389,7 @@ static void open_process(struct hosts *hosts, size_t number, const struct nk_con
     process->restart.fire = restart_fire;
     process->death.fire = death_fire;
     (void)snprintf(process->node_id, sizeof process->node_id, "node%zu", number);
-    configure(process, common);
+    configure_process(process, common);
     nk_list_init(&process->jobs);
     process->fs = sim_fs_new(nk_prng_next(&hosts->prng));
     sim_meta_init(&process->meta);
@@ -400,21 +410,21 @@ static void open_process(struct hosts *hosts, size_t number, const struct nk_con
     };
 }
 
-/* The first node founds a cluster, and the others join it. */
-static void form(struct hosts *hosts)
+/* Lets the first node bootstrap a cluster, which the others then join. */
+static void bootstrap_cluster(struct hosts *hosts)
 {
     struct shardhost_replica system;
-    start(&hosts->processes[0]);
-    start(&hosts->processes[1]);
+    start_process(&hosts->processes[0]);
+    start_process(&hosts->processes[1]);
     while (hosts->result.check == NULL &&
            !shardhost_inspect(hosts->processes[1].role,
                               hosts->processes[1].config.cluster.total_shards, &system)) {
-        hosts_run(hosts, hosts->now_us + FORMING_US, NULL);
+        hosts_run(hosts, hosts->now_us + BOOTSTRAP_US, NULL);
     }
     for (size_t i = 2; i <= hosts->last; i++) {
-        start(&hosts->processes[i]);
+        start_process(&hosts->processes[i]);
     }
-    hosts_run(hosts, hosts->now_us + FORMING_US, NULL);
+    hosts_run(hosts, hosts->now_us + BOOTSTRAP_US, NULL);
 }
 
 void hosts_open(struct hosts *hosts, uint64_t seed, bool trace,
@@ -434,7 +444,7 @@ void hosts_open(struct hosts *hosts, uint64_t seed, bool trace,
     for (size_t i = 0; i <= hosts->last; i++) {
         open_process(hosts, i, &common);
     }
-    form(hosts);
+    bootstrap_cluster(hosts);
     if (backups == NULL) {
         clients_open(hosts);
     }
@@ -444,7 +454,7 @@ void hosts_close(struct hosts *hosts)
 {
     hosts->ending = true;
     for (size_t i = 0; i <= hosts->last; i++) {
-        end(&hosts->processes[i]);
+        close_process(&hosts->processes[i]);
         hosts_cancel(hosts, &hosts->processes[i].restart);
         hosts_cancel(hosts, &hosts->processes[i].death);
         sim_fs_kill(hosts->processes[i].fs);
@@ -457,7 +467,9 @@ void hosts_close(struct hosts *hosts)
     hosts_cancel(hosts, &hosts->links_event);
     links_close(&hosts->links);
     struct nk_heap_node *due;
-    while ((due = nk_heap_peek(&hosts->events)) != NULL) { /* frames belong to the queue */
+
+    /* The remaining events are frames in flight, which free themselves when they fire. */
+    while ((due = nk_heap_peek(&hosts->events)) != NULL) {
         nk_heap_remove(&hosts->events, due);
         struct hosts_event *event = NK_CONTAINER_OF(due, struct hosts_event, due);
         event->fire(event);

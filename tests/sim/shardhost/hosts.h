@@ -1,17 +1,17 @@
 #pragma once
 
-/* Three to five whole shardhosts, each with a disk of its own, on a simulated network.  A gossip
- * process tells them of each other and has no faults; clients talk to the shardhosts directly, as
- * gateways do.  One seed drives everything.
+/* Tier 2 runs three or five shardhosts, each with its own disk, on a simulated network. A single
+ * fault-free gossip process provides discovery. Clients send requests directly to the shardhosts,
+ * as gateways do.
  *
- *   hosts.c       time, starts and ends of processes, faults
- *   net.c         frames
- *   worker.c      jobs
- *   state.c       what must hold among the replicas
- *   clients.c     requests, answers and histories
- *   illness.c     one disk falls ill while all else is well
- *   moves.c       replicas that move
- *   run.c         the run of a seed */
+ *   hosts.c           the event queue, the process lifecycle and faults
+ *   net.c             frame delivery
+ *   worker.c          worker jobs
+ *   invariants.c      checks across replicas
+ *   clients.c         requests, responses and histories
+ *   disk_faults.c     a single degraded node in an otherwise healthy cluster
+ *   replica_moves.c   replica moves and leader transfers
+ *   run.c             the phases of a run */
 
 #include "common/base/heap.h"
 #include "common/base/list.h"
@@ -26,14 +26,22 @@
 struct Norikv__Internal__V1__ShardRequest;
 
 #define HOSTS_MAX       ((size_t)5)
-#define HOSTS_PROCESSES (HOSTS_MAX + 4) /* gossip, shardhosts; for backups a gateway, two admins */
-#define HOSTS_SHARDS    ((uint32_t)3)   /* and the system shard */
-#define HOSTS_RATE_MIN  ((uint64_t)960) /* of their clocks, per 1000 */
+
+/* The gossip process and the shardhosts. The backup scenario adds a gateway and two admin
+ * processes. */
+#define HOSTS_PROCESSES (HOSTS_MAX + 4)
+
+/* The number of data shards. */
+#define HOSTS_SHARDS    ((uint32_t)3)
+
+/* The range of clock rates in permille. */
+#define HOSTS_RATE_MIN  ((uint64_t)960)
 #define HOSTS_RATE_MAX  ((uint64_t)1040)
 
-/* Something that will happen.  Embedded in what it happens to. */
+/* A scheduled event, which is embedded in the object that it affects. */
 struct hosts_event {
-    struct nk_heap_node due; /* order: us */
+    /* Ordered by time in microseconds. */
+    struct nk_heap_node due;
     void (*fire)(struct hosts_event *event);
 };
 
@@ -48,30 +56,52 @@ struct hosts_process {
     struct sim_net net;
     struct nk_env env;
     struct nk_service_context context;
-    void *role; /* NULL: down */
+
+    /* NULL while the process is down. */
+    void *role;
     uint64_t incarnation;
     uint64_t started_us;
-    uint64_t rate_permille; /* of its clock */
+
+    /* The rate of the monotonic clock. */
+    uint64_t rate_permille;
     struct nk_list jobs;
     struct hosts_event tick;
     struct hosts_event restart;
-    struct hosts_event death; /* it was drawn when the process had news */
+
+    /* A kill that is scheduled shortly after the process has logged a message. */
+    struct hosts_event death;
     uint64_t paused_until_us;
-    uint64_t slow_until_us; /* the disk */
-    uint64_t sync_us;       /* what each job for the log takes; 0: as drawn */
-    bool stays_full;        /* illness.c */
-    bool damaged;           /* its data was: it may say so, and end to become a new store */
+
+    /* The disk is slow until this time. */
+    uint64_t slow_until_us;
+
+    /* A fixed duration for log jobs, or 0 for a random one. */
+    uint64_t sync_us;
+
+    /* Set while disk_faults.c keeps the disk full. */
+    bool stays_full;
+
+    /* Set after injected corruption, which allows the process to quarantine shards or fail to
+     * start. */
+    bool corrupted;
 
     /* Set when corruption has cost the store acknowledged log records, so that it was fenced. */
     bool wipe_due;
     uint64_t meta_calls;
-    uint64_t disk_calls; /* when the loop began to run */
-    bool joins;          /* in this turn of the loop: it writes its identity there */
+
+    /* The number of disk calls when the current event loop callback began. */
+    uint64_t disk_calls;
+
+    /* Set if the process joined a cluster in this callback, which writes its identity
+     * synchronously. */
+    bool joins;
     uint64_t client_arrival_us;
-    bool dying; /* sends nothing more */
+
+    /* Set while the process is being killed and can no longer send. */
+    bool dying;
 };
 
-/* Chances are per million. */
+/* Probabilities are in parts per million. */
 struct hosts_profile {
     uint64_t frame_us_max;
     uint32_t frame_slow;
@@ -82,8 +112,12 @@ struct hosts_profile {
     uint64_t job_slow_us;
     uint64_t ttl_ms_max;
     uint64_t value_bytes_max;
-    uint32_t expiring; /* of the puts */
-    uint32_t death;    /* of a process that has just logged something: then much is half done */
+
+    /* The probability that a put has a TTL. */
+    uint32_t expiring;
+
+    /* The probability of a kill after a log message, when work is often half finished. */
+    uint32_t death;
 };
 
 struct hosts {
@@ -94,19 +128,31 @@ struct hosts {
     struct nk_heap events;
     uint64_t event_count;
     uint64_t trace_hash;
-    size_t count;                          /* shardhosts */
-    size_t last;                           /* the number of the last process */
-    const struct backups_setting *backups; /* NULL: the clients of clients.c */
-    uint64_t strike_us;                    /* with backups: the next fault; 0: there are none */
+
+    /* The number of shardhosts. */
+    size_t count;
+
+    /* The number of the last process. */
+    size_t last;
+
+    /* NULL unless the backup scenario replaces the clients. */
+    const struct backups_setting *backups;
+
+    /* The time of the backup scenario's next fault, or 0 if faults have stopped. */
+    uint64_t next_fault_us;
     struct hosts_process processes[HOSTS_PROCESSES];
-    bool cut[HOSTS_PROCESSES][HOSTS_PROCESSES]; /* frames from the first to the second are lost */
-    struct hosts_leaders *leaders;              /* state.c */
+
+    /* Frames from the first process to the second are dropped. */
+    bool cut[HOSTS_PROCESSES][HOSTS_PROCESSES];
+    struct hosts_leaders *leaders;
     struct clients *clients;
 
     /* NULL unless the seed has a slow network. The event fires when a bottleneck has room. */
     struct links *links;
     struct hosts_event links_event;
-    bool ending; /* events only release what they hold */
+
+    /* Set during teardown, when events only release their resources. */
+    bool ending;
     struct sim_result result;
 };
 
@@ -118,71 +164,80 @@ void hosts_close(struct hosts *hosts);
 void hosts_at(struct hosts *hosts, uint64_t due_us, struct hosts_event *event);
 void hosts_cancel(struct hosts *hosts, struct hosts_event *event);
 
-/* Until something fails, or `done` says so; NULL: until the time has come. */
+/* Handles events until `until_us`, until a check fails, or until `done` returns true. `done` may be
+ * NULL. */
 void hosts_run(struct hosts *hosts, uint64_t until_us, bool (*done)(struct hosts *hosts));
 void hosts_trace(struct hosts *hosts, size_t process, const char *what, uint64_t number);
 
-/* The first failure counts. */
+/* Fails the run. Only the first failure is recorded. */
 void hosts_fail(struct hosts *hosts, const char *check, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
-/* What the faults are.  A process that ends starts again after `down_us`. */
+/* Kills the process and restarts it after `down_us`. */
 void hosts_kill(struct hosts_process *process, bool power_loss, uint64_t down_us);
 void hosts_pause(struct hosts_process *process, uint64_t span_us);
 void hosts_isolate(struct hosts *hosts, size_t number, bool sends, bool receives);
-void hosts_damage(struct hosts_process *process, uint64_t down_us); /* damage.h */
+
+/* Cuts the power and corrupts the disk. */
+void hosts_corrupt(struct hosts_process *process, uint64_t down_us);
 void hosts_heal(struct hosts *hosts);
-void hosts_soon(struct hosts_process *process); /* a tick: the end of a burst */
 
-/* From now on free space is that part of the reserve, which is an eighth of the disk; 0: there is
- * none at all. */
+/* Schedules a tick within a few microseconds. */
+void hosts_request_tick(struct hosts_process *process);
+
+/* Limits the free space to `percent` of the reserve, which is an eighth of the disk. */
 void hosts_fill(struct hosts_process *process, uint64_t percent);
-void hosts_make_room(struct hosts_process *process);
+void hosts_free_disk_space(struct hosts_process *process);
 
-/* Around all that runs on the loop of a process: it must not wait for the disk. */
+/* These calls surround every event loop callback and check that it does not access the disk. */
 void hosts_loop_begins(struct hosts_process *process);
 void hosts_loop_ends(struct hosts_process *process, const char *with);
 
-/* ---- moves.c ---- */
+/* ---- replica_moves.c ---- */
 
-void hosts_move(struct hosts *hosts); /* a replica or a leadership, if that can be done now */
+/* Requests a random replica move or leader transfer. */
+void hosts_move(struct hosts *hosts);
 
 /* ---- net.c, worker.c ---- */
 
-void hosts_net_attach(struct hosts_process *process); /* once */
+/* Must be called once for each process. */
+void hosts_net_attach(struct hosts_process *process);
 
 /* Sets the delay and the bandwidth of the links between shardhosts. */
 void hosts_net_set_shape(struct hosts *hosts, struct links_shape shape);
 
 void hosts_worker_attach(struct hosts_process *process);
-void hosts_worker_drain(struct hosts_process *process); /* before deinit: no job stays */
 
-/* A request of a client; its answer comes with clients_receive. */
-void hosts_ask(struct hosts_process *process, struct Norikv__Internal__V1__ShardRequest *request);
+/* Completes all jobs. Must be called before the role is closed. */
+void hosts_worker_drain(struct hosts_process *process);
 
-/* ---- state.c ---- */
+/* Sends a client request. The reply is passed to clients_receive. */
+void hosts_send_request(struct hosts_process *process,
+                        struct Norikv__Internal__V1__ShardRequest *request);
 
-/* After each tick of a shardhost: a term of a shard has one leader. */
+/* ---- invariants.c ---- */
+
+/* Checks that each term of a shard has one leader. Must be called after every shardhost tick. */
 void hosts_check_leaders(struct hosts_process *process);
 
-/* Every shard has a leader, and all its replicas have applied all of its log, with the same result.
- * `reason`: what is missing. */
+/* Returns whether every shard has a leader and all its replicas have applied the entire log with
+ * the same result. Otherwise, stores the cause in `reason`. */
 bool hosts_converged(struct hosts *hosts, struct nk_text *reason);
 
-/* Also: all hosts are ready, and all groups have their voters. */
-bool hosts_whole(struct hosts *hosts, struct nk_text *reason);
+/* Like hosts_converged, but also requires ready hosts and fully replicated groups. */
+bool hosts_fully_replicated(struct hosts *hosts, struct nk_text *reason);
 void hosts_leaders_free(struct hosts *hosts);
 
-/* How many changes of leaders there were, and whether the process leads any of the first `count`
- * shards; the last is the system shard. */
+/* Return the number of leader changes, and whether the process leads any of the first `count`
+ * shards, respectively. The system shard has the highest number. */
 size_t hosts_leader_changes(const struct hosts *hosts);
 bool hosts_leads(const struct hosts_process *process, uint32_t count);
 
-/* ---- illness.c ---- */
+/* ---- disk_faults.c ---- */
 
-/* When all is well: the disk of a leader's host gets full or slow, or so do several.  Leaderships
- * leave it, and clients are served. */
-void hosts_fall_ill(struct hosts *hosts);
+/* Degrades a healthy cluster by filling disks, slowing a disk or pausing a leader. Checks that
+ * leaders move away from a degraded node and that clients receive the expected responses. */
+void hosts_run_disk_fault(struct hosts *hosts);
 
 /* ---- clients.c ---- */
 
@@ -190,12 +245,14 @@ void clients_open(struct hosts *hosts);
 void clients_close(struct hosts *hosts);
 void clients_receive(struct hosts *hosts, const struct hosts_process *from, struct nk_bytes frame);
 
-/* They finish what they have begun, and then read every key. */
+/* Makes the clients finish their operations and then read every key. */
 void clients_settle(struct hosts *hosts);
-void clients_go_on(struct hosts *hosts); /* after that: as before */
 
-/* Puts that were done, deletes that were, and writes that were refused for want of room, until now;
- * the first two only count if they began after that time. */
+/* Resumes the normal workload after clients_settle. */
+void clients_resume(struct hosts *hosts);
+
+/* Counts successful puts and deletes that were sent after `since_us`, and writes that were rejected
+ * because the disks were full. */
 struct clients_counts {
     uint64_t since_us;
     size_t puts;
@@ -205,7 +262,9 @@ struct clients_counts {
 struct clients_counts *clients_counts(struct hosts *hosts);
 
 bool clients_settled(struct hosts *hosts);
-void clients_check(struct hosts *hosts); /* the histories */
+
+/* Checks that every key's history is linearizable. */
+void clients_check(struct hosts *hosts);
 
 /* ---- run.c ---- */
 

@@ -1,11 +1,11 @@
-/* What must hold among the replicas, seen from inside the processes. */
+/* Checks invariants across replicas by inspecting the shardhosts directly. */
 
 #include "common/base/alloc.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/check/replication.h"
 #include "tests/sim/shardhost/hosts.h"
 
-/* Who led each term of each shard. */
+/* The leader of each term of each shard. */
 struct hosts_leaders {
     struct leader {
         uint32_t shard;
@@ -74,15 +74,17 @@ void hosts_leaders_free(struct hosts *hosts)
     }
 }
 
-/* ---- The end ---- */
+/* ---- Convergence ---- */
 
 struct group {
     struct shardhost_replica replicas[HOSTS_MAX];
     size_t count;
-    const struct shardhost_replica *leader; /* NULL: none */
+
+    /* NULL if no replica holds a lease. */
+    const struct shardhost_replica *leader;
 };
 
-static void look(const struct hosts *hosts, uint32_t id, struct group *out_group)
+static void inspect_group(const struct hosts *hosts, uint32_t id, struct group *out_group)
 {
     *out_group = (struct group){0};
     for (size_t i = 1; i <= hosts->count; i++) {
@@ -95,7 +97,7 @@ static void look(const struct hosts *hosts, uint32_t id, struct group *out_group
     }
 }
 
-static const struct shardhost_replica *find(const struct group *group, uint64_t store)
+static const struct shardhost_replica *find_replica(const struct group *group, uint64_t store)
 {
     for (size_t i = 0; i < group->count; i++) {
         if (group->replicas[i].store == store) {
@@ -108,7 +110,7 @@ static const struct shardhost_replica *find(const struct group *group, uint64_t 
 static bool group_converged(struct hosts *hosts, uint32_t id, struct nk_text *reason)
 {
     struct group group;
-    look(hosts, id, &group);
+    inspect_group(hosts, id, &group);
     nk_text_add(reason, "shard ");
     nk_text_add_u64(reason, id);
     if (group.leader == NULL) {
@@ -116,11 +118,11 @@ static bool group_converged(struct hosts *hosts, uint32_t id, struct nk_text *re
         return false;
     }
     if (group.count > group.leader->store_count) {
-        nk_text_add(reason, ": a replica that is no member is not deleted");
+        nk_text_add(reason, ": a removed replica has not been deleted");
         return false;
     }
     for (size_t i = 0; i < group.leader->store_count; i++) {
-        const struct shardhost_replica *replica = find(&group, group.leader->stores[i]);
+        const struct shardhost_replica *replica = find_replica(&group, group.leader->stores[i]);
         if (replica == NULL || replica->applied != group.leader->last) {
             nk_text_add(reason, ": a replica has applied ");
             nk_text_add_u64(reason, replica != NULL ? replica->applied : 0);
@@ -129,13 +131,14 @@ static bool group_converged(struct hosts *hosts, uint32_t id, struct nk_text *re
             return false;
         }
         if (replica->awaits_clock && replica->last == replica->applied) {
-            hosts_fail(hosts, "serve", "shard %u: gets wait for an entry that was cut off", id);
+            hosts_fail(hosts, "availability", "shard %u: reads are waiting for a truncated entry",
+                       id);
             return false;
         }
         if (replica->applied == group.leader->applied &&
             replica->digest_first == group.leader->digest_first &&
             replica->digest != group.leader->digest) {
-            hosts_fail(hosts, "equal", "two replicas of shard %u differ at %llu", id,
+            hosts_fail(hosts, "divergence", "two replicas of shard %u differ at %llu", id,
                        (unsigned long long)replica->applied);
             return false;
         }
@@ -153,7 +156,7 @@ bool hosts_converged(struct hosts *hosts, struct nk_text *reason)
     return converged;
 }
 
-bool hosts_whole(struct hosts *hosts, struct nk_text *reason)
+bool hosts_fully_replicated(struct hosts *hosts, struct nk_text *reason)
 {
     if (!hosts_converged(hosts, reason)) {
         return false;
@@ -162,14 +165,14 @@ bool hosts_whole(struct hosts *hosts, struct nk_text *reason)
     void *roles[HOSTS_MAX];
     for (size_t i = 1; i <= hosts->count; i++) {
         const struct hosts_process *process = &hosts->processes[i];
-        const char *obstacle = "it does not run";
-        if (process->role == NULL || !nk_health_ready(process->context.health, &obstacle)) {
+        const char *cause = "not running";
+        if (process->role == NULL || !nk_health_ready(process->context.health, &cause)) {
             nk_text_add(reason, process->node_id);
             nk_text_add(reason, " is not ready: ");
-            nk_text_add(reason, obstacle);
+            nk_text_add(reason, cause);
             return false;
         }
         roles[i - 1] = process->role;
     }
-    return sim_groups_whole(roles, hosts->count, &hosts->processes[1].config, reason);
+    return sim_groups_fully_replicated(roles, hosts->count, &hosts->processes[1].config, reason);
 }

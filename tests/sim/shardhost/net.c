@@ -1,5 +1,5 @@
-/* Frames, as common/env/net.h promises them and no better: those of one link arrive in order, and
- * any may be lost. */
+/* Simulates the bus with only the guarantees of common/env/net.h. Frames on one connection arrive
+ * in order, and any frame may be lost. */
 
 #include <stdio.h>
 
@@ -12,20 +12,28 @@ struct frame {
     struct hosts_event event;
     struct links_message message;
 
-    /* The receiver, as the sender names it. 0 for a publication or a client's request. */
+    /* The sender's handle for the connection, or 0 for a publication or a client request. */
     nk_peer from_peer;
     struct hosts *hosts;
-    struct hosts_process *from; /* NULL: a client */
+
+    /* NULL if a client sent the frame. */
+    struct hosts_process *from;
     uint64_t from_incarnation;
-    nk_peer from_link;        /* the sender's link; 0: an answer */
-    struct hosts_process *to; /* NULL: a client */
+
+    /* The sender's link, or 0 for a response. */
+    nk_peer from_link;
+
+    /* NULL if the frame is addressed to a client. */
+    struct hosts_process *to;
     uint64_t to_incarnation;
-    nk_peer to_peer; /* as the receiver names the sender; 0: find or make an inbound partner */
+
+    /* The receiver's handle for the connection, or 0 to use an inbound connection. */
+    nk_peer to_peer;
     size_t size;
     uint8_t data[];
 };
 
-static void hand_over(const struct frame *frame)
+static void receive_frame(const struct frame *frame)
 {
     struct hosts_process *to = frame->to;
     struct nk_bytes bytes = nk_bytes_of(frame->data, frame->size);
@@ -42,11 +50,11 @@ static void hand_over(const struct frame *frame)
         hosts_loop_begins(to);
         to->ops->receive(to->role, peer, bytes);
         hosts_loop_ends(to, "a frame");
-        hosts_soon(to);
+        hosts_request_tick(to);
     }
 }
 
-static void arrive(struct hosts_event *event)
+static void deliver_frame(struct hosts_event *event)
 {
     struct frame *frame = NK_CONTAINER_OF(event, struct frame, event);
     struct hosts *hosts = frame->hosts;
@@ -59,7 +67,7 @@ static void arrive(struct hosts_event *event)
         return;
     }
     if (!lost) {
-        hand_over(frame);
+        receive_frame(frame);
     }
     nk_free(frame);
 }
@@ -100,7 +108,7 @@ static bool is_connected(struct links_message *message)
            (frame->to_peer == 0 || sim_net_peer(&frame->to->net, frame->to_peer) != NULL);
 }
 
-/* The sender's peer also knows the frames that were sent before the links were opened. */
+/* A frame must not overtake the frames that were sent before the links became slow. */
 static void schedule_arrival(struct links_message *message, uint64_t arrival_us)
 {
     struct frame *frame = NK_CONTAINER_OF(message, struct frame, message);
@@ -140,7 +148,7 @@ static void send_frame(struct hosts *hosts, const struct frame *head, struct nk_
     }
     struct frame *frame = nk_alloc_zero(1, sizeof *frame + bytes.size);
     *frame = *head;
-    frame->event.fire = arrive;
+    frame->event.fire = deliver_frame;
     frame->hosts = hosts;
     frame->size = bytes.size;
     memcpy(frame->data, bytes.data, bytes.size);
@@ -172,13 +180,13 @@ static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes by
 {
     struct hosts_process *from = ctx;
     struct hosts *hosts = from->hosts;
-    bool asks = peer->address[0] != '\0';
+    bool outbound = peer->address[0] != '\0';
     struct frame head = {
         .from = from, .from_incarnation = from->incarnation, .from_peer = peer->number};
     if (from->dying) {
         return NK_UNAVAILABLE;
     }
-    if (asks) {
+    if (outbound) {
         head.to = process_at(hosts, peer->address);
         head.from_link = peer->number;
     } else if (peer->from != hosts) {
@@ -189,10 +197,10 @@ static enum nk_err net_send(void *ctx, struct sim_peer *peer, struct nk_bytes by
         return NK_OK;
     }
     if (head.to == NULL || head.to->role == NULL ||
-        (!asks && head.to->incarnation != peer->from_incarnation)) {
+        (!outbound && head.to->incarnation != peer->from_incarnation)) {
         return NK_UNAVAILABLE;
     }
-    if (asks && uses_slow_link(hosts, &head) &&
+    if (outbound && uses_slow_link(hosts, &head) &&
         hosts->now_us - nk_max_u64(peer->opened_us, head.to->started_us) <
             links_handshake_us(hosts->links, from->number, head.to->number)) {
         return NK_UNAVAILABLE;
@@ -223,7 +231,8 @@ static void net_publish(void *ctx, struct nk_bytes bytes)
     }
 }
 
-void hosts_ask(struct hosts_process *process, struct Norikv__Internal__V1__ShardRequest *request)
+void hosts_send_request(struct hosts_process *process,
+                        struct Norikv__Internal__V1__ShardRequest *request)
 {
     Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     batch.incarnation = process->incarnation;
@@ -245,7 +254,9 @@ void hosts_net_attach(struct hosts_process *process)
     sim_net_init(net, &ops, process);
     net->clock_us = &process->hosts->now_us;
     (void)snprintf(net->bus_address, sizeof net->bus_address, "sim://%s", process->node_id);
-    if (process->number == 0) { /* all look for gossip there */
+
+    /* Every process expects the gossip process at this address. */
+    if (process->number == 0) {
         struct nk_text address;
         nk_text_init(&address, net->bus_address, sizeof net->bus_address);
         nk_service_bus_address(&process->config, "gossip", &address);

@@ -1,17 +1,26 @@
-/* The run of a seed: clients and faults, then none, and all must be well. */
+/* Runs one tier 2 seed. Clients run while faults are injected, and the cluster must then
+ * recover. */
 
 #include "common/base/alloc.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/shardhost/hosts.h"
 
-#define RUN_US        (5 * NK_US_PER_SEC)
-#define SETTLE_US     (20 * NK_US_PER_SEC) /* bounds a hang */
-#define WHOLE_US      (60 * NK_US_PER_SEC) /* each new leader waits 10 s for a move */
-#define DOWN_MS_MAX   1500
-#define MOVE_MS_MAX   1000 /* from one to the next */
-#define ILLNESS_SHARE 8    /* of the seeds */
+#define RUN_US              (5 * NK_US_PER_SEC)
 
-/* Any host, but more often one that leads. */
+/* This timeout only detects a hang. */
+#define SETTLE_US           (20 * NK_US_PER_SEC)
+
+/* This timeout is long, because each new leader waits 10 s before it abandons a move. */
+#define REPAIR_US           (60 * NK_US_PER_SEC)
+#define DOWN_MS_MAX         1500
+
+/* The maximum time between two moves. */
+#define MOVE_MS_MAX         1000
+
+/* One seed in this many runs the scenario in disk_faults.c. */
+#define DISK_FAULT_INTERVAL 8
+
+/* Returns a random host, with a preference for leaders. */
 static size_t draw_victim(struct hosts *hosts)
 {
     uint32_t shard = (uint32_t)nk_prng_below(&hosts->prng, 2 * HOSTS_SHARDS);
@@ -26,14 +35,14 @@ static size_t draw_victim(struct hosts *hosts)
     return number;
 }
 
-static void make_room(struct hosts *hosts)
+static void free_disk_space(struct hosts *hosts)
 {
     for (size_t i = 1; i <= hosts->count; i++) {
-        hosts_make_room(&hosts->processes[i]);
+        hosts_free_disk_space(&hosts->processes[i]);
     }
 }
 
-static void strike(struct hosts *hosts, size_t number)
+static void inject_fault(struct hosts *hosts, size_t number)
 {
     struct nk_prng *prng = &hosts->prng;
     struct hosts_process *process = &hosts->processes[number];
@@ -57,7 +66,9 @@ static void strike(struct hosts *hosts, size_t number)
     case 4:
     case 5:
         hosts_isolate(hosts, number, nk_prng_below(prng, 2) == 0, false);
-        if (nk_prng_below(prng, 2) == 0) { /* back before its clients have given up */
+
+        /* Heal the partition before the host's clients time out. */
+        if (nk_prng_below(prng, 2) == 0) {
             hosts_run(hosts, hosts->now_us + nk_prng_between(prng, 400, 1000) * NK_US_PER_MS, NULL);
             hosts_heal(hosts);
         }
@@ -70,15 +81,15 @@ static void strike(struct hosts *hosts, size_t number)
         break;
     default:
         hosts_heal(hosts);
-        make_room(hosts);
+        free_disk_space(hosts);
         break;
     }
 }
 
-static void mend(struct hosts *hosts)
+static void stop_faults(struct hosts *hosts)
 {
     hosts_heal(hosts);
-    make_room(hosts);
+    free_disk_space(hosts);
     if (hosts->links != NULL) {
         hosts_net_set_shape(hosts, (struct links_shape){0});
     }
@@ -90,7 +101,7 @@ static void mend(struct hosts *hosts)
     }
 }
 
-/* For a reader of the trace: how it ended. */
+/* Adds the state of every replica to the trace. */
 static void print_replicas(struct hosts *hosts)
 {
     for (size_t i = 1; i <= hosts->count; i++) {
@@ -104,9 +115,10 @@ static void print_replicas(struct hosts *hosts)
     }
 }
 
-/* The check fails unless the condition holds before `end_us`. */
-static void await(struct hosts *hosts, uint64_t end_us,
-                  bool (*holds)(struct hosts *hosts, struct nk_text *reason), const char *check)
+/* Fails the check unless the condition holds before `end_us`. */
+static void await_condition(struct hosts *hosts, uint64_t end_us,
+                            bool (*holds)(struct hosts *hosts, struct nk_text *reason),
+                            const char *check)
 {
     char memory[128];
     struct nk_text reason;
@@ -127,9 +139,9 @@ static void settle(struct hosts *hosts)
     hosts_run(hosts, end_us, clients_settled);
     if (hosts->result.check == NULL && !clients_settled(hosts)) {
         print_replicas(hosts);
-        hosts_fail(hosts, "serve", "not every client was served after the faults");
+        hosts_fail(hosts, "availability", "not every client was served after the faults");
     }
-    await(hosts, end_us, hosts_converged, "settle");
+    await_condition(hosts, end_us, hosts_converged, "settle");
 }
 
 static void run_faults(struct hosts *hosts, uint64_t span_us)
@@ -146,28 +158,29 @@ static void run_faults(struct hosts *hosts, uint64_t span_us)
             reshape_us = hosts->now_us + nk_prng_below(&hosts->prng, RUN_US);
         }
         hosts_run(hosts, hosts->now_us + nk_prng_between(&hosts->prng, 1, 2 * calm_us), NULL);
-        strike(hosts, draw_victim(hosts));
+        inject_fault(hosts, draw_victim(hosts));
         if (moves && hosts->now_us >= move_us) {
             hosts_move(hosts);
             move_us = hosts->now_us + nk_prng_between(&hosts->prng, 1, MOVE_MS_MAX) * NK_US_PER_MS;
         }
     }
-    mend(hosts);
+    stop_faults(hosts);
     settle(hosts);
 }
 
-/* One host comes back with damage, all other faults go on, and the groups get whole again. */
-static void damage_and_repair(struct hosts *hosts)
+/* Restarts one host with corrupt data while the other faults continue. All groups must be
+ * repaired. */
+static void corrupt_and_repair(struct hosts *hosts)
 {
-    await(hosts, hosts->now_us + WHOLE_US, hosts_whole, "settle");
+    await_condition(hosts, hosts->now_us + REPAIR_US, hosts_fully_replicated, "settle");
     if (hosts->result.check != NULL) {
         return;
     }
     struct hosts_process *process = &hosts->processes[draw_victim(hosts)];
-    hosts_damage(process, nk_prng_between(&hosts->prng, 1, DOWN_MS_MAX) * NK_US_PER_MS);
-    clients_go_on(hosts);
+    hosts_corrupt(process, nk_prng_between(&hosts->prng, 1, DOWN_MS_MAX) * NK_US_PER_MS);
+    clients_resume(hosts);
     run_faults(hosts, nk_prng_below(&hosts->prng, RUN_US));
-    await(hosts, hosts->now_us + WHOLE_US, hosts_whole, "repair");
+    await_condition(hosts, hosts->now_us + REPAIR_US, hosts_fully_replicated, "repair");
 }
 
 static void close_hosts(void *cluster, struct sim_result *out_result)
@@ -188,11 +201,11 @@ void hosts_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
         hosts_net_set_shape(hosts, (struct links_shape){0});
     }
     run_faults(hosts, RUN_US);
-    if (hosts->result.check == NULL && seed % ILLNESS_SHARE == 0) {
-        hosts_fall_ill(hosts);
+    if (hosts->result.check == NULL && seed % DISK_FAULT_INTERVAL == 0) {
+        hosts_run_disk_fault(hosts);
         settle(hosts);
     } else if (seed % 2 == 1) {
-        damage_and_repair(hosts);
+        corrupt_and_repair(hosts);
     }
     if (hosts->result.check == NULL) {
         clients_check(hosts);
@@ -200,14 +213,14 @@ void hosts_run_seed(uint64_t seed, bool trace, struct sim_result *out_result)
     close_hosts(hosts, out_result);
 }
 
-/* ---- For backups.c ---- */
+/* ---- Backup scenario adapter ---- */
 
 static void *tier_open(uint64_t seed, bool trace, const struct backups_setting *setting)
 {
     struct hosts *hosts = nk_alloc(sizeof *hosts);
     hosts_open(hosts, seed, trace, setting);
     hosts->profile.death = (uint32_t)nk_prng_below(&hosts->prng, 3) * 50000;
-    hosts->strike_us = hosts->now_us;
+    hosts->next_fault_us = hosts->now_us;
     return hosts;
 }
 
@@ -219,18 +232,18 @@ static uint64_t tier_now_us(void *cluster)
 static bool tier_run(void *cluster, uint64_t span_us)
 {
     struct hosts *hosts = cluster;
-    if (hosts->strike_us != 0 && hosts->now_us >= hosts->strike_us) {
-        strike(hosts, (size_t)nk_prng_between(&hosts->prng, 1, hosts->last));
-        hosts->strike_us = hosts->now_us + nk_prng_between(&hosts->prng, 1, NK_US_PER_SEC);
+    if (hosts->next_fault_us != 0 && hosts->now_us >= hosts->next_fault_us) {
+        inject_fault(hosts, (size_t)nk_prng_between(&hosts->prng, 1, hosts->last));
+        hosts->next_fault_us = hosts->now_us + nk_prng_between(&hosts->prng, 1, NK_US_PER_SEC);
     }
     hosts_run(hosts, hosts->now_us + span_us, NULL);
     return hosts->result.check == NULL;
 }
 
-static void tier_calm(void *cluster)
+static void tier_stop_faults(void *cluster)
 {
-    ((struct hosts *)cluster)->strike_us = 0;
-    mend(cluster);
+    ((struct hosts *)cluster)->next_fault_us = 0;
+    stop_faults(cluster);
 }
 
 static bool tier_submit(void *cluster, struct gateway_request *request, uint64_t timeout_us)
@@ -245,5 +258,5 @@ static bool tier_submit(void *cluster, struct gateway_request *request, uint64_t
 }
 
 const struct backups_tier backups_tier_2 = {
-    tier_open, close_hosts, tier_now_us, tier_run, tier_calm, tier_submit,
+    tier_open, close_hosts, tier_now_us, tier_run, tier_stop_faults, tier_submit,
 };

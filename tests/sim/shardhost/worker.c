@@ -1,19 +1,22 @@
-/* Jobs: each runs at some moment after its submission, in one piece, and its end is heard at some
- * later moment, not while the loop is paused; the log lane keeps its order, the others do not. */
+/* Simulates worker threads. A job runs atomically after a random delay, and its completion is
+ * delivered after another delay, but not while the event loop is paused. Only the log lane
+ * preserves order. */
 
 #include "common/base/alloc.h"
 #include "tests/sim/shardhost/hosts.h"
 
 struct job {
     struct hosts_event event;
-    struct nk_list link; /* process->jobs, in order of submission */
+
+    /* Links the job into process->jobs in submission order. */
+    struct nk_list link;
     struct hosts_process *process;
     enum nk_lane lane;
     struct nk_job *job;
     bool ran;
 };
 
-static bool first_of_log(const struct job *job)
+static bool is_first_log_job(const struct job *job)
 {
     for (struct nk_list *link = job->process->jobs.next; link != &job->process->jobs;
          link = link->next) {
@@ -25,7 +28,7 @@ static bool first_of_log(const struct job *job)
     return false;
 }
 
-static void finish(struct job *job)
+static void complete_job(struct job *job)
 {
     struct nk_job *done = job->job;
     nk_list_remove(&job->link);
@@ -33,12 +36,12 @@ static void finish(struct job *job)
     done->done(done);
 }
 
-static void fire(struct hosts_event *event)
+static void step_job(struct hosts_event *event)
 {
     struct job *job = NK_CONTAINER_OF(event, struct job, event);
     struct hosts_process *process = job->process;
     struct hosts *hosts = process->hosts;
-    if (job->lane == NK_LANE_LOG && !first_of_log(job)) {
+    if (job->lane == NK_LANE_LOG && !is_first_log_job(job)) {
         hosts_at(hosts, hosts->now_us + 10, event);
         return;
     }
@@ -54,12 +57,12 @@ static void fire(struct hosts_event *event)
         return;
     }
     hosts_loop_begins(process);
-    finish(job);
-    hosts_loop_ends(process, "the end of a job");
-    hosts_soon(process);
+    complete_job(job);
+    hosts_loop_ends(process, "a job completion");
+    hosts_request_tick(process);
 }
 
-static uint64_t delay_of(const struct hosts_process *process)
+static uint64_t draw_job_delay_us(const struct hosts_process *process)
 {
     struct hosts *hosts = process->hosts;
     const struct hosts_profile *profile = &hosts->profile;
@@ -73,19 +76,19 @@ static uint64_t delay_of(const struct hosts_process *process)
     return delay_us;
 }
 
-static enum nk_err submit(void *ctx, enum nk_lane lane, struct nk_job *nk_job)
+static enum nk_err submit_job(void *ctx, enum nk_lane lane, struct nk_job *nk_job)
 {
     struct hosts_process *process = ctx;
     if (process->dying) {
         return NK_BUSY;
     }
     struct job *job = nk_alloc_zero(1, sizeof *job);
-    job->event.fire = fire;
+    job->event.fire = step_job;
     job->process = process;
     job->lane = lane;
     job->job = nk_job;
     nk_list_append(&process->jobs, &job->link);
-    uint64_t delay_us = delay_of(process);
+    uint64_t delay_us = draw_job_delay_us(process);
     if (lane == NK_LANE_LOG && process->sync_us > 0) {
         delay_us = process->sync_us;
     }
@@ -93,12 +96,12 @@ static enum nk_err submit(void *ctx, enum nk_lane lane, struct nk_job *nk_job)
     return NK_OK;
 }
 
-static void wake(void *ctx)
+static void request_tick(void *ctx)
 {
-    hosts_soon(ctx);
+    hosts_request_tick(ctx);
 }
 
-static const struct nk_worker_ops worker_ops = {submit, wake};
+static const struct nk_worker_ops worker_ops = {submit_job, request_tick};
 
 void hosts_worker_attach(struct hosts_process *process)
 {
@@ -113,6 +116,6 @@ void hosts_worker_drain(struct hosts_process *process)
         if (!job->ran) {
             job->job->run(job->job);
         }
-        finish(job);
+        complete_job(job);
     }
 }

@@ -1,5 +1,5 @@
-/* The checker is only worth something if it refuses: histories that a correct register gave, and
- * the same with one thing changed. */
+/* Tests that the checker accepts the histories of a correct register and rejects them after a
+ * single mutation. */
 
 #include "tests/sim/check/linearizable.h"
 
@@ -11,7 +11,7 @@
 
 TestSuite(linearizable, .timeout = 60);
 
-static struct history_op base(enum history_kind kind, uint64_t invoked, uint64_t returned)
+static struct history_op make_op(enum history_kind kind, uint64_t invoked, uint64_t returned)
 {
     struct history_op op = {.kind = kind, .invoked = invoked, .returned = returned};
     op.outcome = returned == UINT64_MAX ? HISTORY_UNKNOWN : HISTORY_DONE;
@@ -21,7 +21,7 @@ static struct history_op base(enum history_kind kind, uint64_t invoked, uint64_t
 
 static struct history_op put(uint64_t invoked, uint64_t returned, uint64_t value, uint64_t index)
 {
-    struct history_op op = base(HISTORY_PUT, invoked, returned);
+    struct history_op op = make_op(HISTORY_PUT, invoked, returned);
     op.value = value;
     op.version = (struct history_version){1, index};
     return op;
@@ -29,7 +29,7 @@ static struct history_op put(uint64_t invoked, uint64_t returned, uint64_t value
 
 static struct history_op get(uint64_t invoked, uint64_t returned, uint64_t value, uint64_t index)
 {
-    struct history_op op = base(HISTORY_GET, invoked, returned);
+    struct history_op op = make_op(HISTORY_GET, invoked, returned);
     op.value = value;
     op.version = (struct history_version){value == 0 ? 0 : 1, index};
     return op;
@@ -44,53 +44,53 @@ static struct history_op unknown_put(uint64_t invoked, uint64_t value)
     history_check((struct history_op[]){__VA_ARGS__},                                              \
                   NK_COUNT_OF(((struct history_op[]){__VA_ARGS__})), NULL)
 
-Test(linearizable, a_read_of_the_last_write_is_fine)
+Test(linearizable, accepts_read_of_last_write)
 {
     cr_expect_eq(CHECK(put(1, 2, 7, 1), get(3, 4, 7, 1)), HISTORY_LINEARIZABLE);
 }
 
-Test(linearizable, a_lost_write_is_refused)
+Test(linearizable, rejects_lost_write)
 {
     cr_expect_eq(CHECK(put(1, 2, 7, 1), get(3, 4, 0, 0)), HISTORY_VIOLATION);
 }
 
-Test(linearizable, a_stale_read_is_refused)
+Test(linearizable, rejects_stale_read)
 {
     cr_expect_eq(CHECK(put(1, 2, 7, 1), put(3, 4, 8, 2), get(5, 6, 7, 1)), HISTORY_VIOLATION);
 }
 
-Test(linearizable, a_read_beside_a_write_may_see_either)
+Test(linearizable, concurrent_read_may_see_old_or_new_value)
 {
     cr_expect_eq(CHECK(put(1, 2, 7, 1), put(3, 10, 8, 2), get(4, 5, 7, 1)), HISTORY_LINEARIZABLE);
     cr_expect_eq(CHECK(put(1, 2, 7, 1), put(3, 10, 8, 2), get(4, 5, 8, 2)), HISTORY_LINEARIZABLE);
 }
 
-Test(linearizable, two_reads_may_not_go_back_in_time)
+Test(linearizable, rejects_non_monotonic_reads)
 {
     cr_expect_eq(CHECK(put(1, 2, 7, 1), put(3, 10, 8, 2), get(4, 5, 8, 2), get(6, 7, 7, 1)),
                  HISTORY_VIOLATION);
 }
 
-Test(linearizable, an_unknown_write_may_come_late_or_never)
+Test(linearizable, indeterminate_write_may_apply_late_or_never)
 {
     cr_expect_eq(CHECK(unknown_put(1, 7), get(2, 3, 0, 0), get(4, 5, 7, 1)), HISTORY_LINEARIZABLE);
     cr_expect_eq(CHECK(unknown_put(1, 7), get(2, 3, 0, 0), get(4, 5, 0, 0)), HISTORY_LINEARIZABLE);
 }
 
-Test(linearizable, an_unknown_write_happens_once)
+Test(linearizable, indeterminate_write_applies_at_most_once)
 {
     cr_expect_eq(CHECK(unknown_put(1, 7), get(2, 3, 7, 1), put(4, 5, 8, 2), get(6, 7, 7, 3)),
                  HISTORY_VIOLATION);
 }
 
-Test(linearizable, versions_grow)
+Test(linearizable, requires_increasing_versions)
 {
     cr_expect_eq(CHECK(put(1, 2, 7, 5), put(3, 4, 8, 5)), HISTORY_VIOLATION);
     cr_expect_eq(CHECK(put(1, 2, 7, 5), put(3, 4, 8, 4)), HISTORY_VIOLATION);
     cr_expect_eq(CHECK(put(1, 2, 7, 5), put(3, 4, 8, 6)), HISTORY_LINEARIZABLE);
 }
 
-Test(linearizable, a_cas_needs_what_it_expects)
+Test(linearizable, cas_requires_expected_version)
 {
     struct history_op cas = put(3, 4, 8, 2);
     cas.kind = HISTORY_CAS;
@@ -105,7 +105,7 @@ Test(linearizable, a_cas_needs_what_it_expects)
     cr_expect_eq(CHECK(put(1, 2, 7, 1), cas), HISTORY_VIOLATION);
 }
 
-Test(linearizable, a_create_needs_nothing_there)
+Test(linearizable, create_requires_missing_key)
 {
     struct history_op create = put(3, 4, 8, 2);
     create.kind = HISTORY_CREATE;
@@ -115,9 +115,9 @@ Test(linearizable, a_create_needs_nothing_there)
     cr_expect_eq(CHECK(put(1, 2, 7, 1), create), HISTORY_LINEARIZABLE);
 }
 
-Test(linearizable, a_delete_tells_whether_something_was_there)
+Test(linearizable, delete_reports_whether_key_existed)
 {
-    struct history_op delete = base(HISTORY_DELETE, 3, 4);
+    struct history_op delete = make_op(HISTORY_DELETE, 3, 4);
     delete.version = (struct history_version){1, 2};
     delete.tombstoned = true;
     cr_expect_eq(CHECK(put(1, 2, 7, 1), delete, get(5, 6, 0, 0)), HISTORY_LINEARIZABLE);
@@ -143,7 +143,7 @@ static struct history_op get_at(uint64_t invoked, uint64_t value, uint64_t time_
     return op;
 }
 
-Test(linearizable, a_value_expires_not_before_its_time_and_not_after)
+Test(linearizable, value_expires_within_its_bounds)
 {
     cr_expect_eq(CHECK(expiring_put(), get_at(3, 0, 400, 499)), HISTORY_VIOLATION);
     cr_expect_eq(CHECK(expiring_put(), get_at(3, 7, 400, 499)), HISTORY_LINEARIZABLE);
@@ -152,26 +152,28 @@ Test(linearizable, a_value_expires_not_before_its_time_and_not_after)
     cr_expect_eq(CHECK(expiring_put(), get_at(3, 7, 600, 610)), HISTORY_VIOLATION);
 }
 
-Test(linearizable, an_expired_value_never_comes_back)
+Test(linearizable, rejects_reappearing_expired_value)
 {
     cr_expect_eq(CHECK(expiring_put(), get_at(3, 0, 550, 560), get_at(5, 7, 100, 560)),
                  HISTORY_VIOLATION);
 }
 
-/* ---- Against a checker that tries everything ---- */
+/* ---- Comparison with a brute-force checker ---- */
 
 enum { SMALL_OPS = 7 };
 
-struct plain_cell {
+struct model_cell {
     uint64_t value;
-    uint64_t index; /* of the version; 0: not known, or missing */
+
+    /* The version index, or 0 if the version is unknown or the key is missing. */
+    uint64_t index;
     uint64_t index_last;
     uint64_t expires_first;
     uint64_t expires_last;
     bool expired;
 };
 
-static bool plain_gone(struct plain_cell *cell, const struct history_op *op)
+static bool model_is_missing(struct model_cell *cell, const struct history_op *op)
 {
     uint64_t time_max = op->outcome == HISTORY_UNKNOWN ? UINT64_MAX : op->time_max;
     bool expires = cell->expires_first != 0 && cell->expires_first <= time_max;
@@ -179,73 +181,73 @@ static bool plain_gone(struct plain_cell *cell, const struct history_op *op)
     return cell->value == 0 || expires;
 }
 
-static bool plain_there(const struct plain_cell *cell, const struct history_op *op)
+static bool model_is_present(const struct model_cell *cell, const struct history_op *op)
 {
     uint64_t time_min = op->outcome == HISTORY_UNKNOWN ? 0 : op->time_min;
     return cell->value != 0 && !cell->expired &&
            (cell->expires_first == 0 || time_min < cell->expires_last);
 }
 
-static bool plain_has(struct plain_cell *cell, uint64_t index)
+static bool model_has_version(struct model_cell *cell, uint64_t index)
 {
     if (cell->index != 0) {
         return cell->index == index;
     }
     cell->index = index;
-    bool rises = index > cell->index_last;
+    bool increases = index > cell->index_last;
     cell->index_last = index;
-    return rises;
+    return increases;
 }
 
-static bool plain_write(struct plain_cell *cell, const struct history_op *op, uint64_t value)
+static bool model_write(struct model_cell *cell, const struct history_op *op, uint64_t value)
 {
     bool known = op->outcome == HISTORY_DONE;
-    bool rises = !known || op->version.index > cell->index_last;
+    bool increases = !known || op->version.index > cell->index_last;
     cell->value = value;
     cell->index = known && value != 0 ? op->version.index : 0;
     cell->index_last = known ? op->version.index : cell->index_last;
     cell->expires_first = value != 0 ? op->expires_first : 0;
     cell->expires_last = op->expires_last;
     cell->expired = false;
-    return rises;
+    return increases;
 }
 
-static bool plain_apply(struct plain_cell *cell, const struct history_op *op)
+static bool model_apply(struct model_cell *cell, const struct history_op *op)
 {
     if (op->outcome == HISTORY_EXISTS) {
-        return plain_there(cell, op) && plain_has(cell, op->found.index);
+        return model_is_present(cell, op) && model_has_version(cell, op->found.index);
     }
     if (op->outcome == HISTORY_MISMATCH) {
         return op->found.index == 0
-                   ? plain_gone(cell, op)
-                   : plain_there(cell, op) && op->found.index != op->expected.index &&
-                         plain_has(cell, op->found.index);
+                   ? model_is_missing(cell, op)
+                   : model_is_present(cell, op) && op->found.index != op->expected.index &&
+                         model_has_version(cell, op->found.index);
     }
     switch (op->kind) {
     case HISTORY_GET:
-        return op->value == 0 ? plain_gone(cell, op)
-                              : plain_there(cell, op) && cell->value == op->value &&
-                                    plain_has(cell, op->version.index);
+        return op->value == 0 ? model_is_missing(cell, op)
+                              : model_is_present(cell, op) && cell->value == op->value &&
+                                    model_has_version(cell, op->version.index);
     case HISTORY_PUT:
-        return plain_write(cell, op, op->value);
+        return model_write(cell, op, op->value);
     case HISTORY_CAS:
-        return plain_there(cell, op) && plain_has(cell, op->expected.index) &&
-               plain_write(cell, op, op->value);
+        return model_is_present(cell, op) && model_has_version(cell, op->expected.index) &&
+               model_write(cell, op, op->value);
     case HISTORY_CREATE:
-        return plain_gone(cell, op) && plain_write(cell, op, op->value);
+        return model_is_missing(cell, op) && model_write(cell, op, op->value);
     case HISTORY_DELETE:
         if (op->outcome == HISTORY_DONE &&
-            (op->tombstoned ? !plain_there(cell, op) : !plain_gone(cell, op))) {
+            (op->tombstoned ? !model_is_present(cell, op) : !model_is_missing(cell, op))) {
             return false;
         }
-        return plain_write(cell, op, 0);
+        return model_write(cell, op, 0);
     }
     return false;
 }
 
-/* Every order, by recursion over at most SMALL_OPS levels. */
-static bool plain_check(const struct history_op *ops, size_t count, unsigned placed,
-                        struct plain_cell cell)
+/* Tries every order. The recursion is at most SMALL_OPS levels deep. */
+static bool brute_force_check(const struct history_op *ops, size_t count, unsigned placed,
+                              struct model_cell cell)
 {
     bool all = true;
     uint64_t limit = UINT64_MAX;
@@ -256,17 +258,17 @@ static bool plain_check(const struct history_op *ops, size_t count, unsigned pla
         }
     }
     for (size_t i = 0; i < count && !all; i++) {
-        struct plain_cell after = cell;
-        if ((placed >> i & 1) == 0 && ops[i].invoked < limit && plain_apply(&after, &ops[i]) &&
-            plain_check(ops, count, placed | 1U << i, after)) {
+        struct model_cell after = cell;
+        if ((placed >> i & 1) == 0 && ops[i].invoked < limit && model_apply(&after, &ops[i]) &&
+            brute_force_check(ops, count, placed | 1U << i, after)) {
             return true;
         }
     }
     return all;
 }
 
-/* Answers from a small domain, so that many fit and many do not. */
-static void draw_answer(struct nk_prng *prng, struct history_op *op, size_t i)
+/* Draws a response from a small domain, so that both valid and invalid histories are common. */
+static void draw_response(struct nk_prng *prng, struct history_op *op, size_t i)
 {
     op->kind = (enum history_kind)nk_prng_below(prng, 5);
     op->outcome = nk_prng_below(prng, 3) == 0 ? HISTORY_UNKNOWN : HISTORY_DONE;
@@ -307,37 +309,37 @@ static size_t draw_history(struct nk_prng *prng, struct history_op *ops)
     uint64_t overlap = 1 + nk_prng_below(prng, 12);
     memset(ops, 0, SMALL_OPS * sizeof *ops);
     for (size_t i = 0; i < count; i++) {
-        draw_answer(prng, &ops[i], i);
+        draw_response(prng, &ops[i], i);
         ops[i].invoked = 10 * i + 1;
         ops[i].returned = ops[i].outcome == HISTORY_UNKNOWN
                               ? UINT64_MAX
                               : ops[i].invoked + 1 + 5 * nk_prng_below(prng, overlap);
-        /* What clocks showed grows with time, whatever they do meanwhile. */
+        /* The time bounds must be consistent with the order of the operations. */
         ops[i].time_min = nk_prng_below(prng, 2) * ops[i].invoked / 10;
         ops[i].time_max = ops[i].returned / 10;
     }
     return count;
 }
 
-Test(linearizable, agrees_with_trying_every_order)
+Test(linearizable, agrees_with_brute_force_checker)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
-    size_t fine = 0;
+    size_t valid = 0;
     for (size_t run = 0; run < 300000; run++) {
         struct history_op ops[SMALL_OPS];
         size_t count = draw_history(&prng, ops);
-        struct plain_cell nothing = {0};
-        bool possible = plain_check(ops, count, 0, nothing);
-        fine += possible;
+        struct model_cell nothing = {0};
+        bool possible = brute_force_check(ops, count, 0, nothing);
+        valid += possible;
         enum history_verdict verdict = history_check(ops, count, NULL);
         cr_assert_eq(verdict, possible ? HISTORY_LINEARIZABLE : HISTORY_VIOLATION,
                      "run %zu: %zu operations, possible %d", run, count, possible);
     }
-    cr_expect_gt(fine, 20000, "%zu", fine);
+    cr_expect_gt(valid, 20000, "%zu", valid);
 }
 
-/* ---- What a register really answered, and the same with one thing changed ---- */
+/* ---- Valid histories and their mutations ---- */
 
 enum { RUN_OPS = 160 };
 
@@ -345,47 +347,47 @@ struct run {
     struct history_op ops[RUN_OPS];
     size_t count;
     struct nk_prng prng;
-    struct plain_cell cell;
+    struct model_cell cell;
     uint64_t index;
 };
 
-static void answer_write(struct run *run, struct history_op *op)
+static void execute_write(struct run *run, struct history_op *op)
 {
-    struct plain_cell *cell = &run->cell;
+    struct model_cell *cell = &run->cell;
     op->outcome = HISTORY_DONE;
-    bool there = plain_there(cell, op) && !plain_gone(cell, op);
+    bool present = model_is_present(cell, op) && !model_is_missing(cell, op);
     run->index += 1 + nk_prng_below(&run->prng, 3);
     op->version = (struct history_version){1, run->index};
-    if (op->kind == HISTORY_CREATE && there) {
+    if (op->kind == HISTORY_CREATE && present) {
         op->outcome = HISTORY_EXISTS;
-    } else if (op->kind == HISTORY_CAS && (!there || cell->index != op->expected.index)) {
+    } else if (op->kind == HISTORY_CAS && (!present || cell->index != op->expected.index)) {
         op->outcome = HISTORY_MISMATCH;
     } else {
-        op->tombstoned = op->kind == HISTORY_DELETE && there;
-        cr_assert(plain_write(cell, op, op->value));
+        op->tombstoned = op->kind == HISTORY_DELETE && present;
+        cr_assert(model_write(cell, op, op->value));
         return;
     }
-    op->found = (struct history_version){there, there ? cell->index : 0};
+    op->found = (struct history_version){present, present ? cell->index : 0};
     op->version = (struct history_version){0, 0};
 }
 
-static void answer_get(struct run *run, struct history_op *op)
+static void execute_get(struct run *run, struct history_op *op)
 {
-    struct plain_cell *cell = &run->cell;
+    struct model_cell *cell = &run->cell;
     op->outcome = HISTORY_DONE;
-    op->value = plain_gone(cell, op) ? 0 : cell->value;
+    op->value = model_is_missing(cell, op) ? 0 : cell->value;
     op->version = (struct history_version){op->value != 0, op->value != 0 ? cell->index : 0};
 }
 
-/* One operation after the other, each at its moment; their intervals are widened until they
- * overlap, and some answers are lost. */
-static void make_run(struct run *run, uint64_t seed, bool all_answered)
+/* Executes operations sequentially, then widens their intervals so that they overlap and drops some
+ * of the responses. */
+static void make_run(struct run *run, uint64_t seed, bool all_completed)
 {
     memset(run, 0, sizeof *run);
     nk_prng_init(&run->prng, seed);
     struct nk_prng *prng = &run->prng;
     uint64_t width = 1 + nk_prng_below(prng, 400);
-    uint32_t lost = all_answered ? 0 : (uint32_t)nk_prng_below(prng, 400000);
+    uint32_t lost = all_completed ? 0 : (uint32_t)nk_prng_below(prng, 400000);
     run->count = RUN_OPS;
     for (size_t i = 0; i < run->count; i++) {
         struct history_op *op = &run->ops[i];
@@ -404,9 +406,9 @@ static void make_run(struct run *run, uint64_t seed, bool all_answered)
             op->expires_first = op->expires_last = wall + 1 + nk_prng_below(prng, 20);
         }
         if (op->kind == HISTORY_GET) {
-            answer_get(run, op);
+            execute_get(run, op);
         } else {
-            answer_write(run, op);
+            execute_write(run, op);
         }
         if (op->kind != HISTORY_GET && nk_prng_chance(prng, lost)) {
             op->outcome = HISTORY_UNKNOWN;
@@ -415,7 +417,9 @@ static void make_run(struct run *run, uint64_t seed, bool all_answered)
         op->time_min = op->invoked / 100;
         op->time_max = op->returned / 100;
     }
-    for (size_t i = 1; i < run->count; i++) { /* by start */
+
+    /* Sort by invocation time. */
+    for (size_t i = 1; i < run->count; i++) {
         struct history_op op = run->ops[i];
         size_t at = i;
         while (at > 0 && run->ops[at - 1].invoked > op.invoked) {
@@ -426,7 +430,7 @@ static void make_run(struct run *run, uint64_t seed, bool all_answered)
     }
 }
 
-Test(linearizable, what_a_register_answered_passes)
+Test(linearizable, accepts_valid_histories)
 {
     for (uint64_t seed = 1; seed <= 3000; seed++) {
         struct run run;
@@ -438,19 +442,27 @@ Test(linearizable, what_a_register_answered_passes)
     }
 }
 
-enum lie {
-    LIE_VALUE,        /* a read saw a value that was never written */
-    LIE_OLD_VALUE,    /* a read saw what an earlier read, over before, saw overwritten */
-    LIE_LOST,         /* a read saw nothing right after a write was done */
-    LIE_VERSION,      /* a write got the version of another one */
-    LIE_VERSION_BACK, /* a write got a version below one that was done before it began */
-    LIE_TOMBSTONED,   /* a delete right after a write, and nothing in between, found nothing */
-    LIE_MISMATCH,     /* a failed compare-and-set names a version that was never written */
-    LIE_COUNT,
+enum mutation {
+    /* A read returns a value that was never written. */
+    MUTATION_VALUE,
+    /* A read returns an older version directly after a write. */
+    MUTATION_OLD_VALUE,
+    /* A read finds no value directly after a write. */
+    MUTATION_LOST,
+    /* A write reuses the version of another write. */
+    MUTATION_VERSION,
+    /* A write gets a lower version than a write that preceded it. */
+    MUTATION_VERSION_BACK,
+    /* A delete finds no value directly after a write. */
+    MUTATION_TOMBSTONED,
+    /* A failed compare-and-set reports a version that was never written. */
+    MUTATION_MISMATCH,
+    MUTATION_COUNT,
 };
 
-/* The first answered write from `from` on beside which nothing else ran; RUN_OPS if none. */
-static size_t lone_write(const struct run *run, size_t from)
+/* Returns the first completed write at or after `from` that overlaps no other operation, or
+ * RUN_OPS. */
+static size_t find_isolated_write(const struct run *run, size_t from)
 {
     uint64_t returned_max = 0;
     for (size_t i = 0; i < run->count; i++) {
@@ -466,43 +478,48 @@ static size_t lone_write(const struct run *run, size_t from)
     return RUN_OPS;
 }
 
-/* False: this run gives no chance for such a lie.  A lost write may have been deleted by a client
- * who got no answer, so some lies need a run in which every client got one. */
-static bool tell(struct run *run, enum lie lie)
+/* Applies a mutation, or returns false if the history has no suitable operation. Some mutations
+ * need a history without lost responses, because an indeterminate delete could explain a missing
+ * value. */
+static bool mutate(struct run *run, enum mutation mutation)
 {
     size_t at = (size_t)nk_prng_below(&run->prng, run->count / 2);
-    size_t write = lone_write(run, at);
+    size_t write = find_isolated_write(run, at);
     for (; at < run->count; at++) {
         struct history_op *op = &run->ops[at];
         bool read = op->kind == HISTORY_GET && op->value != 0;
         bool after = write < RUN_OPS && at == write + 1;
-        if (lie == LIE_VALUE && read) {
+        if (mutation == MUTATION_VALUE && read) {
             op->value += 1000;
             return true;
         }
-        if (lie == LIE_MISMATCH && op->outcome == HISTORY_MISMATCH) {
+        if (mutation == MUTATION_MISMATCH && op->outcome == HISTORY_MISMATCH) {
             op->found = (struct history_version){1, run->index + 5};
-            op->returned = op->invoked; /* over before any later write could be it */
+
+            /* The operation returns before any later write could create that version. */
+            op->returned = op->invoked;
             op->invoked -= 1;
             return op->expected.index != run->index + 5 && at > 0 &&
-                   run->ops[at - 1].invoked <= op->invoked && lone_write(run, 0) < RUN_OPS;
+                   run->ops[at - 1].invoked <= op->invoked && find_isolated_write(run, 0) < RUN_OPS;
         }
         if (!after) {
             continue;
         }
-        op->returned = op->invoked; /* so that nothing later can explain it */
-        switch (lie) {
-        case LIE_LOST:
+
+        /* The operation returns before any later operation could explain its result. */
+        op->returned = op->invoked;
+        switch (mutation) {
+        case MUTATION_LOST:
             *op = get(op->invoked, op->returned, 0, 0);
             return true;
-        case LIE_OLD_VALUE:
+        case MUTATION_OLD_VALUE:
             if (write > 0) {
                 *op = get(op->invoked, op->returned, run->ops[write].value + 500,
                           run->ops[write].version.index - 1);
                 return true;
             }
             return false;
-        case LIE_TOMBSTONED:
+        case MUTATION_TOMBSTONED:
             *op = (struct history_op){.kind = HISTORY_DELETE,
                                       .outcome = HISTORY_DONE,
                                       .invoked = op->invoked,
@@ -510,43 +527,43 @@ static bool tell(struct run *run, enum lie lie)
                                       .version = {1, run->ops[write].version.index + 1},
                                       .time_max = op->time_max};
             return true;
-        case LIE_VERSION:
-        case LIE_VERSION_BACK:
+        case MUTATION_VERSION:
+        case MUTATION_VERSION_BACK:
             *op = put(op->invoked, op->returned, 5000,
-                      run->ops[write].version.index - (lie == LIE_VERSION_BACK));
+                      run->ops[write].version.index - (mutation == MUTATION_VERSION_BACK));
             return true;
-        case LIE_VALUE:
-        case LIE_MISMATCH:
-        case LIE_COUNT:
+        case MUTATION_VALUE:
+        case MUTATION_MISMATCH:
+        case MUTATION_COUNT:
             return false;
         }
     }
     return false;
 }
 
-Test(linearizable, real_runs_with_one_lie_do_not_pass)
+Test(linearizable, rejects_mutated_histories)
 {
-    size_t told[LIE_COUNT] = {0};
+    size_t applied[MUTATION_COUNT] = {0};
     for (uint64_t seed = 1; seed <= 1000; seed++) {
-        for (int lie = 0; lie < LIE_COUNT; lie++) {
+        for (int mutation = 0; mutation < MUTATION_COUNT; mutation++) {
             struct run run;
-            make_run(&run, seed, lie == LIE_LOST || lie == LIE_TOMBSTONED);
-            if (!tell(&run, (enum lie)lie)) {
+            make_run(&run, seed, mutation == MUTATION_LOST || mutation == MUTATION_TOMBSTONED);
+            if (!mutate(&run, (enum mutation)mutation)) {
                 continue;
             }
-            told[lie]++;
+            applied[mutation]++;
             cr_expect_eq(history_check(run.ops, run.count, NULL), HISTORY_VIOLATION,
-                         "seed %llu, lie %d", (unsigned long long)seed, lie);
+                         "seed %llu, mutation %d", (unsigned long long)seed, mutation);
         }
     }
-    for (int lie = 0; lie < LIE_COUNT; lie++) {
-        cr_expect_gt(told[lie], 20, "lie %d was told only %zu times", lie, told[lie]);
+    for (int mutation = 0; mutation < MUTATION_COUNT; mutation++) {
+        cr_expect_gt(applied[mutation], 20, "mutation %d was applied only %zu times", mutation,
+                     applied[mutation]);
     }
 }
 
-/* Many writes with unknown outcomes, among few that were read: what made the search
- * explode once (seeds 1804 and 3928). */
-Test(linearizable, hundreds_of_unknown_writes_are_decided)
+/* Many indeterminate writes that are never read once caused the search to explode. */
+Test(linearizable, handles_hundreds_of_indeterminate_writes)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 7);
@@ -560,7 +577,7 @@ Test(linearizable, hundreds_of_unknown_writes_are_decided)
             ops[count++] = put(at, at + 5, i + 1, index += 3);
             break;
         case 1:
-            ops[count] = base(HISTORY_DELETE, at, UINT64_MAX);
+            ops[count] = make_op(HISTORY_DELETE, at, UINT64_MAX);
             count++;
             break;
         case 2:
@@ -576,7 +593,8 @@ Test(linearizable, hundreds_of_unknown_writes_are_decided)
             break;
         }
     }
-    /* Gets that find nothing need a delete before them; here they have more than enough. */
+    /* A get that finds no value needs a preceding delete, and this history has more than enough of
+     * them. */
     struct history_report report;
     enum history_verdict verdict = history_check(ops, count, &report);
     cr_expect_neq(verdict, HISTORY_UNDECIDED);

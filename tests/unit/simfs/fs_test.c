@@ -29,7 +29,7 @@ static void make_file(const struct nk_fs *fs, const char *name, const char *text
     nk_fs_close(fs, &file);
 }
 
-static bool holds(const struct sim_fs *sim, const char *name, const char *text)
+static bool has_contents(const struct sim_fs *sim, const char *name, const char *text)
 {
     struct nk_buf contents = {0};
     sim_fs_read(sim, name, &contents);
@@ -47,7 +47,7 @@ static void expect_names(const struct sim_fs *sim, const char *directory, const 
     nk_buf_deinit(&names);
 }
 
-Test(simfs, reads_what_was_written_and_stops_at_the_end)
+Test(simfs, reads_written_data_up_to_end_of_file)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -73,7 +73,7 @@ Test(simfs, reads_what_was_written_and_stops_at_the_end)
     sim_fs_free(&sim);
 }
 
-Test(simfs, names_follow_the_contract)
+Test(simfs, directory_operations_return_documented_errors)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -90,7 +90,7 @@ Test(simfs, names_follow_the_contract)
     cr_expect_eq(nk_fs_link(&fs, "x", "d/x"), NK_NOT_FOUND);
     cr_expect_eq(nk_fs_remove(&fs, "d"), NK_CONFLICT);
     cr_expect_eq(nk_fs_rename(&fs, "b", "d/a"), NK_OK);
-    cr_expect(holds(sim, "d/a", "two"));
+    cr_expect(has_contents(sim, "d/a", "two"));
     expect_names(sim, "d", "a\nc\n");
     expect_names(sim, "", "d\n");
     cr_expect_eq(nk_fs_remove(&fs, "d/a"), NK_OK);
@@ -101,7 +101,7 @@ Test(simfs, names_follow_the_contract)
     sim_fs_free(&sim);
 }
 
-Test(simfs, an_open_file_outlives_its_name)
+Test(simfs, open_file_is_readable_after_removal)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -117,7 +117,7 @@ Test(simfs, an_open_file_outlives_its_name)
     sim_fs_free(&sim);
 }
 
-Test(simfs, what_was_promised_survives_every_crash)
+Test(simfs, synced_data_survives_crash)
 {
     for (uint64_t seed = 0; seed < CRASHES; seed++) {
         struct nk_prng prng;
@@ -126,21 +126,21 @@ Test(simfs, what_was_promised_survives_every_crash)
         struct nk_fs fs = sim_fs_handle(sim);
         cr_assert_eq(nk_fs_mkdir(&fs, "d"), NK_OK);
         cr_assert_eq(nk_fs_sync_dir(&fs, ""), NK_OK);
-        make_file(&fs, "d/a", "promised");
+        make_file(&fs, "d/a", "durable");
         cr_assert_eq(nk_fs_sync_dir(&fs, "d"), NK_OK);
-        make_file(&fs, "d/b", "no name");
+        make_file(&fs, "d/b", "unsynced entry");
         sim_fs_crash(sim, &prng);
         cr_assert(sim_fs_exists(sim, "d/a"), "seed %zu", (size_t)seed);
-        cr_assert(holds(sim, "d/a", "promised"), "seed %zu", (size_t)seed);
+        cr_assert(has_contents(sim, "d/a", "durable"), "seed %zu", (size_t)seed);
         if (sim_fs_exists(sim, "d/b")) {
-            cr_assert(holds(sim, "d/b", "no name"), "seed %zu", (size_t)seed);
+            cr_assert(has_contents(sim, "d/b", "unsynced entry"), "seed %zu", (size_t)seed);
         }
         sim_fs_free(&sim);
     }
 }
 
-/* Two sectors "o", overwritten and extended to four sectors "n" without a sync. */
-Test(simfs, an_unsynced_sector_is_old_or_new_and_growth_lies_in_between)
+/* A file with two sectors of "o" is overwritten with four sectors of "n" and not synced. */
+Test(simfs, unsynced_sectors_are_atomic_and_length_is_bounded)
 {
     static char old_text[2 * 512 + 1];
     static char new_text[4 * 512 + 1];
@@ -166,7 +166,7 @@ Test(simfs, an_unsynced_sector_is_old_or_new_and_growth_lies_in_between)
         seen_size[got.size == 1024 ? 0 : got.size == 2048 ? 1 : 2] = true;
         for (size_t i = 0; i < got.size; i++) {
             uint8_t first = got.data[i - i % 512];
-            cr_assert_eq(got.data[i], first, "a sector is a mixture");
+            cr_assert_eq(got.data[i], first, "a sector mixes old and new data");
             cr_assert(first == 'n' || first == (i < 1024 ? 'o' : 0));
             *(first == 'n' ? &seen_new[i / 512] : &seen_old[i / 512]) = true;
         }
@@ -179,7 +179,7 @@ Test(simfs, an_unsynced_sector_is_old_or_new_and_growth_lies_in_between)
     cr_expect(seen_size[0] && seen_size[1] && seen_size[2]);
 }
 
-Test(simfs, an_unsynced_truncate_is_undone_or_not)
+Test(simfs, unsynced_truncate_may_be_lost)
 {
     bool seen_long = false;
     bool seen_short = false;
@@ -198,8 +198,8 @@ Test(simfs, an_unsynced_truncate_is_undone_or_not)
         sim_fs_read(sim, "a", &got);
         cr_assert(got.size >= 2 && got.size <= 10);
         cr_assert_eq(memcmp(got.data, "01", 2), 0);
-        seen_long |= holds(sim, "a", "0123456789");
-        seen_short |= holds(sim, "a", "01");
+        seen_long |= has_contents(sim, "a", "0123456789");
+        seen_short |= has_contents(sim, "a", "01");
         nk_buf_deinit(&got);
         sim_fs_free(&sim);
     }
@@ -207,7 +207,7 @@ Test(simfs, an_unsynced_truncate_is_undone_or_not)
     cr_expect(seen_short);
 }
 
-Test(simfs, unsynced_names_are_kept_or_lost_each_on_its_own_and_a_rename_is_whole)
+Test(simfs, unsynced_entries_survive_independently_and_rename_is_atomic)
 {
     size_t seen[16] = {0};
     for (uint64_t seed = 0; seed < CRASHES; seed++) {
@@ -225,7 +225,7 @@ Test(simfs, unsynced_names_are_kept_or_lost_each_on_its_own_and_a_rename_is_whol
         cr_assert_eq(nk_fs_link(&fs, "to", "link"), NK_OK);
         sim_fs_crash(sim, &prng);
         bool renamed = !sim_fs_exists(sim, "from");
-        cr_assert(holds(sim, "to", renamed ? "from" : "to"), "seed %zu", (size_t)seed);
+        cr_assert(has_contents(sim, "to", renamed ? "from" : "to"), "seed %zu", (size_t)seed);
         seen[(sim_fs_exists(sim, "new") ? 1 : 0) + (sim_fs_exists(sim, "old") ? 2 : 0) +
              (renamed ? 4 : 0) + (sim_fs_exists(sim, "link") ? 8 : 0)]++;
         sim_fs_free(&sim);
@@ -235,7 +235,7 @@ Test(simfs, unsynced_names_are_kept_or_lost_each_on_its_own_and_a_rename_is_whol
     }
 }
 
-Test(simfs, a_lost_directory_takes_its_files_along)
+Test(simfs, losing_directory_loses_its_files)
 {
     bool seen_lost = false;
     for (uint64_t seed = 0; seed < CRASHES; seed++) {
@@ -256,7 +256,7 @@ Test(simfs, a_lost_directory_takes_its_files_along)
     cr_expect(seen_lost);
 }
 
-Test(simfs, files_open_at_a_crash_are_dead)
+Test(simfs, crash_invalidates_open_files)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
@@ -275,11 +275,11 @@ Test(simfs, files_open_at_a_crash_are_dead)
     cr_expect_eq(nk_fs_size(&fs, file, &size), NK_IO);
     cr_expect_eq(nk_fs_sync(&fs, file), NK_IO);
     nk_fs_close(&fs, &file);
-    cr_expect(holds(sim, "a", "text"));
+    cr_expect(has_contents(sim, "a", "text"));
     sim_fs_free(&sim);
 }
 
-Test(simfs, a_killed_process_loses_nothing_but_promises_nothing_more)
+Test(simfs, kill_preserves_data_without_syncing_it)
 {
     bool seen_lost = false;
     for (uint64_t seed = 0; seed < CRASHES; seed++) {
@@ -292,7 +292,7 @@ Test(simfs, a_killed_process_loses_nothing_but_promises_nothing_more)
         sim_fs_kill(sim);
         cr_assert_eq(nk_fs_sync(&fs, file), NK_IO);
         nk_fs_close(&fs, &file);
-        cr_assert(holds(sim, "a", "text"));
+        cr_assert(has_contents(sim, "a", "text"));
         sim_fs_crash(sim, &prng);
         seen_lost |= !sim_fs_exists(sim, "a");
         sim_fs_free(&sim);
@@ -300,7 +300,7 @@ Test(simfs, a_killed_process_loses_nothing_but_promises_nothing_more)
     cr_expect(seen_lost);
 }
 
-Test(simfs, the_chosen_operation_fails_once)
+Test(simfs, scheduled_fault_fails_one_operation)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -319,9 +319,9 @@ Test(simfs, the_chosen_operation_fails_once)
     sim_fs_free(&sim);
 }
 
-Test(simfs, without_power_everything_fails_until_the_crash)
+Test(simfs, power_cut_fails_all_operations_until_reboot)
 {
-    size_t half_done = 0;
+    size_t interrupted_applied = 0;
     for (uint64_t seed = 0; seed < CRASHES; seed++) {
         struct nk_prng prng;
         nk_prng_init(&prng, seed);
@@ -334,18 +334,20 @@ Test(simfs, without_power_everything_fails_until_the_crash)
         cr_expect(sim_fs_power_missed(sim));
         cr_expect_eq(nk_fs_mkdir(&fs, "c"), NK_IO);
         cr_expect_eq(nk_fs_sync_dir(&fs, ""), NK_IO);
-        half_done += sim_fs_exists(sim, "b"); /* it was under way */
+
+        /* The power cut interrupted this mkdir. */
+        interrupted_applied += sim_fs_exists(sim, "b");
         cr_expect_not(sim_fs_exists(sim, "c"));
         sim_fs_crash(sim, &prng);
         cr_expect_not(sim_fs_power_missed(sim));
         cr_expect_eq(nk_fs_mkdir(&fs, "d"), NK_OK);
         sim_fs_free(&sim);
     }
-    cr_expect_gt(half_done, 0);
-    cr_expect_lt(half_done, CRASHES);
+    cr_expect_gt(interrupted_applied, 0);
+    cr_expect_lt(interrupted_applied, CRASHES);
 }
 
-Test(simfs, a_process_that_is_killed_at_once_has_nothing_under_way)
+Test(simfs, immediate_power_cut_interrupts_no_operation)
 {
     for (uint64_t seed = 0; seed < CRASHES; seed++) {
         struct sim_fs *sim = sim_fs_new(seed);
@@ -358,7 +360,7 @@ Test(simfs, a_process_that_is_killed_at_once_has_nothing_under_way)
     }
 }
 
-Test(simfs, a_sync_after_a_failed_sync_promises_nothing)
+Test(simfs, retrying_failed_sync_does_not_make_data_durable)
 {
     bool seen_lost = false;
     for (uint64_t seed = 0; seed < CRASHES; seed++) {
@@ -374,15 +376,15 @@ Test(simfs, a_sync_after_a_failed_sync_promises_nothing)
         cr_assert_eq(nk_fs_sync(&fs, file), NK_IO);
         cr_assert_eq(nk_fs_sync(&fs, file), NK_OK);
         nk_fs_close(&fs, &file);
-        cr_assert(holds(sim, "a", "new"));
+        cr_assert(has_contents(sim, "a", "new"));
         sim_fs_crash(sim, &prng);
-        seen_lost |= holds(sim, "a", "old");
+        seen_lost |= has_contents(sim, "a", "old");
         sim_fs_free(&sim);
     }
     cr_expect(seen_lost);
 }
 
-Test(simfs, space_is_limited_and_comes_back_with_removal)
+Test(simfs, enforces_space_limit_and_reclaims_removed_files)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -406,7 +408,7 @@ Test(simfs, space_is_limited_and_comes_back_with_removal)
     sim_fs_free(&sim);
 }
 
-Test(simfs, a_flipped_byte_stays_flipped)
+Test(simfs, corruption_survives_crash)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
@@ -414,11 +416,11 @@ Test(simfs, a_flipped_byte_stays_flipped)
     sim_fs_put(sim, "x/y/a", nk_bytes_of_string("abc"));
     sim_fs_flip(sim, "x/y/a", 1, 0x20);
     sim_fs_crash(sim, &prng);
-    cr_expect(holds(sim, "x/y/a", "aBc"));
+    cr_expect(has_contents(sim, "x/y/a", "aBc"));
     sim_fs_free(&sim);
 }
 
-static uint64_t digest_of_a_run(uint64_t seed)
+static uint64_t crash_digest(uint64_t seed)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, seed);
@@ -437,17 +439,17 @@ static uint64_t digest_of_a_run(uint64_t seed)
     return digest;
 }
 
-Test(simfs, the_same_seed_gives_the_same_crash)
+Test(simfs, crash_is_deterministic)
 {
     bool differs = false;
     for (uint64_t seed = 0; seed < 50; seed++) {
-        cr_expect_eq(digest_of_a_run(seed), digest_of_a_run(seed));
-        differs |= digest_of_a_run(seed) != digest_of_a_run(seed + 1);
+        cr_expect_eq(crash_digest(seed), crash_digest(seed));
+        differs |= crash_digest(seed) != crash_digest(seed + 1);
     }
     cr_expect(differs);
 }
 
-Test(simfs, freeing_with_an_open_file_is_a_programmer_error, .signal = SIGABRT)
+Test(simfs, freeing_with_open_file_asserts, .signal = SIGABRT)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -456,7 +458,7 @@ Test(simfs, freeing_with_an_open_file_is_a_programmer_error, .signal = SIGABRT)
 }
 
 struct scenario_state {
-    bool promised;
+    bool acknowledged;
     size_t runs;
     size_t failures;
 };
@@ -467,23 +469,23 @@ static void run_install(void *ctx, struct sim_fs *sim)
     struct nk_fs fs = sim_fs_handle(sim);
     struct nk_file *file = NULL;
     state->runs++;
-    state->promised = nk_fs_open(&fs, "tmp", NK_FS_CREATE, &file) == NK_OK &&
-                      nk_fs_pwrite(&fs, file, 0, nk_bytes_of_string("text")) == NK_OK &&
-                      nk_fs_sync(&fs, file) == NK_OK &&
-                      nk_fs_rename(&fs, "tmp", "final") == NK_OK &&
-                      nk_fs_sync_dir(&fs, "") == NK_OK;
-    state->failures += state->promised ? 0 : 1;
+    state->acknowledged = nk_fs_open(&fs, "tmp", NK_FS_CREATE, &file) == NK_OK &&
+                          nk_fs_pwrite(&fs, file, 0, nk_bytes_of_string("text")) == NK_OK &&
+                          nk_fs_sync(&fs, file) == NK_OK &&
+                          nk_fs_rename(&fs, "tmp", "final") == NK_OK &&
+                          nk_fs_sync_dir(&fs, "") == NK_OK;
+    state->failures += state->acknowledged ? 0 : 1;
     nk_fs_close(&fs, &file);
 }
 
 static void check_install(void *ctx, struct sim_fs *sim)
 {
     const struct scenario_state *state = ctx;
-    if (state->promised) {
+    if (state->acknowledged) {
         cr_expect(sim_fs_exists(sim, "final"));
     }
     if (sim_fs_exists(sim, "final")) {
-        cr_expect(holds(sim, "final", "text"), "run %zu", state->runs);
+        cr_expect(has_contents(sim, "final", "text"), "run %zu", state->runs);
     }
 }
 

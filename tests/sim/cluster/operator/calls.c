@@ -48,7 +48,7 @@ static void complete_call(struct gateway_request *request)
     } else {
         call->result = CALL_YES;
     }
-    sim_trace(call->gateway->world, "call-ended", request->text, call->result);
+    sim_trace(call->gateway->world, "call-completed", request->text, call->result);
 }
 
 static struct call *submit_call(struct machine *through, enum gateway_op op,

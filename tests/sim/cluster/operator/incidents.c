@@ -94,7 +94,7 @@ static bool advance_past_snapshot(struct machine *machine, uint64_t copied_index
         return scenario_pause(scenario, 300, 1000) && sum_log_indexes(machine) > copied_indexes &&
                scenario_pause(scenario, 500, 1000);
     }
-    if (!operator_ask_until(scenario, machine_bit(machine), ASK_TIMEOUT_MS)) {
+    if (!operator_check_stop_until(scenario, machine_bit(machine), ASK_TIMEOUT_MS)) {
         return false;
     }
     operator_stop(scenario, machine_bit(machine));
@@ -131,7 +131,7 @@ static void roll_back_disk(struct scenario *scenario)
     uint64_t copied_indexes = sum_log_indexes(machine);
     struct disk_image *snapshot = machine_copy_disk(machine);
     if (!advance_past_snapshot(machine, copied_indexes) ||
-        !operator_ask_until(scenario, machine_bit(machine), ASK_TIMEOUT_MS)) {
+        !operator_check_stop_until(scenario, machine_bit(machine), ASK_TIMEOUT_MS)) {
         disk_image_free(&snapshot);
         return;
     }
@@ -219,7 +219,8 @@ static bool all_have_cluster_ids(struct scenario *scenario)
 static void swap_addresses(struct scenario *scenario, struct machine *foreign)
 {
     struct machine *member = draw_running_member(scenario);
-    if (member == NULL || !operator_ask_until(scenario, machine_bit(member), ASK_TIMEOUT_MS) ||
+    if (member == NULL ||
+        !operator_check_stop_until(scenario, machine_bit(member), ASK_TIMEOUT_MS) ||
         !all_have_cluster_ids(scenario)) {
         return;
     }

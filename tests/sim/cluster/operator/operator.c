@@ -1,5 +1,5 @@
-/* Routine maintenance as deploy/README.md describes it. The operator knows nothing about the faults
- * and relies only on ok-to-stop. It does not wait for a node to return before it asks about the
+/* Performs routine maintenance as described in deploy/README.md. The operator is unaware of the
+ * faults and relies only on ok-to-stop. It does not wait for a node to return before it checks the
  * next one, so the product alone limits how many nodes are down. */
 
 #include "tests/sim/cluster/operator/calls.h"
@@ -21,7 +21,7 @@ static struct machine *draw_running_member(struct scenario *scenario)
 
 /* ---- ok-to-stop ---- */
 
-bool operator_ask(struct scenario *scenario, machine_set targets)
+bool operator_check_stop(struct scenario *scenario, machine_set targets)
 {
     struct machine *through = draw_running_member(scenario);
     if (through == NULL) {
@@ -48,10 +48,10 @@ bool operator_ask(struct scenario *scenario, machine_set targets)
     return result == CALL_YES && !scenario->world->failed;
 }
 
-bool operator_ask_until(struct scenario *scenario, machine_set targets, uint64_t timeout_ms)
+bool operator_check_stop_until(struct scenario *scenario, machine_set targets, uint64_t timeout_ms)
 {
     uint64_t deadline_us = scenario->world->now_us + timeout_ms * NK_US_PER_MS;
-    while (!operator_ask(scenario, targets)) {
+    while (!operator_check_stop(scenario, targets)) {
         if (scenario->world->now_us >= deadline_us || !scenario_pause(scenario, 10, 200)) {
             return false;
         }
@@ -82,8 +82,8 @@ void operator_stop(struct scenario *scenario, machine_set targets)
 
 /* ---- Actions ---- */
 
-/* Sometimes gives the machine a configuration file with another replication factor. The founders
- * have to agree, so this happens only after the bootstrap. */
+/* Occasionally configures the machine with a different replication factor. This happens only after
+ * the bootstrap, because the initial nodes must agree on the value. */
 static void edit_configuration(struct scenario *scenario, struct machine *machine)
 {
     static const uint32_t factors[] = {1, 1, 2, 3, 5};
@@ -187,11 +187,12 @@ void operator_act(struct scenario *scenario)
         return;
     }
     machine_set targets = choose_targets(scenario);
-    if (targets == 0 || !operator_ask_until(scenario, targets, 300)) {
+    if (targets == 0 || !operator_check_stop_until(scenario, targets, 300)) {
         return;
     }
 
-    /* The answer must remain valid while the cluster continues to repair and grow its groups. */
+    /* The result must remain valid while the cluster continues to repair and up-replicate its
+     * groups. */
     if (nk_prng_chance(scenario->prng, 200000) && !scenario_pause(scenario, 1, 1500)) {
         return;
     }

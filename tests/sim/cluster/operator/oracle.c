@@ -166,8 +166,8 @@ static bool was_being_evicted(const struct group *group, raft_id id)
     return false;
 }
 
-/* The scenario neither moves replicas nor damages files, so the only valid reason to remove a voter
- * is that the registry has marked its store as replaced or removed. */
+/* The scenario neither moves replicas nor corrupts files, so the only valid reason to remove a
+ * voter is that the registry has marked its store as replaced or removed. */
 static void check_evictions(struct oracle *oracle, const struct machine *leader, uint32_t shard,
                             const struct raft_configuration *configuration)
 {
@@ -299,7 +299,7 @@ static const struct machine *find_running(const struct oracle *oracle, uint64_t 
 }
 
 /* Returns whether the store is available or would be without faults. */
-static bool is_kept_by_operator(const struct oracle *oracle, uint64_t store)
+static bool is_left_running(const struct oracle *oracle, uint64_t store)
 {
     for (size_t i = 0; i < SIM_NODES_MAX; i++) {
         if (oracle->scenario->machines[i].missing_store == store) {
@@ -334,11 +334,11 @@ static size_t expected_replicas(const struct oracle *oracle, uint32_t shard)
 static void check_operator_keeps_quorum(struct oracle *oracle, uint32_t shard)
 {
     const struct raft_configuration *configuration = &oracle->groups[shard].configuration;
-    bool kept[RAFT_MEMBERS_MAX];
+    bool available[RAFT_MEMBERS_MAX];
     for (size_t i = 0; i < configuration->count; i++) {
-        kept[i] = is_kept_by_operator(oracle, configuration->members[i].store);
+        available[i] = is_left_running(oracle, configuration->members[i].store);
     }
-    if (!raft_has_quorum(configuration, kept)) {
+    if (!raft_has_quorum(configuration, available)) {
         sim_fail(oracle->world, SIM_CHECK_QUORUM,
                  "shard %u has lost its quorum, although the operator obeyed ok-to-stop", shard);
     }

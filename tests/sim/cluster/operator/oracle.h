@@ -37,9 +37,9 @@ uint64_t oracle_commit_index(const struct oracle *oracle, uint32_t shard);
 /* Must be called when the operator sends an ok-to-stop request. */
 void oracle_begin_stop_request(struct oracle *oracle);
 
-/* Checks a positive answer to ok-to-stop. Without `targets`, the current configuration of every
+/* Checks a positive response to ok-to-stop. Without `targets`, the current configuration of every
  * shard must have a quorum of voters that are running and connected to each other. A fault that
- * began after the request is ignored, because no answer can be guaranteed to reflect it. */
+ * began after the request is ignored, because the response cannot be guaranteed to reflect it. */
 void oracle_check_stop_allowed(struct oracle *oracle, machine_set targets);
 
 /* Checks a gateway's report that the cluster is healthy. Every shard must recently have had a

@@ -183,8 +183,8 @@ static void start_members(struct scenario *scenario)
     }
 }
 
-/* Starts the founders. In some seeds, faults and maintenance begin before the cluster has
- * formed. */
+/* Starts the initial nodes. In some seeds, faults and maintenance begin before the bootstrap has
+ * finished. */
 static void bootstrap(struct scenario *scenario)
 {
     static const uint64_t sizes[] = {1, 3, 3, 3, 3, 4, 5, 5};
@@ -197,7 +197,7 @@ static void bootstrap(struct scenario *scenario)
     if (nk_prng_chance(scenario->prng, 200000)) {
         incidents_start_foreign_cluster(scenario);
     }
-    if (world->profile.calm_start) {
+    if (world->profile.fault_free_bootstrap) {
         (void)scenario_await_health(scenario, SIM_CHECK_CLUSTER, "the first start");
     } else {
         faults_cause(scenario->faults);
@@ -237,7 +237,7 @@ static void verify_data(struct scenario *scenario)
     sim_workload_settle(world);
     while (!sim_workload_settled(world) && scenario_wait(scenario, SCENARIO_STEP_US)) {
         if (world->now_us >= deadline_us) {
-            sim_fail(world, SIM_CHECK_SERVE, "a client was not served by a healthy cluster");
+            sim_fail(world, SIM_CHECK_AVAILABILITY, "a client was not served by a healthy cluster");
         }
     }
     if (!world->failed) {

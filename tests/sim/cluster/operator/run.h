@@ -1,7 +1,7 @@
 #pragma once
 
 /* The scenario of `norikv-sim --operator`: an operator follows the manual and trusts the product,
- * while the network is partitioned and configuration files disagree. ../README.md describes the
+ * while the network is partitioned and configuration files disagree. ../../README.md describes the
  * actions and the checks.
  *
  *   run.c         the phases of a run, and the work that continues while the operator waits
@@ -10,7 +10,7 @@
  *   faults.c      partitions and crashes
  *   machines.c    machines, their addresses, configuration files and disks
  *   calls.c       the requests that norikvctl sends
- *   oracle.c      the actual state of the Raft groups, against which answers are checked
+ *   oracle.c      the actual state of the Raft groups, against which responses are checked
  *
  * Everything runs on the simulator's only thread. */
 

@@ -56,12 +56,12 @@ bool scenario_await_health(struct scenario *scenario, enum sim_check check, cons
 /* Performs one random maintenance action, or nothing if ok-to-stop denies it. */
 void operator_act(struct scenario *scenario);
 
-/* Runs ok-to-stop once for a set of members and checks the answer against the ground truth.
+/* Runs ok-to-stop once for a set of members and checks the response against the ground truth.
  * Returns true if the members may be stopped. */
-bool operator_ask(struct scenario *scenario, machine_set targets);
+bool operator_check_stop(struct scenario *scenario, machine_set targets);
 
-/* Repeats operator_ask until it succeeds or `timeout_ms` has passed. */
-bool operator_ask_until(struct scenario *scenario, machine_set targets, uint64_t timeout_ms);
+/* Repeats operator_check_stop until it succeeds or `timeout_ms` has passed. */
+bool operator_check_stop_until(struct scenario *scenario, machine_set targets, uint64_t timeout_ms);
 
 /* Stops members for which ok-to-stop has just succeeded, gracefully or by cutting their power.
  * Returns when their processes have exited. */
@@ -76,5 +76,5 @@ void operator_step(struct scenario *scenario);
 /* Starts a second cluster of one or two nodes, which has no clients. */
 void incidents_start_foreign_cluster(struct scenario *scenario);
 
-/* Causes one random incident and sees it through, if the state of the cluster permits it. */
+/* Causes one random incident and runs it to completion, if the state of the cluster permits it. */
 void incidents_cause(struct scenario *scenario);

@@ -1,9 +1,11 @@
-/* One client: one errand at a time through a gateway's own door, on few keys so that they meet.
+/* A client runs one task at a time through a gateway's request interface. Clients share a few keys,
+ * so that their operations conflict.
  *
- * An attempt whose outcome is not known leaves the operation unknown, unless it carries an
- * idempotency key: then the client sends it again until it has an answer, and the whole is one
- * operation.  Now and then a client comes back to an old idempotency key: with the same request,
- * which must get the same answer as long as the key is remembered, or with another one. */
+ * An attempt with an unknown outcome makes the operation indeterminate, unless it has an
+ * idempotency key. In that case, the client retries until it receives a response, and all attempts
+ * count as one operation. Occasionally, a client reuses an old idempotency key, either for a
+ * different request or for the same request, which must return the same response for as long as the
+ * key is retained. */
 
 #include "tests/sim/cluster/workload/workload.h"
 
@@ -20,7 +22,7 @@ static struct sim_workload *workload_of(const struct client *client)
     return client->world->workload;
 }
 
-static void again_in(struct client *client, uint64_t us)
+static void schedule_step(struct client *client, uint64_t us)
 {
     sim_at(client->world, client->world->now_us + us, &client->event);
 }
@@ -38,20 +40,20 @@ static bool has_session(const struct request *request)
 void client_settle(struct client *client)
 {
     const struct sim_workload *workload = workload_of(client);
-    client->write_left = !workload->rotten;
+    client->write_left = !workload->corrupted;
     client->read_next = client->number;
-    client->repeat_next = workload->rotten ? SESSIONS_KEPT_MAX : 0;
+    client->repeat_next = workload->corrupted ? SAVED_WRITES_MAX : 0;
     client->fill_next = client->number;
     client->node_next = client->world->node_count > 1 ? 0 : SIM_NODES_MAX;
     if (client->attempt == NULL && !nk_heap_contains(&client->event.due)) {
-        again_in(client, 1);
+        schedule_step(client, 1);
     }
 }
 
 bool client_settled(const struct client *client)
 {
     const struct sim_workload *workload = workload_of(client);
-    return client->errand == ERRAND_NONE && client->repeat_next >= SESSIONS_KEPT_MAX &&
+    return client->task == TASK_NONE && client->repeat_next >= SAVED_WRITES_MAX &&
            client->read_next >= workload->key_count && client->fill_next >= workload->fill_count &&
            client->node_next >= client->world->node_count;
 }
@@ -66,27 +68,27 @@ static void free_attempt(struct attempt *attempt)
     nk_free(attempt);
 }
 
-/* Writes of other clients that have begun already, but may make their entries in the table of
- * idempotency keys after this client does. */
-static uint64_t sessions_under_way(const struct client *client)
+/* Counts the writes of other clients that have already started, but may add their idempotency
+ * records after this client does. */
+static uint64_t concurrent_session_writes(const struct client *client)
 {
     const struct sim_workload *workload = workload_of(client);
     uint64_t count = 0;
     for (size_t i = 0; i < workload->client_count; i++) {
         const struct client *other = &workload->clients[i];
-        bool writes = other->errand != ERRAND_NONE && other->errand != ERRAND_NONSENSE;
+        bool writes = other->task != TASK_NONE && other->task != TASK_INVALID;
         count += other != client && writes && has_session(&other->request) &&
                  session_shard(other) == session_shard(client);
     }
     return count;
 }
 
-static void begin(struct client *client)
+static void begin_task(struct client *client)
 {
     struct sim_world *world = client->world;
     struct request *request = &client->request;
     client->uncertain = 0;
-    client->begun_before = session_shard(client)->begun - sessions_under_way(client);
+    client->begun_before = session_shard(client)->begun - concurrent_session_writes(client);
     client->made_before = session_shard(client)->made;
     client->deliveries = 0;
     client->record = (struct record){
@@ -117,9 +119,11 @@ static uint64_t choose_deadline(struct client *client)
     }
     switch (nk_prng_below(prng_of(client), 20)) {
     case 0:
-        return UINT64_MAX; /* the gateway's default */
+        /* Use the gateway's default timeout. */
+        return UINT64_MAX;
     case 1:
-        return now_us; /* too late already */
+        /* The deadline has already passed. */
+        return now_us;
     case 2:
     case 3:
         return now_us + nk_prng_between(prng_of(client), 1, 20) * NK_US_PER_MS;
@@ -137,13 +141,13 @@ static void send_attempt(struct client *client)
     }
     struct sim_process *gateway = client->gateway;
     if (gateway->role == NULL) {
-        again_in(client, 20 * NK_US_PER_MS);
+        schedule_step(client, 20 * NK_US_PER_MS);
         return;
     }
     struct attempt *attempt = nk_alloc_zero(1, sizeof *attempt);
     attempt->client = client;
-    if (client->errand == ERRAND_NONSENSE) {
-        request_pack_nonsense(workload, prng_of(client), &attempt->request.op, &attempt->message);
+    if (client->task == TASK_INVALID) {
+        request_pack_invalid(workload, prng_of(client), &attempt->request.op, &attempt->message);
     } else {
         attempt->request.op = request_operation(&client->request);
         request_pack(&client->request, workload_key(client), &attempt->message);
@@ -153,17 +157,16 @@ static void send_attempt(struct client *client)
     attempt->request.deadline_us = choose_deadline(client);
     attempt->request.done = attempt_done;
     client->attempt = attempt;
-    bool impatient =
-        !workload->settling && nk_prng_chance(prng_of(client), workload->cancel_chance);
-    uint64_t patience_us = nk_prng_below(prng_of(client), 20 * NK_US_PER_MS);
-    sim_trace(world, "ask", gateway->name, client->number);
+    bool cancels = !workload->settling && nk_prng_chance(prng_of(client), workload->cancel_chance);
+    uint64_t cancel_after_us = nk_prng_below(prng_of(client), 20 * NK_US_PER_MS);
+    sim_trace(world, "request", gateway->name, client->number);
     gateway_submit(gateway->role, &attempt->request);
-    if (client->attempt == attempt && impatient) {
-        sim_at(world, world->now_us + patience_us, &client->cancel);
+    if (client->attempt == attempt && cancels) {
+        sim_at(world, world->now_us + cancel_after_us, &client->cancel);
     }
 }
 
-static void cancel_fire(struct sim_event *event)
+static void cancel_attempt(struct sim_event *event)
 {
     struct client *client = NK_CONTAINER_OF(event, struct client, cancel);
     struct sim_process *gateway = client->gateway;
@@ -174,40 +177,40 @@ static void cancel_fire(struct sim_event *event)
     }
 }
 
-static void client_fire(struct sim_event *event)
+static void step_client(struct sim_event *event)
 {
     struct client *client = NK_CONTAINER_OF(event, struct client, event);
     struct sim_workload *workload = workload_of(client);
     if (client->world->ending || client->attempt != NULL) {
         return;
     }
-    if (client->errand == ERRAND_NONE) {
+    if (client->task == TASK_NONE) {
         if (workload->settling) {
-            if (!choice_make_last(client)) {
+            if (!choose_final_task(client)) {
                 return;
             }
         } else if (workload->operations_left > 0) {
-            choice_make(client);
+            choose_task(client);
         } else {
             return;
         }
-        begin(client);
+        begin_task(client);
     }
     send_attempt(client);
 }
 
-/* ---- The end of an errand ---- */
+/* ---- Completing tasks ---- */
 
-static void end_errand(struct client *client)
+static void end_task(struct client *client)
 {
-    client->errand = ERRAND_NONE;
+    client->task = TASK_NONE;
     client->old = NULL;
-    again_in(client, workload_of(client)->settling
-                         ? 1
-                         : nk_prng_below(prng_of(client), workload_of(client)->think_us_max));
+    schedule_step(client, workload_of(client)->settling
+                              ? 1
+                              : nk_prng_below(prng_of(client), workload_of(client)->think_us_max));
 }
 
-/* What may have happened besides, or instead, of what was answered. */
+/* Adds `count` indeterminate copies of the current operation to the history. */
 static void add_unknowns(struct client *client, size_t count)
 {
     struct record unknown = client->record;
@@ -225,37 +228,39 @@ static void add_unknowns(struct client *client, size_t count)
 void client_delivered(struct client *client, struct nk_bytes message)
 {
     const char *session = client->request.session;
-    client->deliveries += message.size > 0 && client->errand != ERRAND_NONE &&
+    client->deliveries += message.size > 0 && client->task != TASK_NONE &&
                           has_session(&client->request) &&
                           memmem(message.data, message.size, session, strlen(session)) != NULL;
 }
 
-/* The outcome stays unknown. */
-static void leave_unknown(struct client *client)
+/* Ends the task without a definite outcome. */
+static void abandon_task(struct client *client)
 {
-    if (client->errand == ERRAND_FILL) {
-        filler_unanswered(client);
-        end_errand(client);
+    if (client->task == TASK_BULK) {
+        bulk_record_failure(client);
+        end_task(client);
         return;
     }
     if (is_write(&client->request) && client->uncertain > 0) {
         bool repeated = has_session(&client->request) && session_at_risk(client);
-        add_unknowns(client, repeated ? client->deliveries + 1 : 1); /* one may be on the way */
+
+        /* One more copy of the request may still be in flight. */
+        add_unknowns(client, repeated ? client->deliveries + 1 : 1);
     }
     if (client->old != NULL) {
         client->old->valid = false;
     }
-    end_errand(client);
+    end_task(client);
 }
 
-/* A version is given to one write of the shard, and no smaller one after it. */
+/* Checks that no other write to the shard has received the same version. */
 static void check_version(struct client *client)
 {
     struct sim_world *world = client->world;
     const struct history_version *version = &client->record.op.version;
     uint64_t id[3] = {workload_key(client)->shard, version->term, version->index};
     if (nk_map_put(&world->workload->versions, nk_bytes_of(id, sizeof id), client) != NULL) {
-        sim_fail(world, SIM_CHECK_VERSION, "version %llu.%llu of shard %llu was given twice",
+        sim_fail(world, SIM_CHECK_VERSION, "version %llu.%llu of shard %llu was assigned twice",
                  (unsigned long long)version->term, (unsigned long long)version->index,
                  (unsigned long long)id[0]);
     }
@@ -285,20 +290,21 @@ static void finish_operation(struct client *client)
     }
     workload_add_record(workload_of(client), client->request.key, &client->record);
     if (client->old != NULL) {
-        client->old->valid = false; /* the name belongs to this operation now */
+        /* The idempotency key now refers to this operation. */
+        client->old->valid = false;
     }
     if (has_session(&client->request)) {
         if (at_risk) {
             add_unknowns(client, client->deliveries - 1);
         } else {
             session_shard(client)->made++;
-            session_keep(client);
+            session_save(client);
         }
     }
-    end_errand(client);
+    end_task(client);
 }
 
-static bool same_answer(const struct history_op *a, const struct history_op *b)
+static bool same_response(const struct history_op *a, const struct history_op *b)
 {
     return a->outcome == b->outcome && a->version.term == b->version.term &&
            a->version.index == b->version.index && a->found.term == b->found.term &&
@@ -309,68 +315,71 @@ static void finish_repeat(struct client *client)
 {
     struct finished *old = client->old;
     const struct history_op *now = &client->record.op;
-    if (same_answer(&old->op, now)) {
-        if (now->outcome == HISTORY_DONE && session_surely_forgotten(client, old)) {
-            sim_fail(client->world, SIM_CHECK_SESSION,
-                     "an idempotency key was remembered beyond its bounds: %s",
+    if (same_response(&old->op, now)) {
+        if (now->outcome == HISTORY_DONE && session_certainly_expired(client, old)) {
+            sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
+                     "an idempotency key was retained beyond its limits: %s",
                      client->request.session);
         }
-        if (!session_surely_remembered(client, old)) {
-            old->valid = false; /* a refusal may have been decided, and remembered, anew */
+        if (!session_certainly_retained(client, old)) {
+            /* The key may have expired, in which case the same rejection was recorded again. */
+            old->valid = false;
         }
-        end_errand(client);
+        end_task(client);
         return;
     }
-    if (session_surely_remembered(client, old)) {
-        sim_fail(client->world, SIM_CHECK_SESSION,
-                 "a retry got another answer: key %s, version %llu.%llu, then %llu.%llu",
+    if (session_certainly_retained(client, old)) {
+        sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
+                 "a retry received a different response: key %s, version %llu.%llu, then %llu.%llu",
                  client->request.session, (unsigned long long)old->op.version.term,
                  (unsigned long long)old->op.version.index, (unsigned long long)now->version.term,
                  (unsigned long long)now->version.index);
     }
-    finish_operation(client); /* it was forgotten, so this was a new one */
+
+    /* The key had expired, so the request was executed as a new operation. */
+    finish_operation(client);
 }
 
-/* A definite answer is there. */
-static void finish(struct client *client)
+/* Completes the task after a definite response. */
+static void complete_task(struct client *client)
 {
-    switch (client->errand) {
-    case ERRAND_REPEAT:
+    switch (client->task) {
+    case TASK_REPEAT:
         finish_repeat(client);
         break;
-    case ERRAND_MISUSE:
-        if (session_surely_remembered(client, client->old)) {
-            sim_fail(client->world, SIM_CHECK_SESSION,
-                     "another request under the idempotency key %s was carried out",
+    case TASK_REUSE_KEY:
+        if (session_certainly_retained(client, client->old)) {
+            sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
+                     "idempotency key %s was accepted for a different request",
                      client->request.session);
         }
         finish_operation(client);
         break;
-    case ERRAND_NONSENSE:
-        sim_fail(client->world, SIM_CHECK_ANSWER, "nonsense was carried out");
-        end_errand(client);
+    case TASK_INVALID:
+        sim_fail(client->world, SIM_CHECK_RESPONSE, "an invalid request was executed");
+        end_task(client);
         break;
-    case ERRAND_FILL:
-        filler_answered(client);
-        end_errand(client);
+    case TASK_BULK:
+        bulk_record_response(client);
+        end_task(client);
         break;
-    case ERRAND_OPERATION:
-    case ERRAND_NONE:
+    case TASK_OPERATION:
+    case TASK_NONE:
         finish_operation(client);
         break;
     }
 }
 
-/* ---- Answers ---- */
+/* ---- Responses ---- */
 
-/* The attempt did nothing, for sure. */
-static bool surely_nothing(enum nk_err err)
+/* Returns whether the error guarantees that the attempt had no effect. */
+static bool guarantees_no_effect(enum nk_err err)
 {
     return err == NK_NOT_LEADER || err == NK_UNAVAILABLE || err == NK_BUSY || err == NK_NO_SPACE ||
            err == NK_NO_QUORUM || err == NK_EXPIRED || err == NK_QUARANTINED;
 }
 
-/* Of any node. */
+/* Returns whether any node has run out of disk space or had a metadata failure. */
 static bool was_disk_full(const struct sim_world *world)
 {
     bool full = false;
@@ -382,20 +391,22 @@ static bool was_disk_full(const struct sim_world *world)
     return full;
 }
 
-static bool may_be_answered(const struct client *client, const struct attempt *attempt)
+static bool is_allowed_error(const struct client *client, const struct attempt *attempt)
 {
     const struct request *request = &client->request;
     switch (attempt->request.err) {
     case NK_NOT_LEADER:
     case NK_UNAVAILABLE:
-    case NK_NO_QUORUM: /* the only replica is away */
+    /* The only replica is offline. */
+    case NK_NO_QUORUM:
     case NK_BUSY:
     case NK_EXPIRED:
-    case NK_QUARANTINED: /* whether it had to be is judged where it says so (process.c) */
+    /* The quarantine check verifies separately that the quarantine was justified. */
+    case NK_QUARANTINED:
         return true;
     case NK_NO_SPACE:
-        /* What needs no more than the log is refused so only if the disk has really been full, or
-         * had no room for the id of a new replica. */
+        /* Reads and deletes need only log space, so they fail with this error only if the disk was
+         * completely full or the ID of a new replica could not be persisted. */
         return (is_write(request) && request->kind != HISTORY_DELETE) ||
                was_disk_full(client->world);
     case NK_TIMEOUT:
@@ -407,67 +418,66 @@ static bool may_be_answered(const struct client *client, const struct attempt *a
     }
 }
 
-/* The request was refused as one that makes no sense. */
-static void refused(struct client *client, const struct attempt *attempt)
+/* Handles a request that was rejected as invalid. */
+static void handle_invalid(struct client *client, const struct attempt *attempt)
 {
     bool about_session = strstr(attempt->request.text, "idempotency_key was used") != NULL;
-    bool expected = client->errand == ERRAND_NONSENSE || client->request.twist == TWIST_LONG_TAG ||
-                    (client->errand == ERRAND_MISUSE && about_session);
+    bool expected = client->task == TASK_INVALID || client->request.encoding == ENCODING_LONG_TAG ||
+                    (client->task == TASK_REUSE_KEY && about_session);
     if (!expected) {
-        sim_fail(client->world, about_session ? SIM_CHECK_SESSION : SIM_CHECK_ANSWER,
-                 "a good request was refused: %s", attempt->request.text);
+        sim_fail(client->world, about_session ? SIM_CHECK_IDEMPOTENCY : SIM_CHECK_RESPONSE,
+                 "a valid request was rejected: %s", attempt->request.text);
     }
-    if (client->errand == ERRAND_MISUSE && session_surely_forgotten(client, client->old)) {
-        sim_fail(client->world, SIM_CHECK_SESSION,
-                 "an idempotency key was remembered beyond its bounds: %s",
-                 client->request.session);
+    if (client->task == TASK_REUSE_KEY && session_certainly_expired(client, client->old)) {
+        sim_fail(client->world, SIM_CHECK_IDEMPOTENCY,
+                 "an idempotency key was retained beyond its limits: %s", client->request.session);
     }
     if (client->uncertain > 0) {
-        leave_unknown(client);
+        abandon_task(client);
     } else {
-        end_errand(client);
+        end_task(client);
     }
 }
 
-/* No definite answer: shall it try again? */
-static void unanswered(struct client *client, bool nothing)
+/* Retries or abandons a task after an attempt without a definite response. */
+static void retry_or_abandon(struct client *client, bool had_no_effect)
 {
     const struct sim_workload *workload = workload_of(client);
-    client->uncertain += !nothing;
-    bool last_read = !is_write(&client->request) && workload->settling && !workload->rotten;
-    bool insists =
-        client->errand != ERRAND_NONSENSE && (has_session(&client->request) || last_read);
-    if (insists && (workload->settling || !nk_prng_chance(prng_of(client), 20000))) {
-        again_in(client, nk_prng_between(prng_of(client), 1, 50) * NK_US_PER_MS);
+    client->uncertain += !had_no_effect;
+    bool last_read = !is_write(&client->request) && workload->settling && !workload->corrupted;
+    bool must_retry = client->task != TASK_INVALID && (has_session(&client->request) || last_read);
+    if (must_retry && (workload->settling || !nk_prng_chance(prng_of(client), 20000))) {
+        schedule_step(client, nk_prng_between(prng_of(client), 1, 50) * NK_US_PER_MS);
     } else {
-        leave_unknown(client);
+        abandon_task(client);
     }
 }
 
-static void take_answer(struct client *client, const struct attempt *attempt)
+static void handle_response(struct client *client, const struct attempt *attempt)
 {
     struct sim_world *world = client->world;
-    const struct gateway_request *answer = &attempt->request;
-    if (answer->err == NK_INVALID || answer->err == NK_TOO_LARGE) {
-        refused(client, attempt);
+    const struct gateway_request *response = &attempt->request;
+    if (response->err == NK_INVALID || response->err == NK_TOO_LARGE) {
+        handle_invalid(client, attempt);
         return;
     }
-    bool definite = answer->err == NK_OK || answer->err == NK_CONFLICT || answer->err == NK_EXISTS;
-    if (definite && client->errand != ERRAND_NONSENSE &&
-        !request_read_answer(&client->request, answer, &client->record.op)) {
-        sim_fail(world, SIM_CHECK_ANSWER, "an answer makes no sense: %s \"%s\"",
-                 nk_err_name(answer->err), answer->text);
+    bool definite =
+        response->err == NK_OK || response->err == NK_CONFLICT || response->err == NK_EXISTS;
+    if (definite && client->task != TASK_INVALID &&
+        !request_decode_response(&client->request, response, &client->record.op)) {
+        sim_fail(world, SIM_CHECK_RESPONSE, "malformed response: %s \"%s\"",
+                 nk_err_name(response->err), response->text);
     }
     if (definite) {
-        finish(client);
+        complete_task(client);
         return;
     }
-    if (!may_be_answered(client, attempt)) {
-        sim_fail(world, SIM_CHECK_ANSWER, "%s cannot be answered with %s \"%s\"",
-                 is_write(&client->request) ? "a write" : "a read", nk_err_name(answer->err),
-                 answer->text);
+    if (!is_allowed_error(client, attempt)) {
+        sim_fail(world, SIM_CHECK_RESPONSE, "%s failed with unexpected error %s \"%s\"",
+                 is_write(&client->request) ? "a write" : "a read", nk_err_name(response->err),
+                 response->text);
     }
-    unanswered(client, surely_nothing(answer->err));
+    retry_or_abandon(client, guarantees_no_effect(response->err));
 }
 
 static void attempt_done(struct gateway_request *request)
@@ -477,14 +487,14 @@ static void attempt_done(struct gateway_request *request)
     if (client != NULL) {
         client->attempt = NULL;
         sim_cancel(client->world, &client->cancel);
-        sim_trace(client->world, "answer", nk_err_name(request->err), client->number);
-        take_answer(client, attempt);
+        sim_trace(client->world, "response", nk_err_name(request->err), client->number);
+        handle_response(client, attempt);
     }
     free_attempt(attempt);
 }
 
-/* The connection breaks; done() still comes, from the role's deinit, and is ignored. */
-void client_gateway_dies(struct client *client)
+/* The gateway still calls done() when it is closed, but the client ignores that call. */
+void client_gateway_exiting(struct client *client)
 {
     if (client->attempt == NULL) {
         return;
@@ -492,7 +502,7 @@ void client_gateway_dies(struct client *client)
     client->attempt->client = NULL;
     client->attempt = NULL;
     sim_cancel(client->world, &client->cancel);
-    unanswered(client, false);
+    retry_or_abandon(client, false);
 }
 
 /* ---- Opening and closing ---- */
@@ -503,14 +513,14 @@ void client_open(struct sim_world *world, size_t number)
     client->world = world;
     client->number = number;
     client->event.name = "client";
-    client->event.fire = client_fire;
+    client->event.fire = step_client;
     client->cancel.name = "cancel";
-    client->cancel.fire = cancel_fire;
+    client->cancel.fire = cancel_attempt;
     client->read_next = KEYS_MAX;
-    client->repeat_next = SESSIONS_KEPT_MAX;
+    client->repeat_next = SAVED_WRITES_MAX;
     client->fill_next = FILLS_MAX;
     client->node_next = SIM_NODES_MAX;
-    again_in(client, nk_prng_below(&world->prng_clients, 50 * NK_US_PER_MS));
+    schedule_step(client, nk_prng_below(&world->prng_clients, 50 * NK_US_PER_MS));
 }
 
 void client_close(struct client *client)

@@ -1,10 +1,11 @@
-/* What a client wants next: mostly an operation on a key that others want too, at times an oddity;
- * at the quiet end its old writes once more, and everything read. */
+/* Chooses each client's next task. Most tasks are operations on contended keys, and a few are
+ * unusual or invalid requests. In the verification phase, clients replay old writes and read every
+ * key. */
 
 #include "tests/sim/cluster/workload/workload.h"
 
-/* Writes of unknown outcome on one key; then it is only read.  With many more, everything would be
- * explained by one of them. */
+/* A key with this many indeterminate writes is only read, because further indeterminate writes
+ * could explain almost any result. */
 #define UNKNOWN_MAX 24
 
 static struct nk_prng *prng_of(const struct client *client)
@@ -48,7 +49,9 @@ static void choose_kind(struct client *client, struct request *request)
     request->conditional = i == 2 || i == 3 || i == 5;
     if (i == 2 || i == 5) {
         request->expected = client->seen[request->key];
-        if (request->expected.index == 0) { /* nothing was seen: then without a condition */
+
+        /* The client has not seen a version yet, so the write is unconditional. */
+        if (request->expected.index == 0) {
             request->conditional = false;
             request->kind = i == 2 ? HISTORY_PUT : HISTORY_DELETE;
         }
@@ -62,7 +65,9 @@ static void choose_value(struct client *client, struct request *request)
     request->value_bytes = (size_t)nk_prng_between(prng_of(client), 8, workload->value_bytes_max);
     if (nk_prng_chance(prng_of(client), workload->ttl_chance)) {
         request->ttl_ms = nk_prng_between(prng_of(client), 1, workload->ttl_ms_max);
-        request->ttl_ms *= nk_prng_chance(prng_of(client), 200000) ? 100000 : 1; /* minutes, days */
+
+        /* Some TTLs last minutes or days. */
+        request->ttl_ms *= nk_prng_chance(prng_of(client), 200000) ? 100000 : 1;
     }
 }
 
@@ -79,7 +84,7 @@ static void choose_consistency(struct client *client, struct request *request)
     }
 }
 
-static void name_session(struct client *client)
+static void assign_idempotency_key(struct client *client)
 {
     (void)snprintf(client->request.session, sizeof client->request.session, "c%zu-%llu",
                    client->number, (unsigned long long)++workload_of(client)->session_next);
@@ -99,79 +104,78 @@ static void choose_request(struct client *client)
         choose_value(client, request);
     }
     if (is_write(request) && nk_prng_chance(prng_of(client), workload->session_chance)) {
-        name_session(client);
+        assign_idempotency_key(client);
     }
-    if (nk_prng_chance(prng_of(client), workload->twist_chance)) {
-        request->twist = (enum twist)nk_prng_below(prng_of(client), TWIST_COUNT);
+    if (nk_prng_chance(prng_of(client), workload->encoding_chance)) {
+        request->encoding = (enum encoding)nk_prng_below(prng_of(client), ENCODING_COUNT);
     }
 }
 
-static struct finished *some_finished(struct client *client)
+static struct finished *pick_completed_write(struct client *client)
 {
-    struct finished *old = &client->finished[nk_prng_below(prng_of(client), SESSIONS_KEPT_MAX)];
+    struct finished *old = &client->finished[nk_prng_below(prng_of(client), SAVED_WRITES_MAX)];
     return old->valid ? old : NULL;
 }
 
-/* Another write under an old name. */
-static void choose_misuse(struct client *client)
+/* Chooses a different write with a previously used idempotency key. */
+static void choose_key_reuse(struct client *client)
 {
     client->request = client->old->request;
     client->request.kind = HISTORY_PUT;
     client->request.conditional = false;
     client->request.expected = (struct history_version){0, 0};
     client->request.ttl_ms = 0;
-    client->request.twist = TWIST_NONE;
+    client->request.encoding = ENCODING_CANONICAL;
     choose_value(client, &client->request);
 }
 
-void choice_make(struct client *client)
+void choose_task(struct client *client)
 {
     struct sim_workload *workload = workload_of(client);
     workload->operations_left--;
     if (workload->fill_count > client->number && nk_prng_chance(prng_of(client), 800000)) {
-        filler_choose(client);
+        bulk_choose(client);
         return;
     }
-    client->errand = ERRAND_OPERATION;
+    client->task = TASK_OPERATION;
     if (nk_prng_chance(prng_of(client), workload->odd_chance)) {
-        client->errand =
-            (enum errand)nk_prng_between(prng_of(client), ERRAND_REPEAT, ERRAND_NONSENSE);
+        client->task = (enum task)nk_prng_between(prng_of(client), TASK_REPEAT, TASK_INVALID);
     }
-    if (client->errand == ERRAND_REPEAT || client->errand == ERRAND_MISUSE) {
-        client->old = some_finished(client);
-        client->errand = client->old != NULL ? client->errand : ERRAND_OPERATION;
+    if (client->task == TASK_REPEAT || client->task == TASK_REUSE_KEY) {
+        client->old = pick_completed_write(client);
+        client->task = client->old != NULL ? client->task : TASK_OPERATION;
     }
-    switch (client->errand) {
-    case ERRAND_REPEAT:
+    switch (client->task) {
+    case TASK_REPEAT:
         client->request = client->old->request;
         break;
-    case ERRAND_MISUSE:
-        choose_misuse(client);
+    case TASK_REUSE_KEY:
+        choose_key_reuse(client);
         break;
-    case ERRAND_NONSENSE:
+    case TASK_INVALID:
         client->request = (struct request){.kind = HISTORY_GET, .consistency = ""};
         break;
-    case ERRAND_OPERATION:
-    case ERRAND_NONE:
-    case ERRAND_FILL:
+    case TASK_OPERATION:
+    case TASK_NONE:
+    case TASK_BULK:
         choose_request(client);
         break;
     }
 }
 
-/* ---- The quiet end ---- */
+/* ---- Verification phase ---- */
 
-static void choose_last_write(struct client *client)
+static void choose_final_write(struct client *client)
 {
-    client->errand = ERRAND_OPERATION;
+    client->task = TASK_OPERATION;
     client->request = (struct request){.kind = HISTORY_PUT, .consistency = ""};
     client->request.key = client->number % workload_of(client)->key_count;
     choose_value(client, &client->request);
-    name_session(client);
+    assign_idempotency_key(client);
 }
 
-/* Each gateway has to serve it. */
-static bool choose_last_gateway(struct client *client)
+/* Chooses a read through the next gateway, because every gateway must serve every client. */
+static bool choose_gateway_probe(struct client *client)
 {
     struct sim_world *world = client->world;
     while (client->node_next < world->node_count &&
@@ -182,33 +186,33 @@ static bool choose_last_gateway(struct client *client)
         return false;
     }
     client->gateway = &world->nodes[client->node_next++].processes[SIM_GATEWAY];
-    client->errand = ERRAND_OPERATION;
+    client->task = TASK_OPERATION;
     client->request = (struct request){.kind = HISTORY_GET, .consistency = "linearizable"};
     client->request.key = client->number % world->workload->key_count;
     return true;
 }
 
-bool choice_make_last(struct client *client)
+bool choose_final_task(struct client *client)
 {
     struct sim_workload *workload = workload_of(client);
     client->gateway = workload_gateway(workload);
     if (client->write_left) {
         client->write_left = false;
-        choose_last_write(client);
+        choose_final_write(client);
         return true;
     }
-    while (client->repeat_next < SESSIONS_KEPT_MAX) {
+    while (client->repeat_next < SAVED_WRITES_MAX) {
         client->old = &client->finished[client->repeat_next++];
         if (client->old->valid) {
-            client->errand = ERRAND_REPEAT;
+            client->task = TASK_REPEAT;
             client->request = client->old->request;
             return true;
         }
     }
     if (client->read_next >= workload->key_count) {
-        return filler_choose_last(client) || choose_last_gateway(client);
+        return bulk_choose_last(client) || choose_gateway_probe(client);
     }
-    client->errand = ERRAND_OPERATION;
+    client->task = TASK_OPERATION;
     client->request = (struct request){.kind = HISTORY_GET, .consistency = "linearizable"};
     client->request.key = client->read_next;
     client->read_next += workload->client_count;

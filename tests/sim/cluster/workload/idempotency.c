@@ -1,6 +1,6 @@
-/* What may be expected of an idempotency key that was used before.  The table is bounded by time
- * (log time, see clock.c) and by count (per shard); from outside either is known only within
- * bounds, so there are three answers: surely there, surely gone, and neither. */
+/* Determines whether a previously used idempotency key must still be recorded. The idempotency
+ * table is limited by log time (see wall_clock.c) and by a per-shard count. Clients know only
+ * bounds for both, so a key is either certainly retained, certainly expired or undetermined. */
 
 #include "tests/sim/cluster/workload/workload.h"
 
@@ -10,7 +10,7 @@ struct shard_sessions *session_shard(const struct client *client)
     return &workload->sessions[workload_key(client)->shard];
 }
 
-static uint64_t lives_ms(const struct client *client)
+static uint64_t retention_ms(const struct client *client)
 {
     return client->world->config.limits.idempotency_ttl_ms;
 }
@@ -23,35 +23,36 @@ static uint64_t count_max(const struct client *client)
 bool session_at_risk(const struct client *client)
 {
     return session_shard(client)->begun - client->begun_before >= count_max(client) ||
-           sim_fast_ms(client->world) + 1 >= client->record.invoked_fast_ms + lives_ms(client);
+           sim_fast_ms(client->world) + 1 >= client->record.invoked_fast_ms + retention_ms(client);
 }
 
-bool session_surely_remembered(const struct client *client, const struct finished *old)
+bool session_certainly_retained(const struct client *client, const struct finished *old)
 {
     return session_shard(client)->begun - old->begun_before < count_max(client) &&
-           sim_fast_ms(client->world) + 1 < old->began_fast_ms + lives_ms(client);
+           sim_fast_ms(client->world) + 1 < old->began_fast_ms + retention_ms(client);
 }
 
-/* The operations that ran beside the old one may have made their entries before it did. */
-bool session_surely_forgotten(const struct client *client, const struct finished *old)
+/* The count has a margin, because concurrent operations may have added their records before the old
+ * one. */
+bool session_certainly_expired(const struct client *client, const struct finished *old)
 {
     return client->made_before - old->made_after >= count_max(client) + CLIENTS_MAX ||
-           client->record.op.time_min > old->ended_slow_ms + lives_ms(client);
+           client->record.op.time_min > old->ended_slow_ms + retention_ms(client);
 }
 
-/* Remembers the errand just finished, to come back to its idempotency key later. */
-void session_keep(struct client *client)
+/* Saves the completed write, so that the client can reuse its idempotency key later. */
+void session_save(struct client *client)
 {
-    struct finished *place = &client->finished[0];
-    for (size_t i = 0; i < SESSIONS_KEPT_MAX; i++) {
+    struct finished *slot = &client->finished[0];
+    for (size_t i = 0; i < SAVED_WRITES_MAX; i++) {
         if (!client->finished[i].valid) {
-            place = &client->finished[i];
+            slot = &client->finished[i];
         }
     }
-    if (place->valid) {
-        place = &client->finished[nk_prng_below(&client->world->prng_clients, SESSIONS_KEPT_MAX)];
+    if (slot->valid) {
+        slot = &client->finished[nk_prng_below(&client->world->prng_clients, SAVED_WRITES_MAX)];
     }
-    *place = (struct finished){
+    *slot = (struct finished){
         .valid = true,
         .request = client->request,
         .op = client->record.op,

@@ -1,4 +1,4 @@
-/* Requests as bytes and answers as values: what a client library does. */
+/* Encodes requests and decodes responses, as a client library would. */
 
 #include "common/base/codec.h"
 #include "proto/norikv/v1/kv.pb-c.h"
@@ -21,7 +21,7 @@ enum gateway_op request_operation(const struct request *request)
 
 /* ---- Requests ---- */
 
-static void pack(const ProtobufCMessage *message, struct nk_buf *out)
+static void pack_message(const ProtobufCMessage *message, struct nk_buf *out)
 {
     size_t size = protobuf_c_message_get_packed_size(message);
     (void)protobuf_c_message_pack(message, nk_buf_extend(out, size));
@@ -43,11 +43,12 @@ static void pack_put(const struct request *request, ProtobufCBinaryData key,
     if (request->session[0] != '\0') {
         put.idempotency_key = (char *)(uintptr_t)request->session;
     }
-    pack(&put.base, out);
+    pack_message(&put.base, out);
     nk_buf_deinit(&value);
 }
 
-static void pack_plain(const struct request *request, ProtobufCBinaryData key, struct nk_buf *out)
+static void pack_canonical(const struct request *request, ProtobufCBinaryData key,
+                           struct nk_buf *out)
 {
     Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
     version.term = request->expected.term;
@@ -57,7 +58,7 @@ static void pack_plain(const struct request *request, ProtobufCBinaryData key, s
         Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
         get.key = key;
         get.consistency = (char *)(uintptr_t)request->consistency;
-        pack(&get.base, out);
+        pack_message(&get.base, out);
     } else if (request->kind == HISTORY_DELETE) {
         Norikv__V1__DeleteRequest del = NORIKV__V1__DELETE_REQUEST__INIT;
         del.key = key;
@@ -65,13 +66,13 @@ static void pack_plain(const struct request *request, ProtobufCBinaryData key, s
         if (request->session[0] != '\0') {
             del.idempotency_key = (char *)(uintptr_t)request->session;
         }
-        pack(&del.base, out);
+        pack_message(&del.base, out);
     } else {
         pack_put(request, key, if_match, out);
     }
 }
 
-static void append(struct nk_buf *out, const void *data, size_t size)
+static void append_raw(struct nk_buf *out, const void *data, size_t size)
 {
     nk_buf_append(out, nk_bytes_of(data, size));
 }
@@ -79,35 +80,36 @@ static void append(struct nk_buf *out, const void *data, size_t size)
 void request_pack(const struct request *request, const struct key *key, struct nk_buf *out)
 {
     ProtobufCBinaryData name = {key->name_size, (uint8_t *)(uintptr_t)key->name};
-    switch (request->twist) {
-    case TWIST_KEY_TWICE:
-        append(out, "\x0a\x05wrong", 7);
+    switch (request->encoding) {
+    case ENCODING_KEY_TWICE:
+        append_raw(out, "\x0a\x05wrong", 7);
         break;
-    case TWIST_LONG_LENGTH:
-        append(out, "\x0a\x83\x80\x80\x80\x00key", 9);
+    case ENCODING_LONG_LENGTH:
+        append_raw(out, "\x0a\x83\x80\x80\x80\x00key", 9);
         break;
-    case TWIST_LONG_TAG:
-        append(out, "\xf8\x80\x80\x80\x80\x00\x01", 7); /* field 15, a number */
+    case ENCODING_LONG_TAG:
+        /* Field 15 is a varint. */
+        append_raw(out, "\xf8\x80\x80\x80\x80\x00\x01", 7);
         break;
-    case TWIST_NONE:
-    case TWIST_UNKNOWN_FIELDS:
-    case TWIST_COUNT:
+    case ENCODING_CANONICAL:
+    case ENCODING_UNKNOWN_FIELDS:
+    case ENCODING_COUNT:
         break;
     }
-    pack_plain(request, name, out);
-    if (request->twist == TWIST_UNKNOWN_FIELDS) {
-        append(out,
-               "\x78\x07\x82\x01\x03"
-               "new\x8d\x01\x01\x02\x03\x04",
-               14);
+    pack_canonical(request, name, out);
+    if (request->encoding == ENCODING_UNKNOWN_FIELDS) {
+        append_raw(out,
+                   "\x78\x07\x82\x01\x03"
+                   "new\x8d\x01\x01\x02\x03\x04",
+                   14);
     }
 }
 
-void request_pack_nonsense(struct sim_workload *workload, struct nk_prng *prng,
-                           enum gateway_op *out_op, struct nk_buf *out)
+void request_pack_invalid(struct sim_workload *workload, struct nk_prng *prng,
+                          enum gateway_op *out_op, struct nk_buf *out)
 {
     const struct sim_world *world = workload->world;
-    struct key key = {.name = "nonsense", .name_size = 8};
+    struct key key = {.name = "rejected", .name_size = 8};
     struct request request = {.kind = HISTORY_PUT, .value = 1, .value_bytes = 8, .consistency = ""};
     switch (nk_prng_below(prng, 6)) {
     case 0:
@@ -124,22 +126,26 @@ void request_pack_nonsense(struct sim_workload *workload, struct nk_prng *prng,
         request.kind = HISTORY_DELETE;
         (void)snprintf(request.session, sizeof request.session, "no\xff utf8");
         break;
-    case 4: /* a length beyond the end */
+
+    /* The field length exceeds the message. */
+    case 4:
         *out_op = GATEWAY_OP_PUT;
-        append(out, "\x0a\x70key", 5);
+        append_raw(out, "\x0a\x70key", 5);
         return;
-    default: /* the key as a number */
+
+    /* The key has the wrong wire type. */
+    default:
         *out_op = GATEWAY_OP_GET;
-        append(out, "\x08\x01", 2);
+        append_raw(out, "\x08\x01", 2);
         return;
     }
     *out_op = request_operation(&request);
     request_pack(&request, &key, out);
 }
 
-/* ---- Answers ---- */
+/* ---- Responses ---- */
 
-/* The value's number; 0: it is none that a client wrote. */
+/* Returns the number that the value encodes, or 0 if no client could have written the value. */
 static uint64_t value_number(struct nk_bytes value)
 {
     if (value.size < 8 || value.size % 8 != 0) {
@@ -167,49 +173,49 @@ static bool read_get(struct nk_bytes bytes, struct history_op *op)
     if (response == NULL) {
         return false;
     }
-    bool sound = true;
+    bool valid = true;
     op->value = 0;
     if (response->version == NULL) {
-        sound = response->value.len == 0;
+        valid = response->value.len == 0;
     } else {
         op->version = version_of(response->version);
         op->value = value_number(nk_bytes_of(response->value.data, response->value.len));
-        sound = op->value != 0 && op->version.term > 0 && op->version.index > 0;
+        valid = op->value != 0 && op->version.term > 0 && op->version.index > 0;
     }
     norikv__v1__get_response__free_unpacked(response, NULL);
-    return sound;
+    return valid;
 }
 
 static bool read_put(struct nk_bytes bytes, struct history_op *op)
 {
     Norikv__V1__PutResponse *response =
         norikv__v1__put_response__unpack(NULL, bytes.size, bytes.data);
-    bool sound = response != NULL && response->version != NULL;
-    if (sound) {
+    bool valid = response != NULL && response->version != NULL;
+    if (valid) {
         op->version = version_of(response->version);
     }
     if (response != NULL) {
         norikv__v1__put_response__free_unpacked(response, NULL);
     }
-    return sound && op->version.index > 0;
+    return valid && op->version.index > 0;
 }
 
 static bool read_delete(struct nk_bytes bytes, struct history_op *op)
 {
     Norikv__V1__DeleteResponse *response =
         norikv__v1__delete_response__unpack(NULL, bytes.size, bytes.data);
-    bool sound = response != NULL && response->version != NULL;
-    if (sound) {
+    bool valid = response != NULL && response->version != NULL;
+    if (valid) {
         op->version = version_of(response->version);
         op->tombstoned = response->tombstoned != 0;
     }
     if (response != NULL) {
         norikv__v1__delete_response__free_unpacked(response, NULL);
     }
-    return sound && op->version.index > 0;
+    return valid && op->version.index > 0;
 }
 
-/* "version mismatch: expected t.i, found t.i" */
+/* Parses "version mismatch: expected TERM.INDEX, found TERM.INDEX". */
 static bool read_mismatch(const struct request *request, const char *text, struct history_op *op)
 {
     unsigned long long numbers[4];
@@ -223,7 +229,7 @@ static bool read_mismatch(const struct request *request, const char *text, struc
            numbers[0] == request->expected.term && numbers[1] == request->expected.index;
 }
 
-/* "key exists: version t.i" */
+/* Parses "key exists: version TERM.INDEX". */
 static bool read_exists(const struct request *request, const char *text, struct history_op *op)
 {
     unsigned long long term;
@@ -236,25 +242,25 @@ static bool read_exists(const struct request *request, const char *text, struct 
     return request->conditional && request->expected.index == 0 && index > 0;
 }
 
-bool request_read_answer(const struct request *request, const struct gateway_request *answer,
-                         struct history_op *op)
+bool request_decode_response(const struct request *request, const struct gateway_request *response,
+                             struct history_op *op)
 {
-    if (answer->err == NK_CONFLICT) {
-        return read_mismatch(request, answer->text, op);
+    if (response->err == NK_CONFLICT) {
+        return read_mismatch(request, response->text, op);
     }
-    if (answer->err == NK_EXISTS) {
-        return read_exists(request, answer->text, op);
+    if (response->err == NK_EXISTS) {
+        return read_exists(request, response->text, op);
     }
     op->outcome = HISTORY_DONE;
     switch (request->kind) {
     case HISTORY_GET:
-        return read_get(answer->response, op);
+        return read_get(response->response, op);
     case HISTORY_DELETE:
-        return read_delete(answer->response, op);
+        return read_delete(response->response, op);
     case HISTORY_PUT:
     case HISTORY_CAS:
     case HISTORY_CREATE:
-        return read_put(answer->response, op);
+        return read_put(response->response, op);
     }
     return false;
 }

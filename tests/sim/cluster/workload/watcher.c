@@ -1,23 +1,24 @@
-/* Subscribers of the cluster view.  Each comes back after its gateway has died, with the epoch that
- * it has, and must never hear of one that is not above it. */
+/* Subscribers to the cluster view. After its gateway crashes, a subscriber resumes from its last
+ * epoch and must receive only higher epochs. */
 
 #include "proto/norikv/v1/meta.pb-c.h"
 #include "tests/sim/cluster/workload/workload.h"
 
-/* Two views of one epoch are the same view, at one node; nodes that have not told each other the
- * latest changes yet may use the same epoch. */
+/* Checks that an epoch identifies one view on each node. Different nodes may use the same epoch for
+ * different views until they have exchanged their latest changes. */
 static void check_epoch(struct watcher *watcher, uint64_t epoch)
 {
     struct sim_world *world = watcher->world;
     if (epoch <= watcher->epoch_seen || epoch != watcher->watch.epoch) {
-        sim_fail(world, SIM_CHECK_VIEW, "a subscriber of epoch %llu was told epoch %llu",
+        sim_fail(world, SIM_CHECK_VIEW, "a subscriber at epoch %llu received epoch %llu",
                  (unsigned long long)watcher->epoch_seen, (unsigned long long)epoch);
     }
     uint64_t id[2] = {watcher->gateway->node->number, epoch};
     void *before =
         nk_map_put(&world->workload->views, nk_bytes_of(id, sizeof id), (void *)watcher->hash);
     if (before != NULL && (uintptr_t)before != watcher->hash) {
-        sim_fail(world, SIM_CHECK_VIEW, "two views have the epoch %llu", (unsigned long long)epoch);
+        sim_fail(world, SIM_CHECK_VIEW, "two different views have epoch %llu",
+                 (unsigned long long)epoch);
     }
 }
 
@@ -31,7 +32,8 @@ static bool shard_has_leader(const Norikv__V1__ShardInfo *shard)
     return false;
 }
 
-/* All nodes are there and well; one alone leads what is used. */
+/* Returns whether the view lists every node as healthy. A single node must be listed as a
+ * leader. */
 static bool is_complete(const struct sim_world *world, const Norikv__V1__ClusterView *view)
 {
     bool complete = view->n_nodes == world->node_count;
@@ -45,13 +47,13 @@ static bool is_complete(const struct sim_world *world, const Norikv__V1__Cluster
     return complete;
 }
 
-static void changed(struct gateway_watch *watch, struct nk_bytes bytes)
+static void on_view_changed(struct gateway_watch *watch, struct nk_bytes bytes)
 {
     struct watcher *watcher = NK_CONTAINER_OF(watch, struct watcher, watch);
     struct sim_world *world = watcher->world;
     Norikv__V1__ClusterView *view = norikv__v1__cluster_view__unpack(NULL, bytes.size, bytes.data);
     if (view == NULL) {
-        sim_fail(world, SIM_CHECK_VIEW, "a view is no ClusterView");
+        sim_fail(world, SIM_CHECK_VIEW, "failed to decode a ClusterView");
         return;
     }
     sim_trace(world, "view", "", view->epoch);
@@ -66,24 +68,24 @@ static void changed(struct gateway_watch *watch, struct nk_bytes bytes)
     norikv__v1__cluster_view__free_unpacked(view, NULL);
 }
 
-static void again_in(struct watcher *watcher, uint64_t us)
+static void schedule_step(struct watcher *watcher, uint64_t us)
 {
     sim_at(watcher->world, watcher->world->now_us + us, &watcher->event);
 }
 
-static void closed(struct gateway_watch *watch, enum nk_err err)
+static void on_watch_closed(struct gateway_watch *watch, enum nk_err err)
 {
     struct watcher *watcher = NK_CONTAINER_OF(watch, struct watcher, watch);
     watcher->open = false;
     if (!watcher->world->ending) {
         sim_trace(watcher->world, "unwatch", nk_err_name(err), 0);
-        again_in(watcher, 20 * NK_US_PER_MS);
+        schedule_step(watcher, 20 * NK_US_PER_MS);
     }
 }
 
-static const uint64_t stays_us_max = 2 * NK_US_PER_SEC;
+static const uint64_t subscription_us_max = 2 * NK_US_PER_SEC;
 
-/* At the quiet end there is one at each gateway. */
+/* In the verification phase, every gateway has one subscriber. */
 static struct sim_process *choose_gateway(const struct watcher *watcher)
 {
     struct sim_world *world = watcher->world;
@@ -98,23 +100,24 @@ static void subscribe(struct watcher *watcher)
     struct sim_world *world = watcher->world;
     struct sim_process *gateway = choose_gateway(watcher);
     if (gateway->role == NULL) {
-        again_in(watcher, 20 * NK_US_PER_MS);
+        schedule_step(watcher, 20 * NK_US_PER_MS);
         return;
     }
     watcher->open = true;
     watcher->gateway = gateway;
     if (world->workload->settling && world->node_count > 1) {
-        watcher->epoch_seen = 0; /* it has to get the view of this gateway */
+        /* Start from epoch 0 in order to receive this gateway's current view. */
+        watcher->epoch_seen = 0;
     }
-    watcher->watch =
-        (struct gateway_watch){.epoch = watcher->epoch_seen, .changed = changed, .closed = closed};
+    watcher->watch = (struct gateway_watch){
+        .epoch = watcher->epoch_seen, .changed = on_view_changed, .closed = on_watch_closed};
     gateway_watch_open(gateway->role, &watcher->watch);
     if (!world->workload->settling) {
-        again_in(watcher, nk_prng_below(&world->prng_clients, stays_us_max));
+        schedule_step(watcher, nk_prng_below(&world->prng_clients, subscription_us_max));
     }
 }
 
-static void watcher_fire(struct sim_event *event)
+static void step_watcher(struct sim_event *event)
 {
     struct watcher *watcher = NK_CONTAINER_OF(event, struct watcher, event);
     struct sim_world *world = watcher->world;
@@ -134,8 +137,8 @@ void watcher_open(struct sim_world *world, size_t number)
     struct watcher *watcher = &world->workload->watchers[number];
     watcher->world = world;
     watcher->event.name = "watcher";
-    watcher->event.fire = watcher_fire;
-    again_in(watcher, nk_prng_below(&world->prng_clients, NK_US_PER_SEC));
+    watcher->event.fire = step_watcher;
+    schedule_step(watcher, nk_prng_below(&world->prng_clients, NK_US_PER_SEC));
 }
 
 void watcher_close(struct watcher *watcher)

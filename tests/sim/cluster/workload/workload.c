@@ -1,4 +1,4 @@
-/* Clients and subscribers as a whole, and what they saw: a history for each key. */
+/* Creates the clients and subscribers, and records and checks the history of each key. */
 
 #include "tests/sim/cluster/workload/workload.h"
 
@@ -7,10 +7,10 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-/* ---- Opening ---- */
+/* ---- Setup ---- */
 
-/* Short ones mostly; some binary, some as long as may be. */
-static void name_key(struct key *key, size_t number, struct nk_prng *prng)
+/* Most keys are short. A few are binary and can have the maximum length. */
+static void generate_key(struct key *key, size_t number, struct nk_prng *prng)
 {
     int size = snprintf((char *)key->name, sizeof key->name, "key-%zu", number);
     NK_ASSERT(size > 0);
@@ -23,7 +23,7 @@ static void name_key(struct key *key, size_t number, struct nk_prng *prng)
     }
 }
 
-static void draw_habits(struct sim_workload *workload, struct nk_prng *prng)
+static void draw_parameters(struct sim_workload *workload, struct nk_prng *prng)
 {
     workload->client_count = (size_t)nk_prng_between(prng, 1, CLIENTS_MAX);
     workload->key_count =
@@ -35,14 +35,16 @@ static void draw_habits(struct sim_workload *workload, struct nk_prng *prng)
     for (size_t i = 0; i < NK_COUNT_OF(workload->weights); i++) {
         workload->weights[i] = (uint32_t)nk_prng_below(prng, 5);
     }
-    workload->weights[1] += 2; /* something must be there */
+
+    /* Every seed needs puts. */
+    workload->weights[1] += 2;
     workload->weights[0] *= nk_prng_chance(prng, 400000) ? 10 : 1;
     workload->ttl_chance = nk_prng_chance(prng, 500000) ? 600000 : 0;
     workload->ttl_ms_max = nk_prng_between(prng, 5, nk_prng_chance(prng, 500000) ? 200 : 3000);
     workload->session_chance =
         nk_prng_chance(prng, 200000) ? 0 : (uint32_t)nk_prng_below(prng, 1000000);
     workload->stale_chance = nk_prng_chance(prng, 300000) ? 300000 : 0;
-    workload->twist_chance = nk_prng_chance(prng, 300000) ? 200000 : 0;
+    workload->encoding_chance = nk_prng_chance(prng, 300000) ? 200000 : 0;
     workload->odd_chance = nk_prng_chance(prng, 500000) ? 100000 : 0;
     workload->cancel_chance = nk_prng_chance(prng, 500000) ? 50000 : 0;
     if (workload->world->profile.clocks) {
@@ -81,17 +83,18 @@ void sim_workload_open(struct sim_world *world)
     uint32_t total_shards = world->config.cluster.total_shards;
     world->workload = workload;
     workload->world = world;
-    draw_habits(workload, prng);
+    draw_parameters(workload, prng);
     nk_map_init(&workload->views);
     nk_map_init(&workload->versions);
     workload->sessions = nk_alloc_zero(total_shards, sizeof *workload->sessions);
     for (size_t i = 0; i < workload->key_count; i++) {
         struct key *key = &workload->keys[i];
-        name_key(key, i, prng);
+        generate_key(key, i, prng);
         key->shard = nk_shard_of_key(nk_bytes_of(key->name, key->name_size), total_shards);
     }
     if (world->node_count > 1) {
-        workload->watcher_count = world->node_count; /* in the end one at each gateway */
+        /* The verification phase needs one subscriber per gateway. */
+        workload->watcher_count = world->node_count;
     }
     if (world->options.with_operator) {
         /* The clients must stay active for the whole run, and the set of gateways changes. */
@@ -100,7 +103,7 @@ void sim_workload_open(struct sim_world *world)
         workload->think_us_max = nk_prng_between(prng, 50, 600) * NK_US_PER_MS;
         workload->watcher_count = 0;
     }
-    filler_open(world);
+    bulk_open(world);
     for (size_t i = 0; i < workload->client_count; i++) {
         client_open(world, i);
     }
@@ -124,7 +127,7 @@ void sim_workload_close(struct sim_world *world)
     for (size_t i = 0; i < workload->key_count; i++) {
         nk_free(workload->keys[i].records);
     }
-    filler_close(world);
+    bulk_close(world);
     nk_map_deinit(&workload->views);
     nk_map_deinit(&workload->versions);
     nk_buf_deinit(&workload->order_us);
@@ -133,7 +136,7 @@ void sim_workload_close(struct sim_world *world)
     world->workload = NULL;
 }
 
-/* ---- On the way ---- */
+/* ---- Recording ---- */
 
 uint64_t workload_order(struct sim_workload *workload)
 {
@@ -145,8 +148,8 @@ uint64_t workload_order(struct sim_workload *workload)
 struct key *workload_key(const struct client *client)
 {
     struct sim_workload *workload = client->world->workload;
-    return client->errand == ERRAND_FILL ? &workload->fills[client->request.key].key
-                                         : &workload->keys[client->request.key];
+    return client->task == TASK_BULK ? &workload->fills[client->request.key].key
+                                     : &workload->keys[client->request.key];
 }
 
 struct sim_process *workload_gateway(struct sim_workload *workload)
@@ -173,12 +176,14 @@ void sim_workload_shardhost_starts(struct sim_world *world)
         return;
     }
     for (size_t i = 0; i < workload->client_count; i++) {
-        /* The slow clock may have fallen, and what is under way may be carried out now. */
+        /* The restart may have set the slow clock back, and a pending request may be executed
+         * afterward. */
         struct history_op *op = &workload->clients[i].record.op;
         op->time_min = nk_min_u64(op->time_min, sim_slow_ms(world));
     }
     for (size_t i = 0; i < world->config.cluster.total_shards; i++) {
-        workload->sessions[i].begun += workload->client_count; /* the gateway may repeat them all */
+        /* The gateway may resend every pending request. */
+        workload->sessions[i].begun += workload->client_count;
     }
 }
 
@@ -190,17 +195,17 @@ void sim_workload_delivered(struct sim_world *world, struct nk_bytes message)
     }
 }
 
-void sim_workload_gateway_dies(struct sim_process *gateway)
+void sim_workload_gateway_exiting(struct sim_process *gateway)
 {
     struct sim_workload *workload = gateway->world->workload;
     for (size_t i = 0; workload != NULL && i < workload->client_count; i++) {
         if (workload->clients[i].gateway == gateway) {
-            client_gateway_dies(&workload->clients[i]);
+            client_gateway_exiting(&workload->clients[i]);
         }
     }
 }
 
-/* ---- The quiet end ---- */
+/* ---- Verification phase ---- */
 
 static void begin_settling(struct sim_workload *workload)
 {
@@ -215,15 +220,16 @@ void sim_workload_settle(struct sim_world *world)
     begin_settling(world->workload);
 }
 
-void sim_workload_go_on(struct sim_world *world)
+void sim_workload_resume(struct sim_world *world)
 {
-    begin_settling(world->workload); /* wakes the clients */
+    /* This call wakes up the clients. */
+    begin_settling(world->workload);
     world->workload->settling = false;
 }
 
-void sim_workload_read_rotten(struct sim_world *world)
+void sim_workload_read_after_corruption(struct sim_world *world)
 {
-    world->workload->rotten = true;
+    world->workload->corrupted = true;
     begin_settling(world->workload);
 }
 
@@ -238,9 +244,9 @@ bool sim_workload_settled(const struct sim_world *world)
     return true;
 }
 
-/* ---- The check ---- */
+/* ---- History check ---- */
 
-/* The first event that was not before `us`. */
+/* Returns the first logical timestamp at or after the time `us`. */
 static uint64_t order_at(const struct sim_workload *workload, uint64_t us)
 {
     const uint64_t *times = (const uint64_t *)(const void *)workload->order_us.data;
@@ -257,7 +263,8 @@ static uint64_t order_at(const struct sim_workload *workload, uint64_t us)
     return first + 1;
 }
 
-/* What may be old may be of any moment since then. */
+/* Converts a record for the checker. The invocation of a stale read is moved back by the allowed
+ * staleness. */
 static struct history_op op_of(const struct sim_workload *workload, const struct record *record)
 {
     struct history_op op = record->op;
@@ -292,54 +299,54 @@ static void check_history(struct sim_workload *workload, size_t number)
     enum history_verdict verdict = history_check(ops, key->count, &report);
     if (verdict == HISTORY_VIOLATION) {
         history_print(ops, key->count, report.stuck);
-        sim_fail(workload->world, SIM_CHECK_HISTORY, "key %zu: no order explains operation %zu",
+        sim_fail(workload->world, SIM_CHECK_HISTORY, "key %zu: operation %zu is not linearizable",
                  number, report.stuck);
     } else if (verdict == HISTORY_UNDECIDED) {
         sim_fail(workload->world, SIM_CHECK_HISTORY,
-                 "key %zu: the history of %zu operations could not be decided", number, key->count);
+                 "key %zu: the search limit was reached for %zu operations", number, key->count);
     }
     nk_free(ops);
 }
 
-struct given {
+struct assigned_version {
     uint64_t shard;
     uint64_t term;
     uint64_t index;
 };
 
-static int compare_given(const void *left, const void *right)
+static int compare_versions(const void *left, const void *right)
 {
-    const struct given *a = left;
-    const struct given *b = right;
+    const struct assigned_version *a = left;
+    const struct assigned_version *b = right;
     if (a->shard != b->shard) {
         return a->shard < b->shard ? -1 : 1;
     }
     return (a->index > b->index) - (a->index < b->index);
 }
 
-/* An index is an entry of the log, so it is given once, and terms do not go back. */
+/* Checks that each log index of a shard was assigned once and that terms never decrease. */
 static void check_versions(struct sim_workload *workload)
 {
     size_t count = workload->versions.count;
-    struct given *given = nk_alloc_zero(count + 1, sizeof *given);
+    struct assigned_version *versions = nk_alloc_zero(count + 1, sizeof *versions);
     size_t position = 0;
     struct nk_map_entry *entry;
     for (size_t i = 0; (entry = nk_map_next(&workload->versions, &position)) != NULL; i++) {
-        memcpy(&given[i], entry->key, sizeof given[i]);
+        memcpy(&versions[i], entry->key, sizeof versions[i]);
     }
-    qsort(given, count, sizeof *given, compare_given);
+    qsort(versions, count, sizeof *versions, compare_versions);
     for (size_t i = 1; i < count; i++) {
-        const struct given *a = &given[i - 1];
-        const struct given *b = &given[i];
+        const struct assigned_version *a = &versions[i - 1];
+        const struct assigned_version *b = &versions[i];
         if (a->shard == b->shard && (a->index == b->index || a->term > b->term)) {
             sim_fail(workload->world, SIM_CHECK_VERSION,
-                     "shard %llu gave the versions %llu.%llu and %llu.%llu",
+                     "shard %llu assigned the conflicting versions %llu.%llu and %llu.%llu",
                      (unsigned long long)a->shard, (unsigned long long)a->term,
                      (unsigned long long)a->index, (unsigned long long)b->term,
                      (unsigned long long)b->index);
         }
     }
-    nk_free(given);
+    nk_free(versions);
 }
 
 void sim_workload_check(struct sim_world *world)

@@ -1,14 +1,14 @@
 #pragma once
 
-/* The inside of the workload: clients that ask, and what is known of the answers.
+/* The internal interface of the tier 3 workload.
  *
- *   workload.c  opening, the quiet end, the histories and their check
- *   choice.c    what a client wants next
- *   client.c    its attempts, and what an answer means to it
- *   filler.c    keys without rivals, many of them
- *   request.c   requests as bytes, answers as values
- *   session.c   what may be expected of an idempotency key that was used before
- *   watcher.c   subscribers of the cluster view */
+ *   workload.c      setup, the verification phase and the history check
+ *   generator.c     the choice of each client's next task
+ *   client.c        attempts, retries and response handling
+ *   bulk_keys.c     uncontended keys that make the LSM trees grow
+ *   request.c       request encoding and response decoding
+ *   idempotency.c   the retention bounds of idempotency keys
+ *   watcher.c       subscribers to the cluster view */
 
 #include "common/base/hash.h"
 #include "common/base/limits.h"
@@ -19,45 +19,56 @@
 #define CLIENTS_MAX       12
 #define KEYS_MAX          48
 #define WATCHERS_MAX      SIM_NODES_MAX
-#define SESSIONS_KEPT_MAX 6
+#define SAVED_WRITES_MAX  6
 #define SESSION_NAME_SIZE 40
 
-/* How old what a read sees may be. */
+/* How stale the result of a read may be. */
 enum read_age {
     READ_NOW,
-    READ_BOUNDED, /* limits.max_staleness_ms */
+    /* The bound is limits.max_staleness_ms. */
+    READ_BOUNDED,
     READ_ANY,
 };
 
-/* Unusual ways to write a request down. */
-enum twist {
-    TWIST_NONE,
-    TWIST_UNKNOWN_FIELDS, /* of a newer client */
-    TWIST_KEY_TWICE,      /* the last one counts */
-    TWIST_LONG_LENGTH,    /* a length in more bytes than it needs */
-    TWIST_LONG_TAG,       /* a tag in more bytes than some parsers take: it may be refused */
-    TWIST_COUNT,
+/* Unusual protobuf encodings of a request. */
+enum encoding {
+    ENCODING_CANONICAL,
+    /* Fields that a newer client might send. */
+    ENCODING_UNKNOWN_FIELDS,
+    /* The key field is repeated, and the last occurrence wins. */
+    ENCODING_KEY_TWICE,
+    /* A length is encoded with redundant bytes. */
+    ENCODING_LONG_LENGTH,
+    /* A tag is longer than some parsers accept, so the request may be rejected. */
+    ENCODING_LONG_TAG,
+    ENCODING_COUNT,
 };
 
 struct request {
     enum history_kind kind;
     size_t key;
-    uint64_t value; /* its number, repeated to the length */
+
+    /* The value consists of this number, repeated to fill value_bytes. */
+    uint64_t value;
     size_t value_bytes;
     uint64_t ttl_ms;
     bool conditional;
     struct history_version expected;
     const char *consistency;
     enum read_age age;
-    char session[SESSION_NAME_SIZE]; /* idempotency key; "": none */
-    enum twist twist;
+
+    /* The idempotency key, or an empty string. */
+    char session[SESSION_NAME_SIZE];
+    enum encoding encoding;
 };
 
-/* An operation and all that its check needs to know. */
+/* An operation and the data that the history check needs. */
 struct record {
     struct history_op op;
     uint64_t invoked_us;
-    uint64_t invoked_fast_ms; /* sim_fast_ms */
+
+    /* The value of sim_fast_ms at the invocation. */
+    uint64_t invoked_fast_ms;
     uint64_t ttl_ms;
     enum read_age age;
 };
@@ -66,56 +77,83 @@ struct key {
     uint8_t name[NK_KEY_BYTES_MAX];
     size_t name_size;
     uint32_t shard;
-    struct record *records; /* finished ones, in no order */
+
+    /* The finished operations, in no particular order. */
+    struct record *records;
     size_t count;
     size_t capacity;
-    size_t unknown_count; /* of the records */
+
+    /* The number of records with an unknown outcome. */
+    size_t unknown_count;
 };
 
 #define FILLS_MAX        700
 #define FILL_UNKNOWN_MAX 4
 
-/* A key that one client alone writes. */
+/* A key that only one client writes. */
 struct fill {
     struct key key;
-    uint64_t value;                     /* last answered or seen; 0: missing */
-    uint64_t index;                     /* the highest version index seen */
-    uint64_t unknown[FILL_UNKNOWN_MAX]; /* written without an answer; 0: deleted */
+
+    /* The last value that was acknowledged or read, or 0 if the key is missing. */
+    uint64_t value;
+
+    /* The highest version index seen. */
+    uint64_t index;
+
+    /* The values of the indeterminate writes. A delete is stored as 0. */
+    uint64_t unknown[FILL_UNKNOWN_MAX];
     size_t unknown_count;
 };
 
-/* One shard's idempotency table, seen from outside. */
+/* Bounds on the number of records that were added to a shard's idempotency table. */
 struct shard_sessions {
-    uint64_t begun; /* attempts that may have made an entry */
-    uint64_t made;  /* operations that surely have */
+    /* The number of attempts that may have added a record. */
+    uint64_t begun;
+
+    /* The number of operations that certainly added a record. */
+    uint64_t made;
 };
 
-/* A write with an idempotency key that was answered. */
+/* A completed write with an idempotency key. */
 struct finished {
     bool valid;
     struct request request;
     struct history_op op;
-    uint64_t begun_before;  /* shard_sessions when it began */
-    uint64_t made_after;    /* and when it was over */
-    uint64_t began_fast_ms; /* sim_fast_ms when it began */
-    uint64_t ended_slow_ms; /* sim_slow_max_ms when it was over */
+
+    /* The shard's `begun` counter when the write started. */
+    uint64_t begun_before;
+
+    /* The shard's `made` counter when the write completed. */
+    uint64_t made_after;
+
+    /* The value of sim_fast_ms when the write started. */
+    uint64_t began_fast_ms;
+
+    /* The value of sim_slow_max_ms when the write completed. */
+    uint64_t ended_slow_ms;
 };
 
-enum errand {
-    ERRAND_NONE,
-    ERRAND_OPERATION,
-    ERRAND_REPEAT,   /* of a finished write, with its old idempotency key */
-    ERRAND_MISUSE,   /* another write with an old idempotency key */
-    ERRAND_NONSENSE, /* must be refused */
-    ERRAND_FILL,     /* a key that no other client writes */
+enum task {
+    TASK_NONE,
+    TASK_OPERATION,
+    /* Replays a completed write with its idempotency key. */
+    TASK_REPEAT,
+    /* Sends a different write with a used idempotency key. */
+    TASK_REUSE_KEY,
+    /* Sends an invalid request, which must be rejected. */
+    TASK_INVALID,
+    /* Accesses a bulk key. */
+    TASK_BULK,
 };
 
 struct client;
 
-/* One attempt at the gateway; outlives the errand if the gateway died meanwhile. */
+/* One attempt at a gateway. It outlives its task if the gateway crashes. */
 struct attempt {
     struct gateway_request request;
-    struct client *client; /* NULL: no client waits any more */
+
+    /* NULL if the client has stopped waiting. */
+    struct client *client;
     struct nk_buf message;
     bool cancelled;
 };
@@ -123,39 +161,69 @@ struct attempt {
 struct client {
     struct sim_world *world;
     size_t number;
-    struct sim_event event;      /* the next step */
-    struct sim_event cancel;     /* it loses its patience */
-    struct attempt *attempt;     /* NULL: none is under way */
-    struct sim_process *gateway; /* of the last attempt, or of the next one at the quiet end */
-    enum errand errand;
-    struct request request;
-    struct record record;  /* of the errand; goes into the history when it is over */
-    size_t uncertain;      /* attempts that may have had an effect */
-    uint64_t begun_before; /* shard_sessions when the errand began, without writes under way */
-    uint64_t made_before;
-    size_t deliveries;    /* to shardhosts, of the request with its idempotency key */
-    struct finished *old; /* repeat, misuse: what was finished before */
-    struct finished finished[SESSIONS_KEPT_MAX];
-    struct history_version seen[KEYS_MAX]; /* last version this client saw: for CAS */
 
-    /* The quiet end. */
-    bool write_left;  /* one more write is to be served */
-    size_t read_next; /* the next key to read; KEYS_MAX: done */
+    /* Runs the client's next step. */
+    struct sim_event event;
+
+    /* Cancels the current attempt. */
+    struct sim_event cancel;
+
+    /* NULL if no attempt is in progress. */
+    struct attempt *attempt;
+
+    /* The gateway of the last attempt. In the verification phase, this is the gateway for the next
+     * attempt. */
+    struct sim_process *gateway;
+    enum task task;
+    struct request request;
+
+    /* The current operation, which is added to the history when the task ends. */
+    struct record record;
+
+    /* The number of attempts that may have taken effect. */
+    size_t uncertain;
+
+    /* The shard's counters when the task started. `begun_before` excludes concurrent writes. */
+    uint64_t begun_before;
+    uint64_t made_before;
+
+    /* How often the request with this idempotency key was delivered to a shardhost. */
+    size_t deliveries;
+
+    /* The completed write whose idempotency key the current task reuses, or NULL. */
+    struct finished *old;
+    struct finished finished[SAVED_WRITES_MAX];
+
+    /* The last version of each key that the client has seen, for use in conditional writes. */
+    struct history_version seen[KEYS_MAX];
+
+    /* The remaining fields track the verification phase. Each cursor is finished when it reaches
+     * the number of its items. `write_left` is set until the final write has been chosen. */
+    bool write_left;
+    size_t read_next;
     size_t repeat_next;
-    size_t fill_next; /* the next key of its own to read; FILLS_MAX: done */
-    size_t node_next; /* whose gateway is the next that has to serve it; SIM_NODES_MAX: done */
+    size_t fill_next;
+    size_t node_next;
 };
 
 struct watcher {
     struct sim_world *world;
     struct sim_event event;
     struct gateway_watch watch;
-    struct sim_process *gateway; /* where it is open */
+
+    /* The gateway on which the watch is open. */
+    struct sim_process *gateway;
     bool open;
     uint64_t epoch_seen;
-    uintptr_t hash;    /* of the last view */
-    bool complete;     /* the last view: all nodes are there and well */
-    size_t shards_led; /* shards of it with a leader */
+
+    /* The hash of the last view. */
+    uintptr_t hash;
+
+    /* Whether the last view listed every node as healthy. */
+    bool complete;
+
+    /* The number of shards with a leader in the last view. */
+    size_t shards_led;
 };
 
 struct sim_workload {
@@ -164,56 +232,80 @@ struct sim_workload {
     size_t client_count;
     struct key keys[KEYS_MAX];
     size_t key_count;
-    size_t hot_count; /* keys that half of the operations meet on */
+
+    /* Half of the operations use only the first hot_count keys. */
+    size_t hot_count;
     struct fill *fills;
-    size_t fill_count; /* 0 in most worlds */
+
+    /* This is 0 in most seeds. */
+    size_t fill_count;
     struct watcher watchers[WATCHERS_MAX];
     size_t watcher_count;
-    struct nk_map views;             /* node, epoch -> hash of the view */
-    struct shard_sessions *sessions; /* by shard */
-    struct nk_buf order_us;          /* when each event of the histories was */
+
+    /* Maps a node and an epoch to the hash of the view. */
+    struct nk_map views;
+
+    /* Indexed by shard. */
+    struct shard_sessions *sessions;
+
+    /* The simulated time of each logical timestamp, as an array of uint64_t. */
+    struct nk_buf order_us;
     uint64_t value_next;
     uint64_t session_next;
     uint64_t operations_left;
     uint64_t think_us_max;
-    uint32_t weights[6]; /* get, put, cas, create, delete, conditional delete */
-    uint32_t ttl_chance; /* per million, as the others */
+
+    /* The weights of get, put, compare-and-set, create, delete and conditional delete. */
+    uint32_t weights[6];
+
+    /* All probabilities are in parts per million. */
+    uint32_t ttl_chance;
     uint32_t session_chance;
     uint32_t stale_chance;
-    uint32_t twist_chance;
-    uint32_t odd_chance; /* repeats, misuses and nonsense */
+    uint32_t encoding_chance;
+
+    /* The probability of a replay, a reused idempotency key or an invalid request. */
+    uint32_t odd_chance;
     uint32_t cancel_chance;
     uint64_t ttl_ms_max;
     size_t value_bytes_max;
     bool settling;
-    bool rotten;            /* a read may remain unanswered */
-    struct nk_map versions; /* shard, term, index -> anything: given to a client */
+
+    /* Set after unrepairable corruption, when reads are allowed to fail. */
+    bool corrupted;
+
+    /* The set of versions that clients have received, keyed by shard, term and index. */
+    struct nk_map versions;
 };
 
 /* ---- workload.c ---- */
 
-/* The number of an event, in the order of their happening. */
+/* Returns the next logical timestamp. */
 uint64_t workload_order(struct sim_workload *workload);
-struct key *workload_key(const struct client *client);               /* of the client's request */
-struct sim_process *workload_gateway(struct sim_workload *workload); /* any */
+
+/* Returns the key of the client's current request. */
+struct key *workload_key(const struct client *client);
+
+/* Returns the gateway of a random member node. */
+struct sim_process *workload_gateway(struct sim_workload *workload);
 void workload_add_record(struct sim_workload *workload, size_t key, const struct record *record);
 
-/* ---- choice.c ---- */
+/* ---- generator.c ---- */
 
-/* Sets the client's errand and request. */
-void choice_make(struct client *client);
+/* Chooses the client's next task and request. */
+void choose_task(struct client *client);
 
-/* The same at the quiet end; false: nothing is left to do. */
-bool choice_make_last(struct client *client);
+/* Chooses the next task of the verification phase. Returns false if no task is left. */
+bool choose_final_task(struct client *client);
 
-/* ---- filler.c ---- */
+/* ---- bulk_keys.c ---- */
 
-void filler_open(struct sim_world *world);
-void filler_close(struct sim_world *world);
-void filler_choose(struct client *client);
-bool filler_choose_last(struct client *client);
-void filler_answered(struct client *client);
-void filler_unanswered(struct client *client);
+void bulk_open(struct sim_world *world);
+void bulk_close(struct sim_world *world);
+void bulk_choose(struct client *client);
+bool bulk_choose_last(struct client *client);
+void bulk_record_response(struct client *client);
+void bulk_record_failure(struct client *client);
 
 /* ---- client.c ---- */
 
@@ -222,35 +314,37 @@ void client_close(struct client *client);
 void client_settle(struct client *client);
 bool client_settled(const struct client *client);
 void client_delivered(struct client *client, struct nk_bytes message);
-void client_gateway_dies(struct client *client); /* that of its attempt */
+
+/* Ends the current attempt, whose gateway is about to exit. */
+void client_gateway_exiting(struct client *client);
 
 /* ---- request.c ---- */
 
 void request_pack(const struct request *request, const struct key *key, struct nk_buf *out);
 
-/* A request that must be refused; its operation is in *out_op. */
-void request_pack_nonsense(struct sim_workload *workload, struct nk_prng *prng,
-                           enum gateway_op *out_op, struct nk_buf *out);
+/* Encodes an invalid request and stores its operation in *out_op. */
+void request_pack_invalid(struct sim_workload *workload, struct nk_prng *prng,
+                          enum gateway_op *out_op, struct nk_buf *out);
 enum gateway_op request_operation(const struct request *request);
 
-/* Fills in what a definite answer says.  False: it is none of those that the contract has. */
-bool request_read_answer(const struct request *request, const struct gateway_request *answer,
-                         struct history_op *op);
+/* Decodes a definite response into `op`. Returns false if the API does not allow the response. */
+bool request_decode_response(const struct request *request, const struct gateway_request *response,
+                             struct history_op *op);
 
-/* ---- session.c ---- */
+/* ---- idempotency.c ---- */
 
-/* Between the attempts of the client's errand its idempotency key may have been forgotten, so that
- * they had an effect each. */
+/* Returns whether the idempotency key may have expired between the attempts of the current task, so
+ * that more than one attempt may have taken effect. */
 bool session_at_risk(const struct client *client);
-bool session_surely_remembered(const struct client *client, const struct finished *old);
-bool session_surely_forgotten(const struct client *client, const struct finished *old);
+bool session_certainly_retained(const struct client *client, const struct finished *old);
+bool session_certainly_expired(const struct client *client, const struct finished *old);
 struct shard_sessions *session_shard(const struct client *client);
-void session_keep(struct client *client);
+void session_save(struct client *client);
 
 /* ---- watcher.c ---- */
 
 void watcher_open(struct sim_world *world, size_t number);
 void watcher_close(struct watcher *watcher);
 
-/* Whether the views that subscribers have are those of nodes that are well, and the same. */
+/* Returns whether all subscribers have the same view, in which every node is healthy. */
 bool sim_watchers_quiet(struct sim_world *world, struct nk_text *reason);
