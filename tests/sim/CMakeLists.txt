@@ -1,6 +1,5 @@
 add_subdirectory(raft)
-# Libraries for unit tests and fuzz targets as well: files in memory with faults and crashes, the rest
-# of a simulated environment, and real roles with it on one thread.
+# Unit tests and fuzz targets also use the in-memory file system and the in-process cluster.
 add_library(sim_fs STATIC env/fs.c env/fs_data.c env/fs_names.c)
 target_link_libraries(sim_fs PUBLIC nk_base nk_env)
 add_library(sim_env STATIC env/env.c env/in_process_cluster.c)
@@ -27,8 +26,8 @@ set(sim_deps gateway shardhost gossip admin archive nk_service nk_proto nk_confi
 
 nk_program(norikv-sim OWN_ASSERT SOURCES ${sim_sources} DEPS ${sim_deps})
 
-# These tests use no real clock, so they run from the beginning, one at a time and with the lowest
-# priority, in the time that the system tests leave idle.  Builds with sanitizers leave none.
+# These tests do not depend on real time, so they start early and run one at a time at the lowest
+# priority while the system tests are waiting. Sanitizer builds have no such idle CPU time.
 function(nk_sim_test name)
   if(NK_SANITIZE)
     add_test(NAME sim.${name} COMMAND norikv-sim ${ARGN})
@@ -52,7 +51,7 @@ set(sim_files_2 shardhost/seeds.txt)
 set(sim_files_3 cluster/seeds.txt)
 foreach(tier 1 2 3)
   nk_sim_test(seeds.tier_${tier} --tier ${tier} --seeds ${sim_seeds_${tier}} --keep-going)
-  nk_sim_test(seeds_that_found_a_bug.tier_${tier}
+  nk_sim_test(regression_seeds.tier_${tier}
     --tier ${tier} --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/${sim_files_${tier}})
   nk_sim_test(same_seed_same_trace.tier_${tier} --tier ${tier} --first 50001 --seeds 30 --twice)
 endforeach()
@@ -65,11 +64,11 @@ foreach(tier 2 3)
 endforeach()
 nk_sim_test(wrong_clock --wrong-clock --seeds 30 --keep-going)
 nk_sim_test(slow_network --slow-network --seeds 32 --keep-going)
-nk_sim_test(slow_network.seeds_that_found_a_bug
+nk_sim_test(slow_network.regression_seeds
   --slow-network --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/slow_network_seeds.txt)
 nk_sim_test(slow_network.same_trace --slow-network --first 50001 --seeds 2 --twice)
 nk_sim_test(operator --operator --seeds 50 --keep-going)
-nk_sim_test(operator.seeds_that_found_a_bug
+nk_sim_test(operator.regression_seeds
   --operator --seeds-file ${CMAKE_CURRENT_SOURCE_DIR}/cluster/operator/seeds.txt)
 nk_sim_test(operator.same_trace --operator --first 50001 --seeds 3 --twice)
 
@@ -96,7 +95,7 @@ if(sim_unlisted_bugs)
   message(FATAL_ERROR "injected bugs missing from tests/sim/bugs.txt:${sim_unlisted_bugs}")
 endif()
 if(NK_INJECT_BUGS)
-  # Also by a failover, not only by a restart.
+  # A failover must expose this bug as well as a restart.
   nk_sim_test(finds.retry_not_idempotent.three_nodes
     --nodes 3 --bug retry_not_idempotent --seeds 1000 --expect-failure history)
   # The same bug also makes the gateways report a degraded cluster as healthy.

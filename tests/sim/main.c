@@ -1,4 +1,4 @@
-/* norikv-sim: the command line. */
+/* Parses the command line of norikv-sim. */
 
 #include <stdlib.h>
 
@@ -7,32 +7,35 @@
 #include "tests/sim/runner.h"
 
 static const char usage[] =
-    "usage: norikv-sim [OPTION]...\n"
-    "Runs a cluster on simulated clocks, networks and disks, and checks what its clients saw.\n"
-    "  --tier 1         run Raft groups instead, of which many more fit into a day\n"
-    "  --tier 2         run three to five shardhosts instead\n"
-    "  --directed       in tier 1: run hand-written partition scenarios\n"
-    "  --backups        in tier 2 or 3: take backups, and restore one into another cluster\n"
-    "  --operator       in tier 3: stop, wipe, replace and add nodes whenever ok-to-stop allows "
-    "it\n"
-    "  --slow-network   in tier 3: run on distant or thin links, without other faults\n"
-    "  --wrong-clock    in tier 3: set one of three clocks wrong, and allow no early expiry\n"
+    "Usage: norikv-sim [OPTION]...\n"
+    "Run NoriKV on simulated clocks, networks and disks, and check the results.\n"
+    "\n"
+    "  --tier N         run Raft groups (1), shardhosts (2) or clusters (3, the default)\n"
+    "  --directed       run hand-written partition scenarios (tier 1)\n"
+    "  --backups        take backups and restore one into a new cluster (tiers 2 and 3)\n"
+    "  --operator       stop, wipe, replace and add nodes as ok-to-stop allows (tier 3)\n"
+    "  --slow-network   use high-latency or low-bandwidth links as the only fault (tier 3)\n"
+    "  --wrong-clock    set one of three clocks incorrectly (tier 3)\n"
     "  --seeds N        run N seeds (default 100)\n"
-    "  --first N        the first of them (default 1)\n"
-    "  --seed N         run just this one\n"
-    "  --seeds-file F   run the seeds of a file: one a line, text behind it is a remark\n"
-    "  --jobs J         processes side by side (default 1)\n"
+    "  --first N        start at seed N (default 1)\n"
+    "  --seed N         run only seed N\n"
+    "  --seeds-file F   run the seed at the start of each line of file F\n"
+    "  --jobs N         run N processes in parallel (default 1)\n"
     "  --twice          run each seed twice and compare the traces\n"
     "  --hashes         print the trace hash of every seed\n"
-    "  --keep-going     do not stop at the first failure\n"
-    "  --bug NAME       switch on a bug of common/base/injected_bug.h (builds with "
-    "NK_INJECT_BUGS)\n"
+    "  --keep-going     continue after a failure\n"
+    "  --bug NAME       enable an injected bug (requires a build with NK_INJECT_BUGS)\n"
     "  --expect-failure CHECK[,CHECK]...\n"
-    "                   end with 0 if and only if one of these checks fails (injected bugs)\n"
-    "  --nodes N        of the cluster, 1 to 5 (default: the seed draws it)\n"
-    "  --run-ms N       simulated time with faults (default 6000; with --operator 15000)\n"
-    "  --settle-ms N    simulated time without, within which all must be well (default 15000)\n"
-    "  --trace          print every event\n";
+    "                   exit with status 0 only if one of these checks fails\n"
+    "  --nodes N        use N nodes, from 1 to 5 (default: random)\n"
+    "  --run-ms N       inject faults for N simulated ms (default 6000, or 15000 with\n"
+    "                   --operator or --wrong-clock)\n"
+    "  --settle-ms N    allow N simulated ms for recovery (default 15000)\n"
+    "  --trace          print every event\n"
+    "\n"
+    "Examples:\n"
+    "  norikv-sim --tier 2 --seeds 300 --jobs 2 --keep-going\n"
+    "  norikv-sim --seed 233 --trace\n";
 
 static bool number_flag(int argc, char **argv, int *at, const char *name, uint64_t *out_number)
 {
@@ -63,9 +66,9 @@ static bool text_flag(int argc, char **argv, int *at, const char *name, const ch
 
 static bool switch_flag(const char *argument, const char *name, bool *out_on)
 {
-    bool is_it = strcmp(argument, name) == 0;
-    *out_on = *out_on || is_it;
-    return is_it;
+    bool matches = strcmp(argument, name) == 0;
+    *out_on = *out_on || matches;
+    return matches;
 }
 
 static bool inject(const char *bug)
@@ -115,11 +118,11 @@ int main(int argc, char **argv)
         return 0;
     }
     if (command.count == 0 || command.jobs == 0) {
-        (void)fprintf(stderr, "norikv-sim: --seeds and --jobs are at least 1\n");
+        (void)fprintf(stderr, "norikv-sim: --seeds and --jobs must be at least 1\n");
         return 2;
     }
     if (command.tier < 1 || command.tier > 3) {
-        (void)fprintf(stderr, "norikv-sim: there are the tiers 1, 2 and 3\n");
+        (void)fprintf(stderr, "norikv-sim: --tier must be 1, 2 or 3\n");
         return 2;
     }
     if (command.directed && command.tier != 1) {
@@ -127,7 +130,7 @@ int main(int argc, char **argv)
         return 2;
     }
     if (command.backups && (command.tier == 1 || command.options.nodes != 0)) {
-        (void)fprintf(stderr, "norikv-sim: --backups goes neither with tier 1 nor with --nodes\n");
+        (void)fprintf(stderr, "norikv-sim: --backups requires tier 2 or 3 and excludes --nodes\n");
         return 2;
     }
     if (command.options.with_operator && (command.tier != 3 || command.backups)) {
@@ -153,12 +156,11 @@ int main(int argc, char **argv)
             command.options.with_operator || command.options.wrong_clock ? 15000 : 6000;
     }
     if (command.options.nodes > SIM_INITIAL_NODES_MAX) {
-        (void)fprintf(stderr, "norikv-sim: a cluster has at most %d nodes\n",
-                      SIM_INITIAL_NODES_MAX);
+        (void)fprintf(stderr, "norikv-sim: --nodes must be at most %d\n", SIM_INITIAL_NODES_MAX);
         return 2;
     }
     if (command.bug != NULL && !inject(command.bug)) {
-        (void)fprintf(stderr, "norikv-sim: this build has no bug %s\n", command.bug);
+        (void)fprintf(stderr, "norikv-sim: bug %s is unknown or not compiled in\n", command.bug);
         return 2;
     }
     return command.seeds_file != NULL ? run_seeds_file(&command) : run_seeds(&command);

@@ -1,11 +1,12 @@
 #pragma once
 
-/* How the run of one seed ended. */
+/* The result of running one seed. */
 
 #include <stdint.h>
 
 struct sim_result {
-    const char *check; /* the one that failed; NULL: all is well */
+    /* The name of the check that failed, or NULL on success. */
+    const char *check;
     char failure[1280];
     uint64_t trace_hash;
     uint64_t events;

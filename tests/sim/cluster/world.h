@@ -1,31 +1,7 @@
 #pragma once
 
-/* One to five whole nodes in one process: all four roles of each on simulated clocks, networks,
- * disks and workers, driven from one seed.  The same seed gives the same events, in the same order,
- * to the bit.  What is simulated and checked: README.md.
- *
- *   world.c      the event queue, the clocks, the trace, the phases of a run
- *   clock.c      the wall clock, and bounds of log time
- *   profile.c    what kind of world this seed is: settings, speeds, chances
- *   process.c    one role with its environment: start, tick, pause, stop, kill, restart
- *   node.c       a node: its settings, its disk, the end of all its processes
- *   net.c        frames between processes: delayed, lost, kept across a restart
- *   links.c      link delay and bandwidth limits
- *   udp.c        datagrams to gossip processes, and their answers
- *   worker.c     jobs: when they run and when their end is heard
- *   meta.c       the few durable facts of a process
- *   env.c        a role's environment; also for unit tests and fuzz targets
- *   fs*.c        the disk; likewise
- *   workload.c, client.c, request.c, session.c, watcher.c    clients and what they saw
- *   nemesis.c    what goes wrong
- *   moves.c      an operator who moves replicas
- *   backups.c    backups and restores, instead of the clients
- *   operator/    an operator who stops, wipes, replaces and adds nodes, instead of nemesis.c
- *   slow_network.c   a slow network without other faults, instead of nemesis.c and the clients
- *   damage.c     files that are damaged or gone
- *   check/       is what was seen possible?
- *   run.c        seeds one after the other and side by side
- *   main.c       the command line */
+/* Tier 3 runs entire nodes, with all four roles, on simulated clocks, networks, disks and workers.
+ * The seed determines every event. ../README.md describes the faults and the checks. */
 
 #include <stdio.h>
 
@@ -57,25 +33,24 @@ enum sim_role {
 
 #define SIM_PROCESSES_MAX (SIM_NODES_MAX * SIM_ROLE_COUNT)
 
-/* Which check a failure belongs to; `norikv-sim --expect-failure NAME` asks for one by its name.
- * README.md says what each of them claims. */
+/* The checks that can fail a run. ../README.md describes each of them. */
 enum sim_check {
-    SIM_CHECK_HISTORY,     /* no order of the operations on a key explains what clients saw */
-    SIM_CHECK_VERSION,     /* a version was given twice, or went back */
-    SIM_CHECK_IDEMPOTENCY, /* an idempotency key had two effects, or none, or was never forgotten */
-    SIM_CHECK_RESPONSE,    /* an answer that the contract does not have */
-    SIM_CHECK_WIRE,        /* an answer to no request, or of the wrong incarnation */
-    SIM_CHECK_TERM,        /* two incarnations led one term of a shard */
-    SIM_CHECK_VIEW,        /* WatchCluster went back, or two views have one epoch */
-    SIM_CHECK_CLUSTER,     /* the nodes did not become one cluster */
-    SIM_CHECK_START,       /* a process did not start on what was left on the disk */
-    SIM_CHECK_EXIT,        /* a process ended by itself without a fault of its disk */
-    SIM_CHECK_QUARANTINE,  /* a shard was quarantined although no byte was damaged */
-    SIM_CHECK_LOG,         /* a process said "error" without a fault */
-    SIM_CHECK_AVAILABILITY, /* the faults stopped, and a client was still not served */
-    SIM_CHECK_QUIESCENCE,   /* all is over, and something was left behind */
-    SIM_CHECK_ROUTING,      /* A gateway did not work around a partial partition in time. */
-    SIM_CHECK_REPAIR,       /* a group did not get whole again by itself */
+    SIM_CHECK_HISTORY,
+    SIM_CHECK_VERSION,
+    SIM_CHECK_IDEMPOTENCY,
+    SIM_CHECK_RESPONSE,
+    SIM_CHECK_WIRE,
+    SIM_CHECK_TERM,
+    SIM_CHECK_VIEW,
+    SIM_CHECK_CLUSTER,
+    SIM_CHECK_START,
+    SIM_CHECK_EXIT,
+    SIM_CHECK_QUARANTINE,
+    SIM_CHECK_LOG,
+    SIM_CHECK_AVAILABILITY,
+    SIM_CHECK_QUIESCENCE,
+    SIM_CHECK_ROUTING,
+    SIM_CHECK_REPAIR,
 
     /* These checks run only with --operator. */
     SIM_CHECK_QUORUM,
@@ -103,26 +78,37 @@ const char *sim_check_name(enum sim_check check);
 struct sim_world;
 struct sim_node;
 
-/* Something that will happen.  Embedded in what it happens to. */
+/* A scheduled event, which is embedded in the object that it affects. */
 struct sim_event {
-    struct nk_heap_node due; /* order: us */
-    const char *name;        /* constant; goes into the trace */
+    /* Ordered by time in microseconds. */
+    struct nk_heap_node due;
+    const char *name;
     void (*fire)(struct sim_event *event);
 };
 
-/* What can be done to the meta store of one process: the `countdown`-th call from now. */
+/* A scheduled fault in the metadata store of one process. */
 struct sim_meta_fault {
-    uint64_t countdown; /* 0: none */
-    enum nk_err err;    /* NK_OK: the process is killed there instead */
-    bool happens;       /* a put or remove is done nevertheless */
+    /* The number of calls until the fault, or 0 if none is scheduled. */
+    uint64_t countdown;
+
+    /* The error to return, or NK_OK to kill the process during the call. */
+    enum nk_err err;
+
+    /* Whether a failing put or remove still takes effect. */
+    bool happens;
 };
 
 /* See udp.c. */
 struct sim_udp {
-    struct nk_list inbox; /* datagrams that the process has not taken yet */
+    /* Received messages that have not been processed, oldest first. */
+    struct nk_list inbox;
     bool looking_up;
-    uint64_t found_us;             /* when the lookup is over */
-    uint8_t wanted[SIM_NODES_MAX]; /* host numbers, as in struct sim_node */
+
+    /* When the name lookup completes. */
+    uint64_t found_us;
+
+    /* The host numbers that are being looked up. */
+    uint8_t wanted[SIM_NODES_MAX];
     size_t wanted_count;
 };
 
@@ -130,15 +116,19 @@ struct sim_process {
     struct sim_world *world;
     struct sim_node *node;
     enum sim_role which;
-    size_t number;        /* of all processes of the world */
-    char tcp_address[32]; /* at which other nodes reach it */
+    size_t number;
+    char tcp_address[32];
 
     /* Nothing listens here, but gossip uses the address to tell a restart from a clone. */
     char http_address[24];
-    char name[24]; /* "node0/gossip" */
+    char name[24];
     const struct nk_role_ops *ops;
-    void *role;           /* NULL: not running */
-    uint64_t incarnation; /* grows at each start */
+
+    /* NULL while the process is down. */
+    void *role;
+
+    /* Incremented at every start. */
+    uint64_t incarnation;
     uint64_t incarnation_last;
     uint64_t started_us;
     struct nk_env env;
@@ -146,23 +136,43 @@ struct sim_process {
     struct sim_event tick;
     struct sim_event restart;
     struct sim_event resume;
-    uint64_t paused_until_us; /* its loop stands still; 0: it does not */
-    struct nk_list inbox;     /* frames that came meanwhile, in order */
+
+    /* The event loop is paused until this time. */
+    uint64_t paused_until_us;
+
+    /* Received messages that have not been processed, oldest first. */
+    struct nk_list inbox;
     struct sim_udp udp;
-    bool stopping; /* an ordered stop is under way */
+
+    /* Set during a graceful shutdown. */
+    bool stopping;
     uint64_t stop_deadline_us;
-    uint64_t stop_restart_us; /* the pause after it */
+
+    /* The delay between the shutdown and the restart. */
+    uint64_t stop_restart_us;
     struct sim_net net;
-    struct nk_list jobs;  /* submitted, not yet heard of */
-    struct sim_meta meta; /* survives the process */
+
+    /* The jobs whose completion has not been delivered. */
+    struct nk_list jobs;
+
+    /* The metadata survives restarts. */
+    struct sim_meta meta;
     struct sim_meta_fault meta_fault;
-    bool meta_failed;    /* since the start */
-    bool kill_due;       /* at the end of this event */
-    uint64_t sends_left; /* it is killed in the middle of the burst; 0: not armed */
-    bool dying;          /* being killed: it sends nothing any more */
+
+    /* Whether a metadata call has failed since the last start. */
+    bool meta_failed;
+
+    /* Set to kill the process after the current event. */
+    bool kill_due;
+
+    /* The number of sends until the process is killed, or 0. */
+    uint64_t sends_left;
+
+    /* Set while the process is being killed and can no longer send. */
+    bool dying;
 };
 
-/* What a machine is used for. Without --operator, every machine is a member. */
+/* The purpose of a machine. Without --operator, every machine is a member. */
 enum sim_node_use {
     SIM_NODE_MEMBER,
     SIM_NODE_SPARE,
@@ -172,7 +182,7 @@ enum sim_node_use {
     SIM_NODE_FOREIGN,
 };
 
-/* All that the processes of a node share. */
+/* The state that the processes of a node share. */
 struct sim_node {
     struct sim_world *world;
     size_t number;
@@ -186,88 +196,166 @@ struct sim_node {
     struct nk_config config;
     struct sim_fs *fs;
     struct sim_process processes[SIM_ROLE_COUNT];
-    int64_t wall_start_ms;  /* its wall clock when the simulated time was 0 */
-    int64_t clock_error_ms; /* to be corrected soon */
+
+    /* The wall clock reading at simulated time 0. */
+    int64_t wall_start_ms;
+
+    /* The clock error that will be corrected later. */
+    int64_t clock_error_ms;
     uint64_t disk_slow_until_us;
-    uint64_t disk_slow_latest_us; /* the latest that any job had to wait for, but for a moment */
-    uint64_t files_short_us;      /* when file descriptors ran out, or were there again */
-    bool cut_armed;               /* the disk stops at some operation soon */
-    bool cut_is_power;            /* with all processes; else the shardhost is killed there */
-    uint64_t io_faults_seen;      /* of the fs, when the shardhost last started */
+
+    /* The end of the latest slow-disk fault. */
+    uint64_t disk_slow_latest_us;
+
+    /* When a shortage of file descriptors last began or ended. */
+    uint64_t files_short_us;
+
+    /* Set if the disk will stop at one of its next operations. */
+    bool cut_armed;
+
+    /* Whether the node then loses power. Otherwise, only the shardhost is killed. */
+    bool cut_is_power;
+
+    /* The fault counters of the disk when the shardhost last started. */
+    uint64_t io_faults_seen;
     uint64_t space_faults_seen;
-    bool corrupted; /* its data was: it may say so */
+
+    /* Set after injected corruption, which the node may then report. */
+    bool corrupted;
 
     /* Set when corruption has cost the store acknowledged log records, so that it was fenced. */
     bool wipe_due;
 };
 
 struct sim_options {
-    bool trace;                            /* print every event */
-    uint64_t run_ms;                       /* with faults */
-    uint64_t settle_ms;                    /* without: all clients must have been served by then */
-    uint64_t nodes;                        /* 0: as the seed draws */
-    const struct backups_setting *backups; /* NULL: the clients of workload.c */
-    bool with_operator;                    /* runs the scenario of operator/ */
-    bool slow_network;                     /* runs the scenario of slow_network.c */
-    bool wrong_clock;                      /* see draw_for_wrong_clock in profile.c */
+    bool trace;
+
+    /* The duration of the fault phase. */
+    uint64_t run_ms;
+
+    /* The time within which the cluster must recover after the faults. */
+    uint64_t settle_ms;
+
+    /* The cluster size, or 0 for a random size. */
+    uint64_t nodes;
+
+    /* NULL unless the backup scenario replaces the workload. */
+    const struct backups_setting *backups;
+    bool with_operator;
+    bool slow_network;
+    bool wrong_clock;
 };
 
-/* The kind of world that a seed is.  Chances are per million. */
+/* The parameters of one seed. Probabilities are in parts per million. */
 struct sim_profile {
-    uint64_t frame_us_max; /* usual delay of a frame */
-    uint32_t frame_slow;   /* chance of a slow one, and how slow */
+    /* The maximum delay of a normal frame. */
+    uint64_t frame_us_max;
+
+    /* The probability and maximum extra delay of a slow frame. */
+    uint32_t frame_slow;
     uint64_t frame_slow_us;
-    uint32_t frame_lost; /* of a frame of a conversation */
+    uint32_t frame_lost;
     uint32_t publication_lost;
-    uint32_t datagram_lost;  /* or doubled */
-    uint64_t seeds;          /* nodes that each names as seeds: the first ones */
-    uint64_t names_known_us; /* until then no seed has an address */
-    uint32_t frame_waits;    /* that one for a dead process waits for its next incarnation */
-    uint64_t frame_waits_us; /* how long at most */
-    size_t queue_frames_max; /* under way in one conversation: then NK_BUSY */
-    uint64_t job_us_max;     /* usual time until a job runs, and until its end is heard */
+
+    /* The probability that a datagram is lost, and that it is duplicated. */
+    uint32_t datagram_lost;
+
+    /* The number of nodes in each seed list. */
+    uint64_t seeds;
+
+    /* Seed names do not resolve before this time. */
+    uint64_t names_known_us;
+
+    /* The probability and maximum duration of queuing a frame for a dead process. */
+    uint32_t frame_waits;
+    uint64_t frame_waits_us;
+
+    /* The limit on frames in flight between two processes. */
+    size_t queue_frames_max;
+
+    /* The maximum normal delay before a job runs, and before it completes. */
+    uint64_t job_us_max;
     uint32_t job_slow;
     uint64_t job_slow_us;
-    uint32_t lane_full;        /* that a job is not taken */
-    bool clocks;               /* much expires and is read, and the wall clock is seldom right */
-    bool torn;                 /* much is written at once, and the power is seldom there */
-    bool large;                /* much is kept, in small tables */
-    uint32_t cut_at_start;     /* that the disk fails while a shardhost starts */
-    bool flips_bit;            /* at the end a bit on the disk flips */
-    size_t wrong_clock_node;   /* with --wrong-clock, the only node whose clock is ever wrong */
-    bool fault_free_bootstrap; /* several nodes become a cluster before the first fault */
+
+    /* The probability that a worker rejects a job. */
+    uint32_t lane_full;
+
+    /* Focuses the seed on TTLs and clock jumps. */
+    bool clocks;
+
+    /* Focuses the seed on concurrent writes and power cuts. */
+    bool torn;
+
+    /* Focuses the seed on deep LSM trees. */
+    bool large;
+
+    /* The probability that the disk stops while a shardhost starts. */
+    uint32_t cut_at_start;
+
+    /* Whether a bit on a disk is flipped at the end of the run. */
+    bool flips_bit;
+
+    /* With --wrong-clock, the only node whose clock is ever wrong. */
+    size_t wrong_clock_node;
+
+    /* Whether the bootstrap finishes before the first fault. */
+    bool fault_free_bootstrap;
 };
 
-/* See clock.c. */
+/* Bounds on log time. See wall_clock.c. */
 struct sim_clock {
-    int64_t jumps_max_ms;        /* what a restart may take for time that has passed; >= 0 */
-    int64_t jumps_min_ms;        /* the same of jumps backwards; <= 0 */
-    uint64_t disturbed_until_us; /* until then the shardhost may have had no chance to log a jump */
-    uint64_t gained_ms;          /* of the fast clock, by restarts */
-    uint64_t lost_ms;            /* of the slow clock */
-    uint64_t slow_max_ms;        /* the highest that the slow clock showed before it fell */
+    /* The largest unlogged forward jump, which a restart may count as elapsed time. */
+    int64_t jumps_max_ms;
+
+    /* The largest unlogged backward jump, as a negative number. */
+    int64_t jumps_min_ms;
+
+    /* Faults may prevent the shardhost from logging a jump until this time. */
+    uint64_t disturbed_until_us;
+
+    /* The time that restarts have added to the fast clock. */
+    uint64_t gained_ms;
+
+    /* The time that restarts have subtracted from the slow clock. */
+    uint64_t lost_ms;
+
+    /* The highest reading of the slow clock before it was set back. */
+    uint64_t slow_max_ms;
 };
 
 struct sim_world {
     uint64_t seed;
     struct sim_options options;
     struct sim_profile profile;
-    struct nk_prng prng;         /* network, workers, schedule */
-    struct nk_prng prng_clients; /* what clients do */
-    struct nk_prng prng_faults;  /* what goes wrong */
+
+    /* Drives the network, the workers and the scheduling. */
+    struct nk_prng prng;
+    struct nk_prng prng_clients;
+    struct nk_prng prng_faults;
     uint64_t now_us;
     struct sim_clock clock;
     struct nk_heap events;
     uint64_t event_count;
     uint64_t trace_hash;
-    struct nk_config config; /* of all nodes; each adds its own */
+
+    /* The configuration that all nodes share. */
+    struct nk_config config;
     struct sim_node nodes[SIM_NODES_MAX];
     size_t node_count;
-    const char *bootstrap_node; /* the node that has founded the cluster; NULL: none has yet */
-    bool cut[SIM_NODES_MAX][SIM_NODES_MAX]; /* what the first sends to the second is lost */
-    uint64_t breaks[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];          /* of a connection; symmetric */
-    uint64_t broken_until_us[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX]; /* symmetric */
-    size_t in_flight[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];         /* frames, from, to */
+
+    /* The node that bootstrapped the cluster, or NULL. */
+    const char *bootstrap_node;
+
+    /* Frames from the first node to the second are dropped. */
+    bool cut[SIM_NODES_MAX][SIM_NODES_MAX];
+
+    /* How often each connection has broken. The matrix is symmetric. */
+    uint64_t breaks[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
+    uint64_t broken_until_us[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
+
+    /* The number of frames in flight, by sender and receiver. */
+    size_t in_flight[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
 
     /* Frames that the first process sends to the second are silently lost. */
     bool drops_all[SIM_PROCESSES_MAX][SIM_PROCESSES_MAX];
@@ -276,7 +364,7 @@ struct sim_world {
      * SIM_SMALL_FRAME_BYTES. */
     bool drops_large[SIM_NODES_MAX][SIM_NODES_MAX];
 
-    /* NULL unless the seed has a slow network. The event fires when a bottleneck has room. */
+    /* NULL unless the seed has a slow network. The event fires when a bottleneck has space. */
     struct links *links;
     struct sim_event links_event;
 
@@ -288,7 +376,9 @@ struct sim_world {
     struct sim_workload *workload;
     struct sim_nemesis *nemesis;
     struct sim_wire *wire;
-    bool ending; /* events only release what they hold */
+
+    /* Set during teardown, when events only release their resources. */
+    bool ending;
     bool failed;
     enum sim_check failed_check;
     char failure[1280];
@@ -299,7 +389,7 @@ struct sim_world {
 void sim_world_open(uint64_t seed, const struct sim_options *options, struct sim_world **out_world);
 void sim_world_close(struct sim_world **world);
 
-/* Runs workload and faults, then the quiet end and the checks.  True: all is well. */
+/* Runs the workload, the faults, the recovery and the checks. Returns true if all checks pass. */
 bool sim_world_run(struct sim_world *world);
 void sim_world_result(const struct sim_world *world, struct sim_result *out_result);
 
@@ -312,32 +402,34 @@ void sim_world_trace_replicas(struct sim_world *world);
 void sim_at(struct sim_world *world, uint64_t due_us, struct sim_event *event);
 void sim_cancel(struct sim_world *world, struct sim_event *event);
 
-/* Adds to the trace: the hash always, the line if asked for. */
+/* Adds an event to the trace hash, and prints it if tracing is enabled. */
 void sim_trace(struct sim_world *world, const char *what, const char *detail, uint64_t number);
 
-/* The first failure counts; the run ends. */
+/* Fails the run. Only the first failure is recorded. */
 void sim_fail(struct sim_world *world, enum sim_check check, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
-/* ---- clock.c ---- */
+/* ---- wall_clock.c ---- */
 
 uint64_t sim_wall_ms(const struct sim_node *node);
 
-/* Sets the wall clock, but never to before 1970.  Returns by how much. */
+/* Moves the wall clock, but not before 1970. Returns the actual change. */
 int64_t sim_wall_jump(struct sim_node *node, int64_t by_ms);
 
 /* Returns a large error for a wall clock, which is usually a little more than a day. */
 int64_t sim_draw_clock_error_ms(struct nk_prng *prng);
 
-/* Log time advances at most like the fast clock and at least like the slow one.  A restart of the
- * shardhost may put the slow clock back; sim_slow_max_ms is the highest that it has ever shown. */
+/* Log time advances at most as fast as the fast clock and at least as fast as the slow clock. A
+ * shardhost restart may set the slow clock back, and sim_slow_max_ms returns its highest reading.
+ * */
 uint64_t sim_fast_ms(const struct sim_world *world);
 uint64_t sim_slow_ms(const struct sim_world *world);
 uint64_t sim_slow_max_ms(const struct sim_world *world);
 
-void sim_clock_restarted(struct sim_world *world); /* the shardhost starts */
+/* Updates the bounds when a shardhost starts. */
+void sim_clock_restarted(struct sim_world *world);
 
-/* Something keeps the shardhost from writing to its log, until then at the latest. */
+/* Records that a fault may prevent the shardhost from writing to its log until `until_us`. */
 void sim_clock_disturb(struct sim_world *world, uint64_t until_us);
 
 /* ---- profile.c ---- */
@@ -352,15 +444,15 @@ void sim_node_close(struct sim_node *node);
 /* Gives a node whose processes are not running the IP address 10.0.0.`host`. */
 void sim_node_set_host(struct sim_node *node, uint8_t host);
 
-/* Power loss: all processes, and the disk keeps what it must and some of the rest. */
+/* Cuts the power of the node. The disk retains all synced data and a random part of the rest. */
 void sim_node_power_loss(struct sim_node *node, uint64_t restart_us);
 
-/* kill -9 of all its processes. */
+/* Kills all processes of the node. */
 void sim_node_kill(struct sim_node *node, uint64_t restart_us);
 
 /* ---- process.c ---- */
 
-/* `number`: of all processes of the world, node by node. */
+/* Returns a process by its global number. Processes are numbered node by node. */
 struct sim_process *sim_process_at(struct sim_world *world, size_t number);
 size_t sim_process_count(const struct sim_world *world);
 
@@ -368,60 +460,68 @@ void sim_process_open(struct sim_node *node, enum sim_role which);
 void sim_process_close(struct sim_process *process);
 void sim_process_start(struct sim_process *process);
 
-/* kill -9: nothing is said or finished.  It starts again after `restart_us`. */
+/* Kills the process as SIGKILL would, and restarts it after `restart_us`. */
 void sim_process_kill(struct sim_process *process, uint64_t restart_us);
 
-/* SIGTERM: it finishes what it has, and starts again `restart_us` after its end. */
+/* Shuts the process down gracefully, and restarts it `restart_us` after it has exited. */
 void sim_process_stop(struct sim_process *process, uint64_t restart_us);
 
-/* Its loop stands still for a while; its worker threads go on. */
+/* Pauses the event loop. Worker jobs keep running. */
 void sim_process_pause(struct sim_process *process, uint64_t pause_us);
 bool sim_process_paused(const struct sim_process *process);
 
-/* It ends at once, and nothing starts it again. */
+/* Terminates the process immediately without scheduling a restart. */
 void sim_process_end(struct sim_process *process);
 
-/* Makes the process look at its queues: the end of a burst. */
+/* Schedules a tick within a few microseconds. */
 void sim_process_request_tick(struct sim_process *process);
 
-/* Kills that an event asked for, done when it is over. */
+/* Kills the processes that the last event marked with `kill_due`. */
 void sim_process_kill_due(struct sim_world *world);
 
-/* ---- net.c, udp.c, worker.c, meta.c: what env.h leaves to its owner ---- */
+/* ---- net.c, udp.c, worker.c, meta.c ---- */
 
-void sim_net_attach(struct sim_process *process); /* once */
-void sim_net_detach(struct sim_process *process); /* its links are gone */
-void sim_net_resume(struct sim_process *process); /* hands over what came during a pause */
+void sim_net_attach(struct sim_process *process);
+void sim_net_detach(struct sim_process *process);
 
-/* The connections between two processes break: what is under way is lost, and for `down_us` nothing
- * gets through. */
+/* Delivers the frames that arrived during a pause. */
+void sim_net_resume(struct sim_process *process);
+
+/* Breaks the connections between two processes for `down_us`. Frames in flight are lost. */
 void sim_net_break(struct sim_process *a, struct sim_process *b, uint64_t down_us);
-uint64_t sim_net_delay_us(struct sim_world *world); /* of a frame */
+uint64_t sim_net_delay_us(struct sim_world *world);
 
 /* Sets the delay and the bandwidth of the links between nodes. */
 void sim_net_set_shape(struct sim_world *world, struct links_shape shape);
 
-void sim_udp_attach(struct sim_process *process); /* once */
-void sim_udp_detach(struct sim_process *process); /* what it has not taken is gone */
+void sim_udp_attach(struct sim_process *process);
+void sim_udp_detach(struct sim_process *process);
 
 void sim_worker_attach(struct sim_process *process);
-void sim_worker_drain(struct sim_process *process); /* before the role's deinit: no job stays */
-void sim_meta_attach(struct sim_process *process);  /* once */
+
+/* Completes all jobs. Must be called before the role is closed. */
+void sim_worker_drain(struct sim_process *process);
+void sim_meta_attach(struct sim_process *process);
 
 /* ---- workload.c ---- */
 
 void sim_workload_open(struct sim_world *world);
 void sim_workload_close(struct sim_world *world);
-void sim_workload_delivered(struct sim_world *world, struct nk_bytes message); /* a shardhost */
-void sim_workload_gateway_exiting(struct sim_process *gateway); /* before its role's deinit */
-void sim_workload_shardhost_starts(struct sim_world *world);    /* after sim_clock_restarted */
+void sim_workload_delivered(struct sim_world *world, struct nk_bytes message);
 
-/* Clients finish, send some old writes once more, and read all keys. */
+/* Must be called before the role is closed. */
+void sim_workload_gateway_exiting(struct sim_process *gateway);
+
+/* Must be called after sim_clock_restarted. */
+void sim_workload_shardhost_starts(struct sim_world *world);
+
+/* Makes the clients finish their tasks, replay some old writes and read every key. */
 void sim_workload_settle(struct sim_world *world);
-void sim_workload_resume(struct sim_world *world); /* after that: as before */
+
+/* Resumes the normal workload after sim_workload_settle. */
+void sim_workload_resume(struct sim_world *world);
 bool sim_workload_settled(const struct sim_world *world);
-void sim_workload_read_after_corruption(
-    struct sim_world *world); /* reads all keys, answers or not */
+void sim_workload_read_after_corruption(struct sim_world *world);
 void sim_workload_check(struct sim_world *world);
 
 /* ---- nemesis.c ---- */
@@ -429,33 +529,40 @@ void sim_workload_check(struct sim_world *world);
 void sim_nemesis_open(struct sim_world *world);
 void sim_nemesis_close(struct sim_world *world);
 void sim_nemesis_shardhost_starts(struct sim_node *node);
-void sim_nemesis_stop(struct sim_world *world);        /* and mends what is broken */
-uint64_t sim_nemesis_down_us(struct sim_world *world); /* how long something stays away */
+
+/* Stops injecting faults and repairs the existing ones. */
+void sim_nemesis_stop(struct sim_world *world);
+
+/* Returns a random outage duration. */
+uint64_t sim_nemesis_down_us(struct sim_world *world);
 struct sim_node *sim_draw_node(struct sim_world *world, struct nk_prng *prng);
 bool sim_nemesis_stopped(const struct sim_world *world);
 
-/* After `operations` more the disk stops: power loss, or only the shardhost is killed. */
+/* Stops the disk after `operations` more operations, by cutting the power or by killing the
+ * shardhost. */
 void sim_nemesis_cut(struct sim_node *node, uint64_t operations, bool power);
 
 /* ---- partial_partition.c ---- */
 
-/* Makes the network reliable, and then runs the check `routing`. The cluster must be whole and have
- * at least three nodes. */
+/* Makes the network reliable and runs the `routing` check. The cluster must be healthy and have at
+ * least three nodes. */
 void sim_partial_partition_run(struct sim_world *world);
 
-/* ---- moves.c ---- */
+/* ---- replica_moves.c ---- */
 
-void sim_move(struct sim_node *through); /* its gateway, if that runs: another node is to lead */
+/* Requests a random leader transfer through the gateway of the node, if it is running. */
+void sim_move(struct sim_node *through);
 
 /* ---- check/ ---- */
 
 void sim_wire_open(struct sim_world *world);
 void sim_wire_close(struct sim_world *world);
-void sim_wire_forget(struct sim_process *shardhost); /* it is gone */
+void sim_wire_forget(struct sim_process *shardhost);
 void sim_wire_delivered(struct sim_process *to, nk_peer peer, struct nk_bytes frame);
 void sim_wire_sent(struct sim_process *from, nk_peer peer, struct nk_bytes frame);
 
-/* Whether nodes without requests are as they should be; `reason`: what is not. */
+/* Returns whether the idle cluster is in a clean state. Otherwise, appends the cause to `reason`.
+ * */
 bool sim_is_quiescent(struct sim_world *world, struct nk_text *reason);
 
 /* Returns the value of a metric without labels, or -1 if the process does not have it. */

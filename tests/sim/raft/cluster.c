@@ -321,7 +321,7 @@ static void update_checkpoints(struct cluster *cluster, struct replica *replica,
     } else if (replica->fetching.id != id) {
         replica->fetching = *ready->snapshot;
         replica->fetch_done_ms = clock_ms(cluster, replica) +
-                           nk_prng_between(&cluster->prng, 0, cluster->options.pull_ms_max);
+                                 nk_prng_between(&cluster->prng, 0, cluster->options.pull_ms_max);
     }
 }
 
@@ -572,8 +572,8 @@ static void send_older(struct cluster *cluster, struct replica *replica)
         struct raft_event event = {.type = RAFT_EVENT_OLDER, .u.catchup = {.store = lack.store}};
         struct raft_older *older = &event.u.catchup;
         bool available = (disk->skipped == 0 || lack.next > disk->skipped + 1) &&
-                     lack.next <= disk->log.last &&
-                     disk->log.last - lack.next < cluster->options.older_max;
+                         lack.next <= disk->log.last &&
+                         disk->log.last - lack.next < cluster->options.older_max;
         size_t count = available ? (size_t)nk_prng_between(&cluster->prng, 1, OLDER_ENTRIES) : 0;
         while (older->count < count && lack.next + older->count <= disk->log.last) {
             raft_index index = lack.next + older->count;
@@ -801,7 +801,7 @@ static void on_receive(void *ctx, uint64_t store, uint64_t from, const void *con
     struct replica *replica = find_replica(cluster, message.to);
     if (message.type == RAFT_MESSAGE_APPEND_REPLY) {
         invariants_reply(cluster->invariants[group_of(message.from)], message.from, message.epoch,
-                    message.rejected_index != 0 || message.send_append || message.no_room);
+                         message.rejected_index != 0 || message.send_append || message.no_room);
     }
     bool request = message.type == RAFT_MESSAGE_APPEND || message.type == RAFT_MESSAGE_VOTE ||
                    message.type == RAFT_MESSAGE_PRE_VOTE;
