@@ -36,7 +36,8 @@ def main(arguments):
         return f"not in bugs.txt: {' '.join(sorted(unknown))}"
     status = 0
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
-        searches = {pool.submit(find_seed, program, lines[bugs[bug]]): bug for bug in wanted or bugs}
+        searches = {pool.submit(find_seed, program, lines[bugs[bug]]): bug
+                    for bug in wanted or bugs}
         for search in concurrent.futures.as_completed(searches):
             bug, seed = searches[search], search.result()
             print(f"{bug}: seed {seed}" if seed else f"{bug}: NOT DETECTED", flush=True)
