@@ -303,6 +303,11 @@ void peers_disconnect(struct peers *peers, uint64_t store)
  * delayed or lost. Neither a constant latency nor a backlog that keeps moving causes a gap. */
 static void note_gap(const struct peers *peers, struct peer *peer)
 {
+    /* A late frame of a disconnected peer must not count, because only timely frames end the
+     * condition and that peer sends no more. */
+    if (peer->address[0] == '\0') {
+        return;
+    }
     const struct nk_config *config = peers->config;
     uint64_t gap_ms = now_ms(peers) - peer->alive_ms;
     uint64_t slow_ms = config->raft.heartbeat_ms + config->raft.lease_ms / TROUBLE_LEASE_SHARE +

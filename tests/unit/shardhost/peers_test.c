@@ -805,3 +805,32 @@ Test(shardhost_peers, a_link_that_drops_large_frames_in_one_direction_is_down_at
     cr_expect(has_working_link(&mesh, 0, 1) && has_working_link(&mesh, 1, 0));
     mesh_close(&mesh);
 }
+
+/* The kernel of a node that was killed and removed still delivers its frames when a partition ends.
+ * No timely frame follows, so the peer would otherwise count as slow forever. */
+Test(shardhost_peers, late_acknowledgment_does_not_make_a_disconnected_peer_slow)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 1000);
+    mesh.way_ms = 20;
+    run(&mesh, 200);
+
+    /* Hold the frames to host 0 until they include an acknowledgment. */
+    for (size_t ms = 0; ms < 300; ms++) {
+        run(&mesh, 1);
+        for (struct nk_list *at = mesh.frames.next; at != &mesh.frames; at = at->next) {
+            struct frame *frame = NK_CONTAINER_OF(at, struct frame, link);
+            if (frame->to == &mesh.hosts[0]) {
+                frame->due_us = mesh.now_us + 3 * NK_US_PER_SEC;
+            }
+        }
+    }
+    for (size_t other = 1; other < HOSTS; other++) {
+        mesh.cut[0][other] = mesh.cut[other][0] = true;
+        peers_disconnect(mesh.hosts[0].peers, store_of(other));
+    }
+    run(&mesh, 4000);
+    cr_expect_eq(peers_slow_count(mesh.hosts[0].peers), 0);
+    mesh_close(&mesh);
+}
