@@ -1,8 +1,8 @@
 #pragma once
 
-/* The gateway role: checks requests, sends them to shardhosts in batches, retries, and answers by
- * the deadline.  It knows neither gRPC nor HTTP: a front (grpc/, http/, the simulator)
- * turns each call into a gateway_request. */
+/* The gateway role validates requests, sends them to shardhosts in batches, retries them and
+ * responds by the deadline. It is independent of gRPC and HTTP, because a frontend converts each
+ * call into a gateway_request. */
 
 #include "services/gateway/request/request.h"
 
@@ -10,61 +10,63 @@ extern const struct nk_role_ops gateway_role_ops;
 
 struct gateway;
 
-/* The settings of this process: constant, borrowed until deinit.  Any thread. */
+/* Returns the configuration, which is valid until deinit. Thread-safe. */
 const struct nk_config *gateway_config(const struct gateway *gateway);
 
-/* Heartbeat of the gRPC front, at least once a second, while its port answers.  After the first
- * one, some seconds without any make the gateway not ready ("grpc-port").  Any thread. */
+/* Records that the gRPC port is accepting connections. Once called, it must be called at least once
+ * a second, or the "grpc-port" readiness check fails after a few seconds. Thread-safe. */
 void gateway_beat(struct gateway *gateway);
 
-/* host:port of this process's HTTP routes, as others are told; "" if it has none.  Constant,
- * borrowed until deinit.  Any thread. */
+/* Returns the advertised HTTP host:port, or "" if there is no HTTP server. The string is valid
+ * until deinit. Thread-safe. */
 const char *gateway_http_address(const struct gateway *gateway);
 
-/* Whether the caller may do that; `key` is for READ and WRITE.  Requests and watches are judged
- * when they are handed over; a front asks for what it answers itself, or to refuse early.
- * NK_UNAUTHENTICATED, NK_DENIED: the audit is told.  NK_UNAVAILABLE: the users are not known.
- * `text` then has the message.  Any thread. */
+/* Checks a caller's permission. `key` applies only to reads and writes. Submitted requests and
+ * watches are checked automatically, so a frontend needs this function only for its own routes or
+ * to reject a request early.
+ *
+ * Returns NK_UNAUTHENTICATED or NK_DENIED, both of which are audited, or NK_UNAVAILABLE if the user
+ * list is not current. On failure, appends the reason to `text`. Thread-safe. */
 NK_MUST_CHECK enum nk_err gateway_authorize(struct gateway *gateway,
                                             const struct gateway_caller *caller,
                                             enum gateway_permission need, struct nk_bytes key,
                                             struct nk_text *text);
 
-/* Hands a request over.  Any thread.  Once a stop has begun, done is called at once with
- * NK_UNAVAILABLE, on the caller's thread. */
+/* Submits a request. During shutdown, `done` is called immediately on the calling thread with
+ * NK_UNAVAILABLE. Thread-safe. */
 void gateway_submit(struct gateway *gateway, struct gateway_request *request);
 
-/* The caller has gone: the request is dropped wherever it is, and done comes with NK_CANCELLED
- * unless the answer was faster.  Any thread, at most once, after submit.  It may run while the loop
- * calls done; the request must stay in place until both have returned. */
+/* Cancels a submitted request. `done` receives NK_CANCELLED unless the request has already
+ * completed. Call this function at most once, from any thread. It may run concurrently with `done`,
+ * so the request must remain valid until both have returned. */
 void gateway_cancel(struct gateway *gateway, struct gateway_request *request);
 
-/* For a front that cannot decode a response: logs `detail` with an id, and adds the message for the
- * caller, with that id, to `text`.  Loop thread, in `done` with NK_OK. */
+/* Logs `detail` with a new error ID, and appends a message with that ID to `text`. A frontend calls
+ * this function from `done` if it cannot decode a successful response. */
 void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *detail,
                           struct nk_text *text);
 
-/* Any thread.  `closed` comes with NK_BUSY if there are too many watches, and with NK_UNAVAILABLE
- * when the role stops; once a stop has begun, at once and on the caller's thread.  It comes with
- * the errors of gateway_authorize as soon as the caller may not look. */
+/* Opens a watch. `closed` receives NK_BUSY if too many watches are open, NK_UNAVAILABLE at
+ * shutdown, or an error from gateway_authorize if the caller lacks or loses the view permission.
+ * During shutdown, `closed` is called immediately on the calling thread. Thread-safe. */
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch);
 
-/* `closed` follows, with NK_CANCELLED.  Any thread, at most once, after open; rules as for
- * gateway_cancel. */
+/* Closes an open watch, after which `closed` receives NK_CANCELLED. The threading rules of
+ * gateway_cancel apply. */
 void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch);
 
-/* A copy of the current view as JSON text (nk_cluster_view_json: the body of /meta/cluster) or of
- * the Prometheus targets (/meta/targets), appended to `out`.  Any thread. */
+/* These functions append the JSON body of /meta/cluster and /meta/targets, respectively, to `out`.
+ * Thread-safe. */
 void gateway_view_json(struct gateway *gateway, const struct nk_http_client *client,
                        struct nk_buf *out);
 void gateway_targets_json(struct gateway *gateway, const struct nk_http_client *client,
                           struct nk_buf *out);
 
-/* Where another process of this node serves HTTP, as far as the cluster's state says; `out_address`
- * has room for every address.  False: not known.  Any thread. */
+/* Looks up the HTTP address of another process on this node. `out_address` must be as large as
+ * nk_cluster_member.http_address. Returns false if the process is unknown. Thread-safe. */
 bool gateway_process_address(struct gateway *gateway, const char *role, char *out_address);
 
-/* Loop thread, after its last tick: stops without waiting for shardhosts.  When it returns, `done`
- * or `closed` has been called for everything that the fronts handed over, and new requests are
- * refused at once.  So the fronts can be closed, and then the role. */
+/* Stops the gateway without waiting for shardhosts, and runs the final callback of every request
+ * and watch. New requests are rejected, so the frontends and then the role can be closed. Must be
+ * called on the event loop thread after the last tick. */
 void gateway_end(struct gateway *gateway);

@@ -1,16 +1,17 @@
 #pragma once
 
-/* One request to /kv/{key} on its way through the gateway. */
+/* Submits /kv/{key} requests to the gateway and sends the responses. */
 
 #include "services/gateway/http/request.h"
 
 struct nk_http_exchange;
 
-/* Hands the request over; the exchange is answered when the gateway has an answer, on its loop
- * thread, or at once when it takes nothing new. */
+/* Submits a request. The response is produced on the event loop thread, or immediately if the
+ * gateway is shutting down. */
 void http_call_submit(struct gateway *gateway, struct nk_http_exchange *exchange,
                       const struct http_request *request);
 
-/* gateway_authorize for the caller of the exchange.  False: refused, and answered.  HTTP thread. */
+/* Authorizes the client of an exchange. If access is denied, sends the error response and returns
+ * false. Must be called on the HTTP thread. */
 bool http_call_may(struct gateway *gateway, struct nk_http_exchange *exchange,
                    enum gateway_permission need, struct nk_bytes key);

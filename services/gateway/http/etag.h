@@ -1,7 +1,7 @@
 #pragma once
 
-/* Entity tags (RFC 9110, 8.8.3): the version of a key as "term.index" with its quotes.  A version
- * has one spelling, so equal tags are equal texts.  Pure. */
+/* Converts between key versions and entity tags (RFC 9110, section 8.8.3) of the form "term.index",
+ * including the quotes. Each version has exactly one encoding. */
 
 #include "common/base/bytes.h"
 
@@ -10,9 +10,10 @@ struct http_version {
     uint64_t index;
 };
 
-#define HTTP_ETAG_BYTES ((size_t)44) /* the longest, with its NUL */
+/* The size of the longest tag, including the terminating NUL. */
+#define HTTP_ETAG_BYTES ((size_t)44)
 
 void http_etag_write(const struct http_version *version, char out_text[HTTP_ETAG_BYTES]);
 
-/* One strong tag and nothing else; false: it is none of ours. */
+/* Parses exactly one strong entity tag. Returns false if the text is not a valid version. */
 bool http_etag_read(struct nk_bytes text, struct http_version *out_version);

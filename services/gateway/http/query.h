@@ -1,14 +1,15 @@
 #pragma once
 
-/* The query of a request target: name=value, separated by '&'.  Pure. */
+/* Splits a query string into name=value parameters. */
 
 #include "common/base/bytes.h"
 
 struct http_parameter {
-    struct nk_bytes name; /* as they came, borrowed from the query */
+    /* Both fields point into the query and are still percent-encoded. */
+    struct nk_bytes name;
     struct nk_bytes value;
 };
 
-/* The next parameter; *query moves behind it.  False: there is none.  Empty ones are passed over;
- * without a '=' the value is empty. */
+/* Reads the next parameter and advances *query past it. Returns false at the end. Empty parameters
+ * are skipped, and a parameter without '=' has an empty value. */
 bool http_query_next(struct nk_bytes *query, struct http_parameter *out_parameter);

@@ -1,7 +1,6 @@
 #pragma once
 
-/* What a request to /kv/{key} asks for, read from its head.  Pure: the parts of the head in, a
- * struct out. */
+/* Parses the target and headers of a /kv/{key} request. This module performs no I/O. */
 
 #include "common/base/limits.h"
 #include "common/base/text.h"
@@ -10,14 +9,19 @@
 #include "services/gateway/http/etag.h"
 
 struct http_header {
-    struct nk_bytes value; /* of the first of that name */
-    size_t count;          /* how many there are */
+    /* The value of the first header with this name. */
+    struct nk_bytes value;
+
+    /* The number of headers with this name. */
+    size_t count;
 };
 
-/* The parts, as they came. */
+/* The unparsed parts of a request. */
 struct http_parts {
-    enum gateway_op op;  /* PUT, GET or DELETE */
-    struct nk_bytes key; /* behind "/kv/" */
+    enum gateway_op op;
+
+    /* The path after "/kv/". */
+    struct nk_bytes key;
     struct nk_bytes query;
     struct http_header if_match;
     struct http_header if_none_match;
@@ -32,14 +36,18 @@ struct http_request {
     size_t key_size;
     uint64_t ttl_ms;
     bool is_conditional;
-    struct http_version if_match;                           /* {0,0}: the key must not exist */
-    char idempotency_key[NK_IDEMPOTENCY_KEY_BYTES_MAX + 1]; /* "": none */
-    char consistency[HTTP_CONSISTENCY_BYTES];               /* "": none; its name is not checked */
+
+    /* Version {0, 0} requires that the key not exist. */
+    struct http_version if_match;
+
+    /* Both strings are empty if absent. The consistency level is validated later. */
+    char idempotency_key[NK_IDEMPOTENCY_KEY_BYTES_MAX + 1];
+    char consistency[HTTP_CONSISTENCY_BYTES];
 };
 
-/* NK_INVALID: something makes no sense; NK_TOO_LARGE: the key has more than `key_bytes_max`
- * (<= NK_KEY_BYTES_MAX) bytes.  `reason` then says what is wrong.  An empty key is the gateway's to
- * refuse. */
+/* Parses a request. Returns NK_INVALID if it is malformed, or NK_TOO_LARGE if the key exceeds
+ * `key_bytes_max`, which must be at most NK_KEY_BYTES_MAX. On failure, appends the cause to
+ * `reason`. An empty key is accepted here and rejected by the gateway. */
 NK_MUST_CHECK
 enum nk_err http_request_read(const struct http_parts *parts, size_t key_bytes_max,
                               struct http_request *out_request, struct nk_text *reason);

@@ -1,42 +1,52 @@
 #pragma once
 
-/* What to do with a request whose attempt ended: never two effects of one request, and never a
- * definite "not done" about a write that may have been done.  Pure. */
+/* Decides whether to retry a request. A write must never be applied twice, and a write that may
+ * have been applied must never be reported as failed. These functions have no side effects. */
 
 #include "services/gateway/request/request.h"
 
 enum gateway_verdict {
-    GATEWAY_VERDICT_ANSWER,  /* the caller gets what was said */
-    GATEWAY_VERDICT_RETRY,   /* another attempt is safe: nothing was done, or doing it twice is one
-                              * effect */
-    GATEWAY_VERDICT_UNKNOWN, /* the caller gets NK_TIMEOUT: it may have been done */
+    /* Return the shardhost's response to the client. */
+    GATEWAY_VERDICT_ANSWER,
+    /* Retry, because the attempt had no effect or the request is idempotent. */
+    GATEWAY_VERDICT_RETRY,
+    /* Return NK_TIMEOUT, because the write may have been applied. */
+    GATEWAY_VERDICT_UNKNOWN,
 };
 
-/* What is known of a request besides the outcome of its last attempt. */
+/* The state of a request, apart from the result of its last attempt. */
 struct gateway_history {
     enum gateway_op op;
     bool has_idempotency_key;
-    bool maybe_done;   /* an earlier attempt of this write was lost */
-    bool only_replica; /* of the shard, as far as it is known */
+
+    /* Set if the outcome of an earlier attempt of this write is unknown. */
+    bool maybe_done;
+
+    /* Set if the shard has at most one known replica. */
+    bool only_replica;
 };
 
-/* What is known of a shard when a caller's time is over. */
+/* The state of a shard when a request's deadline passes. */
 struct gateway_outlook {
-    bool has_leader; /* one that can be asked, and it did not say that it does not lead */
-    bool has_quorum; /* a majority of its replicas can be asked */
+    /* Set if the leader is reachable and has not rejected the request. */
+    bool has_leader;
+
+    /* Set if a majority of the replicas are reachable. */
+    bool has_quorum;
 };
 
-/* The shardhost answered with `err`. */
+/* Returns the action to take after the shardhost responded with `err`. */
 enum gateway_verdict gateway_verdict_answered(const struct gateway_history *history,
                                               enum nk_err err);
 
-/* No answer is expected any more: the shardhost that had the request is silent or was restarted,
- * or a frame was lost. */
+/* Returns the action to take when no response is expected, because the shardhost timed out or
+ * restarted, or a frame was lost. */
 enum gateway_verdict gateway_verdict_lost(const struct gateway_history *history);
 
-/* What the caller is told when its time is over.  `outstanding`: a shardhost has it now. */
+/* Returns the error for a request whose deadline has passed. `outstanding` is true if a shardhost
+ * is still processing the request. */
 enum nk_err gateway_expired_err(const struct gateway_history *history, bool outstanding,
                                 const struct gateway_outlook *outlook);
 
-/* The pause before attempt number `attempt` (1 is the first repetition). */
+/* Returns the delay before a retry. `attempt` is 1 for the first retry. */
 uint64_t gateway_retry_pause_us(uint32_t attempt);
