@@ -20,22 +20,18 @@ ROUND_TRIP_MS = int(os.environ.get("NK_ROUND_TRIP_MS", "0"))
 
 
 class ThinLinks(unittest.TestCase):
-    def test_a_leader_stays_in_office_while_it_replicates_a_large_value(self):
+    def test_a_large_value_reaches_every_replica_over_a_thin_link(self):
         cluster = operated_cluster.Cluster(self, shards=1)
         nodes = cluster.bootstrap()
         network.limit_bandwidth(*nodes, mbit_per_s=10)
 
-        # The two copies take 1.7 s, which is four election timeouts. If heartbeats waited behind
-        # them, every attempt would cause an election. A busy machine can cause one as well, so the
-        # test requires only that some attempt causes none. The simulator requires it of all.
-        def replicated_without_an_election():
-            before = slow_cluster.elections(nodes)
-            cluster.create(0, os.urandom(MIB))
-            commit_index = max(node.metric("raft_commit_index") for node in nodes)
-            harness.wait_for(lambda: all(node.metric("raft_commit_index") >= commit_index
-                                         for node in nodes), "every replica to have the value")
-            return slow_cluster.elections(nodes) == before
-        harness.wait_for(replicated_without_an_election, "a large put without an election")
+        # A busy machine can cause an election, so only FullRun and the simulator's --slow-network
+        # mode assert that there is none.
+        cluster.create(0, os.urandom(MIB))
+        commit_index = max(node.metric("raft_commit_index") for node in nodes)
+        harness.wait_for(lambda: all(node.metric("raft_commit_index") >= commit_index
+                                     for node in nodes), "every replica to have the value")
+        cluster.expect_acknowledged_writes()
 
     def test_leaders_leave_the_only_node_whose_link_is_saturated(self):
         cluster = operated_cluster.Cluster(self, shards=6)
