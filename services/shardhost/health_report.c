@@ -172,6 +172,7 @@ static void build_report(const struct host *host,
     for (size_t position = 0; peers_next_working_link(host->peers, &position, &link);) {
         append_u64(&arrays->link_store, link.store);
         append_u64(&arrays->link_age_us, now_us - nk_min_u64(link.probed_us, now_us));
+        out->link_delay_us = nk_max_u64(out->link_delay_us, link.delay_us);
     }
     struct nk_registry_version known = {request->registry_recovery, request->registry_index};
     if (nk_registry_version_compare(membership_version(host), known) > 0) {

@@ -17,6 +17,9 @@
 /* An idle stream requests an acknowledgment at this interval, to measure the round-trip time. */
 #define SAMPLE_INTERVAL_US NK_US_PER_SEC
 
+/* How long a measured delay is remembered. */
+#define DELAY_MEMORY_US    (10 * NK_US_PER_SEC)
+
 #define FLIGHTS_MAX        256
 
 /* The protobuf key of PeerFrame.messages: field 8, length-delimited. */
@@ -51,6 +54,12 @@ struct peer_stream {
     uint64_t requested_us;
     size_t bytes_since_request;
 
+    /* When the current congestion was first observed, or 0. `delay_us` is the longest recent
+     * congestion, and is valid until `delay_expiry_us`. */
+    uint64_t congested_since_us;
+    uint64_t delay_us;
+    uint64_t delay_expiry_us;
+
     /* Received fragments. The first `received_taken` bytes have been returned to the caller. */
     struct nk_buf received;
     size_t received_taken;
@@ -78,6 +87,7 @@ void peer_stream_reset(struct peer_stream *stream)
     peer_stream_discard_queue(stream);
     stream->flight_count = 0;
     stream->in_flight = 0;
+    stream->congested_since_us = 0;
     nk_buf_clear(&stream->received);
     stream->received_taken = 0;
 }
@@ -244,8 +254,34 @@ bool peer_stream_track(struct peer_stream *stream, uint64_t number, size_t size,
     return request;
 }
 
+uint64_t peer_stream_delay_us(const struct peer_stream *stream, uint64_t now_us)
+{
+    return now_us < stream->delay_expiry_us ? stream->delay_us : 0;
+}
+
+/* Updates the delay. It runs only when data is acknowledged, so that a dead link adds no delay. */
+static void measure_delay(struct peer_stream *stream, uint64_t now_us)
+{
+    if (stream->congested_since_us != 0) {
+        uint64_t delay_us =
+            nk_min_u64(now_us - stream->congested_since_us, PEER_STREAM_DELAY_US_MAX);
+        if (delay_us >= peer_stream_delay_us(stream, now_us)) {
+            stream->delay_us = delay_us;
+            stream->delay_expiry_us = now_us + DELAY_MEMORY_US;
+        }
+    }
+    if (!peer_stream_has_backlog(stream)) {
+        stream->congested_since_us = 0;
+    } else if (stream->congested_since_us == 0 && peer_stream_is_congested(stream)) {
+        stream->congested_since_us = now_us;
+    }
+}
+
 bool peer_stream_acknowledge(struct peer_stream *stream, uint64_t number, uint64_t now_us)
 {
+    if (stream->flight_count > 0 && stream->flights[0].number <= number) {
+        measure_delay(stream, now_us);
+    }
     const struct flight *sample = NULL;
     size_t count = 0;
     for (; count < stream->flight_count && stream->flights[count].number <= number; count++) {

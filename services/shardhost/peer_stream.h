@@ -53,6 +53,11 @@ bool peer_stream_is_congested(const struct peer_stream *stream);
  * limits the stream. */
 bool peer_stream_is_saturated(const struct peer_stream *stream);
 
+/* Returns how long the stream has recently had a backlog behind a full window while the peer was
+ * acknowledging data. The result is 0 on a fast link and at most PEER_STREAM_DELAY_US_MAX. */
+#define PEER_STREAM_DELAY_US_MAX ((uint64_t)5000000)
+uint64_t peer_stream_delay_us(const struct peer_stream *stream, uint64_t now_us);
+
 /* Returns whether so much data is queued or in flight that a new message might be delayed. */
 bool peer_stream_has_backlog(const struct peer_stream *stream);
 

@@ -425,9 +425,10 @@ bool peers_next_working_link(const struct peers *peers, size_t *position,
         const struct peer *peer = peers->list[(*position)++];
         uint64_t silence_ms =
             now_us / NK_US_PER_MS - liveness_heard_ms(peers->liveness, peer->store);
-        if (peer->probed_us != 0 && now_us - peer->probed_us < PROBE_VALID_US &&
+        uint64_t delay_us = peer_stream_delay_us(peer->stream, now_us);
+        if (peer->probed_us != 0 && now_us - peer->probed_us < PROBE_VALID_US + delay_us &&
             silence_ms < 2 * link_timeout_ms(peers, peer)) {
-            *out_link = (struct peers_link){peer->store, peer->probed_us};
+            *out_link = (struct peers_link){peer->store, peer->probed_us, delay_us};
             return true;
         }
     }

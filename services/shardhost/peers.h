@@ -89,6 +89,9 @@ struct peers_link {
 
     /* When the last successful probe started, on the monotonic clock. */
     uint64_t probed_us;
+
+    /* The result of peer_stream_delay_us. */
+    uint64_t delay_us;
 };
 
 /* Finds the next peer that has recently completed a probe and is still sending frames. Set

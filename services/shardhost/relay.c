@@ -89,8 +89,11 @@ static struct tunnel *open_tunnel(struct relay *relay, nk_peer client, const sha
 {
     const struct nk_cluster_member *member = nk_cluster_member(
         nk_member_cluster(relay->member), batch->destination_node, batch->destination_role);
+
+    /* Standby links must leave tunnels for the clients that need one now. */
+    size_t limit = batch->probe != 0 ? RELAY_TUNNELS_MAX / 2 : RELAY_TUNNELS_MAX;
     nk_peer destination;
-    if (member == NULL || relay->tunnel_count == RELAY_TUNNELS_MAX ||
+    if (member == NULL || relay->tunnel_count >= limit ||
         nk_net_connect(&relay->env->net, member->bus_address,
                        nk_process_name_of(member->role, member->node_id, 0),
                        &destination) != NK_OK) {

@@ -115,6 +115,17 @@ void replies_greet(struct replies *replies, nk_peer gateway,
     outbox->accepts_fragments = batch->accepts_fragments;
 }
 
+void replies_echo_probe(struct replies *replies, nk_peer sender, uint64_t probe)
+{
+    Norikv__Internal__V1__ShardReplies message = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+    message.incarnation = replies->context->incarnation;
+    message.probe = probe;
+    nk_buf_clear(&replies->frame);
+    nk_frame_pack(&replies->frame, NK_FRAME_SHARD_REPLIES, &message.base);
+    const struct nk_net *net = &replies->context->env->net;
+    (void)net->ops->send(net->ctx, sender, nk_buf_bytes(&replies->frame));
+}
+
 bool replies_collect_fragment(struct replies *replies, nk_peer gateway,
                               const Norikv__Internal__V1__ShardRequests *batch,
                               struct nk_buf *out_packed)

@@ -43,6 +43,9 @@ void replies_not_leader(struct replies *replies, struct caller caller, const cha
 void replies_greet(struct replies *replies, nk_peer gateway,
                    const Norikv__Internal__V1__ShardRequests *batch);
 
+/* Responds to ShardRequests.probe immediately, without registering the sender. */
+void replies_echo_probe(struct replies *replies, nk_peer sender, uint64_t probe);
+
 /* Collects the fragment in `batch`, which must have been passed to replies_greet. Returns true if
  * the fragment completes a packed ShardRequests message, and moves that message to *out_packed,
  * which the caller must release. A message is discarded if it lacks a fragment or exceeds

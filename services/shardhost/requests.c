@@ -92,6 +92,11 @@ void requests_receive(struct host *host, nk_peer from, struct nk_bytes frame)
         nk_arena_deinit(&arena);
         return;
     }
+    if (batch->probe != 0) {
+        replies_echo_probe(host->replies, from, batch->probe);
+        nk_arena_deinit(&arena);
+        return;
+    }
     replies_greet(host->replies, from, batch);
     uint64_t incarnation = batch->incarnation;
     if (batch->fragment.len > 0) {

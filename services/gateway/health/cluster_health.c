@@ -146,6 +146,17 @@ static bool has_recent_leader(const struct evaluation *evaluation,
     return leader != NULL && leader->reported_us <= shard->reported_us + handover_us;
 }
 
+/* Returns the time as of which a follower of the shard must be caught up. A slow link moves this
+ * time back, but never to before the start of an ok-to-stop check. */
+static uint64_t progress_cutoff_us(const struct evaluation *evaluation, uint32_t id)
+{
+    const struct evidence_host *leader =
+        evaluation->stores[evaluation->evidence->shards[id].leader].host;
+    uint64_t allowance_us = 2 * nk_min_u64(leader->link_delay_us, HEALTH_LINK_DELAY_US_MAX);
+    return nk_max_u64(evaluation->cutoff_us - nk_min_u64(allowance_us, evaluation->cutoff_us),
+                      evaluation->query->since_us);
+}
+
 static bool is_following(const struct evaluation *evaluation, uint32_t id,
                          const struct evidence_member *member)
 {
@@ -157,7 +168,7 @@ static bool is_following(const struct evaluation *evaluation, uint32_t id,
         return true;
     }
     const struct evidence_host *host = evaluation->stores[member->store].host;
-    return member->caught_up_us > evaluation->cutoff_us &&
+    return member->caught_up_us > progress_cutoff_us(evaluation, id) &&
            are_linked(evaluation, member->store, evaluation->evidence->shards[id].leader) &&
            !nk_node_conditions_block(host->conditions) && !is_corrupt(host, id);
 }
@@ -409,7 +420,8 @@ void cluster_health_evaluate(const struct evidence *evidence, const struct healt
         .stores = nk_alloc_zero(registry->store_count + 1, sizeof *health.stores),
         .store_count = registry->store_count,
     };
-    uint64_t age_max_us = HEALTH_STALE_US + 2 * evidence->congestion_us;
+    uint64_t age_max_us = HEALTH_STALE_US + 2 * evidence->congestion_us +
+                          HEALTH_STALE_ROUND_TRIPS * evidence->round_trip_us;
     uint64_t stale_us = query->now_us - nk_min_u64(query->now_us, age_max_us);
     struct evaluation evaluation = {
         .evidence = evidence,

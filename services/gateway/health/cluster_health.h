@@ -18,6 +18,13 @@
  * grows by twice the congestion allowance, because a follower's progress takes two reports. */
 #define HEALTH_STALE_US             (5 * NK_US_PER_SEC)
 
+/* On a distant network, the limit also grows by this many round trips. */
+#define HEALTH_STALE_ROUND_TRIPS    4
+
+/* A follower may lag by twice the delay that its leader's host has measured on its links, counted
+ * up to this value. */
+#define HEALTH_LINK_DELAY_US_MAX    (5 * NK_US_PER_SEC)
+
 /* How long a leader's report remains valid after its host has stopped listing the shard. This
  * covers a leader transfer, during which neither host lists it. The transfer and the new leader's
  * report add several round trips. */

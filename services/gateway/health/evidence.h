@@ -34,6 +34,9 @@ struct evidence_host {
     /* A set of conditions (node_condition.h). */
     uint32_t conditions;
 
+    /* How long a slow link has recently delayed the entries that this host sends. */
+    uint64_t link_delay_us;
+
     /* The working links to other stores. */
     struct evidence_link *links;
     size_t link_count;

@@ -149,13 +149,17 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
     if (number == GATEWAY_NODE_NONE) {
         return true; /* late: the link is closed */
     }
+    if (replies->probe != 0) {
+        gateway_link_receive_probe(links, number, replies, now_us);
+        return true;
+    }
     uint32_t node = gateway_link_node(number);
     enum gateway_heard heard = gateway_link_hear(links, number, replies, now_us);
     bool reconnected = heard == GATEWAY_HEARD_FIRST || !dispatcher->router.nodes[node].heard;
 
     /* A draining link may lag behind the direct link, and may be closed before it catches up. */
     if (!links->links[number].draining) {
-        take_leaders(dispatcher, node, replies, heard == GATEWAY_HEARD_FIRST);
+        take_leaders(dispatcher, node, replies, heard != GATEWAY_HEARD_GAP && replies->number == 1);
     }
     bool decoded = take_replies(dispatcher, number, replies);
     if (heard != GATEWAY_HEARD_NEXT) {
@@ -500,7 +504,8 @@ static void check_links(struct gateway_dispatcher *dispatcher)
         check_link(dispatcher, node);
     }
     for (uint32_t node = 0; node < dispatcher->links.count; node++) {
-        gateway_relays_check(dispatcher->relays, node, now_us, &dispatcher->check_us);
+        gateway_relays_check(dispatcher->relays, node, dispatcher->round_trip_us, now_us,
+                             &dispatcher->check_us);
         check_link(dispatcher, gateway_link_relayed(node));
     }
     dispatcher->round_trip_us = gateway_links_remote_round_trip_us(&dispatcher->links);

@@ -50,6 +50,8 @@ static_assert((int)GATEWAY_OP_DELETE == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP
 static_assert((int)GATEWAY_OP_PROBE == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE,
               "sent as is");
 
+static const uint8_t padding[PADDING_BYTES];
+
 static void open_link(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
 static void close_link(struct gateway_links *links, struct gateway_link *link);
 static void greet(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
@@ -297,7 +299,7 @@ static uint64_t broken_at_us(const struct gateway_links *links, const struct gat
     if (nk_address_is_local(link->address)) {
         return UINT64_MAX;
     }
-    if (link->number == 0) {
+    if (link->incarnation == 0) {
         return link->heard_us + NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS;
     }
     return alive_us(link) + links->timeouts.broken_us + links->congestion_us +
@@ -331,6 +333,54 @@ bool gateway_link_take_positions(struct gateway_links *links, uint32_t number, u
     return true;
 }
 
+bool gateway_link_is_standby(const struct gateway_links *links, uint32_t node)
+{
+    const struct gateway_link *link = &links->links[gateway_link_relayed(node)];
+    return link->peer != 0 && link->sent_batch == 0 && link->number == 0;
+}
+
+void gateway_link_probe(struct gateway_links *links, uint32_t node, bool padded, uint64_t now_us)
+{
+    struct gateway_link *link = &links->links[gateway_link_relayed(node)];
+    shard_requests probe = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
+    probe.probe = now_us;
+    probe.destination_node = links->links[node].node_id;
+    probe.destination_role = (char *)GATEWAY_SHARDHOST;
+    probe.padding = (ProtobufCBinaryData){padded ? sizeof padding : 0, (uint8_t *)padding};
+    link->probe_sent_us = now_us;
+    nk_buf_clear(&links->frame);
+    nk_frame_pack(&links->frame, NK_FRAME_SHARD_REQUESTS, &probe.base);
+    const struct nk_net *net = &links->env->net;
+    (void)net->ops->send(net->ctx, link->peer, nk_buf_bytes(&links->frame));
+}
+
+void gateway_link_receive_probe(struct gateway_links *links, uint32_t number,
+                                const Norikv__Internal__V1__ShardReplies *frame, uint64_t now_us)
+{
+    struct gateway_link *link = &links->links[number];
+    if (frame->probe <= link->probe_sent_us && frame->incarnation != 0) {
+        link->verified_us = frame->probe;
+        link->probe_received_us = now_us;
+        link->probed_incarnation = frame->incarnation;
+        add_round_trip(link, now_us - frame->probe, now_us);
+    }
+}
+
+/* Lets the standby link take the requests of a silent direct link without waiting for a greeting.
+ * This requires a successful probe from after the direct link became late, because writes that are
+ * sent to a dead shardhost would have an unknown outcome. */
+static void activate_standby(struct gateway_links *links, uint32_t node, uint64_t now_us)
+{
+    struct gateway_link *link = &links->links[gateway_link_relayed(node)];
+    if (gateway_link_is_standby(links, node) && !link->draining &&
+        link->verified_us >= late_at_us(links, &links->links[node])) {
+        link->incarnation = link->probed_incarnation;
+        link->state = GATEWAY_LINK_RESPONSIVE;
+        link->heard_us = now_us;
+        greet(links, link, now_us);
+    }
+}
+
 enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t number,
                                         uint64_t now_us, uint64_t *next_us)
 {
@@ -340,10 +390,11 @@ enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t nu
         return GATEWAY_SILENCE_NONE;
     }
 
-    /* A relayed link that was opened early only connects to its relay. It sends nothing while the
-     * direct link is in use, so that leader changes arrive on one link at a time. */
+    /* A standby link sends no greeting while the direct link is in use, so that leader changes
+     * arrive on one link at a time. Its timeouts start when it is needed. */
     uint32_t node = gateway_link_node(number);
-    if (number != node && link->number == 0 && gateway_links_route(links, node) == node) {
+    if (number != node && link->incarnation == 0 && gateway_links_route(links, node) == node) {
+        link->heard_us = now_us;
         return GATEWAY_SILENCE_NONE;
     }
     if (now_us >= links->congestion_end_us) {
@@ -355,9 +406,12 @@ enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t nu
         silence = GATEWAY_SILENCE_BROKEN;
     } else if (now_us >= silent_at_us(links, link)) {
         silence = GATEWAY_SILENCE_LONG;
+        if (number == node && link->state == GATEWAY_LINK_RESPONSIVE) {
+            activate_standby(links, node, now_us);
+        }
     }
     uint64_t due_us = silent_at_us(links, link);
-    if (link->number == 0 || silence != GATEWAY_SILENCE_NONE) {
+    if (link->incarnation == 0 || silence != GATEWAY_SILENCE_NONE) {
         /* Often at first, when it takes a moment to connect. */
         uint64_t pause_us = nk_min_u64((now_us - alive_us(link)) / 4, timeouts->heartbeat_us);
         pause_us = nk_max_u64(pause_us, GREET_PAUSE_US_MIN);
@@ -413,6 +467,8 @@ static void close_link(struct gateway_links *links, struct gateway_link *link)
     link->sent_batch = 0;
     link->acknowledged_batch = 0;
     link->timed_batch = 0;
+    link->probe_sent_us = 0;
+    link->verified_us = 0;
     nk_buf_clear(&link->cancelled);
     nk_buf_deinit(&link->fragments);
 }
@@ -425,7 +481,6 @@ static void greet(struct gateway_links *links, struct gateway_link *link, uint64
 
     /* A path that drops only large packets must not take the requests back from a relay, and must
      * not be chosen to reach a relay. One padded frame blocks such a connection. */
-    static const uint8_t padding[PADDING_BYTES];
     uint32_t number = (uint32_t)(link - links->links);
     uint32_t node = gateway_link_node(number);
     if (number == node ? gateway_links_route(links, node) == gateway_link_relayed(node)

@@ -53,6 +53,13 @@ struct gateway_link {
      * its outstanding replies. */
     bool draining;
 
+    /* For a standby link: when the last probe was sent, when the newest successful probe was sent,
+     * when its response arrived, and the incarnation that responded. */
+    uint64_t probe_sent_us;
+    uint64_t verified_us;
+    uint64_t probe_received_us;
+    uint64_t probed_incarnation;
+
     /* The numbers of the last batch that was sent, of the last one that was acknowledged, and of
      * the last one that asked for positions. */
     uint64_t sent_batch;
@@ -126,6 +133,16 @@ bool gateway_link_follow(struct gateway_links *links, uint32_t number,
 void gateway_link_open_relayed(struct gateway_links *links, uint32_t node, uint32_t relay,
                                uint64_t now_us);
 void gateway_link_close_relayed(struct gateway_links *links, uint32_t node);
+
+/* Returns true if the relayed link to `node` is open but has carried only probes. */
+bool gateway_link_is_standby(const struct gateway_links *links, uint32_t node);
+
+/* Sends a probe on the standby link to `node`. A padded probe also tests large packets. */
+void gateway_link_probe(struct gateway_links *links, uint32_t node, bool padded, uint64_t now_us);
+
+/* Records the response to a probe that arrived on link `number`. */
+void gateway_link_receive_probe(struct gateway_links *links, uint32_t number,
+                                const Norikv__Internal__V1__ShardReplies *frame, uint64_t now_us);
 
 /* Returns the link that takes new requests for `node`, or GATEWAY_NODE_NONE if neither responds. */
 uint32_t gateway_links_route(const struct gateway_links *links, uint32_t node);

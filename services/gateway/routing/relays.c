@@ -11,6 +11,11 @@
  * node, and allows for a distant node whose round-trip time has never been measured. */
 #define DOUBLINGS_MAX       4
 
+/* A standby link is probed at this interval, which keeps its tunnel open. It is replaced if a probe
+ * takes much longer than two round trips. */
+#define PROBE_INTERVAL_US   (2 * NK_US_PER_SEC)
+#define PROBE_ROUND_TRIPS   4
+
 struct search {
     /* The relay of the last attempt, as an offset from the destination's number. Counting from the
      * destination spreads the tunnels over the relays. */
@@ -101,8 +106,40 @@ static void record_use(struct gateway_relays *relays, uint32_t node, bool in_use
                 NK_LOG_TEXT("relay", links[search->relay].node_id));
 }
 
-void gateway_relays_check(struct gateway_relays *relays, uint32_t node, uint64_t now_us,
-                          uint64_t *next_us)
+/* Returns when the current relay is given up, unless it responds before. */
+static uint64_t attempt_deadline_us(const struct gateway_relays *relays, uint32_t node)
+{
+    const struct gateway_links *links = relays->links;
+    uint32_t number = gateway_link_relayed(node);
+    if (links->links[number].verified_us == 0 || links->links[number].number != 0) {
+        return relays->searches[node].deadline_us;
+    }
+    return links->links[number].probe_received_us + PROBE_INTERVAL_US + links->timeouts.silent_us +
+           PROBE_ROUND_TRIPS * gateway_link_round_trip_us(links, number);
+}
+
+/* Sends the probe of a standby link if it is due. Probes are frequent until the first response,
+ * because the relay drops them while it connects. When the direct link becomes late, one padded
+ * probe checks whether the standby link can take over. */
+static void probe_standby(struct gateway_relays *relays, uint32_t node, uint64_t now_us)
+{
+    struct gateway_links *links = relays->links;
+    const struct gateway_link *relayed = &links->links[gateway_link_relayed(node)];
+    uint64_t late_at_us = gateway_link_late_at_us(links, node);
+    bool late = now_us >= late_at_us;
+    uint64_t interval_us = links->timeouts.heartbeat_us;
+    if (relayed->verified_us != 0) {
+        relays->searches[node].doublings = 0;
+        interval_us = PROBE_INTERVAL_US;
+    }
+    if (now_us >= relayed->probe_sent_us + interval_us ||
+        (late && relayed->probe_sent_us < late_at_us)) {
+        gateway_link_probe(links, node, late, now_us);
+    }
+}
+
+void gateway_relays_check(struct gateway_relays *relays, uint32_t node, uint64_t round_trip_us,
+                          uint64_t now_us, uint64_t *next_us)
 {
     struct gateway_links *links = relays->links;
     struct search *search = &relays->searches[node];
@@ -123,23 +160,32 @@ void gateway_relays_check(struct gateway_relays *relays, uint32_t node, uint64_t
     }
 
     /* On a distant network, a late link has several more round trips until it counts as silent. The
-     * connection to a relay is set up during that time. */
+     * standby link is probed during that time. */
     uint64_t late_at_us = gateway_link_late_at_us(links, node);
     bool on_time = direct->state == GATEWAY_LINK_RESPONSIVE && now_us < late_at_us;
     if (on_time) {
         *next_us = nk_min_u64(*next_us, late_at_us);
     }
-    if (on_time || direct->address[0] == '\0' || nk_address_is_local(direct->address) ||
+    bool needed = !on_time || round_trip_us > NK_LAN_ROUND_TRIP_US;
+    if (!needed || direct->address[0] == '\0' || nk_address_is_local(direct->address) ||
         !relays->router->may_relay) {
         *search = (struct search){.state = state};
         gateway_link_close_relayed(links, node);
         return;
     }
-    bool attempt_pending = relayed->peer != 0 && !relayed->draining &&
-                           now_us < search->deadline_us && can_relay(relays, search->relay);
+    bool direct_in_use = direct->state == GATEWAY_LINK_RESPONSIVE;
+    uint64_t deadline_us = attempt_deadline_us(relays, node);
+    bool attempt_pending = relayed->peer != 0 && !relayed->draining && now_us < deadline_us &&
+                           can_relay(relays, search->relay) &&
+                           (!direct_in_use || gateway_link_is_standby(links, node));
     if (attempt_pending) {
-        *next_us = nk_min_u64(*next_us, search->deadline_us);
+        *next_us = nk_min_u64(*next_us, deadline_us);
+        if (direct_in_use) {
+            probe_standby(relays, node, now_us);
+        }
     } else if (direct->state != GATEWAY_LINK_CONNECTING && select_next_relay(relays, node)) {
         start_attempt(relays, node, now_us);
+    } else if (direct_in_use) {
+        gateway_link_close_relayed(links, node);
     }
 }

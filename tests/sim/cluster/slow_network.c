@@ -12,22 +12,27 @@
 #include "tests/sim/env/corruption.h"
 #include "tests/sim/cluster/workload/workload.h"
 
-#define SHARDS_MAX        ((uint32_t)24)
-#define STEP_US           (10 * NK_US_PER_MS)
-#define BYTES_PER_MBIT    ((uint64_t)125000)
+#define SHARDS_MAX           ((uint32_t)24)
+#define STEP_US              (10 * NK_US_PER_MS)
+#define BYTES_PER_MBIT       ((uint64_t)125000)
 
 /* This timeout only detects a hang. */
-#define HANG_US           (120 * NK_US_PER_SEC)
+#define HANG_US              (120 * NK_US_PER_SEC)
 
 /* The leaders count as settled when no term has changed for this time. */
-#define STABLE_US         (8 * NK_US_PER_SEC)
+#define STABLE_US            (8 * NK_US_PER_SEC)
 
 /* The first load phase lasts until it has reached both numbers. */
-#define LOAD_US           (8 * NK_US_PER_SEC)
-#define LOAD_BYTES        (2 * NK_MIB)
+#define LOAD_US              (8 * NK_US_PER_SEC)
+#define LOAD_BYTES           (2 * NK_MIB)
 
-#define SMALL_VALUE_BYTES ((size_t)64)
-#define SMALL_INTERVAL_US (100 * NK_US_PER_MS)
+#define SMALL_VALUE_BYTES    ((size_t)64)
+#define SMALL_INTERVAL_US    (100 * NK_US_PER_MS)
+
+/* A gateway recovers from a partial partition within RECOVERY_US plus this many round trips. It
+ * needs three and a half to detect the failure, and three for a write through a relay. */
+#define RECOVERY_US          (750 * NK_US_PER_MS)
+#define RECOVERY_ROUND_TRIPS 7
 
 /* A key that was written once and acknowledged. Its value repeats its number. */
 struct written_key {
@@ -51,6 +56,12 @@ struct slow_network {
 
     /* The node that is killed and wiped. Clients avoid it from then on. NULL before that. */
     struct sim_node *victim;
+
+    /* The node that receives all requests, or NULL if they go to random nodes. */
+    struct sim_node *entry_node;
+
+    /* If set, the run fails when a gateway reports that the cluster is not healthy. */
+    bool must_stay_healthy;
 
     /* The load consists of small puts and gets, and of large puts at a fixed rate. */
     bool load_on;
@@ -119,13 +130,13 @@ static void complete_call(struct gateway_request *response)
     nk_free(call);
 }
 
-/* Sends a request to a random gateway. `request.value` is the number of the key. */
+/* Sends a request to a gateway. `request.value` is the number of the key. */
 static void submit_call(struct slow_network *run, struct request request, uint64_t deadline_us)
 {
-    struct sim_node *node;
-    do {
+    struct sim_node *node = run->entry_node;
+    while (node == NULL || node == run->victim) {
         node = sim_draw_node(run->world, run->prng);
-    } while (node == run->victim);
+    }
     struct call *call = nk_alloc_zero(1, sizeof *call);
     struct key key = key_of(run, request.value);
     call->run = run;
@@ -145,6 +156,16 @@ static void put_new_key(struct slow_network *run, size_t value_bytes, uint64_t d
         .kind = HISTORY_PUT, .value = ++run->last_key_number, .value_bytes = value_bytes};
     (void)snprintf(request.session, sizeof request.session, "put%" PRIu64, request.value);
     submit_call(run, request, deadline_us);
+}
+
+static void put_small_value_in_every_shard(struct slow_network *run)
+{
+    for (uint32_t shard = 0; shard < run->shard_count; shard++) {
+        while (key_of(run, run->last_key_number + 1).shard != shard) {
+            run->last_key_number++;
+        }
+        put_new_key(run, SMALL_VALUE_BYTES, run->world->now_us + HANG_US);
+    }
 }
 
 static void send_small_request(struct slow_network *run, uint64_t deadline_us)
@@ -255,6 +276,20 @@ static bool is_healthy(const struct slow_network *run)
     return true;
 }
 
+static void check_health(const struct slow_network *run)
+{
+    for (size_t i = 0; i < run->world->node_count && run->must_stay_healthy; i++) {
+        struct sim_process *gateway = &run->world->nodes[i].processes[SIM_GATEWAY];
+        if (nk_health_status(gateway->context.health) != NK_HEALTHY) {
+            struct nk_buf page = {0};
+            nk_health_json(gateway->context.health, &page);
+            sim_fail(run->world, SIM_CHECK_HEALTH, "%s reports %.*s", gateway->name,
+                     (int)nk_min_size(page.size, 60), (const char *)page.data);
+            nk_buf_deinit(&page);
+        }
+    }
+}
+
 static bool leaders_are_stable(const struct slow_network *run)
 {
     return run->world->now_us - run->term_changed_us >= STABLE_US;
@@ -291,6 +326,7 @@ static void step_scenario(struct slow_network *run)
     }
     sim_world_advance(run->world, STEP_US);
     check_terms(run);
+    check_health(run);
 }
 
 static void run_for(struct slow_network *run, uint64_t duration_us)
@@ -336,10 +372,43 @@ static void bootstrap(struct slow_network *run)
 static void serve_load(struct slow_network *run)
 {
     run->phase_without_elections = "under load";
+    run->must_stay_healthy = true;
     run->load_on = true;
     run_for(run, LOAD_US);
     wait_for(run, has_enough_data, HANG_US, SIM_CHECK_AVAILABILITY, "the writes");
     stop_load(run);
+    run->must_stay_healthy = false;
+}
+
+static void drop_frames_between(struct sim_process *a, struct sim_process *b, bool drop)
+{
+    a->world->drops_all[a->number][b->number] = drop;
+    a->world->drops_all[b->number][a->number] = drop;
+}
+
+/* Cuts one gateway off from the shardhost of another node, and writes to every shard through that
+ * gateway. The ordinary scenario covers networks without delay. */
+static void cut_gateway_link(struct slow_network *run)
+{
+    struct sim_world *world = run->world;
+    if (run->shape.round_trip_us == 0) {
+        return;
+    }
+    run->term_changed_us = world->now_us;
+    wait_for(run, leaders_are_stable, HANG_US, SIM_CHECK_ELECTION, "stable leaders");
+    run->entry_node = sim_draw_node(world, run->prng);
+    struct sim_node *other = run->entry_node;
+    while (other == run->entry_node) {
+        other = sim_draw_node(world, run->prng);
+    }
+    struct sim_process *gateway = &run->entry_node->processes[SIM_GATEWAY];
+    drop_frames_between(gateway, &other->processes[SIM_SHARDHOST], true);
+    put_small_value_in_every_shard(run);
+    wait_for(run, is_idle, RECOVERY_US + RECOVERY_ROUND_TRIPS * run->shape.round_trip_us,
+             SIM_CHECK_ROUTING, "writes in a partial partition");
+    drop_frames_between(gateway, &other->processes[SIM_SHARDHOST], false);
+    run->entry_node = NULL;
+    run_for(run, STABLE_US + 10 * run->shape.round_trip_us);
 }
 
 /* Kills the leader of a random shard. Failover is complete when a write to every shard, sent at the
@@ -356,12 +425,7 @@ static void fail_over(struct slow_network *run)
         }
     }
     sim_node_kill(run->victim, SIM_NEVER_US);
-    for (uint32_t shard = 0; shard < run->shard_count; shard++) {
-        while (key_of(run, run->last_key_number + 1).shard != shard) {
-            run->last_key_number++;
-        }
-        put_new_key(run, SMALL_VALUE_BYTES, world->now_us + HANG_US);
-    }
+    put_small_value_in_every_shard(run);
 
     /* The timeouts have adapted to the round-trip time under load, which includes the queues. */
     uint64_t round_trip_us = run->shape.round_trip_us + run->shape.queue_us;
@@ -469,8 +533,8 @@ void slow_network_run_seed(uint64_t seed, const struct sim_options *options,
     world->slow_network = &run;
     sim_net_set_shape(world, run.shape);
 
-    static void (*const phases[])(struct slow_network * run) = {bootstrap, serve_load, fail_over,
-                                                                settle_survivors, catch_up};
+    static void (*const phases[])(struct slow_network * run) = {
+        bootstrap, cut_gateway_link, serve_load, fail_over, settle_survivors, catch_up};
     for (size_t i = 0; i < NK_COUNT_OF(phases) && !world->failed; i++) {
         phases[i](&run);
     }

@@ -137,6 +137,24 @@ Test(cluster_health, a_follower_under_load_is_following_until_it_stops_advancing
     cr_expect_eq(health.under_replicated, ALL_SHARDS);
 }
 
+Test(cluster_health, a_slow_link_extends_the_permitted_lag_but_not_for_a_stop_check)
+{
+    reports_init(&reports, 3, 3, "VVV", "VVV");
+    poll();
+    uint64_t request_us = now_us + 1;
+    reports.stores[2].lag = 1;
+    reports.last_index++;
+    for (int second = 1; second <= 15; second++) {
+        poll();
+        for (size_t i = 0; i < evidence.host_count; i++) {
+            evidence.hosts[i].link_delay_us = UINT64_MAX;
+        }
+        evaluate((struct health_query){0});
+        cr_expect_eq(health.healthy, second < 15 ? ALL_SHARDS : 0, "second %d", second);
+        cr_expect_eq(risk_since("n2", request_us), SHARD_RISK_NO_QUORUM);
+    }
+}
+
 Test(cluster_health, a_check_ignores_reports_and_probes_from_before_its_request)
 {
     reports_init(&reports, 3, 3, "VVV", "VVV");

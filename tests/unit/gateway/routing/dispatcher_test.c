@@ -1177,7 +1177,7 @@ Test(gateway_dispatcher, a_probe_waits_longer_only_on_a_congested_link)
 /* ---- Relays ---- */
 
 /* Lets 400 ms pass in which only n1 is silent. Returns the connection of the last batch that named
- * n1 as its destination, or 0 if there was none. */
+ * n1 as its destination and was not a probe, or 0 if there was none. */
 static nk_peer silence_leader(struct dispatching *dispatching)
 {
     for (size_t i = 0; i < 4; i++) {
@@ -1189,7 +1189,9 @@ static nk_peer silence_leader(struct dispatching *dispatching)
     for (size_t i = 0; i < dispatching->fake.frame_count; i++) {
         const struct fake_env_frame *frame = &dispatching->fake.frames[i];
         const batch_message *batch = (const void *)fake_env_message(&dispatching->fake, frame);
-        relayed = strcmp(batch->destination_node, "n1") == 0 ? frame->to : relayed;
+        if (strcmp(batch->destination_node, "n1") == 0 && batch->probe == 0) {
+            relayed = frame->to;
+        }
     }
     return relayed;
 }
@@ -1233,28 +1235,36 @@ static void set_round_trip(struct dispatching *dispatching, const char *node_id,
     nk_round_trip_add(round_trip, span_ms * NK_US_PER_MS, dispatching->fake.now_us, NK_US_PER_SEC);
 }
 
-Test(gateway_dispatcher, the_connection_to_a_relay_is_opened_before_a_distant_link_is_silent)
+Test(gateway_dispatcher, a_standby_link_takes_over_only_after_a_new_probe_has_succeeded)
 {
-    struct dispatching dispatching;
-    open_three(&dispatching);
-    dispatching.dispatcher.router.may_relay = true;
-    set_round_trip(&dispatching, "n1", 100);
-    uint32_t node = gateway_router_find(&dispatching.dispatcher.router, "n1");
-    const struct gateway_link *relayed =
-        &dispatching.dispatcher.links.links[gateway_link_relayed(node)];
+    for (int probe_succeeds = 0; probe_succeeds <= 1; probe_succeeds++) {
+        struct dispatching dispatching;
+        open_three(&dispatching);
+        dispatching.dispatcher.router.may_relay = true;
+        set_round_trip(&dispatching, "n1", 100);
+        struct gateway_links *links = &dispatching.dispatcher.links;
+        uint32_t node = gateway_router_find(&dispatching.dispatcher.router, "n1");
+        const struct gateway_link *relayed = &links->links[gateway_link_relayed(node)];
+        advance(&dispatching, 200);
+        advance(&dispatching, 200);
+        nk_peer standby = relayed->peer;
+        cr_assert_str_eq(fake_env_address(&dispatching.fake, standby), "fake://n2");
 
-    /* The connection is unused, and is closed when the direct link responds in time. */
-    cr_expect_eq(silence_leader(&dispatching), 0);
-    cr_expect_neq(relayed->peer, 0);
-    advance(&dispatching, 200);
-    cr_expect_eq(relayed->peer, 0);
+        /* The response belongs to a probe from before or after the direct link became late. */
+        replies_message response = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
+        response.incarnation = 7;
+        response.probe = relayed->probe_sent_us;
+        cr_expect_eq(silence_leader(&dispatching), 0);
+        response.probe = probe_succeeds ? relayed->probe_sent_us : response.probe;
+        gateway_link_receive_probe(links, gateway_link_relayed(node), &response,
+                                   dispatching.fake.now_us);
+        cr_expect_eq(gateway_links_route(links, node), node);
 
-    cr_expect_eq(silence_leader(&dispatching), 0);
-    nk_peer early = relayed->peer;
-    cr_assert_neq(early, 0);
-    cr_expect_str_eq(fake_env_address(&dispatching.fake, early), "fake://n2");
-    cr_expect_eq(silence_leader(&dispatching), early);
-    close_dispatcher(&dispatching);
+        cr_expect_eq(silence_leader(&dispatching), standby);
+        cr_expect_eq(gateway_links_route(links, node),
+                     probe_succeeds ? gateway_link_relayed(node) : GATEWAY_NODE_NONE);
+        close_dispatcher(&dispatching);
+    }
 }
 
 Test(gateway_dispatcher, a_write_stays_on_its_link_when_the_route_changes)
