@@ -75,7 +75,7 @@ struct nk_cluster_member {
      * know any process of that cluster yet. */
     bool fetching_cluster;
 
-    /* How stores without a cluster become one (services/shardhost/formation). */
+    /* How stores without a cluster become one (services/shardhost/cluster/bootstrap/discovery). */
     uint64_t promised_to;                       /* shardhosts; 0: no promise */
     uint64_t seed_stores[NK_CLUSTER_SEEDS_MAX]; /* gossip: the stores at its seeds */
     size_t seed_count;

@@ -9,7 +9,8 @@
  * a store that it does not list is unknown, never lost.
  *
  * This module is the data structure and its state transitions. It performs no I/O, and a registry
- * may be used on any one thread at a time. services/shardhost/membership.h replicates it. */
+ * may be used on any one thread at a time. services/shardhost/membership/membership.h replicates
+ * it. */
 
 #include "common/base/buf.h"
 #include "common/base/err.h"

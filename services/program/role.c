@@ -229,7 +229,7 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
 }
 
 /* Other nodes of a cluster know what a damaged file has lost, or replace the store that it was of
- * (services/shardhost/lost_data.h).  The file stays beside the new one. */
+ * (services/shardhost/lifecycle/store_reset.h).  The file stays beside the new one. */
 static bool set_meta_aside(const struct process *process, const char *reason)
 {
     char file[64];

@@ -1,4 +1,3 @@
-add_subdirectory(formation)
 add_subdirectory(lineage)
 add_subdirectory(liveness)
 add_subdirectory(raft)
@@ -6,20 +5,29 @@ add_subdirectory(raftlog)
 add_subdirectory(lsm)
 add_subdirectory(lsm/inspect)
 add_subdirectory(kv)
+add_subdirectory(cluster/bootstrap/discovery)
 
-if(TARGET kv AND TARGET lsm AND TARGET raftlog AND TARGET raft AND TARGET nk_service)
 nk_library(shardhost FLOOR 4
-  SOURCES shardhost.c recovery.c replay.c identity.c inspect.c readiness.c scrub.c versions.c replica_ids.c requests.c writes.c reads.c
-          tree_work.c log_space.c replicas.c table_read.c shard.c group_commit.c pending.c replies.c
-          disk.c disk_stall.c metrics.c peers.c apply.c replication.c forming.c founding.c
-          growth.c removals.c lost_data.c placements.c checkpoints.c pulls.c
-          snapshot_links.c feeds.c transfers.c departures.c
-          peer_addresses.c peer_link.c peer_stream.c kept_value.c
-          health_report.c leader_events.c
-          fencing.c relay.c
-          log_clock.c clock_anchors.c clock_offsets.c
-          membership.c registry_file.c registry_leader.c registry_seed.c joins.c survey.c first_replicas.c
-          backups.c trouble.c disk_quorum.c data_parts.c leaderships.c
-  DEPS kv lsm raft lineage liveness formation placement raftlog nk_service nk_proto nk_config nk_observe
+  SOURCES
+    inspect.c shardhost.c
+    api/backup_ops.c api/dispatch.c api/get.c api/health_report.c api/peer_messages.c
+      api/remove_node.c api/transfer.c api/write.c
+    cluster/bootstrap/bootstrap.c cluster/bootstrap/initial_replicas.c cluster/group_plan.c
+      cluster/joins.c cluster/leader_balance.c cluster/registry_leader.c cluster/registry_seed.c
+      cluster/replica_repair.c cluster/survey.c
+    maintenance/compaction.c maintenance/log_gc.c maintenance/scrub.c
+    lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/recovery.c
+      lifecycle/replay.c lifecycle/store_reset.c
+    catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_receiver.c
+      catchup/snapshot_source.c
+    replica/admission.c replica/apply.c replica/clock_anchors.c replica/leader_events.c
+      replica/log_clock.c replica/replica.c replica/table_read.c
+    membership/clock_offsets.c membership/cluster_version.c membership/fencing.c
+      membership/membership.c membership/peer_addresses.c membership/registry_file.c
+    transport/peer_link.c transport/peer_stream.c transport/peers.c transport/pending.c
+      transport/relay.c transport/replies.c
+    store/bootstrap_record.c store/condition.c store/data_dir.c store/disk.c store/disk_stall.c
+      store/group_commit.c store/identity.c store/kept_value.c store/replica_ids.c
+    host/metrics.c
+  DEPS kv lsm raft lineage liveness discovery placement raftlog nk_service nk_proto nk_config nk_observe
        nk_env nk_base)
-endif()

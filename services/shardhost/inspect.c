@@ -1,5 +1,5 @@
-#include "services/shardhost/membership.h"
-#include "services/shardhost/shard.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/replica.h"
 #include "services/shardhost/shardhost.h"
 
 static_assert(SHARDHOST_MEMBERS_MAX == RAFT_MEMBERS_MAX, "a place for each member");
@@ -7,13 +7,13 @@ static_assert(SHARDHOST_MEMBERS_MAX == RAFT_MEMBERS_MAX, "a place for each membe
 bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *out_replica)
 {
     const struct host *host = role; /* the role begins with it */
-    const struct shard *shard = id < host->shard_count ? host->by_id[id] : NULL;
-    if (shard == NULL || shard->state != SHARD_RUNNING) {
+    const struct replica *replica = id < host->shard_count ? host->by_id[id] : NULL;
+    if (replica == NULL || replica->state != REPLICA_RUNNING) {
         return false;
     }
     struct raft_status status;
-    raft_get_status(shard->raft, host_now_us(host) / NK_US_PER_MS, &status);
-    struct kv_digest digest = kv_digest(shard->kv);
+    raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    struct kv_digest digest = kv_digest(replica->kv);
     *out_replica = (struct shardhost_replica){
         .store = host->identity.store,
         .leads = status.role == RAFT_ROLE_LEADER,
@@ -21,20 +21,20 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
         .term = status.term,
         .last = status.last,
         .applied = status.applied,
-        .awaits_clock = shard->clock_index != 0,
+        .awaits_clock = replica->clock_index != 0,
         .digest_first = digest.first,
         .digest = digest.hash,
         .commit = status.commit,
-        .configuration = raft_current_configuration(shard->raft),
+        .configuration = raft_current_configuration(replica->raft),
     };
-    const struct raft_configuration *members = raft_current_configuration(shard->raft);
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
     for (size_t i = 0; i < members->count; i++) {
         out_replica->stores[out_replica->store_count++] = members->members[i].store;
         out_replica->voter_count += members->members[i].after == RAFT_VOTER;
     }
     uint64_t now_us = host_now_us(host);
-    if (shard->leads && members->count > shard_replication_factor(shard)) {
-        out_replica->move_wait_us = nk_max_u64(shard->move.until_us, now_us) - now_us;
+    if (replica->leads && members->count > replica_replication_factor(replica)) {
+        out_replica->move_wait_us = nk_max_u64(replica->move.until_us, now_us) - now_us;
     }
     return true;
 }
@@ -52,8 +52,8 @@ void shardhost_inspect_store(const void *role, struct shardhost_store *out_store
 void shardhost_describe(const void *role, uint32_t id, struct nk_text *out)
 {
     const struct host *host = role;
-    const struct shard *shard = id < host->shard_count ? host->by_id[id] : NULL;
-    if (shard != NULL && shard->raft != NULL) {
-        raft_describe(shard->raft, out);
+    const struct replica *replica = id < host->shard_count ? host->by_id[id] : NULL;
+    if (replica != NULL && replica->raft != NULL) {
+        raft_describe(replica->raft, out);
     }
 }

@@ -13,34 +13,34 @@
 #include "common/base/hash.h"
 #include "common/service/bus.h"
 #include "common/service/refusal.h"
-#include "services/shardhost/apply.h"
-#include "services/shardhost/backups.h"
-#include "services/shardhost/checkpoints.h"
-#include "services/shardhost/clock_anchors.h"
-#include "services/shardhost/clock_offsets.h"
-#include "services/shardhost/departures.h"
-#include "services/shardhost/feeds.h"
-#include "services/shardhost/fencing.h"
-#include "services/shardhost/growth.h"
-#include "services/shardhost/joins.h"
-#include "services/shardhost/leader_events.h"
-#include "services/shardhost/leaderships.h"
-#include "services/shardhost/log_space.h"
-#include "services/shardhost/lost_data.h"
-#include "services/shardhost/membership.h"
-#include "services/shardhost/peer_addresses.h"
-#include "services/shardhost/pulls.h"
-#include "services/shardhost/recovery.h"
-#include "services/shardhost/registry_leader.h"
-#include "services/shardhost/relay.h"
-#include "services/shardhost/removals.h"
-#include "services/shardhost/replicas.h"
-#include "services/shardhost/replication.h"
-#include "services/shardhost/requests.h"
-#include "services/shardhost/snapshot_links.h"
-#include "services/shardhost/tree_work.h"
-#include "services/shardhost/versions.h"
-#include "services/shardhost/writes.h"
+#include "services/shardhost/replica/apply.h"
+#include "services/shardhost/api/backup_ops.h"
+#include "services/shardhost/catchup/snapshot_source.h"
+#include "services/shardhost/replica/clock_anchors.h"
+#include "services/shardhost/membership/clock_offsets.h"
+#include "services/shardhost/api/remove_node.h"
+#include "services/shardhost/catchup/log_sender.h"
+#include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/cluster/replica_repair.h"
+#include "services/shardhost/cluster/joins.h"
+#include "services/shardhost/replica/leader_events.h"
+#include "services/shardhost/cluster/leader_balance.h"
+#include "services/shardhost/maintenance/log_gc.h"
+#include "services/shardhost/lifecycle/store_reset.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/catchup/snapshot_receiver.h"
+#include "services/shardhost/lifecycle/recovery.h"
+#include "services/shardhost/cluster/registry_leader.h"
+#include "services/shardhost/transport/relay.h"
+#include "services/shardhost/lifecycle/destroy.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/api/peer_messages.h"
+#include "services/shardhost/api/dispatch.h"
+#include "services/shardhost/catchup/snapshot_links.h"
+#include "services/shardhost/maintenance/compaction.h"
+#include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/api/write.h"
 
 #define PUT_OFF_US           (100 * NK_US_PER_MS) /* a campaign */
 #define SNAPSHOTS_US         (50 * NK_US_PER_MS)
@@ -102,7 +102,7 @@ static void role_deinit(void **ctx);
 static void withdraw_leaders(struct host *host)
 {
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        shard_tick(NK_CONTAINER_OF(at, struct shard, link));
+        replica_tick(NK_CONTAINER_OF(at, struct replica, link));
     }
 }
 
@@ -116,8 +116,8 @@ static uint64_t role_tick(void *ctx)
     }
     disk_check_calls(&host->disk, now_us);
     estimate_space(host);
-    leaderships_tick(host);
-    replication_tick(host);
+    leader_balance_tick(host);
+    peer_messages_tick(host);
     run_timers(host, now_us);
     if (now_us - shardhost->housekeeping_us >= HOUSEKEEPING_US) {
         shardhost->housekeeping_us = now_us;
@@ -126,19 +126,19 @@ static uint64_t role_tick(void *ctx)
             shorten_support(host);
         }
     }
-    uint64_t next_us = forming_tick(host);
+    uint64_t next_us = bootstrap_tick(host);
     next_us = nk_min_u64(next_us, joins_tick(host));
-    next_us = nk_min_u64(next_us, first_replicas_tick(host));
-    if (now_us >= host->growth.due_us && !host->stopping) {
-        growth_tick(host);
+    next_us = nk_min_u64(next_us, initial_replicas_tick(host));
+    if (now_us >= host->replica_repair.due_us && !host->stopping) {
+        replica_repair_tick(host);
     }
     run_snapshots(host);
     next_us = nk_min_u64(next_us, advance(host));
     next_us = nk_min_u64(next_us, membership_tick(host));
-    removals_tick(host);
-    log_space_flush(host);
-    feeds_run(host);
-    tree_work_begin(host);
+    destroy_tick(host);
+    log_gc_flush(host);
+    log_sender_run(host);
+    compaction_begin(host);
     scrub_tick(host);
     replication_flush(host);
     check_stop(shardhost, now_us);
@@ -149,7 +149,7 @@ static uint64_t role_tick(void *ctx)
     return nk_min_u64(next_us, next_tick_us(shardhost));
 }
 
-/* A store without a cluster supports no peer, and forming.c writes its identity. */
+/* A store without a cluster supports no peer, and bootstrap.c writes its identity. */
 static void shorten_support(struct host *host)
 {
     if (identity_has_cluster(&host->identity) &&
@@ -165,10 +165,10 @@ static void run_timers(struct host *host, uint64_t now_us)
 {
     struct nk_heap_node *due;
     while ((due = nk_heap_peek(&host->timers)) != NULL && due->order <= now_us) {
-        struct shard *shard = NK_CONTAINER_OF(due, struct shard, timer);
+        struct replica *replica = NK_CONTAINER_OF(due, struct replica, timer);
         nk_heap_remove(&host->timers, due);
-        if (shard->may_lead || replication_may_campaign(host)) {
-            shard_tick(shard);
+        if (replica->may_lead || replication_may_campaign(host)) {
+            replica_tick(replica);
         } else {
             due->order = now_us + PUT_OFF_US;
             nk_heap_push(&host->timers, due);
@@ -179,13 +179,13 @@ static void run_timers(struct host *host, uint64_t now_us)
 static void run_snapshots(struct host *host)
 {
     for (struct nk_list *at = host->snapshots.next; at != &host->snapshots;) {
-        struct shard *shard = NK_CONTAINER_OF(at, struct shard, snapshots);
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, snapshots);
         at = at->next;
-        checkpoints_run(shard);
-        pulls_run(shard);
-        if (!shard->checkpoint_wanted && shard->checkpoint_named == NULL &&
-            shard->checkpoint == NULL && shard->pull == NULL) {
-            nk_list_remove(&shard->snapshots);
+        snapshot_source_run(replica);
+        snapshot_receiver_run(replica);
+        if (!replica->checkpoint_wanted && replica->checkpoint_named == NULL &&
+            replica->checkpoint == NULL && replica->pull == NULL) {
+            nk_list_remove(&replica->snapshots);
         }
     }
     snapshot_links_flush(host->snapshot_links);
@@ -200,10 +200,10 @@ static uint64_t advance(struct host *host)
     do {
         apply_run(host);
         next_us = registry_leader_tick(host);
-        requests_resume(host);
-        (void)writes_resume(host);
+        dispatch_resume(host);
+        (void)write_resume(host);
         group_commit_begin(host->commit);
-    } while (tell_durable(host) || writes_resume(host)); /* the next group commit is empty again */
+    } while (tell_durable(host) || write_resume(host)); /* the next group commit is empty again */
     return next_us;
 }
 
@@ -214,9 +214,9 @@ static bool tell_durable(struct host *host)
     uint64_t persist_id;
     bool told = false;
     while (group_commit_take_durable(host->commit, &shard, &persist_id)) {
-        told |= replicas_persisted(host->by_id[shard], persist_id);
+        told |= replica_id_writer_persisted(host->by_id[shard], persist_id);
     }
-    replicas_keep_ids(host);
+    replica_id_writer_run(host);
     return told;
 }
 
@@ -226,7 +226,7 @@ static void estimate_space(struct host *host)
 {
     struct lsm_space space = lsm_engine_space(host->engine);
     host->disk.flush_bytes = space.memtable_bytes;
-    host->disk.returned_bytes = log_space_returned(host, space.memtable_bytes) + space.file_bytes -
+    host->disk.returned_bytes = log_gc_returned(host, space.memtable_bytes) + space.file_bytes -
                                 nk_min_u64(space.table_bytes, space.file_bytes);
 }
 
@@ -235,22 +235,22 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     struct host *host = &shardhost->host;
     uint64_t wall_ms = nk_wall_ms(&host->env->clock);
     disk_check_space(&host->disk);
-    backups_tick(host);
+    backup_ops_tick(host);
     if (!fencing_is_fenced(host)) {
-        lost_data_tick(host);
+        store_reset_tick(host);
     }
-    host->left = host->left || departures_over(host);
+    host->left = host->left || remove_node_is_complete(host);
     leader_events_tick(host->leader_events);
     relay_tick(host->relay);
     clock_offsets_tick(host);
-    removals_log_summary(host);
+    destroy_log_summary(host);
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
     lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
-    log_space_check(host, now_us);
+    log_gc_check(host, now_us);
     if (shards_due(shardhost, now_us, wall_ms)) {
         look_after_shards(host, now_us, wall_ms);
         clock_anchors_save(host);
-        removals_ask(host);
+        destroy_probe_leaders(host);
     }
     nk_gauge_set(&host->metrics.missing_peers, (int64_t)peers_missing(host->peers));
     struct peers_network network = peers_measure_network(host->peers);
@@ -263,7 +263,7 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
 }
 
 /* Thousands of shards cost a percent of a core each second, so they wait while nothing happens to
- * them.  A wall clock that was set is an event, too: shard_keep_time. */
+ * them.  A wall clock that was set is an event, too: replica_keep_time. */
 static bool shards_due(struct shardhost *shardhost, uint64_t now_us, uint64_t wall_ms)
 {
     struct host *host = &shardhost->host;
@@ -283,13 +283,13 @@ static bool shards_due(struct shardhost *shardhost, uint64_t now_us, uint64_t wa
 static void look_after_shards(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
-        shard_expire(shard, now_us);
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        replica_expire(replica, now_us);
         if (!host->stopping) {
-            shard_keep_time(shard, now_us, wall_ms);
+            replica_keep_time(replica, now_us, wall_ms);
         }
     }
-    tree_work_retry(host);
+    compaction_retry(host);
     show_numbers(host);
 }
 
@@ -298,17 +298,17 @@ static void show_numbers(struct host *host)
     uint64_t keys = 0;
     uint64_t data_bytes = 0;
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct shard *shard = NK_CONTAINER_OF(at, struct shard, link);
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         /* A replica that was quarantined at startup has no state machine until it is repaired. */
-        if (shard->kv != NULL && shard->metrics != NULL) {
+        if (replica->kv != NULL && replica->metrics != NULL) {
             struct lsm_shape shape;
-            lsm_get_shape(shard->db, &shape);
-            uint64_t session_records = kv_session_record_count(shard->kv);
-            if (shard->id < host->total_shards) { /* not the system shard */
+            lsm_get_shape(replica->db, &shape);
+            uint64_t session_records = kv_session_record_count(replica->kv);
+            if (replica->shard_id < host->total_shards) { /* not the system shard */
                 keys += shape.key_count - nk_min_u64(shape.key_count, session_records);
             }
             data_bytes += shape.table_bytes + shape.memtable_bytes;
-            metrics_shard_tree(shard->metrics, &shape);
+            metrics_shard_tree(replica->metrics, &shape);
         }
     }
     nk_gauge_set(&host->metrics.keys, (int64_t)keys);
@@ -375,7 +375,7 @@ static void show_health(struct shardhost *shardhost)
 
 static bool has_failed(const struct shardhost *shardhost)
 {
-    return shardhost->stop_fault != NK_OK || shardhost->host.forming.fault != NK_OK ||
+    return shardhost->stop_fault != NK_OK || shardhost->host.bootstrap.fault != NK_OK ||
            shardhost->host.unkept_fault != NK_OK ||
            group_commit_fault(shardhost->host.commit) != NK_OK;
 }
@@ -383,12 +383,13 @@ static bool has_failed(const struct shardhost *shardhost)
 static uint64_t next_tick_us(const struct shardhost *shardhost)
 {
     const struct host *host = &shardhost->host;
-    uint64_t next_us = nk_min_u64(shardhost->housekeeping_us + HOUSEKEEPING_US + SLACK_US,
-                                  nk_min_u64(writes_next_us(host), replication_next_tick_us(host)));
+    uint64_t next_us =
+        nk_min_u64(shardhost->housekeeping_us + HOUSEKEEPING_US + SLACK_US,
+                   nk_min_u64(write_next_us(host), peer_messages_next_tick_us(host)));
     next_us = nk_min_u64(next_us, apply_next_us(host));
-    next_us = nk_min_u64(next_us, feeds_next_us(host));
+    next_us = nk_min_u64(next_us, log_sender_next_us(host));
     if (!host->stopping) {
-        next_us = nk_min_u64(next_us, host->growth.due_us);
+        next_us = nk_min_u64(next_us, host->replica_repair.due_us);
     }
     if (!nk_list_empty(&host->snapshots) || !nk_list_empty(&host->removals)) {
         next_us = nk_min_u64(next_us, host_now_us(host) + SNAPSHOTS_US);
@@ -411,7 +412,7 @@ static uint64_t next_tick_us(const struct shardhost *shardhost)
 static void role_receive(void *ctx, nk_peer from, struct nk_bytes frame)
 {
     struct shardhost *shardhost = ctx;
-    requests_receive(&shardhost->host, from, frame);
+    dispatch_frame(&shardhost->host, from, frame);
 }
 
 static enum nk_err role_fault(void *ctx, struct nk_text *reason)
@@ -454,9 +455,9 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
                     "with an empty data directory");
         return NK_INVALID;
     }
-    if (host->forming.fault != NK_OK) {
-        nk_text_add(reason, host->forming.reason);
-        return host->forming.fault;
+    if (host->bootstrap.fault != NK_OK) {
+        nk_text_add(reason, host->bootstrap.reason);
+        return host->bootstrap.fault;
     }
     if (nk_member_fault(host->member) != NK_OK) {
         nk_text_add(reason, "another live shardhost has this node_id");
@@ -509,7 +510,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     kept_value_init(&host->kept_identity, host->env, IDENTITY_KEY, &host->jobs_running);
     shardhost->started_us = host_now_us(host);
     shardhost->housekeeping_us = shardhost->started_us;
-    host->log_space.checked_us = shardhost->housekeeping_us;
+    host->log_gc.checked_us = shardhost->housekeeping_us;
     err = recovery_identify(host, reason);
     membership_open(host);
     joins_open(host);
@@ -527,7 +528,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         replies_open(context, &host->metrics, &host->replies);
         open_member(shardhost);
         relay_open(context, host->member, &host->relay);
-        versions_announce(host, membership_registry(host));
+        cluster_version_announce(host, membership_registry(host));
         peers_open(context, &host->identity, host->support_ms_last, &host->peers);
         peer_addresses_open(host);
         peer_addresses_connect(host);
@@ -540,16 +541,16 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     }
     if (err == NK_OK) {
         peers_set_lineage(host->peers, fencing_lineage(host));
-        err = forming_open_system(host, reason);
+        err = bootstrap_open_system_shard(host, reason);
     }
     *out_role = shardhost;
     if (err == NK_NOT_FOUND || err == NK_CORRUPT) { /* log or identity */
         peer_addresses_open(host);
-        bool replaced = lost_data_set_aside(host, reason);
+        bool replaced = store_reset_set_aside(host, reason);
         err = err == NK_NOT_FOUND && !replaced ? NK_INVALID : NK_CORRUPT;
     }
     if (err == NK_OK) {
-        lost_data_open(host);
+        store_reset_open(host);
         disk_look(&host->disk);
     } else {
         role_deinit(out_role);
@@ -615,7 +616,7 @@ static void open_member(struct shardhost *shardhost)
     self.state = NK_MEMBER_ALIVE;
     self.total_shards = host->total_shards;
     self.store = host->identity.store;
-    self.version = versions_own();
+    self.version = cluster_version_of_build();
     memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
     self.promised_to = host->identity.promised_to;
     self.settings = nk_cluster_settings_of(host->config);
@@ -660,10 +661,10 @@ static void role_deinit(void **ctx)
     struct host *host = &shardhost->host;
     NK_ASSERT(host->jobs_running == 0);
     pending_expire(&host->pending, &host->ready, UINT64_MAX);
-    removals_close(host);
-    feeds_close(host);
-    backups_close(host);
-    replicas_close(host);
+    destroy_close(host);
+    log_sender_close(host);
+    backup_ops_close(host);
+    lifecycle_close(host);
     metrics_close(&host->metrics);
     registry_leader_close(host);
     joins_close(host);

@@ -26,7 +26,7 @@
 #include "services/gateway/gateway.h"
 #include "services/gateway/request/utf8.h"
 #include "services/gossip/gossip.h"
-#include "services/shardhost/forming.h"
+#include "services/shardhost/cluster/bootstrap/bootstrap.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/env/in_process_cluster.h"
 #include "tests/sim/env/fs.h"
@@ -512,7 +512,7 @@ static void prepare_store(void *ctx, const struct nk_service_context *context)
     nk_prng_init(&prng, 1);
     struct identity identity;
     identity_begin(&identity, &prng);
-    err = forming_found(context, &identity, &identity.store, 1, &prng, &reason);
+    err = bootstrap_new_cluster(context, &identity, &identity.store, 1, &prng, &reason);
     NK_ASSERT(err == NK_OK);
 }
 

@@ -25,7 +25,7 @@ ELSEWHERE = {  # sign: the test, and the words there
     "cannot-replicate": ("ok_to_stop_test.py", "cannot-replicate"),
     "loopback-only": ("addresses_test.py", "loopback-only"),
     "joining": ("replication_test.py", "joining"),
-    "disk-full": ("../unit/shardhost/readiness_test.c", "disk-full"),
+    "disk-full": ("../unit/shardhost/lifecycle/readiness_test.c", "disk-full"),
     "a node does not get ready": ("replication_test.py", "(no answer)"),
     "missing: 10.0.0.3:7447 (no answer)": ("replication_test.py", "(no answer)"),
     "the cluster has 16 shards, the configuration says 32":
@@ -33,7 +33,7 @@ ELSEWHERE = {  # sign: the test, and the words there
     "this node was removed from the cluster":
         ("leaving_test.py", "this node was removed from the cluster"),
     "written by a newer version":
-        ("../unit/shardhost/recovery_test.c", "written by a newer version"),
+        ("../unit/shardhost/lifecycle/recovery_test.c", "written by a newer version"),
     "the shard is quarantined": ("wrong_use_test.py", "the shard is quarantined"),
     "the loop stood still": ("ops_test.py", "the loop stood still"),
     "the stop waits no longer for reads, flushes and compactions":

@@ -1,4 +1,5 @@
-/* A write in ten files (/README.md): dispatcher.c -> this file -> services/shardhost/requests.c. */
+/* A write in ten files (/README.md): dispatcher.c -> this file ->
+ * services/shardhost/api/dispatch.c. */
 
 #include "services/gateway/routing/links.h"
 

@@ -13,7 +13,7 @@
 #define TABLE_BYTES    ((size_t)(16 * NK_MIB))
 #define SLICE_BYTES    (TABLE_BYTES / 4)
 
-/* As in a shardhost (writes.c). */
+/* As in a shardhost (write.c). */
 #define WRITE_AHEAD_US (20 * NK_US_PER_MS)
 
 #define SETTLE_US      1000

@@ -1,4 +1,4 @@
-/* Checkpoints that are copied file by file, as pulls.c does it between hosts. */
+/* Checkpoints that are copied file by file, as snapshot_receiver.c does it between hosts. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>

@@ -1,8 +1,18 @@
+add_subdirectory(cluster/bootstrap/discovery)
+
 nk_unit_test(shardhost
-  SOURCES membership_test.c catching_up_test.c deferred_test.c disk_test.c forming_test.c group_commit_test.c hosting.c
-          metrics_test.c peers_test.c readiness_test.c reads_test.c recovery_test.c replay_test.c replication_test.c
-          requests_test.c shard_test.c shardhost_test.c time_test.c upgrade_test.c trio.c versions_test.c writes_test.c
-          leaderships_test.c trouble_test.c fencing_test.c disk_quorum_test.c
-          log_clock_test.c wrong_clock_test.c
-          never_written_test.c
+  SOURCES
+    hosting.c shardhost_test.c trio.c
+    api/deferred_write_test.c api/dispatch_test.c api/get_test.c api/write_test.c
+    cluster/bootstrap/bootstrap_test.c cluster/leader_balance_test.c
+    lifecycle/readiness_test.c lifecycle/recovery_test.c lifecycle/replay_test.c
+      lifecycle/upgrade_test.c
+    catchup/catchup_test.c
+    replica/admission_test.c replica/log_clock_test.c replica/never_written_test.c
+      replica/replica_test.c replica/replication_test.c replica/ttl_test.c
+      replica/wrong_clock_test.c
+    membership/cluster_version_test.c membership/fencing_test.c membership/membership_test.c
+    transport/peers_test.c
+    store/condition_test.c store/disk_test.c store/group_commit_test.c
+    host/metrics_test.c
   DEPS shardhost unit_fake_env)

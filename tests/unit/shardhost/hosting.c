@@ -5,7 +5,7 @@
 
 #include "common/base/limits.h"
 #include "proto/norikv/internal/v1/gossip.pb-c.h"
-#include "services/shardhost/forming.h"
+#include "services/shardhost/cluster/bootstrap/bootstrap.h"
 #include "services/shardhost/shardhost.h"
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;
@@ -54,9 +54,9 @@ static void found(struct hosting *hosting)
     nk_text_init(&reason, reason_memory, sizeof reason_memory);
     nk_prng_init(&prng, 1);
     identity_begin(&identity, &prng);
-    cr_assert_eq(
-        forming_found(&hosting->fake.context, &identity, &identity.store, 1, &prng, &reason), NK_OK,
-        "%s", reason_memory);
+    cr_assert_eq(bootstrap_new_cluster(&hosting->fake.context, &identity, &identity.store, 1, &prng,
+                                       &reason),
+                 NK_OK, "%s", reason_memory);
 }
 
 /* Creates the environment and the store, but does not start the role. */

@@ -4,13 +4,13 @@
 #include <stdio.h>
 
 #include "common/base/alloc.h"
-#include "services/shardhost/founding.h"
-#include "services/shardhost/identity.h"
-#include "services/shardhost/membership.h"
-#include "services/shardhost/registry_file.h"
-#include "services/shardhost/replicas.h"
+#include "services/shardhost/store/bootstrap_record.h"
+#include "services/shardhost/store/identity.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/membership/registry_file.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/shardhost.h"
-#include "services/shardhost/versions.h"
+#include "services/shardhost/membership/cluster_version.h"
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;
 
@@ -55,7 +55,7 @@ void trio_tell(struct hosting *hosting, size_t count, const char *system_leader)
         members[i].bus_address = addresses[i];
         members[i].state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
         members[i].store = store_of(i);
-        members[i].version = versions_own();
+        members[i].version = cluster_version_of_build();
         members[i].total_shards = hosting->fake.config.cluster.total_shards;
         members[i].cluster_id =
             (ProtobufCBinaryData){sizeof cluster_id, (uint8_t *)(uintptr_t)cluster_id};
@@ -125,7 +125,7 @@ static void save_registry(struct fake_env *fake)
 {
     struct nk_cluster_registry registry = {
         .version = {.index = 1},
-        .cluster_version = versions_own(),
+        .cluster_version = cluster_version_of_build(),
         .settings = nk_cluster_settings_of(&fake->config),
     };
     memcpy(registry.cluster_id, cluster_id, sizeof cluster_id);
@@ -179,9 +179,9 @@ static void create_group(struct hosting *hosting)
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
         first.members[at] = (struct raft_member){at + 1, store_of(at), RAFT_VOTER, RAFT_VOTER};
     }
-    struct shard *shard;
-    cr_assert_eq(replicas_create(host, HOSTING_SHARD, 1, &first, &shard), NK_OK);
-    shard_campaign(shard);
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(host, HOSTING_SHARD, 1, &first, &replica), NK_OK);
+    replica_campaign(replica);
 }
 
 void trio_open(struct trio *trio)
@@ -205,13 +205,13 @@ void trio_open_retaining(struct trio *trio, uint64_t retained_log_bytes)
 void trio_found(struct trio *trio)
 {
     *trio = (struct trio){0};
-    struct founding founding = {.first.count = TRIO_HOSTS};
+    struct bootstrap_record record = {.first.count = TRIO_HOSTS};
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        founding.first.members[at] =
+        record.first.members[at] =
             (struct raft_member){at + 1, store_of(at), RAFT_VOTER, RAFT_VOTER};
         create_store(trio, at, 0);
     }
-    cr_assert_eq(founding_write(&trio->hosts[0].fake.env.meta, &founding), NK_OK);
+    cr_assert_eq(bootstrap_record_write(&trio->hosts[0].fake.env.meta, &record), NK_OK);
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
         trio_start(trio, at);
     }
@@ -264,7 +264,7 @@ static void gossip_about(struct trio *trio, size_t about, size_t to)
     for (uint32_t id = 0; trio->runs[about] && id < host->shard_count; id++) {
         if (host->by_id[id] != NULL && host->by_id[id]->leads) {
             struct nk_cluster_shard shard;
-            shard_describe(host->by_id[id], &shard);
+            replica_describe(host->by_id[id], &shard);
             send_gossip(trio, to, NULL, &shard);
         }
     }
@@ -359,7 +359,7 @@ void trio_run(struct trio *trio, uint64_t span_ms)
 
 /* ---- What clients see ---- */
 
-static const struct shard *shard_of(const struct trio *trio, size_t at)
+static const struct replica *shard_of(const struct trio *trio, size_t at)
 {
     const struct host *host = trio->hosts[at].role;
     return trio->runs[at] ? host->by_id[trio->hosts[at].shard] : NULL;
@@ -369,10 +369,10 @@ size_t trio_leader(struct trio *trio, uint64_t span_ms)
 {
     for (uint64_t ms = 0; ms <= span_ms; ms++) {
         for (size_t at = 0; at < TRIO_HOSTS; at++) {
-            const struct shard *shard = shard_of(trio, at);
+            const struct replica *replica = shard_of(trio, at);
             struct raft_status status = {0};
-            if (shard != NULL) {
-                raft_get_status(shard->raft, host_now_us(shard->host) / NK_US_PER_MS, &status);
+            if (replica != NULL) {
+                raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
             }
             if (status.lease_valid) {
                 return at;

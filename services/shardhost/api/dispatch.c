@@ -1,0 +1,270 @@
+/* A write in ten files (/README.md): services/gateway/routing/links.c -> this file -> write.c. */
+
+#include "services/shardhost/api/dispatch.h"
+
+#include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
+#include "common/base/limits.h"
+#include "common/service/bus.h"
+#include "proto/frame.h"
+#include "services/shardhost/api/backup_ops.h"
+#include "services/shardhost/catchup/snapshot_source.h"
+#include "services/shardhost/api/remove_node.h"
+#include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/cluster/bootstrap/initial_replicas.h"
+#include "services/shardhost/api/health_report.h"
+#include "services/shardhost/catchup/snapshot_receiver.h"
+#include "services/shardhost/api/get.h"
+#include "services/shardhost/transport/relay.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/api/peer_messages.h"
+#include "services/shardhost/api/transfer.h"
+#include "services/shardhost/api/write.h"
+
+static void take(struct host *host, struct caller caller,
+                 const Norikv__Internal__V1__ShardRequest *request);
+static const char *other_leader(const struct host *host, uint32_t id);
+static bool has_others(const struct host *host, uint32_t id);
+static void serve(const struct request *request);
+static void await_leader(const struct request *request);
+
+/* Returns the batch that the fragment in `frame` completes, allocated in `arena`. Returns NULL if
+ * that batch is incomplete or cannot be decoded. */
+static const Norikv__Internal__V1__ShardRequests *
+reassemble_batch(struct host *host, nk_peer from, const Norikv__Internal__V1__ShardRequests *frame,
+                 struct nk_arena *arena)
+{
+    struct nk_buf packed;
+    if (!replies_collect_fragment(host->replies, from, frame, &packed)) {
+        return NULL;
+    }
+    const ProtobufCMessage *batch =
+        nk_unpack(&norikv__internal__v1__shard_requests__descriptor, nk_buf_bytes(&packed), arena);
+    nk_buf_deinit(&packed);
+    nk_counter_add(&host->metrics.dropped_frames, batch == NULL);
+    return (const Norikv__Internal__V1__ShardRequests *)batch;
+}
+
+void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
+{
+    enum nk_frame_type type;
+    struct nk_bytes message;
+    struct nk_bus *bus = host->context->bus;
+    enum nk_err err = nk_bus_accept(bus, from, frame, &type, &message);
+    if (err != NK_OK) {
+        nk_counter_add(&host->metrics.dropped_frames, err != NK_CONFLICT);
+        return;
+    }
+    if (nk_member_receive(host->member, from, type, message)) {
+        return;
+    }
+    if (type == NK_FRAME_PEER) {
+        peer_messages_receive(host, from, message);
+        return;
+    }
+    if (type == NK_FRAME_CHECKPOINT_REQUEST) {
+        snapshot_source_serve(host, from, message);
+        return;
+    }
+    if (type == NK_FRAME_CHECKPOINT_PIECE) {
+        snapshot_receiver_receive(host, message);
+        return;
+    }
+    if (type == NK_FRAME_SHARD_REPLIES && relay_forward_replies(host->relay, from, message)) {
+        return;
+    }
+    /* The requests stay decoded while they are carried out, and each get decodes its own inside: so
+     * the batch has an arena of its own. */
+    struct nk_arena arena;
+    nk_arena_init(&arena, 16 * NK_KIB, 4 * NK_FRAME_BYTES_MAX);
+    const Norikv__Internal__V1__ShardRequests *batch = NULL;
+    if (type == NK_FRAME_SHARD_REQUESTS) {
+        batch = (const Norikv__Internal__V1__ShardRequests *)nk_unpack(
+            &norikv__internal__v1__shard_requests__descriptor, message, &arena);
+    }
+    if (batch == NULL) {
+        nk_counter_add(&host->metrics.dropped_frames, 1);
+        nk_arena_deinit(&arena);
+        return;
+    }
+    if (batch->destination_node[0] != '\0') {
+        relay_forward_requests(host->relay, from, batch);
+        nk_arena_deinit(&arena);
+        return;
+    }
+    if (batch->probe != 0) {
+        replies_echo_probe(host->replies, from, batch->probe);
+        nk_arena_deinit(&arena);
+        return;
+    }
+    replies_greet(host->replies, from, batch);
+    uint64_t incarnation = batch->incarnation;
+    if (batch->fragment.len > 0) {
+        batch = reassemble_batch(host, from, batch, &arena);
+    }
+    if (batch == NULL) {
+        nk_arena_deinit(&arena);
+        return;
+    }
+    if (incarnation == host->context->incarnation || NK_BUG_INJECTED(stale_batch_run)) {
+        for (size_t i = 0; i < batch->n_cancelled; i++) {
+            struct caller caller = {.peer = from, .id = batch->cancelled[i]};
+            struct pending *pending = pending_find(&host->pending, caller);
+            pending_free(&host->pending, &pending);
+        }
+        for (size_t i = 0; i < batch->n_requests; i++) {
+            const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
+            bool is_client = request->op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT &&
+                             request->op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE &&
+                             request->shard < host->total_shards;
+            take(host, (struct caller){from, request->id, is_client}, request);
+        }
+    } else if (batch->n_requests > 0) {
+        nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));
+    }
+    nk_arena_deinit(&arena);
+}
+
+/* Redirects the gateway if another node leads the shard. */
+static void reject_fenced(struct host *host, struct caller caller, uint32_t shard)
+{
+    const char *leader = other_leader(host, shard);
+    if (leader[0] != '\0') {
+        replies_not_leader(host->replies, caller, leader);
+    } else {
+        replies_add(host->replies, caller, NK_UNAVAILABLE, fencing_explanation(host), NULL);
+    }
+}
+
+static void take(struct host *host, struct caller caller,
+                 const Norikv__Internal__V1__ShardRequest *request)
+{
+    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS) {
+        health_report_serve(host, caller, nk_bytes_of(request->request.data, request->request.len));
+        return;
+    }
+    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_CLIENT_LATENCIES) {
+        backup_ops_report_latencies(host, caller);
+        return;
+    }
+    if (host->stopping && !has_others(host, request->shard)) {
+        replies_add(host->replies, caller, NK_UNAVAILABLE, HOST_STOPPING_TEXT, NULL);
+        return;
+    }
+    if (fencing_is_fenced(host)) {
+        reject_fenced(host, caller, request->shard);
+        return;
+    }
+    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_REMOVE_NODE) {
+        remove_node_serve(host, caller, nk_bytes_of(request->request.data, request->request.len));
+        return;
+    }
+    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER_NODE) {
+        transfer_serve_node(host, caller, nk_bytes_of(request->request.data, request->request.len));
+        return;
+    }
+    if (request->op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_FLUSH &&
+        request->op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DROP_CHECKPOINTS) {
+        backup_ops_serve(host, caller, request);
+        return;
+    }
+    if (request->op < NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT ||
+        request->op > NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE ||
+        request->shard >= host->shard_count) {
+        replies_add(host->replies, caller, NK_INVALID, "unknown operation or shard", NULL);
+        return;
+    }
+    if (host->pending.count >= NK_SHARDHOST_REQUESTS_MAX ||
+        host_bytes(host) >= NK_SHARDHOST_BYTES_MAX) {
+        replies_add(host->replies, caller, NK_BUSY, "OVERLOADED: too many requests wait", NULL);
+        return;
+    }
+    if (request->timeout_ms == 0) {
+        return; /* too late already: the gateway answers by its own clock */
+    }
+    struct request taken = {
+        .caller = caller,
+        .op = request->op,
+        .received_us = host_now_us(host),
+        .deadline_us = host_now_us(host) + (uint64_t)request->timeout_ms * NK_US_PER_MS,
+        .bytes = nk_bytes_of(request->request.data, request->request.len),
+    };
+    const char *leader =
+        host->by_id[request->shard] == NULL ? other_leader(host, request->shard) : "";
+    if (leader[0] == '\0') {
+        initial_replicas_create(host, request->shard);
+    }
+    taken.replica = host->by_id[request->shard];
+    if (taken.replica != NULL) {
+        serve(&taken);
+    } else {
+        replies_not_leader(host->replies, caller, leader);
+    }
+}
+
+/* The other node that leads the shard, as gossip says; "": none is known. */
+static const char *other_leader(const struct host *host, uint32_t id)
+{
+    const struct nk_cluster_shard *told = nk_cluster_shard(nk_member_cluster(host->member), id);
+    return told != NULL && strcmp(told->leader_node, host->config->node_id) != 0 ? told->leader_node
+                                                                                 : "";
+}
+
+/* Whether other replicas of the shard can go on when this host stops. */
+static bool has_others(const struct host *host, uint32_t id)
+{
+    const struct replica *replica = id < host->shard_count ? host->by_id[id] : NULL;
+    return replica != NULL && replica->state == REPLICA_RUNNING &&
+           raft_current_configuration(replica->raft)->count > 1;
+}
+
+static void serve(const struct request *request)
+{
+    struct replica *replica = request->replica;
+    struct host *host = replica->host;
+    if (replica->state != REPLICA_RUNNING) {
+        replica_refuse_damaged(replica, request->caller);
+    } else if (!replica->leads && replica->may_lead && !request->at_read_point) {
+        await_leader(request);
+    } else if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER) {
+        transfer_serve_shard(request);
+    } else if (!request_is_write(request)) {
+        get_serve(request);
+    } else if (!replica->leads) {
+        replies_not_leader(host->replies, request->caller, replica_leader_node(replica));
+    } else if (request->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE ||
+               backup_ops_admit_restore(request)) {
+        write_serve(request);
+    }
+}
+
+/* The replica campaigns, or is about to. */
+static void await_leader(const struct request *request)
+{
+    struct replica *replica = request->replica;
+    struct host *host = replica->host;
+    const char *message;
+    enum nk_err err = group_commit_refusal(host->commit, &message); /* it needs the log for that */
+    if (err == NK_OK && replica_id_writer_lacks_space(replica)) {
+        err = NK_NO_SPACE;
+        message = disk_full_message(&host->disk);
+    }
+    if (err == NK_OK) {
+        pending_wait(&host->pending, &replica->awaiting_leader,
+                     pending_new(&host->pending, request));
+    } else {
+        replies_add(host->replies, request->caller, err, message, NULL);
+    }
+}
+
+void dispatch_resume(struct host *host)
+{
+    struct pending *pending;
+    while ((pending = pending_first(&host->ready)) != NULL) {
+        pending_resume(pending);
+        if (pending->request.deadline_us > host_now_us(host)) {
+            serve(&pending->request);
+        }
+        pending_free(&host->pending, &pending);
+    }
+}

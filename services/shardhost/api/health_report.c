@@ -1,0 +1,272 @@
+#include "services/shardhost/api/health_report.h"
+
+#include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
+#include "common/service/node_condition.h"
+#include "proto/frame.h"
+#include "services/shardhost/api/backup_ops.h"
+#include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/cluster/leader_balance.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/replica/replica.h"
+
+/* The number of shards that ShardPositions.damaged names. */
+#define LISTED_MAX        ((size_t)12)
+
+#define MEMBER_FLAG(name) ((uint32_t)NORIKV__INTERNAL__V1__MEMBER_FLAG__MEMBER_FLAG_##name)
+
+/* The repeated fields of a ReplicationReport while it is being built. */
+struct report_arrays {
+    struct nk_buf stores;
+    struct nk_buf link_store;
+    struct nk_buf link_age_us;
+    struct nk_buf corrupt_shards;
+    struct nk_buf shard;
+    struct nk_buf term;
+    struct nk_buf last_index;
+    struct nk_buf member_count;
+    struct nk_buf member;
+    struct nk_buf member_lag;
+    struct nk_buf registry;
+};
+
+static void append_u32(struct nk_buf *array, uint32_t value)
+{
+    nk_buf_append(array, nk_bytes_of(&value, sizeof value));
+}
+
+static void append_u64(struct nk_buf *array, uint64_t value)
+{
+    nk_buf_append(array, nk_bytes_of(&value, sizeof value));
+}
+
+static uint32_t *as_u32(const struct nk_buf *array, size_t *out_count)
+{
+    *out_count = array->size / sizeof(uint32_t);
+    return (uint32_t *)(void *)array->data;
+}
+
+static uint64_t *as_u64(const struct nk_buf *array, size_t *out_count)
+{
+    *out_count = array->size / sizeof(uint64_t);
+    return (uint64_t *)(void *)array->data;
+}
+
+/* Counts the shards whose only copy is on this host and corrupt. If `out` is not NULL, also lists
+ * them, as in "1, 7 and 3 more". */
+static size_t list_corrupt_only_copies(const struct host *host, struct nk_text *out)
+{
+    size_t count = 0;
+    if (host->quarantined_count == 0) {
+        return 0;
+    }
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        bool only_copy = replica->state == REPLICA_QUARANTINED &&
+                         !lifecycle_has_other_replicas(host, replica->shard_id);
+        if (only_copy && ++count <= LISTED_MAX && out != NULL) {
+            nk_text_add(out, count > 1 ? ", " : "");
+            nk_text_add_u64(out, replica->shard_id);
+        }
+    }
+    if (count > LISTED_MAX && out != NULL) {
+        nk_text_add(out, " and ");
+        nk_text_add_u64(out, count - LISTED_MAX);
+        nk_text_add(out, " more");
+    }
+    return count;
+}
+
+uint32_t health_report_conditions(const struct host *host)
+{
+    const bool holds[NK_CONDITION_COUNT] = {
+        [NK_CONDITION_STOPPING] = host->stopping,
+        [NK_CONDITION_DISK_STALLED] = disk_stalled(&host->disk),
+        [NK_CONDITION_DISK_FULL] = host->disk.full,
+        [NK_CONDITION_DISK_SLOW] = condition_is_active(&host->disk.slow_log),
+        [NK_CONDITION_EVENT_LOOP_SLOW] = condition_is_active(&host->late_loop),
+        [NK_CONDITION_LEADERS_DRAINED] = host->unwanted_us != 0,
+        [NK_CONDITION_RESTORING] = backup_ops_refuse_clients(host),
+        [NK_CONDITION_REPLICAS_CORRUPT] = host->quarantined_count > 0,
+        [NK_CONDITION_ONLY_COPY_CORRUPT] = list_corrupt_only_copies(host, NULL) > 0,
+        [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
+    };
+    uint32_t conditions = 0;
+    for (size_t i = 0; i < NK_CONDITION_COUNT; i++) {
+        conditions |= (uint32_t)holds[i] << i;
+    }
+    return conditions;
+}
+
+/* Returns the position of a store in the report's table of stores, adding it if necessary. */
+static uint32_t intern_store(struct report_arrays *arrays, uint64_t store)
+{
+    size_t count;
+    const uint64_t *stores = as_u64(&arrays->stores, &count);
+    size_t position = 0;
+    while (position < count && stores[position] != store) {
+        position++;
+    }
+    if (position == count) {
+        append_u64(&arrays->stores, store);
+    }
+    return (uint32_t)position;
+}
+
+static bool appears_alive(const struct host *host, uint64_t store)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    const struct nk_cluster_member *member =
+        nk_cluster_member(cluster, nk_cluster_node_of(cluster, store), "shardhost");
+    return store == host->identity.store || peers_heard(host->peers, store) ||
+           (member != NULL && member->state == NK_MEMBER_ALIVE);
+}
+
+/* Adds a shard if its replica here is the leader. Only a leader that a quorum has just
+ * confirmed reports, because a deposed leader may have an outdated configuration. */
+static void add_group(const struct replica *replica, uint64_t now_ms, struct report_arrays *arrays)
+{
+    struct raft_status status;
+    raft_get_status(replica->raft, now_ms, &status);
+    if (!status.confirmed) {
+        return;
+    }
+    const struct raft_configuration *configuration = raft_current_configuration(replica->raft);
+    append_u32(&arrays->shard, replica->shard_id);
+    append_u64(&arrays->term, status.term);
+    append_u64(&arrays->last_index, status.last);
+    append_u32(&arrays->member_count, (uint32_t)configuration->count);
+    for (size_t i = 0; i < configuration->count; i++) {
+        const struct raft_member *member = &configuration->members[i];
+        bool replicating = NK_BUG_INJECTED(alive_counts_as_following)
+                               ? appears_alive(replica->host, member->store)
+                               : raft_is_replicating(replica->raft, member->id);
+        uint32_t flags = (member->before == RAFT_VOTER ? MEMBER_FLAG(OLD_VOTER) : 0) |
+                         (member->after == RAFT_VOTER ? MEMBER_FLAG(NEW_VOTER) : 0) |
+                         (member->after == RAFT_LEARNER ? MEMBER_FLAG(LEARNER) : 0) |
+                         (replicating ? MEMBER_FLAG(REPLICATING) : 0);
+        raft_index match = raft_match(replica->raft, member->id);
+        append_u32(&arrays->member,
+                   intern_store(arrays, member->store) * MEMBER_FLAG(LIMIT) + flags);
+        append_u64(&arrays->member_lag, status.last - nk_min_u64(match, status.last));
+    }
+}
+
+static void build_report(const struct host *host,
+                         const Norikv__Internal__V1__ReportRequest *request,
+                         struct report_arrays *arrays, Norikv__Internal__V1__ReplicationReport *out)
+{
+    uint64_t now_us = host_now_us(host);
+    for (uint32_t id = 0; id < host->shard_count; id++) {
+        const struct replica *replica = host->by_id[id];
+        if (replica == NULL || replica->state == REPLICA_REMOVED) {
+            continue;
+        }
+        if (replica->state != REPLICA_RUNNING) {
+            append_u32(&arrays->corrupt_shards, id);
+        } else if (replica->leads) {
+            add_group(replica, now_us / NK_US_PER_MS, arrays);
+        }
+    }
+    struct peers_link link;
+    for (size_t position = 0; peers_next_working_link(host->peers, &position, &link);) {
+        append_u64(&arrays->link_store, link.store);
+        append_u64(&arrays->link_age_us, now_us - nk_min_u64(link.probed_us, now_us));
+        out->link_delay_us = nk_max_u64(out->link_delay_us, link.delay_us);
+    }
+    struct nk_registry_version known = {request->registry_recovery, request->registry_index};
+    if (nk_registry_version_compare(membership_version(host), known) > 0) {
+        nk_cluster_registry_encode(membership_registry(host), NK_REGISTRY_SUMMARY,
+                                   &arrays->registry);
+    }
+    out->asked_us = request->asked_us;
+    out->store = host->identity.store;
+    out->conditions = health_report_conditions(host);
+    out->registry = (ProtobufCBinaryData){arrays->registry.size, arrays->registry.data};
+    out->stores = as_u64(&arrays->stores, &out->n_stores);
+    out->link_store = as_u64(&arrays->link_store, &out->n_link_store);
+    out->link_age_us = as_u64(&arrays->link_age_us, &out->n_link_age_us);
+    out->corrupt_shards = as_u32(&arrays->corrupt_shards, &out->n_corrupt_shards);
+    out->shard = as_u32(&arrays->shard, &out->n_shard);
+    out->term = as_u64(&arrays->term, &out->n_term);
+    out->last_index = as_u64(&arrays->last_index, &out->n_last_index);
+    out->member_count = as_u32(&arrays->member_count, &out->n_member_count);
+    out->member = as_u32(&arrays->member, &out->n_member);
+    out->member_lag = as_u64(&arrays->member_lag, &out->n_member_lag);
+}
+
+static void free_arrays(struct report_arrays *arrays)
+{
+    struct nk_buf *all[] = {&arrays->stores,         &arrays->link_store,   &arrays->link_age_us,
+                            &arrays->corrupt_shards, &arrays->shard,        &arrays->term,
+                            &arrays->last_index,     &arrays->member_count, &arrays->member,
+                            &arrays->member_lag,     &arrays->registry};
+    for (size_t i = 0; i < NK_COUNT_OF(all); i++) {
+        nk_buf_deinit(all[i]);
+    }
+}
+
+/* Sends the ShardPositions with the given report, which may be NULL. */
+static void send_positions(struct host *host, struct caller caller,
+                           Norikv__Internal__V1__ReplicationReport *report)
+{
+    struct nk_buf shards = {0};
+    struct nk_buf committed = {0};
+    struct nk_buf applied = {0};
+    for (uint32_t i = 0; i < host->total_shards; i++) {
+        struct nk_health_row *row = nk_health_row(host->context->health, i);
+        if (row->is_leader) {
+            append_u32(&shards, i);
+            append_u64(&committed, row->commit_index);
+            append_u64(&applied, row->last_applied);
+        }
+    }
+    Norikv__Internal__V1__ShardPositions positions = NORIKV__INTERNAL__V1__SHARD_POSITIONS__INIT;
+    positions.shard = as_u32(&shards, &positions.n_shard);
+    positions.commit_index = as_u64(&committed, &positions.n_commit_index);
+    positions.last_applied = as_u64(&applied, &positions.n_last_applied);
+    positions.disk_full = host->disk.full;
+    positions.disk_stalled = disk_stalled(&host->disk);
+    positions.restoring = backup_ops_refuse_clients(host);
+    positions.sync_us =
+        (uint32_t)nk_min_u64(disk_commit_us(&host->disk, host_now_us(host)), UINT32_MAX);
+    char trouble[NK_HEALTH_TROUBLE_BYTES];
+    char damaged[NK_HEALTH_TROUBLE_BYTES];
+    struct nk_text text;
+    nk_text_init(&text, trouble, sizeof trouble);
+    leader_balance_explain(host, &text);
+    nk_text_init(&text, damaged, sizeof damaged);
+    (void)list_corrupt_only_copies(host, &text);
+    positions.trouble = trouble;
+    positions.damaged = damaged;
+    positions.report = report;
+    replies_add(host->replies, caller, NK_OK, NULL, &positions.base);
+    nk_buf_deinit(&shards);
+    nk_buf_deinit(&committed);
+    nk_buf_deinit(&applied);
+}
+
+void health_report_serve(struct host *host, struct caller caller, struct nk_bytes request)
+{
+    if (request.size == 0) {
+        send_positions(host, caller, NULL);
+        return;
+    }
+    nk_arena_reset(&host->decode);
+    const Norikv__Internal__V1__ReportRequest *asked =
+        (const Norikv__Internal__V1__ReportRequest *)nk_unpack(
+            &norikv__internal__v1__report_request__descriptor, request, &host->decode);
+    if (asked == NULL) {
+        replies_add(host->replies, caller, NK_INVALID, "malformed report request", NULL);
+        return;
+    }
+    if (asked->probe_links) {
+        peers_probe_links(host->peers);
+    }
+    struct report_arrays arrays = {0};
+    Norikv__Internal__V1__ReplicationReport report = NORIKV__INTERNAL__V1__REPLICATION_REPORT__INIT;
+    build_report(host, asked, &arrays, &report);
+    send_positions(host, caller, &report);
+    free_arrays(&arrays);
+}

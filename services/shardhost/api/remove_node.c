@@ -1,0 +1,214 @@
+#include "services/shardhost/api/remove_node.h"
+
+#include "proto/frame.h"
+#include "proto/norikv/v1/admin.pb-c.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/cluster/registry_leader.h"
+#include "services/shardhost/membership/cluster_version.h"
+
+#define ARENA_BYTES_MAX ((size_t)(16 * NK_KIB))
+
+/* Where the node is among those of the shard; replica_count: it is not. */
+static size_t place_of(const struct nk_cluster_shard *shard, const char *node_id)
+{
+    size_t i = 0;
+    while (i < shard->replica_count && strcmp(shard->replica_nodes[i], node_id) != 0) {
+        i++;
+    }
+    return i;
+}
+
+/* How many of gossip and this host hear the node.  Gossip notices a death only after seconds, and
+ * this host may be the only one that does not hear a node.  So a node is dead at 0, and at 2 the
+ * others can count on it: of two that died together, both are below 2 when one is at 0. */
+static unsigned heard_by(const struct host *host, const char *node_id)
+{
+    const struct nk_cluster_member *member =
+        nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost");
+    if (member == NULL || strcmp(node_id, host->config->node_id) == 0) {
+        return member != NULL ? 2 : 0;
+    }
+    return (unsigned)(member->state == NK_MEMBER_ALIVE) + peers_heard(host->peers, member->store);
+}
+
+/* ---- Removal during an upgrade from 0.5 ----
+ *
+ * There is no registry yet, and hosts that run 0.5 do not respond to surveys, so the checks rely on
+ * gossip. A dead node must be removable at this stage, because it blocks the end of the upgrade. */
+
+/* Whether the others can decide without the node.  If one of two replicas is down, the other one
+ * leads only if it votes alone. */
+static bool goes_on_without(const struct host *host, const struct nk_cluster_shard *shard,
+                            const char *node_id)
+{
+    size_t place = place_of(shard, node_id);
+    if (place == shard->replica_count || (shard->lost >> place & 1) != 0) {
+        return true;
+    }
+    if (shard->replica_count == 2) {
+        return shard->leader_node[0] != '\0' && strcmp(shard->leader_node, node_id) != 0;
+    }
+    size_t others = 0;
+    for (size_t i = 0; i < shard->replica_count; i++) {
+        bool whole = ((shard->lost | shard->copying) >> i & 1) == 0;
+        others += i != place && whole && heard_by(host, shard->replica_nodes[i]) == 2;
+    }
+    return others > shard->replica_count / 2;
+}
+
+/* False: `why` says what is in the way. */
+static bool may_leave(const struct host *host, const char *node_id, struct nk_text *why)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    size_t held = 0;
+    size_t needed = 0;
+    uint32_t first = 0;
+    for (uint32_t id = 0; id < host->shard_count; id++) {
+        const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, id);
+        struct nk_cluster_shard own;
+        if (shard == NULL && host->by_id[id] != NULL) {
+            /* Gossip has been started anew, and the shard has had no leader since. */
+            replica_describe(host->by_id[id], &own);
+            shard = &own;
+        }
+        if (shard != NULL) {
+            held += id < host->total_shards && place_of(shard, node_id) < shard->replica_count;
+            if (!goes_on_without(host, shard, node_id)) {
+                first = needed++ == 0 ? id : first;
+            }
+        }
+    }
+    if (heard_by(host, node_id) > 0 && held > 0) {
+        nk_text_add(why, node_id);
+        nk_text_add(why, " is alive and has copies of ");
+        nk_text_add_u64(why, held);
+        nk_text_add(why, " shards: stop it first and wait until it is listed as failed, or move "
+                         "them to other nodes");
+    } else if (needed > 0) {
+        nk_text_add_u64(why, needed);
+        nk_text_add(why, " shards have no majority without ");
+        nk_text_add(why, node_id);
+        nk_text_add(why, ", the first is ");
+        nk_text_add_u64(why, first);
+        nk_text_add(why, ": start other nodes that have them, or this one");
+    }
+    return why->size == 0;
+}
+
+/* Another node that can do it; "": there is none. */
+static const char *find_other(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->store != 0 && member->store != host->identity.store &&
+            member->state == NK_MEMBER_ALIVE && !peer_addresses_is_removed(host, member->store)) {
+            return member->node_id;
+        }
+    }
+    return "";
+}
+
+static void remove_without_registry(struct host *host, struct caller caller, const char *node_id)
+{
+    char memory[256];
+    struct nk_text why;
+    nk_text_init(&why, memory, sizeof memory);
+    bool known = nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost") != NULL ||
+                 peer_addresses_knows(host, node_id);
+    bool own = strcmp(node_id, host->config->node_id) == 0;
+    if (own && find_other(host)[0] != '\0') {
+        replies_not_leader(host->replies, caller, find_other(host));
+        return;
+    }
+    if (own) {
+        nk_text_add(&why, "it is the only node of the cluster");
+    } else if (!known) {
+        nk_text_add(&why, "the cluster has no node of that name");
+    }
+    if (why.size > 0 || !may_leave(host, node_id, &why)) {
+        replies_add(host->replies, caller, NK_CONFLICT, memory, NULL);
+        return;
+    }
+    nk_log_warn(&host->env->log, "shardhost", "a node is removed from the cluster",
+                NK_LOG_TEXT("node_id", node_id));
+    peer_addresses_remove(host, node_id);
+    host->connected_generation = UINT64_MAX; /* peer_addresses_follow */
+    replica_repair_wake_now(&host->replica_repair);
+    Norikv__V1__RemoveNodeResponse done = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
+    replies_add(host->replies, caller, NK_OK, NULL, &done.base);
+}
+
+/* ---- Removal through the registry ---- */
+
+static const char *system_leader_node(const struct host *host)
+{
+    const struct replica *system = host->by_id[host->total_shards];
+    const struct nk_cluster_shard *gossiped =
+        nk_cluster_shard(nk_member_cluster(host->member), host->total_shards);
+    if (system != NULL && replica_takes_part(system)) {
+        return replica_leader_node(system);
+    }
+    return gossiped != NULL ? gossiped->leader_node : "";
+}
+
+/* The gateway repeats the request at the named node until the removal is committed or rejected. */
+static void remove_through_registry(struct host *host, struct caller caller, const char *node_id)
+{
+    char memory[256];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    enum nk_err err =
+        registry_leader_remove_node(host, node_id, heard_by(host, node_id) > 0, &reason);
+    Norikv__V1__RemoveNodeResponse done = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
+    if (err == NK_OK) {
+        replies_add(host->replies, caller, NK_OK, NULL, &done.base);
+    } else if (err == NK_CONFLICT) {
+        replies_add(host->replies, caller, err, memory, NULL);
+    } else if (system_leader_node(host)[0] == '\0' && peers_missing(host->peers) > 0) {
+        /* The request is rejected in any case. Gossip only selects the more specific reason. */
+        nk_text_init(&reason, memory, sizeof memory);
+        if (may_leave(host, node_id, &reason)) {
+            nk_text_add(&reason, "the system shard has no leader, so the removal cannot be "
+                                 "recorded; start the nodes that are down until it has a majority");
+        }
+        replies_add(host->replies, caller, NK_CONFLICT, memory, NULL);
+    } else {
+        replies_not_leader(host->replies, caller, system_leader_node(host));
+    }
+}
+
+void remove_node_serve(struct host *host, struct caller caller, struct nk_bytes message)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, ARENA_BYTES_MAX / 4, ARENA_BYTES_MAX);
+    const Norikv__V1__RemoveNodeRequest *request = (const Norikv__V1__RemoveNodeRequest *)nk_unpack(
+        &norikv__v1__remove_node_request__descriptor, message, &arena);
+    if (request == NULL) {
+        replies_add(host->replies, caller, NK_INVALID, "no node is named", NULL);
+    } else if (membership_registry(host) == NULL && cluster_version_upgrade_in_progress(host)) {
+        remove_without_registry(host, caller, request->node_id);
+    } else {
+        remove_through_registry(host, caller, request->node_id);
+    }
+    nk_arena_deinit(&arena);
+}
+
+bool remove_node_is_complete(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    if (!peer_addresses_is_removed(host, host->identity.store) ||
+        !nk_member_registered(host->member)) {
+        return false;
+    }
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct nk_cluster_shard *shard =
+            nk_cluster_shard(cluster, NK_CONTAINER_OF(at, struct replica, link)->shard_id);
+        if (shard == NULL || shard->leader_node[0] == '\0' ||
+            place_of(shard, host->config->node_id) < shard->replica_count) {
+            return false;
+        }
+    }
+    return true;
+}

@@ -1,0 +1,281 @@
+/* A write in ten files (/README.md): dispatch.c -> this file -> replica.c.
+ *
+ * Until a write is proposed it has no effect, and its deadline or its caller can drop it.
+ * - It may have to wait until the store takes it: write.h.
+ * - Its apply may look at records that are on disk only (precondition, delete, idempotency key).
+ *   An apply runs on the loop, in the order of the log, so it would stop all shards for that time.
+ *   So a read worker brings these blocks into the cache first. */
+
+#include "services/shardhost/api/write.h"
+
+#include "common/base/limits.h"
+#include "common/base/round_trip.h"
+#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/replica/table_read.h"
+
+/* How far writes may be ahead of the rate that the trees allow, so that a group commit gets
+ * several. */
+#define WRITE_AHEAD_US     (20 * NK_US_PER_MS)
+
+/* A write that waits so long, for a quorum or for a disk, shows that others would wait, too. */
+#define COMMIT_US          (5 * NK_US_PER_SEC)
+
+/* COMMIT_US grows by this many round trips, which a large entry needs to open the send window.
+ * The round-trip time of a LAN is not counted. */
+#define COMMIT_ROUND_TRIPS 16
+
+static enum nk_err refusal(const struct request *write, const char **out_message);
+static bool host_takes_write(struct host *host);
+static bool shard_takes_write(struct replica *replica);
+static enum nk_err defer(const struct request *write, const char **out_message);
+static void refuse_deferred(struct host *host);
+static void propose(const struct request *write);
+static enum nk_err fetch_blocks(const struct request *write, struct nk_bytes names,
+                                const char **out_message);
+
+void write_serve(const struct request *write)
+{
+    struct host *host = write->replica->host;
+    const char *message;
+    enum nk_err err = refusal(write, &message);
+    if (err == NK_OK && !host->writes_queue && nk_list_empty(&write->replica->deferred) &&
+        host_takes_write(host) && shard_takes_write(write->replica)) {
+        propose(write);
+        return;
+    }
+    if (err == NK_OK) {
+        err = defer(write, &message);
+    }
+    if (err != NK_OK) {
+        replies_add(host->replies, write->caller, err, message, NULL);
+    }
+}
+
+bool write_resume(struct host *host)
+{
+    refuse_deferred(host);
+    host->trees_take_us = UINT64_MAX;
+    bool any = false;
+    struct nk_list *behind = &host->deferring; /* shards up to this one take nothing now */
+    while (behind->next != &host->deferring && host_takes_write(host)) {
+        struct replica *replica = NK_CONTAINER_OF(behind->next, struct replica, deferring);
+        struct pending *pending = pending_first(&replica->deferred);
+        if (pending != NULL && !shard_takes_write(replica)) {
+            behind = behind->next;
+            continue;
+        }
+        nk_list_remove(&replica->deferring);
+        if (pending != NULL) {
+            nk_list_append(&host->deferring, &replica->deferring); /* the others come first */
+            pending_resume(pending);
+            propose(&pending->request);
+            pending_free(&host->pending, &pending);
+            any = true;
+        }
+    }
+    host->writes_queue = behind->next != &host->deferring;
+    return any;
+}
+
+uint64_t write_next_us(const struct host *host)
+{
+    const struct nk_heap_node *first = nk_heap_peek(&host->pending.deferred);
+    return first != NULL ? nk_min_u64(first->order, host->trees_take_us) : UINT64_MAX;
+}
+
+static enum kv_op op_of(const struct request *write)
+{
+    return write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT      ? KV_OP_PUT
+           : write->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE ? KV_OP_DELETE
+                                                                          : KV_OP_RESTORE;
+}
+
+/* Returns whether the oldest uncommitted proposal of the shard has waited too long. */
+static bool commit_is_overdue(const struct replica *replica)
+{
+    uint64_t now_us = host_now_us(replica->host);
+    uint64_t lan_deadline_us = replica->proposed_at_us + COMMIT_US;
+    if (replica->proposed_at_us == 0 || now_us < lan_deadline_us) {
+        return false;
+    }
+    uint64_t round_trip_us =
+        peers_measure_network(replica->host->peers).round_trip_ms * NK_US_PER_MS;
+    round_trip_us -= nk_min_u64(round_trip_us, NK_LAN_ROUND_TRIP_US);
+    return now_us >= lan_deadline_us + COMMIT_ROUND_TRIPS * round_trip_us;
+}
+
+/* NK_OK; or why a write has no use in waiting. */
+static enum nk_err refusal(const struct request *write, const char **out_message)
+{
+    struct host *host = write->replica->host;
+    if (host->stopping && !write->replica->transferring) { /* the stop waits for the log */
+        *out_message = HOST_STOPPING_TEXT;
+        return NK_UNAVAILABLE;
+    }
+    if (!write->replica->leads) { /* since its blocks were asked for */
+        *out_message = "NOT_LEADER";
+        return NK_NOT_LEADER;
+    }
+    *out_message = replica_closed_for_restore(write->replica);
+    if (*out_message != NULL && op_of(write) != KV_OP_RESTORE) {
+        return NK_RESTORING;
+    }
+    /* The system shard is written like a delete, because a repair may depend on it. */
+    bool is_put = op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
+    enum nk_err err = admission_refusal(write->replica, is_put, out_message);
+    if (err == NK_OK) {
+        err = group_commit_refusal(host->commit, out_message);
+    }
+    if (err == NK_OK && commit_is_overdue(write->replica)) {
+        *out_message = "OVERLOADED: earlier writes of the shard have waited for seconds";
+        err = NK_BUSY;
+    }
+    return err;
+}
+
+/* ---- Whether the store keeps up ---- */
+
+static bool trees_take(struct host *host, uint64_t wait_us, uint64_t now_us)
+{
+    if (wait_us > WRITE_AHEAD_US) {
+        host->trees_take_us = nk_min_u64(host->trees_take_us, now_us + wait_us - WRITE_AHEAD_US);
+    }
+    return wait_us <= WRITE_AHEAD_US;
+}
+
+static bool host_takes_write(struct host *host)
+{
+    uint64_t now_us = host_now_us(host);
+    return !group_commit_full(host->commit) &&
+           trees_take(host, lsm_engine_write_wait_us(host->engine, host->entry_bytes, now_us),
+                      now_us);
+}
+
+static bool shard_takes_write(struct replica *replica)
+{
+    uint64_t now_us = host_now_us(replica->host);
+    return !replica->transferring &&
+           replica->entry_bytes + 2 * NK_REQUEST_BYTES_MAX <= REPLICA_ENTRY_BYTES_MAX &&
+           trees_take(replica->host, lsm_write_wait_us(replica->db, replica->entry_bytes, now_us),
+                      now_us);
+}
+
+/* ---- Deferred writes ---- */
+
+static enum nk_err defer(const struct request *write, const char **out_message)
+{
+    struct replica *replica = write->replica;
+    struct host *host = replica->host;
+    if (host->pending.count >= NK_DEFER_REQUESTS_MAX || host_bytes(host) >= NK_DEFER_BYTES_MAX) {
+        *out_message = "OVERLOADED: too many writes wait";
+        return NK_BUSY;
+    }
+    struct pending *pending = pending_new(&host->pending, write);
+    /* A write that comes back from the disk has had its turn: it is the next. */
+    pending_wait(&host->pending,
+                 write->blocks_fetched ? replica->deferred.next : &replica->deferred, pending);
+    uint64_t now_us = host_now_us(host);
+    pending->defer.order = write->deadline_us - (write->deadline_us - now_us) / 4;
+    nk_heap_push(&host->pending.deferred, &pending->defer);
+    if (!nk_list_linked(&replica->deferring)) {
+        nk_list_append(&host->deferring, &replica->deferring);
+    }
+    return NK_OK;
+}
+
+static void refuse_all_of(struct replica *replica)
+{
+    struct host *host = replica->host;
+    for (struct nk_list *link = replica->deferred.next; link != &replica->deferred;) {
+        struct pending *pending = NK_CONTAINER_OF(link, struct pending, link);
+        link = link->next;
+        const char *message;
+        enum nk_err err = refusal(&pending->request, &message);
+        if (err != NK_OK) {
+            replies_add(host->replies, pending->request.caller, err, message, NULL);
+            pending_free(&host->pending, &pending);
+        }
+    }
+}
+
+/* Answers the deferred writes that have no use in waiting any longer. */
+static void refuse_deferred(struct host *host)
+{
+    const char *message;
+    if (host->stopping || admission_is_short(host) ||
+        group_commit_refusal(host->commit, &message) != NK_OK) {
+        for (struct nk_list *at = host->deferring.next; at != &host->deferring; at = at->next) {
+            refuse_all_of(NK_CONTAINER_OF(at, struct replica, deferring));
+        }
+    }
+    struct nk_heap_node *first;
+    while ((first = nk_heap_peek(&host->pending.deferred)) != NULL &&
+           first->order <= host_now_us(host)) {
+        struct pending *pending = NK_CONTAINER_OF(first, struct pending, defer);
+        replies_add(host->replies, pending->request.caller, NK_BUSY,
+                    "OVERLOADED: the disk does not keep up", NULL);
+        pending_free(&host->pending, &pending);
+    }
+}
+
+/* ---- Proposing ---- */
+
+static void propose(const struct request *write)
+{
+    struct replica *replica = write->replica;
+    struct host *host = replica->host;
+    enum kv_op op = op_of(write);
+    struct kv_stamp stamp = replica_stamp(replica);
+    const char *message = "NOT_LEADER";
+    /* NK_WOULD_BLOCK: the apply looks at the blocks that host->value names. */
+    enum nk_err err = write->blocks_fetched
+                          ? kv_request_check(replica->kv, op, write->bytes)
+                          : kv_prefetch(replica->kv, op, &stamp, write->bytes, &host->value);
+    if (err == NK_OK) {
+        err = replica_propose(write, op, &stamp);
+        NK_ASSERT(err != NK_BUSY); /* shard_takes_write has seen room for it */
+    } else if (err == NK_WOULD_BLOCK) {
+        err = fetch_blocks(write, nk_buf_bytes(&host->value), &message);
+    } else { /* gateways read more leniently than kv */
+        message = "the request is no valid protobuf message of its type, or beyond a limit";
+    }
+    if (err != NK_OK) {
+        replies_add(host->replies, write->caller, err, message, NULL);
+    }
+}
+
+/* ---- Blocks from the disk ---- */
+
+static void fetch_run(struct nk_job *job)
+{
+    struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
+    read->err = kv_reader_fetch(&read->reader, nk_buf_bytes(&read->names));
+}
+
+static void fetch_done(struct nk_job *job)
+{
+    struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
+    struct replica *replica = read->replica;
+    struct host *host = replica->host;
+    if (read->err == NK_BUSY) {
+        disk_note_shortage(&host->disk, "a read");
+    } else if (read->err != NK_OK) { /* answers the write as well */
+        replica_quarantine(replica, read->err, "reading", lsm_last_fault(replica->db));
+    }
+    const struct request *fetched = table_read_request(read);
+    if (fetched != NULL && read->err == NK_BUSY) {
+        replies_add(host->replies, fetched->caller, NK_BUSY, HOST_SHORTAGE_TEXT, NULL);
+    } else if (fetched != NULL && fetched->deadline_us > host_now_us(host)) {
+        struct request write = *fetched;
+        write.blocks_fetched = true;
+        write_serve(&write);
+    }
+    table_read_end(read);
+}
+
+static enum nk_err fetch_blocks(const struct request *write, struct nk_bytes names,
+                                const char **out_message)
+{
+    *out_message = "OVERLOADED: too many reads wait for the disk";
+    return table_read_begin(write, names, fetch_run, fetch_done);
+}

@@ -1,0 +1,360 @@
+#include "services/shardhost/catchup/snapshot_links.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "common/base/send_window.h"
+#include "proto/frame.h"
+#include "services/shardhost/host/host.h"
+
+#define WINDOW_BYTES_MAX     ((size_t)(64 * NK_MIB))
+
+/* A link waits for more room in its window rather than split a file into smaller chunks. */
+#define CHUNK_BYTES_MIN      ((size_t)(8 * NK_KIB))
+
+/* The approximate size of the frame and packet headers of a chunk. */
+#define CHUNK_OVERHEAD_BYTES ((size_t)200)
+
+/* A request times out after TIMEOUT_US_MIN plus TIMEOUT_ROUND_TRIPS times the latest response time.
+ * Each timeout doubles that duration until the next response time is measured. */
+#define TIMEOUT_US_MIN       NK_US_PER_SEC
+#define TIMEOUT_US_INITIAL   (3 * NK_US_PER_SEC)
+#define TIMEOUT_US_MAX       (8 * NK_US_PER_SEC)
+#define TIMEOUT_ROUND_TRIPS  4
+
+/* An established connection is replaced when this many consecutive timeouts bring no response. */
+#define TIMEOUTS_MAX         2
+
+#define SEND_RETRY_US        (50 * NK_US_PER_MS)
+
+/* The rate limit is enforced on average over this time. */
+#define BURST_US             (100 * NK_US_PER_MS)
+
+struct snapshot_link {
+    struct nk_list node;
+    struct snapshot_links *links;
+    uint64_t store;
+    size_t references;
+
+    /* The connection, or 0. It is established once it has brought a response. */
+    nk_peer peer;
+    char address[NK_ADDRESS_BYTES_MAX + 1];
+    uint64_t opened_us;
+    bool established;
+
+    /* No request is sent before this time, because the transport rejected the last one. */
+    uint64_t send_retry_us;
+
+    /* Both lists hold struct chunk_request, oldest first. */
+    struct nk_list queued;
+    struct nk_list sent;
+    size_t queued_count;
+
+    /* `reserved_bytes` is the sum over `sent`. `received_bytes` only grows. */
+    struct nk_send_window window;
+    size_t reserved_bytes;
+    uint64_t received_bytes;
+
+    /* When the oldest request was last answered or timed out. Responses arrive roughly in order, so
+     * the timeouts of the other requests start again at that time, as in RFC 6298, section 5. */
+    uint64_t progress_us;
+    uint64_t timeout_us;
+    unsigned consecutive_timeouts;
+};
+
+struct snapshot_links {
+    struct host *host;
+    struct nk_list list;
+
+    /* The time by which the rate limit allows all bytes that were received so far. */
+    uint64_t paced_until_us;
+};
+
+void snapshot_links_open(struct host *host, struct snapshot_links **out_links)
+{
+    struct snapshot_links *links = nk_alloc_zero(1, sizeof *links);
+    links->host = host;
+    nk_list_init(&links->list);
+    *out_links = links;
+}
+
+void snapshot_links_close(struct snapshot_links **links)
+{
+    NK_ASSERT(*links == NULL || nk_list_empty(&(*links)->list));
+    nk_free(*links);
+    *links = NULL;
+}
+
+/* ---- Requests ---- */
+
+static struct chunk_request *oldest_request(const struct nk_list *list)
+{
+    return nk_list_empty(list) ? NULL : NK_CONTAINER_OF(list->next, struct chunk_request, node);
+}
+
+static void make_idle(struct snapshot_link *link, struct chunk_request *request)
+{
+    if (request->state == CHUNK_REQUEST_IDLE) {
+        return;
+    }
+    if (request->state == CHUNK_REQUEST_QUEUED) {
+        link->queued_count--;
+    } else {
+        link->reserved_bytes -= request->reserved_bytes;
+    }
+    nk_list_remove(&request->node);
+    request->state = CHUNK_REQUEST_IDLE;
+}
+
+void snapshot_link_submit(struct snapshot_link *link, struct chunk_request *request)
+{
+    NK_ASSERT(request->state == CHUNK_REQUEST_IDLE && request->max_bytes > 0);
+    request->state = CHUNK_REQUEST_QUEUED;
+    request->repeated = false;
+    nk_list_append(&link->queued, &request->node);
+    link->queued_count++;
+}
+
+static void repeat_request(struct snapshot_link *link, struct chunk_request *request)
+{
+    make_idle(link, request);
+    snapshot_link_submit(link, request);
+    request->repeated = true;
+}
+
+/* ---- Connections ---- */
+
+struct snapshot_link *snapshot_link_acquire(struct snapshot_links *links, uint64_t store)
+{
+    for (struct nk_list *at = links->list.next; at != &links->list; at = at->next) {
+        struct snapshot_link *link = NK_CONTAINER_OF(at, struct snapshot_link, node);
+        if (link->store == store) {
+            link->references++;
+            return link;
+        }
+    }
+    struct snapshot_link *link = nk_alloc(sizeof *link);
+    *link = (struct snapshot_link){.links = links, .store = store, .references = 1};
+    nk_list_init(&link->queued);
+    nk_list_init(&link->sent);
+    nk_list_append(&links->list, &link->node);
+    return link;
+}
+
+void snapshot_link_release(struct snapshot_link **link_p, struct chunk_request *request)
+{
+    struct snapshot_link *link = *link_p;
+    if (link == NULL) {
+        return;
+    }
+    make_idle(link, request);
+    if (--link->references == 0) {
+        const struct nk_net *net = &link->links->host->env->net;
+        net->ops->close(net->ctx, link->peer);
+        nk_list_remove(&link->node);
+        nk_free(link);
+    }
+    *link_p = NULL;
+}
+
+/* Returns the announced address of a store, or "" if it is unknown. */
+static const char *address_of(const struct host *host, uint64_t store)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->store == store) {
+            return member->bus_address;
+        }
+    }
+    return "";
+}
+
+/* Replaces the connection and forgets what was measured on it. If connecting fails, `peer` stays 0
+ * and the next flush tries again. */
+static void reconnect(struct snapshot_link *link, uint64_t now_us)
+{
+    const struct host *host = link->links->host;
+    const struct nk_net *net = &host->env->net;
+    net->ops->close(net->ctx, link->peer);
+    while (!nk_list_empty(&link->sent)) {
+        repeat_request(link, oldest_request(&link->sent));
+    }
+    link->peer = 0;
+    link->opened_us = now_us;
+    link->established = false;
+    link->timeout_us = TIMEOUT_US_INITIAL;
+    link->consecutive_timeouts = 0;
+    nk_send_window_init(&link->window, WINDOW_BYTES_MAX);
+    (void)snprintf(link->address, sizeof link->address, "%s", address_of(host, link->store));
+    if (link->address[0] != '\0') {
+        (void)nk_net_connect(net, link->address, nk_process_name_of("shardhost", "", link->store),
+                             &link->peer);
+    }
+}
+
+/* Returns whether the connection is missing or presumably dead, or the store has moved. */
+static bool needs_reconnect(const struct snapshot_link *link, uint64_t now_us)
+{
+    if (link->established) {
+        return link->consecutive_timeouts >= TIMEOUTS_MAX;
+    }
+    uint64_t setup_us = NK_BUG_INJECTED(snapshot_setup_cut_short)
+                            ? TIMEOUT_US_MIN
+                            : NK_LINK_SETUP_TIMEOUT_MS * NK_US_PER_MS;
+    const char *address = address_of(link->links->host, link->store);
+    return link->peer == 0 || now_us - link->opened_us >= setup_us ||
+           (address[0] != '\0' && strcmp(address, link->address) != 0);
+}
+
+/* ---- Sending ---- */
+
+static void expire_requests(struct snapshot_link *link, uint64_t now_us)
+{
+    struct chunk_request *request;
+    size_t count = 0;
+    while ((request = oldest_request(&link->sent)) != NULL &&
+           now_us - nk_max_u64(request->sent_us, link->progress_us) >= link->timeout_us) {
+        repeat_request(link, request);
+        count++;
+    }
+    if (count > 0) {
+        nk_counter_add(&link->links->host->metrics.snapshot_chunk_timeouts, count);
+        link->consecutive_timeouts++;
+        link->progress_us = now_us;
+        link->timeout_us = nk_min_u64(2 * link->timeout_us, TIMEOUT_US_MAX);
+    }
+}
+
+/* Returns the size of the chunk to request, or 0 if the window is too full. The queued requests
+ * share the free part of the window equally. */
+static size_t choose_chunk_bytes(const struct snapshot_link *link,
+                                 const struct chunk_request *request)
+{
+    size_t wanted = (size_t)nk_min_u64(request->max_bytes,
+                                       link->links->host->config->raft.snapshot_chunk_bytes);
+    if (NK_BUG_INJECTED(snapshot_window_ignored)) {
+        return wanted;
+    }
+    size_t room = link->window.bytes - nk_min_size(link->reserved_bytes, link->window.bytes);
+    size_t bytes = nk_min_size(wanted, nk_max_size(room / link->queued_count, CHUNK_BYTES_MIN));
+    return bytes <= room ? bytes : 0;
+}
+
+static enum nk_err send_request(struct snapshot_link *link, const struct chunk_request *request,
+                                size_t chunk_bytes)
+{
+    const struct nk_net *net = &link->links->host->env->net;
+    Norikv__Internal__V1__CheckpointRequest message =
+        NORIKV__INTERNAL__V1__CHECKPOINT_REQUEST__INIT;
+    message.store = link->store;
+    message.shard = request->shard;
+    message.checkpoint = request->checkpoint;
+    message.file = (char *)(uintptr_t)request->file;
+    message.offset = request->offset;
+    message.came_damaged = request->came_damaged;
+    message.max_bytes = (uint32_t)chunk_bytes;
+    struct nk_buf frame = {0};
+    nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_REQUEST, &message.base);
+    enum nk_err err = net->ops->send(net->ctx, link->peer, nk_buf_bytes(&frame));
+    nk_buf_deinit(&frame);
+    return err;
+}
+
+static void send_queued_requests(struct snapshot_link *link, uint64_t now_us)
+{
+    struct chunk_request *request;
+    size_t chunk_bytes;
+    while ((request = oldest_request(&link->queued)) != NULL &&
+           (chunk_bytes = choose_chunk_bytes(link, request)) > 0) {
+        if (send_request(link, request, chunk_bytes) != NK_OK) {
+            /* The transport is still connecting, or it has lost the connection. In the second case
+             * the setup timeout starts now. */
+            link->opened_us = link->established ? now_us : link->opened_us;
+            link->established = false;
+            link->send_retry_us = now_us + SEND_RETRY_US;
+            return;
+        }
+        make_idle(link, request);
+        request->state = CHUNK_REQUEST_SENT;
+        request->sent_us = now_us;
+        request->reserved_bytes = chunk_bytes + CHUNK_OVERHEAD_BYTES;
+        request->link_bytes_at_send = link->received_bytes;
+        link->reserved_bytes += request->reserved_bytes;
+        nk_list_append(&link->sent, &request->node);
+    }
+}
+
+void snapshot_links_flush(struct snapshot_links *links)
+{
+    uint64_t now_us = host_now_us(links->host);
+    for (struct nk_list *at = links->list.next; at != &links->list; at = at->next) {
+        struct snapshot_link *link = NK_CONTAINER_OF(at, struct snapshot_link, node);
+        expire_requests(link, now_us);
+        if (link->queued_count == 0 || now_us < link->send_retry_us ||
+            now_us + BURST_US < links->paced_until_us) {
+            continue;
+        }
+        if (needs_reconnect(link, now_us)) {
+            reconnect(link, now_us);
+        }
+        send_queued_requests(link, now_us);
+    }
+}
+
+/* ---- Receiving ---- */
+
+static void charge_rate_limit(struct snapshot_links *links, size_t bytes, uint64_t now_us)
+{
+    uint64_t limit = links->host->config->raft.snapshot_rate_limit_bytes_per_s;
+    if (limit > 0) {
+        links->paced_until_us =
+            nk_max_u64(links->paced_until_us, now_us) + bytes * NK_US_PER_SEC / limit;
+    }
+}
+
+/* The bytes that arrived between a request and its response are those that were in flight. The
+ * sender's disk time counts for the timeout, but not as queueing delay. */
+static void measure_response(struct snapshot_link *link, const struct chunk_request *request,
+                             const Norikv__Internal__V1__CheckpointPiece *chunk, uint64_t now_us)
+{
+    uint64_t response_us = now_us - request->sent_us;
+    link->timeout_us = TIMEOUT_US_MIN + TIMEOUT_ROUND_TRIPS * response_us;
+    link->timeout_us = nk_min_u64(link->timeout_us, TIMEOUT_US_MAX);
+    size_t window_bytes = link->window.bytes;
+    nk_send_window_acknowledge(&link->window,
+                               (size_t)(link->received_bytes - request->link_bytes_at_send),
+                               response_us - nk_min_u64(chunk->read_us, response_us), now_us);
+
+    /* Deferred chunks leave the sender one by one, so they do not show that the path can carry a
+     * whole window. A window that grew on them would arrive in one burst when the deferrals end. */
+    if (chunk->deferred) {
+        link->window.bytes = nk_min_size(link->window.bytes, window_bytes);
+    }
+}
+
+bool snapshot_link_receive(struct snapshot_link *link, struct chunk_request *request,
+                           const Norikv__Internal__V1__CheckpointPiece *chunk)
+{
+    uint64_t now_us = host_now_us(link->links->host);
+    charge_rate_limit(link->links, chunk->data.len, now_us);
+    link->received_bytes += chunk->data.len + CHUNK_OVERHEAD_BYTES;
+    link->established = link->peer != 0;
+    link->consecutive_timeouts = 0;
+    if (request->state == CHUNK_REQUEST_IDLE || chunk->checkpoint != request->checkpoint ||
+        chunk->offset != request->offset || strcmp(chunk->file, request->file) != 0) {
+        return false;
+    }
+    if (request == oldest_request(&link->sent)) {
+        link->progress_us = now_us;
+    }
+
+    /* A response to a repeated request may belong to either attempt (Karn's algorithm). */
+    if (request->state == CHUNK_REQUEST_SENT && !request->repeated) {
+        measure_response(link, request, chunk, now_us);
+    }
+    make_idle(link, request);
+    return true;
+}

@@ -1,0 +1,373 @@
+/* Each decision is durable before the next registration tells it to others:
+ *
+ *     promise   identity                           -> gossip
+ *     found     system-shard, then identity        -> gossip, then the system shard campaigns
+ *     join      removes system-shard, identity     -> gossip
+ *
+ * A founder that dies after the first write has founded nothing, and its next decision may be
+ * another one.  If it joins then, the value of the first write would make it open a second system
+ * shard.  After the second write, its next start opens the system shard. */
+
+#include "services/shardhost/cluster/bootstrap/bootstrap.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/hash.h"
+#include "common/service/version.h"
+#include "services/shardhost/cluster/bootstrap/discovery/discovery.h"
+#include "services/shardhost/store/bootstrap_record.h"
+#include "services/shardhost/cluster/group_plan.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/membership/cluster_version.h"
+
+static const char target[] = "shardhost";
+
+#define TELL_US                (10 * NK_US_PER_SEC)
+
+/* Every shard has a Raft group from bootstrap. With many more groups than this, their simultaneous
+ * elections can delay heartbeats so much that no election completes. */
+#define NEW_CLUSTER_SHARDS_MAX 8192
+
+/* ---- What gossip tells ---- */
+
+struct view {
+    struct discovery_store *stores; /* this one first */
+    size_t count;
+};
+
+/* Its gossip process tells what is at the seeds of the node. */
+static void take_seeds(const struct nk_cluster *cluster, struct discovery_store *store)
+{
+    const struct nk_cluster_member *gossip = nk_cluster_member(cluster, store->node_id, "gossip");
+    store->seeds_known = gossip != NULL;
+    store->seeds_missing = gossip != NULL ? gossip->seeds_missing : "";
+    if (gossip != NULL) {
+        store->seeds = gossip->seed_stores;
+        store->seed_count = gossip->seed_count;
+    }
+}
+
+static uint64_t hash_settings(const struct nk_cluster_settings *settings)
+{
+    return nk_xxh64(nk_bytes_of(settings, sizeof *settings), 0);
+}
+
+static void view_open(const struct host *host, struct view *out_view)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    size_t count = nk_cluster_member_count(cluster);
+    struct view view = {.stores = nk_alloc_zero(count + 1, sizeof *view.stores), .count = 1};
+    view.stores[0] = (struct discovery_store){
+        .id = host->identity.store,
+        .node_id = host->config->node_id,
+        .alive = true,
+        .total_shards = host->total_shards,
+        .settings_hash = hash_settings(&nk_member_self(host->member)->settings),
+        .promised_to = host->identity.promised_to,
+    };
+    memcpy(view.stores[0].cluster_id, host->identity.cluster_id, sizeof host->identity.cluster_id);
+    for (size_t i = 0; i < count; i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->store != 0 && member->store != host->identity.store) {
+            struct discovery_store *store = &view.stores[view.count++];
+            *store = (struct discovery_store){
+                .id = member->store,
+                .node_id = member->node_id,
+                .alive = member->state != NK_MEMBER_FAILED,
+                .total_shards = member->total_shards,
+                .settings_hash = hash_settings(&member->settings),
+                .promised_to = member->promised_to,
+            };
+            memcpy(store->cluster_id, member->cluster_id, sizeof store->cluster_id);
+        }
+    }
+    for (size_t i = 0; i < view.count; i++) {
+        take_seeds(cluster, &view.stores[i]);
+    }
+    *out_view = view;
+}
+
+/* ---- Decisions ---- */
+
+static void register_again(struct host *host)
+{
+    struct nk_cluster_member self = *nk_member_self(host->member);
+    memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
+    self.promised_to = host->identity.promised_to;
+    nk_member_change(host->member, &self);
+}
+
+static enum nk_err promise(struct host *host, const struct discovery_store *store,
+                           struct nk_text *reason)
+{
+    host->identity.promised_to = store->id;
+    enum nk_err err = identity_write(host->context, &host->identity, reason);
+    if (err == NK_OK) {
+        nk_log_info(&host->env->log, target,
+                    "no cluster yet: this store joins the one that another node founds",
+                    NK_LOG_TEXT("founder", store->node_id));
+    }
+    return err;
+}
+
+enum nk_err bootstrap_new_cluster(const struct nk_service_context *context,
+                                  struct identity *identity, const uint64_t *stores,
+                                  size_t store_count, struct nk_prng *prng, struct nk_text *reason)
+{
+    NK_ASSERT(store_count > 0 && stores[0] == identity->store);
+    uint32_t system = context->config->cluster.total_shards;
+    struct placement_plan plan =
+        placement_begin(system, PLACEMENT_SYSTEM_REPLICAS, stores[0], stores, store_count);
+    struct bootstrap_record record = {.first = group_plan_initial(&plan, 1)};
+    enum nk_err err = bootstrap_record_write(&context->env->meta, &record);
+    if (err != NK_OK) {
+        nk_text_add(reason,
+                    "the replicas of the system shard (meta/shardhost) cannot be written: ");
+        nk_text_add(reason, nk_err_name(err));
+        return err;
+    }
+    identity_create_cluster(identity, prng);
+    return identity_write(context, identity, reason);
+}
+
+static void log_cluster(const struct host *host, const char *message, const char *node)
+{
+    char id[40];
+    struct nk_text text;
+    nk_text_init(&text, id, sizeof id);
+    discovery_add_cluster(host->identity.cluster_id, &text);
+    /* Where data was expected, this line tells that its disk is not mounted. */
+    nk_log_info(&host->env->log, target, message, NK_LOG_TEXT("cluster", id),
+                NK_LOG_TEXT("found_through", node),
+                NK_LOG_TEXT("data_dir", host->config->data_dir));
+}
+
+static enum nk_err found(struct host *host, const struct view *view, struct nk_text *reason)
+{
+    if (host->total_shards > NEW_CLUSTER_SHARDS_MAX) {
+        nk_text_add(reason, "cluster.total_shards: a new cluster can have at most ");
+        nk_text_add_u64(reason, NEW_CLUSTER_SHARDS_MAX);
+        nk_text_add(reason, " shards");
+        return NK_INVALID;
+    }
+    uint64_t followers[NK_MEMBERS_MAX];
+    size_t count =
+        discovery_followers(view->stores, view->count, followers, NK_COUNT_OF(followers));
+    enum nk_err err = bootstrap_new_cluster(host->context, &host->identity, followers, count,
+                                            &host->prng, reason);
+    if (err == NK_OK) {
+        log_cluster(host, "founded a new cluster: data_dir was empty", "");
+        err = bootstrap_open_system_shard(host, reason);
+    }
+    return err;
+}
+
+static enum nk_err join(struct host *host, const struct discovery_store *store,
+                        struct nk_text *reason)
+{
+    if (cluster_version_current(host) > cluster_version_of_build()) {
+        nk_text_add(reason, "the cluster runs version ");
+        nk_version_add(reason, cluster_version_current(host));
+        nk_text_add(reason, ", this program is older: " NK_BUILD_VERSION);
+        return NK_FORMAT_TOO_NEW;
+    }
+    uint32_t theirs =
+        nk_cluster_member(nk_member_cluster(host->member), store->node_id, target)->total_shards;
+    if (theirs != host->total_shards) {
+        nk_text_add(reason, "cluster.total_shards: the cluster has ");
+        nk_text_add_u64(reason, theirs);
+        nk_text_add(reason, " shards, the configuration says ");
+        nk_text_add_u64(reason, host->total_shards);
+        return NK_INVALID;
+    }
+    enum nk_err err = bootstrap_record_remove(&host->env->meta);
+    if (err != NK_OK) {
+        nk_text_add(reason, "a founding that was given up (meta/shardhost) cannot be removed: ");
+        nk_text_add(reason, nk_err_name(err));
+        return err;
+    }
+    memcpy(host->identity.cluster_id, store->cluster_id, sizeof host->identity.cluster_id);
+    err = identity_write(host->context, &host->identity, reason);
+    if (err == NK_OK) {
+        /* A founder has missed nothing; store_reset_open marks a store that replaces a lost one. */
+        bool is_late = host->identity.promised_to == 0 || host->bootstrap.joined_us != 0;
+        host->bootstrap.joined_us = is_late ? host_now_us(host) : 0;
+        log_cluster(host, "joined a cluster: data_dir was empty", store->node_id);
+    }
+    return err;
+}
+
+enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reason)
+{
+    struct bootstrap_record record;
+    enum nk_err err = bootstrap_record_read(&host->env->meta, &record);
+    if (err == NK_NOT_FOUND) {
+        return NK_OK;
+    }
+    uint32_t system = host->total_shards;
+    if (err == NK_OK && host->by_id[system] == NULL && identity_has_cluster(&host->identity)) {
+        struct replica *replica;
+        raft_id own = record.first.members[0].id;
+        err = own > host->replica_ids.highest[system]
+                  ? lifecycle_create_replica(host, system, own, &record.first, &replica)
+                  : NK_CORRUPT;
+        if (err == NK_OK) {
+            replica_campaign(replica);
+        }
+    }
+    if (err != NK_OK) {
+        nk_text_add(reason, "the system shard cannot be opened: ");
+        nk_text_add(reason, nk_err_name(err));
+    }
+    return err;
+}
+
+/* ---- The tick ---- */
+
+/* Returns true if the gossip process of this shardhost has already joined a cluster. An empty store
+ * must not bootstrap another cluster then, because gossip would reject the store permanently, and
+ * the disk may only be unmounted. */
+static bool gossip_has_cluster(const struct host *host)
+{
+    const struct nk_cluster_member *gossip =
+        nk_cluster_publishing_member(nk_member_cluster(host->member));
+    return gossip != NULL && nk_cluster_member_has_joined(gossip);
+}
+
+/* Returns whether any live gossip process is still fetching the stores of an existing cluster.
+ * Other nodes count too, because the cluster may not have contacted this node yet. */
+static bool gossip_is_fetching_cluster(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->fetching_cluster && member->state != NK_MEMBER_FAILED) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Until nothing is left to do now. */
+static void decide(struct host *host, const struct view *view,
+                   const struct discovery_options *options, struct nk_text *reason)
+{
+    struct bootstrap *bootstrap = &host->bootstrap;
+    struct discovery_decision decision =
+        discovery_decide(options, view->stores, view->count, host_now_us(host));
+    bootstrap->due_us = decision.until_us;
+    switch (decision.action) {
+    case DISCOVERY_WAIT:
+        return;
+    case DISCOVERY_PROMISE:
+        bootstrap->fault = promise(host, decision.store, reason);
+        break;
+    case DISCOVERY_BOOTSTRAP:
+        if (gossip_has_cluster(host)) {
+            return;
+        }
+        bootstrap->fault = found(host, view, reason);
+        break;
+    case DISCOVERY_JOIN:
+        bootstrap->fault = join(host, decision.store, reason);
+        break;
+    }
+    if (bootstrap->fault == NK_OK) { /* else it is not durable */
+        register_again(host);
+    }
+}
+
+/* Explains that a store which is waiting for the same bootstrap has other cluster-wide settings.
+ * Returns false if there is no such store. */
+static bool explain_settings(const struct host *host, struct nk_text *out)
+{
+    static const uint8_t no_cluster[sizeof host->identity.cluster_id];
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        struct nk_setting_difference difference;
+        size_t position = 0;
+        if (member->settings.total_shards != 0 && member->state != NK_MEMBER_FAILED &&
+            memcmp(member->cluster_id, no_cluster, sizeof no_cluster) == 0 &&
+            nk_cluster_settings_next_difference(&nk_member_self(host->member)->settings,
+                                                &member->settings, &position, &difference)) {
+            nk_text_add(out, difference.name);
+            nk_text_add(out, " differs: ");
+            nk_text_add_u64(out, difference.ours);
+            nk_text_add(out, " here, ");
+            nk_text_add_u64(out, difference.theirs);
+            nk_text_add(out, " on ");
+            nk_text_add(out, member->node_id);
+            return true;
+        }
+    }
+    return false;
+}
+
+/* To /readyz; and to the log once, if it takes long. */
+static void explain(struct host *host, const struct view *view,
+                    const struct discovery_options *options)
+{
+    struct bootstrap *bootstrap = &host->bootstrap;
+    char memory[512];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    if (!identity_has_cluster(&host->identity)) {
+        if (!explain_settings(host, &text)) {
+            discovery_explain(options, view->stores, view->count, &text);
+        }
+        if (gossip_has_cluster(host) &&
+            discovery_decide(options, view->stores, view->count, host_now_us(host)).action ==
+                DISCOVERY_BOOTSTRAP) {
+            nk_text_init(&text, memory, sizeof memory);
+            nk_text_add(&text, "this store is empty, but its gossip process belongs to an existing "
+                               "cluster; restore the disk or start another node of that cluster. "
+                               "To create a new cluster, stop all processes and empty their data "
+                               "directories");
+        }
+        uint64_t tell_us = bootstrap->listening_since_us + TELL_US;
+        if (!bootstrap->told && host_now_us(host) >= tell_us) {
+            bootstrap->told = true;
+            nk_log_warn(&host->env->log, target, "no cluster yet", NK_LOG_TEXT("reason", memory));
+        } else if (!bootstrap->told) {
+            bootstrap->due_us = nk_min_u64(bootstrap->due_us, tell_us);
+        }
+        nk_text_add(&text, "\n");
+    }
+    nk_health_explain(host->context->health, memory);
+}
+
+uint64_t bootstrap_tick(struct host *host)
+{
+    struct bootstrap *bootstrap = &host->bootstrap;
+    uint64_t generation = nk_member_generation(host->member);
+    if (identity_has_cluster(&host->identity) || bootstrap->fault != NK_OK ||
+        nk_cluster_publisher(nk_member_cluster(host->member)) == 0) {
+        return UINT64_MAX;
+    }
+    if (generation == bootstrap->generation && host_now_us(host) < bootstrap->due_us) {
+        return bootstrap->due_us;
+    }
+    if (bootstrap->listening_since_us == 0) {
+        bootstrap->listening_since_us = host_now_us(host);
+    }
+    bootstrap->generation = generation;
+    bootstrap->due_us = UINT64_MAX;
+    struct view view;
+    view_open(host, &view);
+    const struct discovery_options options = {
+        .has_seeds = host->config->cluster.seed_nodes.count > 0,
+        .bootstrap_expect = host->config->cluster.bootstrap_expect,
+        .listening_since_us = bootstrap->listening_since_us,
+        .first_contact_us = nk_service_first_contact_us(host->context),
+        .fetching_cluster = gossip_is_fetching_cluster(host),
+    };
+    struct nk_text reason;
+    nk_text_init(&reason, bootstrap->reason, sizeof bootstrap->reason);
+    decide(host, &view, &options, &reason);
+    explain(host, &view, &options);
+    nk_free(view.stores);
+    return bootstrap->due_us;
+}

@@ -1,0 +1,365 @@
+/* A store promises to join the cluster of a lower store (by node_id), and does so once.  So
+ * promises form trees, each with its lowest store at the root.  A root founds a cluster when its
+ * tree contains the stores at all seeds of all stores in it.
+ *
+ * Among stores whose seeds lead to each other there is only one founder.  Two founders would have
+ * two trees without a common store, since each store is in one tree.  No seed leads out of the tree
+ * of a founder, so no seed leads from one tree to the other. */
+
+#include "services/shardhost/cluster/bootstrap/discovery/discovery.h"
+
+#include <string.h>
+
+static const uint8_t no_cluster[16];
+
+static bool is_new(const struct discovery_store *store)
+{
+    return memcmp(store->cluster_id, no_cluster, sizeof no_cluster) == 0;
+}
+
+static const struct discovery_store *find(const struct discovery_store *stores, size_t count,
+                                          uint64_t id)
+{
+    for (size_t i = 0; i < count; i++) {
+        if (stores[i].id == id) {
+            return &stores[i];
+        }
+    }
+    return NULL;
+}
+
+/* The order of all stores.  A store never changes its node_id. */
+static bool is_lower(const struct discovery_store *a, const struct discovery_store *b)
+{
+    int order = nk_bytes_compare(nk_bytes_of_string(a->node_id), nk_bytes_of_string(b->node_id));
+    return order != 0 ? order < 0 : a->id < b->id;
+}
+
+/* A store with another number of shards than its founder could not join, and would be a voter of
+ * the system shard that never comes.  The other cluster-wide settings must match as well, because
+ * otherwise the choice of the founder would decide which values the cluster gets. */
+static bool may_promise(const struct discovery_store *store, const struct discovery_store *to)
+{
+    return is_lower(to, store) && to->total_shards == store->total_shards &&
+           to->settings_hash == store->settings_hash;
+}
+
+/* ---- Trees ---- */
+
+/* The root of the tree that `id` is in.  Promises come from the network.  Only one to a lower store
+ * counts, so there is no loop without an end. */
+static uint64_t root_of(const struct discovery_store *stores, size_t count, uint64_t id)
+{
+    const struct discovery_store *store = find(stores, count, id);
+    while (store != NULL && store->promised_to != 0) {
+        const struct discovery_store *promised = find(stores, count, store->promised_to);
+        if (promised != NULL && !may_promise(store, promised)) {
+            break;
+        }
+        id = store->promised_to;
+        store = promised;
+    }
+    return id;
+}
+
+static size_t tree_size(const struct discovery_store *stores, size_t count, uint64_t root)
+{
+    size_t size = 0;
+    for (size_t i = 0; i < count; i++) {
+        size += root_of(stores, count, stores[i].id) == root;
+    }
+    return size;
+}
+
+/* A store in the tree one of whose seeds is not; NULL: there is none. */
+static const struct discovery_store *find_incomplete(const struct discovery_store *stores,
+                                                     size_t count, uint64_t root)
+{
+    for (size_t i = 0; i < count; i++) {
+        const struct discovery_store *store = &stores[i];
+        if (root_of(stores, count, store->id) != root) {
+            continue;
+        }
+        if (!store->seeds_known || store->seeds_missing[0] != '\0') {
+            return store;
+        }
+        for (size_t j = 0; j < store->seed_count; j++) {
+            if (root_of(stores, count, store->seeds[j]) != root) {
+                return store;
+            }
+        }
+    }
+    return NULL;
+}
+
+size_t discovery_followers(const struct discovery_store *stores, size_t count, uint64_t *out_stores,
+                           size_t capacity)
+{
+    size_t written = 0;
+    for (size_t i = 0; i < count && written < capacity; i++) {
+        if (root_of(stores, count, stores[i].id) == stores[0].id) {
+            out_stores[written++] = stores[i].id;
+        }
+    }
+    return written;
+}
+
+/* ---- The decision ---- */
+
+/* A live store of a cluster; NULL: there is none.  `*out_other` is one of another cluster. */
+static const struct discovery_store *find_cluster(const struct discovery_store *stores,
+                                                  size_t count,
+                                                  const struct discovery_store **out_other)
+{
+    const struct discovery_store *first = NULL;
+    *out_other = NULL;
+    for (size_t i = 1; i < count; i++) {
+        if (!stores[i].alive || is_new(&stores[i])) {
+            continue;
+        }
+        if (first == NULL) {
+            first = &stores[i];
+        } else if (memcmp(stores[i].cluster_id, first->cluster_id, sizeof no_cluster) != 0) {
+            *out_other = &stores[i];
+        }
+    }
+    return first;
+}
+
+/* Returns a live store of the cluster at the seeds of stores[0], or NULL if the seeds lead to no
+ * cluster or to several. */
+static const struct discovery_store *find_cluster_at_seeds(const struct discovery_store *stores,
+                                                           size_t count)
+{
+    const struct discovery_store *found = NULL;
+    for (size_t i = 0; i < stores[0].seed_count; i++) {
+        const struct discovery_store *store = find(stores, count, stores[0].seeds[i]);
+        if (store == NULL || !store->alive || is_new(store)) {
+            continue;
+        }
+        if (found != NULL && memcmp(store->cluster_id, found->cluster_id, sizeof no_cluster) != 0) {
+            return NULL;
+        }
+        found = found != NULL ? found : store;
+    }
+    return found;
+}
+
+/* A store of a cluster that does not live now; NULL: there is none. */
+static const struct discovery_store *find_silent_cluster(const struct discovery_store *stores,
+                                                         size_t count)
+{
+    for (size_t i = 1; i < count; i++) {
+        if (!stores[i].alive && !is_new(&stores[i])) {
+            return &stores[i];
+        }
+    }
+    return NULL;
+}
+
+/* It needs no other store, and promises nothing to one that happens to be there. */
+static bool is_single(const struct discovery_options *options)
+{
+    return !options->has_seeds && options->bootstrap_expect == 0;
+}
+
+/* The lowest live store below stores[0]; NULL: there is none. */
+static const struct discovery_store *find_lower(const struct discovery_store *stores, size_t count)
+{
+    const struct discovery_store *lowest = &stores[0];
+    for (size_t i = 1; i < count; i++) {
+        if (stores[i].alive && is_lower(&stores[i], lowest)) {
+            lowest = &stores[i];
+        }
+    }
+    return lowest != &stores[0] ? lowest : NULL;
+}
+
+static bool is_complete(const struct discovery_options *options,
+                        const struct discovery_store *stores, size_t count)
+{
+    size_t size = tree_size(stores, count, stores[0].id);
+    if (options->bootstrap_expect > 0) {
+        return size >= options->bootstrap_expect;
+    }
+    return is_single(options) || (size > 1 && find_incomplete(stores, count, stores[0].id) == NULL);
+}
+
+struct discovery_decision discovery_decide(const struct discovery_options *options,
+                                           const struct discovery_store *stores, size_t count,
+                                           uint64_t now_us)
+{
+    struct discovery_decision decision = {DISCOVERY_WAIT, NULL, UINT64_MAX};
+    const struct discovery_store *other;
+    const struct discovery_store *member = find_cluster(stores, count, &other);
+    const struct discovery_store *at_seeds = find_cluster_at_seeds(stores, count);
+    if (at_seeds != NULL) {
+        return (struct discovery_decision){DISCOVERY_JOIN, at_seeds, UINT64_MAX};
+    }
+    if (options->fetching_cluster) {
+        return decision;
+    }
+    uint64_t listening_us = options->listening_since_us + options->first_contact_us;
+    if (member != NULL) {
+        /* Another cluster may remember this node's address and be faster than the seeds. */
+        uint64_t seeds_heard_us = listening_us + DISCOVERY_LISTEN_US;
+        if (options->has_seeds && now_us < seeds_heard_us) {
+            decision.until_us = seeds_heard_us;
+        } else if (other == NULL) {
+            decision.action = DISCOVERY_JOIN;
+            decision.store = member;
+        }
+        return decision;
+    }
+    if (stores[0].promised_to != 0 || find_silent_cluster(stores, count) != NULL) {
+        return decision;
+    }
+    if (is_complete(options, stores, count)) {
+        bool alone = tree_size(stores, count, stores[0].id) == 1;
+        uint64_t heard_us =
+            listening_us + (alone ? DISCOVERY_LISTEN_US : DISCOVERY_GROUP_LISTEN_US);
+        if (now_us >= heard_us) {
+            decision.action = DISCOVERY_BOOTSTRAP;
+            return decision;
+        }
+        decision.until_us = heard_us;
+    }
+    const struct discovery_store *lower = find_lower(stores, count);
+    if (!is_single(options) && lower != NULL && may_promise(&stores[0], lower)) {
+        decision.action = DISCOVERY_PROMISE;
+        decision.store = lower;
+    }
+    return decision;
+}
+
+/* ---- For people ---- */
+
+static void add_store(const struct discovery_store *store, uint64_t id, struct nk_text *out)
+{
+    nk_text_add(out, "store ");
+    nk_text_add_hex(out, id, 16);
+    if (store != NULL) {
+        nk_text_add(out, " of ");
+        nk_text_add(out, store->node_id);
+    }
+}
+
+static void add_cluster(const struct discovery_store *member, struct nk_text *out)
+{
+    nk_text_add(out, member->node_id);
+    nk_text_add(out, " belongs to cluster ");
+    discovery_add_cluster(member->cluster_id, out);
+}
+
+void discovery_add_cluster(const uint8_t cluster_id[16], struct nk_text *out)
+{
+    for (size_t i = 0; i < 16; i++) {
+        nk_text_add_hex(out, cluster_id[i], 2);
+    }
+}
+
+static void explain_seeds(const struct discovery_store *stores, size_t count, uint64_t root,
+                          struct nk_text *out)
+{
+    const struct discovery_store *store = find_incomplete(stores, count, root);
+    if (store == NULL) {
+        nk_text_add(out, tree_size(stores, count, root) > 1
+                             ? "nothing, the cluster is being founded"
+                             : "another store: the seeds name only this node");
+        return;
+    }
+    if (!store->seeds_known) {
+        nk_text_add(out, "the gossip process of ");
+        nk_text_add(out, store->node_id);
+        return;
+    }
+    const char *separator = "";
+    if (store->seeds_missing[0] != '\0') {
+        nk_text_add(out, store->seeds_missing);
+        separator = ", ";
+    }
+    for (size_t i = 0; i < store->seed_count; i++) {
+        if (root_of(stores, count, store->seeds[i]) != root) {
+            nk_text_add(out, separator);
+            add_store(find(stores, count, store->seeds[i]), store->seeds[i], out);
+            separator = ", ";
+        }
+    }
+}
+
+/* False: all live stores have the same number of shards. */
+static bool explain_shards(const struct discovery_store *stores, size_t count, struct nk_text *out)
+{
+    for (size_t i = 1; i < count; i++) {
+        if (stores[i].alive && stores[i].total_shards != stores[0].total_shards) {
+            nk_text_add(out, "cluster.total_shards differs: ");
+            nk_text_add_u64(out, stores[0].total_shards);
+            nk_text_add(out, " here, ");
+            nk_text_add_u64(out, stores[i].total_shards);
+            nk_text_add(out, " on ");
+            nk_text_add(out, stores[i].node_id);
+            return true;
+        }
+    }
+    return false;
+}
+
+/* The stores that wait together. */
+static void explain_tree(const struct discovery_store *stores, size_t count, uint64_t root,
+                         struct nk_text *out)
+{
+    const char *separator = "here: ";
+    for (size_t i = 0; i < count; i++) {
+        if (root_of(stores, count, stores[i].id) == root) {
+            nk_text_add(out, separator);
+            nk_text_add(out, stores[i].node_id);
+            separator = ", ";
+        }
+    }
+}
+
+void discovery_explain(const struct discovery_options *options,
+                       const struct discovery_store *stores, size_t count, struct nk_text *out)
+{
+    const struct discovery_store *other;
+    const struct discovery_store *member = find_cluster(stores, count, &other);
+    if (other != NULL) {
+        nk_text_add(out, "two clusters are here, and this store cannot choose: ");
+        add_cluster(member, out);
+        nk_text_add(out, ", ");
+        add_cluster(other, out);
+        return;
+    }
+    if (options->fetching_cluster) {
+        nk_text_add(out, "found an existing cluster and waiting for its list of nodes; if this "
+                         "persists, check that the TCP ports between the nodes are reachable");
+        return;
+    }
+    member = find_silent_cluster(stores, count);
+    if (member != NULL) {
+        nk_text_add(out, "waiting for a cluster whose processes do not answer: ");
+        add_cluster(member, out);
+        return;
+    }
+    if (explain_shards(stores, count, out)) {
+        return;
+    }
+    uint64_t root = root_of(stores, count, stores[0].id);
+    const struct discovery_store *founder = find(stores, count, root);
+    explain_tree(stores, count, root, out);
+    nk_text_add(out, "; missing: ");
+    if (founder == NULL || !founder->alive) {
+        add_store(founder, root, out);
+        nk_text_add(out, ", which is to found the cluster; if it never comes back, start the"
+                         " others with empty data directories");
+    } else if (is_single(options) ||
+               (options->bootstrap_expect > 0 &&
+                tree_size(stores, count, root) >= options->bootstrap_expect)) {
+        nk_text_add(out, "nothing: listening for a cluster");
+    } else if (options->bootstrap_expect > 0) {
+        nk_text_add_u64(out, options->bootstrap_expect - tree_size(stores, count, root));
+        nk_text_add(out, " of the stores that cluster.bootstrap_expect says");
+    } else {
+        explain_seeds(stores, count, root, out);
+    }
+}

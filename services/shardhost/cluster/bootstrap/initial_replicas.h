@@ -1,0 +1,29 @@
+#pragma once
+
+/* Creates this store's replicas from the first configurations in the cluster registry, so that all
+ * Raft groups form at bootstrap, without waiting for a client.
+ *
+ * A replica is created only if this store has never had it (replica_ids.h). This is safe even if
+ * the group has changed its members since: a group can commit only after a majority of its first
+ * configuration has durably created replicas, so the members that create theirs late are a
+ * minority. They are deleted once a leader reports that they are no longer members.
+ *
+ * All functions must be called on the event loop thread. */
+
+#include <stdint.h>
+
+struct host;
+
+/* The zero value is the initial state. Only initial_replicas.c accesses the fields. */
+struct initial_replicas {
+    /* The next shard to examine. Each shard is examined once per process. */
+    uint32_t next_shard;
+};
+
+/* Creates the next batch of missing replicas. Returns the monotonic time in microseconds at which
+ * it must be called again. */
+uint64_t initial_replicas_tick(struct host *host);
+
+/* Creates this store's replica of one shard ahead of its batch, if the replica does not exist and
+ * the first configuration calls for it. */
+void initial_replicas_create(struct host *host, uint32_t shard);

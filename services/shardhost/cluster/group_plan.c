@@ -1,0 +1,66 @@
+#include "services/shardhost/cluster/group_plan.h"
+
+#include "common/base/units.h"
+
+#define CAUGHT_UP_WITHIN ((raft_index)100) /* entries */
+
+static struct raft_member member_of(raft_id id, const struct placement_replica *replica)
+{
+    enum raft_membership membership = replica->voter ? RAFT_VOTER : RAFT_LEARNER;
+    return (struct raft_member){id, replica->store, membership, membership};
+}
+
+struct raft_configuration group_plan_initial(const struct placement_plan *plan, raft_id id)
+{
+    struct raft_configuration configuration = {.count = plan->count};
+    for (size_t i = 0; i < plan->count; i++) {
+        configuration.members[i] = member_of(id + i, &plan->replicas[i]);
+    }
+    return configuration;
+}
+
+bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_now)
+{
+    const struct raft_configuration *members = raft_current_configuration(raft);
+    struct raft_status status;
+    raft_get_status(raft, 0, &status);
+    *out_now = (struct placement_plan){.count = members->count};
+    if (members->count > PLACEMENT_REPLICAS_MAX) {
+        return false;
+    }
+    for (size_t i = 0; i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        raft_index match = raft_match(raft, member->id); /* 0: it has not answered yet */
+        if (member->before != member->after) {
+            return false;
+        }
+        out_now->replicas[i] = (struct placement_replica){
+            .store = member->store,
+            .voter = member->after == RAFT_VOTER,
+            .caught_up = match != 0 && match + CAUGHT_UP_WITHIN >= status.last,
+        };
+    }
+    return true;
+}
+
+static const struct raft_member *find_member(const struct raft_configuration *configuration,
+                                             uint64_t store)
+{
+    for (size_t i = 0; i < configuration->count; i++) {
+        if (configuration->members[i].store == store) {
+            return &configuration->members[i];
+        }
+    }
+    return NULL;
+}
+
+struct raft_configuration group_plan_next(const struct placement_plan *plan,
+                                          const struct raft_configuration *now, raft_id id)
+{
+    struct raft_configuration next = {.count = plan->count};
+    for (size_t i = 0; i < plan->count; i++) {
+        const struct raft_member *member = find_member(now, plan->replicas[i].store);
+        next.members[i] = member_of(member != NULL ? member->id : id, &plan->replicas[i]);
+    }
+    return next;
+}

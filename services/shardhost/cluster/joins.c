@@ -1,0 +1,204 @@
+#include "services/shardhost/cluster/joins.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/membership/cluster_version.h"
+
+/* A request is repeated quickly at first, because links to the peers are still being set up. */
+#define INTERVAL_MIN_US (25 * NK_US_PER_MS)
+#define INTERVAL_MAX_US (500 * NK_US_PER_MS)
+#define EXPIRY_US       (4 * INTERVAL_MAX_US)
+#define WARN_AFTER_US   (10 * NK_US_PER_SEC)
+
+struct joins {
+    struct join_request *requests;
+    size_t count;
+    size_t capacity;
+
+    /* The schedule of this store's own request. `interval_us` is 0 while it needs none. */
+    uint64_t interval_us;
+    uint64_t send_due_us;
+    uint64_t warn_due_us;
+};
+
+void joins_open(struct host *host)
+{
+    host->joins = nk_alloc_zero(1, sizeof *host->joins);
+}
+
+static void discard_request(struct joins *joins, size_t position)
+{
+    nk_free(joins->requests[position].known_stores);
+    joins->requests[position] = joins->requests[--joins->count];
+}
+
+void joins_close(struct host *host)
+{
+    struct joins *joins = host->joins;
+    if (joins == NULL) {
+        return;
+    }
+    while (joins->count > 0) {
+        discard_request(joins, 0);
+    }
+    nk_free(joins->requests);
+    nk_free(joins);
+    host->joins = NULL;
+}
+
+const struct join_request *joins_pending(const struct host *host, size_t *out_count)
+{
+    *out_count = host->joins->count;
+    return host->joins->requests;
+}
+
+/* ---- Receiving ---- */
+
+static bool known_stores_are_valid(const Norikv__Internal__V1__JoinRequest *message)
+{
+    for (size_t i = 0; i < message->n_known_stores; i++) {
+        const Norikv__Internal__V1__StoreRecord *known = message->known_stores[i];
+        if (known->store == 0 ||
+            (known->node_id[0] != '\0' && !nk_cluster_node_id_valid(known->node_id))) {
+            return false;
+        }
+    }
+    return message->n_known_stores <= NK_STORES_MAX;
+}
+
+bool joins_receive(struct host *host, uint64_t store,
+                   const Norikv__Internal__V1__JoinRequest *message)
+{
+    struct joins *joins = host->joins;
+    struct join_request request = {.store = store, .received_us = host_now_us(host)};
+    if (!nk_cluster_node_id_valid(message->node_id) || !known_stores_are_valid(message) ||
+        !nk_cluster_settings_read(message->settings, &request.settings)) {
+        return false;
+    }
+    (void)snprintf(request.node_id, sizeof request.node_id, "%s", message->node_id);
+    request.known_store_count = message->n_known_stores;
+    request.known_stores = nk_alloc_zero(message->n_known_stores, sizeof *request.known_stores);
+    for (size_t i = 0; i < message->n_known_stores; i++) {
+        const Norikv__Internal__V1__StoreRecord *known = message->known_stores[i];
+        struct nk_store_record *record = &request.known_stores[i];
+        record->store = known->store;
+        record->state = known->state == NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_REMOVED
+                            ? NK_STORE_REMOVED
+                            : NK_STORE_ACTIVE;
+        (void)snprintf(record->node_id, sizeof record->node_id, "%s", known->node_id);
+    }
+    for (size_t i = 0; i < joins->count; i++) {
+        if (joins->requests[i].store == store) {
+            discard_request(joins, i);
+            break;
+        }
+    }
+    joins->requests = nk_grow(joins->requests, joins->count, &joins->capacity, sizeof request);
+    joins->requests[joins->count++] = request;
+    return true;
+}
+
+/* ---- Sending ---- */
+
+/* Lists the stores in the peer list and in the configurations of the local replicas. */
+static size_t list_known_stores(const struct host *host, uint64_t stores[NK_STORES_MAX])
+{
+    size_t count = peer_addresses_all_stores(host, stores, NK_STORES_MAX);
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        const struct raft_configuration *members =
+            replica_takes_part(replica) ? raft_current_configuration(replica->raft) : NULL;
+        for (size_t i = 0; members != NULL && i < members->count; i++) {
+            size_t position = 0;
+            while (position < count && stores[position] != members->members[i].store) {
+                position++;
+            }
+            if (position == count && count < NK_STORES_MAX) {
+                stores[count++] = members->members[i].store;
+            }
+        }
+    }
+    return count;
+}
+
+static void send_request(struct host *host)
+{
+    uint64_t stores[NK_STORES_MAX];
+    size_t count = membership_registry(host) == NULL ? list_known_stores(host, stores) : 0;
+    Norikv__Internal__V1__StoreRecord *records = nk_alloc_zero(count, sizeof *records);
+    Norikv__Internal__V1__StoreRecord **list = nk_alloc_zero(count, sizeof *list);
+    for (size_t i = 0; i < count; i++) {
+        norikv__internal__v1__store_record__init(&records[i]);
+        records[i].store = stores[i];
+        records[i].node_id = (char *)replica_node_of(host, stores[i]);
+        records[i].state = peer_addresses_is_removed(host, stores[i])
+                               ? NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_REMOVED
+                               : NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_ACTIVE;
+        list[i] = &records[i];
+    }
+    struct nk_cluster_settings configured = nk_cluster_settings_of(host->config);
+    Norikv__Internal__V1__ClusterSettings settings;
+    nk_cluster_settings_write(&configured, &settings);
+    Norikv__Internal__V1__JoinRequest request = NORIKV__INTERNAL__V1__JOIN_REQUEST__INIT;
+    request.node_id = (char *)host->config->node_id;
+    request.settings = &settings;
+    request.known_stores = list;
+    request.n_known_stores = count;
+    Norikv__Internal__V1__MembershipMessage message =
+        NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
+    message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_JOIN_REQUEST;
+    message.join_request = &request;
+    peers_broadcast_membership(host->peers, &message);
+    (void)joins_receive(host, host->identity.store, &request);
+    nk_free(list);
+    nk_free(records);
+}
+
+static bool needs_to_join(const struct host *host)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    if (registry == NULL) {
+        return identity_has_cluster(&host->identity);
+    }
+    const struct nk_store_record *record =
+        nk_cluster_registry_find_node(registry, host->config->node_id);
+    return (record == NULL || record->store != host->identity.store) &&
+           nk_cluster_registry_state(registry, host->identity.store) != NK_STORE_REMOVED;
+}
+
+uint64_t joins_tick(struct host *host)
+{
+    struct joins *joins = host->joins;
+    uint64_t now_us = host_now_us(host);
+    for (size_t i = joins->count; i > 0; i--) {
+        if (now_us - joins->requests[i - 1].received_us >= EXPIRY_US) {
+            discard_request(joins, i - 1);
+        }
+    }
+    if (!needs_to_join(host) || host->stopping) {
+        joins->interval_us = 0;
+        return UINT64_MAX;
+    }
+    if (joins->interval_us == 0) {
+        joins->interval_us = INTERVAL_MIN_US;
+        joins->send_due_us = now_us;
+        joins->warn_due_us = now_us + WARN_AFTER_US;
+    }
+    if (now_us >= joins->send_due_us) {
+        send_request(host);
+        joins->send_due_us = now_us + joins->interval_us;
+        joins->interval_us = nk_min_u64(2 * joins->interval_us, INTERVAL_MAX_US);
+    }
+    if (now_us >= joins->warn_due_us && !cluster_version_upgrade_in_progress(host)) {
+        joins->warn_due_us = UINT64_MAX;
+        nk_log_warn(&host->env->log, "shardhost.membership",
+                    "waiting to join the cluster; the system shard needs a quorum, and its leader "
+                    "must be reachable",
+                    NK_LOG_NUMBER("unreachable_peers", peers_missing(host->peers)));
+    }
+    return joins->send_due_us;
+}

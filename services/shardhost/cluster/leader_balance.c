@@ -1,0 +1,214 @@
+#include "services/shardhost/cluster/leader_balance.h"
+
+#include "services/shardhost/membership/fencing.h"
+#include "common/base/injected_bug.h"
+#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/cluster/group_plan.h"
+#include "services/shardhost/replica/replica.h"
+
+#define LOOK_US  (100 * NK_US_PER_MS)
+#define WAIT_US  NK_US_PER_SEC       /* others may have the same trouble and not know it yet */
+#define RETRY_US (5 * NK_US_PER_SEC) /* writes wait while a shard is handed over */
+
+/* The loop is late when heartbeats are. */
+static void note_loop(struct host *host, uint64_t now_us)
+{
+    uint64_t due_us = peers_next_tick_us(host->peers);
+    uint64_t slow_us = host->config->raft.lease_ms * NK_US_PER_MS / CONDITION_LEASE_SHARE;
+    if (host->late_loop.noted_us == 0) { /* the start took its time */
+        host->late_loop.noted_us = now_us;
+    } else if (due_us != UINT64_MAX) {
+        condition_observe_delay(&host->late_loop, now_us, now_us - nk_min_u64(due_us, now_us),
+                                slow_us);
+    }
+}
+
+/* What is wrong with the host itself. */
+static uint32_t own_trouble(const struct host *host)
+{
+    bool full = condition_is_active(&host->disk.fullness) && !NK_BUG_INJECTED(full_disk_leads);
+    bool hangs = condition_is_active(&host->disk.hanging_log) && !NK_BUG_INJECTED(slow_disk_leads);
+    bool slow = (condition_is_active(&host->disk.slow_log) && !NK_BUG_INJECTED(slow_disk_leads)) ||
+                condition_is_active(&host->late_loop);
+    bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
+    return peers_slow_count(host->peers) * LEADER_BALANCE_SLOW_PEER +
+           saturated * LEADER_BALANCE_SATURATED + slow * LEADER_BALANCE_SLOW +
+           full * LEADER_BALANCE_FULL + hangs * LEADER_BALANCE_HANGS;
+}
+
+/* A slow link counts at both ends, also if the peer has not noticed it: else hosts would hand over
+ * to the very peer that they find slow.  False: the peer is not heard. */
+static bool state_of(const struct host *host, uint64_t store, struct peers_state *out_state)
+{
+    bool heard = peers_state_of(host->peers, store, out_state);
+    if (heard && out_state->penalty == 0 && peers_is_slow(host->peers, store)) {
+        out_state->penalty = LEADER_BALANCE_SLOW_PEER;
+    }
+    return heard;
+}
+
+/* The replica that leads better; of equal ones each shard takes another, so that the load spreads.
+ * 0: there is none. */
+static raft_id find_better(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    struct placement_plan now;
+    uint32_t lowest = host->penalty;
+    raft_id better = 0;
+    if (!group_plan_current(replica->raft, &now) || !admission_may_elect(replica)) {
+        return 0;
+    }
+    for (size_t i = 0; i < now.count; i++) {
+        size_t at = (i + replica->shard_id) % now.count;
+        struct peers_state state;
+        if (now.replicas[at].voter && now.replicas[at].caught_up &&
+            state_of(host, now.replicas[at].store, &state) && state.penalty < lowest) {
+            lowest = state.penalty;
+            better = members->members[at].id;
+        }
+    }
+    return better;
+}
+
+static void hand_over(struct host *host, uint64_t now_us)
+{
+    /* On a slow link, a transfer would time out behind the backlog and admit new writes.
+     * Repeating the request keeps the transfer open until the backlog has been sent. */
+    bool congested = peers_are_congested(host->peers);
+    size_t count = 0;
+    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        bool in_progress = replica->transferring;
+        if (!replica->leads || (in_progress ? !congested : now_us < replica->hand_over_us)) {
+            continue;
+        }
+        raft_id better = find_better(replica);
+        if (better != 0 && replica_transfer(replica, better) == NK_OK) {
+            replica->hand_over_us = now_us + RETRY_US;
+            count += !in_progress;
+        }
+    }
+    if (count > 0) {
+        nk_counter_add(&host->metrics.handed_over, count);
+        nk_log_warn(
+            &host->env->log, "shardhost", "leaderships leave this host for better ones",
+            NK_LOG_NUMBER("shards", count),
+            NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
+            NK_LOG_NUMBER("log_hangs", condition_is_active(&host->disk.hanging_log)),
+            NK_LOG_NUMBER("log_slow", condition_is_active(&host->disk.slow_log)),
+            NK_LOG_NUMBER("loop_late", condition_is_active(&host->late_loop)),
+            NK_LOG_NUMBER("peers_slow", peers_slow_count(host->peers)),
+            NK_LOG_NUMBER("network_saturated", peers_saturation(host->peers) == PEERS_SATURATED),
+            NK_LOG_NUMBER("asked_by_operator", host->unwanted_us != 0));
+    }
+}
+
+/* Returns how long this host must have had a higher penalty than another one before it transfers
+ * its leaders. A distant host notices a peer's recovery later than the others do, by up to the six
+ * round trips that it needs to connect to the peer and get a reply. */
+static uint64_t transfer_delay_us(const struct host *host)
+{
+    return WAIT_US + 6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+}
+
+void leader_balance_tick(struct host *host)
+{
+    uint64_t now_us = host_now_us(host);
+    note_loop(host, now_us);
+    uint32_t trouble = own_trouble(host);
+    uint32_t penalty = trouble + (host->unwanted_us != 0 ? LEADER_BALANCE_UNWANTED : 0);
+    uint64_t changes = peers_penalty_changes(host->peers);
+    if (penalty != host->penalty || changes != host->penalty_changes) {
+        host->penalty = penalty;
+        host->penalty_changes = changes;
+
+        /* Penalties determine which hosts may lead, so the leaders may need rebalancing. */
+        replica_repair_wake(&host->replica_repair);
+    }
+    nk_gauge_set(&host->metrics.penalty, trouble);
+    uint32_t told = penalty + !host->readiness.was_ready * LEADER_BALANCE_BEHIND +
+                    host->stopping * LEADER_BALANCE_STOPPING;
+    peers_tell_state(host->peers,
+                     (struct peers_state){disk_room_told(&host->disk, now_us), told,
+                                          admission_fitting_bytes(host), membership_version(host),
+                                          (uint32_t)host->leader_count});
+
+    /* Past saturation keeps leaders from returning, but does not move any. After a burst that has
+     * saturated every host, the last one to recover would otherwise give away all its leaders. */
+    bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
+    if (peers_lowest_penalty(host->peers) >= penalty - recovering * LEADER_BALANCE_SATURATED) {
+        host->worse_since_us = 0;
+    } else if (host->worse_since_us == 0) {
+        host->worse_since_us = now_us;
+    } else if (now_us >= host->worse_since_us + transfer_delay_us(host) &&
+               now_us >= host->leaderships_due_us && !host->stopping) {
+        host->leaderships_due_us = now_us + LOOK_US;
+        hand_over(host, now_us);
+    }
+}
+
+bool leader_balance_may_go_to(const struct host *host, uint64_t store)
+{
+    struct peers_state state;
+    return store == host->identity.store ||
+           (peers_state_of(host->peers, store, &state) && state.penalty <= host->penalty);
+}
+
+/* ---- For people ---- */
+
+const char *leader_balance_obstacle(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    struct placement_plan now;
+    if (!group_plan_current(replica->raft, &now)) {
+        return "its replicas are being changed";
+    }
+    bool votes = false;
+    bool heard = false;
+    bool caught_up = false;
+    for (size_t i = 0; i < now.count; i++) {
+        const struct placement_replica *entry = &now.replicas[i];
+        struct peers_state state;
+        bool other = entry->voter && entry->store != host->identity.store;
+        bool answers = other && peers_state_of(host->peers, entry->store, &state);
+        votes = votes || other;
+        heard = heard || answers;
+        caught_up = caught_up || (answers && entry->caught_up);
+    }
+    return !votes       ? "no other node has a copy that votes"
+           : !heard     ? "no other node with a copy answers"
+           : !caught_up ? "the other copies are behind"
+                        : "the other nodes with a copy have full disks, or are to lead nothing";
+}
+
+void leader_balance_explain(const struct host *host, struct nk_text *out)
+{
+    uint32_t slow_links = peers_slow_count(host->peers); /* a peer that is down has none */
+    slow_links -= (uint32_t)nk_min_size(slow_links, peers_missing(host->peers));
+    const struct {
+        bool holds;
+        const char *text;
+    } reasons[] = {
+        {fencing_is_fenced(host),
+         "store fenced; once ok-to-stop allows it, restart with an empty data directory"},
+        {host->unwanted_us != 0, "an operator has taken its leaderships away"},
+        {condition_is_active(&host->disk.fullness), "disk full"},
+        {condition_is_active(&host->disk.hanging_log),
+         host->disk.log_full ? "no room for the log" : "disk hangs"},
+        {condition_is_active(&host->disk.slow_log), "disk slow"},
+        {condition_is_active(&host->late_loop), "processor busy"},
+        {peers_saturation(host->peers) != PEERS_NOT_SATURATED, "network saturated"},
+        {slow_links > 0, "slow links: "},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(reasons); i++) {
+        if (reasons[i].holds) {
+            nk_text_add(out, out->size > 0 ? "; " : "");
+            nk_text_add(out, reasons[i].text);
+        }
+    }
+    if (slow_links > 0) {
+        nk_text_add_u64(out, slow_links);
+    }
+}

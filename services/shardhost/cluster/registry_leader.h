@@ -1,0 +1,33 @@
+#pragma once
+
+/* The duties of the host that leads the system shard. It is the only writer of the cluster
+ * registry, which is the value of the key "registry" in that shard. It creates the registry,
+ * records joins, marks replaced stores as removed once no group lists them, and raises the cluster
+ * version.
+ *
+ * Every change is a conditional put on the version that was read, so a former leader cannot
+ * overwrite a newer registry. A change takes effect only when it has been applied and read back.
+ * All functions must be called on the event loop thread. */
+
+#include "common/service/cluster_registry.h"
+#include "services/shardhost/cluster/survey.h"
+
+void registry_leader_open(struct host *host);
+
+/* No job may be running. Does nothing if the module was not opened. */
+void registry_leader_close(struct host *host);
+
+/* Reads the registry from the system shard, and proposes the next change if one is due. Returns the
+ * monotonic time in microseconds at which it must be called again. */
+uint64_t registry_leader_tick(struct host *host);
+
+void registry_leader_receive_survey(struct host *host,
+                                    const Norikv__Internal__V1__SurveyResponse *response);
+
+/* Takes the next step in removing a node. `alive` is whether the node seems to be running.
+ *
+ * Returns NK_OK once the removal is committed, NK_WOULD_BLOCK if the caller must call again later,
+ * NK_NOT_LEADER if this host does not lead the system shard, or NK_CONFLICT if the node cannot be
+ * removed. In the last case, `reason` explains why. */
+NK_MUST_CHECK enum nk_err registry_leader_remove_node(struct host *host, const char *node_id,
+                                                      bool alive, struct nk_text *reason);

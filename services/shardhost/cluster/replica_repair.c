@@ -1,0 +1,531 @@
+/* Each leader looks after its own group: it knows how far the replicas are, and no other process
+ * has to be there for that.  A step is an entry of the group's log, so a new leader goes on where
+ * the last one was.
+ *
+ * A new replica must copy all data of its shard, so the concurrent copies are limited by size. */
+
+#include "services/shardhost/cluster/replica_repair.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/hash.h"
+#include "services/shardhost/replica/admission.h"
+#include "services/shardhost/cluster/leader_balance.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/cluster/group_plan.h"
+#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/membership/cluster_version.h"
+
+/* Limits on the groups of this host whose new replicas are catching up. COPIES_MIN groups may do so
+ * regardless of their size. */
+#define COPIES_MIN      ((size_t)8)
+#define COPIES_MAX      ((size_t)1024)
+#define COPY_BYTES_MAX  ((uint64_t)(64 * NK_MIB))
+
+/* The number of leader transfers per second. Each one delays the writes to its shard briefly. */
+#define TRANSFERS_MAX   ((size_t)256)
+
+/* 0.2.0 made ids of stores, up to 2^40.  A host takes only a higher id than it has had. */
+#define FIRST_IDS       ((raft_id)1 << 41)
+#define IDS_PER_TERM    ((raft_id)1 << 24)
+
+/* The intervals between reviews while configurations change, while other work is pending, and
+ * while there is nothing to do. Leaders are balanced at most once per BUSY_US. */
+#define STEP_US         (50 * NK_US_PER_MS)
+#define BUSY_US         (1 * NK_US_PER_SEC)
+#define IDLE_US         (5 * NK_US_PER_SEC)
+
+#define LOG_INTERVAL_US (2 * NK_US_PER_SEC)
+
+/* The active stores that this host can reach, including itself. The arrays are parallel. */
+struct stores {
+    struct placement_load loads[NK_MEMBERS_MAX];
+    bool has_room[NK_MEMBERS_MAX];
+
+    /* The number of replicas in the groups that have a replica on this host. */
+    size_t replicas[NK_MEMBERS_MAX];
+    size_t count;
+};
+
+/* The copies that are in progress, or were started, in one review. */
+struct copies {
+    size_t count;
+    uint64_t bytes;
+};
+
+/* A full disk takes no entries that the group can do without, so a copy there never gets whole. */
+static bool has_room(const struct host *host, uint64_t store)
+{
+    struct peers_state state;
+    return !peers_state_of(host->peers, store, &state) || state.disk_room == DISK_ROOM;
+}
+
+/* During an upgrade from 0.5 there is no registry, and every store that was not removed counts. */
+static bool is_active(const struct host *host, uint64_t store)
+{
+    return membership_registry(host) != NULL
+               ? membership_store_state(host, store) == NK_STORE_ACTIVE
+               : cluster_version_upgrade_in_progress(host) &&
+                     !peer_addresses_is_removed(host, store);
+}
+
+static void list_stores(const struct host *host, struct stores *out_stores)
+{
+    size_t peer_count = peers_count(host->peers);
+    out_stores->count = 0;
+    for (size_t i = 0; i <= peer_count && out_stores->count < NK_MEMBERS_MAX; i++) {
+        uint64_t store = i < peer_count ? peers_store_at(host->peers, i) : host->identity.store;
+        struct peers_state state = {.leader_count = (uint32_t)host->leader_count};
+        if (is_active(host, store) &&
+            (i == peer_count || peers_state_of(host->peers, store, &state))) {
+            out_stores->loads[out_stores->count] =
+                (struct placement_load){store, state.leader_count};
+            out_stores->has_room[out_stores->count] = has_room(host, store);
+            out_stores->replicas[out_stores->count++] = 0;
+        }
+    }
+}
+
+static struct placement_load *load_of(struct stores *stores, uint64_t store)
+{
+    for (size_t i = 0; i < stores->count; i++) {
+        if (stores->loads[i].store == store) {
+            return &stores->loads[i];
+        }
+    }
+    return NULL;
+}
+
+static void count_replica(struct stores *stores, uint64_t store)
+{
+    const struct placement_load *load = load_of(stores, store);
+    if (load != NULL) {
+        stores->replicas[load - stores->loads]++;
+    }
+}
+
+static void count_replicas(const struct host *host, struct stores *stores)
+{
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        const struct raft_configuration *members =
+            replica_takes_part(replica) ? raft_current_configuration(replica->raft) : NULL;
+        for (size_t i = 0; members != NULL && i < members->count; i++) {
+            count_replica(stores, members->members[i].store);
+        }
+    }
+}
+
+/* Excludes the stores that must not receive leaders, and returns how many leaders this host may
+ * transfer now. That is its surplus over the mean, so that several hosts together do not overload
+ * the same store. It may always transfer one, because a store below the mean may have to pass
+ * leaders on to a store that shares no shard with the busiest one. */
+static size_t plan_transfers(const struct host *host, struct stores *stores)
+{
+    size_t total = 0;
+    size_t eligible = 0;
+    for (size_t i = 0; i < stores->count; i++) {
+        if (leader_balance_may_go_to(host, stores->loads[i].store)) {
+            total += stores->loads[i].leads;
+            eligible++;
+        } else {
+            stores->loads[i].leads = SIZE_MAX / 2; /* it gets none */
+        }
+    }
+    const struct placement_load *own = load_of(stores, host->identity.store);
+    if (own == NULL || membership_registry(host) == NULL) {
+        return 0;
+    }
+    size_t mean = total / eligible;
+    return own->leads > mean ? nk_min_size(own->leads - mean, TRANSFERS_MAX) : 1;
+}
+
+/* ---- Replicas ---- */
+
+static bool is_growing(const struct host *host, const struct placement_plan *now,
+                       struct stores *stores)
+{
+    for (size_t i = 0; i < now->count; i++) {
+        uint64_t store = now->replicas[i].store;
+        if (!now->replicas[i].voter && !now->replicas[i].caught_up && !now->replicas[i].lost &&
+            load_of(stores, store) != NULL && has_room(host, store)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* A new leader does not know whether a move is under way.  So it waits for the request to be
+ * repeated before it takes the copy for one that is not needed. */
+static bool awaits_move(const struct replica *replica, const struct placement_plan *now)
+{
+    const struct host *host = replica->host;
+    return host_now_us(host) < replica->move.until_us &&
+           (replica->move.to != 0 || now->count > replica_replication_factor(replica));
+}
+
+static bool has_place_on(const struct placement_plan *plan, uint64_t store)
+{
+    size_t i = 0;
+    while (i < plan->count && plan->replicas[i].store != store) {
+        i++;
+    }
+    return i < plan->count;
+}
+
+/* Lists the stores with the fewest replicas among those that could take one of this shard. A wiped
+ * node therefore gets its share back, and a new node gets the replicas of a removed one. */
+static size_t list_targets(const struct stores *stores, const struct placement_plan *now,
+                           uint64_t out_targets[NK_MEMBERS_MAX])
+{
+    size_t count = 0;
+    size_t fewest = SIZE_MAX;
+    for (size_t i = 0; i < stores->count; i++) {
+        if (stores->has_room[i] && stores->replicas[i] <= fewest &&
+            !has_place_on(now, stores->loads[i].store)) {
+            count = stores->replicas[i] < fewest ? 0 : count;
+            fewest = stores->replicas[i];
+            out_targets[count++] = stores->loads[i].store;
+        }
+    }
+    return count;
+}
+
+/* What the group needs next. */
+static struct placement_plan plan_next(const struct replica *replica,
+                                       const struct placement_plan *now,
+                                       const struct stores *stores)
+{
+    const struct replica_move *move = &replica->move;
+    const struct host *host = replica->host;
+    uint32_t factor = replica_replication_factor(replica);
+    struct placement_plan plan = {0};
+    if (host_now_us(host) < move->until_us && move->to != 0) {
+        plan = placement_move(move->from, move->to, now->replicas, now->count);
+    }
+    if (plan.reason == NULL && !awaits_move(replica, now)) {
+        uint64_t targets[NK_MEMBERS_MAX];
+        size_t target_count = list_targets(stores, now, targets);
+        plan = placement_grow(replica->shard_id, factor, targets, target_count, now->replicas,
+                              now->count);
+    }
+    return plan;
+}
+
+/* Ids are given once: a term has one leader, which counts those that it gives. */
+static raft_id next_id(const struct replica *replica)
+{
+    NK_ASSERT(replica->ids_given < IDS_PER_TERM);
+    return FIRST_IDS + replica->term * IDS_PER_TERM + replica->ids_given;
+}
+
+/* Bit i: replica i does not have the whole shard yet, or not its vote.  Of two replicas one may
+ * never vote. */
+static uint32_t copying(const struct placement_plan *now)
+{
+    uint32_t bits = 0;
+    for (size_t i = 0; i < now->count; i++) {
+        const struct placement_replica *replica = &now->replicas[i];
+        bits |= (uint32_t)(!replica->voter && (!replica->caught_up || now->count > 2)) << i;
+    }
+    return bits;
+}
+
+/* Whether the replica on a full disk is to be replaced.  Until the group has grown again it may
+ * need all others, so none of them may be stopping, catching up or damaged. */
+static bool gives_way(const struct replica *replica, uint64_t store)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    bool may = admission_replaces(replica, store);
+    for (size_t i = 0; may && i < members->count; i++) {
+        const struct raft_member *other = &members->members[i];
+        may = other->store == store || other->after != RAFT_VOTER ||
+              (leader_balance_may_go_to(replica->host, other->store) &&
+               !raft_needs_checkpoint(replica->raft, other->id));
+    }
+    return may && !replica->host->stopping;
+}
+
+/* Counts a configuration change for the next summary. `reason` must be a static string. */
+static void record_change(struct host *host, const char *reason)
+{
+    struct replica_repair *repair = &host->replica_repair;
+    repair->changed_us = host_now_us(host);
+    if (repair->unlogged[0].reason == NULL) {
+        repair->log_due_us = repair->changed_us + LOG_INTERVAL_US;
+    }
+    size_t i = 0;
+    while (repair->unlogged[i].reason != NULL && repair->unlogged[i].reason != reason) {
+        i++;
+        NK_ASSERT(i < REPLICA_REPAIR_REASONS_MAX);
+    }
+    repair->unlogged[i].reason = reason;
+    repair->unlogged[i].count++;
+}
+
+static void log_changes(struct host *host)
+{
+    struct replica_repair *repair = &host->replica_repair;
+    for (size_t i = 0; i < REPLICA_REPAIR_REASONS_MAX && repair->unlogged[i].reason != NULL; i++) {
+        nk_log_info(&host->env->log, "shardhost", repair->unlogged[i].reason,
+                    NK_LOG_NUMBER("shards", repair->unlogged[i].count));
+    }
+    memset(repair->unlogged, 0, sizeof repair->unlogged);
+}
+
+/* True: there is a step to be taken. */
+static bool change(struct replica *replica, const struct placement_plan *now, struct stores *stores)
+{
+    struct host *host = replica->host;
+    struct placement_plan plan = plan_next(replica, now, stores);
+    if (plan.reason == NULL) {
+        return false;
+    }
+    if (!has_place_on(&plan, host->identity.store) && replica_transfer(replica, 0) == NK_OK) {
+        return true; /* the next leader goes on, so that no client waits for an election */
+    }
+    struct raft_configuration wanted =
+        group_plan_next(&plan, raft_current_configuration(replica->raft), next_id(replica));
+    if (replica_configure(replica, &wanted) == NK_OK) { /* else the next tick tries again */
+        replica->ids_given++;
+        record_change(host, plan.reason);
+        if (plan.count > now->count) {
+            count_replica(stores, plan.replicas[plan.count - 1].store);
+        }
+    }
+    return true;
+}
+
+/* The replica on the store `heir` gets the only vote of the group, which is here. */
+static void pass_vote(struct replica *replica, uint64_t heir, const char *reason)
+{
+    struct raft_configuration wanted = *raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < wanted.count; i++) {
+        wanted.members[i].after = wanted.members[i].store == heir ? RAFT_VOTER : RAFT_LEARNER;
+    }
+    if (replica_configure(replica, &wanted) == NK_OK) { /* else the next tick tries again */
+        record_change(replica->host, reason);
+    }
+}
+
+/* Of a group with a single vote, here, whose tables are damaged: no other replica can lead and send
+ * it tables.  But it still sends what its log has, so a replica that follows gets the vote, leads,
+ * and then has the tables for this one.  True: that is to be done. */
+static bool give_vote_away(struct replica *replica)
+{
+    struct placement_plan now;
+    bool settled = group_plan_current(replica->raft, &now);
+    uint64_t heir = 0;
+    for (size_t i = 0; settled && i < now.count; i++) {
+        const struct placement_replica *entry = &now.replicas[i];
+        if (entry->store != replica->host->identity.store && entry->voter) {
+            return false;
+        }
+        heir = !entry->voter && entry->caught_up ? entry->store : heir;
+    }
+    if (heir != 0) {
+        pass_vote(replica, heir, "another replica gets the vote of one with damaged tables");
+    }
+    return now.count > 1;
+}
+
+/* The store with the only vote of a group of two; 0: the group is of another kind. */
+static uint64_t only_voter(const struct placement_plan *now)
+{
+    const struct placement_replica *pair = now->replicas;
+    return now->count == 2 && pair[0].voter != pair[1].voter ? pair[pair[1].voter].store : 0;
+}
+
+/* Of two nodes one may die if all votes are on the other: the one that has the vote of the system
+ * shard.  A vote that was given away returns when its replica is whole.  True: it is to return. */
+static bool give_vote_back(struct replica *replica, const struct placement_plan *now)
+{
+    const struct host *host = replica->host;
+    const struct replica *system = host->by_id[host->total_shards];
+    struct placement_plan of_system;
+    if (only_voter(now) == 0 || system == NULL || !replica_takes_part(system) ||
+        !group_plan_current(system->raft, &of_system)) {
+        return false;
+    }
+    size_t other = now->replicas[0].voter;
+    const struct placement_replica *heir = &now->replicas[other];
+    if (heir->store != only_voter(&of_system)) {
+        return false;
+    }
+    raft_id id = raft_current_configuration(replica->raft)->members[other].id;
+    if (heir->caught_up && !raft_needs_checkpoint(replica->raft, id) &&
+        leader_balance_may_go_to(host, heir->store)) {
+        pass_vote(replica, heir->store,
+                  "the vote goes to the node that has the votes of other shards");
+    }
+    return true;
+}
+
+/* ---- Leaderships ---- */
+
+/* True: another store should lead the shard. */
+static bool hand_over(struct replica *replica, const struct placement_plan *now,
+                      struct stores *stores)
+{
+    uint64_t from = replica->host->identity.store;
+    uint64_t to =
+        placement_hand_over(from, stores->loads, stores->count, now->replicas, now->count);
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+
+    /* Balancing can wait. Behind a full send window, the successor would learn of the transfer only
+     * after another replica has started an election. */
+    bool reachable = to != 0 && peers_room(replica->host->peers, to) > 0;
+    for (size_t i = 0; reachable && i < members->count; i++) {
+        if (members->members[i].store == to &&
+            replica_transfer(replica, members->members[i].id) == NK_OK) { /* else later again */
+            load_of(stores, from)->leads--;
+            load_of(stores, to)->leads++;
+        }
+    }
+    return to != 0;
+}
+
+/* ---- The tick ---- */
+
+static void add_copy(struct copies *copies, const struct replica *replica)
+{
+    struct lsm_shape shape;
+    lsm_get_shape(replica->db, &shape);
+    copies->count++;
+    copies->bytes += shape.table_bytes + shape.memtable_bytes;
+}
+
+static bool may_start_copy(const struct copies *copies)
+{
+    return copies->count < COPIES_MIN ||
+           (copies->count < COPIES_MAX && copies->bytes < COPY_BYTES_MAX);
+}
+
+/* Counts the copies in progress before the review starts any, so that the limits hold regardless of
+ * the order of the shards. */
+static struct copies count_copies(const struct host *host, struct stores *stores)
+{
+    struct copies copies = {0};
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        struct placement_plan now;
+        if (replica->leads && group_plan_current(replica->raft, &now) &&
+            is_growing(host, &now, stores)) {
+            add_copy(&copies, replica);
+        }
+    }
+    return copies;
+}
+
+static bool awaits_new_store(const struct host *host, const struct stores *stores)
+{
+    return host_now_us(host) < host->replica_repair.join_wait_us &&
+           stores->count < nk_cluster_registry_count(membership_registry(host), NK_STORE_ACTIVE);
+}
+
+/* Goes through the groups that are led here.  False: nothing is to be done and nothing is under
+ * way. */
+static bool review_groups(struct host *host, struct stores *stores, size_t hand_overs_max)
+{
+    struct copies copies = count_copies(host, stores);
+    size_t handed_over = 0;
+    bool waiting = awaits_new_store(host, stores);
+    bool changing = waiting;
+    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        struct placement_plan now;
+        if (replica->state == REPLICA_REPAIRING) {
+            changing |= give_vote_away(replica);
+        }
+        if (!replica->leads || replica->state == REPLICA_QUARANTINED) {
+            continue;
+        }
+        bool settled = group_plan_current(replica->raft, &now);
+        replica_tell_repair(replica, settled ? copying(&now) : replica->copying_told);
+        if (!settled) {
+            changing = true;
+            continue;
+        }
+        for (size_t i = 0; i < now.count; i++) {
+            now.replicas[i].lost =
+                (replica->lost_told >> i & 1) != 0 || gives_way(replica, now.replicas[i].store);
+        }
+        if (replica->lost_told != 0) {
+            replica->move = (struct replica_move){0}; /* the repair comes first */
+        }
+        if (is_growing(host, &now, stores)) {
+            if (now.count > replica_replication_factor(replica) && !awaits_move(replica, &now)) {
+                (void)change(replica, &now,
+                             stores); /* a copy that is not needed never gets whole */
+            }
+            continue; /* under another leader its learner would begin anew */
+        }
+        changing = changing || awaits_move(replica, &now);
+        changing |= give_vote_back(replica, &now);
+        if (!waiting && may_start_copy(&copies) && change(replica, &now, stores)) {
+            add_copy(&copies, replica);
+            continue;
+        }
+        /* The next leader of a group with a surplus replica would wait for a move anew. */
+        if (replica->shard_id < host->total_shards && handed_over < hand_overs_max &&
+            now.count <= replica_replication_factor(replica)) {
+            handed_over += hand_over(replica, &now, stores);
+        }
+    }
+    return copies.count > 0 || handed_over > 0 || changing;
+}
+
+void replica_repair_move(struct replica *replica, uint64_t from, uint64_t to)
+{
+    struct host *host = replica->host;
+    replica->move = (struct replica_move){from, to, host_now_us(host) + REPLICA_MOVE_US};
+    host->replica_repair.due_us =
+        nk_min_u64(host->replica_repair.due_us, host_now_us(host) + STEP_US);
+}
+
+/* Returns whether the leader counts have been the same for three round trips. Until then, they may
+ * not reflect the elections in progress, and acting on them would move leaders back and forth. */
+static bool leader_counts_settled(struct host *host, const struct stores *stores)
+{
+    struct replica_repair *repair = &host->replica_repair;
+    uint64_t hash = 0;
+    for (size_t i = 0; i < stores->count; i++) {
+        const uint64_t count = stores->loads[i].leads;
+        hash = nk_xxh64(nk_bytes_of(&count, sizeof count), hash);
+    }
+    if (hash != repair->leader_counts_hash) {
+        repair->leader_counts_hash = hash;
+        repair->leader_counts_changed_us = host_now_us(host);
+    }
+    return host_now_us(host) - repair->leader_counts_changed_us >=
+           3 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
+}
+
+void replica_repair_tick(struct host *host)
+{
+    struct replica_repair *repair = &host->replica_repair;
+    uint64_t now_us = host_now_us(host);
+    struct stores *stores = nk_alloc(sizeof *stores);
+    list_stores(host, stores);
+    count_replicas(host, stores);
+    bool settled = leader_counts_settled(host, stores);
+    bool balances = now_us >= repair->balance_due_us;
+    if (balances) {
+        repair->balance_due_us = now_us + BUSY_US;
+    }
+    bool busy = review_groups(host, stores, balances && settled ? plan_transfers(host, stores) : 0);
+    nk_free(stores);
+    if (now_us >= repair->log_due_us) {
+        log_changes(host);
+    }
+    if ((repair->changed_us != 0 && now_us < repair->changed_us + BUSY_US) ||
+        now_us < repair->join_wait_us) {
+        repair->due_us = now_us + STEP_US;
+    } else if (busy || !balances || !settled || repair->unlogged[0].reason != NULL ||
+               admission_is_short(host)) {
+        repair->due_us = repair->balance_due_us;
+    } else {
+        repair->due_us = now_us + IDLE_US;
+    }
+}

@@ -1,0 +1,292 @@
+#include "services/shardhost/host/metrics.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+
+#define SERIES_COUNT (5 + LSM_LEVEL_COUNT)
+
+struct shard_metrics {
+    struct nk_health_row *health;
+    struct nk_gauge commit_index;
+    struct nk_gauge term;
+    struct nk_gauge leader;
+    struct nk_gauge memtable_bytes;
+    struct nk_gauge table_count[LSM_LEVEL_COUNT];
+    struct nk_counter leader_changes;
+    struct nk_health_row system; /* of the system shard, which /health leaves out */
+    struct nk_series *series[SERIES_COUNT];
+};
+
+static const char *const level_names[] = {"L0", "L1", "L2", "L3", "L4", "L5", "L6"};
+
+static_assert(NK_COUNT_OF(level_names) == LSM_LEVEL_COUNT, "a name for each level");
+
+/* A compaction takes from about a millisecond to minutes. */
+static const uint64_t compaction_bounds_us[] = {
+    1000, 4000, 16000, 64000, 256000, 1000000, 4000000, 8000000, 16000000, 64000000, 256000000,
+};
+
+static_assert(NK_COUNT_OF(compaction_bounds_us) <= NK_HISTOGRAM_BUCKETS_MAX, "they fit");
+
+static void add_compaction_times(struct nk_registry *registry, struct lsm_stats *lsm)
+{
+    for (size_t i = 0; i < 2 * LSM_LEVEL_COUNT; i++) {
+        bool failed = i % 2 == 1;
+        struct nk_histogram *histogram = &lsm->compaction_us[i / 2][failed];
+        struct nk_metric metric = {
+            .name = "lsm_compaction_duration_ms",
+            .help = "From the start of a compaction to its end, by the level it goes to.",
+            .labels = {{"level", level_names[i / 2]}, {"result", failed ? "error" : "success"}},
+            .scale = NK_SCALE_US_AS_MS,
+        };
+        nk_histogram_init(histogram, compaction_bounds_us, NK_COUNT_OF(compaction_bounds_us));
+        (void)nk_registry_add_histogram(registry, &metric, histogram);
+    }
+}
+
+void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct lsm_stats *lsm)
+{
+    nk_registry_latency(registry, "raft_commit_ms", "From a proposal to its commit.",
+                        &metrics->commit);
+    nk_registry_latency(registry, "raft_apply_ms", "Applying the entries of one commit.",
+                        &metrics->apply);
+    nk_registry_latency(registry, "read_index_ms", "From a get to its confirmed read point.",
+                        &metrics->read_index);
+    nk_registry_latency(registry, "wal_fsync_ms",
+                        "One group commit of the raft log: write and sync.", &metrics->sync);
+    nk_registry_counter(registry, "raft_elections_total", "Elections won by this process.",
+                        &metrics->elections);
+    nk_registry_counter(registry, "shardhost_dropped_frames_total", "Frames that made no sense.",
+                        &metrics->dropped_frames);
+    nk_registry_counter(registry, "shardhost_dropped_replies_total",
+                        "Answers for gateways that were gone or did not read.",
+                        &metrics->dropped_replies);
+    nk_registry_counter(registry, "shardhost_peer_sent_bytes_total",
+                        "Bytes sent to other shardhosts.", &metrics->peer_sent_bytes);
+    nk_registry_counter(registry, "shardhost_peer_received_bytes_total",
+                        "Bytes received from other shardhosts.", &metrics->peer_received_bytes);
+    nk_registry_counter(registry, "shardhost_peer_losses_total",
+                        "Times that frames between this and another shardhost were lost, or that "
+                        "it began anew.",
+                        &metrics->peer_losses);
+    nk_registry_gauge(registry, "shardhost_peers_missing",
+                      "Other nodes of the cluster that this one does not hear.",
+                      &metrics->missing_peers);
+    struct nk_metric round_trip = {
+        .name = "shardhost_peer_round_trip_seconds",
+        .help =
+            "Round-trip time to the most distant reachable shardhost, without temporary delays.",
+        .scale = NK_SCALE_US_AS_SECONDS,
+    };
+    (void)nk_registry_add_gauge(registry, &round_trip, &metrics->peer_round_trip);
+    nk_registry_gauge(registry, "shardhost_peer_queued_bytes",
+                      "Bytes that wait for bandwidth on the links to other shardhosts.",
+                      &metrics->peer_queued_bytes);
+    nk_registry_counter(
+        registry, "shardhost_unadmitted_frames_total",
+        "Frames dropped because their sender was not the admitted process of its store.",
+        &metrics->unadmitted_frames);
+    nk_registry_gauge(registry, "shardhost_store_fenced",
+                      "1 if the store does not participate because it was rolled back or cloned.",
+                      &metrics->store_fenced);
+    nk_registry_counter(registry, "shardhost_snapshot_received_bytes_total",
+                        "Bytes of snapshots that replicas here have pulled.",
+                        &metrics->pulled_bytes);
+    nk_registry_counter(registry, "shardhost_snapshot_chunk_timeouts_total",
+                        "Requests for snapshot chunks that timed out and were repeated.",
+                        &metrics->snapshot_chunk_timeouts);
+    nk_registry_counter(registry, "shardhost_snapshot_sent_bytes_total",
+                        "Bytes of snapshots that other shardhosts have pulled from this one.",
+                        &metrics->served_bytes);
+    nk_registry_counter(registry, "shardhost_scrubbed_bytes_total",
+                        "Bytes of tables that were read only to find damage.",
+                        &metrics->scrubbed_bytes);
+    nk_registry_counter(registry, "shardhost_log_sent_bytes_total",
+                        "Bytes of entries that were read from the log for replicas that had been "
+                        "away.",
+                        &metrics->fed_bytes);
+    nk_registry_counter(registry, "shardhost_log_read_bytes_total",
+                        "Bytes of the log that were read to find these entries.",
+                        &metrics->feed_read_bytes);
+    nk_registry_counter(registry, "shardhost_snapshots_installed_total",
+                        "Snapshots that replicas here have installed, because they were behind or "
+                        "damaged.",
+                        &metrics->installed_checkpoints);
+    nk_registry_gauge(registry, "shardhost_retained_bytes",
+                      "Entries kept in memory for replicas that may lack them.",
+                      &metrics->retained_bytes);
+    nk_registry_gauge(registry, "shardhost_pending_requests", "Requests that wait for an answer.",
+                      &metrics->pending_requests);
+    nk_registry_gauge(registry, "shardhost_quarantined_shards",
+                      "Shards that serve nothing because their data is damaged.",
+                      &metrics->quarantined_shards);
+    nk_registry_gauge(registry, "shardhost_pending_bytes",
+                      "Bytes of requests that wait and of entries that are not applied.",
+                      &metrics->pending_bytes);
+    nk_registry_gauge(registry, "shardhost_deferred_writes",
+                      "Writes that wait because the disk does not keep up.",
+                      &metrics->deferred_writes);
+    nk_registry_gauge(registry, "shardhost_disk_stalled",
+                      "1 while a group commit or a call for a table has been running for "
+                      "seconds.",
+                      &metrics->disk_stalled);
+    nk_registry_gauge(
+        registry, "shardhost_leader_penalty",
+        "How bad a leader this host is: 1 for each slow peer, 500 if its network is saturated, "
+        "1000 if its log or loop "
+        "is slow, 10000 if its disk is full.  Leaderships go to hosts with less.",
+        &metrics->penalty);
+    nk_registry_counter(registry, "shardhost_leader_evacuations_total",
+                        "Leaderships that were handed over because this host was in trouble.",
+                        &metrics->handed_over);
+    nk_registry_gauge(registry, "disk_free_bytes", "Free space of the file system of data_dir.",
+                      &metrics->disk_free_bytes);
+    nk_registry_gauge(registry, "kv_keys_estimated",
+                      "Keys of all shards of this process.  Overwritten and expired ones may count "
+                      "until compaction has dropped them.",
+                      &metrics->keys);
+    nk_registry_gauge(registry, "kv_data_bytes",
+                      "Tables and memtables of all shards of this process; not the raft log.",
+                      &metrics->data_bytes);
+    nk_registry_counter(registry, "lsm_block_cache_hits_total",
+                        "Blocks that reads found in memory.", &lsm->cache_hits);
+    nk_registry_counter(registry, "lsm_block_cache_misses_total",
+                        "Blocks that reads fetched from the disk.", &lsm->cache_misses);
+    nk_registry_gauge(registry, "lsm_block_cache_bytes", "Size of the block cache.",
+                      &lsm->cache_bytes);
+    nk_registry_counter(registry, "lsm_flushes_total", "Memtables written to tables.",
+                        &lsm->flushes);
+    nk_registry_counter(registry, "lsm_flushed_bytes_total", "Bytes of tables written by flushes.",
+                        &lsm->flushed_bytes);
+    nk_registry_counter(registry, "lsm_compactions_total", "Compactions installed.",
+                        &lsm->compactions);
+    nk_registry_counter(registry, "lsm_compacted_bytes_total",
+                        "Bytes of tables written by compactions.", &lsm->compacted_bytes);
+    nk_registry_gauge(registry, "lsm_compaction_debt_bytes",
+                      "What compaction has to write until every level has its size, about.",
+                      &lsm->compaction_debt_bytes);
+    add_compaction_times(registry, lsm);
+}
+
+void metrics_add_log(struct nk_registry *registry, struct raftlog_stats *log)
+{
+    nk_registry_counter(registry, "wal_records_total", "Records written to the raft log.",
+                        &log->records);
+    nk_registry_counter(registry, "wal_bytes_total", "Bytes written to the raft log.", &log->bytes);
+    nk_registry_gauge(registry, "wal_segment_count", "Segments of the raft log.", &log->segments);
+}
+
+static struct nk_metric of_shard(const char *name, const char *help, const char *id)
+{
+    struct nk_metric metric = {.name = name, .help = help, .labels = {{"shard_id", id}}};
+    return metric;
+}
+
+void metrics_close(struct metrics *metrics)
+{
+    for (uint32_t i = 0; i < metrics->shard_count; i++) {
+        nk_free(metrics->shards[i]);
+    }
+    nk_free(metrics->shards);
+    metrics->shards = NULL;
+    metrics->shard_count = 0;
+}
+
+static struct shard_metrics *add_shard(const struct nk_service_context *context, uint32_t shard)
+{
+    struct shard_metrics *metrics = nk_alloc_zero(1, sizeof *metrics);
+    struct nk_registry *registry = context->metrics;
+    struct nk_series **series = metrics->series;
+    char id[16];
+    (void)snprintf(id, sizeof id, "%u", shard);
+    bool of_users = shard < context->config->cluster.total_shards;
+    metrics->health = of_users ? nk_health_row(context->health, shard) : &metrics->system;
+    struct nk_metric metric = of_shard("raft_commit_index", "Last committed entry.", id);
+    metric.labels[1] = (struct nk_metric_label){"node_id", context->config->node_id};
+    *series++ = nk_registry_add_gauge(registry, &metric, &metrics->commit_index);
+    metric = of_shard("raft_term", "Current term.", id);
+    *series++ = nk_registry_add_gauge(registry, &metric, &metrics->term);
+    metric = of_shard("raft_leader", "1 if this replica leads.", id);
+    *series++ = nk_registry_add_gauge(registry, &metric, &metrics->leader);
+    metric = of_shard("raft_leader_changes_total", "Leaders seen by this replica.", id);
+    *series++ = nk_registry_add_counter(registry, &metric, &metrics->leader_changes);
+    metric = of_shard("lsm_memtable_size_bytes", "Memtables in memory.", id);
+    *series++ = nk_registry_add_gauge(registry, &metric, &metrics->memtable_bytes);
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        metric = of_shard("lsm_sstable_count", "Tables of a level.", id);
+        metric.labels[1] = metric.labels[0];
+        metric.labels[0] = (struct nk_metric_label){"level", level_names[i]};
+        *series++ = nk_registry_add_gauge(registry, &metric, &metrics->table_count[i]);
+    }
+    return metrics;
+}
+
+static void show(struct shard_metrics *metrics, bool shown)
+{
+    for (size_t i = 0; i < SERIES_COUNT; i++) {
+        nk_series_show(metrics->series[i], shown);
+    }
+}
+
+void metrics_shard_open(const struct nk_service_context *context, struct metrics *metrics,
+                        uint32_t shard, struct shard_metrics **out_metrics)
+{
+    if (metrics->shards == NULL) {
+        metrics->shard_count = context->config->cluster.total_shards + 1;
+        metrics->shards = nk_alloc_zero(metrics->shard_count, sizeof(struct shard_metrics *));
+    }
+    if (metrics->shards[shard] == NULL) {
+        metrics->shards[shard] = add_shard(context, shard);
+    } else {
+        show(metrics->shards[shard], true);
+    }
+    *out_metrics = metrics->shards[shard];
+}
+
+void metrics_shard_close(struct shard_metrics **metrics)
+{
+    if (*metrics == NULL) {
+        return;
+    }
+    show(*metrics, false);
+    atomic_store_explicit(&(*metrics)->health->status, NK_SHARD_UNUSED, memory_order_relaxed);
+    atomic_store_explicit(&(*metrics)->health->is_leader, false, memory_order_relaxed);
+    *metrics = NULL;
+}
+
+void metrics_shard_raft(struct shard_metrics *metrics, const struct raft_status *status)
+{
+    bool leads = status->role == RAFT_ROLE_LEADER;
+    nk_gauge_set(&metrics->commit_index, (int64_t)status->commit);
+    nk_gauge_set(&metrics->term, (int64_t)status->term);
+    nk_gauge_set(&metrics->leader, leads);
+    struct nk_health_row *row = metrics->health;
+    atomic_store_explicit(&row->status, status->leader != 0 ? NK_SHARD_HEALTHY : NK_SHARD_DEGRADED,
+                          memory_order_relaxed);
+    atomic_store_explicit(&row->is_leader, leads, memory_order_relaxed);
+    atomic_store_explicit(&row->raft_term, status->term, memory_order_relaxed);
+    atomic_store_explicit(&row->commit_index, status->commit, memory_order_relaxed);
+    atomic_store_explicit(&row->last_applied, status->applied, memory_order_relaxed);
+}
+
+void metrics_shard_tree(struct shard_metrics *metrics, const struct lsm_shape *shape)
+{
+    nk_gauge_set(&metrics->memtable_bytes, (int64_t)shape->memtable_bytes);
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        nk_gauge_set(&metrics->table_count[i], (int64_t)shape->levels[i].table_count);
+    }
+}
+
+void metrics_shard_elected(struct shard_metrics *metrics)
+{
+    nk_counter_add(&metrics->leader_changes, 1);
+}
+
+void metrics_shard_quarantined(struct shard_metrics *metrics)
+{
+    nk_gauge_set(&metrics->leader, 0);
+    atomic_store_explicit(&metrics->health->status, NK_SHARD_UNAVAILABLE, memory_order_relaxed);
+    atomic_store_explicit(&metrics->health->is_leader, false, memory_order_relaxed);
+}

@@ -1,0 +1,306 @@
+#include "services/shardhost/lifecycle/lifecycle.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/limits.h"
+#include "services/shardhost/catchup/snapshot_source.h"
+#include "services/shardhost/replica/clock_anchors.h"
+#include "services/shardhost/catchup/snapshot_receiver.h"
+
+static struct replica *add_shard(struct host *host, uint32_t id)
+{
+    struct replica *replica = nk_alloc_zero(1, sizeof *replica);
+    replica->host = host;
+    replica->shard_id = id;
+    nk_list_init(&replica->deferring);
+    nk_list_init(&replica->deferred);
+    nk_list_init(&replica->awaiting_leader);
+    nk_list_init(&replica->awaiting_apply);
+    nk_list_init(&replica->awaiting_read_point);
+    nk_list_init(&replica->awaiting_tables);
+    nk_list_init(&replica->link);
+    nk_list_init(&replica->unkept);
+    nk_list_init(&replica->applying);
+    nk_list_init(&replica->sending);
+    nk_list_init(&replica->unconfirmed);
+    nk_list_init(&replica->snapshots);
+    nk_list_init(&replica->lacking);
+    host->by_id[id] = replica;
+    nk_list_append(&host->shards, &replica->link);
+    host->replica_count++;
+    return replica;
+}
+
+/* Tells the log of a replica that it does not know. */
+static void introduce(const struct replica *replica, const struct raft_restore *state)
+{
+    struct nk_buf configuration = {0};
+    if (state->configuration.count > 0) {
+        raft_configuration_encode(&state->configuration, &configuration);
+    }
+    struct raftlog_record record = {0};
+    record.kind = RAFTLOG_STATE;
+    record.shard = replica->shard_id;
+    record.term = state->term;
+    record.index = state->voted_for;
+    record.state.replica = replica->replica_id;
+    record.state.configuration = nk_buf_bytes(&configuration);
+    raftlog_stage(replica->host->log, &record);
+    nk_buf_deinit(&configuration);
+}
+
+static void open_group(struct replica *replica, raft_id replica_id,
+                       const struct raft_restore *state);
+
+/* `is_new`: the log does not know the replica. */
+static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **db,
+                                raft_id replica_id, const struct raft_restore *state, bool is_new)
+{
+    struct kv_options kv_options = {.shard = id, .arena = &host->commands};
+    struct kv *kv;
+    enum nk_err err = kv_open(*db, &kv_options, &kv);
+    if (err != NK_OK) {
+        return err;
+    }
+    if (!kv_is_written(kv) && state->applied > 0) {
+        kv_skip_to(kv, (struct lsm_sequence){state->applied_term, state->applied});
+    }
+    struct replica *replica = add_shard(host, id);
+    replica->db = *db;
+    *db = NULL;
+    lsm_set_user(replica->db, replica);
+    replica->kv = kv;
+    open_group(replica, replica_id, state);
+    if (is_new) {
+        introduce(replica, state);
+    }
+    replica_tick(replica);
+    return NK_OK;
+}
+
+static void open_group(struct replica *replica, raft_id replica_id,
+                       const struct raft_restore *state)
+{
+    struct host *host = replica->host;
+    const struct nk_config *config = host->config;
+    replica->replica_id = replica_id;
+    struct raft_options options = {
+        .id = replica_id,
+        .store = host->identity.store,
+        .liveness = peers_liveness(host->peers),
+        .shard = replica->shard_id,
+        .seed = nk_prng_next(&host->prng),
+        .heartbeat_ms = config->raft.heartbeat_ms,
+        .election_timeout_min_ms = config->raft.election_timeout_min_ms,
+        .election_timeout_max_ms = config->raft.election_timeout_max_ms,
+        .entries_per_append_max = config->raft.max_entries_per_append,
+        .unapplied_bytes_max = REPLICA_ENTRY_BYTES_MAX,
+        .retained_bytes_max = SIZE_MAX, /* peer_messages.c bounds the sum */
+        .retained_entries_max = config->raft.snapshot_entry_count,
+        .older_entries = config->raft.retained_log_bytes > 0,
+    };
+    raft_open(&options, state, host_now_us(host) / NK_US_PER_MS, &replica->raft);
+    log_clock_init(&replica->clock,
+                   replica->kv != NULL ? kv_time(replica->kv) : (struct kv_time){0}, state);
+    clock_anchors_restore(replica);
+    replica->term_staged = state->term;
+    replica->vote_staged = state->voted_for;
+}
+
+static struct raft_configuration only_member(const struct host *host, raft_id replica)
+{
+    return (struct raft_configuration){
+        .members = {{replica, host->identity.store, RAFT_VOTER, RAFT_VOTER}},
+        .count = 1,
+    };
+}
+
+enum nk_err lifecycle_create_replica(struct host *host, uint32_t id, raft_id replica,
+                                     const struct raft_configuration *first,
+                                     struct replica **out_replica)
+{
+    NK_ASSERT(host->by_id[id] == NULL && replica > host->replica_ids.highest[id]);
+    /* Its directory does not exist, so there is nothing to read. */
+    char directory[64];
+    replica_directory(id, directory, sizeof directory);
+    struct lsm_db *db;
+    lsm_open_new(host->engine, directory, &db);
+    struct raft_restore nothing = {0};
+    if (first != NULL) {
+        nothing.configuration = *first;
+    }
+    enum nk_err err = open_replica(host, id, &db, replica, &nothing, true);
+    lsm_close(&db);
+    if (err != NK_OK) {
+        nk_log_error(&host->env->log, "shardhost", "a shard could not be opened",
+                     NK_LOG_NUMBER("shard", id), NK_LOG_TEXT("error", nk_err_name(err)));
+    }
+    *out_replica = host->by_id[id];
+    return err;
+}
+
+enum nk_err lifecycle_open_replica(struct host *host, uint32_t id, struct lsm_db **db,
+                                   raft_id replica, const struct raft_restore *restore)
+{
+    struct raft_restore state = *restore;
+    bool is_new = replica == 0;
+    if (is_new) { /* it voted for no other: it had none */
+        replica = host->replica_ids.highest[id] + 1;
+        state.configuration = only_member(host, replica);
+        state.voted_for = state.voted_for != 0 ? replica : 0;
+    }
+    enum nk_err err = open_replica(host, id, db, replica, &state, is_new);
+    if (err == NK_OK && host->by_id[id]->may_lead) { /* the only member does not wait */
+        replica_campaign(host->by_id[id]);
+    }
+    return err;
+}
+
+void lifecycle_open_without_tables(struct host *host, uint32_t id, raft_id replica_id,
+                                   const struct raft_restore *restore,
+                                   const struct lsm_fault *fault)
+{
+    struct replica *replica = add_shard(host, id);
+    open_group(replica, replica_id, restore);
+    replica_quarantine(replica, fault->err, "starting", fault);
+    replica_tick(replica);
+}
+
+bool lifecycle_has_other_replicas(const struct host *host, uint32_t id)
+{
+    struct raft_configuration last;
+    if (!raft_configuration_decode(raftlog_configuration(host->log, id, UINT64_MAX), &last)) {
+        return false;
+    }
+    bool others = false;
+    for (size_t i = 0; i < last.count; i++) {
+        others |= last.members[i].store != host->identity.store;
+    }
+    return others;
+}
+
+void lifecycle_open_quarantined(struct host *host, uint32_t id, const struct lsm_fault *fault)
+{
+    replica_quarantine(add_shard(host, id), fault->err, "starting", fault);
+}
+
+bool replica_id_writer_persisted(struct replica *replica, uint64_t persist_id)
+{
+    struct host *host = replica->host;
+    if (replica->replica_id <= host->replica_ids.highest[replica->shard_id] &&
+        !nk_list_linked(&replica->unkept)) {
+        replica_persisted(replica, persist_id);
+        return true;
+    }
+    replica->unkept_persist_id = persist_id;
+    if (!nk_list_linked(&replica->unkept)) {
+        nk_list_append(&host->unkept, &replica->unkept);
+    }
+    return false;
+}
+
+static void keep_run(struct nk_job *job)
+{
+    struct host *host = NK_CONTAINER_OF(job, struct host, unkept_job);
+    host->unkept_err = replica_ids_write(&host->replica_ids);
+}
+
+/* Those that came after the job had begun are above the highest id, and wait for the next one. */
+static void tell_kept(struct host *host)
+{
+    for (struct nk_list *at = host->unkept.next; at != &host->unkept;) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, unkept);
+        at = at->next;
+        if (replica->replica_id <= host->replica_ids.highest[replica->shard_id]) {
+            nk_list_remove(&replica->unkept);
+            replica_persisted(replica, replica->unkept_persist_id);
+        }
+    }
+}
+
+static void keep_done(struct nk_job *job)
+{
+    struct host *host = NK_CONTAINER_OF(job, struct host, unkept_job);
+    host->jobs_running--;
+    host->unkept_job_runs = false;
+    if (host->unkept_err != NK_NO_SPACE) {
+        host->unkept_retry_us = 0;
+        host->unkept_fault = host->unkept_err;
+        if (host->unkept_err == NK_OK) {
+            tell_kept(host);
+        }
+        return;
+    }
+    if (host->unkept_retry_us == 0) {
+        nk_log_warn(&host->env->log, "shardhost",
+                    "new shards wait until the ids of their replicas can be written",
+                    NK_LOG_TEXT("error", nk_err_name(host->unkept_err)));
+    }
+    host->unkept_retry_us = host_now_us(host) + NK_US_PER_SEC;
+    for (struct nk_list *at = host->unkept.next; at != &host->unkept; at = at->next) {
+        replica_serve_waiting(NK_CONTAINER_OF(at, struct replica, unkept)); /* they are refused */
+    }
+}
+
+void replica_id_writer_run(struct host *host)
+{
+    if (nk_list_empty(&host->unkept) || host->unkept_job_runs || host->unkept_fault != NK_OK ||
+        host_now_us(host) < host->unkept_retry_us) {
+        return;
+    }
+    for (struct nk_list *at = host->unkept.next; at != &host->unkept; at = at->next) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, unkept);
+        replica_ids_raise(&host->replica_ids, replica->shard_id, replica->replica_id);
+    }
+    host->unkept_job = (struct nk_job){.run = keep_run, .done = keep_done};
+    /* NK_BUSY: the next tick tries again.  Not the log's lane: group commits go on meanwhile. */
+    if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &host->unkept_job) == NK_OK) {
+        host->unkept_job_runs = true;
+        host->jobs_running++;
+    }
+}
+
+bool replica_id_writer_lacks_space(const struct replica *replica)
+{
+    return replica->host->unkept_retry_us != 0 && nk_list_linked(&replica->unkept);
+}
+
+void replica_close_tables(struct replica *replica)
+{
+    kv_close(&replica->kv);
+    lsm_close(&replica->db);
+}
+
+void lifecycle_free_replica(struct replica *replica)
+{
+    struct host *host = replica->host;
+    NK_ASSERT(replica->works == 0 && replica->reads == 0);
+    replica_expire(replica, UINT64_MAX);
+    nk_heap_remove(&host->timers, &replica->timer);
+    nk_list_remove(&replica->deferring);
+    nk_list_remove(&replica->link);
+    nk_list_remove(&replica->unkept);
+    nk_list_remove(&replica->applying);
+    nk_list_remove(&replica->sending);
+    nk_list_remove(&replica->unconfirmed);
+    nk_list_remove(&replica->snapshots);
+    nk_list_remove(&replica->lacking);
+    snapshot_source_close_replica(replica);
+    snapshot_receiver_close_replica(replica);
+    metrics_shard_close(&replica->metrics);
+    raft_close(&replica->raft);
+    log_clock_deinit(&replica->clock);
+    replica_close_tables(replica);
+    host->by_id[replica->shard_id] = NULL;
+    host->replica_count--;
+    nk_free(replica);
+}
+
+void lifecycle_close(struct host *host)
+{
+    while (!nk_list_empty(&host->shards)) {
+        lifecycle_free_replica(NK_CONTAINER_OF(host->shards.next, struct replica, link));
+    }
+}

@@ -1,0 +1,289 @@
+#include "services/shardhost/lifecycle/readiness.h"
+
+#include "common/base/limits.h"
+#include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/replica/replica.h"
+
+#define LOOK_FIRST_US (100 * NK_US_PER_MS)
+#define LOOK_LATER_US (1 * NK_US_PER_SEC)
+#define SAFE_COUNT    ((size_t)3)         /* so many replicas survive the stop of one */
+#define JOIN_US       (2 * NK_US_PER_SEC) /* until gossip has told which replicas were lost here */
+
+/* How long a host may be isolated and still be ready. Gossip detects failed nodes sooner. */
+#define ISOLATED_US   (5 * NK_US_PER_SEC)
+
+/* A replica that cannot serve although its group has others: they are one less until it is
+ * repaired.  Without a group, because its log or its tables cannot be used, the log knows. */
+static bool is_damaged(const struct replica *replica)
+{
+    struct raft_configuration logged;
+    return replica->state == REPLICA_REPAIRING ||
+           (replica->raft == NULL &&
+            raft_configuration_decode(
+                raftlog_configuration(replica->host->log, replica->shard_id, UINT64_MAX),
+                &logged) &&
+            logged.count > 1);
+}
+
+/* Of two replicas one may never vote.  Of more, one without a vote is new, and the group goes on
+ * without one of the others only when it votes.  In a joint configuration it does not count yet:
+ * of two old voters both are needed. */
+static bool has_its_vote(const struct replica *replica)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < members->count; i++) {
+        const struct raft_member *member = &members->members[i];
+        if (member->id == replica->replica_id) {
+            return members->count == 2 ||
+                   (member->before == RAFT_VOTER && member->after == RAFT_VOTER);
+        }
+    }
+    return false;
+}
+
+/* A follower that knows how fresh its state is has applied what its leader told it (R3). */
+static bool is_current(const struct replica *replica)
+{
+    struct raft_status status;
+    if (replica->state != REPLICA_RUNNING) {
+        return replica->state != REPLICA_REMOVED; /* its successor may come here */
+    }
+    if (!replica_has_others(replica)) {
+        return has_its_vote(replica); /* a new one knows no members, or only the first */
+    }
+    raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
+    uint64_t fresh_ms = raft_fresh_ms(replica->raft);
+    return (status.established || fresh_ms > replica->host->readiness.full_ms) &&
+           has_its_vote(replica);
+}
+
+/* Whether a group counts on a replica of this node that is not here.  Its data was lost, if the
+ * leader says so; then it is not replaced yet.  A node that has just started, or was left behind,
+ * takes the leader's list for enough: the leader may not know of the loss yet. */
+static bool is_lacking(const struct host *host, const struct nk_cluster_shard *shard)
+{
+    bool missing = !host->readiness.keeps_up && shard->shard < host->shard_count &&
+                   host->by_id[shard->shard] == NULL;
+    if (!missing && shard->lost == 0) {
+        return false;
+    }
+    for (size_t i = 0; i < shard->replica_count; i++) {
+        if ((missing || (shard->lost >> i & 1) != 0) &&
+            strcmp(shard->replica_nodes[i], host->config->node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Whether the group has too few replicas and none here, so that it is about to grow. */
+static bool is_to_come(const struct host *host, const struct nk_cluster_shard *shard)
+{
+    /* Until the upgrade from 0.5 has finished, each leader applies its own replication factor. A
+     * group with a single replica may therefore not grow before then, and waiting for it would
+     * block the upgrade. */
+    if (membership_registry(host) == NULL && shard->replica_count == 1) {
+        return false;
+    }
+    return shard->shard < host->shard_count && host->by_id[shard->shard] == NULL &&
+           shard->leader_node[0] != '\0' &&
+           shard->replica_count <
+               nk_min_size(membership_settings(host).replication_factor, SAFE_COUNT);
+}
+
+/* Only leaders tell which replicas their groups count on.  A store without any replica learns
+ * nothing while not even the system shard has one. */
+static bool hears_no_leader(const struct host *host)
+{
+    const struct nk_cluster_shard *system =
+        nk_cluster_shard(nk_member_cluster(host->member), host->total_shards);
+    return !host->readiness.was_ready && nk_list_empty(&host->shards) &&
+           (system == NULL || system->leader_node[0] == '\0');
+}
+
+/* Leaders send no entries to a disk that has used half of its reserve (admission.h). */
+static bool is_left_behind(const struct host *host)
+{
+    uint64_t others[2];
+    return disk_room(&host->disk) >= DISK_SCARCE &&
+           peer_addresses_stores(host, others, NK_COUNT_OF(others)) == NK_COUNT_OF(others);
+}
+
+/* A gossip process that has just started may not know yet what the other hosts lead. */
+static bool gossip_knows_peers(const struct host *host)
+{
+    uint64_t stores[NK_MEMBERS_MAX];
+    size_t count = peer_addresses_stores(host, stores, NK_COUNT_OF(stores));
+    for (size_t i = 0; i < count; i++) {
+        if (peers_heard(host->peers, stores[i]) &&
+            nk_cluster_node_of(nk_member_cluster(host->member), stores[i])[0] == '\0') {
+            return false;
+        }
+    }
+    return true;
+}
+
+static void explain(const struct host *host, size_t count, uint32_t first)
+{
+    char memory[160];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    if (count > 0) {
+        nk_text_add(&text, "shards whose replica here is damaged or lost: ");
+        nk_text_add_u64(&text, count);
+        nk_text_add(&text, ", the first is ");
+        nk_text_add_u64(&text, first);
+        nk_text_add(&text, "\n");
+    }
+    nk_health_explain(host->context->health, memory);
+}
+
+static const char *look(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    size_t damaged = 0;
+    size_t lacking = 0;
+    uint32_t first = UINT32_MAX;
+    bool current = host->bootstrap.joined_us == 0 || host->readiness.was_ready ||
+                   host_now_us(host) >= host->bootstrap.joined_us + JOIN_US;
+    current = current && (host->readiness.was_ready || gossip_knows_peers(host));
+    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        if (host->quarantined_count > 0 && is_damaged(replica)) {
+            damaged++;
+            first = replica->shard_id < first ? replica->shard_id : first;
+        }
+        current = current && (host->readiness.keeps_up || is_current(replica));
+    }
+    for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
+        const struct nk_cluster_shard *replica = nk_cluster_shard_at(cluster, i);
+        if (is_lacking(host, replica)) {
+            lacking++;
+            first = replica->shard < first ? replica->shard : first;
+        }
+        current = current && (host->readiness.keeps_up || !is_to_come(host, replica));
+    }
+    explain(host, damaged + lacking, first);
+    bool awaits_room = is_left_behind(host) || (host->disk.full && (lacking > 0 || !current));
+    return damaged > 0             ? "replicas-corrupt"
+           : awaits_room           ? "disk-full"
+           : lacking > 0           ? "replicas-lost"
+           : hears_no_leader(host) ? "no-leaders"
+           : current               ? ""
+                                   : "catching-up";
+}
+
+/* A look at thousands of shards takes a millisecond, so a host at rest does without it. */
+static bool stays_ready(const struct host *host)
+{
+    const struct readiness *readiness = &host->readiness;
+    return readiness->was_ready && readiness->obstacle[0] == '\0' && host->quarantined_count == 0 &&
+           readiness->generation == nk_member_generation(host->member) && !is_left_behind(host);
+}
+
+static bool leads_any_shard(const struct host *host)
+{
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        if (NK_CONTAINER_OF(at, struct replica, link)->leads) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns whether other hosts are running but this host has no working link to any of them. Gossip
+ * serves only to tell this apart from the failure of the other hosts. A host that still leads a
+ * shard is serving, and hosts that run 0.5.0 do not respond to probes. */
+static bool is_isolated(const struct host *host)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    struct peers_link link;
+    size_t position = 0;
+    if (peers_next_working_link(host->peers, &position, &link) ||
+        !nk_member_registered(host->member) || membership_registry(host) == NULL) {
+        return false;
+    }
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->store != 0 && member->store != host->identity.store &&
+            member->state == NK_MEMBER_ALIVE &&
+            memcmp(member->cluster_id, host->identity.cluster_id, sizeof member->cluster_id) == 0) {
+            return !leads_any_shard(host);
+        }
+    }
+    return false;
+}
+
+/* Returns the name of the check that fails because this host cannot replicate, or "". */
+static const char *check_replication(struct host *host, uint64_t now_us)
+{
+    struct readiness *readiness = &host->readiness;
+    if (now_us >= readiness->links_due_us) {
+        readiness->links_due_us = now_us + LOOK_FIRST_US;
+        if (!is_isolated(host)) {
+            readiness->isolated_us = 0;
+        } else if (readiness->isolated_us == 0) {
+            readiness->isolated_us = now_us;
+        }
+    }
+    if (disk_stalled(&host->disk)) {
+        return "disk-stalled";
+    }
+    bool isolated = readiness->isolated_us != 0 && now_us - readiness->isolated_us >= ISOLATED_US;
+    return isolated ? "cannot-replicate" : "";
+}
+
+void readiness_fall_behind(struct host *host)
+{
+    host->readiness.keeps_up = false;
+    host->readiness.obstacle = "disk-full";
+    host->readiness.look_due_us = host_now_us(host) + LOOK_LATER_US;
+}
+
+const char *readiness_obstacle(struct host *host)
+{
+    struct readiness *readiness = &host->readiness;
+    uint64_t now_us = host_now_us(host);
+    if (host->stopping) {
+        return "stopping";
+    }
+    if (fencing_is_fenced(host)) {
+        nk_health_explain(host->context->health, fencing_explanation(host));
+        return "store-fenced";
+    }
+    if (!readiness->was_ready && !nk_member_registered(host->member)) {
+        return "not-registered";
+    }
+    if (!identity_has_cluster(&host->identity)) {
+        return "no-cluster"; /* bootstrap.c explains it */
+    }
+    char memory[256];
+    struct nk_text explanation;
+    nk_text_init(&explanation, memory, sizeof memory);
+    const char *membership_check = membership_readiness(host, &explanation);
+    if (membership_check[0] != '\0') {
+        nk_health_explain(host->context->health, memory);
+        readiness->keeps_up = false;
+        readiness->obstacle = membership_check;
+        readiness->look_due_us = 0;
+        return membership_check;
+    }
+    if (now_us >= readiness->look_due_us && !stays_ready(host)) {
+        readiness->generation = nk_member_generation(host->member);
+        if (host->bootstrap.joined_us != 0 && hears_no_leader(host)) {
+            host->bootstrap.joined_us = now_us; /* the other groups elect at about the same time */
+        }
+        if (is_left_behind(host)) {
+            readiness->full_ms = now_us / NK_US_PER_MS;
+        }
+        readiness->obstacle = look(host);
+        readiness->was_ready |= readiness->obstacle[0] == '\0';
+        readiness->keeps_up =
+            readiness->obstacle[0] == '\0' || (readiness->keeps_up && !is_left_behind(host));
+        readiness->look_due_us = now_us + (readiness->was_ready ? LOOK_LATER_US : LOOK_FIRST_US);
+    }
+    const char *replication_check = check_replication(host, now_us);
+    return replication_check[0] != '\0' ? replication_check : readiness->obstacle;
+}

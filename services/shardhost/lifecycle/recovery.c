@@ -1,0 +1,570 @@
+/* Startup: read the identity of the data, replay the raft log, open the shards.
+ *
+ * Replay.  The log is read once, from its start.  The first record of a shard opens its tree, which
+ * says up to which entry its tables have everything.  Later entries are collected for the raft
+ * group of the shard (replay.c), which commits them anew.  The log always has the term and vote of
+ * every replica of this store, so it is the list of shards.
+ *
+ * Released entries.  The log also says up to which entry it has given up a shard's entries because
+ * tables had them.  If the tables end before that, they are older ones, or are lost, as after a
+ * crash while they were replaced (snapshot_receiver.c).  Then the log is read once more, for these
+ * shards alone and as if they had no tables.
+ *
+ * Never-written replicas. A replica has released entries without having tables only if its last
+ * STATE says that none of those entries was a command. That STATE may follow the entries that are
+ * still needed, so the log is read again for such replicas, starting at their released positions.
+ *
+ * Damage of one shard quarantines that shard, as it does while the process runs; the log keeps its
+ * records, since nothing of them is released.  If no other store has a replica, but the log still
+ * has all entries, the tables are made again.  Damage of the log ends the start. */
+
+#include "services/shardhost/lifecycle/recovery.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "services/shardhost/store/data_dir.h"
+#include "services/shardhost/store/bootstrap_record.h"
+#include "services/shardhost/lifecycle/store_reset.h"
+#include "services/shardhost/catchup/snapshot_receiver.h"
+#include "services/shardhost/lifecycle/replay.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+
+#define LOG_RESERVE_BYTES (1 * NK_MIB)
+#define LOG_AHEAD_BYTES   ((size_t)(64 * NK_KIB))
+
+/* What log and tables have of one shard. */
+struct recovered {
+    struct lsm_db *db; /* NULL: damaged */
+    struct lsm_fault fault;
+    struct replay replay;
+    bool read_again; /* the log, for this shard */
+};
+
+struct recovery {
+    struct host *host;
+    struct recovered **by_id;
+    bool again; /* the log has been read before */
+    enum nk_err err;
+    uint32_t shard; /* where err happened */
+    struct lsm_fault fault;
+};
+
+static enum nk_err give_store(struct host *host, struct nk_text *reason);
+static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason);
+static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fault);
+static enum nk_err reread_log(struct recovery *recovery,
+                              bool (*restart_replay)(struct recovery *recovery, uint32_t id),
+                              struct raftlog_fault *fault);
+static bool skip_never_written(struct recovery *recovery, uint32_t id);
+static bool give_up_tables(struct recovery *recovery, uint32_t id);
+static void warn_of_cut(const struct host *host);
+static void explain_log(const struct raftlog_fault *fault, struct nk_text *reason);
+static void explain_shard(const struct recovery *recovery, struct nk_text *reason);
+static void free_recovered(struct recovered **by_id, uint32_t total);
+static void recover_record(void *visitor, const struct raftlog_record *record);
+static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id);
+static bool is_damage(enum nk_err err);
+static void find_unnamed(struct recovery *recovery);
+static void drop_empty(struct recovery *recovery, uint32_t id);
+static enum nk_err start_recovered(struct host *host, uint32_t id, struct recovered *recovered);
+static void warn_of_contradiction(const struct host *host, uint32_t id, const struct replay *replay,
+                                  const char *what);
+static void set_damaged(struct recovered *shard, uint32_t id, enum nk_err err, const char *what);
+static enum nk_err open_shard(struct host *host, uint32_t id, struct recovered *recovered);
+static bool open_without_tables(struct host *host, uint32_t id, const struct recovered *recovered);
+static bool needs_new_store(const struct host *host, uint32_t id,
+                            const struct recovered *recovered);
+static struct raft_entry *restore_of(const struct replay *replay, struct raft_restore *restore);
+
+enum nk_err recovery_identify(struct host *host, struct nk_text *reason)
+{
+    struct identity *identity = &host->identity;
+    enum nk_err err = identity_read(host->context, identity, reason);
+    bool is_new = err == NK_NOT_FOUND;
+    if (is_new) {
+        identity_begin(identity, &host->prng);
+        err = NK_OK;
+    }
+    if (err == NK_OK) {
+        err = data_dir_check(host, is_new, reason);
+    }
+    if (err == NK_OK && identity->store == 0) {
+        err = give_store(host, reason);
+    }
+    if (err == NK_OK) {
+        host->support_ms_last = identity->support_ms;
+        /* From here on files may be written that an earlier release cannot read. */
+        err = identity_start(host->context, identity, &host->prng, reason);
+    }
+    return err;
+}
+
+/* Data of a release before 0.3, where each node was a cluster of its own. */
+static enum nk_err give_store(struct host *host, struct nk_text *reason)
+{
+    struct identity store;
+    identity_begin(&store, &host->prng);
+    host->identity.store = store.store;
+    const struct bootstrap_record record = {
+        .first = {.members = {{1, store.store, RAFT_VOTER, RAFT_VOTER}}, .count = 1},
+    };
+    enum nk_err err = bootstrap_record_write(&host->env->meta, &record);
+    if (err != NK_OK) {
+        nk_text_add(reason, "the node's identity (meta/shardhost) cannot be written: ");
+        nk_text_add(reason, nk_err_name(err));
+    }
+    return err;
+}
+
+/* ---- The log ---- */
+
+/* Rejects a log in which a replica of a replicated group belongs to another store, because peers
+ * would address the replica under that store. This happens if data that was set aside is put back
+ * without its metadata. */
+static enum nk_err check_log_owner(const struct host *host, struct nk_text *reason)
+{
+    for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        const struct raft_configuration *members =
+            replica->raft != NULL ? raft_current_configuration(replica->raft) : NULL;
+        for (size_t i = 0; members != NULL && members->count > 1 && i < members->count; i++) {
+            if (members->members[i].id == replica->replica_id &&
+                members->members[i].store != host->identity.store) {
+                nk_text_add(reason, "data_dir/raft belongs to another store than "
+                                    "data_dir/meta/shardhost; restore both from the same copy");
+                return NK_INVALID;
+            }
+        }
+    }
+    return NK_OK;
+}
+
+enum nk_err recovery_run(struct host *host, struct nk_text *reason)
+{
+    struct recovery recovery = {.host = host};
+    recovery.by_id = nk_alloc_zero(host->shard_count, sizeof *recovery.by_id);
+    enum nk_err err = open_log(&recovery, reason);
+    if (err == NK_OK && recovery.err == NK_OK) {
+        find_unnamed(&recovery);
+    }
+    if (err == NK_OK && recovery.err != NK_OK) {
+        err = recovery.err;
+        explain_shard(&recovery, reason);
+    }
+    for (uint32_t id = 0; err == NK_OK && id < host->shard_count; id++) {
+        if (recovery.by_id[id] != NULL && recovery.by_id[id]->replay.forgotten) {
+            drop_empty(&recovery, id);
+        }
+        if (recovery.by_id[id] != NULL) {
+            err = start_recovered(host, id, recovery.by_id[id]);
+            if (err == NK_CORRUPT) {
+                recovery.err = err;
+                recovery.shard = id;
+                recovery.fault = recovery.by_id[id]->fault;
+                explain_shard(&recovery, reason);
+            } else if (err != NK_OK) {
+                nk_text_add(reason, "a shard's state cannot be read: ");
+                nk_text_add(reason, nk_err_name(err));
+            }
+        }
+    }
+    free_recovered(recovery.by_id, host->shard_count);
+    if (err == NK_OK) {
+        err = check_log_owner(host, reason);
+    }
+    if (err == NK_OK) {
+        snapshot_receiver_recover(host);
+    }
+    return err;
+}
+
+static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason)
+{
+    struct host *host = recovery->host;
+    struct raftlog_fault fault = {0};
+    enum nk_err err = read_log(recovery, &fault);
+    if (err == NK_OK && recovery->err == NK_OK) {
+        err = reread_log(recovery, skip_never_written, &fault);
+    }
+    if (err == NK_OK && recovery->err == NK_OK) {
+        err = reread_log(recovery, give_up_tables, &fault);
+    }
+    if (err != NK_OK) {
+        explain_log(&fault, reason);
+        return err;
+    }
+    metrics_add_log(host->context->metrics, raftlog_stats(host->log));
+    group_commit_open(host->context, host->log, &host->disk, &host->commit);
+    if (host->identity.log_made) {
+        return NK_OK;
+    }
+    host->identity.log_made = true;
+    return identity_write(host->context, &host->identity, reason);
+}
+
+static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fault)
+{
+    struct host *host = recovery->host;
+    struct raftlog_options options = {
+        .segment_bytes = host->config->raft.segment_bytes,
+        .recycled_max = 0, /* log_gc.c raises it with the load */
+        .reserve_bytes = LOG_RESERVE_BYTES,
+        .ahead_bytes = LOG_AHEAD_BYTES,
+        .sync_markers = true,
+    };
+    enum nk_err err = raftlog_open(&host->env->fs, DATA_LOG_DIRECTORY, &options, recover_record,
+                                   recovery, &host->log, fault);
+    if (err == NK_OK) {
+        raftlog_set_retained_max(host->log, host->config->raft.retained_log_bytes);
+        warn_of_cut(host);
+    }
+    return err;
+}
+
+/* Calls `restart_replay` for each shard, and reads the log again for the shards for which it
+ * returns true. Does nothing if there is no such shard. */
+static enum nk_err reread_log(struct recovery *recovery,
+                              bool (*restart_replay)(struct recovery *recovery, uint32_t id),
+                              struct raftlog_fault *fault)
+{
+    bool any = false;
+    for (uint32_t id = 0; id < recovery->host->shard_count; id++) {
+        struct recovered *shard = recovery->by_id[id];
+        if (shard != NULL) {
+            shard->read_again = restart_replay(recovery, id);
+            any |= shard->read_again;
+        }
+    }
+    if (!any) {
+        return NK_OK;
+    }
+    raftlog_close(&recovery->host->log);
+    recovery->again = true;
+    return read_log(recovery, fault);
+}
+
+static bool skip_never_written(struct recovery *recovery, uint32_t id)
+{
+    struct recovered *shard = recovery->by_id[id];
+    struct lsm_sequence position = replay_empty_position(&shard->replay);
+    if (shard->db == NULL || lsm_durable(shard->db).index > 0 || position.index == 0) {
+        return false;
+    }
+    replay_deinit(&shard->replay);
+    replay_init(&shard->replay, position);
+    return true;
+}
+
+static bool give_up_tables(struct recovery *recovery, uint32_t id)
+{
+    struct host *host = recovery->host;
+    struct recovered *shard = recovery->by_id[id];
+    const char *what;
+    bool behind = shard->db != NULL && replay_tables_behind(&shard->replay) &&
+                  replay_check(&shard->replay, &what) == NK_CORRUPT;
+    if (behind) {
+        warn_of_contradiction(host, id, &shard->replay, what);
+        bool gone = lsm_durable(shard->db).index == 0; /* destroy.c may have deleted them */
+        set_damaged(shard, id, gone ? NK_NOT_FOUND : NK_CORRUPT, what);
+    }
+    bool alone = shard->db == NULL && !lifecycle_has_other_replicas(host, id);
+    if (behind || alone) {
+        struct lsm_sequence empty = replay_empty_position(&shard->replay);
+        replay_deinit(&shard->replay);
+        if (alone) {
+            replay_init(&shard->replay, empty); /* replay_is_complete */
+        } else {
+            replay_init_lost(&shard->replay);
+        }
+    }
+    return behind || alone;
+}
+
+static void warn_of_cut(const struct host *host)
+{
+    const struct raftlog_cut *cut = raftlog_cut(host->log);
+    if (cut != NULL) {
+        nk_log_warn(&host->env->log, "shardhost",
+                    "the end of the raft log is not whole and was cut: torn by a crash, or damaged",
+                    NK_LOG_TEXT("file", cut->file), NK_LOG_NUMBER("offset", cut->offset),
+                    NK_LOG_NUMBER("bytes", cut->size_bytes));
+    }
+}
+
+static void explain_log(const struct raftlog_fault *fault, struct nk_text *reason)
+{
+    nk_text_add(reason, "the raft log cannot be opened: ");
+    nk_text_add(reason, nk_err_name(fault->err));
+    nk_text_add(reason, ", ");
+    nk_text_add(reason, fault->file);
+    nk_text_add(reason, " at offset ");
+    nk_text_add_u64(reason, fault->offset);
+    nk_text_add(reason, ": ");
+    nk_text_add(reason, fault->what != NULL ? fault->what : "");
+}
+
+static void explain_shard(const struct recovery *recovery, struct nk_text *reason)
+{
+    nk_text_add(reason, "shard ");
+    nk_text_add_u64(reason, recovery->shard);
+    nk_text_add(reason, " cannot be opened: ");
+    nk_text_add(reason, nk_err_name(recovery->err));
+    nk_text_add(reason, ", ");
+    nk_text_add(reason, recovery->fault.file);
+    nk_text_add(reason, ": ");
+    nk_text_add(reason, recovery->fault.what != NULL ? recovery->fault.what : "");
+}
+
+static void free_recovered(struct recovered **by_id, uint32_t total)
+{
+    for (uint32_t id = 0; id < total; id++) {
+        struct recovered *shard = by_id[id];
+        if (shard != NULL) {
+            lsm_close(&shard->db);
+            replay_deinit(&shard->replay);
+            nk_free(shard);
+        }
+    }
+    nk_free(by_id);
+}
+
+/* ---- The records of the log ---- */
+
+static void recover_record(void *visitor, const struct raftlog_record *record)
+{
+    struct recovery *recovery = visitor;
+    if (recovery->err != NK_OK) {
+        return;
+    }
+    if (record->shard >= recovery->host->shard_count) {
+        recovery->err = NK_CORRUPT;
+        recovery->shard = record->shard;
+        recovery->fault.what = "the log names a shard that cannot be";
+        return;
+    }
+    struct recovered *shard = recovered_shard(recovery, record->shard);
+    if (shard != NULL && (!recovery->again || shard->read_again)) {
+        replay_add(&shard->replay, record);
+    }
+}
+
+static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id)
+{
+    if (recovery->by_id[id] != NULL) {
+        return recovery->by_id[id];
+    }
+    char directory[64];
+    replica_directory(id, directory, sizeof directory);
+    struct lsm_db *db = NULL;
+    struct lsm_fault fault = {0};
+    enum nk_err err = lsm_open(recovery->host->engine, directory, &db, &fault);
+    if (err != NK_OK && !is_damage(err)) {
+        recovery->err = err;
+        recovery->shard = id;
+        recovery->fault = fault;
+        return NULL;
+    }
+    struct recovered *shard = nk_alloc_zero(1, sizeof *shard);
+    shard->db = db;
+    if (err == NK_OK) {
+        struct lsm_sequence applied;
+        struct nk_bytes state;
+        lsm_applied(db, &applied, &state);
+        replay_init(&shard->replay, applied);
+    } else {
+        shard->fault = fault;
+        replay_init_lost(&shard->replay);
+    }
+    recovery->by_id[id] = shard;
+    return shard;
+}
+
+/* Whether the error is about files of this shard alone.  Files of a later version or a full disk
+ * end the start of the process. */
+static bool is_damage(enum nk_err err)
+{
+    return err == NK_CORRUPT || err == NK_IO;
+}
+
+/* ---- Opening the shards ---- */
+
+/* Looks for trees of which the log says nothing.  If one has data, the log has lost its records. */
+static void find_unnamed(struct recovery *recovery)
+{
+    struct data_trees trees;
+    recovery->err = data_dir_list_trees(recovery->host, &trees);
+    recovery->fault =
+        (struct lsm_fault){.file = DATA_TREES_DIRECTORY, .what = "cannot list directory"};
+    for (uint32_t id = 0; recovery->err == NK_OK && id < trees.shard_count; id++) {
+        if (!trees.seen[id] || recovery->by_id[id] != NULL) {
+            continue;
+        }
+        if (recovered_shard(recovery, id) != NULL) {
+            drop_empty(recovery, id); /* the replica is created again if it is needed */
+        }
+    }
+    nk_free(trees.seen);
+}
+
+/* Unless it has tables with data, which the log must know. */
+static void drop_empty(struct recovery *recovery, uint32_t id)
+{
+    struct recovered *shard = recovery->by_id[id];
+    if (shard->db != NULL && shard->replay.applied.index == 0) {
+        lsm_close(&shard->db);
+        replay_deinit(&shard->replay);
+        nk_free(shard);
+        recovery->by_id[id] = NULL;
+    }
+}
+
+/* A disk that cannot be read now may be well at the next start, so the tables stay. */
+static void make_tables_again(struct host *host, uint32_t id, struct recovered *recovered)
+{
+    char directory[64];
+    replica_directory(id, directory, sizeof directory);
+    if (recovered->fault.err != NK_IO && replay_is_complete(&recovered->replay) &&
+        lsm_remove(host->engine, directory) == NK_OK) {
+        nk_log_warn(&host->env->log, "shardhost",
+                    "the tables of a shard are damaged or gone, and are made again from the log",
+                    NK_LOG_NUMBER("shard", id), NK_LOG_TEXT("file", recovered->fault.file),
+                    NK_LOG_TEXT("what", recovered->fault.what),
+                    NK_LOG_NUMBER("entries", recovered->replay.count));
+        lsm_open_new(host->engine, directory, &recovered->db);
+    }
+}
+
+static enum nk_err start_recovered(struct host *host, uint32_t id, struct recovered *recovered)
+{
+    const struct replay *replay = &recovered->replay;
+    if (recovered->db == NULL && !replay->tables_lost) {
+        make_tables_again(host, id, recovered);
+    }
+    if (recovered->db != NULL) {
+        const char *what;
+        enum nk_err err = replay_check(replay, &what);
+        if (err != NK_OK) {
+            warn_of_contradiction(host, id, replay, what);
+        }
+        if (err == NK_FORMAT_TOO_NEW) {
+            return err;
+        }
+        if (err != NK_OK) {
+            set_damaged(recovered, id, err, what);
+        }
+    }
+    if (recovered->db != NULL) {
+        bool has_tables = lsm_durable(recovered->db).index > 0;
+        enum nk_err err = open_shard(host, id, recovered);
+        if (err == NK_OK) {
+            struct lsm_sequence applied = replay->applied;
+            if (has_tables) {
+                raftlog_release(host->log, id, applied.index, applied.term);
+            } else {
+                raftlog_release_never_written(host->log, id, applied.index, applied.term);
+            }
+            return NK_OK;
+        }
+        if (!is_damage(err)) {
+            return err;
+        }
+        set_damaged(recovered, id, err,
+                    err == NK_IO ? "the state of the shard cannot be read"
+                                 : "the state of the shard makes no sense");
+    }
+    if (replay->tables_lost && open_without_tables(host, id, recovered)) {
+        return NK_OK;
+    }
+    if (needs_new_store(host, id, recovered)) {
+        return NK_CORRUPT;
+    }
+    lifecycle_open_quarantined(host, id, &recovered->fault);
+    return NK_OK;
+}
+
+/* Of a replica that cannot take part in its group: the log has lost records of it, such as those of
+ * the oldest segment.  That is damage of the log, unless the replica is known to be alone. */
+static bool needs_new_store(const struct host *host, uint32_t id, const struct recovered *recovered)
+{
+    const struct replay *replay = &recovered->replay;
+    bool has_gap = replay->missing != 0 && !replay_tables_behind(replay); /* it may hide changes */
+    bool members_known = !has_gap && raftlog_configuration(host->log, id, UINT64_MAX).size > 0;
+    return recovered->fault.err != NK_IO && store_reset_has_copies(host) &&
+           (!members_known || lifecycle_has_other_replicas(host, id)) &&
+           !NK_BUG_INJECTED(incomplete_log_kept);
+}
+
+/* If the group has other replicas, this one goes on with its log and its vote, and gets the tables
+ * from them.  False: it has none, or the log does not say enough. */
+static bool open_without_tables(struct host *host, uint32_t id, const struct recovered *recovered)
+{
+    const struct replay *replay = &recovered->replay;
+    const char *what;
+    struct raft_restore restore = {.corrupt = true};
+    struct nk_bytes members = raftlog_configuration(host->log, id, replay->applied.index);
+    /* A replica that was added later begins without members, and learns them from its entries. */
+    bool is_learner = members.size == 0 && replay->applied.index == 0;
+    if (replay->replica == 0 || (replay->applied.index > 0 && replay->applied.term == 0) ||
+        replay_check(replay, &what) != NK_OK ||
+        (!is_learner && !raft_configuration_decode(members, &restore.configuration)) ||
+        !lifecycle_has_other_replicas(host, id)) {
+        return false;
+    }
+    struct raft_entry *entries = restore_of(replay, &restore);
+    lifecycle_open_without_tables(host, id, replay->replica, &restore, &recovered->fault);
+    nk_free(entries);
+    return true;
+}
+
+/* The caller frees the entries. */
+static struct raft_entry *restore_of(const struct replay *replay, struct raft_restore *restore)
+{
+    struct raft_entry *entries = replay_entries(replay);
+    restore->term = replay->term;
+    restore->voted_for = replay->vote;
+    restore->applied = replay->applied.index;
+    restore->applied_term = replay->applied.term;
+    restore->entries = entries;
+    restore->entry_count = replay->count;
+    return entries;
+}
+
+/* Logs the indexes; the line that says that the shard is quarantined follows. */
+static void warn_of_contradiction(const struct host *host, uint32_t id, const struct replay *replay,
+                                  const char *what)
+{
+    nk_log_warn(&host->env->log, "shardhost", what, NK_LOG_NUMBER("shard", id),
+                NK_LOG_NUMBER("tables_index", replay->applied.index),
+                NK_LOG_NUMBER("tables_term", replay->applied.term),
+                NK_LOG_NUMBER("log_term", replay->term),
+                NK_LOG_NUMBER("log_released_index", replay->released.index),
+                NK_LOG_NUMBER("log_last_index", replay->last),
+                NK_LOG_NUMBER("whole_up_to_index", replay_whole_up_to(replay)));
+}
+
+static void set_damaged(struct recovered *shard, uint32_t id, enum nk_err err, const char *what)
+{
+    lsm_close(&shard->db);
+    shard->fault = (struct lsm_fault){.err = err, .what = what};
+    replica_directory(id, shard->fault.file, sizeof shard->fault.file);
+}
+
+static enum nk_err open_shard(struct host *host, uint32_t id, struct recovered *recovered)
+{
+    const struct replay *replay = &recovered->replay;
+    struct raft_restore restore = {0};
+    struct raft_entry *entries = restore_of(replay, &restore);
+    /* After damage of a manifest's last edit the tables end before the released index.  The log may
+     * still have those entries, but it knows the members only from that index on. */
+    struct nk_bytes configuration = raftlog_configuration(
+        host->log, id, nk_max_u64(replay->applied.index, replay->released.index));
+    if (configuration.size > 0 &&
+        !raft_configuration_decode(configuration, &restore.configuration)) {
+        nk_free(entries);
+        return NK_CORRUPT;
+    }
+    enum nk_err err = lifecycle_open_replica(host, id, &recovered->db, replay->replica, &restore);
+    nk_free(entries);
+    return err;
+}

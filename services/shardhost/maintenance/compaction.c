@@ -1,0 +1,83 @@
+#include "services/shardhost/maintenance/compaction.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+
+#define SLICES_PER_TABLE 4 /* so often another shard's flush can come in between */
+
+/* One slice of work on one shard's tree. */
+struct work {
+    struct nk_job job;
+    struct replica *replica;
+    enum nk_err err;
+};
+
+static void work_run(struct nk_job *job);
+static void work_done(struct nk_job *job);
+
+void compaction_begin(struct host *host)
+{
+    struct lsm_db *db;
+    while (!host->stopping && (db = lsm_engine_pick(host->engine, host_now_us(host))) != NULL) {
+        struct work *work = nk_alloc_zero(1, sizeof *work);
+        work->job.run = work_run;
+        work->job.done = work_done;
+        work->replica = lsm_user(db);
+        if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &work->job) != NK_OK) {
+            lsm_work_ended(db, host_now_us(host));
+            nk_free(work);
+            return; /* the next tick tries again */
+        }
+        work->replica->works++;
+        host->jobs_running++;
+    }
+}
+
+static void work_run(struct nk_job *job)
+{
+    struct work *work = NK_CONTAINER_OF(job, struct work, job);
+    bool more;
+    size_t slice_bytes = work->replica->host->config->lsm.table_bytes / SLICES_PER_TABLE;
+    work->err = lsm_work(work->replica->db, slice_bytes, &more);
+}
+
+static void work_done(struct nk_job *job)
+{
+    struct work *work = NK_CONTAINER_OF(job, struct work, job);
+    struct replica *replica = work->replica;
+    struct host *host = replica->host;
+    enum nk_err err = work->err;
+    nk_free(work);
+    host->jobs_running--;
+    replica->works--;
+    if (err == NK_BUSY) {
+        replica->paused = true;
+        disk_note_shortage(&host->disk, "a flush or compaction");
+    } else if (err == NK_OK || err == NK_NO_SPACE) {
+        disk_set_tree_full(&host->disk, &replica->tree_full, err == NK_NO_SPACE);
+        replica->paused = replica->paused || err == NK_NO_SPACE;
+    }
+    lsm_work_ended(replica->db, host_now_us(host));
+    bool cancelled =
+        replica->installing && !lsm_ingesting(replica->db); /* the checkpoint was bad */
+    if (err != NK_OK && !nk_err_is_shortage(err) && !cancelled) {
+        replica_quarantine(replica, err, "flushing or compacting", lsm_last_fault(replica->db));
+    }
+    struct lsm_sequence durable = lsm_durable(replica->db);
+    raftlog_release(host->log, replica->shard_id, durable.index, durable.term);
+    host->shards_changed = true;
+}
+
+void compaction_retry(struct host *host)
+{
+    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        if (replica->paused && (replica->state == REPLICA_RUNNING || replica->installing)) {
+            replica->paused = false;
+            lsm_resume_work(replica->db);
+        } else if (replica->tree_full && replica->works == 0 && !lsm_flush_pending(replica->db)) {
+            /* Resumed a second ago, and there was nothing left to write. */
+            disk_set_tree_full(&host->disk, &replica->tree_full, false);
+        }
+    }
+}

@@ -1,0 +1,225 @@
+#include "services/shardhost/maintenance/log_gc.h"
+
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/membership/cluster_version.h"
+
+#define SEGMENTS_CALM      ((int64_t)4)
+#define RECYCLED_MAX       2
+#define CHECK_US           (60 * NK_US_PER_SEC)
+#define CHECK_FULL_US      (5 * NK_US_PER_SEC) /* while the disk is nearly full */
+#define QUIET_SHARE        10 /* a minute that writes less than a tenth of the log is quiet */
+#define CLOSE_BYTES        ((uint64_t)(16 * NK_MIB)) /* a newest segment of that size is closed, */
+#define CLOSE_SHARE        8                         /* if it has an eighth of the tables' bytes */
+#define CLOSE_BYTES_FULL   ((uint64_t)NK_MIB)
+#define LOG_SHARE          2  /* the log takes at most a half of what is free above the reserve */
+#define LOG_RESERVE_SHARE  8  /* or an eighth of the reserve */
+#define RECYCLED_ROOM      16 /* segments that must be free before old ones are kept for reuse */
+#define RETAIN_US          (60 * NK_US_PER_SEC)
+#define RETAIN_DISK_SHARE  10
+#define FLUSH_REQUESTS_MAX 16 /* in a tick */
+
+/* ---- Flushes ---- */
+
+/* A quarantined shard keeps its records in the log. */
+static bool is_quarantined(void *ctx, uint32_t shard)
+{
+    const struct host *host = ctx;
+    return host->by_id[shard]->state != REPLICA_RUNNING;
+}
+
+static bool is_quarantined_or_flushing(void *ctx, uint32_t shard)
+{
+    const struct host *host = ctx;
+    return is_quarantined(ctx, shard) || lsm_flush_pending(host->by_id[shard]->db);
+}
+
+/* Releases the applied entries of a never-written replica, which needs no flush. Returns the index
+ * of the last released entry, or 0 if the replica has to be flushed instead. */
+static uint64_t release_never_written(struct replica *replica)
+{
+    bool written = NK_BUG_INJECTED(written_taken_for_never_written)
+                       ? lsm_durable(replica->db).index > 0
+                       : replica_is_written(replica);
+    if (written || !cluster_version_allow_never_written(replica->host)) {
+        return 0;
+    }
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    lsm_applied(replica->db, &applied, &state);
+    raftlog_release_never_written(replica->host->log, replica->shard_id, applied.index,
+                                  applied.term);
+    return applied.index;
+}
+
+/* Requests a flush of the memtable that keeps the oldest closed segment, after releasing the
+ * entries of the never-written replicas that come before it. Ignores shards for which `skip` is
+ * true. Returns false if no other shard keeps a closed segment. */
+static bool flush_oldest(struct host *host, bool (*skip)(void *ctx, uint32_t replica))
+{
+    uint32_t id;
+    uint64_t index;
+    uint64_t released;
+    struct replica *replica;
+    do {
+        if (!raftlog_oldest_holder(host->log, skip, host, &id, &index)) {
+            return false;
+        }
+        replica = host->by_id[id];
+        NK_ASSERT(replica != NULL);
+        released = release_never_written(replica);
+    } while (released >= index);
+    if (released > 0) {
+        return true; /* The remaining entries have not been applied yet. */
+    }
+    struct lsm_sequence durable = lsm_durable(replica->db);
+    if (durable.index >= index) {
+        raftlog_release(host->log, id, durable.index, durable.term);
+    } else if (!lsm_flush_pending(replica->db)) {
+        lsm_request_flush(replica->db);
+    }
+    return true;
+}
+
+/* Bytes that are free above the reserve. */
+static uint64_t room(const struct disk *disk)
+{
+    return disk->free_bytes - nk_min_u64(disk->reserve_bytes, disk->free_bytes);
+}
+
+/* What this host needs of the log. */
+static uint64_t needed_bytes(const struct host *host)
+{
+    size_t segments;
+    return raftlog_bytes(host->log) - raftlog_retained(host->log, &segments);
+}
+
+static int64_t needed_segments(const struct host *host)
+{
+    size_t retained;
+    (void)raftlog_retained(host->log, &retained);
+    return nk_gauge_get(&raftlog_stats(host->log)->segments) - (int64_t)retained;
+}
+
+/* Rule 3.  Only half, since a flush writes its table before it frees the log. */
+static void bound_by_room(struct host *host)
+{
+    uint64_t least = nk_min_u64(host->disk.reserve_bytes / LOG_RESERVE_SHARE, CLOSE_BYTES);
+    least = nk_max_u64(least, CLOSE_BYTES_FULL);
+    if (needed_bytes(host) > nk_max_u64(room(&host->disk) / LOG_SHARE, least)) {
+        if (raftlog_newest_bytes(host->log) >= least) {
+            raftlog_close_segment(host->log);
+        }
+        host->log_gc.flushing = true;
+    }
+}
+
+void log_gc_flush(struct host *host)
+{
+    if (!host->log_gc.flushing) {
+        bound_by_room(host);
+    }
+    if (host->log_gc.flushing && host->disk.free_bytes < 2 * host->disk.flush_bytes) {
+        /* One by one: flushes of many memtables could take the room that is left before they free a
+         * segment. */
+        host->log_gc.flushing = flush_oldest(host, is_quarantined);
+    } else if (host->log_gc.flushing) {
+        size_t count = 0;
+        while (count < FLUSH_REQUESTS_MAX && flush_oldest(host, is_quarantined_or_flushing)) {
+            count++;
+        }
+        host->log_gc.flushing = count > 0;
+    } else if (needed_segments(host) > SEGMENTS_CALM) {
+        (void)flush_oldest(host, is_quarantined);
+    }
+}
+
+uint64_t log_gc_returned(const struct host *host, uint64_t memtable_bytes)
+{
+    uint64_t kept = memtable_bytes + CLOSE_BYTES_FULL; /* a newest segment up to that size stays */
+    uint64_t log_bytes = raftlog_bytes(host->log);
+    return log_bytes - nk_min_u64(kept, log_bytes);
+}
+
+/* ---- Once a second ---- */
+
+/* Raised at once, lowered at the end of a minute. */
+static void set_recycled(struct host *host, uint64_t written, bool minute_over)
+{
+    struct log_gc *space = &host->log_gc;
+    uint64_t segments = written / (host->config->raft.segment_bytes / 2);
+    bool short_of_room = room(&host->disk) / RECYCLED_ROOM < host->config->raft.segment_bytes;
+    uint32_t wanted = short_of_room ? 0 : (uint32_t)nk_min_u64(segments, RECYCLED_MAX);
+    if (wanted > space->recycled_max || minute_over || short_of_room) {
+        space->recycled_max = wanted;
+        raftlog_set_recycled_max(host->log, wanted);
+    }
+}
+
+static bool has_member_away(const struct host *host, const struct replica *replica)
+{
+    const struct raft_configuration *members =
+        replica->raft != NULL ? raft_current_configuration(replica->raft) : NULL;
+    for (size_t i = 0; members != NULL && i < members->count; i++) {
+        uint64_t store = members->members[i].store;
+        if (store != host->identity.store && !peers_heard(host->peers, store)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* A member is away, or is back and still gets entries from the log of this host. */
+static bool is_log_awaited(const struct host *host)
+{
+    bool awaited = !nk_list_empty(&host->lacking);
+    if (peers_missing(host->peers) == 0) {
+        return awaited;
+    }
+    for (const struct nk_list *at = host->shards.next; !awaited && at != &host->shards;
+         at = at->next) {
+        awaited = has_member_away(host, NK_CONTAINER_OF(at, struct replica, link));
+    }
+    return awaited;
+}
+
+void log_gc_update_retention(struct host *host, uint64_t now_us)
+{
+    if (is_log_awaited(host)) {
+        host->log_gc.retain_us = now_us + RETAIN_US;
+    }
+    uint64_t most = 0;
+    if (now_us < host->log_gc.retain_us && !host->disk.nearly_full) {
+        most = nk_min_u64(host->config->raft.retained_log_bytes,
+                          host->disk.total_bytes / RETAIN_DISK_SHARE);
+        most = nk_min_u64(most, room(&host->disk));
+    }
+    raftlog_set_retained_max(host->log, most);
+}
+
+void log_gc_check(struct host *host, uint64_t now_us)
+{
+    struct log_gc *space = &host->log_gc;
+    log_gc_update_retention(host, now_us);
+    struct raftlog_stats *stats = raftlog_stats(host->log);
+    bool full = host->disk.nearly_full;
+    bool over = now_us - space->checked_us >= (full ? CHECK_FULL_US : CHECK_US);
+    uint64_t written = nk_counter_get(&stats->bytes) - space->checked_bytes;
+    set_recycled(host, written, over);
+    if (!over) {
+        return;
+    }
+    space->checked_us = now_us;
+    space->checked_bytes += written;
+    uint64_t newest_bytes = raftlog_newest_bytes(host->log);
+    if (!full && written > needed_bytes(host) / QUIET_SHARE) {
+        return;
+    }
+    uint64_t table_bytes = lsm_engine_space(host->engine).table_bytes;
+    if (newest_bytes >=
+        (full ? CLOSE_BYTES_FULL : nk_max_u64(CLOSE_BYTES, table_bytes / CLOSE_SHARE))) {
+        raftlog_close_segment(host->log);
+    }
+    space->flushing = true;
+}

@@ -1,0 +1,61 @@
+#include "services/shardhost/maintenance/scrub.h"
+
+#include "services/shardhost/replica/replica.h"
+
+#define BYTES_PER_S (8 * NK_MIB)
+#define PAUSE_US    (10 * NK_US_PER_MS) /* at least, between two tables */
+#define REST_US     (24 * 3600 * NK_US_PER_SEC)
+
+static void check_run(struct nk_job *job)
+{
+    struct scrub *scrub = NK_CONTAINER_OF(job, struct scrub, job);
+    scrub->err = lsm_checkpoint_check_next(scrub->tables, &scrub->table, &scrub->bytes);
+}
+
+static void check_done(struct nk_job *job)
+{
+    struct host *host = NK_CONTAINER_OF(job, struct host, scrub.job);
+    struct scrub *scrub = &host->scrub;
+    struct replica *replica = host->by_id[scrub->shard];
+    host->jobs_running--;
+    replica->reads--;
+    lsm_checkpoint_end(&scrub->tables);
+    nk_counter_add(&host->metrics.scrubbed_bytes, scrub->bytes);
+    scrub->due_us = host_now_us(host) + PAUSE_US + scrub->bytes * NK_US_PER_SEC / BYTES_PER_S;
+    if (scrub->err == NK_CORRUPT || scrub->err == NK_IO) {
+        replica_quarantine(replica, scrub->err, "checking its tables", lsm_last_fault(replica->db));
+    }
+    scrub->shard += scrub->table == 0;
+}
+
+static bool has_tables_to_check(const struct replica *replica)
+{
+    return replica != NULL && replica_has_others(replica) && !replica->installing &&
+           lsm_durable(replica->db).index > 0;
+}
+
+void scrub_tick(struct host *host)
+{
+    struct scrub *scrub = &host->scrub;
+    if (scrub->tables != NULL || host->stopping || !host->readiness.was_ready ||
+        host_now_us(host) < scrub->due_us) {
+        return;
+    }
+    while (scrub->shard < host->shard_count && !has_tables_to_check(host->by_id[scrub->shard])) {
+        scrub->shard++;
+        scrub->table = 0;
+    }
+    if (scrub->shard == host->shard_count) {
+        *scrub = (struct scrub){.due_us = host_now_us(host) + REST_US};
+        return;
+    }
+    struct replica *replica = host->by_id[scrub->shard];
+    scrub->tables = lsm_checkpoint_begin(replica->db);
+    scrub->job = (struct nk_job){.run = check_run, .done = check_done};
+    if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &scrub->job) == NK_OK) {
+        host->jobs_running++;
+        replica->reads++;
+    } else {
+        lsm_checkpoint_end(&scrub->tables); /* the next tick tries again */
+    }
+}

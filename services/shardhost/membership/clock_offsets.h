@@ -1,0 +1,26 @@
+#pragma once
+
+/* Compares the wall clock of this node with the wall clocks of its peers.
+ *
+ * Each link probe returns a reading of the peer's clock. The peer took that reading at an unknown
+ * moment of the round trip, so the offset is known only within a range. This module uses the value
+ * in that range that is closest to zero, so network delay never appears as an offset.
+ *
+ * All functions run on the event loop thread. */
+
+#include "services/shardhost/host/host.h"
+
+void clock_offsets_open(struct host *host);
+void clock_offsets_close(struct host *host);
+
+/* Updates the metric of each peer, and logs a warning about large offsets. Call once a second. */
+void clock_offsets_tick(struct host *host);
+
+/* The median of the wall clocks of this node and the peers that it reaches, in milliseconds since
+ * 1970. If the number of clocks is even, the two fields hold the two middle values. With at least
+ * two clocks, one wrong clock can make neither `low_ms` too high nor `high_ms` too low. */
+struct median_wall_time {
+    uint64_t low_ms;
+    uint64_t high_ms;
+};
+struct median_wall_time clock_offsets_median(const struct host *host);

@@ -1,0 +1,66 @@
+#include "services/shardhost/membership/cluster_version.h"
+
+#include "common/service/version.h"
+#include "services/shardhost/host/host.h"
+
+/* The only release without a registry from which an upgrade is supported. */
+#define LEGACY_VERSION ((uint32_t)0x000500)
+
+uint32_t cluster_version_of_build(void)
+{
+    return nk_version_parse(NK_BUILD_VERSION);
+}
+
+uint32_t cluster_version_current(const struct host *host)
+{
+    uint32_t announced = nk_member_self(host->member)->cluster_version;
+    uint32_t gossiped = nk_cluster_version(nk_member_cluster(host->member));
+    return announced > gossiped ? announced : gossiped;
+}
+
+bool cluster_version_allow_never_written(const struct host *host)
+{
+    return cluster_version_current(host) >= NK_REGISTRY_SINCE_VERSION;
+}
+
+bool cluster_version_upgrade_in_progress(const struct host *host)
+{
+    uint32_t version = cluster_version_current(host);
+    return version != NK_VERSION_UNKNOWN && version < NK_REGISTRY_SINCE_VERSION;
+}
+
+const struct nk_cluster_member *cluster_version_find_older(const struct host *host,
+                                                           uint32_t version)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->version < version && member->state != NK_MEMBER_FAILED) {
+            return member;
+        }
+    }
+    return NULL;
+}
+
+void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry)
+{
+    uint32_t version = registry != NULL        ? registry->cluster_version
+                       : host->identity.legacy ? LEGACY_VERSION
+                                               : NK_VERSION_UNKNOWN;
+    if (nk_member_self(host->member)->cluster_version < version) {
+        struct nk_cluster_member self = *nk_member_self(host->member);
+        self.cluster_version = version;
+        nk_member_change(host->member, &self);
+    }
+}
+
+void cluster_version_prevent_downgrade(struct host *host)
+{
+    if (host->identity.legacy) {
+        host->identity.legacy = false;
+        struct nk_buf image = {0};
+        identity_encode(host->config, &host->identity, &image);
+        kept_value_put(&host->kept_identity, nk_buf_bytes(&image));
+        nk_buf_deinit(&image);
+    }
+}

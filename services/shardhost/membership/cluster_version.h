@@ -1,0 +1,39 @@
+#pragma once
+
+/* The cluster version: the oldest release that may run in the cluster, in the format of
+ * common/service/version.h.
+ *
+ * Code must check cluster_version_current before it writes anything to the disk or to a peer that
+ * an earlier release cannot read. The version is recorded in the cluster registry and never
+ * decreases, so an older program cannot join the cluster. All functions must be called on the event
+ * loop thread. */
+
+#include "common/service/cluster.h"
+#include "common/service/cluster_registry.h"
+
+struct host;
+
+/* Returns the version of this program. */
+uint32_t cluster_version_of_build(void);
+
+/* Returns the cluster version as far as this host knows it, or 0 if it is unknown. */
+uint32_t cluster_version_current(const struct host *host);
+
+/* Returns whether the log may record that a replica has never been written. Until then, such a
+ * replica has to be flushed like any other, so that the node can still be downgraded to 0.5.0. */
+bool cluster_version_allow_never_written(const struct host *host);
+
+/* Returns whether the cluster was created by release 0.5 and has no registry yet. */
+bool cluster_version_upgrade_in_progress(const struct host *host);
+
+/* Returns a running process of any role that is older than `version` according to gossip, or NULL
+ * if there is none. The pointer is valid until the next update from gossip. */
+const struct nk_cluster_member *cluster_version_find_older(const struct host *host,
+                                                           uint32_t version);
+
+/* Announces the cluster version through gossip. `registry` is the host's copy, or NULL. */
+void cluster_version_announce(struct host *host, const struct nk_cluster_registry *registry);
+
+/* Upgrades the format of the identity in the background, so that release 0.5 rejects the data
+ * directory from now on. Call it once the host has a registry. */
+void cluster_version_prevent_downgrade(struct host *host);

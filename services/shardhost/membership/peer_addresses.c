@@ -1,0 +1,372 @@
+#include "services/shardhost/membership/peer_addresses.h"
+
+#include "common/base/codec.h"
+#include "common/base/crc32c.h"
+#include "common/base/limits.h"
+#include "common/service/relocation.h"
+#include "services/shardhost/membership/membership.h"
+
+#define VALUE_BYTES_MAX     ((size_t)(60 * NK_KIB)) /* hundreds of peers; gossip has the rest */
+#define REMOVED_ENTRIES_MAX ((size_t)256)           /* leaves space for the stores in service */
+#define REMOVED             "-"
+#define UNKNOWN             "?"
+
+/* ---- The value ---- */
+
+struct entry {
+    uint64_t store;
+    const char *node;    /* ends with a NUL, which its length counts; so does the address */
+    const char *address; /* "": its node has another store now; REMOVED */
+};
+
+static bool is_removed(const struct entry *entry)
+{
+    return strcmp(entry->address, REMOVED) == 0;
+}
+
+static bool lacks_address(const struct entry *entry)
+{
+    return entry->address[0] == '\0' || is_removed(entry);
+}
+
+static const char *read_text(struct nk_reader *reader)
+{
+    struct nk_bytes text = nk_read_bytes(reader, nk_read_u8(reader));
+    reader->failed |= text.size == 0 || text.data[text.size - 1] != '\0';
+    return reader->failed ? "" : (const char *)text.data;
+}
+
+static struct nk_reader entries_of(const struct host *host)
+{
+    struct nk_bytes kept = kept_value_last(&host->peer_addresses);
+    bool whole = kept.size >= 4 &&
+                 nk_get_u32(kept.data) == nk_crc32c(nk_bytes_of(kept.data + 4, kept.size - 4));
+    return nk_reader_of(whole ? nk_bytes_of(kept.data + 4, kept.size - 4) : nk_bytes_of(NULL, 0));
+}
+
+static bool next_entry(struct nk_reader *entries, struct entry *out_entry)
+{
+    if (nk_reader_left(entries) == 0) {
+        return false;
+    }
+    out_entry->store = nk_read_u64(entries);
+    out_entry->node = read_text(entries);
+    out_entry->address = read_text(entries);
+    return !entries->failed;
+}
+
+static struct entry find(const struct host *host, uint64_t store)
+{
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    while (next_entry(&entries, &entry)) {
+        if (entry.store == store) {
+            return entry;
+        }
+    }
+    return (struct entry){.node = "", .address = ""};
+}
+
+static void add_text(struct nk_buf *value, const char *text)
+{
+    size_t size = strlen(text) + 1;
+    nk_buf_append_u8(value, (uint8_t)size);
+    nk_buf_append(value, nk_bytes_of(text, size));
+}
+
+static void add_entry(struct nk_buf *value, uint64_t store, const char *node, const char *address)
+{
+    if (strlen(address) < UINT8_MAX &&
+        value->size + 10 + strlen(node) + 1 + strlen(address) + 1 <= VALUE_BYTES_MAX) {
+        nk_put_u64(nk_buf_extend(value, 8), store);
+        add_text(value, node);
+        add_text(value, address);
+    }
+}
+
+/* ---- Peers ---- */
+
+/* Keeps the stores in the list, but replaces their addresses until gossip supplies new ones. */
+static enum nk_err forget_addresses(void *ctx)
+{
+    struct host *host = ctx;
+    struct nk_buf value = {0};
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    nk_put_u32(nk_buf_extend(&value, 4), 0);
+    while (next_entry(&entries, &entry)) {
+        add_entry(&value, entry.store, entry.node, lacks_address(&entry) ? entry.address : UNKNOWN);
+    }
+    nk_put_u32(value.data, nk_crc32c(nk_bytes_of(value.data + 4, value.size - 4)));
+    const struct nk_meta *meta = &host->env->meta;
+    enum nk_err err = meta->ops->put(meta->ctx, nk_bytes_of_string(host->peer_addresses.key),
+                                     nk_buf_bytes(&value));
+    nk_buf_deinit(&value);
+    (void)kept_value_read(&host->peer_addresses);
+    return err;
+}
+
+void peer_addresses_open(struct host *host)
+{
+    kept_value_deinit(&host->peer_addresses);
+    kept_value_init(&host->peer_addresses, host->env, "stores", &host->jobs_running);
+    (void)kept_value_read(&host->peer_addresses);
+    nk_relocation_check(host->context, "seeds", forget_addresses, host);
+}
+
+void peer_addresses_connect(struct host *host)
+{
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    while (next_entry(&entries, &entry)) {
+        if (entry.store != host->identity.store && !lacks_address(&entry) &&
+            strcmp(entry.address, UNKNOWN) != 0) {
+            peers_connect(host->peers, entry.store, entry.address);
+        }
+    }
+}
+
+/* A shardhost of another node of this cluster. */
+static bool is_peer(const struct host *host, const struct nk_cluster_member *member)
+{
+    return identity_has_cluster(&host->identity) && member->store != 0 &&
+           member->store != host->identity.store && member->bus_address[0] != '\0' &&
+           memcmp(member->cluster_id, host->identity.cluster_id, sizeof member->cluster_id) == 0;
+}
+
+/* The store that the node has now; 0: not known. */
+static uint64_t store_of(const struct host *host, const char *node)
+{
+    const struct nk_cluster_member *member =
+        nk_cluster_member(nk_member_cluster(host->member), node, "shardhost");
+    return strcmp(node, host->config->node_id) == 0  ? host->identity.store
+           : member != NULL && is_peer(host, member) ? member->store
+                                                     : 0;
+}
+
+/* ---- What follows from the cluster's state ---- */
+
+static bool contains(const struct nk_buf *value, uint64_t store)
+{
+    struct nk_reader entries = nk_reader_of(nk_bytes_of(value->data + 4, value->size - 4));
+    struct entry entry;
+    while (next_entry(&entries, &entry)) {
+        if (entry.store == store) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void add_removed(const struct host *host, struct nk_buf *value, uint64_t store)
+{
+    const char *node =
+        store == host->identity.store ? host->config->node_id : find(host, store).node;
+    if (node[0] == '\0') {
+        node = nk_cluster_node_of(nk_member_cluster(host->member), store);
+    }
+    if (store != 0 && !contains(value, store)) {
+        add_entry(value, store, node, REMOVED);
+    }
+}
+
+/* Adds the stores that the registry marks as removed, newest first. */
+static void add_committed_removals(const struct nk_cluster_registry *registry, struct nk_buf *value)
+{
+    size_t count = 0;
+    for (size_t i = registry->store_count; i > 0 && count < REMOVED_ENTRIES_MAX; i--) {
+        const struct nk_store_record *record = &registry->stores[i - 1];
+        if (record->state == NK_STORE_REMOVED) {
+            add_entry(value, record->store, record->node_id, REMOVED);
+            count++;
+        }
+    }
+}
+
+/* Adds the removals that this host and its peers have recorded without a registry. */
+static void add_legacy_removals(const struct host *host, struct nk_buf *value)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    while (next_entry(&entries, &entry)) {
+        if (is_removed(&entry)) {
+            add_removed(host, value, entry.store);
+        }
+    }
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        for (size_t j = 0; is_peer(host, member) && j < member->removed_count; j++) {
+            add_removed(host, value, member->removed_stores[j]);
+        }
+    }
+}
+
+/* `removed`: stores that are removed now. */
+static void build(const struct host *host, const uint64_t *removed, size_t removed_count,
+                  struct nk_buf *value)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    struct entry entry;
+    nk_put_u32(nk_buf_extend(value, 4), 0);
+    for (size_t i = 0; i < removed_count; i++) {
+        add_removed(host, value, removed[i]);
+    }
+    if (membership_registry(host) != NULL) {
+        add_committed_removals(membership_registry(host), value);
+    } else {
+        add_legacy_removals(host, value);
+    }
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (is_peer(host, member) && !contains(value, member->store)) {
+            add_entry(value, member->store, member->node_id, member->bus_address);
+        }
+    }
+    struct nk_reader entries = entries_of(host);
+    while (next_entry(&entries, &entry)) {
+        if (!contains(value, entry.store) && !is_removed(&entry)) {
+            add_entry(value, entry.store, entry.node,
+                      store_of(host, entry.node) == 0 ? entry.address : "");
+        }
+    }
+    nk_put_u32(value->data, nk_crc32c(nk_bytes_of(value->data + 4, value->size - 4)));
+}
+
+/* Returns whether the host needs a link to a store that gossip lists. A removed store gets one
+ * while it runs, because it must learn of its removal and votes in the groups that list it. */
+static bool needs_link(const struct host *host, const struct nk_cluster_member *member)
+{
+    return is_peer(host, member) &&
+           (member->state == NK_MEMBER_ALIVE || !peer_addresses_is_removed(host, member->store));
+}
+
+static void connect(struct host *host)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (needs_link(host, member)) {
+            peers_connect(host->peers, member->store, member->bus_address);
+        }
+    }
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    while (next_entry(&entries, &entry)) {
+        const struct nk_cluster_member *member =
+            nk_cluster_member(cluster, entry.node, "shardhost");
+        bool linked = member != NULL && member->store == entry.store && needs_link(host, member);
+        if (lacks_address(&entry) && !linked && !peers_heard(host->peers, entry.store)) {
+            peers_disconnect(host->peers, entry.store);
+        }
+    }
+}
+
+/* Those that gossip still names come first: their processes have to be told, and forgotten. */
+static void tell_removals(struct host *host)
+{
+    struct nk_cluster_member self = *nk_member_self(host->member);
+    const struct nk_cluster_member *told = nk_member_self(host->member);
+    self.removed_count = 0;
+    memset(self.removed_stores, 0, sizeof self.removed_stores);
+    for (size_t pass = 0; pass < 2; pass++) {
+        struct nk_reader entries = entries_of(host);
+        struct entry entry;
+        while (self.removed_count < NK_CLUSTER_REMOVED_MAX && next_entry(&entries, &entry)) {
+            const char *node = nk_cluster_node_of(nk_member_cluster(host->member), entry.store);
+            if (is_removed(&entry) && (node[0] != '\0') == (pass == 0)) {
+                self.removed_stores[self.removed_count++] = entry.store;
+            }
+        }
+    }
+    if (memcmp(self.removed_stores, told->removed_stores, sizeof self.removed_stores) != 0) {
+        nk_member_change(host->member, &self);
+    }
+}
+
+static void keep(struct host *host, const uint64_t *removed, size_t removed_count)
+{
+    struct nk_buf value = {0};
+    build(host, removed, removed_count, &value);
+    if (value.size > 4) {
+        kept_value_put(&host->peer_addresses, nk_buf_bytes(&value));
+    }
+    nk_buf_deinit(&value);
+}
+
+void peer_addresses_follow(struct host *host)
+{
+    keep(host, NULL, 0);
+    connect(host);
+    tell_removals(host);
+}
+
+void peer_addresses_remove(struct host *host, const char *node_id)
+{
+    uint64_t stores[NK_MEMBERS_MAX];
+    size_t count = 0;
+    uint64_t now = store_of(host, node_id);
+    if (now != 0) {
+        stores[count++] = now;
+    }
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    while (count < NK_COUNT_OF(stores) && next_entry(&entries, &entry)) {
+        if (strcmp(entry.node, node_id) == 0) {
+            stores[count++] = entry.store;
+        }
+    }
+    keep(host, stores, count);
+}
+
+bool peer_addresses_knows(const struct host *host, const char *node_id)
+{
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    while (next_entry(&entries, &entry)) {
+        if (strcmp(entry.node, node_id) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* ---- Stores ---- */
+
+size_t peer_addresses_stores(const struct host *host, uint64_t *out_stores, size_t capacity)
+{
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    size_t count = 0;
+    while (count < capacity && next_entry(&entries, &entry)) {
+        if (entry.store != host->identity.store && !lacks_address(&entry)) {
+            out_stores[count++] = entry.store;
+        }
+    }
+    return count;
+}
+
+const char *peer_addresses_node(const struct host *host, uint64_t store)
+{
+    return find(host, store).node;
+}
+
+size_t peer_addresses_all_stores(const struct host *host, uint64_t *out_stores, size_t capacity)
+{
+    struct nk_reader entries = entries_of(host);
+    struct entry entry;
+    size_t count = 0;
+    while (count < capacity && next_entry(&entries, &entry)) {
+        out_stores[count++] = entry.store;
+    }
+    return count;
+}
+
+bool peer_addresses_is_removed(const struct host *host, uint64_t store)
+{
+    if (membership_registry(host) != NULL) {
+        return membership_store_state(host, store) == NK_STORE_REMOVED;
+    }
+    struct entry entry = find(host, store);
+    return is_removed(&entry);
+}

@@ -1,0 +1,47 @@
+#pragma once
+
+/* The peer list: the node and the last known address of each store of this cluster. It is saved in
+ * meta/shardhost, so that a restarted host reaches its peers without gossip.
+ *
+ * The list comes from gossip, so it is never evidence that a store is lost. The one exception is
+ * the upgrade from 0.5: until the cluster registry exists, the list also records the stores that an
+ * operator has removed, and hosts exchange those records through gossip.
+ *
+ * The value is little-endian. It starts with a CRC-32C of the remaining bytes (4 bytes). For each
+ * store, it then has the store ID (8 bytes), the node ID and the address. Each text ends with a NUL
+ * and is preceded by its length including the NUL (1 byte). The address is empty if the node now
+ * runs another store, "-" if the store was removed, and "?" if it was discarded because the data
+ * directory was relocated (common/service/relocation.h).
+ *
+ * All functions must be called on the event loop thread. */
+
+#include "services/shardhost/host/host.h"
+
+/* Reads the saved list. A corrupt list is ignored, because gossip supplies the addresses again. */
+void peer_addresses_open(struct host *host);
+
+/* Connects to the peers in the saved list. */
+void peer_addresses_connect(struct host *host);
+
+/* Updates the list from gossip and the registry, connects to new peers, and reports the removed
+ * stores to gossip so that it forgets their processes. */
+void peer_addresses_follow(struct host *host);
+
+/* Write store IDs to `out_stores` and return their number. The first function lists the other
+ * stores that have an address, and the second lists every store. */
+size_t peer_addresses_stores(const struct host *host, uint64_t *out_stores, size_t capacity);
+size_t peer_addresses_all_stores(const struct host *host, uint64_t *out_stores, size_t capacity);
+
+/* Returns the node ID of a store, or "" if the list does not have it. The result is valid until
+ * the list is updated. */
+const char *peer_addresses_node(const struct host *host, uint64_t store);
+
+/* Returns whether any store in the list belongs to the node. */
+bool peer_addresses_knows(const struct host *host, const char *node_id);
+
+/* Returns whether a store, which may be this one, was removed from the cluster. The registry
+ * decides this if the host has one. */
+bool peer_addresses_is_removed(const struct host *host, uint64_t store);
+
+/* Records that an operator has removed a node while the cluster has no registry. */
+void peer_addresses_remove(struct host *host, const char *node_id);

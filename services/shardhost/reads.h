@@ -1,8 +1,0 @@
-#pragma once
-
-/* Gets, and probes of whether a shard answers. */
-
-#include "services/shardhost/shard.h"
-
-/* Carries out a get or a probe on a shard that leads, and answers it now or later. */
-void reads_serve(const struct request *get);

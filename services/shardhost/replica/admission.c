@@ -1,0 +1,136 @@
+#include "services/shardhost/replica/admission.h"
+
+#include "common/base/injected_bug.h"
+
+#define SPARE_SHARE 4 /* of the data: the trees of another host may be larger by so much */
+
+/* How much room there is for entries where the member is.  DISK_HANGS: it acknowledges none soon,
+ * because it is not heard, far behind, or its log hangs. */
+static enum disk_room room_of(const struct replica *replica, const struct raft_member *member)
+{
+    const struct host *host = replica->host;
+    struct peers_state state;
+    if (member->store == host->identity.store) {
+        return disk_room(&host->disk);
+    }
+    bool follows = peers_state_of(host->peers, member->store, &state) &&
+                   raft_keeps_up(replica->raft, member->id);
+    return follows ? (enum disk_room)state.disk_room : DISK_HANGS;
+}
+
+/* The same for votes.  A host that is not heard may be fine: another one may hear it. */
+static enum disk_room room_for_votes(const struct replica *replica,
+                                     const struct raft_member *member)
+{
+    const struct host *host = replica->host;
+    struct peers_state state = {0};
+    if (member->store == host->identity.store) {
+        return disk_room_told(&host->disk, host_now_us(host));
+    }
+    (void)peers_state_of(host->peers, member->store, &state);
+    return (enum disk_room)state.disk_room;
+}
+
+static bool is_quorum(const struct replica *replica,
+                      enum disk_room (*room)(const struct replica *replica,
+                                             const struct raft_member *member),
+                      enum disk_room worst)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    bool counts[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < members->count; i++) {
+        counts[i] = room(replica, &members->members[i]) <= worst;
+    }
+    return members->count > 0 && raft_has_quorum(members, counts);
+}
+
+/* Whether the members with at least that much room are a quorum. */
+static bool has_quorum(const struct replica *replica, enum disk_room worst)
+{
+    return is_quorum(replica, room_of, worst);
+}
+
+bool admission_is_short(const struct host *host)
+{
+    return disk_room(&host->disk) != DISK_ROOM || peers_lack_room(host->peers);
+}
+
+/* Adds the nodes whose disks are that bad. */
+static void add_nodes(const struct replica *replica, enum disk_room best, enum disk_room worst,
+                      const char *before, struct nk_text *text)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < members->count; i++) {
+        enum disk_room room = room_of(replica, &members->members[i]);
+        if (room >= best && room <= worst) {
+            nk_text_add(text, before);
+            nk_text_add(text, replica_node_of(replica->host, members->members[i].store));
+            before = ", ";
+        }
+    }
+}
+
+static const char *describe(const struct replica *replica)
+{
+    struct disk *disk = &replica->host->disk;
+    struct nk_text text;
+    nk_text_init(&text, disk->full_message, sizeof disk->full_message);
+    add_nodes(replica, DISK_FULL, DISK_NONE, "DISK_FULL: no room on ", &text);
+    add_nodes(replica, DISK_HANGS, DISK_HANGS, "; not following: ", &text);
+    return disk->full_message;
+}
+
+enum nk_err admission_refusal(const struct replica *replica, bool is_put, const char **out_message)
+{
+    struct disk *disk = &replica->host->disk;
+    if (!admission_is_short(replica->host)) {
+        return NK_OK;
+    }
+    bool own_takes = disk_room(disk) < (is_put ? DISK_SCARCE : DISK_NONE);
+    if (has_quorum(replica, is_put ? DISK_ROOM : DISK_SCARCE)) {
+        *out_message = "NOT_LEADER";
+        return own_takes ? NK_OK : NK_NOT_LEADER; /* another host is about to lead */
+    }
+    /* Without a quorum that follows, it is not for want of room that nothing is committed. */
+    if (own_takes && (!has_quorum(replica, DISK_NONE) || NK_BUG_INJECTED(full_quorum_ignored))) {
+        return NK_OK;
+    }
+    *out_message = disk->full ? disk_full_message(disk) : describe(replica);
+    return NK_NO_SPACE;
+}
+
+bool admission_spares(const struct replica *replica, uint64_t store)
+{
+    struct peers_state state;
+    return peers_state_of(replica->host->peers, store, &state) &&
+           (state.disk_room == DISK_SCARCE || state.disk_room == DISK_NONE) &&
+           has_quorum(replica, DISK_FULL);
+}
+
+uint64_t admission_fitting_bytes(const struct host *host)
+{
+    const struct disk *disk = &host->disk;
+    if (disk_room(disk) < DISK_SCARCE || host->replica_count == 0) {
+        return 0;
+    }
+    uint64_t usable = disk->free_bytes + lsm_engine_space(host->engine).table_bytes;
+    return (usable - nk_min_u64(disk->reserve_bytes, usable)) / host->replica_count;
+}
+
+bool admission_replaces(const struct replica *replica, uint64_t store)
+{
+    const struct host *host = replica->host;
+    struct peers_state state;
+    if (replica->shard_id == host->total_shards || !peers_state_of(host->peers, store, &state) ||
+        !admission_spares(replica, store)) {
+        return false;
+    }
+    struct lsm_space space = lsm_engine_space(host->engine);
+    uint64_t bytes = (space.table_bytes + space.memtable_bytes) / host->replica_count;
+    return bytes + bytes / SPARE_SHARE < state.fitting_bytes;
+}
+
+bool admission_may_elect(const struct replica *replica)
+{
+    return is_quorum(replica, room_for_votes, DISK_SCARCE);
+}

@@ -1,0 +1,311 @@
+/* A write in ten files: group_commit.c -> this file -> kv/apply.c.
+ *
+ * A waiting write is answered when exactly its entry (term and index) has been applied.  If an
+ * entry of a later term comes first, it has not been applied and never will be, since the terms of
+ * a log never fall: NK_NOT_LEADER. */
+
+#include "services/shardhost/replica/apply.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "proto/norikv/internal/v1/backup.pb-c.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/api/backup_ops.h"
+
+#define SLICE_ENTRIES_MAX ((size_t)64)
+#define FETCHES_MAX       ((uint32_t)16)      /* for one entry: it looks at fewer records */
+#define TURN_US           (5 * NK_US_PER_MS)  /* then the loop looks at frames and timers again */
+#define RETRY_READ_US     (10 * NK_US_PER_MS) /* the read workers are busy, or the trees behind */
+#define RETRY_SHORTAGE_US (NK_US_PER_SEC / 2) /* no file descriptor or kernel memory */
+
+/* A worker reads what the next entries of a shard look at. */
+struct fetch {
+    struct nk_job job;
+    struct replica *replica;
+    struct kv_reader reader;
+    struct nk_buf names;
+    enum nk_err err;
+};
+
+static void apply_slice(struct replica *replica);
+static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry);
+static void put_off(struct replica *replica, uint64_t retry_us);
+static void resume(struct replica *replica);
+static void fetch(struct replica *replica, const struct raft_entry *next, size_t count);
+static void log_members(const struct replica *replica, const struct raft_entry *entry);
+static void answer_applied(struct replica *replica, const struct raft_entry *entry,
+                           const struct kv_result *result);
+static void answer_write(const struct request *request, const struct kv_result *result);
+static void answer_restore(const struct request *request, const struct kv_result *result);
+
+void apply_run(struct host *host)
+{
+    uint64_t now_us = host_now_us(host);
+    uint64_t end_us = now_us + TURN_US;
+    if (now_us >= host->apply_retry_us) {
+        host->apply_retry_us = UINT64_MAX;
+        for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+            resume(NK_CONTAINER_OF(at, struct replica, link));
+        }
+    }
+    while (!nk_list_empty(&host->applying)) {
+        struct replica *replica = NK_CONTAINER_OF(host->applying.next, struct replica, applying);
+        nk_list_remove(&replica->applying);
+        apply_slice(replica); /* puts it at the end of the list if there is more */
+        if (host_now_us(host) >= end_us) {
+            return;
+        }
+    }
+}
+
+uint64_t apply_next_us(const struct host *host)
+{
+    return nk_list_empty(&host->applying) ? host->apply_retry_us : 0;
+}
+
+/* A leader slows writers down before it proposes.  A follower takes what others have committed, so
+ * it slows down here; its leader notices when it has no room for more entries. */
+static bool trees_are_behind(struct replica *replica)
+{
+    const struct host *host = replica->host;
+    uint64_t now_us = host_now_us(host);
+    return lsm_write_wait_us(replica->db, 0, now_us) >= LSM_WRITE_WAIT_US_MAX ||
+           lsm_engine_write_wait_us(host->engine, 0, now_us) >= LSM_WRITE_WAIT_US_MAX;
+}
+
+static void apply_slice(struct replica *replica)
+{
+    struct host *host = replica->host;
+    if (!replica->leads && trees_are_behind(replica)) {
+        put_off(replica, RETRY_READ_US);
+        return;
+    }
+    const struct raft_entry *entries;
+    size_t count = raft_committed(replica->raft, SLICE_ENTRIES_MAX, &entries);
+    uint64_t started_us = host_now_us(host);
+    if (replica->proposed_at_us != 0) {
+        nk_histogram_observe(&host->metrics.commit, started_us - replica->proposed_at_us);
+        replica->proposed_at_us = 0;
+    }
+    size_t done = 0;
+    enum nk_err err = NK_OK;
+    while (done < count && (err = apply_entry(replica, &entries[done])) == NK_OK) {
+        done++;
+    }
+    if (err == NK_WOULD_BLOCK) {
+        fetch(replica, &entries[done + 1], count - done - 1);
+    } else if (err == NK_BUSY) {
+        put_off(replica, RETRY_SHORTAGE_US);
+        disk_note_shortage(&host->disk, "an apply");
+    } else if (err != NK_OK) {
+        replica_quarantine(replica, err, "applying an entry", lsm_last_fault(replica->db));
+        return;
+    }
+    nk_histogram_observe(&host->metrics.apply, host_now_us(host) - started_us);
+    log_clock_set_applied(&replica->clock, kv_time(replica->kv));
+    if (done > 0) {
+        replica->apply_fetches = err == NK_WOULD_BLOCK ? 1 : 0;
+        struct raft_event applied = {.type = RAFT_EVENT_APPLIED,
+                                     .u.applied = entries[done - 1].index};
+        (void)replica_step(replica, &applied, NULL);
+    }
+}
+
+static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry)
+{
+    struct lsm_sequence version = {entry->term, entry->index};
+    struct nk_bytes command =
+        entry->kind == RAFT_ENTRY_COMMAND ? entry->payload : nk_bytes_of(NULL, 0);
+    struct kv_result result = {0};
+    /* A cache that does not keep what was fetched is too small: then this reads from the disk. */
+    struct nk_buf *names = replica->apply_fetches < FETCHES_MAX ? &replica->host->value : NULL;
+    nk_buf_clear(&replica->host->value);
+    enum nk_err err = kv_apply(replica->kv, version, command, names, &result);
+    if (err == NK_OK) {
+        log_members(replica, entry);
+        answer_applied(replica, entry, &result);
+    }
+    return err;
+}
+
+/* A change of members is over.  The first entry of each group is no change. */
+static void log_members(const struct replica *replica, const struct raft_entry *entry)
+{
+    struct raft_configuration now;
+    if (entry->kind != RAFT_ENTRY_CONFIGURATION || entry->index == 1 || !replica->leads ||
+        !raft_configuration_decode(entry->payload, &now)) {
+        return;
+    }
+    size_t voters = 0;
+    for (size_t i = 0; i < now.count; i++) {
+        if (now.members[i].before != now.members[i].after) {
+            return; /* a joint configuration: another one follows */
+        }
+        voters += now.members[i].after == RAFT_VOTER;
+    }
+    nk_log_debug(&replica->host->env->log, "shardhost", "the replicas of a shard have changed",
+                 NK_LOG_NUMBER("shard", replica->shard_id), NK_LOG_NUMBER("voters", voters),
+                 NK_LOG_NUMBER("learners", now.count - voters));
+}
+
+/* ---- Entries that wait ---- */
+
+static void put_off(struct replica *replica, uint64_t retry_us)
+{
+    struct host *host = replica->host;
+    replica->apply_paused = true;
+    host->apply_retry_us = nk_min_u64(host->apply_retry_us, host_now_us(host) + retry_us);
+}
+
+static void resume(struct replica *replica)
+{
+    if (replica->apply_paused && !replica->apply_fetching && replica->state == REPLICA_RUNNING) {
+        replica->apply_paused = false;
+        replica_tick(replica); /* lists it if there is something to apply */
+    }
+}
+
+static void fetch_run(struct nk_job *job)
+{
+    struct fetch *fetch = NK_CONTAINER_OF(job, struct fetch, job);
+    fetch->err = kv_reader_fetch(&fetch->reader, nk_buf_bytes(&fetch->names));
+}
+
+static void free_fetch(struct fetch *fetch)
+{
+    kv_reader_release(&fetch->reader);
+    nk_buf_deinit(&fetch->names);
+    nk_free(fetch);
+}
+
+static void fetch_done(struct nk_job *job)
+{
+    struct fetch *fetch = NK_CONTAINER_OF(job, struct fetch, job);
+    struct replica *replica = fetch->replica;
+    enum nk_err err = fetch->err;
+    free_fetch(fetch);
+    replica->host->jobs_running--;
+    replica->apply_fetching = false;
+    if (err == NK_BUSY) {
+        put_off(replica, RETRY_SHORTAGE_US);
+        disk_note_shortage(&replica->host->disk, "an apply");
+    } else if (err != NK_OK) {
+        replica_quarantine(replica, err, "applying an entry", lsm_last_fault(replica->db));
+    } else {
+        resume(replica);
+    }
+}
+
+/* host->value names what the next entry lacks.  What the `count` entries after it will look at is
+ * fetched as well: a follower knows nothing of them before. */
+static void fetch(struct replica *replica, const struct raft_entry *next, size_t count)
+{
+    struct host *host = replica->host;
+    for (size_t i = 0; i < count; i++) {
+        if (next[i].kind == RAFT_ENTRY_COMMAND) {
+            kv_prefetch_command(replica->kv, next[i].payload, &host->value);
+        }
+    }
+    struct fetch *fetch = nk_alloc_zero(1, sizeof *fetch);
+    fetch->job.run = fetch_run;
+    fetch->job.done = fetch_done;
+    fetch->replica = replica;
+    nk_buf_append(&fetch->names, nk_buf_bytes(&host->value));
+    kv_reader_acquire(replica->kv, &fetch->reader);
+    if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &fetch->job) != NK_OK) {
+        free_fetch(fetch);
+        put_off(replica, RETRY_READ_US);
+        return;
+    }
+    host->jobs_running++;
+    replica->apply_paused = true;
+    replica->apply_fetching = true;
+    replica->apply_fetches++;
+}
+
+/* ---- Answers ---- */
+
+/* Answers the writes that waited for `entry` or an earlier one, and lets the gets go on.  `result`
+ * is the outcome of `entry`. */
+static void answer_applied(struct replica *replica, const struct raft_entry *entry,
+                           const struct kv_result *result)
+{
+    struct host *host = replica->host;
+    if (entry->index >= replica->clock_index &&
+        (replica->leads || !NK_BUG_INJECTED(cut_off_clock_awaited))) {
+        replica->clock_index = 0;
+    }
+    struct pending *pending;
+    while ((pending = pending_first(&replica->awaiting_apply)) != NULL &&
+           (pending->index <= entry->index || pending->term < entry->term)) {
+        if (!request_is_write(&pending->request)) {
+            replica_set_at_read_point(replica, pending);
+            continue;
+        }
+        if (pending->index == entry->index && pending->term == entry->term) {
+            bool restores = pending->request.op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
+            (restores ? answer_restore : answer_write)(&pending->request, result);
+            backup_ops_record_latency(&pending->request);
+        } else {
+            replies_not_leader(host->replies, pending->request.caller,
+                               replica_leader_node(replica));
+        }
+        pending_free(&host->pending, &pending);
+    }
+}
+
+static void answer_write(const struct request *request, const struct kv_result *result)
+{
+    struct replies *replies = request->replica->host->replies;
+    Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
+    Norikv__V1__PutResponse put = NORIKV__V1__PUT_RESPONSE__INIT;
+    Norikv__V1__DeleteResponse delete = NORIKV__V1__DELETE_RESPONSE__INIT;
+    char message[160];
+    switch (result->err) {
+    case NK_OK:
+        version.term = result->version.term;
+        version.index = result->version.index;
+        put.version = &version;
+        delete.version = &version;
+        delete.tombstoned = result->tombstoned;
+        replies_add(replies, request->caller, NK_OK, NULL,
+                    request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT ? &put.base
+                                                                                : &delete.base);
+        return;
+    case NK_CONFLICT:
+        (void)snprintf(
+            message, sizeof message, "version mismatch: expected %llu.%llu, found %llu.%llu",
+            (unsigned long long)result->expected.term, (unsigned long long)result->expected.index,
+            (unsigned long long)result->found.term, (unsigned long long)result->found.index);
+        break;
+    case NK_EXISTS:
+        (void)snprintf(message, sizeof message, "key exists: version %llu.%llu",
+                       (unsigned long long)result->found.term,
+                       (unsigned long long)result->found.index);
+        break;
+    case NK_INVALID:
+        (void)snprintf(message, sizeof message,
+                       "idempotency_key was used before with a different request");
+        break;
+    case NK_RESTORING:
+        (void)snprintf(message, sizeof message, SHARD_RESTORING_TEXT);
+        break;
+    default:
+        NK_ASSERT(!"kv_apply gives no other outcome");
+    }
+    replies_add(replies, request->caller, result->err, message, NULL);
+}
+
+static void answer_restore(const struct request *request, const struct kv_result *result)
+{
+    Norikv__Internal__V1__RestoreOutcome outcome = NORIKV__INTERNAL__V1__RESTORE_OUTCOME__INIT;
+    outcome.written = result->written;
+    const char *message = result->err == NK_OK          ? NULL
+                          : result->err == NK_RESTORING ? SHARD_RESTORING_TEXT
+                                                        : "the shard belongs to another restore";
+    replies_add(request->replica->host->replies, request->caller, result->err, message,
+                &outcome.base);
+}

@@ -1,0 +1,25 @@
+#pragma once
+
+/* Persists, for each replica, a log time together with the reading of this node's wall clock at the
+ * same moment. Such a pair is an anchor. After a restart, the anchor yields an estimate of log time
+ * from two readings of the same clock, so a constant offset of that clock has no effect.
+ *
+ * Anchors are stored in meta/shardhost under keys that version 0.5 ignores. A missing or corrupt
+ * anchor can only delay expiry, so read and write errors are ignored. All functions run on the
+ * event loop thread. */
+
+#include "services/shardhost/replica/replica.h"
+
+/* Reads the anchors from the disk. Must be called before the first replica is opened. */
+void clock_anchors_open(struct host *host);
+
+/* Frees the anchors, if they were opened. No write may be in progress. */
+void clock_anchors_close(struct host *host);
+
+/* Sets the estimate in the clock of a replica that has just been opened. */
+void clock_anchors_restore(struct replica *replica);
+
+/* Starts a background write if an anchor no longer matches the clock of its replica. That happens
+ * after elections and when the wall clock is set. Takes time proportional to the number of
+ * shards. */
+void clock_anchors_save(struct host *host);

@@ -1,0 +1,283 @@
+#include "services/shardhost/replica/log_clock.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "common/base/units.h"
+
+/* How long a replica keeps its estimate after it has first led or followed, so that a voter that
+ * starts late can still confirm the length of an outage. The period is limited because the estimate
+ * of a wrong clock must not remain in use until the clock of another node is wrong as well. */
+#define RECOVERY_US        (60 * NK_US_PER_SEC)
+
+/* A leader makes a stamp when this much log time would otherwise be lost or gained. */
+#define STAMP_ERROR_MS_MAX ((uint64_t)1000)
+
+struct log_time_report {
+    raft_id from;
+    struct running_log_time time;
+
+    /* Set if the member reported no term. The term in `time` is then that of this replica's log. */
+    bool unverified;
+};
+
+/* ---- The log ---- */
+
+static void restart_terms(struct log_clock *clock, raft_term term)
+{
+    memset(clock->terms, 0, sizeof clock->terms);
+    clock->terms[0] = term;
+}
+
+static void discard_reports(struct log_clock *clock)
+{
+    nk_free(clock->reports);
+    clock->reports = NULL;
+}
+
+void log_clock_init(struct log_clock *clock, struct kv_time applied, const struct raft_restore *log)
+{
+    /* A time of 0 means that the shard was never written, which is unknown if its data is lost. */
+    applied.log_ms = nk_max_u64(applied.log_ms, log->corrupt);
+    *clock = (struct log_clock){.applied = applied, .recovery_end_us = UINT64_MAX};
+    log_clock_replace_log(clock, log->applied, log->applied_term);
+    log_clock_append(clock, log->entries, log->entry_count);
+}
+
+void log_clock_deinit(struct log_clock *clock)
+{
+    discard_reports(clock);
+}
+
+void log_clock_append(struct log_clock *clock, const struct raft_entry *entries, size_t count)
+{
+    for (size_t i = 0; i < count; i++) {
+        const struct raft_entry *entry = &entries[i];
+        if (entry->index != clock->last_index + 1) {
+            log_clock_replace_log(clock, entry->index, entry->term);
+        }
+        clock->last_index = entry->index;
+        if (entry->kind == RAFT_ENTRY_COMMAND && entry->payload.size > 0) {
+            kv_time_follow(&clock->last, entry->payload);
+            restart_terms(clock, entry->term);
+            clock->last_stamp_term = entry->term;
+            clock->advanced = false;
+        } else if (entry->term != clock->terms[0]) {
+            memmove(clock->terms + 1, clock->terms, sizeof clock->terms - sizeof *clock->terms);
+            clock->terms[0] = entry->term;
+        }
+    }
+}
+
+void log_clock_replace_log(struct log_clock *clock, raft_index index, raft_term term)
+{
+    clock->last = clock->applied;
+    clock->last_index = index;
+    restart_terms(clock, term);
+}
+
+void log_clock_set_applied(struct log_clock *clock, struct kv_time applied)
+{
+    clock->applied = applied;
+    if (applied.log_ms > clock->last.log_ms) {
+        clock->last = applied;
+    }
+}
+
+/* The leader of a later term may have lost time, for example during an outage. The clock of an
+ * earlier leader is then ahead of that leader's stamps, and would expire its writes early. */
+bool log_clock_accepts_term(const struct log_clock *clock, raft_term term)
+{
+    bool found = NK_BUG_INJECTED(outdated_log_time_used);
+    for (size_t i = 0; i < LOG_CLOCK_TERMS_MAX; i++) {
+        found |= clock->terms[i] == term;
+    }
+    return found && term != 0;
+}
+
+/* ---- Reading the clock ---- */
+
+static struct log_time read_if_valid(const struct log_clock *clock,
+                                     const struct running_log_time *running, uint64_t now_us)
+{
+    if (!log_clock_accepts_term(clock, running->time.term)) {
+        return (struct log_time){0};
+    }
+    NK_ASSERT(now_us >= running->at_us);
+    uint64_t elapsed_ms = (now_us - running->at_us) / NK_US_PER_MS;
+    return (struct log_time){running->time.log_ms + elapsed_ms, running->time.term};
+}
+
+struct log_time log_clock_synced(const struct log_clock *clock, uint64_t now_us)
+{
+    return read_if_valid(clock, &clock->synced, now_us);
+}
+
+struct log_time log_clock_estimate(const struct log_clock *clock, uint64_t now_us)
+{
+    if (now_us >= clock->recovery_end_us) {
+        return (struct log_time){0};
+    }
+    return read_if_valid(clock, &clock->estimate, now_us);
+}
+
+struct log_time log_clock_report(const struct log_clock *clock, uint64_t now_us)
+{
+    struct log_time synced = log_clock_synced(clock, now_us);
+    struct log_time estimate = log_clock_estimate(clock, now_us);
+    return estimate.log_ms > synced.log_ms ? estimate : synced;
+}
+
+uint64_t log_clock_now_ms(const struct log_clock *clock, uint64_t now_us)
+{
+    return nk_max_u64(log_clock_synced(clock, now_us).log_ms, clock->applied.log_ms);
+}
+
+/* ---- Estimates and reports ---- */
+
+static uint64_t extrapolate_stamp_ms(struct kv_time stamp, uint64_t wall_ms)
+{
+    return stamp.log_ms + (wall_ms - nk_min_u64(stamp.wall_ms, wall_ms));
+}
+
+void log_clock_set_estimate(struct log_clock *clock, struct log_time estimate, uint64_t now_us)
+{
+    clock->estimate = (struct running_log_time){estimate, now_us};
+}
+
+void log_clock_estimate_from_stamp(struct log_clock *clock, uint64_t wall_ms, uint64_t now_us)
+{
+    struct log_time estimate = {extrapolate_stamp_ms(clock->last, wall_ms), clock->terms[0]};
+    log_clock_set_estimate(clock, estimate, now_us);
+}
+
+/* A replica that has been running with a leader's clock needs no other member to tell the time. */
+static bool uses_reports(const struct log_clock *clock, uint64_t now_us)
+{
+    return now_us < clock->recovery_end_us ||
+           !log_clock_accepts_term(clock, clock->synced.time.term);
+}
+
+void log_clock_receive_report(struct log_clock *clock, const struct raft_configuration *members,
+                              raft_id from, struct log_time time, uint64_t now_us)
+{
+    if (!uses_reports(clock, now_us)) {
+        discard_reports(clock);
+        return;
+    }
+
+    /* Only version 0.5 reports no term. Several such members can compute the same wrong time from
+     * one stamp, so they must not override a running clock during a rolling upgrade. */
+    bool unverified = time.term == 0;
+    if (unverified && log_clock_synced(clock, now_us).term != 0) {
+        return;
+    }
+    time.term = unverified ? clock->terms[0] : time.term;
+    for (size_t i = 0; i < members->count; i++) {
+        if (members->members[i].id == from && log_clock_accepts_term(clock, time.term)) {
+            if (clock->reports == NULL) {
+                clock->reports = nk_alloc_zero(RAFT_MEMBERS_MAX, sizeof *clock->reports);
+            }
+            clock->reports[i] = (struct log_time_report){from, {time, now_us}, unverified};
+        }
+    }
+}
+
+/* Returns the highest log time that a majority of the voters has reached, or 0. As long as the
+ * wrong clocks are a minority, at least one correct clock has reached that time. */
+static uint64_t majority_time_ms(const struct log_clock *clock,
+                                 const struct raft_configuration *members, raft_id self,
+                                 uint64_t now_us)
+{
+    uint64_t times_ms[RAFT_MEMBERS_MAX] = {0};
+    for (size_t i = 0; i < members->count && uses_reports(clock, now_us); i++) {
+        if (members->members[i].id == self) {
+            times_ms[i] = log_clock_report(clock, now_us).log_ms;
+        } else if (clock->reports != NULL && clock->reports[i].from == members->members[i].id) {
+            times_ms[i] = read_if_valid(clock, &clock->reports[i].time, now_us).log_ms;
+        }
+    }
+    uint64_t highest_ms = 0;
+    for (size_t i = 0; i < members->count; i++) {
+        bool reached[RAFT_MEMBERS_MAX];
+        for (size_t j = 0; j < members->count; j++) {
+            reached[j] = times_ms[j] >= times_ms[i];
+        }
+        if (raft_has_quorum(members, reached) || NK_BUG_INJECTED(one_wall_clock_trusted)) {
+            highest_ms = nk_max_u64(highest_ms, times_ms[i]);
+        }
+    }
+    return highest_ms;
+}
+
+/* ---- Leaders and followers ---- */
+
+static void set_synced(struct log_clock *clock, uint64_t log_ms, uint64_t now_us)
+{
+    struct log_time time = {nk_max_u64(log_ms, clock->last.log_ms), clock->terms[0]};
+    clock->synced = (struct running_log_time){time, now_us};
+    clock->recovery_end_us = nk_min_u64(clock->recovery_end_us, now_us + RECOVERY_US);
+}
+
+void log_clock_lead(struct log_clock *clock, const struct raft_configuration *members, raft_id self,
+                    uint64_t wall_ms, uint64_t now_us)
+{
+    if (clock->synced.time.term == clock->terms[0]) {
+        return;
+    }
+    uint64_t log_ms = nk_max_u64(log_clock_synced(clock, now_us).log_ms,
+                                 majority_time_ms(clock, members, self, now_us));
+
+    /* A shard without a stamp can start at any time. It starts at the wall clock because replicas
+     * of version 0.5 assume that. */
+    if (log_ms == 0 && clock->last.log_ms == 0) {
+        log_ms = wall_ms;
+    }
+    set_synced(clock, log_ms, now_us);
+    clock->advanced = false;
+    for (size_t i = 0; clock->reports != NULL && i < RAFT_MEMBERS_MAX; i++) {
+        if (clock->reports[i].unverified) {
+            clock->reports[i] = (struct log_time_report){0};
+        }
+    }
+}
+
+/* The leader's time also replaces a higher one, because monotonic clocks run at slightly different
+ * rates. A follower that kept the higher time would be minutes ahead after some months. */
+void log_clock_follow(struct log_clock *clock, struct log_time time, uint64_t now_us)
+{
+    if (time.term == clock->terms[0]) {
+        set_synced(clock, time.log_ms, now_us);
+        discard_reports(clock);
+    }
+}
+
+void log_clock_catch_up(struct log_clock *clock, const struct raft_configuration *members,
+                        raft_id self, uint64_t now_us)
+{
+    if (clock->reports == NULL || clock->last_stamp_term == clock->terms[0]) {
+        discard_reports(clock);
+        return;
+    }
+    uint64_t log_ms = majority_time_ms(clock, members, self, now_us);
+    if (log_ms >= log_clock_now_ms(clock, now_us) + STAMP_ERROR_MS_MAX) {
+        set_synced(clock, log_ms, now_us);
+        clock->advanced = true;
+    }
+}
+
+/* Records that have expired since the last stamp also count, because they would be live again if a
+ * later leader continued from that stamp. */
+bool log_clock_needs_stamp(const struct log_clock *clock, uint64_t expire_max_ms,
+                           bool restarts_from_stamp, uint64_t wall_ms, uint64_t now_us)
+{
+    if (expire_max_ms <= clock->last.log_ms) {
+        return false;
+    }
+    if (!restarts_from_stamp) {
+        return clock->advanced;
+    }
+    uint64_t restart_ms = extrapolate_stamp_ms(clock->last, wall_ms);
+    uint64_t now_ms = log_clock_now_ms(clock, now_us);
+    return nk_max_u64(restart_ms, now_ms) - nk_min_u64(restart_ms, now_ms) >= STAMP_ERROR_MS_MAX;
+}

@@ -1,0 +1,923 @@
+/* A write in ten files (/README.md): write.c -> this file -> group_commit.c.
+ *
+ * The order of a write:
+ *
+ *   1. propose   replica_propose     the command becomes an entry of the raft group
+ *   2. log       stage             raft asks for the entry to be persisted: it is staged in the log
+ *   3. sync      group_commit.c    one write and one sync for the entries of all shards
+ *   4. commit    replica_persisted   raft learns that the entry is durable here, and commits it
+ * once
+ *                                  it is durable on a majority of the replicas (peer_messages.c)
+ *   5. apply     apply.c           kv_apply changes the tree, in the order of the log
+ *   6. reply     apply.c           the client gets the outcome
+ *
+ * Every event goes through replica_step, which carries out what raft asks for.  What is to be done
+ * after it is left in the lists of the host: a raft_ready is void after the next step, so nothing
+ * is begun from inside a step. */
+
+#include "services/shardhost/replica/replica.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "common/placement/placement.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/membership/membership.h"
+#include "services/shardhost/replica/leader_events.h"
+#include "services/shardhost/membership/peer_addresses.h"
+
+static enum nk_err propose(struct replica *replica, enum kv_op op, const struct kv_stamp *stamp,
+                           struct nk_bytes request, raft_index *out_index);
+static void update_clock(struct replica *replica, const struct raft_event *event,
+                         const struct raft_ready *ready);
+static struct peers_time time_to_send(const struct replica *replica, enum raft_message_type type);
+static void stage(struct replica *replica, const struct raft_ready *ready);
+static void list_due(struct replica *replica, const struct raft_ready *ready);
+static void ask_voters(struct replica *replica);
+static void confirm_read_points(struct replica *replica);
+static void end_wait_for_read_point(struct replica *replica, struct pending *get, enum nk_err err);
+static void await_applied(struct pending *pending, raft_index index);
+static void set_timer(struct replica *replica, uint64_t next_tick_ms);
+static void update_status(struct replica *replica);
+static void set_listed(struct nk_list *list, struct nk_list *link, bool listed);
+static void change_leader(struct replica *replica, bool leads, raft_term term);
+static void refuse_gets(struct replica *replica);
+
+void replica_directory(uint32_t shard, char *out, size_t size)
+{
+    (void)snprintf(out, size, "lsm/shard-%u", shard);
+}
+
+enum nk_err replica_propose(const struct request *write, enum kv_op op,
+                            const struct kv_stamp *stamp)
+{
+    struct host *host = write->replica->host;
+    raft_index index;
+    enum nk_err err = propose(write->replica, op, stamp, write->bytes, &index);
+    if (err == NK_OK) {
+        /* The entry cannot be applied yet: the group commit that makes it durable comes first. */
+        struct request proposed = *write;
+        proposed.bytes = nk_bytes_of(NULL, 0); /* raft has them */
+        await_applied(pending_new(&host->pending, &proposed), index);
+    }
+    return err;
+}
+
+enum nk_err replica_propose_own(struct replica *replica, enum kv_op op, struct nk_bytes request,
+                                raft_index *out_index)
+{
+    struct kv_stamp stamp = replica_stamp(replica);
+    return propose(replica, op, &stamp, request, out_index);
+}
+
+static enum nk_err propose(struct replica *replica, enum kv_op op, const struct kv_stamp *stamp,
+                           struct nk_bytes request, raft_index *out_index)
+{
+    struct host *host = replica->host;
+    nk_buf_clear(&host->scratch);
+    kv_command_encode(op, stamp, request, &host->scratch);
+    struct nk_bytes payload = nk_buf_bytes(&host->scratch);
+    struct raft_event event = {.type = RAFT_EVENT_PROPOSE};
+    event.u.propose.payloads = &payload;
+    event.u.propose.count = 1;
+    enum nk_err err = replica_step(replica, &event, out_index);
+    if (err != NK_OK) {
+        return err;
+    }
+    if (replica->proposed_at_us == 0) {
+        replica->proposed_at_us = host_now_us(host);
+    }
+    return NK_OK;
+}
+
+void replica_persisted(struct replica *replica, uint64_t persist_id)
+{
+    struct raft_event event = {.type = RAFT_EVENT_PERSISTED};
+    event.u.persist_id = persist_id;
+    if (replica_takes_part(replica)) {
+        (void)replica_step(replica, &event, NULL);
+    }
+}
+
+void replica_tick(struct replica *replica)
+{
+    struct raft_event event = {.type = RAFT_EVENT_TICK};
+    if (replica_takes_part(replica)) {
+        (void)replica_step(replica, &event, NULL);
+    }
+}
+
+enum nk_err replica_configure(struct replica *replica, const struct raft_configuration *wanted)
+{
+    struct raft_event event = {.type = RAFT_EVENT_CONFIGURE, .u.configuration = wanted};
+    return replica_takes_part(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
+}
+
+enum nk_err replica_transfer(struct replica *replica, raft_id successor)
+{
+    struct raft_event event = {.type = RAFT_EVENT_TRANSFER, .u.successor = successor};
+    return replica_takes_part(replica) ? replica_step(replica, &event, NULL) : NK_NOT_LEADER;
+}
+
+void replica_campaign(struct replica *replica)
+{
+    struct raft_event event = {.type = RAFT_EVENT_CAMPAIGN};
+    (void)replica_step(replica, &event, NULL);
+}
+
+enum nk_err replica_step(struct replica *replica, const struct raft_event *event,
+                         raft_index *out_proposed)
+{
+    struct host *host = replica->host;
+    NK_ASSERT(replica_takes_part(replica));
+    struct raft_ready ready;
+    enum nk_err err = raft_step(replica->raft, event, host_now_us(host) / NK_US_PER_MS, &ready);
+    if (out_proposed != NULL) {
+        *out_proposed = ready.proposed_first;
+    }
+    update_clock(replica, event, &ready);
+    for (size_t i = 0; i < ready.message_count; i++) {
+        peers_send(host->peers, replica->shard_id, &ready.messages[i],
+                   time_to_send(replica, ready.messages[i].type));
+    }
+    if (ready.persist_id != 0) {
+        stage(replica, &ready);
+    }
+    set_timer(replica, ready.next_tick_ms);
+    list_due(replica, &ready);
+    set_listed(&host->lacking, &replica->lacking, ready.older_wanted);
+    replica->checkpoint_wanted = ready.checkpoint_wanted;
+    replica->checkpoint_named = ready.snapshot;
+    if (ready.checkpoint_wanted || ready.snapshot != NULL) {
+        set_listed(&host->snapshots, &replica->snapshots, true);
+    }
+    confirm_read_points(replica);
+    update_status(replica);
+    host->shards_changed = true;
+    return err;
+}
+
+static void stage(struct replica *replica, const struct raft_ready *ready)
+{
+    struct raftlog *log = replica->host->log;
+    if (ready->term != replica->term_staged || ready->voted_for != replica->vote_staged) {
+        struct raftlog_record state = {0};
+        state.kind = RAFTLOG_STATE;
+        state.shard = replica->shard_id;
+        state.term = ready->term;
+        state.index = ready->voted_for;
+        raftlog_stage(log, &state);
+        replica->term_staged = ready->term;
+        replica->vote_staged = ready->voted_for;
+    }
+    for (size_t i = 0; i < ready->entry_count; i++) {
+        struct raftlog_record record = {0};
+        record.kind = RAFTLOG_ENTRY;
+        record.shard = replica->shard_id;
+        record.term = ready->entries[i].term;
+        record.index = ready->entries[i].index;
+        record.entry_kind = (uint8_t)ready->entries[i].kind;
+        record.payload = ready->entries[i].payload;
+        raftlog_stage(log, &record);
+    }
+    group_commit_add(replica->host->commit, replica->shard_id, ready->persist_id);
+}
+
+static void list_due(struct replica *replica, const struct raft_ready *ready)
+{
+    struct host *host = replica->host;
+    bool now = false;
+    for (size_t i = 0; i < ready->due_count; i++) {
+        now |= ready->due[i].now;
+    }
+    replica->due = ready->due;
+    replica->due_count = ready->due_count;
+    nk_list_remove(&replica->sending);
+    if (ready->due_count > 0) {
+        nk_list_append(now ? &host->sending : &host->telling, &replica->sending);
+    }
+}
+
+/* The request can go on: the tick of the role takes it up. */
+static void set_ready(struct replica *replica, struct pending *pending)
+{
+    nk_list_remove(&pending->link);
+    nk_list_append(&replica->host->ready, &pending->link);
+}
+
+void replica_set_at_read_point(struct replica *replica, struct pending *get)
+{
+    get->request.at_read_point = true;
+    set_ready(replica, get);
+}
+
+/* ---- What a get waits for ---- */
+
+enum nk_err replica_await_read_point(const struct request *get)
+{
+    struct replica *replica = get->replica;
+    struct host *host = replica->host;
+    struct raft_read read;
+    enum nk_err err = raft_read_begin(replica->raft, &read);
+    if (err != NK_OK) {
+        return err;
+    }
+    struct pending *pending = pending_new(&host->pending, get);
+    pending->read = read;
+    pending->asked_us = host_now_us(host);
+    pending_wait(&host->pending, &replica->awaiting_read_point, pending);
+    confirm_read_points(replica);
+    if (!nk_list_empty(&replica->awaiting_read_point)) {
+        ask_voters(replica);
+    }
+    return NK_OK;
+}
+
+/* The gets wait until a quorum has answered a heartbeat that leaves from now on (R2). */
+static void ask_voters(struct replica *replica)
+{
+    struct host *host = replica->host;
+    const struct raft_configuration *configuration = raft_current_configuration(replica->raft);
+    for (size_t i = 0; i < configuration->count; i++) {
+        peers_ask(host->peers, configuration->members[i].store);
+    }
+    if (!nk_list_linked(&replica->unconfirmed)) {
+        nk_list_append(&host->unconfirmed, &replica->unconfirmed);
+    }
+}
+
+void replica_await_applied(const struct request *get, raft_index index)
+{
+    await_applied(pending_new(&get->replica->host->pending, get), index);
+}
+
+/* They are confirmed in the order in which the gets arrived. */
+static void confirm_read_points(struct replica *replica)
+{
+    struct pending *pending;
+    while ((pending = pending_first(&replica->awaiting_read_point)) != NULL) {
+        enum nk_err err = raft_read_check(replica->raft, &pending->read);
+        if (err == NK_WOULD_BLOCK) {
+            return;
+        }
+        end_wait_for_read_point(replica, pending, err);
+    }
+}
+
+static void end_wait_for_read_point(struct replica *replica, struct pending *get, enum nk_err err)
+{
+    struct host *host = replica->host;
+    if (err != NK_OK) {
+        replies_not_leader(host->replies, get->request.caller, replica_leader_node(replica));
+        pending_free(&host->pending, &get);
+        return;
+    }
+    nk_histogram_observe(&host->metrics.read_index, host_now_us(host) - get->asked_us);
+    struct lsm_sequence applied;
+    struct nk_bytes state;
+    lsm_applied(replica->db, &applied, &state);
+    if (applied.index >= get->read.index) {
+        replica_set_at_read_point(replica, get);
+    } else {
+        pending_resume(get);
+        await_applied(get, get->read.index);
+    }
+}
+
+/* Proposes a CLOCK command, unless one is under way. */
+static enum nk_err propose_clock(struct replica *replica, const char **out_message)
+{
+    /* Allowed when the group commit is full: a CLOCK is small, and each shard has at most one. */
+    enum nk_err err = group_commit_refusal(replica->host->commit, out_message);
+    if (err == NK_OK && replica->clock_index == 0) {
+        struct kv_stamp stamp = replica_stamp(replica);
+        err = propose(replica, KV_OP_CLOCK, &stamp, nk_bytes_of(NULL, 0), &replica->clock_index);
+        *out_message =
+            err == NK_BUSY ? "OVERLOADED: too many writes wait in this shard" : "NOT_LEADER";
+    }
+    return err;
+}
+
+enum nk_err replica_await_clock(const struct request *get, const char **out_message)
+{
+    struct replica *replica = get->replica;
+    struct host *host = replica->host;
+    enum nk_err err = propose_clock(replica, out_message);
+    if (err == NK_OK) {
+        await_applied(pending_new(&host->pending, get), replica->clock_index);
+    }
+    return err;
+}
+
+/* Puts the request into replica->awaiting_apply.  Its caller cannot cancel it there. */
+static void await_applied(struct pending *pending, raft_index index)
+{
+    struct replica *replica = pending->request.replica;
+    NK_ASSERT(index > 0);
+    pending->index = index;
+    pending->term = replica->term;
+    struct nk_list *after = replica->awaiting_apply.prev;
+    while (after != &replica->awaiting_apply &&
+           NK_CONTAINER_OF(after, struct pending, link)->index > index) {
+        after = after->prev;
+    }
+    nk_list_insert_before(after->next, &pending->link);
+}
+
+/* ---- Log time ---- */
+
+uint64_t replica_time_ms(const struct replica *replica)
+{
+    return log_clock_now_ms(&replica->clock, host_now_us(replica->host));
+}
+
+/* Reports the changes of the log in one step to the clock, and starts the clock of a new leader. */
+static void update_clock(struct replica *replica, const struct raft_event *event,
+                         const struct raft_ready *ready)
+{
+    bool installed = event->type == RAFT_EVENT_INSTALLED;
+    log_clock_append(&replica->clock, ready->entries, ready->entry_count);
+    if (!installed &&
+        (ready->entry_count == 0 || (replica->leads && ready->term == replica->term))) {
+        return;
+    }
+    uint64_t now_us = host_now_us(replica->host);
+    struct raft_status status;
+    raft_get_status(replica->raft, now_us / NK_US_PER_MS, &status);
+    if (installed && replica->kv != NULL) {
+        log_clock_set_applied(&replica->clock, kv_time(replica->kv));
+    }
+    if (installed && status.last == event->u.snapshot->index) {
+        log_clock_replace_log(&replica->clock, status.last, event->u.snapshot->term);
+    }
+    if (status.role == RAFT_ROLE_LEADER) {
+        log_clock_lead(&replica->clock, raft_current_configuration(replica->raft),
+                       replica->replica_id, nk_wall_ms(&replica->host->env->clock), now_us);
+    }
+}
+
+/* An append carries the leader's clock, and every other message carries the replica's report. */
+static struct peers_time time_to_send(const struct replica *replica, enum raft_message_type type)
+{
+    uint64_t now_us = host_now_us(replica->host);
+    struct log_time synced = log_clock_synced(&replica->clock, now_us);
+    struct log_time time =
+        type == RAFT_MESSAGE_APPEND ? synced : log_clock_report(&replica->clock, now_us);
+    return (struct peers_time){time.log_ms, time.term, time.log_ms == synced.log_ms};
+}
+
+bool replica_is_sole_voter(const struct replica *replica)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    bool is_self[RAFT_MEMBERS_MAX];
+    for (size_t i = 0; i < members->count; i++) {
+        is_self[i] = members->members[i].id == replica->replica_id;
+    }
+    return members->count > 0 && raft_has_quorum(members, is_self);
+}
+
+static bool needs_clock(const struct replica *replica, uint64_t now_us, uint64_t wall_ms)
+{
+    return log_clock_needs_stamp(&replica->clock, kv_expire_max_ms(replica->kv),
+                                 replica_is_sole_voter(replica), wall_ms, now_us) ||
+           lsm_reclaim_time_ms(replica->db) <= log_clock_now_ms(&replica->clock, now_us);
+}
+
+void replica_keep_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms)
+{
+    const char *message;
+    if (replica->state == REPLICA_RUNNING && replica->leads &&
+        needs_clock(replica, now_us, wall_ms)) {
+        (void)propose_clock(replica, &message); /* refused: the next call tries again */
+    }
+}
+
+struct kv_stamp replica_stamp(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    uint64_t wall_ms = nk_wall_ms(&host->env->clock);
+    uint64_t log_ms = replica_time_ms(replica);
+    if (NK_BUG_INJECTED(log_time_by_wall_clock)) {
+        log_ms = nk_max_u64(wall_ms, kv_time(replica->kv).log_ms);
+    }
+    struct nk_cluster_settings settings = membership_settings(host);
+    return (struct kv_stamp){
+        .time = {log_ms, wall_ms},
+        .session_ttl_ms = settings.idempotency_ttl_ms,
+        .session_count_max = (uint32_t)settings.idempotency_max_per_shard,
+    };
+}
+
+/* ---- After a step ---- */
+
+static void set_timer(struct replica *replica, uint64_t next_tick_ms)
+{
+    struct nk_heap *timers = &replica->host->timers;
+    uint64_t due_us = next_tick_ms == UINT64_MAX ? UINT64_MAX : next_tick_ms * NK_US_PER_MS;
+    if (nk_heap_contains(&replica->timer)) {
+        if (replica->timer.order == due_us) {
+            return;
+        }
+        nk_heap_remove(timers, &replica->timer);
+    }
+    if (due_us != UINT64_MAX) {
+        replica->timer.order = due_us;
+        nk_heap_push(timers, &replica->timer);
+    }
+}
+
+/* The shard's entries that are not applied, and those that are kept for other replicas.  Both sums
+ * over all shards are bounded. */
+static void charge_entries(struct replica *replica, size_t unapplied_bytes, size_t retained_bytes)
+{
+    struct host *host = replica->host;
+    NK_ASSERT(host->entry_bytes >= replica->entry_bytes);
+    NK_ASSERT(host->retained_bytes >= replica->retained_bytes);
+    host->entry_bytes = host->entry_bytes - replica->entry_bytes + unapplied_bytes;
+    replica->entry_bytes = unapplied_bytes;
+    host->retained_bytes = host->retained_bytes - replica->retained_bytes + retained_bytes;
+    replica->retained_bytes = retained_bytes;
+}
+
+const char *replica_closed_for_restore(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    struct kv_restore restore = kv_restore(replica->kv);
+    if (restore.phase != KV_PHASE_OPEN) {
+        return SHARD_RESTORING_TEXT;
+    }
+    bool awaits = host->config->backup.await_restore && !restore.restored &&
+                  replica->shard_id < host->total_shards;
+    return awaits ? "RESTORING: backup.await_restore is set, and no backup was restored yet" : NULL;
+}
+
+bool replica_is_written(const struct replica *replica)
+{
+    return replica->kv == NULL || kv_is_written(replica->kv) ||
+           lsm_durable(replica->db).index > 0 || lsm_flush_pending(replica->db);
+}
+
+struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica)
+{
+    return lsm_has_unflushed_records(replica->db) ? lsm_checkpoint_begin(replica->db)
+                                                  : lsm_checkpoint_begin_latest(replica->db);
+}
+
+bool replica_has_others(const struct replica *replica)
+{
+    return replica->state == REPLICA_RUNNING &&
+           raft_current_configuration(replica->raft)->count > 1;
+}
+
+bool replica_takes_part(const struct replica *replica)
+{
+    return replica->state == REPLICA_RUNNING || replica->state == REPLICA_REPAIRING;
+}
+
+const char *replica_node_of(const struct host *host, uint64_t store)
+{
+    if (store == host->identity.store) {
+        return host->config->node_id;
+    }
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    const struct nk_store_record *record =
+        registry != NULL ? nk_cluster_registry_find(registry, store) : NULL;
+    if (record != NULL) {
+        return record->node_id;
+    }
+    const char *node = nk_cluster_node_of(nk_member_cluster(host->member), store);
+    return node[0] != '\0' ? node : peer_addresses_node(host, store);
+}
+
+const char *replica_leader_node(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    if (replica->leads) {
+        return host->config->node_id;
+    }
+    if (replica->leader_store == host->identity.store) {
+        return ""; /* its tables are damaged: another one will lead */
+    }
+    return nk_cluster_node_of(nk_member_cluster(host->member), replica->leader_store);
+}
+
+/* They were not proposed, so they had no effect. */
+static void refuse_deferred(struct replica *replica)
+{
+    struct host *host = replica->host;
+    struct pending *pending;
+    while ((pending = pending_first(&replica->deferred)) != NULL) {
+        replies_not_leader(host->replies, pending->request.caller, replica_leader_node(replica));
+        pending_free(&host->pending, &pending);
+    }
+}
+
+bool replica_member_is_lost(const struct replica *replica, const struct raft_member *member)
+{
+    const struct host *host = replica->host;
+    if (NK_BUG_INJECTED(unknown_store_is_lost) && member->store != host->identity.store &&
+        !peers_heard(host->peers, member->store) &&
+        nk_cluster_node_of(nk_member_cluster(host->member), member->store)[0] == '\0') {
+        return true;
+    }
+    return raft_is_gone(replica->raft, member->id) ||
+           membership_store_state(host, member->store) == NK_STORE_REPLACED ||
+           peer_addresses_is_removed(host, member->store);
+}
+
+uint32_t replica_replication_factor(const struct replica *replica)
+{
+    const struct host *host = replica->host;
+    if (replica->shard_id == host->total_shards) {
+        return PLACEMENT_SYSTEM_REPLICAS;
+    }
+    uint32_t factor = (uint32_t)membership_settings(host).replication_factor;
+    if (membership_registry(host) != NULL) {
+        return factor;
+    }
+
+    /* Without a registry, the configured value is only a guess, so it must not shrink the group. */
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    uint32_t voters = 0;
+    for (size_t i = 0; i < members->count; i++) {
+        voters += members->members[i].after == RAFT_VOTER;
+    }
+    return (uint32_t)nk_max_u64(factor, voters == 1 && members->count > 1 ? 2 : voters);
+}
+
+/* Returns a mask in which bit i is set if member i is lost. */
+static uint32_t lost_members(const struct replica *replica)
+{
+    const struct raft_configuration *members = raft_current_configuration(replica->raft);
+    uint32_t lost = 0;
+    for (size_t i = 0; i < members->count; i++) {
+        lost |= (uint32_t)replica_member_is_lost(replica, &members->members[i]) << i;
+    }
+    return lost;
+}
+
+static const struct raft_configuration *members_of(const struct replica *replica)
+{
+    return replica->raft != NULL ? raft_current_configuration(replica->raft) : NULL;
+}
+
+void replica_describe(const struct replica *replica, struct nk_cluster_shard *out_info)
+{
+    const struct host *host = replica->host;
+    const struct raft_configuration *members = members_of(replica);
+    uint32_t lost = members != NULL ? lost_members(replica) : 0;
+    *out_info = (struct nk_cluster_shard){.shard = replica->shard_id, .term = replica->term};
+    out_info->written = replica_is_written(replica);
+    for (size_t i = 0; members != NULL && i < members->count; i++) {
+        const char *node = replica_node_of(host, members->members[i].store);
+        size_t at = 0; /* a node has two while a lost replica is being replaced */
+        while (at < out_info->replica_count && strcmp(out_info->replica_nodes[at], node) != 0) {
+            at++;
+        }
+        if (node[0] != '\0' && at < NK_CLUSTER_REPLICAS_MAX) {
+            out_info->lost |= (lost >> i & 1) << at;
+            out_info->copying |= (replica->copying_told >> i & 1) << at;
+            (void)snprintf(out_info->replica_nodes[at], sizeof out_info->replica_nodes[0], "%s",
+                           node);
+            out_info->replica_count = nk_max_size(out_info->replica_count, at + 1);
+        }
+    }
+    if (members == NULL) { /* quarantined at the start, which gateways learn here */
+        (void)snprintf(out_info->replica_nodes[0], sizeof out_info->replica_nodes[0], "%s",
+                       host->config->node_id);
+        out_info->replica_count = 1;
+    }
+    if (replica->leads) {
+        (void)snprintf(out_info->leader_node, sizeof out_info->leader_node, "%s",
+                       host->config->node_id);
+    }
+}
+
+/* Returns how many members have a known node ID. A new store can become a leader before it has
+ * received the registry, and its report then lacks the members that gossip does not list. */
+static size_t count_named_members(const struct replica *replica)
+{
+    const struct raft_configuration *members = members_of(replica);
+    size_t count = 0;
+    for (size_t i = 0; members != NULL && i < members->count; i++) {
+        count += replica_node_of(replica->host, members->members[i].store)[0] != '\0';
+    }
+    return count;
+}
+
+/* Tells gateways and gossip that this replica leads the shard, or does not any more, and gossip who
+ * has the others. */
+static void report_leader(struct replica *replica)
+{
+    replies_lead(replica->host->replies, replica->shard_id, replica->leads ? replica->term : 0);
+    leader_events_record(replica->host->leader_events, replica->shard_id, replica->leads);
+    const struct raft_configuration *members = members_of(replica);
+    struct nk_cluster_shard info;
+    replica->members_told = members != NULL ? members->count : 0;
+    replica->named_members_reported = count_named_members(replica);
+    replica->lost_told = members != NULL ? lost_members(replica) : 0;
+    replica_describe(replica, &info);
+    replica->written_reported = info.written;
+    nk_member_report_shard(replica->host->member, &info);
+}
+
+void replica_tell_repair(struct replica *replica, uint32_t copying)
+{
+    uint32_t lost = lost_members(replica);
+    if (replica->leads && (lost != replica->lost_told || copying != replica->copying_told ||
+                           count_named_members(replica) != replica->named_members_reported)) {
+        replica->copying_told = copying;
+        report_leader(replica);
+    }
+}
+
+static void open_metrics(struct replica *replica)
+{
+    struct host *host = replica->host;
+    if (replica->metrics == NULL) {
+        metrics_shard_open(host->context, &host->metrics, replica->shard_id, &replica->metrics);
+    }
+}
+
+/* After an event: passes on what raft says about the shard, to gossip and the metrics, and lets the
+ * requests go on that waited for a leader. */
+static void update_status(struct replica *replica)
+{
+    struct host *host = replica->host;
+    struct raft_status status;
+    raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    charge_entries(replica, status.unapplied_bytes, status.retained_bytes);
+    const struct raft_entry *entry;
+    set_listed(&host->applying, &replica->applying,
+               !replica->apply_paused && !replica->installing &&
+                   raft_committed(replica->raft, 1, &entry) > 0);
+    bool leads = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
+                 !fencing_is_fenced(host);
+    bool awaits_successor = replica->state == REPLICA_REPAIRING; /* which has to support it (P7) */
+    set_listed(&host->unconfirmed, &replica->unconfirmed,
+               status.role == RAFT_ROLE_LEADER && (!status.established || awaits_successor ||
+                                                   (!nk_list_empty(&replica->awaiting_read_point) &&
+                                                    !NK_BUG_INJECTED(waiting_reads_forgotten))));
+    replica->transferring = status.transferring;
+    replica->leader_store = status.leader_store;
+    replica->may_lead = leads || raft_current_configuration(replica->raft)->count == 1 ||
+                        (status.role != RAFT_ROLE_FOLLOWER && status.last == 0);
+    if (replica_is_written(replica)) {
+        open_metrics(replica);
+    }
+    if (replica->metrics != NULL && status.leader != 0 && status.term != replica->leader_term) {
+        replica->leader_term = status.term;
+        metrics_shard_elected(replica->metrics);
+    }
+    if (leads != replica->leads || status.term != replica->term) {
+        change_leader(replica, leads, status.term);
+    } else if (leads &&
+               (raft_current_configuration(replica->raft)->count != replica->members_told ||
+                replica_is_written(replica) != replica->written_reported)) {
+        report_leader(replica);
+    }
+    if (replica->state == REPLICA_REPAIRING) {
+        return;
+    }
+    if (replica->metrics != NULL) {
+        metrics_shard_raft(replica->metrics, &status);
+    }
+    if (leads || !replica->may_lead) {
+        replica_serve_waiting(replica);
+    }
+}
+
+static void set_listed(struct nk_list *list, struct nk_list *link, bool listed)
+{
+    if (!listed) {
+        nk_list_remove(link);
+    } else if (!nk_list_linked(link)) {
+        nk_list_append(list, link);
+    }
+}
+
+static void set_leads(struct replica *replica, bool leads)
+{
+    struct host *host = replica->host;
+    if (replica->shard_id < host->total_shards) {
+        host->leader_count = host->leader_count - replica->leads + leads;
+    }
+    replica->leads = leads;
+}
+
+static void change_leader(struct replica *replica, bool leads, raft_term term)
+{
+    struct host *host = replica->host;
+    bool led = replica->leads;
+    set_leads(replica, leads);
+    replica->ids_given = term != replica->term ? 0 : replica->ids_given;
+    replica->term = term;
+    replica->copying_told = 0; /* replica_repair.c finds out */
+    replica->proposed_at_us = 0;
+    if (leads) {
+        replica->move = (struct replica_move){.until_us = host_now_us(host) + REPLICA_MOVE_US};
+        replica_repair_wake(&host->replica_repair);
+        nk_counter_add(&host->metrics.elections, 1);
+    }
+    if (leads || led) {
+        report_leader(replica);
+    }
+    if (led) {
+        refuse_gets(replica);
+        refuse_deferred(replica);
+    }
+}
+
+/* The next leader may cut off the entries that they wait for. */
+static void refuse_gets(struct replica *replica)
+{
+    struct host *host = replica->host;
+    if (NK_BUG_INJECTED(cut_off_clock_awaited)) {
+        return;
+    }
+    replica->clock_index = 0;
+    for (struct nk_list *link = replica->awaiting_apply.next; link != &replica->awaiting_apply;) {
+        struct pending *pending = NK_CONTAINER_OF(link, struct pending, link);
+        link = link->next;
+        if (!request_is_write(&pending->request)) {
+            replies_not_leader(host->replies, pending->request.caller,
+                               replica_leader_node(replica));
+            pending_free(&host->pending, &pending);
+        }
+    }
+}
+
+void replica_serve_waiting(struct replica *replica)
+{
+    while (!nk_list_empty(&replica->awaiting_leader)) {
+        set_ready(replica, pending_first(&replica->awaiting_leader));
+    }
+}
+
+static void set_quarantined_count(struct host *host, size_t count)
+{
+    host->quarantined_count = count;
+    nk_gauge_set(&host->metrics.quarantined_shards, (int64_t)count);
+}
+
+/* ---- After a checkpoint ---- */
+
+enum nk_err replica_reopen(struct replica *replica, raft_index index)
+{
+    struct host *host = replica->host;
+    struct kv_options options = {.shard = replica->shard_id, .arena = &host->commands};
+    struct kv *kv;
+    enum nk_err err = kv_open(replica->db, &options, &kv);
+    if (err != NK_OK) {
+        replica_quarantine(replica, err, "installing a checkpoint", lsm_last_fault(replica->db));
+        return err;
+    }
+    kv_close(&replica->kv);
+    replica->kv = kv;
+    if (replica->state == REPLICA_REPAIRING) {
+        replica->state = REPLICA_RUNNING;
+        if (!NK_BUG_INJECTED(repaired_stays_paused)) {
+            replica->apply_paused = false; /* the fetch of an apply may have met the damage */
+        }
+        set_quarantined_count(host, host->quarantined_count - 1);
+        nk_log_info(&host->env->log, "shardhost.shard",
+                    "the shard is whole again: its data came from another replica",
+                    NK_LOG_NUMBER("shard", replica->shard_id));
+    }
+    replica_fail_skipped(replica, index);
+    return NK_OK;
+}
+
+void replica_fail_skipped(struct replica *replica, raft_index index)
+{
+    struct host *host = replica->host;
+    enum nk_err outcome = NK_BUG_INJECTED(skipped_write_refused) ? NK_NOT_LEADER : NK_TIMEOUT;
+    struct pending *pending;
+    while ((pending = pending_first(&replica->awaiting_apply)) != NULL && pending->index <= index) {
+        replies_add(host->replies, pending->request.caller, outcome,
+                    "COMMIT_TIMEOUT: the outcome is not known after a checkpoint", NULL);
+        pending_free(&host->pending, &pending);
+    }
+}
+
+/* ---- Quarantine ---- */
+
+void replica_refuse_damaged(const struct replica *replica, struct caller caller)
+{
+    struct replies *replies = replica->host->replies;
+    if (replica->state == REPLICA_REPAIRING || replica->state == REPLICA_REMOVED) {
+        replies_not_leader(replies, caller, replica_leader_node(replica));
+    } else {
+        replies_add(replies, caller, NK_QUARANTINED, SHARD_QUARANTINED_TEXT, NULL);
+    }
+}
+
+/* The outcome of a proposed write is unknown: it may be in the log and be applied after a repair,
+ * or by other replicas.  All other requests had no effect. */
+static void refuse_all(struct replica *replica, struct nk_list *list)
+{
+    struct host *host = replica->host;
+    struct pending *pending;
+    while ((pending = pending_first(list)) != NULL) {
+        struct caller caller = pending->request.caller;
+        if (list == &replica->awaiting_apply && request_is_write(&pending->request)) {
+            replies_add(host->replies, caller, NK_TIMEOUT,
+                        "COMMIT_TIMEOUT: the replica was quarantined or removed", NULL);
+        } else {
+            replica_refuse_damaged(replica, caller);
+        }
+        pending_free(&host->pending, &pending);
+    }
+}
+
+static void stop_serving(struct replica *replica)
+{
+    refuse_all(replica, &replica->deferred);
+    refuse_all(replica, &replica->awaiting_leader);
+    refuse_all(replica, &replica->awaiting_read_point);
+    refuse_all(replica, &replica->awaiting_tables);
+    refuse_all(replica, &replica->awaiting_apply);
+    disk_set_tree_full(&replica->host->disk, &replica->tree_full, false);
+    if (replica->db != NULL) {
+        lsm_pause_work(replica->db);
+    }
+    nk_list_remove(&replica->applying);
+}
+
+static void leave_group(struct replica *replica)
+{
+    nk_heap_remove(&replica->host->timers, &replica->timer);
+    nk_list_remove(&replica->sending);
+    nk_list_remove(&replica->lacking);
+    nk_list_remove(&replica->unconfirmed);
+    charge_entries(replica, 0, 0); /* they stay in memory but never grow, so other shards go on */
+}
+
+void replica_quarantine(struct replica *replica, enum nk_err err, const char *while_doing,
+                        const struct lsm_fault *fault)
+{
+    struct host *host = replica->host;
+    if (replica->state != REPLICA_RUNNING) {
+        return;
+    }
+    const struct raft_configuration *members = members_of(replica);
+    bool alone =
+        members == NULL || (members->count == 1 && members->members[0].id == replica->replica_id);
+    replica->state = alone ? REPLICA_QUARANTINED : REPLICA_REPAIRING;
+    if (err == NK_NOT_FOUND && !alone) {
+        nk_log_warn(&host->env->log, "shardhost.shard",
+                    "the replica has no tables, and gets them from the others",
+                    NK_LOG_NUMBER("shard", replica->shard_id), NK_LOG_TEXT("file", fault->file));
+    } else {
+        nk_log_error(&host->env->log, "shardhost.shard",
+                     "the shard is quarantined: its data cannot be trusted",
+                     NK_LOG_NUMBER("shard", replica->shard_id),
+                     NK_LOG_TEXT("error", nk_err_name(err)), NK_LOG_TEXT("while", while_doing),
+                     NK_LOG_TEXT("file", fault->file), NK_LOG_NUMBER("offset", fault->offset),
+                     NK_LOG_TEXT("what", fault->what != NULL ? fault->what : ""));
+    }
+    set_leads(replica, false);
+    report_leader(replica);
+    set_quarantined_count(host, host->quarantined_count + 1);
+    open_metrics(replica);
+    metrics_shard_quarantined(replica->metrics);
+    stop_serving(replica);
+    if (replica->state == REPLICA_REPAIRING) {
+        replica_repair_wake(&host->replica_repair); /* it may have the only vote */
+        replica_ask_repair(replica);                /* a leader hands over */
+    } else {
+        leave_group(replica);
+    }
+}
+
+void replica_end(struct replica *replica)
+{
+    struct host *host = replica->host;
+    NK_ASSERT(!replica->leads);
+    if (replica->state != REPLICA_RUNNING) {
+        set_quarantined_count(host, host->quarantined_count - 1);
+    }
+    replica->state = REPLICA_REMOVED;
+    stop_serving(replica);
+    leave_group(replica);
+}
+
+void replica_ask_repair(struct replica *replica)
+{
+    struct raft_event event = {.type = RAFT_EVENT_DAMAGED};
+    event.u.snapshot_min_index = replica->db != NULL ? lsm_durable(replica->db).index : 0;
+    (void)replica_step(replica, &event, NULL);
+}
+
+void replica_expire(struct replica *replica, uint64_t now_us)
+{
+    struct nk_list *lists[] = {&replica->deferred, &replica->awaiting_leader,
+                               &replica->awaiting_apply, &replica->awaiting_read_point,
+                               &replica->awaiting_tables};
+    for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
+        pending_expire(&replica->host->pending, lists[i], now_us);
+    }
+}

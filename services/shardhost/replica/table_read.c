@@ -1,0 +1,55 @@
+#include "services/shardhost/replica/table_read.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+
+static void free_read(struct table_read *read)
+{
+    kv_reader_release(&read->reader);
+    nk_buf_deinit(&read->names);
+    nk_buf_deinit(&read->value);
+    nk_free(read);
+}
+
+enum nk_err table_read_begin(const struct request *request, struct nk_bytes names,
+                             void (*run)(struct nk_job *job), void (*done)(struct nk_job *job))
+{
+    struct replica *replica = request->replica;
+    struct host *host = replica->host;
+    struct table_read *read = nk_alloc_zero(1, sizeof *read);
+    read->job.run = run;
+    read->job.done = done;
+    read->replica = replica;
+    nk_buf_append(&read->names, names);
+    kv_reader_acquire(replica->kv, &read->reader);
+    enum nk_err err = nk_worker_submit(&host->env->worker, NK_LANE_READ, &read->job);
+    if (err != NK_OK) {
+        free_read(read);
+        return err;
+    }
+    host->jobs_running++;
+    replica->reads++;
+    read->pending = pending_new(&host->pending, request);
+    read->pending->read_slot = &read->pending;
+    pending_wait(&host->pending, &replica->awaiting_tables, read->pending);
+    return NK_OK;
+}
+
+const struct request *table_read_request(struct table_read *read)
+{
+    if (read->pending == NULL) {
+        return NULL;
+    }
+    pending_resume(read->pending);
+    return &read->pending->request;
+}
+
+void table_read_end(struct table_read *read)
+{
+    struct host *host = read->replica->host;
+    NK_ASSERT(host->jobs_running > 0 && read->replica->reads > 0);
+    host->jobs_running--;
+    read->replica->reads--;
+    pending_free(&host->pending, &read->pending);
+    free_read(read);
+}

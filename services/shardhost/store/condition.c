@@ -1,0 +1,32 @@
+/* Delays are added up like water in a leaking bucket: what slow calls take flows in, and half of
+ * the time that passes flows out.  It is trouble when the bucket has CONDITION_US. */
+
+#include "services/shardhost/store/condition.h"
+
+#include "common/base/units.h"
+
+#define CONDITION_US NK_US_PER_SEC
+#define RECOVERY_US  (30 * NK_US_PER_SEC)
+#define LEAK         2
+
+void condition_observe(struct condition *condition, uint64_t now_us, bool bad)
+{
+    if (bad) {
+        condition->seen_us = now_us;
+    } else if (now_us - condition->seen_us >= RECOVERY_US) {
+        condition->seen_us = 0;
+    }
+}
+
+void condition_observe_delay(struct condition *condition, uint64_t now_us, uint64_t took_us,
+                             uint64_t slow_us)
+{
+    uint64_t leaked_us = (now_us - condition->noted_us) / LEAK;
+    bool slow = took_us >= slow_us;
+    condition->noted_us = now_us;
+    condition->delay_us -= nk_min_u64(condition->delay_us, leaked_us);
+    condition->delay_us = nk_min_u64(condition->delay_us + (slow ? took_us : 0), CONDITION_US);
+    if (condition->delay_us == CONDITION_US || !slow) {
+        condition_observe(condition, now_us, condition->delay_us == CONDITION_US);
+    }
+}

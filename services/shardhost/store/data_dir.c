@@ -1,0 +1,70 @@
+#include "services/shardhost/store/data_dir.h"
+
+#include "common/base/alloc.h"
+
+static void see_tree(void *visitor, const char *name)
+{
+    static const char prefix[] = "shard-";
+    struct data_trees *trees = visitor;
+    uint64_t id;
+    if (strncmp(name, prefix, sizeof prefix - 1) != 0 ||
+        !nk_text_parse_u64(nk_bytes_of_string(name + sizeof prefix - 1), &id)) {
+        return;
+    }
+    trees->any = true;
+    if (id < trees->shard_count) {
+        trees->seen[id] = true;
+    }
+}
+
+enum nk_err data_dir_list_trees(const struct host *host, struct data_trees *out_trees)
+{
+    *out_trees = (struct data_trees){
+        .shard_count = host->shard_count,
+        .seen = nk_alloc_zero(host->shard_count, sizeof *out_trees->seen),
+    };
+    enum nk_err err = nk_fs_list(&host->env->fs, DATA_TREES_DIRECTORY, see_tree, out_trees);
+    return err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+/* Whether there is a log, and whether there are trees. */
+static enum nk_err find_data(const struct host *host, bool *out_log, bool *out_trees,
+                             struct nk_text *reason)
+{
+    struct data_trees trees;
+    enum nk_err err = data_dir_list_trees(host, &trees);
+    *out_trees = trees.any;
+    nk_free(trees.seen);
+    if (err == NK_OK) {
+        err = raftlog_exists(&host->env->fs, DATA_LOG_DIRECTORY, out_log);
+    }
+    if (err != NK_OK) {
+        nk_text_add(reason, "the data cannot be listed: ");
+        nk_text_add(reason, nk_err_name(err));
+    }
+    return err;
+}
+
+enum nk_err data_dir_check(const struct host *host, bool is_new, struct nk_text *reason)
+{
+    bool log;
+    bool trees;
+    enum nk_err err = find_data(host, &log, &trees, reason);
+    if (err != NK_OK) {
+        return err;
+    }
+    if (is_new && (log || trees)) {
+        nk_text_add(reason,
+                    "data_dir has data, but the identity that belongs to it (meta/shardhost)"
+                    " is gone; put it back, or start with an empty data_dir");
+        return NK_NOT_FOUND;
+    }
+    if (!log && (host->identity.log_made || trees)) {
+        nk_text_add(reason,
+                    "the raft log (data_dir/" DATA_LOG_DIRECTORY
+                    ") of this data is missing or empty, "
+                    "and with it answered writes; put it back, or start with an empty data_dir");
+        return NK_NOT_FOUND;
+    }
+    return NK_OK;
+}

@@ -1,0 +1,241 @@
+#include "services/shardhost/store/disk.h"
+
+#include "common/base/text.h"
+#include "common/base/units.h"
+
+#define NEARLY_FULL_BYTES ((uint64_t)(64 * NK_MIB)) /* above the reserve, or a quarter of it */
+#define LOOK_BYTES        ((uint64_t)(4 * NK_MIB)) /* of group commits between two looks, at most */
+#define STALLED_US        (5 * NK_US_PER_SEC)      /* a disk that works never takes so long */
+#define SHORTAGE_LOG_US   (10 * NK_US_PER_SEC)
+#define SLOW_COMMIT_US    NK_US_PER_SEC  /* P7 */
+#define SCARCE_SHARE      2              /* of the reserve */
+#define MEAN_OF           ((uint64_t)32) /* group commits, about */
+
+static void take_space(struct disk *disk);
+static void set_reserve(struct disk *disk, uint64_t total_bytes);
+static void judge_space(struct disk *disk);
+static bool is_nearly_full(const struct disk *disk);
+static void check_call(const struct disk *disk, const char *files, const char *call,
+                       uint64_t since_us, uint64_t now_us, uint64_t *stalled_us);
+
+void disk_open(struct disk *disk, const struct nk_service_context *context, struct metrics *metrics,
+               size_t *jobs_running)
+{
+    disk->jobs_running = jobs_running;
+    disk->context = context;
+    disk->metrics = metrics;
+    disk_stall_open(&context->env->fs, &context->env->clock, &disk->stall);
+}
+
+void disk_close(struct disk *disk)
+{
+    disk_stall_close(&disk->stall);
+}
+
+static void look_run(struct nk_job *job)
+{
+    struct disk *disk = NK_CONTAINER_OF(job, struct disk, space_job);
+    disk->space_err =
+        nk_fs_space(&disk->context->env->fs, &disk->space_free_bytes, &disk->space_total_bytes);
+}
+
+static void look_done(struct nk_job *job)
+{
+    struct disk *disk = NK_CONTAINER_OF(job, struct disk, space_job);
+    disk->space_job_runs = false;
+    --*disk->jobs_running;
+    take_space(disk);
+}
+
+void disk_check_space(struct disk *disk)
+{
+    if (disk->space_job_runs) {
+        return;
+    }
+    disk->space_job = (struct nk_job){.run = look_run, .done = look_done};
+    /* NK_BUSY: the next call tries again. */
+    if (nk_worker_submit(&disk->context->env->worker, NK_LANE_READ, &disk->space_job) == NK_OK) {
+        disk->unseen_bytes = 0;
+        disk->space_job_runs = true;
+        ++*disk->jobs_running;
+    }
+}
+
+void disk_look(struct disk *disk)
+{
+    look_run(&disk->space_job);
+    take_space(disk);
+}
+
+static void take_space(struct disk *disk)
+{
+    if (disk->space_err != NK_OK) {
+        return;
+    }
+    disk->free_bytes = disk->space_free_bytes;
+    disk->total_bytes = disk->space_total_bytes;
+    set_reserve(disk, disk->space_total_bytes);
+    disk->below_reserve = disk->free_bytes + disk->returned_bytes < disk->reserve_bytes ||
+                          disk->free_bytes < disk->flush_bytes + disk->reserve_bytes / 4;
+    judge_space(disk);
+    disk->nearly_full = is_nearly_full(disk);
+    nk_gauge_set(&disk->metrics->disk_free_bytes, (int64_t)disk->free_bytes);
+}
+
+void disk_log_written(struct disk *disk, uint64_t bytes)
+{
+    disk->unseen_bytes += bytes;
+    if (disk->unseen_bytes >= LOOK_BYTES) {
+        disk_check_space(disk);
+    }
+}
+
+static void set_reserve(struct disk *disk, uint64_t total_bytes)
+{
+    uint64_t wanted = disk->context->config->disk.reserve_bytes;
+    uint64_t reserve = nk_config_reserve_bytes(disk->context->config, total_bytes);
+    if (reserve != disk->reserve_bytes && reserve < wanted) {
+        nk_log_warn(&disk->context->env->log, "shardhost",
+                    "disk.reserve_bytes is more than half of the disk: a quarter is kept free",
+                    NK_LOG_NUMBER("disk_bytes", total_bytes),
+                    NK_LOG_NUMBER("disk.reserve_bytes", wanted),
+                    NK_LOG_NUMBER("reserve_bytes", reserve));
+    }
+    disk->reserve_bytes = reserve;
+}
+
+enum disk_room disk_room(const struct disk *disk)
+{
+    if (disk->log_full) {
+        return DISK_NONE;
+    }
+    bool scarce = disk->free_bytes < disk->reserve_bytes / SCARCE_SHARE;
+    return !disk->full ? DISK_ROOM : scarce ? DISK_SCARCE : DISK_FULL;
+}
+
+enum disk_room disk_room_told(const struct disk *disk, uint64_t now_us)
+{
+    return disk_log_is_slow(disk, now_us) ? DISK_HANGS : disk_room(disk);
+}
+
+void disk_note_commit(struct disk *disk, uint64_t now_us, uint64_t took_us)
+{
+    nk_histogram_observe(&disk->metrics->sync, took_us);
+    disk->commit_mean_us = disk->commit_mean_us == 0
+                               ? took_us
+                               : ((MEAN_OF - 1) * disk->commit_mean_us + took_us) / MEAN_OF;
+    uint64_t slow_us = disk->context->config->raft.lease_ms * NK_US_PER_MS / CONDITION_LEASE_SHARE;
+    condition_observe_delay(&disk->slow_log, now_us, took_us, slow_us);
+}
+
+uint64_t disk_commit_us(const struct disk *disk, uint64_t now_us)
+{
+    uint64_t running_us = disk->commit_since_us != 0 && now_us > disk->commit_since_us
+                              ? now_us - disk->commit_since_us
+                              : 0;
+    return nk_max_u64(disk->commit_mean_us, running_us);
+}
+
+bool disk_log_is_slow(const struct disk *disk, uint64_t now_us)
+{
+    return disk->commit_since_us != 0 && now_us >= disk->commit_since_us + SLOW_COMMIT_US;
+}
+
+void disk_set_log_full(struct disk *disk, bool full)
+{
+    disk->log_full = full;
+    judge_space(disk);
+}
+
+void disk_set_tree_full(struct disk *disk, bool *tree_full, bool full)
+{
+    if (*tree_full != full) {
+        *tree_full = full;
+        disk->trees_full += full ? 1 : SIZE_MAX;
+        judge_space(disk);
+    }
+}
+
+const char *disk_full_message(struct disk *disk)
+{
+    struct nk_text text;
+    nk_text_init(&text, disk->full_message, sizeof disk->full_message);
+    nk_text_add(&text, "DISK_FULL: ");
+    nk_text_add_u64(&text, disk->free_bytes);
+    nk_text_add(&text, " bytes are free, the reserve is ");
+    nk_text_add_u64(&text, disk->reserve_bytes);
+    if (disk->below_reserve && disk->free_bytes >= disk->reserve_bytes) {
+        nk_text_add(&text, ", flushes need ");
+        nk_text_add_u64(&text, disk->flush_bytes);
+    }
+    return disk->full_message;
+}
+
+static const char *reason_of(const struct disk *disk)
+{
+    if (disk->below_reserve) {
+        return disk->free_bytes < disk->reserve_bytes ? "disk.reserve_bytes" : "flushes to come";
+    }
+    return disk->log_full ? "a group commit" : "a flush or compaction";
+}
+
+static void judge_space(struct disk *disk)
+{
+    bool full = disk->below_reserve || disk->log_full || disk->trees_full > 0;
+    if (full == disk->full) {
+        return;
+    }
+    disk->full = full;
+    nk_log_warn(&disk->context->env->log, "shardhost",
+                full ? "disk full: it takes no more puts" : "disk has room again: it takes puts",
+                NK_LOG_TEXT("by", full ? reason_of(disk) : ""),
+                NK_LOG_NUMBER("free_bytes", disk->free_bytes),
+                NK_LOG_NUMBER("reserve_bytes", disk->reserve_bytes));
+}
+
+void disk_note_shortage(struct disk *disk, const char *put_off)
+{
+    const struct nk_env *env = disk->context->env;
+    uint64_t now_us = nk_mono_us(&env->clock);
+    if (disk->shortage_logged_us == 0 || now_us >= disk->shortage_logged_us + SHORTAGE_LOG_US) {
+        disk->shortage_logged_us = now_us;
+        nk_log_warn(
+            &env->log, "shardhost", "no free file descriptor or kernel memory: work is put off",
+            NK_LOG_TEXT("work", put_off), NK_LOG_NUMBER("open_files_max", env->open_files_max));
+    }
+}
+
+static bool is_nearly_full(const struct disk *disk)
+{
+    uint64_t margin = nk_max_u64(disk->reserve_bytes / 4, NEARLY_FULL_BYTES);
+    return disk->full || disk->free_bytes + disk->returned_bytes < disk->reserve_bytes + margin;
+}
+
+/* Of a flush, a compaction or a read each call is measured: the whole job may take long because it
+ * has much to do. */
+void disk_check_calls(struct disk *disk, uint64_t now_us)
+{
+    const char *call;
+    uint64_t since_us = disk_stall_oldest_us(disk->stall, &call);
+    check_call(disk, "tables", call, since_us, now_us, &disk->trees_stalled_us);
+    check_call(disk, "log", "group commit", disk->commit_since_us, now_us, &disk->log_stalled_us);
+    nk_gauge_set(&disk->metrics->disk_stalled, disk_stalled(disk));
+    condition_observe(&disk->hanging_log, now_us, disk_log_is_slow(disk, now_us) || disk->log_full);
+    condition_observe(&disk->fullness, now_us, disk->full);
+}
+
+static void check_call(const struct disk *disk, const char *files, const char *call,
+                       uint64_t since_us, uint64_t now_us, uint64_t *stalled_us)
+{
+    const struct nk_log *log = &disk->context->env->log;
+    uint64_t was_us = *stalled_us;
+    *stalled_us = since_us != 0 && now_us >= since_us + STALLED_US ? since_us : 0;
+    if (was_us == 0 && *stalled_us != 0) {
+        nk_log_error(log, "shardhost", "disk stalled: a call does not end",
+                     NK_LOG_TEXT("files", files), NK_LOG_TEXT("call", call),
+                     NK_LOG_NUMBER("running_ms", (now_us - since_us) / NK_US_PER_MS));
+    } else if (was_us != 0 && *stalled_us == 0) {
+        nk_log_warn(log, "shardhost", "disk answers again", NK_LOG_TEXT("files", files),
+                    NK_LOG_NUMBER("after_ms", (now_us - was_us) / NK_US_PER_MS));
+    }
+}

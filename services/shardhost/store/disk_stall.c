@@ -1,0 +1,212 @@
+#include "services/shardhost/store/disk_stall.h"
+
+#include <stdatomic.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/units.h"
+
+/* Calls that are timed at once: more than threads that call, so that a slot is found at once. */
+#define CALLS_MAX 64
+
+struct call {
+    _Atomic uint64_t since_us; /* 0: the slot is free */
+    _Atomic(const char *) what;
+};
+
+struct disk_stall {
+    const struct nk_fs *inner;
+    const struct nk_clock *clock;
+    struct nk_fs fs;
+    struct call calls[CALLS_MAX];
+};
+
+/* NULL: so many are under way that this one is not timed. */
+static struct call *begin(struct disk_stall *stall, const char *what)
+{
+    uint64_t now_us = nk_max_u64(nk_mono_us(stall->clock), 1);
+    for (size_t i = 0; i < CALLS_MAX; i++) {
+        struct call *call = &stall->calls[i];
+        uint64_t none = 0;
+        if (atomic_load_explicit(&call->since_us, memory_order_relaxed) == 0 &&
+            atomic_compare_exchange_strong(&call->since_us, &none, now_us)) {
+            atomic_store_explicit(&call->what, what, memory_order_relaxed);
+            return call;
+        }
+    }
+    return NULL;
+}
+
+static enum nk_err end(struct call *call, enum nk_err err)
+{
+    if (call != NULL) {
+        atomic_store(&call->since_us, 0);
+    }
+    return err;
+}
+
+uint64_t disk_stall_oldest_us(const struct disk_stall *stall, const char **out_call)
+{
+    uint64_t oldest_us = 0;
+    *out_call = "";
+    for (size_t i = 0; i < CALLS_MAX; i++) {
+        const struct call *call = &stall->calls[i];
+        uint64_t since_us = atomic_load(&call->since_us);
+        if (since_us != 0 && (oldest_us == 0 || since_us < oldest_us)) {
+            const char *what = atomic_load_explicit(&call->what, memory_order_relaxed);
+            oldest_us = since_us;
+            *out_call = what != NULL ? what : ""; /* NULL: it has begun just now */
+        }
+    }
+    return oldest_us;
+}
+
+/* ---- The calls ---- */
+
+static enum nk_err stall_open_file(void *ctx, const char *name, enum nk_fs_open mode,
+                                   struct nk_file **out_file)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "open");
+    return end(call, nk_fs_open(stall->inner, name, mode, out_file));
+}
+
+static void stall_close_file(void *ctx, struct nk_file **file)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "close");
+    nk_fs_close(stall->inner, file);
+    (void)end(call, NK_OK);
+}
+
+static enum nk_err stall_pread(void *ctx, struct nk_file *file, uint64_t offset, void *out_data,
+                               size_t size, size_t *out_read)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "read");
+    return end(call, nk_fs_pread(stall->inner, file, offset, out_data, size, out_read));
+}
+
+static enum nk_err stall_pwrite(void *ctx, struct nk_file *file, uint64_t offset,
+                                struct nk_bytes data)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "write");
+    return end(call, nk_fs_pwrite(stall->inner, file, offset, data));
+}
+
+static enum nk_err stall_size(void *ctx, struct nk_file *file, uint64_t *out_size)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "size");
+    return end(call, nk_fs_size(stall->inner, file, out_size));
+}
+
+static enum nk_err stall_truncate(void *ctx, struct nk_file *file, uint64_t size)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "truncate");
+    return end(call, nk_fs_truncate(stall->inner, file, size));
+}
+
+static enum nk_err stall_sync(void *ctx, struct nk_file *file)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "sync");
+    return end(call, nk_fs_sync(stall->inner, file));
+}
+
+static enum nk_err stall_rename(void *ctx, const char *from, const char *to)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "rename");
+    return end(call, nk_fs_rename(stall->inner, from, to));
+}
+
+static enum nk_err stall_link(void *ctx, const char *from, const char *to)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "link");
+    return end(call, nk_fs_link(stall->inner, from, to));
+}
+
+static enum nk_err stall_remove(void *ctx, const char *name)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "remove");
+    return end(call, nk_fs_remove(stall->inner, name));
+}
+
+static enum nk_err stall_mkdir(void *ctx, const char *name)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "mkdir");
+    return end(call, nk_fs_mkdir(stall->inner, name));
+}
+
+static enum nk_err stall_sync_dir(void *ctx, const char *directory)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "sync of a directory");
+    return end(call, nk_fs_sync_dir(stall->inner, directory));
+}
+
+static enum nk_err stall_list(void *ctx, const char *directory,
+                              void (*visit)(void *visitor, const char *name), void *visitor)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "list");
+    return end(call, nk_fs_list(stall->inner, directory, visit, visitor));
+}
+
+static enum nk_err stall_space(void *ctx, uint64_t *out_free, uint64_t *out_total)
+{
+    struct disk_stall *stall = ctx;
+    struct call *call = begin(stall, "free space");
+    return end(call, nk_fs_space(stall->inner, out_free, out_total));
+}
+
+/* ---- Life cycle ---- */
+
+static const struct nk_fs_ops fs_ops = {
+    .open = stall_open_file,
+    .close = stall_close_file,
+    .pread = stall_pread,
+    .pwrite = stall_pwrite,
+    .size = stall_size,
+    .truncate = stall_truncate,
+    .sync = stall_sync,
+    .rename = stall_rename,
+    .link = stall_link,
+    .remove = stall_remove,
+    .mkdir = stall_mkdir,
+    .sync_dir = stall_sync_dir,
+    .list = stall_list,
+    .space = stall_space,
+};
+
+void disk_stall_open(const struct nk_fs *inner, const struct nk_clock *clock,
+                     struct disk_stall **out_stall)
+{
+    struct disk_stall *stall = nk_alloc_zero(1, sizeof *stall);
+    stall->inner = inner;
+    stall->clock = clock;
+    stall->fs = (struct nk_fs){&fs_ops, stall};
+    *out_stall = stall;
+}
+
+void disk_stall_close(struct disk_stall **stall)
+{
+    if (*stall == NULL) {
+        return;
+    }
+    const char *what;
+    NK_ASSERT(disk_stall_oldest_us(*stall, &what) == 0);
+    nk_free(*stall);
+    *stall = NULL;
+}
+
+const struct nk_fs *disk_stall_fs(const struct disk_stall *stall)
+{
+    return &stall->fs;
+}

@@ -1,0 +1,319 @@
+#include "services/shardhost/transport/peer_stream.h"
+
+#include "common/base/alloc.h"
+#include "common/base/codec.h"
+#include "common/base/injected_bug.h"
+#include "common/base/limits.h"
+#include "common/base/send_window.h"
+#include "proto/frame.h"
+
+/* A fragment is a quarter of the window, within these limits. */
+#define FRAGMENT_BYTES_MIN ((size_t)(16 * NK_KIB))
+#define FRAGMENT_BYTES_MAX ((size_t)(64 * NK_KIB))
+
+/* A frame of this size is larger than a jumbo frame. */
+#define LARGE_FRAME_BYTES  ((size_t)(10 * NK_KIB))
+
+/* An idle stream requests an acknowledgment at this interval, to measure the round-trip time. */
+#define SAMPLE_INTERVAL_US NK_US_PER_SEC
+
+/* How long a measured delay is remembered. */
+#define DELAY_MEMORY_US    (10 * NK_US_PER_SEC)
+
+#define FLIGHTS_MAX        256
+
+/* The protobuf key of PeerFrame.messages: field 8, length-delimited. */
+#define MESSAGE_KEY        (8 << 3 | 2)
+
+/* An unacknowledged frame. If there are too many, the newest entry stands for several frames. */
+struct flight {
+    uint64_t number;
+    size_t bytes;
+    bool large;
+
+    /* For a frame that requested an acknowledgment: the bytes in flight including this frame, and
+     * the time at which it was sent. `in_flight` is 0 for other frames. */
+    size_t in_flight;
+    uint64_t sent_us;
+};
+
+struct peer_stream {
+    bool flow_control;
+    bool carries_data;
+    struct nk_send_window window;
+
+    /* The first `queue_sent` bytes have been sent. That count is 0 unless a message is split. */
+    struct nk_buf queue;
+    size_t queue_sent;
+
+    struct flight flights[FLIGHTS_MAX];
+    size_t flight_count;
+    size_t in_flight;
+
+    /* When an acknowledgment was last requested, and the bytes sent since then. */
+    uint64_t requested_us;
+    size_t bytes_since_request;
+
+    /* When the current congestion was first observed, or 0. `delay_us` is the longest recent
+     * congestion, and is valid until `delay_expiry_us`. */
+    uint64_t congested_since_us;
+    uint64_t delay_us;
+    uint64_t delay_expiry_us;
+
+    /* Received fragments. The first `received_taken` bytes have been returned to the caller. */
+    struct nk_buf received;
+    size_t received_taken;
+};
+
+struct peer_stream *peer_stream_new(void)
+{
+    struct peer_stream *stream = nk_alloc_zero(1, sizeof *stream);
+    peer_stream_reconnect(stream);
+    return stream;
+}
+
+void peer_stream_free(struct peer_stream **stream)
+{
+    if (*stream != NULL) {
+        nk_buf_deinit(&(*stream)->queue);
+        nk_buf_deinit(&(*stream)->received);
+        nk_free(*stream);
+        *stream = NULL;
+    }
+}
+
+void peer_stream_reset(struct peer_stream *stream)
+{
+    peer_stream_discard_queue(stream);
+    stream->flight_count = 0;
+    stream->in_flight = 0;
+    stream->congested_since_us = 0;
+    nk_buf_clear(&stream->received);
+    stream->received_taken = 0;
+}
+
+void peer_stream_set_flow_control(struct peer_stream *stream, bool enabled)
+{
+    stream->flow_control = enabled && !NK_BUG_INJECTED(fixed_send_window);
+}
+
+void peer_stream_reconnect(struct peer_stream *stream)
+{
+    nk_send_window_init(&stream->window, NK_PEER_BYTES_MAX);
+    stream->carries_data = false;
+    for (size_t i = 0; i < stream->flight_count; i++) {
+        stream->flights[i].large = false;
+        stream->flights[i].in_flight = 0;
+    }
+}
+
+/* Returns the length of the longest prefix of `bytes` that consists of whole messages. Sets
+ * *out_valid to whether the rest can be the start of a message. */
+static size_t whole_messages_size(struct nk_bytes bytes, bool *out_valid)
+{
+    struct nk_reader reader = nk_reader_of(bytes);
+    size_t size = 0;
+    *out_valid = true;
+    while (nk_reader_left(&reader) > 0) {
+        *out_valid = nk_read_u8(&reader) == MESSAGE_KEY;
+        (void)nk_read_bytes(&reader, nk_read_varint(&reader));
+        if (!*out_valid || reader.failed) {
+            break;
+        }
+        size = bytes.size - nk_reader_left(&reader);
+    }
+    return size;
+}
+
+static void remove_prefix(struct nk_buf *buf, size_t size)
+{
+    if (size > 0) {
+        buf->size -= size;
+        memmove(buf->data, buf->data + size, buf->size);
+    }
+}
+
+/* ---- Sending ---- */
+
+void peer_stream_add(struct peer_stream *stream, const Norikv__Internal__V1__PeerMessage *message)
+{
+    Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
+    part.messages = (Norikv__Internal__V1__PeerMessage **)&message;
+    part.n_messages = 1;
+    nk_pack(&part.base, &stream->queue);
+}
+
+size_t peer_stream_queued_bytes(const struct peer_stream *stream)
+{
+    return stream->queue.size - stream->queue_sent;
+}
+
+void peer_stream_discard_queue(struct peer_stream *stream)
+{
+    nk_buf_clear(&stream->queue);
+    stream->queue_sent = 0;
+}
+
+size_t peer_stream_room(const struct peer_stream *stream)
+{
+    size_t window = stream->flow_control ? stream->window.bytes : NK_PEER_BYTES_MAX;
+    return window - nk_min_size(window, stream->in_flight + peer_stream_queued_bytes(stream));
+}
+
+bool peer_stream_is_congested(const struct peer_stream *stream)
+{
+    return stream->flow_control && peer_stream_room(stream) == 0 &&
+           stream->window.bytes < stream->window.bytes_max;
+}
+
+bool peer_stream_is_saturated(const struct peer_stream *stream)
+{
+    return peer_stream_room(stream) == 0 && stream->window.queueing;
+}
+
+bool peer_stream_has_backlog(const struct peer_stream *stream)
+{
+    return stream->in_flight + peer_stream_queued_bytes(stream) > FRAGMENT_BYTES_MIN;
+}
+
+bool peer_stream_carries_data(const struct peer_stream *stream)
+{
+    return stream->carries_data;
+}
+
+static size_t fragment_bytes(const struct peer_stream *stream)
+{
+    return nk_max_size(FRAGMENT_BYTES_MIN,
+                       nk_min_size(stream->window.bytes / 4, FRAGMENT_BYTES_MAX));
+}
+
+static void take_fragment(struct peer_stream *stream, struct nk_buf *frame)
+{
+    Norikv__Internal__V1__PeerFrame part = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
+    part.fragment.data = stream->queue.data + stream->queue_sent;
+    part.fragment.len = nk_min_size(peer_stream_queued_bytes(stream), fragment_bytes(stream));
+    nk_frame_add(frame, &part.base);
+    stream->queue_sent += part.fragment.len;
+
+    /* Sent messages are removed only when that frees at least as many bytes as it moves. */
+    if (stream->queue_sent >= peer_stream_queued_bytes(stream)) {
+        bool valid;
+        size_t whole =
+            whole_messages_size(nk_bytes_of(stream->queue.data, stream->queue_sent), &valid);
+        if (whole >= stream->queue.size - whole) {
+            remove_prefix(&stream->queue, whole);
+            stream->queue_sent -= whole;
+        }
+    }
+}
+
+bool peer_stream_take(struct peer_stream *stream, struct nk_buf *frame)
+{
+    size_t queued = peer_stream_queued_bytes(stream);
+    if (queued == 0) {
+        return false;
+    }
+
+    /* A short queue ignores the window, so that votes and replies do not wait for it. Entries
+     * cannot take advantage of this, because they are queued only while there is room. */
+    if (stream->queue_sent == 0 && (queued <= fragment_bytes(stream) || !stream->flow_control)) {
+        nk_frame_add_bytes(frame, nk_buf_bytes(&stream->queue));
+        nk_buf_clear(&stream->queue);
+        return true;
+    }
+    if (stream->in_flight >= stream->window.bytes) {
+        return false;
+    }
+    take_fragment(stream, frame);
+    return true;
+}
+
+bool peer_stream_track(struct peer_stream *stream, uint64_t number, size_t size, uint64_t now_us)
+{
+    stream->in_flight += size;
+    stream->bytes_since_request += size;
+    bool request = stream->flow_control && (stream->bytes_since_request >= fragment_bytes(stream) ||
+                                            now_us - stream->requested_us >= SAMPLE_INTERVAL_US);
+    if (request) {
+        stream->requested_us = now_us;
+        stream->bytes_since_request = 0;
+    }
+    struct flight flight = {
+        .number = number,
+        .bytes = size,
+        .large = size >= LARGE_FRAME_BYTES,
+        .in_flight = request ? stream->in_flight : 0,
+        .sent_us = now_us,
+    };
+    if (stream->flight_count == FLIGHTS_MAX) {
+        const struct flight *newest = &stream->flights[--stream->flight_count];
+        flight.bytes += newest->bytes;
+        flight.large |= newest->large;
+    }
+    stream->flights[stream->flight_count++] = flight;
+    return request;
+}
+
+uint64_t peer_stream_delay_us(const struct peer_stream *stream, uint64_t now_us)
+{
+    return now_us < stream->delay_expiry_us ? stream->delay_us : 0;
+}
+
+/* Updates the delay. It runs only when data is acknowledged, so that a dead link adds no delay. */
+static void measure_delay(struct peer_stream *stream, uint64_t now_us)
+{
+    if (stream->congested_since_us != 0) {
+        uint64_t delay_us =
+            nk_min_u64(now_us - stream->congested_since_us, PEER_STREAM_DELAY_US_MAX);
+        if (delay_us >= peer_stream_delay_us(stream, now_us)) {
+            stream->delay_us = delay_us;
+            stream->delay_expiry_us = now_us + DELAY_MEMORY_US;
+        }
+    }
+    if (!peer_stream_has_backlog(stream)) {
+        stream->congested_since_us = 0;
+    } else if (stream->congested_since_us == 0 && peer_stream_is_congested(stream)) {
+        stream->congested_since_us = now_us;
+    }
+}
+
+bool peer_stream_acknowledge(struct peer_stream *stream, uint64_t number, uint64_t now_us)
+{
+    if (stream->flight_count > 0 && stream->flights[0].number <= number) {
+        measure_delay(stream, now_us);
+    }
+    const struct flight *sample = NULL;
+    size_t count = 0;
+    for (; count < stream->flight_count && stream->flights[count].number <= number; count++) {
+        const struct flight *flight = &stream->flights[count];
+        stream->in_flight -= flight->bytes;
+        stream->carries_data |= flight->large;
+        sample = flight->in_flight != 0 ? flight : sample;
+    }
+    if (sample != NULL) {
+        nk_send_window_acknowledge(&stream->window, sample->in_flight, now_us - sample->sent_us,
+                                   now_us);
+    }
+    stream->flight_count -= count;
+    memmove(stream->flights, stream->flights + count,
+            stream->flight_count * sizeof *stream->flights);
+    return count > 0;
+}
+
+/* ---- Receiving ---- */
+
+enum nk_err peer_stream_reassemble(struct peer_stream *stream, struct nk_bytes fragment,
+                                   struct nk_bytes *out_messages)
+{
+    struct nk_buf *received = &stream->received;
+    remove_prefix(received, stream->received_taken);
+    nk_buf_append(received, fragment);
+    bool valid;
+    stream->received_taken = whole_messages_size(nk_buf_bytes(received), &valid);
+    if (!valid || received->size - stream->received_taken > NK_FRAME_BYTES_MAX) {
+        stream->received_taken = received->size;
+        return NK_CORRUPT;
+    }
+    *out_messages = nk_bytes_of(received->data, stream->received_taken);
+    return NK_OK;
+}

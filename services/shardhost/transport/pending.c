@@ -1,0 +1,107 @@
+#include "services/shardhost/transport/pending.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+
+void pending_open(struct pending_table *table)
+{
+    table->count = 0;
+    table->client_count = 0;
+    table->bytes = 0;
+    for (size_t i = 0; i < PENDING_BUCKETS; i++) {
+        nk_list_init(&table->buckets[i]);
+    }
+    nk_heap_init(&table->deferred);
+}
+
+void pending_close(struct pending_table *table)
+{
+    NK_ASSERT(table->count == 0);
+    nk_heap_deinit(&table->deferred);
+}
+
+struct pending *pending_new(struct pending_table *table, const struct request *request)
+{
+    size_t size = request->bytes.size;
+    struct pending *pending = nk_alloc(sizeof *pending + size);
+    memset(pending, 0, sizeof *pending);
+    nk_list_init(&pending->link);
+    nk_list_init(&pending->same_bucket);
+    pending->request = *request;
+    if (size > 0) {
+        memcpy(pending->copy, request->bytes.data, size);
+    }
+    pending->request.bytes = nk_bytes_of(pending->copy, size);
+    table->count++;
+    table->client_count += request->caller.is_client;
+    table->bytes += size;
+    return pending;
+}
+
+void pending_free(struct pending_table *table, struct pending **pending)
+{
+    struct pending *freed = *pending;
+    if (freed == NULL) {
+        return;
+    }
+    NK_ASSERT(table->count > 0);
+    NK_ASSERT(table->bytes >= freed->request.bytes.size);
+    table->count--;
+    table->client_count -= freed->request.caller.is_client;
+    table->bytes -= freed->request.bytes.size;
+    pending_resume(freed);
+    nk_heap_remove(&table->deferred, &freed->defer);
+    if (freed->read_slot != NULL) {
+        *freed->read_slot = NULL;
+    }
+    nk_free(freed);
+    *pending = NULL;
+}
+
+/* A gateway numbers its requests one by one, so their low bits spread by themselves. */
+static struct nk_list *bucket_of(struct pending_table *table, struct caller caller)
+{
+    uint64_t hash = caller.id + caller.peer * UINT64_C(0x9E3779B97F4A7C15);
+    return &table->buckets[hash & (PENDING_BUCKETS - 1)];
+}
+
+void pending_wait(struct pending_table *table, struct nk_list *next, struct pending *pending)
+{
+    nk_list_insert_before(next, &pending->link);
+    nk_list_append(bucket_of(table, pending->request.caller), &pending->same_bucket);
+}
+
+void pending_resume(struct pending *pending)
+{
+    nk_list_remove(&pending->link);
+    nk_list_remove(&pending->same_bucket);
+}
+
+struct pending *pending_find(struct pending_table *table, struct caller caller)
+{
+    struct nk_list *bucket = bucket_of(table, caller);
+    for (struct nk_list *at = bucket->next; at != bucket; at = at->next) {
+        struct pending *pending = NK_CONTAINER_OF(at, struct pending, same_bucket);
+        const struct caller *other = &pending->request.caller;
+        if (other->peer == caller.peer && other->id == caller.id) {
+            return pending;
+        }
+    }
+    return NULL;
+}
+
+struct pending *pending_first(const struct nk_list *list)
+{
+    return nk_list_empty(list) ? NULL : NK_CONTAINER_OF(list->next, struct pending, link);
+}
+
+void pending_expire(struct pending_table *table, struct nk_list *list, uint64_t now_us)
+{
+    for (struct nk_list *link = list->next; link != list;) {
+        struct pending *pending = NK_CONTAINER_OF(link, struct pending, link);
+        link = link->next;
+        if (pending->request.deadline_us <= now_us) {
+            pending_free(table, &pending);
+        }
+    }
+}

@@ -1,0 +1,213 @@
+/* A follower that was away for longer than entries are kept, while writes go on. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/shardhost.h"
+
+#include "tests/unit/shardhost/trio.h"
+
+TestSuite(shardhost_catching_up, .timeout = 60);
+
+#define COLD_KEYS    600
+#define HOT_KEYS     30
+#define VALUE_BYTES  4000
+#define LOG_BYTES    (600 * NK_KIB) /* raft.snapshot_log_bytes */
+#define OTHER_SHARDS 12
+
+static struct raft_status status_of(const struct trio *trio, size_t at)
+{
+    const struct host *host = trio->hosts[at].role;
+    struct raft_status status;
+    raft_get_status(host->by_id[HOSTING_SHARD]->raft, host_now_us(host) / NK_US_PER_MS, &status);
+    return status;
+}
+
+/* Shards that the first host leads, and of which all hosts keep entries. */
+static void fill_others(struct trio *trio, size_t puts)
+{
+    struct raft_configuration first = {.count = TRIO_HOSTS};
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        first.members[at] = (struct raft_member){at + 1, 100 + at, RAFT_VOTER, RAFT_VOTER};
+    }
+    ((struct host *)trio->hosts[0].role)->replica_repair.balance_due_us = UINT64_MAX;
+    for (uint32_t id = 4; id < 4 + OTHER_SHARDS; id++) {
+        struct replica *replica;
+        cr_assert_eq(lifecycle_create_replica(trio->hosts[0].role, id, 1, &first, &replica), NK_OK);
+        replica_campaign(replica);
+    }
+    trio_run(trio, 200);
+    for (uint32_t id = 4; id < 4 + OTHER_SHARDS; id++) {
+        trio->hosts[0].shard = id;
+        for (size_t i = 0; i < puts; i++) {
+            cr_assert_eq(trio_put(trio, 0, "other", hosting_long_value()), NK_OK);
+        }
+    }
+    trio->hosts[0].shard = HOSTING_SHARD;
+}
+
+/* Nothing to compress. */
+static const char *random_value(void)
+{
+    static struct nk_prng prng = {{1, 2, 3, 4}};
+    static char value[VALUE_BYTES];
+    for (size_t i = 0; i < sizeof value - 1; i++) {
+        value[i] = (char)nk_prng_between(&prng, '0', '0' + 63);
+    }
+    return value;
+}
+
+/* Overwrites keys, one in each millisecond; few wait. */
+static void write_for(struct trio *trio, const char *name, size_t key_count, uint64_t span_ms)
+{
+    static size_t written;
+    char key[24];
+    for (uint64_t ms = 0; ms < span_ms; ms++) {
+        (void)snprintf(key, sizeof key, "%s%zu", name, written++ % key_count);
+        (void)hosting_send_put(&trio->hosts[0], key, random_value());
+        trio_run(trio, 1);
+    }
+}
+
+static uint64_t pulled_bytes(struct trio *trio)
+{
+    struct host *host = trio->hosts[2].role;
+    return nk_counter_get(&host->metrics.pulled_bytes);
+}
+
+static void open_with_cold_keys(struct trio *trio, uint64_t retained_log_bytes)
+{
+    trio_open_retaining(trio, retained_log_bytes);
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio->hosts[at].fake.config.raft.snapshot_log_bytes = LOG_BYTES;
+        trio->hosts[at].fake.config.raft.snapshot_chunk_bytes = 16 * NK_KIB;
+    }
+    fill_others(trio, 10);
+    trio_kill(trio, 2);
+    write_for(trio, "cold", COLD_KEYS, COLD_KEYS);
+}
+
+/* It needs nearly all of the memory for entries.  And that holds less than is written while the
+ * whole shard is copied: only tables that have changed since may be copied again (S3). */
+Test(shardhost_catching_up, a_follower_of_a_shard_that_is_written_at_full_speed_does)
+{
+    struct trio trio;
+    open_with_cold_keys(&trio, 0);
+    write_for(&trio, "hot", HOT_KEYS, 1000);
+    trio_start(&trio, 2);
+    uint64_t behind = UINT64_MAX;
+    for (size_t i = 0; i < 30 && behind > 20; i++) {
+        write_for(&trio, "hot", HOT_KEYS, 100);
+        behind = status_of(&trio, 0).commit - status_of(&trio, 2).applied;
+        const struct host *leader = trio.hosts[0].role;
+        cr_expect_leq(leader->retained_bytes, LOG_BYTES + 10 * VALUE_BYTES);
+    }
+    cr_expect_leq(behind, 20, "%llu", (unsigned long long)behind);
+    cr_expect_str_eq(trio_get(&trio, 2, "cold0", "stale_ok"), trio_get(&trio, 0, "cold0", ""));
+    trio_close(&trio);
+}
+
+Test(shardhost_catching_up, a_pull_goes_on_where_it_was_when_its_host_is_killed)
+{
+    struct trio trio;
+    open_with_cold_keys(&trio, 0);
+    trio_start(&trio, 2);
+    uint64_t pulled = 0;
+    size_t kills = 0;
+    while (kills < 20 && status_of(&trio, 2).applied == 0) {
+        trio_run(&trio, 250);
+        pulled += pulled_bytes(&trio);
+        trio_kill(&trio, 2);
+        trio_start(&trio, 2);
+        kills++;
+    }
+    trio_run(&trio, 1000);
+    cr_expect_geq(kills, 3);
+    cr_expect_leq(pulled, COLD_KEYS * VALUE_BYTES * 5 / 4);
+    cr_expect_str_eq(trio_get(&trio, 2, "cold0", "stale_ok"), trio_get(&trio, 0, "cold0", ""));
+    trio_close(&trio);
+}
+
+/* ---- From the log ---- */
+
+static uint64_t fed_bytes(const struct trio *trio)
+{
+    uint64_t bytes = 0;
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        struct host *host = trio->hosts[at].role;
+        bytes += trio->runs[at] ? nk_counter_get(&host->metrics.fed_bytes) : 0;
+    }
+    return bytes;
+}
+
+static void expect_caught_up(struct trio *trio)
+{
+    for (size_t ms = 0; ms < 5000 && status_of(trio, 2).applied < status_of(trio, 0).commit; ms++) {
+        trio_run(trio, 1);
+    }
+    cr_expect_eq(status_of(trio, 2).applied, status_of(trio, 0).commit);
+    cr_expect_str_eq(trio_get(trio, 2, "cold0", "stale_ok"),
+                     trio_get(trio, 0, "cold0", "stale_ok"));
+    cr_expect_eq(pulled_bytes(trio), 0);
+}
+
+Test(shardhost_catching_up, entries_that_are_no_longer_in_memory_come_from_the_log_once)
+{
+    struct trio trio;
+    open_with_cold_keys(&trio, NK_GIB);
+    trio.hosts[0].fake.us_per_look = 1;
+    trio_start(&trio, 2);
+    write_for(&trio, "hot", HOT_KEYS, 300);
+    expect_caught_up(&trio);
+    uint64_t missed = (uint64_t)COLD_KEYS * VALUE_BYTES;
+    uint64_t meanwhile = (uint64_t)300 * VALUE_BYTES;
+    cr_expect_geq(fed_bytes(&trio), missed - 2 * LOG_BYTES);
+    cr_expect_leq(fed_bytes(&trio), (missed + meanwhile) * 5 / 4);
+    struct host *leader = trio.hosts[0].role;
+    uint64_t read = nk_counter_get(&leader->metrics.feed_read_bytes);
+    cr_expect_leq(read, raftlog_bytes(leader->log) * 5 / 4);
+    trio_close(&trio);
+}
+
+/* Also those of its former leader, whose memory has nothing now. */
+Test(shardhost_catching_up, the_log_serves_after_a_restart_of_the_leader)
+{
+    struct trio trio;
+    open_with_cold_keys(&trio, NK_GIB);
+    for (size_t at = 0; at < 2; at++) {
+        trio_kill(&trio, at);
+        trio_start(&trio, at);
+        (void)trio_leader(&trio, 3000);
+    }
+    trio_start(&trio, 2);
+    expect_caught_up(&trio);
+    trio_close(&trio);
+}
+
+Test(shardhost_catching_up, a_follower_whose_disk_hangs_meanwhile_gets_the_rest_later)
+{
+    struct trio trio;
+    open_with_cold_keys(&trio, NK_GIB);
+    trio_start(&trio, 2);
+    trio_run(&trio, 250);
+    trio.disk_hangs[2] = true;
+    trio_run(&trio, 8000);
+    trio.disk_hangs[2] = false;
+    expect_caught_up(&trio);
+    trio_close(&trio);
+}
+
+Test(shardhost_catching_up, the_log_goes_when_all_are_back)
+{
+    struct trio trio;
+    open_with_cold_keys(&trio, NK_GIB);
+    trio_run(&trio, 3000);
+    struct host *host = trio.hosts[0].role;
+    size_t segments;
+    cr_expect_geq(nk_gauge_get(&raftlog_stats(host->log)->segments), 1);
+    trio_start(&trio, 2);
+    trio_run(&trio, 70000);
+    cr_expect_eq(raftlog_retained(host->log, &segments), 0);
+    trio_close(&trio);
+}

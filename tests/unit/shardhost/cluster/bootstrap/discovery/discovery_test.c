@@ -1,0 +1,254 @@
+#include "services/shardhost/cluster/bootstrap/discovery/discovery.h"
+
+#include <criterion/criterion.h>
+
+TestSuite(formation, .timeout = 10);
+
+#define LISTENED_US (DISCOVERY_GROUP_LISTEN_US + 1)
+
+static const struct discovery_options seeded = {.has_seeds = true};
+static const struct discovery_options single = {.has_seeds = false};
+static const uint64_t none[] = {0};
+
+/* A live new store whose seeds are all known. */
+static struct discovery_store store_of(uint64_t id, const char *node_id, const uint64_t *seeds,
+                                       size_t seed_count)
+{
+    return (struct discovery_store){
+        .id = id,
+        .node_id = node_id,
+        .alive = true,
+        .seeds_known = true,
+        .seeds = seeds,
+        .seed_count = seed_count,
+        .seeds_missing = "",
+    };
+}
+
+static void expect_action(const struct discovery_options *options,
+                          const struct discovery_store *stores, size_t count,
+                          enum discovery_action action, uint64_t store)
+{
+    struct discovery_decision decision = discovery_decide(options, stores, count, LISTENED_US);
+    cr_expect_eq(decision.action, action);
+    cr_expect_eq(decision.store != NULL ? decision.store->id : 0, store);
+}
+
+static void expect_text(const struct discovery_options *options,
+                        const struct discovery_store *stores, size_t count, const char *expected)
+{
+    char memory[400];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    discovery_explain(options, stores, count, &text);
+    cr_expect_str_eq(memory, expected);
+}
+
+Test(discovery, stores_with_different_numbers_of_shards_found_no_cluster)
+{
+    const uint64_t both[] = {1, 2};
+    struct discovery_store stores[] = {store_of(2, "n2", both, 2), store_of(1, "n1", both, 2)};
+    stores[0].total_shards = 1024;
+    stores[1].total_shards = 8;
+    expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
+    expect_text(&seeded, stores, 2, "cluster.total_shards differs: 1024 here, 8 on n1");
+
+    stores[0].promised_to = 1; /* before its setting was changed */
+    struct discovery_store at_root[] = {stores[1], stores[0]};
+    expect_action(&seeded, at_root, 2, DISCOVERY_WAIT, 0);
+    at_root[1].total_shards = 8;
+    expect_action(&seeded, at_root, 2, DISCOVERY_BOOTSTRAP, 0);
+}
+
+Test(discovery, a_store_without_seeds_listens_for_a_second_and_founds)
+{
+    struct discovery_store stores[] = {store_of(5, "n5", none, 0)};
+    struct discovery_decision decision = discovery_decide(&single, stores, 1, 7);
+    cr_expect_eq(decision.action, DISCOVERY_WAIT);
+    cr_expect_eq(decision.until_us, DISCOVERY_LISTEN_US);
+    expect_action(&single, stores, 1, DISCOVERY_BOOTSTRAP, 0);
+}
+
+/* All seeds of a running cluster may have been wiped together. */
+Test(discovery, empty_stores_that_find_each_other_first_listen_for_an_existing_cluster)
+{
+    const uint64_t seeds[] = {1, 2};
+    struct discovery_store stores[] = {store_of(1, "n1", seeds, 2), store_of(2, "n2", seeds, 2)};
+    stores[1].promised_to = 1;
+    struct discovery_decision decision = discovery_decide(&seeded, stores, 2, DISCOVERY_LISTEN_US);
+    cr_expect_eq(decision.action, DISCOVERY_WAIT);
+    cr_expect_eq(decision.until_us, DISCOVERY_GROUP_LISTEN_US);
+    expect_action(&seeded, stores, 2, DISCOVERY_BOOTSTRAP, 0);
+}
+
+Test(discovery, the_cluster_at_the_seeds_takes_precedence_over_one_that_responds_first)
+{
+    const uint64_t seeds[] = {3};
+    struct discovery_store stores[] = {store_of(1, "n1", seeds, 1), store_of(2, "n2", none, 0),
+                                       store_of(3, "n3", none, 0)};
+    stores[1].cluster_id[0] = 'B';
+    stores[2].cluster_id[0] = 'A';
+    struct discovery_decision decision = discovery_decide(&seeded, stores, 2, 7);
+    cr_expect_eq(decision.action, DISCOVERY_WAIT);
+    cr_expect_eq(decision.until_us, DISCOVERY_LISTEN_US);
+    expect_action(&seeded, stores, 3, DISCOVERY_JOIN, 3);
+    expect_action(&seeded, stores, 2, DISCOVERY_JOIN, 2);
+}
+
+Test(discovery, a_store_without_seeds_makes_no_promise)
+{
+    struct discovery_store stores[] = {store_of(5, "n5", none, 0), store_of(1, "n1", none, 0)};
+    cr_expect_eq(discovery_decide(&single, stores, 2, 7).action, DISCOVERY_WAIT);
+    expect_action(&single, stores, 2, DISCOVERY_BOOTSTRAP, 0);
+}
+
+Test(discovery, the_lowest_store_founds_when_the_stores_at_its_seeds_have_promised)
+{
+    const uint64_t seeds[] = {1, 2, 3};
+    struct discovery_store stores[] = {store_of(1, "n1", seeds, 3), store_of(2, "n2", seeds, 3),
+                                       store_of(3, "n3", seeds, 3)};
+    expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
+    stores[1].promised_to = 1;
+    expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
+    expect_text(&seeded, stores, 3, "here: n1, n2; missing: store 0000000000000003 of n3");
+    stores[2].promised_to = 2;
+    expect_action(&seeded, stores, 3, DISCOVERY_BOOTSTRAP, 0);
+    expect_text(&seeded, stores, 3,
+                "here: n1, n2, n3; missing: nothing, the cluster is being founded");
+}
+
+Test(discovery, a_store_promises_to_the_lowest_live_one_and_only_once)
+{
+    const uint64_t seeds[] = {1, 2, 3};
+    struct discovery_store stores[] = {store_of(3, "n3", seeds, 3), store_of(2, "n2", seeds, 3),
+                                       store_of(1, "n1", seeds, 3)};
+    expect_action(&seeded, stores, 3, DISCOVERY_PROMISE, 1);
+    stores[2].alive = false;
+    expect_action(&seeded, stores, 3, DISCOVERY_PROMISE, 2);
+    stores[0].promised_to = 2;
+    stores[2].alive = true;
+    expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
+}
+
+Test(discovery, the_seeds_of_those_who_promised_count_too)
+{
+    const uint64_t seeds_of_1[] = {2};
+    const uint64_t seeds_of_2[] = {3};
+    struct discovery_store stores[] = {store_of(1, "n1", seeds_of_1, 1),
+                                       store_of(2, "n2", seeds_of_2, 1)};
+    stores[1].promised_to = 1;
+    expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
+    expect_text(&seeded, stores, 2, "here: n1, n2; missing: store 0000000000000003");
+    stores[1].seed_count = 0;
+    stores[1].seeds_missing = "10.0.0.3:7447";
+    expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
+    expect_text(&seeded, stores, 2, "here: n1, n2; missing: 10.0.0.3:7447");
+    stores[1].seeds_known = false;
+    expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
+    expect_text(&seeded, stores, 2, "here: n1, n2; missing: the gossip process of n2");
+}
+
+Test(discovery, seeds_that_name_only_the_own_node_need_another_store)
+{
+    const uint64_t seeds[] = {1};
+    struct discovery_store stores[] = {store_of(1, "n1", seeds, 1), store_of(2, "n2", seeds, 1)};
+    expect_action(&seeded, stores, 1, DISCOVERY_WAIT, 0);
+    expect_text(&seeded, stores, 1,
+                "here: n1; missing: another store: the seeds name only this node");
+    stores[1].promised_to = 1;
+    expect_action(&seeded, stores, 2, DISCOVERY_BOOTSTRAP, 0);
+}
+
+Test(discovery, bootstrap_expect_replaces_the_seeds)
+{
+    const struct discovery_options three = {.has_seeds = true, .bootstrap_expect = 3};
+    struct discovery_store stores[] = {store_of(1, "n1", none, 0), store_of(2, "n2", none, 0),
+                                       store_of(3, "n3", none, 0)};
+    stores[0].seeds_missing = "norikv:7447";
+    stores[1].promised_to = 1;
+    expect_action(&three, stores, 3, DISCOVERY_WAIT, 0);
+    expect_text(&three, stores, 3,
+                "here: n1, n2; missing: 1 of the stores that cluster.bootstrap_expect says");
+    stores[2].promised_to = 1;
+    expect_action(&three, stores, 3, DISCOVERY_BOOTSTRAP, 0);
+}
+
+Test(discovery, a_new_store_joins_the_cluster_that_it_sees)
+{
+    const uint64_t seeds[] = {1, 2};
+    struct discovery_store stores[] = {store_of(1, "n1", seeds, 2), store_of(2, "n2", seeds, 2),
+                                       store_of(3, "n3", seeds, 2)};
+    stores[1].cluster_id[5] = 1;
+    stores[2].cluster_id[5] = 1;
+    expect_action(&seeded, stores, 3, DISCOVERY_JOIN, 2);
+    expect_action(&single, stores, 3, DISCOVERY_JOIN, 2);
+    stores[0].promised_to = 7;
+    expect_action(&seeded, stores, 3, DISCOVERY_JOIN, 2);
+    stores[1].alive = false;
+    stores[2].alive = false;
+    expect_action(&single, stores, 3, DISCOVERY_WAIT, 0);
+    expect_text(&single, stores, 3,
+                "waiting for a cluster whose processes do not answer: n2 belongs to cluster "
+                "00000000000100000000000000000000");
+}
+
+Test(discovery, a_new_store_does_not_choose_between_two_clusters)
+{
+    struct discovery_store stores[] = {store_of(1, "n1", none, 0), store_of(2, "n2", none, 0),
+                                       store_of(3, "n3", none, 0)};
+    stores[1].cluster_id[0] = 0xab;
+    stores[2].cluster_id[15] = 0xcd;
+    expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
+    expect_text(&seeded, stores, 3,
+                "two clusters are here, and this store cannot choose: n2 belongs to cluster "
+                "ab000000000000000000000000000000, n3 belongs to cluster "
+                "000000000000000000000000000000cd");
+}
+
+Test(discovery, a_founder_that_is_gone_is_named)
+{
+    struct discovery_store stores[] = {store_of(2, "n2", none, 0), store_of(1, "n1", none, 0)};
+    stores[0].promised_to = 1;
+    stores[1].alive = false;
+    expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
+    expect_text(&seeded, stores, 2,
+                "here: n2, n1; missing: store 0000000000000001 of n1, which is to found the "
+                "cluster; if it never comes back, start the others with empty data directories");
+}
+
+Test(discovery, promises_in_a_loop_lead_nowhere)
+{
+    const uint64_t seeds[] = {2, 3};
+    struct discovery_store stores[] = {store_of(1, "n1", seeds, 2), store_of(2, "n2", seeds, 2),
+                                       store_of(3, "n3", seeds, 2)};
+    stores[1].promised_to = 3;
+    stores[2].promised_to = 2;
+    expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
+}
+
+Test(discovery, the_listening_period_includes_the_first_contact_of_a_distant_node)
+{
+    const struct discovery_options options = {.first_contact_us = 1250 * NK_US_PER_MS};
+    const struct discovery_store store = store_of(1, "n1", none, 0);
+    uint64_t end_us = DISCOVERY_LISTEN_US + options.first_contact_us;
+    struct discovery_decision decision = discovery_decide(&options, &store, 1, end_us - 1);
+    cr_expect_eq(decision.action, DISCOVERY_WAIT);
+    cr_expect_eq(decision.until_us, end_us);
+    cr_expect_eq(discovery_decide(&options, &store, 1, end_us).action, DISCOVERY_BOOTSTRAP);
+}
+
+Test(discovery, a_store_waits_while_gossip_fetches_an_existing_cluster)
+{
+    const struct discovery_options fetching = {.has_seeds = true, .fetching_cluster = true};
+    const uint64_t both[] = {1, 2};
+    struct discovery_store stores[] = {store_of(1, "n1", both, 2), store_of(2, "n2", both, 2),
+                                       store_of(3, "n3", both, 2)};
+    stores[1].promised_to = 1;
+    expect_action(&seeded, stores, 2, DISCOVERY_BOOTSTRAP, 0);
+    expect_action(&fetching, stores, 2, DISCOVERY_WAIT, 0);
+
+    /* The cluster that is being fetched may be the one at the seeds. */
+    stores[2].cluster_id[0] = 1;
+    expect_action(&seeded, stores, 3, DISCOVERY_JOIN, 3);
+    expect_action(&fetching, stores, 3, DISCOVERY_WAIT, 0);
+}

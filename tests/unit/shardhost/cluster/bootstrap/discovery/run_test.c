@@ -1,0 +1,239 @@
+/* Random runs: stores that learn of each other in any order, and crash between any two steps, never
+ * make two clusters, and end as one. */
+
+#include <criterion/criterion.h>
+#include <string.h>
+
+#include "common/base/prng.h"
+#include "services/shardhost/cluster/bootstrap/discovery/discovery.h"
+
+TestSuite(formation_run, .timeout = 60);
+
+#define NODES_MAX 7
+
+/* What one node knows of another: its registration at some time. */
+struct known {
+    uint64_t number; /* a higher one is newer; 0: nothing is known */
+    struct discovery_store store;
+    uint64_t seeds[NODES_MAX];
+};
+
+struct node {
+    char node_id[4];
+    uint64_t id;
+    uint64_t promised_to; /* durable, like the next */
+    uint8_t cluster_id[16];
+    bool seed[NODES_MAX];
+    bool has_seeds;
+    uint64_t started_us;
+    struct known view[NODES_MAX]; /* view[i] of node i: what it last told others */
+};
+
+struct run {
+    struct nk_prng prng;
+    struct node nodes[NODES_MAX];
+    size_t count;
+    size_t founded;
+    uint64_t number_last;
+    uint64_t now_us;
+};
+
+static const uint8_t no_cluster[16];
+
+static void begin(struct run *run, uint64_t seed)
+{
+    memset(run, 0, sizeof *run);
+    nk_prng_init(&run->prng, seed);
+    run->count = 2 + nk_prng_below(&run->prng, NODES_MAX - 1);
+    uint64_t density = 1 + nk_prng_below(&run->prng, 4);
+    for (size_t i = 0; i < run->count; i++) {
+        struct node *node = &run->nodes[i];
+        node->node_id[0] = (char)('a' + i);
+        node->id = nk_prng_next(&run->prng) | 1;
+        node->has_seeds = nk_prng_below(&run->prng, 20) > 0;
+        for (size_t j = 0; j < run->count && node->has_seeds; j++) {
+            node->seed[j] = nk_prng_below(&run->prng, 4) < density;
+        }
+    }
+}
+
+/* Registers anew: what it knows of itself and of its seeds. */
+static void publish(struct run *run, size_t self)
+{
+    struct node *node = &run->nodes[self];
+    struct known *known = &node->view[self];
+    *known = (struct known){.number = ++run->number_last};
+    known->store = (struct discovery_store){
+        .id = node->id,
+        .node_id = node->node_id,
+        .alive = true,
+        .promised_to = node->promised_to,
+        .seeds_known = true,
+        .seeds_missing = "",
+    };
+    memcpy(known->store.cluster_id, node->cluster_id, sizeof node->cluster_id);
+    for (size_t i = 0; i < run->count; i++) {
+        if (node->seed[i] && node->view[i].number > 0) {
+            known->seeds[known->store.seed_count++] = run->nodes[i].id;
+        } else if (node->seed[i]) {
+            known->store.seeds_missing = "one";
+        }
+    }
+}
+
+/* `self` learns of `other` what `teller` has heard. */
+static void learn(struct run *run, size_t self, size_t teller, size_t other)
+{
+    const struct known *news = &run->nodes[teller].view[other];
+    if (self != other && news->number > run->nodes[self].view[other].number) {
+        run->nodes[self].view[other] = *news;
+    }
+}
+
+static void decide(struct run *run, size_t self)
+{
+    struct node *node = &run->nodes[self];
+    if (memcmp(node->cluster_id, no_cluster, sizeof no_cluster) != 0) {
+        return;
+    }
+    publish(run, self);
+    struct discovery_store stores[NODES_MAX];
+    size_t count = 1;
+    for (size_t i = 0; i < run->count; i++) {
+        if (node->view[i].number > 0) {
+            struct discovery_store *store = i == self ? &stores[0] : &stores[count++];
+            *store = node->view[i].store;
+            store->seeds = node->view[i].seeds;
+        }
+    }
+    const struct discovery_options options = {.has_seeds = node->has_seeds,
+                                              .listening_since_us = node->started_us};
+    struct discovery_decision decision = discovery_decide(&options, stores, count, run->now_us);
+    switch (decision.action) {
+    case DISCOVERY_WAIT:
+        break;
+    case DISCOVERY_PROMISE:
+        cr_assert_eq(node->promised_to, 0);
+        node->promised_to = decision.store->id;
+        break;
+    case DISCOVERY_BOOTSTRAP:
+        cr_assert_eq(node->promised_to, 0);
+        memcpy(node->cluster_id, &node->id, sizeof node->id);
+        run->founded++;
+        break;
+    case DISCOVERY_JOIN:
+        memcpy(node->cluster_id, decision.store->cluster_id, sizeof node->cluster_id);
+        break;
+    }
+}
+
+/* Forgets everything but what is durable, and what others know of it. */
+static void crash(struct run *run, size_t self)
+{
+    struct node *node = &run->nodes[self];
+    memset(node->view, 0, sizeof node->view);
+    node->started_us = run->now_us;
+}
+
+/* Whether seeds lead from every node to one and the same: then there may be one cluster only. */
+static bool is_one(const struct run *run)
+{
+    bool reached[NODES_MAX][NODES_MAX] = {{false}};
+    for (size_t i = 0; i < run->count; i++) {
+        memcpy(reached[i], run->nodes[i].seed, sizeof reached[i]);
+        reached[i][i] = true;
+    }
+    for (size_t k = 0; k < run->count; k++) {
+        for (size_t i = 0; i < run->count; i++) {
+            for (size_t j = 0; j < run->count; j++) {
+                reached[i][j] |= reached[i][k] && reached[k][j];
+            }
+        }
+    }
+    for (size_t target = 0; target < run->count; target++) {
+        size_t sources = 0;
+        for (size_t i = 0; i < run->count; i++) {
+            sources += reached[i][target];
+        }
+        if (sources == run->count) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Nodes that have met know of each other; they meet through seeds, in both directions. */
+static bool have_met(const struct run *run, size_t a, size_t b)
+{
+    return run->nodes[a].seed[b] || run->nodes[b].seed[a] || run->nodes[a].view[b].number > 0;
+}
+
+static void step(struct run *run)
+{
+    size_t self = nk_prng_below(&run->prng, run->count);
+    size_t other = nk_prng_below(&run->prng, run->count);
+    run->now_us += nk_prng_below(&run->prng, 200000);
+    switch (nk_prng_below(&run->prng, 12)) {
+    case 0:
+        crash(run, self);
+        break;
+    case 1:
+    case 2:
+    case 3:
+        decide(run, self);
+        break;
+    case 4:
+        publish(run, self);
+        break;
+    default:
+        if (have_met(run, self, other)) {
+            learn(run, self, other, nk_prng_below(&run->prng, run->count));
+            learn(run, self, other, other);
+        }
+        break;
+    }
+}
+
+static void settle(struct run *run)
+{
+    for (size_t round = 0; round < (size_t)4 * NODES_MAX; round++) {
+        run->now_us += DISCOVERY_LISTEN_US;
+        for (size_t i = 0; i < run->count; i++) {
+            publish(run, i);
+            for (size_t j = 0; j < run->count; j++) {
+                for (size_t k = 0; k < run->count && have_met(run, i, j); k++) {
+                    learn(run, i, j, k);
+                }
+                if (have_met(run, i, j)) {
+                    learn(run, i, j, j);
+                }
+            }
+            decide(run, i);
+        }
+    }
+}
+
+Test(formation_run, seeds_that_lead_to_each_other_make_one_cluster)
+{
+    size_t checked = 0;
+    for (uint64_t seed = 1; seed <= 20000; seed++) {
+        struct run run;
+        begin(&run, seed);
+        if (!is_one(&run)) {
+            continue;
+        }
+        checked++;
+        for (size_t i = nk_prng_below(&run.prng, 300); i > 0; i--) {
+            step(&run);
+        }
+        settle(&run);
+        cr_assert_eq(run.founded, 1, "seed %llu: %zu clusters", (unsigned long long)seed,
+                     run.founded);
+        for (size_t i = 0; i < run.count; i++) {
+            cr_assert_arr_eq(run.nodes[i].cluster_id, run.nodes[0].cluster_id, 16,
+                             "seed %llu: %s has not joined", (unsigned long long)seed,
+                             run.nodes[i].node_id);
+        }
+    }
+    cr_assert_gt(checked, 2000);
+}

@@ -1,0 +1,302 @@
+/* When a host says that another one may be stopped. */
+
+#include <criterion/criterion.h>
+
+#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/lifecycle/destroy.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/shardhost.h"
+
+#include "tests/unit/shardhost/trio.h"
+
+TestSuite(shardhost_readiness, .timeout = 60);
+
+static void ignore(void *visitor, const struct raftlog_record *record)
+{
+    (void)visitor;
+    (void)record;
+}
+
+static void log_entry_behind_a_gap(const struct nk_fs *fs)
+{
+    const struct raftlog_options options = {.segment_bytes = 4 * NK_MIB};
+    const struct raftlog_record entry = {
+        .kind = RAFTLOG_ENTRY,
+        .shard = HOSTING_SHARD,
+        .term = 100,
+        .index = 100000,
+        .entry_kind = RAFT_ENTRY_NOOP,
+    };
+    struct raftlog *log;
+    cr_assert_eq(raftlog_open(fs, "raft", &options, ignore, NULL, &log, NULL), NK_OK);
+    raftlog_stage(log, &entry);
+    cr_assert(raftlog_begin(log));
+    cr_assert_eq(raftlog_write(log), NK_OK);
+    raftlog_end(log);
+    raftlog_close(&log);
+}
+
+/* What people are told of shards whose only copy is damaged. */
+static void expect_only_copies_damaged(struct hosting *hosting, const char *shards)
+{
+    uint64_t id = hosting_send(hosting, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS,
+                               nk_bytes_of(NULL, 0));
+    hosting_tick(hosting);
+    const Norikv__Internal__V1__ShardReply *reply = hosting_reply(hosting, id);
+    cr_assert_not_null(reply);
+    Norikv__Internal__V1__ShardPositions *positions = norikv__internal__v1__shard_positions__unpack(
+        NULL, reply->response.len, reply->response.data);
+    cr_assert_not_null(positions);
+    cr_expect_str_eq(positions->damaged, shards);
+    norikv__internal__v1__shard_positions__free_unpacked(positions, NULL);
+}
+
+static void keep_two_copies(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 2;
+}
+
+/* Two replicas are left: the next host must not be stopped. */
+Test(shardhost_readiness, a_host_whose_replica_cannot_be_used_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    trio_run(&trio, 200);
+    trio_kill(&trio, 2);
+    trio_start(&trio, 2);
+    trio_run(&trio, 1000);
+    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "");
+    trio_change_registry(&trio, keep_two_copies); /* so the store is not given up */
+    trio_run(&trio, 1);
+    trio_kill(&trio, 2);
+    log_entry_behind_a_gap(&trio.hosts[2].fake.env.fs);
+    trio_start(&trio, 2);
+    trio_run(&trio, 1000);
+    struct host *host = trio.hosts[2].role;
+    cr_assert_null(host->by_id[HOSTING_SHARD]->raft);
+    cr_expect_str_eq(readiness_obstacle(host), "replicas-corrupt");
+    expect_only_copies_damaged(&trio.hosts[2], "");
+    trio_close(&trio);
+}
+
+Test(shardhost_readiness, a_store_whose_log_lacks_entries_gives_way_to_a_new_one)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 200);
+    trio_kill(&trio, 2);
+    log_entry_behind_a_gap(&trio.hosts[2].fake.env.fs);
+    const char *reason;
+    cr_expect_eq(hosting_try_start(&trio.hosts[2], &reason), NK_CORRUPT);
+    cr_expect_not_null(strstr(reason, "the log lacks an entry; other nodes have copies"), "%s",
+                       reason);
+    trio_start(&trio, 2);
+    trio_close(&trio);
+}
+
+static void tell(struct hosting *hosting, uint64_t number,
+                 Norikv__Internal__V1__StateUpdate *update)
+{
+    update->publisher = 50;
+    update->sequence = number;
+    update->epoch = 100 + number;
+    fake_env_deliver(&shardhost_role_ops, hosting->role,
+                     fake_env_link(&hosting->fake, "ipc:///data/run/gossip.bus"),
+                     NK_FRAME_STATE_UPDATE, &update->base);
+}
+
+/* What gossip says of a shard that has no replica on any host here. */
+static void tell_shard(struct hosting *hosting, uint64_t number, uint32_t lost)
+{
+    char names[][4] = {"n0", "n1", "n2"};
+    char *nodes[] = {names[0], names[1], names[2]};
+    Norikv__Internal__V1__ShardState shard = NORIKV__INTERNAL__V1__SHARD_STATE__INIT;
+    Norikv__Internal__V1__ShardState *shards[] = {&shard};
+    shard.shard = HOSTING_SHARD + 1;
+    shard.term = 1;
+    shard.replica_nodes = nodes;
+    shard.n_replica_nodes = NK_COUNT_OF(nodes);
+    shard.lost = lost;
+    Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
+    update.shards = shards;
+    update.n_shards = 1;
+    tell(hosting, number, &update);
+}
+
+/* Node n2 is back with an empty data directory. */
+static void tell_new_store(struct hosting *hosting, uint64_t number)
+{
+    Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
+    Norikv__Internal__V1__Member *members[] = {&member};
+    const struct host *host = hosting->role;
+    member.node_id = (char *)(uintptr_t) "n2";
+    member.role = (char *)(uintptr_t) "shardhost";
+    member.incarnation = 2;
+    member.bus_address = (char *)(uintptr_t) "fake://host2";
+    member.state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
+    member.store = 999;
+    member.total_shards = host->total_shards;
+    member.cluster_id = (ProtobufCBinaryData){sizeof host->identity.cluster_id,
+                                              (uint8_t *)(uintptr_t)host->identity.cluster_id};
+    Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
+    update.members = members;
+    update.n_members = 1;
+    tell(hosting, number, &update);
+}
+
+/* Its data directory was emptied, and the leader of the shard may not know that yet. */
+Test(shardhost_readiness, a_host_that_starts_without_a_replica_that_a_group_counts_on_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 200);
+    trio_kill(&trio, 2);
+    trio_start(&trio, 2);
+    tell_shard(&trio.hosts[2], 2, 0);
+    trio_run(&trio, 1000);
+    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "replicas-lost");
+    trio_close(&trio);
+}
+
+/* The first message of a new group comes a moment after gossip has told of it. */
+Test(shardhost_readiness, a_ready_host_is_not_ready_again_only_if_its_replica_is_lost)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 1000);
+    struct host *host = trio.hosts[2].role;
+    cr_expect_str_eq(readiness_obstacle(host), "");
+    tell_shard(&trio.hosts[2], 2, 0);
+    trio_run(&trio, 1500);
+    cr_expect_str_eq(readiness_obstacle(host), "");
+    tell_shard(&trio.hosts[2], 3, 1 << 0);
+    trio_run(&trio, 1500);
+    cr_expect_str_eq(readiness_obstacle(host), "");
+    tell_shard(&trio.hosts[2], 4, 1 << 2);
+    trio_run(&trio, 1500);
+    cr_expect_str_eq(readiness_obstacle(host), "replicas-lost");
+    const char *reason;
+    cr_expect_not(nk_health_ready(trio.hosts[2].fake.context.health, &reason));
+    cr_expect_str_eq(reason, "replicas-lost");
+    trio_close(&trio);
+}
+
+static uint32_t lost_as_reported(struct hosting *hosting)
+{
+    const Norikv__Internal__V1__ShardReport *report =
+        (const Norikv__Internal__V1__ShardReport *)fake_env_sent(&hosting->fake,
+                                                                 NK_FRAME_SHARD_REPORT);
+    for (size_t i = 0; i < report->n_shards; i++) {
+        if (report->shards[i]->shard == HOSTING_SHARD) {
+            cr_expect_eq(report->shards[i]->n_replica_nodes, 3);
+            return report->shards[i]->lost;
+        }
+    }
+    return UINT32_MAX;
+}
+
+static void replace_third_store(struct nk_cluster_registry *registry)
+{
+    cr_assert_eq(nk_cluster_registry_join(registry, 999, "n2"), NK_OK);
+}
+
+Test(shardhost_readiness, a_leader_tells_whose_replica_is_lost)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 1000);
+    cr_expect_eq(lost_as_reported(&trio.hosts[0]), 0);
+    trio_kill(&trio, 2);
+    for (size_t at = 0; at < 2; at++) {
+        tell_new_store(&trio.hosts[at], 2);
+    }
+    trio_run(&trio, 2500);
+    cr_expect_eq(lost_as_reported(&trio.hosts[0]), 0, "gossip is not evidence");
+    trio_change_registry(&trio, replace_third_store);
+    hosting_tick(&trio.hosts[0]);
+    cr_expect_eq(lost_as_reported(&trio.hosts[0]), 1 << 2);
+    trio_close(&trio);
+}
+
+Test(shardhost_readiness, a_host_that_gets_no_entries_for_want_of_room_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 1000);
+    trio_limit_disk(&trio, 2, 25);
+    trio_run(&trio, 3000);
+    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "disk-full");
+    trio_limit_disk(&trio, 2, TRIO_NO_LIMIT);
+    trio_run(&trio, 3000);
+    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "");
+    trio_close(&trio);
+}
+
+/* Its look at the shards comes once a second, and the deletion makes room sooner. */
+Test(shardhost_readiness, a_host_whose_replica_gives_way_on_a_full_disk_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 1000);
+    trio_limit_disk(&trio, 2, 75);
+    trio_run(&trio, 1500);
+    struct host *host = trio.hosts[2].role;
+    cr_assert_str_eq(readiness_obstacle(host), "");
+    destroy_begin(host->by_id[HOSTING_SHARD]);
+    cr_expect_str_eq(readiness_obstacle(host), "disk-full");
+    trio_close(&trio);
+}
+
+Test(shardhost_readiness, a_host_whose_new_replica_knows_no_members_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 200);
+    trio_kill(&trio, 2);
+    trio_start(&trio, 2);
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(trio.hosts[2].role, 5, 3, NULL, &replica), NK_OK);
+    trio_run(&trio, 1000);
+    cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "catching-up");
+    trio_close(&trio);
+}
+
+static void set_third_member(struct trio *trio, enum raft_membership membership)
+{
+    struct replica *replica = ((struct host *)trio->hosts[0].role)->by_id[HOSTING_SHARD];
+    struct raft_configuration wanted = *raft_current_configuration(replica->raft);
+    wanted.members[2].before = membership;
+    wanted.members[2].after = membership;
+    cr_assert_eq(replica_configure(replica, &wanted), NK_OK);
+    trio_run(trio, 500);
+}
+
+/* Until the joint configuration ends, the group needs both old voters. */
+Test(shardhost_readiness, a_host_whose_replica_is_getting_its_vote_is_not_ready)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 200);
+    trio_kill(&trio, 2);
+    set_third_member(&trio, RAFT_LEARNER);
+    struct replica_repair *repair = &((struct host *)trio.hosts[0].role)->replica_repair;
+    repair->due_us = UINT64_MAX; /* the test gives the vote */
+    repair->balance_due_us = UINT64_MAX;
+    trio_start(&trio, 2);
+    trio_run(&trio, 1000);
+    struct host *host = trio.hosts[2].role;
+    cr_expect_str_eq(readiness_obstacle(host), "catching-up");
+    trio.disk_hangs[1] = true;
+    set_third_member(&trio, RAFT_VOTER);
+    const struct raft_member *own =
+        &raft_current_configuration(host->by_id[HOSTING_SHARD]->raft)->members[2];
+    cr_assert(own->before == RAFT_LEARNER && own->after == RAFT_VOTER);
+    cr_expect_str_eq(readiness_obstacle(host), "catching-up");
+    trio.disk_hangs[1] = false;
+    trio_run(&trio, 500);
+    cr_expect_str_eq(readiness_obstacle(host), "");
+    trio_close(&trio);
+}

@@ -1,0 +1,147 @@
+/* The first start on data of release 0.2.0, which knew neither stores nor ids of replicas. */
+
+#include <criterion/criterion.h>
+
+#include "common/base/codec.h"
+#include "common/base/crc32c.h"
+#include "services/shardhost/raftlog/raftlog.h"
+#include "services/shardhost/store/replica_ids.h"
+
+#include "tests/unit/shardhost/hosting.h"
+
+TestSuite(shardhost_upgrade, .timeout = 120);
+
+#define RECORDS_MAX 64
+
+struct log_copy {
+    struct raftlog_record records[RECORDS_MAX];
+    size_t count;
+    struct nk_arena payloads;
+};
+
+/* As that release had written it: a STATE has term and vote, and all replicas of the node the same
+ * id. */
+static void copy_old(void *visitor, const struct raftlog_record *record)
+{
+    struct log_copy *copy = visitor;
+    cr_assert_lt(copy->count, RECORDS_MAX);
+    struct raftlog_record *old = &copy->records[copy->count++];
+    *old = *record;
+    old->state = (struct raftlog_state){0};
+    if (record->kind == RAFTLOG_STATE && record->index != 0) {
+        old->index = UINT64_C(0x123456789ABCDEF1);
+    }
+    uint8_t *payload = nk_arena_alloc(&copy->payloads, record->payload.size + 1);
+    if (record->payload.size > 0) {
+        memcpy(payload, record->payload.data, record->payload.size);
+    }
+    old->payload = nk_bytes_of(payload, record->payload.size);
+}
+
+static struct raftlog *open_log(struct hosting *hosting, struct log_copy *copy)
+{
+    const struct raftlog_options options = {.segment_bytes = 4 * NK_MIB};
+    struct raftlog *log;
+    cr_assert_eq(raftlog_open(&hosting->fake.env.fs, "raft", &options, copy_old, copy, &log, NULL),
+                 NK_OK);
+    return log;
+}
+
+static void make_log_old(struct hosting *hosting)
+{
+    static struct log_copy copy;
+    copy.count = 0;
+    nk_arena_init(&copy.payloads, 4 * NK_KIB, NK_MIB);
+    struct raftlog *log = open_log(hosting, &copy);
+    for (size_t i = 0, count = copy.count; i < count; i++) {
+        raftlog_forget(log, copy.records[i].shard);
+    }
+    for (size_t i = 0; i < copy.count; i++) {
+        raftlog_stage(log, &copy.records[i]);
+    }
+    cr_assert(raftlog_begin(log));
+    cr_assert_eq(raftlog_write(log), NK_OK);
+    raftlog_end(log);
+    raftlog_close(&log);
+    nk_arena_deinit(&copy.payloads);
+}
+
+static void make_identity_old(struct hosting *hosting)
+{
+    const struct nk_meta *meta = &hosting->fake.env.meta;
+    struct nk_bytes key = nk_bytes_of_string("identity");
+    struct nk_buf image = {0};
+    cr_assert_eq(meta->ops->get(meta->ctx, key, &image), NK_OK);
+    nk_put_u32(image.data, 3);
+    memmove(image.data + 26, image.data + 54, image.size - 54);
+    image.size -= 28;
+    nk_put_u32(image.data + image.size - 4, nk_crc32c(nk_bytes_of(image.data, image.size - 4)));
+    cr_assert_eq(meta->ops->put(meta->ctx, key, nk_buf_bytes(&image)), NK_OK);
+    nk_buf_deinit(&image);
+    cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("replica-ids/0")), NK_OK);
+}
+
+static void put(struct hosting *hosting, uint32_t shard, const char *value)
+{
+    hosting->shard = shard;
+    uint64_t id = hosting_send_put(hosting, "k", value);
+    hosting_settle(hosting);
+    cr_assert_eq(hosting_err(hosting, id), NK_OK);
+}
+
+static void open_with_old_data(struct hosting *hosting)
+{
+    hosting_open(hosting);
+    put(hosting, 3, "three");
+    put(hosting, 5, "five");
+    hosting_kill(hosting);
+    make_log_old(hosting);
+    make_identity_old(hosting);
+}
+
+static void expect_complete(struct hosting *hosting)
+{
+    const char *reason;
+    cr_assert_eq(hosting_try_start(hosting, &reason), NK_OK, "%s", reason);
+    hosting_meet(hosting);
+    for (hosting->shard = 3; hosting->shard <= 5; hosting->shard += 2) {
+        uint64_t get = hosting_send_get(hosting, "k", "");
+        hosting_settle(hosting);
+        cr_expect_str_eq(hosting_value(hosting, get), hosting->shard == 3 ? "three" : "five");
+    }
+    char memory[256];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    struct replica_ids ids;
+    cr_assert_eq(replica_ids_open(&hosting->fake.context, &ids, &text), NK_OK);
+    cr_expect_eq(ids.highest[3], 1);
+    cr_expect_eq(ids.highest[4], 1);
+    cr_expect_eq(ids.highest[5], 1);
+    replica_ids_close(&ids);
+}
+
+Test(shardhost_upgrade, a_power_loss_at_any_point_of_the_first_start_changes_nothing)
+{
+    bool finished = false;
+    uint64_t operations = 0;
+    for (; !finished; operations++) {
+        struct hosting hosting;
+        struct nk_prng prng;
+        nk_prng_init(&prng, operations);
+        open_with_old_data(&hosting);
+        sim_fs_cut_power_after(hosting.fake.fs, operations);
+        const char *reason;
+        if (hosting_try_start(&hosting, &reason) == NK_OK) {
+            hosting_meet(&hosting);
+            hosting.shard = 3;
+            uint64_t get = hosting_send_get(&hosting, "k", "");
+            hosting_settle(&hosting);
+            finished = hosting_reply(&hosting, get) != NULL && hosting_err(&hosting, get) == NK_OK;
+            hosting_kill(&hosting);
+        }
+        sim_fs_crash(hosting.fake.fs, &prng);
+        expect_complete(&hosting);
+        hosting_close(&hosting);
+    }
+    cr_expect_gt(operations, 20, "%llu", (unsigned long long)operations);
+}

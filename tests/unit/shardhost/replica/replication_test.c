@@ -1,0 +1,1093 @@
+/* One shard on three hosts: what is acknowledged, who leads, and how a replica catches up. */
+
+#include <criterion/criterion.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "common/base/alloc.h"
+#include "common/base/limits.h"
+#include "proto/norikv/v1/meta.pb-c.h"
+#include "services/shardhost/catchup/snapshot_source.h"
+#include "services/shardhost/cluster/leader_balance.h"
+#include "services/shardhost/api/get.h"
+#include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/api/peer_messages.h"
+#include "services/shardhost/shardhost.h"
+
+#include "tests/unit/shardhost/trio.h"
+
+TestSuite(shardhost_replication, .timeout = 60);
+
+Test(shardhost_replication, a_put_is_acknowledged_when_two_disks_have_it)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    cr_expect_str_eq(trio_get(&trio, 0, "a", ""), "1");
+    trio.disk_hangs[1] = true;
+    cr_expect_eq(trio_put(&trio, 0, "b", "2"), NK_OK, "two are enough");
+    trio.disk_hangs[2] = true;
+    uint64_t put = hosting_send_put(&trio.hosts[0], "c", "3");
+    trio_run(&trio, 100);
+    cr_expect_null(hosting_reply(&trio.hosts[0], put), "only one disk has it");
+    trio.disk_hangs[2] = false;
+    trio_run(&trio, 5);
+    cr_expect_eq(hosting_err(&trio.hosts[0], put), NK_OK);
+    trio.disk_hangs[1] = false;
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, another_replica_leads_when_the_leader_dies_and_it_catches_up)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "before", "1"), NK_OK);
+    trio_kill(&trio, 0);
+    size_t leader = trio_leader(&trio, 700);
+    cr_expect_neq(leader, 0);
+    cr_expect_str_eq(trio_get(&trio, leader, "before", ""), "1");
+    cr_expect_eq(trio_put(&trio, leader, "meanwhile", "2"), NK_OK);
+    trio_start(&trio, 0);
+    trio_run(&trio, 300);
+    cr_expect_eq(trio_leader(&trio, 0), leader, "it does not depose the leader");
+    cr_expect_str_eq(trio_get(&trio, 0, "meanwhile", "stale_ok"), "2");
+    trio_kill(&trio, 3 - leader);
+    cr_expect_eq(trio_put(&trio, leader, "after", "3"), NK_OK, "it counts again");
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, a_leader_without_its_followers_gives_up_and_follows)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    trio_cut_off(&trio, 0, true);
+    uint64_t lost = hosting_send_put(&trio.hosts[0], "a", "lost");
+    trio_run(&trio, 450);
+    uint64_t refused = hosting_send_put(&trio.hosts[0], "a", "refused");
+    trio_run(&trio, 250);
+    cr_expect_null(hosting_reply(&trio.hosts[0], lost), "its outcome is unknown");
+    cr_expect_eq(hosting_err(&trio.hosts[0], refused), NK_NOT_LEADER);
+    size_t leader = trio_leader(&trio, 0);
+    cr_assert_neq(leader, 0);
+    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
+    trio_cut_off(&trio, 0, false);
+    trio_run(&trio, 200);
+    cr_expect_eq(hosting_err(&trio.hosts[0], lost), NK_NOT_LEADER, "now it is known");
+    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "2");
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, a_follower_names_the_leader_and_answers_stale_reads)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    uint64_t put = hosting_send_put(&trio.hosts[1], "a", "2");
+    uint64_t get = hosting_send_get(&trio.hosts[1], "a", "");
+    trio_run(&trio, 1);
+    cr_expect_eq(hosting_err(&trio.hosts[1], put), NK_NOT_LEADER);
+    cr_expect_str_eq(hosting_reply(&trio.hosts[1], put)->leader_node, "n0");
+    cr_expect_eq(hosting_err(&trio.hosts[1], get), NK_NOT_LEADER);
+    trio_run(&trio, 210); /* two heartbeats: it has been told the commit index, and since when */
+    cr_expect_str_eq(trio_get(&trio, 1, "a", "stale_ok"), "1");
+    cr_expect_str_eq(trio_get(&trio, 1, "a", "bounded_staleness"), "1");
+    trio_cut_off(&trio, 1, true);
+    trio_run(&trio, trio.hosts[1].fake.config.limits.max_staleness_ms + 1);
+    cr_expect_str_eq(trio_get(&trio, 1, "a", "stale_ok"), "1");
+    get = hosting_send_get(&trio.hosts[1], "a", "bounded_staleness");
+    trio_run(&trio, 1);
+    cr_expect_eq(hosting_err(&trio.hosts[1], get), NK_NOT_LEADER, "it may be older");
+    trio_close(&trio);
+}
+
+static uint64_t send_transfer(struct trio *trio, size_t at, const char *node_id)
+{
+    Norikv__V1__ShardReplica replica = NORIKV__V1__SHARD_REPLICA__INIT;
+    Norikv__V1__ShardReplica *replicas[] = {&replica};
+    Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
+    replica.node_id = (char *)(uintptr_t)node_id;
+    replica.leader = true;
+    info.id = HOSTING_SHARD;
+    info.replicas = replicas;
+    info.n_replicas = 1;
+    return hosting_send_message(&trio->hosts[at], NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER,
+                                &info.base);
+}
+
+Test(shardhost_replication, a_leader_hands_over_to_the_node_that_is_named)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    trio_run(&trio, 250);
+    uint64_t asked = send_transfer(&trio, 0, "n2");
+    trio_run(&trio, 50);
+    cr_expect_eq(hosting_err(&trio.hosts[0], asked), NK_NOT_LEADER);
+    cr_expect_str_eq(hosting_reply(&trio.hosts[0], asked)->leader_node, "n2");
+    cr_expect_eq(trio_leader(&trio, 0), 2);
+    asked = send_transfer(&trio, 2, "n2");
+    uint64_t unknown = send_transfer(&trio, 2, "n7");
+    trio_run(&trio, 1);
+    cr_expect_eq(hosting_err(&trio.hosts[2], asked), NK_OK);
+    cr_expect_eq(hosting_err(&trio.hosts[2], unknown), NK_CONFLICT);
+    cr_expect_eq(trio_leader(&trio, 0), 2);
+    trio_close(&trio);
+}
+
+/* A heartbeat that left after the get had arrived is answered by a quorum. */
+Test(shardhost_replication, a_linearizable_get_has_the_leadership_confirmed)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    uint64_t get = hosting_send_get(&trio.hosts[0], "a", "linearizable");
+    trio_run(&trio, 1);
+    cr_expect_null(hosting_reply(&trio.hosts[0], get));
+    trio_run(&trio, 3);
+    cr_expect_str_eq(hosting_value(&trio.hosts[0], get), "1");
+    trio_cut_off(&trio, 0, true);
+    get = hosting_send_get(&trio.hosts[0], "a", "linearizable");
+    trio_run(&trio, 500);
+    cr_expect_eq(hosting_err(&trio.hosts[0], get), NK_NOT_LEADER);
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, lost_frames_are_made_up_for)
+{
+    struct trio trio;
+    trio_open(&trio);
+    for (size_t i = 0; i < 40; i++) {
+        char value[24];
+        (void)snprintf(value, sizeof value, "%zu", i);
+        trio.cut[i % 3][(i + 1) % 3] = i % 4 == 0;
+        cr_expect_eq(trio_put(&trio, trio_leader(&trio, 1500), "a", value), NK_OK, "put %zu", i);
+        trio.cut[i % 3][(i + 1) % 3] = false;
+    }
+    trio_run(&trio, 250);
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        cr_expect_str_eq(trio_get(&trio, at, "a", "stale_ok"), "39", "host %zu", at);
+    }
+    trio_close(&trio);
+}
+
+/* Its disk hangs while much is written, and it does not lose what was sent meanwhile. */
+Test(shardhost_replication, a_slow_follower_catches_up)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio.disk_hangs[2] = true;
+    char key[24];
+    for (size_t i = 0; i < 400; i++) {
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK, "put %zu", i);
+    }
+    trio.disk_hangs[2] = false;
+    trio_run(&trio, 400);
+    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, all_start_again_at_once)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio_kill(&trio, at);
+    }
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio_start(&trio, at);
+    }
+    size_t leader = trio_leader(&trio, 1000);
+    cr_expect_str_eq(trio_get(&trio, leader, "a", ""), "1");
+    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
+    trio_close(&trio);
+}
+
+/* Without a CLOCK the next leader might still find the value. */
+Test(shardhost_replication, an_expired_value_is_not_missing_once_the_leadership_is_lost)
+{
+    static const struct {
+        const char *consistency;
+        enum nk_err expected;
+    } cases[] = {{"linearizable", NK_NOT_LEADER}, {"", NK_NOT_LEADER}, {"stale_ok", NK_OK}};
+    struct trio trio;
+    trio_open(&trio);
+    uint64_t put = hosting_send_put_for(&trio.hosts[0], "a", 100);
+    trio_run(&trio, 300);
+    cr_assert_eq(hosting_err(&trio.hosts[0], put), NK_OK);
+    struct hosting *follower = &trio.hosts[1];
+    const struct host *host = follower->role;
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        Norikv__V1__GetRequest message = NORIKV__V1__GET_REQUEST__INIT;
+        message.key = (ProtobufCBinaryData){1, (uint8_t *)(uintptr_t) "a"};
+        message.consistency = (char *)(uintptr_t)cases[i].consistency;
+        uint8_t packed[64];
+        const struct request get = {
+            .caller = {follower->gateway, follower->id_next++},
+            .replica = host->by_id[HOSTING_SHARD],
+            .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
+            .bytes = nk_bytes_of(packed, protobuf_c_message_pack(&message.base, packed)),
+            .at_read_point = true, /* it led until now */
+        };
+        get_serve(&get);
+        trio_run(&trio, 1);
+        cr_expect_eq(hosting_err(follower, get.caller.id), cases[i].expected, "case %zu", i);
+    }
+    trio_close(&trio);
+}
+
+/* Its wall clock is an hour ahead, and it was restarted: the others tell it log time. */
+Test(shardhost_replication, log_time_goes_on_at_the_next_leader)
+{
+    struct trio trio;
+    trio_open(&trio);
+    uint64_t put = hosting_send_put_for(&trio.hosts[0], "a", 60000);
+    trio_run(&trio, 5);
+    cr_expect_eq(hosting_err(&trio.hosts[0], put), NK_OK);
+    for (size_t at = 1; at < TRIO_HOSTS; at++) {
+        trio.hosts[at].fake.wall_ms += 3600000;
+        trio_kill(&trio, at);
+        trio_start(&trio, at);
+        trio_run(&trio, 600);
+    }
+    trio_kill(&trio, 0);
+    size_t leader = trio_leader(&trio, 1000);
+    cr_expect_str_eq(trio_get(&trio, leader, "a", ""), "for a while");
+    trio_run(&trio, 60000);
+    cr_expect_str_eq(trio_get(&trio, leader, "a", ""), "");
+    trio_close(&trio);
+}
+
+/* Clients wait for two messages and a sync, not for an election. */
+Test(shardhost_replication, an_ordered_stop_hands_the_leadership_over)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    uint64_t begun = hosting_send_put(&trio.hosts[0], "b", "1");
+    shardhost_role_ops.stop(trio.hosts[0].role);
+    cr_expect_not(shardhost_role_ops.stopped(trio.hosts[0].role));
+    uint64_t late = hosting_send_put(&trio.hosts[0], "a", "late");
+    trio_run(&trio, 10);
+    cr_expect_eq(hosting_err(&trio.hosts[0], begun), NK_OK);
+    cr_expect_eq(hosting_err(&trio.hosts[0], late), NK_NOT_LEADER);
+    size_t leader = trio_leader(&trio, 0);
+    cr_expect_neq(leader, 0);
+    const struct host *stopping = trio.hosts[0].role;
+    cr_expect_not(leader_balance_may_go_to(trio.hosts[leader].role, stopping->identity.store));
+    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
+    cr_expect_not(shardhost_role_ops.stopped(trio.hosts[0].role));
+    uint64_t later = hosting_send_put(&trio.hosts[0], "a", "from one that has not heard of it");
+    trio_run(&trio, 100);
+    cr_expect_eq(hosting_err(&trio.hosts[0], later), NK_NOT_LEADER);
+    cr_expect(shardhost_role_ops.stopped(trio.hosts[0].role));
+    trio_close(&trio);
+}
+
+/* The two others commit the put, but it cannot apply and answer what its own log does not have. */
+Test(shardhost_replication, a_leader_whose_disk_hangs_hands_over)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio.disk_hangs[0] = true;
+    uint64_t put = hosting_send_put(&trio.hosts[0], "a", "1");
+    trio_run(&trio, 2500);
+    cr_expect_null(hosting_reply(&trio.hosts[0], put));
+    size_t leader = trio_leader(&trio, 0);
+    cr_expect_neq(leader, 0);
+    cr_expect_str_eq(trio_get(&trio, leader, "a", ""), "1");
+    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
+    trio.disk_hangs[0] = false;
+    trio_run(&trio, 200);
+    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "2");
+    trio_close(&trio);
+}
+
+/* Its log and its vote are whole, so it remains a member, and gets a checkpoint. */
+Test(shardhost_replication, a_leader_with_damaged_tables_hands_over_and_is_repaired)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    const struct host *host = trio.hosts[0].role;
+    struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
+    replica_quarantine(host->by_id[HOSTING_SHARD], NK_CORRUPT, "reading", &fault);
+    cr_expect_eq(host->quarantined_count, 1);
+    uint64_t get = hosting_send_get(&trio.hosts[0], "a", "stale_ok");
+    trio_run(&trio, 1);
+    cr_expect_eq(hosting_err(&trio.hosts[0], get), NK_NOT_LEADER, "others have it");
+    size_t leader = trio_leader(&trio, 20);
+    cr_assert_neq(leader, 0);
+    cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
+    trio_run(&trio, 200);
+    cr_expect_eq(host->quarantined_count, 0);
+    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "2");
+    trio_kill(&trio, 3 - leader);
+    cr_expect_eq(trio_put(&trio, leader, "a", "3"), NK_OK, "it counts");
+    trio_close(&trio);
+}
+
+/* A leader that was restarted has in memory only what its tables lack. */
+Test(shardhost_replication, a_follower_that_needs_older_entries_gets_a_checkpoint)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "first", "1"), NK_OK);
+    trio_kill(&trio, 2);
+    char key[24];
+    for (size_t i = 0; i < 12; i++) {
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+    }
+    trio_kill(&trio, 0);
+    trio_start(&trio, 0);
+    trio_run(&trio, 1000);
+    trio_kill(&trio, 1);
+    trio_start(&trio, 1);
+    trio_start(&trio, 2);
+    trio_run(&trio, 1500);
+    size_t leader = trio_leader(&trio, 0);
+    cr_expect_eq(trio_put(&trio, leader, "last", "2"), NK_OK);
+    trio_run(&trio, 200);
+    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
+    cr_expect_str_eq(trio_get(&trio, 2, "last", "stale_ok"), "2");
+    trio_kill(&trio, 1 - leader);
+    cr_expect_eq(trio_put(&trio, leader, "last", "3"), NK_OK, "it counts");
+    trio_close(&trio);
+}
+
+/* Host 2 is down, and needs a checkpoint when it starts.  `out_key`: the last one that it lacks. */
+static void leave_behind(struct trio *trio, char out_key[24])
+{
+    trio_kill(trio, 2);
+    for (size_t i = 0; i < 12; i++) {
+        (void)snprintf(out_key, 24, "k%zu", i);
+        cr_assert_eq(trio_put(trio, 0, out_key, hosting_long_value()), NK_OK);
+    }
+    for (size_t at = 0; at < 2; at++) { /* their memory has nothing for a follower */
+        trio_kill(trio, at);
+        trio_start(trio, at);
+        trio_run(trio, 1500);
+    }
+}
+
+/* A leader ends a checkpoint when another follower needs a newer one.  That follower may be gone
+ * before the newer one is begun. */
+Test(shardhost_replication, a_checkpoint_that_has_ended_is_not_named_for_ever)
+{
+    struct trio trio;
+    trio_open(&trio);
+    char key[24];
+    leave_behind(&trio, key);
+    struct host *leader = trio.hosts[trio_leader(&trio, 0)].role;
+    struct replica *replica = leader->by_id[HOSTING_SHARD];
+    trio_start(&trio, 2);
+    for (size_t ms = 0; replica->checkpoint_named == NULL; ms++) {
+        cr_assert_lt(ms, 2000);
+        trio_run(&trio, 1);
+    }
+    snapshot_source_close_replica(replica);
+    trio_run(&trio, 3000);
+    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
+    trio_close(&trio);
+}
+
+static void damage(struct trio *trio, size_t at, const char *path)
+{
+    struct nk_buf bytes = {0};
+    sim_fs_read(trio->hosts[at].fake.fs, path, &bytes);
+    cr_assert_gt(bytes.size, 0);
+    for (size_t i = 0; i < bytes.size; i++) {
+        sim_fs_flip(trio->hosts[at].fake.fs, path, i, 1);
+    }
+    nk_buf_deinit(&bytes);
+}
+
+Test(shardhost_replication, tables_that_are_damaged_at_the_start_come_back_from_the_others)
+{
+    struct trio trio;
+    trio_open(&trio);
+    char key[24];
+    for (size_t i = 0; i < 12; i++) {
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+    }
+    trio_kill(&trio, 2);
+    damage(&trio, 2, "lsm/shard-3/manifest");
+    trio_start(&trio, 2);
+    const struct host *host = trio.hosts[2].role;
+    cr_expect_eq(host->quarantined_count, 1);
+    trio_run(&trio, 1500);
+    cr_expect_eq(host->quarantined_count, 0);
+    cr_expect_str_eq(trio_get(&trio, 2, "k0", "stale_ok"), hosting_long_value());
+    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
+    size_t leader = trio_leader(&trio, 0);
+    trio_kill(&trio, 1 - leader);
+    cr_expect_eq(trio_put(&trio, leader, "last", "1"), NK_OK, "it counts");
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, a_leader_whose_table_arrives_damaged_finds_the_damage_in_its_own)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_run(&trio, 1000); /* the first scrub is over */
+    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    const struct host *leader = trio.hosts[0].role;
+    const struct host *follower = trio.hosts[2].role;
+    lsm_request_flush(leader->by_id[HOSTING_SHARD]->db);
+    trio_run(&trio, 200);
+    damage(&trio, 0, "lsm/shard-3/0000000001.sst");
+    struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
+    replica_quarantine(follower->by_id[HOSTING_SHARD], NK_CORRUPT, "reading", &fault);
+    trio_run(&trio, 6000);
+    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
+    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, two_damaged_replicas_do_not_hand_the_leadership_back_and_forth)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    trio_run(&trio, 1000);
+    trio_kill(&trio, 2);
+    struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
+    struct replica *replica;
+    for (size_t at = 0; at < 2; at++) {
+        replica = ((struct host *)trio.hosts[at].role)->by_id[HOSTING_SHARD];
+        replica_quarantine(replica, NK_CORRUPT, "reading", &fault);
+    }
+    trio_run(&trio, 5000);
+    cr_expect_lt(replica->term, 20);
+    trio_start(&trio, 2);
+    trio_run(&trio, 8000);
+    cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
+/* As if all its records had been in the oldest segment, and that was gone. */
+Test(shardhost_replication, a_member_that_its_host_has_forgotten_is_replaced)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    trio_run(&trio, 1000);
+    raftlog_forget(((struct host *)trio.hosts[2].role)->log, HOSTING_SHARD);
+    trio_run(&trio, 10);
+    trio_kill(&trio, 2);
+    trio_start(&trio, 2);
+    cr_assert_null(((struct host *)trio.hosts[2].role)->by_id[HOSTING_SHARD]);
+    trio_run(&trio, 5000);
+    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
+static void remove_tables(const struct fake_env *fake)
+{
+    struct nk_buf names = {0};
+    sim_fs_list(fake->fs, "lsm/shard-3", &names);
+    nk_buf_append_u8(&names, '\0');
+    for (char *at = strtok((char *)names.data, "\n"); at != NULL; at = strtok(NULL, "\n")) {
+        char path[128];
+        (void)snprintf(path, sizeof path, "lsm/shard-3/%s", at);
+        cr_assert_eq(nk_fs_remove(&fake->env.fs, path), NK_OK);
+    }
+    nk_buf_deinit(&names);
+}
+
+/* A crash during the repair of damaged tables leaves an empty tree, at any start from then on. */
+Test(shardhost_replication, a_repair_that_was_interrupted_goes_on_after_the_next_start)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_kill(&trio, 2);
+    trio.hosts[2].fake.config.raft.segment_bytes = 64 * NK_KIB;
+    trio_start(&trio, 2);
+    trio_run(&trio, 500);
+    char key[24];
+    for (size_t i = 0; i < 100; i++) {
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+    }
+    trio_run(&trio, 100);
+    cr_assert(!sim_fs_exists(trio.hosts[2].fake.fs, "raft/0000000000000001.log"));
+    trio_kill(&trio, 2);
+    remove_tables(&trio.hosts[2].fake);
+    for (size_t start = 0; start < 2; start++) {
+        trio_start(&trio, 2);
+        const struct host *started = trio.hosts[2].role;
+        cr_expect_eq(started->quarantined_count, 1);
+        cr_assert_not_null(started->by_id[HOSTING_SHARD]->raft, "it still votes");
+        if (start == 0) {
+            trio_kill(&trio, 2);
+        }
+    }
+    const struct host *host = trio.hosts[2].role;
+    const struct replica *replica = host->by_id[HOSTING_SHARD];
+    trio.disk_hangs[2] = true;
+    for (size_t ms = 0; ms < 3000 && replica->db == NULL; ms++) {
+        (void)fake_env_run_jobs(&trio.hosts[2].fake);
+        trio_run(&trio, 1);
+    }
+    cr_assert_not_null(replica->db);
+    cr_assert_null(replica->kv);
+    trio_run(&trio, 1100); /* metrics are updated once a second, also between the two */
+    trio.disk_hangs[2] = false;
+    trio_run(&trio, 1500);
+    cr_expect_eq(host->quarantined_count, 0);
+    cr_expect_str_eq(trio_get(&trio, 2, "k0", "stale_ok"), hosting_long_value());
+    trio_kill(&trio, 1);
+    cr_expect_eq(trio_put(&trio, trio_leader(&trio, 1000), "last", "2"), NK_OK, "it counts");
+    trio_close(&trio);
+}
+
+static enum nk_err configure(struct trio *trio, enum raft_membership others)
+{
+    struct host *host = trio->hosts[0].role;
+    struct raft_configuration wanted = {.count = TRIO_HOSTS};
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        struct raft_member member = {at + 1, 100 + at, RAFT_NO_MEMBER,
+                                     at == 0 ? RAFT_VOTER : others};
+        wanted.members[at] = member;
+    }
+    return replica_configure(host->by_id[trio->hosts[0].shard], &wanted);
+}
+
+/* As formation does it when nodes join: learners, which get a checkpoint, and then voters. */
+Test(shardhost_replication, a_group_of_one_grows)
+{
+    struct trio trio;
+    trio_open(&trio);
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio.hosts[at].shard = 5;
+    }
+    const struct raft_configuration first = {.members = {{1, 100, RAFT_VOTER, RAFT_VOTER}},
+                                             .count = 1};
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(trio.hosts[0].role, 5, 1, &first, &replica), NK_OK);
+    replica_campaign(replica);
+    trio_run(&trio, 5);
+    char key[24];
+    for (size_t i = 0; i < 10; i++) {
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+    }
+    trio_run(&trio, 300); /* its tables have most of it, and its memory nothing */
+    cr_assert_eq(configure(&trio, RAFT_LEARNER), NK_OK);
+    trio_run(&trio, 500);
+    cr_expect_str_eq(trio_get(&trio, 1, key, "stale_ok"), hosting_long_value());
+    cr_expect_str_eq(trio_get(&trio, 2, "k0", "stale_ok"), hosting_long_value());
+    cr_assert_eq(configure(&trio, RAFT_VOTER), NK_OK);
+    trio_run(&trio, 200);
+    cr_expect_eq(trio_put(&trio, 0, "last", "1"), NK_OK);
+    trio_kill(&trio, 0);
+    size_t leader = trio_leader(&trio, 1000);
+    cr_expect_str_eq(trio_get(&trio, leader, "last", ""), "1");
+    cr_expect_eq(trio_put(&trio, leader, "last", "2"), NK_OK);
+    damage(&trio, 0, "lsm/shard-5/manifest"); /* its log begins when it was alone */
+    trio_start(&trio, 0);
+    trio_run(&trio, 1500);
+    const struct host *host = trio.hosts[0].role;
+    cr_expect_eq(host->quarantined_count, 0);
+    cr_expect_str_eq(trio_get(&trio, 0, "last", "stale_ok"), "2");
+    cr_expect_str_eq(trio_get(&trio, 0, "k0", "stale_ok"), hosting_long_value());
+    trio_close(&trio);
+}
+
+static void see_name(void *visitor, const char *name)
+{
+    *(bool *)visitor |= name[0] != '\0';
+}
+
+static bool has_tables(const struct hosting *hosting, const char *directory)
+{
+    bool any = false;
+    enum nk_err err = nk_fs_list(&hosting->fake.env.fs, directory, see_name, &any);
+    return err == NK_OK && any;
+}
+
+/* It is away while it is removed, and learns it from the leader that it finds. */
+Test(shardhost_replication, a_removed_replica_is_deleted_and_the_next_one_has_a_new_id)
+{
+    struct trio trio;
+    trio_open(&trio);
+    for (size_t i = 0; i < 10; i++) {
+        char key[24];
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
+    }
+    trio_run(&trio, 300);
+    cr_assert(has_tables(&trio.hosts[2], "lsm/shard-3"));
+    trio_kill(&trio, 2);
+    struct host *leader = trio.hosts[0].role;
+    struct replica *replica = leader->by_id[HOSTING_SHARD];
+    struct raft_configuration wanted = *raft_current_configuration(replica->raft);
+    raft_id removed = wanted.members[2].id;
+    wanted.count = 2;
+    cr_assert_eq(replica_configure(replica, &wanted), NK_OK);
+    trio_run(&trio, 300);
+    trio_start(&trio, 2);
+    const struct host *host = trio.hosts[2].role;
+    for (size_t ms = 0; ms < 1500 && host->by_id[HOSTING_SHARD] != NULL; ms++) {
+        trio_run(&trio, 1);
+    }
+    cr_assert_null(host->by_id[HOSTING_SHARD]);
+    cr_expect_not(has_tables(&trio.hosts[2], "lsm/shard-3"));
+    trio_run(&trio, 2000); /* the leader gives the group a third replica again */
+    cr_assert_not_null(host->by_id[HOSTING_SHARD]);
+    cr_expect_gt(host->by_id[HOSTING_SHARD]->replica_id, removed);
+    cr_expect_str_eq(trio_get(&trio, 2, "k9", "stale_ok"), hosting_long_value());
+    trio_close(&trio);
+}
+
+/* The next leader would make a checkpoint of its own, and the learner pull that from the start. */
+Test(shardhost_replication, a_group_with_a_learner_that_is_behind_keeps_its_leader)
+{
+    struct trio trio;
+    trio_open(&trio);
+    const struct raft_configuration first = {
+        .members = {{1, 100, RAFT_VOTER, RAFT_VOTER},
+                    {2, 101, RAFT_VOTER, RAFT_VOTER},
+                    {3, 102, RAFT_LEARNER, RAFT_LEARNER}},
+        .count = 3,
+    };
+    trio_kill(&trio, 2);
+    struct replica *growing;
+    cr_assert_eq(lifecycle_create_replica(trio.hosts[0].role, 5, 1, &first, &growing), NK_OK);
+    replica_campaign(growing);
+    trio_run(&trio, 100);
+    const struct host *host = trio.hosts[0].role;
+    cr_assert(growing->leads);
+    cr_assert(host->by_id[HOSTING_SHARD]->leads);
+    trio_run(&trio, 3000);
+    cr_expect_not(host->by_id[HOSTING_SHARD]->leads, "leaderships spread");
+    cr_expect(growing->leads);
+    trio_close(&trio);
+}
+
+static struct replica *begin_with_a_learner(struct trio *trio, uint32_t number, size_t learner)
+{
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio->hosts[at].shard = number;
+    }
+    struct host *host = trio->hosts[0].role;
+    const struct raft_configuration first = {
+        .members = {{1, 100, RAFT_VOTER, RAFT_VOTER},
+                    {2, 100 + learner, RAFT_LEARNER, RAFT_LEARNER}},
+        .count = 2,
+    };
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(host, number, 1, &first, &replica), NK_OK);
+    replica_campaign(replica);
+    cr_assert_eq(trio_put(trio, 0, "a", "1"), NK_OK);
+    return replica;
+}
+
+Test(shardhost_replication, a_replica_that_has_nothing_yet_answers_no_stale_get)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio.disk_hangs[1] = true;
+    (void)begin_with_a_learner(&trio, 5, 1);
+    trio_run(&trio, 50);
+    uint64_t get = hosting_send_get(&trio.hosts[1], "a", "stale_ok");
+    trio_run(&trio, 50);
+    cr_expect_eq(hosting_err(&trio.hosts[1], get), NK_NOT_LEADER);
+    trio.disk_hangs[1] = false;
+    trio_run(&trio, 200);
+    cr_expect_str_eq(trio_get(&trio, 1, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, a_lost_learner_keeps_no_other_replica_out)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_kill(&trio, 2);
+    struct replica *replica = begin_with_a_learner(&trio, 5, 2);
+    trio_tell(&trio.hosts[0], 2, "");
+    trio_run(&trio, 3000);
+    const struct raft_configuration *now = raft_current_configuration(replica->raft);
+    cr_expect_eq(now->count, 3);
+    cr_expect_str_eq(trio_get(&trio, 1, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
+static void keep_one_copy(struct nk_cluster_registry *registry)
+{
+    registry->settings.replication_factor = 1;
+}
+
+Test(shardhost_replication, a_copy_that_nobody_waits_for_goes_although_it_is_not_whole)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_change_registry(&trio, keep_one_copy);
+    trio.disk_hangs[2] = true;
+    const struct replica *replica = begin_with_a_learner(&trio, 5, 2);
+    trio_run(&trio, 5000);
+    cr_expect_eq(raft_current_configuration(replica->raft)->count, 2, "a new leader waits");
+    trio_run(&trio, 7000);
+    cr_expect_eq(raft_current_configuration(replica->raft)->count, 1);
+    trio.disk_hangs[2] = false;
+    trio_run(&trio, 100);
+    trio_close(&trio);
+}
+
+/* 0.2.0 made ids of stores: most are above those that follow from a term alone. */
+Test(shardhost_replication, a_store_gets_a_replica_again_after_one_of_an_earlier_release)
+{
+    struct trio trio;
+    trio_open(&trio);
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio.hosts[at].shard = 5;
+    }
+    const raft_id earlier = 65536 + (UINT64_MAX >> 24);
+    const struct raft_configuration first = {
+        .members = {{1, 100, RAFT_VOTER, RAFT_VOTER},
+                    {2, 101, RAFT_VOTER, RAFT_VOTER},
+                    {earlier, 102, RAFT_VOTER, RAFT_VOTER}},
+        .count = 3,
+    };
+    struct host *host = trio.hosts[0].role;
+    struct replica *replica;
+    cr_assert_eq(lifecycle_create_replica(host, 5, 1, &first, &replica), NK_OK);
+    replica_campaign(replica);
+    cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    trio_run(&trio, 100);
+    struct raft_configuration wanted = *raft_current_configuration(replica->raft);
+    wanted.count = 2;
+    cr_assert_eq(replica_configure(replica, &wanted), NK_OK);
+    trio_run(&trio, 300);
+    replica_repair_wake_now(&host->replica_repair); /* as after news of gossip */
+    trio_run(&trio, 3000);
+    const struct host *other = trio.hosts[2].role;
+    cr_assert_not_null(other->by_id[5]);
+    cr_expect_gt(other->by_id[5]->replica_id, earlier);
+    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
+/* As if other groups of the host had so many entries. */
+static void burden(struct trio *trio, size_t at, int64_t bytes)
+{
+    struct host *host = trio->hosts[at].role;
+    host->entry_bytes = (size_t)((int64_t)host->entry_bytes + bytes);
+}
+
+static raft_index last_of(struct trio *trio, size_t at)
+{
+    const struct host *host = trio->hosts[at].role;
+    struct raft_status status;
+    raft_get_status(host->by_id[HOSTING_SHARD]->raft, 0, &status);
+    return status.last;
+}
+
+Test(shardhost_replication, a_follower_takes_entries_up_to_a_bound_of_its_host)
+{
+    struct trio trio;
+    trio_open(&trio);
+    cr_expect_eq(trio_put(&trio, 0, "a", "0"), NK_OK);
+    trio.disk_hangs[2] = true;
+    burden(&trio, 2, NK_SHARDHOST_BYTES_MAX / 2);
+    raft_index before = last_of(&trio, 2);
+    for (size_t i = 0; i < 50; i++) {
+        cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
+    }
+    cr_expect_lt(last_of(&trio, 2), before + 10);
+    trio.disk_hangs[2] = false;
+    burden(&trio, 2, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
+    trio_run(&trio, 500);
+    cr_expect_eq(last_of(&trio, 2), last_of(&trio, 0));
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, that_bound_is_none_for_what_a_leader_proposes)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio.disk_hangs[0] = true;
+    uint64_t first = hosting_send_put(&trio.hosts[0], "a", "1");
+    burden(&trio, 0, NK_SHARDHOST_BYTES_MAX / 2);
+    trio_run(&trio, 10); /* the followers have answered */
+    uint64_t second = hosting_send_put(&trio.hosts[0], "a", "2");
+    trio_run(&trio, 10);
+    trio.disk_hangs[0] = false;
+    trio_run(&trio, 50);
+    cr_expect_eq(hosting_err(&trio.hosts[0], first), NK_OK);
+    cr_expect_eq(hosting_err(&trio.hosts[0], second), NK_OK);
+    burden(&trio, 0, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, what_a_dead_node_lacks_is_not_looked_at_in_each_turn)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio_kill(&trio, 2);
+    trio_run(&trio, 1000);
+    cr_expect_eq(trio_put(&trio, trio_leader(&trio, 700), "a", "1"), NK_OK);
+    trio_run(&trio, 10);
+    for (size_t at = 0; at < 2; at++) {
+        const struct host *host = trio.hosts[at].role;
+        cr_expect(nk_list_empty(&host->sending));
+    }
+    trio_start(&trio, 2);
+    trio_run(&trio, 300);
+    cr_expect_str_eq(trio_get(&trio, 2, "a", "stale_ok"), "1");
+    trio_close(&trio);
+}
+
+/* Gossip reports no leaders here, so the hosts must rely on each other's heartbeats. */
+Test(shardhost_replication, leaders_are_balanced_again_after_a_partition)
+{
+    struct trio trio;
+    trio_open(&trio);
+    struct host *first = trio.hosts[0].role;
+    struct raft_configuration members =
+        *raft_current_configuration(first->by_id[HOSTING_SHARD]->raft);
+    for (uint32_t id = 4; id < 15; id++) {
+        struct replica *replica;
+        cr_assert_eq(lifecycle_create_replica(first, id, 1, &members, &replica), NK_OK);
+        replica_campaign(replica);
+    }
+    trio_run(&trio, 3000);
+    trio.cut[1][2] = trio.cut[2][1] = true;
+    trio_run(&trio, 8000);
+    cr_assert_eq(first->leader_count, 12, "only the first host reaches both others");
+    trio.cut[1][2] = trio.cut[2][1] = false;
+    trio_run(&trio, 36000);
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        const struct host *host = trio.hosts[at].role;
+        cr_expect_eq(host->leader_count, 4, "host %zu leads %zu", at, host->leader_count);
+    }
+    trio_close(&trio);
+}
+
+/* The first link cannot be opened, and the second one loses what it carries for a while. */
+Test(shardhost_replication, a_pull_survives_links_that_fail)
+{
+    struct trio trio;
+    trio_open(&trio);
+    char key[24];
+    leave_behind(&trio, key);
+    trio_start(&trio, 2);
+    trio_run(&trio, 5);
+    struct hosting *behind = &trio.hosts[2];
+    fake_env_fail_from(&behind->fake, FAKE_ENV_NET_OPEN, 1, NK_BUSY);
+    trio_run(&trio, 1000);
+    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), "");
+    fake_env_mend(&behind->fake, FAKE_ENV_NET_OPEN);
+    trio_cut_off(&trio, 2, true);
+    trio_run(&trio, 4000);
+    trio_cut_off(&trio, 2, false);
+    trio_run(&trio, 6000);
+    cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, the_loop_does_not_write_the_addresses_of_peers)
+{
+    struct trio trio;
+    trio_open(&trio);
+    const struct fake_env *fake = &trio.hosts[0].fake;
+    const struct nk_meta *meta = &fake->env.meta;
+    trio.gossip_is_down = true;
+    trio_cut_off(&trio, 0, true); /* Frames from peers would cause writes of their history. */
+    trio_kill(&trio, 0);
+    cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("stores")), NK_OK);
+    trio_start(&trio, 0);
+    trio_run(&trio, 5);
+    uint64_t all = fake->calls[FAKE_ENV_META_PUT];
+    uint64_t by_loop = fake->loop_calls[FAKE_ENV_META_PUT];
+    trio_tell(&trio.hosts[0], 2, "");
+    trio_run(&trio, 5);
+    cr_expect_eq(fake->calls[FAKE_ENV_META_PUT], all + 1);
+    cr_expect_eq(fake->loop_calls[FAKE_ENV_META_PUT], by_loop);
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, a_restart_does_not_need_gossip)
+{
+    struct trio trio;
+    trio_open(&trio);
+    trio.gossip_is_down = true;
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio_kill(&trio, at);
+    }
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio_start(&trio, at);
+    }
+    size_t leader = trio_leader(&trio, 1500);
+    cr_expect_eq(trio_put(&trio, leader, "a", "1"), NK_OK);
+    trio_close(&trio);
+}
+
+static size_t frames_in_a_second(struct trio *trio)
+{
+    trio_run(trio, 500);
+    size_t before = trio->frame_count;
+    trio_run(trio, 1000);
+    return trio->frame_count - before;
+}
+
+/* Heartbeats are between hosts, not in groups. */
+Test(shardhost_replication, idle_groups_send_nothing)
+{
+    struct trio trio;
+    trio_open(&trio);
+    size_t with_one = frames_in_a_second(&trio);
+    cr_expect_leq(with_one, 3 * 2 * 2 * 11, "ten heartbeats and replies for each pair");
+    struct raft_configuration first = {.count = TRIO_HOSTS};
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        first.members[at] = (struct raft_member){at + 1, 100 + at, RAFT_VOTER, RAFT_VOTER};
+    }
+    for (uint32_t id = 4; id < 16; id++) {
+        struct replica *replica;
+        cr_assert_eq(
+            lifecycle_create_replica(trio.hosts[id % 3].role, id, id % 3 + 1, &first, &replica),
+            NK_OK);
+        replica_campaign(replica);
+    }
+    cr_expect_leq(frames_in_a_second(&trio), with_one + 2);
+    const struct host *host = trio.hosts[0].role;
+    cr_expect_eq(host->by_id[15]->term, 1, "%llu: nothing was elected anew",
+                 (unsigned long long)host->by_id[15]->term);
+    trio_close(&trio);
+}
+
+/* ---- Faults at random ---- */
+
+#define KEYS 60
+
+struct written {
+    uint64_t put;
+    size_t at; /* host */
+    uint64_t incarnation;
+    bool acknowledged;
+};
+
+static void disturb(struct trio *trio, struct nk_prng *prng)
+{
+    size_t at = nk_prng_below(prng, TRIO_HOSTS);
+    size_t other = nk_prng_below(prng, TRIO_HOSTS);
+    switch (nk_prng_below(prng, 12)) {
+    case 0:
+        if (trio->runs[at]) {
+            trio_kill(trio, at);
+        }
+        break;
+    case 1:
+    case 2:
+        trio->cut[at][other] = true;
+        break;
+    case 3:
+        trio_cut_off(trio, at, true);
+        break;
+    case 4:
+        trio->disk_hangs[at] = true;
+        break;
+    case 5:
+    case 6:
+        trio->disk_hangs[at] = false;
+        break;
+    case 7:
+    case 8:
+        trio_cut_off(trio, at, false);
+        break;
+    default:
+        if (!trio->runs[at]) {
+            trio_start(trio, at);
+        }
+    }
+}
+
+static void take_answers(struct trio *trio, struct written *written, size_t count)
+{
+    for (size_t i = 0; i < count; i++) {
+        struct hosting *hosting = &trio->hosts[written[i].at];
+        if (!written[i].acknowledged && trio->runs[written[i].at] &&
+            hosting->incarnation == written[i].incarnation) {
+            const Norikv__Internal__V1__ShardReply *reply = hosting_reply(hosting, written[i].put);
+            written[i].acknowledged = reply != NULL && reply->err == NK_OK;
+        }
+    }
+}
+
+/* Mostly one that thinks that it leads. */
+static size_t choose_host(const struct trio *trio, struct nk_prng *prng)
+{
+    size_t chosen = nk_prng_below(prng, TRIO_HOSTS);
+    for (size_t i = 0; i < TRIO_HOSTS; i++) {
+        size_t at = (chosen + i) % TRIO_HOSTS;
+        const struct host *host = trio->hosts[at].role;
+        if (trio->runs[at] && host->by_id[HOSTING_SHARD] != NULL &&
+            host->by_id[HOSTING_SHARD]->leads) {
+            return at;
+        }
+    }
+    return chosen;
+}
+
+static void run_seed(uint64_t seed)
+{
+    struct trio trio;
+    trio_open(&trio);
+    struct nk_prng prng;
+    nk_prng_init(&prng, seed);
+    struct written written[KEYS] = {0};
+    char key[24];
+    for (size_t i = 0; i < KEYS; i++) {
+        if (nk_prng_below(&prng, 3) == 0) {
+            disturb(&trio, &prng);
+        }
+        written[i].at = choose_host(&trio, &prng);
+        struct hosting *hosting = &trio.hosts[written[i].at];
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        if (trio.runs[written[i].at]) {
+            written[i].incarnation = hosting->incarnation;
+            written[i].put =
+                hosting_send_put(hosting, key, i % 8 == 0 ? hosting_long_value() : key);
+        }
+        trio_run(&trio, nk_prng_below(&prng, 100));
+        take_answers(&trio, written, KEYS);
+    }
+    for (size_t at = 0; at < TRIO_HOSTS; at++) {
+        trio_cut_off(&trio, at, false);
+        trio.disk_hangs[at] = false;
+        if (!trio.runs[at]) {
+            trio_start(&trio, at);
+        }
+    }
+    trio_run(&trio, 3000);
+    take_answers(&trio, written, KEYS);
+    size_t leader = trio_leader(&trio, 0);
+    cr_assert_eq(trio_put(&trio, leader, "last", "1"), NK_OK, "seed %llu",
+                 (unsigned long long)seed);
+    trio_run(&trio, 200);
+    for (size_t i = 0; i < KEYS; i++) {
+        (void)snprintf(key, sizeof key, "k%zu", i);
+        const char *value = trio_get(&trio, leader, key, "");
+        cr_assert(!written[i].acknowledged || value[0] != '\0', "seed %llu: %s is lost",
+                  (unsigned long long)seed, key);
+        for (size_t at = 0; at < TRIO_HOSTS; at++) {
+            cr_assert_str_eq(trio_get(&trio, at, key, "stale_ok"), value, "seed %llu: %s at %zu",
+                             (unsigned long long)seed, key, at);
+        }
+    }
+    trio_close(&trio);
+}
+
+Test(shardhost_replication, acknowledged_puts_survive_any_faults)
+{
+    const char *first = getenv("NK_FIRST_SEED");
+    uint64_t seed = first != NULL ? strtoull(first, NULL, 10) : 1;
+    const char *count = getenv("NK_SEEDS");
+    for (size_t i = 0; i < (count != NULL ? strtoull(count, NULL, 10) : 20); i++) {
+        run_seed(seed + i);
+    }
+}

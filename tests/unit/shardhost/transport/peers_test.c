@@ -1,0 +1,836 @@
+/* Three hosts on a network that the test cuts, with a clock that it moves. */
+
+#include <criterion/criterion.h>
+
+#include "common/base/alloc.h"
+#include "common/base/limits.h"
+#include "common/base/list.h"
+#include "common/base/send_window.h"
+#include "common/service/bus.h"
+#include "proto/frame.h"
+#include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "services/shardhost/transport/peers.h"
+#include "tests/sim/env/env.h"
+#include "tests/unit/fake_env/fake_env.h"
+
+TestSuite(shardhost_peers, .timeout = 20);
+
+#define HOSTS             3
+
+/* Each host opens a link for the stream and an express link to each of the others. */
+#define LINKS             (2 * (HOSTS - 1))
+
+#define JUMBO_FRAME_BYTES 9216
+
+struct mesh;
+
+struct host_of {
+    struct mesh *mesh;
+    size_t at;
+    struct nk_env env;
+    struct fake_env fake;
+    struct nk_service_context context;
+    struct sim_net net;
+    struct peers *peers;
+    struct history history;
+    struct lineage *lineage;
+    size_t seen[PEERS_HEARTBEAT_LEAVES + 1]; /* events by type */
+    struct nk_text log;                      /* the messages that came, by term */
+    char log_memory[256];
+    size_t links_opened;
+    size_t frames_this_ms;
+};
+
+struct frame {
+    struct nk_list link;
+    struct host_of *to;
+    nk_peer inbound; /* the link as the receiver knows it */
+    uint64_t due_us;
+    struct nk_buf bytes;
+};
+
+struct mesh {
+    struct nk_config config;
+    uint64_t now_us;
+    uint64_t way_ms; /* of a frame; only grows */
+    struct host_of hosts[HOSTS];
+    struct nk_list frames;
+    bool cut[HOSTS][HOSTS];
+    bool drops_large_frames[HOSTS][HOSTS];
+
+    /* The bandwidth of each link, or 0 if it is unlimited, and the time for which a new link
+     * rejects frames. */
+    uint64_t bytes_per_ms;
+    uint64_t setup_ms;
+
+    /* How many frames the transport accepts from a host per millisecond, or 0 for any number. */
+    size_t frames_per_ms;
+};
+
+static uint64_t store_of(size_t at)
+{
+    return 100 + at;
+}
+
+static const char *address_of(size_t at)
+{
+    static const char *const addresses[HOSTS] = {"sim://0", "sim://1", "sim://2"};
+    return addresses[at];
+}
+
+/* ---- The network ---- */
+
+static enum nk_err net_open(void *ctx, const char *address)
+{
+    struct host_of *host = ctx;
+    (void)address;
+    host->links_opened++;
+    return NK_OK;
+}
+
+static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes bytes)
+{
+    struct host_of *host = ctx;
+    struct mesh *mesh = host->mesh;
+    bool own_link = to->address[0] != '\0';
+    size_t at = own_link ? (size_t)(to->address[6] - '0') : ((const struct host_of *)to->from)->at;
+    if (own_link && mesh->now_us < to->opened_us + mesh->setup_ms * NK_US_PER_MS) {
+        return NK_UNAVAILABLE;
+    }
+    if (mesh->frames_per_ms > 0 && host->frames_this_ms++ >= mesh->frames_per_ms) {
+        return NK_BUSY;
+    }
+    bool too_large = mesh->drops_large_frames[host->at][at] && bytes.size > JUMBO_FRAME_BYTES;
+    if (!mesh->cut[host->at][at] && !too_large) {
+        struct frame *frame = nk_alloc_zero(1, sizeof *frame);
+        frame->to = &mesh->hosts[at];
+        frame->inbound =
+            own_link ? sim_net_inbound(&frame->to->net, host, 1, to->number) : to->from_number;
+        to->arrival_us = nk_max_u64(to->arrival_us, mesh->now_us + mesh->way_ms * NK_US_PER_MS);
+        to->arrival_us +=
+            mesh->bytes_per_ms > 0 ? bytes.size * NK_US_PER_MS / mesh->bytes_per_ms : 0;
+        frame->due_us = to->arrival_us;
+        nk_buf_append(&frame->bytes, bytes);
+        nk_list_init(&frame->link);
+        nk_list_append(&mesh->frames, &frame->link);
+    }
+    return NK_OK;
+}
+
+static const struct sim_net_ops net_ops = {net_open, net_send, NULL};
+
+static uint64_t mono_us(void *ctx)
+{
+    return ((const struct mesh *)ctx)->now_us;
+}
+
+static const struct nk_clock_ops clock_ops = {mono_us, mono_us};
+
+/* ---- Hosts ---- */
+
+static void start(struct mesh *mesh, size_t at, uint64_t incarnation)
+{
+    struct host_of *host = &mesh->hosts[at];
+    peers_close(&host->peers);
+    struct identity identity = {.store = store_of(at), .incarnation = incarnation};
+    peers_open(&host->context, &identity, 0, &host->peers);
+    lineage_close(&host->lineage);
+    history_start_run(&host->history, incarnation, 1000 * incarnation + at, 0);
+    lineage_open(&host->history, nk_bytes_of(NULL, 0), mesh->config.raft.lease_ms, &host->lineage);
+    peers_set_lineage(host->peers, host->lineage);
+    for (size_t other = 0; other < HOSTS; other++) {
+        if (other != at) {
+            peers_connect(host->peers, store_of(other), address_of(other));
+        }
+    }
+}
+
+/* The bus only counts rejections here. Frames bypass it, as if they came from 0.5.0. */
+static void open_bus(struct host_of *host)
+{
+    char memory[128];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    fake_env_open(&host->fake);
+    cr_assert_eq(nk_bus_open(&host->fake.context, "shardhost", &host->context.bus, &reason), NK_OK);
+}
+
+static void mesh_open(struct mesh *mesh)
+{
+    *mesh = (struct mesh){.now_us = 5 * NK_US_PER_SEC};
+    nk_config_defaults(&mesh->config);
+    nk_list_init(&mesh->frames);
+    for (size_t at = 0; at < HOSTS; at++) {
+        struct host_of *host = &mesh->hosts[at];
+        host->mesh = mesh;
+        host->at = at;
+        sim_net_init(&host->net, &net_ops, host);
+        host->net.clock_us = &mesh->now_us;
+        host->env.clock = (struct nk_clock){&clock_ops, mesh};
+        host->env.net = sim_net_handle(&host->net);
+        host->context.env = &host->env;
+        host->context.config = &mesh->config;
+        open_bus(host);
+        nk_text_init(&host->log, host->log_memory, sizeof host->log_memory);
+        start(mesh, at, 1);
+    }
+}
+
+static void free_frame(struct frame *frame)
+{
+    nk_list_remove(&frame->link);
+    nk_buf_deinit(&frame->bytes);
+    nk_free(frame);
+}
+
+static void mesh_close(struct mesh *mesh)
+{
+    while (!nk_list_empty(&mesh->frames)) {
+        free_frame(NK_CONTAINER_OF(mesh->frames.next, struct frame, link));
+    }
+    for (size_t at = 0; at < HOSTS; at++) {
+        peers_close(&mesh->hosts[at].peers);
+        lineage_close(&mesh->hosts[at].lineage);
+        nk_bus_close(&mesh->hosts[at].context.bus);
+        fake_env_close(&mesh->hosts[at].fake);
+        sim_net_deinit(&mesh->hosts[at].net);
+    }
+}
+
+static void take_events(struct host_of *host)
+{
+    struct peers_event event;
+    while (peers_next(host->peers, &event)) {
+        host->seen[event.type]++;
+        if (event.type == PEERS_MESSAGE) {
+            nk_text_add_u64(&host->log, event.message->term);
+            nk_text_add(&host->log, " ");
+        }
+    }
+}
+
+static void deliver(struct mesh *mesh)
+{
+    for (struct nk_list *at = mesh->frames.next; at != &mesh->frames;) {
+        struct frame *frame = NK_CONTAINER_OF(at, struct frame, link);
+        at = at->next;
+        if (frame->due_us > mesh->now_us) {
+            continue;
+        }
+        enum nk_frame_type type;
+        struct nk_bytes content;
+        cr_assert_eq(nk_frame_parse(nk_buf_bytes(&frame->bytes), &type, &content), NK_OK);
+        cr_assert_eq(type, NK_FRAME_PEER);
+        cr_assert(peers_receive(frame->to->peers, frame->inbound, content));
+        take_events(frame->to);
+        free_frame(frame);
+    }
+}
+
+/* Turns of all hosts, a millisecond apart. */
+static void run(struct mesh *mesh, uint64_t span_ms)
+{
+    for (uint64_t ms = 0; ms < span_ms; ms++) {
+        mesh->now_us += NK_US_PER_MS;
+        deliver(mesh);
+        for (size_t at = 0; at < HOSTS; at++) {
+            struct host_of *host = &mesh->hosts[at];
+            host->frames_this_ms = 0;
+            peers_tick(host->peers);
+            take_events(host);
+            peers_flush(host->peers);
+        }
+    }
+}
+
+static void send_term(struct mesh *mesh, size_t from, size_t to, raft_term term)
+{
+    struct raft_message message = {
+        .type = RAFT_MESSAGE_RESIGN, .term = term, .to_store = store_of(to)};
+    peers_send(mesh->hosts[from].peers, 3, &message, (struct peers_time){0});
+}
+
+static void send_value(struct mesh *mesh, size_t from, size_t to, raft_term term, size_t size)
+{
+    uint8_t *value = nk_alloc_zero(1, size);
+    struct raft_entry entry = {1, 1, RAFT_ENTRY_COMMAND, nk_bytes_of(value, size)};
+    struct raft_message append = {.type = RAFT_MESSAGE_APPEND,
+                                  .term = term,
+                                  .to_store = store_of(to),
+                                  .entries = &entry,
+                                  .entry_count = 1};
+    peers_send(mesh->hosts[from].peers, 0, &append, (struct peers_time){0});
+    nk_free(value);
+}
+
+/* Expects that no link was replaced, no support has ended and no peer counts as slow. */
+static void expect_undisturbed(const struct mesh *mesh)
+{
+    for (size_t at = 0; at < HOSTS; at++) {
+        const struct host_of *host = &mesh->hosts[at];
+        cr_expect_eq(host->links_opened, LINKS);
+        cr_expect_eq(host->seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
+        cr_expect_eq(host->seen[PEERS_SUPPORT_RECEIVED_ENDED], 0);
+        cr_expect_eq(peers_slow_count(host->peers), 0);
+    }
+}
+
+/* ---- Tests ---- */
+
+Test(shardhost_peers, hosts_that_meet_support_each_other)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 250);
+    for (size_t at = 0; at < HOSTS; at++) {
+        for (size_t other = 0; other < HOSTS; other++) {
+            struct liveness *liveness = peers_liveness(mesh.hosts[at].peers);
+            cr_expect(at == other ||
+                      liveness_received_support(liveness, store_of(other)).epoch != 0);
+        }
+        cr_expect_gt(mesh.hosts[at].seen[PEERS_HEARTBEAT_ANSWERED], 2);
+        cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
+    }
+    mesh_close(&mesh);
+}
+
+static void expect_same_configuration(const struct raft_configuration *got,
+                                      const struct raft_configuration *want)
+{
+    cr_assert_eq(got->count, want->count);
+    for (size_t i = 0; i < want->count; i++) {
+        cr_expect_eq(got->members[i].id, want->members[i].id);
+        cr_expect_eq(got->members[i].store, want->members[i].store);
+        cr_expect_eq(got->members[i].after, want->members[i].after);
+    }
+}
+
+Test(shardhost_peers, a_message_arrives_as_it_was_sent)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 50);
+    struct raft_configuration members = {
+        .members = {{7, 100, RAFT_VOTER, RAFT_VOTER}, {8, 101, RAFT_LEARNER, RAFT_VOTER}},
+        .count = 2};
+    struct raft_checkpoint checkpoint = {5, 90, 3, members, 2048, true};
+    struct raft_entry entries[] = {
+        {41, 3, RAFT_ENTRY_NOOP, {0}},
+        {42, 4, RAFT_ENTRY_COMMAND, nk_bytes_of_string("a command")},
+    };
+    struct raft_message sent = {
+        .type = RAFT_MESSAGE_APPEND,
+        .from = 7,
+        .to = 8,
+        .to_store = 101,
+        .term = 4,
+        .index = 40,
+        .index_term = 2,
+        .commit = 39,
+        .snapshot = &checkpoint,
+        .entries = entries,
+        .entry_count = 2,
+    };
+    peers_send(mesh.hosts[0].peers, 9, &sent, (struct peers_time){5, 2, true});
+    struct raft_message first = {.type = RAFT_MESSAGE_VOTE,
+                                 .to_store = 101,
+                                 .leader_resigned = true,
+                                 .first_configuration = &members};
+    peers_send(mesh.hosts[0].peers, 10, &first, (struct peers_time){5, 2, true});
+    struct raft_message reply = {.type = RAFT_MESSAGE_APPEND_REPLY,
+                                 .to_store = 101,
+                                 .rejected_index = 1,
+                                 .durable = 2,
+                                 .epoch = 3,
+                                 .no_room = true,
+                                 .not_found = true,
+                                 .send_append = true,
+                                 .snapshot_min_index = 4};
+    peers_send(mesh.hosts[0].peers, 11, &reply, (struct peers_time){5, 2, true});
+    peers_flush(mesh.hosts[0].peers);
+    struct frame *frame = NK_CONTAINER_OF(mesh.frames.prev, struct frame, link);
+    cr_assert_eq(frame->to, &mesh.hosts[1], "all in one frame");
+    cr_assert(peers_receive(mesh.hosts[1].peers, 1,
+                            nk_bytes_of(frame->bytes.data + NK_FRAME_HEADER_BYTES,
+                                        frame->bytes.size - NK_FRAME_HEADER_BYTES)));
+    struct peers_event event;
+    cr_assert(peers_next(mesh.hosts[1].peers, &event));
+    const struct raft_message *got = event.message;
+    cr_expect(event.time.log_ms == 5 && event.time.term == 2 && event.time.known);
+    cr_expect_eq(event.type, PEERS_MESSAGE);
+    cr_expect_eq(event.store, 100);
+    cr_expect_eq(event.shard, 9);
+    cr_expect_eq(got->type, RAFT_MESSAGE_APPEND);
+    cr_expect_eq(got->from, 7);
+    cr_expect_eq(got->to, 8);
+    cr_expect_eq(got->from_store, 100);
+    cr_expect_eq(got->term, 4);
+    cr_expect_eq(got->index, 40);
+    cr_expect_eq(got->index_term, 2);
+    cr_expect_eq(got->commit, 39);
+    cr_expect_null(got->first_configuration);
+    cr_assert_not_null(got->snapshot);
+    cr_expect_eq(got->snapshot->id, 5);
+    cr_expect_eq(got->snapshot->index, 90);
+    cr_expect_eq(got->snapshot->size_bytes, 2048);
+    cr_expect(got->snapshot->never_written);
+    cr_expect_eq(got->snapshot->term, 3);
+    expect_same_configuration(&got->snapshot->configuration, &members);
+    cr_assert_eq(got->entry_count, 2);
+    for (size_t i = 0; i < 2; i++) {
+        cr_expect_eq(got->entries[i].index, entries[i].index);
+        cr_expect_eq(got->entries[i].term, entries[i].term);
+        cr_expect_eq(got->entries[i].kind, entries[i].kind);
+        cr_expect(nk_bytes_equal(got->entries[i].payload, entries[i].payload));
+    }
+    cr_assert(peers_next(mesh.hosts[1].peers, &event));
+    cr_expect_eq(event.shard, 10);
+    cr_expect(event.message->leader_resigned);
+    cr_assert_not_null(event.message->first_configuration);
+    expect_same_configuration(event.message->first_configuration, &members);
+    cr_assert(peers_next(mesh.hosts[1].peers, &event));
+    cr_expect_eq(event.shard, 11);
+    cr_expect_eq(event.message->rejected_index, 1);
+    cr_expect_eq(event.message->durable, 2);
+    cr_expect_eq(event.message->epoch, 3);
+    cr_expect(event.message->no_room && event.message->not_found && event.message->send_append);
+    cr_expect_eq(event.message->snapshot_min_index, 4);
+    cr_expect_not(peers_next(mesh.hosts[1].peers, &event));
+    free_frame(frame);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_lost_frame_begins_a_stream_on_both_sides)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 50);
+    size_t before[2] = {mesh.hosts[0].seen[PEERS_STREAM_BEGAN],
+                        mesh.hosts[1].seen[PEERS_STREAM_BEGAN]};
+    send_term(&mesh, 0, 1, 1);
+    run(&mesh, 2);
+    mesh.cut[0][1] = true;
+    send_term(&mesh, 0, 1, 2);
+    run(&mesh, 1);
+    mesh.cut[0][1] = false;
+    send_term(&mesh, 0, 1, 3);
+    run(&mesh, 5);
+    cr_expect_eq(mesh.hosts[0].seen[PEERS_STREAM_BEGAN], before[0] + 1);
+    cr_expect_eq(mesh.hosts[1].seen[PEERS_STREAM_BEGAN], before[1] + 1);
+    send_term(&mesh, 0, 1, 4);
+    run(&mesh, 2);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 4 ", "what follows a gap does not count");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, followers_are_told_before_a_heartbeat_leaves)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 50);
+    mesh.now_us += 100 * NK_US_PER_MS;
+    struct peers *peers = mesh.hosts[0].peers;
+    peers_tick(peers);
+    struct peers_event event;
+    while (peers_next(peers, &event)) {
+        cr_assert_eq(event.type, PEERS_HEARTBEAT_LEAVES);
+        send_term(&mesh, 0, (size_t)(event.store - 100), 1);
+    }
+    peers_flush(peers);
+    const struct frame *frame = NK_CONTAINER_OF(mesh.frames.next, struct frame, link);
+    struct nk_arena arena;
+    nk_arena_init(&arena, 4096, 0);
+    const Norikv__Internal__V1__PeerFrame *sent =
+        (const Norikv__Internal__V1__PeerFrame *)nk_unpack(
+            &norikv__internal__v1__peer_frame__descriptor,
+            nk_bytes_of(frame->bytes.data + NK_FRAME_HEADER_BYTES,
+                        frame->bytes.size - NK_FRAME_HEADER_BYTES),
+            &arena);
+    cr_assert_eq(sent->n_messages, 2);
+    cr_expect_eq(sent->messages[0]->body_case, NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_GROUP);
+    cr_expect_eq(sent->messages[1]->body_case, NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT);
+    nk_arena_deinit(&arena);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, what_is_under_way_is_bounded_until_the_peer_confirms_it)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    struct peers *peers = mesh.hosts[0].peers;
+    cr_expect_eq(peers_room(peers, 77), 0, "no peer");
+    run(&mesh, 500); /* The first probes have been confirmed by then. */
+    size_t whole = peers_room(peers, 101);
+    cr_expect_leq(whole, 2 * NK_SEND_WINDOW_BYTES_MIN);
+    send_value(&mesh, 0, 1, 1, 20 * NK_KIB);
+    cr_expect_lt(peers_room(peers, 101), whole - 20 * NK_KIB, "it has not left yet");
+    uint64_t sent_bytes = peers_sent_bytes(peers);
+    send_value(&mesh, 0, 1, 2, NK_MIB);
+    peers_flush(peers);
+    cr_expect_lt(peers_sent_bytes(peers) - sent_bytes, whole + 20 * NK_KIB);
+    cr_expect_eq(peers_room(peers, 101), 0);
+    cr_expect_gt(peers_room(peers, 102), whole - 4 * NK_KIB, "each peer has its own bound");
+    deliver(&mesh);
+    cr_expect_eq(peers_room(peers, 101), 0);
+    run(&mesh, 20);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 2 ");
+    cr_expect_gt(peers_room(peers, 101), NK_MIB / 2, "the window has grown");
+    mesh.cut[1][0] = true;
+    run(&mesh, mesh.config.raft.lease_ms + 1);
+    cr_expect_eq(peers_room(peers, 101), 0, "it is not heard");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, heartbeats_bypass_large_values_on_a_link_that_has_become_slow)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    send_value(&mesh, 0, 1, 1, NK_MIB);
+    send_value(&mesh, 1, 0, 1, NK_MIB);
+    run(&mesh, 100);
+    mesh.bytes_per_ms = 500;
+    for (size_t at = 0; at < 2; at++) {
+        send_value(&mesh, at, 1 - at, 2, NK_MIB);
+        send_value(&mesh, at, 1 - at, 3, NK_MIB);
+        send_term(&mesh, at, 1 - at, 4);
+    }
+    struct liveness *liveness = peers_liveness(mesh.hosts[0].peers);
+    for (size_t i = 0; i < 500; i++) {
+        run(&mesh, 10);
+        cr_assert_gt(liveness_received_support(liveness, store_of(1)).until_ms * NK_US_PER_MS,
+                     mesh.now_us, "the lease holds");
+    }
+    cr_expect_str_eq(mesh.hosts[0].log_memory, "1 2 3 4 ");
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 2 3 4 ");
+    cr_expect_lt(peers_room(mesh.hosts[0].peers, 101), 100 * NK_KIB, "the window has shrunk");
+    expect_undisturbed(&mesh);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, fragments_wait_for_a_full_transport)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    mesh.frames_per_ms = 1;
+    send_value(&mesh, 0, 1, 1, NK_MIB);
+    run(&mesh, 500);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "1 ");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_lost_fragment_discards_the_rest_of_its_message)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    send_value(&mesh, 0, 1, 1, NK_MIB);
+    run(&mesh, 2);
+    mesh.cut[0][1] = true;
+    run(&mesh, 3);
+    mesh.cut[0][1] = false;
+    run(&mesh, 200);
+    send_value(&mesh, 0, 1, 2, NK_MIB);
+    run(&mesh, 200);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "2 ");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, the_queue_for_a_silent_peer_is_bounded_and_its_loss_is_detected)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    size_t streams = mesh.hosts[1].seen[PEERS_STREAM_BEGAN];
+    for (raft_term term = 1; term <= 12; term++) {
+        send_value(&mesh, 0, 1, term, NK_MIB);
+        cr_assert_leq(peers_measure_network(mesh.hosts[0].peers).queued_bytes,
+                      NK_FRAME_BYTES_MAX + NK_MIB);
+    }
+    run(&mesh, 200);
+    cr_expect_eq(mesh.hosts[1].seen[PEERS_STREAM_BEGAN], streams + 1);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, distant_hosts_connect_despite_a_long_handshake)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    mesh.way_ms = 250;
+    mesh.setup_ms = 2000;
+    run(&mesh, 20000);
+    cr_expect_eq(peers_measure_network(mesh.hosts[0].peers).round_trip_ms, 500);
+    cr_expect(liveness_received_support(peers_liveness(mesh.hosts[0].peers), 101).active);
+    expect_undisturbed(&mesh);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_sudden_rise_in_latency_replaces_no_link)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    mesh.way_ms = 255;
+    run(&mesh, 5000);
+    expect_undisturbed(&mesh);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_link_recovers_when_the_latency_has_grown_during_an_outage)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    mesh.cut[0][1] = true;
+    run(&mesh, 700);
+    mesh.cut[0][1] = false;
+    mesh.way_ms = 250;
+    mesh.setup_ms = 2000;
+    run(&mesh, 15000);
+    send_term(&mesh, 0, 1, 6);
+    run(&mesh, 300);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
+    mesh_close(&mesh);
+}
+
+/* Here from 0 to 1 nothing comes through: both ask for answers in vain, and both open anew. */
+Test(shardhost_peers, a_link_over_which_nothing_is_answered_is_opened_anew)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    mesh.cut[0][1] = true;
+    uint32_t silent_ms = mesh.config.raft.election_timeout_max_ms;
+    run(&mesh, silent_ms * 3 / 2);
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS, "host 0 still hears host 1, and waits longer");
+    cr_expect_eq(mesh.hosts[1].links_opened, LINKS + 2);
+    run(&mesh, silent_ms);
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS + 2, "both links to host 1");
+    cr_expect_eq(mesh.hosts[2].links_opened, LINKS);
+    mesh.cut[0][1] = false;
+    run(&mesh, 10 * (uint64_t)silent_ms);
+    cr_expect_leq(mesh.hosts[0].links_opened, LINKS + 3);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_link_with_late_answers_stays_open)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 150);
+    size_t streams[HOSTS];
+    for (size_t at = 0; at < HOSTS; at++) {
+        streams[at] = mesh.hosts[at].seen[PEERS_STREAM_BEGAN];
+    }
+    for (mesh.way_ms = 0; mesh.way_ms <= 450; mesh.way_ms += 150) {
+        run(&mesh, 2000);
+    }
+    for (size_t at = 0; at < HOSTS; at++) {
+        cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
+        cr_expect_eq(mesh.hosts[at].seen[PEERS_STREAM_BEGAN], streams[at]);
+    }
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_host_that_stood_still_keeps_its_links)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 150);
+    mesh.now_us += NK_US_PER_SEC;
+    run(&mesh, 1000);
+    for (size_t at = 0; at < HOSTS; at++) {
+        cr_expect_eq(mesh.hosts[at].links_opened, LINKS);
+    }
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, support_does_not_end_while_frames_wait)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 250);
+    struct host_of *host = &mesh.hosts[0];
+    mesh.now_us += mesh.config.raft.election_timeout_min_ms * NK_US_PER_MS;
+    host->net.frames_wait = true;
+    peers_tick(host->peers);
+    take_events(host);
+    cr_expect_eq(host->seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
+    host->net.frames_wait = false;
+    peers_tick(host->peers);
+    take_events(host);
+    cr_expect_eq(host->seen[PEERS_SUPPORT_GIVEN_ENDED], HOSTS - 1);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, links_that_are_never_established_are_opened_ever_more_rarely)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    mesh.cut[0][1] = true;
+    mesh.cut[1][0] = true;
+    run(&mesh, 10 * (uint64_t)mesh.config.raft.election_timeout_max_ms);
+
+    /* The express link is replaced once, and the other link after 1, 2, 4 and 8 timeouts. */
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS + 1 + 4);
+    cr_expect_eq(mesh.hosts[1].links_opened, LINKS + 1 + 4);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_restarted_peer_ends_support_and_is_heard_again)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 150); /* the second heartbeat is the first that counts */
+    cr_expect_eq(mesh.hosts[0].seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
+    start(&mesh, 1, 2);
+
+    /* The new process is admitted by the time that it may vote. */
+    run(&mesh, mesh.config.raft.election_timeout_min_ms);
+    cr_expect_eq(mesh.hosts[0].seen[PEERS_SUPPORT_GIVEN_ENDED], 1);
+    send_term(&mesh, 0, 1, 6);
+    send_term(&mesh, 1, 0, 7);
+    run(&mesh, 2);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
+    cr_expect_str_eq(mesh.hosts[0].log_memory, "7 ");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, live_peer_keeps_its_link_when_another_address_is_announced)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 150);
+    peers_connect(mesh.hosts[0].peers, store_of(1), address_of(2));
+    run(&mesh, 2000);
+    send_term(&mesh, 0, 1, 6);
+    run(&mesh, 2);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "6 ");
+    cr_expect_eq(mesh.hosts[0].links_opened, LINKS);
+
+    /* The link moves while the peer is silent, and returns once the peer sends frames again. */
+    mesh.cut[1][0] = true;
+    run(&mesh, 500);
+    cr_expect_gt(mesh.hosts[0].links_opened, LINKS);
+    mesh.cut[1][0] = false;
+    run(&mesh, 3000);
+    send_term(&mesh, 0, 1, 7);
+    run(&mesh, 2);
+    cr_expect_str_eq(mesh.hosts[1].log_memory, "6 7 ");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_peer_that_moved_gets_a_new_link)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    struct peers *peers = mesh.hosts[0].peers;
+    peers_connect(peers, 101, address_of(1));
+    cr_expect_eq(mesh.hosts[0].links_opened, HOSTS - 1, "nothing has changed");
+    peers_connect(peers, 101, address_of(2));
+    cr_expect_eq(mesh.hosts[0].links_opened, HOSTS);
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, what_makes_no_sense_is_refused_or_left_out)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 50);
+    struct peers *peers = mesh.hosts[1].peers;
+    cr_expect_not(peers_receive(peers, 1, nk_bytes_of_string("\xff\xff")));
+    struct peers_event event;
+    cr_expect_not(peers_next(peers, &event));
+    cr_expect(peers_receive(peers, 1, nk_bytes_of(NULL, 0)), "an empty message is one");
+    cr_expect_not(peers_next(peers, &event), "but from nobody");
+    mesh_close(&mesh);
+}
+
+Test(shardhost_peers, a_frame_for_another_store_or_from_an_unknown_store_is_reported)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    struct host_of *host = &mesh.hosts[1];
+    const struct {
+        uint64_t from;
+        uint64_t to;
+        const char *series;
+    } cases[] = {
+        {store_of(0), store_of(2),
+         "norikv_bus_identity_rejections_total{reason=\"wrong_receiver\"}"},
+        {999, store_of(1), "norikv_bus_identity_rejections_total{reason=\"unknown_store\"}"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        Norikv__Internal__V1__PeerFrame frame = NORIKV__INTERNAL__V1__PEER_FRAME__INIT;
+        frame.from = cases[i].from;
+        frame.to = cases[i].to;
+        struct nk_buf packed = {0};
+        nk_pack(&frame.base, &packed);
+        cr_expect(peers_receive(host->peers, 1, nk_buf_bytes(&packed)));
+        cr_expect_eq(fake_env_metric(&host->fake, cases[i].series), 1);
+        nk_buf_deinit(&packed);
+    }
+    cr_expect_eq(host->fake.log_counts[NK_LOG_WARN], 1);
+    cr_expect_eq(host->fake.log_counts[NK_LOG_INFO], 1);
+    mesh_close(&mesh);
+}
+
+static bool has_working_link(const struct mesh *mesh, size_t from, size_t to)
+{
+    struct peers_link link;
+    for (size_t position = 0; peers_next_working_link(mesh->hosts[from].peers, &position, &link);) {
+        if (link.store == store_of(to)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+Test(shardhost_peers, a_link_that_drops_large_frames_in_one_direction_is_down_at_both_ends)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 500);
+    cr_expect(has_working_link(&mesh, 0, 1) && has_working_link(&mesh, 1, 0));
+    mesh.drops_large_frames[0][1] = true;
+    run(&mesh, 6000);
+    cr_expect_not(has_working_link(&mesh, 0, 1));
+    cr_expect_not(has_working_link(&mesh, 1, 0));
+    cr_expect(has_working_link(&mesh, 0, 2));
+    mesh.drops_large_frames[0][1] = false;
+    run(&mesh, 2500);
+    cr_expect(has_working_link(&mesh, 0, 1) && has_working_link(&mesh, 1, 0));
+    mesh_close(&mesh);
+}
+
+/* The kernel of a node that was killed and removed still delivers its frames when a partition ends.
+ * No timely frame follows, so the peer would otherwise count as slow forever. */
+Test(shardhost_peers, late_acknowledgment_does_not_make_a_disconnected_peer_slow)
+{
+    struct mesh mesh;
+    mesh_open(&mesh);
+    run(&mesh, 1000);
+    mesh.way_ms = 20;
+    run(&mesh, 200);
+
+    /* Hold the frames to host 0 until they include an acknowledgment. */
+    for (size_t ms = 0; ms < 300; ms++) {
+        run(&mesh, 1);
+        for (struct nk_list *at = mesh.frames.next; at != &mesh.frames; at = at->next) {
+            struct frame *frame = NK_CONTAINER_OF(at, struct frame, link);
+            if (frame->to == &mesh.hosts[0]) {
+                frame->due_us = mesh.now_us + 3 * NK_US_PER_SEC;
+            }
+        }
+    }
+    for (size_t other = 1; other < HOSTS; other++) {
+        mesh.cut[0][other] = mesh.cut[other][0] = true;
+        peers_disconnect(mesh.hosts[0].peers, store_of(other));
+    }
+    run(&mesh, 4000);
+    cr_expect_eq(peers_slow_count(mesh.hosts[0].peers), 0);
+    mesh_close(&mesh);
+}
