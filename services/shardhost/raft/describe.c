@@ -40,15 +40,13 @@ static const char *type_name(enum raft_message_type type)
 
 static void add_number(struct nk_text *out, const char *name, uint64_t number)
 {
-    nk_text_add(out, name);
-    nk_text_add_u64(out, number);
+    nk_text_printf(out, "%s%" PRIu64, name, number);
 }
 
 /* Appends a log position as "term.index". */
 static void add_position(struct nk_text *out, const char *name, raft_term term, raft_index index)
 {
-    add_number(out, name, term);
-    add_number(out, ".", index);
+    nk_text_printf(out, "%s%" PRIu64 ".%" PRIu64, name, term, index);
 }
 
 static void add_flag(struct nk_text *out, bool set, const char *name)
@@ -60,9 +58,8 @@ static void add_flag(struct nk_text *out, bool set, const char *name)
 
 static void add_progress(const struct raft_progress *follower, struct nk_text *out)
 {
-    add_number(out, " [", follower->id);
-    add_number(out, " match=", follower->match);
-    add_number(out, " next=", follower->next);
+    nk_text_printf(out, " [%" PRIu64 " match=%" PRIu64 " next=%" PRIu64, follower->id,
+                   follower->match, follower->next);
     add_flag(out, !follower->responded, " no-response");
     add_flag(out, follower->probing, " probing");
     add_flag(out, follower->no_room, " full");
@@ -84,10 +81,8 @@ static void add_members(const struct raft_configuration *configuration, bool aft
         const struct raft_member *member = &configuration->members[i];
         enum raft_membership membership = after ? member->after : member->before;
         if (membership != RAFT_NO_MEMBER) {
-            nk_text_add(out, separator);
-            add_flag(out, membership == RAFT_LEARNER, "(");
-            nk_text_add_u64(out, member->id);
-            add_flag(out, membership == RAFT_LEARNER, ")");
+            nk_text_printf(out, membership == RAFT_LEARNER ? "%s(%" PRIu64 ")" : "%s%" PRIu64,
+                           separator, member->id);
             separator = ",";
         }
     }
@@ -144,11 +139,8 @@ static void describe_append_reply(const struct raft_message *message, struct nk_
 
 void raft_describe_message(const struct raft_message *message, struct nk_text *out)
 {
-    add_number(out, "", message->from);
-    add_number(out, ">", message->to);
-    nk_text_add(out, " ");
-    nk_text_add(out, type_name(message->type));
-    add_number(out, " term=", message->term);
+    nk_text_printf(out, "%" PRIu64 ">%" PRIu64 " %s term=%" PRIu64, message->from, message->to,
+                   type_name(message->type), message->term);
     switch (message->type) {
     case RAFT_MESSAGE_PRE_VOTE:
     case RAFT_MESSAGE_VOTE:

@@ -47,8 +47,7 @@ void raft_log_init(struct raft_log *log, raft_index base, raft_term base_term)
 
 void raft_log_deinit(struct raft_log *log)
 {
-    while (!nk_list_empty(&log->blocks)) {
-        struct raft_log_block *block = block_of(log->blocks.next);
+    NK_LIST_FOR_EACH_SAFE (struct raft_log_block, block, &log->blocks, link) {
         nk_list_remove(&block->link);
         nk_free(block);
     }
@@ -261,8 +260,7 @@ static void drop_oldest(struct raft_log *log)
 /* Frees the payloads of the entries up to `base`, and the slot array if the log is empty. */
 static void free_blocks(struct raft_log *log)
 {
-    while (!nk_list_empty(&log->blocks)) {
-        struct raft_log_block *oldest = block_of(log->blocks.next);
+    NK_LIST_FOR_EACH_SAFE (struct raft_log_block, oldest, &log->blocks, link) {
         if (oldest->last > log->base) {
             break;
         }

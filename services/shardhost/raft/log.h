@@ -14,7 +14,7 @@
 
 #include "common/base/list.h"
 
-#include "raft.h"
+#include "types.h"
 
 struct raft_log {
     /* The index and term of the entry that precedes the first entry in memory. Both are 0 if there

@@ -3,7 +3,7 @@
 /* Configurations and quorum calculations (dissertation sections 3.4 and 4.3). Arrays of per-member
  * values are indexed by the member's position in the configuration. */
 
-#include "raft.h"
+#include "types.h"
 
 /* Returns whether each half of the configuration has between 1 and RAFT_VOTERS_MAX voters, and all
  * members are well formed and distinct. The input may be untrusted. */

@@ -4,7 +4,7 @@
  * covers the log up to some index. IDs increase and the host persists in order, so reporting an ID
  * also completes all smaller IDs. */
 
-#include "raft.h"
+#include "types.h"
 
 #define RAFT_PERSISTS_MAX ((size_t)16)
 
@@ -25,11 +25,6 @@ struct raft_persists {
     size_t count;
     struct raft_persist ring[RAFT_PERSISTS_MAX];
 };
-
-static inline bool raft_persists_pending(const struct raft_persists *persists)
-{
-    return persists->done < persists->issued;
-}
 
 /* Returns a new ID for a write that covers the log up to `last`. If the ring is full, the write is
  * merged with the newest pending write, whose entries are then considered durable slightly

@@ -9,7 +9,7 @@
  * Within a stream, appends are delivered and acknowledged in order. The leader therefore needs
  * neither a list of the appends in flight nor a retransmission timer. */
 
-#include "raft.h"
+#include "types.h"
 
 struct raft_progress {
     raft_id id;

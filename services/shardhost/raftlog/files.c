@@ -39,8 +39,7 @@ void raftlog_segment_name(uint64_t sequence, const char *suffix, char out[RAFTLO
 {
     struct nk_text text;
     nk_text_init(&text, out, RAFTLOG_NAME_BYTES);
-    nk_text_add_hex(&text, sequence, 16);
-    nk_text_add(&text, suffix);
+    nk_text_printf(&text, "%016" PRIx64 "%s", sequence, suffix);
     NK_ASSERT(!text.truncated);
 }
 
@@ -88,11 +87,7 @@ enum nk_err raftlog_files_fault(struct raftlog_files *files, enum nk_err err, co
     fault->what = reason;
     struct nk_text file;
     nk_text_init(&file, fault->file, sizeof fault->file);
-    nk_text_add(&file, files->directory);
-    if (name[0] != '\0') {
-        nk_text_add(&file, "/");
-        nk_text_add(&file, name);
-    }
+    nk_text_printf(&file, "%s%s%s", files->directory, name[0] != '\0' ? "/" : "", name);
     return fault->err;
 }
 

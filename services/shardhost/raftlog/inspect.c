@@ -49,28 +49,22 @@ static void begin_line(struct inspector *inspector, const char *word)
 
 static void add_field(struct inspector *inspector, const char *name, uint64_t number)
 {
-    nk_text_add(&inspector->line, " ");
-    nk_text_add(&inspector->line, name);
-    nk_text_add(&inspector->line, "=");
-    nk_text_add_u64(&inspector->line, number);
+    nk_text_printf(&inspector->line, " %s=%" PRIu64, name, number);
 }
 
 static void add_position(struct inspector *inspector, const char *name,
                          struct raftlog_position position)
 {
     if (position.index > 0) {
-        add_field(inspector, name, position.term);
-        nk_text_add(&inspector->line, ".");
-        nk_text_add_u64(&inspector->line, position.index);
+        nk_text_printf(&inspector->line, " %s=%" PRIu64 ".%" PRIu64, name, position.term,
+                       position.index);
     }
 }
 
 static void add_hex(struct inspector *inspector, const char *name, struct nk_bytes bytes)
 {
     if (bytes.size > 0) {
-        nk_text_add(&inspector->line, " ");
-        nk_text_add(&inspector->line, name);
-        nk_text_add(&inspector->line, "=");
+        nk_text_printf(&inspector->line, " %s=", name);
         for (size_t i = 0; i < bytes.size; i++) {
             nk_text_add_hex(&inspector->line, bytes.data[i], 2);
         }
@@ -89,10 +83,7 @@ static void report_corruption(struct inspector *inspector, uint64_t offset, cons
     begin_line(inspector, "DAMAGE ");
     nk_text_add_escaped(&inspector->line, nk_bytes_of_string(inspector->inspect->prefix));
     nk_text_add_escaped(&inspector->line, nk_bytes_of_string(inspector->name));
-    nk_text_add(&inspector->line, " at ");
-    nk_text_add_u64(&inspector->line, offset);
-    nk_text_add(&inspector->line, ": ");
-    nk_text_add(&inspector->line, reason);
+    nk_text_printf(&inspector->line, " at %" PRIu64 ": %s", offset, reason);
     end_line(inspector);
     inspector->corruption_count++;
 }

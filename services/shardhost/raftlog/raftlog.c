@@ -452,29 +452,3 @@ const struct raftlog_fault *raftlog_last_fault(const struct raftlog *log)
 {
     return &log->files.fault;
 }
-
-void raftlog_describe(const struct raftlog *log, struct nk_text *out)
-{
-    nk_text_add(out, "raftlog segments=");
-    nk_text_add_u64(out, log->segment_index.segment_count);
-    nk_text_add(out, " shards=");
-    nk_text_add_u64(out, log->segment_index.shards.count);
-    nk_text_add(out, " end=");
-    nk_text_add_u64(out, log->end.sequence);
-    nk_text_add(out, ".");
-    nk_text_add_u64(out, log->end.offset);
-    nk_text_add(out, " staged=");
-    nk_text_add_u64(out, log->staged->record_count);
-    nk_text_add(out, log->running != NULL ? " running=" : " idle");
-    if (log->running != NULL) {
-        nk_text_add_u64(out, log->running->record_count);
-    }
-    uint32_t shard;
-    uint64_t index;
-    if (raftlog_oldest_holder(log, NULL, NULL, &shard, &index)) {
-        nk_text_add(out, " held_by=");
-        nk_text_add_u64(out, shard);
-        nk_text_add(out, "@");
-        nk_text_add_u64(out, index);
-    }
-}

@@ -283,7 +283,6 @@ struct raftlog_stats {
 struct raftlog_stats *raftlog_stats(struct raftlog *log);
 
 const struct raftlog_fault *raftlog_last_fault(const struct raftlog *log);
-void raftlog_describe(const struct raftlog *log, struct nk_text *out);
 
 /* ---- Inspection ---- */
 

@@ -233,9 +233,8 @@ static void track_state(struct raftlog_shard *shard, const struct raftlog_record
     const struct raftlog_state *state = &record->state;
     struct nk_list old;
     nk_list_init(&old);
-    for (struct nk_list *link = shard->configurations.next; link != &shard->configurations;) {
-        struct raftlog_configuration *configuration = configuration_of(link);
-        link = link->next;
+    NK_LIST_FOR_EACH_SAFE (struct raftlog_configuration, configuration, &shard->configurations,
+                           link) {
         if (configuration->index <= state->released.index || configuration->is_base) {
             nk_list_remove(&configuration->link);
             nk_list_append(&old, &configuration->link);
@@ -286,8 +285,7 @@ static void release_entries(struct raftlog_segment_index *segment_index, uint32_
     }
     shard->released = position;
     shard->released_never_written = never_written;
-    while (!nk_list_empty(&shard->holds)) {
-        struct raftlog_hold *hold = hold_from_shard_link(shard->holds.next);
+    NK_LIST_FOR_EACH_SAFE (struct raftlog_hold, hold, &shard->holds, shard_link) {
         /* Later entries with a lower term conflict with the released entry, so they are obsolete
          * too. */
         if (hold->index_max > position.index && hold->term >= position.term) {
@@ -406,10 +404,9 @@ uint64_t raftlog_index_last_unneeded(const struct raftlog_segment_index *segment
 
 uint64_t raftlog_index_length(const struct raftlog_segment_index *segment_index, uint64_t sequence)
 {
-    for (const struct nk_list *link = segment_index->segments.next;
-         link != &segment_index->segments; link = link->next) {
-        if (segment_of(link)->sequence == sequence) {
-            return segment_of(link)->length;
+    NK_LIST_FOR_EACH (const struct raftlog_segment, segment, &segment_index->segments, link) {
+        if (segment->sequence == sequence) {
+            return segment->length;
         }
     }
     return 0;
@@ -435,11 +432,6 @@ static struct raftlog_record state_record(const struct raftlog_shard *shard)
     return record;
 }
 
-static const struct raftlog_shard *shard_of_state(const struct nk_list *link)
-{
-    return NK_CONTAINER_OF(link, struct raftlog_shard, state);
-}
-
 bool raftlog_index_worth_dropping(const struct raftlog_segment_index *segment_index,
                                   uint64_t segment_bytes)
 {
@@ -461,9 +453,8 @@ bool raftlog_index_worth_dropping(const struct raftlog_segment_index *segment_in
         }
         retained -= segment->length;
         freed += segment_bytes;
-        for (struct nk_list *state = segment->states.next; state != &segment->states;
-             state = state->next) {
-            struct raftlog_record copy = state_record(shard_of_state(state));
+        NK_LIST_FOR_EACH (const struct raftlog_shard, shard, &segment->states, state) {
+            struct raftlog_record copy = state_record(shard);
             written += raftlog_record_size(&copy);
         }
     }
@@ -476,7 +467,7 @@ bool raftlog_index_next_state(const struct raftlog_segment *segment,
     if (nk_list_empty(&segment->states)) {
         return false;
     }
-    *out_record = state_record(shard_of_state(segment->states.next));
+    *out_record = state_record(NK_LIST_FIRST(struct raftlog_shard, &segment->states, state));
     return true;
 }
 
@@ -516,9 +507,7 @@ raftlog_index_oldest_hold(const struct raftlog_segment_index *segment_index,
     for (const struct nk_list *link = segment_index->segments.next; link != end;
          link = link->next) {
         const struct raftlog_segment *segment = segment_of(link);
-        for (struct nk_list *of = segment->holds.next; of != &segment->holds; of = of->next) {
-            const struct raftlog_hold *hold =
-                NK_CONTAINER_OF(of, struct raftlog_hold, segment_link);
+        NK_LIST_FOR_EACH (const struct raftlog_hold, hold, &segment->holds, segment_link) {
             if (skip == NULL || !skip(ctx, hold->shard->id)) {
                 return hold;
             }
@@ -535,8 +524,7 @@ bool raftlog_index_check(const struct raftlog_segment_index *segment_index)
         const struct raftlog_shard *shard = entry->value;
         uint64_t index = shard->released.index;
         uint64_t sequence = 0;
-        for (struct nk_list *link = shard->holds.next; link != &shard->holds; link = link->next) {
-            const struct raftlog_hold *hold = hold_from_shard_link(link);
+        NK_LIST_FOR_EACH (const struct raftlog_hold, hold, &shard->holds, shard_link) {
             NK_ASSERT(hold->index_max > index);
             NK_ASSERT(hold->segment->sequence > sequence);
             index = hold->index_max;

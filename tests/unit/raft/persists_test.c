@@ -13,11 +13,11 @@ Test(raft_persists, report_completes_all_smaller_ids)
     cr_assert_eq(raft_persists_issue(&persists, 5), 2);
     cr_assert_eq(raft_persists_issue(&persists, 9), 3);
     cr_assert_eq(raft_persists_report(&persists, 2), 5);
-    cr_assert(raft_persists_pending(&persists));
+    cr_assert_eq(persists.done, 2);
     cr_assert_eq(raft_persists_report(&persists, 1), 0, "a stale report must have no effect");
-    cr_assert(raft_persists_pending(&persists));
+    cr_assert_eq(persists.done, 2);
     cr_assert_eq(raft_persists_report(&persists, 3), 9);
-    cr_assert_not(raft_persists_pending(&persists));
+    cr_assert_eq(persists.done, 3);
 }
 
 Test(raft_persists, write_before_truncation_does_not_cover_new_entries)

@@ -1251,26 +1251,6 @@ Test(raftlog, updates_statistics)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, describes_state_on_one_line)
-{
-    struct sim_fs *sim = sim_fs_new(1);
-    struct raftlog *log = must_open(sim, NULL);
-    stage_bulk(log, 6, 9, 3000);
-    stage_bulk(log, 6, 10, 3000);
-    cr_assert(raftlog_begin(log));
-    stage_entry(log, 7, 1, "");
-    char memory[200];
-    struct nk_text text;
-    nk_text_init(&text, memory, sizeof memory);
-    raftlog_describe(log, &text);
-    cr_expect_str_eq(memory,
-                     "raftlog segments=2 shards=2 end=2.3584 staged=1 running=2 held_by=6@9");
-    cr_assert_eq(raftlog_write(log), NK_OK);
-    raftlog_end(log);
-    raftlog_close(&log);
-    sim_fs_free(&sim);
-}
-
 Test(raftlog, concurrent_group_commit_aborts, .signal = SIGABRT)
 {
     struct sim_fs *sim = sim_fs_new(1);

@@ -1,0 +1,182 @@
+#pragma once
+
+/* The plain data types of the Raft library: configurations, entries and messages. The library's
+ * data structures depend only on this header. Code outside the library includes raft.h. */
+
+#include "common/base/buf.h"
+#include "common/base/err.h"
+
+/* Indexes, terms and replica IDs start at 1, and 0 means "none". Replica IDs are never reused. */
+typedef uint64_t raft_index;
+typedef uint64_t raft_term;
+typedef uint64_t raft_id;
+
+/* ---- Membership ---- */
+
+/* The maximum number of voters in each half of a configuration, and of members in total, including
+ * learners. */
+#define RAFT_VOTERS_MAX  ((size_t)7)
+#define RAFT_MEMBERS_MAX ((size_t)16)
+
+enum raft_membership {
+    RAFT_NO_MEMBER,
+    /* A learner receives the log but does not vote. */
+    RAFT_LEARNER,
+    RAFT_VOTER,
+};
+
+/* A member of a configuration. In a joint configuration (dissertation section 4.3), `before` and
+ * `after` differ for some members, and decisions require separate majorities of the old and the new
+ * voters. */
+struct raft_member {
+    raft_id id;
+
+    /* The ID of the store (data directory) that holds the replica. */
+    uint64_t store;
+    enum raft_membership before;
+    enum raft_membership after;
+};
+
+struct raft_configuration {
+    struct raft_member members[RAFT_MEMBERS_MAX];
+    size_t count;
+};
+
+/* Returns whether the members for which `counts` is true form a quorum. `counts` is indexed by
+ * position in the configuration. */
+bool raft_has_quorum(const struct raft_configuration *configuration, const bool *counts);
+
+/* Appends the payload of a configuration entry to `out`. The format is described in
+ * membership.c. */
+void raft_configuration_encode(const struct raft_configuration *configuration, struct nk_buf *out);
+
+/* Decodes an untrusted payload. Returns false if it is malformed or the configuration is
+ * invalid. */
+NK_MUST_CHECK bool raft_configuration_decode(struct nk_bytes payload,
+                                             struct raft_configuration *out_configuration);
+
+/* ---- Entries and messages ---- */
+
+enum raft_entry_kind {
+    /* The empty entry with which a leader starts its term (dissertation section 6.4). */
+    RAFT_ENTRY_NOOP = 1,
+    /* A command for the state machine. */
+    RAFT_ENTRY_COMMAND = 2,
+    /* An encoded configuration. It takes effect as soon as it is appended to the log. */
+    RAFT_ENTRY_CONFIGURATION = 3,
+};
+
+struct raft_entry {
+    raft_index index;
+    raft_term term;
+    enum raft_entry_kind kind;
+    struct nk_bytes payload;
+};
+
+/* The memory overhead of an entry, in addition to its payload. */
+#define RAFT_ENTRY_BYTES (sizeof(struct raft_entry))
+
+/* Describes a snapshot of the state machine. The leader's host keeps the files while the leader
+ * offers the snapshot. */
+struct raft_checkpoint {
+    /* A nonzero ID chosen by the leader's host. */
+    uint64_t id;
+
+    /* The index and term of the last entry in the snapshot, and the configuration as of that
+     * entry. */
+    raft_index index;
+    raft_term term;
+    struct raft_configuration configuration;
+
+    /* Raft passes these fields from the leader's host to the follower's without interpreting them:
+     * the size of the files (0 if unknown), and whether no entry up to `index` is a command. */
+    uint64_t size_bytes;
+    bool never_written;
+};
+
+enum raft_message_type {
+    /* A pre-vote does not change the term of either replica (dissertation section 9.6). */
+    RAFT_MESSAGE_PRE_VOTE = 1,
+    RAFT_MESSAGE_PRE_VOTE_REPLY = 2,
+    RAFT_MESSAGE_VOTE = 3,
+    RAFT_MESSAGE_VOTE_REPLY = 4,
+    RAFT_MESSAGE_APPEND = 5,
+    RAFT_MESSAGE_APPEND_REPLY = 6,
+    /* Notifies a follower that the sender is not, or is no longer, the leader of `term` (G7,
+     * G8). */
+    RAFT_MESSAGE_RESIGN = 7,
+};
+
+/* A message between replicas. Fields that do not apply to the type are zero. */
+struct raft_message {
+    enum raft_message_type type;
+    raft_id from;
+    raft_id to;
+
+    /* In a received message, the host must take this field from the connection, not from the
+     * message body. */
+    uint64_t from_store;
+    uint64_t to_store;
+    raft_term term;
+
+    /* Set in a vote or pre-vote reply if the vote was denied. */
+    bool reject;
+
+    /* Set in a vote request if the leader of the previous term transferred leadership to the sender
+     * (C3). */
+    bool leader_resigned;
+
+    /* In a resignation, the replica that should campaign immediately, or 0 (C3). */
+    raft_id successor;
+
+    /* In a vote request, the candidate's last entry. In an append, the entry that precedes the new
+     * entries. In an append reply, the last entry that matches or, after a rejection, the last
+     * entry that could match. */
+    raft_index index;
+    raft_term index_term;
+
+    /* In an append, the leader's commit index. */
+    raft_index commit;
+
+    /* In an append reply, the index of the append's preceding entry if the follower's log does not
+     * contain that entry, and otherwise 0. */
+    raft_index rejected_index;
+
+    /* In an append reply, the last matching entry that the follower has persisted. durable <=
+     * index. */
+    raft_index durable;
+
+    /* In an append reply, the epoch of the follower's support for the leader's store (G2), or 0 if
+     * the sender does not follow the recipient. */
+    uint64_t epoch;
+
+    /* Set in an append reply if the follower cannot accept entries until it sets `send_append`
+     * (G10). */
+    bool no_room;
+
+    /* Set in an append reply if the replica does not exist (G10). */
+    bool not_found;
+
+    /* Set in an append reply to request an append, which the leader sends even if it has no new
+     * entries. */
+    bool send_append;
+
+    /* Nonzero in an append reply if the follower's state machine is corrupt and requires a snapshot
+     * that ends at or after this index (S1). */
+    raft_index snapshot_min_index;
+
+    /* The initial configuration of the group, which the receiving host may need to create its
+     * replica. It is NULL once the sender knows of a committed entry. */
+    const struct raft_configuration *first_configuration;
+
+    /* In an append, the committed, non-joint configuration if the recipient may have been removed
+     * from the group, and otherwise NULL. See raft_removes. */
+    const struct raft_configuration *members;
+
+    /* In an append, the snapshot that the follower must fetch (S1), or NULL. */
+    const struct raft_checkpoint *snapshot;
+
+    /* In an append, the entries starting at index + 1. */
+    const struct raft_entry *entries;
+    size_t entry_count;
+};
