@@ -117,7 +117,6 @@ CASES = {
     "shard-manifest-missing": ("shard", "lz4", 1, [remove("manifest")]),
     "shard-dropped": ("shard", "lz4", 0, [move("manifest", "dropped")]),
     "log": ("log", "../raftlog/v3", 0, ()),
-    "log-v1": ("log", "../raftlog/v1", 0, ()),
     "log-torn": ("log", "../raftlog/v3", 0, [flip(SEGMENTS[1], 1000)]),
     "log-head-damaged": ("log", "../raftlog/v3", 1, [flip(SEGMENTS[0], 20)]),
 }

@@ -82,7 +82,8 @@ enum nk_err raftlog_files_fault(struct raftlog_files *files, enum nk_err err, co
 {
     struct raftlog_fault *fault = &files->fault;
     memset(fault, 0, sizeof *fault);
-    fault->err = nk_err_is_fault(err) || nk_err_is_shortage(err) ? err : NK_IO;
+    bool expected = nk_err_is_fault(err) || nk_err_is_shortage(err) || err == NK_UNSUPPORTED;
+    fault->err = expected ? err : NK_IO;
     fault->offset = offset;
     fault->what = reason;
     struct nk_text file;

@@ -9,8 +9,6 @@
 
 static const uint8_t magic[8] = {'N', 'K', 'R', 'A', 'F', 'T', 'L', 'G'};
 
-#define VERSION_OLDEST         1
-
 #define HEADER_VERSION         8
 #define HEADER_CRC             12
 #define HEADER_SEQUENCE        16
@@ -57,8 +55,11 @@ enum nk_err raftlog_segment_header_decode(const uint8_t in[RAFTLOG_SECTOR_BYTES]
         return NK_CORRUPT;
     }
     uint32_t version = nk_get_u32(in + HEADER_VERSION);
-    if (version < VERSION_OLDEST || version > RAFTLOG_FORMAT_VERSION) {
-        return version > RAFTLOG_FORMAT_VERSION ? NK_FORMAT_TOO_NEW : NK_CORRUPT;
+    if (version > RAFTLOG_FORMAT_VERSION) {
+        return NK_FORMAT_TOO_NEW;
+    }
+    if (version < RAFTLOG_FORMAT_VERSION) {
+        return version == 0 ? NK_CORRUPT : NK_UNSUPPORTED;
     }
     struct raftlog_segment_header header = {
         .version = version,
@@ -184,7 +185,6 @@ bool raftlog_batch_intact(struct nk_bytes batch)
 #define STATE_BASE_TERM          32
 #define STATE_CONFIGURATION_SIZE 40
 #define STATE_BYTES              ((size_t)44)
-#define STATE_BYTES_VERSION_2    ((size_t)8)
 
 static bool is_empty_state(const struct raftlog_state *state)
 {
@@ -264,13 +264,7 @@ void raftlog_record_encode(const struct raftlog_record *record, struct nk_buf *o
 static bool state_decode(struct nk_bytes payload, struct raftlog_state *out_state)
 {
     const uint8_t *header = payload.data;
-    if (payload.size == 0) {
-        return true;
-    }
-    if (payload.size == STATE_BYTES_VERSION_2) {
-        out_state->released.index = nk_get_u64(header);
-        return out_state->released.index > 0;
-    }
+
     if (payload.size < STATE_BYTES) {
         return false;
     }

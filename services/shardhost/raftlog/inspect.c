@@ -119,7 +119,9 @@ enum nk_err raftlog_inspect(const struct raftlog_inspect *inspect, const char *n
     nk_fs_close(inspect->fs, &inspector.file);
     nk_buf_deinit(&inspector.bytes);
     *out_corruption_count = inspector.corruption_count;
-    return err == NK_OK || err == NK_NOT_FOUND || err == NK_FORMAT_TOO_NEW ? err : NK_IO;
+    bool expected =
+        err == NK_OK || err == NK_NOT_FOUND || err == NK_FORMAT_TOO_NEW || err == NK_UNSUPPORTED;
+    return expected ? err : NK_IO;
 }
 
 /* Prints the segment header. If the header is corrupt, the sequence number is taken from the file
@@ -135,7 +137,7 @@ static enum nk_err inspect_header(struct inspector *inspector)
         }
         err = raftlog_segment_header_decode(inspector->bytes.data, &header);
     }
-    if (err == NK_FORMAT_TOO_NEW) {
+    if (err == NK_FORMAT_TOO_NEW || err == NK_UNSUPPORTED) {
         return err;
     }
     (void)raftlog_segment_name_parse(inspector->name, &inspector->sequence);

@@ -15,7 +15,6 @@
 struct segment_file {
     uint64_t sequence;
     uint64_t previous_length;
-    uint32_t version;
 };
 
 struct recovery {
@@ -179,11 +178,16 @@ static enum nk_err read_headers(struct recovery *recovery)
         if (err == NK_FORMAT_TOO_NEW) {
             return recovery_fault(recovery, err, 0, "segment was written by a newer version");
         }
+        if (err == NK_UNSUPPORTED) {
+            return recovery_fault(
+                recovery, err, 0,
+                "segment was written by a version before 0.5.0, which is not supported");
+        }
         if (err != NK_OK || header.sequence != found->sequence) {
             return recovery_fault(recovery, NK_CORRUPT, 0, "segment header is corrupt");
         }
         found->previous_length = header.previous_length;
-        found->version = header.version;
+
         close_segment(recovery);
     }
     return NK_OK;
@@ -438,8 +442,7 @@ static enum nk_err read_newest_segment(struct recovery *recovery, const struct s
     recovery->scan.file = NULL;
     out_end->sequence = found->sequence;
     out_end->offset = end;
-    /* A segment of an older version gets no records of this one. */
-    out_end->closed = found->version < RAFTLOG_FORMAT_VERSION;
+
     return NK_OK;
 }
 

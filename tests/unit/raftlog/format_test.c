@@ -210,19 +210,13 @@ Test(raftlog_format, rejects_malformed_states)
 
 Test(raftlog_format, rejects_short_state_payloads)
 {
-    for (uint64_t released = 0; released < 10; released += 5) {
-        uint8_t bytes[RAFTLOG_RECORD_HEADER_BYTES + 8] = {released > 0 ? 8 : 0, 0, 0, 0, 2};
-        nk_put_u64(bytes + RAFTLOG_RECORD_HEADER_BYTES, released);
-        struct nk_bytes left = nk_bytes_of(bytes, RAFTLOG_RECORD_HEADER_BYTES + bytes[0]);
-        struct raftlog_record record = {0};
-        cr_assert_eq(raftlog_record_decode(&left, &record), NK_OK);
-        struct raftlog_state expected = {.released = {released, 0}};
-        expect_same_state(&record.state, &expected);
+    for (uint8_t size = 0; size < 44; size++) {
+        uint8_t bytes[RAFTLOG_RECORD_HEADER_BYTES + 44] = {size, 0, 0, 0, RAFTLOG_STATE};
+        nk_put_u64(bytes + RAFTLOG_RECORD_HEADER_BYTES, 5);
+        struct nk_bytes left = nk_bytes_of(bytes, RAFTLOG_RECORD_HEADER_BYTES + size);
+        struct raftlog_record record;
+        cr_expect_eq(raftlog_record_decode(&left, &record), NK_CORRUPT, "size %u", size);
     }
-    uint8_t nothing[RAFTLOG_RECORD_HEADER_BYTES + 8] = {8, 0, 0, 0, 2};
-    struct nk_bytes left = nk_bytes_of(nothing, sizeof nothing);
-    struct raftlog_record record;
-    cr_expect_eq(raftlog_record_decode(&left, &record), NK_CORRUPT, "it would have no such bytes");
 }
 
 Test(raftlog_format, skips_payload_of_optional_record)

@@ -7,7 +7,6 @@
 
 #include "common/base/buf.h"
 #include "common/base/units.h"
-#include "services/shardhost/raftlog/format.h"
 #include "services/shardhost/raftlog/raftlog.h"
 #include "tests/sim/env/fs.h"
 
@@ -16,31 +15,9 @@ TestSuite(raftlog_golden, .timeout = 20);
 static const struct raftlog_options options = {.segment_bytes = 2048, .recycled_max = 0};
 static const char *const names[] = {"0000000000000002.log", "0000000000000003.log",
                                     "0000000000000004.log", "0000000000000004.top"};
-#define SEGMENTS 3
 
 /* The records in the golden files. Segment 1 was dropped after its STATE records were rewritten. */
-static const char *const expected_1 =
-    "state 7 1.0 0 ''\n"
-    "entry 7 1.1 1 ''\n"
-    "entry 7 1.2 2 'a command'\n"
-    "state 4294967295 1311768467463790320.18446744073709551615 0 ''\n"
-    "state 9 3.4 0 ''\n"
-    "entry 8 2.7 2 (1200)\n"
-    "forget 8 0.0 0 ''\n"
-    "entry 7 2.2 2 'another'\n";
-
-static const char *const expected_2 =
-    "state 7 1.0 0 ''\n"
-    "entry 7 1.1 1 ''\n"
-    "entry 7 1.2 2 'a command'\n"
-    "state 4294967295 1311768467463790320.18446744073709551615 0 ''\n"
-    "state 9 3.4 0 ''\n"
-    "state 8 2.1 0 '' released 6\n"
-    "entry 8 2.7 2 (1200)\n"
-    "forget 8 0.0 0 ''\n"
-    "entry 7 2.2 2 'another'\n";
-
-static const char *const expected_3 =
+static const char *const expected =
     "state 7 1.0 0 '' replica 1 'a'\n"
     "entry 7 1.1 1 ''\n"
     "entry 7 1.2 2 'a command'\n"
@@ -160,11 +137,11 @@ static void write_log(struct sim_fs *sim)
     raftlog_close(&log);
 }
 
-static void load_golden(struct sim_fs *sim, unsigned version)
+static void load_golden(struct sim_fs *sim)
 {
-    for (size_t i = 0; i < (version == 1 ? SEGMENTS : NK_COUNT_OF(names)); i++) {
+    for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
         char path[512];
-        (void)snprintf(path, sizeof path, "%s/v%u/%s", GOLDEN_DIRECTORY, version, names[i]);
+        (void)snprintf(path, sizeof path, "%s/v3/%s", GOLDEN_DIRECTORY, names[i]);
         FILE *file = fopen(path, "rb");
         cr_assert_not_null(file, "%s", path);
         static uint8_t bytes[65536];
@@ -187,52 +164,13 @@ static struct raftlog *open_golden(struct sim_fs *sim, struct transcript *transc
 
 Test(raftlog_golden, reads_golden_files)
 {
-    static const char *const expected[] = {expected_1, expected_2, expected_3};
-    cr_assert_eq(RAFTLOG_FORMAT_VERSION, NK_COUNT_OF(expected));
-    for (unsigned version = 1; version <= NK_COUNT_OF(expected); version++) {
-        struct sim_fs *sim = sim_fs_new(1);
-        load_golden(sim, version);
-        static struct transcript transcript;
-        struct raftlog *log = open_golden(sim, &transcript);
-        cr_expect_str_eq(transcript.text, expected[version - 1]);
-        raftlog_close(&log);
-        sim_fs_free(&sim);
-    }
-}
-
-static void expect_goes_on_in_a_new_segment(unsigned version)
-{
     struct sim_fs *sim = sim_fs_new(1);
-    load_golden(sim, version);
-    struct nk_buf before = {0};
-    sim_fs_read(sim, "raft/0000000000000004.log", &before);
+    load_golden(sim);
     static struct transcript transcript;
     struct raftlog *log = open_golden(sim, &transcript);
-    stage(log, RAFTLOG_ENTRY, 7, 2, 3, 2, nk_bytes_of_string("new"));
-    write_group_commit(log);
+    cr_expect_str_eq(transcript.text, expected);
     raftlog_close(&log);
-    struct nk_buf after = {0};
-    sim_fs_read(sim, "raft/0000000000000004.log", &after);
-    cr_expect(nk_bytes_equal(nk_buf_bytes(&before), nk_buf_bytes(&after)));
-    sim_fs_read(sim, "raft/0000000000000005.log", &after);
-    struct raftlog_segment_header header = {0};
-    cr_assert_eq(raftlog_segment_header_decode(after.data, &header), NK_OK);
-    cr_expect_eq(header.version, RAFTLOG_FORMAT_VERSION);
-    cr_expect(sim_fs_exists(sim, "raft/0000000000000005.top"));
-    log = open_golden(sim, &transcript);
-    cr_expect_str_eq(transcript.text + transcript.size - strlen("entry 7 2.3 2 'new'\n"),
-                     "entry 7 2.3 2 'new'\n");
-    raftlog_close(&log);
-    nk_buf_deinit(&before);
-    nk_buf_deinit(&after);
     sim_fs_free(&sim);
-}
-
-Test(raftlog_golden, rejects_formats_before_0_5)
-{
-    for (unsigned version = 1; version < RAFTLOG_FORMAT_VERSION; version++) {
-        expect_goes_on_in_a_new_segment(version);
-    }
 }
 
 Test(raftlog_golden, writes_golden_bytes)
@@ -240,7 +178,7 @@ Test(raftlog_golden, writes_golden_bytes)
     struct sim_fs *golden = sim_fs_new(1);
     struct sim_fs *sim = sim_fs_new(1);
     write_log(sim);
-    load_golden(golden, RAFTLOG_FORMAT_VERSION);
+    load_golden(golden);
     struct nk_buf left = {0};
     struct nk_buf right = {0};
     sim_fs_list(golden, "raft", &left);

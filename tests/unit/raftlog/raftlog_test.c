@@ -832,22 +832,24 @@ Test(raftlog, rejects_spares_without_segments)
     sim_fs_free(&sim);
 }
 
-Test(raftlog, rejects_newer_format_without_modifying_it)
+/* Sets the format version of the newest segment, and checks that the log is rejected unmodified. */
+static void expect_version_rejected(uint8_t version, enum nk_err expected, const char *message)
 {
     static struct transcript transcript;
     struct raftlog_fault fault = {0};
     struct sim_fs *sim = three_segments();
     struct nk_buf before = {0};
     sim_fs_read(sim, "raft/0000000000000003.log", &before);
-    before.data[8] = (uint8_t)(RAFTLOG_FORMAT_VERSION + 1);
+    before.data[8] = version;
     memset(before.data + 12, 0, 4);
     uint32_t crc = nk_crc32c(nk_bytes_of(before.data, 512));
     nk_put_u32(before.data + 12, crc);
     struct nk_fs fs = sim_fs_handle(sim);
     cr_assert_eq(nk_fs_remove(&fs, "raft/0000000000000003.log"), NK_OK);
     sim_fs_put(sim, "raft/0000000000000003.log", nk_buf_bytes(&before));
-    cr_expect_eq(try_open(sim, &transcript, &fault), NK_FORMAT_TOO_NEW);
-    cr_expect_eq(fault.err, NK_FORMAT_TOO_NEW);
+    cr_expect_eq(try_open(sim, &transcript, &fault), expected);
+    cr_expect_eq(fault.err, expected);
+    cr_expect_not_null(strstr(fault.what, message), "%s", fault.what);
     cr_expect_eq(transcript.count, 0);
     struct nk_buf after = {0};
     sim_fs_read(sim, "raft/0000000000000003.log", &after);
@@ -855,6 +857,17 @@ Test(raftlog, rejects_newer_format_without_modifying_it)
     nk_buf_deinit(&before);
     nk_buf_deinit(&after);
     sim_fs_free(&sim);
+}
+
+Test(raftlog, rejects_newer_format_without_modifying_it)
+{
+    expect_version_rejected(RAFTLOG_FORMAT_VERSION + 1, NK_FORMAT_TOO_NEW, "newer version");
+}
+
+Test(raftlog, rejects_formats_before_0_5_without_modifying_them)
+{
+    expect_version_rejected(1, NK_UNSUPPORTED, "before 0.5.0");
+    expect_version_rejected(2, NK_UNSUPPORTED, "before 0.5.0");
 }
 
 /* Creates a log with one group commit, whose second record has the given kind. */
