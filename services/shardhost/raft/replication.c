@@ -286,8 +286,8 @@ bool raft_next_lack(const struct raft_node *node, size_t *position, struct raft_
 bool raft_leader_needs_catchup(const struct raft_node *node)
 {
     size_t position = 0;
-    struct raft_lack lack;
-    return raft_next_lack(node, &position, &lack);
+    struct raft_lack lagging;
+    return raft_next_lack(node, &position, &lagging);
 }
 
 void raft_leader_send_catchup(struct raft_node *node, const struct raft_older *catchup)
