@@ -1,14 +1,15 @@
 #pragma once
 
 /* Where backups lie: a store of whole objects.  Implementations: a directory
- * (services/admin/archive/directory.c) and S3 (services/admin/target/s3.c).
+ * (services/admin/backup/archive/directory.c) and S3 (services/admin/backup/target/s3.c).
  *
  * Names are paths of [A-Za-z0-9._-] and '/'.  Every call may block; any thread, several at once.
  * After a failure `reason` has one line for the operator.
  *
  * A call returns NK_NO_SPACE if the target is full, NK_DENIED for any other permanent error, such
  * as invalid credentials, and NK_IO for an error that may be transient. A call may also hang, so
- * the admin process makes all calls through services/admin/target_guard.h, which retries them. */
+ * the admin process makes all calls through services/admin/backup/target_guard.h, which retries
+ * them. */
 
 #include <stdatomic.h>
 

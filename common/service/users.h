@@ -4,7 +4,7 @@
 
 #include "common/base/units.h"
 
-#define NK_JOURNAL_KEY    "admin" /* in the system shard: norikv.internal.v1.Journal */
+#define NK_JOURNAL_KEY    "admin" /* in the system shard: norikv.internal.v1.AdminState */
 
 /* A gateway asks so often, and has a change after so long if it reaches the system shard. */
 #define NK_USERS_ASK_US   (NK_US_PER_SEC / 2)

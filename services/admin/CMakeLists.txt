@@ -1,8 +1,11 @@
-add_subdirectory(archive)
+add_subdirectory(backup/archive)
 nk_library(admin FLOOR 4
-  SOURCES admin.c api.c backup.c check.c cron.c identity.c journal.c locations.c messages.c
-    operations.c ownership.c pace.c restore.c retention.c schedules.c target_guard.c throttle.c
-    tidy.c trees.c users.c work.c
+  SOURCES admin.c api.c
+    backup/create.c backup/cron.c backup/gc.c backup/locations.c backup/ownership.c backup/pace.c
+    backup/restore.c backup/retention.c backup/schedules.c backup/target_guard.c backup/throttle.c
+    backup/verify.c
+    jobs/maintenance.c jobs/queue.c jobs/runner.c
+    state/identity.c state/messages.c state/system_record.c state/users.c
   DEPS archive kv lsm nk_secret nk_service nk_observe nk_config nk_proto nk_env nk_base)
-add_subdirectory(target)
+add_subdirectory(backup/target)
 add_subdirectory(ctl)

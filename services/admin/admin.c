@@ -8,9 +8,9 @@
 #include "common/base/alloc.h"
 #include "common/service/bus.h"
 #include "services/admin/api.h"
-#include "services/admin/operations.h"
-#include "services/admin/ownership.h"
-#include "services/admin/work.h"
+#include "services/admin/jobs/queue.h"
+#include "services/admin/backup/ownership.h"
+#include "services/admin/jobs/runner.h"
 
 #define BEAT_US            (500 * NK_US_PER_MS) /* between two ticks at most: health, schedules */
 #define LOOK_US            NK_US_PER_SEC        /* between two looks at the journal, at least */
@@ -128,9 +128,9 @@ static void role_deinit(void **ctx)
     }
     struct admin *admin = &role->admin;
     api_close(admin);
-    work_free(&admin->work);
+    job_free(&admin->job);
     ownership_free(&admin->ownership);
-    work_free(&admin->overtaking_work);
+    job_free(&admin->overtaking_job);
     target_guard_close(&admin->guard);
     journal_forget(&admin->journal);
     nk_calls_close(&admin->calls);
@@ -285,7 +285,7 @@ static void show_health(struct role *role, enum target_health target_health)
 static void show_backups(struct admin *admin)
 {
     struct admin_metrics *metrics = &admin->metrics;
-    const Norikv__Internal__V1__Journal *record = admin->journal.record;
+    const Norikv__Internal__V1__AdminState *record = admin->journal.record;
     bool has_good = record != NULL && record->good_backup_ms != 0;
     if (has_good) {
         uint64_t wall_ms = nk_max_u64(nk_wall_ms(&admin->env->clock), record->good_backup_ms);
@@ -309,12 +309,12 @@ static uint64_t role_tick(void *ctx)
     follow_turn(role);
     if (admin->journal.record != NULL && !role->stopping && now_us >= role->schedules_us) {
         role->schedules_us = now_us + BEAT_US / 2;
-        operations_add_due(admin);
+        schedules_enqueue_due(admin);
     }
     if (!role->stopping) {
         api_tick(admin);
     }
-    next_us = nk_min_u64(next_us, operations_tick(admin));
+    next_us = nk_min_u64(next_us, job_queue_tick(admin));
     next_us = nk_min_u64(next_us, journal_tick(&admin->journal));
     next_us = nk_min_u64(next_us, nk_calls_tick(admin->calls));
     bool probe = admin->active && admin->config->backup.target[0] != '\0';
@@ -328,7 +328,7 @@ static void role_stop(void *ctx)
 {
     struct role *role = ctx;
     role->stopping = true;
-    role->suspend_ticket = operations_suspend(&role->admin);
+    role->suspend_ticket = job_queue_suspend(&role->admin);
     role->suspend_deadline_us = admin_now_us(&role->admin) + SUSPEND_TIMEOUT_US;
     follow_turn(role);
     target_guard_stop(role->admin.guard);

@@ -11,18 +11,18 @@
 #include "common/base/alloc.h"
 #include "common/service/bus.h"
 #include "common/base/hash.h"
-#include "services/admin/locations.h"
-#include "services/admin/operations.h"
-#include "services/admin/ownership.h"
-#include "services/admin/schedules.h"
-#include "services/admin/users.h"
+#include "services/admin/backup/locations.h"
+#include "services/admin/jobs/queue.h"
+#include "services/admin/backup/ownership.h"
+#include "services/admin/backup/schedules.h"
+#include "services/admin/state/users.h"
 
 #define REQUESTS_MAX    ((size_t)256)
 #define SILENCE_US      (10 * NK_US_PER_SEC) /* of its gateway: then a request is dropped */
 
 #define JOURNAL_WAIT_US (10 * NK_US_PER_SEC)
 
-typedef Norikv__Internal__V1__Order order_message;
+typedef Norikv__Internal__V1__JobRecord job_record;
 
 struct request {
     struct nk_list link;
@@ -37,7 +37,7 @@ struct request {
     enum { NEW, CHECKING, SAVING, READING, ANSWERED } state;
     uint64_t ticket;
     uint64_t epoch;
-    struct nk_job job;
+    struct nk_job worker_job;
 
     enum nk_err err;
     struct nk_text text;
@@ -77,21 +77,21 @@ static enum nk_err check_id(struct request *request, const char *id)
 /* Finds the operation that an earlier attempt has added, or adds one that is like `model`. */
 static enum nk_err add_order(struct request *request, Norikv__V1__Operation__Kind kind,
                              const char *idempotency_key, const char *backup_id,
-                             const order_message *model, order_message **out_order)
+                             const job_record *model, job_record **out_order)
 {
-    const Norikv__Internal__V1__Journal *record = request->admin->journal.record;
+    const Norikv__Internal__V1__AdminState *record = request->admin->journal.record;
     uint64_t token = idempotency_key[0] != '\0'
                          ? nk_xxh64(nk_bytes_of_string(idempotency_key), request->user)
                          : request->token;
-    for (size_t i = 0; i < record->n_orders; i++) {
-        const Norikv__V1__Operation *operation = record->orders[i]->operation;
-        if (record->orders[i]->token == (token | 1)) {
-            *out_order = record->orders[i];
+    for (size_t i = 0; i < record->n_jobs; i++) {
+        const Norikv__V1__Operation *operation = record->jobs[i]->operation;
+        if (record->jobs[i]->token == (token | 1)) {
+            *out_order = record->jobs[i];
             bool same = operation->kind == kind &&
                         (kind == KIND(BACKUP) || strcmp(operation->backup_id, backup_id) == 0);
             if (same && kind == KIND(RESTORE)) {
-                same = record->orders[i]->restore != NULL &&
-                       message_equal(&record->orders[i]->restore->base, &model->restore->base);
+                same = record->jobs[i]->restore != NULL &&
+                       message_equal(&record->jobs[i]->restore->base, &model->restore->base);
             }
             return same ? NK_OK
                         : refuse(request, NK_INVALID,
@@ -102,7 +102,7 @@ static enum nk_err add_order(struct request *request, Norikv__V1__Operation__Kin
         locations_check_target(request->admin, model != NULL, &request->text) != NK_OK) {
         return NK_CONFLICT;
     }
-    order_message *order = operations_add(request->admin, kind, token | 1);
+    job_record *order = job_queue_add(request->admin, kind, token | 1);
     if (order == NULL) {
         return refuse(request, NK_BUSY, "OVERLOADED: 16 operations wait already");
     }
@@ -120,17 +120,17 @@ static enum nk_err add_order(struct request *request, Norikv__V1__Operation__Kin
 
 static enum nk_err begin(struct request *request, Norikv__V1__Operation__Kind kind,
                          const char *idempotency_key, const char *backup_id,
-                         const order_message *model)
+                         const job_record *model)
 {
-    order_message *order;
+    job_record *order;
     enum nk_err err = add_order(request, kind, idempotency_key, backup_id, model, &order);
-    return err == NK_OK ? respond(request, &operations_shown(request->admin, order)->base) : err;
+    return err == NK_OK ? respond(request, &job_queue_progress(request->admin, order)->base) : err;
 }
 
-static enum nk_err model_of_shard(struct request *request, order_message *out_model)
+static enum nk_err model_of_shard(struct request *request, job_record *out_model)
 {
     uint32_t total_shards = request->admin->identity.total_shards;
-    *out_model = (order_message)NORIKV__INTERNAL__V1__ORDER__INIT;
+    *out_model = (job_record)NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
     out_model->one_shard = true;
     out_model->shard = ((const Norikv__V1__ShardInfo *)request->message)->id;
     if (out_model->shard < total_shards) {
@@ -143,14 +143,14 @@ static enum nk_err model_of_shard(struct request *request, order_message *out_mo
 
 static enum nk_err snapshot_shard(struct request *request)
 {
-    order_message model;
-    order_message *order;
+    job_record model;
+    job_record *order;
     enum nk_err err = model_of_shard(request, &model);
     err = err == NK_OK ? add_order(request, KIND(BACKUP), "", "", &model, &order) : err;
     if (err != NK_OK) {
         return err;
     }
-    if (!operations_ended(order->operation)) {
+    if (!operation_is_finished(order->operation)) {
         nk_text_add(&request->text, "the snapshot goes on as operation ");
         nk_text_add_u64(&request->text, order->operation->id);
         return NK_WOULD_BLOCK;
@@ -177,14 +177,14 @@ static enum nk_err snapshot_shard(struct request *request)
 
 static enum nk_err flush_shard(struct request *request)
 {
-    order_message model;
+    job_record model;
     enum nk_err err = model_of_shard(request, &model);
     return err == NK_OK ? begin(request, KIND(FLUSH), "", "", &model) : err;
 }
 
 static enum nk_err compact_shard(struct request *request)
 {
-    order_message model;
+    job_record model;
     enum nk_err err = model_of_shard(request, &model);
     return err == NK_OK ? begin(request, KIND(COMPACT), "", "", &model) : err;
 }
@@ -231,7 +231,7 @@ static enum nk_err restore(struct request *request)
                     nk_max_size(range->start.len, range->end.len)) > NK_KEY_BYTES_MAX) {
         return refuse(request, NK_INVALID, "a prefix or a bound has at most 1024 bytes");
     }
-    order_message model = NORIKV__INTERNAL__V1__ORDER__INIT;
+    job_record model = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
     model.restore = asked;
     return err == NK_OK
                ? begin(request, KIND(RESTORE), asked->idempotency_key, asked->backup_id, &model)
@@ -240,15 +240,15 @@ static enum nk_err restore(struct request *request)
 
 static enum nk_err show_operation(struct request *request, bool cancels)
 {
-    order_message **order = journal_find(
-        &request->admin->journal, ((const Norikv__V1__OperationRequest *)request->message)->id);
+    job_record **order = journal_find(&request->admin->journal,
+                                      ((const Norikv__V1__OperationRequest *)request->message)->id);
     if (order == NULL) {
         return refuse(request, NK_NOT_FOUND, "there is no such operation, or it ended long ago");
     }
     if (cancels) {
-        operations_cancel(request->admin, *order);
+        job_queue_cancel(request->admin, *order);
     }
-    return respond(request, &operations_shown(request->admin, *order)->base);
+    return respond(request, &job_queue_progress(request->admin, *order)->base);
 }
 
 static enum nk_err get_operation(struct request *request)
@@ -263,12 +263,12 @@ static enum nk_err cancel_operation(struct request *request)
 
 static enum nk_err list_operations(struct request *request)
 {
-    const Norikv__Internal__V1__Journal *record = request->admin->journal.record;
+    const Norikv__Internal__V1__AdminState *record = request->admin->journal.record;
     Norikv__V1__ListOperationsResponse list = NORIKV__V1__LIST_OPERATIONS_RESPONSE__INIT;
-    list.operations = nk_alloc_zero(record->n_orders + 1, sizeof *list.operations);
-    for (; list.n_operations < record->n_orders; list.n_operations++) {
+    list.operations = nk_alloc_zero(record->n_jobs + 1, sizeof *list.operations);
+    for (; list.n_operations < record->n_jobs; list.n_operations++) {
         list.operations[list.n_operations] =
-            operations_shown(request->admin, record->orders[list.n_operations]);
+            job_queue_progress(request->admin, record->jobs[list.n_operations]);
     }
     (void)respond(request, &list.base);
     nk_free(list.operations);
@@ -557,9 +557,9 @@ static void run(struct request *request)
     request->err = request->method->run(request);
 }
 
-static void job_run(struct nk_job *job)
+static void run_on_worker(struct nk_job *worker_job)
 {
-    run(NK_CONTAINER_OF(job, struct request, job));
+    run(NK_CONTAINER_OF(worker_job, struct request, worker_job));
 }
 
 /* Fails a request because the target has timed out. A marker check is inconclusive in that case,
@@ -585,9 +585,9 @@ static void fail_queued_reads(const struct request *timed_out)
     }
 }
 
-static void job_done(struct nk_job *job)
+static void finish_worker_job(struct nk_job *worker_job)
 {
-    struct request *request = NK_CONTAINER_OF(job, struct request, job);
+    struct request *request = NK_CONTAINER_OF(worker_job, struct request, worker_job);
     request->admin->jobs_running--;
     request->state = ANSWERED;
     if (request->err != NK_OK &&
@@ -602,7 +602,7 @@ static bool start_read(struct request *request)
 {
     struct admin *admin = request->admin;
     target_guard_reset(admin->guard, TARGET_CALLER_REQUEST);
-    if (nk_worker_submit(&admin->env->worker, NK_LANE_READ, &request->job) != NK_OK) {
+    if (nk_worker_submit(&admin->env->worker, NK_LANE_READ, &request->worker_job) != NK_OK) {
         return false;
     }
     admin->jobs_running++;
@@ -715,7 +715,7 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
         request->user = user;
         request->method = method;
         request->message = message;
-        request->job = (struct nk_job){.run = job_run, .done = job_done};
+        request->worker_job = (struct nk_job){.run = run_on_worker, .done = finish_worker_job};
         nk_list_append(&admin->requests, &request->link);
     }
     request->peer = from;

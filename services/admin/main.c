@@ -1,6 +1,6 @@
 /* norikv-admin: services/admin on ZeroMQ, LMDB and the target of its backups. */
 #include "services/admin/admin.h"
-#include "services/admin/target/target.h"
+#include "services/admin/backup/target/target.h"
 #include "services/program/program.h"
 
 /* Most of them wait for the target. */

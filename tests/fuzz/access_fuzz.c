@@ -63,7 +63,7 @@ static void try_packet(struct nk_bytes bytes)
     nk_seal_close(&seal);
 }
 
-static bool any_may_read(const Norikv__Internal__V1__Journal *journal, const char *name,
+static bool any_may_read(const Norikv__Internal__V1__AdminState *journal, const char *name,
                          struct nk_bytes key)
 {
     bool may = false;
@@ -83,8 +83,8 @@ static void try_users(struct nk_bytes bytes)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 4 * NK_KIB, 16 * NK_MIB);
-    const Norikv__Internal__V1__Journal *journal =
-        (const void *)nk_unpack(&norikv__internal__v1__journal__descriptor, bytes, &arena);
+    const Norikv__Internal__V1__AdminState *journal =
+        (const void *)nk_unpack(&norikv__internal__v1__admin_state__descriptor, bytes, &arena);
     if (journal != NULL) {
         const struct gateway_caller caller = {.certificate_name = "a"};
         const struct nk_bytes key = nk_bytes_of_string("key");

@@ -3,8 +3,8 @@
  * operation.  An expression that is taken has a next time, which is later. */
 
 #include "common/base/assert.h"
-#include "services/admin/archive/archive.h"
-#include "services/admin/cron.h"
+#include "services/admin/backup/archive/archive.h"
+#include "services/admin/backup/cron.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -98,8 +98,8 @@ static bool take_journal(struct gateway_authorizer *access, struct nk_bytes resp
         index == access->index) {
         return true;
     }
-    const Norikv__Internal__V1__Journal *journal =
-        (const void *)nk_unpack(&norikv__internal__v1__journal__descriptor,
+    const Norikv__Internal__V1__AdminState *journal =
+        (const void *)nk_unpack(&norikv__internal__v1__admin_state__descriptor,
                                 nk_bytes_of(found->value.data, found->value.len), arena);
     if (journal != NULL) {
         publish(access, journal->users, journal->n_users);

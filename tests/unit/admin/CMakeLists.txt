@@ -1,3 +1,4 @@
-nk_unit_test(admin SOURCES admin_test.c archive_test.c cron_test.c identity_test.c retention_test.c
-  pace_test.c target_guard_test.c
+nk_unit_test(admin
+  SOURCES admin_test.c backup/archive/archive_test.c backup/cron_test.c backup/pace_test.c
+    backup/retention_test.c backup/target_guard_test.c state/identity_test.c
   DEPS admin sim_fs unit_fake_env)

@@ -1,4 +1,0 @@
-nk_library(archive FLOOR 3
-  SOURCES catalogue.c directory.c manifest.c object.c tree.c
-  DEPS lsm nk_proto nk_env nk_base
-  SYSTEM crypto)

@@ -1,0 +1,399 @@
+/* The manifests at the target are the only list of backups, and the only record of which objects
+ * are needed.  Why a sweep is safe without a lock: FORMAT.md. */
+
+#include "services/admin/backup/archive/archive.h"
+
+#include <stdlib.h>
+
+#include "common/base/alloc.h"
+#include "common/base/injected_bug.h"
+#include "proto/frame.h"
+
+#include "names.h"
+
+#define CLUSTER_IN_ID 16 /* where the start of the cluster id is in the id of a backup */
+
+struct names {
+    char **list;
+    size_t count;
+    size_t capacity;
+};
+
+static void add_name(void *visitor, const char *name)
+{
+    struct names *names = visitor;
+    if (strlen(name) < ARCHIVE_NAME_SIZE) {
+        names->list = nk_grow(names->list, names->count, &names->capacity, sizeof *names->list);
+        names->list[names->count++] = nk_strdup(name);
+    }
+}
+
+static int by_operation(const void *a, const void *b)
+{
+    const char *left = *(char *const *)a;
+    const char *right = *(char *const *)b;
+    uint64_t first = archive_operation_of(left);
+    uint64_t second = archive_operation_of(right);
+    return first != second ? (first > second) - (first < second) : strcmp(left, right);
+}
+
+static enum nk_err list_names(const struct nk_target *target, const char *directory,
+                              struct names *out_names, struct nk_text *reason)
+{
+    *out_names = (struct names){0};
+    enum nk_err err = target->ops->list(target->ctx, directory, add_name, out_names, reason);
+    if (out_names->count > 0) {
+        qsort(out_names->list, out_names->count, sizeof *out_names->list, by_operation);
+    }
+    return err;
+}
+
+static enum nk_err list_directory(const struct archive *archive, const char *directory,
+                                  struct names *out_names, struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    return list_names(archive->target, archive_path(archive, directory, "", path), out_names,
+                      reason);
+}
+
+static bool has_name(const struct names *names, const char *name)
+{
+    bool found = false;
+    for (size_t i = 0; i < names->count && !found; i++) {
+        found = strcmp(names->list[i], name) == 0;
+    }
+    return found;
+}
+
+static void free_names(struct names *names)
+{
+    for (size_t i = 0; i < names->count; i++) {
+        nk_free(names->list[i]);
+    }
+    nk_free(names->list);
+}
+
+/* ---- Clusters ---- */
+
+enum nk_err archive_list(const struct nk_target *target, struct archive **out_archives,
+                         size_t *out_count, struct nk_text *reason)
+{
+    struct names names;
+    enum nk_err err = list_names(target, "", &names, reason);
+    struct archive *archives = nk_alloc_zero(names.count + 1, sizeof *archives);
+    size_t count = 0;
+    for (size_t i = 0; i < names.count && err == NK_OK; i++) {
+        const size_t size = sizeof archives->cluster_id - 1;
+        if (strspn(names.list[i], "0123456789abcdef") == size && names.list[i][size] == '\0') {
+            archives[count].target = target;
+            memcpy(archives[count++].cluster_id, names.list[i], size);
+        }
+    }
+    free_names(&names);
+    *out_archives = archives;
+    *out_count = count;
+    return err;
+}
+
+static void append_backup_id(void *ids, const char *name)
+{
+    if (archive_backup_id_valid(name)) {
+        nk_buf_append(ids, nk_bytes_of(name, strlen(name) + 1));
+    }
+}
+
+enum nk_err archive_list_backups(const struct archive *archive, struct nk_buf *out_ids,
+                                 struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    return target->ops->list(target->ctx, archive_path(archive, ARCHIVE_BACKUPS, "", path),
+                             append_backup_id, out_ids, reason);
+}
+
+enum nk_err archive_find(const struct nk_target *target, const char *id,
+                         struct archive *out_archive, struct nk_text *reason)
+{
+    struct archive *archives;
+    size_t count;
+    bool found = false;
+    enum nk_err err = archive_list(target, &archives, &count, reason);
+    for (size_t i = 0; i < count && err == NK_OK && !found; i++) {
+        struct names names = {0};
+        if (memcmp(archives[i].cluster_id, id + CLUSTER_IN_ID, 8) == 0) {
+            err = list_directory(&archives[i], ARCHIVE_BACKUPS, &names, reason);
+        }
+        found = has_name(&names, id);
+        free_names(&names);
+        *out_archive = archives[i];
+    }
+    nk_free(archives);
+    if (err == NK_OK && !found) {
+        nk_text_add(reason, "there is no backup ");
+        nk_text_add(reason, id);
+        nk_text_add(reason, " at ");
+        nk_text_add(reason, target->name);
+        return NK_NOT_FOUND;
+    }
+    return err;
+}
+
+/* ---- The catalogue ---- */
+
+struct reading {
+    struct archive_catalogue *catalogue;
+    uint64_t operation; /* of the backup */
+    bool damaged;
+};
+
+static void add_object(void *visitor, uint32_t shard, const struct archive_object *object)
+{
+    (void)shard;
+    struct reading *reading = visitor;
+    struct archive_catalogue *catalogue = reading->catalogue;
+    char name[ARCHIVE_NAME_SIZE];
+    archive_object_name(object, name);
+    struct nk_bytes key = nk_bytes_of_string(name);
+    reading->damaged |= nk_map_get(&catalogue->damaged, key) != NULL;
+    bool skipped = NK_BUG_INJECTED(shared_object_swept) && object->operation != reading->operation;
+    if (nk_map_get(&catalogue->objects, key) == NULL && !skipped) {
+        void *copy = nk_arena_alloc(&catalogue->arena, sizeof *object);
+        (void)nk_map_put(&catalogue->objects, key, memcpy(copy, object, sizeof *object));
+    }
+}
+
+static void add_backup(struct archive_catalogue *catalogue, const Norikv__V1__Backup *summary)
+{
+    struct nk_buf packed = {0};
+    nk_pack(&summary->base, &packed);
+    catalogue->backups[catalogue->count++] = (Norikv__V1__Backup *)nk_unpack(
+        &norikv__v1__backup__descriptor, nk_buf_bytes(&packed), &catalogue->arena);
+    nk_buf_deinit(&packed);
+}
+
+static enum nk_err read_backup(const struct archive *archive, char *id,
+                               struct archive_catalogue *catalogue, struct nk_text *reason)
+{
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+    struct reading reading = {.catalogue = catalogue, .operation = archive_operation_of(id)};
+    Norikv__Internal__V1__Manifest *manifest;
+    Norikv__V1__Backup summary = NORIKV__V1__BACKUP__INIT;
+    enum nk_err err = archive_manifest_get(archive, id, &arena, &manifest, reason);
+    if (err == NK_OK) {
+        archive_manifest_visit(manifest, add_object, &reading);
+        summary = *manifest->summary;
+        summary.state =
+            reading.damaged ? NORIKV__V1__BACKUP__STATE__CORRUPT : NORIKV__V1__BACKUP__STATE__GOOD;
+        add_backup(catalogue, &summary);
+    } else if (err == NK_NOT_FOUND) { /* a later backup may have taken its objects over */
+        catalogue->unknown_to = UINT64_MAX;
+    } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+        catalogue->unknown_to = nk_max_u64(catalogue->unknown_to, reading.operation);
+        summary.id = id;
+        summary.cluster_id = (char *)archive->cluster_id;
+        summary.state = NORIKV__V1__BACKUP__STATE__UNREADABLE;
+        add_backup(catalogue, &summary);
+    } else {
+        nk_arena_deinit(&arena);
+        return err;
+    }
+    nk_text_init(reason, reason->data, reason->capacity);
+    nk_arena_deinit(&arena);
+    return NK_OK;
+}
+
+/* Adds `id` to `ids` if its manifest exists. */
+static enum nk_err add_unlisted(const struct archive *archive, const char *id, struct names *ids,
+                                struct nk_text *reason)
+{
+    if (has_name(ids, id)) {
+        return NK_OK;
+    }
+    bool exists = false;
+    enum nk_err err = archive_manifest_exists(archive, id, &exists, reason);
+    if (exists) {
+        add_name(ids, id);
+        qsort(ids->list, ids->count, sizeof *ids->list, by_operation);
+    }
+    return err;
+}
+
+enum nk_err archive_catalogue_read(const struct archive *archive,
+                                   struct archive_catalogue *catalogue, struct nk_text *reason)
+{
+    return archive_catalogue_read_with(archive, NULL, 0, catalogue, reason);
+}
+
+enum nk_err archive_catalogue_read_with(const struct archive *archive, char *const *known_ids,
+                                        size_t known_count, struct archive_catalogue *catalogue,
+                                        struct nk_text *reason)
+{
+    *catalogue = (struct archive_catalogue){0};
+    nk_arena_init(&catalogue->arena, 64 * NK_KIB, 0);
+    nk_map_init(&catalogue->objects);
+    nk_map_init(&catalogue->damaged);
+    struct names marks;
+    struct names ids = {0};
+    enum nk_err err = list_directory(archive, ARCHIVE_DAMAGED, &marks, reason);
+    for (size_t i = 0; i < marks.count; i++) {
+        (void)nk_map_put(&catalogue->damaged, nk_bytes_of_string(marks.list[i]), catalogue);
+    }
+    if (err == NK_OK) {
+        err = list_directory(archive, ARCHIVE_BACKUPS, &ids, reason);
+    }
+    for (size_t i = 0; i < known_count && err == NK_OK; i++) {
+        err = add_unlisted(archive, known_ids[i], &ids, reason);
+    }
+    catalogue->backups = nk_arena_alloc(&catalogue->arena, (ids.count + 1) * sizeof(void *));
+    for (size_t i = 0; i < ids.count && err == NK_OK; i++) {
+        if (archive_backup_id_valid(ids.list[i])) {
+            err = read_backup(archive, ids.list[i], catalogue, reason);
+        }
+    }
+    free_names(&marks);
+    free_names(&ids);
+    return err;
+}
+
+void archive_catalogue_deinit(struct archive_catalogue *catalogue)
+{
+    nk_map_deinit(&catalogue->objects);
+    nk_map_deinit(&catalogue->damaged);
+    if (catalogue->backups != NULL) {
+        nk_arena_deinit(&catalogue->arena);
+    }
+    *catalogue = (struct archive_catalogue){0};
+}
+
+/* ---- Objects that are there ---- */
+
+static void stock_object(struct archive_catalogue *catalogue, const struct archive_object *object,
+                         bool usable, struct nk_map *stock)
+{
+    struct archive_stocked *stocked = nk_arena_alloc(&catalogue->arena, sizeof *stocked);
+    *stocked = (struct archive_stocked){object->operation, usable};
+    (void)nk_map_put(stock, nk_bytes_of(object->sha256, sizeof object->sha256), stocked);
+}
+
+enum nk_err archive_stock_read(const struct archive *archive, struct archive_catalogue *catalogue,
+                               uint64_t operation, struct nk_map *out_stock, struct nk_text *reason)
+{
+    size_t position = 0;
+    const struct nk_map_entry *entry;
+    while ((entry = nk_map_next(&catalogue->objects, &position)) != NULL) {
+        stock_object(catalogue, entry->value, false, out_stock);
+    }
+    struct names names;
+    enum nk_err err = list_directory(archive, ARCHIVE_OBJECTS, &names, reason);
+    for (size_t i = 0; i < names.count; i++) {
+        struct archive_object object;
+        struct nk_bytes name = nk_bytes_of_string(names.list[i]);
+        if (archive_object_parse(names.list[i], &object) &&
+            (object.operation == operation || nk_map_get(&catalogue->objects, name) != NULL) &&
+            nk_map_get(&catalogue->damaged, name) == NULL) {
+            stock_object(catalogue, &object, true, out_stock);
+        }
+    }
+    free_names(&names);
+    return err;
+}
+
+struct existence_check {
+    const struct archive *archive;
+
+    /* The names of the objects that are known to exist. The values are not used. */
+    struct nk_map present;
+    enum nk_err err;
+    struct nk_text *reason;
+};
+
+static void add_present_object(void *visitor, const char *name)
+{
+    struct existence_check *check = visitor;
+    (void)nk_map_put(&check->present, nk_bytes_of_string(name), check);
+}
+
+static void check_object_exists(void *visitor, uint32_t shard, const struct archive_object *object)
+{
+    (void)shard;
+    struct existence_check *check = visitor;
+    char name[ARCHIVE_NAME_SIZE];
+    archive_object_name(object, name);
+    if (check->err != NK_OK || nk_map_get(&check->present, nk_bytes_of_string(name)) != NULL) {
+        return;
+    }
+
+    /* A size limit of zero avoids downloading the object. */
+    char path[ARCHIVE_PATH_SIZE];
+    struct nk_buf data = {0};
+    struct nk_text *reason = check->reason;
+    const struct nk_target *target = check->archive->target;
+    enum nk_err err =
+        target->ops->get(target->ctx, archive_path(check->archive, ARCHIVE_OBJECTS, name, path), 0,
+                         &data, NULL, reason);
+    nk_buf_deinit(&data);
+    if (err == NK_OK || err == NK_TOO_LARGE) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        add_present_object(check, name);
+        return;
+    }
+    if (err == NK_NOT_FOUND) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        nk_text_add(reason, path);
+        nk_text_add(reason, " is missing");
+    }
+    check->err = err;
+}
+
+enum nk_err archive_check_objects_exist(const struct archive *archive,
+                                        const Norikv__Internal__V1__Manifest *manifest,
+                                        struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    struct existence_check check = {.archive = archive, .reason = reason};
+    nk_map_init(&check.present);
+    check.err = target->ops->list(target->ctx, archive_path(archive, ARCHIVE_OBJECTS, "", path),
+                                  add_present_object, &check, reason);
+    archive_manifest_visit(manifest, check_object_exists, &check);
+    nk_map_deinit(&check.present);
+    return check.err;
+}
+
+static bool is_needless(const struct archive_catalogue *catalogue, const char *directory,
+                        const char *name, uint64_t operation)
+{
+    uint64_t written_by = archive_operation_of(name);
+    struct archive_object object;
+    if (written_by > operation) {
+        return false; /* also what is not ours */
+    }
+    if (strcmp(directory, ARCHIVE_BACKUPS) == 0 || !archive_object_parse(name, &object)) {
+        return strstr(name, ".part") != NULL || strncmp(name, "marker-", 7) == 0;
+    }
+    return written_by > catalogue->unknown_to &&
+           nk_map_get(&catalogue->objects, nk_bytes_of_string(name)) == NULL;
+}
+
+enum nk_err archive_sweep(const struct archive *archive, const struct archive_catalogue *catalogue,
+                          uint64_t operation, struct nk_text *reason)
+{
+    static const char *const directories[] = {ARCHIVE_OBJECTS, ARCHIVE_DAMAGED, ARCHIVE_BACKUPS};
+    const struct nk_target *target = archive->target;
+    enum nk_err err = NK_OK;
+    for (size_t d = 0; d < NK_COUNT_OF(directories) && err == NK_OK; d++) {
+        struct names names;
+        err = list_directory(archive, directories[d], &names, reason);
+        for (size_t i = 0; i < names.count && err == NK_OK; i++) {
+            char path[ARCHIVE_PATH_SIZE];
+            if (is_needless(catalogue, directories[d], names.list[i], operation)) {
+                err = target->ops->remove(
+                    target->ctx, archive_path(archive, directories[d], names.list[i], path),
+                    reason);
+            }
+        }
+        free_names(&names);
+    }
+    return err;
+}

@@ -1,0 +1,240 @@
+/* An object is a file.  It is written under another name, synced, and renamed. */
+
+#include "services/admin/backup/archive/archive.h"
+
+#include <inttypes.h>
+#include <stdatomic.h>
+#include <stdio.h>
+
+#include "common/base/hash.h"
+#include "common/base/limits.h"
+#include "common/base/units.h"
+
+#define PATH_SIZE   NK_PATH_BYTES_MAX
+
+/* Files are read and written in chunks of this size, so that a slow transfer reports progress. */
+#define CHUNK_BYTES ((size_t)(128 * NK_KIB))
+
+/* A sync reports no progress, so a large file is synced whenever this much has been written. */
+#define SYNC_BYTES  ((size_t)NK_MIB)
+
+static void path_of(const struct archive_directory *directory, const char *name,
+                    char out[PATH_SIZE])
+{
+    (void)snprintf(out, PATH_SIZE, "%s%s%s", directory->path, name[0] != '\0' ? "/" : "", name);
+}
+
+/* Appends the cause of the last file system error to `reason`, and classifies the error as
+ * nk_fs_ops.last_error does. */
+static enum nk_err explain_last_error(const struct nk_fs *fs, struct nk_text *reason)
+{
+    if (fs->ops->last_error != NULL) {
+        return fs->ops->last_error(fs->ctx, reason);
+    }
+    nk_text_add(reason, "I/O error");
+    return NK_IO;
+}
+
+static bool is_media_error(const struct nk_fs *fs)
+{
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    return explain_last_error(fs, &ignored) == NK_IO;
+}
+
+static enum nk_err fail(const struct archive_directory *directory, enum nk_err err,
+                        const char *doing, struct nk_text *reason)
+{
+    nk_text_add(reason, "the target ");
+    nk_text_add(reason, directory->shown);
+    if (err == NK_NO_SPACE || err == NK_NOT_FOUND) {
+        nk_text_add(reason, err == NK_NO_SPACE ? " is full" : " does not exist");
+        return err == NK_NO_SPACE ? err : NK_DENIED;
+    }
+    nk_text_add(reason, " cannot be ");
+    nk_text_add(reason, doing);
+    nk_text_add(reason, ": ");
+    return explain_last_error(&directory->fs, reason) == NK_DENIED ? NK_DENIED : NK_IO;
+}
+
+static void ignore_name(void *visitor, const char *name)
+{
+    (void)visitor;
+    (void)name;
+}
+
+/* Returns whether `err` means that an object does not exist, as opposed to the entire target, for
+ * example because its volume is not mounted. */
+static bool is_missing_object(const struct archive_directory *directory, enum nk_err err)
+{
+    return err == NK_NOT_FOUND &&
+           (directory->creates ||
+            nk_fs_list(&directory->fs, directory->path, ignore_name, NULL) != NK_NOT_FOUND);
+}
+
+/* Makes the name that ends at path[size] durable. */
+static enum nk_err sync_name(const struct nk_fs *fs, const char *path, size_t size)
+{
+    char parent[PATH_SIZE];
+    const char *slash = memrchr(path, '/', size);
+    (void)snprintf(parent, sizeof parent, "%.*s", slash != NULL ? (int)(slash - path) : 0, path);
+    return nk_fs_sync_dir(fs, parent);
+}
+
+/* One that is there is synced as well: the thread that made it may not have come so far. */
+static enum nk_err make_parents(const struct archive_directory *directory, const char *path)
+{
+    enum nk_err err = NK_OK;
+    const char *slash = path + strlen(directory->path);
+    slash = directory->creates ? slash : strchr(slash + 1, '/');
+    for (; slash != NULL && err == NK_OK; slash = strchr(slash + 1, '/')) {
+        char parent[PATH_SIZE];
+        (void)snprintf(parent, sizeof parent, "%.*s", (int)(slash - path), path);
+        err = nk_fs_mkdir(&directory->fs, parent);
+        if (err == NK_OK || err == NK_CONFLICT) {
+            err = sync_name(&directory->fs, path, (size_t)(slash - path));
+        }
+    }
+    return err;
+}
+
+/* Most files go where the last one went, which saves two of four syncs. */
+static enum nk_err create(struct archive_directory *directory, const char *path,
+                          struct nk_file **out_file)
+{
+    uint64_t parent = nk_xxh64(nk_bytes_of(path, (size_t)(strrchr(path, '/') - path)), 0);
+    enum nk_err err = atomic_load(&directory->durable_parent) == parent
+                          ? nk_fs_open(&directory->fs, path, NK_FS_CREATE, out_file)
+                          : NK_NOT_FOUND;
+    if (err == NK_NOT_FOUND) {
+        atomic_store(&directory->durable_parent, 0);
+        err = make_parents(directory, path);
+        atomic_store(&directory->durable_parent, err == NK_OK ? parent : 0);
+        err = err == NK_OK ? nk_fs_open(&directory->fs, path, NK_FS_CREATE, out_file) : err;
+    }
+    return err;
+}
+
+static enum nk_err write_chunks(const struct nk_fs *fs, struct nk_file *file, struct nk_bytes data,
+                                struct nk_target_progress *progress)
+{
+    enum nk_err err = NK_OK;
+    for (size_t offset = 0; offset < data.size && err == NK_OK; offset += CHUNK_BYTES) {
+        size_t size = nk_min_size(data.size - offset, CHUNK_BYTES);
+        err = offset > 0 && offset % SYNC_BYTES == 0 ? nk_fs_sync(fs, file) : NK_OK;
+        err = err == NK_OK ? nk_fs_pwrite(fs, file, offset, nk_bytes_of(data.data + offset, size))
+                           : err;
+        if (err == NK_OK) {
+            nk_target_progress_set(progress, offset + size);
+        }
+    }
+    return err;
+}
+
+/* Reads up to `size` bytes into the empty buffer `out_data`. */
+static enum nk_err read_chunks(const struct nk_fs *fs, struct nk_file *file, size_t size,
+                               struct nk_buf *out_data, struct nk_target_progress *progress)
+{
+    nk_buf_reserve(out_data, size);
+    for (size_t count = CHUNK_BYTES; count == CHUNK_BYTES && out_data->size < size;) {
+        size_t offset = out_data->size;
+        enum nk_err err = nk_fs_pread(fs, file, offset, out_data->data + offset,
+                                      nk_min_size(size - offset, CHUNK_BYTES), &count);
+        if (err != NK_OK) {
+            return err;
+        }
+        out_data->size += count;
+        nk_target_progress_set(progress, out_data->size);
+    }
+    return NK_OK;
+}
+
+static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes data,
+                                 struct nk_target_progress *progress, struct nk_text *reason)
+{
+    struct archive_directory *directory = ctx;
+    const struct nk_fs *fs = &directory->fs;
+    char path[PATH_SIZE];
+    char part[PATH_SIZE + 32];
+    path_of(directory, name, path);
+    (void)snprintf(part, sizeof part, "%s.part%016" PRIx64, path,
+                   directory->nonce + atomic_fetch_add(&directory->put_count, 1));
+    struct nk_file *file = NULL;
+    enum nk_err err = create(directory, part, &file);
+    err = err == NK_OK ? write_chunks(fs, file, data, progress) : err;
+    err = err == NK_OK ? nk_fs_sync(fs, file) : err;
+    nk_fs_close(fs, &file);
+    err = err == NK_OK ? nk_fs_rename(fs, part, path) : err;
+    err = err == NK_OK ? sync_name(fs, path, strlen(path)) : err;
+    if (err != NK_OK) {
+        err = fail(directory, err, "written", reason);
+        (void)!nk_fs_remove(fs, part); /* else a sweep does */
+    }
+    return err;
+}
+
+static enum nk_err directory_get(void *ctx, const char *name, size_t size_max,
+                                 struct nk_buf *out_data, struct nk_target_progress *progress,
+                                 struct nk_text *reason)
+{
+    const struct archive_directory *directory = ctx;
+    const struct nk_fs *fs = &directory->fs;
+    char path[PATH_SIZE];
+    path_of(directory, name, path);
+    struct nk_file *file = NULL;
+    uint64_t size = 0;
+    nk_buf_clear(out_data);
+    enum nk_err err = nk_fs_open(fs, path, NK_FS_READ, &file);
+    err = err == NK_OK ? nk_fs_size(fs, file, &size) : err;
+    err = err == NK_OK && size > size_max ? NK_TOO_LARGE : err;
+    if (err == NK_OK && size > 0) {
+        err = read_chunks(fs, file, (size_t)size, out_data, progress);
+        err = err == NK_IO && is_media_error(fs) ? NK_CORRUPT : err;
+    }
+    nk_fs_close(fs, &file);
+    if (err == NK_OK || is_missing_object(directory, err) || err == NK_TOO_LARGE) {
+        return err;
+    }
+    enum nk_err failure = fail(directory, err, "read", reason);
+    nk_text_add(reason, "; the file is ");
+    nk_text_add(reason, name);
+    return err == NK_CORRUPT ? err : failure;
+}
+
+static enum nk_err directory_remove(void *ctx, const char *name, struct nk_text *reason)
+{
+    const struct archive_directory *directory = ctx;
+    char path[PATH_SIZE];
+    path_of(directory, name, path);
+    enum nk_err err = nk_fs_remove(&directory->fs, path);
+    if (err == NK_OK || err == NK_NOT_FOUND) { /* the process that removed it may have died */
+        err = sync_name(&directory->fs, path, strlen(path));
+    }
+    return err == NK_OK || is_missing_object(directory, err)
+               ? NK_OK
+               : fail(directory, err, "written", reason);
+}
+
+static enum nk_err directory_list(void *ctx, const char *name,
+                                  void (*visit)(void *visitor, const char *name), void *visitor,
+                                  struct nk_text *reason)
+{
+    const struct archive_directory *directory = ctx;
+    char path[PATH_SIZE];
+    path_of(directory, name, path);
+    enum nk_err err = nk_fs_list(&directory->fs, path, visit, visitor);
+    return err == NK_OK || is_missing_object(directory, err) ? NK_OK
+                                                             : fail(directory, err, "read", reason);
+}
+
+struct nk_target archive_directory_target(struct archive_directory *directory)
+{
+    static const struct nk_target_ops ops = {
+        .put = directory_put,
+        .get = directory_get,
+        .remove = directory_remove,
+        .list = directory_list,
+    };
+    return (struct nk_target){.ops = &ops, .ctx = directory, .name = directory->shown};
+}

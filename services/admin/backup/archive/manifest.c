@@ -1,0 +1,219 @@
+/* Format: FORMAT.md. */
+
+#include "services/admin/backup/archive/archive.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <time.h>
+
+#include "common/base/codec.h"
+#include "common/base/limits.h"
+#include "proto/frame.h"
+
+#include "names.h"
+
+#define MAGIC        "NKBACKUP"
+#define MAGIC_BYTES  (sizeof MAGIC - 1)
+#define HEAD_BYTES   (MAGIC_BYTES + 4)
+#define VERSION      1
+#define ID_BYTES_MIN (sizeof "20261226-023000-1a2b3c4d-7" - 1)
+#define ID_BYTES_MAX (ID_BYTES_MIN + 19)
+
+/* ---- Names ---- */
+
+void archive_backup_id(const struct archive *archive, uint64_t wall_ms, uint64_t operation,
+                       char out[ARCHIVE_NAME_SIZE])
+{
+    time_t seconds = (time_t)(wall_ms / NK_MS_PER_SEC);
+    struct tm time;
+    size_t size = strftime(out, ARCHIVE_NAME_SIZE, "%Y%m%d-%H%M%S", gmtime_r(&seconds, &time));
+    (void)snprintf(out + size, ARCHIVE_NAME_SIZE - size, "-%.8s-%" PRIu64, archive->cluster_id,
+                   operation);
+}
+
+bool archive_backup_id_valid(const char *id)
+{
+    size_t size = strlen(id);
+    return size >= ID_BYTES_MIN && size <= ID_BYTES_MAX &&
+           strspn(id, "0123456789abcdef-") == size && id[8] == '-' && id[15] == '-' &&
+           strrchr(id, '-') == id + 24 && archive_operation_of(id) != UINT64_MAX;
+}
+
+uint64_t archive_operation_of(const char *name)
+{
+    size_t end = strcspn(name, "."); /* before ".part" */
+    const char *dash = memrchr(name, '-', end);
+    uint64_t operation = UINT64_MAX;
+    if (dash != NULL) {
+        (void)nk_text_parse_u64(nk_bytes_of(dash + 1, (size_t)(name + end - dash - 1)), &operation);
+    }
+    return operation;
+}
+
+/* ---- Bytes ---- */
+
+void archive_manifest_encode(const Norikv__Internal__V1__Manifest *manifest, struct nk_buf *out)
+{
+    nk_buf_clear(out);
+    nk_buf_append_string(out, MAGIC);
+    nk_put_u32(nk_buf_extend(out, 4), VERSION);
+    nk_pack(&manifest->base, out);
+    uint8_t sha256[ARCHIVE_HASH_BYTES];
+    archive_hash(nk_buf_bytes(out), sha256);
+    nk_buf_append(out, nk_bytes_of(sha256, sizeof sha256));
+}
+
+static bool file_valid(const Norikv__Internal__V1__ArchivedFile *file)
+{
+    uint64_t count = file->size / ARCHIVE_OBJECT_BYTES + (file->size % ARCHIVE_OBJECT_BYTES > 0);
+    bool valid = file->n_objects == count;
+    for (size_t i = 0; i < file->n_objects && valid; i++) {
+        valid = file->objects[i]->sha256.len == ARCHIVE_HASH_BYTES;
+    }
+    return valid;
+}
+
+/* Returns whether the manifest lists each shard that it covers exactly once, either with files or
+ * as empty. The shards with files must have been validated. */
+static bool accounts_for_all_shards(const Norikv__Internal__V1__Manifest *manifest)
+{
+    const Norikv__V1__Backup *summary = manifest->summary;
+    size_t expected = summary->whole ? summary->total_shards : 1;
+    bool valid = manifest->n_shards + manifest->n_empty_shards == expected;
+    size_t written = 0;
+    for (size_t i = 0; i < manifest->n_empty_shards && valid; i++) {
+        uint32_t id = manifest->empty_shards[i];
+        while (written < manifest->n_shards && manifest->shards[written]->summary->id < id) {
+            written++;
+        }
+        valid = id < summary->total_shards && (i == 0 || manifest->empty_shards[i - 1] < id) &&
+                (written == manifest->n_shards || manifest->shards[written]->summary->id != id);
+    }
+    return valid;
+}
+
+static bool manifest_valid(const Norikv__Internal__V1__Manifest *manifest)
+{
+    const Norikv__V1__Backup *summary = manifest->summary;
+    bool valid = summary != NULL && archive_backup_id_valid(summary->id) &&
+                 summary->total_shards > 0 && summary->total_shards <= NK_SHARDS_MAX;
+    for (size_t i = 0; i < manifest->n_shards && valid; i++) {
+        const Norikv__Internal__V1__ArchivedShard *shard = manifest->shards[i];
+        valid = shard->summary != NULL && shard->summary->id < summary->total_shards &&
+                (i == 0 || manifest->shards[i - 1]->summary->id < shard->summary->id) &&
+                shard->n_files > 0;
+        for (size_t k = 0; k < shard->n_files && valid; k++) {
+            valid = file_valid(shard->files[k]);
+        }
+    }
+    return valid && (!manifest->lists_empty_shards || accounts_for_all_shards(manifest));
+}
+
+enum nk_err archive_manifest_decode(struct nk_bytes bytes, struct nk_arena *arena,
+                                    Norikv__Internal__V1__Manifest **out_manifest)
+{
+    if (bytes.size < HEAD_BYTES + ARCHIVE_HASH_BYTES) {
+        return NK_CORRUPT;
+    }
+    size_t end = bytes.size - ARCHIVE_HASH_BYTES;
+    uint8_t sha256[ARCHIVE_HASH_BYTES];
+    archive_hash(nk_bytes_of(bytes.data, end), sha256);
+    uint32_t version = nk_get_u32(bytes.data + MAGIC_BYTES);
+    if (memcmp(sha256, bytes.data + end, sizeof sha256) != 0 ||
+        memcmp(bytes.data, MAGIC, MAGIC_BYTES) != 0 || version == 0) {
+        return NK_CORRUPT;
+    }
+    if (version > VERSION) {
+        return NK_FORMAT_TOO_NEW;
+    }
+    Norikv__Internal__V1__Manifest *manifest = (Norikv__Internal__V1__Manifest *)nk_unpack(
+        &norikv__internal__v1__manifest__descriptor,
+        nk_bytes_of(bytes.data + HEAD_BYTES, end - HEAD_BYTES), arena);
+    if (manifest == NULL || !manifest_valid(manifest)) {
+        return NK_CORRUPT;
+    }
+    *out_manifest = manifest;
+    return NK_OK;
+}
+
+/* ---- At the target ---- */
+
+enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
+                                 struct nk_arena *arena,
+                                 Norikv__Internal__V1__Manifest **out_manifest,
+                                 struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    struct nk_buf bytes = {0};
+    const struct nk_target *target = archive->target;
+    enum nk_err err =
+        target->ops->get(target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path),
+                         ARCHIVE_MANIFEST_BYTES_MAX, &bytes, NULL, reason);
+    if (err == NK_OK) {
+        err = archive_manifest_decode(nk_buf_bytes(&bytes), arena, out_manifest);
+    }
+    nk_buf_deinit(&bytes);
+    if (err == NK_TOO_LARGE || (err == NK_OK && strcmp((*out_manifest)->summary->id, id) != 0)) {
+        err = NK_CORRUPT;
+    }
+    if (err == NK_NOT_FOUND || err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+        nk_text_init(reason, reason->data, reason->capacity);
+        nk_text_add(reason, err == NK_NOT_FOUND ? "there is no backup " : "the manifest of ");
+        nk_text_add(reason, id);
+        nk_text_add(reason, err == NK_NOT_FOUND ? ""
+                            : err == NK_CORRUPT ? " is damaged"
+                                                : " is of a later release");
+    }
+    return err;
+}
+
+enum nk_err archive_manifest_exists(const struct archive *archive, const char *id, bool *out_exists,
+                                    struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    struct nk_buf data = {0};
+    const struct nk_target *target = archive->target;
+    enum nk_err err = target->ops->get(
+        target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path), 0, &data, NULL, reason);
+    nk_buf_deinit(&data);
+    if (err != NK_OK && err != NK_NOT_FOUND && err != NK_TOO_LARGE && err != NK_CORRUPT) {
+        return err;
+    }
+    nk_text_init(reason, reason->data, reason->capacity);
+    *out_exists = err != NK_NOT_FOUND;
+    return NK_OK;
+}
+
+enum nk_err archive_manifest_put(const struct archive *archive, const char *id,
+                                 struct nk_bytes encoded, struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    return target->ops->put(target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path), encoded,
+                            NULL, reason);
+}
+
+enum nk_err archive_manifest_remove(const struct archive *archive, const char *id,
+                                    struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    return target->ops->remove(target->ctx, archive_path(archive, ARCHIVE_BACKUPS, id, path),
+                               reason);
+}
+
+void archive_manifest_visit(const Norikv__Internal__V1__Manifest *manifest,
+                            void (*visit)(void *visitor, uint32_t shard,
+                                          const struct archive_object *object),
+                            void *visitor)
+{
+    for (size_t i = 0; i < manifest->n_shards; i++) {
+        const Norikv__Internal__V1__ArchivedShard *shard = manifest->shards[i];
+        for (size_t f = 0; f < shard->n_files; f++) {
+            for (size_t k = 0; k < shard->files[f]->n_objects; k++) {
+                struct archive_object object = archive_object_of(shard->files[f]->objects[k]);
+                visit(visitor, shard->summary->id, &object);
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+#include "services/admin/backup/archive/archive.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+
+#include <openssl/sha.h>
+
+#include "names.h"
+
+static const char digits[] = "0123456789abcdef";
+
+static void to_hex(const uint8_t *bytes, size_t size, char *out)
+{
+    for (size_t i = 0; i < size; i++) {
+        out[2 * i] = digits[bytes[i] >> 4];
+        out[2 * i + 1] = digits[bytes[i] & 15];
+    }
+    out[2 * size] = '\0';
+}
+
+void archive_init(struct archive *archive, const struct nk_target *target,
+                  const uint8_t cluster_id[16])
+{
+    archive->target = target;
+    to_hex(cluster_id, 16, archive->cluster_id);
+}
+
+const char *archive_path(const struct archive *archive, const char *directory, const char *name,
+                         char out[ARCHIVE_PATH_SIZE])
+{
+    (void)snprintf(out, ARCHIVE_PATH_SIZE, "%s/%s%s%s", archive->cluster_id, directory,
+                   name[0] != '\0' ? "/" : "", name);
+    return out;
+}
+
+void archive_hash(struct nk_bytes data, uint8_t out_sha256[ARCHIVE_HASH_BYTES])
+{
+    (void)SHA256(data.data, data.size, out_sha256);
+}
+
+struct archive_object archive_object_of(const Norikv__Internal__V1__ArchivedObject *message)
+{
+    struct archive_object object = {.operation = message->operation};
+    memcpy(object.sha256, message->sha256.data, ARCHIVE_HASH_BYTES);
+    return object;
+}
+
+void archive_object_name(const struct archive_object *object, char out[ARCHIVE_NAME_SIZE])
+{
+    const size_t size = 2 * ARCHIVE_HASH_BYTES;
+    to_hex(object->sha256, ARCHIVE_HASH_BYTES, out);
+    (void)snprintf(out + size, ARCHIVE_NAME_SIZE - size, "-%" PRIu64, object->operation);
+}
+
+bool archive_object_parse(const char *name, struct archive_object *out_object)
+{
+    const size_t size = 2 * ARCHIVE_HASH_BYTES;
+    if (strspn(name, digits) != size || name[size] != '-') {
+        return false;
+    }
+    for (size_t i = 0; i < ARCHIVE_HASH_BYTES; i++) {
+        out_object->sha256[i] = (uint8_t)((strchr(digits, name[2 * i]) - digits) << 4 |
+                                          (strchr(digits, name[2 * i + 1]) - digits));
+    }
+    return nk_text_parse_u64(nk_bytes_of_string(name + size + 1), &out_object->operation);
+}
+
+static const char *object_path(const struct archive *archive, const struct archive_object *object,
+                               char out[ARCHIVE_PATH_SIZE])
+{
+    char name[ARCHIVE_NAME_SIZE];
+    archive_object_name(object, name);
+    return archive_path(archive, ARCHIVE_OBJECTS, name, out);
+}
+
+enum nk_err archive_object_put(const struct archive *archive, const struct archive_object *object,
+                               struct nk_bytes data, struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    return target->ops->put(target->ctx, object_path(archive, object, path), data, NULL, reason);
+}
+
+enum nk_err archive_object_get(const struct archive *archive, const struct archive_object *object,
+                               size_t size_max, struct nk_buf *out_data, struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    enum nk_err err = target->ops->get(target->ctx, object_path(archive, object, path), size_max,
+                                       out_data, NULL, reason);
+    if (err == NK_OK) {
+        uint8_t sha256[ARCHIVE_HASH_BYTES];
+        archive_hash(nk_buf_bytes(out_data), sha256);
+        if (memcmp(sha256, object->sha256, sizeof sha256) == 0) {
+            return NK_OK;
+        }
+    } else if (err != NK_NOT_FOUND && err != NK_TOO_LARGE && err != NK_CORRUPT) {
+        return err;
+    }
+    nk_text_init(reason, reason->data, reason->capacity);
+    nk_text_add(reason, path);
+    nk_text_add(reason, err == NK_NOT_FOUND ? " is missing" : " is damaged");
+    return NK_CORRUPT;
+}
+
+enum nk_err archive_object_mark(const struct archive *archive, const char *name, bool damaged,
+                                struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    (void)archive_path(archive, ARCHIVE_DAMAGED, name, path);
+    return damaged ? target->ops->put(target->ctx, path, (struct nk_bytes){0}, NULL, reason)
+                   : target->ops->remove(target->ctx, path, reason);
+}
+
+/* It lies among the objects, so the sweep of its operation removes it. */
+static const char *marker_path(const struct archive *archive, uint64_t operation,
+                               char out[ARCHIVE_PATH_SIZE])
+{
+    char name[ARCHIVE_NAME_SIZE];
+    (void)snprintf(name, sizeof name, "marker-%" PRIu64, operation);
+    return archive_path(archive, ARCHIVE_OBJECTS, name, out);
+}
+
+enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation,
+                               struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    const struct nk_target *target = archive->target;
+    return target->ops->put(target->ctx, marker_path(archive, operation, path),
+                            (struct nk_bytes){0}, NULL, reason);
+}
+
+enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
+                                struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    struct nk_buf data = {0};
+    const struct nk_target *target = archive->target;
+    enum nk_err err = target->ops->get(target->ctx, marker_path(archive, operation, path), 0, &data,
+                                       NULL, reason);
+    nk_buf_deinit(&data);
+    return err;
+}
+
+#define TOKEN_TEXT_SIZE ((size_t)24)
+
+static const char *token_path(const struct archive *archive, enum archive_token_file file,
+                              char out[ARCHIVE_PATH_SIZE])
+{
+    static const char *const names[] = {
+        [ARCHIVE_TOKEN_CANDIDATE] = "candidate",
+        [ARCHIVE_TOKEN_WRITER] = "writer",
+        [ARCHIVE_TOKEN_NOTICE] = "second-writer",
+    };
+    return archive_path(archive, names[file], "", out);
+}
+
+enum nk_err archive_token_put(const struct archive *archive, enum archive_token_file file,
+                              uint64_t token, struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    char text[TOKEN_TEXT_SIZE];
+    const struct nk_target *target = archive->target;
+    (void)snprintf(text, sizeof text, "%" PRIu64, token);
+    return target->ops->put(target->ctx, token_path(archive, file, path), nk_bytes_of_string(text),
+                            NULL, reason);
+}
+
+enum nk_err archive_token_get(const struct archive *archive, enum archive_token_file file,
+                              uint64_t *out_token, struct nk_text *reason)
+{
+    char path[ARCHIVE_PATH_SIZE];
+    struct nk_buf data = {0};
+    const struct nk_target *target = archive->target;
+    enum nk_err err = target->ops->get(target->ctx, token_path(archive, file, path),
+                                       TOKEN_TEXT_SIZE, &data, NULL, reason);
+    if (err == NK_TOO_LARGE ||
+        (err == NK_OK && !nk_text_parse_u64(nk_buf_bytes(&data), out_token))) {
+        *out_token = UINT64_MAX;
+        err = NK_OK;
+    }
+    nk_buf_deinit(&data);
+    if (err == NK_OK || err == NK_NOT_FOUND || err == NK_CORRUPT) {
+        nk_text_init(reason, reason->data, reason->capacity);
+    }
+    if (err == NK_CORRUPT) {
+        nk_text_add(reason, "the target cannot read ");
+        nk_text_add(reason, path);
+        nk_text_add(reason, "; if the error persists, delete that file");
+        return NK_IO;
+    }
+    return err;
+}

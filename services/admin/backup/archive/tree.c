@@ -1,0 +1,217 @@
+/* The engine reads a shard of a backup through a file system that can only be read: its files are
+ * those of the manifest, and their bytes come from the target, an object at a time.  Each object is
+ * compared with its hash, so nothing needs a local disk. */
+
+#include "services/admin/backup/archive/archive.h"
+
+#include "common/base/alloc.h"
+
+#define DIRECTORY    "shard"
+#define BLOCKS_BYTES ((size_t)(4 * NK_MIB))
+
+typedef Norikv__Internal__V1__ArchivedFile archived_file;
+
+struct cached {
+    const Norikv__Internal__V1__ArchivedObject *object; /* NULL: none */
+    struct nk_buf data;
+    uint64_t used;
+};
+
+struct archive_tree {
+    const struct archive *archive;
+    const Norikv__Internal__V1__ArchivedShard *shard;
+    struct nk_fs fs;
+    struct lsm_engine *engine;
+    struct lsm_db *db;
+    struct cached *cache;
+    size_t cache_size;
+    uint64_t use_count;
+    enum nk_err err; /* of the last object that could not be read, and why */
+    char reason[256];
+};
+
+/* ---- The file system ---- */
+
+static enum nk_err load(struct archive_tree *tree, const archived_file *file, size_t place,
+                        struct nk_bytes *out_data)
+{
+    const Norikv__Internal__V1__ArchivedObject *wanted = file->objects[place];
+    struct cached *cached = &tree->cache[0];
+    for (size_t i = 1; i < tree->cache_size && cached->object != wanted; i++) {
+        if (tree->cache[i].object == wanted || tree->cache[i].used < cached->used) {
+            cached = &tree->cache[i];
+        }
+    }
+    if (cached->object != wanted) {
+        struct nk_text reason;
+        nk_text_init(&reason, tree->reason, sizeof tree->reason);
+        struct archive_object object = archive_object_of(wanted);
+        cached->object = NULL;
+        tree->err = archive_object_get(tree->archive, &object, ARCHIVE_OBJECT_BYTES, &cached->data,
+                                       &reason);
+        if (tree->err != NK_OK) {
+            return NK_IO;
+        }
+        cached->object = wanted;
+    }
+    cached->used = ++tree->use_count;
+    *out_data = nk_buf_bytes(&cached->data);
+    return NK_OK;
+}
+
+static enum nk_err view_open(void *ctx, const char *name, enum nk_fs_open mode,
+                             struct nk_file **out_file)
+{
+    const struct archive_tree *tree = ctx;
+    for (size_t i = 0; i < tree->shard->n_files && mode == NK_FS_READ; i++) {
+        if (strcmp(name + sizeof DIRECTORY, tree->shard->files[i]->name) == 0) {
+            *out_file = (struct nk_file *)tree->shard->files[i];
+            return NK_OK;
+        }
+    }
+    return mode == NK_FS_READ ? NK_NOT_FOUND : NK_IO;
+}
+
+static void view_close(void *ctx, struct nk_file **file)
+{
+    (void)ctx;
+    *file = NULL;
+}
+
+static enum nk_err view_pread(void *ctx, struct nk_file *opened, uint64_t offset, void *out_data,
+                              size_t size, size_t *out_read)
+{
+    const archived_file *file = (const archived_file *)opened;
+    *out_read = 0;
+    while (*out_read < size && offset < file->size) {
+        struct nk_bytes data;
+        size_t at = (size_t)(offset % ARCHIVE_OBJECT_BYTES);
+        if (load(ctx, file, (size_t)(offset / ARCHIVE_OBJECT_BYTES), &data) != NK_OK ||
+            at >= data.size) {
+            return NK_IO;
+        }
+        size_t part = nk_min_size(size - *out_read, data.size - at);
+        memcpy((uint8_t *)out_data + *out_read, data.data + at, part);
+        *out_read += part;
+        offset += part;
+    }
+    return NK_OK;
+}
+
+static enum nk_err view_size(void *ctx, struct nk_file *opened, uint64_t *out_size)
+{
+    (void)ctx;
+    *out_size = ((const archived_file *)opened)->size;
+    return NK_OK;
+}
+
+static enum nk_err view_list(void *ctx, const char *directory,
+                             void (*visit)(void *visitor, const char *name), void *visitor)
+{
+    (void)directory;
+    const struct archive_tree *tree = ctx;
+    for (size_t i = 0; i < tree->shard->n_files; i++) {
+        visit(visitor, tree->shard->files[i]->name);
+    }
+    return NK_OK;
+}
+
+/* Opening a database syncs its directory, and removes files that its manifest does not name. */
+static enum nk_err view_sync_dir(void *ctx, const char *directory)
+{
+    (void)ctx;
+    (void)directory;
+    return NK_OK;
+}
+
+static enum nk_err view_remove(void *ctx, const char *name)
+{
+    (void)ctx;
+    (void)name;
+    return NK_IO;
+}
+
+static enum nk_err view_rename(void *ctx, const char *from, const char *to)
+{
+    (void)to;
+    return view_remove(ctx, from);
+}
+
+/* ---- The tree ---- */
+
+enum nk_err archive_tree_open(const struct archive *archive,
+                              const Norikv__Internal__V1__ArchivedShard *shard, size_t cache_size,
+                              struct archive_tree **out_tree, struct nk_text *reason)
+{
+    static const struct nk_fs_ops ops = {
+        .open = view_open,
+        .close = view_close,
+        .pread = view_pread,
+        .size = view_size,
+        .list = view_list,
+        .sync_dir = view_sync_dir,
+        .remove = view_remove,
+        .rename = view_rename,
+    };
+    static const struct lsm_options options = {
+        .memtable_bytes = NK_MIB,
+        .write_buffer_total_bytes = NK_MIB,
+        .block_cache_bytes = BLOCKS_BYTES,
+    };
+    struct archive_tree *tree = nk_alloc_zero(1, sizeof *tree);
+    tree->archive = archive;
+    tree->shard = shard;
+    tree->cache = nk_alloc_zero(cache_size, sizeof *tree->cache);
+    tree->cache_size = cache_size;
+    tree->fs = (struct nk_fs){&ops, tree};
+    *out_tree = tree;
+    lsm_engine_open(&tree->fs, &options, &tree->engine);
+    enum nk_err err = lsm_open(tree->engine, DIRECTORY, &tree->db, NULL);
+    if (err == NK_OK && lsm_durable(tree->db).index != shard->summary->index) {
+        err = NK_CORRUPT;
+    }
+    return archive_tree_explain(tree, err, reason);
+}
+
+void archive_tree_close(struct archive_tree **tree)
+{
+    if (*tree == NULL) {
+        return;
+    }
+    lsm_close(&(*tree)->db);
+    lsm_engine_close(&(*tree)->engine);
+    for (size_t i = 0; i < (*tree)->cache_size; i++) {
+        nk_buf_deinit(&(*tree)->cache[i].data);
+    }
+    nk_free((*tree)->cache);
+    nk_free(*tree);
+    *tree = NULL;
+}
+
+struct lsm_db *archive_tree_db(const struct archive_tree *tree)
+{
+    return tree->db;
+}
+
+enum nk_err archive_tree_explain(const struct archive_tree *tree, enum nk_err err,
+                                 struct nk_text *reason)
+{
+    if (err == NK_OK) {
+        return NK_OK;
+    }
+    if (tree->err != NK_OK) {
+        nk_text_add(reason, tree->reason);
+        return tree->err == NK_CORRUPT ? NK_NOT_FOUND : tree->err;
+    }
+    nk_text_add(reason, err == NK_FORMAT_TOO_NEW ? "a file is of a later release"
+                                                 : "a file does not match its checksums");
+    return NK_CORRUPT;
+}
+
+enum nk_err archive_tree_check(struct archive_tree *tree, const char *file, struct nk_text *reason)
+{
+    struct lsm_checkpoint *tables = lsm_checkpoint_begin(tree->db);
+    enum nk_err err = lsm_checkpoint_check(tables, file);
+    lsm_checkpoint_end(&tables);
+    return archive_tree_explain(tree, err, reason);
+}

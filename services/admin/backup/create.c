@@ -1,0 +1,1030 @@
+/* A backup:
+ *
+ *   1  claim        no other cluster writes to the directory (ownership.h)
+ *      marker       all admin processes have the same target
+ *      catalogue    which objects are there, and what the last backup had
+ *      checkpoints  of all shards: a read point from the leader, then a replica flushes up to it
+ *      copy         shard by shard; each file that was copied is read back and checked
+ *      manifest     it is written as an object
+ *   2  claim        the directory still belongs to this cluster
+ *      check        every object of the manifest still exists
+ *      publish      it gets its name: the backup exists
+ *   3  tidy         retention and sweep
+ *
+ * Stage 2 is in the journal with the hash of the manifest.  So if two admin processes have both
+ * made one, only one of them is published.
+ *
+ * A shard is copied from one checkpoint.  If that is lost or damaged, the shard begins again with
+ * a new one of the next replica; the objects that were written are not written again. */
+
+#include "services/admin/backup/job_types.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "services/admin/backup/locations.h"
+#include "services/admin/backup/ownership.h"
+#include "services/admin/backup/schedules.h"
+#include "services/admin/backup/throttle.h"
+#include "services/admin/backup/gc.h"
+
+#define STAGE_COPY            1
+#define STAGE_PUBLISH         2
+#define STAGE_TIDY            3
+
+#define TAKE_PARALLEL         ((size_t)32)
+#define COPY_PARALLEL         ((size_t)16)
+#define ATTEMPTS_MAX          12 /* of a shard, over all its replicas */
+
+/* How long a replica may take to flush before the next replica is asked. */
+#define TAKE_US               (15 * NK_US_PER_SEC)
+
+#define ANSWER_US             (5 * NK_US_PER_SEC)
+#define KEEP_SECONDS          5
+
+/* For pacing, a checkpoint counts as this many bytes, because its flush needs up to six syncs. */
+#define CHECKPOINT_COST_BYTES (128 * NK_KIB)
+
+typedef Norikv__Internal__V1__ArchivedFile archived_file;
+typedef Norikv__Internal__V1__ArchivedShard archived_shard;
+
+struct source {
+    archived_shard *entry; /* of the manifest, from malloc; NULL: there is none yet, or `empty` */
+    bool empty;            /* its read point says that the shard has never been written */
+    uint64_t checkpoint;   /* at entry->summary->node_id */
+    bool complete;
+    uint32_t attempts;
+    bool rewrites; /* an object that was there is damaged: none is taken over */
+};
+
+struct backup {
+    uint64_t began_ms;
+    uint64_t cut_ms;
+    struct archive_catalogue catalogue;
+    struct nk_map stock;                      /* archive_stock_read */
+    Norikv__Internal__V1__Manifest *previous; /* the last whole backup; NULL: none */
+    struct source *sources;                   /* one for each task of the steps over shards */
+    size_t source_count;
+    char (*admins)[NK_NODE_ID_BYTES_MAX + 1]; /* the other ones */
+    char avoided[NK_NODE_ID_BYTES_MAX + 1];   /* the last node that was silent or short of space */
+    struct nk_buf manifest;
+    uint8_t manifest_sha256[ARCHIVE_HASH_BYTES];
+    struct gc gc;
+    struct throttle *throttle;
+    uint32_t seconds;
+};
+
+/* Of a task. */
+struct copy {
+    Norikv__Internal__V1__ReadPoint *point; /* from malloc */
+    char node_id[NK_NODE_ID_BYTES_MAX + 1];
+    task_function *after_take; /* NULL: the task ends */
+    size_t file;
+    size_t checked;     /* files that were read back */
+    struct nk_buf data; /* The part of the current object that has arrived. */
+    struct transfer transfer;
+    struct archive_object object;
+    bool was_put;
+    struct archive_tree *tree;
+};
+
+static void take(struct task *task);
+static void copy_next(struct task *task);
+
+static struct source *source_of(const struct task *task)
+{
+    return &((struct backup *)task->job->state)->sources[task->index];
+}
+
+static const struct archive *archive_of(const struct task *task)
+{
+    return ownership_archive(task->job->admin->ownership);
+}
+
+static struct throttle *throttle_of(const struct task *task)
+{
+    return ((struct backup *)task->job->state)->throttle;
+}
+
+static uint32_t shard_of(const struct task *task)
+{
+    return task->job->order->one_shard ? task->job->order->shard : (uint32_t)task->index;
+}
+
+static struct nk_call to_node(enum nk_callee callee, const char *node_id, uint32_t shard,
+                              Norikv__Internal__V1__ShardOp op, uint64_t patience_us)
+{
+    struct nk_call call = {.callee = callee, .shard = shard, .op = op, .patience_us = patience_us};
+    (void)snprintf(call.node_id, sizeof call.node_id, "%s", node_id);
+    return call;
+}
+
+static Norikv__Internal__V1__TreeRequest tree_request(const struct job *job)
+{
+    Norikv__Internal__V1__TreeRequest request = NORIKV__INTERNAL__V1__TREE_REQUEST__INIT;
+    request.operation = job->operation->id;
+    return request;
+}
+
+static void tell_all_hosts(struct job *job, Norikv__Internal__V1__ShardOp op)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(job->admin->member);
+    Norikv__Internal__V1__TreeRequest request = tree_request(job);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->store != 0 && member->state != NK_MEMBER_FAILED) {
+            job_notify_shardhost(job, member->node_id, 0, op, &request.base);
+        }
+    }
+}
+
+/* ---- The target ---- */
+
+/* Returns the ID that the backup has in the cluster's current directory. */
+static const char *current_backup_id(const struct task *task, char out[ARCHIVE_NAME_SIZE])
+{
+    const Norikv__V1__Operation *operation = task->job->operation;
+    archive_backup_id(archive_of(task), operation->created_ms, operation->id, out);
+    return out;
+}
+
+static void claim_for_copying(struct task *task);
+
+/* If the cluster has moved to a new directory since the backup was requested, the backup gets a new
+ * ID and claims that directory. */
+static void claimed_for_copying(struct task *task)
+{
+    char id[ARCHIVE_NAME_SIZE];
+    if (strcmp(current_backup_id(task, id), task->job->operation->backup_id) != 0) {
+        message_set_text(&task->job->operation->backup_id, id);
+        claim_for_copying(task);
+    }
+}
+
+static void claim_for_copying(struct task *task)
+{
+    ownership_claim(task, false, claimed_for_copying);
+}
+
+/* Fails the backup and returns false if its objects are in a directory that the cluster has left.
+ */
+static bool require_same_directory(struct task *task)
+{
+    char id[ARCHIVE_NAME_SIZE];
+    if (strcmp(current_backup_id(task, id), task->job->operation->backup_id) == 0) {
+        return true;
+    }
+    job_fail(task->job, "a copy of this cluster took over the backup directory during the "
+                        "backup; create the backup again");
+    return false;
+}
+
+static void marker_run(struct task *task)
+{
+    task->err = archive_marker_put(archive_of(task), task->job->operation->id, &task->reason);
+}
+
+static void write_marker(struct task *task)
+{
+    const struct admin *admin = task->job->admin;
+    task->err = locations_check_target(admin, task->job->order->one_shard, &task->reason);
+    if (!task_succeeded(task)) {
+        return;
+    }
+    if (admin->config->backup.target[0] == '\0') {
+        char text[ADMIN_TEXT_SIZE];
+        (void)snprintf(
+            text, sizeof text,
+            "backup.target is not set: the backup lies below data_dir of %s, on the same "
+            "disk as the data",
+            admin->config->node_id);
+        message_set_text(&task->job->operation->warning, text);
+    }
+    task_run_on_worker(task, marker_run, task_finish);
+}
+
+static size_t count_admins(struct job *job)
+{
+    struct backup *backup = job->state;
+    const struct nk_config *config = job->admin->config;
+    const struct nk_cluster *cluster = nk_member_cluster(job->admin->member);
+    size_t count = 0;
+    backup->admins = nk_alloc_zero(nk_cluster_member_count(cluster) + 1, sizeof *backup->admins);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster) && config->backup.target[0] != '\0';
+         i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (strcmp(member->role, "admin") == 0 && member->state == NK_MEMBER_ALIVE &&
+            strcmp(member->node_id, config->node_id) != 0) {
+            memcpy(backup->admins[count++], member->node_id, sizeof *backup->admins);
+        }
+    }
+    return count;
+}
+
+/* One that does not answer cannot take over either. */
+static void marker_read(struct task *task)
+{
+    const struct backup *backup = task->job->state;
+    const struct nk_config *config = task->job->admin->config;
+    if (task->err != NK_OK && task->err != NK_UNAVAILABLE) {
+        job_fail(task->job,
+                 "%s does not see the file that %s has written to %s: all nodes need the same "
+                 "backup.target, and a directory must be one volume that they share",
+                 backup->admins[task->index], config->node_id, config->backup.target);
+    }
+}
+
+static void ask_for_marker(struct task *task)
+{
+    const struct backup *backup = task->job->state;
+    Norikv__Internal__V1__TreeRequest request = tree_request(task->job);
+    const Norikv__Internal__V1__BackupOwnership *ownership =
+        task->job->admin->journal.record->ownership;
+    if (ownership != NULL) {
+        request.directory = ownership->directory;
+    }
+    task_call(
+        task,
+        to_node(NK_CALLEE_ADMIN, backup->admins[task->index], 0, SHARD_OP(READ_MARKER), ANSWER_US),
+        &request.base, marker_read);
+}
+
+static void catalogue_run(struct task *task)
+{
+    struct backup *backup = task->job->state;
+    const struct archive *archive = archive_of(task);
+    struct archive_catalogue *catalogue = &backup->catalogue;
+    enum nk_err err =
+        ownership_read_catalogue(task->job->admin->ownership, catalogue, &task->reason);
+    if (err == NK_OK) {
+        err = archive_stock_read(archive, catalogue, task->job->operation->id, &backup->stock,
+                                 &task->reason);
+    }
+    for (size_t i = catalogue->count; i-- > 0 && err == NK_OK && backup->previous == NULL;) {
+        if (catalogue->backups[i]->whole) {
+            err = archive_manifest_get(archive, catalogue->backups[i]->id, &catalogue->arena,
+                                       &backup->previous, &task->reason);
+        }
+    }
+    task->err = err;
+}
+
+static void read_catalogue(struct task *task)
+{
+    task_run_on_worker(task, catalogue_run, task_finish);
+}
+
+/* ---- What the last backup has ---- */
+
+static const archived_shard *previous_entry(const struct task *task)
+{
+    const Norikv__Internal__V1__Manifest *previous = ((struct backup *)task->job->state)->previous;
+    size_t low = 0;
+    size_t high = previous != NULL ? previous->n_shards : 0;
+    while (low < high) {
+        size_t middle = (low + high) / 2;
+        uint32_t id = previous->shards[middle]->summary->id;
+        if (id == shard_of(task)) {
+            return previous->shards[middle];
+        }
+        low = id < shard_of(task) ? middle + 1 : low;
+        high = id < shard_of(task) ? high : middle;
+    }
+    return NULL;
+}
+
+static const struct archive_stocked *stocked(const struct task *task, const uint8_t *sha256)
+{
+    const struct backup *backup = task->job->state;
+    return nk_map_get(&backup->stock, nk_bytes_of(sha256, ARCHIVE_HASH_BYTES));
+}
+
+static bool is_usable(const struct task *task, const archived_file *file)
+{
+    bool usable = !source_of(task)->rewrites;
+    for (size_t i = 0; i < file->n_objects && usable; i++) {
+        const struct archive_stocked *found = stocked(task, file->objects[i]->sha256.data);
+        usable = found != NULL && found->usable && found->operation == file->objects[i]->operation;
+    }
+    return usable;
+}
+
+/* The same table of the same replica; NULL: the last backup does not have it. */
+static const archived_file *previous_file(const struct task *task, const archived_file *file)
+{
+    const archived_shard *entry = previous_entry(task);
+    for (size_t i = 0; entry != NULL && file->digest != 0 && i < entry->n_files; i++) {
+        const archived_file *other = entry->files[i];
+        if (entry->replica == source_of(task)->entry->replica && other->digest == file->digest &&
+            other->size == file->size && strcmp(other->name, file->name) == 0) {
+            return is_usable(task, other) ? other : NULL;
+        }
+    }
+    return NULL;
+}
+
+/* ---- Checkpoints ---- */
+
+static size_t count_shards(struct job *job)
+{
+    struct backup *backup = job->state;
+    if (backup->sources == NULL) {
+        backup->throttle = throttle_new(job->admin);
+        backup->began_ms = nk_wall_ms(&job->admin->env->clock);
+        backup->source_count = job->order->one_shard ? 1 : job->admin->identity.total_shards;
+        backup->sources = nk_alloc_zero(backup->source_count, sizeof *backup->sources);
+    }
+    return backup->source_count;
+}
+
+static void drop_checkpoint(struct task *task)
+{
+    Norikv__Internal__V1__TreeRequest request = tree_request(task->job);
+    job_notify_shardhost(task->job, source_of(task)->entry->summary->node_id, shard_of(task),
+                         SHARD_OP(DROP_CHECKPOINT), &request.base);
+}
+
+/* task->reason says why the replica is of no use. */
+static void try_next_replica(struct task *task)
+{
+    struct copy *copy = task->state;
+    struct backup *backup = task->job->state;
+    archive_tree_close(&copy->tree);
+    if (task->err == NK_UNAVAILABLE || task->err == NK_NO_SPACE) {
+        memcpy(backup->avoided, copy->node_id, sizeof backup->avoided);
+    }
+    if (++source_of(task)->attempts >= ATTEMPTS_MAX) {
+        job_fail(task->job, "no replica could be copied; the last one: %s", task->reason.data);
+        return;
+    }
+    nk_log_info(&task->job->admin->env->log, "admin.backup", "a shard is taken anew",
+                NK_LOG_NUMBER("shard", shard_of(task)), NK_LOG_TEXT("why", task->reason.data));
+    take(task);
+}
+
+static void set_entry(struct task *task, const archived_shard *entry, bool complete)
+{
+    struct backup *backup = task->job->state;
+    struct source *source = source_of(task);
+    const struct copy *copy = task->state;
+    message_free(source->entry);
+    source->entry = message_copy(&entry->base);
+    source->entry->summary->log_time_ms = copy->point->log_time_ms;
+    source->entry->summary->wall_ms = copy->point->wall_ms;
+    source->complete = complete;
+    backup->cut_ms = nk_wall_ms(&task->job->admin->env->clock);
+    if (copy->after_take != NULL) {
+        copy->after_take(task);
+    }
+}
+
+static void set_empty(struct task *task)
+{
+    struct backup *backup = task->job->state;
+    struct source *source = source_of(task);
+    message_free(source->entry);
+    source->entry = NULL;
+    source->empty = true;
+    backup->cut_ms = nk_wall_ms(&task->job->admin->env->clock);
+}
+
+static void taken(struct task *task)
+{
+    struct copy *copy = task->state;
+    if (task->err != NK_OK) {
+        try_next_replica(task);
+        return;
+    }
+    const Norikv__Internal__V1__HeldCheckpoint *held =
+        task_response(task, &norikv__internal__v1__held_checkpoint__descriptor);
+    if (held == NULL) {
+        return;
+    }
+    Norikv__V1__BackupShard summary = NORIKV__V1__BACKUP_SHARD__INIT;
+    summary.id = shard_of(task);
+    summary.node_id = copy->node_id;
+    summary.term = held->term;
+    summary.index = held->index;
+    summary.files = (uint32_t)held->n_files;
+    for (size_t i = 0; i < held->n_files; i++) {
+        summary.bytes += held->files[i]->size;
+    }
+    archived_shard entry = NORIKV__INTERNAL__V1__ARCHIVED_SHARD__INIT;
+    entry.summary = &summary;
+    entry.replica = held->replica;
+    entry.history = held->index == copy->point->index ? copy->point->history : 0;
+    entry.files = held->files;
+    entry.n_files = held->n_files;
+    source_of(task)->checkpoint = held->id;
+    set_entry(task, &entry, false);
+}
+
+/* The replica of the last backup first, since only that one has the same tables.  After each
+ * failure the next one.  Waiting for a silent node once for each shard would take hours, so it
+ * comes last for all of them. */
+static const char *choose_replica(const struct task *task, const archived_shard *previous)
+{
+    const Norikv__Internal__V1__ReadPoint *point = ((struct copy *)task->state)->point;
+    const struct nk_cluster *cluster = nk_member_cluster(task->job->admin->member);
+    const struct backup *backup = task->job->state;
+    const char *candidates[NK_CLUSTER_REPLICAS_MAX];
+    size_t count = 0;
+    size_t first = shard_of(task); /* spreads the work over the nodes */
+    const char *last_resort = "";
+    for (size_t i = 0; i < point->n_nodes && count < NK_COUNT_OF(candidates); i++) {
+        const char *node = point->nodes[i];
+        const struct nk_cluster_member *host = nk_cluster_member(cluster, node, "shardhost");
+        if (strcmp(node, backup->avoided) == 0) {
+            last_resort = node;
+        } else if (host != NULL && host->state != NK_MEMBER_FAILED) {
+            if (previous != NULL && strcmp(previous->summary->node_id, node) == 0) {
+                first = count;
+            }
+            candidates[count++] = node;
+        }
+    }
+    uint32_t attempts = source_of(task)->attempts;
+    bool all_were_tried = attempts % (count + 1) == count;
+    if (count == 0 || (all_were_tried && last_resort[0] != '\0')) {
+        return last_resort;
+    }
+    return candidates[(first + attempts) % count];
+}
+
+static void at_read_point(struct task *task)
+{
+    struct copy *copy = task->state;
+    if (!task_succeeded(task)) {
+        return;
+    }
+    const Norikv__Internal__V1__ReadPoint *point =
+        task_response(task, &norikv__internal__v1__read_point__descriptor);
+    if (point == NULL) {
+        return;
+    }
+    if (point->closed) {
+        job_fail(task->job, "a restore into this cluster has not ended");
+        return;
+    }
+    if (point->never_written) {
+        set_empty(task);
+        return;
+    }
+    message_free(copy->point);
+    copy->point = message_copy(&point->base);
+    const archived_shard *previous = previous_entry(task);
+    bool unchanged = previous != NULL && previous->summary->index == point->index &&
+                     previous->history == point->history;
+    for (size_t i = 0; unchanged && i < previous->n_files; i++) {
+        unchanged = is_usable(task, previous->files[i]);
+    }
+    if (unchanged) {
+        set_entry(task, previous, true);
+        return;
+    }
+    (void)snprintf(copy->node_id, sizeof copy->node_id, "%s", choose_replica(task, previous));
+    Norikv__Internal__V1__TreeRequest request = tree_request(task->job);
+    request.index = point->index;
+    struct nk_call call = to_node(NK_CALLEE_SHARDHOST, copy->node_id, shard_of(task),
+                                  SHARD_OP(TAKE_CHECKPOINT), TAKE_US);
+    task_call(task, call, &request.base, taken);
+}
+
+static void take(struct task *task)
+{
+    if (throttle_admit(throttle_of(task), task, CHECKPOINT_COST_BYTES, take)) {
+        task_read_point(task, shard_of(task), false, at_read_point);
+    }
+}
+
+static void keep_checkpoints(struct job *job)
+{
+    struct backup *backup = job->state;
+    if (++backup->seconds % KEEP_SECONDS == 0 && job->order->stage == STAGE_COPY) {
+        tell_all_hosts(job, SHARD_OP(KEEP_CHECKPOINTS));
+    }
+}
+
+/* ---- Copying ---- */
+
+static archived_file *file_of(const struct task *task)
+{
+    return source_of(task)->entry->files[((struct copy *)task->state)->file];
+}
+
+static void ask_for_piece(struct task *task, archived_file *file, bool check, task_function *next)
+{
+    const struct source *source = source_of(task);
+    const struct copy *copy = task->state;
+    Norikv__Internal__V1__PieceRequest request = NORIKV__INTERNAL__V1__PIECE_REQUEST__INIT;
+    request.checkpoint = source->checkpoint;
+    request.file = file->name;
+    request.offset = file->n_objects * ARCHIVE_OBJECT_BYTES + copy->data.size;
+    request.size = (uint32_t)copy->transfer.bytes;
+    request.check = check;
+    task_call(task,
+              to_node(NK_CALLEE_SHARDHOST, source->entry->summary->node_id, shard_of(task),
+                      SHARD_OP(READ_CHECKPOINT), check ? JOB_CALL_TIMEOUT_US : ANSWER_US),
+              &request.base, next);
+}
+
+/* Returns the size of the file's next object. */
+static size_t object_size(const archived_file *file)
+{
+    return (size_t)nk_min_u64(file->size - file->n_objects * ARCHIVE_OBJECT_BYTES,
+                              ARCHIVE_OBJECT_BYTES);
+}
+
+/* A target on the disk of data_dir leaves twice the reserve free, as checkpoints do. */
+static enum nk_err check_space(const struct admin *admin, struct nk_text *reason)
+{
+    uint64_t free_bytes;
+    uint64_t total_bytes;
+    if (!admin->target.on_data_disk ||
+        nk_fs_space(&admin->env->fs, &free_bytes, &total_bytes) != NK_OK ||
+        free_bytes >= 2 * nk_config_reserve_bytes(admin->config, total_bytes)) {
+        return NK_OK;
+    }
+    nk_text_add(reason, "the target is beside data_dir of ");
+    nk_text_add(reason, admin->config->node_id);
+    nk_text_add(reason, ", and its disk is nearly full");
+    return NK_NO_SPACE;
+}
+
+/* An object that is damaged or missing is written under its old name: that mends the earlier
+ * backups, too. */
+static void store_run(struct task *task)
+{
+    struct copy *copy = task->state;
+    const struct archive *archive = archive_of(task);
+    archive_hash(nk_buf_bytes(&copy->data), copy->object.sha256);
+    const struct archive_stocked *found = stocked(task, copy->object.sha256);
+    copy->object.operation = found != NULL ? found->operation : task->job->operation->id;
+    copy->was_put = found == NULL || !found->usable || source_of(task)->rewrites;
+    if (copy->was_put && (task->err = check_space(task->job->admin, &task->reason)) == NK_OK) {
+        task->err =
+            archive_object_put(archive, &copy->object, nk_buf_bytes(&copy->data), &task->reason);
+    }
+    if (task->err == NK_OK && found != NULL && !found->usable) {
+        char name[ARCHIVE_NAME_SIZE];
+        archive_object_name(&copy->object, name);
+        task->err = archive_object_mark(archive, name, false, &task->reason);
+    }
+}
+
+static void stored(struct task *task)
+{
+    struct copy *copy = task->state;
+    throttle_end_target_job(throttle_of(task), &copy->transfer,
+                            task->err == NK_OK && copy->was_put);
+    if (!task_succeeded(task)) {
+        return;
+    }
+    Norikv__Internal__V1__ArchivedObject object = NORIKV__INTERNAL__V1__ARCHIVED_OBJECT__INIT;
+    object.sha256 = (ProtobufCBinaryData){ARCHIVE_HASH_BYTES, copy->object.sha256};
+    object.operation = copy->object.operation;
+    archived_file *file = file_of(task);
+    message_append(&file->objects, &file->n_objects, message_copy(&object.base));
+    if (copy->was_put) {
+        task->job->operation->bytes += copy->data.size;
+        nk_counter_add(&task->job->admin->metrics.copied_bytes, copy->data.size);
+    }
+    copy_next(task);
+}
+
+static void store_object(struct task *task)
+{
+    struct copy *copy = task->state;
+    if (throttle_begin_target_job(throttle_of(task), task, copy->data.size, &copy->transfer,
+                                  store_object)) {
+        task_run_on_worker(task, store_run, stored);
+    }
+}
+
+static void get_piece(struct task *task);
+
+static void piece_came(struct task *task)
+{
+    struct copy *copy = task->state;
+    const Norikv__Internal__V1__Piece *piece =
+        task->err == NK_OK ? task_response(task, &norikv__internal__v1__piece__descriptor) : NULL;
+    throttle_end_download(throttle_of(task), &copy->transfer, piece != NULL,
+                          piece != NULL ? piece->service_us : 0);
+    if (piece == NULL || piece->data.len != copy->transfer.bytes) {
+        nk_text_add(&task->reason, piece != NULL ? "a table has not the size that it should" : "");
+        try_next_replica(task);
+        return;
+    }
+    nk_buf_append(&copy->data, nk_bytes_of(piece->data.data, piece->data.len));
+    if (copy->data.size < object_size(file_of(task))) {
+        get_piece(task);
+    } else {
+        store_object(task);
+    }
+}
+
+/* On a slow link, an object is fetched in several pieces. */
+static void get_piece(struct task *task)
+{
+    struct copy *copy = task->state;
+    archived_file *file = file_of(task);
+    if (throttle_begin_download(throttle_of(task), task, copy->node_id,
+                                object_size(file) - copy->data.size, &copy->transfer, get_piece)) {
+        ask_for_piece(task, file, false, piece_came);
+    }
+}
+
+static void begin_object(struct task *task)
+{
+    struct copy *copy = task->state;
+    nk_buf_clear(&copy->data);
+    if (throttle_admit(throttle_of(task), task, object_size(file_of(task)), begin_object)) {
+        get_piece(task);
+    }
+}
+
+/* One table with each job, so that a stop or a cancellation does not wait for long. */
+static void read_back_run(struct task *task)
+{
+    struct copy *copy = task->state;
+    const archived_shard *entry = source_of(task)->entry;
+    if (copy->tree == NULL) {
+        task->err = archive_tree_open(archive_of(task), entry, ARCHIVE_CACHE_FOR_CHECKING,
+                                      &copy->tree, &task->reason);
+    } else {
+        task->err =
+            archive_tree_check(copy->tree, entry->files[copy->checked]->name, &task->reason);
+    }
+}
+
+/* The replica has compared its file with the checksums, and is repaired if the damage is there. */
+static void replica_checked(struct task *task)
+{
+    nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+    nk_text_add(&task->reason, "shard ");
+    nk_text_add_u64(&task->reason, shard_of(task));
+    nk_text_add(&task->reason, " has a damaged table");
+    try_next_replica(task);
+}
+
+static void read_back(struct task *task);
+
+static void start_read_back(struct task *task)
+{
+    struct copy *copy = task->state;
+    uint64_t size = source_of(task)->entry->files[copy->checked]->size;
+    if (throttle_begin_target_job(throttle_of(task), task,
+                                  (size_t)nk_min_u64(size, ARCHIVE_OBJECT_BYTES), &copy->transfer,
+                                  start_read_back)) {
+        task_run_on_worker(task, read_back_run, read_back);
+    }
+}
+
+/* Reading back does not involve a shardhost, so it counts for less than copying. */
+static void begin_read_back(struct task *task)
+{
+    const struct copy *copy = task->state;
+    uint64_t size = source_of(task)->entry->files[copy->checked]->size;
+    if (throttle_admit(throttle_of(task), task, size / 4, begin_read_back)) {
+        start_read_back(task);
+    }
+}
+
+static void read_back(struct task *task)
+{
+    struct copy *copy = task->state;
+    struct source *source = source_of(task);
+    throttle_end_target_job(throttle_of(task), &copy->transfer, false);
+    if (task->err == NK_CORRUPT) {
+        ask_for_piece(task, source->entry->files[copy->checked], true, replica_checked);
+        return;
+    }
+    if (task->err == NK_NOT_FOUND && !source->rewrites) {
+        source->rewrites = true;
+        try_next_replica(task);
+        return;
+    }
+    if (!task_succeeded(task)) {
+        return;
+    }
+    do {
+        copy->checked++;
+    } while (copy->checked < source->entry->n_files &&
+             previous_file(task, source->entry->files[copy->checked]) != NULL);
+    if (copy->checked < source->entry->n_files) {
+        begin_read_back(task);
+    } else {
+        drop_checkpoint(task);
+        source->complete = true;
+    }
+}
+
+static void copy_next(struct task *task)
+{
+    struct copy *copy = task->state;
+    archived_shard *entry = source_of(task)->entry;
+    for (; copy->file < entry->n_files; copy->file++) {
+        archived_file *file = file_of(task);
+        const archived_file *same = file->n_objects == 0 ? previous_file(task, file) : NULL;
+        if (same != NULL) {
+            message_free(file);
+            entry->files[copy->file] = message_copy(&same->base);
+        } else if (file->n_objects * ARCHIVE_OBJECT_BYTES < file->size) {
+            task_pace(task, 2 * object_size(file), begin_object); /* written and read back */
+            return;
+        }
+    }
+    begin_read_back(task);
+}
+
+static void copy_checkpoint(struct task *task)
+{
+    struct copy *copy = task->state;
+    copy->file = 0;
+    copy->checked = 0;
+    if (!source_of(task)->complete) {
+        copy_next(task);
+    }
+}
+
+static void copy_shard(struct task *task)
+{
+    const struct backup *backup = task->job->state;
+    const struct source *source = source_of(task);
+    struct copy *copy = task->state;
+    if (source->entry == NULL || source->complete) {
+        return;
+    }
+    copy->after_take = copy_checkpoint;
+    (void)snprintf(copy->node_id, sizeof copy->node_id, "%s", source->entry->summary->node_id);
+    if (strcmp(copy->node_id, backup->avoided) == 0) {
+        take(task);
+    } else {
+        copy_checkpoint(task);
+    }
+}
+
+/* ---- The manifest ---- */
+
+static void leave_out_old_table(struct task *task, archived_shard *entry)
+{
+    const archived_file *last = entry->files[entry->n_files - 1];
+    if (entry->n_files > 1 && last->objects[0]->operation != task->job->operation->id) {
+        message_remove(&entry->files, &entry->n_files, entry->n_files - 1);
+    }
+}
+
+static void encode_manifest(struct task *task)
+{
+    struct job *job = task->job;
+    struct backup *backup = job->state;
+    struct admin *admin = job->admin;
+    Norikv__V1__Backup summary = NORIKV__V1__BACKUP__INIT;
+    summary.id = job->operation->backup_id;
+    summary.cluster_id = (char *)archive_of(task)->cluster_id;
+    summary.whole = !job->order->one_shard;
+    summary.schedule = job->operation->schedule;
+    summary.began_ms = backup->began_ms;
+    summary.cut_ms = nk_max_u64(backup->cut_ms, backup->began_ms);
+    summary.ended_ms = nk_wall_ms(&admin->env->clock);
+    summary.total_shards = admin->identity.total_shards;
+    summary.copied_bytes = job->operation->bytes;
+    Norikv__Internal__V1__Manifest manifest = NORIKV__INTERNAL__V1__MANIFEST__INIT;
+    manifest.summary = &summary;
+    manifest.schedules = admin->journal.record->schedules;
+    manifest.n_schedules = admin->journal.record->n_schedules;
+    manifest.users = admin->journal.record->users;
+    manifest.n_users = admin->journal.record->n_users;
+    manifest.shards = nk_alloc(backup->source_count * sizeof *manifest.shards);
+    manifest.empty_shards = nk_alloc(backup->source_count * sizeof *manifest.empty_shards);
+    manifest.lists_empty_shards = true;
+    for (size_t i = 0; i < backup->source_count; i++) {
+        archived_shard *entry = backup->sources[i].entry;
+        NK_ASSERT(backup->sources[i].empty || backup->sources[i].complete);
+        if (backup->sources[i].empty) {
+            manifest.empty_shards[manifest.n_empty_shards++] =
+                summary.whole ? (uint32_t)i : job->order->shard;
+        } else {
+            if (NK_BUG_INJECTED(file_not_in_manifest)) {
+                leave_out_old_table(task, entry);
+            }
+            manifest.shards[manifest.n_shards++] = entry;
+            summary.bytes += entry->summary->bytes;
+        }
+    }
+    summary.shard_count = (uint32_t)manifest.n_shards;
+    archive_manifest_encode(&manifest, &backup->manifest);
+    nk_free(manifest.shards);
+    nk_free(manifest.empty_shards);
+}
+
+static struct archive_object manifest_object(const struct task *task)
+{
+    struct archive_object object = {.operation = task->job->operation->id};
+    memcpy(object.sha256, ((struct backup *)task->job->state)->manifest_sha256, ARCHIVE_HASH_BYTES);
+    return object;
+}
+
+static void stage_run(struct task *task)
+{
+    struct backup *backup = task->job->state;
+    archive_hash(nk_buf_bytes(&backup->manifest), backup->manifest_sha256);
+    struct archive_object object = manifest_object(task);
+    task->err = archive_object_put(archive_of(task), &object, nk_buf_bytes(&backup->manifest),
+                                   &task->reason);
+}
+
+static void staged(struct task *task)
+{
+    const struct backup *backup = task->job->state;
+    ProtobufCBinaryData *hash = &task->job->order->manifest_sha256;
+    if (task_succeeded(task)) {
+        hash->data = nk_realloc(hash->data, ARCHIVE_HASH_BYTES);
+        hash->len = ARCHIVE_HASH_BYTES;
+        memcpy(hash->data, backup->manifest_sha256, ARCHIVE_HASH_BYTES);
+    }
+}
+
+static void stage_manifest(struct task *task)
+{
+    tell_all_hosts(task->job, SHARD_OP(DROP_CHECKPOINTS));
+    encode_manifest(task);
+    task_run_on_worker(task, stage_run, staged);
+}
+
+/* Checks that no object of the staged manifest was deleted during the backup. A copy of this
+ * cluster can do that by deleting an older backup whose objects this backup reuses. */
+static enum nk_err check_staged_objects(struct task *task)
+{
+    const struct backup *backup = task->job->state;
+    struct nk_arena arena;
+    nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+    Norikv__Internal__V1__Manifest *manifest;
+    enum nk_err err = archive_manifest_decode(nk_buf_bytes(&backup->manifest), &arena, &manifest);
+    if (err == NK_OK) {
+        err = archive_check_objects_exist(archive_of(task), manifest, &task->reason);
+    } else {
+        nk_text_add(&task->reason, "cannot decode the staged manifest; create the backup again");
+    }
+    if (err == NK_NOT_FOUND) {
+        nk_text_add(&task->reason,
+                    ", so the backup was not published; make sure that no other program or copy of "
+                    "this cluster deletes files at the target, then create the backup again");
+    }
+    nk_arena_deinit(&arena);
+    return err;
+}
+
+/* The object is gone if a former admin process has come as far as its sweep. */
+static void publish_run(struct task *task)
+{
+    struct backup *backup = task->job->state;
+    const struct archive *archive = archive_of(task);
+    const char *id = task->job->operation->backup_id;
+    struct archive_object object = manifest_object(task);
+    enum nk_err err = archive_object_get(archive, &object, ARCHIVE_MANIFEST_BYTES_MAX,
+                                         &backup->manifest, &task->reason);
+    if (err == NK_OK) {
+        task->err = check_staged_objects(task);
+        if (task->err != NK_OK) {
+            return;
+        }
+        err = archive_manifest_put(archive, id, nk_buf_bytes(&backup->manifest), &task->reason);
+    }
+    if (err == NK_OK || err == NK_CORRUPT) {
+        struct nk_arena arena;
+        nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+        Norikv__Internal__V1__Manifest *manifest;
+        err = archive_manifest_get(archive, id, &arena, &manifest, &task->reason);
+        nk_arena_deinit(&arena);
+    }
+    task->err = err;
+}
+
+static void publish(struct task *task)
+{
+    struct backup *backup = task->job->state;
+    const ProtobufCBinaryData *hash = &task->job->order->manifest_sha256;
+    if (hash->len == ARCHIVE_HASH_BYTES) {
+        memcpy(backup->manifest_sha256, hash->data, ARCHIVE_HASH_BYTES);
+    }
+    if (require_same_directory(task)) {
+        task_run_on_worker(task, publish_run, task_finish);
+    }
+}
+
+static void claim_for_publishing(struct task *task)
+{
+    if (require_same_directory(task)) {
+        ownership_claim(task, true, publish);
+    }
+}
+
+/* ---- The end ---- */
+
+static void tidy_job(struct task *task)
+{
+    gc_run(task, &((struct backup *)task->job->state)->gc);
+}
+
+/* The backup is good, whatever became of the older ones. */
+static void tidied(struct task *task)
+{
+    struct job *job = task->job;
+    const struct backup *backup = job->state;
+    if (task->err != NK_OK) {
+        char text[2 * ADMIN_TEXT_SIZE];
+        (void)snprintf(text, sizeof text, "the cleanup after the backup did not complete: %s",
+                       task->reason.data);
+        message_set_text(&job->operation->warning, text);
+    }
+    if (backup->gc.expired_count > 0) {
+        job_set_message(job, "%s is complete; older backups deleted: %zu",
+                        job->operation->backup_id, backup->gc.expired_count);
+    } else {
+        job_set_message(job, "%s is complete", job->operation->backup_id);
+    }
+}
+
+static void record_tidying(struct task *task)
+{
+    gc_record(task, &((struct backup *)task->job->state)->gc, tidied);
+}
+
+static void tidy_up(struct task *task)
+{
+    struct backup *backup = task->job->state;
+    const Norikv__V1__Schedule *schedule =
+        schedules_find(task->job->admin, task->job->operation->schedule);
+    backup->gc.schedule = schedule != NULL ? message_copy(&schedule->base) : NULL;
+    backup->gc.sweeps = true;
+    task_run_on_worker(task, tidy_job, record_tidying);
+}
+
+static void record_discarding(struct task *task)
+{
+    ownership_record(task, task_finish);
+}
+
+static void discard(struct task *task)
+{
+    struct backup *backup = task->job->state;
+    tell_all_hosts(task->job, SHARD_OP(DROP_CHECKPOINTS));
+    backup->gc.removed = task->job->operation->backup_id;
+    backup->gc.sweeps = true;
+    task_run_on_worker(task, tidy_job, record_discarding);
+}
+
+static void release_task(struct task *task)
+{
+    struct copy *copy = task->state;
+    archive_tree_close(&copy->tree);
+    nk_buf_deinit(&copy->data);
+    message_free(copy->point);
+}
+
+static void release(struct job *job)
+{
+    struct backup *backup = job->state;
+    for (size_t i = 0; i < backup->source_count; i++) {
+        message_free(backup->sources[i].entry);
+    }
+    nk_free(backup->sources);
+    nk_free(backup->admins);
+    throttle_free(&backup->throttle);
+    nk_map_deinit(&backup->stock);
+    archive_catalogue_deinit(&backup->catalogue);
+    nk_buf_deinit(&backup->manifest);
+    message_free(backup->gc.schedule);
+}
+
+static const struct step steps[] = {
+    {.name = "checking the target", .stage = STAGE_COPY, .begin = claim_for_copying},
+    {.name = "checking the target", .stage = STAGE_COPY, .begin = write_marker},
+    {"checking the target", STAGE_COPY, count_admins, TAKE_PARALLEL, ask_for_marker, NULL},
+    {.name = "reading the catalogue", .stage = STAGE_COPY, .begin = read_catalogue},
+    {"taking checkpoints", STAGE_COPY, count_shards, TAKE_PARALLEL, take, NULL},
+    {"copying shards", STAGE_COPY, count_shards, COPY_PARALLEL, copy_shard, NULL},
+    {.name = "writing the manifest", .stage = STAGE_COPY, .begin = stage_manifest},
+    {.name = "writing the manifest", .stage = STAGE_PUBLISH, .begin = claim_for_publishing},
+    {.name = "deleting old files", .stage = STAGE_TIDY, .begin = tidy_up},
+    {0},
+};
+
+static const struct step cleanup[] = {
+    {.name = "deleting what was copied", .begin = discard},
+    {0},
+};
+
+const struct job_type backup_job_type = {
+    .steps = steps,
+    .cleanup = cleanup,
+    .final_stage = STAGE_PUBLISH,
+    .state_size = sizeof(struct backup),
+    .task_state_size = sizeof(struct copy),
+    .release = release,
+    .release_task = release_task,
+    .each_second = keep_checkpoints,
+};

@@ -1,0 +1,187 @@
+#include "services/admin/backup/gc.h"
+
+#include "common/base/alloc.h"
+#include "services/admin/backup/job_types.h"
+#include "services/admin/backup/locations.h"
+#include "services/admin/backup/ownership.h"
+#include "services/admin/backup/retention.h"
+
+static bool is_owned(const struct task *task, const Norikv__V1__Backup *backup)
+{
+    const struct ownership *ownership = task->job->admin->ownership;
+    return ownership_includes(ownership, ownership_archive(ownership)->cluster_id, backup->id);
+}
+
+/* Only owned backups count for retention. That also excludes the backups of later operations, in
+ * case this process was replaced long ago. */
+static enum nk_err remove_expired(struct task *task, struct gc *gc)
+{
+    struct ownership *ownership = task->job->admin->ownership;
+    struct archive_catalogue catalogue;
+    enum nk_err err = ownership_read_catalogue(ownership, &catalogue, &task->reason);
+    size_t count = 0;
+    for (size_t i = 0; i < catalogue.count; i++) {
+        if (is_owned(task, catalogue.backups[i])) {
+            catalogue.backups[count++] = catalogue.backups[i];
+        }
+    }
+    bool *expired = nk_alloc_zero(count + 1, sizeof *expired);
+    retention_choose(gc->schedule, catalogue.backups, count, expired);
+    for (size_t i = 0; i < count && err == NK_OK; i++) {
+        if (expired[i]) {
+            err = ownership_remove_backup(ownership, catalogue.backups[i]->id, &task->reason);
+            gc->expired_count += err == NK_OK;
+        }
+    }
+    nk_free(expired);
+    archive_catalogue_deinit(&catalogue);
+    return err;
+}
+
+/* Removes nothing while deletion is suspended. The inspection before the sweep reports that. */
+static enum nk_err remove_backups(struct task *task, struct gc *gc)
+{
+    struct ownership *ownership = task->job->admin->ownership;
+    enum nk_err err = ownership_check_deletion(ownership, &task->reason);
+    if (err == NK_CONFLICT) {
+        nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+        return NK_OK;
+    }
+    if (err == NK_OK && gc->removed != NULL) {
+        err = ownership_remove_backup(ownership, gc->removed, &task->reason);
+    }
+    return err == NK_OK && gc->schedule != NULL ? remove_expired(task, gc) : err;
+}
+
+void gc_run(struct task *task, struct gc *gc)
+{
+    struct ownership *ownership = task->job->admin->ownership;
+    struct archive_catalogue catalogue = {0};
+    enum nk_err err =
+        gc->removed != NULL || gc->schedule != NULL ? remove_backups(task, gc) : NK_OK;
+    if (err == NK_OK) {
+        err = ownership_read_catalogue(ownership, &catalogue, &task->reason);
+    }
+    gc->counted = err == NK_OK;
+    uint64_t published_through = gc->published_through;
+    for (size_t i = 0; i < catalogue.count; i++) {
+        const Norikv__V1__Backup *backup = catalogue.backups[i];
+        if (!is_owned(task, backup)) {
+            continue;
+        }
+        published_through = nk_max_u64(published_through, archive_operation_of(backup->id));
+        if (backup->whole && backup->state == NORIKV__V1__BACKUP__STATE__GOOD) {
+            gc->good_backup_ms = backup->began_ms;
+            gc->good_backup_bytes = backup->bytes;
+        }
+    }
+
+    /* This inspection follows the removal of the manifests. Another writer that claims the
+     * directory after it cannot see those manifests, so it does not reuse their objects. */
+    if (err == NK_OK) {
+        err = gc->sweeps ? ownership_check_deletion(ownership, &task->reason)
+                         : ownership_inspect(ownership, &task->reason);
+    }
+    if (err == NK_OK && gc->sweeps) {
+        err = archive_sweep(ownership_archive(ownership), &catalogue,
+                            ownership_sweep_limit(ownership, published_through), &task->reason);
+    }
+    archive_catalogue_deinit(&catalogue);
+    task->err = err;
+}
+
+void gc_record(struct task *task, const struct gc *gc, task_function *next)
+{
+    Norikv__Internal__V1__AdminState *record = task->job->admin->journal.record;
+    if (gc->counted) { /* it is saved with the end of the operation */
+        record->good_backup_ms = gc->good_backup_ms;
+        record->good_backup_bytes = gc->good_backup_bytes;
+    }
+    ownership_record(task, next);
+}
+
+/* ---- The operation that deletes a backup ---- */
+
+static void find_run(struct task *task)
+{
+    struct ownership *ownership = task->job->admin->ownership;
+    const char *id = task->job->operation->backup_id;
+    struct archive found;
+    task->err = archive_find(&task->job->admin->target, id, &found, &task->reason);
+    if (task->err == NK_OK && ownership_includes(ownership, found.cluster_id, id)) {
+        task->err = ownership_check_deletion(ownership, &task->reason);
+    } else if (task->err == NK_OK &&
+               (task->err = ownership_inspect(ownership, &task->reason)) == NK_OK) {
+        task->err = NK_CONFLICT;
+        nk_text_add(&task->reason,
+                    "cannot delete the backup because it belongs to another cluster, or to a "
+                    "directory that this cluster no longer uses; delete it from the cluster that "
+                    "owns it, or, if no cluster uses directory ");
+        nk_text_add(&task->reason, found.cluster_id);
+        nk_text_add(&task->reason,
+                    " and you need none of its backups, remove that directory from the target");
+    }
+}
+
+/* Deleting a backup that is stored elsewhere only removes it from the list. */
+static void finish_search(struct task *task)
+{
+    struct job *job = task->job;
+    const char *id = job->operation->backup_id;
+    const char *location = locations_find_foreign(job->admin, id);
+    if (task->err != NK_NOT_FOUND || location == NULL) {
+        task_finish(task);
+        return;
+    }
+    job_set_message(job, "%s was removed from the list; its files were not deleted from %s", id,
+                    location);
+    locations_remove(job->admin, id);
+    job_skip_remaining_steps(job);
+}
+
+static void record_search(struct task *task)
+{
+    ownership_record(task, finish_search);
+}
+
+static void find(struct task *task)
+{
+    task_run_on_worker(task, find_run, record_search);
+}
+
+static void delete_run(struct task *task)
+{
+    struct gc *gc = task->job->state;
+    const char *id = task->job->operation->backup_id;
+    *gc = (struct gc){.removed = id, .published_through = archive_operation_of(id), .sweeps = true};
+    gc_run(task, gc);
+}
+
+static void deleted(struct task *task)
+{
+    if (task_succeeded(task)) {
+        job_set_message(task->job, "%s is deleted", task->job->operation->backup_id);
+    }
+}
+
+static void record_deletion(struct task *task)
+{
+    gc_record(task, task->job->state, deleted);
+}
+
+static void delete_backup(struct task *task)
+{
+    task_run_on_worker(task, delete_run, record_deletion);
+}
+
+static const struct step delete_steps[] = {
+    {.name = "looking for the backup", .stage = 1, .begin = find},
+    {.name = "deleting", .stage = 2, .begin = delete_backup},
+    {0},
+};
+
+const struct job_type delete_job_type = {
+    .steps = delete_steps,
+    .final_stage = 2,
+    .state_size = sizeof(struct gc),
+};

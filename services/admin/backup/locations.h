@@ -1,0 +1,32 @@
+#pragma once
+
+/* Keeps completed backups listable when admin processes do not share their storage.
+ *
+ * A location is a directory as one node sees it. Nothing proves that a node that is offline, or
+ * that joins later, sees the same files under the same path. The journal therefore records the
+ * location of every backup that is written to a directory, and an admin process that cannot see
+ * such a backup lists it as unreachable. Backups in S3 are not recorded.
+ *
+ * All functions run on the event loop thread and require the journal's record. */
+
+#include "services/admin/state/context.h"
+
+/* Checks whether this process may start a backup of all shards or, with `one_shard`, a snapshot.
+ * Returns NK_CONFLICT and appends instructions to `reason` if backup.target must be set first. */
+NK_MUST_CHECK enum nk_err locations_check_target(const struct admin *admin, bool one_shard,
+                                                 struct nk_text *reason);
+
+/* Records that this process has completed the backup of `order` in the directory `cluster_id`. */
+void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *order,
+                   const char *cluster_id);
+
+/* Removes the record of a backup, if there is one. */
+void locations_remove(struct admin *admin, const char *backup_id);
+
+/* Returns the location of a backup if it differs from the location of this process, and otherwise
+ * NULL. The string is valid until the journal changes. */
+const char *locations_find_foreign(const struct admin *admin, const char *backup_id);
+
+/* Appends the recorded backups that this process cannot see to `list`, which holds the backups at
+ * its target and must have been allocated with malloc. */
+void locations_append_unreachable(const struct admin *admin, Norikv__V1__ListBackupsResponse *list);

@@ -1,0 +1,504 @@
+#include "services/admin/backup/ownership.h"
+
+#include "common/base/alloc.h"
+#include "common/base/codec.h"
+#include "common/base/hash.h"
+#include "services/admin/backup/locations.h"
+
+/* An admin process of an earlier release does not maintain the ownership record. Until the cluster
+ * has this version, the record is derived from the journal's operations and is not saved. */
+#define OWNERSHIP_SINCE_VERSION 0x000700
+
+/* A replaced admin process may write an old token late, so recent tokens count as the cluster's. */
+#define TOKENS_MAX              ((size_t)64)
+
+/* Older backups are covered by `unnamed_through`, which bounds the size of the journal. */
+#define NAMED_BACKUPS_MAX       ((size_t)1024)
+
+#define SUSPENDED_TEXT                                                                             \
+    "deletion is suspended because a copy of this cluster has used the same backup directory; "    \
+    "see \"Cloned clusters\" in backups.md, then run norikvctl backup resume-deletion"
+
+typedef Norikv__Internal__V1__BackupOwnership ownership_message;
+
+enum finding {
+    FINDING_SOLE_WRITER,
+
+    /* Another cluster has moved out of the directory and left a notice. */
+    FINDING_NOTICE,
+
+    /* Another cluster has claimed the directory or published a backup in it. */
+    FINDING_DISPLACED,
+};
+
+struct ownership {
+    struct archive archive;
+    ownership_message *record;
+    bool deletion_suspended;
+
+    /* False without backup.target. Each node then has a directory of its own, which no clone shares
+     * and whose tokens could be arbitrarily old. */
+    bool uses_tokens;
+
+    /* False while a copy of this cluster could be running the last backup that the journal records.
+     * A completed claim displaces such a copy, which then cannot publish the backup. */
+    bool may_sweep_unpublished;
+
+    /* Written by jobs. `removed` holds backup IDs, each followed by a NUL. */
+    enum finding finding;
+    uint64_t notice;
+    uint64_t confirmed_token;
+    struct nk_buf removed;
+
+    /* The state of ownership_claim and ownership_record. */
+    struct archive abandoned;
+    bool publishes;
+    task_function *after_claim;
+    task_function *after_record;
+    enum nk_err outcome;
+    char outcome_reason[ADMIN_TEXT_SIZE];
+};
+
+/* ---- The record ---- */
+
+static size_t find_backup(const ownership_message *record, const char *id)
+{
+    size_t at = 0;
+    while (at < record->n_backups && strcmp(record->backups[at], id) != 0) {
+        at++;
+    }
+    return at;
+}
+
+static void forget_backup(ownership_message *record, size_t at)
+{
+    nk_free(record->backups[at]);
+    memmove(record->backups + at, record->backups + at + 1,
+            (--record->n_backups - at) * sizeof *record->backups);
+}
+
+static void add_backup(ownership_message *record, const char *id)
+{
+    if (find_backup(record, id) < record->n_backups) {
+        return;
+    }
+    message_append(&record->backups, &record->n_backups, nk_strdup(id));
+    if (record->n_backups > NAMED_BACKUPS_MAX) {
+        record->unnamed_through =
+            nk_max_u64(record->unnamed_through, archive_operation_of(record->backups[0]));
+        forget_backup(record, 0);
+    }
+}
+
+/* Builds the first record from the operations that the journal still holds. A backup that is older
+ * than all of them is assumed to be the cluster's. */
+static ownership_message *derive_record(const Norikv__Internal__V1__AdminState *journal)
+{
+    ownership_message empty = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
+    ownership_message *record = message_copy(&empty.base);
+    record->unnamed_through =
+        journal->n_jobs > 0 ? journal->jobs[0]->operation->id - 1 : journal->operation_last;
+    record->written_through = record->unnamed_through;
+    for (size_t i = 0; i < journal->n_jobs; i++) {
+        const Norikv__Internal__V1__JobRecord *order = journal->jobs[i];
+        if (order->operation->kind != KIND(BACKUP) || order->stage == 0) {
+            continue;
+        }
+        record->written_through = order->operation->id;
+        if (order->manifest_sha256.len > 0) {
+            add_backup(record, order->operation->backup_id);
+        }
+    }
+    return record;
+}
+
+/* Returns the journal's record, creating it if necessary, or NULL during a rolling upgrade. */
+static ownership_message *writable_record(struct admin *admin)
+{
+    Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    if (journal->ownership == NULL &&
+        nk_cluster_version(nk_member_cluster(admin->member)) >= OWNERSHIP_SINCE_VERSION) {
+        journal->ownership = derive_record(journal);
+    }
+    return journal->ownership;
+}
+
+struct archive ownership_current_archive(const struct admin *admin)
+{
+    const ownership_message *record = admin->journal.record->ownership;
+    struct archive archive = admin->archive;
+    if (record != NULL && record->directory.len == ARCHIVE_DIRECTORY_ID_BYTES) {
+        archive_init(&archive, archive.target, record->directory.data);
+    }
+    return archive;
+}
+
+static void refresh(struct ownership *ownership, const struct admin *admin)
+{
+    const Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    message_free(ownership->record);
+    ownership->record = journal->ownership != NULL ? message_copy(&journal->ownership->base)
+                                                   : derive_record(journal);
+    ownership->archive = ownership_current_archive(admin);
+    ownership->deletion_suspended = journal->deletion_suspended;
+    ownership->uses_tokens = admin->config->backup.target[0] != '\0';
+    ownership->may_sweep_unpublished = admin->has_claimed_directory || !ownership->uses_tokens;
+    ownership->confirmed_token = ownership->record->confirmed_token;
+    ownership->finding = FINDING_SOLE_WRITER;
+    nk_buf_clear(&ownership->removed);
+}
+
+struct ownership *ownership_new(const struct admin *admin)
+{
+    struct ownership *ownership = nk_alloc_zero(1, sizeof *ownership);
+    refresh(ownership, admin);
+    return ownership;
+}
+
+void ownership_free(struct ownership **ownership)
+{
+    if (*ownership != NULL) {
+        message_free((*ownership)->record);
+        nk_buf_deinit(&(*ownership)->removed);
+        nk_free(*ownership);
+        *ownership = NULL;
+    }
+}
+
+bool ownership_resume_deletion(struct admin *admin)
+{
+    if (!admin->journal.record->deletion_suspended) {
+        return false;
+    }
+    admin->journal.record->deletion_suspended = false;
+    (void)journal_changed(&admin->journal);
+    return true;
+}
+
+const struct archive *ownership_archive(const struct ownership *ownership)
+{
+    return &ownership->archive;
+}
+
+bool ownership_includes(const struct ownership *ownership, const char *directory, const char *id)
+{
+    const ownership_message *record = ownership->record;
+    return strcmp(directory, ownership->archive.cluster_id) == 0 &&
+           (archive_operation_of(id) <= record->unnamed_through ||
+            find_backup(record, id) < record->n_backups);
+}
+
+uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t published_through)
+{
+    uint64_t written_through = ownership->record->written_through;
+    return ownership->may_sweep_unpublished ? written_through
+                                            : nk_min_u64(written_through, published_through);
+}
+
+/* ---- The target ---- */
+
+enum nk_err ownership_read_catalogue(const struct ownership *ownership,
+                                     struct archive_catalogue *out_catalogue,
+                                     struct nk_text *reason)
+{
+    const ownership_message *record = ownership->record;
+    return archive_catalogue_read_with(&ownership->archive, record->backups, record->n_backups,
+                                       out_catalogue, reason);
+}
+
+static bool is_own_token(const ownership_message *record, uint64_t token)
+{
+    bool found = token != 0 && token == record->confirmed_token;
+    for (size_t i = 0; i < record->n_tokens && !found; i++) {
+        found = record->tokens[i] == token;
+    }
+    return found;
+}
+
+/* Sets the finding if the file holds a token that this cluster did not draw. */
+static enum nk_err check_token(struct ownership *ownership, enum archive_token_file file,
+                               struct nk_text *reason)
+{
+    uint64_t token;
+    enum nk_err err = archive_token_get(&ownership->archive, file, &token, reason);
+    if (err == NK_OK && !is_own_token(ownership->record, token)) {
+        ownership->finding = FINDING_DISPLACED;
+    } else if (err == NK_OK && file == ARCHIVE_TOKEN_WRITER) {
+        ownership->confirmed_token = token;
+    }
+    return err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+/* A listing may still show a backup that this cluster has deleted, so only a manifest that can be
+ * read by name is evidence of another writer. */
+static enum nk_err check_manifests(struct ownership *ownership, struct nk_text *reason)
+{
+    const struct archive *archive = &ownership->archive;
+    struct nk_buf ids = {0};
+    enum nk_err err = archive_list_backups(archive, &ids, reason);
+    for (size_t at = 0; at < ids.size && err == NK_OK && ownership->finding != FINDING_DISPLACED;) {
+        const char *id = (const char *)ids.data + at;
+        bool exists = false;
+        if (!ownership_includes(ownership, archive->cluster_id, id)) {
+            err = archive_manifest_exists(archive, id, &exists, reason);
+        }
+        if (exists) {
+            ownership->finding = FINDING_DISPLACED;
+        }
+        at += strlen(id) + 1;
+    }
+    nk_buf_deinit(&ids);
+    return err;
+}
+
+enum nk_err ownership_inspect(struct ownership *ownership, struct nk_text *reason)
+{
+    const struct archive *archive = &ownership->archive;
+    enum nk_err err =
+        ownership->uses_tokens ? check_token(ownership, ARCHIVE_TOKEN_WRITER, reason) : NK_OK;
+    err = err == NK_OK ? check_manifests(ownership, reason) : err;
+    if (err != NK_OK || ownership->finding != FINDING_SOLE_WRITER) {
+        return err;
+    }
+    err = archive_token_get(archive, ARCHIVE_TOKEN_NOTICE, &ownership->notice, reason);
+    if (err == NK_OK && ownership->notice != ownership->record->notice_seen) {
+        ownership->finding = FINDING_NOTICE;
+    }
+    return err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+enum nk_err ownership_check_deletion(struct ownership *ownership, struct nk_text *reason)
+{
+    enum nk_err err = ownership_inspect(ownership, reason);
+    if (err == NK_OK &&
+        (ownership->deletion_suspended || ownership->finding != FINDING_SOLE_WRITER)) {
+        nk_text_add(reason, SUSPENDED_TEXT);
+        return NK_CONFLICT;
+    }
+    return err;
+}
+
+enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
+                                    struct nk_text *reason)
+{
+    if (!ownership_includes(ownership, ownership->archive.cluster_id, id)) {
+        return NK_OK;
+    }
+    enum nk_err err = archive_manifest_remove(&ownership->archive, id, reason);
+    if (err == NK_OK) {
+        nk_buf_append(&ownership->removed, nk_bytes_of(id, strlen(id) + 1));
+    }
+    return err;
+}
+
+/* ---- Recording a finding ---- */
+
+/* Returns a number that a copy of the cluster does not draw. The clock distinguishes two processes
+ * that were resumed from one memory snapshot. */
+static uint64_t draw_token(const struct admin *admin, uint64_t salt)
+{
+    uint8_t input[24];
+    nk_put_u64(input, admin->journal.record->serial);
+    nk_put_u64(input + 8, admin_now_us(admin));
+    nk_put_u64(input + 16, salt);
+    return nk_xxh64(nk_bytes_of(input, sizeof input), admin->env->random_seed) | 1;
+}
+
+static void move_to_new_directory(struct admin *admin)
+{
+    Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    uint8_t directory[ARCHIVE_DIRECTORY_ID_BYTES];
+    nk_put_u64(directory, draw_token(admin, 1));
+    nk_put_u64(directory + 8, draw_token(admin, 2));
+    ownership_message record = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
+    record.directory = (ProtobufCBinaryData){sizeof directory, directory};
+    message_free(journal->ownership);
+    journal->ownership = message_copy(&record.base);
+    journal->good_backup_ms = 0;
+    journal->good_backup_bytes = 0;
+}
+
+static void finish_recording(struct task *task)
+{
+    struct ownership *ownership = task->job->admin->ownership;
+    refresh(ownership, task->job->admin);
+    task->err = ownership->outcome;
+    nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+    nk_text_add(&task->reason, ownership->outcome_reason);
+    ownership->after_record(task);
+}
+
+static void notice_written(struct task *task)
+{
+    if (task->err != NK_OK) {
+        nk_log_warn(&task->job->admin->env->log, "admin.ownership",
+                    "failed to notify the other writer", NK_LOG_TEXT("error", task->reason.data));
+    }
+    finish_recording(task);
+}
+
+static void write_notice_run(struct task *task)
+{
+    const struct ownership *ownership = task->job->admin->ownership;
+    task->err = archive_token_put(&ownership->abandoned, ARCHIVE_TOKEN_NOTICE, ownership->notice,
+                                  &task->reason);
+}
+
+/* Runs only after the journal was saved. An admin process that has been replaced also finds unknown
+ * tokens, those of its successor, but it cannot save the journal. */
+static void report_second_writer(struct task *task)
+{
+    struct admin *admin = task->job->admin;
+    struct ownership *ownership = task->job->admin->ownership;
+    struct archive current = ownership_current_archive(admin);
+    nk_log_warn(&admin->env->log, "admin.ownership",
+                "second writer detected at the backup target; deletion is suspended",
+                NK_LOG_TEXT("directory", ownership->archive.cluster_id),
+                NK_LOG_TEXT("directory_for_new_backups", current.cluster_id));
+    if (strcmp(current.cluster_id, ownership->archive.cluster_id) == 0) {
+        finish_recording(task);
+        return;
+    }
+    ownership->abandoned = ownership->archive;
+    ownership->notice = draw_token(admin, 3);
+    task_run_on_worker(task, write_notice_run, notice_written);
+}
+
+void ownership_record(struct task *task, task_function *next)
+{
+    struct admin *admin = task->job->admin;
+    struct ownership *ownership = task->job->admin->ownership;
+    ownership->after_record = next;
+    ownership->outcome = task->err;
+    memcpy(ownership->outcome_reason, task->reason_memory, sizeof ownership->outcome_reason);
+    ownership_message *record = writable_record(admin);
+    if (record != NULL) {
+        record->confirmed_token = ownership->confirmed_token;
+    }
+    for (size_t at = 0; record != NULL && at < ownership->removed.size;) {
+        const char *id = (const char *)ownership->removed.data + at;
+        size_t position = find_backup(record, id);
+        if (position < record->n_backups) {
+            forget_backup(record, position);
+        }
+        locations_remove(admin, id);
+        at += strlen(id) + 1;
+    }
+    if (ownership->finding == FINDING_SOLE_WRITER) {
+        finish_recording(task);
+        return;
+    }
+    admin->journal.record->deletion_suspended = true;
+    if (record != NULL && ownership->finding == FINDING_DISPLACED) {
+        move_to_new_directory(admin);
+    } else if (record != NULL) {
+        record->notice_seen = ownership->notice;
+    }
+    task_save(task, report_second_writer);
+}
+
+/* ---- Claiming the directory ---- */
+
+/* Of several clusters that start from the same tokens, at most one passes both checks, although the
+ * target has no conditional put. This is the splitter from Lamport, "A Fast Mutual Exclusion
+ * Algorithm" (1987). */
+static void claim_run(struct task *task)
+{
+    static const struct {
+        enum archive_token_file written;
+        enum archive_token_file checked;
+    } rounds[] = {
+        {ARCHIVE_TOKEN_CANDIDATE, ARCHIVE_TOKEN_WRITER},
+        {ARCHIVE_TOKEN_WRITER, ARCHIVE_TOKEN_CANDIDATE},
+    };
+    struct ownership *ownership = task->job->admin->ownership;
+    const ownership_message *record = ownership->record;
+    enum nk_err err = NK_OK;
+    bool claims = ownership->uses_tokens && record->n_tokens > 0;
+    for (size_t i = 0; i < NK_COUNT_OF(rounds) && claims && err == NK_OK &&
+                       ownership->finding != FINDING_DISPLACED;
+         i++) {
+        uint64_t token = record->tokens[record->n_tokens - 1];
+        err = archive_token_put(&ownership->archive, rounds[i].written, token, &task->reason);
+        if (err == NK_OK && rounds[i].written == ARCHIVE_TOKEN_WRITER) {
+            ownership->confirmed_token = token;
+        }
+        err = err == NK_OK ? check_token(ownership, rounds[i].checked, &task->reason) : err;
+    }
+    task->err = err;
+}
+
+static void claim_recorded(struct task *task)
+{
+    if (task_succeeded(task)) {
+        task->job->admin->ownership->after_claim(task);
+    }
+}
+
+static void claim_ended(struct task *task)
+{
+    struct admin *admin = task->job->admin;
+    if (task->err == NK_OK && admin->ownership->finding != FINDING_DISPLACED) {
+        admin->has_claimed_directory = true;
+    } else if (task->err == NK_OK && writable_record(admin) == NULL) {
+        task->err = NK_CONFLICT;
+        nk_text_add(&task->reason, "a copy of this cluster has used the same backup directory; "
+                                   "finish the upgrade to 0.7.0 or set another backup.target");
+    }
+    ownership_record(task, claim_recorded);
+}
+
+static void token_saved(struct task *task)
+{
+    struct ownership *ownership = task->job->admin->ownership;
+
+    /* A notice that the inspection found is recorded when the claim ends. */
+    enum finding finding = ownership->finding;
+    refresh(ownership, task->job->admin);
+    ownership->finding = finding;
+    task_run_on_worker(task, claim_run, claim_ended);
+}
+
+/* The token reaches the journal before it reaches the target, so that the next admin process
+ * recognizes it. */
+static void save_new_token(struct task *task)
+{
+    struct job *job = task->job;
+    const struct ownership *ownership = job->admin->ownership;
+    if (task->err != NK_OK || ownership->finding == FINDING_DISPLACED) {
+        claim_ended(task);
+        return;
+    }
+    ownership_message *record = writable_record(job->admin);
+    if (record != NULL) {
+        record->confirmed_token = ownership->confirmed_token;
+        if (record->n_tokens >= TOKENS_MAX) {
+            memmove(record->tokens, record->tokens + 1,
+                    --record->n_tokens * sizeof *record->tokens);
+        }
+        record->tokens =
+            nk_realloc(record->tokens, (record->n_tokens + 1) * sizeof *record->tokens);
+        record->tokens[record->n_tokens++] = draw_token(job->admin, 0);
+        record->written_through = job->operation->id;
+        if (ownership->publishes) {
+            add_backup(record, job->operation->backup_id);
+        }
+    }
+    task_save(task, token_saved);
+}
+
+static void inspect_run(struct task *task)
+{
+    task->err = ownership_inspect(task->job->admin->ownership, &task->reason);
+}
+
+/* The inspection comes first, so that a cluster that was displaced long ago does not disturb the
+ * owner, and so that no token is drawn while the target is unreadable. */
+void ownership_claim(struct task *task, bool publishes, task_function *next)
+{
+    struct ownership *ownership = task->job->admin->ownership;
+    refresh(ownership, task->job->admin);
+    ownership->publishes = publishes;
+    ownership->after_claim = next;
+    task_run_on_worker(task, inspect_run, save_new_token);
+}

@@ -1,0 +1,70 @@
+#pragma once
+
+/* Decides which backups at the target belong to this cluster, and detects a second writer: another
+ * cluster that started from a copy of the same disks and therefore has the same cluster ID.
+ *
+ * The journal records the cluster's directory at the target, the backups that the cluster has
+ * published there, and the random tokens with which it has claimed the directory. A cluster that
+ * finds a token or a manifest that its journal does not record has been displaced. It moves to a
+ * new directory and leaves a notice in the old one. Both clusters then suspend deletion until an
+ * operator resumes it. archive/FORMAT.md describes the protocol.
+ *
+ * Functions run on the event loop thread and require the journal's record, unless stated otherwise.
+ */
+
+#include "services/admin/jobs/runner.h"
+
+/* A snapshot of the journal's ownership record, and the result of the last inspection. */
+struct ownership;
+
+/* The caller frees the snapshot. Freeing NULL is a no-op. */
+struct ownership *ownership_new(const struct admin *admin);
+void ownership_free(struct ownership **ownership);
+
+/* Returns the directory in which the cluster currently writes backups. */
+struct archive ownership_current_archive(const struct admin *admin);
+
+/* Clears the suspension of deletion. Returns false if deletion was not suspended. */
+bool ownership_resume_deletion(struct admin *admin);
+
+/* ---- For any one thread at a time ---- */
+
+/* Returns the cluster's directory. The pointer is valid until the snapshot is freed. */
+const struct archive *ownership_archive(const struct ownership *ownership);
+
+/* Returns whether the journal shows that this cluster published the backup `id` in `directory`. */
+bool ownership_includes(const struct ownership *ownership, const char *directory, const char *id);
+
+/* Reads the catalogue of the cluster's directory, including recorded backups that the target does
+ * not list yet. May block. The caller deinitializes the catalogue even after an error. */
+NK_MUST_CHECK enum nk_err ownership_read_catalogue(const struct ownership *ownership,
+                                                   struct archive_catalogue *out_catalogue,
+                                                   struct nk_text *reason);
+
+/* Looks for a second writer without writing to the target, so it also works if the target is full.
+ * May block. The caller must later pass the result to the journal with ownership_record. */
+NK_MUST_CHECK enum nk_err ownership_inspect(struct ownership *ownership, struct nk_text *reason);
+
+/* Returns NK_OK if a new inspection shows that deleting is safe, NK_CONFLICT if deletion is
+ * suspended, or an error of the target. May block. */
+NK_MUST_CHECK enum nk_err ownership_check_deletion(struct ownership *ownership,
+                                                   struct nk_text *reason);
+
+/* Removes the manifest of an owned backup. Does nothing for any other ID. May block. */
+NK_MUST_CHECK enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
+                                                  struct nk_text *reason);
+
+/* Returns the highest operation number whose objects a sweep may remove. `published_through` is the
+ * last operation that is known to have published an owned backup, or 0. */
+uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t published_through);
+
+/* ---- For the only task of a step. These functions use admin->ownership. ---- */
+
+/* Claims the directory for the running backup, and moves to a new directory if the claim is lost.
+ * With `publishes`, also records the backup as owned. If the target fails, the operation fails and
+ * `next` is not called. */
+void ownership_claim(struct task *task, bool publishes, task_function *next);
+
+/* Writes the removed backups and the result of the last inspection to the journal, then continues
+ * with `next`. The outcome in task->err and task->reason is passed on to `next`. */
+void ownership_record(struct task *task, task_function *next);

@@ -1,0 +1,489 @@
+/* Requests in path style, signed by libcurl (AWS Signature Version 4).  libcurl 7.88 signs path and
+ * query as they are written, so parameters are escaped and in the order of their names, and it does
+ * not add x-amz-content-sha256 by itself.
+ *
+ * Objects are small, so none needs a multipart upload. */
+
+#include "s3.h"
+
+#include <poll.h>
+#include <stdatomic.h>
+#include <stdio.h>
+
+#include <curl/curl.h>
+#include <expat.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/units.h"
+#include "services/admin/backup/archive/archive.h"
+
+#define HANDLES_MAX         8 /* that keep their connections */
+#define CONNECT_S           10L
+#define STALL_S             30L
+#define IDLE_PAGES_MAX      100 /* of a listing that does not advance */
+#define PAGE_BYTES_MAX      ((size_t)(4 * NK_MIB))
+#define NAME_CHARACTERS     "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
+
+/* The caller retries a failed listing from its first page. A listing of many pages might then never
+ * complete on a server with occasional errors, so later pages are first retried here. */
+#define PAGE_ATTEMPTS_MAX   5
+#define PAGE_BACKOFF_MIN_MS 100
+
+struct s3 {
+    const struct nk_config *config;
+    const struct admin_target_system *system;
+    char bucket_url[1024];
+    char prefix[1024]; /* "" or with a slash at its end */
+    char signing[128];
+    _Atomic(CURL *) handles[HANDLES_MAX]; /* that are not in use */
+    _Atomic bool interrupted;
+};
+
+struct request {
+    struct s3 *s3;
+    const char *method;
+    char url[4096];
+    struct nk_bytes body;
+    struct nk_buf *answer;
+    size_t answer_max;
+    struct nk_target_progress *progress;
+    long status;
+};
+
+/* ---- XML: the text of each element, with the name of its parent ---- */
+
+struct xml {
+    void (*visit)(void *visitor, const char *parent, const char *name, const char *text);
+    void *visitor;
+    char names[4][32];
+    size_t depth;
+    struct nk_buf text;
+};
+
+static void xml_start(void *ctx, const XML_Char *name, const XML_Char **attributes)
+{
+    (void)attributes;
+    struct xml *xml = ctx;
+    if (++xml->depth < NK_COUNT_OF(xml->names)) {
+        (void)snprintf(xml->names[xml->depth], sizeof xml->names[0], "%s", name);
+    }
+    nk_buf_clear(&xml->text);
+}
+
+static void xml_text(void *ctx, const XML_Char *text, int size)
+{
+    nk_buf_append(&((struct xml *)ctx)->text, nk_bytes_of(text, (size_t)size));
+}
+
+static void xml_end(void *ctx, const XML_Char *name)
+{
+    struct xml *xml = ctx;
+    if (--xml->depth < NK_COUNT_OF(xml->names)) {
+        nk_buf_append_u8(&xml->text, 0);
+        xml->visit(xml->visitor, xml->names[xml->depth], name, (const char *)xml->text.data);
+    }
+    nk_buf_clear(&xml->text);
+}
+
+static bool xml_parse(const struct nk_buf *document,
+                      void (*visit)(void *visitor, const char *parent, const char *name,
+                                    const char *text),
+                      void *visitor)
+{
+    struct xml xml = {.visit = visit, .visitor = visitor};
+    XML_Parser parser = XML_ParserCreate(NULL);
+    NK_ASSERT(parser != NULL);
+    XML_SetUserData(parser, &xml);
+    XML_SetElementHandler(parser, xml_start, xml_end);
+    XML_SetCharacterDataHandler(parser, xml_text);
+    bool parsed =
+        XML_Parse(parser, (const char *)document->data, (int)document->size, 1) == XML_STATUS_OK;
+    XML_ParserFree(parser);
+    nk_buf_deinit(&xml.text);
+    return parsed;
+}
+
+/* ---- One request ---- */
+
+static size_t receive(char *data, size_t size, size_t count, void *ctx)
+{
+    struct request *request = ctx;
+    if (request->answer->size + size * count > nk_max_size(request->answer_max, PAGE_BYTES_MAX)) {
+        return 0;
+    }
+    nk_buf_append(request->answer, nk_bytes_of(data, size * count));
+    return size * count;
+}
+
+static int report_progress(void *ctx, curl_off_t download_size, curl_off_t downloaded,
+                           curl_off_t upload_size, curl_off_t uploaded)
+{
+    (void)download_size, (void)upload_size;
+    struct request *request = ctx;
+    nk_target_progress_set(request->progress, (size_t)(downloaded + uploaded));
+    return atomic_load(&request->s3->interrupted);
+}
+
+static CURL *take_handle(struct s3 *s3)
+{
+    CURL *curl = NULL;
+    for (size_t i = 0; i < HANDLES_MAX && curl == NULL; i++) {
+        curl = atomic_exchange(&s3->handles[i], NULL);
+    }
+    curl = curl != NULL ? curl : curl_easy_init();
+    NK_ASSERT(curl != NULL);
+    return curl;
+}
+
+static void give_handle(struct s3 *s3, CURL *curl)
+{
+    curl_easy_reset(curl);
+    for (size_t i = 0; i < HANDLES_MAX && curl != NULL; i++) {
+        curl = atomic_exchange(&s3->handles[i], curl);
+    }
+    curl_easy_cleanup(curl);
+}
+
+static struct curl_slist *headers_of(struct nk_bytes body)
+{
+    uint8_t sha256[ARCHIVE_HASH_BYTES];
+    archive_hash(body, sha256);
+    char memory[128];
+    struct nk_text line;
+    nk_text_init(&line, memory, sizeof memory);
+    nk_text_add(&line, "x-amz-content-sha256: ");
+    for (size_t i = 0; i < sizeof sha256; i++) {
+        nk_text_add_hex(&line, sha256[i], 2);
+    }
+    return curl_slist_append(curl_slist_append(NULL, memory),
+                             "Content-Type: application/octet-stream");
+}
+
+static CURLcode perform(struct request *request, const char *access_key, const char *secret)
+{
+    struct s3 *s3 = request->s3;
+    CURL *curl = take_handle(s3);
+    struct curl_slist *headers = headers_of(request->body);
+    nk_buf_clear(request->answer);
+    (void)curl_easy_setopt(curl, CURLOPT_URL, request->url);
+    (void)curl_easy_setopt(curl, CURLOPT_CUSTOMREQUEST, request->method);
+    (void)curl_easy_setopt(curl, CURLOPT_HTTPHEADER, headers);
+    (void)curl_easy_setopt(curl, CURLOPT_AWS_SIGV4, s3->signing);
+    (void)curl_easy_setopt(curl, CURLOPT_USERNAME, access_key);
+    (void)curl_easy_setopt(curl, CURLOPT_PASSWORD, secret);
+    (void)curl_easy_setopt(curl, CURLOPT_WRITEFUNCTION, receive);
+    (void)curl_easy_setopt(curl, CURLOPT_WRITEDATA, request);
+    (void)curl_easy_setopt(curl, CURLOPT_XFERINFOFUNCTION, report_progress);
+    (void)curl_easy_setopt(curl, CURLOPT_XFERINFODATA, request);
+    (void)curl_easy_setopt(curl, CURLOPT_NOPROGRESS, 0L);
+    (void)curl_easy_setopt(curl, CURLOPT_NOSIGNAL, 1L);
+    (void)curl_easy_setopt(curl, CURLOPT_CONNECTTIMEOUT, CONNECT_S);
+    (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_LIMIT, 1L);
+    (void)curl_easy_setopt(curl, CURLOPT_LOW_SPEED_TIME, STALL_S);
+    if (strcmp(request->method, "PUT") == 0) {
+        (void)curl_easy_setopt(curl, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t)request->body.size);
+        (void)curl_easy_setopt(curl, CURLOPT_POSTFIELDS,
+                               request->body.size > 0 ? (const char *)request->body.data : "");
+    }
+    CURLcode code = curl_easy_perform(curl);
+    (void)curl_easy_getinfo(curl, CURLINFO_RESPONSE_CODE, &request->status);
+    give_handle(s3, curl);
+    curl_slist_free_all(headers);
+    return code;
+}
+
+/* Makes two texts of the two lines of the file. */
+static enum nk_err read_credentials(const struct s3 *s3, struct nk_buf *file, char **out_secret,
+                                    struct nk_text *reason)
+{
+    const char *path = s3->config->backup.s3.credentials_file;
+    if (s3->system->read_file(path, 4 * NK_KIB, file, reason) != NK_OK) {
+        return NK_DENIED;
+    }
+    nk_buf_append_u8(file, 0);
+    char *key = (char *)file->data;
+    char *end = key + strcspn(key, "\r\n");
+    char *secret = end + strspn(end, "\r\n");
+    secret[strcspn(secret, "\r\n")] = '\0';
+    *end = '\0';
+    if (key[0] == '\0' || secret[0] == '\0') {
+        nk_text_add(reason, path);
+        nk_text_add(reason, " must have two lines: the access key and its secret");
+        return NK_DENIED;
+    }
+    *out_secret = secret;
+    return NK_OK;
+}
+
+static void take_code(void *visitor, const char *parent, const char *name, const char *text)
+{
+    if (strcmp(parent, "Error") == 0 && strcmp(name, "Code") == 0) {
+        nk_text_add_escaped(visitor, nk_bytes_of_string(text));
+    }
+}
+
+/* Returns whether a transfer failed because of the configuration. All other failures, including
+ * DNS errors, refused or reset connections and timeouts, may be transient. */
+static bool is_permanent_transfer_error(CURLcode code)
+{
+    return code == CURLE_UNSUPPORTED_PROTOCOL || code == CURLE_URL_MALFORMAT ||
+           code == CURLE_PEER_FAILED_VERIFICATION || code == CURLE_SSL_CACERT_BADFILE;
+}
+
+/* S3 reports an upload that stalled or was corrupted in transit with status 400, and a concurrent
+ * operation with status 409. */
+static bool is_transient_response(long status, const char *error_code)
+{
+    static const char *const transient_codes[] = {
+        "BadDigest",      "IncompleteBody", "OperationAborted",
+        "RequestTimeout", "SlowDown",       "XAmzContentSHA256Mismatch",
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(transient_codes); i++) {
+        if (strcmp(error_code, transient_codes[i]) == 0) {
+            return true;
+        }
+    }
+    return status == 408 || status == 429 || (status >= 500 && status != 501);
+}
+
+static enum nk_err judge(const struct request *request, CURLcode code, struct nk_text *reason)
+{
+    bool succeeded = request->status / 100 == 2;
+    if (succeeded && (code == CURLE_OK || code == CURLE_WRITE_ERROR)) {
+        return code == CURLE_OK && request->answer->size <= request->answer_max ? NK_OK
+                                                                                : NK_TOO_LARGE;
+    }
+    char memory[64];
+    struct nk_text error;
+    nk_text_init(&error, memory, sizeof memory);
+    (void)xml_parse(request->answer, take_code, &error);
+    if (code == CURLE_OK && strcmp(memory, "NoSuchKey") == 0) {
+        return NK_NOT_FOUND;
+    }
+    nk_text_add(reason, "the target ");
+    nk_text_add(reason, request->s3->config->backup.target);
+
+    /* A server may reject an upload and close the connection before it has read the body. */
+    bool denied = request->status == 401 || request->status == 403;
+    if (code != CURLE_OK && !denied) {
+        nk_text_add(reason, " cannot be reached: ");
+        nk_text_add(reason, curl_easy_strerror(code));
+        return is_permanent_transfer_error(code) ? NK_DENIED : NK_IO;
+    }
+    nk_text_add(reason, " answers ");
+    nk_text_add_u64(reason, (uint64_t)request->status);
+    nk_text_add(reason, error.size > 0 ? " " : "");
+    nk_text_add(reason, memory);
+    if (request->status == 507) {
+        return NK_NO_SPACE;
+    }
+    if (is_transient_response(request->status, memory)) {
+        return NK_IO;
+    }
+    nk_text_add(reason, denied ? "; check backup.s3.credentials_file, the bucket's permissions and "
+                                 "the node's clock"
+                               : "; check the bucket, backup.s3.endpoint and backup.s3.region");
+    return NK_DENIED;
+}
+
+static enum nk_err send_request(struct request *request, struct nk_text *reason)
+{
+    struct nk_buf credentials = {0};
+    char *secret;
+    enum nk_err err = read_credentials(request->s3, &credentials, &secret, reason);
+    if (err == NK_OK) {
+        err = judge(request, perform(request, (const char *)credentials.data, secret), reason);
+    }
+    nk_buf_deinit(&credentials);
+    return err;
+}
+
+static enum nk_err request_object(struct s3 *s3, const char *method, const char *name,
+                                  struct nk_bytes body, size_t answer_max, struct nk_buf *answer,
+                                  struct nk_target_progress *progress, struct nk_text *reason)
+{
+    struct request request = {.s3 = s3,
+                              .method = method,
+                              .body = body,
+                              .answer = answer,
+                              .answer_max = answer_max,
+                              .progress = progress};
+    (void)snprintf(request.url, sizeof request.url, "%s/%s%s", s3->bucket_url, s3->prefix, name);
+    return send_request(&request, reason);
+}
+
+/* ---- The target ---- */
+
+static enum nk_err s3_put(void *ctx, const char *name, struct nk_bytes data,
+                          struct nk_target_progress *progress, struct nk_text *reason)
+{
+    struct nk_buf answer = {0};
+    enum nk_err err =
+        request_object(ctx, "PUT", name, data, PAGE_BYTES_MAX, &answer, progress, reason);
+    nk_buf_deinit(&answer);
+    return err;
+}
+
+static enum nk_err s3_get(void *ctx, const char *name, size_t size_max, struct nk_buf *out_data,
+                          struct nk_target_progress *progress, struct nk_text *reason)
+{
+    return request_object(ctx, "GET", name, (struct nk_bytes){0}, size_max, out_data, progress,
+                          reason);
+}
+
+static enum nk_err s3_remove(void *ctx, const char *name, struct nk_text *reason)
+{
+    struct nk_buf answer = {0};
+    enum nk_err err = request_object(ctx, "DELETE", name, (struct nk_bytes){0}, PAGE_BYTES_MAX,
+                                     &answer, NULL, reason);
+    nk_buf_deinit(&answer);
+    return err == NK_NOT_FOUND ? NK_OK : err;
+}
+
+struct page {
+    const char *prefix;
+    void (*visit)(void *visitor, const char *name);
+    void *visitor;
+    bool is_listing;
+    bool truncated;
+    char token[1024];   /* of the next page */
+    char greatest[256]; /* of all names so far: S3 lists them in their order */
+    size_t idle_pages;  /* since the last greater name */
+};
+
+static void take_entry(void *visitor, const char *parent, const char *name, const char *text)
+{
+    struct page *page = visitor;
+    bool is_entry = (strcmp(parent, "Contents") == 0 && strcmp(name, "Key") == 0) ||
+                    (strcmp(parent, "CommonPrefixes") == 0 && strcmp(name, "Prefix") == 0);
+    size_t size = strlen(page->prefix);
+    if (is_entry && strncmp(text, page->prefix, size) == 0 &&
+        strspn(text, NAME_CHARACTERS) == strlen(text)) {
+        char part[256];
+        (void)snprintf(part, sizeof part, "%.*s", (int)strcspn(text + size, "/"), text + size);
+        page->visit(page->visitor, part);
+        if (strcmp(part, page->greatest) > 0) {
+            memcpy(page->greatest, part, sizeof part);
+            page->idle_pages = 0;
+        }
+    } else if (strcmp(name, "NextContinuationToken") == 0) {
+        (void)snprintf(page->token, sizeof page->token, "%s", text);
+    }
+    page->truncated |= strcmp(name, "IsTruncated") == 0 && strcmp(text, "true") == 0;
+    page->is_listing |= strcmp(name, "ListBucketResult") == 0;
+}
+
+static enum nk_err list_page(struct s3 *s3, struct page *page, struct nk_text *reason)
+{
+    struct nk_buf answer = {0};
+    struct request request = {
+        .s3 = s3, .method = "GET", .answer = &answer, .answer_max = PAGE_BYTES_MAX};
+    char *token = curl_easy_escape(NULL, page->token, 0);
+    char *prefix = curl_easy_escape(NULL, page->prefix, 0);
+    (void)snprintf(request.url, sizeof request.url, "%s?%s%s%sdelimiter=%%2F&list-type=2&prefix=%s",
+                   s3->bucket_url, token[0] != '\0' ? "continuation-token=" : "", token,
+                   token[0] != '\0' ? "&" : "", prefix);
+    curl_free(token);
+    curl_free(prefix);
+    int attempts = page->token[0] != '\0' ? PAGE_ATTEMPTS_MAX : 1;
+    page->token[0] = '\0';
+    page->is_listing = false;
+    page->truncated = false;
+    enum nk_err err = send_request(&request, reason);
+    for (int i = 1; i < attempts && err == NK_IO && !atomic_load(&s3->interrupted); i++) {
+        (void)poll(NULL, 0, PAGE_BACKOFF_MIN_MS << (i - 1));
+        nk_text_init(reason, reason->data, reason->capacity);
+        err = send_request(&request, reason);
+    }
+    /* A list that is taken for complete and is not would let a sweep remove too much. */
+    if (err == NK_NOT_FOUND || err == NK_TOO_LARGE ||
+        (err == NK_OK &&
+         (!xml_parse(&answer, take_entry, page) || !page->is_listing ||
+          (page->truncated && page->token[0] == '\0') || ++page->idle_pages > IDLE_PAGES_MAX))) {
+        nk_text_add(reason, "the target does not answer ListObjectsV2 as S3 does");
+        err = NK_DENIED;
+    }
+    nk_buf_deinit(&answer);
+    return err;
+}
+
+static enum nk_err s3_list(void *ctx, const char *directory,
+                           void (*visit)(void *visitor, const char *name), void *visitor,
+                           struct nk_text *reason)
+{
+    struct s3 *s3 = ctx;
+    char prefix[sizeof s3->prefix + 256];
+    (void)snprintf(prefix, sizeof prefix, "%s%s%s", s3->prefix, directory,
+                   directory[0] != '\0' ? "/" : "");
+    struct page page = {.prefix = prefix, .visit = visit, .visitor = visitor};
+    enum nk_err err;
+    do {
+        err = list_page(s3, &page, reason);
+    } while (err == NK_OK && page.truncated);
+    return err;
+}
+
+static void s3_interrupt(void *ctx)
+{
+    atomic_store(&((struct s3 *)ctx)->interrupted, true);
+}
+
+struct nk_target s3_target(struct s3 *s3)
+{
+    static const struct nk_target_ops ops = {s3_put, s3_get, s3_remove, s3_list, s3_interrupt};
+    return (struct nk_target){.ops = &ops, .ctx = s3, .name = s3->config->backup.target};
+}
+
+/* ---- Open and close ---- */
+
+enum nk_err s3_open(const struct nk_config *config, const struct admin_target_system *system,
+                    struct s3 **out_s3, struct nk_text *reason)
+{
+    const char *bucket = config->backup.target + strlen("s3://");
+    const char *endpoint = config->backup.s3.endpoint;
+    int bucket_size = (int)strcspn(bucket, "/");
+    if (bucket_size == 0 || strspn(bucket, NAME_CHARACTERS) != strlen(bucket) ||
+        strstr(bucket, "//") != NULL || strstr(bucket, "/.") != NULL) {
+        nk_text_add(reason, "backup.target: bucket and prefix must be of A-Z, a-z, 0-9, dot, _ and "
+                            "-, and no part of the prefix may be empty or begin with a dot");
+        return NK_INVALID;
+    }
+    if (endpoint[0] != '\0' && strncmp(endpoint, "http://", 7) != 0 &&
+        strncmp(endpoint, "https://", 8) != 0) {
+        nk_text_add(reason, "backup.s3.endpoint: it must begin with https:// or http://");
+        return NK_INVALID;
+    }
+    CURLcode failed = curl_global_init(CURL_GLOBAL_DEFAULT);
+    NK_ASSERT(failed == CURLE_OK);
+    struct s3 *s3 = nk_alloc_zero(1, sizeof *s3);
+    s3->config = config;
+    s3->system = system;
+    if (endpoint[0] != '\0') {
+        int size = (int)strlen(endpoint) - (endpoint[strlen(endpoint) - 1] == '/');
+        (void)snprintf(s3->bucket_url, sizeof s3->bucket_url, "%.*s/%.*s", size, endpoint,
+                       bucket_size, bucket);
+    } else {
+        (void)snprintf(s3->bucket_url, sizeof s3->bucket_url, "https://s3.%s.amazonaws.com/%.*s",
+                       config->backup.s3.region, bucket_size, bucket);
+    }
+    const char *prefix = bucket + bucket_size + (bucket[bucket_size] == '/');
+    bool lacks_slash = prefix[0] != '\0' && prefix[strlen(prefix) - 1] != '/';
+    (void)snprintf(s3->prefix, sizeof s3->prefix, "%s%s", prefix, lacks_slash ? "/" : "");
+    (void)snprintf(s3->signing, sizeof s3->signing, "aws:amz:%s:s3", config->backup.s3.region);
+    *out_s3 = s3;
+    return NK_OK;
+}
+
+void s3_close(struct s3 **s3)
+{
+    if (*s3 == NULL) {
+        return;
+    }
+    for (size_t i = 0; i < HANDLES_MAX; i++) {
+        curl_easy_cleanup((*s3)->handles[i]);
+    }
+    curl_global_cleanup();
+    nk_free(*s3);
+    *s3 = NULL;
+}

@@ -1,0 +1,644 @@
+/* A call is one put, get, remove or list that a job makes. It consists of one or more attempts. An
+ * attempt owns copies of its arguments and results, because it may outlive the call. */
+
+#include "services/admin/backup/target_guard.h"
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/injected_bug.h"
+#include "common/base/list.h"
+#include "common/base/prng.h"
+#include "common/base/spin.h"
+#include "common/base/units.h"
+
+#define REQUEST_TIMEOUT_US       (10 * NK_US_PER_SEC)
+#define EXPEDITED_TIMEOUT_US     (5 * NK_US_PER_SEC)
+
+/* A call that has made no progress for this long makes the target unhealthy. */
+#define UNHEALTHY_AFTER_US       (10 * NK_US_PER_SEC)
+
+#define BACKOFF_MIN_US           (100 * NK_US_PER_MS)
+#define BACKOFF_MAX_US           (8 * NK_US_PER_SEC)
+
+/* A waiting call checks this often whether its timeout has been shortened. */
+#define WAIT_INTERVAL_US         (100 * NK_US_PER_MS)
+
+#define PROBE_INTERVAL_US        (30 * NK_US_PER_SEC)
+#define PROBE_RETRY_INTERVAL_US  (2 * NK_US_PER_SEC)
+
+/* Each abandoned attempt holds a thread. Probes stop at a lower limit than other calls, so that
+ * they cannot use up the threads during a long outage. */
+#define ABANDONED_MAX            ((size_t)128)
+#define ABANDONED_MAX_FOR_PROBES ((size_t)32)
+
+#define REASON_SIZE              ((size_t)384)
+
+enum method { METHOD_PUT, METHOD_GET, METHOD_REMOVE, METHOD_LIST };
+
+struct attempt {
+    struct nk_detached_call detached;
+    const struct nk_target *target;
+    enum method method;
+    size_t size_max;
+
+    /* The object for a put or a get. For a list, the names, each followed by a NUL. */
+    struct nk_buf data;
+
+    /* The bytes of the object or of the names that have been transferred so far. */
+    struct nk_target_progress progress;
+    enum nk_err err;
+    char reason[REASON_SIZE];
+
+    /* Links an abandoned attempt into the guard's list. */
+    struct nk_list link;
+    char name[];
+};
+
+struct caller {
+    struct target_guard *guard;
+    uint64_t full_timeout_us;
+    _Atomic uint64_t timeout_us;
+    _Atomic bool timed_out;
+};
+
+struct call {
+    struct caller *caller;
+    enum method method;
+    const char *name;
+    struct nk_bytes data;
+    size_t size_max;
+
+    /* The most bytes that any attempt has transferred. Only a higher number counts as progress,
+     * so that a call whose attempts keep failing at the same point still times out. */
+    size_t bytes_max;
+
+    /* The total length of the pauses since `progress_us`. It measures the timeout where pauses take
+     * no time, as in the simulator. */
+    uint64_t paused_us;
+
+    /* Only the calling thread writes the remaining fields, and it holds the guard's lock to do so.
+     */
+    struct nk_list link;
+
+    /* When the call began or last made progress. */
+    uint64_t progress_us;
+
+    /* Whether the current attempt has hung. */
+    bool hung;
+
+    /* The most recent error, or "" if there has been none. */
+    char last_error[REASON_SIZE];
+};
+
+struct target_guard {
+    /* These fields are constant or atomic. */
+    const struct nk_env *env;
+    struct nk_target target;
+    struct caller callers[TARGET_CALLER_COUNT];
+    _Atomic bool stopping;
+    _Atomic uint64_t retry_count;
+
+    /* These fields are protected by `lock`. */
+    atomic_flag lock;
+    struct nk_list calls;
+    struct nk_list abandoned;
+    size_t abandoned_count;
+    struct nk_prng jitter;
+
+    /* The outcome of the call that completed last, and its error. */
+    enum target_health last_outcome;
+    char last_error[REASON_SIZE];
+
+    /* These fields belong to the event loop. */
+    enum target_health health;
+    struct nk_job probe;
+    bool probing;
+    uint64_t last_probe_us;
+    struct nk_gauge degraded_metric;
+    struct nk_gauge abandoned_metric;
+    struct nk_counter retries_metric;
+};
+
+static void copy_reason(char out[REASON_SIZE], const char *reason)
+{
+    struct nk_text text;
+    nk_text_init(&text, out, REASON_SIZE);
+    nk_text_add(&text, reason);
+}
+
+/* ---- Attempts ---- */
+
+static void collect_name(void *visitor, const char *name)
+{
+    struct attempt *attempt = visitor;
+    nk_buf_append(&attempt->data, nk_bytes_of(name, strlen(name) + 1));
+    nk_target_progress_set(&attempt->progress, attempt->data.size);
+}
+
+static void run_attempt(struct nk_detached_call *detached)
+{
+    struct attempt *attempt = NK_CONTAINER_OF(detached, struct attempt, detached);
+    const struct nk_target_ops *ops = attempt->target->ops;
+    void *ctx = attempt->target->ctx;
+    struct nk_text reason;
+    nk_text_init(&reason, attempt->reason, sizeof attempt->reason);
+    switch (attempt->method) {
+    case METHOD_PUT:
+        attempt->err =
+            ops->put(ctx, attempt->name, nk_buf_bytes(&attempt->data), &attempt->progress, &reason);
+        break;
+    case METHOD_GET:
+        attempt->err = ops->get(ctx, attempt->name, attempt->size_max, &attempt->data,
+                                &attempt->progress, &reason);
+        break;
+    case METHOD_REMOVE:
+        attempt->err = ops->remove(ctx, attempt->name, &reason);
+        break;
+    case METHOD_LIST:
+        attempt->err = ops->list(ctx, attempt->name, collect_name, attempt, &reason);
+        break;
+    }
+}
+
+static struct attempt *new_attempt(const struct call *call)
+{
+    size_t name_size = strlen(call->name) + 1;
+    struct attempt *attempt = nk_alloc_zero(1, sizeof *attempt + name_size);
+    attempt->detached.run = run_attempt;
+    attempt->target = &call->caller->guard->target;
+    attempt->method = call->method;
+    attempt->size_max = call->size_max;
+    nk_buf_append(&attempt->data, call->data);
+    memcpy(attempt->name, call->name, name_size);
+    return attempt;
+}
+
+static void free_attempt(struct attempt *attempt)
+{
+    nk_buf_deinit(&attempt->data);
+    nk_free(attempt);
+}
+
+static void abandon_attempt(struct target_guard *guard, struct attempt *attempt)
+{
+    nk_spin_lock(&guard->lock);
+    nk_list_append(&guard->abandoned, &attempt->link);
+    guard->abandoned_count++;
+    nk_spin_unlock(&guard->lock);
+}
+
+/* Frees the abandoned attempts that have finished, and returns how many are still running. */
+static size_t reap_abandoned_attempts(struct target_guard *guard)
+{
+    struct nk_list finished;
+    nk_list_init(&finished);
+    nk_spin_lock(&guard->lock);
+    for (struct nk_list *at = guard->abandoned.next; at != &guard->abandoned;) {
+        struct attempt *attempt = NK_CONTAINER_OF(at, struct attempt, link);
+        at = at->next;
+        if (nk_detached_finished(&attempt->detached)) {
+            nk_list_remove(&attempt->link);
+            nk_list_append(&finished, &attempt->link);
+            guard->abandoned_count--;
+        }
+    }
+    size_t count = guard->abandoned_count;
+    nk_spin_unlock(&guard->lock);
+    for (struct nk_list *at = finished.next; at != &finished;) {
+        struct attempt *attempt = NK_CONTAINER_OF(at, struct attempt, link);
+        at = at->next;
+        free_attempt(attempt);
+    }
+    return count;
+}
+
+/* An abandoned attempt may still take effect. If a remove overtook an abandoned put of the same
+ * object, the object would reappear later, so the remove must wait. The reverse also applies. */
+static bool may_start_attempt(const struct call *call)
+{
+    struct target_guard *guard = call->caller->guard;
+    nk_spin_lock(&guard->lock);
+    bool allowed = guard->abandoned_count < ABANDONED_MAX;
+    for (struct nk_list *at = guard->abandoned.next; allowed && at != &guard->abandoned;
+         at = at->next) {
+        const struct attempt *other = NK_CONTAINER_OF(at, struct attempt, link);
+        bool opposite = (call->method == METHOD_REMOVE && other->method == METHOD_PUT) ||
+                        (call->method == METHOD_PUT && other->method == METHOD_REMOVE);
+        allowed = !opposite || strcmp(other->name, call->name) != 0 ||
+                  nk_detached_finished(&other->detached);
+    }
+    nk_spin_unlock(&guard->lock);
+    return allowed;
+}
+
+/* ---- Calls ---- */
+
+static uint64_t guard_now_us(const struct target_guard *guard)
+{
+    return nk_mono_us(&guard->env->clock);
+}
+
+static uint64_t stalled_us(const struct call *call)
+{
+    return nk_max_u64(guard_now_us(call->caller->guard) - call->progress_us, call->paused_us);
+}
+
+static bool has_expired(const struct call *call)
+{
+    return atomic_load(&call->caller->guard->stopping) ||
+           stalled_us(call) >= atomic_load(&call->caller->timeout_us);
+}
+
+static void record_error(struct call *call, const char *reason, bool hung)
+{
+    struct target_guard *guard = call->caller->guard;
+    nk_spin_lock(&guard->lock);
+    call->hung = hung;
+    copy_reason(call->last_error, reason);
+    nk_spin_unlock(&guard->lock);
+}
+
+static void record_hang(struct call *call)
+{
+    char memory[REASON_SIZE];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    nk_text_add(&reason, "the target ");
+    nk_text_add(&reason, call->caller->guard->target.name);
+    nk_text_add(&reason, " is not responding");
+    record_error(call, memory, true);
+}
+
+/* Restarts the timeout if a transfer has advanced, because a large object or listing can take
+ * minutes. */
+static void record_progress(struct call *call, size_t bytes)
+{
+    struct target_guard *guard = call->caller->guard;
+    if (bytes <= call->bytes_max) {
+        return;
+    }
+    uint64_t now_us = guard_now_us(guard);
+    call->bytes_max = bytes;
+    call->paused_us = 0;
+    nk_spin_lock(&guard->lock);
+    call->progress_us = now_us;
+    call->hung = false;
+    call->last_error[0] = '\0';
+    nk_spin_unlock(&guard->lock);
+}
+
+/* Makes one attempt and returns it when it has finished. Returns NULL if the attempt could not
+ * start, or if the call expired and the attempt was abandoned. */
+static struct attempt *make_attempt(struct call *call)
+{
+    struct target_guard *guard = call->caller->guard;
+    if (!may_start_attempt(call)) {
+        record_hang(call);
+        return NULL;
+    }
+    struct attempt *attempt = new_attempt(call);
+    if (nk_detached_start(&guard->env->detached, &attempt->detached) != NK_OK) {
+        free_attempt(attempt);
+        record_error(call, "failed to create a thread to access the target", false);
+        return NULL;
+    }
+    uint64_t advanced_us = guard_now_us(guard);
+    size_t previous_bytes = 0;
+    while (!nk_detached_wait(&guard->env->detached, &attempt->detached, WAIT_INTERVAL_US)) {
+        size_t bytes = atomic_load(&attempt->progress.bytes);
+        record_progress(call, bytes);
+        advanced_us = bytes > previous_bytes ? guard_now_us(guard) : advanced_us;
+        previous_bytes = bytes;
+        uint64_t silent_us = guard_now_us(guard) - advanced_us;
+        bool expired = has_expired(call);
+
+        /* If the call expires during a retry, the previous error is the better explanation. */
+        if (silent_us >= UNHEALTHY_AFTER_US || (expired && call->last_error[0] == '\0')) {
+            record_hang(call);
+        }
+        if (expired) {
+            abandon_attempt(guard, attempt);
+            return NULL;
+        }
+    }
+    record_progress(call, atomic_load(&attempt->progress.bytes));
+    return attempt;
+}
+
+/* Pauses for a random time between half of `backoff_us` and all of it, or until the call expires.
+ */
+static void pause_before_retry(struct call *call, uint64_t backoff_us)
+{
+    struct target_guard *guard = call->caller->guard;
+    nk_spin_lock(&guard->lock);
+    uint64_t remaining_us = nk_prng_between(&guard->jitter, backoff_us / 2, backoff_us);
+    nk_spin_unlock(&guard->lock);
+    while (remaining_us > 0 && !has_expired(call)) {
+        uint64_t pause_us = nk_min_u64(remaining_us, WAIT_INTERVAL_US);
+        nk_detached_pause(&guard->env->detached, pause_us);
+        call->paused_us += pause_us;
+        remaining_us -= pause_us;
+    }
+}
+
+/* A network file system reports an outage as a read error, so NK_CORRUPT is retried as well. An
+ * object counts as corrupt only if it remains unreadable. */
+static bool is_transient(enum nk_err err)
+{
+    return (err == NK_IO || err == NK_CORRUPT) && !NK_BUG_INJECTED(target_error_not_retried);
+}
+
+/* Retries until an attempt has a final result, and moves the data of that attempt to *out_data.
+ * Returns NK_TIMEOUT if the call expires first. */
+static enum nk_err retry_call(struct call *call, struct nk_buf *out_data)
+{
+    struct target_guard *guard = call->caller->guard;
+    enum nk_err err = NK_TIMEOUT;
+    for (uint64_t backoff_us = BACKOFF_MIN_US; !atomic_load(&guard->stopping);
+         backoff_us = nk_min_u64(2 * backoff_us, BACKOFF_MAX_US)) {
+        struct attempt *attempt = make_attempt(call);
+        if (attempt != NULL) {
+            err = attempt->err;
+            record_error(call, attempt->reason, false);
+            if (err == NK_OK && out_data != NULL) {
+                nk_buf_deinit(out_data);
+                *out_data = attempt->data;
+                attempt->data = (struct nk_buf){0};
+            }
+            free_attempt(attempt);
+            if (!is_transient(err)) {
+                return err;
+            }
+        }
+        pause_before_retry(call, backoff_us);
+        if (has_expired(call)) {
+            return err == NK_CORRUPT && !call->hung ? err : NK_TIMEOUT;
+        }
+        atomic_fetch_add(&guard->retry_count, 1);
+    }
+    record_error(call, "the admin process is shutting down", false);
+    return NK_TIMEOUT;
+}
+
+static void shorten_timeout(struct caller *caller)
+{
+    atomic_store(&caller->timeout_us, nk_min_u64(caller->full_timeout_us, EXPEDITED_TIMEOUT_US));
+}
+
+static enum nk_err run_call(struct call *call, struct nk_buf *out_data, struct nk_text *reason)
+{
+    struct target_guard *guard = call->caller->guard;
+    call->progress_us = guard_now_us(guard);
+    nk_spin_lock(&guard->lock);
+    nk_list_append(&guard->calls, &call->link);
+    nk_spin_unlock(&guard->lock);
+
+    enum nk_err err = retry_call(call, out_data);
+    bool failed = err == NK_TIMEOUT || err == NK_DENIED;
+
+    nk_spin_lock(&guard->lock);
+    nk_list_remove(&call->link);
+    guard->last_outcome = !failed ? TARGET_HEALTHY : call->hung ? TARGET_HUNG : TARGET_FAILING;
+    copy_reason(guard->last_error, call->last_error);
+    nk_spin_unlock(&guard->lock);
+
+    if (err != NK_OK) {
+        nk_text_add(reason, call->last_error);
+    }
+    if (err == NK_TIMEOUT) {
+        nk_text_add(reason, " (timed out after ");
+        nk_text_add_u64(reason, stalled_us(call) / NK_US_PER_SEC);
+        nk_text_add(reason, " s)");
+        atomic_store(&call->caller->timed_out, true);
+        shorten_timeout(call->caller);
+    }
+    return failed ? NK_IO : err;
+}
+
+/* ---- The guarded target ---- */
+
+static enum nk_err guarded_put(void *ctx, const char *name, struct nk_bytes data,
+                               struct nk_target_progress *progress, struct nk_text *reason)
+{
+    NK_ASSERT(progress == NULL);
+    struct call call = {.caller = ctx, .method = METHOD_PUT, .name = name, .data = data};
+    return run_call(&call, NULL, reason);
+}
+
+static enum nk_err guarded_get(void *ctx, const char *name, size_t size_max,
+                               struct nk_buf *out_data, struct nk_target_progress *progress,
+                               struct nk_text *reason)
+{
+    NK_ASSERT(progress == NULL);
+    struct call call = {.caller = ctx, .method = METHOD_GET, .name = name, .size_max = size_max};
+    nk_buf_clear(out_data);
+    return run_call(&call, out_data, reason);
+}
+
+static enum nk_err guarded_remove(void *ctx, const char *name, struct nk_text *reason)
+{
+    struct call call = {.caller = ctx, .method = METHOD_REMOVE, .name = name};
+    return run_call(&call, NULL, reason);
+}
+
+static enum nk_err guarded_list(void *ctx, const char *directory,
+                                void (*visit)(void *visitor, const char *name), void *visitor,
+                                struct nk_text *reason)
+{
+    struct call call = {.caller = ctx, .method = METHOD_LIST, .name = directory};
+    struct nk_buf names = {0};
+    enum nk_err err = run_call(&call, &names, reason);
+    for (size_t offset = 0; offset < names.size;) {
+        const char *name = (const char *)names.data + offset;
+        visit(visitor, name);
+        offset += strlen(name) + 1;
+    }
+    nk_buf_deinit(&names);
+    return err;
+}
+
+struct nk_target target_guard_target(struct target_guard *guard, enum target_caller caller)
+{
+    static const struct nk_target_ops ops = {
+        .put = guarded_put,
+        .get = guarded_get,
+        .remove = guarded_remove,
+        .list = guarded_list,
+    };
+    struct nk_target guarded = guard->target;
+    guarded.ops = &ops;
+    guarded.ctx = &guard->callers[caller];
+    return guarded;
+}
+
+void target_guard_reset(struct target_guard *guard, enum target_caller caller)
+{
+    atomic_store(&guard->callers[caller].timeout_us, guard->callers[caller].full_timeout_us);
+    atomic_store(&guard->callers[caller].timed_out, false);
+}
+
+void target_guard_expedite(struct target_guard *guard, enum target_caller caller)
+{
+    shorten_timeout(&guard->callers[caller]);
+}
+
+bool target_guard_timed_out(const struct target_guard *guard, enum target_caller caller)
+{
+    return atomic_load(&guard->callers[caller].timed_out);
+}
+
+bool target_guard_is_retrying(struct target_guard *guard, enum target_caller caller,
+                              struct nk_text *out_reason)
+{
+    bool retrying = false;
+    nk_spin_lock(&guard->lock);
+    for (struct nk_list *at = guard->calls.next; !retrying && at != &guard->calls; at = at->next) {
+        const struct call *call = NK_CONTAINER_OF(at, struct call, link);
+        retrying = call->caller == &guard->callers[caller] && call->last_error[0] != '\0';
+        if (retrying) {
+            nk_text_add(out_reason, call->last_error);
+        }
+    }
+    nk_spin_unlock(&guard->lock);
+    return retrying;
+}
+
+/* ---- Health ---- */
+
+/* A stalled call takes precedence over the last outcome, because a target may serve some calls
+ * while others hang. */
+static enum target_health assess_health(struct target_guard *guard, char out_reason[REASON_SIZE])
+{
+    uint64_t now_us = guard_now_us(guard);
+    nk_spin_lock(&guard->lock);
+    enum target_health health = guard->last_outcome;
+    const char *reason = guard->last_error;
+    for (struct nk_list *at = guard->calls.next; at != &guard->calls; at = at->next) {
+        const struct call *call = NK_CONTAINER_OF(at, struct call, link);
+        if (call->last_error[0] != '\0' && now_us >= call->progress_us + UNHEALTHY_AFTER_US) {
+            health = call->hung ? TARGET_HUNG : TARGET_FAILING;
+            reason = call->last_error;
+            break;
+        }
+    }
+    copy_reason(out_reason, reason);
+    nk_spin_unlock(&guard->lock);
+    return health;
+}
+
+static void run_probe(struct nk_job *job)
+{
+    struct target_guard *guard = NK_CONTAINER_OF(job, struct target_guard, probe);
+    struct call call = {
+        .caller = &guard->callers[TARGET_CALLER_PROBE], .method = METHOD_LIST, .name = ""};
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    (void)run_call(&call, NULL, &ignored);
+}
+
+static void finish_probe(struct nk_job *job)
+{
+    struct target_guard *guard = NK_CONTAINER_OF(job, struct target_guard, probe);
+    guard->probing = false;
+    guard->last_probe_us = guard_now_us(guard);
+}
+
+/* Probes become less frequent as attempts are abandoned, because each one may hold a thread. */
+static void start_probe_if_due(struct target_guard *guard, size_t abandoned_count)
+{
+    uint64_t interval_us = guard->health == TARGET_HEALTHY
+                               ? PROBE_INTERVAL_US
+                               : PROBE_RETRY_INTERVAL_US * (1 + abandoned_count);
+    if (guard->probing || abandoned_count >= ABANDONED_MAX_FOR_PROBES ||
+        guard_now_us(guard) < guard->last_probe_us + interval_us) {
+        return;
+    }
+    target_guard_reset(guard, TARGET_CALLER_PROBE);
+    guard->probing =
+        nk_worker_submit(&guard->env->worker, NK_LANE_BACKGROUND, &guard->probe) == NK_OK;
+}
+
+enum target_health target_guard_tick(struct target_guard *guard, bool probe)
+{
+    if (atomic_load(&guard->stopping)) {
+        return guard->health;
+    }
+    char reason[REASON_SIZE];
+    enum target_health health = assess_health(guard, reason);
+    if (health != guard->health && health == TARGET_HEALTHY) {
+        nk_log_info(&guard->env->log, "admin.target", "backup target recovered",
+                    NK_LOG_TEXT("target", guard->target.name));
+    } else if (health != guard->health) {
+        nk_log_warn(&guard->env->log, "admin.target",
+                    health == TARGET_HUNG ? "backup target is not responding"
+                                          : "backup target is failing",
+                    NK_LOG_TEXT("reason", reason));
+    }
+    guard->health = health;
+    size_t abandoned_count = reap_abandoned_attempts(guard);
+    nk_gauge_set(&guard->degraded_metric, health != TARGET_HEALTHY);
+    nk_gauge_set(&guard->abandoned_metric, (int64_t)abandoned_count);
+    nk_counter_add(&guard->retries_metric, atomic_exchange(&guard->retry_count, 0));
+    if (probe || health != TARGET_HEALTHY) {
+        start_probe_if_due(guard, abandoned_count);
+    }
+    return health;
+}
+
+/* ---- Lifecycle ---- */
+
+struct target_guard *target_guard_open(const struct nk_service_context *context,
+                                       const struct nk_target *target)
+{
+    struct target_guard *guard = nk_alloc_zero(1, sizeof *guard);
+    guard->env = context->env;
+    guard->target = *target;
+    for (enum target_caller caller = 0; caller < TARGET_CALLER_COUNT; caller++) {
+        guard->callers[caller].guard = guard;
+        guard->callers[caller].full_timeout_us =
+            caller == TARGET_CALLER_OPERATION
+                ? context->config->backup.retry_timeout_ms * NK_US_PER_MS
+                : REQUEST_TIMEOUT_US;
+        target_guard_reset(guard, caller);
+    }
+    atomic_flag_clear(&guard->lock);
+    nk_list_init(&guard->calls);
+    nk_list_init(&guard->abandoned);
+    nk_prng_init(&guard->jitter, context->env->random_seed);
+    guard->probe = (struct nk_job){.run = run_probe, .done = finish_probe};
+    nk_registry_gauge(context->metrics, "backup_target_degraded",
+                      "1 while the backup target returns errors or does not respond.",
+                      &guard->degraded_metric);
+    nk_registry_gauge(context->metrics, "backup_target_abandoned_calls",
+                      "Calls to the backup target that timed out and have not returned yet.",
+                      &guard->abandoned_metric);
+    nk_registry_counter(context->metrics, "backup_target_retries_total",
+                        "Retries of calls to the backup target after a transient error.",
+                        &guard->retries_metric);
+    return guard;
+}
+
+void target_guard_stop(struct target_guard *guard)
+{
+    atomic_store(&guard->stopping, true);
+    if (guard->target.ops->interrupt != NULL) {
+        guard->target.ops->interrupt(guard->target.ctx);
+    }
+}
+
+bool target_guard_is_probing(const struct target_guard *guard)
+{
+    return guard->probing;
+}
+
+void target_guard_close(struct target_guard **guard)
+{
+    if (*guard == NULL) {
+        return;
+    }
+    size_t running_count = reap_abandoned_attempts(*guard);
+    NK_ASSERT(running_count == 0 && nk_list_empty(&(*guard)->calls));
+    nk_free(*guard);
+    *guard = NULL;
+}

@@ -1,0 +1,52 @@
+#pragma once
+
+/* Keeps a backup or a verification from disturbing the cluster, in two ways.
+ *
+ * It polls the shardhosts for the latency of client requests and admits work at the rate that
+ * pace.h derives from those measurements. It also limits the bytes in flight from each shardhost
+ * and to the target, so that a slow link builds no queue that would delay Raft heartbeats.
+ *
+ * Each function that takes `retry` either returns a nonzero result, or pauses the task and arranges
+ * for `retry` to be called. All functions must be called on the event loop thread. */
+
+#include "services/admin/jobs/runner.h"
+
+struct throttle;
+
+/* The bytes that one request or job has reserved. The task keeps it until the transfer ends. */
+struct transfer {
+    struct link_window *link;
+    size_t bytes;
+
+    /* The bytes in flight on the link when the transfer began, including this transfer. */
+    size_t in_flight;
+    uint64_t began_us;
+};
+
+/* Borrows `admin`. The caller frees the result. */
+struct throttle *throttle_new(struct admin *admin);
+
+/* Cancels the polls in progress and sets *throttle to NULL. Freeing NULL is a no-op. */
+void throttle_free(struct throttle **throttle);
+
+/* Returns true if client latency allows work that is equivalent to copying `bytes`. */
+bool throttle_admit(struct throttle *throttle, struct task *task, uint64_t bytes,
+                    task_function *retry);
+
+/* Reserves a download of at most `bytes` from a node's shardhost. Returns true and sets
+ * out_transfer->bytes to the size that may be requested. */
+bool throttle_begin_download(struct throttle *throttle, struct task *task, const char *node_id,
+                             size_t bytes, struct transfer *out_transfer, task_function *retry);
+
+/* Ends a download. `service_us` is the time that the shardhost spent reading. */
+void throttle_end_download(struct throttle *throttle, struct transfer *transfer, bool succeeded,
+                           uint64_t service_us);
+
+/* Reserves `bytes` for a job that writes to the target or reads from it. Returns true if the job
+ * may start. */
+bool throttle_begin_target_job(struct throttle *throttle, struct task *task, size_t bytes,
+                               struct transfer *out_transfer, task_function *retry);
+
+/* Ends a job. Set `is_sample` if the job has successfully transferred exactly the reserved bytes,
+ * so that its duration measures the link. */
+void throttle_end_target_job(struct throttle *throttle, struct transfer *transfer, bool is_sample);

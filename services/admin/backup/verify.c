@@ -1,0 +1,303 @@
+#include "services/admin/backup/verify.h"
+
+#include "common/base/alloc.h"
+#include "services/admin/backup/job_types.h"
+#include "services/admin/backup/ownership.h"
+#include "services/admin/backup/gc.h"
+
+struct checked {
+    struct archive_object object;
+    size_t size;
+    bool damaged;
+};
+
+void verifier_deinit(struct verifier *verifier)
+{
+    for (size_t i = 0; i < verifier->objects.entry_count; i++) {
+        nk_free(verifier->objects.entries[i].value);
+    }
+    nk_map_deinit(&verifier->objects);
+    throttle_free(&verifier->throttle);
+}
+
+static struct checked *find(const struct verifier *verifier, const struct archive_object *object)
+{
+    return nk_map_get(&verifier->objects, nk_bytes_of(object, sizeof *object));
+}
+
+static void add_object(void *visitor, uint32_t shard, const struct archive_object *object)
+{
+    (void)shard;
+    struct verifier *verifier = visitor;
+    if (find(verifier, object) == NULL) {
+        struct checked *checked = nk_alloc_zero(1, sizeof *checked);
+        checked->object = *object;
+        (void)nk_map_put(&verifier->objects, nk_bytes_of(object, sizeof *object), checked);
+    }
+}
+
+void verifier_add_backup(struct verifier *verifier, const Norikv__Internal__V1__Manifest *manifest)
+{
+    archive_manifest_visit(manifest, add_object, verifier);
+}
+
+size_t verifier_count_tasks(struct job *job)
+{
+    job->operation->bytes = 0;
+    return ((struct verifier *)job->state)->objects.count;
+}
+
+static struct checked *checked_of(const struct task *task)
+{
+    return ((struct verifier *)task->job->state)->objects.entries[task->index].value;
+}
+
+static void read_run(struct task *task)
+{
+    const struct verifier *verifier = task->job->state;
+    struct checked *checked = checked_of(task);
+    task->err = archive_object_get(verifier->archive, &checked->object, ARCHIVE_OBJECT_BYTES,
+                                   &task->response, &task->reason);
+    checked->size = task->response.size;
+}
+
+static void wait_for_throttle(struct task *task)
+{
+    const struct verifier *verifier = task->job->state;
+    (void)throttle_admit(verifier->throttle, task, checked_of(task)->size, wait_for_throttle);
+}
+
+static void was_read(struct task *task)
+{
+    struct verifier *verifier = task->job->state;
+    struct checked *checked = checked_of(task);
+    if (task->err == NK_CORRUPT) {
+        nk_log_warn(&task->job->admin->env->log, "admin.check", "a backup is damaged",
+                    NK_LOG_TEXT("what", task->reason.data));
+        checked->damaged = true;
+        verifier->damaged_count++;
+    } else if (task_succeeded(task)) {
+        task->job->operation->bytes += checked->size;
+    }
+    if (verifier->throttle != NULL) {
+        task_pace(task, checked->size, wait_for_throttle);
+    }
+}
+
+void verifier_start_task(struct task *task)
+{
+    task_run_on_worker(task, read_run, was_read);
+}
+
+struct search {
+    const struct verifier *verifier;
+    bool *shards;
+    bool found;
+};
+
+static void look_for_damage(void *visitor, uint32_t shard, const struct archive_object *object)
+{
+    struct search *search = visitor;
+    const struct checked *checked = find(search->verifier, object);
+    if (checked != NULL && checked->damaged) {
+        search->shards[shard] = true;
+        search->found = true;
+    }
+}
+
+bool verifier_find_corruption(const struct verifier *verifier,
+                              const Norikv__Internal__V1__Manifest *manifest, bool *shards)
+{
+    struct search search = {verifier, shards, false};
+    archive_manifest_visit(manifest, look_for_damage, &search);
+    return search.found;
+}
+
+void verifier_report_shards(struct job *job, const bool *shards)
+{
+    Norikv__V1__Operation *operation = job->operation;
+    operation->n_damaged_shards = 0;
+    operation->damaged_shards =
+        nk_realloc(operation->damaged_shards, NK_SHARDS_MAX * sizeof *operation->damaged_shards);
+    for (uint32_t shard = 0; shard < NK_SHARDS_MAX; shard++) {
+        if (shards[shard]) {
+            operation->damaged_shards[operation->n_damaged_shards++] = shard;
+        }
+    }
+}
+
+/* ---- The operation that verifies ---- */
+
+struct verify {
+    struct verifier verifier;
+    struct archive archive;
+    struct archive_catalogue catalogue;
+    size_t backup_count;
+    size_t bad_count;
+    char first_bad[ADMIN_TEXT_SIZE]; /* for people */
+    bool shards[NK_SHARDS_MAX];      /* that are damaged in any backup */
+    struct gc gc;
+};
+
+static void add_bad(struct verify *verify, const char *id, const char *what)
+{
+    if (verify->bad_count++ == 0) {
+        struct nk_text text;
+        nk_text_init(&text, verify->first_bad, sizeof verify->first_bad);
+        nk_text_add(&text, id);
+        nk_text_add(&text, what);
+    }
+}
+
+/* Reads the manifests of the backups that are meant: to collect their objects, or afterwards to see
+ * which of them have damaged ones. */
+static enum nk_err read_manifests(struct task *task, bool afterwards)
+{
+    struct verify *verify = task->job->state;
+    const char *wanted = task->job->operation->backup_id;
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; i < verify->catalogue.count && err == NK_OK; i++) {
+        const char *id = verify->catalogue.backups[i]->id;
+        if (wanted[0] != '\0' ? strcmp(id, wanted) != 0
+                              : !ownership_includes(task->job->admin->ownership,
+                                                    verify->archive.cluster_id, id)) {
+            continue;
+        }
+        struct nk_arena arena;
+        nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
+        Norikv__Internal__V1__Manifest *manifest;
+        err = archive_manifest_get(&verify->archive, id, &arena, &manifest, &task->reason);
+        verify->backup_count += !afterwards;
+        if (err == NK_OK && !afterwards) {
+            verifier_add_backup(&verify->verifier, manifest);
+        } else if (err == NK_OK &&
+                   verifier_find_corruption(&verify->verifier, manifest, verify->shards)) {
+            add_bad(verify, id, " is damaged");
+        } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
+            if (!afterwards) {
+                add_bad(verify, "", task->reason.data);
+            }
+            nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
+            err = NK_OK;
+        }
+        nk_arena_deinit(&arena);
+    }
+    return err;
+}
+
+static void collect_run(struct task *task)
+{
+    struct verify *verify = task->job->state;
+    const struct admin *admin = task->job->admin;
+    const char *id = task->job->operation->backup_id;
+    verify->archive = *ownership_archive(task->job->admin->ownership);
+    verify->verifier.archive = &verify->archive;
+    enum nk_err err =
+        id[0] != '\0' ? archive_find(&admin->target, id, &verify->archive, &task->reason) : NK_OK;
+    if (err == NK_OK) {
+        err = archive_catalogue_read(&verify->archive, &verify->catalogue, &task->reason);
+    }
+    task->err = err == NK_OK ? read_manifests(task, false) : err;
+}
+
+static void collect(struct task *task)
+{
+    ((struct verify *)task->job->state)->verifier.throttle = throttle_new(task->job->admin);
+    task_run_on_worker(task, collect_run, task_finish);
+}
+
+/* Marks tell the next backup what to write again. */
+static enum nk_err mark(struct task *task)
+{
+    const struct verify *verify = task->job->state;
+    enum nk_err err = NK_OK;
+    for (size_t i = 0; i < verify->verifier.objects.entry_count && err == NK_OK; i++) {
+        const struct checked *checked = verify->verifier.objects.entries[i].value;
+        char name[ARCHIVE_NAME_SIZE];
+        archive_object_name(&checked->object, name);
+        bool marked = nk_map_get(&verify->catalogue.damaged, nk_bytes_of_string(name)) != NULL;
+        if (marked != checked->damaged) {
+            err = archive_object_mark(&verify->archive, name, checked->damaged, &task->reason);
+        }
+    }
+    return err;
+}
+
+static void conclude_run(struct task *task)
+{
+    struct verify *verify = task->job->state;
+    task->err = verify->verifier.damaged_count > 0 ? read_manifests(task, true) : NK_OK;
+    if (task->err == NK_OK &&
+        strcmp(verify->archive.cluster_id,
+               ownership_archive(task->job->admin->ownership)->cluster_id) == 0 &&
+        (task->err = mark(task)) == NK_OK) {
+        gc_run(task, &verify->gc);
+    }
+}
+
+static void concluded(struct task *task)
+{
+    struct job *job = task->job;
+    const struct verify *verify = job->state;
+    verifier_report_shards(job, verify->shards);
+    if (verify->bad_count == 0) {
+        if (task_succeeded(task) && job->operation->backup_id[0] != '\0') {
+            job_set_message(job, "%s is good", job->operation->backup_id);
+        } else if (task->err == NK_OK && verify->backup_count == 0) {
+            job_set_message(job, "nothing was verified: this cluster has made no backup");
+        } else if (task->err == NK_OK) {
+            job_set_message(job, "backups of this cluster: %zu, all good", verify->backup_count);
+        }
+        return;
+    }
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text text;
+    nk_text_init(&text, memory, sizeof memory);
+    nk_text_add(&text, verify->first_bad);
+    if (verify->bad_count > 1) {
+        nk_text_add(&text, ", and ");
+        nk_text_add_u64(&text, verify->bad_count - 1);
+        nk_text_add(&text, " more (see the list)");
+    }
+    nk_text_add(&text, job->operation->n_damaged_shards > 0 ? "; damage in " : "");
+    job_format_shards(job->operation->damaged_shards, job->operation->n_damaged_shards, &text);
+    message_set_text(&job->operation->warning, task->reason.data);
+    job_fail(job, "%s", memory);
+}
+
+static void record_conclusion(struct task *task)
+{
+    struct job *job = task->job;
+    const struct verify *verify = job->state;
+    const Norikv__Internal__V1__AdminState *record = job->admin->journal.record;
+    if (task->err == NK_OK && verify->backup_count == 0 && record->good_backup_ms != 0) {
+        job_fail(job, "the backups of this cluster are gone from the target");
+        return;
+    }
+    gc_record(task, &verify->gc, concluded);
+}
+
+static void conclude(struct task *task)
+{
+    task_run_on_worker(task, conclude_run, record_conclusion);
+}
+
+static void release(struct job *job)
+{
+    struct verify *verify = job->state;
+    verifier_deinit(&verify->verifier);
+    archive_catalogue_deinit(&verify->catalogue);
+}
+
+static const struct step verify_steps[] = {
+    {.name = "reading the catalogue", .stage = 1, .begin = collect},
+    {"verifying files", 1, verifier_count_tasks, VERIFIER_PARALLELISM, verifier_start_task, NULL},
+    {.name = "recording the result", .stage = 1, .begin = conclude},
+    {0},
+};
+
+const struct job_type verify_job_type = {
+    .steps = verify_steps,
+    .state_size = sizeof(struct verify),
+    .release = release,
+};

@@ -1,0 +1,558 @@
+#include "services/admin/jobs/runner.h"
+
+#include <stdarg.h>
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/service/cluster_registry.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+
+#define TELL_US             (2 * NK_US_PER_SEC)
+#define PACE_BYTES_MIN      (256 * NK_KIB) /* a small object costs syncs or a round trip, too */
+#define LISTED_MAX          ((size_t)12)
+
+/* An operation fails after this many crashes without progress. Its cleanup is skipped after further
+ * crashes, because the cleanup may be their cause. */
+#define CRASHES_MAX         5U
+#define CLEANUP_CRASHES_MAX 2U
+
+/* A call of a task, or one for which nothing waits. */
+struct owned_call {
+    struct nk_call call;
+    struct task *task;   /* NULL: none */
+    struct nk_list link; /* task->calls */
+    struct nk_buf request;
+};
+
+/* ---- Calls ---- */
+
+static void free_call(struct owned_call *owned)
+{
+    nk_list_remove(&owned->link);
+    nk_buf_deinit(&owned->request);
+    nk_free(owned);
+}
+
+static void call_done(struct nk_call *call, enum nk_err err, const char *text,
+                      struct nk_bytes response)
+{
+    struct owned_call *owned = NK_CONTAINER_OF(call, struct owned_call, call);
+    struct task *task = owned->task;
+    if (task != NULL && err == NK_OK) {
+        nk_buf_clear(&task->response);
+        nk_buf_append(&task->response, response);
+        if (task->on_response != NULL) {
+            task->on_response(task, response);
+        }
+    } else if (task != NULL && task->err == NK_OK) {
+        task->err = err;
+        nk_text_add(&task->reason, "shard ");
+        nk_text_add_u64(&task->reason, call->shard);
+        nk_text_add(&task->reason, call->callee == NK_CALLEE_LEADER ? "" : " on ");
+        nk_text_add(&task->reason, call->callee == NK_CALLEE_LEADER ? "" : call->node_id);
+        nk_text_add(&task->reason, ": ");
+        nk_text_add(&task->reason, text);
+    }
+    free_call(owned);
+}
+
+static struct owned_call *begin_call(struct job *job, struct nk_call call,
+                                     const ProtobufCMessage *request)
+{
+    struct owned_call *owned = nk_alloc_zero(1, sizeof *owned);
+    nk_list_init(&owned->link);
+    nk_pack(request, &owned->request);
+    owned->call = call;
+    owned->call.request = nk_buf_bytes(&owned->request);
+    owned->call.done = call_done;
+    nk_call_begin(job->admin->calls, &owned->call);
+    return owned;
+}
+
+void task_call(struct task *task, struct nk_call call, const ProtobufCMessage *request,
+               task_function *next)
+{
+    struct owned_call *owned = begin_call(task->job, call, request);
+    owned->task = task;
+    nk_list_append(&task->calls, &owned->link);
+    task->next = next;
+}
+
+void job_notify_shardhost(struct job *job, const char *node_id, uint32_t shard,
+                          Norikv__Internal__V1__ShardOp op, const ProtobufCMessage *request)
+{
+    struct nk_call call = {
+        .callee = NK_CALLEE_SHARDHOST, .shard = shard, .op = op, .patience_us = TELL_US};
+    (void)snprintf(call.node_id, sizeof call.node_id, "%s", node_id);
+    (void)begin_call(job, call, request);
+}
+
+void *task_response(struct task *task, const ProtobufCMessageDescriptor *type)
+{
+    nk_arena_reset(&task->arena);
+    void *response = nk_unpack(type, nk_buf_bytes(&task->response), &task->arena);
+    if (response == NULL) {
+        job_fail(task->job, "a shardhost answers with what is no %s", type->short_name);
+    }
+    return response;
+}
+
+static struct nk_call to_leader(uint32_t shard, Norikv__Internal__V1__ShardOp op)
+{
+    return (struct nk_call){
+        .callee = NK_CALLEE_LEADER, .shard = shard, .op = op, .patience_us = JOB_CALL_TIMEOUT_US};
+}
+
+static void ask_read_point(struct task *task)
+{
+    Norikv__Internal__V1__ReadPointRequest request = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
+    request.find_keys = task->read_point.find_keys;
+    task_call(task, to_leader(task->read_point.shard, SHARD_OP(READ_POINT)), &request.base,
+              task->read_point.next);
+}
+
+static void get_system_key(struct task *task, char *key, task_function *next)
+{
+    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
+    get.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)key};
+    task_call(task, to_leader(task->job->admin->identity.total_shards, SHARD_OP(GET)), &get.base,
+              next);
+}
+
+/* A missing key results in an empty GetResponse. */
+static bool key_was_found(const struct task *task)
+{
+    return task->err == NK_OK && task->response.size > 0;
+}
+
+/* A group's first configuration is committed before any of its replicas exists, either as a key of
+ * its own or in the cluster registry. If the system shard has neither, the shard has no group and
+ * has never been written. */
+static void handle_registry(struct task *task)
+{
+    if (key_was_found(task)) {
+        ask_read_point(task);
+        return;
+    }
+    if (task->err == NK_OK) {
+        Norikv__Internal__V1__ReadPoint point = NORIKV__INTERNAL__V1__READ_POINT__INIT;
+        point.never_written = true;
+        nk_pack(&point.base, &task->response);
+    }
+    task->read_point.next(task);
+}
+
+static void handle_first_configuration(struct task *task)
+{
+    if (key_was_found(task)) {
+        ask_read_point(task);
+    } else if (task->err == NK_OK) {
+        char key[] = "registry";
+        get_system_key(task, key, handle_registry);
+    } else {
+        task->read_point.next(task);
+    }
+}
+
+/* Before version 0.6.0, a shard may have no group, and a request would create one. The gossiped
+ * version may be unknown or out of date, so the system shard decides whether that is the case. */
+void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_function *next)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(task->job->admin->member);
+    task->read_point.shard = shard;
+    task->read_point.find_keys = find_keys;
+    task->read_point.next = next;
+    if (nk_cluster_version(cluster) >= NK_REGISTRY_SINCE_VERSION ||
+        shard == task->job->admin->identity.total_shards) {
+        ask_read_point(task);
+        return;
+    }
+    char key[24];
+    (void)snprintf(key, sizeof key, "shard/%05u", shard);
+    get_system_key(task, key, handle_first_configuration);
+}
+
+/* ---- Jobs and pauses ---- */
+
+static void run_on_worker(struct nk_job *worker_job)
+{
+    struct task *task = NK_CONTAINER_OF(worker_job, struct task, worker_job);
+    task->run(task);
+}
+
+static void finish_worker_job(struct nk_job *worker_job)
+{
+    struct task *task = NK_CONTAINER_OF(worker_job, struct task, worker_job);
+    task->job->admin->jobs_running--;
+    task->worker_submitted = false;
+    task->run = NULL;
+}
+
+void task_run_on_worker(struct task *task, task_function *run, task_function *next)
+{
+    task->run = run;
+    task->next = next;
+}
+
+void task_save(struct task *task, task_function *next)
+{
+    job_save(task->job);
+    task->ticket = task->job->ticket;
+    task->next = next;
+}
+
+void task_pause(struct task *task, uint64_t pause_us, task_function *next)
+{
+    task->wake_us = admin_now_us(task->job->admin) + pause_us;
+    task->next = next;
+}
+
+void task_pace(struct task *task, uint64_t bytes, task_function *next)
+{
+    struct job *job = task->job;
+    uint64_t limit = job->admin->config->backup.rate_limit_bytes_per_s;
+    task->next = next;
+    if (limit > 0) {
+        task->wake_us = nk_max_u64(job->paced_until_us, admin_now_us(job->admin));
+        job->paced_until_us =
+            task->wake_us + nk_max_u64(bytes, PACE_BYTES_MIN) * NK_US_PER_SEC / limit;
+    }
+}
+
+/* ---- Outcomes ---- */
+
+static void say(struct job *job, const char *format, va_list arguments)
+{
+    char text[ADMIN_TEXT_SIZE];
+    (void)vsnprintf(text, sizeof text, format, arguments);
+    message_set_text(&job->operation->message, text);
+}
+
+void job_set_message(struct job *job, const char *format, ...)
+{
+    va_list arguments;
+    va_start(arguments, format);
+    say(job, format, arguments);
+    va_end(arguments);
+}
+
+void job_fail(struct job *job, const char *format, ...)
+{
+    if (!job->halting && !job->order->failed) {
+        va_list arguments;
+        va_start(arguments, format);
+        say(job, format, arguments);
+        va_end(arguments);
+    }
+    job->halting = true;
+}
+
+void job_skip_remaining_steps(struct job *job)
+{
+    job->skip_remaining_steps = true;
+}
+
+bool task_succeeded(struct task *task)
+{
+    if (task->err != NK_OK) {
+        job_fail(task->job, "%s", task->reason.data);
+    }
+    return task->err == NK_OK;
+}
+
+void task_finish(struct task *task)
+{
+    (void)task_succeeded(task);
+}
+
+void job_format_shards(const uint32_t *shards, size_t count, struct nk_text *out)
+{
+    for (size_t i = 0; i < count && i < LISTED_MAX; i++) {
+        nk_text_add(out, i > 0 ? ", " : count > 1 ? "shards " : "shard ");
+        nk_text_add_u64(out, shards[i]);
+    }
+    if (count > LISTED_MAX) {
+        nk_text_add(out, " and ");
+        nk_text_add_u64(out, count - LISTED_MAX);
+        nk_text_add(out, " more");
+    }
+}
+
+void job_save(struct job *job)
+{
+    struct journal *journal = &job->admin->journal;
+    if (journal->epoch != job->epoch) {
+        return;
+    }
+    Norikv__Internal__V1__JobRecord **place = journal_find(journal, job->operation->id);
+    bool cancelled = (*place)->cancelled;
+    if (job->order->stage > (*place)->stage || job->order->shards_done > (*place)->shards_done) {
+        job->order->crashes = 0;
+    }
+    message_free(*place);
+    *place = message_copy(&job->order->base);
+    (*place)->cancelled = cancelled;
+
+    /* The retry state belongs to this process, and must not outlive it in the journal. */
+    message_set_text(&(*place)->operation->retry_reason, "");
+    job->ticket = journal_changed(journal);
+}
+
+/* ---- Tasks ---- */
+
+static void begin_task(struct job *job)
+{
+    struct task *task = nk_alloc_zero(1, sizeof *task + job->kind->task_state_size);
+    task->job = job;
+    task->index = job->next_index++;
+    task->state = task + 1;
+    task->worker_job = (struct nk_job){.run = run_on_worker, .done = finish_worker_job};
+    task->next = job->step->begin;
+    nk_text_init(&task->reason, task->reason_memory, sizeof task->reason_memory);
+    nk_arena_init(&task->arena, 4 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
+    nk_list_init(&task->calls);
+    nk_list_append(&job->tasks, &task->link);
+    job->task_count++;
+}
+
+static void free_task(struct task *task)
+{
+    struct job *job = task->job;
+    NK_ASSERT(!task->worker_submitted);
+    while (!nk_list_empty(&task->calls)) {
+        struct owned_call *owned = NK_CONTAINER_OF(task->calls.next, struct owned_call, link);
+        nk_call_cancel(&owned->call);
+        free_call(owned);
+    }
+    if (job->kind->release_task != NULL) {
+        job->kind->release_task(task);
+    }
+    nk_buf_deinit(&task->response);
+    nk_arena_deinit(&task->arena);
+    nk_list_remove(&task->link);
+    job->task_count--;
+    nk_free(task);
+}
+
+/* Calls its functions until it has to wait.  True: it has ended. */
+static bool advance(struct task *task, uint64_t *next_us)
+{
+    struct job *job = task->job;
+    struct admin *admin = job->admin;
+    uint64_t now_us = admin_now_us(admin);
+    while (!job->halting && task->next != NULL && task->run == NULL &&
+           nk_list_empty(&task->calls) && now_us >= task->wake_us &&
+           journal_through(&admin->journal, task->ticket)) {
+        task_function *next = task->next;
+        task->next = NULL;
+        next(task);
+        task->err = NK_OK;
+        nk_text_init(&task->reason, task->reason_memory, sizeof task->reason_memory);
+    }
+    if (!job->halting && task->run != NULL && !task->worker_submitted) {
+        task->worker_submitted =
+            nk_worker_submit(&admin->env->worker, NK_LANE_BACKGROUND, &task->worker_job) == NK_OK;
+        admin->jobs_running += task->worker_submitted;
+        task->wake_us = task->worker_submitted ? 0 : now_us + 10 * NK_US_PER_MS;
+    }
+    if (task->wake_us > now_us) {
+        *next_us = nk_min_u64(*next_us, task->wake_us);
+    }
+    return !task->worker_submitted && (job->halting || task->next == NULL);
+}
+
+/* True: the step has ended. */
+static bool run_tasks(struct job *job, uint64_t *next_us)
+{
+    Norikv__V1__Operation *operation = job->operation;
+    bool again = true;
+    while (again) {
+        while (!job->halting && job->next_index < operation->total &&
+               job->task_count < nk_max_size(job->step->parallel, 1)) {
+            begin_task(job);
+        }
+        again = false;
+        for (struct nk_list *at = job->tasks.next; at != &job->tasks;) {
+            struct task *task = NK_CONTAINER_OF(at, struct task, link);
+            at = at->next;
+            bool was_halting = job->halting;
+            if (advance(task, next_us)) {
+                operation->done += !job->halting;
+                free_task(task);
+                again = true;
+            }
+            again |= job->halting != was_halting;
+        }
+    }
+    return job->task_count == 0;
+}
+
+/* ---- Steps ---- */
+
+static const struct step no_steps[] = {{0}};
+
+static void turn_to_cleanup(struct job *job)
+{
+    job->step = job->kind->cleanup != NULL ? job->kind->cleanup : no_steps;
+}
+
+static bool is_process_running(const struct admin *admin, uint64_t incarnation)
+{
+    const struct nk_cluster *cluster = nk_member_cluster(admin->member);
+    for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->incarnation == incarnation && member->state != NK_MEMBER_FAILED) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Counts a crash if the previous runner disappeared without suspending the operation, and fails the
+ * operation after too many crashes. The count is saved before the first step runs.
+ *
+ * The cleanup does not run once the final stage has begun. It would delete a published backup,
+ * possibly after retention has deleted the older ones. */
+static void break_crash_loop(struct job *job)
+{
+    Norikv__Internal__V1__JobRecord *order = job->order;
+    const struct job_type *kind = job->kind;
+    order->crashes += order->runner != 0 && !is_process_running(job->admin, order->runner);
+    order->runner = job->admin->context->incarnation;
+    bool in_final_stage = kind->final_stage != 0 && order->stage >= kind->final_stage;
+    if (order->crashes < CRASHES_MAX || (kind->must_finish && (in_final_stage || order->failed))) {
+        return;
+    }
+    if (!order->failed) {
+        job_set_message(
+            job,
+            "the admin process crashed %u times while running this operation; check its log "
+            "and memory limit on %s",
+            order->crashes, job->operation->node_id);
+        order->failed = true;
+        turn_to_cleanup(job);
+    }
+    if (in_final_stage || order->crashes >= CRASHES_MAX + CLEANUP_CRASHES_MAX) {
+        job->step = no_steps;
+    }
+}
+
+struct job *job_start(struct admin *admin, const struct job_type *kind,
+                      const Norikv__Internal__V1__JobRecord *order)
+{
+    struct job *job = nk_alloc_zero(1, sizeof *job + kind->state_size);
+    job->admin = admin;
+    job->kind = kind;
+    job->order = message_copy(&order->base);
+    job->operation = job->order->operation;
+    job->state = job + 1;
+    job->epoch = admin->journal.epoch;
+    job->step = kind->steps;
+    if (order->failed) {
+        turn_to_cleanup(job);
+    }
+    break_crash_loop(job);
+    nk_list_init(&job->tasks);
+    job->operation->state = STATE(RUNNING);
+    job->order->stage = (uint32_t)nk_max_u64(order->stage, 1);
+    message_set_text(&job->operation->node_id, admin->config->node_id);
+    job_save(job); /* an admin process that still runs it cannot save any more */
+    return job;
+}
+
+void job_detach(struct job *job)
+{
+    /* A journal that has a record never has epoch 0. */
+    job->epoch = 0;
+}
+
+void job_free(struct job **job)
+{
+    if (*job == NULL) {
+        return;
+    }
+    while (!nk_list_empty(&(*job)->tasks)) {
+        free_task(NK_CONTAINER_OF((*job)->tasks.next, struct task, link));
+    }
+    if ((*job)->kind->release != NULL) {
+        (*job)->kind->release(*job);
+    }
+    message_free((*job)->order);
+    nk_free(*job);
+    *job = NULL;
+}
+
+static void notice_cancellation(struct job *job)
+{
+    Norikv__Internal__V1__JobRecord *order = job->order;
+    uint32_t final_stage = job->kind->final_stage;
+    if ((*journal_find(&job->admin->journal, job->operation->id))->cancelled && !job->halting &&
+        !order->failed && (final_stage == 0 || order->stage < final_stage)) {
+        job_fail(job, JOB_CANCELED_TEXT);
+    }
+}
+
+/* False: it waits for the journal. */
+static bool begin_step(struct job *job)
+{
+    const struct step *step = job->step;
+    Norikv__Internal__V1__JobRecord *order = job->order;
+    if (step->stage > order->stage) {
+        order->stage = step->stage;
+        job_save(job);
+    }
+    if (!journal_through(&job->admin->journal, job->ticket)) {
+        return false;
+    }
+    message_set_text(&job->operation->step, step->name);
+    job->operation->done = 0;
+    job->operation->total = step->count != NULL ? step->count(job) : 1;
+    job->next_index = 0;
+    job->step_begun = true;
+    return true;
+}
+
+static void end_step(struct job *job)
+{
+    if (!job->halting && job->step->end != NULL) {
+        job->step->end(job);
+    }
+    if (job->halting && !job->order->failed) {
+        job->order->failed = true;
+        job_save(job);
+        turn_to_cleanup(job);
+    } else {
+        job->step = job->skip_remaining_steps ? no_steps : job->step + 1;
+    }
+    job->halting = false;
+    job->step_begun = false;
+}
+
+bool job_tick(struct job *job, uint64_t *next_us)
+{
+    struct admin *admin = job->admin;
+    if (admin->journal.epoch != job->epoch) {
+        job->halting = true;
+        return run_tasks(job, next_us);
+    }
+    if (job->kind->each_second != NULL && admin_now_us(admin) >= job->second_us) {
+        job->second_us = admin_now_us(admin) + NK_US_PER_SEC;
+        job->kind->each_second(job);
+    }
+    while (job->step->name != NULL) {
+        notice_cancellation(job);
+        if (job->step->stage != 0 && job->step->stage < job->order->stage) {
+            job->step++;
+            continue;
+        }
+        if (!job->step_begun && !job->halting && !begin_step(job)) {
+            return false;
+        }
+        if (!run_tasks(job, next_us)) {
+            return false;
+        }
+        end_step(job);
+    }
+    return true;
+}

@@ -1,0 +1,282 @@
+/* The guard around a scripted target. Waits and pauses advance the fake clock. */
+
+#include <criterion/criterion.h>
+
+#include "services/admin/backup/target_guard.h"
+#include "tests/unit/fake_env/fake_env.h"
+
+TestSuite(target_guard, .timeout = 10);
+
+#define RETRY_TIMEOUT_US (300 * NK_US_PER_SEC)
+
+static struct {
+    struct fake_env fake;
+    struct target_guard *guard;
+    struct nk_target target;
+    struct nk_text reason;
+    char reason_memory[512];
+
+    /* Every attempt that starts before `fail_until_us` returns `error`. */
+    enum nk_err error;
+    uint64_t fail_until_us;
+    size_t attempt_count;
+
+    /* If set, the next attempt hangs and is stored in `hung`. */
+    bool hang_next;
+    struct nk_detached_call *hung;
+
+    /* If set, each listing returns one more name than the previous one. */
+    bool listings_grow;
+
+    /* The progress of the last put or get. */
+    struct nk_target_progress *progress;
+
+    /* If nonzero, the next attempt transfers a byte during each of this many waits. It then
+     * finishes unless `hang_next` is set. */
+    size_t slow_waits;
+} rig;
+
+static enum nk_err scripted_result(struct nk_text *reason)
+{
+    rig.attempt_count++;
+    if (rig.fake.now_us >= rig.fail_until_us) {
+        return NK_OK;
+    }
+    nk_text_add(reason, "injected error");
+    return rig.error;
+}
+
+static enum nk_err scripted_put(void *ctx, const char *name, struct nk_bytes data,
+                                struct nk_target_progress *progress, struct nk_text *reason)
+{
+    (void)ctx, (void)name;
+    rig.progress = progress;
+    cr_assert(nk_bytes_equal(data, nk_bytes_of_string("value")));
+    return scripted_result(reason);
+}
+
+static enum nk_err scripted_get(void *ctx, const char *name, size_t size_max, struct nk_buf *out,
+                                struct nk_target_progress *progress, struct nk_text *reason)
+{
+    (void)ctx, (void)name, (void)size_max;
+    rig.progress = progress;
+    nk_buf_append_string(out, "value");
+    return scripted_result(reason);
+}
+
+static enum nk_err scripted_remove(void *ctx, const char *name, struct nk_text *reason)
+{
+    (void)ctx, (void)name;
+    return scripted_result(reason);
+}
+
+static enum nk_err scripted_list(void *ctx, const char *directory,
+                                 void (*visit)(void *visitor, const char *name), void *visitor,
+                                 struct nk_text *reason)
+{
+    (void)ctx, (void)directory;
+    for (size_t i = 0; i <= (rig.listings_grow ? rig.attempt_count : 0); i++) {
+        visit(visitor, "name");
+    }
+    return scripted_result(reason);
+}
+
+static void finish_call(struct nk_detached_call *call)
+{
+    call->run(call);
+    atomic_store(&call->finished, 1);
+}
+
+static enum nk_err start_call(void *ctx, struct nk_detached_call *call)
+{
+    (void)ctx;
+    if (rig.slow_waits > 0) {
+        call->run(call);
+    } else if (rig.hang_next) {
+        rig.hang_next = false;
+        rig.hung = call;
+    } else {
+        finish_call(call);
+    }
+    return NK_OK;
+}
+
+static void advance_clock(void *ctx, uint64_t duration_us)
+{
+    (void)ctx;
+    rig.fake.now_us += duration_us;
+}
+
+static void wait_for_call(void *ctx, struct nk_detached_call *call, uint64_t timeout_us)
+{
+    advance_clock(ctx, timeout_us);
+    if (rig.slow_waits > 0) {
+        cr_assert_eq(target_guard_tick(rig.guard, false), TARGET_HEALTHY);
+        atomic_fetch_add(&rig.progress->bytes, 1);
+        rig.hung = call;
+        atomic_store(&call->finished, --rig.slow_waits == 0 && !rig.hang_next);
+    }
+}
+
+static void set_up(void)
+{
+    static const struct nk_detached_ops detached_ops = {start_call, wait_for_call, advance_clock};
+    static const struct nk_target_ops target_ops = {
+        .put = scripted_put, .get = scripted_get, .remove = scripted_remove, .list = scripted_list};
+    fake_env_open(&rig.fake);
+    rig.fake.env.detached.ops = &detached_ops;
+    rig.guard =
+        target_guard_open(&rig.fake.context, &(struct nk_target){.ops = &target_ops, .name = "t"});
+    rig.target = target_guard_target(rig.guard, TARGET_CALLER_OPERATION);
+}
+
+static void tear_down(void)
+{
+    target_guard_close(&rig.guard);
+    fake_env_close(&rig.fake);
+}
+
+static void fail_for(uint64_t duration_us, enum nk_err error)
+{
+    rig.error = error;
+    rig.fail_until_us = rig.fake.now_us + duration_us;
+}
+
+static struct nk_text *empty_reason(void)
+{
+    nk_text_init(&rig.reason, rig.reason_memory, sizeof rig.reason_memory);
+    return &rig.reason;
+}
+
+static enum nk_err put_object(const char *name)
+{
+    return rig.target.ops->put(rig.target.ctx, name, nk_bytes_of_string("value"), NULL,
+                               empty_reason());
+}
+
+static enum nk_err remove_object(const char *name)
+{
+    return rig.target.ops->remove(rig.target.ctx, name, empty_reason());
+}
+
+static void count_name(void *visitor, const char *name)
+{
+    cr_assert_str_eq(name, "name");
+    ++*(size_t *)visitor;
+}
+
+Test(target_guard, backs_off_through_a_four_minute_outage, .init = set_up, .fini = tear_down)
+{
+    fail_for(240 * NK_US_PER_SEC, NK_IO);
+    cr_assert_eq(put_object("a"), NK_OK);
+    cr_expect_eq(rig.reason.size, 0);
+    cr_expect(rig.attempt_count >= 30 && rig.attempt_count <= 70, "%zu", rig.attempt_count);
+    cr_expect_eq(target_guard_tick(rig.guard, false), TARGET_HEALTHY);
+    cr_expect_eq(fake_env_metric(&rig.fake, "backup_target_retries_total"), rig.attempt_count - 1);
+}
+
+Test(target_guard, a_timeout_shortens_later_timeouts, .init = set_up, .fini = tear_down)
+{
+    uint64_t start_us = rig.fake.now_us;
+    fail_for(10 * RETRY_TIMEOUT_US, NK_IO);
+    cr_assert_eq(put_object("a"), NK_IO);
+    cr_expect_str_eq(rig.reason_memory, "injected error (timed out after 300 s)");
+    cr_expect(target_guard_timed_out(rig.guard, TARGET_CALLER_OPERATION));
+    cr_expect_not(target_guard_timed_out(rig.guard, TARGET_CALLER_REQUEST));
+    cr_assert_eq(remove_object("a"), NK_IO);
+    cr_expect_eq((rig.fake.now_us - start_us) / NK_US_PER_SEC, 305);
+
+    target_guard_reset(rig.guard, TARGET_CALLER_OPERATION);
+    fail_for(60 * NK_US_PER_SEC, NK_IO);
+    cr_expect_eq(put_object("a"), NK_OK);
+}
+
+Test(target_guard, permanent_errors_are_not_retried, .init = set_up, .fini = tear_down)
+{
+    fail_for(NK_US_PER_SEC, NK_NO_SPACE);
+    cr_expect_eq(put_object("a"), NK_NO_SPACE);
+    fail_for(NK_US_PER_SEC, NK_DENIED);
+    cr_expect_eq(put_object("a"), NK_IO);
+    cr_expect_str_eq(rig.reason_memory, "injected error");
+    cr_expect_eq(rig.attempt_count, 2);
+}
+
+Test(target_guard, only_a_persistent_read_error_is_corruption, .init = set_up, .fini = tear_down)
+{
+    struct nk_buf data = {0};
+    fail_for(60 * NK_US_PER_SEC, NK_CORRUPT);
+    cr_expect_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, NULL, empty_reason()), NK_OK);
+    cr_expect(nk_bytes_equal(nk_buf_bytes(&data), nk_bytes_of_string("value")));
+    fail_for(2 * RETRY_TIMEOUT_US, NK_CORRUPT);
+    cr_expect_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, NULL, empty_reason()),
+                 NK_CORRUPT);
+    nk_buf_deinit(&data);
+}
+
+Test(target_guard, a_retried_listing_reports_each_name_once, .init = set_up, .fini = tear_down)
+{
+    size_t count = 0;
+    fail_for(NK_US_PER_SEC, NK_IO);
+    cr_expect_eq(rig.target.ops->list(rig.target.ctx, "", count_name, &count, empty_reason()),
+                 NK_OK);
+    cr_expect_eq(count, 1);
+}
+
+Test(target_guard, a_listing_that_progresses_does_not_time_out, .init = set_up, .fini = tear_down)
+{
+    size_t count = 0;
+    rig.listings_grow = true;
+    fail_for(2 * RETRY_TIMEOUT_US, NK_IO);
+    cr_expect_eq(rig.target.ops->list(rig.target.ctx, "", count_name, &count, empty_reason()),
+                 NK_OK);
+}
+
+Test(target_guard, a_slow_transfer_times_out_only_when_it_stops, .init = set_up, .fini = tear_down)
+{
+    struct nk_buf data = {0};
+    rig.target = target_guard_target(rig.guard, TARGET_CALLER_REQUEST);
+    rig.slow_waits = 600;
+    cr_assert_eq(rig.target.ops->get(rig.target.ctx, "a", 5, &data, NULL, empty_reason()), NK_OK);
+    nk_buf_deinit(&data);
+    rig.slow_waits = 600;
+    cr_assert_eq(put_object("a"), NK_OK);
+
+    rig.slow_waits = 600;
+    rig.hang_next = true;
+    cr_expect_eq(put_object("a"), NK_IO);
+    cr_expect_str_eq(rig.reason_memory, "the target t is not responding (timed out after 10 s)");
+    atomic_store(&rig.hung->finished, 1);
+}
+
+Test(target_guard, a_remove_never_overtakes_an_abandoned_put, .init = set_up, .fini = tear_down)
+{
+    rig.hang_next = true;
+    cr_assert_eq(put_object("a"), NK_IO);
+    cr_expect_str_eq(rig.reason_memory, "the target t is not responding (timed out after 300 s)");
+    cr_expect_eq(remove_object("a"), NK_IO);
+    cr_expect_eq(rig.attempt_count, 0);
+    cr_expect_eq(remove_object("b"), NK_OK);
+    (void)target_guard_tick(rig.guard, false);
+    cr_expect_eq(fake_env_metric(&rig.fake, "backup_target_abandoned_calls"), 1);
+
+    finish_call(rig.hung);
+    cr_expect_eq(remove_object("a"), NK_OK);
+    (void)target_guard_tick(rig.guard, false);
+    cr_expect_eq(fake_env_metric(&rig.fake, "backup_target_abandoned_calls"), 0);
+}
+
+Test(target_guard, probes_detect_a_hang_and_the_recovery, .init = set_up, .fini = tear_down)
+{
+    rig.hang_next = true;
+    fake_env_advance(&rig.fake, 30000);
+    cr_expect_eq(target_guard_tick(rig.guard, true), TARGET_HEALTHY);
+    cr_assert_eq(fake_env_run_jobs(&rig.fake), 1);
+    cr_expect_eq(target_guard_tick(rig.guard, true), TARGET_HUNG);
+    cr_expect_str_eq(rig.fake.log_message, "backup target is not responding");
+
+    finish_call(rig.hung);
+    fake_env_advance(&rig.fake, 2000);
+    cr_expect_eq(target_guard_tick(rig.guard, false), TARGET_HUNG);
+    cr_assert_eq(fake_env_run_jobs(&rig.fake), 1);
+    cr_expect_eq(target_guard_tick(rig.guard, false), TARGET_HEALTHY);
+}
