@@ -10,7 +10,10 @@
 #include "services/admin/api.h"
 #include "services/admin/jobs/queue.h"
 #include "services/admin/backup/ownership.h"
-#include "services/admin/jobs/runner.h"
+#include "services/admin/backup/job_types.h"
+#include "services/admin/backup/manager.h"
+#include "services/admin/backup/schedules.h"
+#include "services/admin/jobs/maintenance.h"
 
 #define BEAT_US            (500 * NK_US_PER_MS) /* between two ticks at most: health, schedules */
 #define LOOK_US            NK_US_PER_SEC        /* between two looks at the journal, at least */
@@ -37,7 +40,13 @@ struct role {
 
     struct nk_gauge registered;
     struct nk_counter dropped; /* frames */
-    char own_target[NK_PATH_BYTES_MAX];
+    struct nk_gauge active;
+};
+
+static const struct job_type *const job_types[JOB_KIND_COUNT] = {
+    [KIND(BACKUP)] = &backup_job_type,     [KIND(VERIFY)] = &verify_job_type,
+    [KIND(DELETE)] = &delete_job_type,     [KIND(RESTORE)] = &restore_job_type,
+    [KIND(FLUSH)] = &maintenance_job_type, [KIND(COMPACT)] = &maintenance_job_type,
 };
 
 static void open_member(struct admin *admin)
@@ -55,69 +64,16 @@ static void open_member(struct admin *admin)
     nk_member_open(admin->context, &self, &admin->member);
 }
 
-static void add_operation_metrics(struct admin *admin)
+static void register_role_metrics(struct role *role)
 {
-    struct admin_metrics *metrics = &admin->metrics;
-    for (int kind = KIND(BACKUP); kind < ADMIN_KIND_COUNT; kind++) {
-        struct nk_metric metric = {
-            .name = "admin_operations_total",
-            .help = "Operations that have ended in this process.",
-            .labels = {{"operation", operations_kind_name(kind)}, {"result", "done"}},
-        };
-        (void)nk_registry_add_counter(admin->context->metrics, &metric, &metrics->done[kind]);
-        metric.labels[1].value = "failed";
-        (void)nk_registry_add_counter(admin->context->metrics, &metric, &metrics->failed[kind]);
-    }
-}
-
-static void add_metrics(struct role *role)
-{
-    struct admin_metrics *metrics = &role->admin.metrics;
     struct nk_registry *registry = role->admin.context->metrics;
-    nk_registry_gauge(registry, "admin_registered", "1 while a gossip process keeps our lease.",
-                      &role->registered);
+    nk_registry_gauge(registry, "admin_registered",
+                      "1 if this process is registered with a gossip process.", &role->registered);
     nk_registry_counter(registry, "admin_frames_dropped_total",
-                        "Received frames that were damaged, senseless or out of place.",
+                        "Total number of corrupt, malformed or unexpected frames received.",
                         &role->dropped);
-    nk_registry_gauge(registry, "admin_active", "1 in the admin process that runs operations.",
-                      &metrics->active);
-    add_operation_metrics(&role->admin);
-    nk_registry_counter(registry, "backup_copied_bytes_total",
-                        "What backups have written to the target.", &metrics->copied_bytes);
-    nk_registry_gauge(registry, "backup_deletion_suspended",
-                      "1 if deletion is suspended because the target has a second writer.",
-                      &metrics->deletion_suspended);
-    nk_registry_gauge(registry, "backup_pace_bytes_per_second",
-                      "The rate that client latency allows a running backup; 0 if not limited.",
-                      &metrics->pace);
-    struct nk_metric age = {.name = "backup_age_seconds",
-                            .help = "Since the last good backup of all shards began."};
-    struct nk_metric size = {.name = "backup_size_bytes",
-                             .help = "Of the files of the last good backup of all shards."};
-    metrics->age_series = nk_registry_add_gauge(registry, &age, &metrics->backup_age);
-    metrics->bytes_series = nk_registry_add_gauge(registry, &size, &metrics->backup_bytes);
-    nk_series_show(metrics->age_series, false);
-    nk_series_show(metrics->bytes_series, false);
-}
-
-static void choose_target(struct role *role)
-{
-    struct admin *admin = &role->admin;
-    (void)snprintf(role->own_target, sizeof role->own_target, "%s/backups of %s",
-                   admin->config->data_dir, admin->config->node_id);
-    admin->own_directory.fs = admin->env->fs;
-    admin->own_directory.path = "backups";
-    admin->own_directory.shown = role->own_target;
-    admin->own_directory.creates = true;
-    admin->own_directory.nonce = admin->env->random_seed;
-    struct nk_target unguarded = admin->env->target;
-    if (unguarded.ops == NULL) {
-        unguarded = archive_directory_target(&admin->own_directory);
-        unguarded.on_data_disk = true;
-    }
-    admin->guard = target_guard_open(admin->context, &unguarded);
-    admin->target = target_guard_target(admin->guard, TARGET_CALLER_OPERATION);
-    admin->request_target = target_guard_target(admin->guard, TARGET_CALLER_REQUEST);
+    nk_registry_gauge(registry, "admin_active", "1 if this is the active admin process.",
+                      &role->active);
 }
 
 static void role_deinit(void **ctx)
@@ -127,12 +83,11 @@ static void role_deinit(void **ctx)
         return;
     }
     struct admin *admin = &role->admin;
-    api_close(admin);
-    job_free(&admin->job);
+    api_free(&admin->api);
+    job_queue_free(&admin->queue);
     ownership_free(&admin->ownership);
-    job_free(&admin->overtaking_job);
-    target_guard_close(&admin->guard);
-    journal_forget(&admin->journal);
+    backup_manager_free(&admin->backups);
+    system_record_free(&admin->state);
     nk_calls_close(&admin->calls);
     nk_member_close(&admin->member);
     nk_bus_close(&role->bus);
@@ -156,7 +111,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     admin->context = context;
     admin->env = context->env;
     admin->config = context->config;
-    nk_list_init(&admin->requests);
+
     *out_role = role;
     err = admin_identity_open(&admin->identity, &admin->env->meta);
     if (err != NK_OK) {
@@ -168,8 +123,12 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_bus_join(bus, admin->identity.cluster_id);
     open_member(admin);
     nk_calls_open(admin->env, admin->member, &admin->calls);
-    choose_target(role);
-    add_metrics(role);
+    admin->state = system_record_new(admin, &admin_state_type);
+    admin->backups = backup_manager_new(admin);
+    admin->ownership = ownership_new();
+    admin->queue = job_queue_new(admin, job_types, &backup_queue_hooks);
+    admin->api = api_new();
+    register_role_metrics(role);
     return NK_OK;
 }
 
@@ -220,7 +179,7 @@ static void learn(struct role *role)
 
 static bool has_left(const struct role *role)
 {
-    return role->stopping && (journal_through(&role->admin.journal, role->suspend_ticket) ||
+    return role->stopping && (system_record_is_complete(role->admin.state, role->suspend_ticket) ||
                               admin_now_us(&role->admin) >= role->suspend_deadline_us);
 }
 
@@ -229,23 +188,19 @@ static bool has_left(const struct role *role)
 static void follow_turn(struct role *role)
 {
     struct admin *admin = &role->admin;
-    if (admin->identity.known && admin->archive.target == NULL) {
-        archive_init(&admin->archive, &admin->target, admin->identity.cluster_id);
-        journal_init(&admin->journal, admin->calls, &admin->env->clock,
-                     admin->identity.total_shards, admin->env->random_seed);
-    }
+
     const struct nk_cluster_member *named =
         nk_cluster_active_admin(nk_member_cluster(admin->member));
     bool active = admin->identity.known && role->learned == NK_OK && !has_left(role) &&
                   named != NULL && named->incarnation == admin->context->incarnation;
     if (!active && admin->active) {
-        journal_forget(&admin->journal);
+        system_record_unload(admin->state);
     }
     if (active && (!admin->active || (role->journal_generation != role->generation &&
                                       admin_now_us(admin) >= role->journal_us))) {
         role->journal_generation = role->generation;
         role->journal_us = admin_now_us(admin) + LOOK_US;
-        (void)journal_check(&admin->journal);
+        (void)system_record_refresh(admin->state);
     }
     if (active && !admin->active) {
         admin->active_since_us = admin_now_us(admin);
@@ -269,8 +224,7 @@ static void show_health(struct role *role, enum target_health target_health)
         nk_health_set(health, NK_DEGRADED,
                       target_health == TARGET_HUNG ? "backup-target-hung"
                                                    : "backup-target-failing");
-    } else if (role->admin.journal.record != NULL &&
-               role->admin.journal.record->deletion_suspended) {
+    } else if (admin_state(&role->admin) != NULL && admin_state(&role->admin)->deletion_suspended) {
         nk_health_set(health, NK_DEGRADED, "backup-second-writer");
     } else {
         nk_health_set(health, NK_HEALTHY, "");
@@ -282,23 +236,6 @@ static void show_health(struct role *role, enum target_health target_health)
     }
 }
 
-static void show_backups(struct admin *admin)
-{
-    struct admin_metrics *metrics = &admin->metrics;
-    const Norikv__Internal__V1__AdminState *record = admin->journal.record;
-    bool has_good = record != NULL && record->good_backup_ms != 0;
-    if (has_good) {
-        uint64_t wall_ms = nk_max_u64(nk_wall_ms(&admin->env->clock), record->good_backup_ms);
-        nk_gauge_set(&metrics->backup_age,
-                     (int64_t)((wall_ms - record->good_backup_ms) / NK_MS_PER_SEC));
-        nk_gauge_set(&metrics->backup_bytes, (int64_t)record->good_backup_bytes);
-    }
-    nk_series_show(metrics->age_series, has_good);
-    nk_series_show(metrics->bytes_series, has_good);
-    nk_gauge_set(&metrics->deletion_suspended, record != NULL && record->deletion_suspended);
-    nk_gauge_set(&metrics->active, admin->active);
-}
-
 static uint64_t role_tick(void *ctx)
 {
     struct role *role = ctx;
@@ -307,7 +244,7 @@ static uint64_t role_tick(void *ctx)
     uint64_t next_us = nk_min_u64(nk_member_tick(admin->member), now_us + BEAT_US);
     learn(role);
     follow_turn(role);
-    if (admin->journal.record != NULL && !role->stopping && now_us >= role->schedules_us) {
+    if (admin_state(admin) != NULL && !role->stopping && now_us >= role->schedules_us) {
         role->schedules_us = now_us + BEAT_US / 2;
         schedules_enqueue_due(admin);
     }
@@ -315,11 +252,11 @@ static uint64_t role_tick(void *ctx)
         api_tick(admin);
     }
     next_us = nk_min_u64(next_us, job_queue_tick(admin));
-    next_us = nk_min_u64(next_us, journal_tick(&admin->journal));
+    next_us = nk_min_u64(next_us, system_record_tick(admin->state));
     next_us = nk_min_u64(next_us, nk_calls_tick(admin->calls));
-    bool probe = admin->active && admin->config->backup.target[0] != '\0';
-    show_health(role, target_guard_tick(admin->guard, probe));
-    show_backups(admin);
+    backup_manager_tick(admin->backups);
+    show_health(role, backup_target_health(admin));
+    nk_gauge_set(&role->active, admin->active);
     return next_us;
 }
 
@@ -331,14 +268,15 @@ static void role_stop(void *ctx)
     role->suspend_ticket = job_queue_suspend(&role->admin);
     role->suspend_deadline_us = admin_now_us(&role->admin) + SUSPEND_TIMEOUT_US;
     follow_turn(role);
-    target_guard_stop(role->admin.guard);
+    target_guard_stop(backup_target_guard(&role->admin));
 }
 
 static bool role_stopped(void *ctx)
 {
     const struct role *role = ctx;
-    return has_left(role) && role->admin.jobs_running == 0 &&
-           !target_guard_is_probing(role->admin.guard);
+    return has_left(role) && !api_uses_worker(&role->admin) &&
+           !job_queue_uses_worker(role->admin.queue) &&
+           !target_guard_is_probing(backup_target_guard(&role->admin));
 }
 
 static enum nk_err role_fault(void *ctx, struct nk_text *reason)

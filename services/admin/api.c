@@ -16,6 +16,7 @@
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/state/users.h"
+#include "services/admin/backup/manager.h"
 
 #define REQUESTS_MAX    ((size_t)256)
 #define SILENCE_US      (10 * NK_US_PER_SEC) /* of its gateway: then a request is dropped */
@@ -23,6 +24,10 @@
 #define JOURNAL_WAIT_US (10 * NK_US_PER_SEC)
 
 typedef Norikv__Internal__V1__JobRecord job_record;
+
+struct api {
+    struct nk_list requests;
+};
 
 struct request {
     struct nk_list link;
@@ -79,7 +84,7 @@ static enum nk_err add_order(struct request *request, Norikv__V1__Operation__Kin
                              const char *idempotency_key, const char *backup_id,
                              const job_record *model, job_record **out_order)
 {
-    const Norikv__Internal__V1__AdminState *record = request->admin->journal.record;
+    const Norikv__Internal__V1__AdminState *record = admin_state(request->admin);
     uint64_t token = idempotency_key[0] != '\0'
                          ? nk_xxh64(nk_bytes_of_string(idempotency_key), request->user)
                          : request->token;
@@ -240,8 +245,8 @@ static enum nk_err restore(struct request *request)
 
 static enum nk_err show_operation(struct request *request, bool cancels)
 {
-    job_record **order = journal_find(&request->admin->journal,
-                                      ((const Norikv__V1__OperationRequest *)request->message)->id);
+    job_record **order = admin_state_find_job(
+        request->admin, ((const Norikv__V1__OperationRequest *)request->message)->id);
     if (order == NULL) {
         return refuse(request, NK_NOT_FOUND, "there is no such operation, or it ended long ago");
     }
@@ -263,7 +268,7 @@ static enum nk_err cancel_operation(struct request *request)
 
 static enum nk_err list_operations(struct request *request)
 {
-    const Norikv__Internal__V1__AdminState *record = request->admin->journal.record;
+    const Norikv__Internal__V1__AdminState *record = admin_state(request->admin);
     Norikv__V1__ListOperationsResponse list = NORIKV__V1__LIST_OPERATIONS_RESPONSE__INIT;
     list.operations = nk_alloc_zero(record->n_jobs + 1, sizeof *list.operations);
     for (; list.n_operations < record->n_jobs; list.n_operations++) {
@@ -303,8 +308,8 @@ static enum nk_err delete_schedule(struct request *request)
 static enum nk_err list_schedules(struct request *request)
 {
     Norikv__V1__ListSchedulesResponse list = NORIKV__V1__LIST_SCHEDULES_RESPONSE__INIT;
-    list.schedules = request->admin->journal.record->schedules;
-    list.n_schedules = request->admin->journal.record->n_schedules;
+    list.schedules = admin_state(request->admin)->schedules;
+    list.n_schedules = admin_state(request->admin)->n_schedules;
     return respond(request, &list.base);
 }
 
@@ -366,11 +371,11 @@ static enum nk_err list_backups(struct request *request)
 {
     const struct admin *admin = request->admin;
     Norikv__V1__ListBackupsResponse empty = NORIKV__V1__LIST_BACKUPS_RESPONSE__INIT;
-    empty.target = (char *)admin->target.name;
+    empty.target = (char *)backup_target(admin)->name;
     Norikv__V1__ListBackupsResponse *list = message_copy(&empty.base);
     struct archive *archives;
     size_t count;
-    enum nk_err err = archive_list(&admin->request_target, &archives, &count, &request->text);
+    enum nk_err err = archive_list(backup_request_target(admin), &archives, &count, &request->text);
     for (size_t i = 0; i < count && err == NK_OK; i++) {
         struct archive_catalogue catalogue;
         err = archive_catalogue_read(&archives[i], &catalogue, &request->text);
@@ -394,8 +399,9 @@ static enum nk_err describe_backup(struct request *request)
     struct archive_catalogue catalogue = {0};
     Norikv__Internal__V1__Manifest *manifest;
     enum nk_err err = check_id(request, id);
-    err = err == NK_OK ? archive_find(&request->admin->request_target, id, &archive, &request->text)
-                       : err;
+    err = err == NK_OK
+              ? archive_find(backup_request_target(request->admin), id, &archive, &request->text)
+              : err;
     err = err == NK_OK ? archive_catalogue_read(&archive, &catalogue, &request->text) : err;
     if (err == NK_OK) {
         err = archive_manifest_get(&archive, id, &catalogue.arena, &manifest, &request->text);
@@ -425,8 +431,9 @@ static enum nk_err describe_backup(struct request *request)
 static enum nk_err read_marker(struct request *request)
 {
     const Norikv__Internal__V1__TreeRequest *asked = (void *)request->message;
-    struct archive archive = request->admin->archive;
-    archive.target = &request->admin->request_target;
+    struct archive archive;
+    archive_init(&archive, backup_request_target(request->admin),
+                 request->admin->identity.cluster_id);
     if (asked->directory.len == ARCHIVE_DIRECTORY_ID_BYTES) {
         archive_init(&archive, archive.target, asked->directory.data);
     }
@@ -439,7 +446,7 @@ static void add_ownership(struct request *request)
 {
     const struct admin *admin = request->admin;
     bool is_list = request->method->run == list_backups;
-    if (request->err != NK_OK || admin->journal.record == NULL ||
+    if (request->err != NK_OK || admin_state(admin) == NULL ||
         (!is_list && request->method->run != describe_backup)) {
         return;
     }
@@ -451,13 +458,14 @@ static void add_ownership(struct request *request)
     size_t count = 1;
     if (is_list) {
         Norikv__V1__ListBackupsResponse *list = (Norikv__V1__ListBackupsResponse *)response;
-        list->deletion_suspended = admin->journal.record->deletion_suspended;
+        list->deletion_suspended = admin_state(admin)->deletion_suspended;
         locations_append_unreachable(admin, list);
         sort_backups(list);
         backups = list->backups;
         count = list->n_backups;
     }
-    struct ownership *ownership = ownership_new(admin);
+    struct ownership *ownership = ownership_new();
+    ownership_refresh(ownership, admin);
     for (size_t i = 0; i < count; i++) {
         backups[i]->own = ownership_includes(ownership, backups[i]->cluster_id, backups[i]->id);
     }
@@ -471,7 +479,7 @@ static void add_ownership(struct request *request)
 static void add_location_hint(struct request *request)
 {
     if (request->method->run == describe_backup && request->err == NK_NOT_FOUND &&
-        request->admin->journal.record != NULL) {
+        admin_state(request->admin) != NULL) {
         const Norikv__V1__BackupRequest *asked = (void *)request->message;
         const char *location = locations_find_foreign(request->admin, asked->backup_id);
         if (location != NULL) {
@@ -574,7 +582,7 @@ static void fail_after_target_timeout(struct request *request)
  * with the same error, so that the timeouts do not add up. */
 static void fail_queued_reads(const struct request *timed_out)
 {
-    struct nk_list *requests = &timed_out->admin->requests;
+    struct nk_list *requests = &timed_out->admin->api->requests;
     for (struct nk_list *at = requests->next; at != requests; at = at->next) {
         struct request *request = NK_CONTAINER_OF(at, struct request, link);
         if (request->method->reads_target && request->state == NEW) {
@@ -588,10 +596,10 @@ static void fail_queued_reads(const struct request *timed_out)
 static void finish_worker_job(struct nk_job *worker_job)
 {
     struct request *request = NK_CONTAINER_OF(worker_job, struct request, worker_job);
-    request->admin->jobs_running--;
+
     request->state = ANSWERED;
     if (request->err != NK_OK &&
-        target_guard_timed_out(request->admin->guard, TARGET_CALLER_REQUEST)) {
+        target_guard_timed_out(backup_target_guard(request->admin), TARGET_CALLER_REQUEST)) {
         fail_after_target_timeout(request);
         fail_queued_reads(request);
     }
@@ -601,18 +609,19 @@ static void finish_worker_job(struct nk_job *worker_job)
 static bool start_read(struct request *request)
 {
     struct admin *admin = request->admin;
-    target_guard_reset(admin->guard, TARGET_CALLER_REQUEST);
+    target_guard_reset(backup_target_guard(admin), TARGET_CALLER_REQUEST);
     if (nk_worker_submit(&admin->env->worker, NK_LANE_READ, &request->worker_job) != NK_OK) {
         return false;
     }
-    admin->jobs_running++;
+
     request->state = READING;
     return true;
 }
 
-static bool is_reading(const struct admin *admin)
+bool api_uses_worker(const struct admin *admin)
 {
-    for (const struct nk_list *at = admin->requests.next; at != &admin->requests; at = at->next) {
+    for (const struct nk_list *at = admin->api->requests.next; at != &admin->api->requests;
+         at = at->next) {
         if (NK_CONTAINER_OF(at, struct request, link)->state == READING) {
             return true;
         }
@@ -622,19 +631,21 @@ static bool is_reading(const struct admin *admin)
 
 static void advance_on_journal(struct request *request)
 {
-    struct journal *journal = &request->admin->journal;
-    if (request->state == NEW || (request->state == SAVING && request->epoch != journal->epoch)) {
-        request->ticket = journal_check(journal);
+    struct system_record *journal = request->admin->state;
+    if (request->state == NEW ||
+        (request->state == SAVING && request->epoch != system_record_epoch(journal))) {
+        request->ticket = system_record_refresh(journal);
         request->state = CHECKING;
     }
-    if (request->state == CHECKING && journal_through(journal, request->ticket) &&
-        journal->record != NULL) {
+    if (request->state == CHECKING && system_record_is_complete(journal, request->ticket) &&
+        system_record_value(journal) != NULL) {
         run(request);
-        request->ticket = journal->asked; /* it may show what others have changed */
-        request->epoch = journal->epoch;
+        request->ticket =
+            system_record_last_ticket(journal); /* it may show what others have changed */
+        request->epoch = system_record_epoch(journal);
         request->state = SAVING;
     }
-    if (request->state == SAVING && journal_through(journal, request->ticket)) {
+    if (request->state == SAVING && system_record_is_complete(journal, request->ticket)) {
         request->state = ANSWERED;
     }
 }
@@ -645,15 +656,15 @@ static void advance_on_journal(struct request *request)
  * the backups on other nodes, so the wait is unlimited. */
 static bool awaits_journal(const struct admin *admin)
 {
-    return admin->active && admin->journal.record == NULL &&
+    return admin->active && admin_state(admin) == NULL &&
            (admin->config->backup.target[0] == '\0' ||
             admin_now_us(admin) < admin->active_since_us + JOURNAL_WAIT_US);
 }
 
 void api_tick(struct admin *admin)
 {
-    bool reading = is_reading(admin);
-    for (struct nk_list *at = admin->requests.next; at != &admin->requests;) {
+    bool reading = api_uses_worker(admin);
+    for (struct nk_list *at = admin->api->requests.next; at != &admin->api->requests;) {
         struct request *request = NK_CONTAINER_OF(at, struct request, link);
         at = at->next;
         bool reads = request->method->reads_target;
@@ -679,11 +690,23 @@ void api_tick(struct admin *admin)
     }
 }
 
-void api_close(struct admin *admin)
+struct api *api_new(void)
 {
-    while (!nk_list_empty(&admin->requests)) {
-        free_request(NK_CONTAINER_OF(admin->requests.next, struct request, link));
+    struct api *api = nk_alloc(sizeof *api);
+    nk_list_init(&api->requests);
+    return api;
+}
+
+void api_free(struct api **api)
+{
+    if (*api == NULL) {
+        return;
     }
+    while (!nk_list_empty(&(*api)->requests)) {
+        free_request(NK_CONTAINER_OF((*api)->requests.next, struct request, link));
+    }
+    nk_free(*api);
+    *api = NULL;
 }
 
 /* On failure *out_text says why. */
@@ -693,7 +716,7 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
 {
     size_t count = 0;
     struct request *request = NULL;
-    for (struct nk_list *at = admin->requests.next; at != &admin->requests;
+    for (struct nk_list *at = admin->api->requests.next; at != &admin->api->requests;
          at = at->next, count++) {
         struct request *other = NK_CONTAINER_OF(at, struct request, link);
         request = other->token == token && other->method == method ? other : request;
@@ -716,7 +739,7 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
         request->method = method;
         request->message = message;
         request->worker_job = (struct nk_job){.run = run_on_worker, .done = finish_worker_job};
-        nk_list_append(&admin->requests, &request->link);
+        nk_list_append(&admin->api->requests, &request->link);
     }
     request->peer = from;
     request->id = id;
@@ -729,7 +752,7 @@ static enum nk_err take(struct admin *admin, nk_peer from,
                         const char **out_text)
 {
     struct nk_bytes bytes = nk_bytes_of(request->request.data, request->request.len);
-    if (admin->archive.target == NULL || (request->op == SHARD_OP(ADMIN) && !admin->active)) {
+    if (!admin->identity.known || (request->op == SHARD_OP(ADMIN) && !admin->active)) {
         *out_text = admin->identity.known
                         ? "the admin processes do not agree which is the active one"
                         : "the admin process knows of no cluster yet";

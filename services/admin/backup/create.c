@@ -29,6 +29,7 @@
 #include "services/admin/backup/schedules.h"
 #include "services/admin/backup/throttle.h"
 #include "services/admin/backup/gc.h"
+#include "services/admin/backup/manager.h"
 
 #define STAGE_COPY            1
 #define STAGE_PUBLISH         2
@@ -241,7 +242,7 @@ static void ask_for_marker(struct task *task)
     const struct backup *backup = task->job->state;
     Norikv__Internal__V1__TreeRequest request = tree_request(task->job);
     const Norikv__Internal__V1__BackupOwnership *ownership =
-        task->job->admin->journal.record->ownership;
+        admin_state(task->job->admin)->ownership;
     if (ownership != NULL) {
         request.directory = ownership->directory;
     }
@@ -542,7 +543,7 @@ static enum nk_err check_space(const struct admin *admin, struct nk_text *reason
 {
     uint64_t free_bytes;
     uint64_t total_bytes;
-    if (!admin->target.on_data_disk ||
+    if (!backup_target(admin)->on_data_disk ||
         nk_fs_space(&admin->env->fs, &free_bytes, &total_bytes) != NK_OK ||
         free_bytes >= 2 * nk_config_reserve_bytes(admin->config, total_bytes)) {
         return NK_OK;
@@ -589,7 +590,7 @@ static void stored(struct task *task)
     message_append(&file->objects, &file->n_objects, message_copy(&object.base));
     if (copy->was_put) {
         task->job->operation->bytes += copy->data.size;
-        nk_counter_add(&task->job->admin->metrics.copied_bytes, copy->data.size);
+        backup_count_copied_bytes(task->job->admin, copy->data.size);
     }
     copy_next(task);
 }
@@ -793,10 +794,10 @@ static void encode_manifest(struct task *task)
     summary.copied_bytes = job->operation->bytes;
     Norikv__Internal__V1__Manifest manifest = NORIKV__INTERNAL__V1__MANIFEST__INIT;
     manifest.summary = &summary;
-    manifest.schedules = admin->journal.record->schedules;
-    manifest.n_schedules = admin->journal.record->n_schedules;
-    manifest.users = admin->journal.record->users;
-    manifest.n_users = admin->journal.record->n_users;
+    manifest.schedules = admin_state(admin)->schedules;
+    manifest.n_schedules = admin_state(admin)->n_schedules;
+    manifest.users = admin_state(admin)->users;
+    manifest.n_users = admin_state(admin)->n_users;
     manifest.shards = nk_alloc(backup->source_count * sizeof *manifest.shards);
     manifest.empty_shards = nk_alloc(backup->source_count * sizeof *manifest.empty_shards);
     manifest.lists_empty_shards = true;

@@ -5,6 +5,7 @@
 #include "services/admin/backup/locations.h"
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/retention.h"
+#include "services/admin/backup/manager.h"
 
 static bool is_owned(const struct task *task, const Norikv__V1__Backup *backup)
 {
@@ -92,7 +93,7 @@ void gc_run(struct task *task, struct gc *gc)
 
 void gc_record(struct task *task, const struct gc *gc, task_function *next)
 {
-    Norikv__Internal__V1__AdminState *record = task->job->admin->journal.record;
+    Norikv__Internal__V1__AdminState *record = admin_state(task->job->admin);
     if (gc->counted) { /* it is saved with the end of the operation */
         record->good_backup_ms = gc->good_backup_ms;
         record->good_backup_bytes = gc->good_backup_bytes;
@@ -107,7 +108,7 @@ static void find_run(struct task *task)
     struct ownership *ownership = task->job->admin->ownership;
     const char *id = task->job->operation->backup_id;
     struct archive found;
-    task->err = archive_find(&task->job->admin->target, id, &found, &task->reason);
+    task->err = archive_find(backup_target(task->job->admin), id, &found, &task->reason);
     if (task->err == NK_OK && ownership_includes(ownership, found.cluster_id, id)) {
         task->err = ownership_check_deletion(ownership, &task->reason);
     } else if (task->err == NK_OK &&

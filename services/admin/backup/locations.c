@@ -61,7 +61,7 @@ void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *o
     if (strncmp(admin->config->backup.target, "s3://", 5) == 0) {
         return;
     }
-    Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    Norikv__Internal__V1__AdminState *journal = admin_state(admin);
     const Norikv__V1__Operation *operation = order->operation;
     char location[LOCATION_SIZE];
     format_own_location(admin, location);
@@ -77,22 +77,22 @@ void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *o
     if (journal->n_located_backups > RECORDS_MAX) {
         message_remove(&journal->located_backups, &journal->n_located_backups, 0);
     }
-    (void)journal_changed(&admin->journal);
+    (void)system_record_save(admin->state);
 }
 
 void locations_remove(struct admin *admin, const char *backup_id)
 {
-    Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    Norikv__Internal__V1__AdminState *journal = admin_state(admin);
     size_t index = find_backup(journal->located_backups, journal->n_located_backups, backup_id);
     if (index < journal->n_located_backups) {
         message_remove(&journal->located_backups, &journal->n_located_backups, index);
-        (void)journal_changed(&admin->journal);
+        (void)system_record_save(admin->state);
     }
 }
 
 const char *locations_find_foreign(const struct admin *admin, const char *backup_id)
 {
-    const Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    const Norikv__Internal__V1__AdminState *journal = admin_state(admin);
     size_t index = find_backup(journal->located_backups, journal->n_located_backups, backup_id);
     if (index == journal->n_located_backups) {
         return NULL;
@@ -107,7 +107,7 @@ const char *locations_find_foreign(const struct admin *admin, const char *backup
  * backup that is missing from a visible location has been deleted, and is not listed. */
 void locations_append_unreachable(const struct admin *admin, Norikv__V1__ListBackupsResponse *list)
 {
-    const Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    const Norikv__Internal__V1__AdminState *journal = admin_state(admin);
     char own_location[LOCATION_SIZE];
     format_own_location(admin, own_location);
     struct nk_map visible;

@@ -9,7 +9,7 @@
  *
  * All functions run on the event loop thread and require the journal's record. */
 
-#include "services/admin/state/context.h"
+#include "services/admin/state/admin_state.h"
 
 /* Checks whether this process may start a backup of all shards or, with `one_shard`, a snapshot.
  * Returns NK_CONFLICT and appends instructions to `reason` if backup.target must be set first. */

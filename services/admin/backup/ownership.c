@@ -4,6 +4,7 @@
 #include "common/base/codec.h"
 #include "common/base/hash.h"
 #include "services/admin/backup/locations.h"
+#include "services/admin/backup/manager.h"
 
 /* An admin process of an earlier release does not maintain the ownership record. Until the cluster
  * has this version, the record is derived from the journal's operations and is not saved. */
@@ -43,6 +44,10 @@ struct ownership {
     /* False while a copy of this cluster could be running the last backup that the journal records.
      * A completed claim displaces such a copy, which then cannot publish the backup. */
     bool may_sweep_unpublished;
+
+    /* Set once this process has completed a claim. It is not persisted, because a copy of the disks
+     * must not inherit it. */
+    bool has_claimed_directory;
 
     /* Written by jobs. `removed` holds backup IDs, each followed by a NUL. */
     enum finding finding;
@@ -115,7 +120,7 @@ static ownership_message *derive_record(const Norikv__Internal__V1__AdminState *
 /* Returns the journal's record, creating it if necessary, or NULL during a rolling upgrade. */
 static ownership_message *writable_record(struct admin *admin)
 {
-    Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    Norikv__Internal__V1__AdminState *journal = admin_state(admin);
     if (journal->ownership == NULL &&
         nk_cluster_version(nk_member_cluster(admin->member)) >= OWNERSHIP_SINCE_VERSION) {
         journal->ownership = derive_record(journal);
@@ -125,34 +130,33 @@ static ownership_message *writable_record(struct admin *admin)
 
 struct archive ownership_current_archive(const struct admin *admin)
 {
-    const ownership_message *record = admin->journal.record->ownership;
-    struct archive archive = admin->archive;
+    const ownership_message *record = admin_state(admin)->ownership;
+    struct archive archive;
+    archive_init(&archive, backup_target(admin), admin->identity.cluster_id);
     if (record != NULL && record->directory.len == ARCHIVE_DIRECTORY_ID_BYTES) {
         archive_init(&archive, archive.target, record->directory.data);
     }
     return archive;
 }
 
-static void refresh(struct ownership *ownership, const struct admin *admin)
+void ownership_refresh(struct ownership *ownership, const struct admin *admin)
 {
-    const Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    const Norikv__Internal__V1__AdminState *journal = admin_state(admin);
     message_free(ownership->record);
     ownership->record = journal->ownership != NULL ? message_copy(&journal->ownership->base)
                                                    : derive_record(journal);
     ownership->archive = ownership_current_archive(admin);
     ownership->deletion_suspended = journal->deletion_suspended;
     ownership->uses_tokens = admin->config->backup.target[0] != '\0';
-    ownership->may_sweep_unpublished = admin->has_claimed_directory || !ownership->uses_tokens;
+    ownership->may_sweep_unpublished = ownership->has_claimed_directory || !ownership->uses_tokens;
     ownership->confirmed_token = ownership->record->confirmed_token;
     ownership->finding = FINDING_SOLE_WRITER;
     nk_buf_clear(&ownership->removed);
 }
 
-struct ownership *ownership_new(const struct admin *admin)
+struct ownership *ownership_new(void)
 {
-    struct ownership *ownership = nk_alloc_zero(1, sizeof *ownership);
-    refresh(ownership, admin);
-    return ownership;
+    return nk_alloc_zero(1, sizeof(struct ownership));
 }
 
 void ownership_free(struct ownership **ownership)
@@ -167,11 +171,11 @@ void ownership_free(struct ownership **ownership)
 
 bool ownership_resume_deletion(struct admin *admin)
 {
-    if (!admin->journal.record->deletion_suspended) {
+    if (!admin_state(admin)->deletion_suspended) {
         return false;
     }
-    admin->journal.record->deletion_suspended = false;
-    (void)journal_changed(&admin->journal);
+    admin_state(admin)->deletion_suspended = false;
+    (void)system_record_save(admin->state);
     return true;
 }
 
@@ -298,7 +302,7 @@ enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
 static uint64_t draw_token(const struct admin *admin, uint64_t salt)
 {
     uint8_t input[24];
-    nk_put_u64(input, admin->journal.record->serial);
+    nk_put_u64(input, admin_state(admin)->serial);
     nk_put_u64(input + 8, admin_now_us(admin));
     nk_put_u64(input + 16, salt);
     return nk_xxh64(nk_bytes_of(input, sizeof input), admin->env->random_seed) | 1;
@@ -306,7 +310,7 @@ static uint64_t draw_token(const struct admin *admin, uint64_t salt)
 
 static void move_to_new_directory(struct admin *admin)
 {
-    Norikv__Internal__V1__AdminState *journal = admin->journal.record;
+    Norikv__Internal__V1__AdminState *journal = admin_state(admin);
     uint8_t directory[ARCHIVE_DIRECTORY_ID_BYTES];
     nk_put_u64(directory, draw_token(admin, 1));
     nk_put_u64(directory + 8, draw_token(admin, 2));
@@ -321,7 +325,7 @@ static void move_to_new_directory(struct admin *admin)
 static void finish_recording(struct task *task)
 {
     struct ownership *ownership = task->job->admin->ownership;
-    refresh(ownership, task->job->admin);
+    ownership_refresh(ownership, task->job->admin);
     task->err = ownership->outcome;
     nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
     nk_text_add(&task->reason, ownership->outcome_reason);
@@ -388,7 +392,7 @@ void ownership_record(struct task *task, task_function *next)
         finish_recording(task);
         return;
     }
-    admin->journal.record->deletion_suspended = true;
+    admin_state(admin)->deletion_suspended = true;
     if (record != NULL && ownership->finding == FINDING_DISPLACED) {
         move_to_new_directory(admin);
     } else if (record != NULL) {
@@ -439,7 +443,7 @@ static void claim_ended(struct task *task)
 {
     struct admin *admin = task->job->admin;
     if (task->err == NK_OK && admin->ownership->finding != FINDING_DISPLACED) {
-        admin->has_claimed_directory = true;
+        admin->ownership->has_claimed_directory = true;
     } else if (task->err == NK_OK && writable_record(admin) == NULL) {
         task->err = NK_CONFLICT;
         nk_text_add(&task->reason, "a copy of this cluster has used the same backup directory; "
@@ -454,7 +458,7 @@ static void token_saved(struct task *task)
 
     /* A notice that the inspection found is recorded when the claim ends. */
     enum finding finding = ownership->finding;
-    refresh(ownership, task->job->admin);
+    ownership_refresh(ownership, task->job->admin);
     ownership->finding = finding;
     task_run_on_worker(task, claim_run, claim_ended);
 }
@@ -497,7 +501,7 @@ static void inspect_run(struct task *task)
 void ownership_claim(struct task *task, bool publishes, task_function *next)
 {
     struct ownership *ownership = task->job->admin->ownership;
-    refresh(ownership, task->job->admin);
+    ownership_refresh(ownership, task->job->admin);
     ownership->publishes = publishes;
     ownership->after_claim = next;
     task_run_on_worker(task, inspect_run, save_new_token);

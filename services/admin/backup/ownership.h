@@ -13,13 +13,17 @@
  */
 
 #include "services/admin/jobs/runner.h"
+#include "services/admin/backup/archive/archive.h"
 
 /* A snapshot of the journal's ownership record, and the result of the last inspection. */
 struct ownership;
 
 /* The caller frees the snapshot. Freeing NULL is a no-op. */
-struct ownership *ownership_new(const struct admin *admin);
+struct ownership *ownership_new(void);
 void ownership_free(struct ownership **ownership);
+
+/* Updates the snapshot from the admin state. Must be called before the snapshot is first used. */
+void ownership_refresh(struct ownership *ownership, const struct admin *admin);
 
 /* Returns the directory in which the cluster currently writes backups. */
 struct archive ownership_current_archive(const struct admin *admin);

@@ -23,6 +23,7 @@
 #include "services/admin/backup/schedules.h"
 #include "services/admin/state/users.h"
 #include "services/shardhost/kv/kv.h"
+#include "services/admin/backup/manager.h"
 
 #define STAGE_LOOK          1
 #define STAGE_CLOSE         2
@@ -149,7 +150,7 @@ static void load_run(struct task *task)
 {
     struct restore *restore = task->job->state;
     const char *id = task->job->operation->backup_id;
-    task->err = archive_find(&task->job->admin->target, id, &restore->archive, &task->reason);
+    task->err = archive_find(backup_target(task->job->admin), id, &restore->archive, &task->reason);
     if (task->err == NK_OK) {
         task->err = archive_manifest_get(&restore->archive, id, &restore->arena, &restore->manifest,
                                          &task->reason);
@@ -514,7 +515,7 @@ static void restore_journal(struct job *job)
 
 static size_t count_waits(struct job *job)
 {
-    return range_of(job) == NULL && job->admin->journal.record->n_users > 0;
+    return range_of(job) == NULL && admin_state(job->admin)->n_users > 0;
 }
 
 static void wait_for_gateways(struct task *task)

@@ -5,6 +5,7 @@
 #include "common/base/alloc.h"
 #include "common/base/send_window.h"
 #include "services/admin/backup/pace.h"
+#include "services/admin/backup/manager.h"
 
 /* A response that takes longer no longer describes the interval for which it was requested. */
 #define POLL_TIMEOUT_US     (900 * NK_US_PER_MS)
@@ -83,7 +84,7 @@ void throttle_free(struct throttle **throttle)
         nk_free(freed->nodes.entries[i].value);
     }
     nk_map_deinit(&freed->nodes);
-    nk_gauge_set(&freed->admin->metrics.pace, 0);
+    backup_report_pace(freed->admin, 0);
     nk_free(freed);
     *throttle = NULL;
 }
@@ -179,8 +180,7 @@ bool throttle_admit(struct throttle *throttle, struct task *task, uint64_t bytes
     if (pace_end_interval(pace, now_us, throttle->transfer_count == 0, &is_baseline)) {
         poll_shardhosts(throttle, is_baseline);
     }
-    nk_gauge_set(&throttle->admin->metrics.pace,
-                 pace_is_idle(pace, now_us) ? 0 : (int64_t)pace->rate);
+    backup_report_pace(throttle->admin, pace_is_idle(pace, now_us) ? 0 : pace->rate);
     uint64_t wait_us = pace_admit(pace, nk_max_u64(bytes, COST_BYTES_MIN), now_us);
     if (wait_us > 0) {
         task_pause(task, wait_us, retry);

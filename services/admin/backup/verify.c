@@ -4,6 +4,7 @@
 #include "services/admin/backup/job_types.h"
 #include "services/admin/backup/ownership.h"
 #include "services/admin/backup/gc.h"
+#include "services/admin/backup/manager.h"
 
 struct checked {
     struct archive_object object;
@@ -192,8 +193,9 @@ static void collect_run(struct task *task)
     const char *id = task->job->operation->backup_id;
     verify->archive = *ownership_archive(task->job->admin->ownership);
     verify->verifier.archive = &verify->archive;
-    enum nk_err err =
-        id[0] != '\0' ? archive_find(&admin->target, id, &verify->archive, &task->reason) : NK_OK;
+    enum nk_err err = id[0] != '\0'
+                          ? archive_find(backup_target(admin), id, &verify->archive, &task->reason)
+                          : NK_OK;
     if (err == NK_OK) {
         err = archive_catalogue_read(&verify->archive, &verify->catalogue, &task->reason);
     }
@@ -269,7 +271,7 @@ static void record_conclusion(struct task *task)
 {
     struct job *job = task->job;
     const struct verify *verify = job->state;
-    const Norikv__Internal__V1__AdminState *record = job->admin->journal.record;
+    const Norikv__Internal__V1__AdminState *record = admin_state(job->admin);
     if (task->err == NK_OK && verify->backup_count == 0 && record->good_backup_ms != 0) {
         job_fail(job, "the backups of this cluster are gone from the target");
         return;

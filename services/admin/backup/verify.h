@@ -4,6 +4,7 @@
  * with their own checksums when they were copied, so this finds all damage since. */
 
 #include "services/admin/backup/throttle.h"
+#include "services/admin/backup/archive/archive.h"
 
 #define VERIFIER_PARALLELISM ((size_t)4)
 

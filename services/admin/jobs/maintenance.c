@@ -1,6 +1,6 @@
 /* Flush and compaction of one shard: each replica is asked until it has done it. */
 
-#include "services/admin/backup/job_types.h"
+#include "services/admin/jobs/maintenance.h"
 
 #include <stdio.h>
 

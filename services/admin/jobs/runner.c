@@ -184,7 +184,7 @@ static void run_on_worker(struct nk_job *worker_job)
 static void finish_worker_job(struct nk_job *worker_job)
 {
     struct task *task = NK_CONTAINER_OF(worker_job, struct task, worker_job);
-    task->job->admin->jobs_running--;
+    task->job->worker_count--;
     task->worker_submitted = false;
     task->run = NULL;
 }
@@ -281,11 +281,10 @@ void job_format_shards(const uint32_t *shards, size_t count, struct nk_text *out
 
 void job_save(struct job *job)
 {
-    struct journal *journal = &job->admin->journal;
-    if (journal->epoch != job->epoch) {
+    if (!job_is_attached(job)) {
         return;
     }
-    Norikv__Internal__V1__JobRecord **place = journal_find(journal, job->operation->id);
+    Norikv__Internal__V1__JobRecord **place = admin_state_find_job(job->admin, job->operation->id);
     bool cancelled = (*place)->cancelled;
     if (job->order->stage > (*place)->stage || job->order->shards_done > (*place)->shards_done) {
         job->order->crashes = 0;
@@ -296,7 +295,7 @@ void job_save(struct job *job)
 
     /* The retry state belongs to this process, and must not outlive it in the journal. */
     message_set_text(&(*place)->operation->retry_reason, "");
-    job->ticket = journal_changed(journal);
+    job->ticket = system_record_save(job->admin->state);
 }
 
 /* ---- Tasks ---- */
@@ -343,7 +342,7 @@ static bool advance(struct task *task, uint64_t *next_us)
     uint64_t now_us = admin_now_us(admin);
     while (!job->halting && task->next != NULL && task->run == NULL &&
            nk_list_empty(&task->calls) && now_us >= task->wake_us &&
-           journal_through(&admin->journal, task->ticket)) {
+           system_record_is_complete(admin->state, task->ticket)) {
         task_function *next = task->next;
         task->next = NULL;
         next(task);
@@ -353,7 +352,7 @@ static bool advance(struct task *task, uint64_t *next_us)
     if (!job->halting && task->run != NULL && !task->worker_submitted) {
         task->worker_submitted =
             nk_worker_submit(&admin->env->worker, NK_LANE_BACKGROUND, &task->worker_job) == NK_OK;
-        admin->jobs_running += task->worker_submitted;
+        job->worker_count += task->worker_submitted;
         task->wake_us = task->worker_submitted ? 0 : now_us + 10 * NK_US_PER_MS;
     }
     if (task->wake_us > now_us) {
@@ -447,7 +446,7 @@ struct job *job_start(struct admin *admin, const struct job_type *kind,
     job->order = message_copy(&order->base);
     job->operation = job->order->operation;
     job->state = job + 1;
-    job->epoch = admin->journal.epoch;
+    job->epoch = system_record_epoch(admin->state);
     job->step = kind->steps;
     if (order->failed) {
         turn_to_cleanup(job);
@@ -459,6 +458,16 @@ struct job *job_start(struct admin *admin, const struct job_type *kind,
     message_set_text(&job->operation->node_id, admin->config->node_id);
     job_save(job); /* an admin process that still runs it cannot save any more */
     return job;
+}
+
+bool job_is_attached(const struct job *job)
+{
+    return job != NULL && job->epoch == system_record_epoch(job->admin->state);
+}
+
+bool job_uses_worker(const struct job *job)
+{
+    return job != NULL && job->worker_count > 0;
 }
 
 void job_detach(struct job *job)
@@ -487,7 +496,7 @@ static void notice_cancellation(struct job *job)
 {
     Norikv__Internal__V1__JobRecord *order = job->order;
     uint32_t final_stage = job->kind->final_stage;
-    if ((*journal_find(&job->admin->journal, job->operation->id))->cancelled && !job->halting &&
+    if ((*admin_state_find_job(job->admin, job->operation->id))->cancelled && !job->halting &&
         !order->failed && (final_stage == 0 || order->stage < final_stage)) {
         job_fail(job, JOB_CANCELED_TEXT);
     }
@@ -502,7 +511,7 @@ static bool begin_step(struct job *job)
         order->stage = step->stage;
         job_save(job);
     }
-    if (!journal_through(&job->admin->journal, job->ticket)) {
+    if (!system_record_is_complete(job->admin->state, job->ticket)) {
         return false;
     }
     message_set_text(&job->operation->step, step->name);
@@ -532,7 +541,7 @@ static void end_step(struct job *job)
 bool job_tick(struct job *job, uint64_t *next_us)
 {
     struct admin *admin = job->admin;
-    if (admin->journal.epoch != job->epoch) {
+    if (!job_is_attached(job)) {
         job->halting = true;
         return run_tasks(job, next_us);
     }

@@ -15,7 +15,7 @@
  *
  * Loop thread, but for the `run` of a job. */
 
-#include "services/admin/state/context.h"
+#include "services/admin/state/admin_state.h"
 
 #define JOB_CALL_TIMEOUT_US (60 * NK_US_PER_SEC) /* for a shard that has no leader */
 #define JOB_CANCELED_TEXT   "it was cancelled"
@@ -67,6 +67,7 @@ struct job {
     bool halting; /* the tasks of the step end, and no more begin */
     size_t next_index;
     size_t task_count;
+    size_t worker_count;
     struct nk_list tasks;
     uint64_t paced_until_us;
     uint64_t second_us;
@@ -115,6 +116,12 @@ bool job_tick(struct job *job, uint64_t *next_us);
 /* Halts the operation without recording a result, so that another process can resume it. The
  * caller must still call job_tick until it returns true. */
 void job_detach(struct job *job);
+
+/* Returns whether this process may still record the results of the job. Accepts NULL. */
+bool job_is_attached(const struct job *job);
+
+/* Returns whether a worker thread is running on behalf of the job. Accepts NULL. */
+bool job_uses_worker(const struct job *job);
 
 void job_free(struct job **job); /* no job runs */
 

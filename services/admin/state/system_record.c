@@ -1,175 +1,221 @@
 #include "services/admin/state/system_record.h"
 
 #include "common/base/alloc.h"
-#include "common/base/assert.h"
-#include "common/service/users.h"
+#include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
+#include "services/admin/state/messages.h"
 
-#define PATIENCE_US (10 * NK_US_PER_SEC)
-#define RETRY_US    (200 * NK_US_PER_MS)
+#define CALL_TIMEOUT_US (10 * NK_US_PER_SEC)
+#define RETRY_DELAY_US  (200 * NK_US_PER_MS)
 
-static const char key[] = NK_JOURNAL_KEY;
+struct system_record {
+    const struct admin *admin;
+    const struct system_record_type *type;
+    ProtobufCMessage *value;
+    uint64_t epoch;
+    bool dirty;
 
-void journal_init(struct journal *journal, struct nk_calls *calls, const struct nk_clock *clock,
-                  uint32_t system_shard, uint64_t writer)
+    /* The version of the key on which `value` is based, or 0.0 if the key is missing. */
+    uint64_t term;
+    uint64_t index;
+
+    /* completed_ticket <= sent_ticket <= last_ticket while a call is in progress. */
+    uint64_t last_ticket;
+    uint64_t sent_ticket;
+    uint64_t completed_ticket;
+
+    struct nk_call call;
+    bool calling;
+    struct nk_buf request;
+    uint64_t retry_us;
+
+    /* The encoded value of a write whose outcome is unknown. Empty if there is no such write. */
+    struct nk_buf pending_write;
+
+    /* Set if `pending_write` failed with a version mismatch. An earlier attempt of the same write
+     * may have caused the mismatch, so the key must be read to determine the outcome. */
+    bool write_rejected;
+};
+
+struct system_record *system_record_new(const struct admin *admin,
+                                        const struct system_record_type *type)
 {
-    *journal = (struct journal){
-        .calls = calls, .clock = clock, .system_shard = system_shard, .writer = writer};
+    struct system_record *record = nk_alloc_zero(1, sizeof *record);
+    record->admin = admin;
+    record->type = type;
+    return record;
 }
 
-static void replace(struct journal *journal, Norikv__Internal__V1__AdminState *record)
+void system_record_free(struct system_record **record)
 {
-    message_free(journal->record);
-    journal->record = record;
-    journal->epoch++;
-    journal->changed = false;
-}
-
-void journal_forget(struct journal *journal)
-{
-    if (journal->calling) {
-        nk_call_cancel(&journal->call);
+    if (*record != NULL) {
+        system_record_unload(*record);
+        nk_free(*record);
+        *record = NULL;
     }
-    journal->calling = false;
-    journal->refused = false;
-    journal->through = journal->asked;
-    replace(journal, NULL);
-    nk_buf_deinit(&journal->request);
-    nk_buf_deinit(&journal->written);
 }
 
-uint64_t journal_check(struct journal *journal)
+static void replace_value(struct system_record *record, ProtobufCMessage *value)
 {
-    return ++journal->asked;
+    message_free(record->value);
+    record->value = value;
+    record->epoch++;
+    record->dirty = false;
 }
 
-uint64_t journal_changed(struct journal *journal)
+void system_record_unload(struct system_record *record)
 {
-    journal->changed = true;
-    return ++journal->asked;
-}
-
-Norikv__Internal__V1__JobRecord **journal_find(const struct journal *journal, uint64_t id)
-{
-    for (size_t i = 0; i < journal->record->n_jobs; i++) {
-        if (journal->record->jobs[i]->operation->id == id) {
-            return &journal->record->jobs[i];
-        }
+    if (record->calling) {
+        nk_call_cancel(&record->call);
     }
-    return NULL;
+    record->calling = false;
+    record->write_rejected = false;
+    record->completed_ticket = record->last_ticket;
+    replace_value(record, NULL);
+    nk_buf_deinit(&record->request);
+    nk_buf_deinit(&record->pending_write);
 }
 
-static void settle(struct journal *journal, const Norikv__V1__Version *version)
+void *system_record_value(const struct system_record *record)
 {
-    journal->term = version != NULL ? version->term : 0;
-    journal->index = version != NULL ? version->index : 0;
-    journal->through = journal->sent;
-    journal->refused = false;
-    nk_buf_clear(&journal->written);
+    return record->value;
 }
 
-/* False: it cannot be decoded. */
-static bool take_value(struct journal *journal, const Norikv__V1__GetResponse *found)
+uint64_t system_record_epoch(const struct system_record *record)
 {
-    struct nk_bytes value = nk_bytes_of(found->value.data, found->value.len);
+    return record->epoch;
+}
+
+uint64_t system_record_refresh(struct system_record *record)
+{
+    return ++record->last_ticket;
+}
+
+uint64_t system_record_save(struct system_record *record)
+{
+    record->dirty = true;
+    return ++record->last_ticket;
+}
+
+uint64_t system_record_last_ticket(const struct system_record *record)
+{
+    return record->last_ticket;
+}
+
+bool system_record_is_complete(const struct system_record *record, uint64_t ticket)
+{
+    return record->completed_ticket >= ticket;
+}
+
+static void complete_sent_ticket(struct system_record *record, const Norikv__V1__Version *version)
+{
+    record->term = version != NULL ? version->term : 0;
+    record->index = version != NULL ? version->index : 0;
+    record->completed_ticket = record->sent_ticket;
+    record->write_rejected = false;
+    nk_buf_clear(&record->pending_write);
+}
+
+/* Adopts the stored value unless the cached value is based on it. Returns false if the stored value
+ * is invalid. */
+static bool apply_get_response(struct system_record *record, const Norikv__V1__GetResponse *found)
+{
+    struct nk_bytes stored = nk_bytes_of(found->value.data, found->value.len);
     uint64_t term = found->version != NULL ? found->version->term : 0;
     uint64_t index = found->version != NULL ? found->version->index : 0;
-    bool is_ours = journal->refused ? nk_bytes_equal(value, nk_buf_bytes(&journal->written))
-                                    : journal->record != NULL && term == journal->term &&
-                                          index == journal->index;
-    if (!is_ours) {
-        Norikv__Internal__V1__AdminState *record =
-            norikv__internal__v1__admin_state__unpack(NULL, value.size, value.data);
-        bool whole = record != NULL;
-        for (size_t i = 0; whole && i < record->n_jobs; i++) {
-            whole = record->jobs[i]->operation != NULL;
-        }
-        if (!whole) {
-            message_free(record);
+    bool is_current = record->write_rejected
+                          ? nk_bytes_equal(stored, nk_buf_bytes(&record->pending_write))
+                          : record->value != NULL && term == record->term && index == record->index;
+    if (!is_current) {
+        const struct system_record_type *type = record->type;
+        ProtobufCMessage *value =
+            protobuf_c_message_unpack(type->descriptor, NULL, stored.size, stored.data);
+        if (value == NULL || (type->is_valid != NULL && !type->is_valid(value))) {
+            message_free(value);
             return false;
         }
-        replace(journal, record);
+        replace_value(record, value);
     }
-    settle(journal, found->version);
+    complete_sent_ticket(record, found->version);
     return true;
 }
 
-static void answered(struct nk_call *call, enum nk_err err, const char *text,
-                     struct nk_bytes response)
+static void handle_record_response(struct nk_call *call, enum nk_err err, const char *text,
+                                   struct nk_bytes response)
 {
     (void)text;
-    struct journal *journal = NK_CONTAINER_OF(call, struct journal, call);
-    bool taken = false;
-    journal->calling = false;
-    if (err == NK_OK && call->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET) {
+    struct system_record *record = NK_CONTAINER_OF(call, struct system_record, call);
+    bool progressed = false;
+    record->calling = false;
+    if (err == NK_OK && call->op == SHARD_OP(GET)) {
         Norikv__V1__GetResponse *found =
             norikv__v1__get_response__unpack(NULL, response.size, response.data);
-        taken = found != NULL && take_value(journal, found);
+        progressed = found != NULL && apply_get_response(record, found);
         message_free(found);
     } else if (err == NK_OK) {
         Norikv__V1__PutResponse *put =
             norikv__v1__put_response__unpack(NULL, response.size, response.data);
-        taken = put != NULL;
-        if (taken) {
-            settle(journal, put->version);
+        progressed = put != NULL;
+        if (progressed) {
+            complete_sent_ticket(record, put->version);
         }
         message_free(put);
     } else if (err == NK_CONFLICT || err == NK_EXISTS) {
-        journal->refused = true;
-        taken = true;
+        record->write_rejected = true;
+        progressed = true;
     }
-    journal->retry_us = taken ? 0 : nk_mono_us(journal->clock) + RETRY_US;
+    record->retry_us = progressed ? 0 : admin_now_us(record->admin) + RETRY_DELAY_US;
 }
 
-static void begin_call(struct journal *journal, Norikv__Internal__V1__ShardOp op,
-                       const ProtobufCMessage *request)
+static void call_system_shard(struct system_record *record, Norikv__Internal__V1__ShardOp op,
+                              const ProtobufCMessage *request)
 {
-    nk_buf_clear(&journal->request);
-    nk_pack(request, &journal->request);
-    journal->call = (struct nk_call){
+    nk_buf_clear(&record->request);
+    nk_pack(request, &record->request);
+    record->call = (struct nk_call){
         .callee = NK_CALLEE_LEADER,
-        .shard = journal->system_shard,
+        .shard = record->admin->identity.total_shards,
         .op = op,
-        .request = nk_buf_bytes(&journal->request),
-        .patience_us = PATIENCE_US,
-        .done = answered,
+        .request = nk_buf_bytes(&record->request),
+        .patience_us = CALL_TIMEOUT_US,
+        .done = handle_record_response,
     };
-    journal->calling = true;
-    nk_call_begin(journal->calls, &journal->call);
+    record->calling = true;
+    nk_call_begin(record->admin->calls, &record->call);
 }
 
-/* A write without an answer is repeated as it was, until its outcome is known. */
-uint64_t journal_tick(struct journal *journal)
+uint64_t system_record_tick(struct system_record *record)
 {
-    if (journal->calling || journal->through == journal->asked) {
+    if (record->calling || record->completed_ticket == record->last_ticket) {
         return UINT64_MAX;
     }
-    if (nk_mono_us(journal->clock) < journal->retry_us) {
-        return journal->retry_us;
+    if (admin_now_us(record->admin) < record->retry_us) {
+        return record->retry_us;
     }
-    if (journal->written.size == 0) {
-        journal->sent = journal->asked;
-        if (journal->changed) {
-            journal->changed = false;
-            journal->record->writer = journal->writer;
-            journal->record->serial++;
-            nk_pack(&journal->record->base, &journal->written);
+
+    /* A pending write is resent unchanged until its outcome is known. Later changes must wait. */
+    if (record->pending_write.size == 0) {
+        record->sent_ticket = record->last_ticket;
+        if (record->dirty) {
+            record->dirty = false;
+            record->type->stamp(record->value, record->admin->env->random_seed);
+            nk_pack(record->value, &record->pending_write);
         }
     }
-    ProtobufCBinaryData name = {sizeof key - 1, (uint8_t *)key};
-    if (journal->written.size == 0 || journal->refused) {
+    ProtobufCBinaryData key = {strlen(record->type->key), (uint8_t *)record->type->key};
+    if (record->pending_write.size == 0 || record->write_rejected) {
         Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
-        get.key = name;
-        begin_call(journal, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET, &get.base);
+        get.key = key;
+        call_system_shard(record, SHARD_OP(GET), &get.base);
         return UINT64_MAX;
     }
     Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
-    version.term = journal->term;
-    version.index = journal->index;
+    version.term = record->term;
+    version.index = record->index;
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
-    put.key = name;
-    put.value = (ProtobufCBinaryData){journal->written.size, journal->written.data};
+    put.key = key;
+    put.value = (ProtobufCBinaryData){record->pending_write.size, record->pending_write.data};
     put.if_match = &version;
-    begin_call(journal, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT, &put.base);
+    call_system_shard(record, SHARD_OP(PUT), &put.base);
     return UINT64_MAX;
 }

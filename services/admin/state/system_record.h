@@ -1,58 +1,60 @@
 #pragma once
 
-/* Operations, schedules and users: one record of the system shard, of which this is a copy.  It is
- * written by compare-and-set, so of two admin processes that both take themselves for the active
- * one only one can change it.  The other one notices, and its copy is replaced.  Loop thread. */
+/* A cached copy of one protobuf message that is stored under a key of the system shard.
+ *
+ * Every write is a compare-and-set on the version that was last read or written. If two admin
+ * processes both consider themselves active, only one of them can therefore change a given version.
+ * The other process detects the conflict, discards its unsaved changes and loads the stored value.
+ *
+ * Reads and writes are asynchronous. Each request returns a ticket, which the caller polls with
+ * system_record_is_complete. All functions must be called on the event loop thread. */
 
-#include "common/service/calls.h"
-#include "proto/norikv/internal/v1/backup.pb-c.h"
-#include "services/admin/state/messages.h"
+#include "services/admin/state/context.h"
 
-struct journal {
-    /* Its parts are from malloc.  NULL: not read yet.  The owner changes it, then calls
-     * journal_changed. */
-    Norikv__Internal__V1__AdminState *record;
-    uint64_t epoch; /* grows when the record is replaced: changes that were not saved are lost */
+struct system_record_type {
+    const char *key;
+    const ProtobufCMessageDescriptor *descriptor;
 
-    /* Of journal.c. */
-    struct nk_calls *calls;
-    const struct nk_clock *clock;
-    uint32_t system_shard;
-    uint64_t writer;
-    uint64_t term; /* the version of the key; 0, 0: it is missing */
-    uint64_t index;
-    bool changed;
-    uint64_t
-        asked; /* tickets: the last one, that of the call under way, the last that is through */
-    uint64_t sent;
-    uint64_t through;
-    struct nk_call call;
-    bool calling;
-    struct nk_buf request;
-    struct nk_buf written; /* the value of a write whose outcome is not known; empty: none */
-    bool refused;          /* that write was: a read tells whether an earlier attempt got through */
-    uint64_t retry_us;
+    /* Makes the value differ from that of every other write, so that a write whose response was
+     * lost can be recognized by reading the key. `writer` identifies this process. */
+    void (*stamp)(void *value, uint64_t writer);
+
+    /* Returns whether a decoded value is usable. May be NULL. */
+    bool (*is_valid)(const void *value);
 };
 
-/* `writer` is different for each process. */
-void journal_init(struct journal *journal, struct nk_calls *calls, const struct nk_clock *clock,
-                  uint32_t system_shard, uint64_t writer);
+/* Creates a record that is not loaded yet. Borrows both arguments. Tickets may be requested only
+ * after the cluster's identity is known, because the identity determines the system shard. */
+struct system_record *system_record_new(const struct admin *admin,
+                                        const struct system_record_type *type);
 
-/* Drops the record, and ends the call.  The journal can be used again. */
-void journal_forget(struct journal *journal);
+/* Frees the record and sets *record to NULL. Freeing NULL is a no-op. */
+void system_record_free(struct system_record **record);
 
-/* Both return a ticket.  Once it is through in the same epoch, the record was current at some
- * moment after the call, and has been saved with all changes until the call. */
-uint64_t journal_check(struct journal *journal);
-uint64_t journal_changed(struct journal *journal);
+/* Discards the value, cancels the call in progress and completes all tickets. */
+void system_record_unload(struct system_record *record);
 
-static inline bool journal_through(const struct journal *journal, uint64_t ticket)
-{
-    return journal->through >= ticket;
-}
+/* Returns the message, or NULL if it is not loaded. A missing key is loaded as an empty message.
+ * The caller may modify the message with the functions in messages.h, and must then call
+ * system_record_save. The pointer is valid until the epoch changes. */
+void *system_record_value(const struct system_record *record);
 
-/* The place of the order with that id in the record; NULL: there is none. */
-Norikv__Internal__V1__JobRecord **journal_find(const struct journal *journal, uint64_t id);
+/* Returns a number that increases whenever the value is replaced or discarded, which loses any
+ * unsaved changes. The epoch of a loaded record is never 0. */
+uint64_t system_record_epoch(const struct system_record *record);
 
-/* Reads or writes if a ticket waits.  Returns when it wants to be called again. */
-uint64_t journal_tick(struct journal *journal);
+/* Requests a check that the value is current, and returns a ticket. */
+uint64_t system_record_refresh(struct system_record *record);
+
+/* Requests a write of the modified value, and returns a ticket. */
+uint64_t system_record_save(struct system_record *record);
+
+/* Returns the most recent ticket, which covers all changes so far. */
+uint64_t system_record_last_ticket(const struct system_record *record);
+
+/* Returns whether a ticket is complete. If so, and if the epoch has not changed, the value was
+ * current at some time after the ticket was issued, and all earlier changes are durable. */
+bool system_record_is_complete(const struct system_record *record, uint64_t ticket);
+
+/* Starts a read or a write if a ticket is pending. Returns the deadline for the next call. */
+uint64_t system_record_tick(struct system_record *record);

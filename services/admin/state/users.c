@@ -39,7 +39,7 @@ static size_t place_of(const Norikv__Internal__V1__AdminState *record, const cha
 
 static const user_message *find(const struct admin *admin, const char *name)
 {
-    const Norikv__Internal__V1__AdminState *record = admin->journal.record;
+    const Norikv__Internal__V1__AdminState *record = admin_state(admin);
     size_t at = place_of(record, name);
     return at < record->n_users ? record->users[at] : NULL;
 }
@@ -99,7 +99,7 @@ static enum nk_err check(const user_message *user, struct nk_text *reason)
 static enum nk_err store(struct admin *admin, user_message user, struct nk_buf *response,
                          struct nk_text *reason)
 {
-    Norikv__Internal__V1__AdminState *record = admin->journal.record;
+    Norikv__Internal__V1__AdminState *record = admin_state(admin);
     user.base.n_unknown_fields = 0;
     enum nk_err err = check(&user, reason);
     size_t at = place_of(record, user.name);
@@ -126,7 +126,7 @@ static enum nk_err store(struct admin *admin, user_message user, struct nk_buf *
     } else {
         message_append(&record->users, &record->n_users, copy);
     }
-    (void)journal_changed(&admin->journal);
+    (void)system_record_save(admin->state);
     return respond(copy, response);
 }
 
@@ -185,7 +185,7 @@ enum nk_err users_rotate(struct admin *admin, const user_message *asked, struct 
 enum nk_err users_remove(struct admin *admin, const user_message *asked, struct nk_buf *response,
                          struct nk_text *reason)
 {
-    Norikv__Internal__V1__AdminState *record = admin->journal.record;
+    Norikv__Internal__V1__AdminState *record = admin_state(admin);
     if (is_anonymous(asked)) {
         return store(admin, anonymous(false), response, reason);
     }
@@ -195,13 +195,13 @@ enum nk_err users_remove(struct admin *admin, const user_message *asked, struct 
     }
     (void)respond(record->users[at], response);
     message_remove(&record->users, &record->n_users, at);
-    (void)journal_changed(&admin->journal);
+    (void)system_record_save(admin->state);
     return NK_OK;
 }
 
 void users_list(const struct admin *admin, struct nk_buf *response)
 {
-    const Norikv__Internal__V1__AdminState *record = admin->journal.record;
+    const Norikv__Internal__V1__AdminState *record = admin_state(admin);
     bool required = admin->config->auth.required;
     user_message *users = nk_alloc((record->n_users + 1) * sizeof *users);
     Norikv__V1__ListUsersResponse list = NORIKV__V1__LIST_USERS_RESPONSE__INIT;

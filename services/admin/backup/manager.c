@@ -1,0 +1,209 @@
+#include "services/admin/backup/manager.h"
+
+#include <stdio.h>
+
+#include "common/base/alloc.h"
+#include "services/admin/backup/locations.h"
+#include "services/admin/backup/ownership.h"
+#include "services/admin/backup/schedules.h"
+
+struct backup_manager {
+    struct admin *admin;
+
+    /* The fallback directory that is used if backup.target is not set, and its display name. */
+    struct archive_directory local_directory;
+    char local_name[NK_PATH_BYTES_MAX];
+
+    struct target_guard *guard;
+    struct nk_target target;
+    struct nk_target request_target;
+    enum target_health health;
+
+    struct nk_counter copied_bytes;
+    struct nk_gauge deletion_suspended;
+    struct nk_gauge pace_bytes_per_s;
+
+    /* These series are exported only while the cluster has a good backup. */
+    struct nk_gauge age_seconds;
+    struct nk_gauge size_bytes;
+    struct nk_series *age_series;
+    struct nk_series *size_series;
+};
+
+static void open_guarded_target(struct backup_manager *manager)
+{
+    const struct admin *admin = manager->admin;
+    (void)snprintf(manager->local_name, sizeof manager->local_name, "%s/backups of %s",
+                   admin->config->data_dir, admin->config->node_id);
+    manager->local_directory.fs = admin->env->fs;
+    manager->local_directory.path = "backups";
+    manager->local_directory.shown = manager->local_name;
+    manager->local_directory.creates = true;
+    manager->local_directory.nonce = admin->env->random_seed;
+    struct nk_target unguarded = admin->env->target;
+    if (unguarded.ops == NULL) {
+        unguarded = archive_directory_target(&manager->local_directory);
+        unguarded.on_data_disk = true;
+    }
+    manager->guard = target_guard_open(admin->context, &unguarded);
+    manager->target = target_guard_target(manager->guard, TARGET_CALLER_OPERATION);
+    manager->request_target = target_guard_target(manager->guard, TARGET_CALLER_REQUEST);
+}
+
+static void register_backup_metrics(struct backup_manager *manager)
+{
+    struct nk_registry *registry = manager->admin->context->metrics;
+    nk_registry_counter(registry, "backup_copied_bytes_total",
+                        "Total bytes that backups have written to the target.",
+                        &manager->copied_bytes);
+    nk_registry_gauge(registry, "backup_deletion_suspended",
+                      "1 if deletion is suspended because the target has a second writer.",
+                      &manager->deletion_suspended);
+    nk_registry_gauge(registry, "backup_pace_bytes_per_second",
+                      "Current rate limit of the running backup, or 0 if it is unlimited.",
+                      &manager->pace_bytes_per_s);
+    struct nk_metric age = {.name = "backup_age_seconds",
+                            .help = "Time since the start of the last good backup of all shards."};
+    struct nk_metric size = {.name = "backup_size_bytes",
+                             .help = "Total file size of the last good backup of all shards."};
+    manager->age_series = nk_registry_add_gauge(registry, &age, &manager->age_seconds);
+    manager->size_series = nk_registry_add_gauge(registry, &size, &manager->size_bytes);
+    nk_series_show(manager->age_series, false);
+    nk_series_show(manager->size_series, false);
+}
+
+struct backup_manager *backup_manager_new(struct admin *admin)
+{
+    struct backup_manager *manager = nk_alloc_zero(1, sizeof *manager);
+    manager->admin = admin;
+    open_guarded_target(manager);
+    register_backup_metrics(manager);
+    return manager;
+}
+
+void backup_manager_free(struct backup_manager **manager)
+{
+    if (*manager != NULL) {
+        target_guard_close(&(*manager)->guard);
+        nk_free(*manager);
+        *manager = NULL;
+    }
+}
+
+void backup_manager_tick(struct backup_manager *manager)
+{
+    const struct admin *admin = manager->admin;
+    bool probe = admin->active && admin->config->backup.target[0] != '\0';
+    manager->health = target_guard_tick(manager->guard, probe);
+
+    const Norikv__Internal__V1__AdminState *state = admin_state(admin);
+    bool has_good_backup = state != NULL && state->good_backup_ms != 0;
+    if (has_good_backup) {
+        uint64_t wall_ms = nk_max_u64(nk_wall_ms(&admin->env->clock), state->good_backup_ms);
+        nk_gauge_set(&manager->age_seconds,
+                     (int64_t)((wall_ms - state->good_backup_ms) / NK_MS_PER_SEC));
+        nk_gauge_set(&manager->size_bytes, (int64_t)state->good_backup_bytes);
+    }
+    nk_series_show(manager->age_series, has_good_backup);
+    nk_series_show(manager->size_series, has_good_backup);
+    nk_gauge_set(&manager->deletion_suspended, state != NULL && state->deletion_suspended);
+}
+
+enum target_health backup_target_health(const struct admin *admin)
+{
+    return admin->backups->health;
+}
+
+struct target_guard *backup_target_guard(const struct admin *admin)
+{
+    return admin->backups->guard;
+}
+
+const struct nk_target *backup_target(const struct admin *admin)
+{
+    return &admin->backups->target;
+}
+
+const struct nk_target *backup_request_target(const struct admin *admin)
+{
+    return &admin->backups->request_target;
+}
+
+void backup_count_copied_bytes(const struct admin *admin, uint64_t bytes)
+{
+    nk_counter_add(&admin->backups->copied_bytes, bytes);
+}
+
+void backup_report_pace(const struct admin *admin, uint64_t bytes_per_s)
+{
+    nk_gauge_set(&admin->backups->pace_bytes_per_s, (int64_t)bytes_per_s);
+}
+
+/* ---- Job queue hooks ---- */
+
+static void assign_backup_id(struct admin *admin, Norikv__V1__Operation *operation)
+{
+    if (operation->kind == KIND(BACKUP)) {
+        char id[ARCHIVE_NAME_SIZE];
+        struct archive archive = ownership_current_archive(admin);
+        archive_backup_id(&archive, operation->created_ms, operation->id, id);
+        message_set_text(&operation->backup_id, id);
+    }
+}
+
+static void prepare_target(struct admin *admin)
+{
+    target_guard_reset(backup_target_guard(admin), TARGET_CALLER_OPERATION);
+    ownership_refresh(admin->ownership, admin);
+}
+
+/* Shows whether the operation is waiting for the target, and returns true if it is. An operation
+ * that was cancelled or taken over stops waiting within seconds. */
+static bool track_target(struct admin *admin, struct job *job)
+{
+    if (!job_is_attached(job) || (*admin_state_find_job(admin, job->operation->id))->cancelled) {
+        target_guard_expedite(backup_target_guard(admin), TARGET_CALLER_OPERATION);
+    }
+    char memory[ADMIN_TEXT_SIZE];
+    struct nk_text reason;
+    nk_text_init(&reason, memory, sizeof memory);
+    bool retrying =
+        target_guard_is_retrying(backup_target_guard(admin), TARGET_CALLER_OPERATION, &reason);
+    if (strcmp(job->operation->retry_reason, memory) != 0) {
+        message_set_text(&job->operation->retry_reason, memory);
+    }
+    return retrying;
+}
+
+/* Records where a completed backup is stored. If an operation on an existing backup has failed,
+ * adds the backup's location as a hint, because this process may be unable to see it. */
+static void record_location(struct admin *admin, struct job *job)
+{
+    Norikv__V1__Operation *operation = job->operation;
+    if (operation->kind == KIND(BACKUP) && operation->state == STATE(DONE)) {
+        struct archive archive = ownership_current_archive(admin);
+        locations_add(admin, job->order, archive.cluster_id);
+        return;
+    }
+    const char *location = locations_find_foreign(admin, operation->backup_id);
+    if (location != NULL && operation->state == STATE(FAILED) && operation->warning[0] == '\0') {
+        char text[ADMIN_TEXT_SIZE];
+        (void)snprintf(text, sizeof text, "the backup was written to %s", location);
+        message_set_text(&operation->warning, text);
+    }
+}
+
+static void retry_failed_backup(struct admin *admin, const struct job *job)
+{
+    if (job->operation->kind == KIND(BACKUP) && job->operation->state == STATE(FAILED)) {
+        schedules_retry_backup(admin, job->operation->schedule);
+    }
+}
+
+const struct job_queue_hooks backup_queue_hooks = {
+    .added = assign_backup_id,
+    .starting = prepare_target,
+    .poll_blocked = track_target,
+    .finishing = record_location,
+    .finished = retry_failed_backup,
+};

@@ -1,0 +1,38 @@
+#pragma once
+
+/* Owns the backup target and the backup metrics, and connects backups to the job queue. Functions
+ * must be called on the event loop thread unless stated otherwise. */
+
+#include "services/admin/backup/archive/archive.h"
+#include "services/admin/backup/target_guard.h"
+#include "services/admin/jobs/queue.h"
+
+extern const struct job_queue_hooks backup_queue_hooks;
+
+/* Opens the configured target, or data_dir/backups if backup.target is not set. Borrows `admin`. */
+struct backup_manager *backup_manager_new(struct admin *admin);
+
+/* Frees the manager and sets *manager to NULL. No call to the target may be in progress. Freeing
+ * NULL is a no-op. */
+void backup_manager_free(struct backup_manager **manager);
+
+/* Updates the metrics and the health of the target. Call it at least once a second. */
+void backup_manager_tick(struct backup_manager *manager);
+
+/* Returns the health of the target as of the last tick. */
+enum target_health backup_target_health(const struct admin *admin);
+
+struct target_guard *backup_target_guard(const struct admin *admin);
+
+/* Returns the guarded target for operations. May be called on any thread. */
+const struct nk_target *backup_target(const struct admin *admin);
+
+/* Returns the guarded target for API requests, which has a shorter timeout. May be called on any
+ * thread. */
+const struct nk_target *backup_request_target(const struct admin *admin);
+
+/* Adds to the metric backup_copied_bytes_total. */
+void backup_count_copied_bytes(const struct admin *admin, uint64_t bytes);
+
+/* Sets the metric backup_pace_bytes_per_second. */
+void backup_report_pace(const struct admin *admin, uint64_t bytes_per_s);

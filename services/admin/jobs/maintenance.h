@@ -1,0 +1,7 @@
+#pragma once
+
+/* Flushes or compacts all replicas of one shard. */
+
+#include "services/admin/jobs/runner.h"
+
+extern const struct job_type maintenance_job_type;
