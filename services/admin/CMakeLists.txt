@@ -2,7 +2,7 @@ add_subdirectory(backup/archive)
 nk_library(admin FLOOR 4
   SOURCES admin.c api.c
     backup/create.c backup/cron.c backup/gc.c backup/locations.c backup/manager.c
-    backup/ownership.c backup/pace.c backup/restore.c backup/retention.c
+    backup/ownership.c backup/pace.c backup/queue_hooks.c backup/restore.c backup/retention.c
     backup/schedules.c backup/target_guard.c backup/throttle.c backup/verify.c
     jobs/maintenance.c jobs/queue.c jobs/runner.c
     state/admin_state.c state/identity.c state/messages.c state/system_record.c state/users.c

@@ -14,6 +14,7 @@
 #include "services/admin/backup/manager.h"
 #include "services/admin/backup/schedules.h"
 #include "services/admin/jobs/maintenance.h"
+#include "services/admin/backup/queue_hooks.h"
 
 #define BEAT_US            (500 * NK_US_PER_MS) /* between two ticks at most: health, schedules */
 #define LOOK_US            NK_US_PER_SEC        /* between two looks at the journal, at least */

@@ -1,5 +1,7 @@
 #include "services/admin/backup/locations.h"
 
+#include "common/base/map.h"
+
 #include <stdio.h>
 
 /* Bounds the size of the journal. The oldest records are dropped first. */

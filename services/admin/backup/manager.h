@@ -1,13 +1,11 @@
 #pragma once
 
-/* Owns the backup target and the backup metrics, and connects backups to the job queue. Functions
+/* Owns the backup target and the backup metrics. Functions
  * must be called on the event loop thread unless stated otherwise. */
 
 #include "services/admin/backup/archive/archive.h"
 #include "services/admin/backup/target_guard.h"
-#include "services/admin/jobs/queue.h"
-
-extern const struct job_queue_hooks backup_queue_hooks;
+#include "services/admin/state/admin_state.h"
 
 /* Opens the configured target, or data_dir/backups if backup.target is not set. Borrows `admin`. */
 struct backup_manager *backup_manager_new(struct admin *admin);

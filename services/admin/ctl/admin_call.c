@@ -1,4 +1,4 @@
-#include "admin_call.h"
+#include "services/admin/ctl/admin_call.h"
 
 #include <inttypes.h>
 #include <poll.h>

@@ -4,9 +4,9 @@
 
 #include "proto/norikv/v1/admin.pb-c.h"
 
-#include "ctl.h"
-#include "options.h"
-#include "output.h"
+#include "services/admin/ctl/ctl.h"
+#include "services/admin/ctl/options.h"
+#include "services/admin/ctl/output.h"
 
 struct ctl_admin {
     const char *name; /* "backup create" */

@@ -9,7 +9,7 @@
 #include "common/base/arena.h"
 #include "common/base/text.h"
 
-#include "credentials.h"
+#include "services/admin/ctl/credentials.h"
 
 struct client {
     const char *address; /* host:port of a gateway */

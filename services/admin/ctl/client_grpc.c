@@ -3,7 +3,7 @@
  * Each attempt has a channel of its own.  A channel that could not connect waits before it tries
  * again, and only while a call polls it; a new one connects at once. */
 
-#include "client.h"
+#include "services/admin/ctl/client.h"
 
 #include <grpc/byte_buffer.h>
 #include <grpc/byte_buffer_reader.h>

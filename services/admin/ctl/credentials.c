@@ -1,4 +1,4 @@
-#include "credentials.h"
+#include "services/admin/ctl/credentials.h"
 
 #include <stdio.h>
 #include <stdlib.h>

@@ -1,4 +1,4 @@
-#include "http.h"
+#include "services/admin/ctl/http.h"
 
 #include <curl/curl.h>
 #include <stdio.h>

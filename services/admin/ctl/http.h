@@ -4,7 +4,7 @@
 
 #include "common/config/config.h"
 
-#include "client.h"
+#include "services/admin/ctl/client.h"
 
 /* Appends the body of the response to GET `path`, whatever its status.  False: none came within the
  * client's time. */

@@ -1,11 +1,11 @@
-#include "kv.h"
+#include "services/admin/ctl/kv.h"
 
 #include <stdio.h>
 
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
-#include "base64.h"
+#include "services/admin/ctl/base64.h"
 
 /* Of a response: a value of 1 MiB and little else. */
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))

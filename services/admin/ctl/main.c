@@ -5,8 +5,8 @@
 
 #include "common/base/units.h"
 
-#include "ctl.h"
-#include "options.h"
+#include "services/admin/ctl/ctl.h"
+#include "services/admin/ctl/options.h"
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " COMMAND ...\n"

@@ -1,4 +1,4 @@
-#include "options.h"
+#include "services/admin/ctl/options.h"
 
 #include <stdlib.h>
 

@@ -2,7 +2,7 @@
 
 /* The words of a command line: options, which may stand anywhere before "--", and the rest. */
 
-#include "client.h"
+#include "services/admin/ctl/client.h"
 
 #define CTL_ADDRESS_DEFAULT    "127.0.0.1:7447"
 #define CTL_ADDRESS_VARIABLE   "NORIKV_ADDR"

@@ -1,4 +1,4 @@
-#include "output.h"
+#include "services/admin/ctl/output.h"
 
 #include <ctype.h>
 #include <stdio.h>

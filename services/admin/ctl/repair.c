@@ -1,4 +1,4 @@
-#include "repair.h"
+#include "services/admin/ctl/repair.h"
 
 #include <stdio.h>
 #include <string.h>

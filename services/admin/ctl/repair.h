@@ -4,7 +4,7 @@
 
 #include "common/base/buf.h"
 
-#include "view.h"
+#include "services/admin/ctl/view.h"
 
 /* Appends a sentence for each repair, each with its line end and `prefix` before it. */
 void ctl_repair_add(const Norikv__V1__ClusterView *view, const char *prefix, struct nk_buf *out);

@@ -1,4 +1,4 @@
-#include "view.h"
+#include "services/admin/ctl/view.h"
 
 #include <poll.h>
 #include <stdio.h>
@@ -8,8 +8,8 @@
 #include "common/config/config.h"
 #include "services/admin/ctl/health_page/health_page.h"
 
-#include "http.h"
-#include "output.h"
+#include "services/admin/ctl/http.h"
+#include "services/admin/ctl/output.h"
 
 #define ARENA_CHUNK_BYTES ((size_t)(256 * NK_KIB))
 #define ARENA_BYTES_MAX   ((size_t)(256 * NK_MIB)) /* 65536 shards with seven replicas */

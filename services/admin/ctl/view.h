@@ -8,8 +8,8 @@
 #include "common/service/json.h"
 #include "proto/norikv/v1/meta.pb-c.h"
 
-#include "ctl.h"
-#include "options.h"
+#include "services/admin/ctl/ctl.h"
+#include "services/admin/ctl/options.h"
 
 struct ctl_health;
 struct ctl_health_node;

@@ -14,7 +14,7 @@
 #include "common/base/prng.h"
 #include "proto/frame.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/admin/archive/archive.h"
+#include "services/admin/backup/archive/archive.h"
 #include "tests/sim/env/fs.h"
 
 #define KEYS             24

@@ -5,7 +5,7 @@
 
 #include "common/base/units.h"
 
-#include "admin_call.h"
+#include "services/admin/ctl/admin_call.h"
 
 #define SNAPSHOT_TIMEOUT_MS ((uint64_t)3600 * 1000)
 

@@ -4,7 +4,7 @@
 
 #include "common/base/units.h"
 
-#include "kv.h"
+#include "services/admin/ctl/kv.h"
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " delete [OPTION...] KEY\n"

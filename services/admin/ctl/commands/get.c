@@ -4,8 +4,8 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
-#include "base64.h"
-#include "kv.h"
+#include "services/admin/ctl/base64.h"
+#include "services/admin/ctl/kv.h"
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " get [OPTION...] KEY\n"

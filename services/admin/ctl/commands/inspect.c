@@ -10,7 +10,7 @@
 #include "services/shardhost/lsm/inspect/inspect.h"
 #include "services/shardhost/raftlog/raftlog.h"
 
-#include "ctl.h"
+#include "services/admin/ctl/ctl.h"
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " inspect sst [--entries] [--values] [--full-keys] FILE...\n"

@@ -7,9 +7,9 @@
 #include "common/env_posix/env_posix.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
-#include "ctl.h"
-#include "options.h"
-#include "output.h"
+#include "services/admin/ctl/ctl.h"
+#include "services/admin/ctl/options.h"
+#include "services/admin/ctl/output.h"
 
 #define COMMAND         "ok-to-stop"
 #define TEXT_BYTES_MAX  1024

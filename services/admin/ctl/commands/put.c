@@ -6,7 +6,7 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 
-#include "kv.h"
+#include "services/admin/ctl/kv.h"
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " put [OPTION...] KEY [VALUE]\n"

@@ -7,8 +7,8 @@
 #include "common/base/units.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
-#include "output.h"
-#include "view.h"
+#include "services/admin/ctl/output.h"
+#include "services/admin/ctl/view.h"
 
 #define TEXT_BYTES_MAX  1024
 #define ARENA_BYTES_MAX ((size_t)NK_MIB)

@@ -2,7 +2,7 @@
 
 #include "common/base/units.h"
 
-#include "admin_call.h"
+#include "services/admin/ctl/admin_call.h"
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " restore [OPTION...] BACKUP\n"

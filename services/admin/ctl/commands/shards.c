@@ -5,8 +5,8 @@
 #include "common/base/units.h"
 #include "services/admin/ctl/health_page/health_page.h"
 
-#include "output.h"
-#include "view.h"
+#include "services/admin/ctl/output.h"
+#include "services/admin/ctl/view.h"
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " shards [OPTION...]\n"

@@ -10,9 +10,9 @@
 #include "common/base/units.h"
 #include "services/admin/ctl/health_page/health_page.h"
 
-#include "output.h"
-#include "repair.h"
-#include "view.h"
+#include "services/admin/ctl/output.h"
+#include "services/admin/ctl/repair.h"
+#include "services/admin/ctl/view.h"
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " status [OPTION...]\n"

@@ -5,9 +5,9 @@
 #include "common/base/units.h"
 #include "proto/norikv/v1/admin.pb-c.h"
 
-#include "ctl.h"
-#include "options.h"
-#include "output.h"
+#include "services/admin/ctl/ctl.h"
+#include "services/admin/ctl/options.h"
+#include "services/admin/ctl/output.h"
 
 #define TEXT_BYTES_MAX  1024
 #define ARENA_BYTES_MAX ((size_t)(8 * NK_MIB))

@@ -7,7 +7,7 @@
 #include "common/env_posix/env_posix.h"
 #include "common/service/users.h"
 
-#include "admin_call.h"
+#include "services/admin/ctl/admin_call.h"
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " user COMMAND [OPTION...]\n"

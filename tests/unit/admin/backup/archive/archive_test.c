@@ -1,7 +1,7 @@
 #include <criterion/criterion.h>
 
 #include "common/base/codec.h"
-#include "services/admin/archive/archive.h"
+#include "services/admin/backup/archive/archive.h"
 #include "tests/sim/env/fs.h"
 
 TestSuite(admin_archive, .timeout = 30);
