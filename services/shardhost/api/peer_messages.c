@@ -57,6 +57,9 @@ static void receive_membership_message(struct host *host, uint64_t store,
     case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_JOIN_REQUEST:
         valid = joins_receive(host, store, message->join_request);
         break;
+    case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_UNJOINED_STORE:
+        valid = joins_receive_unjoined_store(host, message->unjoined_store);
+        break;
     case NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_SURVEY_REQUEST:
         survey_respond(host, store, message->survey_request);
         break;

@@ -14,6 +14,12 @@
 #define EXPIRY_US       (4 * INTERVAL_MAX_US)
 #define WARN_AFTER_US   (10 * NK_US_PER_SEC)
 
+struct unjoined_store {
+    uint64_t store;
+    char node_id[NK_NODE_ID_BYTES_MAX + 1];
+    uint64_t reported_us;
+};
+
 struct joins {
     struct join_request *requests;
     size_t count;
@@ -23,6 +29,12 @@ struct joins {
     uint64_t interval_us;
     uint64_t send_due_us;
     uint64_t warn_due_us;
+
+    /* The stores that peers have recently reported, and the time of this host's next reports. */
+    struct unjoined_store *unjoined;
+    size_t unjoined_count;
+    size_t unjoined_capacity;
+    uint64_t report_due_us;
 };
 
 void joins_open(struct host *host)
@@ -46,6 +58,7 @@ void joins_close(struct host *host)
         discard_request(joins, 0);
     }
     nk_free(joins->requests);
+    nk_free(joins->unjoined);
     nk_free(joins);
     host->joins = NULL;
 }
@@ -100,6 +113,83 @@ bool joins_receive(struct host *host, uint64_t store,
     joins->requests = nk_grow(joins->requests, joins->count, &joins->capacity, sizeof request);
     joins->requests[joins->count++] = request;
     return true;
+}
+
+/* ---- Stores that failed before they had joined ---- */
+
+static bool is_unjoined(const struct nk_cluster_registry *registry,
+                        const struct nk_cluster_member *member)
+{
+    return member->store != 0 &&
+           memcmp(member->cluster_id, registry->cluster_id, sizeof member->cluster_id) == 0 &&
+           nk_cluster_registry_find(registry, member->store) == NULL;
+}
+
+static void report_unjoined_stores(struct host *host)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    const struct nk_cluster *cluster = nk_member_cluster(host->member);
+    for (size_t i = 0; registry != NULL && i < nk_cluster_member_count(cluster); i++) {
+        const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
+        if (member->state != NK_MEMBER_ALIVE && is_unjoined(registry, member)) {
+            Norikv__Internal__V1__StoreRecord record = NORIKV__INTERNAL__V1__STORE_RECORD__INIT;
+            record.store = member->store;
+            record.node_id = (char *)member->node_id;
+            Norikv__Internal__V1__MembershipMessage message =
+                NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__INIT;
+            message.body_case = NORIKV__INTERNAL__V1__MEMBERSHIP_MESSAGE__BODY_UNJOINED_STORE;
+            message.unjoined_store = &record;
+            peers_broadcast_membership(host->peers, &message);
+        }
+    }
+}
+
+/* Discards the expired reports, and the report about `store` if there is one. */
+static void discard_reports(struct joins *joins, uint64_t store, uint64_t now_us)
+{
+    for (size_t i = joins->unjoined_count; i > 0; i--) {
+        struct unjoined_store *report = &joins->unjoined[i - 1];
+        if (report->store == store || now_us - report->reported_us >= EXPIRY_US) {
+            *report = joins->unjoined[--joins->unjoined_count];
+        }
+    }
+}
+
+bool joins_receive_unjoined_store(struct host *host,
+                                  const Norikv__Internal__V1__StoreRecord *message)
+{
+    struct joins *joins = host->joins;
+    if (message->store == 0 || !nk_cluster_node_id_valid(message->node_id)) {
+        return false;
+    }
+    discard_reports(joins, message->store, host_now_us(host));
+    if (joins->unjoined_count < NK_MEMBERS_MAX) {
+        joins->unjoined = nk_grow(joins->unjoined, joins->unjoined_count, &joins->unjoined_capacity,
+                                  sizeof *joins->unjoined);
+        struct unjoined_store *report = &joins->unjoined[joins->unjoined_count++];
+        report->store = message->store;
+        report->reported_us = host_now_us(host);
+        (void)snprintf(report->node_id, sizeof report->node_id, "%s", message->node_id);
+    }
+    return true;
+}
+
+uint64_t joins_find_unjoined_store(const struct host *host, const char *node_id)
+{
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    const struct nk_cluster_member *member =
+        nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost");
+    if (member != NULL && is_unjoined(registry, member)) {
+        return member->store;
+    }
+    for (size_t i = 0; i < host->joins->unjoined_count; i++) {
+        const struct unjoined_store *report = &host->joins->unjoined[i];
+        if (strcmp(report->node_id, node_id) == 0 &&
+            nk_cluster_registry_find(registry, report->store) == NULL) {
+            return report->store;
+        }
+    }
+    return 0;
 }
 
 /* ---- Sending ---- */
@@ -178,6 +268,11 @@ uint64_t joins_tick(struct host *host)
         if (now_us - joins->requests[i - 1].received_us >= EXPIRY_US) {
             discard_request(joins, i - 1);
         }
+    }
+    if (now_us >= joins->report_due_us) {
+        joins->report_due_us = now_us + INTERVAL_MAX_US;
+        discard_reports(joins, 0, now_us);
+        report_unjoined_stores(host);
     }
     if (!needs_to_join(host) || host->stopping) {
         joins->interval_us = 0;

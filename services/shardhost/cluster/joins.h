@@ -42,3 +42,13 @@ bool joins_receive(struct host *host, uint64_t store,
 /* Returns the recent requests, including this store's own. The array is valid until the next call
  * of joins_tick or joins_receive. */
 const struct join_request *joins_pending(const struct host *host, size_t *out_count);
+
+/* Records a peer's report of a store that failed before it had joined. Returns false if the report
+ * is malformed. */
+bool joins_receive_unjoined_store(struct host *host,
+                                  const Norikv__Internal__V1__StoreRecord *message);
+
+/* Returns the store of a node that obtained the cluster ID but is not in the registry, or 0 if
+ * neither gossip nor a recent report names one. Gossip lists such a node as failed until that store
+ * is marked as removed. The host must have a registry. */
+uint64_t joins_find_unjoined_store(const struct host *host, const char *node_id);

@@ -420,20 +420,6 @@ static enum nk_err check_removal(struct host *host, const char *node_id, bool al
     return NK_CONFLICT;
 }
 
-/* Returns the store of a node that obtained the cluster ID but stopped before its join was
- * committed, or 0. Gossip lists such a node as failed until that store is marked as removed. */
-static uint64_t find_unjoined_store(const struct host *host, const char *node_id)
-{
-    const struct nk_cluster_registry *registry = membership_registry(host);
-    const struct nk_cluster_member *member =
-        nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost");
-    bool unjoined =
-        member != NULL && registry->store_count < NK_STORES_MAX &&
-        memcmp(member->cluster_id, registry->cluster_id, sizeof member->cluster_id) == 0 &&
-        nk_cluster_registry_find(registry, member->store) == NULL;
-    return unjoined ? member->store : 0;
-}
-
 enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, bool alive,
                                         struct nk_text *reason)
 {
@@ -458,7 +444,9 @@ enum nk_err registry_leader_remove_node(struct host *host, const char *node_id, 
             count += record->state != NK_STORE_REMOVED;
         }
     }
-    uint64_t unjoined = alive ? 0 : find_unjoined_store(host, node_id);
+    uint64_t unjoined = alive || current->store_count == NK_STORES_MAX
+                            ? 0
+                            : joins_find_unjoined_store(host, node_id);
     if (unjoined != 0) {
         stores[count++] = unjoined;
     } else if (!known) {

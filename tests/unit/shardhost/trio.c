@@ -251,7 +251,7 @@ static void send_gossip(struct trio *trio, size_t to, const struct nk_cluster_me
                      NK_FRAME_STATE_UPDATE, &update.base);
 }
 
-static void gossip_about(struct trio *trio, size_t about, size_t to)
+void trio_gossip_about(struct trio *trio, size_t about, size_t to)
 {
     const struct host *host = trio->hosts[trio->runs[about] ? about : to].role;
     struct nk_cluster_member member = *nk_member_self(host->member);
@@ -274,7 +274,7 @@ void trio_gossip(struct trio *trio)
 {
     for (size_t to = 0; to < TRIO_HOSTS; to++) {
         for (size_t about = 0; trio->runs[to] && about < TRIO_HOSTS; about++) {
-            gossip_about(trio, about, to);
+            trio_gossip_about(trio, about, to);
         }
     }
 }

@@ -36,6 +36,9 @@ void trio_open_bootstrapped(struct trio *trio);
  * and the groups that they lead. */
 void trio_gossip(struct trio *trio);
 
+/* Makes gossip report the state of host `about` to host `to` only. */
+void trio_gossip_about(struct trio *trio, size_t about, size_t to);
+
 void trio_close(struct trio *trio);
 
 void trio_run(struct trio *trio, uint64_t span_ms);

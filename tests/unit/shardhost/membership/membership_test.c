@@ -58,14 +58,20 @@ static void delete_log(struct trio *trio, size_t at)
     nk_buf_deinit(&names);
 }
 
-/* Restarts a killed host without its log, which makes it set its data aside and become a new store.
- * Gossip then reports the new store to the running hosts. */
-static void start_as_new_store(struct trio *trio, size_t at)
+/* Restarts a killed host without its log, so that it sets its data aside and becomes a new
+ * store. */
+static void start_without_log(struct trio *trio, size_t at)
 {
     const char *reason;
     delete_log(trio, at);
     cr_assert_eq(hosting_try_start(&trio->hosts[at], &reason), NK_CORRUPT, "%s", reason);
     trio_start(trio, at);
+}
+
+/* Restarts a killed host as a new store, which gossip then reports to the running hosts. */
+static void start_as_new_store(struct trio *trio, size_t at)
+{
+    start_without_log(trio, at);
     trio_gossip(trio);
 }
 
@@ -253,6 +259,32 @@ Test(shardhost_membership, removing_a_node_also_removes_a_store_that_never_joine
     cr_expect_eq(remove_node(&trio, "n2"), NK_OK);
     trio_run(&trio, 1000);
     cr_expect_eq(membership_store_state(host_at(&trio, 1), store), NK_STORE_REMOVED);
+    trio_close(&trio);
+}
+
+Test(shardhost_membership, removes_an_unjoined_store_that_the_leader_has_never_seen)
+{
+    struct trio trio;
+    trio_open_bootstrapped(&trio);
+    trio_kill(&trio, 2);
+    trio_run(&trio, 2000);
+    trio_gossip(&trio);
+    trio_cut_off(&trio, 2, true);
+    const struct host *first = host_at(&trio, 0);
+    size_t follower = first->by_id[first->total_shards]->leads ? 1 : 0;
+    start_without_log(&trio, 2);
+    trio_gossip_about(&trio, follower, 2);
+    trio_run(&trio, 100);
+    trio_gossip_about(&trio, 2, follower);
+    cr_assert_eq(membership_store_state(first, store_at(&trio, 2)), NK_STORE_UNKNOWN);
+    uint64_t store = store_at(&trio, 2);
+    trio_kill(&trio, 2);
+    trio_gossip(&trio);
+    trio_run(&trio, 600);
+    cr_assert_not(host_at(&trio, follower)->by_id[first->total_shards]->leads);
+    cr_expect_eq(remove_node(&trio, "n2"), NK_OK);
+    trio_run(&trio, 1000);
+    cr_expect_eq(membership_store_state(host_at(&trio, follower), store), NK_STORE_REMOVED);
     trio_close(&trio);
 }
 
