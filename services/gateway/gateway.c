@@ -512,6 +512,36 @@ static void publish_processes(struct gateway *gateway, const struct nk_cluster *
     nk_buf_deinit(&processes);
 }
 
+static void accept_request(struct gateway *gateway, struct gateway_request *request, uint64_t now)
+{
+    switch (gateway_operation_of(request->op)->handler) {
+    case GATEWAY_HANDLER_DISPATCHER:
+        gateway_dispatcher_accept(&gateway->dispatcher, request, now);
+        break;
+    case GATEWAY_HANDLER_ADMIN_PROXY:
+        admin_proxy_accept(&gateway->admin, request, now);
+        break;
+    case GATEWAY_HANDLER_OK_TO_STOP:
+        ok_to_stop_accept(gateway->ok_to_stop, request, now);
+        break;
+    }
+}
+
+static void cancel_request(struct gateway *gateway, struct gateway_request *request)
+{
+    switch (gateway_operation_of(request->op)->handler) {
+    case GATEWAY_HANDLER_DISPATCHER:
+        gateway_dispatcher_cancel(&gateway->dispatcher, request);
+        break;
+    case GATEWAY_HANDLER_ADMIN_PROXY:
+        admin_proxy_cancel(request);
+        break;
+    case GATEWAY_HANDLER_OK_TO_STOP:
+        ok_to_stop_cancel(gateway->ok_to_stop, request);
+        break;
+    }
+}
+
 /* The queue of cancellations is taken first.  Each of their requests was submitted earlier, so it
  * is in the in-flight table or in the queue of submits that is taken next. */
 static void take_requests(struct gateway *gateway)
@@ -523,25 +553,13 @@ static void take_requests(struct gateway *gateway)
         struct gateway_request *request =
             NK_CONTAINER_OF(node, struct gateway_request, submit_node);
         node = node->next;
-        if (request->op == GATEWAY_OP_ADMIN) {
-            admin_proxy_accept(&gateway->admin, request, now);
-        } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
-            ok_to_stop_accept(gateway->ok_to_stop, request, now);
-        } else {
-            gateway_dispatcher_accept(&gateway->dispatcher, request, now);
-        }
+        accept_request(gateway, request, now);
     }
     while (cancels != NULL) {
         struct gateway_request *request =
             NK_CONTAINER_OF(cancels, struct gateway_request, cancel_node);
         cancels = cancels->next;
-        if (request->op == GATEWAY_OP_ADMIN) {
-            admin_proxy_cancel(request);
-        } else if (request->op == GATEWAY_OP_OK_TO_STOP) {
-            ok_to_stop_cancel(gateway->ok_to_stop, request);
-        } else {
-            gateway_dispatcher_cancel(&gateway->dispatcher, request);
-        }
+        cancel_request(gateway, request);
         give_back_request(gateway, request);
     }
 }
@@ -594,7 +612,7 @@ static void give_back_request(struct gateway *gateway, struct gateway_request *r
         nk_text_init(&text, request->text, sizeof request->text);
         nk_text_add(&text, "the caller has gone");
     }
-    if (request->op <= GATEWAY_OP_DELETE) {
+    if (gateway_operation_of(request->op)->metric_label != NULL) {
         gateway_metrics_count(&gateway->metrics, request, now_us(gateway) - request->submitted_us);
     }
     nk_buf_deinit(&request->rewritten);

@@ -4,8 +4,6 @@
 #include "common/base/units.h"
 #include "services/gateway/request/validation.h"
 
-static const char *const operations[GATEWAY_OPERATION_COUNT] = {"put", "get", "delete"};
-
 static const char *const outcomes[GATEWAY_OUTCOME_COUNT] = {
     "success",    "invalid",   "conflict",  "not_leader", "unavailable", "timeout",
     "overloaded", "disk_full", "cancelled", "denied",     "error",
@@ -17,24 +15,33 @@ static void add_duration(struct nk_registry *registry, struct nk_histogram *hist
 void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *registry)
 {
     *metrics = (struct gateway_metrics){0};
-    for (size_t op = 0; op < GATEWAY_OPERATION_COUNT; op++) {
+    for (enum gateway_op op = GATEWAY_OP_FIRST; op < GATEWAY_OP_END; op++) {
+        const struct gateway_operation *operation = gateway_operation_of(op);
+        if (operation->metric_label == NULL) {
+            continue;
+        }
         for (size_t outcome = 0; outcome < GATEWAY_OUTCOME_COUNT; outcome++) {
             struct nk_metric metric = {
                 .name = "kv_requests_total",
                 .help = "Requests answered, by operation and what the caller was told.",
-                .labels = {{"operation", operations[op]}, {"status", outcomes[outcome]}},
+                .labels = {{"operation", operation->metric_label}, {"status", outcomes[outcome]}},
             };
             nk_registry_add_counter(registry, &metric, &metrics->requests[op][outcome]);
         }
     }
-    for (size_t op = 0; op < GATEWAY_OPERATION_COUNT; op++) {
-        bool is_put = op + 1 == GATEWAY_OP_PUT;
-        add_duration(registry, &metrics->found[op], operations[op], "success",
-                     is_put ? "stored" : "found");
-        if (!is_put) {
-            add_duration(registry, &metrics->not_found[op], operations[op], "success", "not_found");
+    for (enum gateway_op op = GATEWAY_OP_FIRST; op < GATEWAY_OP_END; op++) {
+        const struct gateway_operation *operation = gateway_operation_of(op);
+        if (operation->metric_label == NULL) {
+            continue;
         }
-        add_duration(registry, &metrics->failed[op], operations[op], "error", "none");
+        bool reports_found = operation->found_field != 0;
+        add_duration(registry, &metrics->found[op], operation->metric_label, "success",
+                     reports_found ? "found" : "stored");
+        if (reports_found) {
+            add_duration(registry, &metrics->not_found[op], operation->metric_label, "success",
+                         "not_found");
+        }
+        add_duration(registry, &metrics->failed[op], operation->metric_label, "error", "none");
     }
     struct nk_metric epoch = {
         .name = "cluster_view_epoch",
@@ -61,8 +68,8 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
 void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway_request *request,
                            uint64_t duration_us)
 {
-    size_t op = (size_t)request->op - 1;
-    NK_ASSERT(op < GATEWAY_OPERATION_COUNT);
+    enum gateway_op op = request->op;
+    NK_ASSERT(gateway_operation_of(op)->metric_label != NULL);
     nk_counter_add(&metrics->requests[op][gateway_outcome_of(request->err)], 1);
     struct nk_histogram *histogram = &metrics->failed[op];
     if (request->err == NK_OK) {

@@ -21,14 +21,12 @@ enum gateway_outcome {
     GATEWAY_OUTCOME_COUNT,
 };
 
-#define GATEWAY_OPERATION_COUNT 3 /* put, get, delete */
-
 /* Borrowed by the registry until it is closed. */
 struct gateway_metrics {
-    struct nk_counter requests[GATEWAY_OPERATION_COUNT][GATEWAY_OUTCOME_COUNT];
-    struct nk_histogram found[GATEWAY_OPERATION_COUNT];     /* success; puts: stored */
-    struct nk_histogram not_found[GATEWAY_OPERATION_COUNT]; /* success; not for puts */
-    struct nk_histogram failed[GATEWAY_OPERATION_COUNT];
+    struct nk_counter requests[GATEWAY_OP_END][GATEWAY_OUTCOME_COUNT];
+    struct nk_histogram found[GATEWAY_OP_END];     /* success; puts: stored */
+    struct nk_histogram not_found[GATEWAY_OP_END]; /* success; not for puts */
+    struct nk_histogram failed[GATEWAY_OP_END];
     struct nk_gauge epoch;
     struct nk_gauge inflight_requests;
     struct nk_gauge inflight_bytes;

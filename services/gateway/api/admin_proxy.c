@@ -69,7 +69,7 @@ void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *reque
         return;
     }
     Norikv__Internal__V1__AdminCall message = NORIKV__INTERNAL__V1__ADMIN_CALL__INIT;
-    message.method = (char *)request->method;
+    message.method = (char *)gateway_operation_of(request->op)->name;
     message.request =
         (ProtobufCBinaryData){request->message.size, (uint8_t *)request->message.data};
     message.user = request->user;

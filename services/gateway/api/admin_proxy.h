@@ -1,6 +1,6 @@
 #pragma once
 
-/* Forwards GATEWAY_OP_ADMIN requests to the active admin process, which validates them. All
+/* Forwards Admin calls to the active admin process, which validates them. All
  * functions must be called on the event loop thread. */
 
 #include "common/base/prng.h"

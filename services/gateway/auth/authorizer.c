@@ -2,6 +2,7 @@
 
 #include <stdio.h>
 
+#include "common/base/assert.h"
 #include "common/base/hash.h"
 #include "common/service/users.h"
 #include "proto/frame.h"
@@ -12,23 +13,6 @@
 
 #define RESTORE_RANGE_FIELD 4 /* without it a restore brings the users of the backup */
 #define ACTION_SIZE         ((size_t)160)
-
-/* What the audit says of a call besides its method: the field that names its subject. */
-static const struct subject {
-    const char *ending; /* of the method's name */
-    uint32_t field;
-    enum gateway_permission need;
-} subjects[] = {
-    {"User", 1, GATEWAY_PERMISSION_MANAGE_USERS},
-    {"Users", 0, GATEWAY_PERMISSION_MANAGE_USERS},
-    {"Shard", 1, GATEWAY_PERMISSION_ADMIN},
-    {"Node", 1, GATEWAY_PERMISSION_ADMIN},
-    {"Schedule", 1, GATEWAY_PERMISSION_ADMIN},
-    {"Operation", 1, GATEWAY_PERMISSION_ADMIN},
-    {"Backup", 2, GATEWAY_PERMISSION_ADMIN},
-    {"Restore", 2, GATEWAY_PERMISSION_ADMIN},
-    {"", 0, GATEWAY_PERMISSION_ADMIN},
-};
 
 static const char *const actions[] = {
     [GATEWAY_PERMISSION_VIEW] = "look at the cluster",
@@ -273,31 +257,28 @@ static void add_rights(struct nk_bytes message, struct nk_text *text)
 static bool describe(const struct gateway_authorizer *access, const struct gateway_request *request,
                      enum gateway_permission *out_need, struct nk_text *text)
 {
-    const char *method = request->method != NULL ? request->method : "";
-    const struct subject *subject = subjects;
-    while (strlen(method) < strlen(subject->ending) ||
-           strcmp(method + strlen(method) - strlen(subject->ending), subject->ending) != 0) {
-        subject++;
-    }
+    const struct gateway_operation *operation = gateway_operation_of(request->op);
     size_t position = 0;
     struct wire_field field;
     struct wire_field named = {.number = 0};
     bool has_range = false;
     enum nk_err err;
     while ((err = wire_next(request->message, &position, &field)) == NK_OK) {
-        named = field.number == subject->field ? field : named;
+        named = field.number == operation->audit_field ? field : named;
         has_range |= field.number == RESTORE_RANGE_FIELD;
     }
-    nk_text_add(text, method);
-    if (named.number != 0 || strcmp(subject->ending, "Shard") == 0) {
+    nk_text_add(text, operation->name);
+    /* Protobuf omits a field whose value is 0, so a call about shard 0 has no subject field. */
+    bool names_shard = strstr(operation->name, "Shard") != NULL;
+    if (named.number != 0 || names_shard) {
         add_value(text, " ", &named);
     }
-    if (subject->need == GATEWAY_PERMISSION_MANAGE_USERS) {
+    if (operation->permission == GATEWAY_PERMISSION_MANAGE_USERS) {
         add_rights(request->message, text);
     }
     bool restores_users =
-        strcmp(method, "Restore") == 0 && !has_range && access->context->secret != NULL;
-    *out_need = restores_users ? GATEWAY_PERMISSION_MANAGE_USERS : subject->need;
+        request->op == GATEWAY_OP_RESTORE && !has_range && access->context->secret != NULL;
+    *out_need = restores_users ? GATEWAY_PERMISSION_MANAGE_USERS : operation->permission;
     return err == NK_NOT_FOUND;
 }
 
@@ -308,7 +289,7 @@ enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
     struct nk_text line;
     nk_text_init(&line, action, sizeof action);
     struct question question = {.caller = &request->caller,
-                                .action = request->method != NULL ? request->method : ""};
+                                .action = gateway_operation_of(request->op)->name};
     bool readable = describe(access, request, &question.need, &line);
     enum nk_err err = judge(access, &question, text);
     if (err == NK_OK && !readable) {
@@ -337,8 +318,10 @@ static void replace_idempotency_key(struct gateway_request *request, const char 
     char field[2 + 1 + 2 * sizeof hash + 1];
     (void)snprintf(both, sizeof both, "%s %.*s", user, (int)key.size, (const char *)key.data);
     nk_token_hash(nk_bytes_of_string(both), hash);
-    const uint8_t head[] = {(request->op == GATEWAY_OP_PUT ? 4 : 2) << 3 | WIRE_BYTES,
-                            1 + 2 * sizeof hash, 0xFF};
+    uint8_t number = gateway_operation_of(request->op)->fields.idempotency_key;
+    /* The tag is encoded in a single byte. */
+    NK_ASSERT(number > 0 && number < 16);
+    const uint8_t head[] = {(uint8_t)(number << 3 | WIRE_BYTES), 1 + 2 * sizeof hash, 0xFF};
     struct nk_text text;
     nk_text_init(&text, field, sizeof field);
     nk_text_add_bytes(&text, nk_bytes_of(head, sizeof head));
@@ -355,8 +338,7 @@ enum nk_err gateway_authorizer_admit(struct gateway_authorizer *access,
                                      struct gateway_request *request, struct nk_bytes key,
                                      struct nk_bytes idempotency_key, struct nk_text *text)
 {
-    enum gateway_permission need =
-        request->op == GATEWAY_OP_GET ? GATEWAY_PERMISSION_READ : GATEWAY_PERMISSION_WRITE;
+    enum gateway_permission need = gateway_operation_of(request->op)->permission;
     struct question question = {
         .caller = &request->caller, .need = need, .key = key, .action = actions[need]};
     enum nk_err err = judge(access, &question, text);

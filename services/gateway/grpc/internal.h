@@ -29,7 +29,7 @@ struct rpc_method {
     void (*ask)(struct rpc_endpoint *endpoint); /* requests one more call from gRPC */
 };
 
-#define RPC_METHODS_MAX ((size_t)40)
+#define RPC_METHODS_MAX ((size_t)GATEWAY_OP_END + 4)
 
 struct rpc_endpoint {
     const struct rpc_method *method;
@@ -43,6 +43,7 @@ struct gateway_grpc {
     struct gateway *gateway;
     grpc_server *server;
     grpc_completion_queue *queue;
+    struct rpc_method operation_methods[GATEWAY_OP_END];
     struct rpc_endpoint endpoints[RPC_METHODS_MAX];
     size_t endpoint_count;
     char address[300];

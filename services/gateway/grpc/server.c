@@ -61,70 +61,8 @@
 #define ASK_MANY                64
 #define ASK_FEW                 4
 
-/* One that the admin process answers. */
-#define ADMIN_METHOD(method)                                                                       \
-    {                                                                                              \
-        .name = "/norikv.v1.Admin/" #method, .has_payload = true, .ask_count = ASK_FEW,            \
-        .op = GATEWAY_OP_ADMIN, .ask = rpc_unary_request                                           \
-    }
-
+/* The standard gRPC services. The methods of NoriKV come from the operation table. */
 static const struct rpc_method methods[] = {
-    {.name = "/norikv.v1.Kv/Put",
-     .has_payload = true,
-     .ask_count = ASK_MANY,
-     .op = GATEWAY_OP_PUT,
-     .ask = rpc_unary_request},
-    {.name = "/norikv.v1.Kv/Get",
-     .has_payload = true,
-     .ask_count = ASK_MANY,
-     .op = GATEWAY_OP_GET,
-     .ask = rpc_unary_request},
-    {.name = "/norikv.v1.Kv/Delete",
-     .has_payload = true,
-     .ask_count = ASK_MANY,
-     .op = GATEWAY_OP_DELETE,
-     .ask = rpc_unary_request},
-    {.name = "/norikv.v1.Admin/TransferShard",
-     .has_payload = true,
-     .ask_count = ASK_FEW,
-     .op = GATEWAY_OP_TRANSFER,
-     .ask = rpc_unary_request},
-    {.name = "/norikv.v1.Admin/TransferNode",
-     .has_payload = true,
-     .ask_count = ASK_FEW,
-     .op = GATEWAY_OP_TRANSFER_NODE,
-     .ask = rpc_unary_request},
-    {.name = "/norikv.v1.Admin/RemoveNode",
-     .has_payload = true,
-     .ask_count = ASK_FEW,
-     .op = GATEWAY_OP_REMOVE_NODE,
-     .ask = rpc_unary_request},
-    {.name = "/norikv.v1.Admin/OkToStop",
-     .has_payload = true,
-     .ask_count = ASK_FEW,
-     .op = GATEWAY_OP_OK_TO_STOP,
-     .ask = rpc_unary_request},
-    ADMIN_METHOD(SnapshotShard),
-    ADMIN_METHOD(CreateBackup),
-    ADMIN_METHOD(ListBackups),
-    ADMIN_METHOD(DescribeBackup),
-    ADMIN_METHOD(VerifyBackup),
-    ADMIN_METHOD(DeleteBackup),
-    ADMIN_METHOD(ResumeBackupDeletion),
-    ADMIN_METHOD(Restore),
-    ADMIN_METHOD(FlushShard),
-    ADMIN_METHOD(CompactShard),
-    ADMIN_METHOD(GetOperation),
-    ADMIN_METHOD(ListOperations),
-    ADMIN_METHOD(CancelOperation),
-    ADMIN_METHOD(PutSchedule),
-    ADMIN_METHOD(DeleteSchedule),
-    ADMIN_METHOD(ListSchedules),
-    ADMIN_METHOD(AddUser),
-    ADMIN_METHOD(SetUser),
-    ADMIN_METHOD(RotateUser),
-    ADMIN_METHOD(RemoveUser),
-    ADMIN_METHOD(ListUsers),
     {.name = "/grpc.health.v1.Health/Check",
      .has_payload = true,
      .ask_count = ASK_FEW,
@@ -143,7 +81,8 @@ static const struct rpc_method methods[] = {
      .public_stream = true,
      .ask = rpc_reflection_request},
 };
-static_assert(NK_COUNT_OF(methods) <= RPC_METHODS_MAX, "front.h has no room for all methods");
+static_assert(GATEWAY_OP_END + NK_COUNT_OF(methods) <= RPC_METHODS_MAX,
+              "RPC_METHODS_MAX is too small");
 
 static grpc_server *make_server(const struct gateway_grpc_options *options);
 static void register_methods(struct gateway_grpc *front);
@@ -289,18 +228,34 @@ static grpc_server *make_server(const struct gateway_grpc_options *options)
     return server;
 }
 
+static void register_method(struct gateway_grpc *front, const struct rpc_method *method)
+{
+    struct rpc_endpoint *endpoint = &front->endpoints[front->endpoint_count++];
+    endpoint->method = method;
+    endpoint->front = front;
+    endpoint->handle = grpc_server_register_method(
+        front->server, method->name, NULL,
+        method->has_payload ? GRPC_SRM_PAYLOAD_READ_INITIAL_BYTE_BUFFER : GRPC_SRM_PAYLOAD_NONE, 0);
+    NK_ASSERT(endpoint->handle != NULL);
+}
+
 static void register_methods(struct gateway_grpc *front)
 {
+    for (enum gateway_op op = GATEWAY_OP_FIRST; op < GATEWAY_OP_END; op++) {
+        const char *path = gateway_operation_of(op)->grpc_path;
+        if (path != NULL) {
+            front->operation_methods[op] = (struct rpc_method){
+                .name = path,
+                .has_payload = true,
+                .ask_count = gateway_op_is_admin(op) ? ASK_FEW : ASK_MANY,
+                .op = op,
+                .ask = rpc_unary_request,
+            };
+            register_method(front, &front->operation_methods[op]);
+        }
+    }
     for (size_t i = 0; i < NK_COUNT_OF(methods); i++) {
-        struct rpc_endpoint *endpoint = &front->endpoints[front->endpoint_count++];
-        endpoint->method = &methods[i];
-        endpoint->front = front;
-        endpoint->handle = grpc_server_register_method(
-            front->server, methods[i].name, NULL,
-            methods[i].has_payload ? GRPC_SRM_PAYLOAD_READ_INITIAL_BYTE_BUFFER
-                                   : GRPC_SRM_PAYLOAD_NONE,
-            0);
-        NK_ASSERT(endpoint->handle != NULL);
+        register_method(front, &methods[i]);
     }
 }
 

@@ -104,7 +104,6 @@ static void call_begin(struct gateway_grpc *front, struct call *call)
     request->caller.address = call->arrival.peer;
     rpc_read_credentials(front, call->arrival.call, &call->arrival.metadata, &request->caller);
     request->op = call->arrival.endpoint->method->op;
-    request->method = strrchr(call->arrival.endpoint->method->name, '/') + 1;
     request->deadline_us = rpc_deadline_us(front, call->arrival.deadline);
     request->done = call_done;
     gateway_submit(front->gateway, request);

@@ -9,16 +9,6 @@
 #define KV_PREFIX        "/kv/"
 #define REASON_BYTES_MAX 256
 
-static const struct method {
-    const char *name;
-    enum gateway_op op;
-} methods[] = {
-    {"GET", GATEWAY_OP_GET},
-    {"PUT", GATEWAY_OP_PUT},
-    {"DELETE", GATEWAY_OP_DELETE},
-    {"HEAD", GATEWAY_OP_GET},
-};
-
 static const struct page {
     const char *path;
     void (*write)(struct gateway *gateway, const struct nk_http_client *client, struct nk_buf *out);
@@ -36,7 +26,7 @@ static bool begin_kv(struct gateway *gateway, struct nk_http_exchange *exchange,
                      size_t *out_body_max);
 static bool read_kv(struct gateway *gateway, struct nk_http_exchange *exchange, enum gateway_op op,
                     struct http_request *out_request);
-static const struct method *method_of(const struct nk_http_exchange *exchange);
+static enum gateway_op find_operation(const struct nk_http_exchange *exchange);
 static struct http_header header_of(struct nk_http_exchange *exchange, const char *name);
 static void answer_page(struct gateway *gateway, struct nk_http_exchange *exchange,
                         const struct page *page);
@@ -78,12 +68,13 @@ static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body
 static bool begin_kv(struct gateway *gateway, struct nk_http_exchange *exchange,
                      size_t *out_body_max)
 {
-    const struct method *method = method_of(exchange);
+    enum gateway_op op = find_operation(exchange);
     struct http_request request;
-    if (method == NULL) {
+    if (op == GATEWAY_OP_NONE) {
         refuse_method(exchange, "GET, HEAD, PUT, DELETE");
-    } else if (read_kv(gateway, exchange, method->op, &request) && method->op == GATEWAY_OP_PUT &&
-               http_call_may(gateway, exchange, GATEWAY_PERMISSION_WRITE,
+    } else if (read_kv(gateway, exchange, op, &request) &&
+               gateway_operation_of(op)->fields.value != 0 &&
+               http_call_may(gateway, exchange, gateway_operation_of(op)->permission,
                              nk_bytes_of(request.key, request.key_size))) {
         /* The gateway knows the limit of a value and says so; this is the limit of what is read. */
         *out_body_max = gateway_config(gateway)->limits.request_max_bytes;
@@ -95,7 +86,7 @@ static void serve(void *ctx, struct nk_http_exchange *exchange)
 {
     struct gateway *gateway = ctx;
     struct http_request request;
-    bool read = read_kv(gateway, exchange, method_of(exchange)->op, &request);
+    bool read = read_kv(gateway, exchange, find_operation(exchange), &request);
     NK_ASSERT(read); /* as in begin() */
     http_call_submit(gateway, exchange, &request);
 }
@@ -124,14 +115,16 @@ static bool read_kv(struct gateway *gateway, struct nk_http_exchange *exchange, 
     return err == NK_OK;
 }
 
-static const struct method *method_of(const struct nk_http_exchange *exchange)
+static enum gateway_op find_operation(const struct nk_http_exchange *exchange)
 {
-    for (size_t i = 0; i < NK_COUNT_OF(methods); i++) {
-        if (strcmp(methods[i].name, exchange->method) == 0) {
-            return &methods[i];
+    const char *method = strcmp(exchange->method, "HEAD") == 0 ? "GET" : exchange->method;
+    for (enum gateway_op op = GATEWAY_OP_FIRST; op < GATEWAY_OP_END; op++) {
+        const char *candidate = gateway_operation_of(op)->http_method;
+        if (candidate != NULL && strcmp(candidate, method) == 0) {
+            return op;
         }
     }
-    return NULL;
+    return GATEWAY_OP_NONE;
 }
 
 static struct http_header header_of(struct nk_http_exchange *exchange, const char *name)

@@ -22,8 +22,7 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
     Norikv__V1__PutRequest put = NORIKV__V1__PUT_REQUEST__INIT;
     Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
     Norikv__V1__DeleteRequest delete = NORIKV__V1__DELETE_REQUEST__INIT;
-    switch (request->op) {
-    case GATEWAY_OP_PUT:
+    if (request->op == GATEWAY_OP_PUT) {
         put.key = key;
         put.value.data = (uint8_t *)(uintptr_t)value.data;
         put.value.len = value.size;
@@ -31,25 +30,16 @@ void http_message_write(const struct http_request *request, struct nk_bytes valu
         put.idempotency_key = idempotency_key;
         put.if_match = if_match;
         append(&put.base, out_message);
-        break;
-    case GATEWAY_OP_GET:
+    } else if (request->op == GATEWAY_OP_GET) {
         get.key = key;
         get.consistency = (char *)(uintptr_t)request->consistency;
         append(&get.base, out_message);
-        break;
-    case GATEWAY_OP_DELETE:
+    } else {
+        NK_ASSERT(request->op == GATEWAY_OP_DELETE);
         delete.key = key;
         delete.idempotency_key = idempotency_key;
         delete.if_match = if_match;
         append(&delete.base, out_message);
-        break;
-    case GATEWAY_OP_PROBE:
-    case GATEWAY_OP_TRANSFER:
-    case GATEWAY_OP_TRANSFER_NODE:
-    case GATEWAY_OP_REMOVE_NODE:
-    case GATEWAY_OP_OK_TO_STOP:
-    case GATEWAY_OP_ADMIN:
-        NK_ASSERT(!"not for this front");
     }
 }
 

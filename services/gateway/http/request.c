@@ -24,7 +24,8 @@ static enum nk_err refuse(struct nk_text *reason, const char *before, struct nk_
 enum nk_err http_request_read(const struct http_parts *parts, size_t key_bytes_max,
                               struct http_request *out_request, struct nk_text *reason)
 {
-    NK_ASSERT(parts->op != GATEWAY_OP_PROBE);
+    NK_ASSERT(gateway_operation_of(parts->op)->http_method != NULL);
+    const struct gateway_request_fields *fields = &gateway_operation_of(parts->op)->fields;
     NK_ASSERT(key_bytes_max <= NK_KEY_BYTES_MAX);
     memset(out_request, 0, sizeof *out_request);
     out_request->op = parts->op;
@@ -32,10 +33,10 @@ enum nk_err http_request_read(const struct http_parts *parts, size_t key_bytes_m
     if (err == NK_OK) {
         err = read_query(parts->query, out_request, reason);
     }
-    if (err == NK_OK && parts->op != GATEWAY_OP_GET) {
+    if (err == NK_OK && fields->if_match != 0) {
         err = read_conditions(parts, out_request, reason);
     }
-    if (err == NK_OK && parts->op != GATEWAY_OP_GET) {
+    if (err == NK_OK && fields->idempotency_key != 0) {
         err = read_idempotency_key(&parts->idempotency_key, out_request, reason);
     }
     return err;
@@ -62,9 +63,10 @@ static enum nk_err read_key(struct nk_bytes text, size_t key_bytes_max,
 static enum nk_err read_query(struct nk_bytes query, struct http_request *request,
                               struct nk_text *reason)
 {
-    static const char *const names[] = {
-        [GATEWAY_OP_PUT] = "ttl_ms", [GATEWAY_OP_GET] = "consistency", [GATEWAY_OP_DELETE] = NULL};
-    const char *name = names[request->op];
+    const struct gateway_request_fields *fields = &gateway_operation_of(request->op)->fields;
+    const char *name = fields->ttl_ms != 0        ? "ttl_ms"
+                       : fields->consistency != 0 ? "consistency"
+                                                  : NULL;
     bool found = false;
     struct http_parameter parameter;
     while (http_query_next(&query, &parameter)) {

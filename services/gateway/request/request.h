@@ -9,24 +9,7 @@
 #include "common/secret/secret.h"
 #include "common/service/cluster.h"
 #include "common/service/service.h"
-
-enum gateway_op {
-    /* PutRequest -> PutResponse */
-    GATEWAY_OP_PUT = 1,
-    GATEWAY_OP_GET = 2,    /* GetRequest -> GetResponse */
-    GATEWAY_OP_DELETE = 3, /* DeleteRequest -> DeleteResponse */
-
-    /* The gateway's internal probe of shard 0. Frontends must not submit it. */
-    GATEWAY_OP_PROBE = 4,
-    /* ShardInfo -> ShardInfo */
-    GATEWAY_OP_TRANSFER = 6,
-    GATEWAY_OP_TRANSFER_NODE = 7, /* TransferNodeRequest -> TransferNodeResponse */
-    GATEWAY_OP_REMOVE_NODE = 8,   /* RemoveNodeRequest -> RemoveNodeResponse */
-    GATEWAY_OP_OK_TO_STOP = 9,    /* OkToStopRequest -> OkToStopResponse */
-
-    /* Any other method of norikv.v1.Admin. */
-    GATEWAY_OP_ADMIN = 18,
-};
+#include "services/gateway/request/operations.h"
 
 #define GATEWAY_TEXT_BYTES_MAX ((size_t)256)
 
@@ -41,25 +24,12 @@ struct gateway_caller {
     char certificate_name[NK_USER_NAME_BYTES_MAX + 1];
 };
 
-enum gateway_permission {
-    /* Allows reading the cluster view and the status page. */
-    GATEWAY_PERMISSION_VIEW,
-    GATEWAY_PERMISSION_READ,
-    GATEWAY_PERMISSION_WRITE,
-    GATEWAY_PERMISSION_ADMIN,
-    /* Requires an administrator other than the anonymous user. */
-    GATEWAY_PERMISSION_MANAGE_USERS,
-};
-
 /* A client request. The frontend owns it and must not move it between gateway_submit and `done`.
  * `done` is called exactly once, normally on the event loop thread, and may free the request. See
  * gateway_submit and gateway_cancel for the exceptions. */
 struct gateway_request {
     /* The frontend sets the fields in this group. After submitting, it may read only `op`. */
     enum gateway_op op;
-
-    /* The name of the norikv.v1.Admin method, such as "CreateBackup". */
-    const char *method;
     struct gateway_caller caller;
 
     /* The packed request, which the frontend owns. */

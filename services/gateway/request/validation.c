@@ -17,16 +17,6 @@ struct request_fields {
     struct nk_bytes consistency;
 };
 
-enum meaning {
-    MEANING_UNKNOWN,
-    MEANING_KEY,
-    MEANING_VALUE,
-    MEANING_NUMBER,
-    MEANING_IDEMPOTENCY_KEY,
-    MEANING_CONSISTENCY,
-    MEANING_VERSION,
-};
-
 /* The number of fields is limited because the shardhost allocates memory for each unknown field. A
  * newer client sends only a few. */
 #define FIELDS_MAX         64
@@ -37,7 +27,6 @@ enum meaning {
 
 static bool read_request(enum gateway_op op, struct nk_bytes message,
                          struct request_fields *out_request);
-static enum meaning meaning_of(enum gateway_op op, uint32_t number);
 static bool is_version(struct nk_bytes message);
 static enum nk_err check_size(const char *name, size_t size, size_t limit, struct nk_text *text);
 static bool read_consistency(struct nk_bytes name, bool *out_any_replica);
@@ -152,17 +141,16 @@ enum nk_err gateway_check_node(struct nk_bytes message, struct nk_text *text)
 
 bool gateway_answer_found(enum gateway_op op, struct nk_bytes response)
 {
-    if (op == GATEWAY_OP_PUT) {
+    uint32_t found_field = gateway_operation_of(op)->found_field;
+    if (found_field == 0) {
         return true;
     }
     bool found = false;
     size_t position = 0;
     struct wire_field field;
     while (wire_next(response, &position, &field) == NK_OK) {
-        if (op == GATEWAY_OP_GET && field.number == 2) {
-            found = true;
-        } else if (op == GATEWAY_OP_DELETE && field.number == 1) {
-            found = field.value != 0;
+        if (field.number == found_field) {
+            found = field.type == WIRE_BYTES || field.value != 0;
         }
     }
     return found;
@@ -171,66 +159,31 @@ bool gateway_answer_found(enum gateway_op op, struct nk_bytes response)
 static bool read_request(enum gateway_op op, struct nk_bytes message,
                          struct request_fields *out_request)
 {
+    const struct gateway_request_fields *numbers = &gateway_operation_of(op)->fields;
     size_t position = 0;
     size_t count = 0;
     struct wire_field field;
     enum nk_err err;
     while ((err = wire_next(message, &position, &field)) == NK_OK) {
-        enum meaning meaning = meaning_of(op, field.number);
-        enum wire_type type = meaning == MEANING_NUMBER ? WIRE_VARINT : WIRE_BYTES;
-        if (++count > FIELDS_MAX || (meaning != MEANING_UNKNOWN && field.type != type)) {
-            return false;
-        }
-        switch (meaning) {
-        case MEANING_KEY:
+        bool valid = field.type == WIRE_BYTES;
+        if (field.number == numbers->key) {
             out_request->key = field.bytes;
-            break;
-        case MEANING_VALUE:
+        } else if (field.number == numbers->value) {
             out_request->value = field.bytes;
-            break;
-        case MEANING_IDEMPOTENCY_KEY:
+        } else if (field.number == numbers->idempotency_key) {
             out_request->idempotency_key = field.bytes;
-            break;
-        case MEANING_CONSISTENCY:
+        } else if (field.number == numbers->consistency) {
             out_request->consistency = field.bytes;
-            break;
-        case MEANING_VERSION:
-            if (!is_version(field.bytes)) {
-                return false;
-            }
-            break;
-        case MEANING_NUMBER:
-        case MEANING_UNKNOWN:
-            break;
+        } else if (field.number == numbers->if_match) {
+            valid = valid && is_version(field.bytes);
+        } else {
+            valid = field.number != numbers->ttl_ms || field.type == WIRE_VARINT;
+        }
+        if (!valid || ++count > FIELDS_MAX) {
+            return false;
         }
     }
     return err == NK_NOT_FOUND;
-}
-
-static enum meaning meaning_of(enum gateway_op op, uint32_t number)
-{
-    static const enum meaning put[] = {MEANING_UNKNOWN,         MEANING_KEY,
-                                       MEANING_VALUE,           MEANING_NUMBER,
-                                       MEANING_IDEMPOTENCY_KEY, MEANING_VERSION};
-    static const enum meaning get[] = {MEANING_UNKNOWN, MEANING_KEY, MEANING_CONSISTENCY};
-    static const enum meaning delete[] = {MEANING_UNKNOWN, MEANING_KEY, MEANING_IDEMPOTENCY_KEY,
-                                          MEANING_VERSION};
-    switch (op) {
-    case GATEWAY_OP_PUT:
-        return number < NK_COUNT_OF(put) ? put[number] : MEANING_UNKNOWN;
-    case GATEWAY_OP_GET:
-        return number < NK_COUNT_OF(get) ? get[number] : MEANING_UNKNOWN;
-    case GATEWAY_OP_DELETE:
-        return number < NK_COUNT_OF(delete) ? delete[number] : MEANING_UNKNOWN;
-    case GATEWAY_OP_PROBE:
-    case GATEWAY_OP_TRANSFER:
-    case GATEWAY_OP_TRANSFER_NODE:
-    case GATEWAY_OP_REMOVE_NODE:
-    case GATEWAY_OP_OK_TO_STOP:
-    case GATEWAY_OP_ADMIN:
-        break;
-    }
-    return MEANING_UNKNOWN;
 }
 
 /* Returns whether `message` is a well-formed norikv.v1.Version. Unknown fields are allowed. */

@@ -322,32 +322,71 @@ void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err
                  NK_LOG_TEXT("detail", detail));
 }
 
-/* Adds the request to the in-flight table and dispatches it.  On failure `text` says why not. */
+/* Validates a request and selects its shard, as its row in the operation table specifies. */
+static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
+                                      const struct gateway_request *request,
+                                      struct gateway_checked *out_checked, uint32_t *out_shard,
+                                      struct nk_text *text)
+{
+    const struct gateway_operation *operation = gateway_operation_of(request->op);
+    uint32_t total_shards = dispatcher->options.total_shards;
+    uint32_t named_shard = 0;
+    enum nk_err err = NK_OK;
+    switch (operation->validation) {
+    case GATEWAY_VALIDATE_NONE:
+        break;
+    case GATEWAY_VALIDATE_KEY_VALUE:
+        err = gateway_check(request->op, request->message, &dispatcher->options.limits, out_checked,
+                            text);
+        break;
+    case GATEWAY_VALIDATE_TRANSFER:
+        nk_arena_reset(&dispatcher->arena);
+        err = gateway_check_transfer(request->message, total_shards, &dispatcher->arena,
+                                     &named_shard, text);
+        break;
+    case GATEWAY_VALIDATE_NODE:
+        err = gateway_check_node(request->message, text);
+        break;
+    }
+    if (err != NK_OK) {
+        return err;
+    }
+    switch (operation->routing) {
+    case GATEWAY_ROUTE_NONE:
+        NK_ASSERT(!"a dispatched operation must specify its routing");
+        break;
+    case GATEWAY_ROUTE_KEY:
+        *out_shard = nk_shard_of_key(out_checked->key, total_shards);
+        break;
+    case GATEWAY_ROUTE_SHARD:
+        *out_shard = named_shard;
+        break;
+    case GATEWAY_ROUTE_ANY:
+        *out_shard = gateway_router_any_shard_with_leader(&dispatcher->router);
+        break;
+    }
+    return NK_OK;
+}
+
+/* Authorizes and validates a request, adds it to the in-flight table and dispatches it. On failure,
+ * appends the reason to `text`. Key-value requests are authorized after validation, because their
+ * permission depends on the key. */
 static enum nk_err admit(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
                          struct nk_text *text)
 {
     struct gateway_checked checked = {0};
-    uint32_t shard = 0; /* of a probe */
+    uint32_t shard = 0;
     struct gateway_authorizer *access = dispatcher->options.access;
-    enum nk_err err = access != NULL && request->op >= GATEWAY_OP_TRANSFER
-                          ? gateway_authorizer_admit_admin(access, request, text)
-                          : NK_OK;
-    if (err != NK_OK) {
-        return err;
+    bool needs_authorization = access != NULL && request->op != GATEWAY_OP_PROBE;
+    bool is_admin = gateway_op_is_admin(request->op);
+    enum nk_err err = NK_OK;
+    if (needs_authorization && is_admin) {
+        err = gateway_authorizer_admit_admin(access, request, text);
     }
-    if (request->op == GATEWAY_OP_TRANSFER) {
-        nk_arena_reset(&dispatcher->arena);
-        err = gateway_check_transfer(request->message, dispatcher->options.total_shards,
-                                     &dispatcher->arena, &shard, text);
-    } else if (request->op >= GATEWAY_OP_TRANSFER_NODE) {
-        err = gateway_check_node(request->message, text);
-        shard = gateway_router_any_shard_with_leader(&dispatcher->router);
-    } else if (request->op != GATEWAY_OP_PROBE) {
-        err = gateway_check(request->op, request->message, &dispatcher->options.limits, &checked,
-                            text);
-        shard = err == NK_OK ? nk_shard_of_key(checked.key, dispatcher->options.total_shards) : 0;
+    if (err == NK_OK) {
+        err = validate_and_route(dispatcher, request, &checked, &shard, text);
     }
-    if (err == NK_OK && access != NULL && request->op <= GATEWAY_OP_DELETE) {
+    if (err == NK_OK && needs_authorization && !is_admin) {
         err = gateway_authorizer_admit(access, request, checked.key, checked.idempotency_key, text);
     }
     if (err != NK_OK) {
@@ -640,7 +679,7 @@ static void expire(struct gateway_dispatcher *dispatcher, struct gateway_entry *
     gateway_link_cancel(&dispatcher->links, entry);
     if (err == NK_TIMEOUT) {
         end(dispatcher, entry, err, unknown_text);
-    } else if (entry->request->op >= GATEWAY_OP_TRANSFER && err != NK_NO_QUORUM) {
+    } else if (gateway_op_is_admin(entry->request->op) && err != NK_NO_QUORUM) {
         end(dispatcher, entry, NK_EXPIRED, "it is not done yet; ask again to go on");
     } else if (err == NK_EXPIRED) {
         end(dispatcher, entry, err,
@@ -694,7 +733,7 @@ static void end_request(struct gateway_dispatcher *dispatcher, struct gateway_re
 
 static bool is_write(const struct gateway_entry *entry)
 {
-    return entry->request->op == GATEWAY_OP_PUT || entry->request->op == GATEWAY_OP_DELETE;
+    return gateway_operation_of(entry->request->op)->retry == GATEWAY_RETRY_NEEDS_KEY;
 }
 
 static struct gateway_history history_of(const struct gateway_dispatcher *dispatcher,

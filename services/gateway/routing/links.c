@@ -44,13 +44,6 @@
 typedef Norikv__Internal__V1__ShardRequest shard_request;
 typedef Norikv__Internal__V1__ShardRequests shard_requests;
 
-static_assert((int)GATEWAY_OP_PUT == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT, "sent as is");
-static_assert((int)GATEWAY_OP_GET == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET, "sent as is");
-static_assert((int)GATEWAY_OP_DELETE == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE,
-              "sent as is");
-static_assert((int)GATEWAY_OP_PROBE == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE,
-              "sent as is");
-
 static const uint8_t padding[PADDING_BYTES];
 
 static void open_link(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
@@ -659,7 +652,7 @@ static size_t gather(struct gateway_links *links, const struct gateway_link *lin
         shard_request request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
         request.id = entry->id;
         request.shard = entry->shard;
-        request.op = (Norikv__Internal__V1__ShardOp)entry->request->op;
+        request.op = gateway_operation_of(entry->request->op)->shard_op;
         request.request.data = (uint8_t *)message.data;
         request.request.len = message.size;
         uint64_t left_us = entry->deadline.order > now_us ? entry->deadline.order - now_us : 0;

@@ -10,7 +10,7 @@
 
 static bool is_write(enum gateway_op op)
 {
-    return op == GATEWAY_OP_PUT || op == GATEWAY_OP_DELETE;
+    return gateway_operation_of(op)->retry == GATEWAY_RETRY_NEEDS_KEY;
 }
 
 enum gateway_verdict gateway_verdict_answered(const struct gateway_history *history,

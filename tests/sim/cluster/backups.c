@@ -154,7 +154,7 @@ static void call_done(struct gateway_request *request)
 
 /* Makes one attempt and returns the response, which is valid until the next attempt. Returns NULL
  * on failure, with the error in scenario->request.err. */
-static void *try_call(struct backup_scenario *scenario, enum gateway_op op, const char *method,
+static void *try_call(struct backup_scenario *scenario, enum gateway_op op,
                       const ProtobufCMessage *request, const ProtobufCMessageDescriptor *type)
 {
     if (scenario->failed) {
@@ -164,7 +164,7 @@ static void *try_call(struct backup_scenario *scenario, enum gateway_op op, cons
     nk_buf_clear(&scenario->message);
     nk_pack(request, &scenario->message);
     scenario->request = (struct gateway_request){
-        .op = op, .method = method, .message = nk_buf_bytes(&scenario->message), .done = call_done};
+        .op = op, .message = nk_buf_bytes(&scenario->message), .done = call_done};
     scenario->request.err = NK_UNAVAILABLE;
     scenario->completed = false;
     scenario->completed |=
@@ -184,12 +184,11 @@ static void *try_call(struct backup_scenario *scenario, enum gateway_op op, cons
 
 /* Retries a request until it succeeds. Returns NULL if the scenario has failed. */
 static void *call_with_retries(struct backup_scenario *scenario, enum gateway_op op,
-                               const char *method, const ProtobufCMessage *request,
+                               const ProtobufCMessage *request,
                                const ProtobufCMessageDescriptor *type)
 {
     void *response;
-    while ((response = try_call(scenario, op, method, request, type)) == NULL &&
-           !scenario->failed) {
+    while ((response = try_call(scenario, op, request, type)) == NULL && !scenario->failed) {
         enum nk_err err = scenario->request.err;
         if (err == NK_INVALID || err == NK_NOT_FOUND ||
             (err == NK_CONFLICT && scenario->faults_stopped)) {
@@ -239,9 +238,8 @@ static const Norikv__V1__Version *send_write(struct backup_scenario *scenario, s
         Norikv__V1__DeleteRequest request = NORIKV__V1__DELETE_REQUEST__INIT;
         request.key = key_of(write->key, key);
         request.idempotency_key = session;
-        const Norikv__V1__DeleteResponse *response =
-            call_with_retries(scenario, GATEWAY_OP_DELETE, NULL, &request.base,
-                              &norikv__v1__delete_response__descriptor);
+        const Norikv__V1__DeleteResponse *response = call_with_retries(
+            scenario, GATEWAY_OP_DELETE, &request.base, &norikv__v1__delete_response__descriptor);
         return response != NULL ? response->version : NULL;
     }
     Norikv__V1__PutRequest request = NORIKV__V1__PUT_REQUEST__INIT;
@@ -250,7 +248,7 @@ static const Norikv__V1__Version *send_write(struct backup_scenario *scenario, s
     request.ttl_ms = write->ttl_ms;
     request.idempotency_key = session;
     const Norikv__V1__PutResponse *response = call_with_retries(
-        scenario, GATEWAY_OP_PUT, NULL, &request.base, &norikv__v1__put_response__descriptor);
+        scenario, GATEWAY_OP_PUT, &request.base, &norikv__v1__put_response__descriptor);
     return response != NULL ? response->version : NULL;
 }
 
@@ -303,7 +301,7 @@ static long read_key(struct backup_scenario *scenario, unsigned key)
     Norikv__V1__GetRequest request = NORIKV__V1__GET_REQUEST__INIT;
     request.key = key_of(key, name);
     return number_of(scenario, key,
-                     call_with_retries(scenario, GATEWAY_OP_GET, NULL, &request.base,
+                     call_with_retries(scenario, GATEWAY_OP_GET, &request.base,
                                        &norikv__v1__get_response__descriptor));
 }
 
@@ -312,13 +310,14 @@ static long read_key(struct backup_scenario *scenario, unsigned key)
 /* Starts an admin operation and calls `while_running` repeatedly until the operation ends. Returns
  * NULL if the scenario has failed. */
 static const operation *
-run_operation(struct backup_scenario *scenario, const char *method, const ProtobufCMessage *request,
+run_operation(struct backup_scenario *scenario, enum gateway_op op, const ProtobufCMessage *request,
               void (*while_running)(struct backup_scenario *scenario, void *ctx), void *ctx)
 {
+    const char *method = gateway_operation_of(op)->name;
     const ProtobufCMessageDescriptor *type = &norikv__v1__operation__descriptor;
     bool fault_free = scenario->faults_stopped &&
                       scenario->tier->now_us(scenario->cluster) > scenario->faults_end_us;
-    const operation *current = call_with_retries(scenario, GATEWAY_OP_ADMIN, method, request, type);
+    const operation *current = call_with_retries(scenario, op, request, type);
     Norikv__V1__OperationRequest which = NORIKV__V1__OPERATION_REQUEST__INIT;
     which.id = current != NULL ? current->id : 0;
     bool cancels = !scenario->faults_stopped && nk_prng_chance(&scenario->prng, 150000);
@@ -328,8 +327,9 @@ run_operation(struct backup_scenario *scenario, const char *method, const Protob
         }
         advance_time(scenario, nk_prng_below(&scenario->prng, 60 * NK_US_PER_MS));
         bool now = cancels && nk_prng_chance(&scenario->prng, 300000);
-        current = call_with_retries(scenario, GATEWAY_OP_ADMIN,
-                                    now ? "CancelOperation" : "GetOperation", &which.base, type);
+        current = call_with_retries(scenario,
+                                    now ? GATEWAY_OP_CANCEL_OPERATION : GATEWAY_OP_GET_OPERATION,
+                                    &which.base, type);
     }
     if (current != NULL && scenario->trace) {
         (void)printf("backups: %s ended: %s\n", method, current->message);
@@ -383,7 +383,7 @@ static void create_backup(struct backup_scenario *scenario)
         sim_fs_fail_at(scenario->target, nk_prng_between(&scenario->prng, 1, 40), NK_IO);
     }
     const operation *ended =
-        run_operation(scenario, "CreateBackup", &request.base, write_during_backup, NULL);
+        run_operation(scenario, GATEWAY_OP_CREATE_BACKUP, &request.base, write_during_backup, NULL);
     if (is_done(ended)) {
         (void)snprintf(backup->id, sizeof backup->id, "%s", ended->backup_id);
         backup->writes_max = scenario->write_count;
@@ -399,7 +399,7 @@ static void delete_backup(struct backup_scenario *scenario)
     request.idempotency_key = new_call_key(scenario, key);
     request.backup_id = scenario->backups[at].id;
     sim_fs_fail_at(scenario->target, 0, NK_IO);
-    if (is_done(run_operation(scenario, "DeleteBackup", &request.base, NULL, NULL))) {
+    if (is_done(run_operation(scenario, GATEWAY_OP_DELETE_BACKUP, &request.base, NULL, NULL))) {
         scenario->backups[at] = scenario->backups[--scenario->backup_count];
     }
 }
@@ -459,7 +459,7 @@ static void make_backups(struct backup_scenario *scenario)
     char key[24];
     Norikv__V1__BackupRequest all = NORIKV__V1__BACKUP_REQUEST__INIT;
     all.idempotency_key = new_call_key(scenario, key);
-    (void)run_operation(scenario, "VerifyBackup", &all.base, NULL, NULL);
+    (void)run_operation(scenario, GATEWAY_OP_VERIFY_BACKUP, &all.base, NULL, NULL);
 }
 
 /* ---- The second cluster ---- */
@@ -490,8 +490,8 @@ static void read_during_restore(struct backup_scenario *scenario, void *ctx)
     Norikv__V1__GetRequest request = NORIKV__V1__GET_REQUEST__INIT;
     request.key = key_of(key, name);
     request.consistency = (char *)(nk_prng_chance(&scenario->prng, 500000) ? "stale_ok" : "");
-    const Norikv__V1__GetResponse *response = try_call(
-        scenario, GATEWAY_OP_GET, NULL, &request.base, &norikv__v1__get_response__descriptor);
+    const Norikv__V1__GetResponse *response =
+        try_call(scenario, GATEWAY_OP_GET, &request.base, &norikv__v1__get_response__descriptor);
     if (response != NULL && !early->succeeded[key]) {
         early->succeeded[key] = true;
         early->found[key] = number_of(scenario, key, response);
@@ -507,7 +507,7 @@ static void run_restore(struct backup_scenario *scenario, struct backup *backup,
     request.range = range;
     do {
         request.idempotency_key = new_call_key(scenario, key);
-    } while (!is_done(run_operation(scenario, "Restore", &request.base,
+    } while (!is_done(run_operation(scenario, GATEWAY_OP_RESTORE, &request.base,
                                     early != NULL ? read_during_restore : NULL, early)) &&
              !scenario->failed);
 }

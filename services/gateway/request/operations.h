@@ -1,0 +1,200 @@
+#pragma once
+
+/* The operation table. Each row describes one client operation, and the frontends, validation,
+ * authorization, routing, retries and metrics take their behavior from that row. README.md explains
+ * how to add an operation. The table is constant, so any thread may read it. */
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "proto/norikv/internal/v1/shard.pb-c.h"
+
+enum gateway_permission {
+    /* Allows reading the cluster view and the status page. */
+    GATEWAY_PERMISSION_VIEW,
+    GATEWAY_PERMISSION_READ,
+    GATEWAY_PERMISSION_WRITE,
+    GATEWAY_PERMISSION_ADMIN,
+
+    /* Requires an administrator other than the anonymous user. */
+    GATEWAY_PERMISSION_MANAGE_USERS,
+};
+
+/* Whether a request may be sent again when the outcome of an attempt is unknown. */
+enum gateway_retry_class {
+    /* Repeating the request has no additional effect. */
+    GATEWAY_RETRY_IDEMPOTENT,
+
+    /* The request may be repeated only with a key or token that lets the receiver detect the
+     * duplicate. Clients supply the idempotency key of a write, and the admin proxy adds a token to
+     * every call. */
+    GATEWAY_RETRY_NEEDS_KEY,
+};
+
+/* The module that serves a request. An operation that spans several shards or streams its response
+ * needs a new handler, which gateway.c calls from accept_request and cancel_request. */
+enum gateway_handler {
+    /* routing/dispatcher.h sends the request to one shard. */
+    GATEWAY_HANDLER_DISPATCHER,
+
+    /* api/admin_proxy.h forwards the request to the active admin process. */
+    GATEWAY_HANDLER_ADMIN_PROXY,
+
+    /* api/ok_to_stop.h computes the response in the gateway. */
+    GATEWAY_HANDLER_OK_TO_STOP,
+};
+
+/* Selects the function in validation.h that the dispatcher applies to a request. */
+enum gateway_validation {
+    /* The request has no message, or its handler is responsible for validating it. */
+    GATEWAY_VALIDATE_NONE,
+    GATEWAY_VALIDATE_KEY_VALUE,
+    GATEWAY_VALIDATE_TRANSFER,
+    GATEWAY_VALIDATE_NODE,
+};
+
+/* How the dispatcher selects the shard of a request. */
+enum gateway_routing {
+    /* The dispatcher does not serve this operation. */
+    GATEWAY_ROUTE_NONE,
+
+    /* The request goes to the shard that owns its key. */
+    GATEWAY_ROUTE_KEY,
+
+    /* The request goes to the shard that it names, or to shard 0 if it has no message. */
+    GATEWAY_ROUTE_SHARD,
+
+    /* Any shardhost can serve the request, so it goes to the first shard that has a leader. */
+    GATEWAY_ROUTE_ANY,
+};
+
+/* The protobuf field numbers of a key-value request. The number is 0 if there is no such field. */
+struct gateway_request_fields {
+    uint8_t key;
+    uint8_t value;
+    uint8_t ttl_ms;
+    uint8_t idempotency_key;
+    uint8_t if_match;
+    uint8_t consistency;
+};
+
+struct gateway_operation {
+    enum gateway_permission permission;
+    enum gateway_retry_class retry;
+    enum gateway_handler handler;
+
+    /* The method's name and its full gRPC path. Both are NULL for an internal operation. */
+    const char *name;
+    const char *grpc_path;
+
+    /* The HTTP method under /kv/, or NULL if the operation is available only through gRPC. */
+    const char *http_method;
+
+    enum gateway_validation validation;
+    struct gateway_request_fields fields;
+    enum gateway_routing routing;
+    Norikv__Internal__V1__ShardOp shard_op;
+
+    /* The "operation" label of the request metrics, or NULL if requests are not counted. */
+    const char *metric_label;
+
+    /* The response field that is set if the key existed, or 0 if there is no such field. */
+    uint8_t found_field;
+
+    /* The request field that identifies the subject of an Admin call in the audit log, or 0. */
+    uint8_t audit_field;
+};
+
+/* clang-format off */
+#define GATEWAY_METHOD(service, method) \
+    .name = #method, .grpc_path = "/norikv.v1." #service "/" #method
+#define GATEWAY_SHARD_OP(op) .shard_op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##op
+
+/* Each row is ROW(identifier, permission, retry class, handler, other fields...). The first four
+ * columns are positional, so a row that omits one of them does not compile. */
+#define GATEWAY_OPERATIONS(ROW) \
+    ROW(PUT, WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Put), .http_method = "PUT", \
+        .validation = GATEWAY_VALIDATE_KEY_VALUE, \
+        .fields = {.key = 1, .value = 2, .ttl_ms = 3, .idempotency_key = 4, .if_match = 5}, \
+        .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(PUT), .metric_label = "put") \
+    ROW(GET, READ, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Kv, Get), .http_method = "GET", \
+        .validation = GATEWAY_VALIDATE_KEY_VALUE, .fields = {.key = 1, .consistency = 2}, \
+        .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(GET), .metric_label = "get", \
+        .found_field = 2) \
+    ROW(DELETE, WRITE, NEEDS_KEY, DISPATCHER, GATEWAY_METHOD(Kv, Delete), .http_method = "DELETE", \
+        .validation = GATEWAY_VALIDATE_KEY_VALUE, \
+        .fields = {.key = 1, .idempotency_key = 2, .if_match = 3}, \
+        .routing = GATEWAY_ROUTE_KEY, GATEWAY_SHARD_OP(DELETE), .metric_label = "delete", \
+        .found_field = 1) \
+    \
+    /* Only the gateway itself submits the probe of shard 0, so the probe skips authorization. */ \
+    ROW(PROBE, VIEW, IDEMPOTENT, DISPATCHER, \
+        .routing = GATEWAY_ROUTE_SHARD, GATEWAY_SHARD_OP(PROBE)) \
+    \
+    ROW(TRANSFER, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, TransferShard), \
+        .validation = GATEWAY_VALIDATE_TRANSFER, .routing = GATEWAY_ROUTE_SHARD, \
+        GATEWAY_SHARD_OP(TRANSFER), .audit_field = 1) \
+    ROW(TRANSFER_NODE, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, TransferNode), \
+        .validation = GATEWAY_VALIDATE_NODE, .routing = GATEWAY_ROUTE_ANY, \
+        GATEWAY_SHARD_OP(TRANSFER_NODE), .audit_field = 1) \
+    ROW(REMOVE_NODE, ADMIN, IDEMPOTENT, DISPATCHER, GATEWAY_METHOD(Admin, RemoveNode), \
+        .validation = GATEWAY_VALIDATE_NODE, .routing = GATEWAY_ROUTE_ANY, \
+        GATEWAY_SHARD_OP(REMOVE_NODE), .audit_field = 1) \
+    ROW(OK_TO_STOP, ADMIN, IDEMPOTENT, OK_TO_STOP, GATEWAY_METHOD(Admin, OkToStop)) \
+    \
+    ROW(SNAPSHOT_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, SnapshotShard), .audit_field = 1) \
+    ROW(CREATE_BACKUP, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, CreateBackup), .audit_field = 2) \
+    ROW(LIST_BACKUPS, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListBackups)) \
+    ROW(DESCRIBE_BACKUP, ADMIN, IDEMPOTENT, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, DescribeBackup), .audit_field = 2) \
+    ROW(VERIFY_BACKUP, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, VerifyBackup), .audit_field = 2) \
+    ROW(DELETE_BACKUP, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, DeleteBackup), .audit_field = 2) \
+    ROW(RESUME_BACKUP_DELETION, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, ResumeBackupDeletion)) \
+    ROW(RESTORE, ADMIN, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, Restore), .audit_field = 2) \
+    ROW(FLUSH_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, FlushShard), .audit_field = 1) \
+    ROW(COMPACT_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, CompactShard), .audit_field = 1) \
+    ROW(GET_OPERATION, ADMIN, IDEMPOTENT, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, GetOperation), .audit_field = 1) \
+    ROW(LIST_OPERATIONS, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListOperations)) \
+    ROW(CANCEL_OPERATION, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, CancelOperation), .audit_field = 1) \
+    ROW(PUT_SCHEDULE, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, PutSchedule), .audit_field = 1) \
+    ROW(DELETE_SCHEDULE, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, DeleteSchedule), .audit_field = 1) \
+    ROW(LIST_SCHEDULES, ADMIN, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListSchedules)) \
+    ROW(ADD_USER, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, AddUser), .audit_field = 1) \
+    ROW(SET_USER, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, SetUser), .audit_field = 1) \
+    ROW(ROTATE_USER, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, RotateUser), .audit_field = 1) \
+    ROW(REMOVE_USER, MANAGE_USERS, NEEDS_KEY, ADMIN_PROXY, \
+        GATEWAY_METHOD(Admin, RemoveUser), .audit_field = 1) \
+    ROW(LIST_USERS, MANAGE_USERS, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, ListUsers))
+/* clang-format on */
+
+/* Identifies a row of the table. The values are never stored or sent. */
+enum gateway_op {
+    GATEWAY_OP_NONE,
+#define GATEWAY_OP_ENUMERATOR(id, ...) GATEWAY_OP_##id,
+    GATEWAY_OPERATIONS(GATEWAY_OP_ENUMERATOR)
+#undef GATEWAY_OP_ENUMERATOR
+        GATEWAY_OP_END,
+};
+
+/* The first operation, for loops that end at GATEWAY_OP_END. */
+#define GATEWAY_OP_FIRST (GATEWAY_OP_NONE + 1)
+
+/* Returns the row of an operation. */
+const struct gateway_operation *gateway_operation_of(enum gateway_op op);
+
+/* Returns whether the operation is administrative. Such calls are recorded in the audit log. */
+bool gateway_op_is_admin(enum gateway_op op);
