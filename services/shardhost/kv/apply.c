@@ -1,13 +1,14 @@
-/* A write in ten files (/README.md): ../group_commit.c -> this file -> ../lsm/write.c.
+/* Applies commands to the LSM tree.
  *
- * One command: move log time, answer a retry from its session, else decide the precondition against
- * the key's live version, write, and remember the outcome.  All records of a command carry its
- * version and become visible and durable with one lsm_commit.
+ * Applying a command advances log time and then checks for a session. A retry returns the stored
+ * result. A new request has its precondition evaluated against the key's live version, is written,
+ * and has its result stored in a session. All records of a command carry the command's version, and
+ * become visible and durable with a single lsm_commit.
  *
- * Everything that may be on the disk is read before anything is written, so an apply that cannot
- * read has changed nothing.
+ * All reads happen before the first write, so a command that fails to read has no effect.
  *
- * The decision uses nothing but the tree and log time; the same commands give the same records. */
+ * The result depends only on the contents of the tree and on log time, so the same commands produce
+ * the same records on every replica. */
 
 #include "services/shardhost/kv/kv.h"
 
@@ -23,20 +24,20 @@
 
 static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
                                 const struct kv_command *command, struct kv_result *result);
-static enum nk_err execute(struct kv *kv, struct lsm_sequence version,
-                           const struct kv_command *command, struct kv_result *result);
-static enum nk_err live_version(struct kv *kv, const struct kv_key *key, bool *out_lives,
+static enum nk_err execute_write(struct kv *kv, struct lsm_sequence version,
+                                 const struct kv_command *command, struct kv_result *result);
+static enum nk_err live_version(struct kv *kv, const struct kv_key *key, bool *out_is_live,
                                 struct lsm_sequence *out_version);
-static bool precondition_holds(const struct kv_command *command, bool lives,
+static bool precondition_holds(const struct kv_command *command, bool is_live,
                                struct lsm_sequence current, struct kv_result *result);
-static void digest(struct kv *kv, struct lsm_sequence version, struct nk_bytes payload,
-                   const struct kv_result *result);
+static void update_digest(struct kv *kv, struct lsm_sequence version, struct nk_bytes payload,
+                          const struct kv_result *result);
 
 enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes payload,
-                     struct nk_buf *out_names, struct kv_result *out_result)
+                     struct nk_buf *out_keys, struct kv_result *out_result)
 {
     struct kv_result result = {.err = NK_OK, .version = version};
-    kv->missing = out_names;
+    kv->missing = out_keys;
     if (payload.size > 0) {
         struct kv_command command;
         nk_arena_reset(kv->arena);
@@ -55,7 +56,7 @@ enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes
         kv->written = true;
     }
     if (kv->written) {
-        digest(kv, version, payload, &result);
+        update_digest(kv, version, payload, &result);
         kv_commit(kv, version);
     } else {
         kv_skip_to(kv, version);
@@ -73,8 +74,8 @@ void kv_skip_to(struct kv *kv, struct lsm_sequence position)
     kv_commit(kv, position);
 }
 
-/* A retry gets the answer of the first attempt and has no effect.  On entry *result is success at
- * `version`. */
+/* Executes a command unless it is a retry, in which case the result of the first attempt is
+ * returned. The caller initializes *result to success at `version`. */
 static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
                                 const struct kv_command *command, struct kv_result *result)
 {
@@ -82,8 +83,8 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         return NK_OK;
     }
     if (!kv_request_within_limits(command)) {
-        struct kv_result refused = {.err = NK_INVALID};
-        *result = refused;
+        struct kv_result rejected = {.err = NK_INVALID};
+        *result = rejected;
         return NK_OK;
     }
     if (command->op == KV_OP_RESTORE) {
@@ -94,47 +95,48 @@ static enum nk_err execute_once(struct kv *kv, struct lsm_sequence version,
         return NK_OK;
     }
     if (!kv_session_wanted(command)) {
-        return execute(kv, version, command, result);
+        return execute_write(kv, version, command, result);
     }
     enum nk_err err = kv_session_find(kv, command, result);
     if (err == NK_INVALID) {
-        struct kv_result refused = {.err = NK_INVALID};
-        *result = refused;
+        struct kv_result rejected = {.err = NK_INVALID};
+        *result = rejected;
         return NK_OK;
     }
     if (err != NK_NOT_FOUND) {
-        return err; /* the first answer, or a fault */
+        /* Return the stored result of the first attempt, or a read error. */
+        return err;
     }
     struct kv_eviction eviction;
-    err = kv_session_plan(kv, command, &eviction);
+    err = kv_session_plan_eviction(kv, command, &eviction);
     if (err == NK_OK) {
-        err = execute(kv, version, command, result);
+        err = execute_write(kv, version, command, result);
     }
     if (err == NK_OK) {
-        kv_session_remember(kv, version, command, result, &eviction);
+        kv_session_store(kv, version, command, result, &eviction);
     }
     return err;
 }
 
-static enum nk_err execute(struct kv *kv, struct lsm_sequence version,
-                           const struct kv_command *command, struct kv_result *result)
+static enum nk_err execute_write(struct kv *kv, struct lsm_sequence version,
+                                 const struct kv_command *command, struct kv_result *result)
 {
     struct kv_key key;
     kv_key_make(&key, KV_SPACE_USER, command->key);
     bool is_delete = command->op == KV_OP_DELETE;
-    bool lives = false;
+    bool is_live = false;
     if (kv_depends_on_record(command)) {
         struct lsm_sequence current;
-        enum nk_err err = live_version(kv, &key, &lives, &current);
+        enum nk_err err = live_version(kv, &key, &is_live, &current);
         if (err != NK_OK) {
             return err;
         }
-        if (!precondition_holds(command, lives, current, result)) {
+        if (!precondition_holds(command, is_live, current, result)) {
             return NK_OK;
         }
     }
-    if (is_delete && !lives) {
-        return NK_OK; /* nothing to delete */
+    if (is_delete && !is_live) {
+        return NK_OK;
     }
     struct lsm_record record = {
         .key = kv_key_bytes(&key),
@@ -150,8 +152,9 @@ static enum nk_err execute(struct kv *kv, struct lsm_sequence version,
     return NK_OK;
 }
 
-/* *out_version is {0,0} when the key is missing, deleted or expired. */
-static enum nk_err live_version(struct kv *kv, const struct kv_key *key, bool *out_lives,
+/* Looks up the live version of a key. *out_version is {0,0} if the key is missing, deleted or
+ * expired. */
+static enum nk_err live_version(struct kv *kv, const struct kv_key *key, bool *out_is_live,
                                 struct lsm_sequence *out_version)
 {
     struct lsm_sequence none = {0, 0};
@@ -160,13 +163,14 @@ static enum nk_err live_version(struct kv *kv, const struct kv_key *key, bool *o
     if (err != NK_OK && err != NK_NOT_FOUND) {
         return err;
     }
-    *out_lives = err == NK_OK && kv_entry_lives(&entry, kv->time.log_ms);
-    *out_version = *out_lives ? entry.sequence : none;
+    *out_is_live = err == NK_OK && kv_entry_is_live(&entry, kv->time.log_ms);
+    *out_version = *out_is_live ? entry.sequence : none;
     return NK_OK;
 }
 
-/* Whether the command may write; if not, *result says why. */
-static bool precondition_holds(const struct kv_command *command, bool lives,
+/* Returns whether the command's precondition holds. If it does not, stores the reason in
+ * *result. */
+static bool precondition_holds(const struct kv_command *command, bool is_live,
                                struct lsm_sequence current, struct kv_result *result)
 {
     struct lsm_sequence expected = command->if_match;
@@ -174,23 +178,23 @@ static bool precondition_holds(const struct kv_command *command, bool lives,
         return true;
     }
     if (expected.term == 0 && expected.index == 0) {
-        if (lives) {
-            struct kv_result refused = {.err = NK_EXISTS, .found = current};
-            *result = refused;
+        if (is_live) {
+            struct kv_result rejected = {.err = NK_EXISTS, .found = current};
+            *result = rejected;
         }
-        return !lives;
+        return !is_live;
     }
-    bool matches = lives && current.term == expected.term && current.index == expected.index;
+    bool matches = is_live && current.term == expected.term && current.index == expected.index;
     if (!matches) {
-        struct kv_result refused = {.err = NK_CONFLICT, .found = current, .expected = expected};
-        *result = refused;
+        struct kv_result rejected = {.err = NK_CONFLICT, .found = current, .expected = expected};
+        *result = rejected;
     }
     return matches;
 }
 
-/* Adds an entry and its outcome to the digest (FORMAT.md, state image). */
-static void digest(struct kv *kv, struct lsm_sequence version, struct nk_bytes payload,
-                   const struct kv_result *result)
+/* Adds a log entry and its result to the digest (FORMAT.md, "State image"). */
+static void update_digest(struct kv *kv, struct lsm_sequence version, struct nk_bytes payload,
+                          const struct kv_result *result)
 {
     const uint64_t words[] = {
         kv->digest.hash,

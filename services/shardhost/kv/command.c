@@ -1,7 +1,9 @@
-/* The command that the log stores: a header with what the leader decided, then the client's request
- * byte for byte, so that a put is copied, not encoded again.  Format: FORMAT.md.
+/* A command consists of a header with the values that the leader chose, followed by the client's
+ * request verbatim, so that a put is copied rather than encoded again. FORMAT.md specifies the
+ * encoding.
  *
- * A log outlives the process that wrote it, so every version stays readable for ever. */
+ * Commands persist in the Raft log across upgrades, so every released version must remain
+ * readable. */
 
 #include "command.h"
 

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Commands taken apart.  Format: FORMAT.md. */
+/* Decodes commands. FORMAT.md specifies the encoding. */
 
 #include "common/base/arena.h"
 #include "common/base/limits.h"
@@ -11,35 +11,47 @@ struct kv_command {
     enum kv_op op;
     struct kv_stamp stamp;
 
-    /* Of the client's request; empty and zero for KV_OP_CLOCK, borrowed from the arena. */
+    /* The fields of the client's request, which point into the arena. They are empty for
+     * KV_OP_CLOCK. */
     struct nk_bytes key;
     struct nk_bytes value;
-    struct nk_bytes idempotency_key; /* empty: none */
-    uint64_t ttl_ms;                 /* 0: for ever */
-    bool has_if_match;
-    struct lsm_sequence if_match; /* {0,0}: the key must not exist */
 
-    const Norikv__Internal__V1__RestoreCommand *restore; /* KV_OP_RESTORE; else NULL */
+    /* Empty if the request has no idempotency key. */
+    struct nk_bytes idempotency_key;
+
+    /* Zero if the key never expires. */
+    uint64_t ttl_ms;
+    bool has_if_match;
+
+    /* The expected version. {0,0} means that the key must not exist. */
+    struct lsm_sequence if_match;
+
+    /* NULL unless the operation is KV_OP_RESTORE. */
+    const Norikv__Internal__V1__RestoreCommand *restore;
 };
 
-#define KV_RESTORE_RECORDS_MAX     ((size_t)1024) /* of one command */
+/* The maximum number of records in one restore command. */
+#define KV_RESTORE_RECORDS_MAX     ((size_t)1024)
 
-/* What a request may cost to decode: its bytes once more, and room for fields we do not know. */
+/* The memory limit for decoding a request. It allows for a copy of the request and for unknown
+ * fields. */
 #define KV_REQUEST_ARENA_BYTES_MAX ((size_t)(2 * NK_REQUEST_BYTES_MAX))
 
-/* NK_CORRUPT: not a command; NK_FORMAT_TOO_NEW: one of a later version. */
+/* Decodes a command. Returns NK_CORRUPT if the payload is malformed, or NK_FORMAT_TOO_NEW if a
+ * newer version wrote it. */
 NK_MUST_CHECK enum nk_err kv_command_decode(struct nk_bytes payload, struct nk_arena *arena,
                                             struct kv_command *out_command);
 
-/* The request part alone; false: it is none.  Sets the fields of the request. */
+/* Decodes a client request into the request fields of *command. Returns false if it is
+ * malformed. */
 bool kv_request_decode(enum kv_op op, struct nk_bytes request, struct nk_arena *arena,
                        struct kv_command *command);
 
-/* Whether the outcome depends on the record that the key has. */
+/* Returns whether the result of the command depends on the key's current record. */
 static inline bool kv_depends_on_record(const struct kv_command *command)
 {
     return command->op == KV_OP_DELETE || command->has_if_match;
 }
 
-/* Whether sizes are inside the limits of common/base/limits.h. */
+/* Returns whether the request is within the size limits of common/base/limits.h. */
 bool kv_request_within_limits(const struct kv_command *command);

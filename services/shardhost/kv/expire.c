@@ -1,7 +1,6 @@
-/* A record lives while log time is below its expire_at_ms.  Log time never goes back, so what has
- * expired once stays so: a record that is still in the tree and one that compaction has dropped are
- * the same to every reader and every command, and replicas may differ in which of the two they
- * have. */
+/* A record is live while log time is less than its expire_at_ms. Log time never decreases, so
+ * expiry is permanent. Readers and commands cannot distinguish an expired record that is still in
+ * the tree from one that compaction has dropped, so replicas may compact independently. */
 
 #include "expire.h"
 
@@ -13,7 +12,7 @@ uint64_t kv_expire_at(uint64_t time_ms, uint64_t ttl_ms)
     return nk_max_u64(expire_at_ms, 1);
 }
 
-bool kv_entry_lives(const struct lsm_entry *entry, uint64_t time_ms)
+bool kv_entry_is_live(const struct lsm_entry *entry, uint64_t time_ms)
 {
     return !entry->tombstone && (entry->expire_at_ms == 0 || time_ms < entry->expire_at_ms);
 }

@@ -1,15 +1,16 @@
 #pragma once
 
-/* Log time and what it ends. */
+/* Log time and key expiry. */
 
 #include "services/shardhost/kv/kv.h"
 
-/* *last becomes `stamp`, unless that is of an earlier moment. */
+/* Sets *last to `stamp`, unless that would move log time backward. */
 void kv_time_raise(struct kv_time *last, struct kv_time stamp);
 
-/* The moment `ttl_ms` after `time_ms`; the end of time if that is later.  Never 0, which would mean
- * "never". */
+/* Returns time_ms + ttl_ms, saturating at UINT64_MAX. The result is never 0, because 0 means that a
+ * record does not expire. */
 uint64_t kv_expire_at(uint64_t time_ms, uint64_t ttl_ms);
 
-/* Whether the record is there for a reader at `time_ms`: no tombstone and not expired. */
-bool kv_entry_lives(const struct lsm_entry *entry, uint64_t time_ms);
+/* Returns whether a record is live at `time_ms`, meaning that it is neither a tombstone nor
+ * expired. */
+bool kv_entry_is_live(const struct lsm_entry *entry, uint64_t time_ms);

@@ -1,4 +1,4 @@
-/* Opening, reading, and the state image (FORMAT.md). */
+/* Opens and reads the state machine, and encodes its state image (FORMAT.md). */
 
 #include "services/shardhost/kv/kv.h"
 
@@ -16,7 +16,7 @@
 #define STATE_BYTES_3     ((size_t)61)
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
 
-static_assert(STATE_BYTES <= LSM_STATE_BYTES_MAX, "the image fits");
+static_assert(STATE_BYTES <= LSM_STATE_BYTES_MAX, "the state image must fit in a commit");
 
 /* ---- Open and close ---- */
 
@@ -44,7 +44,8 @@ enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options, struct 
         err = state_decode(kv, applied.index, image);
     }
     if (err == NK_OK && kv->time.log_ms < lsm_applied_time_ms(db)) {
-        err = NK_CORRUPT; /* the tree may have dropped what is still alive at that time */
+        /* Compaction may have dropped records that are still live at the image's log time. */
+        err = NK_CORRUPT;
     }
     if (err != NK_OK) {
         kv_close(&kv);
@@ -101,17 +102,18 @@ struct kv_digest kv_digest(const struct kv *kv)
 
 uint64_t kv_session_record_count(const struct kv *kv)
 {
-    return 2 * (kv->queue.next - kv->queue.first); /* the outcome and its place in the queue */
+    /* Each session has a result record and a queue entry. */
+    return 2 * (kv->queue.next - kv->queue.first);
 }
 
-/* Turns the outcome of a lookup into that of a get at log time `time_ms`. */
+/* Converts the result of a tree lookup into the result of a get at log time `time_ms`. */
 static enum nk_err read_entry(enum nk_err err, const struct lsm_entry *entry, uint64_t time_ms,
                               struct kv_value *out_value, struct nk_buf *out_bytes)
 {
     if (err != NK_OK) {
         return err;
     }
-    if (!kv_entry_lives(entry, time_ms)) {
+    if (!kv_entry_is_live(entry, time_ms)) {
         nk_buf_clear(out_bytes);
         return NK_NOT_FOUND;
     }
@@ -120,7 +122,7 @@ static enum nk_err read_entry(enum nk_err err, const struct lsm_entry *entry, ui
     return NK_OK;
 }
 
-static bool key_possible(struct nk_bytes key)
+static bool key_size_is_valid(struct nk_bytes key)
 {
     return key.size >= 1 && key.size <= NK_KEY_BYTES_MAX;
 }
@@ -128,7 +130,7 @@ static bool key_possible(struct nk_bytes key)
 enum nk_err kv_get(struct kv *kv, struct nk_bytes key, enum lsm_reach reach,
                    struct kv_value *out_value, struct nk_buf *out_bytes)
 {
-    if (!key_possible(key)) {
+    if (!key_size_is_valid(key)) {
         return NK_NOT_FOUND;
     }
     struct kv_key name;
@@ -152,7 +154,7 @@ void kv_reader_release(struct kv_reader *reader)
 enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
                           struct kv_value *out_value, struct nk_buf *out_bytes)
 {
-    if (!key_possible(key)) {
+    if (!key_size_is_valid(key)) {
         return NK_NOT_FOUND;
     }
     struct kv_key name;
@@ -163,7 +165,7 @@ enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
     return read_entry(err, &entry, reader->time_ms, out_value, out_bytes);
 }
 
-/* ---- For the other files: records and the state image ---- */
+/* ---- Internal record access and the state image ---- */
 
 enum nk_err kv_read(struct kv *kv, const struct kv_key *key, struct lsm_entry *out_entry,
                     struct nk_buf *out_value)
@@ -171,16 +173,16 @@ enum nk_err kv_read(struct kv *kv, const struct kv_key *key, struct lsm_entry *o
     enum lsm_reach reach = kv->missing != NULL ? LSM_MEMORY : LSM_DISK;
     enum nk_err err = lsm_get(kv->db, kv_key_bytes(key), reach, out_entry, out_value);
     if (err == NK_WOULD_BLOCK) {
-        kv_name_add(kv->missing, key);
+        kv_key_list_add(kv->missing, key);
     }
     return err;
 }
 
-/* A size (u16) and the key. */
-void kv_name_add(struct nk_buf *names, const struct kv_key *key)
+/* Each list element is a 16-bit size followed by the key. */
+void kv_key_list_add(struct nk_buf *keys, const struct kv_key *key)
 {
-    nk_put_u16(nk_buf_extend(names, 2), (uint16_t)key->size);
-    nk_buf_append(names, kv_key_bytes(key));
+    nk_put_u16(nk_buf_extend(keys, 2), (uint16_t)key->size);
+    nk_buf_append(keys, kv_key_bytes(key));
 }
 
 void kv_write(struct kv *kv, const struct lsm_record *record)
@@ -218,19 +220,19 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     kv->restore.restored = version >= 4 && nk_read_u8(&reader) != 0;
     kv->restore.operation = version < 4 ? 0 : nk_read_u64(&reader);
     kv->restore.backup = version < 4 ? 0 : nk_read_u64(&reader);
-    bool whole = !reader.failed && nk_reader_left(&reader) == 0;
-    bool sane = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
-                kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING;
-    return version >= 1 && whole && sane ? NK_OK : NK_CORRUPT;
+    bool complete = !reader.failed && nk_reader_left(&reader) == 0;
+    bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
+                 kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING;
+    return version >= 1 && complete && valid ? NK_OK : NK_CORRUPT;
 }
 
 void kv_commit(struct kv *kv, struct lsm_sequence version)
 {
     NK_ASSERT(kv->queue.first <= kv->queue.next);
     uint8_t image[STATE_BYTES];
-    /* Replicas of 0.3.0 can read the checkpoints of a shard that no restore has touched. */
-    bool touched = kv->restore.operation != 0;
-    image[0] = touched ? STATE_VERSION : 3;
+    /* Version 3 omits the restore fields, and is written until a restore changes them. */
+    bool has_restore = kv->restore.operation != 0;
+    image[0] = has_restore ? STATE_VERSION : 3;
     nk_put_u32(image + 1, kv->shard);
     nk_put_u64(image + 5, kv->time.log_ms);
     nk_put_u64(image + 13, kv->time.wall_ms);
@@ -244,5 +246,5 @@ void kv_commit(struct kv *kv, struct lsm_sequence version)
     nk_put_u64(image + 63, kv->restore.operation);
     nk_put_u64(image + 71, kv->restore.backup);
     lsm_commit(kv->db, version, kv->time.log_ms,
-               nk_bytes_of(image, touched ? STATE_BYTES : STATE_BYTES_3));
+               nk_bytes_of(image, has_restore ? STATE_BYTES : STATE_BYTES_3));
 }

@@ -1,18 +1,20 @@
 #pragma once
 
-/* The key-value state machine of one shard.  It applies the commands of the log, in order, to the
- * LSM tree, and gives each an answer.  The same commands give the same records on every replica.
+/* The key-value state machine of one shard. It applies the commands of the Raft log to the LSM tree
+ * in order, and returns a result for each. The same commands produce the same records on every
+ * replica.
  *
- * Log time decides whether a key has expired.  It advances by a millisecond each millisecond and
- * does not follow the wall clock: the leader stamps it into each command (../log_clock.h), and the
- * state machine is at the highest stamp applied so far.  A leader that finds a key past its time
- * first moves the state machine there with a CLOCK command, then answers "missing": so an expired
- * key cannot come back at a later leader.
+ * Keys expire according to log time, a clock that advances in real time but does not follow the
+ * wall clock. The leader stamps each command with the log time, and the state machine's time is the
+ * highest stamp that it has applied. When a leader finds that a key is past its expiry time, it
+ * commits a CLOCK command before reporting the key as missing, so that the key cannot reappear
+ * under a later leader.
  *
- * A session is the outcome of a command with an idempotency key.  It is written to the same tree,
- * in the same step as the effect, and ends after a time (log time) or when there are too many.
+ * A session stores the result of a command that has an idempotency key. It is written to the same
+ * tree, atomically with the command's effect, and is removed when it expires or when there are too
+ * many sessions.
  *
- * Loop thread only. */
+ * All functions must be called on the event loop thread unless their comments say otherwise. */
 
 #include "common/base/arena.h"
 #include "common/base/buf.h"
@@ -20,46 +22,59 @@
 #include "services/shardhost/lsm/lsm.h"
 
 enum kv_op {
-    KV_OP_PUT = 1,     /* request: norikv.v1.PutRequest */
-    KV_OP_DELETE = 2,  /* request: norikv.v1.DeleteRequest */
-    KV_OP_CLOCK = 3,   /* no request: only moves log time */
-    KV_OP_RESTORE = 4, /* request: norikv.internal.v1.RestoreCommand */
+    /* The request is a norikv.v1.PutRequest. */
+    KV_OP_PUT = 1,
+    /* The request is a norikv.v1.DeleteRequest. */
+    KV_OP_DELETE = 2,
+    /* This operation has no request and only advances log time. */
+    KV_OP_CLOCK = 3,
+    /* The request is a norikv.internal.v1.RestoreCommand. */
+    KV_OP_RESTORE = 4,
 };
 
-/* A moment, as the leader of that moment knew it. */
+/* A log time, paired with the leader's wall clock at the same instant. */
 struct kv_time {
-    uint64_t log_ms;  /* log time */
-    uint64_t wall_ms; /* its wall clock, ms since 1970 */
+    uint64_t log_ms;
+
+    /* Milliseconds since the Unix epoch. */
+    uint64_t wall_ms;
 };
 
-/* What the leader decides when it proposes; stored in the entry, so that all replicas agree. */
+/* The values that the leader chooses when it proposes a command. They are stored in the log entry
+ * so that all replicas use the same values. */
 struct kv_stamp {
     struct kv_time time;
-    uint64_t session_ttl_ms;    /* how long an idempotency key is remembered */
-    uint32_t session_count_max; /* and how many of them per shard */
+
+    /* The lifetime of a session, and the maximum number of sessions per shard. */
+    uint64_t session_ttl_ms;
+    uint32_t session_count_max;
 };
 
-/* Appends the command to `out`: a header (FORMAT.md) and the client's request as it came. */
+/* Appends a command to `out`, consisting of a header (FORMAT.md) and the unmodified client
+ * request. */
 void kv_command_encode(enum kv_op op, const struct kv_stamp *stamp, struct nk_bytes request,
                        struct nk_buf *out);
 
-/* Raises *last to the stamp of a command of the log, unless it is of an earlier moment.  Does
- * nothing for other payloads. */
+/* Advances *last to the stamp of the command in `payload`, unless the stamp is earlier. Does
+ * nothing if the payload is not a command. */
 void kv_time_follow(struct kv_time *last, struct nk_bytes payload);
 
-/* For decoded requests.  All state machines of a thread share one, so that it stays in the
- * processor's cache and a shard costs less memory. */
+/* Initializes an arena for decoding requests. All state machines on a thread share one arena, which
+ * keeps it in the CPU cache and reduces the memory used per shard. */
 void kv_arena_init(struct nk_arena *arena);
 
 struct kv_options {
     uint32_t shard;
-    struct nk_arena *arena; /* kv_arena_init; borrowed until kv_close */
+
+    /* An arena that was initialized with kv_arena_init. It must outlive the state machine. */
+    struct nk_arena *arena;
 };
 
 struct kv;
 
-/* `db` is borrowed until kv_close.  NK_CORRUPT: its state image is damaged, of another shard, or
- * behind the tree's time; NK_FORMAT_TOO_NEW. */
+/* Opens the state machine on `db`, which must outlive it. Returns NK_CORRUPT if the state image is
+ * malformed, belongs to another shard, or has an earlier log time than the tree, and
+ * NK_FORMAT_TOO_NEW if a newer version wrote it. */
 NK_MUST_CHECK enum nk_err kv_open(struct lsm_db *db, const struct kv_options *options,
                                   struct kv **out_kv);
 void kv_close(struct kv **kv);
@@ -72,79 +87,99 @@ bool kv_is_written(const struct kv *kv);
  * no entry up to `position` is a command. Changes only memory. */
 void kv_skip_to(struct kv *kv, struct lsm_sequence position);
 
-/* Must return NK_OK before a request is proposed: a command in the log that cannot be decoded stops
- * the shard on every replica.  NK_INVALID: not a request of that operation, or beyond the limits of
- * common/base/limits.h. */
+/* Validates a request. This check must pass before the request is proposed, because a command that
+ * cannot be decoded stops the shard on every replica. Returns NK_INVALID if the request is
+ * malformed or exceeds the limits in common/base/limits.h. */
 NK_MUST_CHECK enum nk_err kv_request_check(struct kv *kv, enum kv_op op, struct nk_bytes request);
 
-/* kv_request_check, and whether memory has the records that kv_apply will look at: those of its key
- * and its session, and sessions that it will evict.
+/* Validates a request like kv_request_check, and checks whether the records that kv_apply will read
+ * are in memory. These are the records of its key, its session and the sessions that it will evict.
  *
- * NK_OK; NK_INVALID; NK_WOULD_BLOCK: *out_names (replaced) has the names of records that memory
- * lacks.  Have a worker call kv_reader_fetch before the request is proposed; else its apply and all
- * later ones wait for that. */
+ * Returns NK_WOULD_BLOCK if some records are not in memory, and replaces the contents of *out_keys
+ * with their keys. The caller should then run kv_reader_fetch on a worker before proposing the
+ * request, because otherwise this command and all later ones would wait for the read during
+ * apply. */
 NK_MUST_CHECK enum nk_err kv_prefetch(struct kv *kv, enum kv_op op, const struct kv_stamp *stamp,
-                                      struct nk_bytes request, struct nk_buf *out_names);
+                                      struct nk_bytes request, struct nk_buf *out_keys);
 
 struct kv_result {
-    /* NK_OK; NK_CONFLICT; NK_EXISTS; NK_INVALID: the idempotency key was used by another request,
-     * or the request is beyond the hard limits; NK_RESTORING: the shard is closed. */
+    /* NK_OK, NK_CONFLICT or NK_EXISTS for a command that was evaluated. NK_INVALID if the
+     * idempotency key belongs to a different request or the request exceeds the size limits, and
+     * NK_RESTORING if the shard is closed for a restore. */
     enum nk_err err;
-    struct lsm_sequence version;  /* NK_OK: of this write; of a retry: of the first attempt */
-    struct lsm_sequence found;    /* NK_CONFLICT, NK_EXISTS: of the key; {0,0}: it is missing */
-    struct lsm_sequence expected; /* NK_CONFLICT: what the command asked for */
-    bool tombstoned;              /* delete: a live key was there */
-    bool replayed;                /* a retry: this is the answer of the first attempt */
-    uint32_t written;             /* restore: keys that were missing */
+
+    /* For NK_OK, the version of the write. A retry gets the version of the first attempt. */
+    struct lsm_sequence version;
+
+    /* For NK_CONFLICT and NK_EXISTS, the key's current version, or {0,0} if the key does not
+     * exist. */
+    struct lsm_sequence found;
+
+    /* For NK_CONFLICT, the version that the command expected. */
+    struct lsm_sequence expected;
+
+    /* Whether a delete removed a live key. */
+    bool tombstoned;
+
+    /* Whether this is the stored result of an earlier attempt. */
+    bool replayed;
+
+    /* For a restore, the number of keys that were imported. */
+    uint32_t written;
 };
 
-/* Applies one committed command of the log at `version`; also NOOP entries, with an empty payload.
- * Ends with lsm_commit.
+/* Applies the committed log entry at `version` and commits it to the tree. No-op entries must be
+ * applied too, with an empty payload. The state is unchanged unless the call returns NK_OK.
  *
- * Returns NK_OK and *out_result; NK_WOULD_BLOCK: memory lacks a record, whose name was added to
- * *out_names: have a worker call kv_reader_fetch, then call it again; NK_BUSY: a record could not
- * be read for want of a file descriptor or kernel memory: call it again later; or a fault
- * (NK_CORRUPT: a command that no version of this code wrote; NK_FORMAT_TOO_NEW; NK_IO), after which
- * the shard must stop: skipping an entry would make replicas differ.  Unless it returns NK_OK,
- * nothing has changed.  With `out_names` NULL it reads from the disk what memory lacks. */
+ * Returns NK_WOULD_BLOCK if a required record is not in memory, and appends its key to *out_keys.
+ * The caller must run kv_reader_fetch on a worker and then retry. If `out_keys` is NULL, the record
+ * is read from disk instead. NK_BUSY means that the process is out of file descriptors or kernel
+ * memory, and the call can be retried later.
+ *
+ * After NK_CORRUPT, NK_FORMAT_TOO_NEW or NK_IO, the shard must stop, because skipping an entry
+ * would make the replicas diverge. */
 NK_MUST_CHECK
 enum nk_err kv_apply(struct kv *kv, struct lsm_sequence version, struct nk_bytes payload,
-                     struct nk_buf *out_names, struct kv_result *out_result);
+                     struct nk_buf *out_keys, struct kv_result *out_result);
 
-/* Adds the names of records that memory lacks and that the apply of a later command of the log will
- * probably look at, so that one fetch serves several. */
-void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *out_names);
+/* Appends the keys of the uncached records that a later command will probably read, so that one
+ * fetch can serve several commands. */
+void kv_prefetch_command(struct kv *kv, struct nk_bytes payload, struct nk_buf *out_keys);
 
-/* The highest stamp applied; {0,0} before the first. */
+/* Returns the highest stamp that has been applied, or {0,0} before the first command. */
 struct kv_time kv_time(const struct kv *kv);
 
-/* The highest expire_at_ms of all records ever written; 0: none expires.  UINT64_MAX in data that
- * version 0.1 began, which did not keep it. */
+/* Returns the highest expire_at_ms of all records ever written, or 0 if no record had an expiry
+ * time. */
 uint64_t kv_expire_max_ms(const struct kv *kv);
 
-/* A hash of all entries since `first` and of their outcomes.  Replicas whose digests begin with the
- * same entry have the same hash at the same index, or one of them is wrong. */
+/* A hash of all log entries from index `first` onward, and of their results. Replicas with the same
+ * `first` must have the same hash at the same index, or else they have diverged. */
 struct kv_digest {
-    uint64_t first; /* index */
+    uint64_t first;
     uint64_t hash;
 };
 struct kv_digest kv_digest(const struct kv *kv);
 
-/* How many of the tree's records are about sessions and not about keys. */
+/* Returns the number of records in the tree that belong to sessions rather than to user keys. */
 uint64_t kv_session_record_count(const struct kv *kv);
 
 struct kv_value {
     struct lsm_sequence version;
-    uint64_t expire_at_ms; /* log time; 0: never */
+
+    /* The log time at which the key expires, or 0 if it never expires. */
+    uint64_t expire_at_ms;
 };
 
-/* The live value of `key` in log time.  NK_NOT_FOUND also for tombstones and expired keys.
- * NK_WOULD_BLOCK with LSM_MEMORY: take kv_reader and finish on a worker. */
+/* Reads the live value of `key` at the current log time. Returns NK_NOT_FOUND if the key is
+ * missing, deleted or expired. With LSM_MEMORY, may return NK_WOULD_BLOCK, in which case the caller
+ * should repeat the read on a worker with a kv_reader. */
 NK_MUST_CHECK
 enum nk_err kv_get(struct kv *kv, struct nk_bytes key, enum lsm_reach reach,
                    struct kv_value *out_value, struct nk_buf *out_bytes);
 
-/* A get that goes to disk: acquire and release on the loop thread, get and fetch on any. */
+/* A snapshot for reads that may block on disk I/O. It must be acquired and released on the event
+ * loop thread, but can be read from any thread. */
 struct kv_reader {
     struct lsm_snapshot *snapshot;
     uint64_t time_ms;
@@ -155,47 +190,65 @@ NK_MUST_CHECK
 enum nk_err kv_reader_get(const struct kv_reader *reader, struct nk_bytes key,
                           struct kv_value *out_value, struct nk_buf *out_bytes);
 
-/* Reads what kv_prefetch named, so that it is cached.  NK_OK, or a fault. */
+/* Loads the records that kv_prefetch or kv_apply requested into the block cache. Returns the first
+ * read error, if any. */
 NK_MUST_CHECK
-enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes names);
+enum nk_err kv_reader_fetch(const struct kv_reader *reader, struct nk_bytes keys);
 
-/* Whether any key is live.  Any thread; reads until it finds one.  NK_OK, NK_BUSY, or a fault. */
+/* Determines whether the shard has any live key, scanning until it finds one. May be called on any
+ * thread. Returns NK_BUSY or a read error on failure. */
 NK_MUST_CHECK enum nk_err kv_reader_has_keys(const struct kv_reader *reader, bool *out_has);
 
 /* ---- Restores (restore.c) ---- */
 
 enum kv_phase {
-    KV_PHASE_OPEN = 0,    /* it serves clients */
-    KV_PHASE_CLOSED = 1,  /* for a restore */
-    KV_PHASE_FILLING = 2, /* and has imported records */
+    /* The shard serves clients. */
+    KV_PHASE_OPEN = 0,
+    /* The shard is closed for a restore. */
+    KV_PHASE_CLOSED = 1,
+    /* The shard is closed and has imported records. */
+    KV_PHASE_FILLING = 2,
 };
 
 struct kv_restore {
     enum kv_phase phase;
-    bool restored;      /* a restore has ended here */
-    uint64_t operation; /* the last restore that changed the phase; 0: none */
-    uint64_t backup;    /* which that one restores */
+
+    /* Whether a restore has completed on this shard. */
+    bool restored;
+
+    /* The ID of the last restore operation that changed the phase, or 0. */
+    uint64_t operation;
+
+    /* A hash that identifies the backup used by that operation. */
+    uint64_t backup;
 };
 struct kv_restore kv_restore(const struct kv *kv);
 
-/* The live records of a tree, for a restore: the keys in their order, then the sessions, oldest
- * first.  Any thread, one at a time; may block. */
+/* An iterator over the live records of a tree, used to restore from a backup. It returns the keys
+ * in order, followed by the sessions from oldest to newest. It blocks on disk I/O and may be used
+ * by one thread at a time. */
 struct kv_export;
 
 struct kv_exported {
     struct nk_bytes key;
     struct nk_bytes value;
-    uint64_t ttl_ms; /* what is left at the time of the call; 0: for ever */
+
+    /* The remaining time to live, or 0 if the record never expires. */
+    uint64_t ttl_ms;
     bool session;
-    uint64_t key_hash; /* session: of its command's key (nk_jump_hash); 0: not known */
+
+    /* For a session, the hash of its command's key, which determines the shard (see
+     * nk_jump_hash). */
+    uint64_t key_hash;
 };
 
-/* Keys from `start` on and before `limit`; empty: no bound.  `db` is borrowed until the close. */
+/* Opens an export of the keys in [start, limit), where an empty key means unbounded. `db` must
+ * outlive the export. */
 void kv_export_open(struct lsm_db *db, struct nk_bytes start, struct nk_bytes limit,
                     bool with_sessions, struct kv_export **out_export);
 void kv_export_close(struct kv_export **export);
 
-/* The next record that is live at log time `time_ms`, or at the tree's if that is later; borrowed
- * until the next call.  NK_NOT_FOUND: the end; or a fault. */
+/* Returns the next record that is live at `time_ms` or at the tree's log time, whichever is later.
+ * The record is valid until the next call. Returns NK_NOT_FOUND at the end. */
 NK_MUST_CHECK enum nk_err kv_export_next(struct kv_export *export, uint64_t time_ms,
                                          struct kv_exported *out_record);

@@ -1,11 +1,12 @@
-/* Records leave a tree of a backup (kv_export), and come into a shard as commands of its log.
+/* A restore exports the records of a backup with kv_export, and imports them into a shard as
+ * commands in its Raft log. The shard goes through these phases:
  *
- *     OPEN --close--> CLOSED --import--> FILLING --open--> OPEN, restored
- *       ^--abandon------'
+ *   OPEN --close--> CLOSED --import--> FILLING --open--> OPEN, restored
+ *     ^--abandon------'
  *
- * An import writes only what is missing, so any command may come twice.  It may also come late,
- * from an admin process that was replaced: operations have rising numbers, and the shard ignores
- * those below the last one that it has seen. */
+ * An import writes only missing records, so every command is idempotent. Commands can also arrive
+ * late from an admin process that has been replaced. Operation IDs increase, so the shard ignores
+ * commands with a lower ID than the last one that it has seen. */
 
 #include "restore.h"
 
@@ -35,7 +36,8 @@ struct kv_restore kv_restore(const struct kv *kv)
     return kv->restore;
 }
 
-/* Goes on after NK_WOULD_BLOCK, so that one fetch brings all blocks. */
+/* Determines which of the command's records are missing from the tree. Continues after
+ * NK_WOULD_BLOCK so that a single fetch can load all required blocks. */
 static enum nk_err find_missing(struct kv *kv, const restore_command *command, bool *out_missing)
 {
     enum nk_err outcome = NK_OK;
@@ -49,7 +51,7 @@ static enum nk_err find_missing(struct kv *kv, const restore_command *command, b
         } else if (err != NK_OK && err != NK_NOT_FOUND) {
             return err;
         }
-        out_missing[i] = err != NK_OK || !kv_entry_lives(&entry, kv->time.log_ms);
+        out_missing[i] = err != NK_OK || !kv_entry_is_live(&entry, kv->time.log_ms);
     }
     return outcome;
 }
@@ -70,9 +72,9 @@ static void write_record(struct kv *kv, struct lsm_sequence version, const resto
                                       .expire_at_ms = expire_at_ms});
 }
 
-static enum nk_err import(struct kv *kv, struct lsm_sequence version,
-                          const restore_command *command, uint64_t wall_ms,
-                          struct kv_result *result)
+static enum nk_err import_records(struct kv *kv, struct lsm_sequence version,
+                                  const restore_command *command, uint64_t wall_ms,
+                                  struct kv_result *result)
 {
     bool is_open = kv->restore.phase == KV_PHASE_OPEN;
     if (command->operation == 0 && !is_open) {
@@ -91,14 +93,14 @@ static enum nk_err import(struct kv *kv, struct lsm_sequence version,
 
     /* This is 0 except in commands from an admin process of version 0.5, which every replica must
      * still apply in the same way. */
-    uint64_t passed_ms = wall_ms - nk_min_u64(command->wall_ms, wall_ms);
+    uint64_t elapsed_ms = wall_ms - nk_min_u64(command->wall_ms, wall_ms);
     for (size_t i = 0; i < command->n_records; i++) {
         const restored_record *record = command->records[i];
         uint64_t key_hash;
-        bool whole =
+        bool valid =
             !record->session || kv_session_check_outcome(bytes_of(record->value), &key_hash);
-        if (missing[i] && whole && (record->ttl_ms == 0 || record->ttl_ms > passed_ms)) {
-            write_record(kv, version, record, record->ttl_ms > 0 ? record->ttl_ms - passed_ms : 0);
+        if (missing[i] && valid && (record->ttl_ms == 0 || record->ttl_ms > elapsed_ms)) {
+            write_record(kv, version, record, record->ttl_ms > 0 ? record->ttl_ms - elapsed_ms : 0);
             result->written += !record->session;
         }
     }
@@ -106,7 +108,7 @@ static enum nk_err import(struct kv *kv, struct lsm_sequence version,
     return NK_OK;
 }
 
-/* False: the command does not fit. */
+/* Applies a phase transition. Returns false if the command is not allowed in the current state. */
 static bool change_phase(struct kv_restore *restore, const restore_command *command)
 {
     bool is_new = command->operation > restore->operation;
@@ -137,7 +139,7 @@ enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
                                const struct kv_command *command, struct kv_result *result)
 {
     if (command->restore->step == NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__IMPORT) {
-        return import(kv, version, command->restore, command->stamp.time.wall_ms, result);
+        return import_records(kv, version, command->restore, command->stamp.time.wall_ms, result);
     }
     result->err = change_phase(&kv->restore, command->restore) ? NK_OK : NK_CONFLICT;
     return NK_OK;
@@ -150,12 +152,14 @@ struct kv_export {
     struct lsm_iter *iter;
     uint64_t tree_time_ms;
     bool with_sessions;
-    bool in_queue; /* the keys have ended */
+
+    /* Set once all user keys have been returned and the iterator is in the session queue. */
+    bool in_queue;
     struct kv_queue_entry session;
     struct nk_buf outcome;
 };
 
-/* Over the records of one space, between two names. */
+/* Opens an iterator over the range [start, limit) within one key space. */
 static void open_space(struct lsm_snapshot *snapshot, enum kv_space space, struct nk_bytes start,
                        struct nk_bytes limit, struct lsm_iter **out_iter)
 {
@@ -178,7 +182,7 @@ static enum nk_err next_live(struct lsm_iter *iter, uint64_t time_ms, struct kv_
     enum nk_err err;
     do {
         err = lsm_iter_next(iter, &key, &entry, &value);
-    } while (err == NK_OK && !kv_entry_lives(&entry, time_ms));
+    } while (err == NK_OK && !kv_entry_is_live(&entry, time_ms));
     if (err == NK_OK) {
         *out = (struct kv_exported){
             .key = nk_bytes_of(key.data + 1, key.size - 1),
@@ -223,7 +227,8 @@ void kv_export_close(struct kv_export **export)
     *export = NULL;
 }
 
-/* A session that is in the queue and has not ended has its outcome (README.md, D3). */
+/* Returns the next live session. A session that is in the queue and has not expired must have a
+ * result record. */
 static enum nk_err next_session(struct kv_export *export, uint64_t time_ms, struct kv_exported *out)
 {
     struct kv_queue_entry *session = &export->session;

@@ -1,16 +1,16 @@
 #pragma once
 
-/* The commands of a restore.  Format: FORMAT.md. */
+/* Applies restore commands. FORMAT.md specifies the encoding. */
 
 #include "command.h"
 #include "state.h"
 
-/* The name of the record in the tree. */
+/* Builds the tree key of a restored record. */
 void kv_restore_key(struct kv_key *key, const Norikv__Internal__V1__RestoredRecord *record);
 
-/* Carries out a command that is within the limits; errors as of kv_apply.  result->err is
- * NK_CONFLICT if the command does not fit the phase of the shard, NK_RESTORING if it is for a shard
- * that serves. */
+/* Executes a restore command that is within the size limits, and returns the same errors as
+ * kv_apply. Sets result->err to NK_CONFLICT if the command is not allowed in the shard's phase, or
+ * to NK_RESTORING if it requires an open shard but the shard is closed. */
 NK_MUST_CHECK enum nk_err kv_restore_execute(struct kv *kv, struct lsm_sequence version,
                                              const struct kv_command *command,
                                              struct kv_result *result);

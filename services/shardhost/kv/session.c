@@ -1,17 +1,15 @@
-/* Sessions: the outcomes of commands with an idempotency key.
+/* A session consists of two records, which are written atomically with the effect of its command:
  *
- * A session is two records, written together with the effect of its command:
+ *   's' + idempotency key -> the result, which expires with the session
+ *   'q' + position        -> the idempotency key, in a queue ordered from oldest to newest
  *
- *   's' + idempotency key -> the outcome; expires when the session ends
- *   'q' + place           -> the idempotency key: an entry of the queue, oldest session first
+ * The state image stores both ends of the queue. Creating a session first evicts sessions from the
+ * head of the queue if they have expired or if there are too many. At most KV_EVICTED_MAX are
+ * evicted at a time, so that lowering the limit does not cause a long pause.
  *
- * The state image has both ends of the queue.  A new session first evicts old ones from its head:
- * those that have ended, and the oldest while there are too many, but at most KV_EVICTED_MAX.  So
- * the queue shrinks to a lowered bound without a long pause.
- *
- * A session that has ended loses only its entry of the queue.  Its outcome counts as missing
- * already, whether or not compaction has dropped it, and the key may have a new session by now.
- * One that still lives loses both records. */
+ * Evicting a live session deletes both records. Evicting an expired session deletes only its queue
+ * entry, because the result already counts as missing and the idempotency key may belong to a new
+ * session by now. */
 
 #include "session.h"
 
@@ -29,14 +27,16 @@
 #define QUEUE_ENTRY_VERSION   1
 #define QUEUE_ENTRY_KEY_START ((size_t)9)
 
-static enum nk_err read_queue(struct kv *kv, uint64_t place, struct kv_queue_entry *out_entry);
-static void evict(struct kv *kv, struct lsm_sequence version, const struct kv_eviction *eviction);
+static enum nk_err read_queue(struct kv *kv, uint64_t position, struct kv_queue_entry *out_entry);
+static void evict_sessions(struct kv *kv, struct lsm_sequence version,
+                           const struct kv_eviction *eviction);
 static void write_queue_entry(struct kv *kv, struct lsm_sequence version,
                               struct nk_bytes idempotency_key, uint64_t expire_at_ms);
 static void outcome_encode(const struct kv_command *command, const struct kv_result *result,
                            uint8_t out[static SESSION_BYTES]);
 static enum nk_err outcome_decode(struct nk_bytes record, struct kv_result *out_result);
-static void fingerprint(const struct kv_command *command, uint8_t out[static FINGERPRINT_BYTES]);
+static void compute_fingerprint(const struct kv_command *command,
+                                uint8_t out[static FINGERPRINT_BYTES]);
 
 bool kv_session_wanted(const struct kv_command *command)
 {
@@ -53,7 +53,7 @@ enum nk_err kv_session_find(struct kv *kv, const struct kv_command *command,
     if (err != NK_OK) {
         return err;
     }
-    if (!kv_entry_lives(&entry, kv->time.log_ms) ||
+    if (!kv_entry_is_live(&entry, kv->time.log_ms) ||
         entry.sequence.index <= kv->sessions_after_index) {
         return NK_NOT_FOUND;
     }
@@ -62,22 +62,21 @@ enum nk_err kv_session_find(struct kv *kv, const struct kv_command *command,
     if (err != NK_OK) {
         return err;
     }
-    uint8_t print[FINGERPRINT_BYTES];
-    fingerprint(command, print);
-    if (memcmp(print, kv->scratch.data + 4, sizeof print) != 0) {
+    uint8_t fingerprint[FINGERPRINT_BYTES];
+    compute_fingerprint(command, fingerprint);
+    if (memcmp(fingerprint, kv->scratch.data + 4, sizeof fingerprint) != 0) {
         return NK_INVALID;
     }
     *out_result = result;
     return NK_OK;
 }
 
-void kv_session_remember(struct kv *kv, struct lsm_sequence version,
-                         const struct kv_command *command, const struct kv_result *result,
-                         const struct kv_eviction *eviction)
+void kv_session_store(struct kv *kv, struct lsm_sequence version, const struct kv_command *command,
+                      const struct kv_result *result, const struct kv_eviction *eviction)
 {
     NK_ASSERT(command->stamp.session_count_max > 0);
     NK_ASSERT(!result->replayed);
-    evict(kv, version, eviction);
+    evict_sessions(kv, version, eviction);
     uint8_t outcome[SESSION_BYTES];
     outcome_encode(command, result, outcome);
     kv_session_add(kv, version, command->idempotency_key, nk_bytes_of(outcome, sizeof outcome),
@@ -117,49 +116,51 @@ static void write_queue_entry(struct kv *kv, struct lsm_sequence version,
     kv->queue.next++;
 }
 
-void kv_session_queue_key(struct kv_key *key, uint64_t place)
+void kv_session_queue_key(struct kv_key *key, uint64_t position)
 {
-    uint8_t name[8]; /* big-endian: bytewise order is the order of places */
+    /* Use big-endian encoding so that the keys sort by position. */
+    uint8_t name[8];
     for (size_t i = 0; i < sizeof name; i++) {
-        name[i] = (uint8_t)(place >> (8 * (sizeof name - 1 - i)));
+        name[i] = (uint8_t)(position >> (8 * (sizeof name - 1 - i)));
     }
     kv_key_make(key, KV_SPACE_QUEUE, nk_bytes_of(name, sizeof name));
 }
 
 /* ---- Eviction ---- */
 
-enum nk_err kv_session_plan(struct kv *kv, const struct kv_command *command,
-                            struct kv_eviction *out_eviction)
+enum nk_err kv_session_plan_eviction(struct kv *kv, const struct kv_command *command,
+                                     struct kv_eviction *out_eviction)
 {
     const struct kv_queue *queue = &kv->queue;
     struct kv_queue_entry *entry = out_eviction->entries;
     entry[0] = queue->head;
     for (size_t i = 0;; i++) {
         out_eviction->count = i;
-        uint64_t place = queue->first + i;
-        if (i == KV_EVICTED_MAX || place == queue->next) {
+        uint64_t position = queue->first + i;
+        if (i == KV_EVICTED_MAX || position == queue->next) {
             return NK_OK;
         }
-        enum nk_err err = entry[i].known ? NK_OK : read_queue(kv, place, &entry[i]);
+        enum nk_err err = entry[i].known ? NK_OK : read_queue(kv, position, &entry[i]);
         if (err != NK_OK) {
             return err;
         }
         bool expired = entry[i].expire_at_ms <= kv->time.log_ms;
-        if (!expired && queue->next - place < command->stamp.session_count_max) {
+        if (!expired && queue->next - position < command->stamp.session_count_max) {
             return NK_OK;
         }
         entry[i + 1].known = false;
     }
 }
 
-static enum nk_err read_queue(struct kv *kv, uint64_t place, struct kv_queue_entry *out_entry)
+static enum nk_err read_queue(struct kv *kv, uint64_t position, struct kv_queue_entry *out_entry)
 {
     struct kv_key key;
-    kv_session_queue_key(&key, place);
+    kv_session_queue_key(&key, position);
     struct lsm_entry entry;
     enum nk_err err = kv_read(kv, &key, &entry, &kv->scratch);
     if (err == NK_NOT_FOUND || (err == NK_OK && entry.tombstone)) {
-        return NK_CORRUPT; /* the image says that it is there */
+        /* According to the state image, this entry must exist. */
+        return NK_CORRUPT;
     }
     if (err != NK_OK) {
         return err;
@@ -189,7 +190,8 @@ static void write_tombstone(struct kv *kv, const struct kv_key *key, struct lsm_
     lsm_write(kv->db, &record);
 }
 
-static void evict(struct kv *kv, struct lsm_sequence version, const struct kv_eviction *eviction)
+static void evict_sessions(struct kv *kv, struct lsm_sequence version,
+                           const struct kv_eviction *eviction)
 {
     struct kv_queue *queue = &kv->queue;
     struct kv_key key;
@@ -208,7 +210,7 @@ static void evict(struct kv *kv, struct lsm_sequence version, const struct kv_ev
     queue->head = eviction->entries[eviction->count];
 }
 
-/* ---- The outcome as bytes ---- */
+/* ---- Result encoding ---- */
 
 static void put_version(uint8_t *out, struct lsm_sequence version)
 {
@@ -228,7 +230,7 @@ static void outcome_encode(const struct kv_command *command, const struct kv_res
     out[0] = SESSION_VERSION;
     out[1] = result->tombstoned ? SESSION_TOMBSTONED : 0;
     nk_put_u16(out + 2, (uint16_t)result->err);
-    fingerprint(command, out + 4);
+    compute_fingerprint(command, out + 4);
     put_version(out + 20, result->version);
     put_version(out + 36, result->found);
     put_version(out + 52, result->expected);
@@ -240,9 +242,9 @@ static enum nk_err outcome_decode(struct nk_bytes record, struct kv_result *out_
     if (record.size > 0 && record.data[0] > SESSION_VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
-    bool whole = record.size > 0 && record.data[0] > 0 &&
-                 record.size == (record.data[0] == 1 ? SESSION_BYTES_1 : SESSION_BYTES);
-    if (!whole || (record.data[1] & ~SESSION_TOMBSTONED) != 0) {
+    bool complete = record.size > 0 && record.data[0] > 0 &&
+                    record.size == (record.data[0] == 1 ? SESSION_BYTES_1 : SESSION_BYTES);
+    if (!complete || (record.data[1] & ~SESSION_TOMBSTONED) != 0) {
         return NK_CORRUPT;
     }
     enum nk_err err = (enum nk_err)nk_get_u16(record.data + 2);
@@ -265,9 +267,10 @@ bool kv_session_check_outcome(struct nk_bytes record, uint64_t *out_key_hash)
     return outcome_decode(record, &result) == NK_OK;
 }
 
-/* Hashes the fields, not the bytes of the request: a client that encodes the same request in
- * another order means the same. */
-static void fingerprint(const struct kv_command *command, uint8_t out[static FINGERPRINT_BYTES])
+/* Computes the fingerprint of a request. It hashes the decoded fields rather than the bytes,
+ * because a client may encode the same request with a different field order. */
+static void compute_fingerprint(const struct kv_command *command,
+                                uint8_t out[static FINGERPRINT_BYTES])
 {
     for (uint64_t seed = 0; seed < FINGERPRINT_BYTES / 8; seed++) {
         uint8_t fields[58];

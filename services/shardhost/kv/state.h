@@ -1,46 +1,66 @@
 #pragma once
 
-/* What the state machine keeps beside the records.  The state image (FORMAT.md), which goes with
- * each lsm_commit, has the part that survives a restart. */
+/* The in-memory state of the state machine. The state image (FORMAT.md), which is passed to every
+ * lsm_commit, contains the portion that survives a restart. */
 
 #include "common/base/arena.h"
 #include "common/base/assert.h"
 #include "common/base/limits.h"
 #include "services/shardhost/kv/kv.h"
 
-/* An entry of the queue of sessions. */
+/* An entry in the session queue. */
 struct kv_queue_entry {
-    bool known; /* it has been read */
+    /* Whether the entry has been loaded from the tree. */
+    bool known;
     uint64_t expire_at_ms;
     uint8_t key[NK_IDEMPOTENCY_KEY_BYTES_MAX];
     size_t key_size;
 };
 
-/* The queue of sessions, oldest first: the records of the tree with the places first..next-1. */
+/* The session queue, ordered from oldest to newest. Its entries are the tree records with positions
+ * in [first, next). */
 struct kv_queue {
-    uint64_t first; /* <= next */
+    uint64_t first;
     uint64_t next;
-    struct kv_queue_entry head; /* entry `first`; not part of the image */
 
-    uint64_t checked; /* prefetch.c found the places before it in memory; not part of the image */
+    /* A cached copy of the entry at `first`. It is not persisted. */
+    struct kv_queue_entry head;
+
+    /* prefetch.c has found the entries before this position in memory. It is not persisted. */
+    uint64_t checked;
 };
 
 struct kv {
-    struct lsm_db *db; /* borrowed */
+    struct lsm_db *db;
     uint32_t shard;
-    bool written;           /* see kv_is_written */
-    struct kv_time time;    /* of the highest stamp applied */
-    uint64_t expire_max_ms; /* see kv_expire_max_ms */
+
+    /* See kv_is_written. */
+    bool written;
+
+    /* The highest stamp that has been applied. */
+    struct kv_time time;
+
+    /* See kv_expire_max_ms. */
+    uint64_t expire_max_ms;
     struct kv_queue queue;
     struct kv_digest digest;
     struct kv_restore restore;
-    uint64_t sessions_after_index; /* sessions of entries up to here are ignored: an injected bug */
-    struct nk_arena *arena;        /* borrowed: the request of the command being applied */
-    struct nk_buf scratch;         /* the session record being read */
-    struct nk_buf *missing;        /* of kv_apply: the names of records that memory lacks */
+
+    /* Sessions created at or before this log index are ignored. It is nonzero only for an injected
+     * bug. */
+    uint64_t sessions_after_index;
+
+    /* The shared arena that holds the decoded request during apply. */
+    struct nk_arena *arena;
+
+    /* A buffer for the session record that is being read. */
+    struct nk_buf scratch;
+
+    /* During kv_apply, receives the keys of the records that are not in memory. */
+    struct nk_buf *missing;
 };
 
-/* The first byte of a record's key. */
+/* The key spaces of the tree, identified by the first byte of a key. */
 enum kv_space {
     KV_SPACE_USER = 'k',
     KV_SPACE_QUEUE = 'q',
@@ -52,9 +72,10 @@ struct kv_key {
     size_t size;
 };
 
-static_assert(NK_IDEMPOTENCY_KEY_BYTES_MAX <= NK_KEY_BYTES_MAX, "a session's key fits");
+static_assert(NK_IDEMPOTENCY_KEY_BYTES_MAX <= NK_KEY_BYTES_MAX,
+              "an idempotency key must fit in a tree key");
 
-/* `name` has at most NK_KEY_BYTES_MAX bytes (asserted). */
+/* Builds a tree key from a key space and `name`, which must have 1 to NK_KEY_BYTES_MAX bytes. */
 void kv_key_make(struct kv_key *key, enum kv_space space, struct nk_bytes name);
 
 static inline struct nk_bytes kv_key_bytes(const struct kv_key *key)
@@ -62,15 +83,15 @@ static inline struct nk_bytes kv_key_bytes(const struct kv_key *key)
     return nk_bytes_of(key->bytes, key->size);
 }
 
-/* Reads a record, for kv_apply: NK_WOULD_BLOCK if it has to be fetched first. */
+/* Reads a record during kv_apply. Returns NK_WOULD_BLOCK if it must be fetched from disk first. */
 NK_MUST_CHECK enum nk_err kv_read(struct kv *kv, const struct kv_key *key,
                                   struct lsm_entry *out_entry, struct nk_buf *out_value);
 
-/* Adds a record to names that kv_reader_fetch takes. */
-void kv_name_add(struct nk_buf *names, const struct kv_key *key);
+/* Appends a key to a list that can be passed to kv_reader_fetch. */
+void kv_key_list_add(struct nk_buf *keys, const struct kv_key *key);
 
-/* Adds a record that may expire. */
+/* Writes a record and updates the highest expiry time. */
 void kv_write(struct kv *kv, const struct lsm_record *record);
 
-/* Tells the tree that everything up to `version` is in it, with the image of this state. */
+/* Commits all records up to `version` to the tree, together with the current state image. */
 void kv_commit(struct kv *kv, struct lsm_sequence version);

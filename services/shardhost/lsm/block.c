@@ -7,7 +7,7 @@
 #define SUFFIX_COPY ((size_t)16)
 
 static_assert(sizeof(((struct lsm_block_cursor *)0)->key) >= LSM_KEY_BYTES_MAX + SUFFIX_COPY,
-              "a short copy ends inside");
+              "the key buffer must have padding for fixed-size copies");
 
 enum nk_err lsm_block_open(struct lsm_block_cursor *cursor, struct nk_bytes raw)
 {
@@ -29,8 +29,8 @@ enum nk_err lsm_block_open(struct lsm_block_cursor *cursor, struct nk_bytes raw)
     return nk_get_u32(cursor->restarts) == 0 ? NK_OK : NK_CORRUPT;
 }
 
-/* Copies the end of a key; short ones without a call, which may write beyond the end but not
- * outside `key`, nor read outside the entries. */
+/* Copies a key suffix. A short suffix uses a fixed-size copy, which the compiler inlines. That copy
+ * may write into the padding of the key buffer, but it never reads beyond the entries. */
 static inline void copy_suffix(uint8_t *to, const uint8_t *from, size_t size, size_t readable)
 {
     if (size <= SUFFIX_COPY && readable >= SUFFIX_COPY) {
@@ -63,8 +63,8 @@ enum nk_err lsm_block_next(struct lsm_block_cursor *cursor)
     return NK_OK;
 }
 
-/* Stands before the entry of a restart, whose key is whole. */
-static enum nk_err go_to_restart(struct lsm_block_cursor *cursor, uint32_t restart)
+/* Positions the cursor before the entry at a restart point, which stores its key in full. */
+static enum nk_err seek_to_restart(struct lsm_block_cursor *cursor, uint32_t restart)
 {
     size_t offset = nk_get_u32(cursor->restarts + (size_t)restart * 4);
     if (offset >= cursor->entries.size) {
@@ -77,12 +77,13 @@ static enum nk_err go_to_restart(struct lsm_block_cursor *cursor, uint32_t resta
 
 enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key)
 {
-    /* The last restart whose key is before `key`, or the first of all. */
+    /* Binary search for the last restart point whose key is before `key`, defaulting to the
+     * first. */
     uint32_t first = 0;
     uint32_t limit = cursor->restart_count;
     while (limit - first > 1) {
         uint32_t middle = first + (limit - first) / 2;
-        enum nk_err err = go_to_restart(cursor, middle);
+        enum nk_err err = seek_to_restart(cursor, middle);
         if (err == NK_OK) {
             err = lsm_block_next(cursor);
         }
@@ -95,7 +96,7 @@ enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key)
             limit = middle;
         }
     }
-    enum nk_err err = go_to_restart(cursor, first);
+    enum nk_err err = seek_to_restart(cursor, first);
     while (err == NK_OK) {
         err = lsm_block_next(cursor);
         if (err == NK_OK && nk_bytes_compare(lsm_block_key(cursor), key) >= 0) {
@@ -105,12 +106,13 @@ enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key)
     return err;
 }
 
-/* Entries can only be read forward: from the restart before `end` to the entry that ends there. */
-static enum nk_err read_up_to(struct lsm_block_cursor *cursor, size_t end)
+/* Moves to the entry that ends at offset `end`. Entries can only be decoded forward, so the scan
+ * starts at the last restart point before `end`. */
+static enum nk_err scan_to_offset(struct lsm_block_cursor *cursor, size_t end)
 {
     uint32_t first = 0;
     uint32_t limit = cursor->restart_count;
-    while (limit - first > 1) { /* the last restart that lies before `end` */
+    while (limit - first > 1) {
         uint32_t middle = first + (limit - first) / 2;
         if (nk_get_u32(cursor->restarts + (size_t)middle * 4) < end) {
             first = middle;
@@ -118,7 +120,7 @@ static enum nk_err read_up_to(struct lsm_block_cursor *cursor, size_t end)
             limit = middle;
         }
     }
-    enum nk_err err = go_to_restart(cursor, first);
+    enum nk_err err = seek_to_restart(cursor, first);
     while (err == NK_OK && cursor->next_offset < end) {
         err = lsm_block_next(cursor);
     }
@@ -127,12 +129,12 @@ static enum nk_err read_up_to(struct lsm_block_cursor *cursor, size_t end)
 
 enum nk_err lsm_block_prev(struct lsm_block_cursor *cursor)
 {
-    return cursor->offset == 0 ? NK_NOT_FOUND : read_up_to(cursor, cursor->offset);
+    return cursor->offset == 0 ? NK_NOT_FOUND : scan_to_offset(cursor, cursor->offset);
 }
 
 enum nk_err lsm_block_last(struct lsm_block_cursor *cursor)
 {
-    return cursor->entries.size == 0 ? NK_CORRUPT : read_up_to(cursor, cursor->entries.size);
+    return cursor->entries.size == 0 ? NK_CORRUPT : scan_to_offset(cursor, cursor->entries.size);
 }
 
 enum nk_err lsm_block_seek_back(struct lsm_block_cursor *cursor, struct nk_bytes key, bool equal)

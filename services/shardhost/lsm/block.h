@@ -1,39 +1,45 @@
 #pragma once
 
-/* Reads one block (FORMAT.md, "Block").  Whatever the bytes are, nothing outside them is read. */
+/* A cursor over the entries of one block (FORMAT.md, "Block"). The cursor never reads outside the
+ * block, even if the block is corrupt. Every function returns NK_CORRUPT if it encounters a
+ * malformed entry. */
 
 #include "services/shardhost/lsm/key.h"
 
 struct lsm_block_cursor {
-    struct nk_bytes entries; /* the block without its restart array */
+    /* The block without its restart array. */
+    struct nk_bytes entries;
     const uint8_t *restarts;
     uint32_t restart_count;
-    size_t offset;      /* of the current entry */
-    size_t next_offset; /* of the entry behind it */
+
+    /* The offsets of the current entry and the next entry. */
+    size_t offset;
+    size_t next_offset;
     struct nk_bytes value;
     size_t key_size;
-    uint8_t key[LSM_KEY_BYTES_MAX + 16]; /* with room for short copies (block.c) */
+
+    /* The current key, padded because block.c copies short suffixes with a fixed-size memcpy. */
+    uint8_t key[LSM_KEY_BYTES_MAX + 16];
 };
 
-/* Looks at `raw`, borrowed as long as the cursor is used.  Then it stands before the first entry.
- * NK_CORRUPT. */
+/* Positions the cursor before the first entry of `raw`, which must outlive the cursor. */
 NK_MUST_CHECK enum nk_err lsm_block_open(struct lsm_block_cursor *cursor, struct nk_bytes raw);
 
-/* To the next entry; NK_NOT_FOUND at the end, NK_CORRUPT. */
+/* Advances to the next entry. Returns NK_NOT_FOUND at the end of the block. */
 NK_MUST_CHECK enum nk_err lsm_block_next(struct lsm_block_cursor *cursor);
 
-/* From an entry to the one before it; NK_NOT_FOUND if it was the first, NK_CORRUPT. */
+/* Moves to the previous entry. Returns NK_NOT_FOUND if the cursor is at the first entry. */
 NK_MUST_CHECK enum nk_err lsm_block_prev(struct lsm_block_cursor *cursor);
 
-/* To the last entry; NK_CORRUPT (a block has at least one). */
+/* Moves to the last entry. A valid block has at least one entry. */
 NK_MUST_CHECK enum nk_err lsm_block_last(struct lsm_block_cursor *cursor);
 
-/* To the first entry whose key is at or after `key`; NK_NOT_FOUND if all are before it,
- * NK_CORRUPT. */
+/* Moves to the first entry whose key is at or after `key`. Returns NK_NOT_FOUND if there is no such
+ * entry. */
 NK_MUST_CHECK enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct nk_bytes key);
 
-/* To the last entry whose key is before `key`, or equal where `equal`; NK_NOT_FOUND if there is
- * none, NK_CORRUPT. */
+/* Moves to the last entry whose key is before `key`, or equal to it if `inclusive` is set. Returns
+ * NK_NOT_FOUND if there is no such entry. */
 NK_MUST_CHECK enum nk_err lsm_block_seek_back(struct lsm_block_cursor *cursor, struct nk_bytes key,
                                               bool equal);
 

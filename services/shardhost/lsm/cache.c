@@ -1,21 +1,22 @@
-/* The block cache: S3-FIFO in shards.
+/* A sharded block cache with S3-FIFO eviction.
  *
- * A new data block enters a small queue (a tenth of the room).  If it was not read again by the
- * time it reaches the end, it leaves, and only its name is remembered for a while (the ghost).  A
- * block that was read again, or that comes back within that time, enters the main queue, where each
- * use buys another round.  So a scan passes through the small queue and leaves the main one alone.
+ * A new data block enters the small queue, which has a tenth of the capacity. If the block reaches
+ * the end of that queue without being accessed again, it is evicted and its key is recorded in the
+ * ghost table. A block that was accessed again, or that is reinserted while its ghost entry exists,
+ * enters the main queue, where each access defers its eviction by one pass. A scan therefore passes
+ * through the small queue without displacing the main queue.
  *
- * Each shard has a latch, an atomic flag that is set for some tens of instructions.  A thread that
- * finds it set tries a bounded number of times and then does without the cache: a lookup is a miss,
- * an offer is declined.  So no thread ever waits for one that was descheduled inside.
+ * Each shard is protected by a latch, an atomic flag that is held for a few dozen instructions. A
+ * thread spins on the latch a bounded number of times and then bypasses the cache, so it never
+ * waits for a thread that was descheduled while holding the latch.
  *
- * Blocks that every read of a table needs may be kept by the table itself, within half of the room:
- * they take room here, and need no lookup.
+ * Tables can pin the blocks that every read needs. Pinned blocks require no lookup, but they are
+ * charged to the cache and may use up to half of its capacity.
  *
- * References to blocks are counted.  The eviction passes over a block that a reader uses.
+ * Blocks are reference counted, and eviction skips blocks that a reader is using.
  *
- * Source: Yang, Zhang, Qiu, Yue, Vinayak, "FIFO queues are all you need for cache eviction", 2023.
- */
+ * Source: Yang, Zhang, Qiu, Yue, Vinayak, "FIFO queues are all you need for cache eviction",
+ * 2023. */
 
 #include "services/shardhost/lsm/cache.h"
 
@@ -26,40 +27,58 @@
 #include "common/base/units.h"
 
 #define SHARD_COUNT_MAX 16
-#define SHARD_BYTES_MIN (8 * NK_MIB) /* of more than one shard, so that a large filter fits */
-#define BLOCK_BYTES     4096         /* what most blocks are like */
+
+/* The cache is only split into shards of at least this size, so that a large filter fits in one. */
+#define SHARD_BYTES_MIN (8 * NK_MIB)
+
+/* The typical block size, used to size the hash tables. */
+#define BLOCK_BYTES     4096
 #define USES_MAX        3
 #define LATCH_TRIES     64
-#define SMALL_SHARE     10 /* the small queue gets 1 / 10 */
+
+/* The small queue gets 1/SMALL_SHARE of the capacity. */
+#define SMALL_SHARE     10
 
 struct cache_shard {
     atomic_flag latch;
-    struct nk_list small; /* newest first */
+
+    /* Both queues are ordered from newest to oldest. */
+    struct nk_list small;
     struct nk_list main;
     size_t small_bytes;
     size_t main_bytes;
     size_t count;
     size_t capacity_bytes;
     struct lsm_cached **buckets;
-    uint64_t *ghosts;    /* sequence << 32 | part of the name's hash */
-    uint32_t ghost_next; /* sequence of the next ghost */
-    uint32_t slot_mask;  /* of buckets and ghosts */
+
+    /* Each ghost entry holds a sequence number in its upper half and 32 bits of the key's hash in
+     * its lower half. */
+    uint64_t *ghosts;
+    uint32_t ghost_next;
+
+    /* The index mask for both `buckets` and `ghosts`. */
+    uint32_t slot_mask;
 };
 
 struct lsm_cache {
     struct lsm_stats *stats;
-    _Atomic uint64_t name_next;
-    _Atomic size_t reserved_bytes; /* kept outside; taken off the room of all shards alike */
+    _Atomic uint64_t id_next;
+
+    /* The size of all pinned blocks, which is deducted evenly from the capacity of the shards. */
+    _Atomic size_t reserved_bytes;
     size_t reserved_max;
-    size_t shard_count; /* power of two */
+
+    /* Always a power of two. */
+    size_t shard_count;
     struct cache_shard shards[];
 };
 
-/* ---- Names ---- */
+/* ---- Hash table ---- */
 
-static uint64_t hash_name(uint64_t table, uint64_t offset)
+static uint64_t hash_block_key(uint64_t table, uint64_t offset)
 {
-    uint64_t x = table * UINT64_C(0x9E3779B97F4A7C15) ^ offset; /* then the splitmix64 finalizer */
+    /* Combine both parts of the key, and then apply the splitmix64 finalizer. */
+    uint64_t x = table * UINT64_C(0x9E3779B97F4A7C15) ^ offset;
     x = (x ^ x >> 30) * UINT64_C(0xBF58476D1CE4E5B9);
     x = (x ^ x >> 27) * UINT64_C(0x94D049BB133111EB);
     return x ^ x >> 31;
@@ -85,9 +104,9 @@ static struct lsm_cached **find_slot(struct cache_shard *shard, uint64_t hash, u
     return slot;
 }
 
-/* ---- The latch ---- */
+/* ---- Latch ---- */
 
-static bool latch(struct cache_shard *shard)
+static bool try_latch(struct cache_shard *shard)
 {
     for (unsigned i = 0; i < LATCH_TRIES; i++) {
         if (!atomic_flag_test_and_set_explicit(&shard->latch, memory_order_acquire)) {
@@ -132,15 +151,15 @@ static size_t charge_of(const struct lsm_cached *block)
     return sizeof *block + block->size;
 }
 
-/* ---- Eviction: with the latch ---- */
+/* ---- Eviction (requires the shard's latch) ---- */
 
-static void remember(struct cache_shard *shard, uint64_t hash)
+static void add_ghost(struct cache_shard *shard, uint64_t hash)
 {
     shard->ghosts[(uint32_t)hash & shard->slot_mask] =
         (uint64_t)shard->ghost_next++ << 32 | hash >> 32;
 }
 
-static bool is_remembered(const struct cache_shard *shard, uint64_t hash)
+static bool has_ghost(const struct cache_shard *shard, uint64_t hash)
 {
     uint64_t ghost = shard->ghosts[(uint32_t)hash & shard->slot_mask];
     uint32_t age = shard->ghost_next - (uint32_t)(ghost >> 32);
@@ -160,33 +179,36 @@ static void dequeue(struct cache_shard *shard, struct lsm_cached *block)
     *(block->in_main ? &shard->main_bytes : &shard->small_bytes) -= charge_of(block);
 }
 
-static bool is_used(const struct lsm_cached *block)
+static bool is_referenced(const struct lsm_cached *block)
 {
     return atomic_load_explicit(&block->references, memory_order_acquire) > 1;
 }
 
-static void drop(struct lsm_cache *cache, struct cache_shard *shard, struct lsm_cached *block,
-                 bool remembered)
+static void remove_block(struct lsm_cache *cache, struct cache_shard *shard,
+                         struct lsm_cached *block, bool leave_ghost)
 {
-    uint64_t hash = hash_name(block->table, block->offset);
+    uint64_t hash = hash_block_key(block->table, block->offset);
     struct lsm_cached **slot = find_slot(shard, hash, block->table, block->offset);
     NK_ASSERT(*slot == block);
     *slot = block->bucket_next;
     dequeue(shard, block);
     shard->count--;
     nk_gauge_add(&cache->stats->cache_bytes, -(int64_t)charge_of(block));
-    if (remembered && !block->in_main) {
-        remember(shard, hash);
+    if (leave_ghost && !block->in_main) {
+        add_ghost(shard, hash);
     }
     lsm_cached_release(&block);
 }
 
-/* Makes room for `charge` bytes; false if too much is in use. */
-static bool make_room(struct lsm_cache *cache, struct cache_shard *shard, size_t charge)
+/* Evicts blocks until `charge` more bytes fit. Returns false if too many blocks are in use. */
+static bool evict_to_fit(struct lsm_cache *cache, struct cache_shard *shard, size_t charge)
 {
-    size_t steps_left = (USES_MAX + 2) * (shard->count + 1); /* each use buys one round */
+    /* Bound the loop, allowing one pass over the queue for each recorded access. */
+    size_t steps_left = (USES_MAX + 2) * (shard->count + 1);
     size_t reserved = atomic_load_explicit(&cache->reserved_bytes, memory_order_relaxed);
-    reserved = nk_min_size(reserved, cache->reserved_max); /* it may be over for a moment */
+
+    /* A failing lsm_cache_reserve briefly pushes the counter above the maximum. */
+    reserved = nk_min_size(reserved, cache->reserved_max);
     size_t capacity = shard->capacity_bytes - reserved / cache->shard_count;
     while (shard->small_bytes + shard->main_bytes + charge > capacity) {
         if (shard->count == 0 || steps_left-- == 0) {
@@ -196,8 +218,8 @@ static bool make_room(struct lsm_cache *cache, struct cache_shard *shard, size_t
             nk_list_empty(&shard->main) || shard->small_bytes > capacity / SMALL_SHARE;
         struct nk_list *oldest = (from_small ? &shard->small : &shard->main)->prev;
         struct lsm_cached *block = NK_CONTAINER_OF(oldest, struct lsm_cached, queue);
-        if (block->uses == 0 && !is_used(block)) {
-            drop(cache, shard, block, true);
+        if (block->uses == 0 && !is_referenced(block)) {
+            remove_block(cache, shard, block, true);
             continue;
         }
         dequeue(shard, block);
@@ -211,19 +233,19 @@ static bool make_room(struct lsm_cache *cache, struct cache_shard *shard, size_t
     return true;
 }
 
-/* ---- Calls ---- */
+/* ---- Lookup and insertion ---- */
 
 uint64_t lsm_cache_name(struct lsm_cache *cache)
 {
-    return atomic_fetch_add_explicit(&cache->name_next, 1, memory_order_relaxed);
+    return atomic_fetch_add_explicit(&cache->id_next, 1, memory_order_relaxed);
 }
 
 struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset)
 {
-    uint64_t hash = hash_name(table, offset);
+    uint64_t hash = hash_block_key(table, offset);
     struct cache_shard *shard = shard_of(cache, hash);
     struct lsm_cached *block = NULL;
-    if (latch(shard)) {
+    if (try_latch(shard)) {
         block = *find_slot(shard, hash, table, offset);
         if (block != NULL) {
             atomic_fetch_add_explicit(&block->references, 1, memory_order_relaxed);
@@ -240,21 +262,21 @@ void lsm_cache_offer(struct lsm_cache *cache, uint64_t table, uint64_t offset,
                      enum lsm_cache_class class, struct lsm_cached **block)
 {
     NK_ASSERT(!nk_list_linked(&(*block)->queue));
-    uint64_t hash = hash_name(table, offset);
+    uint64_t hash = hash_block_key(table, offset);
     struct cache_shard *shard = shard_of(cache, hash);
     size_t charge = charge_of(*block);
-    if (charge > shard->capacity_bytes || !latch(shard)) {
+    if (charge > shard->capacity_bytes || !try_latch(shard)) {
         return;
     }
     struct lsm_cached *present = *find_slot(shard, hash, table, offset);
     if (present != NULL) {
         atomic_fetch_add_explicit(&present->references, 1, memory_order_relaxed);
-    } else if (make_room(cache, shard, charge)) {
+    } else if (evict_to_fit(cache, shard, charge)) {
         (*block)->table = table;
         (*block)->offset = offset;
         (*block)->bucket_next = *bucket_of(shard, hash);
         *bucket_of(shard, hash) = *block;
-        enqueue(shard, *block, class == LSM_CACHE_KEEP || is_remembered(shard, hash));
+        enqueue(shard, *block, class == LSM_CACHE_KEEP || has_ghost(shard, hash));
         (*block)->uses = class == LSM_CACHE_KEEP ? 1 : 0;
         shard->count++;
         atomic_fetch_add_explicit(&(*block)->references, 1, memory_order_relaxed);
@@ -287,18 +309,18 @@ void lsm_cache_unreserve(struct lsm_cache *cache, size_t bytes)
 
 void lsm_cache_forget(struct lsm_cache *cache, uint64_t table, uint64_t offset)
 {
-    uint64_t hash = hash_name(table, offset);
+    uint64_t hash = hash_block_key(table, offset);
     struct cache_shard *shard = shard_of(cache, hash);
-    if (latch(shard)) {
+    if (try_latch(shard)) {
         struct lsm_cached *block = *find_slot(shard, hash, table, offset);
         if (block != NULL) {
-            drop(cache, shard, block, false);
+            remove_block(cache, shard, block, false);
         }
         unlatch(shard);
     }
 }
 
-/* ---- Life ---- */
+/* ---- Opening and closing ---- */
 
 static void shard_open(struct cache_shard *shard, size_t capacity_bytes)
 {
@@ -343,8 +365,8 @@ void lsm_cache_close(struct lsm_cache **cache)
         struct cache_shard *shard = &(*cache)->shards[i];
         for (size_t slot = 0; slot <= shard->slot_mask; slot++) {
             while (shard->buckets[slot] != NULL) {
-                NK_ASSERT(!is_used(shard->buckets[slot]));
-                drop(*cache, shard, shard->buckets[slot], false);
+                NK_ASSERT(!is_referenced(shard->buckets[slot]));
+                remove_block(*cache, shard, shard->buckets[slot], false);
             }
         }
         nk_free(shard->buckets);

@@ -1,20 +1,24 @@
 #pragma once
 
-/* Blocks of tables in memory: data, index and filter blocks of all databases share one bound.
+/* The block cache, which holds the data, index and filter blocks of all databases within one
+ * capacity limit.
  *
- * Any thread.  No call waits: a shard of the cache that is busy for longer than a few instructions
- * counts as a miss, or as full. */
+ * All functions are thread-safe and never block. If a cache shard is contended, a lookup is treated
+ * as a miss and an insertion is skipped. */
 
 #include <stdatomic.h>
 
 #include "common/base/list.h"
 #include "services/shardhost/lsm/lsm.h"
 
-/* Some bytes of a table.  Shared by the cache and its readers; constant once inserted. */
+/* A reference-counted block that the cache shares with readers. Its data is immutable after
+ * insertion. */
 struct lsm_cached {
     _Atomic uint32_t references;
-    uint8_t uses;    /* since the last look of the eviction; under the shard's latch */
-    uint8_t in_main; /* likewise */
+
+    /* The S3-FIFO access counter and queue membership, both protected by the shard's latch. */
+    uint8_t uses;
+    uint8_t in_main;
     uint64_t table;
     uint64_t offset;
     struct lsm_cached *bucket_next;
@@ -24,45 +28,49 @@ struct lsm_cached {
 };
 
 enum lsm_cache_class {
-    LSM_CACHE_ONCE, /* data: stays only if it is asked for again */
-    LSM_CACHE_KEEP, /* index and filter: every read of the table needs them */
+    /* For data blocks, which stay cached only if they are accessed again. */
+    LSM_CACHE_ONCE,
+    /* For index and filter blocks, which every read of the table needs. */
+    LSM_CACHE_KEEP,
 };
 
 struct lsm_cache;
 
 void lsm_cache_open(size_t capacity_bytes, struct lsm_stats *stats, struct lsm_cache **out_cache);
-void lsm_cache_close(struct lsm_cache **cache); /* no references are left (asserted) */
 
-/* A name for a table, different from all others of this cache, also of tables long gone. */
+/* Frees the cache. All blocks must have been released. */
+void lsm_cache_close(struct lsm_cache **cache);
+
+/* Returns a new ID with which a table identifies its blocks in this cache. IDs are never reused. */
 uint64_t lsm_cache_name(struct lsm_cache *cache);
 
-/* A reference to the block of `table` at `offset`, or NULL. */
+/* Returns a reference to the block of `table` at `offset`, or NULL if it is not cached. */
 struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset);
 
-/* A new block with uninitialised bytes, in no cache yet, and a reference to it. */
+/* Allocates an uncached block with uninitialized data. The caller owns the only reference. */
 struct lsm_cached *lsm_cached_new(size_t size);
 
-/* Offers a block to the cache, which takes a reference of its own or declines.  If the cache has
- * the block already, *block is exchanged for it. */
+/* Tries to insert a block. On success, the cache takes its own reference. If the block is already
+ * cached, *block is released and replaced with a reference to the cached copy. */
 void lsm_cache_offer(struct lsm_cache *cache, uint64_t table, uint64_t offset,
                      enum lsm_cache_class class, struct lsm_cached **block);
 
-/* Takes `bytes` of the cache's room for a block that is kept outside of it; false if half of the
- * room is taken in this way already. */
+/* Charges `bytes` against the capacity for a block that is pinned outside the cache. Returns false
+ * if reservations would exceed half of the capacity. */
 bool lsm_cache_reserve(struct lsm_cache *cache, size_t bytes);
 void lsm_cache_unreserve(struct lsm_cache *cache, size_t bytes);
 
-/* Drops a block, if it is there.  A shard that is busy keeps it. */
+/* Removes a block from the cache. Does nothing if the block is absent or its shard is contended. */
 void lsm_cache_forget(struct lsm_cache *cache, uint64_t table, uint64_t offset);
 
-/* One more reference to a block that the caller has one to. */
+/* Adds a reference to a block that the caller already references. */
 static inline struct lsm_cached *lsm_cached_ref(struct lsm_cached *block)
 {
     atomic_fetch_add_explicit(&block->references, 1, memory_order_relaxed);
     return block;
 }
 
-/* Releases a reference and nulls; NULL is a no-op. */
+/* Releases a reference and sets *block to NULL. Does nothing if *block is NULL. */
 void lsm_cached_release(struct lsm_cached **block);
 
 static inline struct nk_bytes lsm_cached_bytes(const struct lsm_cached *block)

@@ -8,7 +8,9 @@
 
 struct lsm_checkpoint {
     struct lsm_db *db;
-    struct lsm_version *version; /* a reference, so the files of its tables stay */
+
+    /* This reference prevents the table files from being deleted. */
+    struct lsm_version *version;
     struct lsm_position position;
     uint64_t number_next;
 };
@@ -66,7 +68,7 @@ void lsm_checkpoint_applied(const struct lsm_checkpoint *checkpoint,
     *out_state = nk_bytes_of(checkpoint->position.state, checkpoint->position.state_size);
 }
 
-/* ---- Any thread ---- */
+/* ---- Listing and writing (any thread) ---- */
 
 void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
                          void (*visit)(void *visitor, const char *file, uint64_t size,
@@ -147,7 +149,8 @@ enum nk_err lsm_checkpoint_write(struct lsm_checkpoint *checkpoint, const char *
         err = lsm_manifest_rewrite(&manifest, &checkpoint->position, checkpoint->number_next,
                                    checkpoint->version);
     } else {
-        err = lsm_fault_check(db->versions.faults, err, directory, "", 0, "cannot make checkpoint");
+        err =
+            lsm_fault_check(db->versions.faults, err, directory, "", 0, "cannot create checkpoint");
     }
     return err;
 }
@@ -198,7 +201,8 @@ enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *checkpoint, const c
     return NK_OK;
 }
 
-/* Opens the file anew: the database may have parts of it in memory from before the damage. */
+/* Verifies a table through a new table object, because the database's object may have cached blocks
+ * that were read before the file became corrupt. */
 static enum nk_err check_table(struct lsm_db *db, const struct lsm_table_meta *meta)
 {
     struct lsm_table *table;
@@ -208,7 +212,7 @@ static enum nk_err check_table(struct lsm_db *db, const struct lsm_table_meta *m
     return err;
 }
 
-/* The table with the highest number that is not above `number`; NULL: there is none. */
+/* Returns the table with the highest number that does not exceed `number`, or NULL. */
 static const struct lsm_table_meta *find_table(const struct lsm_version *version, uint64_t number)
 {
     const struct lsm_table_meta *found = NULL;

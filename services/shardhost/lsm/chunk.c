@@ -1,10 +1,10 @@
-/* Chunks of memtables, recycled by size class.
+/* Recycles memtable chunks by size class.
  *
- * Giving the memory of a memtable back to the system all at once would stop the loop for
- * milliseconds, so its chunks are idle first and leave one by one.
+ * Freeing a whole memtable at once would stall the event loop for milliseconds, so its chunks
+ * become idle first and are freed one at a time.
  *
- * Invariant: idle chunks exist only while held_bytes <= budget_bytes, so what the pool keeps never
- * adds to the peak that the budget allows. */
+ * Idle chunks exist only while held_bytes <= budget_bytes, so the pool never increases peak memory
+ * usage beyond the budget. */
 
 #include "services/shardhost/lsm/chunk.h"
 
@@ -17,7 +17,7 @@
 
 static_assert(LSM_CHUNK_BYTES_MIN << (LSM_CHUNK_CLASS_COUNT - 1) == LSM_CHUNK_BYTES_MAX,
               "one class per power of two");
-static_assert(sizeof(struct lsm_chunk) == 16, "what follows the header is aligned to 16 bytes");
+static_assert(sizeof(struct lsm_chunk) == 16, "chunk data must be aligned to 16 bytes");
 
 void lsm_chunk_pool_init(struct lsm_chunk_pool *pool, size_t budget_bytes,
                          struct nk_gauge *in_use_bytes)
@@ -36,8 +36,9 @@ static void release_idle(struct lsm_chunk_pool *pool, size_t class)
     nk_free(chunk);
 }
 
-/* Large chunks go first: few calls, much memory. */
-static void trim(struct lsm_chunk_pool *pool)
+/* Frees idle chunks until the pool is within its budget. Starting with the largest chunks minimizes
+ * the number of calls to free. */
+static void trim_to_budget(struct lsm_chunk_pool *pool)
 {
     for (size_t class = LSM_CHUNK_CLASS_COUNT; class > 0; class --) {
         while (pool->held_bytes > pool->budget_bytes && pool->idle[class - 1] != NULL) {
@@ -59,11 +60,12 @@ void lsm_chunk_pool_shrink(struct lsm_chunk_pool *pool)
 void lsm_chunk_pool_deinit(struct lsm_chunk_pool *pool)
 {
     pool->budget_bytes = 0;
-    trim(pool);
+    trim_to_budget(pool);
     NK_ASSERT(pool->held_bytes == 0);
 }
 
-/* False for the odd sizes of large records. */
+/* Finds the size class of a chunk. Returns false for chunks that were sized for one large
+ * record. */
 static bool class_of(size_t size_bytes, size_t *out_class)
 {
     for (size_t class = 0; class < LSM_CHUNK_CLASS_COUNT; class ++) {
@@ -88,7 +90,7 @@ struct lsm_chunk *lsm_chunk_take(struct lsm_chunk_pool *pool, size_t size_bytes)
         chunk = nk_alloc(size_bytes);
         chunk->size_bytes = size_bytes;
         pool->held_bytes += size_bytes;
-        trim(pool);
+        trim_to_budget(pool);
     }
     chunk->next = NULL;
     nk_gauge_add(pool->in_use_bytes, (int64_t)size_bytes);

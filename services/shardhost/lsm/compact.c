@@ -1,43 +1,50 @@
-/* Merges tables of one level with those that they overlap in a deeper one.
+/* Merges tables of one level (the upper level) with the tables that they overlap in a deeper level
+ * (the lower level).
  *
- * What is synced, in this order: the bytes of all new tables, their names, one manifest edit that
- * adds them and removes their inputs.  A crash before the edit leaves the new tables as orphans, a
- * crash after it the inputs.
+ * A compaction syncs the contents of the new tables, then their directory entries, and finally one
+ * manifest edit that adds the outputs and removes the inputs. A crash before the edit leaves the
+ * outputs as orphans, and a crash after it leaves the inputs as orphans.
  *
- * A record is left out
+ * A record is dropped in two cases:
  *
- *   - if the inputs have a newer one of its key.  A snapshot or an iterator that may still see the
- *     older one has a reference to its table;
- *   - if it is dead, a tombstone or expired, and no table below the output has its key in its
- *     range.
+ *   - The inputs contain a newer record for the same key. Snapshots and iterators that can still
+ *     see the older record hold a reference to its table.
+ *   - The record is a tombstone or has expired, and no table below the output level covers its key.
  *
- * An expired record with something below becomes a tombstone: without it, what lies below would
- * show again.
+ * If a deeper table does cover the key, an expired record is converted to a tombstone, because
+ * dropping it could resurrect an older value.
  *
- * "Below" refers to the version in which the compaction began.  Versions change meanwhile, but what
- * is below stays below: compactions only move records down, and no other one that overlaps this
- * one's key range touches its levels (pick.c).
+ * The deeper tables are taken from the version in which the compaction started. This is safe even
+ * though the current version changes, because compactions only move records downward, and no other
+ * compaction can use the same levels in an overlapping key range (see pick.c).
  *
- * Steps.  Whenever a part has written a few tables, and a lower table ends before the next key, the
- * lower tables up to there are replaced by the new ones.  The upper tables stay until the end, so
- * for a while both levels have their records, and reads find the same ones.  So a compaction needs
- * room for its upper tables and a few more, however large the lower level is.
+ * Output is installed incrementally, in steps. Once a subcompaction has written a few tables and
+ * reaches the end of a lower table, it replaces the fully merged lower tables with the new ones.
+ * The upper tables remain until the end, so their records temporarily exist in both levels, which
+ * does not affect reads. A compaction therefore needs free space only for its upper tables and a
+ * few more, regardless of the size of the lower level.
  *
- * "Expired" refers to the owner's time at the durable position.  After a crash the owner replays
- * its log from there, and a record that it finds expired then was expired the first time, too. */
+ * Expiry is evaluated at the log time of the durable position. After a crash, the caller replays
+ * its log from that position and must still find every record that was live during the first
+ * run. */
 
 #include "services/shardhost/lsm/compact.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-#define AHEAD_BYTES_ALL ((size_t)(2 * NK_MIB)) /* read at once, by all sources of a part */
-#define AHEAD_BYTES_MAX ((size_t)(512 * NK_KIB))
-#define AHEAD_BYTES_MIN ((size_t)(32 * NK_KIB))
-#define BELOW_MAX       10 /* tables of table_bytes in the next level under one output */
-#define STEP_TABLES     2  /* of table_bytes, written before lower tables are replaced */
+/* The total readahead of a subcompaction, which is divided among its sources. */
+#define READAHEAD_BYTES_TOTAL  ((size_t)(2 * NK_MIB))
+#define READAHEAD_BYTES_MAX    ((size_t)(512 * NK_KIB))
+#define READAHEAD_BYTES_MIN    ((size_t)(32 * NK_KIB))
 
-/* ---- Making and freeing ---- */
+/* An output table overlaps at most this many times table_bytes in the next level. */
+#define GRANDPARENT_TABLES_MAX 10
+
+/* A step is installed after this many times table_bytes have been written. */
+#define STEP_TABLES            2
+
+/* ---- Creation and destruction ---- */
 
 static void list_inputs(struct lsm_compaction *compaction)
 {
@@ -58,7 +65,7 @@ static void list_inputs(struct lsm_compaction *compaction)
     }
 }
 
-/* The place of a lower table in the version. */
+/* Returns the version's slot for the lower table with index `i`. */
 static struct lsm_table **lower_table(const struct lsm_compaction *compaction, size_t i)
 {
     const struct lsm_pick *pick = &compaction->pick;
@@ -71,8 +78,8 @@ static const struct lsm_table_meta *lower_meta(const struct lsm_part *part)
     return lsm_table_meta(*lower_table(part->compaction, part->lower_at));
 }
 
-/* Passes the lower tables that end before `key`. */
-static void follow_lower(struct lsm_part *part, struct nk_bytes key)
+/* Advances past the lower tables that end before `key`. */
+static void advance_lower(struct lsm_part *part, struct nk_bytes key)
 {
     while (part->lower_at < part->lower_limit &&
            nk_bytes_compare(lower_meta(part)->largest, key) < 0) {
@@ -80,15 +87,15 @@ static void follow_lower(struct lsm_part *part, struct nk_bytes key)
     }
 }
 
-static uint8_t *own_key(uint8_t *to, struct nk_bytes *key)
+static uint8_t *copy_key(uint8_t *to, struct nk_bytes *key)
 {
     memcpy(to, key->data, key->size);
     key->data = to;
     return to + key->size;
 }
 
-/* The keys of a pick belong to tables, and a step may replace these. */
-static void own_keys(struct lsm_compaction *compaction)
+/* Copies the keys of the pick, because they point into tables that a step may replace. */
+static void copy_pick_keys(struct lsm_compaction *compaction)
 {
     struct lsm_pick *pick = &compaction->pick;
     size_t size = pick->smallest.size + pick->largest.size;
@@ -96,10 +103,10 @@ static void own_keys(struct lsm_compaction *compaction)
         size += pick->splits[i].size;
     }
     compaction->keys = nk_alloc(size);
-    uint8_t *to = own_key(compaction->keys, &pick->smallest);
-    to = own_key(to, &pick->largest);
+    uint8_t *to = copy_key(compaction->keys, &pick->smallest);
+    to = copy_key(to, &pick->largest);
     for (size_t i = 0; i < pick->split_count; i++) {
-        to = own_key(to, &pick->splits[i]);
+        to = copy_key(to, &pick->splits[i]);
     }
 }
 
@@ -114,10 +121,10 @@ void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_optio
     nk_list_init(&compaction->node);
     compaction->versions = versions;
     compaction->options = options;
-    struct lsm_change nothing = {0};
-    lsm_version_apply(versions->current, &nothing, &compaction->version);
+    struct lsm_change no_change = {0};
+    lsm_version_apply(versions->current, &no_change, &compaction->version);
     compaction->pick = *pick;
-    own_keys(compaction);
+    copy_pick_keys(compaction);
     compaction->time_ms = versions->durable.time_ms;
     compaction->started_us = now_us;
     compaction->part_count = part_count;
@@ -132,7 +139,7 @@ void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_optio
         part->start = i > 0 ? splits[i - 1] : nk_bytes_of("", 0);
         part->limit = i < pick->split_count ? splits[i] : nk_bytes_of("", 0);
         part->lower_limit = pick->lower_count;
-        follow_lower(part, part->start);
+        advance_lower(part, part->start);
         part->lower_first = part->lower_at;
         if (i > 0) {
             compaction->parts[i - 1].lower_limit = part->lower_first;
@@ -151,7 +158,7 @@ static struct lsm_table **outputs_of(const struct lsm_part *part)
     return (struct lsm_table **)(void *)part->outputs.data;
 }
 
-static void free_part(struct lsm_part *part, bool discard)
+static void free_subcompaction(struct lsm_part *part, bool discard)
 {
     NK_ASSERT(part->result == NULL);
     if (part->merge.sources != NULL) {
@@ -173,7 +180,7 @@ void lsm_compaction_free(struct lsm_compaction **compaction_p, bool discard)
 {
     struct lsm_compaction *compaction = *compaction_p;
     for (size_t i = 0; i < compaction->part_count; i++) {
-        free_part(&compaction->parts[i], discard);
+        free_subcompaction(&compaction->parts[i], discard);
     }
     NK_ASSERT(compaction->result == NULL);
     nk_list_remove(&compaction->node);
@@ -203,28 +210,28 @@ void lsm_part_discard_step(struct lsm_part *part)
     }
 }
 
-/* ---- What lies below ---- */
+/* ---- Levels below the output ---- */
 
-/* Moves to the first table of a level that does not end before `key`. */
-static void follow(struct lsm_part *part, uint32_t number, struct nk_bytes key)
+/* Advances to the first table of the given level that does not end before `key`. */
+static void advance_below(struct lsm_part *part, uint32_t number, struct nk_bytes key)
 {
     const struct lsm_level *level = &part->compaction->version->levels[number];
     size_t *at = &part->below_at[number];
     while (*at < level->count &&
            nk_bytes_compare(lsm_table_meta(level->tables[*at])->largest, key) < 0) {
         if (number == part->compaction->pick.to + 1) {
-            part->below_bytes += lsm_table_meta(level->tables[*at])->size_bytes;
-            part->below_passed = true;
+            part->grandparent_bytes += lsm_table_meta(level->tables[*at])->size_bytes;
+            part->passed_grandparent = true;
         }
         (*at)++;
     }
 }
 
-static bool anything_below(struct lsm_part *part, struct nk_bytes key)
+static bool key_may_exist_below(struct lsm_part *part, struct nk_bytes key)
 {
     for (uint32_t i = part->compaction->pick.to + 1; i < LSM_LEVEL_COUNT; i++) {
         const struct lsm_level *level = &part->compaction->version->levels[i];
-        follow(part, i, key);
+        advance_below(part, i, key);
         size_t at = part->below_at[i];
         if (at < level->count &&
             nk_bytes_compare(lsm_table_meta(level->tables[at])->smallest, key) <= 0) {
@@ -234,26 +241,27 @@ static bool anything_below(struct lsm_part *part, struct nk_bytes key)
     return false;
 }
 
-/* Whether the open table ends before `key`: it has its size, or is full otherwise; or it has half
- * of its size and a table of the next level ends here too; or it overlaps so much of the next level
- * that it would be expensive to compact. */
-static bool ends_before(struct lsm_part *part, struct nk_bytes key)
+/* Returns whether the current output table should be finished before `key`. This is the case if the
+ * table is full, if it has reached half of the target size at a grandparent table boundary, or if
+ * it overlaps so much of the next level that compacting it later would be expensive. */
+static bool should_stop_before(struct lsm_part *part, struct nk_bytes key)
 {
     uint64_t table_bytes = part->compaction->options->table_bytes;
     uint64_t bytes = lsm_table_builder_bytes(part->builder);
     if (part->compaction->pick.to + 1 < LSM_LEVEL_COUNT) {
-        follow(part, part->compaction->pick.to + 1, key);
+        advance_below(part, part->compaction->pick.to + 1, key);
     }
-    bool passed = part->below_passed;
-    part->below_passed = false;
+    bool passed = part->passed_grandparent;
+    part->passed_grandparent = false;
     return bytes >= table_bytes || lsm_table_builder_full(part->builder) ||
-           (passed && bytes >= table_bytes / 2) || part->below_bytes > BELOW_MAX * table_bytes;
+           (passed && bytes >= table_bytes / 2) ||
+           part->grandparent_bytes > GRANDPARENT_TABLES_MAX * table_bytes;
 }
 
 /* ---- Merging ---- */
 
-/* Tables of level 0 are sources of their own; those of another level follow each other.  Stands on
- * the part's first record. */
+/* Opens the merge and positions it at the first record of the subcompaction. Each level-0 table is
+ * a separate source, whereas the tables of any other level form a single source. */
 static enum nk_err open_merge(struct lsm_part *part)
 {
     const struct lsm_compaction *compaction = part->compaction;
@@ -262,8 +270,8 @@ static enum nk_err open_merge(struct lsm_part *part)
     size_t lower_count = part->lower_limit - part->lower_first;
     size_t upper_sources = pick->from == 0 ? pick->upper_count : 1;
     size_t source_count = upper_sources + (lower_count > 0);
-    size_t ahead = nk_max_size(AHEAD_BYTES_ALL / source_count, AHEAD_BYTES_MIN);
-    lsm_merge_init(&part->merge, source_count, nk_min_size(ahead, AHEAD_BYTES_MAX));
+    size_t ahead = nk_max_size(READAHEAD_BYTES_TOTAL / source_count, READAHEAD_BYTES_MIN);
+    lsm_merge_init(&part->merge, source_count, nk_min_size(ahead, READAHEAD_BYTES_MAX));
     for (size_t i = 0; i < upper_sources; i++) {
         lsm_merge_add_tables(&part->merge, &upper->tables[pick->upper[i]],
                              pick->from == 0 ? 1 : pick->upper_count);
@@ -288,8 +296,8 @@ static enum nk_err finish_table(struct lsm_part *part)
 static enum nk_err begin_table(struct lsm_part *part)
 {
     struct lsm_version_set *versions = part->compaction->versions;
-    part->below_bytes = 0;
-    part->below_passed = false;
+    part->grandparent_bytes = 0;
+    part->passed_grandparent = false;
     return lsm_table_builder_open(versions->io, versions->directory, versions->faults,
                                   lsm_new_table_number(versions), part->compaction->options,
                                   &part->builder);
@@ -299,7 +307,7 @@ static enum nk_err put_record(struct lsm_part *part, struct nk_bytes key,
                               const struct lsm_entry *entry, struct nk_bytes value)
 {
     enum nk_err err = NK_OK;
-    if (part->builder != NULL && ends_before(part, key)) {
+    if (part->builder != NULL && should_stop_before(part, key)) {
         err = finish_table(part);
     }
     if (err == NK_OK && part->builder == NULL) {
@@ -313,7 +321,7 @@ static enum nk_err merge_record(struct lsm_part *part, struct nk_bytes key, stru
 {
     bool expired = entry->expire_at_ms != 0 && entry->expire_at_ms <= part->compaction->time_ms;
     if (entry->tombstone || expired) {
-        if (!anything_below(part, key)) {
+        if (!key_may_exist_below(part, key)) {
             return NK_OK;
         }
         entry->tombstone = true;
@@ -323,7 +331,8 @@ static enum nk_err merge_record(struct lsm_part *part, struct nk_bytes key, stru
     return put_record(part, key, entry, value);
 }
 
-/* Keys of sound tables rise; the table builder relies on it. */
+/* Verifies that keys are strictly increasing, which the table builder requires. Keys can only be
+ * out of order if an input is corrupt. */
 static enum nk_err check_order(struct lsm_part *part, struct nk_bytes key)
 {
     if (nk_bytes_compare(nk_buf_bytes(&part->last_key), key) >= 0) {
@@ -334,7 +343,7 @@ static enum nk_err check_order(struct lsm_part *part, struct nk_bytes key)
     return NK_OK;
 }
 
-/* ---- Steps ---- */
+/* ---- Incremental installs ---- */
 
 static uint64_t written_bytes(const struct lsm_part *part)
 {
@@ -351,11 +360,11 @@ static void list_outputs(const struct lsm_part *part, struct nk_buf *out)
     }
 }
 
-/* Whether the lower tables that end before `key`, at least one, can be replaced by what was
- * written: the next one begins behind the record before `key`. */
-static bool ends_step(struct lsm_part *part, struct nk_bytes key)
+/* Returns whether the output so far can replace the lower tables that end before `key`. There must
+ * be at least one such table, and the next lower table must start after the last merged key. */
+static bool can_install_step(struct lsm_part *part, struct nk_bytes key)
 {
-    follow_lower(part, key);
+    advance_lower(part, key);
     if (part->lower_at == part->lower_first) {
         return false;
     }
@@ -363,8 +372,8 @@ static bool ends_step(struct lsm_part *part, struct nk_bytes key)
            nk_bytes_compare(lower_meta(part)->smallest, nk_buf_bytes(&part->last_key)) > 0;
 }
 
-/* The caller has the install token.  After a failure the manifest on disk may name the new tables
- * or the old ones, so the same install is tried again; nothing is merged any more. */
+/* Installs a step. The caller must hold the install token. After a failure, the manifest on disk
+ * may list either the new or the old tables, so merging stops and the same install is retried. */
 static enum nk_err install_step(struct lsm_part *part)
 {
     struct lsm_compaction *compaction = part->compaction;
@@ -391,7 +400,8 @@ static enum nk_err install_step(struct lsm_part *part)
     return NK_OK;
 }
 
-/* While another job installs, the part goes on to the end of the next lower table. */
+/* Starts a step. If another job holds the install token, the step is skipped and merging continues
+ * to the end of the next lower table. */
 static enum nk_err begin_step(struct lsm_part *part)
 {
     struct lsm_version_set *versions = part->compaction->versions;
@@ -409,9 +419,7 @@ static enum nk_err begin_step(struct lsm_part *part)
     return install_step(part);
 }
 
-/* ---- A slice ---- */
-
-/* NK_NOT_FOUND: all of the part has been merged. */
+/* Merges about `budget_bytes` of records. Returns NK_NOT_FOUND at the end of the key range. */
 static enum nk_err merge_slice(struct lsm_part *part, size_t budget_bytes)
 {
     uint64_t step_bytes = STEP_TABLES * part->compaction->options->table_bytes;
@@ -431,7 +439,8 @@ static enum nk_err merge_slice(struct lsm_part *part, size_t budget_bytes)
             return NK_NOT_FOUND;
         }
         used += key.size + value.size + LSM_ENTRY_BYTES_MAX;
-        if (written_bytes(part) >= part->installed_bytes + step_bytes && ends_step(part, key)) {
+        if (written_bytes(part) >= part->installed_bytes + step_bytes &&
+            can_install_step(part, key)) {
             err = begin_step(part);
             part->after_step = part->result != NULL;
             if (err != NK_OK || part->after_step) {
@@ -450,9 +459,9 @@ static enum nk_err merge_slice(struct lsm_part *part, size_t budget_bytes)
     return err;
 }
 
-/* ---- The install at the end ---- */
+/* ---- Final install ---- */
 
-/* What steps have not replaced. */
+/* Reduces the list of inputs to the tables that no step has replaced. */
 static void list_removed(struct lsm_compaction *compaction)
 {
     size_t count = 0;
@@ -464,7 +473,7 @@ static void list_removed(struct lsm_compaction *compaction)
     compaction->removed_count = count;
 }
 
-static enum nk_err install(struct lsm_compaction *compaction)
+static enum nk_err install_compaction(struct lsm_compaction *compaction)
 {
     struct nk_buf added = {0};
     list_removed(compaction);
@@ -487,7 +496,7 @@ static enum nk_err install(struct lsm_compaction *compaction)
     return err;
 }
 
-/* ---- The job ---- */
+/* ---- Job execution ---- */
 
 static void close_files(struct lsm_part *part)
 {
@@ -497,7 +506,8 @@ static void close_files(struct lsm_part *part)
     }
 }
 
-/* The part is merged, or cancelled.  The last one to end goes on to the install. */
+/* Finishes the merge phase of a subcompaction that completed or was canceled. The last
+ * subcompaction to finish performs the final install. */
 static enum nk_err end_merge(struct lsm_part *part, enum nk_err err)
 {
     struct lsm_compaction *compaction = part->compaction;
@@ -528,7 +538,7 @@ static void report_written(struct lsm_part *part)
     }
 }
 
-/* One slice; *out_more: the part is not merged yet. */
+/* Runs one slice of the merge. Sets *out_more if records remain. */
 static enum nk_err merge_step(struct lsm_part *part, size_t budget_bytes, bool *out_more)
 {
     struct lsm_compaction *compaction = part->compaction;
@@ -574,9 +584,10 @@ enum nk_err lsm_part_step(struct lsm_part *part, size_t budget_bytes, bool *out_
         }
     }
     if (!lsm_install_begin(part->compaction->versions)) {
-        return NK_OK; /* another job is installing: later */
+        /* Another job holds the install token, so retry later. */
+        return NK_OK;
     }
-    enum nk_err err = install(part->compaction);
+    enum nk_err err = install_compaction(part->compaction);
     *out_done = err == NK_OK;
     return err;
 }

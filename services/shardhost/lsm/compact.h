@@ -1,10 +1,11 @@
 #pragma once
 
-/* One compaction from its pick to its end: the parts that are merged, each a job of its own, the
- * steps that a long part installs on its way, and the install for all of them at the end.
+/* The state of a running compaction. A compaction consists of subcompactions with disjoint key
+ * ranges, each of which is a separate job. A long subcompaction installs its output incrementally,
+ * in steps, and the last subcompaction to finish installs the remaining output of all of them.
  *
- * The loop makes and frees it.  A part belongs to its worker while its job runs, else to the loop;
- * parts share only the atomic words. */
+ * The event loop creates and frees the compaction. A subcompaction belongs to a worker while its
+ * job is running, and to the event loop otherwise. Subcompactions share only the atomic fields. */
 
 #include <stdatomic.h>
 
@@ -16,79 +17,133 @@
 
 struct lsm_compaction;
 
-/* A range of its keys. */
+/* The work on one key range of a compaction. */
 struct lsm_part {
     struct lsm_compaction *compaction;
-    struct lsm_job *job; /* NULL once it has ended */
-    bool counted;        /* in engine->parts_open */
-    bool installs; /* all parts are merged and this one installs: it cannot be cancelled any more */
-    struct nk_bytes start;  /* the first key, or empty */
-    struct nk_bytes limit;  /* before this key; empty: to the end */
-    struct lsm_merge merge; /* open if merge.sources is not NULL */
-    struct nk_buf last_key; /* merged last */
+
+    /* NULL after the subcompaction has finished. */
+    struct lsm_job *job;
+
+    /* Whether this subcompaction is counted in engine->subcompactions_open. */
+    bool counted;
+
+    /* Set when all subcompactions have been merged and this one performs the final install. It can
+     * no longer be canceled. */
+    bool installs;
+
+    /* The key range is [start, limit). An empty key means that the range is unbounded on that
+     * side. */
+    struct nk_bytes start;
+    struct nk_bytes limit;
+
+    /* The merge is open if merge.sources is not NULL. */
+    struct lsm_merge merge;
+
+    /* The most recently merged key. */
+    struct nk_buf last_key;
     struct lsm_table_builder *builder;
-    struct nk_buf outputs; /* struct lsm_table *, references */
 
-    /* Where the current key is in the levels below the output. */
+    /* An array of references (struct lsm_table *) to the finished output tables. */
+    struct nk_buf outputs;
+
+    /* For each level below the output level, the index of the first table that does not end before
+     * the current key. */
     size_t below_at[LSM_LEVEL_COUNT];
-    uint64_t below_bytes; /* of the next level, passed since the open table began */
-    bool below_passed;    /* the end of a table there, since the last record that was written */
 
-    uint64_t finished_bytes; /* of all outputs */
-    uint64_t reported_bytes; /* written, as added to the engine's counter */
+    /* The size of the grandparent tables, those in the level below the output level, that the
+     * current output table overlaps. */
+    uint64_t grandparent_bytes;
 
-    /* The lower tables of this part; positions among those of the pick. */
-    size_t lower_first; /* not replaced yet */
-    size_t lower_at;    /* merged completely: lower_first..lower_at */
+    /* Whether the end of a grandparent table has been passed since the last record was written. */
+    bool passed_grandparent;
+
+    /* The total size of the finished output tables. */
+    uint64_t finished_bytes;
+
+    /* The number of written bytes that have been added to the engine's counter. */
+    uint64_t reported_bytes;
+
+    /* The lower-level inputs of this subcompaction, as indexes into those of the pick. Tables
+     * before lower_first have been replaced, and tables in [lower_first, lower_at) are fully
+     * merged. */
+    size_t lower_first;
+    size_t lower_at;
     size_t lower_limit;
 
-    uint64_t installed_bytes;   /* of finished_bytes, by steps */
-    bool step_begun;            /* its install must be repeated until it succeeds */
-    bool after_step;            /* the current record is still to be merged */
-    struct lsm_version *result; /* of a step, for lsm_install_finish; the part goes on then */
+    /* The portion of finished_bytes that incremental steps have installed. */
+    uint64_t installed_bytes;
+
+    /* Set if the install of a step failed. It must be retried until it succeeds. */
+    bool step_begun;
+
+    /* Set if a step interrupted the merge before the current record was processed. */
+    bool after_step;
+
+    /* The version that a step produced. The subcompaction resumes after the event loop has passed
+     * it to lsm_install_finish. */
+    struct lsm_version *result;
 };
 
 struct lsm_compaction {
-    struct nk_list node; /* db->compactions */
+    /* A node in db->compactions. */
+    struct nk_list node;
     struct lsm_version_set *versions;
     const struct lsm_options *options;
-    struct lsm_version
-        *version;         /* as it was at the beginning, but for tables that a step replaced */
-    struct lsm_pick pick; /* its keys are in `keys` */
+
+    /* The version at the start of the compaction, without the tables that steps have replaced. */
+    struct lsm_version *version;
+
+    /* The keys of the pick point into `keys`. */
+    struct lsm_pick pick;
     uint8_t *keys;
-    uint64_t time_ms; /* what expires up to then is dead */
+
+    /* Records that expire at or before this log time are treated as deleted. */
+    uint64_t time_ms;
     uint64_t started_us;
-    struct lsm_level_table *removed; /* its inputs: upper tables, then lower ones */
+
+    /* The input tables, with those of the upper level first. */
+    struct lsm_level_table *removed;
     size_t removed_count;
-    _Atomic uint32_t parts_left;   /* not merged yet */
-    uint64_t record_count;         /* of all inputs */
-    _Atomic uint64_t records_done; /* merged so far; any thread */
-    _Atomic bool failed;        /* cancelled, or a part has failed: parts that are not merged end */
-    struct lsm_version *result; /* for lsm_install_finish */
+
+    /* The number of subcompactions that are still merging. */
+    _Atomic uint32_t parts_left;
+
+    /* The number of records in all inputs, and the number merged so far. */
+    uint64_t record_count;
+    _Atomic uint64_t records_done;
+
+    /* Set if the compaction was canceled or a subcompaction failed. The others then stop
+     * merging. */
+    _Atomic bool failed;
+
+    /* The final version, to be passed to lsm_install_finish. */
+    struct lsm_version *result;
     size_t parts_ended;
     size_t part_count;
     struct lsm_part parts[];
 };
 
-/* ---- Loop thread ---- */
+/* ---- Event loop thread ---- */
 
 void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_options *options,
                         const struct lsm_pick *pick, uint64_t now_us,
                         struct lsm_compaction **out_compaction);
 
-/* Every part has ended, or the database is closed.  Outputs that were not installed become obsolete
- * if `discard`, else their files are left as orphans. */
+/* Frees a compaction after all subcompactions have finished, or when the database is closed.
+ * Outputs that were not installed are marked obsolete if `discard` is set, and are otherwise left
+ * on disk as orphans. */
 void lsm_compaction_free(struct lsm_compaction **compaction, bool discard);
 
-/* Makes the inputs obsolete, after the install. */
+/* Marks the input tables obsolete after the final install. */
 void lsm_compaction_discard_inputs(struct lsm_compaction *compaction);
 
-/* The same for the lower tables that a step has replaced, before part->result is installed. */
+/* Marks the lower-level tables that a step replaced as obsolete. Must be called before sub->result
+ * becomes the current version. */
 void lsm_part_discard_step(struct lsm_part *part);
 
-/* ---- The worker ---- */
+/* ---- Worker threads ---- */
 
-/* Does about `budget_bytes` of records, or an install; *out_done: the part has ended, or
- * part->result is to be installed.  On an error it has ended too, unless it installs: then it can
- * be tried again. */
+/* Merges about `budget_bytes` of records, or performs an install. Sets *out_done if the
+ * subcompaction has finished or sub->result is ready to be installed. An error terminates the
+ * subcompaction, unless it occurred during an install, which can be retried. */
 NK_MUST_CHECK enum nk_err lsm_part_step(struct lsm_part *part, size_t budget_bytes, bool *out_done);

@@ -1,5 +1,5 @@
-/* The compactions of a database, on the loop: which is due, which are under way, what they have
- * produced. */
+/* Schedules the compactions of a database and applies their results. Runs on the event loop
+ * thread. */
 
 #include "services/shardhost/lsm/db.h"
 
@@ -7,15 +7,20 @@
 #include "common/base/assert.h"
 #include "services/shardhost/lsm/reclaim.h"
 
-#define L0_TRIGGER         4
-#define FREE_SHARE         4  /* of the free space, for the upper tables of a compaction */
-#define PART_TABLES        16 /* so much free space, in tables, for each part */
+#define L0_TRIGGER           4
 
-/* After this much of the owner's time a small amount is worth a new position, too. */
-#define TIME_STEP_MS       ((uint64_t)60 * 1000)
-#define TIME_STEP_SHORT_MS ((uint64_t)5 * 1000)
+/* The upper tables of a compaction may use 1/FREE_SHARE of the free disk space. */
+#define FREE_SHARE           4
 
-/* ---- What is due ---- */
+/* Each subcompaction requires this many times table_bytes of free disk space. */
+#define SUBCOMPACTION_TABLES 16
+
+/* The minimum advance in log time that lsm_reclaim_time_ms requests, normally and when disk space
+ * is low. */
+#define TIME_STEP_MS         ((uint64_t)60 * 1000)
+#define TIME_STEP_SHORT_MS   ((uint64_t)5 * 1000)
+
+/* ---- Picking ---- */
 
 static struct lsm_pick_settings settings_of(const struct lsm_engine *engine)
 {
@@ -30,11 +35,11 @@ static struct lsm_pick_settings settings_of(const struct lsm_engine *engine)
     return settings;
 }
 
-/* The shape of a database for the pick; `metas` and `spans` are memory of the caller.
- * `newest`  one more table of level 0, or NULL */
-static void make_input(const struct lsm_db *db, const struct lsm_table_meta *newest,
-                       const struct lsm_table_meta **metas, struct lsm_pick_span *spans,
-                       struct lsm_pick_input *input)
+/* Describes the database for the compaction picker. `metas` and `spans` are arrays that the caller
+ * provides as storage. If `newest` is not NULL, it is included as an additional level-0 table. */
+static void build_pick_input(const struct lsm_db *db, const struct lsm_table_meta *newest,
+                             const struct lsm_table_meta **metas, struct lsm_pick_span *spans,
+                             struct lsm_pick_input *input)
 {
     memset(input, 0, sizeof *input);
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
@@ -75,7 +80,7 @@ static void make_input(const struct lsm_db *db, const struct lsm_table_meta *new
     input->cost_max = db->engine->space_short ? LSM_RECLAIM_COST_MAX_SHORT : LSM_RECLAIM_COST_MAX;
 }
 
-static size_t count_idle_parts(const struct lsm_db *db)
+static size_t count_idle_subcompaction_jobs(const struct lsm_db *db)
 {
     size_t count = 0;
     for (size_t i = LSM_JOB_PARTS; i < LSM_JOB_COUNT; i++) {
@@ -84,8 +89,9 @@ static size_t count_idle_parts(const struct lsm_db *db)
     return count;
 }
 
-/* The pick of this moment; false: nothing is due. */
-static bool pick_now(struct lsm_db *db, struct lsm_pick *out_pick)
+/* Picks the next compaction and updates the size statistics. Returns false if no compaction is
+ * needed. */
+static bool pick_and_update_stats(struct lsm_db *db, struct lsm_pick *out_pick)
 {
     struct lsm_pick_settings settings = settings_of(db->engine);
     const struct lsm_table_meta **metas = nk_alloc(
@@ -93,13 +99,14 @@ static bool pick_now(struct lsm_db *db, struct lsm_pick *out_pick)
     struct lsm_pick_span spans[LSM_JOB_COUNT];
     struct lsm_pick_input input;
     NK_ASSERT(db->compaction_count <= LSM_JOB_COUNT);
-    make_input(db, NULL, metas, spans, &input);
-    size_t parts_free = db->engine->options.max_background_jobs - db->engine->parts_open;
+    build_pick_input(db, NULL, metas, spans, &input);
+    size_t subcompactions_free = db->engine->options.max_background_jobs - db->engine->parts_open;
     if (db->engine->free_bytes > 0) {
-        uint64_t fit = db->engine->free_bytes / (PART_TABLES * settings.table_bytes);
-        parts_free = (size_t)nk_min_u64(parts_free, fit);
+        uint64_t fit = db->engine->free_bytes / (SUBCOMPACTION_TABLES * settings.table_bytes);
+        subcompactions_free = (size_t)nk_min_u64(subcompactions_free, fit);
     }
-    input.parts_max = nk_max_size(nk_min_size(parts_free, count_idle_parts(db)), 1);
+    input.parts_max =
+        nk_max_size(nk_min_size(subcompactions_free, count_idle_subcompaction_jobs(db)), 1);
     lsm_pick_next(&settings, &input, out_pick);
     if (!lsm_pick_request_pending(&settings, &input)) {
         db->request = (struct lsm_pick_request){0};
@@ -115,7 +122,9 @@ static bool pick_now(struct lsm_db *db, struct lsm_pick *out_pick)
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
         table_bytes += level_bytes[i];
     }
-    db->engine->table_bytes += table_bytes - db->table_bytes; /* unsigned: also where it falls */
+
+    /* Unsigned wraparound makes this correct when the size decreases. */
+    db->engine->table_bytes += table_bytes - db->table_bytes;
     db->table_bytes = table_bytes;
     nk_free(metas);
     return out_pick->kind != LSM_PICK_NONE;
@@ -124,7 +133,7 @@ static bool pick_now(struct lsm_db *db, struct lsm_pick *out_pick)
 void lsm_db_measure(struct lsm_db *db)
 {
     struct lsm_pick pick;
-    db->due_score = pick_now(db, &pick) ? pick.score : 0;
+    db->due_score = pick_and_update_stats(db, &pick) ? pick.score : 0;
     lsm_db_changed(db);
 }
 
@@ -149,7 +158,8 @@ void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *positio
     lsm_db_refresh_superversion(db);
 }
 
-/* The active memtable, which has records, as the table that it would become. */
+/* Returns the metadata that the active memtable would have as a table. The memtable must not be
+ * empty. */
 static struct lsm_table_meta active_as_table(const struct lsm_db *db)
 {
     const struct lsm_memtable_totals *totals = lsm_memtable_totals(db->active);
@@ -181,7 +191,7 @@ bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min)
     if (has_records) {
         active = active_as_table(db);
     }
-    make_input(db, has_records ? &active : NULL, metas, spans, &input);
+    build_pick_input(db, has_records ? &active : NULL, metas, spans, &input);
     input.time_ms = db->position.time_ms;
     input.freed_min = freed_min;
     bool frees = lsm_pick_frees_space(&settings, &input);
@@ -216,12 +226,12 @@ uint64_t lsm_reclaim_time_ms(const struct lsm_db *db)
     return nk_max_u64(earliest_ms, now_ms + (space_short ? TIME_STEP_SHORT_MS : TIME_STEP_MS));
 }
 
-/* ---- Life of a compaction ---- */
+/* ---- Starting and finishing ---- */
 
 bool lsm_db_start_compaction(struct lsm_db *db)
 {
     struct lsm_pick pick;
-    if (lsm_job_idle_part(db->jobs) == NULL || !pick_now(db, &pick)) {
+    if (lsm_job_idle_part(db->jobs) == NULL || !pick_and_update_stats(db, &pick)) {
         lsm_db_measure(db);
         return false;
     }
@@ -242,8 +252,8 @@ bool lsm_db_start_compaction(struct lsm_db *db)
     return true;
 }
 
-/* Every part has ended. */
-static void finish(struct lsm_db *db, struct lsm_compaction *compaction)
+/* Applies the result of a compaction after all of its subcompactions have finished. */
+static void finish_compaction(struct lsm_db *db, struct lsm_compaction *compaction)
 {
     bool installed = compaction->result != NULL;
     if (installed && compaction->pick.from == 0) {
@@ -261,8 +271,8 @@ static void finish(struct lsm_db *db, struct lsm_compaction *compaction)
     lsm_db_measure(db);
 }
 
-/* An open part counts as long as it has buffers. */
-static void count_out(struct lsm_db *db, struct lsm_part *part)
+/* Stops counting a subcompaction as open. Called once it has released its buffers. */
+static void uncount_subcompaction(struct lsm_db *db, struct lsm_part *part)
 {
     if (part->counted) {
         part->counted = false;
@@ -279,13 +289,15 @@ void lsm_db_part_back(struct lsm_db *db, struct lsm_job *job, bool done)
         lsm_part_discard_step(part);
         lsm_db_finish_install(db, NULL, &part->result);
         lsm_db_measure(db);
-        return; /* it goes on */
+
+        /* The subcompaction continues after the step. */
+        return;
     }
     if (done || part->installs) {
-        count_out(db, part);
+        uncount_subcompaction(db, part);
     }
-    bool tries_again = part->step_begun || (part->installs && compaction->result == NULL);
-    if (!done || tries_again) {
+    bool will_retry = part->step_begun || (part->installs && compaction->result == NULL);
+    if (!done || will_retry) {
         return;
     }
     job->part = NULL;
@@ -293,7 +305,7 @@ void lsm_db_part_back(struct lsm_db *db, struct lsm_job *job, bool done)
     lsm_job_forget(job);
     compaction->parts_ended++;
     if (compaction->parts_ended == compaction->part_count) {
-        finish(db, compaction);
+        finish_compaction(db, compaction);
     }
 }
 
@@ -305,13 +317,13 @@ struct lsm_job *lsm_db_waiting_part(struct lsm_db *db, bool may_merge)
         if (lsm_job_state(job) != LSM_JOB_WAITING) {
             continue;
         }
-        bool gives_up = atomic_load_explicit(&job->part->compaction->failed, memory_order_relaxed);
+        bool canceled = atomic_load_explicit(&job->part->compaction->failed, memory_order_relaxed);
         bool installs = job->part->installs || job->part->step_begun;
-        bool free = installs ? !installing : may_merge;
-        if (gives_up && !installs) {
+        bool runnable = installs ? !installing : may_merge;
+        if (canceled && !installs) {
             return job;
         }
-        if (free && !db->paused) {
+        if (runnable && !db->paused) {
             return job;
         }
     }
@@ -332,7 +344,7 @@ void lsm_db_free_compactions(struct lsm_db *db)
         struct lsm_compaction *compaction =
             NK_CONTAINER_OF(db->compactions.next, struct lsm_compaction, node);
         for (size_t i = 0; i < compaction->part_count; i++) {
-            count_out(db, &compaction->parts[i]);
+            uncount_subcompaction(db, &compaction->parts[i]);
         }
         lsm_compaction_free(&compaction, false);
     }

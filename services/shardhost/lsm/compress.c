@@ -5,37 +5,40 @@
 
 #include "common/base/assert.h"
 
-#define ZSTD_LEVEL 1 /* blocks are small: higher levels cost time and find little more */
+/* Blocks are small, so higher levels cost CPU time without improving the ratio much. */
+#define ZSTD_LEVEL 1
 
-static size_t compress_lz4(struct nk_bytes raw, uint8_t *out, size_t room)
+static size_t compress_lz4(struct nk_bytes raw, uint8_t *out, size_t capacity)
 {
-    int size = LZ4_compress_default((const char *)raw.data, (char *)out, (int)raw.size, (int)room);
+    int size =
+        LZ4_compress_default((const char *)raw.data, (char *)out, (int)raw.size, (int)capacity);
     return size > 0 ? (size_t)size : 0;
 }
 
-static size_t compress_zstd(struct nk_bytes raw, uint8_t *out, size_t room)
+static size_t compress_zstd(struct nk_bytes raw, uint8_t *out, size_t capacity)
 {
-    size_t size = ZSTD_compress(out, room, raw.data, raw.size, ZSTD_LEVEL);
+    size_t size = ZSTD_compress(out, capacity, raw.data, raw.size, ZSTD_LEVEL);
     return ZSTD_isError(size) != 0 ? 0 : size;
 }
 
 enum lsm_compression lsm_compress(enum lsm_compression wanted, struct nk_bytes raw,
                                   struct nk_buf *out)
 {
-    /* Both libraries stop when the room is used up, which is just where it stops to pay. */
-    size_t room = raw.size - raw.size / 8;
+    /* Both libraries fail when the output buffer is full, so limiting its size enforces the minimum
+     * savings. */
+    size_t capacity = raw.size - raw.size / 8;
     size_t size = 0;
     if (wanted != LSM_COMPRESSION_NONE && raw.size <= LZ4_MAX_INPUT_SIZE) {
-        nk_buf_reserve(out, room);
+        nk_buf_reserve(out, capacity);
         uint8_t *to = out->data + out->size;
-        size = wanted == LSM_COMPRESSION_LZ4 ? compress_lz4(raw, to, room)
-                                             : compress_zstd(raw, to, room);
+        size = wanted == LSM_COMPRESSION_LZ4 ? compress_lz4(raw, to, capacity)
+                                             : compress_zstd(raw, to, capacity);
     }
     if (size == 0) {
         nk_buf_append(out, raw);
         return LSM_COMPRESSION_NONE;
     }
-    NK_ASSERT(size <= room);
+    NK_ASSERT(size <= capacity);
     out->size += size;
     return wanted;
 }

@@ -1,9 +1,11 @@
-/* The manifest stays in memory until everything was linked that the earlier copy has.  So a
- * directory with a manifest has all that was copied before, and the earlier one can be removed.  A
- * crash leaves one of the two, or both.
+/* Receives a checkpoint from another host, reusing the tables of a previous, interrupted copy.
  *
- * Only the contents of tables are synced, since a database will have them.  What a power loss takes
- * of the rest is copied again. */
+ * The manifest stays in memory until all reusable tables have been linked. A directory with a
+ * manifest therefore contains everything that was copied before, and the previous copy can be
+ * removed. After a crash, at least one of the two directories is usable.
+ *
+ * Table contents are synced because they will become part of a database. Anything else that is lost
+ * in a power failure is simply copied again. */
 
 #include "services/shardhost/lsm/db.h"
 
@@ -12,12 +14,15 @@
 #include "services/shardhost/lsm/directory.h"
 #include "services/shardhost/lsm/table_check.h"
 
-#define LINK_BYTES ((uint64_t)(64 * NK_MIB)) /* are checked in one call of lsm_copy_link */
-#define LINK_COUNT ((size_t)1000)            /* tables are looked for */
+/* One call to lsm_copy_link verifies at most about LINK_BYTES and searches for at most LINK_COUNT
+ * tables. */
+#define LINK_BYTES ((uint64_t)(64 * NK_MIB))
+#define LINK_COUNT ((size_t)1000)
 
 enum presence {
     ABSENT,
-    UNCHECKED, /* it may be there: an earlier process had it */
+    /* An earlier process may have written the file, and it has not been verified. */
+    UNCHECKED,
     CHECKED,
 };
 
@@ -25,15 +30,31 @@ struct lsm_copy {
     struct lsm_engine *engine;
     char directory[LSM_DIRECTORY_BYTES_MAX];
     struct lsm_fault_box faults;
-    struct lsm_copy *former; /* may have another one; NULL: none, or all was taken from it */
-    struct nk_buf manifest;  /* its bytes until it is written */
-    bool decoded;            /* it is complete: all below is known */
+
+    /* The previous copy, which may have a predecessor of its own. NULL if there is no previous copy
+     * or linking has finished. */
+    struct lsm_copy *previous;
+
+    /* The contents of the manifest, until it is written to disk. */
+    struct nk_buf manifest;
+
+    /* Set once the manifest has been received and decoded. The fields below are valid from then
+     * on. */
+    bool decoded;
     bool written;
     struct lsm_manifest_state state;
-    enum presence *tables; /* as in state.tables */
-    size_t looked;         /* tables before this one were looked for in `former` */
-    size_t next;           /* tables before this one are there */
-    uint64_t offset;       /* the next byte of the file that is needed */
+
+    /* The status of each table, indexed like state.tables. */
+    enum presence *tables;
+
+    /* The number of tables that have been searched for in the previous copies. */
+    size_t searched;
+
+    /* The index of the first table that may still be missing. */
+    size_t next;
+
+    /* The offset of the next byte to receive in the current file. */
+    uint64_t offset;
     char file[LSM_FILE_NAME_BYTES_MAX];
 };
 
@@ -48,13 +69,13 @@ static struct lsm_copy *copy_new(struct lsm_engine *engine, const char *director
     return copy;
 }
 
-void lsm_copy_new(struct lsm_engine *engine, const char *directory, struct lsm_copy **former,
+void lsm_copy_new(struct lsm_engine *engine, const char *directory, struct lsm_copy **previous,
                   struct lsm_copy **out_copy)
 {
     *out_copy = copy_new(engine, directory);
-    if (former != NULL) {
-        (*out_copy)->former = *former;
-        *former = NULL;
+    if (previous != NULL) {
+        (*out_copy)->previous = *previous;
+        *previous = NULL;
     }
 }
 
@@ -62,20 +83,20 @@ void lsm_copy_free(struct lsm_copy **copy_p)
 {
     struct lsm_copy *copy = *copy_p;
     while (copy != NULL) {
-        struct lsm_copy *former = copy->former;
+        struct lsm_copy *previous = copy->previous;
         nk_buf_deinit(&copy->manifest);
         lsm_manifest_state_deinit(&copy->state);
         lsm_fault_deinit(&copy->faults);
         nk_free(copy->tables);
         nk_free(copy);
-        copy = former;
+        copy = previous;
     }
     *copy_p = NULL;
 }
 
 void lsm_copy_remove(struct lsm_copy *copy)
 {
-    for (const struct lsm_copy *at = copy; at != NULL; at = at->former) {
+    for (const struct lsm_copy *at = copy; at != NULL; at = at->previous) {
         (void)!lsm_directory_remove(at->engine->io.fs, at->directory);
     }
 }
@@ -90,7 +111,7 @@ static const struct nk_fs *fs_of(const struct lsm_copy *copy)
     return copy->engine->io.fs;
 }
 
-static enum nk_err check(struct lsm_copy *copy, enum nk_err err, const char *what)
+static enum nk_err check_io(struct lsm_copy *copy, enum nk_err err, const char *what)
 {
     return lsm_fault_check(&copy->faults, err, copy->directory, copy->file, copy->offset, what);
 }
@@ -130,7 +151,7 @@ enum nk_err lsm_copy_open(struct lsm_engine *engine, const char *directory,
     return NK_OK;
 }
 
-/* ---- What is needed ---- */
+/* ---- Progress ---- */
 
 bool lsm_copy_links(const struct lsm_copy *copy)
 {
@@ -158,20 +179,22 @@ uint64_t lsm_copy_file_size(const struct lsm_copy *copy)
     return copy->decoded ? copy->state.tables[copy->next].meta.size_bytes : 0;
 }
 
-/* A file of that name is never written to: it may have other names, also in a database. */
-static enum nk_err remove_old(const struct lsm_copy *copy, const char *path)
+/* Removes an existing file. Files are never overwritten in place, because they may be hard-linked
+ * into a database. */
+static enum nk_err remove_existing(const struct lsm_copy *copy, const char *path)
 {
     enum nk_err err = nk_fs_remove(fs_of(copy), path);
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-static enum nk_err create(const struct lsm_copy *copy, const char *path, struct nk_file **out_file)
+static enum nk_err create_file(const struct lsm_copy *copy, const char *path,
+                               struct nk_file **out_file)
 {
-    enum nk_err err = remove_old(copy, path);
+    enum nk_err err = remove_existing(copy, path);
     return err == NK_OK ? nk_fs_open(fs_of(copy), path, NK_FS_CREATE, out_file) : err;
 }
 
-/* ---- The earlier copy ---- */
+/* ---- Reusing previous copies ---- */
 
 static bool same_contents(const struct lsm_table_meta *a, const struct lsm_table_meta *b)
 {
@@ -181,23 +204,25 @@ static bool same_contents(const struct lsm_table_meta *a, const struct lsm_table
            nk_bytes_equal(a->largest, b->largest);
 }
 
-/* The copy, of `former` and the ones before it, that has a table with the same contents; NULL:
- * none. */
-static const struct lsm_copy *find_same(const struct lsm_copy *former,
-                                        const struct lsm_table_meta *meta, size_t *out_table)
+/* Searches `previous` and its predecessors for a table with the same contents as `meta`. Returns
+ * the copy that contains the table, or NULL. */
+static const struct lsm_copy *find_identical_table(const struct lsm_copy *previous,
+                                                   const struct lsm_table_meta *meta,
+                                                   size_t *out_table)
 {
-    for (; former != NULL; former = former->former) {
-        for (size_t i = 0; i < former->state.table_count; i++) {
-            if (former->tables[i] != ABSENT && same_contents(&former->state.tables[i].meta, meta)) {
+    for (; previous != NULL; previous = previous->previous) {
+        for (size_t i = 0; i < previous->state.table_count; i++) {
+            if (previous->tables[i] != ABSENT &&
+                same_contents(&previous->state.tables[i].meta, meta)) {
                 *out_table = i;
-                return former;
+                return previous;
             }
         }
     }
     return NULL;
 }
 
-/* Reads a complete table.  One that is damaged is removed. */
+/* Verifies a complete table, and removes the file if it is corrupt. */
 static enum nk_err check_table(struct lsm_copy *copy, size_t index)
 {
     struct lsm_table *table;
@@ -209,7 +234,8 @@ static enum nk_err check_table(struct lsm_copy *copy, size_t index)
         char path[NK_PATH_BYTES_MAX];
         table_path(copy, index, path);
         enum nk_err removed = nk_fs_remove(fs_of(copy), path);
-        return removed == NK_OK ? NK_CORRUPT : check(copy, removed, "cannot remove a bad table");
+        return removed == NK_OK ? NK_CORRUPT
+                                : check_io(copy, removed, "cannot remove corrupt table");
     }
     copy->tables[index] = err == NK_OK ? CHECKED : ABSENT;
     return err;
@@ -218,28 +244,31 @@ static enum nk_err check_table(struct lsm_copy *copy, size_t index)
 static enum nk_err link_table(struct lsm_copy *copy, size_t index, uint64_t *checked_bytes)
 {
     size_t same;
-    const struct lsm_copy *former = find_same(copy->former, &copy->state.tables[index].meta, &same);
-    if (former == NULL) {
+    const struct lsm_copy *previous =
+        find_identical_table(copy->previous, &copy->state.tables[index].meta, &same);
+    if (previous == NULL) {
         return NK_OK;
     }
     char from[NK_PATH_BYTES_MAX];
     char to[NK_PATH_BYTES_MAX];
-    table_path(former, same, from);
+    table_path(previous, same, from);
     table_path(copy, index, to);
-    enum nk_err err = remove_old(copy, to);
+    enum nk_err err = remove_existing(copy, to);
     if (err == NK_OK) {
         err = nk_fs_link(fs_of(copy), from, to);
     }
     if (err != NK_OK) {
-        return err == NK_NOT_FOUND ? NK_OK : check(copy, err, "cannot link table");
+        return err == NK_NOT_FOUND ? NK_OK : check_io(copy, err, "cannot link table");
     }
-    if (former->tables[same] == CHECKED) {
+    if (previous->tables[same] == CHECKED) {
         copy->tables[index] = CHECKED;
         return NK_OK;
     }
     *checked_bytes += copy->state.tables[index].meta.size_bytes;
     err = check_table(copy, index);
-    return err == NK_CORRUPT ? NK_OK : err; /* it was not complete */
+
+    /* The previous copy did not receive the whole table, so it will be fetched again. */
+    return err == NK_CORRUPT ? NK_OK : err;
 }
 
 static enum nk_err make_directory(const struct lsm_copy *copy)
@@ -264,45 +293,45 @@ static enum nk_err write_manifest(struct lsm_copy *copy)
     char path[NK_PATH_BYTES_MAX];
     lsm_path(copy->directory, LSM_MANIFEST_NAME, path);
     struct nk_file *file = NULL;
-    enum nk_err err = create(copy, path, &file);
+    enum nk_err err = create_file(copy, path, &file);
     if (err == NK_OK) {
         err = nk_fs_pwrite(fs, file, 0, nk_buf_bytes(&copy->manifest));
     }
-    if (err == NK_OK && copy->former != NULL) {
+    if (err == NK_OK && copy->previous != NULL) {
         err = nk_fs_sync(fs, file);
     }
     nk_fs_close(fs, &file);
-    if (err == NK_OK && copy->former != NULL) {
+    if (err == NK_OK && copy->previous != NULL) {
         err = nk_fs_sync_dir(fs, copy->directory);
     }
-    return check(copy, err, "cannot write manifest");
+    return check_io(copy, err, "cannot write manifest");
 }
 
 enum nk_err lsm_copy_link(struct lsm_copy *copy)
 {
     NK_ASSERT(lsm_copy_links(copy));
     uint64_t checked_bytes = 0;
-    size_t limit = nk_min_size(copy->looked + LINK_COUNT, copy->state.table_count);
-    enum nk_err err = check(copy, make_directory(copy), "cannot make directory");
-    while (err == NK_OK && copy->former != NULL && copy->looked < limit &&
+    size_t limit = nk_min_size(copy->searched + LINK_COUNT, copy->state.table_count);
+    enum nk_err err = check_io(copy, make_directory(copy), "cannot make directory");
+    while (err == NK_OK && copy->previous != NULL && copy->searched < limit &&
            checked_bytes < LINK_BYTES) {
-        err = link_table(copy, copy->looked, &checked_bytes);
-        copy->looked += err == NK_OK;
+        err = link_table(copy, copy->searched, &checked_bytes);
+        copy->searched += err == NK_OK;
     }
-    if (err != NK_OK || (copy->former != NULL && copy->looked < copy->state.table_count)) {
+    if (err != NK_OK || (copy->previous != NULL && copy->searched < copy->state.table_count)) {
         return err;
     }
     err = write_manifest(copy);
     if (err == NK_OK) {
         copy->written = true;
         nk_buf_deinit(&copy->manifest);
-        lsm_copy_remove(copy->former);
-        lsm_copy_free(&copy->former);
+        lsm_copy_remove(copy->previous);
+        lsm_copy_free(&copy->previous);
     }
     return err;
 }
 
-/* ---- Files ---- */
+/* ---- Receiving files ---- */
 
 static enum nk_err add_to_manifest(struct lsm_copy *copy, uint64_t size, struct nk_bytes data)
 {
@@ -332,7 +361,7 @@ static enum nk_err open_table(const struct lsm_copy *copy, struct nk_file **out_
 {
     char path[NK_PATH_BYTES_MAX];
     table_path(copy, copy->next, path);
-    return copy->offset == 0 ? create(copy, path, out_file)
+    return copy->offset == 0 ? create_file(copy, path, out_file)
                              : nk_fs_open(fs_of(copy), path, NK_FS_WRITE, out_file);
 }
 
@@ -349,7 +378,7 @@ static enum nk_err add_to_table(struct lsm_copy *copy, struct nk_bytes data)
         err = nk_fs_sync(fs, file);
     }
     nk_fs_close(fs, &file);
-    err = check(copy, err, "cannot write table");
+    err = check_io(copy, err, "cannot write table");
     if (err == NK_OK && last) {
         err = check_table(copy, copy->next);
     }
@@ -368,7 +397,8 @@ enum nk_err lsm_copy_add(struct lsm_copy *copy, uint64_t size, struct nk_bytes d
                                       : nk_min_u64(size, LSM_MANIFEST_BYTES_MAX);
     enum nk_err err = NK_CORRUPT;
     if (size != expected || data.size == 0 || data.size > size - nk_min_u64(offset, size)) {
-        (void)lsm_fault_set(&copy->faults, err, copy->directory, file, offset, "not its bytes");
+        (void)lsm_fault_set(&copy->faults, err, copy->directory, file, offset,
+                            "chunk does not match the file size");
     } else {
         err = copy->decoded ? add_to_table(copy, data) : add_to_manifest(copy, size, data);
     }

@@ -1,12 +1,12 @@
 #pragma once
 
-/* The engine and its databases, for the files that run on the loop thread: open.c, engine.c,
- * work.c, write.c, read.c, compactions.c, checkpoint.c, throttle.c, describe.c.  The jobs that
- * workers do (flush.c, compact.c, ingest.c) see only the version set and what is their own.
+/* The internal state of the engine and its databases, for code that runs on the event loop thread.
+ * The background jobs (flush.c, compact.c and ingest.c) see only the version set and their own
+ * state.
  *
- * The loop thread owns everything here, except: a job's state belongs to the worker that runs it;
- * `versions` says what is for any thread; `opened`, `database_count`, `flushing_bytes` and the
- * counters are atomic. */
+ * The event loop thread owns all fields, with three exceptions. The state of a running job belongs
+ * to its worker, `versions` documents its own rules, and `opened`, `database_count`,
+ * `flushing_bytes` and the statistics are atomic. */
 
 #include "common/base/list.h"
 #include "common/base/mpsc.h"
@@ -18,11 +18,14 @@
 #include "services/shardhost/lsm/snapshot.h"
 #include "services/shardhost/lsm/throttle.h"
 
-/* The rate limit: what compaction may write before it has to wait. */
+/* A token bucket that limits the write rate of compactions. */
 struct lsm_rate {
-    int64_t credit_bytes; /* negative: it waits */
+    /* Compactions wait while the credit is negative. */
+    int64_t credit_bytes;
     uint64_t refilled_us;
-    uint64_t charged_bytes; /* of the counter of compacted bytes */
+
+    /* The value of stats.compacted_bytes when the bucket was last charged. */
+    uint64_t charged_bytes;
 };
 
 struct lsm_engine {
@@ -32,38 +35,68 @@ struct lsm_engine {
     struct lsm_options options;
     struct lsm_stats stats;
     struct lsm_chunk_pool chunks;
-    struct nk_mpsc opened;         /* any thread pushes; the loop moves them to `databases` */
-    _Atomic size_t database_count; /* opened and not closed */
-    struct nk_list databases;
-    struct nk_list changed;          /* those whose place in the lists below is out of date */
-    size_t memtable_bytes;           /* active and immutable, of all databases */
-    size_t immutable_bytes;          /* of these, the immutable ones */
-    uint64_t freed_bytes;            /* of memtables that were flushed, ever */
-    _Atomic uint64_t flushing_bytes; /* of memtables being flushed: written already; any thread */
-    struct lsm_throttle throttle;    /* for memory */
 
-    /* Databases by the jobs that a worker could do now, oldest first. */
-    struct nk_list flushes; /* a flush can go on */
-    struct nk_list cleans;  /* there are files to remove */
-    struct nk_list ingests; /* an ingestion can go on */
-    struct nk_list parts;   /* a part of a compaction can go on */
-    struct nk_list due;     /* a new compaction can begin */
-    size_t workers;         /* busy; at most options.max_background_jobs */
-    size_t flushing;        /* flushes that workers have */
-    bool flushed_last;      /* the last job that a worker got was a flush */
-    size_t parts_open;      /* parts with buffers; at most options.max_background_jobs */
-    uint64_t table_bytes;   /* of all databases */
-    bool space_short;       /* see lsm_engine_set_space_short */
-    uint64_t free_bytes;    /* see lsm_engine_set_free_bytes */
-    uint64_t swept_us;      /* when memtables were last looked at for dead records */
+    /* Newly opened databases. Any thread may push, and the event loop moves them to `databases`. */
+    struct nk_mpsc opened;
+    _Atomic size_t database_count;
+    struct nk_list databases;
+
+    /* Databases whose membership in the work queues below must be reevaluated. */
+    struct nk_list changed;
+
+    /* The total size of all memtables, and the portion that is immutable. */
+    size_t memtable_bytes;
+    size_t immutable_bytes;
+
+    /* The cumulative size of all flushed memtables. */
+    uint64_t freed_bytes;
+
+    /* The number of bytes that running flushes have already written. Updated by workers. */
+    _Atomic uint64_t flushing_bytes;
+
+    /* Slows down writers when memtables approach the memory budget. */
+    struct lsm_throttle throttle;
+
+    /* FIFO queues of the databases that have a runnable flush, obsolete files to delete, a runnable
+     * ingestion, a runnable subcompaction, or a new compaction to start. */
+    struct nk_list flushes;
+    struct nk_list cleans;
+    struct nk_list ingests;
+    struct nk_list parts;
+    struct nk_list due;
+
+    /* The number of busy workers, at most options.max_background_jobs. */
+    size_t workers;
+
+    /* The number of workers that are assigned to flushes. */
+    size_t flushing;
+
+    /* Whether the most recently scheduled job was a flush. */
+    bool flushed_last;
+
+    /* The number of subcompactions that hold buffers, at most options.max_background_jobs. */
+    size_t parts_open;
+
+    /* The total size of the current tables of all databases. */
+    uint64_t table_bytes;
+
+    /* See lsm_engine_set_space_short and lsm_engine_set_free_bytes. */
+    bool space_short;
+    uint64_t free_bytes;
+
+    /* The time at which the memtables were last checked for reclaimable space. */
+    uint64_t swept_us;
     uint64_t sweep_count;
-    uint64_t now_us; /* as last told */
+
+    /* The most recent time passed in by the caller. */
+    uint64_t now_us;
     struct lsm_rate rate;
 };
 
-/* A memtable that takes no more records, with the position that it reaches. */
+/* An immutable memtable and the log position up to which it contains records. */
 struct lsm_immutable {
-    struct lsm_memtable *memtable; /* NULL: nothing was written, only the position moved */
+    /* NULL if the position advanced without any writes. */
+    struct lsm_memtable *memtable;
     struct lsm_position position;
 };
 
@@ -81,36 +114,70 @@ struct lsm_db {
 
     struct lsm_version_set versions;
 
-    /* Memory. */
     struct lsm_memtable *active;
-    struct lsm_position position;    /* of the last commit */
-    uint64_t index_written;          /* of the last record */
-    struct lsm_immutable *immutable; /* oldest first */
+
+    /* The position of the last commit. */
+    struct lsm_position position;
+
+    /* The log index of the last record that was written. */
+    uint64_t index_written;
+
+    /* The memtables that are waiting to be flushed, oldest first. */
+    struct lsm_immutable *immutable;
     size_t immutable_count;
     size_t immutable_capacity;
-    size_t memtable_bytes;                 /* active and immutable */
-    struct lsm_superversion *superversion; /* of the memtables and the current version */
+
+    /* The total size of the active and immutable memtables. */
+    size_t memtable_bytes;
+    struct lsm_superversion *superversion;
     size_t snapshot_count;
-    bool flush_requested;       /* switch the memtable at the next commit */
-    struct nk_list compactions; /* under way */
+
+    /* Set if the memtable must be switched at the next commit. */
+    bool flush_requested;
+
+    /* The running compactions. */
+    struct nk_list compactions;
     size_t compaction_count;
-    struct lsm_pick_request request; /* until it is fulfilled */
-    uint64_t due_score;              /* of the next one; 0: none is due */
-    uint64_t debt_bytes;             /* see lsm_debt_of */
-    uint64_t table_bytes;            /* of all levels, as engine->table_bytes has them */
-    struct lsm_throttle throttle;    /* for level 0 */
-    uint64_t l0_left;                /* tables that compaction took out of level 0, ever */
-    uint64_t flush_bytes_mean;       /* of the tables that flushes have made lately; 0: unknown */
-    bool paused;                     /* from a fault on, or as the owner wishes */
-    size_t workers;                  /* busy with this database */
+
+    /* The pending manual compaction, if any. */
+    struct lsm_pick_request request;
+
+    /* The score of the next compaction, or 0 if no compaction is needed. */
+    uint64_t due_score;
+
+    /* See lsm_debt_of. */
+    uint64_t debt_bytes;
+
+    /* This database's contribution to engine->table_bytes. */
+    uint64_t table_bytes;
+
+    /* Slows down writers when level 0 has too many tables. */
+    struct lsm_throttle throttle;
+
+    /* The cumulative number of tables that compactions have removed from level 0. */
+    uint64_t l0_left;
+
+    /* A moving average of the size of flushed tables, or 0 if it is unknown. */
+    uint64_t flush_bytes_mean;
+
+    /* Set after a background error or by lsm_pause_work. */
+    bool paused;
+
+    /* The number of workers that are assigned to this database. */
+    size_t workers;
 
     struct lsm_job jobs[LSM_JOB_COUNT];
-    struct lsm_flush flush;    /* the flush job's */
-    uint64_t flushing_bytes;   /* of it, as added to engine->flushing_bytes */
-    struct lsm_ingest *ingest; /* NULL: none; its job's */
+    struct lsm_flush flush;
+
+    /* This database's contribution to engine->flushing_bytes. */
+    uint64_t flushing_bytes;
+
+    /* The state of the ingestion job, or NULL if no ingestion is in progress. */
+    struct lsm_ingest *ingest;
 };
 
-/* What the database needs from a worker may have changed: the next lsm_engine_pick looks again. */
+/* Notes that the pending work of the database may have changed, so that the next call to
+ * lsm_engine_pick reevaluates it. */
 static inline void lsm_db_changed(struct lsm_db *db)
 {
     if (!nk_list_linked(&db->changed_node)) {
@@ -120,55 +187,58 @@ static inline void lsm_db_changed(struct lsm_db *db)
 
 /* ---- read.c ---- */
 
-/* Rebuilds db->superversion after one of its parts was exchanged. */
+/* Rebuilds db->superversion after the memtables or the current version have changed. */
 void lsm_db_refresh_superversion(struct lsm_db *db);
 void lsm_superversion_release(struct lsm_superversion **superversion);
 
 /* ---- write.c ---- */
 
-/* Makes the active memtable immutable, with the position of the last commit, and opens a new one;
- * does nothing if there is nothing to make durable.  Not between a record and its commit
- * (asserted). */
+/* Makes the active memtable immutable at the position of the last commit, and creates a new one.
+ * Does nothing if the position has not advanced since the last switch. The database must not have
+ * uncommitted records. */
 void lsm_db_switch_memtable(struct lsm_db *db);
 
-/* True between a record and its commit. */
+/* Returns whether records have been written since the last commit. */
 bool lsm_db_in_entry(const struct lsm_db *db);
 
-/* Forgets all records in memory. */
+/* Discards all memtables and their records. */
 void lsm_db_drop_memtables(struct lsm_db *db);
 
 /* ---- compactions.c ---- */
 
-/* Finds out which compaction is due, after the version or the running compactions have changed. */
+/* Recomputes the compaction score after the version or the set of running compactions has
+ * changed. */
 void lsm_db_measure(struct lsm_db *db);
 
-/* Whether a flush now would let a compaction free more than `freed_min` bytes, by the tombstones
- * and the time that it brings to the tables. */
+/* Returns whether flushing now would allow a compaction to reclaim more than `freed_min` bytes. A
+ * flush can enable this by adding tombstones or by advancing the durable log time. */
 bool lsm_db_flush_frees_space(const struct lsm_db *db, uint64_t freed_min);
 
-/* Starts the compaction that is due; its parts wait for workers.  False: none is. */
+/* Starts the next compaction, leaving its subcompactions waiting for workers. Returns false if no
+ * compaction is needed. */
 bool lsm_db_start_compaction(struct lsm_db *db);
 
-/* A part that a worker could go on with, or NULL; `may_merge`: also one that writes. */
+/* Returns the job of a runnable subcompaction, or NULL. Subcompactions that would merge records are
+ * considered only if `may_merge` is set. */
 struct lsm_job *lsm_db_waiting_part(struct lsm_db *db, bool may_merge);
 
-/* The worker of a part has come back. */
+/* Handles the result of a subcompaction job after its worker has returned. */
 void lsm_db_part_back(struct lsm_db *db, struct lsm_job *job, bool done);
 
-/* Cancels all compactions but those that are being installed. */
+/* Cancels all compactions except those that are being installed. */
 void lsm_db_cancel_compactions(struct lsm_db *db);
 
-/* Frees them, when the database is closed. */
+/* Frees all compactions when the database is closed. */
 void lsm_db_free_compactions(struct lsm_db *db);
 
-/* The loop's part of an install (version_set.h). */
+/* Completes an install on the event loop thread (see version_set.h). */
 void lsm_db_finish_install(struct lsm_db *db, const struct lsm_position *position,
                            struct lsm_version **version);
 
 /* ---- engine.c ---- */
 
-/* Adds databases that were opened since to engine->databases. */
+/* Moves newly opened databases to engine->databases. */
 void lsm_engine_adopt_opened(struct lsm_engine *engine);
 
-/* How much of a slice the rate limit leaves.  Any thread. */
+/* Returns `budget_bytes`, reduced to the slice size that the rate limit allows. Thread-safe. */
 size_t lsm_rate_slice(const struct lsm_engine *engine, size_t budget_bytes);

@@ -1,6 +1,7 @@
 #include "services/shardhost/lsm/db.h"
 
-/* A tombstone is subtracted twice: for itself, and for the record that it hides. */
+/* Estimates the number of live keys. Each tombstone is subtracted twice, once for itself and once
+ * for the record that it deletes. */
 static uint64_t estimate_keys(const struct lsm_db *db)
 {
     int64_t count = lsm_memtable_totals(db->active)->keys_added;
@@ -38,7 +39,6 @@ void lsm_get_shape(const struct lsm_db *db, struct lsm_shape *out_shape)
     *out_shape = shape;
 }
 
-/* "shard-7 applied=3.41 durable=38 memtable=4096 immutable=1 L0=2:81920 L1=..." */
 void lsm_describe(const struct lsm_db *db, struct nk_text *out)
 {
     nk_text_add(out, db->versions.directory);

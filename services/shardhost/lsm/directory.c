@@ -1,6 +1,6 @@
-/* Removing: the manifest is renamed to `dropped`, in one step, after which the directory is no
- * database any more.  The other files are removed, durably, before `dropped` is: tables without
- * either would look like a lost manifest. */
+/* A database is removed by atomically renaming its manifest to `dropped`. The other files are
+ * deleted, and the deletions are synced, before `dropped` itself is deleted, because tables without
+ * either file would look like a database that has lost its manifest. */
 
 #include "services/shardhost/lsm/directory.h"
 
@@ -57,15 +57,16 @@ enum nk_err lsm_directory_make_cached(const struct nk_fs *fs, const char *direct
     return err;
 }
 
-/* ---- Removing ---- */
+/* ---- Removal ---- */
 
 struct contents {
-    struct nk_buf names; /* of tables and manifest.new, each with its NUL */
+    /* The NUL-terminated names of the tables and of manifest.new. */
+    struct nk_buf names;
     bool has_manifest;
     bool has_dropped;
 };
 
-static void visit(void *visitor, const char *name)
+static void collect_entry(void *visitor, const char *name)
 {
     struct contents *contents = visitor;
     uint64_t number = 0;
@@ -111,8 +112,8 @@ static enum nk_err remove_files(const struct nk_fs *fs, const char *directory,
     return err == NK_OK ? remove_file(fs, directory, LSM_DROPPED_NAME) : err;
 }
 
-/* One with other files in it stays. */
-static enum nk_err remove_empty(const struct nk_fs *fs, const char *directory)
+/* Removes the directory unless it still contains unrecognized files. */
+static enum nk_err remove_if_empty(const struct nk_fs *fs, const char *directory)
 {
     enum nk_err err = nk_fs_remove(fs, directory);
     if (err == NK_CONFLICT) {
@@ -132,7 +133,7 @@ static enum nk_err remove_empty(const struct nk_fs *fs, const char *directory)
 enum nk_err lsm_directory_remove(const struct nk_fs *fs, const char *directory)
 {
     struct contents contents = {.has_manifest = false};
-    enum nk_err err = nk_fs_list(fs, directory, visit, &contents);
+    enum nk_err err = nk_fs_list(fs, directory, collect_entry, &contents);
     if (err == NK_OK && contents.has_manifest) {
         err = mark_dropped(fs, directory);
     }
@@ -140,7 +141,7 @@ enum nk_err lsm_directory_remove(const struct nk_fs *fs, const char *directory)
         err = remove_files(fs, directory, &contents.names);
     }
     if (err == NK_OK) {
-        err = remove_empty(fs, directory);
+        err = remove_if_empty(fs, directory);
     }
     nk_buf_deinit(&contents.names);
     if (err == NK_OK || err == NK_NOT_FOUND) {

@@ -1,17 +1,17 @@
 #pragma once
 
-/* Making and removing the directory of a database.  Blocking calls. */
+/* Creates and removes database directories. All functions block on disk I/O. */
 
 #include "common/env/fs.h"
 #include "services/shardhost/lsm/names.h"
 
-/* mkdir for each part of the path, each name synced before the next.  NK_OK if it exists.
- * NK_NO_SPACE, NK_IO. */
+/* Creates a directory and any missing ancestors, syncing each directory entry before creating the
+ * next. Succeeds if the directory already exists. May return NK_NO_SPACE or NK_IO. */
 NK_MUST_CHECK enum nk_err lsm_directory_make(const struct nk_fs *fs, const char *directory);
 
-/* Removes a database that is not open, or the rest of one.  Once the manifest is renamed the
- * database is gone for good, whatever happens.  Files of others stay, and then the directory does.
- * NK_IO: repeat it. */
+/* Removes a closed database, or completes an interrupted removal. The removal takes effect
+ * atomically when the manifest is renamed. Unrecognized files are preserved, together with the
+ * directory. After NK_IO, the call should be retried. */
 NK_MUST_CHECK enum nk_err lsm_directory_remove(const struct nk_fs *fs, const char *directory);
 
 /* Creates a directory like lsm_directory_make, but does not sync the ancestors of its parent again

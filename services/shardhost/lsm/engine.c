@@ -1,8 +1,8 @@
-/* The engine: what its databases share, and which of them is worked on next.
+/* Manages the resources that all databases share, and schedules their background work.
  *
- * Memtables have one budget.  While the active ones take more than three quarters of it the largest
- * of them becomes immutable: it frees the most memory for one table.  The rest is for those that
- * are on their way to disk. */
+ * All memtables share one memory budget. When the active memtables use more than three quarters of
+ * it, the largest one is flushed, because that frees the most memory per table written. The
+ * remaining quarter is for immutable memtables that are being flushed. */
 
 #include "services/shardhost/lsm/db.h"
 
@@ -15,11 +15,15 @@
 #define L0_SLOWDOWN_DEFAULT 6
 #define L0_STOP_DEFAULT     12
 #define JOBS_DEFAULT        2
-#define RATE_SLICES_PER_S   8    /* the rate limit is kept within an eighth of a second */
-#define SHRINK_EVERY_US     1000 /* a chunk that no memtable uses is given back */
+
+/* The rate limit allows bursts of an eighth of a second. */
+#define RATE_SLICES_PER_S   8
+
+/* The interval at which idle memtable chunks are freed, one at a time. */
+#define SHRINK_EVERY_US     1000
 #define SWEEP_US            (60 * NK_US_PER_SEC)
 #define SWEEP_SHORT_US      (5 * NK_US_PER_SEC)
-#define SWEEPS_FOR_LITTLE   5
+#define FULL_SWEEP_PERIOD   5
 #define SWEEP_FREED_MIN     (64 * NK_KIB)
 
 static void set_defaults(struct lsm_options *options)
@@ -137,7 +141,7 @@ void lsm_engine_adopt_opened(struct lsm_engine *engine)
     }
 }
 
-static void list_if(struct nk_list *list, struct nk_list *node, bool wanted)
+static void set_queued(struct nk_list *list, struct nk_list *node, bool wanted)
 {
     if (wanted && !nk_list_linked(node)) {
         nk_list_append(list, node);
@@ -146,7 +150,7 @@ static void list_if(struct nk_list *list, struct nk_list *node, bool wanted)
     }
 }
 
-/* Whether a worker could go on with the job. */
+/* Returns whether a worker could make progress on the flush. */
 static bool can_flush(const struct lsm_db *db)
 {
     const struct lsm_flush *flush = &db->flush;
@@ -164,7 +168,8 @@ static bool can_clean(struct lsm_db *db)
            lsm_obsolete_any(&db->versions.obsolete);
 }
 
-/* It runs alone. */
+/* Returns whether the ingestion can run. It must not run concurrently with a flush or
+ * compaction. */
 static bool can_ingest(const struct lsm_db *db)
 {
     return db->ingest != NULL && !db->paused && nk_list_empty(&db->compactions) &&
@@ -173,16 +178,16 @@ static bool can_ingest(const struct lsm_db *db)
            !atomic_load_explicit(&db->versions.installing, memory_order_relaxed);
 }
 
-/* Puts the database into the lists that fit. */
+/* Updates the database's membership in the engine's work queues. */
 static void update_lists(struct lsm_db *db)
 {
     struct lsm_engine *engine = db->engine;
-    list_if(&engine->flushes, &db->flushes_node, can_flush(db));
-    list_if(&engine->cleans, &db->cleans_node, can_clean(db));
-    list_if(&engine->ingests, &db->ingests_node, can_ingest(db));
-    list_if(&engine->parts, &db->parts_node, lsm_db_waiting_part(db, true) != NULL);
+    set_queued(&engine->flushes, &db->flushes_node, can_flush(db));
+    set_queued(&engine->cleans, &db->cleans_node, can_clean(db));
+    set_queued(&engine->ingests, &db->ingests_node, can_ingest(db));
+    set_queued(&engine->parts, &db->parts_node, lsm_db_waiting_part(db, true) != NULL);
     bool may_start = !db->paused && db->ingest == NULL && lsm_job_idle_part(db->jobs) != NULL;
-    list_if(&engine->due, &db->due_node, db->due_score > 0 && may_start);
+    set_queued(&engine->due, &db->due_node, db->due_score > 0 && may_start);
 }
 
 static void update_changed(struct lsm_engine *engine)
@@ -194,7 +199,7 @@ static void update_changed(struct lsm_engine *engine)
     }
 }
 
-/* The database with the largest active memtable that may be switched now, or NULL. */
+/* Returns the database with the largest active memtable that can be switched now, or NULL. */
 static struct lsm_db *find_victim(struct lsm_engine *engine)
 {
     struct lsm_db *victim = NULL;
@@ -218,9 +223,10 @@ static bool over_budget(const struct lsm_engine *engine)
     return engine->memtable_bytes - engine->immutable_bytes > budget - budget / 4;
 }
 
-/* Deletes and log time free nothing before a flush, and a memtable that gets no more writes never
- * fills.  So once a minute each one is flushed that would let a compaction free space: much of it,
- * or, every fifth time, any. */
+/* Periodically flushes the memtables that would allow a compaction to reclaim space. Deletes and
+ * expirations free no space until they are flushed, and a memtable that receives no more writes
+ * never fills up. Most sweeps require SWEEP_FREED_MIN reclaimable bytes, but every fifth sweep
+ * accepts any amount. */
 static void sweep_memtables(struct lsm_engine *engine)
 {
     uint64_t every_us = engine->space_short ? SWEEP_SHORT_US : SWEEP_US;
@@ -229,7 +235,7 @@ static void sweep_memtables(struct lsm_engine *engine)
     }
     engine->swept_us = engine->now_us;
     engine->sweep_count++;
-    bool any = engine->space_short || engine->sweep_count % SWEEPS_FOR_LITTLE == 0;
+    bool any = engine->space_short || engine->sweep_count % FULL_SWEEP_PERIOD == 0;
     for (struct nk_list *node = engine->databases.next; node != &engine->databases;
          node = node->next) {
         struct lsm_db *db = NK_CONTAINER_OF(node, struct lsm_db, databases_node);
@@ -241,7 +247,7 @@ static void sweep_memtables(struct lsm_engine *engine)
     }
 }
 
-static struct lsm_db *hand_out(struct lsm_db *db, struct lsm_job *job)
+static struct lsm_db *schedule_job(struct lsm_db *db, struct lsm_job *job)
 {
     lsm_job_hand_out(job);
     db->engine->flushed_last = job == &db->jobs[LSM_JOB_FLUSH];
@@ -252,7 +258,7 @@ static struct lsm_db *hand_out(struct lsm_db *db, struct lsm_job *job)
     return db;
 }
 
-/* NULL: there is none. */
+/* Schedules the next flush and returns its database, or NULL if no flush is runnable. */
 static struct lsm_db *start_flush(struct lsm_engine *engine)
 {
     if (nk_list_empty(&engine->flushes)) {
@@ -261,10 +267,10 @@ static struct lsm_db *start_flush(struct lsm_engine *engine)
     struct lsm_db *db = NK_CONTAINER_OF(engine->flushes.next, struct lsm_db, flushes_node);
     db->flush.memtable = db->immutable[0].memtable;
     db->flush.position = db->immutable[0].position;
-    return hand_out(db, &db->jobs[LSM_JOB_FLUSH]);
+    return schedule_job(db, &db->jobs[LSM_JOB_FLUSH]);
 }
 
-/* ---- The rate limit ---- */
+/* ---- Rate limiting ---- */
 
 size_t lsm_rate_slice(const struct lsm_engine *engine, size_t budget_bytes)
 {
@@ -273,7 +279,7 @@ size_t lsm_rate_slice(const struct lsm_engine *engine, size_t budget_bytes)
     return limit > 0 && slice < budget_bytes ? (size_t)slice : budget_bytes;
 }
 
-/* True while compaction may write. */
+/* Updates the token bucket and returns whether compactions may write. */
 static bool refill_rate(struct lsm_engine *engine)
 {
     uint64_t limit = engine->options.rate_limit_bytes_per_s;
@@ -281,21 +287,21 @@ static bool refill_rate(struct lsm_engine *engine)
     if (limit == 0) {
         return true;
     }
-    uint64_t passed_us = nk_min_u64(engine->now_us - rate->refilled_us, NK_US_PER_SEC);
+    uint64_t elapsed_us = nk_min_u64(engine->now_us - rate->refilled_us, NK_US_PER_SEC);
     uint64_t written = nk_counter_get(&engine->stats.compacted_bytes);
-    uint64_t earned = limit / 1000 * passed_us / 1000 + limit % 1000 * passed_us / NK_US_PER_SEC;
-    int64_t most = (int64_t)(limit / RATE_SLICES_PER_S);
+    uint64_t earned = limit / 1000 * elapsed_us / 1000 + limit % 1000 * elapsed_us / NK_US_PER_SEC;
+    int64_t maximum = (int64_t)(limit / RATE_SLICES_PER_S);
     if (earned > 0) {
         rate->refilled_us = engine->now_us;
         rate->credit_bytes += (int64_t)earned;
-        rate->credit_bytes = rate->credit_bytes < most ? rate->credit_bytes : most;
+        rate->credit_bytes = rate->credit_bytes < maximum ? rate->credit_bytes : maximum;
     }
     rate->credit_bytes -= (int64_t)(written - rate->charged_bytes);
     rate->charged_bytes = written;
     return rate->credit_bytes >= 0;
 }
 
-/* When work that the rate limit delays can go on. */
+/* Returns the time at which rate-limited work can resume, or UINT64_MAX if no work is waiting. */
 static uint64_t rate_next_us(const struct lsm_engine *engine)
 {
     uint64_t limit = engine->options.rate_limit_bytes_per_s;
@@ -317,23 +323,24 @@ uint64_t lsm_engine_next_us(const struct lsm_engine *engine)
                                          : next_us;
 }
 
-/* ---- Which is next ---- */
+/* ---- Scheduling ---- */
 
-/* A part that can go on, of the database that has waited longest. */
-static struct lsm_db *pick_part(struct lsm_engine *engine, bool may_write)
+/* Schedules a runnable subcompaction of the database that has waited longest. */
+static struct lsm_db *pick_subcompaction(struct lsm_engine *engine, bool may_write)
 {
     for (struct nk_list *at = engine->parts.next; at != &engine->parts; at = at->next) {
         struct lsm_db *db = NK_CONTAINER_OF(at, struct lsm_db, parts_node);
         struct lsm_job *job = lsm_db_waiting_part(db, may_write);
         if (job != NULL) {
-            nk_list_remove(&db->parts_node); /* if it has more, behind the others */
-            return hand_out(db, job);
+            /* If the database has more runnable subcompactions, it is requeued at the back. */
+            nk_list_remove(&db->parts_node);
+            return schedule_job(db, job);
         }
     }
     return NULL;
 }
 
-/* A new compaction, of the database with the highest score. */
+/* Starts a compaction in the database with the highest score. */
 static struct lsm_db *pick_compaction(struct lsm_engine *engine)
 {
     for (;;) {
@@ -348,19 +355,20 @@ static struct lsm_db *pick_compaction(struct lsm_engine *engine)
             return NULL;
         }
         if (lsm_db_start_compaction(highest)) {
-            return hand_out(highest, lsm_db_waiting_part(highest, true));
+            return schedule_job(highest, lsm_db_waiting_part(highest, true));
         }
         update_changed(engine);
     }
 }
 
-/* Many databases always have a flush to do.  So flushes come first only up to half of the workers,
- * or every other time where there is one: else no compaction would begin, and level 0 would grow
- * until it stops writers. */
-static bool flushes_have_half(const struct lsm_engine *engine)
+/* Returns whether flushes have used up their share of the workers. Flushes take priority for only
+ * half of the workers, or for every other job if there is a single worker. With many databases,
+ * some flush is always pending, so compactions would otherwise starve until level 0 stalled
+ * writes. */
+static bool flushes_at_quota(const struct lsm_engine *engine)
 {
-    size_t most = engine->options.max_background_jobs / 2;
-    return most > 0 ? engine->flushing >= most : engine->flushed_last;
+    size_t maximum = engine->options.max_background_jobs / 2;
+    return maximum > 0 ? engine->flushing >= maximum : engine->flushed_last;
 }
 
 struct lsm_db *lsm_engine_pick(struct lsm_engine *engine, uint64_t now_us)
@@ -381,20 +389,20 @@ struct lsm_db *lsm_engine_pick(struct lsm_engine *engine, uint64_t now_us)
             update_changed(engine);
         }
     }
-    struct lsm_db *db = flushes_have_half(engine) ? NULL : start_flush(engine);
+    struct lsm_db *db = flushes_at_quota(engine) ? NULL : start_flush(engine);
     if (db != NULL) {
         return db;
     }
     if (!nk_list_empty(&engine->cleans)) {
         db = NK_CONTAINER_OF(engine->cleans.next, struct lsm_db, cleans_node);
-        return hand_out(db, &db->jobs[LSM_JOB_CLEAN]);
+        return schedule_job(db, &db->jobs[LSM_JOB_CLEAN]);
     }
     if (!nk_list_empty(&engine->ingests)) {
         db = NK_CONTAINER_OF(engine->ingests.next, struct lsm_db, ingests_node);
-        return hand_out(db, &db->jobs[LSM_JOB_INGEST]);
+        return schedule_job(db, &db->jobs[LSM_JOB_INGEST]);
     }
     bool may_write = refill_rate(engine);
-    db = pick_part(engine, may_write);
+    db = pick_subcompaction(engine, may_write);
     if (db == NULL && may_write && engine->parts_open < engine->options.max_background_jobs) {
         db = pick_compaction(engine);
     }

@@ -1,5 +1,5 @@
-/* The newest fault is one pointer, passed on by atomic exchange: the thread that takes it out owns
- * it.  So neither the writers nor the reader ever see half a record. */
+/* The latest error is published by an atomic pointer exchange, and the thread that swaps a record
+ * out owns it. As a result, no thread can observe a partially written record. */
 
 #include "services/shardhost/lsm/fault.h"
 

@@ -1,15 +1,15 @@
-/* A clock (second chance) over the open files, and a count of readers in each.
+/* Open files are evicted with the CLOCK (second chance) algorithm.
  *
- * The list has a latch, an atomic flag.  It is set for some tens of instructions as a rule, for two
- * rounds of the clock's hand at most, and never during a system call.  A thread that finds it set
- * tries a bounded number of times and then does without the list: a file that it has opened it
- * reads alone and closes, one that is to be freed it leaves in `leaving` for the next thread with
- * the latch.  So no thread ever waits for one that was descheduled inside.
+ * The list is protected by a latch, an atomic flag that is usually held for a few dozen
+ * instructions, at most for two sweeps of the clock hand, and never during a system call. A thread
+ * spins on the latch a bounded number of times and then bypasses the list. It reads and closes a
+ * newly opened file privately, and it queues an entry that must be freed for the next latch holder.
+ * A thread therefore never waits for another that was descheduled while holding the latch.
  *
- * A reader first counts itself and then loads the file; a thread that closes first takes the file
- * out and then loads the count of readers.  All four steps are sequentially consistent, so at least
- * one of the two sees the other: the reader finds no file, or the closing thread finds a reader and
- * puts the file back. */
+ * A reader increments the pin count and then loads the file pointer. An evicting thread clears the
+ * file pointer and then loads the pin count. All four operations are sequentially consistent, so
+ * either the reader sees that the file is closed, or the evicting thread sees the pin and restores
+ * the pointer. */
 
 #include "services/shardhost/lsm/files.h"
 
@@ -17,8 +17,9 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-#define CLOSED_AT_ONCE 8 /* of those that are too many, by one call */
-#define LATCH_TRIES    64
+/* The maximum number of files that one call evicts. */
+#define EVICTIONS_MAX 8
+#define LATCH_TRIES   64
 
 void lsm_files_init(struct lsm_files *files, const struct nk_fs *fs, size_t count_max)
 {
@@ -28,7 +29,7 @@ void lsm_files_init(struct lsm_files *files, const struct nk_fs *fs, size_t coun
     files->count = 0;
     atomic_flag_clear(&files->latch);
     nk_list_init(&files->open);
-    nk_mpsc_init(&files->leaving);
+    nk_mpsc_init(&files->removed);
 }
 
 struct lsm_open_file *lsm_open_file_new(void)
@@ -42,7 +43,7 @@ struct lsm_open_file *lsm_open_file_new(void)
     return open_file;
 }
 
-static bool latch(struct lsm_files *files)
+static bool try_latch(struct lsm_files *files)
 {
     for (unsigned i = 0; i < LATCH_TRIES; i++) {
         if (!atomic_flag_test_and_set_explicit(&files->latch, memory_order_acquire)) {
@@ -77,8 +78,9 @@ void lsm_open_file_unpin(struct lsm_open_file *open_file)
     NK_ASSERT(before > 0);
 }
 
-/* Takes the file out unless it has readers.  With the latch. */
-static struct nk_file *take_away(struct lsm_files *files, struct lsm_open_file *open_file)
+/* Detaches and returns the file of an entry, or returns NULL if it is pinned. Requires the
+ * latch. */
+static struct nk_file *detach_file(struct lsm_files *files, struct lsm_open_file *open_file)
 {
     struct nk_file *file = atomic_exchange_explicit(&open_file->file, NULL, memory_order_seq_cst);
     NK_ASSERT(file != NULL);
@@ -92,8 +94,8 @@ static struct nk_file *take_away(struct lsm_files *files, struct lsm_open_file *
     return file;
 }
 
-/* One that is not used, or NULL.  With the latch. */
-static struct nk_file *take_oldest(struct lsm_files *files)
+/* Detaches and returns a file that has not been used recently, or NULL. Requires the latch. */
+static struct nk_file *evict_file(struct lsm_files *files)
 {
     for (size_t left = 2 * files->count; left > 0; left--) {
         struct lsm_open_file *oldest =
@@ -101,7 +103,7 @@ static struct nk_file *take_oldest(struct lsm_files *files)
         nk_list_remove(&oldest->node);
         nk_list_append(&files->open, &oldest->node);
         if (!atomic_exchange_explicit(&oldest->used, false, memory_order_relaxed)) {
-            struct nk_file *file = take_away(files, oldest);
+            struct nk_file *file = detach_file(files, oldest);
             if (file != NULL) {
                 return file;
             }
@@ -110,7 +112,7 @@ static struct nk_file *take_oldest(struct lsm_files *files)
     return NULL;
 }
 
-/* With the latch. */
+/* Adds an open file to the list. Requires the latch. */
 static void list_file(struct lsm_files *files, struct lsm_open_file *open_file,
                       struct nk_file *file)
 {
@@ -123,30 +125,32 @@ static void list_file(struct lsm_files *files, struct lsm_open_file *open_file,
 
 bool lsm_files_close_one(struct lsm_files *files)
 {
-    if (!latch(files)) {
+    if (!try_latch(files)) {
         return false;
     }
-    struct nk_file *file = take_oldest(files);
+    struct nk_file *file = evict_file(files);
     unlatch(files);
     bool closed = file != NULL;
     nk_fs_close(files->fs, &file);
     return closed;
 }
 
-/* ---- Leaving ---- */
+/* ---- Removal ---- */
 
-/* Takes the files that are to be freed out of the list.  With the latch. */
-static struct nk_mpsc_node *take_leaving(struct lsm_files *files)
+/* Unlinks and returns the entries that are waiting to be removed. Requires the latch. */
+static struct nk_mpsc_node *take_removed(struct lsm_files *files)
 {
-    struct nk_mpsc_node *leaving = nk_mpsc_take_all(&files->leaving);
-    for (struct nk_mpsc_node *node = leaving; node != NULL; node = node->next) {
-        struct lsm_open_file *open_file = NK_CONTAINER_OF(node, struct lsm_open_file, leaving_node);
-        if (nk_list_linked(&open_file->node)) { /* else the clock has closed it */
+    struct nk_mpsc_node *removed = nk_mpsc_take_all(&files->removed);
+    for (struct nk_mpsc_node *node = removed; node != NULL; node = node->next) {
+        struct lsm_open_file *open_file = NK_CONTAINER_OF(node, struct lsm_open_file, removed_node);
+
+        /* The entry is already unlinked if its file has been evicted. */
+        if (nk_list_linked(&open_file->node)) {
             nk_list_remove(&open_file->node);
             files->count--;
         }
     }
-    return leaving;
+    return removed;
 }
 
 static void free_open_file(struct lsm_files *files, struct lsm_open_file *open_file)
@@ -157,10 +161,10 @@ static void free_open_file(struct lsm_files *files, struct lsm_open_file *open_f
     nk_free(open_file);
 }
 
-static void free_leaving(struct lsm_files *files, struct nk_mpsc_node *node)
+static void free_removed(struct lsm_files *files, struct nk_mpsc_node *node)
 {
     while (node != NULL) {
-        struct lsm_open_file *open_file = NK_CONTAINER_OF(node, struct lsm_open_file, leaving_node);
+        struct lsm_open_file *open_file = NK_CONTAINER_OF(node, struct lsm_open_file, removed_node);
         node = node->next;
         free_open_file(files, open_file);
     }
@@ -168,23 +172,25 @@ static void free_leaving(struct lsm_files *files, struct nk_mpsc_node *node)
 
 void lsm_files_remove(struct lsm_files *files, struct lsm_open_file **open_file)
 {
-    struct lsm_open_file *leaving = *open_file;
+    struct lsm_open_file *removed = *open_file;
     *open_file = NULL;
-    if (!atomic_load_explicit(&leaving->listed, memory_order_acquire)) {
-        free_open_file(files, leaving); /* never opened, or others closed it and are done */
+    if (!atomic_load_explicit(&removed->listed, memory_order_acquire)) {
+        /* The file was never opened or has been evicted, so no other thread can access the
+         * entry. */
+        free_open_file(files, removed);
         return;
     }
-    (void)nk_mpsc_push(&files->leaving, &leaving->leaving_node);
-    if (latch(files)) {
-        struct nk_mpsc_node *all = take_leaving(files);
+    (void)nk_mpsc_push(&files->removed, &removed->removed_node);
+    if (try_latch(files)) {
+        struct nk_mpsc_node *all = take_removed(files);
         unlatch(files);
-        free_leaving(files, all);
+        free_removed(files, all);
     }
 }
 
 void lsm_files_deinit(struct lsm_files *files)
 {
-    free_leaving(files, take_leaving(files));
+    free_removed(files, take_removed(files));
     NK_ASSERT(files->count == 0);
 }
 
@@ -193,17 +199,17 @@ void lsm_files_deinit(struct lsm_files *files)
 struct nk_file *lsm_files_add(struct lsm_files *files, struct lsm_open_file *open_file,
                               struct nk_file **file)
 {
-    struct nk_file *closed[CLOSED_AT_ONCE];
+    struct nk_file *closed[EVICTIONS_MAX];
     size_t closed_count = 0;
-    if (!latch(files)) {
+    if (!try_latch(files)) {
         return NULL;
     }
-    struct nk_mpsc_node *leaving = take_leaving(files);
+    struct nk_mpsc_node *removed = take_removed(files);
     atomic_fetch_add_explicit(&open_file->pins, 1, memory_order_seq_cst);
     struct nk_file *present = atomic_load_explicit(&open_file->file, memory_order_relaxed);
     if (present == NULL) {
-        while (files->count >= files->count_max && closed_count < CLOSED_AT_ONCE &&
-               (closed[closed_count] = take_oldest(files)) != NULL) {
+        while (files->count >= files->count_max && closed_count < EVICTIONS_MAX &&
+               (closed[closed_count] = evict_file(files)) != NULL) {
             closed_count++;
         }
         list_file(files, open_file, *file);
@@ -211,8 +217,10 @@ struct nk_file *lsm_files_add(struct lsm_files *files, struct lsm_open_file *ope
         *file = NULL;
     }
     unlatch(files);
-    free_leaving(files, leaving);
-    nk_fs_close(files->fs, file); /* NULL, or one too many */
+    free_removed(files, removed);
+
+    /* Close our duplicate if another thread added the file first. */
+    nk_fs_close(files->fs, file);
     for (size_t i = 0; i < closed_count; i++) {
         nk_fs_close(files->fs, &closed[i]);
     }

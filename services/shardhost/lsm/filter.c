@@ -4,33 +4,36 @@
 #include "common/base/hash.h"
 #include "common/base/units.h"
 
-/* A seed of its own: shards are chosen by the hash with seed 0, so the keys of one table are alike
- * in that one. */
+/* Filters use their own seed because keys are assigned to shards by their hash with seed 0, so that
+ * hash is not uniformly distributed within a table. */
 #define HASH_SEED  UINT64_C(0x6C736D66696C7465)
 #define LINE_BITS  (LSM_FILTER_LINE_BYTES * 8)
 #define BITS_MAX   1000
-#define TAIL_BYTES 1 /* the number of probes */
+
+/* The last byte of a filter stores the number of probes. */
+#define TAIL_BYTES 1
 
 uint64_t lsm_filter_hash(struct nk_bytes key)
 {
     return nk_xxh64(key, HASH_SEED);
 }
 
-/* The optimum for a classical filter is bits * ln 2. */
+/* Returns the number of probes. The optimum for a standard Bloom filter is bits_per_key * ln 2. */
 static uint32_t probes_of(uint32_t bits_per_key)
 {
     uint32_t probes = (uint32_t)(nk_min_u64(bits_per_key, BITS_MAX) * 69 / 100);
     return (uint32_t)nk_min_u64(nk_max_u64(probes, 1), LSM_FILTER_PROBES_MAX);
 }
 
-/* The high half picks the line, scaled rather than divided. */
+/* Maps the upper half of the hash to a line, using multiplication instead of division. */
 static size_t line_of(uint64_t hash, size_t line_count)
 {
     return (size_t)(((hash >> 32) * (uint64_t)line_count) >> 32);
 }
 
-/* The low half makes the probes: nine high bits each time, stirred by an odd constant. */
-static uint32_t stir(uint32_t state)
+/* Advances the probe sequence, which is seeded with the lower half of the hash. Each probe uses the
+ * top nine bits of the state. */
+static uint32_t next_probe(uint32_t state)
 {
     return state * UINT32_C(0x9E3779B1);
 }
@@ -50,7 +53,7 @@ void lsm_filter_build(const uint64_t *hashes, size_t count, uint32_t bits_per_ke
         uint8_t *line = lines + line_of(hashes[i], line_count) * LSM_FILTER_LINE_BYTES;
         uint32_t state = (uint32_t)hashes[i];
         for (uint32_t probe = 0; probe < probes; probe++) {
-            state = stir(state);
+            state = next_probe(state);
             uint32_t bit = state >> 23;
             line[bit >> 3] |= (uint8_t)(1u << (bit & 7));
         }
@@ -71,7 +74,7 @@ bool lsm_filter_may_contain(struct nk_bytes filter, uint64_t hash)
     const uint8_t *line = filter.data + line_of(hash, line_count) * LSM_FILTER_LINE_BYTES;
     uint32_t state = (uint32_t)hash;
     for (uint32_t probe = 0; probe < probes; probe++) {
-        state = stir(state);
+        state = next_probe(state);
         uint32_t bit = state >> 23;
         if ((line[bit >> 3] & (1u << (bit & 7))) == 0) {
             return false;

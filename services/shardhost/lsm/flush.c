@@ -1,10 +1,11 @@
-/* The order of a flush: directory and an empty manifest (first flush only), the table's bytes, the
- * table's name, the manifest edit; each is synced before the next begins.  A crash in between
- * leaves an orphan file, never a manifest that names an incomplete one.
+/* A flush writes the directory and an empty manifest (on the first flush only), the contents of the
+ * table, its directory entry, and finally the manifest edit. Each is synced before the next is
+ * written, so a crash can leave an orphan file but never a manifest that refers to an incomplete
+ * table.
  *
- * A table that could not be installed is kept for the next try.  To write it again would take more
- * of a disk that may be full; to remove it would be wrong, since the manifest on disk may already
- * name it. */
+ * If the install fails, the table is retained for the next attempt. Writing it again would use more
+ * space on a disk that may be full, and deleting it is unsafe because the manifest on disk may
+ * already refer to it. */
 
 #include "services/shardhost/lsm/flush.h"
 
@@ -12,7 +13,7 @@
 
 static enum nk_err write_table(struct lsm_flush *flush, struct lsm_version_set *versions,
                                const struct lsm_options *options, size_t budget_bytes);
-static enum nk_err install(struct lsm_flush *flush, struct lsm_version_set *versions);
+static enum nk_err install_flush(struct lsm_flush *flush, struct lsm_version_set *versions);
 
 enum nk_err lsm_flush_step(struct lsm_flush *flush, struct lsm_version_set *versions,
                            const struct lsm_options *options, size_t budget_bytes, bool *out_done)
@@ -20,8 +21,10 @@ enum nk_err lsm_flush_step(struct lsm_flush *flush, struct lsm_version_set *vers
     enum nk_err err = NK_OK;
     *out_done = false;
     if (!versions->created) {
-        bool begun = lsm_install_begin(versions);
-        NK_ASSERT(begun); /* without a table there is no other job */
+        bool acquired = lsm_install_begin(versions);
+
+        /* No other job can hold the token, because the database has no tables yet. */
+        NK_ASSERT(acquired);
         err = lsm_version_set_create(versions);
         lsm_install_cancel(versions);
     }
@@ -30,13 +33,13 @@ enum nk_err lsm_flush_step(struct lsm_flush *flush, struct lsm_version_set *vers
     }
     bool complete = flush->memtable == NULL || flush->table != NULL;
     if (err == NK_OK && complete && lsm_install_begin(versions)) {
-        err = install(flush, versions);
+        err = install_flush(flush, versions);
         *out_done = err == NK_OK;
     }
     return err;
 }
 
-static enum nk_err install(struct lsm_flush *flush, struct lsm_version_set *versions)
+static enum nk_err install_flush(struct lsm_flush *flush, struct lsm_version_set *versions)
 {
     struct lsm_level_table added = {.level = 0, .table = flush->table};
     struct lsm_change change = {.added = &added, .added_count = flush->table != NULL};
@@ -76,7 +79,9 @@ static enum nk_err finish_table(struct lsm_flush *flush, struct lsm_version_set 
         err = lsm_sync_names(versions);
     }
     if (err != NK_OK) {
-        lsm_table_release(&table); /* an orphan: a second sync would not prove that it is there */
+        /* Leave the file as an orphan, because retrying a failed sync would not prove that it is
+         * durable. */
+        lsm_table_release(&table);
         return err;
     }
     nk_counter_add(&versions->io->stats->flushes, 1);

@@ -1,30 +1,37 @@
 #pragma once
 
-/* Makes one immutable memtable durable: writes it to a table of level 0, in slices, and installs
- * the table together with the position that the memtable reaches. */
+/* Flushes an immutable memtable. The job writes a level-0 table in slices, and then installs the
+ * table atomically with the memtable's log position. */
 
 #include "services/shardhost/lsm/memtable.h"
 #include "services/shardhost/lsm/table_builder.h"
 #include "services/shardhost/lsm/version_set.h"
 
 struct lsm_flush {
-    /* Set by the loop when a worker gets the flush. */
-    struct lsm_memtable *memtable; /* NULL: only the position moved */
+    /* The event loop sets these two fields when it schedules the flush. `memtable` is NULL if the
+     * position advanced without any writes. */
+    struct lsm_memtable *memtable;
     struct lsm_position position;
 
-    /* The worker's. */
-    struct lsm_table_builder *builder; /* while records are being written */
+    /* The remaining fields belong to the worker. */
+    struct lsm_table_builder *builder;
     struct lsm_memtable_cursor cursor;
-    uint64_t written_bytes;     /* of records, so far */
-    struct lsm_table *table;    /* complete and its name synced, not installed yet */
-    struct lsm_version *result; /* for lsm_install_finish */
+
+    /* The size of the records that have been written so far. */
+    uint64_t written_bytes;
+
+    /* The finished table, after it has been synced and until it is installed. */
+    struct lsm_table *table;
+
+    /* The new version, to be passed to lsm_install_finish. */
+    struct lsm_version *result;
 };
 
-/* Writes about `budget_bytes`, or installs; *out_done when `result` is set.  After an error the
- * next call tries again.  NK_NO_SPACE, NK_IO. */
+/* Writes about `budget_bytes` of records, or installs the finished table. Sets *out_done when
+ * `result` is available. May return NK_NO_SPACE or NK_IO, in which case the next call retries. */
 NK_MUST_CHECK enum nk_err lsm_flush_step(struct lsm_flush *flush, struct lsm_version_set *versions,
                                          const struct lsm_options *options, size_t budget_bytes,
                                          bool *out_done);
 
-/* Frees what an unfinished flush has; its file becomes an orphan. */
+/* Frees the resources of an unfinished flush. Its file is left on disk as an orphan. */
 void lsm_flush_deinit(struct lsm_flush *flush);

@@ -1,6 +1,7 @@
-/* The tables are linked under new numbers and their names synced; then one edit of the manifest
- * takes all old tables out and the new ones in, together with the new position.  A crash before the
- * edit leaves the new tables as orphans, a crash after it the old ones. */
+/* The checkpoint's tables are hard-linked under new numbers, and the directory is synced. A single
+ * manifest edit then removes all old tables, adds the new ones and sets the new position. A crash
+ * before the edit leaves the new tables as orphans, and a crash after it leaves the old ones as
+ * orphans. */
 
 #include "services/shardhost/lsm/ingest.h"
 
@@ -9,7 +10,7 @@
 #include "services/shardhost/lsm/names.h"
 
 static enum nk_err link_checkpoint(struct lsm_ingest *ingest, struct lsm_version_set *versions);
-static enum nk_err install(struct lsm_ingest *ingest, struct lsm_version_set *versions);
+static enum nk_err install_checkpoint(struct lsm_ingest *ingest, struct lsm_version_set *versions);
 
 void lsm_ingest_new(const char *directory, struct lsm_ingest **out_ingest)
 {
@@ -37,8 +38,8 @@ void lsm_ingest_free(struct lsm_ingest **ingest_p)
 enum nk_err lsm_ingest_step(struct lsm_ingest *ingest, struct lsm_version_set *versions,
                             bool *out_done)
 {
-    bool begun = lsm_install_begin(versions);
-    NK_ASSERT(begun);
+    bool acquired = lsm_install_begin(versions);
+    NK_ASSERT(acquired);
     *out_done = false;
     enum nk_err err = lsm_version_set_create(versions);
     if (err == NK_OK && !ingest->linked) {
@@ -48,7 +49,9 @@ enum nk_err lsm_ingest_step(struct lsm_ingest *ingest, struct lsm_version_set *v
         lsm_install_cancel(versions);
         return err;
     }
-    err = install(ingest, versions); /* gives the token back itself on an error */
+
+    /* On failure, this call releases the install token. */
+    err = install_checkpoint(ingest, versions);
     *out_done = err == NK_OK;
     return err;
 }
@@ -60,7 +63,7 @@ void lsm_ingest_discard(struct lsm_ingest *ingest, struct lsm_version_set *versi
     }
 }
 
-static enum nk_err install(struct lsm_ingest *ingest, struct lsm_version_set *versions)
+static enum nk_err install_checkpoint(struct lsm_ingest *ingest, struct lsm_version_set *versions)
 {
     size_t count = lsm_version_table_count(versions->current);
     struct lsm_level_table *removed = nk_alloc_zero(count, sizeof *removed);
@@ -78,8 +81,8 @@ static enum nk_err install(struct lsm_ingest *ingest, struct lsm_version_set *ve
     return err;
 }
 
-static enum nk_err corrupt(struct lsm_ingest *ingest, struct lsm_version_set *versions,
-                           const char *what)
+static enum nk_err report_corruption(struct lsm_ingest *ingest, struct lsm_version_set *versions,
+                                     const char *what)
 {
     return lsm_fault_set(versions->faults, NK_CORRUPT, ingest->directory, LSM_MANIFEST_NAME, 0,
                          what);
@@ -93,7 +96,7 @@ static enum nk_err read_manifest(struct lsm_ingest *ingest, struct lsm_version_s
     lsm_manifest_init(&manifest, versions->io->fs, ingest->directory, versions->faults);
     enum nk_err err = lsm_manifest_load(&manifest, state, &promised);
     if (err == NK_NOT_FOUND) {
-        return corrupt(ingest, versions, "there is no checkpoint");
+        return report_corruption(ingest, versions, "checkpoint not found");
     }
     if (err == NK_OK && (state->position.applied.index < versions->durable.applied.index ||
                          state->position.time_ms < versions->durable.time_ms)) {
@@ -122,7 +125,7 @@ static enum nk_err link_table(struct lsm_ingest *ingest, struct lsm_version_set 
                            "cannot link table");
 }
 
-/* Links the tables and knows them under their new numbers. */
+/* Links the checkpoint's tables into the database directory under new numbers. */
 static enum nk_err link_tables(struct lsm_ingest *ingest, struct lsm_version_set *versions,
                                const struct lsm_manifest_state *state)
 {
@@ -146,20 +149,20 @@ static enum nk_err link_tables(struct lsm_ingest *ingest, struct lsm_version_set
     return lsm_sync_names(versions);
 }
 
-static bool tables_fit(const struct lsm_ingest *ingest)
+static bool levels_are_valid(const struct lsm_ingest *ingest)
 {
-    struct lsm_version *nothing = NULL;
+    struct lsm_version *empty = NULL;
     struct lsm_version *version = NULL;
     struct lsm_change change = {.added = ingest->added, .added_count = ingest->added_count};
-    lsm_version_new(&nothing);
-    lsm_version_apply(nothing, &change, &version);
-    bool fit = lsm_version_valid(version);
+    lsm_version_new(&empty);
+    lsm_version_apply(empty, &change, &version);
+    bool valid = lsm_version_valid(version);
     lsm_version_release(&version);
-    lsm_version_release(&nothing);
-    return fit;
+    lsm_version_release(&empty);
+    return valid;
 }
 
-/* Up to where nothing of the database has changed. */
+/* Links and validates the checkpoint without changing the contents of the database. */
 static enum nk_err link_checkpoint(struct lsm_ingest *ingest, struct lsm_version_set *versions)
 {
     struct lsm_manifest_state state;
@@ -169,8 +172,8 @@ static enum nk_err link_checkpoint(struct lsm_ingest *ingest, struct lsm_version
         ingest->position = state.position;
         err = link_tables(ingest, versions, &state);
     }
-    if (err == NK_OK && !tables_fit(ingest)) {
-        err = corrupt(ingest, versions, "tables of one level overlap");
+    if (err == NK_OK && !levels_are_valid(ingest)) {
+        err = report_corruption(ingest, versions, "tables of one level overlap");
     }
     lsm_manifest_state_deinit(&state);
     ingest->linked = err == NK_OK;

@@ -1,27 +1,36 @@
 #pragma once
 
-/* Puts the tables of a checkpoint in the place of all that a database has, as one job. */
+/* A background job that replaces the entire contents of a database with a checkpoint. */
 
 #include "services/shardhost/lsm/version_set.h"
 
 struct lsm_ingest {
-    char *directory; /* of the checkpoint */
+    /* The directory of the checkpoint. */
+    char *directory;
     struct lsm_position position;
-    struct lsm_level_table *added; /* its tables, under numbers of the database; references */
+
+    /* References to the checkpoint's tables, renumbered for this database. */
+    struct lsm_level_table *added;
     size_t added_count;
-    bool linked;                /* all names are synced: from here on it is completed */
-    struct lsm_version *result; /* for lsm_install_finish */
+
+    /* Set once all links have been synced. From then on, the ingestion cannot be canceled. */
+    bool linked;
+
+    /* The new version, to be passed to lsm_install_finish. */
+    struct lsm_version *result;
 };
 
 void lsm_ingest_new(const char *directory, struct lsm_ingest **out_ingest);
-void lsm_ingest_free(struct lsm_ingest **ingest); /* NULL-safe */
+void lsm_ingest_free(struct lsm_ingest **ingest);
 
-/* All of it, or up to the first error; *out_done when `result` is set.  No other job of the
- * database is under way (asserted).  After an error with `linked` set the next call tries again,
- * else nothing was changed and lsm_ingest_discard must follow.  NK_CORRUPT: no checkpoint, or a
- * damaged one; NK_CONFLICT: it is older than the database; NK_NO_SPACE, NK_IO. */
+/* Runs the ingestion to completion or to the first error, and sets *out_done when `result` is
+ * available. No other job may hold the install token.
+ *
+ * Returns NK_CORRUPT if the checkpoint is missing or corrupt, NK_CONFLICT if it is older than the
+ * database, or NK_NO_SPACE or NK_IO. If `linked` is set after an error, the next call retries.
+ * Otherwise the database is unchanged, and the caller must call lsm_ingest_discard. */
 NK_MUST_CHECK enum nk_err lsm_ingest_step(struct lsm_ingest *ingest,
                                           struct lsm_version_set *versions, bool *out_done);
 
-/* Makes obsolete what was linked before an error. */
+/* Marks the tables that were linked before an error as obsolete. */
 void lsm_ingest_discard(struct lsm_ingest *ingest, struct lsm_version_set *versions);

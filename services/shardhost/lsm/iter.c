@@ -1,5 +1,5 @@
-/* An iterator stands between two records of a snapshot.  After a step the merge below it stands on
- * the record that was returned; a step in the other direction begins with a search from that
+/* An iterator is positioned between two records of a snapshot. After each step, the underlying
+ * merge points at the record that was returned. Reversing direction requires a new seek from that
  * key. */
 
 #include "services/shardhost/lsm/snapshot.h"
@@ -8,21 +8,28 @@
 #include "common/base/assert.h"
 #include "services/shardhost/lsm/merge.h"
 
-enum place {
-    PLACE_GAP,     /* between the keys before `gap` and those from it on */
-    PLACE_ON_NEXT, /* behind the current record of the merge, which next() returned */
-    PLACE_ON_PREV, /* before the current record of the merge, which prev() returned */
-    PLACE_START,
-    PLACE_END,
+enum position {
+    /* Just before the first key that is at or after `gap`. */
+    POSITION_GAP,
+    /* Just after the merge's current record, which lsm_iter_next returned. */
+    POSITION_AFTER_CURRENT,
+    /* Just before the merge's current record, which lsm_iter_prev returned. */
+    POSITION_BEFORE_CURRENT,
+    POSITION_START,
+    POSITION_END,
 };
 
 struct lsm_iter {
     struct lsm_merge merge;
-    struct nk_buf start; /* bounds; empty: none */
+
+    /* The bounds of the iteration. An empty key means unbounded. */
+    struct nk_buf start;
     struct nk_buf limit;
     struct nk_buf gap;
-    enum place place;
-    enum nk_err err; /* a fault; it stays */
+    enum position position;
+
+    /* The first error, which every later call returns again. */
+    enum nk_err err;
 };
 
 static enum nk_err step_forward(struct lsm_iter *iter);
@@ -50,7 +57,7 @@ void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct 
     }
     nk_buf_append(&iter->start, start);
     nk_buf_append(&iter->limit, limit);
-    iter->place = PLACE_START;
+    iter->position = POSITION_START;
     *out_iter = iter;
 }
 
@@ -67,8 +74,8 @@ void lsm_iter_close(struct lsm_iter **iter)
     *iter = NULL;
 }
 
-static enum nk_err step(struct lsm_iter *iter, bool forward, struct nk_bytes *out_key,
-                        struct lsm_entry *out_entry, struct nk_bytes *out_value)
+static enum nk_err step_iterator(struct lsm_iter *iter, bool forward, struct nk_bytes *out_key,
+                                 struct lsm_entry *out_entry, struct nk_bytes *out_value)
 {
     if (iter->err != NK_OK) {
         return iter->err;
@@ -81,9 +88,9 @@ static enum nk_err step(struct lsm_iter *iter, bool forward, struct nk_bytes *ou
         }
     }
     if (err == NK_OK) {
-        iter->place = forward ? PLACE_ON_NEXT : PLACE_ON_PREV;
+        iter->position = forward ? POSITION_AFTER_CURRENT : POSITION_BEFORE_CURRENT;
     } else if (err == NK_NOT_FOUND) {
-        iter->place = forward ? PLACE_END : PLACE_START;
+        iter->position = forward ? POSITION_END : POSITION_START;
     } else {
         iter->err = err;
     }
@@ -93,36 +100,36 @@ static enum nk_err step(struct lsm_iter *iter, bool forward, struct nk_bytes *ou
 enum nk_err lsm_iter_next(struct lsm_iter *iter, struct nk_bytes *out_key,
                           struct lsm_entry *out_entry, struct nk_bytes *out_value)
 {
-    return step(iter, true, out_key, out_entry, out_value);
+    return step_iterator(iter, true, out_key, out_entry, out_value);
 }
 
 enum nk_err lsm_iter_prev(struct lsm_iter *iter, struct nk_bytes *out_key,
                           struct lsm_entry *out_entry, struct nk_bytes *out_value)
 {
-    return step(iter, false, out_key, out_entry, out_value);
+    return step_iterator(iter, false, out_key, out_entry, out_value);
 }
 
 void lsm_iter_seek(struct lsm_iter *iter, struct nk_bytes key)
 {
     if (nk_bytes_compare(key, nk_buf_bytes(&iter->start)) <= 0) {
-        iter->place = PLACE_START;
+        iter->position = POSITION_START;
     } else if (iter->limit.size > 0 && nk_bytes_compare(key, nk_buf_bytes(&iter->limit)) >= 0) {
-        iter->place = PLACE_END;
+        iter->position = POSITION_END;
     } else {
         nk_buf_clear(&iter->gap);
         nk_buf_append(&iter->gap, key);
-        iter->place = PLACE_GAP;
+        iter->position = POSITION_GAP;
     }
 }
 
 void lsm_iter_seek_end(struct lsm_iter *iter)
 {
-    iter->place = PLACE_END;
+    iter->position = POSITION_END;
 }
 
-/* ---- Steps ---- */
+/* ---- Stepping ---- */
 
-/* A copy of the key that was returned last: its source is about to move. */
+/* Copies the most recently returned key, because moving its source would invalidate it. */
 static struct nk_bytes copy_key(struct lsm_iter *iter)
 {
     struct nk_bytes key;
@@ -137,18 +144,18 @@ static struct nk_bytes copy_key(struct lsm_iter *iter)
 static enum nk_err step_forward(struct lsm_iter *iter)
 {
     struct nk_bytes key = nk_buf_bytes(&iter->gap);
-    switch (iter->place) {
-    case PLACE_ON_NEXT:
+    switch (iter->position) {
+    case POSITION_AFTER_CURRENT:
         return lsm_merge_next(&iter->merge);
-    case PLACE_ON_PREV:
+    case POSITION_BEFORE_CURRENT:
         key = copy_key(iter);
         break;
-    case PLACE_START:
+    case POSITION_START:
         key = nk_buf_bytes(&iter->start);
         break;
-    case PLACE_GAP:
+    case POSITION_GAP:
         break;
-    case PLACE_END:
+    case POSITION_END:
         return NK_NOT_FOUND;
     }
     return lsm_merge_seek(&iter->merge, &key, false, true);
@@ -157,18 +164,18 @@ static enum nk_err step_forward(struct lsm_iter *iter)
 static enum nk_err step_back(struct lsm_iter *iter)
 {
     struct nk_bytes key = nk_buf_bytes(&iter->gap);
-    switch (iter->place) {
-    case PLACE_ON_PREV:
+    switch (iter->position) {
+    case POSITION_BEFORE_CURRENT:
         return lsm_merge_next(&iter->merge);
-    case PLACE_ON_NEXT:
+    case POSITION_AFTER_CURRENT:
         key = copy_key(iter);
         return lsm_merge_seek(&iter->merge, &key, true, false);
-    case PLACE_END:
+    case POSITION_END:
         key = nk_buf_bytes(&iter->limit);
         return lsm_merge_seek(&iter->merge, key.size > 0 ? &key : NULL, false, false);
-    case PLACE_GAP:
+    case POSITION_GAP:
         return lsm_merge_seek(&iter->merge, &key, false, false);
-    case PLACE_START:
+    case POSITION_START:
         break;
     }
     return NK_NOT_FOUND;

@@ -2,7 +2,7 @@
 
 #include "common/base/assert.h"
 
-static bool change(struct lsm_job *job, enum lsm_job_state from, enum lsm_job_state to)
+static bool try_transition(struct lsm_job *job, enum lsm_job_state from, enum lsm_job_state to)
 {
     uint32_t expected = from;
     return atomic_compare_exchange_strong_explicit(&job->state, &expected, to, memory_order_acq_rel,
@@ -16,20 +16,20 @@ enum lsm_job_state lsm_job_state(const struct lsm_job *job)
 
 void lsm_job_hand_out(struct lsm_job *job)
 {
-    bool done =
-        change(job, LSM_JOB_IDLE, LSM_JOB_READY) || change(job, LSM_JOB_WAITING, LSM_JOB_READY);
+    bool done = try_transition(job, LSM_JOB_IDLE, LSM_JOB_READY) ||
+                try_transition(job, LSM_JOB_WAITING, LSM_JOB_READY);
     NK_ASSERT(done);
 }
 
 void lsm_job_wait(struct lsm_job *job)
 {
-    bool done = change(job, LSM_JOB_IDLE, LSM_JOB_WAITING);
+    bool done = try_transition(job, LSM_JOB_IDLE, LSM_JOB_WAITING);
     NK_ASSERT(done);
 }
 
 void lsm_job_forget(struct lsm_job *job)
 {
-    bool done = change(job, LSM_JOB_WAITING, LSM_JOB_IDLE);
+    bool done = try_transition(job, LSM_JOB_WAITING, LSM_JOB_IDLE);
     NK_ASSERT(done);
 }
 
@@ -46,20 +46,21 @@ struct lsm_job *lsm_job_idle_part(struct lsm_job *jobs)
 struct lsm_job *lsm_job_take_back(struct lsm_job *jobs, bool *out_done)
 {
     for (size_t i = 0; i < LSM_JOB_COUNT; i++) {
-        if (change(&jobs[i], LSM_JOB_DONE, LSM_JOB_WAITING)) {
+        if (try_transition(&jobs[i], LSM_JOB_DONE, LSM_JOB_WAITING)) {
             *out_done = true;
             return &jobs[i];
         }
     }
-    /* The least urgent one, so that a ready flush stays for the next worker.  Another worker may
-     * claim the job at this moment; then its own one is ready instead, and the search goes on. */
+    /* Take the least urgent job, so that a ready flush remains for the next worker. If another
+     * worker claims the job at the same moment, that worker's previous job is ready instead, so
+     * repeat the search. */
     for (;;) {
         for (size_t i = LSM_JOB_COUNT; i-- > 0;) {
-            if (change(&jobs[i], LSM_JOB_READY, LSM_JOB_WAITING)) {
+            if (try_transition(&jobs[i], LSM_JOB_READY, LSM_JOB_WAITING)) {
                 *out_done = false;
                 return &jobs[i];
             }
-            if (change(&jobs[i], LSM_JOB_DONE, LSM_JOB_WAITING)) {
+            if (try_transition(&jobs[i], LSM_JOB_DONE, LSM_JOB_WAITING)) {
                 *out_done = true;
                 return &jobs[i];
             }
@@ -70,7 +71,7 @@ struct lsm_job *lsm_job_take_back(struct lsm_job *jobs, bool *out_done)
 struct lsm_job *lsm_job_claim(struct lsm_job *jobs)
 {
     for (size_t i = 0; i < LSM_JOB_COUNT; i++) {
-        if (change(&jobs[i], LSM_JOB_READY, LSM_JOB_RUNNING)) {
+        if (try_transition(&jobs[i], LSM_JOB_READY, LSM_JOB_RUNNING)) {
             return &jobs[i];
         }
     }

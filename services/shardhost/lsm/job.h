@@ -1,20 +1,19 @@
 #pragma once
 
-/* The jobs that a database can have under way, and which of them workers have.
+/* Tracks the background jobs of a database and their assignment to workers.
  *
- * A job's state is one atomic word:
+ * The state of a job is a single atomic word:
  *
- *     idle     there is no such job
- *     waiting  there is, and no worker may run it yet
- *     ready    a worker may claim it
- *     running  a worker has claimed it
- *     done     it is complete or has failed; the loop takes the result
+ *   idle     The job does not exist.
+ *   waiting  The job exists but has not been scheduled.
+ *   ready    A worker may claim the job.
+ *   running  A worker has claimed the job.
+ *   done     The job has finished or failed, and the event loop must collect the result.
  *
- * The loop makes one job ready for each worker that it assigns to the database, and takes one back
- * for each worker that returns.  A worker claims the most urgent ready job, not a certain one.  So
- * this always holds:
- *
- *     busy workers = jobs that are ready, running or done */
+ * The event loop makes one job ready for each worker that it assigns to the database, and collects
+ * one job for each worker that returns. A worker claims the most urgent ready job rather than a
+ * specific one. The number of busy workers therefore always equals the number of jobs that are
+ * ready, running or done. */
 
 #include <stdatomic.h>
 #include <stdbool.h>
@@ -31,37 +30,50 @@ enum lsm_job_state {
     LSM_JOB_DONE,
 };
 
-/* Indexes of a database's jobs: lower ones are claimed first. */
+/* Indexes into a database's array of jobs, in order of decreasing priority. */
 enum {
     LSM_JOB_FLUSH,
     LSM_JOB_CLEAN,
     LSM_JOB_INGEST,
-    LSM_JOB_PARTS,                     /* the first part of a compaction */
-    LSM_JOB_COUNT = LSM_JOB_PARTS + 8, /* parts open in one database at once: 8 */
+    /* The first of eight slots for subcompactions. */
+    LSM_JOB_PARTS,
+    LSM_JOB_COUNT = LSM_JOB_PARTS + 8,
 };
 
 struct lsm_job {
     _Atomic uint32_t state;
-    enum nk_err err;       /* of the last slice; for the loop once the job is done or ready */
-    struct lsm_part *part; /* of a compaction; changed by the loop while the job is idle */
+
+    /* The result of the last slice. The event loop may read it when the job is done or ready. */
+    enum nk_err err;
+
+    /* The subcompaction that this job runs. The event loop sets it while the job is idle. */
+    struct lsm_part *part;
 };
 
-/* Loop thread. */
+/* Returns the state of a job. All functions up to lsm_job_collect must be called on the event loop
+ * thread. */
 enum lsm_job_state lsm_job_state(const struct lsm_job *job);
-void lsm_job_hand_out(struct lsm_job *job); /* idle or waiting (asserted) -> ready */
-void lsm_job_wait(struct lsm_job *job);     /* idle (asserted) -> waiting */
-void lsm_job_forget(struct lsm_job *job);   /* waiting (asserted) -> idle */
 
-/* An idle job for a part of a compaction; NULL: there is none. */
+/* Changes an idle or waiting job to ready. */
+void lsm_job_hand_out(struct lsm_job *job);
+
+/* Changes an idle job to waiting. */
+void lsm_job_wait(struct lsm_job *job);
+
+/* Changes a waiting job to idle. */
+void lsm_job_forget(struct lsm_job *job);
+
+/* Returns an idle subcompaction slot, or NULL if all slots are in use. */
 struct lsm_job *lsm_job_idle_part(struct lsm_job *jobs);
 
-/* For a worker that has returned: takes back a done job or, if there is none, a ready one that was
- * not claimed.  There is one (asserted).  It is waiting afterwards. */
+/* Collects a job for a worker that has returned, and changes it to waiting. Prefers a done job, and
+ * otherwise takes a ready job that has not been claimed. One of the two always exists. */
 struct lsm_job *lsm_job_take_back(struct lsm_job *jobs, bool *out_done);
 
-/* Worker: claims the most urgent ready job.  NULL: there is none, because the worker's last job is
- * done; or, rarely, because one became ready after this call had looked at it.  That one stays
- * ready for the next call, or is taken back when the worker returns. */
+/* Claims the most urgent ready job for the calling worker. Returns NULL if the worker's previous
+ * job is done or, rarely, if a job became ready just after this call checked it. Such a job is
+ * claimed by the next call or collected when the worker returns. */
 struct lsm_job *lsm_job_claim(struct lsm_job *jobs);
-void lsm_job_release(struct lsm_job *job, bool done,
-                     enum nk_err err); /* running -> done or ready */
+
+/* Changes a running job to done if `done` is set, and to ready otherwise. */
+void lsm_job_release(struct lsm_job *job, bool done, enum nk_err err);

@@ -19,8 +19,8 @@ void lsm_key_separator(struct nk_bytes last, struct nk_bytes next, struct nk_buf
         shared++;
     }
     nk_buf_clear(out);
-    /* A prefix of `last` with its final byte raised is greater than `last`; it is below `next` as
-     * long as the raised byte is. */
+    /* Incrementing the final byte of a prefix of `last` yields a key greater than `last`. That key
+     * is less than `next` if the incremented byte is less than the corresponding byte of `next`. */
     if (shared + 1 < last.size && last.data[shared] + 1 < next.data[shared]) {
         nk_buf_append(out, nk_bytes_of(last.data, shared));
         nk_buf_append_u8(out, (uint8_t)(last.data[shared] + 1));

@@ -1,16 +1,18 @@
 #pragma once
 
-/* Keys: their size, the separators of index blocks, and the entry that stands before the value of a
- * record in a data block (FORMAT.md). */
+/* Key utilities, and the encoding of the metadata that precedes each value in a data block
+ * (FORMAT.md). */
 
 #include "common/base/codec.h"
 #include "common/base/limits.h"
 #include "services/shardhost/lsm/lsm.h"
 
 #define LSM_KEY_BYTES_MAX   (NK_KEY_BYTES_MAX + 1)
-#define LSM_ENTRY_BYTES_MAX ((size_t)31) /* tag, term, index, expiry */
 
-/* nk_read_varint, for the numbers of a record: most have one or two bytes. */
+/* The maximum encoded size of the tag, term, index and expiry time. */
+#define LSM_ENTRY_BYTES_MAX ((size_t)31)
+
+/* Reads a varint like nk_read_varint, with a fast path for one- and two-byte values. */
 static inline uint64_t lsm_read_varint(struct nk_reader *reader)
 {
     const uint8_t *at = reader->next;
@@ -27,8 +29,8 @@ static inline uint64_t lsm_read_varint(struct nk_reader *reader)
     return nk_read_varint(reader);
 }
 
-/* The first eight bytes of a key as a number, filled up with zeros.  Different numbers are in the
- * order of their keys. */
+/* Returns the first eight bytes of a key, padded with zeros, as a big-endian integer. If two
+ * prefixes differ, they compare in the same order as their keys. */
 static inline uint64_t lsm_key_prefix(struct nk_bytes key)
 {
     uint8_t bytes[8] = {0};
@@ -38,19 +40,22 @@ static inline uint64_t lsm_key_prefix(struct nk_bytes key)
         from = bytes;
     }
     uint64_t prefix = 0;
-    for (size_t i = 0; i < sizeof bytes; i++) { /* one load and one swap to the compiler */
+
+    /* The compiler reduces this loop to one load and one byte swap. */
+    for (size_t i = 0; i < sizeof bytes; i++) {
         prefix = prefix << 8 | from[i];
     }
     return prefix;
 }
 
-/* Shortens `last`, kept in `out`, to a shorter key that still is >= it and < `next`, if there is
- * one.  last < next (asserted). */
+/* Stores in `out` a short key that is at or after `last` and before `next`. Falls back to `last` if
+ * no shorter key is found. `last` must be less than `next`. */
 void lsm_key_separator(struct nk_bytes last, struct nk_bytes next, struct nk_buf *out);
 
-/* Writes the entry; returns its size, at most LSM_ENTRY_BYTES_MAX. */
+/* Encodes `entry` into `out` and returns its size, which is at most LSM_ENTRY_BYTES_MAX. */
 size_t lsm_entry_encode(const struct lsm_entry *entry, uint8_t *out);
 
-/* Splits the payload of a data block entry into entry and value.  NK_CORRUPT. */
+/* Splits the payload of a data block entry into its metadata and its value. Returns NK_CORRUPT if
+ * the payload is malformed. */
 NK_MUST_CHECK enum nk_err lsm_entry_decode(struct nk_bytes payload, struct lsm_entry *out_entry,
                                            struct nk_bytes *out_value);

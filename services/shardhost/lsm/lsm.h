@@ -1,18 +1,19 @@
 #pragma once
 
-/* A log-structured merge tree as a library: no thread, no write-ahead log, no clock.  How it works:
- * README.md; its files: FORMAT.md.
+/* A log-structured merge tree without threads, a write-ahead log or a clock of its own. README.md
+ * describes the design, and FORMAT.md specifies the files.
  *
- * Durability comes from the owner's log.  Records enter the memtable in the order of that log, each
- * with its position there; a flush makes them durable together with the position that they reach.
- * After a crash the owner replays its log from that position (lsm_applied).
+ * Durability comes from the caller's log. Records enter the memtable in log order, each tagged with
+ * its log position, and a flush persists them atomically with the position that they reach. After a
+ * crash, the caller replays its log from that position (see lsm_applied).
  *
- * Many databases share one engine: one file system, one block cache, one budget for memtables.
+ * Many databases share one engine, which provides the file system, the block cache and the memory
+ * budget for memtables.
  *
- * Threads: one loop thread makes all calls. lsm_work, lsm_snapshot_get and iterators may also run
- * on worker threads at any time.  No thread waits for another one, neither at a lock nor spinning:
- * a cache shard that is busy counts as a miss.  The loop touches the disk only where a comment says
- * so.
+ * All functions must be called on a single event loop thread unless their comments say otherwise.
+ * In particular, lsm_work, lsm_snapshot_get and iterators may run concurrently on worker threads.
+ * No thread ever waits for another; for example, a lookup in a contended cache shard is treated as
+ * a miss. Only functions that are documented as blocking access the disk.
  *
  * Sources: O'Neil et al., "The Log-Structured Merge-Tree", 1996; LevelDB's table format. */
 
@@ -23,8 +24,8 @@
 #include "common/env/fs.h"
 #include "common/env/meter.h"
 
-/* The position in the owner's log at which a record was written.  Of two records of one key the one
- * with the higher index is newer. */
+/* The position in the caller's log at which a record was written. If a key has several records, the
+ * one with the highest index is the newest. */
 struct lsm_sequence {
     uint64_t term;
     uint64_t index;
@@ -36,27 +37,50 @@ enum lsm_compression {
     LSM_COMPRESSION_ZSTD = 2,
 };
 
-/* A memtable of any allowed size fits in one table, and its keys in one filter. */
+/* This limit ensures that a memtable always fits in one table and its keys fit in one filter. */
 #define LSM_MEMTABLE_BYTES_MAX ((size_t)(512 * NK_MIB))
 #define LSM_VALUE_BYTES_MAX    ((size_t)(32 * NK_MIB))
 #define LSM_FILTER_BITS_MAX    32
 
 struct lsm_options {
-    size_t memtable_bytes;           /* cap of one memtable; 1..LSM_MEMTABLE_BYTES_MAX */
-    size_t write_buffer_total_bytes; /* of memtables, over all databases of the engine */
+    /* The size at which a memtable is flushed, from 1 to LSM_MEMTABLE_BYTES_MAX. */
+    size_t memtable_bytes;
+
+    /* The memory budget for the memtables of all databases in the engine. */
+    size_t write_buffer_total_bytes;
     size_t block_cache_bytes;
-    size_t open_files_max;        /* tables open at once, over all databases; 0: 4096 */
-    uint32_t filter_bits_per_key; /* 0: no filter; at most LSM_FILTER_BITS_MAX */
+
+    /* The maximum number of open table files across all databases. Zero selects the default of
+     * 4096. */
+    size_t open_files_max;
+
+    /* Bloom filter bits per key, at most LSM_FILTER_BITS_MAX. Zero disables filters. */
+    uint32_t filter_bits_per_key;
     enum lsm_compression compression;
 
-    /* Of compaction; 0 stands for the default. */
-    size_t table_bytes;              /* a new table is closed at this size: 16 MiB */
-    uint32_t fanout;                 /* how much larger a level is than the one above: 10 */
-    uint32_t level_count;            /* 2..7: 7 */
-    uint32_t l0_slowdown_files;      /* from here on writers should wait (lsm_write_wait_us): 6 */
-    uint32_t l0_stop_files;          /* and here for as long as it takes: 12 */
-    uint32_t max_background_jobs;    /* workers at once, and open compactions: 2 */
-    uint64_t rate_limit_bytes_per_s; /* of what compaction writes; 0: no limit */
+    /* The remaining options control compaction. Zero selects the default. */
+
+    /* The target size of an output table. Default: 16 MiB. */
+    size_t table_bytes;
+
+    /* The size ratio between adjacent levels. Default: 10. */
+    uint32_t fanout;
+
+    /* The number of levels, from 2 to 7. Default: 7. */
+    uint32_t level_count;
+
+    /* The number of level-0 tables at which writes are slowed down (see lsm_write_wait_us).
+     * Default: 6. */
+    uint32_t l0_slowdown_files;
+
+    /* The number of level-0 tables at which writes are stopped. Default: 12. */
+    uint32_t l0_stop_files;
+
+    /* The maximum number of busy workers, and of open subcompactions. Default: 2. */
+    uint32_t max_background_jobs;
+
+    /* The maximum rate at which compactions write. Default: unlimited. */
+    uint64_t rate_limit_bytes_per_s;
 };
 
 #define LSM_LEVEL_COUNT 7
@@ -64,210 +88,250 @@ struct lsm_options {
 struct lsm_engine;
 struct lsm_db;
 
-/* What went wrong last, for logs and people. */
+/* The details of an error, for use in log messages. */
 struct lsm_fault {
     enum nk_err err;
     char file[128];
     uint64_t offset;
-    const char *what; /* constant text */
+
+    /* A string constant that describes the error. */
+    const char *what;
 };
 
 struct lsm_stats {
-    /* Blocks that gets and iterators needed: found in memory, or read from disk.  A get that ends
-     * with NK_WOULD_BLOCK counts nothing: its second step, with LSM_DISK, does. */
+    /* The number of blocks that gets and iterators found in memory or read from disk. A get that
+     * returns NK_WOULD_BLOCK is not counted, because its retry with LSM_DISK is. */
     struct nk_counter cache_hits;
     struct nk_counter cache_misses;
-    struct nk_gauge memtable_bytes; /* all databases */
-    struct nk_gauge file_bytes;     /* tables on disk, also half written and replaced ones */
+    struct nk_gauge memtable_bytes;
+
+    /* The size of all table files on disk, including unfinished and obsolete ones. */
+    struct nk_gauge file_bytes;
     struct nk_gauge cache_bytes;
     struct nk_counter flushes;
     struct nk_counter flushed_bytes;
-    struct nk_counter compactions;     /* installed; moves and drops too */
-    struct nk_counter compacted_bytes; /* written by them */
 
-    /* From pick to end, in microseconds, by the level they go to; [1]: failed.  Bounds: the
-     * owner's. */
+    /* The number of installed compactions, including trivial moves and drops. */
+    struct nk_counter compactions;
+
+    /* The number of bytes that compactions have written. */
+    struct nk_counter compacted_bytes;
+
+    /* Compaction durations in microseconds, indexed by output level and then by result (0 for
+     * success, 1 for failure). The caller sets the bucket bounds. */
     struct nk_histogram compaction_us[LSM_LEVEL_COUNT][2];
     struct nk_gauge compaction_debt_bytes;
-    struct nk_counter read_blocks; /* from disk, one by one; by compactions too */
+
+    /* The number of blocks read individually from disk, including those read by compactions. */
+    struct nk_counter read_blocks;
 };
 
-/* `fs` is borrowed for the engine's life. */
+/* Creates an engine. `fs` must outlive it. */
 void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
                      struct lsm_engine **out_engine);
-void lsm_engine_close(struct lsm_engine **engine); /* all its databases are closed (asserted) */
+
+/* Frees the engine. All of its databases must be closed. */
+void lsm_engine_close(struct lsm_engine **engine);
 struct lsm_stats *lsm_engine_stats(struct lsm_engine *engine);
 
-/* Opens the database below `directory`.  A directory that does not exist is an empty database and
- * stays so until the first flush.  Reads the manifest: may block, any thread, as long as no other
- * thread opens or removes the same directory.  Removes orphan files.  NK_CORRUPT,
- * NK_FORMAT_TOO_NEW: nothing was changed; *out_fault (may be NULL) says where. */
+/* Opens the database in `directory` and deletes orphan files. A missing directory is treated as an
+ * empty database and is not created until the first flush.
+ *
+ * Returns NK_CORRUPT or NK_FORMAT_TOO_NEW without modifying any file, and describes the error in
+ * *out_fault unless it is NULL. Blocks on disk I/O. May be called on any thread, provided that no
+ * other thread opens or removes the same directory. */
 NK_MUST_CHECK
 enum nk_err lsm_open(struct lsm_engine *engine, const char *directory, struct lsm_db **out_db,
                      struct lsm_fault *out_fault);
 
-/* The same for a directory that does not exist, or from which lsm_open or lsm_remove have removed
- * all that was there: does not look at the disk, and cannot fail. */
+/* Opens an empty database without accessing the disk. The directory must not exist, or must have
+ * been emptied by lsm_open or lsm_remove. */
 void lsm_open_new(struct lsm_engine *engine, const char *directory, struct lsm_db **out_db);
 
-/* Loses what is not durable.  No snapshot, work or read may be under way (asserted). */
+/* Closes the database, discarding unflushed records. No snapshot, background job or read may be in
+ * progress. */
 void lsm_close(struct lsm_db **db);
 
-/* Removes a database or checkpoint that is not open, or the rest of one; NK_OK if there is none.
- * It is gone in one step: after a crash the next lsm_open or lsm_remove removes the files that are
- * left.  May block, any thread.  NK_IO: repeat it before the directory is used again. */
+/* Removes a closed database or a checkpoint, and succeeds if it does not exist. The removal is
+ * atomic: after a crash, the next lsm_open or lsm_remove deletes any remaining files. After NK_IO,
+ * the call must be retried before the directory is reused. Blocks on disk I/O, and may be called on
+ * any thread. */
 NK_MUST_CHECK enum nk_err lsm_remove(struct lsm_engine *engine, const char *directory);
 
 const struct lsm_fault *lsm_last_fault(const struct lsm_db *db);
 
-/* A pointer of the owner's, to find his object for a database that lsm_engine_pick returned. */
+/* Attaches a pointer to the database, so that the caller can find its own state for a database that
+ * lsm_engine_pick returns. The pointer is initially NULL. */
 void lsm_set_user(struct lsm_db *db, void *user);
-void *lsm_user(const struct lsm_db *db); /* NULL before */
+void *lsm_user(const struct lsm_db *db);
 
-/* ---- Writing: loop thread, in the order of the owner's log, memory only ---- */
+/* ---- Writing ----
+ *
+ * Writes must follow the order of the caller's log. They never access the disk. */
 
 #define LSM_STATE_BYTES_MAX ((size_t)256)
 
 struct lsm_record {
-    struct nk_bytes key; /* 1..NK_KEY_BYTES_MAX + 1 bytes */
+    /* The key has 1 to NK_KEY_BYTES_MAX + 1 bytes. */
+    struct nk_bytes key;
     struct nk_bytes value;
     struct lsm_sequence sequence;
-    uint64_t expire_at_ms; /* 0: never; see lsm_commit */
-    bool tombstone;        /* value empty */
+
+    /* The log time at which the record expires (see lsm_commit), or 0 if it never expires. */
+    uint64_t expire_at_ms;
+
+    /* A tombstone must have an empty value. */
+    bool tombstone;
 };
 
-/* Adds one record.  Indexes never decrease (asserted); of two records of one key and one index the
- * later one wins. */
+/* Adds a record to the memtable. Log indexes must not decrease. If two records have the same key
+ * and index, the one that was written later wins. */
 void lsm_write(struct lsm_db *db, const struct lsm_record *record);
 
-/* Everything up to `applied` has been written.  `state` is a small image of the owner's (at most
- * LSM_STATE_BYTES_MAX bytes, copied) that becomes durable in the same step as the records: after a
- * crash lsm_applied returns a position and exactly the state that was given with it.  Called once
- * for each log entry, also for those that wrote nothing.
+/* Declares that all records up to `applied` have been written. Must be called once for each log
+ * entry, including entries that wrote no records.
  *
- * `time_ms` is the owner's time, which is part of its log and never decreases (asserted).  From
- * this commit on, records whose expire_at_ms it has reached count as deleted.  Compaction drops
- * them only once the commit is durable: after a crash the owner replays its log from the durable
- * position, and must find what was alive there. */
+ * `state` is an opaque value of at most LSM_STATE_BYTES_MAX bytes, which is copied and persisted
+ * atomically with the records. After a crash, lsm_applied returns a position together with exactly
+ * the state that was committed with it.
+ *
+ * `time_ms` is the log time, a clock that is derived from the caller's log and must not decrease.
+ * From this commit on, records with an expire_at_ms up to `time_ms` count as deleted. Compaction
+ * drops them only after the commit is durable, because a replay from the durable position must find
+ * the records that were live at that position. */
 void lsm_commit(struct lsm_db *db, struct lsm_sequence applied, uint64_t time_ms,
                 struct nk_bytes state);
 
-/* The position and state of the last lsm_commit, or of the last flush after an open; {0,0} and
- * empty for a new database.  `state` is borrowed until the next commit. */
+/* Returns the position and state of the last commit or, after opening, of the last flush. A new
+ * database has position {0,0} and an empty state. *out_state is valid until the next commit. */
 void lsm_applied(const struct lsm_db *db, struct lsm_sequence *out_applied,
                  struct nk_bytes *out_state);
 
-/* The owner's time that goes with it. */
+/* Returns the log time of the position that lsm_applied returns. */
 uint64_t lsm_applied_time_ms(const struct lsm_db *db);
 
-/* Everything up to this position is durable in tables: the owner's log may forget it. */
+/* Returns the position up to which all records are persisted in tables. The caller may truncate its
+ * log up to this position. */
 struct lsm_sequence lsm_durable(const struct lsm_db *db);
 
-/* From which time of the owner on compaction could give back a worthwhile amount of expired data
- * that it cannot give back at lsm_applied_time_ms; UINT64_MAX: never.  At least some seconds above
- * lsm_applied_time_ms.
+/* Returns the earliest log time at which compaction could reclaim a worthwhile amount of additional
+ * expired data, or UINT64_MAX if there is no such time. The result is at least several seconds
+ * after lsm_applied_time_ms.
  *
- * Nothing expires while log time stands still.  So an owner without new writes should compare this
- * with its clock, say once a second, and when the clock has reached it, add an entry to its log
- * that moves log time there: lsm_commit with the new time.  The engine makes that position durable
- * and compacts by itself.  Cost: a few nanoseconds for each table.  Loop thread. */
+ * Records do not expire unless log time advances. An idle caller should therefore compare the
+ * result with its clock about once a second and, when the time is reached, append a log entry that
+ * commits the new time. The engine then flushes and compacts automatically. The call takes a few
+ * nanoseconds per table. */
 uint64_t lsm_reclaim_time_ms(const struct lsm_db *db);
 
 /* ---- Background work ----
  *
- * Flush, compaction and the removal of files happen only in lsm_work.  The loop assigns workers:
+ * Flushes, compactions and file deletions run only inside lsm_work. The caller provides the worker
+ * threads and follows this sequence:
  *
- *     lsm_engine_pick    loop         a database that needs a worker
- *     lsm_work           any thread   one slice of one job of that database
- *     lsm_work_ended     loop         the worker is free again; the loop takes the results
+ *   1. On the event loop, lsm_engine_pick returns a database that needs a worker.
+ *   2. On the worker, lsm_work runs one slice of one of that database's jobs.
+ *   3. On the event loop, lsm_work_ended releases the worker and applies the results.
  *
- * A database has up to one flush, one removal of files and several compactions under way at once:
- * of different levels, of disjoint key ranges, or parts of a large one.  So the same database may
- * be picked again while other workers are busy with it.  Which job a call of lsm_work does is
- * decided when it is called: the most urgent one that no other worker has, a flush first.
+ * A database can run one flush, one file deletion job and several compactions or subcompactions
+ * concurrently, so it may be picked again while other workers are busy with it. Each call to
+ * lsm_work runs the most urgent job that no other worker has claimed, starting with flushes.
  *
- * A job that is not finished when its slice ends keeps its state, and its database is picked again.
- * Memory: at most max_background_jobs workers are busy and as many compactions (or parts of one)
- * are open, each with a few MiB of buffers. */
+ * A job that is unfinished at the end of a slice retains its state, and its database is picked
+ * again. At most max_background_jobs workers are busy and at most that many subcompactions are
+ * open, each with a few MiB of buffers. */
 
-/* The database that most needs a worker, or NULL.  In this order: a full memtable, or the largest
- * one while the budget is exceeded; files to remove; compactions under way; a new compaction where
- * it is needed most.  Loop thread.
+/* Returns the database that most urgently needs a worker, or NULL. In order of priority, the work
+ * consists of flushing a full memtable (or the largest one if the memory budget is exceeded),
+ * deleting obsolete files, continuing a compaction, and starting the compaction with the highest
+ * score.
  *
- * `now_us`  monotonic; never less than before (asserted).  Only the rate limit and the throttle use
- * it. */
+ * `now_us` is a monotonic time and must not decrease between calls. */
 struct lsm_db *lsm_engine_pick(struct lsm_engine *engine, uint64_t now_us);
 
-/* When lsm_engine_pick should be called again although nothing else has happened: the rate limit
- * delays work until then, or unused memory of memtables is to be freed, a little with each call.
- * UINT64_MAX: no need. */
+/* Returns the time at which lsm_engine_pick should be called again even if nothing else happens, or
+ * UINT64_MAX. This is necessary when the rate limit delays work, or when idle memtable memory
+ * remains to be freed. */
 uint64_t lsm_engine_next_us(const struct lsm_engine *engine);
 
-/* Asks that everything written so far becomes durable soon; lsm_engine_pick will return the
- * database if there is something to do.  Loop thread. */
+/* Requests a flush of everything that has been written so far. If there is anything to flush,
+ * lsm_engine_pick will return the database. */
 void lsm_request_flush(struct lsm_db *db);
-bool lsm_flush_pending(const struct lsm_db *db); /* a full or requested one is not durable yet */
 
-/* Asks that the records that are in tables now go to the last level, without those that are dead.
- * Compactions that are due come first.  Loop thread. */
+/* Returns whether a full memtable or a requested flush is not yet durable. */
+bool lsm_flush_pending(const struct lsm_db *db);
+
+/* Requests a manual compaction, which moves the records of all current tables to the last level and
+ * drops deleted and expired records. Automatic compactions take priority. */
 void lsm_request_compaction(struct lsm_db *db);
-bool lsm_compaction_pending(const struct lsm_db *db); /* the requested one has not ended */
 
-/* Does about `budget_bytes` (of output) of one job, or removes a few files; *out_more: this job has
- * more to do.  Any thread; at most one call at a time for each worker.  A worker may call it again
- * before lsm_work_ended, but a job that waits for the results of another one goes on only after
- * that.  Without a job to do it does nothing: NK_OK and no more.
+/* Returns whether a manual compaction is still in progress. */
+bool lsm_compaction_pending(const struct lsm_db *db);
+
+/* Runs one slice of one job, which writes about `budget_bytes` or deletes a few files, and sets
+ * *out_more if that job is unfinished. Returns NK_OK with *out_more cleared if no job is ready.
  *
- * After an error the database stays readable, keeps its memtables and cancels the compaction that
- * failed, of which nothing was installed.  Its work is paused (below).  NK_NO_SPACE, and NK_BUSY,
- * for want of a file descriptor or kernel memory: resume it later.  NK_IO; NK_CORRUPT:
- * lsm_last_fault names file and offset of what is damaged. */
+ * Blocks on disk I/O. May be called on any thread, once at a time for each assigned worker. A
+ * worker may call it repeatedly before lsm_work_ended, but a job that depends on the result of
+ * another job cannot proceed until then.
+ *
+ * After an error, the database remains readable and retains its memtables, a failed compaction is
+ * canceled, and background work is paused. NK_NO_SPACE and NK_BUSY (out of file descriptors or
+ * kernel memory) are temporary, so call lsm_resume_work later. For NK_IO and NK_CORRUPT,
+ * lsm_last_fault reports the file and offset. */
 NK_MUST_CHECK enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool *out_more);
 
-/* One worker is free again, whether it called lsm_work or not.  `now_us` as in lsm_engine_pick.
- * Loop thread. */
+/* Releases a worker that lsm_engine_pick assigned, whether or not it called lsm_work. `now_us` uses
+ * the same clock as lsm_engine_pick. */
 void lsm_work_ended(struct lsm_db *db, uint64_t now_us);
 
-/* Free space is short, or no longer: dead records are given back within seconds instead of minutes,
- * and at a higher price in writes.  Loop thread. */
+/* Sets whether disk space is low. While it is, the engine reclaims dead records within seconds
+ * instead of minutes, at the cost of higher write amplification. */
 void lsm_engine_set_space_short(struct lsm_engine *engine, bool is_short);
 
-/* Free space of the disk, when last looked at; 0: unknown.  Compactions begin that fit: one that
- * ends without room leaves records in two levels, and less room for the next one. */
+/* Sets the amount of free disk space, or 0 if it is unknown. The engine sizes new compactions to
+ * fit, because a compaction that runs out of space leaves records in two levels and even less space
+ * for the next attempt. */
 void lsm_engine_set_free_bytes(struct lsm_engine *engine, uint64_t free_bytes);
 
-/* Space of all databases.  Once all memtables are flushed and the compactions under way have ended,
- * at most table_bytes + memtable_bytes are on the disk.  Loop thread. */
+/* The disk usage of all databases. Once all memtables have been flushed and the running compactions
+ * have finished, at most table_bytes + memtable_bytes are on disk. */
 struct lsm_space {
-    uint64_t table_bytes;    /* tables of the current versions */
-    uint64_t file_bytes;     /* tables on disk, also half written and replaced ones */
-    uint64_t memtable_bytes; /* to be flushed */
+    /* The size of the tables in the current versions. */
+    uint64_t table_bytes;
+
+    /* The size of all table files, including unfinished and obsolete ones. */
+    uint64_t file_bytes;
+
+    /* The size of the memtables, which have yet to be flushed. */
+    uint64_t memtable_bytes;
 };
 struct lsm_space lsm_engine_space(struct lsm_engine *engine);
 
-/* While the work of a database is paused, it is picked only to remove files and to end cancelled
- * compactions.  An error of lsm_work pauses it.  Loop thread. */
+/* Pauses background work. A paused database is picked only to delete obsolete files and to clean up
+ * canceled compactions. An error from lsm_work also pauses the database. */
 void lsm_pause_work(struct lsm_db *db);
 void lsm_resume_work(struct lsm_db *db);
 
-/* How long a writer should wait before it writes; 0: not at all.  A writer keeps to both:
+/* The next two functions return how long a writer should wait before writing, in microseconds. A
+ * writer should honor both. lsm_write_wait_us throttles writes as level 0 of the database
+ * approaches l0_slowdown_files, and lsm_engine_write_wait_us as the memtables of all databases
+ * approach write_buffer_total_bytes.
  *
- *   lsm_write_wait_us         for level 0 of its database, from l0_slowdown_files on
- *   lsm_engine_write_wait_us  for the memory of all databases, near write_buffer_total_bytes
+ * The delay increases gradually until the write rate matches the rate of background work. It
+ * accounts for past writes and for `pending_bytes`, which the caller is committed to writing. A
+ * result of LSM_WRITE_WAIT_US_MAX means that the caller should check again after that time, and is
+ * returned continuously at l0_stop_files or when the memory budget is exhausted.
  *
- * The wait grows gradually, until writers bring no more than work takes away.  What has been
- * written counts, and `coming_bytes`, which are certain to be written.  LSM_WRITE_WAIT_US_MAX: call
- * again after that time; at l0_stop_files and at the memory budget writing should stop.
- *
- * Only a hint: lsm_write always succeeds.  `now_us` as in lsm_engine_pick, but of its own: calls of
- * both may be interleaved.  Loop thread. */
+ * The delay is advisory, because lsm_write always succeeds. `now_us` is a monotonic time, but need
+ * not be ordered with the times that are passed to lsm_engine_pick. */
 #define LSM_WRITE_WAIT_US_MAX ((uint64_t)100000)
 uint64_t lsm_write_wait_us(struct lsm_db *db, size_t coming_bytes, uint64_t now_us);
 uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t coming_bytes, uint64_t now_us);
 
 /* ---- Reading ---- */
 
-/* The newest record of a key, without its value. */
+/* The metadata of a record. */
 struct lsm_entry {
     struct lsm_sequence sequence;
     uint64_t expire_at_ms;
@@ -275,41 +339,49 @@ struct lsm_entry {
 };
 
 enum lsm_reach {
-    LSM_MEMORY, /* memtables, filters and cached blocks; NK_WOULD_BLOCK if that does not decide */
-    LSM_DISK,   /* may block */
+    /* Use only memtables and cached blocks, and return NK_WOULD_BLOCK if the lookup needs the
+     * disk. */
+    LSM_MEMORY,
+    /* Read from disk if necessary, blocking the calling thread. */
+    LSM_DISK,
 };
 
-/* The newest record of `key`; a tombstone is found like any other.  *out_value (may be NULL) is
- * replaced.  NK_NOT_FOUND; NK_WOULD_BLOCK; NK_BUSY: there is no free file descriptor or kernel
- * memory; NK_CORRUPT and NK_IO with lsm_last_fault.  Loop thread. */
+/* Looks up the newest record of `key`, which may be a tombstone. Replaces the contents of
+ * *out_value unless it is NULL.
+ *
+ * Returns NK_NOT_FOUND if the key has no record, NK_WOULD_BLOCK as described for LSM_MEMORY, or
+ * NK_BUSY if the process is out of file descriptors or kernel memory. For NK_CORRUPT and NK_IO,
+ * lsm_last_fault has the details. */
 NK_MUST_CHECK
 enum nk_err lsm_get(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
                     struct lsm_entry *out_entry, struct nk_buf *out_value);
 
-/* A stable snapshot: what was committed when it was taken, kept readable until released.
- * Acquire and release on the loop thread. */
+/* A consistent view of the records that were committed when the snapshot was acquired. Snapshots
+ * must be acquired and released on the event loop thread. */
 struct lsm_snapshot;
 struct lsm_snapshot *lsm_snapshot_acquire(struct lsm_db *db);
 void lsm_snapshot_release(struct lsm_snapshot **snapshot);
 
-/* Like lsm_get, on the snapshot; any thread, several at once. */
+/* Looks up a key in a snapshot, like lsm_get. May be called concurrently from any thread. */
 NK_MUST_CHECK
 enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
                              enum lsm_reach reach, struct lsm_entry *out_entry,
                              struct nk_buf *out_value);
 
-/* Iteration over the newest record of each key, tombstones included, in bytewise order, forward and
- * backward.  An iterator stands between two records: next() returns the one behind it and passes
- * it, prev() the one before it.  May block.  The iterator uses the snapshot from one thread.
+/* A bidirectional iterator over the newest record of each key in a snapshot, including tombstones,
+ * in bytewise key order. The iterator is positioned between two records. lsm_iter_next returns the
+ * following record and moves past it, and lsm_iter_prev does the same for the preceding record.
  *
- * Keys from `start` on and before `limit`; empty: no bound.  It begins before the first of them.  A
- * fault ends it for good. */
+ * The iterator covers the range [start, limit), where an empty key means unbounded, and is
+ * initially positioned before the first key. Errors are permanent. Its functions may block on disk
+ * I/O and must be called by one thread at a time. */
 struct lsm_iter;
 void lsm_iter_open(struct lsm_snapshot *snapshot, struct nk_bytes start, struct nk_bytes limit,
                    struct lsm_iter **out_iter);
 void lsm_iter_close(struct lsm_iter **iter);
 
-/* NK_NOT_FOUND at the end, or the start.  Key and value are borrowed until the next call. */
+/* Returns the next or previous record, or NK_NOT_FOUND at the end of the range. The key and value
+ * are valid until the next call. */
 NK_MUST_CHECK
 enum nk_err lsm_iter_next(struct lsm_iter *iter, struct nk_bytes *out_key,
                           struct lsm_entry *out_entry, struct nk_bytes *out_value);
@@ -317,16 +389,19 @@ NK_MUST_CHECK
 enum nk_err lsm_iter_prev(struct lsm_iter *iter, struct nk_bytes *out_key,
                           struct lsm_entry *out_entry, struct nk_bytes *out_value);
 
-/* To before the first key at or after `key`, but not out of the bounds; to behind the last. */
+/* Positions the iterator just before the first key at or after `key`, clamped to the bounds. */
 void lsm_iter_seek(struct lsm_iter *iter, struct nk_bytes key);
+
+/* Positions the iterator after the last key. */
 void lsm_iter_seek_end(struct lsm_iter *iter);
 
 /* ---- Checkpoints ----
  *
- * A checkpoint is a database of its own in another directory of the same file system: hard links of
- * the tables, and a manifest.  It takes time by the number of tables, not by their size, and blocks
- * no other call: begin and end on the loop, write on any thread.  It has what was durable when it
- * began (lsm_request_flush before, to have everything). */
+ * A checkpoint is a separate database in another directory of the same file system, consisting of a
+ * manifest and hard links to the tables. Its cost depends on the number of tables rather than their
+ * size, and it does not block other operations. Begin and end a checkpoint on the event loop
+ * thread, and write it on any thread. It contains the records that were durable when it began, so
+ * call lsm_request_flush first to include everything. */
 
 struct lsm_checkpoint;
 struct lsm_checkpoint *lsm_checkpoint_begin(struct lsm_db *db);
@@ -340,108 +415,127 @@ struct lsm_checkpoint *lsm_checkpoint_begin_latest(struct lsm_db *db);
 
 void lsm_checkpoint_end(struct lsm_checkpoint **checkpoint);
 
-/* Its position and state; borrowed until its end. */
+/* Returns the checkpoint's position and state. The state is valid until lsm_checkpoint_end. */
 void lsm_checkpoint_applied(const struct lsm_checkpoint *checkpoint,
                             struct lsm_sequence *out_applied, struct nk_bytes *out_state);
 
-/* Calls `visit` for each file that lsm_checkpoint_write would make, the manifest first.  `digest`
- * is of the contents of a table; 0: there is none. */
+/* Calls `visit` for each file that lsm_checkpoint_write would create, starting with the manifest.
+ * `digest` is a checksum of a table's contents, and 0 for the manifest. */
 void lsm_checkpoint_list(const struct lsm_checkpoint *checkpoint,
                          void (*visit)(void *visitor, const char *file, uint64_t size,
                                        uint32_t digest),
                          void *visitor);
 
-/* Makes `directory`, which must be new.  When it returns NK_OK all of it is durable.  May block;
- * any thread.  NK_CONFLICT: the directory is there; NK_NO_SPACE, NK_IO: lsm_remove what is left. */
+/* Writes the checkpoint to a new directory and syncs it. Returns NK_CONFLICT if the directory
+ * exists. After NK_NO_SPACE or NK_IO, call lsm_remove to delete the partial checkpoint. Blocks on
+ * disk I/O, and may be called on any thread. */
 NK_MUST_CHECK enum nk_err lsm_checkpoint_write(struct lsm_checkpoint *checkpoint,
                                                const char *directory);
 
-/* Reads at most `size_max` bytes from `offset` on of a file that lsm_checkpoint_write would make,
- * for a copy on another host (below).  *out_size is the size of the file.  Nothing is written.  May
- * block; any thread, several at once.  NK_NOT_FOUND: there is no such file; NK_BUSY, NK_IO. */
+/* Reads up to `size_max` bytes at `offset` from a file of the checkpoint, without requiring the
+ * checkpoint to be written, and sets *out_size to the size of the file. This is how a checkpoint is
+ * sent to another host.
+ *
+ * Returns NK_NOT_FOUND if there is no such file, or NK_BUSY or NK_IO. Blocks on disk I/O, and may
+ * be called concurrently from any thread. */
 NK_MUST_CHECK enum nk_err lsm_checkpoint_read(const struct lsm_checkpoint *checkpoint,
                                               const char *file, uint64_t offset, size_t size_max,
                                               struct nk_buf *out_data, uint64_t *out_size);
 
-/* Reads the table `file` of the checkpoint and compares it with its checksums; NK_OK for any other
- * name.  May block; any thread.  NK_CORRUPT, NK_IO: see lsm_last_fault; NK_BUSY. */
+/* Verifies the checksums of the table named `file`. Returns NK_OK if the checkpoint has no such
+ * table. May return NK_BUSY, or NK_CORRUPT or NK_IO with details in lsm_last_fault. Blocks on disk
+ * I/O, and may be called on any thread. */
 NK_MUST_CHECK enum nk_err lsm_checkpoint_check(const struct lsm_checkpoint *checkpoint,
                                                const char *file);
 
-/* The same for all tables, one a call, from the newest to the oldest.  *number is the place: 0 at
- * the beginning, and again after the last one.  It stays valid for later checkpoints of the
- * database.  *out_bytes is the size of the table. */
+/* Verifies one table per call, from the newest to the oldest, and sets *out_bytes to its size.
+ * *number is a cursor that starts at 0 and is reset to 0 after the last table. It remains valid for
+ * later checkpoints of the same database. */
 NK_MUST_CHECK enum nk_err lsm_checkpoint_check_next(const struct lsm_checkpoint *checkpoint,
                                                     uint64_t *number, uint64_t *out_bytes);
 
-/* ---- Copies of checkpoints ----
+/* ---- Copying checkpoints ----
  *
- * A copy gets the files of a checkpoint of another host, one after the other: first the manifest,
- * then the tables that it names.  Each table is checked when it is complete.  What an earlier copy
- * has, also one of another checkpoint, is linked if its contents are the same.
+ * A copy receives the files of a checkpoint from another host, starting with the manifest and
+ * followed by the tables that it lists. Each table is verified when it is complete. If a previous
+ * copy, even of a different checkpoint, contains an identical table, that table is hard-linked
+ * instead of transferred.
  *
- *     lsm_copy_file   which bytes it needs next
- *     lsm_copy_add    here they are
- *     lsm_copy_link   takes what it can from the earlier copy, a part with each call
- *
- * lsm_copy_add and lsm_copy_link may block: any thread, one call at a time for each copy. */
+ * The caller asks lsm_copy_file which bytes are needed and passes them to lsm_copy_add. Whenever
+ * lsm_copy_links returns true, it calls lsm_copy_link instead. lsm_copy_add and lsm_copy_link block
+ * on disk I/O and may be called on any thread, one call at a time for each copy. */
 
 struct lsm_copy;
 
-/* Makes one in `directory`, which must be new.  `former` (taken and nulled; NULL: none) is the
- * earlier copy; its directory is removed as soon as it is not needed any more. */
-void lsm_copy_new(struct lsm_engine *engine, const char *directory, struct lsm_copy **former,
+/* Creates a copy in `directory`, which must not exist yet. If `previous` is not NULL, the new copy
+ * takes ownership of *previous, sets it to NULL, and removes its directory once it is no longer
+ * needed. */
+void lsm_copy_new(struct lsm_engine *engine, const char *directory, struct lsm_copy **previous,
                   struct lsm_copy **out_copy);
 
-/* What an earlier process has copied to `directory`, only to be the `former` of another one: its
- * tables are checked before they are linked.  May block.  NK_NOT_FOUND: nothing of use; NK_CORRUPT,
- * NK_BUSY, NK_IO. */
+/* Opens a copy that an earlier process left in `directory`. The result can only be used as the
+ * `previous` argument of lsm_copy_new, and its tables are verified before they are reused. Returns
+ * NK_NOT_FOUND if the directory has no manifest, or NK_CORRUPT, NK_BUSY or NK_IO. Blocks on disk
+ * I/O. */
 NK_MUST_CHECK enum nk_err lsm_copy_open(struct lsm_engine *engine, const char *directory,
                                         struct lsm_copy **out_copy);
-void lsm_copy_free(struct lsm_copy **copy); /* the files stay */
 
-/* Removes its files, and those of earlier ones that it has not used up.  May block.  What cannot be
- * removed stays. */
+/* Frees the copy without deleting its files. */
+void lsm_copy_free(struct lsm_copy **copy);
+
+/* Deletes the files of the copy and of any previous copies that it still owns, ignoring errors.
+ * Blocks on disk I/O. */
 void lsm_copy_remove(struct lsm_copy *copy);
 
-/* The name of the file that it needs next, and from which offset on; borrowed until the next call.
- * NULL: none, since it is complete and can be ingested, or lsm_copy_link has to be called. */
+/* Returns the name of the next file to fetch and sets *out_offset to the first missing byte. The
+ * name is valid until the next call. Returns NULL if the copy is complete and can be ingested, or
+ * if lsm_copy_link must be called first. */
 const char *lsm_copy_file(struct lsm_copy *copy, uint64_t *out_offset);
 
 /* Returns the size of the table that lsm_copy_file has just named, or 0 for the manifest. */
 uint64_t lsm_copy_file_size(const struct lsm_copy *copy);
 
-/* Adds the next bytes of that file, which has `size` bytes.  NK_CORRUPT: the file is damaged, and
- * needed from the start; lsm_copy_fault says more.  NK_NO_SPACE, NK_BUSY, NK_IO: nothing was
- * added. */
+/* Appends `data` to the file that lsm_copy_file returned, whose total size is `size`. Returns
+ * NK_CORRUPT if the file is corrupt and must be fetched again from the beginning; lsm_copy_fault
+ * has the details. After NK_NO_SPACE, NK_BUSY or NK_IO, nothing has been appended. */
 NK_MUST_CHECK enum nk_err lsm_copy_add(struct lsm_copy *copy, uint64_t size, struct nk_bytes data);
 
-/* Once the manifest is there: true until everything was taken from the earlier copy. */
+/* Returns whether lsm_copy_link must be called. This is the case from when the manifest is complete
+ * until all reusable tables have been linked. */
 bool lsm_copy_links(const struct lsm_copy *copy);
-NK_MUST_CHECK enum nk_err lsm_copy_link(struct lsm_copy *copy); /* NK_NO_SPACE, NK_BUSY, NK_IO */
 
-const struct lsm_fault *lsm_copy_fault(struct lsm_copy *copy); /* loop thread */
+/* Links a batch of tables from the previous copies. May return NK_NO_SPACE, NK_BUSY or NK_IO. */
+NK_MUST_CHECK enum nk_err lsm_copy_link(struct lsm_copy *copy);
 
-/* Replaces everything in the database by the checkpoint in `directory`, which must not be open, in
- * one step.  The position is then the checkpoint's, at or above the durable one.  The directory can
- * be removed afterwards.
+/* Returns the details of the copy's most recent error. */
+const struct lsm_fault *lsm_copy_fault(struct lsm_copy *copy);
+
+/* Starts a background job that atomically replaces the contents of the database with the checkpoint
+ * in `directory`. The checkpoint must not be open, and its directory can be removed afterward. The
+ * database must not have uncommitted records, and must not be written to until lsm_ingesting
+ * returns false.
  *
- * The work is a job: until lsm_ingesting is false nothing may be written or committed (asserted).
- * If its lsm_work fails before anything was changed, the ingestion is cancelled: everything that
- * was durable is as before.  NK_CORRUPT: no checkpoint, or a damaged one; NK_CONFLICT: it is older.
- * Loop thread, not between a record and its commit (asserted). */
+ * lsm_work returns NK_CORRUPT if the checkpoint is missing or corrupt, and NK_CONFLICT if it is
+ * older than the durable position. If the job fails before it has changed anything, the ingestion
+ * is canceled and the durable data is unaffected. */
 void lsm_ingest(struct lsm_db *db, const char *directory);
 bool lsm_ingesting(const struct lsm_db *db);
 
-/* ---- Looking inside ---- */
+/* ---- Statistics ---- */
 
 struct lsm_shape {
-    size_t memtable_bytes; /* active and immutable */
+    /* The total size of the active and immutable memtables. */
+    size_t memtable_bytes;
     size_t immutable_count;
     size_t table_count;
     uint64_t table_bytes;
-    uint64_t debt_bytes; /* estimate of what compaction has to write */
-    uint64_t key_count;  /* estimated: exact once everything is compacted and nothing has expired */
+
+    /* An estimate of the number of bytes that pending compactions must write. */
+    uint64_t debt_bytes;
+
+    /* An estimate of the number of live keys. It is exact if the database is fully compacted and no
+     * record has expired. */
+    uint64_t key_count;
     struct {
         size_t table_count;
         uint64_t bytes;

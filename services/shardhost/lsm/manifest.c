@@ -1,15 +1,16 @@
-/* A manifest is two slots and a list of records (FORMAT.md, "Manifest").
+/* A manifest consists of two header slots followed by records (FORMAT.md, "Manifest").
  *
- * A record counts if it is whole and, by its checksum, at its place.  A crash may leave a torn
- * record at the end.  Damage may make a synced record look torn, and to drop that one would
- * silently lose tables.  So after the sync of a record a slot is overwritten with the length of the
- * file that is now promised: before that length a bad record is NK_CORRUPT, behind it the file just
- * ends.  Slots take turns and are not synced on their own: the next record's sync covers them, and
- * an old slot only promises less.
+ * A record is valid if it is complete and its checksum, which covers its offset, matches. A crash
+ * can leave a torn record at the end of the file. However, corruption can make a synced record look
+ * torn too, and discarding that record would silently lose tables. To distinguish the two cases,
+ * each synced record is followed by an update of a slot with the committed length of the file. An
+ * invalid record before that length is corruption, whereas one after it marks the end of the file.
+ * The slots are written alternately and are not synced separately, because the sync of the next
+ * record covers them and a stale slot merely understates the committed length.
  *
- * Whole records behind the promised length were written but perhaps not synced: the caller makes
- * them durable with lsm_manifest_sync before it relies on them.  The file of an earlier process
- * gets no new records: the first install after lsm_open writes a new one. */
+ * Valid records beyond the committed length may not have been synced, so the caller must call
+ * lsm_manifest_sync before relying on them. A process never appends to a file that it did not
+ * create, so the first install after lsm_open writes a new file. */
 
 #include "services/shardhost/lsm/manifest.h"
 
@@ -22,7 +23,9 @@
 
 #define MANIFEST_MAGIC   UINT64_C(0x3174736566696E6D) /* "mnifest1" */
 #define MANIFEST_VERSION UINT32_C(2)
-#define LENGTH_SLACK     ((uint64_t)(64 * NK_KIB)) /* of edits before a new file is due */
+
+/* The file is rewritten when it exceeds twice its initial size plus this amount. */
+#define LENGTH_SLACK     ((uint64_t)(64 * NK_KIB))
 
 void lsm_manifest_init(struct lsm_manifest *manifest, const struct nk_fs *fs, const char *directory,
                        struct lsm_fault_box *faults)
@@ -33,21 +36,21 @@ void lsm_manifest_init(struct lsm_manifest *manifest, const struct nk_fs *fs, co
     manifest->faults = faults;
 }
 
-static enum nk_err fault(struct lsm_manifest *manifest, enum nk_err err, uint64_t offset,
-                         const char *what)
+static enum nk_err report_fault(struct lsm_manifest *manifest, enum nk_err err, uint64_t offset,
+                                const char *what)
 {
     return lsm_fault_set(manifest->faults, err, manifest->directory, LSM_MANIFEST_NAME, offset,
                          what);
 }
 
-/* For the result of a call of the fs. */
-static enum nk_err check(struct lsm_manifest *manifest, enum nk_err err, const char *what)
+/* Records and translates the result of a file system call (see lsm_fault_check). */
+static enum nk_err check_io(struct lsm_manifest *manifest, enum nk_err err, const char *what)
 {
     return lsm_fault_check(manifest->faults, err, manifest->directory, LSM_MANIFEST_NAME,
                            manifest->length, what);
 }
 
-/* ---- Slots: magic, version, crc, sequence, length ---- */
+/* ---- Slots ---- */
 
 static uint32_t slot_crc(const uint8_t *slot)
 {
@@ -93,13 +96,14 @@ enum nk_err lsm_slot_newest(struct nk_bytes bytes, struct lsm_slot *out_slot)
     return result;
 }
 
-/* ---- Records: crc, size, payload; the crc also covers the record's offset ---- */
+/* ---- Records ---- */
 
 static uint32_t record_crc(struct nk_bytes size_and_payload, uint64_t offset)
 {
-    uint8_t place[8];
-    nk_put_u64(place, offset);
-    return nk_crc32c_extend(nk_crc32c(size_and_payload), nk_bytes_of(place, sizeof place));
+    uint8_t offset_bytes[8];
+    nk_put_u64(offset_bytes, offset);
+    return nk_crc32c_extend(nk_crc32c(size_and_payload),
+                            nk_bytes_of(offset_bytes, sizeof offset_bytes));
 }
 
 static void put_record(struct nk_buf *out, struct nk_bytes payload, uint64_t offset)
@@ -159,15 +163,15 @@ static enum nk_err read_file(struct lsm_manifest *manifest, struct nk_file *file
     uint64_t size = 0;
     enum nk_err err = nk_fs_size(manifest->fs, file, &size);
     if (err != NK_OK) {
-        return check(manifest, err, "cannot read manifest");
+        return check_io(manifest, err, "cannot read manifest");
     }
     if (size > LSM_MANIFEST_BYTES_MAX) {
-        return fault(manifest, NK_CORRUPT, 0, "manifest is too long");
+        return report_fault(manifest, NK_CORRUPT, 0, "manifest is too large");
     }
     size_t got = 0;
     uint8_t *bytes = nk_buf_extend(out_bytes, (size_t)size);
     err = nk_fs_pread(manifest->fs, file, 0, bytes, (size_t)size, &got);
-    return check(manifest, err == NK_OK && got != size ? NK_IO : err, "cannot read manifest");
+    return check_io(manifest, err == NK_OK && got != size ? NK_IO : err, "cannot read manifest");
 }
 
 enum nk_err lsm_manifest_load(struct lsm_manifest *manifest, struct lsm_manifest_state *state,
@@ -178,7 +182,7 @@ enum nk_err lsm_manifest_load(struct lsm_manifest *manifest, struct lsm_manifest
     lsm_path(manifest->directory, LSM_MANIFEST_NAME, path);
     enum nk_err err = nk_fs_open(manifest->fs, path, NK_FS_READ, &file);
     if (err != NK_OK) {
-        return err == NK_NOT_FOUND ? err : check(manifest, err, "cannot open manifest");
+        return err == NK_NOT_FOUND ? err : check_io(manifest, err, "cannot open manifest");
     }
     struct nk_buf bytes = {0};
     err = read_file(manifest, file, &bytes);
@@ -186,8 +190,8 @@ enum nk_err lsm_manifest_load(struct lsm_manifest *manifest, struct lsm_manifest
         uint64_t offset = 0;
         err = lsm_manifest_decode(nk_buf_bytes(&bytes), state, out_promised, &offset);
         if (err != NK_OK) {
-            (void)fault(manifest, err, offset,
-                        err == NK_CORRUPT ? "bad record" : "written by a newer version");
+            (void)report_fault(manifest, err, offset,
+                               err == NK_CORRUPT ? "bad record" : "written by a newer version");
         }
     }
     nk_buf_deinit(&bytes);
@@ -214,14 +218,16 @@ void lsm_manifest_encode(const struct lsm_position *position, uint64_t number_ne
     }
 }
 
-static enum nk_err write_new(struct lsm_manifest *manifest, struct nk_bytes contents,
-                             const char *path_new, const char *path)
+static enum nk_err replace_file(struct lsm_manifest *manifest, struct nk_bytes contents,
+                                const char *path_new, const char *path)
 {
     const struct nk_fs *fs = manifest->fs;
     struct nk_file *file = NULL;
-    enum nk_err err = nk_fs_remove(fs, path_new); /* what a failed install may have left */
+
+    /* A failed install may have left this file behind. */
+    enum nk_err err = nk_fs_remove(fs, path_new);
     if (err != NK_OK && err != NK_NOT_FOUND) {
-        return check(manifest, err, "cannot remove old manifest.new");
+        return check_io(manifest, err, "cannot remove old manifest.new");
     }
     err = nk_fs_open(fs, path_new, NK_FS_CREATE, &file);
     if (err == NK_OK) {
@@ -237,7 +243,7 @@ static enum nk_err write_new(struct lsm_manifest *manifest, struct nk_bytes cont
     if (err == NK_OK) {
         err = nk_fs_sync_dir(fs, manifest->directory);
     }
-    return check(manifest, err, "cannot write new manifest");
+    return check_io(manifest, err, "cannot write new manifest");
 }
 
 enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest, const struct lsm_position *position,
@@ -251,7 +257,7 @@ enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest, const struct lsm
     lsm_manifest_encode(position, number_next, version, &contents);
     manifest->slot_sequence = FIRST_SLOT_SEQUENCE;
     manifest->length = 0;
-    enum nk_err err = write_new(manifest, nk_buf_bytes(&contents), path_new, path);
+    enum nk_err err = replace_file(manifest, nk_buf_bytes(&contents), path_new, path);
     if (err == NK_OK) {
         manifest->length = contents.size;
         manifest->length_limit = 2 * contents.size + LENGTH_SLACK;
@@ -260,8 +266,9 @@ enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest, const struct lsm
     return err;
 }
 
-/* Only the next open uses the slot.  If it cannot be written, the next install makes a new file. */
-static void promise(struct lsm_manifest *manifest, struct nk_file *file)
+/* Records the committed length in the older slot. Only the next open reads the slot, so a write
+ * error is not reported and merely forces the next install to write a new file. */
+static void commit_length(struct lsm_manifest *manifest, struct nk_file *file)
 {
     manifest->slot_sequence++;
     struct lsm_slot slot = {.sequence = manifest->slot_sequence, .length = manifest->length};
@@ -297,7 +304,8 @@ enum nk_err lsm_manifest_sync(struct lsm_manifest *manifest)
         err = lsm_slot_newest(nk_buf_bytes(&contents), &slot);
     }
     if (err == NK_OK) {
-        /* Written again: if a sync of them has failed before, another sync alone does nothing. */
+        /* Rewrite the records first, because if an earlier sync failed, syncing again would not
+         * write them. */
         uint64_t end = end_of_records(nk_buf_bytes(&contents), slot.length);
         err = nk_fs_pwrite(manifest->fs, file, slot.length,
                            nk_bytes_of(contents.data + slot.length, (size_t)(end - slot.length)));
@@ -308,16 +316,18 @@ enum nk_err lsm_manifest_sync(struct lsm_manifest *manifest)
         err = nk_fs_sync(manifest->fs, file);
     }
     if (err == NK_OK) {
-        promise(manifest, file);
+        commit_length(manifest, file);
     }
     nk_fs_close(manifest->fs, &file);
     nk_buf_deinit(&contents);
-    err = check(manifest, err, "cannot sync manifest");
-    manifest->length = 0; /* the next install writes a new file */
+    err = check_io(manifest, err, "cannot sync manifest");
+
+    /* Force the next install to write a new file. */
+    manifest->length = 0;
     return err;
 }
 
-static enum nk_err append(struct lsm_manifest *manifest, struct nk_bytes edit)
+static enum nk_err append_record(struct lsm_manifest *manifest, struct nk_bytes edit)
 {
     char path[NK_PATH_BYTES_MAX];
     struct nk_file *file = NULL;
@@ -331,10 +341,10 @@ static enum nk_err append(struct lsm_manifest *manifest, struct nk_bytes edit)
     if (err == NK_OK) {
         err = nk_fs_sync(manifest->fs, file);
     }
-    err = check(manifest, err, "cannot append to manifest");
+    err = check_io(manifest, err, "cannot append to manifest");
     if (err == NK_OK) {
         manifest->length += record.size;
-        promise(manifest, file);
+        commit_length(manifest, file);
     } else {
         manifest->length = 0;
     }
@@ -351,5 +361,5 @@ enum nk_err lsm_manifest_install(struct lsm_manifest *manifest, struct nk_bytes 
     if (manifest->length == 0 || manifest->length > manifest->length_limit) {
         return lsm_manifest_rewrite(manifest, position, number_next, version);
     }
-    return append(manifest, edit);
+    return append_record(manifest, edit);
 }

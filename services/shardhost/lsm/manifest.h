@@ -1,9 +1,10 @@
 #pragma once
 
-/* The manifest file: a log of changes of the tables, each durable before it counts.  Bytes:
- * FORMAT.md.  The file is open only during a call: a process has one for each of its databases.
+/* The manifest is a log of changes to the set of tables. A change takes effect only after it is
+ * durable. FORMAT.md describes the encoding. The file is open only during a call, because a process
+ * may have so many databases that their manifests would exhaust its file descriptors.
  *
- * All calls may block; one thread at a time. */
+ * Functions that access the file block, and must be called by one thread at a time. */
 
 #include "services/shardhost/lsm/manifest_state.h"
 
@@ -11,55 +12,64 @@ struct lsm_manifest {
     const struct nk_fs *fs;
     const char *directory;
     struct lsm_fault_box *faults;
-    uint64_t length;       /* bytes that are synced and that a slot has; 0: the next install writes
-                            * a new file */
-    uint64_t length_limit; /* beyond it a new file is written */
+
+    /* The synced length of the file, as recorded in a slot. Zero means that the next install must
+     * write a new file. */
+    uint64_t length;
+
+    /* The length beyond which the file is rewritten. */
+    uint64_t length_limit;
     uint64_t slot_sequence;
 };
 
-/* `directory` and `faults` are the database's. */
+/* Initializes the manifest of a database. `directory` and `faults` must outlive it. */
 void lsm_manifest_init(struct lsm_manifest *manifest, const struct nk_fs *fs, const char *directory,
                        struct lsm_fault_box *faults);
 
-/* Decodes a manifest file into an empty state.  *out_promised: false if the last records may not
- * have been synced.  NK_CORRUPT, NK_FORMAT_TOO_NEW: *out_offset tells where; the state is then of
- * no use. */
+/* Decodes a manifest into an empty state. Sets *out_committed to false if the last records may not
+ * have been synced. On NK_CORRUPT or NK_FORMAT_TOO_NEW, *out_offset is the location of the error
+ * and the state is invalid. */
 NK_MUST_CHECK enum nk_err lsm_manifest_decode(struct nk_bytes bytes,
                                               struct lsm_manifest_state *state, bool *out_promised,
                                               uint64_t *out_offset);
 
-/* Reads the file into an empty state.  NK_NOT_FOUND: there is none.  Faults are recorded. */
+/* Reads the manifest into an empty state. Returns NK_NOT_FOUND if the file does not exist. Other
+ * errors are recorded in `faults`. */
 NK_MUST_CHECK enum nk_err lsm_manifest_load(struct lsm_manifest *manifest,
                                             struct lsm_manifest_state *state, bool *out_promised);
 
-/* Makes durable what lsm_manifest_load has read, if *out_promised was false.  Writes in place, so a
- * full disk has room for it.  The owner syncs the directory. */
+/* Syncs the trailing records after lsm_manifest_load has reported them as uncommitted. The records
+ * are rewritten in place, so this works on a full disk. The caller must sync the directory. */
 NK_MUST_CHECK enum nk_err lsm_manifest_sync(struct lsm_manifest *manifest);
 
-/* The bytes of a file with only this in it; `out` is empty. */
+/* Encodes a complete manifest file for the given state into `out`, which must be empty. */
 void lsm_manifest_encode(const struct lsm_position *position, uint64_t number_next,
                          const struct lsm_version *version, struct nk_buf *out);
 
-/* Replaces the file by a new one with only this in it.  Results as of lsm_manifest_install. */
+/* Replaces the manifest with a new file that contains only the given state. Returns the same errors
+ * as lsm_manifest_install. */
 NK_MUST_CHECK enum nk_err lsm_manifest_rewrite(struct lsm_manifest *manifest,
                                                const struct lsm_position *position,
                                                uint64_t number_next,
                                                const struct lsm_version *version);
 
-/* Makes `edit` (fields of a record) durable, or, where a new file is due, the whole of `position`,
- * `number_next` and `version`, which is the state after the edit.
+/* Appends `edit`, the payload of one record, and syncs it. If the file is due to be rewritten,
+ * writes a new file from `position`, `number_next` and `version` instead, which must describe the
+ * state after the edit.
  *
- * NK_OK: durable.  NK_NO_SPACE, NK_BUSY, NK_IO: a crash now leaves the state with or without the
- * edit; a later install settles it. */
+ * After NK_NO_SPACE, NK_BUSY or NK_IO, it is unknown whether the edit would survive a crash until a
+ * later install succeeds. */
 NK_MUST_CHECK enum nk_err lsm_manifest_install(struct lsm_manifest *manifest, struct nk_bytes edit,
                                                const struct lsm_position *position,
                                                uint64_t number_next,
                                                const struct lsm_version *version);
 
-/* ---- The parts of the file, for inspect/ ---- */
+/* ---- Low-level decoding, exported for inspect/ ---- */
 
 #define LSM_SLOT_COUNT         2
-#define LSM_SLOT_STRIDE        ((size_t)512) /* each in a sector of its own */
+
+/* Each slot occupies its own disk sector. */
+#define LSM_SLOT_STRIDE        ((size_t)512)
 #define LSM_SLOT_BYTES         ((size_t)32)
 #define LSM_RECORDS_AT         (LSM_SLOT_COUNT * LSM_SLOT_STRIDE)
 #define LSM_RECORD_HEAD_BYTES  ((size_t)8)
@@ -70,13 +80,14 @@ struct lsm_slot {
     uint64_t length;
 };
 
-/* NK_CORRUPT, NK_FORMAT_TOO_NEW. */
+/* Decodes a slot. May return NK_CORRUPT or NK_FORMAT_TOO_NEW. */
 NK_MUST_CHECK enum nk_err lsm_slot_decode(const uint8_t in[LSM_SLOT_BYTES],
                                           struct lsm_slot *out_slot);
 
-/* The newest good slot of a file of at least LSM_RECORDS_AT bytes; results as of
- * lsm_slot_decode. */
+/* Finds the newest valid slot in a file of at least LSM_RECORDS_AT bytes. Returns the same errors
+ * as lsm_slot_decode. */
 NK_MUST_CHECK enum nk_err lsm_slot_newest(struct nk_bytes bytes, struct lsm_slot *out_slot);
 
-/* False: no whole record starts at `offset` <= bytes.size. */
+/* Decodes the record at `offset`, which must not exceed bytes.size. Returns false if the record is
+ * truncated or fails its checksum. */
 bool lsm_record_decode(struct nk_bytes bytes, uint64_t offset, struct nk_bytes *out_payload);

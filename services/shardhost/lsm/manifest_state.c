@@ -12,14 +12,14 @@ void lsm_manifest_state_init(struct lsm_manifest_state *state)
     memset(state, 0, sizeof *state);
     state->number_next = 1;
     nk_arena_init(&state->keys, KEYS_CHUNK_BYTES, 0);
-    nk_map_init(&state->places);
+    nk_map_init(&state->indexes);
 }
 
 void lsm_manifest_state_deinit(struct lsm_manifest_state *state)
 {
     nk_free(state->tables);
     nk_arena_deinit(&state->keys);
-    nk_map_deinit(&state->places);
+    nk_map_deinit(&state->indexes);
     memset(state, 0, sizeof *state);
 }
 
@@ -161,7 +161,9 @@ enum nk_err lsm_edit_next(struct nk_reader *payload, struct lsm_edit *out_edit)
     return payload->failed ? NK_CORRUPT : NK_OK;
 }
 
-/* ---- Applying: false where an edit does not fit the state (FORMAT.md, M2 to M5) ---- */
+/* ---- Applying edits ----
+ *
+ * These functions return false if an edit is inconsistent with the state. */
 
 static bool apply_position(struct lsm_manifest_state *state, const struct lsm_position *position)
 {
@@ -182,7 +184,7 @@ static bool apply_number_next(struct lsm_manifest_state *state, uint64_t number_
     return true;
 }
 
-/* Copied: the payload goes away before the state does. */
+/* Copies a key, because the state outlives the payload. */
 static struct nk_bytes copy_key(struct lsm_manifest_state *state, struct nk_bytes key)
 {
     uint8_t *copy = nk_arena_alloc(&state->keys, key.size);
@@ -192,39 +194,39 @@ static struct nk_bytes copy_key(struct lsm_manifest_state *state, struct nk_byte
 
 bool lsm_manifest_state_has(const struct lsm_manifest_state *state, uint64_t number)
 {
-    return nk_map_get(&state->places, nk_map_key_u64(&number)) != NULL;
+    return nk_map_get(&state->indexes, nk_map_key_u64(&number)) != NULL;
 }
 
-static void set_place(struct lsm_manifest_state *state, uint64_t number, size_t place)
+static void set_table_index(struct lsm_manifest_state *state, uint64_t number, size_t index)
 {
-    size_t *kept = nk_map_get(&state->places, nk_map_key_u64(&number));
-    if (kept == NULL) {
-        kept = nk_arena_alloc(&state->keys, sizeof *kept);
-        (void)nk_map_put(&state->places, nk_map_key_u64(&number), kept);
+    size_t *stored = nk_map_get(&state->indexes, nk_map_key_u64(&number));
+    if (stored == NULL) {
+        stored = nk_arena_alloc(&state->keys, sizeof *stored);
+        (void)nk_map_put(&state->indexes, nk_map_key_u64(&number), stored);
     }
-    *kept = place;
+    *stored = index;
 }
 
-static bool key_sensible(struct nk_bytes key)
+static bool key_is_valid(struct nk_bytes key)
 {
     return key.size > 0 && key.size <= LSM_KEY_BYTES_MAX;
 }
 
-/* What every table that was written fulfils. */
-static bool meta_sensible(const struct lsm_table_meta *meta)
+/* Checks the invariants that hold for every table that the builder writes. */
+static bool meta_is_valid(const struct lsm_table_meta *meta)
 {
     return meta->size_bytes > 0 && meta->size_bytes <= LSM_TABLE_BYTES_MAX &&
            meta->record_count > 0 && meta->tombstone_count <= meta->record_count &&
            meta->index_min <= meta->index_max &&
            meta->expire_count <= meta->record_count - meta->tombstone_count &&
-           meta->expire_min_ms <= meta->expire_max_ms && key_sensible(meta->smallest) &&
-           key_sensible(meta->largest) && nk_bytes_compare(meta->smallest, meta->largest) <= 0;
+           meta->expire_min_ms <= meta->expire_max_ms && key_is_valid(meta->smallest) &&
+           key_is_valid(meta->largest) && nk_bytes_compare(meta->smallest, meta->largest) <= 0;
 }
 
 static bool apply_add(struct lsm_manifest_state *state, uint64_t level,
                       const struct lsm_table_meta *meta)
 {
-    if (level >= LSM_LEVEL_COUNT || meta->number >= state->number_next || !meta_sensible(meta) ||
+    if (level >= LSM_LEVEL_COUNT || meta->number >= state->number_next || !meta_is_valid(meta) ||
         lsm_manifest_state_has(state, meta->number)) {
         return false;
     }
@@ -234,24 +236,24 @@ static bool apply_add(struct lsm_manifest_state *state, uint64_t level,
     *table = (struct lsm_manifest_state_table){.level = (uint32_t)level, .meta = *meta};
     table->meta.smallest = copy_key(state, meta->smallest);
     table->meta.largest = copy_key(state, meta->largest);
-    set_place(state, meta->number, state->table_count - 1);
+    set_table_index(state, meta->number, state->table_count - 1);
     return true;
 }
 
 static bool apply_remove(struct lsm_manifest_state *state, uint64_t level, uint64_t number)
 {
-    const size_t *place = nk_map_get(&state->places, nk_map_key_u64(&number));
-    if (place == NULL || state->tables[*place].level != level) {
+    const size_t *index = nk_map_get(&state->indexes, nk_map_key_u64(&number));
+    if (index == NULL || state->tables[*index].level != level) {
         return false;
     }
     const struct lsm_manifest_state_table *last = &state->tables[--state->table_count];
-    set_place(state, last->meta.number, *place);
-    state->tables[*place] = *last;
-    (void)nk_map_remove(&state->places, nk_map_key_u64(&number));
+    set_table_index(state, last->meta.number, *index);
+    state->tables[*index] = *last;
+    (void)nk_map_remove(&state->indexes, nk_map_key_u64(&number));
     return true;
 }
 
-static bool apply(struct lsm_manifest_state *state, const struct lsm_edit *edit)
+static bool apply_edit(struct lsm_manifest_state *state, const struct lsm_edit *edit)
 {
     switch (edit->kind) {
     case LSM_EDIT_POSITION:
@@ -272,7 +274,7 @@ enum nk_err lsm_manifest_state_apply(struct lsm_manifest_state *state, struct nk
     struct lsm_edit edit = {.level = 0};
     enum nk_err err;
     while ((err = lsm_edit_next(&reader, &edit)) == NK_OK) {
-        if (!apply(state, &edit)) {
+        if (!apply_edit(state, &edit)) {
             return NK_CORRUPT;
         }
     }

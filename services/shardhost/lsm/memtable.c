@@ -1,40 +1,43 @@
-/* A skip list whose links hold a part of the next key.
+/* A skip list whose links embed part of the next node's key.
  *
- * Cache misses decide the speed of a memtable, and a plain skip list takes one for every key that
- * it compares.  Here a link is one 64-bit word:
+ * Memtable performance is dominated by CPU cache misses, and an ordinary skip list incurs one for
+ * every key comparison. To avoid most of them, each link is a 64-bit word with this layout:
  *
- *     bits 63..32  reference of the next node
- *     bits 31..24  shared: how many leading bytes the next key shares with the key of this node;
- *                  255 means "255 or more"
- *     bits 23..0   the next key's three bytes from there on
+ *   bits 63..32  reference to the next node
+ *   bits 31..24  shared: the length of the common prefix of this key and the next key,
+ *                capped at 255
+ *   bits 23..0   the three bytes of the next key that follow the common prefix
  *
- * A search remembers `match`: how many leading bytes the sought key shares with this node's key,
- * which is smaller.  This mostly decides about the next node without reading it:
+ * A search tracks `match`, the length of the common prefix of the search key and the current node's
+ * key, which is the smaller of the two. This usually determines the next move without loading the
+ * next node:
  *
- *     shared > match   the next key has the byte that makes this node's key smaller: go on to it
- *     shared < match   the next key is greater than this node's at a byte that the sought key
- *                      shares with this node's: go down a level
- *     shared = match   the three bytes decide; only if they are equal too, the next node is read
+ *   - If shared > match, the next key contains the same byte that makes the current key smaller
+ *     than the search key, so the search advances.
+ *   - If shared < match, the next key exceeds the current key at a byte that the search key shares
+ *     with the current key, so the search descends a level.
+ *   - If shared = match, the three embedded bytes are compared. The next node is loaded only if
+ *     they are equal too.
  *
- * An example: the search for "carpet" stands on "cargo" (match = 3).
+ * For example, suppose that a search for "carpet" is at "cargo", so match is 3. If the next key is
+ * "cart" (shared = 3, and "t" > "p") or "dog" (shared = 0), the search descends. If it is "cargos"
+ * (shared = 5), the search advances.
  *
- *     next is "cart"    shared = 3, "t" > "p": go down
- *     next is "dog"     shared = 0 < 3: go down
- *     next is "cargos"  shared = 5 > 3: go on
+ * Keys are compared as if they were padded with infinitely many zeros, and ties are broken by
+ * length. Records with the same key are ordered by decreasing index. The head has no key, so its
+ * links have shared = 0 and a search starts with match = 0.
  *
- * Keys are compared as if endless zero bytes followed them; if they are equal then, the shorter one
- * comes first.  Records of one key are ordered by index.  The head has no key: its links have
- * shared = 0, and a search starts with match = 0.
+ * Nodes are allocated from chunks. A reference is (chunk number << 16) | (offset / 16), and 0 is
+ * the null reference because every chunk starts with a header. A node's links precede it in memory,
+ * with level 0 closest to the node.
  *
- * Nodes live in chunks.  A reference is chunk number << 16 | offset / 16; 0 is none, since a chunk
- * starts with its header.  Links of a node lie before it, level 0 nearest.
+ * For concurrent readers, a node is fully initialized before the first link to it is stored with
+ * release semantics, and links are loaded with acquire semantics. A link is a single word, so its
+ * reference and key bytes are always consistent.
  *
- * Readers: a node is complete before the first link to it is stored (release), and links are loaded
- * with acquire.  A link is one word, so a reference and its three bytes always belong together.
- *
- * Sources: Pugh, "Skip Lists: A Probabilistic Alternative to Balanced Trees", 1990; the use of
- * common prefixes: Grossi and Italiano, "Efficient Techniques for Maintaining Multidimensional Keys
- * in Linked Data Structures", 1999. */
+ * Sources: Pugh, "Skip Lists: A Probabilistic Alternative to Balanced Trees", 1990, and for the use
+ * of common prefixes, Grossi and Italiano, "Efficient Techniques for Maintaining Multidimensional
+ * Keys in Linked Data Structures", 1999. */
 
 #include "services/shardhost/lsm/memtable.h"
 
@@ -48,15 +51,19 @@
 
 #define HEIGHT_MAX      20
 #define UNIT_BYTES      ((size_t)16)
-#define UNITS_MAX       ((size_t)65536) /* of one chunk */
+#define UNITS_MAX       ((size_t)65536)
 #define CHUNKS_MAX      ((size_t)65536)
 #define CHUNKS_INLINE   8
-#define SHARED_MAX      255 /* stored for this many bytes or more */
+#define SHARED_MAX      255
 #define LINK_KEY_BYTES  3
-#define MATCH_ALL       ((size_t)8192) /* equal with endless zeros: more than any real match */
+
+/* The match length of two keys that are equal when padded with zeros. It exceeds any real key
+ * length. */
+#define MATCH_ALL       ((size_t)8192)
 #define KEY_BYTES_LIMIT (NK_KEY_BYTES_MAX + 1)
 
-static_assert(MATCH_ALL > KEY_BYTES_LIMIT + LINK_KEY_BYTES, "no real match is as long");
+static_assert(MATCH_ALL > KEY_BYTES_LIMIT + LINK_KEY_BYTES,
+              "MATCH_ALL must exceed any real match length");
 static_assert(LSM_CHUNK_BYTES_MAX / UNIT_BYTES <= UNITS_MAX, "an offset fits in 16 bits");
 
 struct lsm_memtable_node {
@@ -67,41 +74,61 @@ struct lsm_memtable_node {
     uint16_t key_size;
     uint8_t height;
     uint8_t tombstone;
-    uint8_t bytes[]; /* key, value */
+
+    /* The key, followed by the value. */
+    uint8_t bytes[];
 };
 
-static_assert(sizeof(struct lsm_memtable_node) == 32, "the key follows in the same cache lines");
+static_assert(sizeof(struct lsm_memtable_node) == 32, "the node header must be compact");
 static_assert(KEY_BYTES_LIMIT <= UINT16_MAX, "key_size holds every key");
 
 struct lsm_memtable {
-    /* Only the adding thread uses these. */
+    /* The fields up to `tails` are used only by the writer. */
     struct lsm_chunk_pool *pool;
-    struct lsm_chunk *chunks_held; /* newest first */
-    uint8_t *next;                 /* free room of the newest regular chunk */
+    struct lsm_chunk *chunks_held;
+
+    /* The unused range of the current regular chunk. */
+    uint8_t *next;
     uint8_t *end;
     size_t bytes;
     size_t count;
     struct lsm_memtable_totals totals;
     uint32_t references;
-    uint32_t chunk_number; /* of the newest regular chunk */
+
+    /* The number of the current regular chunk. */
+    uint32_t chunk_number;
     uint32_t chunk_count;
     uint32_t chunk_capacity;
     uint32_t random;
-    const struct lsm_memtable_node *tails[HEIGHT_MAX]; /* last node of each level; NULL: the head */
 
-    /* Readers use these too. */
-    _Atomic(uint8_t **) chunks; /* by number; grows by copy, the old table stays valid */
-    _Atomic uint32_t height;    /* levels in use; 1..HEIGHT_MAX */
+    /* The last node on each level, or NULL if the level is empty. */
+    const struct lsm_memtable_node *tails[HEIGHT_MAX];
+
+    /* The remaining fields are shared with readers. */
+
+    /* The chunks, indexed by number. The array grows by copying, and the old array remains
+     * valid. */
+    _Atomic(uint8_t **) chunks;
+
+    /* The number of levels in use, from 1 to HEIGHT_MAX. */
+    _Atomic uint32_t height;
     uint8_t *chunks_inline[CHUNKS_INLINE];
-    _Atomic uint64_t head[HEIGHT_MAX]; /* level i at [HEIGHT_MAX - 1 - i], as in a node */
+
+    /* The head's links. As in a node, they are stored in reverse order, with level 0 last. */
+    _Atomic uint64_t head[HEIGHT_MAX];
 };
 
-/* Where a search left a level: between the last node before the sought record and the next one. */
-struct place {
-    _Atomic uint64_t *link; /* from the one to the other */
-    uint64_t word;          /* the value of the link */
-    size_t match;           /* leading bytes that the sought key shares with the last node */
-    size_t match_next;      /* and with the next one; meaningless when word is 0 */
+/* An insertion point on one level, between the last node before the search key and its
+ * successor. */
+struct splice {
+    /* The link from the predecessor to the successor, and the value that was loaded from it. */
+    _Atomic uint64_t *link;
+    uint64_t word;
+
+    /* The length of the prefix that the search key shares with the predecessor and with the
+     * successor. match_next is undefined if `word` is 0. */
+    size_t match;
+    size_t match_next;
 };
 
 /* ---- Nodes and links ---- */
@@ -118,7 +145,8 @@ static _Atomic uint64_t *head_link(const struct lsm_memtable *memtable, size_t l
 
 static const struct lsm_memtable_node *node_at(const struct lsm_memtable *memtable, uint32_t ref)
 {
-    /* Acquire: the table of chunks may have grown since the link to this node was stored. */
+    /* Use acquire semantics, because the chunk array may have been reallocated since the link to
+     * this node was stored. */
     uint8_t **chunks = atomic_load_explicit(&memtable->chunks, memory_order_acquire);
     return (const void *)(chunks[ref >> 16] + (size_t)(ref & 0xffff) * UNIT_BYTES);
 }
@@ -148,7 +176,7 @@ static struct lsm_entry entry_of(const struct lsm_memtable_node *node)
     return entry;
 }
 
-/* The three bytes of `key` from `at` on, first byte highest. */
+/* Returns the three bytes of `key` at offset `at` as a big-endian integer, padded with zeros. */
 static uint32_t key_bytes_at(struct nk_bytes key, size_t at)
 {
     uint32_t bytes = 0;
@@ -168,7 +196,8 @@ static uint64_t make_link(uint32_t ref, size_t shared, struct nk_bytes next_key)
     return (uint64_t)ref << 32 | (uint64_t)stored << 24 | key_bytes_at(next_key, stored);
 }
 
-/* Leading bytes that two keys share, both followed by endless zeros; `from` of them are known. */
+/* Returns the length of the common prefix of two zero-padded keys. The first `from` bytes are known
+ * to be equal. */
 static size_t match_of(struct nk_bytes a, struct nk_bytes b, size_t from)
 {
     size_t common = a.size < b.size ? a.size : b.size;
@@ -186,41 +215,45 @@ static size_t match_of(struct nk_bytes a, struct nk_bytes b, size_t from)
     return i < longer.size ? i : MATCH_ALL;
 }
 
-/* Whether `node` comes before (key, index), given how many bytes their keys share. */
+/* Returns whether `node` sorts before (key, index), given the length of their common prefix. */
 static bool comes_before(const struct lsm_memtable_node *node, struct nk_bytes key, uint64_t index,
                          size_t match)
 {
-    struct nk_bytes mine = key_of(node);
+    struct nk_bytes node_key = key_of(node);
     if (match < MATCH_ALL) {
-        uint8_t a = match < mine.size ? mine.data[match] : 0;
+        uint8_t a = match < node_key.size ? node_key.data[match] : 0;
         uint8_t b = match < key.size ? key.data[match] : 0;
         return a < b;
     }
-    if (mine.size != key.size) {
-        return mine.size < key.size;
+    if (node_key.size != key.size) {
+        return node_key.size < key.size;
     }
     return node->index > index;
 }
 
 /* ---- Search ---- */
 
-/* Whether the search goes on to the next node; *match is then the match of that node. */
-static inline bool goes_on(const struct lsm_memtable *memtable, uint64_t word, struct nk_bytes key,
-                           uint64_t index, size_t *match, size_t *match_next)
+/* Returns whether the search should advance to the next node. If so, updates *match for that
+ * node. */
+static inline bool should_advance(const struct lsm_memtable *memtable, uint64_t word,
+                                  struct nk_bytes key, uint64_t index, size_t *match,
+                                  size_t *match_next)
 {
     size_t shared = (size_t)(word >> 24) & 0xff;
     size_t known = *match < SHARED_MAX ? *match : SHARED_MAX;
     if (shared != known) {
         *match_next = shared;
-        return shared > known; /* then the match with the next node is the same */
+
+        /* If the search advances, its match length is unchanged. */
+        return shared > known;
     }
     size_t from = shared;
     if (shared < SHARED_MAX) {
-        uint32_t theirs = (uint32_t)word & 0xffffff;
-        uint32_t ours = key_bytes_at(key, shared);
-        if (theirs != ours) {
-            *match_next = shared + (size_t)__builtin_clz((theirs ^ ours) << 8) / 8;
-            if (theirs < ours) {
+        uint32_t next_bytes = (uint32_t)word & 0xffffff;
+        uint32_t search_bytes = key_bytes_at(key, shared);
+        if (next_bytes != search_bytes) {
+            *match_next = shared + (size_t)__builtin_clz((next_bytes ^ search_bytes) << 8) / 8;
+            if (next_bytes < search_bytes) {
                 *match = *match_next;
                 return true;
             }
@@ -237,39 +270,40 @@ static inline bool goes_on(const struct lsm_memtable *memtable, uint64_t word, s
     return false;
 }
 
-/* Finds the place of (key, index) on each level in use, for `places` (HEIGHT_MAX of them, or NULL).
- * Returns that of level 0: its next node is the first one at or after (key, index). */
-static struct place find(const struct lsm_memtable *memtable, struct nk_bytes key, uint64_t index,
-                         struct place *places)
+/* Finds the insertion point of (key, index) on every level in use, and stores them in `splices`
+ * unless it is NULL. Returns the insertion point on level 0, whose successor is the first node at
+ * or after (key, index). */
+static struct splice find_splice(const struct lsm_memtable *memtable, struct nk_bytes key,
+                                 uint64_t index, struct splice *splices)
 {
     size_t height = atomic_load_explicit(&memtable->height, memory_order_relaxed);
     const struct lsm_memtable_node *node = NULL;
-    struct place place = {.match = 0};
+    struct splice splice = {.match = 0};
     for (size_t level = height; level-- > 0;) {
         for (;;) {
-            place.link = node == NULL ? head_link(memtable, level) : link_of(node, level);
-            place.word = atomic_load_explicit(place.link, memory_order_acquire);
-            if (place.word == 0 ||
-                !goes_on(memtable, place.word, key, index, &place.match, &place.match_next)) {
+            splice.link = node == NULL ? head_link(memtable, level) : link_of(node, level);
+            splice.word = atomic_load_explicit(splice.link, memory_order_acquire);
+            if (splice.word == 0 || !should_advance(memtable, splice.word, key, index,
+                                                    &splice.match, &splice.match_next)) {
                 break;
             }
-            node = next_of(memtable, place.word);
+            node = next_of(memtable, splice.word);
         }
-        if (places != NULL) {
-            places[level] = place;
+        if (splices != NULL) {
+            splices[level] = splice;
         }
     }
-    return place;
+    return splice;
 }
 
 bool lsm_memtable_get(const struct lsm_memtable *memtable, struct nk_bytes key, uint64_t index_max,
                       struct lsm_entry *out_entry, struct nk_bytes *out_value)
 {
-    struct place place = find(memtable, key, index_max, NULL);
-    if (place.word == 0 || place.match_next < key.size) {
+    struct splice splice = find_splice(memtable, key, index_max, NULL);
+    if (splice.word == 0 || splice.match_next < key.size) {
         return false;
     }
-    const struct lsm_memtable_node *node = next_of(memtable, place.word);
+    const struct lsm_memtable_node *node = next_of(memtable, splice.word);
     if (!nk_bytes_equal(key_of(node), key)) {
         return false;
     }
@@ -280,7 +314,8 @@ bool lsm_memtable_get(const struct lsm_memtable *memtable, struct nk_bytes key, 
 
 /* ---- Memory ---- */
 
-/* A new chunk is a quarter of the memtable's size, so that small memtables stay small. */
+/* Returns the size of the next chunk, about a quarter of the current size of the memtable, so that
+ * small memtables waste little memory. */
 static size_t chunk_size_for(const struct lsm_memtable *memtable, size_t needed)
 {
     size_t size = LSM_CHUNK_BYTES_MIN;
@@ -290,15 +325,16 @@ static size_t chunk_size_for(const struct lsm_memtable *memtable, size_t needed)
     return size < needed ? needed : size;
 }
 
-/* Takes a chunk with `room` bytes; returns its number and where they start. */
-static uint8_t *add_chunk(struct lsm_memtable *memtable, size_t room, bool exact,
+/* Adds a chunk with at least `usable_bytes` of free space. Returns the start of that space, and
+ * stores its end and the chunk number. */
+static uint8_t *add_chunk(struct lsm_memtable *memtable, size_t usable_bytes, bool exact,
                           uint32_t *out_number, uint8_t **out_end)
 {
     NK_ASSERT(memtable->chunk_count < CHUNKS_MAX);
     uint8_t **chunks = atomic_load_explicit(&memtable->chunks, memory_order_relaxed);
     bool full = memtable->chunk_count == memtable->chunk_capacity;
     size_t table_bytes = full ? 2 * memtable->chunk_capacity * sizeof *chunks : 0;
-    size_t needed = sizeof(struct lsm_chunk) + table_bytes + room;
+    size_t needed = sizeof(struct lsm_chunk) + table_bytes + usable_bytes;
     size_t size = exact ? needed : chunk_size_for(memtable, needed);
     struct lsm_chunk *chunk = lsm_chunk_take(memtable->pool, size);
     chunk->next = memtable->chunks_held;
@@ -306,8 +342,8 @@ static uint8_t *add_chunk(struct lsm_memtable *memtable, size_t room, bool exact
     memtable->bytes += size;
     uint8_t *start = (uint8_t *)(chunk + 1);
     if (full) {
-        /* The larger table is in the new chunk itself.  A reader that still has the old table has
-         * seen no link to a node in this chunk. */
+        /* Store the larger array in the new chunk itself. A reader that still uses the old array
+         * cannot have seen a link into this chunk. */
         uint8_t **grown = (uint8_t **)(void *)start;
         memcpy(grown, chunks, memtable->chunk_count * sizeof *chunks);
         memtable->chunk_capacity *= 2;
@@ -321,18 +357,20 @@ static uint8_t *add_chunk(struct lsm_memtable *memtable, size_t room, bool exact
     return start;
 }
 
-/* Room for a node with its links before it; sets the node's reference. */
-static struct lsm_memtable_node *allocate(struct lsm_memtable *memtable, size_t height,
-                                          size_t node_bytes, uint32_t *out_ref)
+/* Allocates a node, preceded by its links, and stores its reference in *out_ref. */
+static struct lsm_memtable_node *allocate_node(struct lsm_memtable *memtable, size_t height,
+                                               size_t node_bytes, uint32_t *out_ref)
 {
     size_t links_bytes = height * sizeof(uint64_t);
-    size_t room = links_bytes + node_bytes + UNIT_BYTES;
+    size_t usable_bytes = links_bytes + node_bytes + UNIT_BYTES;
     uint32_t number = memtable->chunk_number;
     uint8_t *start = memtable->next;
     uint8_t *end = memtable->end;
-    bool large = room > LSM_CHUNK_BYTES_MAX / 2; /* gets a chunk of its own */
-    if (large || (size_t)(end - start) < room) {
-        start = add_chunk(memtable, room, large, &number, &end);
+
+    /* A large record gets a dedicated chunk. */
+    bool large = usable_bytes > LSM_CHUNK_BYTES_MAX / 2;
+    if (large || (size_t)(end - start) < usable_bytes) {
+        start = add_chunk(memtable, usable_bytes, large, &number, &end);
     }
     uintptr_t address = ((uintptr_t)start + links_bytes + UNIT_BYTES - 1) & ~(UNIT_BYTES - 1);
     uint8_t *node = start + (address - (uintptr_t)start);
@@ -349,13 +387,14 @@ static struct lsm_memtable_node *allocate(struct lsm_memtable *memtable, size_t 
     return (void *)node;
 }
 
-/* ---- Adding ---- */
+/* ---- Insertion ---- */
 
-/* Half of the nodes of a level are also on the next one (LevelDB: a quarter).  More levels with
- * fewer steps each are faster here, since most steps read a link and no key. */
+/* Chooses the height of a new node with a branching factor of 2, where LevelDB uses 4. More levels
+ * with fewer steps each are faster here, because most steps read only a link and no key. */
 static size_t random_height(struct lsm_memtable *memtable)
 {
-    uint32_t x = memtable->random; /* xorshift32 (Marsaglia 2003) */
+    /* This is the xorshift32 generator (Marsaglia, 2003). */
+    uint32_t x = memtable->random;
     x ^= x << 13;
     x ^= x >> 17;
     x ^= x << 5;
@@ -364,10 +403,10 @@ static size_t random_height(struct lsm_memtable *memtable)
     return height;
 }
 
-/* Finds the places of a record that comes after all others, without a search.  Many clients write
- * keys in ascending order.  False: it does not come last. */
+/* Finds the insertion points without a search if the record sorts after all others, and returns
+ * false otherwise. This is a fast path for clients that write keys in ascending order. */
 static bool find_at_tail(const struct lsm_memtable *memtable, struct nk_bytes key, uint64_t index,
-                         size_t height, struct place *places)
+                         size_t height, struct splice *splices)
 {
     const struct lsm_memtable_node *last = memtable->tails[0];
     if (last == NULL || !comes_before(last, key, index, match_of(key_of(last), key, 0))) {
@@ -375,7 +414,7 @@ static bool find_at_tail(const struct lsm_memtable *memtable, struct nk_bytes ke
     }
     for (size_t level = 0; level < height; level++) {
         const struct lsm_memtable_node *tail = memtable->tails[level];
-        places[level] = (struct place){
+        splices[level] = (struct splice){
             .link = tail == NULL ? head_link(memtable, level) : link_of(tail, level),
             .match = tail == NULL ? 0 : match_of(key_of(tail), key, 0),
         };
@@ -383,18 +422,18 @@ static bool find_at_tail(const struct lsm_memtable *memtable, struct nk_bytes ke
     return true;
 }
 
-/* The link from the new node to what followed its place. */
-static uint64_t link_onward(const struct lsm_memtable *memtable, const struct place *place)
+/* Returns the link from a new node to its successor at `splice`. */
+static uint64_t link_to_successor(const struct lsm_memtable *memtable, const struct splice *splice)
 {
-    if (place->word == 0) {
+    if (splice->word == 0) {
         return 0;
     }
-    size_t shared = (size_t)(place->word >> 24) & 0xff;
-    if (shared < SHARED_MAX && shared == place->match_next) {
-        return place->word;
+    size_t shared = (size_t)(splice->word >> 24) & 0xff;
+    if (shared < SHARED_MAX && shared == splice->match_next) {
+        return splice->word;
     }
-    const struct lsm_memtable_node *next = next_of(memtable, place->word);
-    return make_link((uint32_t)(place->word >> 32), place->match_next, key_of(next));
+    const struct lsm_memtable_node *next = next_of(memtable, splice->word);
+    return make_link((uint32_t)(splice->word >> 32), splice->match_next, key_of(next));
 }
 
 static void add_to_totals(struct lsm_memtable_totals *totals, const struct lsm_record *record)
@@ -410,13 +449,13 @@ static void add_to_totals(struct lsm_memtable_totals *totals, const struct lsm_r
     totals->expire_max_ms = nk_max_u64(totals->expire_max_ms, record->expire_at_ms);
 }
 
-/* What the record adds to totals.keys_added.  `place` is that of level 0, so its next node is the
- * next older version of the key, if there is one. */
-static int64_t count_key(const struct lsm_memtable *memtable, const struct place *place,
-                         const struct lsm_record *record)
+/* Returns the record's contribution to totals.keys_added. `splice` is the insertion point on level
+ * 0, so its successor is the previous version of the key, if there is one. */
+static int64_t key_count_delta(const struct lsm_memtable *memtable, const struct splice *splice,
+                               const struct lsm_record *record)
 {
     const struct lsm_memtable_node *next =
-        place->match_next < MATCH_ALL ? NULL : next_of(memtable, place->word);
+        splice->match_next < MATCH_ALL ? NULL : next_of(memtable, splice->word);
     if (next == NULL || next->key_size != record->key.size) {
         return record->tombstone ? -1 : 1;
     }
@@ -429,20 +468,20 @@ void lsm_memtable_add(struct lsm_memtable *memtable, const struct lsm_record *re
     NK_ASSERT(record->key.size > 0);
     NK_ASSERT(record->key.size <= KEY_BYTES_LIMIT);
     NK_ASSERT(record->value.size <= UINT32_MAX);
-    struct place places[HEIGHT_MAX];
+    struct splice splices[HEIGHT_MAX];
     size_t height = random_height(memtable);
     size_t height_before = atomic_load_explicit(&memtable->height, memory_order_relaxed);
-    if (!find_at_tail(memtable, record->key, record->sequence.index, height, places)) {
+    if (!find_at_tail(memtable, record->key, record->sequence.index, height, splices)) {
         for (size_t level = height_before; level < height; level++) {
-            places[level] = (struct place){.link = head_link(memtable, level)};
+            splices[level] = (struct splice){.link = head_link(memtable, level)};
         }
-        (void)find(memtable, record->key, record->sequence.index, places);
+        (void)find_splice(memtable, record->key, record->sequence.index, splices);
     }
 
-    memtable->totals.keys_added += count_key(memtable, &places[0], record);
+    memtable->totals.keys_added += key_count_delta(memtable, &splices[0], record);
     uint32_t ref = 0;
     size_t node_bytes = sizeof(struct lsm_memtable_node) + record->key.size + record->value.size;
-    struct lsm_memtable_node *node = allocate(memtable, height, node_bytes, &ref);
+    struct lsm_memtable_node *node = allocate_node(memtable, height, node_bytes, &ref);
     node->index = record->sequence.index;
     node->term = record->sequence.term;
     node->expire_at_ms = record->expire_at_ms;
@@ -455,14 +494,15 @@ void lsm_memtable_add(struct lsm_memtable *memtable, const struct lsm_record *re
         memcpy(node->bytes + record->key.size, record->value.data, record->value.size);
     }
     for (size_t level = 0; level < height; level++) {
-        atomic_store_explicit(link_of(node, level), link_onward(memtable, &places[level]),
+        atomic_store_explicit(link_of(node, level), link_to_successor(memtable, &splices[level]),
                               memory_order_relaxed);
-        if (places[level].word == 0) {
+        if (splices[level].word == 0) {
             memtable->tails[level] = node;
         }
     }
     for (size_t level = 0; level < height; level++) {
-        atomic_store_explicit(places[level].link, make_link(ref, places[level].match, record->key),
+        atomic_store_explicit(splices[level].link,
+                              make_link(ref, splices[level].match, record->key),
                               memory_order_release);
     }
     if (height > height_before) {
@@ -472,7 +512,7 @@ void lsm_memtable_add(struct lsm_memtable *memtable, const struct lsm_record *re
     add_to_totals(&memtable->totals, record);
 }
 
-/* ---- Life ---- */
+/* ---- Creation and destruction ---- */
 
 void lsm_memtable_new(struct lsm_chunk_pool *pool, struct lsm_memtable **out_memtable)
 {
@@ -521,10 +561,10 @@ const struct lsm_memtable_totals *lsm_memtable_totals(const struct lsm_memtable 
     return &memtable->totals;
 }
 
-/* ---- Walking ---- */
+/* ---- Cursors ---- */
 
-static const struct lsm_memtable_node *follow(const struct lsm_memtable *memtable,
-                                              const struct lsm_memtable_node *node)
+static const struct lsm_memtable_node *next_node(const struct lsm_memtable *memtable,
+                                                 const struct lsm_memtable_node *node)
 {
     const _Atomic uint64_t *link = node == NULL ? head_link(memtable, 0) : link_of(node, 0);
     return next_of(memtable, atomic_load_explicit(link, memory_order_acquire));
@@ -533,7 +573,7 @@ static const struct lsm_memtable_node *follow(const struct lsm_memtable *memtabl
 static void skip_invisible(struct lsm_memtable_cursor *cursor)
 {
     while (cursor->node != NULL && cursor->node->index > cursor->index_max) {
-        cursor->node = follow(cursor->memtable, cursor->node);
+        cursor->node = next_node(cursor->memtable, cursor->node);
     }
 }
 
@@ -543,7 +583,7 @@ void lsm_memtable_cursor_open(struct lsm_memtable_cursor *cursor,
 {
     cursor->memtable = memtable;
     cursor->index_max = index_max;
-    cursor->node = next_of(memtable, find(memtable, start, UINT64_MAX, NULL).word);
+    cursor->node = next_of(memtable, find_splice(memtable, start, UINT64_MAX, NULL).word);
     skip_invisible(cursor);
 }
 
@@ -552,20 +592,20 @@ void lsm_memtable_cursor_next(struct lsm_memtable_cursor *cursor)
     NK_ASSERT(cursor->node != NULL);
     struct nk_bytes key = key_of(cursor->node);
     do {
-        cursor->node = follow(cursor->memtable, cursor->node);
+        cursor->node = next_node(cursor->memtable, cursor->node);
     } while (cursor->node != NULL && nk_bytes_equal(key_of(cursor->node), key));
     skip_invisible(cursor);
 }
 
-/* The last node before (key, index) in the order of the list, or NULL. */
+/* Returns the last node that sorts before (key, index), or NULL. */
 static const struct lsm_memtable_node *node_before(const struct lsm_memtable *memtable,
                                                    struct nk_bytes key, uint64_t index)
 {
-    const _Atomic uint64_t *link = find(memtable, key, index, NULL).link;
+    const _Atomic uint64_t *link = find_splice(memtable, key, index, NULL).link;
     return link == head_link(memtable, 0) ? NULL : (const void *)(link + 1);
 }
 
-/* The last node of all, or NULL.  Any thread, so it cannot use `tails`. */
+/* Returns the last node, or NULL. Readers call this function, so it cannot use `tails`. */
 static const struct lsm_memtable_node *last_node(const struct lsm_memtable *memtable)
 {
     const struct lsm_memtable_node *node = NULL;
@@ -585,19 +625,20 @@ static const struct lsm_memtable_node *last_node(const struct lsm_memtable *memt
     return node;
 }
 
-/* `node` is the oldest version of a key, or NULL.  Moves the cursor to the newest visible version
- * of that key; if it has none, to that of the last key before it that has one. */
-static void stand_on_or_before(struct lsm_memtable_cursor *cursor,
-                               const struct lsm_memtable_node *node)
+/* Moves the cursor to the newest visible version of the key of `node`, which must be NULL or the
+ * oldest version of its key. If no version is visible, falls back to the nearest preceding key that
+ * has a visible version. */
+static void seek_visible_at_or_before(struct lsm_memtable_cursor *cursor,
+                                      const struct lsm_memtable_node *node)
 {
     const struct lsm_memtable *memtable = cursor->memtable;
     while (node != NULL && node->index > cursor->index_max) {
-        node = node_before(memtable, key_of(node), UINT64_MAX); /* no version is visible */
+        node = node_before(memtable, key_of(node), UINT64_MAX);
     }
     cursor->node =
         node == NULL
             ? NULL
-            : next_of(memtable, find(memtable, key_of(node), cursor->index_max, NULL).word);
+            : next_of(memtable, find_splice(memtable, key_of(node), cursor->index_max, NULL).word);
 }
 
 void lsm_memtable_cursor_open_back(struct lsm_memtable_cursor *cursor,
@@ -607,18 +648,19 @@ void lsm_memtable_cursor_open_back(struct lsm_memtable_cursor *cursor,
     cursor->memtable = memtable;
     cursor->index_max = index_max;
     if (key == NULL) {
-        stand_on_or_before(cursor, last_node(memtable));
+        seek_visible_at_or_before(cursor, last_node(memtable));
         return;
     }
-    /* Versions of one key stand with falling indexes: behind them all is (key, 0). */
+    /* Versions are sorted by decreasing index, so (key, 0) sorts after all versions of the key. */
     const struct lsm_memtable_node *node = node_before(memtable, *key, equal ? 0 : UINT64_MAX);
-    stand_on_or_before(cursor, node);
+    seek_visible_at_or_before(cursor, node);
 }
 
 void lsm_memtable_cursor_prev(struct lsm_memtable_cursor *cursor)
 {
     NK_ASSERT(cursor->node != NULL);
-    stand_on_or_before(cursor, node_before(cursor->memtable, key_of(cursor->node), UINT64_MAX));
+    seek_visible_at_or_before(cursor,
+                              node_before(cursor->memtable, key_of(cursor->node), UINT64_MAX));
 }
 
 struct nk_bytes lsm_memtable_cursor_key(const struct lsm_memtable_cursor *cursor)

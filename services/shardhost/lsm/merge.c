@@ -1,9 +1,9 @@
-/* A heap of sources, ordered by key in the direction of the walk and then by age, so the top has
- * the newest record of the next key.  Sources that stand on an older record of the same key move on
- * before that key is handed out: afterwards only the top stands on it, and its key need not be
- * copied.
+/* The sources form a heap that is ordered by key, in the direction of iteration, and then by age,
+ * so the top source has the newest record of the next key. Sources that hold older records of that
+ * key are advanced before the key is returned. Only the top source then points at the key, so the
+ * key does not need to be copied.
  *
- * Most comparisons end with the prefixes, which are numbers. */
+ * Most comparisons are decided by the integer key prefixes. */
 
 #include "services/shardhost/lsm/merge.h"
 
@@ -80,8 +80,8 @@ enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key, 
     return skip_older(merge);
 }
 
-/* Moves the source at a place of the heap on; one that has ended leaves the heap. */
-static enum nk_err advance(struct lsm_merge *merge, size_t at)
+/* Advances the source at heap position `at`, and removes it from the heap if it is exhausted. */
+static enum nk_err advance_source(struct lsm_merge *merge, size_t at)
 {
     merge->passed_count++;
     enum nk_err err = step_source(&merge->sources[merge->heap[at]], merge->forward);
@@ -97,7 +97,7 @@ static enum nk_err advance(struct lsm_merge *merge, size_t at)
 
 enum nk_err lsm_merge_next(struct lsm_merge *merge)
 {
-    enum nk_err err = advance(merge, 0);
+    enum nk_err err = advance_source(merge, 0);
     return err == NK_OK ? skip_older(merge) : err;
 }
 
@@ -121,7 +121,7 @@ enum nk_err lsm_merge_fault(const struct lsm_merge *merge, enum nk_err err, cons
     return lsm_table_fault(cursor->table, err, cursor->block_offset, what);
 }
 
-/* ---- The heap ---- */
+/* ---- Heap ---- */
 
 static inline bool comes_before(const struct lsm_merge *merge, uint32_t a, uint32_t b)
 {
@@ -168,14 +168,14 @@ static bool equals_top(const struct lsm_merge *merge, size_t at)
     return source->prefix == top->prefix && nk_bytes_equal(source->key, top->key);
 }
 
-/* Moves the sources on that have an older record of the top's key.  Between the top and each of
- * them in the heap are only equal keys, so one of the top's two children is such a source as long
- * as there is any.  NK_NOT_FOUND: all sources have ended. */
+/* Advances the sources that hold an older record of the top key. All keys on the heap path from the
+ * top to such a source are equal, so it is sufficient to check the two children of the top. Returns
+ * NK_NOT_FOUND if all sources are exhausted. */
 static enum nk_err skip_older(struct lsm_merge *merge)
 {
     for (size_t child = 1; child <= 2;) {
         if (child < merge->heap_count && equals_top(merge, child)) {
-            enum nk_err err = advance(merge, child);
+            enum nk_err err = advance_source(merge, child);
             if (err != NK_OK) {
                 return err;
             }
@@ -203,8 +203,8 @@ static enum nk_err settle_in_memtable(struct lsm_merge_source *source)
     return NK_OK;
 }
 
-/* The cursor, in the table at `at`. */
-static struct lsm_table_cursor *cursor_in(struct lsm_merge_source *source, size_t at)
+/* Returns the source's cursor, switching it to the table with index `at` if necessary. */
+static struct lsm_table_cursor *cursor_for_table(struct lsm_merge_source *source, size_t at)
 {
     if (source->cursor != NULL && source->at == at) {
         return source->cursor;
@@ -221,14 +221,14 @@ static struct lsm_table_cursor *cursor_in(struct lsm_merge_source *source, size_
     return source->cursor;
 }
 
-/* `err` is what the current table answered.  Where it has no more records in this direction, the
- * next table has. */
+/* Completes a cursor movement that returned `err`. If the current table is exhausted, continues
+ * with the adjacent table. */
 static enum nk_err settle_in_tables(struct lsm_merge_source *source, enum nk_err err, bool forward)
 {
     while (err == NK_NOT_FOUND &&
            (forward ? source->at + 1 < source->table_count : source->at > 0)) {
         struct lsm_table_cursor *cursor =
-            cursor_in(source, forward ? source->at + 1 : source->at - 1);
+            cursor_for_table(source, forward ? source->at + 1 : source->at - 1);
         err = forward ? lsm_table_cursor_seek(cursor, nk_bytes_of("", 0))
                       : lsm_table_cursor_seek_back(cursor, NULL, false);
     }
@@ -243,14 +243,16 @@ static enum nk_err seek_tables(struct lsm_merge_source *source, const struct nk_
 {
     size_t at = key == NULL ? source->table_count
                             : lsm_table_find(source->tables, source->table_count, *key);
-    if (at == source->table_count) { /* all keys are before it */
-        return forward
-                   ? NK_NOT_FOUND
-                   : settle_in_tables(
-                         source, lsm_table_cursor_seek_back(cursor_in(source, at - 1), NULL, false),
-                         false);
+
+    /* All keys of the source are before `key`. */
+    if (at == source->table_count) {
+        return forward ? NK_NOT_FOUND
+                       : settle_in_tables(source,
+                                          lsm_table_cursor_seek_back(
+                                              cursor_for_table(source, at - 1), NULL, false),
+                                          false);
     }
-    struct lsm_table_cursor *cursor = cursor_in(source, at);
+    struct lsm_table_cursor *cursor = cursor_for_table(source, at);
     enum nk_err err = forward ? lsm_table_cursor_seek(cursor, *key)
                               : lsm_table_cursor_seek_back(cursor, key, equal);
     return settle_in_tables(source, err, forward);

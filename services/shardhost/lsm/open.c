@@ -42,8 +42,8 @@ static void db_free(struct lsm_db **db_p)
     *db_p = NULL;
 }
 
-/* Its version set has been opened. */
-static void begin(struct lsm_db *db)
+/* Completes the opening of a database after its version set has been initialized. */
+static void register_database(struct lsm_db *db)
 {
     struct lsm_engine *engine = db->engine;
     db->position = db->versions.durable;
@@ -57,7 +57,7 @@ void lsm_open_new(struct lsm_engine *engine, const char *directory, struct lsm_d
 {
     struct lsm_db *db = db_new(engine, directory);
     lsm_version_set_begin(&db->versions);
-    begin(db);
+    register_database(db);
     *out_db = db;
 }
 
@@ -67,7 +67,7 @@ enum nk_err lsm_open(struct lsm_engine *engine, const char *directory, struct ls
     struct lsm_db *db = db_new(engine, directory);
     enum nk_err err = lsm_version_set_recover(&db->versions);
     if (err == NK_OK) {
-        begin(db);
+        register_database(db);
         *out_db = db;
     } else {
         if (out_fault != NULL) {

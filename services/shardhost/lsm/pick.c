@@ -1,41 +1,60 @@
-/* In this order:
+/* Compactions are picked in the following order of priority:
  *
- *   1. level 0 and every level above the last get a score: tables over the trigger, bytes over the
- *      target.  From 1 on a level is due; the highest score goes first, and level 0 before all when
- *      it is near to slowing writers down;
- *   2. where nothing is due, tables go down, or are written again where nothing lies below them, if
- *      that frees a good part of what it writes;
- *   3. on request they do so whatever it costs.
+ *   1. Every level except the last has a score. For level 0, it is the number of tables divided by
+ *      the trigger, and for the other levels, it is the size divided by the target. The level with
+ *      the highest score of at least 1 is compacted, and level 0 takes precedence once it reaches
+ *      the slowdown threshold.
+ *   2. If no level is due, tables with many dead records are compacted, provided that the reclaimed
+ *      space justifies the writes. They are rewritten in place if no deeper table overlaps them.
+ *   3. A manual compaction proceeds regardless of cost.
  *
- * A compaction has its key range, from the smallest to the largest key of all its tables, for
- * itself in every level from `from` to `to`.  So those under way are disjoint where they meet, and
- * what one of them finds below its output stays below it, however the others end.
+ * A compaction reserves the key range of all its inputs in every level from `from` to `to`.
+ * Concurrent compactions therefore never overlap, and data below the output level of one compaction
+ * stays below it regardless of how the others end.
  *
- * Level 0.  Tables that overlap, directly or through others, form a cluster, which is compacted as
- * a whole or, when it is very large, its oldest tables: nothing may pass an older version of a key.
+ * In level 0, tables that overlap directly or transitively form a cluster. A cluster is compacted
+ * as a whole or, if it is very large, starting with its oldest tables, because a newer version of a
+ * key must never move below an older one.
  *
- * Other levels.  Of the tables that may go, the one that meets the least in the next level for its
- * size; then its neighbours too, as far as they meet nothing more. */
+ * In the other levels, the picker chooses the table with the lowest ratio of overlapping bytes in
+ * the next level to its own size. It then adds neighboring tables that overlap no additional tables
+ * in the next level. */
 
 #include "services/shardhost/lsm/pick.h"
 
 #include "common/base/assert.h"
 #include "services/shardhost/lsm/reclaim.h"
 
-#define SCORE_DUE       1000
-#define SCORE_URGENT    1000000 /* added where writers are slowed down */
-#define NEIGHBOUR_BYTES 25      /* tables of table_bytes: with its neighbours a pick has no more */
-#define MOVE_BYTES      10      /* likewise: a moved table overlaps no more in the level below */
-#define PART_BYTES      4       /* likewise: a part has at least as much */
-#define DEAD_SHARE_MOVE 8  /* a table with more dead records is not moved to where they could go */
-#define RECORD_HEAD     16 /* bytes of a record besides key and value, about */
+#define SCORE_DUE                1000
+
+/* This is added to the score of level 0 once writes are being slowed down. */
+#define SCORE_URGENT             1000000
+
+/* The next three limits are multiples of table_bytes. Neighbors are added to a compaction only up
+ * to this total size. */
+#define EXPANDED_TABLES_MAX      25
+
+/* A table is moved only if it overlaps at most this much of the level below its destination. */
+#define MOVE_OVERLAP_TABLES_MAX  10
+
+/* The minimum size of a subcompaction. */
+#define SUBCOMPACTION_TABLES_MIN 4
+
+/* If more than 1/DEAD_SHARE_MOVE of a table's records could be dropped at the destination, the
+ * table is rewritten instead of moved. */
+#define DEAD_SHARE_MOVE          8
+
+/* The approximate size of a record, excluding its key and value. */
+#define RECORD_OVERHEAD_BYTES    16
 
 struct picker {
     const struct lsm_pick_settings *settings;
     const struct lsm_pick_input *input;
     struct lsm_targets targets;
     uint64_t level_bytes[LSM_LEVEL_COUNT];
-    bool l0_waits; /* it is due, and what is under way is in its way */
+
+    /* Set if level 0 is due but conflicts with a running compaction. */
+    bool l0_blocked;
 };
 
 struct range {
@@ -50,7 +69,7 @@ static struct range range_of(const struct lsm_table_meta *table)
     return (struct range){table->smallest, table->largest};
 }
 
-static void extend(struct range *range, const struct lsm_table_meta *table)
+static void extend_range(struct range *range, const struct lsm_table_meta *table)
 {
     if (nk_bytes_compare(table->smallest, range->smallest) < 0) {
         range->smallest = table->smallest;
@@ -60,15 +79,15 @@ static void extend(struct range *range, const struct lsm_table_meta *table)
     }
 }
 
-static bool overlap(struct range a, struct range b)
+static bool ranges_overlap(struct range a, struct range b)
 {
     return nk_bytes_compare(a.smallest, b.largest) <= 0 &&
            nk_bytes_compare(b.smallest, a.largest) <= 0;
 }
 
-/* The tables of a level without overlaps that meet `range`. */
-static void find_lower(const struct lsm_pick_level *level, struct range range, size_t *out_first,
-                       size_t *out_count)
+/* Finds the tables that overlap `range` in a level other than level 0. */
+static void find_overlapping(const struct lsm_pick_level *level, struct range range,
+                             size_t *out_first, size_t *out_count)
 {
     size_t first = 0;
     size_t limit = level->count;
@@ -98,25 +117,27 @@ static uint64_t bytes_of(const struct lsm_pick_level *level, size_t first, size_
     return bytes;
 }
 
-/* Whether a compaction under way has some of `range` in one of the levels `from`..`to`. */
-static bool taken(const struct picker *picker, uint32_t from, uint32_t to, struct range range)
+/* Returns whether a running compaction has reserved part of `range` in any level from `from` to
+ * `to`. */
+static bool range_is_reserved(const struct picker *picker, uint32_t from, uint32_t to,
+                              struct range range)
 {
     for (size_t i = 0; i < picker->input->running_count; i++) {
         const struct lsm_pick_span *span = &picker->input->running[i];
         if (span->from <= to && from <= span->to &&
-            overlap(range, (struct range){span->smallest, span->largest})) {
+            ranges_overlap(range, (struct range){span->smallest, span->largest})) {
             return true;
         }
     }
     return false;
 }
 
-static bool anything_below(const struct picker *picker, uint32_t level, struct range range)
+static bool overlaps_below(const struct picker *picker, uint32_t level, struct range range)
 {
     for (uint32_t i = level + 1; i < LSM_LEVEL_COUNT; i++) {
         size_t first = 0;
         size_t count = 0;
-        find_lower(&picker->input->levels[i], range, &first, &count);
+        find_overlapping(&picker->input->levels[i], range, &first, &count);
         if (count > 0) {
             return true;
         }
@@ -131,7 +152,7 @@ static uint64_t dead_records(const struct picker *picker, const struct lsm_table
     return table->tombstone_count + lsm_reclaim_expired(table, picker->input->time_ms);
 }
 
-static bool wholly_dead(const struct picker *picker, const struct lsm_table_meta *table)
+static bool is_entirely_dead(const struct picker *picker, const struct lsm_table_meta *table)
 {
     return table->tombstone_count + table->expire_count == table->record_count &&
            (table->expire_count == 0 || picker->input->time_ms >= table->expire_max_ms);
@@ -139,8 +160,9 @@ static bool wholly_dead(const struct picker *picker, const struct lsm_table_meta
 
 /* ---- Completing a pick ---- */
 
-/* Whether there is room for so much of the upper level, which stays until the compaction ends. */
-static bool fits(const struct picker *picker, uint64_t bytes)
+/* Returns whether upper-level inputs of this size are allowed. They occupy disk space until the
+ * compaction finishes. */
+static bool fits_upper_limit(const struct picker *picker, uint64_t bytes)
 {
     return picker->input->upper_max == 0 || bytes <= picker->input->upper_max;
 }
@@ -154,24 +176,26 @@ static uint64_t upper_bytes(const struct picker *picker, const struct lsm_pick *
     return bytes;
 }
 
-/* Fills in what of `to` takes part; false if the range is taken. */
-static bool meet_lower(const struct picker *picker, struct range upper, struct lsm_pick *pick)
+/* Adds the overlapping tables of the lower level to the pick. Returns false if the resulting range
+ * conflicts with a running compaction. */
+static bool add_lower_inputs(const struct picker *picker, struct range upper, struct lsm_pick *pick)
 {
     const struct lsm_pick_level *lower = &picker->input->levels[pick->to];
     struct range range = upper;
     if (pick->from != pick->to) {
-        find_lower(lower, upper, &pick->lower_first, &pick->lower_count);
+        find_overlapping(lower, upper, &pick->lower_first, &pick->lower_count);
         for (size_t i = 0; i < pick->lower_count; i++) {
-            extend(&range, lower->tables[pick->lower_first + i]);
+            extend_range(&range, lower->tables[pick->lower_first + i]);
         }
     }
     pick->smallest = range.smallest;
     pick->largest = range.largest;
-    return !taken(picker, pick->from, pick->to, range);
+    return !range_is_reserved(picker, pick->from, pick->to, range);
 }
 
-/* Whether the one table of a pick that meets nothing in `to` may go there unread: it must not
- * become dear to compact further, nor carry dead records to where they could be dropped. */
+/* Returns whether the pick can be a trivial move. It must consist of a single table with no overlap
+ * in the lower level, the move must not make a later compaction expensive, and the table must not
+ * have many dead records that a rewrite would drop. */
 static bool may_move(const struct picker *picker, const struct lsm_pick *pick)
 {
     if (pick->upper_count != 1 || pick->lower_count > 0 || pick->from == pick->to) {
@@ -180,25 +204,27 @@ static bool may_move(const struct picker *picker, const struct lsm_pick *pick)
     const struct lsm_table_meta *table = picker->input->levels[pick->from].tables[pick->upper[0]];
     struct range range = range_of(table);
     if (dead_records(picker, table) * DEAD_SHARE_MOVE > table->record_count &&
-        !anything_below(picker, pick->to, range)) {
+        !overlaps_below(picker, pick->to, range)) {
         return false;
     }
     size_t first = 0;
     size_t count = 0;
     if (pick->to + 1 < LSM_LEVEL_COUNT) {
         const struct lsm_pick_level *next = &picker->input->levels[pick->to + 1];
-        find_lower(next, range, &first, &count);
-        return bytes_of(next, first, count) <= MOVE_BYTES * picker->settings->table_bytes;
+        find_overlapping(next, range, &first, &count);
+        return bytes_of(next, first, count) <=
+               MOVE_OVERLAP_TABLES_MAX * picker->settings->table_bytes;
     }
     return true;
 }
 
-/* The parts of a large one end where tables of the lower level begin, since those are of about one
- * size. */
-static void split(const struct picker *picker, struct lsm_pick *pick)
+/* Divides a large compaction into subcompactions. The boundaries are the first keys of lower-level
+ * tables, because those tables have similar sizes. */
+static void split_into_subcompactions(const struct picker *picker, struct lsm_pick *pick)
 {
     const struct lsm_pick_level *lower = &picker->input->levels[pick->to];
-    uint64_t parts = pick->bytes / nk_max_u64(PART_BYTES * picker->settings->table_bytes, 1);
+    uint64_t parts =
+        pick->bytes / nk_max_u64(SUBCOMPACTION_TABLES_MIN * picker->settings->table_bytes, 1);
     parts = nk_min_u64(parts, picker->input->parts_max);
     parts = nk_min_u64(parts, LSM_PICK_SPLITS_MAX + 1);
     uint64_t lower_bytes = bytes_of(lower, pick->lower_first, pick->lower_count);
@@ -212,32 +238,32 @@ static void split(const struct picker *picker, struct lsm_pick *pick)
     }
 }
 
-static void complete(const struct picker *picker, struct lsm_pick *pick)
+static void complete_pick(const struct picker *picker, struct lsm_pick *pick)
 {
     const struct lsm_pick_level *lower = &picker->input->levels[pick->to];
     pick->bytes = upper_bytes(picker, pick) + bytes_of(lower, pick->lower_first, pick->lower_count);
     pick->kind = may_move(picker, pick) ? LSM_PICK_MOVE : LSM_PICK_MERGE;
     if (pick->kind == LSM_PICK_MERGE) {
-        split(picker, pick);
+        split_into_subcompactions(picker, pick);
     }
 }
 
 /* ---- Level 0 ---- */
 
-/* The cluster of `seed`, oldest tables first; false if `seed` is in the cluster of an older one,
- * and then in that. */
-static bool gather(const struct lsm_pick_level *level, size_t seed, struct range *out_range)
+/* Computes the key range of the cluster that contains table `seed`. Returns false if the cluster
+ * also contains an older table, because the cluster was then already found from that table. */
+static bool find_cluster(const struct lsm_pick_level *level, size_t seed, struct range *out_range)
 {
     struct range range = range_of(level->tables[seed]);
     size_t count = 1;
     for (bool grown = true; grown;) {
         size_t inside = 0;
         for (size_t i = 0; i < level->count; i++) {
-            if (overlap(range, range_of(level->tables[i]))) {
+            if (ranges_overlap(range, range_of(level->tables[i]))) {
                 if (i > seed) {
                     return false;
                 }
-                extend(&range, level->tables[i]);
+                extend_range(&range, level->tables[i]);
                 inside++;
             }
         }
@@ -248,7 +274,8 @@ static bool gather(const struct lsm_pick_level *level, size_t seed, struct range
     return true;
 }
 
-/* The oldest tables of the cluster of `range`. */
+/* Adds the oldest tables of the cluster with the given range to the pick, and returns their key
+ * range. */
 static struct range take_cluster(const struct lsm_pick_level *level, struct range range,
                                  struct lsm_pick *pick)
 {
@@ -256,17 +283,17 @@ static struct range take_cluster(const struct lsm_pick_level *level, struct rang
     size_t first = level->count;
     pick->upper_count = 0;
     for (size_t i = level->count; i-- > 0 && pick->upper_count < LSM_PICK_UPPER_MAX;) {
-        if (overlap(range, range_of(level->tables[i]))) {
+        if (ranges_overlap(range, range_of(level->tables[i]))) {
             if (pick->upper_count++ == 0) {
                 taken_range = range_of(level->tables[i]);
             }
-            extend(&taken_range, level->tables[i]);
+            extend_range(&taken_range, level->tables[i]);
             first = i;
         }
     }
     size_t at = 0;
     for (size_t i = first; i < level->count; i++) {
-        if (overlap(range, range_of(level->tables[i]))) {
+        if (ranges_overlap(range, range_of(level->tables[i]))) {
             pick->upper[at++] = (uint32_t)i;
         }
     }
@@ -274,14 +301,14 @@ static struct range take_cluster(const struct lsm_pick_level *level, struct rang
     return taken_range;
 }
 
-/* The next cluster, from the oldest to the newest: its oldest tables and their range.  *seed starts
- * with the number of tables. */
+/* Finds the next cluster, from oldest to newest, and returns its oldest tables and their key range.
+ * *seed is the iteration state and must initially be the number of level-0 tables. */
 static bool next_cluster(const struct picker *picker, size_t *seed, struct lsm_pick *out_pick,
                          struct range *out_range)
 {
     const struct lsm_pick_level *level = &picker->input->levels[0];
     while (*seed > 0) {
-        if (gather(level, --*seed, out_range)) {
+        if (find_cluster(level, --*seed, out_range)) {
             *out_pick = (struct lsm_pick){.from = 0, .to = picker->targets.base};
             *out_range = take_cluster(level, *out_range, out_pick);
             return true;
@@ -290,27 +317,30 @@ static bool next_cluster(const struct picker *picker, size_t *seed, struct lsm_p
     return false;
 }
 
-/* Leaves the oldest tables in a pick of level 0, as many as are allowed. */
-static void shorten(const struct picker *picker, struct lsm_pick *pick)
+/* Removes the newest tables from a level-0 pick until it fits within the size limit. */
+static void trim_l0_pick(const struct picker *picker, struct lsm_pick *pick)
 {
     const struct lsm_pick_level *level = &picker->input->levels[0];
     size_t first = pick->upper_count - 1;
     struct range range = range_of(level->tables[pick->upper[first]]);
     uint64_t bytes = level->tables[pick->upper[first]]->size_bytes;
-    while (first > 0 && fits(picker, bytes + level->tables[pick->upper[first - 1]]->size_bytes)) {
+    while (first > 0 &&
+           fits_upper_limit(picker, bytes + level->tables[pick->upper[first - 1]]->size_bytes)) {
         first--;
-        extend(&range, level->tables[pick->upper[first]]);
+        extend_range(&range, level->tables[pick->upper[first]]);
         bytes += level->tables[pick->upper[first]]->size_bytes;
     }
     if (first > 0) {
         pick->upper_count -= first;
         memmove(pick->upper, pick->upper + first, pick->upper_count * sizeof pick->upper[0]);
-        bool is_free = meet_lower(picker, range, pick);
-        NK_ASSERT(is_free); /* as the larger range was */
+        bool is_free = add_lower_inputs(picker, range, pick);
+
+        /* The range is a subset of one that had no conflict. */
+        NK_ASSERT(is_free);
     }
 }
 
-/* The largest cluster that is free, among equals the oldest. */
+/* Picks the largest cluster that has no conflict, preferring the oldest in a tie. */
 static bool pick_l0(const struct picker *picker, struct lsm_pick *out_pick)
 {
     bool found = false;
@@ -319,13 +349,13 @@ static bool pick_l0(const struct picker *picker, struct lsm_pick *out_pick)
     struct range range;
     while (next_cluster(picker, &seed, &pick, &range)) {
         if ((!found || pick.upper_count > out_pick->upper_count) &&
-            meet_lower(picker, range, &pick)) {
+            add_lower_inputs(picker, range, &pick)) {
             *out_pick = pick;
             found = true;
         }
     }
     if (found) {
-        shorten(picker, out_pick);
+        trim_l0_pick(picker, out_pick);
     }
     return found;
 }
@@ -335,7 +365,7 @@ static uint64_t l0_score(const struct picker *picker)
     const struct lsm_pick_level *level = &picker->input->levels[0];
     uint64_t count = 0;
     for (size_t i = 0; i < level->count; i++) {
-        count += !taken(picker, 0, 0, range_of(level->tables[i]));
+        count += !range_is_reserved(picker, 0, 0, range_of(level->tables[i]));
     }
     uint64_t score = count * 1000 / picker->settings->l0_trigger;
     return level->count >= picker->settings->l0_slowdown && score >= SCORE_DUE
@@ -343,14 +373,14 @@ static uint64_t l0_score(const struct picker *picker)
                : score;
 }
 
-/* ---- The other levels ---- */
+/* ---- Deeper levels ---- */
 
 static uint64_t level_score(const struct picker *picker, uint32_t number)
 {
     const struct lsm_pick_level *level = &picker->input->levels[number];
     uint64_t bytes = 0;
     for (size_t i = 0; i < level->count; i++) {
-        if (!taken(picker, number, number, range_of(level->tables[i]))) {
+        if (!range_is_reserved(picker, number, number, range_of(level->tables[i]))) {
             bytes += level->tables[i]->size_bytes;
         }
     }
@@ -358,8 +388,9 @@ static uint64_t level_score(const struct picker *picker, uint32_t number)
     return bytes > UINT64_MAX / 1000 ? UINT64_MAX / 2 : bytes * 1000 / nk_max_u64(target, 1);
 }
 
-/* Adds neighbours of the one upper table, on both sides, that meet the same lower tables. */
-static void add_neighbours(const struct picker *picker, struct lsm_pick *pick)
+/* Extends a single-table pick in both directions with neighbors that overlap no additional
+ * lower-level tables. */
+static void add_neighbors(const struct picker *picker, struct lsm_pick *pick)
 {
     const struct lsm_pick_level *upper = &picker->input->levels[pick->from];
     size_t first = pick->upper[0];
@@ -377,10 +408,10 @@ static void add_neighbours(const struct picker *picker, struct lsm_pick *pick)
             const struct lsm_table_meta *table = upper->tables[side == 0 ? first - 1 : last + 1];
             struct lsm_pick wider = *pick;
             struct range wider_range = range;
-            extend(&wider_range, table);
-            if (bytes + table->size_bytes > NEIGHBOUR_BYTES * picker->settings->table_bytes ||
-                !fits(picker, bytes + table->size_bytes) ||
-                !meet_lower(picker, wider_range, &wider) ||
+            extend_range(&wider_range, table);
+            if (bytes + table->size_bytes > EXPANDED_TABLES_MAX * picker->settings->table_bytes ||
+                !fits_upper_limit(picker, bytes + table->size_bytes) ||
+                !add_lower_inputs(picker, wider_range, &wider) ||
                 wider.lower_count != pick->lower_count) {
                 continue;
             }
@@ -403,30 +434,32 @@ static bool pick_level(const struct picker *picker, uint32_t number, struct lsm_
     const struct lsm_pick_level *level = &picker->input->levels[number];
     const struct lsm_pick_level *lower = &picker->input->levels[number + 1];
     bool found = false;
-    uint64_t least = 0; /* bytes met for each 1024 of its own */
+
+    /* The lowest overlap ratio so far, scaled by 1024. */
+    uint64_t ratio_min = 0;
     for (size_t i = 0; i < level->count; i++) {
         struct lsm_pick pick = {.from = number, .to = number + 1, .upper_count = 1};
         pick.upper[0] = (uint32_t)i;
-        if (!meet_lower(picker, range_of(level->tables[i]), &pick)) {
+        if (!add_lower_inputs(picker, range_of(level->tables[i]), &pick)) {
             continue;
         }
-        uint64_t met = bytes_of(lower, pick.lower_first, pick.lower_count);
-        uint64_t ratio = met * 1024 / nk_max_u64(level->tables[i]->size_bytes, 1);
-        if (!found || ratio < least) {
+        uint64_t overlap_bytes = bytes_of(lower, pick.lower_first, pick.lower_count);
+        uint64_t ratio = overlap_bytes * 1024 / nk_max_u64(level->tables[i]->size_bytes, 1);
+        if (!found || ratio < ratio_min) {
             *out_pick = pick;
-            least = ratio;
+            ratio_min = ratio;
             found = true;
         }
     }
     if (found && out_pick->lower_count > 0) {
-        add_neighbours(picker, out_pick);
+        add_neighbors(picker, out_pick);
     }
     return found;
 }
 
-/* ---- Space to give back, where nothing else is due ---- */
+/* ---- Reclaiming space ---- */
 
-/* Bytes and records that are no tombstones. */
+/* The total size of some tables and the number of their records, excluding tombstones. */
 struct amount {
     uint64_t bytes;
     uint64_t records;
@@ -444,7 +477,7 @@ static struct amount amount_below(const struct picker *picker, uint32_t level, s
     for (uint32_t i = level + 1; i < LSM_LEVEL_COUNT; i++) {
         size_t first = 0;
         size_t count = 0;
-        find_lower(&picker->input->levels[i], range, &first, &count);
+        find_overlapping(&picker->input->levels[i], range, &first, &count);
         for (size_t t = first; t < first + count; t++) {
             add_amount(&below, picker->input->levels[i].tables[t]);
         }
@@ -452,32 +485,35 @@ static struct amount amount_below(const struct picker *picker, uint32_t level, s
     return below;
 }
 
-/* What goes of the table itself: values that have expired, and tombstones that bury nothing. */
+/* Estimates how many of a table's own bytes a compaction would drop. These are its expired records
+ * and, if no deeper table overlaps it, its tombstones. */
 static uint64_t own_dead_bytes(const struct picker *picker, const struct lsm_table_meta *table,
                                bool below)
 {
     uint64_t record_bytes = table->size_bytes / table->record_count;
     uint64_t dead = lsm_reclaim_expired(table, picker->input->time_ms) * record_bytes;
     if (!below) {
-        uint64_t tombstone_bytes = table->smallest.size + RECORD_HEAD;
+        uint64_t tombstone_bytes = table->smallest.size + RECORD_OVERHEAD_BYTES;
         dead += table->tombstone_count * nk_min_u64(tombstone_bytes, record_bytes);
     }
     return table->tombstone_count == table->record_count && !below ? table->size_bytes : dead;
 }
 
-/* Whether the tables of `pick` should go down: over all levels on their way to the last one that
- * has their keys, at most cost_max bytes are written for each one that is freed.
+/* Returns whether compacting the pick would write at most cost_max bytes for each byte that it
+ * reclaims, counting all levels down to the last one that contains its keys.
  *
- * A tombstone is written for a live key only, so each one frees about one average record of what
- * lies below, or in older tables of the same pick. */
+ * Tombstones are written only for live keys, so each one frees about one average record in the
+ * deeper levels or in the older tables of the same pick. */
 static bool frees_enough(const struct picker *picker, const struct lsm_pick *pick,
                          struct range range)
 {
     struct amount below = amount_below(picker, pick->from, range);
-    struct amount buried = below;
+    struct amount shadowed = below;
     uint64_t all_bytes = below.bytes;
     uint64_t freed = 0;
-    uint64_t replacing = 0; /* records that free an older one */
+
+    /* The number of records that shadow an older record. */
+    uint64_t replacing = 0;
     for (size_t i = 0; i < pick->upper_count; i++) {
         const struct lsm_table_meta *table =
             picker->input->levels[pick->from].tables[pick->upper[i]];
@@ -485,24 +521,27 @@ static bool frees_enough(const struct picker *picker, const struct lsm_pick *pic
         replacing += picker->input->overwrites && pick->from == 0 ? table->record_count
                                                                   : table->tombstone_count;
         all_bytes += table->size_bytes;
-        if (pick->from == 0 && i > 0) { /* older than the first one */
-            add_amount(&buried, table);
+
+        /* In level 0, the first table may shadow records in the other tables, which are older. */
+        if (pick->from == 0 && i > 0) {
+            add_amount(&shadowed, table);
         }
     }
-    uint64_t record_bytes = buried.bytes / nk_max_u64(buried.records, 1);
-    freed += nk_min_u64(replacing * record_bytes, buried.bytes);
+    uint64_t record_bytes = shadowed.bytes / nk_max_u64(shadowed.records, 1);
+    freed += nk_min_u64(replacing * record_bytes, shadowed.bytes);
     freed = nk_min_u64(freed, all_bytes);
     return freed > picker->input->freed_min && all_bytes - freed <= freed * picker->input->cost_max;
 }
 
-/* Tables in which nothing is alive, and nothing below them that would be back, go unread. */
+/* Completes a pick that reclaims space. The tables are dropped without being read if they have no
+ * live records and no deeper table overlaps them. */
 static void complete_dead(const struct picker *picker, struct lsm_pick *pick, struct range range)
 {
-    complete(picker, pick);
-    bool drop = !anything_below(picker, pick->from, range);
+    complete_pick(picker, pick);
+    bool drop = !overlaps_below(picker, pick->from, range);
     for (size_t i = 0; i < pick->upper_count; i++) {
-        drop =
-            drop && wholly_dead(picker, picker->input->levels[pick->from].tables[pick->upper[i]]);
+        drop = drop &&
+               is_entirely_dead(picker, picker->input->levels[pick->from].tables[pick->upper[i]]);
     }
     if (drop) {
         pick->kind = LSM_PICK_DROP;
@@ -520,10 +559,10 @@ static bool pick_dead_table(const struct picker *picker, uint32_t number, size_t
     }
     struct lsm_pick pick = {.from = number, .to = number, .upper_count = 1};
     pick.upper[0] = (uint32_t)at;
-    if (anything_below(picker, number, range)) {
+    if (overlaps_below(picker, number, range)) {
         pick.to = number + 1;
     }
-    if (!frees_enough(picker, &pick, range) || !meet_lower(picker, range, &pick)) {
+    if (!frees_enough(picker, &pick, range) || !add_lower_inputs(picker, range, &pick)) {
         return false;
     }
     *out_pick = pick;
@@ -537,9 +576,9 @@ static bool pick_dead_l0(const struct picker *picker, struct lsm_pick *out_pick)
     struct lsm_pick pick;
     struct range range;
     while (next_cluster(picker, &seed, &pick, &range)) {
-        if (frees_enough(picker, &pick, range) && meet_lower(picker, range, &pick)) {
+        if (frees_enough(picker, &pick, range) && add_lower_inputs(picker, range, &pick)) {
             *out_pick = pick;
-            shorten(picker, out_pick);
+            trim_l0_pick(picker, out_pick);
             complete_dead(picker, out_pick, range);
             return true;
         }
@@ -550,8 +589,8 @@ static bool pick_dead_l0(const struct picker *picker, struct lsm_pick *out_pick)
 static bool pick_dead(const struct picker *picker, struct lsm_pick *out_pick)
 {
     for (uint32_t number = 1; number < LSM_LEVEL_COUNT; number++) {
-        bool kept_free = picker->l0_waits && number == picker->targets.base;
-        for (size_t i = 0; i < picker->input->levels[number].count && !kept_free; i++) {
+        bool reserved_for_l0 = picker->l0_blocked && number == picker->targets.base;
+        for (size_t i = 0; i < picker->input->levels[number].count && !reserved_for_l0; i++) {
             if (pick_dead_table(picker, number, i, out_pick)) {
                 return true;
             }
@@ -560,9 +599,10 @@ static bool pick_dead(const struct picker *picker, struct lsm_pick *out_pick)
     return pick_dead_l0(picker, out_pick);
 }
 
-/* ---- On request ---- */
+/* ---- Manual compaction ---- */
 
-/* Old records go down, level by level.  In the last one a table is written again at most once. */
+/* Returns whether a table must be compacted for the manual request. Records that predate the
+ * request move down level by level, and a table in the last level is rewritten at most once. */
 static bool is_requested(const struct picker *picker, uint32_t number, size_t at)
 {
     const struct lsm_pick_request *request = &picker->input->request;
@@ -579,8 +619,8 @@ static bool pick_requested_l0(const struct picker *picker, struct lsm_pick *out_
     struct range range;
     while (next_cluster(picker, &seed, out_pick, &range)) {
         if (is_requested(picker, 0, out_pick->upper[out_pick->upper_count - 1]) &&
-            meet_lower(picker, range, out_pick)) {
-            shorten(picker, out_pick);
+            add_lower_inputs(picker, range, out_pick)) {
+            trim_l0_pick(picker, out_pick);
             return true;
         }
     }
@@ -599,7 +639,7 @@ static bool pick_requested(const struct picker *picker, struct lsm_pick *out_pic
             *out_pick = (struct lsm_pick){.from = number, .to = to, .upper_count = 1};
             out_pick->upper[0] = (uint32_t)i;
             if (is_requested(picker, number, i) &&
-                meet_lower(picker, range_of(level->tables[i]), out_pick)) {
+                add_lower_inputs(picker, range_of(level->tables[i]), out_pick)) {
                 return true;
             }
         }
@@ -607,7 +647,7 @@ static bool pick_requested(const struct picker *picker, struct lsm_pick *out_pic
     return false;
 }
 
-/* ---- All together ---- */
+/* ---- Choosing a compaction ---- */
 
 static bool pick_due(struct picker *picker, struct lsm_pick *out_pick)
 {
@@ -626,13 +666,15 @@ static bool pick_due(struct picker *picker, struct lsm_pick *out_pick)
         if (best == 0 ? pick_l0(picker, out_pick) : pick_level(picker, best, out_pick)) {
             out_pick->score = scores[best];
             out_pick->reason = best == 0 ? LSM_PICK_L0_COUNT : LSM_PICK_LEVEL_SIZE;
-            complete(picker, out_pick);
+            complete_pick(picker, out_pick);
             return true;
         }
-        scores[best] = 0; /* what is under way is in the way of it */
+
+        /* This level conflicts with a running compaction. */
+        scores[best] = 0;
         if (best == 0) {
-            /* Nothing more is begun in the base, or level 0 would find it busy for ever. */
-            picker->l0_waits = true;
+            /* Start no more compactions in the base level, because they could starve level 0. */
+            picker->l0_blocked = true;
             scores[picker->targets.base] = 0;
         }
     }
@@ -693,8 +735,8 @@ void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pi
         out_pick->score = SCORE_DUE;
         return;
     }
-    if (input->request.index > 0 && !picker.l0_waits && pick_requested(&picker, out_pick)) {
-        complete(&picker, out_pick);
+    if (input->request.index > 0 && !picker.l0_blocked && pick_requested(&picker, out_pick)) {
+        complete_pick(&picker, out_pick);
         out_pick->reason = LSM_PICK_REQUEST;
         out_pick->score = SCORE_DUE;
         return;

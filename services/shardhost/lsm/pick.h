@@ -1,7 +1,7 @@
 #pragma once
 
-/* Which compaction comes next: a function of the shape of the tree.  What it decides can be put in
- * words, and tests/script/lsm is a collection of shapes and decisions to read. */
+/* The compaction picker, a pure function of the shape of the tree. tests/script/lsm contains
+ * example shapes and the resulting decisions. */
 
 #include "services/shardhost/lsm/targets.h"
 
@@ -9,43 +9,65 @@
 #define LSM_PICK_SPLITS_MAX 7
 
 struct lsm_pick_level {
-    const struct lsm_table_meta *const *tables; /* in the order of struct lsm_version */
+    /* The tables are ordered as in struct lsm_version. */
+    const struct lsm_table_meta *const *tables;
     size_t count;
 };
 
-/* A compaction under way has all of a key range in some levels for itself. */
+/* The key range that a running compaction has reserved in levels `from` through `to`. */
 struct lsm_pick_span {
-    uint32_t from; /* both ends included */
+    uint32_t from;
     uint32_t to;
     struct nk_bytes smallest;
     struct nk_bytes largest;
 };
 
-/* lsm_request_compaction: what the tables had then.  Zero: nothing is requested. */
+/* The state of the database when a manual compaction was requested. All fields are zero if no
+ * request is pending. */
 struct lsm_pick_request {
-    uint64_t index;       /* the durable position */
-    uint64_t number_next; /* tables from this number on were written later */
+    /* The durable log index at the time of the request. */
+    uint64_t index;
+
+    /* Tables with this number or a higher one were written after the request. */
+    uint64_t number_next;
 };
 
 struct lsm_pick_input {
     struct lsm_pick_level levels[LSM_LEVEL_COUNT];
     const struct lsm_pick_span *running;
     size_t running_count;
-    uint64_t batch_bytes; /* see lsm_targets_of */
-    uint64_t time_ms;     /* what expires up to then is dead */
-    uint64_t cost_max;    /* bytes written for each one that is freed, at most */
-    uint64_t freed_min;   /* no compaction to free this little */
-    bool overwrites;      /* assume that every record of level 0 replaces an older one */
-    uint64_t upper_max;   /* bytes of `from` in a compaction, but for one table; 0: no limit */
-    size_t parts_max;     /* parts that a large one may have; >= 1 */
+
+    /* See lsm_targets_of. */
+    uint64_t batch_bytes;
+
+    /* Records that expire at or before this log time are treated as deleted. */
+    uint64_t time_ms;
+
+    /* The maximum number of bytes to write for each byte that is reclaimed. */
+    uint64_t cost_max;
+
+    /* A compaction is picked to reclaim space only if it frees more than this many bytes. */
+    uint64_t freed_min;
+
+    /* Whether to assume that every level-0 record overwrites an older record. */
+    bool overwrites;
+
+    /* The maximum total size of the upper-level inputs, or 0 for no limit. A single table is always
+     * allowed. */
+    uint64_t upper_max;
+
+    /* The maximum number of subcompactions, at least 1. */
+    size_t parts_max;
     struct lsm_pick_request request;
 };
 
 enum lsm_pick_kind {
     LSM_PICK_NONE,
     LSM_PICK_MERGE,
-    LSM_PICK_MOVE, /* the tables change their level and are not read */
-    LSM_PICK_DROP, /* nothing in the tables is alive, and nothing below them */
+    /* A trivial move, which changes the level of a table without reading it. */
+    LSM_PICK_MOVE,
+    /* Deletes tables that contain no live records and have no overlapping tables below them. */
+    LSM_PICK_DROP,
 };
 
 enum lsm_pick_reason {
@@ -55,33 +77,46 @@ enum lsm_pick_reason {
     LSM_PICK_REQUEST,
 };
 
-/* Tables of level `from` and those of level `to` that they overlap become tables of level `to`.
- * from == to: the tables are written again without what is dead. */
+/* A compaction that merges tables of level `from` with the overlapping tables of level `to`, and
+ * writes the output to level `to`. If both levels are equal, the tables are rewritten without their
+ * dead records. */
 struct lsm_pick {
     enum lsm_pick_kind kind;
     enum lsm_pick_reason reason;
-    uint64_t score; /* in thousandths; what is due has 1000 or more */
+
+    /* The urgency in thousandths. A compaction is due when its score is at least 1000. */
+    uint64_t score;
     uint32_t from;
     uint32_t to;
-    uint32_t upper[LSM_PICK_UPPER_MAX]; /* indexes in levels[from], rising */
+
+    /* The indexes of the inputs in level `from`, in ascending order. */
+    uint32_t upper[LSM_PICK_UPPER_MAX];
     size_t upper_count;
-    size_t lower_first; /* in levels[to] */
+
+    /* The index of the first input in level `to`. */
+    size_t lower_first;
     size_t lower_count;
-    struct nk_bytes smallest; /* of all of them; borrowed, as are the splits, from the tables */
+
+    /* The key range of all inputs. These keys and the split keys point into the table metadata. */
+    struct nk_bytes smallest;
     struct nk_bytes largest;
-    struct nk_bytes splits[LSM_PICK_SPLITS_MAX]; /* a part ends before each, rising */
+
+    /* The boundaries between subcompactions, in ascending order. */
+    struct nk_bytes splits[LSM_PICK_SPLITS_MAX];
     size_t split_count;
-    uint64_t bytes; /* of all of them */
+
+    /* The total size of all inputs. */
+    uint64_t bytes;
 };
 
 void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input,
                    struct lsm_pick *out_pick);
 
-/* Whether a compaction would free enough space to be worth it, due or not. */
+/* Returns whether some compaction would reclaim enough space to justify its cost. */
 bool lsm_pick_frees_space(const struct lsm_pick_settings *settings,
                           const struct lsm_pick_input *input);
 
-/* Whether input->request still needs a table compacted. */
+/* Returns whether any table remains to be compacted for input->request. */
 bool lsm_pick_request_pending(const struct lsm_pick_settings *settings,
                               const struct lsm_pick_input *input);
 
@@ -89,5 +124,5 @@ bool lsm_pick_request_pending(const struct lsm_pick_settings *settings,
 void lsm_pick_describe(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input,
                        const struct lsm_pick *pick, struct nk_text *out);
 
-/* Sizes of the levels of an input. */
+/* Computes the total size of each level. */
 void lsm_pick_level_bytes(const struct lsm_pick_input *input, uint64_t out_bytes[LSM_LEVEL_COUNT]);

@@ -1,5 +1,5 @@
-/* Point reads: memtables from the newest to the oldest, then level 0 from the newest table on, then
- * one table of each deeper level.  The first record found is the newest. */
+/* Point lookups search the memtables from newest to oldest, then the level-0 tables from newest to
+ * oldest, and then one table in each deeper level. The first record found is the newest. */
 
 #include "services/shardhost/lsm/db.h"
 
@@ -8,9 +8,11 @@
 #include "services/shardhost/lsm/filter.h"
 #include "services/shardhost/lsm/table_reader.h"
 
-static enum nk_err get(const struct lsm_db *db, const struct lsm_superversion *superversion,
-                       struct nk_bytes key, uint64_t index_max, enum lsm_reach reach,
-                       struct lsm_entry *out_entry, struct nk_buf *out_value);
+static enum nk_err get_from_superversion(const struct lsm_db *db,
+                                         const struct lsm_superversion *superversion,
+                                         struct nk_bytes key, uint64_t index_max,
+                                         enum lsm_reach reach, struct lsm_entry *out_entry,
+                                         struct nk_buf *out_value);
 static enum nk_err get_from_tables(const struct lsm_version *version, struct nk_bytes key,
                                    struct lsm_lookup *lookup, struct lsm_entry *out_entry,
                                    struct nk_buf *out_value);
@@ -18,20 +20,23 @@ static enum nk_err get_from_tables(const struct lsm_version *version, struct nk_
 enum nk_err lsm_get(struct lsm_db *db, struct nk_bytes key, enum lsm_reach reach,
                     struct lsm_entry *out_entry, struct nk_buf *out_value)
 {
-    return get(db, db->superversion, key, UINT64_MAX, reach, out_entry, out_value);
+    return get_from_superversion(db, db->superversion, key, UINT64_MAX, reach, out_entry,
+                                 out_value);
 }
 
 enum nk_err lsm_snapshot_get(struct lsm_snapshot *snapshot, struct nk_bytes key,
                              enum lsm_reach reach, struct lsm_entry *out_entry,
                              struct nk_buf *out_value)
 {
-    return get(snapshot->db, snapshot->superversion, key, snapshot->index_max, reach, out_entry,
-               out_value);
+    return get_from_superversion(snapshot->db, snapshot->superversion, key, snapshot->index_max,
+                                 reach, out_entry, out_value);
 }
 
-static enum nk_err get(const struct lsm_db *db, const struct lsm_superversion *superversion,
-                       struct nk_bytes key, uint64_t index_max, enum lsm_reach reach,
-                       struct lsm_entry *out_entry, struct nk_buf *out_value)
+static enum nk_err get_from_superversion(const struct lsm_db *db,
+                                         const struct lsm_superversion *superversion,
+                                         struct nk_bytes key, uint64_t index_max,
+                                         enum lsm_reach reach, struct lsm_entry *out_entry,
+                                         struct nk_buf *out_value)
 {
     struct nk_bytes value;
     for (size_t i = 0; i < superversion->memtable_count; i++) {
@@ -97,7 +102,9 @@ void lsm_snapshot_release(struct lsm_snapshot **snapshot)
     struct lsm_db *db = (*snapshot)->db;
     db->snapshot_count--;
     lsm_superversion_release(&(*snapshot)->superversion);
-    lsm_db_changed(db); /* it may have been the last to need some table */
+
+    /* The snapshot may have held the last reference to an obsolete table. */
+    lsm_db_changed(db);
     nk_free(*snapshot);
     *snapshot = NULL;
 }
@@ -123,9 +130,9 @@ void lsm_superversion_release(struct lsm_superversion **superversion)
 
 void lsm_db_refresh_superversion(struct lsm_db *db)
 {
-    size_t room = 1 + db->immutable_count;
+    size_t capacity = 1 + db->immutable_count;
     struct lsm_superversion *superversion =
-        nk_alloc_zero(1, sizeof *superversion + room * sizeof(struct lsm_memtable *));
+        nk_alloc_zero(1, sizeof *superversion + capacity * sizeof(struct lsm_memtable *));
     superversion->references = 1;
     superversion->version = lsm_version_ref(db->versions.current);
     superversion->memtables[superversion->memtable_count++] = lsm_memtable_ref(db->active);

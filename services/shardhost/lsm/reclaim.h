@@ -1,19 +1,20 @@
 #pragma once
 
-/* Space that deleted, expired and overwritten records take, and when it is worth the writes to give
- * it back.  Estimates from what the manifest says of the tables; no disk access. */
+/* Estimates how much space expired records occupy and when reclaiming it justifies a compaction.
+ * The estimates use only table metadata and never access the disk. */
 
 #include "services/shardhost/lsm/table.h"
 
-/* Bytes that giving space back may write for each byte that it frees. */
+/* The maximum number of bytes that a compaction may write for each byte that it reclaims, normally
+ * and when disk space is low. */
 #define LSM_RECLAIM_COST_MAX       3
-#define LSM_RECLAIM_COST_MAX_SHORT 30 /* while free space is short */
+#define LSM_RECLAIM_COST_MAX_SHORT 30
 
-/* Records of the table that have expired at `time_ms`, as if expiries were spread evenly between
- * the first and the last one. */
+/* Estimates the number of records in the table that have expired at `time_ms`, assuming that expiry
+ * times are uniformly distributed. */
 uint64_t lsm_reclaim_expired(const struct lsm_table_meta *meta, uint64_t time_ms);
 
-/* The first time above `after_ms` at which a worthwhile part of the table has expired; UINT64_MAX:
- * there is none. */
+/* Returns the earliest time after `after_ms` at which enough of the table has expired to justify a
+ * compaction, or UINT64_MAX if that never happens. */
 uint64_t lsm_reclaim_table_time_ms(const struct lsm_table_meta *meta, uint64_t cost_max,
                                    uint64_t after_ms);

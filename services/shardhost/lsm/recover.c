@@ -1,7 +1,7 @@
-/* Opening: what the directory has, what the manifest says, and whether they agree.
+/* Recovers a database by reconciling its directory with its manifest.
  *
- * A table that the manifest does not name is an orphan: a flush or compaction was cut off before
- * its install, or a removal was not synced.  A table that is named and missing is damage. */
+ * A table that the manifest does not list is an orphan, left by an interrupted flush or compaction
+ * or by a deletion that was not synced. If a listed table is missing, the database is corrupt. */
 
 #include "services/shardhost/lsm/version_set.h"
 
@@ -12,7 +12,8 @@
 #include "services/shardhost/lsm/directory.h"
 
 struct inventory {
-    struct nk_buf numbers; /* uint64_t each, of the table files; rising */
+    /* The numbers of the table files, as a sorted array of uint64_t. */
+    struct nk_buf numbers;
     bool has_manifest;
     bool has_manifest_new;
     bool has_dropped;
@@ -22,8 +23,9 @@ static enum nk_err read_directory(const struct lsm_version_set *versions,
                                   struct inventory *inventory);
 static enum nk_err read_manifest(struct lsm_version_set *versions, struct inventory *inventory,
                                  struct lsm_manifest_state *state, bool *out_promised);
-static enum nk_err recover(struct lsm_version_set *versions, struct inventory *inventory,
-                           struct lsm_manifest_state *state);
+static enum nk_err recover_from_inventory(struct lsm_version_set *versions,
+                                          struct inventory *inventory,
+                                          struct lsm_manifest_state *state);
 static enum nk_err build_version(struct lsm_version_set *versions,
                                  const struct lsm_manifest_state *state);
 static void remove_orphans(const struct lsm_version_set *versions,
@@ -37,7 +39,7 @@ enum nk_err lsm_version_set_recover(struct lsm_version_set *versions)
     lsm_manifest_state_init(&state);
     enum nk_err err = read_directory(versions, &inventory);
     if (err == NK_OK) {
-        err = recover(versions, &inventory, &state);
+        err = recover_from_inventory(versions, &inventory, &state);
     }
     if (err == NK_OK) {
         remove_orphans(versions, &inventory, &state);
@@ -49,13 +51,15 @@ enum nk_err lsm_version_set_recover(struct lsm_version_set *versions)
 
 void lsm_version_set_begin(struct lsm_version_set *versions)
 {
-    struct inventory nothing = {0};
+    struct inventory empty = {0};
     struct lsm_manifest_state state;
     lsm_manifest_state_init(&state);
-    enum nk_err err = recover(versions, &nothing, &state);
-    NK_ASSERT(err == NK_OK); /* there is nothing to read */
+    enum nk_err err = recover_from_inventory(versions, &empty, &state);
+
+    /* Recovery cannot fail, because there are no files to read. */
+    NK_ASSERT(err == NK_OK);
     lsm_manifest_state_deinit(&state);
-    nk_buf_deinit(&nothing.numbers);
+    nk_buf_deinit(&empty.numbers);
 }
 
 static size_t file_count(const struct inventory *inventory)
@@ -68,8 +72,9 @@ static uint64_t file_number(const struct inventory *inventory, size_t i)
     return ((const uint64_t *)(const void *)inventory->numbers.data)[i];
 }
 
-static enum nk_err recover(struct lsm_version_set *versions, struct inventory *inventory,
-                           struct lsm_manifest_state *state)
+static enum nk_err recover_from_inventory(struct lsm_version_set *versions,
+                                          struct inventory *inventory,
+                                          struct lsm_manifest_state *state)
 {
     bool promised = false;
     enum nk_err err = read_manifest(versions, inventory, state, &promised);
@@ -78,8 +83,8 @@ static enum nk_err recover(struct lsm_version_set *versions, struct inventory *i
     }
     versions->durable = state->position;
     versions->created = inventory->has_manifest;
-    /* A file that was removed without a sync of the directory may come back after a crash: numbers
-     * that were seen are not used again. */
+    /* Never reuse the number of an existing file, because a file that is deleted without syncing
+     * the directory can reappear after a crash. */
     uint64_t number_next = state->number_next;
     if (file_count(inventory) > 0) {
         number_next =
@@ -94,16 +99,16 @@ static enum nk_err recover(struct lsm_version_set *versions, struct inventory *i
         err = lsm_manifest_sync(&versions->manifest);
     }
     if (err == NK_OK && inventory->has_manifest) {
-        /* Seed 233: the process that renamed this manifest into place may have died before it
-         * synced the directory.  Until that is done, a power loss brings the former manifest back,
-         * and what the owner's log has dropped since would be lost. */
+        /* The process that renamed this manifest into place may have crashed before syncing the
+         * directory. Until it is synced, a power loss could restore the previous manifest, which
+         * would lose the records that the caller has since truncated from its log. */
         return lsm_sync_names(versions);
     }
     return err;
 }
 
-static enum nk_err corrupt(const struct lsm_version_set *versions, const char *file,
-                           const char *what)
+static enum nk_err report_corruption(const struct lsm_version_set *versions, const char *file,
+                                     const char *what)
 {
     return lsm_fault_set(versions->faults, NK_CORRUPT, versions->directory, file, 0, what);
 }
@@ -129,8 +134,8 @@ static bool has_file(const struct inventory *inventory, uint64_t number)
                    by_number) != NULL;
 }
 
-/* Files with numbers far above the next one are not of this database. */
-static void forget_far_files(struct inventory *inventory, uint64_t number_next)
+/* Ignores files whose numbers are too high to belong to this database. */
+static void ignore_foreign_files(struct inventory *inventory, uint64_t number_next)
 {
     while (
         file_count(inventory) > 0 &&
@@ -146,26 +151,27 @@ static enum nk_err read_manifest(struct lsm_version_set *versions, struct invent
         *out_promised = true;
         return file_count(inventory) == 0
                    ? NK_OK
-                   : corrupt(versions, LSM_MANIFEST_NAME, "there are tables, but no manifest");
+                   : report_corruption(versions, LSM_MANIFEST_NAME,
+                                       "tables exist but the manifest is missing");
     }
     enum nk_err err = lsm_manifest_load(&versions->manifest, state, out_promised);
     if (err != NK_OK) {
         return err;
     }
-    forget_far_files(inventory, state->number_next);
+    ignore_foreign_files(inventory, state->number_next);
     for (size_t i = 0; i < state->table_count; i++) {
         if (!has_file(inventory, state->tables[i].meta.number)) {
             char name[LSM_FILE_NAME_BYTES_MAX];
             lsm_table_name(state->tables[i].meta.number, name);
-            return corrupt(versions, name, "table is missing");
+            return report_corruption(versions, name, "table is missing");
         }
     }
     return NK_OK;
 }
 
-/* In the order of a version, so that each table goes to the end of its level.  Where tables overlap
- * any order will do: the version is not valid then. */
-static int by_place(const void *a, const void *b)
+/* Compares tables in the order of a version, so that each can be appended to its level. The order
+ * of overlapping tables does not matter, because such a version is invalid. */
+static int by_level_order(const void *a, const void *b)
 {
     const struct lsm_level_table *left = a;
     const struct lsm_level_table *right = b;
@@ -184,7 +190,7 @@ static int by_place(const void *a, const void *b)
 static enum nk_err build_version(struct lsm_version_set *versions,
                                  const struct lsm_manifest_state *state)
 {
-    struct lsm_version *nothing = NULL;
+    struct lsm_version *empty = NULL;
     struct lsm_level_table *added = nk_alloc_zero(state->table_count, sizeof *added);
     for (size_t i = 0; i < state->table_count; i++) {
         added[i].level = state->tables[i].level;
@@ -192,24 +198,24 @@ static enum nk_err build_version(struct lsm_version_set *versions,
                       &added[i].table);
     }
     if (state->table_count > 0) {
-        qsort(added, state->table_count, sizeof *added, by_place);
+        qsort(added, state->table_count, sizeof *added, by_level_order);
     }
     struct lsm_change change = {.added = added, .added_count = state->table_count};
-    lsm_version_new(&nothing);
-    lsm_version_apply(nothing, &change, &versions->current);
+    lsm_version_new(&empty);
+    lsm_version_apply(empty, &change, &versions->current);
     for (size_t i = 0; i < state->table_count; i++) {
         lsm_table_release(&added[i].table);
     }
     nk_free(added);
-    lsm_version_release(&nothing);
+    lsm_version_release(&empty);
     return lsm_version_valid(versions->current)
                ? NK_OK
-               : corrupt(versions, LSM_MANIFEST_NAME, "tables of one level overlap");
+               : report_corruption(versions, LSM_MANIFEST_NAME, "tables of one level overlap");
 }
 
-/* ---- The directory ---- */
+/* ---- Directory contents ---- */
 
-static void visit(void *visitor, const char *name)
+static void collect_entry(void *visitor, const char *name)
 {
     struct inventory *inventory = visitor;
     uint64_t number = 0;
@@ -228,11 +234,12 @@ static enum nk_err read_directory(const struct lsm_version_set *versions,
                                   struct inventory *inventory)
 {
     const struct nk_fs *fs = versions->io->fs;
-    enum nk_err err = nk_fs_list(fs, versions->directory, visit, inventory);
+    enum nk_err err = nk_fs_list(fs, versions->directory, collect_entry, inventory);
     sort_files(inventory);
     if (err == NK_OK && inventory->has_dropped) {
         if (inventory->has_manifest) {
-            return corrupt(versions, LSM_MANIFEST_NAME, "it stands beside a dropped one");
+            return report_corruption(versions, LSM_MANIFEST_NAME,
+                                     "manifest exists in a dropped database");
         }
         nk_buf_clear(&inventory->numbers);
         inventory->has_manifest_new = false;
@@ -251,11 +258,11 @@ static void remove_file(const struct lsm_version_set *versions, const char *name
 {
     char path[NK_PATH_BYTES_MAX];
     lsm_path(versions->directory, name, path);
-    /* One that stays does no harm: its number is not used again, and the next open tries again. */
+    /* A failure is harmless, because the number is never reused and the next open retries. */
     (void)!nk_fs_remove(versions->io->fs, path);
 }
 
-/* Files of flushes and compactions that were never installed. */
+/* Deletes the files that the manifest does not list. */
 static void remove_orphans(const struct lsm_version_set *versions,
                            const struct inventory *inventory,
                            const struct lsm_manifest_state *state)

@@ -1,7 +1,7 @@
 #pragma once
 
-/* What a read looks through: the memtables and the tables of one moment.  The loop takes and
- * releases references; reading is for any thread. */
+/* A superversion holds the memtables and the version that a read searches. References are acquired
+ * and released on the event loop thread, but any thread may read. */
 
 #include "services/shardhost/lsm/memtable.h"
 #include "services/shardhost/lsm/version.h"
@@ -10,11 +10,15 @@ struct lsm_superversion {
     uint32_t references;
     struct lsm_version *version;
     size_t memtable_count;
-    struct lsm_memtable *memtables[]; /* newest first; [0] was the active one */
+
+    /* The memtables from newest to oldest, starting with the one that was active. */
+    struct lsm_memtable *memtables[];
 };
 
 struct lsm_snapshot {
     struct lsm_db *db;
-    struct lsm_superversion *superversion; /* a reference */
-    uint64_t index_max;                    /* later records of the active memtable do not count */
+    struct lsm_superversion *superversion;
+
+    /* Memtable records with a higher index are invisible to the snapshot. */
+    uint64_t index_max;
 };

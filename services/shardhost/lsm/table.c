@@ -6,25 +6,34 @@
 #include "services/shardhost/lsm/names.h"
 #include "services/shardhost/lsm/table_format.h"
 
-#define READ_BYTES_ON_STACK 8192 /* a compressed block of the usual size is read without malloc */
+/* A compressed block of typical size is read into a stack buffer to avoid an allocation. */
+#define READ_BYTES_ON_STACK 8192
 
 struct lsm_table {
     _Atomic uint32_t references;
     const struct lsm_io *io;
     const char *directory;
     struct lsm_fault_box *faults;
-    uint64_t cache_name;
-    struct lsm_obsolete *obsolete; /* NULL: the file stays */
+    uint64_t cache_id;
+
+    /* The queue that receives the table on its last release, or NULL if the file must be
+     * retained. */
+    struct lsm_obsolete *obsolete;
     struct nk_mpsc_node obsolete_node;
     struct lsm_open_file *file;
-    _Atomic(struct lsm_cached *)
-        kept[LSM_KEPT_COUNT];            /* NULL, or a reference for the life of the table */
-    _Atomic(struct lsm_footer *) footer; /* NULL until it was first read; then constant */
-    struct lsm_table_meta meta;          /* its keys are in `keys` */
+
+    /* References to the pinned blocks, or NULL. They are held for the lifetime of the table. */
+    _Atomic(struct lsm_cached *) kept[LSM_KEPT_COUNT];
+
+    /* NULL until the footer is first read, and immutable afterward. */
+    _Atomic(struct lsm_footer *) footer;
+
+    /* The keys of the metadata point into `keys`. */
+    struct lsm_table_meta meta;
     uint8_t keys[];
 };
 
-/* ---- Life ---- */
+/* ---- Creation and destruction ---- */
 
 void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fault_box *faults,
                    const struct lsm_table_meta *meta, struct lsm_table **out_table)
@@ -40,7 +49,7 @@ void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fa
     table->io = io;
     table->directory = directory;
     table->faults = faults;
-    table->cache_name = lsm_cache_name(io->cache);
+    table->cache_id = lsm_cache_name(io->cache);
     table->meta = *meta;
     memcpy(table->keys, meta->smallest.data, meta->smallest.size);
     memcpy(table->keys + meta->smallest.size, meta->largest.data, meta->largest.size);
@@ -156,8 +165,8 @@ enum nk_err lsm_table_fault(struct lsm_table *table, enum nk_err err, uint64_t o
     return lsm_fault_set(table->faults, err, table->directory, name, offset, what);
 }
 
-/* Opens the file, unless it is open.  *out_file is pinned, or it is *out_own, which end_reading
- * closes. */
+/* Pins the table's file, opening it if necessary. If the file cache is contended, the file is also
+ * returned in *out_own, and end_reading closes it. */
 static enum nk_err begin_reading(struct lsm_table *table, struct nk_file **out_file,
                                  struct nk_file **out_own)
 {
@@ -196,7 +205,7 @@ static void end_reading(struct lsm_table *table, struct nk_file **own)
     }
 }
 
-/* All of `size` bytes at `offset`; a shorter file is damaged. */
+/* Reads exactly `size` bytes at `offset`. A short read means that the file is corrupt. */
 static enum nk_err read_exactly(struct lsm_table *table, uint64_t offset, uint8_t *out, size_t size)
 {
     size_t got = 0;
@@ -212,7 +221,7 @@ static enum nk_err read_exactly(struct lsm_table *table, uint64_t offset, uint8_
         return nk_err_is_shortage(err) ? err
                                        : lsm_table_fault(table, NK_IO, offset, "cannot read table");
     }
-    return got == size ? NK_OK : lsm_table_fault(table, NK_CORRUPT, offset, "table is cut short");
+    return got == size ? NK_OK : lsm_table_fault(table, NK_CORRUPT, offset, "table is truncated");
 }
 
 static enum nk_err read_footer(struct lsm_table *table, struct lsm_footer *footer)
@@ -233,20 +242,22 @@ static enum nk_err read_footer(struct lsm_table *table, struct lsm_footer *foote
     }
     return footer->digest == table->meta.digest
                ? NK_OK
-               : lsm_table_fault(table, NK_CORRUPT, offset, "another table's file");
+               : lsm_table_fault(table, NK_CORRUPT, offset,
+                                 "table digest does not match the manifest");
 }
 
-/* Several threads may read it at the same time: all use the result of the first. */
+/* Publishes the footer. If several threads read it concurrently, all of them use the first
+ * result. */
 static const struct lsm_footer *set_footer(struct lsm_table *table, const struct lsm_footer *footer)
 {
-    struct lsm_footer *mine = nk_alloc(sizeof *mine);
+    struct lsm_footer *copy = nk_alloc(sizeof *copy);
     struct lsm_footer *present = NULL;
-    *mine = *footer;
-    if (atomic_compare_exchange_strong_explicit(&table->footer, &present, mine,
+    *copy = *footer;
+    if (atomic_compare_exchange_strong_explicit(&table->footer, &present, copy,
                                                 memory_order_acq_rel, memory_order_acquire)) {
-        return mine;
+        return copy;
     }
-    nk_free(mine);
+    nk_free(copy);
     return present;
 }
 
@@ -270,7 +281,7 @@ enum nk_err lsm_table_footer(struct lsm_table *table, enum lsm_reach reach,
 
 /* ---- Blocks ---- */
 
-/* Checks `stored`, the bytes at `handle` with their trailer. */
+/* Verifies `stored`, which holds the block at `handle` and its trailer. */
 static enum nk_err check_block(struct lsm_table *table, struct lsm_handle handle,
                                const uint8_t *stored, uint8_t *out_way, uint32_t *out_raw_size)
 {
@@ -320,7 +331,7 @@ enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
                             struct lsm_cached **out_block)
 {
     struct lsm_cache *cache = table->io->cache;
-    struct lsm_cached *block = lsm_cache_find(cache, table->cache_name, handle.offset);
+    struct lsm_cached *block = lsm_cache_find(cache, table->cache_id, handle.offset);
     if (block != NULL) {
         lookup->hits++;
         *out_block = block;
@@ -333,25 +344,28 @@ enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
     if (err == NK_OK) {
         lookup->misses++;
         if (!lookup->aside) {
-            lsm_cache_offer(cache, table->cache_name, handle.offset, class, &block);
+            lsm_cache_offer(cache, table->cache_id, handle.offset, class, &block);
         }
         *out_block = block;
     }
     return err;
 }
 
-/* Keeps the block if there is room, and with it the caller's reference. */
-static bool keep(struct lsm_table *table, enum lsm_kept which, struct lsm_cached *block)
+/* Pins a block, taking over the caller's reference. Returns false if the cache has no capacity or
+ * the block is already pinned. */
+static bool try_pin_block(struct lsm_table *table, enum lsm_kept which, struct lsm_cached *block)
 {
-    struct lsm_cached *nothing = NULL;
+    struct lsm_cached *expected = NULL;
     if (!lsm_cache_reserve(table->io->cache, block->size)) {
         return false;
     }
-    if (atomic_compare_exchange_strong_explicit(&table->kept[which], &nothing, block,
+    if (atomic_compare_exchange_strong_explicit(&table->kept[which], &expected, block,
                                                 memory_order_acq_rel, memory_order_relaxed)) {
         return true;
     }
-    lsm_cache_unreserve(table->io->cache, block->size); /* another thread has kept it */
+
+    /* Another thread pinned the block first. */
+    lsm_cache_unreserve(table->io->cache, block->size);
     return false;
 }
 
@@ -370,9 +384,9 @@ enum nk_err lsm_table_kept(struct lsm_table *table, enum lsm_kept which, struct 
         return err;
     }
     *out_block = *out_reference;
-    if (!lookup->aside && keep(table, which, *out_reference)) {
+    if (!lookup->aside && try_pin_block(table, which, *out_reference)) {
         *out_reference = NULL;
-        lsm_cache_forget(table->io->cache, table->cache_name, handle.offset);
+        lsm_cache_forget(table->io->cache, table->cache_id, handle.offset);
     }
     return NK_OK;
 }
@@ -383,7 +397,7 @@ enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *ou
 }
 
 enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,
-                             const uint8_t *stored, struct nk_buf *room, struct nk_bytes *out_raw)
+                             const uint8_t *stored, struct nk_buf *buffer, struct nk_bytes *out_raw)
 {
     uint8_t way = 0;
     uint32_t raw_size = 0;
@@ -395,9 +409,9 @@ enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,
         *out_raw = nk_bytes_of(stored, raw_size);
         return NK_OK;
     }
-    nk_buf_clear(room);
-    err = decompress_block(table, handle, stored, way, nk_buf_extend(room, raw_size), raw_size);
-    *out_raw = nk_buf_bytes(room);
+    nk_buf_clear(buffer);
+    err = decompress_block(table, handle, stored, way, nk_buf_extend(buffer, raw_size), raw_size);
+    *out_raw = nk_buf_bytes(buffer);
     return err;
 }
 
@@ -405,7 +419,9 @@ void lsm_table_adopt(struct lsm_table *table, struct nk_file **file,
                      const struct lsm_footer *footer)
 {
     (void)lsm_files_add(table->io->files, table->file, file);
-    end_reading(table, file); /* pinned, or not taken */
+
+    /* Unpin the file, or close it if the file cache was contended. */
+    end_reading(table, file);
     (void)set_footer(table, footer);
 }
 
@@ -419,7 +435,7 @@ static struct lsm_cached *copy_block(struct nk_bytes raw)
 void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw)
 {
     struct lsm_cached *block = copy_block(raw);
-    lsm_cache_offer(table->io->cache, table->cache_name, handle.offset, LSM_CACHE_KEEP, &block);
+    lsm_cache_offer(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_KEEP, &block);
     lsm_cached_release(&block);
 }
 
@@ -427,8 +443,8 @@ void lsm_table_warm_kept(struct lsm_table *table, enum lsm_kept which, struct ls
                          struct nk_bytes raw)
 {
     struct lsm_cached *block = copy_block(raw);
-    if (!keep(table, which, block)) {
-        lsm_cache_offer(table->io->cache, table->cache_name, handle.offset, LSM_CACHE_KEEP, &block);
+    if (!try_pin_block(table, which, block)) {
+        lsm_cache_offer(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_KEEP, &block);
         lsm_cached_release(&block);
     }
 }

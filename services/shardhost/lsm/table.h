@@ -1,9 +1,9 @@
 #pragma once
 
-/* One immutable table file (FORMAT.md): what the manifest says about it, its file, and its blocks.
- * Blocks come from the cache or from disk; every block from disk is checked before it is used.
+/* An immutable table file (FORMAT.md), together with its metadata and access to its blocks. Every
+ * block that is read from disk is verified before use.
  *
- * Any thread; references are counted. */
+ * Tables are reference counted and thread-safe. */
 
 #include "common/base/mpsc.h"
 #include "services/shardhost/lsm/block.h"
@@ -11,28 +11,40 @@
 #include "services/shardhost/lsm/fault.h"
 #include "services/shardhost/lsm/files.h"
 
-/* What tables need of their engine. */
+/* The engine resources that tables use. */
 struct lsm_io {
     const struct nk_fs *fs;
     struct lsm_cache *cache;
     struct lsm_files *files;
     struct lsm_stats *stats;
-    _Atomic uint64_t *durable_parent; /* see lsm_directory_make_cached */
+
+    /* See lsm_directory_make_cached. */
+    _Atomic uint64_t *durable_parent;
 };
 
-#define LSM_TABLE_BYTES_MAX ((uint64_t)1 << 62) /* so every offset in a table fits in off_t */
+/* This limit ensures that every offset in a table fits in an off_t. */
+#define LSM_TABLE_BYTES_MAX ((uint64_t)1 << 62)
 
-/* What the manifest says about a table. */
+/* The metadata that the manifest stores for a table. */
 struct lsm_table_meta {
-    uint64_t number; /* names the file; never used twice in one database */
+    /* The file number, which is never reused within a database. */
+    uint64_t number;
     uint64_t size_bytes;
-    uint32_t digest; /* of the contents, see FORMAT.md; 0 in version 1 */
+
+    /* A checksum of the table's contents (see FORMAT.md). */
+    uint32_t digest;
     uint64_t record_count;
     uint64_t tombstone_count;
-    uint64_t index_min; /* of the versions in it */
+
+    /* The lowest and highest log indexes of the records. */
+    uint64_t index_min;
     uint64_t index_max;
-    uint64_t expire_count;  /* records that expire and are no tombstones */
-    uint64_t expire_min_ms; /* earliest and latest expiry of them, 0: none expires */
+
+    /* The number of records with an expiry time, excluding tombstones. */
+    uint64_t expire_count;
+
+    /* The earliest and latest expiry times, or 0 if no record expires. */
+    uint64_t expire_min_ms;
     uint64_t expire_max_ms;
     struct nk_bytes smallest;
     struct nk_bytes largest;
@@ -40,7 +52,9 @@ struct lsm_table_meta {
 
 struct lsm_handle {
     uint64_t offset;
-    uint64_t size; /* stored bytes, without the trailer; 0: there is no such block */
+
+    /* The stored size without the trailer, or 0 if the block is absent. */
+    uint64_t size;
 };
 
 struct lsm_footer {
@@ -48,21 +62,27 @@ struct lsm_footer {
     struct lsm_handle filter;
     struct lsm_handle properties;
     uint64_t file_size;
-    uint64_t start;   /* of the footer: where the blocks end */
-    uint32_t version; /* decoded; what is written has the newest */
-    uint32_t digest;  /* 0 in version 1 */
+
+    /* The offset of the footer, which is also the end of the last block. */
+    uint64_t start;
+    uint32_t version;
+    uint32_t digest;
 };
 
-/* One step of reading: how far it may go, and the blocks that it has needed so far. */
+/* The options and cache statistics of one read operation. */
 struct lsm_lookup {
     enum lsm_reach reach;
-    bool aside;      /* blocks that are read are neither counted nor left in the cache */
-    uint32_t hits;   /* blocks found in memory */
-    uint32_t misses; /* read from disk */
+
+    /* If set, blocks that are read are neither counted nor inserted into the cache. */
+    bool aside;
+
+    /* The number of blocks that were found in memory and read from disk. */
+    uint32_t hits;
+    uint32_t misses;
 };
 
-/* Ends the step, with `err`, and counts its blocks; not after NK_WOULD_BLOCK, since the step is
- * repeated with LSM_DISK and needs the same blocks again. */
+/* Adds the hits and misses of a read that returned `err` to the statistics. A read that returned
+ * NK_WOULD_BLOCK is not counted, because its retry with LSM_DISK accesses the same blocks. */
 static inline void lsm_lookup_end(const struct lsm_lookup *lookup, enum nk_err err,
                                   struct lsm_stats *stats)
 {
@@ -79,82 +99,92 @@ static inline void lsm_lookup_end(const struct lsm_lookup *lookup, enum nk_err e
 
 struct lsm_table;
 
-/* Describes the table without touching its file, which is opened when it is first read.
- * `directory` and `faults` are the database's and outlive it; keys of `meta` are copied. */
+/* Creates a table object. The file is not opened until the first read. `directory` and `faults`
+ * must outlive the table, and the keys in `meta` are copied. */
 void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fault_box *faults,
                    const struct lsm_table_meta *meta, struct lsm_table **out_table);
 
 struct lsm_table *lsm_table_ref(struct lsm_table *table);
-void lsm_table_release(struct lsm_table **table); /* the last one closes the file */
 
-/* Tables that are in no version any more, and whose files can be removed. */
+/* Releases a reference. The last release closes the file or queues it for deletion. */
+void lsm_table_release(struct lsm_table **table);
+
+/* A queue of unreferenced tables whose files can be deleted. */
 struct lsm_obsolete {
     struct nk_mpsc tables;
-    struct nk_mpsc_node *taken; /* out of `tables`, the oldest first, and not yet freed */
+
+    /* Tables that have been dequeued but not yet freed, oldest first. */
+    struct nk_mpsc_node *taken;
 };
 
-/* The table has left the current version.  Its last release will put it into `obsolete`, which
- * outlives it; file and memory stay until lsm_obsolete_remove.  The caller has a reference. */
+/* Marks a table that has been removed from the current version as obsolete. The last release adds
+ * it to `obsolete`, which must outlive the table, and lsm_obsolete_remove then frees it. The caller
+ * must hold a reference. */
 void lsm_table_discard(struct lsm_table *table, struct lsm_obsolete *obsolete);
 
-/* Not while another thread is in lsm_obsolete_remove. */
+/* Returns whether the queue contains any tables. Must not be called concurrently with
+ * lsm_obsolete_remove. */
 bool lsm_obsolete_any(struct lsm_obsolete *obsolete);
 
-/* Closes and frees up to `count_max` of them; `remove`: removes the files too, which may block.  A
- * file that cannot be removed becomes an orphan.  One thread at a time. */
+/* Closes and frees up to `count_max` obsolete tables. If `remove` is set, also deletes their files,
+ * which blocks on disk I/O. A file that cannot be deleted becomes an orphan. Must be called by one
+ * thread at a time. */
 void lsm_obsolete_remove(struct lsm_obsolete *obsolete, size_t count_max, bool remove);
 
 const struct lsm_table_meta *lsm_table_meta(const struct lsm_table *table);
 
-/* Of tables without overlaps in key order, the first that does not end before `key`: the only one
- * that may have it.  `count`: all end before it. */
+/* Searches sorted, non-overlapping tables for the first one that does not end before `key`, which
+ * is the only one that can contain it. Returns its index, or `count` if all tables end before
+ * `key`. */
 size_t lsm_table_find(struct lsm_table *const *tables, size_t count, struct nk_bytes key);
 
-struct lsm_stats *lsm_table_stats(const struct lsm_table *table); /* its engine's */
+/* Returns the statistics of the table's engine. */
+struct lsm_stats *lsm_table_stats(const struct lsm_table *table);
 
 /* ---- For table_reader.c ---- */
 
-/* The footer, read if need be.  Borrowed from the table. */
+/* Returns the footer, reading it from disk if necessary. The footer is owned by the table. */
 NK_MUST_CHECK enum nk_err lsm_table_footer(struct lsm_table *table, enum lsm_reach reach,
                                            const struct lsm_footer **out_footer);
 
-/* A reference to the checked block at `handle`. */
+/* Returns a reference to the verified block at `handle`. */
 NK_MUST_CHECK enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
                                           enum lsm_cache_class class, struct lsm_lookup *lookup,
                                           struct lsm_cached **out_block);
 
-/* The blocks that a table keeps by itself, as long as there is room for them. */
+/* The blocks that a table pins in memory if the cache has capacity for them. */
 enum lsm_kept {
     LSM_KEPT_FILTER,
     LSM_KEPT_TOP,
     LSM_KEPT_COUNT,
 };
 
-/* Like lsm_table_block for one of these.  *out_block is borrowed from the table, or from
- * *out_reference, a reference to be released. */
+/* Returns a pinnable block, like lsm_table_block. If the block could not be pinned, *out_reference
+ * is set to a reference that the caller must release. Otherwise the table owns the block. */
 NK_MUST_CHECK enum nk_err lsm_table_kept(struct lsm_table *table, enum lsm_kept which,
                                          struct lsm_handle handle, struct lsm_lookup *lookup,
                                          struct lsm_cached **out_block,
                                          struct lsm_cached **out_reference);
 
-/* All of `size` bytes of the file at `offset`.  May block. */
+/* Reads exactly `size` bytes at `offset`. Blocks on disk I/O. */
 NK_MUST_CHECK enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *out,
                                          size_t size);
 
-/* Checks the stored bytes of the block at `handle`, with their trailer, and decompresses them into
- * `room`.  *out_raw is there or, if they were not compressed, in `stored`. */
+/* Verifies and decompresses `stored`, which holds the block at `handle` and its trailer. *out_raw
+ * points into `buffer`, or into `stored` if the block is not compressed. */
 NK_MUST_CHECK enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,
-                                           const uint8_t *stored, struct nk_buf *room,
+                                           const uint8_t *stored, struct nk_buf *buffer,
                                            struct nk_bytes *out_raw);
 
-/* Records a fault of this table; returns `err`. */
+/* Records an error in this table and returns `err`. */
 enum nk_err lsm_table_fault(struct lsm_table *table, enum nk_err err, uint64_t offset,
                             const char *what);
 
 /* ---- For table_builder.c ---- */
 
-/* Before other threads see the table: gives it the file that was written (taken), and blocks for
- * the cache. */
+/* Transfers the newly written file and its footer to the table. This function and the next two,
+ * which preload blocks into the cache, must be called before the table is shared with other
+ * threads. */
 void lsm_table_adopt(struct lsm_table *table, struct nk_file **file,
                      const struct lsm_footer *footer);
 void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw);

@@ -1,7 +1,8 @@
-/* The order in the file: data blocks, filter, index blocks, top index, properties, footer.
+/* A table consists of the data blocks, the filter, the index blocks, the top-level index, the
+ * properties and the footer, in that order.
  *
- * Index blocks and the filter are kept in memory until the data is written; they also go to the
- * cache, because the first reads of a new table come at once. */
+ * The index blocks and the filter are buffered in memory until all data has been written. They are
+ * also inserted into the cache, because a new table is read almost immediately. */
 
 #include "services/shardhost/lsm/table_builder.h"
 
@@ -14,8 +15,9 @@
 #include "services/shardhost/lsm/names.h"
 #include "services/shardhost/lsm/table_format.h"
 
-#define WRITE_BYTES     ((size_t)(512 * NK_KIB)) /* what one pwrite takes */
-#define PART_BYTES_FULL (LSM_BLOCK_RAW_BYTES_MAX / 4)
+/* Output is buffered and written in units of about this size. */
+#define WRITE_BYTES          ((size_t)(512 * NK_KIB))
+#define META_BLOCK_BYTES_MAX (LSM_BLOCK_RAW_BYTES_MAX / 4)
 
 struct lsm_table_builder {
     const struct lsm_io *io;
@@ -24,30 +26,42 @@ struct lsm_table_builder {
     struct lsm_options options;
     char path[NK_PATH_BYTES_MAX];
     struct nk_file *file;
-    uint64_t written; /* bytes in the file; `output` follows */
+
+    /* The number of bytes written to the file. `output` buffers the bytes that follow. */
+    uint64_t written;
     struct nk_buf output;
     struct lsm_block_builder data;
     struct lsm_block_builder index;
     struct lsm_block_builder top;
-    struct nk_buf hashes;        /* u64 each, of all keys */
-    struct nk_buf index_blocks;  /* raw, one after the other */
-    struct nk_buf index_entries; /* struct index_block, one each */
-    size_t top_bytes;            /* of the top index, at most */
+
+    /* The 64-bit filter hashes of all keys. */
+    struct nk_buf hashes;
+
+    /* The concatenated, uncompressed index blocks, and a struct index_block for each of them. */
+    struct nk_buf index_blocks;
+    struct nk_buf index_entries;
+
+    /* An upper bound on the size of the top-level index. */
+    size_t top_bytes;
     struct nk_buf separator;
     struct nk_buf smallest;
-    struct lsm_handle data_block; /* finished, its index entry waits for the next key */
+
+    /* The last finished data block. Its index entry is deferred until the next key is known. */
+    struct lsm_handle data_block;
     struct lsm_table_meta meta;
 };
 
-/* A finished index block that waits in index_blocks. */
+/* The location of a finished index block in index_blocks. */
 struct index_block {
     size_t start;
     size_t size;
-    size_t key_start; /* its last key, in index_blocks too */
+
+    /* The location of the block's last key, which is also stored in index_blocks. */
+    size_t key_start;
     size_t key_size;
 };
 
-static struct nk_bytes nothing(void)
+static struct nk_bytes no_bytes(void)
 {
     return nk_bytes_of(NULL, 0);
 }
@@ -59,7 +73,7 @@ static enum nk_err check_write(struct lsm_table_builder *builder, enum nk_err er
     return lsm_fault_check(builder->faults, err, builder->directory, name, builder->written, what);
 }
 
-/* ---- Blocks to the file ---- */
+/* ---- Writing blocks ---- */
 
 static enum nk_err write_output(struct lsm_table_builder *builder)
 {
@@ -73,7 +87,6 @@ static enum nk_err write_output(struct lsm_table_builder *builder)
     return check_write(builder, err, "cannot write table");
 }
 
-/* Appends a block. */
 static enum nk_err put_block(struct lsm_table_builder *builder, struct nk_bytes raw,
                              enum lsm_compression wanted, struct lsm_handle *out_handle)
 {
@@ -104,12 +117,13 @@ static void finish_index_block(struct lsm_table_builder *builder)
     nk_buf_append(&builder->index_entries, nk_bytes_of(&entry, sizeof entry));
 }
 
-/* The index entry of the finished data block, under a key at or after its last one. */
+/* Adds the index entry for the last finished data block. `key` must be at or after the block's last
+ * key. */
 static void add_index_entry(struct lsm_table_builder *builder, struct nk_bytes key)
 {
     uint8_t handle[LSM_HANDLE_BYTES_MAX];
     size_t size = lsm_handle_encode(builder->data_block, handle);
-    lsm_block_builder_add(&builder->index, key, nk_bytes_of(handle, size), nothing());
+    lsm_block_builder_add(&builder->index, key, nk_bytes_of(handle, size), no_bytes());
     builder->data_block.size = 0;
     if (lsm_block_builder_size(&builder->index) >= LSM_BLOCK_BYTES) {
         finish_index_block(builder);
@@ -172,17 +186,19 @@ uint64_t lsm_table_builder_bytes(const struct lsm_table_builder *builder)
 bool lsm_table_builder_full(const struct lsm_table_builder *builder)
 {
     size_t key_count = builder->hashes.size / sizeof(uint64_t);
-    return key_count * builder->options.filter_bits_per_key / 8 >= PART_BYTES_FULL ||
-           builder->top_bytes >= PART_BYTES_FULL;
+    return key_count * builder->options.filter_bits_per_key / 8 >= META_BLOCK_BYTES_MAX ||
+           builder->top_bytes >= META_BLOCK_BYTES_MAX;
 }
 
-/* ---- The end of the file ---- */
+/* ---- Finishing the table ---- */
 
-/* Blocks for the cache, so that the first reads of the table need no disk. */
+/* The blocks to preload into the cache, so that the first reads of the table avoid disk I/O. */
 struct warm {
     struct lsm_handle filter;
     struct nk_buf filter_bytes;
-    struct nk_buf index_handles; /* struct lsm_handle, one for each of index_entries */
+
+    /* The struct lsm_handle of each index block. */
+    struct nk_buf index_handles;
     struct lsm_handle top;
     struct nk_bytes top_bytes;
     struct lsm_footer footer;
@@ -222,7 +238,7 @@ static enum nk_err put_index(struct lsm_table_builder *builder, struct warm *war
         size_t size = lsm_handle_encode(handle, bytes);
         lsm_block_builder_add(&builder->top,
                               nk_bytes_of(blocks + block->key_start, block->key_size),
-                              nk_bytes_of(bytes, size), nothing());
+                              nk_bytes_of(bytes, size), no_bytes());
     }
     warm->top_bytes = lsm_block_builder_finish(&builder->top);
     return put_block(builder, warm->top_bytes, builder->options.compression, &warm->top);
@@ -266,7 +282,7 @@ static void warm_table(struct lsm_table_builder *builder, const struct warm *war
     lsm_table_warm_kept(table, LSM_KEPT_TOP, warm->top, warm->top_bytes);
 }
 
-static enum nk_err write_rest(struct lsm_table_builder *builder, struct warm *warm)
+static enum nk_err write_remaining_blocks(struct lsm_table_builder *builder, struct warm *warm)
 {
     enum nk_err err = NK_OK;
     if (builder->data.count > 0) {
@@ -299,7 +315,7 @@ enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
     b->meta.smallest = nk_buf_bytes(&b->smallest);
     b->meta.largest = nk_buf_bytes(&b->data.last_key);
     struct warm warm = {.filter = {0}};
-    enum nk_err err = write_rest(b, &warm);
+    enum nk_err err = write_remaining_blocks(b, &warm);
     if (err == NK_OK) {
         struct lsm_table *table = NULL;
         lsm_table_new(b->io, b->directory, b->faults, &b->meta, &table);
@@ -312,7 +328,7 @@ enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
     return err;
 }
 
-/* ---- Life ---- */
+/* ---- Opening and closing ---- */
 
 enum nk_err lsm_table_builder_open(const struct lsm_io *io, const char *directory,
                                    struct lsm_fault_box *faults, uint64_t number,
@@ -348,7 +364,9 @@ void lsm_table_builder_close(struct lsm_table_builder **builder)
     if (b == NULL) {
         return;
     }
-    nk_gauge_add(&b->io->stats->file_bytes, -(int64_t)b->written); /* the table counts its own */
+
+    /* A finished table accounts for its own size. */
+    nk_gauge_add(&b->io->stats->file_bytes, -(int64_t)b->written);
     nk_fs_close(b->io->fs, &b->file);
     nk_buf_deinit(&b->output);
     lsm_block_builder_deinit(&b->data);
@@ -369,7 +387,7 @@ void lsm_table_builder_abandon(struct lsm_table_builder **builder)
         return;
     }
     nk_fs_close((*builder)->io->fs, &(*builder)->file);
-    /* A file that stays is an orphan and goes at the next open. */
+    /* If this fails, the file is deleted as an orphan at the next open. */
     (void)!nk_fs_remove((*builder)->io->fs, (*builder)->path);
     lsm_table_builder_close(builder);
 }

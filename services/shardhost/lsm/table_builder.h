@@ -1,38 +1,41 @@
 #pragma once
 
-/* Writes one table file from records in key order.  Blocking calls; one thread. */
+/* Writes a table file from records in key order. All functions may block on disk I/O and must be
+ * called by one thread at a time. */
 
 #include "services/shardhost/lsm/table.h"
 
 struct lsm_table_builder;
 
-/* Creates the file of table `number`.  On failure nothing is left open; the file may exist.
- * NK_NO_SPACE, NK_IO. */
+/* Creates the file for table `number`. After NK_NO_SPACE or NK_IO, no builder is returned, but the
+ * file may exist. */
 NK_MUST_CHECK enum nk_err lsm_table_builder_open(const struct lsm_io *io, const char *directory,
                                                  struct lsm_fault_box *faults, uint64_t number,
                                                  const struct lsm_options *options,
                                                  struct lsm_table_builder **out_builder);
 
-/* Adds a record; keys rise (asserted).  NK_NO_SPACE, NK_IO: only abandon() may follow. */
+/* Adds a record, whose key must be greater than the previous key. After NK_NO_SPACE or NK_IO, the
+ * builder must be abandoned. */
 NK_MUST_CHECK enum nk_err lsm_table_builder_add(struct lsm_table_builder *builder,
                                                 struct nk_bytes key, const struct lsm_entry *entry,
                                                 struct nk_bytes value);
 
-/* Estimated size of the file so far. */
+/* Returns the approximate size of the file so far. */
 uint64_t lsm_table_builder_bytes(const struct lsm_table_builder *builder);
 
-/* Filter or top index have nearly the size that a block may have.  So a table of very many small
- * records, or of long keys that compress well, is closed before it has its usual size. */
+/* Returns whether the filter or the top-level index is approaching the maximum block size. This can
+ * happen before the table reaches its target size if it has many small records or long,
+ * compressible keys. */
 bool lsm_table_builder_full(const struct lsm_table_builder *builder);
 
-/* Writes the rest and syncs the file, but not its name (lsm_sync_names).  At least one record was
- * added (asserted).  On NK_OK *builder is NULL and the table is the caller's, its index and filter
- * in the cache; else only abandon() may follow. */
+/* Finishes and syncs the file, which must contain at least one record. The caller must still sync
+ * the directory with lsm_sync_directory. On success, frees the builder and returns the table, whose
+ * index and filter are already cached. On failure, the builder must be abandoned. */
 NK_MUST_CHECK enum nk_err lsm_table_builder_finish(struct lsm_table_builder **builder,
                                                    struct lsm_table **out_table);
 
-/* Closes the unfinished file and leaves it behind; NULL is a no-op. */
+/* Frees the builder and leaves the unfinished file on disk. Does nothing if *builder is NULL. */
 void lsm_table_builder_close(struct lsm_table_builder **builder);
 
-/* Closes and removes the unfinished file; NULL is a no-op. */
+/* Frees the builder and deletes the unfinished file. Does nothing if *builder is NULL. */
 void lsm_table_builder_abandon(struct lsm_table_builder **builder);

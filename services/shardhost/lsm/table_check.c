@@ -1,8 +1,9 @@
-/* The digest covers the trailers of all blocks in the order of the file (FORMAT.md, 2):
+/* The digest covers the trailers of all blocks in file order:
  *
- *     data blocks | filter | index blocks | top index | properties
+ *   data blocks | filter | index blocks | top-level index | properties
  *
- * So the check goes through the index twice: for the data blocks, and for the index blocks. */
+ * The check therefore traverses the index twice, first for the data blocks and then for the index
+ * blocks. */
 
 #include "services/shardhost/lsm/table_check.h"
 
@@ -11,11 +12,13 @@
 struct check {
     struct lsm_table *table;
     struct lsm_footer footer;
-    struct nk_buf stored; /* one block with its trailer */
+
+    /* A buffer for one block and its trailer. */
+    struct nk_buf stored;
     uint32_t digest;
 };
 
-static enum nk_err add_block(struct check *check, struct lsm_handle handle)
+static enum nk_err verify_block(struct check *check, struct lsm_handle handle)
 {
     uint8_t way = 0;
     uint32_t raw_size = 0;
@@ -31,8 +34,9 @@ static enum nk_err add_block(struct check *check, struct lsm_handle handle)
 }
 
 /* Calls `visit` for each handle in the index block at `handle`. */
-static enum nk_err each_handle(struct check *check, struct lsm_handle handle,
-                               enum nk_err (*visit)(struct check *check, struct lsm_handle handle))
+static enum nk_err for_each_handle(struct check *check, struct lsm_handle handle,
+                                   enum nk_err (*visit)(struct check *check,
+                                                        struct lsm_handle handle))
 {
     struct lsm_lookup lookup = {.reach = LSM_DISK, .aside = true};
     struct lsm_cached *block = NULL;
@@ -43,21 +47,21 @@ static enum nk_err each_handle(struct check *check, struct lsm_handle handle,
     }
     bool bad = lsm_block_open(&cursor, lsm_cached_bytes(block)) != NK_OK;
     while (!bad && err == NK_OK) {
-        struct lsm_handle below;
+        struct lsm_handle child;
         enum nk_err next = lsm_block_next(&cursor);
         if (next == NK_NOT_FOUND) {
             break;
         }
-        bad = next != NK_OK || !lsm_handle_decode(cursor.value, check->footer.start, &below);
-        err = bad ? NK_OK : visit(check, below);
+        bad = next != NK_OK || !lsm_handle_decode(cursor.value, check->footer.start, &child);
+        err = bad ? NK_OK : visit(check, child);
     }
     lsm_cached_release(&block);
     return bad ? lsm_table_fault(check->table, NK_CORRUPT, handle.offset, "bad index block") : err;
 }
 
-static enum nk_err add_data_blocks(struct check *check, struct lsm_handle index)
+static enum nk_err verify_data_blocks(struct check *check, struct lsm_handle index)
 {
-    return each_handle(check, index, add_block);
+    return for_each_handle(check, index, verify_block);
 }
 
 enum nk_err lsm_table_check(struct lsm_table *table)
@@ -69,18 +73,18 @@ enum nk_err lsm_table_check(struct lsm_table *table)
         return err;
     }
     check.footer = *footer;
-    err = each_handle(&check, footer->index, add_data_blocks);
+    err = for_each_handle(&check, footer->index, verify_data_blocks);
     if (err == NK_OK && footer->filter.size > 0) {
-        err = add_block(&check, footer->filter);
+        err = verify_block(&check, footer->filter);
     }
     if (err == NK_OK) {
-        err = each_handle(&check, footer->index, add_block);
+        err = for_each_handle(&check, footer->index, verify_block);
     }
     if (err == NK_OK) {
-        err = add_block(&check, footer->index);
+        err = verify_block(&check, footer->index);
     }
     if (err == NK_OK) {
-        err = add_block(&check, footer->properties);
+        err = verify_block(&check, footer->properties);
     }
     if (err == NK_OK && footer->version > 1 && check.digest != footer->digest) {
         err = lsm_table_fault(table, NK_CORRUPT, footer->start,

@@ -1,10 +1,10 @@
 #pragma once
 
-/* Whether a table file is whole: for files that came from elsewhere. */
+/* Verifies the integrity of an entire table file. */
 
 #include "services/shardhost/lsm/table.h"
 
-/* Reads all blocks and compares them with their checksums, and these with the digest.  Leaves
- * nothing in the cache.  May block.  NK_CORRUPT and NK_IO are recorded as faults of the table;
- * NK_BUSY; NK_FORMAT_TOO_NEW. */
+/* Verifies the checksum of every block and the digest of the table, without populating the block
+ * cache. Blocks on disk I/O. May return NK_BUSY or NK_FORMAT_TOO_NEW, or NK_CORRUPT or NK_IO, which
+ * are recorded as errors of the table. */
 NK_MUST_CHECK enum nk_err lsm_table_check(struct lsm_table *table);

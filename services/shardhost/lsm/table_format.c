@@ -7,7 +7,7 @@
 
 #define TRAILER_CRC_AT      5
 
-/* Footer: three handles, then these. */
+/* The offsets of the footer fields that follow the three block handles. */
 #define FOOTER_FILE_SIZE_AT 48
 #define FOOTER_DIGEST_AT    56
 #define FOOTER_VERSION_AT   60
@@ -30,14 +30,15 @@ enum property {
 
 /* ---- Trailer ---- */
 
-/* The checksum covers where the block belongs, so that a block in the wrong place is found too. */
-static uint32_t block_crc(struct nk_bytes stored, const uint8_t way_and_size[5], uint64_t offset)
+/* Computes a block's checksum. It covers the block's offset so that misplaced blocks are
+ * detected. */
+static uint32_t block_crc(struct nk_bytes stored, const uint8_t type_and_size[5], uint64_t offset)
 {
-    uint8_t place[8];
-    nk_put_u64(place, offset);
+    uint8_t offset_bytes[8];
+    nk_put_u64(offset_bytes, offset);
     uint32_t crc = nk_crc32c(stored);
-    crc = nk_crc32c_extend(crc, nk_bytes_of(way_and_size, 5));
-    return nk_crc32c_extend(crc, nk_bytes_of(place, sizeof place));
+    crc = nk_crc32c_extend(crc, nk_bytes_of(type_and_size, 5));
+    return nk_crc32c_extend(crc, nk_bytes_of(offset_bytes, sizeof offset_bytes));
 }
 
 void lsm_trailer_encode(struct nk_bytes stored, uint64_t offset, uint8_t way, uint32_t raw_size,
@@ -145,7 +146,7 @@ enum nk_err lsm_footer_decode(const uint8_t in[LSM_FOOTER_BYTES], uint64_t file_
     return NK_OK;
 }
 
-/* ---- Properties: (id, size, bytes) each; an unknown id is skipped ---- */
+/* ---- Properties ---- */
 
 static void put_property(struct nk_buf *out, enum property id, struct nk_bytes bytes)
 {

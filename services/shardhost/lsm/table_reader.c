@@ -1,27 +1,27 @@
-/* Three levels of blocks lead to a record: the top index names an index block, an entry of that
- * names a data block (FORMAT.md).  Gets, iterators and compactions all descend in the same way;
- * they differ in where blocks come from and whether they stay in the cache. */
+/* A record is reached through three levels of blocks. The top-level index points to an index block,
+ * which points to a data block (FORMAT.md). Lookups, iterators and compactions share this code, and
+ * differ only in where the blocks come from and whether they are cached. */
 
 #include "services/shardhost/lsm/table_reader.h"
 
 #include "services/shardhost/lsm/filter.h"
 #include "services/shardhost/lsm/table_format.h"
 
-static enum nk_err ask_filter(struct lsm_table *table, uint64_t hash, struct lsm_lookup *lookup);
-static enum nk_err descend(struct lsm_table_cursor *cursor, struct nk_bytes key);
+static enum nk_err check_filter(struct lsm_table *table, uint64_t hash, struct lsm_lookup *lookup);
+static enum nk_err descend_to_key(struct lsm_table_cursor *cursor, struct nk_bytes key);
 static enum nk_err descend_to_last(struct lsm_table_cursor *cursor);
 static enum nk_err next_block(struct lsm_table_cursor *cursor, bool forward);
-static enum nk_err take_record(struct lsm_table_cursor *cursor);
+static enum nk_err decode_record(struct lsm_table_cursor *cursor);
 
-static enum nk_err bad(struct lsm_table_cursor *cursor, const char *what)
+static enum nk_err report_corruption(struct lsm_table_cursor *cursor, const char *what)
 {
     return lsm_table_fault(cursor->table, NK_CORRUPT, cursor->block_offset, what);
 }
 
-/* In a place where a sound table always has an entry. */
+/* Reports corruption unless `err` is NK_OK. Used where a valid table always has an entry. */
 static enum nk_err must_exist(struct lsm_table_cursor *cursor, enum nk_err err)
 {
-    return err == NK_OK ? NK_OK : bad(cursor, "bad block");
+    return err == NK_OK ? NK_OK : report_corruption(cursor, "bad block");
 }
 
 enum nk_err lsm_table_get(struct lsm_table *table, struct nk_bytes key, uint64_t hash,
@@ -32,24 +32,24 @@ enum nk_err lsm_table_get(struct lsm_table *table, struct nk_bytes key, uint64_t
     if (nk_bytes_compare(key, meta->smallest) < 0 || nk_bytes_compare(key, meta->largest) > 0) {
         return NK_NOT_FOUND;
     }
-    enum nk_err err = ask_filter(table, hash, lookup);
+    enum nk_err err = check_filter(table, hash, lookup);
     if (err != NK_OK) {
         return err;
     }
     struct lsm_table_cursor cursor;
     lsm_table_cursor_init(&cursor, table);
     cursor.lookup = lookup;
-    err = descend(&cursor, key);
+    err = descend_to_key(&cursor, key);
     if (err == NK_OK) {
         err = lsm_block_seek(&cursor.at_data, key);
         if (err == NK_CORRUPT) {
-            err = bad(&cursor, "bad block");
+            err = report_corruption(&cursor, "bad block");
         } else if (err == NK_OK && !nk_bytes_equal(lsm_block_key(&cursor.at_data), key)) {
             err = NK_NOT_FOUND;
         }
     }
     if (err == NK_OK) {
-        err = take_record(&cursor);
+        err = decode_record(&cursor);
     }
     if (err == NK_OK) {
         *out_entry = cursor.entry;
@@ -62,7 +62,7 @@ enum nk_err lsm_table_get(struct lsm_table *table, struct nk_bytes key, uint64_t
     return err;
 }
 
-/* ---- Walking ---- */
+/* ---- Cursors ---- */
 
 void lsm_table_cursor_init(struct lsm_table_cursor *cursor, struct lsm_table *table)
 {
@@ -83,54 +83,57 @@ void lsm_table_cursor_deinit(struct lsm_table_cursor *cursor)
     lsm_cached_release(&cursor->data);
 }
 
-/* `err` is what the current data block answered.  Where it has no more entries in this direction,
- * the record is in the next block. */
-static enum nk_err settle(struct lsm_table_cursor *cursor, enum nk_err err, bool forward)
+/* Completes a movement within the current data block that returned `err`. If the block is
+ * exhausted, continues with the adjacent block. */
+static enum nk_err finish_move(struct lsm_table_cursor *cursor, enum nk_err err, bool forward)
 {
     err = err == NK_NOT_FOUND ? next_block(cursor, forward) : must_exist(cursor, err);
-    return err == NK_OK ? take_record(cursor) : err;
+    return err == NK_OK ? decode_record(cursor) : err;
 }
 
 enum nk_err lsm_table_cursor_seek(struct lsm_table_cursor *cursor, struct nk_bytes key)
 {
-    enum nk_err err = descend(cursor, key);
-    return err == NK_OK ? settle(cursor, lsm_block_seek(&cursor->at_data, key), true) : err;
+    enum nk_err err = descend_to_key(cursor, key);
+    return err == NK_OK ? finish_move(cursor, lsm_block_seek(&cursor->at_data, key), true) : err;
 }
 
 enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor, const struct nk_bytes *key,
                                        bool equal)
 {
-    enum nk_err err = key == NULL ? NK_NOT_FOUND : descend(cursor, *key);
-    if (err == NK_NOT_FOUND) { /* all keys are before it */
+    enum nk_err err = key == NULL ? NK_NOT_FOUND : descend_to_key(cursor, *key);
+
+    /* All keys of the table are before `key`. */
+    if (err == NK_NOT_FOUND) {
         err = descend_to_last(cursor);
-        return err == NK_OK ? take_record(cursor) : err;
+        return err == NK_OK ? decode_record(cursor) : err;
     }
-    return err == NK_OK ? settle(cursor, lsm_block_seek_back(&cursor->at_data, *key, equal), false)
-                        : err;
+    return err == NK_OK
+               ? finish_move(cursor, lsm_block_seek_back(&cursor->at_data, *key, equal), false)
+               : err;
 }
 
 enum nk_err lsm_table_cursor_next(struct lsm_table_cursor *cursor)
 {
-    return settle(cursor, lsm_block_next(&cursor->at_data), true);
+    return finish_move(cursor, lsm_block_next(&cursor->at_data), true);
 }
 
 enum nk_err lsm_table_cursor_prev(struct lsm_table_cursor *cursor)
 {
-    return settle(cursor, lsm_block_prev(&cursor->at_data), false);
+    return finish_move(cursor, lsm_block_prev(&cursor->at_data), false);
 }
 
-static enum nk_err take_record(struct lsm_table_cursor *cursor)
+static enum nk_err decode_record(struct lsm_table_cursor *cursor)
 {
     if (lsm_entry_decode(cursor->at_data.value, &cursor->entry, &cursor->value) != NK_OK) {
-        return bad(cursor, "bad record");
+        return report_corruption(cursor, "bad record");
     }
     return NK_OK;
 }
 
-/* ---- Entering blocks ---- */
+/* ---- Loading blocks ---- */
 
-/* The filter lets the key through, or NK_NOT_FOUND. */
-static enum nk_err ask_filter(struct lsm_table *table, uint64_t hash, struct lsm_lookup *lookup)
+/* Returns NK_NOT_FOUND if the table's filter rules out the key. */
+static enum nk_err check_filter(struct lsm_table *table, uint64_t hash, struct lsm_lookup *lookup)
 {
     const struct lsm_footer *footer = NULL;
     enum nk_err err = lsm_table_footer(table, lookup->reach, &footer);
@@ -147,22 +150,22 @@ static enum nk_err ask_filter(struct lsm_table *table, uint64_t hash, struct lsm
     return err;
 }
 
-static enum nk_err enter_top(struct lsm_table_cursor *cursor)
+static enum nk_err load_top_index(struct lsm_table_cursor *cursor)
 {
     if (cursor->has_top) {
         return NK_OK;
     }
     const struct lsm_footer *footer = NULL;
     struct lsm_cached *block = NULL;
-    struct lsm_lookup own = {.reach = LSM_DISK, .aside = cursor->ahead != NULL};
-    struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &own;
+    struct lsm_lookup local = {.reach = LSM_DISK, .aside = cursor->ahead != NULL};
+    struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
     enum nk_err err = lsm_table_footer(cursor->table, lookup->reach, &footer);
     if (err == NK_OK) {
         cursor->block_offset = footer->index.offset;
         err = lsm_table_kept(cursor->table, LSM_KEPT_TOP, footer->index, lookup, &block,
                              &cursor->top);
     }
-    lsm_lookup_end(&own, err, lsm_table_stats(cursor->table));
+    lsm_lookup_end(&local, err, lsm_table_stats(cursor->table));
     if (err == NK_OK) {
         err = must_exist(cursor, lsm_block_open(&cursor->at_top, lsm_cached_bytes(block)));
     }
@@ -175,36 +178,37 @@ static enum nk_err decode_handle(struct lsm_table_cursor *cursor, struct nk_byte
 {
     uint64_t limit = lsm_table_meta(cursor->table)->size_bytes - LSM_FOOTER_BYTES;
     if (!lsm_handle_decode(bytes, limit, out_handle)) {
-        return bad(cursor, "bad handle");
+        return report_corruption(cursor, "bad handle");
     }
     cursor->block_offset = out_handle->offset;
     return NK_OK;
 }
 
-/* The block that an index entry names, through the cache. */
-static enum nk_err enter(struct lsm_table_cursor *cursor, struct nk_bytes handle_bytes,
-                         enum lsm_cache_class class, struct lsm_cached **block,
-                         struct lsm_block_cursor *at)
+/* Loads the block that an index entry points to, using the block cache. */
+static enum nk_err load_block(struct lsm_table_cursor *cursor, struct nk_bytes handle_bytes,
+                              enum lsm_cache_class class, struct lsm_cached **block,
+                              struct lsm_block_cursor *at)
 {
     struct lsm_handle handle;
-    struct lsm_lookup own = {.reach = LSM_DISK, .aside = cursor->ahead != NULL};
-    struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &own;
+    struct lsm_lookup local = {.reach = LSM_DISK, .aside = cursor->ahead != NULL};
+    struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
     enum nk_err err = decode_handle(cursor, handle_bytes, &handle);
     lsm_cached_release(block);
     if (err == NK_OK) {
         err = lsm_table_block(cursor->table, handle, class, lookup, block);
-        lsm_lookup_end(&own, err, lsm_table_stats(cursor->table));
+        lsm_lookup_end(&local, err, lsm_table_stats(cursor->table));
     }
     return err == NK_OK ? must_exist(cursor, lsm_block_open(at, lsm_cached_bytes(*block))) : err;
 }
 
-static enum nk_err enter_index(struct lsm_table_cursor *cursor)
+static enum nk_err load_index_block(struct lsm_table_cursor *cursor)
 {
-    return enter(cursor, cursor->at_top.value, LSM_CACHE_KEEP, &cursor->index, &cursor->at_index);
+    return load_block(cursor, cursor->at_top.value, LSM_CACHE_KEEP, &cursor->index,
+                      &cursor->at_index);
 }
 
-/* Reads the block at `handle`, and what lies behind it up to the end of the data blocks, unless an
- * earlier call has. */
+/* Returns the stored bytes of the block at `handle`. If they are not already buffered, refills the
+ * readahead buffer starting at that block. */
 static enum nk_err read_ahead(struct lsm_table_cursor *cursor, struct lsm_handle handle,
                               const uint8_t **out_stored)
 {
@@ -234,11 +238,11 @@ static enum nk_err read_ahead(struct lsm_table_cursor *cursor, struct lsm_handle
     return NK_OK;
 }
 
-static enum nk_err enter_data(struct lsm_table_cursor *cursor)
+static enum nk_err load_data_block(struct lsm_table_cursor *cursor)
 {
     if (cursor->ahead == NULL) {
-        return enter(cursor, cursor->at_index.value, LSM_CACHE_ONCE, &cursor->data,
-                     &cursor->at_data);
+        return load_block(cursor, cursor->at_index.value, LSM_CACHE_ONCE, &cursor->data,
+                          &cursor->at_data);
     }
     struct lsm_handle handle;
     const uint8_t *stored = NULL;
@@ -259,13 +263,13 @@ void lsm_readahead_deinit(struct lsm_readahead *ahead)
     nk_buf_deinit(&ahead->raw);
 }
 
-/* ---- From the top to a data block ---- */
+/* ---- Index traversal ---- */
 
-/* Enters the data block that has the first key at or after `key`, or the last keys before it.
- * NK_NOT_FOUND: all keys are before it. */
-static enum nk_err descend(struct lsm_table_cursor *cursor, struct nk_bytes key)
+/* Loads the data block that the index selects for `key`. It contains either the first key at or
+ * after `key` or the keys just before it. Returns NK_NOT_FOUND if all keys are before `key`. */
+static enum nk_err descend_to_key(struct lsm_table_cursor *cursor, struct nk_bytes key)
 {
-    enum nk_err err = enter_top(cursor);
+    enum nk_err err = load_top_index(cursor);
     if (err == NK_OK) {
         err = lsm_block_seek(&cursor->at_top, key);
         if (err == NK_NOT_FOUND) {
@@ -274,34 +278,34 @@ static enum nk_err descend(struct lsm_table_cursor *cursor, struct nk_bytes key)
         err = must_exist(cursor, err);
     }
     if (err == NK_OK) {
-        err = enter_index(cursor);
+        err = load_index_block(cursor);
     }
     if (err == NK_OK) {
         err = must_exist(cursor, lsm_block_seek(&cursor->at_index, key));
     }
-    return err == NK_OK ? enter_data(cursor) : err;
+    return err == NK_OK ? load_data_block(cursor) : err;
 }
 
-/* To the last entry of the last data block. */
+/* Moves to the last entry of the last data block. */
 static enum nk_err descend_to_last(struct lsm_table_cursor *cursor)
 {
-    enum nk_err err = enter_top(cursor);
+    enum nk_err err = load_top_index(cursor);
     if (err == NK_OK) {
         err = must_exist(cursor, lsm_block_last(&cursor->at_top));
     }
     if (err == NK_OK) {
-        err = enter_index(cursor);
+        err = load_index_block(cursor);
     }
     if (err == NK_OK) {
         err = must_exist(cursor, lsm_block_last(&cursor->at_index));
     }
     if (err == NK_OK) {
-        err = enter_data(cursor);
+        err = load_data_block(cursor);
     }
     return err == NK_OK ? must_exist(cursor, lsm_block_last(&cursor->at_data)) : err;
 }
 
-/* To the first entry of the next data block, or to the last one of the block before. */
+/* Moves to the first entry of the next data block, or to the last entry of the previous one. */
 static enum nk_err next_block(struct lsm_table_cursor *cursor, bool forward)
 {
     enum nk_err (*step)(struct lsm_block_cursor *) = forward ? lsm_block_next : lsm_block_prev;
@@ -314,7 +318,7 @@ static enum nk_err next_block(struct lsm_table_cursor *cursor, bool forward)
         }
         err = must_exist(cursor, err);
         if (err == NK_OK) {
-            err = enter_index(cursor);
+            err = load_index_block(cursor);
         }
         if (err != NK_OK) {
             return err;
@@ -323,7 +327,7 @@ static enum nk_err next_block(struct lsm_table_cursor *cursor, bool forward)
     }
     err = must_exist(cursor, err);
     if (err == NK_OK) {
-        err = enter_data(cursor);
+        err = load_data_block(cursor);
     }
     return err == NK_OK ? must_exist(cursor, enter_at(&cursor->at_data)) : err;
 }

@@ -1,21 +1,22 @@
-/* Sizes of levels (decision D4 in README.md).
+/* Level targets are computed dynamically, starting from the last level.
  *
- * The last level is as large as the data.  Each level above it is to be a fanout smaller, counted
- * from the largest one upward, so that what is out of date in the upper levels never adds more than
- * about a ninth to the size on disk.
+ * The last level holds most of the data, and the target of each level above it is smaller by a
+ * factor of `fanout`. With the default fanout, obsolete data in the upper levels therefore adds at
+ * most about a ninth to the size on disk.
  *
- * How many levels there are is a matter of write amplification.  Compacting a batch of level 0 into
- * a base of x batches writes 1 + x bytes for each of the batch; one more level in between costs a
- * byte about 1 + fanout on its way and leaves the base a fanout smaller.  So it pays from about
- * x = fanout + 2 on: the base may grow to `fanout` batches before there is a level above it.  A
- * shard with little data has level 0 and the last level only. */
+ * The number of levels is chosen to minimize write amplification. Compacting a batch of level-0
+ * tables into a base level that is x times as large writes 1 + x bytes per input byte. An
+ * additional level costs about 1 + fanout per byte and shrinks the base level by a factor of
+ * `fanout`, so it pays off at about x = fanout + 2. The base level may therefore grow to `fanout`
+ * batches before a level is added above it. A small shard uses only level 0 and the last level. */
 
 #include "services/shardhost/lsm/targets.h"
 
 #include "common/base/assert.h"
 
-/* Many tiny flushes must not end in levels of tiny tables. */
-#define BATCH_SHARE_MIN 16 /* of table_bytes */
+/* A batch is assumed to be at least 1/BATCH_SHARE_MIN of table_bytes, so that tiny flushes do not
+ * create levels of tiny tables. */
+#define BATCH_SHARE_MIN 16
 
 void lsm_targets_of(const struct lsm_pick_settings *settings,
                     const uint64_t level_bytes[LSM_LEVEL_COUNT], uint64_t batch_bytes,
@@ -25,7 +26,9 @@ void lsm_targets_of(const struct lsm_pick_settings *settings,
     NK_ASSERT(settings->level_count >= 2);
     NK_ASSERT(settings->level_count <= LSM_LEVEL_COUNT);
     struct lsm_targets targets = {.bottom = settings->level_count - 1};
-    uint32_t first = 0; /* the first level below 0 that is not empty */
+
+    /* The first non-empty level below level 0. */
+    uint32_t first = 0;
     uint64_t largest = 0;
     for (uint32_t i = 1; i < LSM_LEVEL_COUNT; i++) {
         if (level_bytes[i] > 0) {
@@ -54,7 +57,9 @@ uint64_t lsm_debt_of(const struct lsm_pick_settings *settings, const struct lsm_
                      const uint64_t level_bytes[LSM_LEVEL_COUNT], size_t l0_count)
 {
     uint64_t debt = 0;
-    uint64_t arriving = 0; /* at the level looked at, from those above */
+
+    /* The number of bytes that the levels above will push into the current level. */
+    uint64_t arriving = 0;
     if (l0_count >= settings->l0_trigger) {
         arriving = level_bytes[0];
         debt += level_bytes[0] + level_bytes[targets->base];
@@ -62,9 +67,10 @@ uint64_t lsm_debt_of(const struct lsm_pick_settings *settings, const struct lsm_
     for (uint32_t i = targets->base; i < targets->bottom; i++) {
         uint64_t bytes = level_bytes[i] + arriving;
         arriving = bytes > targets->bytes[i] ? bytes - targets->bytes[i] : 0;
-        /* What moves down meets about as much more as the next level is larger. */
-        uint64_t met = level_bytes[i + 1] / nk_max_u64(bytes, 1);
-        debt += arriving * (1 + nk_min_u64(met, 2 * (uint64_t)settings->fanout));
+        /* Data that moves down is merged with an amount proportional to the size ratio of the two
+         * levels. */
+        uint64_t size_ratio = level_bytes[i + 1] / nk_max_u64(bytes, 1);
+        debt += arriving * (1 + nk_min_u64(size_ratio, 2 * (uint64_t)settings->fanout));
     }
     return debt;
 }

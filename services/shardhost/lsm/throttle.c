@@ -1,48 +1,56 @@
-/* A level 0 that grows makes reads slow, and memtables that grow take memory.  Stopping writers at
- * a mark and releasing them below it would be simple, and would make them wait for seconds.  Here
- * their rate falls gradually with the pressure, and settles where as much comes as leaves:
+/* Too many level-0 tables slow down reads, and unflushed memtables consume memory. Simply stopping
+ * writes at a threshold would cause stalls of several seconds. Instead, the allowed write rate
+ * decreases gradually as the pressure rises, and settles where it matches the rate of background
+ * work:
  *
- *     rate allowed = 2 * (1 - pressure) * rate at which work takes things away
+ *   allowed rate = 2 * (1 - pressure) * rate of background work
  *
- * At a pressure of one half the two are equal; above it more leaves than comes.  The pressure moves
- * without steps, since a table that is half compacted counts half, and the rate at which things
- * leave is measured, over about a second.
+ * The two rates are equal at a pressure of one half, and above it the backlog shrinks. The pressure
+ * changes continuously, because a table that is half compacted counts as half a table. The rate of
+ * background work is averaged over about a second.
  *
- * Writers pay with time for what they wrote: the bytes owed fall at the allowed rate, and the next
- * write waits until nothing is owed. */
+ * Each write adds its size to a debt that decreases at the allowed rate, and the next write waits
+ * until the debt is zero. */
 
 #include "services/shardhost/lsm/throttle.h"
 
 #include "common/base/assert.h"
 #include "services/shardhost/lsm/db.h"
 
-#define FULL           1000 /* pressure at which writers stop */
-#define SOFT           970  /* pressure that tables left to merge can cause at most */
-#define SMOOTH_US      NK_US_PER_SEC
-#define SAMPLE_US      (200 * NK_US_PER_MS)
-#define RATE_UNKNOWN   (16 * NK_MIB) /* before anything was measured */
-#define RATE_MIN_SHARE 128           /* slowest rate below FULL: a memtable in 128 seconds */
+/* The pressure at which writes stop. */
+#define PRESSURE_FULL     1000
 
-/* Writers wait while memtables take between these sixteenths of the budget.  A memtable that is
- * being flushed counts only by what is left to write, but its memory is freed at the end, so the
- * peak is one memtable higher. */
-#define MEMORY_FROM    14
-#define MEMORY_TO      16
+/* The upper bound of the soft pressure (see level_pressure). */
+#define PRESSURE_SOFT_MAX 970
+#define SMOOTH_US         NK_US_PER_SEC
+#define SAMPLE_US         (200 * NK_US_PER_MS)
+
+/* The rate in bytes per second that is assumed before the first measurement. */
+#define RATE_INITIAL      (16 * NK_MIB)
+
+/* Unless writes are stopped, the allowed rate is at least one memtable every 128 seconds. */
+#define RATE_MIN_SHARE    128
+
+/* Writes are throttled while memtables use between 14/16 and 16/16 of the budget. A memtable that
+ * is being flushed counts only with its unwritten portion, but its memory is not freed until the
+ * flush completes, so peak usage can be one memtable higher. */
+#define MEMORY_FROM       14
+#define MEMORY_TO         16
 
 void lsm_throttle_sample(struct lsm_throttle *throttle, uint64_t drained, uint64_t now_us)
 {
-    uint64_t passed_us = now_us - throttle->sampled_us;
-    if (throttle->sampled_us == 0 || drained < throttle->drained || passed_us > 10 * SMOOTH_US) {
+    uint64_t elapsed_us = now_us - throttle->sampled_us;
+    if (throttle->sampled_us == 0 || drained < throttle->drained || elapsed_us > 10 * SMOOTH_US) {
         throttle->sampled_us = nk_max_u64(now_us, 1);
         throttle->drained = drained;
         return;
     }
-    if (passed_us < SAMPLE_US) {
+    if (elapsed_us < SAMPLE_US) {
         return;
     }
-    uint64_t sample = (drained - throttle->drained) * 1000 / passed_us * 1000;
-    uint64_t known = throttle->rate != 0 ? throttle->rate : nk_max_u64(sample, RATE_UNKNOWN);
-    throttle->rate = (known * SMOOTH_US + sample * passed_us) / (SMOOTH_US + passed_us);
+    uint64_t sample = (drained - throttle->drained) * 1000 / elapsed_us * 1000;
+    uint64_t known = throttle->rate != 0 ? throttle->rate : nk_max_u64(sample, RATE_INITIAL);
+    throttle->rate = (known * SMOOTH_US + sample * elapsed_us) / (SMOOTH_US + elapsed_us);
     throttle->rate = nk_max_u64(throttle->rate, 1);
     throttle->drained = drained;
     throttle->sampled_us = now_us;
@@ -60,14 +68,14 @@ uint64_t lsm_throttle_wait_us(struct lsm_throttle *throttle, int64_t pressure, u
         throttle->active = true;
         throttle->looked_us = now_us;
     }
-    if (pressure >= FULL) {
+    if (pressure >= PRESSURE_FULL) {
         throttle->looked_us = now_us;
         return LSM_WRITE_WAIT_US_MAX;
     }
-    uint64_t rate = throttle->rate != 0 ? throttle->rate : RATE_UNKNOWN;
-    rate = nk_max_u64(2 * rate / FULL * (uint64_t)(FULL - pressure), rate_min);
-    uint64_t passed_us = nk_min_u64(now_us - throttle->looked_us, NK_US_PER_SEC);
-    uint64_t paid = rate * passed_us / NK_US_PER_SEC;
+    uint64_t rate = throttle->rate != 0 ? throttle->rate : RATE_INITIAL;
+    rate = nk_max_u64(2 * rate / PRESSURE_FULL * (uint64_t)(PRESSURE_FULL - pressure), rate_min);
+    uint64_t elapsed_us = nk_min_u64(now_us - throttle->looked_us, NK_US_PER_SEC);
+    uint64_t paid = rate * elapsed_us / NK_US_PER_SEC;
     if (paid > 0) {
         throttle->owed_bytes -= nk_min_u64(paid, throttle->owed_bytes);
         throttle->looked_us = now_us;
@@ -76,16 +84,16 @@ uint64_t lsm_throttle_wait_us(struct lsm_throttle *throttle, int64_t pressure, u
     return nk_min_u64(wait_us, LSM_WRITE_WAIT_US_MAX);
 }
 
-/* ---- A database: tables in level 0, and those to come ---- */
+/* ---- Level-0 throttling ---- */
 
-/* In thousandths of a table. */
+/* Returns how full the active memtable is, in thousandths of a table. */
 static uint64_t active_tables(const struct lsm_db *db)
 {
     uint64_t bytes = lsm_memtable_bytes(db->active);
     return nk_min_u64(bytes * 1000 / db->engine->options.memtable_bytes, 1000);
 }
 
-/* Tables of level 0 that compactions under way have merged so far, in thousandths. */
+/* Returns the progress of the running level-0 compactions, in thousandths of a table. */
 static uint64_t merged_tables(const struct lsm_db *db)
 {
     uint64_t merged = 0;
@@ -101,23 +109,26 @@ static uint64_t merged_tables(const struct lsm_db *db)
     return merged;
 }
 
-/* Where `tables` lie between two marks; all in thousandths. */
+/* Maps `tables` linearly to a pressure that is 0 at `from` and PRESSURE_FULL at `to`. All arguments
+ * are in thousandths of a table. */
 static int64_t pressure_between(uint64_t tables, uint64_t from, uint64_t to)
 {
     NK_ASSERT(to > from);
-    return ((int64_t)tables - (int64_t)from) * FULL / (int64_t)(to - from);
+    return ((int64_t)tables - (int64_t)from) * PRESSURE_FULL / (int64_t)(to - from);
 }
 
-/* While a compaction merges n tables, writers add about n new ones, so at its end there are about
- * twice as many tables as were left to merge.  Two pressures follow from that, and the higher one
- * counts:
+/* Returns the level-0 pressure. While a compaction merges n tables, writers add about n new ones,
+ * so the table count peaks at about twice the number that remained to be merged. The result is
+ * therefore the greater of two values:
  *
- *     soft   by tables left to merge: from 3/4 of the slowdown mark to half of the stop mark;
- *            writers nearly stop there, but not quite
- *     hard   by all tables: over the last two before the stop mark, where writers stop
+ *   - The soft pressure depends on the tables that remain to be merged. It rises from 3/4 of the
+ *     slowdown threshold to half of the stop threshold.
+ *   - The hard pressure depends on all tables. It rises over the last two tables before the stop
+ *     threshold.
  *
- * The soft one must not stop writers: a merge of level 0 may have to wait a second for one below
- * it, and with half of the allowed tables there is no need to stand still that long. */
+ * The soft pressure never stops writes completely. A level-0 compaction may have to wait a second
+ * for a deeper compaction, and a stall that long is unnecessary at half of the allowed table
+ * count. */
 static int64_t level_pressure(const struct lsm_db *db, uint64_t merged)
 {
     const struct lsm_options *options = &db->engine->options;
@@ -128,7 +139,7 @@ static int64_t level_pressure(const struct lsm_db *db, uint64_t merged)
     uint64_t left = tables - nk_min_u64(merged, tables);
     uint64_t from = slowdown / 4 * 3;
     int64_t soft = pressure_between(left, from, nk_max_u64(stop / 2, from + 1000));
-    soft = soft < SOFT ? soft : SOFT;
+    soft = soft < PRESSURE_SOFT_MAX ? soft : PRESSURE_SOFT_MAX;
     int64_t hard = pressure_between(tables, stop - nk_min_u64(stop - slowdown, 2000), stop);
     return soft > hard ? soft : hard;
 }
@@ -156,13 +167,14 @@ uint64_t lsm_write_wait_us(struct lsm_db *db, size_t coming_bytes, uint64_t now_
         uint64_t left = db->l0_left * 1000 + merged;
         lsm_throttle_sample(throttle, left * nk_max_u64(options->memtable_bytes / 1000, 1), now_us);
     } else {
-        throttle->sampled_us = 0; /* the time between merges is not measured */
+        /* Exclude the time between compactions from the rate estimate. */
+        throttle->sampled_us = 0;
     }
     return lsm_throttle_wait_us(throttle, level_pressure(db, merged),
                                 options->memtable_bytes / RATE_MIN_SHARE, coming_bytes, now_us);
 }
 
-/* ---- The engine: memory ---- */
+/* ---- Memory throttling ---- */
 
 uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t coming_bytes, uint64_t now_us)
 {
@@ -175,7 +187,7 @@ uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t coming_bytes
     uint64_t written = atomic_load_explicit(&engine->flushing_bytes, memory_order_relaxed);
     uint64_t used = engine->memtable_bytes - nk_min_u64(written, engine->memtable_bytes);
     lsm_throttle_sample(&engine->throttle, engine->freed_bytes + written, now_us);
-    int64_t pressure = ((int64_t)used - (int64_t)from) * FULL / (int64_t)zone;
+    int64_t pressure = ((int64_t)used - (int64_t)from) * PRESSURE_FULL / (int64_t)zone;
     return lsm_throttle_wait_us(&engine->throttle, pressure, budget / RATE_MIN_SHARE, coming_bytes,
                                 now_us);
 }

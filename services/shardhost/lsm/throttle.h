@@ -1,24 +1,33 @@
 #pragma once
 
-/* How fast writers may be while work is behind.  Loop thread, but for what a worker adds to the two
- * progress words. */
+/* Limits the write rate while flushes or compactions are falling behind. Must be used only on the
+ * event loop thread. */
 
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
-/* One bucket: of a database for its level 0, of the engine for memory. */
+/* A leaky bucket. Each database has one for level 0, and the engine has one for memtable memory. */
 struct lsm_throttle {
-    bool active;         /* writers are told to wait: what they write is counted */
-    uint64_t owed_bytes; /* written and not yet paid for with time */
-    uint64_t looked_us;  /* last time the debt was paid off */
-    uint64_t rate;       /* bytes a second that leave by themselves, smoothed; 0: unknown */
-    uint64_t drained;    /* bytes that have left, as of sampled_us */
+    /* Set while writes are being throttled. Writes are charged to the bucket only in this state. */
+    bool active;
+
+    /* The number of charged bytes that have not yet leaked out of the bucket. */
+    uint64_t owed_bytes;
+
+    /* The time at which owed_bytes was last reduced. */
+    uint64_t looked_us;
+
+    /* The smoothed rate of background work in bytes per second, or 0 if it is unknown. */
+    uint64_t rate;
+
+    /* The cumulative number of bytes that background work had processed at sampled_us. */
+    uint64_t drained;
     uint64_t sampled_us;
 };
 
-/* Adds what was written. */
+/* Charges a write to the bucket. */
 static inline void lsm_throttle_charge(struct lsm_throttle *throttle, size_t bytes)
 {
     if (throttle->active) {
@@ -26,10 +35,11 @@ static inline void lsm_throttle_charge(struct lsm_throttle *throttle, size_t byt
     }
 }
 
-/* Notes that `drained` bytes have left so far, ever. */
+/* Updates the rate estimate. `drained` is the cumulative number of bytes that background work has
+ * processed. */
 void lsm_throttle_sample(struct lsm_throttle *throttle, uint64_t drained, uint64_t now_us);
 
-/* How long to wait until everything written is paid for, and `coming_bytes` with it.  `pressure`:
- * up to 0 there is no need to; from 1000 on writers stop. */
+/* Returns the time needed to drain the bucket and `pending_bytes`, in microseconds. Writes are not
+ * throttled at a `pressure` of 0 or less, and are stopped at 1000 or more. */
 uint64_t lsm_throttle_wait_us(struct lsm_throttle *throttle, int64_t pressure, uint64_t rate_min,
                               size_t coming_bytes, uint64_t now_us);

@@ -36,8 +36,8 @@ void lsm_version_release(struct lsm_version **version)
     *version = NULL;
 }
 
-/* Each flush covers the indexes behind those of the one before, so on level 0 they tell which table
- * is newer. */
+/* Returns whether `a` must precede `b` in the given level. Each flush covers higher log indexes
+ * than the previous one, so the index determines the age of a level-0 table. */
 static bool belongs_before(uint32_t level, const struct lsm_table *a, const struct lsm_table *b)
 {
     const struct lsm_table_meta *left = lsm_table_meta(a);
@@ -46,8 +46,8 @@ static bool belongs_before(uint32_t level, const struct lsm_table *a, const stru
                       : nk_bytes_compare(left->largest, right->smallest) < 0;
 }
 
-static bool contains(const struct lsm_level_table *items, size_t count, uint32_t level,
-                     const struct lsm_table *table)
+static bool list_contains(const struct lsm_level_table *items, size_t count, uint32_t level,
+                          const struct lsm_table *table)
 {
     for (size_t i = 0; i < count; i++) {
         if (items[i].table == table && items[i].level == level) {
@@ -57,7 +57,7 @@ static bool contains(const struct lsm_level_table *items, size_t count, uint32_t
     return false;
 }
 
-static void insert(struct lsm_level *level, uint32_t number, struct lsm_table *table)
+static void insert_table(struct lsm_level *level, uint32_t number, struct lsm_table *table)
 {
     size_t at = level->count;
     while (at > 0 && belongs_before(number, table, level->tables[at - 1])) {
@@ -71,22 +71,22 @@ static void insert(struct lsm_level *level, uint32_t number, struct lsm_table *t
 static void apply_to_level(const struct lsm_level *from, const struct lsm_change *change,
                            uint32_t number, struct lsm_level *to)
 {
-    size_t room = from->count;
+    size_t capacity = from->count;
     for (size_t i = 0; i < change->added_count; i++) {
-        room += change->added[i].level == number;
+        capacity += change->added[i].level == number;
     }
-    if (room == 0) {
+    if (capacity == 0) {
         return;
     }
-    to->tables = nk_alloc(room * sizeof(struct lsm_table *));
+    to->tables = nk_alloc(capacity * sizeof(struct lsm_table *));
     for (size_t i = 0; i < from->count; i++) {
-        if (!contains(change->removed, change->removed_count, number, from->tables[i])) {
+        if (!list_contains(change->removed, change->removed_count, number, from->tables[i])) {
             to->tables[to->count++] = lsm_table_ref(from->tables[i]);
         }
     }
     for (size_t i = 0; i < change->added_count; i++) {
         if (change->added[i].level == number) {
-            insert(to, number, change->added[i].table);
+            insert_table(to, number, change->added[i].table);
         }
     }
 }

@@ -1,9 +1,10 @@
 #pragma once
 
-/* A version: the tables of a database at one moment, by level.  Constant once made.  Its references
- * are counted by the loop thread; it has a reference to each of its tables.
+/* A version is an immutable set of tables, organized by level. It holds a reference to each table,
+ * and its own reference count is managed by the event loop thread.
  *
- * Level 0: tables may overlap, the newest first.  Levels from 1 on: rising keys, no overlap. */
+ * Level-0 tables may overlap and are ordered from newest to oldest. In all other levels, the tables
+ * are sorted by key and do not overlap. */
 
 #include "services/shardhost/lsm/table.h"
 
@@ -17,7 +18,8 @@ struct lsm_version {
     struct lsm_level levels[LSM_LEVEL_COUNT];
 };
 
-void lsm_version_new(struct lsm_version **out_version); /* no tables */
+/* Creates a version without any tables. */
+void lsm_version_new(struct lsm_version **out_version);
 struct lsm_version *lsm_version_ref(struct lsm_version *version);
 void lsm_version_release(struct lsm_version **version);
 
@@ -26,20 +28,23 @@ struct lsm_level_table {
     struct lsm_table *table;
 };
 
-/* Tables that leave and tables that come, in one step. */
+/* An atomic change to the set of tables, equivalent to LevelDB's VersionEdit. */
 struct lsm_change {
-    const struct lsm_level_table *removed; /* by identity, from where they are */
+    /* The tables to remove, identified by pointer and current level. */
+    const struct lsm_level_table *removed;
     size_t removed_count;
-    const struct lsm_level_table *added; /* in any order */
+
+    /* The tables to add, in any order. */
+    const struct lsm_level_table *added;
     size_t added_count;
 };
 
-/* The version after the change. */
+/* Creates the version that results from applying `change` to `base`. */
 void lsm_version_apply(const struct lsm_version *base, const struct lsm_change *change,
                        struct lsm_version **out_version);
 
 size_t lsm_version_table_count(const struct lsm_version *version);
 uint64_t lsm_version_bytes(const struct lsm_version *version);
 
-/* Whether the tables of each level are in the order that is said above. */
+/* Returns whether every level satisfies the ordering invariants described above. */
 bool lsm_version_valid(const struct lsm_version *version);

@@ -19,14 +19,14 @@ void lsm_version_set_init(struct lsm_version_set *versions, const struct lsm_io 
 void lsm_version_set_deinit(struct lsm_version_set *versions)
 {
     lsm_version_release(&versions->current);
-    /* Their files stay as orphans: the next open removes them. */
+    /* Leave the files on disk. The next open deletes them as orphans. */
     lsm_obsolete_remove(&versions->obsolete, SIZE_MAX, false);
     lsm_fault_deinit(versions->faults);
     nk_free(versions->faults);
     nk_free(versions->directory);
 }
 
-static enum nk_err check(struct lsm_version_set *versions, enum nk_err err, const char *what)
+static enum nk_err check_io(struct lsm_version_set *versions, enum nk_err err, const char *what)
 {
     return lsm_fault_check(versions->faults, err, versions->directory, "", 0, what);
 }
@@ -36,10 +36,10 @@ enum nk_err lsm_version_set_create(struct lsm_version_set *versions)
     if (versions->created) {
         return NK_OK;
     }
-    enum nk_err err = check(versions,
-                            lsm_directory_make_cached(versions->io->fs, versions->directory,
-                                                      versions->io->durable_parent),
-                            "cannot make directory");
+    enum nk_err err = check_io(versions,
+                               lsm_directory_make_cached(versions->io->fs, versions->directory,
+                                                         versions->io->durable_parent),
+                               "cannot make directory");
     if (err == NK_OK) {
         err = lsm_manifest_rewrite(
             &versions->manifest, &versions->durable,
@@ -56,8 +56,8 @@ uint64_t lsm_new_table_number(struct lsm_version_set *versions)
 
 enum nk_err lsm_sync_names(struct lsm_version_set *versions)
 {
-    return check(versions, nk_fs_sync_dir(versions->io->fs, versions->directory),
-                 "cannot sync directory");
+    return check_io(versions, nk_fs_sync_dir(versions->io->fs, versions->directory),
+                    "cannot sync directory");
 }
 
 /* ---- Installing ---- */
@@ -81,7 +81,8 @@ static void put_edit(struct nk_buf *out, const struct lsm_position *position,
     if (position != NULL) {
         lsm_manifest_state_put_position(out, position);
     }
-    /* A table that moves leaves its level before it comes to the next. */
+    /* Encode removals first, because a moved table must be removed from its old level before it is
+     * added to the new one. */
     for (size_t i = 0; i < change->removed_count; i++) {
         const struct lsm_level_table *item = &change->removed[i];
         lsm_manifest_state_put_remove(out, item->level, lsm_table_meta(item->table)->number);

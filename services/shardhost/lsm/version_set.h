@@ -1,71 +1,88 @@
 #pragma once
 
-/* The tables of one database, and the manifest that names them.
+/* Manages the current version of a database and the manifest that persists it.
  *
- * Current version, durable position and manifest change together, one change at a time:
+ * The current version, the durable position and the manifest change together. Changes are
+ * serialized by the install token:
  *
- *     lsm_install_begin    worker   takes the install token; false while another thread has it
- *     lsm_install          worker   writes the change to the manifest
- *     lsm_install_finish   loop     makes the result the current version, gives the token back
+ *   1. A worker acquires the token with lsm_install_begin.
+ *   2. The worker writes the change to the manifest with lsm_install.
+ *   3. The event loop calls lsm_install_finish, which makes the result the current version and
+ *      releases the token.
  *
- * So a thread that has just taken the token finds in `current` what the manifest says.  After a
- * failed lsm_install the token is free again. */
+ * When a thread acquires the token, `current` therefore matches the manifest. If lsm_install fails,
+ * it releases the token. */
 
 #include "services/shardhost/lsm/manifest.h"
 
 struct lsm_version_set {
-    /* Constant after lsm_version_set_init. */
+    /* These fields are immutable after lsm_version_set_init. */
     const struct lsm_io *io;
     char *directory;
     struct lsm_fault_box *faults;
 
-    /* Changed with the install token; the loop may always read. */
+    /* The fields from here to `created` change only while the install token is held. The event loop
+     * thread may read them at any time. */
     struct lsm_version *current;
-    struct lsm_position durable; /* what the tables reach */
-    struct lsm_manifest manifest;
-    bool created; /* directory and manifest exist */
 
-    /* Any thread. */
-    _Atomic bool installing;      /* the token is taken */
-    _Atomic uint64_t number_next; /* of table files */
-    struct lsm_obsolete obsolete; /* tables whose files can go */
+    /* The log position up to which the tables contain all records. */
+    struct lsm_position durable;
+    struct lsm_manifest manifest;
+
+    /* Whether the directory and the manifest exist. */
+    bool created;
+
+    /* The remaining fields may be accessed by any thread. */
+
+    /* Set while the install token is held. */
+    _Atomic bool installing;
+
+    /* The next table file number. */
+    _Atomic uint64_t number_next;
+    struct lsm_obsolete obsolete;
 };
 
 void lsm_version_set_init(struct lsm_version_set *versions, const struct lsm_io *io,
                           const char *directory);
 void lsm_version_set_deinit(struct lsm_version_set *versions);
 
-/* Reads what is in the directory and removes files that the manifest does not name.  May block.
- * Faults as of lsm_open: then nothing was changed. */
+/* Loads the manifest and deletes the files that it does not list. Blocks on disk I/O. Returns the
+ * same errors as lsm_open. */
 NK_MUST_CHECK enum nk_err lsm_version_set_recover(struct lsm_version_set *versions);
 
-/* The same for a directory without files, without looking at it. */
+/* Initializes the version set of an empty database without accessing the disk. */
 void lsm_version_set_begin(struct lsm_version_set *versions);
 
-/* Makes the directory and an empty manifest, unless they exist.  From then on tables without a
- * manifest mean that it was lost.  The caller has the install token.  NK_NO_SPACE, NK_IO. */
+/* Creates the directory and an empty manifest unless they already exist. Because this precedes the
+ * first table, tables without a manifest always indicate corruption. The caller must hold the
+ * install token. May return NK_NO_SPACE or NK_IO. */
 NK_MUST_CHECK enum nk_err lsm_version_set_create(struct lsm_version_set *versions);
 
 /* ---- Any thread ---- */
 
 uint64_t lsm_new_table_number(struct lsm_version_set *versions);
 
-/* Syncs the names of new tables.  NK_NO_SPACE, NK_IO. */
+/* Syncs the database directory, which makes the entries of new tables durable. May return
+ * NK_NO_SPACE or NK_IO. */
 NK_MUST_CHECK enum nk_err lsm_sync_names(struct lsm_version_set *versions);
 
+/* Acquires the install token. Returns false if it is already held. */
 bool lsm_install_begin(struct lsm_version_set *versions);
-void lsm_install_cancel(struct lsm_version_set *versions); /* nothing has changed */
 
-/* Makes `change`, and the new position unless NULL, durable in the manifest.  NK_OK: the loop must
- * pass *out_version to lsm_install_finish.  NK_NO_SPACE, NK_IO: whether the change is durable is
- * open until the same change is installed. */
+/* Releases the install token without making a change. */
+void lsm_install_cancel(struct lsm_version_set *versions);
+
+/* Persists `change` in the manifest, together with `position` unless it is NULL. On success, the
+ * event loop must pass *out_version to lsm_install_finish. After NK_NO_SPACE or NK_IO, the change
+ * may or may not be durable, so the same change must be installed again. */
 NK_MUST_CHECK enum nk_err lsm_install(struct lsm_version_set *versions,
                                       const struct lsm_position *position,
                                       const struct lsm_change *change,
                                       struct lsm_version **out_version);
 
-/* ---- Loop thread ---- */
+/* ---- Event loop thread ---- */
 
-/* `position`: as in lsm_install. */
+/* Makes *version the current version, taking ownership of it, and releases the install token.
+ * `position` must be the one that was passed to lsm_install. */
 void lsm_install_finish(struct lsm_version_set *versions, const struct lsm_position *position,
                         struct lsm_version **version);

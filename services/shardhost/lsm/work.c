@@ -1,17 +1,21 @@
-/* Work on one database: a worker claims a job and does a slice of it; when the worker has come
- * back, the loop takes what the job has produced. */
+/* Runs the background jobs of a database. A worker claims a job and runs one slice of it, and the
+ * event loop applies the result after the worker returns. */
 
 #include "services/shardhost/lsm/db.h"
 
 #include "common/base/assert.h"
 
-#define CLEANED_MAX 8 /* tables whose files one slice removes */
-#define CLOSED_MAX  4 /* tables closed after NK_BUSY: a job needs as many descriptors */
+/* The maximum number of obsolete tables that one slice deletes. */
+#define CLEANED_MAX 8
+
+/* The number of cached files to close after NK_BUSY, which is as many descriptors as a job
+ * needs. */
+#define CLOSED_MAX  4
 
 /* ---- Any thread ---- */
 
-/* Tells the engine how much of the memtable is written.  After a failure that is less than before:
- * unsigned arithmetic carries the difference. */
+/* Reports the progress of the flush to the engine. Progress decreases after a failure, which
+ * unsigned wraparound handles correctly. */
 static void report_flush(struct lsm_db *db)
 {
     uint64_t written = db->flush.written_bytes;
@@ -39,7 +43,8 @@ enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool *out_more)
         done = !lsm_obsolete_any(&db->versions.obsolete);
         break;
     case LSM_JOB_INGEST:
-        lsm_table_builder_abandon(&db->flush.builder); /* of a memtable that goes */
+        /* Abandon any unfinished flush, because the ingestion discards its memtable. */
+        lsm_table_builder_abandon(&db->flush.builder);
         err = lsm_ingest_step(db->ingest, &db->versions, &done);
         break;
     default:
@@ -54,7 +59,7 @@ enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool *out_more)
     return err;
 }
 
-/* ---- Loop thread ---- */
+/* ---- Event loop thread ---- */
 
 static void finish_flush(struct lsm_db *db);
 static void end_ingest(struct lsm_db *db, enum nk_err err);
@@ -101,7 +106,8 @@ void lsm_resume_work(struct lsm_db *db)
 
 /* ---- Flushes ---- */
 
-/* The oldest immutable memtable is in a table now. */
+/* Releases the oldest immutable memtable after it has been flushed, and installs the new
+ * version. */
 static void finish_flush(struct lsm_db *db)
 {
     struct lsm_immutable *oldest = &db->immutable[0];
@@ -145,7 +151,7 @@ bool lsm_ingesting(const struct lsm_db *db)
     return db->ingest != NULL;
 }
 
-/* Everything that the database had goes. */
+/* Discards all previous contents of the database and installs the ingested version. */
 static void finish_ingest(struct lsm_db *db)
 {
     struct lsm_version_set *versions = &db->versions;
@@ -155,7 +161,9 @@ static void finish_ingest(struct lsm_db *db)
             lsm_table_discard(versions->current->levels[i].tables[t], &versions->obsolete);
         }
     }
-    if (db->flush.table != NULL) { /* written, and then not installed */
+
+    /* A flush may have written a table that was never installed. */
+    if (db->flush.table != NULL) {
         lsm_table_discard(db->flush.table, &versions->obsolete);
         lsm_table_release(&db->flush.table);
     }
@@ -175,7 +183,8 @@ static void end_ingest(struct lsm_db *db, enum nk_err err)
 {
     if (err == NK_OK) {
         finish_ingest(db);
-    } else if (!db->ingest->linked) { /* cancelled: nothing of the database has changed */
+    } else if (!db->ingest->linked) {
+        /* The database is unchanged, so cancel the ingestion. */
         lsm_ingest_discard(db->ingest, &db->versions);
         lsm_ingest_free(&db->ingest);
     }

@@ -1,11 +1,9 @@
-/* A write in ten files (/README.md): ../kv/apply.c -> this file -> the answer, by ../replies.c.
+/* The write path. The records of each committed log entry are inserted into the active memtable,
+ * which flush.c later writes to a table.
  *
- * The records of a committed entry enter the active memtable (memtable.c); later flush.c writes
- * them to a table.
- *
- * A full memtable becomes immutable and a new one takes its place, but only at a commit: the
- * position of an immutable memtable must cover all its records, and the records of one log entry
- * must not be split.  So a memtable may exceed its cap by one entry. */
+ * A full memtable is switched only at a commit, because the position of an immutable memtable must
+ * cover all of its records and the records of one log entry must not be split across memtables. A
+ * memtable can therefore exceed its size limit by one entry. */
 
 #include "services/shardhost/lsm/db.h"
 

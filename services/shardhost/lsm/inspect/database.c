@@ -1,8 +1,8 @@
-/* A database as its manifest has it, compared with the files that are there.
+/* Compares the manifest of a database with the files in its directory.
  *
- * It may be a running one: tables come and go, and a manifest that was read before knows others.
- * So the text is made in memory, and made anew if the files are not those of the manifest and it is
- * no longer the one that was read. */
+ * The database may be in use, so tables can be created and deleted after the manifest has been
+ * read. The report is therefore built in memory, and it is rebuilt if the files do not match the
+ * manifest and the manifest has changed in the meantime. */
 
 #include <stdlib.h>
 
@@ -16,29 +16,42 @@
 #define ATTEMPTS_MAX 16
 
 struct name {
-    const char *text; /* in database.name_bytes */
-    uint64_t number;  /* of a table */
+    /* Points into database.name_bytes. */
+    const char *text;
+
+    /* The table number, if is_table is set. */
+    uint64_t number;
     bool is_table;
-    bool is_named; /* by the manifest */
+
+    /* Whether the manifest lists this file. */
+    bool is_listed;
 };
 
 struct database {
     const struct lsm_inspect *inspect;
-    struct lsm_inspect to_text; /* the same, into `text` */
+
+    /* A copy of `inspect` that writes to `text`. */
+    struct lsm_inspect to_text;
     struct nk_buf text;
     struct report report;
     struct nk_buf manifest;
     struct lsm_manifest_state state;
-    struct nk_buf name_bytes; /* each with its NUL */
-    struct name *names;       /* in their order */
+
+    /* The NUL-terminated file names, and a sorted array that describes them. */
+    struct nk_buf name_bytes;
+    struct name *names;
     size_t name_count;
-    bool unread; /* of a table; there is not enough memory */
-    bool moving; /* a table is missing, or is there and not named */
+
+    /* Set if a table was skipped for lack of memory. */
+    bool unread;
+
+    /* Set if a table is missing or is not listed in the manifest. */
+    bool files_differ;
 };
 
-static enum nk_err look_once(struct database *database);
+static enum nk_err inspect_once(struct database *database);
 static enum nk_err list_names(struct database *database);
-static void leave_far_names(struct database *database);
+static void ignore_foreign_tables(struct database *database);
 static struct name *find_name(const struct database *database, const char *text);
 static void write_levels(struct database *database);
 static void write_table(struct database *database, const struct lsm_manifest_state_table *table);
@@ -70,8 +83,8 @@ static void database_deinit(struct database *database)
     nk_free(database->names);
 }
 
-/* Whether the manifest is another one by now. */
-static bool has_moved(const struct database *database)
+/* Returns whether the manifest has changed since it was read. */
+static bool manifest_changed(const struct database *database)
 {
     struct nk_buf now = {0};
     enum nk_err err = source_read_manifest(database->inspect->fs, LSM_MANIFEST_NAME, &now);
@@ -81,18 +94,19 @@ static bool has_moved(const struct database *database)
     return moved;
 }
 
-enum nk_err lsm_inspect_shard(const struct lsm_inspect *inspect, uint64_t *out_damage_count)
+enum nk_err lsm_inspect_shard(const struct lsm_inspect *inspect, uint64_t *out_corruption_count)
 {
     enum nk_err err = NK_OK;
-    bool again = true;
-    for (size_t i = 0; again && i < ATTEMPTS_MAX; i++) {
+    bool retry = true;
+    for (size_t i = 0; retry && i < ATTEMPTS_MAX; i++) {
         struct database database;
         database_init(&database, inspect);
-        err = look_once(&database);
-        again = err == NK_OK && database.moving && i + 1 < ATTEMPTS_MAX && has_moved(&database);
-        if (err == NK_OK && !again) {
+        err = inspect_once(&database);
+        retry = err == NK_OK && database.files_differ && i + 1 < ATTEMPTS_MAX &&
+                manifest_changed(&database);
+        if (err == NK_OK && !retry) {
             inspect->write(inspect->ctx, nk_buf_bytes(&database.text));
-            *out_damage_count = database.report.damage_count;
+            *out_corruption_count = database.report.corruption_count;
             err = database.unread ? NK_NO_SPACE : NK_OK;
         }
         database_deinit(&database);
@@ -100,7 +114,7 @@ enum nk_err lsm_inspect_shard(const struct lsm_inspect *inspect, uint64_t *out_d
     return err;
 }
 
-/* Into the state; of the text, what is wrong with it. */
+/* Loads the manifest into database->state, reporting only corruption. */
 static enum nk_err read_manifest(struct database *database, bool *out_present)
 {
     struct report *report = &database->report;
@@ -116,7 +130,7 @@ static enum nk_err read_manifest(struct database *database, bool *out_present)
     return err;
 }
 
-static enum nk_err look_once(struct database *database)
+static enum nk_err inspect_once(struct database *database)
 {
     struct report *report = &database->report;
     bool present = false;
@@ -131,7 +145,7 @@ static enum nk_err look_once(struct database *database)
         return err;
     }
     if (present) {
-        leave_far_names(database);
+        ignore_foreign_tables(database);
         inspect_position(report, "position", &database->state.position);
         report_begin(report, "next");
         report_number(report, "number", database->state.number_next);
@@ -147,17 +161,17 @@ static enum nk_err look_once(struct database *database)
         if (!any) {
             return NK_NOT_FOUND;
         }
-        report_damage(report, 0, "the manifest is missing");
+        report_corruption(report, 0, "the manifest is missing");
     }
     write_levels(database);
     write_files(database);
-    report_damage_count(report);
+    report_corruption_count(report);
     return NK_OK;
 }
 
-/* ---- Names ---- */
+/* ---- Directory listing ---- */
 
-static void take_name(void *visitor, const char *name)
+static void collect_name(void *visitor, const char *name)
 {
     struct nk_buf *names = visitor;
     nk_buf_append(names, nk_bytes_of(name, strlen(name) + 1));
@@ -171,7 +185,7 @@ static int by_name(const void *a, const void *b)
 static enum nk_err list_names(struct database *database)
 {
     struct nk_buf *bytes = &database->name_bytes;
-    enum nk_err err = nk_fs_list(database->inspect->fs, "", take_name, bytes);
+    enum nk_err err = nk_fs_list(database->inspect->fs, "", collect_name, bytes);
     if (err != NK_OK) {
         return err;
     }
@@ -190,8 +204,8 @@ static enum nk_err list_names(struct database *database)
     return NK_OK;
 }
 
-/* A number that is far above the next one makes a file no table of this database. */
-static void leave_far_names(struct database *database)
+/* Treats files whose numbers are too high to belong to this database as unrecognized files. */
+static void ignore_foreign_tables(struct database *database)
 {
     for (size_t i = 0; i < database->name_count; i++) {
         struct name *name = &database->names[i];
@@ -248,7 +262,7 @@ static void write_levels(struct database *database)
 
 /* ---- Tables ---- */
 
-/* Size and footer; damage goes to `found`. */
+/* Verifies the size and footer of a table, and reports corruption to `found`. */
 static enum nk_err check_footer(struct database *database, const struct lsm_table_meta *meta,
                                 struct report *found)
 {
@@ -273,14 +287,14 @@ static enum nk_err check_footer(struct database *database, const struct lsm_tabl
     }
     err = got == sizeof bytes ? lsm_footer_decode(bytes, size, &footer) : NK_CORRUPT;
     if (err == NK_CORRUPT) {
-        report_damage(found, offset, "bad footer");
+        report_corruption(found, offset, "bad footer");
     } else if (err == NK_OK && (size != meta->size_bytes || footer.digest != meta->digest)) {
-        report_damage(found, 0, "the table is not the one that the manifest names");
+        report_corruption(found, 0, "table size or digest does not match the manifest");
     }
     return err;
 }
 
-/* Every block; damage goes to `found`. */
+/* Verifies every block of a table, and reports corruption to `found`. */
 static enum nk_err check_blocks(struct database *database, struct report *found)
 {
     struct nk_buf file = {0};
@@ -297,17 +311,17 @@ static enum nk_err check_table(struct database *database, const struct lsm_table
                                struct report *found)
 {
     enum nk_err err = database->inspect->check ? check_blocks(database, found) : NK_OK;
-    if (err == NK_OK && found->damage_count == 0) {
+    if (err == NK_OK && found->corruption_count == 0) {
         err = check_footer(database, meta, found);
     }
     if (err == NK_NO_SPACE) {
         database->unread = true;
     } else if (err == NK_NOT_FOUND) {
-        report_damage(found, 0, "the table is missing");
+        report_corruption(found, 0, "the table is missing");
     } else if (err == NK_FORMAT_TOO_NEW) {
-        report_damage(found, 0, "written by a later version");
-    } else if (err != NK_OK && found->damage_count == 0) {
-        report_damage(found, 0, "cannot be read");
+        report_corruption(found, 0, "written by a newer version");
+    } else if (err != NK_OK && found->corruption_count == 0) {
+        report_corruption(found, 0, "cannot be read");
     }
     return err;
 }
@@ -317,18 +331,18 @@ static void write_table(struct database *database, const struct lsm_manifest_sta
     struct report *report = &database->report;
     const struct lsm_table_meta *meta = &table->meta;
     char file[LSM_FILE_NAME_BYTES_MAX];
-    struct nk_buf damage = {0};
-    struct lsm_inspect to_damage = database->to_text;
+    struct nk_buf problems = {0};
+    struct lsm_inspect to_problems = database->to_text;
     struct report found;
     lsm_table_name(meta->number, file);
-    to_damage.ctx = &damage;
-    report_init(&found, &to_damage, file);
+    to_problems.ctx = &problems;
+    report_init(&found, &to_problems, file);
     found.quiet = true;
     enum nk_err err = check_table(database, meta, &found);
-    database->moving |= err == NK_NOT_FOUND;
+    database->files_differ |= err == NK_NOT_FOUND;
     struct name *name = find_name(database, file);
     if (name != NULL) {
-        name->is_named = true;
+        name->is_listed = true;
     }
     report_begin(report, "table");
     report_number(report, "level", table->level);
@@ -337,18 +351,18 @@ static void write_table(struct database *database, const struct lsm_manifest_sta
     report_hex(report, "digest", meta->digest);
     report_meta(report, meta, true);
     report_word(report, "state",
-                err == NK_NOT_FOUND      ? "missing"
-                : found.damage_count > 0 ? "damaged"
-                : err == NK_NO_SPACE     ? "unread"
-                                         : "ok");
+                err == NK_NOT_FOUND          ? "missing"
+                : found.corruption_count > 0 ? "corrupt"
+                : err == NK_NO_SPACE         ? "unread"
+                                             : "ok");
     report_end(report);
-    nk_buf_append(&database->text, nk_buf_bytes(&damage));
-    report->damage_count += found.damage_count;
+    nk_buf_append(&database->text, nk_buf_bytes(&problems));
+    report->corruption_count += found.corruption_count;
     report_deinit(&found);
-    nk_buf_deinit(&damage);
+    nk_buf_deinit(&problems);
 }
 
-/* ---- What the manifest does not name ---- */
+/* ---- Unlisted files ---- */
 
 static uint64_t write_orphan(struct database *database, const struct name *name)
 {
@@ -373,9 +387,9 @@ static void write_files(struct database *database)
     uint64_t orphan_bytes = 0;
     for (size_t i = 0; i < database->name_count; i++) {
         const struct name *name = &database->names[i];
-        if (name->is_table && !name->is_named) {
+        if (name->is_table && !name->is_listed) {
             orphans++;
-            database->moving = true;
+            database->files_differ = true;
             orphan_bytes += write_orphan(database, name);
         } else if (!name->is_table && strcmp(name->text, LSM_MANIFEST_NAME) != 0) {
             report_begin(report, "other");

@@ -1,66 +1,88 @@
 #pragma once
 
-/* One table file under inspection: what is known of its blocks, and what its records were so far.
- */
+/* The state of a sequential scan over the blocks of one table file. */
 
 #include "services/shardhost/lsm/inspect/report.h"
 #include "services/shardhost/lsm/table_format.h"
 
-enum look_kind {
-    LOOK_DATA,
-    LOOK_FILTER,
-    LOOK_INDEX,
-    LOOK_TOP,
-    LOOK_PROPERTIES,
+enum block_kind {
+    BLOCK_DATA,
+    BLOCK_FILTER,
+    BLOCK_INDEX,
+    BLOCK_TOP,
+    BLOCK_PROPERTIES,
 };
 
-/* A place in the file where a block is said to be. */
-struct look_block {
-    enum look_kind kind;
+/* The location of a block according to the footer or an index. */
+struct block_location {
+    enum block_kind kind;
     struct lsm_handle handle;
-    size_t separator_at; /* in look.separators */
+
+    /* The offset of the block's index key in table_scan.separators. */
+    size_t separator_at;
     size_t separator_size;
-    bool has_separator; /* an index has a key for it */
+
+    /* Whether the block has an index key. */
+    bool has_separator;
 };
 
-struct look {
+struct table_scan {
     struct report *report;
     struct nk_bytes file;
-    bool has_footer; /* else `footer` means nothing */
-    struct lsm_footer footer;
-    uint64_t limit; /* no block ends behind it: where the footer starts, or the file ends */
 
-    struct look_block *blocks; /* as planned, by offset; disjoint but for what damage is told of */
+    /* Whether `footer` is valid. */
+    bool has_footer;
+    struct lsm_footer footer;
+
+    /* The offset at which the blocks end. This is the start of the footer, or the end of the file
+     * if the footer is corrupt. */
+    uint64_t limit;
+
+    /* The blocks to scan, sorted by offset. They overlap only if the table is corrupt. */
+    struct block_location *blocks;
     size_t block_count;
     size_t block_capacity;
     struct nk_buf separators;
 
-    struct nk_buf filter; /* empty: there is none that can be used */
-    struct nk_buf room;   /* the block at hand, decompressed */
+    /* The table's filter, or empty if it has no usable filter. */
+    struct nk_buf filter;
 
-    /* What was read. */
-    bool lost; /* some records or properties could not be */
+    /* The decompressed contents of the current block. */
+    struct nk_buf buffer;
+
+    /* The remaining fields accumulate the results of the scan. */
+
+    /* Set if some records or properties could not be read. */
+    bool lost;
     uint64_t data_blocks;
     uint64_t other_blocks;
     bool has_key;
-    struct nk_buf key;       /* the last one */
-    struct nk_buf separator; /* of the last data block that had one */
+
+    /* The last key that was read. */
+    struct nk_buf key;
+
+    /* The index key of the last data block that had one. */
+    struct nk_buf separator;
     bool has_separator;
     struct nk_buf smallest;
-    struct lsm_table_meta seen; /* but keys */
+
+    /* The metadata computed from the records, except for the smallest and largest keys. */
+    struct lsm_table_meta seen;
     bool has_properties;
     uint64_t properties_offset;
     struct nk_buf properties_bytes;
-    struct lsm_table_meta properties; /* keys are in properties_bytes */
+
+    /* The decoded properties, whose keys point into properties_bytes. */
+    struct lsm_table_meta properties;
 };
 
-/* Checks and decompresses the block at `handle`, which ends within the limit.  NULL: *out_raw is
- * there, borrowed until the next call; else what is wrong. */
-const char *look_unpack(struct look *look, struct lsm_handle handle, uint8_t *out_way,
-                        struct nk_bytes *out_raw);
+/* Verifies and decompresses the block at `handle`, which must end within scan->limit. Returns a
+ * description of the problem, or NULL on success. *out_raw is valid until the next call. */
+const char *scan_unpack_block(struct table_scan *scan, struct lsm_handle handle, uint8_t *out_way,
+                              struct nk_bytes *out_raw);
 
-/* Writes what is in one block, and takes note of it. */
-void look_at_block(struct look *look, const struct look_block *block);
+/* Reports the contents of one block and adds them to the results of the scan. */
+void scan_block(struct table_scan *scan, const struct block_location *block);
 
-/* Makes look->filter what the table's filter is, if it can be read. */
-void look_take_filter(struct look *look);
+/* Loads the table's filter into scan->filter if it is readable. */
+void scan_load_filter(struct table_scan *scan);

@@ -1,4 +1,4 @@
-/* A manifest, slot by slot and record by record, up to the first record that is damaged (FORMAT.md,
+/* Inspects the slots and records of a manifest, up to the first corrupt record (FORMAT.md,
  * "Manifest"). */
 
 #include "services/shardhost/lsm/inspect/manifest.h"
@@ -9,7 +9,7 @@
 #include "services/shardhost/lsm/manifest.h"
 
 enum nk_err lsm_inspect_manifest(const struct lsm_inspect *inspect, const char *name,
-                                 uint64_t *out_damage_count)
+                                 uint64_t *out_corruption_count)
 {
     struct nk_buf file = {0};
     struct report report;
@@ -26,8 +26,8 @@ enum nk_err lsm_inspect_manifest(const struct lsm_inspect *inspect, const char *
         report_number(&report, "tables", state.table_count);
         report_number(&report, "next", state.number_next);
         report_end(&report);
-        report_damage_count(&report);
-        *out_damage_count = report.damage_count;
+        report_corruption_count(&report);
+        *out_corruption_count = report.corruption_count;
     }
     lsm_manifest_state_deinit(&state);
     report_deinit(&report);
@@ -37,7 +37,7 @@ enum nk_err lsm_inspect_manifest(const struct lsm_inspect *inspect, const char *
 
 /* ---- Slots ---- */
 
-static enum nk_err look_at_slots(struct report *report, struct nk_bytes file,
+static enum nk_err inspect_slots(struct report *report, struct nk_bytes file,
                                  uint64_t *out_promised)
 {
     struct lsm_slot newest = {.length = 0};
@@ -50,20 +50,20 @@ static enum nk_err look_at_slots(struct report *report, struct nk_bytes file,
         }
         report_begin(report, "slot");
         report_number(report, "offset", offset);
-        report_word(report, "state", err == NK_OK ? "ok" : "damaged");
+        report_word(report, "state", err == NK_OK ? "ok" : "corrupt");
         if (err == NK_OK) {
             report_number(report, "sequence", slot.sequence);
             report_number(report, "length", slot.length);
         }
         report_end(report);
         if (err != NK_OK) {
-            report_damage(report, offset, "bad slot");
+            report_corruption(report, offset, "bad slot");
         }
     }
     enum nk_err err = lsm_slot_newest(file, &newest);
     *out_promised = newest.length;
     if (err == NK_OK && newest.length <= LSM_RECORDS_AT) {
-        report_damage(report, 0, "no record is promised");
+        report_corruption(report, 0, "manifest has no committed records");
     }
     return err == NK_FORMAT_TOO_NEW ? err : NK_OK;
 }
@@ -106,7 +106,7 @@ static void write_edit(struct report *report, const struct lsm_edit *edit)
     report_end(report);
 }
 
-static void look_at_record(struct report *report, uint64_t offset, struct nk_bytes payload,
+static void inspect_record(struct report *report, uint64_t offset, struct nk_bytes payload,
                            uint64_t promised, struct lsm_manifest_state *state)
 {
     uint64_t size = LSM_RECORD_HEAD_BYTES + payload.size;
@@ -114,7 +114,7 @@ static void look_at_record(struct report *report, uint64_t offset, struct nk_byt
     report_number(report, "offset", offset);
     report_number(report, "bytes", size);
     if (offset + size > promised) {
-        report_flag(report, "unpromised");
+        report_flag(report, "uncommitted");
     }
     report_end(report);
     struct nk_reader reader = nk_reader_of(payload);
@@ -124,16 +124,17 @@ static void look_at_record(struct report *report, uint64_t offset, struct nk_byt
         write_edit(report, &edit);
     }
     if (err != NK_NOT_FOUND) {
-        report_damage(report, offset, "the record has an edit that cannot be read");
+        report_corruption(report, offset, "record contains a malformed edit");
     }
     if (lsm_manifest_state_apply(state, payload) != NK_OK && err == NK_NOT_FOUND) {
-        report_damage(report, offset, "the record does not fit what is before it");
+        report_corruption(report, offset, "record is inconsistent with earlier records");
     }
 }
 
-/* The file from `offset` on is no record.  Behind what is promised that is a torn write, no
- * damage. */
-static void tell_rest(struct report *report, uint64_t offset, uint64_t promised, uint64_t file_size)
+/* Reports the undecodable bytes that start at `offset`. Beyond the committed length, they are a
+ * torn write rather than corruption. */
+static void report_trailing_bytes(struct report *report, uint64_t offset, uint64_t promised,
+                                  uint64_t file_size)
 {
     bool torn = offset >= promised && offset > LSM_RECORDS_AT;
     report_begin(report, torn ? "tail" : "lost");
@@ -141,13 +142,14 @@ static void tell_rest(struct report *report, uint64_t offset, uint64_t promised,
     report_number(report, "bytes", file_size - offset);
     report_end(report);
     if (!torn) {
-        report_damage(report, offset, "bad record");
+        report_corruption(report, offset, "bad record");
     }
 }
 
 /* ---- Levels ---- */
 
-/* As the engine has them: in level 0 the newest first, in the others by keys. */
+/* Compares tables in the order of a version, which is newest first in level 0 and by key in the
+ * other levels. */
 static int by_level(const void *a, const void *b)
 {
     const struct lsm_manifest_state_table *left = a;
@@ -166,7 +168,7 @@ static int by_level(const void *a, const void *b)
     return left->meta.number < right->meta.number ? -1 : 1;
 }
 
-/* Whether the second table may stand behind the first one. */
+/* Returns whether `second` may follow `first` in the same level. */
 static bool is_in_order(const struct lsm_manifest_state_table *first,
                         const struct lsm_manifest_state_table *second)
 {
@@ -182,7 +184,7 @@ static void check_levels(struct report *report, struct lsm_manifest_state *state
     }
     for (size_t i = 1; i < state->table_count; i++) {
         if (tables[i - 1].level == tables[i].level && !is_in_order(&tables[i - 1], &tables[i])) {
-            report_damage(report, 0, "two tables of one level overlap");
+            report_corruption(report, 0, "tables overlap within a level");
         }
     }
 }
@@ -196,24 +198,24 @@ enum nk_err inspect_manifest_bytes(struct report *report, struct nk_bytes file,
     report_number(report, "bytes", file.size);
     report_end(report);
     if (file.size < LSM_RECORDS_AT) {
-        report_damage(report, 0, "manifest is too short");
+        report_corruption(report, 0, "manifest is too short");
         return NK_OK;
     }
-    enum nk_err err = look_at_slots(report, file, &promised);
+    enum nk_err err = inspect_slots(report, file, &promised);
     if (err != NK_OK) {
         return err;
     }
     uint64_t offset = LSM_RECORDS_AT;
     struct nk_bytes payload;
     while (lsm_record_decode(file, offset, &payload)) {
-        look_at_record(report, offset, payload, promised, state);
+        inspect_record(report, offset, payload, promised, state);
         offset += LSM_RECORD_HEAD_BYTES + payload.size;
     }
     if (offset < file.size) {
-        tell_rest(report, offset, promised, file.size);
+        report_trailing_bytes(report, offset, promised, file.size);
     }
     if (file.size < promised || file.size == LSM_RECORDS_AT) {
-        report_damage(report, file.size, "the file ends before what it promises");
+        report_corruption(report, file.size, "manifest is shorter than its committed length");
     }
     check_levels(report, state);
     return NK_OK;

@@ -33,7 +33,7 @@ static void add_name(struct report *report, const char *name)
     nk_buf_append_string(&report->line, "=");
 }
 
-/* Also for the name of a file, which may have any bytes. */
+/* Appends bytes with escaping. File names are escaped too, because they may contain any byte. */
 static void add_escaped(struct report *report, struct nk_bytes bytes)
 {
     static const char digits[] = "0123456789abcdef";
@@ -67,7 +67,7 @@ static void add_quoted(struct report *report, struct nk_bytes bytes)
     nk_buf_append_string(&report->line, "\"");
 }
 
-static void send(struct report *report)
+static void flush_line(struct report *report)
 {
     nk_buf_append_string(&report->line, "\n");
     report->inspect->write(report->inspect->ctx, nk_buf_bytes(&report->line));
@@ -172,26 +172,26 @@ void report_end(struct report *report)
     if (report->quiet) {
         nk_buf_clear(&report->line);
     } else {
-        send(report);
+        flush_line(report);
     }
 }
 
-void report_damage(struct report *report, uint64_t offset, const char *what)
+void report_corruption(struct report *report, uint64_t offset, const char *what)
 {
     NK_ASSERT(report->line.size == 0);
-    report->damage_count++;
-    nk_buf_append_string(&report->line, "DAMAGE ");
+    report->corruption_count++;
+    nk_buf_append_string(&report->line, "CORRUPT ");
     add_file(report, report->file);
     nk_buf_append_string(&report->line, " at ");
     add_number(report, offset);
     nk_buf_append_string(&report->line, ": ");
     nk_buf_append_string(&report->line, what);
-    send(report);
+    flush_line(report);
 }
 
-void report_damage_count(struct report *report)
+void report_corruption_count(struct report *report)
 {
     report_begin(report, "end");
-    report_number(report, "damage", report->damage_count);
+    report_number(report, "corruptions", report->corruption_count);
     report_end(report);
 }

@@ -3,17 +3,20 @@
 #include "common/base/alloc.h"
 #include "services/shardhost/lsm/manifest.h"
 
-#define MANIFEST_READS_MAX 16
-#define MEMORY_BESIDE      ((size_t)(1 * NK_MIB)) /* for what is made of a file, besides its size */
+#define MANIFEST_READS_MAX   16
 
-/* Makes *out an empty buffer of that capacity, if as much is left for what is made of the file. */
-static bool take_memory(struct nk_buf *out, size_t size)
+/* The working memory that an inspection needs, in addition to twice the size of the file. */
+#define WORKING_MEMORY_BYTES ((size_t)(1 * NK_MIB))
+
+/* Allocates an empty buffer of `size` bytes. Returns false unless at least as much memory remains
+ * for processing the file. */
+static bool try_allocate_buffer(struct nk_buf *out, size_t size)
 {
     nk_buf_deinit(out);
     uint8_t *bytes = nk_alloc_try(size);
-    void *beside = nk_alloc_try(size + MEMORY_BESIDE);
-    bool enough = bytes != NULL && beside != NULL;
-    nk_free(beside);
+    void *headroom = nk_alloc_try(size + WORKING_MEMORY_BYTES);
+    bool enough = bytes != NULL && headroom != NULL;
+    nk_free(headroom);
     if (!enough) {
         nk_free(bytes);
         return false;
@@ -38,7 +41,7 @@ enum nk_err source_read(const struct nk_fs *fs, const char *name, uint64_t bytes
     if (err == NK_OK && size > bytes_max) {
         err = NK_TOO_LARGE;
     }
-    if (err == NK_OK && !take_memory(out, (size_t)size)) {
+    if (err == NK_OK && !try_allocate_buffer(out, (size_t)size)) {
         err = NK_NO_SPACE;
     }
     if (err == NK_OK) {
@@ -51,17 +54,17 @@ enum nk_err source_read(const struct nk_fs *fs, const char *name, uint64_t bytes
 
 enum nk_err source_read_manifest(const struct nk_fs *fs, const char *name, struct nk_buf *out)
 {
-    struct nk_buf again = {0};
+    struct nk_buf reread = {0};
     enum nk_err err = source_read(fs, name, LSM_MANIFEST_BYTES_MAX, out);
     for (size_t reads = 1; err == NK_OK && reads < MANIFEST_READS_MAX; reads++) {
-        err = source_read(fs, name, LSM_MANIFEST_BYTES_MAX, &again);
-        if (err == NK_OK && nk_bytes_equal(nk_buf_bytes(out), nk_buf_bytes(&again))) {
+        err = source_read(fs, name, LSM_MANIFEST_BYTES_MAX, &reread);
+        if (err == NK_OK && nk_bytes_equal(nk_buf_bytes(out), nk_buf_bytes(&reread))) {
             break;
         }
         struct nk_buf older = *out;
-        *out = again;
-        again = older;
+        *out = reread;
+        reread = older;
     }
-    nk_buf_deinit(&again);
+    nk_buf_deinit(&reread);
     return err;
 }

@@ -1,26 +1,28 @@
-/* A table, block by block in the order of the file (FORMAT.md, "Table").
+/* Inspects a table block by block, in file order (FORMAT.md, "Table").
  *
- * Footer, top index and index blocks say where blocks are.  So a damaged data block costs its own
- * records, a damaged index block also those of the data blocks that it names. */
+ * Blocks are located through the footer and the indexes. A corrupt data block therefore hides only
+ * its own records, whereas a corrupt index block hides the records of all data blocks that it
+ * points to. */
 
 #include "services/shardhost/lsm/inspect/table.h"
 
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
-#include "services/shardhost/lsm/inspect/look.h"
+#include "services/shardhost/lsm/inspect/scan.h"
 #include "services/shardhost/lsm/inspect/source.h"
 
-static void plan(struct look *look);
-static void plan_block(struct look *look, enum look_kind kind, struct lsm_handle handle,
-                       const struct nk_bytes *separator);
-static void plan_below(struct look *look, enum look_kind kind, struct lsm_handle handle);
+static void locate_blocks(struct table_scan *scan);
+static void add_block(struct table_scan *scan, enum block_kind kind, struct lsm_handle handle,
+                      const struct nk_bytes *separator);
+static void add_child_blocks(struct table_scan *scan, enum block_kind kind,
+                             struct lsm_handle handle);
 static int by_offset(const void *a, const void *b);
-static void walk(struct look *look);
-static void conclude(struct look *look);
+static void scan_blocks(struct table_scan *scan);
+static void report_totals(struct table_scan *scan);
 
 enum nk_err lsm_inspect_table(const struct lsm_inspect *inspect, const char *name,
-                              uint64_t *out_damage_count)
+                              uint64_t *out_corruption_count)
 {
     struct nk_buf file = {0};
     struct report report;
@@ -30,31 +32,32 @@ enum nk_err lsm_inspect_table(const struct lsm_inspect *inspect, const char *nam
         err = inspect_table_bytes(&report, nk_buf_bytes(&file));
     }
     if (err == NK_OK) {
-        report_damage_count(&report);
-        *out_damage_count = report.damage_count;
+        report_corruption_count(&report);
+        *out_corruption_count = report.corruption_count;
     }
     report_deinit(&report);
     nk_buf_deinit(&file);
     return err;
 }
 
-/* The footer's line.  NK_CORRUPT was told. */
-static enum nk_err read_footer(struct look *look)
+/* Decodes and reports the footer. If the result is NK_CORRUPT, the corruption has already been
+ * reported. */
+static enum nk_err read_footer(struct table_scan *scan)
 {
-    struct report *report = look->report;
-    if (look->file.size < LSM_FOOTER_BYTES) {
-        report_damage(report, 0, "table is too short");
+    struct report *report = scan->report;
+    if (scan->file.size < LSM_FOOTER_BYTES) {
+        report_corruption(report, 0, "table is too short");
         return NK_CORRUPT;
     }
-    uint64_t offset = look->file.size - LSM_FOOTER_BYTES;
-    enum nk_err err = lsm_footer_decode(look->file.data + offset, look->file.size, &look->footer);
+    uint64_t offset = scan->file.size - LSM_FOOTER_BYTES;
+    enum nk_err err = lsm_footer_decode(scan->file.data + offset, scan->file.size, &scan->footer);
     if (err != NK_OK) {
         if (err == NK_CORRUPT) {
-            report_damage(report, offset, "bad footer");
+            report_corruption(report, offset, "bad footer");
         }
         return err;
     }
-    const struct lsm_footer *footer = &look->footer;
+    const struct lsm_footer *footer = &scan->footer;
     report_begin(report, "footer");
     report_number(report, "offset", footer->start);
     report_number(report, "version", footer->version);
@@ -65,14 +68,14 @@ static enum nk_err read_footer(struct look *look)
     report_extent(report, "properties", footer->properties.offset, footer->properties.size);
     report_hex(report, "digest", footer->digest);
     report_end(report);
-    look->has_footer = true;
-    look->limit = footer->start;
+    scan->has_footer = true;
+    scan->limit = footer->start;
     return NK_OK;
 }
 
 enum nk_err inspect_table_bytes(struct report *report, struct nk_bytes file)
 {
-    struct look look = {
+    struct table_scan scan = {
         .report = report,
         .file = file,
         .limit = file.size,
@@ -81,86 +84,88 @@ enum nk_err inspect_table_bytes(struct report *report, struct nk_bytes file)
     report_file(report, "name", report->file);
     report_number(report, "bytes", file.size);
     report_end(report);
-    enum nk_err err = read_footer(&look);
+    enum nk_err err = read_footer(&scan);
     if (err != NK_FORMAT_TOO_NEW) {
         err = NK_OK;
-        plan(&look);
-        walk(&look);
-        conclude(&look);
+        locate_blocks(&scan);
+        scan_blocks(&scan);
+        report_totals(&scan);
     }
-    nk_free(look.blocks);
-    nk_buf_deinit(&look.separators);
-    nk_buf_deinit(&look.filter);
-    nk_buf_deinit(&look.room);
-    nk_buf_deinit(&look.key);
-    nk_buf_deinit(&look.separator);
-    nk_buf_deinit(&look.smallest);
-    nk_buf_deinit(&look.properties_bytes);
+    nk_free(scan.blocks);
+    nk_buf_deinit(&scan.separators);
+    nk_buf_deinit(&scan.filter);
+    nk_buf_deinit(&scan.buffer);
+    nk_buf_deinit(&scan.key);
+    nk_buf_deinit(&scan.separator);
+    nk_buf_deinit(&scan.smallest);
+    nk_buf_deinit(&scan.properties_bytes);
     return err;
 }
 
-/* ---- The plan ---- */
+/* ---- Locating blocks ---- */
 
-static void plan(struct look *look)
+static void locate_blocks(struct table_scan *scan)
 {
-    if (!look->has_footer) {
+    if (!scan->has_footer) {
         return;
     }
-    if (look->footer.filter.size > 0) {
-        plan_block(look, LOOK_FILTER, look->footer.filter, NULL);
-        look_take_filter(look);
+    if (scan->footer.filter.size > 0) {
+        add_block(scan, BLOCK_FILTER, scan->footer.filter, NULL);
+        scan_load_filter(scan);
     }
-    plan_block(look, LOOK_PROPERTIES, look->footer.properties, NULL);
-    plan_block(look, LOOK_TOP, look->footer.index, NULL);
-    plan_below(look, LOOK_INDEX, look->footer.index);
-    size_t count = look->block_count;
+    add_block(scan, BLOCK_PROPERTIES, scan->footer.properties, NULL);
+    add_block(scan, BLOCK_TOP, scan->footer.index, NULL);
+    add_child_blocks(scan, BLOCK_INDEX, scan->footer.index);
+    size_t count = scan->block_count;
     for (size_t i = 0; i < count; i++) {
-        if (look->blocks[i].kind == LOOK_INDEX) {
-            plan_below(look, LOOK_DATA, look->blocks[i].handle);
+        if (scan->blocks[i].kind == BLOCK_INDEX) {
+            add_child_blocks(scan, BLOCK_DATA, scan->blocks[i].handle);
         }
     }
-    qsort(look->blocks, look->block_count, sizeof *look->blocks, by_offset);
+    qsort(scan->blocks, scan->block_count, sizeof *scan->blocks, by_offset);
 }
 
-static void plan_block(struct look *look, enum look_kind kind, struct lsm_handle handle,
-                       const struct nk_bytes *separator)
+static void add_block(struct table_scan *scan, enum block_kind kind, struct lsm_handle handle,
+                      const struct nk_bytes *separator)
 {
-    look->blocks =
-        nk_grow(look->blocks, look->block_count, &look->block_capacity, sizeof *look->blocks);
-    struct look_block *block = &look->blocks[look->block_count++];
-    *block = (struct look_block){.kind = kind, .handle = handle};
+    scan->blocks =
+        nk_grow(scan->blocks, scan->block_count, &scan->block_capacity, sizeof *scan->blocks);
+    struct block_location *block = &scan->blocks[scan->block_count++];
+    *block = (struct block_location){.kind = kind, .handle = handle};
     if (separator != NULL) {
         block->has_separator = true;
-        block->separator_at = look->separators.size;
+        block->separator_at = scan->separators.size;
         block->separator_size = separator->size;
-        nk_buf_append(&look->separators, *separator);
+        nk_buf_append(&scan->separators, *separator);
     }
 }
 
-/* The blocks that an index names; what is wrong with it is told when the walk comes to it. */
-static void plan_below(struct look *look, enum look_kind kind, struct lsm_handle handle)
+/* Adds the blocks that an index block points to. Corruption in the index block is ignored here,
+ * because it is reported when the scan reaches that block. */
+static void add_child_blocks(struct table_scan *scan, enum block_kind kind,
+                             struct lsm_handle handle)
 {
     uint8_t way = 0;
     struct nk_bytes raw;
     struct lsm_block_cursor cursor;
-    if (look_unpack(look, handle, &way, &raw) != NULL || lsm_block_open(&cursor, raw) != NK_OK) {
+    if (scan_unpack_block(scan, handle, &way, &raw) != NULL ||
+        lsm_block_open(&cursor, raw) != NK_OK) {
         return;
     }
     while (lsm_block_next(&cursor) == NK_OK) {
-        struct lsm_handle below;
+        struct lsm_handle child;
         struct nk_bytes separator = lsm_block_key(&cursor);
-        if (lsm_handle_decode(cursor.value, look->limit, &below)) {
-            plan_block(look, kind, below, &separator);
+        if (lsm_handle_decode(cursor.value, scan->limit, &child)) {
+            add_block(scan, kind, child, &separator);
         }
     }
 }
 
-/* Of several at one offset the order is that of their kinds and sizes: any will do, but always the
- * same. */
+/* Compares blocks by offset. Ties are broken by kind and size to keep the output deterministic. */
 static int by_offset(const void *a, const void *b)
 {
-    const struct look_block *left = a;
-    const struct look_block *right = b;
+    const struct block_location *left = a;
+    const struct block_location *right = b;
     if (left->handle.offset != right->handle.offset) {
         return left->handle.offset < right->handle.offset ? -1 : 1;
     }
@@ -170,65 +175,68 @@ static int by_offset(const void *a, const void *b)
     return (left->handle.size > right->handle.size) - (left->handle.size < right->handle.size);
 }
 
-/* ---- The walk ---- */
+/* ---- Scanning ---- */
 
-/* Bytes that no handle names: what they held cannot be told. */
-static void tell_gap(struct look *look, uint64_t offset, uint64_t limit)
+/* Reports a range of bytes that no block handle refers to. */
+static void report_gap(struct table_scan *scan, uint64_t offset, uint64_t limit)
 {
     if (offset < limit) {
-        look->lost = true;
-        report_begin(look->report, "lost");
-        report_number(look->report, "offset", offset);
-        report_number(look->report, "bytes", limit - offset);
-        report_end(look->report);
-        report_damage(look->report, offset, "no index leads here");
+        scan->lost = true;
+        report_begin(scan->report, "lost");
+        report_number(scan->report, "offset", offset);
+        report_number(scan->report, "bytes", limit - offset);
+        report_end(scan->report);
+        report_corruption(scan->report, offset, "bytes are not referenced by any index");
     }
 }
 
-static void walk(struct look *look)
+static void scan_blocks(struct table_scan *scan)
 {
     uint64_t offset = 0;
-    for (size_t i = 0; i < look->block_count; i++) {
-        const struct look_block *block = &look->blocks[i];
+    for (size_t i = 0; i < scan->block_count; i++) {
+        const struct block_location *block = &scan->blocks[i];
         if (block->handle.offset < offset) {
-            look->lost = true;
-            report_damage(look->report, block->handle.offset, "a handle leads into another block");
+            scan->lost = true;
+            report_corruption(scan->report, block->handle.offset,
+                              "block overlaps the previous block");
             continue;
         }
-        tell_gap(look, offset, block->handle.offset);
-        look_at_block(look, block);
+        report_gap(scan, offset, block->handle.offset);
+        scan_block(scan, block);
         offset = block->handle.offset + block->handle.size + LSM_TRAILER_BYTES;
     }
-    tell_gap(look, offset, look->limit);
+    report_gap(scan, offset, scan->limit);
 }
 
-static bool same_meta(const struct look *look)
+static bool properties_match_records(const struct table_scan *scan)
 {
-    const struct lsm_table_meta *seen = &look->seen;
-    const struct lsm_table_meta *told = &look->properties;
-    return seen->record_count == told->record_count &&
-           seen->tombstone_count == told->tombstone_count && seen->index_min == told->index_min &&
-           seen->index_max == told->index_max && seen->expire_count == told->expire_count &&
-           seen->expire_min_ms == told->expire_min_ms &&
-           seen->expire_max_ms == told->expire_max_ms &&
-           nk_bytes_equal(nk_buf_bytes(&look->smallest), told->smallest) &&
-           nk_bytes_equal(nk_buf_bytes(&look->key), told->largest);
+    const struct lsm_table_meta *seen = &scan->seen;
+    const struct lsm_table_meta *stored = &scan->properties;
+    return seen->record_count == stored->record_count &&
+           seen->tombstone_count == stored->tombstone_count &&
+           seen->index_min == stored->index_min && seen->index_max == stored->index_max &&
+           seen->expire_count == stored->expire_count &&
+           seen->expire_min_ms == stored->expire_min_ms &&
+           seen->expire_max_ms == stored->expire_max_ms &&
+           nk_bytes_equal(nk_buf_bytes(&scan->smallest), stored->smallest) &&
+           nk_bytes_equal(nk_buf_bytes(&scan->key), stored->largest);
 }
 
-static void conclude(struct look *look)
+static void report_totals(struct table_scan *scan)
 {
-    struct report *report = look->report;
-    const struct lsm_table_meta *seen = &look->seen;
+    struct report *report = scan->report;
+    const struct lsm_table_meta *seen = &scan->seen;
     report_begin(report, "total");
-    report_number(report, "blocks", look->data_blocks + look->other_blocks);
-    report_number(report, "data", look->data_blocks);
+    report_number(report, "blocks", scan->data_blocks + scan->other_blocks);
+    report_number(report, "data", scan->data_blocks);
     report_meta(report, seen, false);
     report_end(report);
-    if (!look->lost && look->has_properties && !same_meta(look)) {
-        report_damage(report, look->properties_offset, "the properties do not match the records");
+    if (!scan->lost && scan->has_properties && !properties_match_records(scan)) {
+        report_corruption(report, scan->properties_offset,
+                          "the properties do not match the records");
     }
-    if (!look->lost && look->has_footer && look->footer.version > 1 &&
-        seen->digest != look->footer.digest) {
-        report_damage(report, look->limit, "the digest is not that of the blocks");
+    if (!scan->lost && scan->has_footer && scan->footer.version > 1 &&
+        seen->digest != scan->footer.digest) {
+        report_corruption(report, scan->limit, "the digest is not that of the blocks");
     }
 }
