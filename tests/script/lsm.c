@@ -1,17 +1,19 @@
-/* Shapes of trees and the compactions that are picked.
+/* A script language that describes the shape of a tree and prints the compaction picker's
+ * decisions.
  *
- *     settings fanout=10 levels=7 trigger=4 slowdown=6 table=16MiB
- *     given batch=128MiB time=1000 parts=2 cost=3 overwrites=0
- *     level 0 a-z:32MiB c-t:32MiB          newest first
- *     level 6 a-f:16MiB g-z:16MiB,dead=60  60 % tombstones
- *     level 5 a-f:9MiB,expire=100..200     all of it expires between these times
- *     level 5 a-f:9MiB,index=7,number=3    of its oldest record, and of its file
- *     given request=100 number=10          struct lsm_pick_request
- *     running 5 6 a f                      a compaction that has a..f of levels 5 to 6
- *     clear                                no tables, nothing running
- *     targets | debt | pick
+ *   settings fanout=10 levels=7 trigger=4 slowdown=6 table=16MiB
+ *   given batch=128MiB time=1000 subcompactions=2 cost=3 overwrites=0
+ *   level 0 a-z:32MiB c-t:32MiB          Sets the tables of a level, newest first.
+ *   level 6 a-f:16MiB g-z:16MiB,dead=60  60% of the records are tombstones.
+ *   level 5 a-f:9MiB,expire=100..200     All records expire between these times.
+ *   level 5 a-f:9MiB,index=7,number=3    Sets the lowest log index and the file number.
+ *   given request=100 number=10          Requests a manual compaction.
+ *   running 5 6 a f                      Reserves keys a to f in levels 5 to 6.
+ *   clear                                Removes all tables and running compactions.
+ *   targets | debt | pick                Prints a result.
  *
- * A table of N bytes has N / 100 records, or N / 30 with `each=30` before other details. */
+ * Records are 100 bytes each, unless the first attribute of a table overrides this, as in
+ * `each=30`. */
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -48,7 +50,7 @@ struct script {
     size_t running_count;
     uint64_t batch_bytes;
     uint64_t time_ms;
-    uint64_t parts_max;
+    uint64_t subcompactions_max;
     uint64_t cost_max;
     bool overwrites;
     struct lsm_pick_request request;
@@ -65,7 +67,7 @@ static void *lsm_open_script(struct nk_buf *out)
         .l0_slowdown = 6,
         .table_bytes = 16 * NK_MIB,
     };
-    script->parts_max = 1;
+    script->subcompactions_max = 1;
     script->cost_max = 3;
     return script;
 }
@@ -77,9 +79,9 @@ static bool lsm_close_script(void *ctx, struct nk_text *problem)
     return true;
 }
 
-/* ---- Reading words ---- */
+/* ---- Parsing ---- */
 
-/* "16MiB", "3KiB", "100". */
+/* Parses a size such as "16MiB", "3KiB" or "100". */
 static bool parse_bytes(const char *text, uint64_t *out_bytes)
 {
     char *end = NULL;
@@ -104,7 +106,8 @@ static bool parse_key(const char *text, size_t size, uint8_t *memory, struct nk_
     return true;
 }
 
-/* "each=30", "dead=60", "index=7", "number=3" and "expire=100..200". */
+/* Parses a table attribute such as "each=30", "dead=60", "index=7", "number=3" or
+ * "expire=100..200". */
 static bool parse_detail(const char *text, struct lsm_table_meta *meta)
 {
     unsigned long long first = 0;
@@ -134,7 +137,7 @@ static bool parse_detail(const char *text, struct lsm_table_meta *meta)
     return false;
 }
 
-/* "a-f:16MiB,dead=60" */
+/* Parses a table description such as "a-f:16MiB,dead=60". */
 static bool parse_table(char *word, struct table *table)
 {
     char *colon = strchr(word, ':');
@@ -170,9 +173,9 @@ static bool parse_table(char *word, struct table *table)
 static bool parse_level_number(const char *text, uint32_t *out_level)
 {
     uint64_t number = 0;
-    bool good = nk_text_parse_u64(nk_bytes_of_string(text), &number) && number < LSM_LEVEL_COUNT;
+    bool ok = nk_text_parse_u64(nk_bytes_of_string(text), &number) && number < LSM_LEVEL_COUNT;
     *out_level = (uint32_t)number;
-    return good;
+    return ok;
 }
 
 /* ---- Commands ---- */
@@ -232,8 +235,8 @@ static bool set_number(struct script *script, const char *word)
         script->batch_bytes = number;
     } else if (nk_bytes_equal(name, nk_bytes_of_string("time"))) {
         script->time_ms = number;
-    } else if (nk_bytes_equal(name, nk_bytes_of_string("parts"))) {
-        script->parts_max = number;
+    } else if (nk_bytes_equal(name, nk_bytes_of_string("subcompactions"))) {
+        script->subcompactions_max = number;
     } else if (nk_bytes_equal(name, nk_bytes_of_string("overwrites"))) {
         script->overwrites = number != 0;
     } else if (nk_bytes_equal(name, nk_bytes_of_string("cost"))) {
@@ -259,13 +262,13 @@ static void make_input(const struct script *script, struct lsm_pick_input *input
     input->running_count = script->running_count;
     input->batch_bytes = script->batch_bytes;
     input->time_ms = script->time_ms;
-    input->parts_max = script->parts_max;
+    input->subcompactions_max = script->subcompactions_max;
     input->cost_max = script->cost_max;
     input->overwrites = script->overwrites;
     input->request = script->request;
 }
 
-static void say(struct script *script, const struct nk_text *line)
+static void print_line(struct script *script, const struct nk_text *line)
 {
     nk_buf_append_string(script->out, line->data);
     nk_buf_append_u8(script->out, '\n');
@@ -284,8 +287,74 @@ static void print_tables(struct script *script, const char *title, uint32_t leve
                     script->levels[level].tables[indexes != NULL ? indexes[i] : first + i].name);
     }
     if (count > 0) {
-        say(script, &line);
+        print_line(script, &line);
     }
+}
+
+static void add_size(struct nk_text *out, uint64_t bytes)
+{
+    if (bytes >= 10 * NK_MIB) {
+        nk_text_printf(out, "%" PRIu64 " MiB", bytes / NK_MIB);
+    } else if (bytes >= 10 * NK_KIB) {
+        nk_text_printf(out, "%" PRIu64 " KiB", bytes / NK_KIB);
+    } else {
+        nk_text_printf(out, "%" PRIu64 " B", bytes);
+    }
+}
+
+static void describe_reason(const struct lsm_pick_settings *settings,
+                            const struct lsm_pick_input *input, const struct lsm_pick *pick,
+                            struct nk_text *out)
+{
+    uint64_t level_bytes[LSM_LEVEL_COUNT];
+    struct lsm_targets targets;
+    switch (pick->reason) {
+    case LSM_PICK_L0_COUNT:
+        nk_text_printf(out, "level 0 has %zu tables, trigger is %u", input->levels[0].count,
+                       settings->l0_trigger);
+        break;
+    case LSM_PICK_LEVEL_SIZE:
+        lsm_pick_level_bytes(input, level_bytes);
+        lsm_targets_of(settings, level_bytes, input->batch_bytes, &targets);
+        nk_text_printf(out, "level %u has ", pick->from);
+        add_size(out, level_bytes[pick->from]);
+        nk_text_add(out, ", target is ");
+        add_size(out, targets.bytes[pick->from]);
+        break;
+    case LSM_PICK_FREE_SPACE:
+        nk_text_add(out, "to reclaim space");
+        break;
+    case LSM_PICK_REQUEST:
+        nk_text_add(out, "manual compaction");
+        break;
+    }
+}
+
+static void describe_pick(const struct lsm_pick_settings *settings,
+                          const struct lsm_pick_input *input, const struct lsm_pick *pick,
+                          struct nk_text *out)
+{
+    static const char *const kinds[] = {
+        [LSM_PICK_MERGE] = "merge", [LSM_PICK_MOVE] = "move", [LSM_PICK_DROP] = "drop"};
+    if (pick->kind == LSM_PICK_NONE) {
+        nk_text_add(out, "nothing to do");
+        return;
+    }
+    nk_text_printf(out, "L%u", pick->from);
+    if (pick->from != pick->to) {
+        nk_text_printf(out, " -> L%u", pick->to);
+    }
+    nk_text_printf(out, ": %s %zu", kinds[pick->kind], pick->upper_count);
+    if (pick->lower_count > 0) {
+        nk_text_printf(out, " + %zu", pick->lower_count);
+    }
+    nk_text_add(out, pick->upper_count + pick->lower_count == 1 ? " table, " : " tables, ");
+    add_size(out, pick->bytes);
+    if (pick->split_count > 0) {
+        nk_text_printf(out, " in %zu subcompactions", pick->split_count + 1);
+    }
+    nk_text_add(out, "; ");
+    describe_reason(settings, input, pick, out);
 }
 
 static void print_pick(struct script *script)
@@ -297,8 +366,8 @@ static void print_pick(struct script *script)
     make_input(script, &input);
     lsm_pick_next(&script->settings, &input, &pick);
     nk_text_init(&line, memory, sizeof memory);
-    lsm_pick_describe(&script->settings, &input, &pick, &line);
-    say(script, &line);
+    describe_pick(&script->settings, &input, &pick, &line);
+    print_line(script, &line);
     if (pick.kind == LSM_PICK_NONE) {
         return;
     }
@@ -306,16 +375,15 @@ static void print_pick(struct script *script)
     print_tables(script, "  lower:", pick.to, NULL, pick.lower_first, pick.lower_count);
     for (size_t i = 0; i < pick.split_count; i++) {
         nk_text_init(&line, memory, sizeof memory);
-        nk_text_add(&line, "  a part ends before ");
+        nk_text_add(&line, "  split before ");
         nk_text_add_bytes(&line, pick.splits[i]);
-        say(script, &line);
+        print_line(script, &line);
     }
 }
 
 static void add_kib(struct nk_text *line, uint64_t bytes)
 {
-    nk_text_add_u64(line, bytes / NK_KIB);
-    nk_text_add(line, " KiB");
+    nk_text_printf(line, "%" PRIu64 " KiB", bytes / NK_KIB);
 }
 
 static void print_targets(struct script *script, bool debt)
@@ -334,20 +402,16 @@ static void print_targets(struct script *script, bool debt)
         add_kib(&line,
                 lsm_debt_of(&script->settings, &targets, level_bytes, input.levels[0].count));
     } else {
-        nk_text_add(&line, "level 0 goes to level ");
-        nk_text_add_u64(&line, targets.base);
+        nk_text_printf(&line, "base level %u", targets.base);
     }
     for (uint32_t i = targets.base; i <= targets.bottom && !debt; i++) {
-        nk_text_add(&line, i == targets.base ? "; " : ", ");
-        nk_text_add(&line, "L");
-        nk_text_add_u64(&line, i);
-        nk_text_add(&line, " ");
+        nk_text_printf(&line, "%s L%u ", i == targets.base ? ";" : ",", i);
         add_kib(&line, targets.bytes[i]);
     }
-    say(script, &line);
+    print_line(script, &line);
 }
 
-static void clear(struct script *script)
+static void clear_tree(struct script *script)
 {
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
         script->levels[i].count = 0;
@@ -355,7 +419,7 @@ static void clear(struct script *script)
     script->running_count = 0;
 }
 
-static bool carry_out(struct script *script, char *const *words, size_t word_count)
+static bool execute_command(struct script *script, char *const *words, size_t word_count)
 {
     const char *name = words[0];
     if (strcmp(name, "level") == 0) {
@@ -365,14 +429,14 @@ static bool carry_out(struct script *script, char *const *words, size_t word_cou
         return add_running(script, words, word_count);
     }
     if (strcmp(name, "settings") == 0 || strcmp(name, "given") == 0) {
-        bool good = true;
+        bool ok = true;
         for (size_t i = 1; i < word_count; i++) {
-            good = good && set_number(script, words[i]);
+            ok = ok && set_number(script, words[i]);
         }
-        return good;
+        return ok;
     }
     if (strcmp(name, "clear") == 0) {
-        clear(script);
+        clear_tree(script);
     } else if (strcmp(name, "pick") == 0) {
         print_pick(script);
     } else if (strcmp(name, "targets") == 0 || strcmp(name, "debt") == 0) {
@@ -385,11 +449,10 @@ static bool carry_out(struct script *script, char *const *words, size_t word_cou
 
 static bool lsm_command(void *ctx, char *const *words, size_t word_count, struct nk_text *problem)
 {
-    if (carry_out(ctx, words, word_count)) {
+    if (execute_command(ctx, words, word_count)) {
         return true;
     }
-    nk_text_add(problem, "not a command that makes sense: ");
-    nk_text_add(problem, words[0]);
+    nk_text_printf(problem, "invalid command: %s", words[0]);
     return false;
 }
 

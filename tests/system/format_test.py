@@ -106,18 +106,18 @@ class Tables(unittest.TestCase):
             with clients.channel(node.rpc_address) as link:
                 write_until_compacted(clients.StubClient(link), node.data_dir)
             for shard in self.shards(node):
-                self.assertEqual(inspect("shard", "--check", str(shard))[-1], "end damage=0")
+                self.assertEqual(inspect("shard", "--check", str(shard))[-1], "end corruptions=0")
             self.assertEqual(node.stop(), 0)
         records, blocks = [], []
         for shard in self.shards(node):
-            self.assertEqual(inspect("shard", "--check", str(shard))[-1], "end damage=0")
+            self.assertEqual(inspect("shard", "--check", str(shard))[-1], "end corruptions=0")
             for path in shard.glob("*.sst"):
                 self.check(path)
                 lines = inspect("sst", "--entries", str(path))
                 records += records_of(lines)
                 blocks += [line for line in lines if line.startswith("block ")]
         self.assertGreater(len(records), 500)
-        self.assertTrue(any(f" way={way} " in line for line in blocks))
+        self.assertTrue(any(f" compression={way} " in line for line in blocks))
         self.assertTrue(any(" expires_ms=" in line for line in records))
 
     @staticmethod

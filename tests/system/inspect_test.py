@@ -78,13 +78,13 @@ CASES = {
     "sst-v1": ("sst", "v1/none", 0, ()),
     "sst-entries": ("sst --entries", "lz4", 0, ()),
     "sst-values-full-keys": ("sst --values --full-keys", "zstd", 0, ()),
-    "sst-data-damaged": ("sst", "lz4", 1, [flip(OLD, 1450)]),
-    "sst-trailer-damaged": ("sst", "lz4", 1, [flip(OLD, 1183)]),
-    "sst-index-damaged": ("sst", "lz4", 1, [flip(OLD, 2080)]),
-    "sst-top-damaged": ("sst", "lz4", 1, [flip(OLD, 2240)]),
-    "sst-filter-damaged": ("sst", "zstd", 1, [flip(OLD, 1920)]),
-    "sst-properties-damaged": ("sst", "lz4", 1, [flip(OLD, 2300)]),
-    "sst-footer-damaged": ("sst", "lz4", 1, [flip(OLD, -20)]),
+    "sst-data-corrupt": ("sst", "lz4", 1, [flip(OLD, 1450)]),
+    "sst-trailer-corrupt": ("sst", "lz4", 1, [flip(OLD, 1183)]),
+    "sst-index-corrupt": ("sst", "lz4", 1, [flip(OLD, 2080)]),
+    "sst-top-corrupt": ("sst", "lz4", 1, [flip(OLD, 2240)]),
+    "sst-filter-corrupt": ("sst", "zstd", 1, [flip(OLD, 1920)]),
+    "sst-properties-corrupt": ("sst", "lz4", 1, [flip(OLD, 2300)]),
+    "sst-footer-corrupt": ("sst", "lz4", 1, [flip(OLD, -20)]),
     "sst-cut": ("sst", "lz4", 1, [cut(OLD, 1800)]),
     "sst-short": ("sst", "lz4", 1, [cut(OLD, 75)]),
     "sst-empty": ("sst", "lz4", 1, [cut(OLD, 0)]),
@@ -93,19 +93,19 @@ CASES = {
     "manifest-none": ("manifest", "none", 0, ()),
     "manifest-v1": ("manifest", "v1/none", 0, ()),
     "manifest-lz4-full-keys": ("manifest --full-keys", "lz4", 0, ()),
-    "manifest-old-slot-damaged": ("manifest", "lz4", 1, [flip("manifest", 20)]),
-    "manifest-slots-damaged": ("manifest", "lz4", 1, [flip("manifest", 20, 540)]),
-    "manifest-record-damaged": ("manifest", "lz4", 1, [flip("manifest", 1500)]),
-    "manifest-last-record-damaged": ("manifest", "lz4", 1, [flip("manifest", 3000)]),
+    "manifest-old-slot-corrupt": ("manifest", "lz4", 1, [flip("manifest", 20)]),
+    "manifest-slots-corrupt": ("manifest", "lz4", 1, [flip("manifest", 20, 540)]),
+    "manifest-record-corrupt": ("manifest", "lz4", 1, [flip("manifest", 1500)]),
+    "manifest-last-record-corrupt": ("manifest", "lz4", 1, [flip("manifest", 3000)]),
     "manifest-torn-tail": ("manifest", "lz4", 0, [append("manifest", b"\x01\x02\x03" * 5)]),
     "manifest-cut": ("manifest", "lz4", 1, [cut("manifest", 2129)]),
     "manifest-short": ("manifest", "lz4", 1, [cut("manifest", 1023)]),
     "shard-none": ("shard", "none", 0, ()),
     "shard-v1-check": ("shard --check", "v1/zstd", 0, ()),
     "shard-lz4-check": ("shard --check", "lz4", 0, ()),
-    "shard-data-damaged": ("shard", "lz4", 0, [flip(OLD, 1450)]),
-    "shard-data-damaged-check": ("shard --check", "lz4", 1, [flip(OLD, 1450, 2080)]),
-    "shard-footer-damaged": ("shard", "lz4", 1, [flip(OLD, -20)]),
+    "shard-data-corrupt": ("shard", "lz4", 0, [flip(OLD, 1450)]),
+    "shard-data-corrupt-check": ("shard --check", "lz4", 1, [flip(OLD, 1450, 2080)]),
+    "shard-footer-corrupt": ("shard", "lz4", 1, [flip(OLD, -20)]),
     "shard-table-missing": ("shard", "lz4", 1, [remove(OLD)]),
     "shard-tables-exchanged":
         ("shard", "lz4", 1, [move(OLD, "x"), move(NEW, OLD), move("x", NEW)]),
@@ -113,12 +113,12 @@ CASES = {
         ("shard", "lz4", 0, [copy(OLD, "0000000009.sst"), write("0000000010.sst", b"half a table"),
                              write("manifest.new", b"half a manifest"), write("notes", b"mine"),
                              write("4611686018427387903.sst", b"not of this database")]),
-    "shard-record-damaged": ("shard", "lz4", 1, [flip("manifest", 1500)]),
+    "shard-record-corrupt": ("shard", "lz4", 1, [flip("manifest", 1500)]),
     "shard-manifest-missing": ("shard", "lz4", 1, [remove("manifest")]),
     "shard-dropped": ("shard", "lz4", 0, [move("manifest", "dropped")]),
     "log": ("log", "../raftlog/v3", 0, ()),
     "log-torn": ("log", "../raftlog/v3", 0, [flip(SEGMENTS[1], 1000)]),
-    "log-head-damaged": ("log", "../raftlog/v3", 1, [flip(SEGMENTS[0], 20)]),
+    "log-head-corrupt": ("log", "../raftlog/v3", 1, [flip(SEGMENTS[0], 20)]),
 }
 
 
@@ -173,7 +173,7 @@ class Inspect(unittest.TestCase):
                 if REWRITE:
                     golden.write_bytes(done.stdout)
                 self.assertEqual(done.stdout.decode("ascii"), golden.read_text("ascii"))
-                self.assertEqual(b"DAMAGE" in done.stdout, code == 1)
+                self.assertEqual(b"CORRUPT" in done.stdout, code == 1)
 
     def test_every_golden_text_is_of_a_case(self):
         self.assertEqual({path.stem for path in TEXTS.iterdir()}, set(CASES))
@@ -231,7 +231,7 @@ class Inspect(unittest.TestCase):
         for words in (("shard",), ("shard", "--check")):
             done = run("inspect", *words, "shard-7", cwd=place)
             self.assertEqual(done.returncode, 1)
-            self.assertIn(f"DAMAGE shard-7/{OLD} at 0: cannot be read".encode(), done.stdout)
+            self.assertIn(f"CORRUPT shard-7/{OLD} at 0: cannot be read".encode(), done.stdout)
 
     @unittest.skipIf(harness.SANITIZED, "a sanitizer takes more address space than there is")
     def test_short_memory_is_told(self):
@@ -256,13 +256,13 @@ class Inspect(unittest.TestCase):
         self.assertEqual(done.returncode, 2)
         self.assertRegex(done.stdout, OLD.encode() + rb" .* state=unread\n")
         self.assertRegex(done.stdout, NEW.encode() + rb" .* state=ok\n")
-        self.assertRegex(done.stdout, rb"\nend damage=0\n\Z")
+        self.assertRegex(done.stdout, rb"\nend corruptions=0\n\Z")
         self.assertEqual(done.stderr.count(b"\n"), 1)
         flip(NEW, 100)(place / "shard-7")  # that something is damaged is known nevertheless
         done = look("shard", "--check", "shard-7", limit=256 << 20)
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stdout, OLD.encode() + rb" .* state=unread\n")
-        self.assertRegex(done.stdout, NEW.encode() + rb" .* state=damaged\n")
+        self.assertRegex(done.stdout, NEW.encode() + rb" .* state=corrupt\n")
         self.assertEqual(done.stderr.decode(),
                          "norikvctl: shard-7: there is not enough memory to look at it\n")
 
@@ -270,7 +270,7 @@ class Inspect(unittest.TestCase):
         place = self.prepare("several", "lz4", [flip(OLD, 1450)])
         done = run("inspect", "sst", "gone.sst", *self.paths("sst"), cwd=place)
         self.assertEqual(done.returncode, 2)
-        self.assertEqual(done.stdout.count(b"\nend damage="), 2)
+        self.assertEqual(done.stdout.count(b"\nend corruptions="), 2)
 
     def test_output_that_does_not_arrive_is_told(self):
         place = self.prepare("full", "lz4", ())

@@ -137,13 +137,14 @@ enum nk_err lsm_block_last(struct lsm_block_cursor *cursor)
     return cursor->entries.size == 0 ? NK_CORRUPT : scan_to_offset(cursor, cursor->entries.size);
 }
 
-enum nk_err lsm_block_seek_back(struct lsm_block_cursor *cursor, struct nk_bytes key, bool equal)
+enum nk_err lsm_block_seek_back(struct lsm_block_cursor *cursor, struct nk_bytes key,
+                                bool inclusive)
 {
     enum nk_err err = lsm_block_seek(cursor, key);
     if (err == NK_NOT_FOUND) {
         return lsm_block_last(cursor);
     }
-    if (err == NK_OK && !(equal && nk_bytes_equal(lsm_block_key(cursor), key))) {
+    if (err == NK_OK && !(inclusive && nk_bytes_equal(lsm_block_key(cursor), key))) {
         err = lsm_block_prev(cursor);
     }
     return err;

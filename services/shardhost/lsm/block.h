@@ -41,7 +41,7 @@ NK_MUST_CHECK enum nk_err lsm_block_seek(struct lsm_block_cursor *cursor, struct
 /* Moves to the last entry whose key is before `key`, or equal to it if `inclusive` is set. Returns
  * NK_NOT_FOUND if there is no such entry. */
 NK_MUST_CHECK enum nk_err lsm_block_seek_back(struct lsm_block_cursor *cursor, struct nk_bytes key,
-                                              bool equal);
+                                              bool inclusive);
 
 static inline struct nk_bytes lsm_block_key(const struct lsm_block_cursor *cursor)
 {

@@ -235,7 +235,7 @@ static bool evict_to_fit(struct lsm_cache *cache, struct cache_shard *shard, siz
 
 /* ---- Lookup and insertion ---- */
 
-uint64_t lsm_cache_name(struct lsm_cache *cache)
+uint64_t lsm_cache_new_id(struct lsm_cache *cache)
 {
     return atomic_fetch_add_explicit(&cache->id_next, 1, memory_order_relaxed);
 }
@@ -258,8 +258,8 @@ struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint6
     return block;
 }
 
-void lsm_cache_offer(struct lsm_cache *cache, uint64_t table, uint64_t offset,
-                     enum lsm_cache_class class, struct lsm_cached **block)
+void lsm_cache_insert(struct lsm_cache *cache, uint64_t table, uint64_t offset,
+                      enum lsm_cache_class class, struct lsm_cached **block)
 {
     NK_ASSERT(!nk_list_linked(&(*block)->queue));
     uint64_t hash = hash_block_key(table, offset);
@@ -276,8 +276,8 @@ void lsm_cache_offer(struct lsm_cache *cache, uint64_t table, uint64_t offset,
         (*block)->offset = offset;
         (*block)->bucket_next = *bucket_of(shard, hash);
         *bucket_of(shard, hash) = *block;
-        enqueue(shard, *block, class == LSM_CACHE_KEEP || has_ghost(shard, hash));
-        (*block)->uses = class == LSM_CACHE_KEEP ? 1 : 0;
+        enqueue(shard, *block, class == LSM_CACHE_HIGH_PRIORITY || has_ghost(shard, hash));
+        (*block)->uses = class == LSM_CACHE_HIGH_PRIORITY ? 1 : 0;
         shard->count++;
         atomic_fetch_add_explicit(&(*block)->references, 1, memory_order_relaxed);
         nk_gauge_add(&cache->stats->cache_bytes, (int64_t)charge);
@@ -307,7 +307,7 @@ void lsm_cache_unreserve(struct lsm_cache *cache, size_t bytes)
     nk_gauge_add(&cache->stats->cache_bytes, -(int64_t)bytes);
 }
 
-void lsm_cache_forget(struct lsm_cache *cache, uint64_t table, uint64_t offset)
+void lsm_cache_erase(struct lsm_cache *cache, uint64_t table, uint64_t offset)
 {
     uint64_t hash = hash_block_key(table, offset);
     struct cache_shard *shard = shard_of(cache, hash);

@@ -29,9 +29,9 @@ struct lsm_cached {
 
 enum lsm_cache_class {
     /* For data blocks, which stay cached only if they are accessed again. */
-    LSM_CACHE_ONCE,
+    LSM_CACHE_LOW_PRIORITY,
     /* For index and filter blocks, which every read of the table needs. */
-    LSM_CACHE_KEEP,
+    LSM_CACHE_HIGH_PRIORITY,
 };
 
 struct lsm_cache;
@@ -42,7 +42,7 @@ void lsm_cache_open(size_t capacity_bytes, struct lsm_stats *stats, struct lsm_c
 void lsm_cache_close(struct lsm_cache **cache);
 
 /* Returns a new ID with which a table identifies its blocks in this cache. IDs are never reused. */
-uint64_t lsm_cache_name(struct lsm_cache *cache);
+uint64_t lsm_cache_new_id(struct lsm_cache *cache);
 
 /* Returns a reference to the block of `table` at `offset`, or NULL if it is not cached. */
 struct lsm_cached *lsm_cache_find(struct lsm_cache *cache, uint64_t table, uint64_t offset);
@@ -52,8 +52,8 @@ struct lsm_cached *lsm_cached_new(size_t size);
 
 /* Tries to insert a block. On success, the cache takes its own reference. If the block is already
  * cached, *block is released and replaced with a reference to the cached copy. */
-void lsm_cache_offer(struct lsm_cache *cache, uint64_t table, uint64_t offset,
-                     enum lsm_cache_class class, struct lsm_cached **block);
+void lsm_cache_insert(struct lsm_cache *cache, uint64_t table, uint64_t offset,
+                      enum lsm_cache_class class, struct lsm_cached **block);
 
 /* Charges `bytes` against the capacity for a block that is pinned outside the cache. Returns false
  * if reservations would exceed half of the capacity. */
@@ -61,7 +61,7 @@ bool lsm_cache_reserve(struct lsm_cache *cache, size_t bytes);
 void lsm_cache_unreserve(struct lsm_cache *cache, size_t bytes);
 
 /* Removes a block from the cache. Does nothing if the block is absent or its shard is contended. */
-void lsm_cache_forget(struct lsm_cache *cache, uint64_t table, uint64_t offset);
+void lsm_cache_erase(struct lsm_cache *cache, uint64_t table, uint64_t offset);
 
 /* Adds a reference to a block that the caller already references. */
 static inline struct lsm_cached *lsm_cached_ref(struct lsm_cached *block)

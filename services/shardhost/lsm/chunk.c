@@ -97,7 +97,7 @@ struct lsm_chunk *lsm_chunk_take(struct lsm_chunk_pool *pool, size_t size_bytes)
     return chunk;
 }
 
-void lsm_chunk_give_back(struct lsm_chunk_pool *pool, struct lsm_chunk *chunks)
+void lsm_chunk_return(struct lsm_chunk_pool *pool, struct lsm_chunk *chunks)
 {
     while (chunks != NULL) {
         struct lsm_chunk *next = chunks->next;

@@ -46,4 +46,4 @@ void lsm_chunk_pool_shrink(struct lsm_chunk_pool *pool);
 struct lsm_chunk *lsm_chunk_take(struct lsm_chunk_pool *pool, size_t size_bytes);
 
 /* Returns a list of chunks, linked by `next`, to the pool. The list may be empty. */
-void lsm_chunk_give_back(struct lsm_chunk_pool *pool, struct lsm_chunk *chunks);
+void lsm_chunk_return(struct lsm_chunk_pool *pool, struct lsm_chunk *chunks);

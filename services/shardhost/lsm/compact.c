@@ -73,17 +73,17 @@ static struct lsm_table **lower_table(const struct lsm_compaction *compaction, s
     return &compaction->version->levels[pick->to].tables[pick->lower_first + i];
 }
 
-static const struct lsm_table_meta *lower_meta(const struct lsm_part *part)
+static const struct lsm_table_meta *lower_meta(const struct lsm_subcompaction *sub)
 {
-    return lsm_table_meta(*lower_table(part->compaction, part->lower_at));
+    return lsm_table_meta(*lower_table(sub->compaction, sub->lower_at));
 }
 
 /* Advances past the lower tables that end before `key`. */
-static void advance_lower(struct lsm_part *part, struct nk_bytes key)
+static void advance_lower(struct lsm_subcompaction *sub, struct nk_bytes key)
 {
-    while (part->lower_at < part->lower_limit &&
-           nk_bytes_compare(lower_meta(part)->largest, key) < 0) {
-        part->lower_at++;
+    while (sub->lower_at < sub->lower_limit &&
+           nk_bytes_compare(lower_meta(sub)->largest, key) < 0) {
+        sub->lower_at++;
     }
 }
 
@@ -115,9 +115,9 @@ void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_optio
                         struct lsm_compaction **out_compaction)
 {
     NK_ASSERT(pick->kind != LSM_PICK_NONE);
-    size_t part_count = pick->split_count + 1;
-    struct lsm_compaction *compaction =
-        nk_alloc_zero(1, sizeof *compaction + part_count * sizeof compaction->parts[0]);
+    size_t subcompaction_count = pick->split_count + 1;
+    struct lsm_compaction *compaction = nk_alloc_zero(
+        1, sizeof *compaction + subcompaction_count * sizeof compaction->subcompactions[0]);
     nk_list_init(&compaction->node);
     compaction->versions = versions;
     compaction->options = options;
@@ -127,60 +127,60 @@ void lsm_compaction_new(struct lsm_version_set *versions, const struct lsm_optio
     copy_pick_keys(compaction);
     compaction->time_ms = versions->durable.time_ms;
     compaction->started_us = now_us;
-    compaction->part_count = part_count;
-    atomic_init(&compaction->parts_left, (uint32_t)part_count);
+    compaction->subcompaction_count = subcompaction_count;
+    atomic_init(&compaction->subcompactions_left, (uint32_t)subcompaction_count);
     atomic_init(&compaction->records_done, 0);
     atomic_init(&compaction->failed, false);
     list_inputs(compaction);
-    for (size_t i = 0; i < part_count; i++) {
-        struct lsm_part *part = &compaction->parts[i];
-        part->compaction = compaction;
+    for (size_t i = 0; i < subcompaction_count; i++) {
+        struct lsm_subcompaction *sub = &compaction->subcompactions[i];
+        sub->compaction = compaction;
         const struct nk_bytes *splits = compaction->pick.splits;
-        part->start = i > 0 ? splits[i - 1] : nk_bytes_of("", 0);
-        part->limit = i < pick->split_count ? splits[i] : nk_bytes_of("", 0);
-        part->lower_limit = pick->lower_count;
-        advance_lower(part, part->start);
-        part->lower_first = part->lower_at;
+        sub->start = i > 0 ? splits[i - 1] : nk_bytes_of("", 0);
+        sub->limit = i < pick->split_count ? splits[i] : nk_bytes_of("", 0);
+        sub->lower_limit = pick->lower_count;
+        advance_lower(sub, sub->start);
+        sub->lower_first = sub->lower_at;
         if (i > 0) {
-            compaction->parts[i - 1].lower_limit = part->lower_first;
+            compaction->subcompactions[i - 1].lower_limit = sub->lower_first;
         }
     }
     *out_compaction = compaction;
 }
 
-static size_t output_count(const struct lsm_part *part)
+static size_t output_count(const struct lsm_subcompaction *sub)
 {
-    return part->outputs.size / sizeof(struct lsm_table *);
+    return sub->outputs.size / sizeof(struct lsm_table *);
 }
 
-static struct lsm_table **outputs_of(const struct lsm_part *part)
+static struct lsm_table **outputs_of(const struct lsm_subcompaction *sub)
 {
-    return (struct lsm_table **)(void *)part->outputs.data;
+    return (struct lsm_table **)(void *)sub->outputs.data;
 }
 
-static void free_subcompaction(struct lsm_part *part, bool discard)
+static void free_subcompaction(struct lsm_subcompaction *sub, bool discard)
 {
-    NK_ASSERT(part->result == NULL);
-    if (part->merge.sources != NULL) {
-        lsm_merge_deinit(&part->merge);
+    NK_ASSERT(sub->result == NULL);
+    if (sub->merge.sources != NULL) {
+        lsm_merge_deinit(&sub->merge);
     }
-    lsm_table_builder_close(&part->builder);
-    for (size_t i = 0; i < output_count(part); i++) {
-        struct lsm_table *table = outputs_of(part)[i];
+    lsm_table_builder_close(&sub->builder);
+    for (size_t i = 0; i < output_count(sub); i++) {
+        struct lsm_table *table = outputs_of(sub)[i];
         if (discard) {
-            lsm_table_discard(table, &part->compaction->versions->obsolete);
+            lsm_table_discard(table, &sub->compaction->versions->obsolete);
         }
         lsm_table_release(&table);
     }
-    nk_buf_deinit(&part->outputs);
-    nk_buf_deinit(&part->last_key);
+    nk_buf_deinit(&sub->outputs);
+    nk_buf_deinit(&sub->last_key);
 }
 
 void lsm_compaction_free(struct lsm_compaction **compaction_p, bool discard)
 {
     struct lsm_compaction *compaction = *compaction_p;
-    for (size_t i = 0; i < compaction->part_count; i++) {
-        free_subcompaction(&compaction->parts[i], discard);
+    for (size_t i = 0; i < compaction->subcompaction_count; i++) {
+        free_subcompaction(&compaction->subcompactions[i], discard);
     }
     NK_ASSERT(compaction->result == NULL);
     nk_list_remove(&compaction->node);
@@ -199,40 +199,40 @@ void lsm_compaction_discard_inputs(struct lsm_compaction *compaction)
     }
 }
 
-void lsm_part_discard_step(struct lsm_part *part)
+void lsm_subcompaction_discard_step(struct lsm_subcompaction *sub)
 {
-    struct lsm_compaction *compaction = part->compaction;
-    for (; part->lower_first < part->lower_at; part->lower_first++) {
-        size_t i = compaction->pick.upper_count + part->lower_first;
+    struct lsm_compaction *compaction = sub->compaction;
+    for (; sub->lower_first < sub->lower_at; sub->lower_first++) {
+        size_t i = compaction->pick.upper_count + sub->lower_first;
         lsm_table_discard(compaction->removed[i].table, &compaction->versions->obsolete);
         compaction->removed[i].table = NULL;
-        lsm_table_release(lower_table(compaction, part->lower_first));
+        lsm_table_release(lower_table(compaction, sub->lower_first));
     }
 }
 
 /* ---- Levels below the output ---- */
 
 /* Advances to the first table of the given level that does not end before `key`. */
-static void advance_below(struct lsm_part *part, uint32_t number, struct nk_bytes key)
+static void advance_below(struct lsm_subcompaction *sub, uint32_t number, struct nk_bytes key)
 {
-    const struct lsm_level *level = &part->compaction->version->levels[number];
-    size_t *at = &part->below_at[number];
+    const struct lsm_level *level = &sub->compaction->version->levels[number];
+    size_t *at = &sub->below_at[number];
     while (*at < level->count &&
            nk_bytes_compare(lsm_table_meta(level->tables[*at])->largest, key) < 0) {
-        if (number == part->compaction->pick.to + 1) {
-            part->grandparent_bytes += lsm_table_meta(level->tables[*at])->size_bytes;
-            part->passed_grandparent = true;
+        if (number == sub->compaction->pick.to + 1) {
+            sub->grandparent_bytes += lsm_table_meta(level->tables[*at])->size_bytes;
+            sub->passed_grandparent = true;
         }
         (*at)++;
     }
 }
 
-static bool key_may_exist_below(struct lsm_part *part, struct nk_bytes key)
+static bool key_may_exist_below(struct lsm_subcompaction *sub, struct nk_bytes key)
 {
-    for (uint32_t i = part->compaction->pick.to + 1; i < LSM_LEVEL_COUNT; i++) {
-        const struct lsm_level *level = &part->compaction->version->levels[i];
-        advance_below(part, i, key);
-        size_t at = part->below_at[i];
+    for (uint32_t i = sub->compaction->pick.to + 1; i < LSM_LEVEL_COUNT; i++) {
+        const struct lsm_level *level = &sub->compaction->version->levels[i];
+        advance_below(sub, i, key);
+        size_t at = sub->below_at[i];
         if (at < level->count &&
             nk_bytes_compare(lsm_table_meta(level->tables[at])->smallest, key) <= 0) {
             return true;
@@ -244,217 +244,215 @@ static bool key_may_exist_below(struct lsm_part *part, struct nk_bytes key)
 /* Returns whether the current output table should be finished before `key`. This is the case if the
  * table is full, if it has reached half of the target size at a grandparent table boundary, or if
  * it overlaps so much of the next level that compacting it later would be expensive. */
-static bool should_stop_before(struct lsm_part *part, struct nk_bytes key)
+static bool should_stop_before(struct lsm_subcompaction *sub, struct nk_bytes key)
 {
-    uint64_t table_bytes = part->compaction->options->table_bytes;
-    uint64_t bytes = lsm_table_builder_bytes(part->builder);
-    if (part->compaction->pick.to + 1 < LSM_LEVEL_COUNT) {
-        advance_below(part, part->compaction->pick.to + 1, key);
+    uint64_t table_bytes = sub->compaction->options->table_bytes;
+    uint64_t bytes = lsm_table_builder_bytes(sub->builder);
+    if (sub->compaction->pick.to + 1 < LSM_LEVEL_COUNT) {
+        advance_below(sub, sub->compaction->pick.to + 1, key);
     }
-    bool passed = part->passed_grandparent;
-    part->passed_grandparent = false;
-    return bytes >= table_bytes || lsm_table_builder_full(part->builder) ||
+    bool passed = sub->passed_grandparent;
+    sub->passed_grandparent = false;
+    return bytes >= table_bytes || lsm_table_builder_full(sub->builder) ||
            (passed && bytes >= table_bytes / 2) ||
-           part->grandparent_bytes > GRANDPARENT_TABLES_MAX * table_bytes;
+           sub->grandparent_bytes > GRANDPARENT_TABLES_MAX * table_bytes;
 }
 
 /* ---- Merging ---- */
 
 /* Opens the merge and positions it at the first record of the subcompaction. Each level-0 table is
  * a separate source, whereas the tables of any other level form a single source. */
-static enum nk_err open_merge(struct lsm_part *part)
+static enum nk_err open_merge(struct lsm_subcompaction *sub)
 {
-    const struct lsm_compaction *compaction = part->compaction;
+    const struct lsm_compaction *compaction = sub->compaction;
     const struct lsm_pick *pick = &compaction->pick;
     const struct lsm_level *upper = &compaction->version->levels[pick->from];
-    size_t lower_count = part->lower_limit - part->lower_first;
+    size_t lower_count = sub->lower_limit - sub->lower_first;
     size_t upper_sources = pick->from == 0 ? pick->upper_count : 1;
     size_t source_count = upper_sources + (lower_count > 0);
     size_t ahead = nk_max_size(READAHEAD_BYTES_TOTAL / source_count, READAHEAD_BYTES_MIN);
-    lsm_merge_init(&part->merge, source_count, nk_min_size(ahead, READAHEAD_BYTES_MAX));
+    lsm_merge_init(&sub->merge, source_count, nk_min_size(ahead, READAHEAD_BYTES_MAX));
     for (size_t i = 0; i < upper_sources; i++) {
-        lsm_merge_add_tables(&part->merge, &upper->tables[pick->upper[i]],
+        lsm_merge_add_tables(&sub->merge, &upper->tables[pick->upper[i]],
                              pick->from == 0 ? 1 : pick->upper_count);
     }
     if (lower_count > 0) {
-        lsm_merge_add_tables(&part->merge, lower_table(compaction, part->lower_first), lower_count);
+        lsm_merge_add_tables(&sub->merge, lower_table(compaction, sub->lower_first), lower_count);
     }
-    return lsm_merge_seek(&part->merge, &part->start, false, true);
+    return lsm_merge_seek(&sub->merge, &sub->start, false, true);
 }
 
-static enum nk_err finish_table(struct lsm_part *part)
+static enum nk_err finish_table(struct lsm_subcompaction *sub)
 {
     struct lsm_table *table = NULL;
-    enum nk_err err = lsm_table_builder_finish(&part->builder, &table);
+    enum nk_err err = lsm_table_builder_finish(&sub->builder, &table);
     if (err == NK_OK) {
-        part->finished_bytes += lsm_table_meta(table)->size_bytes;
-        nk_buf_append(&part->outputs, nk_bytes_of(&table, sizeof(struct lsm_table *)));
+        sub->finished_bytes += lsm_table_meta(table)->size_bytes;
+        nk_buf_append(&sub->outputs, nk_bytes_of(&table, sizeof(struct lsm_table *)));
     }
     return err;
 }
 
-static enum nk_err begin_table(struct lsm_part *part)
+static enum nk_err begin_table(struct lsm_subcompaction *sub)
 {
-    struct lsm_version_set *versions = part->compaction->versions;
-    part->grandparent_bytes = 0;
-    part->passed_grandparent = false;
+    struct lsm_version_set *versions = sub->compaction->versions;
+    sub->grandparent_bytes = 0;
+    sub->passed_grandparent = false;
     return lsm_table_builder_open(versions->io, versions->directory, versions->faults,
-                                  lsm_new_table_number(versions), part->compaction->options,
-                                  &part->builder);
+                                  lsm_new_table_number(versions), sub->compaction->options,
+                                  &sub->builder);
 }
 
-static enum nk_err put_record(struct lsm_part *part, struct nk_bytes key,
+static enum nk_err put_record(struct lsm_subcompaction *sub, struct nk_bytes key,
                               const struct lsm_entry *entry, struct nk_bytes value)
 {
     enum nk_err err = NK_OK;
-    if (part->builder != NULL && should_stop_before(part, key)) {
-        err = finish_table(part);
+    if (sub->builder != NULL && should_stop_before(sub, key)) {
+        err = finish_table(sub);
     }
-    if (err == NK_OK && part->builder == NULL) {
-        err = begin_table(part);
+    if (err == NK_OK && sub->builder == NULL) {
+        err = begin_table(sub);
     }
-    return err == NK_OK ? lsm_table_builder_add(part->builder, key, entry, value) : err;
+    return err == NK_OK ? lsm_table_builder_add(sub->builder, key, entry, value) : err;
 }
 
-static enum nk_err merge_record(struct lsm_part *part, struct nk_bytes key, struct lsm_entry *entry,
-                                struct nk_bytes value)
+static enum nk_err merge_record(struct lsm_subcompaction *sub, struct nk_bytes key,
+                                struct lsm_entry *entry, struct nk_bytes value)
 {
-    bool expired = entry->expire_at_ms != 0 && entry->expire_at_ms <= part->compaction->time_ms;
+    bool expired = entry->expire_at_ms != 0 && entry->expire_at_ms <= sub->compaction->time_ms;
     if (entry->tombstone || expired) {
-        if (!key_may_exist_below(part, key)) {
+        if (!key_may_exist_below(sub, key)) {
             return NK_OK;
         }
         entry->tombstone = true;
         entry->expire_at_ms = 0;
         value.size = 0;
     }
-    return put_record(part, key, entry, value);
+    return put_record(sub, key, entry, value);
 }
 
 /* Verifies that keys are strictly increasing, which the table builder requires. Keys can only be
  * out of order if an input is corrupt. */
-static enum nk_err check_order(struct lsm_part *part, struct nk_bytes key)
+static enum nk_err check_order(struct lsm_subcompaction *sub, struct nk_bytes key)
 {
-    if (nk_bytes_compare(nk_buf_bytes(&part->last_key), key) >= 0) {
-        return lsm_merge_fault(&part->merge, NK_CORRUPT, "keys do not rise");
+    if (nk_bytes_compare(nk_buf_bytes(&sub->last_key), key) >= 0) {
+        return lsm_merge_fault(&sub->merge, NK_CORRUPT, "keys are out of order");
     }
-    nk_buf_clear(&part->last_key);
-    nk_buf_append(&part->last_key, key);
+    nk_buf_clear(&sub->last_key);
+    nk_buf_append(&sub->last_key, key);
     return NK_OK;
 }
 
 /* ---- Incremental installs ---- */
 
-static uint64_t written_bytes(const struct lsm_part *part)
+static uint64_t written_bytes(const struct lsm_subcompaction *sub)
 {
-    return part->finished_bytes +
-           (part->builder != NULL ? lsm_table_builder_bytes(part->builder) : 0);
+    return sub->finished_bytes + (sub->builder != NULL ? lsm_table_builder_bytes(sub->builder) : 0);
 }
 
-static void list_outputs(const struct lsm_part *part, struct nk_buf *out)
+static void list_outputs(const struct lsm_subcompaction *sub, struct nk_buf *out)
 {
-    struct lsm_level_table item = {.level = part->compaction->pick.to};
-    for (size_t i = 0; i < output_count(part); i++) {
-        item.table = outputs_of(part)[i];
+    struct lsm_level_table item = {.level = sub->compaction->pick.to};
+    for (size_t i = 0; i < output_count(sub); i++) {
+        item.table = outputs_of(sub)[i];
         nk_buf_append(out, nk_bytes_of(&item, sizeof item));
     }
 }
 
 /* Returns whether the output so far can replace the lower tables that end before `key`. There must
  * be at least one such table, and the next lower table must start after the last merged key. */
-static bool can_install_step(struct lsm_part *part, struct nk_bytes key)
+static bool can_install_step(struct lsm_subcompaction *sub, struct nk_bytes key)
 {
-    advance_lower(part, key);
-    if (part->lower_at == part->lower_first) {
+    advance_lower(sub, key);
+    if (sub->lower_at == sub->lower_first) {
         return false;
     }
-    return part->lower_at == part->lower_limit ||
-           nk_bytes_compare(lower_meta(part)->smallest, nk_buf_bytes(&part->last_key)) > 0;
+    return sub->lower_at == sub->lower_limit ||
+           nk_bytes_compare(lower_meta(sub)->smallest, nk_buf_bytes(&sub->last_key)) > 0;
 }
 
 /* Installs a step. The caller must hold the install token. After a failure, the manifest on disk
  * may list either the new or the old tables, so merging stops and the same install is retried. */
-static enum nk_err install_step(struct lsm_part *part)
+static enum nk_err install_step(struct lsm_subcompaction *sub)
 {
-    struct lsm_compaction *compaction = part->compaction;
+    struct lsm_compaction *compaction = sub->compaction;
     struct nk_buf added = {0};
-    list_outputs(part, &added);
+    list_outputs(sub, &added);
     struct lsm_change change = {
-        .removed = compaction->removed + compaction->pick.upper_count + part->lower_first,
-        .removed_count = part->lower_at - part->lower_first,
+        .removed = compaction->removed + compaction->pick.upper_count + sub->lower_first,
+        .removed_count = sub->lower_at - sub->lower_first,
         .added = (const struct lsm_level_table *)(const void *)added.data,
         .added_count = added.size / sizeof(struct lsm_level_table),
     };
-    enum nk_err err = lsm_install(compaction->versions, NULL, &change, &part->result);
+    enum nk_err err = lsm_install(compaction->versions, NULL, &change, &sub->result);
     nk_buf_deinit(&added);
-    part->step_begun = err != NK_OK;
+    sub->step_begun = err != NK_OK;
     if (err != NK_OK) {
         atomic_store_explicit(&compaction->failed, true, memory_order_relaxed);
         return err;
     }
-    for (size_t i = 0; i < output_count(part); i++) {
-        lsm_table_release(&outputs_of(part)[i]);
+    for (size_t i = 0; i < output_count(sub); i++) {
+        lsm_table_release(&outputs_of(sub)[i]);
     }
-    nk_buf_clear(&part->outputs);
-    part->installed_bytes = part->finished_bytes;
+    nk_buf_clear(&sub->outputs);
+    sub->installed_bytes = sub->finished_bytes;
     return NK_OK;
 }
 
 /* Starts a step. If another job holds the install token, the step is skipped and merging continues
  * to the end of the next lower table. */
-static enum nk_err begin_step(struct lsm_part *part)
+static enum nk_err begin_step(struct lsm_subcompaction *sub)
 {
-    struct lsm_version_set *versions = part->compaction->versions;
+    struct lsm_version_set *versions = sub->compaction->versions;
     if (!lsm_install_begin(versions)) {
         return NK_OK;
     }
-    enum nk_err err = part->builder != NULL ? finish_table(part) : NK_OK;
+    enum nk_err err = sub->builder != NULL ? finish_table(sub) : NK_OK;
     if (err == NK_OK) {
-        err = lsm_sync_names(versions);
+        err = lsm_sync_directory(versions);
     }
     if (err != NK_OK) {
         lsm_install_cancel(versions);
         return err;
     }
-    return install_step(part);
+    return install_step(sub);
 }
 
 /* Merges about `budget_bytes` of records. Returns NK_NOT_FOUND at the end of the key range. */
-static enum nk_err merge_slice(struct lsm_part *part, size_t budget_bytes)
+static enum nk_err merge_slice(struct lsm_subcompaction *sub, size_t budget_bytes)
 {
-    uint64_t step_bytes = STEP_TABLES * part->compaction->options->table_bytes;
+    uint64_t step_bytes = STEP_TABLES * sub->compaction->options->table_bytes;
     enum nk_err err = NK_OK;
-    if (part->merge.sources == NULL) {
-        err = open_merge(part);
-    } else if (!part->after_step) {
-        err = lsm_merge_next(&part->merge);
+    if (sub->merge.sources == NULL) {
+        err = open_merge(sub);
+    } else if (!sub->after_step) {
+        err = lsm_merge_next(&sub->merge);
     }
-    part->after_step = false;
+    sub->after_step = false;
     for (size_t used = 0; err == NK_OK;) {
         struct nk_bytes key;
         struct lsm_entry entry;
         struct nk_bytes value;
-        lsm_merge_record(&part->merge, &key, &entry, &value);
-        if (part->limit.size > 0 && nk_bytes_compare(key, part->limit) >= 0) {
+        lsm_merge_record(&sub->merge, &key, &entry, &value);
+        if (sub->limit.size > 0 && nk_bytes_compare(key, sub->limit) >= 0) {
             return NK_NOT_FOUND;
         }
         used += key.size + value.size + LSM_ENTRY_BYTES_MAX;
-        if (written_bytes(part) >= part->installed_bytes + step_bytes &&
-            can_install_step(part, key)) {
-            err = begin_step(part);
-            part->after_step = part->result != NULL;
-            if (err != NK_OK || part->after_step) {
+        if (written_bytes(sub) >= sub->installed_bytes + step_bytes && can_install_step(sub, key)) {
+            err = begin_step(sub);
+            sub->after_step = sub->result != NULL;
+            if (err != NK_OK || sub->after_step) {
                 return err;
             }
         }
-        err = check_order(part, key);
+        err = check_order(sub, key);
         if (err == NK_OK) {
-            err = merge_record(part, key, &entry, value);
+            err = merge_record(sub, key, &entry, value);
         }
         if (err != NK_OK || used >= budget_bytes) {
             return err;
         }
-        err = lsm_merge_next(&part->merge);
+        err = lsm_merge_next(&sub->merge);
     }
     return err;
 }
@@ -477,8 +475,8 @@ static enum nk_err install_compaction(struct lsm_compaction *compaction)
 {
     struct nk_buf added = {0};
     list_removed(compaction);
-    for (size_t i = 0; i < compaction->part_count; i++) {
-        list_outputs(&compaction->parts[i], &added);
+    for (size_t i = 0; i < compaction->subcompaction_count; i++) {
+        list_outputs(&compaction->subcompactions[i], &added);
     }
     for (size_t i = 0; compaction->pick.kind == LSM_PICK_MOVE && i < compaction->removed_count;
          i++) {
@@ -498,96 +496,97 @@ static enum nk_err install_compaction(struct lsm_compaction *compaction)
 
 /* ---- Job execution ---- */
 
-static void close_files(struct lsm_part *part)
+static void close_files(struct lsm_subcompaction *sub)
 {
-    lsm_table_builder_abandon(&part->builder);
-    if (part->merge.sources != NULL) {
-        lsm_merge_deinit(&part->merge);
+    lsm_table_builder_abandon(&sub->builder);
+    if (sub->merge.sources != NULL) {
+        lsm_merge_deinit(&sub->merge);
     }
 }
 
 /* Finishes the merge phase of a subcompaction that completed or was canceled. The last
  * subcompaction to finish performs the final install. */
-static enum nk_err end_merge(struct lsm_part *part, enum nk_err err)
+static enum nk_err end_merge(struct lsm_subcompaction *sub, enum nk_err err)
 {
-    struct lsm_compaction *compaction = part->compaction;
-    if (err == NK_OK && part->builder != NULL) {
-        err = finish_table(part);
+    struct lsm_compaction *compaction = sub->compaction;
+    if (err == NK_OK && sub->builder != NULL) {
+        err = finish_table(sub);
     }
-    close_files(part);
+    close_files(sub);
     if (err != NK_OK) {
         atomic_store_explicit(&compaction->failed, true, memory_order_relaxed);
     }
-    uint32_t left = atomic_fetch_sub_explicit(&compaction->parts_left, 1, memory_order_acq_rel);
+    uint32_t left =
+        atomic_fetch_sub_explicit(&compaction->subcompactions_left, 1, memory_order_acq_rel);
     NK_ASSERT(left > 0);
     if (left == 1 && !atomic_load_explicit(&compaction->failed, memory_order_relaxed)) {
-        err = lsm_sync_names(compaction->versions);
-        part->installs = err == NK_OK;
+        err = lsm_sync_directory(compaction->versions);
+        sub->installs = err == NK_OK;
     }
     return err;
 }
 
 /* Updates the engine's counter, on which the rate limit is based. */
-static void report_written(struct lsm_part *part)
+static void report_written(struct lsm_subcompaction *sub)
 {
-    uint64_t written = written_bytes(part);
-    if (written > part->reported_bytes) {
-        nk_counter_add(&part->compaction->versions->io->stats->compacted_bytes,
-                       written - part->reported_bytes);
-        part->reported_bytes = written;
+    uint64_t written = written_bytes(sub);
+    if (written > sub->reported_bytes) {
+        nk_counter_add(&sub->compaction->versions->io->stats->compacted_bytes,
+                       written - sub->reported_bytes);
+        sub->reported_bytes = written;
     }
 }
 
 /* Runs one slice of the merge. Sets *out_more if records remain. */
-static enum nk_err merge_step(struct lsm_part *part, size_t budget_bytes, bool *out_more)
+static enum nk_err merge_step(struct lsm_subcompaction *sub, size_t budget_bytes, bool *out_more)
 {
-    struct lsm_compaction *compaction = part->compaction;
+    struct lsm_compaction *compaction = sub->compaction;
     enum nk_err err = NK_NOT_FOUND;
     *out_more = false;
     if (compaction->pick.kind == LSM_PICK_MERGE &&
         !atomic_load_explicit(&compaction->failed, memory_order_relaxed)) {
-        uint64_t before = part->merge.passed_count;
-        err = merge_slice(part, budget_bytes);
-        report_written(part);
-        atomic_fetch_add_explicit(&compaction->records_done, part->merge.passed_count - before,
+        uint64_t before = sub->merge.passed_count;
+        err = merge_slice(sub, budget_bytes);
+        report_written(sub);
+        atomic_fetch_add_explicit(&compaction->records_done, sub->merge.passed_count - before,
                                   memory_order_relaxed);
-        if (err == NK_OK || part->step_begun) {
+        if (err == NK_OK || sub->step_begun) {
             *out_more = true;
             return err;
         }
     }
-    err = end_merge(part, err == NK_NOT_FOUND ? NK_OK : err);
-    report_written(part);
+    err = end_merge(sub, err == NK_NOT_FOUND ? NK_OK : err);
+    report_written(sub);
     return err;
 }
 
-enum nk_err lsm_part_step(struct lsm_part *part, size_t budget_bytes, bool *out_done)
+enum nk_err lsm_subcompaction_step(struct lsm_subcompaction *sub, size_t budget_bytes,
+                                   bool *out_done)
 {
-    NK_ASSERT(part->result == NULL);
+    NK_ASSERT(sub->result == NULL);
     *out_done = false;
-    if (part->step_begun) {
-        enum nk_err err =
-            lsm_install_begin(part->compaction->versions) ? install_step(part) : NK_OK;
-        *out_done = part->result != NULL;
+    if (sub->step_begun) {
+        enum nk_err err = lsm_install_begin(sub->compaction->versions) ? install_step(sub) : NK_OK;
+        *out_done = sub->result != NULL;
         return err;
     }
-    if (!part->installs) {
+    if (!sub->installs) {
         bool more = false;
-        enum nk_err err = merge_step(part, budget_bytes, &more);
+        enum nk_err err = merge_step(sub, budget_bytes, &more);
         if (err != NK_OK || more) {
-            *out_done = part->result != NULL;
+            *out_done = sub->result != NULL;
             return err;
         }
-        if (!part->installs) {
+        if (!sub->installs) {
             *out_done = true;
             return NK_OK;
         }
     }
-    if (!lsm_install_begin(part->compaction->versions)) {
+    if (!lsm_install_begin(sub->compaction->versions)) {
         /* Another job holds the install token, so retry later. */
         return NK_OK;
     }
-    enum nk_err err = install_compaction(part->compaction);
+    enum nk_err err = install_compaction(sub->compaction);
     *out_done = err == NK_OK;
     return err;
 }

@@ -18,7 +18,7 @@
 struct lsm_compaction;
 
 /* The work on one key range of a compaction. */
-struct lsm_part {
+struct lsm_subcompaction {
     struct lsm_compaction *compaction;
 
     /* NULL after the subcompaction has finished. */
@@ -106,7 +106,7 @@ struct lsm_compaction {
     size_t removed_count;
 
     /* The number of subcompactions that are still merging. */
-    _Atomic uint32_t parts_left;
+    _Atomic uint32_t subcompactions_left;
 
     /* The number of records in all inputs, and the number merged so far. */
     uint64_t record_count;
@@ -118,9 +118,9 @@ struct lsm_compaction {
 
     /* The final version, to be passed to lsm_install_finish. */
     struct lsm_version *result;
-    size_t parts_ended;
-    size_t part_count;
-    struct lsm_part parts[];
+    size_t subcompactions_finished;
+    size_t subcompaction_count;
+    struct lsm_subcompaction subcompactions[];
 };
 
 /* ---- Event loop thread ---- */
@@ -139,11 +139,12 @@ void lsm_compaction_discard_inputs(struct lsm_compaction *compaction);
 
 /* Marks the lower-level tables that a step replaced as obsolete. Must be called before sub->result
  * becomes the current version. */
-void lsm_part_discard_step(struct lsm_part *part);
+void lsm_subcompaction_discard_step(struct lsm_subcompaction *sub);
 
 /* ---- Worker threads ---- */
 
 /* Merges about `budget_bytes` of records, or performs an install. Sets *out_done if the
  * subcompaction has finished or sub->result is ready to be installed. An error terminates the
  * subcompaction, unless it occurred during an install, which can be retried. */
-NK_MUST_CHECK enum nk_err lsm_part_step(struct lsm_part *part, size_t budget_bytes, bool *out_done);
+NK_MUST_CHECK enum nk_err lsm_subcompaction_step(struct lsm_subcompaction *sub, size_t budget_bytes,
+                                                 bool *out_done);

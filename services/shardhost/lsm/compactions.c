@@ -55,8 +55,8 @@ static void build_pick_input(const struct lsm_db *db, const struct lsm_table_met
         }
     }
     input->running = spans;
-    for (struct nk_list *at = db->compactions.next; at != &db->compactions; at = at->next) {
-        const struct lsm_pick *pick = &NK_CONTAINER_OF(at, struct lsm_compaction, node)->pick;
+    NK_LIST_FOR_EACH (const struct lsm_compaction, compaction, &db->compactions, node) {
+        const struct lsm_pick *pick = &compaction->pick;
         spans[input->running_count++] = (struct lsm_pick_span){
             .from = pick->from,
             .to = pick->to,
@@ -73,7 +73,7 @@ static void build_pick_input(const struct lsm_db *db, const struct lsm_table_met
     }
     input->batch_bytes = flush_bytes * settings_of(db->engine).l0_trigger;
     input->time_ms = db->versions.durable.time_ms;
-    input->parts_max = 1;
+    input->subcompactions_max = 1;
     input->request = db->request;
     input->upper_max = (db->engine->free_bytes + FREE_SHARE - 1) / FREE_SHARE;
     input->overwrites = db->engine->space_short;
@@ -83,7 +83,7 @@ static void build_pick_input(const struct lsm_db *db, const struct lsm_table_met
 static size_t count_idle_subcompaction_jobs(const struct lsm_db *db)
 {
     size_t count = 0;
-    for (size_t i = LSM_JOB_PARTS; i < LSM_JOB_COUNT; i++) {
+    for (size_t i = LSM_JOB_SUBCOMPACTIONS; i < LSM_JOB_COUNT; i++) {
         count += lsm_job_state(&db->jobs[i]) == LSM_JOB_IDLE;
     }
     return count;
@@ -100,12 +100,13 @@ static bool pick_and_update_stats(struct lsm_db *db, struct lsm_pick *out_pick)
     struct lsm_pick_input input;
     NK_ASSERT(db->compaction_count <= LSM_JOB_COUNT);
     build_pick_input(db, NULL, metas, spans, &input);
-    size_t subcompactions_free = db->engine->options.max_background_jobs - db->engine->parts_open;
+    size_t subcompactions_free =
+        db->engine->options.max_background_jobs - db->engine->subcompactions_open;
     if (db->engine->free_bytes > 0) {
         uint64_t fit = db->engine->free_bytes / (SUBCOMPACTION_TABLES * settings.table_bytes);
         subcompactions_free = (size_t)nk_min_u64(subcompactions_free, fit);
     }
-    input.parts_max =
+    input.subcompactions_max =
         nk_max_size(nk_min_size(subcompactions_free, count_idle_subcompaction_jobs(db)), 1);
     lsm_pick_next(&settings, &input, out_pick);
     if (!lsm_pick_request_pending(&settings, &input)) {
@@ -130,7 +131,7 @@ static bool pick_and_update_stats(struct lsm_db *db, struct lsm_pick *out_pick)
     return out_pick->kind != LSM_PICK_NONE;
 }
 
-void lsm_db_measure(struct lsm_db *db)
+void lsm_db_update_score(struct lsm_db *db)
 {
     struct lsm_pick pick;
     db->due_score = pick_and_update_stats(db, &pick) ? pick.score : 0;
@@ -143,7 +144,7 @@ void lsm_request_compaction(struct lsm_db *db)
         .index = db->versions.durable.applied.index,
         .number_next = atomic_load_explicit(&db->versions.number_next, memory_order_relaxed),
     };
-    lsm_db_measure(db);
+    lsm_db_update_score(db);
 }
 
 bool lsm_compaction_pending(const struct lsm_db *db)
@@ -231,24 +232,24 @@ uint64_t lsm_reclaim_time_ms(const struct lsm_db *db)
 bool lsm_db_start_compaction(struct lsm_db *db)
 {
     struct lsm_pick pick;
-    if (lsm_job_idle_part(db->jobs) == NULL || !pick_and_update_stats(db, &pick)) {
-        lsm_db_measure(db);
+    if (lsm_job_idle_subcompaction(db->jobs) == NULL || !pick_and_update_stats(db, &pick)) {
+        lsm_db_update_score(db);
         return false;
     }
     struct lsm_compaction *compaction = NULL;
     lsm_compaction_new(&db->versions, &db->engine->options, &pick, db->engine->now_us, &compaction);
     nk_list_append(&db->compactions, &compaction->node);
     db->compaction_count++;
-    for (size_t i = 0; i < compaction->part_count; i++) {
-        struct lsm_part *part = &compaction->parts[i];
-        part->job = lsm_job_idle_part(db->jobs);
-        NK_ASSERT(part->job != NULL);
-        part->job->part = part;
-        lsm_job_wait(part->job);
-        part->counted = true;
-        db->engine->parts_open++;
+    for (size_t i = 0; i < compaction->subcompaction_count; i++) {
+        struct lsm_subcompaction *sub = &compaction->subcompactions[i];
+        sub->job = lsm_job_idle_subcompaction(db->jobs);
+        NK_ASSERT(sub->job != NULL);
+        sub->job->sub = sub;
+        lsm_job_wait(sub->job);
+        sub->counted = true;
+        db->engine->subcompactions_open++;
     }
-    lsm_db_measure(db);
+    lsm_db_update_score(db);
     return true;
 }
 
@@ -257,7 +258,7 @@ static void finish_compaction(struct lsm_db *db, struct lsm_compaction *compacti
 {
     bool installed = compaction->result != NULL;
     if (installed && compaction->pick.from == 0) {
-        db->l0_left += compaction->pick.upper_count;
+        db->l0_compacted += compaction->pick.upper_count;
     }
     if (installed) {
         nk_counter_add(&db->engine->stats.compactions, 1);
@@ -268,57 +269,57 @@ static void finish_compaction(struct lsm_db *db, struct lsm_compaction *compacti
                          db->engine->now_us - compaction->started_us);
     db->compaction_count--;
     lsm_compaction_free(&compaction, !installed);
-    lsm_db_measure(db);
+    lsm_db_update_score(db);
 }
 
 /* Stops counting a subcompaction as open. Called once it has released its buffers. */
-static void uncount_subcompaction(struct lsm_db *db, struct lsm_part *part)
+static void uncount_subcompaction(struct lsm_db *db, struct lsm_subcompaction *sub)
 {
-    if (part->counted) {
-        part->counted = false;
-        NK_ASSERT(db->engine->parts_open > 0);
-        db->engine->parts_open--;
+    if (sub->counted) {
+        sub->counted = false;
+        NK_ASSERT(db->engine->subcompactions_open > 0);
+        db->engine->subcompactions_open--;
     }
 }
 
-void lsm_db_part_back(struct lsm_db *db, struct lsm_job *job, bool done)
+void lsm_db_subcompaction_returned(struct lsm_db *db, struct lsm_job *job, bool done)
 {
-    struct lsm_part *part = job->part;
-    struct lsm_compaction *compaction = part->compaction;
-    if (part->result != NULL) {
-        lsm_part_discard_step(part);
-        lsm_db_finish_install(db, NULL, &part->result);
-        lsm_db_measure(db);
+    struct lsm_subcompaction *sub = job->sub;
+    struct lsm_compaction *compaction = sub->compaction;
+    if (sub->result != NULL) {
+        lsm_subcompaction_discard_step(sub);
+        lsm_db_finish_install(db, NULL, &sub->result);
+        lsm_db_update_score(db);
 
         /* The subcompaction continues after the step. */
         return;
     }
-    if (done || part->installs) {
-        uncount_subcompaction(db, part);
+    if (done || sub->installs) {
+        uncount_subcompaction(db, sub);
     }
-    bool will_retry = part->step_begun || (part->installs && compaction->result == NULL);
+    bool will_retry = sub->step_begun || (sub->installs && compaction->result == NULL);
     if (!done || will_retry) {
         return;
     }
-    job->part = NULL;
-    part->job = NULL;
-    lsm_job_forget(job);
-    compaction->parts_ended++;
-    if (compaction->parts_ended == compaction->part_count) {
+    job->sub = NULL;
+    sub->job = NULL;
+    lsm_job_clear(job);
+    compaction->subcompactions_finished++;
+    if (compaction->subcompactions_finished == compaction->subcompaction_count) {
         finish_compaction(db, compaction);
     }
 }
 
-struct lsm_job *lsm_db_waiting_part(struct lsm_db *db, bool may_merge)
+struct lsm_job *lsm_db_runnable_subcompaction(struct lsm_db *db, bool may_merge)
 {
     bool installing = atomic_load_explicit(&db->versions.installing, memory_order_relaxed);
-    for (size_t i = LSM_JOB_PARTS; i < LSM_JOB_COUNT; i++) {
+    for (size_t i = LSM_JOB_SUBCOMPACTIONS; i < LSM_JOB_COUNT; i++) {
         struct lsm_job *job = &db->jobs[i];
         if (lsm_job_state(job) != LSM_JOB_WAITING) {
             continue;
         }
-        bool canceled = atomic_load_explicit(&job->part->compaction->failed, memory_order_relaxed);
-        bool installs = job->part->installs || job->part->step_begun;
+        bool canceled = atomic_load_explicit(&job->sub->compaction->failed, memory_order_relaxed);
+        bool installs = job->sub->installs || job->sub->step_begun;
         bool runnable = installs ? !installing : may_merge;
         if (canceled && !installs) {
             return job;
@@ -332,19 +333,16 @@ struct lsm_job *lsm_db_waiting_part(struct lsm_db *db, bool may_merge)
 
 void lsm_db_cancel_compactions(struct lsm_db *db)
 {
-    for (struct nk_list *at = db->compactions.next; at != &db->compactions; at = at->next) {
-        struct lsm_compaction *compaction = NK_CONTAINER_OF(at, struct lsm_compaction, node);
+    NK_LIST_FOR_EACH (struct lsm_compaction, compaction, &db->compactions, node) {
         atomic_store_explicit(&compaction->failed, true, memory_order_relaxed);
     }
 }
 
 void lsm_db_free_compactions(struct lsm_db *db)
 {
-    while (!nk_list_empty(&db->compactions)) {
-        struct lsm_compaction *compaction =
-            NK_CONTAINER_OF(db->compactions.next, struct lsm_compaction, node);
-        for (size_t i = 0; i < compaction->part_count; i++) {
-            uncount_subcompaction(db, &compaction->parts[i]);
+    NK_LIST_FOR_EACH_SAFE (struct lsm_compaction, compaction, &db->compactions, node) {
+        for (size_t i = 0; i < compaction->subcompaction_count; i++) {
+            uncount_subcompaction(db, &compaction->subcompactions[i]);
         }
         lsm_compaction_free(&compaction, false);
     }

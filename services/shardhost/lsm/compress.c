@@ -43,9 +43,9 @@ enum lsm_compression lsm_compress(enum lsm_compression wanted, struct nk_bytes r
     return wanted;
 }
 
-enum nk_err lsm_decompress(uint8_t way, struct nk_bytes stored, uint8_t *out, size_t raw_size)
+enum nk_err lsm_decompress(uint8_t type, struct nk_bytes stored, uint8_t *out, size_t raw_size)
 {
-    switch (way) {
+    switch (type) {
     case LSM_COMPRESSION_NONE:
         if (stored.size != raw_size) {
             return NK_CORRUPT;

@@ -138,9 +138,9 @@ enum nk_err lsm_copy_open(struct lsm_engine *engine, const char *directory,
 {
     struct lsm_copy *copy = copy_new(engine, directory);
     struct lsm_manifest manifest;
-    bool promised;
+    bool committed;
     lsm_manifest_init(&manifest, engine->io.fs, copy->directory, &copy->faults);
-    enum nk_err err = lsm_manifest_load(&manifest, &copy->state, &promised);
+    enum nk_err err = lsm_manifest_load(&manifest, &copy->state, &committed);
     if (err != NK_OK) {
         lsm_copy_free(&copy);
         return err;
@@ -312,7 +312,7 @@ enum nk_err lsm_copy_link(struct lsm_copy *copy)
     NK_ASSERT(lsm_copy_links(copy));
     uint64_t checked_bytes = 0;
     size_t limit = nk_min_size(copy->searched + LINK_COUNT, copy->state.table_count);
-    enum nk_err err = check_io(copy, make_directory(copy), "cannot make directory");
+    enum nk_err err = check_io(copy, make_directory(copy), "cannot create directory");
     while (err == NK_OK && copy->previous != NULL && copy->searched < limit &&
            checked_bytes < LINK_BYTES) {
         err = link_table(copy, copy->searched, &checked_bytes);
@@ -340,9 +340,9 @@ static enum nk_err add_to_manifest(struct lsm_copy *copy, uint64_t size, struct 
     if (copy->offset < size) {
         return NK_OK;
     }
-    bool promised;
+    bool committed;
     enum nk_err err =
-        lsm_manifest_decode(nk_buf_bytes(&copy->manifest), &copy->state, &promised, &copy->offset);
+        lsm_manifest_decode(nk_buf_bytes(&copy->manifest), &copy->state, &committed, &copy->offset);
     if (err != NK_OK) {
         (void)lsm_fault_set(&copy->faults, err, copy->directory, LSM_MANIFEST_NAME, copy->offset,
                             "bad manifest");

@@ -60,9 +60,9 @@ struct lsm_engine {
     /* FIFO queues of the databases that have a runnable flush, obsolete files to delete, a runnable
      * ingestion, a runnable subcompaction, or a new compaction to start. */
     struct nk_list flushes;
-    struct nk_list cleans;
+    struct nk_list purges;
     struct nk_list ingests;
-    struct nk_list parts;
+    struct nk_list subcompactions;
     struct nk_list due;
 
     /* The number of busy workers, at most options.max_background_jobs. */
@@ -75,7 +75,7 @@ struct lsm_engine {
     bool flushed_last;
 
     /* The number of subcompactions that hold buffers, at most options.max_background_jobs. */
-    size_t parts_open;
+    size_t subcompactions_open;
 
     /* The total size of the current tables of all databases. */
     uint64_t table_bytes;
@@ -107,9 +107,9 @@ struct lsm_db {
     struct nk_list databases_node;
     struct nk_list changed_node;
     struct nk_list flushes_node;
-    struct nk_list cleans_node;
+    struct nk_list purges_node;
     struct nk_list ingests_node;
-    struct nk_list parts_node;
+    struct nk_list subcompactions_node;
     struct nk_list due_node;
 
     struct lsm_version_set versions;
@@ -155,7 +155,7 @@ struct lsm_db {
     struct lsm_throttle throttle;
 
     /* The cumulative number of tables that compactions have removed from level 0. */
-    uint64_t l0_left;
+    uint64_t l0_compacted;
 
     /* A moving average of the size of flushed tables, or 0 if it is unknown. */
     uint64_t flush_bytes_mean;
@@ -199,7 +199,7 @@ void lsm_superversion_release(struct lsm_superversion **superversion);
 void lsm_db_switch_memtable(struct lsm_db *db);
 
 /* Returns whether records have been written since the last commit. */
-bool lsm_db_in_entry(const struct lsm_db *db);
+bool lsm_db_has_uncommitted(const struct lsm_db *db);
 
 /* Discards all memtables and their records. */
 void lsm_db_drop_memtables(struct lsm_db *db);
@@ -208,7 +208,7 @@ void lsm_db_drop_memtables(struct lsm_db *db);
 
 /* Recomputes the compaction score after the version or the set of running compactions has
  * changed. */
-void lsm_db_measure(struct lsm_db *db);
+void lsm_db_update_score(struct lsm_db *db);
 
 /* Returns whether flushing now would allow a compaction to reclaim more than `freed_min` bytes. A
  * flush can enable this by adding tombstones or by advancing the durable log time. */
@@ -220,10 +220,10 @@ bool lsm_db_start_compaction(struct lsm_db *db);
 
 /* Returns the job of a runnable subcompaction, or NULL. Subcompactions that would merge records are
  * considered only if `may_merge` is set. */
-struct lsm_job *lsm_db_waiting_part(struct lsm_db *db, bool may_merge);
+struct lsm_job *lsm_db_runnable_subcompaction(struct lsm_db *db, bool may_merge);
 
 /* Handles the result of a subcompaction job after its worker has returned. */
-void lsm_db_part_back(struct lsm_db *db, struct lsm_job *job, bool done);
+void lsm_db_subcompaction_returned(struct lsm_db *db, struct lsm_job *job, bool done);
 
 /* Cancels all compactions except those that are being installed. */
 void lsm_db_cancel_compactions(struct lsm_db *db);

@@ -38,33 +38,3 @@ void lsm_get_shape(const struct lsm_db *db, struct lsm_shape *out_shape)
     shape.key_count = estimate_keys(db);
     *out_shape = shape;
 }
-
-void lsm_describe(const struct lsm_db *db, struct nk_text *out)
-{
-    nk_text_add(out, db->versions.directory);
-    nk_text_add(out, " applied=");
-    nk_text_add_u64(out, db->position.applied.term);
-    nk_text_add(out, ".");
-    nk_text_add_u64(out, db->position.applied.index);
-    nk_text_add(out, " durable=");
-    nk_text_add_u64(out, db->versions.durable.applied.index);
-    nk_text_add(out, " memtable=");
-    nk_text_add_u64(out, db->memtable_bytes);
-    nk_text_add(out, " immutable=");
-    nk_text_add_u64(out, db->immutable_count);
-    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        const struct lsm_level *level = &db->versions.current->levels[i];
-        uint64_t bytes = 0;
-        for (size_t t = 0; t < level->count; t++) {
-            bytes += lsm_table_meta(level->tables[t])->size_bytes;
-        }
-        if (level->count > 0) {
-            nk_text_add(out, " L");
-            nk_text_add_u64(out, i);
-            nk_text_add(out, "=");
-            nk_text_add_u64(out, level->count);
-            nk_text_add(out, ":");
-            nk_text_add_u64(out, bytes);
-        }
-    }
-}

@@ -78,9 +78,9 @@ void lsm_engine_open(const struct nk_fs *fs, const struct lsm_options *options,
     nk_list_init(&engine->databases);
     nk_list_init(&engine->changed);
     nk_list_init(&engine->flushes);
-    nk_list_init(&engine->cleans);
+    nk_list_init(&engine->purges);
     nk_list_init(&engine->ingests);
-    nk_list_init(&engine->parts);
+    nk_list_init(&engine->subcompactions);
     nk_list_init(&engine->due);
     *out_engine = engine;
 }
@@ -105,9 +105,8 @@ void lsm_engine_set_space_short(struct lsm_engine *engine, bool is_short)
         return;
     }
     engine->space_short = is_short;
-    for (struct nk_list *node = engine->databases.next; node != &engine->databases;
-         node = node->next) {
-        lsm_db_measure(NK_CONTAINER_OF(node, struct lsm_db, databases_node));
+    NK_LIST_FOR_EACH (struct lsm_db, db, &engine->databases, databases_node) {
+        lsm_db_update_score(db);
     }
 }
 
@@ -137,7 +136,7 @@ void lsm_engine_adopt_opened(struct lsm_engine *engine)
         struct lsm_db *db = NK_CONTAINER_OF(node, struct lsm_db, opened_node);
         node = node->next;
         nk_list_append(&engine->databases, &db->databases_node);
-        lsm_db_measure(db);
+        lsm_db_update_score(db);
     }
 }
 
@@ -162,9 +161,9 @@ static bool can_flush(const struct lsm_db *db)
     return !only_install || !atomic_load_explicit(&db->versions.installing, memory_order_relaxed);
 }
 
-static bool can_clean(struct lsm_db *db)
+static bool can_purge(struct lsm_db *db)
 {
-    return lsm_job_state(&db->jobs[LSM_JOB_CLEAN]) == LSM_JOB_IDLE &&
+    return lsm_job_state(&db->jobs[LSM_JOB_PURGE]) == LSM_JOB_IDLE &&
            lsm_obsolete_any(&db->versions.obsolete);
 }
 
@@ -183,10 +182,12 @@ static void update_lists(struct lsm_db *db)
 {
     struct lsm_engine *engine = db->engine;
     set_queued(&engine->flushes, &db->flushes_node, can_flush(db));
-    set_queued(&engine->cleans, &db->cleans_node, can_clean(db));
+    set_queued(&engine->purges, &db->purges_node, can_purge(db));
     set_queued(&engine->ingests, &db->ingests_node, can_ingest(db));
-    set_queued(&engine->parts, &db->parts_node, lsm_db_waiting_part(db, true) != NULL);
-    bool may_start = !db->paused && db->ingest == NULL && lsm_job_idle_part(db->jobs) != NULL;
+    set_queued(&engine->subcompactions, &db->subcompactions_node,
+               lsm_db_runnable_subcompaction(db, true) != NULL);
+    bool may_start =
+        !db->paused && db->ingest == NULL && lsm_job_idle_subcompaction(db->jobs) != NULL;
     set_queued(&engine->due, &db->due_node, db->due_score > 0 && may_start);
 }
 
@@ -204,12 +205,10 @@ static struct lsm_db *find_victim(struct lsm_engine *engine)
 {
     struct lsm_db *victim = NULL;
     size_t victim_bytes = 0;
-    for (struct nk_list *node = engine->databases.next; node != &engine->databases;
-         node = node->next) {
-        struct lsm_db *db = NK_CONTAINER_OF(node, struct lsm_db, databases_node);
+    NK_LIST_FOR_EACH (struct lsm_db, db, &engine->databases, databases_node) {
         size_t bytes = lsm_memtable_bytes(db->active);
         if (bytes > victim_bytes && !db->paused && db->ingest == NULL && db->immutable_count == 0 &&
-            !lsm_db_in_entry(db)) {
+            !lsm_db_has_uncommitted(db)) {
             victim = db;
             victim_bytes = bytes;
         }
@@ -236,10 +235,9 @@ static void sweep_memtables(struct lsm_engine *engine)
     engine->swept_us = engine->now_us;
     engine->sweep_count++;
     bool any = engine->space_short || engine->sweep_count % FULL_SWEEP_PERIOD == 0;
-    for (struct nk_list *node = engine->databases.next; node != &engine->databases;
-         node = node->next) {
-        struct lsm_db *db = NK_CONTAINER_OF(node, struct lsm_db, databases_node);
-        if (!db->paused && db->ingest == NULL && db->immutable_count == 0 && !lsm_db_in_entry(db) &&
+    NK_LIST_FOR_EACH (struct lsm_db, db, &engine->databases, databases_node) {
+        if (!db->paused && db->ingest == NULL && db->immutable_count == 0 &&
+            !lsm_db_has_uncommitted(db) &&
             db->position.applied.index > db->versions.durable.applied.index &&
             lsm_db_flush_frees_space(db, any ? 0 : SWEEP_FREED_MIN)) {
             lsm_db_switch_memtable(db);
@@ -249,7 +247,7 @@ static void sweep_memtables(struct lsm_engine *engine)
 
 static struct lsm_db *schedule_job(struct lsm_db *db, struct lsm_job *job)
 {
-    lsm_job_hand_out(job);
+    lsm_job_schedule(job);
     db->engine->flushed_last = job == &db->jobs[LSM_JOB_FLUSH];
     db->engine->flushing += db->engine->flushed_last;
     db->workers++;
@@ -307,7 +305,7 @@ static uint64_t rate_next_us(const struct lsm_engine *engine)
     uint64_t limit = engine->options.rate_limit_bytes_per_s;
     bool waits = limit > 0 && engine->rate.credit_bytes < 0 &&
                  engine->workers < engine->options.max_background_jobs &&
-                 !(nk_list_empty(&engine->parts) && nk_list_empty(&engine->due));
+                 !(nk_list_empty(&engine->subcompactions) && nk_list_empty(&engine->due));
     if (!waits) {
         return UINT64_MAX;
     }
@@ -328,12 +326,11 @@ uint64_t lsm_engine_next_us(const struct lsm_engine *engine)
 /* Schedules a runnable subcompaction of the database that has waited longest. */
 static struct lsm_db *pick_subcompaction(struct lsm_engine *engine, bool may_write)
 {
-    for (struct nk_list *at = engine->parts.next; at != &engine->parts; at = at->next) {
-        struct lsm_db *db = NK_CONTAINER_OF(at, struct lsm_db, parts_node);
-        struct lsm_job *job = lsm_db_waiting_part(db, may_write);
+    NK_LIST_FOR_EACH (struct lsm_db, db, &engine->subcompactions, subcompactions_node) {
+        struct lsm_job *job = lsm_db_runnable_subcompaction(db, may_write);
         if (job != NULL) {
             /* If the database has more runnable subcompactions, it is requeued at the back. */
-            nk_list_remove(&db->parts_node);
+            nk_list_remove(&db->subcompactions_node);
             return schedule_job(db, job);
         }
     }
@@ -345,8 +342,7 @@ static struct lsm_db *pick_compaction(struct lsm_engine *engine)
 {
     for (;;) {
         struct lsm_db *highest = NULL;
-        for (struct nk_list *at = engine->due.next; at != &engine->due; at = at->next) {
-            struct lsm_db *db = NK_CONTAINER_OF(at, struct lsm_db, due_node);
+        NK_LIST_FOR_EACH (struct lsm_db, db, &engine->due, due_node) {
             if (highest == NULL || db->due_score > highest->due_score) {
                 highest = db;
             }
@@ -355,7 +351,7 @@ static struct lsm_db *pick_compaction(struct lsm_engine *engine)
             return NULL;
         }
         if (lsm_db_start_compaction(highest)) {
-            return schedule_job(highest, lsm_db_waiting_part(highest, true));
+            return schedule_job(highest, lsm_db_runnable_subcompaction(highest, true));
         }
         update_changed(engine);
     }
@@ -393,9 +389,9 @@ struct lsm_db *lsm_engine_pick(struct lsm_engine *engine, uint64_t now_us)
     if (db != NULL) {
         return db;
     }
-    if (!nk_list_empty(&engine->cleans)) {
-        db = NK_CONTAINER_OF(engine->cleans.next, struct lsm_db, cleans_node);
-        return schedule_job(db, &db->jobs[LSM_JOB_CLEAN]);
+    if (!nk_list_empty(&engine->purges)) {
+        db = NK_CONTAINER_OF(engine->purges.next, struct lsm_db, purges_node);
+        return schedule_job(db, &db->jobs[LSM_JOB_PURGE]);
     }
     if (!nk_list_empty(&engine->ingests)) {
         db = NK_CONTAINER_OF(engine->ingests.next, struct lsm_db, ingests_node);
@@ -403,7 +399,8 @@ struct lsm_db *lsm_engine_pick(struct lsm_engine *engine, uint64_t now_us)
     }
     bool may_write = refill_rate(engine);
     db = pick_subcompaction(engine, may_write);
-    if (db == NULL && may_write && engine->parts_open < engine->options.max_background_jobs) {
+    if (db == NULL && may_write &&
+        engine->subcompactions_open < engine->options.max_background_jobs) {
         db = pick_compaction(engine);
     }
     return db != NULL ? db : start_flush(engine);

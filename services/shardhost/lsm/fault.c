@@ -25,11 +25,7 @@ enum nk_err lsm_fault_set(struct lsm_fault_box *box, enum nk_err err, const char
     struct lsm_fault *fault = nk_alloc_zero(1, sizeof *fault);
     struct nk_text name;
     nk_text_init(&name, fault->file, sizeof fault->file);
-    nk_text_add(&name, directory);
-    if (file[0] != '\0') {
-        nk_text_add(&name, "/");
-        nk_text_add(&name, file);
-    }
+    nk_text_printf(&name, "%s%s%s", directory, file[0] != '\0' ? "/" : "", file);
     fault->err = err;
     fault->offset = offset;
     fault->what = what;

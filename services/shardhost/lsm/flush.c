@@ -76,7 +76,7 @@ static enum nk_err finish_table(struct lsm_flush *flush, struct lsm_version_set 
     struct lsm_table *table = NULL;
     enum nk_err err = lsm_table_builder_finish(&flush->builder, &table);
     if (err == NK_OK) {
-        err = lsm_sync_names(versions);
+        err = lsm_sync_directory(versions);
     }
     if (err != NK_OK) {
         /* Leave the file as an orphan, because retrying a failed sync would not prove that it is

@@ -91,10 +91,10 @@ static enum nk_err report_corruption(struct lsm_ingest *ingest, struct lsm_versi
 static enum nk_err read_manifest(struct lsm_ingest *ingest, struct lsm_version_set *versions,
                                  struct lsm_manifest_state *state)
 {
-    bool promised = false;
+    bool committed = false;
     struct lsm_manifest manifest;
     lsm_manifest_init(&manifest, versions->io->fs, ingest->directory, versions->faults);
-    enum nk_err err = lsm_manifest_load(&manifest, state, &promised);
+    enum nk_err err = lsm_manifest_load(&manifest, state, &committed);
     if (err == NK_NOT_FOUND) {
         return report_corruption(ingest, versions, "checkpoint not found");
     }
@@ -146,7 +146,7 @@ static enum nk_err link_tables(struct lsm_ingest *ingest, struct lsm_version_set
             return err;
         }
     }
-    return lsm_sync_names(versions);
+    return lsm_sync_directory(versions);
 }
 
 static bool levels_are_valid(const struct lsm_ingest *ingest)
@@ -173,7 +173,7 @@ static enum nk_err link_checkpoint(struct lsm_ingest *ingest, struct lsm_version
         err = link_tables(ingest, versions, &state);
     }
     if (err == NK_OK && !levels_are_valid(ingest)) {
-        err = report_corruption(ingest, versions, "tables of one level overlap");
+        err = report_corruption(ingest, versions, "tables overlap within a level");
     }
     lsm_manifest_state_deinit(&state);
     ingest->linked = err == NK_OK;

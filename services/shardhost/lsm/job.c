@@ -14,7 +14,7 @@ enum lsm_job_state lsm_job_state(const struct lsm_job *job)
     return (enum lsm_job_state)atomic_load_explicit(&job->state, memory_order_acquire);
 }
 
-void lsm_job_hand_out(struct lsm_job *job)
+void lsm_job_schedule(struct lsm_job *job)
 {
     bool done = try_transition(job, LSM_JOB_IDLE, LSM_JOB_READY) ||
                 try_transition(job, LSM_JOB_WAITING, LSM_JOB_READY);
@@ -27,15 +27,15 @@ void lsm_job_wait(struct lsm_job *job)
     NK_ASSERT(done);
 }
 
-void lsm_job_forget(struct lsm_job *job)
+void lsm_job_clear(struct lsm_job *job)
 {
     bool done = try_transition(job, LSM_JOB_WAITING, LSM_JOB_IDLE);
     NK_ASSERT(done);
 }
 
-struct lsm_job *lsm_job_idle_part(struct lsm_job *jobs)
+struct lsm_job *lsm_job_idle_subcompaction(struct lsm_job *jobs)
 {
-    for (size_t i = LSM_JOB_PARTS; i < LSM_JOB_COUNT; i++) {
+    for (size_t i = LSM_JOB_SUBCOMPACTIONS; i < LSM_JOB_COUNT; i++) {
         if (lsm_job_state(&jobs[i]) == LSM_JOB_IDLE) {
             return &jobs[i];
         }
@@ -43,7 +43,7 @@ struct lsm_job *lsm_job_idle_part(struct lsm_job *jobs)
     return NULL;
 }
 
-struct lsm_job *lsm_job_take_back(struct lsm_job *jobs, bool *out_done)
+struct lsm_job *lsm_job_collect(struct lsm_job *jobs, bool *out_done)
 {
     for (size_t i = 0; i < LSM_JOB_COUNT; i++) {
         if (try_transition(&jobs[i], LSM_JOB_DONE, LSM_JOB_WAITING)) {

@@ -33,11 +33,11 @@ enum lsm_job_state {
 /* Indexes into a database's array of jobs, in order of decreasing priority. */
 enum {
     LSM_JOB_FLUSH,
-    LSM_JOB_CLEAN,
+    LSM_JOB_PURGE,
     LSM_JOB_INGEST,
     /* The first of eight slots for subcompactions. */
-    LSM_JOB_PARTS,
-    LSM_JOB_COUNT = LSM_JOB_PARTS + 8,
+    LSM_JOB_SUBCOMPACTIONS,
+    LSM_JOB_COUNT = LSM_JOB_SUBCOMPACTIONS + 8,
 };
 
 struct lsm_job {
@@ -47,7 +47,7 @@ struct lsm_job {
     enum nk_err err;
 
     /* The subcompaction that this job runs. The event loop sets it while the job is idle. */
-    struct lsm_part *part;
+    struct lsm_subcompaction *sub;
 };
 
 /* Returns the state of a job. All functions up to lsm_job_collect must be called on the event loop
@@ -55,20 +55,20 @@ struct lsm_job {
 enum lsm_job_state lsm_job_state(const struct lsm_job *job);
 
 /* Changes an idle or waiting job to ready. */
-void lsm_job_hand_out(struct lsm_job *job);
+void lsm_job_schedule(struct lsm_job *job);
 
 /* Changes an idle job to waiting. */
 void lsm_job_wait(struct lsm_job *job);
 
 /* Changes a waiting job to idle. */
-void lsm_job_forget(struct lsm_job *job);
+void lsm_job_clear(struct lsm_job *job);
 
 /* Returns an idle subcompaction slot, or NULL if all slots are in use. */
-struct lsm_job *lsm_job_idle_part(struct lsm_job *jobs);
+struct lsm_job *lsm_job_idle_subcompaction(struct lsm_job *jobs);
 
 /* Collects a job for a worker that has returned, and changes it to waiting. Prefers a done job, and
  * otherwise takes a ready job that has not been claimed. One of the two always exists. */
-struct lsm_job *lsm_job_take_back(struct lsm_job *jobs, bool *out_done);
+struct lsm_job *lsm_job_collect(struct lsm_job *jobs, bool *out_done);
 
 /* Claims the most urgent ready job for the calling worker. Returns NULL if the worker's previous
  * job is done or, rarely, if a job became ready just after this call checked it. Such a job is

@@ -326,8 +326,8 @@ void lsm_resume_work(struct lsm_db *db);
  * The delay is advisory, because lsm_write always succeeds. `now_us` is a monotonic time, but need
  * not be ordered with the times that are passed to lsm_engine_pick. */
 #define LSM_WRITE_WAIT_US_MAX ((uint64_t)100000)
-uint64_t lsm_write_wait_us(struct lsm_db *db, size_t coming_bytes, uint64_t now_us);
-uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t coming_bytes, uint64_t now_us);
+uint64_t lsm_write_wait_us(struct lsm_db *db, size_t pending_bytes, uint64_t now_us);
+uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t pending_bytes, uint64_t now_us);
 
 /* ---- Reading ---- */
 
@@ -542,4 +542,3 @@ struct lsm_shape {
     } levels[LSM_LEVEL_COUNT];
 };
 void lsm_get_shape(const struct lsm_db *db, struct lsm_shape *out_shape);
-void lsm_describe(const struct lsm_db *db, struct nk_text *out);

@@ -132,7 +132,7 @@ bool lsm_record_decode(struct nk_bytes bytes, uint64_t offset, struct nk_bytes *
 }
 
 enum nk_err lsm_manifest_decode(struct nk_bytes bytes, struct lsm_manifest_state *state,
-                                bool *out_promised, uint64_t *out_offset)
+                                bool *out_committed, uint64_t *out_offset)
 {
     *out_offset = 0;
     struct lsm_slot slot = {0};
@@ -153,7 +153,7 @@ enum nk_err lsm_manifest_decode(struct nk_bytes bytes, struct lsm_manifest_state
         offset += LSM_RECORD_HEAD_BYTES + payload.size;
     }
     *out_offset = offset;
-    *out_promised = offset == slot.length;
+    *out_committed = offset == slot.length;
     return offset < slot.length || slot.length <= LSM_RECORDS_AT ? NK_CORRUPT : NK_OK;
 }
 
@@ -175,7 +175,7 @@ static enum nk_err read_file(struct lsm_manifest *manifest, struct nk_file *file
 }
 
 enum nk_err lsm_manifest_load(struct lsm_manifest *manifest, struct lsm_manifest_state *state,
-                              bool *out_promised)
+                              bool *out_committed)
 {
     char path[NK_PATH_BYTES_MAX];
     struct nk_file *file = NULL;
@@ -188,7 +188,7 @@ enum nk_err lsm_manifest_load(struct lsm_manifest *manifest, struct lsm_manifest
     err = read_file(manifest, file, &bytes);
     if (err == NK_OK) {
         uint64_t offset = 0;
-        err = lsm_manifest_decode(nk_buf_bytes(&bytes), state, out_promised, &offset);
+        err = lsm_manifest_decode(nk_buf_bytes(&bytes), state, out_committed, &offset);
         if (err != NK_OK) {
             (void)report_fault(manifest, err, offset,
                                err == NK_CORRUPT ? "bad record" : "written by a newer version");

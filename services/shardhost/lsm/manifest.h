@@ -30,13 +30,13 @@ void lsm_manifest_init(struct lsm_manifest *manifest, const struct nk_fs *fs, co
  * have been synced. On NK_CORRUPT or NK_FORMAT_TOO_NEW, *out_offset is the location of the error
  * and the state is invalid. */
 NK_MUST_CHECK enum nk_err lsm_manifest_decode(struct nk_bytes bytes,
-                                              struct lsm_manifest_state *state, bool *out_promised,
+                                              struct lsm_manifest_state *state, bool *out_committed,
                                               uint64_t *out_offset);
 
 /* Reads the manifest into an empty state. Returns NK_NOT_FOUND if the file does not exist. Other
  * errors are recorded in `faults`. */
 NK_MUST_CHECK enum nk_err lsm_manifest_load(struct lsm_manifest *manifest,
-                                            struct lsm_manifest_state *state, bool *out_promised);
+                                            struct lsm_manifest_state *state, bool *out_committed);
 
 /* Syncs the trailing records after lsm_manifest_load has reported them as uncommitted. The records
  * are rewritten in place, so this works on a full disk. The caller must sync the directory. */

@@ -540,7 +540,7 @@ void lsm_memtable_release(struct lsm_memtable **memtable)
     NK_ASSERT((*memtable)->references > 0);
     (*memtable)->references--;
     if ((*memtable)->references == 0) {
-        lsm_chunk_give_back((*memtable)->pool, (*memtable)->chunks_held);
+        lsm_chunk_return((*memtable)->pool, (*memtable)->chunks_held);
         nk_free(*memtable);
     }
     *memtable = NULL;
@@ -643,7 +643,7 @@ static void seek_visible_at_or_before(struct lsm_memtable_cursor *cursor,
 
 void lsm_memtable_cursor_open_back(struct lsm_memtable_cursor *cursor,
                                    const struct lsm_memtable *memtable, const struct nk_bytes *key,
-                                   bool equal, uint64_t index_max)
+                                   bool inclusive, uint64_t index_max)
 {
     cursor->memtable = memtable;
     cursor->index_max = index_max;
@@ -652,7 +652,7 @@ void lsm_memtable_cursor_open_back(struct lsm_memtable_cursor *cursor,
         return;
     }
     /* Versions are sorted by decreasing index, so (key, 0) sorts after all versions of the key. */
-    const struct lsm_memtable_node *node = node_before(memtable, *key, equal ? 0 : UINT64_MAX);
+    const struct lsm_memtable_node *node = node_before(memtable, *key, inclusive ? 0 : UINT64_MAX);
     seek_visible_at_or_before(cursor, node);
 }
 

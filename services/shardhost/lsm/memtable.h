@@ -76,7 +76,7 @@ void lsm_memtable_cursor_next(struct lsm_memtable_cursor *cursor);
  * `key` selects the last key. */
 void lsm_memtable_cursor_open_back(struct lsm_memtable_cursor *cursor,
                                    const struct lsm_memtable *memtable, const struct nk_bytes *key,
-                                   bool equal, uint64_t index_max);
+                                   bool inclusive, uint64_t index_max);
 
 /* Moves to the previous key. The cursor must be at a record. */
 void lsm_memtable_cursor_prev(struct lsm_memtable_cursor *cursor);

@@ -11,7 +11,7 @@
 #include "common/base/assert.h"
 
 static enum nk_err seek_source(const struct lsm_merge *merge, struct lsm_merge_source *source,
-                               const struct nk_bytes *key, bool equal);
+                               const struct nk_bytes *key, bool inclusive);
 static enum nk_err step_source(struct lsm_merge_source *source, bool forward);
 static void sift_down(struct lsm_merge *merge, size_t at);
 static enum nk_err skip_older(struct lsm_merge *merge);
@@ -61,13 +61,13 @@ void lsm_merge_add_tables(struct lsm_merge *merge, struct lsm_table *const *tabl
     source->table_count = count;
 }
 
-enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key, bool equal,
+enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key, bool inclusive,
                            bool forward)
 {
     merge->heap_count = 0;
     merge->forward = forward;
     for (size_t i = 0; i < merge->source_count; i++) {
-        enum nk_err err = seek_source(merge, &merge->sources[i], key, equal);
+        enum nk_err err = seek_source(merge, &merge->sources[i], key, inclusive);
         if (err == NK_OK) {
             merge->heap[merge->heap_count++] = (uint32_t)i;
         } else if (err != NK_NOT_FOUND) {
@@ -239,7 +239,7 @@ static enum nk_err settle_in_tables(struct lsm_merge_source *source, enum nk_err
 }
 
 static enum nk_err seek_tables(struct lsm_merge_source *source, const struct nk_bytes *key,
-                               bool equal, bool forward)
+                               bool inclusive, bool forward)
 {
     size_t at = key == NULL ? source->table_count
                             : lsm_table_find(source->tables, source->table_count, *key);
@@ -254,21 +254,21 @@ static enum nk_err seek_tables(struct lsm_merge_source *source, const struct nk_
     }
     struct lsm_table_cursor *cursor = cursor_for_table(source, at);
     enum nk_err err = forward ? lsm_table_cursor_seek(cursor, *key)
-                              : lsm_table_cursor_seek_back(cursor, key, equal);
+                              : lsm_table_cursor_seek_back(cursor, key, inclusive);
     return settle_in_tables(source, err, forward);
 }
 
 static enum nk_err seek_source(const struct lsm_merge *merge, struct lsm_merge_source *source,
-                               const struct nk_bytes *key, bool equal)
+                               const struct nk_bytes *key, bool inclusive)
 {
     if (source->tables != NULL) {
-        return seek_tables(source, key, equal, merge->forward);
+        return seek_tables(source, key, inclusive, merge->forward);
     }
     struct lsm_memtable_cursor *cursor = &source->memtable;
     if (merge->forward) {
         lsm_memtable_cursor_open(cursor, cursor->memtable, *key, cursor->index_max);
     } else {
-        lsm_memtable_cursor_open_back(cursor, cursor->memtable, key, equal, cursor->index_max);
+        lsm_memtable_cursor_open_back(cursor, cursor->memtable, key, inclusive, cursor->index_max);
     }
     return settle_in_memtable(source);
 }

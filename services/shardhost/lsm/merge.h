@@ -59,7 +59,7 @@ void lsm_merge_add_tables(struct lsm_merge *merge, struct lsm_table *const *tabl
  * `key` selects the last key. Returns NK_NOT_FOUND if there is no such key, or NK_IO, NK_CORRUPT or
  * NK_FORMAT_TOO_NEW. */
 NK_MUST_CHECK enum nk_err lsm_merge_seek(struct lsm_merge *merge, const struct nk_bytes *key,
-                                         bool equal, bool forward);
+                                         bool inclusive, bool forward);
 
 /* Advances in the direction of the last seek, which must have succeeded. Returns the same errors as
  * lsm_merge_seek. */

@@ -10,25 +10,15 @@ void lsm_path(const char *directory, const char *file, char out[NK_PATH_BYTES_MA
 {
     struct nk_text path;
     nk_text_init(&path, out, NK_PATH_BYTES_MAX);
-    nk_text_add(&path, directory);
-    nk_text_add(&path, "/");
-    nk_text_add(&path, file);
+    nk_text_printf(&path, "%s/%s", directory, file);
     NK_ASSERT(!path.truncated);
 }
 
 void lsm_table_name(uint64_t number, char out[LSM_FILE_NAME_BYTES_MAX])
 {
-    char digits[LSM_FILE_NAME_BYTES_MAX];
-    struct nk_text number_text;
-    nk_text_init(&number_text, digits, sizeof digits);
-    nk_text_add_u64(&number_text, number);
     struct nk_text name;
     nk_text_init(&name, out, LSM_FILE_NAME_BYTES_MAX);
-    for (size_t i = number_text.size; i < DIGITS_MIN; i++) {
-        nk_text_add(&name, "0");
-    }
-    nk_text_add(&name, digits);
-    nk_text_add(&name, TABLE_SUFFIX);
+    nk_text_printf(&name, "%0*" PRIu64 TABLE_SUFFIX, DIGITS_MIN, number);
     NK_ASSERT(!name.truncated);
 }
 

@@ -18,18 +18,18 @@
 void lsm_path(const char *directory, const char *file, char out[NK_PATH_BYTES_MAX]);
 
 /* Table numbers must be below this limit, so that incrementing them cannot overflow. */
-#define LSM_TABLE_NUMBER_LIMIT ((uint64_t)1 << 62)
+#define LSM_TABLE_NUMBER_LIMIT   ((uint64_t)1 << 62)
 
 /* A table file can belong to a database only if its number exceeds the manifest's next table number
  * by less than this distance. Numbers are allocated sequentially and the counter is persisted with
  * every new table, so the real distance stays small. */
-#define LSM_TABLE_NUMBER_REACH ((uint64_t)1 << 32)
+#define LSM_TABLE_NUMBER_GAP_MAX ((uint64_t)1 << 32)
 
 /* Returns whether a table file with this number can belong to a database whose manifest records
  * `number_next`. */
-static inline bool lsm_table_number_is_near(uint64_t number, uint64_t number_next)
+static inline bool lsm_table_number_is_plausible(uint64_t number, uint64_t number_next)
 {
-    return number < number_next || number - number_next < LSM_TABLE_NUMBER_REACH;
+    return number < number_next || number - number_next < LSM_TABLE_NUMBER_GAP_MAX;
 }
 
 /* Formats the file name of a table, such as "0000000042.sst". */

@@ -15,9 +15,9 @@ static struct lsm_db *db_new(struct lsm_engine *engine, const char *directory)
     nk_list_init(&db->databases_node);
     nk_list_init(&db->changed_node);
     nk_list_init(&db->flushes_node);
-    nk_list_init(&db->cleans_node);
+    nk_list_init(&db->purges_node);
     nk_list_init(&db->ingests_node);
-    nk_list_init(&db->parts_node);
+    nk_list_init(&db->subcompactions_node);
     nk_list_init(&db->due_node);
     nk_list_init(&db->compactions);
     lsm_version_set_init(&db->versions, &engine->io, directory);
@@ -56,7 +56,7 @@ static void register_database(struct lsm_db *db)
 void lsm_open_new(struct lsm_engine *engine, const char *directory, struct lsm_db **out_db)
 {
     struct lsm_db *db = db_new(engine, directory);
-    lsm_version_set_begin(&db->versions);
+    lsm_version_set_init_empty(&db->versions);
     register_database(db);
     *out_db = db;
 }
@@ -90,9 +90,9 @@ void lsm_close(struct lsm_db **db)
     nk_list_remove(&(*db)->databases_node);
     nk_list_remove(&(*db)->changed_node);
     nk_list_remove(&(*db)->flushes_node);
-    nk_list_remove(&(*db)->cleans_node);
+    nk_list_remove(&(*db)->purges_node);
     nk_list_remove(&(*db)->ingests_node);
-    nk_list_remove(&(*db)->parts_node);
+    nk_list_remove(&(*db)->subcompactions_node);
     nk_list_remove(&(*db)->due_node);
     nk_gauge_add(&engine->stats.compaction_debt_bytes, -(int64_t)(*db)->debt_bytes);
     atomic_fetch_sub_explicit(&engine->flushing_bytes, (*db)->flushing_bytes, memory_order_relaxed);

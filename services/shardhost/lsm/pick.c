@@ -223,15 +223,15 @@ static bool may_move(const struct picker *picker, const struct lsm_pick *pick)
 static void split_into_subcompactions(const struct picker *picker, struct lsm_pick *pick)
 {
     const struct lsm_pick_level *lower = &picker->input->levels[pick->to];
-    uint64_t parts =
+    uint64_t subcompactions =
         pick->bytes / nk_max_u64(SUBCOMPACTION_TABLES_MIN * picker->settings->table_bytes, 1);
-    parts = nk_min_u64(parts, picker->input->parts_max);
-    parts = nk_min_u64(parts, LSM_PICK_SPLITS_MAX + 1);
+    subcompactions = nk_min_u64(subcompactions, picker->input->subcompactions_max);
+    subcompactions = nk_min_u64(subcompactions, LSM_PICK_SPLITS_MAX + 1);
     uint64_t lower_bytes = bytes_of(lower, pick->lower_first, pick->lower_count);
     uint64_t before = 0;
-    for (size_t i = 0; i < pick->lower_count && pick->split_count + 1 < parts; i++) {
+    for (size_t i = 0; i < pick->lower_count && pick->split_count + 1 < subcompactions; i++) {
         const struct lsm_table_meta *table = lower->tables[pick->lower_first + i];
-        if (i > 0 && before >= lower_bytes / parts * (pick->split_count + 1)) {
+        if (i > 0 && before >= lower_bytes / subcompactions * (pick->split_count + 1)) {
             pick->splits[pick->split_count++] = table->smallest;
         }
         before += table->size_bytes;
@@ -692,7 +692,7 @@ static void picker_init(struct picker *picker, const struct lsm_pick_settings *s
 {
     NK_ASSERT(settings->l0_trigger > 0);
     NK_ASSERT(settings->l0_trigger <= settings->l0_slowdown);
-    NK_ASSERT(input->parts_max > 0);
+    NK_ASSERT(input->subcompactions_max > 0);
     *picker = (struct picker){.settings = settings, .input = input};
     lsm_pick_level_bytes(input, picker->level_bytes);
     lsm_targets_of(settings, picker->level_bytes, input->batch_bytes, &picker->targets);
@@ -742,89 +742,4 @@ void lsm_pick_next(const struct lsm_pick_settings *settings, const struct lsm_pi
         return;
     }
     *out_pick = (struct lsm_pick){.kind = LSM_PICK_NONE};
-}
-
-/* ---- In words ---- */
-
-static void add_bytes(struct nk_text *out, uint64_t bytes)
-{
-    if (bytes >= 10 * NK_MIB) {
-        nk_text_add_u64(out, bytes / NK_MIB);
-        nk_text_add(out, " MiB");
-    } else if (bytes >= 10 * NK_KIB) {
-        nk_text_add_u64(out, bytes / NK_KIB);
-        nk_text_add(out, " KiB");
-    } else {
-        nk_text_add_u64(out, bytes);
-        nk_text_add(out, " B");
-    }
-}
-
-static void add_levels(struct nk_text *out, const struct lsm_pick *pick)
-{
-    nk_text_add(out, "L");
-    nk_text_add_u64(out, pick->from);
-    if (pick->from != pick->to) {
-        nk_text_add(out, " -> L");
-        nk_text_add_u64(out, pick->to);
-    }
-}
-
-static void add_reason(struct nk_text *out, const struct lsm_pick_settings *settings,
-                       const struct lsm_pick_input *input, const struct lsm_pick *pick)
-{
-    uint64_t level_bytes[LSM_LEVEL_COUNT];
-    struct lsm_targets targets;
-    switch (pick->reason) {
-    case LSM_PICK_L0_COUNT:
-        nk_text_add(out, "level 0 has ");
-        nk_text_add_u64(out, input->levels[0].count);
-        nk_text_add(out, " tables, ");
-        nk_text_add_u64(out, settings->l0_trigger);
-        nk_text_add(out, " are enough");
-        break;
-    case LSM_PICK_LEVEL_SIZE:
-        lsm_pick_level_bytes(input, level_bytes);
-        lsm_targets_of(settings, level_bytes, input->batch_bytes, &targets);
-        nk_text_add(out, "level ");
-        nk_text_add_u64(out, pick->from);
-        nk_text_add(out, " has ");
-        add_bytes(out, level_bytes[pick->from]);
-        nk_text_add(out, ", should have ");
-        add_bytes(out, targets.bytes[pick->from]);
-        break;
-    case LSM_PICK_FREE_SPACE:
-        nk_text_add(out, "to free space");
-        break;
-    case LSM_PICK_REQUEST:
-        nk_text_add(out, "on request");
-        break;
-    }
-}
-
-void lsm_pick_describe(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input,
-                       const struct lsm_pick *pick, struct nk_text *out)
-{
-    static const char *const names[] = {"nothing to do", "merge ", "move ", "drop "};
-    if (pick->kind == LSM_PICK_NONE) {
-        nk_text_add(out, names[pick->kind]);
-        return;
-    }
-    add_levels(out, pick);
-    nk_text_add(out, ": ");
-    nk_text_add(out, names[pick->kind]);
-    nk_text_add_u64(out, pick->upper_count);
-    if (pick->lower_count > 0) {
-        nk_text_add(out, " + ");
-        nk_text_add_u64(out, pick->lower_count);
-    }
-    nk_text_add(out, pick->upper_count + pick->lower_count == 1 ? " table, " : " tables, ");
-    add_bytes(out, pick->bytes);
-    if (pick->split_count > 0) {
-        nk_text_add(out, " in ");
-        nk_text_add_u64(out, pick->split_count + 1);
-        nk_text_add(out, " parts");
-    }
-    nk_text_add(out, "; ");
-    add_reason(out, settings, input, pick);
 }

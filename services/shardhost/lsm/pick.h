@@ -57,7 +57,7 @@ struct lsm_pick_input {
     uint64_t upper_max;
 
     /* The maximum number of subcompactions, at least 1. */
-    size_t parts_max;
+    size_t subcompactions_max;
     struct lsm_pick_request request;
 };
 
@@ -119,10 +119,6 @@ bool lsm_pick_frees_space(const struct lsm_pick_settings *settings,
 /* Returns whether any table remains to be compacted for input->request. */
 bool lsm_pick_request_pending(const struct lsm_pick_settings *settings,
                               const struct lsm_pick_input *input);
-
-/* "L0 -> L6: merge 4 + 3 tables, 96 MiB in 2 parts; level 0 has 5 tables, 4 are enough" */
-void lsm_pick_describe(const struct lsm_pick_settings *settings, const struct lsm_pick_input *input,
-                       const struct lsm_pick *pick, struct nk_text *out);
 
 /* Computes the total size of each level. */
 void lsm_pick_level_bytes(const struct lsm_pick_input *input, uint64_t out_bytes[LSM_LEVEL_COUNT]);

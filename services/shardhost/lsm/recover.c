@@ -22,7 +22,7 @@ struct inventory {
 static enum nk_err read_directory(const struct lsm_version_set *versions,
                                   struct inventory *inventory);
 static enum nk_err read_manifest(struct lsm_version_set *versions, struct inventory *inventory,
-                                 struct lsm_manifest_state *state, bool *out_promised);
+                                 struct lsm_manifest_state *state, bool *out_committed);
 static enum nk_err recover_from_inventory(struct lsm_version_set *versions,
                                           struct inventory *inventory,
                                           struct lsm_manifest_state *state);
@@ -49,7 +49,7 @@ enum nk_err lsm_version_set_recover(struct lsm_version_set *versions)
     return err;
 }
 
-void lsm_version_set_begin(struct lsm_version_set *versions)
+void lsm_version_set_init_empty(struct lsm_version_set *versions)
 {
     struct inventory empty = {0};
     struct lsm_manifest_state state;
@@ -76,8 +76,8 @@ static enum nk_err recover_from_inventory(struct lsm_version_set *versions,
                                           struct inventory *inventory,
                                           struct lsm_manifest_state *state)
 {
-    bool promised = false;
-    enum nk_err err = read_manifest(versions, inventory, state, &promised);
+    bool committed = false;
+    enum nk_err err = read_manifest(versions, inventory, state, &committed);
     if (err != NK_OK) {
         return err;
     }
@@ -95,14 +95,14 @@ static enum nk_err recover_from_inventory(struct lsm_version_set *versions,
     if (err != NK_OK) {
         return err;
     }
-    if (!promised) {
+    if (!committed) {
         err = lsm_manifest_sync(&versions->manifest);
     }
     if (err == NK_OK && inventory->has_manifest) {
         /* The process that renamed this manifest into place may have crashed before syncing the
          * directory. Until it is synced, a power loss could restore the previous manifest, which
          * would lose the records that the caller has since truncated from its log. */
-        return lsm_sync_names(versions);
+        return lsm_sync_directory(versions);
     }
     return err;
 }
@@ -137,24 +137,24 @@ static bool has_file(const struct inventory *inventory, uint64_t number)
 /* Ignores files whose numbers are too high to belong to this database. */
 static void ignore_foreign_files(struct inventory *inventory, uint64_t number_next)
 {
-    while (
-        file_count(inventory) > 0 &&
-        !lsm_table_number_is_near(file_number(inventory, file_count(inventory) - 1), number_next)) {
+    while (file_count(inventory) > 0 &&
+           !lsm_table_number_is_plausible(file_number(inventory, file_count(inventory) - 1),
+                                          number_next)) {
         inventory->numbers.size -= sizeof(uint64_t);
     }
 }
 
 static enum nk_err read_manifest(struct lsm_version_set *versions, struct inventory *inventory,
-                                 struct lsm_manifest_state *state, bool *out_promised)
+                                 struct lsm_manifest_state *state, bool *out_committed)
 {
     if (!inventory->has_manifest) {
-        *out_promised = true;
+        *out_committed = true;
         return file_count(inventory) == 0
                    ? NK_OK
                    : report_corruption(versions, LSM_MANIFEST_NAME,
                                        "tables exist but the manifest is missing");
     }
-    enum nk_err err = lsm_manifest_load(&versions->manifest, state, out_promised);
+    enum nk_err err = lsm_manifest_load(&versions->manifest, state, out_committed);
     if (err != NK_OK) {
         return err;
     }
@@ -210,7 +210,7 @@ static enum nk_err build_version(struct lsm_version_set *versions,
     lsm_version_release(&empty);
     return lsm_version_valid(versions->current)
                ? NK_OK
-               : report_corruption(versions, LSM_MANIFEST_NAME, "tables of one level overlap");
+               : report_corruption(versions, LSM_MANIFEST_NAME, "tables overlap within a level");
 }
 
 /* ---- Directory contents ---- */

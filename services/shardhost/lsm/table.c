@@ -23,7 +23,7 @@ struct lsm_table {
     struct lsm_open_file *file;
 
     /* References to the pinned blocks, or NULL. They are held for the lifetime of the table. */
-    _Atomic(struct lsm_cached *) kept[LSM_KEPT_COUNT];
+    _Atomic(struct lsm_cached *) pinned[LSM_PINNED_COUNT];
 
     /* NULL until the footer is first read, and immutable afterward. */
     _Atomic(struct lsm_footer *) footer;
@@ -42,14 +42,14 @@ void lsm_table_new(const struct lsm_io *io, const char *directory, struct lsm_fa
     struct lsm_table *table = nk_alloc_zero(1, sizeof *table + key_bytes);
     atomic_init(&table->references, 1);
     atomic_init(&table->footer, NULL);
-    for (size_t i = 0; i < LSM_KEPT_COUNT; i++) {
-        atomic_init(&table->kept[i], NULL);
+    for (size_t i = 0; i < LSM_PINNED_COUNT; i++) {
+        atomic_init(&table->pinned[i], NULL);
     }
     table->file = lsm_open_file_new();
     table->io = io;
     table->directory = directory;
     table->faults = faults;
-    table->cache_id = lsm_cache_name(io->cache);
+    table->cache_id = lsm_cache_new_id(io->cache);
     table->meta = *meta;
     memcpy(table->keys, meta->smallest.data, meta->smallest.size);
     memcpy(table->keys + meta->smallest.size, meta->largest.data, meta->largest.size);
@@ -67,8 +67,8 @@ struct lsm_table *lsm_table_ref(struct lsm_table *table)
 
 static void close_table(struct lsm_table *table)
 {
-    for (size_t i = 0; i < LSM_KEPT_COUNT; i++) {
-        struct lsm_cached *block = atomic_load_explicit(&table->kept[i], memory_order_relaxed);
+    for (size_t i = 0; i < LSM_PINNED_COUNT; i++) {
+        struct lsm_cached *block = atomic_load_explicit(&table->pinned[i], memory_order_relaxed);
         if (block != NULL) {
             lsm_cache_unreserve(table->io->cache, block->size);
             lsm_cached_release(&block);
@@ -283,19 +283,19 @@ enum nk_err lsm_table_footer(struct lsm_table *table, enum lsm_reach reach,
 
 /* Verifies `stored`, which holds the block at `handle` and its trailer. */
 static enum nk_err check_block(struct lsm_table *table, struct lsm_handle handle,
-                               const uint8_t *stored, uint8_t *out_way, uint32_t *out_raw_size)
+                               const uint8_t *stored, uint8_t *out_type, uint32_t *out_raw_size)
 {
-    return lsm_trailer_decode(stored, (size_t)handle.size, handle.offset, out_way, out_raw_size)
+    return lsm_trailer_decode(stored, (size_t)handle.size, handle.offset, out_type, out_raw_size)
                ? NK_OK
                : lsm_table_fault(table, NK_CORRUPT, handle.offset, "bad checksum");
 }
 
 static enum nk_err decompress_block(struct lsm_table *table, struct lsm_handle handle,
-                                    const uint8_t *stored, uint8_t way, uint8_t *out,
+                                    const uint8_t *stored, uint8_t type, uint8_t *out,
                                     size_t raw_size)
 {
     struct nk_bytes bytes = nk_bytes_of(stored, (size_t)handle.size);
-    return lsm_decompress(way, bytes, out, raw_size) == NK_OK
+    return lsm_decompress(type, bytes, out, raw_size) == NK_OK
                ? NK_OK
                : lsm_table_fault(table, NK_CORRUPT, handle.offset, "cannot decompress");
 }
@@ -307,15 +307,15 @@ static enum nk_err read_block(struct lsm_table *table, struct lsm_handle handle,
     size_t size = handle.size + LSM_TRAILER_BYTES;
     uint8_t *stored = size <= sizeof on_stack ? on_stack : nk_alloc(size);
     enum nk_err err = read_exactly(table, handle.offset, stored, size);
-    uint8_t way = 0;
+    uint8_t type = 0;
     uint32_t raw_size = 0;
     if (err == NK_OK) {
         nk_counter_add(&table->io->stats->read_blocks, 1);
-        err = check_block(table, handle, stored, &way, &raw_size);
+        err = check_block(table, handle, stored, &type, &raw_size);
     }
     if (err == NK_OK) {
         *out_block = lsm_cached_new(raw_size);
-        err = decompress_block(table, handle, stored, way, (*out_block)->data, raw_size);
+        err = decompress_block(table, handle, stored, type, (*out_block)->data, raw_size);
     }
     if (err != NK_OK) {
         lsm_cached_release(out_block);
@@ -343,8 +343,8 @@ enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
     enum nk_err err = read_block(table, handle, &block);
     if (err == NK_OK) {
         lookup->misses++;
-        if (!lookup->aside) {
-            lsm_cache_offer(cache, table->cache_id, handle.offset, class, &block);
+        if (!lookup->bypass_cache) {
+            lsm_cache_insert(cache, table->cache_id, handle.offset, class, &block);
         }
         *out_block = block;
     }
@@ -353,13 +353,14 @@ enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_handle handle,
 
 /* Pins a block, taking over the caller's reference. Returns false if the cache has no capacity or
  * the block is already pinned. */
-static bool try_pin_block(struct lsm_table *table, enum lsm_kept which, struct lsm_cached *block)
+static bool try_pin_block(struct lsm_table *table, enum lsm_pinned_block which,
+                          struct lsm_cached *block)
 {
     struct lsm_cached *expected = NULL;
     if (!lsm_cache_reserve(table->io->cache, block->size)) {
         return false;
     }
-    if (atomic_compare_exchange_strong_explicit(&table->kept[which], &expected, block,
+    if (atomic_compare_exchange_strong_explicit(&table->pinned[which], &expected, block,
                                                 memory_order_acq_rel, memory_order_relaxed)) {
         return true;
     }
@@ -369,24 +370,25 @@ static bool try_pin_block(struct lsm_table *table, enum lsm_kept which, struct l
     return false;
 }
 
-enum nk_err lsm_table_kept(struct lsm_table *table, enum lsm_kept which, struct lsm_handle handle,
-                           struct lsm_lookup *lookup, struct lsm_cached **out_block,
-                           struct lsm_cached **out_reference)
+enum nk_err lsm_table_pinned_block(struct lsm_table *table, enum lsm_pinned_block which,
+                                   struct lsm_handle handle, struct lsm_lookup *lookup,
+                                   struct lsm_cached **out_block, struct lsm_cached **out_reference)
 {
     *out_reference = NULL;
-    *out_block = atomic_load_explicit(&table->kept[which], memory_order_acquire);
+    *out_block = atomic_load_explicit(&table->pinned[which], memory_order_acquire);
     if (*out_block != NULL) {
         lookup->hits++;
         return NK_OK;
     }
-    enum nk_err err = lsm_table_block(table, handle, LSM_CACHE_KEEP, lookup, out_reference);
+    enum nk_err err =
+        lsm_table_block(table, handle, LSM_CACHE_HIGH_PRIORITY, lookup, out_reference);
     if (err != NK_OK) {
         return err;
     }
     *out_block = *out_reference;
-    if (!lookup->aside && try_pin_block(table, which, *out_reference)) {
+    if (!lookup->bypass_cache && try_pin_block(table, which, *out_reference)) {
         *out_reference = NULL;
-        lsm_cache_forget(table->io->cache, table->cache_id, handle.offset);
+        lsm_cache_erase(table->io->cache, table->cache_id, handle.offset);
     }
     return NK_OK;
 }
@@ -399,18 +401,18 @@ enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *ou
 enum nk_err lsm_table_unpack(struct lsm_table *table, struct lsm_handle handle,
                              const uint8_t *stored, struct nk_buf *buffer, struct nk_bytes *out_raw)
 {
-    uint8_t way = 0;
+    uint8_t type = 0;
     uint32_t raw_size = 0;
-    enum nk_err err = check_block(table, handle, stored, &way, &raw_size);
+    enum nk_err err = check_block(table, handle, stored, &type, &raw_size);
     if (err != NK_OK) {
         return err;
     }
-    if (way == LSM_COMPRESSION_NONE && raw_size == handle.size) {
+    if (type == LSM_COMPRESSION_NONE && raw_size == handle.size) {
         *out_raw = nk_bytes_of(stored, raw_size);
         return NK_OK;
     }
     nk_buf_clear(buffer);
-    err = decompress_block(table, handle, stored, way, nk_buf_extend(buffer, raw_size), raw_size);
+    err = decompress_block(table, handle, stored, type, nk_buf_extend(buffer, raw_size), raw_size);
     *out_raw = nk_buf_bytes(buffer);
     return err;
 }
@@ -435,16 +437,18 @@ static struct lsm_cached *copy_block(struct nk_bytes raw)
 void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw)
 {
     struct lsm_cached *block = copy_block(raw);
-    lsm_cache_offer(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_KEEP, &block);
+    lsm_cache_insert(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_HIGH_PRIORITY,
+                     &block);
     lsm_cached_release(&block);
 }
 
-void lsm_table_warm_kept(struct lsm_table *table, enum lsm_kept which, struct lsm_handle handle,
-                         struct nk_bytes raw)
+void lsm_table_warm_pinned(struct lsm_table *table, enum lsm_pinned_block which,
+                           struct lsm_handle handle, struct nk_bytes raw)
 {
     struct lsm_cached *block = copy_block(raw);
     if (!try_pin_block(table, which, block)) {
-        lsm_cache_offer(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_KEEP, &block);
+        lsm_cache_insert(table->io->cache, table->cache_id, handle.offset, LSM_CACHE_HIGH_PRIORITY,
+                         &block);
         lsm_cached_release(&block);
     }
 }

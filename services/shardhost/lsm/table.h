@@ -74,7 +74,7 @@ struct lsm_lookup {
     enum lsm_reach reach;
 
     /* If set, blocks that are read are neither counted nor inserted into the cache. */
-    bool aside;
+    bool bypass_cache;
 
     /* The number of blocks that were found in memory and read from disk. */
     uint32_t hits;
@@ -86,7 +86,7 @@ struct lsm_lookup {
 static inline void lsm_lookup_end(const struct lsm_lookup *lookup, enum nk_err err,
                                   struct lsm_stats *stats)
 {
-    if (err == NK_WOULD_BLOCK || lookup->aside) {
+    if (err == NK_WOULD_BLOCK || lookup->bypass_cache) {
         return;
     }
     if (lookup->hits > 0) {
@@ -153,18 +153,18 @@ NK_MUST_CHECK enum nk_err lsm_table_block(struct lsm_table *table, struct lsm_ha
                                           struct lsm_cached **out_block);
 
 /* The blocks that a table pins in memory if the cache has capacity for them. */
-enum lsm_kept {
-    LSM_KEPT_FILTER,
-    LSM_KEPT_TOP,
-    LSM_KEPT_COUNT,
+enum lsm_pinned_block {
+    LSM_PINNED_FILTER,
+    LSM_PINNED_TOP,
+    LSM_PINNED_COUNT,
 };
 
 /* Returns a pinnable block, like lsm_table_block. If the block could not be pinned, *out_reference
  * is set to a reference that the caller must release. Otherwise the table owns the block. */
-NK_MUST_CHECK enum nk_err lsm_table_kept(struct lsm_table *table, enum lsm_kept which,
-                                         struct lsm_handle handle, struct lsm_lookup *lookup,
-                                         struct lsm_cached **out_block,
-                                         struct lsm_cached **out_reference);
+NK_MUST_CHECK enum nk_err
+lsm_table_pinned_block(struct lsm_table *table, enum lsm_pinned_block which,
+                       struct lsm_handle handle, struct lsm_lookup *lookup,
+                       struct lsm_cached **out_block, struct lsm_cached **out_reference);
 
 /* Reads exactly `size` bytes at `offset`. Blocks on disk I/O. */
 NK_MUST_CHECK enum nk_err lsm_table_read(struct lsm_table *table, uint64_t offset, uint8_t *out,
@@ -188,5 +188,5 @@ enum nk_err lsm_table_fault(struct lsm_table *table, enum nk_err err, uint64_t o
 void lsm_table_adopt(struct lsm_table *table, struct nk_file **file,
                      const struct lsm_footer *footer);
 void lsm_table_warm(struct lsm_table *table, struct lsm_handle handle, struct nk_bytes raw);
-void lsm_table_warm_kept(struct lsm_table *table, enum lsm_kept which, struct lsm_handle handle,
-                         struct nk_bytes raw);
+void lsm_table_warm_pinned(struct lsm_table *table, enum lsm_pinned_block which,
+                           struct lsm_handle handle, struct nk_bytes raw);

@@ -92,12 +92,12 @@ static enum nk_err put_block(struct lsm_table_builder *builder, struct nk_bytes 
 {
     NK_ASSERT(raw.size <= LSM_BLOCK_RAW_BYTES_MAX);
     size_t start = builder->output.size;
-    enum lsm_compression way = lsm_compress(wanted, raw, &builder->output);
+    enum lsm_compression type = lsm_compress(wanted, raw, &builder->output);
     size_t size = builder->output.size - start;
     *out_handle = (struct lsm_handle){.offset = builder->written + start, .size = size};
     uint8_t *trailer = nk_buf_extend(&builder->output, LSM_TRAILER_BYTES);
     lsm_trailer_encode(nk_bytes_of(builder->output.data + start, size), out_handle->offset,
-                       (uint8_t)way, (uint32_t)raw.size, trailer);
+                       (uint8_t)type, (uint32_t)raw.size, trailer);
     builder->meta.digest = lsm_digest_extend(builder->meta.digest, trailer);
     return builder->output.size >= WRITE_BYTES ? write_output(builder) : NK_OK;
 }
@@ -270,8 +270,8 @@ static void warm_table(struct lsm_table_builder *builder, const struct warm *war
 {
     lsm_table_adopt(table, &builder->file, &warm->footer);
     if (warm->filter.size > 0) {
-        lsm_table_warm_kept(table, LSM_KEPT_FILTER, warm->filter,
-                            nk_buf_bytes(&warm->filter_bytes));
+        lsm_table_warm_pinned(table, LSM_PINNED_FILTER, warm->filter,
+                              nk_buf_bytes(&warm->filter_bytes));
     }
     const struct lsm_handle *handles = (const void *)warm->index_handles.data;
     for (size_t i = 0; i < warm->index_handles.size / sizeof *handles; i++) {
@@ -279,7 +279,7 @@ static void warm_table(struct lsm_table_builder *builder, const struct warm *war
         lsm_table_warm(table, handles[i],
                        nk_bytes_of(builder->index_blocks.data + block->start, block->size));
     }
-    lsm_table_warm_kept(table, LSM_KEPT_TOP, warm->top, warm->top_bytes);
+    lsm_table_warm_pinned(table, LSM_PINNED_TOP, warm->top, warm->top_bytes);
 }
 
 static enum nk_err write_remaining_blocks(struct lsm_table_builder *builder, struct warm *warm)

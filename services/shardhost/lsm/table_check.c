@@ -20,13 +20,13 @@ struct check {
 
 static enum nk_err verify_block(struct check *check, struct lsm_handle handle)
 {
-    uint8_t way = 0;
+    uint8_t type = 0;
     uint32_t raw_size = 0;
     size_t size = (size_t)handle.size;
     nk_buf_clear(&check->stored);
     uint8_t *stored = nk_buf_extend(&check->stored, size + LSM_TRAILER_BYTES);
     enum nk_err err = lsm_table_read(check->table, handle.offset, stored, size + LSM_TRAILER_BYTES);
-    if (err == NK_OK && !lsm_trailer_decode(stored, size, handle.offset, &way, &raw_size)) {
+    if (err == NK_OK && !lsm_trailer_decode(stored, size, handle.offset, &type, &raw_size)) {
         err = lsm_table_fault(check->table, NK_CORRUPT, handle.offset, "bad checksum");
     }
     check->digest = lsm_digest_extend(check->digest, stored + size);
@@ -38,10 +38,11 @@ static enum nk_err for_each_handle(struct check *check, struct lsm_handle handle
                                    enum nk_err (*visit)(struct check *check,
                                                         struct lsm_handle handle))
 {
-    struct lsm_lookup lookup = {.reach = LSM_DISK, .aside = true};
+    struct lsm_lookup lookup = {.reach = LSM_DISK, .bypass_cache = true};
     struct lsm_cached *block = NULL;
     struct lsm_block_cursor cursor;
-    enum nk_err err = lsm_table_block(check->table, handle, LSM_CACHE_KEEP, &lookup, &block);
+    enum nk_err err =
+        lsm_table_block(check->table, handle, LSM_CACHE_HIGH_PRIORITY, &lookup, &block);
     if (err != NK_OK) {
         return err;
     }
@@ -88,7 +89,7 @@ enum nk_err lsm_table_check(struct lsm_table *table)
     }
     if (err == NK_OK && footer->version > 1 && check.digest != footer->digest) {
         err = lsm_table_fault(table, NK_CORRUPT, footer->start,
-                              "the digest is not that of the blocks");
+                              "table digest does not match its blocks");
     }
     nk_buf_deinit(&check.stored);
     return err;

@@ -41,10 +41,10 @@ static uint32_t block_crc(struct nk_bytes stored, const uint8_t type_and_size[5]
     return nk_crc32c_extend(crc, nk_bytes_of(offset_bytes, sizeof offset_bytes));
 }
 
-void lsm_trailer_encode(struct nk_bytes stored, uint64_t offset, uint8_t way, uint32_t raw_size,
+void lsm_trailer_encode(struct nk_bytes stored, uint64_t offset, uint8_t type, uint32_t raw_size,
                         uint8_t out[LSM_TRAILER_BYTES])
 {
-    out[0] = way;
+    out[0] = type;
     nk_put_u32(out + 1, raw_size);
     nk_put_u32(out + TRAILER_CRC_AT, block_crc(stored, out, offset));
 }
@@ -55,14 +55,14 @@ uint32_t lsm_digest_extend(uint32_t digest, const uint8_t trailer[LSM_TRAILER_BY
 }
 
 bool lsm_trailer_decode(const uint8_t *stored, size_t stored_size, uint64_t offset,
-                        uint8_t *out_way, uint32_t *out_raw_size)
+                        uint8_t *out_type, uint32_t *out_raw_size)
 {
     const uint8_t *trailer = stored + stored_size;
     if (block_crc(nk_bytes_of(stored, stored_size), trailer, offset) !=
         nk_get_u32(trailer + TRAILER_CRC_AT)) {
         return false;
     }
-    *out_way = trailer[0];
+    *out_type = trailer[0];
     *out_raw_size = nk_get_u32(trailer + 1);
     return *out_raw_size <= LSM_BLOCK_RAW_BYTES_MAX;
 }

@@ -26,7 +26,7 @@
 #define LSM_RESTART_BYTES       ((size_t)1024)
 
 /* Encodes the trailer of a block that is stored at `offset`. */
-void lsm_trailer_encode(struct nk_bytes stored, uint64_t offset, uint8_t way, uint32_t raw_size,
+void lsm_trailer_encode(struct nk_bytes stored, uint64_t offset, uint8_t type, uint32_t raw_size,
                         uint8_t out[LSM_TRAILER_BYTES]);
 
 /* Extends a table's digest with the next block trailer. The digest starts at 0 and covers all
@@ -36,7 +36,7 @@ uint32_t lsm_digest_extend(uint32_t digest, const uint8_t trailer[LSM_TRAILER_BY
 /* Verifies a block and decodes the trailer that follows it. Returns false if the block is corrupt
  * or was written for a different offset. */
 bool lsm_trailer_decode(const uint8_t *stored, size_t stored_size, uint64_t offset,
-                        uint8_t *out_way, uint32_t *out_raw_size);
+                        uint8_t *out_type, uint32_t *out_raw_size);
 
 size_t lsm_handle_encode(struct lsm_handle handle, uint8_t out[LSM_HANDLE_BYTES_MAX]);
 

@@ -98,7 +98,7 @@ enum nk_err lsm_table_cursor_seek(struct lsm_table_cursor *cursor, struct nk_byt
 }
 
 enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor, const struct nk_bytes *key,
-                                       bool equal)
+                                       bool inclusive)
 {
     enum nk_err err = key == NULL ? NK_NOT_FOUND : descend_to_key(cursor, *key);
 
@@ -108,7 +108,7 @@ enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor, const st
         return err == NK_OK ? decode_record(cursor) : err;
     }
     return err == NK_OK
-               ? finish_move(cursor, lsm_block_seek_back(&cursor->at_data, *key, equal), false)
+               ? finish_move(cursor, lsm_block_seek_back(&cursor->at_data, *key, inclusive), false)
                : err;
 }
 
@@ -142,7 +142,8 @@ static enum nk_err check_filter(struct lsm_table *table, uint64_t hash, struct l
     }
     struct lsm_cached *filter = NULL;
     struct lsm_cached *reference = NULL;
-    err = lsm_table_kept(table, LSM_KEPT_FILTER, footer->filter, lookup, &filter, &reference);
+    err = lsm_table_pinned_block(table, LSM_PINNED_FILTER, footer->filter, lookup, &filter,
+                                 &reference);
     if (err == NK_OK && !lsm_filter_may_contain(lsm_cached_bytes(filter), hash)) {
         err = NK_NOT_FOUND;
     }
@@ -157,13 +158,13 @@ static enum nk_err load_top_index(struct lsm_table_cursor *cursor)
     }
     const struct lsm_footer *footer = NULL;
     struct lsm_cached *block = NULL;
-    struct lsm_lookup local = {.reach = LSM_DISK, .aside = cursor->ahead != NULL};
+    struct lsm_lookup local = {.reach = LSM_DISK, .bypass_cache = cursor->ahead != NULL};
     struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
     enum nk_err err = lsm_table_footer(cursor->table, lookup->reach, &footer);
     if (err == NK_OK) {
         cursor->block_offset = footer->index.offset;
-        err = lsm_table_kept(cursor->table, LSM_KEPT_TOP, footer->index, lookup, &block,
-                             &cursor->top);
+        err = lsm_table_pinned_block(cursor->table, LSM_PINNED_TOP, footer->index, lookup, &block,
+                                     &cursor->top);
     }
     lsm_lookup_end(&local, err, lsm_table_stats(cursor->table));
     if (err == NK_OK) {
@@ -190,7 +191,7 @@ static enum nk_err load_block(struct lsm_table_cursor *cursor, struct nk_bytes h
                               struct lsm_block_cursor *at)
 {
     struct lsm_handle handle;
-    struct lsm_lookup local = {.reach = LSM_DISK, .aside = cursor->ahead != NULL};
+    struct lsm_lookup local = {.reach = LSM_DISK, .bypass_cache = cursor->ahead != NULL};
     struct lsm_lookup *lookup = cursor->lookup != NULL ? cursor->lookup : &local;
     enum nk_err err = decode_handle(cursor, handle_bytes, &handle);
     lsm_cached_release(block);
@@ -203,7 +204,7 @@ static enum nk_err load_block(struct lsm_table_cursor *cursor, struct nk_bytes h
 
 static enum nk_err load_index_block(struct lsm_table_cursor *cursor)
 {
-    return load_block(cursor, cursor->at_top.value, LSM_CACHE_KEEP, &cursor->index,
+    return load_block(cursor, cursor->at_top.value, LSM_CACHE_HIGH_PRIORITY, &cursor->index,
                       &cursor->at_index);
 }
 
@@ -241,7 +242,7 @@ static enum nk_err read_ahead(struct lsm_table_cursor *cursor, struct lsm_handle
 static enum nk_err load_data_block(struct lsm_table_cursor *cursor)
 {
     if (cursor->ahead == NULL) {
-        return load_block(cursor, cursor->at_index.value, LSM_CACHE_ONCE, &cursor->data,
+        return load_block(cursor, cursor->at_index.value, LSM_CACHE_LOW_PRIORITY, &cursor->data,
                           &cursor->at_data);
     }
     struct lsm_handle handle;

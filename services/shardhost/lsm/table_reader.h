@@ -71,7 +71,7 @@ NK_MUST_CHECK enum nk_err lsm_table_cursor_seek(struct lsm_table_cursor *cursor,
 /* Moves to the last key before `key`, or equal to it if `inclusive` is set. A NULL `key` selects
  * the last key. */
 NK_MUST_CHECK enum nk_err lsm_table_cursor_seek_back(struct lsm_table_cursor *cursor,
-                                                     const struct nk_bytes *key, bool equal);
+                                                     const struct nk_bytes *key, bool inclusive);
 
 /* Moves to the next or previous key. Returns NK_NOT_FOUND at either end of the table. */
 NK_MUST_CHECK enum nk_err lsm_table_cursor_next(struct lsm_table_cursor *cursor);

@@ -57,7 +57,7 @@ void lsm_throttle_sample(struct lsm_throttle *throttle, uint64_t drained, uint64
 }
 
 uint64_t lsm_throttle_wait_us(struct lsm_throttle *throttle, int64_t pressure, uint64_t rate_min,
-                              size_t coming_bytes, uint64_t now_us)
+                              size_t pending_bytes, uint64_t now_us)
 {
     if (pressure <= 0) {
         throttle->active = false;
@@ -66,21 +66,21 @@ uint64_t lsm_throttle_wait_us(struct lsm_throttle *throttle, int64_t pressure, u
     }
     if (!throttle->active) {
         throttle->active = true;
-        throttle->looked_us = now_us;
+        throttle->leaked_us = now_us;
     }
     if (pressure >= PRESSURE_FULL) {
-        throttle->looked_us = now_us;
+        throttle->leaked_us = now_us;
         return LSM_WRITE_WAIT_US_MAX;
     }
     uint64_t rate = throttle->rate != 0 ? throttle->rate : RATE_INITIAL;
     rate = nk_max_u64(2 * rate / PRESSURE_FULL * (uint64_t)(PRESSURE_FULL - pressure), rate_min);
-    uint64_t elapsed_us = nk_min_u64(now_us - throttle->looked_us, NK_US_PER_SEC);
+    uint64_t elapsed_us = nk_min_u64(now_us - throttle->leaked_us, NK_US_PER_SEC);
     uint64_t paid = rate * elapsed_us / NK_US_PER_SEC;
     if (paid > 0) {
         throttle->owed_bytes -= nk_min_u64(paid, throttle->owed_bytes);
-        throttle->looked_us = now_us;
+        throttle->leaked_us = now_us;
     }
-    uint64_t wait_us = (throttle->owed_bytes + coming_bytes) * NK_US_PER_SEC / rate;
+    uint64_t wait_us = (throttle->owed_bytes + pending_bytes) * NK_US_PER_SEC / rate;
     return nk_min_u64(wait_us, LSM_WRITE_WAIT_US_MAX);
 }
 
@@ -97,8 +97,7 @@ static uint64_t active_tables(const struct lsm_db *db)
 static uint64_t merged_tables(const struct lsm_db *db)
 {
     uint64_t merged = 0;
-    for (struct nk_list *at = db->compactions.next; at != &db->compactions; at = at->next) {
-        const struct lsm_compaction *compaction = NK_CONTAINER_OF(at, struct lsm_compaction, node);
+    NK_LIST_FOR_EACH (const struct lsm_compaction, compaction, &db->compactions, node) {
         if (compaction->pick.from == 0) {
             uint64_t done = atomic_load_explicit(&compaction->records_done, memory_order_relaxed);
             done = nk_min_u64(done, compaction->record_count);
@@ -146,15 +145,15 @@ static int64_t level_pressure(const struct lsm_db *db, uint64_t merged)
 
 static bool merging_l0(const struct lsm_db *db)
 {
-    for (struct nk_list *at = db->compactions.next; at != &db->compactions; at = at->next) {
-        if (NK_CONTAINER_OF(at, struct lsm_compaction, node)->pick.from == 0) {
+    NK_LIST_FOR_EACH (const struct lsm_compaction, compaction, &db->compactions, node) {
+        if (compaction->pick.from == 0) {
             return true;
         }
     }
     return false;
 }
 
-uint64_t lsm_write_wait_us(struct lsm_db *db, size_t coming_bytes, uint64_t now_us)
+uint64_t lsm_write_wait_us(struct lsm_db *db, size_t pending_bytes, uint64_t now_us)
 {
     const struct lsm_options *options = &db->engine->options;
     struct lsm_throttle *throttle = &db->throttle;
@@ -164,19 +163,19 @@ uint64_t lsm_write_wait_us(struct lsm_db *db, size_t coming_bytes, uint64_t now_
     }
     uint64_t merged = merged_tables(db);
     if (merging_l0(db)) {
-        uint64_t left = db->l0_left * 1000 + merged;
+        uint64_t left = db->l0_compacted * 1000 + merged;
         lsm_throttle_sample(throttle, left * nk_max_u64(options->memtable_bytes / 1000, 1), now_us);
     } else {
         /* Exclude the time between compactions from the rate estimate. */
         throttle->sampled_us = 0;
     }
     return lsm_throttle_wait_us(throttle, level_pressure(db, merged),
-                                options->memtable_bytes / RATE_MIN_SHARE, coming_bytes, now_us);
+                                options->memtable_bytes / RATE_MIN_SHARE, pending_bytes, now_us);
 }
 
 /* ---- Memory throttling ---- */
 
-uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t coming_bytes, uint64_t now_us)
+uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t pending_bytes, uint64_t now_us)
 {
     uint64_t budget = engine->options.write_buffer_total_bytes;
     uint64_t from = budget / 16 * MEMORY_FROM;
@@ -188,6 +187,6 @@ uint64_t lsm_engine_write_wait_us(struct lsm_engine *engine, size_t coming_bytes
     uint64_t used = engine->memtable_bytes - nk_min_u64(written, engine->memtable_bytes);
     lsm_throttle_sample(&engine->throttle, engine->freed_bytes + written, now_us);
     int64_t pressure = ((int64_t)used - (int64_t)from) * PRESSURE_FULL / (int64_t)zone;
-    return lsm_throttle_wait_us(&engine->throttle, pressure, budget / RATE_MIN_SHARE, coming_bytes,
+    return lsm_throttle_wait_us(&engine->throttle, pressure, budget / RATE_MIN_SHARE, pending_bytes,
                                 now_us);
 }

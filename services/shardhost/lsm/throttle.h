@@ -17,7 +17,7 @@ struct lsm_throttle {
     uint64_t owed_bytes;
 
     /* The time at which owed_bytes was last reduced. */
-    uint64_t looked_us;
+    uint64_t leaked_us;
 
     /* The smoothed rate of background work in bytes per second, or 0 if it is unknown. */
     uint64_t rate;
@@ -42,4 +42,4 @@ void lsm_throttle_sample(struct lsm_throttle *throttle, uint64_t drained, uint64
 /* Returns the time needed to drain the bucket and `pending_bytes`, in microseconds. Writes are not
  * throttled at a `pressure` of 0 or less, and are stopped at 1000 or more. */
 uint64_t lsm_throttle_wait_us(struct lsm_throttle *throttle, int64_t pressure, uint64_t rate_min,
-                              size_t coming_bytes, uint64_t now_us);
+                              size_t pending_bytes, uint64_t now_us);

@@ -39,7 +39,7 @@ enum nk_err lsm_version_set_create(struct lsm_version_set *versions)
     enum nk_err err = check_io(versions,
                                lsm_directory_make_cached(versions->io->fs, versions->directory,
                                                          versions->io->durable_parent),
-                               "cannot make directory");
+                               "cannot create directory");
     if (err == NK_OK) {
         err = lsm_manifest_rewrite(
             &versions->manifest, &versions->durable,
@@ -54,7 +54,7 @@ uint64_t lsm_new_table_number(struct lsm_version_set *versions)
     return atomic_fetch_add_explicit(&versions->number_next, 1, memory_order_relaxed);
 }
 
-enum nk_err lsm_sync_names(struct lsm_version_set *versions)
+enum nk_err lsm_sync_directory(struct lsm_version_set *versions)
 {
     return check_io(versions, nk_fs_sync_dir(versions->io->fs, versions->directory),
                     "cannot sync directory");

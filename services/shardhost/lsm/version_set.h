@@ -51,7 +51,7 @@ void lsm_version_set_deinit(struct lsm_version_set *versions);
 NK_MUST_CHECK enum nk_err lsm_version_set_recover(struct lsm_version_set *versions);
 
 /* Initializes the version set of an empty database without accessing the disk. */
-void lsm_version_set_begin(struct lsm_version_set *versions);
+void lsm_version_set_init_empty(struct lsm_version_set *versions);
 
 /* Creates the directory and an empty manifest unless they already exist. Because this precedes the
  * first table, tables without a manifest always indicate corruption. The caller must hold the
@@ -64,7 +64,7 @@ uint64_t lsm_new_table_number(struct lsm_version_set *versions);
 
 /* Syncs the database directory, which makes the entries of new tables durable. May return
  * NK_NO_SPACE or NK_IO. */
-NK_MUST_CHECK enum nk_err lsm_sync_names(struct lsm_version_set *versions);
+NK_MUST_CHECK enum nk_err lsm_sync_directory(struct lsm_version_set *versions);
 
 /* Acquires the install token. Returns false if it is already held. */
 bool lsm_install_begin(struct lsm_version_set *versions);

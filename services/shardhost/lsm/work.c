@@ -6,11 +6,11 @@
 #include "common/base/assert.h"
 
 /* The maximum number of obsolete tables that one slice deletes. */
-#define CLEANED_MAX 8
+#define PURGED_MAX 8
 
 /* The number of cached files to close after NK_BUSY, which is as many descriptors as a job
  * needs. */
-#define CLOSED_MAX  4
+#define CLOSED_MAX 4
 
 /* ---- Any thread ---- */
 
@@ -38,8 +38,8 @@ enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool *out_more)
         err = lsm_flush_step(&db->flush, &db->versions, &db->engine->options, budget_bytes, &done);
         report_flush(db);
         break;
-    case LSM_JOB_CLEAN:
-        lsm_obsolete_remove(&db->versions.obsolete, CLEANED_MAX, true);
+    case LSM_JOB_PURGE:
+        lsm_obsolete_remove(&db->versions.obsolete, PURGED_MAX, true);
         done = !lsm_obsolete_any(&db->versions.obsolete);
         break;
     case LSM_JOB_INGEST:
@@ -48,7 +48,7 @@ enum nk_err lsm_work(struct lsm_db *db, size_t budget_bytes, bool *out_more)
         err = lsm_ingest_step(db->ingest, &db->versions, &done);
         break;
     default:
-        err = lsm_part_step(job->part, lsm_rate_slice(db->engine, budget_bytes), &done);
+        err = lsm_subcompaction_step(job->sub, lsm_rate_slice(db->engine, budget_bytes), &done);
         break;
     }
     for (size_t i = 0; err == NK_BUSY && i < CLOSED_MAX; i++) {
@@ -73,14 +73,14 @@ void lsm_work_ended(struct lsm_db *db, uint64_t now_us)
     db->workers--;
     engine->workers--;
     bool done = false;
-    struct lsm_job *job = lsm_job_take_back(db->jobs, &done);
+    struct lsm_job *job = lsm_job_collect(db->jobs, &done);
     if (done && job->err != NK_OK) {
         lsm_pause_work(db);
     }
-    if (job >= &db->jobs[LSM_JOB_PARTS]) {
-        lsm_db_part_back(db, job, done);
+    if (job >= &db->jobs[LSM_JOB_SUBCOMPACTIONS]) {
+        lsm_db_subcompaction_returned(db, job, done);
     } else {
-        lsm_job_forget(job);
+        lsm_job_clear(job);
         engine->flushing -= job == &db->jobs[LSM_JOB_FLUSH];
         if (job == &db->jobs[LSM_JOB_FLUSH] && done && job->err == NK_OK) {
             finish_flush(db);
@@ -132,7 +132,7 @@ static void finish_flush(struct lsm_db *db)
             db->flush_bytes_mean == 0 ? bytes : (3 * db->flush_bytes_mean + bytes) / 4;
     }
     lsm_db_finish_install(db, &position, &db->flush.result);
-    lsm_db_measure(db);
+    lsm_db_update_score(db);
 }
 
 /* ---- Ingestion ---- */
@@ -140,7 +140,7 @@ static void finish_flush(struct lsm_db *db)
 void lsm_ingest(struct lsm_db *db, const char *directory)
 {
     NK_ASSERT(db->ingest == NULL);
-    NK_ASSERT(!lsm_db_in_entry(db));
+    NK_ASSERT(!lsm_db_has_uncommitted(db));
     lsm_ingest_new(directory, &db->ingest);
     lsm_db_cancel_compactions(db);
     lsm_db_changed(db);
@@ -176,7 +176,7 @@ static void finish_ingest(struct lsm_db *db)
     db->flush_bytes_mean = 0;
     lsm_db_finish_install(db, &position, &db->ingest->result);
     lsm_ingest_free(&db->ingest);
-    lsm_db_measure(db);
+    lsm_db_update_score(db);
 }
 
 static void end_ingest(struct lsm_db *db, enum nk_err err)

@@ -26,7 +26,7 @@ void lsm_write(struct lsm_db *db, const struct lsm_record *record)
     db->index_written = record->sequence.index;
 }
 
-bool lsm_db_in_entry(const struct lsm_db *db)
+bool lsm_db_has_uncommitted(const struct lsm_db *db)
 {
     return db->index_written > db->position.applied.index;
 }
@@ -40,7 +40,7 @@ static uint64_t immutable_index(const struct lsm_db *db)
 
 void lsm_db_switch_memtable(struct lsm_db *db)
 {
-    NK_ASSERT(!lsm_db_in_entry(db));
+    NK_ASSERT(!lsm_db_has_uncommitted(db));
     db->flush_requested = false;
     if (db->position.applied.index == immutable_index(db)) {
         NK_ASSERT(lsm_memtable_count(db->active) == 0);
@@ -104,7 +104,7 @@ bool lsm_flush_pending(const struct lsm_db *db)
 
 void lsm_request_flush(struct lsm_db *db)
 {
-    if (lsm_db_in_entry(db)) {
+    if (lsm_db_has_uncommitted(db)) {
         db->flush_requested = true;
     } else {
         lsm_db_switch_memtable(db);

@@ -80,7 +80,7 @@ static void end_line(struct inspector *inspector)
 
 static void report_corruption(struct inspector *inspector, uint64_t offset, const char *reason)
 {
-    begin_line(inspector, "DAMAGE ");
+    begin_line(inspector, "CORRUPT ");
     nk_text_add_escaped(&inspector->line, nk_bytes_of_string(inspector->inspect->prefix));
     nk_text_add_escaped(&inspector->line, nk_bytes_of_string(inspector->name));
     nk_text_printf(&inspector->line, " at %" PRIu64 ": %s", offset, reason);
@@ -113,7 +113,7 @@ enum nk_err raftlog_inspect(const struct raftlog_inspect *inspect, const char *n
         add_field(&inspector, "records", inspector.record_count);
         end_line(&inspector);
         begin_line(&inspector, "end");
-        add_field(&inspector, "damage", inspector.corruption_count);
+        add_field(&inspector, "corruptions", inspector.corruption_count);
         end_line(&inspector);
     }
     nk_fs_close(inspect->fs, &inspector.file);

@@ -488,16 +488,20 @@ static bool is_log(const char *path)
 
 static void describe(struct engine *engine)
 {
-    char memory[512];
-    struct nk_text text;
-    nk_text_init(&text, memory, sizeof memory);
-    lsm_describe(engine->db, &text);
+    struct lsm_shape shape;
+    lsm_get_shape(engine->db, &shape);
+    (void)fprintf(stderr, "norikv\nmemtable=%zu immutable=%zu", shape.memtable_bytes,
+                  shape.immutable_count);
+    for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
+        (void)fprintf(stderr, " L%zu=%zu:%" PRIu64, i, shape.levels[i].table_count,
+                      shape.levels[i].bytes);
+    }
     struct lsm_stats *stats = lsm_engine_stats(engine->tables);
     struct raftlog_stats *log = raftlog_stats(engine->log);
     (void)fprintf(stderr,
-                  "norikv\n%s\nMB: log %.1f flushed %.1f compacted %.1f; cache hits %llu misses "
+                  "\nMB: log %.1f flushed %.1f compacted %.1f; cache hits %llu misses "
                   "%llu\n",
-                  memory, (double)nk_counter_get(&log->bytes) / 1e6,
+                  (double)nk_counter_get(&log->bytes) / 1e6,
                   (double)nk_counter_get(&stats->flushed_bytes) / 1e6,
                   (double)nk_counter_get(&stats->compacted_bytes) / 1e6,
                   (unsigned long long)nk_counter_get(&stats->cache_hits),

@@ -1,4 +1,4 @@
-/* Puts, deletes and their preconditions: one test per sentence of the public contract. */
+/* Tests puts, deletes and their preconditions against the guarantees of the public API. */
 
 #include <criterion/criterion.h>
 
@@ -9,7 +9,7 @@
 
 TestSuite(kv_apply, .timeout = 10);
 
-Test(kv_apply, a_put_is_read_back_with_the_version_of_its_entry)
+Test(kv_apply, put_is_readable_with_entry_version)
 {
     struct store store;
     store_start(&store);
@@ -28,7 +28,7 @@ Test(kv_apply, a_put_is_read_back_with_the_version_of_its_entry)
     store_stop(&store);
 }
 
-Test(kv_apply, versions_of_a_key_strictly_grow_also_over_a_delete)
+Test(kv_apply, versions_increase_across_deletes)
 {
     struct store store;
     store_start(&store);
@@ -43,7 +43,7 @@ Test(kv_apply, versions_of_a_key_strictly_grow_also_over_a_delete)
     store_stop(&store);
 }
 
-Test(kv_apply, an_empty_value_is_a_value)
+Test(kv_apply, stores_empty_value)
 {
     struct store store;
     store_start(&store);
@@ -56,7 +56,7 @@ Test(kv_apply, an_empty_value_is_a_value)
     store_stop(&store);
 }
 
-Test(kv_apply, a_delete_tells_whether_a_live_key_was_there)
+Test(kv_apply, delete_reports_whether_key_existed)
 {
     struct store store;
     store_start(&store);
@@ -70,7 +70,7 @@ Test(kv_apply, a_delete_tells_whether_a_live_key_was_there)
     cr_expect(first.tombstoned);
     cr_expect_eq(first.version.index, 3);
     cr_expect_str_eq(store_get(&store, "a"), "");
-    cr_expect_not(store_delete(&store, "a").tombstoned, "it is gone");
+    cr_expect_not(store_delete(&store, "a").tombstoned, "the key was already deleted");
     store_stop(&store);
 }
 
@@ -102,7 +102,7 @@ static struct kv_result delete_if(struct store *store, struct lsm_sequence if_ma
 
 static const struct lsm_sequence must_not_exist = {0, 0};
 
-Test(kv_apply, a_write_with_if_match_applies_only_at_that_version)
+Test(kv_apply, if_match_requires_current_version)
 {
     struct store store;
     store_start(&store);
@@ -129,7 +129,7 @@ Test(kv_apply, a_write_with_if_match_applies_only_at_that_version)
     store_stop(&store);
 }
 
-Test(kv_apply, if_match_on_a_missing_key_conflicts_and_finds_nothing)
+Test(kv_apply, if_match_on_missing_key_conflicts)
 {
     struct store store;
     store_start(&store);
@@ -168,7 +168,7 @@ Test(kv_apply, if_match_zero_means_must_not_exist)
     store_stop(&store);
 }
 
-Test(kv_apply, preconditions_are_decided_against_records_on_disk_too)
+Test(kv_apply, preconditions_read_records_from_disk)
 {
     struct store store;
     store_start(&store);
@@ -183,19 +183,23 @@ Test(kv_apply, preconditions_are_decided_against_records_on_disk_too)
 
 /* ---- Entries ---- */
 
-Test(kv_apply, every_entry_moves_the_applied_position)
+Test(kv_apply, every_entry_advances_applied_position)
 {
     struct store store;
     store_start(&store);
     struct lsm_sequence applied;
     struct nk_bytes image;
-    (void)store_apply_payload(&store, nk_bytes_of(NULL, 0)); /* NOOP */
+
+    /* Apply a no-op entry. */
+    (void)store_apply_payload(&store, nk_bytes_of(NULL, 0));
     lsm_applied(store.db, &applied, &image);
     cr_expect_eq(applied.index, 1);
     store_clock(&store, 2000);
     lsm_applied(store.db, &applied, &image);
     cr_expect_eq(applied.index, 2);
-    (void)put_if(&store, "1", (struct lsm_sequence){9, 9}); /* a conflict */
+
+    /* This write fails with a conflict. */
+    (void)put_if(&store, "1", (struct lsm_sequence){9, 9});
     lsm_applied(store.db, &applied, &image);
     cr_expect_eq(applied.index, 3);
     cr_expect_eq(applied.term, 3);
@@ -203,7 +207,7 @@ Test(kv_apply, every_entry_moves_the_applied_position)
     store_stop(&store);
 }
 
-Test(kv_apply, a_noop_changes_nothing_but_the_position)
+Test(kv_apply, noop_only_advances_position)
 {
     struct store store;
     store_start(&store);
@@ -215,7 +219,7 @@ Test(kv_apply, a_noop_changes_nothing_but_the_position)
     store_stop(&store);
 }
 
-Test(kv_apply, keys_and_values_may_be_any_bytes_up_to_the_limits)
+Test(kv_apply, accepts_binary_keys_and_values_at_size_limits)
 {
     struct store store;
     store_start(&store);
@@ -236,7 +240,7 @@ Test(kv_apply, keys_and_values_may_be_any_bytes_up_to_the_limits)
     store_stop(&store);
 }
 
-/* Applies a request that kv_request_check refuses. */
+/* Applies a request that kv_request_check rejects. */
 static struct kv_result apply_unchecked(struct store *store, const struct request *request)
 {
     struct nk_buf packed = {0};
@@ -250,7 +254,7 @@ static struct kv_result apply_unchecked(struct store *store, const struct reques
     return result;
 }
 
-Test(kv_apply, a_request_beyond_the_limits_has_no_effect_and_stops_nothing)
+Test(kv_apply, oversized_request_is_rejected_without_effect)
 {
     struct store store;
     store_start(&store);
@@ -281,7 +285,7 @@ Test(kv_apply, a_request_beyond_the_limits_has_no_effect_and_stops_nothing)
     store_stop(&store);
 }
 
-Test(kv_apply, user_keys_cannot_reach_the_other_spaces)
+Test(kv_apply, user_keys_do_not_collide_with_sessions)
 {
     struct store store;
     store_start(&store);

@@ -1,4 +1,4 @@
-/* The log time of the state machine. */
+/* Tests how the state machine tracks log time. */
 
 #include <criterion/criterion.h>
 
@@ -8,7 +8,7 @@
 
 TestSuite(kv_clock, .timeout = 10);
 
-static void follow(struct kv_time *last, uint64_t log_ms, uint64_t wall_ms)
+static void follow_stamp(struct kv_time *last, uint64_t log_ms, uint64_t wall_ms)
 {
     struct kv_stamp stamp = {.time = {log_ms, wall_ms}};
     struct nk_buf payload = {0};
@@ -17,22 +17,24 @@ static void follow(struct kv_time *last, uint64_t log_ms, uint64_t wall_ms)
     nk_buf_deinit(&payload);
 }
 
-Test(kv_clock, the_last_stamp_is_the_one_with_the_highest_log_time)
+Test(kv_clock, follows_stamp_with_highest_log_time)
 {
     struct kv_time last = {1000, 50};
-    follow(&last, 999, 60);
+    follow_stamp(&last, 999, 60);
     cr_expect_eq(last.wall_ms, 50);
-    follow(&last, 1000, 40);
+    follow_stamp(&last, 1000, 40);
     cr_expect_eq(last.wall_ms, 40);
-    follow(&last, 1001, 30);
+    follow_stamp(&last, 1001, 30);
     cr_expect_eq(last.log_ms, 1001);
     cr_expect_eq(last.wall_ms, 30);
-    kv_time_follow(&last, nk_bytes_of(NULL, 0)); /* a NOOP */
+
+    /* Payloads that are not commands must be ignored. */
+    kv_time_follow(&last, nk_bytes_of(NULL, 0));
     kv_time_follow(&last, nk_bytes_of_string("no command"));
     cr_expect_eq(last.log_ms, 1001);
 }
 
-Test(kv_clock, the_last_expiry_is_that_of_keys_and_sessions_and_survives_a_restart)
+Test(kv_clock, highest_expiry_survives_restart)
 {
     struct store store;
     store_start(&store);
@@ -43,7 +45,7 @@ Test(kv_clock, the_last_expiry_is_that_of_keys_and_sessions_and_survives_a_resta
     cr_expect_eq(kv_expire_max_ms(store.kv), 1700);
     request = (struct request){.op = KV_OP_DELETE, .key = "a", .idempotency_key = "x"};
     (void)store_apply(&store, &request);
-    cr_expect_eq(kv_expire_max_ms(store.kv), 1700, "the session ends before");
+    cr_expect_eq(kv_expire_max_ms(store.kv), 1700, "the session expires before the key");
     store_flush(&store);
     store_close(&store);
     store_recover(&store);

@@ -1,4 +1,4 @@
-/* The command's bytes. */
+/* Tests the encoding of commands. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -13,23 +13,23 @@ TestSuite(kv_command, .timeout = 10);
 
 #define HEADER_BYTES 30
 
-/* A put of a=1, as it lies in a log.  clang-format off */
+/* The log payload of a put of a=1 at log time 1000 and wall clock time 2000, with a session TTL of\n * 500 ms and a limit of 100 sessions. */\n /* clang-format off */
 static const uint8_t golden[] = {
-    2,    KV_OP_PUT, 0xe8, 3,    0, 0,   0, 0, 0, 0, /* log time: 1000 */
-    0xd0, 7,         0,    0,    0, 0,   0, 0,       /* wall clock: 2000 */
-    0xf4, 1,         0,    0,    0, 0,   0, 0,       /* a session lives 500 ms */
-    100,  0,         0,    0,                        /* there are at most 100 */
+    2,    KV_OP_PUT, 0xe8, 3,    0, 0,   0, 0, 0, 0,
+    0xd0, 7,         0,    0,    0, 0,   0, 0,
+    0xf4, 1,         0,    0,    0, 0,   0, 0,
+    100,  0,         0,    0,
     0x0a, 1,         'a',  0x12, 1, '1',
 };
 
-/* As version 0.1.0 wrote it. */
+/* The same command in format version 1, which is no longer supported. */
 static const uint8_t golden_1[] = {
-    1,    KV_OP_PUT, 0xe8, 3, 0, 0, 0, 0, 0,   0, /* log time, taken from the wall clock */
+    1,    KV_OP_PUT, 0xe8, 3, 0, 0, 0, 0, 0,   0,
     0xf4, 1,         0,    0, 0, 0, 0, 0, 100, 0, 0, 0, 0x0a, 1, 'a', 0x12, 1, '1',
 };
 /* clang-format on */
 
-Test(kv_command, the_encoding_is_what_the_format_says)
+Test(kv_command, encoding_matches_format)
 {
     static const struct kv_stamp stamp = {{1000, 2000}, 500, 100};
     static const uint8_t request[] = {0x0a, 1, 'a', 0x12, 1, '1'};
@@ -50,7 +50,7 @@ Test(kv_command, encoding_appends)
     nk_buf_deinit(&out);
 }
 
-Test(kv_command, a_command_of_the_first_version_still_applies)
+Test(kv_command, rejects_version_1)
 {
     struct store store;
     store_start(&store);
@@ -61,7 +61,7 @@ Test(kv_command, a_command_of_the_first_version_still_applies)
     store_stop(&store);
 }
 
-/* Applies a changed copy of the golden command. */
+/* Applies a copy of the golden command with one byte changed, truncated to `size` bytes. */
 static enum nk_err try_changed(size_t position, uint8_t byte, size_t size)
 {
     uint8_t copy[sizeof golden];
@@ -74,7 +74,7 @@ static enum nk_err try_changed(size_t position, uint8_t byte, size_t size)
     return err;
 }
 
-Test(kv_command, what_no_version_wrote_is_corrupt)
+Test(kv_command, rejects_malformed_commands)
 {
     cr_expect_eq(try_changed(0, 0, sizeof golden), NK_CORRUPT, "version 0");
     cr_expect_eq(try_changed(1, 0, sizeof golden), NK_CORRUPT, "op 0");
@@ -84,18 +84,18 @@ Test(kv_command, what_no_version_wrote_is_corrupt)
     cr_expect_eq(try_changed(HEADER_BYTES, 0x0b, sizeof golden), NK_CORRUPT, "wire type");
     cr_expect_eq(try_changed(HEADER_BYTES + 4, 200, sizeof golden), NK_CORRUPT, "length");
     for (size_t size = 1; size < HEADER_BYTES; size++) {
-        cr_expect_eq(try_changed(0, 2, size), NK_CORRUPT, "cut at %zu", size);
+        cr_expect_eq(try_changed(0, 2, size), NK_CORRUPT, "truncated at %zu", size);
     }
-    cr_expect_eq(try_changed(0, 2, sizeof golden - 1), NK_CORRUPT, "cut in the request");
+    cr_expect_eq(try_changed(0, 2, sizeof golden - 1), NK_CORRUPT, "truncated request");
 }
 
-Test(kv_command, a_later_version_is_refused_as_such)
+Test(kv_command, rejects_newer_version)
 {
     cr_expect_eq(try_changed(0, 3, sizeof golden), NK_FORMAT_TOO_NEW);
     cr_expect_eq(try_changed(0, 255, 1), NK_FORMAT_TOO_NEW);
 }
 
-Test(kv_command, the_check_before_proposing_refuses_what_would_be_corrupt)
+Test(kv_command, request_check_rejects_malformed_requests)
 {
     struct store store;
     store_start(&store);
@@ -112,23 +112,26 @@ Test(kv_command, the_check_before_proposing_refuses_what_would_be_corrupt)
     store_stop(&store);
 }
 
-Test(kv_command, a_request_of_unknown_fields_costs_bounded_memory)
+Test(kv_command, unknown_fields_use_bounded_memory)
 {
     struct store store;
     store_start(&store);
     size_t size = NK_REQUEST_BYTES_MAX;
     uint8_t *request = nk_alloc(size);
-    for (size_t i = 0; i < size; i += 2) { /* field 15, a varint, a million times */
+
+    /* Repeat an unknown varint field (number 15) a million times. */
+    for (size_t i = 0; i < size; i += 2) {
         request[i] = 0x78;
         request[i + 1] = 1;
     }
     cr_expect_eq(kv_request_check(store.kv, KV_OP_PUT, nk_bytes_of(request, size)), NK_INVALID);
     nk_free(request);
-    cr_expect_eq(store_put(&store, "a", "1").err, NK_OK, "and the next request finds room");
+    cr_expect_eq(store_put(&store, "a", "1").err, NK_OK,
+                 "the arena must be usable for the next request");
     store_stop(&store);
 }
 
-Test(kv_command, a_clock_with_a_request_is_a_programmer_error, .signal = SIGABRT)
+Test(kv_command, aborts_on_clock_command_with_request, .signal = SIGABRT)
 {
     static const struct kv_stamp stamp = {{1, 2}, 3, 4};
     struct nk_buf out = {0};

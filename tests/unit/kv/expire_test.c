@@ -1,4 +1,4 @@
-/* Log time and expiry. */
+/* Tests log time and key expiry. */
 
 #include <criterion/criterion.h>
 
@@ -29,7 +29,7 @@ Test(kv_expire, log_time_is_the_highest_stamp)
     store_stop(&store);
 }
 
-Test(kv_expire, an_expired_key_reads_as_missing_at_once)
+Test(kv_expire, expired_key_is_not_found)
 {
     struct store store;
     store_start(&store);
@@ -42,18 +42,20 @@ Test(kv_expire, an_expired_key_reads_as_missing_at_once)
     cr_expect_eq(value.expire_at_ms, 1100);
     store_clock(&store, 1100);
     cr_expect_eq(kv_get(store.kv, nk_bytes_of_string("a"), LSM_DISK, &value, &bytes), NK_NOT_FOUND);
-    cr_expect_eq(bytes.size, 0, "nothing of the value leaks");
+    cr_expect_eq(bytes.size, 0, "an expired value must not be returned");
     nk_buf_deinit(&bytes);
     store_stop(&store);
 }
 
-Test(kv_expire, the_clock_that_jumps_back_does_not_bring_a_key_back)
+Test(kv_expire, earlier_stamp_does_not_resurrect_key)
 {
     struct store store;
     store_start(&store);
     (void)put_ttl(&store, "1", 100);
     store_clock(&store, 2000);
-    store.term++; /* another leader, whose clock is behind */
+
+    /* Switch to a new leader whose clock is behind. */
+    store.term++;
     store_clock(&store, 1000);
     cr_expect_str_eq(store_get(&store, "a"), "");
     (void)store_put(&store, "b", "1");
@@ -61,7 +63,7 @@ Test(kv_expire, the_clock_that_jumps_back_does_not_bring_a_key_back)
     store_stop(&store);
 }
 
-Test(kv_expire, a_ttl_counts_from_log_time_not_from_a_late_stamp)
+Test(kv_expire, ttl_starts_at_log_time_despite_earlier_stamp)
 {
     struct store store;
     store_start(&store);
@@ -74,7 +76,7 @@ Test(kv_expire, a_ttl_counts_from_log_time_not_from_a_late_stamp)
     store_stop(&store);
 }
 
-Test(kv_expire, a_put_without_ttl_makes_the_key_permanent)
+Test(kv_expire, put_without_ttl_clears_expiry)
 {
     struct store store;
     store_start(&store);
@@ -85,18 +87,18 @@ Test(kv_expire, a_put_without_ttl_makes_the_key_permanent)
     store_stop(&store);
 }
 
-Test(kv_expire, a_new_ttl_replaces_the_old_one)
+Test(kv_expire, new_ttl_replaces_old_ttl)
 {
     struct store store;
     store_start(&store);
     (void)put_ttl(&store, "1", 1000);
     (void)put_ttl(&store, "2", 10);
     store_clock(&store, 1010);
-    cr_expect_str_eq(store_get(&store, "a"), "", "the older value does not show through");
+    cr_expect_str_eq(store_get(&store, "a"), "", "the older value must not reappear");
     store_stop(&store);
 }
 
-Test(kv_expire, a_ttl_beyond_the_end_of_time_is_for_ever)
+Test(kv_expire, ttl_overflow_saturates)
 {
     struct store store;
     store_start(&store);
@@ -106,7 +108,7 @@ Test(kv_expire, a_ttl_beyond_the_end_of_time_is_for_ever)
     store_stop(&store);
 }
 
-Test(kv_expire, an_expired_key_is_missing_to_preconditions)
+Test(kv_expire, preconditions_treat_expired_key_as_missing)
 {
     struct store store;
     store_start(&store);
@@ -124,7 +126,7 @@ Test(kv_expire, an_expired_key_is_missing_to_preconditions)
     store_stop(&store);
 }
 
-Test(kv_expire, the_stamp_of_a_command_expires_keys_before_it_decides)
+Test(kv_expire, stamp_advances_time_before_precondition)
 {
     struct store store;
     store_start(&store);

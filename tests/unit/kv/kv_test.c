@@ -1,4 +1,4 @@
-/* Opening, reading, the state image. */
+/* Tests opening the state machine, reads and the state image. */
 
 #include <criterion/criterion.h>
 
@@ -8,7 +8,7 @@
 
 TestSuite(kv, .timeout = 10);
 
-Test(kv, a_missing_key_is_not_found)
+Test(kv, missing_key_is_not_found)
 {
     struct store store;
     store_start(&store);
@@ -21,7 +21,7 @@ Test(kv, a_missing_key_is_not_found)
     store_stop(&store);
 }
 
-Test(kv, a_key_that_cannot_be_is_not_found)
+Test(kv, key_of_invalid_size_is_not_found)
 {
     struct store store;
     store_start(&store);
@@ -41,7 +41,7 @@ Test(kv, a_key_that_cannot_be_is_not_found)
     store_stop(&store);
 }
 
-Test(kv, a_get_that_needs_the_disk_says_so_and_a_reader_finishes_it)
+Test(kv, reader_completes_get_that_would_block)
 {
     struct store store;
     store_start(&store);
@@ -63,7 +63,7 @@ Test(kv, a_get_that_needs_the_disk_says_so_and_a_reader_finishes_it)
     store_stop(&store);
 }
 
-Test(kv, a_reader_sees_the_moment_it_was_acquired)
+Test(kv, reader_sees_consistent_snapshot)
 {
     struct store store;
     store_start(&store);
@@ -102,16 +102,16 @@ static enum nk_err open_with_image(struct nk_bytes image, uint32_t shard, uint64
     return err;
 }
 
-/* clang-format off */
+/* A state image with log time 1000, wall clock time 2000, a highest expiry time of 1500, the\n * session queue [2, 5) and a digest that starts at index 1. */\n /* clang-format off */
 static const uint8_t golden[61] = {
-    3,                         /* version */
+    3,
     STORE_SHARD, 0, 0, 0,
-    0xe8, 3, 0, 0, 0, 0, 0, 0, /* log time: 1000 */
-    0xd0, 7, 0, 0, 0, 0, 0, 0, /* wall clock: 2000 */
-    0xdc, 5, 0, 0, 0, 0, 0, 0, /* the last expiry: 1500 */
-    2, 0, 0, 0, 0, 0, 0, 0,    /* the queue: first place */
-    5, 0, 0, 0, 0, 0, 0, 0,    /* next place */
-    1, 0, 0, 0, 0, 0, 0, 0,    /* the digest: first index */
+    0xe8, 3, 0, 0, 0, 0, 0, 0,
+    0xd0, 7, 0, 0, 0, 0, 0, 0,
+    0xdc, 5, 0, 0, 0, 0, 0, 0,
+    2, 0, 0, 0, 0, 0, 0, 0,
+    5, 0, 0, 0, 0, 0, 0, 0,
+    1, 0, 0, 0, 0, 0, 0, 0,
     0x59, 0x8b, 0xef, 0x6c, 0xa0, 0x3a, 0x69, 0xfd,
 };
 
@@ -130,25 +130,27 @@ static const uint8_t golden_2[45] = {
 static const uint8_t golden_1[29] = {
     1,
     STORE_SHARD, 0, 0, 0,
-    0xe8, 3, 0, 0, 0, 0, 0, 0, /* log time, taken from the wall clock */
+    0xe8, 3, 0, 0, 0, 0, 0, 0,
     2, 0, 0, 0, 0, 0, 0, 0,
     5, 0, 0, 0, 0, 0, 0, 0,
 };
 /* clang-format on */
 
-Test(kv, the_state_image_is_checked)
+Test(kv, validates_state_image)
 {
     uint8_t image[sizeof golden + 1] = {0};
     memcpy(image, golden, sizeof golden);
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_OK);
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD + 1, 0), NK_CORRUPT,
-                 "another shard's");
+                 "image of another shard");
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden - 1), STORE_SHARD, 0),
                  NK_CORRUPT);
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden + 1), STORE_SHARD, 0),
                  NK_CORRUPT);
-    cr_expect_eq(open_with_image(nk_bytes_of(NULL, 0), STORE_SHARD, 0), NK_CORRUPT, "none at all");
-    image[29] = 6; /* the queue begins behind its end */
+    cr_expect_eq(open_with_image(nk_bytes_of(NULL, 0), STORE_SHARD, 0), NK_CORRUPT, "empty image");
+
+    /* Move the start of the queue past its end. */
+    image[29] = 6;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     image[0] = 0;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
@@ -156,13 +158,15 @@ Test(kv, the_state_image_is_checked)
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0),
                  NK_FORMAT_TOO_NEW);
     memcpy(image, golden, sizeof golden);
-    image[45] = 3; /* the digest begins behind the next entry */
+
+    /* Move the start of the digest past the next entry. */
+    image[45] = 3;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
     image[45] = 0;
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
 }
 
-Test(kv, the_state_image_of_the_first_version_is_read)
+Test(kv, OLD1)
 {
     struct store store;
     store_start(&store);
@@ -178,7 +182,7 @@ Test(kv, the_state_image_of_the_first_version_is_read)
                  NK_CORRUPT);
 }
 
-Test(kv, an_image_of_version_2_begins_the_digest_with_the_next_entry)
+Test(kv, OLD2)
 {
     struct store store;
     store_start(&store);
@@ -192,14 +196,15 @@ Test(kv, an_image_of_version_2_begins_the_digest_with_the_next_entry)
     store_stop(&store);
 }
 
-Test(kv, the_tree_is_not_ahead_of_the_time_in_the_image)
+Test(kv, rejects_image_with_earlier_time_than_tree)
 {
-    struct nk_bytes image = nk_bytes_of(golden, sizeof golden); /* of time 1000 */
+    /* The image has log time 1000. */
+    struct nk_bytes image = nk_bytes_of(golden, sizeof golden);
     cr_expect_eq(open_with_image(image, STORE_SHARD, 1000), NK_OK);
     cr_expect_eq(open_with_image(image, STORE_SHARD, 1001), NK_CORRUPT);
 }
 
-Test(kv, the_image_carries_time_and_queue)
+Test(kv, state_image_matches_format)
 {
     struct store store;
     store_start(&store);
@@ -219,9 +224,9 @@ Test(kv, the_image_carries_time_and_queue)
     store_stop(&store);
 }
 
-/* ---- Damage: what the tree cannot have, if all is well ---- */
+/* ---- Corrupt records ---- */
 
-static void damage(struct store *store, struct nk_bytes key, struct nk_bytes value)
+static void overwrite_record(struct store *store, struct nk_bytes key, struct nk_bytes value)
 {
     struct lsm_sequence version = {store->term, ++store->entry_count};
     struct lsm_record record = {.key = key, .value = value, .sequence = version};
@@ -234,8 +239,10 @@ static void damage(struct store *store, struct nk_bytes key, struct nk_bytes val
     lsm_commit(store->db, version, kv_time(store->kv).log_ms, nk_bytes_of(copy, image.size));
 }
 
-/* Applies a keyed put to a tree in which `key` has `value`; returns the fault. */
-static enum nk_err apply_damaged(struct nk_bytes key, struct nk_bytes value, const char *session)
+/* Overwrites `key` with `value`, applies a put with the given idempotency key, and returns its
+ * error code. */
+static enum nk_err apply_with_record(struct nk_bytes key, struct nk_bytes value,
+                                     const char *session)
 {
     struct store store;
     store_start(&store);
@@ -243,7 +250,7 @@ static enum nk_err apply_damaged(struct nk_bytes key, struct nk_bytes value, con
     struct request request = {.op = KV_OP_PUT, .key = "k", .value = "v", .idempotency_key = "x"};
     (void)store_apply(&store, &request);
     struct store_entry first = store.entries[0];
-    damage(&store, key, value);
+    overwrite_record(&store, key, value);
     request.idempotency_key = session;
     struct nk_buf packed = {0};
     struct nk_buf payload = {0};
@@ -258,43 +265,45 @@ static enum nk_err apply_damaged(struct nk_bytes key, struct nk_bytes value, con
     return err;
 }
 
-Test(kv, damaged_session_records_are_faults)
+Test(kv, rejects_corrupt_session_records)
 {
     uint8_t record[77] = {1};
     struct nk_bytes key = nk_bytes_of_string("sx");
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 67), "x"), NK_CORRUPT, "short");
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 69), "x"), NK_CORRUPT, "long");
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 0), "x"), NK_CORRUPT, "empty");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 67), "x"), NK_CORRUPT, "short");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 69), "x"), NK_CORRUPT, "long");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 0), "x"), NK_CORRUPT, "empty");
     record[1] = 2;
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "unknown flag");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "unknown flag");
     record[1] = 0;
     record[2] = NK_NOT_LEADER;
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "no such outcome");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT,
+                 "invalid result code");
     record[0] = 2;
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "short");
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 77), "x"), NK_CORRUPT, "long");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "short");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 77), "x"), NK_CORRUPT, "long");
     record[0] = 3;
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 76), "x"), NK_FORMAT_TOO_NEW);
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76), "x"), NK_FORMAT_TOO_NEW);
     record[0] = 0;
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "version 0");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "version 0");
 }
 
-Test(kv, damaged_queue_entries_are_faults)
+Test(kv, rejects_corrupt_queue_entries)
 {
     static const uint8_t name[] = {'q', 0, 0, 0, 0, 0, 0, 0, 0};
     struct nk_bytes key = nk_bytes_of(name, sizeof name);
     uint8_t record[9 + 129] = {1, 0xff, 0xff, 0xff, 0xff};
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 9), "y"), NK_CORRUPT, "no key");
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, sizeof record), "y"), NK_CORRUPT, "long");
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 0), "y"), NK_CORRUPT, "empty");
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 10), "y"), NK_OK);
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 9), "y"), NK_CORRUPT, "no key");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, sizeof record), "y"), NK_CORRUPT,
+                 "long");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 0), "y"), NK_CORRUPT, "empty");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 10), "y"), NK_OK);
     record[0] = 0;
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 10), "y"), NK_CORRUPT, "version 0");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 10), "y"), NK_CORRUPT, "version 0");
     record[0] = 2;
-    cr_expect_eq(apply_damaged(key, nk_bytes_of(record, 10), "y"), NK_FORMAT_TOO_NEW);
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 10), "y"), NK_FORMAT_TOO_NEW);
 }
 
-Test(kv, close_accepts_nothing)
+Test(kv, close_accepts_null)
 {
     struct kv *kv = NULL;
     kv_close(NULL);

@@ -6,10 +6,10 @@ const char *const model_key_names[MODEL_KEYS] = {"a", "b", "ba", "c", "k", "q", 
 const char *const model_session_names[MODEL_SESSIONS] = {"1", "2", "3", "4", "5",  "6",
                                                          "7", "8", "9", "s", "ss", "a"};
 
-bool model_lives(const struct model *model, size_t i)
+bool model_key_is_live(const struct model *model, size_t i)
 {
     const struct model_key *key = &model->keys[i];
-    return key->lives && (key->expire_at_ms == 0 || key->expire_at_ms > model->time_ms);
+    return key->is_live && (key->expire_at_ms == 0 || key->expire_at_ms > model->time_ms);
 }
 
 static bool text_equal(const char *a, const char *b)
@@ -52,34 +52,34 @@ static struct kv_result execute(struct model *model, const struct request *reque
 {
     struct kv_result result = {.err = NK_OK, .version = version};
     struct model_key *key = find_key(model, request->key);
-    bool lives = model_lives(model, (size_t)(key - model->keys));
+    bool is_live = model_key_is_live(model, (size_t)(key - model->keys));
     bool create_only = request->if_match.term == 0 && request->if_match.index == 0;
-    if (request->has_if_match && create_only && lives) {
+    if (request->has_if_match && create_only && is_live) {
         return (struct kv_result){.err = NK_EXISTS, .found = key->version};
     }
     if (request->has_if_match && !create_only &&
-        !(lives && version_equal(key->version, request->if_match))) {
+        !(is_live && version_equal(key->version, request->if_match))) {
         struct kv_result conflict = {.err = NK_CONFLICT, .expected = request->if_match};
-        if (lives) {
+        if (is_live) {
             conflict.found = key->version;
         }
         return conflict;
     }
     if (request->op == KV_OP_DELETE) {
-        result.tombstoned = lives;
-        key->lives = false;
+        result.tombstoned = is_live;
+        key->is_live = false;
         return result;
     }
-    key->lives = true;
+    key->is_live = true;
     (void)strcpy(key->value, request->value);
     key->version = version;
     key->expire_at_ms = request->ttl_ms == 0 ? 0 : model->time_ms + request->ttl_ms;
     return result;
 }
 
-/* Up to eight from the front: those whose time has passed, and the oldest while there is no room.
- */
-static void drop_sessions(struct model *model, uint32_t count_max)
+/* Evicts up to eight sessions from the front of the queue, as long as they have expired or the
+ * queue is full. */
+static void evict_sessions(struct model *model, uint32_t count_max)
 {
     for (size_t i = 0; i < 8 && model->first < model->limit; i++) {
         bool expired = model->sessions[model->first].expire_at_ms <= model->time_ms;
@@ -109,18 +109,18 @@ struct kv_result model_apply(struct model *model, const struct request *request,
         return (struct kv_result){.err = NK_INVALID};
     }
     if (session != NULL) {
-        struct kv_result again = session->result;
-        again.replayed = true;
-        return again;
+        struct kv_result replayed_result = session->result;
+        replayed_result.replayed = true;
+        return replayed_result;
     }
     struct kv_result result = execute(model, request, version);
-    drop_sessions(model, stamp->session_count_max);
+    evict_sessions(model, stamp->session_count_max);
     cr_assert_lt(model->limit, MODEL_QUEUE);
-    struct model_session made = {
+    struct model_session created = {
         .request = *request,
         .result = result,
         .expire_at_ms = model->time_ms + stamp->session_ttl_ms,
     };
-    model->sessions[model->limit++] = made;
+    model->sessions[model->limit++] = created;
     return result;
 }

@@ -1,7 +1,7 @@
 #pragma once
 
-/* The state machine as plain arrays: what a reader of the contract would write down without a tree,
- * a log or a disk. */
+/* A reference model of the state machine that uses plain arrays instead of a tree, a log and a
+ * disk. */
 
 #include "store.h"
 
@@ -10,10 +10,12 @@
 #define MODEL_QUEUE    4096
 
 struct model_key {
-    bool lives;
+    bool is_live;
     char value[16];
     struct lsm_sequence version;
-    uint64_t expire_at_ms; /* 0: never */
+
+    /* Zero if the key never expires. */
+    uint64_t expire_at_ms;
 };
 
 struct model_session {
@@ -26,17 +28,19 @@ struct model_session {
 struct model {
     uint64_t time_ms;
     struct model_key keys[MODEL_KEYS];
-    struct model_session sessions[MODEL_QUEUE]; /* in the order in which they were made */
+
+    /* The sessions in order of creation. */
+    struct model_session sessions[MODEL_QUEUE];
     size_t first;
     size_t limit;
 };
 
-/* Names of keys and sessions by number. */
+/* The keys and idempotency keys that tests choose from. */
 extern const char *const model_key_names[MODEL_KEYS];
 extern const char *const model_session_names[MODEL_SESSIONS];
 
 struct kv_result model_apply(struct model *model, const struct request *request,
                              const struct kv_stamp *stamp, struct lsm_sequence version);
 
-/* Whether key number `i` is there for a reader. */
-bool model_lives(const struct model *model, size_t i);
+/* Returns whether key number `i` is live. */
+bool model_key_is_live(const struct model *model, size_t i);

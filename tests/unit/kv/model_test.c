@@ -1,5 +1,6 @@
-/* Random commands against the model, with flushes, restarts and crashes in between; and the same
- * commands on two trees with different lives.  A failing seed is in the message. */
+/* Compares random command sequences with the reference model, interleaved with flushes, restarts
+ * and crashes. Also verifies that two trees with different crash histories end up with the same
+ * records. Failure messages include the seed. */
 
 #include <criterion/criterion.h>
 
@@ -17,8 +18,9 @@ TestSuite(kv_model, .timeout = 240);
 
 static const char *const values[] = {"", "1", "2", "three"};
 
-/* A request that may succeed: versions that are or were current are drawn often. */
-static struct request draw_request(struct nk_prng *prng, const struct model *model)
+/* Generates a random request. Preconditions often use the key's latest version so that they can
+ * succeed. */
+static struct request random_request(struct nk_prng *prng, const struct model *model)
 {
     size_t key = (size_t)nk_prng_below(prng, MODEL_KEYS);
     struct request request = {
@@ -39,7 +41,8 @@ static struct request draw_request(struct nk_prng *prng, const struct model *mod
         request.if_match = (struct lsm_sequence){3, nk_prng_between(prng, 1, 50)};
     }
     if (request.idempotency_key != NULL && nk_prng_chance(prng, 500000)) {
-        for (size_t i = model->first; i < model->limit; i++) { /* a retry */
+        /* Turn the request into a retry of an earlier one. */
+        for (size_t i = model->first; i < model->limit; i++) {
             if (model->sessions[i].request.idempotency_key == request.idempotency_key) {
                 request = model->sessions[i].request;
             }
@@ -48,11 +51,10 @@ static struct request draw_request(struct nk_prng *prng, const struct model *mod
     return request;
 }
 
-static void draw_stamp(struct nk_prng *prng, struct kv_stamp *stamp)
+static void advance_stamp(struct nk_prng *prng, struct kv_stamp *stamp)
 {
     if (nk_prng_chance(prng, 50000)) {
-        stamp->time.log_ms -= nk_min_u64(
-            stamp->time.log_ms, nk_prng_below(prng, 500)); /* another leader, another clock */
+        stamp->time.log_ms -= nk_min_u64(stamp->time.log_ms, nk_prng_below(prng, 500));
     } else {
         stamp->time.log_ms += nk_prng_below(prng, 60);
     }
@@ -64,8 +66,9 @@ static void draw_stamp(struct nk_prng *prng, struct kv_stamp *stamp)
     }
 }
 
-/* Something that must not show: a flush, a restart, a crash, a crash in the middle of a flush. */
-static void disturb(struct store *store, struct nk_prng *prng)
+/* Performs an event that must not affect results: a flush, a restart, a crash, or a crash during a
+ * flush. */
+static void inject_event(struct store *store, struct nk_prng *prng)
 {
     switch (nk_prng_below(prng, 4)) {
     case 0:
@@ -88,7 +91,7 @@ static void disturb(struct store *store, struct nk_prng *prng)
 static void expect_same_keys(struct store *store, const struct model *model, uint64_t seed)
 {
     for (size_t i = 0; i < MODEL_KEYS; i++) {
-        const char *expected = model_lives(model, i) ? model->keys[i].value : "";
+        const char *expected = model_key_is_live(model, i) ? model->keys[i].value : "";
         cr_assert_str_eq(store_get(store, model_key_names[i]), expected, "seed %llu, key %s",
                          (unsigned long long)seed, model_key_names[i]);
     }
@@ -103,11 +106,11 @@ static void run_against_model(uint64_t seed)
     store_start(&store);
     struct model *model = nk_alloc_zero(1, sizeof *model);
     for (size_t step = 0; step < STEPS; step++) {
-        draw_stamp(&prng, &store.stamp);
+        advance_stamp(&prng, &store.stamp);
         store.term += nk_prng_chance(&prng, 20000);
         struct request request = {.op = KV_OP_CLOCK};
         if (!nk_prng_chance(&prng, 50000)) {
-            request = draw_request(&prng, model);
+            request = random_request(&prng, model);
         }
         struct lsm_sequence version = {store.term, store.entry_count + 1};
         struct kv_stamp stamp = store.stamp;
@@ -117,7 +120,7 @@ static void run_against_model(uint64_t seed)
                   (unsigned long long)seed, step, nk_err_name(result.err),
                   nk_err_name(expected.err));
         if (nk_prng_chance(&prng, 40000)) {
-            disturb(&store, &prng);
+            inject_event(&store, &prng);
             expect_same_keys(&store, model, seed);
         }
     }
@@ -127,45 +130,45 @@ static void run_against_model(uint64_t seed)
     store_stop(&store);
 }
 
-Test(kv_model, random_commands_give_what_the_model_gives)
+Test(kv_model, random_commands_match_model)
 {
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         run_against_model(seed);
     }
 }
 
-Test(kv_model, the_same_commands_give_the_same_records_whatever_happens_in_between)
+Test(kv_model, crashes_do_not_change_records)
 {
     for (uint64_t seed = 1; seed <= 20; seed++) {
         struct nk_prng prng;
         nk_prng_init(&prng, seed);
         struct model *model = nk_alloc_zero(1, sizeof *model);
-        struct store calm;
-        struct store troubled;
-        store_start(&calm);
-        store_start(&troubled);
+        struct store stable;
+        struct store crashing;
+        store_start(&stable);
+        store_start(&crashing);
         for (size_t step = 0; step < STEPS; step++) {
-            draw_stamp(&prng, &calm.stamp);
-            troubled.stamp = calm.stamp;
-            struct request request = draw_request(&prng, model);
-            struct lsm_sequence version = {calm.term, calm.entry_count + 1};
-            (void)model_apply(model, &request, &calm.stamp, version);
-            (void)store_apply(&calm, &request);
-            (void)store_apply(&troubled, &request);
+            advance_stamp(&prng, &stable.stamp);
+            crashing.stamp = stable.stamp;
+            struct request request = random_request(&prng, model);
+            struct lsm_sequence version = {stable.term, stable.entry_count + 1};
+            (void)model_apply(model, &request, &stable.stamp, version);
+            (void)store_apply(&stable, &request);
+            (void)store_apply(&crashing, &request);
             if (nk_prng_chance(&prng, 40000)) {
-                disturb(&troubled, &prng);
+                inject_event(&crashing, &prng);
             }
         }
-        struct nk_buf calm_dump = {0};
-        struct nk_buf troubled_dump = {0};
-        store_dump(&calm, &calm_dump);
-        store_dump(&troubled, &troubled_dump);
-        cr_expect(nk_bytes_equal(nk_buf_bytes(&calm_dump), nk_buf_bytes(&troubled_dump)),
+        struct nk_buf stable_dump = {0};
+        struct nk_buf crashing_dump = {0};
+        store_dump(&stable, &stable_dump);
+        store_dump(&crashing, &crashing_dump);
+        cr_expect(nk_bytes_equal(nk_buf_bytes(&stable_dump), nk_buf_bytes(&crashing_dump)),
                   "seed %llu", (unsigned long long)seed);
-        nk_buf_deinit(&calm_dump);
-        nk_buf_deinit(&troubled_dump);
+        nk_buf_deinit(&stable_dump);
+        nk_buf_deinit(&crashing_dump);
         nk_free(model);
-        store_stop(&calm);
-        store_stop(&troubled);
+        store_stop(&stable);
+        store_stop(&crashing);
     }
 }

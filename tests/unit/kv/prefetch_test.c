@@ -1,4 +1,4 @@
-/* kv_prefetch names the blocks that an apply will read. */
+/* Verifies that kv_prefetch reports the uncached records that applying a command will read. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -22,7 +22,7 @@ static enum nk_err prefetch(struct store *store, const struct request *request,
     return err;
 }
 
-/* The first byte of each name, which says whose it is. */
+/* Returns the key space, which is the first byte, of each key in the list. */
 static const char *spaces(const struct nk_buf *cold)
 {
     static char text[16];
@@ -42,8 +42,8 @@ static void store_reopen_cold(struct store *store)
     store_recover(store);
 }
 
-/* A store with two sessions of at most two, nothing of which is in memory.  The value is so long
- * that other records are in other blocks. */
+/* Starts a store with a cold cache and a full queue of two sessions. The value is large enough to
+ * push the other records into separate blocks. */
 static void start_cold(struct store *store)
 {
     static char value[9000];
@@ -57,7 +57,7 @@ static void start_cold(struct store *store)
     store_reopen_cold(store);
 }
 
-Test(kv_prefetch, a_command_asks_for_the_records_that_decide_it)
+Test(kv_prefetch, requests_records_that_apply_reads)
 {
     static const struct {
         struct request request;
@@ -88,7 +88,7 @@ Test(kv_prefetch, a_command_asks_for_the_records_that_decide_it)
     }
 }
 
-Test(kv_prefetch, a_retry_known_in_memory_asks_for_nothing_else)
+Test(kv_prefetch, cached_retry_needs_no_other_records)
 {
     struct store store;
     start_cold(&store);
@@ -96,15 +96,20 @@ Test(kv_prefetch, a_retry_known_in_memory_asks_for_nothing_else)
     (void)store_apply(&store, &removal);
     struct nk_buf cold = {0};
     removal.key = "a";
-    cr_expect_eq(prefetch(&store, &removal, &cold), NK_OK); /* will be refused by the session */
+
+    /* The existing session will reject this request, so the key is not needed. */
+    cr_expect_eq(prefetch(&store, &removal, &cold), NK_OK);
     store.stamp.time.log_ms += store.stamp.session_ttl_ms;
-    cr_expect_eq(prefetch(&store, &removal, &cold), NK_WOULD_BLOCK); /* it will have expired */
+
+    /* By now the session has expired. */
+    cr_expect_eq(prefetch(&store, &removal, &cold), NK_WOULD_BLOCK);
     nk_buf_deinit(&cold);
     store_stop(&store);
 }
 
-/* The head of the queue is read once; while there is room and it lives, the rest is not read. */
-Test(kv_prefetch, the_queue_is_asked_for_only_if_a_session_has_to_leave)
+/* The head of the queue is read once. The other entries are not read as long as the head is live
+ * and the queue is not full. */
+Test(kv_prefetch, reads_queue_only_for_eviction)
 {
     struct store store;
     start_cold(&store);
@@ -121,7 +126,7 @@ Test(kv_prefetch, the_queue_is_asked_for_only_if_a_session_has_to_leave)
     store_stop(&store);
 }
 
-Test(kv_prefetch, what_kv_request_check_refuses_is_refused)
+Test(kv_prefetch, rejects_invalid_requests)
 {
     struct store store;
     store_start(&store);

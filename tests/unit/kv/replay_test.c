@@ -1,5 +1,5 @@
-/* After a crash the host applies its log again from where the tree is: every entry must give the
- * answer it gave before, and a client's retry the first one. */
+/* After a crash, the shardhost replays its log from the tree's durable position. Every entry must
+ * produce the same result as before, and a client's retry must get the original result. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -12,13 +12,16 @@ TestSuite(kv_replay, .timeout = 240);
 
 #define COMMANDS 48
 
-/* Puts, creates, deletes, retries and clocks, one after the other; the same for the same number. */
-static void command(struct store *store, size_t number)
+/* Applies the command with the given number from a fixed sequence of puts, creates, deletes,
+ * retries and clock commands. */
+static void apply_numbered_command(struct store *store, size_t number)
 {
     char key[32];
     char session[32];
     (void)snprintf(key, sizeof key, "k%zu", number % 5);
-    (void)snprintf(session, sizeof session, "s%zu", number / 2); /* each is used twice */
+
+    /* Each idempotency key is used twice. */
+    (void)snprintf(session, sizeof session, "s%zu", number / 2);
     struct request request = {.op = KV_OP_PUT, .key = key, .value = "v"};
     store->stamp.time.log_ms = 1000 + 10 * number;
     store->stamp.session_ttl_ms = 300;
@@ -46,7 +49,7 @@ static void command(struct store *store, size_t number)
     (void)store_apply(store, &request);
 }
 
-Test(kv_replay, a_crash_at_any_entry_with_a_flush_at_any_entry_changes_no_answer)
+Test(kv_replay, results_are_independent_of_flushes_and_crashes)
 {
     for (size_t flush_at = 0; flush_at <= COMMANDS; flush_at += 3) {
         for (size_t crash_at = flush_at; crash_at <= COMMANDS; crash_at += 5) {
@@ -61,9 +64,9 @@ Test(kv_replay, a_crash_at_any_entry_with_a_flush_at_any_entry_changes_no_answer
                 if (number == crash_at) {
                     store_crash(&store, &prng);
                 }
-                command(&store, number);
+                apply_numbered_command(&store, number);
             }
-            /* Answers do not depend on crashes: the whole log from nothing gives them again. */
+            /* Applying the whole log to an empty store must produce the same results. */
             struct store other;
             store_start(&other);
             for (size_t i = 0; i < store.entry_count; i++) {
@@ -80,7 +83,7 @@ Test(kv_replay, a_crash_at_any_entry_with_a_flush_at_any_entry_changes_no_answer
     }
 }
 
-Test(kv_replay, a_retry_whose_first_answer_was_lost_in_a_crash_has_one_effect)
+Test(kv_replay, retry_after_crash_is_applied_once)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
@@ -94,23 +97,24 @@ Test(kv_replay, a_retry_whose_first_answer_was_lost_in_a_crash_has_one_effect)
     store_crash(&store, &prng);
     store.term++;
     struct kv_result again = store_apply(&store, &create);
-    cr_expect_eq(again.err, NK_OK, "not \"exists\": the client sees that its create succeeded");
+    cr_expect_eq(again.err, NK_OK, "a retried create must succeed");
     cr_expect(again.replayed);
     cr_expect(version_equal(again.version, first.version));
     store_stop(&store);
 }
 
-/* ---- Every operation of the file system failing in turn ---- */
+/* ---- Failing each file system operation in turn ---- */
 
 struct failing {
-    struct store reference; /* has the log and the answers of a run without faults */
+    /* The log and results of a run without faults. */
+    struct store reference;
     struct nk_buf dump;
 };
 
-/* Opens on `fs` and applies the reference's log from where the tree is, flushing now and then;
- * stops at the first failure.  With `check` nothing may fail and answers and records must be the
- * same. */
-static void live(struct failing *failing, struct sim_fs *fs, bool check)
+/* Opens a store on `fs` and replays the reference log from the durable position, flushing
+ * periodically and stopping at the first error. If `check` is set, no error is allowed and the
+ * final records must match the reference. */
+static void replay_log(struct failing *failing, struct sim_fs *fs, bool check)
 {
     struct store *reference = &failing->reference;
     struct store store = *reference;
@@ -152,25 +156,26 @@ static void live(struct failing *failing, struct sim_fs *fs, bool check)
     store_close(&store);
 }
 
-static void run_live(void *ctx, struct sim_fs *fs)
+static void run_replay(void *ctx, struct sim_fs *fs)
 {
-    live(ctx, fs, false);
+    replay_log(ctx, fs, false);
 }
 
-static void check_live(void *ctx, struct sim_fs *fs)
+static void check_replay(void *ctx, struct sim_fs *fs)
 {
-    live(ctx, fs, true);
+    replay_log(ctx, fs, true);
 }
 
-Test(kv_replay, every_failure_of_the_disk_leaves_a_state_from_which_the_log_gives_the_same)
+Test(kv_replay, replay_recovers_from_every_disk_failure)
 {
     struct failing failing = {0};
     store_start(&failing.reference);
     for (size_t number = 0; number < COMMANDS; number++) {
-        command(&failing.reference, number);
+        apply_numbered_command(&failing.reference, number);
     }
     store_dump(&failing.reference, &failing.dump);
-    const struct sim_fs_scenario scenario = {.run = run_live, .check = check_live, .ctx = &failing};
+    const struct sim_fs_scenario scenario = {
+        .run = run_replay, .check = check_replay, .ctx = &failing};
     cr_expect_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_IO, 1), 10);
     cr_expect_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_NO_SPACE, 2), 10);
     cr_expect_gt(sim_fs_every_nth_failure(&scenario, SIM_FS_FAULT_POWER_CUT, 3), 10);
@@ -178,7 +183,7 @@ Test(kv_replay, every_failure_of_the_disk_leaves_a_state_from_which_the_log_give
     store_stop(&failing.reference);
 }
 
-Test(kv_replay, a_read_that_fails_is_a_fault_and_not_an_answer)
+Test(kv_replay, read_error_fails_apply)
 {
     struct store store;
     store_start(&store);
@@ -198,7 +203,7 @@ Test(kv_replay, a_read_that_fails_is_a_fault_and_not_an_answer)
     store_stop(&store);
 }
 
-/* ---- No file descriptor ---- */
+/* ---- File descriptor exhaustion ---- */
 
 static struct nk_fs_ops limited_ops;
 static const struct nk_fs_ops *unlimited_ops;
@@ -214,7 +219,7 @@ static enum nk_err open_limited(void *ctx, const char *name, enum nk_fs_open mod
     return unlimited_ops->open(ctx, name, mode, out_file);
 }
 
-/* A key in one table, sessions in another one, and nothing in memory. */
+/* Starts a store with a cold cache that has a key in one table and its sessions in another. */
 static void start_cold(struct store *store)
 {
     store_start(store);
@@ -237,8 +242,8 @@ static void start_cold(struct store *store)
     store_recover(store);
 }
 
-/* Deletes "a" in a new session, for which others have to leave.  Without a descriptor after `opens`
- * files it is tried again.  Returns how often it found none. */
+/* Deletes "a" in a new session, which evicts other sessions. File descriptors run out after `opens`
+ * opens, and the command is then retried. Returns the number of retries. */
 static size_t delete_with(struct store *store, size_t opens, struct nk_buf *out_dump)
 {
     struct request request = {.op = KV_OP_DELETE, .key = "a", .idempotency_key = "new"};
@@ -248,20 +253,20 @@ static size_t delete_with(struct store *store, size_t opens, struct nk_buf *out_
     store->stamp.session_count_max = 2;
     store->stamp.time.log_ms += 10;
     kv_command_encode(KV_OP_DELETE, &store->stamp, nk_buf_bytes(&packed), &payload);
-    size_t refused = 0;
+    size_t retries = 0;
     enum nk_err err;
     for (opens_left = opens; (err = store_try(store, nk_buf_bytes(&payload))) == NK_BUSY;
          opens_left = SIZE_MAX) {
-        refused++;
+        retries++;
     }
     cr_assert_eq(err, NK_OK);
     store_dump(store, out_dump);
     nk_buf_deinit(&packed);
     nk_buf_deinit(&payload);
-    return refused;
+    return retries;
 }
 
-Test(kv_replay, an_apply_that_gets_no_file_descriptor_can_be_done_again)
+Test(kv_replay, apply_can_be_retried_after_descriptor_exhaustion)
 {
     struct store store;
     struct nk_buf expected = {0};
@@ -269,10 +274,10 @@ Test(kv_replay, an_apply_that_gets_no_file_descriptor_can_be_done_again)
     cr_assert_eq(delete_with(&store, SIZE_MAX, &expected), 0);
     store_stop(&store);
     size_t opens = 0;
-    for (size_t refused = 1; refused > 0; opens++) {
+    for (size_t retries = 1; retries > 0; opens++) {
         struct nk_buf dump = {0};
         start_cold(&store);
-        refused = delete_with(&store, opens, &dump);
+        retries = delete_with(&store, opens, &dump);
         cr_expect(nk_bytes_equal(nk_buf_bytes(&dump), nk_buf_bytes(&expected)), "after %zu files",
                   opens);
         nk_buf_deinit(&dump);

@@ -1,4 +1,4 @@
-/* The commands of a restore, and the records that a tree gives for one. */
+/* Tests restore commands and the export of records from a tree. */
 
 #include <criterion/criterion.h>
 
@@ -23,7 +23,7 @@ static restore_command command_of(int step, uint64_t operation)
     return command;
 }
 
-static struct kv_result apply(struct store *store, const restore_command *command)
+static struct kv_result apply_restore(struct store *store, const restore_command *command)
 {
     struct nk_buf request = {0};
     struct nk_buf payload = {0};
@@ -38,12 +38,12 @@ static struct kv_result apply(struct store *store, const restore_command *comman
 static enum nk_err step(struct store *store, int which, uint64_t operation)
 {
     restore_command command = command_of(which, operation);
-    return apply(store, &command).err;
+    return apply_restore(store, &command).err;
 }
 
-/* `age_ms`: how long ago its ttl was computed. */
-static struct kv_result import(struct store *store, uint64_t operation,
-                               const struct kv_exported *exported, uint64_t age_ms)
+/* Imports one record whose TTL was computed `age_ms` ago. */
+static struct kv_result import_record(struct store *store, uint64_t operation,
+                                      const struct kv_exported *exported, uint64_t age_ms)
 {
     Norikv__Internal__V1__RestoredRecord record = NORIKV__INTERNAL__V1__RESTORED_RECORD__INIT;
     record.key = (ProtobufCBinaryData){exported->key.size, (uint8_t *)exported->key.data};
@@ -55,16 +55,16 @@ static struct kv_result import(struct store *store, uint64_t operation,
     command.records = records;
     command.n_records = 1;
     command.wall_ms = store->stamp.time.wall_ms - age_ms;
-    return apply(store, &command);
+    return apply_restore(store, &command);
 }
 
 static struct kv_result import_key(struct store *store, uint64_t operation, const char *key)
 {
     struct kv_exported record = {nk_bytes_of_string(key), nk_bytes_of_string("old"), 0, false, 0};
-    return import(store, operation, &record, 0);
+    return import_record(store, operation, &record, 0);
 }
 
-Test(kv_restore, a_closed_shard_refuses_writes_also_after_a_restart)
+Test(kv_restore, closed_shard_rejects_writes_after_restart)
 {
     struct store store;
     store_start(&store);
@@ -83,7 +83,7 @@ Test(kv_restore, a_closed_shard_refuses_writes_also_after_a_restart)
     store_stop(&store);
 }
 
-Test(kv_restore, commands_that_come_late_change_nothing)
+Test(kv_restore, ignores_stale_commands)
 {
     struct store store;
     store_start(&store);
@@ -102,7 +102,7 @@ Test(kv_restore, commands_that_come_late_change_nothing)
     store_stop(&store);
 }
 
-Test(kv_restore, a_shard_with_records_of_a_backup_takes_no_other_one_and_is_not_abandoned)
+Test(kv_restore, partially_restored_shard_rejects_other_backup_and_stays_closed)
 {
     struct store store;
     store_start(&store);
@@ -110,7 +110,7 @@ Test(kv_restore, a_shard_with_records_of_a_backup_takes_no_other_one_and_is_not_
     cr_expect_eq(import_key(&store, 1, "a").written, 1);
     restore_command other = command_of(STEP(CLOSE), 2);
     other.backup = BACKUP + 1;
-    cr_expect_eq(apply(&store, &other).err, NK_CONFLICT);
+    cr_expect_eq(apply_restore(&store, &other).err, NK_CONFLICT);
     cr_expect_eq(step(&store, STEP(ABANDON), 2), NK_OK);
     cr_expect_eq(kv_restore(store.kv).phase, KV_PHASE_FILLING);
     cr_expect_eq(step(&store, STEP(CLOSE), 3), NK_OK);
@@ -120,7 +120,7 @@ Test(kv_restore, a_shard_with_records_of_a_backup_takes_no_other_one_and_is_not_
     store_stop(&store);
 }
 
-Test(kv_restore, an_import_replaces_no_value_and_counts_the_time_on_its_way)
+Test(kv_restore, import_keeps_existing_keys_and_deducts_elapsed_ttl)
 {
     struct store store;
     store_start(&store);
@@ -128,8 +128,8 @@ Test(kv_restore, an_import_replaces_no_value_and_counts_the_time_on_its_way)
     cr_expect_eq(import_key(&store, 0, "a").written, 0);
     cr_expect_str_eq(store_get(&store, "a"), "new");
     struct kv_exported record = {nk_bytes_of_string("b"), nk_bytes_of_string("x"), 100, false, 0};
-    cr_expect_eq(import(&store, 0, &record, 100).written, 0);
-    cr_expect_eq(import(&store, 0, &record, 60).written, 1);
+    cr_expect_eq(import_record(&store, 0, &record, 100).written, 0);
+    cr_expect_eq(import_record(&store, 0, &record, 60).written, 1);
     store_clock(&store, 1039);
     cr_expect_str_eq(store_get(&store, "b"), "x");
     store_clock(&store, 1040);
@@ -137,7 +137,7 @@ Test(kv_restore, an_import_replaces_no_value_and_counts_the_time_on_its_way)
     store_stop(&store);
 }
 
-Test(kv_restore, live_keys_and_sessions_go_from_one_tree_to_another)
+Test(kv_restore, exports_and_imports_live_keys_and_sessions)
 {
     struct store old;
     struct store new;
@@ -154,7 +154,7 @@ Test(kv_restore, live_keys_and_sessions_go_from_one_tree_to_another)
         size_t count = 0;
         kv_export_open(old.db, (struct nk_bytes){0}, (struct nk_bytes){0}, true, &export);
         for (; kv_export_next(export, 1050, &record) == NK_OK; count++) {
-            cr_expect_eq(import(&new, 0, &record, 0).err, NK_OK);
+            cr_expect_eq(import_record(&new, 0, &record, 0).err, NK_OK);
         }
         kv_export_close(&export);
         cr_expect_eq(count, 2);
@@ -164,7 +164,9 @@ Test(kv_restore, live_keys_and_sessions_go_from_one_tree_to_another)
     struct kv_result again = store_apply(&new, &keyed);
     cr_expect(again.replayed);
     cr_expect(version_equal(again.version, first.version));
-    store_clock(&new, 1000 + 450); /* of its 500 ms, 50 had passed */
+
+    /* The session had used 50 ms of its 500 ms TTL when it was exported. */
+    store_clock(&new, 1000 + 450);
     cr_expect_not(store_apply(&new, &keyed).replayed);
     store_stop(&old);
     store_stop(&new);

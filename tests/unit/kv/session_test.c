@@ -1,4 +1,4 @@
-/* Idempotency keys. */
+/* Tests idempotency keys. */
 
 #include <assert.h>
 #include <criterion/criterion.h>
@@ -24,7 +24,7 @@ static struct kv_result put_keyed(struct store *store, const char *session, cons
     return store_apply(store, &request);
 }
 
-/* The first answer, marked as given again. */
+/* Checks that `again` is the result of the first attempt, marked as replayed. */
 static void expect_replay(const struct kv_result *first, const struct kv_result *again)
 {
     struct kv_result expected = *first;
@@ -32,7 +32,7 @@ static void expect_replay(const struct kv_result *first, const struct kv_result 
     cr_expect(result_equal(&expected, again));
 }
 
-Test(kv_session, a_retry_returns_the_first_answer_and_has_no_effect)
+Test(kv_session, retry_returns_original_result_without_effect)
 {
     struct store store;
     store_start(&store);
@@ -45,7 +45,7 @@ Test(kv_session, a_retry_returns_the_first_answer_and_has_no_effect)
     store_stop(&store);
 }
 
-Test(kv_session, a_retried_delete_still_says_that_the_key_was_there)
+Test(kv_session, retried_delete_reports_original_result)
 {
     struct store store;
     store_start(&store);
@@ -60,7 +60,7 @@ Test(kv_session, a_retried_delete_still_says_that_the_key_was_there)
     store_stop(&store);
 }
 
-Test(kv_session, failed_preconditions_are_remembered_too)
+Test(kv_session, stores_failed_preconditions)
 {
     struct store store;
     store_start(&store);
@@ -76,7 +76,8 @@ Test(kv_session, failed_preconditions_are_remembered_too)
     cr_expect_eq(conflict.err, NK_CONFLICT);
     cr_expect(version_equal(conflict.found, found));
 
-    (void)store_delete(&store, "a"); /* now the create could succeed */
+    /* After this delete, the create would succeed if it were executed again. */
+    (void)store_delete(&store, "a");
     struct kv_result again = store_apply(&store, &create);
     expect_replay(&exists, &again);
     again = store_apply(&store, &match);
@@ -85,7 +86,7 @@ Test(kv_session, failed_preconditions_are_remembered_too)
     store_stop(&store);
 }
 
-Test(kv_session, the_same_key_with_a_different_request_is_invalid)
+Test(kv_session, rejects_reused_key_with_different_request)
 {
     struct store store;
     store_start(&store);
@@ -110,11 +111,11 @@ Test(kv_session, the_same_key_with_a_different_request_is_invalid)
         cr_expect_not(result.replayed);
     }
     cr_expect_str_eq(store_get(&store, "a"), "1");
-    cr_expect(store_apply(&store, &first).replayed, "the first request's answer is still there");
+    cr_expect(store_apply(&store, &first).replayed, "the original result must be retained");
     store_stop(&store);
 }
 
-Test(kv_session, bytes_move_between_key_and_value_makes_another_request)
+Test(kv_session, fingerprint_separates_key_from_value)
 {
     struct store store;
     store_start(&store);
@@ -125,12 +126,12 @@ Test(kv_session, bytes_move_between_key_and_value_makes_another_request)
     store_stop(&store);
 }
 
-Test(kv_session, the_same_request_in_another_encoding_is_the_same)
+Test(kv_session, fingerprint_ignores_field_order)
 {
     struct store store;
     store_start(&store);
     struct kv_result first = put_keyed(&store, "x", "1");
-    /* idempotency_key, then value, then key, an explicit ttl of 0 and an unknown field. */
+    /* Encode the fields in reverse order, and add an explicit TTL of 0 and an unknown field. */
     static const uint8_t request[] = {0x22, 1, 'x', 0x12, 1, '1', 0x0a, 1, 'a', 0x18, 0, 0x78, 1};
     struct nk_buf payload = {0};
     kv_command_encode(KV_OP_PUT, &store.stamp, nk_bytes_of(request, sizeof request), &payload);
@@ -140,7 +141,7 @@ Test(kv_session, the_same_request_in_another_encoding_is_the_same)
     store_stop(&store);
 }
 
-Test(kv_session, the_longest_idempotency_key_works)
+Test(kv_session, accepts_longest_idempotency_key)
 {
     struct store store;
     store_start(&store);
@@ -150,7 +151,9 @@ Test(kv_session, the_longest_idempotency_key_works)
     (void)put_keyed(&store, session, "1");
     cr_expect(put_keyed(&store, session, "1").replayed);
     session[0] = 'z';
-    (void)put_keyed(&store, session, "1"); /* pushes the other out through the queue */
+
+    /* This evicts the first session. */
+    (void)put_keyed(&store, session, "1");
     session[0] = 's';
     cr_expect_not(put_keyed(&store, session, "1").replayed);
     store_stop(&store);
@@ -158,7 +161,7 @@ Test(kv_session, the_longest_idempotency_key_works)
 
 /* ---- Bounds ---- */
 
-Test(kv_session, a_session_past_its_time_counts_as_absent)
+Test(kv_session, ignores_expired_session)
 {
     struct store store;
     store_start(&store);
@@ -170,15 +173,15 @@ Test(kv_session, a_session_past_its_time_counts_as_absent)
     cr_expect_eq(other.err, NK_OK);
     cr_expect_not(other.replayed);
     cr_expect_str_eq(store_get(&store, "a"), "2");
-    cr_expect(put_keyed(&store, "x", "2").replayed, "the new session counts from then on");
+    cr_expect(put_keyed(&store, "x", "2").replayed, "the new session must replace the expired one");
     store_stop(&store);
 }
 
-Test(kv_session, a_session_made_anew_outlives_the_end_of_the_old_one_in_the_queue)
+Test(kv_session, evicting_expired_entry_keeps_new_session)
 {
     struct store store;
     store_start(&store);
-    /* An entry with a long life at the head keeps the expired one behind it in the queue. */
+    /* A long-lived session at the head prevents the expired one behind it from being evicted. */
     store.stamp.session_ttl_ms = 100000;
     (void)put_keyed(&store, "long", "0");
     store.stamp.session_ttl_ms = 10;
@@ -187,7 +190,7 @@ Test(kv_session, a_session_made_anew_outlives_the_end_of_the_old_one_in_the_queu
     store.stamp.session_ttl_ms = 100000;
     cr_expect_not(put_keyed(&store, "x", "2").replayed);
     cr_expect_eq(store_count(&store, 'q'), 3);
-    /* Now the head goes for want of room, and with it the expired entry of x. */
+    /* Overflow the queue to evict the head, followed by the expired entry of "x". */
     store.stamp.session_count_max = 3;
     (void)put_keyed(&store, "y", "3");
     (void)put_keyed(&store, "z", "4");
@@ -197,7 +200,7 @@ Test(kv_session, a_session_made_anew_outlives_the_end_of_the_old_one_in_the_queu
     store_stop(&store);
 }
 
-Test(kv_session, the_oldest_go_first_when_there_are_too_many)
+Test(kv_session, evicts_oldest_sessions_first)
 {
     struct store store;
     store_start(&store);
@@ -217,7 +220,7 @@ Test(kv_session, the_oldest_go_first_when_there_are_too_many)
     store_stop(&store);
 }
 
-Test(kv_session, a_retry_does_not_make_a_session_younger)
+Test(kv_session, retry_does_not_refresh_session)
 {
     struct store store;
     store_start(&store);
@@ -230,7 +233,7 @@ Test(kv_session, a_retry_does_not_make_a_session_younger)
     store_stop(&store);
 }
 
-Test(kv_session, a_lowered_bound_is_reached_step_by_step)
+Test(kv_session, lowered_limit_is_reached_gradually)
 {
     struct store store;
     store_start(&store);
@@ -254,7 +257,7 @@ Test(kv_session, a_lowered_bound_is_reached_step_by_step)
     store_stop(&store);
 }
 
-Test(kv_session, expired_sessions_leave_the_queue)
+Test(kv_session, evicts_expired_sessions)
 {
     struct store store;
     store_start(&store);
@@ -266,7 +269,7 @@ Test(kv_session, expired_sessions_leave_the_queue)
     store_stop(&store);
 }
 
-Test(kv_session, a_bound_of_zero_remembers_nothing)
+Test(kv_session, zero_limit_disables_sessions)
 {
     struct store store;
     store_start(&store);
@@ -278,7 +281,7 @@ Test(kv_session, a_bound_of_zero_remembers_nothing)
     store_stop(&store);
 }
 
-Test(kv_session, the_end_of_time_is_no_expiry)
+Test(kv_session, session_ttl_overflow_saturates)
 {
     struct store store;
     store_start(&store);
@@ -291,7 +294,7 @@ Test(kv_session, the_end_of_time_is_no_expiry)
 
 /* ---- Durability ---- */
 
-Test(kv_session, a_retry_gets_the_first_answer_after_a_restart_and_under_another_leader)
+Test(kv_session, retry_is_recognized_after_restart_and_leader_change)
 {
     struct store store;
     store_start(&store);
@@ -306,7 +309,7 @@ Test(kv_session, a_retry_gets_the_first_answer_after_a_restart_and_under_another
     store_stop(&store);
 }
 
-Test(kv_session, the_queue_goes_on_after_a_restart)
+Test(kv_session, queue_survives_restart)
 {
     struct store store;
     store_start(&store);
@@ -323,7 +326,7 @@ Test(kv_session, the_queue_goes_on_after_a_restart)
     store_stop(&store);
 }
 
-/* ---- Bytes on disk ---- */
+/* ---- On-disk format ---- */
 
 static void expect_record(struct store *store, struct nk_bytes key, struct nk_bytes value,
                           uint64_t expire_at_ms)
@@ -339,17 +342,17 @@ static void expect_record(struct store *store, struct nk_bytes key, struct nk_by
     nk_buf_deinit(&found);
 }
 
-Test(kv_session, records_are_what_the_format_says)
+Test(kv_session, records_match_format)
 {
-    static const char outcome[] =
-        "\x02\0\x03\0" /* version 2, no flag, NK_CONFLICT */
-        "\x57\x53\x10\xef\x75\x4c\x35\x61\x0d\x23\x63\x22\x28\xf1\x10\x89" /* fingerprint */
-        "\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"                                 /* no version */
-        "\x03\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0"                             /* found 3.1 */
-        "\x09\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0"                             /* expected 9.7 */
-        "\x5b\x6e\x8c\xa9\xf1\xc4\x4e\xd2";                                /* XXH64 of "a" */
+    /* The lines are the header (version 2, NK_CONFLICT), the fingerprint, the empty write version,\n     * the found version 3.1, the expected version 9.7 and the hash of the key. */\n static const char
+        outcome[] = "\x02\0\x03\0"
+                    "\x57\x53\x10\xef\x75\x4c\x35\x61\x0d\x23\x63\x22\x28\xf1\x10\x89"
+                    "\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
+                    "\x03\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0"
+                    "\x09\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0"
+                    "\x5b\x6e\x8c\xa9\xf1\xc4\x4e\xd2";
     static_assert(sizeof outcome == 77, "76 and a NUL");
-    static const uint8_t place[] = {'q', 0, 0, 0, 0, 0, 0, 0, 0};
+    static const uint8_t queue_key[] = {'q', 0, 0, 0, 0, 0, 0, 0, 0};
     static const uint8_t entry[] = {1, 0xdc, 5, 0, 0, 0, 0, 0, 0, 'x', 'y'};
     struct store store;
     store_start(&store);
@@ -360,12 +363,13 @@ Test(kv_session, records_are_what_the_format_says)
     cr_assert_eq(store_apply(&store, &request).err, NK_CONFLICT);
     expect_record(&store, nk_bytes_of_string("sxy"), nk_bytes_of(outcome, sizeof outcome - 1),
                   1500);
-    expect_record(&store, nk_bytes_of(place, sizeof place), nk_bytes_of(entry, sizeof entry), 0);
+    expect_record(&store, nk_bytes_of(queue_key, sizeof queue_key),
+                  nk_bytes_of(entry, sizeof entry), 0);
     store_stop(&store);
 }
 
 /* As release 0.2.0 wrote it: without the hash of the key. */
-Test(kv_session, outcomes_of_version_1_answer_retries)
+Test(kv_session, OLD3)
 {
     struct store store;
     store_start(&store);

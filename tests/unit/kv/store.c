@@ -179,7 +179,9 @@ void store_flush(struct store *store)
 void store_cut_flush(struct store *store, uint64_t operations)
 {
     sim_fs_cut_power_after(store->fs, operations);
-    (void)store_flush_some(store); /* whether it got that far is for the crash to show */
+
+    /* Ignore the result, because recovery must work whether or not the flush completed. */
+    (void)store_flush_some(store);
 }
 
 void store_recover(struct store *store)
@@ -195,7 +197,7 @@ void store_recover(struct store *store)
         cr_assert_eq(
             kv_apply(store->kv, entry->version, nk_buf_bytes(&entry->payload), NULL, &again),
             NK_OK);
-        cr_assert(result_equal(&again, &entry->result), "entry %llu gave another result",
+        cr_assert(result_equal(&again, &entry->result), "entry %llu produced a different result",
                   (unsigned long long)i + 1);
     }
 }
@@ -207,7 +209,7 @@ void store_crash(struct store *store, struct nk_prng *prng)
     store_recover(store);
 }
 
-/* ---- Looking ---- */
+/* ---- Inspection ---- */
 
 const char *store_get(struct store *store, const char *key)
 {
@@ -231,16 +233,17 @@ static void append_number(struct nk_buf *out, uint64_t number)
 
 void store_dump(struct store *store, struct nk_buf *out)
 {
-    struct lsm_snapshot *view = lsm_snapshot_acquire(store->db);
+    struct lsm_snapshot *snapshot = lsm_snapshot_acquire(store->db);
     struct lsm_iter *iter;
-    lsm_iter_open(view, nk_bytes_of(NULL, 0), nk_bytes_of(NULL, 0), &iter);
+    lsm_iter_open(snapshot, nk_bytes_of(NULL, 0), nk_bytes_of(NULL, 0), &iter);
     struct nk_bytes key;
     struct nk_bytes value;
     struct lsm_entry entry;
     enum nk_err err;
     while ((err = lsm_iter_next(iter, &key, &entry, &value)) == NK_OK) {
-        if (!kv_entry_lives(&entry, kv_time(store->kv).log_ms)) {
-            continue; /* compaction may have dropped it or not */
+        if (!kv_entry_is_live(&entry, kv_time(store->kv).log_ms)) {
+            /* Skip dead records, because compaction may or may not have dropped them. */
+            continue;
         }
         append_number(out, key.size);
         nk_buf_append(out, key);
@@ -253,7 +256,7 @@ void store_dump(struct store *store, struct nk_buf *out)
     }
     cr_assert_eq(err, NK_NOT_FOUND);
     lsm_iter_close(&iter);
-    lsm_snapshot_release(&view);
+    lsm_snapshot_release(&snapshot);
     struct lsm_sequence applied;
     struct nk_bytes image;
     lsm_applied(store->db, &applied, &image);
@@ -265,9 +268,9 @@ void store_dump(struct store *store, struct nk_buf *out)
 size_t store_count(struct store *store, char space)
 {
     size_t count = 0;
-    struct lsm_snapshot *view = lsm_snapshot_acquire(store->db);
+    struct lsm_snapshot *snapshot = lsm_snapshot_acquire(store->db);
     struct lsm_iter *iter;
-    lsm_iter_open(view, nk_bytes_of(&space, 1), nk_bytes_of(NULL, 0), &iter);
+    lsm_iter_open(snapshot, nk_bytes_of(&space, 1), nk_bytes_of(NULL, 0), &iter);
     struct nk_bytes key;
     struct nk_bytes value;
     struct lsm_entry entry;
@@ -275,7 +278,7 @@ size_t store_count(struct store *store, char space)
         count += !entry.tombstone;
     }
     lsm_iter_close(&iter);
-    lsm_snapshot_release(&view);
+    lsm_snapshot_release(&snapshot);
     return count;
 }
 

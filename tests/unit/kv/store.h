@@ -1,7 +1,7 @@
 #pragma once
 
-/* One shard's state machine on files in memory, with the log of everything it was given, so that it
- * can be closed, crash, and be brought back as its host would. */
+/* A test fixture that runs one shard's state machine on an in-memory file system. It records every
+ * entry in a log so that it can replay them after a restart or crash, as the shardhost does. */
 
 #include "services/shardhost/kv/kv.h"
 #include "tests/sim/env/fs.h"
@@ -13,13 +13,13 @@ struct request {
     enum kv_op op;
     const char *key;
     const char *value;
-    const char *idempotency_key; /* NULL: none */
+    const char *idempotency_key;
     uint64_t ttl_ms;
     bool has_if_match;
     struct lsm_sequence if_match;
 };
 
-/* One committed entry and what applying it gave. */
+/* A committed log entry and the result of applying it. */
 struct store_entry {
     struct lsm_sequence version;
     struct nk_buf payload;
@@ -33,65 +33,67 @@ struct store {
     struct lsm_engine *engine;
     struct lsm_db *db;
     struct kv *kv;
-    struct nk_arena arena; /* of kv */
+    struct nk_arena arena;
 
-    struct kv_stamp stamp; /* of the next command */
-    uint64_t term;         /* of the next entry */
+    /* The stamp and term to use for the next command. */
+    struct kv_stamp stamp;
+    uint64_t term;
 
-    struct store_entry *entries; /* entries[i] has index i + 1 */
+    /* entries[i] has log index i + 1. */
+    struct store_entry *entries;
     size_t entry_count;
     size_t entry_capacity;
 };
 
-/* Opens an empty one: term 3, log time 1000, wall clock 2000, sessions live 500 ms, at most 100 of
- * them. */
+/* Opens an empty store in term 3, with log time 1000, wall clock time 2000, a session TTL of 500 ms
+ * and a limit of 100 sessions. */
 void store_start(struct store *store);
 void store_stop(struct store *store);
 
-/* Appends the packed request. */
+/* Appends the protobuf encoding of the request to `out`. */
 void request_pack(const struct request *request, struct nk_buf *out);
 
 /* Appends an entry to the log and applies it, which must succeed. */
 struct kv_result store_apply(struct store *store, const struct request *request);
 struct kv_result store_apply_payload(struct store *store, struct nk_bytes payload);
 
-/* The same without looking at the outcome; the entry is not kept. */
+/* Applies a payload without adding it to the log, and returns the error code of kv_apply. */
 enum nk_err store_try(struct store *store, struct nk_bytes payload);
 
-/* Short requests. */
 struct kv_result store_put(struct store *store, const char *key, const char *value);
 struct kv_result store_delete(struct store *store, const char *key);
 
-/* Moves log time with a CLOCK command. */
+/* Advances log time with a CLOCK command. */
 void store_clock(struct store *store, uint64_t now_ms);
 
-/* Makes everything applied durable. */
+/* Flushes all applied entries, which must succeed. */
 void store_flush(struct store *store);
 
-/* The same, ending at the first failure. */
+/* Flushes like store_flush, but returns the first error. */
 enum nk_err store_flush_some(struct store *store);
 
-/* Begins a flush; the power goes off `operations` file operations later.  Crash follows. */
+/* Starts a flush and cuts the power after `operations` file operations. The caller must then call
+ * store_crash. */
 void store_cut_flush(struct store *store, uint64_t operations);
 
-/* Closes everything; the files stay as they are. */
+/* Closes the state machine and the engine without deleting any files. */
 void store_close(struct store *store);
 
-/* Opens what the files have and applies the entries behind it again; each must give the result it
- * gave before. */
+/* Reopens the store and replays the log from the durable position, checking that each entry
+ * produces its original result. */
 void store_recover(struct store *store);
 
-/* Close, lose what a crash may lose, recover. */
+/* Closes the store, simulates a power loss and recovers. */
 void store_crash(struct store *store, struct nk_prng *prng);
 
-/* The value of `key` as a text, "" if it is missing; valid until the next call. */
+/* Returns the value of `key` as a string, or "" if it is missing. The string is valid until the
+ * next call. */
 const char *store_get(struct store *store, const char *key);
 
-/* Appends every live record of the tree: key, value, version, expiry, tombstone.  Two trees with
- * the same live records give the same bytes. */
+/* Serializes all live records and the state image into `out`, so that two trees can be compared. */
 void store_dump(struct store *store, struct nk_buf *out);
 
-/* Live records whose key starts with this space's byte. */
+/* Counts the records in a key space, excluding tombstones. */
 size_t store_count(struct store *store, char space);
 
 bool version_equal(struct lsm_sequence a, struct lsm_sequence b);

@@ -6,10 +6,11 @@ nk_unit_test(lsm
   DEPS lsm sim_fs)
 target_compile_definitions(unit_lsm PRIVATE
   GOLDEN_DIRECTORY="${PROJECT_SOURCE_DIR}/tests/golden/lsm")
-set_tests_properties(unit.lsm PROPERTIES TIMEOUT 900) # minutes where it is sanitized and others work
+# These tests take minutes in a sanitizer build on a busy machine.
+set_tests_properties(unit.lsm PROPERTIES TIMEOUT 900)
 
-# The long ones, for which `ctest --preset release -C long -L long` asks: 100,000 bytes of large
-# files, and 10,000,000 operations.
+# The long variants corrupt 100,000 bytes of large files and run 10,000,000 model operations. Run
+# them with `ctest --preset release -C long -L long`.
 add_test(NAME unit.lsm.flips CONFIGURATIONS long
   COMMAND unit_lsm -j1 --filter lsm_flip/some_bytes_of_large_files)
 add_test(NAME unit.lsm.model CONFIGURATIONS long

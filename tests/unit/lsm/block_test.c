@@ -12,14 +12,14 @@ TestSuite(lsm_block, .timeout = 30);
 
 #define COUNT 100
 
-/* Even numbers as keys, the number as value. */
+/* Formats the key for `number`. The test blocks contain only even numbers. */
 static struct nk_bytes key_of(unsigned number, char out[32])
 {
     (void)snprintf(out, 32, "some/prefix/%06u", number);
     return nk_bytes_of_string(out);
 }
 
-static void build(struct nk_buf *out, uint32_t restart_interval, unsigned count)
+static void build_block(struct nk_buf *out, uint32_t restart_interval, unsigned count)
 {
     struct lsm_block_builder builder;
     lsm_block_builder_init(&builder, restart_interval);
@@ -37,11 +37,11 @@ static void build(struct nk_buf *out, uint32_t restart_interval, unsigned count)
     lsm_block_builder_deinit(&builder);
 }
 
-Test(lsm_block, all_entries_come_back_in_order)
+Test(lsm_block, iterates_in_order)
 {
     for (uint32_t interval = 1; interval <= 17; interval += 4) {
         struct nk_buf bytes = {0};
-        build(&bytes, interval, COUNT);
+        build_block(&bytes, interval, COUNT);
         struct lsm_block_cursor cursor;
         cr_assert_eq(lsm_block_open(&cursor, nk_buf_bytes(&bytes)), NK_OK);
         for (unsigned i = 0; i < COUNT; i++) {
@@ -53,16 +53,16 @@ Test(lsm_block, all_entries_come_back_in_order)
             cr_expect(nk_bytes_equal(cursor.value, nk_bytes_of_string(value)));
         }
         cr_expect_eq(lsm_block_next(&cursor), NK_NOT_FOUND);
-        cr_expect_eq(lsm_block_next(&cursor), NK_NOT_FOUND, "the end stays the end");
+        cr_expect_eq(lsm_block_next(&cursor), NK_NOT_FOUND, "the cursor must remain at the end");
         nk_buf_deinit(&bytes);
     }
 }
 
-Test(lsm_block, a_seek_stands_on_the_first_key_at_or_after)
+Test(lsm_block, seek_finds_first_key_at_or_after)
 {
     for (uint32_t interval = 1; interval <= 17; interval += 4) {
         struct nk_buf bytes = {0};
-        build(&bytes, interval, COUNT);
+        build_block(&bytes, interval, COUNT);
         struct lsm_block_cursor cursor;
         cr_assert_eq(lsm_block_open(&cursor, nk_buf_bytes(&bytes)), NK_OK);
         for (unsigned i = 0; i < 2 * COUNT; i++) {
@@ -82,12 +82,12 @@ Test(lsm_block, a_seek_stands_on_the_first_key_at_or_after)
     }
 }
 
-Test(lsm_block, the_way_back_meets_the_same_entries)
+Test(lsm_block, iterates_backward)
 {
     for (uint32_t interval = 1; interval <= 17; interval += 4) {
         struct nk_buf bytes = {0};
         char key[32];
-        build(&bytes, interval, COUNT);
+        build_block(&bytes, interval, COUNT);
         struct lsm_block_cursor cursor;
         cr_assert_eq(lsm_block_open(&cursor, nk_buf_bytes(&bytes)), NK_OK);
         cr_assert_eq(lsm_block_last(&cursor), NK_OK);
@@ -95,7 +95,9 @@ Test(lsm_block, the_way_back_meets_the_same_entries)
             cr_expect(nk_bytes_equal(lsm_block_key(&cursor), key_of(2 * i, key)));
             cr_expect_eq(lsm_block_prev(&cursor), i > 0 ? NK_OK : NK_NOT_FOUND);
         }
-        for (unsigned i = 0; i < 2 * COUNT; i++) { /* odd numbers are not there */
+
+        /* Seek backward to both present (even) and absent (odd) keys. */
+        for (unsigned i = 0; i < 2 * COUNT; i++) {
             enum nk_err err = lsm_block_seek_back(&cursor, key_of(i, key), false);
             cr_assert_eq(err, i == 0 ? NK_NOT_FOUND : NK_OK);
             unsigned before = i % 2 == 1 ? i - 1 : i - 2;
@@ -107,15 +109,15 @@ Test(lsm_block, the_way_back_meets_the_same_entries)
     }
 }
 
-Test(lsm_block, common_beginnings_are_stored_once)
+Test(lsm_block, compresses_common_prefixes)
 {
     struct nk_buf bytes = {0};
-    build(&bytes, 16, COUNT);
+    build_block(&bytes, 16, COUNT);
     cr_expect_lt(bytes.size, COUNT * 12, "keys alone would be %d", COUNT * 18);
     nk_buf_deinit(&bytes);
 }
 
-Test(lsm_block, keys_and_values_of_every_size_fit)
+Test(lsm_block, stores_smallest_and_largest_entries)
 {
     static uint8_t long_key[LSM_KEY_BYTES_MAX];
     static uint8_t long_value[100000];
@@ -135,7 +137,7 @@ Test(lsm_block, keys_and_values_of_every_size_fit)
     lsm_block_builder_deinit(&builder);
 }
 
-Test(lsm_block, a_builder_can_be_used_again)
+Test(lsm_block, builder_is_reusable)
 {
     struct lsm_block_builder builder;
     lsm_block_builder_init(&builder, 2);
@@ -151,15 +153,16 @@ Test(lsm_block, a_builder_can_be_used_again)
     lsm_block_builder_deinit(&builder);
 }
 
-/* The checksum would catch these; the reader must not rely on it. */
-Test(lsm_block, damaged_bytes_lead_to_no_read_outside)
+/* Checksums normally catch this corruption, but the reader must be memory-safe without them. */
+Test(lsm_block, corrupt_block_causes_no_out_of_bounds_read)
 {
     struct nk_buf bytes = {0};
-    build(&bytes, 4, 20);
+    build_block(&bytes, 4, 20);
     size_t corrupt = 0;
     for (size_t at = 0; at < bytes.size; at++) {
         for (unsigned bit = 0; bit < 8; bit++) {
-            uint8_t *copy = malloc(bytes.size); /* exact, for the sanitizer */
+            /* Allocate the exact size so that AddressSanitizer detects overreads. */
+            uint8_t *copy = malloc(bytes.size);
             cr_assert_not_null(copy);
             memcpy(copy, bytes.data, bytes.size);
             copy[at] ^= (uint8_t)(1u << bit);
@@ -186,7 +189,7 @@ Test(lsm_block, damaged_bytes_lead_to_no_read_outside)
     nk_buf_deinit(&bytes);
 }
 
-Test(lsm_block, short_or_senseless_blocks_are_corrupt)
+Test(lsm_block, rejects_malformed_blocks)
 {
     struct lsm_block_cursor cursor;
     static const uint8_t zeros[16];
@@ -198,7 +201,7 @@ Test(lsm_block, short_or_senseless_blocks_are_corrupt)
     cr_expect_eq(lsm_block_open(&cursor, nk_bytes_of(many, sizeof many)), NK_CORRUPT);
 }
 
-Test(lsm_block, keys_out_of_order_are_a_programmer_error, .signal = SIGABRT)
+Test(lsm_block, aborts_on_out_of_order_key, .signal = SIGABRT)
 {
     struct lsm_block_builder builder;
     lsm_block_builder_init(&builder, 16);
@@ -206,7 +209,7 @@ Test(lsm_block, keys_out_of_order_are_a_programmer_error, .signal = SIGABRT)
     lsm_block_builder_add(&builder, nk_bytes_of("a", 1), nk_bytes_of("", 0), nk_bytes_of("", 0));
 }
 
-Test(lsm_block, an_equal_key_is_a_programmer_error, .signal = SIGABRT)
+Test(lsm_block, aborts_on_duplicate_key, .signal = SIGABRT)
 {
     struct lsm_block_builder builder;
     lsm_block_builder_init(&builder, 16);

@@ -12,7 +12,7 @@ TestSuite(lsm_checkpoint, .timeout = 120);
 #define OTHER      "lsm/shard-8"
 #define KEYS       11
 
-/* Entry n writes "value n" to key n % KEYS; so the contents at an index are known. */
+/* Entry n writes "value n" to key n % KEYS, so the contents at any index are predictable. */
 static void write_entries(struct rig *rig, uint64_t first, uint64_t last)
 {
     for (uint64_t n = first; n <= last; n++) {
@@ -80,7 +80,7 @@ static void teardown(void)
     rig_deinit(&rig);
 }
 
-Test(lsm_checkpoint, it_is_a_database_of_its_own, .init = setup, .fini = teardown)
+Test(lsm_checkpoint, opens_as_independent_database, .init = setup, .fini = teardown)
 {
     flush_entries(&rig, 1, 20);
     write_entries(&rig, 21, 25);
@@ -96,14 +96,14 @@ Test(lsm_checkpoint, it_is_a_database_of_its_own, .init = setup, .fini = teardow
     check_contents(&rig, 60);
 }
 
-Test(lsm_checkpoint, an_empty_database_has_one_too, .init = setup, .fini = teardown)
+Test(lsm_checkpoint, supports_empty_database, .init = setup, .fini = teardown)
 {
     cr_assert_eq(make_checkpoint(&rig), NK_OK);
     cr_assert_eq(open_at(&rig, CHECKPOINT), NK_OK);
     check_contents(&rig, 0);
 }
 
-Test(lsm_checkpoint, what_is_taken_in_replaces_everything, .init = setup, .fini = teardown)
+Test(lsm_checkpoint, ingest_replaces_all_contents, .init = setup, .fini = teardown)
 {
     flush_entries(&rig, 1, 40);
     cr_assert_eq(make_checkpoint(&rig), NK_OK);
@@ -124,7 +124,7 @@ Test(lsm_checkpoint, what_is_taken_in_replaces_everything, .init = setup, .fini 
     check_contents(&rig, 50);
 }
 
-Test(lsm_checkpoint, one_that_is_older_changes_nothing, .init = setup, .fini = teardown)
+Test(lsm_checkpoint, ingest_rejects_older_checkpoint, .init = setup, .fini = teardown)
 {
     flush_entries(&rig, 1, 20);
     cr_assert_eq(make_checkpoint(&rig), NK_OK);
@@ -137,18 +137,20 @@ Test(lsm_checkpoint, one_that_is_older_changes_nothing, .init = setup, .fini = t
     check_contents(&rig, 60);
 }
 
-Test(lsm_checkpoint, one_that_is_damaged_changes_nothing, .init = setup, .fini = teardown)
+Test(lsm_checkpoint, ingest_rejects_corrupt_checkpoint, .init = setup, .fini = teardown)
 {
     struct nk_buf names = {0};
     flush_entries(&rig, 1, 20);
     cr_assert_eq(make_checkpoint(&rig), NK_OK);
     cr_assert_eq(open_at(&rig, OTHER), NK_OK);
     flush_entries(&rig, 1, 5);
-    const char *const damages[] = {"/manifest", "/0000000001.sst"};
-    for (size_t i = 0; i < NK_COUNT_OF(damages); i++) {
+    const char *const targets[] = {"/manifest", "/0000000001.sst"};
+    for (size_t i = 0; i < NK_COUNT_OF(targets); i++) {
         char path[64];
-        (void)snprintf(path, sizeof path, CHECKPOINT "%s", damages[i]);
-        uint64_t offset = i == 0 ? 1030 : 0; /* in its first record; of a table the footer */
+        (void)snprintf(path, sizeof path, CHECKPOINT "%s", targets[i]);
+
+        /* Corrupt the first record of the manifest, or the footer of the table. */
+        uint64_t offset = i == 0 ? 1030 : 0;
         if (i == 1) {
             struct nk_buf bytes = {0};
             sim_fs_read(rig.sim, path, &bytes);
@@ -157,7 +159,7 @@ Test(lsm_checkpoint, one_that_is_damaged_changes_nothing, .init = setup, .fini =
         }
         sim_fs_flip(rig.sim, path, offset, 1);
         lsm_ingest(rig.db, CHECKPOINT);
-        cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_CORRUPT, "%s", damages[i]);
+        cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_CORRUPT, "%s", targets[i]);
         cr_expect_not(lsm_ingesting(rig.db));
         check_contents(&rig, 5);
         sim_fs_flip(rig.sim, path, offset, 1);
@@ -167,13 +169,14 @@ Test(lsm_checkpoint, one_that_is_damaged_changes_nothing, .init = setup, .fini =
     cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_OK);
     sim_fs_list(rig.sim, OTHER, &names);
     nk_buf_append_u8(&names, 0);
-    cr_expect_str_eq((const char *)names.data, "0000000001.sst\nmanifest\n", "nothing is left");
+    cr_expect_str_eq((const char *)names.data, "0000000001.sst\nmanifest\n",
+                     "a failed ingestion must leave no files");
     nk_buf_deinit(&names);
     check_contents(&rig, 5);
 }
 
-/* Nothing comes after it that would sync a directory for it. */
-Test(lsm_checkpoint, one_that_was_made_is_there_after_a_power_loss)
+/* The checkpoint must be durable on its own, without any later directory sync. */
+Test(lsm_checkpoint, survives_power_loss)
 {
     for (uint64_t seed = 1; seed <= 32; seed++) {
         struct nk_prng prng;
@@ -190,60 +193,64 @@ Test(lsm_checkpoint, one_that_was_made_is_there_after_a_power_loss)
     }
 }
 
-Test(lsm_checkpoint, a_removed_database_is_empty_when_it_is_opened_again, .init = setup,
+Test(lsm_checkpoint, removed_database_reopens_empty, .init = setup,
      .fini = teardown)
 {
     flush_entries(&rig, 1, 20);
     rig_close(&rig);
     cr_expect_eq(lsm_remove(rig.engine, RIG_DIRECTORY), NK_OK);
-    cr_expect_eq(lsm_remove(rig.engine, RIG_DIRECTORY), NK_OK, "there is none");
+    cr_expect_eq(lsm_remove(rig.engine, RIG_DIRECTORY), NK_OK, "removal must be idempotent");
     cr_expect_not(sim_fs_exists(rig.sim, RIG_DIRECTORY));
     rig_must_open(&rig);
     check_contents(&rig, 0);
 }
 
-/* ---- Any call fails ---- */
+/* ---- Failing each file system operation in turn ---- */
 
-#define BEFORE 24 /* what the taking database holds, durable */
-#define AFTER  60 /* what the checkpoint holds */
+/* The durable indexes of the destination database and of the checkpoint. */
+#define BEFORE 24
+#define AFTER  60
 
 struct scenario {
-    bool removed_asked; /* source and checkpoint were to be removed, and nothing said not */
-    bool made;          /* the checkpoint: told so */
-    bool ingested;      /* told so */
+    /* Set once the removal of the source and the checkpoint has started. */
+    bool removal_started;
+
+    /* Whether writing and ingesting the checkpoint reported success. */
+    bool written;
+    bool ingested;
 };
 
-static void run(void *ctx, struct sim_fs *sim)
+static void run_scenario(void *ctx, struct sim_fs *sim)
 {
     struct scenario *scenario = ctx;
     memset(scenario, 0, sizeof *scenario);
     struct rig r;
     struct lsm_options options = rig_options();
     rig_init_on(&r, sim, &options);
-    bool good = rig_open(&r, NULL) == NK_OK;
-    for (uint64_t n = 1; good && n <= AFTER; n += 12) {
+    bool ok = rig_open(&r, NULL) == NK_OK;
+    for (uint64_t n = 1; ok && n <= AFTER; n += 12) {
         write_entries(&r, n, n + 11);
         lsm_request_flush(r.db);
-        good = rig_work(&r, 2000) == NK_OK;
+        ok = rig_work(&r, 2000) == NK_OK;
     }
-    good = good && make_checkpoint(&r) == NK_OK;
-    scenario->made = good;
-    good = good && open_at(&r, OTHER) == NK_OK;
-    if (good) {
+    ok = ok && make_checkpoint(&r) == NK_OK;
+    scenario->written = ok;
+    ok = ok && open_at(&r, OTHER) == NK_OK;
+    if (ok) {
         write_entries(&r, 1, BEFORE);
         lsm_request_flush(r.db);
-        good = rig_work(&r, SIZE_MAX) == NK_OK;
+        ok = rig_work(&r, SIZE_MAX) == NK_OK;
     }
-    if (good) {
+    if (ok) {
         lsm_ingest(r.db, CHECKPOINT);
-        good = rig_work(&r, SIZE_MAX) == NK_OK;
-        scenario->ingested = !lsm_ingesting(r.db) && good;
+        ok = rig_work(&r, SIZE_MAX) == NK_OK;
+        scenario->ingested = !lsm_ingesting(r.db) && ok;
     }
-    if (good) {
-        scenario->removed_asked = true;
+    if (ok) {
+        scenario->removal_started = true;
         rig_close(&r);
-        good = lsm_remove(r.engine, RIG_DIRECTORY) == NK_OK &&
-               lsm_remove(r.engine, CHECKPOINT) == NK_OK;
+        ok = lsm_remove(r.engine, RIG_DIRECTORY) == NK_OK &&
+             lsm_remove(r.engine, CHECKPOINT) == NK_OK;
     }
     rig_deinit(&r);
 }
@@ -253,12 +260,12 @@ static void check_source(struct rig *r, const struct scenario *scenario)
     cr_assert_eq(open_at(r, RIG_DIRECTORY), NK_OK);
     uint64_t index = applied_of(r->db);
     cr_assert(index == 0 || index % 12 == 0);
-    bool complete = scenario->ingested && !scenario->removed_asked;
+    bool complete = scenario->ingested && !scenario->removal_started;
     cr_assert(index == AFTER || !complete);
     check_contents(r, index);
 }
 
-static void check_taker(struct rig *r, const struct scenario *scenario)
+static void check_destination(struct rig *r, const struct scenario *scenario)
 {
     cr_assert_eq(open_at(r, OTHER), NK_OK);
     uint64_t index = applied_of(r->db);
@@ -268,15 +275,15 @@ static void check_taker(struct rig *r, const struct scenario *scenario)
     check_contents(r, AFTER + 5);
 }
 
-/* One with a manifest is whole, as one is that was made.  One that was not finished is no database;
- * it can be removed. */
+/* A checkpoint that has a manifest must be complete, and a successfully written checkpoint must
+ * have a manifest. An unfinished checkpoint must be removable. */
 static void check_checkpoint(struct rig *r, const struct sim_fs *sim,
                              const struct scenario *scenario)
 {
-    bool whole = sim_fs_exists(sim, CHECKPOINT "/manifest");
-    cr_assert(whole || !scenario->made || scenario->removed_asked);
+    bool has_manifest = sim_fs_exists(sim, CHECKPOINT "/manifest");
+    cr_assert(has_manifest || !scenario->written || scenario->removal_started);
     enum nk_err err = open_at(r, CHECKPOINT);
-    if (whole) {
+    if (has_manifest) {
         cr_assert_eq(err, NK_OK);
         check_contents(r, AFTER);
     } else if (err == NK_OK) {
@@ -290,7 +297,7 @@ static void check_checkpoint(struct rig *r, const struct sim_fs *sim,
     cr_assert_eq(applied_of(r->db), 0);
 }
 
-static void check(void *ctx, struct sim_fs *sim)
+static void check_scenario(void *ctx, struct sim_fs *sim)
 {
     const struct scenario *scenario = ctx;
     struct rig r;
@@ -298,30 +305,31 @@ static void check(void *ctx, struct sim_fs *sim)
     rig_init_on(&r, sim, &options);
     check_source(&r, scenario);
     check_checkpoint(&r, sim, scenario);
-    check_taker(&r, scenario);
+    check_destination(&r, scenario);
     rig_deinit(&r);
 }
 
 static void run_all(enum sim_fs_fault fault)
 {
     struct scenario scenario;
-    struct sim_fs_scenario fs_scenario = {.run = run, .check = check, .ctx = &scenario};
+    struct sim_fs_scenario fs_scenario = {
+        .run_scenario = run_scenario, .check_scenario = check_scenario, .ctx = &scenario};
     for (uint64_t seed = 1; seed <= 4; seed++) {
         cr_expect_gt(sim_fs_every_nth_failure(&fs_scenario, fault, seed), 60);
     }
 }
 
-Test(lsm_checkpoint, any_call_fails)
+Test(lsm_checkpoint, recovers_from_io_error_at_every_call)
 {
     run_all(SIM_FS_FAULT_IO);
 }
 
-Test(lsm_checkpoint, the_disk_is_full_at_any_call)
+Test(lsm_checkpoint, recovers_from_full_disk_at_every_call)
 {
     run_all(SIM_FS_FAULT_NO_SPACE);
 }
 
-Test(lsm_checkpoint, the_power_goes_at_any_call)
+Test(lsm_checkpoint, recovers_from_power_loss_at_every_call)
 {
     run_all(SIM_FS_FAULT_POWER_CUT);
 }

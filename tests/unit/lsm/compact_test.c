@@ -10,7 +10,7 @@
 
 TestSuite(lsm_compact, .timeout = 60);
 
-/* Four flushes make a compaction due. */
+/* The number of level-0 tables that triggers a compaction. */
 #define TRIGGER 4
 
 static struct rig rig;
@@ -47,12 +47,12 @@ static void put_expiring(const char *key, const char *value, uint64_t expire_at_
     lsm_commit(rig.db, record.sequence, now_ms, nk_bytes_of(NULL, 0));
 }
 
-static void pass_time(uint64_t now_ms)
+static void advance_time(uint64_t now_ms)
 {
     lsm_commit(rig.db, (struct lsm_sequence){1, ++last_index}, now_ms, nk_bytes_of(NULL, 0));
 }
 
-/* A table that overlaps all others of these tests. */
+/* Flushes a table whose key range overlaps every other table in these tests. */
 static void flush_wide(void)
 {
     put("a", "first");
@@ -79,8 +79,8 @@ static size_t level_tables(size_t level)
     return shape.levels[level].table_count;
 }
 
-/* How many records an iterator over everything meets. */
-static size_t records(void)
+/* Returns the number of records that a full scan yields. */
+static size_t count_records(void)
 {
     size_t count = 0;
     struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig.db);
@@ -97,9 +97,9 @@ static size_t records(void)
     return count;
 }
 
-/* ---- What is kept and what is not ---- */
+/* ---- Dropping records ---- */
 
-Test(lsm_compact, level_0_becomes_one_run_in_the_last_level, .init = setup, .fini = teardown)
+Test(lsm_compact, compacts_level_0_into_last_level, .init = setup, .fini = teardown)
 {
     for (size_t i = 0; i < TRIGGER; i++) {
         cr_expect_eq(level_tables(0), i);
@@ -107,12 +107,12 @@ Test(lsm_compact, level_0_becomes_one_run_in_the_last_level, .init = setup, .fin
     }
     cr_expect_eq(level_tables(0), 0);
     cr_expect_eq(level_tables(6), 1);
-    cr_expect_eq(table_files(), 1, "the inputs are gone from the disk");
+    cr_expect_eq(table_files(), 1, "the inputs must be deleted");
     cr_expect_str_eq(rig_get(&rig, "a"), "first");
     cr_expect_eq(nk_counter_get(&lsm_engine_stats(rig.engine)->compactions), 1);
 }
 
-Test(lsm_compact, tombstones_leave_where_nothing_lies_below, .init = setup, .fini = teardown)
+Test(lsm_compact, drops_tombstones_at_last_level, .init = setup, .fini = teardown)
 {
     for (size_t i = 0; i < TRIGGER; i++) {
         if (i == TRIGGER - 1) {
@@ -123,15 +123,15 @@ Test(lsm_compact, tombstones_leave_where_nothing_lies_below, .init = setup, .fin
         flush_wide();
     }
     cr_expect_str_eq(rig_get(&rig, "m"), "");
-    cr_expect_eq(records(), 2);
+    cr_expect_eq(count_records(), 2);
 }
 
-Test(lsm_compact, what_has_expired_leaves_too, .init = setup, .fini = teardown)
+Test(lsm_compact, drops_expired_records, .init = setup, .fini = teardown)
 {
     put_expiring("m", "short", 100, 50);
     put_expiring("n", "long", 1000, 50);
     for (size_t i = 0; i < TRIGGER; i++) {
-        pass_time(100);
+        advance_time(100);
         struct lsm_record record = {.key = nk_bytes_of_string("a"), .sequence = {1, ++last_index}};
         lsm_write(rig.db, &record);
         lsm_commit(rig.db, record.sequence, 100, nk_bytes_of(NULL, 0));
@@ -142,9 +142,9 @@ Test(lsm_compact, what_has_expired_leaves_too, .init = setup, .fini = teardown)
     cr_expect_str_eq(rig_get(&rig, "n"), "long");
 }
 
-/* The owner that comes back after a crash stands at the durable position: there the record lives,
- * and entries that he applies again must find it. */
-Test(lsm_compact, the_time_that_counts_is_the_durable_one, .init = setup, .fini = teardown)
+/* After a crash, the log is replayed from the durable position. The record is still live at that
+ * position, so the replayed entries must find it. */
+Test(lsm_compact, expiry_uses_durable_log_time, .init = setup, .fini = teardown)
 {
     put_expiring("m", "short", 100, 50);
     for (size_t i = 0; i < TRIGGER; i++) {
@@ -153,7 +153,7 @@ Test(lsm_compact, the_time_that_counts_is_the_durable_one, .init = setup, .fini 
         lsm_commit(rig.db, record.sequence, 50, nk_bytes_of(NULL, 0));
         lsm_request_flush(rig.db);
         if (i == TRIGGER - 1) {
-            pass_time(100);
+            advance_time(100);
         }
         cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
     }
@@ -167,7 +167,7 @@ Test(lsm_compact, the_time_that_counts_is_the_durable_one, .init = setup, .fini 
     cr_expect_str_eq(rig_get(&rig, "m"), "short");
 }
 
-/* Tables of half dead records are compacted although nothing else is due. */
+/* Tables that consist largely of dead records are compacted even if no level is over its target. */
 Test(lsm_compact, deleting_everything_empties_the_tree, .init = setup, .fini = teardown)
 {
     char key[16];
@@ -182,13 +182,13 @@ Test(lsm_compact, deleting_everything_empties_the_tree, .init = setup, .fini = t
         }
         rig_flush(&rig);
     }
-    cr_expect_eq(records(), 0);
+    cr_expect_eq(count_records(), 0);
     cr_expect_eq(table_files(), 0);
     rig_reopen(&rig);
-    cr_expect_eq(records(), 0);
+    cr_expect_eq(count_records(), 0);
 }
 
-Test(lsm_compact, tables_in_key_order_move_and_are_not_written_again, .init = setup,
+Test(lsm_compact, moves_sequential_tables_without_rewriting, .init = setup,
      .fini = teardown)
 {
     char key[16];
@@ -202,12 +202,12 @@ Test(lsm_compact, tables_in_key_order_move_and_are_not_written_again, .init = se
     cr_expect_eq(nk_counter_get(&lsm_engine_stats(rig.engine)->compacted_bytes), 0);
     cr_expect_lt(level_tables(0), TRIGGER);
     cr_expect_eq(table_files(), 20);
-    cr_expect_eq(records(), 60);
+    cr_expect_eq(count_records(), 60);
     rig_reopen(&rig);
-    cr_expect_eq(records(), 60);
+    cr_expect_eq(count_records(), 60);
 }
 
-Test(lsm_compact, tables_are_closed_at_their_size)
+Test(lsm_compact, splits_output_at_target_size)
 {
     struct lsm_options options = rig_options();
     options.table_bytes = 32 * NK_KIB;
@@ -239,12 +239,15 @@ Test(lsm_compact, tables_are_closed_at_their_size)
     rig_deinit(&rig);
 }
 
-/* Long keys that hardly differ make much index of little data, and a top index is one block. */
-Test(lsm_compact, tables_are_closed_when_their_index_is_full)
+/* Long, compressible keys produce a large index from little data, and the top-level index must fit
+ * in one block. */
+Test(lsm_compact, splits_output_when_index_is_full)
 {
     enum { RECORDS = 66000 };
     static uint8_t key[LSM_KEY_BYTES_MAX];
-    static uint8_t value[3100]; /* so that a data block has one record */
+
+    /* The value is large enough that each data block holds one record. */
+    static uint8_t value[3100];
     struct lsm_options options = rig_options();
     options.table_bytes = NK_GIB;
     options.filter_bits_per_key = 0;
@@ -271,13 +274,13 @@ Test(lsm_compact, tables_are_closed_when_their_index_is_full)
     }
     cr_expect_eq(level_tables(0), 0);
     cr_expect_eq(level_tables(6), 2);
-    cr_expect_eq(records(), RECORDS);
+    cr_expect_eq(count_records(), RECORDS);
     rig_deinit(&rig);
 }
 
 /* ---- Readers ---- */
 
-Test(lsm_compact, a_view_keeps_its_tables_until_it_is_released, .init = setup, .fini = teardown)
+Test(lsm_compact, snapshot_retains_tables_until_released, .init = setup, .fini = teardown)
 {
     put("m", "old");
     rig_flush(&rig);
@@ -295,7 +298,7 @@ Test(lsm_compact, a_view_keeps_its_tables_until_it_is_released, .init = setup, .
     nk_buf_deinit(&value);
     size_t before = table_files();
     lsm_snapshot_release(&snapshot);
-    cr_expect_eq(table_files(), before, "the loop does not touch the disk");
+    cr_expect_eq(table_files(), before, "the event loop must not delete files");
     cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_OK);
     cr_expect_lt(table_files(), before);
     cr_expect_str_eq(rig_get(&rig, "m"), "new");
@@ -303,7 +306,7 @@ Test(lsm_compact, a_view_keeps_its_tables_until_it_is_released, .init = setup, .
 
 /* ---- Jobs ---- */
 
-Test(lsm_compact, a_flush_comes_between_the_slices_of_a_compaction, .init = setup, .fini = teardown)
+Test(lsm_compact, flush_runs_between_compaction_slices, .init = setup, .fini = teardown)
 {
     for (size_t i = 0; i < TRIGGER - 1; i++) {
         flush_wide();
@@ -325,9 +328,9 @@ Test(lsm_compact, a_flush_comes_between_the_slices_of_a_compaction, .init = setu
     uint64_t durable = lsm_durable(rig.db).index;
     put("n", "later");
     lsm_request_flush(rig.db);
-    /* Another worker while the first one is busy: the flush. */
+    /* Assign a second worker while the first is busy. It must run the flush. */
     cr_assert_eq(lsm_engine_pick(rig.engine, 0), rig.db);
-    cr_expect_null(lsm_engine_pick(rig.engine, 0), "there are two workers");
+    cr_expect_null(lsm_engine_pick(rig.engine, 0), "both workers are busy");
     cr_assert_eq(lsm_work(rig.db, SIZE_MAX, &more), NK_OK);
     lsm_work_ended(rig.db, 0);
     cr_expect_gt(lsm_durable(rig.db).index, durable);
@@ -338,7 +341,7 @@ Test(lsm_compact, a_flush_comes_between_the_slices_of_a_compaction, .init = setu
     cr_expect_str_eq(rig_get(&rig, "n"), "later");
 }
 
-Test(lsm_compact, one_more_call_of_a_worker_whose_job_is_done_does_nothing, .init = setup,
+Test(lsm_compact, work_after_job_completion_is_noop, .init = setup,
      .fini = teardown)
 {
     bool more = true;
@@ -356,7 +359,7 @@ Test(lsm_compact, one_more_call_of_a_worker_whose_job_is_done_does_nothing, .ini
     cr_expect_not(lsm_flush_pending(rig.db));
 }
 
-Test(lsm_compact, one_more_call_after_a_failure_does_nothing, .init = setup, .fini = teardown)
+Test(lsm_compact, work_after_job_failure_is_noop, .init = setup, .fini = teardown)
 {
     bool more = true;
     put("a", "value");
@@ -368,13 +371,13 @@ Test(lsm_compact, one_more_call_after_a_failure_does_nothing, .init = setup, .fi
     cr_expect_eq(lsm_work(rig.db, SIZE_MAX, &more), NK_OK);
     cr_expect_not(more);
     lsm_work_ended(rig.db, 0);
-    cr_expect(lsm_flush_pending(rig.db), "the failure is not forgotten");
+    cr_expect(lsm_flush_pending(rig.db), "the failed flush must remain pending");
     sim_fs_limit_space(rig.sim, UINT64_MAX);
     cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_OK);
     cr_expect_str_eq(rig_get(&rig, "a"), "value");
 }
 
-/* Until level 0 has enough for a compaction, which is not begun. */
+/* Flushes enough level-0 tables to trigger a compaction, without starting it. */
 static void flush_until_due(struct lsm_db *db, const char *key)
 {
     for (size_t i = 0; i < TRIGGER; i++) {
@@ -397,19 +400,23 @@ static void flush_until_due(struct lsm_db *db, const char *key)
     }
 }
 
-Test(lsm_compact, two_databases_are_compacted_side_by_side, .init = setup, .fini = teardown)
+Test(lsm_compact, compacts_two_databases_concurrently, .init = setup, .fini = teardown)
 {
     struct lsm_fault fault;
     struct lsm_db *other;
     bool more;
     cr_assert_eq(lsm_open(rig.engine, "other", &other, &fault), NK_OK);
-    lsm_pause_work(rig.db); /* till both are due */
+
+    /* Pause each database until both need a compaction. */
+    lsm_pause_work(rig.db);
     flush_until_due(other, "a");
     lsm_pause_work(other);
     lsm_resume_work(rig.db);
     flush_until_due(rig.db, "a");
     lsm_resume_work(other);
-    for (int i = 0; i < 2; i++) { /* both are begun, neither is over */
+
+    /* Start both compactions without finishing either. */
+    for (int i = 0; i < 2; i++) {
         struct lsm_db *picked = lsm_engine_pick(rig.engine, rig.now_us);
         cr_assert_not_null(picked, "%d", i);
         cr_assert_eq(lsm_work(picked, 1, &more), NK_OK);
@@ -447,7 +454,7 @@ static void put_many_random(void)
     }
 }
 
-Test(lsm_compact, two_workers_do_the_parts_of_a_large_one, .init = setup, .fini = teardown)
+Test(lsm_compact, runs_subcompactions_on_two_workers, .init = setup, .fini = teardown)
 {
     put_many_random();
     do {
@@ -465,7 +472,7 @@ Test(lsm_compact, two_workers_do_the_parts_of_a_large_one, .init = setup, .fini 
     lsm_work_ended(rig.db, rig.now_us);
     cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_OK);
     cr_expect_eq(level_tables(0), 0);
-    cr_expect_eq(records(), 302);
+    cr_expect_eq(count_records(), 302);
 }
 
 static void write_large_tree(void)
@@ -476,21 +483,20 @@ static void write_large_tree(void)
     } while (level_tables(0) > 0);
 }
 
-/* Writes a large tree anew under a snapshot and lets go of the old one; returns how many tables
- * stay.
- */
-static size_t let_many_go(void)
+/* Rewrites a large tree while holding a snapshot, and then releases the snapshot so that the old
+ * tables become obsolete. Returns the number of live tables. */
+static size_t make_many_tables_obsolete(void)
 {
     write_large_tree();
     struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig.db);
     write_large_tree();
     lsm_snapshot_release(&snapshot);
-    size_t kept = level_tables(6);
-    cr_assert_gt(table_files(), kept + 12);
-    return kept;
+    size_t live_tables = level_tables(6);
+    cr_assert_gt(table_files(), live_tables + 12);
+    return live_tables;
 }
 
-/* Does one slice of what is picked; returns whether there is more. */
+/* Runs one slice of the next job and returns whether the job has more to do. */
 static bool work_once(void)
 {
     bool more = false;
@@ -500,10 +506,10 @@ static bool work_once(void)
     return more;
 }
 
-/* Of many that go together, which may be all of a shard. */
-Test(lsm_compact, a_flush_comes_between_the_slices_of_a_clean_up, .init = setup, .fini = teardown)
+/* Deleting many files at once, possibly those of an entire shard, must not delay flushes. */
+Test(lsm_compact, flush_runs_between_file_deletion_slices, .init = setup, .fini = teardown)
 {
-    size_t kept = let_many_go();
+    size_t live_tables = make_many_tables_obsolete();
     size_t before = table_files();
     cr_expect(work_once());
     cr_expect_eq(table_files(), before - 8);
@@ -514,21 +520,21 @@ Test(lsm_compact, a_flush_comes_between_the_slices_of_a_clean_up, .init = setup,
     cr_expect_not(lsm_flush_pending(rig.db));
     cr_expect_eq(table_files(), before - 8 + 1);
     cr_assert_eq(rig_work(&rig, SIZE_MAX), NK_OK);
-    cr_expect_eq(table_files(), kept + 1);
-    cr_expect_eq(records(), 303);
+    cr_expect_eq(table_files(), live_tables + 1);
+    cr_expect_eq(count_records(), 303);
 }
 
-Test(lsm_compact, a_clean_up_that_is_not_over_ends_with_the_database, .init = setup,
+Test(lsm_compact, reopen_completes_interrupted_file_deletion, .init = setup,
      .fini = teardown)
 {
-    size_t kept = let_many_go();
+    size_t live_tables = make_many_tables_obsolete();
     cr_expect(work_once());
     rig_reopen(&rig);
-    cr_expect_eq(table_files(), kept, "what was left was orphans");
-    cr_expect_eq(records(), 302);
+    cr_expect_eq(table_files(), live_tables, "the remaining files must be deleted as orphans");
+    cr_expect_eq(count_records(), 302);
 }
 
-Test(lsm_compact, the_rate_limit_holds_compaction_back_and_not_flushes)
+Test(lsm_compact, rate_limit_delays_compactions_but_not_flushes)
 {
     struct lsm_options options = rig_options();
     options.table_bytes = 4 * NK_KIB;
@@ -571,7 +577,7 @@ Test(lsm_compact, the_rate_limit_holds_compaction_back_and_not_flushes)
     cr_expect_gt(waits, 0);
     cr_expect_gt(written, 2 * NK_KIB);
     uint64_t earned = (now_us - 1000) * options.rate_limit_bytes_per_s / NK_US_PER_SEC;
-    cr_expect_geq(earned + 2 * NK_KIB, written, "waited for, but for the last slice");
+    cr_expect_geq(earned + 2 * NK_KIB, written, "only the last slice may exceed the rate limit");
     rig_deinit(&rig);
 }
 
@@ -589,11 +595,13 @@ static void fill_level_0(void)
     lsm_request_flush(rig.db);
 }
 
-Test(lsm_compact, damage_of_an_input_is_told_and_nothing_is_installed, .init = setup,
+Test(lsm_compact, reports_corrupt_input_without_installing, .init = setup,
      .fini = teardown)
 {
     fill_level_0();
-    rig_close(&rig); /* so that no block is in the cache, as its name goes with the table */
+
+    /* Close the database so that none of its blocks remain cached. */
+    rig_close(&rig);
     char name[LSM_FILE_NAME_BYTES_MAX];
     char path[NK_PATH_BYTES_MAX];
     lsm_table_name(2, name);
@@ -612,7 +620,8 @@ Test(lsm_compact, damage_of_an_input_is_told_and_nothing_is_installed, .init = s
     cr_expect_eq(fault->offset, 0);
     cr_expect_eq(level_tables(0), TRIGGER);
     cr_expect_eq(level_tables(6), 0);
-    /* It is held: what the failed compaction wrote is removed, and no more. */
+    /* The database is paused, so the only remaining work is to delete the output of the failed
+     * compaction. */
     while (lsm_engine_pick(rig.engine, 0) != NULL) {
         bool more;
         cr_assert_eq(lsm_work(rig.db, SIZE_MAX, &more), NK_OK);
@@ -622,12 +631,14 @@ Test(lsm_compact, damage_of_an_input_is_told_and_nothing_is_installed, .init = s
     cr_expect_str_eq(rig_get(&rig, "n"), "value");
 }
 
-Test(lsm_compact, a_full_disk_stops_compaction_and_it_goes_on_when_there_is_room, .init = setup,
+Test(lsm_compact, resumes_after_full_disk, .init = setup,
      .fini = teardown)
 {
     fill_level_0();
     bool more = true;
-    while (more) { /* the flush */
+
+    /* Complete the flush. */
+    while (more) {
         cr_assert_eq(lsm_engine_pick(rig.engine, 0), rig.db);
         cr_assert_eq(lsm_work(rig.db, SIZE_MAX, &more), NK_OK);
         lsm_work_ended(rig.db, 0);
@@ -635,7 +646,7 @@ Test(lsm_compact, a_full_disk_stops_compaction_and_it_goes_on_when_there_is_room
     sim_fs_limit_space(rig.sim, 100);
     cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_NO_SPACE);
     cr_expect_eq(level_tables(0), TRIGGER);
-    cr_expect_null(lsm_engine_pick(rig.engine, 0), "held");
+    cr_expect_null(lsm_engine_pick(rig.engine, 0), "the database must be paused");
     cr_expect_str_eq(rig_get(&rig, "m"), "value");
     sim_fs_limit_space(rig.sim, UINT64_MAX);
     cr_expect_eq(rig_work(&rig, SIZE_MAX), NK_OK);
@@ -644,7 +655,7 @@ Test(lsm_compact, a_full_disk_stops_compaction_and_it_goes_on_when_there_is_room
     cr_expect_str_eq(rig_get(&rig, "m"), "value");
 }
 
-Test(lsm_compact, what_was_written_in_vain_is_an_orphan_and_goes_at_the_next_open, .init = setup,
+Test(lsm_compact, open_deletes_output_of_interrupted_compaction, .init = setup,
      .fini = teardown)
 {
     fill_level_0();
@@ -663,13 +674,14 @@ Test(lsm_compact, what_was_written_in_vain_is_an_orphan_and_goes_at_the_next_ope
     cr_expect_str_eq(rig_get(&rig, "m"), "value");
 }
 
-/* It may lie there still: the call that should remove it may fail, and a crash may bring it back.
- */
-Test(lsm_compact, the_number_of_an_orphan_is_not_used_again)
+/* An orphan can survive an open, because its deletion may fail or be undone by a crash. */
+Test(lsm_compact, does_not_reuse_orphan_number)
 {
     static const char orphan[] = RIG_DIRECTORY "/0000000002.sst";
-    size_t stayed = 0;
-    for (uint64_t nth = 0; nth < 10; nth++) { /* the call of the open that fails; 0: none does */
+    size_t survived = 0;
+
+    /* Fail the nth file system call of the open. Zero injects no failure. */
+    for (uint64_t nth = 0; nth < 10; nth++) {
         setup();
         put("m", "value");
         rig_flush(&rig);
@@ -681,7 +693,7 @@ Test(lsm_compact, the_number_of_an_orphan_is_not_used_again)
         if (err != NK_OK) {
             rig_must_open(&rig);
         }
-        stayed += sim_fs_exists(rig.sim, orphan);
+        survived += sim_fs_exists(rig.sim, orphan);
         put("n", "other");
         rig_flush(&rig);
         cr_expect(sim_fs_exists(rig.sim, RIG_DIRECTORY "/0000000003.sst"), "call %u",
@@ -692,10 +704,10 @@ Test(lsm_compact, the_number_of_an_orphan_is_not_used_again)
         cr_expect_eq(table_files(), 2);
         teardown();
     }
-    cr_expect_gt(stayed, 0);
+    cr_expect_gt(survived, 0);
 }
 
-/* A key of many in bytewise order, with a value of 500 bytes that compression leaves as it is. */
+/* Writes key number `i` with an incompressible 500-byte value. */
 static void put_random(struct nk_prng *prng, size_t i)
 {
     char key[8];
@@ -707,8 +719,8 @@ static void put_random(struct nk_prng *prng, size_t i)
     put(key, value);
 }
 
-/* Every compaction here writes a level of 500 KB again, and finds room for a third of it. */
-Test(lsm_compact, lower_tables_go_while_it_runs, .fini = teardown)
+/* Each compaction rewrites a 500 KB level with free space for only a third of it. */
+Test(lsm_compact, replaces_lower_tables_incrementally, .fini = teardown)
 {
     struct lsm_options options = rig_options();
     struct nk_prng prng;
@@ -731,10 +743,11 @@ Test(lsm_compact, lower_tables_go_while_it_runs, .fini = teardown)
     }
     uint64_t written = nk_counter_get(&lsm_engine_stats(rig.engine)->compacted_bytes) - before;
     cr_expect_gt(written, 1000 * NK_KIB);
-    cr_expect_eq(records(), 1000);
+    cr_expect_eq(count_records(), 1000);
 }
 
-/* As a shardhost does: what finds no room waits for the next second, the rest goes on. */
+/* Simulates one second of the shardhost's scheduling. Work that runs out of space is paused until
+ * the next call, and other work continues. */
 static void work_for_a_second(uint64_t space)
 {
     lsm_engine_set_free_bytes(rig.engine, space - sim_fs_used(rig.sim));
@@ -747,9 +760,9 @@ static void work_for_a_second(uint64_t space)
     }
 }
 
-/* Nothing lies below, so no step makes room: all of level 0 has twice the free space, and a part of
- * it fits. */
-Test(lsm_compact, what_finds_no_room_is_done_in_smaller_parts, .fini = teardown)
+/* There are no lower tables, so incremental installs free no space. Level 0 is twice as large as
+ * the free space, so it must be compacted in several smaller batches. */
+Test(lsm_compact, uses_smaller_compactions_when_space_is_low, .fini = teardown)
 {
     struct lsm_options options = rig_options();
     struct nk_prng prng;
@@ -764,7 +777,9 @@ Test(lsm_compact, what_finds_no_room_is_done_in_smaller_parts, .fini = teardown)
             put_random(&prng, 2 * TRIGGER * i + flush);
         }
         lsm_request_flush(rig.db);
-        while (level_tables(0) == flush) { /* compactions come late */
+
+        /* Run only the flush, so that level-0 tables accumulate. */
+        while (level_tables(0) == flush) {
             bool more = false;
             cr_assert_eq(lsm_engine_pick(rig.engine, 0), rig.db);
             cr_assert_eq(lsm_work(rig.db, SIZE_MAX, &more), NK_OK);
@@ -777,5 +792,5 @@ Test(lsm_compact, what_finds_no_room_is_done_in_smaller_parts, .fini = teardown)
         work_for_a_second(space);
     }
     cr_expect_lt(level_tables(0), TRIGGER);
-    cr_expect_eq(records(), 20 * 2 * TRIGGER);
+    cr_expect_eq(count_records(), 20 * 2 * TRIGGER);
 }

@@ -1,4 +1,4 @@
-/* Many databases in one engine. */
+/* Tests many databases that share one engine. */
 
 #include <criterion/criterion.h>
 #include <criterion/new/assert.h>
@@ -59,7 +59,7 @@ static void write_record(size_t i, struct nk_prng *prng)
 }
 
 #ifndef __SANITIZE_ADDRESS__
-Test(lsm_engine, an_empty_database_costs_little)
+Test(lsm_engine, empty_database_uses_little_memory)
 {
     struct lsm_options options = rig_options();
     struct mallinfo2 before = mallinfo2();
@@ -71,8 +71,8 @@ Test(lsm_engine, an_empty_database_costs_little)
 }
 #endif
 
-/* One worker with a disk that takes 20 MB a second, and writers who never rest. */
-Test(lsm_engine, the_budget_holds_while_all_are_written)
+/* Simulates continuous writes with a single worker and a disk that writes 20 MB per second. */
+Test(lsm_engine, memtables_stay_within_budget_under_load)
 {
     struct lsm_options options = rig_options();
     options.memtable_bytes = NK_MIB;
@@ -121,8 +121,9 @@ Test(lsm_engine, the_budget_holds_while_all_are_written)
     close_all();
 }
 
-#define WRITTEN 7 /* of all databases the first ones */
-#define PAUSED  3 /* of these, the one that may not be flushed */
+/* The number of databases that receive writes, and the index of the one that is paused. */
+#define WRITTEN 7
+#define PAUSED  3
 
 static size_t memory_of(const struct lsm_db *db)
 {
@@ -140,7 +141,7 @@ static size_t memory_of_all(void)
     return bytes;
 }
 
-/* The victim has the largest memtable of all databases that the engine may flush. */
+/* Checks that the victim has the largest memtable among the databases that can be flushed. */
 static void check_victim(const struct lsm_db *victim)
 {
     size_t smaller = 0;
@@ -152,8 +153,8 @@ static void check_victim(const struct lsm_db *victim)
     cr_expect_gt(smaller, 0);
 }
 
-/* None is ever full: they are flushed only because all together take too much. */
-Test(lsm_engine, the_largest_memtable_makes_room)
+/* No memtable ever fills up, so flushes are triggered only by the shared budget. */
+Test(lsm_engine, flushes_largest_memtable_when_over_budget)
 {
     struct lsm_options options = rig_options();
     options.memtable_bytes = 16 * NK_MIB;
@@ -164,7 +165,7 @@ Test(lsm_engine, the_largest_memtable_makes_room)
     struct nk_prng prng;
     nk_prng_init(&prng, 5);
     size_t flushes = 0;
-    size_t held_largest = 0;
+    size_t paused_was_largest = 0;
     struct lsm_shape shape;
     while (flushes < 30) {
         size_t i = (size_t)nk_prng_below(&prng, nk_prng_between(&prng, 1, WRITTEN));
@@ -180,7 +181,7 @@ Test(lsm_engine, the_largest_memtable_makes_room)
         if (shape.immutable_count > 0) {
             cr_expect_gt(memory, options.write_buffer_total_bytes / 4 * 3);
             check_victim(db);
-            held_largest += memory_of(databases[PAUSED]) > memory_of(db);
+            paused_was_largest += memory_of(databases[PAUSED]) > memory_of(db);
             flushes++;
         }
         for (bool more = true; more;) {
@@ -188,14 +189,14 @@ Test(lsm_engine, the_largest_memtable_makes_room)
         }
         lsm_work_ended(db, 0);
     }
-    cr_expect_gt(held_largest, 0);
+    cr_expect_gt(paused_was_largest, 0);
     lsm_get_shape(databases[PAUSED], &shape);
     cr_expect_eq(shape.immutable_count, 0);
     close_all();
 }
 
-/* A memtable that gets no more writes never fills: it is flushed after a while. */
-Test(lsm_engine, deleted_data_leaves_the_disk_without_more_writes)
+/* A memtable that receives no more writes never fills up, so the periodic sweep must flush it. */
+Test(lsm_engine, reclaims_deleted_data_without_new_writes)
 {
     struct rig rig;
     struct nk_prng prng;
@@ -233,11 +234,13 @@ Test(lsm_engine, deleted_data_leaves_the_disk_without_more_writes)
 #define WORKERS 2
 
 struct worker {
-    struct lsm_db *db; /* NULL: idle */
+    /* NULL while the worker is idle. */
+    struct lsm_db *db;
     uint64_t end_us;
 };
 
-/* Ends a slice that is over and does the next one, at 10 MB a second. */
+/* Completes the worker's slice if its time has elapsed, and starts the next one. The simulated disk
+ * writes 10 MB per second. */
 static void run_worker(struct worker *worker, uint64_t now_us)
 {
     static uint64_t bytes_seen;
@@ -256,12 +259,14 @@ static void run_worker(struct worker *worker, uint64_t now_us)
     }
 }
 
-/* Writes to all databases as fast as the engine takes it; returns for how long at most level 0 has
- * stopped the writer of one. */
+/* Writes to all databases as fast as throttling allows. Returns the longest time for which level 0
+ * stalled any writer. */
 static uint64_t write_all(uint32_t worker_count, uint64_t until_us)
 {
     struct worker workers[WORKERS] = {0};
-    uint64_t waits_since_us[DATABASES] = {0}; /* 0: its writer does not wait */
+
+    /* Zero means that the database's writer is not stalled. */
+    uint64_t waits_since_us[DATABASES] = {0};
     uint64_t longest_us = 0;
     uint64_t now_us = 1000;
     struct nk_prng prng;
@@ -292,8 +297,8 @@ static uint64_t write_all(uint32_t worker_count, uint64_t until_us)
     return longest_us;
 }
 
-/* Some database always has a memtable to flush. */
-Test(lsm_engine, compactions_go_on_beside_flushes_without_end)
+/* Compactions must not starve even though some database always has a memtable to flush. */
+Test(lsm_engine, flushes_do_not_starve_compactions)
 {
     for (uint32_t worker_count = 1; worker_count <= WORKERS; worker_count++) {
         struct lsm_options options = rig_options();

@@ -1,5 +1,6 @@
-/* Writing, flushing, compacting, dropping and opening again with the 1st, 2nd, 3rd ... call to the
- * file system failing: what was promised is there, and nothing else than what was written. */
+/* Runs writes, flushes, compactions and reopens while failing each file system call in turn. After
+ * recovery, all durable entries must be present, and the database must contain nothing that was not
+ * written. */
 
 #include <criterion/criterion.h>
 #include <criterion/new/assert.h>
@@ -15,17 +16,24 @@ TestSuite(lsm_faults, .timeout = 120);
 #define ENTRIES 260
 
 struct scenario {
-    uint64_t durable; /* promised */
-    uint64_t written; /* entries that may be there */
-    bool goes_on;     /* after a shortage, without a restart */
-    size_t failures;  /* that were met and survived */
+    /* The last index that was reported as durable, and the last index that was written. */
+    uint64_t durable;
+    uint64_t written;
+
+    /* Whether to resume after a resource shortage instead of restarting. */
+    bool keep_running;
+
+    /* The number of shortages that the run recovered from. */
+    size_t failures;
 };
 
 static struct lsm_options scenario_options(void)
 {
     struct lsm_options options = rig_options();
     options.memtable_bytes = 6 * NK_KIB;
-    options.table_bytes = NK_KIB / 4; /* so that compactions have steps */
+
+    /* Use small tables so that compactions install their output incrementally. */
+    options.table_bytes = NK_KIB / 4;
     options.fanout = 2;
     options.block_cache_bytes = 0;
     return options;
@@ -49,7 +57,7 @@ static void write_entry(struct rig *rig, uint64_t entry)
     }
 }
 
-/* The last entry up to `applied` that wrote the key of `entry`. */
+/* Returns the last entry up to `applied` that wrote the same key as `entry`. */
 static uint64_t last_writer(uint64_t entry, uint64_t applied)
 {
     uint64_t last = 0;
@@ -71,17 +79,17 @@ static void check_contents(struct rig *rig, uint64_t applied)
         (void)snprintf(expected, sizeof expected, "value of entry %u", (unsigned)last);
         const char *found = rig_get(rig, key);
         bool gone = strcmp(found, "") == 0 || strcmp(found, "-") == 0;
-        bool right = last == 0 || last % 5 == 0 ? gone : strcmp(found, expected) == 0;
-        cr_assert(right, "at %u: %s is \"%s\"", (unsigned)applied, key, found);
+        bool correct = last == 0 || last % 5 == 0 ? gone : strcmp(found, expected) == 0;
+        cr_assert(correct, "at %u: %s is \"%s\"", (unsigned)applied, key, found);
     }
 }
 
-/* Work in slices until nothing is left; false: the run ends here. */
-static bool work(struct scenario *scenario, struct rig *rig)
+/* Runs all pending background work in slices. Returns false if an error ends the run. */
+static bool run_background_work(struct scenario *scenario, struct rig *rig)
 {
     enum nk_err err = rig_work(rig, 700);
     scenario->durable = lsm_durable(rig->db).index;
-    if (nk_err_is_shortage(err) && scenario->goes_on) {
+    if (nk_err_is_shortage(err) && scenario->keep_running) {
         scenario->failures++;
         check_contents(rig, scenario->written);
         err = rig_work(rig, 700);
@@ -90,7 +98,7 @@ static bool work(struct scenario *scenario, struct rig *rig)
     return err == NK_OK;
 }
 
-static bool open_again(struct scenario *scenario, struct rig *rig)
+static bool reopen_and_replay(struct scenario *scenario, struct rig *rig)
 {
     rig_close(rig);
     if (rig_open(rig, NULL) != NK_OK) {
@@ -105,7 +113,7 @@ static bool open_again(struct scenario *scenario, struct rig *rig)
     return true;
 }
 
-static void run(void *ctx, struct sim_fs *sim)
+static void run_scenario(void *ctx, struct sim_fs *sim)
 {
     struct scenario *scenario = ctx;
     scenario->durable = 0;
@@ -114,26 +122,26 @@ static void run(void *ctx, struct sim_fs *sim)
     struct rig rig;
     struct lsm_options options = scenario_options();
     rig_init_on(&rig, sim, &options);
-    bool goes_on = rig_open(&rig, NULL) == NK_OK;
+    bool keep_running = rig_open(&rig, NULL) == NK_OK;
     struct lsm_snapshot *snapshot = NULL;
-    while (goes_on && scenario->written < ENTRIES) {
+    while (keep_running && scenario->written < ENTRIES) {
         write_entry(&rig, ++scenario->written);
         if (scenario->written % 10 == 0) {
             lsm_request_flush(rig.db);
-            goes_on = work(scenario, &rig);
+            keep_running = run_background_work(scenario, &rig);
         }
-        if (goes_on && scenario->written % 90 == 35) {
+        if (keep_running && scenario->written % 90 == 35) {
             snapshot = lsm_snapshot_acquire(rig.db);
-        } else if (goes_on && scenario->written % 90 == 75) {
+        } else if (keep_running && scenario->written % 90 == 75) {
             lsm_snapshot_release(&snapshot);
-            goes_on = open_again(scenario, &rig);
+            keep_running = reopen_and_replay(scenario, &rig);
         }
     }
     lsm_snapshot_release(&snapshot);
     rig_deinit(&rig);
 }
 
-static void check(void *ctx, struct sim_fs *sim)
+static void check_scenario(void *ctx, struct sim_fs *sim)
 {
     struct scenario *scenario = ctx;
     struct rig rig;
@@ -146,7 +154,7 @@ static void check(void *ctx, struct sim_fs *sim)
     cr_assert_geq(applied.index, scenario->durable);
     cr_assert_leq(applied.index, scenario->written);
     check_contents(&rig, applied.index);
-    /* And it goes on from there. */
+    /* The database must remain usable after recovery. */
     for (uint64_t entry = applied.index + 1; entry <= ENTRIES; entry++) {
         write_entry(&rig, entry);
         if (entry % 10 == 0) {
@@ -157,43 +165,44 @@ static void check(void *ctx, struct sim_fs *sim)
     rig_deinit(&rig);
 }
 
-static void run_all(enum sim_fs_fault fault, bool goes_on)
+static void run_all(enum sim_fs_fault fault, bool keep_running)
 {
-    struct scenario scenario = {.goes_on = goes_on};
-    struct sim_fs_scenario fs_scenario = {.run = run, .check = check, .ctx = &scenario};
+    struct scenario scenario = {.keep_running = keep_running};
+    struct sim_fs_scenario fs_scenario = {
+        .run_scenario = run_scenario, .check_scenario = check_scenario, .ctx = &scenario};
     for (uint64_t seed = 1; seed <= 2; seed++) {
         uint64_t operations = sim_fs_every_nth_failure(&fs_scenario, fault, seed);
         cr_expect_gt(operations, 200);
     }
 }
 
-Test(lsm_faults, any_call_fails)
+Test(lsm_faults, recovers_from_io_error_at_every_call)
 {
     run_all(SIM_FS_FAULT_IO, false);
 }
 
-Test(lsm_faults, the_disk_is_full_at_any_call)
+Test(lsm_faults, recovers_from_full_disk_at_every_call)
 {
     run_all(SIM_FS_FAULT_NO_SPACE, false);
 }
 
-Test(lsm_faults, the_disk_is_full_for_a_moment)
+Test(lsm_faults, resumes_after_transient_full_disk)
 {
     run_all(SIM_FS_FAULT_NO_SPACE, true);
 }
 
-Test(lsm_faults, there_is_no_descriptor_at_any_call)
+Test(lsm_faults, recovers_from_descriptor_exhaustion_at_every_call)
 {
     run_all(SIM_FS_FAULT_NO_FILES, false);
 }
 
-Test(lsm_faults, there_is_no_descriptor_for_a_moment)
+Test(lsm_faults, resumes_after_transient_descriptor_exhaustion)
 {
     run_all(SIM_FS_FAULT_NO_FILES, true);
 }
 
-/* Neither a flush nor a read says that anything is damaged. */
-Test(lsm_faults, without_descriptors_work_is_put_off_and_nothing_is_lost)
+/* Running out of file descriptors must not be recorded as a fault by a flush or a read. */
+Test(lsm_faults, descriptor_exhaustion_defers_work_without_data_loss)
 {
     struct rig rig;
     struct lsm_options options = scenario_options();
@@ -220,8 +229,8 @@ Test(lsm_faults, without_descriptors_work_is_put_off_and_nothing_is_lost)
     rig_deinit(&rig);
 }
 
-/* There is one for each table only as long as no other table needs it. */
-Test(lsm_faults, a_read_without_a_free_descriptor_takes_that_of_another_table)
+/* When descriptors run out, a read closes another table's file and reuses its descriptor. */
+Test(lsm_faults, read_evicts_open_table_to_free_descriptor)
 {
     struct rig rig;
     struct lsm_options options = scenario_options();
@@ -232,14 +241,16 @@ Test(lsm_faults, a_read_without_a_free_descriptor_takes_that_of_another_table)
     sim_fs_fail_at(rig.sim, 0, NK_BUSY);
     rig_reopen(&rig);
     rig_put(&rig, 2, "b", "2");
-    rig_flush(&rig); /* its table is open */
+
+    /* This flush leaves its table open. */
+    rig_flush(&rig);
     sim_fs_fail_at(rig.sim, 1, NK_BUSY);
     cr_expect_str_eq(rig_get(&rig, "a"), "1");
     rig_deinit(&rig);
 }
 
-/* A process has one manifest for each shard, and may have fewer descriptors. */
-Test(lsm_faults, a_database_without_tables_in_use_holds_no_file_open)
+/* A process has one manifest per shard, and may have fewer file descriptors than shards. */
+Test(lsm_faults, manifest_is_not_held_open)
 {
     struct rig rig;
     struct lsm_options options = scenario_options();
@@ -256,12 +267,12 @@ Test(lsm_faults, a_database_without_tables_in_use_holds_no_file_open)
     rig_deinit(&rig);
 }
 
-Test(lsm_faults, the_power_goes_at_any_call)
+Test(lsm_faults, recovers_from_power_loss_at_every_call)
 {
     run_all(SIM_FS_FAULT_POWER_CUT, false);
 }
 
-/* ---- What an open finds ---- */
+/* ---- Durability of the recovered state ---- */
 
 static uint64_t applied_of(struct rig *rig)
 {
@@ -271,9 +282,10 @@ static uint64_t applied_of(struct rig *rig)
     return applied.index;
 }
 
-/* Twenty entries, of which the flush of the last ten fails at its n-th call; then the process dies.
- * `fresh`: the flush writes a new manifest, otherwise it appends.  False: it did not fail. */
-static bool leave_half_done(struct rig *rig, uint64_t n, bool fresh)
+/* Writes twenty entries, fails the nth call of the second flush, and kills the process. That flush
+ * writes a new manifest if `fresh` is set, and appends to the existing one otherwise. Returns
+ * whether the fault was triggered. */
+static bool interrupt_flush(struct rig *rig, uint64_t n, bool fresh)
 {
     for (uint64_t entry = 1; entry <= 20; entry++) {
         write_entry(rig, entry);
@@ -293,11 +305,12 @@ static bool leave_half_done(struct rig *rig, uint64_t n, bool fresh)
     return sim_fs_io_faults(rig->sim) > faults;
 }
 
-/* Its owner drops his log up to where an open says it is: no power loss may take it back.  The open
- * needs no new space. */
-Test(lsm_faults, what_an_open_finds_stays)
+/* The caller truncates its log up to the position that an open reports, so a later power loss must
+ * not roll that position back. The open must also succeed on a full disk. */
+Test(lsm_faults, recovered_position_survives_power_loss)
 {
-    size_t found[2] = {0}; /* of flushes that failed, how many an open found nevertheless */
+    /* The number of failed flushes whose result was recovered anyway, indexed by `fresh`. */
+    size_t found[2] = {0};
     for (uint64_t seed = 1; seed <= 32; seed++) {
         bool fresh = seed % 2 == 0;
         bool failed = true;
@@ -308,7 +321,7 @@ Test(lsm_faults, what_an_open_finds_stays)
             nk_prng_init(&prng, seed);
             rig_init(&rig, seed, &options);
             rig_must_open(&rig);
-            failed = leave_half_done(&rig, n, fresh);
+            failed = interrupt_flush(&rig, n, fresh);
             sim_fs_limit_space(rig.sim, sim_fs_used(rig.sim));
             rig_must_open(&rig);
             sim_fs_limit_space(rig.sim, UINT64_MAX);

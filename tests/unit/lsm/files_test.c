@@ -36,7 +36,9 @@ static void teardown(void)
     }
     cr_expect_eq(files.count, 0);
     lsm_files_deinit(&files);
-    sim_fs_free(&sim); /* asserts that all files are closed */
+
+    /* This asserts that all files have been closed. */
+    sim_fs_free(&sim);
 }
 
 static void open_file(size_t i)
@@ -58,7 +60,7 @@ static bool is_open(size_t i)
     return open;
 }
 
-Test(lsm_files, those_that_are_too_many_are_closed, .init = setup, .fini = teardown)
+Test(lsm_files, closes_files_over_limit, .init = setup, .fini = teardown)
 {
     for (size_t i = 0; i < FILES; i++) {
         open_file(i);
@@ -69,9 +71,10 @@ Test(lsm_files, those_that_are_too_many_are_closed, .init = setup, .fini = teard
     cr_expect_not(is_open(0));
 }
 
-Test(lsm_files, one_that_is_read_stays_open, .init = setup, .fini = teardown)
+Test(lsm_files, pinned_file_stays_open, .init = setup, .fini = teardown)
 {
-    open_file(0); /* pinned */
+    /* Leave the first file pinned. */
+    open_file(0);
     for (size_t i = 1; i < FILES; i++) {
         open_file(i);
         lsm_open_file_unpin(open_files[i]);
@@ -80,7 +83,7 @@ Test(lsm_files, one_that_is_read_stays_open, .init = setup, .fini = teardown)
     lsm_open_file_unpin(open_files[0]);
 }
 
-Test(lsm_files, if_all_are_read_there_are_more, .init = setup, .fini = teardown)
+Test(lsm_files, exceeds_limit_while_all_files_are_pinned, .init = setup, .fini = teardown)
 {
     for (size_t i = 0; i < FILES; i++) {
         open_file(i);
@@ -94,10 +97,10 @@ Test(lsm_files, if_all_are_read_there_are_more, .init = setup, .fini = teardown)
     open_files[0] = lsm_open_file_new();
     open_file(0);
     lsm_open_file_unpin(open_files[0]);
-    cr_expect_leq(files.count, 2, "and they go when they can");
+    cr_expect_leq(files.count, 2, "excess files must be closed once they are unpinned");
 }
 
-Test(lsm_files, of_two_that_open_one_wins, .init = setup, .fini = teardown)
+Test(lsm_files, concurrent_opens_share_one_file, .init = setup, .fini = teardown)
 {
     open_file(0);
     open_file(0);
@@ -106,9 +109,9 @@ Test(lsm_files, of_two_that_open_one_wins, .init = setup, .fini = teardown)
     lsm_open_file_unpin(open_files[0]);
 }
 
-/* ---- While another thread is at the list ---- */
+/* ---- Latch contention ---- */
 
-Test(lsm_files, where_the_list_is_busy_a_file_stays_with_who_opened_it, .init = setup,
+Test(lsm_files, caller_keeps_file_when_latch_is_held, .init = setup,
      .fini = teardown)
 {
     struct nk_file *file = NULL;
@@ -122,14 +125,15 @@ Test(lsm_files, where_the_list_is_busy_a_file_stays_with_who_opened_it, .init = 
     cr_expect_eq(files.count, 0);
 }
 
-Test(lsm_files, one_that_leaves_while_the_list_is_busy_goes_with_the_next_call, .init = setup,
+Test(lsm_files, removal_is_deferred_when_latch_is_held, .init = setup,
      .fini = teardown)
 {
     for (size_t i = 0; i < 2; i++) {
         open_file(i);
         lsm_open_file_unpin(open_files[i]);
     }
-    /* Not the one that the clock would close next: that one would make room, too. */
+    /* Remove a file that CLOCK would not evict next, so that the removal can be distinguished from
+     * an eviction. */
     cr_assert_not(atomic_flag_test_and_set(&files.latch));
     lsm_files_remove(&files, &open_files[1]);
     atomic_flag_clear(&files.latch);
@@ -138,17 +142,18 @@ Test(lsm_files, one_that_leaves_while_the_list_is_busy_goes_with_the_next_call, 
     open_file(2);
     lsm_open_file_unpin(open_files[2]);
     cr_expect_eq(files.count, 2);
-    cr_expect(is_open(0), "its place was free");
+    cr_expect(is_open(0), "the deferred removal must make eviction unnecessary");
 }
 
-Test(lsm_files, those_that_were_left_go_at_the_end, .init = setup, .fini = teardown)
+Test(lsm_files, deinit_completes_deferred_removals, .init = setup, .fini = teardown)
 {
     open_file(0);
     lsm_open_file_unpin(open_files[0]);
     cr_assert_not(atomic_flag_test_and_set(&files.latch));
     lsm_files_remove(&files, &open_files[0]);
     for (size_t i = 1; i < FILES; i++) {
-        lsm_files_remove(&files, &open_files[i]); /* never opened: no list */
+        /* These files were never opened, so removing them does not need the latch. */
+        lsm_files_remove(&files, &open_files[i]);
     }
     atomic_flag_clear(&files.latch);
     lsm_files_deinit(&files);

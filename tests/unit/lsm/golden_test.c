@@ -1,7 +1,7 @@
-/* tests/golden/lsm: databases that each version of the formats wrote, one for each way of
- * compression.  They must be read for ever, and writing the uncompressed one again gives the bytes
- * of the newest.  (What LZ4 and zstd make of a block is theirs to
- * change.) */
+/* Tests the golden databases in tests/golden/lsm, which exist for each supported format version and
+ * compression type. They must always remain readable. Writing the uncompressed database again must
+ * reproduce the newest version byte for byte. Compressed output is not compared, because it may
+ * change between versions of LZ4 and zstd. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -18,22 +18,24 @@ static const char *const versions[] = {"v1", "v2"};
 
 #define NEWEST "v2"
 
-struct way {
+struct variant {
     const char *name;
     enum lsm_compression compression;
     uint32_t filter_bits_per_key;
 };
 
-static const struct way ways[] = {
+static const struct variant variants[] = {
     {"none", LSM_COMPRESSION_NONE, 10},
     {"lz4", LSM_COMPRESSION_LZ4, 0},
     {"zstd", LSM_COMPRESSION_ZSTD, 4},
 };
 
-/* ---- What they hold ---- */
+/* ---- Expected contents ---- */
 
 #define ENTRIES      40u
-#define FLUSHED_ONCE 28u /* the first table reaches to here, the second to the end */
+
+/* The last entry in the first table. The second table holds the rest. */
+#define FLUSHED_ONCE 28u
 
 struct golden_record {
     uint8_t key[LSM_KEY_BYTES_MAX];
@@ -44,8 +46,8 @@ struct golden_record {
     bool tombstone;
 };
 
-/* Record of log entry `n`, 1..ENTRIES: long keys, so that there are several index blocks; some of
- * the first table come again in the second. */
+/* Generates the record of log entry `n`, from 1 to ENTRIES. Many keys are long so that the tables
+ * have several index blocks, and the second table overwrites some keys of the first. */
 static void make_record(uint64_t n, struct golden_record *record)
 {
     memset(record, 0, sizeof *record);
@@ -82,11 +84,11 @@ static uint64_t last_of(const uint8_t *key, size_t key_size)
 
 /* ---- Writing and reading ---- */
 
-static void rig_of(struct rig *rig, const struct way *way)
+static void rig_of(struct rig *rig, const struct variant *variant)
 {
     struct lsm_options options = rig_options();
-    options.compression = way->compression;
-    options.filter_bits_per_key = way->filter_bits_per_key;
+    options.compression = variant->compression;
+    options.filter_bits_per_key = variant->filter_bits_per_key;
     options.memtable_bytes = NK_MIB;
     options.write_buffer_total_bytes = NK_MIB;
     rig_init(rig, 1, &options);
@@ -115,10 +117,11 @@ static void write_database(struct rig *rig)
     }
 }
 
-static void read_golden(const char *version, const char *way, const char *name, struct nk_buf *out)
+static void read_golden(const char *version, const char *variant, const char *name,
+                        struct nk_buf *out)
 {
     char path[512];
-    (void)snprintf(path, sizeof path, "%s/%s/%s/%s", GOLDEN_DIRECTORY, version, way, name);
+    (void)snprintf(path, sizeof path, "%s/%s/%s/%s", GOLDEN_DIRECTORY, version, variant, name);
     FILE *file = fopen(path, "rb");
     cr_assert_not_null(file, "%s", path);
     static uint8_t bytes[1 << 17];
@@ -133,13 +136,13 @@ static void path_of(const char *name, char out[128])
     (void)snprintf(out, 128, RIG_DIRECTORY "/%s", name);
 }
 
-static void load_golden(struct rig *rig, const char *version, const struct way *way)
+static void load_golden(struct rig *rig, const char *version, const struct variant *variant)
 {
     struct nk_buf file = {0};
     for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
         char path[128];
         path_of(names[i], path);
-        read_golden(version, way->name, names[i], &file);
+        read_golden(version, variant->name, names[i], &file);
         sim_fs_put(rig->sim, path, nk_buf_bytes(&file));
     }
     nk_buf_deinit(&file);
@@ -172,7 +175,7 @@ static void check_gets(struct rig *rig)
     nk_buf_deinit(&value);
 }
 
-static void check_walk(struct rig *rig)
+static void check_scan(struct rig *rig)
 {
     struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig->db);
     struct lsm_iter *iter = NULL;
@@ -194,38 +197,38 @@ static void check_walk(struct rig *rig)
 
 static void check_read(const char *version)
 {
-    for (size_t i = 0; i < NK_COUNT_OF(ways); i++) {
+    for (size_t i = 0; i < NK_COUNT_OF(variants); i++) {
         struct rig rig;
-        rig_of(&rig, &ways[i]);
-        load_golden(&rig, version, &ways[i]);
+        rig_of(&rig, &variants[i]);
+        load_golden(&rig, version, &variants[i]);
         rig_must_open(&rig);
         struct lsm_sequence applied;
         struct nk_bytes state;
         uint8_t expected[9];
         make_state(ENTRIES, expected);
         lsm_applied(rig.db, &applied, &state);
-        cr_expect_eq(applied.index, ENTRIES, "%s", ways[i].name);
-        cr_expect_eq(applied.term, 1 + ENTRIES / 16, "%s", ways[i].name);
+        cr_expect_eq(applied.index, ENTRIES, "%s", variants[i].name);
+        cr_expect_eq(applied.term, 1 + ENTRIES / 16, "%s", variants[i].name);
         cr_expect(nk_bytes_equal(state, nk_bytes_of(expected, sizeof expected)));
         check_gets(&rig);
-        check_walk(&rig);
+        check_scan(&rig);
         rig_deinit(&rig);
     }
 }
 
-Test(lsm_golden, every_version_is_read)
+Test(lsm_golden, reads_every_supported_version)
 {
     for (size_t i = 0; i < NK_COUNT_OF(versions); i++) {
         check_read(versions[i]);
     }
 }
 
-/* Opened, changed and opened again, an old database is one of the newest version. */
-Test(lsm_golden, an_old_version_is_written_on)
+/* A golden database must accept new writes and retain its old records. */
+Test(lsm_golden, golden_database_accepts_writes)
 {
     struct rig rig;
-    rig_of(&rig, &ways[0]);
-    load_golden(&rig, versions[0], &ways[0]);
+    rig_of(&rig, &variants[0]);
+    load_golden(&rig, versions[0], &variants[0]);
     rig_must_open(&rig);
     struct lsm_record record = {
         .key = nk_bytes_of_string("new"),
@@ -241,18 +244,18 @@ Test(lsm_golden, an_old_version_is_written_on)
     rig_deinit(&rig);
 }
 
-Test(lsm_golden, the_newest_version_is_what_we_write)
+Test(lsm_golden, output_matches_newest_version)
 {
     cr_assert_eq(LSM_TABLE_VERSION, 2);
     struct rig rig;
     struct nk_buf golden = {0};
     struct nk_buf written = {0};
-    rig_of(&rig, &ways[0]);
+    rig_of(&rig, &variants[0]);
     write_database(&rig);
     for (size_t i = 0; i < NK_COUNT_OF(names); i++) {
         char path[128];
         path_of(names[i], path);
-        read_golden(NEWEST, ways[0].name, names[i], &golden);
+        read_golden(NEWEST, variants[0].name, names[i], &golden);
         sim_fs_read(rig.sim, path, &written);
         cr_expect(nk_bytes_equal(nk_buf_bytes(&golden), nk_buf_bytes(&written)), "%s", names[i]);
     }
@@ -261,14 +264,14 @@ Test(lsm_golden, the_newest_version_is_what_we_write)
     rig_deinit(&rig);
 }
 
-/* A file of a version that is not known yet is refused and left as it is. */
-Test(lsm_golden, a_later_version_is_refused)
+/* A manifest with an unknown version must be rejected and left unmodified. */
+Test(lsm_golden, rejects_newer_version)
 {
     struct rig rig;
     struct nk_buf before = {0};
     struct nk_buf after = {0};
-    rig_of(&rig, &ways[0]);
-    load_golden(&rig, NEWEST, &ways[0]);
+    rig_of(&rig, &variants[0]);
+    load_golden(&rig, NEWEST, &variants[0]);
     sim_fs_read(rig.sim, RIG_DIRECTORY "/manifest", &before);
     for (size_t slot = 0; slot < 2; slot++) {
         uint8_t *at = before.data + slot * 512;

@@ -8,9 +8,9 @@
 #define DIRECTORY                "lsm/shard-7"
 #define CHECKPOINT               "lsm/checkpoint"
 
-#define MUST(history, condition) must(history, condition, #condition, __LINE__)
+#define MUST(history, condition) check_condition(history, condition, #condition, __LINE__)
 
-static void must(const struct history *history, bool holds, const char *what, int line)
+static void check_condition(const struct history *history, bool holds, const char *what, int line)
 {
     if (!holds) {
         (void)fprintf(stderr, "history.c:%d: seed %llu step %llu: %s\n", line,
@@ -26,8 +26,8 @@ static struct moment now(const struct history *history)
 
 /* ---- Reading ---- */
 
-static void compare(const struct history *history, size_t key, struct moment at, enum nk_err err,
-                    const struct lsm_entry *entry, struct nk_bytes value)
+static void compare_record(const struct history *history, size_t key, struct moment at,
+                           enum nk_err err, const struct lsm_entry *entry, struct nk_bytes value)
 {
     if (err == NK_IO && history->faulty) {
         return;
@@ -37,7 +37,8 @@ static void compare(const struct history *history, size_t key, struct moment at,
     MUST(history, model_matches(version, err == NK_OK ? entry : NULL, value, at.durable));
 }
 
-/* First from memory, as the loop does it, then from disk if need be. */
+/* Reads a key from memory first and then from disk if necessary, as the event loop does, and
+ * compares the result with the model. */
 static void get_and_compare(const struct history *history, struct lsm_snapshot *snapshot,
                             size_t key, struct moment at)
 {
@@ -50,7 +51,7 @@ static void get_and_compare(const struct history *history, struct lsm_snapshot *
                   ? lsm_snapshot_get(snapshot, bytes, (enum lsm_reach)reach, &entry, &value)
                   : lsm_get(history->db, bytes, (enum lsm_reach)reach, &entry, &value);
     }
-    compare(history, key, at, err, &entry, nk_buf_bytes(&value));
+    compare_record(history, key, at, err, &entry, nk_buf_bytes(&value));
     nk_buf_deinit(&value);
 }
 
@@ -61,7 +62,8 @@ static void get_all_and_compare(const struct history *history, struct moment at)
     }
 }
 
-/* The iterator stands before key `gap` of the model, between the bounds. */
+/* An iterator and its expected position, which is just before model key `gap` within the range
+ * [first, limit). */
 struct walk {
     struct lsm_iter *iter;
     struct moment at;
@@ -80,7 +82,8 @@ static size_t key_number(const struct history *history, struct nk_bytes found)
     return key;
 }
 
-/* What an iterator passes over must be dead.  False: it has met a fault. */
+/* Moves the iterator by one record and checks that all skipped keys are dead. Returns false if an
+ * injected fault ended the iteration. */
 static bool step_and_compare(const struct history *history, struct walk *walk, bool forward)
 {
     struct nk_bytes bytes;
@@ -102,13 +105,13 @@ static bool step_and_compare(const struct history *history, struct walk *walk, b
     }
     if (err == NK_OK) {
         MUST(history, found >= walk->first && found < walk->limit);
-        compare(history, found, walk->at, err, &entry, value);
+        compare_record(history, found, walk->at, err, &entry, value);
     }
     walk->gap = forward && err == NK_OK ? found + 1 : found;
     return true;
 }
 
-static void seek(struct history *history, struct walk *walk)
+static void seek_randomly(struct history *history, struct walk *walk)
 {
     size_t key = nk_prng_below(&history->prng, MODEL_KEYS + 1);
     if (key == MODEL_KEYS) {
@@ -119,7 +122,8 @@ static void seek(struct history *history, struct walk *walk)
     walk->gap = key < walk->first ? walk->first : key > walk->limit ? walk->limit : key;
 }
 
-/* Between drawn bounds to and fro, mostly in one direction. */
+/* Iterates within random bounds, mostly in one direction but with occasional reversals and
+ * seeks. */
 static void iterate_and_compare(struct history *history, struct lsm_snapshot *snapshot,
                                 struct moment at)
 {
@@ -137,17 +141,17 @@ static void iterate_and_compare(struct history *history, struct lsm_snapshot *sn
     }
     walk.gap = walk.first;
     lsm_iter_open(snapshot, start, limit, &walk.iter);
-    uint32_t turns = (uint32_t)nk_prng_below(prng, 2) * 150000;
+    uint32_t reverse_chance = (uint32_t)nk_prng_below(prng, 2) * 150000;
     bool forward = nk_prng_chance(prng, 600000);
     if (!forward) {
         lsm_iter_seek_end(walk.iter);
         walk.gap = walk.limit;
     }
-    bool whole = true;
-    for (size_t steps = nk_prng_between(prng, 1, 2 * MODEL_KEYS); whole && steps > 0; steps--) {
-        whole = step_and_compare(history, &walk, forward != nk_prng_chance(prng, turns));
-        if (nk_prng_chance(prng, turns / 5)) {
-            seek(history, &walk);
+    bool healthy = true;
+    for (size_t steps = nk_prng_between(prng, 1, 2 * MODEL_KEYS); healthy && steps > 0; steps--) {
+        healthy = step_and_compare(history, &walk, forward != nk_prng_chance(prng, reverse_chance));
+        if (nk_prng_chance(prng, reverse_chance / 5)) {
+            seek_randomly(history, &walk);
         }
     }
     lsm_iter_close(&walk.iter);
@@ -169,20 +173,20 @@ static void compare_all(struct history *history)
 
 static void take_or_check_snapshot(struct history *history)
 {
-    struct kept_snapshot *kept =
+    struct held_snapshot *held =
         &history->snapshots[nk_prng_below(&history->prng, HISTORY_SNAPSHOTS_MAX)];
-    if (kept->snapshot == NULL) {
-        kept->snapshot = lsm_snapshot_acquire(history->db);
-        kept->at = now(history);
+    if (held->snapshot == NULL) {
+        held->snapshot = lsm_snapshot_acquire(history->db);
+        held->at = now(history);
         return;
     }
     for (size_t i = 0; i < 4; i++) {
         size_t key = nk_prng_below(&history->prng, MODEL_KEYS);
-        get_and_compare(history, kept->snapshot, key, kept->at);
+        get_and_compare(history, held->snapshot, key, held->at);
     }
-    iterate_and_compare(history, kept->snapshot, kept->at);
+    iterate_and_compare(history, held->snapshot, held->at);
     if (nk_prng_chance(&history->prng, 500000)) {
-        lsm_snapshot_release(&kept->snapshot);
+        lsm_snapshot_release(&held->snapshot);
     }
 }
 
@@ -193,7 +197,7 @@ static void release_snapshots(struct history *history)
     }
 }
 
-/* ---- Opening, and the end of a process ---- */
+/* ---- Restarts ---- */
 
 static void check_position(struct history *history, uint64_t index)
 {
@@ -207,15 +211,15 @@ static void check_position(struct history *history, uint64_t index)
     MUST(history, lsm_durable(history->db).index == index);
 }
 
-/* Writes what the owner's log has behind the durable position. */
-static void catch_up(struct history *history)
+/* Replays the log entries after the durable position. */
+static void replay_log(struct history *history)
 {
     for (uint64_t index = history->durable + 1; index <= history->model.index; index++) {
         model_write_entry(&history->model, index, history->db);
     }
 }
 
-static void open_and_catch_up(struct history *history)
+static void open_and_replay(struct history *history)
 {
     lsm_engine_open(&history->fs, &history->options, &history->engine);
     history->now_us = 0;
@@ -226,14 +230,14 @@ static void open_and_catch_up(struct history *history)
     history->durable = durable;
     check_position(history, durable);
     get_all_and_compare(history, (struct moment){durable, durable});
-    catch_up(history);
+    replay_log(history);
 }
 
 static void end_worker(struct history *history)
 {
     lsm_work_ended(history->db, history->now_us);
     history->workers--;
-    history->workers_spent -= history->workers_spent > 0;
+    history->workers_done -= history->workers_done > 0;
     uint64_t durable = lsm_durable(history->db).index;
     MUST(history, durable >= history->durable);
     history->durable = durable;
@@ -249,31 +253,33 @@ static void close_all(struct history *history)
     lsm_engine_close(&history->engine);
 }
 
-enum ending {
-    ENDING_CLOSED,
-    ENDING_KILLED, /* the machine lives on */
-    ENDING_POWER_LOST,
+enum shutdown_kind {
+    SHUTDOWN_CLEAN,
+    /* The process is killed, but the page cache survives. */
+    SHUTDOWN_KILLED,
+    SHUTDOWN_POWER_LOSS,
 };
 
-static void end_life(struct history *history, enum ending ending)
+static void restart(struct history *history, enum shutdown_kind shutdown_kind)
 {
-    if (ending != ENDING_CLOSED) {
-        sim_fs_cut_power_after(history->sim, 0); /* what closing still does reaches no disk */
+    if (shutdown_kind != SHUTDOWN_CLEAN) {
+        /* Prevent anything that closing does from reaching the disk. */
+        sim_fs_cut_power_after(history->sim, 0);
     }
     close_all(history);
-    if (ending == ENDING_POWER_LOST) {
+    if (shutdown_kind == SHUTDOWN_POWER_LOSS) {
         sim_fs_crash(history->sim, &history->prng);
-    } else if (ending == ENDING_KILLED || history->faulty) {
+    } else if (shutdown_kind == SHUTDOWN_KILLED || history->faulty) {
         sim_fs_kill(history->sim);
     }
     sim_fs_limit_space(history->sim, UINT64_MAX);
     history->faulty = false;
-    open_and_catch_up(history);
+    open_and_replay(history);
 }
 
-/* ---- Work ---- */
+/* ---- Background work ---- */
 
-/* A worker comes, does a slice, or goes. */
+/* Randomly assigns a worker, runs a slice and releases a worker. */
 static void work_a_slice(struct history *history)
 {
     struct nk_prng *prng = &history->prng;
@@ -282,23 +288,25 @@ static void work_a_slice(struct history *history)
         (history->workers < HISTORY_WORKERS_MAX && nk_prng_chance(prng, 300000))) {
         history->workers += lsm_engine_pick(history->engine, history->now_us) != NULL;
     }
-    if (history->workers > history->workers_spent) {
+    if (history->workers > history->workers_done) {
         bool more = false;
         size_t budget_bytes = nk_prng_chance(prng, 300000) ? SIZE_MAX : 1500;
         enum nk_err err = lsm_work(history->db, budget_bytes, &more);
         MUST(history, err == NK_OK || (history->faulty && (err == NK_IO || err == NK_NO_SPACE)));
-        history->workers_spent += !more;
-        if (err == NK_IO) { /* a process whose disk fails ends */
-            end_life(history, nk_prng_chance(prng, 500000) ? ENDING_KILLED : ENDING_POWER_LOST);
+        history->workers_done += !more;
+
+        /* The server exits after an I/O error, so simulate a restart. */
+        if (err == NK_IO) {
+            restart(history, nk_prng_chance(prng, 500000) ? SHUTDOWN_KILLED : SHUTDOWN_POWER_LOSS);
             return;
         }
     }
-    if (history->workers_spent > 0 || (history->workers > 0 && nk_prng_chance(prng, 500000))) {
+    if (history->workers_done > 0 || (history->workers > 0 && nk_prng_chance(prng, 500000))) {
         end_worker(history);
     }
 }
 
-/* Until there is nothing to do.  Nothing may fail. */
+/* Runs all pending background work, which must succeed. */
 static void finish_work(struct history *history)
 {
     while (history->workers > 0) {
@@ -323,7 +331,7 @@ static void finish_work(struct history *history)
 
 /* ---- Checkpoints ---- */
 
-/* It is a database like any other. */
+/* Opens the checkpoint as a regular database and verifies its contents. */
 static void check_checkpoint(struct history *history, uint64_t index)
 {
     struct lsm_db *db = history->db;
@@ -334,12 +342,14 @@ static void check_checkpoint(struct history *history, uint64_t index)
     history->db = db;
 }
 
-/* Into the database as it is or into a new one. */
+/* Ingests the checkpoint into either the existing database or a new one. */
 static void ingest_checkpoint(struct history *history, uint64_t index)
 {
     release_snapshots(history);
     finish_work(history);
-    for (size_t i = nk_prng_below(&history->prng, 30); i > 0; i--) { /* lost with the memtables */
+
+    /* Add unflushed entries, which the ingestion will discard. */
+    for (size_t i = nk_prng_below(&history->prng, 30); i > 0; i--) {
         model_add_entry(&history->model, &history->prng);
         model_write_entry(&history->model, history->model.index, history->db);
     }
@@ -359,7 +369,7 @@ static void ingest_checkpoint(struct history *history, uint64_t index)
     history->durable = index;
     check_position(history, index);
     get_all_and_compare(history, (struct moment){index, index});
-    catch_up(history);
+    replay_log(history);
 }
 
 static void take_checkpoint(struct history *history)
@@ -374,13 +384,14 @@ static void take_checkpoint(struct history *history)
     lsm_checkpoint_applied(checkpoint, &applied, &state);
     MUST(history, applied.index == history->durable);
     for (size_t i = history->faulty ? 0 : nk_prng_below(&history->prng, 4); i > 0; i--) {
-        work_a_slice(history); /* tables of the checkpoint may leave the database meanwhile */
+        /* Compactions may make the checkpoint's tables obsolete in the meantime. */
+        work_a_slice(history);
     }
     enum nk_err err = lsm_checkpoint_write(checkpoint, CHECKPOINT);
     lsm_checkpoint_end(&checkpoint);
     if (history->faulty) {
         MUST(history, err == NK_OK || err == NK_IO || err == NK_NO_SPACE);
-        end_life(history, ENDING_KILLED);
+        restart(history, SHUTDOWN_KILLED);
         return;
     }
     MUST(history, err == NK_OK);
@@ -439,7 +450,7 @@ void history_step(struct history *history, uint64_t choice)
         sim_fs_limit_space(history->sim, UINT64_MAX);
         lsm_resume_work(history->db);
     } else {
-        end_life(history, (enum ending)(choice % 3));
+        restart(history, (enum shutdown_kind)(choice % 3));
     }
 }
 
@@ -465,12 +476,12 @@ void history_begin(struct history *history, uint64_t seed)
     };
     history->sim = sim_fs_new(seed);
     history->fs = sim_fs_handle(history->sim);
-    open_and_catch_up(history);
+    open_and_replay(history);
 }
 
 void history_end(struct history *history)
 {
-    end_life(history, ENDING_POWER_LOST);
+    restart(history, SHUTDOWN_POWER_LOSS);
     lsm_request_flush(history->db);
     finish_work(history);
     MUST(history, history->durable == history->model.index);

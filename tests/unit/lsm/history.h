@@ -1,12 +1,11 @@
 #pragma once
 
-/* Drawn operations on one database, compared with the model after each: writes, reads, walks,
- * snapshots, jobs in slices, checkpoints, failing calls, a full disk, ends of the process and power
- * losses.  For the unit test, which draws them from a seed, and for the fuzz target, which takes
- * them from its input.
+/* Runs random operations on one database and compares it with a model after each one. The
+ * operations include writes, reads, scans, snapshots, background work, checkpoints, I/O errors,
+ * full disks, crashes and power losses. The unit test generates them from a seed, and the fuzz
+ * target derives them from its input.
  *
- * What does not hold stops the process (NK_ASSERT), after a line on stderr that names seed and
- * step. */
+ * A mismatch prints the seed and step to stderr and aborts the process. */
 
 #include "services/shardhost/lsm/lsm.h"
 #include "tests/sim/env/fs.h"
@@ -16,14 +15,15 @@
 #define HISTORY_WORKERS_MAX   4
 #define HISTORY_CHOICES       1000
 
-/* A state to compare with: an index, and what was durable when it was looked at. */
+/* A point in the history, consisting of a log index and the durable index at that time. */
 struct moment {
     uint64_t index;
     uint64_t durable;
 };
 
-struct kept_snapshot {
-    struct lsm_snapshot *snapshot; /* NULL: free */
+struct held_snapshot {
+    /* NULL if the slot is unused. */
+    struct lsm_snapshot *snapshot;
     struct moment at;
 };
 
@@ -34,22 +34,34 @@ struct history {
     struct lsm_engine *engine;
     struct lsm_db *db;
     struct model model;
-    struct nk_prng prng; /* draws what an operation does */
-    struct kept_snapshot snapshots[HISTORY_SNAPSHOTS_MAX];
-    uint64_t durable; /* what lsm_durable promised */
+
+    /* The source of the operations' random parameters. */
+    struct nk_prng prng;
+    struct held_snapshot snapshots[HISTORY_SNAPSHOTS_MAX];
+
+    /* The last index that lsm_durable reported. */
+    uint64_t durable;
     uint64_t now_us;
-    size_t workers;       /* busy with the database */
-    size_t workers_spent; /* of them, those whose job has no more to do; they come back first */
-    bool faulty;          /* since a fault was armed: calls may fail */
+
+    /* The number of workers assigned to the database. */
+    size_t workers;
+
+    /* The number of those workers whose job is done. They are released first. */
+    size_t workers_done;
+
+    /* Set once a fault has been armed, after which calls are allowed to fail. */
+    bool faulty;
     uint64_t seed;
     uint64_t steps;
 };
 
-/* Draws options and keys from `seed` and opens an empty database.  The history is zeroed. */
+/* Derives the options and keys from `seed` and opens an empty database. `history` must be
+ * zeroed. */
 void history_begin(struct history *history, uint64_t seed);
 
-/* One operation: which, below HISTORY_CHOICES, is `choice`. */
+/* Runs the operation selected by `choice`, which must be less than HISTORY_CHOICES. */
 void history_step(struct history *history, uint64_t choice);
 
-/* Ends the process once more, makes everything durable, and compares all of it. */
+/* Simulates a final power loss, flushes everything, compares the full contents and frees the
+ * history. */
 void history_end(struct history *history);

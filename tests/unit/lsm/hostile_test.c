@@ -1,4 +1,5 @@
-/* Files that no code of ours wrote, with good checksums: they are refused, and nothing stops. */
+/* Tests files that have valid checksums but invalid contents. They must be rejected without
+ * crashing the process. */
 
 #include <criterion/criterion.h>
 
@@ -21,7 +22,7 @@ static void put_table_file(struct rig *rig, uint64_t number)
     sim_fs_put(rig->sim, path, nk_bytes_of_string("no table"));
 }
 
-/* Opens a database of three table files whose manifest has this payload. */
+/* Opens a database with three table files and a manifest that contains the given payload. */
 static enum nk_err open_with(const struct nk_buf *payload, struct lsm_fault *out_fault)
 {
     struct rig rig;
@@ -36,7 +37,7 @@ static enum nk_err open_with(const struct nk_buf *payload, struct lsm_fault *out
     return err;
 }
 
-Test(lsm_hostile, tables_of_one_level_overlap)
+Test(lsm_hostile, rejects_overlapping_tables)
 {
     static const struct {
         uint32_t level;
@@ -60,7 +61,7 @@ Test(lsm_hostile, tables_of_one_level_overlap)
     }
 }
 
-Test(lsm_hostile, table_numbers_leave_room_for_more)
+Test(lsm_hostile, rejects_oversized_next_table_number)
 {
     struct nk_buf payload = {0};
     struct lsm_fault fault = {0};
@@ -70,24 +71,25 @@ Test(lsm_hostile, table_numbers_leave_room_for_more)
     nk_buf_deinit(&payload);
 }
 
-Test(lsm_hostile, a_manifest_promises_at_least_its_first_record)
+Test(lsm_hostile, rejects_manifest_without_committed_record)
 {
-    static const uint64_t promises[] = {1, 1023, 1024, 1025};
+    static const uint64_t lengths[] = {1, 1023, 1024, 1025};
     struct nk_buf payload = {0};
     lsm_manifest_state_put_number_next(&payload, 1);
-    for (size_t i = 0; i < NK_COUNT_OF(promises); i++) {
+    for (size_t i = 0; i < NK_COUNT_OF(lengths); i++) {
         struct rig rig;
         struct lsm_options options = rig_options();
         rig_init(&rig, 1, &options);
-        manifest_file_put(rig.sim, RIG_DIRECTORY "/manifest", nk_buf_bytes(&payload), promises[i]);
-        cr_expect_eq(rig_open(&rig, NULL), promises[i] > 1024 ? NK_OK : NK_CORRUPT, "case %zu", i);
+        manifest_file_put(rig.sim, RIG_DIRECTORY "/manifest", nk_buf_bytes(&payload), lengths[i]);
+        cr_expect_eq(rig_open(&rig, NULL), lengths[i] > 1024 ? NK_OK : NK_CORRUPT, "case %zu", i);
         rig_deinit(&rig);
     }
     nk_buf_deinit(&payload);
 }
 
-/* The next number is above those of all files; that of this one has none above it. */
-Test(lsm_hostile, a_file_with_the_highest_number_is_not_ours)
+/* The next table number must exceed the number of every table file, which is impossible for this
+ * file. */
+Test(lsm_hostile, ignores_file_with_maximum_number)
 {
     struct rig rig;
     struct lsm_options options = rig_options();
@@ -106,17 +108,17 @@ Test(lsm_hostile, a_file_with_the_highest_number_is_not_ours)
     rig_deinit(&rig);
 }
 
-/* A get of "key" comes to the table file of that name, and it is not the manifest's. */
-static void expect_another_table(struct rig *rig, const char *name)
+/* Checks that a lookup of "key" detects that the named file is not the table in the manifest. */
+static void expect_table_mismatch(struct rig *rig, const char *name)
 {
     struct lsm_entry entry;
     cr_expect_eq(lsm_get(rig->db, nk_bytes_of_string("key"), LSM_DISK, &entry, NULL), NK_CORRUPT);
     cr_expect_str_eq(lsm_last_fault(rig->db)->file, name);
-    cr_expect_str_eq(lsm_last_fault(rig->db)->what, "another table's file");
+    cr_expect_str_eq(lsm_last_fault(rig->db)->what, "table digest does not match the manifest");
 }
 
-/* Files of the same size, each in itself whole, in each other's place. */
-Test(lsm_hostile, tables_are_exchanged)
+/* Swaps two valid table files of the same size. */
+Test(lsm_hostile, detects_swapped_tables)
 {
     struct rig rig;
     struct lsm_options options = rig_options();
@@ -134,7 +136,7 @@ Test(lsm_hostile, tables_are_exchanged)
     sim_fs_put(rig.sim, RIG_DIRECTORY "/0000000001.sst", nk_buf_bytes(&files[1]));
     sim_fs_put(rig.sim, RIG_DIRECTORY "/0000000002.sst", nk_buf_bytes(&files[0]));
     rig_must_open(&rig);
-    expect_another_table(&rig, RIG_DIRECTORY "/0000000002.sst");
+    expect_table_mismatch(&rig, RIG_DIRECTORY "/0000000002.sst");
     nk_buf_deinit(&files[0]);
     nk_buf_deinit(&files[1]);
     rig_deinit(&rig);
@@ -153,7 +155,7 @@ static void make_version_1(struct nk_buf *file)
 }
 
 /* The manifest knows the digest of its table: a file that cannot tell its own is another one. */
-Test(lsm_hostile, a_table_of_version_1_is_in_the_place_of_a_later_one)
+Test(lsm_hostile, rejects_version_1_table)
 {
     struct rig rig;
     struct lsm_options options = rig_options();
@@ -167,13 +169,14 @@ Test(lsm_hostile, a_table_of_version_1_is_in_the_place_of_a_later_one)
     make_version_1(&file);
     sim_fs_put(rig.sim, RIG_DIRECTORY "/0000000001.sst", nk_buf_bytes(&file));
     rig_must_open(&rig);
-    expect_another_table(&rig, RIG_DIRECTORY "/0000000001.sst");
+    expect_table_mismatch(&rig, RIG_DIRECTORY "/0000000001.sst");
     nk_buf_deinit(&file);
     rig_deinit(&rig);
 }
 
-/* Opens, writes and opens twice beside a stray file of that number. */
-static void live_beside(uint64_t number, bool ours)
+/* Opens a database next to a stray table file with the given number, writes to it and reopens it
+ * twice. `ours` is whether the file should be treated as an orphan of the database. */
+static void run_with_stray_table(uint64_t number, bool ours)
 {
     struct rig rig;
     struct lsm_options options = rig_options();
@@ -201,18 +204,18 @@ static void live_beside(uint64_t number, bool ours)
     rig_deinit(&rig);
 }
 
-/* A number that was seen is not used again; a number far above the next one is no table of the
- * database. */
-Test(lsm_hostile, a_file_far_above_the_next_number_is_not_ours)
+/* The number of an orphan is never reused, but a file whose number is far above the next table
+ * number does not belong to the database. */
+Test(lsm_hostile, ignores_file_far_above_next_number)
 {
-    const uint64_t reach = (uint64_t)1 << 32;
-    live_beside(7, true);
-    live_beside(7 + reach - 1, true);
-    live_beside(7 + reach, false);
-    live_beside(((uint64_t)1 << 62) - 1, false);
+    const uint64_t gap = (uint64_t)1 << 32;
+    run_with_stray_table(7, true);
+    run_with_stray_table(7 + gap - 1, true);
+    run_with_stray_table(7 + gap, false);
+    run_with_stray_table(((uint64_t)1 << 62) - 1, false);
 }
 
-Test(lsm_hostile, tables_without_a_manifest_count_whatever_their_number)
+Test(lsm_hostile, rejects_tables_without_manifest)
 {
     struct rig rig;
     struct lsm_options options = rig_options();
@@ -222,12 +225,14 @@ Test(lsm_hostile, tables_without_a_manifest_count_whatever_their_number)
     rig_deinit(&rig);
 }
 
-/* A table that goes hands its place to another one, which must be found there. */
-Test(lsm_hostile, tables_come_and_go_in_any_order)
+/* Removing a table moves another table into its array slot, and the index must follow that move. */
+Test(lsm_hostile, adds_and_removes_tables_in_any_order)
 {
     struct nk_prng prng;
     struct lsm_manifest_state state;
-    uint32_t levels[64] = {0}; /* by number; 0: not there */
+
+    /* The level of each table number, or 0 if the table is absent. */
+    uint32_t levels[64] = {0};
     size_t count = 0;
     nk_prng_init(&prng, 5);
     lsm_manifest_state_init(&state);
@@ -257,7 +262,7 @@ Test(lsm_hostile, tables_come_and_go_in_any_order)
     lsm_manifest_state_deinit(&state);
 }
 
-Test(lsm_hostile, tables_of_one_number_exclude_each_other)
+Test(lsm_hostile, rejects_duplicate_add_and_mismatched_remove)
 {
     struct nk_buf payload = {0};
     struct lsm_fault fault = {0};
@@ -273,7 +278,7 @@ Test(lsm_hostile, tables_of_one_number_exclude_each_other)
     nk_buf_deinit(&payload);
 }
 
-Test(lsm_hostile, numbers_of_a_table_contradict_each_other)
+Test(lsm_hostile, rejects_inconsistent_table_metadata)
 {
     static const struct lsm_table_meta good = {
         .number = 1, .size_bytes = 100, .record_count = 2, .index_min = 1, .index_max = 2};

@@ -13,57 +13,57 @@ static void make_idle(struct lsm_job *jobs)
     }
 }
 
-Test(lsm_job, a_flush_is_claimed_before_all_else)
+Test(lsm_job, claims_flush_first)
 {
     struct lsm_job jobs[LSM_JOB_COUNT] = {0};
     make_idle(jobs);
-    lsm_job_wait(&jobs[LSM_JOB_PARTS]);
-    lsm_job_hand_out(&jobs[LSM_JOB_PARTS]);
-    lsm_job_hand_out(&jobs[LSM_JOB_CLEAN]);
-    lsm_job_hand_out(&jobs[LSM_JOB_FLUSH]);
+    lsm_job_wait(&jobs[LSM_JOB_SUBCOMPACTIONS]);
+    lsm_job_schedule(&jobs[LSM_JOB_SUBCOMPACTIONS]);
+    lsm_job_schedule(&jobs[LSM_JOB_PURGE]);
+    lsm_job_schedule(&jobs[LSM_JOB_FLUSH]);
     cr_expect_eq(lsm_job_claim(jobs), &jobs[LSM_JOB_FLUSH]);
-    cr_expect_eq(lsm_job_claim(jobs), &jobs[LSM_JOB_CLEAN]);
-    cr_expect_eq(lsm_job_claim(jobs), &jobs[LSM_JOB_PARTS]);
+    cr_expect_eq(lsm_job_claim(jobs), &jobs[LSM_JOB_PURGE]);
+    cr_expect_eq(lsm_job_claim(jobs), &jobs[LSM_JOB_SUBCOMPACTIONS]);
 }
 
-Test(lsm_job, a_done_one_is_taken_back_first_and_else_the_least_urgent)
+Test(lsm_job, collects_done_job_before_least_urgent_ready_job)
 {
     struct lsm_job jobs[LSM_JOB_COUNT] = {0};
     bool done = true;
     make_idle(jobs);
-    lsm_job_hand_out(&jobs[LSM_JOB_FLUSH]);
-    lsm_job_hand_out(&jobs[LSM_JOB_PARTS + 1]);
-    cr_expect_eq(lsm_job_take_back(jobs, &done), &jobs[LSM_JOB_PARTS + 1]);
+    lsm_job_schedule(&jobs[LSM_JOB_FLUSH]);
+    lsm_job_schedule(&jobs[LSM_JOB_SUBCOMPACTIONS + 1]);
+    cr_expect_eq(lsm_job_collect(jobs, &done), &jobs[LSM_JOB_SUBCOMPACTIONS + 1]);
     cr_expect_not(done);
-    cr_expect_eq(lsm_job_state(&jobs[LSM_JOB_PARTS + 1]), LSM_JOB_WAITING);
-    lsm_job_hand_out(&jobs[LSM_JOB_PARTS + 1]);
+    cr_expect_eq(lsm_job_state(&jobs[LSM_JOB_SUBCOMPACTIONS + 1]), LSM_JOB_WAITING);
+    lsm_job_schedule(&jobs[LSM_JOB_SUBCOMPACTIONS + 1]);
     struct lsm_job *job = lsm_job_claim(jobs);
     lsm_job_release(job, true, NK_IO);
-    cr_expect_eq(lsm_job_take_back(jobs, &done), &jobs[LSM_JOB_FLUSH]);
+    cr_expect_eq(lsm_job_collect(jobs, &done), &jobs[LSM_JOB_FLUSH]);
     cr_expect(done);
     cr_expect_eq(job->err, NK_IO);
-    lsm_job_forget(job);
+    lsm_job_clear(job);
     cr_expect_eq(lsm_job_state(job), LSM_JOB_IDLE);
 }
 
-Test(lsm_job, one_with_more_to_do_can_be_claimed_again_by_the_same_worker)
+Test(lsm_job, unfinished_job_can_be_claimed_again)
 {
     struct lsm_job jobs[LSM_JOB_COUNT] = {0};
     make_idle(jobs);
-    lsm_job_hand_out(&jobs[LSM_JOB_FLUSH]);
+    lsm_job_schedule(&jobs[LSM_JOB_FLUSH]);
     struct lsm_job *job = lsm_job_claim(jobs);
     lsm_job_release(job, false, NK_OK);
     cr_expect_eq(lsm_job_claim(jobs), job);
 }
 
-Test(lsm_job, where_none_is_ready_there_is_none_to_claim)
+Test(lsm_job, claim_returns_null_without_ready_job)
 {
     struct lsm_job jobs[LSM_JOB_COUNT] = {0};
     make_idle(jobs);
     cr_expect_null(lsm_job_claim(jobs));
-    lsm_job_wait(&jobs[LSM_JOB_PARTS]);
+    lsm_job_wait(&jobs[LSM_JOB_SUBCOMPACTIONS]);
     cr_expect_null(lsm_job_claim(jobs));
-    lsm_job_hand_out(&jobs[LSM_JOB_FLUSH]);
+    lsm_job_schedule(&jobs[LSM_JOB_FLUSH]);
     struct lsm_job *job = lsm_job_claim(jobs);
     cr_assert_not_null(job);
     cr_expect_null(lsm_job_claim(jobs));
@@ -71,10 +71,10 @@ Test(lsm_job, where_none_is_ready_there_is_none_to_claim)
     cr_expect_null(lsm_job_claim(jobs));
 }
 
-Test(lsm_job, handing_out_twice_is_a_programmer_error, .signal = SIGABRT)
+Test(lsm_job, aborts_on_scheduling_twice, .signal = SIGABRT)
 {
     struct lsm_job jobs[LSM_JOB_COUNT] = {0};
     make_idle(jobs);
-    lsm_job_hand_out(&jobs[LSM_JOB_FLUSH]);
-    lsm_job_hand_out(&jobs[LSM_JOB_FLUSH]);
+    lsm_job_schedule(&jobs[LSM_JOB_FLUSH]);
+    lsm_job_schedule(&jobs[LSM_JOB_FLUSH]);
 }

@@ -8,7 +8,7 @@
 
 TestSuite(lsm_key, .timeout = 10);
 
-Test(lsm_key, a_separator_is_short_where_the_keys_leave_room)
+Test(lsm_key, shortens_separator_when_possible)
 {
     static const struct {
         const char *last;
@@ -32,7 +32,7 @@ Test(lsm_key, a_separator_is_short_where_the_keys_leave_room)
     nk_buf_deinit(&out);
 }
 
-Test(lsm_key, a_separator_lies_between_the_keys)
+Test(lsm_key, separator_lies_between_keys)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
@@ -58,13 +58,13 @@ Test(lsm_key, a_separator_lies_between_the_keys)
     nk_buf_deinit(&out);
 }
 
-Test(lsm_key, a_separator_of_keys_out_of_order_is_a_programmer_error, .signal = SIGABRT)
+Test(lsm_key, aborts_on_separator_of_unordered_keys, .signal = SIGABRT)
 {
     struct nk_buf out = {0};
     lsm_key_separator(nk_bytes_of_string("b"), nk_bytes_of_string("a"), &out);
 }
 
-Test(lsm_key, an_entry_survives_encoding)
+Test(lsm_key, entry_round_trips)
 {
     static const struct lsm_entry entries[] = {
         {.sequence = {0, 0}},
@@ -90,18 +90,18 @@ Test(lsm_key, an_entry_survives_encoding)
     }
 }
 
-Test(lsm_key, what_is_no_entry_is_refused)
+/* The cases are an empty payload, a missing index, a missing expiry time, an unknown tag bit and a
+ * tombstone with a value. */
+Test(lsm_key, rejects_malformed_entries)
 {
     static const struct {
         const char *bytes;
         size_t size;
-    } cases[] = {
-        {"", 0},                 /* nothing */
-        {"\x00\x01", 2},         /* no index */
-        {"\x02\x01\x01", 3},     /* no expiry */
-        {"\x04\x01\x01", 3},     /* unknown bit */
-        {"\x01\x01\x01value", 8} /* a tombstone with a value */
-    };
+    } cases[] = {{"", 0},
+                 {"\x00\x01", 2},
+                 {"\x02\x01\x01", 3},
+                 {"\x04\x01\x01", 3},
+                 {"\x01\x01\x01value", 8}};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct lsm_entry entry;
         struct nk_bytes value;

@@ -20,7 +20,7 @@ void manifest_file_add(struct nk_buf *payload, uint32_t level, uint64_t number,
 }
 
 void manifest_file_put(struct sim_fs *sim, const char *path, struct nk_bytes payload,
-                       uint64_t promised)
+                       uint64_t committed)
 {
     struct nk_buf file = {0};
     uint8_t number[8];
@@ -35,9 +35,9 @@ void manifest_file_put(struct sim_fs *sim, const char *path, struct nk_bytes pay
     for (size_t i = 0; i < LSM_SLOT_COUNT; i++) {
         uint8_t *slot = file.data + LSM_SLOT_STRIDE * i;
         memcpy(slot, "mnifest1", 8);
-        nk_put_u32(slot + 8, 1);
+        nk_put_u32(slot + 8, 2);
         nk_put_u64(slot + 16, 1);
-        nk_put_u64(slot + 24, promised != 0 ? promised : file.size);
+        nk_put_u64(slot + 24, committed != 0 ? committed : file.size);
         nk_put_u32(slot + 12,
                    nk_crc32c_extend(nk_crc32c(nk_bytes_of(slot, 12)), nk_bytes_of(slot + 16, 16)));
     }

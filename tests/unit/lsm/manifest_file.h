@@ -1,15 +1,15 @@
 #pragma once
 
-/* Manifests with good checksums and any content. */
+/* Builds manifests that have valid checksums and arbitrary contents. */
 
 #include "common/base/buf.h"
 #include "tests/sim/env/fs.h"
 
-/* Adds a table of two records and 100 bytes to the payload of a record. */
+/* Appends an edit that adds a table with two records and a size of 100 bytes. */
 void manifest_file_add(struct nk_buf *payload, uint32_t level, uint64_t number,
                        const char *smallest, const char *largest);
 
-/* Puts a manifest of one record and two slots, as FORMAT.md has it.  The slots promise `promised`
- * bytes; 0: all that there are. */
+/* Writes a manifest that contains one record. Its slots record `committed` as the committed length,
+ * or the size of the file if `committed` is 0. */
 void manifest_file_put(struct sim_fs *sim, const char *path, struct nk_bytes payload,
-                       uint64_t promised);
+                       uint64_t committed);

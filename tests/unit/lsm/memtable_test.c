@@ -55,7 +55,7 @@ static bool misses(struct nk_bytes key, uint64_t index_max)
     return !lsm_memtable_get(memtable, key, index_max, &entry, &value);
 }
 
-Test(lsm_memtable, an_empty_one_holds_nothing_and_costs_no_chunk, .init = setup, .fini = teardown)
+Test(lsm_memtable, empty_memtable_allocates_no_chunk, .init = setup, .fini = teardown)
 {
     struct lsm_memtable_cursor cursor;
     lsm_memtable_cursor_open(&cursor, memtable, nk_bytes_of("", 0), UINT64_MAX);
@@ -65,7 +65,7 @@ Test(lsm_memtable, an_empty_one_holds_nothing_and_costs_no_chunk, .init = setup,
     cr_expect_eq(pool.held_bytes, 0);
 }
 
-Test(lsm_memtable, the_newest_version_at_or_below_an_index_is_found, .init = setup,
+Test(lsm_memtable, finds_newest_version_at_or_below_index, .init = setup,
      .fini = teardown)
 {
     struct nk_bytes key = nk_bytes_of_string("key");
@@ -80,7 +80,7 @@ Test(lsm_memtable, the_newest_version_at_or_below_an_index_is_found, .init = set
     cr_expect(finds(key, UINT64_MAX, 30));
 }
 
-Test(lsm_memtable, of_two_records_with_one_index_the_later_one_wins, .init = setup,
+Test(lsm_memtable, later_write_wins_at_same_index, .init = setup,
      .fini = teardown)
 {
     add_text("key", 5, "first");
@@ -91,7 +91,7 @@ Test(lsm_memtable, of_two_records_with_one_index_the_later_one_wins, .init = set
     cr_expect(nk_bytes_equal(value, nk_bytes_of_string("second")));
 }
 
-Test(lsm_memtable, everything_a_record_says_comes_back, .init = setup, .fini = teardown)
+Test(lsm_memtable, preserves_record_metadata, .init = setup, .fini = teardown)
 {
     struct lsm_record record = {
         .key = nk_bytes_of_string("gone"),
@@ -110,7 +110,9 @@ Test(lsm_memtable, everything_a_record_says_comes_back, .init = setup, .fini = t
     cr_expect_eq(value.size, 0);
 }
 
-Test(lsm_memtable, it_counts_by_how_much_the_number_of_keys_changes, .init = setup,
+/* Deleting "c" or "ab" lowers the count, because a key whose first record is a tombstone is assumed
+ * to exist in the tables. */
+Test(lsm_memtable, estimates_key_count_delta, .init = setup,
      .fini = teardown)
 {
     static const struct {
@@ -118,9 +120,8 @@ Test(lsm_memtable, it_counts_by_how_much_the_number_of_keys_changes, .init = set
         bool tombstone;
         int64_t added;
     } steps[] = {
-        {"a", false, 1}, {"a", false, 1}, {"b", false, 2}, {"a", true, 1},
-        {"a", true, 1},  {"a", false, 2}, {"c", true, 1}, /* the tables have it */
-        {"c", false, 2}, {"ab", true, 1},
+        {"a", false, 1}, {"a", false, 1}, {"b", false, 2}, {"a", true, 1},  {"a", true, 1},
+        {"a", false, 2}, {"c", true, 1},  {"c", false, 2}, {"ab", true, 1},
     };
     for (size_t i = 0; i < NK_COUNT_OF(steps); i++) {
         struct lsm_record record = {
@@ -133,7 +134,7 @@ Test(lsm_memtable, it_counts_by_how_much_the_number_of_keys_changes, .init = set
     }
 }
 
-Test(lsm_memtable, a_cursor_sees_the_newest_visible_version_of_each_key, .init = setup,
+Test(lsm_memtable, cursor_returns_newest_visible_versions, .init = setup,
      .fini = teardown)
 {
     add_text("a", 1, "a1");
@@ -156,7 +157,7 @@ Test(lsm_memtable, a_cursor_sees_the_newest_visible_version_of_each_key, .init =
     cr_expect(nk_bytes_equal(lsm_memtable_cursor_value(&cursor), nk_bytes_of_string("b5")));
 }
 
-Test(lsm_memtable, a_cursor_walks_back_over_what_is_visible, .init = setup, .fini = teardown)
+Test(lsm_memtable, cursor_iterates_backward, .init = setup, .fini = teardown)
 {
     add_text("a", 1, "a1");
     add_text("b", 2, "b2");
@@ -180,7 +181,7 @@ Test(lsm_memtable, a_cursor_walks_back_over_what_is_visible, .init = setup, .fin
     cr_expect(nk_bytes_equal(lsm_memtable_cursor_value(&cursor), nk_bytes_of_string("a3")));
 }
 
-/* ---- Order, whatever the keys are like ---- */
+/* ---- Key order ---- */
 
 struct sample {
     uint8_t bytes[1025];
@@ -198,15 +199,18 @@ static int compare_samples(const void *a, const void *b)
 enum kind {
     KIND_RANDOM,
     KIND_DECIMAL,
-    KIND_RISING,
-    KIND_FALLING,
-    KIND_ZEROS,      /* differ only in how many zero bytes follow, often */
-    KIND_LONG,       /* share about 255 bytes */
-    KIND_LONG_ZEROS, /* the same, followed by zeros */
+    KIND_ASCENDING,
+    KIND_DESCENDING,
+    /* Keys that often differ only in the number of trailing zero bytes. */
+    KIND_ZEROS,
+    /* Keys with a common prefix of about 255 bytes. */
+    KIND_LONG,
+    /* Keys with a long common prefix, followed by zero bytes. */
+    KIND_LONG_ZEROS,
     KIND_COUNT,
 };
 
-static void draw(struct sample *sample, enum kind kind, size_t i, struct nk_prng *prng)
+static void generate_key(struct sample *sample, enum kind kind, size_t i, struct nk_prng *prng)
 {
     memset(sample, 0, sizeof *sample);
     switch (kind) {
@@ -217,11 +221,11 @@ static void draw(struct sample *sample, enum kind kind, size_t i, struct nk_prng
         }
         break;
     case KIND_DECIMAL:
-    case KIND_RISING:
-    case KIND_FALLING: {
-        unsigned long long number = kind == KIND_DECIMAL  ? nk_prng_below(prng, 100000)
-                                    : kind == KIND_RISING ? i
-                                                          : 1000000 - i;
+    case KIND_ASCENDING:
+    case KIND_DESCENDING: {
+        unsigned long long number = kind == KIND_DECIMAL     ? nk_prng_below(prng, 100000)
+                                    : kind == KIND_ASCENDING ? i
+                                                             : 1000000 - i;
         sample->size = (size_t)snprintf((char *)sample->bytes, 32, "user:%016llu", number);
         break;
     }
@@ -241,23 +245,23 @@ static void draw(struct sample *sample, enum kind kind, size_t i, struct nk_prng
 
 static size_t without_duplicates(struct sample *samples, size_t count)
 {
-    size_t kept = 0;
+    size_t unique = 0;
     for (size_t i = 0; i < count; i++) {
-        if (kept == 0 || compare_samples(&samples[kept - 1], &samples[i]) != 0) {
-            samples[kept++] = samples[i];
+        if (unique == 0 || compare_samples(&samples[unique - 1], &samples[i]) != 0) {
+            samples[unique++] = samples[i];
         }
     }
-    return kept;
+    return unique;
 }
 
-static void keys_come_out_sorted(enum kind kind, size_t count)
+static void check_key_order(enum kind kind, size_t count)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 42 + kind);
     struct sample *samples = calloc(count, sizeof *samples);
     cr_assert_not_null(samples);
     for (size_t i = 0; i < count; i++) {
-        draw(&samples[i], kind, i, &prng);
+        generate_key(&samples[i], kind, i, &prng);
         add(nk_bytes_of(samples[i].bytes, samples[i].size), i + 1, "value");
     }
     cr_expect_eq(lsm_memtable_count(memtable), count);
@@ -272,7 +276,7 @@ static void keys_come_out_sorted(enum kind kind, size_t count)
         cr_assert(nk_bytes_equal(lsm_memtable_cursor_key(&cursor), key), "kind %d: key %zu",
                   (int)kind, i);
         cr_assert_not(misses(key, UINT64_MAX), "kind %d: key %zu is not found", (int)kind, i);
-        /* The same with one byte more is a key only if it is the next sample. */
+        /* The key with a zero byte appended must be found only if it is the next sample. */
         struct sample longer = samples[i];
         longer.bytes[longer.size++] = 0;
         bool is_next = i + 1 < distinct && compare_samples(&longer, &samples[i + 1]) == 0;
@@ -284,18 +288,18 @@ static void keys_come_out_sorted(enum kind kind, size_t count)
     free(samples);
 }
 
-Test(lsm_memtable, keys_of_every_kind_come_out_sorted)
+Test(lsm_memtable, sorts_keys_of_every_distribution)
 {
     for (enum kind kind = 0; kind < KIND_COUNT; kind++) {
         setup();
-        keys_come_out_sorted(kind, 6000);
+        check_key_order(kind, 6000);
         teardown();
     }
 }
 
 /* ---- Memory ---- */
 
-Test(lsm_memtable, small_ones_stay_small, .init = setup, .fini = teardown)
+Test(lsm_memtable, small_memtable_uses_little_memory, .init = setup, .fini = teardown)
 {
     add_text("a", 1, "b");
     cr_expect_eq(lsm_memtable_bytes(memtable), LSM_CHUNK_BYTES_MIN);
@@ -304,12 +308,12 @@ Test(lsm_memtable, small_ones_stay_small, .init = setup, .fini = teardown)
         (void)snprintf(key, sizeof key, "%04u", (unsigned)i);
         add_text(key, 2 + i, "0123456789012345678901234567890123456789");
     }
-    /* 1000 nodes of about 104 bytes, and at most a quarter more, besides the first small chunks. */
+    /* Allow for 1000 nodes of about 104 bytes, 25% slack and the initial small chunks. */
     cr_expect_leq(lsm_memtable_bytes(memtable), 104 * 1000 * 5 / 4 + 4 * LSM_CHUNK_BYTES_MIN);
     cr_expect_eq(nk_gauge_get(&in_use), (int64_t)lsm_memtable_bytes(memtable));
 }
 
-Test(lsm_memtable, a_large_record_takes_a_chunk_of_its_own_size, .init = setup, .fini = teardown)
+Test(lsm_memtable, large_record_gets_dedicated_chunk, .init = setup, .fini = teardown)
 {
     static uint8_t large[1 << 20];
     memset(large, 'L', sizeof large);
@@ -331,7 +335,7 @@ Test(lsm_memtable, a_large_record_takes_a_chunk_of_its_own_size, .init = setup, 
     cr_expect(finds(nk_bytes_of_string("after"), UINT64_MAX, 3));
 }
 
-Test(lsm_memtable, an_empty_key_is_a_programmer_error, .signal = SIGABRT)
+Test(lsm_memtable, aborts_on_empty_key, .signal = SIGABRT)
 {
     setup();
     add(nk_bytes_of("", 0), 1, "value");

@@ -14,7 +14,7 @@ static int compare_keys(const void *a, const void *b)
                             nk_bytes_of(right->bytes, right->size));
 }
 
-static void draw_key(struct model_key *key, struct nk_prng *prng)
+static void random_key(struct model_key *key, struct nk_prng *prng)
 {
     static const size_t sizes[] = {1, 2, 3, 4, 8, 16, 40, 254, 255, 256, 257, 258, 300, 1025};
     bool long_key = nk_prng_chance(prng, 300000);
@@ -22,7 +22,7 @@ static void draw_key(struct model_key *key, struct nk_prng *prng)
     key->size = sizes[nk_prng_below(prng, long_key ? choices : 7)];
     uint8_t filler = (uint8_t)(nk_prng_chance(prng, 500000) ? 'a' : 0);
     for (size_t i = 0; i < key->size; i++) {
-        /* Mostly the same byte, so that keys part late or not at all but in size. */
+        /* Use mostly the same byte, so that keys differ only near the end or only in length. */
         key->bytes[i] = nk_prng_chance(prng, 30000) ? (uint8_t)nk_prng_below(prng, 256) : filler;
     }
     for (size_t i = key->size > 3 ? key->size - 3 : 0; i < key->size; i++) {
@@ -35,7 +35,7 @@ void model_init(struct model *model, struct nk_prng *prng)
     memset(model, 0, sizeof *model);
     for (size_t i = 0; i < MODEL_KEYS;) {
         struct model_key *key = &model->keys[i];
-        draw_key(key, prng);
+        random_key(key, prng);
         bool fresh = true;
         for (size_t other = 0; other < i; other++) {
             fresh = fresh && compare_keys(key, &model->keys[other]) != 0;
@@ -57,7 +57,7 @@ struct nk_bytes model_key_bytes(const struct model *model, size_t key)
     return nk_bytes_of(model->keys[key].bytes, model->keys[key].size);
 }
 
-static size_t draw_value_size(struct nk_prng *prng)
+static size_t random_value_size(struct nk_prng *prng)
 {
     switch (nk_prng_below(prng, 20)) {
     case 0:
@@ -73,7 +73,8 @@ static void add_version(struct model *model, size_t number, struct nk_prng *prng
 {
     struct model_key *key = &model->keys[number];
     if (key->count > 0 && key->versions[key->count - 1].sequence.index == model->index) {
-        return; /* an entry writes a key once */
+        /* An entry writes each key at most once. */
+        return;
     }
     key->versions = nk_grow(key->versions, key->count, &key->capacity, sizeof *key->versions);
     struct model_version version = {
@@ -81,7 +82,7 @@ static void add_version(struct model *model, size_t number, struct nk_prng *prng
         .tombstone = nk_prng_chance(prng, 250000),
     };
     if (!version.tombstone) {
-        version.value_size = draw_value_size(prng);
+        version.value_size = random_value_size(prng);
         version.fill = nk_prng_next(prng);
         version.expire_at_ms = nk_prng_chance(prng, 100000)
                                    ? model_time(model->index) + nk_prng_between(prng, 1, 5000)
@@ -99,7 +100,7 @@ void model_add_entry(struct model *model, struct nk_prng *prng)
     }
 }
 
-/* Half of it repeats, so that compression has something to do. */
+/* Generates the value of a version. Half of the bytes are constant so that it is compressible. */
 static void make_value(const struct model_version *version, struct nk_buf *out)
 {
     struct nk_prng prng;

@@ -1,4 +1,4 @@
-/* Drawn operations agree with the model (history.h). */
+/* Compares random operations with the reference model (see history.h). */
 
 #include <criterion/criterion.h>
 #include <stdlib.h>
@@ -19,14 +19,15 @@ static void run_seed(uint64_t seed, uint64_t steps)
     nk_free(history);
 }
 
-/* NK_MODEL_SEEDS=N runs N seeds instead, from NK_MODEL_FIRST on. */
+/* Reads a numeric environment variable. NK_MODEL_SEEDS sets the number of seeds, and NK_MODEL_FIRST
+ * sets the first seed. */
 static uint64_t number_from_environment(const char *name, uint64_t fallback)
 {
     const char *text = getenv(name);
     return text != NULL ? strtoull(text, NULL, 10) : fallback;
 }
 
-Test(lsm_model, many_short_runs_agree_with_a_sorted_array, .timeout = 86400)
+Test(lsm_model, many_short_runs_match_model, .timeout = 86400)
 {
     uint64_t first = number_from_environment("NK_MODEL_FIRST", 1);
     uint64_t count = number_from_environment("NK_MODEL_SEEDS", 60);
@@ -35,7 +36,7 @@ Test(lsm_model, many_short_runs_agree_with_a_sorted_array, .timeout = 86400)
     }
 }
 
-Test(lsm_model, long_runs_agree_with_a_sorted_array)
+Test(lsm_model, long_runs_match_model)
 {
     for (uint64_t seed = 1001; seed <= 1003; seed++) {
         run_seed(seed, 10000);

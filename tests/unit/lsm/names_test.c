@@ -6,7 +6,7 @@
 
 TestSuite(lsm_names, .timeout = 10);
 
-Test(lsm_names, a_table_name_is_its_number_in_ten_digits_or_more)
+Test(lsm_names, pads_table_number_to_ten_digits)
 {
     char name[LSM_FILE_NAME_BYTES_MAX];
     lsm_table_name(42, name);
@@ -15,7 +15,7 @@ Test(lsm_names, a_table_name_is_its_number_in_ten_digits_or_more)
     cr_expect_str_eq(name, "18446744073709551615.sst");
 }
 
-Test(lsm_names, only_names_that_we_write_are_parsed)
+Test(lsm_names, parses_only_canonical_table_names)
 {
     uint64_t number = 0;
     cr_expect(lsm_table_name_parse("0000000042.sst", &number));
@@ -41,7 +41,7 @@ Test(lsm_names, only_names_that_we_write_are_parsed)
     }
 }
 
-Test(lsm_names, a_path_joins_directory_and_file)
+Test(lsm_names, joins_directory_and_file)
 {
     char path[NK_PATH_BYTES_MAX];
     lsm_path("lsm/shard-7", LSM_MANIFEST_NAME, path);

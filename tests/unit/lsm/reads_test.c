@@ -1,4 +1,4 @@
-/* What the counters of the cache say about reads, and reads while others are busy. */
+/* Tests the block cache statistics, and reads while the file cache is contended. */
 
 #include <criterion/criterion.h>
 #include <criterion/new/assert.h>
@@ -20,7 +20,7 @@ struct counts {
     uint64_t misses;
 };
 
-/* One table of many blocks, of which filter and top index are in memory, and the index. */
+/* Creates one table with many data blocks. Its filter and index blocks are cached. */
 static void setup(void)
 {
     struct lsm_options options = rig_options();
@@ -42,10 +42,11 @@ static void setup(void)
 
 static void teardown(void)
 {
-    rig_deinit(&rig); /* asserts that all files are closed */
+    /* This asserts that all files have been closed. */
+    rig_deinit(&rig);
 }
 
-static struct counts counted(void)
+static struct counts current_counts(void)
 {
     return (struct counts){nk_counter_get(&stats->cache_hits),
                            nk_counter_get(&stats->cache_misses)};
@@ -62,43 +63,46 @@ static enum nk_err get_by_snapshot(const char *key, enum lsm_reach reach)
 
 static void expect_counted(struct counts since, uint64_t hits, uint64_t misses)
 {
-    struct counts now = counted();
+    struct counts now = current_counts();
     cr_expect_eq(now.hits - since.hits, hits, "hits %llu, not %llu",
                  (unsigned long long)(now.hits - since.hits), (unsigned long long)hits);
     cr_expect_eq(now.misses - since.misses, misses, "misses %llu, not %llu",
                  (unsigned long long)(now.misses - since.misses), (unsigned long long)misses);
 }
 
-Test(lsm_reads, a_get_in_two_steps_counts_each_block_once, .init = setup, .fini = teardown)
+Test(lsm_reads, retried_get_counts_each_block_once, .init = setup, .fini = teardown)
 {
     struct lsm_entry entry;
     struct nk_bytes key = nk_bytes_of_string("k001000");
-    struct counts before = counted();
+    struct counts before = current_counts();
     cr_assert_eq(lsm_get(rig.db, key, LSM_MEMORY, &entry, NULL), NK_WOULD_BLOCK);
     expect_counted(before, 0, 0);
     cr_assert_eq(get_by_snapshot("k001000", LSM_DISK), NK_OK);
-    expect_counted(before, 3, 1); /* filter, top index, index; the data block */
-    before = counted();
+
+    /* The filter, the top-level index and the index block are hits, and the data block is a
+     * miss. */
+    expect_counted(before, 3, 1);
+    before = current_counts();
     cr_assert_eq(lsm_get(rig.db, key, LSM_MEMORY, &entry, NULL), NK_OK);
     expect_counted(before, 4, 0);
 }
 
-Test(lsm_reads, a_get_that_the_filter_or_a_memtable_answers_counts_what_it_needed, .init = setup,
+Test(lsm_reads, counts_only_accessed_blocks, .init = setup,
      .fini = teardown)
 {
-    struct counts before = counted();
+    struct counts before = current_counts();
     cr_assert_eq(get_by_snapshot("k001000-not", LSM_MEMORY), NK_NOT_FOUND);
     expect_counted(before, 1, 0);
     rig_put(&rig, KEYS + 1, "k001000", "new");
-    before = counted();
+    before = current_counts();
     cr_assert_eq(get_by_snapshot("k001000", LSM_MEMORY), NK_OK);
     expect_counted(before, 0, 0);
 }
 
-Test(lsm_reads, after_an_open_all_blocks_come_from_the_disk, .init = setup, .fini = teardown)
+Test(lsm_reads, blocks_are_uncached_after_reopen, .init = setup, .fini = teardown)
 {
     rig_reopen(&rig);
-    struct counts before = counted();
+    struct counts before = current_counts();
     uint64_t blocks = nk_counter_get(&stats->read_blocks);
     cr_assert_eq(get_by_snapshot("k001000", LSM_MEMORY), NK_WOULD_BLOCK);
     cr_assert_eq(get_by_snapshot("k001000", LSM_DISK), NK_OK);
@@ -106,7 +110,7 @@ Test(lsm_reads, after_an_open_all_blocks_come_from_the_disk, .init = setup, .fin
     cr_expect_eq(nk_counter_get(&stats->read_blocks) - blocks, 4);
 }
 
-Test(lsm_reads, an_iterator_counts_its_blocks_and_a_compaction_none, .init = setup,
+Test(lsm_reads, counts_iterator_blocks_but_not_compaction_blocks, .init = setup,
      .fini = teardown)
 {
     struct lsm_iter *iter = NULL;
@@ -114,14 +118,16 @@ Test(lsm_reads, an_iterator_counts_its_blocks_and_a_compaction_none, .init = set
     struct nk_bytes key;
     struct nk_bytes value;
     struct lsm_snapshot *snapshot = lsm_snapshot_acquire(rig.db);
-    struct counts before = counted();
+    struct counts before = current_counts();
     lsm_iter_open(snapshot, nk_bytes_of(NULL, 0), nk_bytes_of(NULL, 0), &iter);
     cr_assert_eq(lsm_iter_next(iter, &key, &entry, &value), NK_OK);
-    expect_counted(before, 2, 1); /* top index and index; the data block */
+
+    /* The top-level index and the index block are hits, and the data block is a miss. */
+    expect_counted(before, 2, 1);
     lsm_iter_close(&iter);
     lsm_snapshot_release(&snapshot);
 
-    before = counted();
+    before = current_counts();
     uint64_t compactions = nk_counter_get(&stats->compactions);
     for (uint64_t i = 1; i <= 4; i++) {
         rig_put(&rig, KEYS + 2 * i, "k000001", "new");
@@ -132,9 +138,9 @@ Test(lsm_reads, an_iterator_counts_its_blocks_and_a_compaction_none, .init = set
     expect_counted(before, 0, 0);
 }
 
-/* ---- While others are at the list of open files ---- */
+/* ---- File cache contention ---- */
 
-Test(lsm_reads, nobody_waits_for_the_list_of_open_files, .init = setup, .fini = teardown)
+Test(lsm_reads, reads_do_not_wait_for_file_cache_latch, .init = setup, .fini = teardown)
 {
     rig_reopen(&rig);
     cr_assert_not(atomic_flag_test_and_set(&rig.engine->files.latch));
@@ -150,6 +156,8 @@ Test(lsm_reads, nobody_waits_for_the_list_of_open_files, .init = setup, .fini = 
     cr_expect_str_eq(rig_get(&rig, "k001000"), "new");
 
     cr_assert_not(atomic_flag_test_and_set(&rig.engine->files.latch));
-    rig_close(&rig); /* files that are in the list stay open until the engine is closed */
+
+    /* With the latch held, the cached files stay open until the engine is closed. */
+    rig_close(&rig);
     atomic_flag_clear(&rig.engine->files.latch);
 }

@@ -1,4 +1,4 @@
-/* Space that deleted, expired and overwritten records take comes back without new writes. */
+/* Tests the estimate of when expired records are worth reclaiming. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -14,7 +14,7 @@ static void commit_at(uint64_t index, uint64_t time_ms)
     lsm_commit(rig.db, (struct lsm_sequence){1, index}, time_ms, nk_bytes_of(NULL, 0));
 }
 
-/* Records of 100 bytes whose expiries lie evenly between the two times. */
+/* Writes 100-byte records whose expiry times are evenly distributed between the two times. */
 static void write_expiring(uint64_t count, uint64_t from_ms, uint64_t to_ms)
 {
     static const uint8_t value[100];
@@ -41,7 +41,7 @@ static void open_rig(void)
     rig_must_open(&rig);
 }
 
-Test(lsm_reclaim, there_is_a_time_only_where_something_expires)
+Test(lsm_reclaim, no_reclaim_time_without_expiring_records)
 {
     open_rig();
     cr_expect_eq(lsm_reclaim_time_ms(rig.db), UINT64_MAX);
@@ -52,7 +52,7 @@ Test(lsm_reclaim, there_is_a_time_only_where_something_expires)
     rig_deinit(&rig);
 }
 
-Test(lsm_reclaim, the_time_comes_when_a_good_part_has_expired)
+Test(lsm_reclaim, reclaim_time_is_when_enough_has_expired)
 {
     open_rig();
     write_expiring(1000, 1000000, 2000000);
@@ -63,6 +63,6 @@ Test(lsm_reclaim, the_time_comes_when_a_good_part_has_expired)
         rig_flush(&rig);
     }
     commit_at(1001, 2000000);
-    cr_expect_eq(lsm_reclaim_time_ms(rig.db), UINT64_MAX, "log time has passed all of it");
+    cr_expect_eq(lsm_reclaim_time_ms(rig.db), UINT64_MAX, "all records have already expired");
     rig_deinit(&rig);
 }

@@ -1,6 +1,6 @@
 #pragma once
 
-/* Tables on files in memory, without a database. */
+/* A test fixture for tables on an in-memory file system, without a database. */
 
 #include "services/shardhost/lsm/table_reader.h"
 #include "tests/sim/env/fs.h"
@@ -10,7 +10,9 @@ struct table_rig {
     struct nk_fs fs;
     struct lsm_stats stats;
     struct lsm_io io;
-    struct lsm_files files; /* so few that tables are often opened again */
+
+    /* The file cache is tiny so that tables are reopened frequently. */
+    struct lsm_files files;
     struct lsm_fault_box faults;
 };
 

@@ -10,18 +10,18 @@
 
 TestSuite(lsm_throttle, .timeout = 60);
 
-/* ---- The bucket ---- */
+/* ---- Leaky bucket ---- */
 
-Test(lsm_throttle, without_pressure_nobody_waits_and_nothing_is_owed)
+Test(lsm_throttle, no_delay_without_pressure)
 {
     struct lsm_throttle throttle = {0};
     lsm_throttle_charge(&throttle, 1000000);
     cr_expect_eq(lsm_throttle_wait_us(&throttle, 0, 1, 0, 1000), 0);
     cr_expect_eq(lsm_throttle_wait_us(&throttle, 500, 1, 0, 2000), 0,
-                 "only what is written from now on");
+                 "writes before throttling began must not be charged");
 }
 
-Test(lsm_throttle, at_half_the_pressure_as_much_may_come_as_leaves)
+Test(lsm_throttle, half_pressure_allows_drain_rate)
 {
     struct lsm_throttle throttle = {.rate = 1000000};
     uint64_t now_us = 1000;
@@ -36,21 +36,21 @@ Test(lsm_throttle, at_half_the_pressure_as_much_may_come_as_leaves)
     cr_expect_leq(written, 2010000);
 }
 
-/* Writes on their way to the database count like those in it, so a burst is not let in at once. */
-Test(lsm_throttle, what_is_certain_to_come_counts_as_written)
+/* Pending writes count like completed ones, so that a burst is not admitted all at once. */
+Test(lsm_throttle, pending_bytes_count_as_written)
 {
-    struct lsm_throttle throttle = {.rate = 1000000, .active = true, .looked_us = 1000};
+    struct lsm_throttle throttle = {.rate = 1000000, .active = true, .leaked_us = 1000};
     lsm_throttle_charge(&throttle, 1000);
     cr_expect_eq(lsm_throttle_wait_us(&throttle, 500, 1, 0, 1000), 1000);
     cr_expect_eq(lsm_throttle_wait_us(&throttle, 500, 1, 9000, 1000), 10000);
     cr_expect_eq(lsm_throttle_wait_us(&throttle, 0, 1, 9000, 1000), 0);
 }
 
-Test(lsm_throttle, the_wait_grows_without_a_step)
+Test(lsm_throttle, delay_grows_gradually)
 {
     uint64_t last_us = 0;
     for (int64_t pressure = 1; pressure < 1000; pressure += 37) {
-        struct lsm_throttle throttle = {.rate = 10000000, .active = true, .looked_us = 1000};
+        struct lsm_throttle throttle = {.rate = 10000000, .active = true, .leaked_us = 1000};
         lsm_throttle_charge(&throttle, 1000);
         uint64_t wait_us = lsm_throttle_wait_us(&throttle, pressure, 1, 0, 1000);
         cr_expect_geq(wait_us, last_us);
@@ -61,34 +61,44 @@ Test(lsm_throttle, the_wait_grows_without_a_step)
     cr_expect_eq(lsm_throttle_wait_us(&throttle, 1000, 1, 0, 1000), LSM_WRITE_WAIT_US_MAX);
 }
 
-Test(lsm_throttle, the_rate_follows_what_leaves)
+Test(lsm_throttle, tracks_drain_rate)
 {
     struct lsm_throttle throttle = {0};
     uint64_t now_us = 1000;
     for (uint64_t drained = 0; drained < 50000000; drained += 300000) {
         lsm_throttle_sample(&throttle, drained, now_us);
-        now_us += 60 * NK_US_PER_MS; /* 5 MB a second */
+
+        /* This corresponds to 5 MB per second. */
+        now_us += 60 * NK_US_PER_MS;
     }
     cr_expect_geq(throttle.rate, 4500000);
     cr_expect_leq(throttle.rate, 5500000);
 }
 
-/* ---- A storm in slow motion: one writer who never rests, one worker with a slow disk ---- */
+/* ---- Simulated write storm with one writer, one worker and a slow disk ---- */
 
 struct storm {
     struct rig rig;
     struct nk_prng prng;
     uint64_t now_us;
-    uint64_t end_us;     /* of the slice under way; 0: none */
-    uint64_t disk_rate;  /* bytes a second */
-    uint64_t bytes_seen; /* written by jobs */
+
+    /* The time at which the running slice ends, or 0 if the worker is idle. */
+    uint64_t end_us;
+
+    /* The write speed of the disk in bytes per second. */
+    uint64_t disk_rate;
+
+    /* The number of bytes that background jobs have written so far. */
+    uint64_t bytes_seen;
     uint64_t index;
-    uint64_t wait_us_max; /* between two writes */
+
+    /* The longest delay between two writes. */
+    uint64_t wait_us_max;
     size_t l0_max;
     size_t memory_max;
 };
 
-static void work(struct storm *storm)
+static void run_worker(struct storm *storm)
 {
     if (storm->end_us != 0 && storm->now_us >= storm->end_us) {
         lsm_work_ended(storm->rig.db, storm->now_us);
@@ -118,7 +128,7 @@ static void write_one(struct storm *storm)
     rig_put(&storm->rig, ++storm->index, key, value);
 }
 
-static void watch(struct storm *storm)
+static void record_peaks(struct storm *storm)
 {
     struct lsm_shape shape;
     lsm_get_shape(storm->rig.db, &shape);
@@ -130,7 +140,7 @@ static void run_storm(struct storm *storm, uint64_t until_us)
 {
     uint64_t last_write_us = storm->now_us;
     while (storm->now_us < until_us) {
-        work(storm);
+        run_worker(storm);
         uint64_t wait_us =
             nk_max_u64(lsm_write_wait_us(storm->rig.db, 0, storm->now_us),
                        lsm_engine_write_wait_us(storm->rig.engine, 0, storm->now_us));
@@ -144,11 +154,11 @@ static void run_storm(struct storm *storm, uint64_t until_us)
             uint64_t next_us = storm->now_us + wait_us;
             storm->now_us = storm->end_us != 0 ? nk_min_u64(next_us, storm->end_us) : next_us;
         }
-        watch(storm);
+        record_peaks(storm);
     }
 }
 
-Test(lsm_throttle, a_storm_is_slowed_down_and_never_stopped)
+Test(lsm_throttle, write_storm_is_slowed_but_never_stopped)
 {
     static struct storm storm;
     struct lsm_options options = rig_options();
@@ -167,7 +177,7 @@ Test(lsm_throttle, a_storm_is_slowed_down_and_never_stopped)
     cr_expect_lt(storm.wait_us_max, LSM_WRITE_WAIT_US_MAX);
     cr_expect_leq(storm.l0_max, 12);
     cr_expect_leq(storm.memory_max, options.write_buffer_total_bytes * 5 / 4);
-    cr_expect_gt(written, 4 * NK_MIB, "and it got somewhere");
+    cr_expect_gt(written, 4 * NK_MIB, "the writer must make progress");
     if (storm.end_us != 0) {
         lsm_work_ended(storm.rig.db, storm.now_us);
     }

@@ -1,4 +1,4 @@
-/* What a writer may write. */
+/* Tests the size limit of values. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -24,7 +24,7 @@ static void write_value(size_t size)
     lsm_write(rig.db, &record);
 }
 
-Test(lsm_write, the_largest_value_is_read_back)
+Test(lsm_write, round_trips_largest_value)
 {
     struct lsm_entry entry;
     struct nk_buf value = {0};
@@ -40,7 +40,7 @@ Test(lsm_write, the_largest_value_is_read_back)
     rig_deinit(&rig);
 }
 
-Test(lsm_write, a_larger_value_is_a_programmer_error, .signal = SIGABRT)
+Test(lsm_write, aborts_on_oversized_value, .signal = SIGABRT)
 {
     write_value(LSM_VALUE_BYTES_MAX + 1);
 }

@@ -45,12 +45,12 @@ Test(raftlog_inspect, continues_past_corrupt_batch)
                      "segment sequence=1 bytes=2048 version=3 previous_length=0\n"
                      "batch offset=512 bytes=60 commit_start=512 records=1\n"
                      "entry shard=7 version=1.1 kind=0 bytes=0\n"
-                     "DAMAGE data/raft/0000000000000001.log at 1024: corrupt batch followed by "
+                     "CORRUPT data/raft/0000000000000001.log at 1024: corrupt batch followed by "
                      "synced data\n"
                      "batch offset=1536 bytes=60 commit_start=1536 records=1\n"
                      "entry shard=7 version=1.3 kind=0 bytes=0\n"
                      "total batches=2 records=2\n"
-                     "end damage=1\n");
+                     "end corruptions=1\n");
     nk_buf_deinit(&text);
     sim_fs_free(&sim);
 }

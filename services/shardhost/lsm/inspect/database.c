@@ -161,7 +161,7 @@ static enum nk_err inspect_once(struct database *database)
         if (!any) {
             return NK_NOT_FOUND;
         }
-        report_corruption(report, 0, "the manifest is missing");
+        report_corruption(report, 0, "manifest is missing");
     }
     write_levels(database);
     write_files(database);
@@ -209,8 +209,8 @@ static void ignore_foreign_tables(struct database *database)
 {
     for (size_t i = 0; i < database->name_count; i++) {
         struct name *name = &database->names[i];
-        name->is_table =
-            name->is_table && lsm_table_number_is_near(name->number, database->state.number_next);
+        name->is_table = name->is_table &&
+                         lsm_table_number_is_plausible(name->number, database->state.number_next);
     }
 }
 
@@ -317,7 +317,7 @@ static enum nk_err check_table(struct database *database, const struct lsm_table
     if (err == NK_NO_SPACE) {
         database->unread = true;
     } else if (err == NK_NOT_FOUND) {
-        report_corruption(found, 0, "the table is missing");
+        report_corruption(found, 0, "table is missing");
     } else if (err == NK_FORMAT_TOO_NEW) {
         report_corruption(found, 0, "written by a newer version");
     } else if (err != NK_OK && found->corruption_count == 0) {

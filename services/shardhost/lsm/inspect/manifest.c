@@ -38,7 +38,7 @@ enum nk_err lsm_inspect_manifest(const struct lsm_inspect *inspect, const char *
 /* ---- Slots ---- */
 
 static enum nk_err inspect_slots(struct report *report, struct nk_bytes file,
-                                 uint64_t *out_promised)
+                                 uint64_t *out_committed)
 {
     struct lsm_slot newest = {.length = 0};
     for (uint64_t i = 0; i < LSM_SLOT_COUNT; i++) {
@@ -61,7 +61,7 @@ static enum nk_err inspect_slots(struct report *report, struct nk_bytes file,
         }
     }
     enum nk_err err = lsm_slot_newest(file, &newest);
-    *out_promised = newest.length;
+    *out_committed = newest.length;
     if (err == NK_OK && newest.length <= LSM_RECORDS_AT) {
         report_corruption(report, 0, "manifest has no committed records");
     }
@@ -107,13 +107,13 @@ static void write_edit(struct report *report, const struct lsm_edit *edit)
 }
 
 static void inspect_record(struct report *report, uint64_t offset, struct nk_bytes payload,
-                           uint64_t promised, struct lsm_manifest_state *state)
+                           uint64_t committed, struct lsm_manifest_state *state)
 {
     uint64_t size = LSM_RECORD_HEAD_BYTES + payload.size;
     report_begin(report, "record");
     report_number(report, "offset", offset);
     report_number(report, "bytes", size);
-    if (offset + size > promised) {
+    if (offset + size > committed) {
         report_flag(report, "uncommitted");
     }
     report_end(report);
@@ -133,10 +133,10 @@ static void inspect_record(struct report *report, uint64_t offset, struct nk_byt
 
 /* Reports the undecodable bytes that start at `offset`. Beyond the committed length, they are a
  * torn write rather than corruption. */
-static void report_trailing_bytes(struct report *report, uint64_t offset, uint64_t promised,
+static void report_trailing_bytes(struct report *report, uint64_t offset, uint64_t committed,
                                   uint64_t file_size)
 {
-    bool torn = offset >= promised && offset > LSM_RECORDS_AT;
+    bool torn = offset >= committed && offset > LSM_RECORDS_AT;
     report_begin(report, torn ? "tail" : "lost");
     report_number(report, "offset", offset);
     report_number(report, "bytes", file_size - offset);
@@ -192,7 +192,7 @@ static void check_levels(struct report *report, struct lsm_manifest_state *state
 enum nk_err inspect_manifest_bytes(struct report *report, struct nk_bytes file,
                                    struct lsm_manifest_state *state)
 {
-    uint64_t promised = 0;
+    uint64_t committed = 0;
     report_begin(report, "manifest");
     report_file(report, "name", report->file);
     report_number(report, "bytes", file.size);
@@ -201,20 +201,20 @@ enum nk_err inspect_manifest_bytes(struct report *report, struct nk_bytes file,
         report_corruption(report, 0, "manifest is too short");
         return NK_OK;
     }
-    enum nk_err err = inspect_slots(report, file, &promised);
+    enum nk_err err = inspect_slots(report, file, &committed);
     if (err != NK_OK) {
         return err;
     }
     uint64_t offset = LSM_RECORDS_AT;
     struct nk_bytes payload;
     while (lsm_record_decode(file, offset, &payload)) {
-        inspect_record(report, offset, payload, promised, state);
+        inspect_record(report, offset, payload, committed, state);
         offset += LSM_RECORD_HEAD_BYTES + payload.size;
     }
     if (offset < file.size) {
-        report_trailing_bytes(report, offset, promised, file.size);
+        report_trailing_bytes(report, offset, committed, file.size);
     }
-    if (file.size < promised || file.size == LSM_RECORDS_AT) {
+    if (file.size < committed || file.size == LSM_RECORDS_AT) {
         report_corruption(report, file.size, "manifest is shorter than its committed length");
     }
     check_levels(report, state);

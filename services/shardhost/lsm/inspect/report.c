@@ -17,22 +17,6 @@ void report_deinit(struct report *report)
     nk_buf_deinit(&report->line);
 }
 
-static void add_number(struct report *report, uint64_t number)
-{
-    char digits[24];
-    struct nk_text text;
-    nk_text_init(&text, digits, sizeof digits);
-    nk_text_add_u64(&text, number);
-    nk_buf_append_string(&report->line, digits);
-}
-
-static void add_name(struct report *report, const char *name)
-{
-    nk_buf_append_string(&report->line, " ");
-    nk_buf_append_string(&report->line, name);
-    nk_buf_append_string(&report->line, "=");
-}
-
 /* Appends bytes with escaping. File names are escaped too, because they may contain any byte. */
 static void add_escaped(struct report *report, struct nk_bytes bytes)
 {
@@ -82,56 +66,42 @@ void report_begin(struct report *report, const char *word)
 
 void report_number(struct report *report, const char *name, uint64_t number)
 {
-    add_name(report, name);
-    add_number(report, number);
+    nk_buf_printf(&report->line, " %s=%" PRIu64, name, number);
 }
 
 void report_hex(struct report *report, const char *name, uint32_t number)
 {
-    char hex[16];
-    struct nk_text text;
-    nk_text_init(&text, hex, sizeof hex);
-    nk_text_add_hex(&text, number, 8);
-    add_name(report, name);
-    nk_buf_append_string(&report->line, hex);
+    nk_buf_printf(&report->line, " %s=%08" PRIx32, name, number);
 }
 
 void report_word(struct report *report, const char *name, const char *word)
 {
-    add_name(report, name);
-    nk_buf_append_string(&report->line, word);
+    nk_buf_printf(&report->line, " %s=%s", name, word);
 }
 
 void report_flag(struct report *report, const char *name)
 {
-    nk_buf_append_string(&report->line, " ");
-    nk_buf_append_string(&report->line, name);
+    nk_buf_printf(&report->line, " %s", name);
 }
 
 void report_range(struct report *report, const char *name, uint64_t first, uint64_t last)
 {
-    report_number(report, name, first);
-    nk_buf_append_string(&report->line, "..");
-    add_number(report, last);
+    nk_buf_printf(&report->line, " %s=%" PRIu64 "..%" PRIu64, name, first, last);
 }
 
 void report_extent(struct report *report, const char *name, uint64_t offset, uint64_t size)
 {
-    report_number(report, name, offset);
-    nk_buf_append_string(&report->line, "+");
-    add_number(report, size);
+    nk_buf_printf(&report->line, " %s=%" PRIu64 "+%" PRIu64, name, offset, size);
 }
 
 void report_sequence(struct report *report, const char *name, struct lsm_sequence sequence)
 {
-    report_number(report, name, sequence.term);
-    nk_buf_append_string(&report->line, ".");
-    add_number(report, sequence.index);
+    nk_buf_printf(&report->line, " %s=%" PRIu64 ".%" PRIu64, name, sequence.term, sequence.index);
 }
 
 void report_bytes(struct report *report, const char *name, struct nk_bytes bytes)
 {
-    add_name(report, name);
+    nk_buf_printf(&report->line, " %s=", name);
     add_quoted(report, bytes);
 }
 
@@ -142,8 +112,7 @@ void report_key(struct report *report, const char *name, struct nk_bytes key)
         return;
     }
     report_bytes(report, name, nk_bytes_of(key.data, KEY_BYTES_SHOWN));
-    nk_buf_append_string(&report->line, "+");
-    add_number(report, key.size - KEY_BYTES_SHOWN);
+    nk_buf_printf(&report->line, "+%zu", key.size - KEY_BYTES_SHOWN);
 }
 
 void report_meta(struct report *report, const struct lsm_table_meta *meta, bool keys)
@@ -163,7 +132,7 @@ void report_meta(struct report *report, const struct lsm_table_meta *meta, bool 
 
 void report_file(struct report *report, const char *name, const char *file)
 {
-    add_name(report, name);
+    nk_buf_printf(&report->line, " %s=", name);
     add_file(report, file);
 }
 
@@ -182,10 +151,7 @@ void report_corruption(struct report *report, uint64_t offset, const char *what)
     report->corruption_count++;
     nk_buf_append_string(&report->line, "CORRUPT ");
     add_file(report, report->file);
-    nk_buf_append_string(&report->line, " at ");
-    add_number(report, offset);
-    nk_buf_append_string(&report->line, ": ");
-    nk_buf_append_string(&report->line, what);
+    nk_buf_printf(&report->line, " at %" PRIu64 ": %s", offset, what);
     flush_line(report);
 }
 

@@ -145,10 +145,10 @@ static void add_block(struct table_scan *scan, enum block_kind kind, struct lsm_
 static void add_child_blocks(struct table_scan *scan, enum block_kind kind,
                              struct lsm_handle handle)
 {
-    uint8_t way = 0;
+    uint8_t type = 0;
     struct nk_bytes raw;
     struct lsm_block_cursor cursor;
-    if (scan_unpack_block(scan, handle, &way, &raw) != NULL ||
+    if (scan_unpack_block(scan, handle, &type, &raw) != NULL ||
         lsm_block_open(&cursor, raw) != NK_OK) {
         return;
     }
@@ -232,11 +232,10 @@ static void report_totals(struct table_scan *scan)
     report_meta(report, seen, false);
     report_end(report);
     if (!scan->lost && scan->has_properties && !properties_match_records(scan)) {
-        report_corruption(report, scan->properties_offset,
-                          "the properties do not match the records");
+        report_corruption(report, scan->properties_offset, "properties do not match the records");
     }
     if (!scan->lost && scan->has_footer && scan->footer.version > 1 &&
         seen->digest != scan->footer.digest) {
-        report_corruption(report, scan->limit, "the digest is not that of the blocks");
+        report_corruption(report, scan->limit, "table digest does not match its blocks");
     }
 }

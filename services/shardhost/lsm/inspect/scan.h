@@ -78,7 +78,7 @@ struct table_scan {
 
 /* Verifies and decompresses the block at `handle`, which must end within scan->limit. Returns a
  * description of the problem, or NULL on success. *out_raw is valid until the next call. */
-const char *scan_unpack_block(struct table_scan *scan, struct lsm_handle handle, uint8_t *out_way,
+const char *scan_unpack_block(struct table_scan *scan, struct lsm_handle handle, uint8_t *out_type,
                               struct nk_bytes *out_raw);
 
 /* Reports the contents of one block and adds them to the results of the scan. */

@@ -17,17 +17,17 @@ static const char *const compression_names[] = {
     [LSM_COMPRESSION_ZSTD] = "zstd",
 };
 
-const char *scan_unpack_block(struct table_scan *scan, struct lsm_handle handle, uint8_t *out_way,
+const char *scan_unpack_block(struct table_scan *scan, struct lsm_handle handle, uint8_t *out_type,
                               struct nk_bytes *out_raw)
 {
     uint32_t raw_size = 0;
     struct nk_bytes stored = nk_bytes_of(scan->file.data + handle.offset, (size_t)handle.size);
-    if (!lsm_trailer_decode(stored.data, stored.size, handle.offset, out_way, &raw_size)) {
+    if (!lsm_trailer_decode(stored.data, stored.size, handle.offset, out_type, &raw_size)) {
         return "bad checksum";
     }
     nk_buf_clear(&scan->buffer);
     uint8_t *raw = nk_buf_extend(&scan->buffer, raw_size);
-    if (lsm_decompress(*out_way, stored, raw, raw_size) != NK_OK) {
+    if (lsm_decompress(*out_type, stored, raw, raw_size) != NK_OK) {
         return "cannot decompress";
     }
     *out_raw = nk_buf_bytes(&scan->buffer);
@@ -113,7 +113,7 @@ static const char *check_key(const struct table_scan *scan, struct nk_bytes key)
         return "record has an empty key";
     }
     if (scan->has_key && nk_bytes_compare(nk_buf_bytes(&scan->key), key) >= 0) {
-        return "keys do not rise";
+        return "keys are out of order";
     }
     if (scan->has_separator && nk_bytes_compare(nk_buf_bytes(&scan->separator), key) >= 0) {
         return "key is not after the index key of the previous block";
@@ -247,9 +247,9 @@ static bool is_filter(struct nk_bytes raw)
 
 void scan_load_filter(struct table_scan *scan)
 {
-    uint8_t way = 0;
+    uint8_t type = 0;
     struct nk_bytes raw;
-    if (scan_unpack_block(scan, scan->footer.filter, &way, &raw) == NULL && is_filter(raw)) {
+    if (scan_unpack_block(scan, scan->footer.filter, &type, &raw) == NULL && is_filter(raw)) {
         copy_bytes(&scan->filter, raw);
     }
 }
@@ -296,9 +296,9 @@ void scan_block(struct table_scan *scan, const struct block_location *block)
 {
     struct report *report = scan->report;
     struct finding finding = {.problem = NULL};
-    uint8_t way = 0;
+    uint8_t type = 0;
     struct nk_bytes raw = {NULL, 0};
-    finding.problem = scan_unpack_block(scan, block->handle, &way, &raw);
+    finding.problem = scan_unpack_block(scan, block->handle, &type, &raw);
     scan->seen.digest = lsm_digest_extend(
         scan->seen.digest, scan->file.data + block->handle.offset + block->handle.size);
     if (finding.problem != NULL) {
@@ -309,7 +309,7 @@ void scan_block(struct table_scan *scan, const struct block_location *block)
     enum block_kind kind = block->kind;
     begin_line(scan, block);
     report_number(report, "raw", raw.size);
-    report_word(report, "compression", compression_names[way]);
+    report_word(report, "compression", compression_names[type]);
     if (kind == BLOCK_DATA) {
         read_data(scan, block, raw, &finding);
         add_entries(scan, kind, &finding);
