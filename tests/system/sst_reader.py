@@ -37,11 +37,10 @@ class Table:
         self.path, self.data = path, pathlib.Path(path).read_bytes()
         foot = self.data[-FOOTER:].rjust(FOOTER)
         version, crc, magic = struct.unpack("<II8s", foot[60:])
-        less = 4 if version == 1 else 0  # no digest
-        self.limit, foot = len(self.data) - FOOTER + less, foot[less:64]
+        self.limit, foot = len(self.data) - FOOTER, foot[:64]
         *handles, size = struct.unpack("<7Q", foot[:56])
         self.check(magic == b"NKtable1" and crc == crc32c(foot), self.limit, "footer")
-        self.check(1 <= version <= 2 and size == len(self.data), self.limit, "version, size")
+        self.check(version == 2 and size == len(self.data), self.limit, "version, size")
         self.top, self.filter, self.properties = zip(handles[::2], handles[1::2])
 
     def check(self, holds, offset, what):

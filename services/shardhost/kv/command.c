@@ -74,11 +74,11 @@ static enum nk_err decode_header(struct nk_bytes payload, struct kv_command *out
     out_command->op = (enum kv_op)nk_read_u8(&reader);
     struct kv_stamp *stamp = &out_command->stamp;
     stamp->time.log_ms = nk_read_u64(&reader);
-    stamp->time.wall_ms = version == 1 ? stamp->time.log_ms : nk_read_u64(&reader);
+    stamp->time.wall_ms = nk_read_u64(&reader);
     stamp->session_ttl_ms = nk_read_u64(&reader);
     stamp->session_count_max = nk_read_u32(&reader);
     *out_request = nk_read_bytes(&reader, nk_reader_left(&reader));
-    return reader.failed || version == 0 ? NK_CORRUPT : NK_OK;
+    return reader.failed || version != COMMAND_VERSION ? NK_CORRUPT : NK_OK;
 }
 
 static struct nk_bytes bytes_of(ProtobufCBinaryData data)

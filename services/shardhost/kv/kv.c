@@ -209,12 +209,12 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     uint8_t version = nk_read_u8(&reader);
     uint32_t shard = nk_read_u32(&reader);
     kv->time.log_ms = nk_read_u64(&reader);
-    kv->time.wall_ms = version == 1 ? kv->time.log_ms : nk_read_u64(&reader);
-    kv->expire_max_ms = version == 1 ? UINT64_MAX : nk_read_u64(&reader);
+    kv->time.wall_ms = nk_read_u64(&reader);
+    kv->expire_max_ms = nk_read_u64(&reader);
     kv->queue.first = nk_read_u64(&reader);
     kv->queue.next = nk_read_u64(&reader);
-    kv->digest.first = version < 3 ? applied + 1 : nk_read_u64(&reader);
-    kv->digest.hash = version < 3 ? 0 : nk_read_u64(&reader);
+    kv->digest.first = nk_read_u64(&reader);
+    kv->digest.hash = nk_read_u64(&reader);
     uint8_t phase = version < 4 ? KV_PHASE_OPEN : nk_read_u8(&reader);
     kv->restore.phase = (enum kv_phase)phase;
     kv->restore.restored = version >= 4 && nk_read_u8(&reader) != 0;
@@ -223,7 +223,7 @@ static enum nk_err state_decode(struct kv *kv, uint64_t applied, struct nk_bytes
     bool complete = !reader.failed && nk_reader_left(&reader) == 0;
     bool valid = shard == kv->shard && kv->queue.first <= kv->queue.next && kv->digest.first > 0 &&
                  kv->digest.first <= applied + 1 && phase <= KV_PHASE_FILLING;
-    return version >= 1 && complete && valid ? NK_OK : NK_CORRUPT;
+    return version >= 3 && complete && valid ? NK_OK : NK_CORRUPT;
 }
 
 void kv_commit(struct kv *kv, struct lsm_sequence version)

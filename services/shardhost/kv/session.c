@@ -21,7 +21,6 @@
 
 #define SESSION_VERSION       2
 #define SESSION_BYTES         ((size_t)76)
-#define SESSION_BYTES_1       ((size_t)68) /* of version 1 */
 #define SESSION_TOMBSTONED    0x01
 #define FINGERPRINT_BYTES     ((size_t)16)
 #define QUEUE_ENTRY_VERSION   1
@@ -242,8 +241,7 @@ static enum nk_err outcome_decode(struct nk_bytes record, struct kv_result *out_
     if (record.size > 0 && record.data[0] > SESSION_VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
-    bool complete = record.size > 0 && record.data[0] > 0 &&
-                    record.size == (record.data[0] == 1 ? SESSION_BYTES_1 : SESSION_BYTES);
+    bool complete = record.size == SESSION_BYTES && record.data[0] == SESSION_VERSION;
     if (!complete || (record.data[1] & ~SESSION_TOMBSTONED) != 0) {
         return NK_CORRUPT;
     }

@@ -198,7 +198,7 @@ static enum nk_err create_file(const struct lsm_copy *copy, const char *path,
 
 static bool same_contents(const struct lsm_table_meta *a, const struct lsm_table_meta *b)
 {
-    return a->digest == b->digest && a->digest != 0 && a->size_bytes == b->size_bytes &&
+    return a->digest == b->digest && a->size_bytes == b->size_bytes &&
            a->record_count == b->record_count && a->index_min == b->index_min &&
            a->index_max == b->index_max && nk_bytes_equal(a->smallest, b->smallest) &&
            nk_bytes_equal(a->largest, b->largest);

@@ -5,7 +5,6 @@
 #include "services/shardhost/lsm/names.h"
 
 #define KEYS_CHUNK_BYTES 4096
-#define EDIT_ADD_1       3 /* an ADD of version 1: without a digest */
 
 void lsm_manifest_state_init(struct lsm_manifest_state *state)
 {
@@ -111,11 +110,11 @@ static bool read_position(struct nk_reader *reader, struct lsm_position *positio
     return true;
 }
 
-static void read_meta(struct nk_reader *reader, bool digested, struct lsm_table_meta *meta)
+static void read_meta(struct nk_reader *reader, struct lsm_table_meta *meta)
 {
     meta->number = nk_read_varint(reader);
     meta->size_bytes = nk_read_varint(reader);
-    uint64_t digest = digested ? nk_read_varint(reader) : 0;
+    uint64_t digest = nk_read_varint(reader);
     meta->digest = (uint32_t)digest;
     reader->failed |= digest > UINT32_MAX;
     meta->record_count = nk_read_varint(reader);
@@ -144,11 +143,9 @@ enum nk_err lsm_edit_next(struct nk_reader *payload, struct lsm_edit *out_edit)
     case LSM_EDIT_NUMBER_NEXT:
         out_edit->number_next = nk_read_varint(payload);
         break;
-    case EDIT_ADD_1:
     case LSM_EDIT_ADD:
         out_edit->level = nk_read_varint(payload);
-        read_meta(payload, kind == LSM_EDIT_ADD, &out_edit->meta);
-        kind = LSM_EDIT_ADD;
+        read_meta(payload, &out_edit->meta);
         break;
     case LSM_EDIT_REMOVE:
         out_edit->level = nk_read_varint(payload);

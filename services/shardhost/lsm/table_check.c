@@ -87,7 +87,7 @@ enum nk_err lsm_table_check(struct lsm_table *table)
     if (err == NK_OK) {
         err = verify_block(&check, footer->properties);
     }
-    if (err == NK_OK && footer->version > 1 && check.digest != footer->digest) {
+    if (err == NK_OK && check.digest != footer->digest) {
         err = lsm_table_fault(table, NK_CORRUPT, footer->start,
                               "table digest does not match its blocks");
     }

@@ -114,29 +114,28 @@ enum nk_err lsm_footer_decode(const uint8_t in[LSM_FOOTER_BYTES], uint64_t file_
                               struct lsm_footer *out_footer)
 {
     uint32_t version = nk_get_u32(in + FOOTER_VERSION_AT);
-    size_t skipped = version == 1 ? LSM_FOOTER_BYTES - LSM_FOOTER_1_BYTES : 0;
-    const uint8_t *from = in + skipped;
     if (nk_get_u64(in + FOOTER_MAGIC_AT) != LSM_TABLE_MAGIC) {
         return NK_CORRUPT;
     }
-    if (nk_get_u32(in + FOOTER_CRC_AT) != nk_crc32c(nk_bytes_of(from, FOOTER_CRC_AT - skipped))) {
+    if (nk_get_u32(in + FOOTER_CRC_AT) != nk_crc32c(nk_bytes_of(in, FOOTER_CRC_AT))) {
         return NK_CORRUPT;
     }
     if (version > LSM_TABLE_VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
     struct lsm_footer footer = {
-        .file_size = nk_get_u64(from + FOOTER_FILE_SIZE_AT),
+        .file_size = nk_get_u64(in + FOOTER_FILE_SIZE_AT),
         .version = version,
-        .digest = version == 1 ? 0 : nk_get_u32(from + FOOTER_DIGEST_AT),
+        .digest = nk_get_u32(in + FOOTER_DIGEST_AT),
     };
     struct lsm_handle *handles[3] = {&footer.index, &footer.filter, &footer.properties};
-    if (version == 0 || footer.file_size != file_size || file_size < LSM_FOOTER_BYTES) {
+    if (version != LSM_TABLE_VERSION || footer.file_size != file_size ||
+        file_size < LSM_FOOTER_BYTES) {
         return NK_CORRUPT;
     }
-    footer.start = file_size - LSM_FOOTER_BYTES + skipped;
+    footer.start = file_size - LSM_FOOTER_BYTES;
     for (size_t i = 0; i < 3; i++) {
-        *handles[i] = (struct lsm_handle){nk_get_u64(from + 16 * i), nk_get_u64(from + 16 * i + 8)};
+        *handles[i] = (struct lsm_handle){nk_get_u64(in + 16 * i), nk_get_u64(in + 16 * i + 8)};
         bool absent = i == 1 && handles[i]->size == 0;
         if (!absent && !handle_fits(*handles[i], footer.start)) {
             return NK_CORRUPT;

@@ -9,7 +9,6 @@
 #define LSM_TABLE_MAGIC         UINT64_C(0x31656C6261744B4E) /* "NKtable1" */
 #define LSM_TABLE_VERSION       UINT32_C(2)
 #define LSM_FOOTER_BYTES        ((size_t)76)
-#define LSM_FOOTER_1_BYTES      ((size_t)72) /* in version 1 */
 #define LSM_TRAILER_BYTES       ((size_t)9)
 #define LSM_HANDLE_BYTES_MAX    (2 * NK_VARINT_BYTES_MAX)
 

@@ -13,7 +13,9 @@ TestSuite(kv_command, .timeout = 10);
 
 #define HEADER_BYTES 30
 
-/* The log payload of a put of a=1 at log time 1000 and wall clock time 2000, with a session TTL of\n * 500 ms and a limit of 100 sessions. */\n /* clang-format off */
+/* The log payload of a put of a=1 at log time 1000 and wall clock time 2000, with a session TTL of
+ * 500 ms and a limit of 100 sessions. */
+/* clang-format off */
 static const uint8_t golden[] = {
     2,    KV_OP_PUT, 0xe8, 3,    0, 0,   0, 0, 0, 0,
     0xd0, 7,         0,    0,    0, 0,   0, 0,
@@ -54,10 +56,8 @@ Test(kv_command, rejects_version_1)
 {
     struct store store;
     store_start(&store);
-    cr_expect_eq(store_apply_payload(&store, nk_bytes_of(golden_1, sizeof golden_1)).err, NK_OK);
-    cr_expect_str_eq(store_get(&store, "a"), "1");
-    cr_expect_eq(kv_time(store.kv).log_ms, 1000);
-    cr_expect_eq(kv_time(store.kv).wall_ms, 1000);
+    cr_expect_eq(store_try(&store, nk_bytes_of(golden_1, sizeof golden_1)), NK_CORRUPT);
+    cr_expect_str_eq(store_get(&store, "a"), "");
     store_stop(&store);
 }
 

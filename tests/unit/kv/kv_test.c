@@ -102,7 +102,9 @@ static enum nk_err open_with_image(struct nk_bytes image, uint32_t shard, uint64
     return err;
 }
 
-/* A state image with log time 1000, wall clock time 2000, a highest expiry time of 1500, the\n * session queue [2, 5) and a digest that starts at index 1. */\n /* clang-format off */
+/* A state image with log time 1000, wall clock time 2000, a highest expiry time of 1500, the
+ * session queue [2, 5) and a digest that starts at index 1. */
+/* clang-format off */
 static const uint8_t golden[61] = {
     3,
     STORE_SHARD, 0, 0, 0,
@@ -115,7 +117,7 @@ static const uint8_t golden[61] = {
     0x59, 0x8b, 0xef, 0x6c, 0xa0, 0x3a, 0x69, 0xfd,
 };
 
-/* As version 0.2.0 wrote it. */
+/* The same state in format version 2, which is no longer supported. */
 static const uint8_t golden_2[45] = {
     2,
     STORE_SHARD, 0, 0, 0,
@@ -126,7 +128,7 @@ static const uint8_t golden_2[45] = {
     5, 0, 0, 0, 0, 0, 0, 0,
 };
 
-/* As version 0.1.0 wrote it. */
+/* The same state in format version 1, which is no longer supported. */
 static const uint8_t golden_1[29] = {
     1,
     STORE_SHARD, 0, 0, 0,
@@ -166,34 +168,12 @@ Test(kv, validates_state_image)
     cr_expect_eq(open_with_image(nk_bytes_of(image, sizeof golden), STORE_SHARD, 0), NK_CORRUPT);
 }
 
-Test(kv, OLD1)
+Test(kv, rejects_state_images_before_version_3)
 {
-    struct store store;
-    store_start(&store);
-    lsm_commit(store.db, (struct lsm_sequence){1, 1}, 1000, nk_bytes_of(golden_1, sizeof golden_1));
-    kv_close(&store.kv);
-    struct kv_options options = {.shard = STORE_SHARD, .arena = &store.arena};
-    cr_assert_eq(kv_open(store.db, &options, &store.kv), NK_OK);
-    cr_expect_eq(kv_time(store.kv).log_ms, 1000);
-    cr_expect_eq(kv_time(store.kv).wall_ms, 1000);
-    cr_expect_eq(kv_expire_max_ms(store.kv), UINT64_MAX, "it does not say");
-    store_stop(&store);
-    cr_expect_eq(open_with_image(nk_bytes_of(golden_1, sizeof golden_1 - 1), STORE_SHARD, 0),
+    cr_expect_eq(open_with_image(nk_bytes_of(golden_1, sizeof golden_1), STORE_SHARD, 0),
                  NK_CORRUPT);
-}
-
-Test(kv, OLD2)
-{
-    struct store store;
-    store_start(&store);
-    lsm_commit(store.db, (struct lsm_sequence){1, 4}, 1000, nk_bytes_of(golden_2, sizeof golden_2));
-    kv_close(&store.kv);
-    struct kv_options options = {.shard = STORE_SHARD, .arena = &store.arena};
-    cr_assert_eq(kv_open(store.db, &options, &store.kv), NK_OK);
-    cr_expect_eq(kv_time(store.kv).wall_ms, 2000);
-    cr_expect_eq(kv_digest(store.kv).first, 5);
-    cr_expect_eq(kv_digest(store.kv).hash, 0);
-    store_stop(&store);
+    cr_expect_eq(open_with_image(nk_bytes_of(golden_2, sizeof golden_2), STORE_SHARD, 0),
+                 NK_CORRUPT);
 }
 
 Test(kv, rejects_image_with_earlier_time_than_tree)
@@ -267,24 +247,24 @@ static enum nk_err apply_with_record(struct nk_bytes key, struct nk_bytes value,
 
 Test(kv, rejects_corrupt_session_records)
 {
-    uint8_t record[77] = {1};
+    uint8_t record[77] = {2};
     struct nk_bytes key = nk_bytes_of_string("sx");
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 67), "x"), NK_CORRUPT, "short");
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 69), "x"), NK_CORRUPT, "long");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 75), "x"), NK_CORRUPT, "short");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 77), "x"), NK_CORRUPT, "long");
     cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 0), "x"), NK_CORRUPT, "empty");
     record[1] = 2;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "unknown flag");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76), "x"), NK_CORRUPT, "unknown flag");
     record[1] = 0;
     record[2] = NK_NOT_LEADER;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT,
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76), "x"), NK_CORRUPT,
                  "invalid result code");
-    record[0] = 2;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "short");
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 77), "x"), NK_CORRUPT, "long");
+    record[2] = NK_OK;
+    record[0] = 1;
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "version 1");
     record[0] = 3;
     cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76), "x"), NK_FORMAT_TOO_NEW);
     record[0] = 0;
-    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 68), "x"), NK_CORRUPT, "version 0");
+    cr_expect_eq(apply_with_record(key, nk_bytes_of(record, 76), "x"), NK_CORRUPT, "version 0");
 }
 
 Test(kv, rejects_corrupt_queue_entries)

@@ -344,13 +344,16 @@ static void expect_record(struct store *store, struct nk_bytes key, struct nk_by
 
 Test(kv_session, records_match_format)
 {
-    /* The lines are the header (version 2, NK_CONFLICT), the fingerprint, the empty write version,\n     * the found version 3.1, the expected version 9.7 and the hash of the key. */\n static const char
-        outcome[] = "\x02\0\x03\0"
-                    "\x57\x53\x10\xef\x75\x4c\x35\x61\x0d\x23\x63\x22\x28\xf1\x10\x89"
-                    "\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
-                    "\x03\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0"
-                    "\x09\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0"
-                    "\x5b\x6e\x8c\xa9\xf1\xc4\x4e\xd2";
+    /* The lines are the header (version 2, NK_CONFLICT), the fingerprint, the empty write
+     * version,
+     * the found version 3.1, the expected version 9.7 and the hash of the
+     * key. */
+    static const char outcome[] = "\x02\0\x03\0"
+                                  "\x57\x53\x10\xef\x75\x4c\x35\x61\x0d\x23\x63\x22\x28\xf1\x10\x89"
+                                  "\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
+                                  "\x03\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0"
+                                  "\x09\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0"
+                                  "\x5b\x6e\x8c\xa9\xf1\xc4\x4e\xd2";
     static_assert(sizeof outcome == 77, "76 and a NUL");
     static const uint8_t queue_key[] = {'q', 0, 0, 0, 0, 0, 0, 0, 0};
     static const uint8_t entry[] = {1, 0xdc, 5, 0, 0, 0, 0, 0, 0, 'x', 'y'};
@@ -365,29 +368,5 @@ Test(kv_session, records_match_format)
                   1500);
     expect_record(&store, nk_bytes_of(queue_key, sizeof queue_key),
                   nk_bytes_of(entry, sizeof entry), 0);
-    store_stop(&store);
-}
-
-/* As release 0.2.0 wrote it: without the hash of the key. */
-Test(kv_session, OLD3)
-{
-    struct store store;
-    store_start(&store);
-    struct request request = keyed_put("xy", "a", "1");
-    struct kv_result first = store_apply(&store, &request);
-    struct lsm_entry entry;
-    struct nk_buf outcome = {0};
-    struct nk_bytes key = nk_bytes_of_string("sxy");
-    cr_assert_eq(lsm_get(store.db, key, LSM_DISK, &entry, &outcome), NK_OK);
-    outcome.data[0] = 1;
-    struct lsm_record record = {.key = key,
-                                .value = nk_bytes_of(outcome.data, 68),
-                                .sequence = {store.term, 2},
-                                .expire_at_ms = entry.expire_at_ms};
-    lsm_write(store.db, &record);
-    struct kv_result again = store_apply(&store, &request);
-    cr_expect(again.replayed);
-    cr_expect(version_equal(again.version, first.version));
-    nk_buf_deinit(&outcome);
     store_stop(&store);
 }

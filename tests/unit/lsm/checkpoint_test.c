@@ -193,8 +193,7 @@ Test(lsm_checkpoint, survives_power_loss)
     }
 }
 
-Test(lsm_checkpoint, removed_database_reopens_empty, .init = setup,
-     .fini = teardown)
+Test(lsm_checkpoint, removed_database_reopens_empty, .init = setup, .fini = teardown)
 {
     flush_entries(&rig, 1, 20);
     rig_close(&rig);
@@ -313,7 +312,7 @@ static void run_all(enum sim_fs_fault fault)
 {
     struct scenario scenario;
     struct sim_fs_scenario fs_scenario = {
-        .run_scenario = run_scenario, .check_scenario = check_scenario, .ctx = &scenario};
+        .run = run_scenario, .check = check_scenario, .ctx = &scenario};
     for (uint64_t seed = 1; seed <= 4; seed++) {
         cr_expect_gt(sim_fs_every_nth_failure(&fs_scenario, fault, seed), 60);
     }

@@ -188,8 +188,7 @@ Test(lsm_compact, deleting_everything_empties_the_tree, .init = setup, .fini = t
     cr_expect_eq(count_records(), 0);
 }
 
-Test(lsm_compact, moves_sequential_tables_without_rewriting, .init = setup,
-     .fini = teardown)
+Test(lsm_compact, moves_sequential_tables_without_rewriting, .init = setup, .fini = teardown)
 {
     char key[16];
     for (size_t i = 0; i < 20; i++) {
@@ -341,8 +340,7 @@ Test(lsm_compact, flush_runs_between_compaction_slices, .init = setup, .fini = t
     cr_expect_str_eq(rig_get(&rig, "n"), "later");
 }
 
-Test(lsm_compact, work_after_job_completion_is_noop, .init = setup,
-     .fini = teardown)
+Test(lsm_compact, work_after_job_completion_is_noop, .init = setup, .fini = teardown)
 {
     bool more = true;
     put("a", "value");
@@ -524,8 +522,7 @@ Test(lsm_compact, flush_runs_between_file_deletion_slices, .init = setup, .fini 
     cr_expect_eq(count_records(), 303);
 }
 
-Test(lsm_compact, reopen_completes_interrupted_file_deletion, .init = setup,
-     .fini = teardown)
+Test(lsm_compact, reopen_completes_interrupted_file_deletion, .init = setup, .fini = teardown)
 {
     size_t live_tables = make_many_tables_obsolete();
     cr_expect(work_once());
@@ -595,8 +592,7 @@ static void fill_level_0(void)
     lsm_request_flush(rig.db);
 }
 
-Test(lsm_compact, reports_corrupt_input_without_installing, .init = setup,
-     .fini = teardown)
+Test(lsm_compact, reports_corrupt_input_without_installing, .init = setup, .fini = teardown)
 {
     fill_level_0();
 
@@ -631,8 +627,7 @@ Test(lsm_compact, reports_corrupt_input_without_installing, .init = setup,
     cr_expect_str_eq(rig_get(&rig, "n"), "value");
 }
 
-Test(lsm_compact, resumes_after_full_disk, .init = setup,
-     .fini = teardown)
+Test(lsm_compact, resumes_after_full_disk, .init = setup, .fini = teardown)
 {
     fill_level_0();
     bool more = true;
@@ -655,8 +650,7 @@ Test(lsm_compact, resumes_after_full_disk, .init = setup,
     cr_expect_str_eq(rig_get(&rig, "m"), "value");
 }
 
-Test(lsm_compact, open_deletes_output_of_interrupted_compaction, .init = setup,
-     .fini = teardown)
+Test(lsm_compact, open_deletes_output_of_interrupted_compaction, .init = setup, .fini = teardown)
 {
     fill_level_0();
     bool more = true;

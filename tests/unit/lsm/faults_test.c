@@ -169,7 +169,7 @@ static void run_all(enum sim_fs_fault fault, bool keep_running)
 {
     struct scenario scenario = {.keep_running = keep_running};
     struct sim_fs_scenario fs_scenario = {
-        .run_scenario = run_scenario, .check_scenario = check_scenario, .ctx = &scenario};
+        .run = run_scenario, .check = check_scenario, .ctx = &scenario};
     for (uint64_t seed = 1; seed <= 2; seed++) {
         uint64_t operations = sim_fs_every_nth_failure(&fs_scenario, fault, seed);
         cr_expect_gt(operations, 200);

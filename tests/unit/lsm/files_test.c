@@ -111,8 +111,7 @@ Test(lsm_files, concurrent_opens_share_one_file, .init = setup, .fini = teardown
 
 /* ---- Latch contention ---- */
 
-Test(lsm_files, caller_keeps_file_when_latch_is_held, .init = setup,
-     .fini = teardown)
+Test(lsm_files, caller_keeps_file_when_latch_is_held, .init = setup, .fini = teardown)
 {
     struct nk_file *file = NULL;
     cr_assert_eq(nk_fs_open(&fs, "a", NK_FS_READ, &file), NK_OK);
@@ -125,8 +124,7 @@ Test(lsm_files, caller_keeps_file_when_latch_is_held, .init = setup,
     cr_expect_eq(files.count, 0);
 }
 
-Test(lsm_files, removal_is_deferred_when_latch_is_held, .init = setup,
-     .fini = teardown)
+Test(lsm_files, removal_is_deferred_when_latch_is_held, .init = setup, .fini = teardown)
 {
     for (size_t i = 0; i < 2; i++) {
         open_file(i);

@@ -14,7 +14,7 @@ TestSuite(lsm_golden, .timeout = 20);
 
 static const char *const names[] = {"manifest", "0000000001.sst", "0000000002.sst"};
 
-static const char *const versions[] = {"v1", "v2"};
+static const char *const versions[] = {"v2"};
 
 #define NEWEST "v2"
 
@@ -264,8 +264,8 @@ Test(lsm_golden, output_matches_newest_version)
     rig_deinit(&rig);
 }
 
-/* A manifest with an unknown version must be rejected and left unmodified. */
-Test(lsm_golden, rejects_newer_version)
+/* Checks that a manifest with the given format version is rejected and left unmodified. */
+static void check_rejected(uint32_t version, enum nk_err expected, const char *message)
 {
     struct rig rig;
     struct nk_buf before = {0};
@@ -275,17 +275,28 @@ Test(lsm_golden, rejects_newer_version)
     sim_fs_read(rig.sim, RIG_DIRECTORY "/manifest", &before);
     for (size_t slot = 0; slot < 2; slot++) {
         uint8_t *at = before.data + slot * 512;
-        nk_put_u32(at + 8, 3);
+        nk_put_u32(at + 8, version);
         uint32_t crc = nk_crc32c(nk_bytes_of(at, 12));
         nk_put_u32(at + 12, nk_crc32c_extend(crc, nk_bytes_of(at + 16, 16)));
     }
     sim_fs_put(rig.sim, RIG_DIRECTORY "/manifest", nk_buf_bytes(&before));
     struct lsm_fault fault = {0};
-    cr_expect_eq(rig_open(&rig, &fault), NK_FORMAT_TOO_NEW);
+    cr_expect_eq(rig_open(&rig, &fault), expected);
+    cr_expect_str_eq(fault.what, message);
     cr_expect_str_eq(fault.file, RIG_DIRECTORY "/manifest");
     sim_fs_read(rig.sim, RIG_DIRECTORY "/manifest", &after);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&before), nk_buf_bytes(&after)));
     nk_buf_deinit(&before);
     nk_buf_deinit(&after);
     rig_deinit(&rig);
+}
+
+Test(lsm_golden, rejects_newer_version)
+{
+    check_rejected(3, NK_FORMAT_TOO_NEW, "written by a newer version");
+}
+
+Test(lsm_golden, rejects_version_1)
+{
+    check_rejected(1, NK_CORRUPT, "written by a version before 0.5.0, which is not supported");
 }

@@ -65,8 +65,7 @@ Test(lsm_memtable, empty_memtable_allocates_no_chunk, .init = setup, .fini = tea
     cr_expect_eq(pool.held_bytes, 0);
 }
 
-Test(lsm_memtable, finds_newest_version_at_or_below_index, .init = setup,
-     .fini = teardown)
+Test(lsm_memtable, finds_newest_version_at_or_below_index, .init = setup, .fini = teardown)
 {
     struct nk_bytes key = nk_bytes_of_string("key");
     add(key, 10, "ten");
@@ -80,8 +79,7 @@ Test(lsm_memtable, finds_newest_version_at_or_below_index, .init = setup,
     cr_expect(finds(key, UINT64_MAX, 30));
 }
 
-Test(lsm_memtable, later_write_wins_at_same_index, .init = setup,
-     .fini = teardown)
+Test(lsm_memtable, later_write_wins_at_same_index, .init = setup, .fini = teardown)
 {
     add_text("key", 5, "first");
     add_text("key", 5, "second");
@@ -112,8 +110,7 @@ Test(lsm_memtable, preserves_record_metadata, .init = setup, .fini = teardown)
 
 /* Deleting "c" or "ab" lowers the count, because a key whose first record is a tombstone is assumed
  * to exist in the tables. */
-Test(lsm_memtable, estimates_key_count_delta, .init = setup,
-     .fini = teardown)
+Test(lsm_memtable, estimates_key_count_delta, .init = setup, .fini = teardown)
 {
     static const struct {
         const char *key;
@@ -134,8 +131,7 @@ Test(lsm_memtable, estimates_key_count_delta, .init = setup,
     }
 }
 
-Test(lsm_memtable, cursor_returns_newest_visible_versions, .init = setup,
-     .fini = teardown)
+Test(lsm_memtable, cursor_returns_newest_visible_versions, .init = setup, .fini = teardown)
 {
     add_text("a", 1, "a1");
     add_text("b", 2, "b2");

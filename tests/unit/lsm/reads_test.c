@@ -87,8 +87,7 @@ Test(lsm_reads, retried_get_counts_each_block_once, .init = setup, .fini = teard
     expect_counted(before, 4, 0);
 }
 
-Test(lsm_reads, counts_only_accessed_blocks, .init = setup,
-     .fini = teardown)
+Test(lsm_reads, counts_only_accessed_blocks, .init = setup, .fini = teardown)
 {
     struct counts before = current_counts();
     cr_assert_eq(get_by_snapshot("k001000-not", LSM_MEMORY), NK_NOT_FOUND);
@@ -110,8 +109,7 @@ Test(lsm_reads, blocks_are_uncached_after_reopen, .init = setup, .fini = teardow
     cr_expect_eq(nk_counter_get(&stats->read_blocks) - blocks, 4);
 }
 
-Test(lsm_reads, counts_iterator_blocks_but_not_compaction_blocks, .init = setup,
-     .fini = teardown)
+Test(lsm_reads, counts_iterator_blocks_but_not_compaction_blocks, .init = setup, .fini = teardown)
 {
     struct lsm_iter *iter = NULL;
     struct lsm_entry entry;

@@ -234,8 +234,7 @@ static void report_totals(struct table_scan *scan)
     if (!scan->lost && scan->has_properties && !properties_match_records(scan)) {
         report_corruption(report, scan->properties_offset, "properties do not match the records");
     }
-    if (!scan->lost && scan->has_footer && scan->footer.version > 1 &&
-        seen->digest != scan->footer.digest) {
+    if (!scan->lost && scan->has_footer && seen->digest != scan->footer.digest) {
         report_corruption(report, scan->limit, "table digest does not match its blocks");
     }
 }
