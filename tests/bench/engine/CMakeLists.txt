@@ -1,16 +1,17 @@
-# What the storage engine promises besides its speed: tests/bench/README.md.
+# Measures the memory and latency bounds of the storage engine (see tests/bench/README.md).
 nk_program(bench_bounds
   SOURCES bounds.c instances.c storm.c checkpoint.c store.c env.c data.c latency.c process.c
   DEPS lsm nk_env_posix nk_env nk_base)
-if(NOT NK_SANITIZE) # what is counted is memory of the process
+# Sanitizers distort the memory usage that this test measures.
+if(NOT NK_SANITIZE)
   add_test(NAME bench.bounds COMMAND ${NK_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/bounds_test.py)
   set_tests_properties(bench.bounds PROPERTIES
     LABELS bench PROCESSORS ${NK_SLOTS_PER_CORE} TIMEOUT 600
     ENVIRONMENT NK_BUILD_DIR=${PROJECT_BINARY_DIR})
 endif()
 
-# The storage engine beside its peers: tests/bench/README.md.  Built where both are installed
-# (deploy/install-deps bench).
+# Compares the storage engine with RocksDB and LevelDB (see tests/bench/README.md). It is built only
+# if both are installed, which `deploy/install-deps bench` does.
 find_path(NK_ROCKSDB_INCLUDE rocksdb/c.h)
 find_library(NK_ROCKSDB rocksdb)
 find_path(NK_LEVELDB_INCLUDE leveldb/c.h)

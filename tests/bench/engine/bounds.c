@@ -1,4 +1,4 @@
-/* What the storage engine promises besides its speed, measured: tests/bench/README.md. */
+/* Measures the memory and latency bounds of the storage engine (see tests/bench/README.md). */
 
 #include "tests/bench/engine/bounds.h"
 
@@ -10,13 +10,15 @@
 #include "common/base/units.h"
 #include "tests/bench/engine/process.h"
 
-#define BROKEN 1
-#define USAGE  2
+#define EXIT_BOUND_EXCEEDED 1
+#define EXIT_USAGE          2
 
 static const struct {
     const char *name;
     bool (*run)(const struct bounds_options *options);
-    uint64_t mib; /* without --mib */
+
+    /* The default value of --mib. */
+    uint64_t mib;
 } workloads[] = {
     {"instances", bounds_instances, 4096},
     {"storm", bounds_storm, 8192},
@@ -25,21 +27,20 @@ static const struct {
 
 static _Noreturn void usage(int code)
 {
-    (void)fprintf(
-        code == 0 ? stdout : stderr,
-        "usage: bench_bounds instances|storm|checkpoint [--mib N] [--seconds 600]\n"
-        "  [--databases 1024] [--write-buffer-mb 256] [--cache-mb 256]\n"
-        "  [--directory DIR] [--seed 1]\n"
-        "  --mib        instances: put in all; storm: of the store before it; checkpoint:\n"
-        "               of the tables\n"
-        "  --seconds    of the storm\n"
-        "  --databases  of instances\n"
-        "  DIR gets a directory of its own, which is removed at the end; else in /tmp.\n"
-        "Prints a JSON object; ends with 1 if a promise is broken.\n");
+    (void)fprintf(code == 0 ? stdout : stderr,
+                  "usage: bench_bounds instances|storm|checkpoint [--mib N] [--seconds 600]\n"
+                  "  [--databases 1024] [--write-buffer-mb 256] [--cache-mb 256]\n"
+                  "  [--directory DIR] [--seed 1]\n"
+                  "  --mib        data to write (instances), initial store size (storm) or total\n"
+                  "               table size (checkpoint)\n"
+                  "  --seconds    duration of the storm workload\n"
+                  "  --databases  number of databases in the instances workload\n"
+                  "  --directory  parent of the temporary data directory (default: /tmp)\n"
+                  "Prints a JSON object. The exit status is 1 if a bound is exceeded.\n");
     exit(code);
 }
 
-static void parse(struct bounds_options *options, int argc, char **argv)
+static void parse_options(struct bounds_options *options, int argc, char **argv)
 {
     enum { MIB, SECONDS, DATABASES, WRITE_BUFFER, CACHE, DIRECTORY, SEED, HELP };
     static const struct option known[] = {
@@ -77,11 +78,11 @@ static void parse(struct bounds_options *options, int argc, char **argv)
             options->seed = bench_number(optarg);
             break;
         default:
-            usage(option == HELP ? 0 : USAGE);
+            usage(option == HELP ? 0 : EXIT_USAGE);
         }
     }
     if (optind != argc - 1) {
-        usage(USAGE);
+        usage(EXIT_USAGE);
     }
 }
 
@@ -94,23 +95,23 @@ int main(int argc, char **argv)
         .seconds = 600,
         .seed = 1,
     };
-    parse(&options, argc, argv);
+    parse_options(&options, argc, argv);
     size_t which = 0;
     while (which < NK_COUNT_OF(workloads) && strcmp(workloads[which].name, argv[optind]) != 0) {
         which++;
     }
     if (which == NK_COUNT_OF(workloads)) {
-        usage(USAGE);
+        usage(EXIT_USAGE);
     }
     options.mib = options.mib != 0 ? options.mib : workloads[which].mib;
     char directory[1024];
     int size = snprintf(directory, sizeof directory, "%s/norikv-bounds-XXXXXX",
                         options.directory != NULL ? options.directory : "/tmp");
     if (size < 0 || (size_t)size >= sizeof directory || mkdtemp(directory) == NULL) {
-        bench_fail("cannot make %s", directory);
+        bench_fail("cannot create %s", directory);
     }
     options.directory = directory;
-    bool kept = workloads[which].run(&options);
+    bool passed = workloads[which].run(&options);
     process_remove(directory);
-    return kept ? 0 : BROKEN;
+    return passed ? 0 : EXIT_BOUND_EXCEEDED;
 }

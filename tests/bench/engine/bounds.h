@@ -1,28 +1,35 @@
 #pragma once
 
-/* Three promises of the storage engine, each a workload that measures it, prints a JSON object and
- * says whether the promise was kept: tests/bench/README.md. */
+/* Workloads that check the resource bounds of the storage engine (see tests/bench/README.md). Each
+ * one prints its measurements as a JSON object and returns whether the bounds were met. */
 
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
 struct bounds_options {
-    const char *directory; /* of the store; empty, and removed afterwards */
-    uint64_t mib;          /* of data; see each */
+    /* An empty directory for the store, which is removed afterward. */
+    const char *directory;
+
+    /* The amount of data in MiB. Its meaning depends on the workload. */
+    uint64_t mib;
     size_t databases;
-    size_t write_buffer_bytes; /* of all memtables */
+
+    /* The memory budget for all memtables. */
+    size_t write_buffer_bytes;
     size_t cache_bytes;
     double seconds;
     uint64_t seed;
 };
 
-/* Many databases in one engine: what an empty one costs, and the peak of memory while puts of `mib`
- * go to all of them at random. */
+/* Measures the memory usage of an empty database, and the peak usage while `mib` of puts are spread
+ * randomly over many databases. */
 bool bounds_instances(const struct bounds_options *options);
 
-/* A writer who never rests, for `seconds`, over a store of `mib`, and a reader beside him. */
+/* Measures write stalls and read latency while a writer continuously updates a store of size `mib`
+ * for `seconds`. */
 bool bounds_storm(const struct bounds_options *options);
 
-/* Checkpoints of tables of `mib` beside a writer, and opens of half as many. */
+/* Measures the time to checkpoint `mib` of tables during writes, and to open a database of half
+ * that size. */
 bool bounds_checkpoint(const struct bounds_options *options);

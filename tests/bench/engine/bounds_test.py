@@ -1,7 +1,8 @@
-"""The bounds of the storage engine are measured and judged.
+"""Smoke tests for bench_bounds.
 
-Needs NK_BUILD_DIR.  Little data: this shows that the workloads work and what their rows have, and
-for memory, which the machine's speed does not change, that the bounds hold."""
+Requires NK_BUILD_DIR. The workloads use little data, so the tests check only that they run and
+report all fields. The memory bounds are asserted too, because they do not depend on the speed of
+the machine."""
 
 import json
 import os
@@ -15,20 +16,20 @@ PROGRAM = pathlib.Path(os.environ["NK_BUILD_DIR"]) / "tests/bench/engine/bench_b
 
 class BoundsTest(unittest.TestCase):
     def setUp(self):
-        place = tempfile.TemporaryDirectory(prefix="norikv-bounds-")
-        self.addCleanup(place.cleanup)
-        self.directory = pathlib.Path(place.name)
+        temporary = tempfile.TemporaryDirectory(prefix="norikv-bounds-")
+        self.addCleanup(temporary.cleanup)
+        self.directory = pathlib.Path(temporary.name)
 
     def measure(self, *arguments):
-        """The row, and how the program ended."""
+        """Runs a workload and returns its JSON row and the completed process."""
         result = subprocess.run([str(PROGRAM), *arguments, "--directory", str(self.directory)],
                                 capture_output=True, text=True, check=False, timeout=500)
         self.assertIn(result.returncode, (0, 1), result.stderr)
         row = json.loads(result.stdout)
         self.assertEqual(row["workload"], arguments[0])
         self.assertEqual(row["kept"], result.returncode == 0)
-        self.assertEqual(row["kept"], "BROKEN" not in result.stderr)
-        self.assertEqual(list(self.directory.iterdir()), [], "nothing is left behind")
+        self.assertEqual(row["kept"], "BOUND EXCEEDED" not in result.stderr)
+        self.assertEqual(list(self.directory.iterdir()), [], "the data directory must be removed")
         return row, result
 
     def test_memory_of_many_databases_is_bounded(self):
@@ -41,18 +42,19 @@ class BoundsTest(unittest.TestCase):
         self.assertGreater(row["flushes"], 128)
         self.assertGreater(row["put_mb"], 4 * row["write_buffer_mb"])
 
-    def test_a_storm_is_told_in_full(self):
+    def test_storm_reports_all_fields(self):
         row, _ = self.measure("storm", "--mib", "4", "--seconds", "0.6", "--write-buffer-mb", "4",
                               "--cache-mb", "1")
         self.assertEqual(len(row["intervals"]), 60)
         self.assertGreater(row["puts"], 0)
         self.assertGreater(row["gets_per_s"], 0)
         self.assertGreater(row["table_mb"], 0)
-        self.assertGreaterEqual(row["tables_written_per_user_byte"], 0)  # 0: no flush in 0.6 s
+        # The value is 0 if no flush happened during the short run.
+        self.assertGreaterEqual(row["tables_written_per_user_byte"], 0)
         self.assertLessEqual(row["put_p99_us"], row["put_p999_us"])
         self.assertEqual(row["l0_max"], max(part["l0_max"] for part in row["intervals"]))
 
-    def test_checkpoints_and_opens_are_told_in_full(self):
+    def test_checkpoint_reports_all_fields(self):
         row, _ = self.measure("checkpoint", "--mib", "8", "--write-buffer-mb", "4")
         self.assertGreaterEqual(row["table_mb"], 8)
         self.assertGreaterEqual(row["table_mb"], row["open_table_mb"])

@@ -1,6 +1,6 @@
-/* Tables of half of `mib` first: the store is closed and opened again, with its files in the
- * system's memory (warm) and out of it (cold).  Then the other half, and checkpoints while a writer
- * puts at a steady rate; what he waits for then is held against what he waits for without. */
+/* The checkpoint workload. It writes half of the data and then measures how long the store takes to
+ * open with a warm and a cold page cache. It then writes the other half and takes checkpoints while
+ * a writer runs at a steady rate, comparing the writer's latency during and between checkpoints. */
 
 #include <stdio.h>
 
@@ -17,8 +17,13 @@
 #define PAUSE_MS_MAX         10
 #define ROUNDS               5
 #define PUTS_PER_S           UINT64_C(20000)
-#define BESIDE_US            (200 * NK_US_PER_MS) /* of writing before a checkpoint, and after */
-#define KEYS_PER_TABLE_BYTES 2 /* values shrink to about half: more keys than are needed */
+
+/* How long the writer runs before and after each checkpoint. */
+#define BASELINE_US          (200 * NK_US_PER_MS)
+
+/* Values compress to about half their size, so use twice as many keys as the table size
+ * suggests. */
+#define KEYS_PER_TABLE_BYTES 2
 #define NS_PER_SEC           UINT64_C(1000000000)
 
 struct checkpoint {
@@ -26,26 +31,32 @@ struct checkpoint {
     struct store store;
     struct nk_prng prng;
     uint64_t key_count;
-    uint64_t filled; /* keys */
+
+    /* The number of keys written so far. */
+    uint64_t filled;
 
     struct nk_job job;
-    struct lsm_checkpoint *under_way;
+    struct lsm_checkpoint *in_progress;
     char directory[32];
     enum nk_err err;
     bool done;
 
     double warm_open_ms[ROUNDS];
     double cold_open_ms[ROUNDS];
-    double warm_get_ms[ROUNDS]; /* the first one */
+
+    /* The latency of the first get after each open. */
+    double warm_get_ms[ROUNDS];
     double cold_get_ms[ROUNDS];
     double write_ms[ROUNDS];
     size_t open_tables;
     uint64_t open_bytes;
-    struct latency alone; /* of puts */
-    struct latency beside;
+
+    /* The put latency between checkpoints and during checkpoints. */
+    struct latency baseline;
+    struct latency concurrent;
 };
 
-static double most(const double values[ROUNDS])
+static double max_of(const double values[ROUNDS])
 {
     double max = 0;
     for (size_t i = 0; i < ROUNDS; i++) {
@@ -54,7 +65,7 @@ static double most(const double values[ROUNDS])
     return max;
 }
 
-static double middle(const double values[ROUNDS])
+static double median_of(const double values[ROUNDS])
 {
     for (size_t i = 0; i < ROUNDS; i++) {
         size_t below = 0;
@@ -75,8 +86,8 @@ static double ms_since(uint64_t start_ns)
     return (double)(process_now_ns() - start_ns) / 1e6;
 }
 
-/* Shuffled puts until the tables are as large as that and settled. */
-static void fill(struct checkpoint *checkpoint, uint64_t table_bytes)
+/* Writes keys in random order until the tables reach `table_bytes` after compaction. */
+static void fill_store(struct checkpoint *checkpoint, uint64_t table_bytes)
 {
     struct store *store = &checkpoint->store;
     struct lsm_shape shape;
@@ -85,7 +96,7 @@ static void fill(struct checkpoint *checkpoint, uint64_t table_bytes)
         uint64_t missing = table_bytes - nk_min_u64(shape.table_bytes, table_bytes);
         uint64_t until = checkpoint->filled + missing / DATA_PAIR_BYTES + 1;
         while (checkpoint->filled < until) {
-            store_turn(store);
+            store_poll(store);
             if (!store_may_put(store, 0)) {
                 engine_env_sleep(&store->env, STORE_RETRY_US);
                 continue;
@@ -108,7 +119,7 @@ static void open_once(struct checkpoint *checkpoint, bool cold, double *out_open
     if (cold) {
         char path[1024];
         (void)snprintf(path, sizeof path, "%s/lsm/shard-0", checkpoint->options->directory);
-        process_forget_pages(path);
+        process_drop_page_cache(path);
     }
     uint64_t start_ns = process_now_ns();
     store_open(store);
@@ -118,16 +129,16 @@ static void open_once(struct checkpoint *checkpoint, bool cold, double *out_open
     store_get(store, 0, data_shuffled(nk_prng_below(&checkpoint->prng, checkpoint->filled)), &get);
     while (!get.done) {
         engine_env_sleep(&store->env, STORE_RETRY_US);
-        store_turn(store);
+        store_poll(store);
     }
     *out_get_ms = ms_since(start_ns);
     if (get.err != NK_OK) {
-        bench_fail("WRONG READ: a key is missing, id %llu", (unsigned long long)get.id);
+        bench_fail("WRONG READ: missing key, id %llu", (unsigned long long)get.id);
     }
     nk_buf_deinit(&get.value);
 }
 
-static void open_some(struct checkpoint *checkpoint)
+static void measure_opens(struct checkpoint *checkpoint)
 {
     struct lsm_shape shape;
     lsm_get_shape(checkpoint->store.databases[0], &shape);
@@ -144,7 +155,7 @@ static void open_some(struct checkpoint *checkpoint)
 static void write_run(struct nk_job *job)
 {
     struct checkpoint *checkpoint = NK_CONTAINER_OF(job, struct checkpoint, job);
-    checkpoint->err = lsm_checkpoint_write(checkpoint->under_way, checkpoint->directory);
+    checkpoint->err = lsm_checkpoint_write(checkpoint->in_progress, checkpoint->directory);
 }
 
 static void write_done(struct nk_job *job)
@@ -152,8 +163,8 @@ static void write_done(struct nk_job *job)
     NK_CONTAINER_OF(job, struct checkpoint, job)->done = true;
 }
 
-/* The writer, until `end_ns` or the checkpoint is done.  Each put has its time at which it is due:
- * one that comes late counts from then. */
+/* Writes at a fixed rate until `end_ns` or until the checkpoint is done. Latency is measured from
+ * each put's scheduled time to avoid coordinated omission. */
 static void write_steadily(struct checkpoint *checkpoint, uint64_t end_ns, struct latency *latency)
 {
     struct store *store = &checkpoint->store;
@@ -161,7 +172,7 @@ static void write_steadily(struct checkpoint *checkpoint, uint64_t end_ns, struc
     uint64_t puts = 0;
     for (uint64_t now_ns = start_ns; now_ns < end_ns && !checkpoint->done;
          now_ns = process_now_ns()) {
-        store_turn(store);
+        store_poll(store);
         uint64_t due_ns = start_ns + puts * NS_PER_SEC / PUTS_PER_S;
         if (due_ns > now_ns) {
             engine_env_sleep(&store->env, (due_ns - now_ns) / 1000 + 1);
@@ -184,52 +195,52 @@ static void write_checkpoint(struct checkpoint *checkpoint, size_t round)
     (void)snprintf(checkpoint->directory, sizeof checkpoint->directory, "lsm/checkpoint-%zu",
                    round);
     checkpoint->done = false;
-    write_steadily(checkpoint, process_now_ns() + BESIDE_US * 1000, &checkpoint->alone);
+    write_steadily(checkpoint, process_now_ns() + BASELINE_US * 1000, &checkpoint->baseline);
     uint64_t start_ns = process_now_ns();
-    checkpoint->under_way = lsm_checkpoint_begin(store->databases[0]);
+    checkpoint->in_progress = lsm_checkpoint_begin(store->databases[0]);
     checkpoint->job = (struct nk_job){.run = write_run, .done = write_done};
     enum nk_err err = nk_worker_submit(&store->env.worker, NK_LANE_BACKGROUND, &checkpoint->job);
     store_check(store, 0, err, "checkpoint");
-    write_steadily(checkpoint, UINT64_MAX, &checkpoint->beside);
-    lsm_checkpoint_end(&checkpoint->under_way);
+    write_steadily(checkpoint, UINT64_MAX, &checkpoint->concurrent);
+    lsm_checkpoint_end(&checkpoint->in_progress);
     checkpoint->write_ms[round] = ms_since(start_ns);
     store_check(store, 0, checkpoint->err, "checkpoint");
     checkpoint->done = false;
-    write_steadily(checkpoint, process_now_ns() + BESIDE_US * 1000, &checkpoint->alone);
+    write_steadily(checkpoint, process_now_ns() + BASELINE_US * 1000, &checkpoint->baseline);
     err = lsm_remove(store->engine, checkpoint->directory);
-    store_check(store, 0, err, "removal of a checkpoint");
+    store_check(store, 0, err, "checkpoint removal");
 }
 
-/* ---- The report ---- */
+/* ---- Reporting ---- */
 
-static bool report(const struct checkpoint *checkpoint, const struct lsm_shape *shape)
+static bool print_report(const struct checkpoint *checkpoint, const struct lsm_shape *shape)
 {
     const char *name = "checkpoint";
-    double pause_ms = (double)checkpoint->beside.max_ns / 1e6;
-    double write_ms = most(checkpoint->write_ms);
-    double warm_ms = most(checkpoint->warm_open_ms);
-    double cold_ms = most(checkpoint->cold_open_ms);
-    bool broken = store_broken(name, "a checkpoint in ms", write_ms, CHECKPOINT_MS_MAX);
-    broken |= store_broken(name, "the pause of a writer in ms", pause_ms, PAUSE_MS_MAX);
-    broken |= store_broken(name, "an open in ms, warm", warm_ms, OPEN_MS_MAX);
-    broken |= store_broken(name, "an open in ms, cold", cold_ms, OPEN_MS_MAX);
+    double pause_ms = (double)checkpoint->concurrent.max_ns / 1e6;
+    double write_ms = max_of(checkpoint->write_ms);
+    double warm_ms = max_of(checkpoint->warm_open_ms);
+    double cold_ms = max_of(checkpoint->cold_open_ms);
+    bool exceeded = store_exceeds_bound(name, "checkpoint time in ms", write_ms, CHECKPOINT_MS_MAX);
+    exceeded |= store_exceeds_bound(name, "write pause in ms", pause_ms, PAUSE_MS_MAX);
+    exceeded |= store_exceeds_bound(name, "warm open time in ms", warm_ms, OPEN_MS_MAX);
+    exceeded |= store_exceeds_bound(name, "cold open time in ms", cold_ms, OPEN_MS_MAX);
     (void)printf(
         "{\"workload\":\"checkpoint\",\"table_mb\":%.1f,\"tables\":%zu,\"rounds\":%d,"
         "\"checkpoint_ms\":%.2f,\"checkpoint_max_ms\":%.2f,\"puts_beside\":%llu,"
         "\"pause_max_ms\":%.3f,\"pause_p99_ms\":%.3f,\"pause_alone_max_ms\":%.3f,"
         "\"pause_alone_p99_ms\":%.3f,",
-        (double)shape->table_bytes / 1e6, shape->table_count, ROUNDS, middle(checkpoint->write_ms),
-        write_ms, (unsigned long long)checkpoint->beside.count, pause_ms,
-        latency_us(&checkpoint->beside, 0.99) / 1e3, (double)checkpoint->alone.max_ns / 1e6,
-        latency_us(&checkpoint->alone, 0.99) / 1e3);
+        (double)shape->table_bytes / 1e6, shape->table_count, ROUNDS,
+        median_of(checkpoint->write_ms), write_ms, (unsigned long long)checkpoint->concurrent.count,
+        pause_ms, latency_us(&checkpoint->concurrent, 0.99) / 1e3,
+        (double)checkpoint->baseline.max_ns / 1e6, latency_us(&checkpoint->baseline, 0.99) / 1e3);
     (void)printf("\"open_table_mb\":%.1f,\"open_tables\":%zu,\"open_warm_ms\":%.2f,"
                  "\"open_warm_max_ms\":%.2f,\"open_cold_ms\":%.2f,\"open_cold_max_ms\":%.2f,"
                  "\"first_get_warm_ms\":%.2f,\"first_get_cold_ms\":%.2f,\"kept\":%s}\n",
                  (double)checkpoint->open_bytes / 1e6, checkpoint->open_tables,
-                 middle(checkpoint->warm_open_ms), warm_ms, middle(checkpoint->cold_open_ms),
-                 cold_ms, middle(checkpoint->warm_get_ms), middle(checkpoint->cold_get_ms),
-                 broken ? "false" : "true");
-    return !broken;
+                 median_of(checkpoint->warm_open_ms), warm_ms, median_of(checkpoint->cold_open_ms),
+                 cold_ms, median_of(checkpoint->warm_get_ms), median_of(checkpoint->cold_get_ms),
+                 exceeded ? "false" : "true");
+    return !exceeded;
 }
 
 bool bounds_checkpoint(const struct bounds_options *options)
@@ -248,16 +259,16 @@ bool bounds_checkpoint(const struct bounds_options *options)
     };
     store_init(&checkpoint.store, &store);
     store_open(&checkpoint.store);
-    fill(&checkpoint, options->mib * NK_MIB / 2);
-    open_some(&checkpoint);
-    fill(&checkpoint, options->mib * NK_MIB);
+    fill_store(&checkpoint, options->mib * NK_MIB / 2);
+    measure_opens(&checkpoint);
+    fill_store(&checkpoint, options->mib * NK_MIB);
     struct lsm_shape shape;
     lsm_get_shape(checkpoint.store.databases[0], &shape);
     for (size_t i = 0; i < ROUNDS; i++) {
         write_checkpoint(&checkpoint, i);
     }
-    bool kept = report(&checkpoint, &shape);
+    bool passed = print_report(&checkpoint, &shape);
     store_deinit(&checkpoint.store);
     data_deinit();
-    return kept;
+    return passed;
 }

@@ -12,7 +12,9 @@
 
 static struct {
     uint64_t key_count;
-    unsigned half_bits; /* 2 * half_bits hold any id */
+
+    /* Every ID fits in 2 * half_bits bits. */
+    unsigned half_bits;
     uint64_t round_keys[ROUNDS];
     uint8_t *pool;
 } data;
@@ -72,10 +74,10 @@ void data_missing_key(uint64_t id, uint8_t out_key[DATA_KEY_BYTES])
 
 void data_value(uint64_t id, struct nk_prng *prng, uint8_t out_value[DATA_VALUE_BYTES])
 {
-    uint64_t place = nk_prng_below(prng, POOL_BYTES - BODY_BYTES);
+    uint64_t offset = nk_prng_below(prng, POOL_BYTES - BODY_BYTES);
     nk_put_u64(out_value, mix(id + 1));
-    nk_put_u64(out_value + 8, place);
-    memcpy(out_value + HEAD_BYTES, data.pool + place, BODY_BYTES);
+    nk_put_u64(out_value + 8, offset);
+    memcpy(out_value + HEAD_BYTES, data.pool + offset, BODY_BYTES);
 }
 
 bool data_value_is(uint64_t id, struct nk_bytes value, bool whole)
@@ -86,13 +88,13 @@ bool data_value_is(uint64_t id, struct nk_bytes value, bool whole)
     if (!whole) {
         return true;
     }
-    uint64_t place = nk_get_u64(value.data + 8);
-    return place < POOL_BYTES - BODY_BYTES &&
-           memcmp(value.data + HEAD_BYTES, data.pool + place, BODY_BYTES) == 0;
+    uint64_t offset = nk_get_u64(value.data + 8);
+    return offset < POOL_BYTES - BODY_BYTES &&
+           memcmp(value.data + HEAD_BYTES, data.pool + offset, BODY_BYTES) == 0;
 }
 
-/* A Feistel network over the next power of four; what falls beyond the ids is sent through it
- * again. */
+/* The permutation is a Feistel network over the next power of four. Results that are out of range
+ * are permuted again (cycle walking). */
 uint64_t data_shuffled(uint64_t position)
 {
     uint64_t mask = (UINT64_C(1) << data.half_bits) - 1;

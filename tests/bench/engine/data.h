@@ -1,13 +1,14 @@
 #pragma once
 
-/* Keys and values of the benchmark, the same for every engine and seed.
+/* Generates the benchmark's keys and values, which are identical for every engine given the same
+ * seed.
  *
- * Keys: 16 hexadecimal digits of 2 * id, so that byte order is the order of ids; odd numbers are
- * keys that are missing, each between two that are there.
+ * A key is 2 * id in 16 hexadecimal digits, so keys sort by ID. Odd numbers provide missing keys
+ * that fall between existing ones.
  *
- * Values: 256 bytes that compress to about half.  The first 16 say whose value it is and from where
- * in a pool the rest comes, so a reader that knows the id can check the value.  The pool repeats
- * every 64 random bytes once. */
+ * A value has 256 bytes and compresses to about half. Its first 16 bytes hold a hash of the ID and
+ * the offset in a shared pool from which the rest was copied, so a reader can verify it. The pool
+ * consists of random 64-byte blocks, each repeated once. */
 
 #include "common/base/bytes.h"
 #include "common/base/prng.h"
@@ -20,12 +21,14 @@ void data_init(uint64_t key_count, uint64_t seed);
 void data_deinit(void);
 
 void data_key(uint64_t id, uint8_t out_key[DATA_KEY_BYTES]);
-void data_missing_key(uint64_t id, uint8_t out_key[DATA_KEY_BYTES]); /* right behind id's */
+
+/* Generates a key that is never written and that sorts directly after the key of `id`. */
+void data_missing_key(uint64_t id, uint8_t out_key[DATA_KEY_BYTES]);
 
 void data_value(uint64_t id, struct nk_prng *prng, uint8_t out_value[DATA_VALUE_BYTES]);
 
-/* Whether it is a value of `id`; `whole`: all of it is looked at, not only whose it is. */
+/* Returns whether `value` belongs to `id`. If `whole` is set, also verifies every byte of it. */
 bool data_value_is(uint64_t id, struct nk_bytes value, bool whole);
 
-/* The ids 0..key_count-1 in an order of their own, each once. */
+/* Returns the ID at `position` in a pseudorandom permutation of all IDs. */
 uint64_t data_shuffled(uint64_t position);

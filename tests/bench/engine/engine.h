@@ -1,57 +1,68 @@
 #pragma once
 
-/* What the engine benchmark wants from a store, and the three that give it.
+/* The interface between the benchmark and the three storage engines.
  *
- * A store is used the way its users use it.  The peers have a thread for each client.  Ours has one
- * loop that owns all writing (lsm.h), so its clients share a thread and take turns, as the requests
- * of a shardhost do; only where every put waits for the disk has each of them a thread of its own
- * and hands in what it has.
+ * Each engine is used in its intended way. RocksDB and LevelDB get one thread per client. NoriKV's
+ * engine has a single writer thread, so its clients share that thread like the requests of a
+ * shardhost. Only with synchronous writes does each client have its own thread and join a group
+ * commit.
  *
- * What goes wrong in a store ends the program with a line that says what (bench_fail): a benchmark
- * that goes on after an error measures nothing. */
+ * Any engine error terminates the program through bench_fail, because results after an error would
+ * be meaningless. */
 
 #include "common/base/buf.h"
 #include "tests/bench/engine/process.h"
 
-struct engine; /* defined by each implementation */
+/* An opaque type that each implementation defines. */
+struct engine;
 
 struct engine_options {
-    const char *directory; /* made if missing; what is there is opened again */
+    /* The directory is created if it is missing, and existing data is reopened. */
+    const char *directory;
     size_t cache_bytes;
-    size_t write_buffer_bytes; /* of one memtable; a second one may be on its way to disk */
-    bool sync;                 /* a put is durable when it returns; else the system has it */
-    bool lanes;                /* ours only: see norikv.c */
+
+    /* The size of one memtable. A second one may exist while it is being flushed. */
+    size_t write_buffer_bytes;
+
+    /* Whether a put is synced before it returns, rather than only written to the page cache. */
+    bool sync;
+
+    /* Whether to perform I/O on worker lanes. Applies only to NoriKV (see norikv.c). */
+    bool lanes;
 };
 
 struct engine_ops {
     const char *name;
 
-    /* Clients take turns on the thread that opened the store, unless it was opened with sync. */
+    /* Whether clients must share the thread that opened the engine, unless `sync` is set. */
     bool one_thread;
 
     struct engine *(*open)(const struct engine_options *options);
     void (*close)(struct engine *engine);
 
-    /* Any thread where clients have their own, else the one. */
+    /* Writes a key. May be called from any thread if clients have their own threads. */
     void (*put)(struct engine *engine, struct nk_bytes key, struct nk_bytes value);
 
-    /* False: there is no such key.  *out_value is replaced. */
+    /* Reads a key into *out_value. Returns false if the key does not exist. */
     bool (*get)(struct engine *engine, struct nk_bytes key, struct nk_buf *out_value);
 
-    /* Visits up to `count` records from `start` on, in order; returns how many there were. */
+    /* Visits up to `count` records in order, beginning at `start`, and returns the number
+     * visited. */
     size_t (*scan)(struct engine *engine, struct nk_bytes start, size_t count,
                    void (*visit)(void *visitor, struct nk_bytes key, struct nk_bytes value),
                    void *visitor);
 
-    /* With one_thread: how long a writer should wait before its next put, and the pause of a thread
-     * that has nothing to do, in which the store's own work goes on.  Else NULL. */
+    /* These two functions are set only with one_thread. put_wait_us returns how long a writer
+     * should wait, and pause sleeps while continuing to run background work. */
     uint64_t (*put_wait_us)(struct engine *engine);
     void (*pause)(struct engine *engine, uint64_t us);
 
-    /* Whether a file of the directory ("raft/0000000000000001.log") is of the write-ahead log. */
+    /* Returns whether a file, such as "raft/0000000000000001.log", belongs to the write-ahead
+     * log. */
     bool (*is_log)(const char *path);
 
-    void (*describe)(struct engine *engine); /* to stderr, for people */
+    /* Prints the engine's statistics to stderr. */
+    void (*describe)(struct engine *engine);
 };
 
 extern const struct engine_ops engine_norikv;

@@ -1,7 +1,7 @@
-"""The engine benchmark runs, for each engine and workload, and does not believe a wrong read.
+"""Checks that bench_engine runs every workload on every engine and detects incorrect reads.
 
-Needs NK_SOURCE_DIR and NK_BUILD_DIR.  A few thousand keys: this shows that it works, not how fast
-anything is."""
+Requires NK_SOURCE_DIR and NK_BUILD_DIR. The tests use only a few thousand keys and do not measure
+performance."""
 
 import json
 import os
@@ -14,7 +14,8 @@ SOURCE = pathlib.Path(os.environ["NK_SOURCE_DIR"])
 BUILD = pathlib.Path(os.environ["NK_BUILD_DIR"])
 PROGRAM = BUILD / "tests/bench/engine/bench_engine"
 ENGINES = ("norikv", "rocksdb", "leveldb")
-KEYS = 6000  # with a write buffer of 1 MiB enough for flushes
+# This is enough to trigger flushes with a 1 MiB write buffer.
+KEYS = 6000
 
 
 def bench(engine, directory, workloads, *arguments):
@@ -26,11 +27,11 @@ def bench(engine, directory, workloads, *arguments):
 
 class EngineTest(unittest.TestCase):
     def setUp(self):
-        place = tempfile.TemporaryDirectory(prefix="norikv-engine-")
-        self.addCleanup(place.cleanup)
-        self.directory = place.name
+        temporary = tempfile.TemporaryDirectory(prefix="norikv-engine-")
+        self.addCleanup(temporary.cleanup)
+        self.directory = temporary.name
 
-    def test_every_engine_does_every_workload(self):
+    def test_every_engine_runs_every_workload(self):
         rows_file = pathlib.Path(self.directory) / "rows"
         result = subprocess.run(
             [str(SOURCE / "tests/bench/engine_run"), "--build", str(BUILD), "--rounds", "1",
@@ -48,7 +49,8 @@ class EngineTest(unittest.TestCase):
                 self.assertGreater(done[name], 0)
             self.assertIn("overwrite+settle", done)
         table = next(line for line in result.stdout.splitlines() if line.startswith("scan100"))
-        self.assertEqual(len(table.split()), 6, table)  # name, cache, three engines, ratio
+        # The columns are the name, the cache size, the three engines and the ratio.
+        self.assertEqual(len(table.split()), 6, table)
 
     def test_wrong_reads_fail_the_run(self):
         other_values = ("--seed", "2")
@@ -57,14 +59,14 @@ class EngineTest(unittest.TestCase):
             result = bench(engine, self.directory, "fillseq")
             self.assertEqual(result.returncode, 0, result.stderr)
             for workload, arguments, what in (
-                    ("readall", other_values, "another value"),
-                    ("readall", missing_keys, "a key is missing"),
-                    ("scan100", missing_keys, "a scan")):
+                    ("readall", other_values, "incorrect value"),
+                    ("readall", missing_keys, "missing key"),
+                    ("scan100", missing_keys, "incorrect scan result")):
                 result = bench(engine, self.directory, workload, *arguments)
                 self.assertEqual(result.returncode, 1)
                 self.assertIn(f"WRONG READ: {what}", result.stderr)
 
-    def test_our_engine_works_with_its_lanes_too(self):
+    def test_norikv_runs_with_worker_lanes(self):
         result = bench("norikv", self.directory, "fillsync4,fillrandom,settle", "--lanes")
         self.assertEqual(result.returncode, 0, result.stderr)
         result = bench("norikv", self.directory, "readall,readwhilewriting", "--lanes")

@@ -7,7 +7,8 @@
 #include "common/base/units.h"
 #include "tests/bench/engine/process.h"
 
-#define READ_THREADS 2 /* as a node has them without any setting */
+/* This matches the default of a node. */
+#define READ_THREADS 2
 
 void engine_env_open(struct engine_env *env, const char *directory)
 {

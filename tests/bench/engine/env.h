@@ -1,7 +1,7 @@
 #pragma once
 
-/* The real environment (common/env_posix) of an engine: the files of one directory, worker threads
- * as many as a node has, and the loop that sleeps until one of them has finished a job. */
+/* The POSIX environment of a benchmarked engine. It consists of one directory, the same number of
+ * worker threads as a node, and a way to sleep until a job completes. */
 
 #include "common/env_posix/env_posix.h"
 
@@ -12,12 +12,14 @@ struct engine_env {
     struct nk_fs fs;
     struct nk_worker worker;
     struct nk_loop_source source;
-    uint64_t wakeups; /* wakeups that the last turn has seen */
+
+    /* The wakeup count that the last event loop iteration observed. */
+    uint64_t wakeups;
 };
 
-/* `directory` is made if it is missing.  The owner closes posix_worker, which waits for jobs, then
- * posix_fs. */
+/* Opens the environment, creating `directory` if necessary. To close it, the caller closes
+ * posix_worker, which waits for running jobs, and then posix_fs. */
 void engine_env_open(struct engine_env *env, const char *directory);
 
-/* Waits for a wakeup that the last turn has not seen, at most `us`; UINT64_MAX: without limit. */
+/* Waits up to `us` microseconds for a new wakeup. UINT64_MAX waits indefinitely. */
 void engine_env_sleep(const struct engine_env *env, uint64_t us);

@@ -2,7 +2,8 @@
 
 #define SUB ((size_t)1 << LATENCY_SUB_BITS)
 
-/* Below SUB each number has a bucket; above, its highest bit and the six below it name one. */
+/* Values below SUB have their own buckets. Larger values are bucketed by their seven most
+ * significant bits. */
 static size_t bucket_of(uint64_t ns)
 {
     if (ns < SUB) {

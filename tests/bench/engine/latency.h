@@ -1,6 +1,7 @@
 #pragma once
 
-/* A histogram of times: 64 buckets for each power of two, so a percentile is right to 1.6 %. */
+/* A latency histogram with 64 buckets per power of two, which gives percentiles an error of at most
+ * 1.6%. */
 
 #include <stddef.h>
 #include <stdint.h>
@@ -16,4 +17,6 @@ struct latency {
 
 void latency_add(struct latency *latency, uint64_t ns);
 void latency_merge(struct latency *latency, const struct latency *other);
-double latency_us(const struct latency *latency, double share); /* 0.5: the median */
+
+/* Returns a quantile in microseconds. For example, a `share` of 0.5 selects the median. */
+double latency_us(const struct latency *latency, double share);

@@ -1,7 +1,7 @@
-/* LevelDB through its C interface.  As it comes, but for what is like for all three (rocksdb.c):
- * bloom filters, cache, the size of a memtable; it has Snappy and no LZ4.  Tables of 32 MiB instead
- * of 2 and files enough to keep all of them open, since it was made for smaller databases: with its
- * defaults it is slower. */
+/* Runs LevelDB through its C API. The Bloom filter, cache and memtable sizes match the other
+ * engines, and compression is Snappy because LevelDB does not support LZ4. The table size is raised
+ * from 2 to 32 MiB and all tables are kept open, because the defaults target smaller databases and
+ * are slower here. */
 
 #include <leveldb/c.h>
 #include <stdio.h>
@@ -24,7 +24,7 @@ struct engine {
     leveldb_readoptions_t *reading;
 };
 
-static void check(const char *what, char *error)
+static void check_error(const char *what, char *error)
 {
     if (error != NULL) {
         bench_fail("leveldb: %s: %s", what, error);
@@ -49,7 +49,7 @@ static struct engine *open_engine(const struct engine_options *options)
     engine->reading = leveldb_readoptions_create();
     char *error = NULL;
     engine->db = leveldb_open(engine->options, options->directory, &error);
-    check("open", error);
+    check_error("open", error);
     return engine;
 }
 
@@ -69,7 +69,7 @@ static void put(struct engine *engine, struct nk_bytes key, struct nk_bytes valu
     char *error = NULL;
     leveldb_put(engine->db, engine->writing, (const char *)key.data, key.size,
                 (const char *)value.data, value.size, &error);
-    check("put", error);
+    check_error("put", error);
 }
 
 static bool get(struct engine *engine, struct nk_bytes key, struct nk_buf *out_value)
@@ -78,7 +78,7 @@ static bool get(struct engine *engine, struct nk_bytes key, struct nk_buf *out_v
     size_t size = 0;
     char *value =
         leveldb_get(engine->db, engine->reading, (const char *)key.data, key.size, &size, &error);
-    check("get", error);
+    check_error("get", error);
     if (value == NULL) {
         return false;
     }
@@ -106,7 +106,7 @@ static size_t scan(struct engine *engine, struct nk_bytes start, size_t count,
     }
     char *error = NULL;
     leveldb_iter_get_error(iter, &error);
-    check("iterator", error);
+    check_error("iterator", error);
     leveldb_iter_destroy(iter);
     return seen;
 }

@@ -1,8 +1,8 @@
-/* This project's storage engine beside RocksDB and LevelDB: tests/bench/README.md.
+/* Benchmarks the storage engine against RocksDB and LevelDB (see tests/bench/README.md).
  *
- * One process measures one engine: it opens a store below DIRECTORY/ENGINE, does one workload after
- * the other to it and prints a JSON object for each.  Memory and bytes written are those of the
- * process so far, so what is to be told apart runs in processes of its own (engine_run). */
+ * Each process measures one engine. It opens a store in DIRECTORY/ENGINE, runs the workloads in
+ * order, and prints a JSON object for each. Memory usage and bytes written are cumulative for the
+ * process, so engine_run uses separate processes for results that must be independent. */
 
 #include <errno.h>
 #include <getopt.h>
@@ -28,7 +28,9 @@ struct options {
     uint64_t cache_mb;
     uint64_t write_buffer_mb;
     char workloads[LIST_BYTES];
-    const char *directory; /* NULL: one of its own, removed at the end */
+
+    /* If NULL, a temporary directory is created and removed at exit. */
+    const char *directory;
     uint64_t seed;
     double seconds;
     bool lanes;
@@ -37,11 +39,17 @@ struct options {
 
 struct bench {
     struct options options;
-    char directory[PATH_BYTES]; /* of the store */
-    struct engine *engine;      /* NULL: not open */
-    bool sync;                  /* as it was opened */
+    char directory[PATH_BYTES];
+
+    /* NULL while the store is closed. */
+    struct engine *engine;
+
+    /* Whether the store was opened with synchronous writes. */
+    bool sync;
     uint64_t written_start;
-    uint64_t user_bytes; /* put so far */
+
+    /* The total size of the keys and values written so far. */
+    uint64_t user_bytes;
 };
 
 /* ---- Options ---- */
@@ -52,12 +60,12 @@ static _Noreturn void usage(int code)
                   "usage: bench_engine --engine norikv|rocksdb|leveldb [--keys 5000000]\n"
                   "  [--cache-mb 2048] [--write-buffer-mb 64] [--workloads LIST]\n"
                   "  [--directory DIR] [--seed 1] [--seconds 10] [--lanes] [--describe]\n"
-                  "LIST: of %s\n"
-                  "  fill* begin with an empty store; the others use what is in DIR/ENGINE, which\n"
-                  "  stays there.  Without --directory it is removed at the end.\n"
-                  "  --seconds: of what is not done once for each key\n"
-                  "  --lanes: norikv only: synced group commits and reads from disk on other\n"
-                  "  threads\n",
+                  "LIST is a comma-separated subset of %s\n"
+                  "  The fill workloads start with an empty store. The others use the data in\n"
+                  "  DIR/ENGINE. Without --directory, the data is removed at exit.\n"
+                  "  --seconds: duration of each timed workload\n"
+                  "  --lanes: run synced group commits and disk reads on worker threads\n"
+                  "  (norikv only)\n",
                   workload_names());
     exit(code);
 }
@@ -69,7 +77,7 @@ static const struct engine_ops *engine_of(const char *name)
             return engines[i];
         }
     }
-    bench_fail("no engine: %s", name);
+    bench_fail("unknown engine: %s", name);
 }
 
 static void set_workloads(struct options *options, const char *list)
@@ -80,7 +88,7 @@ static void set_workloads(struct options *options, const char *list)
     memcpy(options->workloads, list, strlen(list) + 1);
 }
 
-static void parse(struct options *options, int argc, char **argv)
+static void parse_options(struct options *options, int argc, char **argv)
 {
     enum {
         ENGINE,
@@ -150,7 +158,7 @@ static void parse(struct options *options, int argc, char **argv)
     }
 }
 
-/* ---- The run ---- */
+/* ---- Running workloads ---- */
 
 static void close_store(struct bench *bench)
 {
@@ -183,7 +191,7 @@ static void open_store(struct bench *bench, const struct workload *workload)
     bench->sync = workload->sync;
 }
 
-static bool writes(const struct workload *workload)
+static bool is_write_workload(const struct workload *workload)
 {
     return workload->op <= WORKLOAD_PUT_ANY;
 }
@@ -223,20 +231,22 @@ static void print_row(const struct bench *bench, const struct workload *workload
     (void)fflush(stdout);
 }
 
-static void run(struct bench *bench, const char *name)
+static void run_workload(struct bench *bench, const char *name)
 {
     const struct options *options = &bench->options;
     const struct workload *workload = workload_find(name);
     if (workload == NULL) {
-        bench_fail("no workload: %s; there are %s", name, workload_names());
+        bench_fail("unknown workload: %s; choose from %s", name, workload_names());
     }
     open_store(bench, workload);
-    static struct workload_result result; /* large */
+
+    /* The result is static because it is too large for the stack. */
+    static struct workload_result result;
     uint64_t cpu_us = process_cpu_us();
     workload_run(workload, options->ops, bench->engine, options->keys, options->seconds,
                  options->seed, &result);
     cpu_us = process_cpu_us() - cpu_us;
-    uint64_t puts = (writes(workload) ? result.ops : 0) + result.writer_ops;
+    uint64_t puts = (is_write_workload(workload) ? result.ops : 0) + result.writer_ops;
     bench->user_bytes += puts * DATA_PAIR_BYTES;
     print_row(bench, workload, &result, cpu_us);
     if (options->describe) {
@@ -252,26 +262,26 @@ int main(int argc, char **argv)
     };
     struct options *options = &bench.options;
     set_workloads(options, "fillrandom,settle,readrandom");
-    parse(options, argc, argv);
-    char own[] = "/tmp/norikv-engine-XXXXXX";
+    parse_options(options, argc, argv);
+    char temporary[] = "/tmp/norikv-engine-XXXXXX";
     const char *root = options->directory;
-    if (root == NULL && (root = mkdtemp(own)) == NULL) {
-        bench_fail("cannot make %s: %s", own, strerror(errno));
+    if (root == NULL && (root = mkdtemp(temporary)) == NULL) {
+        bench_fail("cannot create %s: %s", temporary, strerror(errno));
     }
     int size = snprintf(bench.directory, sizeof bench.directory, "%s/%s", root, options->ops->name);
     if (size < 0 || (size_t)size >= sizeof bench.directory) {
-        bench_fail("the name of the directory is too long");
+        bench_fail("directory name is too long");
     }
     data_init(options->keys, options->seed);
     bench.written_start = process_written_bytes();
     char *rest = options->workloads;
     for (char *name; (name = strsep(&rest, ",")) != NULL;) {
-        run(&bench, name);
+        run_workload(&bench, name);
     }
     close_store(&bench);
     data_deinit();
     if (options->directory == NULL) {
-        process_remove(own);
+        process_remove(temporary);
     }
     return 0;
 }

@@ -1,23 +1,25 @@
-/* This project's engine: lsm, with raftlog before it, on the real system (common/env_posix).
+/* Runs NoriKV's LSM engine, with raftlog as its write-ahead log, on the POSIX environment.
  *
- * Wired as in a shardhost (services/shardhost/shardhost.c): one loop owns log and tables; flushes
- * and compactions run on the background lane, one thread a core; the log lets go of what tables
- * hold; a put is an entry of the log and then a record of the memtable; a get asks memory first and
- * then with a snapshot the disk; writers wait as long as lsm_write_wait_us says.
+ * The components are connected as in a shardhost. One event loop owns the log and the tables,
+ * flushes and compactions run on the background lane with one thread per core, and the log is
+ * truncated after each flush. A put is appended to the log and then inserted into the memtable, a
+ * get tries memory before reading from disk through a snapshot, and writers honor
+ * lsm_write_wait_us.
  *
- * Different from a shardhost, so that the work is the peers':
- *   - The log is not synced unless every put is to be.  raftlog always syncs, so it gets a
- *     file system whose sync does nothing; the tables keep the real one.
- *   - Without sync each put is a group commit of its own, written before the put returns, as the
- *     peers write theirs.  A group commit is whole sectors, so its 290 bytes take 512.
- *   - What was replayed at the start is flushed at once, since the peers do that too: reads of an
- *     opened store begin with an empty memtable.
- *   - The thread that calls reads the disk and writes the group commit itself, as the peers'
- *     callers do.  With the option `lanes` reads and synced group commits go to the worker lanes,
- *     as in a shardhost: the difference is what two changes of threads cost.
+ * To make the work comparable with RocksDB and LevelDB, the setup differs from a shardhost in these
+ * ways:
  *
- * With sync, a client that finds the loop free runs it for all puts that were handed in until then:
- * one write, one sync, the records.  Then the next client in the queue takes over. */
+ *   - The log is synced only with the `sync` option. Otherwise raftlog gets a file system whose
+ *     sync does nothing, while the tables still use the real one.
+ *   - Without `sync`, each put is a separate group commit that is written before the put returns.
+ *     Group commits are padded to whole sectors, so a 290-byte record takes 512 bytes.
+ *   - Replayed records are flushed at startup, so that reads begin with an empty memtable.
+ *   - The calling thread performs disk reads and log writes itself. The `lanes` option moves reads
+ *     and synced commits to the worker lanes, as in a shardhost, which shows the cost of the two
+ *     thread handoffs.
+ *
+ * With `sync`, the first client in the queue acts as the event loop. It writes, syncs and applies
+ * all queued puts as one group commit, and then passes that role to the next waiting client. */
 
 #include <pthread.h>
 #include <stdio.h>
@@ -41,22 +43,26 @@
 #define LOG_DIRECTORY     "raft"
 #define KEY_SIZE_BYTES    2
 
-/* As a node has them without any setting. */
+/* These values match the defaults of a node. */
 #define SEGMENT_BYTES     (128 * NK_MIB)
 #define SEGMENTS_RECYCLED 2
 #define FILTER_BITS       10
 #define TABLE_BYTES       ((size_t)(16 * NK_MIB))
 #define SLICE_BYTES       (TABLE_BYTES / 4)
-#define MEMTABLES         2 /* one that takes, one on its way to disk: as the peers */
 
-/* A put that waits for its group commit. */
-struct handed_in {
+/* Allow one active and one immutable memtable, like the other engines. */
+#define MEMTABLES         2
+
+/* A put that is waiting for its group commit. */
+struct queued_put {
     struct nk_list link;
     struct nk_bytes key;
     struct nk_bytes value;
     uint64_t index;
     bool done;
-    pthread_cond_t changed; /* done, or first in the queue */
+
+    /* Signaled when the put is done or reaches the front of the queue. */
+    pthread_cond_t changed;
 };
 
 struct engine {
@@ -66,8 +72,12 @@ struct engine {
     struct lsm_engine *tables;
     struct lsm_db *db;
     struct raftlog *log;
-    uint64_t index;   /* of the last entry */
-    uint64_t written; /* entries, when work was last handed out */
+
+    /* The index of the last log entry. */
+    uint64_t index;
+
+    /* The value of `index` when background work was last scheduled. */
+    uint64_t written;
     bool sync;
     bool lanes;
     struct nk_buf payload;
@@ -75,9 +85,14 @@ struct engine {
     enum nk_err commit_err;
     bool commit_done;
 
-    pthread_mutex_t lock;  /* protects the queue and what is in it */
-    struct nk_list queue;  /* the first is the loop */
-    struct nk_list served; /* the loop's: of the running group commit */
+    /* Protects the queue and its entries. */
+    pthread_mutex_t lock;
+
+    /* The waiting puts. The thread of the first one acts as the event loop. */
+    struct nk_list queue;
+
+    /* The other puts in the running group commit. */
+    struct nk_list served;
 };
 
 /* ---- Background work ---- */
@@ -114,19 +129,21 @@ static void work_done(struct nk_job *job)
     raftlog_release(engine->log, SHARD, lsm_durable(engine->db).index, 0);
 }
 
-static void hand_out_work(struct engine *engine)
+static void schedule_work(struct engine *engine)
 {
     while (lsm_engine_pick(engine->tables, nk_mono_us(&engine->env.clock)) != NULL) {
         struct work *work = nk_alloc_zero(1, sizeof *work);
         work->job = (struct nk_job){.run = work_run, .done = work_done};
         work->engine = engine;
         enum nk_err err = nk_worker_submit(&engine->env.worker, NK_LANE_BACKGROUND, &work->job);
-        NK_ASSERT(err == NK_OK); /* never more than a few */
+
+        /* The queue cannot be full, because only a few jobs exist at a time. */
+        NK_ASSERT(err == NK_OK);
     }
 }
 
-/* One turn of the loop, if there is anything to see to. */
-static void turn(struct engine *engine)
+/* Runs one event loop iteration if there have been any writes or job completions. */
+static void poll_events(struct engine *engine)
 {
     uint64_t wakeups = engine->env.source.ops->wakeups(engine->env.source.ctx);
     if (wakeups == engine->env.wakeups && engine->index == engine->written) {
@@ -135,27 +152,29 @@ static void turn(struct engine *engine)
     engine->env.wakeups = wakeups;
     engine->written = engine->index;
     (void)engine->env.source.ops->run_done(engine->env.source.ctx);
-    hand_out_work(engine);
+    schedule_work(engine);
 }
 
 static void wait_for(struct engine *engine, const bool *done)
 {
-    for (turn(engine); !*done; turn(engine)) {
+    for (poll_events(engine); !*done; poll_events(engine)) {
         engine_env_sleep(&engine->env, UINT64_MAX);
     }
 }
 
 static void pause_engine(struct engine *engine, uint64_t us)
 {
-    turn(engine);
-    hand_out_work(engine); /* a reader may have been the last in the way of some */
+    poll_events(engine);
+
+    /* A finished read may have released the last reference to obsolete tables. */
+    schedule_work(engine);
     uint64_t now_us = nk_mono_us(&engine->env.clock);
     uint64_t next_us = nk_max_u64(lsm_engine_next_us(engine->tables), now_us);
     engine_env_sleep(&engine->env, nk_min_u64(us, next_us - now_us));
-    turn(engine);
+    poll_events(engine);
 }
 
-/* ---- The log ---- */
+/* ---- Write-ahead log ---- */
 
 static enum nk_err no_sync(void *ctx, struct nk_file *file)
 {
@@ -175,7 +194,7 @@ static void commit_done(struct nk_job *job)
     NK_CONTAINER_OF(job, struct engine, commit)->commit_done = true;
 }
 
-/* What was staged is in the log when it returns. */
+/* Writes the staged entries to the log and waits for completion. */
 static void write_log(struct engine *engine)
 {
     bool begun = raftlog_begin(engine->log);
@@ -190,14 +209,14 @@ static void write_log(struct engine *engine)
     }
     if (engine->commit_err != NK_OK) {
         const struct raftlog_fault *fault = raftlog_last_fault(engine->log);
-        bench_fail("norikv: the log: %s, %s %llu: %s", nk_err_name(engine->commit_err), fault->file,
-                   (unsigned long long)fault->offset, fault->what);
+        bench_fail("norikv: log write failed: %s, %s %llu: %s", nk_err_name(engine->commit_err),
+                   fault->file, (unsigned long long)fault->offset, fault->what);
     }
     raftlog_end(engine->log);
 }
 
-/* An entry: the size of the key in two bytes, the key, the value. */
-static uint64_t stage(struct engine *engine, struct nk_bytes key, struct nk_bytes value)
+/* Stages a log entry that consists of a two-byte key size, the key and the value. */
+static uint64_t stage_entry(struct engine *engine, struct nk_bytes key, struct nk_bytes value)
 {
     nk_buf_clear(&engine->payload);
     nk_put_u16(nk_buf_extend(&engine->payload, KEY_SIZE_BYTES), (uint16_t)key.size);
@@ -215,15 +234,16 @@ static uint64_t stage(struct engine *engine, struct nk_bytes key, struct nk_byte
     return record.index;
 }
 
-static void apply(struct engine *engine, uint64_t index, struct nk_bytes key, struct nk_bytes value)
+static void apply_entry(struct engine *engine, uint64_t index, struct nk_bytes key,
+                        struct nk_bytes value)
 {
     const struct lsm_record record = {.key = key, .value = value, .sequence = {TERM, index}};
     lsm_write(engine->db, &record);
     lsm_commit(engine->db, record.sequence, 0, nk_bytes_of(NULL, 0));
 }
 
-/* What the tables do not have yet comes from the log. */
-static void replay(void *visitor, const struct raftlog_record *record)
+/* Applies a log entry during recovery unless the tables already contain it. */
+static void replay_entry(void *visitor, const struct raftlog_record *record)
 {
     struct engine *engine = visitor;
     if (record->kind != RAFTLOG_ENTRY || record->index <= engine->index) {
@@ -233,12 +253,12 @@ static void replay(void *visitor, const struct raftlog_record *record)
     size_t size = record->payload.size;
     size_t key_size = size >= KEY_SIZE_BYTES ? nk_get_u16(data) : SIZE_MAX;
     if (record->index != engine->index + 1 || key_size > size - KEY_SIZE_BYTES) {
-        bench_fail("norikv: entry %llu of the log makes no sense here",
+        bench_fail("norikv: log entry %llu is malformed or out of sequence",
                    (unsigned long long)record->index);
     }
     size_t head_size = KEY_SIZE_BYTES + key_size;
-    apply(engine, record->index, nk_bytes_of(data + KEY_SIZE_BYTES, key_size),
-          nk_bytes_of(data + head_size, size - head_size));
+    apply_entry(engine, record->index, nk_bytes_of(data + KEY_SIZE_BYTES, key_size),
+                nk_bytes_of(data + head_size, size - head_size));
     engine->index = record->index;
 }
 
@@ -260,20 +280,20 @@ static void open_store(struct engine *engine, const struct engine_options *optio
     struct lsm_fault fault;
     enum nk_err err = lsm_open(engine->tables, DIRECTORY, &engine->db, &fault);
     if (err != NK_OK) {
-        bench_fail("norikv: %s cannot be opened: %s", fault.file, nk_err_name(err));
+        bench_fail("norikv: cannot open %s: %s", fault.file, nk_err_name(err));
     }
     engine->index = lsm_durable(engine->db).index;
     const struct raftlog_options log = {.segment_bytes = SEGMENT_BYTES,
                                         .recycled_max = SEGMENTS_RECYCLED};
     struct raftlog_fault log_fault;
-    err = raftlog_open(&engine->log_fs, LOG_DIRECTORY, &log, replay, engine, &engine->log,
+    err = raftlog_open(&engine->log_fs, LOG_DIRECTORY, &log, replay_entry, engine, &engine->log,
                        &log_fault);
     if (err != NK_OK) {
-        bench_fail("norikv: %s cannot be opened: %s", log_fault.file, log_fault.what);
+        bench_fail("norikv: cannot open %s: %s", log_fault.file, log_fault.what);
     }
     raftlog_release(engine->log, SHARD, lsm_durable(engine->db).index, 0);
     lsm_request_flush(engine->db);
-    hand_out_work(engine);
+    schedule_work(engine);
 }
 
 static struct engine *open_engine(const struct engine_options *options)
@@ -298,8 +318,8 @@ static struct engine *open_engine(const struct engine_options *options)
 
 static void close_engine(struct engine *engine)
 {
-    env_posix_worker_close(
-        &engine->env.posix_worker); /* waits for work, whose done() needs the rest */
+    /* Close the workers first, because their completion callbacks use the other components. */
+    env_posix_worker_close(&engine->env.posix_worker);
     raftlog_close(&engine->log);
     lsm_close(&engine->db);
     lsm_engine_close(&engine->tables);
@@ -311,9 +331,9 @@ static void close_engine(struct engine *engine)
 
 /* ---- Writing ---- */
 
-static struct handed_in *first_of(const struct nk_list *list)
+static struct queued_put *first_of(const struct nk_list *list)
 {
-    return NK_CONTAINER_OF(list->next, struct handed_in, link);
+    return NK_CONTAINER_OF(list->next, struct queued_put, link);
 }
 
 static void move_all(struct nk_list *from, struct nk_list *to)
@@ -325,33 +345,35 @@ static void move_all(struct nk_list *from, struct nk_list *to)
     }
 }
 
-/* The loop's: all that is in the queue, with one group commit.  Called and left with the lock. */
-static void serve_queue(struct engine *engine, struct handed_in *own)
+/* Commits all queued puts as one group. The lock must be held, and is released during the I/O. */
+static void serve_queue(struct engine *engine, struct queued_put *own)
 {
     move_all(&engine->queue, &engine->served);
-    nk_list_remove(&own->link); /* others queue behind it, so this thread stays the loop */
+
+    /* Keep this put at the front of the queue, so that new clients wait behind it. */
+    nk_list_remove(&own->link);
     nk_list_append(&engine->queue, &own->link);
     (void)pthread_mutex_unlock(&engine->lock);
-    own->index = stage(engine, own->key, own->value);
+    own->index = stage_entry(engine, own->key, own->value);
     for (struct nk_list *at = engine->served.next; at != &engine->served; at = at->next) {
-        struct handed_in *handed_in = NK_CONTAINER_OF(at, struct handed_in, link);
-        handed_in->index = stage(engine, handed_in->key, handed_in->value);
+        struct queued_put *queued_put = NK_CONTAINER_OF(at, struct queued_put, link);
+        queued_put->index = stage_entry(engine, queued_put->key, queued_put->value);
     }
     write_log(engine);
-    apply(engine, own->index, own->key, own->value);
+    apply_entry(engine, own->index, own->key, own->value);
     for (struct nk_list *at = engine->served.next; at != &engine->served; at = at->next) {
-        struct handed_in *handed_in = NK_CONTAINER_OF(at, struct handed_in, link);
-        apply(engine, handed_in->index, handed_in->key, handed_in->value);
+        struct queued_put *queued_put = NK_CONTAINER_OF(at, struct queued_put, link);
+        apply_entry(engine, queued_put->index, queued_put->key, queued_put->value);
     }
-    turn(engine);
+    poll_events(engine);
     (void)pthread_mutex_lock(&engine->lock);
     own->done = true;
     nk_list_remove(&own->link);
     while (!nk_list_empty(&engine->served)) {
-        struct handed_in *handed_in = first_of(&engine->served);
-        nk_list_remove(&handed_in->link);
-        handed_in->done = true;
-        (void)pthread_cond_signal(&handed_in->changed);
+        struct queued_put *queued_put = first_of(&engine->served);
+        nk_list_remove(&queued_put->link);
+        queued_put->done = true;
+        (void)pthread_cond_signal(&queued_put->changed);
     }
     if (!nk_list_empty(&engine->queue)) {
         (void)pthread_cond_signal(&first_of(&engine->queue)->changed);
@@ -360,7 +382,7 @@ static void serve_queue(struct engine *engine, struct handed_in *own)
 
 static void put_synced(struct engine *engine, struct nk_bytes key, struct nk_bytes value)
 {
-    struct handed_in own = {.key = key, .value = value};
+    struct queued_put own = {.key = key, .value = value};
     nk_list_init(&own.link);
     int failed = pthread_cond_init(&own.changed, NULL);
     NK_ASSERT(failed == 0);
@@ -382,10 +404,10 @@ static void put(struct engine *engine, struct nk_bytes key, struct nk_bytes valu
         put_synced(engine, key, value);
         return;
     }
-    uint64_t index = stage(engine, key, value);
+    uint64_t index = stage_entry(engine, key, value);
     write_log(engine);
-    apply(engine, index, key, value);
-    turn(engine);
+    apply_entry(engine, index, key, value);
+    poll_events(engine);
 }
 
 static uint64_t put_wait_us(struct engine *engine)
@@ -441,7 +463,7 @@ static enum nk_err get_from_disk(struct engine *engine, struct nk_bytes key,
 
 static bool get(struct engine *engine, struct nk_bytes key, struct nk_buf *out_value)
 {
-    turn(engine);
+    poll_events(engine);
     struct lsm_entry entry;
     enum nk_err err = lsm_get(engine->db, key, LSM_MEMORY, &entry, out_value);
     if (err == NK_WOULD_BLOCK) {
@@ -458,7 +480,7 @@ static size_t scan(struct engine *engine, struct nk_bytes start, size_t count,
                    void (*visit)(void *visitor, struct nk_bytes key, struct nk_bytes value),
                    void *visitor)
 {
-    turn(engine);
+    poll_events(engine);
     struct lsm_snapshot *snapshot = lsm_snapshot_acquire(engine->db);
     struct lsm_iter *iter = NULL;
     lsm_iter_open(snapshot, start, nk_bytes_of(NULL, 0), &iter);
@@ -479,7 +501,7 @@ static size_t scan(struct engine *engine, struct nk_bytes start, size_t count,
     return seen;
 }
 
-/* ---- Looking inside ---- */
+/* ---- Statistics ---- */
 
 static bool is_log(const char *path)
 {

@@ -13,16 +13,19 @@
 #include <time.h>
 #include <unistd.h>
 
-#define NS_PER_SEC     UINT64_C(1000000000)
-#define DESCRIPTORS    16
-#define BYTES_OF_BLOCK 512
+#define NS_PER_SEC       UINT64_C(1000000000)
+#define DESCRIPTORS      16
+#define STAT_BLOCK_BYTES 512
 
 static struct {
-    size_t root_size; /* of the directory's name and the slash behind it */
+    /* The length of the directory name, including the trailing slash. */
+    size_t root_size;
     bool (*is_log)(const char *path);
     uint64_t bytes;
     uint64_t log_bytes;
-} walk; /* nftw has no place for it */
+
+    /* The traversal state is global because nftw does not accept a context pointer. */
+} walk;
 
 void bench_fail(const char *format, ...)
 {
@@ -41,7 +44,7 @@ uint64_t bench_number(const char *text)
     errno = 0;
     unsigned long long number = strtoull(text, &end, 10);
     if (errno != 0 || *text < '0' || *text > '9' || *end != '\0' || number == 0) {
-        bench_fail("not a number above 0: %s", text);
+        bench_fail("expected a positive integer: %s", text);
     }
     return number;
 }
@@ -51,7 +54,7 @@ double bench_seconds(const char *text)
     char *end = NULL;
     double number = strtod(text, &end);
     if (end == text || *end != '\0' || !(number > 0)) {
-        bench_fail("not a time: %s", text);
+        bench_fail("expected a positive number of seconds: %s", text);
     }
     return number;
 }
@@ -77,7 +80,7 @@ uint64_t process_cpu_us(void)
            (uint64_t)(usage.ru_utime.tv_usec + usage.ru_stime.tv_usec);
 }
 
-/* The number behind `name` in a file of lines "name: number". */
+/* Returns the value of `name` from a file with lines of the form "name: number". */
 static uint64_t read_number(const char *path, const char *name)
 {
     FILE *file = fopen(path, "r");
@@ -118,11 +121,13 @@ static int count_file(const char *path, const struct stat *status, int kind, str
 {
     (void)where;
     if (kind == FTW_F) {
-        uint64_t bytes = (uint64_t)status->st_blocks * BYTES_OF_BLOCK;
+        uint64_t bytes = (uint64_t)status->st_blocks * STAT_BLOCK_BYTES;
         walk.bytes += bytes;
         walk.log_bytes += walk.is_log(path + walk.root_size) ? bytes : 0;
     }
-    return 0; /* a file that went meanwhile is not there any more: FTW_NS */
+
+    /* Ignore files that were deleted during the traversal (FTW_NS). */
+    return 0;
 }
 
 uint64_t process_disk_bytes(const char *directory, bool (*is_log)(const char *path),
@@ -132,13 +137,13 @@ uint64_t process_disk_bytes(const char *directory, bool (*is_log)(const char *pa
     walk.root_size = strlen(directory) + 1;
     walk.is_log = is_log;
     if (nftw(directory, count_file, DESCRIPTORS, FTW_PHYS) != 0) {
-        bench_fail("cannot walk through %s: %s", directory, strerror(errno));
+        bench_fail("cannot traverse %s: %s", directory, strerror(errno));
     }
     *out_log_bytes = walk.log_bytes;
     return walk.bytes;
 }
 
-void process_forget_pages(const char *directory)
+void process_drop_page_cache(const char *directory)
 {
     DIR *list = opendir(directory);
     if (list == NULL) {

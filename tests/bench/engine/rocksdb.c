@@ -1,7 +1,7 @@
-/* RocksDB through its C interface.  As it comes, but for what is like for all three: bloom filters
- * of 10 bits a key over whole keys, LZ4, one LRU block cache, the size of a memtable, as many
- * background jobs as cores.  Two memtables at most is its default.  Index and filter blocks stay
- * outside of the cache, its default too, so its memory is above what the cache may have. */
+/* Runs RocksDB through its C API. It uses the default options except for those that match the other
+ * engines: whole-key Bloom filters with 10 bits per key, LZ4, one LRU block cache, the memtable
+ * size, and one background job per core. By default, RocksDB keeps index and filter blocks outside
+ * the block cache, so its memory usage can exceed the cache size. */
 
 #include <rocksdb/c.h>
 #include <stdio.h>
@@ -22,7 +22,7 @@ struct engine {
     rocksdb_readoptions_t *reading;
 };
 
-static void check(const char *what, char *error)
+static void check_error(const char *what, char *error)
 {
     if (error != NULL) {
         bench_fail("rocksdb: %s: %s", what, error);
@@ -36,7 +36,7 @@ static struct engine *open_engine(const struct engine_options *options)
     engine->cache = rocksdb_cache_create_lru(options->cache_bytes);
     rocksdb_block_based_options_set_block_cache(engine->tables, engine->cache);
     rocksdb_block_based_options_set_filter_policy(
-        engine->tables, rocksdb_filterpolicy_create_bloom_full(BLOOM_BITS)); /* taken */
+        engine->tables, rocksdb_filterpolicy_create_bloom_full(BLOOM_BITS));
     engine->options = rocksdb_options_create();
     rocksdb_options_set_create_if_missing(engine->options, 1);
     rocksdb_options_set_write_buffer_size(engine->options, options->write_buffer_bytes);
@@ -48,7 +48,7 @@ static struct engine *open_engine(const struct engine_options *options)
     engine->reading = rocksdb_readoptions_create();
     char *error = NULL;
     engine->db = rocksdb_open(engine->options, options->directory, &error);
-    check("open", error);
+    check_error("open", error);
     return engine;
 }
 
@@ -68,7 +68,7 @@ static void put(struct engine *engine, struct nk_bytes key, struct nk_bytes valu
     char *error = NULL;
     rocksdb_put(engine->db, engine->writing, (const char *)key.data, key.size,
                 (const char *)value.data, value.size, &error);
-    check("put", error);
+    check_error("put", error);
 }
 
 static bool get(struct engine *engine, struct nk_bytes key, struct nk_buf *out_value)
@@ -76,7 +76,7 @@ static bool get(struct engine *engine, struct nk_bytes key, struct nk_buf *out_v
     char *error = NULL;
     rocksdb_pinnableslice_t *found =
         rocksdb_get_pinned(engine->db, engine->reading, (const char *)key.data, key.size, &error);
-    check("get", error);
+    check_error("get", error);
     if (found == NULL) {
         return false;
     }
@@ -106,7 +106,7 @@ static size_t scan(struct engine *engine, struct nk_bytes start, size_t count,
     }
     char *error = NULL;
     rocksdb_iter_get_error(iter, &error);
-    check("iterator", error);
+    check_error("iterator", error);
     rocksdb_iter_destroy(iter);
     return seen;
 }

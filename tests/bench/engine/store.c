@@ -8,12 +8,12 @@
 #include "tests/bench/engine/data.h"
 #include "tests/bench/engine/process.h"
 
-/* As a node has them without any setting. */
+/* These values match the defaults of a node. */
 #define FILTER_BITS    10
 #define TABLE_BYTES    ((size_t)(16 * NK_MIB))
 #define SLICE_BYTES    (TABLE_BYTES / 4)
 
-/* As in a shardhost (write.c). */
+/* As in a shardhost, a write is deferred only if its throttling delay exceeds this value. */
 #define WRITE_AHEAD_US (20 * NK_US_PER_MS)
 
 #define SETTLE_US      1000
@@ -72,14 +72,14 @@ void store_open(struct store *store)
         struct lsm_fault fault;
         enum nk_err err = lsm_open(store->engine, directory, &store->databases[i], &fault);
         if (err != NK_OK) {
-            bench_fail("%s cannot be opened: %s", fault.file, nk_err_name(err));
+            bench_fail("cannot open %s: %s", fault.file, nk_err_name(err));
         }
         lsm_set_user(store->databases[i], store);
         store->indexes[i] = lsm_durable(store->databases[i]).index;
     }
 }
 
-static void take_ended(struct store *store)
+static void run_completions(struct store *store)
 {
     store->env.wakeups = store->env.source.ops->wakeups(store->env.source.ctx);
     (void)store->env.source.ops->run_done(store->env.source.ctx);
@@ -90,7 +90,7 @@ void store_close(struct store *store)
     if (store->engine == NULL) {
         return;
     }
-    for (take_ended(store); store->works > 0; take_ended(store)) {
+    for (run_completions(store); store->works > 0; run_completions(store)) {
         engine_env_sleep(&store->env, UINT64_MAX);
     }
     for (size_t i = 0; i < store->options.databases; i++) {
@@ -132,7 +132,7 @@ static void work_done(struct nk_job *job)
     nk_free(work);
 }
 
-static void hand_out_work(struct store *store)
+static void schedule_work(struct store *store)
 {
     struct lsm_db *db;
     while ((db = lsm_engine_pick(store->engine, nk_mono_us(&store->env.clock))) != NULL) {
@@ -141,17 +141,19 @@ static void hand_out_work(struct store *store)
         work->store = store;
         work->db = db;
         enum nk_err err = nk_worker_submit(&store->env.worker, NK_LANE_BACKGROUND, &work->job);
-        NK_ASSERT(err == NK_OK); /* never more than a few */
+
+        /* The queue cannot be full, because only a few jobs exist at a time. */
+        NK_ASSERT(err == NK_OK);
         store->works++;
     }
 }
 
-void store_turn(struct store *store)
+void store_poll(struct store *store)
 {
     if (store->env.source.ops->wakeups(store->env.source.ctx) != store->env.wakeups) {
-        take_ended(store);
+        run_completions(store);
     }
-    hand_out_work(store);
+    schedule_work(store);
 }
 
 void store_settle(struct store *store)
@@ -159,7 +161,7 @@ void store_settle(struct store *store)
     for (size_t i = 0; i < store->options.databases; i++) {
         lsm_request_flush(store->databases[i]);
     }
-    for (store_turn(store); store->works > 0; store_turn(store)) {
+    for (store_poll(store); store->works > 0; store_poll(store)) {
         engine_env_sleep(&store->env, SETTLE_US);
     }
 }
@@ -193,7 +195,7 @@ static void end_get(struct store_get *get)
     if (get->err != NK_NOT_FOUND) {
         store_check(get->store, get->database, get->err, "get");
         if (!data_value_is(get->id, nk_buf_bytes(&get->value), true)) {
-            bench_fail("WRONG READ: another value, id %llu", (unsigned long long)get->id);
+            bench_fail("WRONG READ: incorrect value, id %llu", (unsigned long long)get->id);
         }
     }
     get->done = true;
@@ -239,11 +241,12 @@ void store_get(struct store *store, size_t database, uint64_t id, struct store_g
 
 /* ---- Bounds ---- */
 
-bool store_broken(const char *workload, const char *what, double value, double limit)
+bool store_exceeds_bound(const char *workload, const char *what, double value, double limit)
 {
     if (value <= limit) {
         return false;
     }
-    (void)fprintf(stderr, "BROKEN: %s: %s is %.2f, may be %.2f\n", workload, what, value, limit);
+    (void)fprintf(stderr, "BOUND EXCEEDED: %s: %s is %.2f, limit is %.2f\n", workload, what, value,
+                  limit);
     return true;
 }

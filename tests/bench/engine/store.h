@@ -1,11 +1,11 @@
 #pragma once
 
-/* Databases of one engine with nothing before them, run as a shardhost runs its own
- * (services/shardhost/shardhost.c): one loop owns them, the lanes of env_posix flush, compact, read
- * and write checkpoints.  There is no log, so the numbers are those of the engine alone.
+/* Runs the databases of one engine as a shardhost does, but without a log, so that the measurements
+ * reflect the engine alone. One event loop owns the databases, and worker lanes run flushes,
+ * compactions, disk reads and checkpoints.
  *
- * Everything happens on the thread that opened it.  What goes wrong in the engine ends the program
- * (bench_fail). */
+ * All functions must be called on the thread that opened the store. Any engine error terminates the
+ * program. */
 
 #include "common/base/buf.h"
 #include "common/base/prng.h"
@@ -13,46 +13,61 @@
 #include "tests/bench/engine/env.h"
 
 struct store_options {
-    const char *directory; /* made if missing; what is there is opened again */
+    /* The directory is created if it is missing, and existing data is reopened. */
+    const char *directory;
     size_t databases;
     size_t memtable_bytes;
-    size_t write_buffer_bytes; /* of all memtables */
+
+    /* The memory budget for all memtables. */
+    size_t write_buffer_bytes;
     size_t cache_bytes;
 };
 
 struct store {
     struct store_options options;
     struct engine_env env;
-    struct lsm_engine *engine; /* NULL: closed */
+
+    /* NULL while the store is closed. */
+    struct lsm_engine *engine;
     struct lsm_db **databases;
-    uint64_t *indexes; /* of each one's last record */
-    size_t works;      /* under way */
-    size_t l0_max;     /* tables in level 0 of one database; the user may set it back */
+
+    /* The index of the last record in each database. */
+    uint64_t *indexes;
+
+    /* The number of background jobs in progress. */
+    size_t works;
+
+    /* The highest level-0 table count seen in any database. The caller may reset it. */
+    size_t l0_max;
 };
 
-/* The system's side only: threads and files, no engine yet. */
+/* Starts the worker threads and opens the directory, without opening the engine. */
 void store_init(struct store *store, const struct store_options *options);
-void store_deinit(struct store *store); /* closes what is open */
+
+/* Closes the engine if it is open, and frees the store. */
+void store_deinit(struct store *store);
 
 void store_open(struct store *store);
-void store_close(struct store *store); /* waits for work */
 
-/* Takes what has ended and hands out what there is to do. */
-void store_turn(struct store *store);
+/* Waits for the running jobs and closes the engine. */
+void store_close(struct store *store);
 
-/* Turns until nothing is left to flush or to compact. */
+/* Runs one event loop iteration, which handles completed jobs and schedules new ones. */
+void store_poll(struct store *store);
+
+/* Runs the event loop until no flush or compaction remains. */
 void store_settle(struct store *store);
 
-/* Whether a shardhost would propose a write now, and not defer it. */
+/* Returns whether a shardhost would propose a write now rather than defer it. */
 bool store_may_put(struct store *store, size_t database);
 
-/* When it would not: how long to wait before asking again. */
+/* How long to wait before retrying a deferred write. */
 #define STORE_RETRY_US 1000
 
-/* Puts a new value of `id` (data.h). */
+/* Writes a new value for `id` (see data.h). */
 void store_put(struct store *store, size_t database, uint64_t id, struct nk_prng *prng);
 
-/* A get in the way of a shardhost: from memory at once, else from the disk by the read lane. */
+/* A get that is served from memory if possible, and otherwise from disk on the read lane. */
 struct store_get {
     struct nk_job job;
     struct store *store;
@@ -64,16 +79,16 @@ struct store_get {
     bool done;
 };
 
-/* Begins one; its `done` is true at once or after some turn, then `err` is NK_OK or NK_NOT_FOUND.
- * A value that is not id's ends the program. */
+/* Starts a get. `done` is set immediately or by a later store_poll, and `err` is then NK_OK or
+ * NK_NOT_FOUND. An incorrect value terminates the program. */
 void store_get(struct store *store, size_t database, uint64_t id, struct store_get *get);
 
-/* An error of the engine, if it is one. */
+/* Terminates the program with details of the engine's fault unless `err` is NK_OK. */
 void store_check(const struct store *store, size_t database, enum nk_err err, const char *what);
 
 void store_directory_of(size_t database, char out_directory[static 32]);
 
 /* ---- Bounds ---- */
 
-/* One line to stderr if `value` is above `limit`; returns whether it is. */
-bool store_broken(const char *workload, const char *what, double value, double limit);
+/* Returns whether `value` exceeds `limit`, and prints a message to stderr if it does. */
+bool store_exceeds_bound(const char *workload, const char *what, double value, double limit);

@@ -1,7 +1,7 @@
-/* The store is filled and settled, then a reader is alone (quiet), then a writer who never rests is
- * beside him (storm).  Both take turns on the loop, as the requests of a shardhost do; what the
- * reader wants from the disk comes by the read lane.  A time counts from the end of the client's
- * last operation: a put that is refused is tried again, and all of that is its time. */
+/* The storm workload. After the store has been filled and compacted, a reader first runs alone (the
+ * quiet phase) and then alongside a continuous writer (the storm). Both share the event loop like
+ * the requests of a shardhost, and disk reads use the read lane. Latency is measured from the end
+ * of the client's previous operation, so it includes any time spent throttled. */
 
 #include <stdio.h>
 
@@ -14,25 +14,33 @@
 #include "tests/bench/engine/store.h"
 
 #define STALL_MS_MAX   100
-#define L0_MAX         12 /* the mark at which writers stop: the default */
+
+/* The default level-0 stop threshold. */
+#define L0_MAX         12
 #define READ_RATIO_MAX 4
-#define QUIET_PART     20 /* the reader is alone for this part of the storm's time, and before */
+
+/* The warm-up and the quiet phase each last 1/QUIET_PART of the storm's duration. */
+#define QUIET_PART     20
 #define INTERVALS      60
 #define IDLE_US        100000
 #define NS_PER_US      UINT64_C(1000)
 
-/* Of a time in which something was measured. */
+/* The measurements of one period. */
 struct span {
     uint64_t puts;
     uint64_t gets;
     struct latency put_latency;
     struct latency get_latency;
     size_t l0_max;
-    uint64_t refused_max_ns; /* the longest time in which every try to put was refused */
-    uint64_t turn_max_ns;    /* the longest turn of the loop: the engine, or no processor */
+
+    /* The longest time for which puts were continuously throttled. */
+    uint64_t throttled_max_ns;
+
+    /* The longest event loop iteration, including any time spent waiting for a CPU. */
+    uint64_t iteration_max_ns;
 };
 
-/* Of a part of the storm. */
+/* A summary of one interval of the storm. */
 struct interval {
     double puts_per_s;
     double gets_per_s;
@@ -49,8 +57,12 @@ struct storm {
 
     bool writing;
     uint64_t put_wanted_ns;
-    uint64_t put_due_ns;       /* refused until then */
-    uint64_t refused_since_ns; /* 0: the last try was taken */
+
+    /* The time at which a throttled put is retried. */
+    uint64_t put_due_ns;
+
+    /* The time since which puts have been throttled, or 0 if the last attempt succeeded. */
+    uint64_t throttled_since_ns;
     struct store_get get;
     bool getting;
     uint64_t get_wanted_ns;
@@ -61,10 +73,12 @@ struct storm {
 struct totals {
     uint64_t flushed;
     uint64_t compacted;
-    uint64_t written; /* by the process */
+
+    /* The number of bytes that the process has written to disk. */
+    uint64_t written;
 };
 
-static struct totals count(struct storm *storm)
+static struct totals read_totals(struct storm *storm)
 {
     struct lsm_stats *stats = lsm_engine_stats(storm->store.engine);
     return (struct totals){nk_counter_get(&stats->flushed_bytes),
@@ -79,16 +93,17 @@ static bool may_put(struct storm *storm)
     if (storm->put_due_ns > now_ns) {
         return false;
     }
-    bool taken = store_may_put(&storm->store, 0);
-    if (!taken) {
+    bool allowed = store_may_put(&storm->store, 0);
+    if (!allowed) {
         storm->put_due_ns = now_ns + STORE_RETRY_US * NS_PER_US;
-        storm->refused_since_ns = storm->refused_since_ns != 0 ? storm->refused_since_ns : now_ns;
-    } else if (storm->refused_since_ns != 0) {
-        uint64_t refused_ns = now_ns - storm->refused_since_ns;
-        storm->span->refused_max_ns = nk_max_u64(storm->span->refused_max_ns, refused_ns);
-        storm->refused_since_ns = 0;
+        storm->throttled_since_ns =
+            storm->throttled_since_ns != 0 ? storm->throttled_since_ns : now_ns;
+    } else if (storm->throttled_since_ns != 0) {
+        uint64_t throttled_ns = now_ns - storm->throttled_since_ns;
+        storm->span->throttled_max_ns = nk_max_u64(storm->span->throttled_max_ns, throttled_ns);
+        storm->throttled_since_ns = 0;
     }
-    return taken;
+    return allowed;
 }
 
 static bool write_one(struct storm *storm)
@@ -110,7 +125,7 @@ static bool end_get(struct storm *storm)
         return false;
     }
     if (storm->get.err != NK_OK) {
-        bench_fail("WRONG READ: a key is missing, id %llu", (unsigned long long)storm->get.id);
+        bench_fail("WRONG READ: missing key, id %llu", (unsigned long long)storm->get.id);
     }
     uint64_t now_ns = process_now_ns();
     storm->getting = false;
@@ -130,7 +145,7 @@ static bool read_one(struct storm *storm)
     return end_get(storm);
 }
 
-/* ---- The loop ---- */
+/* ---- Event loop ---- */
 
 static void run_until(struct storm *storm, uint64_t end_ns)
 {
@@ -138,9 +153,10 @@ static void run_until(struct storm *storm, uint64_t end_ns)
     lsm_get_shape(storm->store.databases[0], &shape);
     storm->store.l0_max = shape.levels[0].table_count;
     for (uint64_t now_ns = process_now_ns(); now_ns < end_ns;) {
-        store_turn(&storm->store);
-        uint64_t turned_ns = process_now_ns();
-        storm->span->turn_max_ns = nk_max_u64(storm->span->turn_max_ns, turned_ns - now_ns);
+        store_poll(&storm->store);
+        uint64_t polled_ns = process_now_ns();
+        storm->span->iteration_max_ns =
+            nk_max_u64(storm->span->iteration_max_ns, polled_ns - now_ns);
         bool any = write_one(storm);
         any |= read_one(storm);
         now_ns = process_now_ns();
@@ -169,14 +185,14 @@ static void merge_span(struct span *total, const struct span *span)
     latency_merge(&total->put_latency, &span->put_latency);
     latency_merge(&total->get_latency, &span->get_latency);
     total->l0_max = nk_max_size(total->l0_max, span->l0_max);
-    total->refused_max_ns = nk_max_u64(total->refused_max_ns, span->refused_max_ns);
-    total->turn_max_ns = nk_max_u64(total->turn_max_ns, span->turn_max_ns);
+    total->throttled_max_ns = nk_max_u64(total->throttled_max_ns, span->throttled_max_ns);
+    total->iteration_max_ns = nk_max_u64(total->iteration_max_ns, span->iteration_max_ns);
 }
 
-static void fill(struct storm *storm)
+static void fill_store(struct storm *storm)
 {
     for (uint64_t i = 0; i < storm->key_count;) {
-        store_turn(&storm->store);
+        store_poll(&storm->store);
         if (store_may_put(&storm->store, 0)) {
             store_put(&storm->store, 0, data_shuffled(i), &storm->prng);
             i++;
@@ -187,10 +203,11 @@ static void fill(struct storm *storm)
     store_settle(&storm->store);
 }
 
-/* The storm itself. */
-static void rage(struct storm *storm, struct span *total)
+/* Runs the storm phase and accumulates its measurements in *total. */
+static void run_storm(struct storm *storm, struct span *total)
 {
-    static struct span span; /* large */
+    /* This variable is static because it is too large for the stack. */
+    static struct span span;
     memset(total, 0, sizeof *total);
     storm->writing = true;
     storm->put_wanted_ns = process_now_ns();
@@ -206,14 +223,16 @@ static void rage(struct storm *storm, struct span *total)
             .l0_max = span.l0_max,
         };
     }
-    if (storm->refused_since_ns != 0) { /* at the end he still waits */
+
+    /* Count the wait of a put that is still throttled at the end. */
+    if (storm->throttled_since_ns != 0) {
         uint64_t waited_ns = process_now_ns() - storm->put_wanted_ns;
         total->put_latency.max_ns = nk_max_u64(total->put_latency.max_ns, waited_ns);
     }
     storm->writing = false;
 }
 
-/* ---- The report ---- */
+/* ---- Reporting ---- */
 
 static void print_latency(const char *name, const struct latency *latency)
 {
@@ -235,8 +254,8 @@ static void print_intervals(const struct storm *storm)
     (void)printf("],");
 }
 
-static bool report(struct storm *storm, const struct span *quiet, const struct span *total,
-                   struct totals before, struct totals after)
+static bool print_report(struct storm *storm, const struct span *quiet, const struct span *total,
+                         struct totals before, struct totals after)
 {
     struct lsm_shape shape;
     lsm_get_shape(storm->store.databases[0], &shape);
@@ -246,9 +265,10 @@ static bool report(struct storm *storm, const struct span *quiet, const struct s
     double storm_us = latency_us(&total->get_latency, 0.99);
     double stall_ms = (double)total->put_latency.max_ns / 1e6;
     double ratio = quiet_us > 0 ? storm_us / quiet_us : 0;
-    bool broken = store_broken("storm", "the longest stall in ms", stall_ms, STALL_MS_MAX);
-    broken |= store_broken("storm", "tables in level 0", (double)total->l0_max, L0_MAX);
-    broken |= store_broken("storm", "p99 of reads, to quiet", ratio, READ_RATIO_MAX);
+    bool exceeded = store_exceeds_bound("storm", "longest stall in ms", stall_ms, STALL_MS_MAX);
+    exceeded |= store_exceeds_bound("storm", "tables in level 0", (double)total->l0_max, L0_MAX);
+    exceeded |=
+        store_exceeds_bound("storm", "read p99 relative to the quiet phase", ratio, READ_RATIO_MAX);
     (void)printf("{\"workload\":\"storm\",");
     print_latency("put", &total->put_latency);
     print_latency("quiet_get", &quiet->get_latency);
@@ -261,7 +281,7 @@ static bool report(struct storm *storm, const struct span *quiet, const struct s
                  (unsigned long long)total->puts, (double)total->puts / storm->options->seconds,
                  (double)total->gets / storm->options->seconds,
                  (double)quiet->gets * QUIET_PART / storm->options->seconds, stall_ms,
-                 (double)total->refused_max_ns / 1e6, (double)total->turn_max_ns / 1e6,
+                 (double)total->throttled_max_ns / 1e6, (double)total->iteration_max_ns / 1e6,
                  total->l0_max, ratio);
     print_intervals(storm);
     (void)printf(
@@ -271,8 +291,8 @@ static bool report(struct storm *storm, const struct span *quiet, const struct s
         (double)(after.flushed - before.flushed + after.compacted - before.compacted) / user_bytes,
         (double)(after.written - before.written) / user_bytes, (double)shape.table_bytes / 1e6,
         (double)shape.table_bytes / live_bytes, (double)shape.debt_bytes / 1e6,
-        (double)process_peak_bytes() / 1e6, broken ? "false" : "true");
-    return !broken;
+        (double)process_peak_bytes() / 1e6, exceeded ? "false" : "true");
+    return !exceeded;
 }
 
 bool bounds_storm(const struct bounds_options *options)
@@ -293,20 +313,22 @@ bool bounds_storm(const struct bounds_options *options)
     };
     store_init(&storm.store, &store);
     store_open(&storm.store);
-    fill(&storm);
+    fill_store(&storm);
     storm.get_wanted_ns = process_now_ns();
-    run_for(&storm, options->seconds / QUIET_PART, &quiet); /* the cache gets warm */
+
+    /* Warm up the cache. */
     run_for(&storm, options->seconds / QUIET_PART, &quiet);
-    struct totals before = count(&storm);
-    rage(&storm, &total);
-    struct totals after = count(&storm);
-    bool kept = report(&storm, &quiet, &total, before, after);
+    run_for(&storm, options->seconds / QUIET_PART, &quiet);
+    struct totals before = read_totals(&storm);
+    run_storm(&storm, &total);
+    struct totals after = read_totals(&storm);
+    bool passed = print_report(&storm, &quiet, &total, before, after);
     while (storm.getting && !storm.get.done) {
-        store_turn(&storm.store);
+        store_poll(&storm.store);
         engine_env_sleep(&storm.store.env, STORE_RETRY_US);
     }
     nk_buf_deinit(&storm.get.value);
     store_deinit(&storm.store);
     data_deinit();
-    return kept;
+    return passed;
 }

@@ -1,6 +1,6 @@
-/* Clients that do one operation after the other.  Each has a thread, or all take turns on this one
- * (engine_ops.one_thread).  The time of an operation counts from when its client wanted it: the end
- * of its last one.  So it includes the turns of others and what a writer had to wait. */
+/* Runs closed-loop clients, either on separate threads or interleaved on the calling thread (see
+ * engine_ops.one_thread). Latency is measured from the end of a client's previous operation, so it
+ * includes throttling and time spent running other clients. */
 
 #include "tests/bench/engine/workload.h"
 
@@ -15,18 +15,23 @@
 #include "tests/bench/engine/process.h"
 
 #define SCAN_RECORDS         100
-#define CHECK_WHOLE_OF       16 /* one value, or scan, in so many is looked at byte by byte */
+
+/* One in this many values or scans is verified byte by byte. */
+#define CHECK_WHOLE_OF       16
 #define NS_PER_SEC           UINT64_C(1000000000)
 #define NS_PER_US            UINT64_C(1000)
 
-/* Debts below are let stand: a sleep is never as short.  A shardhost lets 20 ms stand. */
+/* Shorter throttling delays are ignored because a sleep cannot be that short. A shardhost ignores
+ * delays of up to 20 ms. */
 #define PUT_WAIT_US_MIN      1000
 
-/* A store is calm after so many slices in which the process took next to nothing.  They are long,
- * for a thread that waits for a sync takes nothing either. */
+/* A store has settled after this many consecutive idle periods. The periods are long because a
+ * thread that is waiting for a sync also appears idle. */
 #define SETTLE_SLICES        3
 #define SETTLE_SLICE_US_MAX  ((uint64_t)500000)
-#define SETTLE_CPU_OF        50 /* one part in so many of a slice */
+
+/* A period is idle if the process used less than this fraction (1/50) of it in CPU time. */
+#define SETTLE_CPU_OF        50
 #define SETTLE_WRITTEN_BYTES 65536
 #define SETTLE_SECONDS_MAX   600
 
@@ -51,30 +56,43 @@ struct run {
     struct engine *engine;
     uint64_t key_count;
     uint64_t start_ns;
-    uint64_t end_ns; /* UINT64_MAX: not by time */
-    _Atomic bool over;
+
+    /* UINT64_MAX if the run has no time limit. */
+    uint64_t end_ns;
+    _Atomic bool stopping;
 };
 
 struct client {
     struct run *run;
     enum workload_op op;
-    bool helper;      /* goes on until the others are done */
-    uint64_t ops_max; /* UINT64_MAX: not by number */
-    uint64_t rate;    /* 0: no limit */
+
+    /* Set for the background writer, which runs until the other clients finish. */
+    bool background;
+
+    /* UINT64_MAX if the number of operations is unlimited. */
+    uint64_t ops_max;
+
+    /* The maximum number of operations per second, or 0 for no limit. */
+    uint64_t rate;
     struct nk_prng prng;
     uint64_t ops;
-    uint64_t wanted_ns; /* since when it has wanted its next operation */
-    uint64_t due_ns;    /* when it may have it */
+
+    /* The time from which the latency of the next operation is measured. */
+    uint64_t wanted_ns;
+
+    /* The earliest time at which the next operation may start. */
+    uint64_t due_ns;
     bool finished;
     struct nk_buf value;
     struct latency latency;
     pthread_t thread;
 };
 
-/* ---- One operation ---- */
+/* ---- Operations ---- */
 
 struct scanned {
-    uint64_t id; /* that must come next */
+    /* The ID that is expected next. */
+    uint64_t id;
     bool whole;
     bool wrong;
 };
@@ -106,7 +124,7 @@ static void do_scan(struct client *client, uint64_t id)
     size_t seen = run->ops->scan(run->engine, nk_bytes_of(key, sizeof key), SCAN_RECORDS,
                                  check_scanned, &scanned);
     if (scanned.wrong || seen != wanted) {
-        fail_read(client, "a scan", id);
+        fail_read(client, "incorrect scan result", id);
     }
 }
 
@@ -116,11 +134,11 @@ static void do_get(struct client *client, uint64_t id)
     uint8_t key[DATA_KEY_BYTES];
     data_key(id, key);
     if (!run->ops->get(run->engine, nk_bytes_of(key, sizeof key), &client->value)) {
-        fail_read(client, "a key is missing", id);
+        fail_read(client, "missing key", id);
     }
     bool whole = client->ops % CHECK_WHOLE_OF == 0;
     if (!data_value_is(id, nk_buf_bytes(&client->value), whole)) {
-        fail_read(client, "another value", id);
+        fail_read(client, "incorrect value", id);
     }
 }
 
@@ -130,7 +148,7 @@ static void do_get_missing(struct client *client, uint64_t id)
     uint8_t key[DATA_KEY_BYTES];
     data_missing_key(id, key);
     if (run->ops->get(run->engine, nk_bytes_of(key, sizeof key), &client->value)) {
-        fail_read(client, "a key that was never written", id);
+        fail_read(client, "found a key that was never written", id);
     }
 }
 
@@ -170,7 +188,7 @@ static void do_op(struct client *client)
         do_scan(client, nk_prng_below(&client->prng, key_count));
         break;
     case WORKLOAD_SETTLE:
-        NK_ASSERT(!"has no clients");
+        NK_ASSERT(!"the settle workload has no clients");
     }
 }
 
@@ -179,8 +197,8 @@ static bool is_put(const struct client *client)
     return client->op <= WORKLOAD_PUT_ANY;
 }
 
-/* One operation and its time.  Returns the time now. */
-static uint64_t step(struct client *client)
+/* Runs one operation, records its latency and returns the current time. */
+static uint64_t run_operation(struct client *client)
 {
     const struct run *run = client->run;
     do_op(client);
@@ -196,7 +214,7 @@ static uint64_t step(struct client *client)
     return now_ns;
 }
 
-/* ---- A thread for each ---- */
+/* ---- One thread per client ---- */
 
 static void *client_main(void *argument)
 {
@@ -204,11 +222,12 @@ static void *client_main(void *argument)
     client->wanted_ns = process_now_ns();
     uint64_t now_ns = client->wanted_ns;
     while (!client->finished &&
-           !(client->helper && atomic_load_explicit(&client->run->over, memory_order_relaxed))) {
+           !(client->background &&
+             atomic_load_explicit(&client->run->stopping, memory_order_relaxed))) {
         if (client->due_ns > now_ns) {
             process_sleep_us((client->due_ns - now_ns + NS_PER_US - 1) / NS_PER_US);
         }
-        now_ns = step(client);
+        now_ns = run_operation(client);
     }
     return NULL;
 }
@@ -219,19 +238,22 @@ static void run_threads(struct client *clients, size_t count)
         int failed = pthread_create(&clients[i].thread, NULL, client_main, &clients[i]);
         NK_ASSERT(failed == 0);
     }
-    for (size_t i = 0; i < count; i++) { /* helpers are the last */
-        if (clients[i].helper) {
-            atomic_store(&clients[i].run->over, true);
+
+    /* The background writer is last in the array, so it is stopped after all other clients. */
+    for (size_t i = 0; i < count; i++) {
+        if (clients[i].background) {
+            atomic_store(&clients[i].run->stopping, true);
         }
         int failed = pthread_join(clients[i].thread, NULL);
         NK_ASSERT(failed == 0);
     }
 }
 
-/* ---- All on this one ---- */
+/* ---- All clients on one thread ---- */
 
-/* Whether the client may have its next operation now; else due_ns says when to ask again. */
-static bool may_step(struct client *client, uint64_t now_ns)
+/* Returns whether the client may run its next operation now. If not, due_ns is the time to check
+ * again. */
+static bool may_run_operation(struct client *client, uint64_t now_ns)
 {
     const struct run *run = client->run;
     if (client->due_ns > now_ns) {
@@ -245,12 +267,12 @@ static bool may_step(struct client *client, uint64_t now_ns)
     return false;
 }
 
-static void run_in_turns(struct run *run, struct client *clients, size_t count)
+static void run_interleaved(struct run *run, struct client *clients, size_t count)
 {
     size_t left = 0;
     for (size_t i = 0; i < count; i++) {
         clients[i].wanted_ns = run->start_ns;
-        left += clients[i].helper ? 0 : 1;
+        left += clients[i].background ? 0 : 1;
     }
     uint64_t now_ns = run->start_ns;
     while (left > 0) {
@@ -261,13 +283,13 @@ static void run_in_turns(struct run *run, struct client *clients, size_t count)
             if (client->finished) {
                 continue;
             }
-            if (!may_step(client, now_ns)) {
+            if (!may_run_operation(client, now_ns)) {
                 soonest_ns = nk_min_u64(soonest_ns, client->due_ns);
                 continue;
             }
-            now_ns = step(client);
+            now_ns = run_operation(client);
             any = true;
-            left -= client->finished && !client->helper ? 1 : 0;
+            left -= client->finished && !client->background ? 1 : 0;
         }
         if (!any) {
             run->ops->pause(run->engine, (soonest_ns - now_ns) / NS_PER_US + 1);
@@ -276,7 +298,7 @@ static void run_in_turns(struct run *run, struct client *clients, size_t count)
     }
 }
 
-/* ---- A workload ---- */
+/* ---- Running a workload ---- */
 
 const struct workload *workload_find(const char *name)
 {
@@ -312,22 +334,22 @@ static void idle(const struct run *run, uint64_t us)
     }
 }
 
-/* Until the store has nothing left to flush or compact: no engine tells, but all of them show it by
- * what the process takes. */
+/* Waits until flushes and compactions have finished. The engines have no common way to report this,
+ * so it is inferred from the CPU time and disk writes of the process. */
 static void settle(const struct run *run)
 {
     uint64_t slice_us = (run->end_ns - run->start_ns) / NS_PER_US / SETTLE_SLICES;
     slice_us = nk_min_u64(slice_us, SETTLE_SLICE_US_MAX);
     uint64_t limit_ns = run->start_ns + SETTLE_SECONDS_MAX * NS_PER_SEC;
-    for (unsigned calm = 0; calm < SETTLE_SLICES;) {
+    for (unsigned idle_periods = 0; idle_periods < SETTLE_SLICES;) {
         uint64_t cpu_us = process_cpu_us();
         uint64_t written = process_written_bytes();
         idle(run, slice_us);
-        bool is_calm = process_cpu_us() - cpu_us < slice_us / SETTLE_CPU_OF &&
+        bool is_idle = process_cpu_us() - cpu_us < slice_us / SETTLE_CPU_OF &&
                        process_written_bytes() - written < SETTLE_WRITTEN_BYTES;
-        calm = is_calm ? calm + 1 : 0;
+        idle_periods = is_idle ? idle_periods + 1 : 0;
         if (process_now_ns() > limit_ns) {
-            bench_fail("%s does not settle", run->ops->name);
+            bench_fail("%s did not settle in time", run->ops->name);
         }
     }
 }
@@ -335,21 +357,21 @@ static void settle(const struct run *run)
 static void init_client(struct client *client, struct run *run, const struct workload *workload,
                         size_t number, uint64_t seed)
 {
-    bool helper = number == workload->clients;
+    bool background = number == workload->clients;
     *client = (struct client){
         .run = run,
-        .op = helper ? WORKLOAD_PUT_ANY : workload->op,
-        .helper = helper,
+        .op = background ? WORKLOAD_PUT_ANY : workload->op,
+        .background = background,
         .ops_max = workload->timed ? UINT64_MAX : run->key_count,
-        .rate = helper ? workload->writer_rate : 0,
+        .rate = background ? workload->writer_rate : 0,
     };
     nk_prng_init(&client->prng, seed * 1000 + number);
 }
 
-static void take_results(struct client *clients, size_t count, struct workload_result *result)
+static void collect_results(struct client *clients, size_t count, struct workload_result *result)
 {
     for (size_t i = 0; i < count; i++) {
-        if (clients[i].helper) {
+        if (clients[i].background) {
             result->writer_ops += clients[i].ops;
             latency_merge(&result->writer_latency, &clients[i].latency);
         } else {
@@ -381,11 +403,11 @@ void workload_run(const struct workload *workload, const struct engine_ops *ops,
     if (workload->op == WORKLOAD_SETTLE) {
         settle(&run);
     } else if (ops->one_thread && !workload->sync) {
-        run_in_turns(&run, clients, count);
+        run_interleaved(&run, clients, count);
     } else {
         run_threads(clients, count);
     }
     out_result->seconds = (double)(process_now_ns() - run.start_ns) / 1e9;
-    take_results(clients, count, out_result);
+    collect_results(clients, count, out_result);
     nk_free(clients);
 }
