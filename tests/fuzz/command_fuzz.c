@@ -9,7 +9,7 @@
 #include "tests/sim/env/fs.h"
 
 /* Of a command, by version: services/shardhost/kv/FORMAT.md. */
-static const size_t header_bytes[] = {SIZE_MAX, 22, 30};
+static const size_t header_bytes[] = {SIZE_MAX, SIZE_MAX, 30};
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

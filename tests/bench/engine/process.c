@@ -17,14 +17,13 @@
 #define DESCRIPTORS      16
 #define STAT_BLOCK_BYTES 512
 
+/* The traversal state is global because nftw does not accept a context pointer. */
 static struct {
     /* The length of the directory name, including the trailing slash. */
     size_t root_size;
     bool (*is_log)(const char *path);
     uint64_t bytes;
     uint64_t log_bytes;
-
-    /* The traversal state is global because nftw does not accept a context pointer. */
 } walk;
 
 void bench_fail(const char *format, ...)
