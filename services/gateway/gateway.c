@@ -1,4 +1,3 @@
-/* A write in ten files (/README.md): grpc/call.c -> this file -> dispatcher.c. */
 
 #include "services/gateway/gateway.h"
 
@@ -15,24 +14,29 @@
 #include "services/gateway/api/ok_to_stop.h"
 #include "services/gateway/api/cluster_watch.h"
 
-/* Threads.  The fronts hand requests and watches over through four lock-free queues; everything
- * else happens on the loop thread.  An answer and a cancellation may come at the same time: the
- * first one that changes `progress` from LIVE decides.  A cancelled request is in the queue of
- * cancellations, and `done` is called when the loop takes it from there.
+/* The frontends pass requests and watches to the event loop thread through four lock-free queues.
+ * Completion and cancellation can race, and the first thread to change `progress` from LIVE wins. A
+ * canceled request is pushed onto the cancellation queue, and its `done` callback runs when the
+ * event loop dequeues it.
  *
- * `handed_over` counts the requests and watches that fronts have submitted, `given_back` those that
- * had their last callback.  A stop is complete when they are equal.  A front increments
- * `handed_over` before it checks `stopping`, so none is missed. */
+ * `submitted_count` counts the submitted requests and watches, and `released_count` counts those
+ * whose final callback has run. Shutdown is complete when the two are equal. A frontend increments
+ * `submitted_count` before it checks `stopping`, so shutdown cannot miss a request. */
 
-/* A probe that is due waits for the next heartbeat of a shardhost, which is awake then anyway.  It
- * is due half of that wait early, so that probes stay a second apart on average. */
+/* A probe may be delayed by up to this long, so that it coincides with a shardhost's heartbeat and
+ * causes no extra wakeup. Probes are scheduled half of this time early to keep their average
+ * interval at one second. */
 #define PROBE_SLACK_US    ((uint64_t)(100 * NK_US_PER_MS))
 #define PROBE_INTERVAL_US ((uint64_t)NK_US_PER_SEC)
 #define BEAT_INTERVAL_US  ((uint64_t)(NK_US_PER_SEC / 2))
 #define DRAIN_US          ((uint64_t)(5 * NK_US_PER_SEC))
-#define ADMIN_TIMEOUT_US  ((uint64_t)(600 * NK_US_PER_SEC)) /* a snapshot takes its time */
+
+/* The default timeout of Admin calls is long because snapshots are slow. */
+#define ADMIN_TIMEOUT_US  ((uint64_t)(600 * NK_US_PER_SEC))
 #define PORT_SILENCE_US   ((uint64_t)(5 * NK_US_PER_SEC))
-#define LEAVE_US          ((uint64_t)(300 * NK_US_PER_MS)) /* until all clients have the view */
+
+/* The time allowed for an updated cluster view to reach all clients before shutdown. */
+#define LEAVE_US          ((uint64_t)(300 * NK_US_PER_MS))
 
 /* A probe and its ReadIndex take two round trips, and a redirect takes another one. The cluster
  * view passes through gossip and then to the client. */
@@ -48,31 +52,48 @@
 #define SETTLE_US         ((uint64_t)(5 * NK_US_PER_SEC))
 
 struct gateway {
-    /* Constant after init. */
+    /* The context is constant after init. */
     struct nk_service_context context;
 
-    /* The fronts write, the loop reads. */
+    /* The frontend threads write the fields in this group, and the event loop reads them. */
     struct nk_mpsc submits;
     struct nk_mpsc cancels;
     struct nk_mpsc watch_opens;
     struct nk_mpsc watch_closes;
-    _Atomic uint64_t handed_over;
+    _Atomic uint64_t submitted_count;
     _Atomic bool stopping;
-    _Atomic uint64_t port_beat_us; /* when the gRPC port answered last; 0: there is none */
 
-    /* The loop's own. */
-    uint64_t given_back;
+    /* The time of the gRPC port's last heartbeat, or 0 if there has been no heartbeat. */
+    _Atomic uint64_t port_beat_us;
+
+    /* The remaining fields belong to the event loop thread unless noted otherwise. */
+    uint64_t released_count;
     struct nk_member *member;
-    uint64_t generation; /* of the cluster's state that dispatcher and watches have */
-    uint64_t reported;   /* generation of the router that the report has */
+
+    /* The generation of the cluster state that was last passed to the dispatcher and the
+     * watches. */
+    uint64_t generation;
+
+    /* The generation of the router that was last passed to the health monitor. */
+    uint64_t reported_generation;
     struct gateway_dispatcher dispatcher;
     struct admin_proxy admin;
-    struct gateway_authorizer access; /* its judgement: any thread */
-    uint64_t judged;                  /* generation of `access` by which the watches were judged */
-    struct cluster_watches watches;   /* its published texts: any thread */
-    struct gateway_metrics metrics;   /* the registry is not rendered after deinit */
-    struct nk_published processes;    /* struct process_address of this node: any thread */
-    struct health_monitor *report;
+
+    /* Any thread may check permissions. */
+    struct gateway_authorizer access;
+
+    /* The generation of the authorizer against which the watches were last checked. */
+    uint64_t authorized_generation;
+
+    /* Any thread may read the published JSON documents. */
+    struct cluster_watches watches;
+
+    /* The registry points into this struct, so it must not be rendered after deinit. */
+    struct gateway_metrics metrics;
+
+    /* An array of struct process_address for this node. Any thread may read it. */
+    struct nk_published processes;
+    struct health_monitor *monitor;
     struct ok_to_stop *ok_to_stop;
 
     /* When the shardhosts were last polled, and when the routes last changed. */
@@ -81,10 +102,12 @@ struct gateway {
     struct gateway_request probe;
     bool probe_running;
     uint64_t probe_due_us;
-    uint64_t drain_end_us; /* while stopping */
+
+    /* During shutdown, the time at which the remaining requests are aborted. */
+    uint64_t drain_end_us;
 };
 
-/* Where a process of this node serves HTTP. */
+/* The HTTP address of a process on this node. */
 struct process_address {
     char role[sizeof((struct nk_cluster_member *)0)->role];
     char address[sizeof((struct nk_cluster_member *)0)->http_address];
@@ -94,28 +117,28 @@ static void open_member(struct gateway *gateway);
 static void publish_processes(struct gateway *gateway, const struct nk_cluster *cluster);
 static uint64_t now_us(const struct gateway *gateway);
 static uint64_t longest_round_trip_us(const struct gateway *gateway);
-static void follow_cluster(struct gateway *gateway);
-static void take_requests(struct gateway *gateway);
-static void take_watches(struct gateway *gateway);
-static void request_ended(void *ctx, struct gateway_request *request);
+static void apply_cluster_state(struct gateway *gateway);
+static void drain_request_queues(struct gateway *gateway);
+static void drain_watch_queues(struct gateway *gateway);
+static void handle_request_completed(void *ctx, struct gateway_request *request);
 static void positions_received(void *ctx, const char *node_id, struct nk_bytes message);
-static void give_back_request(struct gateway *gateway, struct gateway_request *request);
-static void end_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
-static void give_back_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
-static void end_all_watches(struct gateway *gateway);
-static enum nk_err judge_watch(struct gateway *gateway, struct gateway_watch *watch);
-static void judge_all_watches(struct gateway *gateway);
-static bool port_answers(struct gateway *gateway, uint64_t now);
+static void release_request(struct gateway *gateway, struct gateway_request *request);
+static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
+static void release_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err);
+static void terminate_all_watches(struct gateway *gateway);
+static enum nk_err authorize_watch(struct gateway *gateway, struct gateway_watch *watch);
+static void reauthorize_watches(struct gateway *gateway);
+static bool is_grpc_port_healthy(struct gateway *gateway, uint64_t now);
 static uint64_t poll_interval_min_us(const struct gateway *gateway);
 static void poll_reports(struct gateway *gateway, uint64_t now);
 static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now);
-static void probe(struct gateway *gateway);
+static void start_probe(struct gateway *gateway);
 static void probe_done(struct gateway_request *request);
-static bool leave_live(_Atomic int *progress, enum gateway_progress to);
-static bool count_in(struct gateway *gateway);
-static void wake_if(struct gateway *gateway, bool first);
+static bool transition_from_live(_Atomic int *progress, enum gateway_progress to);
+static bool register_submission(struct gateway *gateway);
+static void wake_loop_if_first(struct gateway *gateway, bool first);
 
-/* ---- For the fronts ---- */
+/* ---- Frontend interface ---- */
 
 const struct nk_config *gateway_config(const struct gateway *gateway)
 {
@@ -143,9 +166,9 @@ void gateway_submit(struct gateway *gateway, struct gateway_request *request)
 {
     NK_ASSERT(request->op != GATEWAY_OP_PROBE);
     NK_ASSERT(request->entry == NULL);
-    if (count_in(gateway)) {
+    if (register_submission(gateway)) {
         request->submitted_us = now_us(gateway);
-        wake_if(gateway, nk_mpsc_push(&gateway->submits, &request->submit_node));
+        wake_loop_if_first(gateway, nk_mpsc_push(&gateway->submits, &request->submit_node));
         return;
     }
     atomic_store(&request->progress, GATEWAY_PROGRESS_ENDED);
@@ -155,8 +178,8 @@ void gateway_submit(struct gateway *gateway, struct gateway_request *request)
 
 void gateway_cancel(struct gateway *gateway, struct gateway_request *request)
 {
-    if (leave_live(&request->progress, GATEWAY_PROGRESS_CANCELLED)) {
-        wake_if(gateway, nk_mpsc_push(&gateway->cancels, &request->cancel_node));
+    if (transition_from_live(&request->progress, GATEWAY_PROGRESS_CANCELLED)) {
+        wake_loop_if_first(gateway, nk_mpsc_push(&gateway->cancels, &request->cancel_node));
     }
 }
 
@@ -168,8 +191,8 @@ void gateway_report_fault(struct gateway *gateway, enum nk_err err, const char *
 
 void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch)
 {
-    if (count_in(gateway)) {
-        wake_if(gateway, nk_mpsc_push(&gateway->watch_opens, &watch->node));
+    if (register_submission(gateway)) {
+        wake_loop_if_first(gateway, nk_mpsc_push(&gateway->watch_opens, &watch->node));
         return;
     }
     atomic_store(&watch->progress, GATEWAY_PROGRESS_ENDED);
@@ -178,8 +201,8 @@ void gateway_watch_open(struct gateway *gateway, struct gateway_watch *watch)
 
 void gateway_watch_close(struct gateway *gateway, struct gateway_watch *watch)
 {
-    if (leave_live(&watch->progress, GATEWAY_PROGRESS_CANCELLED)) {
-        wake_if(gateway, nk_mpsc_push(&gateway->watch_closes, &watch->close_node));
+    if (transition_from_live(&watch->progress, GATEWAY_PROGRESS_CANCELLED)) {
+        wake_loop_if_first(gateway, nk_mpsc_push(&gateway->watch_closes, &watch->close_node));
     }
 }
 
@@ -214,7 +237,7 @@ bool gateway_process_address(struct gateway *gateway, const char *role, char *ou
     return found;
 }
 
-/* ---- The role ---- */
+/* ---- Role callbacks ---- */
 
 static enum nk_err gateway_init(const struct nk_service_context *context, void **out_role,
                                 struct nk_text *reason)
@@ -247,7 +270,7 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
         .inflight_max = nk_min_size(config->limits.inflight_max, NK_GATEWAY_INFLIGHT_MAX),
         .inflight_bytes_max = NK_GATEWAY_INFLIGHT_BYTES_MAX,
         .access = &gateway->access,
-        .ended = request_ended,
+        .ended = handle_request_completed,
         .positions = positions_received,
         .ctx = gateway,
     };
@@ -261,21 +284,21 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     nk_registry_counter(context->metrics, "gateway_shardhosts_lost_total",
                         "How often a shardhost was silent or restarted, or a frame of it was lost.",
                         &gateway->dispatcher.losses);
-    health_monitor_open(&gateway->context, &gateway->report);
+    health_monitor_open(&gateway->context, &gateway->monitor);
     uint64_t poll_us = poll_interval_min_us(gateway);
     struct ok_to_stop_options checks = {
         .access = &gateway->access,
-        .evidence = health_monitor_evidence(gateway->report),
+        .evidence = health_monitor_evidence(gateway->monitor),
         .timeout_us = options.timeouts.broken_us + SETTLE_POLLS * poll_us,
         .interval_us = poll_us,
-        .ended = request_ended,
+        .ended = handle_request_completed,
         .ctx = gateway,
     };
     ok_to_stop_open(&checks, &gateway->ok_to_stop);
     open_member(gateway);
     gateway->admin = (struct admin_proxy){.access = &gateway->access,
                                           .timeout_us = ADMIN_TIMEOUT_US,
-                                          .ended = request_ended,
+                                          .ended = handle_request_completed,
                                           .ctx = gateway};
     nk_prng_init(&gateway->admin.prng, ~context->env->random_seed);
     nk_calls_open(context->env, gateway->member, &gateway->admin.calls);
@@ -291,14 +314,14 @@ static void gateway_receive(void *role, nk_peer from, struct nk_bytes frame)
     struct nk_bytes message;
     enum nk_err err = nk_bus_accept(gateway->context.bus, from, frame, &type, &message);
     if (err != NK_OK) {
-        nk_counter_add(&gateway->metrics.garbage, err != NK_CONFLICT);
+        nk_counter_add(&gateway->metrics.invalid_frames, err != NK_CONFLICT);
     } else if (type == NK_FRAME_SHARD_REPLIES) {
         if (!nk_calls_receive(gateway->admin.calls, from, message) &&
             !gateway_dispatcher_receive(&gateway->dispatcher, from, message, now_us(gateway))) {
-            nk_counter_add(&gateway->metrics.garbage, 1);
+            nk_counter_add(&gateway->metrics.invalid_frames, 1);
         }
     } else if (!nk_member_receive(gateway->member, from, type, message)) {
-        nk_counter_add(&gateway->metrics.garbage, 1);
+        nk_counter_add(&gateway->metrics.invalid_frames, 1);
     }
 }
 
@@ -308,42 +331,44 @@ static uint64_t gateway_tick(void *role)
     nk_health_beat(gateway->context.health);
     uint64_t next_us = nk_member_tick(gateway->member);
     if (nk_member_generation(gateway->member) != gateway->generation) {
-        follow_cluster(gateway);
+        apply_cluster_state(gateway);
     }
-    take_requests(gateway);
-    take_watches(gateway);
+    drain_request_queues(gateway);
+    drain_watch_queues(gateway);
     uint64_t now = now_us(gateway);
     bool stopping = atomic_load(&gateway->stopping);
     if (stopping) {
         ok_to_stop_abort_all(gateway->ok_to_stop);
-        nk_calls_abandon(gateway->admin.calls); /* their operations go on */
+
+        /* Operations that these calls have started continue in the admin process. */
+        nk_calls_abandon(gateway->admin.calls);
     } else {
         next_us = nk_min_u64(next_us, gateway_authorizer_tick(&gateway->access, now));
     }
-    if (gateway->judged != gateway->access.generation) {
-        gateway->judged = gateway->access.generation;
-        health_monitor_set_users_current(gateway->report, gateway->access.current);
-        judge_all_watches(gateway);
+    if (gateway->authorized_generation != gateway->access.generation) {
+        gateway->authorized_generation = gateway->access.generation;
+        health_monitor_set_users_current(gateway->monitor, gateway->access.current);
+        reauthorize_watches(gateway);
     }
     next_us = nk_min_u64(next_us, nk_calls_tick(gateway->admin.calls));
     if (stopping && now >= gateway->drain_end_us) {
         gateway_dispatcher_abort_all(&gateway->dispatcher);
     } else if (!stopping && !gateway->probe_running && now >= gateway->probe_due_us) {
-        probe(gateway);
+        start_probe(gateway);
     }
     next_us = nk_min_u64(next_us, gateway_dispatcher_tick(&gateway->dispatcher, now));
-    if (gateway->dispatcher.router.generation != gateway->reported) {
-        gateway->reported = gateway->dispatcher.router.generation;
+    if (gateway->dispatcher.router.generation != gateway->reported_generation) {
+        gateway->reported_generation = gateway->dispatcher.router.generation;
         gateway->routes_changed_us = now;
-        size_t heard = health_monitor_update_routes(
-            gateway->report, nk_member_cluster(gateway->member), &gateway->dispatcher.router);
-        nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)heard);
+        size_t reachable = health_monitor_update_routes(
+            gateway->monitor, nk_member_cluster(gateway->member), &gateway->dispatcher.router);
+        nk_gauge_set(&gateway->metrics.shardhosts, (int64_t)reachable);
     }
-    health_monitor_set_congestion(gateway->report, gateway->dispatcher.links.congestion_us);
-    health_monitor_set_port_healthy(gateway->report, port_answers(gateway, now));
-    health_monitor_publish(gateway->report, nk_member_registered(gateway->member), now);
+    health_monitor_set_congestion(gateway->monitor, gateway->dispatcher.links.congestion_us);
+    health_monitor_set_port_healthy(gateway->monitor, is_grpc_port_healthy(gateway, now));
+    health_monitor_publish(gateway->monitor, nk_member_registered(gateway->member), now);
     next_us = nk_min_u64(next_us, ok_to_stop_tick(gateway->ok_to_stop,
-                                                  health_monitor_upgrading(gateway->report), now));
+                                                  health_monitor_upgrading(gateway->monitor), now));
     if (!stopping) {
         next_us = nk_min_u64(next_us, poll_reports_if_due(gateway, now));
     }
@@ -358,9 +383,10 @@ static uint64_t gateway_tick(void *role)
     return next_us;
 }
 
-/* Clients that follow the cluster view go to the gateway of the node that leads.  Those of this
- * node are sent to another gateway, which serves the node's shards as well, before this one closes:
- * else they would be refused until the shards have other leaders. */
+/* Announces the shutdown in the cluster view, and returns how long to keep serving. Leader-aware
+ * clients connect to the gateway on the leader's node. The announcement moves them to another
+ * gateway before this one closes, because their connections would otherwise fail until the leaders
+ * have moved. */
 static uint64_t gateway_leave(void *role)
 {
     struct gateway *gateway = role;
@@ -381,25 +407,27 @@ static void gateway_stop(void *role)
         return;
     }
     gateway->drain_end_us = now_us(gateway) + DRAIN_US;
-    health_monitor_stop(gateway->report);
+    health_monitor_stop(gateway->monitor);
     gateway_dispatcher_stop(&gateway->dispatcher);
-    end_all_watches(gateway);
+    terminate_all_watches(gateway);
 }
 
 static bool gateway_stopped(void *role)
 {
     struct gateway *gateway = role;
     return atomic_load(&gateway->stopping) &&
-           atomic_load(&gateway->handed_over) == gateway->given_back;
+           atomic_load(&gateway->submitted_count) == gateway->released_count;
 }
 
 void gateway_end(struct gateway *gateway)
 {
     gateway_stop(gateway);
     gateway_dispatcher_abort_all(&gateway->dispatcher);
-    while (!gateway_stopped(gateway)) { /* a front may be in the middle of a submit or a cancel */
-        take_requests(gateway);
-        take_watches(gateway);
+
+    /* Repeat, because a frontend thread may be in the middle of a submit or cancel call. */
+    while (!gateway_stopped(gateway)) {
+        drain_request_queues(gateway);
+        drain_watch_queues(gateway);
         nk_calls_abandon(gateway->admin.calls);
         ok_to_stop_abort_all(gateway->ok_to_stop);
     }
@@ -411,7 +439,7 @@ static void gateway_deinit(void **role)
     gateway_end(gateway);
     gateway_dispatcher_deinit(&gateway->dispatcher);
     ok_to_stop_close(&gateway->ok_to_stop);
-    health_monitor_close(&gateway->report);
+    health_monitor_close(&gateway->monitor);
     nk_calls_close(&gateway->admin.calls);
     gateway_authorizer_deinit(&gateway->access);
     cluster_watches_deinit(&gateway->watches);
@@ -431,13 +459,13 @@ static enum nk_err gateway_fault(void *role, struct nk_text *reason)
         nk_text_add(reason, gateway->context.config->node_id);
         return err;
     }
-    uint32_t theirs = nk_cluster_total_shards(nk_member_cluster(gateway->member));
-    uint32_t ours = gateway->context.config->cluster.total_shards;
-    if (theirs != 0 && theirs != ours) {
+    uint32_t cluster_shards = nk_cluster_total_shards(nk_member_cluster(gateway->member));
+    uint32_t configured_shards = gateway->context.config->cluster.total_shards;
+    if (cluster_shards != 0 && cluster_shards != configured_shards) {
         nk_text_add(reason, "cluster.total_shards: the cluster has ");
-        nk_text_add_u64(reason, theirs);
+        nk_text_add_u64(reason, cluster_shards);
         nk_text_add(reason, " shards, the configuration says ");
-        nk_text_add_u64(reason, ours);
+        nk_text_add_u64(reason, configured_shards);
         return NK_CONFLICT;
     }
     return NK_OK;
@@ -455,7 +483,7 @@ const struct nk_role_ops gateway_role_ops = {
     .fault = gateway_fault,
 };
 
-/* ---- The loop ---- */
+/* ---- Event loop ---- */
 
 static void open_member(struct gateway *gateway)
 {
@@ -485,7 +513,7 @@ static uint64_t longest_round_trip_us(const struct gateway *gateway)
     return gateway_links_longest_round_trip_us(&gateway->dispatcher.links);
 }
 
-static void follow_cluster(struct gateway *gateway)
+static void apply_cluster_state(struct gateway *gateway)
 {
     const struct nk_cluster *cluster = nk_member_cluster(gateway->member);
     gateway->generation = nk_member_generation(gateway->member);
@@ -493,7 +521,9 @@ static void follow_cluster(struct gateway *gateway)
     cluster_watches_publish(&gateway->watches, cluster);
     publish_processes(gateway, cluster);
     nk_gauge_set(&gateway->metrics.epoch, (int64_t)nk_cluster_epoch(cluster));
-    gateway->probe_due_us = 0; /* what was true of shard 0 may have changed with it */
+
+    /* Probe immediately, because the change may affect the availability of shard 0. */
+    gateway->probe_due_us = 0;
 }
 
 static void publish_processes(struct gateway *gateway, const struct nk_cluster *cluster)
@@ -542,9 +572,9 @@ static void cancel_request(struct gateway *gateway, struct gateway_request *requ
     }
 }
 
-/* The queue of cancellations is taken first.  Each of their requests was submitted earlier, so it
- * is in the in-flight table or in the queue of submits that is taken next. */
-static void take_requests(struct gateway *gateway)
+/* Drains the request queues. The cancellation queue is detached first, so every request in it has
+ * either been accepted already or is in the submit queue that is detached next. */
+static void drain_request_queues(struct gateway *gateway)
 {
     struct nk_mpsc_node *cancels = nk_mpsc_take_all(&gateway->cancels);
     struct nk_mpsc_node *node = nk_mpsc_take_all(&gateway->submits);
@@ -560,11 +590,11 @@ static void take_requests(struct gateway *gateway)
             NK_CONTAINER_OF(cancels, struct gateway_request, cancel_node);
         cancels = cancels->next;
         cancel_request(gateway, request);
-        give_back_request(gateway, request);
+        release_request(gateway, request);
     }
 }
 
-static void take_watches(struct gateway *gateway)
+static void drain_watch_queues(struct gateway *gateway)
 {
     struct nk_mpsc_node *closes = nk_mpsc_take_all(&gateway->watch_closes);
     struct nk_mpsc_node *node = nk_mpsc_take_all(&gateway->watch_opens);
@@ -572,38 +602,38 @@ static void take_watches(struct gateway *gateway)
         struct gateway_watch *watch = NK_CONTAINER_OF(node, struct gateway_watch, node);
         node = node->next;
         enum nk_err err =
-            atomic_load(&gateway->stopping) ? NK_UNAVAILABLE : judge_watch(gateway, watch);
+            atomic_load(&gateway->stopping) ? NK_UNAVAILABLE : authorize_watch(gateway, watch);
         err = err == NK_OK ? cluster_watches_add(&gateway->watches, watch) : err;
         if (err != NK_OK) {
-            end_watch(gateway, watch, err);
+            terminate_watch(gateway, watch, err);
         }
     }
     while (closes != NULL) {
         struct gateway_watch *watch = NK_CONTAINER_OF(closes, struct gateway_watch, close_node);
         closes = closes->next;
-        give_back_watch(gateway, watch, NK_CANCELLED);
+        release_watch(gateway, watch, NK_CANCELLED);
     }
 }
 
-/* The dispatcher has let go of the request. */
-static void request_ended(void *ctx, struct gateway_request *request)
+/* Releases a request that its handler has completed. If the request was canceled first,
+ * drain_request_queues releases it instead. */
+static void handle_request_completed(void *ctx, struct gateway_request *request)
 {
-    if (leave_live(&request->progress, GATEWAY_PROGRESS_ENDED)) {
-        give_back_request(ctx, request);
+    if (transition_from_live(&request->progress, GATEWAY_PROGRESS_ENDED)) {
+        release_request(ctx, request);
     }
-    /* Else it was cancelled, and take_requests calls `done`. */
 }
 
 static void positions_received(void *ctx, const char *node_id, struct nk_bytes message)
 {
     struct gateway *gateway = ctx;
-    health_monitor_set_round_trip(gateway->report, longest_round_trip_us(gateway));
-    if (!health_monitor_add_report(gateway->report, node_id, message, now_us(gateway))) {
-        nk_counter_add(&gateway->metrics.garbage, 1);
+    health_monitor_set_round_trip(gateway->monitor, longest_round_trip_us(gateway));
+    if (!health_monitor_add_report(gateway->monitor, node_id, message, now_us(gateway))) {
+        nk_counter_add(&gateway->metrics.invalid_frames, 1);
     }
 }
 
-static void give_back_request(struct gateway *gateway, struct gateway_request *request)
+static void release_request(struct gateway *gateway, struct gateway_request *request)
 {
     if (atomic_load(&request->progress) == GATEWAY_PROGRESS_CANCELLED) {
         request->err = NK_CANCELLED;
@@ -616,37 +646,37 @@ static void give_back_request(struct gateway *gateway, struct gateway_request *r
         gateway_metrics_count(&gateway->metrics, request, now_us(gateway) - request->submitted_us);
     }
     nk_buf_deinit(&request->rewritten);
-    gateway->given_back++;
+    gateway->released_count++;
     request->done(request);
 }
 
-static void end_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
+static void terminate_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
 {
-    if (leave_live(&watch->progress, GATEWAY_PROGRESS_ENDED)) {
-        give_back_watch(gateway, watch, err);
+    if (transition_from_live(&watch->progress, GATEWAY_PROGRESS_ENDED)) {
+        release_watch(gateway, watch, err);
     } else if (watch->place != NULL) {
         cluster_watches_remove(&gateway->watches, watch);
     }
 }
 
-static void give_back_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
+static void release_watch(struct gateway *gateway, struct gateway_watch *watch, enum nk_err err)
 {
     if (watch->place != NULL) {
         cluster_watches_remove(&gateway->watches, watch);
     }
-    gateway->given_back++;
+    gateway->released_count++;
     watch->closed(watch, err);
 }
 
-static void end_all_watches(struct gateway *gateway)
+static void terminate_all_watches(struct gateway *gateway)
 {
     struct gateway_watch *watch = NULL;
     while ((watch = cluster_watches_next(&gateway->watches, NULL)) != NULL) {
-        end_watch(gateway, watch, NK_UNAVAILABLE);
+        terminate_watch(gateway, watch, NK_UNAVAILABLE);
     }
 }
 
-static enum nk_err judge_watch(struct gateway *gateway, struct gateway_watch *watch)
+static enum nk_err authorize_watch(struct gateway *gateway, struct gateway_watch *watch)
 {
     struct nk_text text;
     nk_text_init(&text, watch->text, sizeof watch->text);
@@ -654,22 +684,23 @@ static enum nk_err judge_watch(struct gateway *gateway, struct gateway_watch *wa
                              &text);
 }
 
-static void judge_all_watches(struct gateway *gateway)
+static void reauthorize_watches(struct gateway *gateway)
 {
     struct gateway_watch *next = cluster_watches_next(&gateway->watches, NULL);
     while (next != NULL) {
         struct gateway_watch *watch = next;
         next = cluster_watches_next(&gateway->watches, watch);
-        enum nk_err err = judge_watch(gateway, watch);
+        enum nk_err err = authorize_watch(gateway, watch);
         if (err != NK_OK) {
-            end_watch(gateway, watch, err);
+            terminate_watch(gateway, watch, err);
         }
     }
 }
 
 /* ---- Replication reports ---- */
 
-/* The interval grows with the number of shards, because the cost of a report does. */
+/* Returns the shortest polling interval. It grows with the number of shards, because reports become
+ * more expensive. */
 static uint64_t poll_interval_min_us(const struct gateway *gateway)
 {
     return POLL_MIN_US + POLL_US_PER_SHARD * gateway->context.config->cluster.total_shards;
@@ -677,7 +708,7 @@ static uint64_t poll_interval_min_us(const struct gateway *gateway)
 
 static void poll_reports(struct gateway *gateway, uint64_t now)
 {
-    struct nk_registry_version known = health_monitor_evidence(gateway->report)->registry.version;
+    struct nk_registry_version known = health_monitor_evidence(gateway->monitor)->registry.version;
     Norikv__Internal__V1__ReportRequest request = NORIKV__INTERNAL__V1__REPORT_REQUEST__INIT;
     request.asked_us = now;
     request.probe_links = ok_to_stop_pending(gateway->ok_to_stop);
@@ -709,15 +740,15 @@ static uint64_t poll_reports_if_due(struct gateway *gateway, uint64_t now)
     return gateway->polled_us + interval_us;
 }
 
-/* ---- Does this gateway answer? ---- */
+/* ---- Self-checks ---- */
 
-static bool port_answers(struct gateway *gateway, uint64_t now)
+static bool is_grpc_port_healthy(struct gateway *gateway, uint64_t now)
 {
     uint64_t beat_us = atomic_load_explicit(&gateway->port_beat_us, memory_order_relaxed);
     return beat_us == 0 || now < beat_us + PORT_SILENCE_US;
 }
 
-static void probe(struct gateway *gateway)
+static void start_probe(struct gateway *gateway)
 {
     uint64_t now = now_us(gateway);
     gateway->probe_running = true;
@@ -727,7 +758,7 @@ static void probe(struct gateway *gateway)
     gateway->probe.deadline_us =
         now + PROBE_INTERVAL_US + PROBE_ROUND_TRIPS * longest_round_trip_us(gateway);
     gateway->probe.done = probe_done;
-    atomic_fetch_add(&gateway->handed_over, 1);
+    atomic_fetch_add(&gateway->submitted_count, 1);
     gateway_dispatcher_accept(&gateway->dispatcher, &gateway->probe, now);
     if (now - gateway->polled_us >= poll_interval_min_us(gateway)) {
         poll_reports(gateway, now);
@@ -741,28 +772,30 @@ static void probe_done(struct gateway_request *request)
     nk_health_set_shard0(gateway->context.health, request->err == NK_OK);
 }
 
-/* ---- Between the threads ---- */
+/* ---- Thread synchronization ---- */
 
-/* Decides how a request or a watch ends.  False: it was decided before. */
-static bool leave_live(_Atomic int *progress, enum gateway_progress to)
+/* Moves a request or watch out of the LIVE state. Returns false if another thread did so first. */
+static bool transition_from_live(_Atomic int *progress, enum gateway_progress to)
 {
     int live = GATEWAY_PROGRESS_LIVE;
     return atomic_compare_exchange_strong(progress, &live, (int)to);
 }
 
-/* False: the gateway takes nothing new. */
-static bool count_in(struct gateway *gateway)
+/* Counts a new request or watch. Returns false if the gateway is shutting down. */
+static bool register_submission(struct gateway *gateway)
 {
-    atomic_fetch_add(&gateway->handed_over, 1); /* first, so that a stop waits for this request */
+    /* Increment before checking `stopping`, so that shutdown waits for this request. */
+    atomic_fetch_add(&gateway->submitted_count, 1);
     if (atomic_load(&gateway->stopping)) {
-        atomic_fetch_sub(&gateway->handed_over, 1);
+        atomic_fetch_sub(&gateway->submitted_count, 1);
         return false;
     }
     return true;
 }
 
-/* `first`: the queue was empty, so the loop may be asleep. */
-static void wake_if(struct gateway *gateway, bool first)
+/* Wakes the event loop if the caller pushed the first item onto a queue, because the loop may be
+ * sleeping. */
+static void wake_loop_if_first(struct gateway *gateway, bool first)
 {
     if (first) {
         nk_worker_wake(&gateway->context.env->worker);

@@ -1,4 +1,5 @@
-/* norikv-gateway: services/gateway behind gRPC and HTTP, on ZeroMQ. */
+/* The entry point of norikv-gateway, which runs the gateway role with its gRPC and HTTP
+ * frontends. */
 #include "common/base/alloc.h"
 #include "common/base/limits.h"
 #include "services/gateway/grpc/grpc.h"
@@ -6,20 +7,24 @@
 #include "services/gateway/node_metrics/node_metrics.h"
 #include "services/program/program.h"
 
-/* How clients and monitors reach the gateway. */
-struct front {
+struct frontend {
     struct gateway_grpc *grpc;
-    struct node_metrics *metrics; /* NULL: this process answers for itself, or has no metrics */
+
+    /* Merges the metrics of the node's processes. It is NULL if the process is not supervised or
+     * metrics are disabled. */
+    struct node_metrics *metrics;
 };
 
 static enum nk_err frontend_open(const struct nk_service_context *context, struct nk_tls *tls,
-                                 void **out_front, const char **out_address, struct nk_text *reason)
+                                 void **out_frontend, const char **out_address,
+                                 struct nk_text *reason)
 {
     const struct nk_config *config = context->config;
     const struct gateway_grpc_options options = {
         .address = config->rpc_addr,
         .request_bytes_max = config->limits.request_max_bytes,
-        /* The role itself refuses what is too much; this bounds what it never hears of. */
+        /* The role enforces its own limits. This limit also bounds calls that never reach the
+         * role. */
         .inflight_max =
             NK_GATEWAY_INFLIGHT_MAX + NK_GATEWAY_WATCHERS_MAX + GATEWAY_GRPC_PUBLIC_STREAMS_MAX,
         .connection_age_ms = config->limits.connection_age_ms,
@@ -29,64 +34,64 @@ static enum nk_err frontend_open(const struct nk_service_context *context, struc
         .tls = tls,
         .audit = context->audit,
     };
-    struct front *front = nk_alloc_zero(1, sizeof *front);
-    *out_front = front;
+    struct frontend *frontend = nk_alloc_zero(1, sizeof *frontend);
+    *out_frontend = frontend;
     if (config->server.supervised && config->telemetry.prometheus.enabled) {
-        node_metrics_open(context->metrics, context->metrics_token, &front->metrics);
+        node_metrics_open(context->metrics, context->metrics_token, &frontend->metrics);
     }
-    enum nk_err err = gateway_grpc_open(&options, &front->grpc, reason);
+    enum nk_err err = gateway_grpc_open(&options, &frontend->grpc, reason);
     if (err == NK_OK) {
-        *out_address = gateway_grpc_address(front->grpc);
+        *out_address = gateway_grpc_address(frontend->grpc);
     }
     return err;
 }
 
 static void frontend_serve(void *ctx, void *role)
 {
-    gateway_grpc_serve(((struct front *)ctx)->grpc, role);
+    gateway_grpc_serve(((struct frontend *)ctx)->grpc, role);
 }
 
 static void frontend_stop(void *ctx)
 {
-    gateway_grpc_stop(((struct front *)ctx)->grpc);
+    gateway_grpc_stop(((struct frontend *)ctx)->grpc);
 }
 
 static void frontend_close(void **ctx)
 {
-    struct front *front = *ctx;
-    if (front != NULL) {
-        gateway_grpc_close(&front->grpc);
-        node_metrics_close(&front->metrics);
-        nk_free(front);
+    struct frontend *frontend = *ctx;
+    if (frontend != NULL) {
+        gateway_grpc_close(&frontend->grpc);
+        node_metrics_close(&frontend->metrics);
+        nk_free(frontend);
         *ctx = NULL;
     }
 }
 
 static struct nk_http_handler http_handler(void *ctx, void *role)
 {
-    struct node_metrics *metrics = ((struct front *)ctx)->metrics;
+    struct node_metrics *metrics = ((struct frontend *)ctx)->metrics;
     struct nk_http_handler routes = gateway_http_handler(role);
     return metrics != NULL ? node_metrics_handler(metrics, role, routes) : routes;
 }
 
-static void end(void *ctx, void *role)
+static void shut_down_role(void *ctx, void *role)
 {
     gateway_end(role);
-    node_metrics_stop(((struct front *)ctx)->metrics);
+    node_metrics_stop(((struct frontend *)ctx)->metrics);
 }
 
 int main(int argc, char **argv)
 {
-    static const struct program_front_ops front = {frontend_open, frontend_serve, frontend_stop,
-                                                   frontend_close};
+    static const struct program_front_ops frontend = {frontend_open, frontend_serve, frontend_stop,
+                                                      frontend_close};
     static const struct program program = {
         .name = "norikv-gateway",
         .role = &gateway_role_ops,
         .remembers = true,
-        .front = &front,
+        .front = &frontend,
         .http_handler = http_handler,
         .metrics_of_node = true,
-        .end = end,
+        .end = shut_down_role,
     };
     return program_main(&program, argc, argv);
 }

@@ -62,7 +62,8 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
                       "Shardhosts that this gateway can reach only through another shardhost.",
                       &metrics->relayed);
     nk_registry_counter(registry, "gateway_garbage_frames_total",
-                        "Received frames that made no sense and were dropped.", &metrics->garbage);
+                        "Received frames that made no sense and were dropped.",
+                        &metrics->invalid_frames);
 }
 
 void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway_request *request,
@@ -108,7 +109,7 @@ enum gateway_outcome gateway_outcome_of(enum nk_err err)
         return GATEWAY_OUTCOME_CANCELLED;
     case NK_UNAUTHENTICATED:
     case NK_DENIED:
-        return GATEWAY_OUTCOME_REFUSED;
+        return GATEWAY_OUTCOME_DENIED;
     default:
         return GATEWAY_OUTCOME_ERROR;
     }

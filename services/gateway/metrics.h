@@ -1,31 +1,38 @@
 #pragma once
 
-/* What the gateway counts about itself, named as services/gateway/README.md lists it. */
+/* The gateway's request metrics. deploy/README.md describes them for operators. */
 
 #include "common/observe/observe.h"
 #include "services/gateway/gateway.h"
 
-/* Label `status`: what the caller was told, in few words. */
+/* The values of the "status" label, each of which covers a class of errors. */
 enum gateway_outcome {
     GATEWAY_OUTCOME_SUCCESS,
-    GATEWAY_OUTCOME_INVALID,     /* the request made no sense */
-    GATEWAY_OUTCOME_CONFLICT,    /* if_match */
-    GATEWAY_OUTCOME_NOT_LEADER,  /* no leader known, nothing done */
-    GATEWAY_OUTCOME_UNAVAILABLE, /* no quorum; the shard is quarantined */
+    GATEWAY_OUTCOME_INVALID,
+    /* An if_match precondition failed. */
+    GATEWAY_OUTCOME_CONFLICT,
+    /* No leader was available, and nothing was proposed. */
+    GATEWAY_OUTCOME_NOT_LEADER,
+    /* The shard has no quorum, is quarantined or is being restored. */
+    GATEWAY_OUTCOME_UNAVAILABLE,
     GATEWAY_OUTCOME_TIMEOUT,
     GATEWAY_OUTCOME_OVERLOADED,
     GATEWAY_OUTCOME_DISK_FULL,
     GATEWAY_OUTCOME_CANCELLED,
-    GATEWAY_OUTCOME_REFUSED,
-    GATEWAY_OUTCOME_ERROR, /* ours */
+    GATEWAY_OUTCOME_DENIED,
+    /* An internal error occurred. */
+    GATEWAY_OUTCOME_ERROR,
     GATEWAY_OUTCOME_COUNT,
 };
 
-/* Borrowed by the registry until it is closed. */
+/* The registry borrows this struct until the registry is closed. The arrays are indexed by enum
+ * gateway_op, and only operations that have a metric label are registered. */
 struct gateway_metrics {
     struct nk_counter requests[GATEWAY_OP_END][GATEWAY_OUTCOME_COUNT];
-    struct nk_histogram found[GATEWAY_OP_END];     /* success; puts: stored */
-    struct nk_histogram not_found[GATEWAY_OP_END]; /* success; not for puts */
+
+    /* The latencies of successful requests, by whether the key existed. All puts count as found. */
+    struct nk_histogram found[GATEWAY_OP_END];
+    struct nk_histogram not_found[GATEWAY_OP_END];
     struct nk_histogram failed[GATEWAY_OP_END];
     struct nk_gauge epoch;
     struct nk_gauge inflight_requests;
@@ -33,12 +40,15 @@ struct gateway_metrics {
     struct nk_gauge watches;
     struct nk_gauge relayed;
     struct nk_gauge shardhosts;
-    struct nk_counter garbage; /* frames that made no sense */
+
+    /* Counts received frames that were dropped as invalid. */
+    struct nk_counter invalid_frames;
 };
 
 void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *registry);
 
-/* One public request has its answer, `duration_us` after it was submitted. */
+/* Records a completed request, whose operation must have a metric label. `duration_us` is the time
+ * since the request was submitted. */
 void gateway_metrics_count(struct gateway_metrics *metrics, const struct gateway_request *request,
                            uint64_t duration_us);
 

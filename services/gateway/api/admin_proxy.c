@@ -33,7 +33,8 @@ static void free_admin_call(struct admin_call *call)
     nk_free(call);
 }
 
-static void done(struct nk_call *ended, enum nk_err err, const char *text, struct nk_bytes response)
+static void handle_admin_response(struct nk_call *ended, enum nk_err err, const char *text,
+                                  struct nk_bytes response)
 {
     struct admin_call *call = NK_CONTAINER_OF(ended, struct admin_call, call);
     struct admin_proxy *admin = call->admin;
@@ -85,7 +86,7 @@ void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *reque
         .patience_us = request->deadline_us == UINT64_MAX
                            ? admin->timeout_us
                            : request->deadline_us - nk_min_u64(now_us, request->deadline_us),
-        .done = done,
+        .done = handle_admin_response,
     };
     request->entry = call;
     admin->count++;

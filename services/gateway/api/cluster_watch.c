@@ -16,7 +16,7 @@ static void publish_json(struct cluster_watches *watches, const struct nk_cluste
 void cluster_watches_init(struct cluster_watches *watches, size_t count_max, const char *node_id)
 {
     *watches = (struct cluster_watches){.count_max = count_max, .node_id = node_id};
-    nk_list_init(&watches->places);
+    nk_list_init(&watches->entries);
     nk_published_init(&watches->view_template);
     nk_published_init(&watches->targets_json);
 
@@ -44,7 +44,7 @@ enum nk_err cluster_watches_add(struct cluster_watches *watches, struct gateway_
     struct watch_entry *place = nk_alloc(sizeof *place);
     place->watch = watch;
     nk_list_init(&place->list);
-    nk_list_append(&watches->places, &place->list);
+    nk_list_append(&watches->entries, &place->list);
     watch->place = place;
     watches->count++;
     send_view(watches, watch);
@@ -67,8 +67,9 @@ struct gateway_watch *cluster_watches_next(const struct cluster_watches *watches
 {
     const struct nk_list *next = watch != NULL
                                      ? ((const struct watch_entry *)watch->place)->list.next
-                                     : watches->places.next;
-    return next != &watches->places ? NK_CONTAINER_OF(next, struct watch_entry, list)->watch : NULL;
+                                     : watches->entries.next;
+    return next != &watches->entries ? NK_CONTAINER_OF(next, struct watch_entry, list)->watch
+                                     : NULL;
 }
 
 void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cluster *cluster)
@@ -77,7 +78,8 @@ void cluster_watches_publish(struct cluster_watches *watches, const struct nk_cl
     watches->cluster = cluster;
     nk_buf_clear(&watches->view);
     publish_json(watches, cluster);
-    for (struct nk_list *node = watches->places.next; node != &watches->places; node = node->next) {
+    for (struct nk_list *node = watches->entries.next; node != &watches->entries;
+         node = node->next) {
         send_view(watches, NK_CONTAINER_OF(node, struct watch_entry, list)->watch);
     }
 }

@@ -11,7 +11,7 @@
 
 struct cluster_watches {
     /* One entry for each open watch. */
-    struct nk_list places;
+    struct nk_list entries;
     size_t count;
     size_t count_max;
 

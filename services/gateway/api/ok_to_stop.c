@@ -67,9 +67,9 @@ void ok_to_stop_cancel(struct ok_to_stop *checks, struct gateway_request *reques
     }
 }
 
-/* Ends a request. The error message is `message` followed by `subject`. */
-static void end_request(struct ok_to_stop *checks, struct gateway_request *request, enum nk_err err,
-                        const char *message, const char *subject)
+/* Completes a request. The error message is `message` followed by `subject`. */
+static void complete_check(struct ok_to_stop *checks, struct gateway_request *request,
+                           enum nk_err err, const char *message, const char *subject)
 {
     struct nk_text text;
     nk_text_init(&text, request->text, sizeof request->text);
@@ -84,7 +84,7 @@ void ok_to_stop_abort_all(struct ok_to_stop *checks)
 {
     while (!nk_list_empty(&checks->pending)) {
         struct stop_check *check = NK_CONTAINER_OF(checks->pending.next, struct stop_check, link);
-        end_request(checks, check->request, NK_UNAVAILABLE, "the gateway is shutting down", "");
+        complete_check(checks, check->request, NK_UNAVAILABLE, "the gateway is shutting down", "");
     }
 }
 
@@ -100,7 +100,7 @@ static bool is_valid_request(const Norikv__V1__OkToStopRequest *message)
 void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *request, uint64_t now_us)
 {
     if (request->message.size > REQUEST_BYTES_MAX) {
-        end_request(checks, request, NK_TOO_LARGE, "the request exceeds 16384 bytes", "");
+        complete_check(checks, request, NK_TOO_LARGE, "the request exceeds 16384 bytes", "");
         return;
     }
     char denial[GATEWAY_TEXT_BYTES_MAX];
@@ -108,11 +108,11 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
     nk_text_init(&text, denial, sizeof denial);
     enum nk_err err = gateway_authorizer_admit_admin(checks->options.access, request, &text);
     if (err != NK_OK) {
-        end_request(checks, request, err, denial, "");
+        complete_check(checks, request, err, denial, "");
         return;
     }
     if (checks->count >= CHECKS_MAX) {
-        end_request(checks, request, NK_BUSY, "OVERLOADED: too many checks are in progress", "");
+        complete_check(checks, request, NK_BUSY, "OVERLOADED: too many checks are in progress", "");
         return;
     }
     struct stop_check *check = nk_alloc_zero(1, sizeof *check);
@@ -129,8 +129,8 @@ void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *reques
     checks->count++;
     request->entry = check;
     if (!is_valid_request(check->message)) {
-        end_request(checks, request, NK_INVALID,
-                    "expected one or more valid node IDs, each given separately", "");
+        complete_check(checks, request, NK_INVALID,
+                       "expected one or more valid node IDs, each given separately", "");
     }
 }
 
@@ -217,7 +217,7 @@ static void pack_response(const struct evidence *evidence, const struct cluster_
     nk_free(ids);
 }
 
-/* Ends the check if the nodes may stop, or if `final` is set. */
+/* Completes the check if the nodes may stop, or if `final` is set. */
 static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, bool upgrading,
                            bool final, uint64_t now_us)
 {
@@ -226,16 +226,17 @@ static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, 
     const char *unknown = find_unknown_node(evidence, check->message);
     if (evidence->registry.store_count == 0) {
         if (final) {
-            end_request(checks, request, NK_CONFLICT, "cannot determine whether nodes may stop: ",
-                        upgrading ? "an upgrade is in progress, and nodes that run 0.5.0 do not "
-                                    "report their replication state"
-                                  : "no shardhost has reported a cluster registry yet");
+            complete_check(checks, request, NK_CONFLICT,
+                           "cannot determine whether nodes may stop: ",
+                           upgrading ? "an upgrade is in progress, and nodes that run 0.5.0 do not "
+                                       "report their replication state"
+                                     : "no shardhost has reported a cluster registry yet");
         }
         return;
     }
     if (unknown != NULL) {
         if (final) {
-            end_request(checks, request, NK_INVALID, "unknown node: ", unknown);
+            complete_check(checks, request, NK_INVALID, "unknown node: ", unknown);
         }
         return;
     }
@@ -251,7 +252,7 @@ static void evaluate_check(struct ok_to_stop *checks, struct stop_check *check, 
         struct nk_buf response = {0};
         pack_response(evidence, &health, &response);
         request->response = nk_buf_bytes(&response);
-        end_request(checks, request, NK_OK, "", "");
+        complete_check(checks, request, NK_OK, "", "");
         nk_buf_deinit(&response);
     }
     cluster_health_deinit(&health);
@@ -264,8 +265,8 @@ uint64_t ok_to_stop_tick(struct ok_to_stop *checks, bool upgrading, uint64_t now
         struct stop_check *check = NK_CONTAINER_OF(at, struct stop_check, link);
         at = at->next;
         if (now_us >= check->request->deadline_us) {
-            end_request(checks, check->request, NK_EXPIRED,
-                        "the deadline passed before the shardhosts had reported", "");
+            complete_check(checks, check->request, NK_EXPIRED,
+                           "the deadline passed before the shardhosts had reported", "");
             continue;
         }
         bool due = now_us >= check->due_us;

@@ -23,7 +23,7 @@ struct ok_to_stop_options {
     /* The minimum time between two evaluations of one check. */
     uint64_t interval_us;
 
-    /* Called exactly once with the response to each request that is not withdrawn. */
+    /* Called exactly once with the response to each request that is not canceled. */
     void (*ended)(void *ctx, struct gateway_request *request);
     void *ctx;
 };
@@ -33,18 +33,18 @@ void ok_to_stop_open(const struct ok_to_stop_options *options, struct ok_to_stop
 /* Releases the module. No check may be pending. */
 void ok_to_stop_close(struct ok_to_stop **checks);
 
-/* Starts a check. An unauthorized or malformed request ends during the call, as does any request
- * while too many checks are pending (NK_BUSY). */
+/* Starts a check. The request fails immediately if it is unauthorized or malformed, or with NK_BUSY
+ * if too many checks are pending. */
 void ok_to_stop_accept(struct ok_to_stop *checks, struct gateway_request *request, uint64_t now_us);
 
-/* Drops a canceled request, unless it has already ended. */
+/* Drops a canceled request, unless it has already completed. */
 void ok_to_stop_cancel(struct ok_to_stop *checks, struct gateway_request *request);
 
-/* Ends every pending check with NK_UNAVAILABLE, because the gateway is shutting down. */
+/* Fails every pending check with NK_UNAVAILABLE, because the gateway is shutting down. */
 void ok_to_stop_abort_all(struct ok_to_stop *checks);
 
 bool ok_to_stop_pending(const struct ok_to_stop *checks);
 
-/* Evaluates the checks that are due. `upgrading` says whether any shardhost runs a release that
- * sends no reports. Returns the time of the next evaluation, or UINT64_MAX. */
+/* Evaluates the checks that are due. `upgrading` is true if any shardhost runs a release that sends
+ * no reports. Returns the time of the next evaluation, or UINT64_MAX. */
 uint64_t ok_to_stop_tick(struct ok_to_stop *checks, bool upgrading, uint64_t now_us);

@@ -85,7 +85,8 @@ static void view_stores(struct evaluation *evaluation)
     }
 }
 
-/* A host lists only links that it considers working, so their age matters only for `since_us`. */
+/* Builds the matrix of working links. A host lists only links that it considers working, so their
+ * age matters only for `since_us`. */
 static void view_links(struct evaluation *evaluation)
 {
     const struct evidence *evidence = evaluation->evidence;
@@ -379,7 +380,8 @@ static struct shard_health evaluate_shard(struct evaluation *evaluation, uint32_
                                  risk};
 }
 
-/* A fenced store responds to no probe, although its network works. */
+/* Returns whether a store is expected to respond to link probes. A fenced store does not respond
+ * even if its network works. */
 static bool should_be_linked(const struct evaluation *evaluation, size_t store)
 {
     const struct evidence_host *host = evaluation->stores[store].host;

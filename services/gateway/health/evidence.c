@@ -102,7 +102,7 @@ static bool is_well_formed(const replication_report *report, uint32_t total_shar
 }
 
 /* Adopts the reported registry if it is newer. Returns false if it is malformed. */
-static bool take_registry(struct evidence *evidence, struct nk_bytes bytes)
+static bool update_registry(struct evidence *evidence, struct nk_bytes bytes)
 {
     struct nk_cluster_registry registry;
     if (nk_cluster_registry_decode(bytes, NK_REGISTRY_SUMMARY, &registry) != NK_OK) {
@@ -127,8 +127,8 @@ static bool take_registry(struct evidence *evidence, struct nk_bytes bytes)
     return true;
 }
 
-static void take_host(struct evidence *evidence, const char *node_id,
-                      const replication_report *report)
+static void record_host(struct evidence *evidence, const char *node_id,
+                        const replication_report *report)
 {
     struct evidence_host host = {
         .store = report->store,
@@ -169,8 +169,8 @@ static void track_progress(struct evidence_member *member, uint64_t last_index, 
 
 /* Stores group number `group` of the report, whose members start at `first`. `positions` maps the
  * report's table of stores to the registry. */
-static void take_group(struct evidence_shard *shard, const replication_report *report, size_t group,
-                       size_t first, const uint16_t *positions)
+static void record_group(struct evidence_shard *shard, const replication_report *report,
+                         size_t group, size_t first, const uint16_t *positions)
 {
     uint8_t count = (uint8_t)report->member_count[group];
     const uint32_t *members = &report->member[first];
@@ -203,10 +203,10 @@ bool evidence_add_report(struct evidence *evidence, const char *node_id,
 {
     struct nk_bytes registry = nk_bytes_of(report->registry.data, report->registry.len);
     if (!is_well_formed(report, evidence->total_shards, now_us) ||
-        (registry.size > 0 && !take_registry(evidence, registry))) {
+        (registry.size > 0 && !update_registry(evidence, registry))) {
         return false;
     }
-    take_host(evidence, node_id, report);
+    record_host(evidence, node_id, report);
     uint16_t leader = evidence_store_position(evidence, report->store);
     if (leader == EVIDENCE_UNKNOWN_STORE) {
         return true;
@@ -221,7 +221,7 @@ bool evidence_add_report(struct evidence *evidence, const char *node_id,
         /* A delayed report must not replace the report of a later leader. */
         if (report->term[i] >= shard->term ||
             report->asked_us > shard->reported_us + TERM_MEMORY_US) {
-            take_group(shard, report, i, first, positions);
+            record_group(shard, report, i, first, positions);
             shard->leader = leader;
         }
     }

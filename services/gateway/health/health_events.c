@@ -9,12 +9,13 @@
 #define TARGET      "gateway.health"
 #define STABLE_US   (900 * NK_US_PER_MS)
 
-/* A cluster that is starting is not fully replicated, and that is no event unless it lasts. */
+/* A starting cluster is not yet fully replicated, so problems are not logged during this grace
+ * period. */
 #define STARTUP_US  (30 * NK_US_PER_SEC)
 
 #define NODES_BYTES 256
 
-/* A problem that starts and ends. */
+/* Tracks one occurrence of a problem. */
 struct episode {
     /* When the problem was first observed, or 0 if it is absent. */
     uint64_t started_us;

@@ -13,18 +13,18 @@
 /* Evidence becomes stale without any event, so it is evaluated at least this often. */
 #define EVALUATION_INTERVAL_MAX_US (2 * NK_US_PER_SEC)
 
-/* Two evaluations are at least one millisecond apart for each so many shards, which bounds their
- * share of the event loop. */
+/* The minimum interval between evaluations is one millisecond per this many shards, which bounds
+ * their share of the event loop's time. */
 #define SHARDS_PER_MS              128
 
-/* What the routing table and gossip say about a shard. */
+/* The state of a shard according to the routing table and gossip. */
 struct shard_route {
     bool ever_led;
     bool has_leader;
     bool written;
 };
 
-struct report_metrics {
+struct health_metrics {
     struct nk_gauge healthy;
     struct nk_gauge under_replicated;
     struct nk_gauge unavailable;
@@ -39,7 +39,7 @@ struct health_monitor {
     uint32_t total_shards;
     struct evidence evidence;
     struct health_events *events;
-    struct report_metrics metrics;
+    struct health_metrics metrics;
 
     /* total_shards + 1 entries. The last entry is the system shard. */
     struct shard_route *routes;
@@ -50,14 +50,17 @@ struct health_monitor {
     size_t node_count;
 
     /* The number of shardhosts that respond. */
-    size_t heard;
+    size_t reachable_count;
 
     /* For each of `nodes`, whether gossip suspects it or its shardhost does not respond. */
     bool suspected[NK_HEALTH_NODES_MAX];
     uint32_t cluster_version;
 
-    bool port_silent; /* the gRPC port does not answer */
-    bool no_users;    /* the list of users is not known, or too old */
+    /* Set if the gRPC port has stopped sending heartbeats. */
+    bool port_silent;
+
+    /* Set if the user list is missing or stale. */
+    bool no_users;
     bool registered;
     bool stopping;
 
@@ -81,18 +84,18 @@ static void add_shard_gauge(struct nk_registry *registry, const char *state, str
 }
 
 void health_monitor_open(const struct nk_service_context *context,
-                         struct health_monitor **out_report)
+                         struct health_monitor **out_monitor)
 {
-    struct health_monitor *report = nk_alloc_zero(1, sizeof *report);
-    report->context = context;
-    report->total_shards = context->config->cluster.total_shards;
-    report->routes = nk_alloc_zero(report->total_shards + 1, sizeof *report->routes);
-    report->changed = true;
-    report->status = NK_DEGRADED;
-    report->reason = "no-registry";
-    evidence_init(&report->evidence, report->total_shards);
-    health_events_open(&context->env->log, &report->events);
-    struct report_metrics *metrics = &report->metrics;
+    struct health_monitor *monitor = nk_alloc_zero(1, sizeof *monitor);
+    monitor->context = context;
+    monitor->total_shards = context->config->cluster.total_shards;
+    monitor->routes = nk_alloc_zero(monitor->total_shards + 1, sizeof *monitor->routes);
+    monitor->changed = true;
+    monitor->status = NK_DEGRADED;
+    monitor->reason = "no-registry";
+    evidence_init(&monitor->evidence, monitor->total_shards);
+    health_events_open(&context->env->log, &monitor->events);
+    struct health_metrics *metrics = &monitor->metrics;
     add_shard_gauge(context->metrics, "healthy", &metrics->healthy);
     add_shard_gauge(context->metrics, "under_replicated", &metrics->under_replicated);
     add_shard_gauge(context->metrics, "unavailable", &metrics->unavailable);
@@ -106,76 +109,77 @@ void health_monitor_open(const struct nk_service_context *context,
     nk_registry_gauge(context->metrics, "cluster_links_down",
                       "Pairs of running nodes that cannot exchange large packets.",
                       &metrics->links_down);
-    *out_report = report;
+    *out_monitor = monitor;
 }
 
-void health_monitor_close(struct health_monitor **report)
+void health_monitor_close(struct health_monitor **monitor)
 {
-    health_events_close(&(*report)->events);
-    evidence_deinit(&(*report)->evidence);
-    nk_free((*report)->routes);
-    nk_free(*report);
-    *report = NULL;
+    health_events_close(&(*monitor)->events);
+    evidence_deinit(&(*monitor)->evidence);
+    nk_free((*monitor)->routes);
+    nk_free(*monitor);
+    *monitor = NULL;
 }
 
-const struct evidence *health_monitor_evidence(const struct health_monitor *report)
+const struct evidence *health_monitor_evidence(const struct health_monitor *monitor)
 {
-    return &report->evidence;
+    return &monitor->evidence;
 }
 
-static bool has_registry(const struct health_monitor *report)
+static bool has_registry(const struct health_monitor *monitor)
 {
-    return report->evidence.registry.store_count > 0;
+    return monitor->evidence.registry.store_count > 0;
 }
 
-bool health_monitor_upgrading(const struct health_monitor *report)
+bool health_monitor_upgrading(const struct health_monitor *monitor)
 {
-    bool old = report->cluster_version != 0 && report->cluster_version < NK_REGISTRY_SINCE_VERSION;
-    for (size_t i = 0; i < report->listed_count; i++) {
-        old |= report->nodes[i].described &&
-               evidence_find_host(&report->evidence, report->nodes[i].id) == NULL;
+    bool old =
+        monitor->cluster_version != 0 && monitor->cluster_version < NK_REGISTRY_SINCE_VERSION;
+    for (size_t i = 0; i < monitor->listed_count; i++) {
+        old |= monitor->nodes[i].described &&
+               evidence_find_host(&monitor->evidence, monitor->nodes[i].id) == NULL;
     }
-    return old && !has_registry(report);
+    return old && !has_registry(monitor);
 }
 
 /* ---- Inputs ---- */
 
-void health_monitor_set_congestion(struct health_monitor *report, uint64_t congestion_us)
+void health_monitor_set_congestion(struct health_monitor *monitor, uint64_t congestion_us)
 {
-    report->evidence.congestion_us = congestion_us;
+    monitor->evidence.congestion_us = congestion_us;
 }
 
-void health_monitor_set_round_trip(struct health_monitor *report, uint64_t round_trip_us)
+void health_monitor_set_round_trip(struct health_monitor *monitor, uint64_t round_trip_us)
 {
-    report->evidence.round_trip_us = round_trip_us;
+    monitor->evidence.round_trip_us = round_trip_us;
 }
 
-static struct nk_health_node *find_node(struct health_monitor *report, const char *node_id)
+static struct nk_health_node *find_node(struct health_monitor *monitor, const char *node_id)
 {
-    for (size_t i = 0; i < report->node_count; i++) {
-        if (strcmp(report->nodes[i].id, node_id) == 0) {
-            return &report->nodes[i];
+    for (size_t i = 0; i < monitor->node_count; i++) {
+        if (strcmp(monitor->nodes[i].id, node_id) == 0) {
+            return &monitor->nodes[i];
         }
     }
     return NULL;
 }
 
-static bool responds(const struct gateway_router *router, const char *node_id)
+static bool is_node_reachable(const struct gateway_router *router, const char *node_id)
 {
     uint32_t number = gateway_router_find(router, node_id);
-    return number != GATEWAY_NODE_NONE && router->nodes[number].heard;
+    return number != GATEWAY_NODE_NONE && router->nodes[number].reachable;
 }
 
 /* Replaces the list of nodes. A node keeps its description for as long as it responds. */
-static void follow_nodes(struct health_monitor *report, const struct nk_cluster *cluster,
+static void update_nodes(struct health_monitor *monitor, const struct nk_cluster *cluster,
                          const struct gateway_router *router)
 {
     static const struct nk_cluster_reader anonymous_reader = {.node_id = "", .address = ""};
-    struct nk_health_node *nodes = nk_alloc(sizeof report->nodes);
+    struct nk_health_node *nodes = nk_alloc(sizeof monitor->nodes);
     size_t count = nk_cluster_nodes(cluster, &anonymous_reader, nodes, NK_HEALTH_NODES_MAX);
     for (size_t i = 0; i < count; i++) {
-        const struct nk_health_node *before = find_node(report, nodes[i].id);
-        if (before != NULL && responds(router, nodes[i].id)) {
+        const struct nk_health_node *before = find_node(monitor, nodes[i].id);
+        if (before != NULL && is_node_reachable(router, nodes[i].id)) {
             nodes[i].described = before->described;
             nodes[i].sync_us = before->sync_us;
             nodes[i].conditions = before->conditions;
@@ -183,63 +187,64 @@ static void follow_nodes(struct health_monitor *report, const struct nk_cluster 
             memcpy(nodes[i].damaged, before->damaged, sizeof before->damaged);
         }
     }
-    memcpy(report->nodes, nodes, count * sizeof *nodes);
-    report->listed_count = count;
-    report->node_count = count;
+    memcpy(monitor->nodes, nodes, count * sizeof *nodes);
+    monitor->listed_count = count;
+    monitor->node_count = count;
     nk_free(nodes);
 }
 
-static void follow_routes(struct health_monitor *report, const struct nk_cluster *cluster,
-                          const struct gateway_router *router)
+static void update_shard_routes(struct health_monitor *monitor, const struct nk_cluster *cluster,
+                                const struct gateway_router *router)
 {
-    for (uint32_t i = 0; i < report->total_shards; i++) {
+    for (uint32_t i = 0; i < monitor->total_shards; i++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, i);
         uint64_t term = nk_max_u64(router->routes[i].term, shard != NULL ? shard->term : 0);
         uint32_t leader = router->routes[i].leader;
-        report->routes[i] = (struct shard_route){
+        monitor->routes[i] = (struct shard_route){
             .ever_led = term != 0,
             .has_leader = gateway_router_has_leader(router, i),
             .written = shard != NULL && shard->written,
         };
         bool is_leader = leader != GATEWAY_NODE_NONE &&
                          strcmp(router->nodes[leader].node_id, router->node_id) == 0;
-        struct nk_health_row *row = nk_health_row(report->context->health, i);
+        struct nk_health_row *row = nk_health_row(monitor->context->health, i);
         atomic_store_explicit(&row->raft_term, term, memory_order_relaxed);
         atomic_store_explicit(&row->is_leader, is_leader, memory_order_relaxed);
     }
-    const struct nk_cluster_shard *system = nk_cluster_shard(cluster, report->total_shards);
-    report->routes[report->total_shards] = (struct shard_route){
+    const struct nk_cluster_shard *system = nk_cluster_shard(cluster, monitor->total_shards);
+    monitor->routes[monitor->total_shards] = (struct shard_route){
         .ever_led = system != NULL,
-        .has_leader = system != NULL && responds(router, system->leader_node),
+        .has_leader = system != NULL && is_node_reachable(router, system->leader_node),
     };
 }
 
-size_t health_monitor_update_routes(struct health_monitor *report, const struct nk_cluster *cluster,
+size_t health_monitor_update_routes(struct health_monitor *monitor,
+                                    const struct nk_cluster *cluster,
                                     const struct gateway_router *router)
 {
-    follow_nodes(report, cluster, router);
-    follow_routes(report, cluster, router);
-    for (size_t i = report->evidence.host_count; i-- > 0;) {
-        if (!responds(router, report->evidence.hosts[i].node_id)) {
-            evidence_forget_host(&report->evidence, report->evidence.hosts[i].node_id);
+    update_nodes(monitor, cluster, router);
+    update_shard_routes(monitor, cluster, router);
+    for (size_t i = monitor->evidence.host_count; i-- > 0;) {
+        if (!is_node_reachable(router, monitor->evidence.hosts[i].node_id)) {
+            evidence_forget_host(&monitor->evidence, monitor->evidence.hosts[i].node_id);
         }
     }
-    report->heard = 0;
-    memset(report->suspected, 0, sizeof report->suspected);
+    monitor->reachable_count = 0;
+    memset(monitor->suspected, 0, sizeof monitor->suspected);
     for (size_t i = 0; i < router->node_count; i++) {
         const struct gateway_node *node = &router->nodes[i];
-        report->heard += node->heard ? 1 : 0;
+        monitor->reachable_count += node->reachable ? 1 : 0;
         const struct nk_health_node *listed =
-            node->listed ? find_node(report, node->node_id) : NULL;
+            node->listed ? find_node(monitor, node->node_id) : NULL;
         if (listed != NULL) {
-            report->suspected[listed - report->nodes] =
-                node->state != NK_MEMBER_ALIVE || !node->heard;
+            monitor->suspected[listed - monitor->nodes] =
+                node->state != NK_MEMBER_ALIVE || !node->reachable;
         }
     }
-    report->cluster_version = nk_cluster_version(cluster);
-    nk_health_set_cluster_version(report->context->health, report->cluster_version);
-    report->changed = true;
-    return report->heard;
+    monitor->cluster_version = nk_cluster_version(cluster);
+    nk_health_set_cluster_version(monitor->context->health, monitor->cluster_version);
+    monitor->changed = true;
+    return monitor->reachable_count;
 }
 
 /* A 0.5.0 shardhost sends no report, and describes its conditions in separate fields. */
@@ -254,19 +259,20 @@ static uint32_t conditions_of(const Norikv__Internal__V1__ShardPositions *positi
            (positions->damaged[0] != '\0' ? NK_CONDITION(ONLY_COPY_CORRUPT) : 0);
 }
 
-static void take_positions(struct health_monitor *report, const char *node_id,
-                           const Norikv__Internal__V1__ShardPositions *positions)
+static void record_positions(struct health_monitor *monitor, const char *node_id,
+                             const Norikv__Internal__V1__ShardPositions *positions)
 {
     for (size_t i = 0; i < positions->n_shard; i++) {
-        if (positions->shard[i] < report->total_shards) {
-            struct nk_health_row *row = nk_health_row(report->context->health, positions->shard[i]);
+        if (positions->shard[i] < monitor->total_shards) {
+            struct nk_health_row *row =
+                nk_health_row(monitor->context->health, positions->shard[i]);
             atomic_store_explicit(&row->commit_index, positions->commit_index[i],
                                   memory_order_relaxed);
             atomic_store_explicit(&row->last_applied, positions->last_applied[i],
                                   memory_order_relaxed);
         }
     }
-    struct nk_health_node *node = find_node(report, node_id);
+    struct nk_health_node *node = find_node(monitor, node_id);
     if (node != NULL) {
         node->described = true;
         node->sync_us = positions->sync_us;
@@ -278,7 +284,7 @@ static void take_positions(struct health_monitor *report, const char *node_id,
     }
 }
 
-bool health_monitor_add_report(struct health_monitor *report, const char *node_id,
+bool health_monitor_add_report(struct health_monitor *monitor, const char *node_id,
                                struct nk_bytes message, uint64_t now_us)
 {
     struct nk_arena arena;
@@ -289,31 +295,31 @@ bool health_monitor_add_report(struct health_monitor *report, const char *node_i
     bool valid = positions != NULL && positions->n_commit_index == positions->n_shard &&
                  positions->n_last_applied == positions->n_shard;
     if (valid && positions->report != NULL) {
-        valid = evidence_add_report(&report->evidence, node_id, positions->report, now_us);
+        valid = evidence_add_report(&monitor->evidence, node_id, positions->report, now_us);
     } else if (valid) {
-        evidence_forget_host(&report->evidence, node_id);
+        evidence_forget_host(&monitor->evidence, node_id);
     }
     if (valid) {
-        take_positions(report, node_id, positions);
-        report->changed = true;
+        record_positions(monitor, node_id, positions);
+        monitor->changed = true;
     }
     nk_arena_deinit(&arena);
     return valid;
 }
 
-void health_monitor_set_port_healthy(struct health_monitor *report, bool answers)
+void health_monitor_set_port_healthy(struct health_monitor *monitor, bool healthy)
 {
-    report->port_silent = !answers;
+    monitor->port_silent = !healthy;
 }
 
-void health_monitor_set_users_current(struct health_monitor *report, bool current)
+void health_monitor_set_users_current(struct health_monitor *monitor, bool current)
 {
-    report->no_users = !current;
+    monitor->no_users = !current;
 }
 
-void health_monitor_stop(struct health_monitor *report)
+void health_monitor_stop(struct health_monitor *monitor)
 {
-    report->stopping = true;
+    monitor->stopping = true;
 }
 
 /* ---- Results ---- */
@@ -321,7 +327,7 @@ void health_monitor_stop(struct health_monitor *report)
 /* Updates the rows of /health and counts the shards by state. A shard without a report is
  * unavailable if the gateway cannot route to a leader either; otherwise its state is unknown. A
  * 0.5.0 cluster has no groups for unused shards, so those shards are unknown as well. */
-static struct nk_health_replication publish_shards(struct health_monitor *report,
+static struct nk_health_replication publish_shards(struct health_monitor *monitor,
                                                    const struct cluster_health *health)
 {
     struct nk_health_replication summary = {
@@ -330,13 +336,13 @@ static struct nk_health_replication publish_shards(struct health_monitor *report
         .single_copy = health->single_copy,
         .at_risk_if_a_node_fails = health->at_risk_if_a_node_fails,
     };
-    for (uint32_t id = 0; id <= report->total_shards; id++) {
-        const struct shard_route *route = &report->routes[id];
+    for (uint32_t id = 0; id <= monitor->total_shards; id++) {
+        const struct shard_route *route = &monitor->routes[id];
         enum shard_replication replication = health->shards[id].replication;
         enum nk_shard_health status =
             replication == SHARD_REPLICATION_HEALTHY ? NK_SHARD_HEALTHY : NK_SHARD_DEGRADED;
         if (replication == SHARD_REPLICATION_UNREPORTED) {
-            if (route->has_leader || (!route->ever_led && !has_registry(report))) {
+            if (route->has_leader || (!route->ever_led && !has_registry(monitor))) {
                 summary.unknown++;
             } else {
                 status = NK_SHARD_UNAVAILABLE;
@@ -346,13 +352,13 @@ static struct nk_health_replication publish_shards(struct health_monitor *report
                 summary.unavailable++;
             }
         }
-        if (id < report->total_shards) {
-            atomic_store_explicit(&nk_health_row(report->context->health, id)->status,
+        if (id < monitor->total_shards) {
+            atomic_store_explicit(&nk_health_row(monitor->context->health, id)->status,
                                   (int)(route->written ? status : NK_SHARD_UNUSED),
                                   memory_order_relaxed);
         }
     }
-    nk_health_set_replication(report->context->health, &summary);
+    nk_health_set_replication(monitor->context->health, &summary);
     return summary;
 }
 
@@ -372,21 +378,21 @@ static bool needs_previous_store(const struct evidence *evidence,
 }
 
 /* Adds the state of each registered store to its node. Returns how many links are down. */
-static uint32_t publish_nodes(struct health_monitor *report, const struct cluster_health *health)
+static uint32_t publish_nodes(struct health_monitor *monitor, const struct cluster_health *health)
 {
-    report->node_count = report->listed_count;
-    for (size_t i = 0; i < report->node_count; i++) {
-        report->nodes[i].registered = false;
+    monitor->node_count = monitor->listed_count;
+    for (size_t i = 0; i < monitor->node_count; i++) {
+        monitor->nodes[i].registered = false;
     }
     uint32_t link_ends = 0;
     for (size_t i = 0; i < health->store_count; i++) {
-        const struct nk_store_record *record = &report->evidence.registry.stores[i];
+        const struct nk_store_record *record = &monitor->evidence.registry.stores[i];
         if (!nk_store_in_service(record->state)) {
             continue;
         }
-        struct nk_health_node *node = find_node(report, record->node_id);
-        if (node == NULL && report->node_count < NK_HEALTH_NODES_MAX) {
-            node = &report->nodes[report->node_count++];
+        struct nk_health_node *node = find_node(monitor, record->node_id);
+        if (node == NULL && monitor->node_count < NK_HEALTH_NODES_MAX) {
+            node = &monitor->nodes[monitor->node_count++];
             *node = (struct nk_health_node){.role = "failed"};
             memcpy(node->id, record->node_id, sizeof record->node_id);
         }
@@ -399,40 +405,40 @@ static uint32_t publish_nodes(struct health_monitor *report, const struct cluste
             node->replicas_not_following = store->not_following;
             node->shards_at_risk = store->shards_at_risk;
             node->links_down = store->links_down;
-            node->previous_store_needed = needs_previous_store(&report->evidence, record);
+            node->previous_store_needed = needs_previous_store(&monitor->evidence, record);
         }
     }
-    nk_health_set_nodes(report->context->health, report->nodes, report->node_count);
+    nk_health_set_nodes(monitor->context->health, monitor->nodes, monitor->node_count);
     return link_ends / 2;
 }
 
 /* Returns whether the cluster has data shards but none of them has a leader. */
-static bool is_leaderless(const struct health_monitor *report)
+static bool is_leaderless(const struct health_monitor *monitor)
 {
-    bool formed = has_registry(report);
-    for (uint32_t id = 0; id < report->total_shards; id++) {
-        if (report->routes[id].has_leader) {
+    bool formed = has_registry(monitor);
+    for (uint32_t id = 0; id < monitor->total_shards; id++) {
+        if (monitor->routes[id].has_leader) {
             return false;
         }
-        formed |= report->routes[id].ever_led;
+        formed |= monitor->routes[id].ever_led;
     }
     return formed;
 }
 
 /* Selects the status and its reason. Causes come before their consequences. */
-static void classify(struct health_monitor *report, const struct cluster_health *health,
-                     const struct nk_health_replication *summary)
+static void select_status(struct health_monitor *monitor, const struct cluster_health *health,
+                          const struct nk_health_replication *summary)
 {
     uint32_t conditions = 0;
     bool joining = false;
     bool node_down = health->absent_stores > 0;
-    for (size_t i = 0; i < report->node_count; i++) {
-        conditions |= report->nodes[i].conditions;
+    for (size_t i = 0; i < monitor->node_count; i++) {
+        conditions |= monitor->nodes[i].conditions;
 
         /* Gossip may list a dead node that never joined. No shard depends on such a node. */
-        bool registered = report->nodes[i].registered;
-        node_down |= report->suspected[i] && (registered || !has_registry(report));
-        joining |= !report->suspected[i] && !registered;
+        bool registered = monitor->nodes[i].registered;
+        node_down |= monitor->suspected[i] && (registered || !has_registry(monitor));
+        joining |= !monitor->suspected[i] && !registered;
     }
     const struct {
         bool holds;
@@ -440,15 +446,15 @@ static void classify(struct health_monitor *report, const struct cluster_health 
         const char *reason;
     } rules[] = {
         {(conditions & NK_CONDITION(ONLY_COPY_CORRUPT)) != 0, NK_DEGRADED, "shard-quarantined"},
-        {is_leaderless(report), NK_UNHEALTHY, "no-leaders"},
+        {is_leaderless(monitor), NK_UNHEALTHY, "no-leaders"},
         {(conditions & NK_CONDITION(RESTORING)) != 0, NK_DEGRADED, "restoring"},
-        {!report->registered, NK_DEGRADED, "no-gossip"},
+        {!monitor->registered, NK_DEGRADED, "no-gossip"},
         {(conditions & NK_CONDITION(STORE_FENCED)) != 0, NK_DEGRADED, "store-fenced"},
         {node_down, NK_DEGRADED, "node-down"},
         {(conditions & NK_CONDITION(DISK_STALLED)) != 0, NK_DEGRADED, "disk-stalled"},
         {(conditions & NK_CONDITION(DISK_FULL)) != 0, NK_DEGRADED, "disk-full"},
-        {health_monitor_upgrading(report), NK_DEGRADED, "upgrade-in-progress"},
-        {!has_registry(report), NK_DEGRADED, "no-registry"},
+        {health_monitor_upgrading(monitor), NK_DEGRADED, "upgrade-in-progress"},
+        {!has_registry(monitor), NK_DEGRADED, "no-registry"},
         {summary->unavailable > 0, NK_DEGRADED, "shards-unavailable"},
         {health->links_down, NK_DEGRADED, "link-down"},
         {summary->under_replicated > 0, NK_DEGRADED, "under-replicated"},
@@ -460,18 +466,18 @@ static void classify(struct health_monitor *report, const struct cluster_health 
     while (!rules[first].holds) {
         first++;
     }
-    report->status = rules[first].status;
-    report->reason = rules[first].reason;
+    monitor->status = rules[first].status;
+    monitor->reason = rules[first].reason;
 }
 
-static void evaluate(struct health_monitor *report, uint64_t now_us)
+static void evaluate_health(struct health_monitor *monitor, uint64_t now_us)
 {
     struct cluster_health health;
-    cluster_health_evaluate(&report->evidence, &(struct health_query){.now_us = now_us}, &health);
-    struct nk_health_replication summary = publish_shards(report, &health);
-    uint32_t links_down = publish_nodes(report, &health);
-    classify(report, &health, &summary);
-    struct report_metrics *metrics = &report->metrics;
+    cluster_health_evaluate(&monitor->evidence, &(struct health_query){.now_us = now_us}, &health);
+    struct nk_health_replication summary = publish_shards(monitor, &health);
+    uint32_t links_down = publish_nodes(monitor, &health);
+    select_status(monitor, &health, &summary);
+    struct health_metrics *metrics = &monitor->metrics;
     nk_gauge_set(&metrics->healthy, summary.healthy);
     nk_gauge_set(&metrics->under_replicated, summary.under_replicated);
     nk_gauge_set(&metrics->unavailable, summary.unavailable);
@@ -479,38 +485,39 @@ static void evaluate(struct health_monitor *report, uint64_t now_us)
     nk_gauge_set(&metrics->at_risk, summary.at_risk_if_a_node_fails);
     nk_gauge_set(&metrics->absent_nodes, health.absent_stores);
     nk_gauge_set(&metrics->links_down, links_down);
-    if (has_registry(report) && !report->stopping) {
-        health_events_observe(report->events, &summary, report->nodes, report->node_count, now_us);
+    if (has_registry(monitor) && !monitor->stopping) {
+        health_events_observe(monitor->events, &summary, monitor->nodes, monitor->node_count,
+                              now_us);
     }
     cluster_health_deinit(&health);
-    report->changed = false;
-    report->evaluated_us = now_us;
+    monitor->changed = false;
+    monitor->evaluated_us = now_us;
 }
 
-/* What keeps this gateway from serving; "" nothing does. */
-static const char *missing_of(const struct health_monitor *report)
+/* Returns the reason why the gateway is not ready, or an empty string if it is ready. */
+static const char *not_ready_reason(const struct health_monitor *monitor)
 {
-    if (report->stopping) {
+    if (monitor->stopping) {
         return "stopping";
     }
-    if (report->port_silent) {
+    if (monitor->port_silent) {
         return "grpc-port";
     }
-    return report->heard == 0 ? "no-shardhost" : report->no_users ? "no-users" : "";
+    return monitor->reachable_count == 0 ? "no-shardhost" : monitor->no_users ? "no-users" : "";
 }
 
-void health_monitor_publish(struct health_monitor *report, bool registered, uint64_t now_us)
+void health_monitor_publish(struct health_monitor *monitor, bool registered, uint64_t now_us)
 {
-    report->changed |= report->registered != registered;
-    report->registered = registered;
-    uint64_t interval_us = report->changed ? report->total_shards / SHARDS_PER_MS * NK_US_PER_MS
-                                           : EVALUATION_INTERVAL_MAX_US;
-    if (now_us - report->evaluated_us >= interval_us) {
-        evaluate(report, now_us);
+    monitor->changed |= monitor->registered != registered;
+    monitor->registered = registered;
+    uint64_t interval_us = monitor->changed ? monitor->total_shards / SHARDS_PER_MS * NK_US_PER_MS
+                                            : EVALUATION_INTERVAL_MAX_US;
+    if (now_us - monitor->evaluated_us >= interval_us) {
+        evaluate_health(monitor, now_us);
     }
-    const char *missing = missing_of(report);
-    bool serves = missing[0] == '\0';
-    nk_health_set_ready(report->context->health, serves, missing);
-    nk_health_set(report->context->health, serves ? report->status : NK_UNHEALTHY,
-                  serves ? report->reason : missing);
+    const char *not_ready = not_ready_reason(monitor);
+    bool ready = not_ready[0] == '\0';
+    nk_health_set_ready(monitor->context->health, ready, not_ready);
+    nk_health_set(monitor->context->health, ready ? monitor->status : NK_UNHEALTHY,
+                  ready ? monitor->reason : not_ready);
 }

@@ -4,8 +4,8 @@
  * and the log events about redundancy. It stores the shardhosts' reports as evidence (evidence.h)
  * and derives everything from cluster_health_evaluate.
  *
- * The gateway is ready while any shardhost responds (README.md, D4), whatever the state of the
- * cluster. All functions must be called on the event loop thread. */
+ * Readiness requires only that some shardhost responds, because one unavailable shard must not take
+ * the gateway out of service. All functions must be called on the event loop thread. */
 
 #include "common/service/service.h"
 #include "services/gateway/health/evidence.h"
@@ -16,36 +16,37 @@ struct health_monitor;
 /* The context is borrowed until health_monitor_close. Its metrics must not be rendered after that
  * call. */
 void health_monitor_open(const struct nk_service_context *context,
-                         struct health_monitor **out_report);
-void health_monitor_close(struct health_monitor **report);
+                         struct health_monitor **out_monitor);
+void health_monitor_close(struct health_monitor **monitor);
 
 /* Copies the nodes and the routes after either has changed, and discards the reports of shardhosts
  * that no longer respond. Returns the number of shardhosts that do respond. */
-size_t health_monitor_update_routes(struct health_monitor *report, const struct nk_cluster *cluster,
+size_t health_monitor_update_routes(struct health_monitor *monitor,
+                                    const struct nk_cluster *cluster,
                                     const struct gateway_router *router);
 
 /* Stores an untrusted, packed ShardPositions from the shardhost of a node. Returns false if it is
  * malformed. */
-bool health_monitor_add_report(struct health_monitor *report, const char *node_id,
+bool health_monitor_add_report(struct health_monitor *monitor, const char *node_id,
                                struct nk_bytes message, uint64_t now_us);
 
 /* Returns the stored evidence. The pointer is valid until health_monitor_close. */
-const struct evidence *health_monitor_evidence(const struct health_monitor *report);
+const struct evidence *health_monitor_evidence(const struct health_monitor *monitor);
 
 /* Returns whether the cluster has no registry because an upgrade from 0.5.0 is in progress. */
-bool health_monitor_upgrading(const struct health_monitor *report);
+bool health_monitor_upgrading(const struct health_monitor *monitor);
 
 /* Records the longest round-trip time to a shardhost, by which some time limits are extended. */
-void health_monitor_set_round_trip(struct health_monitor *report, uint64_t round_trip_us);
+void health_monitor_set_round_trip(struct health_monitor *monitor, uint64_t round_trip_us);
 
 /* Records the allowance for congested links, by which reports remain valid for longer. */
-void health_monitor_set_congestion(struct health_monitor *report, uint64_t congestion_us);
+void health_monitor_set_congestion(struct health_monitor *monitor, uint64_t congestion_us);
 
-void health_monitor_set_port_healthy(struct health_monitor *report,
-                                     bool answers); /* the gRPC port */
-void health_monitor_set_users_current(struct health_monitor *report, bool current);
-void health_monitor_stop(struct health_monitor *report);
+/* Records whether the gRPC port is accepting connections. */
+void health_monitor_set_port_healthy(struct health_monitor *monitor, bool healthy);
+void health_monitor_set_users_current(struct health_monitor *monitor, bool current);
+void health_monitor_stop(struct health_monitor *monitor);
 
-/* Evaluates the evidence if it has changed or aged, and publishes the result. `registered` says
- * whether the gateway is registered with gossip. Call it on every tick. */
-void health_monitor_publish(struct health_monitor *report, bool registered, uint64_t now_us);
+/* Evaluates the evidence if it has changed or aged, and publishes the result. `registered` is true
+ * if the gateway is registered with gossip. Must be called on every tick. */
+void health_monitor_publish(struct health_monitor *monitor, bool registered, uint64_t now_us);

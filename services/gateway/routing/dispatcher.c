@@ -1,4 +1,3 @@
-/* A write in ten files (/README.md): gateway.c -> this file -> links.c. */
 
 #include "services/gateway/routing/dispatcher.h"
 
@@ -11,7 +10,7 @@
 #include "services/gateway/request/status.h"
 #include "services/gateway/request/utf8.h"
 
-/* A received batch is unpacked into at most this: its bytes, and the structs around them. */
+/* Limits the memory for one decoded batch, which consists of its bytes and the decoded structs. */
 #define ARENA_BYTES_MAX      (2 * NK_FRAME_BYTES_MAX)
 #define ARENA_CHUNK_BYTES    ((size_t)(64 * NK_KIB))
 
@@ -26,46 +25,48 @@
 typedef Norikv__Internal__V1__ShardReplies shard_replies;
 typedef Norikv__Internal__V1__ShardReply shard_reply;
 
-static enum nk_err admit(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
-                         struct nk_text *text);
-static void dispatch(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void pause_before_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void take_leaders(struct gateway_dispatcher *dispatcher, uint32_t node,
-                         const shard_replies *frame, bool complete);
-static bool take_replies(struct gateway_dispatcher *dispatcher, uint32_t number,
-                         const shard_replies *frame);
-static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
-                       const shard_reply *reply);
-static void answered(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
-                     const shard_reply *reply);
-static void retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry, bool at_once);
-static void resume(struct gateway_dispatcher *dispatcher, bool all);
+static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
+                                 struct gateway_request *request, struct nk_text *text);
+static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
+static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
+static void record_leaders(struct gateway_dispatcher *dispatcher, uint32_t node,
+                           const shard_replies *frame, bool complete);
+static bool handle_replies(struct gateway_dispatcher *dispatcher, uint32_t number,
+                           const shard_replies *frame);
+static void handle_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
+                         const shard_reply *reply);
+static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
+                              const shard_reply *reply);
+static void retry_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
+                        bool immediately);
+static void resume_waiting_requests(struct gateway_dispatcher *dispatcher, bool all);
 static void check_links(struct gateway_dispatcher *dispatcher);
 static void check_link(struct gateway_dispatcher *dispatcher, uint32_t number);
-static void former_leaders(struct gateway_dispatcher *dispatcher);
-static void ask_others(struct gateway_dispatcher *dispatcher, uint32_t number, bool silent);
-static void stop_asking(struct gateway_dispatcher *dispatcher, uint32_t number,
-                        enum gateway_link_state state);
+static void redirect_from_former_leaders(struct gateway_dispatcher *dispatcher);
+static void redirect_outstanding(struct gateway_dispatcher *dispatcher, uint32_t number,
+                                 bool silent);
+static void mark_link_down(struct gateway_dispatcher *dispatcher, uint32_t number,
+                           enum gateway_link_state state);
 static void update_reachability(struct gateway_dispatcher *dispatcher, uint32_t node);
 static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void link_lost(struct gateway_dispatcher *dispatcher, uint32_t number,
-                      enum gateway_link_state state);
+static void handle_link_loss(struct gateway_dispatcher *dispatcher, uint32_t number,
+                             enum gateway_link_state state);
 static void reroute_unsent(struct gateway_dispatcher *dispatcher, uint32_t number);
-static void link_refused(void *ctx, uint32_t number, enum nk_err err);
-static void expire(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void end_unsent(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
-static void end(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry, enum nk_err err,
-                const char *message);
-static void end_request(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
-                        enum nk_err err, const char *message);
+static void handle_send_failure(void *ctx, uint32_t number, enum nk_err err);
+static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
+static void fail_unsent(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
+static void complete_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
+                           enum nk_err err, const char *message);
+static void complete_request(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
+                             enum nk_err err, const char *message);
 static bool is_write(const struct gateway_entry *entry);
 static struct gateway_history history_of(const struct gateway_dispatcher *dispatcher,
                                          const struct gateway_entry *entry);
-static void hint_leader(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
+static void set_leader_hint(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 
-static const char unknown_text[] =
+static const char unknown_outcome_text[] =
     "the write was sent and not confirmed in time; it may have been applied, or may yet be";
-static const char lost_text[] =
+static const char link_lost_text[] =
     "the shardhost that had the write went away; it may have been applied";
 static const char no_quorum_text[] =
     "a majority of the replicas of the key's shard cannot be reached; nothing was proposed";
@@ -82,7 +83,7 @@ void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,
     gateway_relays_open(&dispatcher->links, &dispatcher->router, &dispatcher->relays);
     nk_arena_init(&dispatcher->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
     nk_prng_init(&dispatcher->prng, options->env->random_seed);
-    dispatcher->checked_us = nk_mono_us(&options->env->clock);
+    dispatcher->last_check_us = nk_mono_us(&options->env->clock);
 }
 
 void gateway_dispatcher_deinit(struct gateway_dispatcher *dispatcher)
@@ -103,9 +104,9 @@ void gateway_dispatcher_accept(struct gateway_dispatcher *dispatcher,
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    enum nk_err err = admit(dispatcher, request, &text);
+    enum nk_err err = admit_request(dispatcher, request, &text);
     if (err != NK_OK) {
-        end_request(dispatcher, request, err, memory);
+        complete_request(dispatcher, request, err, memory);
     }
 }
 
@@ -126,12 +127,14 @@ void gateway_dispatcher_update_cluster(struct gateway_dispatcher *dispatcher,
     gateway_router_update(&dispatcher->router, cluster);
     for (uint32_t i = 0; i < dispatcher->router.node_count; i++) {
         if (gateway_link_follow(&dispatcher->links, i, &dispatcher->router.nodes[i], now_us)) {
-            link_lost(dispatcher, i, GATEWAY_LINK_CONNECTING);
-            link_lost(dispatcher, gateway_link_relayed(i), GATEWAY_LINK_CONNECTING);
+            handle_link_loss(dispatcher, i, GATEWAY_LINK_CONNECTING);
+            handle_link_loss(dispatcher, gateway_link_relayed(i), GATEWAY_LINK_CONNECTING);
         }
     }
-    dispatcher->check_us = 0; /* greet at once */
-    resume(dispatcher, true);
+
+    /* Check the links on the next tick, so that new links send their greeting immediately. */
+    dispatcher->next_check_us = 0;
+    resume_waiting_requests(dispatcher, true);
 }
 
 bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer from,
@@ -147,41 +150,44 @@ bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer f
     struct gateway_links *links = &dispatcher->links;
     uint32_t number = gateway_links_find(links, from);
     if (number == GATEWAY_NODE_NONE) {
-        return true; /* late: the link is closed */
+        /* The frame arrived after its link was closed. */
+        return true;
     }
     if (replies->probe != 0) {
         gateway_link_receive_probe(links, number, replies, now_us);
         return true;
     }
     uint32_t node = gateway_link_node(number);
-    enum gateway_heard heard = gateway_link_hear(links, number, replies, now_us);
-    bool reconnected = heard == GATEWAY_HEARD_FIRST || !dispatcher->router.nodes[node].heard;
+    enum gateway_heard sequence = gateway_link_hear(links, number, replies, now_us);
+    bool reconnected = sequence == GATEWAY_HEARD_FIRST || !dispatcher->router.nodes[node].reachable;
 
     /* A draining link may lag behind the direct link, and may be closed before it catches up. */
     if (!links->links[number].draining) {
-        take_leaders(dispatcher, node, replies, heard != GATEWAY_HEARD_GAP && replies->number == 1);
+        record_leaders(dispatcher, node, replies,
+                       sequence != GATEWAY_HEARD_GAP && replies->number == 1);
     }
-    bool decoded = take_replies(dispatcher, number, replies);
-    if (heard != GATEWAY_HEARD_NEXT) {
-        link_lost(dispatcher, number, GATEWAY_LINK_CONNECTING);
+    bool decoded = handle_replies(dispatcher, number, replies);
+    if (sequence != GATEWAY_HEARD_NEXT) {
+        handle_link_loss(dispatcher, number, GATEWAY_LINK_CONNECTING);
     }
-    if (heard == GATEWAY_HEARD_GAP) {
-        dispatcher->check_us = 0; /* greet at once */
+    if (sequence == GATEWAY_HEARD_GAP) {
+        /* The link was reopened, so send its greeting on the next tick. */
+        dispatcher->next_check_us = 0;
         return decoded;
     }
     gateway_link_confirm(links, number, now_us);
     update_reachability(dispatcher, node);
-    reconnected = reconnected && dispatcher->router.nodes[node].heard;
+    reconnected = reconnected && dispatcher->router.nodes[node].reachable;
     if (reconnected || replies->n_led_shard > 0) {
-        resume(dispatcher, reconnected);
+        resume_waiting_requests(dispatcher, reconnected);
     }
     return decoded;
 }
 
-/* If `complete` is set, the frame lists every shard that the node leads, and otherwise only the
- * changes. */
-static void take_leaders(struct gateway_dispatcher *dispatcher, uint32_t node,
-                         const shard_replies *frame, bool complete)
+/* Records the leader announcements in a frame. If `complete` is set, the frame lists every shard
+ * that the node leads. Otherwise it lists only the changes. */
+static void record_leaders(struct gateway_dispatcher *dispatcher, uint32_t node,
+                           const shard_replies *frame, bool complete)
 {
     if (complete) {
         gateway_router_clear_leaders(&dispatcher->router, node);
@@ -190,15 +196,15 @@ static void take_leaders(struct gateway_dispatcher *dispatcher, uint32_t node,
         gateway_router_set_leader(&dispatcher->router, node, frame->led_shard[i],
                                   frame->led_term[i]);
     }
-    if (frame->n_led_shard > 0 && dispatcher->moved_us == 0) {
-        dispatcher->moved_us = dispatcher->now_us;
+    if (frame->n_led_shard > 0 && dispatcher->leader_changed_us == 0) {
+        dispatcher->leader_changed_us = dispatcher->now_us;
     }
 }
 
 /* Handles the replies in a frame, or in the message that its fragment completes. Returns false if
  * that message cannot be decoded. */
-static bool take_replies(struct gateway_dispatcher *dispatcher, uint32_t number,
-                         const shard_replies *frame)
+static bool handle_replies(struct gateway_dispatcher *dispatcher, uint32_t number,
+                           const shard_replies *frame)
 {
     struct nk_buf *fragments = &dispatcher->links.links[number].fragments;
     if (fragments->size > 0 && !frame->more_fragments) {
@@ -207,13 +213,13 @@ static bool take_replies(struct gateway_dispatcher *dispatcher, uint32_t number,
         nk_buf_deinit(fragments);
     }
     for (size_t i = 0; frame != NULL && i < frame->n_replies; i++) {
-        take_reply(dispatcher, number, frame->replies[i]);
+        handle_reply(dispatcher, number, frame->replies[i]);
     }
     return frame != NULL;
 }
 
-static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
-                       const shard_reply *reply)
+static void handle_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
+                         const shard_reply *reply)
 {
     if (reply->id == GATEWAY_POSITIONS_ID) {
         uint32_t node = gateway_link_node(number);
@@ -227,10 +233,11 @@ static void take_reply(struct gateway_dispatcher *dispatcher, uint32_t number,
                                       nk_bytes_of(reply->response.data, reply->response.len));
         return;
     }
-    /* Late answers to what has ended, or is with another shardhost now, are no garbage. */
+    /* Ignore a late reply to a request that has completed or was sent to another shardhost. Such
+     * replies are expected and do not count as invalid. */
     struct gateway_entry *entry = gateway_inflight_find(&dispatcher->inflight, reply->id);
     if (entry != NULL && entry->state == GATEWAY_ENTRY_SENT && entry->target == number) {
-        answered(dispatcher, entry, reply);
+        complete_or_retry(dispatcher, entry, reply);
     }
 }
 
@@ -258,21 +265,21 @@ static bool extend_queued_probe(struct gateway_dispatcher *dispatcher, struct ga
 uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t now_us)
 {
     dispatcher->now_us = now_us;
-    if (now_us >= dispatcher->check_us) {
+    if (now_us >= dispatcher->next_check_us) {
         check_links(dispatcher);
     }
     struct gateway_entry *entry = NULL;
     while ((entry = gateway_inflight_expired(&dispatcher->inflight, now_us)) != NULL) {
         if (!extend_queued_probe(dispatcher, entry)) {
-            expire(dispatcher, entry);
+            expire_entry(dispatcher, entry);
         }
     }
     while ((entry = gateway_inflight_due(&dispatcher->inflight, now_us)) != NULL) {
-        dispatch(dispatcher, entry);
+        dispatch_entry(dispatcher, entry);
     }
-    gateway_links_flush(&dispatcher->links, &dispatcher->inflight, now_us, link_refused,
+    gateway_links_flush(&dispatcher->links, &dispatcher->inflight, now_us, handle_send_failure,
                         dispatcher);
-    return nk_min_u64(gateway_inflight_next_us(&dispatcher->inflight), dispatcher->check_us);
+    return nk_min_u64(gateway_inflight_next_us(&dispatcher->inflight), dispatcher->next_check_us);
 }
 
 void gateway_dispatcher_stop(struct gateway_dispatcher *dispatcher)
@@ -280,13 +287,13 @@ void gateway_dispatcher_stop(struct gateway_dispatcher *dispatcher)
     dispatcher->stopping = true;
     struct gateway_entry *entry = NULL;
     while ((entry = gateway_inflight_due(&dispatcher->inflight, UINT64_MAX)) != NULL) {
-        end_unsent(dispatcher, entry);
+        fail_unsent(dispatcher, entry);
     }
     const struct nk_list *dirty = &dispatcher->links.dirty;
     for (struct nk_list *at = dirty->next; at != dirty; at = at->next) {
         struct nk_list *unsent = &NK_CONTAINER_OF(at, struct gateway_link, dirty)->unsent;
         while (!nk_list_empty(unsent)) {
-            end_unsent(dispatcher, NK_CONTAINER_OF(unsent->next, struct gateway_entry, place));
+            fail_unsent(dispatcher, NK_CONTAINER_OF(unsent->next, struct gateway_entry, place));
         }
     }
 }
@@ -295,7 +302,7 @@ void gateway_dispatcher_abort_all(struct gateway_dispatcher *dispatcher)
 {
     struct gateway_entry *entry = NULL;
     while ((entry = gateway_inflight_expired(&dispatcher->inflight, UINT64_MAX)) != NULL) {
-        expire(dispatcher, entry);
+        expire_entry(dispatcher, entry);
     }
 }
 
@@ -307,7 +314,6 @@ void gateway_dispatcher_reject_stopping(struct gateway_request *request)
     gateway_status_text(gateway_status_of(request->err), stopping_text, &text);
 }
 
-/* The log has the detail, the caller gets the id under which it is there. */
 void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err err,
                               const char *detail, struct nk_text *text)
 {
@@ -371,8 +377,8 @@ static enum nk_err validate_and_route(struct gateway_dispatcher *dispatcher,
 /* Authorizes and validates a request, adds it to the in-flight table and dispatches it. On failure,
  * appends the reason to `text`. Key-value requests are authorized after validation, because their
  * permission depends on the key. */
-static enum nk_err admit(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
-                         struct nk_text *text)
+static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
+                                 struct gateway_request *request, struct nk_text *text)
 {
     struct gateway_checked checked = {0};
     uint32_t shard = 0;
@@ -411,14 +417,14 @@ static enum nk_err admit(struct gateway_dispatcher *dispatcher, struct gateway_r
     entry->has_idempotency_key = checked.idempotency_key.size > 0;
     entry->any_replica = checked.any_replica;
     if (deadline_us <= dispatcher->now_us) {
-        expire(dispatcher, entry);
+        expire_entry(dispatcher, entry);
     } else {
-        dispatch(dispatcher, entry);
+        dispatch_entry(dispatcher, entry);
     }
     return NK_OK;
 }
 
-static void dispatch(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+static void dispatch_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     const struct gateway_router *router = &dispatcher->router;
     uint32_t target = GATEWAY_NODE_NONE;
@@ -429,21 +435,25 @@ static void dispatch(struct gateway_dispatcher *dispatcher, struct gateway_entry
         target = gateway_router_pick(router, entry->shard, entry->hint, entry->attempt_count);
     }
     if (target == GATEWAY_NODE_NONE) {
-        pause_before_retry(dispatcher, entry);
+        schedule_retry(dispatcher, entry);
         return;
     }
-    if (target == entry->hint) { /* else it cannot be asked from here, and is for the caller */
+
+    /* Keep a hint that names an unreachable node, because the client may be able to reach that
+     * node. */
+    if (target == entry->hint) {
         entry->hint = GATEWAY_NODE_NONE;
     }
     gateway_link_enqueue(&dispatcher->links, &dispatcher->inflight,
                          gateway_links_route(&dispatcher->links, target), entry);
 }
 
-/* Whether to end a request before its deadline, so that its caller can ask the gateway of a node on
- * the other side of a cut.  The wait covers elections and the restart of a process.  A single node
- * has no other side. */
-static bool is_hopeless(const struct gateway_dispatcher *dispatcher,
-                        const struct gateway_entry *entry)
+/* Returns whether to fail a request before its deadline, so that the client has time to try a
+ * gateway on the other side of a network partition. The timeout allows for an election or a process
+ * restart. A shard with a single replica never fails early, because no other gateway could do
+ * better. */
+static bool should_fail_early(const struct gateway_dispatcher *dispatcher,
+                              const struct gateway_entry *entry)
 {
     if (entry->maybe_done || dispatcher->router.routes[entry->shard].replica_count <= 1 ||
         gateway_router_has_leader(&dispatcher->router, entry->shard) ||
@@ -456,10 +466,10 @@ static bool is_hopeless(const struct gateway_dispatcher *dispatcher,
     return dispatcher->now_us - entry->accepted_us >= timeout_us;
 }
 
-static void pause_before_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+static void schedule_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
-    if (is_hopeless(dispatcher, entry)) {
-        end(dispatcher, entry, NK_NO_QUORUM, no_quorum_text);
+    if (should_fail_early(dispatcher, entry)) {
+        complete_entry(dispatcher, entry, NK_NO_QUORUM, no_quorum_text);
         return;
     }
     entry->attempt_count++;
@@ -467,51 +477,54 @@ static void pause_before_retry(struct gateway_dispatcher *dispatcher, struct gat
                           dispatcher->now_us + gateway_retry_pause_us(entry->attempt_count));
 }
 
-static void answered(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
-                     const shard_reply *reply)
+static void complete_or_retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
+                              const shard_reply *reply)
 {
     enum nk_err err = (enum nk_err)reply->err;
     struct gateway_history history = history_of(dispatcher, entry);
     switch (gateway_verdict_answered(&history, err)) {
     case GATEWAY_VERDICT_ANSWER:
         entry->request->response = nk_bytes_of(reply->response.data, reply->response.len);
-        end(dispatcher, entry, err, reply->message);
+        complete_entry(dispatcher, entry, err, reply->message);
         break;
     case GATEWAY_VERDICT_UNKNOWN:
-        end(dispatcher, entry, NK_TIMEOUT, unknown_text);
+        complete_entry(dispatcher, entry, NK_TIMEOUT, unknown_outcome_text);
         break;
     case GATEWAY_VERDICT_RETRY: {
         uint32_t hint = gateway_router_find(&dispatcher->router, reply->leader_node);
-        bool at_once = entry->attempt_count == 0 && hint != GATEWAY_NODE_NONE &&
-                       hint != gateway_link_node(entry->target);
+        bool immediately = entry->attempt_count == 0 && hint != GATEWAY_NODE_NONE &&
+                           hint != gateway_link_node(entry->target);
         if (hint != GATEWAY_NODE_NONE) {
-            entry->hint = hint; /* else what another replica has said stays */
+            /* A reply without a hint does not erase the hint from an earlier reply. */
+            entry->hint = hint;
         }
         entry->last_err = err;
         entry->maybe_done = entry->maybe_done || (err == NK_TIMEOUT && is_write(entry));
-        retry(dispatcher, entry, at_once);
+        retry_entry(dispatcher, entry, immediately);
         break;
     }
     }
 }
 
-/* Another attempt: at once if another node may lead by now, else after a pause. */
-static void retry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry, bool at_once)
+/* Retries a request. The caller sets `immediately` to skip the backoff if another node may have
+ * become the leader. */
+static void retry_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
+                        bool immediately)
 {
     nk_counter_add(&dispatcher->retries, 1);
     if (dispatcher->stopping) {
-        end_unsent(dispatcher, entry);
-    } else if (at_once) {
+        fail_unsent(dispatcher, entry);
+    } else if (immediately) {
         entry->attempt_count++;
-        dispatch(dispatcher, entry);
+        dispatch_entry(dispatcher, entry);
     } else {
-        pause_before_retry(dispatcher, entry);
+        schedule_retry(dispatcher, entry);
     }
 }
 
-/* Requests that wait for a shardhost are tried at once, before their pause ends: all of them, or
- * those whose shard has a leader. */
-static void resume(struct gateway_dispatcher *dispatcher, bool all)
+/* Dispatches waiting requests before their backoff expires. Unless `all` is set, only requests
+ * whose shard has a known leader are dispatched. */
+static void resume_waiting_requests(struct gateway_dispatcher *dispatcher, bool all)
 {
     struct nk_list waiting;
     nk_list_init(&waiting);
@@ -523,7 +536,7 @@ static void resume(struct gateway_dispatcher *dispatcher, bool all)
     while (!nk_list_empty(&waiting)) {
         entry = NK_CONTAINER_OF(waiting.next, struct gateway_entry, place);
         if (all || gateway_router_has_leader(&dispatcher->router, entry->shard)) {
-            dispatch(dispatcher, entry);
+            dispatch_entry(dispatcher, entry);
         } else {
             gateway_inflight_wait(&dispatcher->inflight, entry, entry->retry.order);
         }
@@ -534,54 +547,56 @@ static void check_links(struct gateway_dispatcher *dispatcher)
 {
     uint64_t now_us = dispatcher->now_us;
     uint64_t silent_us = dispatcher->options.timeouts.silent_us;
-    if (now_us - dispatcher->checked_us >= silent_us) {
-        gateway_links_excuse(&dispatcher->links, now_us - dispatcher->checked_us, now_us);
+    if (now_us - dispatcher->last_check_us >= silent_us) {
+        gateway_links_excuse(&dispatcher->links, now_us - dispatcher->last_check_us, now_us);
     }
-    dispatcher->checked_us = now_us;
-    dispatcher->check_us = dispatcher->links.count > 0 ? now_us + silent_us / 2 : UINT64_MAX;
+    dispatcher->last_check_us = now_us;
+    dispatcher->next_check_us = dispatcher->links.count > 0 ? now_us + silent_us / 2 : UINT64_MAX;
     for (uint32_t node = 0; node < dispatcher->links.count; node++) {
         check_link(dispatcher, node);
     }
     for (uint32_t node = 0; node < dispatcher->links.count; node++) {
         gateway_relays_check(dispatcher->relays, node, dispatcher->round_trip_us, now_us,
-                             &dispatcher->check_us);
+                             &dispatcher->next_check_us);
         check_link(dispatcher, gateway_link_relayed(node));
     }
     dispatcher->round_trip_us = gateway_links_remote_round_trip_us(&dispatcher->links);
-    if (dispatcher->moved_us != 0 && now_us >= dispatcher->moved_us + silent_us) {
-        dispatcher->moved_us = 0;
-        former_leaders(dispatcher);
+    if (dispatcher->leader_changed_us != 0 && now_us >= dispatcher->leader_changed_us + silent_us) {
+        dispatcher->leader_changed_us = 0;
+        redirect_from_former_leaders(dispatcher);
     }
 }
 
-/* A shardhost answers a write that it has proposed when its own log has it, also if another one
- * leads by then.  If its disk hangs, that takes long, so the new leader is asked, if that is
- * safe. */
-static void former_leaders(struct gateway_dispatcher *dispatcher)
+/* Redirects requests that are still waiting on a former leader, if they are safe to retry. A
+ * deposed leader responds to a write only after it has persisted the entry, which can take a long
+ * time if its disk has stalled. */
+static void redirect_from_former_leaders(struct gateway_dispatcher *dispatcher)
 {
     for (uint32_t node = 0; node < dispatcher->links.count; node++) {
-        ask_others(dispatcher, node, false);
-        ask_others(dispatcher, gateway_link_relayed(node), false);
+        redirect_outstanding(dispatcher, node, false);
+        redirect_outstanding(dispatcher, gateway_link_relayed(node), false);
     }
 }
 
 static void check_link(struct gateway_dispatcher *dispatcher, uint32_t number)
 {
-    enum gateway_silence silence =
-        gateway_link_check(&dispatcher->links, number, dispatcher->now_us, &dispatcher->check_us);
+    enum gateway_silence silence = gateway_link_check(
+        &dispatcher->links, number, dispatcher->now_us, &dispatcher->next_check_us);
     if (silence == GATEWAY_SILENCE_BROKEN) {
-        link_lost(dispatcher, number, GATEWAY_LINK_SILENT);
+        handle_link_loss(dispatcher, number, GATEWAY_LINK_SILENT);
     } else if (silence == GATEWAY_SILENCE_LONG &&
                dispatcher->links.links[number].state != GATEWAY_LINK_SILENT) {
-        stop_asking(dispatcher, number, GATEWAY_LINK_SILENT);
-        ask_others(dispatcher, number, true);
+        mark_link_down(dispatcher, number, GATEWAY_LINK_SILENT);
+        redirect_outstanding(dispatcher, number, true);
         reroute_unsent(dispatcher, number);
     }
 }
 
-/* What can be done elsewhere is: the shardhost may never answer.  The rest waits for it.  Unless it
- * is `silent`, this is about shards that another one leads now. */
-static void ask_others(struct gateway_dispatcher *dispatcher, uint32_t number, bool silent)
+/* Resends the outstanding requests of a link to other replicas if they are safe to retry. All other
+ * requests keep waiting for their reply. Unless the link is `silent`, only requests for shards that
+ * now have a different leader are resent. */
+static void redirect_outstanding(struct gateway_dispatcher *dispatcher, uint32_t number,
+                                 bool silent)
 {
     const struct nk_list *sent = &dispatcher->links.links[number].sent;
     const struct nk_list *next = NULL;
@@ -601,8 +616,8 @@ static void ask_others(struct gateway_dispatcher *dispatcher, uint32_t number, b
     }
 }
 
-static void stop_asking(struct gateway_dispatcher *dispatcher, uint32_t number,
-                        enum gateway_link_state state)
+static void mark_link_down(struct gateway_dispatcher *dispatcher, uint32_t number,
+                           enum gateway_link_state state)
 {
     struct gateway_link *link = &dispatcher->links.links[number];
     nk_counter_add(&dispatcher->losses, link->state == GATEWAY_LINK_RESPONSIVE ? 1 : 0);
@@ -620,14 +635,14 @@ static void update_reachability(struct gateway_dispatcher *dispatcher, uint32_t 
 static void retry_lost(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     entry->maybe_done = is_write(entry);
-    retry(dispatcher, entry, true);
+    retry_entry(dispatcher, entry, true);
 }
 
-/* No answer will come to what link `number` has. */
-static void link_lost(struct gateway_dispatcher *dispatcher, uint32_t number,
-                      enum gateway_link_state state)
+/* Retries or fails every request of a link on which no further replies can arrive. */
+static void handle_link_loss(struct gateway_dispatcher *dispatcher, uint32_t number,
+                             enum gateway_link_state state)
 {
-    stop_asking(dispatcher, number, state);
+    mark_link_down(dispatcher, number, state);
     const struct nk_list *sent = &dispatcher->links.links[number].sent;
     while (!nk_list_empty(sent)) {
         struct gateway_entry *entry = NK_CONTAINER_OF(sent->next, struct gateway_entry, place);
@@ -635,88 +650,93 @@ static void link_lost(struct gateway_dispatcher *dispatcher, uint32_t number,
         if (gateway_verdict_lost(&history) == GATEWAY_VERDICT_RETRY) {
             retry_lost(dispatcher, entry);
         } else {
-            end(dispatcher, entry, NK_TIMEOUT, lost_text);
+            complete_entry(dispatcher, entry, NK_TIMEOUT, link_lost_text);
         }
     }
     reroute_unsent(dispatcher, number);
 }
 
-/* The link takes no requests now, so none of them comes back to it. */
+/* Reroutes the queued requests of a link. The loop terminates because the link no longer accepts
+ * requests. */
 static void reroute_unsent(struct gateway_dispatcher *dispatcher, uint32_t number)
 {
     const struct nk_list *unsent = &dispatcher->links.links[number].unsent;
     while (!nk_list_empty(unsent)) {
-        retry(dispatcher, NK_CONTAINER_OF(unsent->next, struct gateway_entry, place), true);
+        retry_entry(dispatcher, NK_CONTAINER_OF(unsent->next, struct gateway_entry, place), true);
     }
 }
 
-static void link_refused(void *ctx, uint32_t number, enum nk_err err)
+static void handle_send_failure(void *ctx, uint32_t number, enum nk_err err)
 {
     struct gateway_dispatcher *dispatcher = ctx;
     struct nk_list *unsent = &dispatcher->links.links[number].unsent;
     while (!nk_list_empty(unsent)) {
         struct gateway_entry *entry = NK_CONTAINER_OF(unsent->next, struct gateway_entry, place);
         if (err == NK_BUSY && !entry->maybe_done) {
-            end(dispatcher, entry, NK_BUSY, "the queue towards the shardhost is full");
+            complete_entry(dispatcher, entry, NK_BUSY, "the queue towards the shardhost is full");
         } else {
             entry->last_err = err;
-            pause_before_retry(dispatcher, entry);
+            schedule_retry(dispatcher, entry);
         }
     }
 }
 
-/* The deadline of the request has passed. */
-static void expire(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+/* Fails a request whose deadline has passed. */
+static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     struct gateway_history history = history_of(dispatcher, entry);
     bool outstanding = entry->state == GATEWAY_ENTRY_SENT;
-    bool refused = entry->last_err != NK_OK; /* so the node that is known as leader may not lead */
+
+    /* After a rejection, the leader in the routing table may be out of date. */
+    bool rejected = entry->last_err != NK_OK;
     struct gateway_outlook outlook = {
-        .has_leader = !refused && gateway_router_has_leader(&dispatcher->router, entry->shard),
+        .has_leader = !rejected && gateway_router_has_leader(&dispatcher->router, entry->shard),
         .has_quorum = gateway_router_has_quorum(&dispatcher->router, entry->shard),
     };
     enum nk_err err = gateway_expired_err(&history, outstanding, &outlook);
     gateway_link_cancel(&dispatcher->links, entry);
     if (err == NK_TIMEOUT) {
-        end(dispatcher, entry, err, unknown_text);
+        complete_entry(dispatcher, entry, err, unknown_outcome_text);
     } else if (gateway_op_is_admin(entry->request->op) && err != NK_NO_QUORUM) {
-        end(dispatcher, entry, NK_EXPIRED, "it is not done yet; ask again to go on");
+        complete_entry(dispatcher, entry, NK_EXPIRED, "it is not done yet; ask again to go on");
     } else if (err == NK_EXPIRED) {
-        end(dispatcher, entry, err,
-            "the deadline passed before there was an answer; nothing was done");
+        complete_entry(dispatcher, entry, err,
+                       "the deadline passed before there was an answer; nothing was done");
     } else if (err == NK_NO_QUORUM) {
-        end(dispatcher, entry, err, no_quorum_text);
+        complete_entry(dispatcher, entry, err, no_quorum_text);
     } else if (dispatcher->router.upgrading &&
                dispatcher->router.routes[entry->shard].replica_count == 0) {
-        end(dispatcher, entry, err,
+        complete_entry(
+            dispatcher, entry, err,
             "the key's shard has no leader; a shard that was never used becomes available when "
             "every process has been upgraded; nothing was proposed");
     } else {
-        hint_leader(dispatcher, entry);
-        end(dispatcher, entry, err, "no leader of the key's shard in time; nothing was proposed");
+        set_leader_hint(dispatcher, entry);
+        complete_entry(dispatcher, entry, err,
+                       "no leader of the key's shard in time; nothing was proposed");
     }
 }
 
-/* The gateway stops before this attempt could be made. */
-static void end_unsent(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+/* Fails a request whose next attempt cannot be sent because the gateway is shutting down. */
+static void fail_unsent(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     if (entry->maybe_done) {
-        end(dispatcher, entry, NK_TIMEOUT, lost_text);
+        complete_entry(dispatcher, entry, NK_TIMEOUT, link_lost_text);
     } else {
-        end(dispatcher, entry, NK_UNAVAILABLE, stopping_text);
+        complete_entry(dispatcher, entry, NK_UNAVAILABLE, stopping_text);
     }
 }
 
-static void end(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry, enum nk_err err,
-                const char *message)
+static void complete_entry(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry,
+                           enum nk_err err, const char *message)
 {
     struct gateway_request *request = entry->request;
     gateway_inflight_remove(&dispatcher->inflight, entry);
-    end_request(dispatcher, request, err, message);
+    complete_request(dispatcher, request, err, message);
 }
 
-static void end_request(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
-                        enum nk_err err, const char *message)
+static void complete_request(struct gateway_dispatcher *dispatcher, struct gateway_request *request,
+                             enum nk_err err, const char *message)
 {
     struct nk_text text;
     nk_text_init(&text, request->text, sizeof request->text);
@@ -747,7 +767,7 @@ static struct gateway_history history_of(const struct gateway_dispatcher *dispat
     };
 }
 
-static void hint_leader(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
+static void set_leader_hint(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry)
 {
     const struct gateway_router *router = &dispatcher->router;
     uint32_t leader = entry->hint;

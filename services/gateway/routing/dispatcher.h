@@ -1,15 +1,14 @@
 #pragma once
 
-/* The life of a request between its acceptance and its end: checked, routed, sent, retried where
- * that is safe, answered exactly once.  Knows no threads, no fronts and no membership.
+/* The dispatcher validates a request, sends it to a replica of its shard, retries it when that is
+ * safe, and completes it exactly once. A request moves through these states of the in-flight table:
  *
- *   accept -> WAITING <-> UNSENT -> SENT -> end          (states of the in-flight table)
+ *   accept -> WAITING <-> UNSENT -> SENT -> complete
  *                ^           ^        |
  *                +-- retry --+--------+
  *
- * A retry skips WAITING if another node may lead by now.
- *
- * Loop thread only. */
+ * A retry skips WAITING if another node may have become the leader. All functions must be called on
+ * the event loop thread unless noted otherwise. */
 
 #include "common/base/arena.h"
 #include "common/base/prng.h"
@@ -21,22 +20,29 @@
 #include "services/gateway/routing/retry.h"
 
 struct gateway_dispatcher_options {
-    const struct nk_env *env; /* borrowed until deinit */
-    const char *node_id;      /* our own; borrowed until deinit */
+    /* The environment and this node's ID are borrowed until deinit. */
+    const struct nk_env *env;
+    const char *node_id;
     uint32_t total_shards;
     struct gateway_limits limits;
     struct gateway_link_timeouts timeouts;
-    uint64_t request_timeout_us; /* of requests that name no deadline */
-    size_t inflight_max;         /* requests */
-    size_t inflight_bytes_max;   /* their payloads */
 
-    struct gateway_authorizer *access; /* borrowed until deinit; NULL: all requests are let in */
+    /* The timeout of requests that have no deadline. */
+    uint64_t request_timeout_us;
 
-    /* The request has its answer and has left the dispatcher; called exactly once for each.  Must
-     * not call back into the dispatcher. */
+    /* The maximum number of requests in flight, and the maximum total size of their messages. */
+    size_t inflight_max;
+    size_t inflight_bytes_max;
+
+    /* The authorizer is borrowed until deinit. If it is NULL, every request is allowed. */
+    struct gateway_authorizer *access;
+
+    /* Called exactly once when a request has completed and left the dispatcher. The callback must
+     * not call into the dispatcher. */
     void (*ended)(void *ctx, struct gateway_request *request);
 
-    /* A packed ShardPositions of that node has come, borrowed for the call and not checked. */
+    /* Called with a packed ShardPositions message from a node. The message has not been validated
+     * and is valid only during the call. */
     void (*positions)(void *ctx, const char *node_id, struct nk_bytes message);
     void *ctx;
 };
@@ -47,14 +53,27 @@ struct gateway_dispatcher {
     struct gateway_inflight inflight;
     struct gateway_links links;
     struct gateway_relays *relays;
-    struct nk_arena arena; /* of one received batch */
-    struct nk_prng prng;   /* ids of internal errors */
-    uint64_t now_us;       /* of the last call */
+
+    /* Holds the most recently decoded batch. */
+    struct nk_arena arena;
+
+    /* Generates the IDs of internal errors. */
+    struct nk_prng prng;
+
+    /* The time that was passed to the most recent call. */
+    uint64_t now_us;
     struct nk_counter retries;
-    struct nk_counter losses; /* of shardhosts: silent, or a frame was lost */
-    uint64_t checked_us;      /* when the links were checked last */
-    uint64_t check_us;        /* when they are to be checked next */
-    uint64_t moved_us;        /* a leadership has moved since former_leaders; 0: none has */
+
+    /* Counts the times that a responsive link timed out or lost a frame. */
+    struct nk_counter losses;
+
+    /* The times of the previous and the next check of the links. */
+    uint64_t last_check_us;
+    uint64_t next_check_us;
+
+    /* The time of the first leader change whose outstanding requests have not been redirected yet,
+     * or 0 if there is no such change. */
+    uint64_t leader_changed_us;
     bool stopping;
 
     /* The result of gateway_links_remote_round_trip_us when the links were last checked. */
@@ -64,39 +83,42 @@ struct gateway_dispatcher {
 void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,
                              const struct gateway_dispatcher_options *options);
 
-/* Stops and abandons first. */
+/* Fails all remaining requests and releases the dispatcher. */
 void gateway_dispatcher_deinit(struct gateway_dispatcher *dispatcher);
 
+/* Takes over a request. If the request is rejected, `ended` is called before this function
+ * returns. */
 void gateway_dispatcher_accept(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request, uint64_t now_us);
 
-/* Drops a cancelled request, unless it has ended, and tells its shardhost.  `ended` is not
- * called. */
+/* Drops a canceled request and notifies its shardhost, without calling `ended`. Does nothing if the
+ * request has already completed. */
 void gateway_dispatcher_cancel(struct gateway_dispatcher *dispatcher,
                                struct gateway_request *request);
 
-/* The cluster's state has changed. */
+/* Updates the routes and links after a change of the cluster state. */
 void gateway_dispatcher_update_cluster(struct gateway_dispatcher *dispatcher,
                                        const struct nk_cluster *cluster, uint64_t now_us);
 
-/* A ShardReplies message from a shardhost; not trusted.  False: it cannot be decoded. */
+/* Handles an untrusted ShardReplies message from a shardhost. Returns false if the message cannot
+ * be decoded. */
 bool gateway_dispatcher_receive(struct gateway_dispatcher *dispatcher, nk_peer from,
                                 struct nk_bytes message, uint64_t now_us);
 
-/* Ends requests whose deadline has passed, retries those that are due, then sends the batches.
- * Returns when it has to be called again; UINT64_MAX: no time is set. */
+/* Fails expired requests, retries the requests that are due, and sends the queued batches. Returns
+ * the time of the next tick, or UINT64_MAX if no timer is pending. */
 uint64_t gateway_dispatcher_tick(struct gateway_dispatcher *dispatcher, uint64_t now_us);
 
-/* From here on nothing new is sent; what a shardhost has may still be answered. */
+/* Stops sending requests. Requests that were already sent can still receive their replies. */
 void gateway_dispatcher_stop(struct gateway_dispatcher *dispatcher);
 
-/* Ends all requests in flight as if their deadlines had passed. */
+/* Fails all requests in flight as if their deadlines had passed. */
 void gateway_dispatcher_abort_all(struct gateway_dispatcher *dispatcher);
 
-/* Fills in the answer to a request that comes after a stop has begun.  Any thread. */
+/* Sets the error of a request that was submitted during shutdown. Thread-safe. */
 void gateway_dispatcher_reject_stopping(struct gateway_request *request);
 
-/* Logs an internal error with a new id, and adds the message for the caller, with this id, to
- * `text`. */
+/* Logs an internal error under a new ID, and appends a message for the client to `text`. The
+ * message contains the ID but not the details. */
 void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err err,
                               const char *detail, struct nk_text *text);

@@ -5,7 +5,7 @@
 #include "common/base/units.h"
 #include "services/gateway/routing/router.h"
 
-/* An id is generation << 32 | slot; generations start at 1, so no id is 0. */
+/* An ID is (generation << 32) | slot. Generations start at 1, so an ID is never 0. */
 #define GENERATION_ONE ((uint64_t)1 << 32)
 
 void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, size_t bytes_max)
@@ -50,7 +50,7 @@ enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gatew
         return NK_BUSY;
     }
     inflight->has_probe = inflight->has_probe || probe;
-    /* The newest free slot first: its memory is still warm. */
+    /* Reuse the most recently freed slot, because it is likely to be in the CPU cache. */
     struct gateway_entry *entry =
         NK_CONTAINER_OF(inflight->unused.next, struct gateway_entry, place);
     NK_ASSERT(entry->state == GATEWAY_ENTRY_FREE);
@@ -100,7 +100,8 @@ void gateway_inflight_remove(struct gateway_inflight *inflight, struct gateway_e
     entry->state = GATEWAY_ENTRY_FREE;
     entry->id += GENERATION_ONE;
     if (entry->id < GENERATION_ONE) {
-        entry->id += GENERATION_ONE; /* generations wrap past 0 */
+        /* Skip generation 0 after a wraparound. */
+        entry->id += GENERATION_ONE;
     }
     nk_list_prepend(&inflight->unused, &entry->place);
 }

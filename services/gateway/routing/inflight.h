@@ -1,13 +1,13 @@
 #pragma once
 
-/* The in-flight table: every request that was accepted and not answered.
+/* The in-flight table holds every request that has been accepted but has not completed.
  *
- * Count and bytes of payload are bounded; a request beyond either is refused at once.  The
- * gateway's own probe has a reserved entry, so a full table does not look like a failure of shard
- * 0.  The id of an entry has its slot and the slot's generation, so a late answer to a request that
- * is gone never matches the next request in its slot.
+ * The table limits both the number of requests and their total size. One entry is reserved for the
+ * gateway's own probe, so that a full table is not mistaken for a failure of shard 0. An entry's ID
+ * combines its slot with a generation number, so a late reply never matches a newer request in the
+ * same slot.
  *
- * Loop thread only. */
+ * All functions must be called on the event loop thread. */
 
 #include "common/base/heap.h"
 #include "common/base/list.h"
@@ -15,33 +15,59 @@
 
 enum gateway_entry_state {
     GATEWAY_ENTRY_FREE = 0,
-    GATEWAY_ENTRY_WAITING, /* no shardhost to send it to, or a pause before a retry */
-    GATEWAY_ENTRY_UNSENT,  /* in a link's list, leaves with the next flush */
-    GATEWAY_ENTRY_SENT,    /* handed to the shardhost, no answer yet */
+    /* The request is waiting for a reachable shardhost or for its backoff to expire. */
+    GATEWAY_ENTRY_WAITING,
+    /* The request is queued on a link and will be sent by the next flush. */
+    GATEWAY_ENTRY_UNSENT,
+    /* The request has been sent and is waiting for its reply. */
+    GATEWAY_ENTRY_SENT,
 };
 
 struct gateway_entry {
-    struct nk_heap_node deadline; /* order: when the caller's time is over */
-    struct nk_heap_node retry;    /* order: when to try again; inside only while WAITING */
-    struct nk_list place;         /* UNSENT, SENT: in a list of link `target`; FREE: in `unused` */
+    /* The node in the heap of deadlines. */
+    struct nk_heap_node deadline;
+
+    /* The node in the heap of retry times. It is in the heap only in the WAITING state. */
+    struct nk_heap_node retry;
+
+    /* Links the entry into a list of link `target` while it is UNSENT or SENT, and into `unused`
+     * while it is FREE. */
+    struct nk_list place;
     enum gateway_entry_state state;
-    struct gateway_request *request; /* NULL while FREE */
+
+    /* The request, or NULL if the entry is FREE. */
+    struct gateway_request *request;
     uint64_t id;
     uint64_t accepted_us;
     uint32_t shard;
-    uint32_t target;        /* UNSENT, SENT: number of the link */
-    uint32_t hint;          /* the leader that a refusal named last; GATEWAY_NODE_NONE: none */
-    uint32_t attempt_count; /* retries so far, also when no node was known to send to */
-    enum nk_err last_err;   /* of the last refusal; NK_OK: none yet */
+
+    /* The number of the link, which is valid in the UNSENT and SENT states. */
+    uint32_t target;
+
+    /* The most recent leader hint from a shardhost, or GATEWAY_NODE_NONE. */
+    uint32_t hint;
+
+    /* The number of retries so far, including retries that found no reachable node. */
+    uint32_t attempt_count;
+
+    /* The error of the most recent rejected attempt, or NK_OK. */
+    enum nk_err last_err;
     bool has_idempotency_key;
-    bool any_replica; /* a get that a follower may answer */
-    bool maybe_done;  /* a write whose earlier attempt was lost: it may have had its effect */
+
+    /* Set for a read that a follower may serve. */
+    bool any_replica;
+
+    /* Set for a write if the outcome of an earlier attempt is unknown. */
+    bool maybe_done;
 };
 
 struct gateway_inflight {
-    struct gateway_entry *entries; /* capacity + 1: one is for the probe */
+    /* The array has capacity + 1 entries, because one entry is reserved for the probe. */
+    struct gateway_entry *entries;
     size_t capacity;
-    size_t count; /* includes the probe */
+
+    /* The number of entries in use, including the probe. */
+    size_t count;
     bool has_probe;
     size_t bytes;
     size_t bytes_max;
@@ -51,35 +77,38 @@ struct gateway_inflight {
 };
 
 void gateway_inflight_init(struct gateway_inflight *inflight, size_t count_max, size_t bytes_max);
-void gateway_inflight_deinit(struct gateway_inflight *inflight); /* must be empty */
 
-/* Adds a request; its entry is WAITING, without a time for a retry.  At most one request is a probe
- * (asserted).  NK_BUSY: the table is full. */
+/* Releases the table, which must be empty. */
+void gateway_inflight_deinit(struct gateway_inflight *inflight);
+
+/* Adds a request in the WAITING state, without scheduling a retry. Returns NK_BUSY if the table is
+ * full. At most one probe may be in the table at a time. */
 NK_MUST_CHECK
 enum nk_err gateway_inflight_add(struct gateway_inflight *inflight, struct gateway_request *request,
                                  uint64_t deadline_us, struct gateway_entry **out_entry);
 
-/* The entry with this id; NULL: gone, or never was. */
+/* Returns the entry with the given ID, or NULL if there is no such entry. */
 struct gateway_entry *gateway_inflight_find(struct gateway_inflight *inflight, uint64_t id);
 
-/* Frees the entry, and removes it from its list and heaps.  Its id is void from here on. */
+/* Removes an entry from its list and heaps, and frees it. Its ID becomes invalid. */
 void gateway_inflight_remove(struct gateway_inflight *inflight, struct gateway_entry *entry);
 
-/* Makes the entry WAITING until `retry_us`. */
+/* Moves an entry to the WAITING state and schedules its retry for `retry_us`. */
 void gateway_inflight_wait(struct gateway_inflight *inflight, struct gateway_entry *entry,
                            uint64_t retry_us);
 
-/* Moves the deadline of the entry. */
 void gateway_inflight_set_deadline(struct gateway_inflight *inflight, struct gateway_entry *entry,
                                    uint64_t deadline_us);
 
-/* Makes the entry UNSENT or SENT, and appends it to `list`. */
+/* Moves an entry to the UNSENT or SENT state and appends it to `list`. */
 void gateway_inflight_move(struct gateway_inflight *inflight, struct gateway_entry *entry,
                            enum gateway_entry_state state, struct nk_list *list);
 
-/* The first entry whose deadline has passed, or whose retry is due; NULL: none. */
+/* Returns the entry with the earliest deadline if that deadline has passed, or NULL otherwise. */
 struct gateway_entry *gateway_inflight_expired(struct gateway_inflight *inflight, uint64_t now_us);
+
+/* Returns the entry with the earliest retry time if that retry is due, or NULL otherwise. */
 struct gateway_entry *gateway_inflight_due(struct gateway_inflight *inflight, uint64_t now_us);
 
-/* The earliest of all deadlines and retries; UINT64_MAX: none. */
+/* Returns the earliest deadline or retry time, or UINT64_MAX if the table is empty. */
 uint64_t gateway_inflight_next_us(const struct gateway_inflight *inflight);

@@ -1,5 +1,3 @@
-/* A write in ten files (/README.md): dispatcher.c -> this file ->
- * services/shardhost/api/dispatch.c. */
 
 #include "services/gateway/routing/links.h"
 
@@ -9,9 +7,10 @@
 #include "common/service/relay.h"
 #include "proto/frame.h"
 
-/* Of requests, and of cancelled ids, in a frame.  Requests reach NK_FRAME_BYTES_SOFT first. */
+/* The maximum number of requests, and of canceled IDs, in one frame. Requests normally reach
+ * NK_FRAME_BYTES_SOFT first. */
 #define BATCH_REQUESTS_MAX     ((size_t)8192)
-/* What a request costs in a frame besides its payload, at most. */
+/* An upper bound on the encoded size of a request, excluding its payload. */
 #define REQUEST_OVERHEAD_BYTES ((size_t)32)
 #define POSITIONS_RETRY_US     ((uint64_t)(500 * NK_US_PER_MS))
 #define GREET_PAUSE_US_MIN     ((uint64_t)(2 * NK_US_PER_MS))
@@ -48,12 +47,13 @@ static const uint8_t padding[PADDING_BYTES];
 
 static void open_link(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
 static void close_link(struct gateway_links *links, struct gateway_link *link);
-static void greet(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
+static void send_greeting(struct gateway_links *links, struct gateway_link *link, uint64_t now_us);
 static enum nk_err send_requests(struct gateway_links *links, struct gateway_link *link,
                                  shard_requests *batch, uint64_t now_us);
 static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *link,
                               struct gateway_inflight *inflight, uint64_t now_us);
-static size_t gather(struct gateway_links *links, const struct gateway_link *link, uint64_t now_us);
+static size_t collect_batch(struct gateway_links *links, const struct gateway_link *link,
+                            uint64_t now_us);
 static void mark_dirty(struct gateway_links *links, struct gateway_link *link);
 static uint64_t silent_at_us(const struct gateway_links *links, const struct gateway_link *link);
 
@@ -93,7 +93,7 @@ bool gateway_link_follow(struct gateway_links *links, uint32_t number,
                          const struct gateway_node *node, uint64_t now_us)
 {
     struct gateway_link *link = &links->links[number];
-    const char *address = node->listed || node->heard ? node->bus_address : "";
+    const char *address = node->listed || node->reachable ? node->bus_address : "";
     if (strcmp(link->address, address) == 0 &&
         (address[0] == '\0' || strcmp(link->node_id, node->node_id) == 0)) {
         return false;
@@ -228,7 +228,8 @@ enum gateway_heard gateway_link_hear(struct gateway_links *links, uint32_t numbe
         return GATEWAY_HEARD_GAP;
     }
     if (!link->round_trip.measured && link->sent_batch > 0) {
-        add_round_trip(link, now_us - link->progress_us, now_us); /* since the first greeting */
+        /* Take the first sample from the time since the first greeting. */
+        add_round_trip(link, now_us - link->progress_us, now_us);
     }
     measure_congestion(links, link, frame->acknowledged, now_us);
     if (link->fragments.size == 0) {
@@ -289,7 +290,8 @@ static uint64_t broken_at_us(const struct gateway_links *links, const struct gat
         return link->heard_us + links->timeouts.broken_us;
     }
 
-    /* A socket file never breaks silently: its partner stands still, and will answer. */
+    /* A Unix domain socket never fails silently. Silence means that the peer is paused and will
+     * respond later. */
     if (nk_address_is_local(link->address)) {
         return UINT64_MAX;
     }
@@ -371,7 +373,7 @@ static void activate_standby(struct gateway_links *links, uint32_t node, uint64_
         link->incarnation = link->probed_incarnation;
         link->state = GATEWAY_LINK_RESPONSIVE;
         link->heard_us = now_us;
-        greet(links, link, now_us);
+        send_greeting(links, link, now_us);
     }
 }
 
@@ -406,11 +408,12 @@ enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t nu
     }
     uint64_t due_us = silent_at_us(links, link);
     if (link->incarnation == 0 || silence != GATEWAY_SILENCE_NONE) {
-        /* Often at first, when it takes a moment to connect. */
+        /* Send greetings frequently at first, because the connection is usually established
+         * quickly. */
         uint64_t pause_us = nk_min_u64((now_us - alive_us(link)) / 4, timeouts->heartbeat_us);
         pause_us = nk_max_u64(pause_us, GREET_PAUSE_US_MIN);
         if (now_us >= link->greeted_us + pause_us) {
-            greet(links, link, now_us);
+            send_greeting(links, link, now_us);
         }
         due_us = link->greeted_us + pause_us;
     }
@@ -418,7 +421,7 @@ enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t nu
     return silence;
 }
 
-static void excuse_link(struct gateway_link *link, uint64_t span_us, uint64_t now_us)
+static void extend_link_timeouts(struct gateway_link *link, uint64_t span_us, uint64_t now_us)
 {
     link->heard_us = nk_min_u64(link->heard_us + span_us, now_us);
     link->progress_us = nk_min_u64(link->progress_us + span_us, now_us);
@@ -427,12 +430,12 @@ static void excuse_link(struct gateway_link *link, uint64_t span_us, uint64_t no
 void gateway_links_excuse(struct gateway_links *links, uint64_t span_us, uint64_t now_us)
 {
     for (uint32_t node = 0; node < links->count; node++) {
-        excuse_link(&links->links[node], span_us, now_us);
-        excuse_link(&links->links[gateway_link_relayed(node)], span_us, now_us);
+        extend_link_timeouts(&links->links[node], span_us, now_us);
+        extend_link_timeouts(&links->links[gateway_link_relayed(node)], span_us, now_us);
     }
 }
 
-/* Begins a new conversation. */
+/* Closes the current connection and opens a new one, which restarts the frame numbers. */
 static void open_link(struct gateway_links *links, struct gateway_link *link, uint64_t now_us)
 {
     const struct nk_net *net = &links->env->net;
@@ -444,7 +447,8 @@ static void open_link(struct gateway_links *links, struct gateway_link *link, ui
     enum nk_err err = nk_net_connect(
         net, link->address, nk_process_name_of(GATEWAY_SHARDHOST, link->node_id, 0), &link->peer);
     if (err != NK_OK) {
-        link->peer = 0; /* the next check that finds it silent tries again */
+        /* The connection is retried when a later check finds that the link has timed out. */
+        link->peer = 0;
         nk_log_warn(&links->env->log, "gateway.links", "cannot open a link to a shardhost",
                     NK_LOG_TEXT("address", link->address), NK_LOG_TEXT("reason", nk_err_name(err)));
     }
@@ -467,8 +471,9 @@ static void close_link(struct gateway_links *links, struct gateway_link *link)
     nk_buf_deinit(&link->fragments);
 }
 
-/* A shardhost that does not know this connection answers with a first frame. */
-static void greet(struct gateway_links *links, struct gateway_link *link, uint64_t now_us)
+/* Sends an empty batch. A shardhost that does not know the connection responds with frame number
+ * 1. */
+static void send_greeting(struct gateway_links *links, struct gateway_link *link, uint64_t now_us)
 {
     shard_requests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
     link->greeted_us = now_us;
@@ -505,7 +510,8 @@ void gateway_link_cancel(struct gateway_links *links, const struct gateway_entry
 
 void gateway_links_flush(struct gateway_links *links, struct gateway_inflight *inflight,
                          uint64_t now_us,
-                         void (*refused)(void *ctx, uint32_t number, enum nk_err err), void *ctx)
+                         void (*send_failed)(void *ctx, uint32_t number, enum nk_err err),
+                         void *ctx)
 {
     while (!nk_list_empty(&links->dirty)) {
         struct gateway_link *link = NK_CONTAINER_OF(links->dirty.next, struct gateway_link, dirty);
@@ -515,8 +521,9 @@ void gateway_links_flush(struct gateway_links *links, struct gateway_inflight *i
             err = send_batch(links, link, inflight, now_us);
         }
         if (err != NK_OK) {
-            nk_buf_clear(&link->cancelled); /* they only spare the shardhost work */
-            refused(ctx, (uint32_t)(link - links->links), err);
+            /* Cancellations can be dropped, because they only save work on the shardhost. */
+            nk_buf_clear(&link->cancelled);
+            send_failed(ctx, (uint32_t)(link - links->links), err);
             NK_ASSERT(nk_list_empty(&link->unsent));
         }
     }
@@ -609,7 +616,7 @@ static bool needs_fragments(const struct gateway_link *link, const shard_request
 static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *link,
                               struct gateway_inflight *inflight, uint64_t now_us)
 {
-    size_t count = gather(links, link, now_us);
+    size_t count = collect_batch(links, link, now_us);
     shard_request *requests = (shard_request *)(void *)links->scratch.data;
     shard_request **pointers = (shard_request **)(void *)(requests + count);
     for (size_t i = 0; i < count; i++) {
@@ -634,9 +641,10 @@ static enum nk_err send_batch(struct gateway_links *links, struct gateway_link *
     return NK_OK;
 }
 
-/* Fills `scratch` with the messages of the next batch, room for as many pointers behind them;
- * returns how many. */
-static size_t gather(struct gateway_links *links, const struct gateway_link *link, uint64_t now_us)
+/* Fills `scratch` with the requests of the next batch, and reserves space for one pointer per
+ * request after them. Returns the number of requests. */
+static size_t collect_batch(struct gateway_links *links, const struct gateway_link *link,
+                            uint64_t now_us)
 {
     size_t count = 0;
     size_t bytes = 0;
@@ -656,7 +664,9 @@ static size_t gather(struct gateway_links *links, const struct gateway_link *lin
         request.request.data = (uint8_t *)message.data;
         request.request.len = message.size;
         uint64_t left_us = entry->deadline.order > now_us ? entry->deadline.order - now_us : 0;
-        request.timeout_ms = /* rounded up: 0 would mean "too late" */
+
+        /* Round up, because a timeout of 0 means that the request has already expired. */
+        request.timeout_ms =
             (uint32_t)nk_min_u64((left_us + NK_US_PER_MS - 1) / NK_US_PER_MS, UINT32_MAX);
         nk_buf_append(&links->scratch, nk_bytes_of(&request, sizeof request));
         count++;

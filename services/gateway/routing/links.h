@@ -1,18 +1,18 @@
 #pragma once
 
-/* The links to the shardhosts, one for each node.  A link has the requests of its next batch, and
- * those that the shardhost has not answered.  Once a tick, a batch leaves as one frame, or several
- * if it is large.  So batches grow with the load and delay nothing.
+/* Manages the connections to the shardhosts. Each link holds the requests for its next batch and
+ * the requests that are waiting for a reply. Every tick sends the queued requests as one frame, or
+ * as several frames if they are large. Batches therefore grow with the load without adding latency.
  *
- * A link greets until the shardhost is heard.  From then on the shardhost numbers its frames and
- * sends one at least every raft.heartbeat_ms.  So each loss is noticed: a gap in the numbers,
- * numbers that begin anew (a new connection or process), or silence.
+ * A link sends greetings until the shardhost responds. The shardhost then numbers its frames and
+ * sends at least one every raft.heartbeat_ms. The gateway can thus detect every loss, as a gap in
+ * the numbers, as a restart of the numbers (a new connection or process), or as a timeout.
  *
  * A node has a direct link and, while that link does not respond, a relayed link through another
- * shardhost (relays.h). The two links are independent conversations with the same shardhost. A
- * direct link has the number of its node, and gateway_link_relayed returns the number of the other.
+ * shardhost (relays.h). The two links are independent sessions with the same shardhost. A direct
+ * link has the number of its node, and gateway_link_relayed returns the number of the relayed link.
  *
- * Loop thread only. */
+ * All functions must be called on the event loop thread. */
 
 #include "common/base/list.h"
 #include "common/base/round_trip.h"
@@ -33,21 +33,37 @@ enum gateway_link_state {
 };
 
 struct gateway_link {
-    nk_peer peer; /* 0: not open */
+    /* The connection, or 0 if the link is closed. */
+    nk_peer peer;
     enum gateway_link_state state;
 
     /* The process that the connection leads to. For a relayed link, this is the relay. */
     char address[256];
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
-    uint64_t incarnation;  /* of the shardhost, as its frames say; 0: none has come */
-    uint64_t number;       /* of its last frame on this connection; 0: none has come */
-    uint64_t heard_us;     /* when that came, or the link was opened */
-    uint64_t greeted_us;   /* when it was greeted last */
-    uint64_t asked_us;     /* when it was asked for its positions last; 0: it has answered */
-    struct nk_list unsent; /* entries in the order they came */
+
+    /* The shardhost's incarnation and the number of its last frame. Both are 0 until the first
+     * frame arrives on this connection. */
+    uint64_t incarnation;
+    uint64_t number;
+
+    /* When the last frame arrived, or when the link was opened if no frame has arrived. */
+    uint64_t heard_us;
+
+    /* When the last greeting was sent. */
+    uint64_t greeted_us;
+
+    /* When the outstanding request for positions was sent, or 0 if there is no such request. */
+    uint64_t asked_us;
+
+    /* The queued and the outstanding entries, in order of arrival. */
+    struct nk_list unsent;
     struct nk_list sent;
-    struct nk_buf cancelled; /* ids (uint64_t) whose callers have gone, for the next batch */
-    struct nk_list dirty;    /* in gateway_links.dirty while there is something to send */
+
+    /* The IDs (uint64_t) of the canceled requests to report in the next batch. */
+    struct nk_buf cancelled;
+
+    /* Links this struct into gateway_links.dirty while there is data to send. */
+    struct nk_list dirty;
 
     /* Set on a relayed link once the direct link has responded again. The link then only waits for
      * its outstanding replies. */
@@ -81,22 +97,32 @@ struct gateway_link {
     uint64_t first_fragment_us;
 };
 
-/* How long a shardhost may say nothing on a LAN. Each link adds a multiple of its round-trip
- * time. */
+/* The timeouts on a LAN. Each link extends them by a multiple of its round-trip time. */
 struct gateway_link_timeouts {
-    uint64_t heartbeat_us; /* of the shardhosts */
-    uint64_t silent_us;    /* from then on other replicas are asked */
-    uint64_t broken_us;    /* from then on the connection counts as broken and is opened anew */
+    /* The interval at which shardhosts send heartbeats. */
+    uint64_t heartbeat_us;
+
+    /* After this long without a frame, requests are sent to other replicas. */
+    uint64_t silent_us;
+
+    /* After this long without a frame, the connection is closed and reopened. */
+    uint64_t broken_us;
 };
 
 struct gateway_links {
     const struct nk_env *env;
     struct gateway_link_timeouts timeouts;
-    struct gateway_link *links; /* by the number of the link */
-    uint32_t count;             /* nodes whose links were ever opened are below it */
+
+    /* The links, indexed by link number. */
+    struct gateway_link *links;
+
+    /* One more than the highest node number for which a link has been opened. */
+    uint32_t count;
     struct nk_list dirty;
-    struct nk_buf frame;   /* kept for reuse */
-    struct nk_buf scratch; /* ShardRequest messages of one batch, kept for reuse */
+
+    /* Reusable buffers for the outgoing frame and for the ShardRequest structs of one batch. */
+    struct nk_buf frame;
+    struct nk_buf scratch;
 
     /* The packed batch that is being split into fragments. The buffer is kept for reuse. */
     struct nk_buf fragmented;
@@ -123,8 +149,9 @@ void gateway_links_init(struct gateway_links *links, const struct nk_env *env,
                         const struct gateway_link_timeouts *timeouts);
 void gateway_links_deinit(struct gateway_links *links);
 
-/* Follows a node: opens, reopens or closes its direct link. If it returns true, the relayed link
- * has been closed too, and the caller must remove the `sent` and `unsent` entries of both. */
+/* Opens, reopens or closes the direct link to match the node's current address. If the function
+ * returns true, the relayed link has been closed too, and the caller must remove the `sent` and
+ * `unsent` entries of both links. */
 bool gateway_link_follow(struct gateway_links *links, uint32_t number,
                          const struct gateway_node *node, uint64_t now_us);
 
@@ -160,13 +187,16 @@ uint64_t gateway_links_remote_round_trip_us(const struct gateway_links *links);
 /* Returns the time at which a link would count as silent if its round-trip time were zero. */
 uint64_t gateway_link_late_at_us(const struct gateway_links *links, uint32_t number);
 
-/* The link to this peer; GATEWAY_NODE_NONE: there is none. */
+/* Returns the number of the link that uses `peer`, or GATEWAY_NODE_NONE. */
 uint32_t gateway_links_find(const struct gateway_links *links, nk_peer peer);
 
 enum gateway_heard {
-    GATEWAY_HEARD_NEXT,  /* the frame after the last one */
-    GATEWAY_HEARD_FIRST, /* of a new connection or process: what was asked before is lost */
-    GATEWAY_HEARD_GAP,   /* frames were lost: the link was opened anew, what was asked is lost */
+    /* The frame is the next one in sequence. */
+    GATEWAY_HEARD_NEXT,
+    /* The frame is the first one of a new connection or process. Outstanding requests are lost. */
+    GATEWAY_HEARD_FIRST,
+    /* Frames were lost, so the link has been reopened. Outstanding requests are lost. */
+    GATEWAY_HEARD_GAP,
 };
 
 /* Records a received frame, and collects its fragment if it has one. After the last fragment, the
@@ -185,35 +215,40 @@ bool gateway_link_take_positions(struct gateway_links *links, uint32_t number, u
 
 enum gateway_silence {
     GATEWAY_SILENCE_NONE,
-    GATEWAY_SILENCE_LONG,   /* answers may still come */
-    GATEWAY_SILENCE_BROKEN, /* the link was opened anew: what was asked is lost */
+    /* The link has timed out, but replies may still arrive. */
+    GATEWAY_SILENCE_LONG,
+    /* The link has been reopened. Outstanding requests are lost. */
+    GATEWAY_SILENCE_BROKEN,
 };
 
-/* Greets if that is due.  `*next_us` is lowered to the time of the next check. The caller sets the
- * state of a silent link. */
+/* Checks a link's timeouts, sends a greeting if one is due, and lowers *next_us to the time of the
+ * next check. The caller is responsible for updating the state of a silent link. */
 enum gateway_silence gateway_link_check(struct gateway_links *links, uint32_t number,
                                         uint64_t now_us, uint64_t *next_us);
 
-/* This process did not run for so long, so it is no wonder that nothing was heard. */
+/* Extends the timeouts of all links by `span_us`, because this process was paused for that long and
+ * could not receive frames. */
 void gateway_links_excuse(struct gateway_links *links, uint64_t span_us, uint64_t now_us);
 
-/* Puts the entry into the next batch of link `number`, whose shardhost has been heard. */
+/* Queues an entry for the next batch of link `number`, which must be responsive. */
 void gateway_link_enqueue(struct gateway_links *links, struct gateway_inflight *inflight,
                           uint32_t number, struct gateway_entry *entry);
 
-/* Tells the shardhost that has this entry, if any, that it can drop it. */
+/* Notifies the shardhost that it may drop the request. Does nothing if the request has not been
+ * sent. */
 void gateway_link_cancel(struct gateway_links *links, const struct gateway_entry *entry);
 
-/* Asks each shardhost for its ShardPositions, unless it is still working on a recent request.
- * `message` is a packed ReportRequest. The reply has this ID, which no entry has. Failed sends are
- * ignored. */
+/* Requests ShardPositions from each shardhost that has no recent request outstanding. `message` is
+ * a packed ReportRequest. The reply carries GATEWAY_POSITIONS_ID, which is never the ID of an
+ * entry. Failed sends are ignored. */
 #define GATEWAY_POSITIONS_ID ((uint64_t)0)
 void gateway_links_ask_positions(struct gateway_links *links, struct nk_bytes message,
                                  uint64_t now_us);
 
-/* Sends what has gathered.  Entries of a frame that could not be handed over stay in `unsent`, and
- * `refused` is called once for each such link: NK_BUSY or NK_UNAVAILABLE; it must take the entries
- * off. */
+/* Sends all queued requests and cancellations. If a frame cannot be sent, its entries stay in
+ * `unsent`, and `send_failed` is called once for the link with NK_BUSY or NK_UNAVAILABLE. The
+ * callback must remove those entries. */
 void gateway_links_flush(struct gateway_links *links, struct gateway_inflight *inflight,
                          uint64_t now_us,
-                         void (*refused)(void *ctx, uint32_t number, enum nk_err err), void *ctx);
+                         void (*send_failed)(void *ctx, uint32_t number, enum nk_err err),
+                         void *ctx);

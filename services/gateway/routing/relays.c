@@ -106,7 +106,7 @@ static void record_use(struct gateway_relays *relays, uint32_t node, bool in_use
                 NK_LOG_TEXT("relay", links[search->relay].node_id));
 }
 
-/* Returns when the current relay is given up, unless it responds before. */
+/* Returns the time at which the current relay is abandoned if it has not responded. */
 static uint64_t attempt_deadline_us(const struct gateway_relays *relays, uint32_t node)
 {
     const struct gateway_links *links = relays->links;

@@ -4,9 +4,9 @@
 #include "common/base/injected_bug.h"
 #include "common/base/units.h"
 
-/* Retries mostly wait for an election or a start; each pause doubles, up to the last. */
-#define PAUSE_FIRST_US ((uint64_t)(5 * NK_US_PER_MS))
-#define PAUSE_LAST_US  ((uint64_t)(160 * NK_US_PER_MS))
+/* The backoff doubles with each retry, because most retries wait for an election or a restart. */
+#define BACKOFF_MIN_US ((uint64_t)(5 * NK_US_PER_MS))
+#define BACKOFF_MAX_US ((uint64_t)(160 * NK_US_PER_MS))
 
 static bool is_write(enum gateway_op op)
 {
@@ -19,13 +19,17 @@ enum gateway_verdict gateway_verdict_answered(const struct gateway_history *hist
     switch (err) {
     case NK_NOT_LEADER:
     case NK_UNAVAILABLE:
-        return GATEWAY_VERDICT_RETRY; /* this attempt has no effect, and will have none */
-    case NK_TIMEOUT: /* a former leader that cannot know what has become of the write */
+        /* These errors guarantee that the attempt will never take effect. */
+        return GATEWAY_VERDICT_RETRY;
+
+    /* A deposed leader cannot determine whether its write was committed. */
+    case NK_TIMEOUT:
         return gateway_verdict_lost(history) == GATEWAY_VERDICT_RETRY ? GATEWAY_VERDICT_RETRY
                                                                       : GATEWAY_VERDICT_ANSWER;
     case NK_QUARANTINED:
         if (!history->only_replica) {
-            return GATEWAY_VERDICT_RETRY; /* another replica has the data */
+            /* Another replica may have an intact copy. */
+            return GATEWAY_VERDICT_RETRY;
         }
         break;
     case NK_BUSY:
@@ -38,7 +42,8 @@ enum gateway_verdict gateway_verdict_answered(const struct gateway_history *hist
     default:
         return GATEWAY_VERDICT_ANSWER;
     }
-    /* This attempt did nothing; a lost one before it may have. */
+    /* This attempt had no effect, but an earlier attempt whose reply was lost may have been
+     * applied. */
     return history->maybe_done ? GATEWAY_VERDICT_UNKNOWN : GATEWAY_VERDICT_ANSWER;
 }
 
@@ -67,5 +72,5 @@ uint64_t gateway_retry_pause_us(uint32_t attempt)
 {
     NK_ASSERT(attempt > 0);
     uint32_t doublings = attempt - 1 < 8 ? attempt - 1 : 8;
-    return nk_min_u64(PAUSE_FIRST_US << doublings, PAUSE_LAST_US);
+    return nk_min_u64(BACKOFF_MIN_US << doublings, BACKOFF_MAX_US);
 }

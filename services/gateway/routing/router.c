@@ -8,13 +8,13 @@
 #include "common/service/cluster_registry.h"
 #include "common/service/relay.h"
 
-static void forget_missing(struct gateway_router *router, const struct nk_cluster *cluster);
-static void take_node(struct gateway_router *router, const struct nk_cluster *cluster,
-                      const struct nk_cluster_member *member);
-static uint32_t place_for(struct gateway_router *router, const char *node_id);
-static void sort_homes(struct gateway_router *router);
-static void take_shard(struct gateway_router *router, const struct nk_cluster_shard *shard);
-static bool can_ask(const struct gateway_router *router, uint32_t node);
+static void remove_unlisted_nodes(struct gateway_router *router, const struct nk_cluster *cluster);
+static void update_node(struct gateway_router *router, const struct nk_cluster *cluster,
+                        const struct nk_cluster_member *member);
+static uint32_t find_or_add_slot(struct gateway_router *router, const char *node_id);
+static void sort_listed_nodes(struct gateway_router *router);
+static void update_replicas(struct gateway_router *router, const struct nk_cluster_shard *shard);
+static bool is_reachable(const struct gateway_router *router, uint32_t node);
 
 void gateway_router_init(struct gateway_router *router, const char *node_id, uint32_t total_shards)
 {
@@ -22,11 +22,11 @@ void gateway_router_init(struct gateway_router *router, const char *node_id, uin
     *router = (struct gateway_router){
         .node_id = node_id,
         .nodes = nk_alloc_zero(NK_MEMBERS_MAX, sizeof *router->nodes),
-        .homes = nk_alloc_zero(NK_MEMBERS_MAX, sizeof *router->homes),
+        .sorted_nodes = nk_alloc_zero(NK_MEMBERS_MAX, sizeof *router->sorted_nodes),
         .routes = nk_alloc_zero(total_shards, sizeof *router->routes),
         .total_shards = total_shards,
     };
-    nk_map_init(&router->places);
+    nk_map_init(&router->nodes_by_id);
     for (uint32_t i = 0; i < total_shards; i++) {
         router->routes[i].leader = GATEWAY_NODE_NONE;
     }
@@ -34,9 +34,9 @@ void gateway_router_init(struct gateway_router *router, const char *node_id, uin
 
 void gateway_router_deinit(struct gateway_router *router)
 {
-    nk_map_deinit(&router->places);
+    nk_map_deinit(&router->nodes_by_id);
     nk_free(router->nodes);
-    nk_free(router->homes);
+    nk_free(router->sorted_nodes);
     nk_free(router->routes);
     *router = (struct gateway_router){0};
 }
@@ -46,40 +46,42 @@ void gateway_router_update(struct gateway_router *router, const struct nk_cluste
     uint32_t version = nk_cluster_version(cluster);
     router->upgrading = version != 0 && version < NK_REGISTRY_SINCE_VERSION;
     router->may_relay = nk_relay_supported(cluster);
-    forget_missing(router, cluster);
+    remove_unlisted_nodes(router, cluster);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
         if (strcmp(member->role, GATEWAY_SHARDHOST) == 0 && member->incarnation != 0) {
-            take_node(router, cluster, member);
+            update_node(router, cluster, member);
         }
     }
-    sort_homes(router);
+    sort_listed_nodes(router);
     for (uint32_t i = 0; i < router->total_shards; i++) {
         router->routes[i].replica_count = 0;
     }
     for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
         const struct nk_cluster_shard *shard = nk_cluster_shard_at(cluster, i);
         if (shard->shard < router->total_shards) {
-            take_shard(router, shard);
+            update_replicas(router, shard);
         }
     }
     router->generation++;
 }
 
-void gateway_router_set_reachable(struct gateway_router *router, uint32_t node, bool heard)
+void gateway_router_set_reachable(struct gateway_router *router, uint32_t node, bool reachable)
 {
-    if (router->nodes[node].heard != heard) {
-        router->nodes[node].heard = heard;
+    if (router->nodes[node].reachable != reachable) {
+        router->nodes[node].reachable = reachable;
         router->generation++;
     }
 }
 
-/* A term has one leader.  One that was deposed may say so only after its successor has told. */
+/* Announcements are ordered by term, because a deposed leader's message may arrive after the
+ * message of its successor. Each term has at most one leader. */
 void gateway_router_set_leader(struct gateway_router *router, uint32_t node, uint32_t shard,
                                uint64_t term)
 {
     if (shard >= router->total_shards) {
-        return; /* the system shard, or nonsense */
+        /* The router does not track the system shard, and it ignores invalid shard numbers. */
+        return;
     }
     struct gateway_route *route = &router->routes[shard];
     if (term >= route->term && term != 0) {
@@ -98,7 +100,8 @@ void gateway_router_clear_leaders(struct gateway_router *router, uint32_t node)
     }
 }
 
-/* Smoothed: one slow answer moves no reads to another node. */
+/* The estimate is a moving average, so that one slow response does not move reads to another
+ * node. */
 void gateway_router_record_round_trip(struct gateway_router *router, uint32_t node,
                                       uint64_t round_trip_us)
 {
@@ -115,28 +118,28 @@ uint32_t gateway_router_pick(const struct gateway_router *router, uint32_t shard
 {
     NK_ASSERT(shard < router->total_shards);
     const struct gateway_route *route = &router->routes[shard];
-    if (can_ask(router, hint)) {
+    if (is_reachable(router, hint)) {
         return hint;
     }
-    if (can_ask(router, route->leader)) {
+    if (is_reachable(router, route->leader)) {
         return route->leader;
     }
     for (uint32_t i = 0; i < route->replica_count; i++) {
         uint32_t node = route->replicas[(attempt + i) % route->replica_count];
-        if (can_ask(router, node)) {
+        if (is_reachable(router, node)) {
             return node;
         }
     }
-    if (route->replica_count > 0 || router->home_count == 0) {
+    if (route->replica_count > 0 || router->sorted_count == 0) {
         return GATEWAY_NODE_NONE;
     }
     uint8_t number[4];
     nk_put_u32(number, shard);
     uint64_t hash = nk_xxh64(nk_bytes_of(number, sizeof number), 0);
-    size_t home = nk_jump_hash(hash, (uint32_t)router->home_count);
-    for (size_t i = 0; i < router->home_count; i++) {
-        uint32_t node = router->homes[(home + attempt + i) % router->home_count];
-        if (can_ask(router, node)) {
+    size_t first = nk_jump_hash(hash, (uint32_t)router->sorted_count);
+    for (size_t i = 0; i < router->sorted_count; i++) {
+        uint32_t node = router->sorted_nodes[(first + attempt + i) % router->sorted_count];
+        if (is_reachable(router, node)) {
             return node;
         }
     }
@@ -149,7 +152,7 @@ uint32_t gateway_router_nearest(const struct gateway_router *router, uint32_t sh
     uint32_t nearest = GATEWAY_NODE_NONE;
     for (uint32_t i = 0; i < route->replica_count; i++) {
         uint32_t node = route->replicas[i];
-        if (can_ask(router, node) &&
+        if (is_reachable(router, node) &&
             (nearest == GATEWAY_NODE_NONE ||
              router->nodes[node].round_trip_us < router->nodes[nearest].round_trip_us)) {
             nearest = node;
@@ -161,7 +164,7 @@ uint32_t gateway_router_nearest(const struct gateway_router *router, uint32_t sh
 bool gateway_router_has_leader(const struct gateway_router *router, uint32_t shard)
 {
     NK_ASSERT(shard < router->total_shards);
-    return can_ask(router, router->routes[shard].leader);
+    return is_reachable(router, router->routes[shard].leader);
 }
 
 uint32_t gateway_router_any_shard_with_leader(const struct gateway_router *router)
@@ -178,25 +181,25 @@ bool gateway_router_has_quorum(const struct gateway_router *router, uint32_t sha
     const struct gateway_route *route = &router->routes[shard];
     uint32_t count = 0;
     for (uint32_t i = 0; i < route->replica_count; i++) {
-        count += can_ask(router, route->replicas[i]) ? 1 : 0;
+        count += is_reachable(router, route->replicas[i]) ? 1 : 0;
     }
     return route->replica_count == 0 || count > route->replica_count / 2;
 }
 
 uint32_t gateway_router_find(const struct gateway_router *router, const char *node_id)
 {
-    const struct gateway_node *node = nk_map_get(&router->places, nk_bytes_of_string(node_id));
+    const struct gateway_node *node = nk_map_get(&router->nodes_by_id, nk_bytes_of_string(node_id));
     return node != NULL ? (uint32_t)(node - router->nodes) : GATEWAY_NODE_NONE;
 }
 
-/* A gossip process that has lost its memory lists nobody for a moment, so nodes that are heard
- * stay. One that goes keeps its place until the next update: requests that wait for it are ended
- * in between. */
-static void forget_missing(struct gateway_router *router, const struct nk_cluster *cluster)
+/* Removes the nodes that gossip no longer lists. Reachable nodes are retained, because a restarted
+ * gossip process briefly reports an empty member list. A removed node keeps its slot until the next
+ * update, so that the requests that refer to it can complete first. */
+static void remove_unlisted_nodes(struct gateway_router *router, const struct nk_cluster *cluster)
 {
     for (uint32_t i = 0; i < router->node_count; i++) {
         struct gateway_node *node = &router->nodes[i];
-        if (node->node_id[0] == '\0' || node->heard ||
+        if (node->node_id[0] == '\0' || node->reachable ||
             nk_cluster_member(cluster, node->node_id, GATEWAY_SHARDHOST) != NULL) {
             continue;
         }
@@ -205,20 +208,21 @@ static void forget_missing(struct gateway_router *router, const struct nk_cluste
             node->state = NK_MEMBER_FAILED;
         } else {
             gateway_router_clear_leaders(router, i);
-            nk_map_remove(&router->places, nk_bytes_of_string(node->node_id));
+            nk_map_remove(&router->nodes_by_id, nk_bytes_of_string(node->node_id));
             *node = (struct gateway_node){0};
         }
     }
 }
 
-static void take_node(struct gateway_router *router, const struct nk_cluster *cluster,
-                      const struct nk_cluster_member *member)
+static void update_node(struct gateway_router *router, const struct nk_cluster *cluster,
+                        const struct nk_cluster_member *member)
 {
-    uint32_t place = place_for(router, member->node_id);
-    if (place == GATEWAY_NODE_NONE) {
-        return; /* more shardhosts than a cluster may have members: the rest is not used */
+    uint32_t slot = find_or_add_slot(router, member->node_id);
+    if (slot == GATEWAY_NODE_NONE) {
+        /* Ignore shardhosts beyond the maximum cluster size. */
+        return;
     }
-    struct gateway_node *node = &router->nodes[place];
+    struct gateway_node *node = &router->nodes[slot];
     memcpy(node->node_id, member->node_id, sizeof node->node_id);
     memcpy(node->bus_address, member->bus_address, sizeof node->bus_address);
     node->listed = true;
@@ -231,45 +235,47 @@ static void take_node(struct gateway_router *router, const struct nk_cluster *cl
     }
 }
 
-static uint32_t place_for(struct gateway_router *router, const char *node_id)
+static uint32_t find_or_add_slot(struct gateway_router *router, const char *node_id)
 {
-    const struct gateway_node *own = nk_map_get(&router->places, nk_bytes_of_string(node_id));
-    if (own != NULL) {
-        return (uint32_t)(own - router->nodes);
+    const struct gateway_node *existing =
+        nk_map_get(&router->nodes_by_id, nk_bytes_of_string(node_id));
+    if (existing != NULL) {
+        return (uint32_t)(existing - router->nodes);
     }
-    uint32_t place = 0;
-    while (place < router->node_count && router->nodes[place].node_id[0] != '\0') {
-        place++;
+    uint32_t slot = 0;
+    while (slot < router->node_count && router->nodes[slot].node_id[0] != '\0') {
+        slot++;
     }
-    if (place == NK_MEMBERS_MAX) {
+    if (slot == NK_MEMBERS_MAX) {
         return GATEWAY_NODE_NONE;
     }
-    router->node_count += place == router->node_count ? 1 : 0;
-    nk_map_put(&router->places, nk_bytes_of_string(node_id), &router->nodes[place]);
-    return place;
+    router->node_count += slot == router->node_count ? 1 : 0;
+    nk_map_put(&router->nodes_by_id, nk_bytes_of_string(node_id), &router->nodes[slot]);
+    return slot;
 }
 
-static void sort_homes(struct gateway_router *router)
+static void sort_listed_nodes(struct gateway_router *router)
 {
-    router->home_count = 0;
+    router->sorted_count = 0;
     for (uint32_t i = 0; i < router->node_count; i++) {
         if (!router->nodes[i].listed) {
             continue;
         }
-        size_t at = router->home_count++;
+        size_t at = router->sorted_count++;
         for (; at > 0; at--) {
-            const char *before = router->nodes[router->homes[at - 1]].node_id;
+            const char *before = router->nodes[router->sorted_nodes[at - 1]].node_id;
             if (strcmp(before, router->nodes[i].node_id) < 0) {
                 break;
             }
-            router->homes[at] = router->homes[at - 1];
+            router->sorted_nodes[at] = router->sorted_nodes[at - 1];
         }
-        router->homes[at] = i;
+        router->sorted_nodes[at] = i;
     }
 }
 
-/* A replica whose node is not listed, or has lost the data, counts, too: it is one of the group. */
-static void take_shard(struct gateway_router *router, const struct nk_cluster_shard *shard)
+/* Records the replicas of a shard. A replica on an unlisted node, or one that has lost its data, is
+ * still a member of the group and counts toward the size of the quorum. */
+static void update_replicas(struct gateway_router *router, const struct nk_cluster_shard *shard)
 {
     struct gateway_route *route = &router->routes[shard->shard];
     for (size_t i = 0; i < shard->replica_count && i < NK_CLUSTER_REPLICAS_MAX; i++) {
@@ -279,7 +285,7 @@ static void take_shard(struct gateway_router *router, const struct nk_cluster_sh
     }
 }
 
-static bool can_ask(const struct gateway_router *router, uint32_t node)
+static bool is_reachable(const struct gateway_router *router, uint32_t node)
 {
-    return node < router->node_count && router->nodes[node].heard;
+    return node < router->node_count && router->nodes[node].reachable;
 }

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Who serves a key.  The cluster's state says which shardhosts and replicas there are; the
- * shardhosts themselves say who leads.  Pure: the same news give the same answers.  Loop thread
- * only. */
+/* The routing table maps shards to nodes. The shardhosts and replicas come from the cluster state,
+ * and the leaders come from the shardhosts' own announcements. This module performs no I/O. All
+ * functions must be called on the event loop thread. */
 
 #include "common/base/map.h"
 #include "common/service/cluster.h"
@@ -11,35 +11,61 @@
 #define GATEWAY_ROLE      "gateway"
 #define GATEWAY_SHARDHOST "shardhost"
 
-/* One shardhost.  Its number (place in `nodes`) stays the same while the cluster lists it or it is
- * heard, and until one update after. */
+/* A shardhost. Its number is its index in `nodes`. The number is stable while the node is listed by
+ * gossip or reachable, and for one further update. */
 struct gateway_node {
-    char node_id[65]; /* "": the place is free */
+    /* The ID is empty if the slot is free. */
+    char node_id[65];
     char bus_address[256];
-    char rpc_address[256];      /* of the gateway of the same node: the leader hint; "" none */
-    enum nk_member_state state; /* what gossip says: for people, not for routing */
+
+    /* The address of the gateway on the same node, which is used as the leader hint. It is empty if
+     * unknown. */
+    char rpc_address[256];
+
+    /* The state according to gossip. It does not affect the choice of a replica. */
+    enum nk_member_state state;
     bool listed;
-    bool heard;             /* it can be asked */
-    uint64_t round_trip_us; /* 0: not measured yet, or our own node */
+
+    /* Set if a direct or relayed link to the node is responsive. */
+    bool reachable;
+
+    /* The smoothed round-trip time. It is 0 for the local node and before the first measurement. */
+    uint64_t round_trip_us;
 };
 
 struct gateway_route {
-    uint64_t term;   /* the highest in which a shardhost said that it leads */
-    uint32_t leader; /* GATEWAY_NODE_NONE: none known */
+    /* The highest term for which a shardhost has announced that it is the leader. */
+    uint64_t term;
+
+    /* The leader's node number, or GATEWAY_NODE_NONE if the leader is unknown. */
+    uint32_t leader;
     uint32_t replicas[NK_CLUSTER_REPLICAS_MAX];
-    uint32_t replica_count; /* 0: not known to be in use */
+
+    /* The count is 0 if the shard's replicas are unknown. */
+    uint32_t replica_count;
 };
 
 struct gateway_router {
-    const char *node_id;        /* our own; borrowed */
-    struct gateway_node *nodes; /* NK_MEMBERS_MAX places */
-    size_t node_count;          /* places ever used */
-    struct nk_map places;       /* node_id -> struct gateway_node */
-    uint32_t *homes;            /* numbers of the listed nodes, ordered by node_id */
-    size_t home_count;
-    struct gateway_route *routes; /* by shard */
+    /* The ID of the local node. It is borrowed. */
+    const char *node_id;
+
+    /* An array of NK_MEMBERS_MAX slots, of which the first `node_count` have been used. */
+    struct gateway_node *nodes;
+    size_t node_count;
+
+    /* Maps a node ID to its struct gateway_node. */
+    struct nk_map nodes_by_id;
+
+    /* The numbers of the nodes that gossip lists, sorted by node ID. */
+    uint32_t *sorted_nodes;
+    size_t sorted_count;
+
+    /* The routes, indexed by shard. */
+    struct gateway_route *routes;
     uint32_t total_shards;
-    uint64_t generation; /* grows with each change */
+
+    /* Incremented whenever the nodes or routes change. */
+    uint64_t generation;
 
     /* The cluster is being upgraded from 0.5, so shards that were never used have no group yet. */
     bool upgrading;
@@ -51,41 +77,45 @@ struct gateway_router {
 void gateway_router_init(struct gateway_router *router, const char *node_id, uint32_t total_shards);
 void gateway_router_deinit(struct gateway_router *router);
 
-/* Takes the cluster's state over; copies what it needs. */
+/* Updates the nodes and replicas from the cluster state. The router keeps no reference to
+ * `cluster`. */
 void gateway_router_update(struct gateway_router *router, const struct nk_cluster *cluster);
 
-/* The shardhost is heard from now on, or is not. */
-void gateway_router_set_reachable(struct gateway_router *router, uint32_t node, bool heard);
+/* Records whether a node has a responsive link. */
+void gateway_router_set_reachable(struct gateway_router *router, uint32_t node, bool reachable);
 
-/* The shardhost says in which term it leads `shard` (any number); 0: it does not lead it. */
+/* Records that a node leads `shard` in `term`, or that it no longer leads the shard if `term` is 0.
+ * Invalid shard numbers are ignored. */
 void gateway_router_set_leader(struct gateway_router *router, uint32_t node, uint32_t shard,
                                uint64_t term);
 
-/* What the shardhost said so far about leading counts no more. */
+/* Discards all leader announcements of a node. */
 void gateway_router_clear_leaders(struct gateway_router *router, uint32_t node);
 
-/* A request and its answer took that long. */
+/* Adds a sample to the round-trip time estimate of a node. */
 void gateway_router_record_round_trip(struct gateway_router *router, uint32_t node,
                                       uint64_t round_trip_us);
 
-/* The node to ask for `shard` at this attempt (0 the first): `hint` if it can be asked, else the
- * leader, else the replicas in turn, else, for a shard without known replicas, the nodes in turn
- * from one that depends on the shard, so that the attempts spread.  GATEWAY_NODE_NONE: none. */
+/* Returns the node for attempt number `attempt` (starting at 0) of a request, or GATEWAY_NODE_NONE
+ * if no candidate is reachable. The order of preference is `hint`, the known leader, and then the
+ * replicas in round-robin order. If the replicas are unknown, all nodes are tried, starting at a
+ * position that depends on the shard in order to spread the load. */
 uint32_t gateway_router_pick(const struct gateway_router *router, uint32_t shard, uint32_t hint,
                              uint32_t attempt);
 
-/* The nearest node with a replica, for reads that any replica may answer: our own, else the one
- * with the shortest round trip.  GATEWAY_NODE_NONE: none can be asked. */
+/* Returns the reachable replica with the shortest round-trip time, preferring the local node.
+ * Returns GATEWAY_NODE_NONE if no replica is reachable. */
 uint32_t gateway_router_nearest(const struct gateway_router *router, uint32_t shard);
 
-/* Whether a node that can be asked is known to lead `shard`. */
+/* Returns whether the shard's leader is known and reachable. */
 bool gateway_router_has_leader(const struct gateway_router *router, uint32_t shard);
 
-/* A shard that has a leader, for requests that any shardhost takes; 0: none has. */
+/* Returns the first shard that has a reachable leader, or 0 if there is no such shard. It is used
+ * for requests that any shardhost can serve. */
 uint32_t gateway_router_any_shard_with_leader(const struct gateway_router *router);
 
-/* Whether a majority of the replicas can be asked, or it is not known where they are. */
+/* Returns true if a majority of the replicas are reachable or if the replicas are unknown. */
 bool gateway_router_has_quorum(const struct gateway_router *router, uint32_t shard);
 
-/* Number of a node with this id; GATEWAY_NODE_NONE if there is none. */
+/* Returns the number of the node with the given ID, or GATEWAY_NODE_NONE. */
 uint32_t gateway_router_find(const struct gateway_router *router, const char *node_id);

@@ -257,7 +257,7 @@ Test(gateway_links, a_link_follows_its_node)
         (void)snprintf(linking.node.bus_address, sizeof linking.node.bus_address, "%s",
                        cases[i].address);
         linking.node.listed = cases[i].listed;
-        linking.node.heard = cases[i].heard;
+        linking.node.reachable = cases[i].heard;
         cr_expect_eq(follow(&linking), cases[i].lost, "case %zu", i);
         cr_expect_eq(fake_env_link(&linking.fake, cases[i].address) != 0, cases[i].open, "case %zu",
                      i);
