@@ -279,11 +279,11 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     nk_published_init(&gateway->processes);
     gateway_metrics_init(&gateway->metrics, context->metrics);
     nk_registry_counter(context->metrics, "gateway_retries_total",
-                        "Further attempts of requests whose first one brought no answer.",
-                        &gateway->dispatcher.retries);
-    nk_registry_counter(context->metrics, "gateway_shardhosts_lost_total",
-                        "How often a shardhost was silent or restarted, or a frame of it was lost.",
-                        &gateway->dispatcher.losses);
+                        "Total number of request retries.", &gateway->dispatcher.retries);
+    nk_registry_counter(
+        context->metrics, "gateway_shardhosts_lost_total",
+        "Total number of shardhost links lost to a timeout, a restart or a missing frame.",
+        &gateway->dispatcher.losses);
     health_monitor_open(&gateway->context, &gateway->monitor);
     uint64_t poll_us = poll_interval_min_us(gateway);
     struct ok_to_stop_options checks = {
@@ -455,17 +455,16 @@ static enum nk_err gateway_fault(void *role, struct nk_text *reason)
     struct gateway *gateway = role;
     enum nk_err err = nk_member_fault(gateway->member);
     if (err != NK_OK) {
-        nk_text_add(reason, "another live gateway has the node_id ");
+        nk_text_add(reason, "another running gateway already uses node_id ");
         nk_text_add(reason, gateway->context.config->node_id);
         return err;
     }
     uint32_t cluster_shards = nk_cluster_total_shards(nk_member_cluster(gateway->member));
     uint32_t configured_shards = gateway->context.config->cluster.total_shards;
     if (cluster_shards != 0 && cluster_shards != configured_shards) {
-        nk_text_add(reason, "cluster.total_shards: the cluster has ");
-        nk_text_add_u64(reason, cluster_shards);
-        nk_text_add(reason, " shards, the configuration says ");
-        nk_text_add_u64(reason, configured_shards);
+        nk_text_printf(reason,
+                       "cluster.total_shards: the cluster has %u shards, the configuration says %u",
+                       cluster_shards, configured_shards);
         return NK_CONFLICT;
     }
     return NK_OK;
@@ -640,7 +639,7 @@ static void release_request(struct gateway *gateway, struct gateway_request *req
         request->response = nk_bytes_of(NULL, 0);
         struct nk_text text;
         nk_text_init(&text, request->text, sizeof request->text);
-        nk_text_add(&text, "the caller has gone");
+        nk_text_add(&text, "the client canceled the request");
     }
     if (gateway_operation_of(request->op)->metric_label != NULL) {
         gateway_metrics_count(&gateway->metrics, request, now_us(gateway) - request->submitted_us);

@@ -23,7 +23,7 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
         for (size_t outcome = 0; outcome < GATEWAY_OUTCOME_COUNT; outcome++) {
             struct nk_metric metric = {
                 .name = "kv_requests_total",
-                .help = "Requests answered, by operation and what the caller was told.",
+                .help = "Total number of completed requests, by operation and status.",
                 .labels = {{"operation", operation->metric_label}, {"status", outcomes[outcome]}},
             };
             nk_registry_add_counter(registry, &metric, &metrics->requests[op][outcome]);
@@ -45,24 +45,23 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
     }
     struct nk_metric epoch = {
         .name = "cluster_view_epoch",
-        .help = "Epoch of the cluster view that this process has.",
+        .help = "Epoch of this process's cluster view.",
         .labels = {{"role", "gateway"}},
     };
     (void)nk_registry_add_gauge(registry, &epoch, &metrics->epoch);
-    nk_registry_gauge(registry, "gateway_inflight_requests", "Requests accepted and not answered.",
+    nk_registry_gauge(registry, "gateway_inflight_requests", "Number of requests in flight.",
                       &metrics->inflight_requests);
     nk_registry_gauge(registry, "gateway_inflight_bytes",
-                      "Payload of the requests accepted and not answered.",
-                      &metrics->inflight_bytes);
+                      "Total size of the requests in flight, in bytes.", &metrics->inflight_bytes);
     nk_registry_gauge(registry, "cluster_watches", "Open watches of the cluster view.",
                       &metrics->watches);
-    nk_registry_gauge(registry, "gateway_shardhosts", "Shardhosts that can be asked.",
+    nk_registry_gauge(registry, "gateway_shardhosts", "Number of reachable shardhosts.",
                       &metrics->shardhosts);
     nk_registry_gauge(registry, "gateway_shardhosts_relayed",
                       "Shardhosts that this gateway can reach only through another shardhost.",
                       &metrics->relayed);
     nk_registry_counter(registry, "gateway_garbage_frames_total",
-                        "Received frames that made no sense and were dropped.",
+                        "Total number of received frames that were dropped as invalid.",
                         &metrics->invalid_frames);
 }
 
@@ -121,7 +120,7 @@ static void add_duration(struct nk_registry *registry, struct nk_histogram *hist
     nk_histogram_init(histogram, nk_latency_bounds_us, NK_LATENCY_BOUND_COUNT);
     struct nk_metric metric = {
         .name = "kv_request_duration_ms",
-        .help = "Time from a request's arrival to its answer.",
+        .help = "Request latency in milliseconds, from arrival to response.",
         .scale = NK_SCALE_US_AS_MS,
         .labels = {{"operation", operation}, {"status", status}, {"result", result}},
     };

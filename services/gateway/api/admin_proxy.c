@@ -52,8 +52,7 @@ static void handle_admin_response(struct nk_call *ended, enum nk_err err, const 
 void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *request, uint64_t now_us)
 {
     if (request->message.size > REQUEST_BYTES_MAX) {
-        complete_request(admin, request, NK_TOO_LARGE,
-                         "a request of this method has at most 16384 bytes");
+        complete_request(admin, request, NK_TOO_LARGE, "the request exceeds 16384 bytes");
         return;
     }
     char memory[GATEWAY_TEXT_BYTES_MAX];
@@ -66,7 +65,7 @@ void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *reque
     }
     if (admin->count >= CALLS_MAX) {
         complete_request(admin, request, NK_BUSY,
-                         "OVERLOADED: too many calls wait for the admin process");
+                         "OVERLOADED: too many admin calls are in progress");
         return;
     }
     Norikv__Internal__V1__AdminCall message = NORIKV__INTERNAL__V1__ADMIN_CALL__INIT;

@@ -37,14 +37,11 @@ enum nk_err gateway_check(enum gateway_op op, struct nk_bytes message,
 {
     struct request_fields request = {0};
     if (!read_request(op, message, &request)) {
-        nk_text_add(text, "the request is no valid protobuf message of its type, or one of more "
-                          "than " FIELDS_MAX_TEXT " fields");
+        nk_text_add(text, "the request is malformed or has more than " FIELDS_MAX_TEXT " fields");
         return NK_INVALID;
     }
     if (request.key.size == 0) {
-        nk_text_add(text, "key is empty; it must have 1 to ");
-        nk_text_add_u64(text, limits->key_bytes_max);
-        nk_text_add(text, " bytes");
+        nk_text_printf(text, "key is empty; it must have 1 to %zu bytes", limits->key_bytes_max);
         return NK_INVALID;
     }
     enum nk_err err = check_size("key", request.key.size, limits->key_bytes_max, text);
@@ -69,8 +66,9 @@ enum nk_err gateway_check(enum gateway_op op, struct nk_bytes message,
         nk_text_add(text, "consistency \"");
         nk_text_add_escaped(
             text, nk_bytes_of(request.consistency.data, nk_min_size(request.consistency.size, 32)));
-        nk_text_add(text, "\" is none of lease, linearizable, strong, bounded_staleness, stale_ok, "
-                          "eventual");
+        nk_text_add(text,
+                    "\" is not one of lease, linearizable, strong, bounded_staleness, stale_ok, "
+                    "eventual");
         return NK_INVALID;
     }
     out_checked->key = request.key;
@@ -89,14 +87,12 @@ enum nk_err gateway_check_transfer(struct nk_bytes message, uint32_t total_shard
     const Norikv__V1__ShardInfo *shard = (const Norikv__V1__ShardInfo *)nk_unpack(
         &norikv__v1__shard_info__descriptor, message, arena);
     if (shard == NULL) {
-        nk_text_add(text, "the request is no valid ShardInfo");
+        nk_text_add(text, "the request is not a valid ShardInfo message");
         return NK_INVALID;
     }
     if (shard->id >= total_shards) {
-        nk_text_add(text, "there is no shard ");
-        nk_text_add_u64(text, shard->id);
-        nk_text_add(text, "; the last one is ");
-        nk_text_add_u64(text, total_shards - 1);
+        nk_text_printf(text, "there is no shard %u; the last one is %u", shard->id,
+                       total_shards - 1);
         return NK_INVALID;
     }
     size_t leaders = 0;
@@ -110,7 +106,7 @@ enum nk_err gateway_check_transfer(struct nk_bytes message, uint32_t total_shard
         return NK_INVALID;
     }
     if (leaving > 1 || leaders > 1 || (leaders == 0 && shard->n_replicas != leaving + 1)) {
-        nk_text_add(text, "one replica that is leaving gives its place to one other");
+        nk_text_add(text, "a move requires exactly one leaving replica and one replacement");
         return NK_INVALID;
     }
     *out_shard = shard->id;
@@ -133,7 +129,7 @@ enum nk_err gateway_check_node(struct nk_bytes message, struct nk_text *text)
         }
     }
     if (err != NK_NOT_FOUND || !nk_cluster_node_id_valid(node_id)) {
-        nk_text_add(text, "the request names no node");
+        nk_text_add(text, "the node ID is missing or invalid");
         return NK_INVALID;
     }
     return NK_OK;
@@ -206,11 +202,7 @@ static enum nk_err check_size(const char *name, size_t size, size_t limit, struc
     if (size <= limit) {
         return NK_OK;
     }
-    nk_text_add(text, name);
-    nk_text_add(text, " has ");
-    nk_text_add_u64(text, size);
-    nk_text_add(text, " bytes; the limit is ");
-    nk_text_add_u64(text, limit);
+    nk_text_printf(text, "%s has %zu bytes; the limit is %zu", name, size, limit);
     return NK_TOO_LARGE;
 }
 

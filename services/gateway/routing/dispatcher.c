@@ -65,12 +65,12 @@ static struct gateway_history history_of(const struct gateway_dispatcher *dispat
 static void set_leader_hint(struct gateway_dispatcher *dispatcher, struct gateway_entry *entry);
 
 static const char unknown_outcome_text[] =
-    "the write was sent and not confirmed in time; it may have been applied, or may yet be";
+    "timed out waiting for the write to commit; it may still be applied";
 static const char link_lost_text[] =
-    "the shardhost that had the write went away; it may have been applied";
+    "lost the connection to the shardhost; the write may have been applied";
 static const char no_quorum_text[] =
     "a majority of the replicas of the key's shard cannot be reached; nothing was proposed";
-static const char stopping_text[] = "this gateway is stopping; nothing was proposed";
+static const char stopping_text[] = "the gateway is shutting down; nothing was proposed";
 
 void gateway_dispatcher_init(struct gateway_dispatcher *dispatcher,
                              const struct gateway_dispatcher_options *options)
@@ -323,9 +323,9 @@ void gateway_dispatcher_fault(struct gateway_dispatcher *dispatcher, enum nk_err
     nk_text_add_hex(&id_text, nk_prng_next(&dispatcher->prng), 16);
     nk_text_add(text, "internal error, id ");
     nk_text_add(text, id);
-    nk_log_error(&dispatcher->options.env->log, "gateway.dispatcher", "a request ended in a fault",
-                 NK_LOG_TEXT("id", id), NK_LOG_TEXT("err", nk_err_name(err)),
-                 NK_LOG_TEXT("detail", detail));
+    nk_log_error(&dispatcher->options.env->log, "gateway.dispatcher",
+                 "request failed with an internal error", NK_LOG_TEXT("id", id),
+                 NK_LOG_TEXT("err", nk_err_name(err)), NK_LOG_TEXT("detail", detail));
 }
 
 /* Validates a request and selects its shard, as its row in the operation table specifies. */
@@ -409,7 +409,7 @@ static enum nk_err admit_request(struct gateway_dispatcher *dispatcher,
     struct gateway_entry *entry = NULL;
     err = gateway_inflight_add(&dispatcher->inflight, request, deadline_us, &entry);
     if (err != NK_OK) {
-        nk_text_add(text, "this gateway has as many requests in flight as it may");
+        nk_text_add(text, "too many requests in flight on this gateway");
         return err;
     }
     entry->accepted_us = dispatcher->now_us;
@@ -673,7 +673,7 @@ static void handle_send_failure(void *ctx, uint32_t number, enum nk_err err)
     while (!nk_list_empty(unsent)) {
         struct gateway_entry *entry = NK_CONTAINER_OF(unsent->next, struct gateway_entry, place);
         if (err == NK_BUSY && !entry->maybe_done) {
-            complete_entry(dispatcher, entry, NK_BUSY, "the queue towards the shardhost is full");
+            complete_entry(dispatcher, entry, NK_BUSY, "the send queue to the shardhost is full");
         } else {
             entry->last_err = err;
             schedule_retry(dispatcher, entry);
@@ -698,10 +698,11 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
     if (err == NK_TIMEOUT) {
         complete_entry(dispatcher, entry, err, unknown_outcome_text);
     } else if (gateway_op_is_admin(entry->request->op) && err != NK_NO_QUORUM) {
-        complete_entry(dispatcher, entry, NK_EXPIRED, "it is not done yet; ask again to go on");
+        complete_entry(dispatcher, entry, NK_EXPIRED,
+                       "the operation has not completed yet; retry the request to continue");
     } else if (err == NK_EXPIRED) {
         complete_entry(dispatcher, entry, err,
-                       "the deadline passed before there was an answer; nothing was done");
+                       "deadline exceeded before a response arrived; no changes were made");
     } else if (err == NK_NO_QUORUM) {
         complete_entry(dispatcher, entry, err, no_quorum_text);
     } else if (dispatcher->router.upgrading &&
@@ -713,7 +714,7 @@ static void expire_entry(struct gateway_dispatcher *dispatcher, struct gateway_e
     } else {
         set_leader_hint(dispatcher, entry);
         complete_entry(dispatcher, entry, err,
-                       "no leader of the key's shard in time; nothing was proposed");
+                       "timed out waiting for a shard leader; nothing was proposed");
     }
 }
 

@@ -449,7 +449,7 @@ static void open_link(struct gateway_links *links, struct gateway_link *link, ui
     if (err != NK_OK) {
         /* The connection is retried when a later check finds that the link has timed out. */
         link->peer = 0;
-        nk_log_warn(&links->env->log, "gateway.links", "cannot open a link to a shardhost",
+        nk_log_warn(&links->env->log, "gateway.links", "failed to connect to shardhost",
                     NK_LOG_TEXT("address", link->address), NK_LOG_TEXT("reason", nk_err_name(err)));
     }
 }

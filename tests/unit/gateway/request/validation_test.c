@@ -19,10 +19,9 @@ static const struct gateway_limits limits = {.key_bytes_max = 8, .value_bytes_ma
     {                                                                                              \
         (const uint8_t *)(text), sizeof(text) - 1                                                  \
     }
-#define NO_MESSAGE                                                                                 \
-    "the request is no valid protobuf message of its type, or one of more than 64 fields"
+#define NO_MESSAGE "the request is malformed or has more than 64 fields"
 #define NO_CONSISTENCY                                                                             \
-    "\" is none of lease, linearizable, strong, bounded_staleness, stale_ok, eventual"
+    "\" is not one of lease, linearizable, strong, bounded_staleness, stale_ok, eventual"
 
 static enum nk_err check(enum gateway_op op, struct nk_bytes message,
                          struct gateway_checked *out_checked, char *text, size_t size)
@@ -250,10 +249,10 @@ Test(gateway_check, a_transfer_names_a_shard_and_one_leader)
         {BYTES("\x08\x03\x12\x03\x0a\x01n"), "exactly one replica must be marked as leader"},
         {BYTES("\x08\x03\x12\x03\x0a\x01n\x12\x05\x0a\x01m\x18\x01"), ""},
         {BYTES("\x08\x03\x12\x05\x0a\x01m\x18\x01"),
-         "one replica that is leaving gives its place to one other"},
+         "a move requires exactly one leaving replica and one replacement"},
         {BYTES("\x08\x03\x12\x02\x10\x01\x12\x02\x10\x01"),
          "exactly one replica must be marked as leader"},
-        {BYTES("\x08"), "the request is no valid ShardInfo"},
+        {BYTES("\x08"), "the request is not a valid ShardInfo message"},
     };
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         char line[128];

@@ -315,19 +315,15 @@ static void expect_end(const struct asking *asking, enum nk_err err, const char 
     cr_expect_str_eq(asking->request.text, text);
 }
 
-#define NOT_DONE "the deadline passed before there was an answer; nothing was done"
-#define UNKNOWN                                                                                    \
-    "COMMIT_TIMEOUT: the write was sent and not confirmed in time; it may have been applied, or "  \
-    "may yet be"
-#define LOST                                                                                       \
-    "COMMIT_TIMEOUT: the shardhost that had the write went away; it may have been "                \
-    "applied"
-#define NO_LEADER "NOT_LEADER: no leader of the key's shard in time; nothing was proposed"
+#define NOT_DONE  "deadline exceeded before a response arrived; no changes were made"
+#define UNKNOWN   "COMMIT_TIMEOUT: timed out waiting for the write to commit; it may still be applied"
+#define LOST      "COMMIT_TIMEOUT: lost the connection to the shardhost; the write may have been applied"
+#define NO_LEADER "NOT_LEADER: timed out waiting for a shard leader; nothing was proposed"
 #define NO_QUORUM                                                                                  \
     "QUORUM_UNAVAILABLE: a majority of the replicas of the key's shard cannot be reached; "        \
     "nothing "                                                                                     \
     "was proposed"
-#define STOPPING "NOT_LEADER: this gateway is stopping; nothing was proposed"
+#define STOPPING "NOT_LEADER: the gateway is shutting down; nothing was proposed"
 
 Test(gateway_dispatcher, a_request_goes_to_the_leader_of_its_keys_shard_and_its_answer_back)
 {
@@ -381,7 +377,8 @@ Test(gateway_dispatcher, a_transfer_is_asked_of_the_leader_and_then_of_the_node_
     dispatch(&dispatching, &asking);
     answer(&dispatching, "n3", &(struct said){NK_NOT_LEADER, NULL, NULL, NULL});
     advance(&dispatching, 5000);
-    expect_end(&asking, NK_EXPIRED, "it is not done yet; ask again to go on");
+    expect_end(&asking, NK_EXPIRED,
+               "the operation has not completed yet; retry the request to continue");
     close_dispatcher(&dispatching);
 }
 
@@ -869,8 +866,7 @@ Test(gateway_dispatcher, a_full_table_refuses_at_once_and_nothing_was_done)
         asking[i] = put_request(false);
         accept(&dispatching, &asking[i]);
     }
-    expect_end(&asking[8], NK_BUSY,
-               "OVERLOADED: this gateway has as many requests in flight as it may");
+    expect_end(&asking[8], NK_BUSY, "OVERLOADED: too many requests in flight on this gateway");
     cr_expect_eq(asking[7].ended, 0);
     gateway_dispatcher_abort_all(&dispatching.dispatcher);
     for (size_t i = 0; i < 8; i++) {
@@ -892,7 +888,7 @@ Test(gateway_dispatcher, a_full_queue_to_the_shardhost_is_overload_and_a_missing
         struct asking asking = put_request(false);
         dispatch(&dispatching, &asking);
         if (cases[i].ends) {
-            expect_end(&asking, NK_BUSY, "OVERLOADED: the queue towards the shardhost is full");
+            expect_end(&asking, NK_BUSY, "OVERLOADED: the send queue to the shardhost is full");
         } else {
             cr_expect_eq(asking.ended, 0);
             advance(&dispatching, 5);
