@@ -315,9 +315,13 @@ static void expect_end(const struct asking *asking, enum nk_err err, const char 
     cr_expect_str_eq(asking->request.text, text);
 }
 
-#define NOT_DONE  "deadline exceeded before a response arrived; no changes were made"
-#define UNKNOWN   "COMMIT_TIMEOUT: timed out waiting for the write to commit; it may still be applied"
-#define LOST      "COMMIT_TIMEOUT: lost the connection to the shardhost; the write may have been applied"
+#define NOT_DONE "deadline exceeded before a response arrived; no changes were made"
+#define UNKNOWN                                                                                    \
+    "COMMIT_TIMEOUT: "                                                                             \
+    "timed out waiting for the write to commit; it may still be applied"
+#define LOST                                                                                       \
+    "COMMIT_TIMEOUT: "                                                                             \
+    "lost the connection to the shardhost; the write may have been applied"
 #define NO_LEADER "NOT_LEADER: timed out waiting for a shard leader; nothing was proposed"
 #define NO_QUORUM                                                                                  \
     "QUORUM_UNAVAILABLE: a majority of the replicas of the key's shard cannot be reached; "        \
