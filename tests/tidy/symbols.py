@@ -38,7 +38,7 @@ FAMILIES = (
            r"nanosleep|usleep|sleep|open|open64|openat|openat64|creat|fopen|fopen64|fsync|"
            r"fdatasync|rename|renameat|unlink|unlinkat|fork|vfork|execv.*|posix_spawn.*|getrandom|"
            r"rand|srand|random|srandom",
-           # gateway/grpc: the thread that waits for gRPC's events (services/gateway/README.md, D5);
+           # gateway/grpc: the thread that waits for gRPC's events (services/gateway/README.md);
            # node_metrics: the thread that waits for the metrics of other processes;
            # meta_lmdb: the loop and a worker call it, and LMDB wants one call at a time.
            ("common/env_posix", "common/meta_lmdb", "services/server",
