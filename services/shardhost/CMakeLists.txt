@@ -17,7 +17,7 @@ nk_library(shardhost FLOOR 4
       cluster/replica_repair.c cluster/survey.c
     maintenance/compaction.c maintenance/log_gc.c maintenance/scrub.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/recovery.c
-      lifecycle/replay.c lifecycle/store_reset.c
+      lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
     catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_receiver.c
       catchup/snapshot_source.c
     replica/admission.c replica/apply.c replica/clock_anchors.c replica/leader_events.c
@@ -26,8 +26,11 @@ nk_library(shardhost FLOOR 4
       membership/membership.c membership/peer_addresses.c membership/registry_file.c
     transport/peer_link.c transport/peer_stream.c transport/peers.c transport/pending.c
       transport/relay.c transport/replies.c
-    store/bootstrap_record.c store/condition.c store/data_dir.c store/disk.c store/disk_stall.c
+    store/bootstrap_record.c store/condition.c store/disk.c store/disk_stall.c
       store/group_commit.c store/identity.c store/kept_value.c store/replica_ids.c
-    host/metrics.c
+    metrics/metrics.c
   DEPS kv lsm raft lineage liveness discovery placement raftlog nk_service nk_proto nk_config nk_observe
        nk_env nk_base)
+
+nk_layers(shardhost . api cluster maintenance lifecycle catchup replica membership host transport
+  store metrics kv lsm raft raftlog liveness lineage)

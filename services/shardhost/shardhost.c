@@ -41,6 +41,11 @@
 #include "services/shardhost/maintenance/compaction.h"
 #include "services/shardhost/membership/cluster_version.h"
 #include "services/shardhost/api/write.h"
+#include "services/shardhost/lifecycle/replica_id_writer.h"
+#include "services/shardhost/cluster/bootstrap/bootstrap.h"
+#include "services/shardhost/cluster/bootstrap/initial_replicas.h"
+#include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/maintenance/scrub.h"
 
 #define PUT_OFF_US           (100 * NK_US_PER_MS) /* a campaign */
 #define SNAPSHOTS_US         (50 * NK_US_PER_MS)
@@ -61,6 +66,10 @@
 
 struct shardhost {
     struct host host;
+
+    /* Whether this store was removed from the cluster, so that the process must exit. */
+    bool removed;
+
     uint64_t started_us;
     uint64_t housekeeping_us;  /* when it last happened */
     uint64_t shards_us;        /* the same of the shards */
@@ -76,6 +85,15 @@ static_assert((int)NK_CONFIG_COMPRESSION_NONE == (int)LSM_COMPRESSION_NONE &&
                   (int)NK_CONFIG_COMPRESSION_LZ4 == (int)LSM_COMPRESSION_LZ4 &&
                   (int)NK_CONFIG_COMPRESSION_ZSTD == (int)LSM_COMPRESSION_ZSTD,
               "the setting names the engine's numbers");
+
+static const struct host_hooks hooks = {
+    .leadership_changed = replica_repair_leadership_changed,
+    .repair_needed = replica_repair_wake,
+    .stopped_serving = compaction_clear_disk_full,
+    .write_completed = backup_ops_record_latency,
+    .store_activated = replica_repair_await_store,
+    .registry_changed = replica_repair_wake_now,
+};
 
 static void shorten_support(struct host *host);
 static void run_timers(struct host *host, uint64_t now_us);
@@ -129,7 +147,7 @@ static uint64_t role_tick(void *ctx)
     uint64_t next_us = bootstrap_tick(host);
     next_us = nk_min_u64(next_us, joins_tick(host));
     next_us = nk_min_u64(next_us, initial_replicas_tick(host));
-    if (now_us >= host->replica_repair.due_us && !host->stopping) {
+    if (now_us >= replica_repair_next_us(host)) {
         replica_repair_tick(host);
     }
     run_snapshots(host);
@@ -164,21 +182,21 @@ static void shorten_support(struct host *host)
 static void run_timers(struct host *host, uint64_t now_us)
 {
     struct nk_heap_node *due;
-    while ((due = nk_heap_peek(&host->timers)) != NULL && due->order <= now_us) {
+    while ((due = nk_heap_peek(&host->queues.timers)) != NULL && due->order <= now_us) {
         struct replica *replica = NK_CONTAINER_OF(due, struct replica, timer);
-        nk_heap_remove(&host->timers, due);
+        nk_heap_remove(&host->queues.timers, due);
         if (replica->may_lead || replication_may_campaign(host)) {
             replica_tick(replica);
         } else {
             due->order = now_us + PUT_OFF_US;
-            nk_heap_push(&host->timers, due);
+            nk_heap_push(&host->queues.timers, due);
         }
     }
 }
 
 static void run_snapshots(struct host *host)
 {
-    for (struct nk_list *at = host->snapshots.next; at != &host->snapshots;) {
+    for (struct nk_list *at = host->queues.snapshots.next; at != &host->queues.snapshots;) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, snapshots);
         at = at->next;
         snapshot_source_run(replica);
@@ -188,7 +206,7 @@ static void run_snapshots(struct host *host)
             nk_list_remove(&replica->snapshots);
         }
     }
-    snapshot_links_flush(host->snapshot_links);
+    snapshot_receiver_flush(host);
 }
 
 /* Goes on with everything that the last group commit has finished, and begins the next one with
@@ -239,7 +257,7 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     if (!fencing_is_fenced(host)) {
         store_reset_tick(host);
     }
-    host->left = host->left || remove_node_is_complete(host);
+    shardhost->removed = shardhost->removed || remove_node_is_complete(host);
     leader_events_tick(host->leader_events);
     relay_tick(host->relay);
     clock_offsets_tick(host);
@@ -259,7 +277,7 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     nk_gauge_set(&host->metrics.pending_requests, (int64_t)host->pending.count);
     nk_gauge_set(&host->metrics.pending_bytes, (int64_t)host_bytes(host));
     nk_gauge_set(&host->metrics.deferred_writes, (int64_t)host->pending.deferred.count);
-    nk_gauge_set(&host->metrics.retained_bytes, (int64_t)host->retained_bytes);
+    nk_gauge_set(&host->metrics.retained_bytes, (int64_t)host->totals.retained_bytes);
 }
 
 /* Thousands of shards cost a percent of a core each second, so they wait while nothing happens to
@@ -270,11 +288,11 @@ static bool shards_due(struct shardhost *shardhost, uint64_t now_us, uint64_t wa
     uint64_t ahead_ms = wall_ms - now_us / NK_US_PER_MS;
     uint64_t set_by_ms = nk_max_u64(ahead_ms, shardhost->wall_ahead_ms) -
                          nk_min_u64(ahead_ms, shardhost->wall_ahead_ms);
-    if (!host->shards_changed && host->pending.count == 0 && !host->disk.full &&
+    if (!host->queues.housekeeping_due && host->pending.count == 0 && !host->disk.full &&
         set_by_ms < CLOCK_SET_MS && now_us - shardhost->shards_us < SHARDS_REST_US) {
         return false;
     }
-    host->shards_changed = false;
+    host->queues.housekeeping_due = false;
     shardhost->wall_ahead_ms = ahead_ms;
     shardhost->shards_us = now_us;
     return true;
@@ -357,7 +375,7 @@ static void show_health(struct shardhost *shardhost)
         nk_health_set(health, NK_UNHEALTHY, "failed");
     } else if (fencing_is_fenced(host)) {
         nk_health_set(health, NK_DEGRADED, "store-fenced");
-    } else if (host->quarantined_count > 0) { /* first: it does not end by itself */
+    } else if (host->totals.quarantined_count > 0) { /* first: it does not end by itself */
         nk_health_set(health, NK_DEGRADED, "shard-quarantined");
     } else if (disk_stalled(&host->disk)) {
         nk_health_set(health, NK_DEGRADED, "disk-stalled");
@@ -375,8 +393,9 @@ static void show_health(struct shardhost *shardhost)
 
 static bool has_failed(const struct shardhost *shardhost)
 {
-    return shardhost->stop_fault != NK_OK || shardhost->host.bootstrap.fault != NK_OK ||
-           shardhost->host.unkept_fault != NK_OK ||
+    const char *reason;
+    return shardhost->stop_fault != NK_OK || bootstrap_fault(&shardhost->host, &reason) != NK_OK ||
+           replica_id_writer_fault(&shardhost->host) != NK_OK ||
            group_commit_fault(shardhost->host.commit) != NK_OK;
 }
 
@@ -388,10 +407,8 @@ static uint64_t next_tick_us(const struct shardhost *shardhost)
                    nk_min_u64(write_next_us(host), peer_messages_next_tick_us(host)));
     next_us = nk_min_u64(next_us, apply_next_us(host));
     next_us = nk_min_u64(next_us, log_sender_next_us(host));
-    if (!host->stopping) {
-        next_us = nk_min_u64(next_us, host->replica_repair.due_us);
-    }
-    if (!nk_list_empty(&host->snapshots) || !nk_list_empty(&host->removals)) {
+    next_us = nk_min_u64(next_us, replica_repair_next_us(host));
+    if (!nk_list_empty(&host->queues.snapshots) || destroy_in_progress(host)) {
         next_us = nk_min_u64(next_us, host_now_us(host) + SNAPSHOTS_US);
     }
     if (!host->stopping) { /* else no work of the trees is begun */
@@ -401,8 +418,8 @@ static uint64_t next_tick_us(const struct shardhost *shardhost)
     } else if (!shardhost->stop_over) {
         next_us = nk_min_u64(next_us, shardhost->stop_us + STOP_US);
     }
-    if (nk_heap_peek(&host->timers) != NULL) {
-        next_us = nk_min_u64(next_us, nk_heap_peek(&host->timers)->order);
+    if (nk_heap_peek(&host->queues.timers) != NULL) {
+        next_us = nk_min_u64(next_us, nk_heap_peek(&host->queues.timers)->order);
     }
     return next_us;
 }
@@ -430,10 +447,10 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
         nk_text_add(reason, ")");
         return group_commit_fault(host->commit);
     }
-    if (host->unkept_fault != NK_OK) {
+    if (replica_id_writer_fault(host) != NK_OK) {
         nk_text_add(reason, "the id of a new replica (meta/shardhost) cannot be written: ");
-        nk_text_add(reason, nk_err_name(host->unkept_fault));
-        return host->unkept_fault;
+        nk_text_add(reason, nk_err_name(replica_id_writer_fault(host)));
+        return replica_id_writer_fault(host);
     }
     if (shardhost->stop_fault != NK_OK) {
         nk_text_add(reason, "the raft log could not be written within ");
@@ -449,15 +466,17 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
     if (fencing_fault(host, reason) != NK_OK) {
         return NK_CONFLICT;
     }
-    if (host->left) {
+    if (shardhost->removed) {
         nk_text_add(reason,
                     "this node was removed from the cluster: to join as a new one, start it "
                     "with an empty data directory");
         return NK_INVALID;
     }
-    if (host->bootstrap.fault != NK_OK) {
-        nk_text_add(reason, host->bootstrap.reason);
-        return host->bootstrap.fault;
+    const char *bootstrap_reason;
+    enum nk_err err = bootstrap_fault(host, &bootstrap_reason);
+    if (err != NK_OK) {
+        nk_text_add(reason, bootstrap_reason);
+        return err;
     }
     if (nk_member_fault(host->member) != NK_OK) {
         nk_text_add(reason, "another live shardhost has this node_id");
@@ -481,6 +500,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     struct shardhost *shardhost = nk_alloc_zero(1, sizeof *shardhost);
     struct host *host = &shardhost->host;
     host->context = context;
+    host->hooks = &hooks;
     host->env = context->env;
     host->config = context->config;
     host->total_shards = context->config->cluster.total_shards;
@@ -488,21 +508,16 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     host->by_id = nk_alloc_zero(host->shard_count, sizeof *host->by_id);
     nk_prng_init(&host->prng, context->env->random_seed);
     nk_list_init(&host->shards);
-    nk_list_init(&host->removals);
-    nk_list_init(&host->ready);
-    nk_list_init(&host->deferring);
-    nk_list_init(&host->unkept);
-    nk_list_init(&host->applying);
-    host->apply_retry_us = UINT64_MAX;
-    nk_list_init(&host->sending);
-    nk_list_init(&host->telling);
-    nk_list_init(&host->unconfirmed);
-    nk_list_init(&host->snapshots);
-    nk_list_init(&host->lacking);
-    nk_list_init(&host->feeds);
-    nk_list_init(&host->held);
-    snapshot_links_open(host, &host->snapshot_links);
-    nk_heap_init(&host->timers);
+    nk_list_init(&host->queues.ready);
+    nk_list_init(&host->queues.applying);
+
+    nk_list_init(&host->queues.sending);
+    nk_list_init(&host->queues.heartbeat);
+    nk_list_init(&host->queues.unconfirmed);
+    nk_list_init(&host->queues.snapshots);
+    nk_list_init(&host->queues.lacking);
+
+    nk_heap_init(&host->queues.timers);
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     pending_open(&host->pending);
@@ -510,8 +525,26 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     kept_value_init(&host->kept_identity, host->env, IDENTITY_KEY, &host->jobs_running);
     shardhost->started_us = host_now_us(host);
     shardhost->housekeeping_us = shardhost->started_us;
-    host->log_gc.checked_us = shardhost->housekeeping_us;
-    err = recovery_identify(host, reason);
+    apply_open(host);
+    backup_ops_open(host);
+    bootstrap_open(host);
+    destroy_open(host);
+    initial_replicas_open(host);
+    leader_balance_open(host);
+    log_gc_open(host);
+    log_sender_open(host);
+    peer_addresses_open(host);
+    readiness_open(host);
+    replica_id_writer_open(host);
+    replica_repair_open(host);
+    scrub_open(host);
+    snapshot_receiver_open(host);
+    snapshot_source_open(host);
+    store_reset_open(host);
+    write_open(host);
+
+    uint32_t previous_support_ms = 0;
+    err = recovery_identify(host, &previous_support_ms, reason);
     membership_open(host);
     joins_open(host);
     registry_leader_open(host);
@@ -529,8 +562,8 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         open_member(shardhost);
         relay_open(context, host->member, &host->relay);
         cluster_version_announce(host, membership_registry(host));
-        peers_open(context, &host->identity, host->support_ms_last, &host->peers);
-        peer_addresses_open(host);
+        peers_open(context, &host->identity, previous_support_ms, &host->peers);
+        peer_addresses_load(host);
         peer_addresses_connect(host);
         clock_anchors_open(host);
         clock_offsets_open(host);
@@ -545,12 +578,12 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     }
     *out_role = shardhost;
     if (err == NK_NOT_FOUND || err == NK_CORRUPT) { /* log or identity */
-        peer_addresses_open(host);
+        peer_addresses_load(host);
         bool replaced = store_reset_set_aside(host, reason);
         err = err == NK_NOT_FOUND && !replaced ? NK_INVALID : NK_CORRUPT;
     }
     if (err == NK_OK) {
-        store_reset_open(host);
+        store_reset_load(host);
         disk_look(&host->disk);
     } else {
         role_deinit(out_role);
@@ -660,19 +693,34 @@ static void role_deinit(void **ctx)
     }
     struct host *host = &shardhost->host;
     NK_ASSERT(host->jobs_running == 0);
-    pending_expire(&host->pending, &host->ready, UINT64_MAX);
+    pending_expire(&host->pending, &host->queues.ready, UINT64_MAX);
     destroy_close(host);
     log_sender_close(host);
     backup_ops_close(host);
     lifecycle_close(host);
+    apply_close(host);
+    bootstrap_close(host);
+    initial_replicas_close(host);
+    leader_balance_close(host);
+    log_gc_close(host);
+    peer_addresses_close(host);
+    readiness_close(host);
+    replica_id_writer_close(host);
+    replica_repair_close(host);
+    scrub_close(host);
+    snapshot_receiver_close(host);
+    snapshot_source_close(host);
+    store_reset_close(host);
+    write_close(host);
+
     metrics_close(&host->metrics);
     registry_leader_close(host);
     joins_close(host);
     membership_close(host);
     pending_close(&host->pending);
-    snapshot_links_close(&host->snapshot_links);
+
     leader_events_close(&host->leader_events);
-    nk_heap_deinit(&host->timers);
+    nk_heap_deinit(&host->queues.timers);
     group_commit_close(&host->commit);
     raftlog_close(&host->log);
     if (host->engine != NULL) {
@@ -683,7 +731,7 @@ static void role_deinit(void **ctx)
     fencing_close(host);
     clock_anchors_close(host);
     clock_offsets_close(host);
-    kept_value_deinit(&host->peer_addresses);
+
     kept_value_deinit(&host->kept_identity);
     relay_close(&host->relay);
     nk_member_close(&host->member);

@@ -20,6 +20,11 @@
 #define RESTORES_SINCE   "0.4.0"
 #define NEARLY_FULL_TEXT "its disk is nearly full, and a checkpoint would keep old tables there"
 
+struct backup_ops {
+    /* The checkpoints that are pinned for backups. */
+    struct nk_list held;
+};
+
 struct held {
     struct nk_list link; /* host->held */
     struct replica *replica;
@@ -267,7 +272,7 @@ static enum nk_err take(struct replica *replica, const Norikv__Internal__V1__Tre
         .heard_us = host_now_us(host),
         .tables = replica_begin_checkpoint(replica),
     };
-    nk_list_append(&host->held, &held->link);
+    nk_list_append(&host->backup_ops->held, &held->link);
     replica->held = held;
     return NK_OK;
 }
@@ -377,7 +382,7 @@ static enum nk_err read_piece(struct replica *replica, struct caller caller, str
 
 static void keep_or_drop_all(struct host *host, uint64_t operation, bool keep)
 {
-    for (struct nk_list *at = host->held.next; at != &host->held;) {
+    for (struct nk_list *at = host->backup_ops->held.next; at != &host->backup_ops->held;) {
         struct held *held = NK_CONTAINER_OF(at, struct held, link);
         at = at->next;
         if (held->operation == operation && keep) {
@@ -390,7 +395,7 @@ static void keep_or_drop_all(struct host *host, uint64_t operation, bool keep)
 
 void backup_ops_tick(struct host *host)
 {
-    for (struct nk_list *at = host->held.next; at != &host->held;) {
+    for (struct nk_list *at = host->backup_ops->held.next; at != &host->backup_ops->held;) {
         struct held *held = NK_CONTAINER_OF(at, struct held, link);
         at = at->next;
         if (lacks_space(host) || held->replica->state != REPLICA_RUNNING ||
@@ -402,9 +407,11 @@ void backup_ops_tick(struct host *host)
 
 void backup_ops_close(struct host *host)
 {
-    while (!nk_list_empty(&host->held)) {
-        drop(NK_CONTAINER_OF(host->held.next, struct held, link));
+    while (!nk_list_empty(&host->backup_ops->held)) {
+        drop(NK_CONTAINER_OF(host->backup_ops->held.next, struct held, link));
     }
+    nk_free(host->backup_ops);
+    host->backup_ops = NULL;
 }
 
 /* ---- Requests ---- */
@@ -476,4 +483,10 @@ void backup_ops_serve(struct host *host, struct caller caller,
     } else {
         replies_add(host->replies, caller, err, err != NK_OK ? text_of(err) : NULL, NULL);
     }
+}
+
+void backup_ops_open(struct host *host)
+{
+    host->backup_ops = nk_alloc_zero(1, sizeof *host->backup_ops);
+    nk_list_init(&host->backup_ops->held);
 }

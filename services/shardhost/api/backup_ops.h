@@ -25,6 +25,7 @@ void backup_ops_report_latencies(struct host *host, struct caller caller);
 /* Once a second: drops checkpoints that are not wanted any more, or that the disk cannot afford. */
 void backup_ops_tick(struct host *host);
 
+void backup_ops_open(struct host *host);
 void backup_ops_close(struct host *host); /* no job is running */
 
 /* Whether a restore is under way or awaited, as far as this host knows. */

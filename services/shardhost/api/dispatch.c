@@ -20,6 +20,7 @@
 #include "services/shardhost/api/peer_messages.h"
 #include "services/shardhost/api/transfer.h"
 #include "services/shardhost/api/write.h"
+#include "services/shardhost/lifecycle/replica_id_writer.h"
 
 static void take(struct host *host, struct caller caller,
                  const Norikv__Internal__V1__ShardRequest *request);
@@ -260,7 +261,7 @@ static void await_leader(const struct request *request)
 void dispatch_resume(struct host *host)
 {
     struct pending *pending;
-    while ((pending = pending_first(&host->ready)) != NULL) {
+    while ((pending = pending_first(&host->queues.ready)) != NULL) {
         pending_resume(pending);
         if (pending->request.deadline_us > host_now_us(host)) {
             serve(&pending->request);

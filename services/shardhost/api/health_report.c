@@ -10,6 +10,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/replica/replica.h"
+#include "services/shardhost/lifecycle/replica_id_writer.h"
 
 /* The number of shards that ShardPositions.damaged names. */
 #define LISTED_MAX        ((size_t)12)
@@ -58,7 +59,7 @@ static uint64_t *as_u64(const struct nk_buf *array, size_t *out_count)
 static size_t list_corrupt_only_copies(const struct host *host, struct nk_text *out)
 {
     size_t count = 0;
-    if (host->quarantined_count == 0) {
+    if (host->totals.quarantined_count == 0) {
         return 0;
     }
     for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
@@ -85,10 +86,10 @@ uint32_t health_report_conditions(const struct host *host)
         [NK_CONDITION_DISK_STALLED] = disk_stalled(&host->disk),
         [NK_CONDITION_DISK_FULL] = host->disk.full,
         [NK_CONDITION_DISK_SLOW] = condition_is_active(&host->disk.slow_log),
-        [NK_CONDITION_EVENT_LOOP_SLOW] = condition_is_active(&host->late_loop),
-        [NK_CONDITION_LEADERS_DRAINED] = host->unwanted_us != 0,
+        [NK_CONDITION_EVENT_LOOP_SLOW] = leader_balance_loop_is_slow(host),
+        [NK_CONDITION_LEADERS_DRAINED] = leader_balance_drain(host).since_us != 0,
         [NK_CONDITION_RESTORING] = backup_ops_refuse_clients(host),
-        [NK_CONDITION_REPLICAS_CORRUPT] = host->quarantined_count > 0,
+        [NK_CONDITION_REPLICAS_CORRUPT] = host->totals.quarantined_count > 0,
         [NK_CONDITION_ONLY_COPY_CORRUPT] = list_corrupt_only_copies(host, NULL) > 0,
         [NK_CONDITION_STORE_FENCED] = fencing_is_fenced(host),
     };

@@ -24,6 +24,7 @@
 #include "services/shardhost/cluster/registry_leader.h"
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/cluster/replica_repair.h"
 
 #define ID_LIMIT     ((raft_id)1 << 60)  /* above it room for new ones could run out */
 #define LOG_MS_LIMIT ((uint64_t)1 << 60) /* no clock gets there */
@@ -86,7 +87,7 @@ static void carry_out(struct host *host)
             break;
         case PEERS_STREAM_BEGAN:
             nk_counter_add(&host->metrics.peer_losses, 1);
-            replica_repair_wake(&host->replica_repair);
+            replica_repair_wake(host);
             step_all(host, RAFT_EVENT_STREAM_BEGAN, event.store);
             break;
         case PEERS_SUPPORT_GIVEN_ENDED:
@@ -100,8 +101,8 @@ static void carry_out(struct host *host)
             step_listed(host, event.store);
             break;
         case PEERS_HEARTBEAT_LEAVES:
-            tell_followers(&host->sending, event.store);
-            tell_followers(&host->telling, event.store);
+            tell_followers(&host->queues.sending, event.store);
+            tell_followers(&host->queues.heartbeat, event.store);
             break;
         }
     }
@@ -196,7 +197,7 @@ static void take_message(struct host *host, const struct peers_event *event)
         step_within(replica, room ? REPLICA_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
         follow_leader_clock(replica, event);
         if (message->not_found) {
-            replica_repair_wake(&host->replica_repair); /* a member may have to be replaced */
+            replica_repair_wake(host); /* a member may have to be replaced */
         }
     } else if (raft_answer_absent(message, exists || is_for_next(replica, message), &reply)) {
         peers_send(host->peers, event->shard, &reply, (struct peers_time){0});
@@ -235,7 +236,7 @@ static void step_listed(struct host *host, uint64_t store)
 {
     struct raft_event event = {.type = RAFT_EVENT_SUPPORT_RECEIVED, .u.store = store};
     struct nk_list list;
-    move_list(&host->unconfirmed, &list);
+    move_list(&host->queues.unconfirmed, &list);
     while (!nk_list_empty(&list)) {
         struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, unconfirmed);
         nk_list_remove(&replica->unconfirmed);
@@ -300,14 +301,14 @@ void replication_flush(struct host *host)
 {
     struct nk_list list;
     free_entries(host);
-    move_list(&host->sending, &list);
+    move_list(&host->queues.sending, &list);
     while (!nk_list_empty(&list)) {
         struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, sending);
         nk_list_remove(&replica->sending);
-        nk_list_append(&host->sending, &replica->sending);
+        nk_list_append(&host->queues.sending, &replica->sending);
         if (!send_now(replica)) { /* looked at again when a heartbeat leaves or a stream begins */
             nk_list_remove(&replica->sending);
-            nk_list_append(&host->telling, &replica->sending);
+            nk_list_append(&host->queues.heartbeat, &replica->sending);
         }
     }
     peers_flush(host->peers);
@@ -360,7 +361,7 @@ static void cut(struct replica *replica, size_t level)
 static void free_entries(struct host *host)
 {
     size_t wanted = (size_t)host->config->raft.snapshot_log_bytes;
-    if (host->retained_bytes <= wanted) {
+    if (host->totals.retained_bytes <= wanted) {
         return;
     }
     wanted -= wanted / 8;
@@ -433,12 +434,10 @@ bool replication_stopped(const struct host *host)
 
 void peer_messages_tick(struct host *host)
 {
-    uint64_t generation = nk_member_generation(host->member);
-    if (generation != host->connected_generation) {
-        host->connected_generation = generation;
+    if (peer_addresses_are_stale(host)) {
         peer_addresses_follow(host);
         store_reset_keep_mark(host);
-        replica_repair_wake(&host->replica_repair);
+        replica_repair_wake(host);
     }
     peers_tick(host->peers);
     carry_out(host);

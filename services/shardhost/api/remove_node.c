@@ -6,6 +6,7 @@
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/cluster/registry_leader.h"
 #include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/cluster/replica_repair.h"
 
 #define ARENA_BYTES_MAX ((size_t)(16 * NK_KIB))
 
@@ -134,8 +135,8 @@ static void remove_without_registry(struct host *host, struct caller caller, con
     nk_log_warn(&host->env->log, "shardhost", "a node is removed from the cluster",
                 NK_LOG_TEXT("node_id", node_id));
     peer_addresses_remove(host, node_id);
-    host->connected_generation = UINT64_MAX; /* peer_addresses_follow */
-    replica_repair_wake_now(&host->replica_repair);
+    peer_addresses_invalidate(host);
+    replica_repair_wake_now(host);
     Norikv__V1__RemoveNodeResponse done = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
     replies_add(host->replies, caller, NK_OK, NULL, &done.base);
 }

@@ -61,7 +61,7 @@ static void reply_members(const struct request *request)
     info.id = replica->shard_id;
     info.replicas = pointers;
     for (size_t i = 0; i < members->count; i++) {
-        const char *node_id = replica_node_of(host, members->members[i].store);
+        const char *node_id = peer_addresses_resolve_node(host, members->members[i].store);
         if (node_id[0] != '\0') {
             shard_replica *entry = &replicas[info.n_replicas];
             norikv__v1__shard_replica__init(entry);
@@ -104,7 +104,7 @@ static const struct raft_member *find_on(const struct replica *replica, const ch
     for (size_t i = 0; i < members->count; i++) {
         const struct raft_member *member = &members->members[i];
         if (member->store != except && node_id[0] != '\0' &&
-            strcmp(replica_node_of(replica->host, member->store), node_id) == 0) {
+            strcmp(peer_addresses_resolve_node(replica->host, member->store), node_id) == 0) {
             return member;
         }
     }
@@ -242,11 +242,12 @@ static void reply_leads(const struct host *host, struct caller caller)
     Norikv__V1__KeptShards messages[KEPT_REASONS_MAX];
     Norikv__V1__KeptShards *pointers[KEPT_REASONS_MAX];
     Norikv__V1__TransferNodeResponse response = NORIKV__V1__TRANSFER_NODE_RESPONSE__INIT;
-    size_t leads = host->leader_count;
-    response.handed_over =
-        (uint32_t)(host->unwanted_leads - nk_min_size(host->unwanted_leads, leads));
+    size_t leads = host->totals.leader_count;
+    response.handed_over = (uint32_t)(leader_balance_drain(host).leader_count -
+                                      nk_min_size(leader_balance_drain(host).leader_count, leads));
     response.kept = pointers;
-    for (uint32_t id = 0; host->unwanted_us != 0 && id < host->total_shards; id++) {
+    for (uint32_t id = 0; leader_balance_drain(host).since_us != 0 && id < host->total_shards;
+         id++) {
         if (host->by_id[id] != NULL && host->by_id[id]->leads) {
             keep(kept, &response.n_kept, leader_balance_obstacle(host->by_id[id]), id);
         }
@@ -268,14 +269,9 @@ static void reply_leads(const struct host *host, struct caller caller)
 static void leave(struct host *host, struct caller caller, bool may_lead)
 {
     uint64_t now_us = host_now_us(host);
-    if (may_lead) {
-        host->unwanted_us = 0;
-        host->unwanted_leads = 0;
-    } else if (host->unwanted_us == 0) {
-        host->unwanted_us = now_us;
-        host->unwanted_leads = host->leader_count;
-    }
-    bool over = may_lead || host->leader_count == 0 || now_us >= host->unwanted_us + LEAVE_US;
+    leader_balance_set_draining(host, !may_lead);
+    bool over = may_lead || host->totals.leader_count == 0 ||
+                now_us >= leader_balance_drain(host).since_us + LEAVE_US;
     if (over) {
         reply_leads(host, caller);
     } else {

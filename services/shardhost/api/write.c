@@ -12,6 +12,7 @@
 #include "common/base/round_trip.h"
 #include "services/shardhost/replica/admission.h"
 #include "services/shardhost/replica/table_read.h"
+#include "common/base/alloc.h"
 
 /* How far writes may be ahead of the rate that the trees allow, so that a group commit gets
  * several. */
@@ -23,6 +24,17 @@
 /* COMMIT_US grows by this many round trips, which a large entry needs to open the send window.
  * The round-trip time of a LAN is not counted. */
 #define COMMIT_ROUND_TRIPS 16
+
+struct write {
+    /* The replicas that have deferred writes, in round-robin order. */
+    struct nk_list deferring;
+
+    /* Whether writes are waiting for the log or for memory, so that new writes must wait too. */
+    bool backlogged;
+
+    /* The time at which the LSM trees accept the next write, or UINT64_MAX if it is unknown. */
+    uint64_t throttled_until_us;
+};
 
 static enum nk_err refusal(const struct request *write, const char **out_message);
 static bool host_takes_write(struct host *host);
@@ -38,7 +50,7 @@ void write_serve(const struct request *write)
     struct host *host = write->replica->host;
     const char *message;
     enum nk_err err = refusal(write, &message);
-    if (err == NK_OK && !host->writes_queue && nk_list_empty(&write->replica->deferred) &&
+    if (err == NK_OK && !host->write->backlogged && nk_list_empty(&write->replica->deferred) &&
         host_takes_write(host) && shard_takes_write(write->replica)) {
         propose(write);
         return;
@@ -54,10 +66,10 @@ void write_serve(const struct request *write)
 bool write_resume(struct host *host)
 {
     refuse_deferred(host);
-    host->trees_take_us = UINT64_MAX;
+    host->write->throttled_until_us = UINT64_MAX;
     bool any = false;
-    struct nk_list *behind = &host->deferring; /* shards up to this one take nothing now */
-    while (behind->next != &host->deferring && host_takes_write(host)) {
+    struct nk_list *behind = &host->write->deferring; /* shards up to this one take nothing now */
+    while (behind->next != &host->write->deferring && host_takes_write(host)) {
         struct replica *replica = NK_CONTAINER_OF(behind->next, struct replica, deferring);
         struct pending *pending = pending_first(&replica->deferred);
         if (pending != NULL && !shard_takes_write(replica)) {
@@ -66,21 +78,22 @@ bool write_resume(struct host *host)
         }
         nk_list_remove(&replica->deferring);
         if (pending != NULL) {
-            nk_list_append(&host->deferring, &replica->deferring); /* the others come first */
+            nk_list_append(&host->write->deferring,
+                           &replica->deferring); /* the others come first */
             pending_resume(pending);
             propose(&pending->request);
             pending_free(&host->pending, &pending);
             any = true;
         }
     }
-    host->writes_queue = behind->next != &host->deferring;
+    host->write->backlogged = behind->next != &host->write->deferring;
     return any;
 }
 
 uint64_t write_next_us(const struct host *host)
 {
     const struct nk_heap_node *first = nk_heap_peek(&host->pending.deferred);
-    return first != NULL ? nk_min_u64(first->order, host->trees_take_us) : UINT64_MAX;
+    return first != NULL ? nk_min_u64(first->order, host->write->throttled_until_us) : UINT64_MAX;
 }
 
 static enum kv_op op_of(const struct request *write)
@@ -138,7 +151,8 @@ static enum nk_err refusal(const struct request *write, const char **out_message
 static bool trees_take(struct host *host, uint64_t wait_us, uint64_t now_us)
 {
     if (wait_us > WRITE_AHEAD_US) {
-        host->trees_take_us = nk_min_u64(host->trees_take_us, now_us + wait_us - WRITE_AHEAD_US);
+        host->write->throttled_until_us =
+            nk_min_u64(host->write->throttled_until_us, now_us + wait_us - WRITE_AHEAD_US);
     }
     return wait_us <= WRITE_AHEAD_US;
 }
@@ -147,7 +161,8 @@ static bool host_takes_write(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
     return !group_commit_full(host->commit) &&
-           trees_take(host, lsm_engine_write_wait_us(host->engine, host->entry_bytes, now_us),
+           trees_take(host,
+                      lsm_engine_write_wait_us(host->engine, host->totals.entry_bytes, now_us),
                       now_us);
 }
 
@@ -178,7 +193,7 @@ static enum nk_err defer(const struct request *write, const char **out_message)
     pending->defer.order = write->deadline_us - (write->deadline_us - now_us) / 4;
     nk_heap_push(&host->pending.deferred, &pending->defer);
     if (!nk_list_linked(&replica->deferring)) {
-        nk_list_append(&host->deferring, &replica->deferring);
+        nk_list_append(&host->write->deferring, &replica->deferring);
     }
     return NK_OK;
 }
@@ -204,7 +219,8 @@ static void refuse_deferred(struct host *host)
     const char *message;
     if (host->stopping || admission_is_short(host) ||
         group_commit_refusal(host->commit, &message) != NK_OK) {
-        for (struct nk_list *at = host->deferring.next; at != &host->deferring; at = at->next) {
+        for (struct nk_list *at = host->write->deferring.next; at != &host->write->deferring;
+             at = at->next) {
             refuse_all_of(NK_CONTAINER_OF(at, struct replica, deferring));
         }
     }
@@ -278,4 +294,16 @@ static enum nk_err fetch_blocks(const struct request *write, struct nk_bytes nam
 {
     *out_message = "OVERLOADED: too many reads wait for the disk";
     return table_read_begin(write, names, fetch_run, fetch_done);
+}
+
+void write_open(struct host *host)
+{
+    host->write = nk_alloc_zero(1, sizeof *host->write);
+    nk_list_init(&host->write->deferring);
+}
+
+void write_close(struct host *host)
+{
+    nk_free(host->write);
+    host->write = NULL;
 }

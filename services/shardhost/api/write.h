@@ -32,3 +32,6 @@ bool write_resume(struct host *host);
 
 /* When write_resume is to be called again although nothing else happens. */
 uint64_t write_next_us(const struct host *host);
+
+void write_open(struct host *host);
+void write_close(struct host *host);

@@ -25,6 +25,13 @@
 #define PATIENCE_US (5 * NK_US_PER_SEC) /* then a piece does not wait for the last groups */
 #define PASSES_MAX  2                   /* in which nothing could be sent */
 
+struct log_sender {
+    struct nk_list feeds;
+
+    /* The time of the next search for stores that need a feed. */
+    uint64_t scan_due_us;
+};
+
 /* What a group needs, and what the piece has of that. */
 struct part {
     raft_index from; /* the pass has not come to this entry yet; 0: the group is not in the pass */
@@ -167,7 +174,7 @@ static size_t join(struct feed *feed, struct raftlog_place *out_earliest)
         part->from = part->wanted ? part->from : 0; /* the last piece was read without it */
         part->wanted = false;
     }
-    for (struct nk_list *at = host->lacking.next; at != &host->lacking;) {
+    for (struct nk_list *at = host->queues.lacking.next; at != &host->queues.lacking;) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, lacking);
         struct part *part = &feed->parts[replica->shard_id];
         struct raftlog_place place;
@@ -342,7 +349,8 @@ static void feed_free(struct feed *feed)
 
 static void begin_feed(struct host *host, uint64_t store)
 {
-    for (struct nk_list *at = host->feeds.next; at != &host->feeds; at = at->next) {
+    for (struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;
+         at = at->next) {
         if (NK_CONTAINER_OF(at, struct feed, link)->store == store) {
             return;
         }
@@ -353,12 +361,13 @@ static void begin_feed(struct host *host, uint64_t store)
     feed->parts = nk_alloc_zero(host->shard_count, sizeof *feed->parts);
     feed->shards = nk_alloc_zero(host->shard_count + (size_t)1, sizeof *feed->shards);
     feed->look_us = host_now_us(host) + GATHER_US;
-    nk_list_append(&host->feeds, &feed->link);
+    nk_list_append(&host->log_sender->feeds, &feed->link);
 }
 
 static void find_stores(struct host *host)
 {
-    for (const struct nk_list *at = host->lacking.next; at != &host->lacking; at = at->next) {
+    for (const struct nk_list *at = host->queues.lacking.next; at != &host->queues.lacking;
+         at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, lacking);
         size_t position = 0;
         struct raft_lack lack;
@@ -376,11 +385,11 @@ void log_sender_run(struct host *host)
     if (host->stopping) {
         return;
     }
-    if (!nk_list_empty(&host->lacking) && now_us >= host->feeds_due_us) {
-        host->feeds_due_us = now_us + GATHER_US / 4;
+    if (!nk_list_empty(&host->queues.lacking) && now_us >= host->log_sender->scan_due_us) {
+        host->log_sender->scan_due_us = now_us + GATHER_US / 4;
         find_stores(host);
     }
-    for (struct nk_list *at = host->feeds.next; at != &host->feeds;) {
+    for (struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;) {
         struct feed *feed = NK_CONTAINER_OF(at, struct feed, link);
         at = at->next;
         if (!run(feed)) {
@@ -391,8 +400,10 @@ void log_sender_run(struct host *host)
 
 uint64_t log_sender_next_us(const struct host *host)
 {
-    uint64_t next_us = nk_list_empty(&host->lacking) ? UINT64_MAX : host->feeds_due_us;
-    for (const struct nk_list *at = host->feeds.next; at != &host->feeds; at = at->next) {
+    uint64_t next_us =
+        nk_list_empty(&host->queues.lacking) ? UINT64_MAX : host->log_sender->scan_due_us;
+    for (const struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;
+         at = at->next) {
         const struct feed *feed = NK_CONTAINER_OF(at, struct feed, link);
         next_us = feed->reading ? next_us : nk_min_u64(next_us, feed->look_us);
     }
@@ -401,7 +412,15 @@ uint64_t log_sender_next_us(const struct host *host)
 
 void log_sender_close(struct host *host)
 {
-    while (!nk_list_empty(&host->feeds)) {
-        feed_free(NK_CONTAINER_OF(host->feeds.next, struct feed, link));
+    while (!nk_list_empty(&host->log_sender->feeds)) {
+        feed_free(NK_CONTAINER_OF(host->log_sender->feeds.next, struct feed, link));
     }
+    nk_free(host->log_sender);
+    host->log_sender = NULL;
+}
+
+void log_sender_open(struct host *host)
+{
+    host->log_sender = nk_alloc_zero(1, sizeof *host->log_sender);
+    nk_list_init(&host->log_sender->feeds);
 }

@@ -12,4 +12,5 @@
 
 void log_sender_run(struct host *host); /* once a tick, before what is said to peers leaves */
 uint64_t log_sender_next_us(const struct host *host); /* when the next tick is due for them */
-void log_sender_close(struct host *host);             /* no job is running */
+void log_sender_open(struct host *host);
+void log_sender_close(struct host *host); /* no job is running */

@@ -26,6 +26,7 @@
 #include "proto/norikv/internal/v1/peer.pb-c.h"
 #include "services/shardhost/catchup/snapshot_links.h"
 #include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/catchup/snapshot_budget.h"
 
 #define DIRECTORY                  "pulled"
 #define BUDGET_BYTES               (4 * SNAPSHOT_CHARGE_BYTES_MAX)
@@ -34,6 +35,11 @@
 
 /* This is enough for the manifest of a small shard. */
 #define FIRST_MANIFEST_CHUNK_BYTES NK_KIB
+
+struct snapshot_receiver {
+    struct snapshot_budget budget;
+    struct snapshot_links *links;
+};
 
 enum stage {
     STAGE_KEEP,
@@ -110,7 +116,8 @@ static bool may_begin(const struct replica *replica)
         replica->leads || replica->leader_store == host->identity.store; /* it hands over */
     return replica->checkpoint_named != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
-           (can_skip(replica) || snapshot_budget_admits(&host->pull_budget, BUDGET_BYTES));
+           (can_skip(replica) ||
+            snapshot_budget_admits(&host->snapshot_receiver->budget, BUDGET_BYTES));
 }
 
 static void begin(struct pull *pull)
@@ -120,8 +127,9 @@ static void begin(struct pull *pull)
     char directory[64];
     pull->stage = STAGE_COPY;
     pull->named = *replica->checkpoint_named;
-    pull->link = snapshot_link_acquire(host->snapshot_links, replica->leader_store);
-    pull->charge = snapshot_budget_acquire(&host->pull_budget, pull->named.size_bytes);
+    pull->link = snapshot_link_acquire(host->snapshot_receiver->links, replica->leader_store);
+    pull->charge =
+        snapshot_budget_acquire(&host->snapshot_receiver->budget, pull->named.size_bytes);
     pull->retry_us = 0;
     pull->commit = 0;
     directory_of(replica->shard_id, ++pull->number, directory);
@@ -136,7 +144,7 @@ static void keep(struct pull *pull)
 {
     struct host *host = pull->replica->host;
     snapshot_link_release(&pull->link, &pull->request);
-    snapshot_budget_release(&host->pull_budget, &pull->charge);
+    snapshot_budget_release(&host->snapshot_receiver->budget, &pull->charge);
     pull->stage = STAGE_KEEP;
     pull->kept_us = host_now_us(host);
 }
@@ -540,7 +548,7 @@ static void take_up(struct host *host, const struct left *left)
     pull->copy = copy;
     pull->number = left->number;
     if (!nk_list_linked(&replica->snapshots)) {
-        nk_list_append(&host->snapshots, &replica->snapshots);
+        nk_list_append(&host->queues.snapshots, &replica->snapshots);
     }
 }
 
@@ -561,4 +569,22 @@ void snapshot_receiver_close_replica(struct replica *replica)
     if (replica->pull != NULL) {
         free_pull(replica->pull);
     }
+}
+
+void snapshot_receiver_open(struct host *host)
+{
+    host->snapshot_receiver = nk_alloc_zero(1, sizeof *host->snapshot_receiver);
+    snapshot_links_open(host, &host->snapshot_receiver->links);
+}
+
+void snapshot_receiver_close(struct host *host)
+{
+    snapshot_links_close(&host->snapshot_receiver->links);
+    nk_free(host->snapshot_receiver);
+    host->snapshot_receiver = NULL;
+}
+
+void snapshot_receiver_flush(struct host *host)
+{
+    snapshot_links_flush(host->snapshot_receiver->links);
 }

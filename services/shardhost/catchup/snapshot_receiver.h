@@ -16,3 +16,9 @@ void snapshot_receiver_run(struct replica *replica);
 void snapshot_receiver_receive(struct host *host, struct nk_bytes piece);
 
 void snapshot_receiver_close_replica(struct replica *replica); /* no job is running */
+
+void snapshot_receiver_open(struct host *host);
+void snapshot_receiver_close(struct host *host);
+
+/* Sends the queued chunk requests. Call it in every tick, after snapshot_receiver_run. */
+void snapshot_receiver_flush(struct host *host);

@@ -18,6 +18,7 @@
 #include "common/service/bus.h"
 #include "proto/frame.h"
 #include "proto/norikv/internal/v1/peer.pb-c.h"
+#include "services/shardhost/catchup/snapshot_budget.h"
 
 #define FILE_NAME_SIZE ((size_t)64)
 #define BUDGET_BYTES   (8 * SNAPSHOT_CHARGE_BYTES_MAX)
@@ -27,6 +28,10 @@
 /* The longest time for which a chunk yields to log replication. It must stay well below the
  * receiver's shortest timeout. */
 #define DEFER_US_MAX   (500 * NK_US_PER_MS)
+
+struct snapshot_source {
+    struct snapshot_budget budget;
+};
 
 struct checkpoint {
     struct replica *replica;
@@ -70,7 +75,8 @@ static void end(struct checkpoint *checkpoint)
         nk_list_remove(&piece->node);
         nk_free(piece);
     }
-    snapshot_budget_release(&checkpoint->replica->host->checkpoint_budget, &checkpoint->charge);
+    snapshot_budget_release(&checkpoint->replica->host->snapshot_source->budget,
+                            &checkpoint->charge);
     lsm_checkpoint_end(&checkpoint->tables);
     checkpoint->replica->checkpoint = NULL;
     nk_free(checkpoint);
@@ -87,7 +93,7 @@ static void mark_active(struct checkpoint *checkpoint)
         struct lsm_shape shape;
         lsm_get_shape(checkpoint->replica->db, &shape);
         uint64_t size_bytes = nk_max_u64(shape.table_bytes + shape.memtable_bytes, 1);
-        checkpoint->charge = snapshot_budget_acquire(&host->checkpoint_budget, size_bytes);
+        checkpoint->charge = snapshot_budget_acquire(&host->snapshot_source->budget, size_bytes);
     }
 }
 
@@ -167,7 +173,7 @@ void snapshot_source_run(struct replica *replica)
     bool serves = replica->state == REPLICA_RUNNING && replica->leads && !replica->host->stopping;
     if (checkpoint == NULL) {
         if (serves && replica->checkpoint_wanted && raft_checkpoint_awaited(replica->raft) &&
-            snapshot_budget_admits(&replica->host->checkpoint_budget, BUDGET_BYTES)) {
+            snapshot_budget_admits(&replica->host->snapshot_source->budget, BUDGET_BYTES)) {
             begin(replica);
             name_when_flushed(replica->checkpoint);
         } else if (serves && !replica->checkpoint_wanted && replica->checkpoint_named != NULL) {
@@ -188,7 +194,7 @@ void snapshot_source_run(struct replica *replica)
     if (checkpoint->over && checkpoint->reads == 0) {
         end(checkpoint);
     } else if (host_now_us(replica->host) - checkpoint->active_us >= BUSY_US) {
-        snapshot_budget_release(&replica->host->checkpoint_budget, &checkpoint->charge);
+        snapshot_budget_release(&replica->host->snapshot_source->budget, &checkpoint->charge);
     }
 }
 
@@ -333,4 +339,15 @@ void snapshot_source_close_replica(struct replica *replica)
     if (replica->checkpoint != NULL) {
         end(replica->checkpoint);
     }
+}
+
+void snapshot_source_open(struct host *host)
+{
+    host->snapshot_source = nk_alloc_zero(1, sizeof *host->snapshot_source);
+}
+
+void snapshot_source_close(struct host *host)
+{
+    nk_free(host->snapshot_source);
+    host->snapshot_source = NULL;
 }

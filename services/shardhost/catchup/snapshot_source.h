@@ -13,3 +13,6 @@ void snapshot_source_run(struct replica *replica);
 void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes request);
 
 void snapshot_source_close_replica(struct replica *replica); /* no job is running */
+
+void snapshot_source_open(struct host *host);
+void snapshot_source_close(struct host *host);

@@ -224,7 +224,7 @@ static void send_request(struct host *host)
     for (size_t i = 0; i < count; i++) {
         norikv__internal__v1__store_record__init(&records[i]);
         records[i].store = stores[i];
-        records[i].node_id = (char *)replica_node_of(host, stores[i]);
+        records[i].node_id = (char *)peer_addresses_resolve_node(host, stores[i]);
         records[i].state = peer_addresses_is_removed(host, stores[i])
                                ? NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_REMOVED
                                : NORIKV__INTERNAL__V1__STORE_STATE__STORE_STATE_ACTIVE;

@@ -6,21 +6,39 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/cluster/group_plan.h"
 #include "services/shardhost/replica/replica.h"
+#include "services/shardhost/lifecycle/readiness.h"
+#include "services/shardhost/cluster/replica_repair.h"
+#include "common/base/alloc.h"
 
 #define LOOK_US  (100 * NK_US_PER_MS)
 #define WAIT_US  NK_US_PER_SEC       /* others may have the same trouble and not know it yet */
 #define RETRY_US (5 * NK_US_PER_SEC) /* writes wait while a shard is handed over */
+
+struct leader_balance {
+    struct condition late_loop;
+    struct leader_drain drain;
+
+    /* This host's penalty, and the value of peers_penalty_changes, at the last tick. */
+    uint32_t penalty;
+    uint64_t penalty_changes;
+
+    /* Since when another host has had a lower penalty, or 0. */
+    uint64_t worse_since_us;
+
+    /* The earliest time of the next round of leader transfers. */
+    uint64_t transfer_due_us;
+};
 
 /* The loop is late when heartbeats are. */
 static void note_loop(struct host *host, uint64_t now_us)
 {
     uint64_t due_us = peers_next_tick_us(host->peers);
     uint64_t slow_us = host->config->raft.lease_ms * NK_US_PER_MS / CONDITION_LEASE_SHARE;
-    if (host->late_loop.noted_us == 0) { /* the start took its time */
-        host->late_loop.noted_us = now_us;
+    if (host->leader_balance->late_loop.noted_us == 0) { /* the start took its time */
+        host->leader_balance->late_loop.noted_us = now_us;
     } else if (due_us != UINT64_MAX) {
-        condition_observe_delay(&host->late_loop, now_us, now_us - nk_min_u64(due_us, now_us),
-                                slow_us);
+        condition_observe_delay(&host->leader_balance->late_loop, now_us,
+                                now_us - nk_min_u64(due_us, now_us), slow_us);
     }
 }
 
@@ -30,7 +48,7 @@ static uint32_t own_trouble(const struct host *host)
     bool full = condition_is_active(&host->disk.fullness) && !NK_BUG_INJECTED(full_disk_leads);
     bool hangs = condition_is_active(&host->disk.hanging_log) && !NK_BUG_INJECTED(slow_disk_leads);
     bool slow = (condition_is_active(&host->disk.slow_log) && !NK_BUG_INJECTED(slow_disk_leads)) ||
-                condition_is_active(&host->late_loop);
+                condition_is_active(&host->leader_balance->late_loop);
     bool saturated = peers_saturation(host->peers) != PEERS_NOT_SATURATED;
     return peers_slow_count(host->peers) * LEADER_BALANCE_SLOW_PEER +
            saturated * LEADER_BALANCE_SATURATED + slow * LEADER_BALANCE_SLOW +
@@ -55,7 +73,7 @@ static raft_id find_better(const struct replica *replica)
     const struct host *host = replica->host;
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     struct placement_plan now;
-    uint32_t lowest = host->penalty;
+    uint32_t lowest = host->leader_balance->penalty;
     raft_id better = 0;
     if (!group_plan_current(replica->raft, &now) || !admission_may_elect(replica)) {
         return 0;
@@ -98,10 +116,10 @@ static void hand_over(struct host *host, uint64_t now_us)
             NK_LOG_NUMBER("disk_full", condition_is_active(&host->disk.fullness)),
             NK_LOG_NUMBER("log_hangs", condition_is_active(&host->disk.hanging_log)),
             NK_LOG_NUMBER("log_slow", condition_is_active(&host->disk.slow_log)),
-            NK_LOG_NUMBER("loop_late", condition_is_active(&host->late_loop)),
+            NK_LOG_NUMBER("loop_late", condition_is_active(&host->leader_balance->late_loop)),
             NK_LOG_NUMBER("peers_slow", peers_slow_count(host->peers)),
             NK_LOG_NUMBER("network_saturated", peers_saturation(host->peers) == PEERS_SATURATED),
-            NK_LOG_NUMBER("asked_by_operator", host->unwanted_us != 0));
+            NK_LOG_NUMBER("asked_by_operator", host->leader_balance->drain.since_us != 0));
     }
 }
 
@@ -118,33 +136,35 @@ void leader_balance_tick(struct host *host)
     uint64_t now_us = host_now_us(host);
     note_loop(host, now_us);
     uint32_t trouble = own_trouble(host);
-    uint32_t penalty = trouble + (host->unwanted_us != 0 ? LEADER_BALANCE_UNWANTED : 0);
+    uint32_t penalty =
+        trouble + (host->leader_balance->drain.since_us != 0 ? LEADER_BALANCE_UNWANTED : 0);
     uint64_t changes = peers_penalty_changes(host->peers);
-    if (penalty != host->penalty || changes != host->penalty_changes) {
-        host->penalty = penalty;
-        host->penalty_changes = changes;
+    if (penalty != host->leader_balance->penalty ||
+        changes != host->leader_balance->penalty_changes) {
+        host->leader_balance->penalty = penalty;
+        host->leader_balance->penalty_changes = changes;
 
         /* Penalties determine which hosts may lead, so the leaders may need rebalancing. */
-        replica_repair_wake(&host->replica_repair);
+        replica_repair_wake(host);
     }
     nk_gauge_set(&host->metrics.penalty, trouble);
-    uint32_t told = penalty + !host->readiness.was_ready * LEADER_BALANCE_BEHIND +
+    uint32_t told = penalty + !readiness_was_ready(host) * LEADER_BALANCE_BEHIND +
                     host->stopping * LEADER_BALANCE_STOPPING;
     peers_tell_state(host->peers,
                      (struct peers_state){disk_room_told(&host->disk, now_us), told,
                                           admission_fitting_bytes(host), membership_version(host),
-                                          (uint32_t)host->leader_count});
+                                          (uint32_t)host->totals.leader_count});
 
     /* Past saturation keeps leaders from returning, but does not move any. After a burst that has
      * saturated every host, the last one to recover would otherwise give away all its leaders. */
     bool recovering = peers_saturation(host->peers) == PEERS_RECENTLY_SATURATED;
     if (peers_lowest_penalty(host->peers) >= penalty - recovering * LEADER_BALANCE_SATURATED) {
-        host->worse_since_us = 0;
-    } else if (host->worse_since_us == 0) {
-        host->worse_since_us = now_us;
-    } else if (now_us >= host->worse_since_us + transfer_delay_us(host) &&
-               now_us >= host->leaderships_due_us && !host->stopping) {
-        host->leaderships_due_us = now_us + LOOK_US;
+        host->leader_balance->worse_since_us = 0;
+    } else if (host->leader_balance->worse_since_us == 0) {
+        host->leader_balance->worse_since_us = now_us;
+    } else if (now_us >= host->leader_balance->worse_since_us + transfer_delay_us(host) &&
+               now_us >= host->leader_balance->transfer_due_us && !host->stopping) {
+        host->leader_balance->transfer_due_us = now_us + LOOK_US;
         hand_over(host, now_us);
     }
 }
@@ -152,8 +172,8 @@ void leader_balance_tick(struct host *host)
 bool leader_balance_may_go_to(const struct host *host, uint64_t store)
 {
     struct peers_state state;
-    return store == host->identity.store ||
-           (peers_state_of(host->peers, store, &state) && state.penalty <= host->penalty);
+    return store == host->identity.store || (peers_state_of(host->peers, store, &state) &&
+                                             state.penalty <= host->leader_balance->penalty);
 }
 
 /* ---- For people ---- */
@@ -193,12 +213,12 @@ void leader_balance_explain(const struct host *host, struct nk_text *out)
     } reasons[] = {
         {fencing_is_fenced(host),
          "store fenced; once ok-to-stop allows it, restart with an empty data directory"},
-        {host->unwanted_us != 0, "an operator has taken its leaderships away"},
+        {host->leader_balance->drain.since_us != 0, "an operator has taken its leaderships away"},
         {condition_is_active(&host->disk.fullness), "disk full"},
         {condition_is_active(&host->disk.hanging_log),
          host->disk.log_full ? "no room for the log" : "disk hangs"},
         {condition_is_active(&host->disk.slow_log), "disk slow"},
-        {condition_is_active(&host->late_loop), "processor busy"},
+        {condition_is_active(&host->leader_balance->late_loop), "processor busy"},
         {peers_saturation(host->peers) != PEERS_NOT_SATURATED, "network saturated"},
         {slow_links > 0, "slow links: "},
     };
@@ -211,4 +231,35 @@ void leader_balance_explain(const struct host *host, struct nk_text *out)
     if (slow_links > 0) {
         nk_text_add_u64(out, slow_links);
     }
+}
+
+struct leader_drain leader_balance_drain(const struct host *host)
+{
+    return host->leader_balance->drain;
+}
+
+void leader_balance_set_draining(struct host *host, bool draining)
+{
+    struct leader_drain *drain = &host->leader_balance->drain;
+    if (!draining) {
+        *drain = (struct leader_drain){0};
+    } else if (drain->since_us == 0) {
+        *drain = (struct leader_drain){host_now_us(host), host->totals.leader_count};
+    }
+}
+
+bool leader_balance_loop_is_slow(const struct host *host)
+{
+    return condition_is_active(&host->leader_balance->late_loop);
+}
+
+void leader_balance_open(struct host *host)
+{
+    host->leader_balance = nk_alloc_zero(1, sizeof *host->leader_balance);
+}
+
+void leader_balance_close(struct host *host)
+{
+    nk_free(host->leader_balance);
+    host->leader_balance = NULL;
 }

@@ -45,3 +45,22 @@ void leader_balance_explain(const struct host *host, struct nk_text *out);
 /* Whether the store may get leaderships to spread the load: its host is heard, and no worse than
  * this one. */
 bool leader_balance_may_go_to(const struct host *host, uint64_t store);
+
+/* An operator's request that this host lead no shard. Both fields are 0 if there is no request. */
+struct leader_drain {
+    uint64_t since_us;
+
+    /* The number of data shards that the host led when the request arrived. */
+    size_t leader_count;
+};
+
+struct leader_drain leader_balance_drain(const struct host *host);
+
+/* Starts or cancels a drain. Starting a drain that is in progress has no effect. */
+void leader_balance_set_draining(struct host *host, bool draining);
+
+/* Returns whether the event loop has recently delayed heartbeats. */
+bool leader_balance_loop_is_slow(const struct host *host);
+
+void leader_balance_open(struct host *host);
+void leader_balance_close(struct host *host);

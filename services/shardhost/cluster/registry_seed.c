@@ -77,7 +77,7 @@ static enum nk_err add_founders(const struct host *host, struct nk_cluster_regis
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < members->count && err == NK_OK; i++) {
         uint64_t store = members->members[i].store;
-        err = add_store(registry, store, replica_node_of(host, store), NK_STORE_ACTIVE);
+        err = add_store(registry, store, peer_addresses_resolve_node(host, store), NK_STORE_ACTIVE);
     }
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
     for (size_t before = 0; before < registry->store_count;) {

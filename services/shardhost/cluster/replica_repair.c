@@ -19,24 +19,52 @@
 
 /* Limits on the groups of this host whose new replicas are catching up. COPIES_MIN groups may do so
  * regardless of their size. */
-#define COPIES_MIN      ((size_t)8)
-#define COPIES_MAX      ((size_t)1024)
-#define COPY_BYTES_MAX  ((uint64_t)(64 * NK_MIB))
+#define COPIES_MIN                 ((size_t)8)
+#define COPIES_MAX                 ((size_t)1024)
+#define COPY_BYTES_MAX             ((uint64_t)(64 * NK_MIB))
 
 /* The number of leader transfers per second. Each one delays the writes to its shard briefly. */
-#define TRANSFERS_MAX   ((size_t)256)
+#define TRANSFERS_MAX              ((size_t)256)
 
 /* 0.2.0 made ids of stores, up to 2^40.  A host takes only a higher id than it has had. */
-#define FIRST_IDS       ((raft_id)1 << 41)
-#define IDS_PER_TERM    ((raft_id)1 << 24)
+#define FIRST_IDS                  ((raft_id)1 << 41)
+#define IDS_PER_TERM               ((raft_id)1 << 24)
 
 /* The intervals between reviews while configurations change, while other work is pending, and
  * while there is nothing to do. Leaders are balanced at most once per BUSY_US. */
-#define STEP_US         (50 * NK_US_PER_MS)
-#define BUSY_US         (1 * NK_US_PER_SEC)
-#define IDLE_US         (5 * NK_US_PER_SEC)
+#define STEP_US                    (50 * NK_US_PER_MS)
+#define BUSY_US                    (1 * NK_US_PER_SEC)
+#define IDLE_US                    (5 * NK_US_PER_SEC)
 
-#define LOG_INTERVAL_US (2 * NK_US_PER_SEC)
+#define LOG_INTERVAL_US            (2 * NK_US_PER_SEC)
+
+#define REPLICA_REPAIR_REASONS_MAX ((size_t)12)
+
+/* Times are on the monotonic clock. */
+struct replica_repair {
+    /* The time of the next review. */
+    uint64_t due_us;
+
+    /* The earliest time of the next review that also balances leaders. */
+    uint64_t balance_due_us;
+
+    /* A hash of the leader counts of all stores at the last review, and when it last changed. */
+    uint64_t leader_counts_hash;
+    uint64_t leader_counts_changed_us;
+
+    /* The time at which a configuration change was last proposed. */
+    uint64_t changed_us;
+
+    /* Until this time, no replica is placed while an active store is unreachable. */
+    uint64_t join_wait_us;
+
+    /* The configuration changes since the last summary in the log, counted by reason. */
+    struct {
+        const char *reason;
+        size_t count;
+    } unlogged[REPLICA_REPAIR_REASONS_MAX];
+    uint64_t log_due_us;
+};
 
 /* The active stores that this host can reach, including itself. The arrays are parallel. */
 struct stores {
@@ -76,7 +104,7 @@ static void list_stores(const struct host *host, struct stores *out_stores)
     out_stores->count = 0;
     for (size_t i = 0; i <= peer_count && out_stores->count < NK_MEMBERS_MAX; i++) {
         uint64_t store = i < peer_count ? peers_store_at(host->peers, i) : host->identity.store;
-        struct peers_state state = {.leader_count = (uint32_t)host->leader_count};
+        struct peers_state state = {.leader_count = (uint32_t)host->totals.leader_count};
         if (is_active(host, store) &&
             (i == peer_count || peers_state_of(host->peers, store, &state))) {
             out_stores->loads[out_stores->count] =
@@ -250,7 +278,7 @@ static bool gives_way(const struct replica *replica, uint64_t store)
 /* Counts a configuration change for the next summary. `reason` must be a static string. */
 static void record_change(struct host *host, const char *reason)
 {
-    struct replica_repair *repair = &host->replica_repair;
+    struct replica_repair *repair = host->replica_repair;
     repair->changed_us = host_now_us(host);
     if (repair->unlogged[0].reason == NULL) {
         repair->log_due_us = repair->changed_us + LOG_INTERVAL_US;
@@ -266,7 +294,7 @@ static void record_change(struct host *host, const char *reason)
 
 static void log_changes(struct host *host)
 {
-    struct replica_repair *repair = &host->replica_repair;
+    struct replica_repair *repair = host->replica_repair;
     for (size_t i = 0; i < REPLICA_REPAIR_REASONS_MAX && repair->unlogged[i].reason != NULL; i++) {
         nk_log_info(&host->env->log, "shardhost", repair->unlogged[i].reason,
                     NK_LOG_NUMBER("shards", repair->unlogged[i].count));
@@ -420,7 +448,7 @@ static struct copies count_copies(const struct host *host, struct stores *stores
 
 static bool awaits_new_store(const struct host *host, const struct stores *stores)
 {
-    return host_now_us(host) < host->replica_repair.join_wait_us &&
+    return host_now_us(host) < host->replica_repair->join_wait_us &&
            stores->count < nk_cluster_registry_count(membership_registry(host), NK_STORE_ACTIVE);
 }
 
@@ -480,15 +508,15 @@ void replica_repair_move(struct replica *replica, uint64_t from, uint64_t to)
 {
     struct host *host = replica->host;
     replica->move = (struct replica_move){from, to, host_now_us(host) + REPLICA_MOVE_US};
-    host->replica_repair.due_us =
-        nk_min_u64(host->replica_repair.due_us, host_now_us(host) + STEP_US);
+    host->replica_repair->due_us =
+        nk_min_u64(host->replica_repair->due_us, host_now_us(host) + STEP_US);
 }
 
 /* Returns whether the leader counts have been the same for three round trips. Until then, they may
  * not reflect the elections in progress, and acting on them would move leaders back and forth. */
 static bool leader_counts_settled(struct host *host, const struct stores *stores)
 {
-    struct replica_repair *repair = &host->replica_repair;
+    struct replica_repair *repair = host->replica_repair;
     uint64_t hash = 0;
     for (size_t i = 0; i < stores->count; i++) {
         const uint64_t count = stores->loads[i].leads;
@@ -504,7 +532,7 @@ static bool leader_counts_settled(struct host *host, const struct stores *stores
 
 void replica_repair_tick(struct host *host)
 {
-    struct replica_repair *repair = &host->replica_repair;
+    struct replica_repair *repair = host->replica_repair;
     uint64_t now_us = host_now_us(host);
     struct stores *stores = nk_alloc(sizeof *stores);
     list_stores(host, stores);
@@ -528,4 +556,55 @@ void replica_repair_tick(struct host *host)
     } else {
         repair->due_us = now_us + IDLE_US;
     }
+}
+
+void replica_repair_await_store(struct host *host)
+{
+    host->replica_repair->join_wait_us = host_now_us(host) + REPLICA_REPAIR_JOIN_WAIT_US;
+}
+
+void replica_repair_wake(struct host *host)
+{
+    if (host->replica_repair->due_us > host->replica_repair->balance_due_us) {
+        host->replica_repair->due_us = host->replica_repair->balance_due_us;
+    }
+}
+
+void replica_repair_wake_now(struct host *host)
+{
+    host->replica_repair->due_us = 0;
+}
+
+void replica_repair_open(struct host *host)
+{
+    host->replica_repair = nk_alloc_zero(1, sizeof *host->replica_repair);
+}
+
+void replica_repair_close(struct host *host)
+{
+    nk_free(host->replica_repair);
+    host->replica_repair = NULL;
+}
+
+uint64_t replica_repair_next_us(const struct host *host)
+{
+    return host->stopping ? UINT64_MAX : host->replica_repair->due_us;
+}
+
+void replica_repair_leadership_changed(struct replica *replica, bool new_term)
+{
+    if (new_term) {
+        replica->ids_given = 0;
+    }
+    if (replica->leads) {
+        replica->move =
+            (struct replica_move){.until_us = host_now_us(replica->host) + REPLICA_MOVE_US};
+        replica_repair_wake(replica->host);
+    }
+}
+
+void replica_repair_schedule(struct host *host, uint64_t review_us, uint64_t balance_us)
+{
+    host->replica_repair->due_us = review_us;
+    host->replica_repair->balance_due_us = balance_us;
 }

@@ -1,123 +1,165 @@
 #pragma once
 
-/* What the shards of this process share.  Loop thread. */
+/* The services that all modules of a shardhost share. A module keeps its own state in a struct that
+ * is private to its source file, and the host holds only a pointer to it. Everything here belongs
+ * to the event loop thread. */
 
 #include "common/base/heap.h"
 #include "common/base/latency.h"
 #include "common/base/prng.h"
 #include "common/service/member.h"
-#include "services/shardhost/cluster/bootstrap/initial_replicas.h"
-#include "services/shardhost/cluster/bootstrap/bootstrap.h"
 #include "services/shardhost/store/group_commit.h"
-#include "services/shardhost/cluster/replica_repair.h"
 #include "services/shardhost/store/identity.h"
 #include "services/shardhost/store/kept_value.h"
-#include "services/shardhost/maintenance/log_gc.h"
+#include "services/shardhost/store/replica_ids.h"
 #include "services/shardhost/transport/peers.h"
 #include "services/shardhost/transport/pending.h"
-#include "services/shardhost/lifecycle/readiness.h"
-#include "services/shardhost/maintenance/scrub.h"
-#include "services/shardhost/catchup/snapshot_budget.h"
-#include "services/shardhost/store/replica_ids.h"
+
+struct host;
+
+/* Notifications from lower layers to the modules above them. shardhost.c connects them. */
+struct host_hooks {
+    /* A replica has gained or lost the leadership, or its term has changed. */
+    void (*leadership_changed)(struct replica *replica, bool new_term);
+
+    /* A replica has found corruption, and depends on its group for the repair. */
+    void (*repair_needed)(struct host *host);
+
+    /* A replica was quarantined or removed. */
+    void (*stopped_serving)(struct replica *replica);
+
+    /* A write was applied, and its response was queued. */
+    void (*write_completed)(const struct request *write);
+
+    /* The cluster registry lists a new active store. */
+    void (*store_activated)(struct host *host);
+
+    /* The host has adopted a newer cluster registry. */
+    void (*registry_changed)(struct host *host);
+};
+
+/* The work that Raft steps leave for later in the tick. A step cannot start that work itself,
+ * because another step would invalidate its raft_ready. The lists hold replicas, except `ready`. */
+struct host_queues {
+    /* The replicas by the time of their next Raft tick. */
+    struct nk_heap timers;
+
+    /* Replicas with entries that are committed but not applied. */
+    struct nk_list applying;
+
+    /* Leaders with appends to send in this tick, or before the next heartbeat. */
+    struct nk_list sending;
+    struct nk_list heartbeat;
+
+    /* Leaders that are waiting for heartbeat responses. */
+    struct nk_list unconfirmed;
+
+    /* Replicas that are creating, sending or fetching a snapshot. */
+    struct nk_list snapshots;
+
+    /* Leaders whose followers need entries that are only in the log on disk. */
+    struct nk_list lacking;
+
+    /* Pending requests that can resume. */
+    struct nk_list ready;
+
+    /* Whether any replica has changed since housekeeping last visited the replicas. */
+    bool housekeeping_due;
+};
+
+/* Sums over all replicas. Only replica.c writes them. */
+struct host_totals {
+    /* The number of data shards that this host leads. */
+    size_t leader_count;
+    size_t quarantined_count;
+
+    /* The size of the entries that are proposed but not applied. */
+    size_t entry_bytes;
+
+    /* The size of the applied entries that are retained in memory for other replicas. */
+    size_t retained_bytes;
+};
 
 struct host {
     const struct nk_service_context *context;
     const struct nk_env *env;
     const struct nk_config *config;
+    const struct host_hooks *hooks;
     struct metrics metrics;
-    struct nk_member *member;
-    struct replies *replies;
-    struct relay *relay;
-    struct pending_table pending;
+    struct nk_prng prng;
+
+    /* The client latencies by which backups are paced. */
+    struct nk_latencies client_latencies;
+
+    /* The monotonic time at which the current tick started. */
+    uint64_t tick_us;
+
+    /* The number of worker jobs in progress, not counting the group commit. */
+    size_t jobs_running;
+
+    /* Whether a graceful shutdown has started. */
+    bool stopping;
+
+    /* Storage. `kept_identity` writes the identity once the store belongs to a cluster. */
+    struct identity identity;
+    struct kept_value kept_identity;
+    struct replica_ids replica_ids;
     struct disk disk;
     struct lsm_engine *engine;
     struct raftlog *log;
     struct group_commit *commit;
-    struct log_gc log_gc;
 
-    struct identity identity;
-    uint32_t support_ms_last;        /* identity.support_ms before this start; 0: there was none */
-    struct kept_value kept_identity; /* once it belongs to a cluster */
-    struct fencing *fencing;
+    /* Communication with gossip, other shardhosts and gateways. */
+    struct nk_member *member;
+    struct peers *peers;
+    struct replies *replies;
+    struct relay *relay;
+    struct pending_table pending;
+
+    /* The number of data shards, and that number plus one for the system shard, which is last. */
+    uint32_t total_shards;
+    uint32_t shard_count;
+
+    /* The replicas by shard, with NULL for a shard that has none here, and in the order in which
+     * they were opened. Only lifecycle.c adds and removes replicas. */
+    struct replica **by_id;
+    struct nk_list shards;
+    size_t replica_count;
+    struct host_queues queues;
+    struct host_totals totals;
+
+    /* Scratch memory for one decoded request, the state machines, one encoded command, and one
+     * value or list of block names. */
+    struct nk_arena decode;
+    struct nk_arena commands;
+    struct nk_buf scratch;
+    struct nk_buf value;
+
+    /* The private state of the modules. */
+    struct apply *apply;
+    struct backup_ops *backup_ops;
+    struct bootstrap *bootstrap;
     struct clock_anchors *clock_anchors;
     struct clock_offsets *clock_offsets;
-    struct replica_ids replica_ids;
-    struct nk_list unkept;    /* new replicas that wait until their id is written (lifecycle.c) */
-    uint64_t unkept_retry_us; /* when to try that again; 0: it has not failed */
-    enum nk_err unkept_fault; /* it failed for good: the process must end */
-    struct nk_job unkept_job; /* writes the ids */
-    bool unkept_job_runs;
-    enum nk_err unkept_err; /* of that job */
-    struct bootstrap bootstrap;
-    struct membership *membership;
+    struct destroy *destroy;
+    struct fencing *fencing;
+    struct initial_replicas *initial_replicas;
     struct joins *joins;
-    struct registry_leader *registry_leader;
-    struct initial_replicas initial_replicas;
-    struct replica_repair replica_repair;
-    uint32_t total_shards;
-    uint32_t shard_count;     /* total_shards and the system shard, which is the last */
-    struct replica **by_id;   /* shard_count pointers; NULL: no replica here */
-    struct nk_list shards;    /* the replicas here, in the order in which they were opened */
-    size_t leader_count;      /* data shards that this host leads */
-    size_t replica_count;     /* of `shards` */
-    struct nk_list removals;  /* replicas that are being deleted (destroy.c) */
-    size_t removals_unlogged; /* deletions that began after the last summary in the log */
-    bool shards_changed;      /* some of them, since housekeeping looked at them */
-    struct nk_heap timers;    /* replica->timer */
-    struct nk_prng prng;
-
-    /* Lists of shards for which something is to be done. */
-    struct peers *peers;
-    struct kept_value peer_addresses;
-    uint64_t connected_generation; /* of the cluster's state: its members are peers */
-    struct nk_list applying;       /* entries are committed and not applied (apply.c) */
-    uint64_t apply_retry_us;       /* when paused ones go on; UINT64_MAX: there are none */
-    struct nk_list sending;        /* appends have to leave in this turn (peer_messages.c) */
-    struct nk_list telling;        /* appends have to leave before the next heartbeat */
-    struct nk_list unconfirmed;    /* leaders that wait for heartbeats to be answered */
-    struct nk_list snapshots;      /* a checkpoint is made, served or pulled */
-    struct nk_list lacking; /* followers lack entries that are only in the log (log_sender.c) */
-    struct nk_list feeds;
-    struct nk_list held;                      /* checkpoints for backups (backup_ops.c) */
-    uint64_t feeds_due_us;                    /* when to look for new ones */
-    struct snapshot_budget checkpoint_budget; /* snapshot_source.c */
-    struct snapshot_budget pull_budget;       /* snapshot_receiver.c */
-    struct snapshot_links *snapshot_links;
-
-    struct condition late_loop;
-    uint32_t penalty;         /* leader_balance.h */
-    uint64_t unwanted_us;     /* since then an operator wants other hosts to lead; 0: none does */
-    size_t unwanted_leads;    /* how many shards it led then */
-    uint64_t penalty_changes; /* of peers, that replica_repair.c knows of */
-    uint64_t worse_since_us;  /* than another host; 0: it is not */
-    uint64_t leaderships_due_us;
+    struct leader_balance *leader_balance;
     struct leader_events *leader_events;
-    struct readiness readiness;
-    struct scrub scrub;
-    bool marked;            /* store_reset.c: the file `replicated` exists */
-    bool marking;           /* likewise; a worker creates or removes it */
-    bool lost_data_present; /* likewise; the directory `lost` has yet to be deleted */
-    size_t entry_bytes;     /* proposed and not applied, also if the caller has gone */
-    size_t retained_bytes;  /* of applied entries that are kept for other replicas */
-    size_t quarantined_count;
-    size_t jobs_running; /* all but the group commit */
-    bool stopping;       /* new requests are refused */
-    bool left;           /* the cluster, for ever: the process ends (remove_node.h) */
-
-    /* The latencies by which backups are paced (backup_ops.c). */
-    struct nk_latencies client_latencies;
-
-    struct nk_list ready; /* requests that can go on (dispatch.c) */
-
-    /* Of write.c. */
-    struct nk_list deferring; /* shards with deferred writes, in the order of their turns */
-    bool writes_queue;        /* some wait for log or memory, so new writes must, too */
-    uint64_t trees_take_us;   /* when the trees can take the next one; UINT64_MAX: unknown */
-
-    struct nk_arena decode;   /* one request */
-    struct nk_arena commands; /* of the state machines */
-    struct nk_buf scratch;    /* one command */
-    struct nk_buf value;      /* one value, or the names of the blocks that a write needs */
+    struct log_gc *log_gc;
+    struct log_sender *log_sender;
+    struct membership *membership;
+    struct peer_addresses *peer_addresses;
+    struct readiness *readiness;
+    struct registry_leader *registry_leader;
+    struct replica_id_writer *replica_id_writer;
+    struct replica_repair *replica_repair;
+    struct scrub *scrub;
+    struct snapshot_receiver *snapshot_receiver;
+    struct snapshot_source *snapshot_source;
+    struct store_reset *store_reset;
+    struct write *write;
 };
 
 #define HOST_STOPPING_TEXT "the shardhost is stopping"
@@ -127,10 +169,10 @@ static inline uint64_t host_now_us(const struct host *host)
     return nk_mono_us(&host->env->clock);
 }
 
-/* What NK_SHARDHOST_BYTES_MAX bounds: requests that wait, entries that are not applied, and their
- * copies on the way to the log. */
+/* Returns the memory that NK_SHARDHOST_BYTES_MAX limits: pending requests, unapplied entries, and
+ * the copies of entries that are staged for the log. */
 static inline size_t host_bytes(const struct host *host)
 {
-    size_t logged = host->commit != NULL ? group_commit_bytes(host->commit) : 0; /* NULL: start */
-    return host->pending.bytes + host->entry_bytes + logged;
+    size_t logged = host->commit != NULL ? group_commit_bytes(host->commit) : 0;
+    return host->pending.bytes + host->totals.entry_bytes + logged;
 }

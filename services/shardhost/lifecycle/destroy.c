@@ -15,8 +15,16 @@
 #include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
+#include "services/shardhost/lifecycle/replica_id_writer.h"
 
 #define RETRY_US NK_US_PER_SEC
+
+struct destroy {
+    struct nk_list removals;
+
+    /* The number of deletions that have started since the last summary in the log. */
+    size_t unlogged_count;
+};
 
 struct removal {
     struct nk_job job;
@@ -38,7 +46,7 @@ void destroy_begin(struct replica *replica)
     nk_log_debug(&host->env->log, "shardhost", "deleting a replica",
                  NK_LOG_NUMBER("shard", replica->shard_id),
                  NK_LOG_NUMBER("replica", replica->replica_id));
-    host->removals_unlogged++;
+    host->destroy->unlogged_count++;
     replica_end(replica);
     if (host->disk.full) {
         readiness_fall_behind(host);
@@ -46,11 +54,11 @@ void destroy_begin(struct replica *replica)
     if (replica->installing) {
         lsm_resume_work(replica->db); /* the installation has to end */
     }
-    nk_list_remove(&replica->unkept); /* its id is not needed for a vote any more */
+    replica_id_writer_cancel(replica); /* its id is not needed for a vote any more */
     struct removal *removal = nk_alloc_zero(1, sizeof *removal);
     removal->replica = replica;
     removal->commit = group_commit_next(host->commit);
-    nk_list_append(&host->removals, &removal->link);
+    nk_list_append(&host->destroy->removals, &removal->link);
 }
 
 static bool is_used(const struct removal *removal)
@@ -105,7 +113,7 @@ static void free_removal(struct removal *removal)
 
 void destroy_tick(struct host *host)
 {
-    for (struct nk_list *at = host->removals.next; at != &host->removals;) {
+    for (struct nk_list *at = host->destroy->removals.next; at != &host->destroy->removals;) {
         struct removal *removal = NK_CONTAINER_OF(at, struct removal, link);
         at = at->next;
         if (removal->deleted) {
@@ -121,20 +129,22 @@ void destroy_tick(struct host *host)
 
 void destroy_log_summary(struct host *host)
 {
-    if (host->removals_unlogged > 0) {
+    if (host->destroy->unlogged_count > 0) {
         nk_log_info(&host->env->log, "shardhost",
                     "deleting replicas that their groups no longer list",
-                    NK_LOG_NUMBER("shards", host->removals_unlogged));
-        host->removals_unlogged = 0;
+                    NK_LOG_NUMBER("shards", host->destroy->unlogged_count));
+        host->destroy->unlogged_count = 0;
     }
 }
 
 void destroy_close(struct host *host)
 {
     destroy_log_summary(host);
-    while (!nk_list_empty(&host->removals)) { /* the next start finds the replicas again */
-        free_removal(NK_CONTAINER_OF(host->removals.next, struct removal, link));
+    while (!nk_list_empty(&host->destroy->removals)) { /* the next start finds the replicas again */
+        free_removal(NK_CONTAINER_OF(host->destroy->removals.next, struct removal, link));
     }
+    nk_free(host->destroy);
+    host->destroy = NULL;
 }
 
 /* ---- Replicas that find no leader ---- */
@@ -156,7 +166,7 @@ void destroy_probe_leaders(struct host *host)
         if (!replica_takes_part(replica) || replica->leads || replica->leader_store != 0) {
             continue;
         }
-        host->shards_changed = true; /* it asks again in a second */
+        host->queues.housekeeping_due = true; /* it asks again in a second */
         /* G9: a leader answers with an append.  The id of its replica is not known here. */
         const struct raft_message question = {
             .type = RAFT_MESSAGE_PRE_VOTE,
@@ -169,4 +179,15 @@ void destroy_probe_leaders(struct host *host)
             peers_send(host->peers, replica->shard_id, &question, (struct peers_time){0});
         }
     }
+}
+
+void destroy_open(struct host *host)
+{
+    host->destroy = nk_alloc_zero(1, sizeof *host->destroy);
+    nk_list_init(&host->destroy->removals);
+}
+
+bool destroy_in_progress(const struct host *host)
+{
+    return !nk_list_empty(&host->destroy->removals);
 }

@@ -18,8 +18,12 @@ void destroy_tick(struct host *host);
 /* Logs how many deletions have begun since the previous call, if any. Call it once per second. */
 void destroy_log_summary(struct host *host);
 
+void destroy_open(struct host *host);
 void destroy_close(struct host *host); /* no job is running */
 
 /* Once a second: replicas that have no leader ask the node that leads their shard as gossip says.
  * All members that they know may have gone. */
 void destroy_probe_leaders(struct host *host);
+
+/* Returns whether any replica is being deleted. */
+bool destroy_in_progress(const struct host *host);

@@ -186,87 +186,6 @@ void lifecycle_open_quarantined(struct host *host, uint32_t id, const struct lsm
     replica_quarantine(add_shard(host, id), fault->err, "starting", fault);
 }
 
-bool replica_id_writer_persisted(struct replica *replica, uint64_t persist_id)
-{
-    struct host *host = replica->host;
-    if (replica->replica_id <= host->replica_ids.highest[replica->shard_id] &&
-        !nk_list_linked(&replica->unkept)) {
-        replica_persisted(replica, persist_id);
-        return true;
-    }
-    replica->unkept_persist_id = persist_id;
-    if (!nk_list_linked(&replica->unkept)) {
-        nk_list_append(&host->unkept, &replica->unkept);
-    }
-    return false;
-}
-
-static void keep_run(struct nk_job *job)
-{
-    struct host *host = NK_CONTAINER_OF(job, struct host, unkept_job);
-    host->unkept_err = replica_ids_write(&host->replica_ids);
-}
-
-/* Those that came after the job had begun are above the highest id, and wait for the next one. */
-static void tell_kept(struct host *host)
-{
-    for (struct nk_list *at = host->unkept.next; at != &host->unkept;) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, unkept);
-        at = at->next;
-        if (replica->replica_id <= host->replica_ids.highest[replica->shard_id]) {
-            nk_list_remove(&replica->unkept);
-            replica_persisted(replica, replica->unkept_persist_id);
-        }
-    }
-}
-
-static void keep_done(struct nk_job *job)
-{
-    struct host *host = NK_CONTAINER_OF(job, struct host, unkept_job);
-    host->jobs_running--;
-    host->unkept_job_runs = false;
-    if (host->unkept_err != NK_NO_SPACE) {
-        host->unkept_retry_us = 0;
-        host->unkept_fault = host->unkept_err;
-        if (host->unkept_err == NK_OK) {
-            tell_kept(host);
-        }
-        return;
-    }
-    if (host->unkept_retry_us == 0) {
-        nk_log_warn(&host->env->log, "shardhost",
-                    "new shards wait until the ids of their replicas can be written",
-                    NK_LOG_TEXT("error", nk_err_name(host->unkept_err)));
-    }
-    host->unkept_retry_us = host_now_us(host) + NK_US_PER_SEC;
-    for (struct nk_list *at = host->unkept.next; at != &host->unkept; at = at->next) {
-        replica_serve_waiting(NK_CONTAINER_OF(at, struct replica, unkept)); /* they are refused */
-    }
-}
-
-void replica_id_writer_run(struct host *host)
-{
-    if (nk_list_empty(&host->unkept) || host->unkept_job_runs || host->unkept_fault != NK_OK ||
-        host_now_us(host) < host->unkept_retry_us) {
-        return;
-    }
-    for (struct nk_list *at = host->unkept.next; at != &host->unkept; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, unkept);
-        replica_ids_raise(&host->replica_ids, replica->shard_id, replica->replica_id);
-    }
-    host->unkept_job = (struct nk_job){.run = keep_run, .done = keep_done};
-    /* NK_BUSY: the next tick tries again.  Not the log's lane: group commits go on meanwhile. */
-    if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &host->unkept_job) == NK_OK) {
-        host->unkept_job_runs = true;
-        host->jobs_running++;
-    }
-}
-
-bool replica_id_writer_lacks_space(const struct replica *replica)
-{
-    return replica->host->unkept_retry_us != 0 && nk_list_linked(&replica->unkept);
-}
-
 void replica_close_tables(struct replica *replica)
 {
     kv_close(&replica->kv);
@@ -278,7 +197,7 @@ void lifecycle_free_replica(struct replica *replica)
     struct host *host = replica->host;
     NK_ASSERT(replica->works == 0 && replica->reads == 0);
     replica_expire(replica, UINT64_MAX);
-    nk_heap_remove(&host->timers, &replica->timer);
+    nk_heap_remove(&host->queues.timers, &replica->timer);
     nk_list_remove(&replica->deferring);
     nk_list_remove(&replica->link);
     nk_list_remove(&replica->unkept);

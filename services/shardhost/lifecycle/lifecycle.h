@@ -37,17 +37,6 @@ bool lifecycle_has_other_replicas(const struct host *host, uint32_t id);
 /* Opens a shard whose data is damaged, quarantined: without tree, state machine and raft group. */
 void lifecycle_open_quarantined(struct host *host, uint32_t id, const struct lsm_fault *fault);
 
-/* The log is durable up to raft's `persist_id`.  Raft is told so, but that of a new replica only
- * after replica_id_writer_run: false. */
-bool replica_id_writer_persisted(struct replica *replica, uint64_t persist_id);
-
-/* Lets a worker write the ids of new replicas, if there are any and it does not write yet.  Then
- * their raft groups are told what is durable. */
-void replica_id_writer_run(struct host *host);
-
-/* Whether the disk is too full for the id of this new replica, which cannot vote until then. */
-bool replica_id_writer_lacks_space(const struct replica *replica);
-
 /* Ends tree and state machine of a replica that is REPLICA_REMOVED.  No job uses them. */
 void replica_close_tables(struct replica *replica);
 

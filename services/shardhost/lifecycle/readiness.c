@@ -5,6 +5,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
 #include "services/shardhost/replica/replica.h"
+#include "common/base/alloc.h"
 
 #define LOOK_FIRST_US (100 * NK_US_PER_MS)
 #define LOOK_LATER_US (1 * NK_US_PER_SEC)
@@ -13,6 +14,29 @@
 
 /* How long a host may be isolated and still be ready. Gossip detects failed nodes sooner. */
 #define ISOLATED_US   (5 * NK_US_PER_SEC)
+
+struct readiness {
+    /* Whether the host has been ready at any time since it started. */
+    bool was_ready;
+
+    /* Whether the host has had disk space for log entries ever since it was last ready. */
+    bool keeps_up;
+
+    /* The last time at which it lacked that space, or 0. */
+    uint64_t full_ms;
+
+    /* The time at which this store joined an existing cluster as a new store, or 0. */
+    uint64_t joined_us;
+
+    /* The time of the next check, and the cluster generation and result of the last one. */
+    uint64_t look_due_us;
+    uint64_t generation;
+    const char *obstacle;
+
+    /* Since when the host has had no link to any running host, or 0, and when to check again. */
+    uint64_t isolated_us;
+    uint64_t links_due_us;
+};
 
 /* A replica that cannot serve although its group has others: they are one less until it is
  * repaired.  Without a group, because its log or its tables cannot be used, the log knows. */
@@ -55,7 +79,7 @@ static bool is_current(const struct replica *replica)
     }
     raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
     uint64_t fresh_ms = raft_fresh_ms(replica->raft);
-    return (status.established || fresh_ms > replica->host->readiness.full_ms) &&
+    return (status.established || fresh_ms > replica->host->readiness->full_ms) &&
            has_its_vote(replica);
 }
 
@@ -64,7 +88,7 @@ static bool is_current(const struct replica *replica)
  * takes the leader's list for enough: the leader may not know of the loss yet. */
 static bool is_lacking(const struct host *host, const struct nk_cluster_shard *shard)
 {
-    bool missing = !host->readiness.keeps_up && shard->shard < host->shard_count &&
+    bool missing = !host->readiness->keeps_up && shard->shard < host->shard_count &&
                    host->by_id[shard->shard] == NULL;
     if (!missing && shard->lost == 0) {
         return false;
@@ -99,7 +123,7 @@ static bool hears_no_leader(const struct host *host)
 {
     const struct nk_cluster_shard *system =
         nk_cluster_shard(nk_member_cluster(host->member), host->total_shards);
-    return !host->readiness.was_ready && nk_list_empty(&host->shards) &&
+    return !host->readiness->was_ready && nk_list_empty(&host->shards) &&
            (system == NULL || system->leader_node[0] == '\0');
 }
 
@@ -146,16 +170,16 @@ static const char *look(const struct host *host)
     size_t damaged = 0;
     size_t lacking = 0;
     uint32_t first = UINT32_MAX;
-    bool current = host->bootstrap.joined_us == 0 || host->readiness.was_ready ||
-                   host_now_us(host) >= host->bootstrap.joined_us + JOIN_US;
-    current = current && (host->readiness.was_ready || gossip_knows_peers(host));
+    bool current = host->readiness->joined_us == 0 || host->readiness->was_ready ||
+                   host_now_us(host) >= host->readiness->joined_us + JOIN_US;
+    current = current && (host->readiness->was_ready || gossip_knows_peers(host));
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (host->quarantined_count > 0 && is_damaged(replica)) {
+        if (host->totals.quarantined_count > 0 && is_damaged(replica)) {
             damaged++;
             first = replica->shard_id < first ? replica->shard_id : first;
         }
-        current = current && (host->readiness.keeps_up || is_current(replica));
+        current = current && (host->readiness->keeps_up || is_current(replica));
     }
     for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
         const struct nk_cluster_shard *replica = nk_cluster_shard_at(cluster, i);
@@ -163,7 +187,7 @@ static const char *look(const struct host *host)
             lacking++;
             first = replica->shard < first ? replica->shard : first;
         }
-        current = current && (host->readiness.keeps_up || !is_to_come(host, replica));
+        current = current && (host->readiness->keeps_up || !is_to_come(host, replica));
     }
     explain(host, damaged + lacking, first);
     bool awaits_room = is_left_behind(host) || (host->disk.full && (lacking > 0 || !current));
@@ -178,8 +202,9 @@ static const char *look(const struct host *host)
 /* A look at thousands of shards takes a millisecond, so a host at rest does without it. */
 static bool stays_ready(const struct host *host)
 {
-    const struct readiness *readiness = &host->readiness;
-    return readiness->was_ready && readiness->obstacle[0] == '\0' && host->quarantined_count == 0 &&
+    const struct readiness *readiness = host->readiness;
+    return readiness->was_ready && readiness->obstacle[0] == '\0' &&
+           host->totals.quarantined_count == 0 &&
            readiness->generation == nk_member_generation(host->member) && !is_left_behind(host);
 }
 
@@ -219,7 +244,7 @@ static bool is_isolated(const struct host *host)
 /* Returns the name of the check that fails because this host cannot replicate, or "". */
 static const char *check_replication(struct host *host, uint64_t now_us)
 {
-    struct readiness *readiness = &host->readiness;
+    struct readiness *readiness = host->readiness;
     if (now_us >= readiness->links_due_us) {
         readiness->links_due_us = now_us + LOOK_FIRST_US;
         if (!is_isolated(host)) {
@@ -237,14 +262,14 @@ static const char *check_replication(struct host *host, uint64_t now_us)
 
 void readiness_fall_behind(struct host *host)
 {
-    host->readiness.keeps_up = false;
-    host->readiness.obstacle = "disk-full";
-    host->readiness.look_due_us = host_now_us(host) + LOOK_LATER_US;
+    host->readiness->keeps_up = false;
+    host->readiness->obstacle = "disk-full";
+    host->readiness->look_due_us = host_now_us(host) + LOOK_LATER_US;
 }
 
 const char *readiness_obstacle(struct host *host)
 {
-    struct readiness *readiness = &host->readiness;
+    struct readiness *readiness = host->readiness;
     uint64_t now_us = host_now_us(host);
     if (host->stopping) {
         return "stopping";
@@ -272,8 +297,8 @@ const char *readiness_obstacle(struct host *host)
     }
     if (now_us >= readiness->look_due_us && !stays_ready(host)) {
         readiness->generation = nk_member_generation(host->member);
-        if (host->bootstrap.joined_us != 0 && hears_no_leader(host)) {
-            host->bootstrap.joined_us = now_us; /* the other groups elect at about the same time */
+        if (host->readiness->joined_us != 0 && hears_no_leader(host)) {
+            host->readiness->joined_us = now_us; /* the other groups elect at about the same time */
         }
         if (is_left_behind(host)) {
             readiness->full_ms = now_us / NK_US_PER_MS;
@@ -286,4 +311,27 @@ const char *readiness_obstacle(struct host *host)
     }
     const char *replication_check = check_replication(host, now_us);
     return replication_check[0] != '\0' ? replication_check : readiness->obstacle;
+}
+
+void readiness_open(struct host *host)
+{
+    host->readiness = nk_alloc_zero(1, sizeof *host->readiness);
+}
+
+void readiness_close(struct host *host)
+{
+    nk_free(host->readiness);
+    host->readiness = NULL;
+}
+
+bool readiness_was_ready(const struct host *host)
+{
+    return host->readiness->was_ready;
+}
+
+void readiness_record_join(struct host *host, bool late)
+{
+    if (late || host->readiness->joined_us != 0) {
+        host->readiness->joined_us = host_now_us(host);
+    }
 }

@@ -8,19 +8,6 @@
 
 struct host;
 
-struct readiness {
-    bool was_ready;
-    bool keeps_up;    /* and has had room for entries since */
-    uint64_t full_ms; /* when it last had none; 0: never */
-    uint64_t look_due_us;
-    uint64_t generation;  /* of the cluster's state, at the last look */
-    const char *obstacle; /* as it was found then */
-
-    /* Since when the host has had no link to any running host, or 0, and when to check again. */
-    uint64_t isolated_us;
-    uint64_t links_due_us;
-};
-
 /* What keeps the host from being ready; "": nothing.
  *
  * It becomes ready once its replicas have applied what was committed when the process started, and
@@ -34,3 +21,14 @@ const char *readiness_obstacle(struct host *host);
 /* A replica here is deleted while the disk is full, so its group may have to grow again.  The host
  * is not ready until a look has shown that no group does. */
 void readiness_fall_behind(struct host *host);
+
+void readiness_open(struct host *host);
+void readiness_close(struct host *host);
+
+/* Returns whether the host has been ready at any time since it started. */
+bool readiness_was_ready(const struct host *host);
+
+/* Records that this store has joined a cluster. `late` is true if the cluster may have existed
+ * without it. Readiness is then delayed until gossip has reported the replicas that the node has
+ * lost. */
+void readiness_record_join(struct host *host, bool late);

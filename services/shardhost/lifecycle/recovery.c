@@ -23,7 +23,7 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
-#include "services/shardhost/store/data_dir.h"
+#include "services/shardhost/lifecycle/data_dir.h"
 #include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/catchup/snapshot_receiver.h"
@@ -77,7 +77,8 @@ static bool needs_new_store(const struct host *host, uint32_t id,
                             const struct recovered *recovered);
 static struct raft_entry *restore_of(const struct replay *replay, struct raft_restore *restore);
 
-enum nk_err recovery_identify(struct host *host, struct nk_text *reason)
+enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_ms,
+                              struct nk_text *reason)
 {
     struct identity *identity = &host->identity;
     enum nk_err err = identity_read(host->context, identity, reason);
@@ -93,7 +94,7 @@ enum nk_err recovery_identify(struct host *host, struct nk_text *reason)
         err = give_store(host, reason);
     }
     if (err == NK_OK) {
-        host->support_ms_last = identity->support_ms;
+        *out_previous_support_ms = identity->support_ms;
         /* From here on files may be written that an earlier release cannot read. */
         err = identity_start(host->context, identity, &host->prng, reason);
     }

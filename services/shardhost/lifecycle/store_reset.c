@@ -6,7 +6,8 @@
 #include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
-#include "services/shardhost/shardhost.h"
+
+#include "services/shardhost/lifecycle/readiness.h"
 
 #define DIRECTORY     "lost"
 #define MARK_FILE     "replicated"
@@ -18,6 +19,15 @@
 #define METADATA_FILE "data.mdb"
 #define COPY_BYTES    ((size_t)(64 * NK_KIB))
 
+struct store_reset {
+    /* Whether MARK_FILE exists, and whether a worker is creating or removing it. */
+    bool marked;
+    bool marking;
+
+    /* Whether DIRECTORY has yet to be deleted. */
+    bool lost_data_present;
+};
+
 /* ---- Other copies ---- */
 
 static bool has_mark(const struct nk_fs *fs)
@@ -28,7 +38,7 @@ static bool has_mark(const struct nk_fs *fs)
     return err == NK_OK;
 }
 
-bool shardhost_is_replaceable(const struct nk_config *config, const struct nk_fs *fs)
+bool store_reset_is_replaceable(const struct nk_config *config, const struct nk_fs *fs)
 {
     return config->cluster.replication_factor >= FACTOR_MIN && has_mark(fs);
 }
@@ -57,9 +67,9 @@ static void mark_done(struct nk_job *job)
     struct marking *marking = NK_CONTAINER_OF(job, struct marking, job);
     struct host *host = marking->host;
     host->jobs_running--;
-    host->marking = false;
+    host->store_reset->marking = false;
     if (marking->err == NK_OK) {
-        host->marked = marking->wanted;
+        host->store_reset->marked = marking->wanted;
     }
     nk_free(marking);
 }
@@ -81,16 +91,16 @@ static bool has_other_copies(const struct host *host)
 void store_reset_keep_mark(struct host *host)
 {
     bool wanted = has_other_copies(host);
-    if (wanted == host->marked || host->marking || host->stopping ||
+    if (wanted == host->store_reset->marked || host->store_reset->marking || host->stopping ||
         !identity_has_cluster(&host->identity)) {
         return;
     }
     struct marking *marking = nk_alloc_zero(1, sizeof *marking);
     *marking = (struct marking){
         .job = {.run = mark_run, .done = mark_done}, .host = host, .wanted = wanted};
-    host->marking =
+    host->store_reset->marking =
         nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &marking->job) == NK_OK;
-    if (host->marking) {
+    if (host->store_reset->marking) {
         host->jobs_running++;
     } else {
         nk_free(marking);
@@ -102,7 +112,7 @@ bool store_reset_has_copies(const struct host *host)
 {
     return identity_has_cluster(&host->identity)
                ? has_other_copies(host)
-               : shardhost_is_replaceable(host->config, &host->env->fs);
+               : store_reset_is_replaceable(host->config, &host->env->fs);
 }
 
 /* ---- Setting aside ---- */
@@ -269,13 +279,13 @@ static void ignore_name(void *visitor, const char *name)
     (void)name;
 }
 
-void store_reset_open(struct host *host)
+void store_reset_load(struct host *host)
 {
-    host->marked = has_mark(&host->env->fs);
-    host->lost_data_present = nk_fs_list(&host->env->fs, DIRECTORY, ignore_name, NULL) == NK_OK;
-    if (host->lost_data_present) {
-        host->bootstrap.joined_us =
-            host_now_us(host); /* this store takes the place of another one */
+    host->store_reset->marked = has_mark(&host->env->fs);
+    host->store_reset->lost_data_present =
+        nk_fs_list(&host->env->fs, DIRECTORY, ignore_name, NULL) == NK_OK;
+    if (host->store_reset->lost_data_present) {
+        readiness_record_join(host, true); /* this store takes the place of another one */
     }
 }
 
@@ -314,7 +324,8 @@ static bool earlier_stores_are_replaced(const struct host *host)
 void store_reset_tick(struct host *host)
 {
     store_reset_keep_mark(host);
-    if (!host->lost_data_present || host->stopping || !earlier_stores_are_replaced(host)) {
+    if (!host->store_reset->lost_data_present || host->stopping ||
+        !earlier_stores_are_replaced(host)) {
         return;
     }
     struct removal *removal = nk_alloc_zero(1, sizeof *removal);
@@ -322,8 +333,20 @@ void store_reset_tick(struct host *host)
     removal->job = (struct nk_job){.run = remove_run, .done = remove_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &removal->job) == NK_OK) {
         host->jobs_running++;
-        host->lost_data_present = false; /* after a failure, the next start tries again */
+        host->store_reset->lost_data_present =
+            false; /* after a failure, the next start tries again */
     } else {
         nk_free(removal);
     }
+}
+
+void store_reset_open(struct host *host)
+{
+    host->store_reset = nk_alloc_zero(1, sizeof *host->store_reset);
+}
+
+void store_reset_close(struct host *host)
+{
+    nk_free(host->store_reset);
+    host->store_reset = NULL;
 }

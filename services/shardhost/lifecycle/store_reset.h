@@ -20,7 +20,7 @@ bool store_reset_has_copies(const struct host *host);
  * may have the only copy, or the disk refuses. */
 bool store_reset_set_aside(struct host *host, struct nk_text *reason);
 
-void store_reset_open(struct host *host); /* at a start that has succeeded */
+void store_reset_load(struct host *host); /* at a start that has succeeded */
 
 /* Has a worker maintain the empty file `replicated`, which exists while other stores hold two more
  * copies. A store that has lost its identity learns from the file that it can be replaced. */
@@ -28,3 +28,9 @@ void store_reset_keep_mark(struct host *host);
 
 /* Once a second: that, and a worker removes what was set aside. */
 void store_reset_tick(struct host *host);
+
+/* Whether other nodes have copies of this store's data, judged without its metadata. */
+bool store_reset_is_replaceable(const struct nk_config *config, const struct nk_fs *fs);
+
+void store_reset_open(struct host *host);
+void store_reset_close(struct host *host);

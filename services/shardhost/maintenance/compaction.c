@@ -65,7 +65,7 @@ static void work_done(struct nk_job *job)
     }
     struct lsm_sequence durable = lsm_durable(replica->db);
     raftlog_release(host->log, replica->shard_id, durable.index, durable.term);
-    host->shards_changed = true;
+    host->queues.housekeeping_due = true;
 }
 
 void compaction_retry(struct host *host)
@@ -80,4 +80,9 @@ void compaction_retry(struct host *host)
             disk_set_tree_full(&host->disk, &replica->tree_full, false);
         }
     }
+}
+
+void compaction_clear_disk_full(struct replica *replica)
+{
+    disk_set_tree_full(&replica->host->disk, &replica->tree_full, false);
 }

@@ -4,6 +4,7 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/membership/cluster_version.h"
+#include "common/base/alloc.h"
 
 #define SEGMENTS_CALM      ((int64_t)4)
 #define RECYCLED_MAX       2
@@ -19,6 +20,21 @@
 #define RETAIN_US          (60 * NK_US_PER_SEC)
 #define RETAIN_DISK_SHARE  10
 #define FLUSH_REQUESTS_MAX 16 /* in a tick */
+
+struct log_gc {
+    /* The time of the last growth check, and the bytes written to the log until then. */
+    uint64_t checked_us;
+    uint64_t checked_bytes;
+
+    /* The value last passed to raftlog_set_recycled_max. */
+    uint32_t recycled_max;
+
+    /* Until this time, segments are retained for members that are offline. */
+    uint64_t retain_us;
+
+    /* Whether memtables are being flushed until none of them needs a closed segment. */
+    bool flushing;
+};
 
 /* ---- Flushes ---- */
 
@@ -111,25 +127,25 @@ static void bound_by_room(struct host *host)
         if (raftlog_newest_bytes(host->log) >= least) {
             raftlog_close_segment(host->log);
         }
-        host->log_gc.flushing = true;
+        log_gc_request_flush(host);
     }
 }
 
 void log_gc_flush(struct host *host)
 {
-    if (!host->log_gc.flushing) {
+    if (!host->log_gc->flushing) {
         bound_by_room(host);
     }
-    if (host->log_gc.flushing && host->disk.free_bytes < 2 * host->disk.flush_bytes) {
+    if (host->log_gc->flushing && host->disk.free_bytes < 2 * host->disk.flush_bytes) {
         /* One by one: flushes of many memtables could take the room that is left before they free a
          * segment. */
-        host->log_gc.flushing = flush_oldest(host, is_quarantined);
-    } else if (host->log_gc.flushing) {
+        host->log_gc->flushing = flush_oldest(host, is_quarantined);
+    } else if (host->log_gc->flushing) {
         size_t count = 0;
         while (count < FLUSH_REQUESTS_MAX && flush_oldest(host, is_quarantined_or_flushing)) {
             count++;
         }
-        host->log_gc.flushing = count > 0;
+        host->log_gc->flushing = count > 0;
     } else if (needed_segments(host) > SEGMENTS_CALM) {
         (void)flush_oldest(host, is_quarantined);
     }
@@ -147,7 +163,7 @@ uint64_t log_gc_returned(const struct host *host, uint64_t memtable_bytes)
 /* Raised at once, lowered at the end of a minute. */
 static void set_recycled(struct host *host, uint64_t written, bool minute_over)
 {
-    struct log_gc *space = &host->log_gc;
+    struct log_gc *space = host->log_gc;
     uint64_t segments = written / (host->config->raft.segment_bytes / 2);
     bool short_of_room = room(&host->disk) / RECYCLED_ROOM < host->config->raft.segment_bytes;
     uint32_t wanted = short_of_room ? 0 : (uint32_t)nk_min_u64(segments, RECYCLED_MAX);
@@ -173,7 +189,7 @@ static bool has_member_away(const struct host *host, const struct replica *repli
 /* A member is away, or is back and still gets entries from the log of this host. */
 static bool is_log_awaited(const struct host *host)
 {
-    bool awaited = !nk_list_empty(&host->lacking);
+    bool awaited = !nk_list_empty(&host->queues.lacking);
     if (peers_missing(host->peers) == 0) {
         return awaited;
     }
@@ -187,10 +203,10 @@ static bool is_log_awaited(const struct host *host)
 void log_gc_update_retention(struct host *host, uint64_t now_us)
 {
     if (is_log_awaited(host)) {
-        host->log_gc.retain_us = now_us + RETAIN_US;
+        host->log_gc->retain_us = now_us + RETAIN_US;
     }
     uint64_t most = 0;
-    if (now_us < host->log_gc.retain_us && !host->disk.nearly_full) {
+    if (now_us < host->log_gc->retain_us && !host->disk.nearly_full) {
         most = nk_min_u64(host->config->raft.retained_log_bytes,
                           host->disk.total_bytes / RETAIN_DISK_SHARE);
         most = nk_min_u64(most, room(&host->disk));
@@ -200,7 +216,7 @@ void log_gc_update_retention(struct host *host, uint64_t now_us)
 
 void log_gc_check(struct host *host, uint64_t now_us)
 {
-    struct log_gc *space = &host->log_gc;
+    struct log_gc *space = host->log_gc;
     log_gc_update_retention(host, now_us);
     struct raftlog_stats *stats = raftlog_stats(host->log);
     bool full = host->disk.nearly_full;
@@ -221,5 +237,22 @@ void log_gc_check(struct host *host, uint64_t now_us)
         (full ? CLOSE_BYTES_FULL : nk_max_u64(CLOSE_BYTES, table_bytes / CLOSE_SHARE))) {
         raftlog_close_segment(host->log);
     }
-    space->flushing = true;
+    log_gc_request_flush(host);
+}
+
+void log_gc_open(struct host *host)
+{
+    host->log_gc = nk_alloc_zero(1, sizeof *host->log_gc);
+    host->log_gc->checked_us = host_now_us(host);
+}
+
+void log_gc_close(struct host *host)
+{
+    nk_free(host->log_gc);
+    host->log_gc = NULL;
+}
+
+void log_gc_request_flush(struct host *host)
+{
+    host->log_gc->flushing = true;
 }

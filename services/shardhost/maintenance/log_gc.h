@@ -26,14 +26,6 @@
 
 struct host;
 
-struct log_gc {
-    uint64_t checked_us;    /* when the growth of the log was last looked at */
-    uint64_t checked_bytes; /* written to it until then */
-    uint32_t recycled_max;  /* see raftlog_set_recycled_max */
-    uint64_t retain_us;     /* until then segments stay for members that are away */
-    bool flushing;          /* rule 2 or 3 applies, until no closed segment is kept */
-};
-
 /* Starts or stops retaining the log for members that are offline. log_gc_check calls it. Also
  * call it when a peer falls silent, because a busy log can delete segments within a second. */
 void log_gc_update_retention(struct host *host, uint64_t now_us);
@@ -47,3 +39,9 @@ void log_gc_flush(struct host *host);
 /* By how much free space grows when all memtables are flushed: the log, less the `memtable_bytes`
  * that are then in tables. */
 uint64_t log_gc_returned(const struct host *host, uint64_t memtable_bytes);
+
+void log_gc_open(struct host *host);
+void log_gc_close(struct host *host);
+
+/* Starts flushing memtables until none of them needs a closed segment. */
+void log_gc_request_flush(struct host *host);

@@ -1,10 +1,27 @@
 #include "services/shardhost/maintenance/scrub.h"
 
 #include "services/shardhost/replica/replica.h"
+#include "common/base/alloc.h"
+#include "services/shardhost/lifecycle/readiness.h"
 
 #define BYTES_PER_S (8 * NK_MIB)
 #define PAUSE_US    (10 * NK_US_PER_MS) /* at least, between two tables */
 #define REST_US     (24 * 3600 * NK_US_PER_SEC)
+
+struct scrub {
+    struct host *host;
+    uint64_t due_us;
+
+    /* The shard being scrubbed, and the number of its last verified table, or 0. */
+    uint32_t shard;
+    uint64_t table;
+
+    /* The verification job. `tables` is NULL unless the job is running. */
+    struct nk_job job;
+    struct lsm_checkpoint *tables;
+    uint64_t bytes;
+    enum nk_err err;
+};
 
 static void check_run(struct nk_job *job)
 {
@@ -14,8 +31,8 @@ static void check_run(struct nk_job *job)
 
 static void check_done(struct nk_job *job)
 {
-    struct host *host = NK_CONTAINER_OF(job, struct host, scrub.job);
-    struct scrub *scrub = &host->scrub;
+    struct host *host = NK_CONTAINER_OF(job, struct scrub, job)->host;
+    struct scrub *scrub = host->scrub;
     struct replica *replica = host->by_id[scrub->shard];
     host->jobs_running--;
     replica->reads--;
@@ -36,8 +53,8 @@ static bool has_tables_to_check(const struct replica *replica)
 
 void scrub_tick(struct host *host)
 {
-    struct scrub *scrub = &host->scrub;
-    if (scrub->tables != NULL || host->stopping || !host->readiness.was_ready ||
+    struct scrub *scrub = host->scrub;
+    if (scrub->tables != NULL || host->stopping || !readiness_was_ready(host) ||
         host_now_us(host) < scrub->due_us) {
         return;
     }
@@ -46,7 +63,7 @@ void scrub_tick(struct host *host)
         scrub->table = 0;
     }
     if (scrub->shard == host->shard_count) {
-        *scrub = (struct scrub){.due_us = host_now_us(host) + REST_US};
+        *scrub = (struct scrub){.host = host, .due_us = host_now_us(host) + REST_US};
         return;
     }
     struct replica *replica = host->by_id[scrub->shard];
@@ -58,4 +75,16 @@ void scrub_tick(struct host *host)
     } else {
         lsm_checkpoint_end(&scrub->tables); /* the next tick tries again */
     }
+}
+
+void scrub_open(struct host *host)
+{
+    host->scrub = nk_alloc_zero(1, sizeof *host->scrub);
+    host->scrub->host = host;
+}
+
+void scrub_close(struct host *host)
+{
+    nk_free(host->scrub);
+    host->scrub = NULL;
 }

@@ -12,17 +12,8 @@
 
 struct host;
 
-struct scrub {
-    uint64_t due_us;
-    uint32_t shard; /* whose turn it is */
-    uint64_t table; /* the number of its last table that was checked; 0: none */
-
-    /* While the job runs. */
-    struct nk_job job;
-    struct lsm_checkpoint *tables; /* NULL: it does not */
-    uint64_t bytes;
-    enum nk_err err;
-};
-
 /* At each tick.  It needs no timer: a host with peers ticks for their heartbeats. */
 void scrub_tick(struct host *host);
+
+void scrub_open(struct host *host);
+void scrub_close(struct host *host);

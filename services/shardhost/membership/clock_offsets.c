@@ -4,7 +4,7 @@
 #include <stdlib.h>
 
 #include "common/base/alloc.h"
-#include "services/shardhost/replica/replica.h"
+#include "services/shardhost/membership/peer_addresses.h"
 
 /* The alert NorikvClockOffset uses the same threshold. */
 #define WARNING_OFFSET_MS   ((uint64_t)1000)
@@ -132,8 +132,9 @@ void clock_offsets_tick(struct host *host)
     for (size_t i = 0; i < peers_count(host->peers); i++) {
         uint64_t store = peers_store_at(host->peers, i);
         uint64_t peer_ms;
-        if (peer_wall_ms(host, store, own, &peer_ms) && replica_node_of(host, store)[0] != '\0') {
-            record_offset(host, find_or_add_peer(host, replica_node_of(host, store)),
+        if (peer_wall_ms(host, store, own, &peer_ms) &&
+            peer_addresses_resolve_node(host, store)[0] != '\0') {
+            record_offset(host, find_or_add_peer(host, peer_addresses_resolve_node(host, store)),
                           (int64_t)peer_ms - (int64_t)own.wall_ms);
         }
     }

@@ -6,6 +6,7 @@
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/membership/peer_addresses.h"
 
 #define RESEND_US     (500 * NK_US_PER_MS)
 #define SAVE_RETRY_US NK_US_PER_SEC
@@ -100,8 +101,7 @@ static void announce_store_changes(const struct membership *membership,
             nk_log_info(&membership->host->env->log, target, messages[record->state],
                         NK_LOG_TEXT("node_id", record->node_id), NK_LOG_TEXT("store", store));
             if (record->state == NK_STORE_ACTIVE) {
-                replica_repair_await_store(&membership->host->replica_repair,
-                                           host_now_us(membership->host));
+                membership->host->hooks->store_activated(membership->host);
             }
         }
     }
@@ -146,8 +146,8 @@ void membership_adopt(struct host *host, struct nk_cluster_registry *registry)
         cluster_version_announce(host, &membership->registry);
         membership->send_due_us = 0;
         membership->save_due_us = 0;
-        host->connected_generation = UINT64_MAX;
-        replica_repair_wake_now(&host->replica_repair);
+        peer_addresses_invalidate(host);
+        host->hooks->registry_changed(host);
     }
     nk_cluster_registry_deinit(registry);
 }

@@ -5,11 +5,19 @@
 #include "common/base/limits.h"
 #include "common/service/relocation.h"
 #include "services/shardhost/membership/membership.h"
+#include "common/base/alloc.h"
 
 #define VALUE_BYTES_MAX     ((size_t)(60 * NK_KIB)) /* hundreds of peers; gossip has the rest */
 #define REMOVED_ENTRIES_MAX ((size_t)256)           /* leaves space for the stores in service */
 #define REMOVED             "-"
 #define UNKNOWN             "?"
+
+struct peer_addresses {
+    struct kept_value stored;
+
+    /* The cluster generation from which the list was last updated. */
+    uint64_t generation;
+};
 
 /* ---- The value ---- */
 
@@ -38,7 +46,7 @@ static const char *read_text(struct nk_reader *reader)
 
 static struct nk_reader entries_of(const struct host *host)
 {
-    struct nk_bytes kept = kept_value_last(&host->peer_addresses);
+    struct nk_bytes kept = kept_value_last(&host->peer_addresses->stored);
     bool whole = kept.size >= 4 &&
                  nk_get_u32(kept.data) == nk_crc32c(nk_bytes_of(kept.data + 4, kept.size - 4));
     return nk_reader_of(whole ? nk_bytes_of(kept.data + 4, kept.size - 4) : nk_bytes_of(NULL, 0));
@@ -99,18 +107,18 @@ static enum nk_err forget_addresses(void *ctx)
     }
     nk_put_u32(value.data, nk_crc32c(nk_bytes_of(value.data + 4, value.size - 4)));
     const struct nk_meta *meta = &host->env->meta;
-    enum nk_err err = meta->ops->put(meta->ctx, nk_bytes_of_string(host->peer_addresses.key),
-                                     nk_buf_bytes(&value));
+    enum nk_err err = meta->ops->put(
+        meta->ctx, nk_bytes_of_string(host->peer_addresses->stored.key), nk_buf_bytes(&value));
     nk_buf_deinit(&value);
-    (void)kept_value_read(&host->peer_addresses);
+    (void)kept_value_read(&host->peer_addresses->stored);
     return err;
 }
 
-void peer_addresses_open(struct host *host)
+void peer_addresses_load(struct host *host)
 {
-    kept_value_deinit(&host->peer_addresses);
-    kept_value_init(&host->peer_addresses, host->env, "stores", &host->jobs_running);
-    (void)kept_value_read(&host->peer_addresses);
+    kept_value_deinit(&host->peer_addresses->stored);
+    kept_value_init(&host->peer_addresses->stored, host->env, "stores", &host->jobs_running);
+    (void)kept_value_read(&host->peer_addresses->stored);
     nk_relocation_check(host->context, "seeds", forget_addresses, host);
 }
 
@@ -289,13 +297,14 @@ static void keep(struct host *host, const uint64_t *removed, size_t removed_coun
     struct nk_buf value = {0};
     build(host, removed, removed_count, &value);
     if (value.size > 4) {
-        kept_value_put(&host->peer_addresses, nk_buf_bytes(&value));
+        kept_value_put(&host->peer_addresses->stored, nk_buf_bytes(&value));
     }
     nk_buf_deinit(&value);
 }
 
 void peer_addresses_follow(struct host *host)
 {
+    host->peer_addresses->generation = nk_member_generation(host->member);
     keep(host, NULL, 0);
     connect(host);
     tell_removals(host);
@@ -369,4 +378,41 @@ bool peer_addresses_is_removed(const struct host *host, uint64_t store)
     }
     struct entry entry = find(host, store);
     return is_removed(&entry);
+}
+
+void peer_addresses_open(struct host *host)
+{
+    host->peer_addresses = nk_alloc_zero(1, sizeof *host->peer_addresses);
+}
+
+void peer_addresses_close(struct host *host)
+{
+    kept_value_deinit(&host->peer_addresses->stored);
+    nk_free(host->peer_addresses);
+    host->peer_addresses = NULL;
+}
+
+bool peer_addresses_are_stale(const struct host *host)
+{
+    return host->peer_addresses->generation != nk_member_generation(host->member);
+}
+
+void peer_addresses_invalidate(struct host *host)
+{
+    host->peer_addresses->generation = UINT64_MAX;
+}
+
+const char *peer_addresses_resolve_node(const struct host *host, uint64_t store)
+{
+    if (store == host->identity.store) {
+        return host->config->node_id;
+    }
+    const struct nk_cluster_registry *registry = membership_registry(host);
+    const struct nk_store_record *record =
+        registry != NULL ? nk_cluster_registry_find(registry, store) : NULL;
+    if (record != NULL) {
+        return record->node_id;
+    }
+    const char *node = nk_cluster_node_of(nk_member_cluster(host->member), store);
+    return node[0] != '\0' ? node : peer_addresses_node(host, store);
 }

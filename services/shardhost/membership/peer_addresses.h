@@ -18,7 +18,7 @@
 #include "services/shardhost/host/host.h"
 
 /* Reads the saved list. A corrupt list is ignored, because gossip supplies the addresses again. */
-void peer_addresses_open(struct host *host);
+void peer_addresses_load(struct host *host);
 
 /* Connects to the peers in the saved list. */
 void peer_addresses_connect(struct host *host);
@@ -45,3 +45,15 @@ bool peer_addresses_is_removed(const struct host *host, uint64_t store);
 
 /* Records that an operator has removed a node while the cluster has no registry. */
 void peer_addresses_remove(struct host *host, const char *node_id);
+
+void peer_addresses_open(struct host *host);
+void peer_addresses_close(struct host *host);
+
+/* Returns whether gossip or the registry has changed since the last peer_addresses_follow. */
+bool peer_addresses_are_stale(const struct host *host);
+
+/* Marks the list as stale after a change that did not come from gossip. */
+void peer_addresses_invalidate(struct host *host);
+
+/* The node whose shardhost has that store, or had it; "": not known. */
+const char *peer_addresses_resolve_node(const struct host *host, uint64_t store);

@@ -64,7 +64,8 @@ static void add_nodes(const struct replica *replica, enum disk_room best, enum d
         enum disk_room room = room_of(replica, &members->members[i]);
         if (room >= best && room <= worst) {
             nk_text_add(text, before);
-            nk_text_add(text, replica_node_of(replica->host, members->members[i].store));
+            nk_text_add(text,
+                        peer_addresses_resolve_node(replica->host, members->members[i].store));
             before = ", ";
         }
     }

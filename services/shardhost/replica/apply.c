@@ -13,13 +13,17 @@
 #include "common/base/injected_bug.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
-#include "services/shardhost/api/backup_ops.h"
 
 #define SLICE_ENTRIES_MAX ((size_t)64)
 #define FETCHES_MAX       ((uint32_t)16)      /* for one entry: it looks at fewer records */
 #define TURN_US           (5 * NK_US_PER_MS)  /* then the loop looks at frames and timers again */
 #define RETRY_READ_US     (10 * NK_US_PER_MS) /* the read workers are busy, or the trees behind */
 #define RETRY_SHORTAGE_US (NK_US_PER_SEC / 2) /* no file descriptor or kernel memory */
+
+struct apply {
+    /* The time at which paused replicas resume, or UINT64_MAX if none is paused. */
+    uint64_t retry_us;
+};
 
 /* A worker reads what the next entries of a shard look at. */
 struct fetch {
@@ -45,14 +49,15 @@ void apply_run(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
     uint64_t end_us = now_us + TURN_US;
-    if (now_us >= host->apply_retry_us) {
-        host->apply_retry_us = UINT64_MAX;
+    if (now_us >= host->apply->retry_us) {
+        host->apply->retry_us = UINT64_MAX;
         for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
             resume(NK_CONTAINER_OF(at, struct replica, link));
         }
     }
-    while (!nk_list_empty(&host->applying)) {
-        struct replica *replica = NK_CONTAINER_OF(host->applying.next, struct replica, applying);
+    while (!nk_list_empty(&host->queues.applying)) {
+        struct replica *replica =
+            NK_CONTAINER_OF(host->queues.applying.next, struct replica, applying);
         nk_list_remove(&replica->applying);
         apply_slice(replica); /* puts it at the end of the list if there is more */
         if (host_now_us(host) >= end_us) {
@@ -63,7 +68,7 @@ void apply_run(struct host *host)
 
 uint64_t apply_next_us(const struct host *host)
 {
-    return nk_list_empty(&host->applying) ? host->apply_retry_us : 0;
+    return nk_list_empty(&host->queues.applying) ? host->apply->retry_us : 0;
 }
 
 /* A leader slows writers down before it proposes.  A follower takes what others have committed, so
@@ -157,7 +162,7 @@ static void put_off(struct replica *replica, uint64_t retry_us)
 {
     struct host *host = replica->host;
     replica->apply_paused = true;
-    host->apply_retry_us = nk_min_u64(host->apply_retry_us, host_now_us(host) + retry_us);
+    host->apply->retry_us = nk_min_u64(host->apply->retry_us, host_now_us(host) + retry_us);
 }
 
 static void resume(struct replica *replica)
@@ -248,7 +253,7 @@ static void answer_applied(struct replica *replica, const struct raft_entry *ent
         if (pending->index == entry->index && pending->term == entry->term) {
             bool restores = pending->request.op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
             (restores ? answer_restore : answer_write)(&pending->request, result);
-            backup_ops_record_latency(&pending->request);
+            replica->host->hooks->write_completed(&pending->request);
         } else {
             replies_not_leader(host->replies, pending->request.caller,
                                replica_leader_node(replica));
@@ -308,4 +313,16 @@ static void answer_restore(const struct request *request, const struct kv_result
                                                         : "the shard belongs to another restore";
     replies_add(request->replica->host->replies, request->caller, result->err, message,
                 &outcome.base);
+}
+
+void apply_open(struct host *host)
+{
+    host->apply = nk_alloc_zero(1, sizeof *host->apply);
+    host->apply->retry_us = UINT64_MAX;
+}
+
+void apply_close(struct host *host)
+{
+    nk_free(host->apply);
+    host->apply = NULL;
 }

@@ -13,3 +13,6 @@ void apply_run(struct host *host);
 
 /* When apply_run has to be called again; UINT64_MAX: not by time. */
 uint64_t apply_next_us(const struct host *host);
+
+void apply_open(struct host *host);
+void apply_close(struct host *host);

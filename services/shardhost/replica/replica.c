@@ -148,15 +148,15 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     }
     set_timer(replica, ready.next_tick_ms);
     list_due(replica, &ready);
-    set_listed(&host->lacking, &replica->lacking, ready.older_wanted);
+    set_listed(&host->queues.lacking, &replica->lacking, ready.older_wanted);
     replica->checkpoint_wanted = ready.checkpoint_wanted;
     replica->checkpoint_named = ready.snapshot;
     if (ready.checkpoint_wanted || ready.snapshot != NULL) {
-        set_listed(&host->snapshots, &replica->snapshots, true);
+        set_listed(&host->queues.snapshots, &replica->snapshots, true);
     }
     confirm_read_points(replica);
     update_status(replica);
-    host->shards_changed = true;
+    host->queues.housekeeping_due = true;
     return err;
 }
 
@@ -197,7 +197,7 @@ static void list_due(struct replica *replica, const struct raft_ready *ready)
     replica->due_count = ready->due_count;
     nk_list_remove(&replica->sending);
     if (ready->due_count > 0) {
-        nk_list_append(now ? &host->sending : &host->telling, &replica->sending);
+        nk_list_append(now ? &host->queues.sending : &host->queues.heartbeat, &replica->sending);
     }
 }
 
@@ -205,7 +205,7 @@ static void list_due(struct replica *replica, const struct raft_ready *ready)
 static void set_ready(struct replica *replica, struct pending *pending)
 {
     nk_list_remove(&pending->link);
-    nk_list_append(&replica->host->ready, &pending->link);
+    nk_list_append(&replica->host->queues.ready, &pending->link);
 }
 
 void replica_set_at_read_point(struct replica *replica, struct pending *get)
@@ -245,7 +245,7 @@ static void ask_voters(struct replica *replica)
         peers_ask(host->peers, configuration->members[i].store);
     }
     if (!nk_list_linked(&replica->unconfirmed)) {
-        nk_list_append(&host->unconfirmed, &replica->unconfirmed);
+        nk_list_append(&host->queues.unconfirmed, &replica->unconfirmed);
     }
 }
 
@@ -415,7 +415,7 @@ struct kv_stamp replica_stamp(const struct replica *replica)
 
 static void set_timer(struct replica *replica, uint64_t next_tick_ms)
 {
-    struct nk_heap *timers = &replica->host->timers;
+    struct nk_heap *timers = &replica->host->queues.timers;
     uint64_t due_us = next_tick_ms == UINT64_MAX ? UINT64_MAX : next_tick_ms * NK_US_PER_MS;
     if (nk_heap_contains(&replica->timer)) {
         if (replica->timer.order == due_us) {
@@ -434,11 +434,12 @@ static void set_timer(struct replica *replica, uint64_t next_tick_ms)
 static void charge_entries(struct replica *replica, size_t unapplied_bytes, size_t retained_bytes)
 {
     struct host *host = replica->host;
-    NK_ASSERT(host->entry_bytes >= replica->entry_bytes);
-    NK_ASSERT(host->retained_bytes >= replica->retained_bytes);
-    host->entry_bytes = host->entry_bytes - replica->entry_bytes + unapplied_bytes;
+    NK_ASSERT(host->totals.entry_bytes >= replica->entry_bytes);
+    NK_ASSERT(host->totals.retained_bytes >= replica->retained_bytes);
+    host->totals.entry_bytes = host->totals.entry_bytes - replica->entry_bytes + unapplied_bytes;
     replica->entry_bytes = unapplied_bytes;
-    host->retained_bytes = host->retained_bytes - replica->retained_bytes + retained_bytes;
+    host->totals.retained_bytes =
+        host->totals.retained_bytes - replica->retained_bytes + retained_bytes;
     replica->retained_bytes = retained_bytes;
 }
 
@@ -475,21 +476,6 @@ bool replica_has_others(const struct replica *replica)
 bool replica_takes_part(const struct replica *replica)
 {
     return replica->state == REPLICA_RUNNING || replica->state == REPLICA_REPAIRING;
-}
-
-const char *replica_node_of(const struct host *host, uint64_t store)
-{
-    if (store == host->identity.store) {
-        return host->config->node_id;
-    }
-    const struct nk_cluster_registry *registry = membership_registry(host);
-    const struct nk_store_record *record =
-        registry != NULL ? nk_cluster_registry_find(registry, store) : NULL;
-    if (record != NULL) {
-        return record->node_id;
-    }
-    const char *node = nk_cluster_node_of(nk_member_cluster(host->member), store);
-    return node[0] != '\0' ? node : peer_addresses_node(host, store);
 }
 
 const char *replica_leader_node(const struct replica *replica)
@@ -572,7 +558,7 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
     *out_info = (struct nk_cluster_shard){.shard = replica->shard_id, .term = replica->term};
     out_info->written = replica_is_written(replica);
     for (size_t i = 0; members != NULL && i < members->count; i++) {
-        const char *node = replica_node_of(host, members->members[i].store);
+        const char *node = peer_addresses_resolve_node(host, members->members[i].store);
         size_t at = 0; /* a node has two while a lost replica is being replaced */
         while (at < out_info->replica_count && strcmp(out_info->replica_nodes[at], node) != 0) {
             at++;
@@ -603,7 +589,7 @@ static size_t count_named_members(const struct replica *replica)
     const struct raft_configuration *members = members_of(replica);
     size_t count = 0;
     for (size_t i = 0; members != NULL && i < members->count; i++) {
-        count += replica_node_of(replica->host, members->members[i].store)[0] != '\0';
+        count += peer_addresses_resolve_node(replica->host, members->members[i].store)[0] != '\0';
     }
     return count;
 }
@@ -651,13 +637,13 @@ static void update_status(struct replica *replica)
     raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
     charge_entries(replica, status.unapplied_bytes, status.retained_bytes);
     const struct raft_entry *entry;
-    set_listed(&host->applying, &replica->applying,
+    set_listed(&host->queues.applying, &replica->applying,
                !replica->apply_paused && !replica->installing &&
                    raft_committed(replica->raft, 1, &entry) > 0);
     bool leads = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
                  !fencing_is_fenced(host);
     bool awaits_successor = replica->state == REPLICA_REPAIRING; /* which has to support it (P7) */
-    set_listed(&host->unconfirmed, &replica->unconfirmed,
+    set_listed(&host->queues.unconfirmed, &replica->unconfirmed,
                status.role == RAFT_ROLE_LEADER && (!status.established || awaits_successor ||
                                                    (!nk_list_empty(&replica->awaiting_read_point) &&
                                                     !NK_BUG_INJECTED(waiting_reads_forgotten))));
@@ -703,7 +689,7 @@ static void set_leads(struct replica *replica, bool leads)
 {
     struct host *host = replica->host;
     if (replica->shard_id < host->total_shards) {
-        host->leader_count = host->leader_count - replica->leads + leads;
+        host->totals.leader_count = host->totals.leader_count - replica->leads + leads;
     }
     replica->leads = leads;
 }
@@ -713,13 +699,12 @@ static void change_leader(struct replica *replica, bool leads, raft_term term)
     struct host *host = replica->host;
     bool led = replica->leads;
     set_leads(replica, leads);
-    replica->ids_given = term != replica->term ? 0 : replica->ids_given;
+    bool new_term = term != replica->term;
     replica->term = term;
     replica->copying_told = 0; /* replica_repair.c finds out */
     replica->proposed_at_us = 0;
+    host->hooks->leadership_changed(replica, new_term);
     if (leads) {
-        replica->move = (struct replica_move){.until_us = host_now_us(host) + REPLICA_MOVE_US};
-        replica_repair_wake(&host->replica_repair);
         nk_counter_add(&host->metrics.elections, 1);
     }
     if (leads || led) {
@@ -759,7 +744,7 @@ void replica_serve_waiting(struct replica *replica)
 
 static void set_quarantined_count(struct host *host, size_t count)
 {
-    host->quarantined_count = count;
+    host->totals.quarantined_count = count;
     nk_gauge_set(&host->metrics.quarantined_shards, (int64_t)count);
 }
 
@@ -782,7 +767,7 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
         if (!NK_BUG_INJECTED(repaired_stays_paused)) {
             replica->apply_paused = false; /* the fetch of an apply may have met the damage */
         }
-        set_quarantined_count(host, host->quarantined_count - 1);
+        set_quarantined_count(host, host->totals.quarantined_count - 1);
         nk_log_info(&host->env->log, "shardhost.shard",
                     "the shard is whole again: its data came from another replica",
                     NK_LOG_NUMBER("shard", replica->shard_id));
@@ -840,7 +825,7 @@ static void stop_serving(struct replica *replica)
     refuse_all(replica, &replica->awaiting_read_point);
     refuse_all(replica, &replica->awaiting_tables);
     refuse_all(replica, &replica->awaiting_apply);
-    disk_set_tree_full(&replica->host->disk, &replica->tree_full, false);
+    replica->host->hooks->stopped_serving(replica);
     if (replica->db != NULL) {
         lsm_pause_work(replica->db);
     }
@@ -849,7 +834,7 @@ static void stop_serving(struct replica *replica)
 
 static void leave_group(struct replica *replica)
 {
-    nk_heap_remove(&replica->host->timers, &replica->timer);
+    nk_heap_remove(&replica->host->queues.timers, &replica->timer);
     nk_list_remove(&replica->sending);
     nk_list_remove(&replica->lacking);
     nk_list_remove(&replica->unconfirmed);
@@ -881,13 +866,13 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *wh
     }
     set_leads(replica, false);
     report_leader(replica);
-    set_quarantined_count(host, host->quarantined_count + 1);
+    set_quarantined_count(host, host->totals.quarantined_count + 1);
     open_metrics(replica);
     metrics_shard_quarantined(replica->metrics);
     stop_serving(replica);
     if (replica->state == REPLICA_REPAIRING) {
-        replica_repair_wake(&host->replica_repair); /* it may have the only vote */
-        replica_ask_repair(replica);                /* a leader hands over */
+        host->hooks->repair_needed(host); /* it may have the only vote */
+        replica_ask_repair(replica);      /* a leader hands over */
     } else {
         leave_group(replica);
     }
@@ -898,7 +883,7 @@ void replica_end(struct replica *replica)
     struct host *host = replica->host;
     NK_ASSERT(!replica->leads);
     if (replica->state != REPLICA_RUNNING) {
-        set_quarantined_count(host, host->quarantined_count - 1);
+        set_quarantined_count(host, host->totals.quarantined_count - 1);
     }
     replica->state = REPLICA_REMOVED;
     stop_serving(replica);

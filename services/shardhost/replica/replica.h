@@ -6,6 +6,7 @@
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/kv/kv.h"
 #include "services/shardhost/replica/log_clock.h"
+#include "services/shardhost/membership/peer_addresses.h"
 
 enum replica_state {
     REPLICA_RUNNING,
@@ -179,9 +180,6 @@ bool replica_is_sole_voter(const struct replica *replica);
 
 /* Whether it takes part in its group: REPLICA_RUNNING or REPLICA_REPAIRING. */
 bool replica_takes_part(const struct replica *replica);
-
-/* The node whose shardhost has that store, or had it; "": not known. */
-const char *replica_node_of(const struct host *host, uint64_t store);
 
 /* Returns whether a leader may evict the member. That requires positive evidence: the cluster
  * registry marks its store as replaced or removed, or the store itself has reported that it no

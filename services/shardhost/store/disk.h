@@ -7,7 +7,7 @@
  * thread. */
 
 #include "services/shardhost/store/disk_stall.h"
-#include "services/shardhost/host/metrics.h"
+#include "services/shardhost/metrics/metrics.h"
 #include "services/shardhost/store/condition.h"
 
 /* How much room a disk has for what its groups want to write (admission.h), from good to bad.

@@ -6,7 +6,7 @@
  * frames.  Loop thread. */
 
 #include "proto/norikv/internal/v1/shard.pb-c.h"
-#include "services/shardhost/host/metrics.h"
+#include "services/shardhost/metrics/metrics.h"
 
 /* Where an answer goes. */
 struct caller {

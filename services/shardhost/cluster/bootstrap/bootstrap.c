@@ -21,6 +21,25 @@
 #include "services/shardhost/cluster/group_plan.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/membership/cluster_version.h"
+#include "services/shardhost/lifecycle/readiness.h"
+
+struct bootstrap {
+    /* The cluster generation at the last decision. */
+    uint64_t generation;
+
+    /* The time of the next decision, or UINT64_MAX to wait until the cluster state changes. */
+    uint64_t due_us;
+
+    /* The time of the first update from gossip, or 0. */
+    uint64_t listening_since_us;
+
+    /* Whether the reason for waiting has been logged. */
+    bool wait_logged;
+
+    /* A fatal error and its explanation. */
+    enum nk_err fault;
+    char reason[256];
+};
 
 static const char target[] = "shardhost";
 
@@ -191,9 +210,8 @@ static enum nk_err join(struct host *host, const struct discovery_store *store,
     memcpy(host->identity.cluster_id, store->cluster_id, sizeof host->identity.cluster_id);
     err = identity_write(host->context, &host->identity, reason);
     if (err == NK_OK) {
-        /* A founder has missed nothing; store_reset_open marks a store that replaces a lost one. */
-        bool is_late = host->identity.promised_to == 0 || host->bootstrap.joined_us != 0;
-        host->bootstrap.joined_us = is_late ? host_now_us(host) : 0;
+        /* A founder has missed nothing; store_reset_load marks a store that replaces a lost one. */
+        readiness_record_join(host, host->identity.promised_to == 0);
         log_cluster(host, "joined a cluster: data_dir was empty", store->node_id);
     }
     return err;
@@ -254,7 +272,7 @@ static bool gossip_is_fetching_cluster(const struct host *host)
 static void decide(struct host *host, const struct view *view,
                    const struct discovery_options *options, struct nk_text *reason)
 {
-    struct bootstrap *bootstrap = &host->bootstrap;
+    struct bootstrap *bootstrap = host->bootstrap;
     struct discovery_decision decision =
         discovery_decide(options, view->stores, view->count, host_now_us(host));
     bootstrap->due_us = decision.until_us;
@@ -310,7 +328,7 @@ static bool explain_settings(const struct host *host, struct nk_text *out)
 static void explain(struct host *host, const struct view *view,
                     const struct discovery_options *options)
 {
-    struct bootstrap *bootstrap = &host->bootstrap;
+    struct bootstrap *bootstrap = host->bootstrap;
     char memory[512];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
@@ -328,10 +346,10 @@ static void explain(struct host *host, const struct view *view,
                                "directories");
         }
         uint64_t tell_us = bootstrap->listening_since_us + TELL_US;
-        if (!bootstrap->told && host_now_us(host) >= tell_us) {
-            bootstrap->told = true;
+        if (!bootstrap->wait_logged && host_now_us(host) >= tell_us) {
+            bootstrap->wait_logged = true;
             nk_log_warn(&host->env->log, target, "no cluster yet", NK_LOG_TEXT("reason", memory));
-        } else if (!bootstrap->told) {
+        } else if (!bootstrap->wait_logged) {
             bootstrap->due_us = nk_min_u64(bootstrap->due_us, tell_us);
         }
         nk_text_add(&text, "\n");
@@ -341,7 +359,7 @@ static void explain(struct host *host, const struct view *view,
 
 uint64_t bootstrap_tick(struct host *host)
 {
-    struct bootstrap *bootstrap = &host->bootstrap;
+    struct bootstrap *bootstrap = host->bootstrap;
     uint64_t generation = nk_member_generation(host->member);
     if (identity_has_cluster(&host->identity) || bootstrap->fault != NK_OK ||
         nk_cluster_publisher(nk_member_cluster(host->member)) == 0) {
@@ -370,4 +388,21 @@ uint64_t bootstrap_tick(struct host *host)
     explain(host, &view, &options);
     nk_free(view.stores);
     return bootstrap->due_us;
+}
+
+void bootstrap_open(struct host *host)
+{
+    host->bootstrap = nk_alloc_zero(1, sizeof *host->bootstrap);
+}
+
+void bootstrap_close(struct host *host)
+{
+    nk_free(host->bootstrap);
+    host->bootstrap = NULL;
+}
+
+enum nk_err bootstrap_fault(const struct host *host, const char **out_reason)
+{
+    *out_reason = host->bootstrap->reason;
+    return host->bootstrap->fault;
 }

@@ -9,16 +9,6 @@
 
 struct host;
 
-struct bootstrap {
-    uint64_t generation;         /* of the cluster's state that was looked at last */
-    uint64_t due_us;             /* to look again; UINT64_MAX: when the state has changed */
-    uint64_t listening_since_us; /* 0: gossip has not answered yet */
-    uint64_t joined_us; /* as a new store, a cluster that was there before; 0: it has not */
-    bool told;          /* the log says what it waits for */
-    enum nk_err fault;  /* the process must end */
-    char reason[256];   /* of the fault */
-};
-
 /* Looks at what has changed; returns when it wants to be called again. */
 uint64_t bootstrap_tick(struct host *host);
 
@@ -31,3 +21,10 @@ NK_MUST_CHECK enum nk_err bootstrap_new_cluster(const struct nk_service_context 
                                                 struct identity *identity, const uint64_t *stores,
                                                 size_t store_count, struct nk_prng *prng,
                                                 struct nk_text *reason);
+
+void bootstrap_open(struct host *host);
+void bootstrap_close(struct host *host);
+
+/* Returns the error that has made the bootstrap fail, or NK_OK. After an error, the process must
+ * exit, and *out_reason explains why. */
+enum nk_err bootstrap_fault(const struct host *host, const char **out_reason);

@@ -3,9 +3,15 @@
 #include "common/base/injected_bug.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
+#include "common/base/alloc.h"
 
 /* The number of shards that one event loop iteration examines. */
 #define BATCH_SHARDS ((uint32_t)512)
+
+struct initial_replicas {
+    /* The next shard to examine. Each shard is examined once per process. */
+    uint32_t next_shard;
+};
 
 static struct raft_configuration configuration_of(const struct host *host, uint32_t shard)
 {
@@ -47,7 +53,7 @@ void initial_replicas_create(struct host *host, uint32_t shard)
 
 uint64_t initial_replicas_tick(struct host *host)
 {
-    uint32_t *next = &host->initial_replicas.next_shard;
+    uint32_t *next = &host->initial_replicas->next_shard;
 
     if (*next == host->total_shards || membership_registry(host) == NULL || host->stopping ||
         NK_BUG_INJECTED(group_waits_for_client)) {
@@ -58,4 +64,15 @@ uint64_t initial_replicas_tick(struct host *host)
         initial_replicas_create(host, (*next)++);
     }
     return *next < host->total_shards ? 0 : UINT64_MAX;
+}
+
+void initial_replicas_open(struct host *host)
+{
+    host->initial_replicas = nk_alloc_zero(1, sizeof *host->initial_replicas);
+}
+
+void initial_replicas_close(struct host *host)
+{
+    nk_free(host->initial_replicas);
+    host->initial_replicas = NULL;
 }

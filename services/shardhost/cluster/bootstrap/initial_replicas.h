@@ -14,12 +14,6 @@
 
 struct host;
 
-/* The zero value is the initial state. Only initial_replicas.c accesses the fields. */
-struct initial_replicas {
-    /* The next shard to examine. Each shard is examined once per process. */
-    uint32_t next_shard;
-};
-
 /* Creates the next batch of missing replicas. Returns the monotonic time in microseconds at which
  * it must be called again. */
 uint64_t initial_replicas_tick(struct host *host);
@@ -27,3 +21,6 @@ uint64_t initial_replicas_tick(struct host *host);
 /* Creates this store's replica of one shard ahead of its batch, if the replica does not exist and
  * the first configuration calls for it. */
 void initial_replicas_create(struct host *host, uint32_t shard);
+
+void initial_replicas_open(struct host *host);
+void initial_replicas_close(struct host *host);

@@ -7,6 +7,7 @@
 #include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/trio.h"
+#include "services/shardhost/cluster/replica_repair.h"
 
 TestSuite(shardhost_catching_up, .timeout = 60);
 
@@ -31,7 +32,8 @@ static void fill_others(struct trio *trio, size_t puts)
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
         first.members[at] = (struct raft_member){at + 1, 100 + at, RAFT_VOTER, RAFT_VOTER};
     }
-    ((struct host *)trio->hosts[0].role)->replica_repair.balance_due_us = UINT64_MAX;
+    struct host *host = trio->hosts[0].role;
+    replica_repair_schedule(host, replica_repair_next_us(host), UINT64_MAX);
     for (uint32_t id = 4; id < 4 + OTHER_SHARDS; id++) {
         struct replica *replica;
         cr_assert_eq(lifecycle_create_replica(trio->hosts[0].role, id, 1, &first, &replica), NK_OK);
@@ -101,7 +103,7 @@ Test(shardhost_catching_up, a_follower_of_a_shard_that_is_written_at_full_speed_
         write_for(&trio, "hot", HOT_KEYS, 100);
         behind = status_of(&trio, 0).commit - status_of(&trio, 2).applied;
         const struct host *leader = trio.hosts[0].role;
-        cr_expect_leq(leader->retained_bytes, LOG_BYTES + 10 * VALUE_BYTES);
+        cr_expect_leq(leader->totals.retained_bytes, LOG_BYTES + 10 * VALUE_BYTES);
     }
     cr_expect_leq(behind, 20, "%llu", (unsigned long long)behind);
     cr_expect_str_eq(trio_get(&trio, 2, "cold0", "stale_ok"), trio_get(&trio, 0, "cold0", ""));

@@ -150,8 +150,12 @@ Test(shardhost_leaderships, a_host_that_was_away_gets_none_before_it_has_caught_
     trio.disk_hangs[2] = true; /* it cannot write what it has missed */
     trio_run(&trio, 700);
     cr_expect_not(leader_balance_may_go_to(host, away));
-    host->penalty = LEADER_BALANCE_SLOW; /* one that has just started knows of no trouble yet */
+
+    /* A host that has just started is not eligible even if this host has a penalty. */
+    leader_balance_set_draining(host, true);
+    leader_balance_tick(host);
     cr_expect_not(leader_balance_may_go_to(host, away));
+    leader_balance_set_draining(host, false);
     trio.disk_hangs[2] = false;
     trio_run(&trio, 500);
     cr_expect(leader_balance_may_go_to(host, away));
@@ -236,9 +240,9 @@ Test(shardhost_leaderships, a_host_with_a_slow_disk_hands_over_and_does_not_lead
     run_slowly(&trio, 0, 4);
     size_t leader = trio_leader(&trio, 700);
     cr_assert_neq(leader, 0);
-    const struct host *slow = trio.hosts[0].role;
+    struct host *slow = trio.hosts[0].role;
     const struct host *other = trio.hosts[leader].role;
-    cr_expect_eq(slow->penalty, LEADER_BALANCE_SLOW);
+    cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), LEADER_BALANCE_SLOW);
     cr_expect_not(leader_balance_may_go_to(other, slow->identity.store));
     cr_expect_eq(fake_env_metric(&trio.hosts[0].fake, "shardhost_leader_evacuations_total"), 1);
     for (size_t i = 0; i < 32; i++) {
@@ -246,7 +250,7 @@ Test(shardhost_leaderships, a_host_with_a_slow_disk_hands_over_and_does_not_lead
         cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
         trio_run(&trio, 1000);
     }
-    cr_expect_eq(slow->penalty, 0);
+    cr_expect_eq(nk_gauge_get(&slow->metrics.penalty), 0);
     cr_expect(leader_balance_may_go_to(other, slow->identity.store));
     trio_close(&trio);
 }
@@ -363,7 +367,7 @@ Test(shardhost_leaderships, a_host_that_stops_gets_none_from_a_host_in_trouble)
     trio_kill(&trio, 1);
     stopping->stopping = true;
     trio_run(&trio, 500);
-    leading->unwanted_us = host_now_us(leading);
+    leader_balance_set_draining(leading, true);
     trio_run(&trio, 2000);
     cr_expect_eq(trio_leader(&trio, 0), 0);
     trio_close(&trio);

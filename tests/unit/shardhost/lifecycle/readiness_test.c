@@ -10,6 +10,7 @@
 #include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/trio.h"
+#include "services/shardhost/cluster/replica_repair.h"
 
 TestSuite(shardhost_readiness, .timeout = 60);
 
@@ -282,9 +283,8 @@ Test(shardhost_readiness, a_host_whose_replica_is_getting_its_vote_is_not_ready)
     trio_run(&trio, 200);
     trio_kill(&trio, 2);
     set_third_member(&trio, RAFT_LEARNER);
-    struct replica_repair *repair = &((struct host *)trio.hosts[0].role)->replica_repair;
-    repair->due_us = UINT64_MAX; /* the test gives the vote */
-    repair->balance_due_us = UINT64_MAX;
+    replica_repair_schedule(trio.hosts[0].role, UINT64_MAX,
+                            UINT64_MAX); /* the test gives the vote */
     trio_start(&trio, 2);
     trio_run(&trio, 1000);
     struct host *host = trio.hosts[2].role;

@@ -6,6 +6,7 @@
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/host/host.h"
 #include "tests/unit/shardhost/trio.h"
+#include "services/shardhost/lifecycle/readiness.h"
 
 TestSuite(shardhost_fencing, .timeout = 60);
 

@@ -105,7 +105,7 @@ Test(shardhost_membership, every_group_forms_at_bootstrap_without_a_request)
                      NK_STORE_ACTIVE);
         cr_expect_eq(nk_member_self(host_at(&trio, at)->member)->cluster_version,
                      cluster_version_of_build());
-        leaders += host_at(&trio, at)->leader_count;
+        leaders += host_at(&trio, at)->totals.leader_count;
     }
     cr_expect_eq(leaders, host_at(&trio, 0)->total_shards);
     trio_close(&trio);
@@ -236,7 +236,7 @@ Test(shardhost_membership, the_clusters_replication_factor_overrides_the_configu
     trio_start(&trio, 1);
     cr_expect_eq(fake_env_metric(&trio.hosts[1].fake, "shardhost_mismatched_settings"), 1);
     trio_run(&trio, 3000);
-    cr_assert_gt(host_at(&trio, 1)->leader_count, 0);
+    cr_assert_gt(host_at(&trio, 1)->totals.leader_count, 0);
     trio_kill(&trio, 2);
     start_as_new_store(&trio, 2);
     trio_run(&trio, 6000);

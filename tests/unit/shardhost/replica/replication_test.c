@@ -15,6 +15,7 @@
 #include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/trio.h"
+#include "services/shardhost/cluster/replica_repair.h"
 
 TestSuite(shardhost_replication, .timeout = 60);
 
@@ -314,7 +315,7 @@ Test(shardhost_replication, a_leader_with_damaged_tables_hands_over_and_is_repai
     const struct host *host = trio.hosts[0].role;
     struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
     replica_quarantine(host->by_id[HOSTING_SHARD], NK_CORRUPT, "reading", &fault);
-    cr_expect_eq(host->quarantined_count, 1);
+    cr_expect_eq(host->totals.quarantined_count, 1);
     uint64_t get = hosting_send_get(&trio.hosts[0], "a", "stale_ok");
     trio_run(&trio, 1);
     cr_expect_eq(hosting_err(&trio.hosts[0], get), NK_NOT_LEADER, "others have it");
@@ -322,7 +323,7 @@ Test(shardhost_replication, a_leader_with_damaged_tables_hands_over_and_is_repai
     cr_assert_neq(leader, 0);
     cr_expect_eq(trio_put(&trio, leader, "a", "2"), NK_OK);
     trio_run(&trio, 200);
-    cr_expect_eq(host->quarantined_count, 0);
+    cr_expect_eq(host->totals.quarantined_count, 0);
     cr_expect_str_eq(trio_get(&trio, 0, "a", "stale_ok"), "2");
     trio_kill(&trio, 3 - leader);
     cr_expect_eq(trio_put(&trio, leader, "a", "3"), NK_OK, "it counts");
@@ -418,9 +419,9 @@ Test(shardhost_replication, tables_that_are_damaged_at_the_start_come_back_from_
     damage(&trio, 2, "lsm/shard-3/manifest");
     trio_start(&trio, 2);
     const struct host *host = trio.hosts[2].role;
-    cr_expect_eq(host->quarantined_count, 1);
+    cr_expect_eq(host->totals.quarantined_count, 1);
     trio_run(&trio, 1500);
-    cr_expect_eq(host->quarantined_count, 0);
+    cr_expect_eq(host->totals.quarantined_count, 0);
     cr_expect_str_eq(trio_get(&trio, 2, "k0", "stale_ok"), hosting_long_value());
     cr_expect_str_eq(trio_get(&trio, 2, key, "stale_ok"), hosting_long_value());
     size_t leader = trio_leader(&trio, 0);
@@ -520,7 +521,7 @@ Test(shardhost_replication, a_repair_that_was_interrupted_goes_on_after_the_next
     for (size_t start = 0; start < 2; start++) {
         trio_start(&trio, 2);
         const struct host *started = trio.hosts[2].role;
-        cr_expect_eq(started->quarantined_count, 1);
+        cr_expect_eq(started->totals.quarantined_count, 1);
         cr_assert_not_null(started->by_id[HOSTING_SHARD]->raft, "it still votes");
         if (start == 0) {
             trio_kill(&trio, 2);
@@ -538,7 +539,7 @@ Test(shardhost_replication, a_repair_that_was_interrupted_goes_on_after_the_next
     trio_run(&trio, 1100); /* metrics are updated once a second, also between the two */
     trio.disk_hangs[2] = false;
     trio_run(&trio, 1500);
-    cr_expect_eq(host->quarantined_count, 0);
+    cr_expect_eq(host->totals.quarantined_count, 0);
     cr_expect_str_eq(trio_get(&trio, 2, "k0", "stale_ok"), hosting_long_value());
     trio_kill(&trio, 1);
     cr_expect_eq(trio_put(&trio, trio_leader(&trio, 1000), "last", "2"), NK_OK, "it counts");
@@ -592,7 +593,7 @@ Test(shardhost_replication, a_group_of_one_grows)
     trio_start(&trio, 0);
     trio_run(&trio, 1500);
     const struct host *host = trio.hosts[0].role;
-    cr_expect_eq(host->quarantined_count, 0);
+    cr_expect_eq(host->totals.quarantined_count, 0);
     cr_expect_str_eq(trio_get(&trio, 0, "last", "stale_ok"), "2");
     cr_expect_str_eq(trio_get(&trio, 0, "k0", "stale_ok"), hosting_long_value());
     trio_close(&trio);
@@ -763,7 +764,7 @@ Test(shardhost_replication, a_store_gets_a_replica_again_after_one_of_an_earlier
     wanted.count = 2;
     cr_assert_eq(replica_configure(replica, &wanted), NK_OK);
     trio_run(&trio, 300);
-    replica_repair_wake_now(&host->replica_repair); /* as after news of gossip */
+    replica_repair_wake_now(host); /* as after news of gossip */
     trio_run(&trio, 3000);
     const struct host *other = trio.hosts[2].role;
     cr_assert_not_null(other->by_id[5]);
@@ -776,7 +777,7 @@ Test(shardhost_replication, a_store_gets_a_replica_again_after_one_of_an_earlier
 static void burden(struct trio *trio, size_t at, int64_t bytes)
 {
     struct host *host = trio->hosts[at].role;
-    host->entry_bytes = (size_t)((int64_t)host->entry_bytes + bytes);
+    host->totals.entry_bytes = (size_t)((int64_t)host->totals.entry_bytes + bytes);
 }
 
 static raft_index last_of(struct trio *trio, size_t at)
@@ -834,7 +835,7 @@ Test(shardhost_replication, what_a_dead_node_lacks_is_not_looked_at_in_each_turn
     trio_run(&trio, 10);
     for (size_t at = 0; at < 2; at++) {
         const struct host *host = trio.hosts[at].role;
-        cr_expect(nk_list_empty(&host->sending));
+        cr_expect(nk_list_empty(&host->queues.sending));
     }
     trio_start(&trio, 2);
     trio_run(&trio, 300);
@@ -858,12 +859,13 @@ Test(shardhost_replication, leaders_are_balanced_again_after_a_partition)
     trio_run(&trio, 3000);
     trio.cut[1][2] = trio.cut[2][1] = true;
     trio_run(&trio, 8000);
-    cr_assert_eq(first->leader_count, 12, "only the first host reaches both others");
+    cr_assert_eq(first->totals.leader_count, 12, "only the first host reaches both others");
     trio.cut[1][2] = trio.cut[2][1] = false;
     trio_run(&trio, 36000);
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
         const struct host *host = trio.hosts[at].role;
-        cr_expect_eq(host->leader_count, 4, "host %zu leads %zu", at, host->leader_count);
+        cr_expect_eq(host->totals.leader_count, 4, "host %zu leads %zu", at,
+                     host->totals.leader_count);
     }
     trio_close(&trio);
 }

@@ -1,4 +1,4 @@
-#include "services/shardhost/host/metrics.h"
+#include "services/shardhost/metrics/metrics.h"
 
 #include <stdio.h>
 

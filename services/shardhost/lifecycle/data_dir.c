@@ -1,4 +1,4 @@
-#include "services/shardhost/store/data_dir.h"
+#include "services/shardhost/lifecycle/data_dir.h"
 
 #include "common/base/alloc.h"
 

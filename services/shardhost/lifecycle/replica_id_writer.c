@@ -1,0 +1,127 @@
+#include "services/shardhost/lifecycle/replica_id_writer.h"
+
+#include "common/base/alloc.h"
+
+struct replica_id_writer {
+    struct host *host;
+
+    /* The new replicas whose IDs are not durable yet. */
+    struct nk_list waiting;
+
+    /* The time of the next attempt if the last one found the disk full, or 0. */
+    uint64_t retry_us;
+
+    enum nk_err fault;
+    struct nk_job job;
+    bool job_running;
+    enum nk_err job_err;
+};
+
+bool replica_id_writer_persisted(struct replica *replica, uint64_t persist_id)
+{
+    struct host *host = replica->host;
+    if (replica->replica_id <= host->replica_ids.highest[replica->shard_id] &&
+        !nk_list_linked(&replica->unkept)) {
+        replica_persisted(replica, persist_id);
+        return true;
+    }
+    replica->unkept_persist_id = persist_id;
+    if (!nk_list_linked(&replica->unkept)) {
+        nk_list_append(&host->replica_id_writer->waiting, &replica->unkept);
+    }
+    return false;
+}
+
+static void keep_run(struct nk_job *job)
+{
+    struct host *host = NK_CONTAINER_OF(job, struct replica_id_writer, job)->host;
+    host->replica_id_writer->job_err = replica_ids_write(&host->replica_ids);
+}
+
+/* Those that came after the job had begun are above the highest id, and wait for the next one. */
+static void tell_kept(struct host *host)
+{
+    for (struct nk_list *at = host->replica_id_writer->waiting.next;
+         at != &host->replica_id_writer->waiting;) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, unkept);
+        at = at->next;
+        if (replica->replica_id <= host->replica_ids.highest[replica->shard_id]) {
+            nk_list_remove(&replica->unkept);
+            replica_persisted(replica, replica->unkept_persist_id);
+        }
+    }
+}
+
+static void keep_done(struct nk_job *job)
+{
+    struct host *host = NK_CONTAINER_OF(job, struct replica_id_writer, job)->host;
+    host->jobs_running--;
+    host->replica_id_writer->job_running = false;
+    if (host->replica_id_writer->job_err != NK_NO_SPACE) {
+        host->replica_id_writer->retry_us = 0;
+        host->replica_id_writer->fault = host->replica_id_writer->job_err;
+        if (host->replica_id_writer->job_err == NK_OK) {
+            tell_kept(host);
+        }
+        return;
+    }
+    if (host->replica_id_writer->retry_us == 0) {
+        nk_log_warn(&host->env->log, "shardhost",
+                    "new shards wait until the ids of their replicas can be written",
+                    NK_LOG_TEXT("error", nk_err_name(host->replica_id_writer->job_err)));
+    }
+    host->replica_id_writer->retry_us = host_now_us(host) + NK_US_PER_SEC;
+    for (struct nk_list *at = host->replica_id_writer->waiting.next;
+         at != &host->replica_id_writer->waiting; at = at->next) {
+        replica_serve_waiting(NK_CONTAINER_OF(at, struct replica, unkept)); /* they are refused */
+    }
+}
+
+void replica_id_writer_run(struct host *host)
+{
+    if (nk_list_empty(&host->replica_id_writer->waiting) || host->replica_id_writer->job_running ||
+        host->replica_id_writer->fault != NK_OK ||
+        host_now_us(host) < host->replica_id_writer->retry_us) {
+        return;
+    }
+    for (struct nk_list *at = host->replica_id_writer->waiting.next;
+         at != &host->replica_id_writer->waiting; at = at->next) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, unkept);
+        replica_ids_raise(&host->replica_ids, replica->shard_id, replica->replica_id);
+    }
+    host->replica_id_writer->job = (struct nk_job){.run = keep_run, .done = keep_done};
+    /* NK_BUSY: the next tick tries again.  Not the log's lane: group commits go on meanwhile. */
+    if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &host->replica_id_writer->job) ==
+        NK_OK) {
+        host->replica_id_writer->job_running = true;
+        host->jobs_running++;
+    }
+}
+
+bool replica_id_writer_lacks_space(const struct replica *replica)
+{
+    return replica->host->replica_id_writer->retry_us != 0 && nk_list_linked(&replica->unkept);
+}
+
+void replica_id_writer_open(struct host *host)
+{
+    host->replica_id_writer = nk_alloc_zero(1, sizeof *host->replica_id_writer);
+    host->replica_id_writer->host = host;
+    nk_list_init(&host->replica_id_writer->waiting);
+}
+
+void replica_id_writer_close(struct host *host)
+{
+    nk_free(host->replica_id_writer);
+    host->replica_id_writer = NULL;
+}
+
+enum nk_err replica_id_writer_fault(const struct host *host)
+{
+    return host->replica_id_writer->fault;
+}
+
+void replica_id_writer_cancel(struct replica *replica)
+{
+    nk_list_remove(&replica->unkept);
+}
