@@ -1,7 +1,6 @@
 /* norikv-shardhost: services/shardhost on ZeroMQ, LMDB and real disks. */
 #include "services/program/program.h"
 #include "services/shardhost/shardhost.h"
-#include "services/shardhost/lifecycle/store_reset.h"
 
 int main(int argc, char **argv)
 {
@@ -12,7 +11,7 @@ int main(int argc, char **argv)
         .meets_nodes = true,
         .bus_port_step = 1,
         .remembers = true,
-        .meta_is_replaceable = store_reset_is_replaceable,
+        .meta_is_replaceable = shardhost_is_replaceable,
         .works = true,
     };
     return program_main(&program, argc, argv);

@@ -86,13 +86,19 @@ static_assert((int)NK_CONFIG_COMPRESSION_NONE == (int)LSM_COMPRESSION_NONE &&
                   (int)NK_CONFIG_COMPRESSION_ZSTD == (int)LSM_COMPRESSION_ZSTD,
               "the setting names the engine's numbers");
 
+static void handle_registry_change(struct host *host)
+{
+    peer_addresses_invalidate(host);
+    replica_repair_wake_now(host);
+}
+
 static const struct host_hooks hooks = {
     .leadership_changed = replica_repair_leadership_changed,
     .repair_needed = replica_repair_wake,
     .stopped_serving = compaction_clear_disk_full,
     .write_completed = backup_ops_record_latency,
     .store_activated = replica_repair_await_store,
-    .registry_changed = replica_repair_wake_now,
+    .registry_changed = handle_registry_change,
 };
 
 static void shorten_support(struct host *host);
@@ -758,3 +764,8 @@ const struct nk_role_ops shardhost_role_ops = {
     .deinit = role_deinit,
     .fault = role_fault,
 };
+
+bool shardhost_is_replaceable(const struct nk_config *config, const struct nk_fs *fs)
+{
+    return store_reset_is_replaceable(config, fs);
+}

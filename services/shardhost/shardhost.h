@@ -48,3 +48,6 @@ void shardhost_inspect_store(const void *role, struct shardhost_store *out_store
 
 /* Its part in the group, for people; nothing if there is no replica. */
 void shardhost_describe(const void *role, uint32_t shard, struct nk_text *out);
+
+/* Whether other nodes have copies of this store's data, judged without its metadata. */
+bool shardhost_is_replaceable(const struct nk_config *config, const struct nk_fs *fs);

@@ -7,7 +7,6 @@
 #include "services/shardhost/cluster/group_plan.h"
 #include "services/shardhost/replica/replica.h"
 #include "services/shardhost/lifecycle/readiness.h"
-#include "services/shardhost/cluster/replica_repair.h"
 #include "common/base/alloc.h"
 
 #define LOOK_US  (100 * NK_US_PER_MS)
@@ -145,7 +144,7 @@ void leader_balance_tick(struct host *host)
         host->leader_balance->penalty_changes = changes;
 
         /* Penalties determine which hosts may lead, so the leaders may need rebalancing. */
-        replica_repair_wake(host);
+        host->hooks->repair_needed(host);
     }
     nk_gauge_set(&host->metrics.penalty, trouble);
     uint32_t told = penalty + !readiness_was_ready(host) * LEADER_BALANCE_BEHIND +

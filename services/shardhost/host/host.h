@@ -22,7 +22,7 @@ struct host_hooks {
     /* A replica has gained or lost the leadership, or its term has changed. */
     void (*leadership_changed)(struct replica *replica, bool new_term);
 
-    /* A replica has found corruption, and depends on its group for the repair. */
+    /* The groups need a review, because a replica is corrupt or a penalty has changed. */
     void (*repair_needed)(struct host *host);
 
     /* A replica was quarantined or removed. */

@@ -6,7 +6,6 @@
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/membership/registry_file.h"
 #include "services/shardhost/membership/cluster_version.h"
-#include "services/shardhost/membership/peer_addresses.h"
 
 #define RESEND_US     (500 * NK_US_PER_MS)
 #define SAVE_RETRY_US NK_US_PER_SEC
@@ -146,7 +145,6 @@ void membership_adopt(struct host *host, struct nk_cluster_registry *registry)
         cluster_version_announce(host, &membership->registry);
         membership->send_due_us = 0;
         membership->save_due_us = 0;
-        peer_addresses_invalidate(host);
         host->hooks->registry_changed(host);
     }
     nk_cluster_registry_deinit(registry);
