@@ -1,6 +1,7 @@
 add_subdirectory(base)
 add_subdirectory(env)
-add_subdirectory(${PROJECT_SOURCE_DIR}/proto ${PROJECT_BINARY_DIR}/proto) # below service
+# common/service depends on the generated protobuf code.
+add_subdirectory(${PROJECT_SOURCE_DIR}/proto ${PROJECT_BINARY_DIR}/proto)
 add_subdirectory(config)
 add_subdirectory(observe)
 add_subdirectory(placement)

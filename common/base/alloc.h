@@ -1,23 +1,30 @@
 #pragma once
 
-/* Memory of the process.  Every large consumer has a budget in bytes (limits.h, configuration), so
- * running out is a programming or sizing error: these calls never return NULL, they stop the
- * process, all but nk_alloc_try. */
+/* Heap allocation. Every large consumer of memory has a budget in limits.h or in the configuration,
+ * so running out of memory indicates a bug or an undersized machine. Except for nk_alloc_try, these
+ * functions abort the process instead of returning NULL. */
 
 #include <stddef.h>
 
 #include "common/base/err.h"
 
-void *nk_alloc(size_t size);                    /* uninitialised */
-void *nk_alloc_zero(size_t count, size_t size); /* checks the product for overflow */
-void *nk_realloc(void *memory, size_t size);    /* size > 0 */
-void nk_free(void *memory);                     /* NULL is a no-op */
+void *nk_alloc(size_t size);
 
-/* For memory without a budget, such as that of a file of any size: NULL if there is not enough. */
+/* Allocates a zeroed array. Aborts if `count * size` overflows. */
+void *nk_alloc_zero(size_t count, size_t size);
+
+/* Resizes an allocation. `size` must be positive. */
+void *nk_realloc(void *memory, size_t size);
+void nk_free(void *memory);
+
+/* Returns NULL if the allocation fails. Use it for sizes that have no budget, such as a whole
+ * file. */
 void *nk_alloc_try(size_t size);
-char *nk_strdup(const char *text); /* caller frees with nk_free */
 
-/* Makes room for one more item in an array that has `count` items of `size` bytes and room for
- * *capacity: doubles the room if it is full.  Returns the items, which may have moved; NULL with a
- * capacity of 0 is an empty array. */
+/* Returns a copy of `text`, which the caller frees with nk_free. */
+char *nk_strdup(const char *text);
+
+/* Ensures that an array of `count` items of `size` bytes can hold one more item, doubling *capacity
+ * if the array is full. Returns the array, which may have moved. An empty array is NULL with a
+ * capacity of 0. */
 NK_MUST_CHECK void *nk_grow(void *items, size_t count, size_t *capacity, size_t size);

@@ -11,10 +11,12 @@
 
 struct nk_arena_chunk {
     struct nk_arena_chunk *next;
-    size_t size_bytes; /* with this header */
+
+    /* The size of the chunk, including this header. */
+    size_t size_bytes;
 };
 
-static_assert(sizeof(struct nk_arena_chunk) % ARENA_ALIGN == 0, "blocks start aligned");
+static_assert(sizeof(struct nk_arena_chunk) % ARENA_ALIGN == 0, "the first block must be aligned");
 
 void nk_arena_init(struct nk_arena *arena, size_t chunk_size_bytes, size_t limit_bytes)
 {

@@ -1,7 +1,7 @@
 #pragma once
 
-/* A borrowed run of bytes.  A function that returns or passes one says how long it stays valid; if
- * it does not, the bytes are valid for the call. */
+/* A non-owning view of a byte array. Unless a function documents otherwise, the bytes are valid
+ * only for the duration of the call. */
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -9,7 +9,8 @@
 #include <string.h>
 
 struct nk_bytes {
-    const uint8_t *data; /* may be NULL only when size is 0 */
+    /* May be NULL only if `size` is 0. */
+    const uint8_t *data;
     size_t size;
 };
 
@@ -29,7 +30,7 @@ static inline bool nk_bytes_equal(struct nk_bytes a, struct nk_bytes b)
     return a.size == b.size && (a.size == 0 || memcmp(a.data, b.data, a.size) == 0);
 }
 
-/* Bytewise order, a proper prefix first: <0, 0 or >0. */
+/* Compares lexicographically and returns a negative, zero or positive value, like memcmp. */
 static inline int nk_bytes_compare(struct nk_bytes a, struct nk_bytes b)
 {
     size_t common = a.size < b.size ? a.size : b.size;

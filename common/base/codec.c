@@ -59,7 +59,8 @@ uint64_t nk_read_varint(struct nk_reader *reader)
         }
         uint64_t bits = byte.data[0] & 0x7f;
         if ((shift == 63 && bits > 1) || (shift > 0 && byte.data[0] == 0)) {
-            break; /* overflow, or a final zero byte that a shorter form would not have */
+            /* The value overflows, or a trailing zero byte makes the encoding non-canonical. */
+            break;
         }
         value |= bits << shift;
         if ((byte.data[0] & 0x80) == 0) {

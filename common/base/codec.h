@@ -1,9 +1,9 @@
 #pragma once
 
-/* Numbers as bytes: little-endian fixed width and LEB128 varints.
+/* Encodes and decodes little-endian fixed-width integers and LEB128 varints.
  *
- * Writers write into room that the caller made (asserted by the varint size, never by luck);
- * readers never read past their end and remember the first failure, so a decoder checks once. */
+ * The nk_put functions assume that the output buffer is large enough. An nk_reader checks bounds
+ * and remembers the first failure, so a decoder needs to check for errors only once, at the end. */
 
 #include "common/base/bytes.h"
 
@@ -44,17 +44,21 @@ static inline uint64_t nk_get_u64(const uint8_t *in)
     return (uint64_t)nk_get_u32(in) | (uint64_t)nk_get_u32(in + 4) << 32;
 }
 
-size_t nk_put_varint(uint8_t *out, uint64_t value); /* returns 1..NK_VARINT_BYTES_MAX */
+/* Writes a varint and returns its length, which is at most NK_VARINT_BYTES_MAX. */
+size_t nk_put_varint(uint8_t *out, uint64_t value);
 
 struct nk_reader {
     const uint8_t *next;
     const uint8_t *end;
-    bool failed; /* once set, every read gives zero or empty and consumes nothing */
+
+    /* Set by the first failed read. Later reads return zero or an empty view and consume no
+     * input. */
+    bool failed;
 };
 
 static inline struct nk_reader nk_reader_of(struct nk_bytes bytes)
 {
-    /* An offset from NULL is undefined, even of 0. */
+    /* Pointer arithmetic on NULL is undefined, even with an offset of 0. */
     const uint8_t *end = bytes.size > 0 ? bytes.data + bytes.size : bytes.data;
     struct nk_reader reader = {bytes.data, end, false};
     return reader;
@@ -69,6 +73,8 @@ uint8_t nk_read_u8(struct nk_reader *reader);
 uint16_t nk_read_u16(struct nk_reader *reader);
 uint32_t nk_read_u32(struct nk_reader *reader);
 uint64_t nk_read_u64(struct nk_reader *reader);
-uint64_t nk_read_varint(struct nk_reader *reader); /* over-long and overflowing forms fail */
-struct nk_bytes nk_read_bytes(struct nk_reader *reader,
-                              uint64_t size); /* borrowed from the input */
+
+/* Reads a varint. Fails if the value overflows or the encoding is not the shortest possible. */
+uint64_t nk_read_varint(struct nk_reader *reader);
+\n /* Returns a view of the next `size` bytes of the input. */\nstruct nk_bytes
+nk_read_bytes(struct nk_reader *reader, uint64_t size);

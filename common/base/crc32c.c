@@ -1,17 +1,17 @@
-/* CRC-32C with the processor's instruction where there is one, else by table.
+/* Computes CRC-32C with the SSE 4.2 instruction if it is available, and with a table otherwise.
  *
- * The instruction has a latency of three cycles and a throughput of one, so long inputs run as
- * three independent streams whose results are joined by multiplying with x^(8 * length) in GF(2)
- * (Gopal et al., "Fast CRC Computation for iSCSI Polynomial Using CRC32 Instruction", Intel 2011).
- */
+ * The instruction has a latency of three cycles but can be issued every cycle, so long inputs are
+ * processed as three independent streams. The results are combined by multiplying with x^(8 *
+ * length) in GF(2). See Gopal et al., "Fast CRC Computation for iSCSI Polynomial Using CRC32
+ * Instruction", Intel, 2011. */
 
 #include "common/base/crc32c.h"
 
 #define POLY_REFLECTED UINT32_C(0x82F63B78)
 #define STREAM_BYTES   ((size_t)1024)
 
-/* a * b modulo the polynomial, both bit-reflected (bit 31 is x^0). */
-static uint32_t multiply(uint32_t a, uint32_t b)
+/* Returns a * b modulo the CRC polynomial. All values are bit-reflected, so bit 31 is x^0. */
+static uint32_t multiply_mod_poly(uint32_t a, uint32_t b)
 {
     uint32_t product = 0;
     for (uint32_t bit = UINT32_C(1) << 31; bit != 0; bit >>= 1) {
@@ -23,7 +23,7 @@ static uint32_t multiply(uint32_t a, uint32_t b)
     return product;
 }
 
-static uint32_t crc_by_bits(uint32_t crc, const uint8_t *data, size_t size)
+static uint32_t crc_portable(uint32_t crc, const uint8_t *data, size_t size)
 {
     static const uint32_t nibbles[16] = {
         0x00000000, 0x105EC76F, 0x20BD8EDE, 0x30E349B1, 0x417B1DBC, 0x5125DAD3,
@@ -39,10 +39,10 @@ static uint32_t crc_by_bits(uint32_t crc, const uint8_t *data, size_t size)
 }
 
 #if defined(__x86_64__)
-__attribute__((target("sse4.2"))) static uint32_t
-crc_by_instruction(uint32_t crc, const uint8_t *data, size_t size)
+__attribute__((target("sse4.2"))) static uint32_t crc_sse42(uint32_t crc, const uint8_t *data,
+                                                            size_t size)
 {
-    /* x^(8 * 1024) and x^(8 * 2048) modulo the polynomial, reflected. */
+    /* These are x^(8 * 1024) and x^(8 * 2048) modulo the polynomial, bit-reflected. */
     const uint32_t shift_1024 = UINT32_C(0xE4172B16);
     const uint32_t shift_2048 = UINT32_C(0x0D65762A);
     while (size >= 3 * STREAM_BYTES) {
@@ -60,7 +60,8 @@ crc_by_instruction(uint32_t crc, const uint8_t *data, size_t size)
             b = __builtin_ia32_crc32di(b, word_b);
             c = __builtin_ia32_crc32di(c, word_c);
         }
-        crc = multiply((uint32_t)a, shift_2048) ^ multiply((uint32_t)b, shift_1024) ^ (uint32_t)c;
+        crc = multiply_mod_poly((uint32_t)a, shift_2048) ^
+              multiply_mod_poly((uint32_t)b, shift_1024) ^ (uint32_t)c;
         data += 3 * STREAM_BYTES;
         size -= 3 * STREAM_BYTES;
     }
@@ -87,9 +88,9 @@ uint32_t nk_crc32c_extend(uint32_t crc, struct nk_bytes bytes)
     crc = ~crc;
 #if defined(__x86_64__)
     if (__builtin_cpu_supports("sse4.2")) {
-        return ~crc_by_instruction(crc, bytes.data, bytes.size);
+        return ~crc_sse42(crc, bytes.data, bytes.size);
     }
 #endif
-    (void)multiply;
-    return ~crc_by_bits(crc, bytes.data, bytes.size);
+    (void)multiply_mod_poly;
+    return ~crc_portable(crc, bytes.data, bytes.size);
 }

@@ -33,7 +33,9 @@ struct nk_endpoint nk_endpoint_of(const void *address)
 {
     const struct sockaddr_in *ipv4 = address;
     const struct sockaddr_in6 *ipv6 = address;
-    const uint8_t *port = (const uint8_t *)&ipv4->sin_port; /* at one place in both families */
+
+    /* The port is at the same offset in both address families. */
+    const uint8_t *port = (const uint8_t *)&ipv4->sin_port;
     struct nk_endpoint endpoint = {.port = 0};
     if (ipv4->sin_family == AF_INET) {
         memcpy(endpoint.ip, ipv4_prefix, sizeof ipv4_prefix);

@@ -1,24 +1,26 @@
 #pragma once
 
-/* Where a datagram comes from or goes to: an IP address and a port.  An IPv4 address is mapped into
- * IPv6 (::ffff:a.b.c.d, RFC 4291 2.5.5.2), so each address has one form. */
+/* An IP address and a port. IPv4 addresses are stored in IPv4-mapped form (::ffff:a.b.c.d, RFC
+ * 4291, section 2.5.5.2), so that every address has a single representation. */
 
 #include "common/base/assert.h"
 #include "common/base/text.h"
 
 struct nk_endpoint {
     uint8_t ip[16];
-    uint16_t port; /* 0: none */
+
+    /* The port, or 0 if it is unknown. */
+    uint16_t port;
 };
 
-static_assert(sizeof(struct nk_endpoint) == 18, "no padding: compared bytewise");
+static_assert(sizeof(struct nk_endpoint) == 18, "memcmp requires a struct without padding");
 
 static inline bool nk_endpoint_equal(const struct nk_endpoint *a, const struct nk_endpoint *b)
 {
     return memcmp(a, b, sizeof *a) == 0;
 }
 
-/* `address` is a struct sockaddr_in or sockaddr_in6.  Of another family: all zeros. */
+/* Converts a struct sockaddr_in or sockaddr_in6. Returns a zeroed endpoint for other families. */
 struct nk_endpoint nk_endpoint_of(const void *address);
 
 bool nk_endpoint_is_ipv4(const struct nk_endpoint *endpoint);
@@ -26,10 +28,11 @@ bool nk_endpoint_is_ipv4(const struct nk_endpoint *endpoint);
 /* Returns false if the IP address is all zeros, which stands for an unknown address. */
 bool nk_endpoint_has_ip(const struct nk_endpoint *endpoint);
 
-/* The address of another process on this machine, which means nothing to other machines. */
+/* Returns whether the address is in 127.0.0.0/8 or is ::1. */
 bool nk_endpoint_is_loopback(const struct nk_endpoint *endpoint);
 
-/* 127.0.0.1 or ::1, from where a proxy on this machine brings the requests of many clients. */
+/* Returns whether the address is exactly 127.0.0.1 or ::1. A local proxy forwards the requests of
+ * many clients from these addresses. */
 bool nk_endpoint_is_localhost(const struct nk_endpoint *endpoint);
 
 static inline bool nk_endpoint_same_host(const struct nk_endpoint *a, const struct nk_endpoint *b)
@@ -37,7 +40,7 @@ static inline bool nk_endpoint_same_host(const struct nk_endpoint *a, const stru
     return memcmp(a->ip, b->ip, sizeof a->ip) == 0;
 }
 
-/* "10.0.0.1:7447", "[2001:db8:0:0:0:0:0:1]:7447". */
+/* Appends the endpoint in the form "10.0.0.1:7447" or "[2001:db8:0:0:0:0:0:1]:7447". */
 void nk_endpoint_add(struct nk_text *text, const struct nk_endpoint *endpoint);
 
 #define NK_ENDPOINT_TEXT_BYTES ((size_t)48)

@@ -1,36 +1,52 @@
 #pragma once
 
-/* Result of every call that can fail.  Values are stable: they travel in logs and in
- * proto/norikv/internal; append, never renumber.
+/* The result of a call that can fail. The values appear in logs and in the internal protocol, so
+ * add new codes at the end of their range and never renumber existing ones.
  *
- * Two families, because callers treat them differently:
- *   1..99    outcomes: part of normal service; the caller must handle each.
- *   100..199 faults: the environment or the data broke a promise; they are passed up, and the role
- *            stops the shard or itself. */
+ * Codes 1 to 99 are expected results of normal operation, and the caller must handle each of them.
+ * Codes 100 to 199 are faults, such as I/O errors and corruption. They propagate to the role, which
+ * quarantines the shard or exits. */
 
 #include <stdbool.h>
 
 enum nk_err {
     NK_OK = 0,
     NK_NOT_FOUND = 1,
-    NK_NOT_LEADER = 2,   /* nothing was proposed; another replica may lead */
-    NK_CONFLICT = 3,     /* if_match differs; a file exists; a lock is held */
-    NK_BUSY = 4,         /* a bounded queue, or a limit of the system, is full: OVERLOADED */
-    NK_TOO_LARGE = 5,    /* a limit of common/base/limits.h */
-    NK_EXISTS = 6,       /* create-only and the key exists */
-    NK_INVALID = 7,      /* a request or a text from outside makes no sense */
-    NK_TIMEOUT = 8,      /* the deadline passed and the outcome is unknown */
-    NK_UNAVAILABLE = 9,  /* no server can be asked now; nothing was done */
-    NK_NO_SPACE = 10,    /* disk full */
-    NK_CANCELLED = 11,   /* the caller went away */
-    NK_WOULD_BLOCK = 12, /* the answer needs the disk and the caller asked not to wait */
-    NK_UNSUPPORTED = 13, /* known method that this build does not serve */
-    NK_DENIED = 14,      /* authenticated, not allowed */
+    /* This replica is not the leader. Nothing was proposed. */
+    NK_NOT_LEADER = 2,
+    /* The version does not match if_match, the file already exists, or the lock is held. */
+    NK_CONFLICT = 3,
+    /* A bounded queue is full or a system resource is exhausted. Clients see OVERLOADED. */
+    NK_BUSY = 4,
+    /* A size limit, such as one in common/base/limits.h, was exceeded. */
+    NK_TOO_LARGE = 5,
+    /* A create-only write found an existing key. */
+    NK_EXISTS = 6,
+    /* A request or other external input is malformed. */
+    NK_INVALID = 7,
+    /* The deadline passed, and the outcome is unknown. */
+    NK_TIMEOUT = 8,
+    /* No server is reachable. The request had no effect. */
+    NK_UNAVAILABLE = 9,
+    /* The disk is full. */
+    NK_NO_SPACE = 10,
+    /* The caller canceled the request or disconnected. */
+    NK_CANCELLED = 11,
+    /* The call requires disk I/O, but the caller requested a non-blocking call. */
+    NK_WOULD_BLOCK = 12,
+    /* This build does not implement the method. */
+    NK_UNSUPPORTED = 13,
+    /* The caller is authenticated but lacks permission. */
+    NK_DENIED = 14,
     NK_UNAUTHENTICATED = 15,
-    NK_NO_QUORUM = 16,   /* a majority of the replicas is down; nothing was done */
-    NK_EXPIRED = 17,     /* the caller's deadline passed before anything was done */
-    NK_QUARANTINED = 18, /* the shard's data is damaged here; nothing was done */
-    NK_RESTORING = 19,   /* the shard waits for a restore; nothing was done */
+    /* A majority of the replicas is down. The request had no effect. */
+    NK_NO_QUORUM = 16,
+    /* The deadline passed before processing began. The request had no effect. */
+    NK_EXPIRED = 17,
+    /* The local replica is corrupt. The request had no effect. */
+    NK_QUARANTINED = 18,
+    /* The shard is being restored from a backup. The request had no effect. */
+    NK_RESTORING = 19,
     NK_IO = 100,
     NK_CORRUPT = 101,
     NK_FORMAT_TOO_NEW = 102,
@@ -43,12 +59,12 @@ static inline bool nk_err_is_fault(enum nk_err err)
     return err >= 100;
 }
 
-/* Whether a call of a file system (common/env/fs.h) failed for want of room, descriptors or memory.
- * Nothing is damaged, and the same call may succeed later. */
+/* Returns whether a file system call failed for lack of disk space, file descriptors or memory.
+ * Such an error does not indicate corruption, and the call may succeed if it is retried. */
 static inline bool nk_err_is_shortage(enum nk_err err)
 {
     return err == NK_NO_SPACE || err == NK_BUSY;
 }
 
-/* Lower-case name for logs and messages ("not_found"); "unknown" for other numbers. */
+/* Returns the lowercase name of an error, such as "not_found", or "unknown" for an invalid code. */
 const char *nk_err_name(enum nk_err err);

@@ -5,49 +5,49 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-static bool before(const struct nk_heap_node *a, const struct nk_heap_node *b)
+static bool node_less(const struct nk_heap_node *a, const struct nk_heap_node *b)
 {
     return a->order != b->order ? a->order < b->order : a->sequence < b->sequence;
 }
 
-static void place(struct nk_heap *heap, size_t at, struct nk_heap_node *node)
+static void set_node(struct nk_heap *heap, size_t slot, struct nk_heap_node *node)
 {
-    heap->nodes[at] = node;
-    node->position = at + 1;
+    heap->nodes[slot] = node;
+    node->position = slot + 1;
 }
 
-static void sift_up(struct nk_heap *heap, size_t at)
+static void sift_up(struct nk_heap *heap, size_t slot)
 {
-    struct nk_heap_node *node = heap->nodes[at];
-    while (at > 0) {
-        size_t parent = (at - 1) / 2;
-        if (!before(node, heap->nodes[parent])) {
+    struct nk_heap_node *node = heap->nodes[slot];
+    while (slot > 0) {
+        size_t parent = (slot - 1) / 2;
+        if (!node_less(node, heap->nodes[parent])) {
             break;
         }
-        place(heap, at, heap->nodes[parent]);
-        at = parent;
+        set_node(heap, slot, heap->nodes[parent]);
+        slot = parent;
     }
-    place(heap, at, node);
+    set_node(heap, slot, node);
 }
 
-static void sift_down(struct nk_heap *heap, size_t at)
+static void sift_down(struct nk_heap *heap, size_t slot)
 {
-    struct nk_heap_node *node = heap->nodes[at];
+    struct nk_heap_node *node = heap->nodes[slot];
     for (;;) {
-        size_t child = 2 * at + 1;
+        size_t child = 2 * slot + 1;
         if (child >= heap->count) {
             break;
         }
-        if (child + 1 < heap->count && before(heap->nodes[child + 1], heap->nodes[child])) {
+        if (child + 1 < heap->count && node_less(heap->nodes[child + 1], heap->nodes[child])) {
             child++;
         }
-        if (!before(heap->nodes[child], node)) {
+        if (!node_less(heap->nodes[child], node)) {
             break;
         }
-        place(heap, at, heap->nodes[child]);
-        at = child;
+        set_node(heap, slot, heap->nodes[child]);
+        slot = child;
     }
-    place(heap, at, node);
+    set_node(heap, slot, node);
 }
 
 void nk_heap_init(struct nk_heap *heap)
@@ -76,16 +76,16 @@ void nk_heap_remove(struct nk_heap *heap, struct nk_heap_node *node)
     if (node->position == 0) {
         return;
     }
-    size_t at = node->position - 1;
-    NK_ASSERT(at < heap->count);
-    NK_ASSERT(heap->nodes[at] == node);
+    size_t slot = node->position - 1;
+    NK_ASSERT(slot < heap->count);
+    NK_ASSERT(heap->nodes[slot] == node);
     struct nk_heap_node *last = heap->nodes[heap->count - 1];
     heap->count--;
     node->position = 0;
     if (last == node) {
         return;
     }
-    place(heap, at, last);
-    sift_up(heap, at);
+    set_node(heap, slot, last);
+    sift_up(heap, slot);
     sift_down(heap, last->position - 1);
 }

@@ -1,16 +1,22 @@
 #pragma once
 
-/* Intrusive binary min-heap on (order, sequence): equal orders leave in the order they came, so a
- * run is the same on every machine. */
+/* An intrusive binary min-heap. Nodes with equal keys are returned in insertion order, which keeps
+ * simulation runs deterministic. */
 
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
 struct nk_heap_node {
-    uint64_t order;    /* smallest first; set before the push, constant while inside */
-    uint64_t sequence; /* set by the heap */
-    size_t position;   /* 1-based in the heap; 0: not inside */
+    /* The sort key. The caller sets it before the push and must not change it while the node is in
+     * the heap. */
+    uint64_t order;
+
+    /* The tie breaker, assigned by the heap. */
+    uint64_t sequence;
+
+    /* The 1-based index in the heap, or 0 if the node is not in a heap. */
+    size_t position;
 };
 
 struct nk_heap {
@@ -21,9 +27,13 @@ struct nk_heap {
 };
 
 void nk_heap_init(struct nk_heap *heap);
-void nk_heap_deinit(struct nk_heap *heap); /* nodes are the caller's */
+
+/* Frees the heap's array. The nodes belong to the caller. */
+void nk_heap_deinit(struct nk_heap *heap);
 void nk_heap_push(struct nk_heap *heap, struct nk_heap_node *node);
-void nk_heap_remove(struct nk_heap *heap, struct nk_heap_node *node); /* no-op if not inside */
+
+/* Removes `node`. Does nothing if the node is not in the heap. */
+void nk_heap_remove(struct nk_heap *heap, struct nk_heap_node *node);
 
 static inline struct nk_heap_node *nk_heap_peek(const struct nk_heap *heap)
 {

@@ -1,7 +1,7 @@
 #pragma once
 
-/* Hard bounds of the whole system.  Settings move inside them; every queue names its limit here.
- * Sizes in bytes, counts in pieces. */
+/* System-wide hard limits. Settings can only choose values within these limits. Every queue that is
+ * not bounded by a setting has its limit here. */
 
 #include "common/base/units.h"
 
@@ -17,28 +17,51 @@
 #define NK_USER_NAME_BYTES_MAX        NK_NODE_ID_BYTES_MAX
 
 #define NK_SHARDS_MAX                 ((uint32_t)65536)
-#define NK_SHARD_SYSTEM               ((uint32_t)0xFFFFFFFF) /* holds what the cluster agrees on */
-#define NK_REPLICAS_MAX               ((size_t)7)            /* the highest replication factor */
+
+/* The ID of the system shard, which stores the cluster's metadata. */
+#define NK_SHARD_SYSTEM               ((uint32_t)0xFFFFFFFF)
+
+/* The highest replication factor. */
+#define NK_REPLICAS_MAX               ((size_t)7)
 
 /* The number of records in the cluster registry, including replaced and removed stores. */
 #define NK_STORES_MAX                 ((size_t)2048)
 
-/* One frame between two processes: a batch of requests or replies.  A sender closes a batch at the
- * soft limit; one request may exceed it up to the hard limit. */
+/* The size limits of a frame, which carries a batch of requests or replies between processes. A
+ * sender closes a batch at the soft limit, but a single request may be as large as the hard
+ * limit. */
 #define NK_FRAME_BYTES_SOFT           ((size_t)(256 * NK_KIB))
 #define NK_FRAME_BYTES_MAX            ((size_t)(8 * NK_MIB))
 
-#define NK_GATEWAY_INFLIGHT_MAX       ((size_t)16384) /* requests accepted and not answered */
+/* The number of requests that a gateway has accepted but not yet completed. */
+#define NK_GATEWAY_INFLIGHT_MAX       ((size_t)16384)
 #define NK_GATEWAY_INFLIGHT_BYTES_MAX ((size_t)(256 * NK_MIB))
 #define NK_GATEWAY_WATCHERS_MAX       ((size_t)4096)
-#define NK_SHARDHOST_REQUESTS_MAX     ((size_t)65536) /* requests of all shards not answered */
-#define NK_SHARDHOST_BYTES_MAX        ((size_t)(256 * NK_MIB)) /* their payloads, until applied */
-#define NK_GROUP_COMMIT_BYTES_MAX     ((size_t)(32 * NK_MIB))  /* writes beyond it are deferred */
-/* While so much waits no more writes are deferred: the rest is for gets, here and in gateways. */
+
+/* The number of pending requests in a shardhost, across all shards. */
+#define NK_SHARDHOST_REQUESTS_MAX     ((size_t)65536)
+
+/* The total payload size of the requests that a shardhost has not yet applied. */
+#define NK_SHARDHOST_BYTES_MAX        ((size_t)(256 * NK_MIB))
+
+/* The size of a group commit. Writes that do not fit are deferred. */
+#define NK_GROUP_COMMIT_BYTES_MAX     ((size_t)(32 * NK_MIB))
+/* No more writes are deferred beyond these limits, which reserves the remaining capacity of the
+ * shardhost and the gateways for reads. */
 #define NK_DEFER_REQUESTS_MAX         (NK_GATEWAY_INFLIGHT_MAX / 2)
 #define NK_DEFER_BYTES_MAX            (NK_SHARDHOST_BYTES_MAX / 2)
-#define NK_PEERS_MAX                  ((size_t)4096) /* conversation partners of one process */
-#define NK_PEER_QUEUE_FRAMES_MAX      ((size_t)4096) /* frames waiting towards one partner */
-#define NK_PEER_BYTES_MAX             ((size_t)(2 * NK_MIB)) /* in flight to one shardhost */
-#define NK_MEMBERS_MAX                ((size_t)1024)         /* processes of one cluster */
-#define NK_WORKER_JOBS_MAX            ((size_t)4096)         /* jobs waiting in one lane */
+
+/* The number of peers of one process. */
+#define NK_PEERS_MAX                  ((size_t)4096)
+
+/* The number of frames queued for one peer. */
+#define NK_PEER_QUEUE_FRAMES_MAX      ((size_t)4096)
+
+/* The number of bytes in flight to one shardhost. */
+#define NK_PEER_BYTES_MAX             ((size_t)(2 * NK_MIB))
+
+/* The number of processes in a cluster. */
+#define NK_MEMBERS_MAX                ((size_t)1024)
+
+/* The number of jobs queued in one worker lane. */
+#define NK_WORKER_JOBS_MAX            ((size_t)4096)

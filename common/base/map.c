@@ -4,7 +4,8 @@
 #include "common/base/assert.h"
 #include "common/base/hash.h"
 
-static size_t slot_of(const struct nk_map *map, uint64_t hash, struct nk_bytes key, bool *out_found)
+static size_t find_slot(const struct nk_map *map, uint64_t hash, struct nk_bytes key,
+                        bool *out_found)
 {
     size_t mask = map->slot_count - 1;
     size_t slot = (size_t)hash & mask;
@@ -21,8 +22,8 @@ static size_t slot_of(const struct nk_map *map, uint64_t hash, struct nk_bytes k
     return slot;
 }
 
-/* Rewrites both tables without holes, with room for one more entry. */
-static void rebuild(struct nk_map *map)
+/* Rebuilds both arrays, dropping removed entries and leaving space for at least one more entry. */
+static void rehash(struct nk_map *map)
 {
     size_t live = 0;
     for (size_t i = 0; i < map->entry_count; i++) {
@@ -71,7 +72,7 @@ void *nk_map_get(const struct nk_map *map, struct nk_bytes key)
         return NULL;
     }
     bool found;
-    size_t slot = slot_of(map, nk_xxh64(key, 0), key, &found);
+    size_t slot = find_slot(map, nk_xxh64(key, 0), key, &found);
     return found ? map->entries[map->slots[slot] - 1].value : NULL;
 }
 
@@ -79,16 +80,16 @@ void *nk_map_put(struct nk_map *map, struct nk_bytes key, void *value)
 {
     NK_ASSERT(value != NULL);
     if (map->entry_count == map->entry_capacity) {
-        rebuild(map);
+        rehash(map);
     }
     uint64_t hash = nk_xxh64(key, 0);
     bool found;
-    size_t slot = slot_of(map, hash, key, &found);
+    size_t slot = find_slot(map, hash, key, &found);
     if (found) {
         struct nk_map_entry *entry = &map->entries[map->slots[slot] - 1];
-        void *former = entry->value;
+        void *previous = entry->value;
         entry->value = value;
-        return former;
+        return previous;
     }
     struct nk_map_entry *entry = &map->entries[map->entry_count];
     entry->hash = hash;
@@ -110,11 +111,11 @@ void *nk_map_remove(struct nk_map *map, struct nk_bytes key)
         return NULL;
     }
     bool found;
-    size_t slot = slot_of(map, nk_xxh64(key, 0), key, &found);
+    size_t slot = find_slot(map, nk_xxh64(key, 0), key, &found);
     if (!found) {
         return NULL;
     }
-    /* The slot keeps pointing at the hole, so that probing goes on past it; rebuild drops it. */
+    /* Leave the slot as a tombstone so that probing continues past it. The next rehash drops it. */
     struct nk_map_entry *entry = &map->entries[map->slots[slot] - 1];
     void *value = entry->value;
     nk_free(entry->key);

@@ -1,8 +1,7 @@
 #pragma once
 
-/* Many producers, one consumer, intrusive, lock-free.  Producers push onto a stack; the consumer
- * takes everything at once and gets it in push order.  Bounding what is pushed is the caller's
- * duty (each node belongs to something that is counted). */
+/* An intrusive, lock-free, multi-producer single-consumer queue. Producers push onto a stack, and
+ * the consumer takes the whole stack and reverses it. The caller must bound the number of nodes. */
 
 #include <stdatomic.h>
 #include <stdbool.h>
@@ -13,7 +12,8 @@ struct nk_mpsc_node {
 };
 
 struct nk_mpsc {
-    _Atomic(struct nk_mpsc_node *) head; /* newest first */
+    /* The most recently pushed node. */
+    _Atomic(struct nk_mpsc_node *) head;
 };
 
 static inline void nk_mpsc_init(struct nk_mpsc *queue)
@@ -21,7 +21,8 @@ static inline void nk_mpsc_init(struct nk_mpsc *queue)
     atomic_init(&queue->head, NULL);
 }
 
-/* Any thread.  Returns true when the queue was empty: the consumer may need a wake-up. */
+/* Pushes a node from any thread. Returns true if the queue was empty, in which case the consumer
+ * may need to be woken. */
 static inline bool nk_mpsc_push(struct nk_mpsc *queue, struct nk_mpsc_node *node)
 {
     struct nk_mpsc_node *head = atomic_load_explicit(&queue->head, memory_order_relaxed);
@@ -32,7 +33,8 @@ static inline bool nk_mpsc_push(struct nk_mpsc *queue, struct nk_mpsc_node *node
     return head == NULL;
 }
 
-/* Consumer only.  NULL, or the oldest node of a chain linked by `next`. */
+/* Removes all nodes and returns them as a list in push order, or NULL if the queue is empty. Only
+ * the consumer may call this function. */
 static inline struct nk_mpsc_node *nk_mpsc_take_all(struct nk_mpsc *queue)
 {
     struct nk_mpsc_node *node = atomic_exchange_explicit(&queue->head, NULL, memory_order_acquire);

@@ -35,7 +35,8 @@ uint64_t nk_prng_next(struct nk_prng *prng)
 uint64_t nk_prng_below(struct nk_prng *prng, uint64_t limit)
 {
     NK_ASSERT(limit > 0);
-    /* The high half of the product; the bias is below 2^-32 for the limits that are used here. */
+    /* Take the high half of the product. The bias is below 2^-32 for the limits that callers
+     * use. */
     __extension__ typedef unsigned __int128 wide;
     return (uint64_t)(((wide)nk_prng_next(prng) * limit) >> 64);
 }

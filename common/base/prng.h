@@ -1,7 +1,8 @@
 #pragma once
 
-/* Repeatable randomness without floating point.  xoshiro256++ seeded by splitmix64 (Blackman and
- * Vigna, "Scrambled Linear Pseudorandom Number Generators", 2021).  Not for secrets. */
+/* A deterministic pseudorandom number generator: xoshiro256++, seeded with splitmix64. See Blackman
+ * and Vigna, "Scrambled Linear Pseudorandom Number Generators", 2021. It is not cryptographically
+ * secure. */
 
 #include <stdbool.h>
 #include <stdint.h>
@@ -12,6 +13,10 @@ struct nk_prng {
 
 void nk_prng_init(struct nk_prng *prng, uint64_t seed);
 uint64_t nk_prng_next(struct nk_prng *prng);
-uint64_t nk_prng_below(struct nk_prng *prng, uint64_t limit); /* limit > 0; 0 <= result < limit */
-uint64_t nk_prng_between(struct nk_prng *prng, uint64_t first, uint64_t last); /* both included */
+
+/* Returns a number in [0, limit). `limit` must be positive. */
+uint64_t nk_prng_below(struct nk_prng *prng, uint64_t limit);
+
+/* Returns a number in [first, last]. */
+uint64_t nk_prng_between(struct nk_prng *prng, uint64_t first, uint64_t last);
 bool nk_prng_chance(struct nk_prng *prng, uint32_t per_million);

@@ -1,6 +1,6 @@
 #pragma once
 
-/* A lock for a few instructions, for libraries that know no threads of the system. */
+/* A spinlock for very short critical sections in libraries that must not depend on pthreads. */
 
 #include <stdatomic.h>
 

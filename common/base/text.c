@@ -37,10 +37,10 @@ void nk_text_printf(struct nk_text *text, const char *format, ...)
 
 void nk_text_add_bytes(struct nk_text *text, struct nk_bytes bytes)
 {
-    size_t room = text->capacity - 1 - text->size;
+    size_t available = text->capacity - 1 - text->size;
     size_t size = bytes.size;
-    if (size > room) {
-        size = room;
+    if (size > available) {
+        size = available;
         text->truncated = true;
     }
     if (size > 0) {

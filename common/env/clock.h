@@ -1,17 +1,19 @@
 #pragma once
 
-/* Time.  Implementations: common/env_posix/clock_posix.c, tests/sim/env/process.c.  Any thread. */
+/* The clock interface, implemented by common/env_posix/clock_posix.c and by the simulator. All
+ * functions are thread-safe. */
 
 #include <stdint.h>
 
 struct nk_clock_ops {
-    /* Microseconds since some fixed moment of this process; never goes back.  Goes on while the
-     * machine is suspended, which the timeouts of poll and the like do not: after a suspend
-     * everything that has become due meanwhile is done when the loop next wakes up. */
+    /* Returns monotonic time in microseconds since an arbitrary starting point. The clock keeps
+     * running while the machine is suspended, but poll timeouts do not. Work that becomes due
+     * during a suspend therefore runs when the event loop next wakes up. */
     uint64_t (*mono_us)(void *ctx);
 
-    /* Milliseconds since 1970-01-01 UTC, 0 if the clock shows an earlier time; may jump either way.
-     * Only for stamps that leave the process (epochs, logs, commands), never for timeouts. */
+    /* Returns milliseconds since the Unix epoch, or 0 if the clock is set before 1970. The value
+     * can jump in either direction. Use it for timestamps that leave the process, never for
+     * timeouts. */
     uint64_t (*wall_ms)(void *ctx);
 };
 

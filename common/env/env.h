@@ -1,8 +1,7 @@
 #pragma once
 
-/* Everything a role may touch of the outside world, in one struct: production fills it from
- * env_posix and env_zmq, the simulator from tests/sim.  Borrowed by the role from init to deinit.
- */
+/* All interfaces through which a role performs I/O. In production they come from env_posix and
+ * env_zmq, and in the simulator from tests/sim. The role borrows the struct from init to deinit. */
 
 #include "common/env/clock.h"
 #include "common/env/detached.h"
@@ -17,14 +16,24 @@
 
 struct nk_env {
     struct nk_clock clock;
-    struct nk_fs fs; /* rooted at data_dir */
+
+    /* The file system rooted at data_dir. */
+    struct nk_fs fs;
     struct nk_net net;
-    struct nk_udp udp; /* gossip, and processes that look for it; else without ops */
+
+    /* Available to gossip and to processes that search for it. Otherwise `ops` is NULL. */
+    struct nk_udp udp;
     struct nk_worker worker;
     struct nk_detached detached;
     struct nk_log log;
     struct nk_meta meta;
-    struct nk_target target; /* admin, if backup.target is set; else without ops */
-    uint64_t random_seed;    /* different at each start in production */
-    uint64_t open_files_max; /* that the role may have; 0: unknown */
+
+    /* Available to admin if backup.target is set. Otherwise `ops` is NULL. */
+    struct nk_target target;
+
+    /* In production, the seed differs on every start. */
+    uint64_t random_seed;
+
+    /* The number of files that the role may open, or 0 if it is unknown. */
+    uint64_t open_files_max;
 };

@@ -1,71 +1,86 @@
 #pragma once
 
-/* Files as the storage code needs them, no more.  Implementations: common/env_posix/fs_posix.c
- * (real, below one directory), tests/sim/env/fs.c (memory, faults, crash).
+/* The file system interface of the storage engines. It is implemented by
+ * common/env_posix/fs_posix.c and, with fault injection, by the simulator.
  *
- * Names are relative paths below the root of the fs, parts separated by '/', no "..".
+ * Names are paths relative to the root of the file system. They use '/' as the separator and must
+ * not contain "..".
  *
- * Durability: data is promised after sync() returned NK_OK; a name (create, rename, link, remove,
- * mkdir) only after sync_dir() of its directory did.  A crash keeps exactly what was promised plus
- * an arbitrary part of the rest: unsynced bytes may be there, old, or zero, in any 512-byte mix,
- * and a file's unsynced growth may be there or not; unsynced names likewise, each on its own.
+ * File data is durable after sync() returns NK_OK. A directory change (create, rename, link, remove
+ * or mkdir) is durable after sync_dir() on that directory returns NK_OK. After a crash, each
+ * unsynced 512-byte sector may hold new data, old data or zeros. An unsynced size increase may be
+ * lost, and so may each unsynced directory change, independently of the others.
  *
- * After a failed sync the state of the file's unsynced data is unknown for good: the caller must
- * not sync again and believe it.
+ * After a failed sync, the state of the file's unsynced data is permanently unknown. A later
+ * successful sync does not make that data durable.
  *
- * Errors: NK_NOT_FOUND (no such name), NK_CONFLICT (name exists), NK_NO_SPACE, NK_IO.  NK_BUSY: the
- * process or the system has no free file descriptor or no kernel memory; the call may succeed
- * later. open, list and sync_dir need a descriptor for it, the other calls do not.  After NK_BUSY
- * no name has changed, and what the range of a pwrite holds is unknown; a sync that was begun never
- * fails with it.
+ * Calls return NK_NOT_FOUND if the name does not exist, NK_CONFLICT if it already exists,
+ * NK_NO_SPACE or NK_IO. They return NK_BUSY if file descriptors or kernel memory are exhausted, in
+ * which case a retry may succeed. Only open, list and sync_dir need a new descriptor. After
+ * NK_BUSY, no name has changed, but the range of a failed pwrite has unknown contents. A sync that
+ * has started never returns NK_BUSY.
  *
- * Every call may block.  Threads: different files may be used by different threads; one file may be
- * read by many threads while at most one appends, writes or syncs. */
+ * Any call may block. Different threads may use different files concurrently. A single file
+ * supports any number of concurrent readers and one thread that writes or syncs. */
 
 #include "common/base/bytes.h"
 #include "common/base/err.h"
 #include "common/base/text.h"
 
-struct nk_file; /* defined by each implementation */
+/* An open file. Each implementation defines this type. */
+struct nk_file;
 
 enum nk_fs_open {
-    NK_FS_READ,   /* must be a file; append, write and truncate are forbidden */
-    NK_FS_WRITE,  /* must exist; read and write */
-    NK_FS_CREATE, /* must not exist; read and write */
+    /* Opens an existing regular file for reading only. */
+    NK_FS_READ,
+    /* Opens an existing file for reading and writing. */
+    NK_FS_WRITE,
+    /* Creates a file for reading and writing. The file must not exist. */
+    NK_FS_CREATE,
 };
 
 struct nk_fs_ops {
-    /* Never waits for anybody: what is no file (a FIFO, a device) cannot be read, NK_IO. */
+    /* Opens a file. Returns NK_IO instead of blocking on an attempt to read a FIFO or a device. */
     enum nk_err (*open)(void *ctx, const char *name, enum nk_fs_open mode,
                         struct nk_file **out_file);
 
-    /* Releases *file and nulls it; NULL is a no-op.  Promises nothing about unsynced data. */
+    /* Closes *file, without syncing it, and sets the pointer to NULL. Does nothing if it is
+     * NULL. */
     void (*close)(void *ctx, struct nk_file **file);
 
-    /* Reads up to `size` bytes at `offset`; fewer only at the end of the file. */
+    /* Reads up to `size` bytes at `offset`. A short read occurs only at the end of the file. */
     enum nk_err (*pread)(void *ctx, struct nk_file *file, uint64_t offset, void *out_data,
                          size_t size, size_t *out_read);
 
-    /* Write all of `data` at `offset` (growing the file if it ends past the end) or fail; after a
-     * failure what the range holds is unknown. */
+    /* Writes all of `data` at `offset`, extending the file if necessary. After a failure, the
+     * contents of the range are unknown. */
     enum nk_err (*pwrite)(void *ctx, struct nk_file *file, uint64_t offset, struct nk_bytes data);
 
     enum nk_err (*size)(void *ctx, struct nk_file *file, uint64_t *out_size);
     enum nk_err (*truncate)(void *ctx, struct nk_file *file, uint64_t size);
     enum nk_err (*sync)(void *ctx, struct nk_file *file);
 
-    enum nk_err (*rename)(void *ctx, const char *from, const char *to); /* replaces `to` */
-    enum nk_err (*link)(void *ctx, const char *from, const char *to);   /* second name, same file */
-    enum nk_err (*remove)(void *ctx, const char *name);        /* file or empty directory */
-    enum nk_err (*mkdir)(void *ctx, const char *name);         /* NK_CONFLICT if it exists */
-    enum nk_err (*sync_dir)(void *ctx, const char *directory); /* "" is the root */
+    /* Renames `from`, replacing `to` if it exists. */
+    enum nk_err (*rename)(void *ctx, const char *from, const char *to);
 
-    /* Calls `visit` for each name in `directory`, in no particular order; "." and ".." are left
-     * out.  The directory must not be changed during the walk. */
+    /* Creates the hard link `to`. */
+    enum nk_err (*link)(void *ctx, const char *from, const char *to);
+
+    /* Removes a file or an empty directory. */
+    enum nk_err (*remove)(void *ctx, const char *name);
+
+    /* Creates a directory. Returns NK_CONFLICT if it already exists. */
+    enum nk_err (*mkdir)(void *ctx, const char *name);
+
+    /* Syncs a directory. The empty string names the root. */
+    enum nk_err (*sync_dir)(void *ctx, const char *directory);
+
+    /* Calls `visit` for each name in `directory` except "." and "..", in unspecified order. The
+     * directory must not be modified during the call. */
     enum nk_err (*list)(void *ctx, const char *directory,
                         void (*visit)(void *visitor, const char *name), void *visitor);
 
-    /* What may still be written, and the size of the disk. */
+    /* Returns the available and total size of the disk in bytes. */
     enum nk_err (*space)(void *ctx, uint64_t *out_free, uint64_t *out_total);
 
     /* Describes the last call on this thread that failed with NK_IO or NK_BUSY, and appends the

@@ -1,70 +1,90 @@
 #pragma once
 
-/* HTTP routes as a role's front writes them: it gets requests and gives answers and never meets the
- * HTTP library.  Implementation of exchanges: common/ops_http.  Implementation of handlers:
- * services/gateway/http. */
+/* The interface between an HTTP server and a role's request handlers, which keeps the handlers
+ * independent of the HTTP library. common/ops_http implements the exchanges, and the gateway's HTTP
+ * frontend implements a handler. */
 
 #include "common/base/endpoint.h"
 
 struct nk_http_field {
     const char *name;
-    const char *value; /* a field with CR or LF in it is left out of the answer */
+
+    /* A header whose value contains CR or LF is omitted from the response. */
+    const char *value;
 };
 
 struct nk_http_answer {
-    unsigned status;                    /* 200..599 */
-    const char *content_type;           /* NULL: none */
-    const struct nk_http_field *fields; /* further headers */
+    /* The status code, from 200 to 599. */
+    unsigned status;
+
+    /* The Content-Type header, or NULL to omit it. */
+    const char *content_type;
+
+    /* Additional headers. */
+    const struct nk_http_field *fields;
     size_t field_count;
-    struct nk_bytes body; /* set it for HEAD too: its size is sent, its bytes are not */
+
+    /* Set the body for HEAD requests too. Only its length is sent. */
+    struct nk_bytes body;
 };
 
-/* One request and its answer.  Lives until it is answered.  Path and query have no blanks and no
- * control characters in them. */
+/* A request and its response. The exchange is valid until the handler responds. The path and the
+ * query contain no spaces or control characters. */
 struct nk_http_exchange {
     const struct nk_http_exchange_ops *ops;
-    const char *method;   /* "GET" */
-    const char *path;     /* as it came, still percent-encoded, without the query */
-    const char *query;    /* as it came, without the '?'; "" if there is none */
-    struct nk_bytes body; /* empty in begin() */
+    const char *method;
+
+    /* The path without the query, still percent-encoded. */
+    const char *path;
+
+    /* The raw query without the '?', or "" if there is no query. */
+    const char *query;
+
+    /* The body, which is empty during begin(). */
+    struct nk_bytes body;
     struct nk_endpoint peer;
-    const char *certificate_name; /* common name of a valid client certificate; NULL: none */
-    void *user;                   /* the handler's */
+
+    /* The common name of a valid client certificate, or NULL. */
+    const char *certificate_name;
+    \n /* Reserved for the handler. */\n void *user;
 };
 
 struct nk_http_exchange_ops {
-    /* The value of the first header of that name (case ignored) without the blanks around it,
-     * borrowed until the answer; its data is NULL if there is none.  *out_count: how many there
-     * are.  HTTP thread only, in begin() and request(). */
+    /* Returns the trimmed value of the first header called `name`, ignoring case, and stores the
+     * number of such headers in *out_count. The value is valid until the response is sent, and its
+     * `data` is NULL if the header is absent. Must be called from begin() or request(). */
     struct nk_bytes (*header)(struct nk_http_exchange *exchange, const char *name,
                               size_t *out_count);
 
-    /* Ends the handler's use of the exchange.  Everything is copied.  Any thread. */
+    /* Sends a copy of the response, after which the handler must not use the exchange. May be
+     * called on any thread. */
     void (*answer)(struct nk_http_exchange *exchange, const struct nk_http_answer *answer);
 
-    /* The same with the body {"error": "what is wrong", "code": "NOT_FOUND"}. */
+    /* Sends a response with a JSON body such as {"error": "no such key", "code": "NOT_FOUND"}. */
     void (*answer_error)(struct nk_http_exchange *exchange, unsigned status, const char *code,
                          const char *message, const struct nk_http_field *fields,
                          size_t field_count);
 };
 
-/* Called on the HTTP thread; must not block. */
+/* The callbacks run on the HTTP thread and must not block. */
 struct nk_http_handler {
-    /* The head of a request has arrived.  False: not a route of this handler.  True: the handler
-     *   - has answered; a body, if there is one, is thrown away; or
-     *   - has set *out_body_max (0 at the call), the most bytes of body it takes; request()
-     * follows, unless the body is larger (413) or the client goes away, so begin() may leave
-     * nothing behind that would have to be freed. */
+    /* Called when the request headers have arrived. Returns false if the route does not belong to
+     * this handler. Otherwise the handler either responds immediately, which discards the body, or
+     * sets *out_body_max (initially 0) to the largest body that it accepts.
+     *
+     * request() is not called if the body is too large (413) or the client disconnects, so begin()
+     * must not allocate anything that would need to be freed. */
     bool (*begin)(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max);
 
-    /* The whole request is there.  The handler answers exactly once, now or later, from any thread:
-     * an exchange that is never answered holds its connection for ever. */
+    /* Called when the whole request has arrived. The handler must respond exactly once, and may do
+     * so later from any thread. An exchange without a response holds its connection forever. */
     void (*request)(void *ctx, struct nk_http_exchange *exchange);
 
     void *ctx;
 
-    /* Asked where metrics need a token and the caller has not shown it: whether it is a user who
-     * may look at the cluster.  False: answered.  NULL: the handler has no users, and all its
-     * routes are for monitors. */
+    /* Called if monitoring routes require a token and the request does not carry it. Returns true
+     * if the caller is a user with permission to view the cluster. Otherwise sends an error
+     * response and returns false. If this is NULL, the handler has no users, and all of its routes
+     * require the token. */
     bool (*admits)(void *ctx, struct nk_http_exchange *exchange);
 };

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Structured log: one event, one line.  Roles and shells log; libraries return what happened.
- * Implementations: common/env_posix/log_posix.c (JSON or text on stderr), tests/sim/env/process.c
- * (the trace).  Any thread. */
+/* Structured logging with one line per event. Only roles and programs log, whereas libraries return
+ * errors. common/env_posix/log_posix.c writes JSON or text to stderr, and the simulator writes to
+ * its trace. All functions are thread-safe. */
 
 #include <stddef.h>
 #include <stdint.h>
@@ -16,7 +16,9 @@ enum nk_log_level {
 
 struct nk_log_field {
     const char *name;
-    const char *text; /* NULL: the number is the value */
+
+    /* The value of the field. If it is NULL, the value is `number`. */
+    const char *text;
     uint64_t number;
 };
 
@@ -25,8 +27,9 @@ struct nk_log_field {
     ((struct nk_log_field){(field_name), NULL, (uint64_t)(value)})
 
 struct nk_log_ops {
-    /* `target` names the part that speaks ("gateway.router"), `message` is one constant sentence,
-     * what varies is in the fields.  Nothing is kept. */
+    /* Logs an event. `target` names the component, such as "gateway.router". `message` is a
+     * constant string, and variable details belong in the fields. The arguments are not
+     * retained. */
     void (*event)(void *ctx, enum nk_log_level level, const char *target, const char *message,
                   const struct nk_log_field *fields, size_t field_count);
 };
@@ -34,7 +37,9 @@ struct nk_log_ops {
 struct nk_log {
     const struct nk_log_ops *ops;
     void *ctx;
-    enum nk_log_level level_min; /* below it events are not even formatted */
+
+    /* Events below this level are discarded without being formatted. */
+    enum nk_log_level level_min;
 };
 
 static inline void nk_log_event(const struct nk_log *log, enum nk_log_level level,
@@ -46,7 +51,9 @@ static inline void nk_log_event(const struct nk_log *log, enum nk_log_level leve
     }
 }
 
-/* nk_log_info(log, "gateway", "listening", NK_LOG_TEXT("address", a), NK_LOG_NUMBER("port", p)); */
+/* Logs an event with at least one field. For example:
+ *
+ *   nk_log_info(log, "gateway", "listening", NK_LOG_TEXT("address", address)); */
 #define NK_LOG_AT(log, level, target, message, ...)                                                \
     nk_log_event((log), (level), (target), (message), (struct nk_log_field[]){__VA_ARGS__},        \
                  sizeof((struct nk_log_field[]){__VA_ARGS__}) / sizeof(struct nk_log_field))

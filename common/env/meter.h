@@ -1,14 +1,15 @@
 #pragma once
 
-/* Numbers that the process counts about itself.  The part that counts owns the struct (zeroed);
- * common/observe names and publishes it.  Any thread; no lock, no allocation, relaxed order. */
+/* Counters, gauges and histograms. The instrumented module owns and zero-initializes each struct,
+ * and common/observe exports it under a name. Updates use relaxed atomics, so they are thread-safe
+ * and neither lock nor allocate. */
 
 #include <stdatomic.h>
 #include <stddef.h>
 #include <stdint.h>
 
 struct nk_counter {
-    _Atomic uint64_t value; /* only grows */
+    _Atomic uint64_t value;
 };
 
 struct nk_gauge {
@@ -17,13 +18,18 @@ struct nk_gauge {
 
 #define NK_HISTOGRAM_BUCKETS_MAX 24
 
-/* Values are whole numbers in the unit that the owner counts in (microseconds as a rule); observe
- * scales them when printing.  Bucket i counts values <= bounds[i]; one more bucket counts the rest.
- */
+/* A histogram of integers in a unit chosen by the owner, usually microseconds. common/observe
+ * scales the values when it renders them. Bucket i counts values up to and including bounds[i], and
+ * an extra bucket counts all larger values. */
 struct nk_histogram {
-    const uint64_t *bounds;                                 /* rising; borrowed for ever */
-    size_t bound_count;                                     /* <= NK_HISTOGRAM_BUCKETS_MAX */
-    _Atomic uint64_t buckets[NK_HISTOGRAM_BUCKETS_MAX + 1]; /* not cumulative */
+    /* The upper bounds in ascending order. The array must outlive the histogram. */
+    const uint64_t *bounds;
+
+    /* At most NK_HISTOGRAM_BUCKETS_MAX. */
+    size_t bound_count;
+
+    /* The counts per bucket, which are not cumulative. */
+    _Atomic uint64_t buckets[NK_HISTOGRAM_BUCKETS_MAX + 1];
     _Atomic uint64_t sum;
 };
 

@@ -1,18 +1,19 @@
 #pragma once
 
-/* Frames between the processes of a cluster.  Implementations: common/env_zmq/net_zmq.c (ZeroMQ),
- * tests/sim/env/net.c.  All calls from the loop thread of the role.
+/* The transport for frames between the processes of a cluster. It is implemented by
+ * common/env_zmq/net_zmq.c and by the simulator, and must be called on the event loop thread.
  *
- * A peer is one conversation partner of this process: a link that we opened to an address, or a
- * process that opened one to us.  Peer numbers are never reused while the process lives.  Frames of
- * one peer arrive whole, at most once and in order; any of them may be lost (a process died, a
- * connection broke), and neither side is told.  A role that needs an answer keeps a deadline. */
+ * A peer is either an outgoing link to an address or a process that has connected to this one. Peer
+ * IDs are never reused within a process. Frames from a peer arrive intact, in order and at most
+ * once. Any frame can be lost without notice, for example when a connection breaks, so a role that
+ * expects a response needs a timeout. */
 
 #include "common/base/bytes.h"
 #include "common/base/err.h"
 #include "common/base/process_name.h"
 
-typedef uint64_t nk_peer; /* 0: none */
+/* Identifies a peer. 0 is not a valid ID. */
+typedef uint64_t nk_peer;
 
 /* How long a caller waits for the first response on a new link before it replaces the link.
  *
@@ -23,41 +24,44 @@ typedef uint64_t nk_peer; /* 0: none */
 #define NK_LINK_SETUP_TIMEOUT_MS ((uint64_t)10000)
 
 enum nk_link_kind {
-    NK_LINK_REQUEST,   /* both ways: send() to it, its answers arrive by receive() */
-    NK_LINK_SUBSCRIBE, /* one way: what the other side publishes arrives by receive() */
+    /* A bidirectional link. The role sends requests with send() and gets responses in receive(). */
+    NK_LINK_REQUEST,
+    /* A receive-only link that delivers the frames that the remote process publishes. */
+    NK_LINK_SUBSCRIBE,
 };
 
 struct nk_net_ops {
-    /* Opens a link to `address` ("tcp://host:port", "ipc://path", or the simulator's).  Connecting
-     * goes on in the background for ever.  NK_INVALID: not an address; NK_BUSY: too many links. */
+    /* Opens a link to an address such as "tcp://host:port" or "ipc://path". The transport connects
+     * and reconnects in the background indefinitely. Returns NK_INVALID if the address is
+     * malformed, or NK_BUSY if there are too many links. */
     enum nk_err (*open)(void *ctx, const char *address, enum nk_link_kind kind, nk_peer *out_peer);
 
     /* Names the process that an open link is meant to reach. NULL in transports, which do not
      * interpret frames; common/service/bus.h implements it. Use nk_net_connect. */
     void (*set_receiver)(void *ctx, nk_peer peer, const struct nk_process_name *receiver);
 
-    /* Forgets a link; what waits on it is dropped.  0 and unknown peers are no-ops. */
+    /* Closes a link and drops its queued frames. Does nothing if `peer` is 0 or unknown. */
     void (*close)(void *ctx, nk_peer peer);
 
-    /* Hands one frame over; the bytes are copied or gone when the call returns.
-     * NK_BUSY: the partner's queue is full; NK_UNAVAILABLE: it is gone or not connected now.
-     * Either way nothing was sent. */
+    /* Sends a frame, which need only remain valid during the call. Returns NK_BUSY if the peer's
+     * queue is full, or NK_UNAVAILABLE if the peer is not connected. In both cases nothing was
+     * sent. */
     enum nk_err (*send)(void *ctx, nk_peer peer, struct nk_bytes frame);
 
-    /* Sends one frame to every process that has subscribed; slow ones lose frames. */
+    /* Sends a frame to every subscriber. Slow subscribers lose frames. */
     void (*publish)(void *ctx, struct nk_bytes frame);
 
-    /* The addresses for request links and for subscribe links to this process; borrowed for the
-     * life of the process, "" where it offers none. */
+    /* Return this process's addresses for request links and for subscriptions, or "" if it does not
+     * accept that kind of link. The strings remain valid until the process exits. */
     const char *(*bus_address)(void *ctx);
     const char *(*publish_address)(void *ctx);
 
-    /* The TCP port at which processes of other nodes reach this one, at the host of rpc_addr; 0:
-     * none. */
+    /* Returns the TCP port on which this process accepts connections from other nodes, or 0 if it
+     * accepts none. The host is that of rpc_addr. */
     uint16_t (*bus_port)(void *ctx);
 
-    /* In a tick: frames that had arrived may come only after it, because there were too many for
-     * one turn of the loop. */
+    /* Returns whether received frames are still queued because there were too many to process in
+     * one event loop iteration. Meaningful only during a tick. */
     bool (*frames_wait)(void *ctx);
 };
 

@@ -1,22 +1,25 @@
 #pragma once
 
-/* What the system says about this process as a whole.  Implementation:
- * common/env_posix/process_posix.c; the simulator offers none. */
+/* Resource usage of the current process. common/env_posix/process_posix.c implements this
+ * interface, and the simulator does not provide it. */
 
 #include <stdbool.h>
 #include <stdint.h>
 
 struct nk_process_usage {
-    uint64_t cpu_us; /* user and system, all threads */
+    /* User and system CPU time of all threads. */
+    uint64_t cpu_us;
     uint64_t resident_bytes;
     uint64_t virtual_bytes;
-    uint64_t start_time_us; /* since 1970-01-01 UTC */
+
+    /* The start time in microseconds since the Unix epoch. */
+    uint64_t start_time_us;
     uint64_t open_files;
     uint64_t open_files_max;
 };
 
 struct nk_process {
-    /* Any thread; may read small files of the kernel.  False: nothing was written. */
+    /* Reads the current usage from /proc. Returns false on failure. May be called on any thread. */
     bool (*usage)(void *ctx, struct nk_process_usage *out_usage);
     void *ctx;
 };

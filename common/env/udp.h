@@ -1,33 +1,35 @@
 #pragma once
 
-/* Datagrams to and from other machines, and the addresses behind their names.  Implementation:
- * common/env_posix/udp_posix.c.  Loop thread only; nothing waits.  When a datagram has come, the
- * role's tick is called soon. */
+/* UDP datagrams and DNS lookups, implemented by common/env_posix/udp_posix.c. Calls never block and
+ * must be made on the event loop thread. An incoming datagram triggers a tick of the role. */
 
 #include "common/base/endpoint.h"
 #include "common/base/err.h"
 
 struct nk_udp_ops {
-    /* May get lost, also here; nobody is told. */
+    /* Sends a datagram on a best-effort basis. Errors are not reported. */
     void (*send)(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram);
 
-    /* Takes the next one, cut to `capacity`.  False: there is none now. */
+    /* Receives the next datagram, truncated to `capacity`. Returns false if no datagram is
+     * waiting. */
     bool (*receive)(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data, size_t capacity,
                     size_t *out_size);
 
-    /* Begins to look up the addresses of "host:port", which may take many seconds.  The texts are
-     * copied.  One lookup at a time: NK_BUSY while one is under way. */
+    /* Starts resolving a list of "host:port" addresses, which may take many seconds. The strings
+     * are copied. Returns NK_BUSY if another lookup is in progress. */
     enum nk_err (*look_up)(void *ctx, const char *const *addresses, size_t count);
 
-    /* False: the lookup is still under way, or there is none.  True, once for each: what it has
-     * found, at most `capacity`.  A name that is unknown now has no addresses. */
+    /* Collects up to `capacity` results of a completed lookup, omitting names that could not be
+     * resolved. Returns true once per lookup, and false if the lookup is still running or none was
+     * started. */
     bool (*found)(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity, size_t *out_count);
 
-    /* The port at which datagrams arrive. */
+    /* Returns the bound port. */
     uint16_t (*port)(void *ctx);
 };
 
 struct nk_udp {
-    const struct nk_udp_ops *ops; /* NULL: this process has none */
+    /* NULL if this process does not use UDP. */
+    const struct nk_udp_ops *ops;
     void *ctx;
 };

@@ -1,41 +1,49 @@
 #pragma once
 
-/* Work beside the loop thread: what may block or take long.  Implementations:
- * common/env_posix/worker_posix.c (threads), tests/sim/env/worker.c (the scheduler decides when).
+/* Runs blocking or long-running jobs off the event loop. common/env_posix/worker_posix.c uses
+ * threads, and the simulator schedules the jobs itself.
  *
- * A job is owned by its submitter and must stay in place until `done` was called.  `run` happens on
- * some other thread and touches only what the job owns or what is documented as shared; `done`
- * happens on the loop thread.  Jobs of the log lane run one at a time in the order of submission;
- * jobs of the other lanes in any order, several at once. */
+ * The submitter owns a job and must keep it valid until `done` has been called. `run` executes on a
+ * worker thread and may access only the job's own data and data that is documented as shared.
+ * `done` executes on the event loop thread. Jobs in the log lane run one at a time in submission
+ * order. Jobs in the other lanes may run concurrently and in any order. */
 
 #include "common/base/err.h"
 #include "common/base/mpsc.h"
 
 enum nk_lane {
-    NK_LANE_LOG,        /* the raft log's writer: one thread, never behind other work */
-    NK_LANE_READ,       /* reads that miss the cache, shard activation */
-    NK_LANE_BACKGROUND, /* flush, compaction, clean-up */
+    /* Raft log writes. The lane has a dedicated thread, so they never wait for other work. */
+    NK_LANE_LOG,
+    /* Reads that miss the cache, and shard activation. */
+    NK_LANE_READ,
+    /* Flushes, compactions and cleanup. */
+    NK_LANE_BACKGROUND,
     NK_LANE_COUNT,
 };
 
 struct nk_job {
     void (*run)(struct nk_job *job);
     void (*done)(struct nk_job *job);
-    struct nk_mpsc_node node; /* the implementation's */
+
+    /* Reserved for the implementation. */
+    struct nk_mpsc_node node;
 };
 
 struct nk_worker_ops {
-    /* Loop thread only.  NK_BUSY: the lane is full, nothing happened. */
+    /* Queues a job, or returns NK_BUSY if the lane is full. Must be called on the event loop
+     * thread. */
     enum nk_err (*submit)(void *ctx, enum nk_lane lane, struct nk_job *job);
 
-    /* Any thread: the role's tick will be called soon. */
+    /* Schedules a tick of the role. May be called on any thread. */
     void (*wake)(void *ctx);
 };
 
 struct nk_worker {
     const struct nk_worker_ops *ops;
     void *ctx;
-    unsigned background_threads; /* jobs of that lane that run at once; 0: unknown */
+
+    /* The number of threads in the background lane, or 0 if it is unknown. */
+    unsigned background_threads;
 };
 
 NK_MUST_CHECK static inline enum nk_err nk_worker_submit(const struct nk_worker *worker,

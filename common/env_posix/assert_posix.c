@@ -1,5 +1,5 @@
-/* What a failed assertion does in a real process: one line on stderr in the form of the log, then
- * SIGABRT.  Takes no lock and no memory, since either may be what is broken. */
+/* Handles a failed assertion by writing a JSON log line to stderr and aborting. It does not use the
+ * logger or the allocator, because their state may be corrupt. */
 
 #include "common/base/assert.h"
 
@@ -7,8 +7,8 @@
 #include <stdlib.h>
 #include <time.h>
 
-/* Conditions contain string literals, and so quotes. */
-static void escape(const char *text, char *out, size_t size)
+/* Escapes quotes and backslashes, which occur in conditions that contain string literals. */
+static void escape_json(const char *text, char *out, size_t size)
 {
     size_t used = 0;
     for (; *text != '\0' && used + 3 < size; text++) {
@@ -23,7 +23,7 @@ static void escape(const char *text, char *out, size_t size)
 _Noreturn void nk_assert_fail(const char *condition, const char *file, int line, const char *func)
 {
     char escaped[512];
-    escape(condition, escaped, sizeof escaped);
+    escape_json(condition, escaped, sizeof escaped);
     struct timespec now = {0};
     struct tm date = {0};
     char seconds[32] = "";

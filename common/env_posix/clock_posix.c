@@ -1,6 +1,6 @@
-/* Time.  Both calls are served from the vDSO: about 25 ns, no system call.
+/* Reads the system clocks. Both calls go through the vDSO and take about 25 ns.
  *
- * The monotonic clock is CLOCK_BOOTTIME: a lease or a time to live also runs out while the machine
+ * The monotonic clock is CLOCK_BOOTTIME, because leases and TTLs must also expire while the machine
  * is suspended. */
 
 #include "env_posix.h"
@@ -25,7 +25,9 @@ static uint64_t wall_ms(void *ctx)
     struct timespec now;
     int failed = clock_gettime(CLOCK_REALTIME, &now);
     NK_ASSERT(failed == 0);
-    if (now.tv_sec < 0) { /* before 1970; as an unsigned number it would be the far future */
+
+    /* A time before 1970 would wrap around to the distant future as an unsigned number. */
+    if (now.tv_sec < 0) {
         return 0;
     }
     return (uint64_t)now.tv_sec * NK_MS_PER_SEC + (uint64_t)now.tv_nsec / 1000000;

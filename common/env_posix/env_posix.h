@@ -1,8 +1,9 @@
 #pragma once
 
-/* The contracts of common/env on a real Linux system.  The only home of threads, clocks and files.
+/* Implements the interfaces of common/env on Linux. Other libraries use threads, clocks and files
+ * only through this one.
  *
- * Reasons: where a call takes `reason`, it has one line for the operator after a failure. */
+ * A function that takes a `reason` argument appends a one-line error message to it on failure. */
 
 #include <netinet/in.h>
 
@@ -25,50 +26,53 @@ struct nk_detached env_posix_detached(void);
  * that are still running. */
 size_t env_posix_detached_drain(uint64_t timeout_ms);
 
-/* ---- Clock, seed, signals, this process ---- */
+/* ---- Clock, randomness, signals and process limits ---- */
 
-struct nk_clock env_posix_clock(void); /* CLOCK_BOOTTIME and CLOCK_REALTIME */
+/* Returns a clock based on CLOCK_BOOTTIME and CLOCK_REALTIME. */
+struct nk_clock env_posix_clock(void);
 
-/* From the kernel's random source; never 0. */
+/* Returns a nonzero seed from the kernel's random number generator. */
 uint64_t env_posix_random_seed(void);
 
-/* Opens /dev/null for each of the standard descriptors that is closed.  To be called first in main:
- * otherwise a data file gets the number 2, and log lines are written into it. */
+/* Opens /dev/null in place of any standard descriptor that is closed. Call it first in main,
+ * because otherwise a data file could get descriptor 2 and be overwritten with log lines. */
 void env_posix_standard_fds(void);
 
-/* The returned descriptor becomes readable when SIGTERM, SIGINT or SIGHUP arrives; the caller
- * closes it.  The signals are blocked, so main calls this before any thread starts.
+/* Blocks SIGTERM, SIGINT and SIGHUP, and returns a descriptor that becomes readable when one of
+ * them arrives. The caller closes the descriptor. Must be called before any thread is started.
+ * Returns NK_IO on failure.
  *
- * A signal that was ignored when the process started stays ignored (nohup), and so does a SIGHUP
- * that was blocked.  SIGPIPE, SIGXFSZ and SIGTTOU are ignored from now on: the call that causes
- * them fails or goes on, instead of ending or stopping the process.  NK_IO. */
+ * A signal that was ignored at startup, as under nohup, remains ignored, and so does a SIGHUP that
+ * was blocked. The function also ignores SIGPIPE, SIGXFSZ and SIGTTOU so that they cannot terminate
+ * or stop the process. */
 NK_MUST_CHECK enum nk_err env_posix_stop_fd(int *out_fd);
 
-/* Kills this process when the other end of the pipe `fd` is closed, for which the process that
- * holds it only has to end.  Starts a thread. */
+/* Starts a thread that kills this process when the write end of the pipe `fd` is closed. This
+ * happens at the latest when the process that holds the write end exits. */
 void env_posix_end_with(int fd);
 
-/* Processors that this process may use: those of its affinity mask (taskset, cpusets), and no more
- * than the quota of its container, rounded up.  > 0 */
+/* Returns the number of CPUs in the affinity mask, limited to the cgroup's CPU quota rounded up.
+ * The result is at least 1. */
 unsigned env_posix_core_count(void);
 
-/* Lets this process open as many files as it may (the soft limit becomes the hard one), and says
- * how many that is.  Connections count too. */
+/* Raises the soft limit on open file descriptors to the hard limit, and returns the limit. */
 uint64_t env_posix_raise_file_limit(void);
 
-/* Lets the allocator ask the kernel for memory, and give it back, seldom and in large pieces.  On a
- * busy machine such a call may take a tenth of a second, and the loop stands still meanwhile.
- * Before any thread starts. */
+/* Configures malloc to grow and trim the heap rarely and in large steps. On a busy machine, each
+ * such system call can stall the event loop for 100 ms. Must be called before any thread is
+ * started. */
 void env_posix_keep_heap(void);
 
-/* What this machine calls itself; "" if it has no name. */
 #define ENV_POSIX_HOST_NAME_BYTES 65
+
+/* Returns the host name, or "" if the machine has no name. */
 void env_posix_host_name(char out_name[static ENV_POSIX_HOST_NAME_BYTES]);
 
-/* Reads /proc/self.  The start time is worked out once: it must not move when the wall clock does,
- * since a change of it tells a monitor that the process was restarted. */
+/* Reads resource usage from /proc/self. The start time is computed only once, because monitoring
+ * systems would mistake a change caused by a wall clock adjustment for a restart. */
 struct env_posix_process {
-    uint64_t start_time_us; /* 0: unknown */
+    /* The start time since the Unix epoch, or 0 if it is unknown. */
+    uint64_t start_time_us;
 };
 
 void env_posix_process_init(struct env_posix_process *process);
@@ -76,114 +80,129 @@ struct nk_process env_posix_process(struct env_posix_process *process);
 
 /* ---- Files ---- */
 
-/* Appends the whole file at `path`, which is any path of the system.  NK_INVALID: it cannot be
- * read, or has more than `bytes_max`; then *out has an arbitrary part of it. */
+/* Appends the contents of the file at `path` to *out. Returns NK_INVALID if the file cannot be read
+ * or is larger than `bytes_max`, in which case *out may contain partial data. */
 NK_MUST_CHECK enum nk_err env_posix_read_file(const char *path, size_t bytes_max,
                                               struct nk_buf *out, struct nk_text *reason);
 
-/* Whether two paths are on one file system.  For a path that does not exist its parent counts. */
+/* Returns whether two paths are on the same file system. A path that does not exist is represented
+ * by its nearest existing ancestor. */
 bool env_posix_same_disk(const char *a, const char *b);
 
 struct env_posix_fs;
 
-/* Opens the directory `root`, made if it is missing (with its parents), as the root of a file
- * system. */
+/* Opens a file system rooted at the directory `root`, creating the directory and its parents if
+ * necessary. */
 NK_MUST_CHECK enum nk_err env_posix_fs_open(const char *root, struct env_posix_fs **out_fs,
                                             struct nk_text *reason);
 
-/* The same for a directory that is there, whose files are only looked at: calls that would change
- * something are forbidden (asserted).  NK_NOT_FOUND, NK_IO. */
+/* Opens an existing directory as a read-only file system. An attempt to modify it fails an
+ * assertion. Returns NK_NOT_FOUND if the directory does not exist, or NK_IO. */
 NK_MUST_CHECK enum nk_err env_posix_fs_open_to_read(const char *root, struct env_posix_fs **out_fs,
                                                     struct nk_text *reason);
-void env_posix_fs_close(struct env_posix_fs **fs); /* all its files are closed (asserted) */
+
+/* Closes the file system. All of its files must already be closed. */
+void env_posix_fs_close(struct env_posix_fs **fs);
 struct nk_fs env_posix_fs(struct env_posix_fs *fs);
 
-/* The last call that failed with NK_IO, NK_NO_SPACE or NK_BUSY: which, on what, why; "" if none
- * did.  Any thread. */
+/* Appends the operation, file name and error of the last call that failed with NK_IO, NK_NO_SPACE
+ * or NK_BUSY, if there was one. May be called on any thread. */
 void env_posix_fs_last_fault(struct env_posix_fs *fs, struct nk_text *out_text);
 
 struct env_posix_lock;
 
-/* Takes the lock file `name` ("run/shardhost.lock"; its directory is made if missing) for this
- * process until unlock or the end of the process, however it ends.  NK_CONFLICT: another process
- * holds it, `reason` says which. */
+/* Locks the file `name`, such as "run/shardhost.lock", creating the file and its directory if
+ * necessary. The lock is held until env_posix_unlock is called or the process exits. Returns
+ * NK_CONFLICT, and names the holder in `reason`, if another process holds the lock. */
 NK_MUST_CHECK enum nk_err env_posix_lock(struct env_posix_fs *fs, const char *name,
                                          struct env_posix_lock **out_lock, struct nk_text *reason);
 
-/* The same for the directory `name` itself, which exists ("": the root).  The lock holds whatever
- * path leads there, and no clean-up can remove it. */
+/* Locks the existing directory `name`, or the root if `name` is empty. Unlike a lock file, this
+ * lock cannot be deleted by a cleanup job, and it applies to every path that leads to the
+ * directory. */
 NK_MUST_CHECK enum nk_err env_posix_lock_directory(struct env_posix_fs *fs, const char *name,
                                                    struct env_posix_lock **out_lock,
                                                    struct nk_text *reason);
 void env_posix_unlock(struct env_posix_lock **lock);
 
-/* Whether no process has a lock of fcntl() on the file `name`, as LMDB has on its lock.mdb; also
- * NK_OK if there is no such file.  NK_CONFLICT: `reason` names the process. */
+/* Checks that no process holds an fcntl() lock on the file `name`, as LMDB does on lock.mdb.
+ * Returns NK_OK if the file is unlocked or missing. Otherwise returns NK_CONFLICT and names the
+ * holder in `reason`. */
 NK_MUST_CHECK enum nk_err env_posix_check_unlocked(struct env_posix_fs *fs, const char *name,
                                                    struct nk_text *reason);
 
 /* ---- Addresses ---- */
 
-#define ENV_POSIX_LISTEN_MAX 8 /* addresses of one name; further ones are left out */
+/* The maximum number of addresses bound for one host name. Additional addresses are ignored. */
+#define ENV_POSIX_LISTEN_MAX 8
 
 struct env_posix_listener {
-    int fds[ENV_POSIX_LISTEN_MAX]; /* do not block */
-    size_t count;                  /* > 0 while bound */
-    char address[272];             /* the host as given, the port as bound */
+    /* The non-blocking sockets. */
+    int fds[ENV_POSIX_LISTEN_MAX];
+    size_t count;
+
+    /* The host as it was configured, followed by the port that was bound. */
+    char address[272];
 };
 
-/* Listens at "host:port", port 0: any free one.  0.0.0.0 and [::] stand for all addresses of the
- * machine, of IPv4 and IPv6; a name for all that it has.  NK_INVALID: not an address, or an unknown
- * name; NK_CONFLICT: another process listens there; NK_IO. */
+/* Listens on "host:port". Port 0 selects a free port. Both 0.0.0.0 and [::] mean all IPv4 and IPv6
+ * interfaces, and a host name means all of its addresses. Returns NK_INVALID if the address is
+ * malformed or cannot be resolved, NK_CONFLICT if it is in use, or NK_IO. */
 NK_MUST_CHECK enum nk_err env_posix_listen(const char *address,
                                            struct env_posix_listener *out_listener,
                                            struct nk_text *reason);
 
-/* The same without taking connections, to see whether it would work. */
+/* Binds like env_posix_listen but does not listen. This tests whether an address is available. */
 NK_MUST_CHECK enum nk_err env_posix_bind(const char *address,
                                          struct env_posix_listener *out_listener,
                                          struct nk_text *reason);
 
-/* The same for datagrams. */
+/* Binds UDP sockets, following the rules of env_posix_listen. */
 NK_MUST_CHECK enum nk_err env_posix_bind_udp(const char *address,
                                              struct env_posix_listener *out_listener,
                                              struct nk_text *reason);
-void env_posix_unbind(struct env_posix_listener *listener); /* closes what is in `fds` */
+
+/* Closes the listener's sockets. */
+void env_posix_unbind(struct env_posix_listener *listener);
 
 struct env_posix_acceptor;
 
-/* Takes all sockets of `listener` but the first, which a server library polls itself, and starts a
- * thread that accepts connections at them and hands these to `take`, which closes them.  If there
- * is one socket only, *out_acceptor is NULL and no thread starts. */
+/* Takes ownership of all sockets of `listener` except the first, which the server library polls
+ * itself. Starts a thread that accepts connections on them and passes each descriptor to `take`,
+ * which then owns it. If there is only one socket, sets *out_acceptor to NULL and starts no
+ * thread. */
 void env_posix_accept_start(const struct env_posix_listener *listener,
                             void (*take)(void *ctx, int fd), void *ctx,
                             struct env_posix_acceptor **out_acceptor);
-void env_posix_accept_stop(struct env_posix_acceptor **acceptor); /* waits for the thread; closes */
+
+/* Stops and joins the thread, and closes its sockets. */
+void env_posix_accept_stop(struct env_posix_acceptor **acceptor);
 
 struct env_posix_hosts {
     char names[ENV_POSIX_LISTEN_MAX][INET6_ADDRSTRLEN + 2];
     size_t count;
 };
 
-/* The IP addresses at which env_posix_listen listens for the host of `address`, those of IPv6 in
- * brackets; "*": all of the machine.  For libraries that bind by themselves.  Errors as there. */
+/* Returns the IP addresses on which env_posix_listen would listen, for libraries that bind their
+ * own sockets. IPv6 addresses are in brackets, and "*" means all interfaces. Returns the same
+ * errors as env_posix_listen. */
 NK_MUST_CHECK enum nk_err env_posix_hosts(const char *address, struct env_posix_hosts *out_hosts,
                                           struct nk_text *reason);
 
-/* Only processes of this machine reach them. */
+/* Returns whether all of the addresses are loopback addresses. */
 bool env_posix_hosts_are_loopback(const struct env_posix_hosts *hosts);
 
 /* ---- Datagrams ---- */
 
 struct env_posix_udp;
 
-/* Takes datagrams at "host:port", as of env_posix_bind. */
+/* Opens UDP sockets on "host:port", following the rules of env_posix_listen. */
 NK_MUST_CHECK enum nk_err env_posix_udp_open(const char *address, struct env_posix_udp **out_udp,
                                              struct nk_text *reason);
 void env_posix_udp_close(struct env_posix_udp **udp);
 struct nk_udp env_posix_udp(struct env_posix_udp *udp);
 
-/* Readable: a datagram has come. */
+/* Returns a descriptor that is readable when a datagram is waiting. */
 int env_posix_udp_fd(const struct env_posix_udp *udp);
 
 /* ---- Workers ---- */
@@ -191,16 +210,19 @@ int env_posix_udp_fd(const struct env_posix_udp *udp);
 struct env_posix_worker;
 
 struct env_posix_worker_options {
-    unsigned read_threads;       /* > 0 */
-    unsigned background_threads; /* > 0; nice by 10 */
+    /* Both thread counts must be positive. */
+    unsigned read_threads;
+
+    /* Background threads run with a nice value that is 10 higher than that of the process. */
+    unsigned background_threads;
 };
 
-/* Starts the threads: one for the log lane, the others as asked. */
+/* Starts one thread for the log lane and the requested number of threads for the other lanes. */
 NK_MUST_CHECK enum nk_err env_posix_worker_open(const struct env_posix_worker_options *options,
                                                 struct env_posix_worker **out_worker,
                                                 struct nk_text *reason);
 
-/* Finishes as nk_loop_source.finish() does, then stops the threads. */
+/* Waits for all submitted jobs, calls their done() callbacks and stops the threads. */
 void env_posix_worker_close(struct env_posix_worker **worker);
 
 struct nk_worker env_posix_worker(struct env_posix_worker *worker);
@@ -211,14 +233,17 @@ struct nk_loop_source env_posix_loop_source(struct env_posix_worker *worker);
 struct env_posix_log;
 
 struct env_posix_log_options {
-    int fd;    /* borrowed until close; stderr in production */
-    bool json; /* false: text for people */
+    /* The output descriptor, usually stderr. It must remain open until the log is closed. */
+    int fd;
+
+    /* Selects JSON instead of human-readable text. */
+    bool json;
     enum nk_log_level level_min;
 };
 
-/* One event, one line, one write of at most 4096 bytes; longer texts are cut.  A reader that stands
- * still costs a caller at most ENV_POSIX_LOG_WAIT_MS once; then events are dropped, and counted in
- * the first line that gets through again ("dropped"). */
+/* Opens a log that writes each event as one line of at most 4096 bytes, truncating long strings. If
+ * the reader stalls, one call blocks for up to ENV_POSIX_LOG_WAIT_MS and later events are dropped.
+ * The next line that is written reports their number in the field "dropped". */
 void env_posix_log_open(const struct env_posix_log_options *options,
                         struct env_posix_log **out_log);
 void env_posix_log_close(struct env_posix_log **log);

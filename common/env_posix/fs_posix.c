@@ -1,18 +1,13 @@
-/* Files below one directory.  Every call goes through the root's descriptor (openat and its
- * family), so a renamed or re-mounted path above it changes nothing.
+/* Implements common/env/fs.h for the files under one directory. All paths are resolved relative to
+ * the root's descriptor, so renaming or remounting a parent directory has no effect.
  *
- * Durability (common/env/fs.h):
- *   - sync is fdatasync: it flushes the data and every metadata needed to read it back, which
- *     includes a changed size; what it leaves out is the time stamps.
- *   - sync_dir is fsync of the directory: names created, renamed or removed in it.
- *   - A failed sync is NK_IO whatever errno says, ENOSPC too: the kernel has dropped the dirty
- * pages or marked them clean, so this is a fault and never an outcome to be tried again.
+ * sync uses fdatasync, which flushes the data and the file size but not the timestamps. sync_dir
+ * uses fsync on the directory. A failed sync always returns NK_IO, even for ENOSPC or EINTR,
+ * because the kernel may have dropped the dirty pages or marked them clean, which makes a retry
+ * unsafe.
  *
- *     That holds for EINTR as well: which part was done is unknown.
- *
- * Everywhere else EINTR and short transfers are continued here; no caller sees them.
- *
- * A shortage of descriptors or kernel memory is NK_BUSY: it says nothing about the disk. */
+ * Other calls retry after EINTR and short transfers. Running out of descriptors or kernel memory is
+ * reported as NK_BUSY because it does not indicate a disk fault. */
 
 #include "env_posix.h"
 
@@ -34,17 +29,22 @@
 
 #define DIRECTORY_MODE 0750
 #define FILE_MODE      0640
-#define NOT_REGULAR    0 /* in the place of an errno */
+
+/* Used in place of an errno value when a path is not a regular file. */
+#define NOT_REGULAR    0
 
 struct nk_file {
     int fd;
     bool writable;
-    char name[]; /* for the record of faults */
+    char name[];
 };
 
 struct fault {
-    const char *call; /* NULL: none yet */
-    int error;        /* errno, or NOT_REGULAR */
+    /* The operation that failed, or NULL if there has been no fault. */
+    const char *call;
+
+    /* An errno value or NOT_REGULAR. */
+    int error;
     char name[NK_PATH_BYTES_MAX + 1];
 };
 
@@ -53,8 +53,10 @@ struct env_posix_fs {
     bool writable;
     _Atomic size_t open_count;
     pthread_mutex_t fault_lock;
-    struct fault fault; /* protected by fault_lock */
-    char root_name[];   /* for messages */
+
+    /* Protected by fault_lock. */
+    struct fault fault;
+    char root_name[];
 };
 
 /* The errno of the last call that failed on this thread, or NOT_REGULAR. */
@@ -64,8 +66,9 @@ static enum nk_err make_directories(const char *path, struct nk_text *reason);
 static enum nk_err open_root(const char *root, bool writable, struct env_posix_fs **out_fs,
                              struct nk_text *reason);
 static bool sync_parent(const char *path);
-static enum nk_err failed(struct env_posix_fs *fs, const char *call, const char *name, int error);
-static enum nk_err fault_of(int error);
+static enum nk_err record_failure(struct env_posix_fs *fs, const char *call, const char *name,
+                                  int error);
+static enum nk_err classify_errno(int error);
 static void check_name(const char *name);
 
 enum nk_err env_posix_fs_open(const char *root, struct env_posix_fs **out_fs,
@@ -90,7 +93,7 @@ static enum nk_err open_root(const char *root, bool writable, struct env_posix_f
     int root_fd = open(root, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (root_fd < 0) {
         int error = errno;
-        env_posix_explain(reason, "cannot open the directory", root, error);
+        env_posix_explain(reason, "cannot open directory", root, error);
         return error == ENOENT ? NK_NOT_FOUND : NK_IO;
     }
     size_t name_size = strlen(root) + 1;
@@ -150,10 +153,10 @@ void env_posix_explain(struct nk_text *text, const char *what, const char *name,
     nk_text_add(text, strerror_r(error, memory, sizeof memory));
 }
 
-/* ---- The slots of nk_fs ---- */
+/* ---- nk_fs operations ---- */
 
-/* Only regular files are read: a read of a FIFO or a device could wait for another process. */
-static bool is_file(int fd, int *out_error)
+/* Returns whether `fd` is a regular file. Reading a FIFO or a device could block indefinitely. */
+static bool is_regular_file(int fd, int *out_error)
 {
     struct stat status;
     if (fstat(fd, &status) != 0) {
@@ -170,7 +173,7 @@ static enum nk_err fs_open(void *ctx, const char *name, enum nk_fs_open mode,
     struct env_posix_fs *fs = ctx;
     check_name(name);
     NK_ASSERT(mode == NK_FS_READ || fs->writable);
-    /* Not to wait for who writes to a FIFO; to a file it means nothing. */
+    /* O_NONBLOCK prevents blocking on a FIFO and has no effect on regular files. */
     int flags = O_CLOEXEC | O_NOCTTY | O_NONBLOCK | (mode == NK_FS_READ ? O_RDONLY : O_RDWR);
     if (mode == NK_FS_CREATE) {
         flags |= O_CREAT | O_EXCL;
@@ -180,12 +183,12 @@ static enum nk_err fs_open(void *ctx, const char *name, enum nk_fs_open mode,
         fd = openat(fs->root_fd, name, flags, FILE_MODE);
     } while (fd < 0 && errno == EINTR);
     if (fd < 0) {
-        return failed(fs, "open", name, errno);
+        return record_failure(fs, "open", name, errno);
     }
     int error = 0;
-    if (mode == NK_FS_READ && !is_file(fd, &error)) {
+    if (mode == NK_FS_READ && !is_regular_file(fd, &error)) {
         (void)close(fd);
-        return failed(fs, "open", name, error);
+        return record_failure(fs, "open", name, error);
     }
     size_t name_size = strlen(name) + 1;
     struct nk_file *file = nk_alloc(sizeof *file + name_size);
@@ -197,7 +200,7 @@ static enum nk_err fs_open(void *ctx, const char *name, enum nk_fs_open mode,
     return NK_OK;
 }
 
-/* An error of close is not looked at: what was synced is safe, the rest was never promised. */
+/* Errors from close() are ignored because only sync makes data durable. */
 static void fs_close(void *ctx, struct nk_file **file)
 {
     struct env_posix_fs *fs = ctx;
@@ -221,7 +224,7 @@ static enum nk_err fs_pread(void *ctx, struct nk_file *file, uint64_t offset, vo
             continue;
         }
         if (got < 0) {
-            return failed(ctx, "read", file->name, errno);
+            return record_failure(ctx, "read", file->name, errno);
         }
         if (got == 0) {
             break;
@@ -237,14 +240,17 @@ static enum nk_err fs_pwrite(void *ctx, struct nk_file *file, uint64_t offset, s
     NK_ASSERT(file->writable);
     size_t done = 0;
     while (done < data.size) {
-        ssize_t put = pwrite(file->fd, data.data + done, data.size - done, (off_t)(offset + done));
-        if (put < 0 && errno == EINTR) {
+        ssize_t written =
+            pwrite(file->fd, data.data + done, data.size - done, (off_t)(offset + done));
+        if (written < 0 && errno == EINTR) {
             continue;
         }
-        if (put <= 0) { /* a file never takes 0 bytes of more; were it so, there is no space */
-            return failed(ctx, "write", file->name, put < 0 ? errno : ENOSPC);
+
+        /* A write of zero bytes should not happen. Treat it as a full disk. */
+        if (written <= 0) {
+            return record_failure(ctx, "write", file->name, written < 0 ? errno : ENOSPC);
         }
-        done += (size_t)put;
+        done += (size_t)written;
     }
     return NK_OK;
 }
@@ -253,7 +259,7 @@ static enum nk_err fs_size(void *ctx, struct nk_file *file, uint64_t *out_size)
 {
     struct stat status;
     if (fstat(file->fd, &status) != 0) {
-        return failed(ctx, "stat", file->name, errno);
+        return record_failure(ctx, "stat", file->name, errno);
     }
     *out_size = (uint64_t)status.st_size;
     return NK_OK;
@@ -266,14 +272,14 @@ static enum nk_err fs_truncate(void *ctx, struct nk_file *file, uint64_t size)
     do {
         result = ftruncate(file->fd, (off_t)size);
     } while (result != 0 && errno == EINTR);
-    return result == 0 ? NK_OK : failed(ctx, "truncate", file->name, errno);
+    return result == 0 ? NK_OK : record_failure(ctx, "truncate", file->name, errno);
 }
 
 static enum nk_err fs_sync(void *ctx, struct nk_file *file)
 {
     NK_ASSERT(file->writable);
     if (fdatasync(file->fd) != 0) {
-        (void)failed(ctx, "sync", file->name, errno);
+        (void)record_failure(ctx, "sync", file->name, errno);
         return NK_IO;
     }
     return NK_OK;
@@ -286,7 +292,7 @@ static enum nk_err fs_rename(void *ctx, const char *from, const char *to)
     check_name(to);
     NK_ASSERT(fs->writable);
     if (renameat(fs->root_fd, from, fs->root_fd, to) != 0) {
-        return failed(fs, "rename", from, errno);
+        return record_failure(fs, "rename", from, errno);
     }
     return NK_OK;
 }
@@ -298,7 +304,7 @@ static enum nk_err fs_link(void *ctx, const char *from, const char *to)
     check_name(to);
     NK_ASSERT(fs->writable);
     if (linkat(fs->root_fd, from, fs->root_fd, to, 0) != 0) {
-        return failed(fs, "link", from, errno);
+        return record_failure(fs, "link", from, errno);
     }
     return NK_OK;
 }
@@ -311,11 +317,11 @@ static enum nk_err fs_remove(void *ctx, const char *name)
     if (unlinkat(fs->root_fd, name, 0) == 0) {
         return NK_OK;
     }
-    /* Linux says EISDIR here where POSIX says EPERM. */
+    /* For a directory, Linux returns EISDIR, whereas POSIX specifies EPERM. */
     if (errno == EISDIR && unlinkat(fs->root_fd, name, AT_REMOVEDIR) == 0) {
         return NK_OK;
     }
-    return failed(fs, "remove", name, errno);
+    return record_failure(fs, "remove", name, errno);
 }
 
 static enum nk_err fs_mkdir(void *ctx, const char *name)
@@ -324,7 +330,7 @@ static enum nk_err fs_mkdir(void *ctx, const char *name)
     check_name(name);
     NK_ASSERT(fs->writable);
     if (mkdirat(fs->root_fd, name, DIRECTORY_MODE) != 0) {
-        return failed(fs, "mkdir", name, errno);
+        return record_failure(fs, "mkdir", name, errno);
     }
     return NK_OK;
 }
@@ -337,7 +343,7 @@ static enum nk_err open_directory(struct env_posix_fs *fs, const char *name, int
     const char *path = *name != '\0' ? name : ".";
     int fd = openat(fs->root_fd, path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (fd < 0) {
-        return failed(fs, "open", name, errno);
+        return record_failure(fs, "open", name, errno);
     }
     *out_fd = fd;
     return NK_OK;
@@ -351,7 +357,7 @@ static enum nk_err fs_sync_dir(void *ctx, const char *directory)
         return err;
     }
     if (fsync(fd) != 0) {
-        (void)failed(ctx, "sync", directory, errno);
+        (void)record_failure(ctx, "sync", directory, errno);
         err = NK_IO;
     }
     (void)close(fd);
@@ -368,7 +374,7 @@ static enum nk_err fs_list(void *ctx, const char *directory,
     }
     DIR *entries = fdopendir(fd);
     if (entries == NULL) {
-        err = failed(ctx, "list", directory, errno);
+        err = record_failure(ctx, "list", directory, errno);
         (void)close(fd);
         return err;
     }
@@ -377,7 +383,7 @@ static enum nk_err fs_list(void *ctx, const char *directory,
         const struct dirent *entry = readdir(entries);
         if (entry == NULL) {
             if (errno != 0) {
-                err = failed(ctx, "list", directory, errno);
+                err = record_failure(ctx, "list", directory, errno);
             }
             break;
         }
@@ -398,9 +404,11 @@ static enum nk_err fs_space(void *ctx, uint64_t *out_free, uint64_t *out_total)
         result = fstatvfs(fs->root_fd, &status);
     } while (result != 0 && errno == EINTR);
     if (result != 0) {
-        return failed(fs, "statvfs", "", errno);
+        return record_failure(fs, "statvfs", "", errno);
     }
-    *out_free = (uint64_t)status.f_bavail * status.f_frsize; /* without root's reserve */
+
+    /* f_bavail excludes the blocks that are reserved for root. */
+    *out_free = (uint64_t)status.f_bavail * status.f_frsize;
     *out_total = (uint64_t)status.f_blocks * status.f_frsize;
     return NK_OK;
 }
@@ -458,16 +466,14 @@ struct nk_fs env_posix_fs(struct env_posix_fs *fs)
     return (struct nk_fs){&ops, fs};
 }
 
-/* ---- Statics ---- */
-
-/* Makes `path` and what is missing above it, and syncs each parent: the root of a data directory
- * must not vanish with the power while the data below it was promised. */
+/* Creates `path` and any missing ancestors. Each parent is synced, because otherwise a power
+ * failure could lose the data directory along with the synced data in it. */
 static enum nk_err make_directories(const char *path, struct nk_text *reason)
 {
     char part[NK_PATH_BYTES_MAX + 1];
     size_t size = strlen(path);
     if (size == 0 || size > NK_PATH_BYTES_MAX) {
-        env_posix_explain(reason, "cannot make the directory", path,
+        env_posix_explain(reason, "cannot create directory", path,
                           size == 0 ? ENOENT : ENAMETOOLONG);
         return NK_INVALID;
     }
@@ -479,11 +485,11 @@ static enum nk_err make_directories(const char *path, struct nk_text *reason)
         part[i] = '\0';
         if (mkdir(part, DIRECTORY_MODE) == 0) {
             if (!sync_parent(part)) {
-                env_posix_explain(reason, "cannot sync the directory above", part, errno);
+                env_posix_explain(reason, "cannot sync the parent of", part, errno);
                 return NK_IO;
             }
         } else if (errno != EEXIST) {
-            env_posix_explain(reason, "cannot make the directory", part, errno);
+            env_posix_explain(reason, "cannot create directory", part, errno);
             return NK_IO;
         }
         part[i] = path[i];
@@ -510,8 +516,9 @@ static bool sync_parent(const char *path)
     return result == 0;
 }
 
-/* The result of a failed call, after noting faults. */
-static enum nk_err failed(struct env_posix_fs *fs, const char *call, const char *name, int error)
+/* Maps an errno value to an error code, and records the details if the error is a fault. */
+static enum nk_err record_failure(struct env_posix_fs *fs, const char *call, const char *name,
+                                  int error)
 {
     last_errno = error;
     switch (error) {
@@ -528,18 +535,18 @@ static enum nk_err failed(struct env_posix_fs *fs, const char *call, const char 
     fs->fault.error = error;
     (void)snprintf(fs->fault.name, sizeof fs->fault.name, "%s", name);
     (void)pthread_mutex_unlock(&fs->fault_lock);
-    return fault_of(error);
+    return classify_errno(error);
 }
 
-static enum nk_err fault_of(int error)
+static enum nk_err classify_errno(int error)
 {
     switch (error) {
     case ENOSPC:
     case EDQUOT:
     case EFBIG:
         return NK_NO_SPACE;
-    case EMFILE: /* the limit of the process */
-    case ENFILE: /* the limit of the system */
+    case EMFILE:
+    case ENFILE:
     case ENOMEM:
     case ENOBUFS:
         return NK_BUSY;
@@ -548,7 +555,8 @@ static enum nk_err fault_of(int error)
     }
 }
 
-/* Names are made by us, so a bad one is a programming error; it would escape the root. */
+/* Asserts that `name` stays within the root. Names are generated internally, so an invalid name is
+ * a programming error. */
 static void check_name(const char *name)
 {
     size_t size = strlen(name);

@@ -2,11 +2,11 @@
 
 #include "env_posix.h"
 
-/* The descriptor of the root directory; the fs keeps it. */
+/* Returns the descriptor of the root directory, which remains owned by `fs`. */
 int env_posix_fs_root(const struct env_posix_fs *fs);
 
-/* As it was opened; for messages.  Borrowed from the fs. */
+/* Returns the path with which `fs` was opened, for use in messages. */
 const char *env_posix_fs_root_name(const struct env_posix_fs *fs);
 
-/* "what name: text of errno" */
+/* Appends "<what> <name>: <strerror(error)>". */
 void env_posix_explain(struct nk_text *text, const char *what, const char *name, int error);

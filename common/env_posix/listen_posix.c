@@ -1,11 +1,11 @@
-/* Where a process listens.  An address text means the same for every port of this program, HTTP and
- * gRPC alike:
+/* Binds listening sockets. Addresses have the same meaning for every port:
  *
- *   0.0.0.0, [::]   every address of the machine, IPv4 and IPv6; without IPv6, every IPv4 one
- *   an address      that one
- *   a name          each address that the name has on this machine, of both families
+ *   - 0.0.0.0 and [::] both mean all IPv4 and IPv6 interfaces, or only the IPv4 interfaces if IPv6
+ *     is disabled.
+ *   - An IP address means only that address.
+ *   - A host name means every local IPv4 and IPv6 address that the name resolves to.
  *
- * gRPC binds by itself and follows the same rules. */
+ * gRPC binds its own sockets but follows the same rules. */
 
 #include "env_posix.h"
 
@@ -27,15 +27,15 @@
 
 static enum nk_err bind_all(const char *address, int type, struct env_posix_listener *out_listener,
                             struct nk_text *reason);
-static int bind_everywhere(struct env_posix_listener *listener, int type, uint16_t port);
+static int bind_wildcard(struct env_posix_listener *listener, int type, uint16_t port);
 static enum nk_err bind_name(struct env_posix_listener *listener,
                              const struct nk_config_address *address, int type,
                              struct nk_text *reason, int *out_error);
-static int bind_one(struct env_posix_listener *listener, int type, const struct sockaddr *place,
+static int bind_one(struct env_posix_listener *listener, int type, const struct sockaddr *candidate,
                     socklen_t size);
-static void set_port(struct sockaddr *place, uint16_t port);
+static void set_port(struct sockaddr *candidate, uint16_t port);
 static uint16_t port_of(int fd);
-static int resolve(const char *host, struct addrinfo **out_places);
+static int resolve_host(const char *host, struct addrinfo **out_places);
 
 enum nk_err env_posix_bind(const char *address, struct env_posix_listener *out_listener,
                            struct nk_text *reason)
@@ -58,19 +58,18 @@ static enum nk_err bind_all(const char *address, int type, struct env_posix_list
     enum nk_err err = nk_config_address_parse(address, &parsed);
     if (err != NK_OK) {
         nk_text_add(reason, address);
-        nk_text_add(reason, ": not an address; host:port is wanted, IPv6 hosts in brackets");
+        nk_text_add(reason, ": invalid address; expected host:port, with IPv6 hosts in brackets");
         return err;
     }
     if (nk_config_host_is_any(parsed.host)) {
-        error = bind_everywhere(&listener, type, parsed.port);
+        error = bind_wildcard(&listener, type, parsed.port);
     } else {
         err = bind_name(&listener, &parsed, type, reason, &error);
     }
     if (error != 0) {
         nk_text_add(reason, address);
         nk_text_add(reason, ": ");
-        nk_text_add(reason,
-                    error == EADDRINUSE ? "another process listens on this port" : strerror(error));
+        nk_text_add(reason, error == EADDRINUSE ? "address already in use" : strerror(error));
         err = error == EADDRINUSE ? NK_CONFLICT : NK_IO;
     }
     if (err != NK_OK) {
@@ -110,17 +109,17 @@ void env_posix_unbind(struct env_posix_listener *listener)
     listener->count = 0;
 }
 
-/* ---- Accepting at further sockets ---- */
+/* ---- Accepting connections on additional sockets ---- */
 
 struct env_posix_acceptor {
     struct env_posix_listener listener;
-    void (*take)(void *ctx, int fd);
+    void (*on_accept)(void *ctx, int fd);
     void *ctx;
     pthread_t thread;
 };
 
-/* Ends when the sockets are shut down: then poll() reports an error for them. */
-static void *accept_all(void *argument)
+/* Accepts connections until the sockets are shut down, which makes poll() report an error. */
+static void *accept_loop(void *argument)
 {
     const struct env_posix_acceptor *acceptor = argument;
     size_t count = acceptor->listener.count;
@@ -139,16 +138,17 @@ static void *accept_all(void *argument)
             }
             int fd = accept4(sockets[i].fd, NULL, NULL, SOCK_CLOEXEC | SOCK_NONBLOCK);
             if (fd >= 0) {
-                acceptor->take(acceptor->ctx, fd);
+                acceptor->on_accept(acceptor->ctx, fd);
             } else if (errno == EMFILE || errno == ENFILE) {
-                (void)poll(NULL, 0, ACCEPT_PAUSE_MS); /* until a descriptor is free */
+                /* Wait for a descriptor to become available. */
+                (void)poll(NULL, 0, ACCEPT_PAUSE_MS);
             }
         }
     }
 }
 
 void env_posix_accept_start(const struct env_posix_listener *listener,
-                            void (*take)(void *ctx, int fd), void *ctx,
+                            void (*on_accept)(void *ctx, int fd), void *ctx,
                             struct env_posix_acceptor **out_acceptor)
 {
     *out_acceptor = NULL;
@@ -156,11 +156,11 @@ void env_posix_accept_start(const struct env_posix_listener *listener,
         return;
     }
     struct env_posix_acceptor *acceptor = nk_alloc(sizeof *acceptor);
-    *acceptor = (struct env_posix_acceptor){.take = take, .ctx = ctx};
+    *acceptor = (struct env_posix_acceptor){.on_accept = on_accept, .ctx = ctx};
     for (size_t i = 1; i < listener->count; i++) {
         acceptor->listener.fds[acceptor->listener.count++] = listener->fds[i];
     }
-    int failed = pthread_create(&acceptor->thread, NULL, accept_all, acceptor);
+    int failed = pthread_create(&acceptor->thread, NULL, accept_loop, acceptor);
     NK_ASSERT(failed == 0);
     *out_acceptor = acceptor;
 }
@@ -226,11 +226,11 @@ bool env_posix_hosts_are_loopback(const struct env_posix_hosts *hosts)
     return true;
 }
 
-/* ---- Binding.  0 or an errno ---- */
+/* ---- Binding ---- */
 
-/* One socket of IPv6 takes IPv4 connections too.  Without IPv6 there is no such socket, or no
- * address for it. */
-static int bind_everywhere(struct env_posix_listener *listener, int type, uint16_t port)
+/* Binds the wildcard address with a dual-stack IPv6 socket, falling back to IPv4 if IPv6 is
+ * unavailable. Returns 0 or an errno value. */
+static int bind_wildcard(struct env_posix_listener *listener, int type, uint16_t port)
 {
     const struct sockaddr_in6 ipv6 = {.sin6_family = AF_INET6, .sin6_port = htons(port)};
     const struct sockaddr_in ipv4 = {.sin_family = AF_INET, .sin_port = htons(port)};
@@ -240,28 +240,29 @@ static int bind_everywhere(struct env_posix_listener *listener, int type, uint16
                : error;
 }
 
-/* An address that the machine does not have is left out, as ::1 where IPv6 is off, if another one
- * remains.  With port 0 all get the port of the first. */
+/* Binds every address of a host name. Addresses that are unavailable on this machine, such as ::1
+ * when IPv6 is disabled, are skipped as long as one address can be bound. If the port is 0, all
+ * sockets use the port assigned to the first one. */
 static enum nk_err bind_name(struct env_posix_listener *listener,
                              const struct nk_config_address *address, int type,
                              struct nk_text *reason, int *out_error)
 {
-    struct addrinfo *places = NULL;
-    int unknown = resolve(address->host, &places);
-    if (unknown != 0) {
+    struct addrinfo *candidates = NULL;
+    int resolve_error = resolve_host(address->host, &candidates);
+    if (resolve_error != 0) {
         nk_text_add(reason, address->host);
         nk_text_add(reason, ": ");
-        nk_text_add(reason, gai_strerror(unknown));
+        nk_text_add(reason, gai_strerror(resolve_error));
         return NK_INVALID;
     }
     uint16_t port = address->port;
     int missing = 0;
     *out_error = 0;
-    for (struct addrinfo *place = places;
-         place != NULL && *out_error == 0 && listener->count < ENV_POSIX_LISTEN_MAX;
-         place = place->ai_next) {
-        set_port(place->ai_addr, port);
-        int error = bind_one(listener, type, place->ai_addr, place->ai_addrlen);
+    for (struct addrinfo *candidate = candidates;
+         candidate != NULL && *out_error == 0 && listener->count < ENV_POSIX_LISTEN_MAX;
+         candidate = candidate->ai_next) {
+        set_port(candidate->ai_addr, port);
+        int error = bind_one(listener, type, candidate->ai_addr, candidate->ai_addrlen);
         if (error == EAFNOSUPPORT || error == EADDRNOTAVAIL) {
             missing = error;
         } else {
@@ -271,30 +272,31 @@ static enum nk_err bind_name(struct env_posix_listener *listener,
             port = port_of(listener->fds[0]);
         }
     }
-    freeaddrinfo(places);
+    freeaddrinfo(candidates);
     if (*out_error == 0 && listener->count == 0) {
         *out_error = missing;
     }
     return NK_OK;
 }
 
-/* SO_REUSEADDR: the connections of a former process do not keep the port; for UDP it would let two
- * processes share it.  SO_REUSEPORT stays off for the same reason. */
-static int bind_one(struct env_posix_listener *listener, int type, const struct sockaddr *place,
+/* Binds one socket and returns 0 or an errno value. SO_REUSEADDR lets a restarted process bind a
+ * TCP port that still has connections in TIME_WAIT. It is not set for UDP, and SO_REUSEPORT is
+ * never set, because they would let two processes share the port. */
+static int bind_one(struct env_posix_listener *listener, int type, const struct sockaddr *candidate,
                     socklen_t size)
 {
-    int fd = socket(place->sa_family, type | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
+    int fd = socket(candidate->sa_family, type | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
     if (fd < 0) {
         return errno;
     }
     int reuse = type == SOCK_STREAM;
     int no = 0;
     bool dual =
-        place->sa_family == AF_INET6 &&
-        IN6_IS_ADDR_UNSPECIFIED(&((const struct sockaddr_in6 *)(const void *)place)->sin6_addr);
+        candidate->sa_family == AF_INET6 &&
+        IN6_IS_ADDR_UNSPECIFIED(&((const struct sockaddr_in6 *)(const void *)candidate)->sin6_addr);
     if (setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &reuse, sizeof reuse) != 0 ||
         (dual && setsockopt(fd, IPPROTO_IPV6, IPV6_V6ONLY, &no, sizeof no) != 0) ||
-        bind(fd, place, size) != 0) {
+        bind(fd, candidate, size) != 0) {
         int error = errno;
         (void)close(fd);
         return error;
@@ -305,18 +307,18 @@ static int bind_one(struct env_posix_listener *listener, int type, const struct 
 
 /* ---- Addresses ---- */
 
-static int resolve(const char *host, struct addrinfo **out_places)
+static int resolve_host(const char *host, struct addrinfo **out_places)
 {
-    const struct addrinfo wanted = {.ai_socktype = SOCK_STREAM, .ai_flags = AI_PASSIVE};
-    return getaddrinfo(host, NULL, &wanted, out_places);
+    const struct addrinfo hints = {.ai_socktype = SOCK_STREAM, .ai_flags = AI_PASSIVE};
+    return getaddrinfo(host, NULL, &hints, out_places);
 }
 
-static void set_port(struct sockaddr *place, uint16_t port)
+static void set_port(struct sockaddr *candidate, uint16_t port)
 {
-    if (place->sa_family == AF_INET6) {
-        ((struct sockaddr_in6 *)(void *)place)->sin6_port = htons(port);
+    if (candidate->sa_family == AF_INET6) {
+        ((struct sockaddr_in6 *)(void *)candidate)->sin6_port = htons(port);
     } else {
-        ((struct sockaddr_in *)(void *)place)->sin_port = htons(port);
+        ((struct sockaddr_in *)(void *)candidate)->sin_port = htons(port);
     }
 }
 

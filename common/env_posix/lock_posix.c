@@ -1,15 +1,12 @@
-/* Locks that keep a second process out of a directory.
+/* Locks that prevent two processes from using the same directory. Both kinds are tied to an open
+ * descriptor, so the kernel releases them when the process exits or crashes.
  *
- * Both kinds are the kernel's and belong to an open descriptor: they end with the process, however
- * it ends.
+ * env_posix_lock uses F_OFD_SETLK on a lock file, which records the owner's PID for error messages.
+ * Deleting the file defeats the lock, because the next process creates and locks a new file.
  *
- *   env_posix_lock            F_OFD_SETLK on a lock file.  Removing the file voids the lock: the
- *                             next process makes a new file and locks that.  The file holds the
- *                             process number of its owner, for messages.
- *   env_posix_lock_directory  flock on the directory itself.  It holds for every path that leads
- *                             to the directory (symbolic links, bind mounts) and cannot be removed
- *                             while the data is there.  systemd-tmpfiles leaves such a directory
- *                             alone. */
+ * env_posix_lock_directory uses flock on the directory itself. This lock also applies through
+ * symbolic links and bind mounts, and cannot be removed while the data exists. systemd-tmpfiles
+ * skips directories that are locked in this way. */
 
 #include "env_posix.h"
 
@@ -34,13 +31,13 @@ struct env_posix_lock {
 };
 
 static enum nk_err make_parent(struct env_posix_fs *fs, const char *name);
-static void explain(struct env_posix_fs *fs, const char *what, const char *name, int error,
-                    struct nk_text *reason);
-static void explain_holder(struct env_posix_fs *fs, const char *name, uint64_t process,
-                           struct nk_text *reason);
+static void describe_lock_error(struct env_posix_fs *fs, const char *what, const char *name,
+                                int error, struct nk_text *reason);
+static void describe_lock_holder(struct env_posix_fs *fs, const char *name, uint64_t process,
+                                 struct nk_text *reason);
 static uint64_t read_holder(int fd);
 static void write_holder(int fd);
-static struct env_posix_lock *lock_of(int fd);
+static struct env_posix_lock *new_lock(int fd);
 
 enum nk_err env_posix_lock(struct env_posix_fs *fs, const char *name,
                            struct env_posix_lock **out_lock, struct nk_text *reason)
@@ -54,23 +51,23 @@ enum nk_err env_posix_lock(struct env_posix_fs *fs, const char *name,
     }
     int fd = openat(env_posix_fs_root(fs), name, O_RDWR | O_CREAT | O_CLOEXEC, 0640);
     if (fd < 0) {
-        explain(fs, "cannot open the lock file", name, errno, reason);
+        describe_lock_error(fs, "cannot open the lock file", name, errno, reason);
         return NK_IO;
     }
     struct flock whole = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
     if (fcntl(fd, F_OFD_SETLK, &whole) != 0) {
         if (errno == EAGAIN || errno == EACCES) {
             err = NK_CONFLICT;
-            explain_holder(fs, name, read_holder(fd), reason);
+            describe_lock_holder(fs, name, read_holder(fd), reason);
         } else {
             err = NK_IO;
-            explain(fs, "cannot lock", name, errno, reason);
+            describe_lock_error(fs, "cannot lock", name, errno, reason);
         }
         (void)close(fd);
         return err;
     }
     write_holder(fd);
-    *out_lock = lock_of(fd);
+    *out_lock = new_lock(fd);
     return NK_OK;
 }
 
@@ -80,7 +77,7 @@ enum nk_err env_posix_lock_directory(struct env_posix_fs *fs, const char *name,
     const char *path = name[0] == '\0' ? "." : name;
     int fd = openat(env_posix_fs_root(fs), path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (fd < 0) {
-        explain(fs, "cannot open the directory", path, errno, reason);
+        describe_lock_error(fs, "cannot open the directory", path, errno, reason);
         return NK_IO;
     }
     int failed;
@@ -88,13 +85,13 @@ enum nk_err env_posix_lock_directory(struct env_posix_fs *fs, const char *name,
         failed = flock(fd, LOCK_EX | LOCK_NB);
     } while (failed != 0 && errno == EINTR);
     if (failed == 0) {
-        *out_lock = lock_of(fd);
+        *out_lock = new_lock(fd);
         return NK_OK;
     }
     int error = errno;
     (void)close(fd);
     if (error != EWOULDBLOCK) {
-        explain(fs, "cannot lock the directory", path, error, reason);
+        describe_lock_error(fs, "cannot lock the directory", path, error, reason);
         return NK_IO;
     }
     nk_text_add(reason, "the data directory ");
@@ -113,7 +110,7 @@ enum nk_err env_posix_check_unlocked(struct env_posix_fs *fs, const char *name,
     }
     struct flock any = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
     if (fd < 0 || fcntl(fd, F_OFD_GETLK, &any) != 0) {
-        explain(fs, "cannot look for locks on", name, errno, reason);
+        describe_lock_error(fs, "cannot check for locks on", name, errno, reason);
         if (fd >= 0) {
             (void)close(fd);
         }
@@ -123,7 +120,7 @@ enum nk_err env_posix_check_unlocked(struct env_posix_fs *fs, const char *name,
     if (any.l_type == F_UNLCK) {
         return NK_OK;
     }
-    explain_holder(fs, name, any.l_pid > 0 ? (uint64_t)any.l_pid : 0, reason);
+    describe_lock_holder(fs, name, any.l_pid > 0 ? (uint64_t)any.l_pid : 0, reason);
     return NK_CONFLICT;
 }
 
@@ -152,17 +149,17 @@ static enum nk_err make_parent(struct env_posix_fs *fs, const char *name)
     return err == NK_CONFLICT ? NK_OK : err;
 }
 
-static void explain(struct env_posix_fs *fs, const char *what, const char *name, int error,
-                    struct nk_text *reason)
+static void describe_lock_error(struct env_posix_fs *fs, const char *what, const char *name,
+                                int error, struct nk_text *reason)
 {
     nk_text_add(reason, env_posix_fs_root_name(fs));
     nk_text_add(reason, ": ");
     env_posix_explain(reason, what, name, error);
 }
 
-/* `process`: 0 if unknown. */
-static void explain_holder(struct env_posix_fs *fs, const char *name, uint64_t process,
-                           struct nk_text *reason)
+/* Reports which process holds a lock. `process` is 0 if the PID is unknown. */
+static void describe_lock_holder(struct env_posix_fs *fs, const char *name, uint64_t process,
+                                 struct nk_text *reason)
 {
     nk_text_add(reason, "the data directory ");
     nk_text_add(reason, env_posix_fs_root_name(fs));
@@ -185,8 +182,8 @@ static uint64_t read_holder(int fd)
     return strtoull(holder, NULL, 10);
 }
 
-/* Only for the message of the next process, so a full disk is no reason to fail.  The file is cut
- * after the write and not before it: on a full disk it keeps the block that it has. */
+/* Records this process's PID in the lock file. Errors are ignored because the PID is used only in
+ * messages. The file is truncated after the write so that it retains its block on a full disk. */
 static void write_holder(int fd)
 {
     char text[PROCESS_TEXT_BYTES];
@@ -197,7 +194,7 @@ static void write_holder(int fd)
     (void)failed;
 }
 
-static struct env_posix_lock *lock_of(int fd)
+static struct env_posix_lock *new_lock(int fd)
 {
     struct env_posix_lock *lock = nk_alloc(sizeof *lock);
     lock->fd = fd;

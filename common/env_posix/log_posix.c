@@ -1,17 +1,16 @@
-/* The log: JSON or text, one event a line.
+/* Writes one line of JSON or text per event:
  *
  *   {"timestamp":"2025-03-01T12:00:00.123Z","level":"INFO","target":"gateway","message":
  *    "listening","fields":{"address":"0.0.0.0:7447","attempt":1}}
  *   2025-03-01T12:00:00.123Z INFO  gateway: listening address="0.0.0.0:7447" attempt=1
  *
- * A line is at most PIPE_BUF (4096) bytes and written by one write(2): several processes share one
- * stderr, and the kernel keeps such writes whole.  Each text is cut to a share of the line, so a
- * line is always complete JSON.
+ * Several processes share one stderr, so each line is written with a single write(2) of at most
+ * PIPE_BUF bytes, which the kernel performs atomically. Strings are truncated individually so that
+ * the line remains valid JSON.
  *
- * A write must not block for long.  O_NONBLOCK would change the descriptor for all processes that
- * share it, so poll(2) is asked before each write.  For a pipe "writable" means room for PIPE_BUF
- * bytes.  Another process may take that room between the two calls; then, and only then, this write
- * waits for the reader. */
+ * Logging must not block for long. Setting O_NONBLOCK would affect every process that shares the
+ * descriptor, so each write is preceded by poll(2) instead. A writable pipe has space for PIPE_BUF
+ * bytes, so the write can block only if another process fills that space between the two calls. */
 
 #include "env_posix.h"
 
@@ -28,10 +27,16 @@
 #include "common/base/units.h"
 
 #define LINE_BYTES_MAX   ((size_t)PIPE_BUF)
-#define TEXT_BYTES_MAX   ((size_t)1024) /* of the message and of each value, as printed */
+
+/* The limit for the message and for each value, after escaping. */
+#define TEXT_BYTES_MAX   ((size_t)1024)
 #define NAME_BYTES_MAX   ((size_t)64)
-#define FIELD_BYTES_MAX  (NAME_BYTES_MAX + TEXT_BYTES_MAX + 16) /* with quotes, colon, comma */
-#define ENDING_BYTES_MAX ((size_t)64)                           /* "cut", "dropped", brackets */
+
+/* The limit for one field, including punctuation. */
+#define FIELD_BYTES_MAX  (NAME_BYTES_MAX + TEXT_BYTES_MAX + 16)
+
+/* The space reserved for the "cut" and "dropped" fields and the closing braces. */
+#define ENDING_BYTES_MAX ((size_t)64)
 
 struct env_posix_log {
     struct nk_clock clock;
@@ -39,9 +44,14 @@ struct env_posix_log {
     bool json;
     enum nk_log_level level_min;
 
-    pthread_mutex_t lock; /* one line at a time; protects what follows */
-    bool stuck;           /* the last event was dropped */
-    uint64_t dropped;     /* since a line last got through */
+    /* Serializes writes and protects the fields below. */
+    pthread_mutex_t lock;
+
+    /* Whether the previous event was dropped. */
+    bool stalled;
+
+    /* The number of events dropped since the last successful write. */
+    uint64_t dropped;
 };
 
 static void begin_line(struct env_posix_log *log, struct nk_text *line, enum nk_log_level level,
@@ -81,11 +91,13 @@ void env_posix_log_close(struct env_posix_log **log)
     *log = NULL;
 }
 
-static void event(void *ctx, enum nk_log_level level, const char *target, const char *message,
-                  const struct nk_log_field *fields, size_t field_count)
+static void write_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
+                        const struct nk_log_field *fields, size_t field_count)
 {
     struct env_posix_log *log = ctx;
-    char memory[LINE_BYTES_MAX + 1]; /* a text keeps a NUL behind what is written */
+
+    /* The extra byte is for the terminating NUL. */
+    char memory[LINE_BYTES_MAX + 1];
     struct nk_text line;
     nk_text_init(&line, memory, sizeof memory);
 
@@ -104,7 +116,8 @@ static void event(void *ctx, enum nk_log_level level, const char *target, const 
         }
     }
     if (i < field_count) {
-        add_name(log, &line, i == 0, "cut"); /* how many fields had no room */
+        /* Report the number of fields that did not fit. */
+        add_name(log, &line, i == 0, "cut");
         nk_text_add_u64(&line, field_count - i);
     }
     if (log->dropped > 0) {
@@ -119,7 +132,7 @@ static void event(void *ctx, enum nk_log_level level, const char *target, const 
 
 struct nk_log env_posix_log(struct env_posix_log *log)
 {
-    static const struct nk_log_ops ops = {event};
+    static const struct nk_log_ops ops = {write_event};
     return (struct nk_log){&ops, log, log->level_min};
 }
 
@@ -162,7 +175,7 @@ static void add_name(const struct env_posix_log *log, struct nk_text *line, bool
     }
 }
 
-/* RFC 3339, milliseconds, UTC. */
+/* Appends an RFC 3339 timestamp in UTC with millisecond precision. */
 static void add_time(struct nk_text *line, uint64_t wall_ms)
 {
     time_t seconds = (time_t)(wall_ms / NK_MS_PER_SEC);
@@ -176,14 +189,14 @@ static void add_time(struct nk_text *line, uint64_t wall_ms)
     nk_text_add(line, text);
 }
 
-/* A constant of ours: as it is, but never longer than its share. */
+/* Appends at most `size_max` bytes of a constant string, without escaping. */
 static void add_plain(struct nk_text *line, const char *string, size_t size_max)
 {
     nk_text_add_bytes(line, nk_bytes_of(string, strnlen(string, size_max)));
 }
 
-/* A JSON string of at most `size_max` bytes with its quotes, "..." where something is missing. What
- * is not UTF-8 becomes U+FFFD, byte by byte. */
+/* Appends a JSON string of at most `size_max` bytes, including the quotes. A truncated string ends
+ * with "...". Each byte that is not valid UTF-8 is replaced with U+FFFD. */
 static void add_quoted(struct nk_text *line, const char *string, size_t size_max)
 {
     static const char digits[] = "0123456789abcdef";
@@ -192,29 +205,29 @@ static void add_quoted(struct nk_text *line, const char *string, size_t size_max
     const uint8_t *at = (const uint8_t *)string;
     while (*at != '\0') {
         char escaped[8] = {'\\', 'u', '0', '0', digits[*at >> 4], digits[*at & 15], '\0'};
-        struct nk_bytes piece = nk_bytes_of(escaped, 6);
+        struct nk_bytes sequence = nk_bytes_of(escaped, 6);
         size_t size = utf8_size(at);
         if (size == 0) {
-            piece = nk_bytes_of("\\ufffd", 6);
+            sequence = nk_bytes_of("\\ufffd", 6);
             size = 1;
         } else if (*at == '"' || *at == '\\') {
             escaped[1] = (char)*at;
-            piece.size = 2;
+            sequence.size = 2;
         } else if (*at >= 0x20 && *at != 0x7f) {
-            piece = nk_bytes_of(at, size);
+            sequence = nk_bytes_of(at, size);
         }
-        if (piece.size > limit - line->size) {
+        if (sequence.size > limit - line->size) {
             nk_text_add(line, "...");
             break;
         }
-        nk_text_add_bytes(line, piece);
+        nk_text_add_bytes(line, sequence);
         at += size;
     }
     nk_text_add(line, "\"");
 }
 
-/* Bytes of the UTF-8 character at `at` (RFC 3629: shortest form, no surrogates, up to U+10FFFF), 0
- * if there is none.  The string's NUL is no continuation byte, so nothing is read behind it. */
+/* Returns the length of the UTF-8 sequence at `at`, or 0 if it is invalid according to RFC 3629. It
+ * never reads past the end of the string, because NUL is not a continuation byte. */
 static size_t utf8_size(const uint8_t *at)
 {
     if (at[0] < 0x80) {
@@ -242,9 +255,9 @@ static void write_line(struct env_posix_log *log, const struct nk_text *line)
     struct pollfd wait = {.fd = log->fd, .events = POLLOUT};
     int ready;
     do {
-        ready = poll(&wait, 1, log->stuck ? 0 : ENV_POSIX_LOG_WAIT_MS);
+        ready = poll(&wait, 1, log->stalled ? 0 : ENV_POSIX_LOG_WAIT_MS);
     } while (ready < 0 && errno == EINTR);
-    log->stuck = ready <= 0 || (wait.revents & POLLOUT) == 0 ||
-                 write(log->fd, line->data, line->size) != (ssize_t)line->size;
-    log->dropped = log->stuck ? log->dropped + 1 : 0;
+    log->stalled = ready <= 0 || (wait.revents & POLLOUT) == 0 ||
+                   write(log->fd, line->data, line->size) != (ssize_t)line->size;
+    log->dropped = log->stalled ? log->dropped + 1 : 0;
 }

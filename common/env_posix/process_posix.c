@@ -1,4 +1,4 @@
-/* This process as the kernel sees it: /proc/self (proc(5)), the random source, its stop signals. */
+/* Process-wide facilities: signals, resource limits, randomness and usage from /proc/self. */
 
 #include "env_posix.h"
 
@@ -23,13 +23,19 @@
 #include "common/base/units.h"
 
 #define HEAP_STEP_BYTES      (8 * (int)NK_MIB)
-#define HEAP_SPARE_BYTES_MAX (16 * (int)NK_MIB) /* free at the end of the heap */
-#define HEAP_PIECE_BYTES_MAX (32 * (int)NK_MIB) /* larger ones are mapped; the most that is taken */
+
+/* The amount of free memory at the top of the heap beyond which malloc trims it. */
+#define HEAP_SPARE_BYTES_MAX (16 * (int)NK_MIB)
+
+/* Larger allocations use mmap. This is the highest threshold that glibc accepts. */
+#define MMAP_THRESHOLD_BYTES (32 * (int)NK_MIB)
 
 struct stat_line {
     uint64_t user_ticks;
     uint64_t system_ticks;
-    uint64_t start_ticks; /* since boot */
+
+    /* The start time in clock ticks since boot. */
+    uint64_t start_ticks;
     uint64_t virtual_bytes;
     uint64_t resident_pages;
 };
@@ -44,7 +50,8 @@ uint64_t env_posix_random_seed(void)
     while (seed == 0) {
         ssize_t got = getrandom(&seed, sizeof seed, 0);
         if (got != (ssize_t)sizeof seed) {
-            NK_ASSERT(got < 0); /* so few bytes never come in parts */
+            /* getrandom() never returns a partial result for such a small request. */
+            NK_ASSERT(got < 0);
             NK_ASSERT(errno == EINTR);
             seed = 0;
         }
@@ -55,7 +62,9 @@ uint64_t env_posix_random_seed(void)
 void env_posix_standard_fds(void)
 {
     int fd;
-    do { /* open() returns the lowest free number */
+
+    /* open() returns the lowest unused descriptor. */
+    do {
         fd = open("/dev/null", O_RDWR);
     } while (fd >= 0 && fd <= STDERR_FILENO);
     if (fd >= 0) {
@@ -69,26 +78,27 @@ static bool is_ignored(int signal_number)
     return sigaction(signal_number, NULL, &action) == 0 && action.sa_handler == SIG_IGN;
 }
 
-/* An ignored signal would arrive at the descriptor as well once it is blocked: the kernel discards
- * only what is ignored and not blocked. */
+/* Ignored signals are left out of the mask. The kernel discards an ignored signal only if it is not
+ * blocked, so blocking it would deliver it to the signalfd. */
 enum nk_err env_posix_stop_fd(int *out_fd)
 {
-    static const int stops[] = {SIGTERM, SIGINT, SIGHUP};
-    static const int unwanted[] = {SIGPIPE, SIGXFSZ, SIGTTOU};
+    static const int stop_signals[] = {SIGTERM, SIGINT, SIGHUP};
+    static const int ignored_signals[] = {SIGPIPE, SIGXFSZ, SIGTTOU};
     sigset_t before;
     sigset_t set;
     if (sigprocmask(SIG_BLOCK, NULL, &before) != 0) {
         return NK_IO;
     }
     (void)sigemptyset(&set);
-    for (size_t i = 0; i < NK_COUNT_OF(stops); i++) {
-        bool off = is_ignored(stops[i]) || (stops[i] == SIGHUP && sigismember(&before, SIGHUP));
+    for (size_t i = 0; i < NK_COUNT_OF(stop_signals); i++) {
+        bool off = is_ignored(stop_signals[i]) ||
+                   (stop_signals[i] == SIGHUP && sigismember(&before, SIGHUP));
         if (!off) {
-            (void)sigaddset(&set, stops[i]);
+            (void)sigaddset(&set, stop_signals[i]);
         }
     }
-    for (size_t i = 0; i < NK_COUNT_OF(unwanted); i++) {
-        if (signal(unwanted[i], SIG_IGN) == SIG_ERR) {
+    for (size_t i = 0; i < NK_COUNT_OF(ignored_signals); i++) {
+        if (signal(ignored_signals[i], SIG_IGN) == SIG_ERR) {
             return NK_IO;
         }
     }
@@ -103,8 +113,9 @@ enum nk_err env_posix_stop_fd(int *out_fd)
     return NK_OK;
 }
 
-/* Nothing is ever written: read() returns when no process has the other end open any more. */
-static void *wait_for_end(void *argument)
+/* Kills this process on EOF. Nothing is written to the pipe, so read() blocks until the write end
+ * is closed. */
+static void *kill_self_on_eof(void *argument)
 {
     int fd = (int)(intptr_t)argument;
     char byte;
@@ -119,12 +130,12 @@ static void *wait_for_end(void *argument)
 void env_posix_end_with(int fd)
 {
     pthread_t thread;
-    int failed = pthread_create(&thread, NULL, wait_for_end, (void *)(intptr_t)fd);
+    int failed = pthread_create(&thread, NULL, kill_self_on_eof, (void *)(intptr_t)fd);
     NK_ASSERT(failed == 0);
     (void)pthread_detach(thread);
 }
 
-/* The two numbers of a file of the kernel, or as many as it has. */
+/* Reads up to two numbers from a file, and returns how many were read. */
 static int read_numbers(const char *path, uint64_t *out_first, uint64_t *out_second)
 {
     FILE *file = fopen(path, "re");
@@ -136,17 +147,20 @@ static int read_numbers(const char *path, uint64_t *out_first, uint64_t *out_sec
     return count;
 }
 
-/* Processors that the quota of this container allows, rounded up; UINT_MAX: no quota.  A container
- * sees its own control group as the root. */
-static unsigned quota(void)
+/* Returns the cgroup's CPU quota, rounded up to whole CPUs, or UINT_MAX if there is no quota. A
+ * container sees its own cgroup as the root. */
+static unsigned cgroup_cpu_quota(void)
 {
     uint64_t allowed_us = 0;
     uint64_t period_us = 0;
-    uint64_t none = 0;
-    bool limited = read_numbers("/sys/fs/cgroup/cpu.max", &allowed_us, &period_us) == 2 ||
-                   (read_numbers("/sys/fs/cgroup/cpu/cpu.cfs_quota_us", &allowed_us, &none) == 1 &&
-                    read_numbers("/sys/fs/cgroup/cpu/cpu.cfs_period_us", &period_us, &none) == 1);
-    if (!limited || period_us == 0 || allowed_us > INT_MAX) { /* -1 is none in the older form */
+    uint64_t unused = 0;
+    bool limited =
+        read_numbers("/sys/fs/cgroup/cpu.max", &allowed_us, &period_us) == 2 ||
+        (read_numbers("/sys/fs/cgroup/cpu/cpu.cfs_quota_us", &allowed_us, &unused) == 1 &&
+         read_numbers("/sys/fs/cgroup/cpu/cpu.cfs_period_us", &period_us, &unused) == 1);
+
+    /* In cgroup v1, a quota of -1 means unlimited. */
+    if (!limited || period_us == 0 || allowed_us > INT_MAX) {
         return UINT_MAX;
     }
     return (unsigned)((allowed_us + period_us - 1) / period_us);
@@ -156,10 +170,12 @@ unsigned env_posix_core_count(void)
 {
     cpu_set_t set;
     int count = sched_getaffinity(0, sizeof set, &set) == 0 ? CPU_COUNT(&set) : 0;
-    if (count <= 0) { /* more processors than the set has room for */
+
+    /* The machine has more CPUs than a cpu_set_t can represent. */
+    if (count <= 0) {
         count = (int)sysconf(_SC_NPROCESSORS_ONLN);
     }
-    unsigned allowed = quota();
+    unsigned allowed = cgroup_cpu_quota();
     if (count <= 0 || allowed == 0) {
         return 1;
     }
@@ -170,7 +186,9 @@ uint64_t env_posix_raise_file_limit(void)
 {
     struct rlimit files;
     int failed = getrlimit(RLIMIT_NOFILE, &files);
-    NK_ASSERT(failed == 0); /* it has no other reason than a wrong argument */
+
+    /* getrlimit() fails only if its arguments are invalid. */
+    NK_ASSERT(failed == 0);
     struct rlimit raised = {files.rlim_max, files.rlim_max};
     return setrlimit(RLIMIT_NOFILE, &raised) == 0 ? raised.rlim_cur : files.rlim_cur;
 }
@@ -179,7 +197,7 @@ void env_posix_keep_heap(void)
 {
     (void)mallopt(M_TOP_PAD, HEAP_STEP_BYTES);
     (void)mallopt(M_TRIM_THRESHOLD, HEAP_SPARE_BYTES_MAX);
-    (void)mallopt(M_MMAP_THRESHOLD, HEAP_PIECE_BYTES_MAX);
+    (void)mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
 }
 
 void env_posix_host_name(char out_name[static ENV_POSIX_HOST_NAME_BYTES])
@@ -200,7 +218,7 @@ void env_posix_process_init(struct env_posix_process *process)
     }
 }
 
-static bool usage(void *ctx, struct nk_process_usage *out_usage)
+static bool read_usage(void *ctx, struct nk_process_usage *out_usage)
 {
     const struct env_posix_process *process = ctx;
     struct stat_line line;
@@ -222,11 +240,11 @@ static bool usage(void *ctx, struct nk_process_usage *out_usage)
 
 struct nk_process env_posix_process(struct env_posix_process *process)
 {
-    return (struct nk_process){usage, process};
+    return (struct nk_process){read_usage, process};
 }
 
-/* Fields 14, 15, 22, 23, 24.  The second field is the program's name in parentheses and may hold
- * anything, parentheses too: the rest begins behind the last one. */
+/* Reads fields 14, 15 and 22 to 24 of /proc/self/stat. The second field is the program name in
+ * parentheses and may itself contain parentheses, so parsing starts after the last ')'. */
 static bool read_stat(struct stat_line *out_line)
 {
     char text[1024];
@@ -263,11 +281,13 @@ static bool count_open_files(uint64_t *out_count)
     }
     (void)closedir(entries);
     NK_ASSERT(count > 0);
-    *out_count = count - 1; /* without the one that was just reading */
+
+    /* Exclude the descriptor that was used to read the directory. */
+    *out_count = count - 1;
     return true;
 }
 
-/* Wall clock now minus time since boot. */
+/* Returns the time of boot in microseconds since the Unix epoch. */
 static uint64_t boot_time_us(void)
 {
     struct timespec wall;

@@ -13,14 +13,15 @@
 
 #define STEP_BYTES ((size_t)(64 * NK_KIB))
 
-/* Reads until the end or one byte beyond the limit; 0 or an errno. */
+/* Reads until EOF or until one byte more than `bytes_max` has been read. Returns 0 or an errno
+ * value. */
 static int read_all(int fd, size_t bytes_max, struct nk_buf *out)
 {
     size_t begin = out->size;
     for (;;) {
-        size_t room = bytes_max + 1 - (out->size - begin);
+        size_t remaining = bytes_max + 1 - (out->size - begin);
         nk_buf_reserve(out, STEP_BYTES);
-        ssize_t got = read(fd, out->data + out->size, nk_min_size(room, STEP_BYTES));
+        ssize_t got = read(fd, out->data + out->size, nk_min_size(remaining, STEP_BYTES));
         if (got < 0 && errno == EINTR) {
             continue;
         }
@@ -28,7 +29,7 @@ static int read_all(int fd, size_t bytes_max, struct nk_buf *out)
             return errno;
         }
         out->size += (size_t)got;
-        if (got == 0 || (size_t)got == room) {
+        if (got == 0 || (size_t)got == remaining) {
             return 0;
         }
     }

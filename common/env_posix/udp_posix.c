@@ -1,5 +1,5 @@
-/* Datagrams.  One socket for each address of the machine that the configured one stands for; an
- * epoll descriptor is readable when any of them is. */
+/* Implements common/env/udp.h with one socket for each local address that the configured address
+ * resolves to. A single epoll descriptor signals when any of the sockets is readable. */
 
 #include "env_posix.h"
 
@@ -24,8 +24,12 @@ struct env_posix_udp {
     int families[ENV_POSIX_LISTEN_MAX];
     int epoll_fd;
     uint16_t port;
-    size_t next;           /* the socket to look at first, so that none is starved */
-    struct lookup *lookup; /* under way or not yet asked for; NULL: none */
+
+    /* The next socket to read. Sockets are read round-robin to prevent starvation. */
+    size_t next;
+
+    /* The lookup that is running or whose results have not been collected, or NULL. */
+    struct lookup *lookup;
 };
 
 union address {
@@ -38,12 +42,15 @@ static const uint8_t ipv4_prefix[12] = {[10] = 0xff, [11] = 0xff};
 
 /* ---- Lookups ---- */
 
-/* getaddrinfo cannot be ended, and one silent name server holds it for many seconds: a thread of
- * its own does it.  At the end of the process it is left alone with its memory. */
+/* Each lookup runs on its own thread, because getaddrinfo cannot be canceled and blocks for many
+ * seconds if a name server is unresponsive. A lookup that is still running at shutdown is
+ * abandoned. */
 enum lookup_state {
     LOOKUP_RUNNING,
-    LOOKUP_DONE,      /* the loop thread frees it */
-    LOOKUP_ABANDONED, /* its thread frees it */
+    /* The event loop frees the lookup. */
+    LOOKUP_DONE,
+    /* The lookup thread frees the lookup. */
+    LOOKUP_ABANDONED,
 };
 
 struct lookup {
@@ -62,22 +69,22 @@ static void free_lookup(struct lookup *lookup)
 
 static void look_up_one(struct lookup *lookup, const struct nk_config_address *address)
 {
-    struct addrinfo *places = NULL;
-    const struct addrinfo wanted = {.ai_socktype = SOCK_DGRAM};
-    if (getaddrinfo(address->host, NULL, &wanted, &places) != 0) {
+    struct addrinfo *candidates = NULL;
+    const struct addrinfo hints = {.ai_socktype = SOCK_DGRAM};
+    if (getaddrinfo(address->host, NULL, &hints, &candidates) != 0) {
         return;
     }
-    for (const struct addrinfo *place = places; place != NULL && lookup->count < LOOKUP_MAX;
-         place = place->ai_next) {
+    for (const struct addrinfo *candidate = candidates;
+         candidate != NULL && lookup->count < LOOKUP_MAX; candidate = candidate->ai_next) {
         union address found = {.any.sa_family = AF_UNSPEC};
-        if (place->ai_addrlen <= sizeof found) {
-            memcpy(&found, place->ai_addr, place->ai_addrlen);
+        if (candidate->ai_addrlen <= sizeof found) {
+            memcpy(&found, candidate->ai_addr, candidate->ai_addrlen);
             lookup->found[lookup->count] = nk_endpoint_of(&found);
             lookup->found[lookup->count].port = address->port;
             lookup->count++;
         }
     }
-    freeaddrinfo(places);
+    freeaddrinfo(candidates);
 }
 
 static void *look_up_all(void *argument)
@@ -92,7 +99,7 @@ static void *look_up_all(void *argument)
     return NULL;
 }
 
-static void abandon(struct lookup *lookup)
+static void abandon_lookup(struct lookup *lookup)
 {
     if (lookup != NULL && atomic_exchange(&lookup->state, LOOKUP_ABANDONED) == LOOKUP_DONE) {
         free_lookup(lookup);
@@ -171,7 +178,7 @@ void env_posix_udp_close(struct env_posix_udp **udp)
     if (udp == NULL || *udp == NULL) {
         return;
     }
-    abandon((*udp)->lookup);
+    abandon_lookup((*udp)->lookup);
     env_posix_unbind(&(*udp)->sockets);
     if ((*udp)->epoll_fd >= 0) {
         (void)close((*udp)->epoll_fd);
@@ -185,10 +192,10 @@ int env_posix_udp_fd(const struct env_posix_udp *udp)
     return udp->epoll_fd;
 }
 
-/* ---- The contract ---- */
+/* ---- nk_udp operations ---- */
 
-/* A socket of IPv6 reaches an IPv4 address only if it listens everywhere; where there is one of
- * IPv4, that one is taken. */
+/* Sends from a socket of the destination's address family if there is one. An IPv6 socket can reach
+ * an IPv4 address only if it is bound to the wildcard address. */
 static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
 {
     const struct env_posix_udp *udp = ctx;
@@ -212,8 +219,8 @@ static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes da
     }
 }
 
-/* An error is the answer to something sent earlier (no process listens there): the next datagram
- * may wait behind it. */
+/* Tries each socket twice, because recvfrom may report an error caused by an earlier send, such as
+ * port unreachable, while a datagram is waiting. */
 static bool udp_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_data, size_t capacity,
                         size_t *out_size)
 {

@@ -30,7 +30,9 @@ void wakeup_signal(struct wakeup *wakeup)
     before = atomic_fetch_and_explicit(&wakeup->word, ~ASLEEP, memory_order_acq_rel);
     if ((before & ASLEEP) != 0) {
         eventfd_t one = 1;
-        int failed = eventfd_write(wakeup->fd, one); /* the counter is at most a few: never full */
+
+        /* The write cannot fail because the eventfd counter stays far below its maximum. */
+        int failed = eventfd_write(wakeup->fd, one);
         NK_ASSERT(failed == 0);
     }
 }
@@ -49,9 +51,8 @@ bool wakeup_wait(struct wakeup *wakeup, uint64_t seen)
                                                    memory_order_acq_rel, memory_order_acquire);
 }
 
-/* Bit 0 is still there after a timeout, or when another descriptor woke the loop.  A thread that
- * has just cleared it may write a moment later: that makes the next sleep end early, which is
- * harmless. */
+/* Bit 0 is still set if poll() timed out or another descriptor woke the loop. A waker that has just
+ * cleared the bit may write to the eventfd later, which causes a harmless spurious wakeup. */
 void wakeup_awake(struct wakeup *wakeup, bool readable)
 {
     atomic_fetch_and_explicit(&wakeup->word, ~ASLEEP, memory_order_acq_rel);

@@ -1,16 +1,14 @@
 #pragma once
 
-/* Wakes a loop thread that may sleep in poll().  While the loop is awake, a wakeup costs no system
- * call.
+/* Wakes an event loop that may be sleeping in poll(), without a system call if the loop is awake.
  *
- * One atomic word has the whole state: bit 0 is set while the loop sleeps, the other bits count
- * wakeups.  The loop reads the word before it looks for work.  It goes to sleep by a
- * compare-and-swap of that word for the same one with bit 0 set, which fails if a wakeup came in
- * between.  A thread that wakes the loop adds to the count; the one that finds bit 0 set clears it
- * and writes to the eventfd, so a hundred wakeups are one write.
+ * The state is a single atomic word. Bit 0 is set while the loop sleeps, and the other bits count
+ * wakeups. The loop reads the word before it checks for work. To sleep, it sets bit 0 with a
+ * compare-and-swap, which fails if a wakeup has occurred since that read. A waker increments the
+ * count. Only the waker that clears bit 0 writes to the eventfd, so concurrent wakeups are
+ * coalesced.
  *
- * Memory that a thread wrote before wakeup_signal() is visible to a loop that has seen the new
- * count. */
+ * Writes that precede wakeup_signal() are visible to the loop once it has seen the new count. */
 
 #include <stdatomic.h>
 #include <stdbool.h>
@@ -20,15 +18,23 @@
 
 struct wakeup {
     _Atomic uint64_t word;
-    int fd; /* an eventfd; readable: woken while asleep */
+
+    /* An eventfd that becomes readable if the loop is woken while it sleeps. */
+    int fd;
 };
 
-NK_MUST_CHECK enum nk_err wakeup_init(struct wakeup *wakeup); /* NK_IO: errno says why */
+/* Returns NK_IO and sets errno if the eventfd cannot be created. */
+NK_MUST_CHECK enum nk_err wakeup_init(struct wakeup *wakeup);
 void wakeup_deinit(struct wakeup *wakeup);
 
-void wakeup_signal(struct wakeup *wakeup); /* any thread */
+/* Wakes the loop. May be called on any thread. */
+void wakeup_signal(struct wakeup *wakeup);
 
-/* The loop thread. */
+/* Returns the current state. This function and the following ones run on the event loop thread. */
 uint64_t wakeup_word(struct wakeup *wakeup);
-bool wakeup_wait(struct wakeup *wakeup, uint64_t seen);  /* false: woken since `seen` */
-void wakeup_awake(struct wakeup *wakeup, bool readable); /* what poll said of `fd` */
+
+/* Marks the loop as sleeping. Returns false if there has been a wakeup since `seen` was read. */
+bool wakeup_wait(struct wakeup *wakeup, uint64_t seen);
+
+/* Marks the loop as awake. `readable` is the result of polling `fd`. */
+void wakeup_awake(struct wakeup *wakeup, bool readable);

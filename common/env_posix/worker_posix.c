@@ -1,14 +1,12 @@
-/* Threads for what may block.
+/* Implements common/env/worker.h with thread pools.
  *
- * A lane is a bounded queue (NK_WORKER_JOBS_MAX waiting jobs) under a mutex, served by its own
- * threads: a long compaction is never in front of a log write.  A finished job goes onto one queue
- * for the loop, and the loop is woken; done() runs on the loop thread.
+ * Each lane has its own bounded queue and its own threads, so a long compaction never delays a log
+ * write. A worker pushes each completed job onto a shared queue and wakes the event loop, which
+ * calls done(). The condition variable is signaled only if a thread is idle, so submitting to a
+ * busy lane needs no system call.
  *
- * The mutex is held for a few instructions, and a condition is signalled only when a thread waits,
- * so a busy lane takes jobs without a system call.
- *
- * Order within a job's life: submit (loop) happens before run (thread) by the mutex, run before
- * done (loop) by the release of nk_mpsc_push and the acquire of nk_mpsc_take_all. */
+ * The lane's mutex orders submit() before run(). The release in nk_mpsc_push and the acquire in
+ * nk_mpsc_take_all order run() before done(). */
 
 #include "env_posix.h"
 
@@ -31,21 +29,31 @@
 #include "wakeup.h"
 #include "fs_posix.h"
 
-#define BACKGROUND_NICE 10 /* a tenth of the share of others, while these want to run */
+/* Under contention, a background thread gets about a tenth of a normal thread's CPU share. */
+#define BACKGROUND_NICE 10
 #define NICE_MAX        19
-#define SLICE_SHORT_NS  UINT64_C(100000) /* the least and the most that Linux gives */
+
+/* The shortest and longest time slices that Linux allows. */
+#define SLICE_SHORT_NS  UINT64_C(100000)
 #define SLICE_LONG_NS   UINT64_C(100000000)
 
 struct lane {
     struct env_posix_worker *worker;
     pthread_t *threads;
-    unsigned thread_count; /* started */
 
-    pthread_mutex_t lock; /* protects all below */
+    /* The number of threads that have been started. */
+    unsigned thread_count;
+
+    /* Protects the fields below. */
+    pthread_mutex_t lock;
     pthread_cond_t work;
-    struct nk_mpsc_node *first; /* waiting jobs, oldest first */
-    struct nk_mpsc_node *last;  /* meaningless while first is NULL */
-    size_t waiting;             /* 0 <= waiting <= NK_WORKER_JOBS_MAX */
+
+    /* The queued jobs in FIFO order. `last` is valid only if `first` is not NULL. */
+    struct nk_mpsc_node *first;
+    struct nk_mpsc_node *last;
+
+    /* The number of queued jobs, at most NK_WORKER_JOBS_MAX. */
+    size_t waiting;
     unsigned idle_threads;
     bool stopping;
 };
@@ -55,9 +63,13 @@ struct env_posix_worker {
     struct nk_mpsc finished;
     struct wakeup wakeup;
 
-    /* The loop thread's. */
-    size_t unfinished; /* submitted and not done */
-    bool closed;       /* nothing is taken any more */
+    /* Only the event loop thread accesses the remaining fields. */
+
+    /* The number of submitted jobs whose done() has not been called. */
+    size_t unfinished;
+
+    /* Set when the worker stops accepting jobs. */
+    bool closed;
 };
 
 static const char *const lane_names[NK_LANE_COUNT] = {
@@ -70,7 +82,7 @@ static void lane_stop(struct lane *lane);
 static void *lane_main(void *lane);
 static struct nk_job *lane_take(struct lane *lane);
 static size_t run_done(void *ctx);
-static bool finish(void *ctx, int timeout_ms);
+static bool drain_jobs(void *ctx, int timeout_ms);
 
 enum nk_err env_posix_worker_open(const struct env_posix_worker_options *options,
                                   struct env_posix_worker **out_worker, struct nk_text *reason)
@@ -81,7 +93,7 @@ enum nk_err env_posix_worker_open(const struct env_posix_worker_options *options
     nk_mpsc_init(&worker->finished);
     enum nk_err err = wakeup_init(&worker->wakeup);
     if (err != NK_OK) {
-        env_posix_explain(reason, "cannot make", "an eventfd", errno);
+        env_posix_explain(reason, "cannot create", "an eventfd", errno);
         nk_free(worker);
         return err;
     }
@@ -109,7 +121,7 @@ void env_posix_worker_close(struct env_posix_worker **worker)
     if (worker == NULL || *worker == NULL) {
         return;
     }
-    (void)finish(*worker, -1);
+    (void)drain_jobs(*worker, -1);
     for (size_t i = 0; i < NK_LANE_COUNT; i++) {
         lane_stop(&(*worker)->lanes[i]);
     }
@@ -118,7 +130,7 @@ void env_posix_worker_close(struct env_posix_worker **worker)
     *worker = NULL;
 }
 
-static enum nk_err submit(void *ctx, enum nk_lane lane_number, struct nk_job *job)
+static enum nk_err submit_job(void *ctx, enum nk_lane lane_number, struct nk_job *job)
 {
     struct env_posix_worker *worker = ctx;
     struct lane *lane = &worker->lanes[lane_number];
@@ -138,16 +150,16 @@ static enum nk_err submit(void *ctx, enum nk_lane lane_number, struct nk_job *jo
     }
     lane->last = &job->node;
     lane->waiting++;
-    bool somebody_waits = lane->idle_threads > 0;
+    bool has_idle_thread = lane->idle_threads > 0;
     (void)pthread_mutex_unlock(&lane->lock);
-    if (somebody_waits) {
+    if (has_idle_thread) {
         (void)pthread_cond_signal(&lane->work);
     }
     worker->unfinished++;
     return NK_OK;
 }
 
-static void wake(void *ctx)
+static void wake_loop(void *ctx)
 {
     struct env_posix_worker *worker = ctx;
     wakeup_signal(&worker->wakeup);
@@ -155,14 +167,14 @@ static void wake(void *ctx)
 
 struct nk_worker env_posix_worker(struct env_posix_worker *worker)
 {
-    static const struct nk_worker_ops ops = {submit, wake};
+    static const struct nk_worker_ops ops = {submit_job, wake_loop};
     unsigned threads = worker->lanes[NK_LANE_BACKGROUND].thread_count;
     return (struct nk_worker){&ops, worker, threads};
 }
 
-/* ---- The loop's side ---- */
+/* ---- Event loop interface ---- */
 
-static uint64_t wakeups(void *ctx)
+static uint64_t read_wakeups(void *ctx)
 {
     struct env_posix_worker *worker = ctx;
     return wakeup_word(&worker->wakeup);
@@ -174,7 +186,7 @@ static bool sleep_until_woken(void *ctx, uint64_t seen)
     return wakeup_wait(&worker->wakeup, seen);
 }
 
-static void awake(void *ctx, bool readable)
+static void mark_awake(void *ctx, bool readable)
 {
     struct env_posix_worker *worker = ctx;
     wakeup_awake(&worker->wakeup, readable);
@@ -190,7 +202,9 @@ static size_t run_done(void *ctx)
     struct nk_mpsc_node *node = nk_mpsc_take_all(&worker->finished);
     while (node != NULL) {
         struct nk_job *job = NK_CONTAINER_OF(node, struct nk_job, node);
-        node = node->next; /* done() may submit the job again */
+
+        /* Advance first, because done() may resubmit or free the job. */
+        node = node->next;
         NK_ASSERT(worker->unfinished > 0);
         worker->unfinished--;
         job->done(job);
@@ -199,7 +213,7 @@ static size_t run_done(void *ctx)
     return count;
 }
 
-static bool finish(void *ctx, int timeout_ms)
+static bool drain_jobs(void *ctx, int timeout_ms)
 {
     struct env_posix_worker *worker = ctx;
     struct nk_clock clock = env_posix_clock();
@@ -212,8 +226,8 @@ static bool finish(void *ctx, int timeout_ms)
         }
         int left_ms = -1;
         if (timeout_ms >= 0) {
-            uint64_t passed_ms = (nk_mono_us(&clock) - start_us) / NK_US_PER_MS;
-            left_ms = timeout_ms - (int)nk_min_u64(passed_ms, (uint64_t)timeout_ms);
+            uint64_t elapsed_ms = (nk_mono_us(&clock) - start_us) / NK_US_PER_MS;
+            left_ms = timeout_ms - (int)nk_min_u64(elapsed_ms, (uint64_t)timeout_ms);
         }
         struct pollfd wait = {.fd = worker->wakeup.fd, .events = POLLIN};
         int ready = poll(&wait, 1, left_ms);
@@ -228,16 +242,16 @@ static bool finish(void *ctx, int timeout_ms)
 struct nk_loop_source env_posix_loop_source(struct env_posix_worker *worker)
 {
     static const struct nk_loop_source_ops ops = {
-        .wakeups = wakeups,
+        .wakeups = read_wakeups,
         .run_done = run_done,
         .sleep = sleep_until_woken,
-        .awake = awake,
-        .finish = finish,
+        .awake = mark_awake,
+        .finish = drain_jobs,
     };
     return (struct nk_loop_source){&ops, worker, worker->wakeup.fd};
 }
 
-/* ---- A lane ---- */
+/* ---- Lanes ---- */
 
 static void lane_init(struct lane *lane, struct env_posix_worker *worker, unsigned thread_count)
 {
@@ -249,7 +263,8 @@ static void lane_init(struct lane *lane, struct env_posix_worker *worker, unsign
     NK_ASSERT(failed == 0);
 }
 
-/* Threads start with every signal blocked, so stop signals stay with the loop. */
+/* Starts the lane's threads with all signals blocked, so that only the event loop handles
+ * signals. */
 static enum nk_err lane_start(struct lane *lane, const char *name, unsigned thread_count,
                               struct nk_text *reason)
 {
@@ -292,8 +307,8 @@ static void lane_stop(struct lane *lane)
     nk_free(lane->threads);
 }
 
-/* struct sched_attr of the kernel, version 0; the C library does not have it. */
-struct thread_wishes {
+/* Version 0 of the kernel's struct sched_attr, which glibc does not define. */
+struct thread_sched_attr {
     uint32_t size;
     uint32_t policy;
     uint64_t flags;
@@ -304,32 +319,34 @@ struct thread_wishes {
     uint64_t period_ns;
 };
 
-/* A client waits for a read, which is short.  No client waits for background work, which can take a
- * processor for long.  So background threads have little weight and long slices, the others short
- * slices: of two threads that wake up, the one with the shorter slice runs first (Linux 6.12; older
- * kernels ignore the slice).  If the kernel refuses, the threads keep the default. */
-static void tell_scheduler(enum nk_lane lane)
+/* Sets the scheduling parameters of the calling thread. Clients wait for reads and log writes, so
+ * those lanes get short time slices. Background work can run for a long time, so it gets a low
+ * priority and long slices. Since Linux 6.12, the waking thread with the shorter slice runs first,
+ * and older kernels ignore the slice. If the call fails, the thread retains the defaults. */
+static void set_thread_scheduling(enum nk_lane lane)
 {
-    struct thread_wishes wishes = {.size = sizeof wishes, .policy = SCHED_OTHER};
+    struct thread_sched_attr attr = {.size = sizeof attr, .policy = SCHED_OTHER};
     errno = 0;
-    wishes.nice = getpriority(PRIO_PROCESS, 0); /* on Linux: of this thread */
+
+    /* On Linux, this returns the nice value of the calling thread. */
+    attr.nice = getpriority(PRIO_PROCESS, 0);
     if (errno != 0) {
         return;
     }
-    wishes.slice_ns = SLICE_SHORT_NS;
+    attr.slice_ns = SLICE_SHORT_NS;
     if (lane == NK_LANE_BACKGROUND) {
-        wishes.nice += BACKGROUND_NICE;
-        wishes.nice = wishes.nice < NICE_MAX ? wishes.nice : NICE_MAX;
-        wishes.slice_ns = SLICE_LONG_NS;
+        attr.nice += BACKGROUND_NICE;
+        attr.nice = attr.nice < NICE_MAX ? attr.nice : NICE_MAX;
+        attr.slice_ns = SLICE_LONG_NS;
     }
-    (void)syscall(SYS_sched_setattr, 0, &wishes, 0);
+    (void)syscall(SYS_sched_setattr, 0, &attr, 0);
 }
 
 static void *lane_main(void *argument)
 {
     struct lane *lane = argument;
     struct env_posix_worker *worker = lane->worker;
-    tell_scheduler((enum nk_lane)(lane - worker->lanes));
+    set_thread_scheduling((enum nk_lane)(lane - worker->lanes));
     for (;;) {
         struct nk_job *job = lane_take(lane);
         if (job == NULL) {
@@ -341,7 +358,7 @@ static void *lane_main(void *argument)
     }
 }
 
-/* The oldest job; waits for one; NULL when the lane stops. */
+/* Waits for the next job and dequeues it. Returns NULL when the lane is stopping. */
 static struct nk_job *lane_take(struct lane *lane)
 {
     (void)pthread_mutex_lock(&lane->lock);

@@ -198,8 +198,8 @@ struct root_case {
 Test(env_posix_fs, a_root_that_cannot_be_is_explained)
 {
     static const struct root_case cases[] = {
-        {"", NK_INVALID, "cannot make the directory : No such file or directory"},
-        {"/dev/null/data", NK_IO, "cannot make the directory /dev/null/data: Not a directory"},
+        {"", NK_INVALID, "cannot create directory : No such file or directory"},
+        {"/dev/null/data", NK_IO, "cannot create directory /dev/null/data: Not a directory"},
         {"/dev/null", NK_IO, "cannot open the directory /dev/null: Not a directory"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {

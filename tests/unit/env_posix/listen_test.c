@@ -36,7 +36,7 @@ Test(env_posix_listen, a_port_that_is_taken_is_named)
     cr_assert_eq(env_posix_listen("127.0.0.1:0", &first, reason_init(&reason)), NK_OK);
     cr_expect_eq(first.count, 1);
     cr_expect_neq(strcmp(first.address, "127.0.0.1:0"), 0, "it says which port");
-    expect_bind(first.address, NK_CONFLICT, "another process listens on this port");
+    expect_bind(first.address, NK_CONFLICT, "address already in use");
     env_posix_unbind(&first);
     expect_bind(first.address, NK_OK, "");
 }
@@ -45,7 +45,7 @@ Test(env_posix_listen, what_is_no_address_of_this_machine_is_explained)
 {
     expect_bind("203.0.113.1:0", NK_IO, "Cannot assign requested address");
     expect_bind("nonsense", NK_INVALID,
-                "not an address; host:port is wanted, IPv6 hosts in brackets");
+                "invalid address; expected host:port, with IPv6 hosts in brackets");
 }
 
 static int connect_to(int listener)
