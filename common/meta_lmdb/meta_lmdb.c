@@ -1,11 +1,13 @@
-/* Two tables: "facts" holds what the role puts, the unnamed one version and checksum (FORMAT.md).
+/* The "facts" table holds the role's records, and the unnamed table holds the format version and a
+ * checksum (see FORMAT.md).
  *
- * LMDB maps its file, and the file may not outgrow the map.  The map starts small and doubles when
- * a transaction meets its end; nothing else is open then, as every call is one transaction of its
- * own.
+ * LMDB cannot grow its file beyond the size of the memory map. The map starts small and doubles
+ * whenever a transaction fills it. Resizing is safe because each call runs a single transaction
+ * under the mutex, so no other transaction is open.
  *
- * The file is verified before LMDB opens it.  From then on the sum of the facts is kept in memory
- * and never computed from the file again, so a later commit does not make damage valid. */
+ * The file is verified before LMDB opens it. After that, the checksum is updated incrementally in
+ * memory. It is never recomputed from the file, because a commit could then make corrupt data look
+ * valid. */
 #include "common/meta_lmdb/meta_lmdb.h"
 
 #include <errno.h>
@@ -26,16 +28,23 @@
 #define FILE_MODE       0640
 
 struct nk_meta_lmdb {
-    pthread_mutex_t mutex; /* held by each call of the contract: see NOLOCK */
+    /* Serializes all calls, because LMDB's own locking is disabled. */
+    pthread_mutex_t mutex;
     MDB_env *env;
     MDB_dbi unnamed;
     MDB_dbi facts;
-    uint32_t sum;     /* of meta_fact_crc of all committed facts */
-    size_t map_bytes; /* MAP_BYTES_FIRST .. MAP_BYTES_MAX, a power of two */
-    int last_code;    /* of an open that failed: an errno or an error of LMDB */
+
+    /* The sum of meta_fact_crc over all committed records. */
+    uint32_t sum;
+
+    /* A power of two between MAP_BYTES_FIRST and MAP_BYTES_MAX. */
+    size_t map_bytes;
+
+    /* The errno value or LMDB error code of a failed open. */
+    int last_code;
 };
 
-static enum nk_err err_of(int code)
+static enum nk_err err_from_lmdb(int code)
 {
     switch (code) {
     case 0:
@@ -67,7 +76,7 @@ static struct nk_bytes bytes_of(MDB_val val)
     return nk_bytes_of(val.mv_data, val.mv_size);
 }
 
-/* The map as large as the file needs it now; doubled up to the limit.  No transaction is open. */
+/* Doubles the size of the map, up to MAP_BYTES_MAX. No transaction may be open. */
 static int grow_map(struct nk_meta_lmdb *lmdb)
 {
     if (lmdb->map_bytes >= MAP_BYTES_MAX) {
@@ -88,8 +97,8 @@ static int put_unnamed(const struct nk_meta_lmdb *lmdb, MDB_txn *txn, const char
     return mdb_put(txn, lmdb->unnamed, &mdb_key, &mdb_value, 0);
 }
 
-/* Commits with version and checksum.  Frees the transaction, whatever it returns. */
-static int commit(struct nk_meta_lmdb *lmdb, MDB_txn *txn, uint32_t sum)
+/* Writes the version and the checksum, and commits. Frees the transaction even on failure. */
+static int commit_with_checksum(struct nk_meta_lmdb *lmdb, MDB_txn *txn, uint32_t sum)
 {
     uint8_t version[4];
     uint8_t checksum[META_CHECKSUM_BYTES];
@@ -112,7 +121,7 @@ static int commit(struct nk_meta_lmdb *lmdb, MDB_txn *txn, uint32_t sum)
 
 /* ---- Open ---- */
 
-/* Returns an errno.  A missing file is empty. */
+/* Reads data.mdb, treating a missing file as empty. Returns 0 or an errno value. */
 static int read_file(const char *directory, struct nk_buf *out)
 {
     char path[NK_PATH_BYTES_MAX + 16];
@@ -131,18 +140,18 @@ static int read_file(const char *directory, struct nk_buf *out)
     return code;
 }
 
-/* The result of one step of an open. */
-static enum nk_err step(struct nk_meta_lmdb *lmdb, int code)
+/* Saves an error code for the error message, and converts it to an nk_err. */
+static enum nk_err record_result(struct nk_meta_lmdb *lmdb, int code)
 {
     lmdb->last_code = code;
-    return err_of(code);
+    return err_from_lmdb(code);
 }
 
 static enum nk_err verify_file(struct nk_meta_lmdb *lmdb, const char *directory,
                                struct meta_verified *out_verified)
 {
     struct nk_buf file = {0};
-    enum nk_err err = step(lmdb, read_file(directory, &file));
+    enum nk_err err = record_result(lmdb, read_file(directory, &file));
     if (err == NK_OK) {
         err = meta_verify(nk_buf_bytes(&file), out_verified);
     }
@@ -165,7 +174,7 @@ static int open_tables(struct nk_meta_lmdb *lmdb, bool write_checksum)
         mdb_txn_abort(txn);
         return code;
     }
-    return write_checksum ? commit(lmdb, txn, lmdb->sum) : mdb_txn_commit(txn);
+    return write_checksum ? commit_with_checksum(lmdb, txn, lmdb->sum) : mdb_txn_commit(txn);
 }
 
 static enum nk_err open_env(struct nk_meta_lmdb *lmdb, const char *directory)
@@ -179,18 +188,19 @@ static enum nk_err open_env(struct nk_meta_lmdb *lmdb, const char *directory)
     int code = mdb_env_create(&lmdb->env);
     if (code != 0) {
         lmdb->env = NULL;
-        return err_of(code);
+        return err_from_lmdb(code);
     }
     code = mdb_env_set_maxdbs(lmdb->env, 1);
     if (code == 0) {
         code = mdb_env_set_mapsize(lmdb->env, lmdb->map_bytes);
     }
     if (code == 0) {
-        /* NOLOCK: the role has a lock of its own, and its threads have the mutex.  LMDB's lock file
-         * is mapped and may have holes: touching one on a full disk would be SIGBUS. */
+        /* LMDB's lock file is not needed because the role's lock and the mutex already provide
+         * exclusion. It is also a sparse mapped file, so touching it on a full disk would raise
+         * SIGBUS. */
         code = mdb_env_open(lmdb->env, directory, MDB_NOTLS | MDB_NOLOCK, FILE_MODE);
     }
-    /* A file that has outgrown the first size keeps what it needs. */
+    /* Grow the map until it covers the existing file. */
     while (code == 0) {
         MDB_envinfo info;
         code = mdb_env_info(lmdb->env, &info);
@@ -201,24 +211,27 @@ static enum nk_err open_env(struct nk_meta_lmdb *lmdb, const char *directory)
     }
     if (code == 0) {
         code = open_tables(lmdb, verified.version < META_FORMAT_VERSION);
-        if (err_of(code) == NK_NO_SPACE && verified.version > 0) {
-            code = open_tables(lmdb, false); /* the first change writes the checksum */
+        if (err_from_lmdb(code) == NK_NO_SPACE && verified.version > 0) {
+            code = open_tables(lmdb, false);
         }
     }
-    return step(lmdb, code);
+    return record_result(lmdb, code);
 }
 
-static void explain(const struct nk_meta_lmdb *lmdb, enum nk_err err, const char *directory,
-                    struct nk_text *reason)
+static void describe_open_error(const struct nk_meta_lmdb *lmdb, enum nk_err err,
+                                const char *directory, struct nk_text *reason)
 {
     nk_text_add(reason, directory);
     nk_text_add(reason, "/data.mdb: ");
     switch (err) {
     case NK_CORRUPT:
-        nk_text_add(reason, "damaged or not a metadata file of this program");
+        nk_text_add(reason, "corrupt or not a NoriKV metadata file");
         break;
     case NK_FORMAT_TOO_NEW:
-        nk_text_add(reason, "written by a newer version of this program; it is left as it is");
+        nk_text_add(reason, "written by a newer version of NoriKV; the file was not modified");
+        break;
+    case NK_UNSUPPORTED:
+        nk_text_add(reason, "written by a version before 0.5.0, which is no longer supported");
         break;
     case NK_NO_SPACE:
         nk_text_add(reason, "no space left");
@@ -241,7 +254,7 @@ enum nk_err nk_meta_lmdb_open(const char *directory, struct nk_meta_lmdb **out_l
     NK_ASSERT(error == 0);
     enum nk_err err = open_env(lmdb, directory);
     if (err != NK_OK) {
-        explain(lmdb, err, directory, reason);
+        describe_open_error(lmdb, err, directory, reason);
         nk_meta_lmdb_close(&lmdb);
         return err;
     }
@@ -254,25 +267,26 @@ void nk_meta_lmdb_close(struct nk_meta_lmdb **lmdb)
     if (lmdb == NULL || *lmdb == NULL) {
         return;
     }
-    mdb_env_close((*lmdb)->env); /* NULL is a no-op; tables need no closing of their own */
+    mdb_env_close((*lmdb)->env);
     (void)pthread_mutex_destroy(&(*lmdb)->mutex);
     nk_free(*lmdb);
     *lmdb = NULL;
 }
 
-/* ---- The contract ---- */
+/* ---- nk_meta operations ---- */
 
 static bool key_valid(struct nk_bytes key)
 {
     return key.size > 0 && key.size <= KEY_BYTES_MAX;
 }
 
-static enum nk_err get(struct nk_meta_lmdb *lmdb, struct nk_bytes key, struct nk_buf *out_value)
+static enum nk_err read_value(struct nk_meta_lmdb *lmdb, struct nk_bytes key,
+                              struct nk_buf *out_value)
 {
     MDB_txn *txn;
     int code = mdb_txn_begin(lmdb->env, NULL, MDB_RDONLY, &txn);
     if (code != 0) {
-        return err_of(code);
+        return err_from_lmdb(code);
     }
     MDB_val mdb_key = val_of(key);
     MDB_val value;
@@ -282,11 +296,12 @@ static enum nk_err get(struct nk_meta_lmdb *lmdb, struct nk_bytes key, struct nk
         nk_buf_append(out_value, bytes_of(value));
     }
     mdb_txn_abort(txn);
-    return err_of(code);
+    return err_from_lmdb(code);
 }
 
-/* One transaction that puts `value`, or removes the key if it is NULL. */
-static int change_once(struct nk_meta_lmdb *lmdb, struct nk_bytes key, const struct nk_bytes *value)
+/* Runs one transaction that stores `value`, or removes the key if `value` is NULL. */
+static int try_update_key(struct nk_meta_lmdb *lmdb, struct nk_bytes key,
+                          const struct nk_bytes *value)
 {
     MDB_txn *txn;
     int code = mdb_txn_begin(lmdb->env, NULL, 0, &txn);
@@ -308,23 +323,23 @@ static int change_once(struct nk_meta_lmdb *lmdb, struct nk_bytes key, const str
         mdb_txn_abort(txn);
         return code == MDB_NOTFOUND && value == NULL ? 0 : code;
     }
-    return commit(lmdb, txn, sum);
+    return commit_with_checksum(lmdb, txn, sum);
 }
 
-static enum nk_err change(struct nk_meta_lmdb *lmdb, struct nk_bytes key,
-                          const struct nk_bytes *value)
+static enum nk_err update_key(struct nk_meta_lmdb *lmdb, struct nk_bytes key,
+                              const struct nk_bytes *value)
 {
     (void)pthread_mutex_lock(&lmdb->mutex);
-    int code = change_once(lmdb, key, value);
+    int code = try_update_key(lmdb, key, value);
     while (code == MDB_MAP_FULL) {
         code = grow_map(lmdb);
         if (code != 0) {
             break;
         }
-        code = change_once(lmdb, key, value);
+        code = try_update_key(lmdb, key, value);
     }
     (void)pthread_mutex_unlock(&lmdb->mutex);
-    return err_of(code);
+    return err_from_lmdb(code);
 }
 
 static enum nk_err meta_get(void *ctx, struct nk_bytes key, struct nk_buf *out_value)
@@ -332,7 +347,7 @@ static enum nk_err meta_get(void *ctx, struct nk_bytes key, struct nk_buf *out_v
     struct nk_meta_lmdb *lmdb = ctx;
     NK_ASSERT(key_valid(key));
     (void)pthread_mutex_lock(&lmdb->mutex);
-    enum nk_err err = get(lmdb, key, out_value);
+    enum nk_err err = read_value(lmdb, key, out_value);
     (void)pthread_mutex_unlock(&lmdb->mutex);
     return err;
 }
@@ -340,13 +355,13 @@ static enum nk_err meta_get(void *ctx, struct nk_bytes key, struct nk_buf *out_v
 static enum nk_err meta_put(void *ctx, struct nk_bytes key, struct nk_bytes value)
 {
     NK_ASSERT(key_valid(key));
-    return value.size > VALUE_BYTES_MAX ? NK_TOO_LARGE : change(ctx, key, &value);
+    return value.size > VALUE_BYTES_MAX ? NK_TOO_LARGE : update_key(ctx, key, &value);
 }
 
 static enum nk_err meta_remove(void *ctx, struct nk_bytes key)
 {
     NK_ASSERT(key_valid(key));
-    return change(ctx, key, NULL);
+    return update_key(ctx, key, NULL);
 }
 
 static enum nk_err
@@ -360,7 +375,7 @@ meta_list(void *ctx, struct nk_bytes prefix,
     int code = mdb_txn_begin(lmdb->env, NULL, MDB_RDONLY, &txn);
     if (code != 0) {
         (void)pthread_mutex_unlock(&lmdb->mutex);
-        return err_of(code);
+        return err_from_lmdb(code);
     }
     code = mdb_cursor_open(txn, lmdb->facts, &cursor);
     if (code == 0) {
@@ -375,7 +390,7 @@ meta_list(void *ctx, struct nk_bytes prefix,
     }
     mdb_txn_abort(txn);
     (void)pthread_mutex_unlock(&lmdb->mutex);
-    return code == MDB_NOTFOUND ? NK_OK : err_of(code);
+    return code == MDB_NOTFOUND ? NK_OK : err_from_lmdb(code);
 }
 
 struct nk_meta nk_meta_lmdb_contract(struct nk_meta_lmdb *lmdb)

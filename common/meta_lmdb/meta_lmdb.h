@@ -1,21 +1,22 @@
 #pragma once
 
-/* The small durable facts of a process (common/env/meta.h) in an LMDB environment of its own.
- * Format: FORMAT.md. */
+/* Implements the metadata store of common/env/meta.h with one LMDB environment per process.
+ * FORMAT.md describes the file format. */
 
 #include "common/base/text.h"
 #include "common/env/meta.h"
 
 struct nk_meta_lmdb;
 
-/* Opens or creates the environment in `directory`, which exists and which no other process uses
- * (the caller holds the lock of its role).  On failure `reason` has one line for the operator.
+/* Opens or creates the environment in `directory`. The directory must exist, and the caller must
+ * hold its role's lock so that no other process uses it.
  *
- * NK_CORRUPT: not readable as what we wrote; NK_FORMAT_TOO_NEW: a later version wrote it, it is
- * left as it is; NK_NO_SPACE; NK_IO. */
+ * Returns NK_CORRUPT if the file fails verification, NK_FORMAT_TOO_NEW if a newer release wrote it,
+ * NK_UNSUPPORTED if its format is too old, NK_NO_SPACE or NK_IO. On failure, `reason` contains a
+ * one-line message. A file that is rejected is not modified. */
 NK_MUST_CHECK enum nk_err nk_meta_lmdb_open(const char *directory, struct nk_meta_lmdb **out_lmdb,
                                             struct nk_text *reason);
 void nk_meta_lmdb_close(struct nk_meta_lmdb **lmdb);
 
-/* The contract, valid until close. */
+/* Returns the nk_meta interface, which is valid until the store is closed. */
 struct nk_meta nk_meta_lmdb_contract(struct nk_meta_lmdb *lmdb);

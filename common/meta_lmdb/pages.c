@@ -1,5 +1,5 @@
-/* The offsets are those of MDB_page, MDB_meta, MDB_db and MDB_node in LMDB's mdb.c.  Fields that
- * LMDB only carries along (statistics, the size of the map) are not checked. */
+/* The offsets follow MDB_page, MDB_meta, MDB_db and MDB_node in LMDB's mdb.c. Fields that do not
+ * affect LMDB's behavior, such as statistics and the map size, are not checked. */
 #include "common/meta_lmdb/pages.h"
 
 #include <assert.h>
@@ -9,8 +9,8 @@
 #include "common/base/codec.h"
 #include "common/base/units.h"
 
-static_assert(MDB_VERSION_MAJOR == 0 && MDB_VERSION_MINOR == 9, "the layout is that of LMDB 0.9");
-static_assert(sizeof(size_t) == 8, "page numbers have 8 bytes");
+static_assert(MDB_VERSION_MAJOR == 0 && MDB_VERSION_MINOR == 9, "the offsets require LMDB 0.9");
+static_assert(sizeof(size_t) == 8, "the offsets require 64-bit page numbers");
 
 #define MAGIC          0xBEEFC0DEU
 #define LMDB_VERSION   1
@@ -68,7 +68,7 @@ enum nk_err meta_snapshots_open(struct nk_bytes file, struct meta_snapshot *out_
     if (version > LMDB_VERSION) {
         return NK_FORMAT_TOO_NEW;
     }
-    /* Transaction n writes header n % 2.  A new file has 0 in both. */
+    /* Transaction n writes header n % 2. In a new file, both headers have transaction 0. */
     uint64_t even = nk_get_u64(headers[0] + HEADER_TRANSACTION);
     uint64_t odd = nk_get_u64(headers[1] + HEADER_TRANSACTION);
     bool is_new = even == 0 && odd == 0;
@@ -93,7 +93,7 @@ static uint64_t pages_in_file(const struct meta_snapshot *snapshot)
     return snapshot->file.size / snapshot->page_bytes;
 }
 
-static bool claim(struct meta_snapshot *snapshot, uint64_t number)
+static bool claim_page_number(struct meta_snapshot *snapshot, uint64_t number)
 {
     if (number < HEADER_PAGES || number >= snapshot->page_count || snapshot->claimed[number]) {
         return false;
@@ -102,17 +102,18 @@ static bool claim(struct meta_snapshot *snapshot, uint64_t number)
     return true;
 }
 
-/* NULL: damaged. */
+/* Marks a page as used and returns it. Returns NULL if the page is invalid or already used. */
 static const uint8_t *claim_page(struct meta_snapshot *snapshot, uint64_t number, uint16_t kind)
 {
-    if (number >= pages_in_file(snapshot) || !claim(snapshot, number)) {
+    if (number >= pages_in_file(snapshot) || !claim_page_number(snapshot, number)) {
         return NULL;
     }
     const uint8_t *page = snapshot->file.data + number * snapshot->page_bytes;
     return nk_get_u64(page) == number && nk_get_u16(page + PAGE_KIND) == kind ? page : NULL;
 }
 
-/* A large value lies in a run of pages with one page header.  NULL: damaged. */
+/* Claims the overflow pages of a large value, which are contiguous and share one header. Returns
+ * the value, or NULL if the pages are corrupt. */
 static const uint8_t *claim_overflow(struct meta_snapshot *snapshot, uint64_t first, size_t size)
 {
     const uint8_t *page = claim_page(snapshot, first, KIND_OVERFLOW);
@@ -120,12 +121,13 @@ static const uint8_t *claim_overflow(struct meta_snapshot *snapshot, uint64_t fi
     bool valid = PAGE_BODY + size <= count * snapshot->page_bytes &&
                  first + count <= pages_in_file(snapshot);
     for (uint64_t i = 1; valid && i < count; i++) {
-        valid = claim(snapshot, first + i);
+        valid = claim_page_number(snapshot, first + i);
     }
     return valid ? page + PAGE_BODY : NULL;
 }
 
-/* A branch or leaf whose nodes lie inside it and fill it from `upper` on.  NULL: damaged. */
+/* Claims a branch or leaf page, and checks that its nodes exactly fill the space from `upper` to
+ * the end of the page. Returns NULL if the page is corrupt. */
 static const uint8_t *claim_nodes(struct meta_snapshot *snapshot, uint64_t number, bool leaf)
 {
     const uint8_t *page = claim_page(snapshot, number, leaf ? KIND_LEAF : KIND_BRANCH);
@@ -160,8 +162,12 @@ static const uint8_t *claim_nodes(struct meta_snapshot *snapshot, uint64_t numbe
 
 struct key_order {
     bool numeric;
-    struct nk_bytes last; /* empty: none yet */
-    bool last_in_branch;  /* the next key may be equal to it */
+
+    /* The previous key, or empty before the first key. */
+    struct nk_bytes last;
+
+    /* Whether `last` is a branch key, which the next key is allowed to equal. */
+    bool last_in_branch;
 };
 
 static bool key_follows(struct key_order *order, struct nk_bytes key, bool in_branch)
@@ -202,8 +208,11 @@ static bool visit_node(struct meta_snapshot *snapshot, const uint8_t *node, meta
 }
 
 struct position {
-    const uint8_t *page; /* NULL: damaged */
-    size_t slot;         /* where the offset of the next node is */
+    /* NULL if the page is corrupt. */
+    const uint8_t *page;
+
+    /* The position of the next node's offset within the page. */
+    size_t slot;
 };
 
 bool meta_snapshot_walk(struct meta_snapshot *snapshot, const uint8_t *table, meta_visit *visit,
@@ -249,7 +258,8 @@ bool meta_snapshot_walk(struct meta_snapshot *snapshot, const uint8_t *table, me
 
 /* ---- The free list ---- */
 
-/* The key is a transaction.  The value is a count and so many page numbers. */
+/* Claims the pages of a free list record. The key is a transaction ID, and the value is a count
+ * followed by that many page numbers. */
 static bool claim_free(void *visitor, const struct meta_record *record)
 {
     struct meta_snapshot *snapshot = visitor;
@@ -257,7 +267,7 @@ static bool claim_free(void *visitor, const struct meta_record *record)
     struct nk_reader reader = nk_reader_of(record->value);
     bool valid = !record->is_table && transaction > 0 && transaction <= snapshot->transaction;
     for (uint64_t left = nk_read_u64(&reader); valid && left > 0; left--) {
-        valid = claim(snapshot, nk_read_u64(&reader));
+        valid = claim_page_number(snapshot, nk_read_u64(&reader));
     }
     return valid && !reader.failed;
 }
@@ -266,7 +276,8 @@ bool meta_snapshot_check_free(struct meta_snapshot *snapshot)
 {
     bool valid = snapshot->page_count >= HEADER_PAGES &&
                  meta_snapshot_walk(snapshot, snapshot->free_table, claim_free, snapshot);
-    /* LMDB does not write a page that one transaction allocates and frees. */
+    /* Pages beyond the end of the file must be free. They exist because LMDB does not write a page
+     * that is allocated and freed in the same transaction. */
     for (uint64_t i = pages_in_file(snapshot); valid && i < snapshot->page_count; i++) {
         valid = snapshot->claimed[i];
     }

@@ -1,14 +1,15 @@
 #pragma once
 
-/* Reads the pages of an LMDB file without trusting them.  LMDB follows every offset and page number
- * unchecked, so a damaged file would end the process by a signal.  Layout: FORMAT.md. */
+/* A defensive reader for LMDB files. LMDB follows offsets and page numbers without checking them,
+ * so a corrupt file would crash the process. FORMAT.md describes the layout. */
 
 #include "common/base/bytes.h"
 #include "common/base/err.h"
 
-#define META_TABLE_BYTES ((size_t)48) /* LMDB's description of a table */
+/* The size of LMDB's table descriptor, MDB_db. */
+#define META_TABLE_BYTES ((size_t)48)
 
-/* The state that one of the two header pages describes. */
+/* The database state that one of the two header pages describes. */
 struct meta_snapshot {
     struct nk_bytes file;
     size_t page_bytes;
@@ -16,25 +17,33 @@ struct meta_snapshot {
     uint64_t transaction;
     const uint8_t *free_table;
     const uint8_t *unnamed_table;
-    bool *claimed; /* by page: a walk has found it in a table or in the free list */
+
+    /* For each page, whether it has been found in a table or in the free list. */
+    bool *claimed;
 };
 
 struct meta_record {
     struct nk_bytes key;
     struct nk_bytes value;
-    bool is_table; /* the value has META_TABLE_BYTES */
+
+    /* Whether the value is a table descriptor. */
+    bool is_table;
 };
 
-typedef bool meta_visit(void *visitor, const struct meta_record *record); /* false: damaged */
+/* Visits a record. Returns false if the record is corrupt. */
+typedef bool meta_visit(void *visitor, const struct meta_record *record);
 
-/* `file` is borrowed until both are closed.  NK_CORRUPT; NK_FORMAT_TOO_NEW: of a later LMDB. */
+/* Parses both header pages. `file` must remain valid until both snapshots are closed. Returns
+ * NK_CORRUPT, or NK_FORMAT_TOO_NEW if a newer LMDB version wrote the file. */
 NK_MUST_CHECK enum nk_err meta_snapshots_open(struct nk_bytes file, struct meta_snapshot *out_newer,
                                               struct meta_snapshot *out_older);
 void meta_snapshot_close(struct meta_snapshot *snapshot);
 
-/* Visits the records of a table in order, once for each snapshot.  False: it is damaged. */
+/* Visits the records of a table in key order, and returns false if the table is corrupt. Each table
+ * can be walked only once per snapshot. */
 bool meta_snapshot_walk(struct meta_snapshot *snapshot, const uint8_t *table, meta_visit *visit,
                         void *visitor);
 
-/* After all tables were walked.  False: LMDB would overwrite a page that is in use. */
+/* Verifies the free list after all tables have been walked. Returns false if it is corrupt, for
+ * example if LMDB would overwrite a page that is in use. */
 bool meta_snapshot_check_free(struct meta_snapshot *snapshot);

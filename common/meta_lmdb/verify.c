@@ -6,7 +6,7 @@
 
 enum { CHECKSUM_TRANSACTION = 4, CHECKSUM_SUM = 12 };
 
-/* The records of the unnamed table.  A missing one is zero. */
+/* The records of the unnamed table. The field of a missing record is zero. */
 struct unnamed {
     uint32_t version;
     struct nk_bytes checksum;
@@ -32,7 +32,7 @@ static bool has_key(const struct meta_record *record, const char *key)
     return nk_bytes_equal(record->key, nk_bytes_of_string(key));
 }
 
-static bool note_unnamed(void *visitor, const struct meta_record *record)
+static bool collect_unnamed_record(void *visitor, const struct meta_record *record)
 {
     struct unnamed *unnamed = visitor;
     if (has_key(record, META_FORMAT_KEY) && record->value.size == 4) {
@@ -54,7 +54,7 @@ static bool add_fact(void *visitor, const struct meta_record *record)
     return !record->is_table;
 }
 
-/* Whether this version wrote the checksum in that transaction. */
+/* Returns whether the checksum record has the current format and was written by `transaction`. */
 static bool is_written_in(const struct unnamed *unnamed, uint64_t transaction)
 {
     return unnamed->checksum.size == META_CHECKSUM_BYTES &&
@@ -65,32 +65,40 @@ static bool is_written_in(const struct unnamed *unnamed, uint64_t transaction)
 static enum nk_err verify_snapshot(struct meta_snapshot *snapshot, struct meta_verified *verified)
 {
     struct unnamed unnamed = {0};
-    if (!meta_snapshot_walk(snapshot, snapshot->unnamed_table, note_unnamed, &unnamed)) {
+    if (!meta_snapshot_walk(snapshot, snapshot->unnamed_table, collect_unnamed_record, &unnamed)) {
         return NK_CORRUPT;
     }
-    bool ours = is_written_in(&unnamed, snapshot->transaction);
+    bool checksum_is_current = is_written_in(&unnamed, snapshot->transaction);
     if (unnamed.version > META_FORMAT_VERSION) {
-        return ours || unnamed.checksum.size == 0 ? NK_CORRUPT : NK_FORMAT_TOO_NEW;
+        return checksum_is_current || unnamed.checksum.size == 0 ? NK_CORRUPT : NK_FORMAT_TOO_NEW;
     }
-    verified->version = unnamed.version;
+    if (unnamed.version == 1) {
+        \n /* Version 1 had no checksum record. */\nreturn unnamed.checksum.size == 0
+            ? NK_UNSUPPORTED
+            : NK_CORRUPT;
+        \n
+    }
+    \n verified->version = unnamed.version;
     bool valid = unnamed.version == 0
                      ? snapshot->transaction == 0 && unnamed.facts == NULL
                      : unnamed.facts != NULL &&
                            meta_snapshot_walk(snapshot, unnamed.facts, add_fact, &verified->sum);
     bool matches = unnamed.version == META_FORMAT_VERSION
-                       ? ours && nk_get_u32(unnamed.checksum.data + CHECKSUM_SUM) == verified->sum
+                       ? checksum_is_current &&
+                             nk_get_u32(unnamed.checksum.data + CHECKSUM_SUM) == verified->sum
                        : unnamed.checksum.size == 0;
     valid = valid && matches && !unnamed.has_others && meta_snapshot_check_free(snapshot);
     return valid ? NK_OK : NK_CORRUPT;
 }
 
-/* Headers 6 and 7 become 6 and 5 by one flipped bit, and state 6 is valid in itself.  The checksum
- * below header "5" still says 7.  An interrupted transaction 7 does not look like this, because
- * LMDB overwrites no page of the last two states. */
+/* Detects a corrupt transaction ID in the newest header. For example, one flipped bit turns headers
+ * 6 and 7 into 6 and 5, and state 6 is valid by itself. However, the checksum record under header
+ * "5" still names transaction 7. An interrupted transaction 7 cannot cause this, because LMDB never
+ * overwrites the pages of the last two states. */
 static bool hides_later_state(struct meta_snapshot *older, uint64_t newer_transaction)
 {
     struct unnamed unnamed = {0};
-    return meta_snapshot_walk(older, older->unnamed_table, note_unnamed, &unnamed) &&
+    return meta_snapshot_walk(older, older->unnamed_table, collect_unnamed_record, &unnamed) &&
            is_written_in(&unnamed, newer_transaction + 1);
 }
 

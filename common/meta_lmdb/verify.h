@@ -1,6 +1,7 @@
 #pragma once
 
-/* Decides whether data.mdb holds the last committed state, before LMDB opens it (FORMAT.md). */
+/* Verifies that data.mdb contains the last committed state before LMDB opens it. FORMAT.md lists
+ * the rules. */
 
 #include "common/base/bytes.h"
 #include "common/base/err.h"
@@ -12,11 +13,15 @@
 #define META_CHECKSUM_BYTES ((size_t)16)
 
 struct meta_verified {
-    uint32_t version; /* 0: nothing was committed yet */
-    uint32_t sum;     /* of meta_fact_crc of all facts */
+    /* The format version, or 0 if no transaction has been committed. */
+    uint32_t version;
+
+    /* The sum of meta_fact_crc over all records. */
+    uint32_t sum;
 };
 
-/* `file` is empty if there is none.  NK_CORRUPT, NK_FORMAT_TOO_NEW. */
+/* Verifies the contents of a file. A missing file is passed as empty. Returns NK_CORRUPT,
+ * NK_FORMAT_TOO_NEW, or NK_UNSUPPORTED for format version 1. */
 NK_MUST_CHECK enum nk_err meta_verify(struct nk_bytes file, struct meta_verified *out_verified);
 
 uint32_t meta_fact_crc(struct nk_bytes key, struct nk_bytes value);

@@ -1,5 +1,5 @@
-/* Which format an HTTP Accept header asks for (RFC 9110, 12.5.1): media ranges separated by commas,
- * each with parameters of which q, its weight in thousandths, matters here. */
+/* Selects a metrics format from an HTTP Accept header (RFC 9110, section 12.5.1). The header is a
+ * comma-separated list of media ranges. Only the weight parameter, q, is interpreted. */
 
 #include "common/observe/observe.h"
 
@@ -8,15 +8,18 @@
 #define WEIGHT_MAX 1000u
 
 struct range {
-    const char *type; /* not NUL-terminated */
+    /* The media type, which is not NUL-terminated. */
+    const char *type;
     size_t type_size;
-    unsigned weight; /* 0..WEIGHT_MAX */
+
+    /* The weight in thousandths. */
+    unsigned weight;
 };
 
 static const char *read_range(const char *at, struct range *out_range);
 static unsigned read_weight(const char *at);
 static bool is_type(const struct range *range, const char *type);
-static const char *skip_blanks(const char *at);
+static const char *skip_whitespace(const char *at);
 
 enum nk_metrics_format nk_metrics_format_of_accept(const char *accept)
 {
@@ -35,10 +38,10 @@ enum nk_metrics_format nk_metrics_format_of_accept(const char *accept)
     return openmetrics > 0 && openmetrics >= text ? NK_METRICS_OPENMETRICS : NK_METRICS_TEXT;
 }
 
-/* Reads up to the next comma; returns what follows it. */
+/* Parses one media range, and returns a pointer to the next one. */
 static const char *read_range(const char *at, struct range *out_range)
 {
-    at = skip_blanks(at);
+    at = skip_whitespace(at);
     out_range->type = at;
     out_range->type_size = strcspn(at, ",; \t");
     out_range->weight = WEIGHT_MAX;
@@ -49,7 +52,7 @@ static const char *read_range(const char *at, struct range *out_range)
         if (*at != ';') {
             continue;
         }
-        const char *parameter = skip_blanks(at + 1);
+        const char *parameter = skip_whitespace(at + 1);
         if ((parameter[0] == 'q' || parameter[0] == 'Q') && parameter[1] == '=') {
             out_range->weight = read_weight(parameter + 2);
         }
@@ -57,7 +60,7 @@ static const char *read_range(const char *at, struct range *out_range)
     return *end == ',' ? end + 1 : end;
 }
 
-/* "1", "0.75": at most three decimals count. */
+/* Parses a weight such as "1" or "0.75". Digits after the third decimal place are ignored. */
 static unsigned read_weight(const char *at)
 {
     if (*at == '1') {
@@ -80,7 +83,7 @@ static bool is_type(const struct range *range, const char *type)
            strncasecmp(range->type, type, range->type_size) == 0;
 }
 
-static const char *skip_blanks(const char *at)
+static const char *skip_whitespace(const char *at)
 {
     return at + strspn(at, " \t");
 }

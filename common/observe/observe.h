@@ -1,17 +1,18 @@
 #pragma once
 
-/* The registry of metrics: gives names, help and labels to counters, gauges and histograms
- * (common/env/meter.h) and prints them for Prometheus.  Counting does not pass through the
- * registry, so it costs one atomic addition.
+/* The metrics registry, which attaches names, help text and labels to the counters, gauges and
+ * histograms of common/env/meter.h and renders them for Prometheus. Updating a metric does not
+ * involve the registry, so it costs one atomic operation.
  *
- * A family is a name with its help, type and scale; a series is one set of label values in it. Both
- * are only added, never removed.  A series can be hidden and shown again.
+ * A family is a metric name with its help text, type and scale. A series is one combination of
+ * label values within a family. Neither can be removed, but a series can be hidden.
  *
- * Threads: one thread at a time adds (main before the loop starts, then the loop thread); any
- * number of threads render, show, hide and count meanwhile.  No locks.
+ * Only one thread at a time may add series. Any number of threads may concurrently render the
+ * registry, update metrics, and show or hide series. No locks are used.
  *
- * Ownership: names, help and labels are copied.  The counters, gauges and histograms are borrowed
- * until nk_registry_close.  An owner that ends earlier hides its series and keeps the struct. */
+ * Names, help text and labels are copied. Counters, gauges and histograms must remain valid until
+ * nk_registry_close. An owner with a shorter lifetime must hide its series and retain their
+ * memory. */
 
 #include "common/base/buf.h"
 #include "common/env/meter.h"
@@ -20,39 +21,48 @@
 struct nk_registry;
 struct nk_series;
 
-/* How the number that is counted becomes the number that is printed. */
+/* The conversion from the recorded value to the rendered value. */
 enum nk_metric_scale {
-    NK_SCALE_ONE,           /* as it is */
-    NK_SCALE_US_AS_MS,      /* microseconds, printed in milliseconds: names end in _ms */
-    NK_SCALE_US_AS_SECONDS, /* microseconds, printed in seconds: names end in _seconds */
+    /* No conversion. */
+    NK_SCALE_ONE,
+    /* Microseconds are rendered as milliseconds. The metric name ends in _ms. */
+    NK_SCALE_US_AS_MS,
+    /* Microseconds are rendered as seconds. The metric name ends in _seconds. */
+    NK_SCALE_US_AS_SECONDS,
 };
 
 #define NK_METRIC_LABELS_MAX ((size_t)4)
 
 struct nk_metric_label {
-    const char *name;  /* [a-zA-Z_][a-zA-Z0-9_]*, not "le"; NULL ends the list */
-    const char *value; /* UTF-8; never a key, a client or an address */
+    /* Must match [a-zA-Z_][a-zA-Z0-9_]* and must not be "le". NULL terminates the list. */
+    const char *name;
+
+    /* A UTF-8 string. To bound cardinality, never use keys, clients or addresses as values. */
+    const char *value;
 };
 
-/* A series to be added.  Series of one family are added with the same type, scale and help
- * (asserted), and with different labels (checked as an invariant). */
+/* Describes a series. All series of a family must have the same type, scale and help text, and must
+ * differ in their labels. */
 struct nk_metric {
-    const char *name; /* [a-zA-Z_:][a-zA-Z0-9_:]*; a counter's ends in "_total" (asserted) */
-    const char *help; /* one sentence without quotes, backslashes and newlines (asserted) */
+    /* Must match [a-zA-Z_:][a-zA-Z0-9_:]*. The name of a counter must end in "_total". */
+    const char *name;
+
+    /* The help text, which must not contain quotes, backslashes or newlines. */
+    const char *help;
     enum nk_metric_scale scale;
     struct nk_metric_label labels[NK_METRIC_LABELS_MAX];
 };
 
-/* Upper bounds in microseconds of 0.125, 0.25, 0.5, 1, 2, 4 ... 512 ms: the buckets of every
- * latency histogram in the contract. */
+/* The bucket bounds of the latency histograms, in microseconds. They are the powers of two from
+ * 0.125 ms to 512 ms. */
 #define NK_LATENCY_BOUND_COUNT ((size_t)13)
 extern const uint64_t nk_latency_bounds_us[NK_LATENCY_BOUND_COUNT];
 
 void nk_registry_open(struct nk_registry **out_registry);
 void nk_registry_close(struct nk_registry **registry);
 
-/* Add one series, shown from the moment the call returns.  The handle lives as long as the
- * registry; most callers need it only to hide the series later. */
+/* Add a series, which is visible immediately. The returned handle is valid until the registry is
+ * closed, and can be used to hide the series. */
 struct nk_series *nk_registry_add_counter(struct nk_registry *registry,
                                           const struct nk_metric *metric,
                                           struct nk_counter *counter);
@@ -62,8 +72,8 @@ struct nk_series *nk_registry_add_histogram(struct nk_registry *registry,
                                             const struct nk_metric *metric,
                                             struct nk_histogram *histogram);
 
-/* The usual case in one line: a series without labels, printed as it is counted.  A latency counts
- * microseconds in nk_latency_bounds_us, which it is given here, and is printed in milliseconds. */
+/* Add a series without labels. nk_registry_latency also initializes the histogram with
+ * nk_latency_bounds_us. It records microseconds and is rendered in milliseconds. */
 void nk_registry_counter(struct nk_registry *registry, const char *name, const char *help,
                          struct nk_counter *counter);
 void nk_registry_gauge(struct nk_registry *registry, const char *name, const char *help,
@@ -71,48 +81,51 @@ void nk_registry_gauge(struct nk_registry *registry, const char *name, const cha
 void nk_registry_latency(struct nk_registry *registry, const char *name, const char *help,
                          struct nk_histogram *latency);
 
-/* Any thread.  A family without a shown series is not printed. */
+/* Shows or hides a series. A family with no visible series is omitted. May be called on any
+ * thread. */
 void nk_series_show(struct nk_series *series, bool shown);
 
-/* process_cpu_seconds_total and the other process_* metrics, read for every rendering; `process` is
- * borrowed until close.  At most once. */
+/* Adds the standard process_* metrics, which are refreshed on every render. `process` must remain
+ * valid until the registry is closed. May be called only once. */
 void nk_registry_add_process(struct nk_registry *registry, const struct nk_process *process);
 
-/* norikv_build_info{version,role} 1.  At most once, before all other series: names that begin with
- * process_ or norikv_ are for what every process counts, and series with such names that are added
- * later carry the label `role`, too, unless they have one. */
+/* Adds norikv_build_info{version,role}. Must be called at most once, before any other series is
+ * added. Later series whose names start with process_ or norikv_ automatically get a `role` label,
+ * because every process exports them. */
 void nk_registry_add_build_info(struct nk_registry *registry, const char *version,
                                 const char *role);
 
-/* ---- Printing ---- */
+/* ---- Rendering ---- */
 
 enum nk_metrics_format {
-    NK_METRICS_TEXT,        /* Prometheus text 0.0.4 */
-    NK_METRICS_OPENMETRICS, /* OpenMetrics 1.0.0 */
+    /* Prometheus text format 0.0.4. */
+    NK_METRICS_TEXT,
+    /* OpenMetrics 1.0.0. */
+    NK_METRICS_OPENMETRICS,
 };
 
-/* What the value of an HTTP Accept header asks for; NULL: no header.  Text unless OpenMetrics is
- * named with at least the same weight. */
+/* Returns the format that an HTTP Accept header prefers. `accept` may be NULL. OpenMetrics is
+ * chosen only if it is listed with at least the weight of the text format. */
 enum nk_metrics_format nk_metrics_format_of_accept(const char *accept);
 
-/* Borrowed for ever. */
+/* Returns the Content-Type of a format as a static string. */
 const char *nk_metrics_content_type(enum nk_metrics_format format);
 
-/* Appends everything shown to `out`: families in the order of their first series, series in the
- * order they were added.  A histogram's buckets and count always agree with each other; its sum,
- * and different series, may be some events apart. */
+/* Appends all visible series to `out`, grouped by family in the order of registration. A
+ * histogram's buckets are always consistent with its count, but the output is not an atomic
+ * snapshot, so sums and separate series may differ by a few events. */
 void nk_registry_render(struct nk_registry *registry, enum nk_metrics_format format,
                         struct nk_buf *out);
 
-/* ---- Pages of several processes ---- */
+/* ---- Merging the metrics of several processes ---- */
 
-/* Whether `page` has the form that nk_registry_render gives it, to its last line.  The bytes may
- * come from another process. */
+/* Returns whether `page` is complete and has the structure that nk_registry_render produces. It is
+ * safe to call on untrusted input. */
 bool nk_metrics_page_valid(struct nk_bytes page, enum nk_metrics_format format);
 
-/* Appends the pages as one.  Each family appears once, in the order of its first appearance, with
- * the samples of all pages; a page that gives it another type than the first one has its samples
- * left out.  Each page is valid (asserted).  Series of different pages must differ in a
- * label: those that every process has carry `role` (nk_registry_add_build_info). */
+/* Appends the union of several valid pages to `out`. Each family appears once, in order of first
+ * appearance, with the samples from all pages. If pages disagree on a family's type, the first one
+ * wins and the conflicting samples are dropped. Series from different pages must differ in a label,
+ * which is usually `role`. */
 void nk_metrics_merge(const struct nk_bytes *pages, size_t page_count,
                       enum nk_metrics_format format, struct nk_buf *out);

@@ -1,4 +1,4 @@
-/* The metrics that every process has: what it consumes, and what it is. */
+/* The resource usage and build information metrics that every process exports. */
 
 #include "registry.h"
 
@@ -25,22 +25,23 @@ void nk_registry_add_process(struct nk_registry *registry, const struct nk_proce
 
     struct nk_metric cpu = {
         .name = "process_cpu_seconds_total",
-        .help = "User and system time of all threads.",
+        .help = "Total user and system CPU time in seconds.",
         .scale = NK_SCALE_US_AS_SECONDS,
     };
     struct nk_metric start_time = {
         .name = "process_start_time_seconds",
-        .help = "Start of the process since 1970-01-01 UTC.",
+        .help = "Start time of the process in seconds since the Unix epoch.",
         .scale = NK_SCALE_US_AS_SECONDS,
     };
     nk_registry_add_counter(registry, &cpu, &metrics->cpu_us);
-    nk_registry_gauge(registry, "process_resident_memory_bytes", "Memory that is in RAM.",
+    nk_registry_gauge(registry, "process_resident_memory_bytes", "Resident memory size in bytes.",
                       &metrics->resident_bytes);
-    nk_registry_gauge(registry, "process_virtual_memory_bytes", "Address space in use.",
+    nk_registry_gauge(registry, "process_virtual_memory_bytes", "Virtual memory size in bytes.",
                       &metrics->virtual_bytes);
     nk_registry_add_gauge(registry, &start_time, &metrics->start_time_us);
-    nk_registry_gauge(registry, "process_open_fds", "Open file descriptors.", &metrics->open_files);
-    nk_registry_gauge(registry, "process_max_fds", "Most file descriptors allowed.",
+    nk_registry_gauge(registry, "process_open_fds", "Number of open file descriptors.",
+                      &metrics->open_files);
+    nk_registry_gauge(registry, "process_max_fds", "Maximum number of open file descriptors.",
                       &metrics->open_files_max);
 }
 
@@ -50,15 +51,15 @@ void nk_registry_add_build_info(struct nk_registry *registry, const char *versio
     registry->role = nk_strdup(role);
     struct nk_metric info = {
         .name = "norikv_build_info",
-        .help = "What runs here; the value is always 1.",
+        .help = "Version and role of the process. The value is always 1.",
         .labels = {{"version", version}},
     };
     nk_gauge_set(&registry->build_info, 1);
     nk_registry_add_gauge(registry, &info, &registry->build_info);
 }
 
-/* Renderings at the same moment may both come here; each stores whole numbers, and the later wins.
- */
+/* Concurrent renders may call this at the same time. That is harmless because each store is
+ * atomic. */
 void process_metrics_refresh(struct nk_registry *registry)
 {
     struct process_metrics *metrics =

@@ -1,5 +1,5 @@
-/* Adding families and series.  Label values are escaped here, once, so that rendering is copying.
- */
+/* Registers families and series. Labels are escaped once here, so that rendering only copies
+ * them. */
 
 #include "registry.h"
 
@@ -10,18 +10,18 @@ const uint64_t nk_latency_bounds_us[NK_LATENCY_BOUND_COUNT] = {
     125, 250, 500, 1000, 2000, 4000, 8000, 16000, 32000, 64000, 128000, 256000, 512000,
 };
 
-static_assert(NK_LATENCY_BOUND_COUNT <= NK_HISTOGRAM_BUCKETS_MAX, "a histogram holds the bounds");
+static_assert(NK_LATENCY_BOUND_COUNT <= NK_HISTOGRAM_BUCKETS_MAX, "too many latency buckets");
 
 static struct nk_series *add_series(struct nk_registry *registry, const struct nk_metric *metric,
-                                    enum metric_type type, void *counted);
-static struct family *family_of(struct nk_registry *registry, const struct nk_metric *metric,
-                                enum metric_type type);
+                                    enum metric_type type, void *meter);
+static struct family *find_or_add_family(struct nk_registry *registry,
+                                         const struct nk_metric *metric, enum metric_type type);
 static char *print_labels(const struct nk_registry *registry, const struct nk_metric *metric);
-static bool is_of_every_process(const char *name);
+static bool needs_role_label(const char *name);
 static void add_label(struct nk_buf *out, const char *name, const char *value);
 static void add_escaped(struct nk_buf *out, const char *text);
-static bool is_name(const char *name, bool colon_allowed);
-static bool ends_with(const char *text, const char *ending);
+static bool is_valid_name(const char *name, bool colon_allowed);
+static bool ends_with(const char *text, const char *suffix);
 
 void nk_registry_open(struct nk_registry **out_registry)
 {
@@ -108,23 +108,23 @@ void nk_series_show(struct nk_series *series, bool shown)
 }
 
 static struct nk_series *add_series(struct nk_registry *registry, const struct nk_metric *metric,
-                                    enum metric_type type, void *counted)
+                                    enum metric_type type, void *meter)
 {
-    NK_ASSERT(counted != NULL);
-    struct family *family = family_of(registry, metric, type);
+    NK_ASSERT(meter != NULL);
+    struct family *family = find_or_add_family(registry, metric, type);
     struct nk_series *series = nk_alloc_zero(1, sizeof *series);
     series->shown = true;
     series->labels = print_labels(registry, metric);
     NK_INVARIANT(nk_map_put(&family->known, nk_bytes_of_string(series->labels), series) == NULL);
     switch (type) {
     case METRIC_COUNTER:
-        series->counter = counted;
+        series->counter = meter;
         break;
     case METRIC_GAUGE:
-        series->gauge = counted;
+        series->gauge = meter;
         break;
     case METRIC_HISTOGRAM:
-        series->histogram = counted;
+        series->histogram = meter;
         break;
     }
     _Atomic(struct nk_series *) *end = family->last != NULL ? &family->last->next : &family->first;
@@ -133,9 +133,9 @@ static struct nk_series *add_series(struct nk_registry *registry, const struct n
     return series;
 }
 
-/* The family of that name, made where there is none yet. */
-static struct family *family_of(struct nk_registry *registry, const struct nk_metric *metric,
-                                enum metric_type type)
+/* Returns the metric's family, creating it if necessary. */
+static struct family *find_or_add_family(struct nk_registry *registry,
+                                         const struct nk_metric *metric, enum metric_type type)
 {
     for (struct family *family = registry->first; family != NULL; family = family->next) {
         if (strcmp(family->name, metric->name) == 0) {
@@ -144,9 +144,9 @@ static struct family *family_of(struct nk_registry *registry, const struct nk_me
             return family;
         }
     }
-    NK_ASSERT(is_name(metric->name, true));
-    NK_ASSERT(strpbrk(metric->help, "\"\\\n") ==
-              NULL); /* the two formats quote these differently */
+    NK_ASSERT(is_valid_name(metric->name, true));
+    /* The two output formats escape these characters differently. */\n NK_ASSERT(
+        strpbrk(metric->help, "\"\\\n") == NULL);
     struct family *family = nk_alloc_zero(1, sizeof *family);
     family->name = nk_strdup(metric->name);
     family->help = nk_strdup(metric->help);
@@ -164,19 +164,21 @@ static char *print_labels(const struct nk_registry *registry, const struct nk_me
     struct nk_buf text = {0};
     bool has_role = false;
     for (size_t i = 0; i < NK_METRIC_LABELS_MAX && metric->labels[i].name != NULL; i++) {
-        NK_ASSERT(is_name(metric->labels[i].name, false));
+        NK_ASSERT(is_valid_name(metric->labels[i].name, false));
         NK_ASSERT(strcmp(metric->labels[i].name, "le") != 0);
         add_label(&text, metric->labels[i].name, metric->labels[i].value);
         has_role = has_role || strcmp(metric->labels[i].name, "role") == 0;
     }
-    if (registry->role != NULL && !has_role && is_of_every_process(metric->name)) {
+    if (registry->role != NULL && !has_role && needs_role_label(metric->name)) {
         add_label(&text, "role", registry->role);
     }
     nk_buf_append_u8(&text, '\0');
-    return nk_realloc(text.data, text.size); /* there may be ten thousands; the series frees it */
+
+    /* Shrink the allocation, because a registry may have tens of thousands of series. */
+    return nk_realloc(text.data, text.size);
 }
 
-static bool is_of_every_process(const char *name)
+static bool needs_role_label(const char *name)
 {
     return strncmp(name, "process_", strlen("process_")) == 0 ||
            strncmp(name, "norikv_", strlen("norikv_")) == 0;
@@ -207,7 +209,7 @@ static void add_escaped(struct nk_buf *out, const char *text)
     }
 }
 
-static bool is_name(const char *name, bool colon_allowed)
+static bool is_valid_name(const char *name, bool colon_allowed)
 {
     for (const char *at = name; *at != '\0'; at++) {
         bool letter = (*at >= 'a' && *at <= 'z') || (*at >= 'A' && *at <= 'Z') || *at == '_' ||
@@ -220,9 +222,9 @@ static bool is_name(const char *name, bool colon_allowed)
     return *name != '\0';
 }
 
-static bool ends_with(const char *text, const char *ending)
+static bool ends_with(const char *text, const char *suffix)
 {
     size_t size = strlen(text);
-    size_t ending_size = strlen(ending);
-    return size > ending_size && strcmp(text + size - ending_size, ending) == 0;
+    size_t suffix_size = strlen(suffix);
+    return size > suffix_size && strcmp(text + size - suffix_size, suffix) == 0;
 }

@@ -1,8 +1,8 @@
 #pragma once
 
-/* The lists behind a registry.  One thread appends, any thread walks: a node is complete before its
- * pointer is stored with release order, walkers load with acquire order, and nothing is unlinked
- * before nk_registry_close. */
+/* The registry's internal lists. One thread appends while other threads read without locks. A node
+ * is fully initialized before a release store publishes it, readers use acquire loads, and nodes
+ * are never unlinked before nk_registry_close. */
 
 #include "common/base/map.h"
 #include "common/observe/observe.h"
@@ -13,16 +13,19 @@ enum metric_type {
     METRIC_HISTOGRAM,
 };
 
-/* Constant once it is published, but for `shown`. */
+/* After a series has been published, only `next` and `shown` change. */
 struct nk_series {
     _Atomic(struct nk_series *) next;
     _Atomic bool shown;
-    char *labels; /* as printed, without braces: operation="put",status="success"; "" for none */
+
+    /* The rendered labels without braces, such as operation="put",status="success". May be
+     * empty. */
+    char *labels;
     union {
         struct nk_counter *counter;
         struct nk_gauge *gauge;
         struct nk_histogram *histogram;
-    }; /* by the family's type */
+    };
 };
 
 struct family {
@@ -32,19 +35,25 @@ struct family {
     enum metric_type type;
     enum nk_metric_scale scale;
     _Atomic(struct nk_series *) first;
-    struct nk_series *last; /* of the adding thread */
-    struct nk_map known;    /* for an invariant: the labels of all series; of the adding thread */
+
+    /* Only the registering thread accesses `last` and `known`. */
+    struct nk_series *last;
+
+    /* The label sets of all series, which an invariant uses to detect duplicates. */
+    struct nk_map known;
 };
 
 struct process_metrics;
 
 struct nk_registry {
     _Atomic(struct family *) first;
-    struct family *last;                       /* of the adding thread */
-    _Atomic(struct process_metrics *) process; /* NULL: not wanted */
+    struct family *last;
+
+    /* NULL unless nk_registry_add_process has been called. */
+    _Atomic(struct process_metrics *) process;
     struct nk_gauge build_info;
-    char *role; /* NULL: not known */
+    char *role;
 };
 
-/* Reads the numbers of the process into its metrics; nothing without nk_registry_add_process. */
+/* Updates the process_* metrics if they are registered. */
 void process_metrics_refresh(struct nk_registry *registry);

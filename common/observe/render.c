@@ -1,12 +1,9 @@
-/* The two text formats.
+/* Renders the Prometheus text format 0.0.4 and OpenMetrics 1.0.0. OpenMetrics differs in three
+ * ways: the family name of a counter omits "_total", bucket bounds always have a decimal point, and
+ * the last line is "# EOF".
  *
- * Prometheus text 0.0.4:               OpenMetrics 1.0.0 differs by
- *   # HELP kv_requests_total ...         # TYPE kv_requests counter   (the family has no _total)
- *   # TYPE kv_requests_total counter     le="1.0"                     (bounds always with a point)
- *   kv_requests_total{a="b"} 7           # EOF                        (last line)
- *
- * Numbers are counted in whole units and printed by integer arithmetic: 1234 us is 1.234 ms,
- * exactly, without the rounding of a double. */
+ * Values are scaled with integer arithmetic, so 1234 microseconds is rendered as exactly 1.234
+ * ms. */
 
 #include "registry.h"
 
@@ -19,7 +16,7 @@ struct printer {
 };
 
 static void print_family(const struct printer *printer, struct family *family);
-static void print_head(const struct printer *printer, const struct family *family);
+static void print_header(const struct printer *printer, const struct family *family);
 static void print_histogram(const struct printer *printer, const struct family *family,
                             struct nk_series *series);
 static void begin_sample(const struct printer *printer, const struct family *family,
@@ -52,15 +49,15 @@ const char *nk_metrics_content_type(enum nk_metrics_format format)
 
 static void print_family(const struct printer *printer, struct family *family)
 {
-    bool headed = false;
+    bool header_printed = false;
     struct nk_series *series = atomic_load_explicit(&family->first, memory_order_acquire);
     for (; series != NULL; series = atomic_load_explicit(&series->next, memory_order_acquire)) {
         if (!atomic_load_explicit(&series->shown, memory_order_relaxed)) {
             continue;
         }
-        if (!headed) {
-            print_head(printer, family);
-            headed = true;
+        if (!header_printed) {
+            print_header(printer, family);
+            header_printed = true;
         }
         switch (family->type) {
         case METRIC_COUNTER:
@@ -78,7 +75,7 @@ static void print_family(const struct printer *printer, struct family *family)
     }
 }
 
-static void print_head(const struct printer *printer, const struct family *family)
+static void print_header(const struct printer *printer, const struct family *family)
 {
     static const char *const types[] = {
         [METRIC_COUNTER] = "counter", [METRIC_GAUGE] = "gauge", [METRIC_HISTOGRAM] = "histogram"};
@@ -98,8 +95,8 @@ static void print_head(const struct printer *printer, const struct family *famil
     nk_buf_append_u8(printer->out, '\n');
 }
 
-/* Each bucket is read once and the count is their sum: were there a counter of its own, an event
- * between two reads would make the count differ from the last bucket. */
+/* Renders a histogram. The count is computed from the buckets, because a separate counter could
+ * disagree with the +Inf bucket if a value were recorded between the two reads. */
 static void print_histogram(const struct printer *printer, const struct family *family,
                             struct nk_series *series)
 {
@@ -165,7 +162,7 @@ static void end_sample(const struct printer *printer, int64_t value, enum nk_met
     nk_buf_append_string(printer->out, digits);
 }
 
-/* `value` in the printed unit, as many decimals as it has. */
+/* Appends `value` in the rendered unit, without trailing zeros. */
 static void add_scaled(struct nk_text *text, int64_t value, enum nk_metric_scale scale)
 {
     uint64_t unit = 1;

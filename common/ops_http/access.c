@@ -4,14 +4,14 @@
 
 #include "link.h"
 
-static bool refuse(const struct ops_http_options *options, struct exchange *exchange,
-                   enum nk_audit_check check, const char *reason)
+static bool deny_request(const struct ops_http_options *options, struct exchange *exchange,
+                         enum nk_audit_check check, const char *reason)
 {
     nk_audit(options->audit, &(struct nk_audit_event){.check = check,
-                                                      .address = exchange->plain.peer,
+                                                      .address = exchange->base.peer,
                                                       .action = "HTTP request",
                                                       .reason = reason});
-    exchange_answer_error(exchange, MHD_HTTP_UNAUTHORIZED, "UNAUTHENTICATED", reason);
+    exchange_respond_error(exchange, MHD_HTTP_UNAUTHORIZED, "UNAUTHENTICATED", reason);
     return false;
 }
 
@@ -24,7 +24,8 @@ static bool has_metrics_token(const struct ops_http_options *options,
     return count == 1 && nk_token_equal(token, options->metrics_token);
 }
 
-/* A connection keeps the verdict until the certificate expires. */
+/* Verifies the client certificate. The result is cached per connection until the certificate
+ * expires. */
 static bool check_certificate(const struct ops_http_options *options, struct exchange *exchange)
 {
     struct link *link = exchange->link;
@@ -35,27 +36,27 @@ static bool check_certificate(const struct ops_http_options *options, struct exc
         nk_tls_verify(link->session, &link->client);
     }
     if (link->client.refusal != NULL) {
-        return refuse(options, exchange, NK_AUDIT_TLS, link->client.refusal);
+        return deny_request(options, exchange, NK_AUDIT_TLS, link->client.refusal);
     }
-    exchange->plain.certificate_name = link->client.name;
+    exchange->base.certificate_name = link->client.name;
     return true;
 }
 
-bool access_admits(const struct ops_http_options *options, struct exchange *exchange)
+bool access_check(const struct ops_http_options *options, struct exchange *exchange)
 {
-    struct nk_http_exchange *plain = &exchange->plain;
+    struct nk_http_exchange *base = &exchange->base;
     const struct nk_http_handler *handler = options->handler;
     bool has_users = handler != NULL && handler->admits != NULL;
-    if (has_users && strcmp(plain->path, "/metrics") != 0 &&
-        strcmp(plain->path, "/meta/targets") != 0) {
+    if (has_users && strcmp(base->path, "/metrics") != 0 &&
+        strcmp(base->path, "/meta/targets") != 0) {
         return check_certificate(options, exchange);
     }
-    if (options->metrics_token == NULL || has_metrics_token(options, plain)) {
+    if (options->metrics_token == NULL || has_metrics_token(options, base)) {
         return true;
     }
     if (has_users) {
-        return check_certificate(options, exchange) && handler->admits(handler->ctx, plain);
+        return check_certificate(options, exchange) && handler->admits(handler->ctx, base);
     }
-    return refuse(options, exchange, NK_AUDIT_AUTHENTICATION,
-                  "the token of auth.metrics_token_file is needed");
+    return deny_request(options, exchange, NK_AUDIT_AUTHENTICATION,
+                        "the token in auth.metrics_token_file is required");
 }

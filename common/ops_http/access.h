@@ -1,16 +1,18 @@
 #pragma once
 
-/* Access to the routes other than health probes:
+/* Access control for all routes except the health probes.
  *
- *   a route for monitors   any caller, if no token is set for metrics; else one with that token,
- *                          or a user that the handler admits
- *   any other route        the handler decides
+ * Monitoring routes are public unless a metrics token is configured. In that case the caller needs
+ * either the token or credentials that the handler accepts. The handler controls access to all
+ * other routes.
  *
- * Where the handler is asked and tls.client_ca_file is set, the client needs a valid certificate
- * first.  The handshake only asks for one, since probes and monitors have none.  HTTP thread. */
+ * If tls.client_ca_file is set, the client must present a valid certificate before the handler is
+ * consulted. The TLS handshake requests a certificate but does not require one, because probes and
+ * scrapers usually have no certificate. */
 
 #include "exchange.h"
 #include "ops_http.h"
 
-/* False: refused and answered. */
-bool access_admits(const struct ops_http_options *options, struct exchange *exchange);
+/* Returns whether the request may proceed, and sends an error response if it may not. Must be
+ * called on the HTTP thread. */
+bool access_check(const struct ops_http_options *options, struct exchange *exchange);

@@ -1,23 +1,18 @@
 #pragma once
 
-/* One HTTP request and its answer.
+/* An HTTP request and its response.
  *
- *   HEAD      the head has been read; begin() may be running
- *   BODY      body bytes may come: for the handler, or discarded if the answer is there already
- *   SERVED    request() has been called: the handler owes the answer
+ * An exchange is created and freed on the HTTP thread, but the response may come from another
+ * thread. The two threads synchronize through `response_state`:
  *
- * The exchange is made and freed on the HTTP thread.  Only the answer may come from another thread;
- * it meets the HTTP thread in `answer_state`:
+ *   HTTP thread, after request() returns         Responding thread
+ *     suspend the connection                       store the response
+ *     compare-and-swap NONE -> SUSPENDED           old = exchange(READY)
+ *     if the state was READY, resume               if old is SUSPENDED, resume
  *
- *   HTTP thread                               answering thread
- *   request() returned, still NONE:           store the response
- *     suspend the connection                  old = exchange(ANSWERED)
- *     compare-exchange NONE -> SUSPENDED      if old is SUSPENDED: resume the connection
- *     if it was ANSWERED already: resume
- *
- * The thread that comes second resumes, so a connection is resumed exactly once, and after it was
- * suspended. After its exchange the answering thread touches nothing but the connection it resumes.
- */
+ * Whichever thread arrives second resumes the connection, so it is resumed exactly once and only
+ * after it has been suspended. After the atomic exchange, the responding thread must not access the
+ * exchange. */
 
 #include <microhttpd.h>
 #include <stdatomic.h>
@@ -30,53 +25,69 @@
 struct link;
 
 enum exchange_stage {
-    EXCHANGE_HEAD,
-    EXCHANGE_BODY,
-    EXCHANGE_SERVED,
+    /* The headers have been read, and begin() may be running. */\n EXCHANGE_HEAD,
+    /* The body is being read. It is discarded if a response already exists. */\n EXCHANGE_BODY,
+    /* request() has been called, and the handler must respond. */\n EXCHANGE_SERVED,
 };
 
-enum answer_state {
-    ANSWER_NONE,
-    ANSWER_SUSPENDED, /* none, and the connection sleeps until there is one */
-    ANSWER_THERE,
+enum response_state {
+    RESPONSE_NONE,
+    /* The connection is suspended until there is a response. */
+    RESPONSE_SUSPENDED,
+    RESPONSE_READY,
 };
 
-/* What the exchanges of a server share.  Any thread. */
+/* State shared by all exchanges of a server. It may be accessed from any thread. */
 struct exchanges {
-    _Atomic bool stopping;     /* answers end their connections */
-    _Atomic size_t count;      /* from their heads to the ends of their answers */
-    _Atomic size_t owed_count; /* of them, those that a handler has to answer */
+    /* If set, each connection is closed after its next response. */
+    _Atomic bool stopping;
+
+    /* The number of exchanges whose response has not been sent completely. */
+    _Atomic size_t count;
+
+    /* The number of exchanges that are waiting for the handler to respond. */
+    _Atomic size_t pending_count;
 };
 
 struct exchange {
-    struct nk_http_exchange plain; /* what a handler sees; first, so that one is the other */
+    /* The part that the handler sees. It must be the first member so that pointers can be cast. */
+    struct nk_http_exchange base;
     struct exchanges *all;
     struct MHD_Connection *connection;
     struct link *link;
     enum exchange_stage stage;
-    bool is_refused;          /* by exchange_refuse */
-    uint64_t announced_bytes; /* of body; UINT64_MAX: not known yet */
+
+    /* Set by exchange_reject. */
+    bool is_rejected;
+
+    /* The Content-Length, or UINT64_MAX for a chunked body. */
+    uint64_t content_length;
     size_t body_max;
     struct nk_buf body;
-    uint64_t thrown_away_bytes;
-    _Atomic int answer_state;
-    struct MHD_Response *response; /* set before answer_state becomes ANSWER_THERE */
+    uint64_t discarded_bytes;
+    _Atomic int response_state;
+
+    /* Set before response_state becomes RESPONSE_READY. */
+    struct MHD_Response *response;
     unsigned status;
-    char *target; /* path and query as they came; the query's '?' is a NUL */
+
+    /* The raw path and query, with the '?' replaced by a NUL. */
+    char *target;
 };
 
-/* `all` is borrowed, `target` is taken. */
+/* Creates an exchange that takes ownership of `target`. `all` must outlive the exchange. */
 struct exchange *exchange_new(struct exchanges *all, struct MHD_Connection *connection,
                               char *target);
 void exchange_free(struct exchange **exchange);
 
-bool exchange_has_answer(const struct exchange *exchange);
+bool exchange_has_response(const struct exchange *exchange);
 
-/* Answers with bytes of nk_alloc that the exchange takes over. */
-void exchange_answer_taken(struct exchange *exchange, unsigned status, const char *content_type,
-                           struct nk_buf *body);
-void exchange_answer_error(struct exchange *exchange, unsigned status, const char *code,
-                           const char *message);
+/* Sends a response, taking ownership of the memory in `body` and leaving it empty. */
+void exchange_respond_owned(struct exchange *exchange, unsigned status, const char *content_type,
+                            struct nk_buf *body);
+void exchange_respond_error(struct exchange *exchange, unsigned status, const char *code,
+                            const char *message);
 
-/* The same, and the connection ends: where the next request begins is not certain. */
-void exchange_refuse(struct exchange *exchange, const struct head_refusal *refusal);
+/* Sends an error response and closes the connection, because the start of the next request cannot
+ * be determined reliably. */
+void exchange_reject(struct exchange *exchange, const struct head_refusal *rejection);

@@ -4,13 +4,12 @@
 
 #include "common/base/assert.h"
 
-/* One header line. */
 struct field {
     struct nk_bytes name;
     struct nk_bytes value;
 };
 
-/* What the lines say about the frame of the request. */
+/* Counts the headers that affect message framing and routing. */
 struct frame {
     size_t hosts;
     size_t lengths;
@@ -20,39 +19,38 @@ struct frame {
 
 enum line {
     LINE_FIELD,
-    LINE_END, /* the empty one */
+    /* The empty line that terminates the headers. */
+    LINE_END,
     LINE_BAD,
 };
 
 static const struct head_refusal target_too_long = {414, "INVALID_ARGUMENT",
-                                                    "the request target has more than 4096 bytes"};
+                                                    "request target exceeds 4096 bytes"};
 static const struct head_refusal head_too_long = {431, "INVALID_ARGUMENT",
-                                                  "the request head has more than 8192 bytes"};
-static const struct head_refusal bad_line = {
-    400, "INVALID_ARGUMENT", "the request line is not a method, a target and a version"};
+                                                  "request headers exceed 8192 bytes"};
+static const struct head_refusal bad_line = {400, "INVALID_ARGUMENT", "malformed request line"};
 static const struct head_refusal bad_target = {
-    400, "INVALID_ARGUMENT", "the request target has a blank or a control character in it"};
-static const struct head_refusal bad_field = {400, "INVALID_ARGUMENT",
-                                              "a header line is not \"name: value\" and CRLF"};
+    400, "INVALID_ARGUMENT", "request target contains a space or a control character"};
+static const struct head_refusal bad_field = {400, "INVALID_ARGUMENT", "malformed header line"};
 static const struct head_refusal bad_host = {400, "INVALID_ARGUMENT",
-                                             "there must be one Host header"};
-static const struct head_refusal two_lengths = {400, "INVALID_ARGUMENT",
-                                                "the length of the body is said twice"};
+                                             "exactly one Host header is required"};
+static const struct head_refusal two_lengths = {
+    400, "INVALID_ARGUMENT", "multiple Content-Length or Transfer-Encoding headers"};
 static const struct head_refusal old_chunked = {400, "INVALID_ARGUMENT",
-                                                "HTTP/1.0 has no transfer codings"};
+                                                "HTTP/1.0 does not support Transfer-Encoding"};
 static const struct head_refusal unknown_coding = {501, "UNIMPLEMENTED",
-                                                   "the only transfer coding is chunked"};
+                                                   "only chunked Transfer-Encoding is supported"};
 
 static bool target_is_clean(struct nk_bytes target);
 static enum line next_line(struct nk_bytes fields, size_t *position, struct field *out_field);
 static bool is_name_byte(uint8_t byte);
 static bool is_value_byte(uint8_t byte);
 static void count_field(const struct field *field, struct frame *frame);
-static bool is_text(struct nk_bytes bytes, const char *text);
-static const struct head_refusal *frame_check(const struct frame *frame, const char *version);
+static bool equals_ignore_case(struct nk_bytes bytes, const char *text);
+static const struct head_refusal *check_framing(const struct frame *frame, const char *version);
 
-static_assert(HEAD_BYTES_MAX == 8192, "the messages above name it");
-static_assert(HEAD_TARGET_BYTES_MAX == 4096, "the messages above name it");
+static_assert(HEAD_BYTES_MAX == 8192, "update the error message");
+static_assert(HEAD_TARGET_BYTES_MAX == 4096, "update the error message");
 
 const struct head_refusal *head_check(const struct head *head)
 {
@@ -73,12 +71,13 @@ const struct head_refusal *head_check(const struct head *head)
     size_t position = 0;
     enum line line = LINE_BAD;
     if (head->fields.size >= 2 && head->fields.data[0] == 0 && head->fields.data[1] == 0) {
-        position = 2; /* the end of the request line */
+        /* Skip the CRLF of the request line. */
+        position = 2;
         while ((line = next_line(head->fields, &position, &field)) == LINE_FIELD) {
             count_field(&field, &frame);
         }
     }
-    return line == LINE_END ? frame_check(&frame, head->version) : &bad_field;
+    return line == LINE_END ? check_framing(&frame, head->version) : &bad_field;
 }
 
 static bool target_is_clean(struct nk_bytes target)
@@ -91,7 +90,7 @@ static bool target_is_clean(struct nk_bytes target)
     return target.size > 0;
 }
 
-/* name NUL value NUL NUL, or NUL NUL and nothing behind. */
+/* Parses a header of the form name NUL value NUL NUL, or the final NUL NUL. */
 static enum line next_line(struct nk_bytes fields, size_t *position, struct field *out_field)
 {
     const uint8_t *bytes = fields.data;
@@ -120,7 +119,7 @@ static enum line next_line(struct nk_bytes fields, size_t *position, struct fiel
     return LINE_FIELD;
 }
 
-/* A tchar of RFC 9110, 5.6.2. */
+/* Returns whether `byte` is a tchar as defined in RFC 9110, section 5.6.2. */
 static bool is_name_byte(uint8_t byte)
 {
     return (byte >= '0' && byte <= '9') || (byte >= 'A' && byte <= 'Z') ||
@@ -134,36 +133,36 @@ static bool is_value_byte(uint8_t byte)
 
 static void count_field(const struct field *field, struct frame *frame)
 {
-    if (is_text(field->name, "Host")) {
+    if (equals_ignore_case(field->name, "Host")) {
         frame->hosts++;
-    } else if (is_text(field->name, "Content-Length")) {
+    } else if (equals_ignore_case(field->name, "Content-Length")) {
         frame->lengths++;
-    } else if (is_text(field->name, "Transfer-Encoding")) {
+    } else if (equals_ignore_case(field->name, "Transfer-Encoding")) {
         struct nk_bytes value = field->value;
         while (value.size > 0 && (value.data[0] == ' ' || value.data[0] == '\t')) {
             value = nk_bytes_of(value.data + 1, value.size - 1);
         }
         frame->codings++;
-        frame->chunked = is_text(value, "chunked");
+        frame->chunked = equals_ignore_case(value, "chunked");
     }
 }
 
-static bool is_text(struct nk_bytes bytes, const char *text)
+static bool equals_ignore_case(struct nk_bytes bytes, const char *text)
 {
     return bytes.size == strlen(text) &&
            strncasecmp((const char *)bytes.data, text, bytes.size) == 0;
 }
 
-static const struct head_refusal *frame_check(const struct frame *frame, const char *version)
+static const struct head_refusal *check_framing(const struct frame *frame, const char *version)
 {
-    bool old = strcmp(version, "HTTP/1.0") == 0;
-    if (frame->hosts > 1 || (frame->hosts == 0 && !old)) {
+    bool is_http_1_0 = strcmp(version, "HTTP/1.0") == 0;
+    if (frame->hosts > 1 || (frame->hosts == 0 && !is_http_1_0)) {
         return &bad_host;
     }
     if (frame->lengths + frame->codings > 1) {
         return &two_lengths;
     }
-    if (frame->codings > 0 && old) {
+    if (frame->codings > 0 && is_http_1_0) {
         return &old_chunked;
     }
     if (frame->codings > 0 && !frame->chunked) {

@@ -1,12 +1,10 @@
 #pragma once
 
-/* A second check of a request's head, against request smuggling.  libmicrohttpd accepts heads that
- * another server can read in another way: names with blanks before the colon, folded lines (which
- * it adds to the name), NULs (which cut the text they are in), two lengths of one body, no Host.  A
- * proxy in front of this server could then see other requests than this server does, so all of that
- * is refused.  RFC 9112, sections 2.2, 3.2, 5 and 6.
+/* Validates the request line and headers to prevent request smuggling.
  *
- * Pure: bytes in, verdict out. */
+ * libmicrohttpd accepts requests that a proxy in front of it might parse differently: whitespace
+ * before a colon, folded lines, NUL bytes, conflicting body lengths and a missing Host header. This
+ * module rejects them, following RFC 9112, sections 2.2, 3.2, 5 and 6. It performs no I/O. */
 
 #include "common/base/bytes.h"
 
@@ -14,12 +12,15 @@
 #define HEAD_TARGET_BYTES_MAX ((size_t)4096)
 
 struct head {
-    bool line_is_whole;     /* method, target and version follow each other in memory */
-    struct nk_bytes target; /* as it came */
-    const char *version;    /* "HTTP/1.1" */
+    /* Whether the method, target and version are adjacent in libmicrohttpd's buffer. */
+    bool line_is_whole;
 
-    /* From the end of the version to the end of the head, as the library leaves it in its memory:
-     * the first colon of each line, each CR and each LF that ends one is a NUL. */
+    /* The raw request target. */
+    struct nk_bytes target;
+    const char *version;
+
+    /* The bytes from the end of the version to the end of the headers. libmicrohttpd has replaced
+     * the first colon of each line, and the CR and LF that terminate it, with NULs. */
     struct nk_bytes fields;
 };
 
@@ -29,5 +30,5 @@ struct head_refusal {
     const char *message;
 };
 
-/* NULL: nothing is wrong. */
+/* Returns the reason for rejecting the request, or NULL if it is valid. */
 const struct head_refusal *head_check(const struct head *head);

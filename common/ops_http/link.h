@@ -1,11 +1,13 @@
 #pragma once
 
-/* One connection.  From an answer to the end of the next request the server waits for the client,
- * which may be slow or silent.  Connections in that state are in a queue, the longest wait first.
- * The first one is ended when it has waited too long, and when no connection is free for a new
- * client. So clients that send a byte now and then cannot hold memory or keep other clients out.
+/* Tracks client connections and evicts slow ones.
  *
- * HTTP thread only. */
+ * Unless a handler is processing its request, a connection is waiting for the client. Waiting
+ * connections are queued, oldest first. They are closed if they wait too long or if the server
+ * needs a slot for a new client. A client that trickles bytes therefore cannot pin memory or lock
+ * out other clients.
+ *
+ * All functions run on the HTTP thread. */
 
 #include <stdint.h>
 
@@ -15,7 +17,7 @@
 
 struct MHD_Connection;
 
-/* What the connections from one IP address have together. */
+/* The resources used by all connections from one IP address. */
 struct host {
     size_t link_count;
     size_t body_bytes;
@@ -23,40 +25,48 @@ struct host {
 
 struct link {
     struct MHD_Connection *connection;
-    struct nk_list place; /* in the queue; not linked while the server owes an answer */
-    uint64_t since_us;    /* when the wait for the client began */
+
+    /* The node in the queue of waiting connections. It is unlinked while the handler has the
+     * request. */
+    struct nk_list queue_node;
+
+    /* The time at which the connection started waiting for the client. */
+    uint64_t since_us;
     int fd;
     struct nk_endpoint peer;
     struct host *host;
 
-    /* With TLS; else NULL. */
-    void *session; /* the library frees it before the link ends */
+    /* The TLS session, or NULL without TLS. libmicrohttpd frees it before the link is freed. */
+    void *session;
     bool established;
     const struct nk_tls_files *files;
-    struct nk_tls_client client; /* zeros: not checked yet */
 
-    /* Of the request whose first line was read last; NULL: none.  The text is ours; the library
-     * works on its own, so `end` says where that one ended. */
+    /* The result of verifying the client certificate. It is zeroed until the first check. */
+    struct nk_tls_client client;
+
+    /* A copy of the target from the latest request line, or NULL. `target_end` points to the end of
+     * the original in libmicrohttpd's buffer. */
     char *target;
     const char *target_end;
 };
 
-struct link *link_new(struct MHD_Connection *connection, struct nk_list *line, int fd,
+struct link *link_new(struct MHD_Connection *connection, struct nk_list *queue, int fd,
                       uint64_t now_us);
 void link_free(struct link **link);
 
-void link_set_target(struct link *link, const char *target); /* of the library */
+/* Saves the request target, which points into libmicrohttpd's buffer. */
+void link_set_target(struct link *link, const char *target);
 
-void link_waits_for_client(struct link *link, struct nk_list *line, uint64_t now_us);
-void link_waits_for_us(struct link *link);
+void link_mark_waiting(struct link *link, struct nk_list *queue, uint64_t now_us);
+void link_mark_busy(struct link *link);
 
-/* Answers the request in place of the library, for which the connection is closed from here on.
- * `title` and `message` need no escapes. */
-void link_refuse(struct link *link, unsigned status, const char *title, const char *message);
+/* Sends an error response directly, bypassing libmicrohttpd, and shuts down the socket for writing.
+ * `title` and `message` must not need escaping. */
+void link_reject(struct link *link, unsigned status, const char *title, const char *message);
 
-/* Ends the first one of the host that has most connections, if there is one; to the library it
- * looks as if the client had ended it. */
-void link_end_one(struct nk_list *line);
+/* Closes the oldest waiting connection of the host with the most connections. To libmicrohttpd, it
+ * appears that the client has disconnected. */
+void link_evict_one(struct nk_list *queue);
 
-/* Ends all that have waited since before `since_us`. */
-void link_end_older(struct nk_list *line, uint64_t since_us);
+/* Closes all connections that have been waiting since before `since_us`. */
+void link_evict_older(struct nk_list *queue, uint64_t since_us);

@@ -2,12 +2,16 @@
 
 #include "common/base/units.h"
 
-/* What one rendering needs and gives. */
+/* The inputs and outputs of a route's render function. */
 struct page {
     struct nk_health *health;
-    struct nk_registry *metrics; /* NULL: not offered */
-    const char *accept;          /* NULL: no such header */
-    bool ok;                     /* false: 503 */
+    struct nk_registry *metrics;
+
+    /* The Accept header, or NULL. */
+    const char *accept;
+
+    /* Selects status 200 if true, and 503 otherwise. */
+    bool ok;
     const char *content_type;
     struct nk_buf body;
 };
@@ -66,7 +70,7 @@ static const struct route {
 static const struct route *route_of(const struct exchange *exchange)
 {
     for (size_t i = 0; i < NK_COUNT_OF(routes); i++) {
-        if (strcmp(routes[i].path, exchange->plain.path) == 0) {
+        if (strcmp(routes[i].path, exchange->base.path) == 0) {
             return &routes[i];
         }
     }
@@ -85,11 +89,12 @@ bool routes_serve(struct exchange *exchange, struct nk_health *health, struct nk
     if (route == NULL || (route->render == render_metrics && metrics == NULL)) {
         return false;
     }
-    const char *method = exchange->plain.method;
+    const char *method = exchange->base.method;
     if (strcmp(method, "GET") != 0 && strcmp(method, "HEAD") != 0) {
         const struct nk_http_field allow = {"Allow", "GET, HEAD"};
-        exchange->plain.ops->answer_error(&exchange->plain, MHD_HTTP_METHOD_NOT_ALLOWED,
-                                          "UNIMPLEMENTED", "only GET and HEAD", &allow, 1);
+        exchange->base.ops->answer_error(&exchange->base, MHD_HTTP_METHOD_NOT_ALLOWED,
+                                         "UNIMPLEMENTED", "only GET and HEAD are allowed", &allow,
+                                         1);
         return true;
     }
     struct page page = {
@@ -100,7 +105,7 @@ bool routes_serve(struct exchange *exchange, struct nk_health *health, struct nk
         .content_type = "text/plain; charset=utf-8",
     };
     route->render(&page);
-    exchange_answer_taken(exchange, page.ok ? MHD_HTTP_OK : MHD_HTTP_SERVICE_UNAVAILABLE,
-                          page.content_type, &page.body);
+    exchange_respond_owned(exchange, page.ok ? MHD_HTTP_OK : MHD_HTTP_SERVICE_UNAVAILABLE,
+                           page.content_type, &page.body);
     return true;
 }

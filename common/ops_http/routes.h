@@ -1,11 +1,12 @@
 #pragma once
 
-/* The routes that every process has. */
+/* The health and metrics routes that every process serves. */
 
 #include "exchange.h"
 #include "ops_http.h"
 
-/* Answers the exchange if its path is one of ours; false: it is not. */
+/* Responds to the request and returns true if its path is one of these routes. */
 bool routes_serve(struct exchange *exchange, struct nk_health *health, struct nk_registry *metrics);
 
-bool routes_is_probe(const struct exchange *exchange); /* of health */
+/* Returns whether the request is for a health probe. */
+bool routes_is_probe(const struct exchange *exchange);

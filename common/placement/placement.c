@@ -1,7 +1,6 @@
-/* Each shard prefers the stores in an order of its own: by a hash of shard and store (rendezvous
- * hashing; Thaler and Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996).  So the
- * replicas of all shards spread over the stores, and a store that joins changes the order of the
- * others nowhere. */
+/* Each shard ranks the stores by a hash of the shard ID and the store ID. This is rendezvous
+ * hashing (Thaler and Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996). It spreads
+ * replicas evenly, and adding a store does not change the relative order of the existing stores. */
 
 #include "common/placement/placement.h"
 
@@ -10,7 +9,7 @@
 #include "common/base/hash.h"
 #include "common/base/units.h"
 
-static uint64_t weight_of(uint32_t shard, uint64_t store)
+static uint64_t rendezvous_weight(uint32_t shard, uint64_t store)
 {
     uint8_t pair[12];
     nk_put_u32(pair, shard);
@@ -18,7 +17,7 @@ static uint64_t weight_of(uint32_t shard, uint64_t store)
     return nk_xxh64(nk_bytes_of(pair, sizeof pair), 0);
 }
 
-static bool holds(const struct placement_plan *plan, uint64_t store)
+static bool plan_has_store(const struct placement_plan *plan, uint64_t store)
 {
     for (size_t i = 0; i < plan->count; i++) {
         if (plan->replicas[i].store == store) {
@@ -28,15 +27,16 @@ static bool holds(const struct placement_plan *plan, uint64_t store)
     return false;
 }
 
-/* Adds the store that the shard likes best of those that have no replica; false: there is none. */
-static bool add_next(struct placement_plan *plan, uint32_t shard, const uint64_t *stores,
-                     size_t store_count, bool voter)
+/* Adds a replica on the highest-ranked store that does not have one. Returns false if there is no
+ * such store. */
+static bool add_best_store(struct placement_plan *plan, uint32_t shard, const uint64_t *stores,
+                           size_t store_count, bool voter)
 {
     uint64_t best = 0;
     uint64_t best_weight = 0;
     for (size_t i = 0; i < store_count; i++) {
-        uint64_t weight = weight_of(shard, stores[i]);
-        if (!holds(plan, stores[i]) && (best == 0 || weight > best_weight)) {
+        uint64_t weight = rendezvous_weight(shard, stores[i]);
+        if (!plan_has_store(plan, stores[i]) && (best == 0 || weight > best_weight)) {
             best = stores[i];
             best_weight = weight;
         }
@@ -57,12 +57,13 @@ struct placement_plan placement_begin(uint32_t shard, uint32_t factor, uint64_t 
                                       const uint64_t *stores, size_t store_count)
 {
     struct placement_plan plan = {.replicas = {{first, true, true, false}}, .count = 1};
-    while (plan.count < wanted_count(factor) && add_next(&plan, shard, stores, store_count, true)) {
+    while (plan.count < wanted_count(factor) &&
+           add_best_store(&plan, shard, stores, store_count, true)) {
     }
     if (plan.count == 2) {
         plan.replicas[1].voter = false;
     }
-    plan.reason = "the group is created";
+    plan.reason = "initial configuration";
     return plan;
 }
 
@@ -71,10 +72,16 @@ struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint
                                      size_t now_count)
 {
     NK_ASSERT(now_count <= PLACEMENT_REPLICAS_MAX);
-    struct placement_plan all = {0};  /* but lost learners, which nothing waits for */
-    struct placement_plan live = {0}; /* without any that is lost */
+
+    /* All replicas except lost learners, which can be dropped without affecting the quorum. */
+    struct placement_plan all = {0};
+
+    /* The replicas that are not lost. */
+    struct placement_plan live = {0};
     size_t voters = 0;
-    size_t ready = 0; /* learners that have caught up */
+
+    /* The number of learners that have caught up. */
+    size_t ready = 0;
     for (size_t i = 0; i < now_count; i++) {
         if (now[i].voter || !now[i].lost) {
             all.replicas[all.count++] = now[i];
@@ -86,33 +93,35 @@ struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint
         }
     }
     if (all.count < now_count) {
-        all.reason = "a copy goes that is lost or has no room";
+        all.reason = "removing a learner that is lost or out of disk space";
         return all;
     }
     if (live.count < wanted_count(factor) && all.count < PLACEMENT_REPLICAS_MAX &&
-        add_next(&all, shard, stores, store_count, false)) {
-        all.reason = "a new replica: fewer than cluster.replication_factor";
+        add_best_store(&all, shard, stores, store_count, false)) {
+        all.reason = "adding a replica to reach cluster.replication_factor";
         return all;
     }
     if (live.count > wanted_count(factor) && voters < live.count) {
-        size_t at = live.count - 1; /* the newest */
+        /* Remove the most recently added learner. */
+        size_t at = live.count - 1;
         while (live.replicas[at].voter) {
             at--;
         }
         live.replicas[at] = live.replicas[--live.count];
-        live.reason = "a copy that is not needed: there are enough replicas";
+        live.reason = "removing a surplus learner";
         return live;
     }
     size_t lost = all.count - live.count;
     if (lost > 0 && live.count == voters && voters > lost) {
-        live.reason = "a replica goes that is lost or has no room; no other node can replace it";
+        live.reason =
+            "removing a replica that is lost or out of disk space; no replacement is available";
         return live;
     }
     if (ready > 0 && voters + ready > 2) {
         for (size_t i = 0; i < live.count; i++) {
             live.replicas[i].voter |= live.replicas[i].caught_up;
         }
-        live.reason = "the new replicas have caught up and get a vote";
+        live.reason = "promoting learners that have caught up";
     }
     return live;
 }
@@ -123,19 +132,19 @@ struct placement_plan placement_move(uint64_t from, uint64_t to,
     NK_ASSERT(now_count <= PLACEMENT_REPLICAS_MAX);
     struct placement_plan next = {0};
     const struct placement_replica *leaving = NULL;
-    const struct placement_replica *coming = NULL;
+    const struct placement_replica *joining = NULL;
     for (size_t i = 0; i < now_count; i++) {
         next.replicas[next.count++] = now[i];
         leaving = now[i].store == from ? &now[i] : leaving;
-        coming = now[i].store == to ? &now[i] : coming;
+        joining = now[i].store == to ? &now[i] : joining;
     }
-    if (coming == NULL && leaving != NULL && next.count < PLACEMENT_REPLICAS_MAX) {
+    if (joining == NULL && leaving != NULL && next.count < PLACEMENT_REPLICAS_MAX) {
         next.replicas[next.count++] = (struct placement_replica){.store = to};
-        next.reason = "a new replica: one moves";
-    } else if (coming != NULL && leaving != NULL && coming->caught_up) {
-        next.replicas[coming - now].voter |= leaving->voter;
+        next.reason = "adding a learner for a replica move";
+    } else if (joining != NULL && leaving != NULL && joining->caught_up) {
+        next.replicas[joining - now].voter |= leaving->voter;
         next.replicas[leaving - now] = next.replicas[--next.count];
-        next.reason = "the new replica has caught up and takes the place of another one";
+        next.reason = "replacing the moved replica with its caught-up learner";
     }
     return next;
 }
@@ -147,7 +156,7 @@ uint64_t placement_displaced(uint32_t shard, uint64_t to, const struct placement
     for (size_t i = 0; i < now_count; i++) {
         uint64_t store = now[i].store;
         if (store != to && now[i].voter &&
-            (least == 0 || weight_of(shard, store) < weight_of(shard, least))) {
+            (least == 0 || rendezvous_weight(shard, store) < rendezvous_weight(shard, least))) {
             least = store;
         }
     }
@@ -165,7 +174,7 @@ static const struct placement_load *load_of(uint64_t store, const struct placeme
     return NULL;
 }
 
-/* A difference of one is none that a change could make smaller. */
+/* A transfer helps only if the leader counts differ by at least two. */
 uint64_t placement_hand_over(uint64_t from, const struct placement_load *loads, size_t load_count,
                              const struct placement_replica *replicas, size_t replica_count)
 {

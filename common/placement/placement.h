@@ -1,11 +1,11 @@
 #pragma once
 
-/* Which stores hold the replicas of a shard, as a function: (stores, replicas, settings) -> the
- * next change.  No I/O, clock or thread; the same input gives the same plan on every node.
+/* Decides which stores hold the replicas of a shard. The functions are pure, so every node computes
+ * the same plan from the same input.
  *
- * A group changes in small steps, and each leaves it able to serve: a new replica is a learner
- * until it has caught up, then all learners become voters at once.  Two replicas are one voter and
- * one learner: with two voters, the death of either would stop all writes. */
+ * A group changes in small steps that keep it available. A new replica joins as a learner, and all
+ * learners that have caught up are promoted together. A group of two has one voter and one learner,
+ * because with two voters the failure of either would block writes. */
 
 #include "common/base/bytes.h"
 
@@ -16,15 +16,23 @@
 
 struct placement_replica {
     uint64_t store;
-    bool voter;     /* else a learner */
-    bool caught_up; /* it has nearly the whole log */
-    bool lost;      /* its data is, so it never comes back */
+
+    /* True for a voter, and false for a learner. */
+    bool voter;
+
+    /* Whether the replica has almost the entire log. */
+    bool caught_up;
+
+    /* Whether the replica is permanently gone, for example because its data was lost. */
+    bool lost;
 };
 
 struct placement_plan {
     struct placement_replica replicas[PLACEMENT_REPLICAS_MAX];
     size_t count;
-    const char *reason; /* for people; NULL: nothing has to change */
+
+    /* A human-readable reason for the change, or NULL if no change is needed. */
+    const char *reason;
 };
 
 /* Returns the replicas with which a group starts. The first replica is on the store `first` and
@@ -33,31 +41,35 @@ struct placement_plan {
 struct placement_plan placement_begin(uint32_t shard, uint32_t factor, uint64_t first,
                                       const uint64_t *stores, size_t store_count);
 
-/* The next step towards `factor` replicas, for a group that has those of `now`, at most
- * PLACEMENT_REPLICAS_MAX.  Lost ones leave the group when others have taken their place, or, if no
- * store can, when the rest can decide without them; and so do copies that a move has left.  One
- * step at a time: the next one is asked for when this one is committed. */
+/* Returns the next step toward `factor` replicas for a group whose current replicas are `now`.
+ * `now_count` is at most PLACEMENT_REPLICAS_MAX. The caller must commit each step before requesting
+ * the next one.
+ *
+ * A lost voter is removed once it has been replaced. If no store can replace it, it is removed as
+ * long as the remaining voters form a quorum. Surplus learners, such as those left by an
+ * interrupted move, are also removed. */
 struct placement_plan placement_grow(uint32_t shard, uint32_t factor, const uint64_t *stores,
                                      size_t store_count, const struct placement_replica *now,
                                      size_t now_count);
 
-/* The next step of a move: the store `to` gets a replica in place of the one on `from`.  That one
- * leaves in the same change in which the new one gets its vote. */
+/* Returns the next step in moving a replica from the store `from` to the store `to`. The old
+ * replica is removed in the same configuration change that promotes the new one. */
 struct placement_plan placement_move(uint64_t from, uint64_t to,
                                      const struct placement_replica *now, size_t now_count);
 
-/* Which store gives its place to a replica on `to`, if the request does not say it: that of the
- * voter that the shard likes least.  The answer is the same in each step of the move. */
+/* Returns the store whose replica a move to `to` replaces if the request does not name a source.
+ * This is the voter with the lowest rendezvous weight, so the result is stable throughout the
+ * move. */
 uint64_t placement_displaced(uint32_t shard, uint64_t to, const struct placement_replica *now,
                              size_t now_count);
 
-/* How many shards a live store leads. */
+/* The number of shards that a live store leads. */
 struct placement_load {
     uint64_t store;
     size_t leads;
 };
 
-/* To which voter of a shard its leader, on the store `from`, should hand over so that all stores
- * lead about as many; 0: to none. */
+/* Returns the store to which the leader on `from` should transfer leadership in order to balance
+ * the number of leaders per store, or 0 if no transfer is needed. */
 uint64_t placement_hand_over(uint64_t from, const struct placement_load *loads, size_t load_count,
                              const struct placement_replica *replicas, size_t replica_count);

@@ -1,4 +1,4 @@
-/* Sealed datagrams: README.md has the packet and the protocol. */
+/* Encrypts and authenticates datagrams. README.md describes the packet format and the protocol. */
 
 #include "common/secret/secret.h"
 
@@ -11,17 +11,19 @@
 #include "common/base/map.h"
 #include "common/base/units.h"
 
-#define INCARNATION_BYTES ((size_t)16)
-#define NONCE_BYTES       (INCARNATION_BYTES + 8)
-#define HEAD_BYTES        ((size_t)11)
-#define TAG_BYTES         ((size_t)crypto_aead_xchacha20poly1305_ietf_ABYTES)
-#define PACKET_BYTES_MAX  (NONCE_BYTES + HEAD_BYTES + NK_SEAL_DATAGRAM_BYTES_MAX + TAG_BYTES)
+#define INCARNATION_BYTES  ((size_t)16)
+#define NONCE_BYTES        (INCARNATION_BYTES + 8)
+#define HEAD_BYTES         ((size_t)11)
+#define TAG_BYTES          ((size_t)crypto_aead_xchacha20poly1305_ietf_ABYTES)
+#define PACKET_BYTES_MAX   (NONCE_BYTES + HEAD_BYTES + NK_SEAL_DATAGRAM_BYTES_MAX + TAG_BYTES)
 
-#define SENDERS_MAX       ((size_t)4096)
-#define DESTINATIONS_MAX  ((size_t)4096)
-#define KEPT_BYTES_MAX    ((size_t)(16 * NK_KIB)) /* for one destination */
-#define PACKETS_PER_CALL  256
-#define WINDOW            64
+#define SENDERS_MAX        ((size_t)4096)
+#define DESTINATIONS_MAX   ((size_t)4096)
+
+/* The limit on the datagrams buffered for one destination. */
+#define BUFFERED_BYTES_MAX ((size_t)(16 * NK_KIB))
+#define PACKETS_PER_CALL   256
+#define WINDOW             64
 
 enum kind {
     KIND_DATA = 1,
@@ -30,27 +32,39 @@ enum kind {
 };
 
 struct packet {
-    const uint8_t *incarnation; /* of the sender */
+    /* The sender's incarnation. */
+    const uint8_t *incarnation;
     uint64_t counter;
-    uint64_t receiver; /* the first 8 bytes of its incarnation */
+
+    /* The first 8 bytes of the receiver's incarnation. */
+    uint64_t receiver;
     enum kind kind;
     uint16_t destination;
     struct nk_bytes payload;
 };
 
-/* An incarnation that has sent packets to ours. */
+/* The anti-replay window for one sender incarnation. */
 struct sender {
     uint64_t highest;
-    uint64_t seen; /* bit i: the counter highest - i */
+
+    /* Bit i is set if the counter `highest - i` has been received. */
+    uint64_t seen;
 };
 
-/* An address that datagrams are sent to. */
+/* The handshake state for one destination address. */
 struct destination {
     struct nk_endpoint endpoint;
     uint16_t number;
-    uint64_t receiver;      /* 0: not known */
-    uint64_t hello_counter; /* of the first hello without an answer; 0: there is none */
-    struct nk_buf kept;     /* u16 size and datagram: all without a receiver, else the last one */
+
+    /* The first 8 bytes of the receiver's incarnation, or 0 if it is unknown. */
+    uint64_t receiver;
+
+    /* The counter of the oldest hello that is awaiting a welcome, or 0. */
+    uint64_t hello_counter;
+
+    /* Datagrams to send once a handshake completes, each prefixed with a u16 length. After the
+     * receiver is known, only the most recent datagram is retained. */
+    struct nk_buf buffered;
 };
 
 struct nk_seal {
@@ -59,12 +73,13 @@ struct nk_seal {
     size_t key_count;
     uint8_t incarnation[INCARNATION_BYTES];
     uint64_t counter;
-    struct nk_map senders;      /* by incarnation */
-    struct nk_map destinations; /* by endpoint */
+    struct nk_map senders;
+    struct nk_map destinations;
     struct destination *numbered[DESTINATIONS_MAX];
 };
 
-/* Packets for the former incarnation do not count any more, so its senders can be forgotten. */
+/* Picks a new random incarnation. The anti-replay windows can then be discarded, because packets
+ * addressed to the old incarnation are no longer accepted. */
 static void new_incarnation(struct nk_seal *seal)
 {
     size_t position = 0;
@@ -76,10 +91,10 @@ static void new_incarnation(struct nk_seal *seal)
     seal->incarnation[0] |= 1;
 }
 
-static void forget_destinations(struct nk_seal *seal)
+static void clear_destinations(struct nk_seal *seal)
 {
     for (size_t i = 0; i < seal->destinations.count; i++) {
-        nk_buf_deinit(&seal->numbered[i]->kept);
+        nk_buf_deinit(&seal->numbered[i]->buffered);
         nk_free(seal->numbered[i]);
     }
     nk_map_deinit(&seal->destinations);
@@ -106,7 +121,7 @@ void nk_seal_close(struct nk_seal **seal)
 {
     if (*seal != NULL) {
         new_incarnation(*seal);
-        forget_destinations(*seal);
+        clear_destinations(*seal);
         nk_map_deinit(&(*seal)->senders);
         nk_map_deinit(&(*seal)->destinations);
         nk_free(*seal);
@@ -134,7 +149,7 @@ static void send_packet(struct nk_seal *seal, const struct nk_endpoint *to, stru
     udp->ops->send(udp->ctx, to, nk_bytes_of(bytes, NONCE_BYTES + size + TAG_BYTES));
 }
 
-/* It is as long as its answer. */
+/* Sends a hello, which is padded to the size of the welcome that it triggers. */
 static void send_hello(struct nk_seal *seal, struct destination *destination)
 {
     static const uint8_t padding[8];
@@ -147,22 +162,22 @@ static void send_hello(struct nk_seal *seal, struct destination *destination)
 }
 
 static void send_welcome(struct nk_seal *seal, const struct nk_endpoint *to,
-                         const struct packet *answered)
+                         const struct packet *request)
 {
     uint8_t counter[8];
-    nk_put_u64(counter, answered->counter);
+    nk_put_u64(counter, request->counter);
     send_packet(seal, to,
-                (struct packet){.receiver = nk_get_u64(answered->incarnation),
+                (struct packet){.receiver = nk_get_u64(request->incarnation),
                                 .kind = KIND_WELCOME,
-                                .destination = answered->destination,
+                                .destination = request->destination,
                                 .payload = nk_bytes_of(counter, sizeof counter)});
 }
 
-static void send_kept(struct nk_seal *seal, const struct destination *destination)
+static void send_buffered(struct nk_seal *seal, const struct destination *destination)
 {
-    for (size_t at = 0; at < destination->kept.size;) {
-        struct nk_bytes datagram =
-            nk_bytes_of(destination->kept.data + at + 2, nk_get_u16(destination->kept.data + at));
+    for (size_t at = 0; at < destination->buffered.size;) {
+        struct nk_bytes datagram = nk_bytes_of(destination->buffered.data + at + 2,
+                                               nk_get_u16(destination->buffered.data + at));
         send_packet(seal, &destination->endpoint,
                     (struct packet){.receiver = destination->receiver,
                                     .kind = KIND_DATA,
@@ -178,7 +193,7 @@ static struct destination *destination_of(struct nk_seal *seal, const struct nk_
     struct destination *destination = nk_map_get(&seal->destinations, key);
     if (destination == NULL) {
         if (seal->destinations.count == DESTINATIONS_MAX) {
-            forget_destinations(seal);
+            clear_destinations(seal);
         }
         destination = nk_alloc_zero(1, sizeof *destination);
         destination->endpoint = *endpoint;
@@ -193,13 +208,14 @@ static void seal_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes d
 {
     struct nk_seal *seal = ctx;
     struct destination *destination = destination_of(seal, to);
-    if (destination->receiver != 0 || destination->kept.size + datagram.size > KEPT_BYTES_MAX) {
-        nk_buf_clear(&destination->kept);
+    if (destination->receiver != 0 ||
+        destination->buffered.size + datagram.size > BUFFERED_BYTES_MAX) {
+        nk_buf_clear(&destination->buffered);
     }
-    nk_put_u16(nk_buf_extend(&destination->kept, 2), (uint16_t)datagram.size);
-    nk_buf_append(&destination->kept, datagram);
+    nk_put_u16(nk_buf_extend(&destination->buffered, 2), (uint16_t)datagram.size);
+    nk_buf_append(&destination->buffered, datagram);
     if (destination->receiver != 0) {
-        send_kept(seal, destination);
+        send_buffered(seal, destination);
     } else {
         send_hello(seal, destination);
     }
@@ -207,7 +223,8 @@ static void seal_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes d
 
 /* ---- Receiving ---- */
 
-/* The packet points into `bytes` and `memory`. */
+/* Authenticates and decrypts a packet, trying each key. The result points into `bytes` and
+ * `memory`. */
 static bool open_packet(const struct nk_seal *seal, struct nk_bytes bytes,
                         uint8_t memory[PACKET_BYTES_MAX], struct packet *out_packet)
 {
@@ -233,8 +250,9 @@ static bool open_packet(const struct nk_seal *seal, struct nk_bytes bytes,
     return false;
 }
 
-/* The window of RFC 4303, 3.4.3.  False: the packet has come before, or may have. */
-static bool count_packet(struct nk_seal *seal, const struct packet *packet)
+/* Records the packet in the sender's anti-replay window (RFC 4303, section 3.4.3). Returns false if
+ * the packet is a duplicate or is too old to check. */
+static bool check_replay_window(struct nk_seal *seal, const struct packet *packet)
 {
     struct nk_bytes incarnation = nk_bytes_of(packet->incarnation, INCARNATION_BYTES);
     struct sender *sender = nk_map_get(&seal->senders, incarnation);
@@ -255,9 +273,9 @@ static bool count_packet(struct nk_seal *seal, const struct packet *packet)
     return true;
 }
 
-/* A recorded packet can make any process of the cluster send a welcome.  So only the answer to a
- * hello that is still open names the receiver. */
-static void take_welcome(struct nk_seal *seal, const struct packet *packet)
+/* Processes a welcome. An attacker can make any process send a welcome by replaying a packet to it,
+ * so only the response to an outstanding hello can set the receiver's incarnation. */
+static void handle_welcome(struct nk_seal *seal, const struct packet *packet)
 {
     if (packet->destination >= seal->destinations.count || packet->payload.size != 8) {
         return;
@@ -270,16 +288,16 @@ static void take_welcome(struct nk_seal *seal, const struct packet *packet)
         destination->hello_counter = 0;
         destination->receiver = receiver;
         if (is_new) {
-            send_kept(seal, destination);
+            send_buffered(seal, destination);
         }
     } else if (is_new) {
         send_hello(seal, destination);
     }
 }
 
-/* True: it has a datagram for the caller. */
-static bool take_packet(struct nk_seal *seal, const struct nk_endpoint *from,
-                        const struct packet *packet)
+/* Processes an authenticated packet, and returns true if it carries a datagram for the caller. */
+static bool handle_packet(struct nk_seal *seal, const struct nk_endpoint *from,
+                          const struct packet *packet)
 {
     if (seal->senders.count >= SENDERS_MAX) {
         new_incarnation(seal);
@@ -290,12 +308,12 @@ static bool take_packet(struct nk_seal *seal, const struct nk_endpoint *from,
         }
         return false;
     }
-    if (!count_packet(seal, packet)) {
-        seal->options.refused(seal->options.ctx, from, "it has come before");
+    if (!check_replay_window(seal, packet)) {
+        seal->options.refused(seal->options.ctx, from, "replayed packet");
         return false;
     }
     if (packet->kind == KIND_WELCOME) {
-        take_welcome(seal, packet);
+        handle_welcome(seal, packet);
     }
     return packet->kind == KIND_DATA;
 }
@@ -314,8 +332,8 @@ static bool seal_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_d
         struct packet packet;
         if (!open_packet(seal, nk_bytes_of(bytes, size), memory, &packet)) {
             seal->options.refused(seal->options.ctx, out_from,
-                                  "it is not sealed with a line of cluster.secret_file");
-        } else if (take_packet(seal, out_from, &packet)) {
+                                  "packet is not encrypted with a key from cluster.secret_file");
+        } else if (handle_packet(seal, out_from, &packet)) {
             *out_size = nk_min_size(packet.payload.size, capacity);
             memcpy(out_data, packet.payload.data, *out_size);
             return true;
@@ -324,7 +342,7 @@ static bool seal_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_d
     return false;
 }
 
-/* ---- What a seal does not change ---- */
+/* ---- Operations that are passed through ---- */
 
 static enum nk_err seal_look_up(void *ctx, const char *const *addresses, size_t count)
 {

@@ -22,7 +22,8 @@ enum nk_err nk_secret_parse(struct nk_bytes text, struct nk_secret *out_secret,
                            (const char *)text.data + at, LINE_BYTES, NULL, NULL, NULL) != 0) {
             nk_text_add(reason, "line ");
             nk_text_add_u64(reason, secret.count + 1);
-            nk_text_add(reason, " is not 64 hexadecimal digits; openssl rand -hex 32 makes them");
+            nk_text_add(reason,
+                        " is not 64 hexadecimal digits; generate a key with openssl rand -hex 32");
             return NK_INVALID;
         }
         secret.count++;

@@ -1,7 +1,8 @@
 #pragma once
 
-/* The cluster's secret, what is derived from it, and the tokens of users.  The only home of
- * libsodium.  No `reason` has a part of a secret or of a token.  Any thread, but for a seal. */
+/* The cluster secret, the keys derived from it, and user tokens. This is the only library that
+ * calls libsodium. Error messages never contain any part of a secret or a token. All functions are
+ * thread-safe except those that operate on a seal. */
 
 #include "common/base/err.h"
 #include "common/base/text.h"
@@ -12,21 +13,24 @@
 #define NK_SECRET_BYTES     ((size_t)32)
 #define NK_SECRET_LINES_MAX ((size_t)4)
 
-/* The first line is used, all are accepted. */
+/* The keys in a secret file, one per line. A process sends with the first key and accepts all of
+ * them, which allows keys to be rotated. */
 struct nk_secret {
     size_t count;
     uint8_t lines[NK_SECRET_LINES_MAX][NK_SECRET_BYTES];
 };
 
-/* `text` is a file with 64 hexadecimal digits in each line.  NK_INVALID: anything else. */
+/* Parses a secret file, in which each line has 64 hexadecimal digits. Returns NK_INVALID if the
+ * file is malformed. */
 NK_MUST_CHECK enum nk_err nk_secret_parse(struct nk_bytes text, struct nk_secret *out_secret,
                                           struct nk_text *reason);
 
-/* HKDF with SHA-256 (RFC 5869), without a salt, with `purpose` as its info. */
+/* Derives a key from the given line using HKDF-SHA256 (RFC 5869), with no salt and with `purpose`
+ * as the info string. */
 void nk_secret_derive(const struct nk_secret *secret, size_t line, const char *purpose,
                       uint8_t out_key[NK_SECRET_BYTES]);
 
-/* The Curve25519 keys of the bus. */
+/* A Curve25519 key pair for the bus. */
 struct nk_key_pair {
     uint8_t public_key[NK_SECRET_BYTES];
     uint8_t secret_key[NK_SECRET_BYTES];
@@ -34,48 +38,56 @@ struct nk_key_pair {
 
 struct nk_key_pair nk_secret_key_pair(const struct nk_secret *secret, size_t line);
 
-/* ---- Tokens: 32 to 128 printable ASCII characters without blanks ---- */
+/* ---- Tokens ---- */
 
-#define NK_TOKEN_SIZE       ((size_t)129) /* with the NUL */
+/* A token has 32 to 128 printable ASCII characters and no spaces. The size includes the NUL. */
+#define NK_TOKEN_SIZE       ((size_t)129)
 #define NK_TOKEN_HASH_BYTES ((size_t)32)
 
-void nk_token_new(char out_token[NK_TOKEN_SIZE]); /* 256 random bits */
+/* Generates a token with 256 random bits. */
+void nk_token_new(char out_token[NK_TOKEN_SIZE]);
 
-/* `text` is a file with one token, and perhaps the end of a line.  NK_INVALID: anything else. */
+/* Parses a file that contains one token and an optional newline. Returns NK_INVALID if the file is
+ * malformed. */
 NK_MUST_CHECK enum nk_err nk_token_parse(struct nk_bytes text, char out_token[NK_TOKEN_SIZE],
                                          struct nk_text *reason);
 
-/* `value` is that of an Authorization header: "Bearer TOKEN" (RFC 6750), or "Basic" with any name
- * and the token as the password (RFC 7617).  Anything else gives a text that is no token. */
+/* Extracts the token from an Authorization header, which is either "Bearer TOKEN" (RFC 6750) or
+ * "Basic" with the token as the password (RFC 7617). For any other value, the result is a string
+ * that matches no token. */
 void nk_token_of_header(struct nk_bytes value, char out_token[NK_TOKEN_SIZE]);
 
 void nk_token_hash(struct nk_bytes token, uint8_t out_sha256[NK_TOKEN_HASH_BYTES]);
 
-/* The time that it takes does not tell where they differ. */
+/* Compares two tokens in time that does not depend on their contents. */
 bool nk_token_equal(const char *a, const char *b);
 
-/* A token that proves that its maker had the secret at that time, and does not give it away.  It is
- * valid from NK_PROOF_MS before that time until as long after it. */
+/* A proof is a token that demonstrates possession of the secret at a given time without revealing
+ * it. It is valid for NK_PROOF_MS before and after that time. */
 #define NK_PROOF_MS ((uint64_t)(5 * 60 * 1000))
 
 void nk_proof_make(const struct nk_secret *secret, uint64_t wall_ms, char out_token[NK_TOKEN_SIZE]);
 
-/* NK_NOT_FOUND: the token is of another kind.  NK_UNAUTHENTICATED: it is of another secret.
- * NK_EXPIRED: it is of another time. */
+/* Verifies a proof. Returns NK_NOT_FOUND if the token is not a proof, NK_UNAUTHENTICATED if it was
+ * made with a different secret, or NK_EXPIRED if it is not valid at `wall_ms`. */
 NK_MUST_CHECK enum nk_err nk_proof_check(const struct nk_secret *secret, uint64_t wall_ms,
                                          const char *token);
 
-/* ---- Sealed datagrams (README.md) ---- */
+/* ---- Sealed datagrams (see README.md) ---- */
 
-#define NK_SEAL_DATAGRAM_BYTES_MAX ((size_t)1400) /* before the seal, which adds 51 */
+/* The maximum payload size. Sealing adds 51 bytes. */
+#define NK_SEAL_DATAGRAM_BYTES_MAX ((size_t)1400)
 
 struct nk_seal;
 
 struct nk_seal_options {
-    const struct nk_secret *secret; /* copied */
-    struct nk_udp udp;              /* carries the packets; borrowed until close */
+    /* The secret is needed only during nk_seal_open. */
+    const struct nk_secret *secret;
 
-    /* Called in receive() for a packet of a stranger, or one that has come before. */
+    /* The underlying transport, which must remain valid until the seal is closed. */
+    struct nk_udp udp;
+
+    /* Called from receive() for each packet that fails authentication or is a replay. */
     void (*refused)(void *ctx, const struct nk_endpoint *from, const char *reason);
     void *ctx;
 };
@@ -83,7 +95,8 @@ struct nk_seal_options {
 void nk_seal_open(const struct nk_seal_options *options, struct nk_seal **out_seal);
 void nk_seal_close(struct nk_seal **seal);
 
-/* A datagram arrives at most once, and only at the process that it was sent to.  The first ones for
- * a process wait for one round trip, during which both sides must call receive().  That may return
- * false while more packets wait, if it has dropped many.  One thread. */
+/* Returns a UDP interface that delivers each datagram at most once, and only to the intended
+ * process. The first datagrams to a peer are delayed by a one-round-trip handshake, during which
+ * both sides must call receive(). After dropping many packets, receive() may return false even
+ * though more are waiting. Not thread-safe. */
 struct nk_udp nk_seal_udp(struct nk_seal *seal);

@@ -1,5 +1,6 @@
-/* A token of a user is "nk_" and 64 hexadecimal digits; others of 32 to 128 characters are taken,
- * too.  A proof is "nk-proof.", the time in milliseconds, ".", and its HMAC in hexadecimal. */
+/* A generated token is "nk_" followed by 64 hexadecimal digits, but any string of 32 to 128
+ * printable characters is accepted. A proof has the form "nk-proof.<milliseconds>.<HMAC in
+ * hexadecimal>". */
 
 #include "common/secret/secret.h"
 
@@ -10,7 +11,9 @@
 #include "common/base/units.h"
 
 #define TOKEN_BYTES_MIN ((size_t)32)
-#define BASIC_BYTES_MAX ((size_t)512) /* name, colon and password */
+
+/* The size limit of a decoded "user:password" pair. */
+#define BASIC_BYTES_MAX ((size_t)512)
 
 static const char proof_prefix[] = "nk-proof.";
 
@@ -33,7 +36,7 @@ void nk_token_new(char out_token[NK_TOKEN_SIZE])
     add_hex(&text, bytes, sizeof bytes);
 }
 
-/* False: it is none. */
+/* Copies `token` to `out_token` and returns true if it is a valid token. */
 static bool copy_token(struct nk_bytes token, char out_token[NK_TOKEN_SIZE])
 {
     bool valid = token.size >= TOKEN_BYTES_MIN && token.size < NK_TOKEN_SIZE;
@@ -52,17 +55,19 @@ enum nk_err nk_token_parse(struct nk_bytes text, char out_token[NK_TOKEN_SIZE],
 {
     text.size -= text.size > 0 && text.data[text.size - 1] == '\n';
     if (!copy_token(text, out_token)) {
-        nk_text_add(reason,
-                    text.size == 0
-                        ? "the file is empty"
-                        : "a token is one line of 32 to 128 printable characters without blanks");
+        nk_text_add(
+            reason,
+            text.size == 0
+                ? "the file is empty"
+                : "a token must be one line of 32 to 128 printable characters without spaces");
         return NK_INVALID;
     }
     return NK_OK;
 }
 
-/* What follows the scheme and its blanks; nothing if `value` has another scheme. */
-static struct nk_bytes behind(struct nk_bytes value, const char *scheme)
+/* Returns the credentials that follow `scheme`, or an empty string if `value` uses another
+ * scheme. */
+static struct nk_bytes strip_scheme(struct nk_bytes value, const char *scheme)
 {
     size_t at = strlen(scheme);
     if (value.size < at || strncasecmp((const char *)value.data, scheme, at) != 0) {
@@ -76,8 +81,8 @@ static struct nk_bytes behind(struct nk_bytes value, const char *scheme)
 
 void nk_token_of_header(struct nk_bytes value, char out_token[NK_TOKEN_SIZE])
 {
-    struct nk_bytes token = behind(value, "Bearer ");
-    struct nk_bytes basic = behind(value, "Basic ");
+    struct nk_bytes token = strip_scheme(value, "Bearer ");
+    struct nk_bytes basic = strip_scheme(value, "Basic ");
     uint8_t pair[BASIC_BYTES_MAX];
     size_t size;
     if (basic.size > 0 &&
@@ -128,16 +133,16 @@ enum nk_err nk_proof_check(const struct nk_secret *secret, uint64_t wall_ms, con
         return NK_NOT_FOUND;
     }
     const char *time = token + strlen(proof_prefix);
-    uint64_t made_ms;
-    if (!nk_text_parse_u64(nk_bytes_of(time, strcspn(time, ".")), &made_ms)) {
+    uint64_t issued_ms;
+    if (!nk_text_parse_u64(nk_bytes_of(time, strcspn(time, ".")), &issued_ms)) {
         return NK_UNAUTHENTICATED;
     }
     for (size_t line = 0; line < secret->count; line++) {
-        char right[NK_TOKEN_SIZE];
-        make_proof(secret, line, made_ms, right);
-        if (nk_token_equal(token, right)) {
-            uint64_t apart_ms = nk_max_u64(made_ms, wall_ms) - nk_min_u64(made_ms, wall_ms);
-            return apart_ms <= NK_PROOF_MS ? NK_OK : NK_EXPIRED;
+        char expected[NK_TOKEN_SIZE];
+        make_proof(secret, line, issued_ms, expected);
+        if (nk_token_equal(token, expected)) {
+            uint64_t skew_ms = nk_max_u64(issued_ms, wall_ms) - nk_min_u64(issued_ms, wall_ms);
+            return skew_ms <= NK_PROOF_MS ? NK_OK : NK_EXPIRED;
         }
     }
     return NK_UNAUTHENTICATED;

@@ -7,18 +7,25 @@
 #include "common/base/spin.h"
 #include "common/base/units.h"
 
-#define FILE_BYTES_MAX  ((size_t)NK_MIB)
-#define SECONDS_PER_DAY (24 * 60 * 60)
-#define FAILURES_QUIET  3 /* a certificate and its key are not replaced in one step */
+#define FILE_BYTES_MAX    ((size_t)NK_MIB)
+#define SECONDS_PER_DAY   (24 * 60 * 60)
+
+/* The number of consecutive failed reloads before an error is logged. Brief failures are expected
+ * because the certificate and the key are not replaced atomically. */
+#define FAILURE_THRESHOLD 3
 
 static const char *const settings[FILE_COUNT] = {"tls.cert_file", "tls.key_file",
                                                  "tls.client_ca_file"};
 
 struct nk_tls {
     struct nk_tls_options options;
-    atomic_flag lock; /* protects the pointer */
+
+    /* Protects the `files` pointer. */
+    atomic_flag lock;
     struct files *files;
-    unsigned failures; /* in a row */
+
+    /* The number of consecutive failed reloads. */
+    unsigned failures;
     struct nk_gauge days_left[FILE_COUNT];
     struct nk_gauge unusable;
 };
@@ -48,7 +55,7 @@ static enum nk_err read_texts(const struct nk_tls *tls, struct files *files, str
     return NK_OK;
 }
 
-/* Returns an error of GnuTLS, or 0. */
+/* Records the earliest expiration time in a certificate file. Returns 0 or a GnuTLS error code. */
 static int find_expiry(struct files *files, size_t file)
 {
     gnutls_datum_t text = datum_of(&files->texts[file]);
@@ -69,7 +76,7 @@ static int find_expiry(struct files *files, size_t file)
     return 0;
 }
 
-static enum nk_err parse(struct files *files, struct nk_text *reason)
+static enum nk_err parse_files(struct files *files, struct nk_text *reason)
 {
     int error = gnutls_certificate_allocate_credentials(&files->credentials);
     NK_ASSERT(error == 0);
@@ -92,9 +99,10 @@ static enum nk_err parse(struct files *files, struct nk_text *reason)
     }
     if (error < 0) {
         nk_text_add(reason, settings[file]);
-        nk_text_add(reason, file == FILE_KEY ? " must have the certificate's key as PEM, without a "
-                                               "password: "
-                                             : " must have certificates as PEM: ");
+        nk_text_add(reason, file == FILE_KEY
+                                ? " must contain the certificate's key in PEM format, without a "
+                                  "password: "
+                                : " must contain certificates in PEM format: ");
         nk_text_add(reason, gnutls_strerror(error));
     }
     return error < 0 ? NK_INVALID : NK_OK;
@@ -109,7 +117,7 @@ static bool same_texts(const struct files *a, const struct files *b)
     return same;
 }
 
-static void release(struct files *files)
+static void release_files(struct files *files)
 {
     if (files != NULL && atomic_fetch_sub(&files->references, 1) == 1) {
         if (files->credentials != NULL) {
@@ -122,26 +130,26 @@ static void release(struct files *files)
     }
 }
 
-static enum nk_err load(struct nk_tls *tls, struct nk_text *reason)
+static enum nk_err reload_files(struct nk_tls *tls, struct nk_text *reason)
 {
-    struct files *former = tls->files;
+    struct files *previous = tls->files;
     struct files *files = nk_alloc_zero(1, sizeof *files);
     atomic_init(&files->references, 1);
     enum nk_err err = read_texts(tls, files, reason);
-    if (err != NK_OK || (former != NULL && same_texts(files, former)) ||
-        (err = parse(files, reason)) != NK_OK) {
-        release(files);
+    if (err != NK_OK || (previous != NULL && same_texts(files, previous)) ||
+        (err = parse_files(files, reason)) != NK_OK) {
+        release_files(files);
         return err;
     }
-    files->plain.number = former != NULL ? former->plain.number + 1 : 1;
+    files->plain.number = previous != NULL ? previous->plain.number + 1 : 1;
     nk_spin_lock(&tls->lock);
     tls->files = files;
     nk_spin_unlock(&tls->lock);
-    release(former);
+    release_files(previous);
     return NK_OK;
 }
 
-static void show_days(struct nk_tls *tls)
+static void update_expiry_gauges(struct nk_tls *tls)
 {
     int64_t now_s = (int64_t)(nk_wall_ms(&tls->options.clock) / NK_MS_PER_SEC);
     for (size_t i = 0; i < FILE_COUNT; i++) {
@@ -150,11 +158,11 @@ static void show_days(struct nk_tls *tls)
     }
 }
 
-static void add_days(struct nk_tls *tls, size_t file)
+static void register_expiry_gauge(struct nk_tls *tls, size_t file)
 {
     struct nk_metric metric = {
         .name = "tls_certificate_days_left",
-        .help = "Whole days until the first certificate of the file expires.",
+        .help = "Number of full days until the earliest certificate in the file expires.",
         .labels = {{"file", settings[file] + strlen("tls.")}},
     };
     (void)nk_registry_add_gauge(tls->options.metrics, &metric, &tls->days_left[file]);
@@ -166,18 +174,19 @@ enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **ou
     struct nk_tls *tls = nk_alloc_zero(1, sizeof *tls);
     tls->options = *options;
     atomic_flag_clear(&tls->lock);
-    enum nk_err err = load(tls, reason);
+    enum nk_err err = reload_files(tls, reason);
     if (err != NK_OK) {
         nk_free(tls);
         return err;
     }
-    show_days(tls);
-    add_days(tls, FILE_CHAIN);
+    update_expiry_gauges(tls);
+    register_expiry_gauge(tls, FILE_CHAIN);
     if (tls->files->plain.client_ca != NULL) {
-        add_days(tls, FILE_CLIENT_CA);
+        register_expiry_gauge(tls, FILE_CLIENT_CA);
     }
     nk_registry_gauge(options->metrics, "tls_files_unusable",
-                      "1 while the TLS files cannot be used, and former ones are.", &tls->unusable);
+                      "1 if the TLS files failed to reload and the previous ones are in use.",
+                      &tls->unusable);
     *out_tls = tls;
     return NK_OK;
 }
@@ -185,7 +194,7 @@ enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **ou
 void nk_tls_close(struct nk_tls **tls)
 {
     if (*tls != NULL) {
-        release((*tls)->files);
+        release_files((*tls)->files);
         nk_free(*tls);
         *tls = NULL;
     }
@@ -197,16 +206,17 @@ void nk_tls_refresh(struct nk_tls *tls)
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
     uint64_t number = tls->files->plain.number;
-    tls->failures = load(tls, &reason) == NK_OK ? 0 : tls->failures + 1;
-    if (tls->failures == FAILURES_QUIET) {
-        nk_log_error(&tls->options.log, "tls", "the TLS files cannot be used; the former ones stay",
+    tls->failures = reload_files(tls, &reason) == NK_OK ? 0 : tls->failures + 1;
+    if (tls->failures == FAILURE_THRESHOLD) {
+        nk_log_error(&tls->options.log, "tls",
+                     "failed to reload the TLS files; using the previous ones",
                      NK_LOG_TEXT("reason", line));
     } else if (tls->files->plain.number != number) {
-        nk_log_info(&tls->options.log, "tls", "new connections get the new TLS files",
+        nk_log_info(&tls->options.log, "tls", "reloaded the TLS files",
                     NK_LOG_TEXT("cert_file", tls->options.config->tls.cert_file));
     }
-    nk_gauge_set(&tls->unusable, tls->failures >= FAILURES_QUIET);
-    show_days(tls);
+    nk_gauge_set(&tls->unusable, tls->failures >= FAILURE_THRESHOLD);
+    update_expiry_gauges(tls);
 }
 
 const struct nk_tls_files *nk_tls_acquire(struct nk_tls *tls)
@@ -220,6 +230,6 @@ const struct nk_tls_files *nk_tls_acquire(struct nk_tls *tls)
 
 void nk_tls_release(const struct nk_tls_files **files)
 {
-    release((struct files *)(uintptr_t)*files);
+    release_files((struct files *)(uintptr_t)*files);
     *files = NULL;
 }

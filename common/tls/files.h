@@ -7,9 +7,14 @@
 enum { FILE_CHAIN, FILE_KEY, FILE_CLIENT_CA, FILE_COUNT };
 
 struct files {
-    struct nk_tls_files plain; /* first, so that a pointer to it can be cast to this struct */
+    /* Must be the first member so that pointers can be cast. */
+    struct nk_tls_files plain;
     _Atomic size_t references;
-    struct nk_buf texts[FILE_COUNT]; /* each with a NUL; empty: not set */
-    int64_t expires_s[FILE_COUNT];   /* the first of its certificates */
+
+    /* The NUL-terminated contents of each file. A buffer is empty if its file is not configured. */
+    struct nk_buf texts[FILE_COUNT];
+
+    /* The earliest expiration time of the certificates in each file. */
+    int64_t expires_s[FILE_COUNT];
     gnutls_certificate_credentials_t credentials;
 };

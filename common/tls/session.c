@@ -6,20 +6,21 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-static int finished(gnutls_session_t session, unsigned type, unsigned when, unsigned incoming,
-                    const gnutls_datum_t *message)
+static int on_handshake_finished(gnutls_session_t session, unsigned type, unsigned when,
+                                 unsigned incoming, const gnutls_datum_t *message)
 {
     (void)type, (void)when, (void)message;
     *(bool *)gnutls_db_get_ptr(session) |= incoming != 0;
     return 0;
 }
 
-/* libmicrohttpd has the session's own pointer.  That of the session cache is free. */
+/* `established` is stored in the session cache pointer, because libmicrohttpd uses the session's
+ * user pointer. */
 void nk_tls_serve(const struct nk_tls_files *files, void *session, bool *established)
 {
     gnutls_db_set_ptr(session, established);
     gnutls_handshake_set_hook_function(session, GNUTLS_HANDSHAKE_FINISHED, GNUTLS_HOOK_POST,
-                                       finished);
+                                       on_handshake_finished);
     int error = gnutls_credentials_set(session, GNUTLS_CRD_CERTIFICATE,
                                        ((const struct files *)files)->credentials);
     NK_ASSERT(error == 0);
@@ -28,22 +29,22 @@ void nk_tls_serve(const struct nk_tls_files *files, void *session, bool *establi
     }
 }
 
-static const char *refusal_of(unsigned status)
+static const char *describe_verify_status(unsigned status)
 {
     if ((status & (GNUTLS_CERT_SIGNER_NOT_FOUND | GNUTLS_CERT_SIGNATURE_FAILURE)) != 0) {
-        return "the client certificate is of another authority";
+        return "the client certificate is signed by an unknown authority";
     }
     if ((status & (GNUTLS_CERT_EXPIRED | GNUTLS_CERT_NOT_ACTIVATED)) != 0) {
-        return "the client certificate has expired, or is not valid yet";
+        return "the client certificate has expired or is not yet valid";
     }
-    return status != 0 ? "the client certificate is not valid for a client" : NULL;
+    return status != 0 ? "the client certificate is not valid for client authentication" : NULL;
 }
 
 void nk_tls_verify(void *session, struct nk_tls_client *out_client)
 {
     static unsigned char for_clients[] = GNUTLS_KP_TLS_WWW_CLIENT;
     gnutls_typed_vdata_st purpose = {.type = GNUTLS_DT_KEY_PURPOSE_OID, .data = for_clients};
-    *out_client = (struct nk_tls_client){.refusal = "a client certificate is needed"};
+    *out_client = (struct nk_tls_client){.refusal = "a client certificate is required"};
     unsigned count = 0;
     unsigned status;
     const gnutls_datum_t *chain = gnutls_certificate_get_peers(session, &count);
@@ -54,7 +55,7 @@ void nk_tls_verify(void *session, struct nk_tls_client *out_client)
     int error = gnutls_x509_crt_init(&certificate);
     NK_ASSERT(error == 0);
     if (gnutls_x509_crt_import(certificate, &chain[0], GNUTLS_X509_FMT_DER) == 0) {
-        out_client->refusal = refusal_of(status);
+        out_client->refusal = describe_verify_status(status);
         out_client->expires_ms =
             (uint64_t)gnutls_x509_crt_get_expiration_time(certificate) * NK_MS_PER_SEC;
         size_t size = sizeof out_client->name;
@@ -72,8 +73,9 @@ void nk_tls_send(void *session, struct nk_bytes bytes)
     (void)gnutls_record_send(session, bytes.data, bytes.size);
 }
 
-/* Whether the call that has returned `result` is to be made again. */
-static bool wait_if_asked(gnutls_session_t session, ssize_t result, int timeout_ms)
+/* Waits for the socket if `result` indicates that the call would block. Returns whether to
+ * retry. */
+static bool wait_for_retry(gnutls_session_t session, ssize_t result, int timeout_ms)
 {
     struct pollfd wanted = {.fd = gnutls_transport_get_int(session),
                             .events = gnutls_record_get_direction(session) == 0 ? POLLIN : POLLOUT};
@@ -86,18 +88,19 @@ size_t nk_tls_ask(int fd, int timeout_ms, struct nk_bytes request, char *out_ans
 {
     gnutls_certificate_credentials_t credentials;
     gnutls_session_t session;
-    bool made = gnutls_certificate_allocate_credentials(&credentials) == 0 &&
-                gnutls_init(&session, GNUTLS_CLIENT | GNUTLS_NONBLOCK | GNUTLS_NO_SIGNAL) == 0 &&
-                gnutls_priority_set_direct(session, NK_TLS_PRIORITIES, NULL) == 0 &&
-                gnutls_credentials_set(session, GNUTLS_CRD_CERTIFICATE, credentials) == 0;
-    NK_ASSERT(made);
+    bool initialized =
+        gnutls_certificate_allocate_credentials(&credentials) == 0 &&
+        gnutls_init(&session, GNUTLS_CLIENT | GNUTLS_NONBLOCK | GNUTLS_NO_SIGNAL) == 0 &&
+        gnutls_priority_set_direct(session, NK_TLS_PRIORITIES, NULL) == 0 &&
+        gnutls_credentials_set(session, GNUTLS_CRD_CERTIFICATE, credentials) == 0;
+    NK_ASSERT(initialized);
     gnutls_transport_set_int(session, fd);
     ssize_t result;
-    while (wait_if_asked(session, result = gnutls_handshake(session), timeout_ms)) {
+    while (wait_for_retry(session, result = gnutls_handshake(session), timeout_ms)) {
     }
     if (result == 0 && gnutls_record_send(session, request.data, request.size) > 0) {
-        while (wait_if_asked(session, result = gnutls_record_recv(session, out_answer, capacity),
-                             timeout_ms)) {
+        while (wait_for_retry(session, result = gnutls_record_recv(session, out_answer, capacity),
+                              timeout_ms)) {
         }
     }
     gnutls_deinit(session);

@@ -1,7 +1,8 @@
 #pragma once
 
-/* The certificate of a gateway, read again when its files change, and the TLS sessions of its HTTP
- * port.  The only home of GnuTLS, which libmicrohttpd uses; gRPC gets the texts of the files. */
+/* Loads the gateway's TLS files, reloads them when they change, and manages the TLS sessions of the
+ * HTTP port. This is the only library that calls GnuTLS, which libmicrohttpd uses. gRPC receives
+ * the files as PEM text. */
 
 #include "common/base/buf.h"
 #include "common/config/config.h"
@@ -9,63 +10,79 @@
 #include "common/env/log.h"
 #include "common/observe/observe.h"
 
-/* ---- The files ---- */
+/* ---- Certificate files ---- */
 
 struct nk_tls;
 
 struct nk_tls_options {
-    const struct nk_config *config; /* borrowed until close */
+    /* Must remain valid until nk_tls_close. */
+    const struct nk_config *config;
     enum nk_err (*read_file)(const char *path, size_t bytes_max, struct nk_buf *out,
                              struct nk_text *reason);
     struct nk_clock clock;
     struct nk_log log;
-    struct nk_registry *metrics; /* not rendered after close */
+
+    /* The registry must not be rendered after nk_tls_close. */
+    struct nk_registry *metrics;
 };
 
-/* What the files had at one moment; the key is that of the certificate.  Constant. */
+/* An immutable snapshot of the TLS files. The key has been checked against the certificate. */
 struct nk_tls_files {
-    uint64_t number; /* 1, 2, 3 ... */
+    /* The generation, which starts at 1 and increases with each reload. */
+    uint64_t number;
     const char *chain;
     const char *key;
-    const char *client_ca; /* NULL: clients need no certificate */
+
+    /* The CAs for client certificates, or NULL if clients do not need a certificate. */
+    const char *client_ca;
 };
 
-/* NK_INVALID: a file cannot be read or used. */
+/* Loads the configured files. Returns NK_INVALID if a file is unreadable or invalid. */
 NK_MUST_CHECK enum nk_err nk_tls_open(const struct nk_tls_options *options, struct nk_tls **out_tls,
                                       struct nk_text *reason);
 void nk_tls_close(struct nk_tls **tls);
 
-/* Reads the files.  While they cannot be used, for instance between the copying of a certificate
- * and of its key, the former ones stay.  One thread, about once a second. */
+/* Reloads the files if they have changed. If they are invalid, for example because the certificate
+ * has been replaced but the key has not, the previous files remain in use. Call it about once per
+ * second from a single thread. */
 void nk_tls_refresh(struct nk_tls *tls);
 
-/* The latest ones, until nk_tls_release.  Any thread. */
+/* Returns a reference to the current files, which the caller releases with nk_tls_release. May be
+ * called on any thread. */
 const struct nk_tls_files *nk_tls_acquire(struct nk_tls *tls);
 void nk_tls_release(const struct nk_tls_files **files);
 
-/* ---- Sessions: `session` is a gnutls_session_t, used by one thread ---- */
+/* ---- Sessions ----
+ *
+ * `session` is a gnutls_session_t, which only one thread may use. */
 
 #define NK_TLS_PRIORITIES "NORMAL:-VERS-TLS1.0:-VERS-TLS1.1"
 #define NK_TLS_NAME_SIZE  ((size_t)65)
 
-/* Before the handshake: the session shows the certificate of `files`, which it borrows, and asks
- * for the client's if these have authorities.  It sets *established when the handshake has
- * succeeded. */
+/* Configures a session before its handshake to present the certificate in `files`, and to request a
+ * client certificate if client CAs are configured. `files` must outlive the session. *established
+ * is set when the handshake succeeds. */
 void nk_tls_serve(const struct nk_tls_files *files, void *session, bool *established);
 
 struct nk_tls_client {
-    const char *refusal;         /* a constant sentence; NULL: the certificate is valid */
-    uint64_t expires_ms;         /* wall clock */
-    char name[NK_TLS_NAME_SIZE]; /* its first common name; "" if it has none that fits */
+    /* A static string that explains why the certificate was rejected, or NULL if it is valid. */
+    const char *refusal;
+
+    /* The expiration time in milliseconds since the Unix epoch. */
+    uint64_t expires_ms;
+
+    /* The first common name, or "" if it is missing or too long. */
+    char name[NK_TLS_NAME_SIZE];
 };
 
-/* Checks the client's certificate, after the handshake. */
+/* Verifies the client's certificate after the handshake. */
 void nk_tls_verify(void *session, struct nk_tls_client *out_client);
 
-/* Sends what fits at once. */
+/* Sends as much of `bytes` as possible without blocking. */
 void nk_tls_send(void *session, struct nk_bytes bytes);
 
-/* For probes of the own node: sends `request` over a connection that does not block, and returns
- * how many bytes of the answer have come.  The server's certificate is not checked. */
+/* Performs a TLS handshake on a non-blocking socket, sends `request` and returns the number of
+ * response bytes received. It is meant only for probing the local node, and does not verify the
+ * server's certificate. */
 size_t nk_tls_ask(int fd, int timeout_ms, struct nk_bytes request, char *out_answer,
                   size_t capacity);

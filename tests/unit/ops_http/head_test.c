@@ -42,8 +42,8 @@ static unsigned verdict(const char *version, struct nk_bytes lines)
         .version = version,
         .fields = fields_of(lines, &memory),
     };
-    const struct head_refusal *refusal = head_check(&head);
-    return refusal != NULL ? refusal->status : 0;
+    const struct head_refusal *rejection = head_check(&head);
+    return rejection != NULL ? rejection->status : 0;
 }
 
 struct lines_case {
@@ -143,8 +143,8 @@ Test(ops_http_head, the_target_is_visible_and_whole)
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         head.target = cases[i].lines;
-        const struct head_refusal *refusal = head_check(&head);
-        cr_expect_eq(refusal != NULL ? refusal->status : 0, cases[i].status, "case %zu", i);
+        const struct head_refusal *rejection = head_check(&head);
+        cr_expect_eq(rejection != NULL ? rejection->status : 0, cases[i].status, "case %zu", i);
     }
     head.target = TEXT("/");
     head.line_is_whole = false;
