@@ -1,4 +1,4 @@
-# protobuf-c code for every .proto, plus the frame around messages.
+# Builds the generated protobuf-c code and the frame codec.
 find_program(PROTOC_C protoc-c REQUIRED)
 set(proto_files
   norikv/v1/kv.proto norikv/v1/meta.proto norikv/v1/admin.proto
@@ -16,7 +16,7 @@ foreach(file ${proto_files})
   list(APPEND generated ${PROJECT_BINARY_DIR}/proto/${source} ${PROJECT_BINARY_DIR}/proto/${header})
 endforeach()
 nk_library(nk_proto FLOOR 2 SOURCES frame.c locate.c ${generated} DEPS nk_base)
-# Generated files include each other by "norikv/..."; ours say "proto/norikv/...".
+# Generated files include each other as "norikv/...", whereas our code uses "proto/norikv/...".
 target_include_directories(nk_proto PUBLIC ${PROJECT_BINARY_DIR} PRIVATE ${PROJECT_BINARY_DIR}/proto)
 target_include_directories(nk_proto SYSTEM PUBLIC ${PROJECT_BINARY_DIR}/proto)
 target_link_libraries(nk_proto PUBLIC protobuf-c)

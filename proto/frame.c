@@ -18,15 +18,15 @@ static uint32_t frame_crc(const uint8_t *header, struct nk_bytes message)
     return nk_crc32c_extend(nk_crc32c(nk_bytes_of(header, 8)), message);
 }
 
-static void pack(struct nk_buf *out, const ProtobufCMessage *message)
+static void pack_message(struct nk_buf *out, const ProtobufCMessage *message)
 {
     size_t size = protobuf_c_message_get_packed_size(message);
     size_t packed = protobuf_c_message_pack(message, nk_buf_extend(out, size));
     NK_ASSERT(packed == size);
 }
 
-/* Writes the header of the frame, whose message is in place. */
-static void seal(uint8_t *frame, size_t frame_size, enum nk_frame_type type)
+/* Writes the header in front of a message that is already in the frame. */
+static void write_header(uint8_t *frame, size_t frame_size, enum nk_frame_type type)
 {
     NK_ASSERT(frame_size <= NK_FRAME_BYTES_MAX);
     size_t size = frame_size - NK_FRAME_HEADER_BYTES;
@@ -41,8 +41,8 @@ void nk_frame_pack(struct nk_buf *out, enum nk_frame_type type, const ProtobufCM
 {
     size_t start = out->size;
     (void)nk_buf_extend(out, NK_FRAME_HEADER_BYTES);
-    pack(out, message);
-    seal(out->data + start, out->size - start, type);
+    pack_message(out, message);
+    write_header(out->data + start, out->size - start, type);
 }
 
 void nk_frame_add_bytes(struct nk_buf *frame, struct nk_bytes packed_part)
@@ -56,12 +56,12 @@ void nk_frame_add_bytes(struct nk_buf *frame, struct nk_bytes packed_part)
 void nk_frame_add(struct nk_buf *frame, const ProtobufCMessage *part)
 {
     nk_frame_add_bytes(frame, nk_bytes_of(NULL, 0));
-    pack(frame, part);
+    pack_message(frame, part);
 }
 
 void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type)
 {
-    seal(frame->data, frame->size, type);
+    write_header(frame->data, frame->size, type);
 }
 
 static size_t name_size(const struct nk_process_name *name)
@@ -99,10 +99,10 @@ void nk_frame_add_identity(struct nk_bytes frame, const struct nk_frame_identity
     encode_name(&identity->receiver, out);
     nk_buf_append(
         out, nk_bytes_of(frame.data + NK_FRAME_HEADER_BYTES, frame.size - NK_FRAME_HEADER_BYTES));
-    seal(out->data + start, out->size - start, (enum nk_frame_type)frame.data[3]);
+    write_header(out->data + start, out->size - start, (enum nk_frame_type)frame.data[3]);
 }
 
-/* Copies a text of printable ASCII characters to `out_text`, which must be filled with zeros. */
+/* Copies a string of printable ASCII characters to `out_text`, which must be zeroed. */
 static void decode_text(struct nk_reader *reader, char *out_text, size_t capacity)
 {
     struct nk_bytes text = nk_read_bytes(reader, nk_read_u8(reader));
@@ -194,9 +194,9 @@ ProtobufCMessage *nk_unpack(const ProtobufCMessageDescriptor *type, struct nk_by
                             struct nk_arena *arena)
 {
     ProtobufCAllocator allocator = {arena_allocate, arena_free, arena};
-    static const uint8_t nothing = 0;
+    static const uint8_t empty = 0;
     return protobuf_c_message_unpack(type, &allocator, bytes.size,
-                                     bytes.size > 0 ? bytes.data : &nothing);
+                                     bytes.size > 0 ? bytes.data : &empty);
 }
 
 void nk_pack(const ProtobufCMessage *message, struct nk_buf *out)

@@ -1,16 +1,16 @@
 #pragma once
 
-/* The unit that travels between processes: a header of 12 bytes and one packed message.
+/* A frame is the unit of communication between processes. It consists of a 12-byte little-endian
+ * header and one protobuf message:
  *
- *   0  u16  magic 0x4B4E ("NK", little-endian)
- *   2  u8   version of the frame and of all messages in it: 1
- *   3  u8   type: enum nk_frame_type
+ *   0  u16  magic number 0x4B4E ("NK")
+ *   2  u8   version of the frame and its messages, currently 1
+ *   3  u8   enum nk_frame_type
  *   4  u32  length of the message
- *   8  u32  crc32c of bytes 0..7 and the message
- *  12       the message, protobuf
+ *   8  u32  CRC-32C of bytes 0 to 7 and the message
  *
- * A frame with a higher version is NK_FORMAT_TOO_NEW; everything else that is wrong with one is
- * NK_CORRUPT.  Within a version messages only gain fields.
+ * Decoding returns NK_FORMAT_TOO_NEW for a higher version, and NK_CORRUPT for any other invalid
+ * frame. Within a version, messages may only gain fields.
  *
  * Since 0.6.0, the message starts with an identity. It is encoded as the length-delimited protobuf
  * field 2047, which earlier releases skip. No message may use that field number. The field holds:
@@ -36,19 +36,20 @@
 /* Upper bound of the bytes that nk_frame_add_identity adds to a frame. */
 #define NK_FRAME_IDENTITY_BYTES_MAX ((size_t)200)
 
+/* Each type carries the message of the same name. README.md lists the senders and receivers. */
 enum nk_frame_type {
-    NK_FRAME_SHARD_REQUESTS = 1,   /* gateway -> shardhost: ShardRequests */
-    NK_FRAME_SHARD_REPLIES = 2,    /* shardhost -> gateway: ShardReplies */
-    NK_FRAME_REGISTER = 3,         /* any -> gossip: Register */
-    NK_FRAME_REGISTERED = 4,       /* gossip -> any: Registered */
-    NK_FRAME_HEARTBEAT = 5,        /* any -> gossip: Heartbeat; answered by Registered */
-    NK_FRAME_SHARD_REPORT = 6,     /* shardhost -> gossip: ShardReport */
-    NK_FRAME_STATE_REQUEST = 7,    /* any -> gossip: StateRequest */
-    NK_FRAME_STATE_UPDATE = 8,     /* gossip -> any: StateUpdate, by answer or publication */
-    NK_FRAME_REGISTRY_REQUEST = 9, /* gossip -> gossip: RegistryRequest; answered by StateUpdate */
-    NK_FRAME_PEER = 10,            /* shardhost -> shardhost: PeerFrame */
-    NK_FRAME_CHECKPOINT_REQUEST = 11, /* shardhost -> shardhost: CheckpointRequest */
-    NK_FRAME_CHECKPOINT_PIECE = 12,   /* the answer: CheckpointPiece */
+    NK_FRAME_SHARD_REQUESTS = 1,
+    NK_FRAME_SHARD_REPLIES = 2,
+    NK_FRAME_REGISTER = 3,
+    NK_FRAME_REGISTERED = 4,
+    NK_FRAME_HEARTBEAT = 5,
+    NK_FRAME_SHARD_REPORT = 6,
+    NK_FRAME_STATE_REQUEST = 7,
+    NK_FRAME_STATE_UPDATE = 8,
+    NK_FRAME_REGISTRY_REQUEST = 9,
+    NK_FRAME_PEER = 10,
+    NK_FRAME_CHECKPOINT_REQUEST = 11,
+    NK_FRAME_CHECKPOINT_PIECE = 12,
     NK_FRAME_TYPE_LIMIT,
 };
 
@@ -58,7 +59,6 @@ struct nk_frame_identity {
     struct nk_process_name receiver;
 };
 
-/* A decoded frame. */
 struct nk_frame {
     enum nk_frame_type type;
     /* False for a frame from a release before 0.6.0. `identity` is then all zeros. */
@@ -68,13 +68,12 @@ struct nk_frame {
     struct nk_bytes message;
 };
 
-/* Appends one whole frame to `out`.  The message must fit NK_FRAME_BYTES_MAX (asserted: senders
- * bound their batches). */
+/* Appends a complete frame to `out`. The caller must ensure that it fits in NK_FRAME_BYTES_MAX. */
 void nk_frame_pack(struct nk_buf *out, enum nk_frame_type type, const ProtobufCMessage *message);
 
-/* Packs a message in parts, so that what is added is not kept until the frame leaves.  Parts that
- * are packed one after the other are one message: lists are joined, and of other fields the last
- * one counts (protobuf's encoding).  `frame` begins empty; it is a frame once it is sealed. */
+/* Build a frame incrementally, so that the parts need not be retained until it is sent. Protobuf
+ * merges concatenated messages: repeated fields are appended, and the last value of a scalar field
+ * wins. Start with an empty buffer, add the parts, and call nk_frame_seal to write the header. */
 void nk_frame_add(struct nk_buf *frame, const ProtobufCMessage *part);
 void nk_frame_add_bytes(struct nk_buf *frame, struct nk_bytes packed_part);
 void nk_frame_seal(struct nk_buf *frame, enum nk_frame_type type);
@@ -95,8 +94,8 @@ NK_MUST_CHECK enum nk_err nk_frame_parse(struct nk_bytes frame, enum nk_frame_ty
 /* Appends the packed message to `out`. */
 void nk_pack(const ProtobufCMessage *message, struct nk_buf *out);
 
-/* Decodes a message into `arena`, whose limit bounds what hostile bytes can cost; the message lives
- * until the arena is reset and is never freed by itself.  NULL: not a message of that type, or too
- * large for the arena.  Text fields are not checked for UTF-8 here. */
+/* Decodes a message into `arena`, whose limit bounds the memory that malicious input can consume.
+ * The message is valid until the arena is reset and must not be freed. Returns NULL if the input is
+ * malformed or exceeds the limit. String fields are not validated as UTF-8. */
 ProtobufCMessage *nk_unpack(const ProtobufCMessageDescriptor *type, struct nk_bytes bytes,
                             struct nk_arena *arena);

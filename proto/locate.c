@@ -5,16 +5,16 @@
 
 #define MAGIC         0x4C4E
 #define VERSION       1
-#define QUESTION      1
-#define ANSWER        2
+#define TYPE_REQUEST  1
+#define TYPE_RESPONSE 2
 #define NUMBER_OFFSET 4
 #define IP_OFFSET     8
 #define PORT_OFFSET   24
 #define FLAGS_OFFSET  26
 #define CRC_OFFSET    28
 
-static void write(uint8_t type, uint32_t number, const uint8_t ip_or_cluster[16], uint16_t bus_port,
-                  uint16_t flags, uint8_t *out)
+static void encode_datagram(uint8_t type, uint32_t number, const uint8_t ip_or_cluster[16],
+                            uint16_t bus_port, uint16_t flags, uint8_t *out)
 {
     memset(out, 0, NK_LOCATE_BYTES);
     nk_put_u16(out, MAGIC);
@@ -27,7 +27,7 @@ static void write(uint8_t type, uint32_t number, const uint8_t ip_or_cluster[16]
     nk_put_u32(out + CRC_OFFSET, nk_crc32c(nk_bytes_of(out, CRC_OFFSET)));
 }
 
-static bool is(struct nk_bytes datagram, uint8_t type)
+static bool has_type(struct nk_bytes datagram, uint8_t type)
 {
     return datagram.size == NK_LOCATE_BYTES && nk_get_u16(datagram.data) == MAGIC &&
            datagram.data[2] == VERSION && datagram.data[3] == type &&
@@ -36,14 +36,14 @@ static bool is(struct nk_bytes datagram, uint8_t type)
 }
 
 void nk_locate_ask(uint32_t number, const struct nk_locate_filter *filter,
-                   uint8_t out_question[NK_LOCATE_BYTES])
+                   uint8_t out_request[NK_LOCATE_BYTES])
 {
-    write(QUESTION, number, filter->cluster_id, 0, filter->members_only, out_question);
+    encode_datagram(TYPE_REQUEST, number, filter->cluster_id, 0, filter->members_only, out_request);
 }
 
 bool nk_locate_read_filter(struct nk_bytes datagram, struct nk_locate_filter *out_filter)
 {
-    if (!is(datagram, QUESTION)) {
+    if (!has_type(datagram, TYPE_REQUEST)) {
         return false;
     }
     memcpy(out_filter->cluster_id, datagram.data + IP_OFFSET, NK_CLUSTER_ID_BYTES);
@@ -52,19 +52,20 @@ bool nk_locate_read_filter(struct nk_bytes datagram, struct nk_locate_filter *ou
 }
 
 bool nk_locate_answer(struct nk_bytes datagram, const struct nk_endpoint *from, uint16_t bus_port,
-                      uint8_t out_answer[NK_LOCATE_BYTES])
+                      uint8_t out_response[NK_LOCATE_BYTES])
 {
-    if (!is(datagram, QUESTION)) {
+    if (!has_type(datagram, TYPE_REQUEST)) {
         return false;
     }
-    write(ANSWER, nk_get_u32(datagram.data + NUMBER_OFFSET), from->ip, bus_port, 0, out_answer);
+    encode_datagram(TYPE_RESPONSE, nk_get_u32(datagram.data + NUMBER_OFFSET), from->ip, bus_port, 0,
+                    out_response);
     return true;
 }
 
 bool nk_locate_read(struct nk_bytes datagram, const struct nk_endpoint *from, uint32_t number,
                     struct nk_endpoint *out_bus, struct nk_endpoint *out_self)
 {
-    if (!is(datagram, ANSWER) || nk_get_u32(datagram.data + NUMBER_OFFSET) != number ||
+    if (!has_type(datagram, TYPE_RESPONSE) || nk_get_u32(datagram.data + NUMBER_OFFSET) != number ||
         nk_get_u16(datagram.data + PORT_OFFSET) == 0) {
         return false;
     }

@@ -1,18 +1,19 @@
 #pragma once
 
-/* Datagrams by which a process that runs apart from gossip finds a gossip process: it asks at the
- * seeds, and each that listens there says where its bus is.  32 bytes, little-endian, both ways, so
- * an answer to a forged address is no longer than the question:
+/* The UDP protocol with which a standalone process finds a gossip process. It sends a request to
+ * its seeds, and each gossip process responds with its bus port. Both datagrams are 32 bytes long,
+ * so the protocol cannot be used to amplify traffic to a spoofed address. Integers are
+ * little-endian.
  *
- *    0  u16  magic 0x4C4E ("NL")
- *    2  u8   version: 1
- *    3  u8   1: a question, 2: an answer
- *    4  u32  number of the question
- *    8  16   question: the cluster ID of the sender, or zeros
- *            answer: the IP address from which the question came
- *   24  u16  answer: the TCP port of the bus, at the IP address from which the answer comes
- *   26  u16  question: 1 if only a member of that cluster may respond, otherwise 0
- *   28  u32  crc32c of all before */
+ *    0  u16  magic number 0x4C4E ("NL")
+ *    2  u8   version, currently 1
+ *    3  u8   1 for a request, 2 for a response
+ *    4  u32  request ID
+ *    8  16   request: the sender's cluster ID, or zeros
+ *            response: the source IP address of the request
+ *   24  u16  response: the TCP port of the bus, at the response's source address
+ *   26  u16  request: 1 if only a member of that cluster may respond, otherwise 0
+ *   28  u32  CRC-32C of the preceding bytes */
 
 #include "common/base/bytes.h"
 #include "common/base/endpoint.h"
@@ -29,16 +30,17 @@ struct nk_locate_filter {
 };
 
 void nk_locate_ask(uint32_t number, const struct nk_locate_filter *filter,
-                   uint8_t out_question[NK_LOCATE_BYTES]);
+                   uint8_t out_request[NK_LOCATE_BYTES]);
 
-/* Reads the filter of a question. Returns false if the datagram is not a question. */
+/* Reads the filter of a request. Returns false if the datagram is not a request. */
 bool nk_locate_read_filter(struct nk_bytes datagram, struct nk_locate_filter *out_filter);
 
-/* False: the datagram is no question. */
+/* Builds the response to a request. Returns false if the datagram is not a request. */
 bool nk_locate_answer(struct nk_bytes datagram, const struct nk_endpoint *from, uint16_t bus_port,
-                      uint8_t out_answer[NK_LOCATE_BYTES]);
+                      uint8_t out_response[NK_LOCATE_BYTES]);
 
-/* False: it is no answer to that question.  `*out_bus`: where the gossip process takes links;
- * `*out_self`: the address of this process as it sees it, without a port. */
+/* Parses the response to request `number`, and returns false for any other datagram. *out_bus is
+ * the gossip process's bus address, and *out_self is this process's IP address as seen by the
+ * responder. */
 bool nk_locate_read(struct nk_bytes datagram, const struct nk_endpoint *from, uint32_t number,
                     struct nk_endpoint *out_bus, struct nk_endpoint *out_self);

@@ -5,7 +5,7 @@ add_subdirectory(admin)
 
 add_subdirectory(program)
 
-# A program of floor 6 that runs one role: services/<role>/main.c.
+# Defines the program that runs one role, from services/<role>/main.c.
 function(nk_role_program role)
   nk_program(norikv-${role} SOURCES ${role}/main.c DEPS program ${role} ${ARGN})
   set_target_properties(norikv-${role} PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR}/${role})
@@ -18,12 +18,12 @@ nk_role_program(admin admin_target)
 
 add_subdirectory(server)
 
-# The programs of a node and its operator and nothing else: what deploy/quickstart builds, without
-# the tests' packages.
+# The server programs and norikvctl. deploy/quickstart builds this target because it does not need
+# the test dependencies.
 add_custom_target(node
   DEPENDS norikv-gateway norikv-shardhost norikv-gossip norikv-admin norikv-server norikvctl)
 
-# One short directory for PATH: build/<preset>/bin.
+# Link the main commands into build/<preset>/bin, which users can add to PATH.
 file(MAKE_DIRECTORY ${PROJECT_BINARY_DIR}/bin)
 file(CREATE_LINK ../services/server/norikv-server ${PROJECT_BINARY_DIR}/bin/norikv-server SYMBOLIC)
 file(CREATE_LINK ../services/admin/ctl/norikvctl ${PROJECT_BINARY_DIR}/bin/norikvctl SYMBOLIC)

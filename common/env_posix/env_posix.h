@@ -125,12 +125,6 @@ NK_MUST_CHECK enum nk_err env_posix_lock_directory(struct env_posix_fs *fs, cons
                                                    struct nk_text *reason);
 void env_posix_unlock(struct env_posix_lock **lock);
 
-/* Checks that no process holds an fcntl() lock on the file `name`, as LMDB does on lock.mdb.
- * Returns NK_OK if the file is unlocked or missing. Otherwise returns NK_CONFLICT and names the
- * holder in `reason`. */
-NK_MUST_CHECK enum nk_err env_posix_check_unlocked(struct env_posix_fs *fs, const char *name,
-                                                   struct nk_text *reason);
-
 /* ---- Addresses ---- */
 
 /* The maximum number of addresses bound for one host name. Additional addresses are ignored. */

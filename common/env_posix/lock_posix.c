@@ -101,29 +101,6 @@ enum nk_err env_posix_lock_directory(struct env_posix_fs *fs, const char *name,
     return NK_CONFLICT;
 }
 
-enum nk_err env_posix_check_unlocked(struct env_posix_fs *fs, const char *name,
-                                     struct nk_text *reason)
-{
-    int fd = openat(env_posix_fs_root(fs), name, O_RDWR | O_CLOEXEC);
-    if (fd < 0 && errno == ENOENT) {
-        return NK_OK;
-    }
-    struct flock any = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
-    if (fd < 0 || fcntl(fd, F_OFD_GETLK, &any) != 0) {
-        describe_lock_error(fs, "cannot check for locks on", name, errno, reason);
-        if (fd >= 0) {
-            (void)close(fd);
-        }
-        return NK_IO;
-    }
-    (void)close(fd);
-    if (any.l_type == F_UNLCK) {
-        return NK_OK;
-    }
-    describe_lock_holder(fs, name, any.l_pid > 0 ? (uint64_t)any.l_pid : 0, reason);
-    return NK_CONFLICT;
-}
-
 void env_posix_unlock(struct env_posix_lock **lock)
 {
     if (lock == NULL || *lock == NULL) {

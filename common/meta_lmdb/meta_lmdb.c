@@ -210,10 +210,7 @@ static enum nk_err open_env(struct nk_meta_lmdb *lmdb, const char *directory)
         code = grow_map(lmdb);
     }
     if (code == 0) {
-        code = open_tables(lmdb, verified.version < META_FORMAT_VERSION);
-        if (err_from_lmdb(code) == NK_NO_SPACE && verified.version > 0) {
-            code = open_tables(lmdb, false);
-        }
+        code = open_tables(lmdb, verified.version == 0);
     }
     return record_result(lmdb, code);
 }

@@ -68,7 +68,7 @@ int main(int argc, char **argv)
         .has_bus = true,
         .meets_nodes = true,
         .bus_port_step = 2,
-        .remembers = true,
+        .uses_meta = true,
         .background_threads = BACKGROUND_THREADS,
         .open_env = open_target,
         .close_env = close_target,

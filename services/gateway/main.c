@@ -87,7 +87,7 @@ int main(int argc, char **argv)
     static const struct program program = {
         .name = "norikv-gateway",
         .role = &gateway_role_ops,
-        .remembers = true,
+        .uses_meta = true,
         .front = &frontend,
         .http_handler = http_handler,
         .metrics_of_node = true,

@@ -17,7 +17,7 @@ int main(int argc, char **argv)
         .publishes = true,
         .takes_datagrams = true,
         .meets_nodes = true,
-        .remembers = true,
+        .uses_meta = true,
         .http_handler = http_handler,
     };
     return program_main(&program, argc, argv);

@@ -1,4 +1,4 @@
-/* The part of a start and an end that all programs share. */
+/* Startup and shutdown steps that all programs share. */
 
 #include "services/program/program.h"
 
@@ -6,20 +6,20 @@
 #include <unistd.h>
 
 static void open_log(struct program_base *base);
-static void warn_of_telemetry(const struct program_base *base);
+static void warn_about_telemetry(const struct program_base *base);
 
 enum nk_err program_open(struct program_base *base, struct nk_text *reason)
 {
     enum nk_err err = env_posix_stop_fd(&base->stop_fd);
     if (err != NK_OK) {
-        nk_text_add(reason, "cannot watch for SIGTERM");
+        nk_text_add(reason, "failed to set up signal handling");
         return err;
     }
     if (base->config->server.supervised) {
         env_posix_end_with(STDIN_FILENO);
     }
     open_log(base);
-    warn_of_telemetry(base);
+    warn_about_telemetry(base);
     err = env_posix_fs_open(base->config->data_dir, &base->fs, reason);
     if (err == NK_OK) {
         err = program_lock(base->fs, base->role, &base->lock, reason);
@@ -67,9 +67,9 @@ static void open_log(struct program_base *base)
     base->log = env_posix_log(base->writer);
 }
 
-/* Settings of other servers of this protocol that are accepted and do not do what they say.  A
- * child leaves the warning to norikv-server. */
-static void warn_of_telemetry(const struct program_base *base)
+/* Warns about settings that are accepted for compatibility but have no effect. A supervised process
+ * skips the warning because norikv-server has already logged it. */
+static void warn_about_telemetry(const struct program_base *base)
 {
     const struct nk_config *config = base->config;
     if (config->server.supervised) {
@@ -77,8 +77,7 @@ static void warn_of_telemetry(const struct program_base *base)
     }
     if (config->telemetry.otlp.enabled) {
         nk_log_warn(&base->log, base->role,
-                    "telemetry.otlp.enabled has no effect: metrics are not pushed, they are to be "
-                    "scraped at /metrics",
+                    "telemetry.otlp.enabled has no effect; scrape /metrics instead",
                     NK_LOG_TEXT("http_addr", config->http_addr));
     }
     if (config->telemetry.prometheus.port != 0) {

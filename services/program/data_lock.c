@@ -1,12 +1,8 @@
-/* One process per role and data.
+/* Ensures that only one process per role uses a data directory.
  *
- * The lock of a role is on each directory that the role writes.  A second process is refused
- * whatever happened to data_dir/run, which may be cleared or be a tmpfs of each container, and by
- * whatever path it reaches the directory.
- *
- * run/<role>.lock is locked as well, and first: release 0.1.0 has only this lock, and it tells the
- * number of the process for the message.  Where run/ was cleared under a server of 0.1.0, its lock
- * on LMDB's lock.mdb is still there. */
+ * A role locks every directory that it writes. This excludes a second process even if data_dir/run
+ * has been deleted or is private to a container, and regardless of the path that leads to the data.
+ * run/<role>.lock is locked first, because it records the holder's PID for the error message. */
 
 #include "services/program/program.h"
 
@@ -21,7 +17,9 @@
 
 static const struct {
     const char *role;
-    const char *written[DIRECTORIES_MAX]; /* "": data_dir itself */
+
+    /* The directories that the role writes. The empty string means data_dir itself. */
+    const char *written[DIRECTORIES_MAX];
 } roles[] = {
     {"server", {""}},
     {"shardhost", {"raft", "lsm", "meta/shardhost"}},
@@ -91,16 +89,11 @@ static enum nk_err lock_directory(struct env_posix_fs *fs, const char *name,
     if (err == NK_OK) {
         err = env_posix_lock_directory(fs, name, out_lock, reason);
     }
-    if (err == NK_OK && is_meta) {
-        char lock_name[NAME_BYTES_MAX];
-        (void)snprintf(lock_name, sizeof lock_name, "%s/lock.mdb", name);
-        err = env_posix_check_unlocked(fs, lock_name, reason);
-    }
     return err;
 }
 
-/* The parent is synced also if the directory is there: the process that made it may have been
- * killed before it could do so. */
+/* Creates a directory if necessary. The parent is synced even if the directory exists, because the
+ * process that created it may have been killed before syncing. */
 static enum nk_err make_directory(struct env_posix_fs *fs, const char *name, struct nk_text *reason)
 {
     struct nk_fs files = env_posix_fs(fs);

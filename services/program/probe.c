@@ -1,4 +1,4 @@
-/* Whether processes are ready, as they say themselves at /readyz. */
+/* Checks whether processes are ready by querying their /readyz route. */
 
 #include "services/program/program.h"
 
@@ -14,15 +14,17 @@
 #include "common/config/config.h"
 
 #define TEXT_BYTES_MAX   1024
-#define READY_TIMEOUT_MS 1000 /* of --ready: the machine may be busy */
 
-static bool wait_for(int fd, short events, int timeout_ms)
+/* The timeout for --ready, which allows for a busy machine. */
+#define READY_TIMEOUT_MS 1000
+
+static bool wait_for_fd(int fd, short events, int timeout_ms)
 {
     struct pollfd poll_fd = {.fd = fd, .events = events};
     return poll(&poll_fd, 1, timeout_ms) == 1;
 }
 
-/* -1: no process listens there. */
+/* Returns a connected socket, or -1 on failure. */
 static int connect_to(const struct addrinfo *address, int timeout_ms)
 {
     int fd = socket(address->ai_family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
@@ -32,7 +34,7 @@ static int connect_to(const struct addrinfo *address, int timeout_ms)
     int error = 0;
     socklen_t size = sizeof error;
     if (connect(fd, address->ai_addr, address->ai_addrlen) != 0 &&
-        (errno != EINPROGRESS || !wait_for(fd, POLLOUT, timeout_ms) ||
+        (errno != EINPROGRESS || !wait_for_fd(fd, POLLOUT, timeout_ms) ||
          getsockopt(fd, SOL_SOCKET, SO_ERROR, &error, &size) != 0 || error != 0)) {
         (void)close(fd);
         return -1;
@@ -40,30 +42,30 @@ static int connect_to(const struct addrinfo *address, int timeout_ms)
     return fd;
 }
 
-static bool ask(int fd, bool tls, int timeout_ms)
+static bool query_readyz(int fd, bool tls, int timeout_ms)
 {
     static const char request[] =
         "GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     static const char ready[] = "HTTP/1.1 200 ";
-    char answer[sizeof ready - 1];
+    char response[sizeof ready - 1];
     size_t size = 0;
     if (tls) {
-        size = nk_tls_ask(fd, timeout_ms, nk_bytes_of_string(request), answer, sizeof answer);
+        size = nk_tls_ask(fd, timeout_ms, nk_bytes_of_string(request), response, sizeof response);
     } else if (send(fd, request, sizeof request - 1, MSG_NOSIGNAL) != (ssize_t)sizeof request - 1) {
         return false;
     }
-    while (!tls && size < sizeof answer && wait_for(fd, POLLIN, timeout_ms)) {
-        ssize_t got = read(fd, answer + size, sizeof answer - size);
+    while (!tls && size < sizeof response && wait_for_fd(fd, POLLIN, timeout_ms)) {
+        ssize_t got = read(fd, response + size, sizeof response - size);
         if (got <= 0) {
             return false;
         }
         size += (size_t)got;
     }
-    return size == sizeof answer && memcmp(answer, ready, size) == 0;
+    return size == sizeof response && memcmp(response, ready, size) == 0;
 }
 
-/* An address of all hosts is reached at the loopback.  A name may have addresses at which the
- * process does not listen: all are tried. */
+/* A wildcard address is probed through loopback. For a host name, every address is tried, because
+ * the process may not listen on all of them. */
 bool program_answers_ready(const char *http_address, bool tls, int timeout_ms)
 {
     struct nk_config_address address;
@@ -79,11 +81,12 @@ bool program_answers_ready(const char *http_address, bool tls, int timeout_ms)
         return false;
     }
     int fd = -1;
-    for (const struct addrinfo *place = found; place != NULL && fd < 0; place = place->ai_next) {
-        fd = connect_to(place, timeout_ms);
+    for (const struct addrinfo *candidate = found; candidate != NULL && fd < 0;
+         candidate = candidate->ai_next) {
+        fd = connect_to(candidate, timeout_ms);
     }
     freeaddrinfo(found);
-    bool ready = fd >= 0 && ask(fd, tls, timeout_ms);
+    bool ready = fd >= 0 && query_readyz(fd, tls, timeout_ms);
     if (fd >= 0) {
         (void)close(fd);
     }
@@ -105,7 +108,7 @@ static bool role_ready(const struct nk_fs *fs, const char *role)
 
 bool program_ready(const char *role, const char *data_dir)
 {
-    static const char *const of_node[] = {"gateway", "shardhost", "gossip", "admin"};
+    static const char *const node_roles[] = {"gateway", "shardhost", "gossip", "admin"};
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
@@ -119,8 +122,8 @@ bool program_ready(const char *role, const char *data_dir)
     if (strcmp(role, "server") != 0) {
         ready = role_ready(&fs, role);
     } else {
-        for (size_t i = 0; i < NK_COUNT_OF(of_node); i++) {
-            ready = role_ready(&fs, of_node[i]) && ready;
+        for (size_t i = 0; i < NK_COUNT_OF(node_roles); i++) {
+            ready = role_ready(&fs, node_roles[i]) && ready;
         }
     }
     env_posix_fs_close(&posix);

@@ -1,10 +1,10 @@
 #pragma once
 
-/* What the five programs of a node have in common: settings, exit codes, signals, log, the lock on
- * the data, the files in data_dir/run; and the main() of the four roles.
+/* The code that the five server programs share: loading settings, signals, logging, data directory
+ * locks, the files in data_dir/run, and the main function of the four roles.
  *
- * Exit codes: 0 after an ordered stop; 78 (EX_CONFIG of sysexits.h) when settings, data and machine
- * do not fit together, so that another start would end the same way; 1 for everything else. */
+ * The exit status is 0 after a graceful shutdown, 78 (EX_CONFIG) for a configuration error that a
+ * restart would not fix, and 1 for any other failure. */
 
 #include "common/env/http.h"
 #include "common/env_posix/env_posix.h"
@@ -12,49 +12,57 @@
 #include "common/service/service.h"
 #include "common/tls/tls.h"
 
-/* ---- A program from its start to its end ---- */
+/* ---- Startup and shutdown ---- */
 
-/* Zeroed at first.  program_open goes down the fields, program_close up. */
+/* The state of a program, initially zeroed. The fields are opened in order and closed in
+ * reverse. */
 struct program_base {
-    const char *name; /* "norikv-gateway" */
-    const char *role; /* "gateway" */
+    /* The program name and role, such as "norikv-gateway" and "gateway". */
+    const char *name;
+    const char *role;
     struct nk_settings *settings;
-    const struct nk_config *config; /* in them */
-    const char *config_file;        /* which was read; NULL: none */
-    int stop_fd;                    /* env_posix_stop_fd */
+
+    /* Points into `settings`. */
+    const struct nk_config *config;
+
+    /* The configuration file that was read, or NULL. */
+    const char *config_file;
+
+    /* Becomes readable when a shutdown signal arrives. */
+    int stop_fd;
     struct env_posix_log *writer;
-    struct nk_log log; /* into it */
+    struct nk_log log;
     struct env_posix_fs *fs;
     struct program_lock *lock;
 };
 
-/* Loads the settings from the flags, the environment and a file: the one that --config or a word
- * without a flag names, or norikv.yaml of the working directory if there are no arguments.
+/* Loads the settings from the flags, the environment and the configuration file. The file is named
+ * by --config or a positional argument. Without any arguments, ./norikv.yaml is read if it exists.
  *
- * --help, --version, --print-config and --ready are answered instead: then *out_done is true.
- * NK_UNAVAILABLE: --ready, and it is not.  NK_INVALID: one line was written to standard error.  The
- * caller ends with program_close in every case. */
+ * Handles --help, --version, --print-config and --ready, and then sets *out_done. Returns
+ * NK_UNAVAILABLE if --ready finds a process that is not ready, or NK_INVALID after printing an
+ * error to stderr. The caller must always call program_close. */
 NK_MUST_CHECK enum nk_err program_settings(struct program_base *base, int argc, char **argv,
                                            bool *out_done);
 
-/* Signals, log, data_dir and its lock.  Before any thread starts. */
+/* Sets up signals and logging, and opens and locks data_dir. Must be called before any thread is
+ * started. */
 NK_MUST_CHECK enum nk_err program_open(struct program_base *base, struct nk_text *reason);
 
 void program_close(struct program_base *base);
 
-/* Tells the operator in one line why the program ends: in the log, or on standard error if there is
- * no log yet. */
+/* Reports a fatal error to the log, or to stderr if the log is not open yet. */
 void program_explain(const struct program_base *base, const char *what, const char *reason,
                      enum nk_err err);
 
 int program_exit_code(enum nk_err err);
 
-/* ---- The lock on the data ---- */
+/* ---- Data directory locks ---- */
 
 struct program_lock;
 
-/* Takes for this process what `role` writes below data_dir (services/program/data_lock.c).
- * NK_CONFLICT: another process has it, `reason` says which. */
+/* Locks the directories that `role` writes. Returns NK_CONFLICT, with details in `reason`, if
+ * another process holds a lock. */
 NK_MUST_CHECK enum nk_err program_lock(struct env_posix_fs *fs, const char *role,
                                        struct program_lock **out_lock, struct nk_text *reason);
 void program_unlock(struct program_lock **lock);
@@ -67,107 +75,134 @@ struct program_credentials {
     char metrics_token[NK_TOKEN_SIZE];
 };
 
-/* Reads the files that context->config names, and points the context to what they have.  Only a
- * process that `has_users` reads the administrator's token.  NK_INVALID. */
+/* Reads the secret and token files named in context->config, and points the context to the results.
+ * The admin token is read only if `has_users` is set. Returns NK_INVALID if a file is unreadable or
+ * malformed. */
 NK_MUST_CHECK enum nk_err program_credentials_read(struct program_credentials *credentials,
                                                    bool has_users,
                                                    struct nk_service_context *context,
                                                    struct nk_text *reason);
 
-/* ---- data_dir/run/<role>.json: a running process and its addresses ---- */
+/* ---- Run files ----
+ *
+ * data_dir/run/<role>.json identifies a running process and its addresses. */
 
-#define PROGRAM_ADDRESS_BYTES ((size_t)272) /* host, brackets, port */
+/* The buffer size for a host name, brackets and a port. */
+#define PROGRAM_ADDRESS_BYTES ((size_t)272)
 
 struct program_run_file {
     uint64_t pid;
-    char rpc_addr[PROGRAM_ADDRESS_BYTES]; /* "": it serves no gRPC */
+
+    /* Empty if the process does not serve gRPC. */
+    char rpc_addr[PROGRAM_ADDRESS_BYTES];
     char http_addr[PROGRAM_ADDRESS_BYTES];
-    bool tls; /* at both */
+    bool tls;
 };
 
-/* Writes the file in one step, so that a reader sees the former one or the new one.  The directory
- * run exists.  `bus_addr`: "" for none. */
+/* Atomically replaces the run file. The run directory must exist. `bus_addr` may be empty. */
 NK_MUST_CHECK enum nk_err program_run_file_write(const struct nk_fs *fs, const char *role,
                                                  const char *node_id,
                                                  const struct program_run_file *file,
                                                  const char *bus_addr);
 
-/* True if the directory run was deleted, or only this file.  Makes the directory again. */
+/* Returns whether the run file has been deleted. Recreates the run directory if necessary. */
 bool program_run_file_lost(const struct nk_fs *fs, const char *role);
 
-/* NK_INVALID: the file is missing or not whole. */
+/* Reads a run file. Returns NK_INVALID if it is missing or malformed. */
 NK_MUST_CHECK enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role,
                                                 struct program_run_file *out_file);
 
-/* Removes the file.  One that stays behind has the pid of a process that has ended; readers check
- * that. */
+/* Removes the run file. A crashed process leaves its file behind, so readers must check the PID. */
 void program_run_file_remove(const struct nk_fs *fs, const char *role);
 
-/* ---- Is it ready? ---- */
+/* ---- Readiness ---- */
 
-/* GET /readyz at `http_address` (host:port).  True: 200.  Waits for `timeout_ms` at most in each of
- * connecting, writing and reading, and however long it takes to resolve a host that is a name. */
+/* Returns whether GET /readyz at `http_address` (host:port) responds with status 200. `timeout_ms`
+ * applies separately to connecting and to each read, and does not cover name resolution. */
 bool program_answers_ready(const char *http_address, bool tls, int timeout_ms);
 
-/* Asks the process of `role` that runs on this data directory, for "server" all four of the node.
- * One that is not ready is named on standard error. */
+/* Returns whether the process of `role` that uses `data_dir` is ready. For the role "server",
+ * checks all four roles. Prints each role that is not ready to stderr. */
 bool program_ready(const char *role, const char *data_dir);
 
-/* ---- data_dir/run/<role>.incarnation ---- */
+/* ---- Incarnations ---- */
 
-/* The number of this process among those of `role` on this data directory: greater than the one of
- * every process before it, and kept for the next.  If the file is lost, the wall clock makes it
- * greater.  Never 0.  The directory run exists. */
+/* Returns a nonzero incarnation number that is greater than that of every earlier process of `role`
+ * in this data directory, and saves it in run/<role>.incarnation. If that file is lost, the
+ * ordering relies on the wall clock. The run directory must exist. */
 uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t wall_ms,
                              uint64_t random);
 
-/* ---- The main() of a role ---- */
+/* ---- The main function of a role ---- */
 
-/* The port for clients, where a role has one (gRPC of the gateway).  Main thread only. */
+/* The client-facing frontend of a role, such as the gateway's gRPC server. All functions are called
+ * on the main thread. */
 struct program_front_ops {
-    /* Binds, without serving.  `*out_address` is host:port as bound, borrowed until close.
-     * NK_INVALID, NK_CONFLICT, NK_IO: `reason` says what is wrong.  `tls` may be NULL. */
+    /* Binds the port without serving it yet. *out_address receives the bound host:port and is valid
+     * until close. `tls` may be NULL. On failure, returns NK_INVALID, NK_CONFLICT or NK_IO and
+     * appends a message to `reason`. */
     enum nk_err (*open)(const struct nk_service_context *context, struct nk_tls *tls,
                         void **out_front, const char **out_address, struct nk_text *reason);
-    void (*serve)(void *front, void *role); /* begins; the role is borrowed until close */
-    void (*stop)(void *front);              /* takes nothing new; the role finishes what it has */
-    /* Ends what is left and releases; the role has given everything back.  NULL is a no-op. */
+
+    /* Starts serving. `role` must remain valid until close. */
+    void (*serve)(void *front, void *role);
+
+    /* Stops accepting requests. The role completes the requests in progress. */
+    void (*stop)(void *front);
+    /* Closes the remaining connections and frees the frontend. The role must have completed all
+     * requests. Does nothing if *front is NULL. */
     void (*close)(void **front);
 };
 
 struct program {
-    const char *name; /* "norikv-gateway" */
+    const char *name;
     const struct nk_role_ops *role;
-    bool has_bus;           /* offers a bus address */
-    bool publishes;         /* offers a second one, for subscribers */
-    bool takes_datagrams;   /* at the number of rpc_addr */
-    bool meets_nodes;       /* other nodes reach its bus, */
-    uint16_t bus_port_step; /* at bus.port plus this */
-    bool remembers;         /* needs nk_meta: data_dir/meta/<role> */
-    /* Whether other nodes can replace damaged metadata; NULL: the role does not depend on it. */
-    bool (*meta_is_replaceable)(const struct nk_config *config, const struct nk_fs *fs);
-    bool works;                            /* has jobs for more than one worker thread */
-    unsigned background_threads;           /* else so many; 0: one */
-    const struct program_front_ops *front; /* NULL: none */
 
-    /* Add to the environment what only this role has, before its init, and release that at the end,
-     * also after a failure; NULL: nothing. */
+    /* Whether the role accepts request links. */
+    bool has_bus;
+
+    /* Whether the role accepts subscribers on a second address. */
+    bool publishes;
+
+    /* Whether the role receives UDP datagrams on the port of rpc_addr. */
+    bool takes_datagrams;
+
+    /* Whether other nodes connect to the role's bus. Its port is bus.port + bus_port_step. */
+    bool meets_nodes;
+    uint16_t bus_port_step;
+
+    /* Whether the role needs a metadata store in data_dir/meta/<role>. */
+    bool uses_meta;
+    /* Returns whether corrupt metadata can be discarded because the cluster can rebuild it. If this
+     * is NULL, the metadata can always be discarded. */
+    bool (*meta_is_replaceable)(const struct nk_config *config, const struct nk_fs *fs);
+
+    /* Whether the worker pools are sized by the CPU count. Otherwise the role gets one read thread
+     * and `background_threads` background threads (at least one). */
+    bool scales_workers;
+    unsigned background_threads;
+    const struct program_front_ops *front;
+
+    /* Optional hooks that add role-specific parts to the environment before the role's init, and
+     * release them on exit. close_env is also called if startup fails. */
     enum nk_err (*open_env)(const struct nk_config *config, struct nk_env *env,
                             struct nk_text *reason);
     void (*close_env)(void);
 
-    /* The role's further HTTP routes; NULL: none.  Valid from init to deinit.  `front` is NULL if
-     * there is none. */
+    /* Returns the handler for the role's additional HTTP routes, which must be valid from init to
+     * deinit. This field and the `front` argument may be NULL. */
     struct nk_http_handler (*http_handler)(void *front, void *role);
 
-    /* Where norikv-server runs this process, http_handler has /metrics, for the whole node. */
+    /* Whether the handler serves /metrics for the whole node when norikv-server runs this
+     * process. */
     bool metrics_of_node;
 
-    /* Called after the loop's end, before HTTP, front and role are closed: front and role answer
-     * what they were given and refuse what comes later.  NULL: they are given nothing. */
+    /* An optional hook that runs after the event loop has exited, before the HTTP server, the
+     * frontend and the role are closed. It must complete all pending requests and reject later
+     * ones. */
     void (*end)(void *front, void *role);
 };
 
-/* Reads the settings, opens data, addresses and role, runs the loop until a stop signal, and closes
- * everything in the opposite order.  Returns the exit code of the process. */
+/* Loads the settings, opens the data directory, the ports and the role, and runs the event loop
+ * until a shutdown signal arrives. Then closes everything and returns the exit status. */
 int program_main(const struct program *program, int argc, char **argv);

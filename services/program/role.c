@@ -11,28 +11,32 @@
 #include "common/meta_lmdb/meta_lmdb.h"
 #include "common/ops_http/ops_http.h"
 
-/* Opening goes down the fields of struct process, closing goes up.  A field that was not reached is
- * NULL, and closing it does nothing, so a start that fails at any step closes as an ordered end
- * does. */
+/* Opens, runs and closes a role. Closing a component that was never opened does nothing, so a
+ * failed startup uses the same cleanup path as a graceful shutdown. */
 
-#define TEXT_BYTES_MAX     1024
-#define ADDRESS_BYTES      (NK_ADDRESS_BYTES_MAX + 1)
-#define STOP_TIMEOUT_MS    10000 /* the role's own drain is shorter */
-#define FINISH_TIMEOUT_MS  1000
-#define WORKER_READ_MAX    4
+#define TEXT_BYTES_MAX    1024
+#define ADDRESS_BYTES     (NK_ADDRESS_BYTES_MAX + 1)
 
-#define FILES_MIN          64 /* that a role may open; 25 to 35 are open from its start on */
+/* This exceeds the role's own drain timeout. */
+#define STOP_TIMEOUT_MS   10000
+#define FINISH_TIMEOUT_MS 1000
+#define WORKER_READ_MAX   4
 
-/* HTTP connections: the gateway has clients, the other roles have monitors.  Only a part of the
- * descriptors is for them, so that clients cannot keep the process from its data or its peers. */
-#define HTTP_CLIENTS_MAX   OPS_HTTP_CONNECTIONS
-#define HTTP_MONITORS_MAX  128
-#define HTTP_PART_OF_FILES 4
+/* The lowest acceptable limit on open files. A role opens 25 to 35 descriptors at startup. */
+#define FILES_MIN         64
 
-/* Answers 503 for the role's HTTP routes until the role exists: the port is bound before, because
- * the role tells its address to others. */
+/* Limits on HTTP connections. The gateway serves clients, whereas the other roles serve only
+ * monitoring systems. HTTP gets at most a quarter of the descriptors, so that clients cannot
+ * prevent the process from opening data files or connecting to peers. */
+#define HTTP_CLIENTS_MAX  OPS_HTTP_CONNECTIONS
+#define HTTP_MONITORS_MAX 128
+#define HTTP_FD_DIVISOR   4
+
+/* Responds with 503 on the role's HTTP routes until the role is initialized. The port has to be
+ * bound first, because the role advertises its address. */
 struct gate {
-    struct nk_http_handler inner; /* constant once `open` */
+    /* Immutable once `open` is set. */
+    struct nk_http_handler inner;
     _Atomic bool open;
 };
 
@@ -43,29 +47,41 @@ struct process {
     struct env_posix_worker *worker;
     struct nk_meta_lmdb *meta;
     struct env_posix_process usage;
-    struct nk_process usage_contract;
+    struct nk_process usage_source;
     struct nk_env env;
     struct nk_registry *metrics;
     struct nk_health *health;
     struct nk_audit *audit;
     struct nk_service_context context;
     struct program_credentials credentials;
-    struct nk_tls *tls; /* NULL: none */
+    struct nk_tls *tls;
     struct env_zmq *zmq;
-    struct env_posix_udp *udp; /* NULL: none */
-    struct nk_seal *seal;      /* NULL: none */
+    struct env_posix_udp *udp;
+    struct nk_seal *seal;
     char host_name[ENV_POSIX_HOST_NAME_BYTES];
-    const char *rpc_bound;        /* host:port; "": none */
-    char rpc_told[ADDRESS_BYTES]; /* as clients and other processes are told */
-    char http_told[ADDRESS_BYTES];
+
+    /* The bound gRPC address, or "" if the role has no frontend. */
+    const char *rpc_bound;
+
+    /* The addresses that are advertised to clients and other processes. */
+    char rpc_advertised[ADDRESS_BYTES];
+    char http_advertised[ADDRESS_BYTES];
     void *front;
     struct gate gate;
     struct ops_http *http;
-    struct env_posix_acceptor *http_more; /* at further addresses; NULL: there is one */
+
+    /* Accepts connections on additional addresses. NULL if there is only one address. */
+    struct env_posix_acceptor *http_acceptor;
     void *role;
-    bool run_file;       /* was written */
-    bool run_dir_failed; /* what was lost in run/ could not be made again; that was logged */
-    bool stuck;          /* a job does not end */
+
+    /* Whether the run file has been written. */
+    bool run_file;
+
+    /* Whether the last attempt to restore run/ failed. This suppresses repeated log messages. */
+    bool run_dir_failed;
+
+    /* Whether a worker job failed to finish during shutdown. */
+    bool stuck;
 };
 
 static enum nk_err open_all(struct process *process, struct nk_text *reason);
@@ -76,11 +92,11 @@ static enum nk_err open_addresses(struct process *process, struct nk_text *reaso
 static enum nk_err init_role(struct process *process, struct nk_text *reason);
 static enum nk_err open_udp(struct process *process, struct nk_text *reason);
 static enum nk_err open_bus(struct process *process, struct nk_text *reason);
-static void open_observation(struct process *process);
+static void open_observability(struct process *process);
 static enum nk_err open_ports(struct process *process, struct nk_text *reason);
 static enum nk_err write_run_file(struct process *process, struct nk_text *reason);
 static void close_all(struct process *process);
-static enum nk_err run(struct process *process, struct nk_text *reason);
+static enum nk_err run_event_loop(struct process *process, struct nk_text *reason);
 static void each_second(void *ctx);
 static void stopping(void *ctx);
 
@@ -118,16 +134,17 @@ int program_main(const struct program *program, int argc, char **argv)
     const char *stage = "cannot start";
     err = open_all(&process, &reason);
     if (err == NK_OK) {
-        stage = "the process ends early";
-        err = run(&process, &reason);
+        stage = "exiting after a fatal error";
+        err = run_event_loop(&process, &reason);
     }
     if (err != NK_OK) {
         program_explain(&process.base, stage, line, err);
     }
     if (process.stuck) {
-        /* A thread hangs in the disk: closing would wait for it, and may use the disk itself. */
+        /* A worker is blocked on the disk. Closing would wait for it and might block on the disk
+         * too. */
         nk_log_error(&process.env.log, program->role->name,
-                     "the disk does not answer: the process ends without closing its files",
+                     "disk is unresponsive; exiting without closing files",
                      NK_LOG_NUMBER("timeout_ms", FINISH_TIMEOUT_MS));
         _exit(program_exit_code(err));
     }
@@ -145,14 +162,14 @@ static enum nk_err open_all(struct process *process, struct nk_text *reason)
     if (err == NK_OK) {
         err = open_workers(process, reason);
     }
-    if (err == NK_OK && program->remembers) {
+    if (err == NK_OK && program->uses_meta) {
         err = open_meta(process, reason);
     }
     if (err == NK_OK && program->open_env != NULL) {
         err = program->open_env(process->base.config, &process->env, reason);
     }
     if (err == NK_OK) {
-        open_observation(process);
+        open_observability(process);
         err = open_security(process, reason);
     }
     if (err == NK_OK) {
@@ -174,8 +191,8 @@ static enum nk_err open_all(struct process *process, struct nk_text *reason)
     return write_run_file(process, reason);
 }
 
-/* The role says what it could not do; which call failed on which file, and why, the file system
- * knows. */
+/* Initializes the role. After an I/O error, adds the failed operation and file name to the role's
+ * error message. */
 static enum nk_err init_role(struct process *process, struct nk_text *reason)
 {
     enum nk_err err = process->program->role->init(&process->context, &process->role, reason);
@@ -203,7 +220,7 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
     }
     process->http_connection_max =
         nk_min_u64(process->program->front != NULL ? HTTP_CLIENTS_MAX : HTTP_MONITORS_MAX,
-                   file_max / HTTP_PART_OF_FILES);
+                   file_max / HTTP_FD_DIVISOR);
     process->env.open_files_max = file_max - process->http_connection_max;
     process->env.log = process->base.log;
     process->env.clock = env_posix_clock();
@@ -216,7 +233,7 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
         .read_threads = 1,
         .background_threads = (unsigned)nk_max_u64(process->program->background_threads, 1),
     };
-    if (process->program->works) {
+    if (process->program->scales_workers) {
         env_posix_keep_heap();
         workers.read_threads = core_count < WORKER_READ_MAX ? core_count : WORKER_READ_MAX;
         workers.background_threads = jobs > 0 ? jobs : core_count;
@@ -228,28 +245,29 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
     return err;
 }
 
-/* Other nodes of a cluster know what a damaged file has lost, or replace the store that it was of
- * (services/shardhost/lifecycle/store_reset.h).  The file stays beside the new one. */
-static bool set_meta_aside(const struct process *process, const char *reason)
+/* Renames a corrupt metadata file if the cluster can rebuild its contents or replace the store.
+ * Returns whether the file was renamed. */
+static bool quarantine_meta(const struct process *process, const char *reason)
 {
     char file[64];
-    char damaged[64];
+    char renamed[64];
     const char *role = process->base.role;
     struct nk_fs fs = env_posix_fs(process->base.fs);
     (void)snprintf(file, sizeof file, "meta/%s/data.mdb", role);
-    (void)snprintf(damaged, sizeof damaged, "meta/%s/damaged.mdb", role);
+    (void)snprintf(renamed, sizeof renamed, "meta/%s/damaged.mdb", role);
     const struct program *program = process->program;
     if ((program->meta_is_replaceable != NULL &&
          !program->meta_is_replaceable(process->base.config, &fs)) ||
-        nk_fs_rename(&fs, file, damaged) != NK_OK) {
+        nk_fs_rename(&fs, file, renamed) != NK_OK) {
         return false;
     }
-    nk_log_error(&process->env.log, role, "damaged metadata was set aside, and begins anew",
-                 NK_LOG_TEXT("reason", reason), NK_LOG_TEXT("file", damaged));
+    nk_log_error(&process->env.log, role,
+                 "renamed corrupt metadata file; starting with empty metadata",
+                 NK_LOG_TEXT("reason", reason), NK_LOG_TEXT("file", renamed));
     return true;
 }
 
-/* The directory is there: it was locked. */
+/* Opens the metadata store. Its directory was created when the data directory was locked. */
 static enum nk_err open_meta(struct process *process, struct nk_text *reason)
 {
     char path[NK_PATH_BYTES_MAX];
@@ -263,12 +281,19 @@ static enum nk_err open_meta(struct process *process, struct nk_text *reason)
     struct nk_text first;
     nk_text_init(&first, line, sizeof line);
     enum nk_err err = nk_meta_lmdb_open(path, &process->meta, &first);
-    if (err == NK_CORRUPT && set_meta_aside(process, line)) {
+    if (err == NK_CORRUPT && quarantine_meta(process, line)) {
         err = nk_meta_lmdb_open(path, &process->meta, reason);
     } else if (err == NK_CORRUPT) {
         nk_text_add(reason, line);
-        nk_text_add(reason, "; it is left as it is: a single node needs data_dir from a backup");
-        err = NK_INVALID; /* another start would find the same */
+        nk_text_add(
+            reason,
+            "; the file was not modified; on a single node, restore data_dir from a backup");
+
+        /* Report a configuration error, because a restart would fail in the same way. */
+        err = NK_INVALID;
+    } else if (err == NK_UNSUPPORTED) {
+        nk_text_add(reason, line);
+        err = NK_INVALID;
     } else {
         nk_text_add(reason, line);
     }
@@ -306,8 +331,9 @@ static bool is_exposed(const char *address)
            !env_posix_hosts_are_loopback(&hosts);
 }
 
-/* Under norikv-server the gateway speaks for the node, so that each warning comes once. */
-static void show_doors(struct process *process)
+/* Reports the listeners that are exposed without security. Under norikv-server, only the gateway
+ * reports them, so that each warning appears once per node. */
+static void report_insecure_listeners(struct process *process)
 {
     const struct nk_config *config = process->base.config;
     bool has_clients = process->program->front != NULL;
@@ -322,15 +348,15 @@ static void show_doors(struct process *process)
     }
 }
 
-/* The addresses of this process.  One that another process has now may be free at the next start,
- * so it is no error of the configuration. */
+/* Binds all addresses. An address that is in use is not a configuration error, because it may be
+ * free after a restart. */
 static enum nk_err open_addresses(struct process *process, struct nk_text *reason)
 {
     env_posix_host_name(process->host_name);
     enum nk_err err = open_bus(process, reason);
     const struct nk_config *config = process->base.config;
-    bool asks_seeds = !config->server.supervised && config->cluster.seed_nodes.count > 0;
-    if (err == NK_OK && (process->program->takes_datagrams || asks_seeds)) {
+    bool queries_seeds = !config->server.supervised && config->cluster.seed_nodes.count > 0;
+    if (err == NK_OK && (process->program->takes_datagrams || queries_seeds)) {
         err = open_udp(process, reason);
     }
     if (err == NK_OK) {
@@ -338,12 +364,12 @@ static enum nk_err open_addresses(struct process *process, struct nk_text *reaso
     }
     if (err == NK_OK) {
         process->context.loopback_only = !is_exposed(config->rpc_addr);
-        show_doors(process);
+        report_insecure_listeners(process);
     }
     return err == NK_CONFLICT ? NK_UNAVAILABLE : err;
 }
 
-static void refuse_packet(void *audit, const struct nk_endpoint *from, const char *reason)
+static void audit_rejected_packet(void *audit, const struct nk_endpoint *from, const char *reason)
 {
     nk_audit(audit, &(struct nk_audit_event){.check = NK_AUDIT_GOSSIP,
                                              .address = *from,
@@ -351,8 +377,9 @@ static void refuse_packet(void *audit, const struct nk_endpoint *from, const cha
                                              .reason = reason});
 }
 
-/* Gossip listens at the number of the gRPC port, so that one list of seeds serves clients and
- * nodes.  Other processes that run alone ask at the seeds for a gossip process, from any port. */
+/* Opens the UDP socket. Gossip uses the same port number as gRPC, so that one seed list works for
+ * both clients and nodes. Other standalone roles use an ephemeral port to locate a gossip process
+ * through the seeds. */
 static enum nk_err open_udp(struct process *process, struct nk_text *reason)
 {
     char address[NK_ADDRESS_BYTES_MAX + 2];
@@ -368,22 +395,24 @@ static enum nk_err open_udp(struct process *process, struct nk_text *reason)
     process->env.udp = env_posix_udp(process->udp);
     if (process->context.secret != NULL) {
         const struct nk_seal_options options = {process->context.secret, process->env.udp,
-                                                refuse_packet, process->audit};
+                                                audit_rejected_packet, process->audit};
         nk_seal_open(&options, &process->seal);
         process->env.udp = nk_seal_udp(process->seal);
     }
     return NK_OK;
 }
 
-/* ---- The port for other nodes: that of the last start, if it is free.  So they find the process
- * again without gossip. ---- */
+/* ---- The bus ----
+ *
+ * A process reuses its previous bus port if it is free, so that peers can reconnect without waiting
+ * for gossip. */
 
 static uint16_t last_bus_port(const struct process *process)
 {
     const struct nk_meta *meta = &process->env.meta;
     struct nk_buf value = {0};
     uint16_t port = 0;
-    if (process->program->remembers && process->program->meets_nodes &&
+    if (process->program->uses_meta && process->program->meets_nodes &&
         meta->ops->get(meta->ctx, nk_bytes_of_string("bus-port"), &value) == NK_OK &&
         value.size == 2) {
         port = nk_get_u16(value.data);
@@ -404,19 +433,21 @@ static enum nk_err open_zmq(struct process *process, struct env_zmq_options *opt
         if (env_zmq_open(options, &process->zmq, &ignored) == NK_OK) {
             return NK_OK;
         }
-        options->node_port = 0; /* another process has it: any one */
+
+        /* The previous port is in use, so pick any free port. */
+        options->node_port = 0;
     }
     return env_zmq_open(options, &process->zmq, reason);
 }
 
-static void keep_bus_port(struct process *process)
+static void save_bus_port(struct process *process)
 {
     const struct nk_meta *meta = &process->env.meta;
     uint16_t port = process->env.net.ops->bus_port(process->env.net.ctx);
-    if (process->program->remembers && port != 0 && port != last_bus_port(process)) {
+    if (process->program->uses_meta && port != 0 && port != last_bus_port(process)) {
         uint8_t value[2];
         nk_put_u16(value, port);
-        /* If it fails, gossip tells the others. */
+        /* A failure is harmless because peers also learn the port through gossip. */
         (void)!meta->ops->put(meta->ctx, nk_bytes_of_string("bus-port"),
                               nk_bytes_of(value, sizeof value));
     }
@@ -459,21 +490,21 @@ static enum nk_err open_bus(struct process *process, struct nk_text *reason)
         return err;
     }
     process->env.net = env_zmq_net(process->zmq);
-    keep_bus_port(process);
+    save_bus_port(process);
     env_zmq_register(process->zmq, process->metrics);
     return NK_OK;
 }
 
-/* What others read about this process: metrics, health, and the context that names them. */
-static void open_observation(struct process *process)
+/* Creates the metrics registry, the audit log, the health state and the role's context. */
+static void open_observability(struct process *process)
 {
     const struct nk_config *config = process->base.config;
     const char *role = process->base.role;
     nk_registry_open(&process->metrics);
     env_posix_process_init(&process->usage);
-    process->usage_contract = env_posix_process(&process->usage);
+    process->usage_source = env_posix_process(&process->usage);
     nk_registry_add_build_info(process->metrics, NK_BUILD_VERSION, role);
-    nk_registry_add_process(process->metrics, &process->usage_contract);
+    nk_registry_add_process(process->metrics, &process->usage_source);
     nk_audit_open(&process->env.log, process->metrics, &process->audit);
     nk_health_open(&process->env.clock, role, config->node_id, config->cluster.total_shards,
                    &process->health);
@@ -491,7 +522,7 @@ static void open_observation(struct process *process)
     process->rpc_bound = "";
 }
 
-/* False: answered. */
+/* Returns whether the role is initialized, and responds with 503 if it is not. */
 static bool gate_is_open(struct gate *gate, struct nk_http_exchange *exchange)
 {
     bool open = atomic_load(&gate->open);
@@ -517,11 +548,12 @@ static bool gate_admits(void *ctx, struct nk_http_exchange *exchange)
 
 static void gate_request(void *ctx, struct nk_http_exchange *exchange)
 {
-    struct gate *gate = ctx; /* open: begin() has passed it */
+    struct gate *gate = ctx;
     gate->inner.request(gate->inner.ctx, exchange);
 }
 
-static const char *told(const struct process *process, const char *bound, char *out_address)
+static const char *advertised_address(const struct process *process, const char *bound,
+                                      char *out_address)
 {
     struct nk_text address;
     nk_text_init(&address, out_address, ADDRESS_BYTES);
@@ -530,7 +562,7 @@ static const char *told(const struct process *process, const char *bound, char *
     return out_address;
 }
 
-/* gRPC only says that it cannot listen; this says why. */
+/* Tests whether an address can be bound, because gRPC does not report why binding failed. */
 static enum nk_err check_address(const char *address, struct nk_text *reason)
 {
     struct env_posix_listener listener;
@@ -546,18 +578,20 @@ static void add_connection(void *http, int fd)
     ops_http_add(http, fd);
 }
 
-/* Test helpers of client libraries start several nodes on one machine without an http_addr. */
+/* Listens on http_addr. If the default port is in use, this may fall back to a free port, because
+ * the test helpers of the client SDKs start several nodes on one machine without setting
+ * http_addr. */
 static enum nk_err listen_http(const struct process *process,
                                struct env_posix_listener *out_listener, struct nk_text *reason)
 {
     const struct nk_config *config = process->base.config;
     char line[TEXT_BYTES_MAX];
-    struct nk_text taken;
-    nk_text_init(&taken, line, sizeof line);
-    enum nk_err err = env_posix_listen(config->http_addr, out_listener, &taken);
+    struct nk_text listen_error;
+    nk_text_init(&listen_error, line, sizeof line);
+    enum nk_err err = env_posix_listen(config->http_addr, out_listener, &listen_error);
     if (err == NK_CONFLICT && config->server.any_http_port) {
         nk_log_warn(&process->base.log, process->base.role,
-                    "http_addr is not set and its default port is taken: any free one is used",
+                    "default HTTP port is in use and http_addr is not set; using a free port",
                     NK_LOG_TEXT("reason", line));
         return env_posix_listen("0.0.0.0:0", out_listener, reason);
     }
@@ -565,7 +599,7 @@ static enum nk_err listen_http(const struct process *process,
     return err;
 }
 
-/* The ports for clients, operators and monitors. */
+/* Opens the gRPC and HTTP ports. */
 static enum nk_err open_ports(struct process *process, struct nk_text *reason)
 {
     const struct nk_config *config = process->base.config;
@@ -579,7 +613,8 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         if (err != NK_OK) {
             return err;
         }
-        process->context.rpc_address = told(process, process->rpc_bound, process->rpc_told);
+        process->context.rpc_address =
+            advertised_address(process, process->rpc_bound, process->rpc_advertised);
     }
     struct nk_http_handler handler = {gate_begin, gate_request, &process->gate,
                                       program->front != NULL ? gate_admits : NULL};
@@ -610,9 +645,9 @@ static enum nk_err open_ports(struct process *process, struct nk_text *reason)
         env_posix_unbind(&listener);
         return err;
     }
-    env_posix_accept_start(&listener, add_connection, process->http, &process->http_more);
+    env_posix_accept_start(&listener, add_connection, process->http, &process->http_acceptor);
     process->context.http_address =
-        told(process, ops_http_address(process->http), process->http_told);
+        advertised_address(process, ops_http_address(process->http), process->http_advertised);
     return NK_OK;
 }
 
@@ -635,8 +670,8 @@ static enum nk_err write_run_file(struct process *process, struct nk_text *reaso
     return NK_OK;
 }
 
-/* run/ may be deleted under a running process, for instance by a cleaner of /tmp.  Processes that
- * start later look there for the bus and the addresses of this one. */
+/* Recreates the run file and the bus sockets if they have been deleted, for example by a temporary
+ * file cleaner. Processes that start later need them to find this process. */
 static void restore_run_dir(struct process *process)
 {
     char line[TEXT_BYTES_MAX];
@@ -650,11 +685,11 @@ static void restore_run_dir(struct process *process)
     }
     if (err != NK_OK && !process->run_dir_failed) {
         nk_log_error(&process->env.log, process->base.role,
-                     "files of this process in data_dir/run were deleted and cannot be made again",
+                     "failed to recreate deleted files in data_dir/run",
                      NK_LOG_TEXT("reason", line), NK_LOG_TEXT("err", nk_err_name(err)));
     } else if (err == NK_OK && (lost || bound_again)) {
         nk_log_warn(&process->env.log, process->base.role,
-                    "files of this process in data_dir/run were deleted and are made again",
+                    "recreated deleted files in data_dir/run",
                     NK_LOG_TEXT("data_dir", process->base.config->data_dir));
     }
     process->run_dir_failed = err != NK_OK;
@@ -672,7 +707,7 @@ static void each_second(void *ctx)
     }
 }
 
-static enum nk_err run(struct process *process, struct nk_text *reason)
+static enum nk_err run_event_loop(struct process *process, struct nk_text *reason)
 {
     struct nk_run_options options = {
         .ops = process->program->role,
@@ -699,7 +734,7 @@ static enum nk_err run(struct process *process, struct nk_text *reason)
                 NK_LOG_TEXT("version", NK_BUILD_VERSION));
     enum nk_err err = nk_run(&options, &process->stuck, reason);
     if (err == NK_OK && process->stuck) {
-        nk_text_add(reason, "a job has not ended");
+        nk_text_add(reason, "a worker job did not finish");
         err = NK_TIMEOUT;
     }
     if (err == NK_OK) {
@@ -715,7 +750,7 @@ static void stopping(void *ctx)
     if (process->program->front != NULL) {
         process->program->front->stop(process->front);
     }
-    env_posix_accept_stop(&process->http_more);
+    env_posix_accept_stop(&process->http_acceptor);
     ops_http_stop(process->http);
 }
 
@@ -725,7 +760,7 @@ static void close_all(struct process *process)
     if (process->role != NULL && program->end != NULL) {
         program->end(process->front, process->role);
     }
-    env_posix_accept_stop(&process->http_more);
+    env_posix_accept_stop(&process->http_acceptor);
     ops_http_close(&process->http);
     if (program->front != NULL) {
         program->front->close(&process->front);

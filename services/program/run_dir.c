@@ -1,17 +1,17 @@
-/* The small files that a process keeps in data_dir/run:
+/* Manages the small files in data_dir/run. <role>.json identifies a process and its addresses while
+ * it is serving, and <role>.incarnation holds the incarnation of the most recent process.
  *
- *   <role>.json         who runs and where it listens, from the moment it serves until it stops
- *   <role>.incarnation  the number of the last process, for the next one
+ * Each file is replaced atomically by writing <name>.new and renaming it. Nothing is synced,
+ * because a machine crash also stops the process, and incarnations can fall back to the wall clock.
  *
- * Each is replaced in one step: written as <name>.new, then renamed.  Nothing is synced: after a
- * crash of the machine the process is gone as well, and incarnations go on by the clock.
- *
- * A start on a full disk writes them, too.  A file that is not needed any more is therefore not
- * removed but renamed to <name>.new, and the next one is written over it, into the same block. */
+ * A process must be able to start on a full disk. A file that is no longer needed is therefore
+ * renamed to <name>.new instead of being deleted, so that the next write reuses its block. */
 
 #include "services/program/program.h"
 
 #include <stdio.h>
+
+#include <jansson.h>
 
 #include "common/base/limits.h"
 #include "common/base/units.h"
@@ -23,15 +23,14 @@
 static const char run_file[] = ".json";
 static const char incarnation_file[] = ".incarnation";
 
-static void name_of(const char *role, const char *ending, const char *more,
-                    char out_name[NAME_BYTES_MAX]);
-static enum nk_err write_over(const struct nk_fs *fs, const char *name, struct nk_bytes contents);
-static enum nk_err replace(const struct nk_fs *fs, const char *role, const char *ending,
-                           struct nk_bytes contents);
-static struct nk_bytes read_all(const struct nk_fs *fs, const char *role, const char *ending,
-                                char *memory, size_t size);
-static bool read_number(struct nk_bytes text, const char *name, uint64_t *out_number);
-static bool read_text(struct nk_bytes text, const char *name, char *out, size_t capacity);
+static void run_file_name(const char *role, const char *extension, const char *suffix,
+                          char out_name[NAME_BYTES_MAX]);
+static enum nk_err overwrite_file(const struct nk_fs *fs, const char *name,
+                                  struct nk_bytes contents);
+static enum nk_err replace_file(const struct nk_fs *fs, const char *role, const char *extension,
+                                struct nk_bytes contents);
+static struct nk_bytes read_small_file(const struct nk_fs *fs, const char *role,
+                                       const char *extension, char *memory, size_t size);
 
 /* ---- Run files ---- */
 
@@ -63,7 +62,7 @@ enum nk_err program_run_file_write(const struct nk_fs *fs, const char *role, con
     nk_json_text(&json, bus_addr);
     nk_json_close(&json, '}');
     nk_buf_append_u8(&text, '\n');
-    enum nk_err err = replace(fs, role, run_file, nk_buf_bytes(&text));
+    enum nk_err err = replace_file(fs, role, run_file, nk_buf_bytes(&text));
     nk_buf_deinit(&text);
     return err;
 }
@@ -71,34 +70,45 @@ enum nk_err program_run_file_write(const struct nk_fs *fs, const char *role, con
 bool program_run_file_lost(const struct nk_fs *fs, const char *role)
 {
     char name[NAME_BYTES_MAX];
-    name_of(role, run_file, "", name);
+    run_file_name(role, run_file, "", name);
     struct nk_file *file = NULL;
     enum nk_err err = nk_fs_open(fs, name, NK_FS_READ, &file);
     nk_fs_close(fs, &file);
     if (err != NK_NOT_FOUND) {
         return false;
     }
-    /* If it fails, what is written next fails as well and says why. */
+    /* If this fails, the next write fails too and reports the error. */
     err = nk_fs_mkdir(fs, "run");
     (void)err;
     return true;
 }
 
-enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role,
-                                  struct program_run_file *out_file)
+/* Copies an address to `out`. Returns false if it is too long. */
+static bool copy_address(const char *address, char out[PROGRAM_ADDRESS_BYTES])
+{
+    return (size_t)snprintf(out, PROGRAM_ADDRESS_BYTES, "%s", address) < PROGRAM_ADDRESS_BYTES;
+}
+
+enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role, struct program_run_file *out_file)
 {
     char memory[RUN_FILE_BYTES_MAX];
-    struct nk_bytes text = read_all(fs, role, run_file, memory, sizeof memory);
-    struct program_run_file file;
-    bool whole = text.size >= 2 && text.data[0] == '{' && text.data[text.size - 1] == '\n' &&
-                 text.data[text.size - 2] == '}';
-    if (!whole || !read_number(text, "pid", &file.pid) ||
-        !read_text(text, "rpc_addr", file.rpc_addr, sizeof file.rpc_addr) ||
-        !read_text(text, "http_addr", file.http_addr, sizeof file.http_addr)) {
+    struct nk_bytes text = read_small_file(fs, role, run_file, memory, sizeof memory);
+    if (text.size == 0 || text.data[text.size - 1] != '\n') {
         return NK_INVALID;
     }
-    static const char tls[] = ",\"tls\":true";
-    file.tls = memmem(text.data, text.size, tls, strlen(tls)) != NULL;
+    json_t *root = json_loadb((const char *)text.data, text.size, 0, NULL);
+    json_int_t pid = 0;
+    const char *rpc_addr = NULL;
+    const char *http_addr = NULL;
+    int tls = 0;
+    struct program_run_file file;
+    bool valid = json_unpack(root, "{s:I, s:s, s:s, s?b}", "pid", &pid, "rpc_addr", &rpc_addr, "http_addr", &http_addr, "tls", &tls) == 0 && pid >= 0 && copy_address(rpc_addr, file.rpc_addr) && copy_address(http_addr, file.http_addr);
+    json_decref(root);
+    if (!valid) {
+        return NK_INVALID;
+    }
+    file.pid = (uint64_t)pid;
+    file.tls = tls != 0;
     *out_file = file;
     return NK_OK;
 }
@@ -107,25 +117,26 @@ void program_run_file_remove(const struct nk_fs *fs, const char *role)
 {
     char name[NAME_BYTES_MAX];
     char new_name[NAME_BYTES_MAX];
-    name_of(role, run_file, "", name);
-    name_of(role, run_file, ".new", new_name);
+    run_file_name(role, run_file, "", name);
+    run_file_name(role, run_file, ".new", new_name);
     enum nk_err err = nk_fs_rename(fs, name, new_name);
     (void)err;
 }
 
 /* ---- Incarnations ---- */
 
-/* The wall clock in the upper bits makes incarnations grow when the file is lost; the file makes
- * them grow when the clock goes back; the random bits differ when neither helps. */
+/* The wall clock in the upper bits orders incarnations if the file is lost, and the file orders
+ * them if the clock steps backward. If both fail, the random bits still make a collision
+ * unlikely. */
 uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t wall_ms,
                              uint64_t random)
 {
     char memory[32];
-    struct nk_bytes digits = read_all(fs, role, incarnation_file, memory, sizeof memory);
+    struct nk_bytes digits = read_small_file(fs, role, incarnation_file, memory, sizeof memory);
     uint64_t last = 0;
     if (digits.size == 0 || digits.data[digits.size - 1] != '\n' ||
         !nk_text_parse_u64(nk_bytes_of(digits.data, digits.size - 1), &last)) {
-        last = 0; /* unknown */
+        last = 0;
     }
     uint64_t incarnation = wall_ms << 16 | (random & 0xffff) | 1;
     if (last < UINT64_MAX) {
@@ -135,37 +146,39 @@ uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t 
     nk_text_init(&text, memory, sizeof memory);
     nk_text_add_u64(&text, incarnation);
     nk_text_add(&text, "\n");
-    /* If it fails, as on a full disk, the next start goes by the clock alone. */
-    enum nk_err err = replace(fs, role, incarnation_file, nk_bytes_of(text.data, text.size));
+    /* If this fails, for example on a full disk, the next start relies on the clock alone. */
+    enum nk_err err = replace_file(fs, role, incarnation_file, nk_bytes_of(text.data, text.size));
     (void)err;
     return incarnation;
 }
 
 /* ---- Files ---- */
 
-/* "run/<role><ending><more>" */
-static void name_of(const char *role, const char *ending, const char *more,
-                    char out_name[NAME_BYTES_MAX])
+/* Builds the name "run/<role><extension><suffix>". */
+static void run_file_name(const char *role, const char *extension, const char *suffix,
+                          char out_name[NAME_BYTES_MAX])
 {
-    (void)snprintf(out_name, NAME_BYTES_MAX, "run/%s%s%s", role, ending, more);
+    (void)snprintf(out_name, NAME_BYTES_MAX, "run/%s%s%s", role, extension, suffix);
 }
 
-/* If the disk is full and there is no <name>.new, the file itself gives its block. */
-static enum nk_err replace(const struct nk_fs *fs, const char *role, const char *ending,
-                           struct nk_bytes contents)
+/* Replaces a file atomically. If the disk is full, the old file is renamed to <name>.new and
+ * overwritten in order to reuse its block. */
+static enum nk_err replace_file(const struct nk_fs *fs, const char *role, const char *extension,
+                                struct nk_bytes contents)
 {
     char name[NAME_BYTES_MAX];
     char new_name[NAME_BYTES_MAX];
-    name_of(role, ending, "", name);
-    name_of(role, ending, ".new", new_name);
-    enum nk_err err = write_over(fs, new_name, contents);
+    run_file_name(role, extension, "", name);
+    run_file_name(role, extension, ".new", new_name);
+    enum nk_err err = overwrite_file(fs, new_name, contents);
     if (err == NK_NO_SPACE && nk_fs_rename(fs, name, new_name) == NK_OK) {
-        err = write_over(fs, new_name, contents);
+        err = overwrite_file(fs, new_name, contents);
     }
     return err == NK_OK ? nk_fs_rename(fs, new_name, name) : err;
 }
 
-static enum nk_err write_over(const struct nk_fs *fs, const char *name, struct nk_bytes contents)
+static enum nk_err overwrite_file(const struct nk_fs *fs, const char *name,
+                                  struct nk_bytes contents)
 {
     struct nk_file *file = NULL;
     enum nk_err err = nk_fs_open(fs, name, NK_FS_WRITE, &file);
@@ -182,12 +195,12 @@ static enum nk_err write_over(const struct nk_fs *fs, const char *name, struct n
     return err;
 }
 
-/* The file's first `size` bytes; empty: it cannot be read. */
-static struct nk_bytes read_all(const struct nk_fs *fs, const char *role, const char *ending,
-                                char *memory, size_t size)
+/* Reads up to `size` bytes of a file. Returns an empty view on failure. */
+static struct nk_bytes read_small_file(const struct nk_fs *fs, const char *role,
+                                       const char *extension, char *memory, size_t size)
 {
     char name[NAME_BYTES_MAX];
-    name_of(role, ending, "", name);
+    run_file_name(role, extension, "", name);
     struct nk_file *file = NULL;
     size_t got = 0;
     enum nk_err err = nk_fs_open(fs, name, NK_FS_READ, &file);
@@ -196,54 +209,4 @@ static struct nk_bytes read_all(const struct nk_fs *fs, const char *role, const 
     }
     nk_fs_close(fs, &file);
     return nk_bytes_of(memory, err == NK_OK ? got : 0);
-}
-
-/* ---- Reading JSON ----
- *
- * One flat object, written above, whose texts need no escapes: a name is found with its quotes and
- * colon, its value ends with the quote or the last digit. */
-
-/* The text behind `"name":`; empty: there is no such name. */
-static struct nk_bytes value_of(struct nk_bytes text, const char *name)
-{
-    char memory[32];
-    struct nk_text quoted;
-    nk_text_init(&quoted, memory, sizeof memory);
-    nk_text_add(&quoted, "\"");
-    nk_text_add(&quoted, name);
-    nk_text_add(&quoted, "\":");
-    struct nk_bytes wanted = nk_bytes_of(quoted.data, quoted.size);
-    while (text.size > 0 && !nk_bytes_starts_with(text, wanted)) {
-        text = nk_bytes_of(text.data + 1, text.size - 1);
-    }
-    size_t skip = text.size > 0 ? wanted.size : 0;
-    return nk_bytes_of(text.data + skip, text.size - skip);
-}
-
-static bool read_text(struct nk_bytes text, const char *name, char *out, size_t capacity)
-{
-    struct nk_bytes value = value_of(text, name);
-    if (value.size == 0 || value.data[0] != '"') {
-        return false;
-    }
-    size_t end = 1;
-    while (end < value.size && value.data[end] != '"' && value.data[end] != '\\') {
-        end++;
-    }
-    if (end == value.size || value.data[end] != '"' || end > capacity) {
-        return false;
-    }
-    memcpy(out, value.data + 1, end - 1);
-    out[end - 1] = '\0';
-    return true;
-}
-
-static bool read_number(struct nk_bytes text, const char *name, uint64_t *out_number)
-{
-    struct nk_bytes value = value_of(text, name);
-    size_t end = 0;
-    while (end < value.size && value.data[end] >= '0' && value.data[end] <= '9') {
-        end++;
-    }
-    return nk_text_parse_u64(nk_bytes_of(value.data, end), out_number);
 }

@@ -1,5 +1,4 @@
-/* Settings from flags, environment and file, and the exit code that says in the end that they were
- * wrong. */
+/* Loads the settings, handles the informational flags, and maps errors to exit statuses. */
 
 #include "services/program/program.h"
 
@@ -10,9 +9,9 @@
 #define EXIT_CONFIG  78
 #define DEFAULT_FILE "norikv.yaml"
 
-static enum nk_err load(struct program_base *base, const struct nk_config_input *input,
-                        struct nk_config_error *error);
-static void print(const struct nk_buf *text);
+static enum nk_err load_settings(struct program_base *base, const struct nk_config_input *input,
+                                 struct nk_config_error *error);
+static void print_output(const struct nk_buf *text);
 
 enum nk_err program_settings(struct program_base *base, int argc, char **argv, bool *out_done)
 {
@@ -41,7 +40,7 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
     } else if (err == NK_OK) {
         bool has_default = input.argument_count == 0 && access(DEFAULT_FILE, F_OK) == 0;
         base->config_file = has_default ? DEFAULT_FILE : command.config_file;
-        err = load(base, &input, &error);
+        err = load_settings(base, &input, &error);
         if (err == NK_OK && command.print_config) {
             nk_settings_print(base->settings, &output);
         }
@@ -50,13 +49,13 @@ enum nk_err program_settings(struct program_base *base, int argc, char **argv, b
         (void)fprintf(stderr, "%s: %s\n", base->name, error.text);
     }
     *out_done = output.size > 0;
-    print(&output);
+    print_output(&output);
     nk_buf_deinit(&output);
     return err;
 }
 
-static enum nk_err load(struct program_base *base, const struct nk_config_input *input,
-                        struct nk_config_error *error)
+static enum nk_err load_settings(struct program_base *base, const struct nk_config_input *input,
+                                 struct nk_config_error *error)
 {
     struct nk_config_input with_file = *input;
     struct nk_text reason;
@@ -79,8 +78,8 @@ static enum nk_err load(struct program_base *base, const struct nk_config_input 
     return err;
 }
 
-/* A closed standard output is no reason to fail. */
-static void print(const struct nk_buf *text)
+/* Writes to stdout, ignoring errors because stdout may be closed. */
+static void print_output(const struct nk_buf *text)
 {
     if (text->size > 0) {
         (void)fwrite(text->data, 1, text->size, stdout);
@@ -93,6 +92,6 @@ int program_exit_code(enum nk_err err)
     if (err == NK_OK) {
         return EXIT_SUCCESS;
     }
-    bool misfit = err == NK_INVALID || err == NK_CONFLICT || err == NK_FORMAT_TOO_NEW;
-    return misfit ? EXIT_CONFIG : EXIT_FAILURE;
+    bool is_config_error = err == NK_INVALID || err == NK_CONFLICT || err == NK_FORMAT_TOO_NEW;
+    return is_config_error ? EXIT_CONFIG : EXIT_FAILURE;
 }

@@ -4,7 +4,7 @@ nk_library(server FLOOR 4
 nk_program(norikv-server
   SOURCES main.c children.c
   DEPS server program nk_env_posix nk_config nk_env nk_base)
-# The library `program` also has the main() of a role, which is not used here: without this option the
-# linker would record ZeroMQ, libmicrohttpd and LMDB as needed.
+# The `program` library also contains the main function of the roles. Without this option,
+# norikv-server would depend on ZeroMQ, libmicrohttpd and LMDB although it never calls them.
 target_link_options(norikv-server PRIVATE -Wl,--as-needed)
 install(TARGETS norikv-server)

@@ -1,8 +1,8 @@
-/* The loop of norikv-server: asks the policy (supervise.h) for the next action, carries it out, and
- * waits for a stop signal, the end of a child or a time.
+/* The main loop of norikv-server. It executes the actions of the supervision policy, and waits for
+ * a shutdown signal, a child's exit or a deadline.
  *
- * A child serves once its run file has its pid, and is ready once its /readyz answers 200.  Both
- * are polled, first every 10 ms, then less often, until the child is ready. */
+ * A child is serving once its run file contains its PID, and ready once its /readyz returns 200.
+ * Both conditions are polled with exponential backoff until the child is ready. */
 
 #include "children.h"
 
@@ -15,7 +15,7 @@
 #include <unistd.h>
 
 #include "common/base/alloc.h"
-#include "common/base/assert.h"
+#include "common/base/assert.h"\n #include "common/base/backoff.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
 #include "services/program/program.h"
@@ -24,55 +24,69 @@
 #include "spawn_posix.h"
 #include "supervise.h"
 
-#define LOOK_FIRST_MS  ((uint64_t)10)
-#define LOOK_MAX_MS    ((uint64_t)500)
+#define CHECK_FIRST_MS ((uint64_t)10)
+#define CHECK_MAX_MS   ((uint64_t)500)
 #define PROBE_MS       200
-#define SLOW_MS        ((uint64_t)10000) /* then a child that is not ready is worth a line */
-#define FILE_LOOK_MS   ((uint64_t)1000)  /* from one look for run/server.json to the next */
+
+/* A warning is logged if a child is not ready after this time. */
+#define SLOW_MS        ((uint64_t)10000)
+
+/* The interval between checks that run/server.json still exists. */
+#define FILE_CHECK_MS  ((uint64_t)1000)
 #define TEXT_BYTES_MAX 1536
 
 struct child {
-    /* Constant after open. */
+    /* The first four fields do not change after children_open. */
     const char *role;
     char path[NK_PATH_BYTES_MAX];
-    char http_wanted[SERVER_ADDRESS_BYTES];
+    char http_address[SERVER_ADDRESS_BYTES];
     const char **arguments;
 
-    pid_t pid; /* 0: does not run */
+    /* The PID, or 0 if the child is not running. */
+    pid_t pid;
     uint64_t started_ms;
-    bool serving;                 /* `runs` is valid */
-    struct program_run_file runs; /* of this process */
-    uint64_t look_due_ms;         /* UINT64_MAX: it does not run, or is ready */
-    uint64_t look_step_ms;
-    bool said_slow;
+
+    /* Whether `run_file` has been read for the current process. */
+    bool serving;
+    struct program_run_file run_file;
+
+    /* The time of the next readiness check, or UINT64_MAX if the child is ready or not running. */
+    uint64_t check_due_ms;
+    uint64_t check_count;
+    bool warned_slow;
 };
 
 struct children {
     struct children_options options;
-    int ends_fd;
-    int lifeline[2]; /* a pipe: children read [0] and end when [1], which only we have, is closed */
+    int sigchld_fd;
+
+    /* A pipe whose write end only the server holds. A child exits when it reads EOF from the
+     * pipe. */
+    int lifeline[2];
     struct supervise policy;
     struct child all[SUPERVISE_CHILD_COUNT];
-    bool announced;            /* run/server.json was written */
-    uint64_t file_look_due_ms; /* once `announced` */
+
+    /* Whether run/server.json has been written. */
+    bool announced;
+    uint64_t file_check_due_ms;
 };
 
 static const char target[] = "server";
 
-static enum nk_err prepare(struct children *children, enum supervise_child which,
-                           struct nk_text *reason);
+static enum nk_err prepare_child(struct children *children, enum supervise_child which,
+                                 struct nk_text *reason);
 static void set_arguments(struct child *child, const struct children_options *options);
-static void start(struct children *children, enum supervise_child which);
-static void tell(struct children *children, enum supervise_child which, int signal_number);
-static void wait_for_news(struct children *children, uint64_t until_ms);
-static uint64_t next_look_ms(const struct children *children);
-static void read_stops(struct children *children);
-static void reap(struct children *children);
-static void ended(struct children *children, enum supervise_child which, int code);
-static void look(struct children *children, enum supervise_child which);
+static void start_child(struct children *children, enum supervise_child which);
+static void signal_child(struct children *children, enum supervise_child which, int signal_number);
+static void wait_for_events(struct children *children, uint64_t until_ms);
+static uint64_t next_check_ms(const struct children *children);
+static void read_stop_signals(struct children *children);
+static void reap_children(struct children *children);
+static void handle_child_exit(struct children *children, enum supervise_child which, int code);
+static void check_readiness(struct children *children, enum supervise_child which);
 static bool read_run_file(struct children *children, const struct child *child,
                           struct program_run_file *out_file);
-static void announce(struct children *children);
+static void announce_ready(struct children *children);
 static enum nk_err write_server_file(struct children *children);
 static void restore_server_file(struct children *children);
 
@@ -88,18 +102,18 @@ enum nk_err children_open(const struct children_options *options, struct childre
 {
     struct children *children = nk_alloc_zero(1, sizeof *children);
     children->options = *options;
-    children->ends_fd = -1;
+    children->sigchld_fd = -1;
     children->lifeline[0] = -1;
     children->lifeline[1] = -1;
-    enum nk_err err = server_child_fd(&children->ends_fd);
+    enum nk_err err = server_child_fd(&children->sigchld_fd);
     if (err == NK_OK && pipe2(children->lifeline, O_CLOEXEC) != 0) {
         err = NK_IO;
     }
     if (err != NK_OK) {
-        nk_text_add(reason, "cannot watch for the end of child processes");
+        nk_text_add(reason, "failed to set up child process monitoring");
     }
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT && err == NK_OK; i++) {
-        err = prepare(children, (enum supervise_child)i, reason);
+        err = prepare_child(children, (enum supervise_child)i, reason);
     }
     if (err != NK_OK) {
         children_close(&children);
@@ -122,7 +136,7 @@ void children_close(struct children **children_p)
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT; i++) {
         nk_free(children->all[i].arguments);
     }
-    const int fds[] = {children->ends_fd, children->lifeline[0], children->lifeline[1]};
+    const int fds[] = {children->sigchld_fd, children->lifeline[0], children->lifeline[1]};
     for (size_t i = 0; i < NK_COUNT_OF(fds); i++) {
         if (fds[i] >= 0) {
             (void)close(fds[i]);
@@ -132,24 +146,24 @@ void children_close(struct children **children_p)
     *children_p = NULL;
 }
 
-static enum nk_err prepare(struct children *children, enum supervise_child which,
-                           struct nk_text *reason)
+static enum nk_err prepare_child(struct children *children, enum supervise_child which,
+                                 struct nk_text *reason)
 {
     const struct children_options *options = &children->options;
     struct child *child = &children->all[which];
     child->role = server_role_name(which);
-    child->look_due_ms = UINT64_MAX;
+    child->check_due_ms = UINT64_MAX;
     struct nk_text path;
     nk_text_init(&path, child->path, sizeof child->path);
     enum nk_err err = server_find_program(child->role, &path);
     if (err != NK_OK) {
         nk_text_add(reason, "norikv-");
         nk_text_add(reason, child->role);
-        nk_text_add(reason, " is neither beside norikv-server nor in PATH");
+        nk_text_add(reason, " not found in the directory of norikv-server or in PATH");
         return err;
     }
     struct nk_text address;
-    nk_text_init(&address, child->http_wanted, sizeof child->http_wanted);
+    nk_text_init(&address, child->http_address, sizeof child->http_address);
     err = server_http_address(options->config, which, &address, reason);
     if (err != NK_OK) {
         return err;
@@ -159,7 +173,7 @@ static enum nk_err prepare(struct children *children, enum supervise_child which
     return NK_OK;
 }
 
-/* Ours, and the HTTP address of this child. */
+/* Builds the child's arguments, which are the server's own followed by the child's HTTP address. */
 static void set_arguments(struct child *child, const struct children_options *options)
 {
     size_t count = 0;
@@ -172,33 +186,35 @@ static void set_arguments(struct child *child, const struct children_options *op
         child->arguments[count++] = options->arguments[i];
     }
     child->arguments[count++] = "--as-child";
-    child->arguments[count++] = child->http_wanted;
+    child->arguments[count++] = child->http_address;
 }
 
-/* ---- The loop ---- */
+/* ---- Main loop ---- */
 
 int children_run(struct children *children)
 {
     supervise_init(&children->policy, children->options.config->server.stop_delay_ms,
                    now_ms(children));
-    wait_for_news(children, 0); /* a stop signal may have come already */
+
+    /* A shutdown signal may already be pending. */
+    wait_for_events(children, 0);
     struct supervise_action action;
     do {
         action = supervise_next(&children->policy, now_ms(children));
         switch (action.kind) {
         case SUPERVISE_NOTHING:
-            wait_for_news(children, action.next_ms);
+            wait_for_events(children, action.next_ms);
             break;
         case SUPERVISE_START:
-            start(children, action.child);
+            start_child(children, action.child);
             break;
         case SUPERVISE_TERMINATE:
-            tell(children, action.child, SIGTERM);
+            signal_child(children, action.child, SIGTERM);
             break;
         case SUPERVISE_KILL:
-            nk_log_warn(&children->options.log, target, "a child process has to be killed",
+            nk_log_warn(&children->options.log, target, "killing child process",
                         NK_LOG_TEXT("role", children->all[action.child].role));
-            tell(children, action.child, SIGKILL);
+            signal_child(children, action.child, SIGKILL);
             break;
         case SUPERVISE_DONE:
             break;
@@ -207,7 +223,7 @@ int children_run(struct children *children)
     return children->policy.exit_code;
 }
 
-static void start(struct children *children, enum supervise_child which)
+static void start_child(struct children *children, enum supervise_child which)
 {
     struct child *child = &children->all[which];
     char line[TEXT_BYTES_MAX];
@@ -217,23 +233,24 @@ static void start(struct children *children, enum supervise_child which)
     enum nk_err err =
         server_spawn(child->path, child->arguments, children->lifeline[0], &child->pid, &reason);
     if (err != NK_OK) {
-        nk_log_error(&children->options.log, target, "a child process cannot be started",
+        nk_log_error(&children->options.log, target, "failed to start child process",
                      NK_LOG_TEXT("role", child->role), NK_LOG_TEXT("reason", line));
-        ended(children, which, SUPERVISE_EXIT_FAILURE);
+        handle_child_exit(children, which, SUPERVISE_EXIT_FAILURE);
         return;
     }
     child->started_ms = now_ms(children);
     child->serving = false;
-    child->said_slow = false;
-    child->look_step_ms = LOOK_FIRST_MS;
-    child->look_due_ms = child->started_ms + LOOK_FIRST_MS;
-    nk_log_info(&children->options.log, target, "a child process has started",
+    child->warned_slow = false;
+    child->check_count = 0;
+    child->check_due_ms = child->started_ms + CHECK_FIRST_MS;
+    nk_log_info(&children->options.log, target, "child process started",
                 NK_LOG_TEXT("role", child->role), NK_LOG_NUMBER("pid", child->pid),
                 NK_LOG_TEXT("program", child->path));
 }
 
-/* The process exists at least as a zombie, since only reap() waits for it. */
-static void tell(struct children *children, enum supervise_child which, int signal_number)
+/* Sends a signal to a child. This cannot fail, because the process exists at least as a zombie
+ * until reap_children() collects it. */
+static void signal_child(struct children *children, enum supervise_child which, int signal_number)
 {
     const struct child *child = &children->all[which];
     NK_ASSERT(child->pid > 0);
@@ -241,131 +258,135 @@ static void tell(struct children *children, enum supervise_child which, int sign
     NK_ASSERT(failed == 0);
 }
 
-static void wait_for_news(struct children *children, uint64_t until_ms)
+static void wait_for_events(struct children *children, uint64_t until_ms)
 {
     struct pollfd fds[] = {
         {.fd = children->options.stop_fd, .events = POLLIN},
-        {.fd = children->ends_fd, .events = POLLIN},
+        {.fd = children->sigchld_fd, .events = POLLIN},
     };
     uint64_t now = now_ms(children);
-    uint64_t due_ms = nk_min_u64(until_ms, next_look_ms(children));
+    uint64_t due_ms = nk_min_u64(until_ms, next_check_ms(children));
     uint64_t timeout_ms = due_ms > now ? due_ms - now : 0;
-    /* What poll says is not needed: the descriptors do not block. */
+    /* The result is not needed because both descriptors are non-blocking. */
     (void)poll(fds, NK_COUNT_OF(fds), (int)nk_min_u64(timeout_ms, INT_MAX));
-    read_stops(children); /* first: then a child that got the same signal is no surprise */
-    reap(children);
+
+    /* Read signals first, so that a child that received the same signal is not reported as
+     * crashed. */
+    read_stop_signals(children);
+    reap_children(children);
     now = now_ms(children);
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT && !children->policy.stopping; i++) {
-        if (now >= children->all[i].look_due_ms) {
-            look(children, (enum supervise_child)i);
+        if (now >= children->all[i].check_due_ms) {
+            check_readiness(children, (enum supervise_child)i);
         }
     }
-    if (children->announced && !children->policy.stopping && now >= children->file_look_due_ms) {
+    if (children->announced && !children->policy.stopping && now >= children->file_check_due_ms) {
         restore_server_file(children);
     }
 }
 
-static uint64_t next_look_ms(const struct children *children)
+static uint64_t next_check_ms(const struct children *children)
 {
     bool has_file = children->announced && !children->policy.stopping;
-    uint64_t next_ms = has_file ? children->file_look_due_ms : UINT64_MAX;
+    uint64_t next_ms = has_file ? children->file_check_due_ms : UINT64_MAX;
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT && !children->policy.stopping; i++) {
-        next_ms = nk_min_u64(next_ms, children->all[i].look_due_ms);
+        next_ms = nk_min_u64(next_ms, children->all[i].check_due_ms);
     }
     return next_ms;
 }
 
-static void read_stops(struct children *children)
+static void read_stop_signals(struct children *children)
 {
     struct signalfd_siginfo info;
     while (read(children->options.stop_fd, &info, sizeof info) == (ssize_t)sizeof info) {
         nk_log_info(&children->options.log, target,
-                    children->policy.stopping ? "stopping at once" : "stopping",
+                    children->policy.stopping ? "stopping immediately" : "stopping",
                     NK_LOG_NUMBER("signal", info.ssi_signo));
         supervise_stop(&children->policy, now_ms(children));
     }
 }
 
-/* ---- Ends ---- */
+/* ---- Child exits ---- */
 
-static void reap(struct children *children)
+static void reap_children(struct children *children)
 {
-    server_child_fd_drain(children->ends_fd);
+    server_child_fd_drain(children->sigchld_fd);
     pid_t pid;
     int code;
     while (server_reap(&pid, &code)) {
         for (size_t i = 0; i < SUPERVISE_CHILD_COUNT; i++) {
             if (children->all[i].pid == pid) {
-                ended(children, (enum supervise_child)i, code);
+                handle_child_exit(children, (enum supervise_child)i, code);
             }
         }
     }
 }
 
-static void ended(struct children *children, enum supervise_child which, int code)
+static void handle_child_exit(struct children *children, enum supervise_child which, int code)
 {
     struct child *child = &children->all[which];
     const struct nk_log *log = &children->options.log;
     struct nk_log_field role = NK_LOG_TEXT("role", child->role);
-    struct nk_log_field how = code > SUPERVISE_SIGNALLED
-                                  ? NK_LOG_NUMBER("signal", code - SUPERVISE_SIGNALLED)
-                                  : NK_LOG_NUMBER("exit_code", code);
+    struct nk_log_field exit_field = code > SUPERVISE_SIGNALED
+                                         ? NK_LOG_NUMBER("signal", code - SUPERVISE_SIGNALED)
+                                         : NK_LOG_NUMBER("exit_code", code);
     struct program_run_file file;
     if (child->pid > 0 && read_run_file(children, child, &file)) {
-        program_run_file_remove(&children->options.fs, child->role); /* it was killed */
+        /* The child was killed before it could remove its run file. */
+        program_run_file_remove(&children->options.fs, child->role);
     }
     child->pid = 0;
-    child->look_due_ms = UINT64_MAX;
+    child->check_due_ms = UINT64_MAX;
     uint64_t now = now_ms(children);
-    switch (supervise_ended(&children->policy, which, code, now)) {
+    switch (supervise_exited(&children->policy, which, code, now)) {
     case SUPERVISE_EXPECTED:
-        nk_log_info(log, target, "a child process has stopped", role, how);
+        nk_log_info(log, target, "child process stopped", role, exit_field);
         break;
     case SUPERVISE_RESTART:
-        nk_log_warn(log, target, "a child process has ended and is started again", role, how,
+        nk_log_warn(log, target, "child process exited; restarting it", role, exit_field,
                     NK_LOG_NUMBER("in_ms", children->policy.children[which].due_ms - now));
         break;
     case SUPERVISE_BAD_CONFIG:
-        nk_log_warn(log, target, "a child process refuses its settings or data: stopping", role,
-                    how); /* the error is the child's own line */
+        nk_log_warn(log, target, "child process reported a configuration error; stopping", role,
+                    exit_field);
         break;
-    case SUPERVISE_HOPELESS:
-        nk_log_error(log, target, "a child process has never been ready: stopping", role, how,
+    case SUPERVISE_GAVE_UP:
+        nk_log_error(log, target, "child process never became ready; stopping", role, exit_field,
                      NK_LOG_NUMBER("attempts", SUPERVISE_ATTEMPTS));
         break;
     }
 }
 
-/* ---- Looks ---- */
+/* ---- Readiness checks ---- */
 
-static void look(struct children *children, enum supervise_child which)
+static void check_readiness(struct children *children, enum supervise_child which)
 {
     struct child *child = &children->all[which];
-    if (!child->serving && read_run_file(children, child, &child->runs)) {
+    if (!child->serving && read_run_file(children, child, &child->run_file)) {
         child->serving = true;
         supervise_serving(&children->policy, which);
     }
-    if (child->serving && program_answers_ready(child->runs.http_addr, child->runs.tls, PROBE_MS)) {
-        child->look_due_ms = UINT64_MAX;
+    if (child->serving &&
+        program_answers_ready(child->run_file.http_addr, child->run_file.tls, PROBE_MS)) {
+        child->check_due_ms = UINT64_MAX;
         supervise_ready(&children->policy, which);
-        nk_log_info(&children->options.log, target, "a child process is ready",
+        nk_log_info(&children->options.log, target, "child process is ready",
                     NK_LOG_TEXT("role", child->role),
                     NK_LOG_NUMBER("after_ms", now_ms(children) - child->started_ms));
-        announce(children);
+        announce_ready(children);
         return;
     }
     uint64_t now = now_ms(children);
-    if (!child->said_slow && now - child->started_ms >= SLOW_MS) {
-        child->said_slow = true;
-        nk_log_warn(&children->options.log, target, "a child process is not ready yet",
+    if (!child->warned_slow && now - child->started_ms >= SLOW_MS) {
+        child->warned_slow = true;
+        nk_log_warn(&children->options.log, target, "child process is not ready yet",
                     NK_LOG_TEXT("role", child->role),
                     NK_LOG_NUMBER("after_ms", now - child->started_ms));
     }
-    child->look_due_ms = now + child->look_step_ms;
-    child->look_step_ms = nk_min_u64(child->look_step_ms * 2, LOOK_MAX_MS);
+    child->check_due_ms = now + nk_backoff(CHECK_FIRST_MS, CHECK_MAX_MS, child->check_count++);
 }
 
-/* False: there is none, or it is of another process. */
+/* Reads a child's run file. Returns false if it is missing or belongs to another process. */
 static bool read_run_file(struct children *children, const struct child *child,
                           struct program_run_file *out_file)
 {
@@ -373,9 +394,9 @@ static bool read_run_file(struct children *children, const struct child *child,
            out_file->pid == (uint64_t)child->pid;
 }
 
-/* Writes run/server.json when all children have been ready for the first time.  Later it is only
- * written if it was deleted: how a child is now, it says itself. */
-static void announce(struct children *children)
+/* Writes run/server.json when all children are ready for the first time. The file does not track
+ * later changes in readiness. */
+static void announce_ready(struct children *children)
 {
     const struct children_options *options = &children->options;
     if (children->announced || !supervise_all_ready(&children->policy)) {
@@ -387,7 +408,7 @@ static void announce(struct children *children)
         nk_log_error(&options->log, target, "cannot write run/server.json",
                      NK_LOG_TEXT("err", nk_err_name(err)));
     }
-    const struct program_run_file *gateway = &children->all[SUPERVISE_GATEWAY].runs;
+    const struct program_run_file *gateway = &children->all[SUPERVISE_GATEWAY].run_file;
     nk_log_info(&options->log, target, "ready", NK_LOG_TEXT("node_id", options->config->node_id),
                 NK_LOG_TEXT("rpc_addr", gateway->rpc_addr),
                 NK_LOG_TEXT("http_addr", gateway->http_addr),
@@ -397,16 +418,16 @@ static void announce(struct children *children)
 static enum nk_err write_server_file(struct children *children)
 {
     const struct children_options *options = &children->options;
-    struct program_run_file file = children->all[SUPERVISE_GATEWAY].runs;
+    struct program_run_file file = children->all[SUPERVISE_GATEWAY].run_file;
     file.pid = (uint64_t)getpid();
     return program_run_file_write(&options->fs, target, options->config->node_id, &file, "");
 }
 
-/* run/ may be deleted under a running node.  The children log it and restore their own files; if
- * this one cannot be written, the next look tries again. */
+/* Recreates run/server.json if it has been deleted. The children log the deletion and restore their
+ * own files. After a failure, the next check retries. */
 static void restore_server_file(struct children *children)
 {
-    children->file_look_due_ms = now_ms(children) + FILE_LOOK_MS;
+    children->file_check_due_ms = now_ms(children) + FILE_CHECK_MS;
     if (program_run_file_lost(&children->options.fs, target)) {
         enum nk_err err = write_server_file(children);
         (void)err;

@@ -1,7 +1,7 @@
 #pragma once
 
-/* The child processes of a node: found, started, watched and ended as the policy of supervise.h
- * says.  Main thread only, of a process that has no other. */
+/* Starts, monitors and stops the child processes of a node according to the policy in supervise.h.
+ * The calling process must be single-threaded. */
 
 #include "common/base/text.h"
 #include "common/config/config.h"
@@ -11,26 +11,34 @@
 
 struct children;
 
-/* All borrowed until children_close. */
+/* Everything that the options refer to must remain valid until children_close. */
 struct children_options {
     const struct nk_config *config;
-    const char *const *arguments; /* our own, without the program's name */
+
+    /* The server's own arguments, without the program name. */
+    const char *const *arguments;
     size_t argument_count;
-    const char *default_file; /* read although no argument names it; NULL: none */
-    struct nk_fs fs;          /* rooted at data_dir */
+
+    /* The configuration file if it was loaded by default instead of from an argument, or NULL. */
+    const char *default_file;
+
+    /* The file system rooted at data_dir. */
+    struct nk_fs fs;
     struct nk_log log;
     struct nk_clock clock;
-    int stop_fd; /* a signalfd of the signals that ask us to stop */
+
+    /* A signalfd for the shutdown signals. */
+    int stop_fd;
 };
 
-/* Finds the programs and removes what former processes have left in data_dir/run; starts nothing
- * yet.  NK_NOT_FOUND: a program is missing; NK_IO. */
+/* Locates the programs and removes stale run files, without starting any process. Returns
+ * NK_NOT_FOUND if a program is missing, or NK_IO. */
 NK_MUST_CHECK enum nk_err children_open(const struct children_options *options,
                                         struct children **out_children, struct nk_text *reason);
 
-/* Keeps the node running until a stop has come to its end, or it is hopeless; no child is left
- * then.  data_dir/run/server.json is there from the moment all children are ready.  Returns the
- * exit code for this process. */
+/* Supervises the children until a shutdown completes or a child fails permanently. Writes
+ * data_dir/run/server.json once all children are ready. Returns the server's exit status after all
+ * children have exited. */
 int children_run(struct children *children);
 
 void children_close(struct children **children);

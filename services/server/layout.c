@@ -27,7 +27,9 @@ enum nk_err server_http_address(const struct nk_config *config, enum supervise_c
 {
     struct nk_config_address address;
     enum nk_err err = nk_config_address_parse(config->http_addr, &address);
-    NK_ASSERT(err == NK_OK); /* the settings have been checked */
+
+    /* The address was validated when the settings were loaded. */
+    NK_ASSERT(err == NK_OK);
     bool any = steps[child] > 0 && (address.port == 0 || config->server.http_port_step == 0);
     uint64_t port = any ? 0 : address.port + (uint64_t)steps[child] * config->server.http_port_step;
     if (port > UINT16_MAX) {
@@ -45,15 +47,13 @@ enum nk_err server_http_address(const struct nk_config *config, enum supervise_c
     return NK_OK;
 }
 
-/* ---- The check ---- */
-
-/* Whether the child's HTTP address is the one of gRPC.  Two of port 0 never meet. */
-static bool meets_rpc(const struct nk_config *config, const char *http_address)
+/* Returns whether an HTTP address conflicts with rpc_addr. Port 0 never conflicts. */
+static bool conflicts_with_rpc(const struct nk_config *config, const char *http_address)
 {
     struct nk_config_address rpc;
     struct nk_config_address http;
     enum nk_err err = nk_config_address_parse(config->rpc_addr, &rpc);
-    NK_ASSERT(err == NK_OK); /* the settings have been checked */
+    NK_ASSERT(err == NK_OK);
     err = nk_config_address_parse(http_address, &http);
     NK_ASSERT(err == NK_OK);
     return rpc.port != 0 && rpc.port == http.port &&
@@ -73,12 +73,12 @@ enum nk_err server_layout_check(const struct nk_config *config, struct nk_text *
             return err;
         }
         NK_ASSERT(!address.truncated);
-        if (meets_rpc(config, memory)) {
+        if (conflicts_with_rpc(config, memory)) {
             nk_text_add(reason, "rpc_addr: \"");
             nk_text_add(reason, config->rpc_addr);
             nk_text_add(reason, "\" is also the HTTP address of the ");
             nk_text_add(reason, server_role_name(child));
-            nk_text_add(reason, " (http_addr, server.http_port_step); it must be another one");
+            nk_text_add(reason, " (http_addr, server.http_port_step); the addresses must differ");
             return NK_INVALID;
         }
     }

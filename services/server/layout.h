@@ -1,6 +1,6 @@
 #pragma once
 
-/* How the four roles of a node share its settings: their names and their HTTP addresses. */
+/* Derives the name and the HTTP address of each role from the node's settings. */
 
 #include "common/base/err.h"
 #include "common/base/text.h"
@@ -8,17 +8,20 @@
 
 #include "supervise.h"
 
-const char *server_role_name(enum supervise_child child); /* "gateway" */
+/* Returns the name of a role, such as "gateway". */
+const char *server_role_name(enum supervise_child child);
 
-/* The roles share one configuration: refuses a bus on TCP, which would be one port for several of
- * them, and an HTTP port that is also the port of gRPC.  NK_INVALID: `reason` has one line. */
+/* Checks that every role has a valid HTTP address that does not conflict with rpc_addr. Returns
+ * NK_INVALID and appends a message to `reason` otherwise. */
 NK_MUST_CHECK enum nk_err server_layout_check(const struct nk_config *config,
                                               struct nk_text *reason);
 
-/* The gateway has http_addr itself; shardhost, gossip and admin one, two and three steps behind.
- * Port 0 or step 0: any free port.  NK_INVALID: beyond 65535, `reason` has one line. */
+/* Appends the HTTP address of a role. The gateway uses http_addr, and the shardhost, gossip and
+ * admin add one, two and three times server.http_port_step to its port. If the port or the step is
+ * 0, they use any free port. Returns NK_INVALID if the port would exceed 65535. */
 NK_MUST_CHECK enum nk_err server_http_address(const struct nk_config *config,
                                               enum supervise_child child,
                                               struct nk_text *out_address, struct nk_text *reason);
 
-#define SERVER_ADDRESS_BYTES ((size_t)272) /* host, brackets, port */
+/* The buffer size for a host name, brackets and a port. */
+#define SERVER_ADDRESS_BYTES ((size_t)272)

@@ -1,10 +1,9 @@
-/* norikv-server: a whole node under one command.  It starts gateway, shardhost, gossip and admin
- * with its own flags, file and environment, restarts them when they end, and stops them in order.
+/* norikv-server runs a complete node. It starts the gateway, shardhost, gossip and admin with its
+ * own flags, configuration file and environment, restarts them when they exit, and shuts them down
+ * in order. The children log directly to the server's stderr, and are killed if the server dies.
  *
- *   logs   the children write to our standard error themselves, one JSON object per line as we do
- *   end    0 after an ordered stop; 78 when settings, data and machine do not fit together (also
- *          when a child ends with 78); 1 for everything else
- *   death  however this process ends, its children end with it (spawn_posix.h) */
+ * The exit status is 0 after a graceful shutdown, 78 for a configuration error in the server or a
+ * child, and 1 for any other failure. */
 
 #include <poll.h>
 
@@ -15,18 +14,18 @@
 #include "children.h"
 #include "layout.h"
 
-#define TEXT_BYTES_MAX  1024
-#define FORMER_WAIT_MS  5000
-#define ADDRESS_WAIT_MS 500
-#define RETRY_MS        10
+#define TEXT_BYTES_MAX            1024
+#define PREVIOUS_CHILDREN_WAIT_MS 5000
+#define ADDRESS_WAIT_MS           500
+#define RETRY_MS                  10
 
 static enum nk_err open_all(struct program_base *base, struct nk_text *reason);
-static enum nk_err await_former(struct env_posix_fs *fs, struct nk_text *reason);
+static enum nk_err await_previous_children(struct env_posix_fs *fs, struct nk_text *reason);
 static enum nk_err await_addresses(const struct nk_config *config, struct nk_text *reason);
 static enum nk_err await_http_addresses(const struct nk_config *config, struct nk_text *reason);
 static enum nk_err await_address(const char *address, struct nk_text *reason);
-static enum nk_err run(struct program_base *base, int argc, char **argv, int *out_code,
-                       struct nk_text *reason);
+static enum nk_err run_children(struct program_base *base, int argc, char **argv, int *out_code,
+                                struct nk_text *reason);
 
 int main(int argc, char **argv)
 {
@@ -40,7 +39,7 @@ int main(int argc, char **argv)
         nk_text_init(&reason, line, sizeof line);
         err = open_all(&base, &reason);
         if (err == NK_OK) {
-            err = run(&base, argc, argv, &code, &reason);
+            err = run_children(&base, argc, argv, &code, &reason);
         }
         if (err != NK_OK) {
             program_explain(&base, "cannot start", line, err);
@@ -51,7 +50,8 @@ int main(int argc, char **argv)
     return code;
 }
 
-/* What cannot work is found here, before the first child starts, and said in one line. */
+/* Runs all checks that can fail before the first child starts, so that each problem is reported
+ * once. */
 static enum nk_err open_all(struct program_base *base, struct nk_text *reason)
 {
     enum nk_err err = server_layout_check(base->config, reason);
@@ -59,13 +59,13 @@ static enum nk_err open_all(struct program_base *base, struct nk_text *reason)
         err = program_open(base, reason);
     }
     if (err == NK_OK) {
-        err = await_former(base->fs, reason);
+        err = await_previous_children(base->fs, reason);
     }
     return err == NK_OK ? await_addresses(base->config, reason) : err;
 }
 
-static enum nk_err run(struct program_base *base, int argc, char **argv, int *out_code,
-                       struct nk_text *reason)
+static enum nk_err run_children(struct program_base *base, int argc, char **argv, int *out_code,
+                                struct nk_text *reason)
 {
     struct children_options options = {
         .config = base->config,
@@ -87,18 +87,19 @@ static enum nk_err run(struct program_base *base, int argc, char **argv, int *ou
     return err;
 }
 
-/* The children of a server that was killed end as well, but may need a moment, for instance because
- * a write to the disk is under way. */
-static enum nk_err await_former(struct env_posix_fs *fs, struct nk_text *reason)
+/* Waits for the children of a previous server to release their locks. They die with their server,
+ * but may take a moment to exit, for example if a disk write is in progress. */
+static enum nk_err await_previous_children(struct env_posix_fs *fs, struct nk_text *reason)
 {
     struct nk_clock clock = env_posix_clock();
-    uint64_t deadline_us = nk_mono_us(&clock) + FORMER_WAIT_MS * NK_US_PER_MS;
+    uint64_t deadline_us = nk_mono_us(&clock) + PREVIOUS_CHILDREN_WAIT_MS * NK_US_PER_MS;
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT;) {
         char line[TEXT_BYTES_MAX];
-        struct nk_text held;
-        nk_text_init(&held, line, sizeof line);
+        struct nk_text lock_error;
+        nk_text_init(&lock_error, line, sizeof line);
         struct program_lock *lock = NULL;
-        enum nk_err err = program_lock(fs, server_role_name((enum supervise_child)i), &lock, &held);
+        enum nk_err err =
+            program_lock(fs, server_role_name((enum supervise_child)i), &lock, &lock_error);
         program_unlock(&lock);
         if (err == NK_OK) {
             i++;
@@ -112,7 +113,8 @@ static enum nk_err await_former(struct env_posix_fs *fs, struct nk_text *reason)
     return NK_OK;
 }
 
-/* A child finds out as well, but the server would say so only after its fifth attempt. */
+/* Checks that the ports are free. A child would detect a conflict too, but the server would give up
+ * only after five attempts. */
 static enum nk_err await_addresses(const struct nk_config *config, struct nk_text *reason)
 {
     enum nk_err err = await_address(config->rpc_addr, reason);
@@ -120,9 +122,9 @@ static enum nk_err await_addresses(const struct nk_config *config, struct nk_tex
         return err;
     }
     char line[TEXT_BYTES_MAX];
-    struct nk_text taken;
-    nk_text_init(&taken, line, sizeof line);
-    err = await_http_addresses(config, &taken);
+    struct nk_text bind_error;
+    nk_text_init(&bind_error, line, sizeof line);
+    err = await_http_addresses(config, &bind_error);
     if (err == NK_UNAVAILABLE && config->server.any_http_port) {
         return NK_OK;
     }
@@ -145,18 +147,18 @@ static enum nk_err await_http_addresses(const struct nk_config *config, struct n
     return err;
 }
 
-/* A process that was killed gives its ports back a moment later than its locks.  A port that stays
- * taken may be free at the next start: NK_UNAVAILABLE. */
+/* Waits briefly for an address to become free, because a killed process releases its ports slightly
+ * later than its locks. Returns NK_UNAVAILABLE if the address remains in use. */
 static enum nk_err await_address(const char *address, struct nk_text *reason)
 {
     struct nk_clock clock = env_posix_clock();
     uint64_t deadline_us = nk_mono_us(&clock) + ADDRESS_WAIT_MS * NK_US_PER_MS;
     for (;;) {
         char line[TEXT_BYTES_MAX];
-        struct nk_text why;
-        nk_text_init(&why, line, sizeof line);
+        struct nk_text bind_error;
+        nk_text_init(&bind_error, line, sizeof line);
         struct env_posix_listener listener;
-        enum nk_err err = env_posix_bind(address, &listener, &why);
+        enum nk_err err = env_posix_bind(address, &listener, &bind_error);
         if (err == NK_OK) {
             env_posix_unbind(&listener);
             return NK_OK;

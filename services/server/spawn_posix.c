@@ -12,14 +12,14 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 
-/* ---- Ends of children ---- */
+/* ---- Reaping children ---- */
 
 enum nk_err server_child_fd(int *out_fd)
 {
     sigset_t set;
     (void)sigemptyset(&set);
     (void)sigaddset(&set, SIGCHLD);
-    /* If the signal were ignored, the kernel would not keep the exit codes of children. */
+    /* Reset the disposition, because the kernel discards exit statuses if SIGCHLD is ignored. */
     if (signal(SIGCHLD, SIG_DFL) == SIG_ERR || sigprocmask(SIG_BLOCK, &set, NULL) != 0) {
         return NK_IO;
     }
@@ -53,26 +53,26 @@ bool server_reap(pid_t *out_pid, int *out_code)
     return true;
 }
 
-/* ---- Finding ---- */
+/* ---- Locating programs ---- */
 
-static bool executable(struct nk_text *path)
+static bool is_executable(struct nk_text *path)
 {
     return !path->truncated && access(path->data, X_OK) == 0;
 }
 
-static void start_over(struct nk_text *path)
+static void clear_path(struct nk_text *path)
 {
     nk_text_init(path, path->data, path->capacity);
 }
 
-/* `directory`/`name`, if it can be executed. */
+/* Sets `path` to directory/name, and returns whether that file is executable. */
 static bool try_directory(struct nk_bytes directory, const char *name, struct nk_text *path)
 {
-    start_over(path);
+    clear_path(path);
     nk_text_add_bytes(path, directory);
     nk_text_add(path, "/");
     nk_text_add(path, name);
-    return executable(path);
+    return is_executable(path);
 }
 
 static bool find_in_path(const char *name, struct nk_text *path)
@@ -88,8 +88,8 @@ static bool find_in_path(const char *name, struct nk_text *path)
     return false;
 }
 
-/* The directory of this program, without the slash behind it; empty: unknown.  After an upgrade the
- * link reads "… (deleted)", and the directory is still right. */
+/* Returns this program's directory without a trailing slash, or an empty string on failure. After
+ * an upgrade, the link target ends in " (deleted)", which does not affect the directory. */
 static struct nk_bytes own_directory(char memory[static NK_PATH_BYTES_MAX])
 {
     ssize_t size = readlink("/proc/self/exe", memory, NK_PATH_BYTES_MAX);
@@ -126,39 +126,44 @@ enum nk_err server_find_program(const char *role, struct nk_text *out_path)
         return NK_OK;
     }
     enum nk_err err = out_path->truncated ? NK_TOO_LARGE : NK_NOT_FOUND;
-    start_over(out_path);
+    clear_path(out_path);
     return err;
 }
 
-/* ---- Starting ---- */
+/* ---- Spawning children ---- */
 
-/* In the child.  Only calls that are safe between fork and exec.  Returns if it did not work. */
-static void become(const char *path, const char *const *arguments, int input, pid_t parent)
+/* Prepares the forked child and executes the program. Uses only async-signal-safe calls, and
+ * returns only on failure. */
+static void exec_child(const char *path, const char *const *arguments, int input, pid_t parent)
 {
-    static const int taken[] = {SIGTERM, SIGPIPE, SIGXFSZ, SIGTTOU};
+    static const int reset_signals[] = {SIGTERM, SIGPIPE, SIGXFSZ, SIGTTOU};
     if (prctl(PR_SET_PDEATHSIG, SIGKILL) != 0) {
         return;
     }
     if (getppid() != parent) {
-        _exit(EXIT_FAILURE); /* the parent ended before the call above: the signal will not come */
+        /* The parent exited before the prctl() call, so the death signal will never arrive. */
+        _exit(EXIT_FAILURE);
     }
     if (dup2(input, STDIN_FILENO) < 0 || setpgid(0, 0) != 0) {
         return;
     }
-    sigset_t none;
-    (void)sigemptyset(&none);
-    for (size_t i = 0; i < NK_COUNT_OF(taken); i++) {
-        (void)signal(taken[i], SIG_DFL); /* an ignored signal stays ignored over exec */
+    sigset_t empty_set;
+    (void)sigemptyset(&empty_set);
+    for (size_t i = 0; i < NK_COUNT_OF(reset_signals); i++) {
+        /* Restore the default, because an ignored signal would remain ignored after exec. */
+        (void)signal(reset_signals[i], SIG_DFL);
     }
     (void)signal(SIGINT, SIG_IGN);
     (void)signal(SIGHUP, SIG_IGN);
-    if (sigprocmask(SIG_SETMASK, &none, NULL) != 0) {
+    if (sigprocmask(SIG_SETMASK, &empty_set, NULL) != 0) {
         return;
     }
-    (void)execv(path, (char *const *)(uintptr_t)arguments); /* only read */
+
+    /* The cast is safe because execv does not modify the arguments. */
+    (void)execv(path, (char *const *)(uintptr_t)arguments);
 }
 
-/* The child says through the pipe why it could not become the program; exec closes it silently. */
+/* If exec fails, the child sends errno through a pipe. A successful exec closes the pipe. */
 enum nk_err server_spawn(const char *path, const char *const *arguments, int input, pid_t *out_pid,
                          struct nk_text *reason)
 {
@@ -170,18 +175,21 @@ enum nk_err server_spawn(const char *path, const char *const *arguments, int inp
         pid = fork();
         error = errno;
         if (pid == 0) {
-            become(path, arguments, input, parent);
+            exec_child(path, arguments, input, parent);
             error = errno;
-            ssize_t told = write(pipe_fds[1], &error, sizeof error);
-            (void)told; /* it fails if the parent has ended */
+            ssize_t written = write(pipe_fds[1], &error, sizeof error);
+
+            /* The write fails only if the parent has exited. */
+            (void)written;
             _exit(EXIT_FAILURE);
         }
         (void)close(pipe_fds[1]);
-        int why = 0;
-        if (pid > 0 && read(pipe_fds[0], &why, sizeof why) == (ssize_t)sizeof why) {
+        int child_errno = 0;
+        if (pid > 0 &&
+            read(pipe_fds[0], &child_errno, sizeof child_errno) == (ssize_t)sizeof child_errno) {
             (void)waitpid(pid, NULL, 0);
             pid = -1;
-            error = why;
+            error = child_errno;
         }
         (void)close(pipe_fds[0]);
     } else {

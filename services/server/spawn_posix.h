@@ -1,35 +1,37 @@
 #pragma once
 
-/* Child processes of norikv-server.  Main thread only: the kernel ends a child with the thread that
- * started it, so that thread must be the one that lives as long as the server. */
+/* Spawns and reaps child processes. These functions must be called on the main thread, because
+ * PR_SET_PDEATHSIG kills a child when the thread that created it exits. */
 
 #include <sys/types.h>
 
 #include "common/base/err.h"
 #include "common/base/text.h"
 
-/* Blocks SIGCHLD, also if it was ignored; the returned descriptor becomes readable when a child has
- * ended.  The caller closes it.  NK_IO. */
+/* Blocks SIGCHLD and returns a descriptor that becomes readable when a child exits. The caller
+ * closes the descriptor. Returns NK_IO on failure. */
 NK_MUST_CHECK enum nk_err server_child_fd(int *out_fd);
 
-/* Empties the descriptor. */
+/* Discards the pending notifications on the descriptor. */
 void server_child_fd_drain(int fd);
 
-/* The path of norikv-<role>: beside this program (/proc/self/exe), where the build puts it
- * (../<role>/), or in PATH.  NK_NOT_FOUND; NK_TOO_LARGE. */
+/* Finds norikv-<role> in this program's directory, in ../<role>/ as in a build tree, or in PATH.
+ * Returns NK_NOT_FOUND, or NK_TOO_LARGE if the path does not fit. */
 NK_MUST_CHECK enum nk_err server_find_program(const char *role, struct nk_text *out_path);
 
-/* Starts `path` with `arguments` (arguments[0] is its name, NULL ends them), with our environment,
- * standard output and error, and with `input` as standard input.  The child
- *   - is killed when we end (PR_SET_PDEATHSIG), unless its file has capabilities or a set-user-ID
- *     bit: for such a program the kernel forgets the setting.  Therefore `input` is a pipe whose
- *     other end only we have, and the program ends when that is closed;
- *   - has a process group of its own, so that Ctrl-C reaches only us;
- *   - ignores SIGINT and SIGHUP, whatever we do with them: SIGTERM tells it to stop;
- *   - has no signal blocked.
- * NK_IO: it could not be executed, `reason` has one line. */
+/* Executes `path` with the NULL-terminated `arguments` and with `input` as its stdin. The child
+ * inherits the environment, stdout and stderr. Returns NK_IO, with a message in `reason`, if the
+ * program cannot be executed.
+ *
+ * The child runs in its own process group with no signals blocked. It ignores SIGINT and SIGHUP, so
+ * Ctrl-C reaches only the server, which then stops the child with SIGTERM.
+ *
+ * PR_SET_PDEATHSIG kills the child if the server dies. The kernel clears that setting for programs
+ * with file capabilities or a set-user-ID bit, so `input` should be a pipe whose EOF also makes the
+ * child exit. */
 NK_MUST_CHECK enum nk_err server_spawn(const char *path, const char *const *arguments, int input,
                                        pid_t *out_pid, struct nk_text *reason);
 
-/* One child that has ended; false: none has.  *out_code: its exit code, or 128 and the signal. */
+/* Reaps one child, or returns false if no child has exited. *out_code is the exit status, or 128
+ * plus the number of the signal that killed the child. */
 bool server_reap(pid_t *out_pid, int *out_code);

@@ -3,7 +3,7 @@
 #include <signal.h>
 #include <string.h>
 
-#include "common/base/assert.h"
+#include "common/base/assert.h"\n #include "common/base/backoff.h"
 #include "common/base/units.h"
 
 static const enum supervise_child stop_order[SUPERVISE_CHILD_COUNT] = {
@@ -72,14 +72,12 @@ bool supervise_all_ready(const struct supervise *supervise)
     return true;
 }
 
-/* How long to wait before the next life, after so many ends in a row. */
-static uint64_t backoff_ms(uint32_t ends)
+/* Returns the restart delay after `exit_count` consecutive exits. */
+static uint64_t backoff_ms(uint32_t exit_count)
 {
-    uint64_t delay_ms = 0;
-    for (uint32_t i = 1; i < ends && delay_ms < SUPERVISE_BACKOFF_MAX_MS; i++) {
-        delay_ms = delay_ms == 0 ? SUPERVISE_BACKOFF_FIRST_MS : delay_ms * 2;
-    }
-    return nk_min_u64(delay_ms, SUPERVISE_BACKOFF_MAX_MS);
+    return exit_count < 2
+               ? 0
+               : nk_backoff(SUPERVISE_BACKOFF_FIRST_MS, SUPERVISE_BACKOFF_MAX_MS, exit_count - 2);
 }
 
 static void begin_stop(struct supervise *supervise, int exit_code, uint64_t now_ms)
@@ -90,55 +88,57 @@ static void begin_stop(struct supervise *supervise, int exit_code, uint64_t now_
     supervise->stop_step_ms = now_ms;
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT; i++) {
         if (supervise->children[i].state == SUPERVISE_WAITING) {
-            supervise->children[i].state = SUPERVISE_GONE;
+            supervise->children[i].state = SUPERVISE_EXITED;
         }
     }
 }
 
-/* Also by a signal that asks for an order: it came before the child could listen. */
-static bool in_order(int exit_code)
+/* Returns whether a child exited cleanly. Death by a shutdown signal counts as clean, because the
+ * signal may arrive before the child has set up its signal handling. */
+static bool is_clean_exit(int exit_code)
 {
-    return exit_code == 0 || exit_code == SUPERVISE_SIGNALLED + SIGTERM ||
-           exit_code == SUPERVISE_SIGNALLED + SIGINT || exit_code == SUPERVISE_SIGNALLED + SIGHUP;
+    return exit_code == 0 || exit_code == SUPERVISE_SIGNALED + SIGTERM ||
+           exit_code == SUPERVISE_SIGNALED + SIGINT || exit_code == SUPERVISE_SIGNALED + SIGHUP;
 }
 
-static void fail(struct supervise *supervise)
+static void mark_failed(struct supervise *supervise)
 {
     if (supervise->exit_code == 0) {
         supervise->exit_code = SUPERVISE_EXIT_FAILURE;
     }
 }
 
-enum supervise_verdict supervise_ended(struct supervise *supervise, enum supervise_child child,
-                                       int exit_code, uint64_t now_ms)
+enum supervise_verdict supervise_exited(struct supervise *supervise, enum supervise_child child,
+                                        int exit_code, uint64_t now_ms)
 {
     struct supervise_process *process = &supervise->children[child];
     NK_ASSERT(process->state != SUPERVISE_WAITING);
-    NK_ASSERT(process->state != SUPERVISE_GONE);
+    NK_ASSERT(process->state != SUPERVISE_EXITED);
     process->ready = false;
     if (supervise->stopping) {
-        process->state = SUPERVISE_GONE;
-        if (!in_order(exit_code)) {
-            fail(supervise); /* its own line says why: writes may be lost */
+        process->state = SUPERVISE_EXITED;
+        if (!is_clean_exit(exit_code)) {
+            /* The child has logged the cause, which may include lost writes. */
+            mark_failed(supervise);
         }
         return SUPERVISE_EXPECTED;
     }
     NK_ASSERT(process->state == SUPERVISE_RUNNING);
     if (now_ms - process->started_ms >= SUPERVISE_STABLE_MS) {
-        process->ends = 0;
+        process->exit_count = 0;
     }
-    process->ends++;
-    process->state = SUPERVISE_GONE;
+    process->exit_count++;
+    process->state = SUPERVISE_EXITED;
     if (exit_code == SUPERVISE_EXIT_CONFIG) {
         begin_stop(supervise, SUPERVISE_EXIT_CONFIG, now_ms);
         return SUPERVISE_BAD_CONFIG;
     }
-    if (!process->was_ready && process->ends >= SUPERVISE_ATTEMPTS) {
+    if (!process->was_ready && process->exit_count >= SUPERVISE_ATTEMPTS) {
         begin_stop(supervise, SUPERVISE_EXIT_FAILURE, now_ms);
-        return SUPERVISE_HOPELESS;
+        return SUPERVISE_GAVE_UP;
     }
     process->state = SUPERVISE_WAITING;
-    process->due_ms = now_ms + backoff_ms(process->ends);
+    process->due_ms = now_ms + backoff_ms(process->exit_count);
     return SUPERVISE_RESTART;
 }
 
@@ -157,39 +157,40 @@ static struct supervise_action next_kill(struct supervise *supervise)
 {
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT; i++) {
         struct supervise_process *process = &supervise->children[i];
-        if (process->state == SUPERVISE_RUNNING || process->state == SUPERVISE_ENDING) {
+        if (process->state == SUPERVISE_RUNNING || process->state == SUPERVISE_STOPPING) {
             process->state = SUPERVISE_KILLED;
             supervise->forced = true;
-            fail(supervise);
+            mark_failed(supervise);
             return action_of(SUPERVISE_KILL, (enum supervise_child)i);
         }
     }
     return action_of(SUPERVISE_NOTHING, SUPERVISE_GOSSIP);
 }
 
-/* The first child of the order that has not been told, once those before it are gone or have had
- * their time. */
+/* Signals the next child in shutdown order once its predecessors have exited or timed out. */
 static struct supervise_action next_stop(struct supervise *supervise, uint64_t now_ms)
 {
     struct supervise_action nothing = action_of(SUPERVISE_NOTHING, SUPERVISE_GOSSIP);
-    bool before = false; /* one before is not gone */
+
+    /* Whether an earlier child in the order is still running. */
+    bool earlier_running = false;
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT; i++) {
         struct supervise_process *process = &supervise->children[stop_order[i]];
         if (process->state == SUPERVISE_RUNNING) {
-            if (!before || now_ms >= supervise->stop_step_ms) {
-                process->state = SUPERVISE_ENDING;
+            if (!earlier_running || now_ms >= supervise->stop_step_ms) {
+                process->state = SUPERVISE_STOPPING;
                 uint64_t delay_ms = stop_order[i] == SUPERVISE_GATEWAY ? supervise->delay_ms : 0;
                 supervise->stop_step_ms = now_ms + delay_ms + SUPERVISE_STOP_STEP_MS;
                 return action_of(SUPERVISE_TERMINATE, stop_order[i]);
             }
             nothing.next_ms = nk_min_u64(nothing.next_ms, supervise->stop_step_ms);
         }
-        if (process->state == SUPERVISE_ENDING) {
+        if (process->state == SUPERVISE_STOPPING) {
             nothing.next_ms = nk_min_u64(nothing.next_ms, supervise->stop_ms);
         }
-        before |= process->state != SUPERVISE_GONE;
+        earlier_running |= process->state != SUPERVISE_EXITED;
     }
-    return before ? nothing : action_of(SUPERVISE_DONE, SUPERVISE_GOSSIP);
+    return earlier_running ? nothing : action_of(SUPERVISE_DONE, SUPERVISE_GOSSIP);
 }
 
 struct supervise_action supervise_next(struct supervise *supervise, uint64_t now_ms)

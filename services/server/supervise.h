@@ -1,103 +1,145 @@
 #pragma once
 
-/* The restart policy of norikv-server: which child is started, ended or killed when.  Pure: what
- * happened goes in with its time, what to do comes out.
+/* The supervision policy of norikv-server. It is a pure state machine that receives events with the
+ * current time and returns the next action.
  *
- *   start   gossip first; the others, in their order, once gossip has served
- *   restart at once, then after 100 ms doubling to 5 s; 30 s of life begin anew
- *   give up a child says that the configuration is wrong (78), or has ended
- *           SUPERVISE_ATTEMPTS times in a row without ever having been ready
- *   stop    gateway (it drains), shardhost, admin, gossip: each when the one before has ended or
- *           has had its time; whatever is left after 10 s is killed.  A gateway that first goes
- *           on serving for a while gets that time in addition.  One that does not end in
- *           order makes the server's code 1 */
+ * Gossip starts first, and the other roles start once it is serving. A child that exits is
+ * restarted immediately the first time, and then with a backoff from 100 ms to 5 s. The backoff
+ * resets after 30 s of uptime. The server gives up if a child exits with status 78, or if it exits
+ * SUPERVISE_ATTEMPTS times in a row without ever becoming ready.
+ *
+ * A shutdown stops the gateway, shardhost, admin and gossip in that order. Each is signaled when
+ * its predecessors have exited or after a timeout. Children that remain after 10 s plus the
+ * gateway's stop delay are killed. If any child fails to exit cleanly, the server's exit status is
+ * 1. */
 
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
-enum supervise_child { /* in the order of their start */
-                       SUPERVISE_GOSSIP,
-                       SUPERVISE_SHARDHOST,
-                       SUPERVISE_GATEWAY,
-                       SUPERVISE_ADMIN,
-                       SUPERVISE_CHILD_COUNT,
+/* The children in startup order. */
+enum supervise_child {
+    SUPERVISE_GOSSIP,
+    SUPERVISE_SHARDHOST,
+    SUPERVISE_GATEWAY,
+    SUPERVISE_ADMIN,
+    SUPERVISE_CHILD_COUNT,
 };
 
 #define SUPERVISE_EXIT_FAILURE     1
-#define SUPERVISE_EXIT_CONFIG      78  /* EX_CONFIG of sysexits.h */
-#define SUPERVISE_SIGNALLED        128 /* and the signal's number: ended by it */
+
+/* EX_CONFIG from sysexits.h. */
+#define SUPERVISE_EXIT_CONFIG      78
+
+/* Added to the signal number to form the exit code of a child that was killed. */
+#define SUPERVISE_SIGNALED         128
 #define SUPERVISE_ATTEMPTS         5
 
 #define SUPERVISE_BACKOFF_FIRST_MS ((uint64_t)100)
 #define SUPERVISE_BACKOFF_MAX_MS   ((uint64_t)5000)
 #define SUPERVISE_STABLE_MS        ((uint64_t)30000)
-#define SUPERVISE_STOP_MS          ((uint64_t)10000) /* all of it */
-#define SUPERVISE_STOP_STEP_MS     ((uint64_t)4000)  /* until the next child is told as well */
+
+/* The timeout for the whole shutdown. */
+#define SUPERVISE_STOP_MS          ((uint64_t)10000)
+
+/* The time to wait for one child before signaling the next. */
+#define SUPERVISE_STOP_STEP_MS     ((uint64_t)4000)
 
 enum supervise_state {
-    SUPERVISE_WAITING, /* to be started at due_ms */
+    /* The child will be started at due_ms. */
+    SUPERVISE_WAITING,
     SUPERVISE_RUNNING,
-    SUPERVISE_ENDING, /* has been told */
-    SUPERVISE_KILLED, /* is as good as gone */
-    SUPERVISE_GONE,   /* and will not be started again */
+    /* The child has been sent SIGTERM. */
+    SUPERVISE_STOPPING,
+    /* The child has been sent SIGKILL. */
+    SUPERVISE_KILLED,
+    /* The child has exited and will not be restarted. */
+    SUPERVISE_EXITED,
 };
 
 struct supervise_process {
     enum supervise_state state;
-    uint64_t due_ms;     /* WAITING */
-    uint64_t started_ms; /* RUNNING */
-    uint32_t ends;       /* in a row, without SUPERVISE_STABLE_MS of life between */
-    bool served;         /* once: its addresses are bound */
-    bool was_ready;      /* once */
-    bool ready;          /* in this life */
+    uint64_t due_ms;
+    uint64_t started_ms;
+
+    /* The number of consecutive exits after less than SUPERVISE_STABLE_MS of uptime. */
+    uint32_t exit_count;
+
+    /* Whether the child has ever bound its addresses. */
+    bool served;
+
+    /* Whether the child has ever been ready. */
+    bool was_ready;
+
+    /* Whether the current process is ready. */
+    bool ready;
 };
 
 struct supervise {
     struct supervise_process children[SUPERVISE_CHILD_COUNT];
     bool stopping;
-    bool forced;           /* something had to be killed */
-    int exit_code;         /* of the server, once it is done */
-    uint64_t delay_ms;     /* server.stop_delay_ms: the gateway needs so much more for its end */
-    uint64_t stop_ms;      /* stopping: when what is left is killed */
-    uint64_t stop_step_ms; /* stopping: when the next child is told anyway */
+
+    /* Whether any child had to be killed. */
+    bool forced;
+
+    /* The server's exit status. */
+    int exit_code;
+
+    /* The extra time that the gateway gets to shut down, from server.stop_delay_ms. */
+    uint64_t delay_ms;
+
+    /* During a shutdown, the time at which the remaining children are killed. */
+    uint64_t stop_ms;
+
+    /* During a shutdown, the time at which the next child is signaled regardless of its
+     * predecessors. */
+    uint64_t stop_step_ms;
 };
 
 void supervise_init(struct supervise *supervise, uint64_t delay_ms, uint64_t now_ms);
 
 enum supervise_action_kind {
-    SUPERVISE_NOTHING, /* until the time that came with it, or until something happens */
+    /* Wait until next_ms or the next event. */
+    SUPERVISE_NOTHING,
     SUPERVISE_START,
     SUPERVISE_TERMINATE,
     SUPERVISE_KILL,
-    SUPERVISE_DONE, /* no child is left: end with exit_code */
+    /* All children have exited, and the server should exit with exit_code. */
+    SUPERVISE_DONE,
 };
 
 struct supervise_action {
     enum supervise_action_kind kind;
-    enum supervise_child child; /* START, TERMINATE, KILL */
-    uint64_t next_ms;           /* NOTHING; UINT64_MAX: not by time */
+    enum supervise_child child;
+
+    /* The deadline for SUPERVISE_NOTHING, or UINT64_MAX if there is no deadline. */
+    uint64_t next_ms;
 };
 
-/* What to do next; the policy counts it as done.  To be called until it says NOTHING or DONE. */
+/* Returns the next action, which the caller must execute. Call it repeatedly until it returns
+ * SUPERVISE_NOTHING or SUPERVISE_DONE. */
 struct supervise_action supervise_next(struct supervise *supervise, uint64_t now_ms);
 
-/* What happened to a child. */
+/* Record that a child has bound its addresses or has become ready. */
 void supervise_serving(struct supervise *supervise, enum supervise_child child);
 void supervise_ready(struct supervise *supervise, enum supervise_child child);
 
 enum supervise_verdict {
-    SUPERVISE_EXPECTED,   /* everything stops */
-    SUPERVISE_RESTART,    /* it will be started again, at children[child].due_ms */
-    SUPERVISE_BAD_CONFIG, /* the server stops with SUPERVISE_EXIT_CONFIG */
-    SUPERVISE_HOPELESS,   /* the server stops with SUPERVISE_EXIT_FAILURE */
+    /* The server is shutting down. */
+    SUPERVISE_EXPECTED,
+    /* The child will be restarted at children[child].due_ms. */
+    SUPERVISE_RESTART,
+    /* The server shuts down with SUPERVISE_EXIT_CONFIG. */
+    SUPERVISE_BAD_CONFIG,
+    /* The server shuts down with SUPERVISE_EXIT_FAILURE. */
+    SUPERVISE_GAVE_UP,
 };
 
-/* It has ended, or could not be started: then the code is SUPERVISE_EXIT_FAILURE. */
-enum supervise_verdict supervise_ended(struct supervise *supervise, enum supervise_child child,
-                                       int exit_code, uint64_t now_ms);
+/* Records a child's exit. A failure to start is reported as SUPERVISE_EXIT_FAILURE. */
+enum supervise_verdict supervise_exited(struct supervise *supervise, enum supervise_child child,
+                                        int exit_code, uint64_t now_ms);
 
-/* Stop in order; a second call kills what is left. */
+/* Starts a graceful shutdown. A second call kills the remaining children. */
 void supervise_stop(struct supervise *supervise, uint64_t now_ms);
 
 bool supervise_all_ready(const struct supervise *supervise);

@@ -10,9 +10,9 @@ int main(int argc, char **argv)
         .has_bus = true,
         .meets_nodes = true,
         .bus_port_step = 1,
-        .remembers = true,
+        .uses_meta = true,
         .meta_is_replaceable = shardhost_is_replaceable,
-        .works = true,
+        .scales_workers = true,
     };
     return program_main(&program, argc, argv);
 }

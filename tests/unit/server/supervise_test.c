@@ -64,7 +64,7 @@ Test(supervise, the_node_is_ready_while_every_child_runs_and_is_ready)
     struct supervise policy;
     bring_up(&policy);
     cr_expect(supervise_all_ready(&policy));
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_ADMIN, 1, START_MS), SUPERVISE_RESTART);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_ADMIN, 1, START_MS), SUPERVISE_RESTART);
     cr_expect_not(supervise_all_ready(&policy));
     expect_action(&policy, START_MS, SUPERVISE_START, SUPERVISE_ADMIN);
     cr_expect_not(supervise_all_ready(&policy), "a new life is not ready yet");
@@ -80,7 +80,7 @@ Test(supervise, a_child_that_ends_is_started_again_and_the_others_stay)
         enum supervise_child child = (enum supervise_child)i;
         struct supervise policy;
         bring_up(&policy);
-        cr_expect_eq(supervise_ended(&policy, child, 137, START_MS + 5), SUPERVISE_RESTART);
+        cr_expect_eq(supervise_exited(&policy, child, 137, START_MS + 5), SUPERVISE_RESTART);
         expect_action(&policy, START_MS + 5, SUPERVISE_START, child);
         expect_nothing_until(&policy, START_MS + 5, UINT64_MAX);
     }
@@ -93,7 +93,7 @@ Test(supervise, each_end_in_a_row_doubles_the_wait)
     bring_up(&policy);
     uint64_t now_ms = START_MS;
     for (size_t i = 0; i < NK_COUNT_OF(waits_ms); i++) {
-        cr_expect_eq(supervise_ended(&policy, SUPERVISE_SHARDHOST, 1, now_ms), SUPERVISE_RESTART);
+        cr_expect_eq(supervise_exited(&policy, SUPERVISE_SHARDHOST, 1, now_ms), SUPERVISE_RESTART);
         if (waits_ms[i] > 0) {
             expect_nothing_until(&policy, now_ms + waits_ms[i] - 1, now_ms + waits_ms[i]);
         }
@@ -108,12 +108,12 @@ Test(supervise, thirty_seconds_of_life_begin_anew)
     bring_up(&policy);
     uint64_t now_ms = START_MS;
     for (int i = 0; i < 4; i++) {
-        cr_expect_eq(supervise_ended(&policy, SUPERVISE_ADMIN, 1, now_ms), SUPERVISE_RESTART);
+        cr_expect_eq(supervise_exited(&policy, SUPERVISE_ADMIN, 1, now_ms), SUPERVISE_RESTART);
         now_ms = policy.children[SUPERVISE_ADMIN].due_ms;
         expect_action(&policy, now_ms, SUPERVISE_START, SUPERVISE_ADMIN);
     }
     now_ms += SUPERVISE_STABLE_MS;
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_ADMIN, 1, now_ms), SUPERVISE_RESTART);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_ADMIN, 1, now_ms), SUPERVISE_RESTART);
     expect_action(&policy, now_ms, SUPERVISE_START, SUPERVISE_ADMIN);
 }
 
@@ -121,8 +121,8 @@ Test(supervise, gossip_that_ends_holds_nobody_back_later)
 {
     struct supervise policy;
     bring_up(&policy);
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_GOSSIP, 1, START_MS), SUPERVISE_RESTART);
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_GATEWAY, 1, START_MS), SUPERVISE_RESTART);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_GOSSIP, 1, START_MS), SUPERVISE_RESTART);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_GATEWAY, 1, START_MS), SUPERVISE_RESTART);
     expect_action(&policy, START_MS, SUPERVISE_START, SUPERVISE_GOSSIP);
     expect_action(&policy, START_MS, SUPERVISE_START, SUPERVISE_GATEWAY);
 }
@@ -136,11 +136,11 @@ Test(supervise, a_child_that_has_never_been_ready_gets_five_attempts)
     uint64_t now_ms = 0;
     for (int i = 1; i < SUPERVISE_ATTEMPTS; i++) {
         expect_action(&policy, now_ms, SUPERVISE_START, SUPERVISE_GOSSIP);
-        cr_expect_eq(supervise_ended(&policy, SUPERVISE_GOSSIP, 1, now_ms), SUPERVISE_RESTART);
+        cr_expect_eq(supervise_exited(&policy, SUPERVISE_GOSSIP, 1, now_ms), SUPERVISE_RESTART);
         now_ms = policy.children[SUPERVISE_GOSSIP].due_ms;
     }
     expect_action(&policy, now_ms, SUPERVISE_START, SUPERVISE_GOSSIP);
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_GOSSIP, 1, now_ms), SUPERVISE_HOPELESS);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_GOSSIP, 1, now_ms), SUPERVISE_GAVE_UP);
     expect_action(&policy, now_ms, SUPERVISE_DONE, SUPERVISE_GOSSIP);
     cr_expect_eq(policy.exit_code, SUPERVISE_EXIT_FAILURE);
 }
@@ -151,7 +151,7 @@ Test(supervise, a_child_that_was_ready_once_is_never_given_up)
     bring_up(&policy);
     uint64_t now_ms = START_MS;
     for (int i = 0; i < 100; i++) {
-        cr_assert_eq(supervise_ended(&policy, SUPERVISE_GATEWAY, 1, now_ms), SUPERVISE_RESTART);
+        cr_assert_eq(supervise_exited(&policy, SUPERVISE_GATEWAY, 1, now_ms), SUPERVISE_RESTART);
         now_ms = policy.children[SUPERVISE_GATEWAY].due_ms;
         expect_action(&policy, now_ms, SUPERVISE_START, SUPERVISE_GATEWAY);
     }
@@ -161,12 +161,13 @@ Test(supervise, a_child_that_refuses_its_settings_stops_the_node_in_order_with_7
 {
     struct supervise policy;
     bring_up(&policy);
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_SHARDHOST, 78, START_MS), SUPERVISE_BAD_CONFIG);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_SHARDHOST, 78, START_MS),
+                 SUPERVISE_BAD_CONFIG);
     static const enum supervise_child order[] = {SUPERVISE_GATEWAY, SUPERVISE_ADMIN,
                                                  SUPERVISE_GOSSIP};
     for (size_t i = 0; i < NK_COUNT_OF(order); i++) {
         expect_action(&policy, START_MS, SUPERVISE_TERMINATE, order[i]);
-        cr_expect_eq(supervise_ended(&policy, order[i], 0, START_MS), SUPERVISE_EXPECTED);
+        cr_expect_eq(supervise_exited(&policy, order[i], 0, START_MS), SUPERVISE_EXPECTED);
     }
     expect_action(&policy, START_MS, SUPERVISE_DONE, SUPERVISE_GOSSIP);
     cr_expect_eq(policy.exit_code, SUPERVISE_EXIT_CONFIG);
@@ -187,7 +188,7 @@ Test(supervise, a_stop_tells_one_child_after_the_other_has_ended)
         expect_action(&policy, now_ms, SUPERVISE_TERMINATE, stop_order[i]);
         cr_expect_eq(supervise_next(&policy, now_ms).kind, SUPERVISE_NOTHING);
         now_ms += 10;
-        cr_expect_eq(supervise_ended(&policy, stop_order[i], 0, now_ms), SUPERVISE_EXPECTED);
+        cr_expect_eq(supervise_exited(&policy, stop_order[i], 0, now_ms), SUPERVISE_EXPECTED);
     }
     expect_action(&policy, now_ms, SUPERVISE_DONE, SUPERVISE_GOSSIP);
     cr_expect_eq(policy.exit_code, 0);
@@ -226,17 +227,17 @@ Test(supervise, what_is_left_after_ten_seconds_is_killed)
     bring_up(&policy);
     supervise_stop(&policy, START_MS);
     expect_action(&policy, START_MS, SUPERVISE_TERMINATE, SUPERVISE_GATEWAY);
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_GATEWAY, 0, START_MS), SUPERVISE_EXPECTED);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_GATEWAY, 0, START_MS), SUPERVISE_EXPECTED);
     expect_action(&policy, START_MS, SUPERVISE_TERMINATE, SUPERVISE_SHARDHOST);
     uint64_t now_ms = START_MS + SUPERVISE_STOP_MS;
     expect_action(&policy, now_ms, SUPERVISE_KILL, SUPERVISE_GOSSIP);
     expect_action(&policy, now_ms, SUPERVISE_KILL, SUPERVISE_SHARDHOST);
     expect_action(&policy, now_ms, SUPERVISE_KILL, SUPERVISE_ADMIN);
     expect_nothing_until(&policy, now_ms, UINT64_MAX);
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_GOSSIP, 137, now_ms), SUPERVISE_EXPECTED);
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_SHARDHOST, 137, now_ms), SUPERVISE_EXPECTED);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_GOSSIP, 137, now_ms), SUPERVISE_EXPECTED);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_SHARDHOST, 137, now_ms), SUPERVISE_EXPECTED);
     expect_nothing_until(&policy, now_ms, UINT64_MAX);
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_ADMIN, 137, now_ms), SUPERVISE_EXPECTED);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_ADMIN, 137, now_ms), SUPERVISE_EXPECTED);
     expect_action(&policy, now_ms, SUPERVISE_DONE, SUPERVISE_GOSSIP);
     cr_expect_eq(policy.exit_code, SUPERVISE_EXIT_FAILURE, "it was not an ordered stop");
 }
@@ -267,7 +268,7 @@ Test(supervise, a_child_that_waits_for_its_restart_is_not_started_by_a_stop)
 {
     struct supervise policy;
     bring_up(&policy);
-    cr_expect_eq(supervise_ended(&policy, SUPERVISE_GATEWAY, 1, START_MS), SUPERVISE_RESTART);
+    cr_expect_eq(supervise_exited(&policy, SUPERVISE_GATEWAY, 1, START_MS), SUPERVISE_RESTART);
     supervise_stop(&policy, START_MS);
     expect_action(&policy, START_MS, SUPERVISE_TERMINATE, SUPERVISE_SHARDHOST);
     expect_nothing_until(&policy, START_MS, START_MS + SUPERVISE_STOP_STEP_MS);
@@ -297,14 +298,14 @@ Test(supervise, a_child_that_fails_during_a_stop_makes_the_code_1)
         bring_up(&policy);
         supervise_stop(&policy, START_MS);
         expect_action(&policy, START_MS, SUPERVISE_TERMINATE, SUPERVISE_GATEWAY);
-        cr_expect_eq(supervise_ended(&policy, SUPERVISE_GATEWAY, cases[i].gateway, START_MS),
+        cr_expect_eq(supervise_exited(&policy, SUPERVISE_GATEWAY, cases[i].gateway, START_MS),
                      SUPERVISE_EXPECTED);
-        cr_expect_eq(supervise_ended(&policy, SUPERVISE_SHARDHOST, cases[i].shardhost, START_MS),
+        cr_expect_eq(supervise_exited(&policy, SUPERVISE_SHARDHOST, cases[i].shardhost, START_MS),
                      SUPERVISE_EXPECTED);
         expect_action(&policy, START_MS, SUPERVISE_TERMINATE, SUPERVISE_ADMIN);
-        cr_expect_eq(supervise_ended(&policy, SUPERVISE_ADMIN, 0, START_MS), SUPERVISE_EXPECTED);
+        cr_expect_eq(supervise_exited(&policy, SUPERVISE_ADMIN, 0, START_MS), SUPERVISE_EXPECTED);
         expect_action(&policy, START_MS, SUPERVISE_TERMINATE, SUPERVISE_GOSSIP);
-        cr_expect_eq(supervise_ended(&policy, SUPERVISE_GOSSIP, 0, START_MS), SUPERVISE_EXPECTED);
+        cr_expect_eq(supervise_exited(&policy, SUPERVISE_GOSSIP, 0, START_MS), SUPERVISE_EXPECTED);
         expect_action(&policy, START_MS, SUPERVISE_DONE, SUPERVISE_GOSSIP);
         cr_expect_eq(policy.exit_code, cases[i].exit_code, "case %zu", i);
     }
@@ -314,5 +315,5 @@ Test(supervise, the_end_of_a_child_that_does_not_run_is_a_programmer_error, .sig
 {
     struct supervise policy;
     supervise_init(&policy, 0, START_MS);
-    (void)supervise_ended(&policy, SUPERVISE_ADMIN, 0, START_MS);
+    (void)supervise_exited(&policy, SUPERVISE_ADMIN, 0, START_MS);
 }
