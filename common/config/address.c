@@ -1,5 +1,5 @@
-/* host:port.  A host is a name, an IPv4 address or, in brackets, an IPv6 address.  A name of digits
- * and dots only is a mistyped IPv4 address, not a name. */
+/* Parses host:port addresses. A host is a name, an IPv4 address or a bracketed IPv6 address. A host
+ * that consists only of digits and dots must be a valid IPv4 address. */
 
 #include "common/config/config.h"
 
@@ -12,13 +12,13 @@
 #include "address.h"
 
 static_assert(sizeof((struct nk_config_address *)NULL)->host > NK_ADDRESS_BYTES_MAX,
-              "every host that passes the length check fits");
+              "the host buffer is too small");
 
-/* With "tcp://", brackets and a port it is still an address. */
+/* Leaves space for a scheme, brackets and a port within NK_ADDRESS_BYTES_MAX. */
 #define HOST_BYTES_MAX (NK_ADDRESS_BYTES_MAX - (sizeof "tcp://[]:65535" - 1))
 
-static bool split(struct nk_bytes text, struct nk_bytes *out_host, struct nk_bytes *out_port,
-                  bool *out_bracketed);
+static bool split_host_port(struct nk_bytes text, struct nk_bytes *out_host,
+                            struct nk_bytes *out_port, bool *out_bracketed);
 static bool is_ipv6(struct nk_bytes host);
 static bool is_name_or_ipv4(struct nk_bytes host);
 
@@ -28,7 +28,7 @@ bool config_address_parse(struct nk_bytes text, struct nk_config_address *out_ad
     struct nk_bytes port;
     bool bracketed;
     uint64_t number;
-    if (text.size > NK_ADDRESS_BYTES_MAX || !split(text, &host, &port, &bracketed) ||
+    if (text.size > NK_ADDRESS_BYTES_MAX || !split_host_port(text, &host, &port, &bracketed) ||
         !(bracketed ? is_ipv6(host) : is_name_or_ipv4(host)) || port.size > 5 ||
         !nk_text_parse_u64(port, &number) || number > UINT16_MAX) {
         return false;
@@ -58,14 +58,16 @@ bool config_is_loopback(const char *address)
             strncmp(parsed.host, "127.", 4) == 0);
 }
 
-static bool split(struct nk_bytes text, struct nk_bytes *out_host, struct nk_bytes *out_port,
-                  bool *out_bracketed)
+static bool split_host_port(struct nk_bytes text, struct nk_bytes *out_host,
+                            struct nk_bytes *out_port, bool *out_bracketed)
 {
     size_t colon = text.size;
     while (colon > 0 && text.data[colon - 1] != ':') {
         colon--;
     }
-    if (colon < 2) { /* no colon, or nothing before it */
+
+    /* The colon or the host is missing. */
+    if (colon < 2) {
         return false;
     }
     *out_port = nk_bytes_of(text.data + colon, text.size - colon);
@@ -86,7 +88,7 @@ static bool is_name_byte(uint8_t c)
            c == '-' || c == '_';
 }
 
-/* An address and, for link-local ones, %zone. */
+/* Accepts an IPv6 address with an optional %zone suffix. */
 static bool is_ipv6(struct nk_bytes host)
 {
     char text[INET6_ADDRSTRLEN];
@@ -131,7 +133,7 @@ static bool is_name_or_ipv4(struct nk_bytes host)
     return inet_pton(AF_INET, text, &ignored) == 1;
 }
 
-/* ---- What others are told ---- */
+/* ---- Advertised addresses ---- */
 
 bool nk_config_host_is_any(const char *host)
 {
@@ -191,8 +193,6 @@ void nk_config_advertise(const char *advertise_host, const char *address, const 
         return;
     }
     bool ipv6 = strchr(host, ':') != NULL;
-    nk_text_add(out_address, ipv6 ? "[" : "");
-    nk_text_add(out_address, host);
-    nk_text_add(out_address, ipv6 ? "]:" : ":");
-    nk_text_add_u64(out_address, bound.port);
+    nk_text_printf(out_address, "%s%s%s%" PRIu64, ipv6 ? "[" : "", host, ipv6 ? "]:" : ":",
+                   (uint64_t)bound.port);
 }

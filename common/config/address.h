@@ -1,13 +1,13 @@
 #pragma once
 
-/* Addresses in texts without a final NUL. */
+/* Address parsing for strings that are not NUL-terminated. */
 
 #include "common/config/config.h"
 
 bool config_address_parse(struct nk_bytes text, struct nk_config_address *out_address);
 
-/* Whether `text` can be the host of an address, there with brackets if it is IPv6. */
+/* Returns whether `text` is a valid host name or IP address, without brackets or a port. */
 bool config_host_valid(struct nk_bytes text);
 
-/* Whether only processes of this machine reach host:port, as far as the text tells. */
+/* Returns whether a host:port address is a loopback address. Names are not resolved. */
 bool config_is_loopback(const char *address);

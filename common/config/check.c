@@ -1,5 +1,5 @@
-/* The judgement on the values that count.  Each rule names two keys and what must hold between
- * them; the line names the place of the key that was set last. */
+/* Validates the effective settings. Each rule constrains two keys, and its error message points to
+ * the key that came from the source with the higher precedence. */
 
 #include "settings.h"
 
@@ -20,14 +20,14 @@ static bool election_range_is_open(const struct nk_config *config)
     return config->raft.election_timeout_max_ms > config->raft.election_timeout_min_ms;
 }
 
-/* Two late heartbeats must not end a lease. */
+/* A lease must survive two late heartbeats. */
 static bool heartbeats_fit_into_the_lease(const struct nk_config *config)
 {
     return (uint64_t)config->raft.heartbeat_ms * 3 <= config->raft.lease_ms;
 }
 
-/* A lease outlives its leader's deposition if it is not clearly shorter than the shortest election:
- * then two nodes answer reads (thesis 6.4.1).  The tenth is for clocks that run at other speeds. */
+/* A lease must expire before a new leader can be elected, or else two nodes could serve reads (Raft
+ * thesis, section 6.4.1). The 10% margin allows for clock drift. */
 static bool lease_ends_before_elections(const struct nk_config *config)
 {
     return (uint64_t)config->raft.lease_ms * 10 <=
@@ -77,31 +77,33 @@ static bool admin_token_has_secret(const struct nk_config *config)
 }
 
 static const char users_need_secret[] =
-    "users need a secret, or a caller could go around the gateway";
+    "access control requires a cluster secret, because callers could otherwise bypass the gateway";
 
 static const struct rule rules[] = {
-    {"tls.cert_file", "tls.key_file", certificate_has_key, "TLS needs both"},
-    {"tls.client_ca_file", "tls.cert_file", client_ca_has_tls, "client certificates need TLS"},
+    {"tls.cert_file", "tls.key_file", certificate_has_key,
+     "TLS requires both a certificate and a key"},
+    {"tls.client_ca_file", "tls.cert_file", client_ca_has_tls, "client certificates require TLS"},
     {"auth.required", "cluster.secret_file", required_has_secret, users_need_secret},
     {"auth.admin_token_file", "cluster.secret_file", admin_token_has_secret, users_need_secret},
     {"backup.target", "backup.s3.credentials_file", s3_has_credentials,
-     "an S3 target needs credentials"},
+     "an S3 target requires credentials"},
     {"raft.election_timeout_max_ms", "raft.election_timeout_min_ms", election_range_is_open,
      "the maximum must be greater than the minimum"},
     {"raft.heartbeat_ms", "raft.lease_ms", heartbeats_fit_into_the_lease,
-     "three heartbeats must fit into the lease"},
+     "the lease must be at least three heartbeat intervals"},
     {"raft.lease_ms", "raft.election_timeout_min_ms", lease_ends_before_elections,
-     "the lease must be at most 90 % of the minimum election timeout, or two leaders could answer"},
+     "the lease must be at most 90% of the minimum election timeout, or two leaders could serve "
+     "reads"},
     {"lsm.l0_stop_files", "lsm.l0_slowdown_files", slowdown_comes_before_stop,
-     "the stop must be greater than the slowdown"},
+     "the stop threshold must be greater than the slowdown threshold"},
     {"lsm.memtable_bytes", "lsm.write_buffer_total_bytes", memtable_fits_the_budget,
-     "one memtable must fit into the budget of all"},
+     "a memtable must not exceed the total write buffer size"},
     {"limits.max_value_bytes", "limits.request_max_bytes", key_and_value_fit_a_request,
-     "the longest key and value together must fit into a request"},
+     "the largest key and value together must fit in a request"},
 };
 
-/* The longest path of a socket below data_dir (nk_service_bus_address; gossip also publishes). */
-#define SOCKET_PATH_BYTES_MAX ((size_t)107) /* sun_path without its NUL */
+/* The size of sun_path without its NUL. The longest socket path is that of gossip's publisher. */
+#define SOCKET_PATH_BYTES_MAX ((size_t)107)
 #define DATA_DIR_BYTES_MAX    (SOCKET_PATH_BYTES_MAX - (sizeof "/run/gossip.bus.out" - 1))
 
 static bool sockets_fit(const struct nk_config *config)
@@ -109,7 +111,7 @@ static bool sockets_fit(const struct nk_config *config)
     return strlen(config->data_dir) <= DATA_DIR_BYTES_MAX;
 }
 
-static size_t key_named(const char *name)
+static size_t find_key(const char *name)
 {
     size_t key = config_key_find(nk_bytes_of_string(name));
     NK_ASSERT(key < config_key_count());
@@ -118,16 +120,16 @@ static size_t key_named(const char *name)
 
 static enum nk_err check_required(const struct nk_settings *settings,
                                   struct nk_config_error *error);
-static enum nk_err contradiction(const struct nk_settings *settings, const struct rule *rule,
-                                 struct nk_config_error *error);
+static enum nk_err report_conflict(const struct nk_settings *settings, const struct rule *rule,
+                                   struct nk_config_error *error);
 
 enum nk_err config_check(const struct nk_settings *settings, struct nk_config_error *error)
 {
     for (size_t i = 0; i < config_key_count(); i++) {
-        if (settings->refusals[i] != NULL) {
+        if (settings->rejections[i] != NULL) {
             struct nk_text line;
             nk_text_init(&line, error->text, sizeof error->text);
-            nk_text_add(&line, settings->refusals[i]);
+            nk_text_add(&line, settings->rejections[i]);
             return NK_INVALID;
         }
     }
@@ -137,17 +139,18 @@ enum nk_err config_check(const struct nk_settings *settings, struct nk_config_er
     }
     for (size_t i = 0; i < NK_COUNT_OF(rules); i++) {
         if (!rules[i].holds(&settings->values)) {
-            return contradiction(settings, &rules[i], error);
+            return report_conflict(settings, &rules[i], error);
         }
     }
     if (!sockets_fit(&settings->values)) {
         char memory[256];
         struct nk_text what;
         nk_text_init(&what, memory, sizeof memory);
-        nk_text_add(&what, "is too long for data_dir; it must have at most ");
-        nk_text_add_u64(&what, DATA_DIR_BYTES_MAX);
-        nk_text_add(&what, " bytes, for the paths of sockets below it may not be longer");
-        return config_complain(error, &settings->origins[key_named("data_dir")],
+        nk_text_printf(&what,
+                       "is too long for data_dir; it must have at most %" PRIu64
+                       " bytes, because Unix socket paths are limited in length",
+                       DATA_DIR_BYTES_MAX);
+        return config_error_at(error, &settings->origins[find_key("data_dir")],
                                nk_bytes_of_string(settings->values.data_dir), memory);
     }
     return NK_OK;
@@ -157,16 +160,14 @@ static enum nk_err check_required(const struct nk_settings *settings, struct nk_
 {
     for (size_t i = 0; i < config_key_count(); i++) {
         const struct config_key *key = config_key_at(i);
-        if (key->fallback == NULL && settings->origins[i].source == CONFIG_FROM_DEFAULT) {
+        if (key->default_text == NULL && settings->origins[i].source == CONFIG_FROM_DEFAULT) {
             char variable[CONFIG_VARIABLE_BYTES];
             config_key_variable(key, variable);
             struct nk_text line;
             nk_text_init(&line, error->text, sizeof error->text);
-            nk_text_add(&line, key->name);
-            nk_text_add(&line, " is required and not set; set it in the file, as ");
-            nk_text_add(&line, variable);
-            nk_text_add(&line, " or with ");
-            nk_text_add(&line, key->flag);
+            nk_text_printf(&line,
+                           "%s is required; set it in the configuration file, in %s or with %s",
+                           key->name, variable, key->flag);
             return NK_INVALID;
         }
     }
@@ -178,17 +179,16 @@ static void add_key_and_value(const struct nk_settings *settings, size_t key, st
     struct nk_buf value;
     nk_buf_init(&value);
     config_value_format(config_key_at(key), &settings->values, &value);
-    nk_text_add(line, config_key_at(key)->name);
-    nk_text_add(line, " ");
+    nk_text_printf(line, "%s ", config_key_at(key)->name);
     nk_text_add_bytes(line, nk_buf_bytes(&value));
     nk_buf_deinit(&value);
 }
 
-static enum nk_err contradiction(const struct nk_settings *settings, const struct rule *rule,
-                                 struct nk_config_error *error)
+static enum nk_err report_conflict(const struct nk_settings *settings, const struct rule *rule,
+                                   struct nk_config_error *error)
 {
-    size_t key = key_named(rule->name);
-    size_t other = key_named(rule->other_name);
+    size_t key = find_key(rule->name);
+    size_t other = find_key(rule->other_name);
     if (settings->origins[other].source > settings->origins[key].source) {
         size_t later = other;
         other = key;
@@ -199,11 +199,10 @@ static enum nk_err contradiction(const struct nk_settings *settings, const struc
     config_origin_text(&settings->origins[key], &line);
     nk_text_add(&line, ": ");
     add_key_and_value(settings, key, &line);
-    nk_text_add(&line, " contradicts ");
+    nk_text_add(&line, " conflicts with ");
     add_key_and_value(settings, other, &line);
     nk_text_add(&line, " (");
     config_origin_text(&settings->origins[other], &line);
-    nk_text_add(&line, "): ");
-    nk_text_add(&line, rule->what);
+    nk_text_printf(&line, "): %s", rule->what);
     return NK_INVALID;
 }

@@ -1,5 +1,5 @@
-/* The order of the sources: each is read whole and overwrites the values of those before.  Values
- * are judged last, when it is known which ones count: a flag can put a file right. */
+/* Loads each source in order of increasing precedence. Values are validated only at the end, so a
+ * flag can override an invalid value in the file. */
 
 #include "common/config/config.h"
 
@@ -62,8 +62,9 @@ const struct nk_config *nk_settings_values(const struct nk_settings *settings)
     return &settings->values;
 }
 
-/* With a reserve of more than half of the disk a new node on a small disk would refuse its first
- * puts.  Without any, a store that has filled its disk could neither log a delete nor compact. */
+/* A reserve of more than half the disk is reduced, because a new node on a small disk would reject
+ * its first puts. There is also a minimum, because a full store needs space to log deletes and to
+ * compact. */
 uint64_t nk_config_reserve_bytes(const struct nk_config *config, uint64_t disk_bytes)
 {
     uint64_t wanted = config->disk.reserve_bytes;

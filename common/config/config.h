@@ -1,22 +1,20 @@
 #pragma once
 
-/* Settings: text in, struct out.  This library opens no file and asks no environment; the program
- * hands it the texts, so a test or the simulator can do the same.
+/* Parses and validates settings. This library does not read files or the environment. The caller
+ * passes in their contents, so tests and the simulator use the same code as production.
  *
- * Order, later ones win: defaults, the YAML file, environment NORIKV_<KEY> (upper case, dots as
- * '_'), flags.  Whatever is wrong stops the load with one line that says where (file and line,
- * variable, flag), which key, which value, and what would be right.
+ * In increasing order of precedence, the sources are the defaults, the YAML file, NORIKV_<KEY>
+ * environment variables and flags. Any error produces a one-line message that names the source, the
+ * key, the value and the valid values.
  *
- * Adding a key: one field below, one row in table.c; README.md lists them all.
- *
- * Any thread: nothing is shared, and loaded settings never change. */
+ * All functions are thread-safe, and loaded settings are immutable. */
 
 #include "common/base/buf.h"
 #include "common/base/endpoint.h"
 #include "common/base/err.h"
 #include "common/base/text.h"
 
-/* ---- The values ---- */
+/* ---- Values ---- */
 
 enum nk_config_log_level {
     NK_CONFIG_LOG_DEBUG,
@@ -30,77 +28,85 @@ enum nk_config_log_format {
     NK_CONFIG_LOG_TEXT,
 };
 
-enum nk_config_compression { /* numbers of enum lsm_compression */
-                             NK_CONFIG_COMPRESSION_NONE,
-                             NK_CONFIG_COMPRESSION_LZ4,
-                             NK_CONFIG_COMPRESSION_ZSTD,
+/* The values match enum lsm_compression. */
+enum nk_config_compression {
+    NK_CONFIG_COMPRESSION_NONE,
+    NK_CONFIG_COMPRESSION_LZ4,
+    NK_CONFIG_COMPRESSION_ZSTD,
 };
 
 #define NK_CONFIG_LIST_MAX ((size_t)64)
 
 struct nk_config_list {
     const char *const *items;
-    size_t count; /* <= NK_CONFIG_LIST_MAX */
+    size_t count;
 };
 
-/* Fields mirror the dotted keys; units and bounds are in table.c.  Addresses are "host:port" or
- * "[ipv6]:port".  Texts are never NULL. */
+/* The fields mirror the dotted keys. table.c documents each key and defines its default and range,
+ * and check.c defines the constraints between keys. Strings are never NULL, and an unset string is
+ * empty. */
 struct nk_config {
     const char *node_id;
     const char *rpc_addr;
     const char *http_addr;
-    const char *advertise_rpc_addr; /* "": rpc_addr as bound, its host as advertised */
-    const char *advertise_host;     /* "": nk_config_advertised_host */
+    const char *advertise_rpc_addr;
+    const char *advertise_host;
     const char *data_dir;
     struct {
-        uint32_t port; /* first of the TCP ports between nodes; 0: any free ones */
+        uint32_t port;
     } bus;
     struct {
-        struct nk_config_list seed_nodes; /* host:port of gRPC; gossip listens at the same number */
-        uint32_t bootstrap_expect; /* stores that found a cluster together; 0: those at all seeds */
+        struct nk_config_list seed_nodes;
+        uint32_t bootstrap_expect;
         uint32_t total_shards;
         uint32_t replication_factor;
-        const char *secret_file; /* "": the bus and gossip are open, and there are no users */
+        const char *secret_file;
     } cluster;
     struct {
-        const char *cert_file; /* "": clients are served without TLS */
+        const char *cert_file;
         const char *key_file;
-        const char *client_ca_file; /* "": clients need no certificate */
+        const char *client_ca_file;
     } tls;
     struct {
         bool required;
         const char *admin_token_file;
-        const char *metrics_token_file; /* "": metrics are open */
+        const char *metrics_token_file;
         uint32_t users_max_age_ms;
     } auth;
     struct {
-        uint32_t http_port_step; /* 0: any free port */
-        uint32_t stop_delay_ms;  /* a gateway that stops is not ready for so long, and serves */
-        bool supervised;         /* --as-child: norikv-server has started this process; no key */
-        bool any_http_port; /* http_addr is not set, and only this machine reaches rpc_addr: where
-                               the default port is taken, any other one will do; no key */
+        uint32_t http_port_step;
+        uint32_t stop_delay_ms;
+
+        /* Set by --as-child when norikv-server starts this process. This is not a configurable
+         * key. */
+        bool supervised;
+
+        /* Whether to fall back to a free port if the default HTTP port is in use. It is set if
+         * http_addr is not configured and rpc_addr is a loopback address. This is not a
+         * configurable key. */
+        bool any_http_port;
     } server;
     struct {
         struct {
             bool enabled;
-            uint32_t port; /* no effect */
+            uint32_t port;
         } prometheus;
         struct {
-            bool enabled;         /* no effect */
-            const char *endpoint; /* no effect */
+            bool enabled;
+            const char *endpoint;
         } otlp;
     } telemetry;
     struct {
-        uint32_t heartbeat_ms;            /* three fit into lease_ms */
-        uint32_t election_timeout_min_ms; /* < election_timeout_max_ms */
+        uint32_t heartbeat_ms;
+        uint32_t election_timeout_min_ms;
         uint32_t election_timeout_max_ms;
-        uint32_t lease_ms; /* <= 90 % of election_timeout_min_ms */
+        uint32_t lease_ms;
         uint32_t max_entries_per_append;
         uint64_t snapshot_log_bytes;
         uint64_t snapshot_entry_count;
-        uint64_t retained_log_bytes; /* 0: none */
+        uint64_t retained_log_bytes;
         uint64_t snapshot_chunk_bytes;
-        uint64_t snapshot_rate_limit_bytes_per_s; /* 0: none */
+        uint64_t snapshot_rate_limit_bytes_per_s;
         uint32_t max_pending_read_index;
         uint32_t apply_batch_size;
         uint64_t segment_bytes;
@@ -108,39 +114,39 @@ struct nk_config {
     struct {
         uint32_t fanout;
         uint32_t max_levels;
-        uint32_t l0_slowdown_files; /* < l0_stop_files */
+        uint32_t l0_slowdown_files;
         uint32_t l0_stop_files;
         uint64_t table_bytes;
-        uint64_t memtable_bytes; /* <= write_buffer_total_bytes */
+        uint64_t memtable_bytes;
         uint64_t write_buffer_total_bytes;
         uint64_t block_cache_bytes;
         uint32_t filter_bits_per_key;
         enum nk_config_compression compression;
-        uint32_t max_background_jobs;    /* 0: one per core */
-        uint64_t rate_limit_bytes_per_s; /* 0: none */
+        uint32_t max_background_jobs;
+        uint64_t rate_limit_bytes_per_s;
     } lsm;
     struct {
         uint64_t max_key_bytes;
-        uint64_t max_value_bytes; /* with max_key_bytes <= request_max_bytes */
+        uint64_t max_value_bytes;
         uint64_t request_max_bytes;
         uint32_t max_staleness_ms;
         uint64_t idempotency_ttl_ms;
         uint32_t idempotency_max_per_shard;
         uint32_t request_timeout_ms;
         uint32_t http_idle_timeout_ms;
-        uint32_t connection_age_ms; /* of gRPC; 0: no limit */
+        uint32_t connection_age_ms;
         uint32_t inflight_max;
     } limits;
     struct {
         uint64_t reserve_bytes;
     } disk;
     struct {
-        const char *target; /* "/path", "s3://bucket/prefix", or "": backups/ below data_dir */
-        uint64_t rate_limit_bytes_per_s; /* 0: none */
+        const char *target;
+        uint64_t rate_limit_bytes_per_s;
         bool await_restore;
         uint32_t retry_timeout_ms;
         struct {
-            const char *endpoint; /* "": Amazon's, of the region */
+            const char *endpoint;
             const char *region;
             const char *credentials_file;
         } s3;
@@ -151,79 +157,91 @@ struct nk_config {
     } log;
 };
 
-/* The defaults; required keys are "".  For the simulator and for tests: nothing is allocated, and
- * nothing is checked. */
+/* Fills in the defaults without allocating or validating, for the simulator and for tests. Required
+ * keys are empty. */
 void nk_config_defaults(struct nk_config *out_config);
 
 /* ---- Loading ---- */
 
 #define NK_CONFIG_ERROR_BYTES ((size_t)1024)
 
-/* One line without its newline, printable as it is. */
+/* A one-line error message in printable ASCII, without a newline. */
 struct nk_config_error {
     char text[NK_CONFIG_ERROR_BYTES];
 };
 
-/* What the arguments ask for besides settings. */
+/* The command-line arguments that are not settings. The strings point into the arguments. */
 struct nk_config_command {
-    const char *config_file; /* --config FILE, or FILE alone; NULL: none.  Borrowed */
-    const char *ready_dir;   /* --ready DIR; NULL: not given.  Borrowed */
+    /* The file named by --config or a positional argument, or NULL. */
+    const char *config_file;
+
+    /* The directory named by --ready, or NULL. */
+    const char *ready_dir;
     bool print_config;
     bool help;
     bool version;
 };
 
 struct nk_config_input {
-    const char *file_name; /* in messages; NULL: no file */
+    /* The file name for error messages, or NULL if there is no file. */
+    const char *file_name;
     struct nk_bytes file_text;
-    const char *const *environment; /* "NAME=value", ends with NULL; NULL: none */
-    const char *const *arguments;   /* without the program's name */
+
+    /* A NULL-terminated array of "NAME=value" strings, or NULL. */
+    const char *const *environment;
+
+    /* The arguments without the program name. */
+    const char *const *arguments;
     size_t argument_count;
 };
 
 #define NK_CONFIG_FILE_BYTES_MAX ((size_t)(1 << 20))
 
-/* Reads the arguments that are no settings, so that the program can act on --help and read the file
- * before nk_settings_load.  NK_INVALID: an unknown flag, or one without its value. */
+/* Extracts the arguments that are not settings, so that the program can handle --help and read the
+ * file before it calls nk_settings_load. Returns NK_INVALID for an unknown flag or a missing
+ * value. */
 NK_MUST_CHECK
 enum nk_err nk_config_read_command(const char *const *arguments, size_t argument_count,
                                    struct nk_config_command *out_command,
                                    struct nk_config_error *out_error);
 
-/* Loaded values and where each came from. */
+/* The effective settings and the source of each value. */
 struct nk_settings;
 
-/* NK_INVALID: *out_error has the line; the program ends with code 78.  The input is copied. */
+/* Loads and validates the settings, copying the input. Returns NK_INVALID and sets *out_error if
+ * they are invalid, in which case the program should exit with status 78. */
 NK_MUST_CHECK
 enum nk_err nk_settings_load(const struct nk_config_input *input, struct nk_settings **out_settings,
                              struct nk_config_error *out_error);
 void nk_settings_free(struct nk_settings **settings);
 
-/* Borrowed from `settings`. */
 const struct nk_config *nk_settings_values(const struct nk_settings *settings);
 
-/* Appends every effective value and its origin: YAML that can be loaded again. */
+/* Appends the effective settings as loadable YAML, with the source of each value in a comment. */
 void nk_settings_print(const struct nk_settings *settings, struct nk_buf *out);
 
-/* Appends the text of --help for `program`, made from the table. */
+/* Appends the --help text for `program`. */
 void nk_config_help(const char *program, struct nk_buf *out);
 
-/* What disk.reserve_bytes comes to on a disk of that size. */
+/* Returns the effective value of disk.reserve_bytes for a disk of the given size. */
 uint64_t nk_config_reserve_bytes(const struct nk_config *config, uint64_t disk_bytes);
 
 /* ---- Addresses ---- */
 
 struct nk_config_address {
-    char host[256]; /* without brackets */
+    /* The host without brackets. */
+    char host[256];
     uint16_t port;
-    bool ipv6; /* the host is an IPv6 literal: brackets around it when written with a port */
+
+    /* Whether the host is an IPv6 literal, which needs brackets when it is followed by a port. */
+    bool ipv6;
 };
 
-/* Takes "host:port" apart.  NK_INVALID: it is none.  Names are not resolved. */
+/* Parses "host:port" without resolving the name. Returns NK_INVALID if it is malformed. */
 NK_MUST_CHECK
 enum nk_err nk_config_address_parse(const char *text, struct nk_config_address *out_address);
 
-/* Whether `host` stands for all addresses of the machine: 0.0.0.0, ::. */
+/* Returns whether `host` is a wildcard address, that is, 0.0.0.0 or ::. */
 bool nk_config_host_is_any(const char *host);
 
 /* Converts an IPv4 or IPv6 address without brackets to an endpoint with port 0. Returns false if
@@ -236,13 +254,12 @@ bool nk_config_host_valid(const char *host);
 /* Returns whether `address` (host:port) has the host 0.0.0.0 or [::]. */
 bool nk_config_address_is_any(const char *address);
 
-/* The host that other processes and clients are told instead of the one in `address` (host:port as
- * bound): the setting `advertise_host`; if that is empty and the address is 0.0.0.0 or ::, to which
- * another machine cannot connect, `host_name`.  NULL: the one in `address`, also if `host_name` is
- * not a valid host. */
+/* Returns the host to advertise for the bound address `address`. This is `advertise_host` if it is
+ * set, and otherwise `host_name` if the address is a wildcard and `host_name` is valid. Returns
+ * NULL if the host in `address` should be advertised unchanged. */
 const char *nk_config_advertised_host(const char *advertise_host, const char *address,
                                       const char *host_name);
 
-/* Adds `address` with that host. */
+/* Appends `address` with its host replaced by the result of nk_config_advertised_host. */
 void nk_config_advertise(const char *advertise_host, const char *address, const char *host_name,
                          struct nk_text *out_address);

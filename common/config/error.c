@@ -1,5 +1,5 @@
-/* The one line that says what is wrong.  Whatever came from outside goes into it escaped and cut,
- * so it stays one line and fits. */
+/* Formats error messages. User input is escaped and truncated so that a message fits on one
+ * line. */
 
 #include "settings.h"
 #include "value.h"
@@ -18,14 +18,15 @@ void config_origin_text(const struct config_origin *origin, struct nk_text *out)
         return;
     }
     struct nk_bytes name = nk_bytes_of_string(origin->name);
-    if (name.size > QUOTED_BYTES_MAX) { /* of a path the end says more */
+
+    /* Show the end of a long path, because it is more informative than the start. */
+    if (name.size > QUOTED_BYTES_MAX) {
         nk_text_add(out, "...");
         name = nk_bytes_of(name.data + name.size - QUOTED_BYTES_MAX, QUOTED_BYTES_MAX);
     }
     nk_text_add_escaped(out, name);
     if (origin->source == CONFIG_FROM_FILE) {
-        nk_text_add(out, ":");
-        nk_text_add_u64(out, origin->line);
+        nk_text_printf(out, ":%" PRIu64, origin->line);
     }
 }
 
@@ -37,7 +38,7 @@ void config_quote(struct nk_text *out, struct nk_bytes value)
     nk_text_add(out, cut ? "...\"" : "\"");
 }
 
-/* WHERE, a colon and a space. */
+/* Starts a message with the location of the error. */
 static struct nk_text line_start(struct nk_config_error *error, const struct config_origin *origin)
 {
     struct nk_text line;
@@ -47,29 +48,27 @@ static struct nk_text line_start(struct nk_config_error *error, const struct con
     return line;
 }
 
-enum nk_err config_refuse(struct nk_config_error *error, const struct config_origin *origin,
-                          const struct config_key *key, struct nk_bytes value)
+enum nk_err config_invalid_value(struct nk_config_error *error, const struct config_origin *origin,
+                                 const struct config_key *key, struct nk_bytes value)
 {
     struct nk_text line = line_start(error, origin);
-    nk_text_add(&line, key->name);
-    nk_text_add(&line, ": ");
+    nk_text_printf(&line, "%s: ", key->name);
     config_quote(&line, value);
-    nk_text_add(&line, " is refused; it must be ");
+    nk_text_add(&line, " is invalid; it must be ");
     config_value_expected(key, &line);
     return NK_INVALID;
 }
 
-enum nk_err config_twice(struct nk_config_error *error, const struct config_origin *origin,
-                         const char *name, const struct config_origin *other)
+enum nk_err config_duplicate_key(struct nk_config_error *error, const struct config_origin *origin,
+                                 const char *name, const struct config_origin *other)
 {
     struct nk_text line = line_start(error, origin);
-    nk_text_add(&line, name);
-    nk_text_add(&line, " is set twice; it must be set once, and is also set at ");
+    nk_text_printf(&line, "%s is set twice; it is also set at ", name);
     config_origin_text(other, &line);
     return NK_INVALID;
 }
 
-enum nk_err config_complain(struct nk_config_error *error, const struct config_origin *origin,
+enum nk_err config_error_at(struct nk_config_error *error, const struct config_origin *origin,
                             struct nk_bytes value, const char *what)
 {
     struct nk_text line = line_start(error, origin);
@@ -81,8 +80,8 @@ enum nk_err config_complain(struct nk_config_error *error, const struct config_o
     return NK_INVALID;
 }
 
-enum nk_err config_unknown(struct nk_config_error *error, const struct config_origin *origin,
-                           struct nk_bytes name, const struct nk_bytes *value)
+enum nk_err config_unknown_key(struct nk_config_error *error, const struct config_origin *origin,
+                               struct nk_bytes name, const struct nk_bytes *value)
 {
     struct nk_text line = line_start(error, origin);
     config_quote(&line, name);
@@ -93,11 +92,9 @@ enum nk_err config_unknown(struct nk_config_error *error, const struct config_or
     }
     const struct config_key *nearest = config_key_nearest(name);
     if (nearest == NULL) {
-        nk_text_add(&line, " is not a key; --help lists them");
+        nk_text_add(&line, " is not a known key; see --help");
     } else {
-        nk_text_add(&line, " is not a key; did you mean ");
-        nk_text_add(&line, nearest->name);
-        nk_text_add(&line, "?");
+        nk_text_printf(&line, " is not a known key; did you mean %s?", nearest->name);
     }
     return NK_INVALID;
 }

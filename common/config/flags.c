@@ -1,5 +1,5 @@
-/* Arguments and environment.  Both give texts to keys.  An argument is a flag, "--name value" or
- * "--name=value", or the name of the file. */
+/* Reads settings from the command line and the environment. An argument is either a flag, written
+ * as "--name value" or "--name=value", or the name of the configuration file. */
 
 #include "settings.h"
 
@@ -7,13 +7,15 @@
 
 #include "address.h"
 
-/* One flag taken from the arguments. */
 struct flag {
-    struct nk_bytes name;  /* with its dashes */
-    struct nk_bytes value; /* of NULL data: none was attached and none has been taken */
+    /* The name, including its dashes. */
+    struct nk_bytes name;
+
+    /* The value. Its `data` is NULL if the flag has no value. */
+    struct nk_bytes value;
 };
 
-static bool is(struct nk_bytes name, const char *flag)
+static bool name_equals(struct nk_bytes name, const char *flag)
 {
     return flag != NULL && nk_bytes_equal(name, nk_bytes_of_string(flag));
 }
@@ -33,18 +35,18 @@ static struct flag flag_split(const char *argument)
     return flag;
 }
 
-/* The place of the key whose flag this is, or config_key_count(). */
+/* Returns the index of the key that a flag sets, or config_key_count() if there is no such key. */
 static size_t key_of_flag(struct nk_bytes name)
 {
     size_t i = 0;
-    while (i < config_key_count() && !is(name, config_key_at(i)->flag) &&
-           !is(name, config_key_at(i)->flag_alias)) {
+    while (i < config_key_count() && !name_equals(name, config_key_at(i)->flag) &&
+           !name_equals(name, config_key_at(i)->flag_alias)) {
         i++;
     }
     return i;
 }
 
-static enum nk_err complain(struct nk_config_error *error, struct nk_bytes name, const char *what)
+static enum nk_err flag_error(struct nk_config_error *error, struct nk_bytes name, const char *what)
 {
     struct config_origin origin = {CONFIG_FROM_FLAG, "", 0};
     char memory[128];
@@ -52,44 +54,47 @@ static enum nk_err complain(struct nk_config_error *error, struct nk_bytes name,
     nk_text_init(&text, memory, sizeof memory);
     nk_text_add_bytes(&text, name);
     origin.name = memory;
-    return config_complain(error, &origin, nk_bytes_of(NULL, 0), what);
+    return config_error_at(error, &origin, nk_bytes_of(NULL, 0), what);
 }
 
-/* With --config or without. */
-static enum nk_err two_files(struct nk_config_error *error, const char *first,
-                             struct nk_bytes second)
+static enum nk_err multiple_files_error(struct nk_config_error *error, const char *first,
+                                        struct nk_bytes second)
 {
     struct nk_text line;
     nk_text_init(&line, error->text, sizeof error->text);
-    nk_text_add(&line, "two settings files are given, ");
+    nk_text_add(&line, "multiple configuration files given: ");
     config_quote(&line, nk_bytes_of_string(first));
     nk_text_add(&line, " and ");
     config_quote(&line, second);
-    nk_text_add(&line, "; there must be one");
+    nk_text_add(&line, "; specify only one");
     return NK_INVALID;
 }
 
-/* ---- Walking the arguments ---- */
+/* ---- Arguments ---- */
 
 enum flag_kind {
-    FLAG_KEY,     /* belongs to the key at `key` */
-    FLAG_SET,     /* --set key=value */
-    FLAG_CONFIG,  /* --config FILE, or FILE */
-    FLAG_CHILD,   /* --as-child HTTP_ADDR */
-    FLAG_READY,   /* --ready DIR */
-    FLAG_COMMAND, /* takes no value */
+    /* A flag that sets one specific key. */
+    FLAG_KEY,
+    FLAG_SET,
+    FLAG_CONFIG,
+    FLAG_CHILD,
+    FLAG_READY,
+    /* A flag without a value, such as --help. */
+    FLAG_COMMAND,
 };
 
 struct flag_walk {
     const char *const *arguments;
     size_t count;
     size_t next;
-    struct flag flag; /* the one just read */
+
+    /* The most recently parsed flag. */
+    struct flag flag;
     enum flag_kind kind;
     size_t key;
 };
 
-/* Reads the flag at `next` with its value.  NK_NOT_FOUND: that was the last. */
+/* Parses the next flag and its value. Returns NK_NOT_FOUND at the end of the arguments. */
 static enum nk_err flag_next(struct flag_walk *walk, struct nk_config_error *error)
 {
     if (walk->next == walk->count) {
@@ -104,26 +109,27 @@ static enum nk_err flag_next(struct flag_walk *walk, struct nk_config_error *err
     walk->flag = flag_split(argument);
     struct nk_bytes name = walk->flag.name;
     walk->key = key_of_flag(name);
-    if (is(name, "--print-config") || is(name, "--help") || is(name, "--version")) {
+    if (name_equals(name, "--print-config") || name_equals(name, "--help") ||
+        name_equals(name, "--version")) {
         walk->kind = FLAG_COMMAND;
-        return walk->flag.value.data == NULL ? NK_OK : complain(error, name, "takes no value");
+        return walk->flag.value.data == NULL ? NK_OK : flag_error(error, name, "takes no value");
     }
-    if (is(name, "--set")) {
+    if (name_equals(name, "--set")) {
         walk->kind = FLAG_SET;
-    } else if (is(name, "--config")) {
+    } else if (name_equals(name, "--config")) {
         walk->kind = FLAG_CONFIG;
-    } else if (is(name, "--as-child")) {
+    } else if (name_equals(name, "--as-child")) {
         walk->kind = FLAG_CHILD;
-    } else if (is(name, "--ready")) {
+    } else if (name_equals(name, "--ready")) {
         walk->kind = FLAG_READY;
     } else if (walk->key < config_key_count()) {
         walk->kind = FLAG_KEY;
     } else {
-        return complain(error, name, "is not a flag; --help lists them");
+        return flag_error(error, name, "unknown flag; see --help");
     }
     if (walk->flag.value.data == NULL) {
         if (walk->next == walk->count) {
-            return complain(error, name, "needs a value behind it");
+            return flag_error(error, name, "requires a value");
         }
         walk->flag.value = nk_bytes_of_string(walk->arguments[walk->next++]);
     }
@@ -141,17 +147,17 @@ enum nk_err nk_config_read_command(const char *const *arguments, size_t argument
     while (err == NK_OK) {
         if (walk.kind == FLAG_CONFIG) {
             if (command.config_file != NULL) {
-                err = two_files(&error, command.config_file, walk.flag.value);
+                err = multiple_files_error(&error, command.config_file, walk.flag.value);
                 break;
             }
-            /* An argument's end is also the end of a value attached to it. */
+            /* The value is NUL-terminated because it extends to the end of an argument. */
             command.config_file = (const char *)walk.flag.value.data;
         } else if (walk.kind == FLAG_READY) {
             command.ready_dir = (const char *)walk.flag.value.data;
         } else if (walk.kind == FLAG_COMMAND) {
-            command.print_config |= is(walk.flag.name, "--print-config");
-            command.help |= is(walk.flag.name, "--help");
-            command.version |= is(walk.flag.name, "--version");
+            command.print_config |= name_equals(walk.flag.name, "--print-config");
+            command.help |= name_equals(walk.flag.name, "--help");
+            command.version |= name_equals(walk.flag.name, "--version");
         }
         err = flag_next(&walk, &error);
     }
@@ -209,20 +215,20 @@ static enum nk_err set_from_flag(struct nk_settings *settings, const struct flag
     }
     struct nk_bytes name = nk_bytes_of(text.data, name_size);
     if (name_size == text.size) {
-        return config_complain(error, &origin, text, "is refused; it must be key=value");
+        return config_error_at(error, &origin, text, "is invalid; it must be key=value");
     }
     struct nk_bytes value = nk_bytes_of(text.data + name_size + 1, text.size - name_size - 1);
     size_t key = config_key_find(name);
     if (key == config_key_count()) {
-        return config_unknown(error, &origin, name, &value);
+        return config_unknown_key(error, &origin, name, &value);
     }
     return config_set(settings, key, &origin, value, error);
 }
 
 /* ---- Environment ---- */
 
-/* Variables that are no keys of ours are left alone, also NORIKV_ ones: Kubernetes puts
- * NORIKV_SERVICE_HOST and the like into every pod beside a service of that name. */
+/* Unknown variables are ignored even if they start with NORIKV_, because Kubernetes injects
+ * variables such as NORIKV_SERVICE_HOST when a service is named norikv. */
 enum nk_err config_read_environment(struct nk_settings *settings,
                                     const struct nk_config_input *input,
                                     struct nk_config_error *error)
@@ -233,9 +239,9 @@ enum nk_err config_read_environment(struct nk_settings *settings,
             char memory[CONFIG_VARIABLE_BYTES];
             const char *name = memory;
             config_key_variable(config_key_at(key), memory);
-            if (is(variable.name, config_key_at(key)->variable_alias)) {
+            if (name_equals(variable.name, config_key_at(key)->variable_alias)) {
                 name = config_key_at(key)->variable_alias;
-            } else if (!is(variable.name, name)) {
+            } else if (!name_equals(variable.name, name)) {
                 continue;
             }
             struct config_origin origin = {CONFIG_FROM_ENVIRONMENT, name, 0};

@@ -1,9 +1,9 @@
-/* The YAML file, as a stream of events from libyaml, with only the part of YAML that settings need:
- * one document, mappings of sections and keys, plain or quoted values, lists of such.  Anchors,
- * aliases and tags are refused, so a file costs what it weighs; nesting ends where the table of
- * keys does, so nothing here recurses or grows with the depth of the input.
+/* Parses the configuration file from libyaml's event stream. It supports a single document with
+ * nested mappings, scalars and lists of scalars. Keys may also be dotted, as in "raft.lease_ms:
+ * 900".
  *
- * A key may also be written with its dots ("raft.lease_ms: 900"). */
+ * Anchors, aliases and tags are rejected, and nesting is limited by the table of keys, so memory
+ * use is proportional to the size of the file and the parser never recurses. */
 
 #include "settings.h"
 
@@ -16,7 +16,7 @@
 #define DEPTH_MAX    ((size_t)8)
 #define SECTIONS_MAX ((size_t)16)
 
-/* The place in the file. */
+/* The state of the parser. */
 struct walk {
     yaml_parser_t parser;
     struct nk_settings *settings;
@@ -24,17 +24,22 @@ struct walk {
     const char *file_name;
     struct nk_bytes text;
 
-    char
-        path[2 * CONFIG_NAME_BYTES_MAX]; /* dotted name of the section we are in, then of the key */
+    /* The dotted name of the current section or key. */
+    char path[2 * CONFIG_NAME_BYTES_MAX];
     size_t path_size;
-    size_t section_sizes[DEPTH_MAX]; /* path_size of each open section; [0] is 0 */
-    size_t depth;                    /* open sections; 1 <= depth while in the document */
 
+    /* The value of path_size for each open section. The first element is 0. */
+    size_t section_sizes[DEPTH_MAX];
+
+    /* The number of open mappings, including the root. */
+    size_t depth;
+
+    /* The sections seen so far, which are used to detect duplicates. */
     struct {
         char name[CONFIG_NAME_BYTES_MAX];
         size_t name_size;
         uint64_t line;
-    } sections[SECTIONS_MAX]; /* opened so far, to see one that comes twice */
+    } sections[SECTIONS_MAX];
     size_t section_count;
 };
 
@@ -49,24 +54,24 @@ static struct nk_bytes scalar_text(const yaml_event_t *event)
     return nk_bytes_of(event->data.scalar.value, event->data.scalar.length);
 }
 
-static enum nk_err complain_at(const struct walk *walk, yaml_mark_t mark, const char *what)
+static enum nk_err error_at(const struct walk *walk, yaml_mark_t mark, const char *what)
 {
     struct config_origin origin = origin_at(walk, mark);
-    return config_complain(walk->error, &origin, nk_bytes_of(NULL, 0), what);
+    return config_error_at(walk->error, &origin, nk_bytes_of(NULL, 0), what);
 }
 
 /* ---- Events ---- */
 
 static enum nk_err yaml_problem(const struct walk *walk);
-static enum nk_err refuse_extras(const struct walk *walk, const yaml_event_t *event);
+static enum nk_err reject_unsupported_yaml(const struct walk *walk, const yaml_event_t *event);
 
-/* The next event; the caller deletes it.  Nothing comes out that this file does not handle. */
+/* Reads the next event, which the caller must delete. Rejects unsupported YAML features. */
 static enum nk_err next_event(struct walk *walk, yaml_event_t *out_event)
 {
     if (!yaml_parser_parse(&walk->parser, out_event)) {
         return yaml_problem(walk);
     }
-    enum nk_err err = refuse_extras(walk, out_event);
+    enum nk_err err = reject_unsupported_yaml(walk, out_event);
     if (err != NK_OK) {
         yaml_event_delete(out_event);
     }
@@ -76,7 +81,9 @@ static enum nk_err next_event(struct walk *walk, yaml_event_t *out_event)
 static enum nk_err yaml_problem(const struct walk *walk)
 {
     struct config_origin origin = origin_at(walk, walk->parser.problem_mark);
-    if (walk->parser.error == YAML_READER_ERROR) { /* has an offset, but no mark */
+
+    /* A reader error has a byte offset instead of a line number. */
+    if (walk->parser.error == YAML_READER_ERROR) {
         origin.line = 1;
         for (size_t i = 0; i < walk->text.size && i < walk->parser.problem_offset; i++) {
             origin.line += walk->text.data[i] == '\n';
@@ -85,12 +92,12 @@ static enum nk_err yaml_problem(const struct walk *walk)
     char memory[256];
     struct nk_text what;
     nk_text_init(&what, memory, sizeof memory);
-    nk_text_add(&what, "not YAML: ");
-    nk_text_add(&what, walk->parser.problem == NULL ? "out of memory" : walk->parser.problem);
-    return config_complain(walk->error, &origin, nk_bytes_of(NULL, 0), memory);
+    nk_text_printf(&what, "invalid YAML: %s",
+                   walk->parser.problem == NULL ? "out of memory" : walk->parser.problem);
+    return config_error_at(walk->error, &origin, nk_bytes_of(NULL, 0), memory);
 }
 
-static enum nk_err refuse_extras(const struct walk *walk, const yaml_event_t *event)
+static enum nk_err reject_unsupported_yaml(const struct walk *walk, const yaml_event_t *event)
 {
     const yaml_char_t *anchor = NULL;
     const yaml_char_t *tag = NULL;
@@ -111,12 +118,12 @@ static enum nk_err refuse_extras(const struct walk *walk, const yaml_event_t *ev
         break;
     }
     if (event->type == YAML_ALIAS_EVENT || anchor != NULL) {
-        return complain_at(walk, event->start_mark,
-                           "anchors and aliases (& and *) are not supported; write the value out");
+        return error_at(
+            walk, event->start_mark,
+            "anchors and aliases (& and *) are not supported; specify the value directly");
     }
     if (tag != NULL) {
-        return complain_at(walk, event->start_mark,
-                           "tags (!) are not supported; write the value without one");
+        return error_at(walk, event->start_mark, "tags (!) are not supported; remove the tag");
     }
     return NK_OK;
 }
@@ -137,28 +144,28 @@ enum nk_err config_read_file(struct nk_settings *settings, const struct nk_confi
                         .text = input->file_text};
     struct config_origin start = {CONFIG_FROM_FILE, input->file_name, 1};
     if (input->file_text.size > NK_CONFIG_FILE_BYTES_MAX) {
-        return config_complain(error, &start, nk_bytes_of(NULL, 0),
+        return config_error_at(error, &start, nk_bytes_of(NULL, 0),
                                "the file is too large; it must be at most 1 MiB");
     }
     if (!yaml_parser_initialize(&walk.parser)) {
-        return config_complain(error, &start, nk_bytes_of(NULL, 0), "out of memory");
+        return config_error_at(error, &start, nk_bytes_of(NULL, 0), "out of memory");
     }
-    static const uint8_t nothing = 0;
+    static const uint8_t empty_input = 0;
     yaml_parser_set_encoding(&walk.parser, YAML_UTF8_ENCODING);
     yaml_parser_set_input_string(&walk.parser,
-                                 input->file_text.size > 0 ? input->file_text.data : &nothing,
+                                 input->file_text.size > 0 ? input->file_text.data : &empty_input,
                                  input->file_text.size);
     enum nk_err err = read_stream(&walk);
     yaml_parser_delete(&walk.parser);
     return err;
 }
 
-static enum nk_err expect(struct walk *walk, yaml_event_type_t type, const char *otherwise);
+static enum nk_err expect_event(struct walk *walk, yaml_event_type_t type, const char *message);
 static enum nk_err read_root(struct walk *walk);
 
 static enum nk_err read_stream(struct walk *walk)
 {
-    enum nk_err err = expect(walk, YAML_STREAM_START_EVENT, "not YAML");
+    enum nk_err err = expect_event(walk, YAML_STREAM_START_EVENT, "invalid YAML");
     if (err != NK_OK) {
         return err;
     }
@@ -174,15 +181,16 @@ static enum nk_err read_stream(struct walk *walk)
     }
     err = read_root(walk);
     if (err == NK_OK) {
-        err = expect(walk, YAML_DOCUMENT_END_EVENT, "the document must end here");
+        err = expect_event(walk, YAML_DOCUMENT_END_EVENT, "expected the end of the document");
     }
     if (err == NK_OK) {
-        err = expect(walk, YAML_STREAM_END_EVENT, "a second document; the file must have one");
+        err = expect_event(walk, YAML_STREAM_END_EVENT,
+                           "the file must contain only one YAML document");
     }
     return err;
 }
 
-static enum nk_err expect(struct walk *walk, yaml_event_type_t type, const char *otherwise)
+static enum nk_err expect_event(struct walk *walk, yaml_event_type_t type, const char *message)
 {
     yaml_event_t event;
     enum nk_err err = next_event(walk, &event);
@@ -190,13 +198,13 @@ static enum nk_err expect(struct walk *walk, yaml_event_type_t type, const char 
         return err;
     }
     if (event.type != type) {
-        err = complain_at(walk, event.start_mark, otherwise);
+        err = error_at(walk, event.start_mark, message);
     }
     yaml_event_delete(&event);
     return err;
 }
 
-/* "", "~" or "null" without quotes. */
+/* Returns whether a scalar is an unquoted "", "~" or "null". */
 static bool is_null(const yaml_event_t *event)
 {
     struct nk_bytes text = scalar_text(event);
@@ -207,7 +215,7 @@ static bool is_null(const yaml_event_t *event)
 
 static enum nk_err read_member(struct walk *walk, const yaml_event_t *key);
 
-/* The document's one node: nothing at all, or the mapping with everything in it. */
+/* Reads the root node, which must be a mapping or empty. */
 static enum nk_err read_root(struct walk *walk)
 {
     yaml_event_t event;
@@ -218,7 +226,8 @@ static enum nk_err read_root(struct walk *walk)
     if (event.type == YAML_MAPPING_START_EVENT) {
         walk->depth = 1;
     } else if (event.type != YAML_SCALAR_EVENT || !is_null(&event)) {
-        err = complain_at(walk, event.start_mark, "the file must be a mapping, as \"key: value\"");
+        err =
+            error_at(walk, event.start_mark, "the file must be a mapping of \"key: value\" pairs");
     }
     yaml_event_delete(&event);
     while (err == NK_OK && walk->depth > 0) {
@@ -232,14 +241,14 @@ static enum nk_err read_root(struct walk *walk)
         } else if (event.type == YAML_SCALAR_EVENT) {
             err = read_member(walk, &event);
         } else {
-            err = complain_at(walk, event.start_mark, "a key must be a word");
+            err = error_at(walk, event.start_mark, "a key must be a string");
         }
         yaml_event_delete(&event);
     }
     return err;
 }
 
-/* ---- One "key: value" ---- */
+/* ---- Keys and values ---- */
 
 static bool path_push(struct walk *walk, struct nk_bytes name);
 static enum nk_err read_value(struct walk *walk, const struct config_origin *origin,
@@ -250,7 +259,7 @@ static enum nk_err read_member(struct walk *walk, const yaml_event_t *key)
     struct config_origin origin = origin_at(walk, key->start_mark);
     struct nk_bytes name = scalar_text(key);
     if (name.size == 0 || !path_push(walk, name)) {
-        return config_unknown(walk->error, &origin, name, NULL);
+        return config_unknown_key(walk->error, &origin, name, NULL);
     }
     yaml_event_t value;
     enum nk_err err = next_event(walk, &value);
@@ -278,15 +287,15 @@ static bool path_push(struct walk *walk, struct nk_bytes name)
 static enum nk_err open_section(struct walk *walk, const struct config_origin *origin,
                                 const yaml_event_t *value);
 static enum nk_err read_list(struct walk *walk, size_t key, const struct config_origin *origin);
-static enum nk_err read_over(struct walk *walk);
+static enum nk_err skip_collection(struct walk *walk);
 
-static enum nk_err refuse(struct walk *walk, size_t key, const struct config_origin *origin,
-                          struct nk_bytes value)
+static enum nk_err record_invalid_value(struct walk *walk, size_t key,
+                                        const struct config_origin *origin, struct nk_bytes value)
 {
-    struct nk_config_error refusal;
-    enum nk_err err = config_refuse(&refusal, origin, config_key_at(key), value);
+    struct nk_config_error rejection;
+    enum nk_err err = config_invalid_value(&rejection, origin, config_key_at(key), value);
     NK_ASSERT(err == NK_INVALID);
-    return config_set_refused(walk->settings, key, origin, &refusal, walk->error);
+    return config_set_invalid(walk->settings, key, origin, &rejection, walk->error);
 }
 
 static enum nk_err read_value(struct walk *walk, const struct config_origin *origin,
@@ -302,8 +311,8 @@ static enum nk_err read_value(struct walk *walk, const struct config_origin *ori
         text = scalar_text(value);
     }
     if (key == config_key_count()) {
-        return config_unknown(walk->error, origin, path,
-                              value->type == YAML_SCALAR_EVENT ? &text : NULL);
+        return config_unknown_key(walk->error, origin, path,
+                                  value->type == YAML_SCALAR_EVENT ? &text : NULL);
     }
     const struct config_key *row = config_key_at(key);
     if (value->type == YAML_SEQUENCE_START_EVENT && config_type_is_list(row->type)) {
@@ -311,17 +320,18 @@ static enum nk_err read_value(struct walk *walk, const struct config_origin *ori
     }
     if (value->type != YAML_SCALAR_EVENT) {
         text = nk_bytes_of_string(value->type == YAML_SEQUENCE_START_EVENT ? "[...]" : "{...}");
-        enum nk_err err = read_over(walk);
-        return err == NK_OK ? refuse(walk, key, origin, text) : err;
+        enum nk_err err = skip_collection(walk);
+        return err == NK_OK ? record_invalid_value(walk, key, origin, text) : err;
     }
     if (is_null(value)) {
-        return refuse(walk, key, origin, text);
+        return record_invalid_value(walk, key, origin, text);
     }
     return config_set(walk->settings, key, origin, text, walk->error);
 }
 
-/* To the end of a value that has begun, for "[x" is no list but a mistake in YAML. */
-static enum nk_err read_over(struct walk *walk)
+/* Skips the rest of a sequence or mapping, so that "[x" is reported as a YAML syntax error rather
+ * than as an invalid value. */
+static enum nk_err skip_collection(struct walk *walk)
 {
     size_t open = 1;
     while (open > 0) {
@@ -346,8 +356,8 @@ static enum nk_err open_section(struct walk *walk, const struct config_origin *o
     if (value->type != YAML_MAPPING_START_EVENT &&
         !(value->type == YAML_SCALAR_EVENT && is_null(value))) {
         struct nk_bytes path = nk_bytes_of(walk->path, walk->path_size);
-        return config_complain(walk->error, origin, path,
-                               "is a section; it must hold keys, each on its own indented line");
+        return config_error_at(walk->error, origin, path,
+                               "is a section; it must contain indented keys");
     }
     for (size_t i = 0; i < walk->section_count; i++) {
         if (walk->sections[i].name_size == walk->path_size &&
@@ -357,10 +367,10 @@ static enum nk_err open_section(struct walk *walk, const struct config_origin *o
             char name[CONFIG_NAME_BYTES_MAX + 1];
             memcpy(name, walk->path, walk->path_size);
             name[walk->path_size] = '\0';
-            return config_twice(walk->error, origin, name, &other);
+            return config_duplicate_key(walk->error, origin, name, &other);
         }
     }
-    /* Each section is there once and is the start of a key's name: both bounds are the table's. */
+    /* These bounds hold because each section is a prefix of a known key and occurs only once. */
     NK_ASSERT(walk->section_count < SECTIONS_MAX);
     NK_ASSERT(walk->path_size <= CONFIG_NAME_BYTES_MAX);
     memcpy(walk->sections[walk->section_count].name, walk->path, walk->path_size);
@@ -374,11 +384,11 @@ static enum nk_err open_section(struct walk *walk, const struct config_origin *o
     return NK_OK;
 }
 
-/* The items of a list.  `refusal` is about the first one that is wrong; empty: none is. */
+/* A list that is being parsed. `rejection` describes the first invalid item, or is empty. */
 struct list {
     struct nk_bytes items[NK_CONFIG_LIST_MAX];
     size_t count;
-    struct nk_config_error refusal;
+    struct nk_config_error rejection;
 };
 
 static enum nk_err read_item(struct walk *walk, size_t key, const yaml_event_t *event,
@@ -401,8 +411,8 @@ static enum nk_err read_list(struct walk *walk, size_t key, const struct config_
         if (err != NK_OK) {
             return err;
         }
-        if (end && list.refusal.text[0] != '\0') {
-            return config_set_refused(walk->settings, key, origin, &list.refusal, walk->error);
+        if (end && list.rejection.text[0] != '\0') {
+            return config_set_invalid(walk->settings, key, origin, &list.rejection, walk->error);
         }
         if (end) {
             return config_set_list(walk->settings, key, origin, list.items, list.count,
@@ -421,9 +431,9 @@ static enum nk_err read_item(struct walk *walk, size_t key, const yaml_event_t *
     if (!nested && list->count < NK_CONFIG_LIST_MAX && config_item_valid(row, text)) {
         list->items[list->count++] =
             nk_bytes_of(config_copy_text(&walk->settings->arena, text), text.size);
-    } else if (list->refusal.text[0] == '\0') {
-        enum nk_err err = config_refuse(&list->refusal, &origin, row, text);
+    } else if (list->rejection.text[0] == '\0') {
+        enum nk_err err = config_invalid_value(&list->rejection, &origin, row, text);
         NK_ASSERT(err == NK_INVALID);
     }
-    return nested ? read_over(walk) : NK_OK;
+    return nested ? skip_collection(walk) : NK_OK;
 }

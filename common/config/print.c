@@ -1,4 +1,4 @@
-/* Texts for people, made from the table: --print-config and --help. */
+/* Generates the output of --print-config and --help from the table of keys. */
 
 #include "common/config/config.h"
 
@@ -28,13 +28,15 @@ static void append_indent(struct nk_buf *out, size_t depth)
     }
 }
 
-/* Writes the section headings that `name` has and `previous` has not; returns the name's last part
- * and its depth. */
+/* Writes the section headers that `name` does not share with `previous`. Returns the last component
+ * of `name` and stores its depth. */
 static const char *open_sections(struct nk_buf *out, const char *previous, const char *name,
                                  size_t *out_depth)
 {
     const char *part = name;
-    bool shared = true; /* everything before `part` is also how `previous` starts */
+
+    /* Whether `previous` shares all components before `part`. */
+    bool shared = true;
     *out_depth = 0;
     for (const char *dot = strchr(part, '.'); dot != NULL; dot = strchr(part, '.')) {
         size_t size = (size_t)(dot + 1 - name);
@@ -52,7 +54,7 @@ static const char *open_sections(struct nk_buf *out, const char *previous, const
 
 void nk_settings_print(const struct nk_settings *settings, struct nk_buf *out)
 {
-    nk_buf_append_string(out, "# effective settings, and where each comes from\n");
+    nk_buf_append_string(out, "# Effective settings and their sources\n");
     const char *previous = "";
     for (size_t i = 0; i < config_key_count(); i++) {
         const struct config_key *key = config_key_at(i);
@@ -94,47 +96,50 @@ static void append_key(struct nk_buf *out, const struct config_key *key)
     nk_buf_append_string(out, key->name);
     pad_to(out, line_start, HELP_COLUMN);
     nk_buf_append_string(out, key->help);
+    if (key->default_text == NULL) {
+        nk_buf_append_string(out, " (required");
+    } else {
+        nk_buf_printf(out, " (default %s",
+                      key->default_text[0] == '\0' ? "empty" : key->default_text);
+    }
     if (key->flag != NULL) {
-        nk_buf_append_string(out, "; flag ");
-        nk_buf_append_string(out, key->flag);
+        nk_buf_printf(out, "; flag %s", key->flag);
     }
     if (key->flag_alias != NULL) {
-        nk_buf_append_string(out, " or ");
-        nk_buf_append_string(out, key->flag_alias);
+        nk_buf_printf(out, " or %s", key->flag_alias);
     }
     if (key->variable_alias != NULL) {
-        nk_buf_append_string(out, "; also ");
-        nk_buf_append_string(out, key->variable_alias);
-    }
-    nk_buf_append_string(out, key->fallback == NULL ? " (required" : " (default ");
-    if (key->fallback != NULL) {
-        nk_buf_append_string(out, key->fallback[0] == '\0' ? "empty" : key->fallback);
+        nk_buf_printf(out, "; variable %s", key->variable_alias);
     }
     nk_buf_append_string(out, key->unused ? "; not used yet)\n" : ")\n");
 }
 
 void nk_config_help(const char *program, struct nk_buf *out)
 {
-    nk_buf_append_string(out, "usage: ");
-    nk_buf_append_string(out, program);
-    nk_buf_append_string(out, " --node-id ID --data-dir DIR [flags]\n       ");
-    nk_buf_append_string(out, program);
-    nk_buf_append_string(out, " FILE [flags]\n\n"
-                              "without any argument ./norikv.yaml is read if it exists\n\nflags\n");
-    append_line(out, "--config FILE", "read settings from this YAML file, as FILE alone does");
-    append_line(out, "--set KEY=VALUE", "set any key below; may be repeated");
-    append_line(out, "--print-config", "show every value and where it comes from, then end");
+    nk_buf_printf(out,
+                  "usage: %s --node-id ID --data-dir DIR [flags]\n"
+                  "       %s FILE [flags]\n\n"
+                  "Without arguments, ./norikv.yaml is read if it exists.\n\nFlags:\n",
+                  program, program);
+    append_line(out, "--config FILE", "Read settings from a YAML file");
+    append_line(out, "--set KEY=VALUE", "Set any of the keys below. May be repeated");
+    append_line(out, "--print-config", "Print the effective settings and their sources, and exit");
     append_line(out, "--ready DIR",
-                "ask the process that runs on this data directory whether it is ready; 0: it is");
-    append_line(out, "--help", "show this text, then end");
-    append_line(out, "--version", "show the version, then end");
+                "Exit with status 0 if the process that uses data directory DIR is ready");
+    append_line(out, "--help", "Print this help and exit");
+    append_line(out, "--version", "Print the version and exit");
     append_line(out, "--as-child HTTP_ADDR",
-                "how norikv-server starts a role: serve HTTP there, and "
-                "end when standard input ends");
+                "Serve HTTP on HTTP_ADDR and exit when stdin is closed. Used by norikv-server");
     nk_buf_append_string(
-        out, "\nkeys; flags win over environment NORIKV_<KEY> (upper case, dots as _),\n"
-             "which wins over the file, which wins over the defaults\n");
+        out, "\nFlags override environment variables, which override the file. The variable for a "
+             "key is\n"
+             "NORIKV_ followed by the key in uppercase, with underscores for dots.\n\nKeys:\n");
     for (size_t i = 0; i < config_key_count(); i++) {
         append_key(out, config_key_at(i));
     }
+    nk_buf_printf(out,
+                  "\nExamples:\n"
+                  "  %s --node-id n1 --data-dir /var/lib/norikv\n"
+                  "  %s norikv.yaml --set log.format=text\n",
+                  program, program);
 }

@@ -1,5 +1,5 @@
-/* Sets one key.  A wrong value is remembered, and config_check refuses it unless a later source has
- * set the key again. */
+/* Assigns values to keys. An invalid value is recorded, and config_check reports it unless a later
+ * source overrides the key. */
 
 #include "settings.h"
 
@@ -7,9 +7,9 @@
 
 #include "value.h"
 
-static enum nk_err set_wrong(struct nk_settings *settings, size_t key,
-                             const struct config_origin *origin, struct nk_bytes value,
-                             struct nk_config_error *error);
+static enum nk_err set_invalid(struct nk_settings *settings, size_t key,
+                               const struct config_origin *origin, struct nk_bytes value,
+                               struct nk_config_error *error);
 static enum nk_err remember_origin(struct nk_settings *settings, size_t key,
                                    const struct config_origin *origin,
                                    struct nk_config_error *error);
@@ -22,12 +22,12 @@ enum nk_err config_set(struct nk_settings *settings, size_t key, const struct co
         struct nk_bytes items[NK_CONFIG_LIST_MAX];
         size_t item_count;
         if (!config_list_split(text, items, &item_count)) {
-            return set_wrong(settings, key, origin, text, error);
+            return set_invalid(settings, key, origin, text, error);
         }
         return config_set_list(settings, key, origin, items, item_count, error);
     }
     if (!config_value_parse(row, text, &settings->arena, &settings->values)) {
-        return set_wrong(settings, key, origin, text, error);
+        return set_invalid(settings, key, origin, text, error);
     }
     return remember_origin(settings, key, origin, error);
 }
@@ -39,31 +39,32 @@ enum nk_err config_set_list(struct nk_settings *settings, size_t key,
     const struct config_key *row = config_key_at(key);
     for (size_t i = 0; i < item_count; i++) {
         if (!config_item_valid(row, items[i])) {
-            return set_wrong(settings, key, origin, items[i], error);
+            return set_invalid(settings, key, origin, items[i], error);
         }
     }
     config_list_set(row, items, item_count, &settings->arena, &settings->values);
     return remember_origin(settings, key, origin, error);
 }
 
-static enum nk_err set_wrong(struct nk_settings *settings, size_t key,
-                             const struct config_origin *origin, struct nk_bytes value,
-                             struct nk_config_error *error)
+static enum nk_err set_invalid(struct nk_settings *settings, size_t key,
+                               const struct config_origin *origin, struct nk_bytes value,
+                               struct nk_config_error *error)
 {
-    struct nk_config_error refusal;
-    enum nk_err err = config_refuse(&refusal, origin, config_key_at(key), value);
+    struct nk_config_error rejection;
+    enum nk_err err = config_invalid_value(&rejection, origin, config_key_at(key), value);
     NK_ASSERT(err == NK_INVALID);
-    return config_set_refused(settings, key, origin, &refusal, error);
+    return config_set_invalid(settings, key, origin, &rejection, error);
 }
 
-enum nk_err config_set_refused(struct nk_settings *settings, size_t key,
+enum nk_err config_set_invalid(struct nk_settings *settings, size_t key,
                                const struct config_origin *origin,
-                               const struct nk_config_error *refusal, struct nk_config_error *error)
+                               const struct nk_config_error *rejection,
+                               struct nk_config_error *error)
 {
     enum nk_err err = remember_origin(settings, key, origin, error);
     if (err == NK_OK) {
-        settings->refusals[key] =
-            config_copy_text(&settings->arena, nk_bytes_of_string(refusal->text));
+        settings->rejections[key] =
+            config_copy_text(&settings->arena, nk_bytes_of_string(rejection->text));
     }
     return err;
 }
@@ -75,10 +76,10 @@ static enum nk_err remember_origin(struct nk_settings *settings, size_t key,
     struct config_origin *remembered = &settings->origins[key];
     NK_ASSERT(remembered->source <= origin->source);
     if (remembered->source == origin->source) {
-        return config_twice(error, origin, config_key_at(key)->name, remembered);
+        return config_duplicate_key(error, origin, config_key_at(key)->name, remembered);
     }
     *remembered = *origin;
-    settings->refusals[key] = NULL;
+    settings->rejections[key] = NULL;
     if (origin->source != CONFIG_FROM_DEFAULT) {
         remembered->name = config_copy_text(&settings->arena, nk_bytes_of_string(origin->name));
     }

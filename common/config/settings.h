@@ -1,7 +1,6 @@
 #pragma once
 
-/* Private to this library: the settings while they are loaded, and the line that says what is
- * wrong. */
+/* The library's internal state and error formatting. */
 
 #include "common/base/arena.h"
 #include "common/base/text.h"
@@ -14,46 +13,55 @@ enum config_source {
     CONFIG_FROM_FILE,
     CONFIG_FROM_ENVIRONMENT,
     CONFIG_FROM_FLAG,
-    CONFIG_FROM_SERVER, /* norikv-server, for a role that it starts */
+    /* An override that norikv-server passes to a child process. */
+    CONFIG_FROM_SERVER,
 };
 
 struct config_origin {
     enum config_source source;
-    const char *name; /* file, variable or flag; NULL for a default */
-    uint64_t line;    /* of a file; 1-based */
+
+    /* The name of the file, variable or flag, or NULL for a default. */
+    const char *name;
+
+    /* The 1-based line number within a file. */
+    uint64_t line;
 };
 
 struct nk_settings {
     struct nk_config values;
-    struct config_origin origins[CONFIG_KEYS_MAX]; /* by place in the table */
-    /* The line about a value that is wrong; NULL: it is right.  A later source that sets the key
-     * removes the line, so only a value that counts is judged. */
-    const char *refusals[CONFIG_KEYS_MAX];
-    struct nk_arena arena; /* owns the texts of all three */
+
+    /* Indexed like the table of keys. */
+    struct config_origin origins[CONFIG_KEYS_MAX];
+    /* The error message for each key whose value is invalid, or NULL. A later source that sets the
+     * key clears the message, so only effective values are reported. */
+    const char *rejections[CONFIG_KEYS_MAX];
+
+    /* Owns all strings that the other fields refer to. */
+    struct nk_arena arena;
 };
 
 /* ---- set.c ---- */
 
-/* Gives a key its value and remembers from where.  A wrong value is NK_OK here and refused by
- * config_check.  A second value from the same source is an error, whatever the values. */
+/* Sets a key and records its origin. An invalid value is not reported until config_check. Setting a
+ * key twice in one source is an error, even if the values are equal. */
 NK_MUST_CHECK
 enum nk_err config_set(struct nk_settings *settings, size_t key, const struct config_origin *origin,
                        struct nk_bytes text, struct nk_config_error *error);
 
-/* The same with the items of a list. */
+/* Like config_set, but for the items of a list. */
 NK_MUST_CHECK
 enum nk_err config_set_list(struct nk_settings *settings, size_t key,
                             const struct config_origin *origin, const struct nk_bytes *items,
                             size_t item_count, struct nk_config_error *error);
 
-/* The same with a value that is wrong; `refusal` has the line about it. */
+/* Like config_set, but records that the value is invalid. `rejection` is the error message. */
 NK_MUST_CHECK
-enum nk_err config_set_refused(struct nk_settings *settings, size_t key,
+enum nk_err config_set_invalid(struct nk_settings *settings, size_t key,
                                const struct config_origin *origin,
-                               const struct nk_config_error *refusal,
+                               const struct nk_config_error *rejection,
                                struct nk_config_error *error);
 
-/* ---- parse.c, flags.c, check.c: the sources, in this order ---- */
+/* ---- parse.c, flags.c and check.c, in the order in which they run ---- */
 
 NK_MUST_CHECK enum nk_err config_read_file(struct nk_settings *settings,
                                            const struct nk_config_input *input,
@@ -65,30 +73,32 @@ NK_MUST_CHECK enum nk_err config_read_flags(struct nk_settings *settings,
                                             const struct nk_config_input *input,
                                             struct nk_config_error *error);
 
-/* Refused values, required keys, contradictions. */
+/* Reports invalid values, missing required keys and conflicts between keys. */
 NK_MUST_CHECK enum nk_err config_check(const struct nk_settings *settings,
                                        struct nk_config_error *error);
 
-/* ---- error.c: lines.  Those that return enum nk_err return NK_INVALID ---- */
+/* ---- error.c ----
+ *
+ * The functions that take an `error` argument fill it in and return NK_INVALID. */
 
-/* "norikv.yaml:12", "environment NORIKV_X", "flag --x", "default". */
+/* Appends an origin, such as "norikv.yaml:12", "environment NORIKV_X", "flag --x" or "default". */
 void config_origin_text(const struct config_origin *origin, struct nk_text *out);
 
-/* The value in quotes, escaped and, if long, cut. */
+/* Appends a quoted, escaped and possibly truncated value. */
 void config_quote(struct nk_text *out, struct nk_bytes value);
 
-/* WHERE: KEY: "VALUE" is refused; it must be EXPECTED */
-enum nk_err config_refuse(struct nk_config_error *error, const struct config_origin *origin,
-                          const struct config_key *key, struct nk_bytes value);
+/* Reports an invalid value and describes the valid ones. */
+enum nk_err config_invalid_value(struct nk_config_error *error, const struct config_origin *origin,
+                                 const struct config_key *key, struct nk_bytes value);
 
-/* WHERE: NAME is set twice; it is also at OTHER */
-enum nk_err config_twice(struct nk_config_error *error, const struct config_origin *origin,
-                         const char *name, const struct config_origin *other);
+/* Reports that `name` is set at both `origin` and `other`. */
+enum nk_err config_duplicate_key(struct nk_config_error *error, const struct config_origin *origin,
+                                 const char *name, const struct config_origin *other);
 
-/* WHERE: "VALUE" WHAT.  An empty `value` is left out with its quotes. */
-enum nk_err config_complain(struct nk_config_error *error, const struct config_origin *origin,
+/* Reports the message `what`, preceded by the quoted `value` unless it is empty. */
+enum nk_err config_error_at(struct nk_config_error *error, const struct config_origin *origin,
                             struct nk_bytes value, const char *what);
 
-/* WHERE: "NAME" is not a WHAT; did you mean KEY?  With the value if there is one. */
-enum nk_err config_unknown(struct nk_config_error *error, const struct config_origin *origin,
-                           struct nk_bytes name, const struct nk_bytes *value);
+/* Reports an unknown key and suggests the closest match. `value` may be NULL. */
+enum nk_err config_unknown_key(struct nk_config_error *error, const struct config_origin *origin,
+                               struct nk_bytes name, const struct nk_bytes *value);

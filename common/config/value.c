@@ -1,5 +1,5 @@
-/* Text to typed field and back.  Parsing is strict: "yes" is no bool, "64MB" no size, "1e3" no
- * number, so that a value has one meaning. */
+/* Parses and formats values. Parsing is strict in order to avoid ambiguity, so "yes", "64MB" and
+ * "1e3" are all rejected. */
 
 #include "value.h"
 
@@ -13,12 +13,12 @@ struct byte_unit {
     uint64_t factor;
 };
 
-/* Largest first: formatting takes the first that divides. */
+/* The largest unit comes first, because formatting uses the first unit that divides the size. */
 static const struct byte_unit byte_units[] = {
     {"TiB", 1024 * NK_GIB}, {"GiB", NK_GIB}, {"MiB", NK_MIB}, {"KiB", NK_KIB}, {"", 1},
 };
 
-static void *field(const struct config_key *key, struct nk_config *config)
+static void *field_address(const struct config_key *key, struct nk_config *config)
 {
     return (char *)config + key->offset;
 }
@@ -39,7 +39,7 @@ const char *config_copy_text(struct nk_arena *arena, struct nk_bytes text)
     return copy;
 }
 
-/* ---- Text to field ---- */
+/* ---- Parsing ---- */
 
 static bool type_is_text(enum config_type type);
 static bool parse_scalar(const struct config_key *key, struct nk_bytes text,
@@ -49,7 +49,7 @@ static bool text_valid(const struct config_key *key, struct nk_bytes text);
 static void set_text(const struct config_key *key, const char *text, struct nk_config *config)
 {
     NK_ASSERT(key->size == sizeof text);
-    memcpy(field(key, config), &text, sizeof text);
+    memcpy(field_address(key, config), &text, sizeof text);
 }
 
 bool config_value_parse(const struct config_key *key, struct nk_bytes text, struct nk_arena *arena,
@@ -59,7 +59,7 @@ bool config_value_parse(const struct config_key *key, struct nk_bytes text, stru
     if (!type_is_text(key->type)) {
         return parse_scalar(key, text, config);
     }
-    bool may_be_empty = key->fallback != NULL && key->fallback[0] == '\0';
+    bool may_be_empty = key->default_text != NULL && key->default_text[0] == '\0';
     if (text.size == 0 ? !may_be_empty : !text_valid(key, text)) {
         return false;
     }
@@ -69,15 +69,15 @@ bool config_value_parse(const struct config_key *key, struct nk_bytes text, stru
 
 void config_value_default(const struct config_key *key, struct nk_config *config)
 {
-    const char *fallback = key->fallback == NULL ? "" : key->fallback;
+    const char *default_text = key->default_text == NULL ? "" : key->default_text;
     if (config_type_is_list(key->type)) {
-        NK_ASSERT(fallback[0] == '\0');
+        NK_ASSERT(default_text[0] == '\0');
         config_list_set(key, NULL, 0, NULL, config);
     } else if (type_is_text(key->type)) {
-        set_text(key, fallback, config);
+        set_text(key, default_text, config);
     } else {
-        bool right = parse_scalar(key, nk_bytes_of_string(fallback), config);
-        NK_ASSERT(right);
+        bool valid = parse_scalar(key, nk_bytes_of_string(default_text), config);
+        NK_ASSERT(valid);
     }
 }
 
@@ -120,15 +120,15 @@ static bool parse_number(const struct config_key *key, struct nk_bytes text,
     if (key->size == sizeof(uint32_t)) {
         NK_ASSERT(number <= UINT32_MAX);
         uint32_t narrow = (uint32_t)number;
-        memcpy(field(key, config), &narrow, sizeof narrow);
+        memcpy(field_address(key, config), &narrow, sizeof narrow);
     } else {
         NK_ASSERT(key->size == sizeof number);
-        memcpy(field(key, config), &number, sizeof number);
+        memcpy(field_address(key, config), &number, sizeof number);
     }
     return true;
 }
 
-/* "1024", "64KiB", "64 KiB". */
+/* Parses a size such as "1024", "64KiB" or "64 KiB". */
 static bool parse_size(struct nk_bytes text, uint64_t *out_size)
 {
     size_t digits = 0;
@@ -163,7 +163,7 @@ static bool parse_bool(const struct config_key *key, struct nk_bytes text, struc
         return false;
     }
     NK_ASSERT(key->size == sizeof value);
-    memcpy(field(key, config), &value, sizeof value);
+    memcpy(field_address(key, config), &value, sizeof value);
     return true;
 }
 
@@ -178,7 +178,7 @@ static bool parse_choice(const struct config_key *key, struct nk_bytes text,
     NK_ASSERT(key->size == sizeof(int));
     for (int i = 0; key->choices[i] != NULL; i++) {
         if (nk_bytes_equal(text, nk_bytes_of_string(key->choices[i]))) {
-            memcpy(field(key, config), &i, sizeof i);
+            memcpy(field_address(key, config), &i, sizeof i);
             return true;
         }
     }
@@ -197,7 +197,8 @@ static bool node_id_valid(struct nk_bytes text)
     return true;
 }
 
-/* The code point at *position, moved behind it; UINT32_MAX: not UTF-8 there. */
+/* Decodes the code point at *position and advances past it. Returns UINT32_MAX for invalid
+ * UTF-8. */
 static uint32_t next_code_point(struct nk_bytes text, size_t *position)
 {
     uint8_t lead = text.data[(*position)++];
@@ -221,9 +222,9 @@ static uint32_t next_code_point(struct nk_bytes text, size_t *position)
     return point < least[more] || point > 0x10ffff || surrogate ? UINT32_MAX : point;
 }
 
-/* Whether the text stays itself in a line of a log and between quotes in YAML: UTF-8 without
- * control characters, line separators and what is no character. */
-static bool printable(struct nk_bytes text)
+/* Returns whether `text` can appear unchanged in a log line and in a quoted YAML string. It must be
+ * UTF-8 without control characters, line separators or noncharacters. */
+static bool is_printable(struct nk_bytes text)
 {
     for (size_t i = 0; i < text.size;) {
         uint32_t point = next_code_point(text, &i);
@@ -249,7 +250,7 @@ static bool text_valid(const struct config_key *key, struct nk_bytes text)
     case CONFIG_NODE_ID:
         return text.size >= key->min && text.size <= key->max && node_id_valid(text);
     case CONFIG_PATH:
-        return text.size >= key->min && text.size <= key->max && printable(text);
+        return text.size >= key->min && text.size <= key->max && is_printable(text);
     case CONFIG_HOST:
         return config_host_valid(text);
     default:
@@ -285,7 +286,7 @@ void config_list_set(const struct config_key *key, const struct nk_bytes *items,
         }
         list.items = copies;
     }
-    memcpy(field(key, config), &list, sizeof list);
+    memcpy(field_address(key, config), &list, sizeof list);
 }
 
 static struct nk_bytes trim(struct nk_bytes text)
@@ -319,17 +320,12 @@ bool config_list_split(struct nk_bytes text, struct nk_bytes out_items[static NK
     return true;
 }
 
-/* ---- What would be right ---- */
+/* ---- Describing valid values ---- */
 
 static void add_range(struct nk_text *out, const char *what, uint64_t min, uint64_t max,
                       const char *unit)
 {
-    nk_text_add(out, what);
-    nk_text_add(out, "from ");
-    nk_text_add_u64(out, min);
-    nk_text_add(out, " to ");
-    nk_text_add_u64(out, max);
-    nk_text_add(out, unit);
+    nk_text_printf(out, "%sfrom %" PRIu64 " to %" PRIu64 "%s", what, min, max, unit);
 }
 
 static const struct byte_unit *unit_of(uint64_t size)
@@ -344,16 +340,13 @@ static const struct byte_unit *unit_of(uint64_t size)
 static void add_size(struct nk_text *out, uint64_t size)
 {
     const struct byte_unit *unit = unit_of(size);
-    nk_text_add_u64(out, size / unit->factor);
-    nk_text_add(out, unit->suffix);
+    nk_text_printf(out, "%" PRIu64 "%s", size / unit->factor, unit->suffix);
 }
 
 static void add_list_of(const struct config_key *key, struct nk_text *out)
 {
     if (config_type_is_list(key->type)) {
-        nk_text_add(out, "a list of up to ");
-        nk_text_add_u64(out, NK_CONFIG_LIST_MAX);
-        nk_text_add(out, " ");
+        nk_text_printf(out, "a list of up to %" PRIu64 " ", NK_CONFIG_LIST_MAX);
     }
 }
 
@@ -377,10 +370,10 @@ void config_value_expected(const struct config_key *key, struct nk_text *out)
         nk_text_add(out, "a host name, an IPv4 or an IPv6 address, without a port");
         break;
     case CONFIG_NUMBER:
-        add_range(out, "a whole number ", key->min, key->max, "");
+        add_range(out, "an integer ", key->min, key->max, "");
         break;
     case CONFIG_MS:
-        add_range(out, "a whole number of milliseconds ", key->min, key->max, "");
+        add_range(out, "an integer number of milliseconds ", key->min, key->max, "");
         break;
     case CONFIG_BYTES:
         nk_text_add(out, "a size from ");
@@ -395,14 +388,13 @@ void config_value_expected(const struct config_key *key, struct nk_text *out)
     case CONFIG_CHOICE:
         nk_text_add(out, "one of");
         for (size_t i = 0; key->choices[i] != NULL; i++) {
-            nk_text_add(out, i == 0 ? " " : ", ");
-            nk_text_add(out, key->choices[i]);
+            nk_text_printf(out, "%s%s", i == 0 ? " " : ", ", key->choices[i]);
         }
         break;
     }
 }
 
-/* ---- Field to text ---- */
+/* ---- Formatting ---- */
 
 static void format_text(const char *text, struct nk_buf *out)
 {

@@ -1,6 +1,6 @@
 #pragma once
 
-/* One value: text to field and back. */
+/* Converts individual values between text and the fields of struct nk_config. */
 
 #include "common/base/arena.h"
 #include "common/base/text.h"
@@ -8,31 +8,33 @@
 
 #include "table.h"
 
-/* Sets the field of `key`; false: the text is not what the row asks for, nothing changed.  Texts
- * and lists are copied into `arena`. */
+/* Parses `text` into the field of `key`, copying strings into `arena`. Returns false, and changes
+ * nothing, if the text is invalid. */
 bool config_value_parse(const struct config_key *key, struct nk_bytes text, struct nk_arena *arena,
                         struct nk_config *config);
 
-/* Sets the field to its default, "" for a required key; allocates nothing. */
+/* Sets a field to its default without allocating. A required key is set to "". */
 void config_value_default(const struct config_key *key, struct nk_config *config);
 
 bool config_type_is_list(enum config_type type);
 
-/* Whether `item` may stand in the list `key`. */
+/* Returns whether `item` is a valid element of the list `key`. */
 bool config_item_valid(const struct config_key *key, struct nk_bytes item);
 
-/* Sets the list `key` to items that are all valid and at most NK_CONFIG_LIST_MAX; copies them. */
+/* Copies `items` into the list `key`. There must be at most NK_CONFIG_LIST_MAX, and all must be
+ * valid. */
 void config_list_set(const struct config_key *key, const struct nk_bytes *items, size_t count,
                      struct nk_arena *arena, struct nk_config *config);
 
-/* Cuts "a, b" at the commas; spaces around items go.  False: more than NK_CONFIG_LIST_MAX. */
+/* Splits a comma-separated list and trims the items. Returns false if there are more than
+ * NK_CONFIG_LIST_MAX. */
 bool config_list_split(struct nk_bytes text, struct nk_bytes out_items[static NK_CONFIG_LIST_MAX],
                        size_t *out_count);
 
-/* The text with a NUL behind it, in the arena. */
+/* Returns a NUL-terminated copy of `text`, allocated in `arena`. */
 const char *config_copy_text(struct nk_arena *arena, struct nk_bytes text);
 
-/* What would be right, for "it must be ...". */
+/* Appends a description of the valid values of `key`, for use in error messages. */
 void config_value_expected(const struct config_key *key, struct nk_text *out);
 
 /* Appends the value as YAML. */

@@ -18,7 +18,7 @@
 
     /* The progress of a put or a get. Another thread may read it while the call is running, to
  * distinguish a slow target from one that hangs. The caller owns it and initializes it to zero. */
-    struct nk_target_progress {
+struct nk_target_progress {
     _Atomic size_t bytes;
 };
 

@@ -125,10 +125,7 @@ void env_posix_fs_last_fault(struct env_posix_fs *fs, struct nk_text *out_text)
     if (fs->fault.call != NULL && fs->fault.error != NOT_REGULAR) {
         env_posix_explain(out_text, fs->fault.call, fs->fault.name, fs->fault.error);
     } else if (fs->fault.call != NULL) {
-        nk_text_add(out_text, fs->fault.call);
-        nk_text_add(out_text, " ");
-        nk_text_add(out_text, fs->fault.name);
-        nk_text_add(out_text, ": not a regular file");
+        nk_text_printf(out_text, "%s %s: not a regular file", fs->fault.call, fs->fault.name);
     }
     (void)pthread_mutex_unlock(&fs->fault_lock);
 }
@@ -146,11 +143,7 @@ const char *env_posix_fs_root_name(const struct env_posix_fs *fs)
 void env_posix_explain(struct nk_text *text, const char *what, const char *name, int error)
 {
     char memory[128];
-    nk_text_add(text, what);
-    nk_text_add(text, " ");
-    nk_text_add(text, name);
-    nk_text_add(text, ": ");
-    nk_text_add(text, strerror_r(error, memory, sizeof memory));
+    nk_text_printf(text, "%s %s: %s", what, name, strerror_r(error, memory, sizeof memory));
 }
 
 /* ---- nk_fs operations ---- */

@@ -57,8 +57,9 @@ static enum nk_err bind_all(const char *address, int type, struct env_posix_list
     int error = 0;
     enum nk_err err = nk_config_address_parse(address, &parsed);
     if (err != NK_OK) {
-        nk_text_add(reason, address);
-        nk_text_add(reason, ": invalid address; expected host:port, with IPv6 hosts in brackets");
+        nk_text_printf(reason,
+                       "%s: invalid address; expected host:port, with IPv6 hosts in brackets",
+                       address);
         return err;
     }
     if (nk_config_host_is_any(parsed.host)) {
@@ -67,9 +68,8 @@ static enum nk_err bind_all(const char *address, int type, struct env_posix_list
         err = bind_name(&listener, &parsed, type, reason, &error);
     }
     if (error != 0) {
-        nk_text_add(reason, address);
-        nk_text_add(reason, ": ");
-        nk_text_add(reason, error == EADDRINUSE ? "address already in use" : strerror(error));
+        nk_text_printf(reason, "%s: %s", address,
+                       error == EADDRINUSE ? "address already in use" : strerror(error));
         err = error == EADDRINUSE ? NK_CONFLICT : NK_IO;
     }
     if (err != NK_OK) {
@@ -91,9 +91,7 @@ enum nk_err env_posix_listen(const char *address, struct env_posix_listener *out
     for (size_t i = 0; err == NK_OK && i < out_listener->count; i++) {
         if (listen(out_listener->fds[i], BACKLOG) != 0) {
             int error = errno;
-            nk_text_add(reason, address);
-            nk_text_add(reason, ": ");
-            nk_text_add(reason, strerror(error));
+            nk_text_printf(reason, "%s: %s", address, strerror(error));
             err = error == EADDRINUSE ? NK_CONFLICT : NK_IO;
             env_posix_unbind(out_listener);
         }
@@ -250,9 +248,7 @@ static enum nk_err bind_name(struct env_posix_listener *listener,
     struct addrinfo *candidates = NULL;
     int resolve_error = resolve_host(address->host, &candidates);
     if (resolve_error != 0) {
-        nk_text_add(reason, address->host);
-        nk_text_add(reason, ": ");
-        nk_text_add(reason, gai_strerror(resolve_error));
+        nk_text_printf(reason, "%s: %s", address->host, gai_strerror(resolve_error));
         return NK_INVALID;
     }
     uint16_t port = address->port;

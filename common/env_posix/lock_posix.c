@@ -44,8 +44,7 @@ enum nk_err env_posix_lock(struct env_posix_fs *fs, const char *name,
 {
     enum nk_err err = make_parent(fs, name);
     if (err != NK_OK) {
-        nk_text_add(reason, env_posix_fs_root_name(fs));
-        nk_text_add(reason, ": ");
+        nk_text_printf(reason, "%s: ", env_posix_fs_root_name(fs));
         env_posix_fs_last_fault(fs, reason);
         return err;
     }
@@ -94,10 +93,8 @@ enum nk_err env_posix_lock_directory(struct env_posix_fs *fs, const char *name,
         describe_lock_error(fs, "cannot lock the directory", path, error, reason);
         return NK_IO;
     }
-    nk_text_add(reason, "the data directory ");
-    nk_text_add(reason, env_posix_fs_root_name(fs));
-    nk_text_add(reason, " is in use: another process has locked ");
-    nk_text_add(reason, name[0] == '\0' ? "it" : name);
+    nk_text_printf(reason, "the data directory %s is in use: another process has locked %s",
+                   env_posix_fs_root_name(fs), name[0] == '\0' ? "it" : name);
     return NK_CONFLICT;
 }
 
@@ -129,8 +126,7 @@ static enum nk_err make_parent(struct env_posix_fs *fs, const char *name)
 static void describe_lock_error(struct env_posix_fs *fs, const char *what, const char *name,
                                 int error, struct nk_text *reason)
 {
-    nk_text_add(reason, env_posix_fs_root_name(fs));
-    nk_text_add(reason, ": ");
+    nk_text_printf(reason, "%s: ", env_posix_fs_root_name(fs));
     env_posix_explain(reason, what, name, error);
 }
 
@@ -138,14 +134,10 @@ static void describe_lock_error(struct env_posix_fs *fs, const char *what, const
 static void describe_lock_holder(struct env_posix_fs *fs, const char *name, uint64_t process,
                                  struct nk_text *reason)
 {
-    nk_text_add(reason, "the data directory ");
-    nk_text_add(reason, env_posix_fs_root_name(fs));
-    nk_text_add(reason, " is in use: ");
-    nk_text_add(reason, name);
-    nk_text_add(reason, " is locked by ");
+    nk_text_printf(reason, "the data directory %s is in use: %s is locked by ",
+                   env_posix_fs_root_name(fs), name);
     if (process > 0) {
-        nk_text_add(reason, "process ");
-        nk_text_add_u64(reason, process);
+        nk_text_printf(reason, "process %" PRIu64, process);
     } else {
         nk_text_add(reason, "another process");
     }

@@ -143,18 +143,15 @@ static void begin_line(struct env_posix_log *log, struct nk_text *line, enum nk_
     if (log->json) {
         nk_text_add(line, "{\"timestamp\":\"");
         add_time(line, now_ms);
-        nk_text_add(line, "\",\"level\":\"");
-        nk_text_add(line, level_names[level]);
-        nk_text_add(line, "\",\"target\":");
+        nk_text_printf(line, "\",\"level\":\"%s\",\"target\":", level_names[level]);
         add_quoted(line, target, NAME_BYTES_MAX);
         nk_text_add(line, ",\"message\":");
         add_quoted(line, message, TEXT_BYTES_MAX);
         nk_text_add(line, ",\"fields\":{");
     } else {
         add_time(line, now_ms);
-        nk_text_add(line, " ");
-        nk_text_add(line, level_names[level]);
-        nk_text_add(line, strlen(level_names[level]) == 4 ? "  " : " ");
+        nk_text_printf(line, " %s%s", level_names[level],
+                       strlen(level_names[level]) == 4 ? "  " : " ");
         add_plain(line, target, NAME_BYTES_MAX);
         nk_text_add(line, ": ");
         add_plain(line, message, TEXT_BYTES_MAX);

@@ -48,12 +48,9 @@ enum nk_err env_posix_read_file(const char *path, size_t bytes_max, struct nk_bu
     if (error == 0 && !too_large) {
         return NK_OK;
     }
-    nk_text_add(reason, path);
-    nk_text_add(reason, ": ");
+    nk_text_printf(reason, "%s: ", path);
     if (too_large) {
-        nk_text_add(reason, "the file is larger than ");
-        nk_text_add_u64(reason, bytes_max);
-        nk_text_add(reason, " bytes");
+        nk_text_printf(reason, "the file is larger than %" PRIu64 " bytes", bytes_max);
     } else {
         nk_text_add(reason, strerror(error));
     }

@@ -218,8 +218,7 @@ static enum nk_err open_env(struct nk_meta_lmdb *lmdb, const char *directory)
 static void describe_open_error(const struct nk_meta_lmdb *lmdb, enum nk_err err,
                                 const char *directory, struct nk_text *reason)
 {
-    nk_text_add(reason, directory);
-    nk_text_add(reason, "/data.mdb: ");
+    nk_text_printf(reason, "%s/data.mdb: ", directory);
     switch (err) {
     case NK_CORRUPT:
         nk_text_add(reason, "corrupt or not a NoriKV metadata file");
@@ -234,9 +233,8 @@ static void describe_open_error(const struct nk_meta_lmdb *lmdb, enum nk_err err
         nk_text_add(reason, "no space left");
         break;
     default:
-        nk_text_add(reason, "cannot be opened: ");
-        nk_text_add(reason,
-                    lmdb->last_code != 0 ? mdb_strerror(lmdb->last_code) : nk_err_name(err));
+        nk_text_printf(reason, "cannot be opened: %s",
+                       lmdb->last_code != 0 ? mdb_strerror(lmdb->last_code) : nk_err_name(err));
         break;
     }
 }

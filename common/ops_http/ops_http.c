@@ -126,8 +126,7 @@ enum nk_err ops_http_open(const struct ops_http_options *options, struct ops_htt
     nk_list_init(&http->waiting);
     enum nk_err err = start_daemon(http);
     if (err != NK_OK) {
-        nk_text_add(reason, http->address);
-        nk_text_add(reason, ": failed to start the HTTP server");
+        nk_text_printf(reason, "%s: failed to start the HTTP server", http->address);
         nk_map_deinit(&http->hosts);
         nk_free(http);
         return err;
@@ -471,9 +470,8 @@ static bool body_fits(struct ops_http *http, struct exchange *exchange, uint64_t
         char message[64];
         struct nk_text text;
         nk_text_init(&text, message, sizeof message);
-        nk_text_add(&text, "request body exceeds the limit of ");
-        nk_text_add_u64(&text, exchange->body_max);
-        nk_text_add(&text, " bytes");
+        nk_text_printf(&text, "request body exceeds the limit of %" PRIu64 " bytes",
+                       exchange->body_max);
         exchange_respond_error(exchange, MHD_HTTP_CONTENT_TOO_LARGE, "INVALID_ARGUMENT", message);
         return false;
     }

@@ -20,10 +20,11 @@ enum nk_err nk_secret_parse(struct nk_bytes text, struct nk_secret *out_secret,
         if (end > text.size || (end < text.size && text.data[end] != '\n') ||
             sodium_hex2bin(secret.lines[secret.count], NK_SECRET_BYTES,
                            (const char *)text.data + at, LINE_BYTES, NULL, NULL, NULL) != 0) {
-            nk_text_add(reason, "line ");
-            nk_text_add_u64(reason, secret.count + 1);
-            nk_text_add(reason,
-                        " is not 64 hexadecimal digits; generate a key with openssl rand -hex 32");
+            nk_text_printf(
+                reason,
+                "line %" PRIu64
+                " is not 64 hexadecimal digits; generate a key with openssl rand -hex 32",
+                secret.count + 1);
             return NK_INVALID;
         }
         secret.count++;

@@ -114,9 +114,7 @@ static void make_proof(const struct nk_secret *secret, size_t line, uint64_t wal
     uint8_t mac[crypto_auth_hmacsha256_BYTES];
     struct nk_text text;
     nk_text_init(&text, out_token, NK_TOKEN_SIZE);
-    nk_text_add(&text, proof_prefix);
-    nk_text_add_u64(&text, wall_ms);
-    nk_text_add(&text, ".");
+    nk_text_printf(&text, "%s%" PRIu64 ".", proof_prefix, wall_ms);
     nk_secret_derive(secret, line, "norikv proof 1", key);
     (void)crypto_auth_hmacsha256(mac, (const uint8_t *)text.data, text.size, key);
     add_hex(&text, mac, sizeof mac);

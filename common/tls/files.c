@@ -42,9 +42,7 @@ static enum nk_err read_texts(const struct nk_tls *tls, struct files *files, str
                                      config->tls.client_ca_file};
     for (size_t i = 0; i < FILE_COUNT && paths[i][0] != '\0'; i++) {
         if (tls->options.read_file(paths[i], FILE_BYTES_MAX, &files->texts[i], reason) != NK_OK) {
-            nk_text_add(reason, " (");
-            nk_text_add(reason, settings[i]);
-            nk_text_add(reason, ")");
+            nk_text_printf(reason, " (%s)", settings[i]);
             return NK_INVALID;
         }
         nk_buf_append_u8(&files->texts[i], 0);
@@ -98,12 +96,12 @@ static enum nk_err parse_files(struct files *files, struct nk_text *reason)
                                                                   GNUTLS_X509_FMT_PEM);
     }
     if (error < 0) {
-        nk_text_add(reason, settings[file]);
-        nk_text_add(reason, file == FILE_KEY
-                                ? " must contain the certificate's key in PEM format, without a "
-                                  "password: "
-                                : " must contain certificates in PEM format: ");
-        nk_text_add(reason, gnutls_strerror(error));
+        nk_text_printf(reason, "%s%s%s", settings[file],
+                       file == FILE_KEY
+                           ? " must contain the certificate's key in PEM format, without a "
+                             "password: "
+                           : " must contain certificates in PEM format: ",
+                       gnutls_strerror(error));
     }
     return error < 0 ? NK_INVALID : NK_OK;
 }

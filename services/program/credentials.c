@@ -12,16 +12,13 @@ static enum nk_err read_one(const char *setting, const char *path, struct nk_sec
     struct nk_buf file = {0};
     enum nk_err err = env_posix_read_file(path, FILE_BYTES_MAX, &file, &why);
     if (err == NK_OK) {
-        nk_text_add(&why, path);
-        nk_text_add(&why, ": ");
+        nk_text_printf(&why, "%s: ", path);
         err = out_secret != NULL ? nk_secret_parse(nk_buf_bytes(&file), out_secret, &why)
                                  : nk_token_parse(nk_buf_bytes(&file), out_token, &why);
     }
     nk_buf_deinit(&file);
     if (err != NK_OK) {
-        nk_text_add(reason, setting);
-        nk_text_add(reason, " ");
-        nk_text_add(reason, memory);
+        nk_text_printf(reason, "%s %s", setting, memory);
     }
     return err;
 }

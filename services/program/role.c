@@ -201,8 +201,7 @@ static enum nk_err init_role(struct process *process, struct nk_text *reason)
         struct nk_text fault;
         nk_text_init(&fault, line, sizeof line);
         env_posix_fs_last_fault(process->base.fs, &fault);
-        nk_text_add(reason, fault.size > 0 ? ": " : "");
-        nk_text_add(reason, line);
+        nk_text_printf(reason, "%s%s", fault.size > 0 ? ": " : "", line);
     }
     return err;
 }
@@ -212,10 +211,10 @@ static enum nk_err open_workers(struct process *process, struct nk_text *reason)
     const struct nk_config *config = process->base.config;
     uint64_t file_max = env_posix_raise_file_limit();
     if (file_max < FILES_MIN) {
-        nk_text_add(reason, "the limit of open files (ulimit -n) is ");
-        nk_text_add_u64(reason, file_max);
-        nk_text_add(reason, "; it must be at least ");
-        nk_text_add_u64(reason, FILES_MIN);
+        nk_text_printf(reason,
+                       "the limit of open files (ulimit -n) is %" PRIu64
+                       "; it must be at least %" PRIu64,
+                       file_max, (uint64_t)FILES_MIN);
         return NK_INVALID;
     }
     process->http_connection_max =
@@ -284,10 +283,10 @@ static enum nk_err open_meta(struct process *process, struct nk_text *reason)
     if (err == NK_CORRUPT && quarantine_meta(process, line)) {
         err = nk_meta_lmdb_open(path, &process->meta, reason);
     } else if (err == NK_CORRUPT) {
-        nk_text_add(reason, line);
-        nk_text_add(
+        nk_text_printf(
             reason,
-            "; the file was not modified; on a single node, restore data_dir from a backup");
+            "%s; the file was not modified; on a single node, restore data_dir from a backup",
+            line);
 
         /* Report a configuration error, because a restart would fail in the same way. */
         err = NK_INVALID;

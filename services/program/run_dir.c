@@ -89,7 +89,8 @@ static bool copy_address(const char *address, char out[PROGRAM_ADDRESS_BYTES])
     return (size_t)snprintf(out, PROGRAM_ADDRESS_BYTES, "%s", address) < PROGRAM_ADDRESS_BYTES;
 }
 
-enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role, struct program_run_file *out_file)
+enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role,
+                                  struct program_run_file *out_file)
 {
     char memory[RUN_FILE_BYTES_MAX];
     struct nk_bytes text = read_small_file(fs, role, run_file, memory, sizeof memory);
@@ -102,7 +103,10 @@ enum nk_err program_run_file_read(const struct nk_fs *fs, const char *role, stru
     const char *http_addr = NULL;
     int tls = 0;
     struct program_run_file file;
-    bool valid = json_unpack(root, "{s:I, s:s, s:s, s?b}", "pid", &pid, "rpc_addr", &rpc_addr, "http_addr", &http_addr, "tls", &tls) == 0 && pid >= 0 && copy_address(rpc_addr, file.rpc_addr) && copy_address(http_addr, file.http_addr);
+    bool valid = json_unpack(root, "{s:I, s:s, s:s, s?b}", "pid", &pid, "rpc_addr", &rpc_addr,
+                             "http_addr", &http_addr, "tls", &tls) == 0 &&
+                 pid >= 0 && copy_address(rpc_addr, file.rpc_addr) &&
+                 copy_address(http_addr, file.http_addr);
     json_decref(root);
     if (!valid) {
         return NK_INVALID;
@@ -144,8 +148,7 @@ uint64_t program_incarnation(const struct nk_fs *fs, const char *role, uint64_t 
     }
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_add_u64(&text, incarnation);
-    nk_text_add(&text, "\n");
+    nk_text_printf(&text, "%" PRIu64 "\n", incarnation);
     /* If this fails, for example on a full disk, the next start relies on the clock alone. */
     enum nk_err err = replace_file(fs, role, incarnation_file, nk_bytes_of(text.data, text.size));
     (void)err;

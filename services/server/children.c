@@ -157,9 +157,8 @@ static enum nk_err prepare_child(struct children *children, enum supervise_child
     nk_text_init(&path, child->path, sizeof child->path);
     enum nk_err err = server_find_program(child->role, &path);
     if (err != NK_OK) {
-        nk_text_add(reason, "norikv-");
-        nk_text_add(reason, child->role);
-        nk_text_add(reason, " not found in the directory of norikv-server or in PATH");
+        nk_text_printf(reason, "norikv-%s not found in the directory of norikv-server or in PATH",
+                       child->role);
         return err;
     }
     struct nk_text address;
@@ -243,7 +242,7 @@ static void start_child(struct children *children, enum supervise_child which)
     child->warned_slow = false;
     child->check_count = 0;
     child->check_due_ms = child->started_ms + CHECK_FIRST_MS;
-    nk_log_info(&children->options.log, target, "child process started",
+    nk_log_info(&children->options.log, target, "child process has started",
                 NK_LOG_TEXT("role", child->role), NK_LOG_NUMBER("pid", child->pid),
                 NK_LOG_TEXT("program", child->path));
 }
@@ -340,10 +339,10 @@ static void handle_child_exit(struct children *children, enum supervise_child wh
     uint64_t now = now_ms(children);
     switch (supervise_exited(&children->policy, which, code, now)) {
     case SUPERVISE_EXPECTED:
-        nk_log_info(log, target, "child process stopped", role, exit_field);
+        nk_log_info(log, target, "child process has stopped", role, exit_field);
         break;
     case SUPERVISE_RESTART:
-        nk_log_warn(log, target, "child process exited; restarting it", role, exit_field,
+        nk_log_warn(log, target, "child process has exited; restarting it", role, exit_field,
                     NK_LOG_NUMBER("in_ms", children->policy.children[which].due_ms - now));
         break;
     case SUPERVISE_BAD_CONFIG:
@@ -351,8 +350,8 @@ static void handle_child_exit(struct children *children, enum supervise_child wh
                     exit_field);
         break;
     case SUPERVISE_GAVE_UP:
-        nk_log_error(log, target, "child process never became ready; stopping", role, exit_field,
-                     NK_LOG_NUMBER("attempts", SUPERVISE_ATTEMPTS));
+        nk_log_error(log, target, "child process has never become ready; stopping", role,
+                     exit_field, NK_LOG_NUMBER("attempts", SUPERVISE_ATTEMPTS));
         break;
     }
 }

@@ -33,17 +33,14 @@ enum nk_err server_http_address(const struct nk_config *config, enum supervise_c
     bool any = steps[child] > 0 && (address.port == 0 || config->server.http_port_step == 0);
     uint64_t port = any ? 0 : address.port + (uint64_t)steps[child] * config->server.http_port_step;
     if (port > UINT16_MAX) {
-        nk_text_add(reason, "server.http_port_step: the HTTP port of the ");
-        nk_text_add(reason, server_role_name(child));
-        nk_text_add(reason, " would be ");
-        nk_text_add_u64(reason, port);
-        nk_text_add(reason, "; it must be at most 65535");
+        nk_text_printf(reason,
+                       "server.http_port_step: the HTTP port of the %s would be %" PRIu64
+                       "; it must be at most 65535",
+                       server_role_name(child), port);
         return NK_INVALID;
     }
-    nk_text_add(out_address, address.ipv6 ? "[" : "");
-    nk_text_add(out_address, address.host);
-    nk_text_add(out_address, address.ipv6 ? "]:" : ":");
-    nk_text_add_u64(out_address, port);
+    nk_text_printf(out_address, "%s%s%s%" PRIu64, address.ipv6 ? "[" : "", address.host,
+                   address.ipv6 ? "]:" : ":", port);
     return NK_OK;
 }
 
@@ -74,11 +71,10 @@ enum nk_err server_layout_check(const struct nk_config *config, struct nk_text *
         }
         NK_ASSERT(!address.truncated);
         if (conflicts_with_rpc(config, memory)) {
-            nk_text_add(reason, "rpc_addr: \"");
-            nk_text_add(reason, config->rpc_addr);
-            nk_text_add(reason, "\" is also the HTTP address of the ");
-            nk_text_add(reason, server_role_name(child));
-            nk_text_add(reason, " (http_addr, server.http_port_step); the addresses must differ");
+            nk_text_printf(reason,
+                           "rpc_addr: \"%s\" is also the HTTP address of the %s (http_addr, "
+                           "server.http_port_step); the addresses must differ",
+                           config->rpc_addr, server_role_name(child));
             return NK_INVALID;
         }
     }

@@ -70,8 +70,7 @@ static bool try_directory(struct nk_bytes directory, const char *name, struct nk
 {
     clear_path(path);
     nk_text_add_bytes(path, directory);
-    nk_text_add(path, "/");
-    nk_text_add(path, name);
+    nk_text_printf(path, "/%s", name);
     return is_executable(path);
 }
 
@@ -111,12 +110,8 @@ enum nk_err server_find_program(const char *role, struct nk_text *out_path)
     struct nk_text built;
     nk_text_init(&name, name_memory, sizeof name_memory);
     nk_text_init(&built, built_memory, sizeof built_memory);
-    nk_text_add(&name, "norikv-");
-    nk_text_add(&name, role);
-    nk_text_add(&built, "../");
-    nk_text_add(&built, role);
-    nk_text_add(&built, "/");
-    nk_text_add(&built, name_memory);
+    nk_text_printf(&name, "norikv-%s", role);
+    nk_text_printf(&built, "../%s/%s", role, name_memory);
     struct nk_bytes directory = own_directory(self);
     if (directory.size > 0 && (try_directory(directory, name_memory, out_path) ||
                                try_directory(directory, built_memory, out_path))) {
@@ -196,10 +191,7 @@ enum nk_err server_spawn(const char *path, const char *const *arguments, int inp
         error = errno;
     }
     if (pid < 0) {
-        nk_text_add(reason, "cannot start ");
-        nk_text_add(reason, path);
-        nk_text_add(reason, ": ");
-        nk_text_add(reason, strerror(error));
+        nk_text_printf(reason, "cannot start %s: %s", path, strerror(error));
         return NK_IO;
     }
     *out_pid = pid;

@@ -99,7 +99,7 @@ class Signs(unittest.TestCase):
         self.told(node, "disk.reserve_bytes is more than half of the disk")
         self.assertEqual(node.http("gateway", "PUT", "/kv/key", "value").status, 200)
         shutil.rmtree(node.data_dir / "run")
-        self.told(node, "files of this process in data_dir/run were deleted")
+        self.told(node, "deleted files in data_dir/run")
         harness.wait_for(lambda: all((node.data_dir / f"run/{role}.json").exists()
                                      for role in (*harness.ROLES, "server")), "run/ to be back")
 
@@ -119,7 +119,7 @@ class Signs(unittest.TestCase):
         disk.set(BROKEN)
         with contextlib.suppress(OSError):
             node.http("gateway", "PUT", "/kv/key", "lost")
-        self.told(node, "the process ends early: the raft log could not be written")
+        self.told(node, "exiting after a fatal error: the raft log could not be written")
         self.assertIn("the same node restarts again and again", GUIDE)
         harness.wait_for(lambda: sum(line["level"] == "ERROR" and line["target"].startswith(
             "shardhost") for line in node.log()) >= 3, "each start to fail with a reason")
@@ -236,7 +236,7 @@ class Signs(unittest.TestCase):
                 (lambda: shutil.rmtree(ill.data_dir / "raft"),
                  "other nodes have copies, so the data was set aside in data_dir/lost/"),
                 (lambda: os.truncate(ill.data_dir / "meta/gossip/data.mdb", 5000),
-                 "damaged metadata was set aside")):
+                 "renamed corrupt metadata file")):
             ill.kill()
             damage()
             ill.start(wait=False)

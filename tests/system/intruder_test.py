@@ -220,7 +220,7 @@ class Inside(Closed):
                 udp.sendto(datagram, ("127.0.0.1", self.node.rpc_port))
             harness.wait_for(lambda: refusals(self.node, "gossip", "gossip") >= len(datagrams) - 2,
                              "the recorded datagrams to be refused")  # a hello is only answered
-            self.assertIn("it has come before", [line["reason"] for line in audit(self.node)])
+            self.assertIn("replayed packet", [line["reason"] for line in audit(self.node)])
             self.flood_gossip(chance, udp, datagrams)
             for role in BUS_ROLES:
                 self.flood_bus(chance, role, connection)

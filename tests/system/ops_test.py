@@ -401,7 +401,7 @@ class LifeCycle(unittest.TestCase):
             self.assertEqual(node.stop(number), 0)
             self.assertEqual(list((node.data_dir / "run").glob("*.json")), [])
         stopped = [line["fields"]["role"] for line in node.log()
-                   if line["message"] == "a child process has stopped"]
+                   if line["message"] == "child process has stopped"]
         self.assertEqual(stopped, ["gateway", "shardhost", "admin", "gossip"] * 3)
 
     def test_a_stop_that_may_lose_writes_ends_with_1_and_says_so(self):
@@ -441,7 +441,7 @@ class LifeCycle(unittest.TestCase):
             self.assertEqual(client.get(key=b"a").value, b"1")
         self.assertEqual(node.stop(), 1)
         told = [line["fields"]["reason"] for line in node.log()
-                if line["message"] == "the process ends early"]
+                if line["message"] == "exiting after a fatal error"]
         self.assertEqual(len(told), 1, told)
         self.assertIn("the disk is full; writes that were not answered may be lost", told[0])
         fill.unlink()
@@ -574,7 +574,7 @@ class LifeCycle(unittest.TestCase):
             node.process.send_signal(signal.SIGTERM)
             harness.wait_for(lambda: node.pid("gateway") is None, "the stop to begin")
             self.assertEqual(node.stop(), 1)
-        self.assertTrue(any(line["message"] == "a child process has to be killed" and
+        self.assertTrue(any(line["message"] == "killing child process" and
                             line["fields"]["role"] == "shardhost" for line in node.log()))
         node.start()
         self.put_and_get(node)
@@ -641,7 +641,7 @@ class LifeCycle(unittest.TestCase):
                              capture_output=True, text=True, check=False,
                              timeout=harness.PATIENCE)
         self.assertEqual((run.returncode, len(run.stderr.splitlines())), (1, 1), run.stderr)
-        self.assertIn("norikv-gossip is neither beside norikv-server nor in PATH", run.stderr)
+        self.assertIn("norikv-gossip not found in the directory of norikv-server or in PATH", run.stderr)
 
     def works(self, node):
         try:

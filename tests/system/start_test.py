@@ -3,12 +3,10 @@ inherits, IPv4 and IPv6."""
 
 import collections
 import concurrent.futures
-import fcntl
 import os
 import pathlib
 import shutil
 import signal
-import struct
 import subprocess
 import sys
 import tempfile
@@ -97,22 +95,6 @@ class OneProcessPerData(NodeCase):
             f'mount --bind "{node.data_dir}/raft" "{bound}/raft" && exec "$@"', "sh"))
         self.put_and_get(node.rpc_address)
 
-    def test_while_release_0_1_0_has_it(self):
-        """That release locks files in run/, and LMDB's lock.mdb, and no directory."""
-        node = self.node().start()
-        self.assertEqual(node.stop(), 0)
-        shutil.rmtree(node.data_dir / "run")
-        with open(node.data_dir / "meta/gossip/lock.mdb", "w+b") as file:
-            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 0)
-            self.expect_refused(node.data_dir, f"process {os.getpid()}")
-        (node.data_dir / "run").mkdir(exist_ok=True)
-        with open(node.data_dir / "run/server.lock", "w+b") as file:
-            file.write(b"4711\n")
-            file.flush()
-            whole = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-            fcntl.fcntl(file, 37, whole)  # F_OFD_SETLK
-            self.expect_refused(node.data_dir, "process 4711")
-        node.start()
         self.put_and_get(node.rpc_address)
 
 

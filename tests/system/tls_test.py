@@ -57,9 +57,9 @@ class Certificates(unittest.TestCase):
         subprocess.run(["openssl", "x509", "-req", "-days", "-1", "-out", expired, "-CA", keys.ca,
                         "-CAkey", keys.directory / "ca.key"], input=request, capture_output=True,
                        check=True)
-        self.bad = {"is needed": (), "has expired": (expired, self.good[1]),
-                    "another authority": Keys().issue("client", "shop"),
-                    "not valid for a client": (keys.directory / "server.pem",
+        self.bad = {"is required": (), "has expired": (expired, self.good[1]),
+                    "unknown authority": Keys().issue("client", "shop"),
+                    "not valid for client": (keys.directory / "server.pem",
                                                keys.directory / "server.key")}
 
     def expect_counted(self, attempt, outcome):
@@ -143,7 +143,7 @@ class Certificates(unittest.TestCase):
                  node.rpc_address, self.keys.ca, *pair], env={**os.environ, "TOKEN": token},
                 text=True).strip()
         self.assertEqual(run(self.node, self.good), "good morning")
-        for reason in ("is needed", "has expired", "another authority"):
+        for reason in ("is required", "has expired", "unknown authority"):
             self.expect_counted(lambda r=reason: run(self.node, self.bad[r]), "UNAVAILABLE")
         plain = start(self, self.keys, "tokens")
         self.assertEqual(run(plain, token=self.keys.root), "good morning")

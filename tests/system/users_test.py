@@ -247,11 +247,11 @@ class Commands(Test):
                 (settings(cluster__secret_file=file), line[1:], "line 1 is not 64"),
                 (settings(cluster__secret_file=file), f"{line}\n{line}", "line 2 is not 64"),
                 (settings(cluster__secret_file="/none"), "", "No such file"),
-                (settings(auth__required="true"), "", "users need a secret"),
+                (settings(auth__required="true"), "", "requires a cluster secret"),
                 ((*self.keys.secret, *settings(auth__admin_token_file=file)), "weak", "32 to 128"),
-                (self.keys.tls[:2], "", "TLS needs both"),
+                (self.keys.tls[:2], "", "TLS requires both"),
                 ((*self.keys.tls[:2], *settings(tls__key_file=self.keys.directory / "ca.key")), "",
-                 "must have the certificate's key")):
+                 "must contain the certificate's key")):
             file.write_text(text, "utf-8")
             node = harness.Node(harness.make_directory("wrong"), *flags).start(wait=False)
             self.assertEqual(node.wait_ended(), 78)

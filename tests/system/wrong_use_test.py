@@ -75,7 +75,7 @@ class WrongUse(unittest.TestCase):
             (self.basic(**{"--data-dir": None}), "data_dir"),
             (self.basic(**{"--data-dir": str(self.directory / "data" / ("d" * 88))}), "data_dir",
              "at most 88 bytes"),
-            (self.basic() + ["--config", str(cut)], "cut.yaml:", "not YAML"),
+            (self.basic() + ["--config", str(cut)], "cut.yaml:", "invalid YAML"),
             (self.basic(**{"--total-shards": "0"}), "total_shards", '"0"'),
             (self.basic(**{"--total-shards": "65537"}), "total_shards", "65536"),
             (self.basic(**{"--log-level": "loud"}), "log.level", "loud"),

@@ -7,7 +7,7 @@
 
 TestSuite(base_alloc, .timeout = 5);
 
-Test(base_alloc, nothing_is_a_block_too)
+Test(base_alloc, allocates_zero_bytes)
 {
     void *block = nk_alloc(0);
     void *zeroes = nk_alloc_zero(0, 0);
@@ -18,7 +18,7 @@ Test(base_alloc, nothing_is_a_block_too)
     nk_free(NULL);
 }
 
-Test(base_alloc, zeroed_memory_is_zero_and_realloc_keeps_it)
+Test(base_alloc, realloc_preserves_zeroed_memory)
 {
     unsigned char *block = nk_alloc_zero(100, 10);
     block[999] = 7;
@@ -30,8 +30,8 @@ Test(base_alloc, zeroed_memory_is_zero_and_realloc_keeps_it)
     nk_free(block);
 }
 
-#ifndef __SANITIZE_ADDRESS__ /* which takes such a size for a mistake */
-Test(base_alloc, what_is_tried_may_fail)
+/* ASan reports such a large allocation as an error. */\n #ifndef __SANITIZE_ADDRESS__
+Test(base_alloc, alloc_try_returns_null_on_failure)
 {
     void *block = nk_alloc_try(100);
     cr_expect_not_null(block);
@@ -50,17 +50,17 @@ Test(base_alloc, strdup_copies)
     nk_free(copy);
 }
 
-Test(base_alloc, a_product_that_overflows_is_a_programmer_error, .signal = SIGABRT)
+Test(base_alloc, aborts_on_size_overflow, .signal = SIGABRT)
 {
     (void)nk_alloc_zero(SIZE_MAX / 2, 4);
 }
 
-Test(base_alloc, shrinking_to_nothing_is_a_programmer_error, .signal = SIGABRT)
+Test(base_alloc, aborts_on_realloc_to_zero, .signal = SIGABRT)
 {
     (void)nk_realloc(nk_alloc(1), 0);
 }
 
-Test(base_alloc, an_array_grows_when_it_is_full_and_keeps_its_items)
+Test(base_alloc, grow_preserves_items)
 {
     uint32_t *items = NULL;
     size_t capacity = 0;

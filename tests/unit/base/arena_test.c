@@ -1,4 +1,3 @@
-/* Alignment, the limit, and what a reset keeps. */
 
 #include <signal.h>
 
@@ -9,11 +8,11 @@
 
 TestSuite(base_arena, .timeout = 10);
 
-Test(base_arena, blocks_are_aligned_apart_and_writable)
+Test(base_arena, blocks_are_aligned_and_disjoint)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 256, 0);
-    cr_expect_eq(arena.total_bytes, 0, "nothing before first use");
+    cr_expect_eq(arena.total_bytes, 0, "an unused arena must not allocate");
     unsigned char *blocks[200];
     for (size_t i = 0; i < NK_COUNT_OF(blocks); i++) {
         blocks[i] = nk_arena_alloc(&arena, i);
@@ -38,7 +37,7 @@ Test(base_arena, empty_blocks_are_distinct)
     nk_arena_deinit(&arena);
 }
 
-Test(base_arena, a_block_larger_than_a_chunk_gets_its_own)
+Test(base_arena, allocates_blocks_larger_than_a_chunk)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 64, 0);
@@ -48,19 +47,19 @@ Test(base_arena, a_block_larger_than_a_chunk_gets_its_own)
     nk_arena_deinit(&arena);
 }
 
-Test(base_arena, try_stops_at_the_limit_and_goes_on_below_it)
+Test(base_arena, try_enforces_the_limit)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 256, 1024);
     cr_expect_not_null(nk_arena_try(&arena, 1000));
-    cr_expect_null(nk_arena_try(&arena, 17), "1008 and 32 are more than 1024");
-    cr_expect_not_null(nk_arena_try(&arena, 16), "the last 16");
+    cr_expect_null(nk_arena_try(&arena, 17), "1008 + 32 exceeds the limit");
+    cr_expect_not_null(nk_arena_try(&arena, 16), "1008 + 16 equals the limit");
     cr_expect_null(nk_arena_try(&arena, 0));
     cr_expect_eq(arena.used_bytes, 1024);
     nk_arena_deinit(&arena);
 }
 
-Test(base_arena, sizes_that_would_overflow_are_refused)
+Test(base_arena, rejects_overflowing_sizes)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 256, 0);
@@ -69,11 +68,13 @@ Test(base_arena, sizes_that_would_overflow_are_refused)
     nk_arena_deinit(&arena);
 }
 
-Test(base_arena, a_reset_keeps_the_first_chunk_only)
+Test(base_arena, reset_retains_only_the_first_chunk)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 256, 4096);
-    nk_arena_reset(&arena); /* of an unused arena: nothing */
+
+    /* Resetting an unused arena does nothing. */
+    nk_arena_reset(&arena);
     void *first = nk_arena_alloc(&arena, 100);
     for (int i = 0; i < 20; i++) {
         (void)nk_arena_alloc(&arena, 100);
@@ -86,7 +87,7 @@ Test(base_arena, a_reset_keeps_the_first_chunk_only)
     nk_arena_deinit(&arena);
 }
 
-Test(base_arena, alloc_beyond_the_limit_is_a_programmer_error, .signal = SIGABRT)
+Test(base_arena, alloc_aborts_beyond_the_limit, .signal = SIGABRT)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 256, 64);

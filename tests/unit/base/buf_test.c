@@ -6,7 +6,7 @@
 
 TestSuite(base_buf, .timeout = 10);
 
-Test(base_buf, a_zeroed_struct_is_an_empty_buffer)
+Test(base_buf, zeroed_struct_is_empty)
 {
     struct nk_buf buf = {0};
     cr_expect_eq(nk_buf_bytes(&buf).size, 0);
@@ -15,7 +15,7 @@ Test(base_buf, a_zeroed_struct_is_an_empty_buffer)
     nk_buf_deinit(&buf);
 }
 
-Test(base_buf, appends_keep_what_was_there)
+Test(base_buf, append_preserves_contents)
 {
     struct nk_buf buf;
     nk_buf_init(&buf);
@@ -32,7 +32,7 @@ Test(base_buf, appends_keep_what_was_there)
     nk_buf_deinit(&buf);
 }
 
-Test(base_buf, reserved_room_is_not_moved)
+Test(base_buf, reserve_prevents_reallocation)
 {
     struct nk_buf buf;
     nk_buf_init(&buf);
@@ -46,7 +46,7 @@ Test(base_buf, reserved_room_is_not_moved)
     nk_buf_deinit(&buf);
 }
 
-Test(base_buf, clear_keeps_the_memory_and_deinit_leaves_a_usable_buffer)
+Test(base_buf, is_reusable_after_clear_and_deinit)
 {
     struct nk_buf buf;
     nk_buf_init(&buf);
@@ -62,7 +62,7 @@ Test(base_buf, clear_keeps_the_memory_and_deinit_leaves_a_usable_buffer)
     nk_buf_deinit(&buf);
 }
 
-Test(base_buf, a_size_that_overflows_is_a_programmer_error, .signal = SIGABRT)
+Test(base_buf, aborts_on_size_overflow, .signal = SIGABRT)
 {
     struct nk_buf buf;
     nk_buf_init(&buf);

@@ -5,7 +5,7 @@
 
 TestSuite(base_bytes, .timeout = 5);
 
-/* Sorted: each is below all that follow. */
+/* These strings are in strictly ascending order. */
 static const struct nk_bytes sorted[] = {
     {NULL, 0},
     {(const uint8_t *)"\0", 1},
@@ -18,7 +18,7 @@ static const struct nk_bytes sorted[] = {
     {(const uint8_t *)"\xff", 1},
 };
 
-Test(base_bytes, the_order_is_bytewise_and_a_prefix_comes_first)
+Test(base_bytes, compares_lexicographically)
 {
     for (size_t i = 0; i < NK_COUNT_OF(sorted); i++) {
         for (size_t j = 0; j < NK_COUNT_OF(sorted); j++) {
@@ -29,7 +29,7 @@ Test(base_bytes, the_order_is_bytewise_and_a_prefix_comes_first)
     }
 }
 
-Test(base_bytes, starts_with_looks_at_whole_prefixes)
+Test(base_bytes, starts_with_matches_prefixes)
 {
     struct nk_bytes text = nk_bytes_of_string("prefix");
     cr_expect(nk_bytes_starts_with(text, nk_bytes_of(NULL, 0)));

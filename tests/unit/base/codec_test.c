@@ -1,4 +1,3 @@
-/* Fixed numbers, varints and the reader that never leaves its input. */
 
 #include <criterion/criterion.h>
 
@@ -8,7 +7,7 @@
 
 TestSuite(base_codec, .timeout = 10);
 
-Test(base_codec, fixed_numbers_are_little_endian)
+Test(base_codec, fixed_integers_are_little_endian)
 {
     uint8_t out[8];
     nk_put_u16(out, 0x0102);
@@ -27,7 +26,7 @@ struct varint_case {
     size_t size;
 };
 
-Test(base_codec, a_varint_grows_by_one_byte_every_seven_bits)
+Test(base_codec, varint_uses_seven_bits_per_byte)
 {
     static const struct varint_case cases[] = {
         {0, 1},
@@ -51,7 +50,7 @@ Test(base_codec, a_varint_grows_by_one_byte_every_seven_bits)
     }
 }
 
-Test(base_codec, random_varints_read_back)
+Test(base_codec, random_varints_round_trip)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 7);
@@ -72,16 +71,16 @@ struct bad_varint {
     size_t size;
 };
 
-Test(base_codec, over_long_overflowing_and_cut_varints_fail)
+Test(base_codec, rejects_malformed_varints)
 {
     static const struct bad_varint cases[] = {
         {"nothing", {0}, 0},
-        {"cut after a continuation", {0x80}, 1},
+        {"truncated after a continuation byte", {0x80}, 1},
         {"zero in two bytes", {0x80, 0x00}, 2},
         {"127 in two bytes", {0xFF, 0x00}, 2},
         {"65 bits", {0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x02}, 10},
         {"eleven bytes", {0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x81, 0x01}, 11},
-        {"cut after nine", {0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF}, 9},
+        {"truncated after nine bytes", {0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF}, 9},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct nk_reader reader = nk_reader_of(nk_bytes_of(cases[i].bytes, cases[i].size));
@@ -90,7 +89,7 @@ Test(base_codec, over_long_overflowing_and_cut_varints_fail)
     }
 }
 
-Test(base_codec, a_reader_gives_the_fields_in_order)
+Test(base_codec, reads_fields_in_order)
 {
     uint8_t out[32];
     out[0] = 9;
@@ -105,17 +104,17 @@ Test(base_codec, a_reader_gives_the_fields_in_order)
     cr_expect_eq(nk_read_u64(&reader), UINT64_C(0x123456789ABCDEF0));
     struct nk_bytes tail = nk_read_bytes(&reader, 4);
     cr_expect(nk_bytes_equal(tail, nk_bytes_of_string("tail")));
-    cr_expect_eq(tail.data, out + 15, "borrowed from the input");
+    cr_expect_eq(tail.data, out + 15, "the result must point into the input");
     cr_expect_eq(nk_reader_left(&reader), 0);
     cr_expect_not(reader.failed);
 }
 
-Test(base_codec, the_first_failure_stays_and_consumes_nothing)
+Test(base_codec, read_failure_is_sticky)
 {
     static const uint8_t in[] = {1, 2, 3};
     struct nk_reader reader = nk_reader_of(nk_bytes_of(in, sizeof in));
     cr_expect_eq(nk_read_u8(&reader), 1);
-    cr_expect_eq(nk_read_u32(&reader), 0, "two bytes are not four");
+    cr_expect_eq(nk_read_u32(&reader), 0, "only two bytes remain");
     cr_expect(reader.failed);
     cr_expect_eq(nk_reader_left(&reader), 2);
     cr_expect_eq(nk_read_u8(&reader), 0);
@@ -126,7 +125,7 @@ Test(base_codec, the_first_failure_stays_and_consumes_nothing)
     cr_expect_eq(nk_reader_left(&reader), 2);
 }
 
-Test(base_codec, a_length_beyond_the_input_fails_however_large)
+Test(base_codec, rejects_length_beyond_input)
 {
     static const uint64_t sizes[] = {4, 1000, UINT32_MAX, UINT64_MAX};
     static const uint8_t in[3] = {0};
@@ -137,7 +136,7 @@ Test(base_codec, a_length_beyond_the_input_fails_however_large)
     }
 }
 
-Test(base_codec, an_empty_input_may_be_null)
+Test(base_codec, accepts_null_empty_input)
 {
     struct nk_reader reader = nk_reader_of(nk_bytes_of(NULL, 0));
     cr_expect_eq(nk_reader_left(&reader), 0);

@@ -1,4 +1,4 @@
-/* Against the vectors of RFC 3720 and against the definition, bit by bit. */
+/* Checks CRC-32C against the test vectors of RFC 3720 and a bitwise reference implementation. */
 
 #include <criterion/criterion.h>
 
@@ -21,7 +21,7 @@ static uint32_t crc_by_definition(struct nk_bytes bytes)
     return ~crc;
 }
 
-Test(base_crc32c, gives_the_vectors_of_rfc_3720_appendix_b_4)
+Test(base_crc32c, matches_rfc_3720_vectors)
 {
     uint8_t zeroes[32] = {0};
     uint8_t ones[32];
@@ -45,9 +45,9 @@ Test(base_crc32c, gives_the_vectors_of_rfc_3720_appendix_b_4)
     cr_expect_eq(nk_crc32c(nk_bytes_of(NULL, 0)), 0);
 }
 
-/* Lengths around the unit of eight bytes and around one, two and many rounds of three streams, at
- * every alignment. */
-Test(base_crc32c, equals_the_definition_at_every_length_and_alignment)
+/* The lengths lie around the 8-byte word size and around multiples of the three-stream block
+ * size. */
+Test(base_crc32c, matches_reference_at_all_lengths_and_alignments)
 {
     static const size_t lengths[] = {0,    1,    7,    8,    9,    63,   1023, 1024,  1025,
                                      3071, 3072, 3073, 6143, 6144, 6151, 9216, 65536, 100003};
@@ -68,7 +68,7 @@ Test(base_crc32c, equals_the_definition_at_every_length_and_alignment)
     nk_free(data);
 }
 
-Test(base_crc32c, extending_is_the_crc_of_the_concatenation)
+Test(base_crc32c, extend_equals_crc_of_concatenation)
 {
     uint8_t data[8192];
     for (size_t i = 0; i < sizeof data; i++) {
@@ -78,6 +78,6 @@ Test(base_crc32c, extending_is_the_crc_of_the_concatenation)
     for (size_t cut = 0; cut <= sizeof data; cut += 97) {
         uint32_t first = nk_crc32c(nk_bytes_of(data, cut));
         cr_expect_eq(nk_crc32c_extend(first, nk_bytes_of(data + cut, sizeof data - cut)), whole,
-                     "cut at %zu", cut);
+                     "split at %zu", cut);
     }
 }

@@ -22,7 +22,7 @@ static const struct endpoint_case {
      false},
 };
 
-Test(base_endpoint, it_is_written_as_others_read_it)
+Test(base_endpoint, formats_and_classifies_addresses)
 {
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         char memory[NK_ENDPOINT_TEXT_BYTES];

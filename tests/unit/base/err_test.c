@@ -1,4 +1,4 @@
-/* The numbers travel between versions: a change of one is a change of the protocol. */
+/* Error codes are part of the wire protocol, so their values must never change. */
 
 #include <criterion/criterion.h>
 
@@ -39,7 +39,7 @@ static const struct err_case cases[] = {
     {NK_FORMAT_TOO_NEW, 102, "format_too_new"},
 };
 
-Test(base_err, numbers_and_names_are_stable)
+Test(base_err, codes_and_names_are_stable)
 {
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         cr_expect_eq((int)cases[i].err, cases[i].number, "case %zu", i);
@@ -49,8 +49,8 @@ Test(base_err, numbers_and_names_are_stable)
     cr_expect_str_eq(nk_err_name((enum nk_err)99), "unknown");
 }
 
-/* A new name must be in the table above, and a number is never used for another one. */
-Test(base_err, every_named_number_is_in_the_table)
+/* Fails if an error code is added without a row in the table above. */
+Test(base_err, table_lists_every_code)
 {
     for (int number = 0; number < 300; number++) {
         bool listed = false;

@@ -1,4 +1,4 @@
-/* The placement of keys is a promise to clients: they compute it themselves. */
+/* Clients compute a key's shard themselves, so the mapping must never change. */
 
 #include <signal.h>
 
@@ -29,7 +29,7 @@ static const struct placement placements[] = {
     {"Hello \xE4\xB8\x96\xE7\x95\x8C", UINT64_C(15196255900769524241), 228, 228},
 };
 
-Test(base_hash, keys_fall_into_the_shards_that_clients_compute)
+Test(base_hash, matches_protocol_test_vectors)
 {
     for (size_t i = 0; i < NK_COUNT_OF(placements); i++) {
         struct nk_bytes key = nk_bytes_of_string(placements[i].key);
@@ -39,18 +39,18 @@ Test(base_hash, keys_fall_into_the_shards_that_clients_compute)
     }
 }
 
-Test(base_hash, the_empty_key_may_be_null)
+Test(base_hash, accepts_null_empty_key)
 {
     cr_expect_eq(nk_xxh64(nk_bytes_of(NULL, 0), 0), UINT64_C(17241709254077376921));
 }
 
-Test(base_hash, the_seed_changes_the_hash)
+Test(base_hash, seed_changes_hash)
 {
     struct nk_bytes key = nk_bytes_of_string("hello");
     cr_expect_neq(nk_xxh64(key, 0), nk_xxh64(key, 1));
 }
 
-Test(base_hash, a_new_bucket_only_takes_keys_and_moves_none_between_the_others)
+Test(base_hash, adding_a_bucket_moves_keys_only_to_it)
 {
     for (uint64_t i = 0; i < 20000; i++) {
         uint64_t key = i * UINT64_C(0x9E3779B97F4A7C15);
@@ -64,7 +64,7 @@ Test(base_hash, a_new_bucket_only_takes_keys_and_moves_none_between_the_others)
     }
 }
 
-Test(base_hash, the_bucket_is_below_the_count_for_the_largest_counts)
+Test(base_hash, bucket_is_in_range_for_large_counts)
 {
     static const uint32_t counts[] = {1, 2, 65536, UINT32_MAX - 1, UINT32_MAX};
     for (size_t i = 0; i < NK_COUNT_OF(counts); i++) {
@@ -74,7 +74,7 @@ Test(base_hash, the_bucket_is_below_the_count_for_the_largest_counts)
     }
 }
 
-Test(base_hash, no_buckets_is_a_programmer_error, .signal = SIGABRT)
+Test(base_hash, aborts_on_zero_buckets, .signal = SIGABRT)
 {
     (void)nk_jump_hash(1, 0);
 }

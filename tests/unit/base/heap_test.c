@@ -1,4 +1,3 @@
-/* Order, fairness among equals, removal from anywhere. */
 
 #include <signal.h>
 
@@ -19,7 +18,7 @@ static struct nk_heap_node *pop(struct nk_heap *heap)
     return node;
 }
 
-Test(base_heap, the_smallest_leaves_first_and_equals_in_the_order_they_came)
+Test(base_heap, pops_in_order_with_fifo_ties)
 {
     struct nk_heap heap;
     nk_heap_init(&heap);
@@ -37,7 +36,7 @@ Test(base_heap, the_smallest_leaves_first_and_equals_in_the_order_they_came)
         cr_assert_not_null(node);
         cr_expect_leq(before->order, node->order);
         if (before->order == node->order) {
-            cr_expect_lt(before, node, "equals: the one that came first");
+            cr_expect_lt(before, node, "ties must pop in insertion order");
         }
         before = node;
     }
@@ -45,7 +44,7 @@ Test(base_heap, the_smallest_leaves_first_and_equals_in_the_order_they_came)
     nk_heap_deinit(&heap);
 }
 
-Test(base_heap, removal_from_anywhere_keeps_the_order_of_the_rest)
+Test(base_heap, removal_preserves_order)
 {
     struct nk_heap heap;
     nk_heap_init(&heap);
@@ -76,7 +75,7 @@ Test(base_heap, removal_from_anywhere_keeps_the_order_of_the_rest)
     nk_heap_deinit(&heap);
 }
 
-Test(base_heap, removing_what_is_not_inside_does_nothing)
+Test(base_heap, ignores_removal_of_absent_node)
 {
     struct nk_heap heap;
     nk_heap_init(&heap);
@@ -88,7 +87,7 @@ Test(base_heap, removing_what_is_not_inside_does_nothing)
     nk_heap_deinit(&heap);
 }
 
-Test(base_heap, pushing_twice_is_a_programmer_error, .signal = SIGABRT)
+Test(base_heap, aborts_on_double_push, .signal = SIGABRT)
 {
     struct nk_heap heap;
     nk_heap_init(&heap);

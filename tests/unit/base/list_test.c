@@ -22,7 +22,7 @@ static void expect_numbers(const struct nk_list *head, const int *numbers, size_
     cr_expect_eq(node, head, "too long");
 }
 
-Test(base_list, nodes_stand_where_they_were_put)
+Test(base_list, inserts_and_removes_nodes)
 {
     struct nk_list head;
     nk_list_init(&head);
@@ -43,7 +43,9 @@ Test(base_list, nodes_stand_where_they_were_put)
     nk_list_remove(&items[3].link);
     expect_numbers(&head, (int[]){0, 2}, 2);
     cr_expect_not(nk_list_linked(&items[1].link));
-    nk_list_remove(&items[1].link); /* unlinked: nothing happens */
+
+    /* Removing an unlinked node does nothing. */
+    nk_list_remove(&items[1].link);
     expect_numbers(&head, (int[]){0, 2}, 2);
     nk_list_remove(&items[0].link);
     nk_list_remove(&items[2].link);

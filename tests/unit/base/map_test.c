@@ -1,4 +1,3 @@
-/* Against a plain array, and the order of the walk. */
 
 #include <signal.h>
 
@@ -15,7 +14,7 @@ static struct nk_bytes key_of(const char *text)
     return nk_bytes_of_string(text);
 }
 
-Test(base_map, an_empty_map_answers)
+Test(base_map, empty_map_has_no_entries)
 {
     struct nk_map map;
     nk_map_init(&map);
@@ -26,7 +25,7 @@ Test(base_map, an_empty_map_answers)
     nk_map_deinit(&map);
 }
 
-Test(base_map, put_returns_what_was_there_before)
+Test(base_map, put_returns_previous_value)
 {
     struct nk_map map;
     nk_map_init(&map);
@@ -42,7 +41,7 @@ Test(base_map, put_returns_what_was_there_before)
     nk_map_deinit(&map);
 }
 
-Test(base_map, keys_are_bytes_and_copied)
+Test(base_map, copies_binary_keys)
 {
     struct nk_map map;
     nk_map_init(&map);
@@ -61,7 +60,7 @@ Test(base_map, keys_are_bytes_and_copied)
     nk_map_deinit(&map);
 }
 
-Test(base_map, the_walk_goes_in_the_order_of_first_insertion)
+Test(base_map, iterates_in_insertion_order)
 {
     struct nk_map map;
     nk_map_init(&map);
@@ -70,23 +69,27 @@ Test(base_map, the_walk_goes_in_the_order_of_first_insertion)
     for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
         (void)nk_map_put(&map, key_of(keys[i]), &values[i]);
     }
-    (void)nk_map_put(&map, key_of("zulu"), &values[0]); /* a new value keeps its place */
+
+    /* Overwriting a key preserves its position. */
+    (void)nk_map_put(&map, key_of("zulu"), &values[0]);
     (void)nk_map_remove(&map, key_of("mike"));
     (void)nk_map_remove(&map, key_of("alpha"));
-    (void)nk_map_put(&map, key_of("alpha"), &values[1]); /* put again: last */
+
+    /* A key that is reinserted moves to the end. */
+    (void)nk_map_put(&map, key_of("alpha"), &values[1]);
     static const char *const expected[] = {"zulu", "bravo", "yankee", "alpha"};
     size_t position = 0;
     for (size_t i = 0; i < NK_COUNT_OF(expected); i++) {
         struct nk_map_entry *entry = nk_map_next(&map, &position);
         cr_assert_not_null(entry);
         cr_expect(nk_bytes_equal(nk_bytes_of(entry->key, entry->key_size), key_of(expected[i])),
-                  "place %zu", i);
+                  "position %zu", i);
     }
     cr_expect_null(nk_map_next(&map, &position));
     nk_map_deinit(&map);
 }
 
-Test(base_map, the_walk_survives_the_removal_of_what_it_returned)
+Test(base_map, allows_removal_during_iteration)
 {
     struct nk_map map;
     nk_map_init(&map);
@@ -118,7 +121,7 @@ static void expect_same_as_model(const struct nk_map *map, void *const model[MOD
     cr_assert_eq(map->count, live);
 }
 
-Test(base_map, random_puts_and_removals_equal_a_plain_array)
+Test(base_map, matches_array_model)
 {
     struct nk_map map;
     nk_map_init(&map);
@@ -145,7 +148,7 @@ Test(base_map, random_puts_and_removals_equal_a_plain_array)
     nk_map_deinit(&map);
 }
 
-Test(base_map, putting_and_removing_for_ever_does_not_grow)
+Test(base_map, does_not_grow_under_churn)
 {
     struct nk_map map;
     nk_map_init(&map);
@@ -158,7 +161,7 @@ Test(base_map, putting_and_removing_for_ever_does_not_grow)
     nk_map_deinit(&map);
 }
 
-Test(base_map, null_is_no_value, .signal = SIGABRT)
+Test(base_map, aborts_on_null_value, .signal = SIGABRT)
 {
     struct nk_map map;
     nk_map_init(&map);

@@ -1,4 +1,3 @@
-/* Nothing lost, nothing twice, each producer's order kept. */
 
 #include <pthread.h>
 
@@ -9,7 +8,7 @@
 
 TestSuite(base_mpsc, .timeout = 60);
 
-Test(base_mpsc, everything_comes_out_in_push_order)
+Test(base_mpsc, returns_nodes_in_push_order)
 {
     struct nk_mpsc queue;
     nk_mpsc_init(&queue);
@@ -17,7 +16,7 @@ Test(base_mpsc, everything_comes_out_in_push_order)
     cr_expect(nk_mpsc_empty(&queue));
     cr_expect_null(nk_mpsc_take_all(&queue));
     for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
-        cr_expect_eq(nk_mpsc_push(&queue, &nodes[i]), i == 0, "only the first finds it empty");
+        cr_expect_eq(nk_mpsc_push(&queue, &nodes[i]), i == 0, "only the first push sees an empty queue");
     }
     cr_expect_not(nk_mpsc_empty(&queue));
     struct nk_mpsc_node *node = nk_mpsc_take_all(&queue);
@@ -53,7 +52,7 @@ static void *produce(void *context)
     return NULL;
 }
 
-Test(base_mpsc, four_threads_lose_nothing_and_keep_their_order)
+Test(base_mpsc, preserves_order_of_concurrent_producers)
 {
     static struct push pushes[PRODUCERS][PUSHES];
     static struct producer producers[PRODUCERS];

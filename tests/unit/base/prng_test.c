@@ -1,4 +1,3 @@
-/* The same seed, the same run on every machine. */
 
 #include <signal.h>
 
@@ -9,8 +8,8 @@
 
 TestSuite(base_prng, .timeout = 10);
 
-/* xoshiro256++ of the reference implementation after splitmix64 of the seed. */
-Test(base_prng, gives_the_numbers_of_the_published_generator)
+/* The expected values come from the reference implementations of xoshiro256++ and splitmix64. */
+Test(base_prng, matches_reference_implementation)
 {
     struct nk_prng prng = {{1, 2, 3, 4}};
     static const uint64_t expected[] = {
@@ -31,7 +30,7 @@ Test(base_prng, gives_the_numbers_of_the_published_generator)
     cr_expect_eq(prng.state[1], UINT64_C(0x6E789E6AA1B965F4));
 }
 
-Test(base_prng, seeds_differ_and_repeat)
+Test(base_prng, output_depends_only_on_seed)
 {
     struct nk_prng a;
     struct nk_prng b;
@@ -46,7 +45,7 @@ Test(base_prng, seeds_differ_and_repeat)
     }
 }
 
-Test(base_prng, below_reaches_every_number_under_the_limit_and_no_other)
+Test(base_prng, below_is_uniform_within_range)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 9);
@@ -63,7 +62,7 @@ Test(base_prng, below_reaches_every_number_under_the_limit_and_no_other)
     cr_expect_eq(nk_prng_below(&prng, 1), 0);
 }
 
-Test(base_prng, between_includes_both_ends)
+Test(base_prng, between_is_inclusive)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 10);
@@ -81,7 +80,7 @@ Test(base_prng, between_includes_both_ends)
     cr_expect_eq(nk_prng_between(&prng, UINT64_MAX, UINT64_MAX), UINT64_MAX);
 }
 
-Test(base_prng, between_may_span_all_numbers)
+Test(base_prng, between_supports_full_range)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 11);
@@ -92,7 +91,7 @@ Test(base_prng, between_may_span_all_numbers)
     cr_expect_eq(all, UINT64_MAX);
 }
 
-Test(base_prng, a_chance_is_never_at_zero_and_always_at_a_million)
+Test(base_prng, chance_handles_zero_and_one_million)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 12);
@@ -102,14 +101,14 @@ Test(base_prng, a_chance_is_never_at_zero_and_always_at_a_million)
     }
 }
 
-Test(base_prng, below_zero_is_a_programmer_error, .signal = SIGABRT)
+Test(base_prng, aborts_on_zero_limit, .signal = SIGABRT)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
     (void)nk_prng_below(&prng, 0);
 }
 
-Test(base_prng, a_reversed_range_is_a_programmer_error, .signal = SIGABRT)
+Test(base_prng, aborts_on_reversed_range, .signal = SIGABRT)
 {
     struct nk_prng prng;
     nk_prng_init(&prng, 1);

@@ -15,7 +15,7 @@ static void add_samples(struct nk_round_trip *round_trip, uint64_t sample, uint6
     }
 }
 
-Test(base_round_trip, starts_at_the_first_sample_and_falls_at_once)
+Test(base_round_trip, decreases_immediately)
 {
     struct nk_round_trip round_trip = {0};
     cr_expect_eq(nk_round_trip_get(&round_trip), 0);
@@ -35,7 +35,7 @@ Test(base_round_trip, rises_within_two_periods)
     cr_expect_eq(nk_round_trip_get(&round_trip), 300);
 }
 
-Test(base_round_trip, ignores_replies_that_were_delayed_by_a_long_pause)
+Test(base_round_trip, ignores_samples_delayed_by_a_pause)
 {
     struct nk_round_trip round_trip = {0};
     add_samples(&round_trip, 1, 0, 3 * PERIOD);

@@ -1,4 +1,3 @@
-/* Bounded text: what does not fit is cut, never written. */
 
 #include <signal.h>
 
@@ -9,7 +8,7 @@
 
 TestSuite(base_text, .timeout = 5);
 
-Test(base_text, pieces_are_appended)
+Test(base_text, appends_strings_and_numbers)
 {
     char memory[128];
     struct nk_text text;
@@ -29,7 +28,7 @@ Test(base_text, pieces_are_appended)
     cr_expect_not(text.truncated);
 }
 
-Test(base_text, escapes_what_is_not_plain)
+Test(base_text, escapes_unprintable_bytes)
 {
     char memory[64];
     struct nk_text text;
@@ -38,7 +37,7 @@ Test(base_text, escapes_what_is_not_plain)
     cr_expect_str_eq(text.data, "a \\x5c~\\x00\\x0a\\x7f\\xff");
 }
 
-Test(base_text, what_does_not_fit_is_cut_and_said)
+Test(base_text, truncates_and_sets_flag)
 {
     char memory[8];
     memset(memory, '#', sizeof memory);
@@ -49,12 +48,12 @@ Test(base_text, what_does_not_fit_is_cut_and_said)
     nk_text_add(&text, "6");
     cr_expect(text.truncated);
     cr_expect_str_eq(text.data, "12345");
-    cr_expect_eq(memory[6], '#', "nothing behind the capacity");
+    cr_expect_eq(memory[6], '#', "wrote past the capacity");
     nk_text_add(&text, "");
     cr_expect_eq(text.size, 5);
 }
 
-Test(base_text, one_byte_holds_the_end_only)
+Test(base_text, capacity_of_one_holds_only_nul)
 {
     char memory[1];
     struct nk_text text;
@@ -67,11 +66,11 @@ Test(base_text, one_byte_holds_the_end_only)
 
 struct number_case {
     const char *digits;
-    bool right;
+    bool valid;
     uint64_t number;
 };
 
-Test(base_text, numbers_are_digits_that_fit)
+Test(base_text, parses_decimal_numbers)
 {
     static const struct number_case cases[] = {
         {"0", true, 0},
@@ -89,20 +88,20 @@ Test(base_text, numbers_are_digits_that_fit)
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         uint64_t number = 4711;
-        bool right = nk_text_parse_u64(nk_bytes_of_string(cases[i].digits), &number);
-        cr_expect_eq(right, cases[i].right, "\"%s\"", cases[i].digits);
-        cr_expect_eq(number, cases[i].right ? cases[i].number : 4711, "\"%s\"", cases[i].digits);
+        bool valid = nk_text_parse_u64(nk_bytes_of_string(cases[i].digits), &number);
+        cr_expect_eq(valid, cases[i].valid, "\"%s\"", cases[i].digits);
+        cr_expect_eq(number, cases[i].valid ? cases[i].number : 4711, "\"%s\"", cases[i].digits);
     }
 }
 
-Test(base_text, no_room_at_all_is_a_programmer_error, .signal = SIGABRT)
+Test(base_text, aborts_on_zero_capacity, .signal = SIGABRT)
 {
     char memory[1];
     struct nk_text text;
     nk_text_init(&text, memory, 0);
 }
 
-Test(base_text, seventeen_hex_digits_are_a_programmer_error, .signal = SIGABRT)
+Test(base_text, aborts_on_more_than_16_hex_digits, .signal = SIGABRT)
 {
     char memory[32];
     struct nk_text text;

@@ -4,7 +4,7 @@
 
 TestSuite(base_units, .timeout = 5);
 
-Test(base_units, sizes_and_helpers_say_what_they_mean)
+Test(base_units, computes_sizes_min_and_max)
 {
     cr_expect_eq(NK_GIB, UINT64_C(1073741824));
     cr_expect_eq(nk_min_u64(1, UINT64_MAX), 1);
@@ -13,8 +13,8 @@ Test(base_units, sizes_and_helpers_say_what_they_mean)
     cr_expect_eq(nk_max_size(2, 3), 3);
 }
 
-/* The limits that clients rely on, and those that must hold between the limits. */
-Test(base_units, limits_are_the_promised_ones_and_fit_each_other)
+/* Checks the limits that clients rely on, and the relationships between the limits. */
+Test(base_units, limits_match_protocol_and_are_consistent)
 {
     cr_expect_eq(NK_KEY_BYTES_MAX, 1024);
     cr_expect_eq(NK_VALUE_BYTES_MAX, 1048576);

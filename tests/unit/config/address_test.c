@@ -12,7 +12,7 @@ struct address_case {
     bool ipv6;
 };
 
-Test(config_address, hosts_are_names_ipv4_or_bracketed_ipv6)
+Test(config_address, parses_names_ipv4_and_ipv6)
 {
     static const struct address_case cases[] = {
         {"0.0.0.0:7447", "0.0.0.0", 7447, false},
@@ -32,7 +32,7 @@ Test(config_address, hosts_are_names_ipv4_or_bracketed_ipv6)
     }
 }
 
-Test(config_address, everything_else_is_refused)
+Test(config_address, rejects_malformed_addresses)
 {
     static const char *const cases[] = {
         "",
@@ -73,7 +73,7 @@ Test(config_address, everything_else_is_refused)
     }
 }
 
-Test(config_address, the_longest_has_255_bytes)
+Test(config_address, limits_length_to_255_bytes)
 {
     char text[257];
     memset(text, 'a', sizeof text);
@@ -89,7 +89,7 @@ Test(config_address, the_longest_has_255_bytes)
     cr_expect_eq(nk_config_address_parse(text, &address), NK_INVALID);
 }
 
-Test(config_address, listening_everywhere_is_told_from_the_rest)
+Test(config_address, detects_wildcard_hosts)
 {
     static const char *const any[] = {"0.0.0.0", "::", "0:0:0:0:0:0:0:0"};
     static const char *const some[] = {"127.0.0.1", "::1", "host", "", "0", "::ffff:0.0.0.0"};
@@ -101,13 +101,13 @@ Test(config_address, listening_everywhere_is_told_from_the_rest)
     }
 }
 
-Test(config_address, others_are_told_a_host_that_they_can_connect_to)
+Test(config_address, advertises_a_reachable_host)
 {
     static const struct {
         const char *advertise_host;
         const char *bound;
         const char *host_name;
-        const char *told;
+        const char *advertised;
     } cases[] = {
         {"", "0.0.0.0:80", "box", "box:80"},
         {"", "[::]:80", "box", "box:80"},
@@ -119,14 +119,16 @@ Test(config_address, others_are_told_a_host_that_they_can_connect_to)
         {"fd00::1", "[::]:80", "box", "[fd00::1]:80"},
         {"", "0.0.0.0:80", "", "0.0.0.0:80"},
         {"", "0.0.0.0:80", "not a host", "0.0.0.0:80"},
-        {"public", "", "box", ""}, /* a process that serves no gRPC */
+        /* A process without a gRPC port has no address to advertise. */
+        {"public", "", "box", ""},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         char memory[300];
-        struct nk_text told;
-        nk_text_init(&told, memory, sizeof memory);
-        nk_config_advertise(cases[i].advertise_host, cases[i].bound, cases[i].host_name, &told);
-        cr_expect_str_eq(memory, cases[i].told, "case %zu", i);
+        struct nk_text advertised;
+        nk_text_init(&advertised, memory, sizeof memory);
+        nk_config_advertise(cases[i].advertise_host, cases[i].bound, cases[i].host_name,
+                            &advertised);
+        cr_expect_str_eq(memory, cases[i].advertised, "case %zu", i);
     }
     cr_expect_null(nk_config_advertised_host("", "ipc", "box"));
     cr_expect_str_eq(nk_config_advertised_host("", "0.0.0.0:0", "box"), "box");

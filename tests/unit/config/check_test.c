@@ -1,4 +1,3 @@
-/* Contradictions. */
 
 #include <criterion/criterion.h>
 
@@ -11,14 +10,16 @@ TestSuite(config_check, .timeout = 5);
 
 struct check_case {
     const char *yaml;
-    const char *line; /* NULL: accepted */
+
+    /* The expected error, or NULL if the settings are valid. */
+    const char *line;
 };
 
 static void check(const struct check_case *cases, size_t count)
 {
     for (size_t i = 0; i < count; i++) {
         if (cases[i].line != NULL) {
-            expect_refused(cases[i].yaml, cases[i].line);
+            expect_rejected(cases[i].yaml, cases[i].line);
         } else {
             struct loading loading = {0};
             loading_yaml(&loading, cases[i].yaml);
@@ -27,7 +28,7 @@ static void check(const struct check_case *cases, size_t count)
     }
 }
 
-Test(config_check, timers_have_an_order)
+Test(config_check, rejects_inconsistent_timers)
 {
     static const struct check_case cases[] = {
         {"raft: {heartbeat_ms: 45, election_timeout_min_ms: 150, election_timeout_max_ms: 300, "
@@ -37,72 +38,72 @@ Test(config_check, timers_have_an_order)
          "lease_ms: 1800}",
          NULL},
         {"raft: {election_timeout_max_ms: 400}",
-         "n.yaml:3: raft.election_timeout_max_ms 400 contradicts raft.election_timeout_min_ms 400 "
-         "(default): the maximum must be greater than the minimum"},
+         "n.yaml:3: raft.election_timeout_max_ms 400 conflicts with raft.election_timeout_min_ms "
+         "400 (default): the maximum must be greater than the minimum"},
         {"raft:\n  election_timeout_min_ms: 3000\n  election_timeout_max_ms: 2500\n",
-         "n.yaml:5: raft.election_timeout_max_ms 2500 contradicts raft.election_timeout_min_ms "
-         "3000 "
-         "(n.yaml:4): the maximum must be greater than the minimum"},
+         "n.yaml:5: raft.election_timeout_max_ms 2500 conflicts with raft.election_timeout_min_ms "
+         "3000 (n.yaml:4): the maximum must be greater than the minimum"},
         {"raft: {heartbeat_ms: 121}",
-         "n.yaml:3: raft.heartbeat_ms 121 contradicts raft.lease_ms 360 (default): three "
-         "heartbeats must fit into the lease"},
+         "n.yaml:3: raft.heartbeat_ms 121 conflicts with raft.lease_ms 360 (default): the lease "
+         "must be at least three heartbeat intervals"},
         {"raft: {heartbeat_ms: 120}", NULL},
     };
     check(cases, NK_COUNT_OF(cases));
 }
 
-Test(config_check, a_lease_is_clearly_shorter_than_an_election)
+Test(config_check, lease_must_be_shorter_than_election_timeout)
 {
     static const struct check_case cases[] = {
         {"raft: {lease_ms: 360}", NULL},
         {"raft: {lease_ms: 361}",
-         "n.yaml:3: raft.lease_ms 361 contradicts raft.election_timeout_min_ms 400 (default): the "
-         "lease must be at most 90 % of the minimum election timeout, or two leaders could answer"},
-        /* The public defaults of NoriKV. */
+         "n.yaml:3: raft.lease_ms 361 conflicts with raft.election_timeout_min_ms 400 (default): "
+         "the lease must be at most 90% of the minimum election timeout, or two leaders could "
+         "serve reads"},
+        /* These are the defaults of the public NoriKV server. */
         {"raft: {lease_ms: 2000, election_timeout_min_ms: 300, election_timeout_max_ms: 600}",
-         "n.yaml:3: raft.lease_ms 2000 contradicts raft.election_timeout_min_ms 300 (n.yaml:3): "
-         "the "
-         "lease must be at most 90 % of the minimum election timeout, or two leaders could answer"},
-        /* Only the election timeout was set: the line names the key that is in the file. */
+         "n.yaml:3: raft.lease_ms 2000 conflicts with raft.election_timeout_min_ms 300 (n.yaml:3): "
+         "the lease must be at most 90% of the minimum election timeout, or two leaders could "
+         "serve reads"},
+        /* Only the election timeout is set, so the error must point to that key. */
         {"raft: {election_timeout_min_ms: 300}",
-         "n.yaml:3: raft.election_timeout_min_ms 300 contradicts raft.lease_ms 360 (default): the "
-         "lease must be at most 90 % of the minimum election timeout, or two leaders could answer"},
+         "n.yaml:3: raft.election_timeout_min_ms 300 conflicts with raft.lease_ms 360 (default): "
+         "the lease must be at most 90% of the minimum election timeout, or two leaders could "
+         "serve reads"},
     };
     check(cases, NK_COUNT_OF(cases));
 }
 
-Test(config_check, sizes_fit_into_each_other)
+Test(config_check, rejects_inconsistent_sizes)
 {
     static const struct check_case cases[] = {
         {"lsm: {l0_slowdown_files: 12}",
-         "n.yaml:3: lsm.l0_slowdown_files 12 contradicts lsm.l0_stop_files 12 (default): the stop "
-         "must be greater than the slowdown"},
+         "n.yaml:3: lsm.l0_slowdown_files 12 conflicts with lsm.l0_stop_files 12 (default): the "
+         "stop threshold must be greater than the slowdown threshold"},
         {"lsm: {memtable_bytes: 256MiB}", NULL},
         {"lsm: {memtable_bytes: 257MiB}",
-         "n.yaml:3: lsm.memtable_bytes 257MiB contradicts lsm.write_buffer_total_bytes 256MiB "
-         "(default): one memtable must fit into the budget of all"},
+         "n.yaml:3: lsm.memtable_bytes 257MiB conflicts with lsm.write_buffer_total_bytes 256MiB "
+         "(default): a memtable must not exceed the total write buffer size"},
         {"limits: {request_max_bytes: 1MiB}",
-         "n.yaml:3: limits.request_max_bytes 1MiB contradicts limits.max_value_bytes 1MiB "
-         "(default): "
-         "the longest key and value together must fit into a request"},
+         "n.yaml:3: limits.request_max_bytes 1MiB conflicts with limits.max_value_bytes 1MiB "
+         "(default): the largest key and value together must fit in a request"},
         {"limits: {request_max_bytes: 1MiB, max_value_bytes: 1023KiB}", NULL},
     };
     check(cases, NK_COUNT_OF(cases));
 }
 
-Test(config_check, seeds_are_addresses)
+Test(config_check, seeds_must_be_addresses)
 {
     static const struct check_case cases[] = {
         {"cluster: {seed_nodes: []}", NULL},
-        {"cluster:\n  seed_nodes: [\"a:1\"]\n", NULL}, /* whose they are, the program judges */
-        {"cluster:\n  seed_nodes: [\"a\"]\n", "n.yaml:4: cluster.seed_nodes: \"a\" is refused; it "
-                                              "must be a list of up to 64 host:port or "
-                                              "[ipv6]:port, port from 1 to 65535"},
+        {"cluster:\n  seed_nodes: [\"a:1\"]\n", NULL},
+        {"cluster:\n  seed_nodes: [\"a\"]\n",
+         "n.yaml:4: cluster.seed_nodes: \"a\" is invalid; it must be a list of up to 64 host:port "
+         "or [ipv6]:port, port from 1 to 65535"},
     };
     check(cases, NK_COUNT_OF(cases));
 }
 
-Test(config_check, a_flag_can_put_a_contradiction_of_the_file_right)
+Test(config_check, flag_can_resolve_conflict_in_file)
 {
     static const char *const flags[] = {"--set", "raft.lease_ms=300", NULL};
     struct loading loading = {.flags = flags};
@@ -111,7 +112,7 @@ Test(config_check, a_flag_can_put_a_contradiction_of_the_file_right)
     loading_end(&loading);
 }
 
-Test(config_check, data_dir_leaves_room_for_the_paths_of_sockets)
+Test(config_check, limits_data_dir_length)
 {
     char path[100] = "/";
     memset(path + 1, 'd', sizeof path - 1);

@@ -1,4 +1,4 @@
-/* The order of the sources, and each of them but the file. */
+/* Tests flags, environment variables and the precedence of the sources. */
 
 #include "common/config/config.h"
 
@@ -10,7 +10,7 @@
 
 TestSuite(config, .timeout = 5);
 
-Test(config, defaults_are_those_of_the_contract)
+Test(config, has_documented_defaults)
 {
     struct nk_config config;
     nk_config_defaults(&config);
@@ -62,7 +62,7 @@ Test(config, defaults_are_those_of_the_contract)
     cr_expect_eq(config.log.format, NK_CONFIG_LOG_JSON);
 }
 
-Test(config, later_sources_win)
+Test(config, later_sources_take_precedence)
 {
     static const char *const environment[] = {"PATH=/bin", "NORIKV_CLUSTER_TOTAL_SHARDS=64",
                                               "NORIKV_LOG_LEVEL=warn", NULL};
@@ -79,7 +79,7 @@ Test(config, later_sources_win)
     loading_end(&loading);
 }
 
-Test(config, every_flag_of_the_contract_sets_its_key)
+Test(config, dedicated_flags_set_their_keys)
 {
     static const char *const flags[] = {"--node-id",
                                         "node0",
@@ -113,7 +113,7 @@ Test(config, every_flag_of_the_contract_sets_its_key)
     loading_end(&loading);
 }
 
-Test(config, grpc_addr_is_rpc_addr)
+Test(config, grpc_addr_is_an_alias)
 {
     static const char *const flags[] = {"--node-id=a", "--data-dir=/d", "--grpc-addr=[::1]:1",
                                         NULL};
@@ -123,12 +123,11 @@ Test(config, grpc_addr_is_rpc_addr)
     cr_expect_str_eq(loading.config->rpc_addr, "[::1]:1");
     loading_end(&loading);
     static const char *const both[] = {"--grpc-addr=a:1", "--rpc-addr=a:1", NULL};
-    expect_flags_refused(both,
-                         "flag --rpc-addr: rpc_addr is set twice; it must be set once, and is "
-                         "also set at flag --rpc-addr");
+    expect_flags_rejected(
+        both, "flag --rpc-addr: rpc_addr is set twice; it is also set at flag --rpc-addr");
 }
 
-Test(config, set_reaches_every_key)
+Test(config, set_flag_sets_any_key)
 {
     static const char *const flags[] = {"--set", "raft.lease_ms=300",
                                         "--set=cluster.seed_nodes=a:1, b:2", NULL};
@@ -141,8 +140,8 @@ Test(config, set_reaches_every_key)
     loading_end(&loading);
 }
 
-/* A container's file may hold a placeholder that the environment replaces. */
-Test(config, a_value_that_a_later_source_overrides_is_not_judged)
+/* A container's configuration file may contain a placeholder that the environment overrides. */
+Test(config, overridden_values_are_not_validated)
 {
     static const char yaml[] =
         "node_id: \"$(POD_NAME)\"\ndata_dir: {}\nlog: {level: [a, b]}\n"
@@ -157,14 +156,16 @@ Test(config, a_value_that_a_later_source_overrides_is_not_judged)
     cr_expect_str_eq(loading.config->node_id, "n1");
     cr_expect_eq(loading.config->cluster.total_shards, 8);
     loading_end(&loading);
-    loading.flags = flags + 1; /* data_dir is judged now */
+
+    /* Without its flag, the invalid data_dir takes effect. */
+    loading.flags = flags + 1;
     loading_run(&loading);
     cr_expect_eq(loading.err, NK_INVALID);
-    cr_expect_not_null(strstr(loading.error.text, "n.yaml:2: data_dir: \"{...}\" is refused"), "%s",
+    cr_expect_not_null(strstr(loading.error.text, "n.yaml:2: data_dir: \"{...}\" is invalid"), "%s",
                        loading.error.text);
 }
 
-Test(config, the_names_of_public_compose_files_are_known)
+Test(config, accepts_variable_aliases)
 {
     static const char *const environment[] = {"NORIKV_SEED_NODES=a:1,b:2", "NORIKV_TOTAL_SHARDS=16",
                                               "NORIKV_REPLICATION_FACTOR=1", NULL};
@@ -176,13 +177,13 @@ Test(config, the_names_of_public_compose_files_are_known)
     cr_expect_eq(loading.config->cluster.replication_factor, 1);
     cr_expect(loading.config->telemetry.otlp.enabled);
     loading_end(&loading);
-    expect_variable_refused("NORIKV_TOTAL_SHARDS=0",
-                            "environment NORIKV_TOTAL_SHARDS: cluster.total_shards: \"0\" is "
-                            "refused; it must be a whole number from 1 to 65536");
+    expect_variable_rejected("NORIKV_TOTAL_SHARDS=0",
+                             "environment NORIKV_TOTAL_SHARDS: cluster.total_shards: \"0\" is "
+                             "invalid; it must be an integer from 1 to 65536");
 }
 
-/* norikv-server hands its own arguments to each role and adds the address of that role. */
-Test(config, the_address_for_a_child_comes_last)
+/* norikv-server passes its own arguments to each role and appends the role's HTTP address. */
+Test(config, as_child_overrides_http_addr)
 {
     static const char *const flags[] = {"n.yaml", "--as-child", "127.0.0.1:8180",
                                         "--http-addr=127.0.0.1:8080", NULL};
@@ -197,7 +198,7 @@ Test(config, the_address_for_a_child_comes_last)
     cr_expect_str_eq(command.config_file, "n.yaml");
 }
 
-Test(config, another_http_port_will_do_if_none_is_asked_for_on_a_local_node)
+Test(config, allows_http_port_fallback_only_on_loopback)
 {
     static const char *const as_child[] = {"--as-child", "0.0.0.0:8180", NULL};
     static const char *const with_address[] = {"--http-addr", "0.0.0.0:8080", NULL};
@@ -222,14 +223,15 @@ Test(config, another_http_port_will_do_if_none_is_asked_for_on_a_local_node)
     }
 }
 
-Test(config, there_is_one_file)
+Test(config, rejects_multiple_files)
 {
     static const char *const flags[] = {"a.yaml", "--config", "b.yaml"};
     struct nk_config_command command;
     struct nk_config_error error;
     cr_expect_eq(nk_config_read_command(flags, 3, &command, &error), NK_INVALID);
-    cr_expect_str_eq(error.text,
-                     "two settings files are given, \"a.yaml\" and \"b.yaml\"; there must be one");
+    cr_expect_str_eq(
+        error.text,
+        "multiple configuration files given: \"a.yaml\" and \"b.yaml\"; specify only one");
 }
 
 struct flags_case {
@@ -237,46 +239,45 @@ struct flags_case {
     const char *line;
 };
 
-Test(config, a_wrong_flag_is_one_line)
+Test(config, reports_invalid_flags)
 {
     static const struct flags_case cases[] = {
-        {{"--bogus", "1"}, "flag --bogus: is not a flag; --help lists them"},
-        {{""}, "flag : is not a flag; --help lists them"},
-        {{"--node-id"}, "flag --node-id: needs a value behind it"},
+        {{"--bogus", "1"}, "flag --bogus: unknown flag; see --help"},
+        {{""}, "flag : unknown flag; see --help"},
+        {{"--node-id"}, "flag --node-id: requires a value"},
         {{"--help=1"}, "flag --help: takes no value"},
         {{"--total-shards", "0"},
-         "flag --total-shards: cluster.total_shards: \"0\" is refused; it must be a whole number "
-         "from "
+         "flag --total-shards: cluster.total_shards: \"0\" is invalid; it must be an integer from "
          "1 to 65536"},
-        {{"--set", "log.level"}, "flag --set: \"log.level\" is refused; it must be key=value"},
+        {{"--set", "log.level"}, "flag --set: \"log.level\" is invalid; it must be key=value"},
         {{"--set", "log.levle=info"},
-         "flag --set: \"log.levle\" (value \"info\") is not a key; did you mean log.level?"},
+         "flag --set: \"log.levle\" (value \"info\") is not a known key; did you mean log.level?"},
         {{"--set", "zzzzzz=1"},
-         "flag --set: \"zzzzzz\" (value \"1\") is not a key; --help lists them"},
+         "flag --set: \"zzzzzz\" (value \"1\") is not a known key; see --help"},
         {{"--log-level=loud"},
-         "flag --log-level: log.level: \"loud\" is refused; it must be one of debug, info, warn, "
+         "flag --log-level: log.level: \"loud\" is invalid; it must be one of debug, info, warn, "
          "error"},
         {{"--log-level=info", "--log-level=info"},
-         "flag --log-level: log.level is set twice; it must be set once, and is also set at flag "
-         "--log-level"},
+         "flag --log-level: log.level is set twice; it is also set at flag --log-level"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        expect_flags_refused(cases[i].flags, cases[i].line);
+        expect_flags_rejected(cases[i].flags, cases[i].line);
     }
 }
 
-Test(config, a_wrong_variable_is_one_line)
+Test(config, reports_invalid_variables)
 {
-    expect_variable_refused("NORIKV_RAFT_HEARTBEAT_MS=1s",
-                            "environment NORIKV_RAFT_HEARTBEAT_MS: raft.heartbeat_ms: \"1s\" is "
-                            "refused; it must be a whole number of milliseconds from 1 to 600000");
-    expect_variable_refused("NORIKV_TELEMETRY_PROMETHEUS_ENABLED=yes",
-                            "environment NORIKV_TELEMETRY_PROMETHEUS_ENABLED: "
-                            "telemetry.prometheus.enabled: \"yes\" is refused; it must be true or "
-                            "false");
+    expect_variable_rejected(
+        "NORIKV_RAFT_HEARTBEAT_MS=1s",
+        "environment NORIKV_RAFT_HEARTBEAT_MS: raft.heartbeat_ms: \"1s\" is invalid; it must be an "
+        "integer number of milliseconds from 1 to 600000");
+    expect_variable_rejected(
+        "NORIKV_TELEMETRY_PROMETHEUS_ENABLED=yes",
+        "environment NORIKV_TELEMETRY_PROMETHEUS_ENABLED: telemetry.prometheus.enabled: \"yes\" is "
+        "invalid; it must be true or false");
 }
 
-Test(config, unknown_variables_are_left_alone)
+Test(config, ignores_unknown_variables)
 {
     static const char *const environment[] = {"NORIKV_SERVICE_HOST=10.0.0.1",
                                               "NORIKV_PORT=tcp://10.0.0.1:7447",
@@ -291,21 +292,21 @@ Test(config, unknown_variables_are_left_alone)
     loading_end(&loading);
 }
 
-Test(config, required_keys_are_asked_for)
+Test(config, reports_missing_required_keys)
 {
     struct loading loading = {.yaml = "data_dir: /d\n"};
     loading_run(&loading);
     cr_expect_eq(loading.err, NK_INVALID);
-    cr_expect_str_eq(loading.error.text, "node_id is required and not set; set it in the file, as "
-                                         "NORIKV_NODE_ID or with --node-id");
+    cr_expect_str_eq(loading.error.text, "node_id is required; set it in the configuration file, "
+                                         "in NORIKV_NODE_ID or with --node-id");
     struct loading other = {.yaml = "node_id: a\n"};
     loading_run(&other);
     cr_expect_eq(other.err, NK_INVALID);
-    cr_expect_str_eq(other.error.text, "data_dir is required and not set; set it in the file, as "
+    cr_expect_str_eq(other.error.text, "data_dir is required; set it in the configuration file, in "
                                        "NORIKV_DATA_DIR or with --data-dir");
 }
 
-Test(config, values_outlive_the_input)
+Test(config, copies_its_input)
 {
     char yaml[] = "node_id: n1\ndata_dir: /d\n";
     char variable[] = "NORIKV_RPC_ADDR=host:1";
@@ -324,7 +325,7 @@ Test(config, values_outlive_the_input)
     loading_end(&loading);
 }
 
-Test(config, free_accepts_nothing)
+Test(config, free_accepts_null)
 {
     struct nk_settings *settings = NULL;
     nk_settings_free(NULL);
@@ -332,9 +333,9 @@ Test(config, free_accepts_nothing)
     cr_expect_null(settings);
 }
 
-/* ---- Flags that are no settings ---- */
+/* ---- Flags that are not settings ---- */
 
-Test(config, the_command_is_read_before_the_file)
+Test(config, reads_command_before_file)
 {
     static const char *const arguments[] = {"--node-id", "--help", "--config=a=b.yaml",
                                             "--print-config"};
@@ -347,7 +348,7 @@ Test(config, the_command_is_read_before_the_file)
     cr_expect_not(command.version);
 }
 
-Test(config, no_arguments_ask_for_nothing)
+Test(config, accepts_empty_command_line)
 {
     struct nk_config_command command;
     struct nk_config_error error;
@@ -356,7 +357,7 @@ Test(config, no_arguments_ask_for_nothing)
     cr_expect_not(command.print_config || command.help || command.version);
 }
 
-Test(config, a_wrong_command_line_is_found_at_once)
+Test(config, read_command_rejects_invalid_arguments)
 {
     static const char *const unknown[] = {"--version", "--nodeid=1"};
     static const char *const twice[] = {"--config", "a", "--config=b"};
@@ -364,10 +365,10 @@ Test(config, a_wrong_command_line_is_found_at_once)
     struct nk_config_command command;
     struct nk_config_error error;
     cr_assert_eq(nk_config_read_command(unknown, 2, &command, &error), NK_INVALID);
-    cr_expect_str_eq(error.text, "flag --nodeid: is not a flag; --help lists them");
+    cr_expect_str_eq(error.text, "flag --nodeid: unknown flag; see --help");
     cr_assert_eq(nk_config_read_command(twice, 3, &command, &error), NK_INVALID);
     cr_expect_str_eq(error.text,
-                     "two settings files are given, \"a\" and \"b\"; there must be one");
+                     "multiple configuration files given: \"a\" and \"b\"; specify only one");
     cr_assert_eq(nk_config_read_command(cut, 2, &command, &error), NK_INVALID);
-    cr_expect_str_eq(error.text, "flag --config: needs a value behind it");
+    cr_expect_str_eq(error.text, "flag --config: requires a value");
 }

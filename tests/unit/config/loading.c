@@ -56,21 +56,21 @@ static void expect_line(struct loading *loading, const char *line)
     loading_end(loading);
 }
 
-void expect_refused(const char *yaml, const char *line)
+void expect_rejected(const char *yaml, const char *line)
 {
     struct loading loading = {0};
     run_with_required(&loading, yaml);
     expect_line(&loading, line);
 }
 
-void expect_flags_refused(const char *const *flags, const char *line)
+void expect_flags_rejected(const char *const *flags, const char *line)
 {
     struct loading loading = {.flags = flags};
     run_with_required(&loading, "");
     expect_line(&loading, line);
 }
 
-void expect_variable_refused(const char *variable, const char *line)
+void expect_variable_rejected(const char *variable, const char *line)
 {
     const char *const environment[] = {variable, NULL};
     struct loading loading = {.environment = environment};

@@ -1,32 +1,37 @@
 #pragma once
 
-/* Loads settings from texts and keeps the outcome for a test to look at. */
+/* Helpers that load settings from strings and record the result. */
 
 #include "common/config/config.h"
 
 struct loading {
-    const char *yaml;               /* NULL: no file */
-    const char *const *environment; /* NULL: none */
-    const char *const *flags;       /* ends with NULL; NULL: none */
+    /* The inputs. Each may be NULL, and the arrays are NULL-terminated. */
+    const char *yaml;
+    const char *const *environment;
+    const char *const *flags;
 
     enum nk_err err;
-    struct nk_settings *settings; /* err == NK_OK */
+
+    /* Set on success. */
+    struct nk_settings *settings;
     const struct nk_config *config;
-    struct nk_config_error error; /* err != NK_OK */
+
+    /* Set on failure. */
+    struct nk_config_error error;
 };
 
-/* The file is called "n.yaml".  Ended by loading_end. */
+/* Loads the inputs, naming the file "n.yaml". Call loading_end to free the result. */
 void loading_run(struct loading *loading);
 void loading_end(struct loading *loading);
 
-/* Loads the required keys and `yaml`, and checks that all is well. */
+/* Loads the required keys followed by `yaml`, and asserts success. */
 void loading_yaml(struct loading *loading, const char *yaml);
 
-/* Checks that `yaml`, below the required keys in lines 1 and 2, is refused with this line. */
-void expect_refused(const char *yaml, const char *line);
+/* Expects `yaml` to be rejected with the error `line`. The required keys occupy lines 1 and 2. */
+void expect_rejected(const char *yaml, const char *line);
 
-/* Checks that required keys and these flags are refused with this line. */
-void expect_flags_refused(const char *const *flags, const char *line);
+/* Expects the flags to be rejected with the error `line`. */
+void expect_flags_rejected(const char *const *flags, const char *line);
 
-/* The same for one variable. */
-void expect_variable_refused(const char *variable, const char *line);
+/* Expects the environment variable to be rejected with the error `line`. */
+void expect_variable_rejected(const char *variable, const char *line);

@@ -1,4 +1,3 @@
-/* The YAML file. */
 
 #include <criterion/criterion.h>
 
@@ -10,7 +9,7 @@
 
 TestSuite(config_parse, .timeout = 10);
 
-Test(config_parse, sections_nest_and_dots_say_the_same)
+Test(config_parse, accepts_nested_and_dotted_keys)
 {
     struct loading loading = {0};
     loading_yaml(&loading, "# a comment\nraft:\n  heartbeat_ms: 45\n  lease_ms: \"135\"\n"
@@ -25,7 +24,7 @@ Test(config_parse, sections_nest_and_dots_say_the_same)
     loading_end(&loading);
 }
 
-Test(config_parse, an_empty_file_sets_nothing)
+Test(config_parse, accepts_empty_file)
 {
     static const char *const cases[] = {"", "\n", "# only a comment\n", "---\n", "--- ~\n", "{}"};
     static const char *const flags[] = {"--node-id=a", "--data-dir=/d", NULL};
@@ -37,7 +36,7 @@ Test(config_parse, an_empty_file_sets_nothing)
     }
 }
 
-Test(config_parse, a_section_may_be_empty)
+Test(config_parse, accepts_empty_section)
 {
     struct loading loading = {0};
     loading_yaml(&loading, "raft:\n# lease_ms: 1\nlsm: {}\nlog:\n  level: warn\n");
@@ -63,105 +62,96 @@ Test(config_parse, lists_are_sequences_or_comma_separated)
     }
 }
 
-struct refusal {
+struct invalid_case {
     const char *yaml;
     const char *line;
 };
 
-Test(config_parse, unknown_keys_are_named_with_line_value_and_nearest)
+Test(config_parse, reports_unknown_keys_with_suggestion)
 {
-    static const struct refusal cases[] = {
-        {"raft:\n  hartbeat_ms: 5\n", "n.yaml:4: \"raft.hartbeat_ms\" (value \"5\") is not a key; "
-                                      "did you mean raft.heartbeat_ms?"},
+    static const struct invalid_case cases[] = {
+        {"raft:\n  hartbeat_ms: 5\n", "n.yaml:4: \"raft.hartbeat_ms\" (value \"5\") is not a known "
+                                      "key; did you mean raft.heartbeat_ms?"},
         {"rpc_adr: x\n",
-         "n.yaml:3: \"rpc_adr\" (value \"x\") is not a key; did you mean rpc_addr?"},
-        {"qqqqqqqq:\n  a: 1\n", "n.yaml:3: \"qqqqqqqq\" is not a key; --help lists them"},
+         "n.yaml:3: \"rpc_adr\" (value \"x\") is not a known key; did you mean rpc_addr?"},
+        {"qqqqqqqq:\n  a: 1\n", "n.yaml:3: \"qqqqqqqq\" is not a known key; see --help"},
         {"log:\n  raft:\n    lease_ms: 1\n",
-         "n.yaml:4: \"log.raft\" is not a key; --help lists them"},
+         "n.yaml:4: \"log.raft\" is not a known key; see --help"},
         {"log:\n  level:\n    x: 1\n",
-         "n.yaml:4: log.level: \"{...}\" is refused; it must be one of "
-         "debug, info, warn, error"},
-        {"? [a]\n: 1\n", "n.yaml:3: a key must be a word"},
-        {"\"\": 1\n", "n.yaml:3: \"\" is not a key; --help lists them"},
+         "n.yaml:4: log.level: \"{...}\" is invalid; it must be one of debug, info, warn, error"},
+        {"? [a]\n: 1\n", "n.yaml:3: a key must be a string"},
+        {"\"\": 1\n", "n.yaml:3: \"\" is not a known key; see --help"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        expect_refused(cases[i].yaml, cases[i].line);
+        expect_rejected(cases[i].yaml, cases[i].line);
     }
 }
 
-Test(config_parse, a_key_or_section_comes_once)
+Test(config_parse, rejects_duplicate_keys_and_sections)
 {
-    static const struct refusal cases[] = {
-        {"node_id: n2\n", "n.yaml:3: node_id is set twice; it must be set once, and is also set at "
-                          "n.yaml:1"},
+    static const struct invalid_case cases[] = {
+        {"node_id: n2\n", "n.yaml:3: node_id is set twice; it is also set at n.yaml:1"},
         {"log: {level: info}\nlog: {format: json}\n",
-         "n.yaml:4: log is set twice; it must be set once, and is also set at n.yaml:3"},
+         "n.yaml:4: log is set twice; it is also set at n.yaml:3"},
         {"log:\n  level: info\nlog.level: info\n",
-         "n.yaml:5: log.level is set twice; it must be set once, and is also set at n.yaml:4"},
+         "n.yaml:5: log.level is set twice; it is also set at n.yaml:4"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        expect_refused(cases[i].yaml, cases[i].line);
+        expect_rejected(cases[i].yaml, cases[i].line);
     }
 }
 
-Test(config_parse, values_of_the_wrong_shape_are_refused)
+Test(config_parse, rejects_values_of_wrong_type)
 {
-    static const struct refusal cases[] = {
+    static const struct invalid_case cases[] = {
         {"cluster:\n  total_shards: 0\n",
-         "n.yaml:4: cluster.total_shards: \"0\" is refused; it must "
-         "be a whole number from 1 to 65536"},
+         "n.yaml:4: cluster.total_shards: \"0\" is invalid; it must be an integer from 1 to 65536"},
         {"cluster:\n  total_shards:\n",
-         "n.yaml:4: cluster.total_shards: \"\" is refused; it must be "
-         "a whole number from 1 to 65536"},
-        {"cluster:\n  total_shards: [1]\n",
-         "n.yaml:4: cluster.total_shards: \"[...]\" is refused; it "
-         "must be a whole number from 1 to 65536"},
+         "n.yaml:4: cluster.total_shards: \"\" is invalid; it must be an integer from 1 to 65536"},
+        {"cluster:\n  total_shards: [1]\n", "n.yaml:4: cluster.total_shards: \"[...]\" is invalid; "
+                                            "it must be an integer from 1 to 65536"},
         {"advertise_host: {a: [1, {b: c}]}\n",
-         "n.yaml:3: advertise_host: \"{...}\" is refused; it must be a host name, an IPv4 or an "
+         "n.yaml:3: advertise_host: \"{...}\" is invalid; it must be a host name, an IPv4 or an "
          "IPv6 address, without a port"},
-        {"http_addr: ~\n", "n.yaml:3: http_addr: \"~\" is refused; it must be host:port or "
+        {"http_addr: ~\n", "n.yaml:3: http_addr: \"~\" is invalid; it must be host:port or "
                            "[ipv6]:port, port from 0 to 65535"},
-        {"log: info\n",
-         "n.yaml:3: \"log\" is a section; it must hold keys, each on its own indented "
-         "line"},
-        {"log: [level]\n", "n.yaml:3: \"log\" is a section; it must hold keys, each on its own "
-                           "indented line"},
+        {"log: info\n", "n.yaml:3: \"log\" is a section; it must contain indented keys"},
+        {"log: [level]\n", "n.yaml:3: \"log\" is a section; it must contain indented keys"},
         {"cluster:\n  seed_nodes:\n    - a:1\n    - [b]\n",
-         "n.yaml:6: cluster.seed_nodes: \"a nested value\" is refused; it must be a list of up to "
+         "n.yaml:6: cluster.seed_nodes: \"a nested value\" is invalid; it must be a list of up to "
          "64 host:port or [ipv6]:port, port from 1 to 65535"},
         {"cluster:\n  seed_nodes: [\"a:1,b:1\"]\n",
-         "n.yaml:4: cluster.seed_nodes: \"a:1,b:1\" is refused; it must be a list of up to 64 "
+         "n.yaml:4: cluster.seed_nodes: \"a:1,b:1\" is invalid; it must be a list of up to 64 "
          "host:port or [ipv6]:port, port from 1 to 65535"},
         {"cluster:\n  seed_nodes: {a: b}\n",
-         "n.yaml:4: cluster.seed_nodes: \"{...}\" is refused; it must be a list of up to 64 "
+         "n.yaml:4: cluster.seed_nodes: \"{...}\" is invalid; it must be a list of up to 64 "
          "host:port or [ipv6]:port, port from 1 to 65535"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        expect_refused(cases[i].yaml, cases[i].line);
+        expect_rejected(cases[i].yaml, cases[i].line);
     }
 }
 
-Test(config_parse, what_yaml_can_and_settings_need_not_is_refused)
+Test(config_parse, rejects_unsupported_yaml)
 {
-    static const struct refusal cases[] = {
-        {"log: &x {level: info}\n", "n.yaml:3: anchors and aliases (& and *) are not supported; "
-                                    "write the value out"},
-        {"http_addr: *x\n", "n.yaml:3: anchors and aliases (& and *) are not supported; write the "
-                            "value out"},
-        {"http_addr: !!str a:1\n", "n.yaml:3: tags (!) are not supported; write the value without "
-                                   "one"},
-        {"---\nlog: {level: info}\n", "n.yaml:3: a second document; the file must have one"},
-        {"log: {level: info\n", "n.yaml:4: not YAML: did not find expected ',' or '}'"},
-        {"log: @\n", "n.yaml:3: not YAML: found character that cannot start any token"},
-        {"\nhttp_addr: \x01\n", "n.yaml:4: not YAML: control characters are not allowed"},
-        {"http_addr: \xff\n", "n.yaml:3: not YAML: invalid leading UTF-8 octet"},
+    static const struct invalid_case cases[] = {
+        {"log: &x {level: info}\n",
+         "n.yaml:3: anchors and aliases (& and *) are not supported; specify the value directly"},
+        {"http_addr: *x\n",
+         "n.yaml:3: anchors and aliases (& and *) are not supported; specify the value directly"},
+        {"http_addr: !!str a:1\n", "n.yaml:3: tags (!) are not supported; remove the tag"},
+        {"---\nlog: {level: info}\n", "n.yaml:3: the file must contain only one YAML document"},
+        {"log: {level: info\n", "n.yaml:4: invalid YAML: did not find expected ',' or '}'"},
+        {"log: @\n", "n.yaml:3: invalid YAML: found character that cannot start any token"},
+        {"\nhttp_addr: \x01\n", "n.yaml:4: invalid YAML: control characters are not allowed"},
+        {"http_addr: \xff\n", "n.yaml:3: invalid YAML: invalid leading UTF-8 octet"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        expect_refused(cases[i].yaml, cases[i].line);
+        expect_rejected(cases[i].yaml, cases[i].line);
     }
 }
 
-Test(config_parse, the_file_is_a_mapping)
+Test(config_parse, root_must_be_a_mapping)
 {
     static const char *const cases[] = {"word", "- a\n- b\n", "'quoted'"};
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
@@ -169,17 +159,18 @@ Test(config_parse, the_file_is_a_mapping)
         loading_run(&loading);
         cr_expect_eq(loading.err, NK_INVALID, "case %zu", i);
         cr_expect_str_eq(loading.error.text,
-                         "n.yaml:1: the file must be a mapping, as \"key: value\"");
+                         "n.yaml:1: the file must be a mapping of \"key: value\" pairs");
     }
 }
 
-/* Loads `size` bytes of repeated text; returns the outcome and its line. */
-static enum nk_err load_repeated(const char *piece, size_t size, struct nk_config_error *out_error)
+/* Loads a file of `size` bytes that consists of a repeated pattern. */
+static enum nk_err load_repeated(const char *pattern, size_t size,
+                                 struct nk_config_error *out_error)
 {
-    size_t piece_size = strlen(piece);
+    size_t pattern_size = strlen(pattern);
     char *text = nk_alloc(size);
     for (size_t i = 0; i < size; i++) {
-        text[i] = piece[i % piece_size];
+        text[i] = pattern[i % pattern_size];
     }
     struct nk_config_input input = {.file_name = "n.yaml", .file_text = nk_bytes_of(text, size)};
     struct nk_settings *settings = NULL;
@@ -189,24 +180,24 @@ static enum nk_err load_repeated(const char *piece, size_t size, struct nk_confi
     return err;
 }
 
-Test(config_parse, deep_nesting_ends_where_the_keys_do)
+Test(config_parse, rejects_deep_nesting)
 {
-    static const char *const pieces[] = {"[", "{", "{a: ", "- ", "? ", "raft: {", "a:\n "};
-    for (size_t i = 0; i < NK_COUNT_OF(pieces); i++) {
+    static const char *const patterns[] = {"[", "{", "{a: ", "- ", "? ", "raft: {", "a:\n "};
+    for (size_t i = 0; i < NK_COUNT_OF(patterns); i++) {
         struct nk_config_error error;
-        cr_expect_eq(load_repeated(pieces[i], 1 << 20, &error), NK_INVALID, "case %zu", i);
+        cr_expect_eq(load_repeated(patterns[i], 1 << 20, &error), NK_INVALID, "case %zu", i);
         cr_expect_null(strchr(error.text, '\n'), "case %zu", i);
     }
 }
 
-Test(config_parse, a_file_above_one_mebibyte_is_refused)
+Test(config_parse, rejects_file_over_1_mib)
 {
     struct nk_config_error error;
     cr_expect_eq(load_repeated("# \n", (1 << 20) + 1, &error), NK_INVALID);
     cr_expect_str_eq(error.text, "n.yaml:1: the file is too large; it must be at most 1 MiB");
 }
 
-Test(config_parse, what_comes_from_outside_stays_on_one_line_and_fits)
+Test(config_parse, escapes_and_truncates_input_in_errors)
 {
     struct nk_buf yaml;
     nk_buf_init(&yaml);
@@ -225,18 +216,18 @@ Test(config_parse, what_comes_from_outside_stays_on_one_line_and_fits)
     for (const char *c = error.text; *c != '\0'; c++) {
         cr_assert(*c >= 0x20 && *c < 0x7f);
     }
-    cr_expect_not_null(strstr(error.text, "dot, _ and -"), "the end of the line is there: %s",
+    cr_expect_not_null(strstr(error.text, "dot, _ and -"), "the message must not be truncated: %s",
                        error.text);
     nk_buf_deinit(&yaml);
 }
 
-Test(config_parse, a_list_without_its_end_is_not_yaml)
+Test(config_parse, unterminated_list_is_a_syntax_error)
 {
-    static const struct refusal cases[] = {
-        {"http_addr: [x\n", "n.yaml:4: not YAML: did not find expected ',' or ']'"},
-        {"http_addr: {a: [x}\n", "n.yaml:3: not YAML: did not find expected ',' or ']'"},
+    static const struct invalid_case cases[] = {
+        {"http_addr: [x\n", "n.yaml:4: invalid YAML: did not find expected ',' or ']'"},
+        {"http_addr: {a: [x}\n", "n.yaml:3: invalid YAML: did not find expected ',' or ']'"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        expect_refused(cases[i].yaml, cases[i].line);
+        expect_rejected(cases[i].yaml, cases[i].line);
     }
 }

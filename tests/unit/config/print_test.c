@@ -1,4 +1,3 @@
-/* --print-config and --help. */
 
 #include <criterion/criterion.h>
 
@@ -20,7 +19,7 @@ static void expect_line(const struct nk_buf *text, const char *line)
     cr_expect_not_null(strstr((const char *)text->data, line), "no line: %s", line);
 }
 
-Test(config_print, every_value_says_where_it_comes_from)
+Test(config_print, prints_origin_of_each_value)
 {
     static const char *const environment[] = {"NORIKV_LSM_COMPRESSION=none", NULL};
     static const char *const flags[] = {"--log-level=warn", NULL};
@@ -41,7 +40,7 @@ Test(config_print, every_value_says_where_it_comes_from)
     loading_end(&loading);
 }
 
-Test(config_print, what_is_printed_loads_to_the_same)
+Test(config_print, output_round_trips)
 {
     static const char *const flags[] = {"--set=lsm.filter_bits_per_key=0", "--data-dir=/a \"b\\c",
                                         "--set=cluster.seed_nodes=q:1,[::1]:9", NULL};
@@ -56,7 +55,7 @@ Test(config_print, what_is_printed_loads_to_the_same)
     cr_expect_str_eq(second.config->data_dir, "/a \"b\\c");
     cr_expect_str_eq(second.config->cluster.seed_nodes.items[1], "[::1]:9");
 
-    /* Printed again, every origin is the file: so both have every key with the same value. */
+    /* In the second output, every value must come from the file and match the first output. */
     struct nk_buf second_text;
     print(second.settings, &second_text);
     cr_expect_null(strstr((const char *)second_text.data, "# default"));
@@ -77,22 +76,22 @@ Test(config_print, what_is_printed_loads_to_the_same)
     loading_end(&second);
 }
 
-Test(config_print, help_has_every_key_that_is_printed)
+Test(config_print, help_describes_keys)
 {
     struct nk_buf help;
     nk_buf_init(&help);
     nk_config_help("norikv-server", &help);
     nk_buf_append_u8(&help, 0);
     expect_line(&help, "usage: norikv-server --node-id ID --data-dir DIR [flags]\n");
-    expect_line(&help,
-                "\n  rpc_addr                          where the gateway serves gRPC; port 0: any "
-                "free one; flag --rpc-addr or --grpc-addr (default 0.0.0.0:7447)\n");
-    expect_line(&help,
-                "\n  node_id                           name of this node, unique in the cluster; "
-                "flag --node-id (required)\n");
+    expect_line(
+        &help,
+        "\n  rpc_addr                          Address on which the gateway serves gRPC. Port 0 "
+        "selects a free port (default 0.0.0.0:7447; flag --rpc-addr or --grpc-addr)\n");
+    expect_line(&help, "\n  node_id                           Unique name of this node (required; "
+                       "flag --node-id)\n");
     expect_line(&help, "\n  lsm.fanout ");
     expect_line(&help,
-                "\n  telemetry.prometheus.enabled      whether /metrics is served (default true)");
+                "\n  telemetry.prometheus.enabled      Serve metrics at /metrics (default true)");
     expect_line(&help, "; not used yet)\n");
     nk_buf_deinit(&help);
 }

@@ -1,4 +1,4 @@
-/* The types, each through a key that has it. */
+/* Tests each value type through a key of that type. */
 
 #include <stdio.h>
 
@@ -11,7 +11,7 @@
 
 TestSuite(config_value, .timeout = 10);
 
-/* Whether --set `key`=`text` is accepted. */
+/* Returns whether `--set key=text` is accepted. */
 static bool accepts(const char *key, const char *text)
 {
     struct nk_buf flag;
@@ -38,18 +38,18 @@ static bool accepts(const char *key, const char *text)
 struct value_case {
     const char *key;
     const char *text;
-    bool right;
+    bool valid;
 };
 
 static void check(const struct value_case *cases, size_t count)
 {
     for (size_t i = 0; i < count; i++) {
-        cr_expect_eq(accepts(cases[i].key, cases[i].text), cases[i].right, "case %zu: %s=%s", i,
+        cr_expect_eq(accepts(cases[i].key, cases[i].text), cases[i].valid, "case %zu: %s=%s", i,
                      cases[i].key, cases[i].text);
     }
 }
 
-Test(config_value, numbers_are_decimal_and_in_their_range)
+Test(config_value, numbers_must_be_decimal_and_in_range)
 {
     static const struct value_case cases[] = {
         {"cluster.total_shards", "1", true},
@@ -74,7 +74,7 @@ struct size_case {
     uint64_t size;
 };
 
-Test(config_value, sizes_may_have_a_binary_unit)
+Test(config_value, sizes_accept_binary_units)
 {
     static const struct size_case cases[] = {
         {"67108864", 64 * NK_MIB}, {"64MiB", 64 * NK_MIB}, {"64 MiB", 64 * NK_MIB},
@@ -99,7 +99,7 @@ Test(config_value, sizes_may_have_a_binary_unit)
     check(wrong, NK_COUNT_OF(wrong));
 }
 
-Test(config_value, bools_are_true_or_false)
+Test(config_value, bools_must_be_true_or_false)
 {
     static const struct value_case cases[] = {
         {"telemetry.prometheus.enabled", "true", true},
@@ -111,7 +111,7 @@ Test(config_value, bools_are_true_or_false)
     check(cases, NK_COUNT_OF(cases));
 }
 
-Test(config_value, node_ids_are_short_and_plain)
+Test(config_value, validates_node_ids)
 {
     static const struct value_case cases[] = {
         {"node_id", "a", true},
@@ -126,7 +126,7 @@ Test(config_value, node_ids_are_short_and_plain)
     check(cases, NK_COUNT_OF(cases));
 }
 
-Test(config_value, paths_have_no_control_characters)
+Test(config_value, paths_must_be_printable_utf8)
 {
     static const struct value_case cases[] = {
         {"data_dir", "/var/lib/nori kv", true},
@@ -136,19 +136,22 @@ Test(config_value, paths_have_no_control_characters)
         {"data_dir", "/a\nb", false},
         {"data_dir", "/a\x7f", false},
         {"data_dir", "/\xf0\x9f\x8c\x8a", true},
-        {"data_dir", "/\xc2\x88", false},         /* C1 */
-        {"data_dir", "/\xe2\x80\xa8", false},     /* line separator */
-        {"data_dir", "/\xff", false},             /* no UTF-8 */
-        {"data_dir", "/\xc3", false},             /* cut */
-        {"data_dir", "/\xc3(", false},            /* not continued */
-        {"data_dir", "/\xc0\xaf", false},         /* too long for its number */
-        {"data_dir", "/\xed\xa0\x80", false},     /* surrogate */
-        {"data_dir", "/\xf4\x90\x80\x80", false}, /* beyond the last */
+        /* A C1 control character and a line separator are rejected. */
+        {"data_dir", "/\xc2\x88", false},
+        {"data_dir", "/\xe2\x80\xa8", false},
+
+        /* The remaining values are not valid UTF-8. */
+        {"data_dir", "/\xff", false},
+        {"data_dir", "/\xc3", false},
+        {"data_dir", "/\xc3(", false},
+        {"data_dir", "/\xc0\xaf", false},
+        {"data_dir", "/\xed\xa0\x80", false},
+        {"data_dir", "/\xf4\x90\x80\x80", false},
     };
     check(cases, NK_COUNT_OF(cases));
 }
 
-Test(config_value, addresses_know_whether_port_0_makes_sense)
+Test(config_value, allows_port_0_only_for_listening)
 {
     static const struct value_case cases[] = {
         {"rpc_addr", "host:0", true},
@@ -168,7 +171,7 @@ Test(config_value, addresses_know_whether_port_0_makes_sense)
     check(cases, NK_COUNT_OF(cases));
 }
 
-Test(config_value, a_host_has_neither_port_nor_brackets)
+Test(config_value, host_rejects_port_and_brackets)
 {
     static const struct value_case cases[] = {
         {"advertise_host", "", true},
@@ -185,14 +188,16 @@ Test(config_value, a_host_has_neither_port_nor_brackets)
     check(cases, NK_COUNT_OF(cases));
     char host[256];
     memset(host, 'a', sizeof host);
-    host[241] = '\0'; /* as "tcp://[" host "]:65535" it has 255 bytes */
+
+    /* With this length, "tcp://[host]:65535" has exactly 255 bytes. */
+    host[241] = '\0';
     cr_expect(accepts("advertise_host", host));
     host[241] = 'a';
     host[242] = '\0';
     cr_expect_not(accepts("advertise_host", host));
 }
 
-Test(config_value, lists_hold_64_items)
+Test(config_value, lists_are_limited_to_64_items)
 {
     char text[1024];
     size_t size = 0;

@@ -1,4 +1,3 @@
-/* The wall clock of a machine whose clock is wrong. */
 
 #include <criterion/criterion.h>
 #include <sys/syscall.h>
@@ -9,9 +8,11 @@
 
 TestSuite(env_posix_clock, .timeout = 10);
 
-static const struct timespec *set_wall; /* NULL: as the system has it */
+/* Overrides the wall clock unless it is NULL. */
+static const struct timespec *set_wall;
 
-/* Replaces the one of the C library in this program: Linux refuses to set such a time. */
+/* Replaces the libc function, because Linux does not allow setting the clock to a time before
+ * 1970. */
 int clock_gettime(clockid_t clock, struct timespec *out_now)
 {
     if (clock == CLOCK_REALTIME && set_wall != NULL) {
@@ -21,7 +22,7 @@ int clock_gettime(clockid_t clock, struct timespec *out_now)
     return (int)syscall(SYS_clock_gettime, clock, out_now);
 }
 
-Test(env_posix_clock, a_time_before_1970_is_0_and_not_the_far_future)
+Test(env_posix_clock, clamps_time_before_1970_to_zero)
 {
     static const struct timespec early = {.tv_sec = -4379, .tv_nsec = 5000000};
     static const struct timespec first = {.tv_sec = 1, .tv_nsec = 5000000};

@@ -1,5 +1,4 @@
-/* Where a process listens.  Families and names are tested with real clients in
- * tests/system/surroundings_test.py. */
+/* Address families and host names are tested with real clients in the system tests. */
 
 #include <criterion/criterion.h>
 
@@ -11,7 +10,7 @@
 
 #include "common/env_posix/env_posix.h"
 
-#include "place.h"
+#include "temp_dir.h"
 
 TestSuite(env_posix_listen, .timeout = 20);
 
@@ -29,19 +28,19 @@ static void expect_bind(const char *address, enum nk_err err, const char *what)
     env_posix_unbind(&listener);
 }
 
-Test(env_posix_listen, a_port_that_is_taken_is_named)
+Test(env_posix_listen, reports_address_in_use)
 {
     struct reason reason;
     struct env_posix_listener first;
     cr_assert_eq(env_posix_listen("127.0.0.1:0", &first, reason_init(&reason)), NK_OK);
     cr_expect_eq(first.count, 1);
-    cr_expect_neq(strcmp(first.address, "127.0.0.1:0"), 0, "it says which port");
+    cr_expect_neq(strcmp(first.address, "127.0.0.1:0"), 0, "the address must contain the bound port");
     expect_bind(first.address, NK_CONFLICT, "address already in use");
     env_posix_unbind(&first);
     expect_bind(first.address, NK_OK, "");
 }
 
-Test(env_posix_listen, what_is_no_address_of_this_machine_is_explained)
+Test(env_posix_listen, reports_invalid_address)
 {
     expect_bind("203.0.113.1:0", NK_IO, "Cannot assign requested address");
     expect_bind("nonsense", NK_INVALID,
@@ -50,16 +49,16 @@ Test(env_posix_listen, what_is_no_address_of_this_machine_is_explained)
 
 static int connect_to(int listener)
 {
-    struct sockaddr_in place;
-    socklen_t size = sizeof place;
-    cr_assert_eq(getsockname(listener, (struct sockaddr *)(void *)&place, &size), 0);
+    struct sockaddr_in bound;
+    socklen_t size = sizeof bound;
+    cr_assert_eq(getsockname(listener, (struct sockaddr *)(void *)&bound, &size), 0);
     int client = socket(AF_INET, SOCK_STREAM, 0);
-    cr_assert_eq(connect(client, (const struct sockaddr *)(const void *)&place, size), 0);
+    cr_assert_eq(connect(client, (const struct sockaddr *)(const void *)&bound, size), 0);
     return client;
 }
 
-/* Connections of a former process linger; its port is free nevertheless. */
-Test(env_posix_listen, a_connection_that_lingers_does_not_take_the_port)
+/* A port must be reusable while connections of a previous process are in TIME_WAIT. */
+Test(env_posix_listen, rebinds_port_in_time_wait)
 {
     struct reason reason;
     struct env_posix_listener listener;
@@ -67,31 +66,33 @@ Test(env_posix_listen, a_connection_that_lingers_does_not_take_the_port)
     int client = connect_to(listener.fds[0]);
     int served = accept(listener.fds[0], NULL, NULL);
     cr_assert_geq(served, 0);
-    (void)close(served); /* the side that closes first keeps the port in TIME_WAIT */
+
+    /* The side that closes first enters TIME_WAIT. */
+    (void)close(served);
     (void)close(client);
     env_posix_unbind(&listener);
     expect_bind(listener.address, NK_OK, "");
 }
 
-static void answer(void *ctx, int fd)
+static void write_byte(void *ctx, int fd)
 {
     (void)ctx;
     cr_expect_eq(write(fd, "x", 1), 1);
     (void)close(fd);
 }
 
-Test(env_posix_listen, further_sockets_are_served_by_a_thread)
+Test(env_posix_listen, accepts_on_additional_sockets)
 {
     struct reason reason;
     struct env_posix_listener listener;
     struct env_posix_listener other;
     struct env_posix_acceptor *acceptor = NULL;
     cr_assert_eq(env_posix_listen("127.0.0.1:0", &listener, reason_init(&reason)), NK_OK);
-    env_posix_accept_start(&listener, answer, NULL, &acceptor);
+    env_posix_accept_start(&listener, write_byte, NULL, &acceptor);
     cr_expect_null(acceptor, "one socket needs no thread");
     cr_assert_eq(env_posix_listen("127.0.0.1:0", &other, reason_init(&reason)), NK_OK);
     listener.fds[listener.count++] = other.fds[0];
-    env_posix_accept_start(&listener, answer, NULL, &acceptor);
+    env_posix_accept_start(&listener, write_byte, NULL, &acceptor);
     for (int i = 0; i < 3; i++) {
         char byte = 0;
         int client = connect_to(other.fds[0]);

@@ -1,4 +1,4 @@
-/* Log lines, to the byte, but for their time. */
+/* Compares log lines byte for byte, except for their timestamps. */
 
 #include <criterion/criterion.h>
 
@@ -40,7 +40,7 @@ static void pipe_log_close(struct pipe_log *log)
     (void)close(log->write_fd);
 }
 
-/* One read gives what was written, since nothing else reads. */
+/* Reads everything that has been written since the last call. */
 static size_t read_line(struct pipe_log *log, char *out, size_t size)
 {
     ssize_t got = read(log->read_fd, out, size - 1);
@@ -64,7 +64,7 @@ static void expect_line(struct pipe_log *log, const char *before_stamp, const ch
     }
 }
 
-Test(env_posix_log, an_event_is_one_json_object_on_one_line)
+Test(env_posix_log, writes_one_json_object_per_line)
 {
     struct pipe_log log;
     pipe_log_open(&log, true);
@@ -79,7 +79,7 @@ Test(env_posix_log, an_event_is_one_json_object_on_one_line)
     pipe_log_close(&log);
 }
 
-Test(env_posix_log, text_is_for_people)
+Test(env_posix_log, writes_text_format)
 {
     struct pipe_log log;
     pipe_log_open(&log, false);
@@ -96,7 +96,7 @@ struct escape_case {
     const char *printed;
 };
 
-Test(env_posix_log, whatever_a_text_holds_the_line_is_json)
+Test(env_posix_log, escapes_arbitrary_strings)
 {
     static const struct escape_case cases[] = {
         {"", ""},
@@ -106,13 +106,17 @@ Test(env_posix_log, whatever_a_text_holds_the_line_is_json)
         {"\xc3\xa9\xe2\x82\xac\xf0\x9f\x98\x80", "\xc3\xa9\xe2\x82\xac\xf0\x9f\x98\x80"},
         {"\xff", "\\ufffd"},
         {"a\x80z", "a\\ufffdz"},
-        {"\xc3", "\\ufffd"},                                  /* the text ends too early */
-        {"\xe2\x82", "\\ufffd\\ufffd"},                       /* likewise */
-        {"\xc0\xaf", "\\ufffd\\ufffd"},                       /* not the shortest form */
-        {"\xe0\x80\xaf", "\\ufffd\\ufffd\\ufffd"},            /* likewise */
-        {"\xed\xa0\x80", "\\ufffd\\ufffd\\ufffd"},            /* a surrogate */
-        {"\xf4\x90\x80\x80", "\\ufffd\\ufffd\\ufffd\\ufffd"}, /* beyond U+10FFFF */
-        {"\xf0\x8f\xbf\xbf", "\\ufffd\\ufffd\\ufffd\\ufffd"}, /* not the shortest form */
+        /* Truncated sequences are invalid. */
+        {"\xc3", "\\ufffd"},
+        {"\xe2\x82", "\\ufffd\\ufffd"},
+        /* Overlong encodings are invalid. */
+        {"\xc0\xaf", "\\ufffd\\ufffd"},
+        {"\xe0\x80\xaf", "\\ufffd\\ufffd\\ufffd"},
+        /* Surrogates are invalid. */
+        {"\xed\xa0\x80", "\\ufffd\\ufffd\\ufffd"},
+        /* Code points above U+10FFFF are invalid. */
+        {"\xf4\x90\x80\x80", "\\ufffd\\ufffd\\ufffd\\ufffd"},
+        {"\xf0\x8f\xbf\xbf", "\\ufffd\\ufffd\\ufffd\\ufffd"},
         {"\xf4\x8f\xbf\xbf\xed\x9f\xbf", "\xf4\x8f\xbf\xbf\xed\x9f\xbf"},
     };
     struct pipe_log log;
@@ -129,21 +133,23 @@ Test(env_posix_log, whatever_a_text_holds_the_line_is_json)
     pipe_log_close(&log);
 }
 
-Test(env_posix_log, levels_below_the_minimum_are_silent)
+Test(env_posix_log, filters_by_level)
 {
     struct pipe_log log;
     pipe_log_open(&log, false);
-    nk_log_debug(&log.log, "t", "unheard", NK_LOG_NUMBER("n", 1));
-    nk_log_info(&log.log, "t", "heard", NK_LOG_NUMBER("n", 2));
-    expect_line(&log, "", " INFO  t: heard n=2\n");
+    nk_log_debug(&log.log, "t", "hidden", NK_LOG_NUMBER("n", 1));
+    nk_log_info(&log.log, "t", "shown", NK_LOG_NUMBER("n", 2));
+    expect_line(&log, "", " INFO  t: shown n=2\n");
     pipe_log_close(&log);
 }
 
-/* A pipe keeps lines of several writers apart only up to PIPE_BUF. */
-Test(env_posix_log, long_texts_and_many_fields_are_cut_and_the_line_stays_whole)
+/* Writes to a pipe are atomic only up to PIPE_BUF bytes. */
+Test(env_posix_log, truncates_long_lines_to_valid_json)
 {
     static char text[8192];
-    memset(text, '"', sizeof text - 1); /* two bytes each when printed */
+
+    /* Each quote takes two bytes after escaping. */
+    memset(text, '"', sizeof text - 1);
     struct pipe_log log;
     pipe_log_open(&log, true);
     struct nk_log_field fields[40];
@@ -163,7 +169,7 @@ Test(env_posix_log, long_texts_and_many_fields_are_cut_and_the_line_stays_whole)
     pipe_log_close(&log);
 }
 
-Test(env_posix_log, events_that_find_no_reader_are_dropped_and_counted)
+Test(env_posix_log, drops_and_counts_events_when_reader_stalls)
 {
     struct pipe_log log;
     pipe_log_open(&log, false);

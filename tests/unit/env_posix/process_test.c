@@ -13,7 +13,7 @@
 
 TestSuite(env_posix_process, .timeout = 20);
 
-Test(env_posix_process, usage_is_that_of_this_process)
+Test(env_posix_process, reports_resource_usage)
 {
     struct env_posix_process posix;
     env_posix_process_init(&posix);
@@ -47,13 +47,16 @@ Test(env_posix_process, cpu_time_is_counted)
     struct nk_process_usage first;
     struct nk_process_usage now;
     cr_assert(process.usage(process.ctx, &first));
-    do { /* it is counted in ticks of 10 ms; the suite's timeout ends a test that waits in vain */
+
+    /* CPU time advances in ticks of 10 ms. The suite's timeout catches a value that never
+     * changes. */
+    do {
         cr_assert(process.usage(process.ctx, &now));
     } while (now.cpu_us == first.cpu_us);
     cr_expect_gt(now.cpu_us, first.cpu_us);
 }
 
-Test(env_posix_process, the_limit_of_files_is_raised_as_far_as_it_may_be)
+Test(env_posix_process, raises_file_limit_to_hard_limit)
 {
     struct rlimit before;
     cr_assert_eq(getrlimit(RLIMIT_NOFILE, &before), 0);
@@ -64,7 +67,7 @@ Test(env_posix_process, the_limit_of_files_is_raised_as_far_as_it_may_be)
     cr_assert_eq(getrlimit(RLIMIT_NOFILE, &after), 0);
     cr_expect_eq(after.rlim_cur, before.rlim_max);
     cr_expect_eq(after.rlim_max, before.rlim_max);
-    cr_expect_eq(env_posix_raise_file_limit(), before.rlim_max, "again it changes nothing");
+    cr_expect_eq(env_posix_raise_file_limit(), before.rlim_max, "the call must be idempotent");
 }
 
 Test(env_posix_process, seeds_differ)
@@ -72,10 +75,12 @@ Test(env_posix_process, seeds_differ)
     uint64_t first = env_posix_random_seed();
     uint64_t second = env_posix_random_seed();
     cr_expect_neq(first, 0);
-    cr_expect_neq(first, second); /* one run in 2^64 fails */
+
+    /* The chance of a spurious failure is 2^-64. */
+    cr_expect_neq(first, second);
 }
 
-Test(env_posix_process, the_monotonic_clock_goes_on)
+Test(env_posix_process, monotonic_clock_advances)
 {
     struct nk_clock clock = env_posix_clock();
     uint64_t start = nk_mono_us(&clock);
@@ -94,7 +99,7 @@ static bool is_readable(int fd)
     return poll(&wait, 1, 0) == 1;
 }
 
-Test(env_posix_process, stop_signals_wait_at_the_descriptor_and_kill_nobody)
+Test(env_posix_process, delivers_stop_signals_to_descriptor)
 {
     int fd = -1;
     cr_assert_eq(env_posix_stop_fd(&fd), NK_OK);
@@ -110,7 +115,7 @@ Test(env_posix_process, stop_signals_wait_at_the_descriptor_and_kill_nobody)
     (void)close(fd);
 }
 
-static void take_away(int signal_number, bool ignore)
+static void disable_signal(int signal_number, bool ignore)
 {
     sigset_t set;
     (void)sigemptyset(&set);
@@ -122,11 +127,13 @@ static void take_away(int signal_number, bool ignore)
     }
 }
 
-Test(env_posix_process, a_signal_that_was_ignored_stays_ignored)
+Test(env_posix_process, ignored_signals_stay_ignored)
 {
     static const struct {
         int signal_number;
-        bool ignored; /* else blocked */
+
+        /* If false, the signal is blocked instead. */
+        bool ignored;
         bool stops;
     } cases[] = {
         {SIGHUP, true, false},  {SIGINT, true, false}, {SIGTERM, true, false},
@@ -137,10 +144,10 @@ Test(env_posix_process, a_signal_that_was_ignored_stays_ignored)
         cr_assert_geq(child, 0);
         if (child == 0) {
             int fd = -1;
-            take_away(cases[i].signal_number, cases[i].ignored);
-            bool right = env_posix_stop_fd(&fd) == NK_OK && raise(cases[i].signal_number) == 0 &&
-                         is_readable(fd) == cases[i].stops;
-            _exit(right ? 0 : 1);
+            disable_signal(cases[i].signal_number, cases[i].ignored);
+            bool passed = env_posix_stop_fd(&fd) == NK_OK && raise(cases[i].signal_number) == 0 &&
+                          is_readable(fd) == cases[i].stops;
+            _exit(passed ? 0 : 1);
         }
         int status = -1;
         cr_assert_eq(waitpid(child, &status, 0), child);
@@ -148,7 +155,7 @@ Test(env_posix_process, a_signal_that_was_ignored_stays_ignored)
     }
 }
 
-Test(env_posix_process, a_closed_standard_descriptor_is_opened)
+Test(env_posix_process, reopens_closed_standard_descriptors)
 {
     pid_t child = fork();
     cr_assert_geq(child, 0);
@@ -164,7 +171,7 @@ Test(env_posix_process, a_closed_standard_descriptor_is_opened)
     cr_expect_eq(status, 0);
 }
 
-Test(env_posix_process, it_ends_when_the_other_end_of_the_pipe_is_closed)
+Test(env_posix_process, exits_when_pipe_is_closed)
 {
     int fds[2];
     cr_assert_eq(pipe(fds), 0);
@@ -184,7 +191,7 @@ Test(env_posix_process, it_ends_when_the_other_end_of_the_pipe_is_closed)
     cr_expect(WIFSIGNALED(status));
 }
 
-Test(env_posix_process, processors_are_those_of_the_affinity_mask)
+Test(env_posix_process, core_count_follows_affinity_mask)
 {
     cpu_set_t one;
     CPU_ZERO(&one);

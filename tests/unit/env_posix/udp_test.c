@@ -1,4 +1,3 @@
-/* Datagrams between sockets of this machine, and lookups. */
 
 #include <criterion/criterion.h>
 
@@ -8,7 +7,7 @@
 
 #include "common/env_posix/env_posix.h"
 
-#include "place.h"
+#include "temp_dir.h"
 
 TestSuite(env_posix_udp, .timeout = 60);
 
@@ -43,7 +42,7 @@ static void expect_datagram(struct env_posix_udp *at, const char *text,
     cr_expect_not(udp.ops->receive(udp.ctx, &source, data, sizeof data, &size));
 }
 
-Test(env_posix_udp, datagrams_pass_both_ways_and_are_cut_to_the_room)
+Test(env_posix_udp, exchanges_and_truncates_datagrams)
 {
     static const char *const addresses[] = {"127.0.0.1:0", "0.0.0.0:0", "localhost:0"};
     for (size_t i = 0; i < 3; i++) {
@@ -64,12 +63,12 @@ Test(env_posix_udp, datagrams_pass_both_ways_and_are_cut_to_the_room)
     }
 }
 
-Test(env_posix_udp, a_port_is_for_one_process)
+Test(env_posix_udp, rejects_port_in_use)
 {
     struct env_posix_udp *udp = open_udp("127.0.0.1:0");
-    struct nk_udp contract = env_posix_udp(udp);
+    struct nk_udp interface = env_posix_udp(udp);
     char address[32];
-    (void)snprintf(address, sizeof address, "127.0.0.1:%u", contract.ops->port(contract.ctx));
+    (void)snprintf(address, sizeof address, "127.0.0.1:%u", interface.ops->port(interface.ctx));
     struct reason reason;
     struct env_posix_udp *second = NULL;
     cr_expect_eq(env_posix_udp_open(address, &second, reason_init(&reason)), NK_CONFLICT);
@@ -77,8 +76,8 @@ Test(env_posix_udp, a_port_is_for_one_process)
     env_posix_udp_close(&udp);
 }
 
-/* What a process that is gone leaves behind: ICMP says that nothing listens there. */
-Test(env_posix_udp, an_error_of_a_former_datagram_hides_none_that_has_come)
+/* Sending to a closed port triggers an ICMP port unreachable error. */
+Test(env_posix_udp, icmp_error_does_not_hide_datagram)
 {
     struct env_posix_udp *a = open_udp("127.0.0.1:0");
     struct env_posix_udp *b = open_udp("127.0.0.1:0");
@@ -86,11 +85,11 @@ Test(env_posix_udp, an_error_of_a_former_datagram_hides_none_that_has_come)
     struct nk_udp at_a = env_posix_udp(a);
     struct nk_udp at_b = env_posix_udp(b);
     struct nk_udp at_gone = env_posix_udp(gone);
-    struct nk_endpoint nobody = loopback(&at_gone);
+    struct nk_endpoint closed_port = loopback(&at_gone);
     struct nk_endpoint address_a = loopback(&at_a);
     struct nk_endpoint address_b = loopback(&at_b);
     env_posix_udp_close(&gone);
-    at_a.ops->send(at_a.ctx, &nobody, nk_bytes_of_string("x"));
+    at_a.ops->send(at_a.ctx, &closed_port, nk_bytes_of_string("x"));
     at_b.ops->send(at_b.ctx, &address_a, nk_bytes_of_string("y"));
     expect_datagram(a, "y", &address_b);
     env_posix_udp_close(&a);
@@ -110,7 +109,7 @@ static size_t look_up(const struct nk_udp *udp, const char *const *addresses, si
     return found;
 }
 
-Test(env_posix_udp, names_and_literals_are_looked_up_together)
+Test(env_posix_udp, resolves_names_and_literals)
 {
     static const char *const addresses[] = {"10.1.2.3:7", "no-such-host.invalid:8",
                                             "[2001:db8::1]:9"};
@@ -119,12 +118,12 @@ Test(env_posix_udp, names_and_literals_are_looked_up_together)
         {{0x20, 0x01, 0x0d, 0xb8, [15] = 1}, 9},
     };
     struct env_posix_udp *udp = open_udp("127.0.0.1:0");
-    struct nk_udp contract = env_posix_udp(udp);
+    struct nk_udp interface = env_posix_udp(udp);
     struct nk_endpoint found[8];
-    cr_assert_eq(look_up(&contract, addresses, 3, found, 8), 2);
+    cr_assert_eq(look_up(&interface, addresses, 3, found, 8), 2);
     cr_expect(nk_endpoint_equal(&found[0], &expected[0]));
     cr_expect(nk_endpoint_equal(&found[1], &expected[1]));
-    cr_expect_eq(look_up(&contract, addresses, 3, found, 1), 1);
+    cr_expect_eq(look_up(&interface, addresses, 3, found, 1), 1);
     env_posix_udp_close(&udp);
 }
 
@@ -140,22 +139,24 @@ static size_t thread_count(void)
     return count;
 }
 
-Test(env_posix_udp, a_lookup_under_way_does_not_hold_the_end)
+Test(env_posix_udp, close_does_not_wait_for_lookup)
 {
     size_t threads = thread_count();
     static const char *const addresses[] = {"no-such-host.invalid:8"};
     for (size_t i = 0; i < 20; i++) {
         struct env_posix_udp *udp = open_udp("127.0.0.1:0");
-        struct nk_udp contract = env_posix_udp(udp);
-        cr_assert_eq(contract.ops->look_up(contract.ctx, addresses, 1), NK_OK);
+        struct nk_udp interface = env_posix_udp(udp);
+        cr_assert_eq(interface.ops->look_up(interface.ctx, addresses, 1), NK_OK);
         env_posix_udp_close(&udp);
     }
-    while (thread_count() > threads) { /* a sanitizer would take what they have for leaks */
+
+    /* Wait for the lookup threads, because LeakSanitizer would report their memory as leaked. */
+    while (thread_count() > threads) {
         (void)poll(NULL, 0, 1);
     }
 }
 
-Test(env_posix_udp, a_host_is_told_as_the_addresses_that_it_stands_for)
+Test(env_posix_udp, lists_addresses_of_host)
 {
     static const struct {
         const char *address;

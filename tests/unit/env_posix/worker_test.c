@@ -1,4 +1,4 @@
-/* Jobs, one at a time; many at once are in tests/stress/worker_stress.c. */
+/* Concurrent submission is tested in tests/stress/worker_stress.c. */
 
 #include <criterion/criterion.h>
 
@@ -10,7 +10,7 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 
-#include "place.h"
+#include "temp_dir.h"
 
 TestSuite(env_posix_worker, .timeout = 20);
 
@@ -31,7 +31,7 @@ static void rig_open(struct rig *rig)
     rig->source = env_posix_loop_source(rig->posix);
 }
 
-/* Waits as a loop does, until `count` jobs are done. */
+/* Waits, as the event loop does, until `count` jobs have completed. */
 static void rig_wait(struct rig *rig, size_t count)
 {
     size_t done = 0;
@@ -53,9 +53,13 @@ struct task {
     pthread_t ran_on;
     pthread_t done_on;
     int ran_nice;
-    int wait_fd; /* >= 0: run() reads a byte from it first */
+
+    /* If this is a valid descriptor, the job blocks until it can read a byte from it. */
+    int wait_fd;
     size_t *order;
-    size_t ran_as; /* its place in `order` */
+
+    /* The job's position in the execution order. */
+    size_t ran_as;
     size_t done_count;
 };
 
@@ -86,7 +90,7 @@ static struct task task_of(int wait_fd, size_t *order)
         .job = {.run = task_run, .done = task_done}, .wait_fd = wait_fd, .order = order};
 }
 
-Test(env_posix_worker, a_job_runs_elsewhere_and_is_done_on_the_loop)
+Test(env_posix_worker, runs_job_on_worker_and_done_on_loop)
 {
     struct rig rig;
     rig_open(&rig);
@@ -103,7 +107,7 @@ Test(env_posix_worker, a_job_runs_elsewhere_and_is_done_on_the_loop)
     env_posix_worker_close(&rig.posix);
 }
 
-Test(env_posix_worker, background_work_lets_others_go_first)
+Test(env_posix_worker, background_lane_has_lower_priority)
 {
     struct rig rig;
     rig_open(&rig);
@@ -118,13 +122,15 @@ Test(env_posix_worker, background_work_lets_others_go_first)
     env_posix_worker_close(&rig.posix);
 }
 
-Test(env_posix_worker, the_log_lane_keeps_the_order)
+Test(env_posix_worker, log_lane_preserves_order)
 {
     enum { COUNT = 500 };
     static struct task tasks[COUNT];
     struct rig rig;
     rig_open(&rig);
-    size_t order = 0; /* unprotected: one thread runs them all */
+
+    /* The counter needs no lock because the lane has a single thread. */
+    size_t order = 0;
     for (size_t i = 0; i < COUNT; i++) {
         tasks[i] = task_of(-1, &order);
         cr_assert_eq(nk_worker_submit(&rig.worker, NK_LANE_LOG, &tasks[i].job), NK_OK);
@@ -136,7 +142,7 @@ Test(env_posix_worker, the_log_lane_keeps_the_order)
     env_posix_worker_close(&rig.posix);
 }
 
-Test(env_posix_worker, a_full_lane_refuses_and_the_others_go_on)
+Test(env_posix_worker, full_lane_does_not_block_other_lanes)
 {
     static struct task tasks[NK_WORKER_JOBS_MAX + 1];
     int gate[2];
@@ -154,7 +160,7 @@ Test(env_posix_worker, a_full_lane_refuses_and_the_others_go_on)
         taken += err == NK_OK;
     }
     cr_expect_eq(err, NK_BUSY);
-    /* The thread may or may not have taken the blocker from the queue by then. */
+    /* The worker may or may not have dequeued the blocking job yet. */
     cr_expect_geq(taken, NK_WORKER_JOBS_MAX - 1);
 
     struct task other = task_of(-1, NULL);
@@ -169,7 +175,7 @@ Test(env_posix_worker, a_full_lane_refuses_and_the_others_go_on)
     (void)close(gate[1]);
 }
 
-Test(env_posix_worker, finish_runs_what_was_taken_and_takes_no_more)
+Test(env_posix_worker, finish_drains_and_rejects_new_jobs)
 {
     enum { COUNT = 100 };
     static struct task tasks[COUNT];
@@ -189,8 +195,8 @@ Test(env_posix_worker, finish_runs_what_was_taken_and_takes_no_more)
     cr_expect_eq(late.done_count, 0);
 }
 
-/* A disk may hang for ever; the end of the process must not. */
-Test(env_posix_worker, finish_gives_up_on_a_job_that_does_not_end)
+/* A hung disk must not prevent the process from exiting. */
+Test(env_posix_worker, finish_times_out_on_hung_job)
 {
     int gate[2];
     cr_assert_eq(pipe(gate), 0);
@@ -214,7 +220,7 @@ static bool is_readable(int fd)
     return poll(&wait, 1, 0) == 1;
 }
 
-Test(env_posix_worker, a_ring_before_sleep_prevents_it_and_one_after_ends_it)
+Test(env_posix_worker, wakeup_prevents_or_interrupts_sleep)
 {
     struct rig rig;
     rig_open(&rig);
@@ -223,7 +229,7 @@ Test(env_posix_worker, a_ring_before_sleep_prevents_it_and_one_after_ends_it)
     uint64_t seen = source->ops->wakeups(source->ctx);
     nk_worker_wake(&rig.worker);
     cr_expect(!source->ops->sleep(source->ctx, seen));
-    cr_expect(!is_readable(source->fd), "nobody slept: a system call was wasted");
+    cr_expect(!is_readable(source->fd), "the eventfd must not be written while the loop is awake");
 
     seen = source->ops->wakeups(source->ctx);
     cr_assert(source->ops->sleep(source->ctx, seen));
@@ -237,7 +243,9 @@ Test(env_posix_worker, a_ring_before_sleep_prevents_it_and_one_after_ends_it)
 
     seen = source->ops->wakeups(source->ctx);
     cr_assert(source->ops->sleep(source->ctx, seen));
-    source->ops->awake(source->ctx, false); /* a timeout */
+
+    /* Simulate a poll timeout. */
+    source->ops->awake(source->ctx, false);
     cr_expect_eq(source->ops->wakeups(source->ctx), seen);
     env_posix_worker_close(&rig.posix);
 }

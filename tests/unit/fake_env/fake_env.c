@@ -17,8 +17,8 @@ struct fake_env_job {
 /* The network of the role that sent a frame last. fake_env_deliver uses its cluster ID. */
 static const struct sim_net *last_sender;
 
-/* Counts a call; not NK_OK: it has to fail with that. */
-static enum nk_err call(struct fake_env *fake, enum fake_env_call which)
+/* Counts a call, and returns the error to inject or NK_OK. */
+static enum nk_err count_call(struct fake_env *fake, enum fake_env_call which)
 {
     struct fake_env_fault *fault = &fake->faults[which];
     fake->calls[which]++;
@@ -69,10 +69,10 @@ static const struct nk_log_ops log_ops = {log_event};
 static enum nk_err net_open(void *ctx, const char *address)
 {
     (void)address;
-    return call(ctx, FAKE_ENV_NET_OPEN);
+    return count_call(ctx, FAKE_ENV_NET_OPEN);
 }
 
-static void keep(struct fake_env *fake, nk_peer to, struct nk_bytes bytes)
+static void record_frame(struct fake_env *fake, nk_peer to, struct nk_bytes bytes)
 {
     fake->frames =
         nk_grow(fake->frames, fake->frame_count, &fake->frame_capacity, sizeof *fake->frames);
@@ -87,9 +87,9 @@ static void keep(struct fake_env *fake, nk_peer to, struct nk_bytes bytes)
 static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes frame)
 {
     last_sender = &((struct fake_env *)ctx)->net;
-    enum nk_err err = call(ctx, FAKE_ENV_NET_SEND);
+    enum nk_err err = count_call(ctx, FAKE_ENV_NET_SEND);
     if (err == NK_OK) {
-        keep(ctx, to->number, frame);
+        record_frame(ctx, to->number, frame);
     }
     return err;
 }
@@ -97,7 +97,7 @@ static enum nk_err net_send(void *ctx, struct sim_peer *to, struct nk_bytes fram
 static void net_publish(void *ctx, struct nk_bytes frame)
 {
     last_sender = &((struct fake_env *)ctx)->net;
-    keep(ctx, 0, frame);
+    record_frame(ctx, 0, frame);
 }
 
 static const struct sim_net_ops net_ops = {net_open, net_send, net_publish};
@@ -112,7 +112,7 @@ static enum nk_err meta_fault(void *ctx, enum sim_meta_call which, bool *out_hap
         [SIM_META_REMOVE] = FAKE_ENV_META_REMOVE,
         [SIM_META_LIST] = FAKE_ENV_META_LIST,
     };
-    enum nk_err err = call(ctx, calls[which]);
+    enum nk_err err = count_call(ctx, calls[which]);
     *out_happens = err == NK_OK;
     return err;
 }
@@ -123,7 +123,7 @@ static enum nk_err worker_submit(void *ctx, enum nk_lane lane, struct nk_job *jo
 {
     struct fake_env *fake = ctx;
     (void)lane;
-    enum nk_err err = call(fake, FAKE_ENV_WORKER_SUBMIT);
+    enum nk_err err = count_call(fake, FAKE_ENV_WORKER_SUBMIT);
     if (err == NK_OK) {
         struct fake_env_job *submitted = nk_alloc(sizeof *submitted);
         submitted->job = job;
@@ -265,7 +265,7 @@ void fake_env_mend(struct fake_env *fake, enum fake_env_call call_kind)
     fake->faults[call_kind] = (struct fake_env_fault){0};
 }
 
-/* ---- Looking at links and frames ---- */
+/* ---- Inspecting links and frames ---- */
 
 nk_peer fake_env_link(const struct fake_env *fake, const char *address)
 {

@@ -1,9 +1,8 @@
 #pragma once
 
-/* A fake environment (common/env) for one role.  The clock stands until the test moves it or lets
- * it run.  Frames that the role sends are kept, and the test looks at them.  Jobs run when the test
- * says so.  Facts and files are in memory.  Each kind of call can be made to fail, the n-th from
- * now. */
+/* A fake implementation of common/env for testing one role. The test controls the clock, decides
+ * when jobs run, and inspects the frames that the role has sent. Metadata and files are stored in
+ * memory. Any kind of call can be made to fail. */
 
 #include "common/base/list.h"
 #include "common/base/units.h"
@@ -12,7 +11,7 @@
 #include "tests/sim/env/env.h"
 #include "tests/sim/env/fs.h"
 
-/* What a test may let fail. */
+/* The kinds of calls that can be made to fail. */
 enum fake_env_call {
     FAKE_ENV_NET_OPEN,
     FAKE_ENV_NET_SEND,
@@ -24,26 +23,37 @@ enum fake_env_call {
     FAKE_ENV_CALL_COUNT,
 };
 
-/* A frame that the role handed over; those that were refused are not here. */
+/* A frame that the role has sent successfully. */
 struct fake_env_frame {
-    nk_peer to; /* 0: published */
+    /* The receiver, or 0 if the frame was published. */
+    nk_peer to;
     enum nk_frame_type type;
-    struct nk_buf bytes; /* the whole frame */
+    struct nk_buf bytes;
 };
 
 struct fake_env_fault {
-    uint64_t countdown; /* 0: none armed; 1: the next call fails */
-    bool lasting;       /* and all after it */
+    /* The number of calls until the failure, where 1 means the next call and 0 means no failure. */
+    uint64_t countdown;
+
+    /* Whether all later calls fail too. */
+    bool lasting;
     enum nk_err err;
 };
 
 struct fake_env {
     struct nk_env env;
-    struct nk_config config; /* the defaults, node_id "n1"; a test may change it before it starts */
-    struct nk_service_context context; /* incarnation 1000 */
-    uint64_t now_us;                   /* starts at one second */
-    uint64_t us_per_look;              /* how far each look at the clock moves it; starts at 0 */
-    uint64_t wall_ms;                  /* starts at 2020-09-13; moves with fake_env_advance */
+
+    /* The default settings with the node ID "n1". A test may change them before it starts the
+     * role. */
+    struct nk_config config;
+    struct nk_service_context context;
+    uint64_t now_us;
+
+    /* The amount by which each read of the monotonic clock advances it. The default is 0. */
+    uint64_t us_per_look;
+
+    /* The wall clock, which starts on 2020-09-13 and advances with fake_env_advance. */
+    uint64_t wall_ms;
 
     struct sim_fs *fs;
     struct sim_net net;
@@ -51,28 +61,38 @@ struct fake_env {
     struct fake_env_frame *frames;
     size_t frame_count;
     size_t frame_capacity;
-    struct nk_list jobs; /* submitted, not yet run */
-    bool in_job;         /* what runs now a worker would run; else it is the loop */
+
+    /* The jobs that have been submitted but have not run. */
+    struct nk_list jobs;
+
+    /* True while a job's run() executes, which in production happens on a worker thread. */
+    bool in_job;
     uint64_t wakes;
     uint64_t calls[FAKE_ENV_CALL_COUNT];
-    uint64_t loop_calls[FAKE_ENV_CALL_COUNT]; /* those that no job has made */
+
+    /* The calls that were made on the event loop rather than in a job. */
+    uint64_t loop_calls[FAKE_ENV_CALL_COUNT];
     struct fake_env_fault faults[FAKE_ENV_CALL_COUNT];
     uint64_t log_counts[NK_LOG_ERROR + 1];
-    char log_message[160];    /* of the last event */
-    struct nk_arena unpacked; /* what fake_env_message returned */
+
+    /* The most recent log message. */
+    char log_message[160];
+
+    /* Owns the messages that fake_env_message returns. */
+    struct nk_arena unpacked;
 };
 
 void fake_env_open(struct fake_env *fake);
 void fake_env_close(struct fake_env *fake);
 
-/* New metrics and health and a higher incarnation, as a process that starts again has them; the
- * links and jobs of the former are gone, facts and files stay. */
+/* Simulates a process restart. Metrics, health and links are reset and the incarnation increases,
+ * while metadata and files are preserved. */
 void fake_env_restart(struct fake_env *fake);
 
 void fake_env_advance(struct fake_env *fake, uint64_t span_ms);
 
-/* The `nth` call of that kind from now (from 1) returns `err` and does nothing; with `lasting` all
- * later ones too, until fake_env_mend. */
+/* Makes the `nth` next call of a kind return `err` without any effect, counting from 1. With
+ * fake_env_fail_from, all later calls fail too until the fault is cleared. */
 void fake_env_fail(struct fake_env *fake, enum fake_env_call call, uint64_t nth, enum nk_err err);
 void fake_env_fail_from(struct fake_env *fake, enum fake_env_call call, uint64_t nth,
                         enum nk_err err);
@@ -80,18 +100,18 @@ void fake_env_mend(struct fake_env *fake, enum fake_env_call call);
 
 /* ---- Links and frames ---- */
 
-/* The role's open link to `address`; 0: there is none. */
+/* Returns the role's link to `address`, or 0 if there is no such link. */
 nk_peer fake_env_link(const struct fake_env *fake, const char *address);
 
-/* Where the role's link `peer` leads; "" if it has no such link. */
+/* Returns the address of a link, or "" if there is no such link. */
 const char *fake_env_address(const struct fake_env *fake, nk_peer peer);
-size_t fake_env_link_count(const struct fake_env *fake); /* open ones */
+size_t fake_env_link_count(const struct fake_env *fake);
 
-/* A partner that opened a link to the role. */
+/* Simulates an incoming connection and returns its peer ID. */
 nk_peer fake_env_partner(struct fake_env *fake);
 
-/* How many frames of that type are kept, and the last of them, decoded; NULL: none.  What is
- * returned lives until fake_env_close. */
+/* Return the number of recorded frames of a type, and the last such frame or NULL. Decoded messages
+ * are valid until fake_env_close. */
 size_t fake_env_sent_count(const struct fake_env *fake, enum nk_frame_type type);
 const ProtobufCMessage *fake_env_sent(struct fake_env *fake, enum nk_frame_type type);
 const ProtobufCMessage *fake_env_message(struct fake_env *fake, const struct fake_env_frame *frame);
@@ -104,12 +124,11 @@ void fake_env_deliver(const struct nk_role_ops *ops, void *role, nk_peer from,
 
 /* ---- Metrics and jobs ---- */
 
-/* The value of a series as it is printed ("raft_term{shard_id=\"3\"}"), a whole number; asserts
- * that it is there. */
+/* Returns the integer value of a series, such as raft_term{shard_id="3"}. The series must exist. */
 uint64_t fake_env_metric(struct fake_env *fake, const char *series);
 
-/* Runs what has been submitted, and what that submits; returns how many. */
+/* Runs all pending jobs, including those that they submit, and returns how many ran. */
 size_t fake_env_run_jobs(struct fake_env *fake);
 
-/* Ticks and runs jobs until a tick submits none. */
+/* Alternates between ticking the role and running its jobs until a tick submits no job. */
 void fake_env_settle(struct fake_env *fake, const struct nk_role_ops *ops, void *role);

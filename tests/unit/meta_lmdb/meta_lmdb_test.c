@@ -1,4 +1,3 @@
-/* The durable facts of a process, on a real disk. */
 
 #include <criterion/criterion.h>
 #include <lmdb.h>
@@ -17,113 +16,113 @@ TestSuite(meta_lmdb, .timeout = 120);
 
 #define VALUE_BYTES_MAX ((size_t)(64 * NK_KIB))
 
-/* An environment in a directory of its own. */
-struct keeping {
+/* An LMDB environment in a temporary directory. */
+struct fixture {
     char directory[64];
     struct nk_meta_lmdb *lmdb;
     struct nk_meta meta;
     char reason[512];
 };
 
-static enum nk_err try_open(struct keeping *keeping)
+static enum nk_err try_open(struct fixture *fixture)
 {
     struct nk_text reason;
-    nk_text_init(&reason, keeping->reason, sizeof keeping->reason);
-    enum nk_err err = nk_meta_lmdb_open(keeping->directory, &keeping->lmdb, &reason);
+    nk_text_init(&reason, fixture->reason, sizeof fixture->reason);
+    enum nk_err err = nk_meta_lmdb_open(fixture->directory, &fixture->lmdb, &reason);
     if (err == NK_OK) {
-        keeping->meta = nk_meta_lmdb_contract(keeping->lmdb);
+        fixture->meta = nk_meta_lmdb_contract(fixture->lmdb);
     }
     return err;
 }
 
-static void make_directory(struct keeping *keeping)
+static void make_directory(struct fixture *fixture)
 {
-    (void)snprintf(keeping->directory, sizeof keeping->directory, "meta_lmdb_test.XXXXXX");
-    cr_assert_not_null(mkdtemp(keeping->directory));
+    (void)snprintf(fixture->directory, sizeof fixture->directory, "meta_lmdb_test.XXXXXX");
+    cr_assert_not_null(mkdtemp(fixture->directory));
 }
 
-static void open_meta(struct keeping *keeping)
+static void open_meta(struct fixture *fixture)
 {
-    make_directory(keeping);
-    cr_assert_eq(try_open(keeping), NK_OK, "%s", keeping->reason);
+    make_directory(fixture);
+    cr_assert_eq(try_open(fixture), NK_OK, "%s", fixture->reason);
 }
 
-Test(meta_lmdb, a_directory_that_is_not_there_is_named_with_the_reason)
+Test(meta_lmdb, missing_directory_error_includes_cause)
 {
-    struct keeping keeping = {.directory = "no_such_directory"};
-    cr_expect_eq(try_open(&keeping), NK_IO);
-    cr_expect_str_eq(keeping.reason,
+    struct fixture fixture = {.directory = "no_such_directory"};
+    cr_expect_eq(try_open(&fixture), NK_IO);
+    cr_expect_str_eq(fixture.reason,
                      "no_such_directory/data.mdb: cannot be opened: No such file or "
                      "directory");
 }
 
-static void reopen(struct keeping *keeping)
+static void reopen(struct fixture *fixture)
 {
-    nk_meta_lmdb_close(&keeping->lmdb);
-    cr_assert_eq(try_open(keeping), NK_OK, "%s", keeping->reason);
+    nk_meta_lmdb_close(&fixture->lmdb);
+    cr_assert_eq(try_open(fixture), NK_OK, "%s", fixture->reason);
 }
 
-static void unlink_files(const struct keeping *keeping)
+static void unlink_files(const struct fixture *fixture)
 {
     static const char *const files[] = {"data.mdb", "lock.mdb"};
     char path[96];
     for (size_t i = 0; i < NK_COUNT_OF(files); i++) {
-        (void)snprintf(path, sizeof path, "%s/%s", keeping->directory, files[i]);
+        (void)snprintf(path, sizeof path, "%s/%s", fixture->directory, files[i]);
         (void)unlink(path);
     }
-    cr_expect_eq(rmdir(keeping->directory), 0);
+    cr_expect_eq(rmdir(fixture->directory), 0);
 }
 
-static void remove_directory(struct keeping *keeping)
+static void remove_directory(struct fixture *fixture)
 {
-    nk_meta_lmdb_close(&keeping->lmdb);
-    unlink_files(keeping);
+    nk_meta_lmdb_close(&fixture->lmdb);
+    unlink_files(fixture);
 }
 
-static enum nk_err put(struct keeping *keeping, const char *key, struct nk_bytes value)
+static enum nk_err put(struct fixture *fixture, const char *key, struct nk_bytes value)
 {
-    return keeping->meta.ops->put(keeping->meta.ctx, nk_bytes_of_string(key), value);
+    return fixture->meta.ops->put(fixture->meta.ctx, nk_bytes_of_string(key), value);
 }
 
-static enum nk_err get(struct keeping *keeping, const char *key, struct nk_buf *out)
+static enum nk_err get(struct fixture *fixture, const char *key, struct nk_buf *out)
 {
-    return keeping->meta.ops->get(keeping->meta.ctx, nk_bytes_of_string(key), out);
+    return fixture->meta.ops->get(fixture->meta.ctx, nk_bytes_of_string(key), out);
 }
 
-Test(meta_lmdb, what_was_put_is_there_after_a_restart)
+Test(meta_lmdb, persists_across_reopen)
 {
-    struct keeping keeping;
-    open_meta(&keeping);
-    cr_assert_eq(put(&keeping, "a", nk_bytes_of_string("1")), NK_OK);
-    cr_assert_eq(put(&keeping, "a", nk_bytes_of_string("two")), NK_OK);
-    cr_assert_eq(put(&keeping, "empty", nk_bytes_of(NULL, 0)), NK_OK);
-    reopen(&keeping);
+    struct fixture fixture;
+    open_meta(&fixture);
+    cr_assert_eq(put(&fixture, "a", nk_bytes_of_string("1")), NK_OK);
+    cr_assert_eq(put(&fixture, "a", nk_bytes_of_string("two")), NK_OK);
+    cr_assert_eq(put(&fixture, "empty", nk_bytes_of(NULL, 0)), NK_OK);
+    reopen(&fixture);
     struct nk_buf value = {0};
     nk_buf_append_string(&value, "what was there");
-    cr_assert_eq(get(&keeping, "a", &value), NK_OK);
+    cr_assert_eq(get(&fixture, "a", &value), NK_OK);
     cr_expect(nk_bytes_equal(nk_buf_bytes(&value), nk_bytes_of_string("two")));
-    cr_assert_eq(get(&keeping, "empty", &value), NK_OK);
+    cr_assert_eq(get(&fixture, "empty", &value), NK_OK);
     cr_expect_eq(value.size, 0);
-    cr_expect_eq(get(&keeping, "b", &value), NK_NOT_FOUND);
+    cr_expect_eq(get(&fixture, "b", &value), NK_NOT_FOUND);
     nk_buf_deinit(&value);
-    remove_directory(&keeping);
+    remove_directory(&fixture);
 }
 
-Test(meta_lmdb, a_removed_key_is_gone_and_a_missing_one_no_error)
+Test(meta_lmdb, remove_is_idempotent)
 {
-    struct keeping keeping;
-    open_meta(&keeping);
-    cr_assert_eq(put(&keeping, "a", nk_bytes_of_string("1")), NK_OK);
-    const struct nk_meta *meta = &keeping.meta;
+    struct fixture fixture;
+    open_meta(&fixture);
+    cr_assert_eq(put(&fixture, "a", nk_bytes_of_string("1")), NK_OK);
+    const struct nk_meta *meta = &fixture.meta;
     cr_expect_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("a")), NK_OK);
     cr_expect_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("a")), NK_OK);
     struct nk_buf value = {0};
-    cr_expect_eq(get(&keeping, "a", &value), NK_NOT_FOUND);
+    cr_expect_eq(get(&fixture, "a", &value), NK_NOT_FOUND);
     nk_buf_deinit(&value);
-    remove_directory(&keeping);
+    remove_directory(&fixture);
 }
 
-static void note_key(void *visitor, struct nk_bytes key, struct nk_bytes value)
+static void collect_record(void *visitor, struct nk_bytes key, struct nk_bytes value)
 {
     struct nk_buf *out = visitor;
     nk_buf_append(out, key);
@@ -132,7 +131,7 @@ static void note_key(void *visitor, struct nk_bytes key, struct nk_bytes value)
     nk_buf_append_u8(out, ';');
 }
 
-Test(meta_lmdb, a_list_has_the_keys_of_its_prefix_in_their_order)
+Test(meta_lmdb, lists_prefix_in_key_order)
 {
     static const struct {
         const char *prefix;
@@ -145,34 +144,34 @@ Test(meta_lmdb, a_list_has_the_keys_of_its_prefix_in_their_order)
         {"zz", ""},
         {"b", ""},
     };
-    struct keeping keeping;
-    open_meta(&keeping);
+    struct fixture fixture;
+    open_meta(&fixture);
     static const char *const keys[] = {"z", "member/b", "a", "memo", "member/a"};
     static const char *const values[] = {"5", "3", "1", "4", "2"};
     for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
-        cr_assert_eq(put(&keeping, keys[i], nk_bytes_of_string(values[i])), NK_OK);
+        cr_assert_eq(put(&fixture, keys[i], nk_bytes_of_string(values[i])), NK_OK);
     }
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct nk_buf listed = {0};
-        const struct nk_meta *meta = &keeping.meta;
-        cr_expect_eq(
-            meta->ops->list(meta->ctx, nk_bytes_of_string(cases[i].prefix), note_key, &listed),
-            NK_OK);
+        const struct nk_meta *meta = &fixture.meta;
+        cr_expect_eq(meta->ops->list(meta->ctx, nk_bytes_of_string(cases[i].prefix), collect_record,
+                                     &listed),
+                     NK_OK);
         cr_expect(nk_bytes_equal(nk_buf_bytes(&listed), nk_bytes_of_string(cases[i].listed)),
                   "case %zu: %.*s", i, (int)listed.size, (const char *)listed.data);
         nk_buf_deinit(&listed);
     }
-    remove_directory(&keeping);
+    remove_directory(&fixture);
 }
 
-Test(meta_lmdb, keys_and_values_may_be_as_long_as_their_limits)
+Test(meta_lmdb, accepts_maximum_key_and_value_sizes)
 {
-    struct keeping keeping;
-    open_meta(&keeping);
+    struct fixture fixture;
+    open_meta(&fixture);
     uint8_t key[255];
     memset(key, 0xff, sizeof key);
     uint8_t *bytes = calloc(1, VALUE_BYTES_MAX + 1);
-    const struct nk_meta *meta = &keeping.meta;
+    const struct nk_meta *meta = &fixture.meta;
     struct nk_bytes name = nk_bytes_of(key, sizeof key);
     cr_expect_eq(meta->ops->put(meta->ctx, name, nk_bytes_of(bytes, VALUE_BYTES_MAX)), NK_OK);
     cr_expect_eq(meta->ops->put(meta->ctx, name, nk_bytes_of(bytes, VALUE_BYTES_MAX + 1)),
@@ -182,86 +181,90 @@ Test(meta_lmdb, keys_and_values_may_be_as_long_as_their_limits)
     cr_expect_eq(value.size, VALUE_BYTES_MAX);
     nk_buf_deinit(&value);
     free(bytes);
-    remove_directory(&keeping);
+    remove_directory(&fixture);
 }
 
-Test(meta_lmdb, the_map_grows_with_what_is_put)
+Test(meta_lmdb, grows_map_when_full)
 {
-    struct keeping keeping;
-    open_meta(&keeping);
+    struct fixture fixture;
+    open_meta(&fixture);
     uint8_t *bytes = malloc(VALUE_BYTES_MAX);
     memset(bytes, 'x', VALUE_BYTES_MAX);
-    for (size_t i = 0; i < 64; i++) { /* 4 MiB in a map of one */
+
+    /* Write 4 MiB into a map that starts at 1 MiB. */
+    for (size_t i = 0; i < 64; i++) {
         char key[8];
         (void)snprintf(key, sizeof key, "k%02u", (unsigned)i);
-        cr_assert_eq(put(&keeping, key, nk_bytes_of(bytes, VALUE_BYTES_MAX)), NK_OK, "%s", key);
+        cr_assert_eq(put(&fixture, key, nk_bytes_of(bytes, VALUE_BYTES_MAX)), NK_OK, "%s", key);
     }
-    reopen(&keeping);
+    reopen(&fixture);
     struct nk_buf value = {0};
-    cr_expect_eq(get(&keeping, "k00", &value), NK_OK);
-    cr_expect_eq(get(&keeping, "k63", &value), NK_OK);
+    cr_expect_eq(get(&fixture, "k00", &value), NK_OK);
+    cr_expect_eq(get(&fixture, "k63", &value), NK_OK);
     cr_expect_eq(value.size, VALUE_BYTES_MAX);
-    cr_expect_eq(put(&keeping, "more", nk_bytes_of(bytes, VALUE_BYTES_MAX)), NK_OK);
+    cr_expect_eq(put(&fixture, "more", nk_bytes_of(bytes, VALUE_BYTES_MAX)), NK_OK);
     nk_buf_deinit(&value);
     free(bytes);
-    remove_directory(&keeping);
+    remove_directory(&fixture);
 }
 
 #define MODEL_KEYS ((size_t)40)
 
-/* Any order of puts and removes, with a restart after each: what was last put is there. */
-Test(meta_lmdb, random_use_with_restarts_agrees_with_a_plain_table)
+/* Applies random puts and removes, reopening the store after each, and compares it with a model. */
+Test(meta_lmdb, matches_model_across_reopens)
 {
     for (uint64_t seed = 1; seed <= 6; seed++) {
-        struct keeping keeping;
-        open_meta(&keeping);
+        struct fixture fixture;
+        open_meta(&fixture);
         struct nk_prng prng;
         nk_prng_init(&prng, seed);
-        uint32_t model[MODEL_KEYS] = {0}; /* size + 1 of the value; 0: none */
+
+        /* The size of each value plus one, or 0 if the key is absent. */
+        uint32_t model[MODEL_KEYS] = {0};
         static uint8_t bytes[VALUE_BYTES_MAX];
         for (size_t step = 0; step < 150; step++) {
             size_t i = nk_prng_below(&prng, MODEL_KEYS);
             char key[16];
             (void)snprintf(key, sizeof key, "key%zu", i % MODEL_KEYS);
             if (nk_prng_below(&prng, 3) == 0) {
-                cr_assert_eq(keeping.meta.ops->remove(keeping.meta.ctx, nk_bytes_of_string(key)),
+                cr_assert_eq(fixture.meta.ops->remove(fixture.meta.ctx, nk_bytes_of_string(key)),
                              NK_OK);
                 model[i] = 0;
             } else {
                 static const size_t sizes[] = {10, 300, 3000, 20000, VALUE_BYTES_MAX};
                 size_t size = nk_prng_below(&prng, sizes[nk_prng_below(&prng, 5)]);
                 memset(bytes, (int)(size % 251), size);
-                cr_assert_eq(put(&keeping, key, nk_bytes_of(bytes, size)), NK_OK);
+                cr_assert_eq(put(&fixture, key, nk_bytes_of(bytes, size)), NK_OK);
                 model[i] = (uint32_t)size + 1;
             }
-            nk_meta_lmdb_close(&keeping.lmdb);
-            cr_assert_eq(try_open(&keeping), NK_OK, "seed %llu, step %zu: %s",
-                         (unsigned long long)seed, step, keeping.reason);
+            nk_meta_lmdb_close(&fixture.lmdb);
+            cr_assert_eq(try_open(&fixture), NK_OK, "seed %llu, step %zu: %s",
+                         (unsigned long long)seed, step, fixture.reason);
         }
         for (size_t i = 0; i < MODEL_KEYS; i++) {
             char key[16];
             (void)snprintf(key, sizeof key, "key%zu", i);
             struct nk_buf value = {0};
-            enum nk_err err = get(&keeping, key, &value);
+            enum nk_err err = get(&fixture, key, &value);
             cr_expect_eq(err, model[i] == 0 ? NK_NOT_FOUND : NK_OK, "seed %llu, %s",
                          (unsigned long long)seed, key);
             cr_expect(model[i] == 0 || value.size + 1 == model[i], "seed %llu, %s",
                       (unsigned long long)seed, key);
             nk_buf_deinit(&value);
         }
-        remove_directory(&keeping);
+        remove_directory(&fixture);
     }
 }
 
-/* Writes `format` as another version of this program would. */
-static void set_format(const struct keeping *keeping, const void *data, size_t size)
+/* Overwrites the format record, as another release would have written it. */
+static void set_format(const struct fixture *fixture, const void *data, size_t size)
 {
     MDB_env *env;
     MDB_txn *txn;
     MDB_dbi about;
     cr_assert_eq(mdb_env_create(&env), 0);
     cr_assert_eq(mdb_env_set_maxdbs(env, 1), 0);
-    cr_assert_eq(mdb_env_open(env, keeping->directory, 0, 0640), 0);
+    cr_assert_eq(mdb_env_open(env, fixture->directory, 0, 0640), 0);
     cr_assert_eq(mdb_txn_begin(env, NULL, 0, &txn), 0);
     cr_assert_eq(mdb_dbi_open(txn, NULL, 0, &about), 0);
     MDB_val key = {6, (void *)(uintptr_t) "format"};
@@ -275,54 +278,10 @@ static void set_format(const struct keeping *keeping, const void *data, size_t s
     mdb_env_close(env);
 }
 
-Test(meta_lmdb, another_format_is_refused_and_left_as_it_is)
-{
-    static const struct {
-        const char *format;
-        size_t size;
-        enum nk_err err;
-        const char *words;
-    } cases[] = {
-        {"\x03\x00\x00\x00", 4, NK_FORMAT_TOO_NEW, "newer version"},
-        {"\x00\x00\x00\x00", 4, NK_CORRUPT, "damaged"},
-        {"\x01\x00\x00", 3, NK_CORRUPT, "damaged"},
-        {"\x01\x00\x00\x00", 4, NK_OK, ""},
-    };
-    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct keeping keeping;
-        open_meta(&keeping);
-        cr_assert_eq(put(&keeping, "a", nk_bytes_of_string("1")), NK_OK);
-        nk_meta_lmdb_close(&keeping.lmdb);
-        set_format(&keeping, cases[i].format, cases[i].size);
-        cr_expect_eq(try_open(&keeping), cases[i].err, "case %zu", i);
-        cr_expect_not_null(strstr(keeping.reason, cases[i].words), "case %zu: %s", i,
-                           keeping.reason);
-        if (cases[i].err != NK_OK) {
-            cr_expect_null(keeping.lmdb, "case %zu", i);
-            set_format(&keeping, "\x01\x00\x00\x00", 4);
-            cr_assert_eq(try_open(&keeping), NK_OK);
-        }
-        struct nk_buf value = {0};
-        cr_expect_eq(get(&keeping, "a", &value), NK_OK, "case %zu", i);
-        nk_buf_deinit(&value);
-        remove_directory(&keeping);
-    }
-}
-
-static void write_data(const struct keeping *keeping, const void *data, size_t size)
+static struct nk_buf read_data(const struct fixture *fixture)
 {
     char path[96];
-    (void)snprintf(path, sizeof path, "%s/data.mdb", keeping->directory);
-    FILE *file = fopen(path, "wb");
-    cr_assert_not_null(file);
-    cr_assert_eq(fwrite(data, 1, size, file), size);
-    cr_assert_eq(fclose(file), 0);
-}
-
-static struct nk_buf read_data(const struct keeping *keeping)
-{
-    char path[96];
-    (void)snprintf(path, sizeof path, "%s/data.mdb", keeping->directory);
+    (void)snprintf(path, sizeof path, "%s/data.mdb", fixture->directory);
     FILE *file = fopen(path, "rb");
     cr_assert_not_null(file);
     struct nk_buf data = {0};
@@ -334,39 +293,81 @@ static struct nk_buf read_data(const struct keeping *keeping)
     return data;
 }
 
-static struct nk_buf list_all(const struct keeping *keeping)
+Test(meta_lmdb, rejects_other_formats_without_modifying_file)
+{
+    static const struct {
+        const char *format;
+        size_t size;
+        enum nk_err err;
+        const char *words;
+    } cases[] = {
+        {"\x03\x00\x00\x00", 4, NK_FORMAT_TOO_NEW, "newer version"},
+        {"\x00\x00\x00\x00", 4, NK_CORRUPT, "corrupt"},
+        {"\x01\x00\x00", 3, NK_CORRUPT, "corrupt"},
+        {"\x01\x00\x00\x00", 4, NK_UNSUPPORTED, "before 0.5.0"},
+    };
+    for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
+        struct fixture fixture;
+        open_meta(&fixture);
+        cr_assert_eq(put(&fixture, "a", nk_bytes_of_string("1")), NK_OK);
+        nk_meta_lmdb_close(&fixture.lmdb);
+        set_format(&fixture, cases[i].format, cases[i].size);
+        struct nk_buf before = read_data(&fixture);
+        cr_expect_eq(try_open(&fixture), cases[i].err, "case %zu", i);
+        cr_expect_not_null(strstr(fixture.reason, cases[i].words), "case %zu: %s", i,
+                           fixture.reason);
+        cr_expect_null(fixture.lmdb, "case %zu", i);
+        struct nk_buf after = read_data(&fixture);
+        cr_expect(nk_bytes_equal(nk_buf_bytes(&before), nk_buf_bytes(&after)), "case %zu", i);
+        nk_buf_deinit(&before);
+        nk_buf_deinit(&after);
+        remove_directory(&fixture);
+    }
+}
+
+static void write_data(const struct fixture *fixture, const void *data, size_t size)
+{
+    char path[96];
+    (void)snprintf(path, sizeof path, "%s/data.mdb", fixture->directory);
+    FILE *file = fopen(path, "wb");
+    cr_assert_not_null(file);
+    cr_assert_eq(fwrite(data, 1, size, file), size);
+    cr_assert_eq(fclose(file), 0);
+}
+
+static struct nk_buf list_all(const struct fixture *fixture)
 {
     struct nk_buf listed = {0};
-    const struct nk_meta *meta = &keeping->meta;
-    cr_assert_eq(meta->ops->list(meta->ctx, nk_bytes_of(NULL, 0), note_key, &listed), NK_OK);
+    const struct nk_meta *meta = &fixture->meta;
+    cr_assert_eq(meta->ops->list(meta->ctx, nk_bytes_of(NULL, 0), collect_record, &listed), NK_OK);
     return listed;
 }
 
-static bool has_facts(const struct keeping *keeping, const struct nk_buf *facts)
+static bool has_records(const struct fixture *fixture, const struct nk_buf *records)
 {
-    struct nk_buf listed = list_all(keeping);
-    bool equal = nk_bytes_equal(nk_buf_bytes(&listed), nk_buf_bytes(facts));
+    struct nk_buf listed = list_all(fixture);
+    bool equal = nk_bytes_equal(nk_buf_bytes(&listed), nk_buf_bytes(records));
     nk_buf_deinit(&listed);
     return equal;
 }
 
-/* For tests with thousands of commits, which a disk would have to sync. */
-static void open_in_memory(struct keeping *keeping)
+/* Opens a store on tmpfs, to avoid disk syncs in tests with thousands of commits. */
+static void open_in_memory(struct fixture *fixture)
 {
-    (void)snprintf(keeping->directory, sizeof keeping->directory, "/dev/shm/meta_lmdb.XXXXXX");
-    if (mkdtemp(keeping->directory) == NULL) {
-        make_directory(keeping);
+    (void)snprintf(fixture->directory, sizeof fixture->directory, "/dev/shm/meta_lmdb.XXXXXX");
+    if (mkdtemp(fixture->directory) == NULL) {
+        make_directory(fixture);
     }
-    cr_assert_eq(try_open(keeping), NK_OK, "%s", keeping->reason);
+    cr_assert_eq(try_open(fixture), NK_OK, "%s", fixture->reason);
 }
 
-/* A branch, two leaves and a value with pages of its own. */
-static void put_tree(struct keeping *keeping)
+/* Writes enough data to create a branch page, two leaf pages and an overflow value. */
+static void put_tree(struct fixture *fixture)
 {
     static const uint8_t zeros[5000];
     for (char key[] = "a"; key[0] <= 'f'; key[0]++) {
         size_t size = key[0] == 'c' ? sizeof zeros : 901;
-        cr_assert_eq(put(keeping, key, nk_bytes_of(zeros, size)), NK_OK);
+        cr_assert_eq(put(fixture, key, nk_bytes_of(zeros, size)), NK_OK);
     }
 }
 
@@ -376,16 +377,16 @@ static bool is_in_long_run_of_zeros(const struct nk_buf *data, size_t at)
     return at >= 8 && at + 8 <= data->size && memcmp(data->data + at - 8, zeros, sizeof zeros) == 0;
 }
 
-/* The last transaction is number 7, so one of the flips makes LMDB prefer number 6. */
-Test(meta_lmdb, a_flipped_byte_is_found_at_open_or_changes_nothing)
+/* The last transaction has ID 7, so one of the bit flips makes LMDB prefer transaction 6. */
+Test(meta_lmdb, bit_flip_is_detected_or_harmless)
 {
     static const uint8_t masks[] = {1, 2, 4, 8, 16, 32, 64, 128, 255};
-    struct keeping keeping;
-    open_in_memory(&keeping);
-    put_tree(&keeping);
-    struct nk_buf facts = list_all(&keeping);
-    nk_meta_lmdb_close(&keeping.lmdb);
-    struct nk_buf data = read_data(&keeping);
+    struct fixture fixture;
+    open_in_memory(&fixture);
+    put_tree(&fixture);
+    struct nk_buf records = list_all(&fixture);
+    nk_meta_lmdb_close(&fixture.lmdb);
+    struct nk_buf data = read_data(&fixture);
     for (size_t i = 0; i < data.size * sizeof masks; i++) {
         size_t at = i / sizeof masks;
         uint8_t mask = masks[i % sizeof masks];
@@ -393,142 +394,144 @@ Test(meta_lmdb, a_flipped_byte_is_found_at_open_or_changes_nothing)
             continue;
         }
         data.data[at] ^= mask;
-        write_data(&keeping, data.data, data.size);
+        write_data(&fixture, data.data, data.size);
         data.data[at] ^= mask;
-        enum nk_err err = try_open(&keeping);
+        enum nk_err err = try_open(&fixture);
         if (err != NK_CORRUPT) {
-            cr_assert(err == NK_OK && has_facts(&keeping, &facts), "byte %zu ^ %d", at, mask);
-            put_tree(&keeping);
-            nk_meta_lmdb_close(&keeping.lmdb);
-            cr_assert(try_open(&keeping) == NK_OK && has_facts(&keeping, &facts),
+            cr_assert(err == NK_OK && has_records(&fixture, &records), "byte %zu ^ %d", at, mask);
+            put_tree(&fixture);
+            nk_meta_lmdb_close(&fixture.lmdb);
+            cr_assert(try_open(&fixture) == NK_OK && has_records(&fixture, &records),
                       "byte %zu ^ %d, after more commits", at, mask);
-            nk_meta_lmdb_close(&keeping.lmdb);
+            nk_meta_lmdb_close(&fixture.lmdb);
         }
     }
     nk_buf_deinit(&data);
-    nk_buf_deinit(&facts);
-    remove_directory(&keeping);
+    nk_buf_deinit(&records);
+    remove_directory(&fixture);
 }
 
-/* Long keys make a tree of three levels.  It grows and shrinks in turn. */
-Test(meta_lmdb, a_commit_that_ends_before_its_header_is_no_damage)
+/* Long keys produce a three-level tree, which alternately grows and shrinks. */
+Test(meta_lmdb, interrupted_commit_is_not_corruption)
 {
     static const uint8_t zeros[9000];
-    struct keeping keeping;
-    open_in_memory(&keeping);
+    struct fixture fixture;
+    open_in_memory(&fixture);
     struct nk_prng prng;
     nk_prng_init(&prng, 1);
     for (size_t step = 0; step < 2000; step++) {
         char key[256];
         int number = (int)nk_prng_below(&prng, 150);
         (void)snprintf(key, sizeof key, "%0*d", 250 - number % 9, number);
-        struct nk_buf facts = list_all(&keeping);
-        struct nk_buf before = read_data(&keeping);
+        struct nk_buf records = list_all(&fixture);
+        struct nk_buf before = read_data(&fixture);
         size_t size = nk_prng_below(&prng, step % 8 == 0 ? sizeof zeros : 1000);
         enum nk_err err = step % 1000 < 400
-                              ? put(&keeping, key, nk_bytes_of(zeros, size))
-                              : keeping.meta.ops->remove(keeping.meta.ctx, nk_bytes_of_string(key));
+                              ? put(&fixture, key, nk_bytes_of(zeros, size))
+                              : fixture.meta.ops->remove(fixture.meta.ctx, nk_bytes_of_string(key));
         cr_assert_eq(err, NK_OK);
         if (nk_prng_below(&prng, 4) == 0) {
-            struct nk_buf after = read_data(&keeping);
+            struct nk_buf after = read_data(&fixture);
             size_t page_bytes = nk_get_u32(before.data + 40);
             memcpy(after.data, before.data, 2 * page_bytes);
-            write_data(&keeping, after.data, after.size);
-            reopen(&keeping);
-            cr_assert(has_facts(&keeping, &facts), "step %zu", step);
+            write_data(&fixture, after.data, after.size);
+            reopen(&fixture);
+            cr_assert(has_records(&fixture, &records), "step %zu", step);
             nk_buf_deinit(&after);
         }
         nk_buf_deinit(&before);
-        nk_buf_deinit(&facts);
+        nk_buf_deinit(&records);
     }
-    remove_directory(&keeping);
+    remove_directory(&fixture);
 }
 
-Test(meta_lmdb, what_is_no_environment_is_corrupt_and_not_overwritten)
+Test(meta_lmdb, rejects_garbage_without_overwriting_it)
 {
-    struct keeping keeping;
-    make_directory(&keeping);
+    struct fixture fixture;
+    make_directory(&fixture);
     static char garbage[32768];
     memset(garbage, 'g', sizeof garbage);
-    write_data(&keeping, garbage, sizeof garbage);
-    cr_expect_eq(try_open(&keeping), NK_CORRUPT);
-    cr_expect_not_null(strstr(keeping.reason, "data.mdb: damaged"), "%s", keeping.reason);
+    write_data(&fixture, garbage, sizeof garbage);
+    cr_expect_eq(try_open(&fixture), NK_CORRUPT);
+    cr_expect_not_null(strstr(fixture.reason, "data.mdb: corrupt"), "%s", fixture.reason);
     char path[96];
-    (void)snprintf(path, sizeof path, "%s/data.mdb", keeping.directory);
+    (void)snprintf(path, sizeof path, "%s/data.mdb", fixture.directory);
     FILE *file = fopen(path, "rb");
     char first = (char)fgetc(file);
     (void)fclose(file);
     cr_expect_eq(first, 'g');
-    keeping.lmdb = NULL;
-    remove_directory(&keeping);
+    fixture.lmdb = NULL;
+    remove_directory(&fixture);
 }
 
-/* Reading a page that is not there would be SIGBUS, at any time later. */
-Test(meta_lmdb, a_file_that_was_cut_is_corrupt_at_open)
+/* Accessing a missing page through the map would raise SIGBUS at some later time. */
+Test(meta_lmdb, rejects_truncated_file)
 {
-    struct keeping keeping;
-    open_meta(&keeping);
+    struct fixture fixture;
+    open_meta(&fixture);
     static uint8_t bytes[VALUE_BYTES_MAX];
-    cr_assert_eq(put(&keeping, "a", nk_bytes_of(bytes, sizeof bytes)), NK_OK);
-    nk_meta_lmdb_close(&keeping.lmdb);
+    cr_assert_eq(put(&fixture, "a", nk_bytes_of(bytes, sizeof bytes)), NK_OK);
+    nk_meta_lmdb_close(&fixture.lmdb);
     char path[96];
-    (void)snprintf(path, sizeof path, "%s/data.mdb", keeping.directory);
+    (void)snprintf(path, sizeof path, "%s/data.mdb", fixture.directory);
     cr_assert_eq(truncate(path, 16384), 0);
-    cr_expect_eq(try_open(&keeping), NK_CORRUPT);
-    keeping.lmdb = NULL;
-    remove_directory(&keeping);
+    cr_expect_eq(try_open(&fixture), NK_CORRUPT);
+    fixture.lmdb = NULL;
+    remove_directory(&fixture);
 }
 
-Test(meta_lmdb, a_directory_that_is_not_there_is_told)
+Test(meta_lmdb, missing_directory_fails_open)
 {
-    struct keeping keeping = {.directory = "meta_lmdb_test.missing"};
-    cr_expect_eq(try_open(&keeping), NK_IO);
-    cr_expect_not_null(strstr(keeping.reason, "meta_lmdb_test.missing/data.mdb: cannot be opened"),
-                       "%s", keeping.reason);
-    cr_expect_null(keeping.lmdb);
+    struct fixture fixture = {.directory = "meta_lmdb_test.missing"};
+    cr_expect_eq(try_open(&fixture), NK_IO);
+    cr_expect_not_null(strstr(fixture.reason, "meta_lmdb_test.missing/data.mdb: cannot be opened"),
+                       "%s", fixture.reason);
+    cr_expect_null(fixture.lmdb);
 }
 
-Test(meta_lmdb, an_empty_key_is_a_programmer_error, .signal = SIGABRT)
+Test(meta_lmdb, aborts_on_empty_key, .signal = SIGABRT)
 {
-    struct keeping keeping;
-    open_meta(&keeping);
-    unlink_files(&keeping); /* the test ends in an abort */
-    (void)put(&keeping, "", nk_bytes_of(NULL, 0));
+    struct fixture fixture;
+    open_meta(&fixture);
+
+    /* Clean up now, because the test aborts. */
+    unlink_files(&fixture);
+    (void)put(&fixture, "", nk_bytes_of(NULL, 0));
 }
 
-#define PUTS_AT_ONCE 50
+#define CONCURRENT_PUTS 50
 
-static void put_often(const struct keeping *keeping, const char *key)
+static void put_repeatedly(const struct fixture *fixture, const char *key)
 {
-    for (uint8_t i = 1; i <= PUTS_AT_ONCE; i++) {
+    for (uint8_t i = 1; i <= CONCURRENT_PUTS; i++) {
         cr_assert_eq(
-            keeping->meta.ops->put(keeping->meta.ctx, nk_bytes_of_string(key), nk_bytes_of(&i, 1)),
+            fixture->meta.ops->put(fixture->meta.ctx, nk_bytes_of_string(key), nk_bytes_of(&i, 1)),
             NK_OK);
     }
 }
 
-static void *run_worker(void *keeping)
+static void *run_worker(void *fixture)
 {
-    put_often(keeping, "worker");
+    put_repeatedly(fixture, "worker");
     return NULL;
 }
 
-Test(meta_lmdb, a_worker_and_the_loop_may_call_at_once)
+Test(meta_lmdb, supports_concurrent_calls)
 {
-    struct keeping keeping;
-    open_meta(&keeping);
+    struct fixture fixture;
+    open_meta(&fixture);
     pthread_t worker;
-    cr_assert_eq(pthread_create(&worker, NULL, run_worker, &keeping), 0);
-    put_often(&keeping, "loop");
+    cr_assert_eq(pthread_create(&worker, NULL, run_worker, &fixture), 0);
+    put_repeatedly(&fixture, "loop");
     cr_assert_eq(pthread_join(worker, NULL), 0);
-    reopen(&keeping);
+    reopen(&fixture);
     static const char *const keys[] = {"worker", "loop"};
     struct nk_buf value = {0};
     for (size_t i = 0; i < NK_COUNT_OF(keys); i++) {
-        cr_assert_eq(keeping.meta.ops->get(keeping.meta.ctx, nk_bytes_of_string(keys[i]), &value),
+        cr_assert_eq(fixture.meta.ops->get(fixture.meta.ctx, nk_bytes_of_string(keys[i]), &value),
                      NK_OK);
-        cr_expect_eq(value.data[0], PUTS_AT_ONCE);
+        cr_expect_eq(value.data[0], CONCURRENT_PUTS);
     }
     nk_buf_deinit(&value);
-    remove_directory(&keeping);
+    remove_directory(&fixture);
 }

@@ -10,7 +10,7 @@ struct accept_case {
     enum nk_metrics_format format;
 };
 
-Test(observe_accept, openmetrics_is_for_those_who_ask)
+Test(observe_accept, selects_format_from_accept_header)
 {
     static const struct accept_case cases[] = {
         {NULL, NK_METRICS_TEXT},
@@ -21,7 +21,7 @@ Test(observe_accept, openmetrics_is_for_those_who_ask)
         {"application/openmetrics-text2", NK_METRICS_TEXT},
         {"application/openmetrics", NK_METRICS_TEXT},
         {"Application/OpenMetrics-Text ; version=1.0.0", NK_METRICS_OPENMETRICS},
-        /* as Prometheus 2.42 asks */
+        /* This is the header that Prometheus 2.42 sends. */
         {"application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;"
          "q=0.75,text/plain;version=0.0.4;q=0.5,*/*;q=0.1",
          NK_METRICS_OPENMETRICS},
@@ -41,7 +41,7 @@ Test(observe_accept, openmetrics_is_for_those_who_ask)
     }
 }
 
-Test(observe_accept, each_format_has_its_content_type)
+Test(observe_accept, returns_content_type_of_format)
 {
     cr_expect_str_eq(nk_metrics_content_type(NK_METRICS_TEXT),
                      "text/plain; version=0.0.4; charset=utf-8");

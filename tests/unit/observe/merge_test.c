@@ -1,4 +1,3 @@
-/* Several processes on one page. */
 
 #include <criterion/criterion.h>
 
@@ -9,7 +8,7 @@
 
 TestSuite(observe_merge, .timeout = 5);
 
-/* A process with a family of its own and one that every process has. */
+/* A process with one role-specific metric and one that all processes export. */
 struct process {
     struct nk_registry *registry;
     struct nk_gauge own;
@@ -46,7 +45,7 @@ static void expect_merged(const struct nk_bytes *pages, size_t count, enum nk_me
 }
 
 #define MERGED                                                                                     \
-    "# HELP norikv_build_info What runs here; the value is always 1.\n"                            \
+    "# HELP norikv_build_info Version and role of the process. The value is always 1.\n"           \
     "# TYPE norikv_build_info gauge\n"                                                             \
     "norikv_build_info{version=\"1.2.3\",role=\"gateway\"} 1\n"                                    \
     "norikv_build_info{version=\"1.2.3\",role=\"gossip\"} 1\n"                                     \
@@ -61,7 +60,7 @@ static void expect_merged(const struct nk_bytes *pages, size_t count, enum nk_me
     "# TYPE swim_cluster_size gauge\n"                                                             \
     "swim_cluster_size 0\n"
 
-Test(observe_merge, each_family_has_one_head_and_the_series_of_all_processes)
+Test(observe_merge, merges_series_under_one_header)
 {
     static const struct {
         enum nk_metrics_format format;
@@ -88,7 +87,7 @@ Test(observe_merge, each_family_has_one_head_and_the_series_of_all_processes)
 #define GAUGE     "# HELP a b\n# TYPE a gauge\na 1\n"
 #define HISTOGRAM "# HELP a c\n# TYPE a histogram\na_sum 1\n"
 
-Test(observe_merge, samples_of_another_type_are_left_out)
+Test(observe_merge, drops_samples_with_conflicting_type)
 {
     const struct nk_bytes pages[] = {nk_bytes_of_string(GAUGE), nk_bytes_of_string(HISTOGRAM)};
     expect_merged(pages, 2, NK_METRICS_TEXT, GAUGE);
@@ -96,7 +95,7 @@ Test(observe_merge, samples_of_another_type_are_left_out)
     expect_merged(NULL, 0, NK_METRICS_TEXT, "");
 }
 
-Test(observe_merge, a_page_that_is_cut_or_foreign_is_not_valid)
+Test(observe_merge, rejects_truncated_or_malformed_pages)
 {
     static const struct {
         const char *page;

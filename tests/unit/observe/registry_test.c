@@ -1,4 +1,3 @@
-/* What may be registered. */
 
 #include <criterion/criterion.h>
 
@@ -29,55 +28,55 @@ static void add_gauge(const char *name, const char *help, const char *label)
     nk_registry_close(&registry);
 }
 
-Test(observe_registry, names_of_every_allowed_letter_are_taken)
+Test(observe_registry, accepts_all_valid_name_characters)
 {
     add_counter("_aZ09:x_total");
     add_gauge("G", "Help.", "_aZ09");
 }
 
-Test(observe_registry, closing_nothing_is_allowed)
+Test(observe_registry, close_accepts_null)
 {
     struct nk_registry *registry = NULL;
     nk_registry_close(&registry);
     nk_registry_close(NULL);
 }
 
-Test(observe_registry, a_counter_ends_in_total, .signal = SIGABRT)
+Test(observe_registry, counter_name_must_end_in_total, .signal = SIGABRT)
 {
     add_counter("requests");
 }
 
-Test(observe_registry, a_counter_is_more_than_its_ending, .signal = SIGABRT)
+Test(observe_registry, counter_name_must_have_a_prefix, .signal = SIGABRT)
 {
     add_counter("_total");
 }
 
-Test(observe_registry, a_name_does_not_begin_with_a_digit, .signal = SIGABRT)
+Test(observe_registry, name_must_not_start_with_digit, .signal = SIGABRT)
 {
     add_gauge("9lives", "Help.", "label");
 }
 
-Test(observe_registry, a_name_has_no_dash, .signal = SIGABRT)
+Test(observe_registry, name_must_not_contain_dash, .signal = SIGABRT)
 {
     add_gauge("a-b", "Help.", "label");
 }
 
-Test(observe_registry, a_label_has_no_colon, .signal = SIGABRT)
+Test(observe_registry, label_must_not_contain_colon, .signal = SIGABRT)
 {
     add_gauge("g", "Help.", "a:b");
 }
 
-Test(observe_registry, le_is_for_histograms, .signal = SIGABRT)
+Test(observe_registry, label_le_is_reserved, .signal = SIGABRT)
 {
     add_gauge("g", "Help.", "le");
 }
 
-Test(observe_registry, help_is_one_plain_line, .signal = SIGABRT)
+Test(observe_registry, help_must_not_contain_quotes, .signal = SIGABRT)
 {
     add_gauge("g", "A \"quoted\" word.", "label");
 }
 
-Test(observe_registry, a_family_has_one_type, .signal = SIGABRT)
+Test(observe_registry, family_must_have_one_type, .signal = SIGABRT)
 {
     struct nk_registry *registry;
     nk_registry_open(&registry);
@@ -87,7 +86,7 @@ Test(observe_registry, a_family_has_one_type, .signal = SIGABRT)
 }
 
 #ifdef NK_INVARIANTS
-Test(observe_registry, a_series_is_added_once, .signal = SIGABRT)
+Test(observe_registry, aborts_on_duplicate_series, .signal = SIGABRT)
 {
     struct nk_registry *registry;
     nk_registry_open(&registry);
@@ -97,7 +96,7 @@ Test(observe_registry, a_series_is_added_once, .signal = SIGABRT)
 }
 #endif
 
-/* ---- The process ---- */
+/* ---- Process metrics ---- */
 
 static bool usage(void *ctx, struct nk_process_usage *out_usage)
 {
@@ -127,7 +126,7 @@ static void expect_line(const struct nk_buf *out, const char *line)
     cr_expect_not_null(strstr((const char *)out->data, line), "no %s in %s", line, out->data);
 }
 
-Test(observe_registry, the_process_is_read_anew_for_each_rendering)
+Test(observe_registry, refreshes_process_metrics_on_render)
 {
     struct nk_registry *registry;
     nk_registry_open(&registry);
@@ -137,7 +136,9 @@ Test(observe_registry, the_process_is_read_anew_for_each_rendering)
     nk_registry_add_build_info(registry, "0.1.0", "gateway");
     struct nk_buf out = {0};
     render(registry, &out);
-    expect_line(&out, "\nprocess_cpu_seconds_total 3\n"); /* one reading was for the registration */
+
+    /* This is the second reading, because registration takes the first. */
+    expect_line(&out, "\nprocess_cpu_seconds_total 3\n");
     expect_line(&out, "\nprocess_resident_memory_bytes 4096\n");
     expect_line(&out, "\nprocess_virtual_memory_bytes 8192\n");
     expect_line(&out, "\nprocess_start_time_seconds 1700000000.25\n");
@@ -149,7 +150,9 @@ Test(observe_registry, the_process_is_read_anew_for_each_rendering)
 
     known = false;
     render(registry, &out);
-    expect_line(&out, "\nprocess_cpu_seconds_total 4.5\n"); /* the last that was known */
+
+    /* The previous value is retained if the usage cannot be read. */
+    expect_line(&out, "\nprocess_cpu_seconds_total 4.5\n");
     nk_buf_deinit(&out);
     nk_registry_close(&registry);
 }

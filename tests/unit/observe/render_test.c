@@ -1,4 +1,3 @@
-/* What is printed, to the byte. */
 
 #include <criterion/criterion.h>
 
@@ -11,7 +10,7 @@ TestSuite(observe_render, .timeout = 5);
 
 static const uint64_t bounds[] = {125, 1000, 512000};
 
-/* A registry with one of everything. */
+/* A registry with every type of metric. */
 struct sample {
     struct nk_registry *registry;
     struct nk_counter puts;
@@ -55,7 +54,7 @@ static void expect_text(struct sample *sample, enum nk_metrics_format format, co
     nk_buf_deinit(&out);
 }
 
-static void count_things(struct sample *sample)
+static void record_samples(struct sample *sample)
 {
     nk_counter_add(&sample->puts, 3);
     nk_counter_add(&sample->gets, UINT32_MAX);
@@ -70,7 +69,7 @@ Test(observe_render, prometheus_text_groups_by_family_in_order_of_registration)
 {
     struct sample sample;
     sample_open(&sample);
-    count_things(&sample);
+    record_samples(&sample);
     expect_text(&sample, NK_METRICS_TEXT,
                 "# HELP kv_requests_total Requests.\n"
                 "# TYPE kv_requests_total counter\n"
@@ -97,7 +96,7 @@ Test(observe_render, openmetrics_names_counters_without_total_and_ends_with_eof)
 {
     struct sample sample;
     sample_open(&sample);
-    count_things(&sample);
+    record_samples(&sample);
     expect_text(&sample, NK_METRICS_OPENMETRICS,
                 "# HELP kv_requests Requests.\n"
                 "# TYPE kv_requests counter\n"
@@ -121,7 +120,7 @@ Test(observe_render, openmetrics_names_counters_without_total_and_ends_with_eof)
     nk_registry_close(&sample.registry);
 }
 
-Test(observe_render, labels_of_a_histogram_stand_before_its_bounds)
+Test(observe_render, histogram_labels_precede_le)
 {
     struct nk_registry *registry;
     struct nk_histogram histogram = {0};
@@ -138,7 +137,7 @@ Test(observe_render, labels_of_a_histogram_stand_before_its_bounds)
     nk_registry_close(&registry);
 }
 
-Test(observe_render, a_hidden_series_is_not_printed_nor_is_a_family_without_others)
+Test(observe_render, omits_hidden_series_and_empty_families)
 {
     struct nk_registry *registry;
     nk_registry_open(&registry);
@@ -213,7 +212,7 @@ Test(observe_render, numbers_are_scaled_exactly)
     }
 }
 
-Test(observe_render, a_rendering_is_appended)
+Test(observe_render, appends_to_existing_output)
 {
     struct nk_registry *registry;
     nk_registry_open(&registry);
@@ -226,7 +225,7 @@ Test(observe_render, a_rendering_is_appended)
     nk_registry_close(&registry);
 }
 
-Test(observe_render, latency_bounds_are_those_of_the_contract)
+Test(observe_render, latency_buckets_are_stable)
 {
     static const char *const printed[] = {"0.125", "0.25", "0.5", "1",   "2",   "4",  "8",
                                           "16",    "32",   "64",  "128", "256", "512"};

@@ -12,8 +12,8 @@ struct memory {
     size_t size;
 };
 
-/* What the library makes of the end of the request line and these lines: line ends are NULs, and so
- * is the first colon of a line. */
+/* Converts header lines to libmicrohttpd's in-memory form, in which line terminators and the first
+ * colon of each line are NULs. */
 static struct nk_bytes fields_of(struct nk_bytes lines, struct memory *memory)
 {
     static const uint8_t line_end[] = {0, 0};
@@ -32,8 +32,8 @@ static struct nk_bytes fields_of(struct nk_bytes lines, struct memory *memory)
     return nk_bytes_of(memory->bytes, memory->size);
 }
 
-/* The status; 0: nothing is wrong. */
-static unsigned verdict(const char *version, struct nk_bytes lines)
+/* Returns the status with which a request is rejected, or 0 if it is accepted. */
+static unsigned rejection_status(const char *version, struct nk_bytes lines)
 {
     struct memory memory;
     const struct head head = {
@@ -59,11 +59,12 @@ struct lines_case {
 static void check(const char *version, const struct lines_case *cases, size_t count)
 {
     for (size_t i = 0; i < count; i++) {
-        cr_expect_eq(verdict(version, cases[i].lines), cases[i].status, "%s, case %zu", version, i);
+        cr_expect_eq(rejection_status(version, cases[i].lines), cases[i].status, "%s, case %zu",
+                     version, i);
     }
 }
 
-Test(ops_http_head, what_clients_send_passes)
+Test(ops_http_head, accepts_valid_headers)
 {
     static const struct lines_case cases[] = {
         CASE("Host: x\r\n\r\n", 0),
@@ -77,16 +78,16 @@ Test(ops_http_head, what_clients_send_passes)
     check("HTTP/1.1", cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_head, a_line_is_a_name_a_colon_and_a_value)
+Test(ops_http_head, rejects_malformed_header_lines)
 {
     static const struct lines_case cases[] = {
         CASE("", 400),
-        CASE("Host: x\r\n", 400),           /* never ends */
-        CASE("Host: x\n\n", 400),           /* no CR */
-        CASE("Host: x\r\nX: y\n\r\n", 400), /* one without CR */
-        CASE("Host : x\r\n\r\n", 400),      /* a blank before the colon */
+        CASE("Host: x\r\n", 400),
+        CASE("Host: x\n\n", 400),
+        CASE("Host: x\r\nX: y\n\r\n", 400),
+        CASE("Host : x\r\n\r\n", 400),
         CASE("Host: x\r\nX Y: z\r\n\r\n", 400),
-        CASE("Host: x\r\n: y\r\n\r\n", 400), /* no name */
+        CASE("Host: x\r\n: y\r\n\r\n", 400),
         CASE("Host: x\r\nnothing\r\n\r\n", 400),
         CASE(" Host: x\r\n\r\n", 400),
         CASE("Host: x\r\n folded\r\n\r\n", 400),
@@ -104,7 +105,7 @@ Test(ops_http_head, a_line_is_a_name_a_colon_and_a_value)
     check("HTTP/1.1", cases, NK_COUNT_OF(cases));
 }
 
-Test(ops_http_head, the_body_has_one_length_and_the_request_one_host)
+Test(ops_http_head, rejects_ambiguous_length_or_host)
 {
     static const struct lines_case cases[] = {
         CASE("\r\n", 400),
@@ -128,7 +129,7 @@ Test(ops_http_head, the_body_has_one_length_and_the_request_one_host)
     check("HTTP/1.0", old, NK_COUNT_OF(old));
 }
 
-Test(ops_http_head, the_target_is_visible_and_whole)
+Test(ops_http_head, rejects_invalid_targets)
 {
     static const struct lines_case cases[] = {
         CASE("/", 0),       CASE("*", 0),        CASE("/\xe4\xb8\x96?#", 0),
@@ -151,7 +152,7 @@ Test(ops_http_head, the_target_is_visible_and_whole)
     cr_expect_eq(head_check(&head)->status, 400);
 }
 
-Test(ops_http_head, long_targets_and_long_heads_are_told_apart)
+Test(ops_http_head, distinguishes_long_target_from_long_headers)
 {
     static uint8_t target[HEAD_TARGET_BYTES_MAX + 1];
     static uint8_t lines[HEAD_BYTES_MAX];
@@ -167,7 +168,7 @@ Test(ops_http_head, long_targets_and_long_heads_are_told_apart)
     head.target.size++;
     cr_expect_eq(head_check(&head)->status, 414);
 
-    /* The head is target, end of the request line, and lines. */
+    /* The limit covers the target, the CRLF of the request line and the header lines. */
     memset(lines, 'a', sizeof lines);
     memcpy(lines, "Host: ", 6);
     size_t size = HEAD_BYTES_MAX - 1 - 2;

@@ -29,59 +29,59 @@ static void close_rig(void)
     rig_close(&rig);
 }
 
-static void ask(const char *request)
+static void send_request(const char *request)
 {
-    rig_ask(&rig, request, &reply);
+    rig_request(&rig, request, &reply);
 }
 
-/* ---- Requests as they come ---- */
+/* ---- Request parsing ---- */
 
-Test(ops_http, method_path_query_and_body_arrive_as_they_were_sent, .init = open_rig,
+Test(ops_http, passes_request_through_unchanged, .init = open_rig,
      .fini = close_rig)
 {
-    ask("PATCH /echo?a=%41&&b=+?c# HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\na\nb");
+    send_request("PATCH /echo?a=%41&&b=+?c# HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\na\nb");
     cr_expect_eq(reply.status, 200);
     cr_expect_str_eq(reply.body, "PATCH\n/echo\na=%41&&b=+?c#\na\nb");
-    ask("GET /echo? HTTP/1.0\r\n\r\n");
+    send_request("GET /echo? HTTP/1.0\r\n\r\n");
     cr_expect_str_eq(reply.body, "GET\n/echo\n\n");
-    ask("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
-        "3;x=y\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: t\r\n\r\n");
+    send_request("PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
+                 "3;x=y\r\nabc\r\n2\r\nde\r\n0\r\nTrailer: t\r\n\r\n");
     cr_expect_str_eq(reply.body, "PUT\n/echo\n\nabcde");
 }
 
-Test(ops_http, a_target_may_name_scheme_and_host, .init = open_rig, .fini = close_rig)
+Test(ops_http, accepts_absolute_form_target, .init = open_rig, .fini = close_rig)
 {
-    ask("GET http://x:80/echo?q HTTP/1.1\r\nHost: x\r\n\r\n");
+    send_request("GET http://x:80/echo?q HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_str_eq(reply.body, "GET\n/echo\nq\n");
-    ask("GET HTTPS://x HTTP/1.1\r\nHost: x\r\n\r\n");
-    cr_expect_eq(reply.status, 404, "the path is /, which is no route");
+    send_request("GET HTTPS://x HTTP/1.1\r\nHost: x\r\n\r\n");
+    cr_expect_eq(reply.status, 404, "the path / has no route");
 }
 
-Test(ops_http, headers_come_without_the_blanks_around_them_and_counted, .init = open_rig,
+Test(ops_http, trims_and_counts_headers, .init = open_rig,
      .fini = close_rig)
 {
     static const struct {
         const char *lines;
-        const char *told;
+        const char *echoed;
     } cases[] = {
         {"", "0"},
-        {"X-Told:\r\n", "1:"},
-        {"X-TOLD: \t a b \t \r\n", "1:a b"},
-        {"x-told: a\r\nOther: b\r\nX-Told: c\r\n", "2:a"},
+        {"X-Echo:\r\n", "1:"},
+        {"X-ECHO: \t a b \t \r\n", "1:a b"},
+        {"x-echo: a\r\nOther: b\r\nX-Echo: c\r\n", "2:a"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         char request[256];
         (void)snprintf(request, sizeof request, "GET /echo HTTP/1.1\r\nHost: x\r\n%s\r\n",
                        cases[i].lines);
-        ask(request);
-        cr_expect_str_eq(reply_header(&reply, "X-Told"), cases[i].told, "case %zu", i);
+        send_request(request);
+        cr_expect_str_eq(reply_header(&reply, "X-Echo"), cases[i].echoed, "case %zu", i);
         cr_expect_null(reply_header(&reply, "X-Forged"));
         cr_expect_null(reply_header(&reply, "X-Broken"));
     }
 }
 
-/* libmicrohttpd 0.9.75 forgets such a request, and never says that it has ended. */
-Test(ops_http, a_query_may_have_any_number_of_arguments, .init = open_rig, .fini = close_rig)
+/* Without the workaround, libmicrohttpd 0.9.75 drops such a request and never completes it. */
+Test(ops_http, accepts_many_query_arguments, .init = open_rig, .fini = close_rig)
 {
     static char request[8192];
     static const char first[] = "GET /echo?";
@@ -89,12 +89,12 @@ Test(ops_http, a_query_may_have_any_number_of_arguments, .init = open_rig, .fini
     memset(request, '&', sizeof request);
     memcpy(request, first, sizeof first - 1);
     memcpy(request + 4000, last, sizeof last);
-    ask(request);
+    send_request(request);
     cr_expect_eq(reply.status, 200);
     cr_expect_eq(reply.body_size, strlen("GET\n/echo\n\n") + 4000 - (sizeof first - 1));
 }
 
-Test(ops_http, what_could_be_read_in_two_ways_is_refused_and_ends_the_connection, .init = open_rig,
+Test(ops_http, rejects_ambiguous_requests_and_closes, .init = open_rig,
      .fini = close_rig)
 {
     static const struct {
@@ -157,8 +157,9 @@ Test(ops_http, what_could_be_read_in_two_ways_is_refused_and_ends_the_connection
     cr_expect_eq(rig.request_count, 0);
 }
 
-/* On a connection that has served a request, and beside one that is not complete. */
-Test(ops_http, a_wrong_content_length_gets_one_answer, .init = open_rig, .fini = close_rig)
+/* The invalid request follows a valid one on its connection, while another connection is in the
+ * middle of a request. */
+Test(ops_http, invalid_content_length_gets_one_response, .init = open_rig, .fini = close_rig)
 {
     static const struct {
         const char *value;
@@ -185,7 +186,7 @@ Test(ops_http, a_wrong_content_length_gets_one_answer, .init = open_rig, .fini =
         rig_receive(fd, &reply);
         cr_expect_eq(reply.status, cases[i].status, "%s: %u", cases[i].value, reply.status);
         cr_expect_not_null(strstr(reply.body, "\"error\":\"Content-Length is "), "%s", reply.body);
-        cr_expect(rig_has_ended(fd), "%s", cases[i].value);
+        cr_expect(rig_is_closed(fd), "%s", cases[i].value);
         (void)close(fd);
     }
     rig_send(other, "i");
@@ -194,14 +195,14 @@ Test(ops_http, a_wrong_content_length_gets_one_answer, .init = open_rig, .fini =
     (void)close(other);
 }
 
-Test(ops_http, long_targets_and_heads_are_refused_as_json, .init = open_rig, .fini = close_rig)
+Test(ops_http, rejects_long_targets_and_headers_with_json, .init = open_rig, .fini = close_rig)
 {
     static char request[12000];
     memset(request, 'a', sizeof request);
     memcpy(request, "GET /", 5);
     static const char end[] = " HTTP/1.1\r\nHost: x\r\n\r\n";
     memcpy(request + 5000, end, sizeof end);
-    ask(request);
+    send_request(request);
     cr_expect_eq(reply.status, 414);
     cr_expect_str_eq(reply_header(&reply, "Content-Type"), "application/json");
 
@@ -209,12 +210,12 @@ Test(ops_http, long_targets_and_heads_are_refused_as_json, .init = open_rig, .fi
     static const char line[] = "GET / HTTP/1.1\r\nHost: x\r\nX: ";
     memcpy(request, line, sizeof line - 1);
     memcpy(request + 9000, "\r\n\r\n", 5);
-    ask(request);
+    send_request(request);
     cr_expect_eq(reply.status, 431);
     cr_expect_str_eq(reply_header(&reply, "Content-Type"), "application/json");
 }
 
-Test(ops_http, heads_that_the_library_cannot_hold_are_refused_too, .init = open_rig,
+Test(ops_http, rejects_headers_larger_than_library_buffer, .init = open_rig,
      .fini = close_rig)
 {
     static char request[40000];
@@ -226,9 +227,9 @@ Test(ops_http, heads_that_the_library_cannot_hold_are_refused_too, .init = open_
     cr_expect_eq(rig_status(&rig, nk_bytes_of(request, sizeof request)), 431);
 }
 
-/* ---- Answers ---- */
+/* ---- Responses ---- */
 
-Test(ops_http, an_answer_may_come_from_another_thread, .init = open_rig, .fini = close_rig)
+Test(ops_http, responds_from_another_thread, .init = open_rig, .fini = close_rig)
 {
     int fd = rig_connect(&rig);
     for (size_t i = 0; i < RIG_THREADS_MAX; i++) {
@@ -240,12 +241,12 @@ Test(ops_http, an_answer_may_come_from_another_thread, .init = open_rig, .fini =
     (void)close(fd);
 }
 
-Test(ops_http, others_are_served_while_one_waits, .init = open_rig, .fini = close_rig)
+Test(ops_http, pending_request_does_not_block_others, .init = open_rig, .fini = close_rig)
 {
     int fd = rig_connect(&rig);
     rig_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_exchange *held = rig_take_held(&rig);
-    ask("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
     held->ops->answer_error(held, 507, "RESOURCE_EXHAUSTED", "DISK_FULL", NULL, 0);
     rig_receive(fd, &reply);
@@ -253,30 +254,32 @@ Test(ops_http, others_are_served_while_one_waits, .init = open_rig, .fini = clos
     (void)close(fd);
 }
 
-Test(ops_http, a_client_that_goes_away_takes_nothing_along, .init = open_rig, .fini = close_rig)
+Test(ops_http, survives_client_disconnects, .init = open_rig, .fini = close_rig)
 {
     int fd = rig_connect(&rig);
     rig_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_exchange *held = rig_take_held(&rig);
     (void)close(fd);
-    ask("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n"); /* the end has been seen by now */
+
+    /* This round trip gives the server time to notice the disconnect. */
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_str_eq(held->path, "/held");
     held->ops->answer_error(held, 500, "INTERNAL", "", NULL, 0);
-    static const char *const halves[] = {
+    static const char *const partial_requests[] = {
         "", "GE", "GET /echo HTTP/1.1\r\nHo",
         "PUT /echo HTTP/1.1\r\nHost: x\r\n"
         "Content-Length: 9\r\n\r\nhalf",
         "PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nff\r\nhalf"};
-    for (size_t i = 0; i < NK_COUNT_OF(halves); i++) {
+    for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
         fd = rig_connect(&rig);
-        rig_send(fd, halves[i]);
+        rig_send(fd, partial_requests[i]);
         (void)close(fd);
     }
-    ask("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
 }
 
-Test(ops_http, an_answer_of_no_content_has_no_length, .init = open_rig, .fini = close_rig)
+Test(ops_http, no_content_response_has_no_length, .init = open_rig, .fini = close_rig)
 {
     int fd = rig_connect(&rig);
     rig_send(fd, "DELETE /held HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -293,9 +296,9 @@ Test(ops_http, an_answer_of_no_content_has_no_length, .init = open_rig, .fini = 
     (void)close(fd);
 }
 
-Test(ops_http, errors_are_json_whatever_is_in_the_message, .init = open_rig, .fini = close_rig)
+Test(ops_http, escapes_error_messages, .init = open_rig, .fini = close_rig)
 {
-    ask("GET /refused HTTP/1.1\r\nHost: x\r\n\r\n");
+    send_request("GET /rejected HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 418);
     cr_expect_str_eq(reply_header(&reply, "Content-Type"), "application/json");
     cr_expect_str_eq(reply.body, "{\"error\":\"no \\\"coffee\\\"\",\"code\":\"TEAPOT\"}");
@@ -316,7 +319,7 @@ static void put_echo(int fd, const char *path, size_t size, const char *more)
     }
 }
 
-Test(ops_http, a_body_has_its_limit_and_a_refused_one_does_not_end_the_connection, .init = open_rig,
+Test(ops_http, oversized_body_does_not_close_connection, .init = open_rig,
      .fini = close_rig)
 {
     int fd = rig_connect(&rig);
@@ -330,7 +333,7 @@ Test(ops_http, a_body_has_its_limit_and_a_refused_one_does_not_end_the_connectio
         rig_receive(fd, &reply);
         cr_expect_eq(reply.status, 413, "case %zu", i);
         cr_expect_not_null(strstr(reply.body, " 1000 bytes"), "%s", reply.body);
-        put_echo(fd, "/refused", sizes[i], "");
+        put_echo(fd, "/rejected", sizes[i], "");
         rig_receive(fd, &reply);
         cr_expect_eq(reply.status, 418, "case %zu", i);
     }
@@ -341,7 +344,7 @@ Test(ops_http, a_body_has_its_limit_and_a_refused_one_does_not_end_the_connectio
     (void)close(fd);
 }
 
-Test(ops_http, a_body_that_is_far_too_long_is_refused_before_it_is_read, .init = open_rig,
+Test(ops_http, rejects_huge_body_without_reading_it, .init = open_rig,
      .fini = close_rig)
 {
     static const char *const lengths[] = {"2097153", "9223372036854775807", "99999999999999999999"};
@@ -357,7 +360,7 @@ Test(ops_http, a_body_that_is_far_too_long_is_refused_before_it_is_read, .init =
     }
 }
 
-Test(ops_http, a_client_that_asks_first_is_not_sent_for_what_is_refused, .init = open_rig,
+Test(ops_http, rejects_oversized_body_before_100_continue, .init = open_rig,
      .fini = close_rig)
 {
     int fd = rig_connect(&rig);
@@ -389,7 +392,7 @@ static void send_chunks(int fd, size_t count)
     }
 }
 
-Test(ops_http, chunks_beyond_the_limit_are_thrown_away_up_to_a_point, .init = open_rig,
+Test(ops_http, discards_limited_amount_of_chunked_body, .init = open_rig,
      .fini = close_rig)
 {
     static const char head[] =
@@ -405,12 +408,14 @@ Test(ops_http, chunks_beyond_the_limit_are_thrown_away_up_to_a_point, .init = op
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
     rig_send(fd, head);
-    send_chunks(fd, 1000); /* 4 MiB, and it would go on */
-    cr_expect(rig_has_ended(fd));
+
+    /* Send 4 MiB without terminating the body. */
+    send_chunks(fd, 1000);
+    cr_expect(rig_is_closed(fd));
     (void)close(fd);
 }
 
-Test(ops_http, all_bodies_together_have_a_budget)
+Test(ops_http, enforces_total_body_budget)
 {
     rig_open(&rig, &(struct rig_limits){.body_total_bytes_max = 1500});
     int slow = rig_connect(&rig);
@@ -440,7 +445,9 @@ Test(ops_http, all_bodies_together_have_a_budget)
     second_held->ops->answer(second_held, &answer);
     rig_receive(second, &reply);
     rig_receive(slow, &reply);
-    rig_send(second, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n"); /* its body is gone by now */
+
+    /* After another request on this connection, the previous body has certainly been freed. */
+    rig_send(second, "GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     rig_receive(second, &reply);
     put_echo(fd, "/echo", 1000, "");
     rig_receive(fd, &reply);
@@ -453,7 +460,7 @@ Test(ops_http, all_bodies_together_have_a_budget)
 
 /* ---- Connections ---- */
 
-Test(ops_http, clients_that_say_nothing_do_not_keep_others_out)
+Test(ops_http, evicts_idle_clients_at_connection_limit)
 {
     rig_open(&rig, &(struct rig_limits){.connection_max = 4});
     int silent[20];
@@ -461,16 +468,16 @@ Test(ops_http, clients_that_say_nothing_do_not_keep_others_out)
         silent[i] = rig_connect(&rig);
         rig_send(silent[i], i % 2 == 0 ? "" : "GET /echo HTTP/1.1\r\nHo");
     }
-    ask("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
-    cr_expect(rig_has_ended(silent[0]));
+    cr_expect(rig_is_closed(silent[0]));
     for (size_t i = 0; i < NK_COUNT_OF(silent); i++) {
         (void)close(silent[i]);
     }
     rig_close(&rig);
 }
 
-Test(ops_http, those_who_are_owed_an_answer_keep_their_place)
+Test(ops_http, does_not_evict_pending_requests)
 {
     rig_open(&rig, &(struct rig_limits){.connection_max = 4});
     int first = rig_connect(&rig);
@@ -480,7 +487,7 @@ Test(ops_http, those_who_are_owed_an_answer_keep_their_place)
     for (size_t i = 0; i < NK_COUNT_OF(silent); i++) {
         silent[i] = rig_connect(&rig);
     }
-    ask("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
     struct nk_http_answer answer = {.status = 200};
     held->ops->answer(held, &answer);
@@ -493,14 +500,16 @@ Test(ops_http, those_who_are_owed_an_answer_keep_their_place)
     rig_close(&rig);
 }
 
-/* However often they send a byte: they must not hold the budget of bodies, or their place. */
-Test(ops_http, a_request_that_takes_too_long_to_come_makes_room_for_others)
+/* A client that trickles bytes must not be able to hold its connection or the body budget. */
+Test(ops_http, evicts_slow_requests)
 {
     rig_open(&rig, &(struct rig_limits){.body_total_bytes_max = 1000});
     int slow = rig_connect(&rig);
     rig_send(slow, "PUT /held HTTP/1.1\r\nHost: x\r\nContent-Length: 900\r\n\r\n");
     int fd = rig_connect(&rig);
-    do { /* until the library has seen the first part of it */
+
+    /* Repeat until the server has buffered part of the slow body. */
+    do {
         rig_send(slow, "slow");
         put_echo(fd, "/echo", 1000, "");
         rig_receive(fd, &reply);
@@ -509,27 +518,27 @@ Test(ops_http, a_request_that_takes_too_long_to_come_makes_room_for_others)
     rig_advance(&rig, OPS_HTTP_IDLE_TIMEOUT_S * 1000 / 2);
     put_echo(fd, "/echo", 1000, "");
     rig_receive(fd, &reply);
-    cr_expect_eq(reply.status, 429, "there is time still");
+    cr_expect_eq(reply.status, 429, "the slow request has not timed out yet");
 
     rig_advance(&rig, OPS_HTTP_IDLE_TIMEOUT_S * 1000 / 2);
-    ask("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
-    cr_expect(rig_has_ended(slow));
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    cr_expect(rig_is_closed(slow));
     put_echo(fd, "/echo", 1000, "");
     rig_receive(fd, &reply);
-    cr_expect_eq(reply.status, 200, "whose turn began later stays");
+    cr_expect_eq(reply.status, 200, "the newer connection must not be evicted");
     (void)close(fd);
     (void)close(slow);
     cr_expect_null(rig.held);
     rig_close(&rig);
 }
 
-Test(ops_http, an_answer_may_take_as_long_as_it_does, .init = open_rig, .fini = close_rig)
+Test(ops_http, does_not_time_out_slow_handlers, .init = open_rig, .fini = close_rig)
 {
     int fd = rig_connect(&rig);
     rig_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_exchange *held = rig_take_held(&rig);
     rig_advance(&rig, 10 * OPS_HTTP_IDLE_TIMEOUT_S * 1000);
-    ask("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     struct nk_http_answer answer = {.status = 200};
     held->ops->answer(held, &answer);
     rig_receive(fd, &reply);
@@ -537,8 +546,8 @@ Test(ops_http, an_answer_may_take_as_long_as_it_does, .init = open_rig, .fini = 
     (void)close(fd);
 }
 
-/* A load balancer that keeps idle connections for 60 s sends its next request into one of them. */
-Test(ops_http, a_connection_outlives_a_minute_without_requests, .init = open_rig, .fini = close_rig)
+/* A load balancer with a 60-second idle timeout may reuse a connection after that long. */
+Test(ops_http, keeps_idle_connection_beyond_60_seconds, .init = open_rig, .fini = close_rig)
 {
     int fd = rig_connect(&rig);
     for (int i = 0; i < 3; i++) {
@@ -546,31 +555,33 @@ Test(ops_http, a_connection_outlives_a_minute_without_requests, .init = open_rig
         rig_receive(fd, &reply);
         cr_expect_eq(reply.status, 200);
         rig_advance(&rig, 61000);
-        ask("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n"); /* ends those that took too long */
+
+        /* A new request triggers the eviction of slow connections. */
+        send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     }
     (void)close(fd);
 }
 
-Test(ops_http, silence_ends_a_connection)
+Test(ops_http, closes_idle_connections)
 {
     rig_open(&rig, &(struct rig_limits){.idle_timeout_s = 1});
-    static const char *const halves[] = {
+    static const char *const partial_requests[] = {
         "", "GET /echo HTTP/1.1\r\nHo",
         "PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf", "\x16\x03\x01\x02"};
-    int fds[NK_COUNT_OF(halves)];
-    for (size_t i = 0; i < NK_COUNT_OF(halves); i++) {
+    int fds[NK_COUNT_OF(partial_requests)];
+    for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
         fds[i] = rig_connect(&rig);
-        rig_send(fds[i], halves[i]);
+        rig_send(fds[i], partial_requests[i]);
     }
-    for (size_t i = 0; i < NK_COUNT_OF(halves); i++) {
-        cr_expect(rig_has_ended(fds[i]), "case %zu", i);
+    for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
+        cr_expect(rig_is_closed(fds[i]), "case %zu", i);
         (void)close(fds[i]);
     }
     cr_expect_eq(rig.request_count, 0);
     rig_close(&rig);
 }
 
-Test(ops_http, after_stop_what_is_under_way_is_answered_and_nothing_new_is_taken, .init = open_rig,
+Test(ops_http, stop_completes_pending_requests, .init = open_rig,
      .fini = close_rig)
 {
     int fd = rig_connect(&rig);
@@ -583,39 +594,39 @@ Test(ops_http, after_stop_what_is_under_way_is_answered_and_nothing_new_is_taken
     rig_receive(fd, &reply);
     cr_expect_eq(reply.status, 200);
     cr_expect_str_eq(reply_header(&reply, "Connection"), "close");
-    cr_expect(rig_has_ended(fd));
+    cr_expect(rig_is_closed(fd));
     (void)close(fd);
 }
 
-Test(ops_http, it_can_be_closed_in_the_middle_of_requests, .init = open_rig)
+Test(ops_http, closes_during_partial_requests, .init = open_rig)
 {
-    /* The last one the library forgets, whatever we do (README.md). */
-    static char forgotten[4000] = "GET /echo\0?";
-    memset(forgotten + 11, '&', sizeof forgotten - 11);
+    /* libmicrohttpd drops this request despite the workaround (see README.md). */
+    static char dropped[4000] = "GET /echo\0?";
+    memset(dropped + 11, '&', sizeof dropped - 11);
     static const char end[] = " HTTP/1.1\r\nHost: x\r\n\r\n";
-    memcpy(forgotten + sizeof forgotten - (sizeof end - 1), end, sizeof end - 1);
-    const struct nk_bytes halves[] = {
+    memcpy(dropped + sizeof dropped - (sizeof end - 1), end, sizeof end - 1);
+    const struct nk_bytes partial_requests[] = {
         TEXT(""),
         TEXT("GET /echo HTTP/1.1\r\nHo"),
         TEXT("PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf"),
-        {(const uint8_t *)forgotten, sizeof forgotten},
+        {(const uint8_t *)dropped, sizeof dropped},
     };
-    int fds[NK_COUNT_OF(halves)];
-    for (size_t i = 0; i < NK_COUNT_OF(halves); i++) {
+    int fds[NK_COUNT_OF(partial_requests)];
+    for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
         fds[i] = rig_connect(&rig);
-        rig_send_bytes(fds[i], halves[i]);
+        rig_send_bytes(fds[i], partial_requests[i]);
     }
-    ask("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
+    send_request("GET /echo HTTP/1.1\r\nHost: x\r\n\r\n");
     cr_expect_eq(reply.status, 200);
     rig_close(&rig);
-    for (size_t i = 0; i < NK_COUNT_OF(halves); i++) {
+    for (size_t i = 0; i < NK_COUNT_OF(partial_requests); i++) {
         (void)close(fds[i]);
     }
 }
 
 /* ---- Connections that were accepted elsewhere ---- */
 
-Test(ops_http, a_connection_that_is_handed_over_is_served, .init = open_rig, .fini = close_rig)
+Test(ops_http, serves_externally_accepted_connection, .init = open_rig, .fini = close_rig)
 {
     static const char request[] = "GET /healthz HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
     char memory[256];
@@ -623,11 +634,11 @@ Test(ops_http, a_connection_that_is_handed_over_is_served, .init = open_rig, .fi
     nk_text_init(&reason, memory, sizeof memory);
     struct env_posix_listener listener;
     cr_assert_eq(env_posix_listen("127.0.0.1:0", &listener, &reason), NK_OK, "%s", memory);
-    struct sockaddr_in place;
-    socklen_t size = sizeof place;
-    cr_assert_eq(getsockname(listener.fds[0], (struct sockaddr *)(void *)&place, &size), 0);
+    struct sockaddr_in bound;
+    socklen_t size = sizeof bound;
+    cr_assert_eq(getsockname(listener.fds[0], (struct sockaddr *)(void *)&bound, &size), 0);
     int client = socket(AF_INET, SOCK_STREAM, 0);
-    cr_assert_eq(connect(client, (const struct sockaddr *)(const void *)&place, size), 0);
+    cr_assert_eq(connect(client, (const struct sockaddr *)(const void *)&bound, size), 0);
     int served = accept4(listener.fds[0], NULL, NULL, SOCK_NONBLOCK);
     cr_assert_geq(served, 0);
     ops_http_add(rig.http, served);

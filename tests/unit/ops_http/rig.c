@@ -13,7 +13,8 @@
 #include "common/base/buf.h"
 #include "common/base/units.h"
 
-#define PATIENCE_MS 20000 /* bounds a hang, decides nothing */
+/* This timeout only detects hangs. */
+#define HANG_TIMEOUT_MS 20000
 
 /* ---- The handler ---- */
 
@@ -26,12 +27,12 @@ static void echo(struct nk_http_exchange *exchange)
         nk_buf_append_u8(&body, '\n');
     }
     nk_buf_append(&body, exchange->body);
-    char told[300] = "";
-    size_t told_count;
-    struct nk_bytes value = exchange->ops->header(exchange, "x-told", &told_count);
-    (void)snprintf(told, sizeof told, "%zu%s%.*s", told_count, value.data != NULL ? ":" : "",
+    char echoed[300] = "";
+    size_t echoed_count;
+    struct nk_bytes value = exchange->ops->header(exchange, "x-echo", &echoed_count);
+    (void)snprintf(echoed, sizeof echoed, "%zu%s%.*s", echoed_count, value.data != NULL ? ":" : "",
                    (int)value.size, value.data != NULL ? (const char *)value.data : "");
-    const struct nk_http_field fields[] = {{"X-Told", told}, {"X-Broken", "a\r\nX-Forged: b"}};
+    const struct nk_http_field fields[] = {{"X-Echo", echoed}, {"X-Broken", "a\r\nX-Forged: b"}};
     const struct nk_http_answer answer = {
         .status = 200,
         .content_type = "text/plain",
@@ -43,11 +44,11 @@ static void echo(struct nk_http_exchange *exchange)
     nk_buf_deinit(&body);
 }
 
-static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     (void)ctx;
     *out_body_max = RIG_BODY_MAX;
-    if (strcmp(exchange->path, "/refused") == 0) {
+    if (strcmp(exchange->path, "/rejected") == 0) {
         exchange->ops->answer_error(exchange, 418, "TEAPOT", "no \"coffee\"", NULL, 0);
         return true;
     }
@@ -55,7 +56,7 @@ static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body
            strcmp(exchange->path, "/held") == 0;
 }
 
-static void *answer_later(void *exchange)
+static void *respond_later(void *exchange)
 {
     struct nk_http_exchange *plain = exchange;
     const struct nk_http_answer answer = {.status = 200, .body = plain->body};
@@ -63,7 +64,7 @@ static void *answer_later(void *exchange)
     return NULL;
 }
 
-static void request(void *ctx, struct nk_http_exchange *exchange)
+static void handle_request(void *ctx, struct nk_http_exchange *exchange)
 {
     struct rig *rig = ctx;
     atomic_fetch_add(&rig->request_count, 1);
@@ -75,9 +76,9 @@ static void request(void *ctx, struct nk_http_exchange *exchange)
     if (strcmp(exchange->path, "/held") == 0) {
         rig->held = exchange;
     } else {
-        cr_assert_lt(rig->answering_count, RIG_THREADS_MAX);
+        cr_assert_lt(rig->responder_count, RIG_THREADS_MAX);
         int failed =
-            pthread_create(&rig->answering[rig->answering_count++], NULL, answer_later, exchange);
+            pthread_create(&rig->responders[rig->responder_count++], NULL, respond_later, exchange);
         cr_assert_eq(failed, 0);
     }
     (void)pthread_mutex_unlock(&rig->lock);
@@ -87,7 +88,7 @@ struct nk_http_exchange *rig_take_held(struct rig *rig)
 {
     struct nk_http_exchange *held = NULL;
     for (int waited_ms = 0; held == NULL; waited_ms++) {
-        cr_assert_lt(waited_ms, PATIENCE_MS, "no request to /held");
+        cr_assert_lt(waited_ms, HANG_TIMEOUT_MS, "no request to /held");
         (void)pthread_mutex_lock(&rig->lock);
         held = rig->held;
         rig->held = NULL;
@@ -130,7 +131,7 @@ void rig_open(struct rig *rig, const struct rig_limits *limits)
     nk_registry_open(&rig->metrics);
     nk_registry_add_build_info(rig->metrics, "1.2.3", "test");
     nk_health_open(&rig->clock, "test", "node7", 16, &rig->health);
-    const struct nk_http_handler handler = {begin, request, rig, NULL};
+    const struct nk_http_handler handler = {handle_headers, handle_request, rig, NULL};
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
@@ -154,8 +155,8 @@ void rig_open(struct rig *rig, const struct rig_limits *limits)
 
 void rig_close(struct rig *rig)
 {
-    for (size_t i = 0; i < rig->answering_count; i++) {
-        (void)pthread_join(rig->answering[i], NULL);
+    for (size_t i = 0; i < rig->responder_count; i++) {
+        (void)pthread_join(rig->responders[i], NULL);
     }
     ops_http_close(&rig->http);
     nk_health_close(&rig->health);
@@ -169,14 +170,14 @@ void rig_close(struct rig *rig)
 int rig_connect(const struct rig *rig)
 {
     const char *port = strrchr(ops_http_address(rig->http), ':') + 1;
-    struct sockaddr_in place = {
+    struct sockaddr_in address = {
         .sin_family = AF_INET,
         .sin_port = htons((uint16_t)strtoul(port, NULL, 10)),
         .sin_addr.s_addr = htonl(INADDR_LOOPBACK),
     };
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
     cr_assert_geq(fd, 0);
-    cr_assert_eq(connect(fd, (const struct sockaddr *)&place, sizeof place), 0);
+    cr_assert_eq(connect(fd, (const struct sockaddr *)&address, sizeof address), 0);
     return fd;
 }
 
@@ -185,7 +186,7 @@ void rig_send(int fd, const char *text)
     rig_send_bytes(fd, nk_bytes_of_string(text));
 }
 
-/* What an ended connection does not take is lost. */
+/* Discards the remaining bytes if the server closes the connection. */
 void rig_send_bytes(int fd, struct nk_bytes bytes)
 {
     while (bytes.size > 0) {
@@ -197,16 +198,16 @@ void rig_send_bytes(int fd, struct nk_bytes bytes)
     }
 }
 
-/* At most `size` bytes; 0: the connection has ended. */
+/* Receives up to `size` bytes. Returns 0 if the connection has been closed. */
 static size_t receive(int fd, char *out, size_t size)
 {
     struct pollfd one = {.fd = fd, .events = POLLIN};
-    cr_assert_eq(poll(&one, 1, PATIENCE_MS), 1, "nothing comes");
+    cr_assert_eq(poll(&one, 1, HANG_TIMEOUT_MS), 1, "timed out waiting for data");
     ssize_t got = recv(fd, out, size, 0);
     return got > 0 ? (size_t)got : 0;
 }
 
-bool rig_has_ended(int fd)
+bool rig_is_closed(int fd)
 {
     char byte;
     return receive(fd, &byte, 1) == 0;
@@ -219,7 +220,7 @@ void rig_receive_head(int fd, struct reply *reply)
     while (size < 4 || memcmp(reply->head + size - 4, "\r\n\r\n", 4) != 0) {
         cr_assert_lt(size + 1, sizeof reply->head);
         if (receive(fd, reply->head + size, 1) == 0) {
-            cr_assert_eq(size, 0, "a head that is cut: %s", reply->head);
+            cr_assert_eq(size, 0, "truncated headers: %s", reply->head);
             return;
         }
         size++;
@@ -238,7 +239,7 @@ void rig_receive(int fd, struct reply *reply)
     cr_assert_lt(size, sizeof reply->body);
     while (reply->body_size < size) {
         size_t got = receive(fd, reply->body + reply->body_size, size - reply->body_size);
-        cr_assert_gt(got, 0, "a body that is cut");
+        cr_assert_gt(got, 0, "truncated body");
         reply->body_size += got;
     }
     reply->body[size] = '\0';
@@ -259,7 +260,7 @@ const char *reply_header(struct reply *reply, const char *name)
     return NULL;
 }
 
-void rig_ask(const struct rig *rig, const char *request_text, struct reply *reply)
+void rig_request(const struct rig *rig, const char *request_text, struct reply *reply)
 {
     int fd = rig_connect(rig);
     rig_send(fd, request_text);

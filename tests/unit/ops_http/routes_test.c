@@ -25,7 +25,7 @@ static void get(const char *path)
 {
     char request[256];
     (void)snprintf(request, sizeof request, "GET %s HTTP/1.1\r\nHost: x\r\n\r\n", path);
-    rig_ask(&rig, request, &reply);
+    rig_request(&rig, request, &reply);
 }
 
 static void expect_page(const char *path, unsigned status, const char *type, const char *body)
@@ -36,7 +36,7 @@ static void expect_page(const char *path, unsigned status, const char *type, con
     cr_expect_str_eq(reply.body, body, "%s: %s", path, reply.body);
 }
 
-Test(ops_http_routes, health_follows_the_board, .init = open_rig, .fini = close_rig)
+Test(ops_http_routes, health_routes_reflect_health_state, .init = open_rig, .fini = close_rig)
 {
     static const char plain[] = "text/plain; charset=utf-8";
     expect_page("/health/quick", 503, plain, "UNAVAILABLE");
@@ -63,7 +63,7 @@ Test(ops_http_routes, health_follows_the_board, .init = open_rig, .fini = close_
     cr_expect_eq(reply.status, 200, "degraded is not unhealthy");
 }
 
-Test(ops_http_routes, metrics_come_in_the_format_that_is_asked_for, .init = open_rig,
+Test(ops_http_routes, negotiates_metrics_format, .init = open_rig,
      .fini = close_rig)
 {
     get("/metrics");
@@ -71,15 +71,15 @@ Test(ops_http_routes, metrics_come_in_the_format_that_is_asked_for, .init = open
     cr_expect_str_eq(reply_header(&reply, "Content-Type"),
                      "text/plain; version=0.0.4; charset=utf-8");
     cr_expect_not_null(strstr(reply.body, "norikv_build_info{"), "%s", reply.body);
-    rig_ask(&rig,
-            "GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: application/openmetrics-text\r\n\r\n",
-            &reply);
+    rig_request(&rig,
+                "GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: application/openmetrics-text\r\n\r\n",
+                &reply);
     cr_expect_str_eq(reply_header(&reply, "Content-Type"),
                      "application/openmetrics-text; version=1.0.0; charset=utf-8");
     cr_expect_not_null(strstr(reply.body, "# EOF\n"), "%s", reply.body);
 }
 
-Test(ops_http_routes, metrics_that_are_switched_off_are_no_route)
+Test(ops_http_routes, disabled_metrics_return_404)
 {
     rig_open(&rig, &(struct rig_limits){.no_metrics = true});
     get("/metrics");
@@ -87,7 +87,7 @@ Test(ops_http_routes, metrics_that_are_switched_off_are_no_route)
     rig_close(&rig);
 }
 
-Test(ops_http_routes, head_has_the_size_and_no_body, .init = open_rig, .fini = close_rig)
+Test(ops_http_routes, head_returns_length_without_body, .init = open_rig, .fini = close_rig)
 {
     nk_health_beat(rig.health);
     int fd = rig_connect(&rig);
@@ -103,8 +103,8 @@ Test(ops_http_routes, head_has_the_size_and_no_body, .init = open_rig, .fini = c
 
 Test(ops_http_routes, one_connection_serves_many_requests, .init = open_rig, .fini = close_rig)
 {
-    static const char *const lines[] = {"GET /metrics",  "GET /health",  "PUT /health",
-                                        "GET /nope",     "GET /refused", "GET /echo",
+    static const char *const lines[] = {"GET /metrics",  "GET /health",   "PUT /health",
+                                        "GET /nope",     "GET /rejected", "GET /echo",
                                         "HEAD /healthz", "GET /metrics"};
     int fd = rig_connect(&rig);
     for (size_t i = 0; i < NK_COUNT_OF(lines); i++) {
@@ -122,7 +122,7 @@ Test(ops_http_routes, one_connection_serves_many_requests, .init = open_rig, .fi
     (void)close(fd);
 }
 
-Test(ops_http_routes, other_methods_are_refused_with_those_allowed, .init = open_rig,
+Test(ops_http_routes, other_methods_return_405_with_allow, .init = open_rig,
      .fini = close_rig)
 {
     static const char *const paths[] = {"/health", "/health/quick", "/healthz", "/readyz",
@@ -133,16 +133,17 @@ Test(ops_http_routes, other_methods_are_refused_with_those_allowed, .init = open
             char request[128];
             (void)snprintf(request, sizeof request, "%s %s HTTP/1.1\r\nHost: x\r\n\r\n", methods[j],
                            paths[i]);
-            rig_ask(&rig, request, &reply);
+            rig_request(&rig, request, &reply);
             cr_expect_eq(reply.status, 405, "%s %s", methods[j], paths[i]);
             cr_expect_str_eq(reply_header(&reply, "Allow"), "GET, HEAD");
-            cr_expect_str_eq(reply.body,
-                             "{\"error\":\"only GET and HEAD\",\"code\":\"UNIMPLEMENTED\"}");
+            cr_expect_str_eq(
+                reply.body,
+                "{\"error\":\"only GET and HEAD are allowed\",\"code\":\"UNIMPLEMENTED\"}");
         }
     }
 }
 
-Test(ops_http_routes, other_paths_are_not_found, .init = open_rig, .fini = close_rig)
+Test(ops_http_routes, other_paths_return_404, .init = open_rig, .fini = close_rig)
 {
     static const char *const paths[] = {"/",       "/health/",  "/healthz/", "//health", "/nope",
                                         "/Health", "/metrics2", "*",         "/%68ealth"};

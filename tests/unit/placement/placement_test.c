@@ -17,7 +17,7 @@ static size_t voters_in(const struct placement_plan *plan)
     return count;
 }
 
-Test(placement, a_new_shard_has_as_many_replicas_as_there_are_stores_up_to_the_factor)
+Test(placement, initial_replica_count_is_limited_by_stores_and_factor)
 {
     static const struct {
         uint32_t factor;
@@ -35,7 +35,7 @@ Test(placement, a_new_shard_has_as_many_replicas_as_there_are_stores_up_to_the_f
     }
 }
 
-Test(placement, replicas_spread_over_the_stores)
+Test(placement, spreads_replicas_over_stores)
 {
     size_t held[5] = {0};
     for (uint32_t shard = 0; shard < SHARDS; shard++) {
@@ -44,12 +44,14 @@ Test(placement, replicas_spread_over_the_stores)
             held[plan.replicas[i].store / 11 - 1]++;
         }
     }
-    for (size_t i = 0; i < 5; i++) { /* 614 on average */
+
+    /* The expected number of replicas per store is 614. */
+    for (size_t i = 0; i < 5; i++) {
         cr_expect(held[i] > 550 && held[i] < 680, "store %zu has %zu replicas", i, held[i]);
     }
 }
 
-/* Carries out what is planned until nothing is; returns the number of steps. */
+/* Applies plans until no change is needed, and returns the number of steps. */
 static size_t grow(struct placement_plan *group, uint32_t factor, size_t stores)
 {
     for (size_t steps = 0;; steps++) {
@@ -66,13 +68,13 @@ static size_t grow(struct placement_plan *group, uint32_t factor, size_t stores)
     }
 }
 
-Test(placement, a_group_grows_with_the_cluster_and_never_has_two_voters)
+Test(placement, group_grows_without_having_two_voters)
 {
     struct placement_plan group = placement_begin(7, 3, 11, five, 1);
     cr_expect_eq(grow(&group, 3, 1), 0);
     cr_expect_eq(grow(&group, 3, 2), 1, "a learner");
     cr_expect_eq(voters_in(&group), 1);
-    cr_expect_eq(grow(&group, 3, 3), 2, "another learner, then both vote");
+    cr_expect_eq(grow(&group, 3, 3), 2, "expected one addition and one promotion step");
     cr_expect_eq(group.count, 3);
     cr_expect_eq(voters_in(&group), 3);
     cr_expect_eq(grow(&group, 3, 5), 0);
@@ -80,7 +82,7 @@ Test(placement, a_group_grows_with_the_cluster_and_never_has_two_voters)
     cr_expect_eq(voters_in(&group), 5);
 }
 
-Test(placement, a_learner_that_has_not_caught_up_does_not_vote)
+Test(placement, does_not_promote_lagging_learner)
 {
     const struct placement_replica now[] = {
         {11, true, true, false}, {22, false, true, false}, {33, false, false, false}};
@@ -91,19 +93,19 @@ Test(placement, a_learner_that_has_not_caught_up_does_not_vote)
                                              {44, false, true, false}};
     struct placement_plan plan = placement_grow(7, 4, five, 4, more, 4);
     cr_expect_not(plan.replicas[2].voter);
-    cr_expect(plan.replicas[3].voter, "the other one keeps it from nothing");
+    cr_expect(plan.replicas[3].voter, "a lagging learner must not delay the promotion of another");
 }
 
-Test(placement, a_lost_replica_is_replaced)
+Test(placement, replaces_lost_replica)
 {
     struct placement_plan group = {
         .replicas = {{11, true, true, false}, {22, true, true, false}, {33, true, true, true}},
         .count = 3};
     struct placement_plan smaller = group;
-    cr_expect_eq(grow(&smaller, 3, 2), 1, "no store can take its place");
+    cr_expect_eq(grow(&smaller, 3, 2), 1, "no replacement store is available");
     cr_expect_eq(smaller.count, 2);
-    cr_expect_eq(voters_in(&smaller), 2, "both have what was written");
-    cr_expect_eq(grow(&smaller, 3, 3), 2, "the next store brings it back to three");
+    cr_expect_eq(voters_in(&smaller), 2, "both survivors must remain voters");
+    cr_expect_eq(grow(&smaller, 3, 3), 2, "a new store must restore the third replica");
     cr_expect_eq(voters_in(&smaller), 3);
     const uint64_t stores[] = {11, 22, 44};
     struct placement_plan plan = placement_grow(7, 3, stores, 3, group.replicas, 3);
@@ -118,7 +120,7 @@ Test(placement, a_lost_replica_is_replaced)
     cr_expect_eq(voters_in(&plan), 3);
 }
 
-Test(placement, a_lost_copy_without_a_vote_leaves_at_once)
+Test(placement, removes_lost_learner_immediately)
 {
     const struct placement_replica now[] = {{11, true, true, false}, {22, false, false, true}};
     struct placement_plan plan = placement_grow(7, 3, five, 1, now, 2);
@@ -126,7 +128,7 @@ Test(placement, a_lost_copy_without_a_vote_leaves_at_once)
     cr_expect_not_null(plan.reason);
 }
 
-Test(placement, leaderships_go_to_the_voter_that_leads_least)
+Test(placement, transfers_leadership_to_least_loaded_voter)
 {
     const struct placement_replica replicas[] = {{11, true, true, false},
                                                  {22, true, true, false},
@@ -135,14 +137,14 @@ Test(placement, leaderships_go_to_the_voter_that_leads_least)
                                                  {55, true, false, false}};
     const struct placement_load loads[] = {{11, 5}, {22, 4}, {33, 0}, {55, 0}};
     cr_expect_eq(placement_hand_over(11, loads, 4, replicas, 5), 0,
-                 "4 and 5 are as even as can be");
+                 "a difference of one is balanced");
     const struct placement_load uneven[] = {{11, 6}, {22, 4}, {33, 0}, {55, 0}};
     cr_expect_eq(placement_hand_over(11, uneven, 4, replicas, 5), 22,
-                 "33 does not vote, 44 is gone, 55 is behind");
+                 "33 is a learner, 44 is down and 55 is lagging");
     cr_expect_eq(placement_hand_over(66, uneven, 4, replicas, 5), 0);
 }
 
-/* Carries out the steps of a move until nothing is left to do; returns their number. */
+/* Applies the steps of a move until it is complete, and returns their number. */
 static size_t move(struct placement_plan *group, uint64_t from, uint64_t to)
 {
     for (size_t steps = 0;; steps++) {
@@ -154,32 +156,32 @@ static size_t move(struct placement_plan *group, uint64_t from, uint64_t to)
         cr_expect_geq(voters_in(&next), voters_in(group));
         *group = next;
         cr_expect_null(placement_move(from, to, next.replicas, next.count).reason,
-                       "it waits for the new replica");
+                       "the move must wait for the learner to catch up");
         for (size_t i = 0; i < group->count; i++) {
             group->replicas[i].caught_up = true;
         }
     }
 }
 
-Test(placement, a_move_gives_the_vote_of_one_replica_to_another)
+Test(placement, move_replaces_a_voter)
 {
     struct placement_plan group = placement_begin(7, 3, 11, five, 3);
     cr_expect_eq(placement_displaced(7, 55, group.replicas, group.count),
                  placement_displaced(7, 44, group.replicas, group.count));
-    cr_expect_eq(move(&group, 22, 55), 2, "a learner, then the change");
+    cr_expect_eq(move(&group, 22, 55), 2, "expected one addition and one replacement step");
     cr_expect_eq(group.count, 3);
     cr_expect_eq(voters_in(&group), 3);
     for (size_t i = 0; i < group.count; i++) {
         cr_expect_neq(group.replicas[i].store, 22);
     }
-    cr_expect_eq(move(&group, 22, 44), 0, "22 has none");
+    cr_expect_eq(move(&group, 22, 44), 0, "store 22 has no replica");
     struct placement_plan two = placement_begin(7, 3, 11, five, 2);
     (void)move(&two, 11, 44);
     cr_expect_eq(two.count, 2);
-    cr_expect_eq(voters_in(&two), 1, "the copy on 22 has still no vote");
+    cr_expect_eq(voters_in(&two), 1, "the replica on 22 must remain a learner");
 }
 
-Test(placement, a_copy_that_a_move_has_left_goes)
+Test(placement, removes_learner_of_abandoned_move)
 {
     struct placement_plan group = placement_begin(7, 3, 11, five, 3);
     struct placement_plan more = placement_move(22, 55, group.replicas, group.count);

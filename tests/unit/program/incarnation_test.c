@@ -1,4 +1,3 @@
-/* data_dir/run/<role>.incarnation. */
 
 #include <criterion/criterion.h>
 
@@ -10,7 +9,7 @@ TestSuite(program_incarnation, .timeout = 10);
 
 #define WALL_MS UINT64_C(1800000000000)
 
-Test(program_incarnation, it_grows_from_start_to_start_whatever_the_clock_does)
+Test(program_incarnation, increases_despite_clock_changes)
 {
     static const int64_t clocks[] = {0, 0, 1, -3600000, -3600000, 5, -1, 86400000, 0};
     struct sim_fs *sim = sim_fs_new(1);
@@ -23,11 +22,11 @@ Test(program_incarnation, it_grows_from_start_to_start_whatever_the_clock_does)
         cr_expect_gt(incarnation, last, "start %zu", i);
         last = incarnation;
     }
-    cr_expect_lt(program_incarnation(&fs, "gossip", WALL_MS, 7), last, "roles are counted apart");
+    cr_expect_lt(program_incarnation(&fs, "gossip", WALL_MS, 7), last, "each role has its own incarnation");
     sim_fs_free(&sim);
 }
 
-Test(program_incarnation, a_file_that_makes_no_sense_counts_as_none)
+Test(program_incarnation, ignores_malformed_file)
 {
     static const char *const contents[] = {
         "",
@@ -48,7 +47,7 @@ Test(program_incarnation, a_file_that_makes_no_sense_counts_as_none)
     }
 }
 
-Test(program_incarnation, the_largest_number_is_no_trap)
+Test(program_incarnation, does_not_overflow)
 {
     struct sim_fs *sim = sim_fs_new(1);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -57,9 +56,8 @@ Test(program_incarnation, the_largest_number_is_no_trap)
     sim_fs_free(&sim);
 }
 
-/* Whatever call fails, there is a incarnation, and the next start is above it or goes by the clock.
- */
-Test(program_incarnation, a_failing_disk_is_no_reason_not_to_start)
+/* If any call fails, the process still gets an incarnation, and the next one is greater. */
+Test(program_incarnation, tolerates_disk_errors)
 {
     for (uint64_t nth = 1; nth <= 8; nth++) {
         struct sim_fs *sim = sim_fs_new(nth);

@@ -1,4 +1,3 @@
-/* data_dir/run/<role>.json. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -11,7 +10,7 @@ TestSuite(program_run_file, .timeout = 10);
 
 static const struct program_run_file gossip = {4711, "", "[::1]:8080", false};
 
-/* Of a former process: its run file, and one that it had not finished. */
+/* Creates a file system with a previous process's run file and an unfinished temporary file. */
 static struct sim_fs *with_leftovers(void)
 {
     struct sim_fs *sim = sim_fs_new(7);
@@ -30,7 +29,7 @@ static enum nk_err write_gossip(const struct nk_fs *fs)
     return program_run_file_write(fs, "gossip", "node-0", &gossip, "ipc:///d/run/gossip.bus");
 }
 
-Test(program_run_file, it_reads_back)
+Test(program_run_file, round_trips)
 {
     struct sim_fs *sim = with_leftovers();
     struct nk_fs fs = sim_fs_handle(sim);
@@ -43,11 +42,13 @@ Test(program_run_file, it_reads_back)
     cr_expect_str_eq(file.http_addr, gossip.http_addr);
     program_run_file_remove(&fs, "gossip");
     cr_expect_eq(program_run_file_read(&fs, "gossip", &file), NK_INVALID);
-    program_run_file_remove(&fs, "gossip"); /* gone already */
+
+    /* Removing a missing file does nothing. */
+    program_run_file_remove(&fs, "gossip");
     sim_fs_free(&sim);
 }
 
-Test(program_run_file, it_is_json_with_everything_that_tools_read)
+Test(program_run_file, has_expected_json_fields)
 {
     struct sim_fs *sim = with_leftovers();
     struct nk_fs fs = sim_fs_handle(sim);
@@ -63,8 +64,8 @@ Test(program_run_file, it_is_json_with_everything_that_tools_read)
     sim_fs_free(&sim);
 }
 
-/* A start on a full disk: the file of the former process gives its block to the next one. */
-Test(program_run_file, a_second_one_needs_no_new_file)
+/* The old file's block is retained so that the next process can start on a full disk. */
+Test(program_run_file, remove_retains_block_for_reuse)
 {
     struct sim_fs *sim = sim_fs_new(7);
     struct nk_fs fs = sim_fs_handle(sim);
@@ -80,22 +81,24 @@ Test(program_run_file, a_second_one_needs_no_new_file)
     sim_fs_free(&sim);
 }
 
-/* A cleaner of /tmp deletes the directory under a running process. */
-Test(program_run_file, a_lost_one_is_noticed_and_can_be_written_again)
+/* A temporary file cleaner may delete the directory while the process is running. */
+Test(program_run_file, detects_and_recreates_deleted_file)
 {
     struct sim_fs *sim = sim_fs_new(7);
     struct nk_fs fs = sim_fs_handle(sim);
     cr_expect(program_run_file_lost(&fs, "gossip"));
-    cr_assert_eq(write_gossip(&fs), NK_OK); /* the directory is there */
+
+    /* The check has recreated the directory. */
+    cr_assert_eq(write_gossip(&fs), NK_OK);
     cr_expect_not(program_run_file_lost(&fs, "gossip"));
     cr_expect(program_run_file_lost(&fs, "admin"));
     sim_fs_fail_at(sim, 1, NK_IO);
-    cr_expect_not(program_run_file_lost(&fs, "gossip"), "a disk that fails has lost nothing");
+    cr_expect_not(program_run_file_lost(&fs, "gossip"), "an I/O error must not count as a deleted file");
     sim_fs_free(&sim);
 }
 
-/* Readers see the former file or the new one, never a part. */
-Test(program_run_file, whatever_call_fails_the_file_is_whole)
+/* Readers must see either the old or the new file, never a partial one. */
+Test(program_run_file, write_is_atomic_under_failures)
 {
     uint64_t calls = 0;
     for (uint64_t nth = 1;; nth++) {
@@ -117,7 +120,9 @@ Test(program_run_file, whatever_call_fails_the_file_is_whole)
         }
         calls = nth;
     }
-    cr_expect_eq(calls, 4); /* open, write, truncate, rename */
+
+    /* The calls are open, write, truncate and rename. */
+    cr_expect_eq(calls, 4);
 }
 
 static enum nk_err read_text(const char *text, struct program_run_file *out_file)
@@ -130,21 +135,21 @@ static enum nk_err read_text(const char *text, struct program_run_file *out_file
     return err;
 }
 
-Test(program_run_file, what_is_not_whole_is_refused)
+Test(program_run_file, rejects_malformed_files)
 {
     static const char *const texts[] = {
         "",
         "\n",
         "{}\n",
-        "{\"pid\":1,\"rpc_addr\":\"\",\"http_addr\":\"a:1\"}",     /* cut before the newline */
-        "{\"pid\":1,\"rpc_addr\":\"\",\"http_addr\":\"a:1\"\n",    /* and before the brace */
-        "{\"pid\":,\"rpc_addr\":\"\",\"http_addr\":\"a:1\"}\n",    /* no number */
-        "{\"pid\":\"1\",\"rpc_addr\":\"\",\"http_addr\":\"a\"}\n", /* a text */
+        "{\"pid\":1,\"rpc_addr\":\"\",\"http_addr\":\"a:1\"}",
+        "{\"pid\":1,\"rpc_addr\":\"\",\"http_addr\":\"a:1\"\n",
+        "{\"pid\":,\"rpc_addr\":\"\",\"http_addr\":\"a:1\"}\n",
+        "{\"pid\":\"1\",\"rpc_addr\":\"\",\"http_addr\":\"a\"}\n",
         "{\"pid\":18446744073709551616,\"rpc_addr\":\"\",\"http_addr\":\"a:1\"}\n",
         "{\"pid\":1,\"http_addr\":\"a:1\"}\n",
         "{\"pid\":1,\"rpc_addr\":\"\"}\n",
         "{\"pid\":1,\"rpc_addr\":\"\",\"http_addr\":7}\n",
-        "{\"pid\":1,\"rpc_addr\":\"a\\\"b\",\"http_addr\":\"a:1\"}\n", /* an escape */
+        "{\"pid\":1,\"rpc_addr\":\"a\\xb\",\"http_addr\":\"a:1\"}\n",
         "{\"pid\":1,\"rpc_addr\":\"\",\"http_addr\":\"a:1}\n",
     };
     for (size_t i = 0; i < NK_COUNT_OF(texts); i++) {
@@ -153,7 +158,7 @@ Test(program_run_file, what_is_not_whole_is_refused)
     }
 }
 
-Test(program_run_file, an_address_that_is_too_long_is_refused)
+Test(program_run_file, rejects_overlong_address)
 {
     for (size_t extra = 0; extra < 2; extra++) {
         char address[PROGRAM_ADDRESS_BYTES + 1];

@@ -1,4 +1,3 @@
-/* Settings and exit codes of a program. */
 
 #include <criterion/criterion.h>
 #include <criterion/redirect.h>
@@ -11,7 +10,7 @@
 
 TestSuite(program_settings, .timeout = 10);
 
-/* Each test runs in a directory of its own, which has n.yaml. */
+/* Each test runs in a temporary directory that contains n.yaml. */
 static char directory[] = "/tmp/norikv-unit-XXXXXX";
 
 static void write_file(const char *name, const char *text)
@@ -22,7 +21,7 @@ static void write_file(const char *name, const char *text)
     cr_assert_eq(fclose(file), 0);
 }
 
-static void enter(void)
+static void enter_temp_dir(void)
 {
     cr_assert_not_null(mkdtemp(directory));
     cr_assert_eq(chdir(directory), 0);
@@ -31,7 +30,7 @@ static void enter(void)
     cr_redirect_stderr();
 }
 
-static void leave(void)
+static void leave_temp_dir(void)
 {
     (void)unlink("n.yaml");
     (void)unlink("norikv.yaml");
@@ -44,7 +43,7 @@ struct outcome {
     struct program_base base;
 };
 
-static struct outcome run(const char *first, const char *second)
+static struct outcome load_settings(const char *first, const char *second)
 {
     char *arguments[] = {(char *)(uintptr_t) "norikv-x", (char *)(uintptr_t)first,
                          (char *)(uintptr_t)second, NULL};
@@ -56,20 +55,21 @@ static struct outcome run(const char *first, const char *second)
     return outcome;
 }
 
-static void expect_output(FILE *stream, const char *piece)
+static void expect_output(FILE *stream, const char *expected)
 {
     char text[32768];
     size_t size = fread(text, 1, sizeof text - 1, stream);
     text[size] = '\0';
-    cr_expect_not_null(strstr(text, piece), "%s", text);
+    cr_expect_not_null(strstr(text, expected), "%s", text);
 }
 
-Test(program_settings, they_come_from_the_file_that_is_named, .init = enter, .fini = leave)
+Test(program_settings, loads_named_file, .init = enter_temp_dir,
+     .fini = leave_temp_dir)
 {
     static const char *const arguments[][2] = {
         {"--config", "n.yaml"}, {"--config=n.yaml", NULL}, {"n.yaml", NULL}};
     for (size_t i = 0; i < NK_COUNT_OF(arguments); i++) {
-        struct outcome outcome = run(arguments[i][0], arguments[i][1]);
+        struct outcome outcome = load_settings(arguments[i][0], arguments[i][1]);
         cr_assert_eq(outcome.err, NK_OK, "case %zu", i);
         cr_expect(!outcome.done, "case %zu", i);
         cr_expect_str_eq(outcome.base.config->node_id, "from-file", "case %zu", i);
@@ -78,28 +78,30 @@ Test(program_settings, they_come_from_the_file_that_is_named, .init = enter, .fi
     }
 }
 
-Test(program_settings, without_arguments_norikv_yaml_is_read_if_it_exists, .init = enter,
-     .fini = leave)
+Test(program_settings, loads_norikv_yaml_without_arguments, .init = enter_temp_dir,
+     .fini = leave_temp_dir)
 {
-    struct outcome outcome = run(NULL, NULL);
-    cr_expect_eq(outcome.err, NK_INVALID, "node_id is nowhere");
+    struct outcome outcome = load_settings(NULL, NULL);
+    cr_expect_eq(outcome.err, NK_INVALID, "node_id is not set");
     program_close(&outcome.base);
     write_file("norikv.yaml", "node_id: from-default\ndata_dir: /d\n");
-    outcome = run(NULL, NULL);
+    outcome = load_settings(NULL, NULL);
     cr_assert_eq(outcome.err, NK_OK);
     cr_expect_str_eq(outcome.base.config->node_id, "from-default");
     program_close(&outcome.base);
-    outcome = run("--node-id", "n"); /* with an argument it is not read, so data_dir is missing */
+
+    /* With an argument, norikv.yaml is not read, so data_dir is missing. */
+    outcome = load_settings("--node-id", "n");
     cr_expect_eq(outcome.err, NK_INVALID);
     program_close(&outcome.base);
 }
 
-Test(program_settings, a_question_is_answered_and_nothing_is_left_to_do, .init = enter,
-     .fini = leave)
+Test(program_settings, help_and_version_do_not_load_settings, .init = enter_temp_dir,
+     .fini = leave_temp_dir)
 {
     static const char *const flags[] = {"--help", "--version"};
     for (size_t i = 0; i < NK_COUNT_OF(flags); i++) {
-        struct outcome outcome = run(flags[i], NULL);
+        struct outcome outcome = load_settings(flags[i], NULL);
         cr_expect_eq(outcome.err, NK_OK, "case %zu", i);
         cr_expect(outcome.done, "case %zu", i);
         cr_expect_null(outcome.base.settings, "case %zu", i);
@@ -107,15 +109,16 @@ Test(program_settings, a_question_is_answered_and_nothing_is_left_to_do, .init =
     expect_output(cr_get_redirected_stdout(), "--node-id");
 }
 
-Test(program_settings, the_version_is_one_line, .init = enter, .fini = leave)
+Test(program_settings, prints_version, .init = enter_temp_dir, .fini = leave_temp_dir)
 {
-    (void)run("--version", NULL);
+    (void)load_settings("--version", NULL);
     cr_expect_stdout_eq_str("norikv-x " NK_BUILD_VERSION "\n");
 }
 
-Test(program_settings, printed_settings_can_be_loaded_again, .init = enter, .fini = leave)
+Test(program_settings, printed_settings_are_loadable, .init = enter_temp_dir,
+     .fini = leave_temp_dir)
 {
-    struct outcome outcome = run("--config=n.yaml", "--print-config");
+    struct outcome outcome = load_settings("--config=n.yaml", "--print-config");
     cr_expect_eq(outcome.err, NK_OK);
     cr_expect(outcome.done);
     program_close(&outcome.base);
@@ -129,23 +132,25 @@ Test(program_settings, printed_settings_can_be_loaded_again, .init = enter, .fin
     nk_settings_free(&settings);
 }
 
-Test(program_settings, what_is_wrong_is_one_line_on_standard_error, .init = enter, .fini = leave)
+Test(program_settings, prints_error_to_stderr, .init = enter_temp_dir,
+     .fini = leave_temp_dir)
 {
-    struct outcome outcome = run("--config", "none.yaml");
+    struct outcome outcome = load_settings("--config", "none.yaml");
     cr_expect_eq(outcome.err, NK_INVALID);
     cr_expect(!outcome.done);
     cr_expect_null(outcome.base.settings);
     cr_expect_stderr_eq_str("norikv-x: none.yaml: No such file or directory\n");
 }
 
-Test(program_settings, a_flag_that_is_none_names_the_program, .init = enter, .fini = leave)
+Test(program_settings, unknown_flag_error_names_program, .init = enter_temp_dir,
+     .fini = leave_temp_dir)
 {
-    struct outcome outcome = run("--nonsense", NULL);
+    struct outcome outcome = load_settings("--nonsense", NULL);
     cr_expect_eq(outcome.err, NK_INVALID);
     expect_output(cr_get_redirected_stderr(), "norikv-x: flag --nonsense");
 }
 
-Test(program_settings, exit_codes_tell_what_another_start_would_not_change)
+Test(program_settings, maps_errors_to_exit_codes)
 {
     static const struct {
         enum nk_err err;

@@ -1,4 +1,3 @@
-/* A frame that was changed anywhere is refused, and decoding costs what the arena allows. */
 
 #include <signal.h>
 
@@ -32,8 +31,8 @@ static enum nk_err parse(struct nk_bytes frame)
     return nk_frame_parse(frame, &type, &message);
 }
 
-/* Makes the checksum right again after a change of the header. */
-static void seal(struct nk_buf *frame)
+/* Recomputes the checksum after the header has been modified. */
+static void fix_checksum(struct nk_buf *frame)
 {
     uint32_t crc = nk_crc32c(nk_bytes_of(frame->data, 8));
     crc = nk_crc32c_extend(
@@ -41,7 +40,7 @@ static void seal(struct nk_buf *frame)
     nk_put_u32(frame->data + 8, crc);
 }
 
-Test(proto_frame, what_was_packed_is_parsed)
+Test(proto_frame, round_trips)
 {
     struct nk_buf frame = {0};
     nk_buf_append_string(&frame, "before");
@@ -65,7 +64,7 @@ Test(proto_frame, what_was_packed_is_parsed)
     nk_buf_deinit(&frame);
 }
 
-Test(proto_frame, the_header_has_the_promised_bytes)
+Test(proto_frame, header_layout_is_stable)
 {
     struct nk_buf frame = {0};
     Norikv__Internal__V1__StateRequest request = NORIKV__INTERNAL__V1__STATE_REQUEST__INIT;
@@ -73,11 +72,11 @@ Test(proto_frame, the_header_has_the_promised_bytes)
     cr_assert_eq(frame.size, NK_FRAME_HEADER_BYTES);
     cr_expect_arr_eq(frame.data, ((uint8_t[]){'N', 'K', 1, 7, 0, 0, 0, 0}), 8);
     cr_expect_eq(nk_get_u32(frame.data + 8), nk_crc32c(nk_bytes_of(frame.data, 8)));
-    cr_expect_eq(parse(nk_buf_bytes(&frame)), NK_OK, "an empty message is one");
+    cr_expect_eq(parse(nk_buf_bytes(&frame)), NK_OK, "an empty message is valid");
     nk_buf_deinit(&frame);
 }
 
-Test(proto_frame, every_flipped_bit_is_refused)
+Test(proto_frame, rejects_every_bit_flip)
 {
     struct nk_buf frame = {0};
     pack_heartbeat(&frame);
@@ -92,28 +91,28 @@ Test(proto_frame, every_flipped_bit_is_refused)
     nk_buf_deinit(&frame);
 }
 
-Test(proto_frame, every_other_value_of_any_byte_is_refused)
+Test(proto_frame, rejects_every_byte_change)
 {
     struct nk_buf frame = {0};
     pack_heartbeat(&frame);
     for (size_t at = 0; at < frame.size; at++) {
-        uint8_t right = frame.data[at];
+        uint8_t original = frame.data[at];
         for (unsigned value = 0; value < 256; value++) {
             frame.data[at] = (uint8_t)value;
-            enum nk_err expected = value == right ? NK_OK : NK_CORRUPT;
+            enum nk_err expected = value == original ? NK_OK : NK_CORRUPT;
             cr_assert_eq(parse(nk_buf_bytes(&frame)), expected, "byte %zu is %u", at, value);
         }
-        frame.data[at] = right;
+        frame.data[at] = original;
     }
     nk_buf_deinit(&frame);
 }
 
-Test(proto_frame, every_truncation_and_every_longer_frame_is_refused)
+Test(proto_frame, rejects_truncated_and_extended_frames)
 {
     struct nk_buf frame = {0};
     pack_heartbeat(&frame);
     for (size_t size = 0; size < frame.size; size++) {
-        /* A block of exactly that size, so that the sanitizer sees a read past its end. */
+        /* Allocate the exact size so that ASan detects a read past the end. */
         uint8_t *cut = nk_alloc(size);
         memcpy(cut, frame.data, size);
         cr_expect_eq(parse(nk_bytes_of(cut, size)), NK_CORRUPT, "%zu bytes", size);
@@ -121,7 +120,7 @@ Test(proto_frame, every_truncation_and_every_longer_frame_is_refused)
     }
     cr_expect_eq(parse(nk_bytes_of(NULL, 0)), NK_CORRUPT);
     nk_buf_append_u8(&frame, 0);
-    cr_expect_eq(parse(nk_buf_bytes(&frame)), NK_CORRUPT, "one byte more");
+    cr_expect_eq(parse(nk_buf_bytes(&frame)), NK_CORRUPT, "trailing byte");
     nk_buf_deinit(&frame);
 }
 
@@ -131,7 +130,7 @@ struct header_case {
     enum nk_err err;
 };
 
-Test(proto_frame, sealed_frames_with_another_version_or_type_are_told_apart)
+Test(proto_frame, checks_version_and_type)
 {
     static const struct header_case cases[] = {
         {2, NK_FRAME_VERSION + 1, NK_FORMAT_TOO_NEW},
@@ -149,13 +148,13 @@ Test(proto_frame, sealed_frames_with_another_version_or_type_are_told_apart)
         struct nk_buf frame = {0};
         pack_heartbeat(&frame);
         frame.data[cases[i].at] = cases[i].value;
-        seal(&frame);
+        fix_checksum(&frame);
         cr_expect_eq(parse(nk_buf_bytes(&frame)), cases[i].err, "case %zu", i);
         nk_buf_deinit(&frame);
     }
 }
 
-Test(proto_frame, a_refused_frame_leaves_the_results_alone)
+Test(proto_frame, failure_leaves_outputs_unchanged)
 {
     enum nk_frame_type type = NK_FRAME_REGISTER;
     struct nk_bytes message = nk_bytes_of_string("kept");
@@ -165,7 +164,7 @@ Test(proto_frame, a_refused_frame_leaves_the_results_alone)
     cr_expect(nk_bytes_equal(message, nk_bytes_of_string("kept")));
 }
 
-/* One request of `size` bytes in all. */
+/* Packs a batch with one request whose payload has `size` bytes. */
 static void pack_request(struct nk_buf *out, size_t size)
 {
     Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
@@ -179,7 +178,7 @@ static void pack_request(struct nk_buf *out, size_t size)
     nk_free(request.request.data);
 }
 
-Test(proto_frame, the_largest_request_fits_a_frame)
+Test(proto_frame, largest_request_fits_in_a_frame)
 {
     struct nk_buf frame = {0};
     pack_request(&frame, NK_REQUEST_BYTES_MAX);
@@ -187,25 +186,25 @@ Test(proto_frame, the_largest_request_fits_a_frame)
     nk_buf_deinit(&frame);
 }
 
-Test(proto_frame, a_frame_beyond_the_limit_is_refused)
+Test(proto_frame, rejects_oversized_frame)
 {
     struct nk_buf frame = {0};
     pack_heartbeat(&frame);
     size_t extra = NK_FRAME_BYTES_MAX + 1 - frame.size;
     memset(nk_buf_extend(&frame, extra), 0, extra);
     nk_put_u32(frame.data + 4, (uint32_t)(frame.size - NK_FRAME_HEADER_BYTES));
-    seal(&frame);
+    fix_checksum(&frame);
     cr_expect_eq(parse(nk_buf_bytes(&frame)), NK_CORRUPT);
     nk_buf_deinit(&frame);
 }
 
-Test(proto_frame, packing_beyond_the_limit_is_a_programmer_error, .signal = SIGABRT)
+Test(proto_frame, aborts_on_packing_oversized_frame, .signal = SIGABRT)
 {
     struct nk_buf frame = {0};
     pack_request(&frame, NK_FRAME_BYTES_MAX);
 }
 
-Test(proto_frame, empty_bytes_are_a_message_with_defaults)
+Test(proto_frame, unpacks_empty_input_as_defaults)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 512, 4096);
@@ -218,16 +217,16 @@ Test(proto_frame, empty_bytes_are_a_message_with_defaults)
     nk_arena_deinit(&arena);
 }
 
-Test(proto_frame, bytes_that_are_no_message_give_none)
+Test(proto_frame, unpack_rejects_malformed_input)
 {
     static const struct {
         const char *what;
         uint8_t bytes[12];
         size_t size;
     } cases[] = {
-        {"a field cut after its tag", {0x0A}, 1},
+        {"a field truncated after its tag", {0x0A}, 1},
         {"a length beyond the end", {0x0A, 0x05, 'a'}, 3},
-        {"a varint without an end",
+        {"an unterminated varint",
          {0x18, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF},
          11},
         {"field number 0", {0x00, 0x01}, 2},
@@ -244,13 +243,14 @@ Test(proto_frame, bytes_that_are_no_message_give_none)
     }
 }
 
-/* Two bytes of input make a message of over a hundred bytes in memory. */
-Test(proto_frame, the_arena_bounds_what_hostile_bytes_cost)
+/* Each two bytes of input decode to a struct of more than a hundred bytes. */
+Test(proto_frame, arena_limit_bounds_unpack_memory)
 {
     enum { COUNT = 100000, LIMIT = 64 * 1024 };
     struct nk_buf bytes = {0};
     for (int i = 0; i < COUNT; i++) {
-        nk_buf_append_u8(&bytes, 0x12); /* ShardRequests.requests, empty */
+        /* Append an empty element of ShardRequests.requests. */
+        nk_buf_append_u8(&bytes, 0x12);
         nk_buf_append_u8(&bytes, 0x00);
     }
     struct nk_arena arena;
@@ -262,13 +262,13 @@ Test(proto_frame, the_arena_bounds_what_hostile_bytes_cost)
     nk_arena_reset(&arena);
     cr_expect_not_null(nk_unpack(&norikv__internal__v1__shard_requests__descriptor,
                                  nk_bytes_of(bytes.data, 20), &arena),
-                       "usable after the refusal");
+                       "the arena must be reusable after a failure");
     nk_arena_deinit(&arena);
     nk_buf_deinit(&bytes);
 }
 
-/* With a limit that grows byte by byte, every allocation of the decoder fails once. */
-Test(proto_frame, every_failing_allocation_gives_none_and_loses_nothing)
+/* Raising the limit in small steps makes each of the decoder's allocations fail in turn. */
+Test(proto_frame, unpack_handles_every_allocation_failure)
 {
     struct nk_buf frame = {0};
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
@@ -298,6 +298,6 @@ Test(proto_frame, every_failing_allocation_gives_none_and_loses_nothing)
         }
         nk_arena_deinit(&arena);
     }
-    cr_expect_gt(limit, 256, "it takes more than one block");
+    cr_expect_gt(limit, 256, "decoding must need several allocations");
     nk_buf_deinit(&frame);
 }

@@ -1,4 +1,5 @@
-/* Three processes, whose ports are 0, 1 and 2, and a wire that keeps all that was sent. */
+/* Simulates three processes on ports 0, 1 and 2, connected by a network that records every
+ * packet. */
 
 #include <criterion/criterion.h>
 
@@ -18,8 +19,10 @@ static size_t wire_count;
 
 static struct process {
     struct nk_seal *seal;
-    char got[64]; /* the datagrams, one after the other */
-    size_t refused;
+
+    /* The concatenation of all received datagrams. */
+    char got[64];
+    size_t rejected;
 } processes[3];
 
 static uint16_t port_of(const void *process)
@@ -50,14 +53,14 @@ static bool wire_receive(void *ctx, struct nk_endpoint *out_from, uint8_t *out_d
     return false;
 }
 
-static void count_refusal(void *ctx, const struct nk_endpoint *from, const char *reason)
+static void count_rejection(void *ctx, const struct nk_endpoint *from, const char *reason)
 {
     (void)from, (void)reason;
-    ((struct process *)ctx)->refused++;
+    ((struct process *)ctx)->rejected++;
 }
 
-/* Each character of `lines` is a line of the secret. */
-static void start(size_t port, const char *lines)
+/* Starts or restarts a process. Each character of `lines` stands for one key of its secret. */
+static void start_process(size_t port, const char *lines)
 {
     static const struct nk_udp_ops ops = {.send = wire_send, .receive = wire_receive};
     struct process *process = &processes[port];
@@ -67,14 +70,14 @@ static void start(size_t port, const char *lines)
     }
     nk_seal_close(&process->seal);
     *process = (struct process){0};
-    nk_seal_open(&(struct nk_seal_options){&secret, {&ops, process}, count_refusal, process},
+    nk_seal_open(&(struct nk_seal_options){&secret, {&ops, process}, count_rejection, process},
                  &process->seal);
 }
 
 static void start_all(void)
 {
     for (size_t i = 0; i < NK_COUNT_OF(processes); i++) {
-        start(i, "a");
+        start_process(i, "a");
     }
 }
 
@@ -95,8 +98,8 @@ static void send(size_t from, uint16_t to, const char *text)
 
 static void settle(void)
 {
-    for (size_t turn = 0; turn < 8 * NK_COUNT_OF(processes); turn++) {
-        struct process *process = &processes[turn % NK_COUNT_OF(processes)];
+    for (size_t round = 0; round < 8 * NK_COUNT_OF(processes); round++) {
+        struct process *process = &processes[round % NK_COUNT_OF(processes)];
         struct nk_udp udp = nk_seal_udp(process->seal);
         struct nk_endpoint from;
         size_t size;
@@ -106,7 +109,7 @@ static void settle(void)
     }
 }
 
-/* The first `count` packets, to every process. */
+/* Replays the first `count` packets to every process. */
 static void replay(size_t count)
 {
     for (size_t i = 0; i < count * NK_COUNT_OF(processes); i++) {
@@ -117,13 +120,13 @@ static void replay(size_t count)
     settle();
 }
 
-Test(seal, the_first_datagrams_arrive_and_so_does_the_first_after_a_restart)
+Test(seal, delivers_first_datagrams_and_after_restart)
 {
     send(0, 1, "a");
     send(0, 1, "b");
     settle();
     cr_expect_str_eq(processes[1].got, "ab");
-    start(1, "a");
+    start_process(1, "a");
     send(0, 1, "c");
     settle();
     cr_expect_str_eq(processes[1].got, "c");
@@ -131,10 +134,10 @@ Test(seal, the_first_datagrams_arrive_and_so_does_the_first_after_a_restart)
     send(0, 1, "d");
     settle();
     cr_expect_eq(wire_count, before + 1);
-    cr_expect_eq(processes[0].refused + processes[1].refused, 0);
+    cr_expect_eq(processes[0].rejected + processes[1].rejected, 0);
 }
 
-Test(seal, a_recording_does_nothing_at_any_process_nor_after_a_restart)
+Test(seal, ignores_replayed_packets)
 {
     send(0, 1, "a");
     send(0, 2, "b");
@@ -146,7 +149,7 @@ Test(seal, a_recording_does_nothing_at_any_process_nor_after_a_restart)
     cr_expect_str_eq(processes[0].got, "");
     cr_expect_str_eq(processes[1].got, "ac");
     cr_expect_str_eq(processes[2].got, "b");
-    cr_expect_eq(processes[1].refused, 1);
+    cr_expect_eq(processes[1].rejected, 1);
     start_all();
     replay(count);
     for (size_t i = 0; i < NK_COUNT_OF(processes); i++) {
@@ -154,7 +157,7 @@ Test(seal, a_recording_does_nothing_at_any_process_nor_after_a_restart)
     }
 }
 
-Test(seal, a_packet_that_was_overtaken_counts_once)
+Test(seal, delivers_reordered_packet_once)
 {
     send(0, 1, "a");
     settle();
@@ -169,7 +172,7 @@ Test(seal, a_packet_that_was_overtaken_counts_once)
     cr_expect_str_eq(processes[1].got, "acb");
 }
 
-Test(seal, any_changed_byte_is_refused)
+Test(seal, rejects_modified_packets)
 {
     send(0, 1, "a");
     settle();
@@ -181,17 +184,17 @@ Test(seal, any_changed_byte_is_refused)
         sent->bytes[i] ^= 1;
         sent->taken = false;
     }
-    cr_expect_eq(processes[1].refused, sent->size);
+    cr_expect_eq(processes[1].rejected, sent->size);
     cr_expect_str_eq(processes[1].got, "a");
 }
 
-Test(seal, each_step_of_a_change_talks_to_the_next_one_only)
+Test(seal, adjacent_key_rotation_steps_interoperate)
 {
     static const char *const steps[] = {"a", "ab", "ba", "b"};
     for (size_t i = 0; i < NK_COUNT_OF(steps); i++) {
         for (size_t k = 0; k < NK_COUNT_OF(steps); k++) {
-            start(0, steps[i]);
-            start(1, steps[k]);
+            start_process(0, steps[i]);
+            start_process(1, steps[k]);
             send(0, 1, "x");
             settle();
             cr_expect_str_eq(processes[1].got, i <= k + 1 && k <= i + 1 ? "x" : "", "%zu %zu", i,

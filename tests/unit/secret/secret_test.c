@@ -20,7 +20,7 @@ static struct nk_secret parse(const char *text)
     return secret;
 }
 
-Test(secret, a_file_has_one_to_four_lines_of_64_digits)
+Test(secret, parses_one_to_four_hex_lines)
 {
     static const struct {
         const char *text;
@@ -46,8 +46,9 @@ Test(secret, a_file_has_one_to_four_lines_of_64_digits)
     }
 }
 
-/* Another implementation of HKDF has computed it.  Nodes of two releases must agree on it. */
-Test(secret, keys_are_those_of_rfc_5869)
+/* The expected key was computed with an independent HKDF implementation. It must not change,
+ * because nodes of different releases have to derive the same key. */
+Test(secret, derives_keys_with_hkdf)
 {
     struct nk_secret secret = parse(FIRST);
     cr_expect_arr_eq(
@@ -56,7 +57,7 @@ Test(secret, keys_are_those_of_rfc_5869)
         NK_SECRET_BYTES);
 }
 
-Test(secret, a_proof_holds_for_any_line_and_for_five_minutes)
+Test(secret, proof_is_valid_for_any_key_and_five_minutes)
 {
     const uint64_t now_ms = UINT64_C(1798252200000);
     struct nk_secret first = parse(FIRST);
@@ -75,7 +76,7 @@ Test(secret, a_proof_holds_for_any_line_and_for_five_minutes)
     }
 }
 
-Test(secret, a_header_that_is_wrong_never_counts_as_none)
+Test(secret, invalid_header_yields_unmatchable_token)
 {
     static const char *const cases[][2] = {
         {"Bearer " HALF, HALF},

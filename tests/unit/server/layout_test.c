@@ -1,4 +1,3 @@
-/* How the children share the settings. */
 
 #include <criterion/criterion.h>
 
@@ -20,12 +19,14 @@ static struct nk_config config_of(const char *http_addr, uint32_t step)
 
 /* ---- Addresses ---- */
 
-Test(server_layout, the_gateway_has_http_addr_and_the_others_follow_in_steps)
+Test(server_layout, offsets_http_ports_by_step)
 {
     static const struct {
         const char *http_addr;
         uint32_t step;
-        const char *expected[SUPERVISE_CHILD_COUNT]; /* gossip, shardhost, gateway, admin */
+
+        /* The order is gossip, shardhost, gateway and admin. */
+        const char *expected[SUPERVISE_CHILD_COUNT];
     } cases[] = {
         {"0.0.0.0:8080", 100, {"0.0.0.0:8280", "0.0.0.0:8180", "0.0.0.0:8080", "0.0.0.0:8380"}},
         {"node.local:1", 1, {"node.local:3", "node.local:2", "node.local:1", "node.local:4"}},
@@ -60,7 +61,7 @@ static void expect_check(const struct nk_config *config, enum nk_err err, const 
     cr_expect_str_eq(why, line);
 }
 
-Test(server_layout, ports_beyond_the_last_are_refused)
+Test(server_layout, rejects_ports_above_65535)
 {
     struct nk_config config = config_of("0.0.0.0:65436", 100);
     expect_check(&config, NK_INVALID,
@@ -72,28 +73,30 @@ Test(server_layout, ports_beyond_the_last_are_refused)
                  "most 65535");
 }
 
-Test(server_layout, one_address_for_grpc_and_http_is_refused)
+Test(server_layout, rejects_conflict_between_grpc_and_http)
 {
     struct nk_config config = config_of("127.0.0.1:8080", 100);
     config.rpc_addr = "127.0.0.1:8280";
     expect_check(&config, NK_INVALID,
                  "rpc_addr: \"127.0.0.1:8280\" is also the HTTP address of the gossip (http_addr, "
-                 "server.http_port_step); it must be another one");
+                 "server.http_port_step); the addresses must differ");
     config.rpc_addr = "127.0.0.1:8080";
     expect_check(&config, NK_INVALID,
                  "rpc_addr: \"127.0.0.1:8080\" is also the HTTP address of the gateway (http_addr, "
-                 "server.http_port_step); it must be another one");
+                 "server.http_port_step); the addresses must differ");
     config.rpc_addr = "0.0.0.0:8180";
     expect_check(&config, NK_INVALID,
                  "rpc_addr: \"0.0.0.0:8180\" is also the HTTP address of the shardhost (http_addr, "
-                 "server.http_port_step); it must be another one");
-    config.rpc_addr = "127.0.0.2:8280"; /* another machine's address, or another of this one */
+                 "server.http_port_step); the addresses must differ");
+
+    /* The same port on a different IP address does not conflict. */
+    config.rpc_addr = "127.0.0.2:8280";
     expect_check(&config, NK_OK, "");
     config = config_of("[::]:8080", 100);
     config.rpc_addr = "127.0.0.1:8380";
     expect_check(&config, NK_INVALID,
                  "rpc_addr: \"127.0.0.1:8380\" is also the HTTP address of the admin (http_addr, "
-                 "server.http_port_step); it must be another one");
+                 "server.http_port_step); the addresses must differ");
     config = config_of("127.0.0.1:0", 100);
     config.rpc_addr = "127.0.0.1:0";
     expect_check(&config, NK_OK, "");

@@ -1,4 +1,4 @@
-/* Child processes, with shells in the place of roles. */
+/* Tests process spawning with shell scripts as the children. */
 
 #include <criterion/criterion.h>
 
@@ -34,46 +34,46 @@ static pid_t spawn_shell(const char *script)
     return pid;
 }
 
-/* The next end of a child, waited for at the descriptor as the server does. */
-static int next_end(int fd, pid_t pid)
+/* Waits on the descriptor for a child to exit, as the server does, and returns its exit code. */
+static int wait_for_exit(int fd, pid_t pid)
 {
     struct pollfd wait = {.fd = fd, .events = POLLIN};
-    pid_t ended = -1;
+    pid_t exited = -1;
     int code = -1;
-    while (!server_reap(&ended, &code)) {
+    while (!server_reap(&exited, &code)) {
         cr_assert_eq(poll(&wait, 1, 10000), 1);
         server_child_fd_drain(fd);
     }
-    cr_expect_eq(ended, pid);
+    cr_expect_eq(exited, pid);
     return code;
 }
 
-Test(server_spawn, the_end_of_a_child_and_its_code_are_told)
+Test(server_spawn, reports_exit_codes)
 {
     int fd = -1;
     cr_assert_eq(server_child_fd(&fd), NK_OK);
-    cr_expect_eq(next_end(fd, spawn_shell("exit 0")), 0);
-    cr_expect_eq(next_end(fd, spawn_shell("exit 78")), 78);
-    cr_expect_eq(next_end(fd, spawn_shell("kill -9 $$")), 128 + SIGKILL);
+    cr_expect_eq(wait_for_exit(fd, spawn_shell("exit 0")), 0);
+    cr_expect_eq(wait_for_exit(fd, spawn_shell("exit 78")), 78);
+    cr_expect_eq(wait_for_exit(fd, spawn_shell("kill -9 $$")), 128 + SIGKILL);
     pid_t pid;
     int code;
-    cr_expect_not(server_reap(&pid, &code), "nobody is left");
+    cr_expect_not(server_reap(&pid, &code), "all children have been reaped");
     (void)close(fd);
 }
 
-/* SIGCHLD ignored, as some launchers leave it: then the kernel keeps no exit codes. */
-Test(server_spawn, codes_are_told_though_sigchld_was_ignored)
+/* Some launchers leave SIGCHLD ignored, which makes the kernel discard exit statuses. */
+Test(server_spawn, reports_exit_codes_if_sigchld_was_ignored)
 {
     int fd = -1;
     cr_assert_neq(signal(SIGCHLD, SIG_IGN), SIG_ERR);
     cr_assert_eq(server_child_fd(&fd), NK_OK);
-    cr_expect_eq(next_end(fd, spawn_shell("exit 78")), 78);
+    cr_expect_eq(wait_for_exit(fd, spawn_shell("exit 78")), 78);
     (void)close(fd);
 }
 
 #define MASK(signal_number) (1ULL << ((signal_number)-1))
 
-Test(server_spawn, a_child_has_our_environment_and_signals_of_its_own)
+Test(server_spawn, child_inherits_environment_but_not_signal_state)
 {
     int fd = -1;
     cr_assert_eq(server_child_fd(&fd), NK_OK);
@@ -82,7 +82,9 @@ Test(server_spawn, a_child_has_our_environment_and_signals_of_its_own)
     (void)sigaddset(&stops, SIGTERM);
     cr_assert_eq(sigprocmask(SIG_BLOCK, &stops, NULL), 0);
     cr_assert_neq(signal(SIGPIPE, SIG_IGN), SIG_ERR);
-    cr_assert_neq(signal(SIGTERM, SIG_IGN), SIG_ERR); /* the server still stops its children */
+
+    /* Children must respond to SIGTERM even if the server ignores it. */
+    cr_assert_neq(signal(SIGTERM, SIG_IGN), SIG_ERR);
     cr_assert_eq(setenv("NORIKV_TEST_WORD", "a word", 1), 0);
     char script[512];
     (void)snprintf(script, sizeof script,
@@ -95,12 +97,12 @@ Test(server_spawn, a_child_has_our_environment_and_signals_of_its_own)
                    MASK(SIGPIPE) | MASK(SIGTERM) | MASK(SIGINT) | MASK(SIGHUP),
                    MASK(SIGINT) | MASK(SIGHUP));
     pid_t pid = spawn_shell(script);
-    cr_expect_eq(getpgid(pid), pid, "Ctrl-C is for us alone");
-    cr_expect_eq(next_end(fd, pid), 9);
+    cr_expect_eq(getpgid(pid), pid, "the child must have its own process group");
+    cr_expect_eq(wait_for_exit(fd, pid), 9);
     (void)close(fd);
 }
 
-Test(server_spawn, a_program_that_cannot_be_executed_is_explained)
+Test(server_spawn, reports_exec_failure)
 {
     const char *const arguments[] = {"none", NULL};
     static const struct {
@@ -119,12 +121,12 @@ Test(server_spawn, a_program_that_cannot_be_executed_is_explained)
         cr_expect_str_eq(why, cases[i].line);
         cr_expect_eq(pid, -1);
     }
-    cr_expect_eq(waitpid(-1, NULL, WNOHANG), -1, "no child is left, not even a zombie");
+    cr_expect_eq(waitpid(-1, NULL, WNOHANG), -1, "the failed child must have been reaped");
     cr_expect_eq(errno, ECHILD);
 }
 
-/* The server's place is taken by a process in between, so that this one can see the end of both. */
-Test(server_spawn, a_child_dies_with_the_server_however_that_dies)
+/* An intermediate process plays the server, so that the test can observe both exits. */
+Test(server_spawn, child_dies_when_server_is_killed)
 {
     cr_assert_eq(prctl(PR_SET_CHILD_SUBREAPER, 1), 0);
     int fds[2];
@@ -150,7 +152,7 @@ Test(server_spawn, a_child_dies_with_the_server_however_that_dies)
     (void)close(fds[1]);
 }
 
-/* ---- Finding ---- */
+/* ---- Locating programs ---- */
 
 static void make_file(const char *path, mode_t mode)
 {
@@ -169,18 +171,18 @@ static void expect_found(const char *role, const char *expected)
     cr_expect_str_eq(memory, expected != NULL ? expected : "");
 }
 
-/* "", or the directory of this program and what stands behind it. */
-static void own_path(const char *behind, char out_path[static TEXT_BYTES])
+/* Builds a path relative to this program's directory. */
+static void own_path(const char *relative, char out_path[static TEXT_BYTES])
 {
     char self[NK_PATH_BYTES_MAX];
     ssize_t size = readlink("/proc/self/exe", self, sizeof self - 1);
     cr_assert_gt(size, 0);
     self[size] = '\0';
     *strrchr(self, '/') = '\0';
-    (void)snprintf(out_path, TEXT_BYTES, "%s/%s", self, behind);
+    (void)snprintf(out_path, TEXT_BYTES, "%s/%s", self, relative);
 }
 
-Test(server_spawn, a_program_is_found_in_path_if_it_can_be_executed)
+Test(server_spawn, finds_executable_in_path)
 {
     char directory[] = "/tmp/norikv-unit-XXXXXX";
     cr_assert_not_null(mkdtemp(directory));
@@ -202,7 +204,7 @@ Test(server_spawn, a_program_is_found_in_path_if_it_can_be_executed)
     cr_assert_eq(rmdir(directory), 0);
 }
 
-Test(server_spawn, a_program_beside_this_one_comes_first_and_then_that_of_the_build)
+Test(server_spawn, prefers_own_directory_over_build_directory)
 {
     char beside[TEXT_BYTES];
     char built[TEXT_BYTES];

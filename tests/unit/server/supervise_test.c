@@ -1,4 +1,3 @@
-/* The restart policy.  Time is a number that the test moves. */
 
 #include <criterion/criterion.h>
 
@@ -20,7 +19,7 @@ static void expect_action(struct supervise *policy, uint64_t now_ms,
                  action.child);
 }
 
-/* UINT64_MAX: not by time. */
+/* Expects no action before `until_ms`, where UINT64_MAX means no deadline. */
 static void expect_nothing_until(struct supervise *policy, uint64_t now_ms, uint64_t until_ms)
 {
     struct supervise_action action = supervise_next(policy, now_ms);
@@ -29,7 +28,7 @@ static void expect_nothing_until(struct supervise *policy, uint64_t now_ms, uint
     cr_assert_eq(action.next_ms, until_ms);
 }
 
-/* All four run and are ready, at START_MS. */
+/* Starts all four children and marks them as ready at START_MS. */
 static void bring_up(struct supervise *policy)
 {
     supervise_init(policy, 0, START_MS);
@@ -46,7 +45,7 @@ static void bring_up(struct supervise *policy)
 
 /* ---- Starting ---- */
 
-Test(supervise, the_others_start_once_gossip_serves)
+Test(supervise, starts_other_roles_after_gossip)
 {
     struct supervise policy;
     supervise_init(&policy, 0, START_MS);
@@ -59,7 +58,7 @@ Test(supervise, the_others_start_once_gossip_serves)
     expect_nothing_until(&policy, START_MS, UINT64_MAX);
 }
 
-Test(supervise, the_node_is_ready_while_every_child_runs_and_is_ready)
+Test(supervise, ready_only_while_all_children_are_ready)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -67,14 +66,14 @@ Test(supervise, the_node_is_ready_while_every_child_runs_and_is_ready)
     cr_expect_eq(supervise_exited(&policy, SUPERVISE_ADMIN, 1, START_MS), SUPERVISE_RESTART);
     cr_expect_not(supervise_all_ready(&policy));
     expect_action(&policy, START_MS, SUPERVISE_START, SUPERVISE_ADMIN);
-    cr_expect_not(supervise_all_ready(&policy), "a new life is not ready yet");
+    cr_expect_not(supervise_all_ready(&policy), "a restarted child is not ready yet");
     supervise_ready(&policy, SUPERVISE_ADMIN);
     cr_expect(supervise_all_ready(&policy));
 }
 
 /* ---- Restarting ---- */
 
-Test(supervise, a_child_that_ends_is_started_again_and_the_others_stay)
+Test(supervise, restarts_only_the_exited_child)
 {
     for (size_t i = 0; i < SUPERVISE_CHILD_COUNT; i++) {
         enum supervise_child child = (enum supervise_child)i;
@@ -86,7 +85,7 @@ Test(supervise, a_child_that_ends_is_started_again_and_the_others_stay)
     }
 }
 
-Test(supervise, each_end_in_a_row_doubles_the_wait)
+Test(supervise, backs_off_exponentially)
 {
     static const uint64_t waits_ms[] = {0, 100, 200, 400, 800, 1600, 3200, 5000, 5000};
     struct supervise policy;
@@ -102,7 +101,7 @@ Test(supervise, each_end_in_a_row_doubles_the_wait)
     }
 }
 
-Test(supervise, thirty_seconds_of_life_begin_anew)
+Test(supervise, resets_backoff_after_30_seconds)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -117,7 +116,7 @@ Test(supervise, thirty_seconds_of_life_begin_anew)
     expect_action(&policy, now_ms, SUPERVISE_START, SUPERVISE_ADMIN);
 }
 
-Test(supervise, gossip_that_ends_holds_nobody_back_later)
+Test(supervise, gossip_exit_does_not_block_other_restarts)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -129,7 +128,7 @@ Test(supervise, gossip_that_ends_holds_nobody_back_later)
 
 /* ---- Giving up ---- */
 
-Test(supervise, a_child_that_has_never_been_ready_gets_five_attempts)
+Test(supervise, gives_up_after_five_failed_starts)
 {
     struct supervise policy;
     supervise_init(&policy, 0, 0);
@@ -145,7 +144,7 @@ Test(supervise, a_child_that_has_never_been_ready_gets_five_attempts)
     cr_expect_eq(policy.exit_code, SUPERVISE_EXIT_FAILURE);
 }
 
-Test(supervise, a_child_that_was_ready_once_is_never_given_up)
+Test(supervise, never_gives_up_on_child_that_was_ready)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -157,7 +156,7 @@ Test(supervise, a_child_that_was_ready_once_is_never_given_up)
     }
 }
 
-Test(supervise, a_child_that_refuses_its_settings_stops_the_node_in_order_with_78)
+Test(supervise, config_error_stops_node_with_78)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -178,7 +177,7 @@ Test(supervise, a_child_that_refuses_its_settings_stops_the_node_in_order_with_7
 static const enum supervise_child stop_order[] = {SUPERVISE_GATEWAY, SUPERVISE_SHARDHOST,
                                                   SUPERVISE_ADMIN, SUPERVISE_GOSSIP};
 
-Test(supervise, a_stop_tells_one_child_after_the_other_has_ended)
+Test(supervise, stops_children_sequentially)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -194,7 +193,7 @@ Test(supervise, a_stop_tells_one_child_after_the_other_has_ended)
     cr_expect_eq(policy.exit_code, 0);
 }
 
-Test(supervise, a_child_that_takes_its_time_delays_the_next_by_four_seconds)
+Test(supervise, signals_next_child_after_four_seconds)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -207,7 +206,7 @@ Test(supervise, a_child_that_takes_its_time_delays_the_next_by_four_seconds)
                          START_MS + 2 * SUPERVISE_STOP_STEP_MS);
 }
 
-Test(supervise, a_gateway_that_goes_on_serving_has_that_time_too)
+Test(supervise, extends_timeout_by_gateway_stop_delay)
 {
     enum { DELAY_MS = 20000 };
     struct supervise policy;
@@ -221,7 +220,7 @@ Test(supervise, a_gateway_that_goes_on_serving_has_that_time_too)
     expect_nothing_until(&policy, next_ms, next_ms + SUPERVISE_STOP_STEP_MS);
 }
 
-Test(supervise, what_is_left_after_ten_seconds_is_killed)
+Test(supervise, kills_remaining_children_after_ten_seconds)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -239,10 +238,10 @@ Test(supervise, what_is_left_after_ten_seconds_is_killed)
     expect_nothing_until(&policy, now_ms, UINT64_MAX);
     cr_expect_eq(supervise_exited(&policy, SUPERVISE_ADMIN, 137, now_ms), SUPERVISE_EXPECTED);
     expect_action(&policy, now_ms, SUPERVISE_DONE, SUPERVISE_GOSSIP);
-    cr_expect_eq(policy.exit_code, SUPERVISE_EXIT_FAILURE, "it was not an ordered stop");
+    cr_expect_eq(policy.exit_code, SUPERVISE_EXIT_FAILURE, "the shutdown was not graceful");
 }
 
-Test(supervise, a_second_stop_kills_at_once)
+Test(supervise, second_stop_kills_immediately)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -255,7 +254,7 @@ Test(supervise, a_second_stop_kills_at_once)
     expect_nothing_until(&policy, START_MS + 1, UINT64_MAX);
 }
 
-Test(supervise, a_stop_before_the_first_start_starts_nobody)
+Test(supervise, stop_before_start_starts_nothing)
 {
     struct supervise policy;
     supervise_init(&policy, 0, START_MS);
@@ -264,7 +263,7 @@ Test(supervise, a_stop_before_the_first_start_starts_nobody)
     cr_expect_eq(policy.exit_code, 0);
 }
 
-Test(supervise, a_child_that_waits_for_its_restart_is_not_started_by_a_stop)
+Test(supervise, stop_cancels_pending_restart)
 {
     struct supervise policy;
     bring_up(&policy);
@@ -274,12 +273,12 @@ Test(supervise, a_child_that_waits_for_its_restart_is_not_started_by_a_stop)
     expect_nothing_until(&policy, START_MS, START_MS + SUPERVISE_STOP_STEP_MS);
 }
 
-/* How a child ends decides the exit code of the server, and not the order of the stop. */
-Test(supervise, a_child_that_fails_during_a_stop_makes_the_code_1)
+/* A child's exit code affects the server's exit status but not the shutdown order. */
+Test(supervise, failure_during_shutdown_exits_with_1)
 {
     static const struct {
-        /* How they end: the gateway after its SIGTERM, the shardhost before, since a service
-         * manager may signal all processes at once. */
+        /* The gateway exits after its SIGTERM. The shardhost exits before its turn, as happens when
+         * a service manager signals all processes at once. */
         int gateway;
         int shardhost;
         int exit_code;
@@ -288,7 +287,8 @@ Test(supervise, a_child_that_fails_during_a_stop_makes_the_code_1)
         {0, 1, 1},
         {1, 0, 1},
         {78, 0, 1},
-        {128 + SIGTERM, 128 + SIGINT, 0}, /* before it could listen */
+        /* The signals arrived before the children had set up signal handling. */
+        {128 + SIGTERM, 128 + SIGINT, 0},
         {0, 128 + SIGHUP, 0},
         {0, 128 + SIGABRT, 1},
         {128 + SIGKILL, 0, 1},
@@ -311,7 +311,7 @@ Test(supervise, a_child_that_fails_during_a_stop_makes_the_code_1)
     }
 }
 
-Test(supervise, the_end_of_a_child_that_does_not_run_is_a_programmer_error, .signal = SIGABRT)
+Test(supervise, aborts_on_exit_of_child_that_is_not_running, .signal = SIGABRT)
 {
     struct supervise policy;
     supervise_init(&policy, 0, START_MS);

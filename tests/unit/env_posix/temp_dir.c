@@ -1,4 +1,4 @@
-#include "place.h"
+#include "temp_dir.h"
 
 #include <criterion/criterion.h>
 
@@ -15,19 +15,19 @@ static int remove_entry(const char *path, const struct stat *status, int type, s
     return remove(path);
 }
 
-void place_open(struct place *place)
+void temp_dir_open(struct temp_dir *dir)
 {
-    (void)snprintf(place->root, sizeof place->root, "/tmp/norikv-unit-XXXXXX");
-    cr_assert_not_null(mkdtemp(place->root));
+    (void)snprintf(dir->root, sizeof dir->root, "/tmp/norikv-unit-XXXXXX");
+    cr_assert_not_null(mkdtemp(dir->root));
     struct reason reason;
-    cr_assert_eq(env_posix_fs_open(place->root, &place->posix, reason_init(&reason)), NK_OK);
-    place->fs = env_posix_fs(place->posix);
+    cr_assert_eq(env_posix_fs_open(dir->root, &dir->posix, reason_init(&reason)), NK_OK);
+    dir->fs = env_posix_fs(dir->posix);
 }
 
-void place_close(struct place *place)
+void temp_dir_close(struct temp_dir *dir)
 {
-    env_posix_fs_close(&place->posix);
-    cr_assert_eq(nftw(place->root, remove_entry, 8, FTW_DEPTH | FTW_PHYS), 0);
+    env_posix_fs_close(&dir->posix);
+    cr_assert_eq(nftw(dir->root, remove_entry, 8, FTW_DEPTH | FTW_PHYS), 0);
 }
 
 struct nk_text *reason_init(struct reason *reason)

@@ -1,19 +1,19 @@
 #pragma once
 
-/* A directory of its own for each test, gone with it. */
+/* A temporary directory that is removed at the end of a test. */
 
 #include "common/env_posix/env_posix.h"
 
-struct place {
+struct temp_dir {
     char root[64];
     struct env_posix_fs *posix;
     struct nk_fs fs;
 };
 
-void place_open(struct place *place);
-void place_close(struct place *place);
+void temp_dir_open(struct temp_dir *dir);
+void temp_dir_close(struct temp_dir *dir);
 
-/* A text to be filled in by a call that takes a reason. */
+/* A buffer for the `reason` argument of a call. */
 struct reason {
     char memory[2048];
     struct nk_text text;
