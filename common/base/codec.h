@@ -76,5 +76,6 @@ uint64_t nk_read_u64(struct nk_reader *reader);
 
 /* Reads a varint. Fails if the value overflows or the encoding is not the shortest possible. */
 uint64_t nk_read_varint(struct nk_reader *reader);
-\n /* Returns a view of the next `size` bytes of the input. */\nstruct nk_bytes
-nk_read_bytes(struct nk_reader *reader, uint64_t size);
+
+/* Returns a view of the next `size` bytes of the input. */
+struct nk_bytes nk_read_bytes(struct nk_reader *reader, uint64_t size);

@@ -46,7 +46,9 @@ struct nk_http_exchange {
 
     /* The common name of a valid client certificate, or NULL. */
     const char *certificate_name;
-    \n /* Reserved for the handler. */\n void *user;
+
+    /* Reserved for the handler. */
+    void *user;
 };
 
 struct nk_http_exchange_ops {

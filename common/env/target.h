@@ -8,7 +8,7 @@
  *
  * A call returns NK_NO_SPACE if the target is full, NK_DENIED for any other permanent error, such
  * as invalid credentials, and NK_IO for an error that may be transient. A call may also hang, so
-        *the admin process wraps the target in a guard that adds timeouts and retries.* /
+ * the admin process wraps the target in a guard that adds timeouts and retries. */
 
 #include <stdatomic.h>
 
@@ -16,7 +16,7 @@
 #include "common/base/err.h"
 #include "common/base/text.h"
 
-    /* The progress of a put or a get. Another thread may read it while the call is running, to
+/* The progress of a put or a get. Another thread may read it while the call is running, to
  * distinguish a slow target from one that hangs. The caller owns it and initializes it to zero. */
 struct nk_target_progress {
     _Atomic size_t bytes;

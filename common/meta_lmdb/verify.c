@@ -73,12 +73,10 @@ static enum nk_err verify_snapshot(struct meta_snapshot *snapshot, struct meta_v
         return checksum_is_current || unnamed.checksum.size == 0 ? NK_CORRUPT : NK_FORMAT_TOO_NEW;
     }
     if (unnamed.version == 1) {
-        \n /* Version 1 had no checksum record. */\nreturn unnamed.checksum.size == 0
-            ? NK_UNSUPPORTED
-            : NK_CORRUPT;
-        \n
+        /* Version 1 had no checksum record. */
+        return unnamed.checksum.size == 0 ? NK_UNSUPPORTED : NK_CORRUPT;
     }
-    \n verified->version = unnamed.version;
+    verified->version = unnamed.version;
     bool valid = unnamed.version == 0
                      ? snapshot->transaction == 0 && unnamed.facts == NULL
                      : unnamed.facts != NULL &&

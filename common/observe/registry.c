@@ -145,8 +145,8 @@ static struct family *find_or_add_family(struct nk_registry *registry,
         }
     }
     NK_ASSERT(is_valid_name(metric->name, true));
-    /* The two output formats escape these characters differently. */\n NK_ASSERT(
-        strpbrk(metric->help, "\"\\\n") == NULL);
+    /* The two output formats escape these characters differently. */
+    NK_ASSERT(strpbrk(metric->help, "\"\\\n") == NULL);
     struct family *family = nk_alloc_zero(1, sizeof *family);
     family->name = nk_strdup(metric->name);
     family->help = nk_strdup(metric->help);

@@ -25,9 +25,12 @@
 struct link;
 
 enum exchange_stage {
-    /* The headers have been read, and begin() may be running. */\n EXCHANGE_HEAD,
-    /* The body is being read. It is discarded if a response already exists. */\n EXCHANGE_BODY,
-    /* request() has been called, and the handler must respond. */\n EXCHANGE_SERVED,
+    /* The headers have been read, and begin() may be running. */
+    EXCHANGE_HEAD,
+    /* The body is being read. It is discarded if a response already exists. */
+    EXCHANGE_BODY,
+    /* request() has been called, and the handler must respond. */
+    EXCHANGE_SERVED,
 };
 
 enum response_state {

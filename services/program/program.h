@@ -96,7 +96,9 @@ struct program_run_file {
     /* Empty if the process does not serve gRPC. */
     char rpc_addr[PROGRAM_ADDRESS_BYTES];
     char http_addr[PROGRAM_ADDRESS_BYTES];
-    \n /* Whether both addresses use TLS. */\n bool tls;
+
+    /* Whether both addresses use TLS. */
+    bool tls;
 };
 
 /* Atomically replaces the run file. The run directory must exist. `bus_addr` may be empty. */

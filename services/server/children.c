@@ -15,7 +15,8 @@
 #include <unistd.h>
 
 #include "common/base/alloc.h"
-#include "common/base/assert.h"\n #include "common/base/backoff.h"
+#include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/limits.h"
 #include "common/base/units.h"
 #include "services/program/program.h"

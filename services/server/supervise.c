@@ -3,7 +3,8 @@
 #include <signal.h>
 #include <string.h>
 
-#include "common/base/assert.h"\n #include "common/base/backoff.h"
+#include "common/base/assert.h"
+#include "common/base/backoff.h"
 #include "common/base/units.h"
 
 static const enum supervise_child stop_order[SUPERVISE_CHILD_COUNT] = {

@@ -30,7 +30,8 @@ Test(base_alloc, realloc_preserves_zeroed_memory)
     nk_free(block);
 }
 
-/* ASan reports such a large allocation as an error. */\n #ifndef __SANITIZE_ADDRESS__
+/* ASan reports such a large allocation as an error. */
+#ifndef __SANITIZE_ADDRESS__
 Test(base_alloc, alloc_try_returns_null_on_failure)
 {
     void *block = nk_alloc_try(100);

@@ -16,7 +16,8 @@ Test(base_mpsc, returns_nodes_in_push_order)
     cr_expect(nk_mpsc_empty(&queue));
     cr_expect_null(nk_mpsc_take_all(&queue));
     for (size_t i = 0; i < NK_COUNT_OF(nodes); i++) {
-        cr_expect_eq(nk_mpsc_push(&queue, &nodes[i]), i == 0, "only the first push sees an empty queue");
+        cr_expect_eq(nk_mpsc_push(&queue, &nodes[i]), i == 0,
+                     "only the first push sees an empty queue");
     }
     cr_expect_not(nk_mpsc_empty(&queue));
     struct nk_mpsc_node *node = nk_mpsc_take_all(&queue);

@@ -34,7 +34,8 @@ Test(env_posix_listen, reports_address_in_use)
     struct env_posix_listener first;
     cr_assert_eq(env_posix_listen("127.0.0.1:0", &first, reason_init(&reason)), NK_OK);
     cr_expect_eq(first.count, 1);
-    cr_expect_neq(strcmp(first.address, "127.0.0.1:0"), 0, "the address must contain the bound port");
+    cr_expect_neq(strcmp(first.address, "127.0.0.1:0"), 0,
+                  "the address must contain the bound port");
     expect_bind(first.address, NK_CONFLICT, "address already in use");
     env_posix_unbind(&first);
     expect_bind(first.address, NK_OK, "");

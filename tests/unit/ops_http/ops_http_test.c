@@ -36,8 +36,7 @@ static void send_request(const char *request)
 
 /* ---- Request parsing ---- */
 
-Test(ops_http, passes_request_through_unchanged, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http, passes_request_through_unchanged, .init = open_rig, .fini = close_rig)
 {
     send_request("PATCH /echo?a=%41&&b=+?c# HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\na\nb");
     cr_expect_eq(reply.status, 200);
@@ -57,8 +56,7 @@ Test(ops_http, accepts_absolute_form_target, .init = open_rig, .fini = close_rig
     cr_expect_eq(reply.status, 404, "the path / has no route");
 }
 
-Test(ops_http, trims_and_counts_headers, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http, trims_and_counts_headers, .init = open_rig, .fini = close_rig)
 {
     static const struct {
         const char *lines;
@@ -94,8 +92,7 @@ Test(ops_http, accepts_many_query_arguments, .init = open_rig, .fini = close_rig
     cr_expect_eq(reply.body_size, strlen("GET\n/echo\n\n") + 4000 - (sizeof first - 1));
 }
 
-Test(ops_http, rejects_ambiguous_requests_and_closes, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http, rejects_ambiguous_requests_and_closes, .init = open_rig, .fini = close_rig)
 {
     static const struct {
         struct nk_bytes request;
@@ -215,8 +212,7 @@ Test(ops_http, rejects_long_targets_and_headers_with_json, .init = open_rig, .fi
     cr_expect_str_eq(reply_header(&reply, "Content-Type"), "application/json");
 }
 
-Test(ops_http, rejects_headers_larger_than_library_buffer, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http, rejects_headers_larger_than_library_buffer, .init = open_rig, .fini = close_rig)
 {
     static char request[40000];
     memset(request, 'a', sizeof request);
@@ -319,8 +315,7 @@ static void put_echo(int fd, const char *path, size_t size, const char *more)
     }
 }
 
-Test(ops_http, oversized_body_does_not_close_connection, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http, oversized_body_does_not_close_connection, .init = open_rig, .fini = close_rig)
 {
     int fd = rig_connect(&rig);
     put_echo(fd, "/echo", RIG_BODY_MAX, "");
@@ -344,8 +339,7 @@ Test(ops_http, oversized_body_does_not_close_connection, .init = open_rig,
     (void)close(fd);
 }
 
-Test(ops_http, rejects_huge_body_without_reading_it, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http, rejects_huge_body_without_reading_it, .init = open_rig, .fini = close_rig)
 {
     static const char *const lengths[] = {"2097153", "9223372036854775807", "99999999999999999999"};
     for (size_t i = 0; i < NK_COUNT_OF(lengths); i++) {
@@ -360,8 +354,7 @@ Test(ops_http, rejects_huge_body_without_reading_it, .init = open_rig,
     }
 }
 
-Test(ops_http, rejects_oversized_body_before_100_continue, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http, rejects_oversized_body_before_100_continue, .init = open_rig, .fini = close_rig)
 {
     int fd = rig_connect(&rig);
     rig_send(fd, "PUT /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n"
@@ -392,8 +385,7 @@ static void send_chunks(int fd, size_t count)
     }
 }
 
-Test(ops_http, discards_limited_amount_of_chunked_body, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http, discards_limited_amount_of_chunked_body, .init = open_rig, .fini = close_rig)
 {
     static const char head[] =
         "PUT /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n";
@@ -581,8 +573,7 @@ Test(ops_http, closes_idle_connections)
     rig_close(&rig);
 }
 
-Test(ops_http, stop_completes_pending_requests, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http, stop_completes_pending_requests, .init = open_rig, .fini = close_rig)
 {
     int fd = rig_connect(&rig);
     rig_send(fd, "GET /held HTTP/1.1\r\nHost: x\r\n\r\n");

@@ -63,8 +63,7 @@ Test(ops_http_routes, health_routes_reflect_health_state, .init = open_rig, .fin
     cr_expect_eq(reply.status, 200, "degraded is not unhealthy");
 }
 
-Test(ops_http_routes, negotiates_metrics_format, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http_routes, negotiates_metrics_format, .init = open_rig, .fini = close_rig)
 {
     get("/metrics");
     cr_expect_eq(reply.status, 200);
@@ -122,8 +121,7 @@ Test(ops_http_routes, one_connection_serves_many_requests, .init = open_rig, .fi
     (void)close(fd);
 }
 
-Test(ops_http_routes, other_methods_return_405_with_allow, .init = open_rig,
-     .fini = close_rig)
+Test(ops_http_routes, other_methods_return_405_with_allow, .init = open_rig, .fini = close_rig)
 {
     static const char *const paths[] = {"/health", "/health/quick", "/healthz", "/readyz",
                                         "/metrics"};

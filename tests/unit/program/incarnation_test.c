@@ -22,7 +22,8 @@ Test(program_incarnation, increases_despite_clock_changes)
         cr_expect_gt(incarnation, last, "start %zu", i);
         last = incarnation;
     }
-    cr_expect_lt(program_incarnation(&fs, "gossip", WALL_MS, 7), last, "each role has its own incarnation");
+    cr_expect_lt(program_incarnation(&fs, "gossip", WALL_MS, 7), last,
+                 "each role has its own incarnation");
     sim_fs_free(&sim);
 }
 

@@ -93,7 +93,8 @@ Test(program_run_file, detects_and_recreates_deleted_file)
     cr_expect_not(program_run_file_lost(&fs, "gossip"));
     cr_expect(program_run_file_lost(&fs, "admin"));
     sim_fs_fail_at(sim, 1, NK_IO);
-    cr_expect_not(program_run_file_lost(&fs, "gossip"), "an I/O error must not count as a deleted file");
+    cr_expect_not(program_run_file_lost(&fs, "gossip"),
+                  "an I/O error must not count as a deleted file");
     sim_fs_free(&sim);
 }
 

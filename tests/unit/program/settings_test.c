@@ -63,8 +63,7 @@ static void expect_output(FILE *stream, const char *expected)
     cr_expect_not_null(strstr(text, expected), "%s", text);
 }
 
-Test(program_settings, loads_named_file, .init = enter_temp_dir,
-     .fini = leave_temp_dir)
+Test(program_settings, loads_named_file, .init = enter_temp_dir, .fini = leave_temp_dir)
 {
     static const char *const arguments[][2] = {
         {"--config", "n.yaml"}, {"--config=n.yaml", NULL}, {"n.yaml", NULL}};
@@ -132,8 +131,7 @@ Test(program_settings, printed_settings_are_loadable, .init = enter_temp_dir,
     nk_settings_free(&settings);
 }
 
-Test(program_settings, prints_error_to_stderr, .init = enter_temp_dir,
-     .fini = leave_temp_dir)
+Test(program_settings, prints_error_to_stderr, .init = enter_temp_dir, .fini = leave_temp_dir)
 {
     struct outcome outcome = load_settings("--config", "none.yaml");
     cr_expect_eq(outcome.err, NK_INVALID);
