@@ -76,7 +76,7 @@ enum nk_err env_posix_lock_directory(struct env_posix_fs *fs, const char *name,
     const char *path = name[0] == '\0' ? "." : name;
     int fd = openat(env_posix_fs_root(fs), path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (fd < 0) {
-        describe_lock_error(fs, "cannot open the directory", path, errno, reason);
+        describe_lock_error(fs, "cannot open directory", path, errno, reason);
         return NK_IO;
     }
     int failed;

@@ -200,7 +200,7 @@ Test(env_posix_fs, reports_invalid_root)
     static const struct root_case cases[] = {
         {"", NK_INVALID, "cannot create directory : No such file or directory"},
         {"/dev/null/data", NK_IO, "cannot create directory /dev/null/data: Not a directory"},
-        {"/dev/null", NK_IO, "cannot open the directory /dev/null: Not a directory"},
+        {"/dev/null", NK_IO, "cannot open directory /dev/null: Not a directory"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct env_posix_fs *fs = NULL;
