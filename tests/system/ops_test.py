@@ -641,7 +641,8 @@ class LifeCycle(unittest.TestCase):
                              capture_output=True, text=True, check=False,
                              timeout=harness.PATIENCE)
         self.assertEqual((run.returncode, len(run.stderr.splitlines())), (1, 1), run.stderr)
-        self.assertIn("norikv-gossip not found in the directory of norikv-server or in PATH", run.stderr)
+        self.assertIn("norikv-gossip not found in the directory of norikv-server or in PATH",
+                      run.stderr)
 
     def works(self, node):
         try:
