@@ -226,6 +226,19 @@ static enum nk_err resume_backup_deletion(struct request *request)
     return respond(request, &response.base);
 }
 
+static enum nk_err get_backup_status(struct request *request)
+{
+    static const Norikv__V1__BackupStatus__TargetHealth codes[] = {
+        [TARGET_HEALTHY] = NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__HEALTHY,
+        [TARGET_FAILING] = NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__FAILING,
+        [TARGET_HUNG] = NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__HUNG,
+    };
+    Norikv__V1__BackupStatus status = NORIKV__V1__BACKUP_STATUS__INIT;
+    status.target = codes[backup_target_health(request->admin)];
+    status.deletion_suspended = admin_state(request->admin)->deletion_suspended;
+    return respond(request, &status.base);
+}
+
 static enum nk_err restore(struct request *request)
 {
     Norikv__V1__RestoreRequest *asked = (void *)request->message;
@@ -501,6 +514,8 @@ static const struct method methods[] = {
     {"DeleteBackup", &norikv__v1__backup_request__descriptor, delete_backup, false},
     {"ResumeBackupDeletion", &norikv__v1__resume_backup_deletion_request__descriptor,
      resume_backup_deletion, false},
+    {"GetBackupStatus", &norikv__v1__get_backup_status_request__descriptor, get_backup_status,
+     false},
     {"Restore", &norikv__v1__restore_request__descriptor, restore, false},
     {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
     {"CompactShard", &norikv__v1__shard_info__descriptor, compact_shard, false},
@@ -670,6 +685,10 @@ void api_tick(struct admin *admin)
         bool reads = request->method->reads_target;
         if (reads && request->state == NEW && !reading && !awaits_journal(admin)) {
             reading = start_read(request);
+        } else if (request->method->run == get_backup_status && admin_state(admin) != NULL) {
+            /* The cached state is sufficient, and is available even if the system shard is not. */
+            run(request);
+            request->state = ANSWERED;
         } else if (!reads && admin->active) {
             advance_on_journal(request);
         }

@@ -60,6 +60,7 @@ class ClonedCluster(backups.Test):
         self.assertEqual(json.loads(admin_health(cluster))["status"], "degraded")
         self.assertIn(b"\nbackup_deletion_suspended 1", node.http("admin", "GET", "/metrics").body)
         self.assertIn("second writer detected", node.log_tail(1000))
+        self.assertIn("a second writer was detected", cluster.ctl("status").stdout)
         self.assertIn(SUSPENDED, cluster.ctl("backup", "list").stderr)
 
     def expect_name(self, cluster, backup, name):

@@ -165,8 +165,11 @@ class TransientErrors(S3Test):
         self.expect_error(cluster.ctl("backup", "create"), 1, "does not exist")
         wait_for_admin_health(node, "degraded")
         self.assertNotIn("backup target recovered", [line["message"] for line in node.log()])
+        self.assertIn("warning: the target is failing", cluster.ctl("status").stdout)
         unmounted.rename(self.target)
         wait_for_admin_health(node, "healthy")
+        self.assertEqual(json.loads(cluster.ctl("status", "--json").stdout)["backup"],
+                         {"target": "healthy", "deletion_suspended": False})
 
     @requires_fuse
     def test_only_transient_file_system_errors_are_retried(self):
@@ -197,11 +200,15 @@ class TransientErrors(S3Test):
         with self.s3.injecting(lambda method, _: 503 if method == "PUT" else None):
             cluster.start()
             failed = harness.wait_for(lambda: operations("failed"), "the backup to fail")[0]
+            harness.wait_for(
+                lambda: "(retry of a failed backup)" in cluster.ctl("backup", "schedule").stdout,
+                "the schedule to show the retry")
         self.assertIn("503 SlowDown (timed out after", failed["message"])
         retry, = harness.wait_for(lambda: operations("done"), "the retry")
         self.assertEqual(cluster.backups()[retry["backup_id"]]["schedule"], "daily")
         schedule, = cluster.json("backup", "schedule")["schedules"]
         self.assertGreater(schedule["next_ms"], retry["created_ms"] + 23 * 3600 * 1000)
+        self.assertFalse(schedule["retrying"])
 
 
 class HungTarget(S3Test):
@@ -221,6 +228,7 @@ class HungTarget(S3Test):
             self.assertIn("is not responding", wait_until_retrying(cluster, operation))
             wait_for_admin_health(node, "degraded")
             self.assertEqual(metric(node, "backup_target_degraded"), 1)
+            self.assertIn("warning: the target is not responding", cluster.ctl("status").stdout)
             for listing in listings:
                 self.expect_error(listing.result(), 1, "is not responding (timed out after")
 

@@ -56,6 +56,7 @@ enum nk_err schedules_put(struct admin *admin, const Norikv__V1__Schedule *sched
     }
     Norikv__V1__Schedule known = *schedule;
     known.base.n_unknown_fields = 0;
+    known.retrying = false;
     known.next_ms = schedule->paused ? 0 : cron_next_ms(&cron, nk_wall_ms(&admin->env->clock));
     Norikv__V1__Schedule *copy = message_copy(&known.base);
     if (former != NULL) {
@@ -94,6 +95,7 @@ void schedules_retry_backup(struct admin *admin, const char *name)
     uint64_t retry_ms = nk_wall_ms(&admin->env->clock) + delay_ms;
     if (retry_ms < schedule->next_ms) {
         schedule->next_ms = retry_ms;
+        schedule->retrying = true;
         (void)system_record_save(admin->state);
         nk_log_info(&admin->env->log, "admin.operations", "scheduled backup will be retried",
                     NK_LOG_TEXT("schedule", name), NK_LOG_NUMBER("delay_ms", delay_ms));
@@ -124,6 +126,7 @@ static void look_at(struct admin *admin, Norikv__V1__Schedule *schedule, uint64_
     uint64_t next_ms = cron_next_ms(&cron, wall_ms);
     if (next_ms + 3600 * NK_MS_PER_SEC < schedule->next_ms) { /* a clock was far ahead */
         schedule->next_ms = next_ms;
+        schedule->retrying = false;
         (void)system_record_save(admin->state);
     }
     if (wall_ms < schedule->next_ms || has_open_operation(admin_state(admin), schedule->name)) {
@@ -134,6 +137,7 @@ static void look_at(struct admin *admin, Norikv__V1__Schedule *schedule, uint64_
     if (order != NULL) {
         message_set_text(&order->operation->schedule, schedule->name);
         schedule->next_ms = next_ms;
+        schedule->retrying = false;
     }
 }
 

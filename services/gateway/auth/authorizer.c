@@ -296,7 +296,9 @@ enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
         nk_text_add(text, "the request is no valid protobuf message of its type");
         return NK_INVALID;
     }
-    if (err == NK_OK) {
+
+    /* Like other views of the cluster, a status query is not audited. */
+    if (err == NK_OK && question.need != GATEWAY_PERMISSION_VIEW) {
         bool anonymous = strcmp(question.user, NK_USER_ANONYMOUS) == 0;
         request->user = anonymous ? 0 : nk_xxh64(nk_bytes_of_string(question.user), 0);
         nk_audit(access->context->audit,

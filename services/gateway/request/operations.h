@@ -155,6 +155,7 @@ struct gateway_operation {
         GATEWAY_METHOD(Admin, DeleteBackup), .audit_field = 2) \
     ROW(RESUME_BACKUP_DELETION, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, ResumeBackupDeletion)) \
+    ROW(GET_BACKUP_STATUS, VIEW, IDEMPOTENT, ADMIN_PROXY, GATEWAY_METHOD(Admin, GetBackupStatus)) \
     ROW(RESTORE, ADMIN, NEEDS_KEY, ADMIN_PROXY, GATEWAY_METHOD(Admin, Restore), .audit_field = 2) \
     ROW(FLUSH_SHARD, ADMIN, NEEDS_KEY, ADMIN_PROXY, \
         GATEWAY_METHOD(Admin, FlushShard), .audit_field = 1) \

@@ -56,7 +56,10 @@ static void print(Norikv__V1__Schedule *const *schedules, size_t count)
         ctl_table_add(&table, schedule->cron);
         ctl_table_add(&table, schedule->verify ? "verify" : "backup");
         ctl_table_add(&table, schedule->verify ? "-" : keeps.size > 0 ? memory : "all");
-        ctl_table_add(&table, schedule->paused ? "paused" : ctl_time(schedule->next_ms, cell));
+        char next[2 * CTL_CELL_SIZE];
+        (void)snprintf(next, sizeof next, "%s%s", ctl_time(schedule->next_ms, cell),
+                       schedule->retrying ? " (retry of a failed backup)" : "");
+        ctl_table_add(&table, schedule->paused ? "paused" : next);
     }
     ctl_table_end(&table);
 }

@@ -13,6 +13,9 @@
 #include "services/admin/ctl/output.h"
 #include "services/admin/ctl/repair.h"
 #include "services/admin/ctl/view.h"
+#include "proto/norikv/v1/admin.pb-c.h"
+
+#define BACKUP_STATUS_TIMEOUT_MS ((uint64_t)2000)
 
 static const char help[] =
     "Usage: " CTL_PROGRAM " status [OPTION...]\n"
@@ -31,6 +34,9 @@ struct status {
     bool has_metrics; /* what follows is known */
     uint64_t keys;
     uint64_t data_bytes;
+
+    /* NULL if the active admin process did not report the backup status. */
+    const Norikv__V1__BackupStatus *backup;
 };
 
 static enum ctl_exit print(const struct ctl_view_command *command, const struct ctl_view *view);
@@ -38,6 +44,27 @@ static void ask_http(const struct ctl_view_command *command, const struct ctl_vi
                      struct status *status);
 static void print_text(const struct status *status);
 static void print_json(const struct status *status);
+
+/* Returns NULL on any error. The timeout is short, because the rest of the status must not be
+ * delayed for long if no admin process is running. */
+static const Norikv__V1__BackupStatus *fetch_backup_status(const struct ctl_common *common,
+                                                           struct nk_arena *arena)
+{
+    static const struct client_method method = {
+        .path = "/norikv.v1.Admin/GetBackupStatus",
+        .response = &norikv__v1__backup_status__descriptor,
+    };
+    char memory[1];
+    struct nk_text ignored;
+    nk_text_init(&ignored, memory, sizeof memory);
+    struct client client = ctl_client(common, arena);
+    client.timeout_ms = nk_min_u64(client.timeout_ms, BACKUP_STATUS_TIMEOUT_MS);
+    Norikv__V1__GetBackupStatusRequest request = NORIKV__V1__GET_BACKUP_STATUS_REQUEST__INIT;
+    ProtobufCMessage *response = NULL;
+    enum client_result result =
+        client_call(&client, &method, &request.base, &response, NULL, &ignored);
+    return result == CLIENT_OK ? (const Norikv__V1__BackupStatus *)response : NULL;
+}
 
 enum ctl_exit ctl_status(int argc, char **argv)
 {
@@ -64,6 +91,7 @@ static enum ctl_exit print(const struct ctl_view_command *command, const struct 
     Norikv__V1__ClusterView cluster =
         ctl_view_with_registered_nodes(view->cluster, &status.health, &arena);
     status.view = &cluster;
+    status.backup = fetch_backup_status(common, &arena);
     (common->json ? print_json : print_text)(&status);
     bool healthy = strcmp(status.health.status, "healthy") == 0;
     nk_arena_deinit(&arena);
@@ -234,6 +262,23 @@ static void print_damage(const struct status *status)
     }
 }
 
+static void print_backup_warnings(const Norikv__V1__BackupStatus *backup)
+{
+    if (backup == NULL) {
+        (void)puts("backup  unknown: the active admin process did not report its status");
+        return;
+    }
+    if (backup->target == NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__FAILING) {
+        (void)puts("backup  warning: the target is failing; see the log of the active admin");
+    } else if (backup->target == NORIKV__V1__BACKUP_STATUS__TARGET_HEALTH__HUNG) {
+        (void)puts("backup  warning: the target is not responding");
+    }
+    if (backup->deletion_suspended) {
+        (void)puts("backup  warning: a second writer was detected, so deletion is suspended; see "
+                   "\"Cloned clusters\" in backups.md");
+    }
+}
+
 static void print_text(const struct status *status)
 {
     const Norikv__V1__ClusterView *view = status->view;
@@ -257,6 +302,7 @@ static void print_text(const struct status *status)
     print_damage(status);
     print_repairs(status);
     print_risk(&status->health);
+    print_backup_warnings(status->backup);
     if (status->has_metrics) {
         (void)printf("keys    about %llu\nbytes   ", (unsigned long long)status->keys);
         print_bytes(status->data_bytes);
@@ -302,6 +348,17 @@ static void print_json(const struct status *status)
     if (status->health.has_replication) {
         ctl_json_number(&json, "stop_if_a_node_fails", replication->at_risk_if_a_node_fails);
         ctl_json_number(&json, "with_a_single_copy", replication->single_copy);
+    }
+    if (status->backup != NULL) {
+        char cell[CTL_CELL_SIZE];
+        nk_json_name(&json, "backup");
+        nk_json_open(&json, '{');
+        ctl_json_text(&json, "target",
+                      ctl_enum(&norikv__v1__backup_status__target_health__descriptor,
+                               (int)status->backup->target, cell));
+        nk_json_name(&json, "deletion_suspended");
+        nk_json_bool(&json, status->backup->deletion_suspended);
+        nk_json_close(&json, '}');
     }
     if (status->has_metrics) {
         ctl_json_number(&json, "keys_estimated", status->keys);
