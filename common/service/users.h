@@ -6,6 +6,9 @@
 
 #define NK_JOURNAL_KEY    "admin" /* in the system shard: norikv.internal.v1.AdminState */
 
+/* The key of norikv.internal.v1.UserList in the system shard. */
+#define NK_USERS_KEY      "users"
+
 /* A gateway asks so often, and has a change after so long if it reaches the system shard. */
 #define NK_USERS_ASK_US   (NK_US_PER_SEC / 2)
 #define NK_USERS_KNOWN_US (2 * NK_US_PER_SEC)

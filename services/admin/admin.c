@@ -15,6 +15,7 @@
 #include "services/admin/backup/schedules.h"
 #include "services/admin/jobs/maintenance.h"
 #include "services/admin/backup/queue_hooks.h"
+#include "services/admin/state/user_store.h"
 
 #define BEAT_US            (500 * NK_US_PER_MS) /* between two ticks at most: health, schedules */
 #define LOOK_US            NK_US_PER_SEC        /* between two looks at the journal, at least */
@@ -88,6 +89,7 @@ static void role_deinit(void **ctx)
     job_queue_free(&admin->queue);
     ownership_free(&admin->ownership);
     backup_manager_free(&admin->backups);
+    user_store_free(&admin->users);
     system_record_free(&admin->state);
     nk_calls_close(&admin->calls);
     nk_member_close(&admin->member);
@@ -125,6 +127,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     open_member(admin);
     nk_calls_open(admin->env, admin->member, &admin->calls);
     admin->state = system_record_new(admin, &admin_state_type);
+    admin->users = user_store_new(admin);
     admin->backups = backup_manager_new(admin);
     admin->ownership = ownership_new();
     admin->queue = job_queue_new(admin, job_types, &backup_queue_hooks);
@@ -196,6 +199,7 @@ static void follow_turn(struct role *role)
                   named != NULL && named->incarnation == admin->context->incarnation;
     if (!active && admin->active) {
         system_record_unload(admin->state);
+        user_store_unload(admin->users);
     }
     if (active && (!admin->active || (role->journal_generation != role->generation &&
                                       admin_now_us(admin) >= role->journal_us))) {
@@ -249,10 +253,16 @@ static uint64_t role_tick(void *ctx)
         role->schedules_us = now_us + BEAT_US / 2;
         schedules_enqueue_due(admin);
     }
+
+    /* The first tick may end a migration for which requests are waiting. The second one sends the reads
+ * and writes that they have requested. */
+    uint32_t cluster_version = nk_cluster_version(nk_member_cluster(admin->member));
+    (void)user_store_tick(admin->users, cluster_version);
     if (!role->stopping) {
         api_tick(admin);
     }
     next_us = nk_min_u64(next_us, job_queue_tick(admin));
+    next_us = nk_min_u64(next_us, user_store_tick(admin->users, cluster_version));
     next_us = nk_min_u64(next_us, system_record_tick(admin->state));
     next_us = nk_min_u64(next_us, nk_calls_tick(admin->calls));
     backup_manager_tick(admin->backups);

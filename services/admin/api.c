@@ -40,6 +40,7 @@ struct request {
     const struct method *method;
     ProtobufCMessage *message; /* from malloc */
     enum { NEW, CHECKING, SAVING, READING, ANSWERED } state;
+    struct system_record *record;
     uint64_t ticket;
     uint64_t epoch;
     struct nk_job worker_job;
@@ -644,23 +645,45 @@ bool api_uses_worker(const struct admin *admin)
     return false;
 }
 
-static void advance_on_journal(struct request *request)
+static bool accesses_users(const struct method *method)
 {
-    struct system_record *journal = request->admin->state;
+    return method->type == &norikv__v1__user__descriptor || method->run == list_users;
+}
+
+static void refresh_record(struct request *request, struct system_record *record)
+{
+    request->record = record;
+    request->ticket = system_record_refresh(record);
+    request->state = CHECKING;
+}
+
+/* Runs the method once its record is current, and completes the request once the record is saved. A
+ * request always refreshes the admin state first, because that determines where the users are. */
+static void advance_state_request(struct request *request)
+{
+    struct admin *admin = request->admin;
     if (request->state == NEW ||
-        (request->state == SAVING && request->epoch != system_record_epoch(journal))) {
-        request->ticket = system_record_refresh(journal);
-        request->state = CHECKING;
+        (request->state == SAVING && request->epoch != system_record_epoch(request->record))) {
+        refresh_record(request, admin->state);
     }
-    if (request->state == CHECKING && system_record_is_complete(journal, request->ticket) &&
-        system_record_value(journal) != NULL) {
+    if (request->state == CHECKING && system_record_is_complete(request->record, request->ticket)) {
+        struct system_record *record =
+            accesses_users(request->method) ? user_store_record(admin->users) : admin->state;
+        if (record == NULL) {
+            return;
+        }
+        if (record != request->record || system_record_value(record) == NULL) {
+            refresh_record(request, record);
+            return;
+        }
         run(request);
-        request->ticket =
-            system_record_last_ticket(journal); /* it may show what others have changed */
-        request->epoch = system_record_epoch(journal);
+
+        /* The response may reflect unsaved changes of other requests, so it waits for them too. */
+        request->ticket = system_record_last_ticket(record);
+        request->epoch = system_record_epoch(record);
         request->state = SAVING;
     }
-    if (request->state == SAVING && system_record_is_complete(journal, request->ticket)) {
+    if (request->state == SAVING && system_record_is_complete(request->record, request->ticket)) {
         request->state = ANSWERED;
     }
 }
@@ -690,7 +713,7 @@ void api_tick(struct admin *admin)
             run(request);
             request->state = ANSWERED;
         } else if (!reads && admin->active) {
-            advance_on_journal(request);
+            advance_state_request(request);
         }
         if (request->state == ANSWERED && request->method->run == list_backups && !admin->active) {
             /* The list would lack the journal's entries. The gateway retries at the new admin. */

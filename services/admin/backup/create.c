@@ -796,8 +796,9 @@ static void encode_manifest(struct task *task)
     manifest.summary = &summary;
     manifest.schedules = admin_state(admin)->schedules;
     manifest.n_schedules = admin_state(admin)->n_schedules;
-    manifest.users = admin_state(admin)->users;
-    manifest.n_users = admin_state(admin)->n_users;
+    struct user_list users = user_store_list(admin->users);
+    manifest.users = *users.items;
+    manifest.n_users = *users.count;
     manifest.shards = nk_alloc(backup->source_count * sizeof *manifest.shards);
     manifest.empty_shards = nk_alloc(backup->source_count * sizeof *manifest.empty_shards);
     manifest.lists_empty_shards = true;
@@ -848,11 +849,16 @@ static void staged(struct task *task)
     }
 }
 
+static void write_staged_manifest(struct task *task)
+{
+    encode_manifest(task);
+    task_run_on_worker(task, stage_run, staged);
+}
+
 static void stage_manifest(struct task *task)
 {
     tell_all_hosts(task->job, SHARD_OP(DROP_CHECKPOINTS));
-    encode_manifest(task);
-    task_run_on_worker(task, stage_run, staged);
+    task_load_users(task, write_staged_manifest);
 }
 
 /* Checks that no object of the staged manifest was deleted during the backup. A copy of this

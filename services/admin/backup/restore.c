@@ -491,16 +491,9 @@ static void save_progress(struct job *job)
 /* ---- The end ---- */
 
 /* They are saved together with the next stage. */
-static void restore_journal(struct job *job)
+static void restore_schedules(struct job *job)
 {
     const struct restore *restore = job->state;
-    for (size_t i = 0; i < restore->manifest->n_users && range_of(job) == NULL; i++) {
-        users_restore(job->admin, restore->manifest->users[i]);
-        if (job->admin->context->secret == NULL) {
-            message_set_text(&job->operation->warning,
-                             "the backup has users, who count only with cluster.secret_file");
-        }
-    }
     for (size_t i = 0; i < restore->manifest->n_schedules && range_of(job) == NULL; i++) {
         Norikv__V1__Schedule schedule = *restore->manifest->schedules[i];
         char memory[1];
@@ -511,6 +504,43 @@ static void restore_journal(struct job *job)
             (void)!schedules_put(job->admin, &schedule, &ignored); /* this cluster's come first */
         }
     }
+}
+
+static size_t count_user_restores(struct job *job)
+{
+    const struct restore *restore = job->state;
+    return range_of(job) == NULL && restore->manifest->n_users > 0;
+}
+
+/* Adds the users of the backup exactly once. In the admin state, they are saved together with the
+ * next stage. Under their own key, they are saved together with the ID of this operation. */
+static void add_restored_users(struct task *task)
+{
+    struct job *job = task->job;
+    const struct restore *restore = job->state;
+    struct system_record *record = user_store_record(job->admin->users);
+    Norikv__Internal__V1__UserList *list =
+        record != job->admin->state ? system_record_value(record) : NULL;
+    if (list != NULL && list->restored_through >= job->operation->id) {
+        return;
+    }
+    for (size_t i = 0; i < restore->manifest->n_users; i++) {
+        users_restore(job->admin, restore->manifest->users[i]);
+    }
+    if (job->admin->context->secret == NULL) {
+        message_set_text(&job->operation->warning,
+                         "the backup has users, who count only with cluster.secret_file");
+    }
+    if (list != NULL) {
+        /* A conflict discards the changes, so this function runs again to check the outcome. */
+        list->restored_through = job->operation->id;
+        task_await_record(task, record, system_record_save(record), add_restored_users);
+    }
+}
+
+static void restore_users(struct task *task)
+{
+    task_load_users(task, add_restored_users);
 }
 
 static size_t count_waits(struct job *job)
@@ -585,8 +615,8 @@ static const struct step steps[] = {
     {"looking for keys", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, look, NULL},
     {"verifying files", STAGE_CLOSE, verifier_count_tasks, VERIFIER_PARALLELISM,
      verifier_start_task, judge_damage},
-    {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard,
-     restore_journal},
+    {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard, NULL},
+    {"restoring users", STAGE_IMPORT, count_user_restores, 1, restore_users, restore_schedules},
     {"waiting for gateways", STAGE_OPEN, count_waits, 1, wait_for_gateways, NULL},
     {"opening shards", STAGE_OPEN, count_shards, SHARDS_PARALLEL, open_shard, report},
     {0},

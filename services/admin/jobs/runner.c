@@ -10,6 +10,7 @@
 
 #define TELL_US             (2 * NK_US_PER_SEC)
 #define PACE_BYTES_MIN      (256 * NK_KIB) /* a small object costs syncs or a round trip, too */
+#define MIGRATION_POLL_US   (50 * NK_US_PER_MS)
 #define LISTED_MAX          ((size_t)12)
 
 /* An operation fails after this many crashes without progress. Its cleanup is skipped after further
@@ -198,8 +199,34 @@ void task_run_on_worker(struct task *task, task_function *run, task_function *ne
 void task_save(struct task *task, task_function *next)
 {
     job_save(task->job);
-    task->ticket = task->job->ticket;
+    task_await_record(task, task->job->admin->state, task->job->ticket, next);
+}
+
+void task_await_record(struct task *task, const struct system_record *record, uint64_t ticket,
+                       task_function *next)
+{
+    task->record = record;
+    task->ticket = ticket;
     task->next = next;
+}
+
+static void retry_load_users(struct task *task)
+{
+    task_load_users(task, task->after_users);
+}
+
+void task_load_users(struct task *task, task_function *next)
+{
+    const struct admin *admin = task->job->admin;
+    struct system_record *record = user_store_record(admin->users);
+    if (record == NULL) {
+        task->after_users = next;
+        task_pause(task, MIGRATION_POLL_US, retry_load_users);
+    } else if (record == admin->state) {
+        task->next = next;
+    } else {
+        task_await_record(task, record, system_record_refresh(record), next);
+    }
 }
 
 void task_pause(struct task *task, uint64_t pause_us, task_function *next)
@@ -342,7 +369,7 @@ static bool advance(struct task *task, uint64_t *next_us)
     uint64_t now_us = admin_now_us(admin);
     while (!job->halting && task->next != NULL && task->run == NULL &&
            nk_list_empty(&task->calls) && now_us >= task->wake_us &&
-           system_record_is_complete(admin->state, task->ticket)) {
+           (task->record == NULL || system_record_is_complete(task->record, task->ticket))) {
         task_function *next = task->next;
         task->next = NULL;
         next(task);

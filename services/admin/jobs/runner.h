@@ -15,7 +15,7 @@
  *
  * Loop thread, but for the `run` of a job. */
 
-#include "services/admin/state/admin_state.h"
+#include "services/admin/state/user_store.h"
 
 #define JOB_CALL_TIMEOUT_US (60 * NK_US_PER_SEC) /* for a shard that has no leader */
 #define JOB_CANCELED_TEXT   "it was cancelled"
@@ -95,6 +95,8 @@ struct task {
     uint64_t wake_us;
     uint64_t ticket; /* The journal ticket that `next` waits for. */
     task_function *next;
+    const struct system_record *record;
+    task_function *after_users;
     struct {
         uint32_t shard;
         bool find_keys;
@@ -165,6 +167,13 @@ void task_run_on_worker(struct task *task, task_function *run, task_function *ne
 
 /* Saves the order and all other changes to the journal, and continues once they are durable. */
 void task_save(struct task *task, task_function *next);
+
+/* Continues with `next` once `ticket` of `record` is complete. */
+void task_await_record(struct task *task, const struct system_record *record, uint64_t ticket,
+                       task_function *next);
+
+/* Continues with `next` once the users are loaded. `next` may then access them. */
+void task_load_users(struct task *task, task_function *next);
 
 void task_pause(struct task *task, uint64_t pause_us, task_function *next);
 

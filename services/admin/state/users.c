@@ -28,10 +28,10 @@ static struct nk_bytes token_of(const user_message *user)
 }
 
 /* n_users: there is none. */
-static size_t place_of(const Norikv__Internal__V1__AdminState *record, const char *name)
+static size_t place_of(struct user_list list, const char *name)
 {
     size_t at = 0;
-    while (at < record->n_users && strcmp(record->users[at]->name, name) != 0) {
+    while (at < *list.count && strcmp((*list.items)[at]->name, name) != 0) {
         at++;
     }
     return at;
@@ -39,9 +39,9 @@ static size_t place_of(const Norikv__Internal__V1__AdminState *record, const cha
 
 static const user_message *find(const struct admin *admin, const char *name)
 {
-    const Norikv__Internal__V1__AdminState *record = admin_state(admin);
-    size_t at = place_of(record, name);
-    return at < record->n_users ? record->users[at] : NULL;
+    struct user_list list = user_store_list(admin->users);
+    size_t at = place_of(list, name);
+    return at < *list.count ? (*list.items)[at] : NULL;
 }
 
 static user_message anonymous(bool is_admin)
@@ -99,34 +99,34 @@ static enum nk_err check(const user_message *user, struct nk_text *reason)
 static enum nk_err store(struct admin *admin, user_message user, struct nk_buf *response,
                          struct nk_text *reason)
 {
-    Norikv__Internal__V1__AdminState *record = admin_state(admin);
+    struct user_list list = user_store_list(admin->users);
     user.base.n_unknown_fields = 0;
     enum nk_err err = check(&user, reason);
-    size_t at = place_of(record, user.name);
+    size_t at = place_of(list, user.name);
     size_t bytes = protobuf_c_message_get_packed_size(&user.base);
-    for (size_t i = 0; i < record->n_users && err == NK_OK; i++) {
-        bytes += i != at ? protobuf_c_message_get_packed_size(&record->users[i]->base) : 0;
+    for (size_t i = 0; i < *list.count && err == NK_OK; i++) {
+        bytes += i != at ? protobuf_c_message_get_packed_size(&(*list.items)[i]->base) : 0;
         if (i != at && user.token_sha256.len > 0 &&
-            nk_bytes_equal(token_of(&user), token_of(record->users[i]))) {
+            nk_bytes_equal(token_of(&user), token_of((*list.items)[i]))) {
             err = refuse(reason, NK_EXISTS, "another user has this token");
         }
     }
     bool closes = is_anonymous(&user) && user.n_read + user.n_write == 0; /* that always fits */
     if (err == NK_OK && !closes &&
-        (bytes > USERS_BYTES_MAX || (at == record->n_users && at >= USERS_MAX))) {
+        (bytes > USERS_BYTES_MAX || (at == *list.count && at >= USERS_MAX))) {
         err = refuse(reason, NK_CONFLICT, "a cluster has at most 1024 users, and 256 KiB of them");
     }
     if (err != NK_OK) {
         return err;
     }
     user_message *copy = message_copy(&user.base);
-    if (at < record->n_users) {
-        message_free(record->users[at]);
-        record->users[at] = copy;
+    if (at < *list.count) {
+        message_free((*list.items)[at]);
+        (*list.items)[at] = copy;
     } else {
-        message_append(&record->users, &record->n_users, copy);
+        message_append(list.items, list.count, copy);
     }
-    (void)system_record_save(admin->state);
+    (void)system_record_save(user_store_record(admin->users));
     return respond(copy, response);
 }
 
@@ -185,40 +185,40 @@ enum nk_err users_rotate(struct admin *admin, const user_message *asked, struct 
 enum nk_err users_remove(struct admin *admin, const user_message *asked, struct nk_buf *response,
                          struct nk_text *reason)
 {
-    Norikv__Internal__V1__AdminState *record = admin_state(admin);
+    struct user_list list = user_store_list(admin->users);
     if (is_anonymous(asked)) {
         return store(admin, anonymous(false), response, reason);
     }
-    size_t at = place_of(record, asked->name);
-    if (at == record->n_users) {
+    size_t at = place_of(list, asked->name);
+    if (at == *list.count) {
         return no_such_user(reason);
     }
-    (void)respond(record->users[at], response);
-    message_remove(&record->users, &record->n_users, at);
-    (void)system_record_save(admin->state);
+    (void)respond((*list.items)[at], response);
+    message_remove(list.items, list.count, at);
+    (void)system_record_save(user_store_record(admin->users));
     return NK_OK;
 }
 
 void users_list(const struct admin *admin, struct nk_buf *response)
 {
-    const Norikv__Internal__V1__AdminState *record = admin_state(admin);
+    struct user_list list = user_store_list(admin->users);
     bool required = admin->config->auth.required;
-    user_message *users = nk_alloc((record->n_users + 1) * sizeof *users);
-    Norikv__V1__ListUsersResponse list = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
-    list.users = nk_alloc((record->n_users + 1) * sizeof *list.users);
-    users[list.n_users++] = anonymous(!required);
-    for (size_t i = 0; i < record->n_users; i++) {
-        if (!is_anonymous(record->users[i])) {
-            users[list.n_users++] = shown(record->users[i]);
+    user_message *users = nk_alloc((*list.count + 1) * sizeof *users);
+    Norikv__V1__ListUsersResponse listing = NORIKV__V1__LIST_USERS_RESPONSE__INIT;
+    listing.users = nk_alloc((*list.count + 1) * sizeof *listing.users);
+    users[listing.n_users++] = anonymous(!required);
+    for (size_t i = 0; i < *list.count; i++) {
+        if (!is_anonymous((*list.items)[i])) {
+            users[listing.n_users++] = shown((*list.items)[i]);
         } else if (!required) {
-            users[0] = *record->users[i];
+            users[0] = *(*list.items)[i];
         }
     }
-    for (size_t i = 0; i < list.n_users; i++) {
-        list.users[i] = &users[i];
+    for (size_t i = 0; i < listing.n_users; i++) {
+        listing.users[i] = &users[i];
     }
-    nk_pack(&list.base, response);
-    nk_free(list.users);
+    nk_pack(&listing.base, response);
+    nk_free(listing.users);
     nk_free(users);
 }
 

@@ -3,7 +3,7 @@
 /* Changes the users in the journal, as the methods of that name in admin.proto say.  Each packs its
  * answer into `response`, or says in `reason` why not. */
 
-#include "services/admin/state/admin_state.h"
+#include "services/admin/state/user_store.h"
 
 typedef enum nk_err users_method(struct admin *admin, const Norikv__V1__User *asked,
                                  struct nk_buf *response, struct nk_text *reason);

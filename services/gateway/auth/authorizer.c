@@ -45,6 +45,18 @@ static void publish(struct gateway_authorizer *access, Norikv__V1__User *const *
     access->generation++;
 }
 
+/* Selects the key to poll. The admin state holds the users until it records that they have moved to
+ * their own key. */
+static void select_users_source(struct gateway_authorizer *access, bool users_moved)
+{
+    const char *key = users_moved ? NK_USERS_KEY : NK_JOURNAL_KEY;
+    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
+    get.key = (ProtobufCBinaryData){strlen(key), (uint8_t *)key};
+    nk_buf_clear(&access->request);
+    nk_pack(&get.base, &access->request);
+    access->users_moved = users_moved;
+}
+
 void gateway_authorizer_init(struct gateway_authorizer *access,
                              const struct nk_service_context *context, struct nk_calls *calls)
 {
@@ -56,9 +68,7 @@ void gateway_authorizer_init(struct gateway_authorizer *access,
         access->due_us = UINT64_MAX;
         access->current = true;
     }
-    Norikv__V1__GetRequest get = NORIKV__V1__GET_REQUEST__INIT;
-    get.key = (ProtobufCBinaryData){strlen(NK_JOURNAL_KEY), (uint8_t *)NK_JOURNAL_KEY};
-    nk_pack(&get.base, &access->request);
+    select_users_source(access, false);
 }
 
 void gateway_authorizer_deinit(struct gateway_authorizer *access)
@@ -67,13 +77,19 @@ void gateway_authorizer_deinit(struct gateway_authorizer *access)
     nk_buf_deinit(&access->request);
 }
 
-/* False: it cannot be decoded. */
-static bool take_journal(struct gateway_authorizer *access, struct nk_bytes response,
+/* Updates the table of users from a GetResponse. Returns true if the table is now current. */
+static bool update_users(struct gateway_authorizer *access, struct nk_bytes response,
                          struct nk_arena *arena)
 {
     const Norikv__V1__GetResponse *found =
         (const void *)nk_unpack(&norikv__v1__get_response__descriptor, response, arena);
     if (found == NULL) {
+        return false;
+    }
+    if (access->users_moved && found->version == NULL) {
+        /* A missing key must not be treated as an empty list, which would disable access
+         * control. */
+        select_users_source(access, false);
         return false;
     }
     uint64_t term = found->version != NULL ? found->version->term : 0;
@@ -82,15 +98,30 @@ static bool take_journal(struct gateway_authorizer *access, struct nk_bytes resp
         index == access->index) {
         return true;
     }
-    const Norikv__Internal__V1__AdminState *journal =
-        (const void *)nk_unpack(&norikv__internal__v1__admin_state__descriptor,
-                                nk_bytes_of(found->value.data, found->value.len), arena);
-    if (journal != NULL) {
-        publish(access, journal->users, journal->n_users);
-        access->term = term;
-        access->index = index;
+    struct nk_bytes value = nk_bytes_of(found->value.data, found->value.len);
+    if (access->users_moved) {
+        const Norikv__Internal__V1__UserList *list =
+            (const void *)nk_unpack(&norikv__internal__v1__user_list__descriptor, value, arena);
+        if (list == NULL) {
+            return false;
+        }
+        publish(access, list->users, list->n_users);
+    } else {
+        const Norikv__Internal__V1__AdminState *state =
+            (const void *)nk_unpack(&norikv__internal__v1__admin_state__descriptor, value, arena);
+        if (state == NULL) {
+            return false;
+        }
+        if (state->users_moved) {
+            select_users_source(access, true);
+            access->due_us = 0;
+            return false;
+        }
+        publish(access, state->users, state->n_users);
     }
-    return journal != NULL;
+    access->term = term;
+    access->index = index;
+    return true;
 }
 
 static void answered(struct nk_call *call, enum nk_err err, const char *text,
@@ -100,7 +131,7 @@ static void answered(struct nk_call *call, enum nk_err err, const char *text,
     struct gateway_authorizer *access = NK_CONTAINER_OF(call, struct gateway_authorizer, call);
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
-    if (err == NK_OK && take_journal(access, response, &arena)) {
+    if (err == NK_OK && update_users(access, response, &arena)) {
         atomic_store(&access->good_until_us,
                      access->asked_us +
                          access->context->config->auth.users_max_age_ms * NK_US_PER_MS);

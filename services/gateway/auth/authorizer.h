@@ -26,6 +26,9 @@ struct gateway_authorizer {
     struct nk_call call;
     struct nk_buf request;
     bool calling;
+
+    /* Set if `request` reads the users key instead of the admin state. */
+    bool users_moved;
     uint64_t asked_us;
     uint64_t due_us;
 };
