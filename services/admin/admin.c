@@ -254,8 +254,8 @@ static uint64_t role_tick(void *ctx)
         schedules_enqueue_due(admin);
     }
 
-    /* The first tick may end a migration for which requests are waiting. The second one sends the reads
- * and writes that they have requested. */
+    /* The first tick may end a migration for which requests are waiting. The second one sends the
+     * reads and writes that they have requested. */
     uint32_t cluster_version = nk_cluster_version(nk_member_cluster(admin->member));
     (void)user_store_tick(admin->users, cluster_version);
     if (!role->stopping) {

@@ -599,8 +599,7 @@ static void fail_after_target_timeout(struct request *request)
 static void fail_queued_reads(const struct request *timed_out)
 {
     struct nk_list *requests = &timed_out->admin->api->requests;
-    for (struct nk_list *at = requests->next; at != requests; at = at->next) {
-        struct request *request = NK_CONTAINER_OF(at, struct request, link);
+    NK_LIST_FOR_EACH (struct request, request, requests, link) {
         if (request->method->reads_target && request->state == NEW) {
             nk_text_init(&request->text, request->text_memory, sizeof request->text_memory);
             nk_text_add(&request->text, timed_out->text.data);
@@ -636,9 +635,8 @@ static bool start_read(struct request *request)
 
 bool api_uses_worker(const struct admin *admin)
 {
-    for (const struct nk_list *at = admin->api->requests.next; at != &admin->api->requests;
-         at = at->next) {
-        if (NK_CONTAINER_OF(at, struct request, link)->state == READING) {
+    NK_LIST_FOR_EACH (struct request, request, &admin->api->requests, link) {
+        if (request->state == READING) {
             return true;
         }
     }
@@ -702,9 +700,7 @@ static bool awaits_journal(const struct admin *admin)
 void api_tick(struct admin *admin)
 {
     bool reading = api_uses_worker(admin);
-    for (struct nk_list *at = admin->api->requests.next; at != &admin->api->requests;) {
-        struct request *request = NK_CONTAINER_OF(at, struct request, link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct request, request, &admin->api->requests, link) {
         bool reads = request->method->reads_target;
         if (reads && request->state == NEW && !reading && !awaits_journal(admin)) {
             reading = start_read(request);
@@ -758,9 +754,8 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
 {
     size_t count = 0;
     struct request *request = NULL;
-    for (struct nk_list *at = admin->api->requests.next; at != &admin->api->requests;
-         at = at->next, count++) {
-        struct request *other = NK_CONTAINER_OF(at, struct request, link);
+    NK_LIST_FOR_EACH (struct request, other, &admin->api->requests, link) {
+        count++;
         request = other->token == token && other->method == method ? other : request;
     }
     if (request == NULL && count >= REQUESTS_MAX) {

@@ -316,9 +316,6 @@ static enum nk_err add_item(struct task *task, const struct kv_exported *exporte
     struct import *import = task->state;
     uint32_t total_shards = task->job->admin->identity.total_shards;
     bool same_shards = restore->manifest->summary->total_shards == total_shards;
-    if (exported->session && !same_shards && exported->key_hash == 0) {
-        return NK_OK; /* written before 0.3.0: its shard is not known */
-    }
     struct nk_bytes head = {0};
     struct nk_bytes tail = exported->key;
     if (range != NULL && range->new_prefix.len > 0) {

@@ -2,6 +2,7 @@
 
 #include "services/admin/backup/cron.h"
 #include "services/admin/jobs/queue.h"
+#include "common/base/backoff.h"
 
 #define SCHEDULES_MAX      ((size_t)16)
 #define CRON_BYTES_MAX     ((size_t)512)
@@ -88,10 +89,8 @@ void schedules_retry_backup(struct admin *admin, const char *name)
     if (schedule == NULL || schedule->paused) {
         return;
     }
-    uint64_t delay_ms = RETRY_DELAY_MIN_MS;
-    for (size_t i = count_consecutive_failures(admin_state(admin), name); i > 1; i--) {
-        delay_ms = nk_min_u64(2 * delay_ms, RETRY_DELAY_MAX_MS);
-    }
+    size_t failures = nk_max_size(count_consecutive_failures(admin_state(admin), name), 1);
+    uint64_t delay_ms = nk_backoff(RETRY_DELAY_MIN_MS, RETRY_DELAY_MAX_MS, failures - 1);
     uint64_t retry_ms = nk_wall_ms(&admin->env->clock) + delay_ms;
     if (retry_ms < schedule->next_ms) {
         schedule->next_ms = retry_ms;

@@ -10,6 +10,7 @@
 #include "common/base/prng.h"
 #include "common/base/spin.h"
 #include "common/base/units.h"
+#include "common/base/backoff.h"
 
 #define REQUEST_TIMEOUT_US       (10 * NK_US_PER_SEC)
 #define EXPEDITED_TIMEOUT_US     (5 * NK_US_PER_SEC)
@@ -193,9 +194,7 @@ static size_t reap_abandoned_attempts(struct target_guard *guard)
     struct nk_list finished;
     nk_list_init(&finished);
     nk_spin_lock(&guard->lock);
-    for (struct nk_list *at = guard->abandoned.next; at != &guard->abandoned;) {
-        struct attempt *attempt = NK_CONTAINER_OF(at, struct attempt, link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct attempt, attempt, &guard->abandoned, link) {
         if (nk_detached_finished(&attempt->detached)) {
             nk_list_remove(&attempt->link);
             nk_list_append(&finished, &attempt->link);
@@ -204,9 +203,7 @@ static size_t reap_abandoned_attempts(struct target_guard *guard)
     }
     size_t count = guard->abandoned_count;
     nk_spin_unlock(&guard->lock);
-    for (struct nk_list *at = finished.next; at != &finished;) {
-        struct attempt *attempt = NK_CONTAINER_OF(at, struct attempt, link);
-        at = at->next;
+    NK_LIST_FOR_EACH_SAFE (struct attempt, attempt, &finished, link) {
         free_attempt(attempt);
     }
     return count;
@@ -219,13 +216,11 @@ static bool may_start_attempt(const struct call *call)
     struct target_guard *guard = call->caller->guard;
     nk_spin_lock(&guard->lock);
     bool allowed = guard->abandoned_count < ABANDONED_MAX;
-    for (struct nk_list *at = guard->abandoned.next; allowed && at != &guard->abandoned;
-         at = at->next) {
-        const struct attempt *other = NK_CONTAINER_OF(at, struct attempt, link);
+    NK_LIST_FOR_EACH (struct attempt, other, &guard->abandoned, link) {
         bool opposite = (call->method == METHOD_REMOVE && other->method == METHOD_PUT) ||
                         (call->method == METHOD_PUT && other->method == METHOD_REMOVE);
-        allowed = !opposite || strcmp(other->name, call->name) != 0 ||
-                  nk_detached_finished(&other->detached);
+        allowed &= !opposite || strcmp(other->name, call->name) != 0 ||
+                   nk_detached_finished(&other->detached);
     }
     nk_spin_unlock(&guard->lock);
     return allowed;
@@ -325,13 +320,14 @@ static struct attempt *make_attempt(struct call *call)
     return attempt;
 }
 
-/* Pauses for a random time between half of `backoff_us` and all of it, or until the call expires.
+/* Pauses for a jittered exponential backoff, or until the call expires.
  */
-static void pause_before_retry(struct call *call, uint64_t backoff_us)
+static void pause_before_retry(struct call *call, uint64_t retry)
 {
     struct target_guard *guard = call->caller->guard;
     nk_spin_lock(&guard->lock);
-    uint64_t remaining_us = nk_prng_between(&guard->jitter, backoff_us / 2, backoff_us);
+    uint64_t remaining_us =
+        nk_backoff_jittered(BACKOFF_MIN_US, BACKOFF_MAX_US, retry, &guard->jitter);
     nk_spin_unlock(&guard->lock);
     while (remaining_us > 0 && !has_expired(call)) {
         uint64_t pause_us = nk_min_u64(remaining_us, WAIT_INTERVAL_US);
@@ -354,8 +350,7 @@ static enum nk_err retry_call(struct call *call, struct nk_buf *out_data)
 {
     struct target_guard *guard = call->caller->guard;
     enum nk_err err = NK_TIMEOUT;
-    for (uint64_t backoff_us = BACKOFF_MIN_US; !atomic_load(&guard->stopping);
-         backoff_us = nk_min_u64(2 * backoff_us, BACKOFF_MAX_US)) {
+    for (uint64_t retry = 0; !atomic_load(&guard->stopping); retry++) {
         struct attempt *attempt = make_attempt(call);
         if (attempt != NULL) {
             err = attempt->err;
@@ -370,7 +365,7 @@ static enum nk_err retry_call(struct call *call, struct nk_buf *out_data)
                 return err;
             }
         }
-        pause_before_retry(call, backoff_us);
+        pause_before_retry(call, retry);
         if (has_expired(call)) {
             return err == NK_CORRUPT && !call->hung ? err : NK_TIMEOUT;
         }
@@ -492,11 +487,11 @@ bool target_guard_is_retrying(struct target_guard *guard, enum target_caller cal
 {
     bool retrying = false;
     nk_spin_lock(&guard->lock);
-    for (struct nk_list *at = guard->calls.next; !retrying && at != &guard->calls; at = at->next) {
-        const struct call *call = NK_CONTAINER_OF(at, struct call, link);
+    NK_LIST_FOR_EACH (struct call, call, &guard->calls, link) {
         retrying = call->caller == &guard->callers[caller] && call->last_error[0] != '\0';
         if (retrying) {
             nk_text_add(out_reason, call->last_error);
+            break;
         }
     }
     nk_spin_unlock(&guard->lock);
@@ -513,8 +508,7 @@ static enum target_health assess_health(struct target_guard *guard, char out_rea
     nk_spin_lock(&guard->lock);
     enum target_health health = guard->last_outcome;
     const char *reason = guard->last_error;
-    for (struct nk_list *at = guard->calls.next; at != &guard->calls; at = at->next) {
-        const struct call *call = NK_CONTAINER_OF(at, struct call, link);
+    NK_LIST_FOR_EACH (struct call, call, &guard->calls, link) {
         if (call->last_error[0] != '\0' && now_us >= call->progress_us + UNHEALTHY_AFTER_US) {
             health = call->hung ? TARGET_HUNG : TARGET_FAILING;
             reason = call->last_error;

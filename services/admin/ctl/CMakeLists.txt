@@ -1,6 +1,6 @@
 add_subdirectory(health_page)
 nk_program(norikvctl
-  SOURCES main.c admin_call.c base64.c client_grpc.c credentials.c http.c kv.c options.c output.c
+  SOURCES main.c admin_call.c client_grpc.c credentials.c http.c kv.c options.c output.c
     repair.c view.c
     commands/backup.c commands/delete.c commands/get.c commands/inspect.c commands/nodes.c
     commands/ok_to_stop.c commands/operations.c commands/put.c commands/remove.c commands/restore.c

@@ -7,6 +7,7 @@
 
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
+#include "common/base/backoff.h"
 
 #define TEXT_BYTES_MAX 1024
 #define TIMEOUT_MS     ((uint64_t)30000) /* another admin process has taken over by then */
@@ -135,14 +136,14 @@ void ctl_admin_follow(struct ctl_admin *command, const Norikv__V1__Operation *op
     struct client client = ctl_client(&command->common, &command->arena);
     client.connect_ms = nk_max_u64(client.connect_ms, TIMEOUT_MS); /* its node may restart */
     char retry_reason[TEXT_BYTES_MAX] = "";
-    for (int pause_ms = LOOK_FIRST_MS; operation != NULL && !command->no_wait &&
-                                       operation->state < NORIKV__V1__OPERATION__STATE__DONE;
-         pause_ms += pause_ms < LOOK_LAST_MS ? pause_ms : 0) {
+    for (uint64_t polls = 0; operation != NULL && !command->no_wait &&
+                             operation->state < NORIKV__V1__OPERATION__STATE__DONE;
+         polls++) {
         report_retry(operation, draws, retry_reason);
         if (draws) {
             draw_bar(operation);
         }
-        (void)poll(NULL, 0, pause_ms);
+        (void)poll(NULL, 0, (int)nk_backoff(LOOK_FIRST_MS, LOOK_LAST_MS, polls));
         nk_arena_reset(&command->arena);
         operation = call(command, client, "GetOperation", &request.base,
                          &norikv__v1__operation__descriptor);

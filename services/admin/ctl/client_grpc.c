@@ -19,6 +19,7 @@
 #include "common/config/config.h"
 #include "common/env_posix/env_posix.h"
 #include "proto/frame.h"
+#include "common/base/backoff.h"
 
 #define BACKOFF_FIRST_MS ((uint64_t)20)
 #define BACKOFF_MAX_MS   ((uint64_t)500)
@@ -92,10 +93,11 @@ enum client_result client_call(const struct client *client, const struct client_
     struct nk_clock clock = env_posix_clock();
     uint64_t start_us = nk_mono_us(&clock);
     uint64_t passed_ms = 0;
-    uint64_t backoff_ms = BACKOFF_FIRST_MS;
+    uint64_t retry = 0;
     bool is_open = false; /* an attempt may have written */
     enum client_result result = CLIENT_OK;
     for (bool again = true; again;) {
+        uint64_t backoff_ms = nk_backoff(BACKOFF_FIRST_MS, BACKOFF_MAX_MS, retry++);
         struct attempt attempt;
         try(client, &credentials, method, bytes, client->timeout_ms - passed_ms, &attempt);
         passed_ms = (nk_mono_us(&clock) - start_us) / NK_US_PER_MS + backoff_ms;
@@ -119,7 +121,6 @@ enum client_result client_call(const struct client *client, const struct client_
         release(&attempt);
         if (again) {
             (void)poll(NULL, 0, (int)backoff_ms);
-            backoff_ms = nk_min_u64(backoff_ms * 2, BACKOFF_MAX_MS);
         }
     }
     credentials_deinit(&credentials);

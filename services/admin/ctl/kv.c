@@ -5,7 +5,7 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
-#include "services/admin/ctl/base64.h"
+#include "common/secret/encoding.h"
 
 /* Of a response: a value of 1 MiB and little else. */
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
@@ -39,7 +39,7 @@ bool ctl_kv_begin(struct ctl_kv *command, const char *name, const char *help,
         (void)ctl_fail(command->name, "the key is missing; see --help");
     } else if (count > 1 + value_count_max) {
         (void)ctl_fail(command->name, "too many words; a key or value with spaces needs quotes");
-    } else if (command->key_base64 && !base64_decode(argv[0], &command->key)) {
+    } else if (command->key_base64 && !nk_base64_decode(argv[0], &command->key)) {
         (void)ctl_fail(command->name, "the key is not valid base64");
     } else {
         if (!command->key_base64) {

@@ -149,12 +149,11 @@ void job_queue_cancel(struct admin *admin, job_record *order)
 static void end_work(struct admin *admin, struct job *job)
 {
     Norikv__V1__Operation *operation = job->operation;
-    bool cancelled =
-        strncmp(operation->message, JOB_CANCELED_TEXT, sizeof JOB_CANCELED_TEXT - 1) == 0;
+
     set_ended(admin, operation,
-              !job->order->failed ? STATE(DONE)
-              : cancelled         ? STATE(CANCELLED)
-                                  : STATE(FAILED));
+              !job->order->failed   ? STATE(DONE)
+              : job->order->aborted ? STATE(CANCELLED)
+                                    : STATE(FAILED));
     admin->queue->hooks->finishing(admin, job);
     job_save(job);
     bool failed = operation->state == STATE(FAILED);

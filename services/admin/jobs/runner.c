@@ -399,9 +399,7 @@ static bool run_tasks(struct job *job, uint64_t *next_us)
             begin_task(job);
         }
         again = false;
-        for (struct nk_list *at = job->tasks.next; at != &job->tasks;) {
-            struct task *task = NK_CONTAINER_OF(at, struct task, link);
-            at = at->next;
+        NK_LIST_FOR_EACH_SAFE (struct task, task, &job->tasks, link) {
             bool was_halting = job->halting;
             if (advance(task, next_us)) {
                 operation->done += !job->halting;
@@ -525,6 +523,7 @@ static void notice_cancellation(struct job *job)
     uint32_t final_stage = job->kind->final_stage;
     if ((*admin_state_find_job(job->admin, job->operation->id))->cancelled && !job->halting &&
         !order->failed && (final_stage == 0 || order->stage < final_stage)) {
+        order->aborted = true;
         job_fail(job, JOB_CANCELED_TEXT);
     }
 }

@@ -6,23 +6,15 @@
 #include <openssl/sha.h>
 
 #include "names.h"
+#include "common/secret/encoding.h"
 
 static const char digits[] = "0123456789abcdef";
-
-static void to_hex(const uint8_t *bytes, size_t size, char *out)
-{
-    for (size_t i = 0; i < size; i++) {
-        out[2 * i] = digits[bytes[i] >> 4];
-        out[2 * i + 1] = digits[bytes[i] & 15];
-    }
-    out[2 * size] = '\0';
-}
 
 void archive_init(struct archive *archive, const struct nk_target *target,
                   const uint8_t cluster_id[16])
 {
     archive->target = target;
-    to_hex(cluster_id, 16, archive->cluster_id);
+    nk_hex_encode(nk_bytes_of(cluster_id, 16), archive->cluster_id);
 }
 
 const char *archive_path(const struct archive *archive, const char *directory, const char *name,
@@ -48,19 +40,16 @@ struct archive_object archive_object_of(const Norikv__Internal__V1__ArchivedObje
 void archive_object_name(const struct archive_object *object, char out[ARCHIVE_NAME_SIZE])
 {
     const size_t size = 2 * ARCHIVE_HASH_BYTES;
-    to_hex(object->sha256, ARCHIVE_HASH_BYTES, out);
+    nk_hex_encode(nk_bytes_of(object->sha256, ARCHIVE_HASH_BYTES), out);
     (void)snprintf(out + size, ARCHIVE_NAME_SIZE - size, "-%" PRIu64, object->operation);
 }
 
 bool archive_object_parse(const char *name, struct archive_object *out_object)
 {
     const size_t size = 2 * ARCHIVE_HASH_BYTES;
-    if (strspn(name, digits) != size || name[size] != '-') {
+    if (strspn(name, digits) != size || name[size] != '-' ||
+        !nk_hex_decode(name, ARCHIVE_HASH_BYTES, out_object->sha256)) {
         return false;
-    }
-    for (size_t i = 0; i < ARCHIVE_HASH_BYTES; i++) {
-        out_object->sha256[i] = (uint8_t)((strchr(digits, name[2 * i]) - digits) << 4 |
-                                          (strchr(digits, name[2 * i + 1]) - digits));
     }
     return nk_text_parse_u64(nk_bytes_of_string(name + size + 1), &out_object->operation);
 }

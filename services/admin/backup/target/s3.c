@@ -17,6 +17,8 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "services/admin/backup/archive/archive.h"
+#include "common/secret/encoding.h"
+#include "common/base/backoff.h"
 
 #define HANDLES_MAX         8 /* that keep their connections */
 #define CONNECT_S           10L
@@ -29,6 +31,7 @@
  * complete on a server with occasional errors, so later pages are first retried here. */
 #define PAGE_ATTEMPTS_MAX   5
 #define PAGE_BACKOFF_MIN_MS 100
+#define PAGE_BACKOFF_MAX_MS 800
 
 struct s3 {
     const struct nk_config *config;
@@ -150,12 +153,9 @@ static struct curl_slist *headers_of(struct nk_bytes body)
     uint8_t sha256[ARCHIVE_HASH_BYTES];
     archive_hash(body, sha256);
     char memory[128];
-    struct nk_text line;
-    nk_text_init(&line, memory, sizeof memory);
-    nk_text_add(&line, "x-amz-content-sha256: ");
-    for (size_t i = 0; i < sizeof sha256; i++) {
-        nk_text_add_hex(&line, sha256[i], 2);
-    }
+    char hex[2 * ARCHIVE_HASH_BYTES + 1];
+    nk_hex_encode(nk_bytes_of(sha256, sizeof sha256), hex);
+    (void)snprintf(memory, sizeof memory, "x-amz-content-sha256: %s", hex);
     return curl_slist_append(curl_slist_append(NULL, memory),
                              "Content-Type: application/octet-stream");
 }
@@ -392,7 +392,8 @@ static enum nk_err list_page(struct s3 *s3, struct page *page, struct nk_text *r
     page->truncated = false;
     enum nk_err err = send_request(&request, reason);
     for (int i = 1; i < attempts && err == NK_IO && !atomic_load(&s3->interrupted); i++) {
-        (void)poll(NULL, 0, PAGE_BACKOFF_MIN_MS << (i - 1));
+        (void)poll(NULL, 0,
+                   (int)nk_backoff(PAGE_BACKOFF_MIN_MS, PAGE_BACKOFF_MAX_MS, (uint64_t)i - 1));
         nk_text_init(reason, reason->data, reason->capacity);
         err = send_request(&request, reason);
     }

@@ -4,7 +4,7 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
-#include "services/admin/ctl/base64.h"
+#include "common/secret/encoding.h"
 #include "services/admin/ctl/kv.h"
 
 static const char help[] =
@@ -25,7 +25,7 @@ static void print_json(const Norikv__V1__GetResponse *response)
     struct nk_buf value;
     struct nk_json json;
     nk_buf_init(&value);
-    base64_encode(nk_bytes_of(response->value.data, response->value.len), &value);
+    nk_base64_encode(nk_bytes_of(response->value.data, response->value.len), &value);
     nk_buf_append_u8(&value, 0);
     ctl_json_begin(&json, &memory);
     nk_json_name(&json, "value");
