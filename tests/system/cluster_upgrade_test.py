@@ -214,6 +214,51 @@ class RollingUpgrade(unittest.TestCase):
             self.expect_upgrade_to_finish()
         self.cluster.expect_acknowledged_writes()
 
+    def test_access_control_holds_while_the_users_move_to_their_own_key(self):
+        secrets = keys.Keys()
+        cluster = operated_cluster.Cluster(self, *secrets.secret, shards=2)
+        for number in range(3):
+            cluster.add_node(number).command_path = previous_release.server()
+        cluster.start(*cluster.nodes)
+        tokens = {}
+        expected = {"anonymous": 401}
+
+        def change_user(*words):
+            code, user = cluster.ctl("user", *words, "--secret-file", secrets.secret_file)
+            self.assertEqual(code, 0, cluster.last_command)
+            return user
+
+        def status(node, name):
+            headers = keys.bearer(tokens[name]) if name in tokens else None
+            return request(node, "GET", "missing", headers=headers)[0]
+
+        def replace_user(old, new):
+            change_user("remove", old)
+            tokens[new] = change_user("add", new, "--read", "")["token"]
+            expected.update({old: 401, new: 404})
+            for node in cluster.nodes:
+                for name, code in expected.items():
+                    harness.wait_for(lambda n=node, u=name, c=code: status(n, u) == c,
+                                     f"status {code} for {name}")
+
+        def users_have_moved():
+            for node in cluster.nodes:
+                for name, code in expected.items():
+                    self.assertIn(status(node, name), (code, 503, 504), name)
+            return any("users moved to their own key" in node.log_tail(1000)
+                       for node in cluster.nodes)
+
+        replace_user("anonymous", "permanent")
+        tokens["user0"] = change_user("add", "user0", "--read", "")["token"]
+        for number, node in enumerate(cluster.nodes):
+            self.assertFalse(users_have_moved())
+            replace_user(f"user{number}", f"user{number + 1}")
+            self.assertEqual(node.stop(), 0, node.log_tail())
+            node.command_path = None
+            node.start()
+        harness.wait_for(users_have_moved, "the users to move")
+        replace_user("user3", "user4")
+
     def test_nodes_can_be_downgraded_until_the_last_one_is_upgraded(self):
         nodes = self.start_previous_release()
         with self.cluster.load(self.USED_SHARDS):

@@ -2,3 +2,8 @@ nk_unit_test(admin
   SOURCES admin_test.c backup/archive/archive_test.c backup/cron_test.c backup/pace_test.c
     backup/retention_test.c backup/target_guard_test.c state/identity_test.c
   DEPS admin sim_fs unit_fake_env)
+
+# This program replaces the RPC client with an in-memory system shard.
+nk_unit_test(admin_user_store SOURCES state/user_store_test.c DEPS admin unit_fake_env)
+target_link_options(unit_admin_user_store PRIVATE
+  LINKER:--wrap=nk_call_begin LINKER:--wrap=nk_call_cancel)

@@ -1,0 +1,270 @@
+/* Runs two admin processes that both consider themselves active against an in-memory system shard.
+ * A seeded scheduler delays requests, loses responses and crashes the processes. */
+
+#include <criterion/criterion.h>
+
+#include "common/base/prng.h"
+#include "common/secret/secret.h"
+#include "proto/frame.h"
+#include "proto/norikv/v1/kv.pb-c.h"
+#include "services/admin/state/users.h"
+#include "tests/unit/fake_env/fake_env.h"
+
+TestSuite(admin_user_store, .timeout = 120);
+
+#define USER_COUNT   8
+#define MESSAGES_MAX 64
+
+struct process {
+    struct admin admin;
+    struct nk_env env;
+    uint32_t version;
+
+    /* The removal that is in progress, if `record` is not NULL. */
+    struct system_record *record;
+    size_t user;
+    uint64_t ticket;
+    uint64_t epoch;
+};
+
+/* A request in flight. It can still take effect after its sender has crashed. */
+struct message {
+    struct nk_call *call;
+    bool is_put;
+    struct nk_buf request;
+};
+
+static struct {
+    struct fake_env fake;
+    struct nk_secret secret;
+    struct nk_prng prng;
+    struct process processes[2];
+    struct message messages[MESSAGES_MAX];
+    size_t message_count;
+
+    /* Index 0 is the admin state, and index 1 is the users key. */
+    struct nk_buf values[2];
+    uint64_t versions[2];
+    uint64_t last_version;
+    bool removal_started[USER_COUNT];
+    bool removal_acknowledged[USER_COUNT];
+} rig;
+
+/* The linker redirects the calls of the system records to these two functions. */
+void __wrap_nk_call_begin(struct nk_calls *calls, struct nk_call *call);
+void __wrap_nk_call_cancel(struct nk_call *call);
+
+void __wrap_nk_call_begin(struct nk_calls *calls, struct nk_call *call)
+{
+    (void)calls;
+    cr_assert_lt(rig.message_count, MESSAGES_MAX);
+    struct message *message = &rig.messages[rig.message_count++];
+    *message = (struct message){.call = call, .is_put = call->op == SHARD_OP(PUT)};
+    nk_buf_append(&message->request, call->request);
+}
+
+void __wrap_nk_call_cancel(struct nk_call *call)
+{
+    for (size_t i = 0; i < rig.message_count; i++) {
+        if (rig.messages[i].call == call) {
+            rig.messages[i].call = NULL;
+        }
+    }
+}
+
+static bool one_in(uint64_t n)
+{
+    return nk_prng_between(&rig.prng, 1, n) == 1;
+}
+
+static enum nk_err execute_request(const struct message *message, struct nk_buf *response)
+{
+    /* A GetRequest without a consistency level also decodes as a PutRequest. */
+    Norikv__V1__PutRequest *request =
+        norikv__v1__put_request__unpack(NULL, message->request.size, message->request.data);
+    size_t key = request->key.data[0] == 'u';
+    bool conflict = message->is_put && request->if_match->index != rig.versions[key];
+    if (message->is_put && !conflict) {
+        nk_buf_clear(&rig.values[key]);
+        nk_buf_append(&rig.values[key], nk_bytes_of(request->value.data, request->value.len));
+        rig.versions[key] = ++rig.last_version;
+    }
+    message_free(request);
+    Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
+    version.index = rig.versions[key];
+    Norikv__V1__PutResponse put = NORIKV__V1__PUT_RESPONSE__INIT;
+    put.version = &version;
+    Norikv__V1__GetResponse get = NORIKV__V1__GET_RESPONSE__INIT;
+    get.version = &version;
+    get.value = (ProtobufCBinaryData){rig.values[key].size, rig.values[key].data};
+    nk_pack(message->is_put ? &put.base : &get.base, response);
+    return conflict ? NK_CONFLICT : NK_OK;
+}
+
+static void deliver_random_message(bool with_faults)
+{
+    size_t index = (size_t)nk_prng_between(&rig.prng, 0, rig.message_count - 1);
+    struct message message = rig.messages[index];
+    rig.messages[index] = rig.messages[--rig.message_count];
+    struct nk_buf response = {0};
+    enum nk_err err = execute_request(&message, &response);
+    if (message.call != NULL) {
+        message.call->done(message.call, with_faults && one_in(8) ? NK_UNAVAILABLE : err, "",
+                           nk_buf_bytes(&response));
+    }
+    nk_buf_deinit(&response);
+    nk_buf_deinit(&message.request);
+}
+
+static void start_process(struct process *process, uint32_t version)
+{
+    *process = (struct process){.env = rig.fake.env, .version = version};
+    process->env.random_seed = nk_prng_between(&rig.prng, 1, UINT64_MAX - 1);
+    process->admin = (struct admin){.context = &rig.fake.context, .env = &process->env};
+    process->admin.state = system_record_new(&process->admin, &admin_state_type);
+    process->admin.users = user_store_new(&process->admin);
+    (void)system_record_refresh(process->admin.state);
+}
+
+static void crash_process(struct process *process)
+{
+    user_store_free(&process->admin.users);
+    system_record_free(&process->admin.state);
+}
+
+static void advance_removal(struct process *process, bool may_start)
+{
+    struct system_record *record = user_store_record(process->admin.users);
+    if (process->record != NULL && system_record_is_complete(process->record, process->ticket)) {
+        rig.removal_acknowledged[process->user] |=
+            process->epoch == system_record_epoch(process->record);
+        process->record = NULL;
+    } else if (process->record == NULL && record != NULL && may_start) {
+        if (system_record_value(record) == NULL) {
+            (void)system_record_refresh(record);
+            return;
+        }
+        process->user = (size_t)nk_prng_between(&rig.prng, 1, USER_COUNT - 1);
+        char name[] = {(char)('0' + process->user), '\0'};
+        Norikv__V1__User user = NORIKV__V1__USER__INIT;
+        user.name = name;
+        char memory[128];
+        struct nk_text reason;
+        nk_text_init(&reason, memory, sizeof memory);
+        struct nk_buf response = {0};
+        if (users_remove(&process->admin, &user, &response, &reason) == NK_OK) {
+            rig.removal_started[process->user] = true;
+            process->record = record;
+            process->ticket = system_record_last_ticket(record);
+            process->epoch = system_record_epoch(record);
+        }
+        nk_buf_deinit(&response);
+    }
+}
+
+static void expect_access_control(Norikv__V1__User *const *users, size_t count, bool is_complete)
+{
+    bool present[USER_COUNT] = {false};
+    bool anonymous_is_denied = false;
+    for (size_t i = 0; i < count; i++) {
+        if (strcmp(users[i]->name, "anonymous") == 0) {
+            anonymous_is_denied = !users[i]->admin;
+        } else {
+            present[users[i]->name[0] - '0'] = true;
+        }
+    }
+    bool valid = anonymous_is_denied;
+    for (size_t i = 0; i < USER_COUNT; i++) {
+        valid &= present[i] ? !rig.removal_acknowledged[i] : rig.removal_started[i] || !is_complete;
+    }
+    if (!valid) {
+        cr_assert_fail("a user was lost or came back, or anonymous access was enabled");
+    }
+}
+
+/* Checks what an old and a new gateway would read. Returns whether the users have moved. */
+static bool check_stored_users(void)
+{
+    Norikv__Internal__V1__AdminState *state =
+        norikv__internal__v1__admin_state__unpack(NULL, rig.values[0].size, rig.values[0].data);
+    bool moved = state->users_moved;
+    expect_access_control(state->users, state->n_users, !moved);
+    if (moved) {
+        Norikv__Internal__V1__UserList *list =
+            norikv__internal__v1__user_list__unpack(NULL, rig.values[1].size, rig.values[1].data);
+        expect_access_control(list->users, list->n_users, true);
+        message_free(list);
+    }
+    message_free(state);
+    return moved;
+}
+
+static void store_legacy_users(void)
+{
+    Norikv__Internal__V1__AdminState empty = NORIKV__INTERNAL__V1__ADMIN_STATE__INIT;
+    Norikv__Internal__V1__AdminState *state = message_copy(&empty.base);
+    for (size_t i = 0; i <= USER_COUNT; i++) {
+        char name[] = {(char)('0' + i), '\0'};
+        Norikv__V1__User user = NORIKV__V1__USER__INIT;
+        user.name = i < USER_COUNT ? name : (char *)"anonymous";
+        message_append(&state->users, &state->n_users, message_copy(&user.base));
+    }
+    nk_pack(&state->base, &rig.values[0]);
+    rig.versions[0] = ++rig.last_version;
+    message_free(state);
+}
+
+/* Each process initially sees either version 0.5.0 or `version`. Returns whether the users key was
+ * written. */
+static bool run_scenario(uint64_t seed, uint32_t version)
+{
+    memset(&rig, 0, sizeof rig);
+    fake_env_open(&rig.fake);
+    rig.fake.context.secret = &rig.secret;
+    nk_prng_init(&rig.prng, seed);
+    store_legacy_users();
+    start_process(&rig.processes[0], version);
+    start_process(&rig.processes[1], one_in(2) ? 0x000500 : version);
+    for (size_t step = 0; step < 300; step++) {
+        bool with_faults = step < 150;
+        struct process *process = &rig.processes[with_faults && one_in(2)];
+        if (with_faults && one_in(30)) {
+            crash_process(process);
+            start_process(process, one_in(3) ? 0x000500 : version);
+        }
+        process->version = with_faults ? process->version : version;
+        rig.fake.now_us += NK_US_PER_SEC;
+        advance_removal(process, with_faults && one_in(3));
+        (void)user_store_tick(process->admin.users, process->version);
+        (void)system_record_tick(process->admin.state);
+        if (rig.message_count > 0 && (!with_faults || !one_in(4))) {
+            deliver_random_message(with_faults);
+        }
+        (void)check_stored_users();
+    }
+    bool written = rig.versions[1] != 0;
+    cr_assert_eq(check_stored_users(), written, "seed %" PRIu64, seed);
+    crash_process(&rig.processes[0]);
+    crash_process(&rig.processes[1]);
+    while (rig.message_count > 0) {
+        deliver_random_message(false);
+    }
+    nk_buf_deinit(&rig.values[0]);
+    nk_buf_deinit(&rig.values[1]);
+    fake_env_close(&rig.fake);
+    return written;
+}
+
+Test(admin_user_store, migration_survives_crashes_and_a_concurrent_admin)
+{
+    for (uint64_t seed = 1; seed <= 1000; seed++) {
+        cr_assert(run_scenario(seed, 0x000700), "seed %" PRIu64, seed);
+    }
+}
+
+Test(admin_user_store, does_not_write_the_users_key_before_the_cluster_is_upgraded)
+{
+    for (uint64_t seed = 1; seed <= 20; seed++) {
+        cr_assert_not(run_scenario(seed, 0x000500), "seed %" PRIu64, seed);
+    }
+}
