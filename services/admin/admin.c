@@ -1,5 +1,5 @@
-/* The admin role: every admin process follows the cluster's state, and the active one also keeps
- * the journal, begins what schedules ask for, and runs operations. */
+/* Implements the admin role. Every admin process tracks the cluster state. The active process also
+ * loads the admin state, starts scheduled operations and runs the job queue. */
 
 #include "services/admin/admin.h"
 
@@ -17,31 +17,43 @@
 #include "services/admin/backup/queue_hooks.h"
 #include "services/admin/state/user_store.h"
 
-#define BEAT_US            (500 * NK_US_PER_MS) /* between two ticks at most: health, schedules */
-#define LOOK_US            NK_US_PER_SEC        /* between two looks at the journal, at least */
+/* The maximum interval between ticks, which update the health and check the schedules. */
+#define TICK_INTERVAL_US    (500 * NK_US_PER_MS)
 
-/* How long a graceful shutdown waits for the journal to record that the operation was suspended. */
-#define SUSPEND_TIMEOUT_US NK_US_PER_SEC
+/* The minimum interval between checks that the cached admin state is current. */
+#define REFRESH_INTERVAL_US NK_US_PER_SEC
+
+/* How long a graceful shutdown waits for the admin state to record that the operation was
+ * suspended. */
+#define SUSPEND_TIMEOUT_US  NK_US_PER_SEC
 
 static const char target[] = "admin";
 
 struct role {
     struct admin admin;
     struct nk_bus *bus;
-    enum nk_err learned;         /* of the last look at the cluster's state */
-    uint64_t generation;         /* of the state that was looked at */
-    uint64_t journal_generation; /* of the state when the journal was checked last, */
-    uint64_t journal_us;         /* and before when it is not checked again */
-    uint64_t schedules_us;       /* likewise */
+
+    /* The result of the last attempt to update the identity, and the generation of the cluster
+     * state that it used. */
+    enum nk_err identity_err;
+    uint64_t generation;
+
+    /* The generation of the cluster state when the admin state was last refreshed. */
+    uint64_t refresh_generation;
+
+    /* The earliest times of the next refresh of the admin state and the next check of the
+     * schedules. */
+    uint64_t next_refresh_us;
+    uint64_t next_schedule_check_us;
     bool stopping;
 
-    /* While stopping, the role stays active until this journal ticket is through or the deadline
+    /* During shutdown, the role remains active until this ticket is complete or the deadline
      * passes. */
     uint64_t suspend_ticket;
     uint64_t suspend_deadline_us;
 
     struct nk_gauge registered;
-    struct nk_counter dropped; /* frames */
+    struct nk_counter dropped;
     struct nk_gauge active;
 };
 
@@ -118,8 +130,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     *out_role = role;
     err = admin_identity_open(&admin->identity, &admin->env->meta);
     if (err != NK_OK) {
-        nk_text_add(reason, "admin's identity cannot be read: ");
-        nk_text_add(reason, nk_err_name(err));
+        nk_text_printf(reason, "failed to read the admin identity: %s", nk_err_name(err));
         role_deinit(out_role);
         return err;
     }
@@ -146,65 +157,67 @@ static void role_receive(void *ctx, nk_peer from, struct nk_bytes frame)
     if (err == NK_CONFLICT) {
         return;
     }
-    bool taken = err == NK_OK;
-    if (taken && type == NK_FRAME_SHARD_REQUESTS) {
-        taken = role->stopping || api_receive(admin, from, message);
-    } else if (taken && type == NK_FRAME_SHARD_REPLIES) {
-        (void)nk_calls_receive(admin->calls, from, message); /* else its link has been closed */
-    } else if (taken) {
-        taken = nk_member_receive(admin->member, from, type, message);
+    bool accepted = err == NK_OK;
+    if (accepted && type == NK_FRAME_SHARD_REQUESTS) {
+        accepted = role->stopping || api_receive(admin, from, message);
+    } else if (accepted && type == NK_FRAME_SHARD_REPLIES) {
+        (void)nk_calls_receive(admin->calls, from, message);
+    } else if (accepted) {
+        accepted = nk_member_receive(admin->member, from, type, message);
     }
-    nk_counter_add(&role->dropped, !taken);
+    nk_counter_add(&role->dropped, !accepted);
 }
 
-/* Looks at the cluster's state when it has changed, or when the last look could not be saved. */
-static void learn(struct role *role)
+/* Updates the identity if the cluster state has changed or the last attempt to save it failed. */
+static void update_identity(struct role *role)
 {
     struct admin *admin = &role->admin;
     uint64_t generation = nk_member_generation(admin->member);
-    if (generation == role->generation && !nk_err_is_fault(role->learned) &&
-        role->learned != NK_NO_SPACE) {
+    if (generation == role->generation && !nk_err_is_fault(role->identity_err) &&
+        role->identity_err != NK_NO_SPACE) {
         return;
     }
     role->generation = generation;
     const struct nk_cluster *cluster = nk_member_cluster(admin->member);
-    enum nk_err before = role->learned;
-    role->learned =
+    enum nk_err before = role->identity_err;
+    role->identity_err =
         nk_bus_has_cluster(role->bus) ? admin_identity_learn(&admin->identity, cluster) : NK_OK;
-    if (role->learned != before && role->learned != NK_OK) {
+    if (role->identity_err != before && role->identity_err != NK_OK) {
         nk_log_error(&admin->env->log, target,
-                     role->learned == NK_CONFLICT
-                         ? "the shardhosts belong to another cluster than this admin process"
-                         : "cannot save the id of the cluster",
-                     NK_LOG_TEXT("err", nk_err_name(role->learned)));
+                     role->identity_err == NK_CONFLICT
+                         ? "shardhosts belong to a different cluster than this admin process"
+                         : "failed to save the cluster ID",
+                     NK_LOG_TEXT("err", nk_err_name(role->identity_err)));
     }
     nk_cluster_show_nodes(cluster, admin->context->health);
 }
 
-static bool has_left(const struct role *role)
+static bool has_finished_suspending(const struct role *role)
 {
     return role->stopping && (system_record_is_complete(role->admin.state, role->suspend_ticket) ||
                               admin_now_us(&role->admin) >= role->suspend_deadline_us);
 }
 
-/* Another admin process may have been the active one in between, unnoticed: so the journal is
- * checked after each change of the cluster's state. */
-static void follow_turn(struct role *role)
+/* Determines whether this process is the active admin. Another process may have been active briefly
+ * without this process noticing, so the admin state is refreshed after every change of the cluster
+ * state. */
+static void update_active_state(struct role *role)
 {
     struct admin *admin = &role->admin;
 
     const struct nk_cluster_member *named =
         nk_cluster_active_admin(nk_member_cluster(admin->member));
-    bool active = admin->identity.known && role->learned == NK_OK && !has_left(role) &&
-                  named != NULL && named->incarnation == admin->context->incarnation;
+    bool active = admin->identity.known && role->identity_err == NK_OK &&
+                  !has_finished_suspending(role) && named != NULL &&
+                  named->incarnation == admin->context->incarnation;
     if (!active && admin->active) {
         system_record_unload(admin->state);
         user_store_unload(admin->users);
     }
-    if (active && (!admin->active || (role->journal_generation != role->generation &&
-                                      admin_now_us(admin) >= role->journal_us))) {
-        role->journal_generation = role->generation;
-        role->journal_us = admin_now_us(admin) + LOOK_US;
+    if (active && (!admin->active || (role->refresh_generation != role->generation &&
+                                      admin_now_us(admin) >= role->next_refresh_us))) {
+        role->refresh_generation = role->generation;
+        role->next_refresh_us = admin_now_us(admin) + REFRESH_INTERVAL_US;
         (void)system_record_refresh(admin->state);
     }
     if (active && !admin->active) {
@@ -213,7 +226,7 @@ static void follow_turn(struct role *role)
     admin->active = active;
 }
 
-static void show_health(struct role *role, enum target_health target_health)
+static void update_health(struct role *role, enum target_health target_health)
 {
     struct nk_health *health = role->admin.context->health;
     bool registered = nk_member_registered(role->admin.member);
@@ -221,9 +234,9 @@ static void show_health(struct role *role, enum target_health target_health)
     nk_health_beat(health);
     if (!registered) {
         nk_health_set(health, NK_DEGRADED, "no-gossip");
-    } else if (role->learned == NK_CONFLICT) {
+    } else if (role->identity_err == NK_CONFLICT) {
         nk_health_set(health, NK_DEGRADED, "other-cluster");
-    } else if (role->learned != NK_OK) {
+    } else if (role->identity_err != NK_OK) {
         nk_health_set(health, NK_DEGRADED, "metadata-not-written");
     } else if (target_health != TARGET_HEALTHY) {
         nk_health_set(health, NK_DEGRADED,
@@ -246,11 +259,11 @@ static uint64_t role_tick(void *ctx)
     struct role *role = ctx;
     struct admin *admin = &role->admin;
     uint64_t now_us = admin_now_us(admin);
-    uint64_t next_us = nk_min_u64(nk_member_tick(admin->member), now_us + BEAT_US);
-    learn(role);
-    follow_turn(role);
-    if (admin_state(admin) != NULL && !role->stopping && now_us >= role->schedules_us) {
-        role->schedules_us = now_us + BEAT_US / 2;
+    uint64_t next_us = nk_min_u64(nk_member_tick(admin->member), now_us + TICK_INTERVAL_US);
+    update_identity(role);
+    update_active_state(role);
+    if (admin_state(admin) != NULL && !role->stopping && now_us >= role->next_schedule_check_us) {
+        role->next_schedule_check_us = now_us + TICK_INTERVAL_US / 2;
         schedules_enqueue_due(admin);
     }
 
@@ -266,26 +279,26 @@ static uint64_t role_tick(void *ctx)
     next_us = nk_min_u64(next_us, system_record_tick(admin->state));
     next_us = nk_min_u64(next_us, nk_calls_tick(admin->calls));
     backup_manager_tick(admin->backups);
-    show_health(role, backup_target_health(admin));
+    update_health(role, backup_target_health(admin));
     nk_gauge_set(&role->active, admin->active);
     return next_us;
 }
 
-/* The operation that runs is left as it is, for the next active admin process. */
+/* Suspends the running operation, so that the next active admin process can resume it. */
 static void role_stop(void *ctx)
 {
     struct role *role = ctx;
     role->stopping = true;
     role->suspend_ticket = job_queue_suspend(&role->admin);
     role->suspend_deadline_us = admin_now_us(&role->admin) + SUSPEND_TIMEOUT_US;
-    follow_turn(role);
+    update_active_state(role);
     target_guard_stop(backup_target_guard(&role->admin));
 }
 
 static bool role_stopped(void *ctx)
 {
     const struct role *role = ctx;
-    return has_left(role) && !api_uses_worker(&role->admin) &&
+    return has_finished_suspending(role) && !api_uses_worker(&role->admin) &&
            !job_queue_uses_worker(role->admin.queue) &&
            !target_guard_is_probing(backup_target_guard(&role->admin));
 }
@@ -294,7 +307,7 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
 {
     enum nk_err err = nk_member_fault(((struct role *)ctx)->admin.member);
     if (err != NK_OK) {
-        nk_text_add(reason, "another process with this node_id and role is alive");
+        nk_text_add(reason, "another process with this node_id and role is running");
     }
     return err;
 }

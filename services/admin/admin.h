@@ -1,7 +1,6 @@
 #pragma once
 
-/* The admin role: registers, follows the cluster's state and keeps the catalogue of what it belongs
- * to.  What it will do for the cluster comes with its RPCs. */
+/* The admin role, which runs backups and restores and manages users. See README.md. */
 
 #include "common/service/service.h"
 

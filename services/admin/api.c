@@ -1,8 +1,10 @@
-/* A method runs on the journal once that is known to be current, and its answer leaves once the
- * journal is saved.  If another admin process has changed the journal meanwhile, the method runs
- * again.  Methods that read the target run on a worker instead.
+/* Most methods operate on the admin state. Such a method runs once the cached state is known to be
+ * current, and its response is sent once the state has been saved. If another admin process has
+ * changed the state in the meantime, the method runs again. Methods that read the backup target run
+ * on a worker thread instead.
  *
- * A gateway repeats a request until it has an answer.  The token tells that it is the same. */
+ * A gateway resends a request until it receives a response. Duplicates are recognized by their
+ * token. */
 
 #include "services/admin/api.h"
 
@@ -18,10 +20,12 @@
 #include "services/admin/state/users.h"
 #include "services/admin/backup/manager.h"
 
-#define REQUESTS_MAX    ((size_t)256)
-#define SILENCE_US      (10 * NK_US_PER_SEC) /* of its gateway: then a request is dropped */
+#define REQUESTS_MAX      ((size_t)256)
 
-#define JOURNAL_WAIT_US (10 * NK_US_PER_SEC)
+/* A request is dropped if its gateway has not resent it for this long. */
+#define REQUEST_EXPIRY_US (10 * NK_US_PER_SEC)
+
+#define STATE_WAIT_US     (10 * NK_US_PER_SEC)
 
 typedef Norikv__Internal__V1__JobRecord job_record;
 
@@ -33,13 +37,15 @@ struct request {
     struct nk_list link;
     struct admin *admin;
     nk_peer peer;
-    uint64_t id; /* of the sender */
+
+    /* The request ID that the sender chose for its most recent attempt. */
+    uint64_t id;
     uint64_t token;
     uint64_t user;
-    uint64_t heard_us;
+    uint64_t last_received_us;
     const struct method *method;
-    ProtobufCMessage *message; /* from malloc */
-    enum { NEW, CHECKING, SAVING, READING, ANSWERED } state;
+    ProtobufCMessage *message;
+    enum { NEW, CHECKING, SAVING, READING, COMPLETE } state;
     struct system_record *record;
     uint64_t ticket;
     uint64_t epoch;
@@ -58,7 +64,7 @@ struct method {
     bool reads_target;
 };
 
-static enum nk_err refuse(struct request *request, enum nk_err err, const char *text)
+static enum nk_err reject_request(struct request *request, enum nk_err err, const char *text)
 {
     nk_text_add(&request->text, text);
     return err;
@@ -70,20 +76,22 @@ static enum nk_err respond(struct request *request, const ProtobufCMessage *resp
     return NK_OK;
 }
 
-static enum nk_err check_id(struct request *request, const char *id)
+static enum nk_err validate_backup_id(struct request *request, const char *id)
 {
     return archive_backup_id_valid(id)
                ? NK_OK
-               : refuse(request, NK_INVALID,
-                        "the id of a backup is like 20261226-023000-1a2b3c4d-7");
+               : reject_request(
+                     request, NK_INVALID,
+                     "invalid backup ID; expected an ID such as 20261226-023000-1a2b3c4d-7");
 }
 
 /* ---- Operations ---- */
 
-/* Finds the operation that an earlier attempt has added, or adds one that is like `model`. */
-static enum nk_err add_order(struct request *request, Norikv__V1__Operation__Kind kind,
-                             const char *idempotency_key, const char *backup_id,
-                             const job_record *model, job_record **out_order)
+/* Returns the operation that an earlier attempt of this request added, or adds a new operation with
+ * the parameters in `model`. */
+static enum nk_err find_or_add_job(struct request *request, Norikv__V1__Operation__Kind kind,
+                                   const char *idempotency_key, const char *backup_id,
+                                   const job_record *model, job_record **out_record)
 {
     const Norikv__Internal__V1__AdminState *record = admin_state(request->admin);
     uint64_t token = idempotency_key[0] != '\0'
@@ -92,48 +100,49 @@ static enum nk_err add_order(struct request *request, Norikv__V1__Operation__Kin
     for (size_t i = 0; i < record->n_jobs; i++) {
         const Norikv__V1__Operation *operation = record->jobs[i]->operation;
         if (record->jobs[i]->token == (token | 1)) {
-            *out_order = record->jobs[i];
+            *out_record = record->jobs[i];
             bool same = operation->kind == kind &&
                         (kind == KIND(BACKUP) || strcmp(operation->backup_id, backup_id) == 0);
             if (same && kind == KIND(RESTORE)) {
                 same = record->jobs[i]->restore != NULL &&
                        message_equal(&record->jobs[i]->restore->base, &model->restore->base);
             }
-            return same ? NK_OK
-                        : refuse(request, NK_INVALID,
-                                 "idempotency_key was used before with a different request");
+            return same
+                       ? NK_OK
+                       : reject_request(request, NK_INVALID,
+                                        "idempotency_key was used before with a different request");
         }
     }
     if (kind == KIND(BACKUP) &&
         locations_check_target(request->admin, model != NULL, &request->text) != NK_OK) {
         return NK_CONFLICT;
     }
-    job_record *order = job_queue_add(request->admin, kind, token | 1);
-    if (order == NULL) {
-        return refuse(request, NK_BUSY, "OVERLOADED: 16 operations wait already");
+    job_record *entry = job_queue_add(request->admin, kind, token | 1);
+    if (entry == NULL) {
+        return reject_request(request, NK_BUSY, "OVERLOADED: 16 operations are already queued");
     }
     if (kind != KIND(BACKUP)) {
-        message_set_text(&order->operation->backup_id, backup_id);
+        message_set_text(&entry->operation->backup_id, backup_id);
     }
     if (model != NULL) {
-        order->one_shard = model->one_shard;
-        order->shard = model->shard;
-        order->restore = model->restore != NULL ? message_copy(&model->restore->base) : NULL;
+        entry->one_shard = model->one_shard;
+        entry->shard = model->shard;
+        entry->restore = model->restore != NULL ? message_copy(&model->restore->base) : NULL;
     }
-    *out_order = order;
+    *out_record = entry;
     return NK_OK;
 }
 
-static enum nk_err begin(struct request *request, Norikv__V1__Operation__Kind kind,
-                         const char *idempotency_key, const char *backup_id,
-                         const job_record *model)
+static enum nk_err start_operation(struct request *request, Norikv__V1__Operation__Kind kind,
+                                   const char *idempotency_key, const char *backup_id,
+                                   const job_record *model)
 {
-    job_record *order;
-    enum nk_err err = add_order(request, kind, idempotency_key, backup_id, model, &order);
-    return err == NK_OK ? respond(request, &job_queue_progress(request->admin, order)->base) : err;
+    job_record *entry;
+    enum nk_err err = find_or_add_job(request, kind, idempotency_key, backup_id, model, &entry);
+    return err == NK_OK ? respond(request, &job_queue_progress(request->admin, entry)->base) : err;
 }
 
-static enum nk_err model_of_shard(struct request *request, job_record *out_model)
+static enum nk_err parse_shard_request(struct request *request, job_record *out_model)
 {
     uint32_t total_shards = request->admin->identity.total_shards;
     *out_model = (job_record)NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
@@ -142,27 +151,27 @@ static enum nk_err model_of_shard(struct request *request, job_record *out_model
     if (out_model->shard < total_shards) {
         return NK_OK;
     }
-    nk_text_add(&request->text, "there is no such shard; the last one is ");
-    nk_text_add_u64(&request->text, total_shards - 1);
+    nk_text_printf(&request->text, "no such shard; the highest shard ID is %" PRIu64,
+                   (uint64_t)(total_shards - 1));
     return NK_INVALID;
 }
 
 static enum nk_err snapshot_shard(struct request *request)
 {
     job_record model;
-    job_record *order;
-    enum nk_err err = model_of_shard(request, &model);
-    err = err == NK_OK ? add_order(request, KIND(BACKUP), "", "", &model, &order) : err;
+    job_record *entry;
+    enum nk_err err = parse_shard_request(request, &model);
+    err = err == NK_OK ? find_or_add_job(request, KIND(BACKUP), "", "", &model, &entry) : err;
     if (err != NK_OK) {
         return err;
     }
-    if (!operation_is_finished(order->operation)) {
-        nk_text_add(&request->text, "the snapshot goes on as operation ");
-        nk_text_add_u64(&request->text, order->operation->id);
+    if (!operation_is_finished(entry->operation)) {
+        nk_text_printf(&request->text, "the snapshot is still running as operation %" PRIu64,
+                       entry->operation->id);
         return NK_WOULD_BLOCK;
     }
-    if (order->operation->state != STATE(DONE)) {
-        return refuse(request, NK_CONFLICT, order->operation->message);
+    if (entry->operation->state != STATE(DONE)) {
+        return reject_request(request, NK_CONFLICT, entry->operation->message);
     }
     const struct nk_cluster_shard *known =
         nk_cluster_shard(nk_member_cluster(request->admin->member), model.shard);
@@ -170,7 +179,7 @@ static enum nk_err snapshot_shard(struct request *request)
     Norikv__V1__ShardReplica *list[NK_CLUSTER_REPLICAS_MAX];
     Norikv__V1__ShardInfo info = NORIKV__V1__SHARD_INFO__INIT;
     info.id = model.shard;
-    info.backup_id = order->operation->backup_id;
+    info.backup_id = entry->operation->backup_id;
     info.replicas = list;
     for (size_t i = 0; known != NULL && i < known->replica_count; i++) {
         replicas[i] = (Norikv__V1__ShardReplica)NORIKV__V1__SHARD_REPLICA__INIT;
@@ -184,39 +193,41 @@ static enum nk_err snapshot_shard(struct request *request)
 static enum nk_err flush_shard(struct request *request)
 {
     job_record model;
-    enum nk_err err = model_of_shard(request, &model);
-    return err == NK_OK ? begin(request, KIND(FLUSH), "", "", &model) : err;
+    enum nk_err err = parse_shard_request(request, &model);
+    return err == NK_OK ? start_operation(request, KIND(FLUSH), "", "", &model) : err;
 }
 
 static enum nk_err compact_shard(struct request *request)
 {
     job_record model;
-    enum nk_err err = model_of_shard(request, &model);
-    return err == NK_OK ? begin(request, KIND(COMPACT), "", "", &model) : err;
+    enum nk_err err = parse_shard_request(request, &model);
+    return err == NK_OK ? start_operation(request, KIND(COMPACT), "", "", &model) : err;
 }
 
 static enum nk_err create_backup(struct request *request)
 {
-    const Norikv__V1__CreateBackupRequest *asked = (void *)request->message;
-    return begin(request, KIND(BACKUP), asked->idempotency_key, "", NULL);
+    const Norikv__V1__CreateBackupRequest *parameters = (void *)request->message;
+    return start_operation(request, KIND(BACKUP), parameters->idempotency_key, "", NULL);
 }
 
 static enum nk_err verify_backup(struct request *request)
 {
-    const Norikv__V1__BackupRequest *asked = (void *)request->message;
-    enum nk_err err = asked->backup_id[0] != '\0' ? check_id(request, asked->backup_id) : NK_OK;
-    return err == NK_OK
-               ? begin(request, KIND(VERIFY), asked->idempotency_key, asked->backup_id, NULL)
-               : err;
+    const Norikv__V1__BackupRequest *parameters = (void *)request->message;
+    enum nk_err err = parameters->backup_id[0] != '\0'
+                          ? validate_backup_id(request, parameters->backup_id)
+                          : NK_OK;
+    return err == NK_OK ? start_operation(request, KIND(VERIFY), parameters->idempotency_key,
+                                          parameters->backup_id, NULL)
+                        : err;
 }
 
 static enum nk_err delete_backup(struct request *request)
 {
-    const Norikv__V1__BackupRequest *asked = (void *)request->message;
-    enum nk_err err = check_id(request, asked->backup_id);
-    return err == NK_OK
-               ? begin(request, KIND(DELETE), asked->idempotency_key, asked->backup_id, NULL)
-               : err;
+    const Norikv__V1__BackupRequest *parameters = (void *)request->message;
+    enum nk_err err = validate_backup_id(request, parameters->backup_id);
+    return err == NK_OK ? start_operation(request, KIND(DELETE), parameters->idempotency_key,
+                                          parameters->backup_id, NULL)
+                        : err;
 }
 
 static enum nk_err resume_backup_deletion(struct request *request)
@@ -240,34 +251,36 @@ static enum nk_err get_backup_status(struct request *request)
     return respond(request, &status.base);
 }
 
-static enum nk_err restore(struct request *request)
+static enum nk_err start_restore(struct request *request)
 {
-    Norikv__V1__RestoreRequest *asked = (void *)request->message;
-    const Norikv__V1__RestoreRange *range = asked->range;
-    enum nk_err err = check_id(request, asked->backup_id);
+    Norikv__V1__RestoreRequest *parameters = (void *)request->message;
+    const Norikv__V1__RestoreRange *range = parameters->range;
+    enum nk_err err = validate_backup_id(request, parameters->backup_id);
     if (err == NK_OK && range != NULL &&
         nk_max_size(nk_max_size(range->prefix.len, range->new_prefix.len),
                     nk_max_size(range->start.len, range->end.len)) > NK_KEY_BYTES_MAX) {
-        return refuse(request, NK_INVALID, "a prefix or a bound has at most 1024 bytes");
+        return reject_request(request, NK_INVALID,
+                              "prefixes and range bounds must not exceed 1024 bytes");
     }
     job_record model = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
-    model.restore = asked;
-    return err == NK_OK
-               ? begin(request, KIND(RESTORE), asked->idempotency_key, asked->backup_id, &model)
-               : err;
+    model.restore = parameters;
+    return err == NK_OK ? start_operation(request, KIND(RESTORE), parameters->idempotency_key,
+                                          parameters->backup_id, &model)
+                        : err;
 }
 
 static enum nk_err show_operation(struct request *request, bool cancels)
 {
-    job_record **order = admin_state_find_job(
+    job_record **entry = admin_state_find_job(
         request->admin, ((const Norikv__V1__OperationRequest *)request->message)->id);
-    if (order == NULL) {
-        return refuse(request, NK_NOT_FOUND, "there is no such operation, or it ended long ago");
+    if (entry == NULL) {
+        return reject_request(request, NK_NOT_FOUND,
+                              "no such operation; only recent operations are retained");
     }
     if (cancels) {
-        job_queue_cancel(request->admin, *order);
+        job_queue_cancel(request->admin, *entry);
     }
-    return respond(request, &job_queue_progress(request->admin, *order)->base);
+    return respond(request, &job_queue_progress(request->admin, *entry)->base);
 }
 
 static enum nk_err get_operation(struct request *request)
@@ -298,21 +311,21 @@ static enum nk_err list_operations(struct request *request)
 
 static enum nk_err put_schedule(struct request *request)
 {
-    const Norikv__V1__Schedule *asked = (void *)request->message;
-    enum nk_err err = asked->verify || asked->paused
+    const Norikv__V1__Schedule *parameters = (void *)request->message;
+    enum nk_err err = parameters->verify || parameters->paused
                           ? NK_OK
                           : locations_check_target(request->admin, false, &request->text);
-    err = err == NK_OK ? schedules_put(request->admin, asked, &request->text) : err;
-    return err == NK_OK ? respond(request, &schedules_find(request->admin, asked->name)->base)
+    err = err == NK_OK ? schedules_put(request->admin, parameters, &request->text) : err;
+    return err == NK_OK ? respond(request, &schedules_find(request->admin, parameters->name)->base)
                         : err;
 }
 
 static enum nk_err delete_schedule(struct request *request)
 {
-    const Norikv__V1__ScheduleRequest *asked = (void *)request->message;
-    const Norikv__V1__Schedule *schedule = schedules_find(request->admin, asked->name);
+    const Norikv__V1__ScheduleRequest *parameters = (void *)request->message;
+    const Norikv__V1__Schedule *schedule = schedules_find(request->admin, parameters->name);
     if (schedule == NULL) {
-        return refuse(request, NK_NOT_FOUND, "there is no such schedule");
+        return reject_request(request, NK_NOT_FOUND, "no such schedule");
     }
     (void)respond(request, &schedule->base);
     schedules_remove(request->admin, schedule);
@@ -361,10 +374,10 @@ static enum nk_err list_users(struct request *request)
     return NK_OK;
 }
 
-/* ---- The target: on a worker ---- */
+/* ---- Methods that read the target on a worker thread ---- */
 
-/* Ids begin with the second in which the backup was asked for. */
-static int by_time(const void *a, const void *b)
+/* Orders backups by creation time, which is the prefix of the ID, and then by operation number. */
+static int compare_backups_by_time(const void *a, const void *b)
 {
     const char *left = (*(Norikv__V1__Backup *const *)a)->id;
     const char *right = (*(Norikv__V1__Backup *const *)b)->id;
@@ -377,7 +390,7 @@ static int by_time(const void *a, const void *b)
 static void sort_backups(Norikv__V1__ListBackupsResponse *list)
 {
     if (list->n_backups > 0) {
-        qsort(list->backups, list->n_backups, sizeof *list->backups, by_time);
+        qsort(list->backups, list->n_backups, sizeof *list->backups, compare_backups_by_time);
     }
 }
 
@@ -391,13 +404,13 @@ static enum nk_err list_backups(struct request *request)
     size_t count;
     enum nk_err err = archive_list(backup_request_target(admin), &archives, &count, &request->text);
     for (size_t i = 0; i < count && err == NK_OK; i++) {
-        struct archive_catalogue catalogue;
-        err = archive_catalogue_read(&archives[i], &catalogue, &request->text);
-        for (size_t k = 0; k < catalogue.count; k++) {
+        struct archive_catalog catalog;
+        err = archive_catalog_read(&archives[i], &catalog, &request->text);
+        for (size_t k = 0; k < catalog.count; k++) {
             message_append(&list->backups, &list->n_backups,
-                           message_copy(&catalogue.backups[k]->base));
+                           message_copy(&catalog.backups[k]->base));
         }
-        archive_catalogue_deinit(&catalogue);
+        archive_catalog_deinit(&catalog);
     }
     sort_backups(list);
     err = err == NK_OK ? respond(request, &list->base) : err;
@@ -410,23 +423,23 @@ static enum nk_err describe_backup(struct request *request)
 {
     const char *id = ((const Norikv__V1__BackupRequest *)request->message)->backup_id;
     struct archive archive;
-    struct archive_catalogue catalogue = {0};
+    struct archive_catalog catalog = {0};
     Norikv__Internal__V1__Manifest *manifest;
-    enum nk_err err = check_id(request, id);
+    enum nk_err err = validate_backup_id(request, id);
     err = err == NK_OK
               ? archive_find(backup_request_target(request->admin), id, &archive, &request->text)
               : err;
-    err = err == NK_OK ? archive_catalogue_read(&archive, &catalogue, &request->text) : err;
+    err = err == NK_OK ? archive_catalog_read(&archive, &catalog, &request->text) : err;
     if (err == NK_OK) {
-        err = archive_manifest_get(&archive, id, &catalogue.arena, &manifest, &request->text);
+        err = archive_manifest_get(&archive, id, &catalog.arena, &manifest, &request->text);
     }
     if (err == NK_OK) {
         Norikv__V1__Backup backup = *manifest->summary;
-        for (size_t i = 0; i < catalogue.count; i++) {
-            const Norikv__V1__Backup *listed = catalogue.backups[i];
+        for (size_t i = 0; i < catalog.count; i++) {
+            const Norikv__V1__Backup *listed = catalog.backups[i];
             backup.state = strcmp(listed->id, id) == 0 ? listed->state : backup.state;
         }
-        backup.shards = nk_arena_alloc(&catalogue.arena, (manifest->n_shards + 1) * sizeof(void *));
+        backup.shards = nk_arena_alloc(&catalog.arena, (manifest->n_shards + 1) * sizeof(void *));
         for (backup.n_shards = 0; backup.n_shards < manifest->n_shards; backup.n_shards++) {
             backup.shards[backup.n_shards] = manifest->shards[backup.n_shards]->summary;
         }
@@ -438,24 +451,25 @@ static enum nk_err describe_backup(struct request *request)
         }
         err = respond(request, &backup.base);
     }
-    archive_catalogue_deinit(&catalogue);
+    archive_catalog_deinit(&catalog);
     return err;
 }
 
 static enum nk_err read_marker(struct request *request)
 {
-    const Norikv__Internal__V1__TreeRequest *asked = (void *)request->message;
+    const Norikv__Internal__V1__TreeRequest *parameters = (void *)request->message;
     struct archive archive;
     archive_init(&archive, backup_request_target(request->admin),
                  request->admin->identity.cluster_id);
-    if (asked->directory.len == ARCHIVE_DIRECTORY_ID_BYTES) {
-        archive_init(&archive, archive.target, asked->directory.data);
+    if (parameters->directory.len == ARCHIVE_DIRECTORY_ID_BYTES) {
+        archive_init(&archive, archive.target, parameters->directory.data);
     }
-    return archive_marker_find(&archive, asked->operation, &request->text);
+    return archive_marker_find(&archive, parameters->operation, &request->text);
 }
 
-/* Completes a response of ListBackups or DescribeBackup with the fields that come from the journal,
- * which a worker cannot read. Without the journal, no backup is reported as the cluster's own. */
+/* Completes a response of ListBackups or DescribeBackup with the fields that come from the admin
+ * state, which a worker cannot read. Without the admin state, no backup is reported as the
+ * cluster's own. */
 static void add_ownership(struct request *request)
 {
     const struct admin *admin = request->admin;
@@ -494,11 +508,10 @@ static void add_location_hint(struct request *request)
 {
     if (request->method->run == describe_backup && request->err == NK_NOT_FOUND &&
         admin_state(request->admin) != NULL) {
-        const Norikv__V1__BackupRequest *asked = (void *)request->message;
-        const char *location = locations_find_foreign(request->admin, asked->backup_id);
+        const Norikv__V1__BackupRequest *parameters = (void *)request->message;
+        const char *location = locations_find_foreign(request->admin, parameters->backup_id);
         if (location != NULL) {
-            nk_text_add(&request->text, "; it was written to ");
-            nk_text_add(&request->text, location);
+            nk_text_printf(&request->text, "; it was written to %s", location);
         }
     }
 }
@@ -517,7 +530,7 @@ static const struct method methods[] = {
      resume_backup_deletion, false},
     {"GetBackupStatus", &norikv__v1__get_backup_status_request__descriptor, get_backup_status,
      false},
-    {"Restore", &norikv__v1__restore_request__descriptor, restore, false},
+    {"Restore", &norikv__v1__restore_request__descriptor, start_restore, false},
     {"FlushShard", &norikv__v1__shard_info__descriptor, flush_shard, false},
     {"CompactShard", &norikv__v1__shard_info__descriptor, compact_shard, false},
     {"GetOperation", &norikv__v1__operation_request__descriptor, get_operation, false},
@@ -533,7 +546,7 @@ static const struct method methods[] = {
     {"ListUsers", &norikv__v1__list_users_request__descriptor, list_users, false},
 };
 
-/* ---- The life of a request ---- */
+/* ---- Request life cycle ---- */
 
 /* Sends one reply, or an empty frame if `message` is NULL. */
 static void send_replies(const struct admin *admin, nk_peer peer,
@@ -545,22 +558,24 @@ static void send_replies(const struct admin *admin, nk_peer peer,
     batch.n_replies = message != NULL ? 1 : 0;
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_SHARD_REPLIES, &batch.base);
-    /* The sender asks again for what is lost. */
+    /* A send error can be ignored because the caller resends its request. */
     (void)!admin->env->net.ops->send(admin->env->net.ctx, peer, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);
 }
 
-static void reply(const struct admin *admin, nk_peer peer, uint64_t id, enum nk_err err,
-                  const char *text, struct nk_bytes response)
+static void send_reply(const struct admin *admin, nk_peer peer, uint64_t id, enum nk_err err,
+                       const char *text, struct nk_bytes response)
 {
     Norikv__Internal__V1__ShardReply message = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
     message.id = id;
-    message.err = nk_err_is_fault(err) ? NK_CONFLICT : err; /* the target's, not ours */
+
+    /* A fault originates in the backup target, so it is not reported as an internal error. */
+    message.err = nk_err_is_fault(err) ? NK_CONFLICT : err;
     message.message = (char *)text;
     message.response = (ProtobufCBinaryData){response.size, (uint8_t *)response.data};
     if (response.size > NK_FRAME_BYTES_MAX / 2) {
         message.err = NK_CONFLICT;
-        message.message = (char *)"the answer would have more than 4 MiB";
+        message.message = (char *)"the response would exceed 4 MiB";
         message.response.len = 0;
     }
     send_replies(admin, peer, &message);
@@ -591,7 +606,7 @@ static void run_on_worker(struct nk_job *worker_job)
 static void fail_after_target_timeout(struct request *request)
 {
     request->err = request->method == &marker_method ? NK_UNAVAILABLE : NK_IO;
-    request->state = ANSWERED;
+    request->state = COMPLETE;
 }
 
 /* Requests read the target one at a time. When one times out, those that are queued behind it fail
@@ -612,7 +627,7 @@ static void finish_worker_job(struct nk_job *worker_job)
 {
     struct request *request = NK_CONTAINER_OF(worker_job, struct request, worker_job);
 
-    request->state = ANSWERED;
+    request->state = COMPLETE;
     if (request->err != NK_OK &&
         target_guard_timed_out(backup_target_guard(request->admin), TARGET_CALLER_REQUEST)) {
         fail_after_target_timeout(request);
@@ -682,19 +697,19 @@ static void advance_state_request(struct request *request)
         request->state = SAVING;
     }
     if (request->state == SAVING && system_record_is_complete(request->record, request->ticket)) {
-        request->state = ANSWERED;
+        request->state = COMPLETE;
     }
 }
 
-/* A process that has just become active waits for the journal before it lists backups, so that it
- * can report the cluster's own and unreachable backups. The wait is limited, because a target must
- * remain listable while the system shard is unavailable. Without a target, only the journal knows
- * the backups on other nodes, so the wait is unlimited. */
-static bool awaits_journal(const struct admin *admin)
+/* A process that has just become active waits for the admin state before it lists backups, so that
+ * it can report the cluster's own and unreachable backups. The wait is limited, because a target
+ * must remain listable while the system shard is unavailable. Without a target, only the admin
+ * state knows the backups on other nodes, so the wait is unlimited. */
+static bool awaits_admin_state(const struct admin *admin)
 {
     return admin->active && admin_state(admin) == NULL &&
            (admin->config->backup.target[0] == '\0' ||
-            admin_now_us(admin) < admin->active_since_us + JOURNAL_WAIT_US);
+            admin_now_us(admin) < admin->active_since_us + STATE_WAIT_US);
 }
 
 void api_tick(struct admin *admin)
@@ -702,27 +717,28 @@ void api_tick(struct admin *admin)
     bool reading = api_uses_worker(admin);
     NK_LIST_FOR_EACH_SAFE (struct request, request, &admin->api->requests, link) {
         bool reads = request->method->reads_target;
-        if (reads && request->state == NEW && !reading && !awaits_journal(admin)) {
+        if (reads && request->state == NEW && !reading && !awaits_admin_state(admin)) {
             reading = start_read(request);
         } else if (request->method->run == get_backup_status && admin_state(admin) != NULL) {
             /* The cached state is sufficient, and is available even if the system shard is not. */
             run(request);
-            request->state = ANSWERED;
+            request->state = COMPLETE;
         } else if (!reads && admin->active) {
             advance_state_request(request);
         }
-        if (request->state == ANSWERED && request->method->run == list_backups && !admin->active) {
-            /* The list would lack the journal's entries. The gateway retries at the new admin. */
+        if (request->state == COMPLETE && request->method->run == list_backups && !admin->active) {
+            /* The list would lack the admin state's entries. The gateway retries at the new
+             * admin. */
             free_request(request);
-        } else if (request->state == ANSWERED) {
+        } else if (request->state == COMPLETE) {
             add_ownership(request);
             add_location_hint(request);
-            reply(admin, request->peer, request->id, request->err, request->text.data,
-                  nk_buf_bytes(&request->response));
+            send_reply(admin, request->peer, request->id, request->err, request->text.data,
+                       nk_buf_bytes(&request->response));
             free_request(request);
         } else if (request->state != READING &&
                    ((!reads && !admin->active) ||
-                    admin_now_us(admin) - request->heard_us >= SILENCE_US)) {
+                    admin_now_us(admin) - request->last_received_us >= REQUEST_EXPIRY_US)) {
             free_request(request);
         }
     }
@@ -747,7 +763,8 @@ void api_free(struct api **api)
     *api = NULL;
 }
 
-/* On failure *out_text says why. */
+/* Queues a request, or updates the queued request that has the same token. On failure, sets
+ * *out_text to the error message. */
 static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
                                const struct method *method, uint64_t token, uint64_t user,
                                struct nk_bytes bytes, const char **out_text)
@@ -759,14 +776,14 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
         request = other->token == token && other->method == method ? other : request;
     }
     if (request == NULL && count >= REQUESTS_MAX) {
-        *out_text = "OVERLOADED: too many calls wait for the admin process";
+        *out_text = "OVERLOADED: too many requests are queued at the admin process";
         return NK_BUSY;
     }
     if (request == NULL) {
         ProtobufCMessage *message =
             protobuf_c_message_unpack(method->type, NULL, bytes.size, bytes.data);
         if (message == NULL) {
-            *out_text = "the request is no valid protobuf message of its type";
+            *out_text = "failed to decode the request";
             return NK_INVALID;
         }
         request = nk_alloc_zero(1, sizeof *request);
@@ -780,19 +797,19 @@ static enum nk_err add_request(struct admin *admin, nk_peer from, uint64_t id,
     }
     request->peer = from;
     request->id = id;
-    request->heard_us = admin_now_us(admin);
+    request->last_received_us = admin_now_us(admin);
     return NK_OK;
 }
 
-static enum nk_err take(struct admin *admin, nk_peer from,
-                        const Norikv__Internal__V1__ShardRequest *request, struct nk_arena *arena,
-                        const char **out_text)
+static enum nk_err accept_request(struct admin *admin, nk_peer from,
+                                  const Norikv__Internal__V1__ShardRequest *request,
+                                  struct nk_arena *arena, const char **out_text)
 {
     struct nk_bytes bytes = nk_bytes_of(request->request.data, request->request.len);
     if (!admin->identity.known || (request->op == SHARD_OP(ADMIN) && !admin->active)) {
         *out_text = admin->identity.known
-                        ? "the admin processes do not agree which is the active one"
-                        : "the admin process knows of no cluster yet";
+                        ? "this admin process is not the active one; a failover may be in progress"
+                        : "the admin process has not joined a cluster yet";
         return NK_UNAVAILABLE;
     }
     if (request->op == SHARD_OP(READ_MARKER)) {
@@ -810,7 +827,7 @@ static enum nk_err take(struct admin *admin, nk_peer from,
                                nk_bytes_of(call->request.data, call->request.len), out_text);
         }
     }
-    *out_text = "the admin process does not know this method";
+    *out_text = "the admin process does not support this method";
     return NK_UNSUPPORTED;
 }
 
@@ -834,9 +851,9 @@ bool api_receive(struct admin *admin, nk_peer from, struct nk_bytes message)
     }
     for (size_t i = 0; is_ours && i < batch->n_requests; i++) {
         const char *text;
-        enum nk_err err = take(admin, from, batch->requests[i], &arena, &text);
+        enum nk_err err = accept_request(admin, from, batch->requests[i], &arena, &text);
         if (err != NK_OK) {
-            reply(admin, from, batch->requests[i]->id, err, text, (struct nk_bytes){0});
+            send_reply(admin, from, batch->requests[i]->id, err, text, (struct nk_bytes){0});
         }
     }
     nk_arena_deinit(&arena);

@@ -1,9 +1,9 @@
-/* norikv-admin: services/admin on ZeroMQ, LMDB and the target of its backups. */
+/* The norikv-admin program, which runs the admin role on ZeroMQ, LMDB and a backup target. */
 #include "services/admin/admin.h"
 #include "services/admin/backup/target/target.h"
 #include "services/program/program.h"
 
-/* Most of them wait for the target. */
+/* Most worker threads spend their time waiting for the backup target. */
 #define BACKGROUND_THREADS    16
 
 #define DISK_CHECK_TIMEOUT_US UINT64_C(3000000)

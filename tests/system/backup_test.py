@@ -39,26 +39,26 @@ class Commands(backups.Test):
         ctl = cluster.ctl
         self.assertEqual(ctl("backup", "list").stdout, f"there are no backups at {self.target}\n")
         self.assertIsNone(metric(cluster.nodes[0], "backup_age_seconds"))
-        self.assertIn("nothing was verified", ctl("backup", "verify").stdout)
+        self.assertIn("nothing to verify", ctl("backup", "verify").stdout)
         cluster.fill(Values(40, 1000))
         first = re.fullmatch(r"(\S+) is complete\n", ctl("backup", "create").stdout)[1]
         one = re.fullmatch(r"(\S+) is complete\n", ctl("snapshot", 2).stdout)[1]
         self.assertRegex(ctl("backup", "list").stdout,
-                         rf"BACKUP +BEGAN.*\n{first} .* good +all +4\d\.\d KiB .* this\n"
+                         rf"BACKUP +STARTED.*\n{first} .* good +all +4\d\.\d KiB .* this\n"
                          rf"{one} .* good +one .* 0 B +- +this\n")
         shown = ctl("backup", "show", first, "--shards").stdout
-        self.assertRegex(shown, r"interval  20\S+ \S+ to 20.*\n.*\nshards    all: 4 of 4")
+        self.assertRegex(shown, r"interval  20\S+ \S+ to 20.*\n.*\nshards    all \(4 of 4")
         self.assertRegex(shown, r"SHARD +FROM +TERM.*\n0 +n0 +1 ")
         self.assertEqual([shard["id"] for shard in cluster.json("backup", "show", one)["shards"]],
                          [2])
         self.assertEqual(metric(cluster.nodes[0], "backup_size_bytes"),
                          cluster.backups()[first]["bytes"])
         self.assertLess(metric(cluster.nodes[0], "backup_age_seconds"), harness.PATIENCE)
-        self.assertEqual(ctl("backup", "verify", first).stdout, f"{first} is good\n")
+        self.assertEqual(ctl("backup", "verify", first).stdout, f"{first} is intact\n")
         self.assertEqual(cluster.json("backup", "verify")["message"],
-                         "backups of this cluster: 2, all good")
-        self.expect_error(ctl("restore", one), 1, "has only one shard")
-        self.assertEqual(ctl("backup", "delete", one).stdout, f"{one} is deleted\n")
+                         "backups verified: 2, all intact")
+        self.expect_error(ctl("restore", one), 1, "contains only one shard")
+        self.assertEqual(ctl("backup", "delete", one).stdout, f"{one} was deleted\n")
         other = cluster.json("snapshot", 1)["backup_id"]
         self.assertEqual(cluster.json("backup", "delete", other)["state"], "done")
         self.assertRegex(ctl("operations").stdout,
@@ -66,25 +66,25 @@ class Commands(backups.Test):
         self.assertEqual([each["kind"] for each in cluster.json("operations")["operations"]],
                          ["verify", "backup", "backup", "verify", "verify", "restore", "delete",
                           "backup", "delete"])
-        self.assertRegex(ctl("backup", "create", "--no-wait").stdout, r"^operation 10; ")
+        self.assertRegex(ctl("backup", "create", "--no-wait").stdout, r"^operation 10 is in")
         self.assertEqual(cluster.json("operations", 10)["state"], "done")
 
         for words in (("backup", "show"), ("backup", "verify"), ("backup", "delete"), ("restore",)):
-            self.expect_error(ctl(*words, NO_BACKUP), 1, f"no backup {NO_BACKUP} at {self.target}")
-            self.expect_error(ctl(*words, "../x"), 2, "the id of a backup is like")
+            self.expect_error(ctl(*words, NO_BACKUP), 1, f"no such backup: {NO_BACKUP} at {self.target}")
+            self.expect_error(ctl(*words, "../x"), 2, "invalid backup ID")
         for words, code, text in (
-                (("snapshot", 4), 2, "no such shard; the last one is 3"),
-                (("snapshot", "x"), 2, "the number of a shard"),
+                (("snapshot", 4), 2, "no such shard; the highest shard ID is 3"),
+                (("snapshot", "x"), 2, "expected a shard ID"),
                 (("backup", "make"), 2, "create, list, show"),
-                (("backup", "create", "now"), 2, "too many words"),
-                (("backup", "list", "--no-wait"), 2, "no such option"),
-                (("restore", first), 1, "the cluster has keys"),
+                (("backup", "create", "now"), 2, "too many arguments"),
+                (("backup", "list", "--no-wait"), 2, "unknown option"),
+                (("restore", first), 1, "the cluster is not empty"),
                 (("restore", first, "--to-prefix", "x"), 2, "needs --prefix"),
                 (("restore", first, "--prefix", "k", "--to-prefix", "x" * 1024), 1, "1024 bytes"),
                 (("operations", 999), 1, "no such operation"),
-                (("operations", 1, "--cancel"), 1, "too late"),
-                (("backup", "schedule", "set", "a", "61 * * * *"), 2, "cron must be"),
-                (("backup", "schedule", "set", "a b", "@daily"), 2, "a name has"),
+                (("operations", 1, "--cancel"), 1, "already finished"),
+                (("backup", "schedule", "set", "a", "61 * * * *"), 2, "invalid cron"),
+                (("backup", "schedule", "set", "a b", "@daily"), 2, "name must consist"),
                 (("backup", "schedule", "pause", "a"), 1, "no such schedule"),
                 (("backup", "schedule", "delete", "a"), 1, "no such schedule")):
             self.expect_error(ctl(*words), code, text)
@@ -96,7 +96,7 @@ class Commands(backups.Test):
         self.assertTrue(cluster.json("backup", "schedule", "pause", "nightly")["paused"])
         self.assertRegex(ctl("backup", "schedule").stdout, r"nightly .* paused\n")
         self.assertFalse(cluster.json("backup", "schedule", "resume", "nightly")["paused"])
-        self.assertIn("is deleted", ctl("backup", "schedule", "delete", "nightly").stdout)
+        self.assertIn("was deleted", ctl("backup", "schedule", "delete", "nightly").stdout)
         self.assertEqual(cluster.json("backup", "schedule", "list"), {"schedules": []})
 
     def test_a_progress_bar_and_a_cancellation(self):
@@ -111,7 +111,7 @@ class Commands(backups.Test):
             waiting = cluster.json("backup", "verify", "--no-wait")
             self.assertEqual(cluster.json("operations", waiting["id"], "--cancel")["state"],
                              "cancelled")
-            self.assertEqual(cluster.ctl("operations", 1, "--cancel").stdout, "it was cancelled\n")
+            self.assertEqual(cluster.ctl("operations", 1, "--cancel").stdout, "operation canceled\n")
             self.assertEqual(create.wait(harness.PATIENCE), 1)
         os.close(ours)
         os.close(theirs)
@@ -130,7 +130,7 @@ class Commands(backups.Test):
         node.kill()
         shutil.move(next(node.data_dir.glob("backups/*")), self.target)
         node.flags += ("--set", f"backup.target={self.target}")
-        self.assertIn("2, all good", cluster.start().ctl("backup", "verify").stdout)
+        self.assertIn("2, all intact", cluster.start().ctl("backup", "verify").stdout)
 
     def test_flush_and_compact(self):
         cluster = self.cluster("three", 3, 1)
@@ -171,9 +171,9 @@ class Restores(backups.Test):
         self.expect_error(new.ctl("restore", backup, "--prefix", "key1"), 1, "takes no range")
         self.expect_error(new.ctl("get", "key1"), 2, "RESTORING: backup.await_restore is set")
         self.expect_error(new.ctl("put", "key1", "x"), 2, "RESTORING")
-        self.expect_error(new.ctl("backup", "create"), 1, "a restore into this cluster has not")
+        self.expect_error(new.ctl("backup", "create"), 1, "with an unfinished restore")
         harness.wait_for(lambda: time.monotonic() > began + 2, "the short ttl to be over")
-        self.assertEqual(new.ctl("restore", backup).stdout, f"{backup} is restored; keys: 201\n")
+        self.assertEqual(new.ctl("restore", backup).stdout, f"{backup} was restored; keys: 201\n")
         self.assertEqual(new.wrong_keys({**dict.fromkeys((b"key0", b"short"), b""), b"once": b"2"}),
                          [])
         self.assertEqual(new.wrong_keys(values), [])
@@ -194,7 +194,7 @@ class Restores(backups.Test):
         for key in (b"a", b"user/1", b"user/3", b"user0"):
             cluster.call("delete", key=key)
         cluster.fill({b"user/2": b"newer"})
-        self.assertIn("keys written: 1 of the 2 that",
+        self.assertIn("keys written: 1 of 2 in the selected range",
                       cluster.ctl("restore", backup, "--prefix", "user/", "--end", "user/3").stdout)
         self.assertEqual(cluster.json("restore", backup, "--prefix", "user/", "--to-prefix",
                                       "old/")["keys_written"], 3)
@@ -224,11 +224,11 @@ class BrokenOff(backups.Test):
             operation = new.admin("Restore", backup_id=backup)
             harness.wait_for(lambda: node.metric("wal_bytes_total") > 100000, "the first keys")
             new.admin("CancelOperation", id=operation.id)
-        self.assertIn("serves no clients until", new.json("operations", operation.id,
+        self.assertIn("rejects clients until", new.json("operations", operation.id,
                                                           code=1)["warning"])
         self.expect_error(new.ctl("get", "key1"), 2, "RESTORING")
         harness.wait_for(lambda: "degraded: restoring" in new.ctl("status").stdout, "the health")
-        self.expect_error(new.ctl("restore", other), 1, "a restore of another backup")
+        self.expect_error(new.ctl("restore", other), 1, "restore of another backup")
         self.expect_error(new.ctl("put", "key1", "x"), 2, "RESTORING")
         new.json("restore", backup)
         self.assertEqual(new.wrong_keys(values), [])
@@ -244,7 +244,7 @@ class BrokenOff(backups.Test):
         said = [line["message"] for line in cluster.nodes[0].log()]
 
         # The node has 80 shards to contribute, and 16 shards are copied at a time.
-        self.assertIn(said.count("a shard is taken anew"), range(1, 33))
+        self.assertIn(said.count("retrying shard on another replica"), range(1, 33))
 
 
 class Damage(backups.Test):
@@ -269,7 +269,7 @@ class Damage(backups.Test):
         shard, = old.json("backup", "verify", code=1)["damaged_shards"]
         self.assertEqual(old.backups()[backup]["state"], "corrupt")
         self.assertIsNone(metric(old.nodes[0], "backup_age_seconds"))
-        self.assertIn(f"keys are missing: the backup is damaged in shard {shard}\n",
+        self.assertIn(f"not restored because the backup is corrupt in shard {shard}\n",
                       new.ctl("restore", backup, "--skip-corrupt").stderr)
         self.assertEqual(new.wrong_keys(values),
                          [key for key in values if shard_of(key, 4) == shard])
@@ -294,7 +294,7 @@ class Damage(backups.Test):
         cluster = self.cluster("one")
         cluster.back_up()
         shutil.rmtree(self.files("*")[0])
-        self.expect_error(cluster.ctl("backup", "verify"), 1, "are gone from the target")
+        self.expect_error(cluster.ctl("backup", "verify"), 1, "are missing from the target")
 
     def test_a_damaged_table_is_taken_from_another_replica(self):
         cluster = self.cluster("three", 3, 1)
@@ -364,7 +364,7 @@ class Targets(backups.Test):
                 ballast.write(bytes(max(0, free - (40 << 20))))
         leave_40_mib()
         with backups.repeating(leave_40_mib):
-            self.expect_error(cluster.ctl("backup", "create"), 1, "is beside data_dir of n0")
+            self.expect_error(cluster.ctl("backup", "create"), 1, "with the data_dir of n0")
         self.assertEqual(self.files("backups/*/*/*"), [])
 
     def test_one_that_is_not_there_or_not_shared(self):
@@ -376,7 +376,7 @@ class Targets(backups.Test):
         self.expect_error(cluster.ctl("backup", "list"), 1, "/n0 does not exist")
         for node in cluster.nodes:
             (self.target / node.node_id).mkdir()
-        self.expect_error(cluster.ctl("backup", "create"), 1, "n1 does not see the file that n0")
+        self.expect_error(cluster.ctl("backup", "create"), 1, "n1 cannot read the file that n0")
         self.assertEqual(self.files("*/*/*/*"), [])
 
     def test_s3(self):
@@ -399,7 +399,7 @@ class Targets(backups.Test):
              "-H", f"x-amz-content-sha256: {hashlib.sha256().hexdigest()}",
              f"http://test%3Atester:testing@127.0.0.1:{port}/bucket"],
             check=False).returncode == 0, "the bucket")
-        self.expect_error(old.ctl("backup", "list"), 1, "answers 403 SignatureDoesNotMatch")
+        self.expect_error(old.ctl("backup", "list"), 1, "returned 403 SignatureDoesNotMatch")
         credentials.write_text("test:tester\ntesting\n")
         first = old.back_up()
         old.fill(values.change(b"key1"))

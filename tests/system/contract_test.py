@@ -406,7 +406,7 @@ class Semantics:
         described = self.client.method("Admin", "DescribeBackup")(
             self.client.request("Admin", "DescribeBackup", {"backup_id": info.backup_id}))
         self.assertEqual([shard.id for shard in described.shards], [0])
-        self.expect_error(Code.INVALID_ARGUMENT, "there is no such shard", call,
+        self.expect_error(Code.INVALID_ARGUMENT, "no such shard", call,
                           request=self.client.request("Admin", "SnapshotShard", {"id": 1024}))
 
 

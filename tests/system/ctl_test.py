@@ -38,7 +38,7 @@ class Commands(harness.NodeTest):
         self.assertEqual(self.ctl("get", "a"), (0, b"one", ""))
         self.assertEqual(self.ctl("delete", "a"), (0, b"1\n", ""))
         self.assertEqual(self.ctl("delete", "a"), (0, b"0\n", ""))
-        self.assertEqual(self.ctl("get", "a"), (1, b"", "norikvctl get: there is no such key"))
+        self.assertEqual(self.ctl("get", "a"), (1, b"", "norikvctl get: no such key"))
 
     def test_keys_and_values_are_any_bytes(self):
         value = bytes(range(256)) * 100 + b"\n"
@@ -109,7 +109,7 @@ class Commands(harness.NodeTest):
 
     def test_an_option_before_the_command(self):
         self.assertEqual(run("", "--addr", self.node.rpc_address, "get", "a"),
-                         (2, b"", "norikvctl: options belong behind the command: --addr; "
+                         (2, b"", "norikvctl: options must follow the command: --addr; "
                                   "see norikvctl --help"))
 
     def test_status(self):
@@ -229,7 +229,7 @@ class Failures(unittest.TestCase):
         outcome is not known then."""
         for timeout in ("100ms", "1s", "10s", "60s"):
             result = run(address, *words, "--timeout", timeout)
-            if "no answer from" not in result[2] and "nevertheless" not in result[2]:
+            if "no response from" not in result[2] and "been applied" not in result[2]:
                 break
         return result
 
@@ -241,7 +241,7 @@ class Failures(unittest.TestCase):
                 code, out, error = self.run_until_an_attempt_ends(address, *command)
                 self.assertEqual((code, out), (2, b""))
                 self.assertEqual(error, f"norikvctl {command[0]}: cannot connect to {address}: "
-                                        "Connection refused (--addr names another node)")
+                                        "Connection refused (use --addr to select another node)")
 
     def test_a_node_that_does_not_answer(self):
         with socket.socket() as silent:
@@ -250,7 +250,7 @@ class Failures(unittest.TestCase):
             address = f"127.0.0.1:{silent.getsockname()[1]}"
             code, _, error = run(address, "put", "a", "b", "--timeout", "200ms")
             self.assertEqual(code, 2)
-            self.assertIn(f"no answer from {address} within 200 ms", error)
+            self.assertIn(f"no response from {address} within 200 ms", error)
 
     def test_puts_while_the_gateway_is_killed_are_done_once(self):
         """Each key is made by a put that must find none: done twice, it would be refused."""

@@ -65,7 +65,7 @@ class Commands(unittest.TestCase):
                     self.assertIn(option, manual)
 
     def test_each_flag_exists(self):
-        commands = re.findall(r"(?m)^  (?!help)([a-z]+) ", output(CTL, "--help"))
+        commands = re.findall(r"(?m)^  (?!help|norikvctl)([a-z]+) ", output(CTL, "--help"))
         manuals = "".join((server_help(), (harness.SOURCE / "deploy/quickstart").read_text("utf-8"),
                            *map(manual_of, commands)))
         known = set(re.findall(r"--[a-z-]+", manuals)) | COMPOSE_FLAGS

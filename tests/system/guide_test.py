@@ -229,7 +229,7 @@ class Signs(unittest.TestCase):
         with ill.frozen("gossip"):
             self.assertIn("a node is `failed`, but its keys can be used", GUIDE)
             harness.wait_for(
-                lambda: "Its shardhost answers, but not its gossip process" in subprocess.run(
+                lambda: "is responding, but its gossip process is not" in subprocess.run(
                     [CTL, "status", "--addr", nodes[0].rpc_address], check=False,
                     capture_output=True, text=True).stdout, "norikvctl status to tell of gossip")
         for damage, sign in (

@@ -247,7 +247,7 @@ class Inspect(unittest.TestCase):
                     done = look(*words, limit=limit)
                     self.assertEqual((done.returncode, done.stdout), (2, b""))
                     self.assertEqual(done.stderr.decode(), f"norikvctl: {words[1]}: "
-                                     "there is not enough memory to look at it\n")
+                                     "not enough memory to inspect the file\n")
         move("whole", "manifest")(place / "shard-7")
         done = look("shard", "--check", "shard-7", limit=256 << 20)
         self.assertEqual(done.returncode, 2)
@@ -261,7 +261,7 @@ class Inspect(unittest.TestCase):
         self.assertRegex(done.stdout, OLD.encode() + rb" .* state=unread\n")
         self.assertRegex(done.stdout, NEW.encode() + rb" .* state=corrupt\n")
         self.assertEqual(done.stderr.decode(),
-                         "norikvctl: shard-7: there is not enough memory to look at it\n")
+                         "norikvctl: shard-7: not enough memory to inspect the file\n")
 
     def test_one_bad_path_does_not_keep_the_others_from_being_told(self):
         place = self.prepare("several", "lz4", [flip(OLD, 1450)])
@@ -276,7 +276,7 @@ class Inspect(unittest.TestCase):
                 done = subprocess.run([PROGRAM, *words], cwd=place, stdout=full,
                                       stderr=subprocess.PIPE, check=False, timeout=60)
                 self.assertEqual((done.returncode, done.stderr),
-                                 (2, b"norikvctl: standard output cannot be written\n"))
+                                 (2, b"norikvctl: failed to write to standard output\n"))
 
     def test_help_and_version(self):
         for words in (("--help",), ("inspect", "--help"), ("inspect", "sst", "--help")):

@@ -22,7 +22,7 @@ class Leaderships(members.Cluster):
                     lambda: (self.by_id["n1"].stop(), self.by_id["n1"].start())):
             code, out = self.run_ctl("transfer", "--from", "n1")
             self.assertEqual(code, 0, out)
-            self.assertRegex(out, r"\An1 has handed over \d shards and leads none\n\Z")
+            self.assertRegex(out, r"\An1 transferred .* \d shards and no longer leads any\n\Z")
             harness.wait_for(lambda: not self.led_by("n1"), "the view to know")
             harness.wait_for(lambda: "operator" in self.state_of("n1").get("degraded_reason", ""),
                              "norikvctl nodes to say so")
@@ -36,8 +36,8 @@ class Leaderships(members.Cluster):
 
     def test_what_cannot_be_done(self):
         for words, code, why in ((("--from", "n7"), 1, "no node of that name"),
-                                 (("--from", "n1", "--to", "n2"), 2, "--from or --to"),
-                                 (("1", "--from", "n1"), 2, "it takes")):
+                                 (("--from", "n1", "--to", "n2"), 2, "mutually exclusive"),
+                                 (("1", "--from", "n1"), 2, "expected a shard ID")):
             self.assertEqual(self.run_ctl("transfer", *words)[0], code)
             self.assertIn(why, self.run_ctl("transfer", *words)[1])
 
@@ -55,7 +55,7 @@ class Departure(members.Cluster):
     def remove(self, node_id):
         code, out = self.answer(node_id)
         self.assertEqual(code, 0, out)
-        self.assertIn(f"{node_id} is removed", out)
+        self.assertIn(f"{node_id} was removed", out)
 
     def expect_nothing_left_of(self, node_id, replicas=3):
         """The others are whole, and do not speak of the node."""

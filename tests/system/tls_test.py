@@ -90,7 +90,7 @@ class Certificates(unittest.TestCase):
         self.assertIn("no user has the certificate of nobody",
                       keys.ctl(node, "get", "a", "--cert-file", pair[0], "--key-file", pair[1],
                                as_holder=False).stderr)
-        self.assertIn("is not the key",
+        self.assertIn("does not match --cert-file",
                       keys.ctl(node, "status", *self.as_shop[:3], pair[1]).stderr)
         subprocess.run([harness.program("server"), "--ready", node.data_dir], check=True)
 

@@ -187,10 +187,10 @@ class Commands(Test):
                           ["shop", "token", "no", '"a"', '""', r'"a\x09b"']])
         for words, code, text in (
                 (("add", "shop"), 1, "already"), (("add", "anonymous"), 1, "already"),
-                (("add", "root"), 2, "is not root"), (("add", "a b"), 2, "a name has"),
+                (("add", "root"), 2, "not be root"), (("add", "a b"), 2, "name must"),
                 (("set", "none"), 1, "no such user"), (("rotate", "none"), 1, "no such user"),
                 (("remove", "none"), 1, "no such user"), (("rotate", "anonymous"), 2, "has no"),
-                (("list", "--admin"), 2, "belong to"), (("grant", "shop"), 2, "it takes")):
+                (("list", "--admin"), 2, "apply only"), (("grant", "shop"), 2, "expected")):
             self.expect_error(self.keys.ctl(node, "user", *words), code, text)
 
         self.keys.user(node, "remove", "anonymous")

@@ -254,7 +254,7 @@ class WrongUse(unittest.TestCase):
                     health = node.http("shardhost", "GET", "/health").body
                     shards = ", ".join(str(i) for i in range(1, len(lost) + 1)
                                        if f"shard-{i}" in lost or i == 1)
-                    harness.wait_for(lambda: f"it is damaged: {shards}\n" in self.status(node),
+                    harness.wait_for(lambda: f"it is corrupt: {shards}\n" in self.status(node),
                                      "the status to say which shards are damaged")
                     self.assertEqual(node.stop(), 0)
                     self.assertIn(b"shard-quarantined", health)

@@ -1,21 +1,20 @@
-/* A backup:
+/* Creates a backup in three stages.
  *
- *   1  claim        no other cluster writes to the directory (ownership.h)
- *      marker       all admin processes have the same target
- *      catalogue    which objects are there, and what the last backup had
- *      checkpoints  of all shards: a read point from the leader, then a replica flushes up to it
- *      copy         shard by shard; each file that was copied is read back and checked
- *      manifest     it is written as an object
- *   2  claim        the directory still belongs to this cluster
- *      check        every object of the manifest still exists
- *      publish      it gets its name: the backup exists
- *   3  tidy         retention and sweep
+ *   1. Copy. Claim the backup directory (ownership.h) and check that all admin processes see the
+ *      same target. Read the catalog to find reusable objects. For each shard, obtain a read point
+ *      from the leader and a checkpoint from a replica, copy the files, and verify them by reading
+ *      them back. Finally, stage the manifest as an ordinary object.
+ *   2. Publish. Claim the directory again, check that all objects of the manifest still exist, and
+ *      write the manifest under the backup ID. The backup exists from this point on.
+ *   3. Collect garbage. Apply the retention policy and delete unreferenced objects.
  *
- * Stage 2 is in the journal with the hash of the manifest.  So if two admin processes have both
- * made one, only one of them is published.
+ * The hash of the staged manifest is saved in the admin state together with the transition to stage
+ * 2. If two admin processes have both staged a manifest, only one of the manifests is therefore
+ * published.
  *
- * A shard is copied from one checkpoint.  If that is lost or damaged, the shard begins again with
- * a new one of the next replica; the objects that were written are not written again. */
+ * Each shard is copied from a single checkpoint. If the checkpoint is lost or corrupt, the copy
+ * restarts from a new checkpoint on the next replica and reuses the objects that it has already
+ * written. */
 
 #include "services/admin/backup/job_types.h"
 
@@ -33,17 +32,19 @@
 
 #define STAGE_COPY            1
 #define STAGE_PUBLISH         2
-#define STAGE_TIDY            3
+#define STAGE_GC              3
 
-#define TAKE_PARALLEL         ((size_t)32)
+#define CHECKPOINT_PARALLEL   ((size_t)32)
 #define COPY_PARALLEL         ((size_t)16)
-#define ATTEMPTS_MAX          12 /* of a shard, over all its replicas */
+
+/* The maximum number of attempts to copy one shard, across all of its replicas. */
+#define ATTEMPTS_MAX          12
 
 /* How long a replica may take to flush before the next replica is asked. */
-#define TAKE_US               (15 * NK_US_PER_SEC)
+#define CHECKPOINT_TIMEOUT_US (15 * NK_US_PER_SEC)
 
-#define ANSWER_US             (5 * NK_US_PER_SEC)
-#define KEEP_SECONDS          5
+#define RESPONSE_TIMEOUT_US   (5 * NK_US_PER_SEC)
+#define RENEW_INTERVAL_S      5
 
 /* For pacing, a checkpoint counts as this many bytes, because its flush needs up to six syncs. */
 #define CHECKPOINT_COST_BYTES (128 * NK_KIB)
@@ -52,24 +53,43 @@ typedef Norikv__Internal__V1__ArchivedFile archived_file;
 typedef Norikv__Internal__V1__ArchivedShard archived_shard;
 
 struct source {
-    archived_shard *entry; /* of the manifest, from malloc; NULL: there is none yet, or `empty` */
-    bool empty;            /* its read point says that the shard has never been written */
-    uint64_t checkpoint;   /* at entry->summary->node_id */
+    /* The shard's entry in the manifest. NULL if there is no checkpoint yet or the shard is
+     * empty. */
+    archived_shard *entry;
+
+    /* Set if the read point shows that the shard has never been written. */
+    bool empty;
+
+    /* The ID of the checkpoint on the node entry->summary->node_id. */
+    uint64_t checkpoint;
     bool complete;
     uint32_t attempts;
-    bool rewrites; /* an object that was there is damaged: none is taken over */
+
+    /* Set after an existing object was found to be corrupt. No objects are then reused for this
+     * shard. */
+    bool rewrites;
 };
 
 struct backup {
     uint64_t began_ms;
     uint64_t cut_ms;
-    struct archive_catalogue catalogue;
-    struct nk_map stock;                      /* archive_stock_read */
-    Norikv__Internal__V1__Manifest *previous; /* the last whole backup; NULL: none */
-    struct source *sources;                   /* one for each task of the steps over shards */
+    struct archive_catalog catalog;
+
+    /* The reusable objects. See archive_read_reusable_objects. */
+    struct nk_map reusable;
+
+    /* The manifest of the last backup of all shards, or NULL. */
+    Norikv__Internal__V1__Manifest *previous;
+
+    /* One element for each shard that the backup covers. */
+    struct source *sources;
     size_t source_count;
-    char (*admins)[NK_NODE_ID_BYTES_MAX + 1]; /* the other ones */
-    char avoided[NK_NODE_ID_BYTES_MAX + 1];   /* the last node that was silent or short of space */
+
+    /* The node IDs of the other admin processes. */
+    char (*admins)[NK_NODE_ID_BYTES_MAX + 1];
+
+    /* The last node that was unresponsive or low on disk space. */
+    char avoided_node[NK_NODE_ID_BYTES_MAX + 1];
     struct nk_buf manifest;
     uint8_t manifest_sha256[ARCHIVE_HASH_BYTES];
     struct gc gc;
@@ -77,21 +97,27 @@ struct backup {
     uint32_t seconds;
 };
 
-/* Of a task. */
+/* The state of a task that copies one shard. */
 struct copy {
-    Norikv__Internal__V1__ReadPoint *point; /* from malloc */
+    Norikv__Internal__V1__ReadPoint *point;
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
-    task_function *after_take; /* NULL: the task ends */
+
+    /* The function to call once a checkpoint exists, or NULL to finish the task. */
+    task_function *after_checkpoint;
     size_t file;
-    size_t checked;     /* files that were read back */
-    struct nk_buf data; /* The part of the current object that has arrived. */
+
+    /* The number of files that have been verified. */
+    size_t checked;
+
+    /* The part of the current object that has been received. */
+    struct nk_buf data;
     struct transfer transfer;
     struct archive_object object;
     bool was_put;
     struct archive_tree *tree;
 };
 
-static void take(struct task *task);
+static void take_checkpoint(struct task *task);
 static void copy_next(struct task *task);
 
 static struct source *source_of(const struct task *task)
@@ -111,11 +137,11 @@ static struct throttle *throttle_of(const struct task *task)
 
 static uint32_t shard_of(const struct task *task)
 {
-    return task->job->order->one_shard ? task->job->order->shard : (uint32_t)task->index;
+    return task->job->record->one_shard ? task->job->record->shard : (uint32_t)task->index;
 }
 
-static struct nk_call to_node(enum nk_callee callee, const char *node_id, uint32_t shard,
-                              Norikv__Internal__V1__ShardOp op, uint64_t patience_us)
+static struct nk_call make_node_call(enum nk_callee callee, const char *node_id, uint32_t shard,
+                                     Norikv__Internal__V1__ShardOp op, uint64_t patience_us)
 {
     struct nk_call call = {.callee = callee, .shard = shard, .op = op, .patience_us = patience_us};
     (void)snprintf(call.node_id, sizeof call.node_id, "%s", node_id);
@@ -129,7 +155,7 @@ static Norikv__Internal__V1__TreeRequest tree_request(const struct job *job)
     return request;
 }
 
-static void tell_all_hosts(struct job *job, Norikv__Internal__V1__ShardOp op)
+static void notify_all_shardhosts(struct job *job, Norikv__Internal__V1__ShardOp op)
 {
     const struct nk_cluster *cluster = nk_member_cluster(job->admin->member);
     Norikv__Internal__V1__TreeRequest request = tree_request(job);
@@ -177,8 +203,8 @@ static bool require_same_directory(struct task *task)
     if (strcmp(current_backup_id(task, id), task->job->operation->backup_id) == 0) {
         return true;
     }
-    job_fail(task->job, "a copy of this cluster took over the backup directory during the "
-                        "backup; create the backup again");
+    job_fail(task->job, "a copy of this cluster took over the backup directory during the backup; "
+                        "create the backup again");
     return false;
 }
 
@@ -190,17 +216,16 @@ static void marker_run(struct task *task)
 static void write_marker(struct task *task)
 {
     const struct admin *admin = task->job->admin;
-    task->err = locations_check_target(admin, task->job->order->one_shard, &task->reason);
+    task->err = locations_check_target(admin, task->job->record->one_shard, &task->reason);
     if (!task_succeeded(task)) {
         return;
     }
     if (admin->config->backup.target[0] == '\0') {
         char text[ADMIN_TEXT_SIZE];
-        (void)snprintf(
-            text, sizeof text,
-            "backup.target is not set: the backup lies below data_dir of %s, on the same "
-            "disk as the data",
-            admin->config->node_id);
+        (void)snprintf(text, sizeof text,
+                       "backup.target is not set: the backup is stored in the data_dir of %s, on "
+                       "the same disk as the data",
+                       admin->config->node_id);
         message_set_text(&task->job->operation->warning, text);
     }
     task_run_on_worker(task, marker_run, task_finish);
@@ -224,20 +249,20 @@ static size_t count_admins(struct job *job)
     return count;
 }
 
-/* One that does not answer cannot take over either. */
-static void marker_read(struct task *task)
+/* An unreachable admin process is ignored, because it cannot become the active process either. */
+static void handle_marker_result(struct task *task)
 {
     const struct backup *backup = task->job->state;
     const struct nk_config *config = task->job->admin->config;
     if (task->err != NK_OK && task->err != NK_UNAVAILABLE) {
         job_fail(task->job,
-                 "%s does not see the file that %s has written to %s: all nodes need the same "
-                 "backup.target, and a directory must be one volume that they share",
+                 "%s cannot read the file that %s wrote to %s; all nodes need the same "
+                 "backup.target, and a directory must be on a shared volume",
                  backup->admins[task->index], config->node_id, config->backup.target);
     }
 }
 
-static void ask_for_marker(struct task *task)
+static void request_marker_check(struct task *task)
 {
     const struct backup *backup = task->job->state;
     Norikv__Internal__V1__TreeRequest request = tree_request(task->job);
@@ -246,38 +271,37 @@ static void ask_for_marker(struct task *task)
     if (ownership != NULL) {
         request.directory = ownership->directory;
     }
-    task_call(
-        task,
-        to_node(NK_CALLEE_ADMIN, backup->admins[task->index], 0, SHARD_OP(READ_MARKER), ANSWER_US),
-        &request.base, marker_read);
+    task_call(task,
+              make_node_call(NK_CALLEE_ADMIN, backup->admins[task->index], 0, SHARD_OP(READ_MARKER),
+                             RESPONSE_TIMEOUT_US),
+              &request.base, handle_marker_result);
 }
 
-static void catalogue_run(struct task *task)
+static void load_catalog_run(struct task *task)
 {
     struct backup *backup = task->job->state;
     const struct archive *archive = archive_of(task);
-    struct archive_catalogue *catalogue = &backup->catalogue;
-    enum nk_err err =
-        ownership_read_catalogue(task->job->admin->ownership, catalogue, &task->reason);
+    struct archive_catalog *catalog = &backup->catalog;
+    enum nk_err err = ownership_read_catalog(task->job->admin->ownership, catalog, &task->reason);
     if (err == NK_OK) {
-        err = archive_stock_read(archive, catalogue, task->job->operation->id, &backup->stock,
-                                 &task->reason);
+        err = archive_read_reusable_objects(archive, catalog, task->job->operation->id,
+                                            &backup->reusable, &task->reason);
     }
-    for (size_t i = catalogue->count; i-- > 0 && err == NK_OK && backup->previous == NULL;) {
-        if (catalogue->backups[i]->whole) {
-            err = archive_manifest_get(archive, catalogue->backups[i]->id, &catalogue->arena,
+    for (size_t i = catalog->count; i-- > 0 && err == NK_OK && backup->previous == NULL;) {
+        if (catalog->backups[i]->whole) {
+            err = archive_manifest_get(archive, catalog->backups[i]->id, &catalog->arena,
                                        &backup->previous, &task->reason);
         }
     }
     task->err = err;
 }
 
-static void read_catalogue(struct task *task)
+static void load_catalog(struct task *task)
 {
-    task_run_on_worker(task, catalogue_run, task_finish);
+    task_run_on_worker(task, load_catalog_run, task_finish);
 }
 
-/* ---- What the last backup has ---- */
+/* ---- Reusing the previous backup ---- */
 
 static const archived_shard *previous_entry(const struct task *task)
 {
@@ -296,23 +320,26 @@ static const archived_shard *previous_entry(const struct task *task)
     return NULL;
 }
 
-static const struct archive_stocked *stocked(const struct task *task, const uint8_t *sha256)
+static const struct archive_reusable_object *reusable_object(const struct task *task,
+                                                             const uint8_t *sha256)
 {
     const struct backup *backup = task->job->state;
-    return nk_map_get(&backup->stock, nk_bytes_of(sha256, ARCHIVE_HASH_BYTES));
+    return nk_map_get(&backup->reusable, nk_bytes_of(sha256, ARCHIVE_HASH_BYTES));
 }
 
 static bool is_usable(const struct task *task, const archived_file *file)
 {
     bool usable = !source_of(task)->rewrites;
     for (size_t i = 0; i < file->n_objects && usable; i++) {
-        const struct archive_stocked *found = stocked(task, file->objects[i]->sha256.data);
+        const struct archive_reusable_object *found =
+            reusable_object(task, file->objects[i]->sha256.data);
         usable = found != NULL && found->usable && found->operation == file->objects[i]->operation;
     }
     return usable;
 }
 
-/* The same table of the same replica; NULL: the last backup does not have it. */
+/* Returns the previous backup's entry for the same table of the same replica, or NULL if there is
+ * no reusable entry. */
 static const archived_file *previous_file(const struct task *task, const archived_file *file)
 {
     const archived_shard *entry = previous_entry(task);
@@ -334,7 +361,7 @@ static size_t count_shards(struct job *job)
     if (backup->sources == NULL) {
         backup->throttle = throttle_new(job->admin);
         backup->began_ms = nk_wall_ms(&job->admin->env->clock);
-        backup->source_count = job->order->one_shard ? 1 : job->admin->identity.total_shards;
+        backup->source_count = job->record->one_shard ? 1 : job->admin->identity.total_shards;
         backup->sources = nk_alloc_zero(backup->source_count, sizeof *backup->sources);
     }
     return backup->source_count;
@@ -347,22 +374,23 @@ static void drop_checkpoint(struct task *task)
                          SHARD_OP(DROP_CHECKPOINT), &request.base);
 }
 
-/* task->reason says why the replica is of no use. */
+/* Restarts the shard on the next replica. task->reason describes why the current replica failed. */
 static void try_next_replica(struct task *task)
 {
     struct copy *copy = task->state;
     struct backup *backup = task->job->state;
     archive_tree_close(&copy->tree);
     if (task->err == NK_UNAVAILABLE || task->err == NK_NO_SPACE) {
-        memcpy(backup->avoided, copy->node_id, sizeof backup->avoided);
+        memcpy(backup->avoided_node, copy->node_id, sizeof backup->avoided_node);
     }
     if (++source_of(task)->attempts >= ATTEMPTS_MAX) {
-        job_fail(task->job, "no replica could be copied; the last one: %s", task->reason.data);
+        job_fail(task->job, "failed to copy the shard from any replica; last error: %s",
+                 task->reason.data);
         return;
     }
-    nk_log_info(&task->job->admin->env->log, "admin.backup", "a shard is taken anew",
-                NK_LOG_NUMBER("shard", shard_of(task)), NK_LOG_TEXT("why", task->reason.data));
-    take(task);
+    nk_log_info(&task->job->admin->env->log, "admin.backup", "retrying shard on another replica",
+                NK_LOG_NUMBER("shard", shard_of(task)), NK_LOG_TEXT("error", task->reason.data));
+    take_checkpoint(task);
 }
 
 static void set_entry(struct task *task, const archived_shard *entry, bool complete)
@@ -376,8 +404,8 @@ static void set_entry(struct task *task, const archived_shard *entry, bool compl
     source->entry->summary->wall_ms = copy->point->wall_ms;
     source->complete = complete;
     backup->cut_ms = nk_wall_ms(&task->job->admin->env->clock);
-    if (copy->after_take != NULL) {
-        copy->after_take(task);
+    if (copy->after_checkpoint != NULL) {
+        copy->after_checkpoint(task);
     }
 }
 
@@ -391,7 +419,7 @@ static void set_empty(struct task *task)
     backup->cut_ms = nk_wall_ms(&task->job->admin->env->clock);
 }
 
-static void taken(struct task *task)
+static void handle_checkpoint(struct task *task)
 {
     struct copy *copy = task->state;
     if (task->err != NK_OK) {
@@ -422,9 +450,9 @@ static void taken(struct task *task)
     set_entry(task, &entry, false);
 }
 
-/* The replica of the last backup first, since only that one has the same tables.  After each
- * failure the next one.  Waiting for a silent node once for each shard would take hours, so it
- * comes last for all of them. */
+/* Chooses the replica to copy from. The replica that the previous backup used is preferred, because
+ * only its tables can be reused. Each failure advances to the next replica. An unresponsive node is
+ * tried last for all shards, because a timeout for every shard would add up to hours. */
 static const char *choose_replica(const struct task *task, const archived_shard *previous)
 {
     const Norikv__Internal__V1__ReadPoint *point = ((struct copy *)task->state)->point;
@@ -432,12 +460,14 @@ static const char *choose_replica(const struct task *task, const archived_shard 
     const struct backup *backup = task->job->state;
     const char *candidates[NK_CLUSTER_REPLICAS_MAX];
     size_t count = 0;
-    size_t first = shard_of(task); /* spreads the work over the nodes */
+
+    /* Starting at an offset that depends on the shard spreads the load across the nodes. */
+    size_t first = shard_of(task);
     const char *last_resort = "";
     for (size_t i = 0; i < point->n_nodes && count < NK_COUNT_OF(candidates); i++) {
         const char *node = point->nodes[i];
         const struct nk_cluster_member *host = nk_cluster_member(cluster, node, "shardhost");
-        if (strcmp(node, backup->avoided) == 0) {
+        if (strcmp(node, backup->avoided_node) == 0) {
             last_resort = node;
         } else if (host != NULL && host->state != NK_MEMBER_FAILED) {
             if (previous != NULL && strcmp(previous->summary->node_id, node) == 0) {
@@ -454,7 +484,7 @@ static const char *choose_replica(const struct task *task, const archived_shard 
     return candidates[(first + attempts) % count];
 }
 
-static void at_read_point(struct task *task)
+static void handle_read_point(struct task *task)
 {
     struct copy *copy = task->state;
     if (!task_succeeded(task)) {
@@ -466,7 +496,7 @@ static void at_read_point(struct task *task)
         return;
     }
     if (point->closed) {
-        job_fail(task->job, "a restore into this cluster has not ended");
+        job_fail(task->job, "cannot back up a cluster with an unfinished restore");
         return;
     }
     if (point->never_written) {
@@ -488,23 +518,23 @@ static void at_read_point(struct task *task)
     (void)snprintf(copy->node_id, sizeof copy->node_id, "%s", choose_replica(task, previous));
     Norikv__Internal__V1__TreeRequest request = tree_request(task->job);
     request.index = point->index;
-    struct nk_call call = to_node(NK_CALLEE_SHARDHOST, copy->node_id, shard_of(task),
-                                  SHARD_OP(TAKE_CHECKPOINT), TAKE_US);
-    task_call(task, call, &request.base, taken);
+    struct nk_call call = make_node_call(NK_CALLEE_SHARDHOST, copy->node_id, shard_of(task),
+                                         SHARD_OP(TAKE_CHECKPOINT), CHECKPOINT_TIMEOUT_US);
+    task_call(task, call, &request.base, handle_checkpoint);
 }
 
-static void take(struct task *task)
+static void take_checkpoint(struct task *task)
 {
-    if (throttle_admit(throttle_of(task), task, CHECKPOINT_COST_BYTES, take)) {
-        task_read_point(task, shard_of(task), false, at_read_point);
+    if (throttle_admit(throttle_of(task), task, CHECKPOINT_COST_BYTES, take_checkpoint)) {
+        task_read_point(task, shard_of(task), false, handle_read_point);
     }
 }
 
-static void keep_checkpoints(struct job *job)
+static void renew_checkpoints(struct job *job)
 {
     struct backup *backup = job->state;
-    if (++backup->seconds % KEEP_SECONDS == 0 && job->order->stage == STAGE_COPY) {
-        tell_all_hosts(job, SHARD_OP(KEEP_CHECKPOINTS));
+    if (++backup->seconds % RENEW_INTERVAL_S == 0 && job->record->stage == STAGE_COPY) {
+        notify_all_shardhosts(job, SHARD_OP(KEEP_CHECKPOINTS));
     }
 }
 
@@ -515,7 +545,7 @@ static archived_file *file_of(const struct task *task)
     return source_of(task)->entry->files[((struct copy *)task->state)->file];
 }
 
-static void ask_for_piece(struct task *task, archived_file *file, bool check, task_function *next)
+static void request_chunk(struct task *task, archived_file *file, bool check, task_function *next)
 {
     const struct source *source = source_of(task);
     const struct copy *copy = task->state;
@@ -526,8 +556,9 @@ static void ask_for_piece(struct task *task, archived_file *file, bool check, ta
     request.size = (uint32_t)copy->transfer.bytes;
     request.check = check;
     task_call(task,
-              to_node(NK_CALLEE_SHARDHOST, source->entry->summary->node_id, shard_of(task),
-                      SHARD_OP(READ_CHECKPOINT), check ? JOB_CALL_TIMEOUT_US : ANSWER_US),
+              make_node_call(NK_CALLEE_SHARDHOST, source->entry->summary->node_id, shard_of(task),
+                             SHARD_OP(READ_CHECKPOINT),
+                             check ? JOB_CALL_TIMEOUT_US : RESPONSE_TIMEOUT_US),
               &request.base, next);
 }
 
@@ -538,7 +569,8 @@ static size_t object_size(const archived_file *file)
                               ARCHIVE_OBJECT_BYTES);
 }
 
-/* A target on the disk of data_dir leaves twice the reserve free, as checkpoints do. */
+/* Checks that a target on the same disk as data_dir leaves twice the reserved space free.
+ * Checkpoints apply the same limit. */
 static enum nk_err check_space(const struct admin *admin, struct nk_text *reason)
 {
     uint64_t free_bytes;
@@ -548,20 +580,20 @@ static enum nk_err check_space(const struct admin *admin, struct nk_text *reason
         free_bytes >= 2 * nk_config_reserve_bytes(admin->config, total_bytes)) {
         return NK_OK;
     }
-    nk_text_add(reason, "the target is beside data_dir of ");
-    nk_text_add(reason, admin->config->node_id);
-    nk_text_add(reason, ", and its disk is nearly full");
+    nk_text_printf(reason,
+                   "the target shares a disk with the data_dir of %s, and that disk is nearly full",
+                   admin->config->node_id);
     return NK_NO_SPACE;
 }
 
-/* An object that is damaged or missing is written under its old name: that mends the earlier
- * backups, too. */
+/* Writes an object unless an intact copy exists. A corrupt or missing object is rewritten under its
+ * original name, which also repairs the earlier backups that reference it. */
 static void store_run(struct task *task)
 {
     struct copy *copy = task->state;
     const struct archive *archive = archive_of(task);
     archive_hash(nk_buf_bytes(&copy->data), copy->object.sha256);
-    const struct archive_stocked *found = stocked(task, copy->object.sha256);
+    const struct archive_reusable_object *found = reusable_object(task, copy->object.sha256);
     copy->object.operation = found != NULL ? found->operation : task->job->operation->id;
     copy->was_put = found == NULL || !found->usable || source_of(task)->rewrites;
     if (copy->was_put && (task->err = check_space(task->job->admin, &task->reason)) == NK_OK) {
@@ -575,7 +607,7 @@ static void store_run(struct task *task)
     }
 }
 
-static void stored(struct task *task)
+static void handle_object_stored(struct task *task)
 {
     struct copy *copy = task->state;
     throttle_end_target_job(throttle_of(task), &copy->transfer,
@@ -600,40 +632,41 @@ static void store_object(struct task *task)
     struct copy *copy = task->state;
     if (throttle_begin_target_job(throttle_of(task), task, copy->data.size, &copy->transfer,
                                   store_object)) {
-        task_run_on_worker(task, store_run, stored);
+        task_run_on_worker(task, store_run, handle_object_stored);
     }
 }
 
-static void get_piece(struct task *task);
+static void fetch_chunk(struct task *task);
 
-static void piece_came(struct task *task)
+static void handle_chunk(struct task *task)
 {
     struct copy *copy = task->state;
-    const Norikv__Internal__V1__Piece *piece =
+    const Norikv__Internal__V1__Piece *chunk =
         task->err == NK_OK ? task_response(task, &norikv__internal__v1__piece__descriptor) : NULL;
-    throttle_end_download(throttle_of(task), &copy->transfer, piece != NULL,
-                          piece != NULL ? piece->service_us : 0);
-    if (piece == NULL || piece->data.len != copy->transfer.bytes) {
-        nk_text_add(&task->reason, piece != NULL ? "a table has not the size that it should" : "");
+    throttle_end_download(throttle_of(task), &copy->transfer, chunk != NULL,
+                          chunk != NULL ? chunk->service_us : 0);
+    if (chunk == NULL || chunk->data.len != copy->transfer.bytes) {
+        nk_text_add(&task->reason, chunk != NULL ? "a table has an unexpected size" : "");
         try_next_replica(task);
         return;
     }
-    nk_buf_append(&copy->data, nk_bytes_of(piece->data.data, piece->data.len));
+    nk_buf_append(&copy->data, nk_bytes_of(chunk->data.data, chunk->data.len));
     if (copy->data.size < object_size(file_of(task))) {
-        get_piece(task);
+        fetch_chunk(task);
     } else {
         store_object(task);
     }
 }
 
-/* On a slow link, an object is fetched in several pieces. */
-static void get_piece(struct task *task)
+/* On a slow link, an object is fetched in several chunks. */
+static void fetch_chunk(struct task *task)
 {
     struct copy *copy = task->state;
     archived_file *file = file_of(task);
     if (throttle_begin_download(throttle_of(task), task, copy->node_id,
-                                object_size(file) - copy->data.size, &copy->transfer, get_piece)) {
-        ask_for_piece(task, file, false, piece_came);
+                                object_size(file) - copy->data.size, &copy->transfer,
+                                fetch_chunk)) {
+        request_chunk(task, file, false, handle_chunk);
     }
 }
 
@@ -642,11 +675,12 @@ static void begin_object(struct task *task)
     struct copy *copy = task->state;
     nk_buf_clear(&copy->data);
     if (throttle_admit(throttle_of(task), task, object_size(file_of(task)), begin_object)) {
-        get_piece(task);
+        fetch_chunk(task);
     }
 }
 
-/* One table with each job, so that a stop or a cancellation does not wait for long. */
+/* Verifies one table per worker call, so that shutdown and cancellation are not delayed for
+ * long. */
 static void read_back_run(struct task *task)
 {
     struct copy *copy = task->state;
@@ -660,17 +694,17 @@ static void read_back_run(struct task *task)
     }
 }
 
-/* The replica has compared its file with the checksums, and is repaired if the damage is there. */
-static void replica_checked(struct task *task)
+/* Continues after the replica has verified its own copy of the table. If that copy is corrupt, the
+ * replica is repaired independently of the backup. */
+static void handle_replica_check(struct task *task)
 {
     nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
-    nk_text_add(&task->reason, "shard ");
-    nk_text_add_u64(&task->reason, shard_of(task));
-    nk_text_add(&task->reason, " has a damaged table");
+    nk_text_printf(&task->reason, "shard %" PRIu64 " has a corrupt table",
+                   (uint64_t)(shard_of(task)));
     try_next_replica(task);
 }
 
-static void read_back(struct task *task);
+static void handle_read_back(struct task *task);
 
 static void start_read_back(struct task *task)
 {
@@ -679,7 +713,7 @@ static void start_read_back(struct task *task)
     if (throttle_begin_target_job(throttle_of(task), task,
                                   (size_t)nk_min_u64(size, ARCHIVE_OBJECT_BYTES), &copy->transfer,
                                   start_read_back)) {
-        task_run_on_worker(task, read_back_run, read_back);
+        task_run_on_worker(task, read_back_run, handle_read_back);
     }
 }
 
@@ -693,13 +727,13 @@ static void begin_read_back(struct task *task)
     }
 }
 
-static void read_back(struct task *task)
+static void handle_read_back(struct task *task)
 {
     struct copy *copy = task->state;
     struct source *source = source_of(task);
     throttle_end_target_job(throttle_of(task), &copy->transfer, false);
     if (task->err == NK_CORRUPT) {
-        ask_for_piece(task, source->entry->files[copy->checked], true, replica_checked);
+        request_chunk(task, source->entry->files[copy->checked], true, handle_replica_check);
         return;
     }
     if (task->err == NK_NOT_FOUND && !source->rewrites) {
@@ -733,7 +767,8 @@ static void copy_next(struct task *task)
             message_free(file);
             entry->files[copy->file] = message_copy(&same->base);
         } else if (file->n_objects * ARCHIVE_OBJECT_BYTES < file->size) {
-            task_pace(task, 2 * object_size(file), begin_object); /* written and read back */
+            /* Each object is transferred twice, because it is read back after it is written. */
+            task_pace(task, 2 * object_size(file), begin_object);
             return;
         }
     }
@@ -758,10 +793,10 @@ static void copy_shard(struct task *task)
     if (source->entry == NULL || source->complete) {
         return;
     }
-    copy->after_take = copy_checkpoint;
+    copy->after_checkpoint = copy_checkpoint;
     (void)snprintf(copy->node_id, sizeof copy->node_id, "%s", source->entry->summary->node_id);
-    if (strcmp(copy->node_id, backup->avoided) == 0) {
-        take(task);
+    if (strcmp(copy->node_id, backup->avoided_node) == 0) {
+        take_checkpoint(task);
     } else {
         copy_checkpoint(task);
     }
@@ -769,7 +804,7 @@ static void copy_shard(struct task *task)
 
 /* ---- The manifest ---- */
 
-static void leave_out_old_table(struct task *task, archived_shard *entry)
+static void omit_old_table(struct task *task, archived_shard *entry)
 {
     const archived_file *last = entry->files[entry->n_files - 1];
     if (entry->n_files > 1 && last->objects[0]->operation != task->job->operation->id) {
@@ -785,7 +820,7 @@ static void encode_manifest(struct task *task)
     Norikv__V1__Backup summary = NORIKV__V1__BACKUP__INIT;
     summary.id = job->operation->backup_id;
     summary.cluster_id = (char *)archive_of(task)->cluster_id;
-    summary.whole = !job->order->one_shard;
+    summary.whole = !job->record->one_shard;
     summary.schedule = job->operation->schedule;
     summary.began_ms = backup->began_ms;
     summary.cut_ms = nk_max_u64(backup->cut_ms, backup->began_ms);
@@ -807,10 +842,10 @@ static void encode_manifest(struct task *task)
         NK_ASSERT(backup->sources[i].empty || backup->sources[i].complete);
         if (backup->sources[i].empty) {
             manifest.empty_shards[manifest.n_empty_shards++] =
-                summary.whole ? (uint32_t)i : job->order->shard;
+                summary.whole ? (uint32_t)i : job->record->shard;
         } else {
             if (NK_BUG_INJECTED(file_not_in_manifest)) {
-                leave_out_old_table(task, entry);
+                omit_old_table(task, entry);
             }
             manifest.shards[manifest.n_shards++] = entry;
             summary.bytes += entry->summary->bytes;
@@ -838,10 +873,10 @@ static void stage_run(struct task *task)
                                    &task->reason);
 }
 
-static void staged(struct task *task)
+static void handle_manifest_staged(struct task *task)
 {
     const struct backup *backup = task->job->state;
-    ProtobufCBinaryData *hash = &task->job->order->manifest_sha256;
+    ProtobufCBinaryData *hash = &task->job->record->manifest_sha256;
     if (task_succeeded(task)) {
         hash->data = nk_realloc(hash->data, ARCHIVE_HASH_BYTES);
         hash->len = ARCHIVE_HASH_BYTES;
@@ -852,12 +887,12 @@ static void staged(struct task *task)
 static void write_staged_manifest(struct task *task)
 {
     encode_manifest(task);
-    task_run_on_worker(task, stage_run, staged);
+    task_run_on_worker(task, stage_run, handle_manifest_staged);
 }
 
 static void stage_manifest(struct task *task)
 {
-    tell_all_hosts(task->job, SHARD_OP(DROP_CHECKPOINTS));
+    notify_all_shardhosts(task->job, SHARD_OP(DROP_CHECKPOINTS));
     task_load_users(task, write_staged_manifest);
 }
 
@@ -884,7 +919,8 @@ static enum nk_err check_staged_objects(struct task *task)
     return err;
 }
 
-/* The object is gone if a former admin process has come as far as its sweep. */
+/* Publishes the staged manifest. The staged object is missing if a previous admin process has
+ * already published it and collected the garbage. */
 static void publish_run(struct task *task)
 {
     struct backup *backup = task->job->state;
@@ -910,10 +946,10 @@ static void publish_run(struct task *task)
     task->err = err;
 }
 
-static void publish(struct task *task)
+static void publish_backup(struct task *task)
 {
     struct backup *backup = task->job->state;
-    const ProtobufCBinaryData *hash = &task->job->order->manifest_sha256;
+    const ProtobufCBinaryData *hash = &task->job->record->manifest_sha256;
     if (hash->len == ARCHIVE_HASH_BYTES) {
         memcpy(backup->manifest_sha256, hash->data, ARCHIVE_HASH_BYTES);
     }
@@ -925,19 +961,20 @@ static void publish(struct task *task)
 static void claim_for_publishing(struct task *task)
 {
     if (require_same_directory(task)) {
-        ownership_claim(task, true, publish);
+        ownership_claim(task, true, publish_backup);
     }
 }
 
-/* ---- The end ---- */
+/* ---- Cleanup ---- */
 
-static void tidy_job(struct task *task)
+static void collect_garbage_run(struct task *task)
 {
     gc_run(task, &((struct backup *)task->job->state)->gc);
 }
 
-/* The backup is good, whatever became of the older ones. */
-static void tidied(struct task *task)
+/* Reports the result. A failure to delete older backups is only a warning, because the new backup
+ * is complete. */
+static void report_backup_result(struct task *task)
 {
     struct job *job = task->job;
     const struct backup *backup = job->state;
@@ -955,19 +992,19 @@ static void tidied(struct task *task)
     }
 }
 
-static void record_tidying(struct task *task)
+static void record_gc_result(struct task *task)
 {
-    gc_record(task, &((struct backup *)task->job->state)->gc, tidied);
+    gc_record(task, &((struct backup *)task->job->state)->gc, report_backup_result);
 }
 
-static void tidy_up(struct task *task)
+static void collect_garbage(struct task *task)
 {
     struct backup *backup = task->job->state;
     const Norikv__V1__Schedule *schedule =
         schedules_find(task->job->admin, task->job->operation->schedule);
     backup->gc.schedule = schedule != NULL ? message_copy(&schedule->base) : NULL;
     backup->gc.sweeps = true;
-    task_run_on_worker(task, tidy_job, record_tidying);
+    task_run_on_worker(task, collect_garbage_run, record_gc_result);
 }
 
 static void record_discarding(struct task *task)
@@ -975,16 +1012,16 @@ static void record_discarding(struct task *task)
     ownership_record(task, task_finish);
 }
 
-static void discard(struct task *task)
+static void discard_backup(struct task *task)
 {
     struct backup *backup = task->job->state;
-    tell_all_hosts(task->job, SHARD_OP(DROP_CHECKPOINTS));
+    notify_all_shardhosts(task->job, SHARD_OP(DROP_CHECKPOINTS));
     backup->gc.removed = task->job->operation->backup_id;
     backup->gc.sweeps = true;
-    task_run_on_worker(task, tidy_job, record_discarding);
+    task_run_on_worker(task, collect_garbage_run, record_discarding);
 }
 
-static void release_task(struct task *task)
+static void release_copy_task(struct task *task)
 {
     struct copy *copy = task->state;
     archive_tree_close(&copy->tree);
@@ -992,7 +1029,7 @@ static void release_task(struct task *task)
     message_free(copy->point);
 }
 
-static void release(struct job *job)
+static void release_backup(struct job *job)
 {
     struct backup *backup = job->state;
     for (size_t i = 0; i < backup->source_count; i++) {
@@ -1001,8 +1038,8 @@ static void release(struct job *job)
     nk_free(backup->sources);
     nk_free(backup->admins);
     throttle_free(&backup->throttle);
-    nk_map_deinit(&backup->stock);
-    archive_catalogue_deinit(&backup->catalogue);
+    nk_map_deinit(&backup->reusable);
+    archive_catalog_deinit(&backup->catalog);
     nk_buf_deinit(&backup->manifest);
     message_free(backup->gc.schedule);
 }
@@ -1010,18 +1047,19 @@ static void release(struct job *job)
 static const struct step steps[] = {
     {.name = "checking the target", .stage = STAGE_COPY, .begin = claim_for_copying},
     {.name = "checking the target", .stage = STAGE_COPY, .begin = write_marker},
-    {"checking the target", STAGE_COPY, count_admins, TAKE_PARALLEL, ask_for_marker, NULL},
-    {.name = "reading the catalogue", .stage = STAGE_COPY, .begin = read_catalogue},
-    {"taking checkpoints", STAGE_COPY, count_shards, TAKE_PARALLEL, take, NULL},
+    {"checking the target", STAGE_COPY, count_admins, CHECKPOINT_PARALLEL, request_marker_check,
+     NULL},
+    {.name = "reading the catalog", .stage = STAGE_COPY, .begin = load_catalog},
+    {"taking checkpoints", STAGE_COPY, count_shards, CHECKPOINT_PARALLEL, take_checkpoint, NULL},
     {"copying shards", STAGE_COPY, count_shards, COPY_PARALLEL, copy_shard, NULL},
     {.name = "writing the manifest", .stage = STAGE_COPY, .begin = stage_manifest},
     {.name = "writing the manifest", .stage = STAGE_PUBLISH, .begin = claim_for_publishing},
-    {.name = "deleting old files", .stage = STAGE_TIDY, .begin = tidy_up},
+    {.name = "deleting old files", .stage = STAGE_GC, .begin = collect_garbage},
     {0},
 };
 
 static const struct step cleanup[] = {
-    {.name = "deleting what was copied", .begin = discard},
+    {.name = "deleting the incomplete backup", .begin = discard_backup},
     {0},
 };
 
@@ -1031,7 +1069,7 @@ const struct job_type backup_job_type = {
     .final_stage = STAGE_PUBLISH,
     .state_size = sizeof(struct backup),
     .task_state_size = sizeof(struct copy),
-    .release = release,
-    .release_task = release_task,
-    .each_second = keep_checkpoints,
+    .release = release_backup,
+    .release_task = release_copy_task,
+    .each_second = renew_checkpoints,
 };

@@ -6,48 +6,50 @@
 
 #define MS_PER_MINUTE   (60 * NK_MS_PER_SEC)
 #define MINUTES_PER_DAY ((uint64_t)24 * 60)
-#define DAYS_MAX        (40 * 366) /* between two 29ths of February that are the same weekday */
+
+/* The search horizon. February 29 falls on the same weekday at least once in 40 years. */
+#define DAYS_MAX        (40 * 366)
 #define EVERY           "@every "
 
-static bool skip(const char **at, char wanted)
+static bool consume_char(const char **at, char wanted)
 {
     bool is_there = **at == wanted;
     *at += is_there;
     return is_there;
 }
 
-static bool number(const char **at, uint64_t *out)
+static bool parse_cron_number(const char **at, uint64_t *out)
 {
     size_t size = strspn(*at, "0123456789");
     *at += size;
     return size <= 6 && nk_text_parse_u64(nk_bytes_of(*at - size, size), out);
 }
 
-/* A list of "*", "5" and "1-5", each with "/step" or without. */
-static bool field(const char **at, uint64_t min, uint64_t max, uint64_t *out_bits)
+/* Parses a comma-separated list of "*", "5" or "1-5", each with an optional "/step". */
+static bool parse_cron_field(const char **at, uint64_t min, uint64_t max, uint64_t *out_bits)
 {
     *at += strspn(*at, " \t");
     do {
         uint64_t first = min;
         uint64_t last = max;
         uint64_t step = 1;
-        if (!skip(at, '*')) {
-            if (!number(at, &first)) {
+        if (!consume_char(at, '*')) {
+            if (!parse_cron_number(at, &first)) {
                 return false;
             }
             last = **at == '/' ? max : first;
-            if (skip(at, '-') && !number(at, &last)) {
+            if (consume_char(at, '-') && !parse_cron_number(at, &last)) {
                 return false;
             }
         }
-        if ((skip(at, '/') && !number(at, &step)) || first < min || first > last || last > max ||
-            step == 0) {
+        if ((consume_char(at, '/') && !parse_cron_number(at, &step)) || first < min ||
+            first > last || last > max || step == 0) {
             return false;
         }
         for (uint64_t value = first; value <= last; value += step) {
             *out_bits |= (uint64_t)1 << value;
         }
-    } while (skip(at, ','));
+    } while (consume_char(at, ','));
     return **at == ' ' || **at == '\t' || **at == '\0';
 }
 
@@ -56,7 +58,8 @@ static bool parse_every(const char *at, struct cron *cron)
     static const char units[] = "smhd";
     static const uint64_t seconds[] = {1, 60, 3600, 86400};
     uint64_t count;
-    if (!number(&at, &count) || count == 0 || strlen(at) != 1 || strchr(units, *at) == NULL) {
+    if (!parse_cron_number(&at, &count) || count == 0 || strlen(at) != 1 ||
+        strchr(units, *at) == NULL) {
         return false;
     }
     cron->every_ms = count * seconds[strchr(units, *at) - units] * NK_MS_PER_SEC;
@@ -65,15 +68,17 @@ static bool parse_every(const char *at, struct cron *cron)
 
 static bool parse_fields(const char *at, struct cron *cron)
 {
-    if (!field(&at, 0, 59, &cron->minutes) || !field(&at, 0, 23, &cron->hours)) {
+    if (!parse_cron_field(&at, 0, 59, &cron->minutes) ||
+        !parse_cron_field(&at, 0, 23, &cron->hours)) {
         return false;
     }
     bool any_day = at[strspn(at, " \t")] == '*';
-    if (!field(&at, 1, 31, &cron->days) || !field(&at, 1, 12, &cron->months)) {
+    if (!parse_cron_field(&at, 1, 31, &cron->days) ||
+        !parse_cron_field(&at, 1, 12, &cron->months)) {
         return false;
     }
     cron->either_day = !any_day && at[strspn(at, " \t")] != '*';
-    if (!field(&at, 0, 7, &cron->weekdays)) {
+    if (!parse_cron_field(&at, 0, 7, &cron->weekdays)) {
         return false;
     }
     cron->weekdays |= cron->weekdays >> 7;
@@ -90,12 +95,13 @@ bool cron_parse(const char *text, struct cron *out_cron, struct nk_text *reason)
     if (strncmp(text, EVERY, sizeof EVERY - 1) == 0
             ? !parse_every(text + sizeof EVERY - 1, out_cron)
             : !parse_fields(fields, out_cron)) {
-        nk_text_add(reason, "cron must be minute, hour, day, month and weekday in UTC, such as "
-                            "\"30 2 * * *\", or @hourly, @daily, @weekly, or \"@every 10m\"");
+        nk_text_add(reason,
+                    "invalid cron expression; expected minute, hour, day, month and weekday in "
+                    "UTC, such as \"30 2 * * *\", or @hourly, @daily, @weekly, or \"@every 10m\"");
         return false;
     }
     if (cron_next_ms(out_cron, 0) == UINT64_MAX) {
-        nk_text_add(reason, "cron names a day that does not exist");
+        nk_text_add(reason, "the cron expression specifies a day that does not exist");
         return false;
     }
     return true;

@@ -18,24 +18,24 @@ static bool is_owned(const struct task *task, const Norikv__V1__Backup *backup)
 static enum nk_err remove_expired(struct task *task, struct gc *gc)
 {
     struct ownership *ownership = task->job->admin->ownership;
-    struct archive_catalogue catalogue;
-    enum nk_err err = ownership_read_catalogue(ownership, &catalogue, &task->reason);
+    struct archive_catalog catalog;
+    enum nk_err err = ownership_read_catalog(ownership, &catalog, &task->reason);
     size_t count = 0;
-    for (size_t i = 0; i < catalogue.count; i++) {
-        if (is_owned(task, catalogue.backups[i])) {
-            catalogue.backups[count++] = catalogue.backups[i];
+    for (size_t i = 0; i < catalog.count; i++) {
+        if (is_owned(task, catalog.backups[i])) {
+            catalog.backups[count++] = catalog.backups[i];
         }
     }
     bool *expired = nk_alloc_zero(count + 1, sizeof *expired);
-    retention_choose(gc->schedule, catalogue.backups, count, expired);
+    retention_choose(gc->schedule, catalog.backups, count, expired);
     for (size_t i = 0; i < count && err == NK_OK; i++) {
         if (expired[i]) {
-            err = ownership_remove_backup(ownership, catalogue.backups[i]->id, &task->reason);
+            err = ownership_remove_backup(ownership, catalog.backups[i]->id, &task->reason);
             gc->expired_count += err == NK_OK;
         }
     }
     nk_free(expired);
-    archive_catalogue_deinit(&catalogue);
+    archive_catalog_deinit(&catalog);
     return err;
 }
 
@@ -57,16 +57,16 @@ static enum nk_err remove_backups(struct task *task, struct gc *gc)
 void gc_run(struct task *task, struct gc *gc)
 {
     struct ownership *ownership = task->job->admin->ownership;
-    struct archive_catalogue catalogue = {0};
+    struct archive_catalog catalog = {0};
     enum nk_err err =
         gc->removed != NULL || gc->schedule != NULL ? remove_backups(task, gc) : NK_OK;
     if (err == NK_OK) {
-        err = ownership_read_catalogue(ownership, &catalogue, &task->reason);
+        err = ownership_read_catalog(ownership, &catalog, &task->reason);
     }
     gc->counted = err == NK_OK;
     uint64_t published_through = gc->published_through;
-    for (size_t i = 0; i < catalogue.count; i++) {
-        const Norikv__V1__Backup *backup = catalogue.backups[i];
+    for (size_t i = 0; i < catalog.count; i++) {
+        const Norikv__V1__Backup *backup = catalog.backups[i];
         if (!is_owned(task, backup)) {
             continue;
         }
@@ -84,26 +84,28 @@ void gc_run(struct task *task, struct gc *gc)
                          : ownership_inspect(ownership, &task->reason);
     }
     if (err == NK_OK && gc->sweeps) {
-        err = archive_sweep(ownership_archive(ownership), &catalogue,
+        err = archive_sweep(ownership_archive(ownership), &catalog,
                             ownership_sweep_limit(ownership, published_through), &task->reason);
     }
-    archive_catalogue_deinit(&catalogue);
+    archive_catalog_deinit(&catalog);
     task->err = err;
 }
 
 void gc_record(struct task *task, const struct gc *gc, task_function *next)
 {
     Norikv__Internal__V1__AdminState *record = admin_state(task->job->admin);
-    if (gc->counted) { /* it is saved with the end of the operation */
+
+    /* These fields are saved together with the result of the operation. */
+    if (gc->counted) {
         record->good_backup_ms = gc->good_backup_ms;
         record->good_backup_bytes = gc->good_backup_bytes;
     }
     ownership_record(task, next);
 }
 
-/* ---- The operation that deletes a backup ---- */
+/* ---- The delete operation ---- */
 
-static void find_run(struct task *task)
+static void locate_backup_run(struct task *task)
 {
     struct ownership *ownership = task->job->admin->ownership;
     const char *id = task->job->operation->backup_id;
@@ -114,13 +116,12 @@ static void find_run(struct task *task)
     } else if (task->err == NK_OK &&
                (task->err = ownership_inspect(ownership, &task->reason)) == NK_OK) {
         task->err = NK_CONFLICT;
-        nk_text_add(&task->reason,
-                    "cannot delete the backup because it belongs to another cluster, or to a "
-                    "directory that this cluster no longer uses; delete it from the cluster that "
-                    "owns it, or, if no cluster uses directory ");
-        nk_text_add(&task->reason, found.cluster_id);
-        nk_text_add(&task->reason,
-                    " and you need none of its backups, remove that directory from the target");
+        nk_text_printf(&task->reason,
+                       "cannot delete the backup because it belongs to another cluster, or to a "
+                       "directory that this cluster no longer uses; delete it from the cluster "
+                       "that owns it, or, if no cluster uses directory %s and you need none of its "
+                       "backups, remove that directory from the target",
+                       found.cluster_id);
     }
 }
 
@@ -145,9 +146,9 @@ static void record_search(struct task *task)
     ownership_record(task, finish_search);
 }
 
-static void find(struct task *task)
+static void locate_backup(struct task *task)
 {
-    task_run_on_worker(task, find_run, record_search);
+    task_run_on_worker(task, locate_backup_run, record_search);
 }
 
 static void delete_run(struct task *task)
@@ -158,16 +159,16 @@ static void delete_run(struct task *task)
     gc_run(task, gc);
 }
 
-static void deleted(struct task *task)
+static void report_deletion(struct task *task)
 {
     if (task_succeeded(task)) {
-        job_set_message(task->job, "%s is deleted", task->job->operation->backup_id);
+        job_set_message(task->job, "%s was deleted", task->job->operation->backup_id);
     }
 }
 
 static void record_deletion(struct task *task)
 {
-    gc_record(task, task->job->state, deleted);
+    gc_record(task, task->job->state, report_deletion);
 }
 
 static void delete_backup(struct task *task)
@@ -176,7 +177,7 @@ static void delete_backup(struct task *task)
 }
 
 static const struct step delete_steps[] = {
-    {.name = "looking for the backup", .stage = 1, .begin = find},
+    {.name = "locating the backup", .stage = 1, .begin = locate_backup},
     {.name = "deleting", .stage = 2, .begin = delete_backup},
     {0},
 };

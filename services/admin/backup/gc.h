@@ -1,28 +1,34 @@
 #pragma once
 
-/* The last step of operations that change the target.  Any thread, but for gc_record. */
+/* Garbage collection at the backup target, which is the last step of every operation that modifies
+ * the target. */
 
 #include "services/admin/jobs/runner.h"
 
 struct gc {
-    /* What to do. */
-    const char *removed;            /* the id of a backup to be deleted; NULL: none */
-    Norikv__V1__Schedule *schedule; /* whose retention applies; NULL: none.  The owner frees it */
+    /* The ID of a backup to delete, or NULL. */
+    const char *removed;
+
+    /* The schedule whose retention policy to apply, or NULL. The caller owns it. */
+    Norikv__V1__Schedule *schedule;
     bool sweeps;
 
     /* The operation that created `removed` if that backup was published, and otherwise 0. */
     uint64_t published_through;
 
-    /* What came of it. */
+    /* The remaining fields are results. */
     size_t expired_count;
-    bool counted; /* the next two are known */
+
+    /* Set if the two fields below are valid. */
+    bool counted;
     uint64_t good_backup_ms;
     uint64_t good_backup_bytes;
 };
 
-/* Deletes backups, then the objects that no backup has, and finds the last good backup.  Sets
- * task->err and task->reason. With `sweeps`, the error is NK_CONFLICT if deletion is suspended. */
+/* Deletes the selected backups, sweeps unreferenced objects, and finds the last good backup. Sets
+ * task->err and task->reason. With `sweeps`, the error is NK_CONFLICT if deletion is suspended.
+ * Runs on a worker thread. */
 void gc_run(struct task *task, struct gc *gc);
 
-/* Writes the last good backup to the journal, then calls ownership_record. */
+/* Writes the last good backup to the admin state, then calls ownership_record. */
 void gc_record(struct task *task, const struct gc *gc, task_function *next);

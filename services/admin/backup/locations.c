@@ -4,7 +4,7 @@
 
 #include <stdio.h>
 
-/* Bounds the size of the journal. The oldest records are dropped first. */
+/* Bounds the size of the admin state. The oldest records are dropped first. */
 #define RECORDS_MAX   ((size_t)256)
 
 #define LOCATION_SIZE ((size_t)256)
@@ -57,51 +57,50 @@ static size_t find_backup(Norikv__V1__Backup *const *backups, size_t count, cons
     return index;
 }
 
-void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *order,
+void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *entry,
                    const char *cluster_id)
 {
     if (strncmp(admin->config->backup.target, "s3://", 5) == 0) {
         return;
     }
-    Norikv__Internal__V1__AdminState *journal = admin_state(admin);
-    const Norikv__V1__Operation *operation = order->operation;
+    Norikv__Internal__V1__AdminState *state = admin_state(admin);
+    const Norikv__V1__Operation *operation = entry->operation;
     char location[LOCATION_SIZE];
     format_own_location(admin, location);
     Norikv__V1__Backup backup = NORIKV__V1__BACKUP__INIT;
     backup.id = operation->backup_id;
     backup.cluster_id = (char *)cluster_id;
-    backup.whole = !order->one_shard;
+    backup.whole = !entry->one_shard;
     backup.schedule = operation->schedule;
     backup.began_ms = operation->created_ms;
     backup.location = location;
-    message_append(&journal->located_backups, &journal->n_located_backups,
-                   message_copy(&backup.base));
-    if (journal->n_located_backups > RECORDS_MAX) {
-        message_remove(&journal->located_backups, &journal->n_located_backups, 0);
+    message_append(&state->located_backups, &state->n_located_backups, message_copy(&backup.base));
+    if (state->n_located_backups > RECORDS_MAX) {
+        message_remove(&state->located_backups, &state->n_located_backups, 0);
     }
     (void)system_record_save(admin->state);
 }
 
 void locations_remove(struct admin *admin, const char *backup_id)
 {
-    Norikv__Internal__V1__AdminState *journal = admin_state(admin);
-    size_t index = find_backup(journal->located_backups, journal->n_located_backups, backup_id);
-    if (index < journal->n_located_backups) {
-        message_remove(&journal->located_backups, &journal->n_located_backups, index);
+    Norikv__Internal__V1__AdminState *state = admin_state(admin);
+    size_t index = find_backup(state->located_backups, state->n_located_backups, backup_id);
+    if (index < state->n_located_backups) {
+        message_remove(&state->located_backups, &state->n_located_backups, index);
         (void)system_record_save(admin->state);
     }
 }
 
 const char *locations_find_foreign(const struct admin *admin, const char *backup_id)
 {
-    const Norikv__Internal__V1__AdminState *journal = admin_state(admin);
-    size_t index = find_backup(journal->located_backups, journal->n_located_backups, backup_id);
-    if (index == journal->n_located_backups) {
+    const Norikv__Internal__V1__AdminState *state = admin_state(admin);
+    size_t index = find_backup(state->located_backups, state->n_located_backups, backup_id);
+    if (index == state->n_located_backups) {
         return NULL;
     }
     char own_location[LOCATION_SIZE];
     format_own_location(admin, own_location);
-    const char *location = journal->located_backups[index]->location;
+    const char *location = state->located_backups[index]->location;
     return strcmp(location, own_location) != 0 ? location : NULL;
 }
 
@@ -109,22 +108,22 @@ const char *locations_find_foreign(const struct admin *admin, const char *backup
  * backup that is missing from a visible location has been deleted, and is not listed. */
 void locations_append_unreachable(const struct admin *admin, Norikv__V1__ListBackupsResponse *list)
 {
-    const Norikv__Internal__V1__AdminState *journal = admin_state(admin);
+    const Norikv__Internal__V1__AdminState *state = admin_state(admin);
     char own_location[LOCATION_SIZE];
     format_own_location(admin, own_location);
     struct nk_map visible;
     nk_map_init(&visible);
     (void)nk_map_put(&visible, nk_bytes_of_string(own_location), list);
-    for (size_t i = 0; i < journal->n_located_backups; i++) {
-        const Norikv__V1__Backup *backup = journal->located_backups[i];
+    for (size_t i = 0; i < state->n_located_backups; i++) {
+        const Norikv__V1__Backup *backup = state->located_backups[i];
         struct nk_bytes location = nk_bytes_of_string(backup->location);
         if (nk_map_get(&visible, location) == NULL &&
             find_backup(list->backups, list->n_backups, backup->id) < list->n_backups) {
             (void)nk_map_put(&visible, location, list);
         }
     }
-    for (size_t i = 0; i < journal->n_located_backups; i++) {
-        const Norikv__V1__Backup *backup = journal->located_backups[i];
+    for (size_t i = 0; i < state->n_located_backups; i++) {
+        const Norikv__V1__Backup *backup = state->located_backups[i];
         if (nk_map_get(&visible, nk_bytes_of_string(backup->location)) == NULL) {
             Norikv__V1__Backup *copy = message_copy(&backup->base);
             copy->state = NORIKV__V1__BACKUP__STATE__UNREACHABLE;

@@ -3,11 +3,11 @@
 /* Keeps completed backups listable when admin processes do not share their storage.
  *
  * A location is a directory as one node sees it. Nothing proves that a node that is offline, or
- * that joins later, sees the same files under the same path. The journal therefore records the
+ * that joins later, sees the same files under the same path. The admin state therefore records the
  * location of every backup that is written to a directory, and an admin process that cannot see
  * such a backup lists it as unreachable. Backups in S3 are not recorded.
  *
- * All functions run on the event loop thread and require the journal's record. */
+ * All functions run on the event loop thread and require the loaded admin state. */
 
 #include "services/admin/state/admin_state.h"
 
@@ -16,15 +16,15 @@
 NK_MUST_CHECK enum nk_err locations_check_target(const struct admin *admin, bool one_shard,
                                                  struct nk_text *reason);
 
-/* Records that this process has completed the backup of `order` in the directory `cluster_id`. */
-void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *order,
+/* Records that this process has completed the backup of `entry` in the directory `cluster_id`. */
+void locations_add(struct admin *admin, const Norikv__Internal__V1__JobRecord *entry,
                    const char *cluster_id);
 
 /* Removes the record of a backup, if there is one. */
 void locations_remove(struct admin *admin, const char *backup_id);
 
 /* Returns the location of a backup if it differs from the location of this process, and otherwise
- * NULL. The string is valid until the journal changes. */
+ * NULL. The string is valid until the admin state changes. */
 const char *locations_find_foreign(const struct admin *admin, const char *backup_id);
 
 /* Appends the recorded backups that this process cannot see to `list`, which holds the backups at

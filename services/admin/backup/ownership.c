@@ -7,13 +7,13 @@
 #include "services/admin/backup/manager.h"
 
 /* An admin process of an earlier release does not maintain the ownership record. Until the cluster
- * has this version, the record is derived from the journal's operations and is not saved. */
+ * has this version, the record is derived from the admin state's operations and is not saved. */
 #define OWNERSHIP_SINCE_VERSION 0x000700
 
 /* A replaced admin process may write an old token late, so recent tokens count as the cluster's. */
 #define TOKENS_MAX              ((size_t)64)
 
-/* Older backups are covered by `unnamed_through`, which bounds the size of the journal. */
+/* Older backups are covered by `unnamed_through`, which bounds the size of the admin state. */
 #define NAMED_BACKUPS_MAX       ((size_t)1024)
 
 #define SUSPENDED_TEXT                                                                             \
@@ -41,8 +41,8 @@ struct ownership {
      * and whose tokens could be arbitrarily old. */
     bool uses_tokens;
 
-    /* False while a copy of this cluster could be running the last backup that the journal records.
-     * A completed claim displaces such a copy, which then cannot publish the backup. */
+    /* False while a copy of this cluster could be running the last backup that the admin state
+     * records. A completed claim displaces such a copy, which then cannot publish the backup. */
     bool may_sweep_unpublished;
 
     /* Set once this process has completed a claim. It is not persisted, because a copy of the disks
@@ -95,37 +95,37 @@ static void add_backup(ownership_message *record, const char *id)
     }
 }
 
-/* Builds the first record from the operations that the journal still holds. A backup that is older
- * than all of them is assumed to be the cluster's. */
-static ownership_message *derive_record(const Norikv__Internal__V1__AdminState *journal)
+/* Builds the first record from the operations that the admin state still holds. A backup that is
+ * older than all of them is assumed to be the cluster's. */
+static ownership_message *derive_record(const Norikv__Internal__V1__AdminState *state)
 {
     ownership_message empty = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
     ownership_message *record = message_copy(&empty.base);
     record->unnamed_through =
-        journal->n_jobs > 0 ? journal->jobs[0]->operation->id - 1 : journal->operation_last;
+        state->n_jobs > 0 ? state->jobs[0]->operation->id - 1 : state->operation_last;
     record->written_through = record->unnamed_through;
-    for (size_t i = 0; i < journal->n_jobs; i++) {
-        const Norikv__Internal__V1__JobRecord *order = journal->jobs[i];
-        if (order->operation->kind != KIND(BACKUP) || order->stage == 0) {
+    for (size_t i = 0; i < state->n_jobs; i++) {
+        const Norikv__Internal__V1__JobRecord *entry = state->jobs[i];
+        if (entry->operation->kind != KIND(BACKUP) || entry->stage == 0) {
             continue;
         }
-        record->written_through = order->operation->id;
-        if (order->manifest_sha256.len > 0) {
-            add_backup(record, order->operation->backup_id);
+        record->written_through = entry->operation->id;
+        if (entry->manifest_sha256.len > 0) {
+            add_backup(record, entry->operation->backup_id);
         }
     }
     return record;
 }
 
-/* Returns the journal's record, creating it if necessary, or NULL during a rolling upgrade. */
+/* Returns the loaded admin state, creating it if necessary, or NULL during a rolling upgrade. */
 static ownership_message *writable_record(struct admin *admin)
 {
-    Norikv__Internal__V1__AdminState *journal = admin_state(admin);
-    if (journal->ownership == NULL &&
+    Norikv__Internal__V1__AdminState *state = admin_state(admin);
+    if (state->ownership == NULL &&
         nk_cluster_version(nk_member_cluster(admin->member)) >= OWNERSHIP_SINCE_VERSION) {
-        journal->ownership = derive_record(journal);
+        state->ownership = derive_record(state);
     }
-    return journal->ownership;
+    return state->ownership;
 }
 
 struct archive ownership_current_archive(const struct admin *admin)
@@ -141,12 +141,12 @@ struct archive ownership_current_archive(const struct admin *admin)
 
 void ownership_refresh(struct ownership *ownership, const struct admin *admin)
 {
-    const Norikv__Internal__V1__AdminState *journal = admin_state(admin);
+    const Norikv__Internal__V1__AdminState *state = admin_state(admin);
     message_free(ownership->record);
-    ownership->record = journal->ownership != NULL ? message_copy(&journal->ownership->base)
-                                                   : derive_record(journal);
+    ownership->record =
+        state->ownership != NULL ? message_copy(&state->ownership->base) : derive_record(state);
     ownership->archive = ownership_current_archive(admin);
-    ownership->deletion_suspended = journal->deletion_suspended;
+    ownership->deletion_suspended = state->deletion_suspended;
     ownership->uses_tokens = admin->config->backup.target[0] != '\0';
     ownership->may_sweep_unpublished = ownership->has_claimed_directory || !ownership->uses_tokens;
     ownership->confirmed_token = ownership->record->confirmed_token;
@@ -201,13 +201,12 @@ uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t publi
 
 /* ---- The target ---- */
 
-enum nk_err ownership_read_catalogue(const struct ownership *ownership,
-                                     struct archive_catalogue *out_catalogue,
-                                     struct nk_text *reason)
+enum nk_err ownership_read_catalog(const struct ownership *ownership,
+                                   struct archive_catalog *out_catalog, struct nk_text *reason)
 {
     const ownership_message *record = ownership->record;
-    return archive_catalogue_read_with(&ownership->archive, record->backups, record->n_backups,
-                                       out_catalogue, reason);
+    return archive_catalog_read_with(&ownership->archive, record->backups, record->n_backups,
+                                     out_catalog, reason);
 }
 
 static bool is_own_token(const ownership_message *record, uint64_t token)
@@ -219,7 +218,7 @@ static bool is_own_token(const ownership_message *record, uint64_t token)
     return found;
 }
 
-/* Sets the finding if the file holds a token that this cluster did not draw. */
+/* Sets the finding if the file holds a token that this cluster did not generate. */
 static enum nk_err check_token(struct ownership *ownership, enum archive_token_file file,
                                struct nk_text *reason)
 {
@@ -297,8 +296,8 @@ enum nk_err ownership_remove_backup(struct ownership *ownership, const char *id,
 
 /* ---- Recording a finding ---- */
 
-/* Returns a number that a copy of the cluster does not draw. The clock distinguishes two processes
- * that were resumed from one memory snapshot. */
+/* Returns a number that a copy of the cluster does not generate. The clock distinguishes two
+ * processes that were resumed from one memory snapshot. */
 static uint64_t draw_token(const struct admin *admin, uint64_t salt)
 {
     uint8_t input[24];
@@ -310,16 +309,16 @@ static uint64_t draw_token(const struct admin *admin, uint64_t salt)
 
 static void move_to_new_directory(struct admin *admin)
 {
-    Norikv__Internal__V1__AdminState *journal = admin_state(admin);
+    Norikv__Internal__V1__AdminState *state = admin_state(admin);
     uint8_t directory[ARCHIVE_DIRECTORY_ID_BYTES];
     nk_put_u64(directory, draw_token(admin, 1));
     nk_put_u64(directory + 8, draw_token(admin, 2));
     ownership_message record = NORIKV__INTERNAL__V1__BACKUP_OWNERSHIP__INIT;
     record.directory = (ProtobufCBinaryData){sizeof directory, directory};
-    message_free(journal->ownership);
-    journal->ownership = message_copy(&record.base);
-    journal->good_backup_ms = 0;
-    journal->good_backup_bytes = 0;
+    message_free(state->ownership);
+    state->ownership = message_copy(&record.base);
+    state->good_backup_ms = 0;
+    state->good_backup_bytes = 0;
 }
 
 static void finish_recording(struct task *task)
@@ -348,8 +347,8 @@ static void write_notice_run(struct task *task)
                                   &task->reason);
 }
 
-/* Runs only after the journal was saved. An admin process that has been replaced also finds unknown
- * tokens, those of its successor, but it cannot save the journal. */
+/* Runs only after the admin state was saved. An admin process that has been replaced also finds
+ * unknown tokens, those of its successor, but it cannot save the admin state. */
 static void report_second_writer(struct task *task)
 {
     struct admin *admin = task->job->admin;
@@ -463,7 +462,7 @@ static void token_saved(struct task *task)
     task_run_on_worker(task, claim_run, claim_ended);
 }
 
-/* The token reaches the journal before it reaches the target, so that the next admin process
+/* The token reaches the admin state before it reaches the target, so that the next admin process
  * recognizes it. */
 static void save_new_token(struct task *task)
 {
@@ -497,7 +496,7 @@ static void inspect_run(struct task *task)
 }
 
 /* The inspection comes first, so that a cluster that was displaced long ago does not disturb the
- * owner, and so that no token is drawn while the target is unreadable. */
+ * owner, and so that no token is generated while the target is unreadable. */
 void ownership_claim(struct task *task, bool publishes, task_function *next)
 {
     struct ownership *ownership = task->job->admin->ownership;

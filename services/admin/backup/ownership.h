@@ -3,19 +3,20 @@
 /* Decides which backups at the target belong to this cluster, and detects a second writer: another
  * cluster that started from a copy of the same disks and therefore has the same cluster ID.
  *
- * The journal records the cluster's directory at the target, the backups that the cluster has
+ * The admin state records the cluster's directory at the target, the backups that the cluster has
  * published there, and the random tokens with which it has claimed the directory. A cluster that
- * finds a token or a manifest that its journal does not record has been displaced. It moves to a
- * new directory and leaves a notice in the old one. Both clusters then suspend deletion until an
+ * finds a token or a manifest that its admin state does not record has been displaced. It moves to
+ * a new directory and leaves a notice in the old one. Both clusters then suspend deletion until an
  * operator resumes it. archive/FORMAT.md describes the protocol.
  *
- * Functions run on the event loop thread and require the journal's record, unless stated otherwise.
+ * Functions run on the event loop thread and require the loaded admin state, unless stated
+ * otherwise.
  */
 
 #include "services/admin/jobs/runner.h"
 #include "services/admin/backup/archive/archive.h"
 
-/* A snapshot of the journal's ownership record, and the result of the last inspection. */
+/* A snapshot of the admin state's ownership record, and the result of the last inspection. */
 struct ownership;
 
 /* The caller frees the snapshot. Freeing NULL is a no-op. */
@@ -36,17 +37,18 @@ bool ownership_resume_deletion(struct admin *admin);
 /* Returns the cluster's directory. The pointer is valid until the snapshot is freed. */
 const struct archive *ownership_archive(const struct ownership *ownership);
 
-/* Returns whether the journal shows that this cluster published the backup `id` in `directory`. */
+/* Returns whether the admin state shows that this cluster published the backup `id` in
+ * `directory`. */
 bool ownership_includes(const struct ownership *ownership, const char *directory, const char *id);
 
-/* Reads the catalogue of the cluster's directory, including recorded backups that the target does
- * not list yet. May block. The caller deinitializes the catalogue even after an error. */
-NK_MUST_CHECK enum nk_err ownership_read_catalogue(const struct ownership *ownership,
-                                                   struct archive_catalogue *out_catalogue,
-                                                   struct nk_text *reason);
+/* Reads the catalog of the cluster's directory, including recorded backups that the target does
+ * not list yet. May block. The caller deinitializes the catalog even after an error. */
+NK_MUST_CHECK enum nk_err ownership_read_catalog(const struct ownership *ownership,
+                                                 struct archive_catalog *out_catalog,
+                                                 struct nk_text *reason);
 
 /* Looks for a second writer without writing to the target, so it also works if the target is full.
- * May block. The caller must later pass the result to the journal with ownership_record. */
+ * May block. The caller must later pass the result to the admin state with ownership_record. */
 NK_MUST_CHECK enum nk_err ownership_inspect(struct ownership *ownership, struct nk_text *reason);
 
 /* Returns NK_OK if a new inspection shows that deleting is safe, NK_CONFLICT if deletion is
@@ -69,6 +71,6 @@ uint64_t ownership_sweep_limit(const struct ownership *ownership, uint64_t publi
  * `next` is not called. */
 void ownership_claim(struct task *task, bool publishes, task_function *next);
 
-/* Writes the removed backups and the result of the last inspection to the journal, then continues
- * with `next`. The outcome in task->err and task->reason is passed on to `next`. */
+/* Writes the removed backups and the result of the last inspection to the admin state, then
+ * continues with `next`. The outcome in task->err and task->reason is passed on to `next`. */
 void ownership_record(struct task *task, task_function *next);

@@ -15,7 +15,8 @@
 /* Work that starts late because of timer granularity may catch up by this much. */
 #define CATCH_UP_US          (2 * NK_US_PER_MS)
 
-/* The weight of a new baseline sample. It leaves room for the decay in integer arithmetic. */
+/* The weight of a new baseline sample. It preserves precision for the decay in integer
+ * arithmetic. */
 #define BASELINE_WEIGHT      256
 
 /* The baseline does not decay below this many samples, so that it is usable under a light load. */

@@ -20,7 +20,7 @@
 
 #define PACE_INTERVAL_US  (125 * NK_US_PER_MS)
 
-/* Rates in bytes per second. The minimum guarantees that a backup ends. */
+/* Rates in bytes per second. The minimum guarantees that a backup finishes. */
 #define PACE_RATE_INITIAL ((uint64_t)(16 * NK_MIB))
 #define PACE_RATE_MIN     ((uint64_t)(2 * NK_MIB))
 

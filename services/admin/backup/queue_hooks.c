@@ -24,7 +24,7 @@ static void prepare_target(struct admin *admin)
 }
 
 /* Shows whether the operation is waiting for the target, and returns true if it is. An operation
- * that was cancelled or taken over stops waiting within seconds. */
+ * that was canceled or taken over stops waiting within seconds. */
 static bool track_target(struct admin *admin, struct job *job)
 {
     if (!job_is_attached(job) || (*admin_state_find_job(admin, job->operation->id))->cancelled) {
@@ -48,7 +48,7 @@ static void record_location(struct admin *admin, struct job *job)
     Norikv__V1__Operation *operation = job->operation;
     if (operation->kind == KIND(BACKUP) && operation->state == STATE(DONE)) {
         struct archive archive = ownership_current_archive(admin);
-        locations_add(admin, job->order, archive.cluster_id);
+        locations_add(admin, job->record, archive.cluster_id);
         return;
     }
     const char *location = locations_find_foreign(admin, operation->backup_id);

@@ -1,14 +1,13 @@
-/* A restore writes the records of a backup through the logs of the shards (README.md, D5):
+/* Restores a backup by writing its records through the Raft logs of the shards. There are four
+ * stages.
  *
- *   1  look     no shard has keys
- *   2  close    each shard enters a new term, and serves no clients
- *      look     again: a client may have been faster
- *      verify   all objects of the backup are whole
- *   3  import   the records that are missing; then schedules and users
- *   4  wait     until the gateways have the users
- *      open
+ *   1. Check that no shard contains keys.
+ *   2. Close each shard, which then enters a new term and rejects clients. Check for keys again,
+ *      because a client may have written in the meantime. Then verify all objects of the backup.
+ *   3. Import the missing records, followed by the users and schedules.
+ *   4. Wait until the gateways have loaded the users, and open the shards.
  *
- * A restore of a range only verifies and imports. */
+ * A restore of a key range only verifies and imports. */
 
 #include "services/admin/backup/job_types.h"
 
@@ -25,18 +24,22 @@
 #include "services/shardhost/kv/kv.h"
 #include "services/admin/backup/manager.h"
 
-#define STAGE_LOOK          1
+#define STAGE_CHECK_EMPTY   1
 #define STAGE_CLOSE         2
 #define STAGE_IMPORT        3
 #define STAGE_OPEN          4
 
 #define SHARDS_PARALLEL     ((size_t)32)
 #define IMPORT_PARALLEL     ((size_t)4)
-#define BATCH_BYTES         ((size_t)NK_MIB) /* that one job reads */
+
+/* The amount of data that one worker call reads from the backup. */
+#define BATCH_BYTES         ((size_t)NK_MIB)
 #define BATCH_RECORDS_MAX   ((size_t)8192)
 #define COMMAND_BYTES       ((size_t)(256 * NK_KIB))
 #define COMMAND_RECORDS_MAX ((size_t)512)
-#define COMMANDS_PARALLEL   ((size_t)32) /* of one task */
+
+/* The number of commands that one task may have in flight. */
+#define COMMANDS_PARALLEL   ((size_t)32)
 
 #define STEP(name)          NORIKV__INTERNAL__V1__RESTORE_COMMAND__STEP__##name
 
@@ -45,7 +48,9 @@ typedef Norikv__Internal__V1__RestoreCommand restore_command;
 struct restore {
     struct verifier verifier;
     struct archive archive;
-    struct nk_arena arena; /* of the manifest, if there is one */
+
+    /* Holds the manifest. */
+    struct nk_arena arena;
     Norikv__Internal__V1__Manifest *manifest;
     uint64_t backup_hash;
     uint64_t term_min;
@@ -53,14 +58,18 @@ struct restore {
     /* The median of the nodes' wall clocks, and the monotonic time at which it was received. */
     uint64_t cluster_wall_ms;
     uint64_t cluster_wall_at_us;
-    struct nk_buf start; /* of the range, with its prefix */
+
+    /* The bounds of the key range, intersected with its prefix. */
+    struct nk_buf start;
     struct nk_buf limit;
-    size_t first; /* the shard of the manifest with which this process began */
-    struct tally {
-        bool ended;
+
+    /* The index of the manifest shard at which this process started or resumed the import. */
+    size_t first;
+    struct progress {
+        bool finished;
         uint64_t keys;
         uint64_t written;
-    } * tallies; /* one for each shard of the manifest */
+    } * shard_progress;
 };
 
 struct item {
@@ -69,13 +78,19 @@ struct item {
     Norikv__Internal__V1__RestoredRecord *record;
 };
 
-/* Of a task that imports one shard of the backup. */
+/* The state of a task that imports one shard of the backup. */
 struct import {
     struct archive_tree *tree;
     struct kv_export *export;
-    uint64_t wall_ms;      /* of the batch */
-    struct nk_arena arena; /* its records, once there is a tree */
-    struct item *items;    /* by shard */
+
+    /* The cluster's wall time when the current batch was read. */
+    uint64_t wall_ms;
+
+    /* Holds the records of the current batch. It is initialized only if `tree` is not NULL. */
+    struct nk_arena arena;
+
+    /* The records of the current batch, sorted by destination shard. */
+    struct item *items;
     size_t count;
     size_t sent;
     bool at_end;
@@ -88,7 +103,7 @@ static struct nk_bytes bytes_of(ProtobufCBinaryData data)
 
 static const Norikv__V1__RestoreRange *range_of(const struct job *job)
 {
-    return job->order->restore->range;
+    return job->record->restore->range;
 }
 
 /* ---- The time of this cluster ----
@@ -98,7 +113,7 @@ static const Norikv__V1__RestoreRange *range_of(const struct job *job)
 
 static size_t count_time_reads(struct job *job)
 {
-    return job->order->stage < STAGE_OPEN;
+    return job->record->stage < STAGE_OPEN;
 }
 
 static void receive_cluster_time(struct task *task)
@@ -128,7 +143,7 @@ static uint64_t cluster_wall_ms(const struct job *job)
 
 /* ---- The backup ---- */
 
-/* The bounds of the range within the keys that begin with its prefix. */
+/* Intersects the requested range with the keys that start with its prefix. */
 static void set_bounds(struct restore *restore, const Norikv__V1__RestoreRange *range)
 {
     struct nk_bytes prefix = bytes_of(range->prefix);
@@ -161,7 +176,7 @@ static void load_run(struct task *task)
     }
 }
 
-static void loaded(struct task *task)
+static void handle_manifest_loaded(struct task *task)
 {
     struct restore *restore = task->job->state;
     if (!task_succeeded(task)) {
@@ -169,7 +184,7 @@ static void loaded(struct task *task)
     }
     const Norikv__V1__Backup *summary = restore->manifest->summary;
     if (!summary->whole && summary->total_shards > 1 && range_of(task->job) == NULL) {
-        job_fail(task->job, "%s has only one shard: restore it as a range, with the prefix \"\"",
+        job_fail(task->job, "%s contains only one shard; restore it as a range with --prefix \"\"",
                  summary->id);
     }
     restore->term_min = cluster_wall_ms(task->job) / NK_MS_PER_SEC;
@@ -182,38 +197,39 @@ static void loaded(struct task *task)
     }
 }
 
-/* Opening the shards needs no backup, and must not fail. */
+/* Skips loading the manifest in the last stage. Opening the shards must not fail, and does not need
+ * the backup. */
 static size_t count_load(struct job *job)
 {
     struct restore *restore = job->state;
     restore->backup_hash = nk_xxh64(nk_bytes_of_string(job->operation->backup_id), 0) | 1;
     nk_arena_init(&restore->arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
-    return job->order->stage < STAGE_OPEN;
+    return job->record->stage < STAGE_OPEN;
 }
 
-static void load(struct task *task)
+static void load_manifest(struct task *task)
 {
-    task_run_on_worker(task, load_run, loaded);
+    task_run_on_worker(task, load_run, handle_manifest_loaded);
 }
 
-static void judge_damage(struct job *job)
+static void report_corruption(struct job *job)
 {
     const struct restore *restore = job->state;
     const Norikv__V1__Operation *operation = job->operation;
     bool *shards = nk_alloc_zero(NK_SHARDS_MAX, sizeof *shards);
-    bool damaged = verifier_find_corruption(&restore->verifier, restore->manifest, shards);
+    bool corrupt = verifier_find_corruption(&restore->verifier, restore->manifest, shards);
     verifier_report_shards(job, shards);
     nk_free(shards);
     char memory[ADMIN_TEXT_SIZE];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_add(&text, job->order->restore->skip_corrupt
-                           ? "keys are missing: the backup is damaged in "
-                           : "nothing was written: the backup is damaged in ");
+    nk_text_add(&text, job->record->restore->skip_corrupt
+                           ? "some keys were not restored because the backup is corrupt in "
+                           : "nothing was restored because the backup is corrupt in ");
     job_format_shards(operation->damaged_shards, operation->n_damaged_shards, &text);
-    if (damaged && job->order->restore->skip_corrupt) {
+    if (corrupt && job->record->restore->skip_corrupt) {
         message_set_text(&job->operation->warning, memory);
-    } else if (damaged) {
+    } else if (corrupt) {
         job_fail(job, "%s", memory);
     }
 }
@@ -225,7 +241,7 @@ static size_t count_shards(struct job *job)
     return range_of(job) == NULL ? job->admin->identity.total_shards : 0;
 }
 
-static void looked(struct task *task)
+static void handle_empty_check(struct task *task)
 {
     struct job *job = task->job;
     const struct restore *restore = job->state;
@@ -235,19 +251,19 @@ static void looked(struct task *task)
     if (point == NULL) {
         return;
     }
-    job->order->resumes |= point->filled_from != 0;
+    job->record->resumes |= point->filled_from != 0;
     if (point->filled_from != 0 && point->filled_from != restore->backup_hash) {
-        job_fail(job, "a restore of another backup has written keys and not ended: restore that "
-                      "one again, or start the nodes on empty data directories");
+        job_fail(job, "an unfinished restore of another backup has written keys; restore that "
+                      "backup again, or restart the nodes with empty data directories");
     } else if (point->filled_from == 0 && point->has_keys) {
-        job_fail(job,
-                 "the cluster has keys: restore into a new cluster, or only a range (--prefix)");
+        job_fail(job, "the cluster is not empty; restore into a new cluster, or restore a range "
+                      "with --prefix");
     }
 }
 
-static void look(struct task *task)
+static void check_shard_is_empty(struct task *task)
 {
-    task_read_point(task, (uint32_t)task->index, true, looked);
+    task_read_point(task, (uint32_t)task->index, true, handle_empty_check);
 }
 
 static restore_command command_of(const struct job *job,
@@ -262,7 +278,8 @@ static restore_command command_of(const struct job *job,
     return command;
 }
 
-/* A shard that has been closed has to be opened, however long that takes. */
+/* Sends a restore command to the shard's leader. Commands that reopen a shard have no timeout,
+ * because the shard would otherwise remain closed. */
 static void send_command(struct task *task, uint32_t shard, const restore_command *command,
                          task_function *next)
 {
@@ -290,13 +307,13 @@ static void open_shard(struct task *task)
 
 /* ---- Importing ---- */
 
-static size_t place_of(const struct task *task)
+static size_t manifest_index(const struct task *task)
 {
     return ((struct restore *)task->job->state)->first + task->index;
 }
 
-static ProtobufCBinaryData joined(struct nk_arena *arena, struct nk_bytes head,
-                                  struct nk_bytes tail)
+static ProtobufCBinaryData concatenate(struct nk_arena *arena, struct nk_bytes head,
+                                       struct nk_bytes tail)
 {
     uint8_t *data = nk_arena_alloc(arena, head.size + tail.size + 1);
     if (head.size > 0) {
@@ -308,7 +325,7 @@ static ProtobufCBinaryData joined(struct nk_arena *arena, struct nk_bytes head,
     return (ProtobufCBinaryData){head.size + tail.size, data};
 }
 
-/* NK_TOO_LARGE: the new name of the key is. */
+/* Adds a record to the batch. Returns NK_TOO_LARGE if the key is too long with its new prefix. */
 static enum nk_err add_item(struct task *task, const struct kv_exported *exported)
 {
     const struct restore *restore = task->job->state;
@@ -324,20 +341,20 @@ static enum nk_err add_item(struct task *task, const struct kv_exported *exporte
     }
     Norikv__Internal__V1__RestoredRecord *record = nk_arena_alloc(&import->arena, sizeof *record);
     norikv__internal__v1__restored_record__init(record);
-    record->key = joined(&import->arena, head, tail);
-    record->value = joined(&import->arena, exported->value, (struct nk_bytes){0});
+    record->key = concatenate(&import->arena, head, tail);
+    record->value = concatenate(&import->arena, exported->value, (struct nk_bytes){0});
     record->ttl_ms = exported->ttl_ms;
     record->session = exported->session;
     uint32_t shard = !exported->session ? nk_shard_of_key(bytes_of(record->key), total_shards)
-                     : same_shards      ? restore->manifest->shards[place_of(task)]->summary->id
-                                        : nk_jump_hash(exported->key_hash, total_shards);
+                     : same_shards ? restore->manifest->shards[manifest_index(task)]->summary->id
+                                   : nk_jump_hash(exported->key_hash, total_shards);
     import->items[import->count] = (struct item){shard, import->count, record};
     import->count++;
-    restore->tallies[place_of(task)].keys += !exported->session;
+    restore->shard_progress[manifest_index(task)].keys += !exported->session;
     return record->key.len > NK_KEY_BYTES_MAX ? NK_TOO_LARGE : NK_OK;
 }
 
-static int by_shard(const void *a, const void *b)
+static int compare_items_by_shard(const void *a, const void *b)
 {
     const struct item *left = a;
     const struct item *right = b;
@@ -353,7 +370,7 @@ static enum nk_err open_export(struct task *task)
     nk_arena_init(&import->arena, 256 * NK_KIB, 0);
     import->items = nk_alloc(BATCH_RECORDS_MAX * sizeof *import->items);
     enum nk_err err =
-        archive_tree_open(&restore->archive, restore->manifest->shards[place_of(task)],
+        archive_tree_open(&restore->archive, restore->manifest->shards[manifest_index(task)],
                           ARCHIVE_CACHE_FOR_ITERATING, &import->tree, &task->reason);
     if (err == NK_OK) {
         bool with_sessions = range_of(task->job) == NULL && !NK_BUG_INJECTED(sessions_not_restored);
@@ -363,17 +380,18 @@ static enum nk_err open_export(struct task *task)
     return err;
 }
 
-/* Log time has gone on since the backup, as far as the wall clocks of then and now can tell. */
+/* Reads the next batch. To account for TTLs, the shard's log time is advanced by the wall time that
+ * has elapsed since the backup. */
 static void read_run(struct task *task)
 {
     const struct restore *restore = task->job->state;
-    const Norikv__V1__BackupShard *shard = restore->manifest->shards[place_of(task)]->summary;
+    const Norikv__V1__BackupShard *shard = restore->manifest->shards[manifest_index(task)]->summary;
     struct import *import = task->state;
     if (import->tree == NULL && (task->err = open_export(task)) != NK_OK) {
         return;
     }
-    uint64_t passed_ms = import->wall_ms - nk_min_u64(shard->wall_ms, import->wall_ms);
-    uint64_t time_ms = shard->log_time_ms + (NK_BUG_INJECTED(ttl_stands_still) ? 0 : passed_ms);
+    uint64_t elapsed_ms = import->wall_ms - nk_min_u64(shard->wall_ms, import->wall_ms);
+    uint64_t time_ms = shard->log_time_ms + (NK_BUG_INJECTED(ttl_stands_still) ? 0 : elapsed_ms);
     nk_arena_reset(&import->arena);
     import->count = 0;
     import->sent = 0;
@@ -386,24 +404,26 @@ static void read_run(struct task *task)
     }
     import->at_end = err == NK_NOT_FOUND;
     if (err == NK_TOO_LARGE) {
-        nk_text_add(&task->reason, "with the new prefix a key would have more than 1024 bytes");
+        nk_text_add(&task->reason, "a key would exceed 1024 bytes with the new prefix");
         task->err = err;
     } else if (!import->at_end) {
         task->err = archive_tree_explain(import->tree, err, &task->reason);
     }
-    qsort(import->items, import->count, sizeof *import->items, by_shard);
+    qsort(import->items, import->count, sizeof *import->items, compare_items_by_shard);
 }
 
-/* The journal has how many shards of the backup are done, from the first one on, and their keys. */
-static void end_import(struct task *task)
+/* Marks the task's shard as imported. Progress is recorded as the longest prefix of imported
+ * shards, so that another admin process can resume after it. */
+static void finish_import(struct task *task)
 {
     struct job *job = task->job;
     const struct restore *restore = job->state;
-    restore->tallies[place_of(task)].ended = true;
-    uint32_t *done = &job->order->shards_done;
-    for (; *done < restore->manifest->n_shards && restore->tallies[*done].ended; ++*done) {
-        job->operation->keys += restore->tallies[*done].keys;
-        job->operation->keys_written += restore->tallies[*done].written;
+    restore->shard_progress[manifest_index(task)].finished = true;
+    uint32_t *done = &job->record->shards_done;
+    for (; *done < restore->manifest->n_shards && restore->shard_progress[*done].finished;
+         ++*done) {
+        job->operation->keys += restore->shard_progress[*done].keys;
+        job->operation->keys_written += restore->shard_progress[*done].written;
     }
 }
 
@@ -412,7 +432,7 @@ static void count_written(struct task *task, struct nk_bytes response)
     const struct restore *restore = task->job->state;
     Norikv__Internal__V1__RestoreOutcome *outcome =
         norikv__internal__v1__restore_outcome__unpack(NULL, response.size, response.data);
-    restore->tallies[place_of(task)].written += outcome != NULL ? outcome->written : 0;
+    restore->shard_progress[manifest_index(task)].written += outcome != NULL ? outcome->written : 0;
     message_free(outcome);
 }
 
@@ -447,7 +467,7 @@ static void send_batch(struct task *task)
             send_items(task);
         }
     } else if (import->at_end) {
-        end_import(task);
+        finish_import(task);
     } else {
         import->wall_ms = cluster_wall_ms(task->job);
         task_run_on_worker(task, read_run, send_batch);
@@ -458,8 +478,8 @@ static size_t count_imports(struct job *job)
 {
     struct restore *restore = job->state;
     size_t count = restore->manifest->n_shards;
-    restore->first = nk_min_size(job->order->shards_done, count);
-    restore->tallies = nk_alloc_zero(count + 1, sizeof *restore->tallies);
+    restore->first = nk_min_size(job->record->shards_done, count);
+    restore->shard_progress = nk_alloc_zero(count + 1, sizeof *restore->shard_progress);
     bool is_empty = restore->limit.size > 0 && nk_bytes_compare(nk_buf_bytes(&restore->start),
                                                                 nk_buf_bytes(&restore->limit)) >= 0;
     return is_empty ? 0 : count - restore->first;
@@ -470,7 +490,7 @@ static void import_shard(struct task *task)
     const struct restore *restore = task->job->state;
     const Norikv__V1__Operation *operation = task->job->operation;
     struct import *import = task->state;
-    uint32_t id = restore->manifest->shards[place_of(task)]->summary->id;
+    uint32_t id = restore->manifest->shards[manifest_index(task)]->summary->id;
     for (size_t i = 0; i < operation->n_damaged_shards; i++) {
         import->at_end |= operation->damaged_shards[i] == id;
     }
@@ -480,14 +500,15 @@ static void import_shard(struct task *task)
 
 static void save_progress(struct job *job)
 {
-    if (job->order->stage == STAGE_IMPORT && job->step_begun) {
+    if (job->record->stage == STAGE_IMPORT && job->step_begun) {
         job_save(job);
     }
 }
 
-/* ---- The end ---- */
+/* ---- Completion ---- */
 
-/* They are saved together with the next stage. */
+/* Adds the schedules of the backup in the paused state, unless a schedule of the same name exists.
+ * They are saved together with the next stage. */
 static void restore_schedules(struct job *job)
 {
     const struct restore *restore = job->state;
@@ -498,7 +519,7 @@ static void restore_schedules(struct job *job)
         nk_text_init(&ignored, memory, sizeof memory);
         schedule.paused = true;
         if (schedules_find(job->admin, schedule.name) == NULL) {
-            (void)!schedules_put(job->admin, &schedule, &ignored); /* this cluster's come first */
+            (void)!schedules_put(job->admin, &schedule, &ignored);
         }
     }
 }
@@ -525,8 +546,9 @@ static void add_restored_users(struct task *task)
         users_restore(job->admin, restore->manifest->users[i]);
     }
     if (job->admin->context->secret == NULL) {
-        message_set_text(&job->operation->warning,
-                         "the backup has users, who count only with cluster.secret_file");
+        message_set_text(
+            &job->operation->warning,
+            "the backup contains users, but access control requires cluster.secret_file");
     }
     if (list != NULL) {
         /* A conflict discards the changes, so this function runs again to check the outcome. */
@@ -550,29 +572,29 @@ static void wait_for_gateways(struct task *task)
     task_pause(task, NK_USERS_KNOWN_US, task_finish);
 }
 
-static void report(struct job *job)
+static void report_restore_result(struct job *job)
 {
     const Norikv__V1__Operation *operation = job->operation;
     if (range_of(job) == NULL) {
-        job_set_message(job, "%s is restored; keys: %" PRIu64, operation->backup_id,
+        job_set_message(job, "%s was restored; keys: %" PRIu64, operation->backup_id,
                         operation->keys);
     } else {
-        job_set_message(job,
-                        "keys written: %" PRIu64 " of the %" PRIu64 " that %s has in the range",
+        job_set_message(job, "keys written: %" PRIu64 " of %" PRIu64 " in the selected range of %s",
                         operation->keys_written, operation->keys, operation->backup_id);
     }
 }
 
-/* Shards that have no keys of the backup serve again, unless others have some. */
+/* Returns the number of shards to reopen after a failure. The shards remain closed if any keys may
+ * have been imported, because clients would see incomplete data. */
 static size_t count_abandoned(struct job *job)
 {
-    bool wrote = job->order->resumes || job->order->stage > STAGE_CLOSE;
+    bool wrote = job->record->resumes || job->record->stage > STAGE_CLOSE;
     if (range_of(job) == NULL && wrote) {
         message_set_text(&job->operation->warning,
-                         "the cluster serves no clients until the same backup is restored again, "
-                         "or its nodes are started on empty data directories");
+                         "the cluster rejects clients until you restore the same backup again or "
+                         "restart its nodes with empty data directories");
     }
-    return job->order->stage == STAGE_CLOSE && !wrote ? count_shards(job) : 0;
+    return job->record->stage == STAGE_CLOSE && !wrote ? count_shards(job) : 0;
 }
 
 static void abandon_shard(struct task *task)
@@ -592,7 +614,7 @@ static void release_task(struct task *task)
     }
 }
 
-static void release(struct job *job)
+static void release_restore(struct job *job)
 {
     struct restore *restore = job->state;
     verifier_deinit(&restore->verifier);
@@ -601,21 +623,24 @@ static void release(struct job *job)
     }
     nk_buf_deinit(&restore->start);
     nk_buf_deinit(&restore->limit);
-    nk_free(restore->tallies);
+    nk_free(restore->shard_progress);
 }
 
 static const struct step steps[] = {
     {.name = "reading the time", .count = count_time_reads, .begin = read_cluster_time},
-    {.name = "reading the manifest", .count = count_load, .begin = load},
-    {"looking for keys", STAGE_LOOK, count_shards, SHARDS_PARALLEL, look, NULL},
+    {.name = "reading the manifest", .count = count_load, .begin = load_manifest},
+    {"checking for existing keys", STAGE_CHECK_EMPTY, count_shards, SHARDS_PARALLEL,
+     check_shard_is_empty, NULL},
     {"closing shards", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, close_shard, NULL},
-    {"looking for keys", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, look, NULL},
+    {"checking for existing keys", STAGE_CLOSE, count_shards, SHARDS_PARALLEL, check_shard_is_empty,
+     NULL},
     {"verifying files", STAGE_CLOSE, verifier_count_tasks, VERIFIER_PARALLELISM,
-     verifier_start_task, judge_damage},
+     verifier_start_task, report_corruption},
     {"restoring shards", STAGE_IMPORT, count_imports, IMPORT_PARALLEL, import_shard, NULL},
     {"restoring users", STAGE_IMPORT, count_user_restores, 1, restore_users, restore_schedules},
     {"waiting for gateways", STAGE_OPEN, count_waits, 1, wait_for_gateways, NULL},
-    {"opening shards", STAGE_OPEN, count_shards, SHARDS_PARALLEL, open_shard, report},
+    {"opening shards", STAGE_OPEN, count_shards, SHARDS_PARALLEL, open_shard,
+     report_restore_result},
     {0},
 };
 
@@ -630,7 +655,7 @@ const struct job_type restore_job_type = {
     .final_stage = STAGE_OPEN,
     .state_size = sizeof(struct restore),
     .task_state_size = sizeof(struct import),
-    .release = release,
+    .release = release_restore,
     .release_task = release_task,
     .each_second = save_progress,
     .must_finish = true,

@@ -1,12 +1,13 @@
 #pragma once
 
-/* Which backups a schedule deletes: admin.proto, Schedule.  Days and weeks are those of UTC, and a
- * week begins on Monday. */
+/* Applies the retention policy of a schedule, which admin.proto specifies. Days and weeks are in
+ * UTC, and weeks start on Monday. */
 
 #include <stdbool.h>
 
 #include "proto/norikv/v1/admin.pb-c.h"
 
-/* `backups`: of one cluster, oldest first.  Sets out_expired[i] for each of them. */
+/* Sets out_expired[i] if the schedule should delete backups[i]. The backups must belong to one
+ * cluster and be sorted from oldest to newest. */
 void retention_choose(const Norikv__V1__Schedule *schedule, Norikv__V1__Backup *const *backups,
                       size_t count, bool *out_expired);

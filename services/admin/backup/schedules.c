@@ -37,10 +37,11 @@ enum nk_err schedules_put(struct admin *admin, const Norikv__V1__Schedule *sched
                           struct nk_text *reason)
 {
     Norikv__Internal__V1__AdminState *record = admin_state(admin);
-    const Norikv__V1__Schedule *former = schedules_find(admin, schedule->name);
+    const Norikv__V1__Schedule *existing = schedules_find(admin, schedule->name);
     struct cron cron;
     if (!nk_cluster_node_id_valid(schedule->name)) {
-        nk_text_add(reason, "a name has 1 to 64 of A-Z, a-z, 0-9, dot, _ and -");
+        nk_text_add(reason, "a schedule name must consist of 1 to 64 letters, digits, dots, "
+                            "underscores or hyphens");
         return NK_INVALID;
     }
     if (!cron_parse(strlen(schedule->cron) <= CRON_BYTES_MAX ? schedule->cron : "", &cron,
@@ -48,20 +49,20 @@ enum nk_err schedules_put(struct admin *admin, const Norikv__V1__Schedule *sched
         return NK_INVALID;
     }
     if (schedule->verify && (schedule->keep_last | schedule->keep_daily | schedule->keep_weekly)) {
-        nk_text_add(reason, "a schedule that verifies makes no backups, so it keeps none");
+        nk_text_add(reason, "a verification schedule cannot have a retention policy");
         return NK_INVALID;
     }
-    if (former == NULL && record->n_schedules >= SCHEDULES_MAX) {
-        nk_text_add(reason, "there are 16 schedules already");
+    if (existing == NULL && record->n_schedules >= SCHEDULES_MAX) {
+        nk_text_add(reason, "the limit of 16 schedules has been reached");
         return NK_CONFLICT;
     }
-    Norikv__V1__Schedule known = *schedule;
-    known.base.n_unknown_fields = 0;
-    known.retrying = false;
-    known.next_ms = schedule->paused ? 0 : cron_next_ms(&cron, nk_wall_ms(&admin->env->clock));
-    Norikv__V1__Schedule *copy = message_copy(&known.base);
-    if (former != NULL) {
-        schedules_remove(admin, former);
+    Norikv__V1__Schedule stored = *schedule;
+    stored.base.n_unknown_fields = 0;
+    stored.retrying = false;
+    stored.next_ms = schedule->paused ? 0 : cron_next_ms(&cron, nk_wall_ms(&admin->env->clock));
+    Norikv__V1__Schedule *copy = message_copy(&stored.base);
+    if (existing != NULL) {
+        schedules_remove(admin, existing);
     }
     message_append(&record->schedules, &record->n_schedules, copy);
     (void)system_record_save(admin->state);
@@ -101,7 +102,8 @@ void schedules_retry_backup(struct admin *admin, const char *name)
     }
 }
 
-static bool has_open_operation(const Norikv__Internal__V1__AdminState *record, const char *name)
+static bool has_unfinished_operation(const Norikv__Internal__V1__AdminState *record,
+                                     const char *name)
 {
     for (size_t i = 0; i < record->n_jobs; i++) {
         const Norikv__V1__Operation *operation = record->jobs[i]->operation;
@@ -112,8 +114,9 @@ static bool has_open_operation(const Norikv__Internal__V1__AdminState *record, c
     return false;
 }
 
-/* The operation and the next time are saved in one write, so no time is taken twice. */
-static void look_at(struct admin *admin, Norikv__V1__Schedule *schedule, uint64_t wall_ms)
+/* Enqueues the schedule's operation if it is due. The operation and the next run time are saved in
+ * one write, so a run is never started twice. */
+static void enqueue_if_due(struct admin *admin, Norikv__V1__Schedule *schedule, uint64_t wall_ms)
 {
     char memory[1];
     struct nk_text ignored;
@@ -123,12 +126,15 @@ static void look_at(struct admin *admin, Norikv__V1__Schedule *schedule, uint64_
         return;
     }
     uint64_t next_ms = cron_next_ms(&cron, wall_ms);
-    if (next_ms + 3600 * NK_MS_PER_SEC < schedule->next_ms) { /* a clock was far ahead */
+
+    /* The saved time is too late, because it was computed with a clock that was far ahead. */
+    if (next_ms + 3600 * NK_MS_PER_SEC < schedule->next_ms) {
         schedule->next_ms = next_ms;
         schedule->retrying = false;
         (void)system_record_save(admin->state);
     }
-    if (wall_ms < schedule->next_ms || has_open_operation(admin_state(admin), schedule->name)) {
+    if (wall_ms < schedule->next_ms ||
+        has_unfinished_operation(admin_state(admin), schedule->name)) {
         return;
     }
     Norikv__Internal__V1__JobRecord *order =
@@ -144,6 +150,6 @@ void schedules_enqueue_due(struct admin *admin)
 {
     const Norikv__Internal__V1__AdminState *record = admin_state(admin);
     for (size_t i = 0; i < record->n_schedules; i++) {
-        look_at(admin, record->schedules[i], nk_wall_ms(&admin->env->clock));
+        enqueue_if_due(admin, record->schedules[i], nk_wall_ms(&admin->env->clock));
     }
 }

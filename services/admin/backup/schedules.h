@@ -1,13 +1,15 @@
 #pragma once
 
-/* The schedules in the journal.  Loop thread; the journal has its record. */
+/* Manages the backup schedules in the admin state, which must be loaded. All functions must be
+ * called on the event loop thread. */
 
 #include "services/admin/state/admin_state.h"
 
-/* NULL: there is none of that name. */
+/* Returns the schedule with the given name, or NULL. */
 Norikv__V1__Schedule *schedules_find(const struct admin *admin, const char *name);
 
-/* Adds or replaces it.  NK_INVALID, NK_CONFLICT: `reason` says why not. */
+/* Adds or replaces a schedule. Returns NK_INVALID if it is malformed, or NK_CONFLICT if there are
+ * too many schedules, and appends the cause to `reason`. */
 NK_MUST_CHECK enum nk_err schedules_put(struct admin *admin, const Norikv__V1__Schedule *schedule,
                                         struct nk_text *reason);
 void schedules_remove(struct admin *admin, const Norikv__V1__Schedule *schedule);

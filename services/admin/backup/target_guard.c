@@ -258,9 +258,7 @@ static void record_hang(struct call *call)
     char memory[REASON_SIZE];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    nk_text_add(&reason, "the target ");
-    nk_text_add(&reason, call->caller->guard->target.name);
-    nk_text_add(&reason, " is not responding");
+    nk_text_printf(&reason, "the target %s is not responding", call->caller->guard->target.name);
     record_error(call, memory, true);
 }
 
@@ -401,9 +399,8 @@ static enum nk_err run_call(struct call *call, struct nk_buf *out_data, struct n
         nk_text_add(reason, call->last_error);
     }
     if (err == NK_TIMEOUT) {
-        nk_text_add(reason, " (timed out after ");
-        nk_text_add_u64(reason, stalled_us(call) / NK_US_PER_SEC);
-        nk_text_add(reason, " s)");
+        nk_text_printf(reason, " (timed out after %" PRIu64 " s)",
+                       stalled_us(call) / NK_US_PER_SEC);
         atomic_store(&call->caller->timed_out, true);
         shorten_timeout(call->caller);
     }

@@ -9,7 +9,7 @@
 struct checked {
     struct archive_object object;
     size_t size;
-    bool damaged;
+    bool corrupt;
 };
 
 void verifier_deinit(struct verifier *verifier)
@@ -21,7 +21,8 @@ void verifier_deinit(struct verifier *verifier)
     throttle_free(&verifier->throttle);
 }
 
-static struct checked *find(const struct verifier *verifier, const struct archive_object *object)
+static struct checked *find_checked_object(const struct verifier *verifier,
+                                           const struct archive_object *object)
 {
     return nk_map_get(&verifier->objects, nk_bytes_of(object, sizeof *object));
 }
@@ -30,7 +31,7 @@ static void add_object(void *visitor, uint32_t shard, const struct archive_objec
 {
     (void)shard;
     struct verifier *verifier = visitor;
-    if (find(verifier, object) == NULL) {
+    if (find_checked_object(verifier, object) == NULL) {
         struct checked *checked = nk_alloc_zero(1, sizeof *checked);
         checked->object = *object;
         (void)nk_map_put(&verifier->objects, nk_bytes_of(object, sizeof *object), checked);
@@ -68,15 +69,15 @@ static void wait_for_throttle(struct task *task)
     (void)throttle_admit(verifier->throttle, task, checked_of(task)->size, wait_for_throttle);
 }
 
-static void was_read(struct task *task)
+static void handle_object_read(struct task *task)
 {
     struct verifier *verifier = task->job->state;
     struct checked *checked = checked_of(task);
     if (task->err == NK_CORRUPT) {
-        nk_log_warn(&task->job->admin->env->log, "admin.check", "a backup is damaged",
-                    NK_LOG_TEXT("what", task->reason.data));
-        checked->damaged = true;
-        verifier->damaged_count++;
+        nk_log_warn(&task->job->admin->env->log, "admin.verify", "corrupt backup object",
+                    NK_LOG_TEXT("error", task->reason.data));
+        checked->corrupt = true;
+        verifier->corrupt_count++;
     } else if (task_succeeded(task)) {
         task->job->operation->bytes += checked->size;
     }
@@ -87,7 +88,7 @@ static void was_read(struct task *task)
 
 void verifier_start_task(struct task *task)
 {
-    task_run_on_worker(task, read_run, was_read);
+    task_run_on_worker(task, read_run, handle_object_read);
 }
 
 struct search {
@@ -96,11 +97,11 @@ struct search {
     bool found;
 };
 
-static void look_for_damage(void *visitor, uint32_t shard, const struct archive_object *object)
+static void mark_corrupt_shard(void *visitor, uint32_t shard, const struct archive_object *object)
 {
     struct search *search = visitor;
-    const struct checked *checked = find(search->verifier, object);
-    if (checked != NULL && checked->damaged) {
+    const struct checked *checked = find_checked_object(search->verifier, object);
+    if (checked != NULL && checked->corrupt) {
         search->shards[shard] = true;
         search->found = true;
     }
@@ -110,7 +111,7 @@ bool verifier_find_corruption(const struct verifier *verifier,
                               const Norikv__Internal__V1__Manifest *manifest, bool *shards)
 {
     struct search search = {verifier, shards, false};
-    archive_manifest_visit(manifest, look_for_damage, &search);
+    archive_manifest_visit(manifest, mark_corrupt_shard, &search);
     return search.found;
 }
 
@@ -127,38 +128,41 @@ void verifier_report_shards(struct job *job, const bool *shards)
     }
 }
 
-/* ---- The operation that verifies ---- */
+/* ---- The verify operation ---- */
 
 struct verify {
     struct verifier verifier;
     struct archive archive;
-    struct archive_catalogue catalogue;
+    struct archive_catalog catalog;
     size_t backup_count;
-    size_t bad_count;
-    char first_bad[ADMIN_TEXT_SIZE]; /* for people */
-    bool shards[NK_SHARDS_MAX];      /* that are damaged in any backup */
+    size_t corrupt_backup_count;
+
+    /* The error message for the first corrupt backup. */
+    char first_error[ADMIN_TEXT_SIZE];
+
+    /* The shards that are corrupt in at least one backup. */
+    bool shards[NK_SHARDS_MAX];
     struct gc gc;
 };
 
-static void add_bad(struct verify *verify, const char *id, const char *what)
+static void record_corrupt_backup(struct verify *verify, const char *id, const char *what)
 {
-    if (verify->bad_count++ == 0) {
+    if (verify->corrupt_backup_count++ == 0) {
         struct nk_text text;
-        nk_text_init(&text, verify->first_bad, sizeof verify->first_bad);
-        nk_text_add(&text, id);
-        nk_text_add(&text, what);
+        nk_text_init(&text, verify->first_error, sizeof verify->first_error);
+        nk_text_printf(&text, "%s%s", id, what);
     }
 }
 
-/* Reads the manifests of the backups that are meant: to collect their objects, or afterwards to see
- * which of them have damaged ones. */
-static enum nk_err read_manifests(struct task *task, bool afterwards)
+/* Reads the manifests of the selected backups. The first pass collects their objects. The second
+ * pass, with `second_pass` set, determines which backups reference corrupt objects. */
+static enum nk_err read_manifests(struct task *task, bool second_pass)
 {
     struct verify *verify = task->job->state;
     const char *wanted = task->job->operation->backup_id;
     enum nk_err err = NK_OK;
-    for (size_t i = 0; i < verify->catalogue.count && err == NK_OK; i++) {
-        const char *id = verify->catalogue.backups[i]->id;
+    for (size_t i = 0; i < verify->catalog.count && err == NK_OK; i++) {
+        const char *id = verify->catalog.backups[i]->id;
         if (wanted[0] != '\0' ? strcmp(id, wanted) != 0
                               : !ownership_includes(task->job->admin->ownership,
                                                     verify->archive.cluster_id, id)) {
@@ -168,15 +172,15 @@ static enum nk_err read_manifests(struct task *task, bool afterwards)
         nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
         Norikv__Internal__V1__Manifest *manifest;
         err = archive_manifest_get(&verify->archive, id, &arena, &manifest, &task->reason);
-        verify->backup_count += !afterwards;
-        if (err == NK_OK && !afterwards) {
+        verify->backup_count += !second_pass;
+        if (err == NK_OK && !second_pass) {
             verifier_add_backup(&verify->verifier, manifest);
         } else if (err == NK_OK &&
                    verifier_find_corruption(&verify->verifier, manifest, verify->shards)) {
-            add_bad(verify, id, " is damaged");
+            record_corrupt_backup(verify, id, " is corrupt");
         } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
-            if (!afterwards) {
-                add_bad(verify, "", task->reason.data);
+            if (!second_pass) {
+                record_corrupt_backup(verify, "", task->reason.data);
             }
             nk_text_init(&task->reason, task->reason.data, task->reason.capacity);
             err = NK_OK;
@@ -186,7 +190,7 @@ static enum nk_err read_manifests(struct task *task, bool afterwards)
     return err;
 }
 
-static void collect_run(struct task *task)
+static void collect_objects_run(struct task *task)
 {
     struct verify *verify = task->job->state;
     const struct admin *admin = task->job->admin;
@@ -197,19 +201,19 @@ static void collect_run(struct task *task)
                           ? archive_find(backup_target(admin), id, &verify->archive, &task->reason)
                           : NK_OK;
     if (err == NK_OK) {
-        err = archive_catalogue_read(&verify->archive, &verify->catalogue, &task->reason);
+        err = archive_catalog_read(&verify->archive, &verify->catalog, &task->reason);
     }
     task->err = err == NK_OK ? read_manifests(task, false) : err;
 }
 
-static void collect(struct task *task)
+static void collect_objects(struct task *task)
 {
     ((struct verify *)task->job->state)->verifier.throttle = throttle_new(task->job->admin);
-    task_run_on_worker(task, collect_run, task_finish);
+    task_run_on_worker(task, collect_objects_run, task_finish);
 }
 
-/* Marks tell the next backup what to write again. */
-static enum nk_err mark(struct task *task)
+/* Updates the corruption marks, from which the next backup learns which objects to rewrite. */
+static enum nk_err update_corruption_marks(struct task *task)
 {
     const struct verify *verify = task->job->state;
     enum nk_err err = NK_OK;
@@ -217,89 +221,88 @@ static enum nk_err mark(struct task *task)
         const struct checked *checked = verify->verifier.objects.entries[i].value;
         char name[ARCHIVE_NAME_SIZE];
         archive_object_name(&checked->object, name);
-        bool marked = nk_map_get(&verify->catalogue.damaged, nk_bytes_of_string(name)) != NULL;
-        if (marked != checked->damaged) {
-            err = archive_object_mark(&verify->archive, name, checked->damaged, &task->reason);
+        bool marked = nk_map_get(&verify->catalog.corrupt, nk_bytes_of_string(name)) != NULL;
+        if (marked != checked->corrupt) {
+            err = archive_object_mark(&verify->archive, name, checked->corrupt, &task->reason);
         }
     }
     return err;
 }
 
-static void conclude_run(struct task *task)
+static void finish_verification_run(struct task *task)
 {
     struct verify *verify = task->job->state;
-    task->err = verify->verifier.damaged_count > 0 ? read_manifests(task, true) : NK_OK;
+    task->err = verify->verifier.corrupt_count > 0 ? read_manifests(task, true) : NK_OK;
     if (task->err == NK_OK &&
         strcmp(verify->archive.cluster_id,
                ownership_archive(task->job->admin->ownership)->cluster_id) == 0 &&
-        (task->err = mark(task)) == NK_OK) {
+        (task->err = update_corruption_marks(task)) == NK_OK) {
         gc_run(task, &verify->gc);
     }
 }
 
-static void concluded(struct task *task)
+static void report_verification(struct task *task)
 {
     struct job *job = task->job;
     const struct verify *verify = job->state;
     verifier_report_shards(job, verify->shards);
-    if (verify->bad_count == 0) {
+    if (verify->corrupt_backup_count == 0) {
         if (task_succeeded(task) && job->operation->backup_id[0] != '\0') {
-            job_set_message(job, "%s is good", job->operation->backup_id);
+            job_set_message(job, "%s is intact", job->operation->backup_id);
         } else if (task->err == NK_OK && verify->backup_count == 0) {
-            job_set_message(job, "nothing was verified: this cluster has made no backup");
+            job_set_message(job, "nothing to verify: this cluster has no backups");
         } else if (task->err == NK_OK) {
-            job_set_message(job, "backups of this cluster: %zu, all good", verify->backup_count);
+            job_set_message(job, "backups verified: %zu, all intact", verify->backup_count);
         }
         return;
     }
     char memory[ADMIN_TEXT_SIZE];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_add(&text, verify->first_bad);
-    if (verify->bad_count > 1) {
-        nk_text_add(&text, ", and ");
-        nk_text_add_u64(&text, verify->bad_count - 1);
-        nk_text_add(&text, " more (see the list)");
+    nk_text_add(&text, verify->first_error);
+    if (verify->corrupt_backup_count > 1) {
+        nk_text_printf(&text, ", and %" PRIu64 " more (see norikvctl backup list)",
+                       (uint64_t)(verify->corrupt_backup_count - 1));
     }
-    nk_text_add(&text, job->operation->n_damaged_shards > 0 ? "; damage in " : "");
+    nk_text_add(&text, job->operation->n_damaged_shards > 0 ? "; corruption in " : "");
     job_format_shards(job->operation->damaged_shards, job->operation->n_damaged_shards, &text);
     message_set_text(&job->operation->warning, task->reason.data);
     job_fail(job, "%s", memory);
 }
 
-static void record_conclusion(struct task *task)
+static void record_verification(struct task *task)
 {
     struct job *job = task->job;
     const struct verify *verify = job->state;
     const Norikv__Internal__V1__AdminState *record = admin_state(job->admin);
     if (task->err == NK_OK && verify->backup_count == 0 && record->good_backup_ms != 0) {
-        job_fail(job, "the backups of this cluster are gone from the target");
+        job_fail(job, "the backups of this cluster are missing from the target");
         return;
     }
-    gc_record(task, &verify->gc, concluded);
+    gc_record(task, &verify->gc, report_verification);
 }
 
-static void conclude(struct task *task)
+static void finish_verification(struct task *task)
 {
-    task_run_on_worker(task, conclude_run, record_conclusion);
+    task_run_on_worker(task, finish_verification_run, record_verification);
 }
 
-static void release(struct job *job)
+static void release_verification(struct job *job)
 {
     struct verify *verify = job->state;
     verifier_deinit(&verify->verifier);
-    archive_catalogue_deinit(&verify->catalogue);
+    archive_catalog_deinit(&verify->catalog);
 }
 
 static const struct step verify_steps[] = {
-    {.name = "reading the catalogue", .stage = 1, .begin = collect},
+    {.name = "reading the catalog", .stage = 1, .begin = collect_objects},
     {"verifying files", 1, verifier_count_tasks, VERIFIER_PARALLELISM, verifier_start_task, NULL},
-    {.name = "recording the result", .stage = 1, .begin = conclude},
+    {.name = "recording the result", .stage = 1, .begin = finish_verification},
     {0},
 };
 
 const struct job_type verify_job_type = {
     .steps = verify_steps,
     .state_size = sizeof(struct verify),
-    .release = release,
+    .release = release_verification,
 };

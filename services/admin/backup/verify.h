@@ -1,34 +1,40 @@
 #pragma once
 
-/* Reads the objects of backups and compares them with their hashes.  Their tables were compared
- * with their own checksums when they were copied, so this finds all damage since. */
+/* Verifies backups by comparing each object with its hash. The block checksums of the tables were
+ * checked when the backup was created, so this detects all corruption that has occurred since
+ * then. */
 
 #include "services/admin/backup/throttle.h"
 #include "services/admin/backup/archive/archive.h"
 
 #define VERIFIER_PARALLELISM ((size_t)4)
 
-/* A zeroed one is empty. */
+/* A zero-initialized verifier is empty. */
 struct verifier {
-    const struct archive *archive; /* borrowed */
-    struct throttle *throttle;     /* Owned. NULL if the check is not paced. */
-    struct nk_map objects;         /* name -> struct checked; each once */
-    size_t damaged_count;
+    const struct archive *archive;
+
+    /* Owned by the verifier. NULL if verification is not throttled. */
+    struct throttle *throttle;
+
+    /* Maps each distinct struct archive_object to its verification result. */
+    struct nk_map objects;
+    size_t corrupt_count;
 };
 
 void verifier_deinit(struct verifier *verifier);
 
-/* Adds the objects of a backup.  Any thread. */
+/* Adds the objects of a backup. May be called on any thread. */
 void verifier_add_backup(struct verifier *verifier, const Norikv__Internal__V1__Manifest *manifest);
 
-/* Of a step that checks them.  The state of the work begins with the check. */
+/* These two functions implement a step that verifies all objects. The verifier must be the first
+ * member of the job's state. */
 size_t verifier_count_tasks(struct job *job);
 void verifier_start_task(struct task *task);
 
-/* Afterwards: adds the shards of the backup that have damaged objects to `shards`, which has
- * NK_SHARDS_MAX places.  False: there are none.  Any thread. */
+/* Sets shards[i] for each shard of the backup that has a corrupt object, and returns whether there
+ * is any. `shards` has NK_SHARDS_MAX elements. May be called on any thread after the step. */
 bool verifier_find_corruption(const struct verifier *verifier,
                               const Norikv__Internal__V1__Manifest *manifest, bool *shards);
 
-/* Makes them the operation's damaged_shards. */
+/* Records the shards that are set in `shards` in the result of the operation. */
 void verifier_report_shards(struct job *job, const bool *shards);

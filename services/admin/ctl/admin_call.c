@@ -9,30 +9,34 @@
 #include "common/env_posix/env_posix.h"
 #include "common/base/backoff.h"
 
-#define TEXT_BYTES_MAX 1024
-#define TIMEOUT_MS     ((uint64_t)30000) /* another admin process has taken over by then */
-#define LOOK_FIRST_MS  10
-#define LOOK_LAST_MS   320
-#define BAR_WIDTH      24
+#define TEXT_BYTES_MAX       1024
+
+/* The default timeout is long enough for an admin failover. */
+#define TIMEOUT_MS           ((uint64_t)30000)
+#define POLL_INTERVAL_MIN_MS 10
+#define POLL_INTERVAL_MAX_MS 320
+#define BAR_WIDTH            24
 
 bool ctl_admin_begin(struct ctl_admin *command, const char *help, const struct ctl_option *options,
-                     size_t option_count, int argc, char **argv, int words_min, int words_max)
+                     size_t option_count, int argc, char **argv, int arguments_min,
+                     int arguments_max)
 {
     ctl_common_init(&command->common);
-    command->usual_timeout_ms = TIMEOUT_MS;
+    command->default_timeout_ms = TIMEOUT_MS;
     nk_arena_init(&command->arena, 64 * NK_KIB, 64 * NK_MIB);
-    (void)snprintf(command->retry_key, sizeof command->retry_key, "%016" PRIx64 "%016" PRIx64,
-                   env_posix_random_seed(), env_posix_random_seed());
+    (void)snprintf(command->idempotency_key, sizeof command->idempotency_key,
+                   "%016" PRIx64 "%016" PRIx64, env_posix_random_seed(), env_posix_random_seed());
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
-    if (!ctl_options_parse(options, option_count, argc, argv, &command->word_count, &reason)) {
-        ctl_admin_refuse(command, line);
+    if (!ctl_options_parse(options, option_count, argc, argv, &command->argument_count, &reason)) {
+        ctl_admin_usage_error(command, line);
     } else if (command->common.help) {
         (void)fputs(help, stdout);
-    } else if (command->word_count < words_min || command->word_count > words_max) {
-        ctl_admin_refuse(command, command->word_count < words_min ? "a word is missing; see --help"
-                                                                  : "too many words; see --help");
+    } else if (command->argument_count < arguments_min || command->argument_count > arguments_max) {
+        ctl_admin_usage_error(command, command->argument_count < arguments_min
+                                           ? "missing argument; see --help"
+                                           : "too many arguments; see --help");
     } else {
         return true;
     }
@@ -45,13 +49,14 @@ enum ctl_exit ctl_admin_end(struct ctl_admin *command)
     return command->exit;
 }
 
-void ctl_admin_refuse(struct ctl_admin *command, const char *what)
+void ctl_admin_usage_error(struct ctl_admin *command, const char *what)
 {
     command->exit = ctl_fail(command->name, what);
 }
 
-static void *call(struct ctl_admin *command, struct client client, const char *name,
-                  const ProtobufCMessage *request, const ProtobufCMessageDescriptor *type)
+static void *call_admin_method(struct ctl_admin *command, struct client client, const char *name,
+                               const ProtobufCMessage *request,
+                               const ProtobufCMessageDescriptor *type)
 {
     char path[64];
     (void)snprintf(path, sizeof path, "/norikv.v1.Admin/%s", name);
@@ -60,7 +65,7 @@ static void *call(struct ctl_admin *command, struct client client, const char *n
     struct nk_text reason;
     nk_text_init(&reason, line, sizeof line);
     client.timeout_ms =
-        command->common.timeout_ms != 0 ? client.timeout_ms : command->usual_timeout_ms;
+        command->common.timeout_ms != 0 ? client.timeout_ms : command->default_timeout_ms;
     ProtobufCMessage *response = NULL;
     enum client_result result = client_call(&client, &method, request, &response, NULL, &reason);
     if (result != CLIENT_OK) {
@@ -73,7 +78,8 @@ static void *call(struct ctl_admin *command, struct client client, const char *n
 void *ctl_admin_call(struct ctl_admin *command, const char *method, const ProtobufCMessage *request,
                      const ProtobufCMessageDescriptor *response)
 {
-    return call(command, ctl_client(&command->common, &command->arena), method, request, response);
+    return call_admin_method(command, ctl_client(&command->common, &command->arena), method,
+                             request, response);
 }
 
 /* ---- Operations ---- */
@@ -101,22 +107,24 @@ static void report_retry(const Norikv__V1__Operation *operation, bool clear_bar,
 
 static void print_result(struct ctl_admin *command, const Norikv__V1__Operation *operation)
 {
-    bool ended = operation->state >= NORIKV__V1__OPERATION__STATE__DONE;
+    bool finished = operation->state >= NORIKV__V1__OPERATION__STATE__DONE;
     bool failed =
-        ended && operation->state != (command->cancels ? NORIKV__V1__OPERATION__STATE__CANCELLED
-                                                       : NORIKV__V1__OPERATION__STATE__DONE);
+        finished && operation->state != (command->cancels ? NORIKV__V1__OPERATION__STATE__CANCELLED
+                                                          : NORIKV__V1__OPERATION__STATE__DONE);
     if (command->common.json) {
         ctl_json_message(&operation->base);
-    } else if (ended && !failed) {
+    } else if (finished && !failed) {
         (void)puts(operation->message);
-    } else if (!ended) {
-        (void)printf("operation %" PRIu64 "; " CTL_PROGRAM " operations %" PRIu64 " waits for it\n",
+    } else if (!finished) {
+        (void)printf("operation %" PRIu64 " is in progress; to wait for it, run " CTL_PROGRAM
+                     " operations %" PRIu64 "\n",
                      operation->id, operation->id);
     }
     if (failed) {
         char text[1024];
         (void)snprintf(text, sizeof text, "%s%s",
-                       command->cancels ? "too late, it has ended: " : "", operation->message);
+                       command->cancels ? "the operation has already finished: " : "",
+                       operation->message);
         (void)ctl_fail(command->name, text);
         command->exit = CTL_BAD;
     }
@@ -130,31 +138,35 @@ void ctl_admin_follow(struct ctl_admin *command, const Norikv__V1__Operation *op
     if (operation == NULL) {
         return;
     }
-    bool draws = isatty(STDERR_FILENO) != 0;
+    bool show_progress = isatty(STDERR_FILENO) != 0;
     Norikv__V1__OperationRequest request = NORIKV__V1__OPERATION_REQUEST__INIT;
     request.id = operation->id;
     struct client client = ctl_client(&command->common, &command->arena);
-    client.connect_ms = nk_max_u64(client.connect_ms, TIMEOUT_MS); /* its node may restart */
+
+    /* Allow time for the node to restart while the operation runs. */
+    client.connect_ms = nk_max_u64(client.connect_ms, TIMEOUT_MS);
     char retry_reason[TEXT_BYTES_MAX] = "";
     for (uint64_t polls = 0; operation != NULL && !command->no_wait &&
                              operation->state < NORIKV__V1__OPERATION__STATE__DONE;
          polls++) {
-        report_retry(operation, draws, retry_reason);
-        if (draws) {
+        report_retry(operation, show_progress, retry_reason);
+        if (show_progress) {
             draw_bar(operation);
         }
-        (void)poll(NULL, 0, (int)nk_backoff(LOOK_FIRST_MS, LOOK_LAST_MS, polls));
+        (void)poll(NULL, 0, (int)nk_backoff(POLL_INTERVAL_MIN_MS, POLL_INTERVAL_MAX_MS, polls));
         nk_arena_reset(&command->arena);
-        operation = call(command, client, "GetOperation", &request.base,
-                         &norikv__v1__operation__descriptor);
+        operation = call_admin_method(command, client, "GetOperation", &request.base,
+                                      &norikv__v1__operation__descriptor);
     }
-    if (draws) {
+    if (show_progress) {
         (void)fputs("\r\033[K", stderr);
     }
     if (operation != NULL) {
         print_result(command, operation);
     } else {
-        (void)fprintf(stderr, "it may go on: see " CTL_PROGRAM " operations %" PRIu64 "\n",
+        (void)fprintf(stderr,
+                      "the operation may still be running; see " CTL_PROGRAM " operations %" PRIu64
+                      "\n",
                       request.id);
     }
 }

@@ -1,6 +1,6 @@
 #pragma once
 
-/* What the commands share that the admin process answers. */
+/* Shared code for the commands that the admin process serves. */
 
 #include "proto/norikv/v1/admin.pb-c.h"
 
@@ -9,47 +9,59 @@
 #include "services/admin/ctl/output.h"
 
 struct ctl_admin {
-    const char *name; /* "backup create" */
+    /* The command name for error messages, such as "backup create". */
+    const char *name;
     struct ctl_common common;
     bool no_wait;
-    bool cancels;              /* the operation is to end as CANCELLED */
-    uint64_t usual_timeout_ms; /* without --timeout */
-    int word_count;
-    char retry_key[33]; /* the idempotency key of this command */
+
+    /* Set if the expected final state of the operation is CANCELLED. */
+    bool cancels;
+
+    /* The timeout to use if --timeout is not given. */
+    uint64_t default_timeout_ms;
+    int argument_count;
+
+    /* The idempotency key of this invocation. */
+    char idempotency_key[33];
     struct nk_arena arena;
-    enum ctl_exit exit; /* after a call that has returned false or NULL */
+
+    /* The exit status, which is set when a function returns false or NULL. */
+    enum ctl_exit exit;
 };
 
 #define CTL_ADMIN_HELP                                                                             \
-    "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR, else " CTL_ADDRESS_DEFAULT  \
+    "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR or " CTL_ADDRESS_DEFAULT     \
     "\n"                                                                                           \
-    "  --timeout TIME    how long to try for each answer; default 30s\n"                           \
-    "  --json            the answer as JSON, on one line\n" CTL_CREDENTIALS_HELP
+    "  --timeout TIME    timeout for each request; default 30s\n"                                  \
+    "  --json            print the result as one line of JSON\n" CTL_CREDENTIALS_HELP
 
 #define CTL_NO_WAIT_OPTION(command)                                                                \
     {                                                                                              \
         "--no-wait", CTL_OPTION_FLAG, &(command)->no_wait                                          \
     }
 #define CTL_NO_WAIT_HELP                                                                           \
-    "  --no-wait         print the id of the operation, and do not wait for it\n"
+    "  --no-wait         print the operation ID instead of waiting for the result\n"
 
-/* Takes the command line apart; between `words_min` and `words_max` words are left in `argv`.
- * False: there is nothing more to do.  The caller ends with ctl_admin_end in any case. */
+/* Parses the command line and leaves between `arguments_min` and `arguments_max` positional
+ * arguments in `argv`. Returns false after a usage error or --help. The caller must call
+ * ctl_admin_end in either case. */
 bool ctl_admin_begin(struct ctl_admin *command, const char *help, const struct ctl_option *options,
-                     size_t option_count, int argc, char **argv, int words_min, int words_max);
+                     size_t option_count, int argc, char **argv, int arguments_min,
+                     int arguments_max);
 enum ctl_exit ctl_admin_end(struct ctl_admin *command);
 
-/* Says what is wrong with the command line. */
-void ctl_admin_refuse(struct ctl_admin *command, const char *what);
+/* Prints a usage error and sets the exit status. */
+void ctl_admin_usage_error(struct ctl_admin *command, const char *what);
 
-/* The response lives until the end.  NULL: the reason has been printed. */
+/* Calls a method of the Admin service. The response is allocated from the command's arena. On
+ * failure, prints the error and returns NULL. */
 void *ctl_admin_call(struct ctl_admin *command, const char *method, const ProtobufCMessage *request,
                      const ProtobufCMessageDescriptor *response);
 
-/* Waits for the end of an operation, with a progress bar on a terminal, and prints it.  NULL is a
- * no-op. */
+/* Waits for an operation to finish and prints its result. Shows a progress bar on a terminal. Does
+ * nothing if `operation` is NULL. */
 void ctl_admin_follow(struct ctl_admin *command, const Norikv__V1__Operation *operation);
 
-/* The same for the operation that a method begins. */
+/* Calls a method that returns an operation, and passes the operation to ctl_admin_follow. */
 void ctl_admin_operate(struct ctl_admin *command, const char *method,
                        const ProtobufCMessage *request);

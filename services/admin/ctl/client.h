@@ -1,8 +1,8 @@
 #pragma once
 
-/* Calls of the public API (proto/norikv/v1) over gRPC, one after the other.  The client sends a
- * request again, within its time, after every failure that may pass: a node that restarts, a shard
- * without a leader, overload.  So a request that writes must have an idempotency key. */
+/* A synchronous gRPC client for the public API (proto/norikv/v1). Until the timeout expires, it
+ * retries after transient failures such as a node restart, a missing leader or overload. Write
+ * requests must therefore have an idempotency key. */
 
 #include <protobuf-c/protobuf-c.h>
 
@@ -12,30 +12,45 @@
 #include "services/admin/ctl/credentials.h"
 
 struct client {
-    const char *address; /* host:port of a gateway */
-    uint64_t timeout_ms; /* for one call, with all its attempts */
-    uint64_t connect_ms; /* for how much of it a connection may be refused */
+    /* The HOST:PORT of a gateway. */
+    const char *address;
+
+    /* The timeout for one call, including its retries. */
+    uint64_t timeout_ms;
+
+    /* How long to retry while connections are refused. */
+    uint64_t connect_ms;
     struct credential_files files;
-    struct nk_arena *arena; /* responses live in it */
+
+    /* Responses are allocated from this arena. */
+    struct nk_arena *arena;
 };
 
 enum client_result {
     CLIENT_OK,
-    CLIENT_CONDITION, /* a key has another version; a backup is not there; and so on */
-    CLIENT_REFUSED,   /* or not reached in time; nothing was written */
-    CLIENT_UNKNOWN,   /* no answer: a write may have happened or not */
+    /* A precondition failed, such as a version mismatch or a missing backup. */
+    CLIENT_CONDITION,
+    /* The request was rejected or could not be sent. Nothing was written. */
+    CLIENT_REJECTED,
+    /* No response was received, so a write may or may not have been applied. */
+    CLIENT_UNKNOWN,
 };
 
 struct client_method {
-    const char *path; /* "/norikv.v1.Kv/Put" */
+    /* The full method name, such as "/norikv.v1.Kv/Put". */
+    const char *path;
     const ProtobufCMessageDescriptor *response;
-    bool writes;  /* an answer that does not come leaves the outcome open */
-    bool streams; /* the call is ended after the first message */
+
+    /* Set if the method modifies data, so that a lost response leaves the outcome unknown. */
+    bool writes;
+
+    /* Set for a streaming method. The call is canceled after the first message. */
+    bool streams;
 };
 
-/* Calls the method.  On CLIENT_OK *out_response is a
- * message of the method's type, else `reason` has one line.  `out_http_port`, which may be NULL,
- * gets the port of the node's HTTP routes, 0 if the server does not name it. */
+/* Calls the method. On CLIENT_OK, sets *out_response to the response. Otherwise, `reason` holds a
+ * one-line error message. If `out_http_port` is not NULL, it receives the node's HTTP port, or 0 if
+ * the server does not report one. */
 enum client_result client_call(const struct client *client, const struct client_method *method,
                                const ProtobufCMessage *request, ProtobufCMessage **out_response,
                                uint16_t *out_http_port, struct nk_text *reason);

@@ -1,7 +1,8 @@
-/* The client side of gRPC: its only home (tests/tidy/symbols.py).
+/* Implements client.h. This is the only file in norikvctl that calls gRPC.
  *
- * Each attempt has a channel of its own.  A channel that could not connect waits before it tries
- * again, and only while a call polls it; a new one connects at once. */
+ * Each attempt uses a new channel. A channel that has failed to connect backs off before it
+ * reconnects, and makes progress only while a call polls it, whereas a new channel connects
+ * immediately. */
 
 #include "services/admin/ctl/client.h"
 
@@ -24,51 +25,59 @@
 #define BACKOFF_FIRST_MS ((uint64_t)20)
 #define BACKOFF_MAX_MS   ((uint64_t)500)
 
-/* What gRPC says if it cannot load them. */
+/* The error message with which gRPC reports that it cannot load the TLS files. */
 #define BAD_TLS_FILES    "empty address list"
 
 #define HTTP_PORT_KEY    "norikv-http-port"
 
-/* What one attempt came to. */
+/* The result of one attempt. */
 struct attempt {
     grpc_status_code status;
     grpc_slice details;
-    grpc_byte_buffer *message; /* NULL: there is none */
+
+    /* The response, or NULL. */
+    grpc_byte_buffer *message;
     uint16_t http_port;
 };
 
 enum failure {
-    FAILURE_CONDITION, /* the server's answer to if_match */
-    FAILURE_LASTING,   /* nothing was written, and another attempt would change nothing */
-    FAILURE_PASSING,   /* nothing was written, and another attempt may succeed */
-    FAILURE_CONNECT,   /* the same: there is no connection */
-    FAILURE_OPEN,      /* no answer: a write may have happened; another attempt may succeed */
+    /* A precondition such as if_match failed. */
+    FAILURE_CONDITION,
+    /* Nothing was written, and a retry would fail in the same way. */
+    FAILURE_PERMANENT,
+    /* Nothing was written, and a retry may succeed. */
+    FAILURE_TRANSIENT,
+    /* The connection failed. Nothing was written, and a retry may succeed. */
+    FAILURE_CONNECT,
+    /* No response was received. A write may have been applied, and a retry may succeed. */
+    FAILURE_OUTCOME_UNKNOWN,
 };
 
-/* How the text begins where the status alone does not tell.  The first four are the server's, the
- * others gRPC's own. */
+/* Message prefixes that distinguish failures with the same status code. The uppercase prefixes are
+ * part of the public protocol. The others come from gRPC, which has no codes for them. */
 static const struct {
     const char *text;
     enum failure failure;
 } failure_texts[] = {
-    {"NOT_LEADER", FAILURE_PASSING},        {"QUORUM_UNAVAILABLE", FAILURE_PASSING},
-    {"OVERLOADED", FAILURE_PASSING},        {"SHARD_QUARANTINED", FAILURE_LASTING},
-    {"RESTORING", FAILURE_LASTING},         {BAD_TLS_FILES, FAILURE_LASTING},
+    {"NOT_LEADER", FAILURE_TRANSIENT},      {"QUORUM_UNAVAILABLE", FAILURE_TRANSIENT},
+    {"OVERLOADED", FAILURE_TRANSIENT},      {"SHARD_QUARANTINED", FAILURE_PERMANENT},
+    {"RESTORING", FAILURE_PERMANENT},       {BAD_TLS_FILES, FAILURE_PERMANENT},
     {"failed to connect", FAILURE_CONNECT}, {"DNS resolution failed", FAILURE_CONNECT},
 };
 
-static void try(const struct client *client, const struct credentials *credentials,
-                const struct client_method *method, grpc_slice request, uint64_t timeout_ms,
-                struct attempt *out_attempt);
+static void run_attempt(const struct client *client, const struct credentials *credentials,
+                        const struct client_method *method, grpc_slice request, uint64_t timeout_ms,
+                        struct attempt *out_attempt);
 static grpc_channel *open_channel(const char *address, const struct credentials *credentials);
 static uint16_t find_http_port(const grpc_metadata_array *metadata);
-static enum failure classify(const struct attempt *attempt);
-static void explain(const struct client *client, const struct attempt *attempt,
-                    enum failure failure, struct nk_text *reason);
-static enum client_result take(const struct client *client, const struct client_method *method,
-                               const struct attempt *attempt, ProtobufCMessage **out_response,
-                               struct nk_text *reason);
-static void release(struct attempt *attempt);
+static enum failure classify_failure(const struct attempt *attempt);
+static void describe_failure(const struct client *client, const struct attempt *attempt,
+                             enum failure failure, struct nk_text *reason);
+static enum client_result decode_response(const struct client *client,
+                                          const struct client_method *method,
+                                          const struct attempt *attempt,
+                                          ProtobufCMessage **out_response, struct nk_text *reason);
+static void release_attempt(struct attempt *attempt);
 
 enum client_result client_call(const struct client *client, const struct client_method *method,
                                const ProtobufCMessage *request, ProtobufCMessage **out_response,
@@ -76,49 +85,52 @@ enum client_result client_call(const struct client *client, const struct client_
 {
     struct nk_config_address address;
     if (nk_config_address_parse(client->address, &address) != NK_OK) {
-        nk_text_add(reason, client->address);
-        nk_text_add(reason, ": an address is HOST:PORT");
-        return CLIENT_REFUSED;
+        nk_text_printf(reason, "%s: invalid address; expected HOST:PORT", client->address);
+        return CLIENT_REJECTED;
     }
     struct credentials credentials;
     if (!credentials_read(&client->files, &credentials, reason)) {
         credentials_deinit(&credentials);
-        return CLIENT_REFUSED;
+        return CLIENT_REJECTED;
     }
-    (void)setenv("GRPC_VERBOSITY", "NONE", 0); /* errors are told once, by us */
+
+    /* Suppress gRPC's own logging, because norikvctl reports errors itself. */
+    (void)setenv("GRPC_VERBOSITY", "NONE", 0);
     grpc_init();
     grpc_slice bytes = grpc_slice_malloc(protobuf_c_message_get_packed_size(request));
     (void)protobuf_c_message_pack(request, GRPC_SLICE_START_PTR(bytes));
 
     struct nk_clock clock = env_posix_clock();
     uint64_t start_us = nk_mono_us(&clock);
-    uint64_t passed_ms = 0;
+    uint64_t elapsed_ms = 0;
     uint64_t retry = 0;
-    bool is_open = false; /* an attempt may have written */
+
+    /* Set once any attempt may have been applied. */
+    bool outcome_unknown = false;
     enum client_result result = CLIENT_OK;
     for (bool again = true; again;) {
         uint64_t backoff_ms = nk_backoff(BACKOFF_FIRST_MS, BACKOFF_MAX_MS, retry++);
         struct attempt attempt;
-        try(client, &credentials, method, bytes, client->timeout_ms - passed_ms, &attempt);
-        passed_ms = (nk_mono_us(&clock) - start_us) / NK_US_PER_MS + backoff_ms;
+        run_attempt(client, &credentials, method, bytes, client->timeout_ms - elapsed_ms, &attempt);
+        elapsed_ms = (nk_mono_us(&clock) - start_us) / NK_US_PER_MS + backoff_ms;
         if (attempt.message != NULL) {
             nk_text_init(reason, reason->data, reason->capacity);
-            result = take(client, method, &attempt, out_response, reason);
+            result = decode_response(client, method, &attempt, out_response, reason);
             again = false;
         } else {
-            enum failure failure = classify(&attempt);
-            explain(client, &attempt, failure, reason);
-            is_open = is_open || failure == FAILURE_OPEN;
+            enum failure failure = classify_failure(&attempt);
+            describe_failure(client, &attempt, failure, reason);
+            outcome_unknown = outcome_unknown || failure == FAILURE_OUTCOME_UNKNOWN;
             result = failure == FAILURE_CONDITION ? CLIENT_CONDITION
-                     : is_open                    ? CLIENT_UNKNOWN
-                                                  : CLIENT_REFUSED;
-            again = failure >= FAILURE_PASSING && passed_ms < client->timeout_ms &&
-                    (failure != FAILURE_CONNECT || passed_ms < client->connect_ms);
+                     : outcome_unknown            ? CLIENT_UNKNOWN
+                                                  : CLIENT_REJECTED;
+            again = failure >= FAILURE_TRANSIENT && elapsed_ms < client->timeout_ms &&
+                    (failure != FAILURE_CONNECT || elapsed_ms < client->connect_ms);
         }
         if (out_http_port != NULL) {
             *out_http_port = attempt.http_port;
         }
-        release(&attempt);
+        release_attempt(&attempt);
         if (again) {
             (void)poll(NULL, 0, (int)backoff_ms);
         }
@@ -136,13 +148,13 @@ static void run_batch(grpc_call *call, grpc_completion_queue *queue, const grpc_
 {
     grpc_call_error error = grpc_call_start_batch(call, ops, count, NULL, NULL);
     NK_ASSERT(error == GRPC_CALL_OK);
-    /* Ends at the call's deadline.  Whether it went well, the status says. */
+    /* The wait is bounded by the call's deadline. Errors are reported through the call's status. */
     (void)grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_REALTIME), NULL);
 }
 
-static void try(const struct client *client, const struct credentials *credentials,
-                const struct client_method *method, grpc_slice request, uint64_t timeout_ms,
-                struct attempt *out_attempt)
+static void run_attempt(const struct client *client, const struct credentials *credentials,
+                        const struct client_method *method, grpc_slice request, uint64_t timeout_ms,
+                        struct attempt *out_attempt)
 {
     grpc_completion_queue *queue = grpc_completion_queue_create_for_next(NULL);
     grpc_channel *channel = open_channel(client->address, credentials);
@@ -151,7 +163,7 @@ static void try(const struct client *client, const struct credentials *credentia
     grpc_call *call =
         grpc_channel_create_call(channel, NULL, GRPC_PROPAGATE_DEFAULTS, queue,
                                  grpc_slice_from_static_string(method->path), NULL, deadline, NULL);
-    grpc_byte_buffer *message = grpc_raw_byte_buffer_create(&request, 1); /* sending empties it */
+    grpc_byte_buffer *message = grpc_raw_byte_buffer_create(&request, 1);
     grpc_metadata_array initial;
     grpc_metadata_array trailing;
     grpc_metadata_array_init(&initial);
@@ -175,7 +187,9 @@ static void try(const struct client *client, const struct credentials *credentia
     ops[4].data.recv_message.recv_message = &out_attempt->message;
     run_batch(call, queue, ops, NK_COUNT_OF(ops));
     out_attempt->http_port = find_http_port(&initial);
-    if (method->streams && out_attempt->message != NULL) { /* else the status says why not */
+
+    /* Cancel the stream after its first message. Without a message, wait for the error status. */
+    if (method->streams && out_attempt->message != NULL) {
         (void)grpc_call_cancel(call, NULL);
     }
     memset(ops, 0, sizeof ops);
@@ -199,7 +213,7 @@ static void try(const struct client *client, const struct credentials *credentia
 
 static grpc_channel *open_channel(const char *address, const struct credentials *credentials)
 {
-    /* A proxy of the environment is meant for the web, not for a node. */
+    /* Ignore HTTP proxies from the environment, which are intended for web traffic. */
     static char http_proxy[] = GRPC_ARG_ENABLE_HTTP_PROXY;
     static char local_pool[] = GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL;
     grpc_arg args[] = {
@@ -234,7 +248,7 @@ static uint16_t find_http_port(const grpc_metadata_array *metadata)
     return 0;
 }
 
-static void release(struct attempt *attempt)
+static void release_attempt(struct attempt *attempt)
 {
     if (attempt->message != NULL) {
         grpc_byte_buffer_destroy(attempt->message);
@@ -242,14 +256,14 @@ static void release(struct attempt *attempt)
     grpc_slice_unref(attempt->details);
 }
 
-/* ---- What it means ---- */
+/* ---- Interpreting the result ---- */
 
 static struct nk_bytes details_of(const struct attempt *attempt)
 {
     return nk_bytes_of(GRPC_SLICE_START_PTR(attempt->details), GRPC_SLICE_LENGTH(attempt->details));
 }
 
-static enum failure classify(const struct attempt *attempt)
+static enum failure classify_failure(const struct attempt *attempt)
 {
     for (size_t i = 0; i < NK_COUNT_OF(failure_texts); i++) {
         if (nk_bytes_starts_with(details_of(attempt), nk_bytes_of_string(failure_texts[i].text))) {
@@ -263,9 +277,9 @@ static enum failure classify(const struct attempt *attempt)
         return FAILURE_CONDITION;
     case GRPC_STATUS_UNAVAILABLE:
     case GRPC_STATUS_DEADLINE_EXCEEDED:
-        return FAILURE_OPEN;
+        return FAILURE_OUTCOME_UNKNOWN;
     default:
-        return FAILURE_LASTING;
+        return FAILURE_PERMANENT;
     }
 }
 
@@ -278,7 +292,7 @@ static bool has_text(const struct attempt *attempt, const char *text)
 static const char *hint_of(const struct client *client, const struct attempt *attempt)
 {
     if (has_text(attempt, "Ssl handshake failed")) {
-        return " (does the node have TLS, and is --ca-file its authority?)";
+        return " (check that the node uses TLS and that --ca-file contains its CA certificate)";
     }
     if (has_text(attempt, "Peer name")) {
         return " (--addr must be a name or an address in the node's certificate)";
@@ -289,54 +303,53 @@ static const char *hint_of(const struct client *client, const struct attempt *at
                    ? " (a node with tls.client_ca_file needs a valid --cert-file)"
                    : " (a node with TLS needs --ca-file)";
     }
-    return " (--addr names another node)";
+    return " (use --addr to select another node)";
 }
 
-/* One line: what the server says, or why there is no connection. */
-static void explain(const struct client *client, const struct attempt *attempt,
-                    enum failure failure, struct nk_text *reason)
+/* Sets `reason` to the server's error message or to the cause of the connection failure. */
+static void describe_failure(const struct client *client, const struct attempt *attempt,
+                             enum failure failure, struct nk_text *reason)
 {
     struct nk_bytes text = details_of(attempt);
-    if (nk_bytes_equal(text, nk_bytes_of_string("Deadline Exceeded"))) { /* the client's own */
-        if (reason->size == 0) { /* else an earlier attempt has the reason */
-            nk_text_add(reason, "no answer from ");
-            nk_text_add(reason, client->address);
-            nk_text_add(reason, " within ");
-            nk_text_add_u64(reason, client->timeout_ms);
-            nk_text_add(reason, " ms");
+
+    /* The client's own deadline has expired. */
+    if (nk_bytes_equal(text, nk_bytes_of_string("Deadline Exceeded"))) {
+        /* The error of an earlier attempt is more informative, if there is one. */
+        if (reason->size == 0) {
+            nk_text_printf(reason, "no response from %s within %" PRIu64 " ms", client->address,
+                           client->timeout_ms);
         }
         return;
     }
     nk_text_init(reason, reason->data, reason->capacity);
     if (nk_bytes_starts_with(text, nk_bytes_of_string(BAD_TLS_FILES))) {
         nk_text_add(reason,
-                    "--ca-file has no certificate, or --key-file is not the key of --cert-file");
+                    "--ca-file contains no certificate, or --key-file does not match --cert-file");
         return;
     }
     if (failure == FAILURE_CONNECT) {
-        /* "failed to connect to all addresses; last error: ...: Connection refused" */
+        /* Extract the cause from "failed to connect to all addresses; last error: ...: CAUSE". */
         for (size_t i = text.size; i > 1; i--) {
             if (text.data[i - 2] == ':' && text.data[i - 1] == ' ') {
                 text = nk_bytes_of(text.data + i, text.size - i);
                 break;
             }
         }
-        nk_text_add(reason, "cannot connect to ");
-        nk_text_add(reason, client->address);
-        nk_text_add(reason, ": ");
+        nk_text_printf(reason, "cannot connect to %s: ", client->address);
     }
     nk_text_add_escaped(reason, text);
     if (failure == FAILURE_CONNECT) {
         nk_text_add(reason, hint_of(client, attempt));
     } else if (attempt->status == GRPC_STATUS_UNAUTHENTICATED && client->files.token == NULL &&
                client->files.secret == NULL) {
-        nk_text_add(reason, " (--token-file, --secret-file)");
+        nk_text_add(reason, " (use --token-file or --secret-file)");
     }
 }
 
-static enum client_result take(const struct client *client, const struct client_method *method,
-                               const struct attempt *attempt, ProtobufCMessage **out_response,
-                               struct nk_text *reason)
+static enum client_result decode_response(const struct client *client,
+                                          const struct client_method *method,
+                                          const struct attempt *attempt,
+                                          ProtobufCMessage **out_response, struct nk_text *reason)
 {
     *out_response = NULL;
     grpc_byte_buffer_reader reader;
@@ -349,8 +362,8 @@ static enum client_result take(const struct client *client, const struct client_
         grpc_byte_buffer_reader_destroy(&reader);
     }
     if (*out_response == NULL) {
-        nk_text_add(reason, client->address);
-        nk_text_add(reason, " does not answer as a NoriKV node");
+        nk_text_printf(reason, "%s sent an invalid response; check that it is a NoriKV node",
+                       client->address);
         return CLIENT_UNKNOWN;
     }
     return CLIENT_OK;

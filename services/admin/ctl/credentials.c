@@ -6,7 +6,7 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
-static const char *variable(const char *name)
+static const char *nonempty_env(const char *name)
 {
     const char *value = getenv(name);
     return value != NULL && value[0] != '\0' ? value : NULL;
@@ -15,10 +15,10 @@ static const char *variable(const char *name)
 void credentials_from_environment(struct credential_files *out_files)
 {
     *out_files = (struct credential_files){
-        .ca = variable("NORIKVCTL_CA_FILE"),
-        .cert = variable("NORIKVCTL_CERT_FILE"),
-        .key = variable("NORIKVCTL_KEY_FILE"),
-        .token = variable("NORIKVCTL_TOKEN_FILE"),
+        .ca = nonempty_env("NORIKVCTL_CA_FILE"),
+        .cert = nonempty_env("NORIKVCTL_CERT_FILE"),
+        .key = nonempty_env("NORIKVCTL_KEY_FILE"),
+        .token = nonempty_env("NORIKVCTL_TOKEN_FILE"),
     };
 }
 
@@ -30,8 +30,7 @@ static bool read_pem(const char *path, struct nk_buf *out, struct nk_text *reaso
     bool read = env_posix_read_file(path, NK_MIB, out, reason) == NK_OK;
     nk_buf_append_u8(out, 0);
     if (read && strstr((const char *)out->data, "-----BEGIN ") == NULL) {
-        nk_text_add(reason, path);
-        nk_text_add(reason, ": it is no PEM file");
+        nk_text_printf(reason, "%s: not a PEM file", path);
         return false;
     }
     return read;
@@ -53,9 +52,7 @@ static bool read_token(const struct credential_files *files, char out_token[NK_T
                           : nk_token_parse(nk_buf_bytes(&file), out_token, &why);
     nk_buf_deinit(&file);
     if (err != NK_OK) {
-        nk_text_add(reason, path);
-        nk_text_add(reason, ": ");
-        nk_text_add(reason, memory);
+        nk_text_printf(reason, "%s: %s", path, memory);
     } else if (read && files->secret != NULL) {
         struct nk_clock clock = env_posix_clock();
         nk_proof_make(&secret, nk_wall_ms(&clock), out_token);
@@ -68,7 +65,7 @@ bool credentials_read(const struct credential_files *files, struct credentials *
 {
     *out = (struct credentials){.tls = files->tls || files->ca != NULL || files->cert != NULL};
     if ((files->cert == NULL) != (files->key == NULL)) {
-        nk_text_add(reason, "--cert-file and --key-file belong together");
+        nk_text_add(reason, "--cert-file and --key-file must be used together");
         return false;
     }
     if (files->secret != NULL || files->token != NULL) {

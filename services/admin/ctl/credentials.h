@@ -1,32 +1,42 @@
 #pragma once
 
-/* How norikvctl proves who it is, and knows the node.  Options name files, never what they have:
- * every user of a machine can read the arguments of a process. */
+/* Loads the credentials with which norikvctl and the node authenticate each other. Options take
+ * file names instead of secrets, because every local user can read the arguments of a process. */
 
 #include "common/base/buf.h"
 #include "common/secret/secret.h"
 
-/* NULL: not given. */
+/* A path is NULL if its option was not given. */
 struct credential_files {
-    const char *ca; /* with it or `cert`: TLS */
+    /* Setting `ca` or `cert` enables TLS. */
+    const char *ca;
     const char *cert;
     const char *key;
     const char *token;
-    const char *secret; /* counts before `token` */
-    bool tls;           /* with the authorities of the system, if there is no `ca` */
+
+    /* The cluster secret takes precedence over `token`. */
+    const char *secret;
+
+    /* Enables TLS. Without `ca`, the system's trusted certificates are used. */
+    bool tls;
 };
 
 struct credentials {
     bool tls;
-    struct nk_buf ca; /* PEM with a NUL; empty: none */
+
+    /* Each buffer holds NUL-terminated PEM data, or is empty. */
+    struct nk_buf ca;
     struct nk_buf cert;
     struct nk_buf key;
-    char authorization[sizeof "Bearer " + NK_TOKEN_SIZE]; /* the header's value; "": none */
+
+    /* The value of the Authorization header, or an empty string. */
+    char authorization[sizeof "Bearer " + NK_TOKEN_SIZE];
 };
 
 void credentials_from_environment(struct credential_files *out_files);
 
-/* False: `reason` says why not.  The caller ends with credentials_deinit in any case. */
+/* Reads the files. Returns false and appends to `reason` on failure. The caller must call
+ * credentials_deinit in either case. */
 bool credentials_read(const struct credential_files *files, struct credentials *out_credentials,
                       struct nk_text *reason);
 void credentials_deinit(struct credentials *credentials);

@@ -1,16 +1,20 @@
 #pragma once
 
-/* The commands of norikvctl.  Each gets the words behind its name and returns the exit code. */
+/* The commands of norikvctl. Each receives the arguments after its name and returns the exit
+ * status. */
 
 #define CTL_PROGRAM "norikvctl"
 
 enum ctl_exit {
     CTL_OK = 0,
-    CTL_BAD = 1,     /* the answer is no: no such key, another version, damage, not healthy */
-    CTL_FAILURE = 2, /* there is no answer: wrong usage, no connection, no such file */
+    /* A negative result, such as a missing key, a version mismatch, corruption or an unhealthy
+     * cluster. */
+    CTL_BAD = 1,
+    /* Any other error, such as invalid usage or a connection failure. */
+    CTL_FAILURE = 2,
 };
 
-/* Writes "norikvctl COMMAND: what" on standard error; returns CTL_FAILURE. */
+/* Prints "norikvctl COMMAND: WHAT" to standard error and returns CTL_FAILURE. */
 enum ctl_exit ctl_fail(const char *command, const char *what);
 
 enum ctl_exit ctl_put(int argc, char **argv);

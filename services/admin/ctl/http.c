@@ -3,7 +3,7 @@
 #include <curl/curl.h>
 #include <stdio.h>
 
-static size_t take_bytes(char *data, size_t size, size_t count, void *out)
+static size_t append_body(char *data, size_t size, size_t count, void *out)
 {
     nk_buf_append(out, nk_bytes_of(data, size * count));
     return size * count;
@@ -17,18 +17,22 @@ static void set_pem(CURL *transfer, CURLoption option, const struct nk_buf *text
     }
 }
 
-static bool get(const struct credentials *credentials, const char *url, uint64_t timeout_ms,
-                struct nk_buf *out)
+static bool perform_get(const struct credentials *credentials, const char *url, uint64_t timeout_ms,
+                        struct nk_buf *out)
 {
     char header[sizeof "Authorization: " + sizeof credentials->authorization];
     (void)snprintf(header, sizeof header, "Authorization: %s", credentials->authorization);
-    struct curl_slist *headers = curl_slist_append(NULL, header); /* an empty one is not sent */
+
+    /* libcurl omits a header whose value is empty. */
+    struct curl_slist *headers = curl_slist_append(NULL, header);
     CURL *transfer = curl_easy_init();
     (void)curl_easy_setopt(transfer, CURLOPT_URL, url);
-    (void)curl_easy_setopt(transfer, CURLOPT_PROXY, ""); /* not that of the environment */
+
+    /* Ignore proxies from the environment. */
+    (void)curl_easy_setopt(transfer, CURLOPT_PROXY, "");
     (void)curl_easy_setopt(transfer, CURLOPT_TIMEOUT_MS, (long)timeout_ms);
     (void)curl_easy_setopt(transfer, CURLOPT_HTTPHEADER, headers);
-    (void)curl_easy_setopt(transfer, CURLOPT_WRITEFUNCTION, take_bytes);
+    (void)curl_easy_setopt(transfer, CURLOPT_WRITEFUNCTION, append_body);
     (void)curl_easy_setopt(transfer, CURLOPT_WRITEDATA, out);
     set_pem(transfer, CURLOPT_CAINFO_BLOB, &credentials->ca);
     set_pem(transfer, CURLOPT_SSLCERT_BLOB, &credentials->cert);
@@ -43,14 +47,16 @@ bool http_get(const struct client *client, const struct nk_config_address *addre
               const char *path, struct nk_buf *out)
 {
     char memory[1];
-    struct nk_text ignored; /* the call over gRPC has read the same files */
+
+    /* Errors need not be reported, because the preceding gRPC call has read the same files. */
+    struct nk_text ignored;
     nk_text_init(&ignored, memory, sizeof memory);
     struct credentials credentials;
     bool read = credentials_read(&client->files, &credentials, &ignored);
     char url[512];
     (void)snprintf(url, sizeof url, address->ipv6 ? "%s://[%s]:%u%s" : "%s://%s:%u%s",
                    credentials.tls ? "https" : "http", address->host, address->port, path);
-    bool done = read && get(&credentials, url, client->timeout_ms, out);
+    bool done = read && perform_get(&credentials, url, client->timeout_ms, out);
     credentials_deinit(&credentials);
     return done;
 }

@@ -1,12 +1,12 @@
 #pragma once
 
-/* Reads a page of a node's HTTP port. */
+/* Fetches documents from a node's HTTP port. */
 
 #include "common/config/config.h"
 
 #include "services/admin/ctl/client.h"
 
-/* Appends the body of the response to GET `path`, whatever its status.  False: none came within the
- * client's time. */
+/* Appends the response body of GET `path` to `out`, regardless of the HTTP status. Returns false if
+ * no response arrived within the client's timeout. */
 bool http_get(const struct client *client, const struct nk_config_address *address,
               const char *path, struct nk_buf *out);

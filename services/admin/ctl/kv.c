@@ -7,7 +7,7 @@
 
 #include "common/secret/encoding.h"
 
-/* Of a response: a value of 1 MiB and little else. */
+/* The arena holds one response, which is at most slightly larger than a 1 MiB value. */
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))
 #define ARENA_BYTES_MAX   ((size_t)(8 * NK_MIB))
 
@@ -21,7 +21,7 @@ bool ctl_kv_begin(struct ctl_kv *command, const char *name, const char *help,
     ctl_common_init(&command->common);
     nk_buf_init(&command->key);
     nk_arena_init(&command->arena, ARENA_CHUNK_BYTES, ARENA_BYTES_MAX);
-    (void)snprintf(command->retry_key, sizeof command->retry_key, "%016llx%016llx",
+    (void)snprintf(command->idempotency_key, sizeof command->idempotency_key, "%016llx%016llx",
                    (unsigned long long)env_posix_random_seed(),
                    (unsigned long long)env_posix_random_seed());
 
@@ -36,9 +36,10 @@ bool ctl_kv_begin(struct ctl_kv *command, const char *name, const char *help,
         (void)fputs(help, stdout);
         *out_exit = CTL_OK;
     } else if (count == 0) {
-        (void)ctl_fail(command->name, "the key is missing; see --help");
+        (void)ctl_fail(command->name, "missing key; see --help");
     } else if (count > 1 + value_count_max) {
-        (void)ctl_fail(command->name, "too many words; a key or value with spaces needs quotes");
+        (void)ctl_fail(command->name,
+                       "too many arguments; quote keys and values that contain spaces");
     } else if (command->key_base64 && !nk_base64_decode(argv[0], &command->key)) {
         (void)ctl_fail(command->name, "the key is not valid base64");
     } else {
@@ -70,7 +71,7 @@ ProtobufCMessage *ctl_kv_call(struct ctl_kv *command, const struct client_method
         return response;
     }
     if (result == CLIENT_UNKNOWN && method->writes) {
-        nk_text_add(&reason, " (it may have been done nevertheless)");
+        nk_text_add(&reason, " (the write may still have been applied)");
     }
     (void)ctl_fail(command->name, line);
     *out_exit = result == CLIENT_CONDITION ? CTL_BAD : CTL_FAILURE;

@@ -1,6 +1,6 @@
 #pragma once
 
-/* What put, get and delete have in common: a key, a node to ask, and how a failure is told. */
+/* Shared code for the put, get and delete commands. */
 
 #include "proto/norikv/v1/kv.pb-c.h"
 
@@ -13,8 +13,12 @@ struct ctl_kv {
     struct ctl_common common;
     bool key_base64;
     struct nk_buf key;
-    const char *value;  /* the word behind the key; NULL: none */
-    char retry_key[33]; /* for idempotency_key: makes a retry of a write harmless */
+
+    /* The argument after the key, or NULL. */
+    const char *value;
+
+    /* The idempotency key, which makes it safe to retry a write. */
+    char idempotency_key[33];
     struct nk_arena arena;
 };
 
@@ -25,19 +29,19 @@ struct ctl_kv {
     }
 
 #define KV_HELP                                                                                    \
-    "  --key-base64      KEY is given as base64\n" CTL_COMMON_HELP "\n"                            \
-    "Keys and values are any bytes.  A key or value that begins with - goes behind --.\n"
+    "  --key-base64      interpret KEY as base64\n" CTL_COMMON_HELP "\n"                           \
+    "Keys and values are arbitrary bytes. Put -- before any that start with a dash.\n"
 
-/* Takes the command line apart.  False: there is nothing more to do but to end with *out_exit.  The
- * caller calls ctl_kv_end in every case. */
+/* Parses the command line. Returns false if the command should exit with *out_exit. The caller must
+ * call ctl_kv_end in either case. */
 bool ctl_kv_begin(struct ctl_kv *command, const char *name, const char *help,
                   const struct ctl_option *options, size_t option_count, int argc, char **argv,
                   int value_count_max, enum ctl_exit *out_exit);
 void ctl_kv_end(struct ctl_kv *command);
 
-/* Calls a method of norikv.v1.Kv.  NULL: it was told why not, and *out_exit is the exit code. */
+/* Calls a method of norikv.v1.Kv. On failure, prints the error, sets *out_exit and returns NULL. */
 ProtobufCMessage *ctl_kv_call(struct ctl_kv *command, const struct client_method *method,
                               const ProtobufCMessage *request, enum ctl_exit *out_exit);
 
-/* Of --json: writes the field "version"; NULL: nothing. */
+/* Writes the JSON field "version", unless `version` is NULL. */
 void ctl_kv_json_version(struct nk_json *json, const Norikv__V1__Version *version);

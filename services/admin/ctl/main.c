@@ -1,4 +1,4 @@
-/* norikvctl: what an operator asks and does from a terminal.  README.md has the commands. */
+/* The norikvctl program, which is the command-line client for users and operators. */
 
 #include <stdio.h>
 #include <string.h>
@@ -9,42 +9,45 @@
 #include "services/admin/ctl/options.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " COMMAND ...\n"
+    "Usage: norikvctl COMMAND [OPTION...] [ARGUMENT...]\n"
     "\n"
-    "  put KEY [VALUE]                      write a key; without VALUE: standard input\n"
-    "  get KEY                              print its value\n"
-    "  delete KEY                           remove it\n"
-    "  status                               nodes, shards, health, keys, bytes\n"
-    "  nodes                                where they are, how they are, what they lead\n"
-    "  shards                               who leads them and has replicas; --by node\n"
-    "  ok-to-stop NODE...                   check that every shard keeps a quorum without them\n"
-    "  transfer SHARD NODE                  make the node lead the shard\n"
-    "  transfer --from NODE                 other nodes lead all shards of the node\n"
-    "  move SHARD FROM TO                   move a replica of the shard to another node\n"
-    "  remove NODE                          a node that is gone for good leaves the cluster\n"
-    "  snapshot SHARD                       a backup of one shard\n"
+    "  put KEY [VALUE]                      write a key\n"
+    "  get KEY                              print the value of a key\n"
+    "  delete KEY                           delete a key\n"
+    "  status                               show the cluster's health\n"
+    "  nodes                                list the nodes\n"
+    "  shards                               list the shards with their leaders and replicas\n"
+    "  ok-to-stop NODE...                   check whether nodes can stop without loss of quorum\n"
+    "  transfer SHARD NODE                  make a node the leader of a shard\n"
+    "  transfer --from NODE                 move all leaders away from a node\n"
+    "  move SHARD FROM TO                   move a replica to another node\n"
+    "  remove NODE                          permanently remove a node from the cluster\n"
+    "  snapshot SHARD                       back up one shard\n"
     "  backup create|list|show|verify|delete|schedule\n"
-    "                                       backups of the cluster\n"
-    "  restore BACKUP                       into an empty cluster; --prefix: some keys\n"
-    "  operations [ID]                      backups and restores that run or have ended\n"
-    "  user add|set|list|rotate|remove      who may do what\n"
-    "  inspect sst|manifest|shard PATH...   what is in files of the store\n"
+    "                                       manage backups\n"
+    "  restore BACKUP                       restore a backup or a range of its keys\n"
+    "  operations [ID]                      list, wait for or cancel operations\n"
+    "  user add|set|list|rotate|remove      manage users and permissions\n"
+    "  inspect sst|manifest|shard|log PATH  print the contents of storage files\n"
+    "  help COMMAND                         show the help for a command\n"
+    "  --version                            print the version\n"
     "\n"
-    "  help COMMAND, --version\n"
+    "All commands except inspect connect to the node at --addr HOST:PORT, which defaults to\n"
+    "NORIKV_ADDR or " CTL_ADDRESS_DEFAULT ".\n"
     "\n"
-    "All but inspect ask the node at --addr HOST:PORT, else NORIKV_ADDR, "
-    "else\n" CTL_ADDRESS_DEFAULT ".\n"
+    "  --ca-file FILE       use TLS with this CA certificate (NORIKVCTL_CA_FILE)\n"
+    "  --tls                use TLS with the system's CA certificates\n"
+    "  --cert-file FILE     authenticate with this client certificate (NORIKVCTL_CERT_FILE)\n"
+    "  --key-file FILE      private key of the client certificate (NORIKVCTL_KEY_FILE)\n"
+    "  --token-file FILE    authenticate with this token (NORIKVCTL_TOKEN_FILE)\n"
+    "  --secret-file FILE   authenticate as an administrator with the cluster secret\n"
     "\n"
-    "  --ca-file FILE       TLS, and the node's certificate is of this authority; "
-    "NORIKVCTL_CA_FILE\n"
-    "  --tls                TLS, and it is of an authority that the system knows\n"
-    "  --cert-file FILE     a client certificate; NORIKVCTL_CERT_FILE\n"
-    "  --key-file FILE      its key; NORIKVCTL_KEY_FILE\n"
-    "  --token-file FILE    the token of a user; NORIKVCTL_TOKEN_FILE\n"
-    "  --secret-file FILE   the cluster's secret, in place of an administrator's token\n"
+    "Exit status: 0 on success; 1 if the key is missing, the version differs, data is corrupt\n"
+    "or the cluster is unhealthy; 2 on any other error.\n"
     "\n"
-    "Exit codes: 0 well; 1 the answer is no: no such key, another version, damage, not healthy;\n"
-    "2 no answer.\n";
+    "Examples:\n"
+    "  norikvctl put greeting hello\n"
+    "  norikvctl status --addr db1:7447\n";
 
 static const struct {
     const char *name;
@@ -60,12 +63,14 @@ static const struct {
     {"user", ctl_user},         {"ok-to-stop", ctl_ok_to_stop},
 };
 
-/* Fails if not all output could be written. */
+/* Flushes standard output, and turns a write error into CTL_FAILURE. */
 static enum ctl_exit finish(enum ctl_exit code)
 {
     bool written = fflush(stdout) == 0 && ferror(stdout) == 0;
-    if (!written && code != CTL_FAILURE) { /* else the command has already told a failure */
-        (void)fputs(CTL_PROGRAM ": standard output cannot be written\n", stderr);
+
+    /* After CTL_FAILURE, the command has already printed an error. */
+    if (!written && code != CTL_FAILURE) {
+        (void)fputs(CTL_PROGRAM ": failed to write to standard output\n", stderr);
     }
     return written ? code : CTL_FAILURE;
 }
@@ -93,9 +98,9 @@ int main(int argc, char **argv)
                                     : commands[i].run(argc - 2, argv + 2));
         }
     }
-    const char *what = command[0] == '\0'  ? "a command is missing"
-                       : command[0] == '-' ? "options belong behind the command: "
-                                           : "no such command: ";
+    const char *what = command[0] == '\0'  ? "missing command"
+                       : command[0] == '-' ? "options must follow the command: "
+                                           : "unknown command: ";
     (void)fprintf(stderr, CTL_PROGRAM ": %s%s; see " CTL_PROGRAM " --help\n", what, command);
     return CTL_FAILURE;
 }

@@ -17,7 +17,7 @@ bool ctl_options_parse(const struct ctl_option *options, size_t count, int argc,
                        int *out_count, struct nk_text *reason)
 {
     int words = 0;
-    bool only_words = false; /* after "--" */
+    bool only_words = false;
     for (int i = 0; i < argc; i++) {
         char *word = argv[i];
         if (only_words || word[0] != '-' || word[1] == '\0') {
@@ -37,7 +37,8 @@ bool ctl_options_parse(const struct ctl_option *options, size_t count, int argc,
     return true;
 }
 
-/* `word` is "--name" or "--name=value". */
+/* Parses one option. `word` is "--name" or "--name=value", and `next` is the following argument or
+ * NULL. */
 static bool parse_option(const struct ctl_option *options, size_t count, const char *word,
                          const char *next, bool *out_took_next, struct nk_text *reason)
 {
@@ -48,16 +49,14 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
         option++;
     }
     if (option == options + count) {
-        nk_text_add(reason, "no such option: ");
-        nk_text_add(reason, word);
-        nk_text_add(reason, " (keys and values that begin with - go behind --)");
+        nk_text_printf(
+            reason, "unknown option: %s (put -- before keys and values that start with -)", word);
         return false;
     }
     const char *value = word[name_size] == '=' ? word + name_size + 1 : NULL;
     if (option->type == CTL_OPTION_FLAG) {
         if (value != NULL) {
-            nk_text_add(reason, option->name);
-            nk_text_add(reason, " takes no value");
+            nk_text_printf(reason, "%s takes no value", option->name);
             return false;
         }
         *(bool *)option->value = true;
@@ -68,8 +67,7 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
         *out_took_next = true;
     }
     if (value == NULL) {
-        nk_text_add(reason, option->name);
-        nk_text_add(reason, " needs a value");
+        nk_text_printf(reason, "%s needs a value", option->name);
         return false;
     }
     if (option->type == CTL_OPTION_TEXT) {
@@ -79,8 +77,7 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
     if (option->type == CTL_OPTION_TEXTS) {
         struct ctl_texts *texts = option->value;
         if (texts->count == NK_COUNT_OF(texts->items)) {
-            nk_text_add(reason, option->name);
-            nk_text_add(reason, " is given more than 64 times");
+            nk_text_printf(reason, "%s was specified more than 64 times", option->name);
             return false;
         }
         texts->items[texts->count++] = value;
@@ -89,8 +86,7 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
     if (option->type == CTL_OPTION_COUNT) {
         uint64_t number;
         if (!nk_text_parse_u64(nk_bytes_of_string(value), &number) || number > UINT32_MAX) {
-            nk_text_add(reason, option->name);
-            nk_text_add(reason, " takes a whole number");
+            nk_text_printf(reason, "%s requires a non-negative integer", option->name);
             return false;
         }
         *(uint32_t *)option->value = (uint32_t)number;
@@ -100,12 +96,12 @@ static bool parse_option(const struct ctl_option *options, size_t count, const c
     if (is_version ? parse_version(value, option->value) : parse_duration(value, option->value)) {
         return true;
     }
-    nk_text_add(reason, option->name);
-    nk_text_add(reason, " ");
-    nk_text_add(reason, value);
-    nk_text_add(reason, is_version
-                            ? ": a version is TERM.INDEX, such as 1.42, or none for a missing key"
-                            : ": a time is a whole number with its unit: 500ms, 30s, 5m, 2h, 7d");
+    nk_text_printf(
+        reason, "%s %s%s", option->name, value,
+        is_version
+            ? ": invalid version; expected TERM.INDEX, such as 1.42, or none for a missing key"
+            : ": invalid duration; expected an integer with a unit, such as 500ms, 30s, 5m, 2h or "
+              "7d");
     return false;
 }
 

@@ -1,6 +1,6 @@
 #pragma once
 
-/* The words of a command line: options, which may stand anywhere before "--", and the rest. */
+/* Parses the command line. Options may appear anywhere before "--". */
 
 #include "services/admin/ctl/client.h"
 
@@ -8,16 +8,24 @@
 #define CTL_ADDRESS_VARIABLE   "NORIKV_ADDR"
 #define CTL_TIMEOUT_MS_DEFAULT ((uint64_t)5000)
 
-/* A gateway that restarts is back by then; without a node, a user waits that long for the error. */
+/* How long to retry a refused connection. The value is long enough for a gateway to restart, and
+ * short enough to report a wrong address promptly. */
 #define CTL_CONNECT_MS_DEFAULT ((uint64_t)2000)
 
 enum ctl_option_type {
-    CTL_OPTION_FLAG,     /* bool; takes no value */
-    CTL_OPTION_TEXT,     /* const char * */
-    CTL_OPTION_TEXTS,    /* struct ctl_texts: it may be given many times */
-    CTL_OPTION_COUNT,    /* uint32_t */
-    CTL_OPTION_DURATION, /* uint64_t, milliseconds: "500ms", "30s", "5m", "2h", "7d"; above 0 */
-    CTL_OPTION_VERSION,  /* struct ctl_version: "TERM.INDEX", or "none" for 0.0 */
+    /* Sets a bool and takes no value. */
+    CTL_OPTION_FLAG,
+    /* Sets a const char pointer. */
+    CTL_OPTION_TEXT,
+    /* Appends to a struct ctl_texts, and may be repeated. */
+    CTL_OPTION_TEXTS,
+    /* Sets a uint32_t. */
+    CTL_OPTION_COUNT,
+    /* Sets a uint64_t to a positive number of milliseconds, given as "500ms", "30s", "5m", "2h" or
+     * "7d". */
+    CTL_OPTION_DURATION,
+    /* Sets a struct ctl_version, given as "TERM.INDEX" or as "none" for 0.0. */
+    CTL_OPTION_VERSION,
 };
 
 struct ctl_texts {
@@ -32,23 +40,27 @@ struct ctl_version {
 };
 
 struct ctl_option {
-    const char *name; /* "--ttl" */
+    /* The name includes the dashes, as in "--ttl". */
+    const char *name;
     enum ctl_option_type type;
     void *value;
 };
 
-/* Writes the options' values and moves the other words to the front of `argv`; their number is
- * *out_count.  False: an option is wrong, `reason` says which. */
+/* Stores the option values, moves the positional arguments to the front of `argv`, and sets
+ * *out_count to their number. Returns false and appends to `reason` if an option is invalid. */
 bool ctl_options_parse(const struct ctl_option *options, size_t count, int argc, char **argv,
                        int *out_count, struct nk_text *reason);
 
-/* ---- What every command that asks a node has ---- */
+/* ---- Options of all commands that contact a node ---- */
 
 struct ctl_common {
-    const char *address; /* --addr, else NORIKV_ADDR, else the default */
-    uint64_t timeout_ms; /* --timeout; 0: not given */
-    bool json;           /* --json */
-    bool help;           /* --help */
+    /* The value of --addr, which defaults to NORIKV_ADDR and then to CTL_ADDRESS_DEFAULT. */
+    const char *address;
+
+    /* The value of --timeout, or 0 if it was not given. */
+    uint64_t timeout_ms;
+    bool json;
+    bool help;
     struct credential_files files;
 };
 
@@ -67,12 +79,12 @@ struct ctl_common {
     }
 
 #define CTL_COMMON_HELP                                                                            \
-    "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR, else " CTL_ADDRESS_DEFAULT  \
+    "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR or " CTL_ADDRESS_DEFAULT     \
     "\n"                                                                                           \
-    "  --timeout TIME    how long to try; default 5s, 2s if nothing listens there\n"               \
-    "  --json            the answer as JSON, on one line\n" CTL_CREDENTIALS_HELP
+    "  --timeout TIME    how long to retry; default 5s, or 2s if the connection is refused\n"      \
+    "  --json            print the result as one line of JSON\n" CTL_CREDENTIALS_HELP
 
-#define CTL_CREDENTIALS_HELP "TLS and credentials: see norikvctl --help.\n"
+#define CTL_CREDENTIALS_HELP "For TLS and authentication options, see norikvctl --help.\n"
 
 void ctl_common_init(struct ctl_common *common);
 struct client ctl_client(const struct ctl_common *common, struct nk_arena *arena);

@@ -75,15 +75,15 @@ void ctl_table_add_ranges(struct ctl_table *table, const uint32_t *numbers, size
         char memory[32];
         struct nk_text text;
         nk_text_init(&text, memory, sizeof memory);
-        nk_text_add(&text, first > 0 ? "," : "");
-        nk_text_add_u64(&text, numbers[first]);
+        nk_text_printf(&text, "%s%" PRIu64, first > 0 ? "," : "", (uint64_t)numbers[first]);
         if (i > first) {
-            nk_text_add(&text, "-");
-            nk_text_add_u64(&text, numbers[i]);
+            nk_text_printf(&text, "-%" PRIu64, (uint64_t)numbers[i]);
         }
         nk_buf_append(&table->cells, nk_bytes_of(text.data, text.size));
     }
-    ctl_table_add(table, count > 0 ? "" : "-"); /* the end of the cell */
+
+    /* This call also terminates the cell. */
+    ctl_table_add(table, count > 0 ? "" : "-");
 }
 
 void ctl_table_end(struct ctl_table *table)
@@ -145,7 +145,7 @@ const char *ctl_enum(const ProtobufCEnumDescriptor *type, int value, char out[CT
 
 static void json_fields(struct nk_json *json, const ProtobufCMessage *message);
 
-/* Value number `i` of a field. */
+/* Writes element `i` of a field. */
 static void json_value(struct nk_json *json, const ProtobufCFieldDescriptor *field,
                        const void *values, size_t i)
 {

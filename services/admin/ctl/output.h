@@ -1,12 +1,12 @@
 #pragma once
 
-/* How answers are printed: tables for people, --json for programs. */
+/* Formats output as tables or, with --json, as JSON. */
 
 #include <protobuf-c/protobuf-c.h>
 
 #include "common/service/json.h"
 
-/* An object on one line of standard output: begin, write its fields, end. */
+/* Start and finish a JSON object, which is printed on one line of standard output. */
 void ctl_json_begin(struct nk_json *json, struct nk_buf *memory);
 void ctl_json_end(struct nk_json *json);
 
@@ -16,29 +16,33 @@ void ctl_json_number(struct nk_json *json, const char *name, uint64_t number);
 void ctl_json_numbers(struct nk_json *json, const char *name, const uint32_t *numbers,
                       size_t count);
 
-/* All fields of a message by their names, on one line; the values of enums in lower case.  It has
- * only numbers, booleans, texts, enums and such messages. */
+/* Prints a message as one line of JSON, with enum values in lowercase. Supports only unsigned
+ * integer, boolean, string, enum and message fields. */
 void ctl_json_message(const ProtobufCMessage *message);
 
 #define CTL_CELL_SIZE ((size_t)32)
 
-/* For people; each returns `out`.  "1.5 GiB"; "2026-12-26 02:30:00" in UTC or "-"; "running". */
+/* These functions format a value for display and return `out`. Examples are "1.5 GiB", "2026-12-26
+ * 02:30:00" (in UTC, or "-" for 0) and "running". */
 const char *ctl_bytes(uint64_t bytes, char out[CTL_CELL_SIZE]);
 const char *ctl_time(uint64_t wall_ms, char out[CTL_CELL_SIZE]);
 const char *ctl_enum(const ProtobufCEnumDescriptor *type, int value, char out[CTL_CELL_SIZE]);
 
-/* Cells, row after row; the first row has the heads.  Each column is as wide as its widest cell. */
+/* A table whose cells are added row by row, starting with the header. Each column is as wide as its
+ * widest cell. */
 struct ctl_table {
     size_t column_count;
-    struct nk_buf cells; /* texts with their NULs */
+
+    /* The concatenated, NUL-terminated cells. */
+    struct nk_buf cells;
 };
 
 void ctl_table_init(struct ctl_table *table, size_t column_count);
 void ctl_table_add(struct ctl_table *table, const char *text);
 void ctl_table_add_number(struct ctl_table *table, uint64_t number);
 
-/* Numbers in rising order: "0-3,7"; "-": there are none. */
+/* Adds ascending numbers as ranges, such as "0-3,7", or "-" if `count` is 0. */
 void ctl_table_add_ranges(struct ctl_table *table, const uint32_t *numbers, size_t count);
 
-/* Prints and frees it. */
+/* Prints the table and frees its memory. */
 void ctl_table_end(struct ctl_table *table);

@@ -5,7 +5,7 @@
 
 #include "common/base/units.h"
 
-static bool copies(const Norikv__V1__ShardInfo *shard, const char *node_id)
+static bool is_receiving(const Norikv__V1__ShardInfo *shard, const char *node_id)
 {
     for (size_t i = 0; i < shard->n_copying; i++) {
         if (strcmp(shard->copying[i], node_id) == 0) {
@@ -25,22 +25,23 @@ static bool has_replica(const Norikv__V1__ShardInfo *shard, const char *node_id)
     return false;
 }
 
-/* Shards grow a few at a time.  Those that have fewer replicas than any that the node holds are
- * still to come. */
-static size_t count_to_come(const Norikv__V1__ClusterView *view, const char *node_id)
+/* Estimates how many more replicas the node will receive. Only a few shards are up-replicated at a
+ * time, so a shard counts as pending if it has fewer replicas than every shard that the node
+ * already holds. */
+static size_t count_pending_replicas(const Norikv__V1__ClusterView *view, const char *node_id)
 {
     size_t fewest = SIZE_MAX;
     for (size_t i = 0; i < view->n_shards; i++) {
         const Norikv__V1__ShardInfo *shard = view->shards[i];
-        if (has_replica(shard, node_id) && !copies(shard, node_id)) {
+        if (has_replica(shard, node_id) && !is_receiving(shard, node_id)) {
             fewest = nk_min_size(fewest, shard->n_replicas);
         }
     }
     size_t count = 0;
     for (size_t i = 0; i < view->n_shards && fewest != SIZE_MAX; i++) {
         const Norikv__V1__ShardInfo *shard = view->shards[i];
-        count +=
-            !has_replica(shard, node_id) && !copies(shard, node_id) && shard->n_replicas < fewest;
+        count += !has_replica(shard, node_id) && !is_receiving(shard, node_id) &&
+                 shard->n_replicas < fewest;
     }
     return count;
 }
@@ -52,7 +53,7 @@ static void add_line(struct nk_buf *out, const char *prefix, const char *line)
     nk_buf_append(out, nk_bytes_of_string("\n"));
 }
 
-void ctl_repair_add(const Norikv__V1__ClusterView *view, const char *prefix, struct nk_buf *out)
+void ctl_format_repairs(const Norikv__V1__ClusterView *view, const char *prefix, struct nk_buf *out)
 {
     char line[200];
     size_t lost = 0;
@@ -61,13 +62,13 @@ void ctl_repair_add(const Norikv__V1__ClusterView *view, const char *prefix, str
         size_t copying = 0;
         size_t held = 0;
         for (size_t j = 0; j < view->n_shards; j++) {
-            bool gets_it = copies(view->shards[j], node_id);
+            bool gets_it = is_receiving(view->shards[j], node_id);
             copying += gets_it;
             held += !gets_it && has_replica(view->shards[j], node_id);
         }
         if (copying > 0) {
-            (void)snprintf(line, sizeof line, "%s copies shards: %zu of %zu are there", node_id,
-                           held, held + copying + count_to_come(view, node_id));
+            (void)snprintf(line, sizeof line, "%s is receiving replicas: %zu of %zu complete",
+                           node_id, held, held + copying + count_pending_replicas(view, node_id));
             add_line(out, prefix, line);
         }
     }
@@ -75,8 +76,8 @@ void ctl_repair_add(const Norikv__V1__ClusterView *view, const char *prefix, str
         lost += view->shards[i]->lost > 0 && view->shards[i]->n_copying == 0;
     }
     if (lost > 0) {
-        (void)snprintf(line, sizeof line, "%zu shards wait for a node that takes a lost copy",
-                       lost);
+        (void)snprintf(line, sizeof line,
+                       "%zu shards are waiting for a node to replace a lost replica", lost);
         add_line(out, prefix, line);
     }
 }

@@ -6,5 +6,6 @@
 
 #include "services/admin/ctl/view.h"
 
-/* Appends a sentence for each repair, each with its line end and `prefix` before it. */
-void ctl_repair_add(const Norikv__V1__ClusterView *view, const char *prefix, struct nk_buf *out);
+/* Appends one line for each repair in progress, starting with `prefix`. */
+void ctl_format_repairs(const Norikv__V1__ClusterView *view, const char *prefix,
+                        struct nk_buf *out);

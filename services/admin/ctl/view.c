@@ -12,12 +12,14 @@
 #include "services/admin/ctl/output.h"
 
 #define ARENA_CHUNK_BYTES ((size_t)(256 * NK_KIB))
-#define ARENA_BYTES_MAX   ((size_t)(256 * NK_MIB)) /* 65536 shards with seven replicas */
+
+/* The limit is sufficient for 65,536 shards with seven replicas each. */
+#define ARENA_BYTES_MAX   ((size_t)(256 * NK_MIB))
 #define TEXT_BYTES_MAX    1024
 #define WATCH_MS          1000
 
-/* Asks once and prints the answer. */
-static enum ctl_exit tell(const struct ctl_view_command *command)
+/* Fetches and prints the view once. */
+static enum ctl_exit fetch_and_print_view(const struct ctl_view_command *command)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Meta/WatchCluster",
@@ -36,7 +38,8 @@ static enum ctl_exit tell(const struct ctl_view_command *command)
     enum client_result result =
         client_call(&client, &method, &request.base, &response, &view.http_port, &reason);
     if (command->watch && isatty(STDOUT_FILENO)) {
-        (void)fputs("\033[H\033[2J", stdout); /* the top of an empty screen */
+        /* Move the cursor to the top and clear the screen. */
+        (void)fputs("\033[H\033[2J", stdout);
     }
     enum ctl_exit code = CTL_FAILURE;
     if (result == CLIENT_OK) {
@@ -67,7 +70,7 @@ bool ctl_view_begin(struct ctl_view_command *command, const struct ctl_option *o
         return false;
     }
     if (count > 0) {
-        *out_exit = ctl_fail(command->name, "it takes options only");
+        *out_exit = ctl_fail(command->name, "unexpected argument; see --help");
         return false;
     }
     return true;
@@ -75,25 +78,25 @@ bool ctl_view_begin(struct ctl_view_command *command, const struct ctl_option *o
 
 enum ctl_exit ctl_view_show(const struct ctl_view_command *command)
 {
-    enum ctl_exit code = tell(command);
+    enum ctl_exit code = fetch_and_print_view(command);
     while (command->watch && fflush(stdout) == 0) {
         (void)poll(NULL, 0, WATCH_MS);
-        code = tell(command);
+        code = fetch_and_print_view(command);
     }
     return code;
 }
 
-bool ctl_view_page(const struct ctl_view_command *command, const struct ctl_view *view,
-                   const char *http_address, const char *path, struct nk_buf *out)
+bool ctl_view_fetch_page(const struct ctl_view_command *command, const struct ctl_view *view,
+                         const char *http_address, const char *path, struct nk_buf *out)
 {
-    struct nk_config_address place;
+    struct nk_config_address endpoint;
     const char *address = http_address != NULL ? http_address : command->common.address;
     const struct client client = ctl_client(&command->common, NULL);
-    bool found = nk_config_address_parse(address, &place) == NK_OK;
+    bool found = nk_config_address_parse(address, &endpoint) == NK_OK;
     if (http_address == NULL && view->http_port != 0) {
-        place.port = view->http_port;
+        endpoint.port = view->http_port;
     }
-    found = found && http_get(&client, &place, path, out);
+    found = found && http_get(&client, &endpoint, path, out);
     nk_buf_append_u8(out, 0);
     return found;
 }
@@ -102,7 +105,7 @@ void ctl_view_health(const struct ctl_view_command *command, const struct ctl_vi
                      const char *http_address, struct ctl_health *out_health)
 {
     struct nk_buf page = {0};
-    bool fetched = ctl_view_page(command, view, http_address, "/health", &page);
+    bool fetched = ctl_view_fetch_page(command, view, http_address, "/health", &page);
     ctl_health_parse(nk_bytes_of(page.data, fetched ? page.size - 1 : 0), out_health);
     nk_buf_deinit(&page);
 }
@@ -111,8 +114,8 @@ void ctl_view_node_json(struct nk_json *json, const struct ctl_health_node *node
 {
     if (node->described) {
         ctl_json_number(json, "sync_us", node->sync_us);
-        ctl_json_text(json, "degraded_reason", node->trouble);
-        ctl_json_text(json, "corrupt_shards", node->damaged);
+        ctl_json_text(json, "degraded_reason", node->degraded_reason);
+        ctl_json_text(json, "corrupt_shards", node->corrupt_shards);
         nk_json_name(json, "conditions");
         nk_json_open(json, '[');
         for (size_t i = 0; i < node->condition_count; i++) {
@@ -189,7 +192,7 @@ Norikv__V1__ClusterView ctl_view_with_registered_nodes(const Norikv__V1__Cluster
     return result;
 }
 
-bool ctl_view_all_nodes(const Norikv__V1__ClusterView *cluster)
+bool ctl_view_all_nodes_up(const Norikv__V1__ClusterView *cluster)
 {
     for (size_t i = 0; i < cluster->n_nodes; i++) {
         const char *role = cluster->nodes[i]->role;

@@ -1,28 +1,29 @@
-/* Flush and compaction of one shard: each replica is asked until it has done it. */
+/* Each replica is polled until it has completed the flush or compaction. */
 
 #include "services/admin/jobs/maintenance.h"
 
 #include <stdio.h>
 
-#define PATIENCE_US (10 * NK_US_PER_SEC) /* for a replica that does not answer */
+/* How long to wait for an unresponsive replica. */
+#define REPLICA_TIMEOUT_US (10 * NK_US_PER_SEC)
 
-static void ended(struct task *task)
+static void report_maintenance_result(struct task *task)
 {
     struct job *job = task->job;
     if (task_succeeded(task)) {
-        job_set_message(job, "shard %u is %s on all its replicas", job->order->shard,
+        job_set_message(job, "shard %u was %s on all replicas", job->record->shard,
                         job->operation->kind == KIND(FLUSH) ? "flushed" : "compacted");
     }
 }
 
-static void ask_replicas(struct task *task)
+static void call_replicas(struct task *task)
 {
     struct job *job = task->job;
     const Norikv__Internal__V1__ReadPoint *point =
         task_succeeded(task) ? task_response(task, &norikv__internal__v1__read_point__descriptor)
                              : NULL;
     if (point != NULL && point->never_written) {
-        job_set_message(job, "shard %u has never been written", job->order->shard);
+        job_set_message(job, "shard %u has never been written", job->record->shard);
         return;
     }
     Norikv__Internal__V1__TreeRequest request = NORIKV__INTERNAL__V1__TREE_REQUEST__INIT;
@@ -30,24 +31,24 @@ static void ask_replicas(struct task *task)
     for (size_t i = 0; point != NULL && i < point->n_nodes; i++) {
         struct nk_call call = {
             .callee = NK_CALLEE_SHARDHOST,
-            .shard = job->order->shard,
+            .shard = job->record->shard,
             .op = job->operation->kind == KIND(FLUSH) ? SHARD_OP(FLUSH) : SHARD_OP(COMPACT),
-            .patience_us = PATIENCE_US,
+            .patience_us = REPLICA_TIMEOUT_US,
             .polls = true,
         };
         (void)snprintf(call.node_id, sizeof call.node_id, "%s", point->nodes[i]);
         request.index = point->index;
-        task_call(task, call, &request.base, ended);
+        task_call(task, call, &request.base, report_maintenance_result);
     }
 }
 
-static void begin(struct task *task)
+static void start_maintenance(struct task *task)
 {
-    task_read_point(task, task->job->order->shard, false, ask_replicas);
+    task_read_point(task, task->job->record->shard, false, call_replicas);
 }
 
 static const struct step steps[] = {
-    {.name = "waiting for the replicas", .stage = 1, .begin = begin},
+    {.name = "waiting for the replicas", .stage = 1, .begin = start_maintenance},
     {0},
 };
 

@@ -2,10 +2,14 @@
 
 #include "common/base/alloc.h"
 
-#define WAITING_MAX      ((size_t)16)
-#define ENDED_MAX        ((size_t)64)
-#define RECORD_BYTES_MAX ((size_t)(256 * NK_KIB)) /* then fewer are kept that have ended */
-#define YIELD_US         NK_US_PER_SEC /* to another admin process that has taken the operation */
+#define UNFINISHED_MAX    ((size_t)16)
+#define FINISHED_MAX      ((size_t)64)
+
+/* Finished operations are pruned early if the admin state exceeds this size. */
+#define RECORD_BYTES_MAX  ((size_t)(256 * NK_KIB))
+
+/* How long to wait before starting an operation after another admin process has taken one over. */
+#define TAKEOVER_DELAY_US NK_US_PER_SEC
 
 typedef Norikv__Internal__V1__JobRecord job_record;
 
@@ -66,8 +70,9 @@ bool job_queue_uses_worker(const struct job_queue *queue)
     return job_uses_worker(queue->job) || job_uses_worker(queue->overtaking_job);
 }
 
-/* The first one that has not ended; they end in their order, unless they are cancelled. */
-static size_t first_open(const Norikv__Internal__V1__AdminState *record, size_t *out_count)
+/* Returns the index of the first unfinished operation, and counts all unfinished operations. */
+static size_t find_first_unfinished(const Norikv__Internal__V1__AdminState *record,
+                                    size_t *out_count)
 {
     size_t first = record->n_jobs;
     *out_count = 0;
@@ -83,14 +88,14 @@ static size_t first_open(const Norikv__Internal__V1__AdminState *record, size_t 
 job_record *job_queue_add(struct admin *admin, Norikv__V1__Operation__Kind kind, uint64_t token)
 {
     Norikv__Internal__V1__AdminState *record = admin_state(admin);
-    size_t open_count;
-    (void)first_open(record, &open_count);
-    if (open_count >= WAITING_MAX) {
+    size_t unfinished_count;
+    (void)find_first_unfinished(record, &unfinished_count);
+    if (unfinished_count >= UNFINISHED_MAX) {
         return NULL;
     }
     for (size_t i = 0; i < record->n_jobs;) {
         if (operation_is_finished(record->jobs[i]->operation) &&
-            (record->n_jobs - open_count >= ENDED_MAX ||
+            (record->n_jobs - unfinished_count >= FINISHED_MAX ||
              protobuf_c_message_get_packed_size(&record->base) > RECORD_BYTES_MAX)) {
             message_remove(&record->jobs, &record->n_jobs, i);
         } else {
@@ -102,29 +107,29 @@ job_record *job_queue_add(struct admin *admin, Norikv__V1__Operation__Kind kind,
     operation.kind = kind;
     operation.state = STATE(WAITING);
     operation.created_ms = nk_wall_ms(&admin->env->clock);
-    job_record order = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
-    order.operation = &operation;
-    order.token = token;
-    message_append(&record->jobs, &record->n_jobs, message_copy(&order.base));
+    job_record entry = NORIKV__INTERNAL__V1__JOB_RECORD__INIT;
+    entry.operation = &operation;
+    entry.token = token;
+    message_append(&record->jobs, &record->n_jobs, message_copy(&entry.base));
     job_record *added = record->jobs[record->n_jobs - 1];
     admin->queue->hooks->added(admin, added->operation);
     (void)system_record_save(admin->state);
     return added;
 }
 
-Norikv__V1__Operation *job_queue_progress(const struct admin *admin, const job_record *order)
+Norikv__V1__Operation *job_queue_progress(const struct admin *admin, const job_record *entry)
 {
     const struct job *running[] = {admin->queue->job, admin->queue->overtaking_job};
     for (size_t i = 0; i < NK_COUNT_OF(running); i++) {
-        if (job_is_attached(running[i]) && running[i]->operation->id == order->operation->id) {
+        if (job_is_attached(running[i]) && running[i]->operation->id == entry->operation->id) {
             return running[i]->operation;
         }
     }
-    return order->operation;
+    return entry->operation;
 }
 
-static void set_ended(struct admin *admin, Norikv__V1__Operation *operation,
-                      Norikv__V1__Operation__State state)
+static void set_final_state(struct admin *admin, Norikv__V1__Operation *operation,
+                            Norikv__V1__Operation__State state)
 {
     operation->state = state;
     operation->ended_ms = nk_wall_ms(&admin->env->clock);
@@ -133,34 +138,34 @@ static void set_ended(struct admin *admin, Norikv__V1__Operation *operation,
     message_set_text(&operation->step, "");
 }
 
-void job_queue_cancel(struct admin *admin, job_record *order)
+void job_queue_cancel(struct admin *admin, job_record *entry)
 {
-    if (operation_is_finished(order->operation) || order->cancelled) {
+    if (operation_is_finished(entry->operation) || entry->cancelled) {
         return;
     }
-    order->cancelled = true;
-    if (order->operation->state == STATE(WAITING)) {
-        set_ended(admin, order->operation, STATE(CANCELLED));
-        message_set_text(&order->operation->message, JOB_CANCELED_TEXT);
+    entry->cancelled = true;
+    if (entry->operation->state == STATE(WAITING)) {
+        set_final_state(admin, entry->operation, STATE(CANCELLED));
+        message_set_text(&entry->operation->message, JOB_CANCELED_TEXT);
     }
     (void)system_record_save(admin->state);
 }
 
-static void end_work(struct admin *admin, struct job *job)
+static void finish_job(struct admin *admin, struct job *job)
 {
     Norikv__V1__Operation *operation = job->operation;
 
-    set_ended(admin, operation,
-              !job->order->failed   ? STATE(DONE)
-              : job->order->aborted ? STATE(CANCELLED)
-                                    : STATE(FAILED));
+    set_final_state(admin, operation,
+                    !job->record->failed   ? STATE(DONE)
+                    : job->record->aborted ? STATE(CANCELLED)
+                                           : STATE(FAILED));
     admin->queue->hooks->finishing(admin, job);
     job_save(job);
     bool failed = operation->state == STATE(FAILED);
-    nk_counter_add(&admin->queue->done[operation->kind], !job->order->failed);
+    nk_counter_add(&admin->queue->done[operation->kind], !job->record->failed);
     nk_counter_add(&admin->queue->failed[operation->kind], failed);
     NK_LOG_AT(&admin->env->log, failed || operation->warning[0] != '\0' ? NK_LOG_WARN : NK_LOG_INFO,
-              "admin.operations", failed ? "an operation has failed" : "an operation has ended",
+              "admin.operations", failed ? "operation failed" : "operation finished",
               NK_LOG_NUMBER("id", operation->id), NK_LOG_TEXT("kind", kind_names[operation->kind]),
               NK_LOG_TEXT("backup_id", operation->backup_id),
               NK_LOG_TEXT("message", operation->message),
@@ -176,31 +181,31 @@ static const struct job_type *find_job_type(const struct admin *admin,
     return known ? admin->queue->types[operation->kind] : NULL;
 }
 
-static struct job *start_operation(struct admin *admin, const job_record *order)
+static struct job *start_operation(struct admin *admin, const job_record *entry)
 {
-    const Norikv__V1__Operation *operation = order->operation;
+    const Norikv__V1__Operation *operation = entry->operation;
     nk_log_info(&admin->env->log, "admin.operations",
-                operation->state == STATE(WAITING) ? "an operation begins" : "an operation goes on",
+                operation->state == STATE(WAITING) ? "operation started" : "operation resumed",
                 NK_LOG_NUMBER("id", operation->id),
                 NK_LOG_TEXT("kind", kind_names[operation->kind]),
                 NK_LOG_TEXT("backup_id", operation->backup_id));
-    return job_start(admin, find_job_type(admin, operation), order);
+    return job_start(admin, find_job_type(admin, operation), entry);
 }
 
-static void begin_next(struct admin *admin)
+static void start_next_job(struct admin *admin)
 {
     const Norikv__Internal__V1__AdminState *record = admin_state(admin);
-    size_t open_count;
-    size_t first = first_open(record, &open_count);
-    if (open_count > 0 && find_job_type(admin, record->jobs[first]->operation) != NULL) {
+    size_t unfinished_count;
+    size_t first = find_first_unfinished(record, &unfinished_count);
+    if (unfinished_count > 0 && find_job_type(admin, record->jobs[first]->operation) != NULL) {
         admin->queue->hooks->starting(admin);
         admin->queue->job = start_operation(admin, record->jobs[first]);
     }
 }
 
 /* Starts the first queued operation that does not need the target. Operations that use the target
- * must run in order, because a sweep relies on that (archive/FORMAT.md). */
-static void begin_overtaking(struct admin *admin)
+ * must run in order, because a sweep relies on that (backup/archive/FORMAT.md). */
+static void start_overtaking_job(struct admin *admin)
 {
     const Norikv__Internal__V1__AdminState *record = admin_state(admin);
     for (size_t i = 0; i < record->n_jobs && admin->queue->overtaking_job == NULL; i++) {
@@ -212,17 +217,17 @@ static void begin_overtaking(struct admin *admin)
     }
 }
 
-/* Advances *work. When the operation has ended, records its result and sets *work to NULL. */
-static void advance_work(struct admin *admin, struct job **job, uint64_t *next_us)
+/* Advances *job. When the operation has finished, records its result and sets *job to NULL. */
+static void advance_job(struct admin *admin, struct job **job, uint64_t *next_us)
 {
     if (*job == NULL || !job_tick(*job, next_us)) {
         return;
     }
     if (job_is_attached(*job)) {
-        end_work(admin, *job);
+        finish_job(admin, *job);
     } else {
         admin->queue->next_start_us =
-            nk_max_u64(admin->queue->next_start_us, admin_now_us(admin) + YIELD_US);
+            nk_max_u64(admin->queue->next_start_us, admin_now_us(admin) + TAKEOVER_DELAY_US);
     }
     job_free(job);
 }
@@ -230,8 +235,8 @@ static void advance_work(struct admin *admin, struct job **job, uint64_t *next_u
 uint64_t job_queue_tick(struct admin *admin)
 {
     uint64_t next_us = UINT64_MAX;
-    advance_work(admin, &admin->queue->job, &next_us);
-    advance_work(admin, &admin->queue->overtaking_job, &next_us);
+    advance_job(admin, &admin->queue->job, &next_us);
+    advance_job(admin, &admin->queue->overtaking_job, &next_us);
     bool blocked =
         admin->queue->job != NULL && admin->queue->hooks->poll_blocked(admin, admin->queue->job);
     if (admin_state(admin) == NULL || admin_now_us(admin) < admin->queue->next_start_us ||
@@ -239,9 +244,9 @@ uint64_t job_queue_tick(struct admin *admin)
         return next_us;
     }
     if (admin->queue->job == NULL) {
-        begin_next(admin);
+        start_next_job(admin);
     } else if (blocked) {
-        begin_overtaking(admin);
+        start_overtaking_job(admin);
     }
     return next_us;
 }

@@ -43,7 +43,7 @@ Norikv__Internal__V1__JobRecord *job_queue_add(struct admin *admin,
 
 /* Returns the operation of a record, with its current progress if it runs in this process. */
 Norikv__V1__Operation *job_queue_progress(const struct admin *admin,
-                                          const Norikv__Internal__V1__JobRecord *order);
+                                          const Norikv__Internal__V1__JobRecord *entry);
 
 static inline bool operation_is_finished(const Norikv__V1__Operation *operation)
 {
@@ -51,7 +51,7 @@ static inline bool operation_is_finished(const Norikv__V1__Operation *operation)
 }
 
 /* Cancels a waiting operation at once, or requests the cancellation of a running operation. */
-void job_queue_cancel(struct admin *admin, Norikv__Internal__V1__JobRecord *order);
+void job_queue_cancel(struct admin *admin, Norikv__Internal__V1__JobRecord *entry);
 
 /* Advances the running operations and starts the next one. Must also be called while the admin
  * state is not loaded. Returns the deadline for the next call. */

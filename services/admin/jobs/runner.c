@@ -8,8 +8,11 @@
 #include "common/service/cluster_registry.h"
 #include "proto/norikv/v1/kv.pb-c.h"
 
-#define TELL_US             (2 * NK_US_PER_SEC)
-#define PACE_BYTES_MIN      (256 * NK_KIB) /* a small object costs syncs or a round trip, too */
+#define NOTIFY_TIMEOUT_US   (2 * NK_US_PER_SEC)
+
+/* The minimum charge against the rate limit, because even a small object costs syncs or a round
+ * trip. */
+#define PACE_BYTES_MIN      (256 * NK_KIB)
 #define MIGRATION_POLL_US   (50 * NK_US_PER_MS)
 #define LISTED_MAX          ((size_t)12)
 
@@ -18,11 +21,13 @@
 #define CRASHES_MAX         5U
 #define CLEANUP_CRASHES_MAX 2U
 
-/* A call of a task, or one for which nothing waits. */
+/* An RPC together with its encoded request. */
 struct owned_call {
     struct nk_call call;
-    struct task *task;   /* NULL: none */
-    struct nk_list link; /* task->calls */
+
+    /* The task that waits for the response, or NULL if the response is ignored. */
+    struct task *task;
+    struct nk_list link;
     struct nk_buf request;
 };
 
@@ -48,12 +53,9 @@ static void call_done(struct nk_call *call, enum nk_err err, const char *text,
         }
     } else if (task != NULL && task->err == NK_OK) {
         task->err = err;
-        nk_text_add(&task->reason, "shard ");
-        nk_text_add_u64(&task->reason, call->shard);
-        nk_text_add(&task->reason, call->callee == NK_CALLEE_LEADER ? "" : " on ");
-        nk_text_add(&task->reason, call->callee == NK_CALLEE_LEADER ? "" : call->node_id);
-        nk_text_add(&task->reason, ": ");
-        nk_text_add(&task->reason, text);
+        nk_text_printf(&task->reason, "shard %" PRIu64 "%s%s: %s", (uint64_t)call->shard,
+                       call->callee == NK_CALLEE_LEADER ? "" : " on ",
+                       call->callee == NK_CALLEE_LEADER ? "" : call->node_id, text);
     }
     free_call(owned);
 }
@@ -84,7 +86,7 @@ void job_notify_shardhost(struct job *job, const char *node_id, uint32_t shard,
                           Norikv__Internal__V1__ShardOp op, const ProtobufCMessage *request)
 {
     struct nk_call call = {
-        .callee = NK_CALLEE_SHARDHOST, .shard = shard, .op = op, .patience_us = TELL_US};
+        .callee = NK_CALLEE_SHARDHOST, .shard = shard, .op = op, .patience_us = NOTIFY_TIMEOUT_US};
     (void)snprintf(call.node_id, sizeof call.node_id, "%s", node_id);
     (void)begin_call(job, call, request);
 }
@@ -94,7 +96,7 @@ void *task_response(struct task *task, const ProtobufCMessageDescriptor *type)
     nk_arena_reset(&task->arena);
     void *response = nk_unpack(type, nk_buf_bytes(&task->response), &task->arena);
     if (response == NULL) {
-        job_fail(task->job, "a shardhost answers with what is no %s", type->short_name);
+        job_fail(task->job, "failed to decode the %s from a shardhost", type->short_name);
     }
     return response;
 }
@@ -105,7 +107,7 @@ static struct nk_call to_leader(uint32_t shard, Norikv__Internal__V1__ShardOp op
         .callee = NK_CALLEE_LEADER, .shard = shard, .op = op, .patience_us = JOB_CALL_TIMEOUT_US};
 }
 
-static void ask_read_point(struct task *task)
+static void request_read_point(struct task *task)
 {
     Norikv__Internal__V1__ReadPointRequest request = NORIKV__INTERNAL__V1__READ_POINT_REQUEST__INIT;
     request.find_keys = task->read_point.find_keys;
@@ -133,7 +135,7 @@ static bool key_was_found(const struct task *task)
 static void handle_registry(struct task *task)
 {
     if (key_was_found(task)) {
-        ask_read_point(task);
+        request_read_point(task);
         return;
     }
     if (task->err == NK_OK) {
@@ -147,7 +149,7 @@ static void handle_registry(struct task *task)
 static void handle_first_configuration(struct task *task)
 {
     if (key_was_found(task)) {
-        ask_read_point(task);
+        request_read_point(task);
     } else if (task->err == NK_OK) {
         char key[] = "registry";
         get_system_key(task, key, handle_registry);
@@ -166,7 +168,7 @@ void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_fun
     task->read_point.next = next;
     if (nk_cluster_version(cluster) >= NK_REGISTRY_SINCE_VERSION ||
         shard == task->job->admin->identity.total_shards) {
-        ask_read_point(task);
+        request_read_point(task);
         return;
     }
     char key[24];
@@ -174,7 +176,7 @@ void task_read_point(struct task *task, uint32_t shard, bool find_keys, task_fun
     get_system_key(task, key, handle_first_configuration);
 }
 
-/* ---- Jobs and pauses ---- */
+/* ---- Worker calls and pauses ---- */
 
 static void run_on_worker(struct nk_job *worker_job)
 {
@@ -249,7 +251,7 @@ void task_pace(struct task *task, uint64_t bytes, task_function *next)
 
 /* ---- Outcomes ---- */
 
-static void say(struct job *job, const char *format, va_list arguments)
+static void set_formatted_message(struct job *job, const char *format, va_list arguments)
 {
     char text[ADMIN_TEXT_SIZE];
     (void)vsnprintf(text, sizeof text, format, arguments);
@@ -260,16 +262,16 @@ void job_set_message(struct job *job, const char *format, ...)
 {
     va_list arguments;
     va_start(arguments, format);
-    say(job, format, arguments);
+    set_formatted_message(job, format, arguments);
     va_end(arguments);
 }
 
 void job_fail(struct job *job, const char *format, ...)
 {
-    if (!job->halting && !job->order->failed) {
+    if (!job->halting && !job->record->failed) {
         va_list arguments;
         va_start(arguments, format);
-        say(job, format, arguments);
+        set_formatted_message(job, format, arguments);
         va_end(arguments);
     }
     job->halting = true;
@@ -296,13 +298,14 @@ void task_finish(struct task *task)
 void job_format_shards(const uint32_t *shards, size_t count, struct nk_text *out)
 {
     for (size_t i = 0; i < count && i < LISTED_MAX; i++) {
-        nk_text_add(out, i > 0 ? ", " : count > 1 ? "shards " : "shard ");
-        nk_text_add_u64(out, shards[i]);
+        nk_text_printf(out, "%s%" PRIu64,
+                       i > 0       ? ", "
+                       : count > 1 ? "shards "
+                                   : "shard ",
+                       (uint64_t)shards[i]);
     }
     if (count > LISTED_MAX) {
-        nk_text_add(out, " and ");
-        nk_text_add_u64(out, count - LISTED_MAX);
-        nk_text_add(out, " more");
+        nk_text_printf(out, " and %" PRIu64 " more", (uint64_t)(count - LISTED_MAX));
     }
 }
 
@@ -311,17 +314,17 @@ void job_save(struct job *job)
     if (!job_is_attached(job)) {
         return;
     }
-    Norikv__Internal__V1__JobRecord **place = admin_state_find_job(job->admin, job->operation->id);
-    bool cancelled = (*place)->cancelled;
-    if (job->order->stage > (*place)->stage || job->order->shards_done > (*place)->shards_done) {
-        job->order->crashes = 0;
+    Norikv__Internal__V1__JobRecord **slot = admin_state_find_job(job->admin, job->operation->id);
+    bool cancelled = (*slot)->cancelled;
+    if (job->record->stage > (*slot)->stage || job->record->shards_done > (*slot)->shards_done) {
+        job->record->crashes = 0;
     }
-    message_free(*place);
-    *place = message_copy(&job->order->base);
-    (*place)->cancelled = cancelled;
+    message_free(*slot);
+    *slot = message_copy(&job->record->base);
+    (*slot)->cancelled = cancelled;
 
-    /* The retry state belongs to this process, and must not outlive it in the journal. */
-    message_set_text(&(*place)->operation->retry_reason, "");
+    /* The retry state belongs to this process, and must not outlive it in the admin state. */
+    message_set_text(&(*slot)->operation->retry_reason, "");
     job->ticket = system_record_save(job->admin->state);
 }
 
@@ -361,8 +364,8 @@ static void free_task(struct task *task)
     nk_free(task);
 }
 
-/* Calls its functions until it has to wait.  True: it has ended. */
-static bool advance(struct task *task, uint64_t *next_us)
+/* Runs the task until it has to wait. Returns true if it has finished. */
+static bool advance_task(struct task *task, uint64_t *next_us)
 {
     struct job *job = task->job;
     struct admin *admin = job->admin;
@@ -388,7 +391,7 @@ static bool advance(struct task *task, uint64_t *next_us)
     return !task->worker_submitted && (job->halting || task->next == NULL);
 }
 
-/* True: the step has ended. */
+/* Starts and advances the tasks of the current step. Returns true if all have finished. */
 static bool run_tasks(struct job *job, uint64_t *next_us)
 {
     Norikv__V1__Operation *operation = job->operation;
@@ -401,7 +404,7 @@ static bool run_tasks(struct job *job, uint64_t *next_us)
         again = false;
         NK_LIST_FOR_EACH_SAFE (struct task, task, &job->tasks, link) {
             bool was_halting = job->halting;
-            if (advance(task, next_us)) {
+            if (advance_task(task, next_us)) {
                 operation->done += !job->halting;
                 free_task(task);
                 again = true;
@@ -416,7 +419,7 @@ static bool run_tasks(struct job *job, uint64_t *next_us)
 
 static const struct step no_steps[] = {{0}};
 
-static void turn_to_cleanup(struct job *job)
+static void switch_to_cleanup(struct job *job)
 {
     job->step = job->kind->cleanup != NULL ? job->kind->cleanup : no_steps;
 }
@@ -440,48 +443,49 @@ static bool is_process_running(const struct admin *admin, uint64_t incarnation)
  * possibly after retention has deleted the older ones. */
 static void break_crash_loop(struct job *job)
 {
-    Norikv__Internal__V1__JobRecord *order = job->order;
+    Norikv__Internal__V1__JobRecord *entry = job->record;
     const struct job_type *kind = job->kind;
-    order->crashes += order->runner != 0 && !is_process_running(job->admin, order->runner);
-    order->runner = job->admin->context->incarnation;
-    bool in_final_stage = kind->final_stage != 0 && order->stage >= kind->final_stage;
-    if (order->crashes < CRASHES_MAX || (kind->must_finish && (in_final_stage || order->failed))) {
+    entry->crashes += entry->runner != 0 && !is_process_running(job->admin, entry->runner);
+    entry->runner = job->admin->context->incarnation;
+    bool in_final_stage = kind->final_stage != 0 && entry->stage >= kind->final_stage;
+    if (entry->crashes < CRASHES_MAX || (kind->must_finish && (in_final_stage || entry->failed))) {
         return;
     }
-    if (!order->failed) {
-        job_set_message(
-            job,
-            "the admin process crashed %u times while running this operation; check its log "
-            "and memory limit on %s",
-            order->crashes, job->operation->node_id);
-        order->failed = true;
-        turn_to_cleanup(job);
+    if (!entry->failed) {
+        job_set_message(job,
+                        "the admin process crashed %u times while running this operation; check "
+                        "its log and memory limit on %s",
+                        entry->crashes, job->operation->node_id);
+        entry->failed = true;
+        switch_to_cleanup(job);
     }
-    if (in_final_stage || order->crashes >= CRASHES_MAX + CLEANUP_CRASHES_MAX) {
+    if (in_final_stage || entry->crashes >= CRASHES_MAX + CLEANUP_CRASHES_MAX) {
         job->step = no_steps;
     }
 }
 
 struct job *job_start(struct admin *admin, const struct job_type *kind,
-                      const Norikv__Internal__V1__JobRecord *order)
+                      const Norikv__Internal__V1__JobRecord *entry)
 {
     struct job *job = nk_alloc_zero(1, sizeof *job + kind->state_size);
     job->admin = admin;
     job->kind = kind;
-    job->order = message_copy(&order->base);
-    job->operation = job->order->operation;
+    job->record = message_copy(&entry->base);
+    job->operation = job->record->operation;
     job->state = job + 1;
     job->epoch = system_record_epoch(admin->state);
     job->step = kind->steps;
-    if (order->failed) {
-        turn_to_cleanup(job);
+    if (entry->failed) {
+        switch_to_cleanup(job);
     }
     break_crash_loop(job);
     nk_list_init(&job->tasks);
     job->operation->state = STATE(RUNNING);
-    job->order->stage = (uint32_t)nk_max_u64(order->stage, 1);
+    job->record->stage = (uint32_t)nk_max_u64(entry->stage, 1);
     message_set_text(&job->operation->node_id, admin->config->node_id);
-    job_save(job); /* an admin process that still runs it cannot save any more */
+
+    /* This write fences any admin process that is still running the operation. */
+    job_save(job);
     return job;
 }
 
@@ -497,7 +501,7 @@ bool job_uses_worker(const struct job *job)
 
 void job_detach(struct job *job)
 {
-    /* A journal that has a record never has epoch 0. */
+    /* A admin state that has a record never has epoch 0. */
     job->epoch = 0;
 }
 
@@ -512,29 +516,29 @@ void job_free(struct job **job)
     if ((*job)->kind->release != NULL) {
         (*job)->kind->release(*job);
     }
-    message_free((*job)->order);
+    message_free((*job)->record);
     nk_free(*job);
     *job = NULL;
 }
 
-static void notice_cancellation(struct job *job)
+static void check_cancellation(struct job *job)
 {
-    Norikv__Internal__V1__JobRecord *order = job->order;
+    Norikv__Internal__V1__JobRecord *entry = job->record;
     uint32_t final_stage = job->kind->final_stage;
     if ((*admin_state_find_job(job->admin, job->operation->id))->cancelled && !job->halting &&
-        !order->failed && (final_stage == 0 || order->stage < final_stage)) {
-        order->aborted = true;
+        !entry->failed && (final_stage == 0 || entry->stage < final_stage)) {
+        entry->aborted = true;
         job_fail(job, JOB_CANCELED_TEXT);
     }
 }
 
-/* False: it waits for the journal. */
+/* Starts the current step. Returns false if the stage has not been saved yet. */
 static bool begin_step(struct job *job)
 {
     const struct step *step = job->step;
-    Norikv__Internal__V1__JobRecord *order = job->order;
-    if (step->stage > order->stage) {
-        order->stage = step->stage;
+    Norikv__Internal__V1__JobRecord *entry = job->record;
+    if (step->stage > entry->stage) {
+        entry->stage = step->stage;
         job_save(job);
     }
     if (!system_record_is_complete(job->admin->state, job->ticket)) {
@@ -553,10 +557,10 @@ static void end_step(struct job *job)
     if (!job->halting && job->step->end != NULL) {
         job->step->end(job);
     }
-    if (job->halting && !job->order->failed) {
-        job->order->failed = true;
+    if (job->halting && !job->record->failed) {
+        job->record->failed = true;
         job_save(job);
-        turn_to_cleanup(job);
+        switch_to_cleanup(job);
     } else {
         job->step = job->skip_remaining_steps ? no_steps : job->step + 1;
     }
@@ -576,8 +580,8 @@ bool job_tick(struct job *job, uint64_t *next_us)
         job->kind->each_second(job);
     }
     while (job->step->name != NULL) {
-        notice_cancellation(job);
-        if (job->step->stage != 0 && job->step->stage < job->order->stage) {
+        check_cancellation(job);
+        if (job->step->stage != 0 && job->step->stage < job->record->stage) {
             job->step++;
             continue;
         }

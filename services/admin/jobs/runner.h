@@ -1,47 +1,69 @@
 #pragma once
 
-/* How an operation runs.  It is a list of steps; a step is a number of tasks, of which some run at
- * a time; a task is a chain of functions, each of which ends by saying what the next one waits for:
+/* Runs one operation as a resumable job. A job is a list of steps, and a step consists of tasks
+ * that run with limited parallelism. A task is a chain of functions, each of which starts an
+ * asynchronous action and names the function to call when the action completes:
  *
- *     static void begin(struct task *task)  { task_call(task, ..., answered); }
- *     static void answered(struct task *task) { task_run_on_worker(task, write_run, written); }
- *     static void written(struct task *task)  { }      it waits for nothing, so the task ends
+ *   static void fetch(struct task *task) { task_call(task, ..., store); }
+ *   static void store(struct task *task) { task_run_on_worker(task, write, task_finish); }
  *
- * After job_fail or a cancellation no further function of a task is called.  Once their jobs have
- * ended, the clean-up steps run.
+ * A task finishes when a function returns without starting an action. After job_fail or a
+ * cancellation, no further task function is called. The cleanup steps run once all worker calls
+ * have returned.
  *
- * Steps belong to stages, and the journal has the stage before its first step begins.  Another
- * admin process goes on with the first step of that stage, so a stage may run many times.
+ * Steps are grouped into stages. A stage is saved in the admin state before its first step starts,
+ * and another admin process resumes at the first step of that stage. Stages must therefore be
+ * idempotent.
  *
- * Loop thread, but for the `run` of a job. */
+ * Everything runs on the event loop thread, except for functions passed to task_run_on_worker as
+ * `run`. */
 
 #include "services/admin/state/user_store.h"
 
-#define JOB_CALL_TIMEOUT_US (60 * NK_US_PER_SEC) /* for a shard that has no leader */
-#define JOB_CANCELED_TEXT   "it was cancelled"
+/* How long an operation waits for a shard that has no leader. */
+#define JOB_CALL_TIMEOUT_US (60 * NK_US_PER_SEC)
+#define JOB_CANCELED_TEXT   "operation canceled"
 
 struct job;
 struct task;
 typedef void task_function(struct task *task);
 
 struct step {
-    const char *name;                 /* for people: "copying shards" */
-    uint32_t stage;                   /* rising; 0: it runs whatever the stage is */
-    size_t (*count)(struct job *job); /* of tasks; NULL: one */
-    size_t parallel;                  /* 0: one */
+    /* The text that is shown to the user, such as "copying shards". */
+    const char *name;
+
+    /* Stages must not decrease within a list. A step with stage 0 runs in every stage. */
+    uint32_t stage;
+
+    /* Returns the number of tasks. If NULL, there is one task. */
+    size_t (*count)(struct job *job);
+
+    /* The maximum number of concurrent tasks. A value of 0 means 1. */
+    size_t parallel;
     task_function *begin;
-    void (*end)(struct job *job); /* after the last task; may be NULL */
+
+    /* Called after the last task has finished. May be NULL. */
+    void (*end)(struct job *job);
 };
 
 struct job_type {
-    const struct step *steps;   /* both end with a step without a name */
-    const struct step *cleanup; /* may be NULL */
-    uint32_t final_stage;       /* from here on a cancellation comes too late; 0: never */
-    size_t state_size;          /* of work->state and task->state, which begin as zeros */
+    /* Both lists are terminated by a step without a name. `cleanup` may be NULL. */
+    const struct step *steps;
+    const struct step *cleanup;
+
+    /* The first stage that ignores cancellation, or 0 if the job can always be canceled. */
+    uint32_t final_stage;
+
+    /* The sizes of job->state and task->state, which are zero-initialized. */
+    size_t state_size;
     size_t task_state_size;
-    void (*release)(struct job *job); /* free what these hold; may be NULL */
+
+    /* These optional callbacks free the resources that job->state and task->state hold. */
+    void (*release)(struct job *job);
     void (*release_task)(struct task *task);
-    void (*each_second)(struct job *job); /* may be NULL */
+
+    /* Called once a second while the job runs. May be NULL. */
+    void (*each_second)(struct job *job);
 
     /* Set if the operation never accesses the backup target. */
     bool ignores_target;
@@ -54,17 +76,24 @@ struct job_type {
 struct job {
     struct admin *admin;
     const struct job_type *kind;
-    Norikv__Internal__V1__JobRecord *order; /* a copy of the journal's; job_save writes it back */
-    Norikv__V1__Operation *operation;       /* in it */
+
+    /* A copy of the record in the admin state, which job_save writes back. `operation` points into
+     * it. */
+    Norikv__Internal__V1__JobRecord *record;
+    Norikv__V1__Operation *operation;
     void *state;
 
-    /* Of work.c. */
-    uint64_t epoch;  /* of the journal */
-    uint64_t ticket; /* that the next step waits for */
+    /* The remaining fields are written only by runner.c. */
+    uint64_t epoch;
+
+    /* The ticket that must be complete before the next step starts. */
+    uint64_t ticket;
     const struct step *step;
     bool step_begun;
     bool skip_remaining_steps;
-    bool halting; /* the tasks of the step end, and no more begin */
+
+    /* Set while the tasks of the current step are being stopped. No new tasks start. */
+    bool halting;
     size_t next_index;
     size_t task_count;
     size_t worker_count;
@@ -75,25 +104,33 @@ struct job {
 
 struct task {
     struct job *job;
-    size_t index; /* in its step */
+
+    /* The index of the task within its step. */
+    size_t index;
     void *state;
 
-    /* The outcome of what it has waited for.  Of several calls: the first that failed. */
+    /* The result of the last action. If several calls were started, this is the first error. */
     enum nk_err err;
     struct nk_text reason;
-    struct nk_buf response; /* of the last call */
+
+    /* The response to the last successful call. */
+    struct nk_buf response;
 
     /* Called with the response of each call that succeeds, if the task sets it. */
     void (*on_response)(struct task *task, struct nk_bytes response);
 
-    /* Of work.c. */
+    /* The remaining fields are private to runner.c. */
     struct nk_list link;
     struct nk_list calls;
     struct nk_job worker_job;
-    task_function *run; /* of the job; NULL: there is none */
+
+    /* The function to run on a worker thread, or NULL. */
+    task_function *run;
     bool worker_submitted;
     uint64_t wake_us;
-    uint64_t ticket; /* The journal ticket that `next` waits for. */
+
+    /* The ticket of `record` that `next` waits for. */
+    uint64_t ticket;
     task_function *next;
     const struct system_record *record;
     task_function *after_users;
@@ -106,13 +143,13 @@ struct task {
     char reason_memory[ADMIN_TEXT_SIZE];
 };
 
-/* ---- For operations.c ---- */
+/* ---- Functions for the job queue ---- */
 
 struct job *job_start(struct admin *admin, const struct job_type *kind,
-                      const Norikv__Internal__V1__JobRecord *order);
+                      const Norikv__Internal__V1__JobRecord *entry);
 
-/* Goes on.  True: all steps have ended, or the journal is of another epoch and no job runs any
- * more.  Else lowers *next_us to when it wants to be called again. */
+/* Advances the job. Returns true if all steps have finished, or if the job is detached and no
+ * longer uses a worker. Otherwise, lowers *next_us to the deadline for the next call. */
 bool job_tick(struct job *job, uint64_t *next_us);
 
 /* Halts the operation without recording a result, so that another process can resume it. The
@@ -125,47 +162,55 @@ bool job_is_attached(const struct job *job);
 /* Returns whether a worker thread is running on behalf of the job. Accepts NULL. */
 bool job_uses_worker(const struct job *job);
 
-void job_free(struct job **job); /* no job runs */
+/* Frees the job and sets *job to NULL. The job must not be using a worker thread. */
+void job_free(struct job **job);
 
-/* ---- For the kinds ---- */
+/* ---- Functions for job types ---- */
 
-/* The first failure counts.  In the clean-up it only ends that step. */
+/* Fails the job with the given message. Only the first failure is reported. During cleanup, a
+ * failure only stops the current step. */
 void job_fail(struct job *job, const char *format, ...) __attribute__((format(printf, 2, 3)));
 
-/* What the operation says when it has ended. */
+/* Sets the message that the operation reports when it has finished. */
 void job_set_message(struct job *job, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
 
 /* Completes the operation successfully when the current step ends. */
 void job_skip_remaining_steps(struct job *job);
 
-/* Copies the order into the journal, which is saved soon. */
+/* Copies the job's record to the admin state and requests a write. */
 void job_save(struct job *job);
 
-/* Sends a request to the shardhost of a node, and waits for nothing. */
+/* Sends a request to a node's shardhost without waiting for the response. */
 void job_notify_shardhost(struct job *job, const char *node_id, uint32_t shard,
                           Norikv__Internal__V1__ShardOp op, const ProtobufCMessage *request);
 
-/* "shard 3", "shards 3, 7 and 12 more"; nothing for none. */
+/* Appends a list such as "shard 3" or "shards 3, 7 and 12 more". Appends nothing if `count` is
+ * 0. */
 void job_format_shards(const uint32_t *shards, size_t count, struct nk_text *out);
 
-/* True: task->err is NK_OK.  Else the operation fails with the reason. */
+/* Returns true if task->err is NK_OK. Otherwise, fails the job with task->reason. */
 bool task_succeeded(struct task *task);
-void task_finish(struct task *task); /* the same, as the last function of a task */
 
-/* `call` has callee, shard, op and patience; the rest is filled in.  Several may be begun at once,
- * with the same `next`. */
+/* Like task_succeeded, for use as the last function of a task. */
+void task_finish(struct task *task);
+
+/* Starts an RPC. The caller sets the callee, shard, operation and timeout of `call`. A task may
+ * start several calls at once if they all have the same `next`. */
 void task_call(struct task *task, struct nk_call call, const ProtobufCMessage *request,
                task_function *next);
 
-/* Decodes task->response; it lives until the next call of this.  NULL: the operation fails. */
+/* Decodes task->response. The result is valid until the next call of this function. If decoding
+ * fails, fails the job and returns NULL. */
 void *task_response(struct task *task, const ProtobufCMessageDescriptor *type);
 
-/* `run` happens on a worker, and sets task->err and task->reason.  It may read what is constant
- * during the step, and change what only this task uses. */
+/* Calls `run` on a worker thread, and then continues with `next`. `run` must set task->err and
+ * task->reason. It may read only data that is constant during the step, and write only data that
+ * belongs to this task. */
 void task_run_on_worker(struct task *task, task_function *run, task_function *next);
 
-/* Saves the order and all other changes to the journal, and continues once they are durable. */
+/* Saves the job's record and all other changes to the admin state, and continues once they are
+ * durable. */
 void task_save(struct task *task, task_function *next);
 
 /* Continues with `next` once `ticket` of `record` is complete. */
@@ -177,7 +222,7 @@ void task_load_users(struct task *task, task_function *next);
 
 void task_pause(struct task *task, uint64_t pause_us, task_function *next);
 
-/* Waits until backup.rate_limit_bytes_per_s allows that many more. */
+/* Continues with `next` once backup.rate_limit_bytes_per_s allows another `bytes` bytes. */
 void task_pace(struct task *task, uint64_t bytes, task_function *next);
 
 /* Obtains a ReadPoint of the shard in task->response. Only its `never_written` field shows that the

@@ -3,12 +3,14 @@
 #include "common/base/codec.h"
 
 #define IDENTITY_VERSION 1
-#define IDENTITY_BYTES   ((size_t)24) /* u32 version, 16 bytes cluster id, u32 total_shards */
+
+/* The record holds a u32 version, the 16-byte cluster ID and a u32 shard count. */
+#define IDENTITY_BYTES   ((size_t)24)
 #define CLUSTER_ID_BYTES (sizeof((struct admin_identity *)0)->cluster_id)
 
 static const char meta_key[] = "cluster";
 
-static enum nk_err decode(struct admin_identity *identity, struct nk_bytes value)
+static enum nk_err decode_identity(struct admin_identity *identity, struct nk_bytes value)
 {
     struct nk_reader reader = nk_reader_of(value);
     uint32_t version = nk_read_u32(&reader);
@@ -34,7 +36,7 @@ enum nk_err admin_identity_open(struct admin_identity *identity, const struct nk
     nk_buf_init(&value);
     enum nk_err err = meta->ops->get(meta->ctx, nk_bytes_of_string(meta_key), &value);
     if (err == NK_OK) {
-        err = decode(identity, nk_buf_bytes(&value));
+        err = decode_identity(identity, nk_buf_bytes(&value));
     } else if (err == NK_NOT_FOUND) {
         err = NK_OK;
     }
@@ -42,7 +44,8 @@ enum nk_err admin_identity_open(struct admin_identity *identity, const struct nk
     return err;
 }
 
-static enum nk_err save(struct admin_identity *identity, const struct nk_cluster_member *member)
+static enum nk_err save_identity(struct admin_identity *identity,
+                                 const struct nk_cluster_member *member)
 {
     uint8_t value[IDENTITY_BYTES];
     nk_put_u32(value, IDENTITY_VERSION);
@@ -50,11 +53,11 @@ static enum nk_err save(struct admin_identity *identity, const struct nk_cluster
     nk_put_u32(value + 20, member->total_shards);
     enum nk_err err = identity->meta->ops->put(identity->meta->ctx, nk_bytes_of_string(meta_key),
                                                nk_bytes_of(value, sizeof value));
-    return err == NK_OK ? decode(identity, nk_bytes_of(value, sizeof value)) : err;
+    return err == NK_OK ? decode_identity(identity, nk_bytes_of(value, sizeof value)) : err;
 }
 
-/* A live shardhost that knows its cluster. */
-static bool speaks(const struct nk_cluster_member *member)
+/* Returns whether the member is a live shardhost that has joined a cluster. */
+static bool is_joined_shardhost(const struct nk_cluster_member *member)
 {
     static const uint8_t unknown[CLUSTER_ID_BYTES] = {0};
     return strcmp(member->role, "shardhost") == 0 && member->state == NK_MEMBER_ALIVE &&
@@ -65,11 +68,11 @@ enum nk_err admin_identity_learn(struct admin_identity *identity, const struct n
 {
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (!speaks(member)) {
+        if (!is_joined_shardhost(member)) {
             continue;
         }
         if (!identity->known) {
-            enum nk_err err = save(identity, member);
+            enum nk_err err = save_identity(identity, member);
             if (err != NK_OK) {
                 return err;
             }

@@ -1,24 +1,27 @@
 #pragma once
 
-/* What admin knows for good about the cluster it belongs to, in meta: its id and the number of its
- * shards.  Format: README.md. */
+/* The ID and the shard count of the cluster to which this admin process belongs. They are learned
+ * once and persisted in the local metadata store. */
 
 #include "common/env/meta.h"
 #include "common/service/cluster.h"
 
 struct admin_identity {
     const struct nk_meta *meta;
-    bool known; /* else the rest is zero */
+
+    /* If false, the remaining fields are zero. */
+    bool known;
     uint8_t cluster_id[16];
     uint32_t total_shards;
 };
 
-/* NK_CORRUPT: what is stored there is not an identity. */
+/* Loads the identity, if one is stored. Returns NK_CORRUPT if the record is invalid, or
+ * NK_FORMAT_TOO_NEW if a newer release wrote it. */
 NK_MUST_CHECK enum nk_err admin_identity_open(struct admin_identity *identity,
                                               const struct nk_meta *meta);
 
-/* Learns from the live shardhosts, the first time durably.  NK_OK: nothing new, or saved;
- * NK_CONFLICT: they belong to another cluster than the identity; else it could not be saved and is
- * not known yet. */
+/* Compares the identity with the live shardhosts, and adopts and persists theirs if it is not known
+ * yet. Returns NK_CONFLICT if a shardhost belongs to another cluster. After a write error, the
+ * identity remains unknown. */
 NK_MUST_CHECK enum nk_err admin_identity_learn(struct admin_identity *identity,
                                                const struct nk_cluster *cluster);

@@ -1,16 +1,22 @@
 #pragma once
 
-/* Protobuf messages whose parts are from malloc, so that they can be changed.  Any thread. */
+/* Helpers for mutable protobuf messages, all of whose parts are allocated with malloc. The
+ * functions may be called on any thread. */
 
 #include <stdbool.h>
 
 #include <protobuf-c/protobuf-c.h>
 
 void *message_copy(const ProtobufCMessage *message);
-void message_free(void *message); /* NULL is a no-op */
+
+/* Frees a message. Freeing NULL is a no-op. */
+void message_free(void *message);
 void message_set_text(char **field, const char *text);
 bool message_equal(const ProtobufCMessage *a, const ProtobufCMessage *b);
 
-/* For a repeated field of messages. */
+/* Appends to a repeated message field and takes ownership of `message`. `field` is the address of
+ * the field. */
 void message_append(void *field, size_t *count, void *message);
-void message_remove(void *field, size_t *count, size_t at); /* and frees it */
+
+/* Removes and frees the element at index `at` of a repeated message field. */
+void message_remove(void *field, size_t *count, size_t at);

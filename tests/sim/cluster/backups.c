@@ -421,11 +421,11 @@ static void check_target(struct backup_scenario *scenario)
     nk_text_init(&reason, memory, sizeof memory);
     const struct nk_target *target = &scenario->setting.target;
     struct archive archive;
-    struct archive_catalogue catalogue = {0};
+    struct archive_catalog catalogue = {0};
     char directory[64];
     size_t objects = 0;
     enum nk_err err = archive_find(target, scenario->backups[0].id, &archive, &reason);
-    err = err == NK_OK ? archive_catalogue_read(&archive, &catalogue, &reason) : err;
+    err = err == NK_OK ? archive_catalog_read(&archive, &catalogue, &reason) : err;
     if (err == NK_OK) {
         (void)snprintf(directory, sizeof directory, "%s/objects", archive.cluster_id);
         err = target->ops->list(target->ctx, directory, count_name, &objects, &reason);
@@ -437,7 +437,7 @@ static void check_target(struct backup_scenario *scenario)
                       catalogue.count, scenario->backup_count, objects, catalogue.objects.count,
                       memory);
     }
-    archive_catalogue_deinit(&catalogue);
+    archive_catalog_deinit(&catalogue);
 }
 
 static void make_backups(struct backup_scenario *scenario)

@@ -1,9 +1,9 @@
 #pragma once
 
-/* Backups as they lie at a target: FORMAT.md.
+/* Reads and writes backups at a target, in the format that FORMAT.md describes.
  *
- * Every call that takes `reason` may block, on any thread, and fails like the target
- * (common/env/target.h) unless more is said. */
+ * Every function that takes `reason` may block and may be called on any thread. It returns the
+ * errors of the target (common/env/target.h) in addition to those that are listed here. */
 
 #include "common/base/arena.h"
 #include "common/base/map.h"
@@ -14,14 +14,18 @@
 
 #define ARCHIVE_OBJECT_BYTES       ((size_t)NK_MIB)
 #define ARCHIVE_HASH_BYTES         ((size_t)32)
-#define ARCHIVE_NAME_SIZE          ((size_t)128) /* of objects and backups, with the NUL */
+
+/* The buffer size for the name of an object or a backup, including the NUL. */
+#define ARCHIVE_NAME_SIZE          ((size_t)128)
 
 #define ARCHIVE_DIRECTORY_ID_BYTES ((size_t)16)
 
-/* The part of a target that one cluster writes. */
+/* The directory of one cluster at a target. */
 struct archive {
     const struct nk_target *target;
-    char cluster_id[33]; /* hexadecimal */
+
+    /* The name of the directory, which consists of 32 hexadecimal digits. */
+    char cluster_id[33];
 };
 
 void archive_init(struct archive *archive, const struct nk_target *target,
@@ -31,12 +35,23 @@ void archive_init(struct archive *archive, const struct nk_target *target,
 
 struct archive_directory {
     struct nk_fs fs;
-    const char *path;  /* in `fs` */
-    const char *shown; /* for people */
-    bool creates;      /* if it is missing; else that is an error: a volume that is not mounted */
-    uint64_t nonce;    /* of this process */
+
+    /* The path within `fs`. */
+    const char *path;
+
+    /* The name to use in error messages. */
+    const char *shown;
+
+    /* Whether to create the directory if it is missing. Otherwise, a missing directory is an error,
+     * because it indicates an unmounted volume. */
+    bool creates;
+
+    /* A random number that makes this process's temporary file names unique. */
+    uint64_t nonce;
     _Atomic uint64_t put_count;
-    _Atomic uint64_t durable_parent; /* a hash of the last one that a put has made or synced */
+
+    /* The hash of the last parent directory that is known to be durable. */
+    _Atomic uint64_t durable_parent;
 };
 
 struct nk_target archive_directory_target(struct archive_directory *directory);
@@ -45,12 +60,14 @@ struct nk_target archive_directory_target(struct archive_directory *directory);
 
 struct archive_object {
     uint8_t sha256[ARCHIVE_HASH_BYTES];
-    uint64_t operation; /* that wrote it first */
+
+    /* The operation that first wrote the object. */
+    uint64_t operation;
 };
 
 void archive_hash(struct nk_bytes data, uint8_t out_sha256[ARCHIVE_HASH_BYTES]);
 
-/* Of a message that archive_manifest_decode has accepted. */
+/* Converts an entry of a manifest that archive_manifest_decode has validated. */
 struct archive_object archive_object_of(const Norikv__Internal__V1__ArchivedObject *message);
 
 void archive_object_name(const struct archive_object *object, char out[ARCHIVE_NAME_SIZE]);
@@ -59,16 +76,18 @@ NK_MUST_CHECK enum nk_err archive_object_put(const struct archive *archive,
                                              const struct archive_object *object,
                                              struct nk_bytes data, struct nk_text *reason);
 
-/* Replaces *out_data.  NK_CORRUPT: it is missing, or has another hash. */
+/* Reads an object into *out_data, replacing its contents. Returns NK_CORRUPT if the object is
+ * missing or does not match its hash. */
 NK_MUST_CHECK enum nk_err archive_object_get(const struct archive *archive,
                                              const struct archive_object *object, size_t size_max,
                                              struct nk_buf *out_data, struct nk_text *reason);
 
-/* Records that the object is damaged, or takes that back. */
+/* Sets or clears the mark that identifies an object as corrupt. */
 NK_MUST_CHECK enum nk_err archive_object_mark(const struct archive *archive, const char *name,
-                                              bool damaged, struct nk_text *reason);
+                                              bool corrupt, struct nk_text *reason);
 
-/* A file by which admin processes find out that they have the same target.  NK_NOT_FOUND. */
+/* Write and look up a marker file, with which admin processes check that they share a target. The
+ * lookup returns NK_NOT_FOUND if the marker does not exist. */
 NK_MUST_CHECK enum nk_err archive_marker_put(const struct archive *archive, uint64_t operation,
                                              struct nk_text *reason);
 NK_MUST_CHECK enum nk_err archive_marker_find(const struct archive *archive, uint64_t operation,
@@ -95,21 +114,24 @@ NK_MUST_CHECK enum nk_err archive_token_get(const struct archive *archive,
 
 #define ARCHIVE_MANIFEST_BYTES_MAX ((size_t)NK_GIB)
 
-/* "20261226-023000-1a2b3c4d-7": time, start of the cluster id, operation. */
+/* Formats a backup ID such as "20261226-023000-1a2b3c4d-7" from the time, the first eight digits of
+ * the cluster ID and the operation number. */
 void archive_backup_id(const struct archive *archive, uint64_t wall_ms, uint64_t operation,
                        char out[ARCHIVE_NAME_SIZE]);
 bool archive_backup_id_valid(const char *id);
 
-/* The number at the end of the name of a backup or an object; UINT64_MAX: there is none. */
+/* Returns the operation number at the end of a backup ID or an object name, or UINT64_MAX if there
+ * is no number. */
 uint64_t archive_operation_of(const char *name);
 
 void archive_manifest_encode(const Norikv__Internal__V1__Manifest *manifest, struct nk_buf *out);
 
-/* The manifest lives in `arena`.  NK_CORRUPT, NK_FORMAT_TOO_NEW. */
+/* Decodes and validates a manifest, allocating from `arena`. Returns NK_CORRUPT or
+ * NK_FORMAT_TOO_NEW on failure. */
 NK_MUST_CHECK enum nk_err archive_manifest_decode(struct nk_bytes bytes, struct nk_arena *arena,
                                                   Norikv__Internal__V1__Manifest **out_manifest);
 
-/* Also NK_NOT_FOUND. */
+/* Reads and decodes a manifest. Returns NK_NOT_FOUND or an error of archive_manifest_decode. */
 NK_MUST_CHECK enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
                                                struct nk_arena *arena,
                                                Norikv__Internal__V1__Manifest **out_manifest,
@@ -119,21 +141,23 @@ NK_MUST_CHECK enum nk_err archive_manifest_get(const struct archive *archive, co
 NK_MUST_CHECK enum nk_err archive_manifest_exists(const struct archive *archive, const char *id,
                                                   bool *out_exists, struct nk_text *reason);
 
-/* With these the backup begins and ends to exist. */
+/* Writing the manifest publishes a backup, and removing the manifest deletes the backup. */
 NK_MUST_CHECK enum nk_err archive_manifest_put(const struct archive *archive, const char *id,
                                                struct nk_bytes encoded, struct nk_text *reason);
 NK_MUST_CHECK enum nk_err archive_manifest_remove(const struct archive *archive, const char *id,
                                                   struct nk_text *reason);
 
-/* Calls `visit` for each object of the manifest, some more than once. */
+/* Calls `visit` for each object reference in the manifest. An object may be visited more than
+ * once. */
 void archive_manifest_visit(const Norikv__Internal__V1__Manifest *manifest,
                             void (*visit)(void *visitor, uint32_t shard,
                                           const struct archive_object *object),
                             void *visitor);
 
-/* ---- All backups (catalogue.c) ---- */
+/* ---- All backups (catalog.c) ---- */
 
-/* The clusters at a target.  The caller frees *out_archives. */
+/* Lists the cluster directories at a target. The caller frees *out_archives, even after an
+ * error. */
 NK_MUST_CHECK enum nk_err archive_list(const struct nk_target *target,
                                        struct archive **out_archives, size_t *out_count,
                                        struct nk_text *reason);
@@ -142,43 +166,59 @@ NK_MUST_CHECK enum nk_err archive_list(const struct nk_target *target,
 NK_MUST_CHECK enum nk_err archive_list_backups(const struct archive *archive,
                                                struct nk_buf *out_ids, struct nk_text *reason);
 
-/* The cluster that has made the backup.  NK_NOT_FOUND. */
+/* Finds the directory that contains a backup. Returns NK_NOT_FOUND if there is no such backup. */
 NK_MUST_CHECK enum nk_err archive_find(const struct nk_target *target, const char *id,
                                        struct archive *out_archive, struct nk_text *reason);
 
-/* What a cluster has at the target, as its manifests say. */
-struct archive_catalogue {
+/* The backups and objects of one directory, according to its manifests. */
+struct archive_catalog {
     struct nk_arena arena;
-    Norikv__V1__Backup **backups; /* without shards; by their operations, rising */
+
+    /* The summaries of the backups, without their shards, in ascending order of operation
+     * number. */
+    Norikv__V1__Backup **backups;
     size_t count;
-    struct nk_map objects; /* name -> struct archive_object: those that any backup has */
-    struct nk_map damaged; /* name -> anything: those that are marked */
-    uint64_t unknown_to;   /* objects of operations up to this may be in a manifest not read */
+
+    /* Maps the name of every referenced object to its struct archive_object. */
+    struct nk_map objects;
+
+    /* The set of object names that are marked as corrupt. */
+    struct nk_map corrupt;
+
+    /* Objects of operations up to this number may be referenced by a manifest that could not be
+     * read. */
+    uint64_t unknown_through;
 };
 
-/* The caller ends with archive_catalogue_deinit in any case; a zeroed one may be ended, too. */
-NK_MUST_CHECK enum nk_err archive_catalogue_read(const struct archive *archive,
-                                                 struct archive_catalogue *out_catalogue,
-                                                 struct nk_text *reason);
+/* Reads all manifests of the directory. The caller must call archive_catalog_deinit even after an
+ * error. That function also accepts a zero-initialized catalog. */
+NK_MUST_CHECK enum nk_err archive_catalog_read(const struct archive *archive,
+                                               struct archive_catalog *out_catalog,
+                                               struct nk_text *reason);
 
-/* Reads the catalogue like archive_catalogue_read, and includes the backups in `known_ids` even if
+/* Reads the catalog like archive_catalog_read, and includes the backups in `known_ids` even if
  * the target does not list them yet. Those backups need not exist. */
-NK_MUST_CHECK enum nk_err archive_catalogue_read_with(const struct archive *archive,
-                                                      char *const *known_ids, size_t known_count,
-                                                      struct archive_catalogue *out_catalogue,
-                                                      struct nk_text *reason);
-void archive_catalogue_deinit(struct archive_catalogue *catalogue);
+NK_MUST_CHECK enum nk_err archive_catalog_read_with(const struct archive *archive,
+                                                    char *const *known_ids, size_t known_count,
+                                                    struct archive_catalog *out_catalog,
+                                                    struct nk_text *reason);
+void archive_catalog_deinit(struct archive_catalog *catalog);
 
-/* What a new backup need not write: the objects of the catalogue, and those that an earlier attempt
- * of its operation has written.  sha256 -> archive_stocked, in the arena of the catalogue. */
-struct archive_stocked {
+/* An object that a new backup may reuse, because it is in the catalog or an earlier attempt of the
+ * same operation wrote it. archive_read_reusable_objects maps hashes to these structs, which it
+ * allocates from the arena of the catalog. */
+struct archive_reusable_object {
     uint64_t operation;
-    bool usable; /* else it is missing or marked: write it again under the same name */
+
+    /* False if the object is missing or marked as corrupt. It must then be rewritten under the same
+     * name. */
+    bool usable;
 };
-NK_MUST_CHECK enum nk_err archive_stock_read(const struct archive *archive,
-                                             struct archive_catalogue *catalogue,
-                                             uint64_t operation, struct nk_map *out_stock,
-                                             struct nk_text *reason);
+NK_MUST_CHECK enum nk_err archive_read_reusable_objects(const struct archive *archive,
+                                                        struct archive_catalog *catalog,
+                                                        uint64_t operation,
+                                                        struct nk_map *out_reusable,
+                                                        struct nk_text *reason);
 
 /* Checks that every object of the manifest exists, without verifying its contents. Lists the
  * objects once, and looks up by name any object that the listing omits. Returns NK_NOT_FOUND if an
@@ -187,17 +227,17 @@ NK_MUST_CHECK enum nk_err
 archive_check_objects_exist(const struct archive *archive,
                             const Norikv__Internal__V1__Manifest *manifest, struct nk_text *reason);
 
-/* Removes the objects of operations up to `operation` that no backup of the catalogue has, and what
- * puts have left.  No such operation may be writing, and the catalogue was read after the last
- * one, with the recent backups. */
+/* Deletes unreferenced objects and temporary files that were written by operations up to
+ * `operation`. All those operations must have stopped writing before the catalog was read, and the
+ * catalog must include the recent backups. */
 NK_MUST_CHECK enum nk_err archive_sweep(const struct archive *archive,
-                                        const struct archive_catalogue *catalogue,
-                                        uint64_t operation, struct nk_text *reason);
+                                        const struct archive_catalog *catalog, uint64_t operation,
+                                        struct nk_text *reason);
 
-/* ---- The tree of one shard, read where it lies (tree.c) ----
+/* ---- Reading the LSM tree of a shard directly from the target (tree.c) ----
  *
- * One thread at a time.  Its calls fail with NK_NOT_FOUND
- * if an object is damaged or missing, with NK_CORRUPT if a file was damaged before the backup. */
+ * A tree may be used by one thread at a time. Its functions return NK_NOT_FOUND if an object is
+ * corrupt or missing, and NK_CORRUPT if a file was already corrupt when it was backed up. */
 
 struct archive_tree;
 
@@ -206,18 +246,22 @@ struct archive_tree;
 #define ARCHIVE_CACHE_FOR_ITERATING ((size_t)32)
 #define ARCHIVE_CACHE_FOR_CHECKING  ((size_t)3)
 
-/* Borrows `archive` and `shard`.  The caller closes *out_tree in any case. */
+/* Opens the tree, borrowing `archive` and `shard`. The caller must close *out_tree even after an
+ * error. */
 NK_MUST_CHECK enum nk_err archive_tree_open(const struct archive *archive,
                                             const Norikv__Internal__V1__ArchivedShard *shard,
                                             size_t cache_size, struct archive_tree **out_tree,
                                             struct nk_text *reason);
-void archive_tree_close(struct archive_tree **tree); /* does not block */
 
-/* Only to be read.  archive_tree_explain turns an error of such a read into one as above. */
+/* Frees the tree and sets *tree to NULL. Does not block. */
+void archive_tree_close(struct archive_tree **tree);
+
+/* Returns the read-only database. Use archive_tree_explain to translate its errors to those
+ * described above. */
 struct lsm_db *archive_tree_db(const struct archive_tree *tree);
 NK_MUST_CHECK enum nk_err archive_tree_explain(const struct archive_tree *tree, enum nk_err err,
                                                struct nk_text *reason);
 
-/* Reads all of a table, and compares it with its block checksums. */
+/* Reads an entire table and verifies its block checksums. */
 NK_MUST_CHECK enum nk_err archive_tree_check(struct archive_tree *tree, const char *file,
                                              struct nk_text *reason);

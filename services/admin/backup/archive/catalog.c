@@ -1,5 +1,5 @@
-/* The manifests at the target are the only list of backups, and the only record of which objects
- * are needed.  Why a sweep is safe without a lock: FORMAT.md. */
+/* The manifests at the target are the only record of which backups exist and which objects they
+ * need. FORMAT.md explains why a sweep is safe without a lock. */
 
 #include "services/admin/backup/archive/archive.h"
 
@@ -11,7 +11,8 @@
 
 #include "names.h"
 
-#define CLUSTER_IN_ID 16 /* where the start of the cluster id is in the id of a backup */
+/* The offset of the abbreviated cluster ID within a backup ID. */
+#define CLUSTER_IN_ID 16
 
 struct names {
     char **list;
@@ -28,7 +29,7 @@ static void add_name(void *visitor, const char *name)
     }
 }
 
-static int by_operation(const void *a, const void *b)
+static int compare_by_operation(const void *a, const void *b)
 {
     const char *left = *(char *const *)a;
     const char *right = *(char *const *)b;
@@ -43,7 +44,7 @@ static enum nk_err list_names(const struct nk_target *target, const char *direct
     *out_names = (struct names){0};
     enum nk_err err = target->ops->list(target->ctx, directory, add_name, out_names, reason);
     if (out_names->count > 0) {
-        qsort(out_names->list, out_names->count, sizeof *out_names->list, by_operation);
+        qsort(out_names->list, out_names->count, sizeof *out_names->list, compare_by_operation);
     }
     return err;
 }
@@ -129,54 +130,51 @@ enum nk_err archive_find(const struct nk_target *target, const char *id,
     }
     nk_free(archives);
     if (err == NK_OK && !found) {
-        nk_text_add(reason, "there is no backup ");
-        nk_text_add(reason, id);
-        nk_text_add(reason, " at ");
-        nk_text_add(reason, target->name);
+        nk_text_printf(reason, "no such backup: %s at %s", id, target->name);
         return NK_NOT_FOUND;
     }
     return err;
 }
 
-/* ---- The catalogue ---- */
+/* ---- The catalog ---- */
 
 struct reading {
-    struct archive_catalogue *catalogue;
-    uint64_t operation; /* of the backup */
-    bool damaged;
+    struct archive_catalog *catalog;
+    uint64_t operation;
+    bool corrupt;
 };
 
 static void add_object(void *visitor, uint32_t shard, const struct archive_object *object)
 {
     (void)shard;
     struct reading *reading = visitor;
-    struct archive_catalogue *catalogue = reading->catalogue;
+    struct archive_catalog *catalog = reading->catalog;
     char name[ARCHIVE_NAME_SIZE];
     archive_object_name(object, name);
     struct nk_bytes key = nk_bytes_of_string(name);
-    reading->damaged |= nk_map_get(&catalogue->damaged, key) != NULL;
+    reading->corrupt |= nk_map_get(&catalog->corrupt, key) != NULL;
     bool skipped = NK_BUG_INJECTED(shared_object_swept) && object->operation != reading->operation;
-    if (nk_map_get(&catalogue->objects, key) == NULL && !skipped) {
-        void *copy = nk_arena_alloc(&catalogue->arena, sizeof *object);
-        (void)nk_map_put(&catalogue->objects, key, memcpy(copy, object, sizeof *object));
+    if (nk_map_get(&catalog->objects, key) == NULL && !skipped) {
+        void *copy = nk_arena_alloc(&catalog->arena, sizeof *object);
+        (void)nk_map_put(&catalog->objects, key, memcpy(copy, object, sizeof *object));
     }
 }
 
-static void add_backup(struct archive_catalogue *catalogue, const Norikv__V1__Backup *summary)
+static void add_backup(struct archive_catalog *catalog, const Norikv__V1__Backup *summary)
 {
     struct nk_buf packed = {0};
     nk_pack(&summary->base, &packed);
-    catalogue->backups[catalogue->count++] = (Norikv__V1__Backup *)nk_unpack(
-        &norikv__v1__backup__descriptor, nk_buf_bytes(&packed), &catalogue->arena);
+    catalog->backups[catalog->count++] = (Norikv__V1__Backup *)nk_unpack(
+        &norikv__v1__backup__descriptor, nk_buf_bytes(&packed), &catalog->arena);
     nk_buf_deinit(&packed);
 }
 
 static enum nk_err read_backup(const struct archive *archive, char *id,
-                               struct archive_catalogue *catalogue, struct nk_text *reason)
+                               struct archive_catalog *catalog, struct nk_text *reason)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 64 * NK_KIB, 4 * ARCHIVE_MANIFEST_BYTES_MAX);
-    struct reading reading = {.catalogue = catalogue, .operation = archive_operation_of(id)};
+    struct reading reading = {.catalog = catalog, .operation = archive_operation_of(id)};
     Norikv__Internal__V1__Manifest *manifest;
     Norikv__V1__Backup summary = NORIKV__V1__BACKUP__INIT;
     enum nk_err err = archive_manifest_get(archive, id, &arena, &manifest, reason);
@@ -184,16 +182,18 @@ static enum nk_err read_backup(const struct archive *archive, char *id,
         archive_manifest_visit(manifest, add_object, &reading);
         summary = *manifest->summary;
         summary.state =
-            reading.damaged ? NORIKV__V1__BACKUP__STATE__CORRUPT : NORIKV__V1__BACKUP__STATE__GOOD;
-        add_backup(catalogue, &summary);
-    } else if (err == NK_NOT_FOUND) { /* a later backup may have taken its objects over */
-        catalogue->unknown_to = UINT64_MAX;
+            reading.corrupt ? NORIKV__V1__BACKUP__STATE__CORRUPT : NORIKV__V1__BACKUP__STATE__GOOD;
+        add_backup(catalog, &summary);
+    } else if (err == NK_NOT_FOUND) {
+        /* The backup was deleted concurrently, and a backup that is not listed yet may reuse its
+         * objects. */
+        catalog->unknown_through = UINT64_MAX;
     } else if (err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
-        catalogue->unknown_to = nk_max_u64(catalogue->unknown_to, reading.operation);
+        catalog->unknown_through = nk_max_u64(catalog->unknown_through, reading.operation);
         summary.id = id;
         summary.cluster_id = (char *)archive->cluster_id;
         summary.state = NORIKV__V1__BACKUP__STATE__UNREADABLE;
-        add_backup(catalogue, &summary);
+        add_backup(catalog, &summary);
     } else {
         nk_arena_deinit(&arena);
         return err;
@@ -214,30 +214,30 @@ static enum nk_err add_unlisted(const struct archive *archive, const char *id, s
     enum nk_err err = archive_manifest_exists(archive, id, &exists, reason);
     if (exists) {
         add_name(ids, id);
-        qsort(ids->list, ids->count, sizeof *ids->list, by_operation);
+        qsort(ids->list, ids->count, sizeof *ids->list, compare_by_operation);
     }
     return err;
 }
 
-enum nk_err archive_catalogue_read(const struct archive *archive,
-                                   struct archive_catalogue *catalogue, struct nk_text *reason)
+enum nk_err archive_catalog_read(const struct archive *archive, struct archive_catalog *catalog,
+                                 struct nk_text *reason)
 {
-    return archive_catalogue_read_with(archive, NULL, 0, catalogue, reason);
+    return archive_catalog_read_with(archive, NULL, 0, catalog, reason);
 }
 
-enum nk_err archive_catalogue_read_with(const struct archive *archive, char *const *known_ids,
-                                        size_t known_count, struct archive_catalogue *catalogue,
-                                        struct nk_text *reason)
+enum nk_err archive_catalog_read_with(const struct archive *archive, char *const *known_ids,
+                                      size_t known_count, struct archive_catalog *catalog,
+                                      struct nk_text *reason)
 {
-    *catalogue = (struct archive_catalogue){0};
-    nk_arena_init(&catalogue->arena, 64 * NK_KIB, 0);
-    nk_map_init(&catalogue->objects);
-    nk_map_init(&catalogue->damaged);
+    *catalog = (struct archive_catalog){0};
+    nk_arena_init(&catalog->arena, 64 * NK_KIB, 0);
+    nk_map_init(&catalog->objects);
+    nk_map_init(&catalog->corrupt);
     struct names marks;
     struct names ids = {0};
     enum nk_err err = list_directory(archive, ARCHIVE_DAMAGED, &marks, reason);
     for (size_t i = 0; i < marks.count; i++) {
-        (void)nk_map_put(&catalogue->damaged, nk_bytes_of_string(marks.list[i]), catalogue);
+        (void)nk_map_put(&catalog->corrupt, nk_bytes_of_string(marks.list[i]), catalog);
     }
     if (err == NK_OK) {
         err = list_directory(archive, ARCHIVE_BACKUPS, &ids, reason);
@@ -245,10 +245,10 @@ enum nk_err archive_catalogue_read_with(const struct archive *archive, char *con
     for (size_t i = 0; i < known_count && err == NK_OK; i++) {
         err = add_unlisted(archive, known_ids[i], &ids, reason);
     }
-    catalogue->backups = nk_arena_alloc(&catalogue->arena, (ids.count + 1) * sizeof(void *));
+    catalog->backups = nk_arena_alloc(&catalog->arena, (ids.count + 1) * sizeof(void *));
     for (size_t i = 0; i < ids.count && err == NK_OK; i++) {
         if (archive_backup_id_valid(ids.list[i])) {
-            err = read_backup(archive, ids.list[i], catalogue, reason);
+            err = read_backup(archive, ids.list[i], catalog, reason);
         }
     }
     free_names(&marks);
@@ -256,33 +256,36 @@ enum nk_err archive_catalogue_read_with(const struct archive *archive, char *con
     return err;
 }
 
-void archive_catalogue_deinit(struct archive_catalogue *catalogue)
+void archive_catalog_deinit(struct archive_catalog *catalog)
 {
-    nk_map_deinit(&catalogue->objects);
-    nk_map_deinit(&catalogue->damaged);
-    if (catalogue->backups != NULL) {
-        nk_arena_deinit(&catalogue->arena);
+    nk_map_deinit(&catalog->objects);
+    nk_map_deinit(&catalog->corrupt);
+    if (catalog->backups != NULL) {
+        nk_arena_deinit(&catalog->arena);
     }
-    *catalogue = (struct archive_catalogue){0};
+    *catalog = (struct archive_catalog){0};
 }
 
-/* ---- Objects that are there ---- */
+/* ---- Existing objects ---- */
 
-static void stock_object(struct archive_catalogue *catalogue, const struct archive_object *object,
-                         bool usable, struct nk_map *stock)
+static void add_reusable_object(struct archive_catalog *catalog,
+                                const struct archive_object *object, bool usable,
+                                struct nk_map *reusable)
 {
-    struct archive_stocked *stocked = nk_arena_alloc(&catalogue->arena, sizeof *stocked);
-    *stocked = (struct archive_stocked){object->operation, usable};
-    (void)nk_map_put(stock, nk_bytes_of(object->sha256, sizeof object->sha256), stocked);
+    struct archive_reusable_object *reusable_object =
+        nk_arena_alloc(&catalog->arena, sizeof *reusable_object);
+    *reusable_object = (struct archive_reusable_object){object->operation, usable};
+    (void)nk_map_put(reusable, nk_bytes_of(object->sha256, sizeof object->sha256), reusable_object);
 }
 
-enum nk_err archive_stock_read(const struct archive *archive, struct archive_catalogue *catalogue,
-                               uint64_t operation, struct nk_map *out_stock, struct nk_text *reason)
+enum nk_err archive_read_reusable_objects(const struct archive *archive,
+                                          struct archive_catalog *catalog, uint64_t operation,
+                                          struct nk_map *out_reusable, struct nk_text *reason)
 {
     size_t position = 0;
     const struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&catalogue->objects, &position)) != NULL) {
-        stock_object(catalogue, entry->value, false, out_stock);
+    while ((entry = nk_map_next(&catalog->objects, &position)) != NULL) {
+        add_reusable_object(catalog, entry->value, false, out_reusable);
     }
     struct names names;
     enum nk_err err = list_directory(archive, ARCHIVE_OBJECTS, &names, reason);
@@ -290,9 +293,9 @@ enum nk_err archive_stock_read(const struct archive *archive, struct archive_cat
         struct archive_object object;
         struct nk_bytes name = nk_bytes_of_string(names.list[i]);
         if (archive_object_parse(names.list[i], &object) &&
-            (object.operation == operation || nk_map_get(&catalogue->objects, name) != NULL) &&
-            nk_map_get(&catalogue->damaged, name) == NULL) {
-            stock_object(catalogue, &object, true, out_stock);
+            (object.operation == operation || nk_map_get(&catalog->objects, name) != NULL) &&
+            nk_map_get(&catalog->corrupt, name) == NULL) {
+            add_reusable_object(catalog, &object, true, out_reusable);
         }
     }
     free_names(&names);
@@ -340,8 +343,7 @@ static void check_object_exists(void *visitor, uint32_t shard, const struct arch
     }
     if (err == NK_NOT_FOUND) {
         nk_text_init(reason, reason->data, reason->capacity);
-        nk_text_add(reason, path);
-        nk_text_add(reason, " is missing");
+        nk_text_printf(reason, "%s is missing", path);
     }
     check->err = err;
 }
@@ -361,22 +363,23 @@ enum nk_err archive_check_objects_exist(const struct archive *archive,
     return check.err;
 }
 
-static bool is_needless(const struct archive_catalogue *catalogue, const char *directory,
-                        const char *name, uint64_t operation)
+static bool is_garbage(const struct archive_catalog *catalog, const char *directory,
+                       const char *name, uint64_t operation)
 {
     uint64_t written_by = archive_operation_of(name);
     struct archive_object object;
     if (written_by > operation) {
-        return false; /* also what is not ours */
+        /* This also protects unrelated files, for which `written_by` is UINT64_MAX. */
+        return false;
     }
     if (strcmp(directory, ARCHIVE_BACKUPS) == 0 || !archive_object_parse(name, &object)) {
         return strstr(name, ".part") != NULL || strncmp(name, "marker-", 7) == 0;
     }
-    return written_by > catalogue->unknown_to &&
-           nk_map_get(&catalogue->objects, nk_bytes_of_string(name)) == NULL;
+    return written_by > catalog->unknown_through &&
+           nk_map_get(&catalog->objects, nk_bytes_of_string(name)) == NULL;
 }
 
-enum nk_err archive_sweep(const struct archive *archive, const struct archive_catalogue *catalogue,
+enum nk_err archive_sweep(const struct archive *archive, const struct archive_catalog *catalog,
                           uint64_t operation, struct nk_text *reason)
 {
     static const char *const directories[] = {ARCHIVE_OBJECTS, ARCHIVE_DAMAGED, ARCHIVE_BACKUPS};
@@ -387,7 +390,7 @@ enum nk_err archive_sweep(const struct archive *archive, const struct archive_ca
         err = list_directory(archive, directories[d], &names, reason);
         for (size_t i = 0; i < names.count && err == NK_OK; i++) {
             char path[ARCHIVE_PATH_SIZE];
-            if (is_needless(catalogue, directories[d], names.list[i], operation)) {
+            if (is_garbage(catalog, directories[d], names.list[i], operation)) {
                 err = target->ops->remove(
                     target->ctx, archive_path(archive, directories[d], names.list[i], path),
                     reason);

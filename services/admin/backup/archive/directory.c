@@ -1,4 +1,5 @@
-/* An object is a file.  It is written under another name, synced, and renamed. */
+/* Implements a backup target on a file system. Each object is a file, which is written under a
+ * temporary name, synced and then renamed. */
 
 #include "services/admin/backup/archive/archive.h"
 
@@ -43,18 +44,15 @@ static bool is_media_error(const struct nk_fs *fs)
     return explain_last_error(fs, &ignored) == NK_IO;
 }
 
-static enum nk_err fail(const struct archive_directory *directory, enum nk_err err,
-                        const char *doing, struct nk_text *reason)
+static enum nk_err describe_failure(const struct archive_directory *directory, enum nk_err err,
+                                    const char *verb, struct nk_text *reason)
 {
-    nk_text_add(reason, "the target ");
-    nk_text_add(reason, directory->shown);
+    nk_text_printf(reason, "the target %s", directory->shown);
     if (err == NK_NO_SPACE || err == NK_NOT_FOUND) {
         nk_text_add(reason, err == NK_NO_SPACE ? " is full" : " does not exist");
         return err == NK_NO_SPACE ? err : NK_DENIED;
     }
-    nk_text_add(reason, " cannot be ");
-    nk_text_add(reason, doing);
-    nk_text_add(reason, ": ");
+    nk_text_printf(reason, " cannot be %s: ", verb);
     return explain_last_error(&directory->fs, reason) == NK_DENIED ? NK_DENIED : NK_IO;
 }
 
@@ -73,7 +71,7 @@ static bool is_missing_object(const struct archive_directory *directory, enum nk
             nk_fs_list(&directory->fs, directory->path, ignore_name, NULL) != NK_NOT_FOUND);
 }
 
-/* Makes the name that ends at path[size] durable. */
+/* Syncs the parent directory of the path that consists of the first `size` bytes of `path`. */
 static enum nk_err sync_name(const struct nk_fs *fs, const char *path, size_t size)
 {
     char parent[PATH_SIZE];
@@ -82,7 +80,8 @@ static enum nk_err sync_name(const struct nk_fs *fs, const char *path, size_t si
     return nk_fs_sync_dir(fs, parent);
 }
 
-/* One that is there is synced as well: the thread that made it may not have come so far. */
+/* Creates the parent directories durably. An existing directory is synced too, because the thread
+ * that created it may not have synced it yet. */
 static enum nk_err make_parents(const struct archive_directory *directory, const char *path)
 {
     enum nk_err err = NK_OK;
@@ -99,9 +98,10 @@ static enum nk_err make_parents(const struct archive_directory *directory, const
     return err;
 }
 
-/* Most files go where the last one went, which saves two of four syncs. */
-static enum nk_err create(struct archive_directory *directory, const char *path,
-                          struct nk_file **out_file)
+/* Creates a file and its parent directories. Most files have the same parent as the previous file,
+ * so remembering that parent saves two of four syncs. */
+static enum nk_err create_file(struct archive_directory *directory, const char *path,
+                               struct nk_file **out_file)
 {
     uint64_t parent = nk_xxh64(nk_bytes_of(path, (size_t)(strrchr(path, '/') - path)), 0);
     enum nk_err err = atomic_load(&directory->durable_parent) == parent
@@ -161,15 +161,17 @@ static enum nk_err directory_put(void *ctx, const char *name, struct nk_bytes da
     (void)snprintf(part, sizeof part, "%s.part%016" PRIx64, path,
                    directory->nonce + atomic_fetch_add(&directory->put_count, 1));
     struct nk_file *file = NULL;
-    enum nk_err err = create(directory, part, &file);
+    enum nk_err err = create_file(directory, part, &file);
     err = err == NK_OK ? write_chunks(fs, file, data, progress) : err;
     err = err == NK_OK ? nk_fs_sync(fs, file) : err;
     nk_fs_close(fs, &file);
     err = err == NK_OK ? nk_fs_rename(fs, part, path) : err;
     err = err == NK_OK ? sync_name(fs, path, strlen(path)) : err;
     if (err != NK_OK) {
-        err = fail(directory, err, "written", reason);
-        (void)!nk_fs_remove(fs, part); /* else a sweep does */
+        err = describe_failure(directory, err, "written", reason);
+
+        /* If this fails, a later sweep removes the temporary file. */
+        (void)!nk_fs_remove(fs, part);
     }
     return err;
 }
@@ -196,9 +198,8 @@ static enum nk_err directory_get(void *ctx, const char *name, size_t size_max,
     if (err == NK_OK || is_missing_object(directory, err) || err == NK_TOO_LARGE) {
         return err;
     }
-    enum nk_err failure = fail(directory, err, "read", reason);
-    nk_text_add(reason, "; the file is ");
-    nk_text_add(reason, name);
+    enum nk_err failure = describe_failure(directory, err, "read", reason);
+    nk_text_printf(reason, "; file: %s", name);
     return err == NK_CORRUPT ? err : failure;
 }
 
@@ -208,12 +209,15 @@ static enum nk_err directory_remove(void *ctx, const char *name, struct nk_text 
     char path[PATH_SIZE];
     path_of(directory, name, path);
     enum nk_err err = nk_fs_remove(&directory->fs, path);
-    if (err == NK_OK || err == NK_NOT_FOUND) { /* the process that removed it may have died */
+
+    /* Sync even if the file is missing, because the process that removed it may have crashed before
+     * syncing. */
+    if (err == NK_OK || err == NK_NOT_FOUND) {
         err = sync_name(&directory->fs, path, strlen(path));
     }
     return err == NK_OK || is_missing_object(directory, err)
                ? NK_OK
-               : fail(directory, err, "written", reason);
+               : describe_failure(directory, err, "written", reason);
 }
 
 static enum nk_err directory_list(void *ctx, const char *name,
@@ -224,8 +228,9 @@ static enum nk_err directory_list(void *ctx, const char *name,
     char path[PATH_SIZE];
     path_of(directory, name, path);
     enum nk_err err = nk_fs_list(&directory->fs, path, visit, visitor);
-    return err == NK_OK || is_missing_object(directory, err) ? NK_OK
-                                                             : fail(directory, err, "read", reason);
+    return err == NK_OK || is_missing_object(directory, err)
+               ? NK_OK
+               : describe_failure(directory, err, "read", reason);
 }
 
 struct nk_target archive_directory_target(struct archive_directory *directory)

@@ -1,4 +1,4 @@
-/* Format: FORMAT.md. */
+/* Encodes, validates, reads and writes manifests. FORMAT.md describes the format. */
 
 #include "services/admin/backup/archive/archive.h"
 
@@ -41,7 +41,8 @@ bool archive_backup_id_valid(const char *id)
 
 uint64_t archive_operation_of(const char *name)
 {
-    size_t end = strcspn(name, "."); /* before ".part" */
+    /* Ignore the ".part" suffix of a temporary file. */
+    size_t end = strcspn(name, ".");
     const char *dash = memrchr(name, '-', end);
     uint64_t operation = UINT64_MAX;
     if (dash != NULL) {
@@ -50,7 +51,7 @@ uint64_t archive_operation_of(const char *name)
     return operation;
 }
 
-/* ---- Bytes ---- */
+/* ---- Encoding ---- */
 
 void archive_manifest_encode(const Norikv__Internal__V1__Manifest *manifest, struct nk_buf *out)
 {
@@ -136,7 +137,7 @@ enum nk_err archive_manifest_decode(struct nk_bytes bytes, struct nk_arena *aren
     return NK_OK;
 }
 
-/* ---- At the target ---- */
+/* ---- Target access ---- */
 
 enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
                                  struct nk_arena *arena,
@@ -158,11 +159,11 @@ enum nk_err archive_manifest_get(const struct archive *archive, const char *id,
     }
     if (err == NK_NOT_FOUND || err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW) {
         nk_text_init(reason, reason->data, reason->capacity);
-        nk_text_add(reason, err == NK_NOT_FOUND ? "there is no backup " : "the manifest of ");
-        nk_text_add(reason, id);
-        nk_text_add(reason, err == NK_NOT_FOUND ? ""
-                            : err == NK_CORRUPT ? " is damaged"
-                                                : " is of a later release");
+        nk_text_printf(reason, "%s%s%s",
+                       err == NK_NOT_FOUND ? "no such backup: " : "the manifest of ", id,
+                       err == NK_NOT_FOUND ? ""
+                       : err == NK_CORRUPT ? " is corrupt"
+                                           : " was written by a newer release");
     }
     return err;
 }

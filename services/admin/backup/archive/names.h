@@ -1,6 +1,6 @@
 #pragma once
 
-/* Names at the target: FORMAT.md. */
+/* The paths at the backup target. FORMAT.md describes the layout. */
 
 #include "services/admin/backup/archive/archive.h"
 
@@ -9,9 +9,10 @@
 #define ARCHIVE_DAMAGED   "damaged"
 #define ARCHIVE_PATH_SIZE (2 * ARCHIVE_NAME_SIZE)
 
-/* "<cluster id>/<directory>/<name>"; without the last part if `name` is "".  Returns `out`. */
+/* Formats "<cluster id>/<directory>/<name>" and returns `out`. Omits the last component if `name`
+ * is empty. */
 const char *archive_path(const struct archive *archive, const char *directory, const char *name,
                          char out[ARCHIVE_PATH_SIZE]);
 
-/* The inverse of archive_object_name; false for every other name. */
+/* Parses a name that archive_object_name has formatted. Returns false for any other name. */
 bool archive_object_parse(const char *name, struct archive_object *out_object);

@@ -87,22 +87,21 @@ enum nk_err archive_object_get(const struct archive *archive, const struct archi
         return err;
     }
     nk_text_init(reason, reason->data, reason->capacity);
-    nk_text_add(reason, path);
-    nk_text_add(reason, err == NK_NOT_FOUND ? " is missing" : " is damaged");
+    nk_text_printf(reason, "%s%s", path, err == NK_NOT_FOUND ? " is missing" : " is corrupt");
     return NK_CORRUPT;
 }
 
-enum nk_err archive_object_mark(const struct archive *archive, const char *name, bool damaged,
+enum nk_err archive_object_mark(const struct archive *archive, const char *name, bool corrupt,
                                 struct nk_text *reason)
 {
     char path[ARCHIVE_PATH_SIZE];
     const struct nk_target *target = archive->target;
     (void)archive_path(archive, ARCHIVE_DAMAGED, name, path);
-    return damaged ? target->ops->put(target->ctx, path, (struct nk_bytes){0}, NULL, reason)
+    return corrupt ? target->ops->put(target->ctx, path, (struct nk_bytes){0}, NULL, reason)
                    : target->ops->remove(target->ctx, path, reason);
 }
 
-/* It lies among the objects, so the sweep of its operation removes it. */
+/* The marker is stored among the objects, so that the operation's sweep removes it. */
 static const char *marker_path(const struct archive *archive, uint64_t operation,
                                char out[ARCHIVE_PATH_SIZE])
 {
@@ -174,9 +173,8 @@ enum nk_err archive_token_get(const struct archive *archive, enum archive_token_
         nk_text_init(reason, reason->data, reason->capacity);
     }
     if (err == NK_CORRUPT) {
-        nk_text_add(reason, "the target cannot read ");
-        nk_text_add(reason, path);
-        nk_text_add(reason, "; if the error persists, delete that file");
+        nk_text_printf(reason, "the target cannot read %s; if the error persists, delete that file",
+                       path);
         return NK_IO;
     }
     return err;

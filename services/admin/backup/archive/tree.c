@@ -1,6 +1,6 @@
-/* The engine reads a shard of a backup through a file system that can only be read: its files are
- * those of the manifest, and their bytes come from the target, an object at a time.  Each object is
- * compared with its hash, so nothing needs a local disk. */
+/* Presents a shard of a backup to the LSM engine as a read-only file system, so that no local disk
+ * is needed. The manifest provides the file list. File contents are fetched from the target one
+ * object at a time, and each object is verified against its hash. */
 
 #include "services/admin/backup/archive/archive.h"
 
@@ -12,7 +12,8 @@
 typedef Norikv__Internal__V1__ArchivedFile archived_file;
 
 struct cached {
-    const Norikv__Internal__V1__ArchivedObject *object; /* NULL: none */
+    /* NULL if the cache slot is empty. */
+    const Norikv__Internal__V1__ArchivedObject *object;
     struct nk_buf data;
     uint64_t used;
 };
@@ -26,16 +27,18 @@ struct archive_tree {
     struct cached *cache;
     size_t cache_size;
     uint64_t use_count;
-    enum nk_err err; /* of the last object that could not be read, and why */
+
+    /* The result and the error message of the last read of an object. */
+    enum nk_err err;
     char reason[256];
 };
 
 /* ---- The file system ---- */
 
-static enum nk_err load(struct archive_tree *tree, const archived_file *file, size_t place,
-                        struct nk_bytes *out_data)
+static enum nk_err load_object(struct archive_tree *tree, const archived_file *file, size_t index,
+                               struct nk_bytes *out_data)
 {
-    const Norikv__Internal__V1__ArchivedObject *wanted = file->objects[place];
+    const Norikv__Internal__V1__ArchivedObject *wanted = file->objects[index];
     struct cached *cached = &tree->cache[0];
     for (size_t i = 1; i < tree->cache_size && cached->object != wanted; i++) {
         if (tree->cache[i].object == wanted || tree->cache[i].used < cached->used) {
@@ -86,7 +89,7 @@ static enum nk_err view_pread(void *ctx, struct nk_file *opened, uint64_t offset
     while (*out_read < size && offset < file->size) {
         struct nk_bytes data;
         size_t at = (size_t)(offset % ARCHIVE_OBJECT_BYTES);
-        if (load(ctx, file, (size_t)(offset / ARCHIVE_OBJECT_BYTES), &data) != NK_OK ||
+        if (load_object(ctx, file, (size_t)(offset / ARCHIVE_OBJECT_BYTES), &data) != NK_OK ||
             at >= data.size) {
             return NK_IO;
         }
@@ -116,7 +119,8 @@ static enum nk_err view_list(void *ctx, const char *directory,
     return NK_OK;
 }
 
-/* Opening a database syncs its directory, and removes files that its manifest does not name. */
+/* Opening a database syncs its directory and removes unreferenced files, so these stubs must
+ * exist. */
 static enum nk_err view_sync_dir(void *ctx, const char *directory)
 {
     (void)ctx;
@@ -203,7 +207,7 @@ enum nk_err archive_tree_explain(const struct archive_tree *tree, enum nk_err er
         nk_text_add(reason, tree->reason);
         return tree->err == NK_CORRUPT ? NK_NOT_FOUND : tree->err;
     }
-    nk_text_add(reason, err == NK_FORMAT_TOO_NEW ? "a file is of a later release"
+    nk_text_add(reason, err == NK_FORMAT_TOO_NEW ? "a file was written by a newer release"
                                                  : "a file does not match its checksums");
     return NK_CORRUPT;
 }

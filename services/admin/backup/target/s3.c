@@ -1,8 +1,8 @@
-/* Requests in path style, signed by libcurl (AWS Signature Version 4).  libcurl 7.88 signs path and
- * query as they are written, so parameters are escaped and in the order of their names, and it does
- * not add x-amz-content-sha256 by itself.
+/* Requests use path-style URLs and are signed by libcurl with AWS Signature Version 4. libcurl 7.88
+ * signs the path and the query exactly as given, so parameters must be escaped and sorted by name.
+ * It also does not add the x-amz-content-sha256 header.
  *
- * Objects are small, so none needs a multipart upload. */
+ * Objects are small, so multipart uploads are not needed. */
 
 #include "s3.h"
 
@@ -20,10 +20,13 @@
 #include "common/secret/encoding.h"
 #include "common/base/backoff.h"
 
-#define HANDLES_MAX         8 /* that keep their connections */
+/* The number of idle handles that are cached, together with their connections. */
+#define HANDLES_MAX         8
 #define CONNECT_S           10L
 #define STALL_S             30L
-#define IDLE_PAGES_MAX      100 /* of a listing that does not advance */
+
+/* A listing fails after this many consecutive pages without a new name. */
+#define IDLE_PAGES_MAX      100
 #define PAGE_BYTES_MAX      ((size_t)(4 * NK_MIB))
 #define NAME_CHARACTERS     "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-/"
 
@@ -37,9 +40,13 @@ struct s3 {
     const struct nk_config *config;
     const struct admin_target_system *system;
     char bucket_url[1024];
-    char prefix[1024]; /* "" or with a slash at its end */
+
+    /* Either empty or terminated by a slash. */
+    char prefix[1024];
     char signing[128];
-    _Atomic(CURL *) handles[HANDLES_MAX]; /* that are not in use */
+
+    /* The idle handles. Empty slots are NULL. */
+    _Atomic(CURL *) handles[HANDLES_MAX];
     _Atomic bool interrupted;
 };
 
@@ -48,13 +55,13 @@ struct request {
     const char *method;
     char url[4096];
     struct nk_bytes body;
-    struct nk_buf *answer;
-    size_t answer_max;
+    struct nk_buf *response;
+    size_t response_max;
     struct nk_target_progress *progress;
     long status;
 };
 
-/* ---- XML: the text of each element, with the name of its parent ---- */
+/* ---- XML parsing ---- */
 
 struct xml {
     void (*visit)(void *visitor, const char *parent, const char *name, const char *text);
@@ -109,13 +116,14 @@ static bool xml_parse(const struct nk_buf *document,
 
 /* ---- One request ---- */
 
-static size_t receive(char *data, size_t size, size_t count, void *ctx)
+static size_t append_response_data(char *data, size_t size, size_t count, void *ctx)
 {
     struct request *request = ctx;
-    if (request->answer->size + size * count > nk_max_size(request->answer_max, PAGE_BYTES_MAX)) {
+    if (request->response->size + size * count >
+        nk_max_size(request->response_max, PAGE_BYTES_MAX)) {
         return 0;
     }
-    nk_buf_append(request->answer, nk_bytes_of(data, size * count));
+    nk_buf_append(request->response, nk_bytes_of(data, size * count));
     return size * count;
 }
 
@@ -128,7 +136,7 @@ static int report_progress(void *ctx, curl_off_t download_size, curl_off_t downl
     return atomic_load(&request->s3->interrupted);
 }
 
-static CURL *take_handle(struct s3 *s3)
+static CURL *acquire_handle(struct s3 *s3)
 {
     CURL *curl = NULL;
     for (size_t i = 0; i < HANDLES_MAX && curl == NULL; i++) {
@@ -139,7 +147,7 @@ static CURL *take_handle(struct s3 *s3)
     return curl;
 }
 
-static void give_handle(struct s3 *s3, CURL *curl)
+static void release_handle(struct s3 *s3, CURL *curl)
 {
     curl_easy_reset(curl);
     for (size_t i = 0; i < HANDLES_MAX && curl != NULL; i++) {
@@ -160,19 +168,19 @@ static struct curl_slist *headers_of(struct nk_bytes body)
                              "Content-Type: application/octet-stream");
 }
 
-static CURLcode perform(struct request *request, const char *access_key, const char *secret)
+static CURLcode perform_request(struct request *request, const char *access_key, const char *secret)
 {
     struct s3 *s3 = request->s3;
-    CURL *curl = take_handle(s3);
+    CURL *curl = acquire_handle(s3);
     struct curl_slist *headers = headers_of(request->body);
-    nk_buf_clear(request->answer);
+    nk_buf_clear(request->response);
     (void)curl_easy_setopt(curl, CURLOPT_URL, request->url);
     (void)curl_easy_setopt(curl, CURLOPT_CUSTOMREQUEST, request->method);
     (void)curl_easy_setopt(curl, CURLOPT_HTTPHEADER, headers);
     (void)curl_easy_setopt(curl, CURLOPT_AWS_SIGV4, s3->signing);
     (void)curl_easy_setopt(curl, CURLOPT_USERNAME, access_key);
     (void)curl_easy_setopt(curl, CURLOPT_PASSWORD, secret);
-    (void)curl_easy_setopt(curl, CURLOPT_WRITEFUNCTION, receive);
+    (void)curl_easy_setopt(curl, CURLOPT_WRITEFUNCTION, append_response_data);
     (void)curl_easy_setopt(curl, CURLOPT_WRITEDATA, request);
     (void)curl_easy_setopt(curl, CURLOPT_XFERINFOFUNCTION, report_progress);
     (void)curl_easy_setopt(curl, CURLOPT_XFERINFODATA, request);
@@ -188,12 +196,12 @@ static CURLcode perform(struct request *request, const char *access_key, const c
     }
     CURLcode code = curl_easy_perform(curl);
     (void)curl_easy_getinfo(curl, CURLINFO_RESPONSE_CODE, &request->status);
-    give_handle(s3, curl);
+    release_handle(s3, curl);
     curl_slist_free_all(headers);
     return code;
 }
 
-/* Makes two texts of the two lines of the file. */
+/* Reads the credentials file and splits it in place into the access key and the secret key. */
 static enum nk_err read_credentials(const struct s3 *s3, struct nk_buf *file, char **out_secret,
                                     struct nk_text *reason)
 {
@@ -208,15 +216,15 @@ static enum nk_err read_credentials(const struct s3 *s3, struct nk_buf *file, ch
     secret[strcspn(secret, "\r\n")] = '\0';
     *end = '\0';
     if (key[0] == '\0' || secret[0] == '\0') {
-        nk_text_add(reason, path);
-        nk_text_add(reason, " must have two lines: the access key and its secret");
+        nk_text_printf(reason, "%s must have two lines: the access key and the secret key", path);
         return NK_DENIED;
     }
     *out_secret = secret;
     return NK_OK;
 }
 
-static void take_code(void *visitor, const char *parent, const char *name, const char *text)
+static void collect_error_code(void *visitor, const char *parent, const char *name,
+                               const char *text)
 {
     if (strcmp(parent, "Error") == 0 && strcmp(name, "Code") == 0) {
         nk_text_add_escaped(visitor, nk_bytes_of_string(text));
@@ -247,43 +255,41 @@ static bool is_transient_response(long status, const char *error_code)
     return status == 408 || status == 429 || (status >= 500 && status != 501);
 }
 
-static enum nk_err judge(const struct request *request, CURLcode code, struct nk_text *reason)
+static enum nk_err classify_response(const struct request *request, CURLcode code,
+                                     struct nk_text *reason)
 {
     bool succeeded = request->status / 100 == 2;
     if (succeeded && (code == CURLE_OK || code == CURLE_WRITE_ERROR)) {
-        return code == CURLE_OK && request->answer->size <= request->answer_max ? NK_OK
-                                                                                : NK_TOO_LARGE;
+        return code == CURLE_OK && request->response->size <= request->response_max ? NK_OK
+                                                                                    : NK_TOO_LARGE;
     }
     char memory[64];
     struct nk_text error;
     nk_text_init(&error, memory, sizeof memory);
-    (void)xml_parse(request->answer, take_code, &error);
+    (void)xml_parse(request->response, collect_error_code, &error);
     if (code == CURLE_OK && strcmp(memory, "NoSuchKey") == 0) {
         return NK_NOT_FOUND;
     }
-    nk_text_add(reason, "the target ");
-    nk_text_add(reason, request->s3->config->backup.target);
+    nk_text_printf(reason, "the target %s", request->s3->config->backup.target);
 
     /* A server may reject an upload and close the connection before it has read the body. */
     bool denied = request->status == 401 || request->status == 403;
     if (code != CURLE_OK && !denied) {
-        nk_text_add(reason, " cannot be reached: ");
-        nk_text_add(reason, curl_easy_strerror(code));
+        nk_text_printf(reason, " cannot be reached: %s", curl_easy_strerror(code));
         return is_permanent_transfer_error(code) ? NK_DENIED : NK_IO;
     }
-    nk_text_add(reason, " answers ");
-    nk_text_add_u64(reason, (uint64_t)request->status);
-    nk_text_add(reason, error.size > 0 ? " " : "");
-    nk_text_add(reason, memory);
+    nk_text_printf(reason, " returned %" PRIu64 "%s%s", (uint64_t)request->status,
+                   error.size > 0 ? " " : "", memory);
     if (request->status == 507) {
         return NK_NO_SPACE;
     }
     if (is_transient_response(request->status, memory)) {
         return NK_IO;
     }
-    nk_text_add(reason, denied ? "; check backup.s3.credentials_file, the bucket's permissions and "
-                                 "the node's clock"
-                               : "; check the bucket, backup.s3.endpoint and backup.s3.region");
+    nk_text_add(
+        reason,
+        denied ? "; check backup.s3.credentials_file, the bucket's permissions and the node's clock"
+               : "; check the bucket, backup.s3.endpoint and backup.s3.region");
     return NK_DENIED;
 }
 
@@ -293,21 +299,23 @@ static enum nk_err send_request(struct request *request, struct nk_text *reason)
     char *secret;
     enum nk_err err = read_credentials(request->s3, &credentials, &secret, reason);
     if (err == NK_OK) {
-        err = judge(request, perform(request, (const char *)credentials.data, secret), reason);
+        err = classify_response(
+            request, perform_request(request, (const char *)credentials.data, secret), reason);
     }
     nk_buf_deinit(&credentials);
     return err;
 }
 
 static enum nk_err request_object(struct s3 *s3, const char *method, const char *name,
-                                  struct nk_bytes body, size_t answer_max, struct nk_buf *answer,
-                                  struct nk_target_progress *progress, struct nk_text *reason)
+                                  struct nk_bytes body, size_t response_max,
+                                  struct nk_buf *response, struct nk_target_progress *progress,
+                                  struct nk_text *reason)
 {
     struct request request = {.s3 = s3,
                               .method = method,
                               .body = body,
-                              .answer = answer,
-                              .answer_max = answer_max,
+                              .response = response,
+                              .response_max = response_max,
                               .progress = progress};
     (void)snprintf(request.url, sizeof request.url, "%s/%s%s", s3->bucket_url, s3->prefix, name);
     return send_request(&request, reason);
@@ -318,10 +326,10 @@ static enum nk_err request_object(struct s3 *s3, const char *method, const char 
 static enum nk_err s3_put(void *ctx, const char *name, struct nk_bytes data,
                           struct nk_target_progress *progress, struct nk_text *reason)
 {
-    struct nk_buf answer = {0};
+    struct nk_buf response = {0};
     enum nk_err err =
-        request_object(ctx, "PUT", name, data, PAGE_BYTES_MAX, &answer, progress, reason);
-    nk_buf_deinit(&answer);
+        request_object(ctx, "PUT", name, data, PAGE_BYTES_MAX, &response, progress, reason);
+    nk_buf_deinit(&response);
     return err;
 }
 
@@ -334,10 +342,10 @@ static enum nk_err s3_get(void *ctx, const char *name, size_t size_max, struct n
 
 static enum nk_err s3_remove(void *ctx, const char *name, struct nk_text *reason)
 {
-    struct nk_buf answer = {0};
+    struct nk_buf response = {0};
     enum nk_err err = request_object(ctx, "DELETE", name, (struct nk_bytes){0}, PAGE_BYTES_MAX,
-                                     &answer, NULL, reason);
-    nk_buf_deinit(&answer);
+                                     &response, NULL, reason);
+    nk_buf_deinit(&response);
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
@@ -347,12 +355,19 @@ struct page {
     void *visitor;
     bool is_listing;
     bool truncated;
-    char token[1024];   /* of the next page */
-    char greatest[256]; /* of all names so far: S3 lists them in their order */
-    size_t idle_pages;  /* since the last greater name */
+
+    /* The continuation token for the next page. */
+    char token[1024];
+
+    /* The greatest name so far. S3 lists names in ascending order. */
+    char greatest[256];
+
+    /* The number of pages since `greatest` last changed. */
+    size_t idle_pages;
 };
 
-static void take_entry(void *visitor, const char *parent, const char *name, const char *text)
+static void collect_listing_entry(void *visitor, const char *parent, const char *name,
+                                  const char *text)
 {
     struct page *page = visitor;
     bool is_entry = (strcmp(parent, "Contents") == 0 && strcmp(name, "Key") == 0) ||
@@ -376,9 +391,9 @@ static void take_entry(void *visitor, const char *parent, const char *name, cons
 
 static enum nk_err list_page(struct s3 *s3, struct page *page, struct nk_text *reason)
 {
-    struct nk_buf answer = {0};
+    struct nk_buf response = {0};
     struct request request = {
-        .s3 = s3, .method = "GET", .answer = &answer, .answer_max = PAGE_BYTES_MAX};
+        .s3 = s3, .method = "GET", .response = &response, .response_max = PAGE_BYTES_MAX};
     char *token = curl_easy_escape(NULL, page->token, 0);
     char *prefix = curl_easy_escape(NULL, page->prefix, 0);
     (void)snprintf(request.url, sizeof request.url, "%s?%s%s%sdelimiter=%%2F&list-type=2&prefix=%s",
@@ -397,15 +412,16 @@ static enum nk_err list_page(struct s3 *s3, struct page *page, struct nk_text *r
         nk_text_init(reason, reason->data, reason->capacity);
         err = send_request(&request, reason);
     }
-    /* A list that is taken for complete and is not would let a sweep remove too much. */
+    /* Reject any malformed response, because a sweep would delete live objects if a partial listing
+     * were mistaken for a complete one. */
     if (err == NK_NOT_FOUND || err == NK_TOO_LARGE ||
         (err == NK_OK &&
-         (!xml_parse(&answer, take_entry, page) || !page->is_listing ||
+         (!xml_parse(&response, collect_listing_entry, page) || !page->is_listing ||
           (page->truncated && page->token[0] == '\0') || ++page->idle_pages > IDLE_PAGES_MAX))) {
-        nk_text_add(reason, "the target does not answer ListObjectsV2 as S3 does");
+        nk_text_add(reason, "the target returned an invalid ListObjectsV2 response");
         err = NK_DENIED;
     }
-    nk_buf_deinit(&answer);
+    nk_buf_deinit(&response);
     return err;
 }
 
@@ -446,13 +462,15 @@ enum nk_err s3_open(const struct nk_config *config, const struct admin_target_sy
     int bucket_size = (int)strcspn(bucket, "/");
     if (bucket_size == 0 || strspn(bucket, NAME_CHARACTERS) != strlen(bucket) ||
         strstr(bucket, "//") != NULL || strstr(bucket, "/.") != NULL) {
-        nk_text_add(reason, "backup.target: bucket and prefix must be of A-Z, a-z, 0-9, dot, _ and "
-                            "-, and no part of the prefix may be empty or begin with a dot");
+        nk_text_add(
+            reason,
+            "backup.target: the bucket and prefix may contain only letters, digits, dots, "
+            "underscores and hyphens, and no path component may be empty or start with a dot");
         return NK_INVALID;
     }
     if (endpoint[0] != '\0' && strncmp(endpoint, "http://", 7) != 0 &&
         strncmp(endpoint, "https://", 8) != 0) {
-        nk_text_add(reason, "backup.s3.endpoint: it must begin with https:// or http://");
+        nk_text_add(reason, "backup.s3.endpoint: must start with https:// or http://");
         return NK_INVALID;
     }
     CURLcode failed = curl_global_init(CURL_GLOBAL_DEFAULT);

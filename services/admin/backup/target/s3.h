@@ -1,12 +1,13 @@
 #pragma once
 
-/* A bucket of an S3 server as a target. */
+/* Implements a backup target on an S3 bucket. */
 
 #include "services/admin/backup/target/target.h"
 
 struct s3;
 
-/* NK_INVALID: backup.target or backup.s3.endpoint makes no sense. */
+/* Returns NK_INVALID if backup.target or backup.s3.endpoint is malformed. Borrows `config` and
+ * `system`. */
 NK_MUST_CHECK enum nk_err s3_open(const struct nk_config *config,
                                   const struct admin_target_system *system, struct s3 **out_s3,
                                   struct nk_text *reason);

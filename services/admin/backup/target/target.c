@@ -9,7 +9,8 @@
 #include "s3.h"
 
 struct admin_target {
-    struct s3 *s3; /* NULL: a directory */
+    /* NULL if the target is a directory. */
+    struct s3 *s3;
     struct archive_directory directory;
     char path[NK_PATH_BYTES_MAX];
 };
@@ -29,9 +30,10 @@ enum nk_err admin_target_open(const struct nk_config *config,
     (void)snprintf(target->path, sizeof target->path, "%.*s/", (int)size, name);
     if (name[0] != '/' || strstr(target->path, "//") != NULL ||
         strstr(target->path, "/../") != NULL) {
-        nk_text_add(reason, "backup.target: \"");
-        nk_text_add(reason, name);
-        nk_text_add(reason, "\" must be s3://BUCKET/PREFIX, or an absolute path without // and ..");
+        nk_text_printf(reason,
+                       "backup.target: \"%s\" must be s3://BUCKET/PREFIX, or an absolute path "
+                       "without // and ..",
+                       name);
         return NK_INVALID;
     }
     target->path[size] = '\0';

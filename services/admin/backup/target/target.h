@@ -1,14 +1,15 @@
 #pragma once
 
-/* The target that backup.target names. */
+/* Opens the directory or S3 target that backup.target specifies. */
 
 #include "common/config/config.h"
 #include "common/env/fs.h"
 #include "common/env/target.h"
 
-/* What a target needs of the system; all is borrowed until the close. */
+/* The operating system services that a target needs. The target borrows them until it is closed. */
 struct admin_target_system {
-    struct nk_fs root; /* "/" */
+    /* The file system, rooted at "/". */
+    struct nk_fs root;
     enum nk_err (*read_file)(const char *path, size_t bytes_max, struct nk_buf *out,
                              struct nk_text *reason);
     uint64_t random_seed;
@@ -16,12 +17,15 @@ struct admin_target_system {
 
 struct admin_target;
 
-/* Asks no server and looks at no directory: both may be there only later.  Before other threads
- * use libcurl.  NK_INVALID: the settings make no sense. */
+/* Creates the target without accessing the server or the directory, which may become available only
+ * later. Must be called before other threads use libcurl. Returns NK_INVALID if the settings are
+ * malformed. */
 NK_MUST_CHECK enum nk_err admin_target_open(const struct nk_config *config,
                                             const struct admin_target_system *system,
                                             struct admin_target **out_target,
                                             struct nk_text *reason);
-void admin_target_close(struct admin_target **target); /* no call is under way */
+
+/* Frees the target and sets *target to NULL. No call may be in progress. */
+void admin_target_close(struct admin_target **target);
 
 struct nk_target admin_target(struct admin_target *target);

@@ -1,4 +1,4 @@
-/* norikvctl snapshot, and backup create, list, show, verify, delete */
+/* Implements "norikvctl snapshot" and "norikvctl backup", except for schedules. */
 
 #include <inttypes.h>
 #include <stdio.h>
@@ -10,39 +10,48 @@
 #define SNAPSHOT_TIMEOUT_MS ((uint64_t)3600 * 1000)
 
 static const char snapshot_help[] =
-    "Usage: " CTL_PROGRAM " snapshot [OPTION...] SHARD\n"
+    "Usage: norikvctl snapshot [OPTION...] SHARD\n"
     "\n"
-    "Makes a backup of one shard.  It is listed, verified, restored and deleted like any other.\n"
-    "Without --timeout it waits for an hour.\n"
+    "Back up one shard. The snapshot can be listed, verified, restored and deleted like any\n"
+    "other backup. This command waits for up to an hour unless --timeout is given.\n"
     "\n" CTL_ADMIN_HELP "\n"
-    "Exit codes: 0 it is durable at the target; 1 it has failed; 2 an error.\n";
+    "Exit status: 0 if the snapshot is durable; 1 if it failed; 2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl snapshot 7\n";
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " backup COMMAND [OPTION...]\n"
+    "Usage: norikvctl backup COMMAND [OPTION...]\n"
     "\n"
-    "  create            a backup of all shards, at backup.target\n"
-    "  list              the backups that lie there, also those of other clusters\n"
-    "  show BACKUP       what it has; --shards: shard by shard\n"
-    "  verify [BACKUP]   read every byte of it; without BACKUP: of all backups of this cluster\n"
-    "  delete BACKUP     and the files that no other backup needs\n"
+    "  create            back up all shards to backup.target\n"
+    "  list              list the backups at the target, including those of other clusters\n"
+    "  show BACKUP       describe a backup; --shards also lists its shards\n"
+    "  verify [BACKUP]   check every byte of one backup, or of all backups of this cluster\n"
+    "  delete BACKUP     delete a backup and the files that no other backup needs\n"
     "  resume-deletion   allow deletion again after a second writer was detected at the target\n"
-    "  schedule ...      make or verify backups regularly; see backup schedule --help\n"
+    "  schedule ...      create or verify backups periodically; see backup schedule --help\n"
     "\n"
-    "create, verify and delete run in the cluster, and go on when this command is ended: "
-    "see\n" CTL_PROGRAM " operations.\n"
+    "The create, verify and delete operations run in the cluster and continue if this command\n"
+    "is interrupted. Use norikvctl operations to follow them.\n"
     "\n" CTL_ADMIN_HELP CTL_NO_WAIT_HELP "\n"
-    "Exit codes: 0 well; 1 it has failed, is damaged or is not there; 2 an error.\n";
+    "Exit status: 0 on success; 1 if the operation failed or the backup is corrupt or missing;\n"
+    "2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl backup create\n"
+    "  norikvctl backup verify 20261226-023000-1a2b3c4d-7\n";
 
-/* The answer of SnapshotShard has only the id of the backup; its operation says more. */
+/* Prints the result of the snapshot's operation, because SnapshotShard returns only the backup
+ * ID. */
 static void print_snapshot(struct ctl_admin *command, const char *backup_id)
 {
     Norikv__V1__ListOperationsRequest request = NORIKV__V1__LIST_OPERATIONS_REQUEST__INIT;
-    const Norikv__V1__ListOperationsResponse *list =
+    const Norikv__V1__ListOperationsResponse *list_backups =
         ctl_admin_call(command, "ListOperations", &request.base,
                        &norikv__v1__list_operations_response__descriptor);
-    for (size_t i = 0; list != NULL && i < list->n_operations; i++) {
-        if (strcmp(list->operations[i]->backup_id, backup_id) == 0) {
-            ctl_admin_follow(command, list->operations[i]);
+    for (size_t i = 0; list_backups != NULL && i < list_backups->n_operations; i++) {
+        if (strcmp(list_backups->operations[i]->backup_id, backup_id) == 0) {
+            ctl_admin_follow(command, list_backups->operations[i]);
             return;
         }
     }
@@ -58,12 +67,12 @@ enum ctl_exit ctl_snapshot(int argc, char **argv)
     }
     uint64_t shard;
     if (!nk_text_parse_u64(nk_bytes_of_string(argv[0]), &shard) || shard > UINT32_MAX) {
-        ctl_admin_refuse(&command, "it takes the number of a shard");
+        ctl_admin_usage_error(&command, "expected a shard ID");
         return ctl_admin_end(&command);
     }
     Norikv__V1__ShardInfo request = NORIKV__V1__SHARD_INFO__INIT;
     request.id = (uint32_t)shard;
-    command.usual_timeout_ms = SNAPSHOT_TIMEOUT_MS;
+    command.default_timeout_ms = SNAPSHOT_TIMEOUT_MS;
     const Norikv__V1__ShardInfo *info = ctl_admin_call(&command, "SnapshotShard", &request.base,
                                                        &norikv__v1__shard_info__descriptor);
     if (info != NULL) {
@@ -77,17 +86,17 @@ static const char *state_of(const Norikv__V1__Backup *backup, char out[CTL_CELL_
     return ctl_enum(&norikv__v1__backup__state__descriptor, backup->state, out);
 }
 
-static void print_list(const Norikv__V1__ListBackupsResponse *list)
+static void print_list(const Norikv__V1__ListBackupsResponse *list_backups)
 {
-    static const char *const heads[] = {"BACKUP", "BEGAN (UTC)", "STATE",    "SHARDS",
-                                        "SIZE",   "COPIED",      "SCHEDULE", "CLUSTER"};
+    static const char *const headers[] = {"BACKUP", "STARTED (UTC)", "STATE",    "SHARDS",
+                                          "SIZE",   "COPIED",        "SCHEDULE", "CLUSTER"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(heads));
-    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
-        ctl_table_add(&table, heads[i]);
+    ctl_table_init(&table, NK_COUNT_OF(headers));
+    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
+        ctl_table_add(&table, headers[i]);
     }
-    for (size_t i = 0; i < list->n_backups; i++) {
-        const Norikv__V1__Backup *backup = list->backups[i];
+    for (size_t i = 0; i < list_backups->n_backups; i++) {
+        const Norikv__V1__Backup *backup = list_backups->backups[i];
         bool known = backup->state != NORIKV__V1__BACKUP__STATE__UNREADABLE;
         bool has_sizes = known && backup->state != NORIKV__V1__BACKUP__STATE__UNREACHABLE;
         char cell[CTL_CELL_SIZE];
@@ -102,8 +111,8 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
         ctl_table_add(&table, backup->own ? "this" : cell);
     }
     ctl_table_end(&table);
-    for (size_t i = 0; i < list->n_backups; i++) {
-        const Norikv__V1__Backup *backup = list->backups[i];
+    for (size_t i = 0; i < list_backups->n_backups; i++) {
+        const Norikv__V1__Backup *backup = list_backups->backups[i];
         if (backup->state == NORIKV__V1__BACKUP__STATE__UNREACHABLE) {
             (void)fprintf(stderr,
                           "warning: %s is not at the current target; it was written to %s\n",
@@ -112,7 +121,7 @@ static void print_list(const Norikv__V1__ListBackupsResponse *list)
     }
 }
 
-static void list(struct ctl_admin *command)
+static void list_backups(struct ctl_admin *command)
 {
     Norikv__V1__ListBackupsRequest request = NORIKV__V1__LIST_BACKUPS_REQUEST__INIT;
     const Norikv__V1__ListBackupsResponse *found = ctl_admin_call(
@@ -125,10 +134,11 @@ static void list(struct ctl_admin *command)
         print_list(found);
     }
     if (found != NULL && found->deletion_suspended && !command->common.json) {
-        (void)fputs("warning: deletion is suspended because a copy of this cluster has used the "
-                    "same backup directory.\nSee \"Cloned clusters\" in backups.md, then "
-                    "run " CTL_PROGRAM " backup resume-deletion.\n",
-                    stderr);
+        (void)fputs(
+            "warning: deletion is suspended because a copy of this cluster has used the same "
+            "backup directory.\nSee \"Cloned clusters\" in backups.md, then run " CTL_PROGRAM
+            " backup resume-deletion.\n",
+            stderr);
     }
 }
 
@@ -148,12 +158,12 @@ static void resume_deletion(struct ctl_admin *command)
 
 static void print_shards(const Norikv__V1__Backup *backup)
 {
-    static const char *const heads[] = {"SHARD",       "FROM",  "TERM", "INDEX",
-                                        "TAKEN (UTC)", "FILES", "SIZE"};
+    static const char *const headers[] = {"SHARD",       "FROM",  "TERM", "INDEX",
+                                          "TAKEN (UTC)", "FILES", "SIZE"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(heads));
-    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
-        ctl_table_add(&table, heads[i]);
+    ctl_table_init(&table, NK_COUNT_OF(headers));
+    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
+        ctl_table_add(&table, headers[i]);
     }
     for (size_t i = 0; i < backup->n_shards; i++) {
         const Norikv__V1__BackupShard *shard = backup->shards[i];
@@ -176,26 +186,28 @@ static void print_backup(const Norikv__V1__Backup *backup)
     char b[CTL_CELL_SIZE];
     (void)printf("backup    %s, %s\n", backup->id, state_of(backup, a));
     (void)printf("cluster   %s (%s)\n", backup->cluster_id,
-                 backup->own ? "this one" : "another one");
-    (void)printf("interval  %s to %s UTC (%" PRIu64 " ms): each shard is as at one moment of it\n",
+                 backup->own ? "this cluster" : "another cluster");
+    (void)printf("interval  %s to %s UTC (%" PRIu64
+                 " ms); each shard reflects one instant in this interval\n",
                  ctl_time(backup->began_ms, a), ctl_time(backup->cut_ms, b),
                  backup->cut_ms - backup->began_ms);
     (void)printf("complete  %s UTC\n", ctl_time(backup->ended_ms, a));
     if (backup->whole) {
-        (void)printf("shards    all: %u of %u had been written\n", backup->shard_count,
+        (void)printf("shards    all (%u of %u contain data)\n", backup->shard_count,
                      backup->total_shards);
     } else if (backup->n_shards > 0) {
         (void)printf("shards    only shard %u of %u\n", backup->shards[0]->id,
                      backup->total_shards);
     } else {
-        (void)puts("shards    one that had never been written");
+        (void)puts("shards    one empty shard");
     }
-    (void)printf("size      %s, of which it copied %s\n", ctl_bytes(backup->bytes, a),
+    (void)printf("size      %s (%s newly copied)\n", ctl_bytes(backup->bytes, a),
                  ctl_bytes(backup->copied_bytes, b));
     (void)printf("schedule  %s\n", backup->schedule[0] != '\0' ? backup->schedule : "-");
 }
 
-static void show(struct ctl_admin *command, const Norikv__V1__BackupRequest *request, bool shards)
+static void show_backup(struct ctl_admin *command, const Norikv__V1__BackupRequest *request,
+                        bool shards)
 {
     const Norikv__V1__Backup *backup =
         ctl_admin_call(command, "DescribeBackup", &request->base, &norikv__v1__backup__descriptor);
@@ -217,9 +229,11 @@ enum ctl_exit ctl_backup(int argc, char **argv)
 {
     static const struct {
         const char *name;
-        int words_min;
-        int words_max;
-        const char *method; /* that begins an operation; NULL: none */
+        int arguments_min;
+        int arguments_max;
+
+        /* The method that starts the operation, or NULL if the command does not start one. */
+        const char *method;
     } verbs[] = {
         {"backup create", 0, 0, "CreateBackup"},
         {"backup list", 0, 0, NULL},
@@ -241,9 +255,8 @@ enum ctl_exit ctl_backup(int argc, char **argv)
         verb++;
     }
     if (verb == NK_COUNT_OF(verbs)) {
-        return ctl_fail(
-            "backup",
-            "create, list, show, verify, delete, resume-deletion or schedule must follow");
+        return ctl_fail("backup",
+                        "expected create, list, show, verify, delete, resume-deletion or schedule");
     }
     struct ctl_admin command = {.name = verbs[verb].name};
     bool shards = false;
@@ -255,19 +268,19 @@ enum ctl_exit ctl_backup(int argc, char **argv)
     };
     size_t option_count = NK_COUNT_OF(options) - (verbs[verb].method == NULL && !shows);
     if (ctl_admin_begin(&command, help, options, option_count, argc - 1, argv + 1,
-                        verbs[verb].words_min, verbs[verb].words_max)) {
-        /* Without an id it is a CreateBackupRequest, too. */
+                        verbs[verb].arguments_min, verbs[verb].arguments_max)) {
+        /* A BackupRequest without a backup ID has the same encoding as a CreateBackupRequest. */
         Norikv__V1__BackupRequest request = NORIKV__V1__BACKUP_REQUEST__INIT;
-        request.idempotency_key = command.retry_key;
-        request.backup_id = command.word_count > 0 ? argv[1] : request.backup_id;
+        request.idempotency_key = command.idempotency_key;
+        request.backup_id = command.argument_count > 0 ? argv[1] : request.backup_id;
         if (verbs[verb].method != NULL) {
             ctl_admin_operate(&command, verbs[verb].method, &request.base);
         } else if (shows) {
-            show(&command, &request, shards);
+            show_backup(&command, &request, shards);
         } else if (strcmp(word, "resume-deletion") == 0) {
             resume_deletion(&command);
         } else {
-            list(&command);
+            list_backups(&command);
         }
     }
     return ctl_admin_end(&command);

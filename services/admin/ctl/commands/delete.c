@@ -1,4 +1,4 @@
-/* norikvctl delete */
+/* Implements "norikvctl delete". */
 
 #include <stdio.h>
 
@@ -7,13 +7,17 @@
 #include "services/admin/ctl/kv.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " delete [OPTION...] KEY\n"
+    "Usage: norikvctl delete [OPTION...] KEY\n"
     "\n"
-    "Removes a key and prints how many there were: 1 or 0.\n"
+    "Delete a key. Print 1 if the key existed, and 0 otherwise.\n"
     "\n"
-    "  --if-version VERSION  only if this is the key's version (get --json tells it)\n" KV_HELP "\n"
-    "Exit codes: 0 there is no such key now; 1 it is still there, its version is another one;\n"
-    "2 an error.\n";
+    "  --if-version VERSION  delete only if the key has this version (see get --json)\n" KV_HELP
+    "\n"
+    "Exit status: 0 on success, even if the key did not exist; 1 if the version differs; 2 on\n"
+    "any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl delete --if-version 3.14 greeting\n";
 
 static enum ctl_exit remove_key(struct ctl_kv *command, const struct ctl_version *if_version)
 {
@@ -27,7 +31,7 @@ static enum ctl_exit remove_key(struct ctl_kv *command, const struct ctl_version
     version.index = if_version->index;
     Norikv__V1__DeleteRequest request = NORIKV__V1__DELETE_REQUEST__INIT;
     request.key = (ProtobufCBinaryData){command->key.size, command->key.data};
-    request.idempotency_key = command->retry_key;
+    request.idempotency_key = command->idempotency_key;
     request.if_match = if_version->given ? &version : NULL;
 
     enum ctl_exit code = CTL_OK;

@@ -1,4 +1,4 @@
-/* norikvctl get */
+/* Implements "norikvctl get". */
 
 #include <stdio.h>
 #include <unistd.h>
@@ -8,16 +8,18 @@
 #include "services/admin/ctl/kv.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " get [OPTION...] KEY\n"
+    "Usage: norikvctl get [OPTION...] KEY\n"
     "\n"
-    "Prints the value of a key, byte by byte; a terminal also gets a line end.  With --json:\n"
-    "{\"value\": base64, \"version\": {\"term\", \"index\"}, \"ttl_ms\"}; ttl_ms is what is left "
-    "of the\n"
-    "key's life, and missing if it does not expire.\n"
+    "Print the value of a key. A newline is appended only on a terminal. With --json, print the\n"
+    "base64-encoded value, the version and, if the key expires, its remaining TTL as ttl_ms.\n"
     "\n"
-    "  --consistency WORD  lease (default), linearizable, bounded_staleness, stale_ok\n" KV_HELP
+    "  --consistency LEVEL  lease (default), linearizable, bounded_staleness or stale_ok\n" KV_HELP
     "\n"
-    "Exit codes: 0 found; 1 there is no such key; 2 an error.\n";
+    "Exit status: 0 on success; 1 if the key does not exist; 2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl get greeting\n"
+    "  norikvctl get --consistency stale_ok --json greeting\n";
 
 static void print_json(const Norikv__V1__GetResponse *response)
 {
@@ -43,7 +45,7 @@ static void print_json(const Norikv__V1__GetResponse *response)
     nk_buf_deinit(&value);
 }
 
-static enum ctl_exit get(struct ctl_kv *command, const char *consistency)
+static enum ctl_exit get_key(struct ctl_kv *command, const char *consistency)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Kv/Get",
@@ -60,7 +62,7 @@ static enum ctl_exit get(struct ctl_kv *command, const char *consistency)
         return code;
     }
     if (response->version == NULL) {
-        (void)ctl_fail(command->name, "there is no such key");
+        (void)ctl_fail(command->name, "no such key");
         return CTL_BAD;
     }
     struct nk_bytes value = nk_bytes_of(response->value.data, response->value.len);
@@ -87,7 +89,7 @@ enum ctl_exit ctl_get(int argc, char **argv)
     };
     enum ctl_exit code;
     if (ctl_kv_begin(&command, "get", help, options, NK_COUNT_OF(options), argc, argv, 0, &code)) {
-        code = get(&command, consistency);
+        code = get_key(&command, consistency);
     }
     ctl_kv_end(&command);
     return code;

@@ -1,6 +1,5 @@
-/* norikvctl inspect: files of the store as text.  What the lines say:
- * services/shardhost/lsm/inspect/README.md, and of the raft log
- * services/shardhost/raftlog/README.md. */
+/* Implements "norikvctl inspect", which prints storage files as text. The output is documented in
+ * services/shardhost/lsm/inspect/README.md and services/shardhost/raftlog/README.md. */
 
 #include <stdio.h>
 #include <string.h>
@@ -13,22 +12,24 @@
 #include "services/admin/ctl/ctl.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " inspect sst [--entries] [--values] [--full-keys] FILE...\n"
-    "       " CTL_PROGRAM " inspect manifest [--full-keys] FILE...\n"
-    "       " CTL_PROGRAM " inspect shard [--check] [--full-keys] DIRECTORY...\n"
-    "       " CTL_PROGRAM " inspect log FILE...\n"
+    "Usage: norikvctl inspect sst [--entries] [--values] [--full-keys] FILE...\n"
+    "       norikvctl inspect manifest [--full-keys] FILE...\n"
+    "       norikvctl inspect shard [--check] [--full-keys] DIRECTORY...\n"
+    "       norikvctl inspect log FILE...\n"
     "\n"
-    "Says what is in a table, a manifest, the directory of a shard (data_dir/lsm/shard-N), or a\n"
-    "segment of the raft log (data_dir/raft).\n"
-    "Only reads, a copy or the files of a running process.  Damage is named with file and offset,\n"
-    "and the rest is told nevertheless.\n"
+    "Print the contents of a table, a manifest, a shard directory (data_dir/lsm/shard-N) or a\n"
+    "Raft log segment (data_dir/raft). The files are only read, so the node may be running.\n"
+    "Corruption is reported with its file and offset, and does not stop the inspection.\n"
     "\n"
-    "  --entries    every record\n"
-    "  --values     every record with its value\n"
-    "  --full-keys  long keys are not cut\n"
-    "  --check      read every block of every table\n"
+    "  --entries    print every record\n"
+    "  --values     print every record with its value\n"
+    "  --full-keys  do not truncate long keys\n"
+    "  --check      verify every block of every table\n"
     "\n"
-    "Exit codes: 0 nothing is damaged; 1 something is; 2 something could not be looked at.\n";
+    "Exit status: 0 if no corruption was found; 1 if data is corrupt; 2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl inspect shard --check /var/lib/norikv/lsm/shard-7\n";
 
 enum subject {
     SUBJECT_TABLE,
@@ -43,17 +44,19 @@ static const char *const subject_names[] = {"sst", "manifest", "shard", "log"};
 struct inspection {
     enum subject subject;
     struct lsm_inspect inspect;
-    const char *only_for[SUBJECT_COUNT]; /* an option that was given and means nothing to others */
+
+    /* For each subject, an option that was given and applies only to that subject, or NULL. */
+    const char *only_for[SUBJECT_COUNT];
 };
 
-static enum ctl_exit wrong(const char *what, const char *word)
+static enum ctl_exit inspect_usage_error(const char *what, const char *word)
 {
     (void)fprintf(stderr, CTL_PROGRAM " inspect: %s%s; see " CTL_PROGRAM " inspect --help\n", what,
                   word);
     return CTL_FAILURE;
 }
 
-static bool take_option(struct inspection *inspection, const char *word)
+static bool parse_inspect_option(struct inspection *inspection, const char *word)
 {
     struct lsm_inspect *inspect = &inspection->inspect;
     if (strcmp(word, "--full-keys") == 0) {
@@ -74,55 +77,56 @@ static bool take_option(struct inspection *inspection, const char *word)
     return true;
 }
 
-static void print(void *ctx, struct nk_bytes text)
+static void write_to_stdout(void *ctx, struct nk_bytes text)
 {
     (void)ctx;
     (void)fwrite(text.data, 1, text.size, stdout);
 }
 
-static const char *explain(enum nk_err err, enum subject subject)
+static const char *describe_inspect_error(enum nk_err err, enum subject subject)
 {
     switch (err) {
     case NK_NOT_FOUND:
-        return subject == SUBJECT_SHARD ? "there is no database" : "there is no such file";
+        return subject == SUBJECT_SHARD ? "no database found" : "no such file";
     case NK_FORMAT_TOO_NEW:
-        return "a later version wrote it";
+        return "written by a newer version";
     case NK_UNSUPPORTED:
         return "it was written by a version before 0.5.0, which is not supported";
     case NK_NO_SPACE:
-        return "there is not enough memory to look at it";
+        return "not enough memory to inspect the file";
     case NK_TOO_LARGE:
-        return "it is too large to be one of the store's";
+        return "too large to be a NoriKV file";
     default:
-        return "it cannot be read";
+        return "read error";
     }
 }
 
-/* A name in the root of a file system of its own, so that there is nothing else to be reached. */
-static enum nk_err look(struct inspection *inspection, struct env_posix_fs *root, const char *name,
-                        uint64_t *out_damage_count)
+/* Inspects `name` within a file system that is rooted at its directory, so that no other files are
+ * reachable. */
+static enum nk_err run_inspection(struct inspection *inspection, struct env_posix_fs *root,
+                                  const char *name, uint64_t *out_corruption_count)
 {
     struct nk_fs fs = env_posix_fs(root);
     inspection->inspect.fs = &fs;
     switch (inspection->subject) {
     case SUBJECT_TABLE:
-        return lsm_inspect_table(&inspection->inspect, name, out_damage_count);
+        return lsm_inspect_table(&inspection->inspect, name, out_corruption_count);
     case SUBJECT_MANIFEST:
-        return lsm_inspect_manifest(&inspection->inspect, name, out_damage_count);
+        return lsm_inspect_manifest(&inspection->inspect, name, out_corruption_count);
     case SUBJECT_LOG: {
         const struct raftlog_inspect inspect = {
-            .fs = &fs, .prefix = inspection->inspect.prefix, .write = print};
-        return raftlog_inspect(&inspect, name, out_damage_count);
+            .fs = &fs, .prefix = inspection->inspect.prefix, .write = write_to_stdout};
+        return raftlog_inspect(&inspect, name, out_corruption_count);
     }
     default:
-        return lsm_inspect_shard(&inspection->inspect, out_damage_count);
+        return lsm_inspect_shard(&inspection->inspect, out_corruption_count);
     }
 }
 
-/* Splits the path into `directory`, which ends with a slash or is empty, and the name of a file.
- * Of a shard all of it is the directory. */
-static bool split(enum subject subject, const char *path, char directory[NK_PATH_BYTES_MAX + 2],
-                  const char **out_name)
+/* Splits a path into a directory, which is empty or ends with a slash, and a file name. For a
+ * shard, the entire path is the directory. */
+static bool split_path(enum subject subject, const char *path,
+                       char directory[NK_PATH_BYTES_MAX + 2], const char **out_name)
 {
     size_t size = strlen(path);
     if (size == 0 || size > NK_PATH_BYTES_MAX) {
@@ -144,19 +148,19 @@ static enum ctl_exit inspect_path(struct inspection *inspection, const char *pat
 {
     char directory[NK_PATH_BYTES_MAX + 2];
     const char *name = NULL;
-    if (!split(inspection->subject, path, directory, &name)) {
-        return wrong("no path of a file: ", path);
+    if (!split_path(inspection->subject, path, directory, &name)) {
+        return inspect_usage_error("not a file path: ", path);
     }
     char line[2 * NK_PATH_BYTES_MAX];
     struct nk_text reason;
     struct env_posix_fs *root = NULL;
-    uint64_t damage_count = 0;
+    uint64_t corruption_count = 0;
     nk_text_init(&reason, line, sizeof line);
     inspection->inspect.prefix = directory;
     enum nk_err err =
         env_posix_fs_open_to_read(directory[0] == '\0' ? "." : directory, &root, &reason);
     if (err == NK_OK) {
-        err = look(inspection, root, name, &damage_count);
+        err = run_inspection(inspection, root, name, &corruption_count);
         if (err == NK_IO) {
             env_posix_fs_last_fault(root, &reason);
         }
@@ -164,10 +168,12 @@ static enum ctl_exit inspect_path(struct inspection *inspection, const char *pat
     env_posix_fs_close(&root);
     if (err != NK_OK) {
         (void)fprintf(stderr, CTL_PROGRAM ": %s: %s\n", path,
-                      reason.size > 0 ? line : explain(err, inspection->subject));
-        return damage_count == 0 ? CTL_FAILURE : CTL_BAD; /* of a shard, the rest may be damaged */
+                      reason.size > 0 ? line : describe_inspect_error(err, inspection->subject));
+
+        /* Corruption takes precedence if only part of a shard could be read. */
+        return corruption_count == 0 ? CTL_FAILURE : CTL_BAD;
     }
-    return damage_count == 0 ? CTL_OK : CTL_BAD;
+    return corruption_count == 0 ? CTL_OK : CTL_BAD;
 }
 
 static enum ctl_exit inspect_paths(struct inspection *inspection, int argc, char **argv)
@@ -184,12 +190,12 @@ static enum ctl_exit inspect_paths(struct inspection *inspection, int argc, char
         worst = code > worst ? code : worst;
         paths++;
     }
-    return paths > 0 ? worst : wrong("a path is missing", "");
+    return paths > 0 ? worst : inspect_usage_error("missing path", "");
 }
 
 enum ctl_exit ctl_inspect(int argc, char **argv)
 {
-    struct inspection inspection = {.inspect = {.write = print}};
+    struct inspection inspection = {.inspect = {.write = write_to_stdout}};
     bool options = true;
     for (int i = 0; options && i < argc; i++) {
         if (strcmp(argv[i], "--help") == 0) {
@@ -197,8 +203,8 @@ enum ctl_exit ctl_inspect(int argc, char **argv)
             return CTL_OK;
         }
         options = strcmp(argv[i], "--") != 0;
-        if (options && i > 0 && argv[i][0] == '-' && !take_option(&inspection, argv[i])) {
-            return wrong("no such option: ", argv[i]);
+        if (options && i > 0 && argv[i][0] == '-' && !parse_inspect_option(&inspection, argv[i])) {
+            return inspect_usage_error("unknown option: ", argv[i]);
         }
     }
     while (inspection.subject < SUBJECT_COUNT &&
@@ -206,17 +212,18 @@ enum ctl_exit ctl_inspect(int argc, char **argv)
         inspection.subject++;
     }
     if (inspection.subject == SUBJECT_COUNT) {
-        return wrong(argc == 0 ? "sst, manifest, shard or log is missing"
-                               : "neither sst, manifest, shard nor log: ",
-                     argc == 0 ? "" : argv[0]);
+        return inspect_usage_error(argc == 0 ? "expected sst, manifest, shard or log"
+                                             : "unknown subcommand: ",
+                                   argc == 0 ? "" : argv[0]);
     }
     for (enum subject other = 0; other < SUBJECT_COUNT; other++) {
         if (other != inspection.subject && inspection.only_for[other] != NULL) {
-            return wrong("not for this: ", inspection.only_for[other]);
+            return inspect_usage_error("option does not apply to this subcommand: ",
+                                       inspection.only_for[other]);
         }
     }
     if (inspection.subject == SUBJECT_LOG && inspection.inspect.full_keys) {
-        return wrong("not for this: ", "--full-keys");
+        return inspect_usage_error("option does not apply to this subcommand: ", "--full-keys");
     }
     return inspect_paths(&inspection, argc - 1, argv + 1);
 }

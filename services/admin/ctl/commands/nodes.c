@@ -1,4 +1,4 @@
-/* norikvctl nodes */
+/* Implements "norikvctl nodes". */
 
 #include "common/base/units.h"
 #include "services/admin/ctl/health_page/health_page.h"
@@ -7,14 +7,16 @@
 #include "services/admin/ctl/view.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " nodes [OPTION...]\n"
+    "Usage: norikvctl nodes [OPTION...]\n"
     "\n"
-    "Tells the nodes: where clients reach them, how they are, how many shards each leads, and how\n"
-    "many it has replicas of.  SYNC is how long its disk needs for a write of the log, on "
-    "average:\n"
-    "the slow node has the longest.  DEGRADED is why other nodes should lead.\n"
+    "List the nodes with their client addresses, roles, and numbers of leaders and replicas.\n"
+    "SYNC is the average latency of a log sync, which identifies slow disks. DEGRADED shows\n"
+    "why a node should not lead shards.\n"
     "\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
-    "Exit codes: 0 all are there; 1 one is suspect or has failed; 2 no node answers.\n";
+    "Exit status: 0 if all nodes are up; 1 if a node is suspect or failed; 2 on any error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl nodes --watch\n";
 
 static void count_shards(const Norikv__V1__ClusterView *cluster, const char *node_id,
                          size_t *out_leads, size_t *out_replicas)
@@ -59,12 +61,12 @@ static void print_json(const Norikv__V1__ClusterView *cluster, const struct ctl_
 
 static void print_table(const Norikv__V1__ClusterView *cluster, const struct ctl_health *health)
 {
-    static const char *const heads[] = {"NODE",     "ADDRESS", "ROLE",    "LEADS",
-                                        "REPLICAS", "SYNC",    "DEGRADED"};
+    static const char *const headers[] = {"NODE",     "ADDRESS", "ROLE",    "LEADS",
+                                          "REPLICAS", "SYNC",    "DEGRADED"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(heads));
-    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
-        ctl_table_add(&table, heads[i]);
+    ctl_table_init(&table, NK_COUNT_OF(headers));
+    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
+        ctl_table_add(&table, headers[i]);
     }
     for (size_t i = 0; i < cluster->n_nodes; i++) {
         const Norikv__V1__ClusterNode *node = cluster->nodes[i];
@@ -80,12 +82,13 @@ static void print_table(const Norikv__V1__ClusterView *cluster, const struct ctl
         char sync[24];
         ctl_view_sync(state, sync);
         ctl_table_add(&table, sync);
-        ctl_table_add(&table, state->trouble[0] != '\0' ? state->trouble : "-");
+        ctl_table_add(&table, state->degraded_reason[0] != '\0' ? state->degraded_reason : "-");
     }
     ctl_table_end(&table);
 }
 
-static enum ctl_exit print(const struct ctl_view_command *command, const struct ctl_view *view)
+static enum ctl_exit print_node_list(const struct ctl_view_command *command,
+                                     const struct ctl_view *view)
 {
     struct ctl_health health;
     ctl_view_health(command, view, NULL, &health);
@@ -94,7 +97,7 @@ static enum ctl_exit print(const struct ctl_view_command *command, const struct 
     Norikv__V1__ClusterView cluster =
         ctl_view_with_registered_nodes(view->cluster, &health, &arena);
     (command->common.json ? print_json : print_table)(&cluster, &health);
-    bool all_running = ctl_view_all_nodes(&cluster);
+    bool all_running = ctl_view_all_nodes_up(&cluster);
     nk_arena_deinit(&arena);
     ctl_health_deinit(&health);
     return all_running ? CTL_OK : CTL_BAD;
@@ -102,7 +105,7 @@ static enum ctl_exit print(const struct ctl_view_command *command, const struct 
 
 enum ctl_exit ctl_nodes(int argc, char **argv)
 {
-    struct ctl_view_command command = {.name = "nodes", .help = help, .print = print};
+    struct ctl_view_command command = {.name = "nodes", .help = help, .print = print_node_list};
     const struct ctl_option options[] = {CTL_VIEW_OPTIONS(&command)};
     enum ctl_exit code;
     return ctl_view_begin(&command, options, NK_COUNT_OF(options), argc, argv, &code)

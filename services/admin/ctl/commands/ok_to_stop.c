@@ -1,4 +1,4 @@
-/* norikvctl ok-to-stop: Admin.OkToStop */
+/* Implements "norikvctl ok-to-stop". */
 
 #include <poll.h>
 #include <stdio.h>
@@ -28,8 +28,7 @@ static const char help[] =
     "reserves nothing, so do not run maintenance on other nodes at the same time.\n"
     "\n"
     "  --wait TIME       repeat the check for up to TIME while shards are at risk\n"
-    "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR, else " CTL_ADDRESS_DEFAULT
-    "\n"
+    "  --addr HOST:PORT  gRPC address of a node; default: NORIKV_ADDR or " CTL_ADDRESS_DEFAULT "\n"
     "  --timeout TIME    time limit for each check; default 15s\n"
     "  --json            print the result as one line of JSON\n" CTL_CREDENTIALS_HELP "\n"
     "Exit status: 0 if the nodes may stop; 1 if shards would be at risk; 2 on any error, such as\n"

@@ -1,4 +1,4 @@
-/* norikvctl operations: Admin.ListOperations, GetOperation, CancelOperation */
+/* Implements "norikvctl operations". */
 
 #include <inttypes.h>
 #include <stdio.h>
@@ -8,27 +8,31 @@
 #include "services/admin/ctl/admin_call.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " operations [OPTION...] [ID]\n"
+    "Usage: norikvctl operations [OPTION...] [ID]\n"
     "\n"
-    "Lists the backups, verifies, deletes and restores that wait, run or have ended lately.  They\n"
-    "run one at a time.  With an ID it waits for that one, and prints its result.\n"
+    "List the queued, running and recently finished operations, such as backups and restores.\n"
+    "Operations run one at a time. With an ID, wait for that operation and print its result.\n"
     "An operation that is retrying after an error of the backup target shows the error.\n"
     "\n"
-    "  --cancel          end that operation; one that is in its last step is "
-    "completed\n" CTL_ADMIN_HELP "\n"
-    "Exit codes: 0 well; 1 it has failed, is not there, or was not cancelled in time; 2 an "
-    "error.\n";
+    "  --cancel          cancel the operation, unless it has reached its final "
+    "stage\n" CTL_ADMIN_HELP "\n"
+    "Exit status: 0 on success; 1 if the operation failed, does not exist or could not be\n"
+    "canceled; 2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl operations\n"
+    "  norikvctl operations --cancel 12\n";
 
-static void print_list(const Norikv__V1__ListOperationsResponse *list)
+static void print_list(const Norikv__V1__ListOperationsResponse *list_operations)
 {
-    static const char *const heads[] = {"ID", "KIND", "STATE", "CREATED (UTC)", "NODE", "RESULT"};
+    static const char *const headers[] = {"ID", "KIND", "STATE", "CREATED (UTC)", "NODE", "RESULT"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(heads));
-    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
-        ctl_table_add(&table, heads[i]);
+    ctl_table_init(&table, NK_COUNT_OF(headers));
+    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
+        ctl_table_add(&table, headers[i]);
     }
-    for (size_t i = 0; i < list->n_operations; i++) {
-        const Norikv__V1__Operation *operation = list->operations[i];
+    for (size_t i = 0; i < list_operations->n_operations; i++) {
+        const Norikv__V1__Operation *operation = list_operations->operations[i];
         char cell[CTL_CELL_SIZE];
         char progress[640];
         (void)snprintf(progress, sizeof progress, "%s, %" PRIu64 " of %" PRIu64 "%s%s",
@@ -49,7 +53,7 @@ static void print_list(const Norikv__V1__ListOperationsResponse *list)
     ctl_table_end(&table);
 }
 
-static void list(struct ctl_admin *command)
+static void list_operations(struct ctl_admin *command)
 {
     Norikv__V1__ListOperationsRequest request = NORIKV__V1__LIST_OPERATIONS_REQUEST__INIT;
     const Norikv__V1__ListOperationsResponse *found =
@@ -73,11 +77,11 @@ enum ctl_exit ctl_operations(int argc, char **argv)
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 1)) {
         return ctl_admin_end(&command);
     }
-    if (command.word_count == 0 && !command.cancels) {
-        list(&command);
-    } else if (command.word_count == 0 ||
+    if (command.argument_count == 0 && !command.cancels) {
+        list_operations(&command);
+    } else if (command.argument_count == 0 ||
                !nk_text_parse_u64(nk_bytes_of_string(argv[0]), &request.id)) {
-        ctl_admin_refuse(&command, "it takes the number of an operation");
+        ctl_admin_usage_error(&command, "expected an operation ID");
     } else {
         ctl_admin_operate(&command, command.cancels ? "CancelOperation" : "GetOperation",
                           &request.base);

@@ -1,4 +1,4 @@
-/* norikvctl put */
+/* Implements "norikvctl put". */
 
 #include <stdio.h>
 #include <unistd.h>
@@ -9,20 +9,24 @@
 #include "services/admin/ctl/kv.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " put [OPTION...] KEY [VALUE]\n"
+    "Usage: norikvctl put [OPTION...] KEY [VALUE]\n"
     "\n"
-    "Writes a key.  Without VALUE the value is what standard input has, byte by byte.\n"
+    "Write a key. If VALUE is omitted, read the value from standard input.\n"
     "\n"
-    "  --ttl TIME            the key expires after 500ms, 30s, 5m, 2h, 7d\n"
-    "  --if-version VERSION  only if this is the key's version (get --json tells it);\n"
-    "                        none: only if there is no such key\n" KV_HELP "\n"
-    "Exit codes: 0 written; 1 not written, the version is another one; 2 an error.\n";
+    "  --ttl TIME            expire the key after TIME, such as 500ms, 30s, 5m, 2h or 7d\n"
+    "  --if-version VERSION  write only if the key has this version (see get --json);\n"
+    "                        use none to write only if the key does not exist\n" KV_HELP "\n"
+    "Exit status: 0 on success; 1 if the version differs; 2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl put photo < photo.jpg\n"
+    "  norikvctl put --if-version none --ttl 30s lock owner1\n";
 
-/* Reads standard input to its end, at most one byte more than a value may have. */
+/* Reads standard input until EOF, or until the value exceeds the maximum size by one byte. */
 static bool read_value(struct nk_buf *value)
 {
     if (isatty(STDIN_FILENO)) {
-        (void)fputs("the value, then Ctrl-D:\n", stderr);
+        (void)fputs("Enter the value, then press Ctrl-D:\n", stderr);
     }
     size_t size = 1;
     while (size > 0 && value->size <= NK_VALUE_BYTES_MAX) {
@@ -34,8 +38,8 @@ static bool read_value(struct nk_buf *value)
     return ferror(stdin) == 0;
 }
 
-static enum ctl_exit put(struct ctl_kv *command, uint64_t ttl_ms,
-                         const struct ctl_version *if_version, struct nk_bytes value)
+static enum ctl_exit put_key(struct ctl_kv *command, uint64_t ttl_ms,
+                             const struct ctl_version *if_version, struct nk_bytes value)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Kv/Put",
@@ -49,7 +53,7 @@ static enum ctl_exit put(struct ctl_kv *command, uint64_t ttl_ms,
     request.key = (ProtobufCBinaryData){command->key.size, command->key.data};
     request.value = (ProtobufCBinaryData){value.size, (uint8_t *)(uintptr_t)value.data};
     request.ttl_ms = ttl_ms;
-    request.idempotency_key = command->retry_key;
+    request.idempotency_key = command->idempotency_key;
     request.if_match = if_version->given ? &version : NULL;
 
     enum ctl_exit code = CTL_OK;
@@ -82,13 +86,13 @@ enum ctl_exit ctl_put(int argc, char **argv)
     enum ctl_exit code;
     if (ctl_kv_begin(&command, "put", help, options, NK_COUNT_OF(options), argc, argv, 1, &code)) {
         if (command.value != NULL) {
-            code = put(&command, ttl_ms, &if_version, nk_bytes_of_string(command.value));
+            code = put_key(&command, ttl_ms, &if_version, nk_bytes_of_string(command.value));
         } else if (!read_value(&input)) {
-            code = ctl_fail(command.name, "standard input cannot be read");
+            code = ctl_fail(command.name, "failed to read standard input");
         } else if (input.size > NK_VALUE_BYTES_MAX) {
             code = ctl_fail(command.name, "the value is longer than 1 MiB");
         } else {
-            code = put(&command, ttl_ms, &if_version, nk_buf_bytes(&input));
+            code = put_key(&command, ttl_ms, &if_version, nk_buf_bytes(&input));
         }
     }
     nk_buf_deinit(&input);

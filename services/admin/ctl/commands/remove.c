@@ -1,4 +1,4 @@
-/* norikvctl remove: Admin.RemoveNode */
+/* Implements "norikvctl remove". */
 
 #include <poll.h>
 #include <stdio.h>
@@ -10,27 +10,27 @@
 #include "services/admin/ctl/output.h"
 #include "services/admin/ctl/view.h"
 
-#define TEXT_BYTES_MAX  1024
-#define ARENA_BYTES_MAX ((size_t)NK_MIB)
-#define LOOK_MS         200
-#define LOOKS_MAX       100
+#define TEXT_BYTES_MAX   1024
+#define ARENA_BYTES_MAX  ((size_t)NK_MIB)
+#define POLL_INTERVAL_MS 200
+#define POLLS_MAX        100
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " remove [OPTION...] NODE\n"
+    "Usage: norikvctl remove [OPTION...] NODE\n"
     "\n"
-    "Removes a node from the cluster that is gone for good.  The others replace its copies where\n"
-    "there are enough nodes, and nothing speaks of it any more.  Its data can never come back: a\n"
-    "node that is started with it ends and says so.  With an empty data directory it joins as a "
-    "new\n"
-    "node.\n"
+    "Permanently remove a node from the cluster. Its replicas are rebuilt on other nodes if\n"
+    "there are enough of them. The node's data directory cannot be used again, but the node\n"
+    "can rejoin as a new node with an empty data directory.\n"
     "\n"
-    "A node that is alive is removed only if no shard has a copy there; then its processes end.  "
-    "A\n"
-    "node is not removed while shards have no majority without it.\n"
+    "A running node can be removed only if it holds no replicas, and its processes then exit.\n"
+    "The removal is rejected if any shard has no quorum without the node.\n"
     "\n" CTL_COMMON_HELP "\n"
-    "Exit codes: 0 it is removed; 1 it cannot be; 2 an error.\n";
+    "Exit status: 0 if the node was removed; 1 if the removal was rejected; 2 on any error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl remove n3\n";
 
-static enum ctl_exit ask(const struct ctl_common *common, char *node_id)
+static enum ctl_exit request_removal(const struct ctl_common *common, char *node_id)
 {
     static const struct client_method method = {
         .path = "/norikv.v1.Admin/RemoveNode",
@@ -54,54 +54,58 @@ static enum ctl_exit ask(const struct ctl_common *common, char *node_id)
     return result == CLIENT_OK ? CTL_OK : result == CLIENT_CONDITION ? CTL_BAD : CTL_FAILURE;
 }
 
-/* What is left of the node in a view. */
-struct rest {
+/* The traces of the removed node in a cluster view. */
+struct removal {
     const char *node_id;
-    bool named;
-    size_t copied; /* shards that get another copy now, or wait for one */
+    bool still_listed;
+
+    /* The number of shards that are receiving or waiting for a replacement replica. */
+    size_t copied;
 };
 
-static enum ctl_exit look(const struct ctl_view_command *command, const struct ctl_view *view)
+static enum ctl_exit scan_view(const struct ctl_view_command *command, const struct ctl_view *view)
 {
-    struct rest *rest = (struct rest *)(uintptr_t)command->own;
+    struct removal *removal = (struct removal *)(uintptr_t)command->own;
     const Norikv__V1__ClusterView *cluster = view->cluster;
-    rest->named = false;
-    rest->copied = 0;
+    removal->still_listed = false;
+    removal->copied = 0;
     for (size_t i = 0; i < cluster->n_nodes; i++) {
-        rest->named = rest->named || strcmp(cluster->nodes[i]->id, rest->node_id) == 0;
+        removal->still_listed =
+            removal->still_listed || strcmp(cluster->nodes[i]->id, removal->node_id) == 0;
     }
     for (size_t i = 0; i < cluster->n_shards; i++) {
         const Norikv__V1__ShardInfo *shard = cluster->shards[i];
-        rest->copied += shard->lost > 0 || shard->n_copying > 0;
+        removal->copied += shard->lost > 0 || shard->n_copying > 0;
         for (size_t k = 0; k < shard->n_replicas; k++) {
-            rest->named = rest->named || strcmp(shard->replicas[k]->node_id, rest->node_id) == 0;
+            removal->still_listed =
+                removal->still_listed || strcmp(shard->replicas[k]->node_id, removal->node_id) == 0;
         }
     }
     return CTL_OK;
 }
 
-static void print(const struct ctl_common *common, const struct rest *rest)
+static void print_removal(const struct ctl_common *common, const struct removal *removal)
 {
     if (common->json) {
         struct nk_buf memory;
         struct nk_json json;
         ctl_json_begin(&json, &memory);
-        ctl_json_text(&json, "removed", rest->node_id);
-        ctl_json_number(&json, "shards_copied", rest->copied);
+        ctl_json_text(&json, "removed", removal->node_id);
+        ctl_json_number(&json, "shards_copied", removal->copied);
         ctl_json_end(&json);
-    } else if (rest->copied > 0) {
-        (void)printf("%s is removed; %zu shards get another copy, " CTL_PROGRAM
-                     " status tells how far that is\n",
-                     rest->node_id, rest->copied);
+    } else if (removal->copied > 0) {
+        (void)printf("%s was removed; %zu shards are being re-replicated (see " CTL_PROGRAM
+                     " status)\n",
+                     removal->node_id, removal->copied);
     } else {
-        (void)printf("%s is removed\n", rest->node_id);
+        (void)printf("%s was removed\n", removal->node_id);
     }
 }
 
 enum ctl_exit ctl_remove(int argc, char **argv)
 {
-    struct rest rest = {.named = true};
-    struct ctl_view_command command = {.name = "remove", .print = look, .own = &rest};
+    struct removal removal = {.still_listed = true};
+    struct ctl_view_command command = {.name = "remove", .print = scan_view, .own = &removal};
     const struct ctl_option options[] = {CTL_COMMON_OPTIONS(&command.common)};
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
@@ -116,17 +120,17 @@ enum ctl_exit ctl_remove(int argc, char **argv)
         return CTL_OK;
     }
     if (count != 1) {
-        return ctl_fail(command.name, "it takes the id of a node");
+        return ctl_fail(command.name, "expected a node ID");
     }
-    rest.node_id = argv[0];
-    enum ctl_exit code = ask(&command.common, argv[0]);
-    /* It is removed; the word spreads. */
-    for (size_t i = 0; code == CTL_OK && rest.named && i < LOOKS_MAX; i++) {
-        (void)poll(NULL, 0, LOOK_MS);
+    removal.node_id = argv[0];
+    enum ctl_exit code = request_removal(&command.common, argv[0]);
+    /* The removal is committed. Wait until it has propagated to the cluster view. */
+    for (size_t i = 0; code == CTL_OK && removal.still_listed && i < POLLS_MAX; i++) {
+        (void)poll(NULL, 0, POLL_INTERVAL_MS);
         code = ctl_view_show(&command);
     }
     if (code == CTL_OK) {
-        print(&command.common, &rest);
+        print_removal(&command.common, &removal);
     }
     return code;
 }

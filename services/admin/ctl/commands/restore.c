@@ -1,28 +1,31 @@
-/* norikvctl restore: Admin.Restore */
+/* Implements "norikvctl restore". */
 
 #include "common/base/units.h"
 
 #include "services/admin/ctl/admin_call.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " restore [OPTION...] BACKUP\n"
+    "Usage: norikvctl restore [OPTION...] BACKUP\n"
     "\n"
-    "Verifies a backup at backup.target and writes its keys into this cluster, which must have\n"
-    "none.  It may have any number of nodes and shards.  It refuses clients until all keys are\n"
-    "there; start its nodes with backup.await_restore=true, and it does so from the beginning.\n"
-    "If the restore breaks off, run the same command again.\n"
+    "Verify a backup at backup.target and write its keys to this cluster. The cluster must be\n"
+    "empty, but may have any number of nodes and shards. It rejects clients until the restore\n"
+    "is complete. To reject them from the start, set backup.await_restore=true on its nodes.\n"
+    "If the restore is interrupted, run the same command again.\n"
     "\n"
-    "With --prefix, --start or --end only those keys are restored, while the cluster serves, and "
-    "only\n"
-    "if they are missing now: no value is replaced.\n"
+    "With --prefix, --start or --end, restore only the selected keys while the cluster serves\n"
+    "clients. Existing keys are never overwritten.\n"
     "\n"
-    "  --prefix TEXT     keys that begin with it; \"\" is all keys\n"
-    "  --start KEY       keys from this one on\n"
-    "  --end KEY         keys before this one\n"
-    "  --to-prefix TEXT  write them with this in place of --prefix\n"
-    "  --skip-corrupt    go on without the shards that are damaged in the backup, and name "
-    "them\n" CTL_ADMIN_HELP CTL_NO_WAIT_HELP "\n"
-    "Exit codes: 0 it is restored; 1 it was refused or has failed; 2 an error.\n";
+    "  --prefix TEXT     restore the keys that start with TEXT; \"\" selects all keys\n"
+    "  --start KEY       restore the keys that are greater than or equal to KEY\n"
+    "  --end KEY         restore the keys that are less than KEY\n"
+    "  --to-prefix TEXT  replace the --prefix of each restored key with TEXT\n"
+    "  --skip-corrupt    skip and report the shards that are corrupt in the backup\n" CTL_ADMIN_HELP
+        CTL_NO_WAIT_HELP "\n"
+    "Exit status: 0 on success; 1 if the restore was rejected or failed; 2 on any other error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl restore 20261226-023000-1a2b3c4d-7\n"
+    "  norikvctl restore --prefix app/ --to-prefix old/ 20261226-023000-1a2b3c4d-7\n";
 
 static ProtobufCBinaryData binary(const char *text)
 {
@@ -51,8 +54,8 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     }
     bool has_range = prefix != NULL || start != NULL || end != NULL;
     if (new_prefix != NULL && (!has_range || new_prefix[0] == '\0')) {
-        ctl_admin_refuse(&command,
-                         "--to-prefix must not be empty, and needs --prefix, --start or --end");
+        ctl_admin_usage_error(
+            &command, "--to-prefix must not be empty, and needs --prefix, --start or --end");
         return ctl_admin_end(&command);
     }
     Norikv__V1__RestoreRange range = NORIKV__V1__RESTORE_RANGE__INIT;
@@ -61,7 +64,7 @@ enum ctl_exit ctl_restore(int argc, char **argv)
     range.end = binary(end);
     range.new_prefix = binary(new_prefix);
     Norikv__V1__RestoreRequest request = NORIKV__V1__RESTORE_REQUEST__INIT;
-    request.idempotency_key = command.retry_key;
+    request.idempotency_key = command.idempotency_key;
     request.backup_id = argv[0];
     request.skip_corrupt = skip_corrupt;
     request.range = has_range ? &range : NULL;

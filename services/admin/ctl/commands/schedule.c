@@ -1,4 +1,4 @@
-/* norikvctl backup schedule: Admin.PutSchedule, DeleteSchedule, ListSchedules */
+/* Implements "norikvctl backup schedule". */
 
 #include <stdio.h>
 
@@ -7,41 +7,42 @@
 #include "services/admin/ctl/admin_call.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " backup schedule [COMMAND] [OPTION...]\n"
+    "Usage: norikvctl backup schedule [COMMAND] [OPTION...]\n"
     "\n"
-    "  list                 also without a command\n"
-    "  set NAME CRON        add or replace one; CRON is \"30 2 * * *\" (UTC), @hourly, @daily,\n"
-    "                       @weekly or \"@every 10m\"\n"
-    "  pause NAME, resume NAME\n"
-    "  delete NAME          its backups stay\n"
+    "  list              list the schedules (default)\n"
+    "  set NAME CRON     add or replace a schedule; CRON is \"30 2 * * *\" (UTC), @hourly,\n"
+    "                    @daily, @weekly or \"@every 10m\"\n"
+    "  pause NAME        pause a schedule\n"
+    "  resume NAME       resume a paused schedule\n"
+    "  delete NAME       delete a schedule, but not its backups\n"
     "\n"
-    "After each of its backups a schedule deletes its older ones, but for those that a --keep "
-    "option\n"
-    "keeps.  Without any it keeps all.  Other backups stay until they are deleted by hand.\n"
+    "After each backup, a schedule deletes its older backups unless a --keep option retains\n"
+    "them. Without these options, it retains all. It never deletes other backups.\n"
     "\n"
-    "  --keep-last N     the last N good ones\n"
-    "  --keep-daily N    the last good one of each of N days\n"
-    "  --keep-weekly N   the last good one of each of N weeks\n"
-    "  --verify          it verifies all backups of this cluster, and makes none\n" CTL_ADMIN_HELP
+    "  --keep-last N     retain the last N good backups\n"
+    "  --keep-daily N    retain the last good backup of each of the last N days with backups\n"
+    "  --keep-weekly N   retain the last good backup of each of the last N weeks with backups\n"
+    "  --verify          verify all backups of this cluster instead of creating "
+    "one\n" CTL_ADMIN_HELP "\n"
+    "Exit status: 0 on success; 1 if the schedule does not exist; 2 on any other error.\n"
     "\n"
-    "Exit codes: 0 well; 1 there is no such schedule; 2 an error.\n";
+    "Examples:\n"
+    "  norikvctl backup schedule set nightly '30 2 * * *' --keep-daily 7\n";
 
 static void add_keep(struct nk_text *text, uint32_t count, const char *what)
 {
     if (count > 0) {
-        nk_text_add(text, text->size > 0 ? ", " : "");
-        nk_text_add_u64(text, count);
-        nk_text_add(text, what);
+        nk_text_printf(text, "%s%" PRIu64 "%s", text->size > 0 ? ", " : "", (uint64_t)count, what);
     }
 }
 
-static void print(Norikv__V1__Schedule *const *schedules, size_t count)
+static void print_schedules(Norikv__V1__Schedule *const *schedules, size_t count)
 {
-    static const char *const heads[] = {"NAME", "CRON", "DOES", "KEEPS", "NEXT (UTC)"};
+    static const char *const headers[] = {"NAME", "CRON", "ACTION", "RETENTION", "NEXT (UTC)"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(heads));
-    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
-        ctl_table_add(&table, heads[i]);
+    ctl_table_init(&table, NK_COUNT_OF(headers));
+    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
+        ctl_table_add(&table, headers[i]);
     }
     for (size_t i = 0; i < count; i++) {
         const Norikv__V1__Schedule *schedule = schedules[i];
@@ -64,46 +65,46 @@ static void print(Norikv__V1__Schedule *const *schedules, size_t count)
     ctl_table_end(&table);
 }
 
-static Norikv__V1__ListSchedulesResponse *fetch(struct ctl_admin *command)
+static Norikv__V1__ListSchedulesResponse *fetch_schedules(struct ctl_admin *command)
 {
     Norikv__V1__ListSchedulesRequest request = NORIKV__V1__LIST_SCHEDULES_REQUEST__INIT;
     return ctl_admin_call(command, "ListSchedules", &request.base,
                           &norikv__v1__list_schedules_response__descriptor);
 }
 
-static void list(struct ctl_admin *command)
+static void list_schedules(struct ctl_admin *command)
 {
-    const Norikv__V1__ListSchedulesResponse *found = fetch(command);
+    const Norikv__V1__ListSchedulesResponse *found = fetch_schedules(command);
     if (found != NULL && command->common.json) {
         ctl_json_message(&found->base);
     } else if (found != NULL) {
-        print(found->schedules, found->n_schedules);
+        print_schedules(found->schedules, found->n_schedules);
     }
 }
 
-static void put(struct ctl_admin *command, const Norikv__V1__Schedule *schedule)
+static void put_schedule(struct ctl_admin *command, const Norikv__V1__Schedule *schedule)
 {
     Norikv__V1__Schedule *saved =
         ctl_admin_call(command, "PutSchedule", &schedule->base, &norikv__v1__schedule__descriptor);
     if (saved != NULL && command->common.json) {
         ctl_json_message(&saved->base);
     } else if (saved != NULL) {
-        print(&saved, 1);
+        print_schedules(&saved, 1);
     }
 }
 
 static void set_paused(struct ctl_admin *command, const char *name, bool paused)
 {
-    const Norikv__V1__ListSchedulesResponse *found = fetch(command);
+    const Norikv__V1__ListSchedulesResponse *found = fetch_schedules(command);
     for (size_t i = 0; found != NULL && i < found->n_schedules; i++) {
         if (strcmp(found->schedules[i]->name, name) == 0) {
             found->schedules[i]->paused = paused;
-            put(command, found->schedules[i]);
+            put_schedule(command, found->schedules[i]);
             return;
         }
     }
     if (found != NULL) {
-        ctl_admin_refuse(command, "there is no such schedule");
+        ctl_admin_usage_error(command, "no such schedule");
         command->exit = CTL_BAD;
     }
 }
@@ -117,7 +118,7 @@ static void delete_schedule(struct ctl_admin *command, char *name)
     if (deleted != NULL && command->common.json) {
         ctl_json_message(&deleted->base);
     } else if (deleted != NULL) {
-        (void)printf("%s is deleted; its backups stay\n", deleted->name);
+        (void)printf("%s was deleted; its backups were retained\n", deleted->name);
     }
 }
 
@@ -136,25 +137,26 @@ enum ctl_exit ctl_backup_schedule(int argc, char **argv)
     if (!ctl_admin_begin(&command, help, options, NK_COUNT_OF(options), argc, argv, 0, 3)) {
         return ctl_admin_end(&command);
     }
-    int count = command.word_count;
+    int count = command.argument_count;
     const char *verb = count > 0 ? argv[0] : "list";
     if (strcmp(verb, "set") == 0 && count == 3) {
         schedule.name = argv[1];
         schedule.cron = argv[2];
         schedule.verify = verify;
-        put(&command, &schedule);
+        put_schedule(&command, &schedule);
     } else if (strcmp(verb, "set") == 0) {
-        ctl_admin_refuse(&command, "set takes a name and a cron expression, in quotes");
+        ctl_admin_usage_error(&command, "set requires a name and a quoted cron expression");
     } else if (verify || (schedule.keep_last | schedule.keep_daily | schedule.keep_weekly) != 0) {
-        ctl_admin_refuse(&command, "--verify and the --keep options belong to set");
+        ctl_admin_usage_error(&command, "--verify and the --keep options apply only to set");
     } else if (strcmp(verb, "list") == 0 && count <= 1) {
-        list(&command);
+        list_schedules(&command);
     } else if ((strcmp(verb, "pause") == 0 || strcmp(verb, "resume") == 0) && count == 2) {
         set_paused(&command, argv[1], strcmp(verb, "pause") == 0);
     } else if (strcmp(verb, "delete") == 0 && count == 2) {
         delete_schedule(&command, argv[1]);
     } else {
-        ctl_admin_refuse(&command, "it takes list, set NAME CRON, or pause, resume or delete NAME");
+        ctl_admin_usage_error(
+            &command, "expected list, set NAME CRON, pause NAME, resume NAME or delete NAME");
     }
     return ctl_admin_end(&command);
 }

@@ -1,4 +1,4 @@
-/* norikvctl shards */
+/* Implements "norikvctl shards". */
 
 #include "common/base/arena.h"
 #include "common/base/limits.h"
@@ -9,15 +9,18 @@
 #include "services/admin/ctl/view.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " shards [OPTION...]\n"
+    "Usage: norikvctl shards [OPTION...]\n"
     "\n"
     "List every shard with its leader and the nodes that hold its replicas. A shard is degraded\n"
     "if a replica is missing or is not following the leader. The health of a shard that has a\n"
     "leader but was never written is shown as \"-\"; use the status command for such shards.\n"
     "\n"
-    "  --by node         of each node the shards that it leads, and those that it follows\n" //
-    CTL_WATCH_HELP CTL_COMMON_HELP "\n"
-    "Exit codes: 0 each has a leader; 1 one has none; 2 no node answers.\n";
+    "  --by node         list the shards that each node leads and follows\n" CTL_WATCH_HELP
+        CTL_COMMON_HELP "\n"
+    "Exit status: 0 if every shard has a leader; 1 if a shard has no leader; 2 on any error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl shards --by node\n";
 
 enum part { LED, FOLLOWED };
 
@@ -98,7 +101,7 @@ static void print_shards(const Norikv__V1__ClusterView *cluster, const struct ct
 
 /* ---- By node ---- */
 
-/* The shards of a node, as uint32_t; rising, as those of a view are. */
+/* Fills `out` with the ascending uint32_t IDs of the shards that the node leads or follows. */
 static void list_part(const Norikv__V1__ClusterView *cluster, const char *node_id, enum part part,
                       struct nk_buf *out)
 {
@@ -176,7 +179,8 @@ static void add_missing_shards(Norikv__V1__ClusterView *cluster, uint32_t total_
     cluster->n_shards = total_shards;
 }
 
-static enum ctl_exit print(const struct ctl_view_command *command, const struct ctl_view *view)
+static enum ctl_exit print_shard_list(const struct ctl_view_command *command,
+                                      const struct ctl_view *view)
 {
     const char *by = *(const char *const *)command->own;
     struct ctl_health health;
@@ -199,7 +203,8 @@ static enum ctl_exit print(const struct ctl_view_command *command, const struct 
 enum ctl_exit ctl_shards(int argc, char **argv)
 {
     const char *by = NULL;
-    struct ctl_view_command command = {.name = "shards", .help = help, .print = print, .own = &by};
+    struct ctl_view_command command = {
+        .name = "shards", .help = help, .print = print_shard_list, .own = &by};
     const struct ctl_option options[] = {
         {"--by", CTL_OPTION_TEXT, &by},
         CTL_VIEW_OPTIONS(&command),
@@ -209,7 +214,7 @@ enum ctl_exit ctl_shards(int argc, char **argv)
         return code;
     }
     if (by != NULL && strcmp(by, "node") != 0) {
-        return ctl_fail(command.name, "--by takes the word node");
+        return ctl_fail(command.name, "the only valid value for --by is node");
     }
     return ctl_view_show(&command);
 }

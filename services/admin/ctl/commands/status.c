@@ -1,7 +1,8 @@
-/* norikvctl status
+/* Implements "norikvctl status".
  *
- * Nodes and shards come from Meta.WatchCluster.  Its answer names the port of the node's HTTP
- * routes, where /health and /metrics have the rest.  So a user gives the gRPC address only. */
+ * Nodes and shards come from Meta.WatchCluster, the backup status from Admin.GetBackupStatus, and
+ * everything else from /health and /metrics. The WatchCluster response includes the node's HTTP
+ * port, so the user needs to specify only the gRPC address. */
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -18,20 +19,27 @@
 #define BACKUP_STATUS_TIMEOUT_MS ((uint64_t)2000)
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " status [OPTION...]\n"
+    "Usage: norikvctl status [OPTION...]\n"
     "\n"
     "Show the cluster's health, its nodes and shards, repairs in progress, and the approximate\n"
-    "amount of data. The risk line applies the rule of ok-to-stop to each node in turn. Counts of\n"
-    "affected shards include the system shard.\n"
-    "\n" CTL_WATCH_HELP //
-    "  --http HOST:PORT  where /health and /metrics are, if a proxy or a container moves the "
-    "port\n" CTL_COMMON_HELP "\n"
-    "Exit codes: 0 healthy; 1 not, or not known; 2 no node answers.\n";
+    "amount of data. The risk line applies the rule of ok-to-stop to each node in turn. Counts\n"
+    "of affected shards include the system shard. Problems with the backup target are shown as\n"
+    "warnings, and do not affect the exit status.\n"
+    "\n"
+    "  --http HOST:PORT  HTTP address of the node, if a proxy or container remaps the "
+    "port\n" CTL_WATCH_HELP CTL_COMMON_HELP "\n"
+    "Exit status: 0 if the cluster is healthy; 1 if it is not or its health is unknown; 2 on\n"
+    "any error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl status --watch\n";
 
 struct status {
     const Norikv__V1__ClusterView *view;
     struct ctl_health health;
-    bool has_metrics; /* what follows is known */
+
+    /* Set if `keys` and `data_bytes` are valid. */
+    bool has_metrics;
     uint64_t keys;
     uint64_t data_bytes;
 
@@ -39,9 +47,10 @@ struct status {
     const Norikv__V1__BackupStatus *backup;
 };
 
-static enum ctl_exit print(const struct ctl_view_command *command, const struct ctl_view *view);
-static void ask_http(const struct ctl_view_command *command, const struct ctl_view *view,
-                     struct status *status);
+static enum ctl_exit print_status(const struct ctl_view_command *command,
+                                  const struct ctl_view *view);
+static void fetch_health_and_metrics(const struct ctl_view_command *command,
+                                     const struct ctl_view *view, struct status *status);
 static void print_text(const struct status *status);
 static void print_json(const struct status *status);
 
@@ -70,7 +79,7 @@ enum ctl_exit ctl_status(int argc, char **argv)
 {
     const char *http_address = NULL;
     struct ctl_view_command command = {
-        .name = "status", .help = help, .print = print, .own = &http_address};
+        .name = "status", .help = help, .print = print_status, .own = &http_address};
     const struct ctl_option options[] = {
         {"--http", CTL_OPTION_TEXT, &http_address},
         CTL_VIEW_OPTIONS(&command),
@@ -81,11 +90,12 @@ enum ctl_exit ctl_status(int argc, char **argv)
                : code;
 }
 
-static enum ctl_exit print(const struct ctl_view_command *command, const struct ctl_view *view)
+static enum ctl_exit print_status(const struct ctl_view_command *command,
+                                  const struct ctl_view *view)
 {
     const struct ctl_common *common = &command->common;
     struct status status = {0};
-    ask_http(command, view, &status);
+    fetch_health_and_metrics(command, view, &status);
     struct nk_arena arena;
     nk_arena_init(&arena, 4 * NK_KIB, SIZE_MAX);
     Norikv__V1__ClusterView cluster =
@@ -108,7 +118,7 @@ static const char *find_after(const char *text, char mark)
     return found == NULL ? NULL : found + 1;
 }
 
-/* The sum of a metric's series. */
+/* Sums all series of a metric. Returns false if the metric is absent. */
 static bool sum_metric(const char *text, const char *metric, uint64_t *out_sum)
 {
     size_t size = strlen(metric);
@@ -127,13 +137,13 @@ static bool sum_metric(const char *text, const char *metric, uint64_t *out_sum)
     return found;
 }
 
-static void ask_http(const struct ctl_view_command *command, const struct ctl_view *view,
-                     struct status *status)
+static void fetch_health_and_metrics(const struct ctl_view_command *command,
+                                     const struct ctl_view *view, struct status *status)
 {
     const char *address = *(const char *const *)command->own;
     struct nk_buf page = {0};
     ctl_view_health(command, view, address, &status->health);
-    if (ctl_view_page(command, view, address, "/metrics", &page)) {
+    if (ctl_view_fetch_page(command, view, address, "/metrics", &page)) {
         const char *metrics = (const char *)page.data;
         status->has_metrics = sum_metric(metrics, "kv_keys_estimated", &status->keys) &&
                               sum_metric(metrics, "kv_data_bytes", &status->data_bytes);
@@ -158,7 +168,7 @@ static void print_bytes(uint64_t bytes)
 static void print_repairs(const struct status *status)
 {
     struct nk_buf lines = {0};
-    ctl_repair_add(status->view, "repair  ", &lines);
+    ctl_format_repairs(status->view, "repair  ", &lines);
     if (lines.size > 0) {
         (void)fwrite(lines.data, 1, lines.size, stdout);
     }
@@ -247,17 +257,17 @@ static void print_shards(const struct status *status)
     (void)putchar('\n');
 }
 
-/* No other node can repair it. */
-static void print_damage(const struct status *status)
+/* Prints the corrupt shards that have no other replica from which they could be repaired. */
+static void print_corrupt_shards(const struct status *status)
 {
     for (size_t i = 0; i < status->health.node_count; i++) {
-        if (status->health.nodes[i].damaged[0] != '\0') {
+        if (status->health.nodes[i].corrupt_shards[0] != '\0') {
             (void)printf(
-                "damage  %s has the only copy of these shards, and it is damaged: %s\n"
-                "        Their keys cannot be used, all others can.  The log of its "
-                "shardhost names the files.\n"
-                "        Restore a backup into a new cluster, or put a copy of data_dir back.\n",
-                status->health.nodes[i].id, status->health.nodes[i].damaged);
+                "corrupt %s has the only replica of these shards, and it is corrupt: %s\n"
+                "        Only their keys are unavailable. The node's shardhost log lists the "
+                "corrupt files.\n"
+                "        Restore a backup into a new cluster, or restore data_dir from a copy.\n",
+                status->health.nodes[i].id, status->health.nodes[i].corrupt_shards);
         }
     }
 }
@@ -293,13 +303,14 @@ static void print_text(const struct status *status)
         char sync[24];
         ctl_view_sync(state, sync);
         (void)printf("node    %s  %s  %s  sync %s%s%s\n", node->id, ctl_view_address(node),
-                     node->role, sync, state->trouble[0] != '\0' ? ": " : "", state->trouble);
+                     node->role, sync, state->degraded_reason[0] != '\0' ? ": " : "",
+                     state->degraded_reason);
         if (state->described && strcmp(node->role, "failed") == 0) {
-            (void)puts("        Its shardhost answers, but not its gossip process.");
+            (void)puts("        Its shardhost is responding, but its gossip process is not.");
         }
     }
     print_shards(status);
-    print_damage(status);
+    print_corrupt_shards(status);
     print_repairs(status);
     print_risk(&status->health);
     print_backup_warnings(status->backup);
@@ -308,7 +319,7 @@ static void print_text(const struct status *status)
         print_bytes(status->data_bytes);
         (void)putchar('\n');
     } else {
-        (void)puts("keys    unknown: this gateway has no metrics of a shardhost (see --http)");
+        (void)puts("keys    unknown: this gateway does not export shardhost metrics (see --http)");
     }
 }
 

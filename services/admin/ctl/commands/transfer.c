@@ -1,4 +1,4 @@
-/* norikvctl transfer, norikvctl move: Admin.TransferShard, Admin.TransferNode */
+/* Implements "norikvctl transfer" and "norikvctl move". */
 
 #include <stdio.h>
 
@@ -12,25 +12,36 @@
 #define TEXT_BYTES_MAX  1024
 #define ARENA_BYTES_MAX ((size_t)(8 * NK_MIB))
 #define MOVE_MS_DEFAULT ((uint64_t)60 * 60 * NK_MS_PER_SEC)
-#define NODE_MS_DEFAULT ((uint64_t)30 * NK_MS_PER_SEC) /* the node answers after ten seconds */
 
-/* What is asked for. */
+/* This must exceed the ten seconds after which the node reports an incomplete transfer. */
+#define NODE_MS_DEFAULT ((uint64_t)30 * NK_MS_PER_SEC)
+
+/* The parsed command line. */
 struct command {
     const char *name;
     const char *help;
     const char *usage;
-    int words;           /* it takes */
-    uint64_t timeout_ms; /* without --timeout; 0: that of other commands */
+
+    /* The number of positional arguments. */
+    int words;
+
+    /* The timeout if --timeout is not given, or 0 for the common default. */
+    uint64_t timeout_ms;
     struct ctl_common common;
     uint32_t shard;
-    char *to;   /* the node that gets a replica, or leads */
-    char *from; /* NULL: it is to lead */
+
+    /* The node that receives the replica or becomes the leader. */
+    char *to;
+
+    /* The node that gives up its replica or its leaders, or NULL. */
+    char *from;
 };
 
-/* On CTL_OK *out_response lives in `arena`. */
-static enum ctl_exit call(const struct command *command, const struct client_method *method,
-                          const ProtobufCMessage *request, struct nk_arena *arena,
-                          ProtobufCMessage **out_response)
+/* Calls a method and prints any error. On CTL_OK, *out_response is allocated from `arena`. */
+static enum ctl_exit call_transfer_method(const struct command *command,
+                                          const struct client_method *method,
+                                          const ProtobufCMessage *request, struct nk_arena *arena,
+                                          ProtobufCMessage **out_response)
 {
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
@@ -47,7 +58,7 @@ static enum ctl_exit call(const struct command *command, const struct client_met
     return CTL_OK;
 }
 
-/* ---- A shard ---- */
+/* ---- Transferring one shard ---- */
 
 static void print_shard(const struct command *command)
 {
@@ -88,7 +99,7 @@ static enum ctl_exit transfer_shard(const struct command *command)
     struct nk_arena arena;
     ProtobufCMessage *response = NULL;
     nk_arena_init(&arena, ARENA_BYTES_MAX / 16, ARENA_BYTES_MAX);
-    enum ctl_exit code = call(command, &method, &request.base, &arena, &response);
+    enum ctl_exit code = call_transfer_method(command, &method, &request.base, &arena, &response);
     if (code == CTL_OK) {
         print_shard(command);
     }
@@ -96,7 +107,7 @@ static enum ctl_exit transfer_shard(const struct command *command)
     return code;
 }
 
-/* ---- A node ---- */
+/* ---- Transferring all leaders of a node ---- */
 
 static void print_node_json(const char *node, const Norikv__V1__TransferNodeResponse *response)
 {
@@ -120,15 +131,15 @@ static void print_node_json(const char *node, const Norikv__V1__TransferNodeResp
 
 static void print_node(const char *node, const Norikv__V1__TransferNodeResponse *response)
 {
-    (void)printf("%s has handed over %u shards and leads %s\n", node, response->handed_over,
-                 response->n_kept == 0 ? "none" : "these:");
+    (void)printf("%s transferred the leadership of %u shards and %s\n", node, response->handed_over,
+                 response->n_kept == 0 ? "no longer leads any" : "still leads these:");
     if (response->n_kept == 0) {
         return;
     }
     struct ctl_table table;
     ctl_table_init(&table, 2);
     ctl_table_add(&table, "SHARDS");
-    ctl_table_add(&table, "BECAUSE");
+    ctl_table_add(&table, "REASON");
     for (size_t i = 0; i < response->n_kept; i++) {
         const Norikv__V1__KeptShards *kept = response->kept[i];
         ctl_table_add_ranges(&table, kept->shards, kept->n_shards);
@@ -149,7 +160,7 @@ static enum ctl_exit transfer_node(const struct command *command)
     struct nk_arena arena;
     ProtobufCMessage *response = NULL;
     nk_arena_init(&arena, ARENA_BYTES_MAX / 16, ARENA_BYTES_MAX);
-    enum ctl_exit code = call(command, &method, &request.base, &arena, &response);
+    enum ctl_exit code = call_transfer_method(command, &method, &request.base, &arena, &response);
     if (code == CTL_OK) {
         const Norikv__V1__TransferNodeResponse *done =
             (const Norikv__V1__TransferNodeResponse *)response;
@@ -168,8 +179,8 @@ static enum ctl_exit transfer_node(const struct command *command)
 
 /* ---- The command line ---- */
 
-static enum ctl_exit run(struct command *command, const struct ctl_option *options,
-                         size_t option_count, int argc, char **argv)
+static enum ctl_exit run_transfer_command(struct command *command, const struct ctl_option *options,
+                                          size_t option_count, int argc, char **argv)
 {
     char line[TEXT_BYTES_MAX];
     struct nk_text reason;
@@ -183,8 +194,7 @@ static enum ctl_exit run(struct command *command, const struct ctl_option *optio
         return CTL_OK;
     }
     if (command->from != NULL && command->to != NULL) {
-        return ctl_fail(command->name, "it takes --from or --to: the other nodes share what one "
-                                       "hands over");
+        return ctl_fail(command->name, "--from and --to are mutually exclusive");
     }
     if (count == 0 && (command->from != NULL || command->to != NULL)) {
         command->timeout_ms = NODE_MS_DEFAULT;
@@ -204,55 +214,58 @@ static enum ctl_exit run(struct command *command, const struct ctl_option *optio
 enum ctl_exit ctl_transfer(int argc, char **argv)
 {
     static const char help[] =
-        "Usage: " CTL_PROGRAM " transfer [OPTION...] SHARD NODE\n"
-        "       " CTL_PROGRAM " transfer [OPTION...] --from NODE | --to NODE\n"
+        "Usage: norikvctl transfer [OPTION...] SHARD NODE\n"
+        "       norikvctl transfer [OPTION...] --from NODE | --to NODE\n"
         "\n"
-        "Makes the node the leader of the shard.  If it has no replica, it gets one first, in "
-        "place\n"
-        "of another node.  Requests that come meanwhile wait a moment, none fails.\n"
+        "Make NODE the leader of SHARD. If NODE has no replica of the shard, first move a replica\n"
+        "to it. Client requests are delayed briefly during the transfer, but do not fail.\n"
         "\n"
-        "  --from NODE       the node hands over all shards that it leads, as it does before it "
-        "stops.\n"
-        "                    The others share them.  It leads none until it is started again, or\n"
-        "                    until --to, or if no other node can.\n"
-        "  --to NODE         ends that: it gets its part again, within seconds\n"
-        "\n" CTL_COMMON_HELP "\n"
-        "With --from it ends when the node leads nothing, or says after ten seconds what it still\n"
-        "leads, and why.\n"
-        "Exit codes: 0 it is so; 1 it cannot, or some shards stay; 2 an error.\n";
-    struct command command = {
-        .name = "transfer",
-        .help = help,
-        .usage = "it takes the number of a shard and the id of a node, or --from NODE",
-        .words = 2};
+        "  --from NODE       transfer all leaders from NODE to other nodes. Until a restart or\n"
+        "                    --to, NODE leads only shards that no other node can lead.\n"
+        "  --to NODE         allow NODE to lead again; leaders are rebalanced within "
+        "seconds\n" CTL_COMMON_HELP "\n"
+        "With --from, wait for up to ten seconds, and then list any shards that NODE still leads.\n"
+        "\n"
+        "Exit status: 0 on success; 1 if the transfer was rejected or is incomplete; 2 on any\n"
+        "other error.\n"
+        "\n"
+        "Examples:\n"
+        "  norikvctl transfer 7 n2\n"
+        "  norikvctl transfer --from n3\n";
+    struct command command = {.name = "transfer",
+                              .help = help,
+                              .usage = "expected a shard ID and a node ID, or --from NODE",
+                              .words = 2};
     ctl_common_init(&command.common);
     const struct ctl_option options[] = {
         {"--from", CTL_OPTION_TEXT, &command.from},
         {"--to", CTL_OPTION_TEXT, &command.to},
         CTL_COMMON_OPTIONS(&command.common),
     };
-    return run(&command, options, NK_COUNT_OF(options), argc, argv);
+    return run_transfer_command(&command, options, NK_COUNT_OF(options), argc, argv);
 }
 
 enum ctl_exit ctl_move(int argc, char **argv)
 {
     static const char help[] =
-        "Usage: " CTL_PROGRAM " move [OPTION...] SHARD FROM TO\n"
+        "Usage: norikvctl move [OPTION...] SHARD FROM TO\n"
         "\n"
-        "Moves a replica of the shard from one node to another.  The new one copies the data "
-        "while\n"
-        "the old one goes on; then it takes its place, and the old one is deleted.  It ends when\n"
-        "that is done.  If it is interrupted before, the same command goes on with it; without it\n"
-        "the shard stays on its nodes.\n"
+        "Move a replica of SHARD from node FROM to node TO. The old replica remains in service\n"
+        "until the new replica has caught up, and is then deleted. If the command is interrupted,\n"
+        "run it again to resume the move; otherwise, the shard stays on its current nodes. This\n"
+        "command waits for up to an hour unless --timeout is given.\n"
         "\n" CTL_COMMON_HELP "\n"
-        "Without --timeout it tries for an hour.\n"
-        "Exit codes: 0 the replica has moved; 1 it cannot; 2 an error.\n";
+        "Exit status: 0 if the replica has moved; 1 if the move was rejected; 2 on any other "
+        "error.\n"
+        "\n"
+        "Examples:\n"
+        "  norikvctl move 7 n1 n4\n";
     struct command command = {.name = "move",
                               .help = help,
-                              .usage = "it takes the number of a shard and the ids of two nodes",
+                              .usage = "expected a shard ID and two node IDs",
                               .words = 3,
                               .timeout_ms = MOVE_MS_DEFAULT};
     ctl_common_init(&command.common);
     const struct ctl_option options[] = {CTL_COMMON_OPTIONS(&command.common)};
-    return run(&command, options, NK_COUNT_OF(options), argc, argv);
+    return run_transfer_command(&command, options, NK_COUNT_OF(options), argc, argv);
 }

@@ -1,4 +1,4 @@
-/* norikvctl user: Admin.AddUser, SetUser, RotateUser, RemoveUser, ListUsers */
+/* Implements "norikvctl user". */
 
 #include <poll.h>
 #include <stdio.h>
@@ -10,28 +10,33 @@
 #include "services/admin/ctl/admin_call.h"
 
 static const char help[] =
-    "Usage: " CTL_PROGRAM " user COMMAND [OPTION...]\n"
+    "Usage: norikvctl user COMMAND [OPTION...]\n"
     "\n"
-    "  list\n"
-    "  add NAME      prints its token, which cannot be shown again\n"
-    "  set NAME      its rights are those of the options from now on\n"
-    "  rotate NAME   prints a new token; the former one ends\n"
-    "  remove NAME\n"
+    "  list          list the users\n"
+    "  add NAME      add a user and print its token, which cannot be shown again\n"
+    "  set NAME      replace the user's permissions with the given options\n"
+    "  rotate NAME   revoke the user's token and print a new one\n"
+    "  remove NAME   remove the user\n"
     "\n"
-    "Callers without credentials are the user anonymous, who may do everything but this command\n"
-    "until it is set or removed.  The first administrator is added with --secret-file.\n"
+    "Clients without credentials act as the user anonymous. Until you set or remove that user,\n"
+    "it may do everything except manage users. Add the first administrator with --secret-file.\n"
     "\n"
-    "  --read PREFIX     it may get keys that begin so; \"\": all; may be given many times\n"
-    "  --write PREFIX    it may put and delete them\n"
-    "  --admin           it may do everything\n"
-    "  --certificate     it has no token, but a client certificate with NAME as the common "
-    "name\n" CTL_ADMIN_HELP "\n"
-    "Exit codes: 0 well; 1 there is no such user, or there is one already; 2 an error.\n";
+    "  --read PREFIX     allow reading keys with this prefix; \"\" matches all; repeatable\n"
+    "  --write PREFIX    allow writing and deleting keys with this prefix; repeatable\n"
+    "  --admin           grant all permissions\n"
+    "  --certificate     authenticate with a client certificate whose common name is "
+    "NAME\n" CTL_ADMIN_HELP "\n"
+    "Exit status: 0 on success; 1 if the user is missing or already exists; 2 on any other\n"
+    "error.\n"
+    "\n"
+    "Examples:\n"
+    "  norikvctl user add alice --admin --secret-file cluster.secret\n"
+    "  norikvctl user add app --read app/ --write app/ --token-file alice.token\n";
 
 static const struct verb {
     const char *name;
     const char *method;
-    bool has_rights;
+    bool has_permissions;
     bool has_credentials;
 } verbs[] = {
     {"add", "AddUser", true, true},
@@ -62,11 +67,11 @@ static void add_cell(struct ctl_table *table, bool all, const ProtobufCBinaryDat
 
 static void print_table(Norikv__V1__User *const *users, size_t count)
 {
-    static const char *const heads[] = {"NAME", "CREDENTIAL", "ADMIN", "READS", "WRITES"};
+    static const char *const headers[] = {"NAME", "CREDENTIAL", "ADMIN", "READS", "WRITES"};
     struct ctl_table table;
-    ctl_table_init(&table, NK_COUNT_OF(heads));
-    for (size_t i = 0; i < NK_COUNT_OF(heads); i++) {
-        ctl_table_add(&table, heads[i]);
+    ctl_table_init(&table, NK_COUNT_OF(headers));
+    for (size_t i = 0; i < NK_COUNT_OF(headers); i++) {
+        ctl_table_add(&table, headers[i]);
     }
     for (size_t i = 0; i < count; i++) {
         const Norikv__V1__User *user = users[i];
@@ -104,7 +109,7 @@ static void json_user(struct nk_json *json, const Norikv__V1__User *user)
     nk_json_bool(json, user->certificate);
 }
 
-static void list(struct ctl_admin *command)
+static void list_users(struct ctl_admin *command)
 {
     Norikv__V1__ListUsersRequest request = NORIKV__V1__LIST_USERS_REQUEST__INIT;
     const Norikv__V1__ListUsersResponse *found = ctl_admin_call(
@@ -127,8 +132,10 @@ static void list(struct ctl_admin *command)
     }
 }
 
-/* A token is drawn here, and only its hash leaves this machine. */
-static void change(struct ctl_admin *command, const struct verb *verb, Norikv__V1__User request)
+/* Calls the method of `verb`. A new token is generated locally, and only its hash is sent to the
+ * cluster. */
+static void change_user(struct ctl_admin *command, const struct verb *verb,
+                        Norikv__V1__User request)
 {
     char token[NK_TOKEN_SIZE] = "";
     uint8_t hash[NK_TOKEN_HASH_BYTES];
@@ -156,13 +163,13 @@ static void change(struct ctl_admin *command, const struct verb *verb, Norikv__V
         ctl_json_end(&json);
     } else if (token[0] != '\0') {
         (void)puts(token);
-    } else if (verb->has_rights || verb->has_credentials) {
+    } else if (verb->has_permissions || verb->has_credentials) {
         print_table(&user, 1);
     } else {
-        (void)printf("%s may do nothing any more\n", user->name);
+        (void)printf("%s no longer has any access\n", user->name);
     }
-    /* The next command of a script may use the change, so the gateways get time to ask once.
-     * On a slow network, their request takes about as long as this call did. */
+    /* The next command of a script may depend on the change, so wait until the gateways have polled
+     * the users. On a slow network, their request takes about as long as this call did. */
     (void)fflush(stdout);
     uint64_t wait_us = 3 * NK_USERS_ASK_US / 2 + nk_min_u64(call_us, NK_USERS_KNOWN_US);
     (void)poll(NULL, 0, (int)(wait_us / NK_US_PER_MS));
@@ -194,17 +201,19 @@ enum ctl_exit ctl_user(int argc, char **argv)
         return ctl_admin_end(&command);
     }
     const struct verb *verb = NULL;
-    for (size_t i = 0; i < NK_COUNT_OF(verbs) && command.word_count == 2; i++) {
+    for (size_t i = 0; i < NK_COUNT_OF(verbs) && command.argument_count == 2; i++) {
         verb = strcmp(verbs[i].name, argv[0]) == 0 ? &verbs[i] : verb;
     }
-    if (verb == NULL && (command.word_count > 1 || strcmp(argv[0], "list") != 0)) {
-        ctl_admin_refuse(&command, "it takes list, or add, set, rotate or remove NAME");
-    } else if ((admin || read.count + write.count > 0) && (verb == NULL || !verb->has_rights)) {
-        ctl_admin_refuse(&command, "--read, --write and --admin belong to add and set");
+    if (verb == NULL && (command.argument_count > 1 || strcmp(argv[0], "list") != 0)) {
+        ctl_admin_usage_error(&command,
+                              "expected list, add NAME, set NAME, rotate NAME or remove NAME");
+    } else if ((admin || read.count + write.count > 0) &&
+               (verb == NULL || !verb->has_permissions)) {
+        ctl_admin_usage_error(&command, "--read, --write and --admin apply only to add and set");
     } else if (certificate && (verb == NULL || !verb->has_credentials)) {
-        ctl_admin_refuse(&command, "--certificate belongs to add and rotate");
+        ctl_admin_usage_error(&command, "--certificate applies only to add and rotate");
     } else if (verb == NULL) {
-        list(&command);
+        list_users(&command);
     } else {
         ProtobufCBinaryData reads[NK_COUNT_OF(read.items)];
         ProtobufCBinaryData writes[NK_COUNT_OF(write.items)];
@@ -218,7 +227,7 @@ enum ctl_exit ctl_user(int argc, char **argv)
         request.n_read = read.count;
         request.write = writes;
         request.n_write = write.count;
-        change(&command, verb, request);
+        change_user(&command, verb, request);
     }
     return ctl_admin_end(&command);
 }

@@ -33,8 +33,8 @@ static struct ctl_health_node parse_node(const json_t *object)
         .id = text_field(object, "id", ""),
         .described = json_is_integer(json_object_get(object, "sync_us")),
         .sync_us = count_field(object, "sync_us"),
-        .trouble = text_field(object, "degraded_reason", ""),
-        .damaged = text_field(object, "corrupt_shards", ""),
+        .degraded_reason = text_field(object, "degraded_reason", ""),
+        .corrupt_shards = text_field(object, "corrupt_shards", ""),
         .registered = json_is_boolean(json_object_get(object, "reporting")),
         .reporting = json_is_true(json_object_get(object, "reporting")),
         .replicas_following = count_field(object, "replicas_following"),
@@ -118,7 +118,8 @@ void ctl_health_deinit(struct ctl_health *health)
 
 const struct ctl_health_node *ctl_health_node(const struct ctl_health *health, const char *node_id)
 {
-    static const struct ctl_health_node unknown = {.id = "", .trouble = "", .damaged = ""};
+    static const struct ctl_health_node unknown = {
+        .id = "", .degraded_reason = "", .corrupt_shards = ""};
     for (size_t i = 0; i < health->node_count; i++) {
         if (strcmp(health->nodes[i].id, node_id) == 0) {
             return &health->nodes[i];

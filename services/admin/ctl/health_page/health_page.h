@@ -10,11 +10,11 @@ struct ctl_health_node {
     const char *id;
 
     /* Whether the gateway has a description from the node's shardhost. If not, the next fields are
-     * zero or empty. `trouble` and `damaged` are text for display only. */
+     * zero or empty. `degraded_reason` and `corrupt_shards` are text for display only. */
     bool described;
     uint64_t sync_us;
-    const char *trouble;
-    const char *damaged;
+    const char *degraded_reason;
+    const char *corrupt_shards;
     const char *conditions[CTL_CONDITIONS_MAX];
     size_t condition_count;
 

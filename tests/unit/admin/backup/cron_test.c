@@ -16,7 +16,7 @@ static bool parses(const char *text, struct cron *out_cron)
     return parsed;
 }
 
-Test(admin_cron, the_next_time_after_saturday_2026_12_26_at_02_30_00)
+Test(admin_cron, computes_the_next_run_time)
 {
     static const char *const cases[][2] = {
         {"* * * * *", "2026-12-26 02:31:00"},
@@ -26,8 +26,10 @@ Test(admin_cron, the_next_time_after_saturday_2026_12_26_at_02_30_00)
         {"0,15 1-2,9-17/4 * * *", "2026-12-26 09:00:00"},
         {"0 0 * * 7", "2026-12-27 00:00:00"},
         {"0 0 * * 1-5", "2026-12-28 00:00:00"},
-        {"0 0 1 * 3", "2026-12-30 00:00:00"},   /* either of the two */
-        {"0 0 */2 * 1", "2027-01-11 00:00:00"}, /* both */
+        /* If both day fields are restricted, either may match. */
+        {"0 0 1 * 3", "2026-12-30 00:00:00"},
+        /* If a day field starts with "*", both must match. */
+        {"0 0 */2 * 1", "2027-01-11 00:00:00"},
         {"  0\t0 29 2 * ", "2028-02-29 00:00:00"},
         {"@hourly", "2026-12-26 03:00:00"},
         {"@daily", "2026-12-27 00:00:00"},
@@ -45,7 +47,7 @@ Test(admin_cron, the_next_time_after_saturday_2026_12_26_at_02_30_00)
     }
 }
 
-Test(admin_cron, what_is_no_time_is_refused)
+Test(admin_cron, rejects_invalid_expressions)
 {
     static const char *const cases[] = {
         "",           "* * * *",   "* * * * * *", "60 * * * *",  "* 24 * * *", "* * 0 * *",

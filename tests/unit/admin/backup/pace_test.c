@@ -5,7 +5,7 @@
 TestSuite(admin_pace, .timeout = 30);
 
 #define STEP_US     NK_US_PER_MS
-#define PIECE_BYTES (256 * NK_KIB)
+#define CHUNK_BYTES (256 * NK_KIB)
 
 /* A cluster whose client latency rises while the backup exceeds its spare capacity. */
 struct model {
@@ -49,7 +49,7 @@ static void poll_node(struct model *model, bool is_baseline)
     }
 }
 
-/* Offers one piece in each step. Returns the bytes per second that were admitted. */
+/* Offers one chunk in each step. Returns the bytes per second that were admitted. */
 static uint64_t run(struct model *model, uint64_t seconds)
 {
     uint64_t copied = 0;
@@ -62,16 +62,16 @@ static uint64_t run(struct model *model, uint64_t seconds)
             poll_node(model, is_baseline);
         }
         model->report.rejected += model->rejects;
-        if (model->backlog_bytes < 16 * PIECE_BYTES &&
-            pace_admit(&model->pace, PIECE_BYTES, model->now_us) == 0) {
-            copied += PIECE_BYTES;
-            model->backlog_bytes += PIECE_BYTES;
+        if (model->backlog_bytes < 16 * CHUNK_BYTES &&
+            pace_admit(&model->pace, CHUNK_BYTES, model->now_us) == 0) {
+            copied += CHUNK_BYTES;
+            model->backlog_bytes += CHUNK_BYTES;
         }
         model->backlog_bytes -=
             nk_min_u64(model->backlog_bytes, model->spare_rate * STEP_US / NK_US_PER_SEC);
 
         /* Beyond the spare capacity, the latency grows with the backlog. */
-        uint64_t queued = model->backlog_bytes / PIECE_BYTES;
+        uint64_t queued = model->backlog_bytes / CHUNK_BYTES;
         uint64_t latency_us = model->baseline_us + model->baseline_us * queued / 16;
         if (model->has_clients) {
             nk_latencies_add(&model->report.latencies, latency_us);

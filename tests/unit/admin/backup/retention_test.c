@@ -9,8 +9,9 @@ TestSuite(admin_retention, .timeout = 10);
 #define HOUR_MS   UINT64_C(3600000)
 #define MONDAY_MS UINT64_C(1797811200000) /* 2026-12-21 */
 
-/* Two backups a day from a Monday on.  g: good, d: damaged, o: of another schedule; x: deleted. */
-Test(admin_retention, the_rules_add_up_and_count_only_good_backups_of_the_schedule)
+/* Each case lists two backups per day, starting on a Monday. A backup is good (g), corrupt (d),
+ * from another schedule (o) or deleted (x). */
+Test(admin_retention, combines_rules_and_counts_only_good_backups_of_the_schedule)
 {
     static const struct {
         uint32_t last, daily, weekly;

@@ -1,4 +1,4 @@
-/* The guard around a scripted target. Waits and pauses advance the fake clock. */
+/* Tests the guard with a scripted target. Waits and pauses advance the fake clock. */
 
 #include <criterion/criterion.h>
 

@@ -1,4 +1,4 @@
-/* What admin knows for good about its cluster. */
+/* Tests how the admin process learns and persists the identity of its cluster. */
 
 #include <criterion/criterion.h>
 
@@ -7,8 +7,8 @@
 
 TestSuite(admin_identity, .timeout = 10);
 
-static void put(struct nk_cluster *cluster, const char *node_id, const char *role,
-                enum nk_member_state state, uint8_t id, uint32_t total_shards)
+static void add_member(struct nk_cluster *cluster, const char *node_id, const char *role,
+                       enum nk_member_state state, uint8_t id, uint32_t total_shards)
 {
     struct nk_cluster_member member = {
         .incarnation = 1, .state = state, .total_shards = total_shards};
@@ -18,7 +18,7 @@ static void put(struct nk_cluster *cluster, const char *node_id, const char *rol
     cr_assert_eq(nk_cluster_put_member(cluster, &member), NK_OK);
 }
 
-Test(admin_identity, only_a_live_shardhost_that_knows_its_cluster_tells)
+Test(admin_identity, learns_only_from_a_live_joined_shardhost)
 {
     static const struct {
         const char *role;
@@ -42,7 +42,8 @@ Test(admin_identity, only_a_live_shardhost_that_knows_its_cluster_tells)
         cr_expect(!identity.known);
         struct nk_cluster *cluster;
         nk_cluster_new(&cluster);
-        put(cluster, "n1", cases[i].role, cases[i].state, cases[i].id, cases[i].total_shards);
+        add_member(cluster, "n1", cases[i].role, cases[i].state, cases[i].id,
+                   cases[i].total_shards);
         cr_expect_eq(admin_identity_learn(&identity, cluster), NK_OK, "case %zu", i);
         cr_expect_eq(identity.known, cases[i].known, "case %zu", i);
         cr_expect_eq(fake.calls[FAKE_ENV_META_PUT], cases[i].known ? 1 : 0, "case %zu", i);
@@ -52,7 +53,7 @@ Test(admin_identity, only_a_live_shardhost_that_knows_its_cluster_tells)
     }
 }
 
-Test(admin_identity, what_was_learnt_survives_and_another_cluster_is_a_conflict)
+Test(admin_identity, persists_the_identity_and_detects_another_cluster)
 {
     static const struct {
         uint8_t id;
@@ -66,13 +67,13 @@ Test(admin_identity, what_was_learnt_survives_and_another_cluster_is_a_conflict)
         cr_assert_eq(admin_identity_open(&identity, &fake.env.meta), NK_OK);
         struct nk_cluster *cluster;
         nk_cluster_new(&cluster);
-        put(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, 7, 16);
+        add_member(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, 7, 16);
         cr_assert_eq(admin_identity_learn(&identity, cluster), NK_OK);
         cr_assert_eq(admin_identity_open(&identity, &fake.env.meta), NK_OK);
         cr_expect(identity.known);
         cr_expect_eq(identity.cluster_id[15], 7);
         cr_expect_eq(identity.total_shards, 16);
-        put(cluster, "n2", "shardhost", NK_MEMBER_ALIVE, cases[i].id, cases[i].total_shards);
+        add_member(cluster, "n2", "shardhost", NK_MEMBER_ALIVE, cases[i].id, cases[i].total_shards);
         cr_expect_eq(admin_identity_learn(&identity, cluster), cases[i].err, "case %zu", i);
         cr_expect_eq(identity.cluster_id[15], 7, "case %zu", i);
         cr_expect_eq(fake.calls[FAKE_ENV_META_PUT], 1, "case %zu", i);
@@ -81,7 +82,7 @@ Test(admin_identity, what_was_learnt_survives_and_another_cluster_is_a_conflict)
     }
 }
 
-Test(admin_identity, what_could_not_be_saved_is_not_known_yet)
+Test(admin_identity, remains_unknown_after_a_write_error)
 {
     static const enum nk_err errs[] = {NK_NO_SPACE, NK_IO};
     for (size_t i = 0; i < NK_COUNT_OF(errs); i++) {
@@ -91,7 +92,7 @@ Test(admin_identity, what_could_not_be_saved_is_not_known_yet)
         cr_assert_eq(admin_identity_open(&identity, &fake.env.meta), NK_OK);
         struct nk_cluster *cluster;
         nk_cluster_new(&cluster);
-        put(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, 7, 16);
+        add_member(cluster, "n1", "shardhost", NK_MEMBER_ALIVE, 7, 16);
         fake_env_fail(&fake, FAKE_ENV_META_PUT, 1, errs[i]);
         cr_expect_eq(admin_identity_learn(&identity, cluster), errs[i], "case %zu", i);
         cr_expect(!identity.known, "case %zu", i);
@@ -102,7 +103,7 @@ Test(admin_identity, what_could_not_be_saved_is_not_known_yet)
     }
 }
 
-Test(admin_identity, what_is_stored_and_no_identity_is_refused)
+Test(admin_identity, rejects_a_corrupt_record)
 {
     static const struct {
         const char *bytes;
@@ -120,7 +121,7 @@ Test(admin_identity, what_is_stored_and_no_identity_is_refused)
         {"\1\0\0\0"
          "0123456789abcdef"
          "\x10\0\0\0",
-         25, NK_CORRUPT}, /* with its NUL */
+         25, NK_CORRUPT},
         {"\1\0\0\0"
          "0123456789abcdef"
          "\0\0\0\0",
@@ -128,7 +129,7 @@ Test(admin_identity, what_is_stored_and_no_identity_is_refused)
         {"\1\0\0\0"
          "0123456789abcdef"
          "\1\0\1\0",
-         24, NK_CORRUPT}, /* 65537 shards */
+         24, NK_CORRUPT},
         {"\0\0\0\0"
          "0123456789abcdef"
          "\x10\0\0\0",
@@ -153,7 +154,7 @@ Test(admin_identity, what_is_stored_and_no_identity_is_refused)
     }
 }
 
-Test(admin_identity, a_failed_read_is_passed_up)
+Test(admin_identity, propagates_a_read_error)
 {
     struct fake_env fake;
     fake_env_open(&fake);

@@ -35,7 +35,7 @@ static struct archive_object put_object(struct rig *rig, const char *text, uint6
     return object;
 }
 
-static bool has(struct rig *rig, const struct archive_object *object)
+static bool object_exists(struct rig *rig, const struct archive_object *object)
 {
     struct nk_buf data = {0};
     enum nk_err err = archive_object_get(&rig->archive, object, 100, &data, &rig->reason);
@@ -43,7 +43,7 @@ static bool has(struct rig *rig, const struct archive_object *object)
     return err == NK_OK;
 }
 
-/* Of a backup with one file of one object. */
+/* Encodes the manifest of a backup that has one file with one object. */
 static void encode(char *id, struct archive_object object, struct nk_buf *out)
 {
     Norikv__Internal__V1__ArchivedObject part = NORIKV__INTERNAL__V1__ARCHIVED_OBJECT__INIT;
@@ -86,11 +86,16 @@ Test(admin_archive, a_manifest_that_lists_empty_shards_must_account_for_every_sh
         bool lists_empty_shards;
         enum nk_err err;
     } cases[] = {
-        {{0, 2}, 2, true, true, NK_OK},      {{0}, 1, true, true, NK_CORRUPT},
-        {{0}, 0, true, true, NK_CORRUPT},    {{0, 1}, 2, true, true, NK_CORRUPT},
-        {{0, 0}, 2, true, true, NK_CORRUPT}, {{0, 3}, 2, true, true, NK_CORRUPT},
-        {{0}, 0, false, true, NK_OK},        {{0}, 1, false, true, NK_CORRUPT},
-        {{0}, 0, true, false, NK_OK}, /* Written by 0.5.0. */
+        {{0, 2}, 2, true, true, NK_OK},
+        {{0}, 1, true, true, NK_CORRUPT},
+        {{0}, 0, true, true, NK_CORRUPT},
+        {{0, 1}, 2, true, true, NK_CORRUPT},
+        {{0, 0}, 2, true, true, NK_CORRUPT},
+        {{0, 3}, 2, true, true, NK_CORRUPT},
+        {{0}, 0, false, true, NK_OK},
+        {{0}, 1, false, true, NK_CORRUPT},
+        /* Version 0.5.0 does not list empty shards. */
+        {{0}, 0, true, false, NK_OK},
     };
     char id[] = "20261226-023000-1a2b3c4d-7";
     struct nk_buf bytes = {0};
@@ -117,7 +122,7 @@ Test(admin_archive, a_manifest_that_lists_empty_shards_must_account_for_every_sh
     nk_buf_deinit(&bytes);
 }
 
-Test(admin_archive, each_flipped_bit_and_each_cut_of_a_manifest_is_found)
+Test(admin_archive, rejects_bit_flips_and_truncation_of_a_manifest)
 {
     char id[] = "20261226-023000-1a2b3c4d-7";
     struct nk_buf bytes = {0};
@@ -142,27 +147,28 @@ Test(admin_archive, each_flipped_bit_and_each_cut_of_a_manifest_is_found)
     nk_buf_deinit(&bytes);
 }
 
-Test(admin_archive, a_late_sweep_removes_nothing_that_later_operations_have_written)
+Test(admin_archive, a_delayed_sweep_keeps_objects_of_later_operations)
 {
     struct rig rig;
     rig_open(&rig);
-    struct archive_object kept = put_object(&rig, "kept", 1);
+    struct archive_object referenced = put_object(&rig, "kept", 1);
     struct archive_object orphan = put_object(&rig, "same", 2);
-    publish(&rig, 2, kept);
-    struct archive_catalogue catalogue;
-    cr_assert_eq(archive_catalogue_read(&rig.archive, &catalogue, &rig.reason), NK_OK);
+    publish(&rig, 2, referenced);
+    struct archive_catalog catalog;
+    cr_assert_eq(archive_catalog_read(&rig.archive, &catalog, &rig.reason), NK_OK);
 
-    struct nk_map stock = {0};
-    cr_assert_eq(archive_stock_read(&rig.archive, &catalogue, 3, &stock, &rig.reason), NK_OK);
-    cr_expect_eq(stock.count, 1, "the next backup does not count on the orphan");
+    struct nk_map reusable = {0};
+    cr_assert_eq(archive_read_reusable_objects(&rig.archive, &catalog, 3, &reusable, &rig.reason),
+                 NK_OK);
+    cr_expect_eq(reusable.count, 1, "the next backup must not reuse the orphaned object");
     struct archive_object later = put_object(&rig, "same", 3);
 
-    cr_assert_eq(archive_sweep(&rig.archive, &catalogue, 2, &rig.reason), NK_OK);
-    cr_expect(has(&rig, &kept));
-    cr_expect(has(&rig, &later));
-    cr_expect_not(has(&rig, &orphan));
-    nk_map_deinit(&stock);
-    archive_catalogue_deinit(&catalogue);
+    cr_assert_eq(archive_sweep(&rig.archive, &catalog, 2, &rig.reason), NK_OK);
+    cr_expect(object_exists(&rig, &referenced));
+    cr_expect(object_exists(&rig, &later));
+    cr_expect_not(object_exists(&rig, &orphan));
+    nk_map_deinit(&reusable);
+    archive_catalog_deinit(&catalog);
     sim_fs_free(&rig.fs);
 }
 
@@ -220,19 +226,19 @@ Test(admin_archive, a_sweep_keeps_the_objects_of_a_recent_backup_that_is_not_lis
     lagging.list = list_without_backups;
     rig.target.ops = &lagging;
     struct archive_object orphan = put_object(&rig, "orphan", 1);
-    struct archive_object kept = put_object(&rig, "kept", 2);
-    publish(&rig, 2, kept);
+    struct archive_object referenced = put_object(&rig, "kept", 2);
+    publish(&rig, 2, referenced);
     char failed[] = "19700101-000000-1a2b3c4d-1";
     char published[] = "19700101-000000-1a2b3c4d-2";
-    struct archive_catalogue catalogue;
-    cr_assert_eq(archive_catalogue_read_with(&rig.archive, (char *[]){failed, published}, 2,
-                                             &catalogue, &rig.reason),
+    struct archive_catalog catalog;
+    cr_assert_eq(archive_catalog_read_with(&rig.archive, (char *[]){failed, published}, 2, &catalog,
+                                           &rig.reason),
                  NK_OK);
-    cr_expect_eq(catalogue.count, 1);
-    cr_assert_eq(archive_sweep(&rig.archive, &catalogue, 2, &rig.reason), NK_OK);
-    cr_expect(has(&rig, &kept));
-    cr_expect_not(has(&rig, &orphan));
-    archive_catalogue_deinit(&catalogue);
+    cr_expect_eq(catalog.count, 1);
+    cr_assert_eq(archive_sweep(&rig.archive, &catalog, 2, &rig.reason), NK_OK);
+    cr_expect(object_exists(&rig, &referenced));
+    cr_expect_not(object_exists(&rig, &orphan));
+    archive_catalog_deinit(&catalog);
     sim_fs_free(&rig.fs);
 }
 
@@ -243,7 +249,7 @@ static enum nk_err read_bad_sector(void *ctx, struct nk_file *file, uint64_t off
     return NK_IO;
 }
 
-Test(admin_archive, a_bad_sector_is_damage_of_one_file)
+Test(admin_archive, reports_a_bad_sector_as_corruption_of_one_file)
 {
     struct rig rig;
     rig_open(&rig);
@@ -254,15 +260,15 @@ Test(admin_archive, a_bad_sector_is_damage_of_one_file)
     rig.directory.fs.ops = &failing;
     struct nk_buf data = {0};
     cr_expect_eq(archive_object_get(&rig.archive, &object, 100, &data, &rig.reason), NK_CORRUPT);
-    struct archive_catalogue catalogue;
-    cr_assert_eq(archive_catalogue_read(&rig.archive, &catalogue, &rig.reason), NK_OK);
-    cr_expect_eq(catalogue.backups[0]->state, NORIKV__V1__BACKUP__STATE__UNREADABLE);
-    archive_catalogue_deinit(&catalogue);
+    struct archive_catalog catalog;
+    cr_assert_eq(archive_catalog_read(&rig.archive, &catalog, &rig.reason), NK_OK);
+    cr_expect_eq(catalog.backups[0]->state, NORIKV__V1__BACKUP__STATE__UNREADABLE);
+    archive_catalog_deinit(&catalog);
     nk_buf_deinit(&data);
     sim_fs_free(&rig.fs);
 }
 
-Test(admin_archive, an_object_that_was_put_survives_a_power_loss)
+Test(admin_archive, a_written_object_survives_a_power_loss)
 {
     for (uint64_t seed = 1; seed <= 20; seed++) {
         struct rig rig;
@@ -271,7 +277,7 @@ Test(admin_archive, an_object_that_was_put_survives_a_power_loss)
         rig_open(&rig);
         struct archive_object object = put_object(&rig, "durable", 1);
         sim_fs_crash(rig.fs, &prng);
-        cr_expect(has(&rig, &object));
+        cr_expect(object_exists(&rig, &object));
         sim_fs_free(&rig.fs);
     }
 }
