@@ -1,4 +1,4 @@
-#include "common/secret/encoding.h"
+#include "common/secret/secret.h"
 
 #include <sodium.h>
 #include <string.h>

@@ -4,6 +4,7 @@
  * calls libsodium. Error messages never contain any part of a secret or a token. All functions are
  * thread-safe except those that operate on a seal. */
 
+#include "common/base/buf.h"
 #include "common/base/err.h"
 #include "common/base/text.h"
 #include "common/env/udp.h"
@@ -100,3 +101,17 @@ void nk_seal_close(struct nk_seal **seal);
  * both sides must call receive(). After dropping many packets, receive() may return false even
  * though more are waiting. Not thread-safe. */
 struct nk_udp nk_seal_udp(struct nk_seal *seal);
+
+/* ---- Base64 and hexadecimal encoding. These functions are thread-safe. ---- */
+
+/* Appends the padded base64 encoding of `bytes` (RFC 4648, section 4), without a NUL. */
+void nk_base64_encode(struct nk_bytes bytes, struct nk_buf *out);
+
+/* Appends the decoded bytes. Returns false and appends nothing if `text` is not padded base64. */
+bool nk_base64_decode(const char *text, struct nk_buf *out);
+
+/* Writes 2 * bytes.size lowercase hexadecimal digits and a NUL to `out`. */
+void nk_hex_encode(struct nk_bytes bytes, char *out);
+
+/* Decodes the first 2 * size characters of `text`. Returns false unless all are hex digits. */
+bool nk_hex_decode(const char *text, size_t size, uint8_t *out);

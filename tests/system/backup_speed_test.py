@@ -74,7 +74,8 @@ class ThinLink(backups.Test):
         # asserts their absence only if NK_LOAD_SECONDS is set, which requires an idle machine.
         def disturbances():
             return (sum(node.metric("raft_elections_total") for node in nodes),
-                    [line["message"] for line in nodes[0].log()].count("retrying shard on another replica"))
+                    [line["message"] for line in nodes[0].log()].count(
+                                 "retrying shard on another replica"))
 
         before = disturbances()
         backup = cluster.back_up()

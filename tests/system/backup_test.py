@@ -70,7 +70,8 @@ class Commands(backups.Test):
         self.assertEqual(cluster.json("operations", 10)["state"], "done")
 
         for words in (("backup", "show"), ("backup", "verify"), ("backup", "delete"), ("restore",)):
-            self.expect_error(ctl(*words, NO_BACKUP), 1, f"no such backup: {NO_BACKUP} at {self.target}")
+            self.expect_error(ctl(*words, NO_BACKUP), 1,
+                              f"no such backup: {NO_BACKUP} at {self.target}")
             self.expect_error(ctl(*words, "../x"), 2, "invalid backup ID")
         for words, code, text in (
                 (("snapshot", 4), 2, "no such shard; the highest shard ID is 3"),
@@ -111,7 +112,8 @@ class Commands(backups.Test):
             waiting = cluster.json("backup", "verify", "--no-wait")
             self.assertEqual(cluster.json("operations", waiting["id"], "--cancel")["state"],
                              "cancelled")
-            self.assertEqual(cluster.ctl("operations", 1, "--cancel").stdout, "operation canceled\n")
+            self.assertEqual(cluster.ctl("operations", 1, "--cancel").stdout,
+                         "operation canceled\n")
             self.assertEqual(create.wait(harness.PATIENCE), 1)
         os.close(ours)
         os.close(theirs)

@@ -5,7 +5,7 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 
-#include "common/secret/encoding.h"
+#include "common/secret/secret.h"
 
 /* The arena holds one response, which is at most slightly larger than a 1 MiB value. */
 #define ARENA_CHUNK_BYTES ((size_t)(64 * NK_KIB))

@@ -6,7 +6,7 @@
 #include <openssl/sha.h>
 
 #include "names.h"
-#include "common/secret/encoding.h"
+#include "common/secret/secret.h"
 
 static const char digits[] = "0123456789abcdef";
 

@@ -17,7 +17,7 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 #include "services/admin/backup/archive/archive.h"
-#include "common/secret/encoding.h"
+#include "common/secret/secret.h"
 #include "common/base/backoff.h"
 
 /* The number of idle handles that are cached, together with their connections. */

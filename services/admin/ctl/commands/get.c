@@ -4,7 +4,7 @@
 #include <unistd.h>
 
 #include "common/base/units.h"
-#include "common/secret/encoding.h"
+#include "common/secret/secret.h"
 #include "services/admin/ctl/kv.h"
 
 static const char help[] =
