@@ -5,10 +5,10 @@
 
 #define COUNTER_BITS 12
 
-/* A minute of changes between two durable writes. */
+/* Each write raises the ceiling by one minute. */
 #define CEILING_STEP ((60 * NK_MS_PER_SEC) << COUNTER_BITS)
 
-/* Far beyond any clock; what claims to be above it is garbage. */
+/* Larger values cannot come from any clock and are treated as corrupt. */
 #define EPOCH_MAX    ((uint64_t)1 << 62)
 
 static const char meta_key[] = "epoch";
@@ -18,7 +18,7 @@ static uint64_t clock_of(uint64_t wall_ms)
     return nk_min_u64(wall_ms, EPOCH_MAX >> (COUNTER_BITS + 1)) << COUNTER_BITS;
 }
 
-/* Half a step before it is reached. */
+/* Returns whether the epoch is within half a step of the ceiling. */
 static bool needs_ceiling(const struct gossip_epoch *epoch)
 {
     return epoch->last + CEILING_STEP / 2 > epoch->ceiling;
@@ -29,7 +29,7 @@ static void store_run(struct nk_job *job)
     struct gossip_epoch *epoch = NK_CONTAINER_OF(job, struct gossip_epoch, job);
     const struct nk_meta *meta = &epoch->env->meta;
     uint8_t value[8];
-    nk_put_u64(value, epoch->wanted);
+    nk_put_u64(value, epoch->pending_ceiling);
     epoch->err =
         meta->ops->put(meta->ctx, nk_bytes_of_string(meta_key), nk_bytes_of(value, sizeof value));
 }
@@ -37,23 +37,23 @@ static void store_run(struct nk_job *job)
 static void store_done(struct nk_job *job)
 {
     struct gossip_epoch *epoch = NK_CONTAINER_OF(job, struct gossip_epoch, job);
-    epoch->job_runs = false;
+    epoch->job_running = false;
     epoch->unsafe = epoch->err != NK_OK;
     if (epoch->err == NK_OK) {
-        epoch->ceiling = epoch->wanted;
+        epoch->ceiling = epoch->pending_ceiling;
     }
 }
 
 static void store_ceiling(struct gossip_epoch *epoch)
 {
-    if (epoch->job_runs || !needs_ceiling(epoch)) {
+    if (epoch->job_running || !needs_ceiling(epoch)) {
         return;
     }
-    epoch->wanted = epoch->last + CEILING_STEP;
-    epoch->job_began_us = nk_mono_us(&epoch->env->clock);
+    epoch->pending_ceiling = epoch->last + CEILING_STEP;
+    epoch->job_started_us = nk_mono_us(&epoch->env->clock);
     epoch->job = (struct nk_job){.run = store_run, .done = store_done};
-    /* NK_BUSY: the next call tries again. */
-    epoch->job_runs =
+    /* If the worker queue is full, the next call retries. */
+    epoch->job_running =
         nk_worker_submit(&epoch->env->worker, NK_LANE_BACKGROUND, &epoch->job) == NK_OK;
 }
 
@@ -68,14 +68,14 @@ enum nk_err gossip_epoch_open(struct gossip_epoch *epoch, const struct nk_env *e
         if (value.size == 8 && nk_get_u64(value.data) <= EPOCH_MAX) {
             epoch->last = nk_get_u64(value.data);
         } else {
-            /* No ceiling was further ahead of the clock of its time. */
+            /* The lost ceiling was at most one step ahead of the clock when it was written. */
             epoch->last = clock_of(wall_ms) + CEILING_STEP;
-            epoch->guessed = true;
+            epoch->estimated = true;
         }
     }
     nk_buf_deinit(&value);
     if (err == NK_OK || err == NK_NOT_FOUND) {
-        epoch->wanted = nk_max_u64(epoch->last, clock_of(wall_ms)) + CEILING_STEP;
+        epoch->pending_ceiling = nk_max_u64(epoch->last, clock_of(wall_ms)) + CEILING_STEP;
         store_run(&epoch->job);
         store_done(&epoch->job);
         err = NK_OK;
@@ -83,7 +83,7 @@ enum nk_err gossip_epoch_open(struct gossip_epoch *epoch, const struct nk_env *e
     return err;
 }
 
-bool gossip_epoch_seen(struct gossip_epoch *epoch, uint64_t seen)
+bool gossip_epoch_observe(struct gossip_epoch *epoch, uint64_t seen)
 {
     if (seen >= EPOCH_MAX - CEILING_STEP) {
         return false;
@@ -98,10 +98,11 @@ bool gossip_epoch_awaits_ceiling(struct gossip_epoch *epoch)
         return false;
     }
     store_ceiling(epoch);
-    return epoch->job_runs && nk_mono_us(&epoch->env->clock) < epoch->job_began_us + NK_US_PER_SEC;
+    return epoch->job_running &&
+           nk_mono_us(&epoch->env->clock) < epoch->job_started_us + NK_US_PER_SEC;
 }
 
-void gossip_epoch_mend(struct gossip_epoch *epoch)
+void gossip_epoch_retry(struct gossip_epoch *epoch)
 {
     if (epoch->unsafe) {
         store_ceiling(epoch);
@@ -111,10 +112,10 @@ void gossip_epoch_mend(struct gossip_epoch *epoch)
 uint64_t gossip_epoch_next(struct gossip_epoch *epoch, uint64_t wall_ms)
 {
     epoch->last = nk_max_u64(epoch->last + 1, clock_of(wall_ms));
-    return gossip_epoch_reach(epoch);
+    return gossip_epoch_adopt(epoch);
 }
 
-uint64_t gossip_epoch_reach(struct gossip_epoch *epoch)
+uint64_t gossip_epoch_adopt(struct gossip_epoch *epoch)
 {
     store_ceiling(epoch);
     return epoch->last;

@@ -1,58 +1,66 @@
 #pragma once
 
-/* The epoch of the cluster's state: a hybrid of clock and counter that strictly grows, also across
- * restarts of gossip and when the wall clock goes back.
+/* The epoch of the cluster view is a hybrid logical clock. It increases strictly, even across
+ * restarts and when the wall clock moves backward:
  *
  *   next = max(last + 1, wall_ms << 12)
  *
- * so the epochs of different publishers are close to each other without messages, and one publisher
- * can make 4096 changes a millisecond before its epochs run ahead of the clock.  meta has a ceiling
- * above the epochs that are given out.  A worker raises it by a minute at a time, half a minute
- * before it is reached, so nothing waits for the disk.
+ * The epochs of different publishers thus stay close without coordination, and a publisher can make
+ * 4096 changes per millisecond before it runs ahead of the clock. The metadata store holds a
+ * ceiling above all issued epochs. A worker raises the ceiling by one minute, 30 seconds before it
+ * is reached, so the event loop does not wait for the disk.
  *
- * Another process jumps ahead by a minute when it restarts; then changes wait for the new ceiling.
- * An epoch is above the ceiling for a moment if the clock jumps ahead, or the disk hangs.  After a
- * crash in that moment it could be given out again. */
+ * A gossip process that restarts jumps ahead by up to a minute, and its peers then delay changes
+ * until they have persisted a new ceiling. If the clock jumps forward or the disk hangs, an epoch
+ * can briefly exceed the ceiling and could be issued again after a crash. */
 
 #include "common/env/env.h"
 
 struct gossip_epoch {
     const struct nk_env *env;
     uint64_t last;
-    uint64_t ceiling; /* durable */
-    bool guessed;     /* what was stored is no epoch and was set aside */
-    bool unsafe;      /* the next ceiling could not be stored */
 
-    struct nk_job job; /* stores `wanted` */
-    bool job_runs;
-    uint64_t job_began_us;
-    uint64_t wanted;
+    /* The persisted upper bound of `last`. */
+    uint64_t ceiling;
+
+    /* Set if the stored ceiling was corrupt and the epoch was derived from the clock instead. */
+    bool estimated;
+
+    /* Set if the last attempt to persist a ceiling failed. */
+    bool unsafe;
+
+    /* The job that persists `pending_ceiling`. */
+    struct nk_job job;
+    bool job_running;
+    uint64_t job_started_us;
+    uint64_t pending_ceiling;
     enum nk_err err;
 };
 
-/* The first epoch will be above all that were given out with this `env` before.  If what is stored
- * there is not an epoch it begins a ceiling's step above the clock instead, which is above them too
- * unless the clock went back further than that since; `guessed` says so.  Reads and writes the
- * disk: before the loop starts.  `epoch` stays in place, and `env` is borrowed, until the last job
- * has ended. */
+/* Loads the ceiling, so that the first epoch exceeds all epochs previously issued with `env`. If
+ * the stored value is corrupt, sets `estimated` and starts one minute ahead of the clock, which is
+ * safe unless the clock has moved back by more than that.
+ *
+ * Performs blocking I/O, so it must be called before the event loop starts. `epoch` must not move
+ * and `env` must stay valid until the last job has completed. */
 NK_MUST_CHECK enum nk_err gossip_epoch_open(struct gossip_epoch *epoch, const struct nk_env *env,
                                             uint64_t wall_ms);
 
-/* Another process has seen this epoch: the next one will be above it.  False: it is not a possible
- * epoch, and is ignored. */
-bool gossip_epoch_seen(struct gossip_epoch *epoch, uint64_t seen);
+/* Records an epoch seen by another process, so that the next epoch exceeds it. Returns false and
+ * ignores the value if it is out of range. */
+bool gossip_epoch_observe(struct gossip_epoch *epoch, uint64_t seen);
 
-/* Whether changes should wait: an epoch above the ceiling was seen, and a worker stores a new one.
- * They wait for at most a second. */
+/* Returns whether changes should be delayed because an observed epoch exceeds the ceiling and a new
+ * ceiling is being persisted. The delay is at most one second. */
 bool gossip_epoch_awaits_ceiling(struct gossip_epoch *epoch);
 
-/* The next epoch; now and then a worker stores a new ceiling.  If that fails, epochs are given out
- * all the same: no view at all would be worse than an epoch that may repeat after a restart with
- * the clock set back.  `unsafe` is true then, and the next call tries again. */
+/* Returns the next epoch and starts persisting a new ceiling if necessary. If the write fails,
+ * `unsafe` is set and the next call retries. Epochs are still issued, because having no view is
+ * worse than the risk of repeating an epoch after a restart with the clock set back. */
 uint64_t gossip_epoch_next(struct gossip_epoch *epoch, uint64_t wall_ms);
 
-/* The highest epoch that was seen, to be given out here, too. */
-uint64_t gossip_epoch_reach(struct gossip_epoch *epoch);
+/* Returns the highest observed epoch so that this process can publish it too. */
+uint64_t gossip_epoch_adopt(struct gossip_epoch *epoch);
 
-/* While it is unsafe: tries to store a ceiling without giving an epoch out. */
-void gossip_epoch_mend(struct gossip_epoch *epoch);
+/* Retries a failed write of the ceiling without issuing an epoch. */
+void gossip_epoch_retry(struct gossip_epoch *epoch);

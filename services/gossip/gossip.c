@@ -1,14 +1,14 @@
-/* The gossip role: takes registrations, heartbeats and shard reports, and publishes the cluster's
- * state.
+/* The gossip role receives registrations, heartbeats and shard reports, and publishes the cluster
+ * view.
  *
- * Each received frame changes registry and view and is answered at once.  The tick that follows a
- * burst of frames publishes all changes as one delta, then answers requests for the whole state.
- * What the next start should know is written by a worker, so that the disk delays nothing.
+ * Each frame updates the registry and the view and gets an immediate response. The tick that
+ * follows a burst of frames publishes all changes as one delta and then serves snapshot requests.
+ * Registrations are persisted by a worker, so the event loop does not block on the disk.
  *
- * After a restart gossip knows the processes from meta, but not the leaders of the shards.  A state
- * without leaders would remove the shards from the tables of all processes for a moment.  So gossip
- * publishes nothing, for HOLD_US at most, until every shardhost that it knows has reported its
- * shards.  Meanwhile the other processes use the state that they have. */
+ * After a restart, gossip loads the registrations from the metadata store, but it does not know the
+ * shard leaders. Publishing that view would briefly remove the shards from every routing table.
+ * Gossip therefore publishes nothing until all known shardhosts have reported their shards or
+ * STARTUP_HOLD_US has elapsed. In the meantime, other processes use their cached view. */
 #include "gossip.h"
 
 #include <stdio.h>
@@ -30,17 +30,34 @@
 #include "saver.h"
 #include "wire.h"
 
-#define HOLD_US            (1200 * NK_US_PER_MS) /* longer than the time between two heartbeats */
-#define MEND_INTERVAL_US   NK_US_PER_SEC /* between two tries to write what could not be written */
-#define SHARDS_INTERVAL_US (100 * NK_US_PER_MS) /* between two updates for changed shards */
-#define PAGES_INTERVAL_US  (100 * NK_US_PER_MS) /* between two renderings of the JSON pages */
-#define BEAT_US            (500 * NK_US_PER_MS) /* between two ticks at most: the loop's health */
-#define PAUSE_US           (500 * NK_US_PER_MS) /* so late, this process has stood still */
-#define CATCH_UP_US        NK_US_PER_SEC /* from the last change to the epoch that others have */
-#define MESSAGE_MEMORY_MAX ((size_t)(128 * NK_MIB)) /* what a received frame may unpack to */
+/* Must be longer than the heartbeat interval. */
+#define STARTUP_HOLD_US      (1200 * NK_US_PER_MS)
+
+/* The interval between attempts to persist the epoch ceiling after a failure. */
+#define EPOCH_RETRY_US       NK_US_PER_SEC
+
+/* The minimum interval between updates that contain only shard changes. */
+#define SHARDS_INTERVAL_US   (100 * NK_US_PER_MS)
+
+/* The minimum interval between renderings of the JSON pages. */
+#define PAGES_INTERVAL_US    (100 * NK_US_PER_MS)
+
+/* The maximum interval between ticks, which the health check uses to detect a stalled loop. */
+#define TICK_INTERVAL_MAX_US (500 * NK_US_PER_MS)
+
+/* If a tick is this late, the process is assumed to have been paused. */
+#define PAUSE_US             (500 * NK_US_PER_MS)
+
+/* The time after the last change at which this process adopts the highest epoch of its peers. */
+#define CATCH_UP_US          NK_US_PER_SEC
+
+/* The memory limit for decoding one frame. */
+#define MESSAGE_MEMORY_MAX   ((size_t)(128 * NK_MIB))
 
 static const char target[] = "gossip";
-static const char member_key_prefix[] = "member/"; /* then "node_id/role" */
+
+/* The prefix is followed by "node_id/role". */
+static const char member_key_prefix[] = "member/";
 
 struct gossip {
     const struct nk_service_context *context;
@@ -50,18 +67,33 @@ struct gossip {
     struct gossip_epoch epoch;
     struct gossip_saver *saver;
     struct gossip_resolver *resolver;
-    struct gossip_membership *membership; /* the gossip processes of other nodes: who is alive, */
-    struct gossip_peers *peers;           /* and what is registered with them */
+    struct gossip_membership *membership;
+    struct gossip_peers *peers;
     struct gossip_metrics metrics;
 
-    uint64_t tick_due_us;      /* as the last tick said; 0: there was none */
-    bool unsafe_shown;         /* epoch.unsafe, as log and health say */
-    uint64_t mend_due_us;      /* while the epoch is unsafe */
-    uint64_t hold_until_us;    /* nothing is published before; 0: no such time */
-    uint64_t changed_us;       /* when the view first changed since the last delta; 0: it has not */
-    uint64_t shards_due_us;    /* until then changed shards wait, to be told together */
-    uint64_t catch_up_due_us;  /* until then the epoch may be lower than that of other nodes */
-    struct nk_map state_asked; /* peers that wait for the whole state -> anything */
+    /* The deadline returned by the last tick, or 0 before the first tick. */
+    uint64_t tick_due_us;
+
+    /* The value of epoch.unsafe that was last reported in the log and the health status. */
+    bool unsafe_reported;
+
+    /* When the next attempt to persist the epoch ceiling is due. */
+    uint64_t epoch_retry_due_us;
+
+    /* Nothing is published before this time. It is 0 once the startup hold is over. */
+    uint64_t hold_until_us;
+
+    /* The time of the oldest unpublished change, or 0 if there is no such change. */
+    uint64_t changed_us;
+
+    /* Shard changes are batched until this time. */
+    uint64_t shards_due_us;
+
+    /* Until this time, the published epoch may lag behind the epochs of other nodes. */
+    uint64_t catch_up_due_us;
+
+    /* The set of peers that are waiting for a snapshot. */
+    struct nk_map snapshot_waiters;
 
     bool pages_stale;
     uint64_t pages_due_us;
@@ -69,8 +101,10 @@ struct gossip {
     struct nk_published targets_page;
 
     bool stopping;
-    struct nk_arena arena; /* of the frame being received */
-    struct nk_buf frame;   /* being sent */
+
+    /* Scratch memory for the incoming and the outgoing frame. */
+    struct nk_arena arena;
+    struct nk_buf frame;
 };
 
 static uint64_t now_us(const struct gossip *gossip)
@@ -78,37 +112,34 @@ static uint64_t now_us(const struct gossip *gossip)
     return nk_mono_us(&gossip->env->clock);
 }
 
-/* What is published. */
 static struct gossip_view *view_of(const struct gossip *gossip)
 {
     return gossip->processes.all;
 }
 
-static void note_change(struct gossip *gossip, uint64_t now)
+static void record_change_time(struct gossip *gossip, uint64_t now)
 {
     if (gossip->changed_us == 0 && gossip_view_changed(view_of(gossip))) {
         gossip->changed_us = now;
     }
 }
 
-/* Published again with the next delta, which has a new epoch. */
+/* Marks this process as changed, which forces a delta with a new epoch. */
 static void touch_self(struct gossip *gossip)
 {
     enum nk_err err = gossip_view_put_member(view_of(gossip), &gossip->processes.self);
     NK_ASSERT(err == NK_OK);
 }
 
-/* ---- What is remembered ---- */
+/* ---- Persistence ---- */
 
 static void member_key(const struct nk_cluster_member *member, struct nk_text *key)
 {
-    nk_text_add(key, member_key_prefix);
-    nk_text_add(key, member->node_id);
-    nk_text_add(key, "/");
-    nk_text_add(key, member->role);
+    nk_text_printf(key, "%s%s/%s", member_key_prefix, member->node_id, member->role);
 }
 
-#define MEMBER_KEY_BYTES ((size_t)128) /* prefix, node id, slash, role */
+/* Large enough for the prefix, a node ID, a slash and a role. */
+#define MEMBER_KEY_BYTES ((size_t)128)
 
 static void save_changed(struct gossip *gossip)
 {
@@ -119,7 +150,7 @@ static void save_changed(struct gossip *gossip)
             continue;
         }
         struct nk_cluster_member member = registration->member;
-        member.state = NK_MEMBER_ALIVE; /* until the next process finds out */
+        member.state = NK_MEMBER_ALIVE;
         char memory[MEMBER_KEY_BYTES];
         struct nk_text key;
         nk_text_init(&key, memory, sizeof memory);
@@ -130,10 +161,10 @@ static void save_changed(struct gossip *gossip)
                          nk_buf_bytes(&gossip->frame));
         registration->unsaved = false;
     }
-    gossip_saver_begin(gossip->saver);
+    gossip_saver_flush(gossip->saver);
 }
 
-static void forget_saved(void *ctx, const struct nk_cluster_member *member)
+static void delete_saved(void *ctx, const struct nk_cluster_member *member)
 {
     const struct gossip *gossip = ctx;
     char memory[MEMBER_KEY_BYTES];
@@ -143,19 +174,19 @@ static void forget_saved(void *ctx, const struct nk_cluster_member *member)
     gossip_saver_put(gossip->saver, nk_bytes_of(key.data, key.size), (struct nk_bytes){NULL, 0});
 }
 
-static void remember(void *visitor, struct nk_bytes key, struct nk_bytes value)
+static void restore_registration(void *visitor, struct nk_bytes key, struct nk_bytes value)
 {
     struct gossip *gossip = visitor;
     struct nk_cluster_member member;
     if (gossip_wire_read_member(value, &gossip->arena, &member) != NK_OK ||
         member.state != NK_MEMBER_ALIVE ||
         gossip_registry_find(&gossip->processes.registry, member.node_id, member.role) != NULL ||
-        gossip_processes_remember(&gossip->processes, &member, now_us(gossip)) != NK_OK) {
+        gossip_processes_restore(&gossip->processes, &member, now_us(gossip)) != NK_OK) {
         struct nk_text name;
         char memory[MEMBER_KEY_BYTES];
         nk_text_init(&name, memory, sizeof memory);
         nk_text_add_escaped(&name, key);
-        nk_log_warn(&gossip->env->log, target, "a saved registration is not readable",
+        nk_log_warn(&gossip->env->log, target, "ignoring corrupt saved registration",
                     NK_LOG_TEXT("key", memory));
     }
     nk_arena_reset(&gossip->arena);
@@ -169,7 +200,7 @@ static void collect_key(void *keys, struct nk_bytes key, struct nk_bytes value)
 }
 
 /* Removes all saved registrations, because their addresses belong to another environment. */
-static enum nk_err forget_registrations(void *ctx)
+static enum nk_err delete_all_saved(void *ctx)
 {
     const struct nk_meta *meta = &((struct gossip *)ctx)->env->meta;
     struct nk_buf keys = {0};
@@ -184,7 +215,7 @@ static enum nk_err forget_registrations(void *ctx)
     return err;
 }
 
-/* ---- Init ---- */
+/* ---- Startup ---- */
 
 static void describe_self(const struct gossip *gossip, struct nk_cluster_member *self)
 {
@@ -214,7 +245,7 @@ static void role_deinit(void **role)
     gossip_resolver_close(&gossip->resolver);
     gossip_processes_deinit(&gossip->processes);
     gossip_saver_close(&gossip->saver);
-    nk_map_deinit(&gossip->state_asked);
+    nk_map_deinit(&gossip->snapshot_waiters);
     nk_published_deinit(&gossip->cluster_page);
     nk_published_deinit(&gossip->targets_page);
     nk_arena_deinit(&gossip->arena);
@@ -224,34 +255,34 @@ static void role_deinit(void **role)
     *role = NULL;
 }
 
-static enum nk_err recall(struct gossip *gossip, struct nk_text *reason)
+static enum nk_err load_saved_state(struct gossip *gossip, struct nk_text *reason)
 {
     const struct nk_meta *meta = &gossip->env->meta;
     enum nk_err err =
         gossip_epoch_open(&gossip->epoch, gossip->env, nk_wall_ms(&gossip->env->clock));
-    if (err == NK_OK && gossip->epoch.guessed) {
+    if (err == NK_OK && gossip->epoch.estimated) {
         nk_log_warn(&gossip->env->log, target,
-                    "the saved epoch is not readable: set aside for one above the clock",
+                    "saved epoch is corrupt; deriving a new epoch from the clock",
                     NK_LOG_NUMBER("epoch", gossip->epoch.last));
     }
     if (err == NK_OK) {
-        nk_relocation_check(gossip->context, "seeds", forget_registrations, gossip);
-        err = meta->ops->list(meta->ctx, nk_bytes_of_string(member_key_prefix), remember, gossip);
+        nk_relocation_check(gossip->context, "seeds", delete_all_saved, gossip);
+        err = meta->ops->list(meta->ctx, nk_bytes_of_string(member_key_prefix),
+                              restore_registration, gossip);
     }
     if (err != NK_OK) {
-        nk_text_add(reason, "gossip's saved state cannot be read: ");
-        nk_text_add(reason, nk_err_name(err));
+        nk_text_printf(reason, "failed to read the saved gossip state: %s", nk_err_name(err));
     }
     return err;
 }
 
-static bool knows_a_cluster(const struct gossip *gossip)
+static bool has_known_cluster(const struct gossip *gossip)
 {
     size_t position = 0;
     const struct gossip_registration *known;
-    static const uint8_t none[sizeof known->member.cluster_id] = {0};
+    static const uint8_t zero_id[sizeof known->member.cluster_id] = {0};
     while ((known = gossip_registry_next(&gossip->processes.registry, &position)) != NULL) {
-        if (memcmp(known->member.cluster_id, none, sizeof none) != 0) {
+        if (memcmp(known->member.cluster_id, zero_id, sizeof zero_id) != 0) {
             return true;
         }
     }
@@ -283,8 +314,8 @@ static void follow_cluster(struct gossip *gossip)
     if (nk_bus_has_cluster(bus) && !nk_cluster_member_has_joined(&gossip->processes.self)) {
         struct nk_cluster_member self = gossip->processes.self;
         memcpy(self.cluster_id, nk_bus_cluster_id(bus), sizeof self.cluster_id);
-        gossip_processes_change_self(&gossip->processes, &self);
-        gossip_processes_forget_foreign(&gossip->processes, forget_saved, gossip);
+        gossip_processes_set_self(&gossip->processes, &self);
+        gossip_processes_forget_foreign(&gossip->processes, delete_saved, gossip);
         gossip_membership_set_cluster(gossip->membership, self.cluster_id);
         gossip_peers_refetch(gossip->peers);
     }
@@ -308,7 +339,7 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     struct nk_cluster_member self = {.bus_port = 0};
     describe_self(gossip, &self);
     gossip_processes_init(&gossip->processes, &self, &gossip->env->log, &gossip->metrics);
-    nk_map_init(&gossip->state_asked);
+    nk_map_init(&gossip->snapshot_waiters);
     nk_published_init(&gossip->cluster_page);
     nk_published_init(&gossip->targets_page);
     nk_arena_init(&gossip->arena, 64 * NK_KIB, MESSAGE_MEMORY_MAX);
@@ -320,17 +351,17 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     *out_role = gossip;
     err = nk_refusal_check(context, reason);
     if (err == NK_OK) {
-        err = recall(gossip, reason);
+        err = load_saved_state(gossip, reason);
     }
     if (err != NK_OK) {
         role_deinit(out_role);
         return err;
     }
-    gossip_membership_open(context, !knows_a_cluster(gossip), gossip->resolver, &gossip->metrics,
+    gossip_membership_open(context, !has_known_cluster(gossip), gossip->resolver, &gossip->metrics,
                            &gossip->membership);
     follow_cluster(gossip);
     if (gossip_registry_incomplete(&gossip->processes.registry)) {
-        gossip->hold_until_us = now_us(gossip) + HOLD_US;
+        gossip->hold_until_us = now_us(gossip) + STARTUP_HOLD_US;
     }
     gossip_metrics_init(&gossip->metrics, context->metrics);
     nk_health_beat(context->health);
@@ -341,14 +372,15 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
 
 /* ---- Frames ---- */
 
-static void drop(struct gossip *gossip)
+static void count_dropped(struct gossip *gossip)
 {
     nk_counter_add(&gossip->metrics.dropped, 1);
 }
 
-/* `process`: the registration that is here; may be NULL. */
-static void answer(struct gossip *gossip, nk_peer to, uint64_t incarnation, enum nk_err err,
-                   const struct gossip_registration *process, bool report_missing)
+/* Responds to a registration or heartbeat. `process` is the current registration, or NULL. */
+static void send_registered(struct gossip *gossip, nk_peer to, uint64_t incarnation,
+                            enum nk_err err, const struct gossip_registration *process,
+                            bool report_missing)
 {
     const struct nk_net *net = &gossip->env->net;
     struct gossip_wire_registered registered = {
@@ -362,16 +394,17 @@ static void answer(struct gossip *gossip, nk_peer to, uint64_t incarnation, enum
     };
     nk_buf_clear(&gossip->frame);
     gossip_wire_write_registered(&registered, &gossip->frame);
-    /* A process that does not get the answer asks again. */
+    /* Send errors are ignored because the process retries. */
     (void)net->ops->send(net->ctx, to, nk_buf_bytes(&gossip->frame));
 }
 
-/* A process has seen a higher epoch, of another publisher, so it would ignore our updates as old.
- * Marking this process as changed causes a delta with an epoch above the one seen. */
-static void notice_epoch(struct gossip *gossip, uint64_t seen)
+/* Handles an epoch that a process has received from another publisher. If it is higher than the
+ * local epoch, the process would discard local updates as stale, so this forces a delta with a
+ * higher epoch. */
+static void observe_epoch(struct gossip *gossip, uint64_t seen)
 {
-    if (!gossip_epoch_seen(&gossip->epoch, seen)) {
-        drop(gossip);
+    if (!gossip_epoch_observe(&gossip->epoch, seen)) {
+        count_dropped(gossip);
     } else if (seen > nk_cluster_epoch(gossip_view_cluster(view_of(gossip)))) {
         touch_self(gossip);
     }
@@ -381,7 +414,7 @@ static void receive_register(struct gossip *gossip, nk_peer from, struct nk_byte
 {
     struct gossip_wire_register request;
     if (gossip_wire_read_register(message, &gossip->arena, &request) != NK_OK) {
-        drop(gossip);
+        count_dropped(gossip);
         return;
     }
     if (gossip_peers_reject_foreign(gossip->peers, &request.member)) {
@@ -392,24 +425,24 @@ static void receive_register(struct gossip *gossip, nk_peer from, struct nk_byte
         /* The process repeats its registration until it gets a response. */
         return;
     }
-    notice_epoch(gossip, request.epoch_seen);
+    observe_epoch(gossip, request.epoch_seen);
     enum nk_err err =
         gossip_processes_register(&gossip->processes, &request.member, now_us(gossip));
     const struct gossip_registration *process = gossip_registry_find(
         &gossip->processes.registry, request.member.node_id, request.member.role);
-    answer(gossip, from, request.member.incarnation, err, process, false);
+    send_registered(gossip, from, request.member.incarnation, err, process, false);
 }
 
-/* Frames of one process arrive in order, so a report that was sent before this heartbeat has
- * arrived or is lost. */
+/* Returns whether a shard report was lost. Frames from one process arrive in order, so a report
+ * that was sent before this heartbeat cannot still be in flight. */
 static bool is_report_missing(const struct gossip_registration *registration,
                               const struct gossip_wire_heartbeat *heartbeat)
 {
     return registration->report_lost || registration->reports != heartbeat->reports;
 }
 
-static void note_report(struct gossip_registration *reporter,
-                        const struct gossip_wire_report *report)
+static void record_report(struct gossip_registration *reporter,
+                          const struct gossip_wire_report *report)
 {
     bool next = report->sequence == reporter->reports + 1;
     reporter->report_lost = !report->first_of_all && (reporter->report_lost || !next);
@@ -432,10 +465,10 @@ static void receive_heartbeat(struct gossip *gossip, nk_peer from, struct nk_byt
 {
     struct gossip_wire_heartbeat heartbeat;
     if (gossip_wire_read_heartbeat(message, &gossip->arena, &heartbeat) != NK_OK) {
-        drop(gossip);
+        count_dropped(gossip);
         return;
     }
-    notice_epoch(gossip, heartbeat.epoch_seen);
+    observe_epoch(gossip, heartbeat.epoch_seen);
     enum nk_err err = NK_NOT_FOUND;
     if (heartbeat.publisher == gossip->context->incarnation) {
         err = gossip_registry_heartbeat(&gossip->processes.registry, heartbeat.node_id,
@@ -447,24 +480,25 @@ static void receive_heartbeat(struct gossip *gossip, nk_peer from, struct nk_byt
         refresh_bus_address(gossip, process);
     }
     bool report_missing = err == NK_OK && is_report_missing(process, &heartbeat);
-    answer(gossip, from, heartbeat.incarnation, err, process, report_missing);
+    send_registered(gossip, from, heartbeat.incarnation, err, process, report_missing);
 }
 
 static void receive_report(struct gossip *gossip, struct nk_bytes message)
 {
     struct gossip_wire_report report;
     if (gossip_wire_read_report(message, &gossip->arena, &report) != NK_OK) {
-        drop(gossip);
+        count_dropped(gossip);
         return;
     }
     struct gossip_registration *reporter =
         gossip_registry_find(&gossip->processes.registry, report.node_id, "shardhost");
-    if (reporter == NULL || !reporter->here || reporter->home[0] != '\0' ||
+    if (reporter == NULL || !reporter->seen_since_start || reporter->owner[0] != '\0' ||
         reporter->member.incarnation != report.incarnation) {
-        drop(gossip); /* it reports everything again once it has registered */
+        /* The shardhost sends a full report after it has registered. */
+        count_dropped(gossip);
         return;
     }
-    note_report(reporter, &report);
+    record_report(reporter, &report);
     for (size_t i = 0; i < report.shard_count; i++) {
         gossip_processes_report(&gossip->processes, report.node_id, &report.shards[i]);
     }
@@ -472,11 +506,11 @@ static void receive_report(struct gossip *gossip, struct nk_bytes message)
 
 static void receive_state_request(struct gossip *gossip, nk_peer from)
 {
-    if (gossip->state_asked.count >= NK_PEERS_MAX) {
-        drop(gossip);
+    if (gossip->snapshot_waiters.count >= NK_PEERS_MAX) {
+        count_dropped(gossip);
         return;
     }
-    (void)nk_map_put(&gossip->state_asked, nk_map_key_u64(&from), gossip);
+    (void)nk_map_put(&gossip->snapshot_waiters, nk_map_key_u64(&from), gossip);
 }
 
 /* The bus passes the updates of every cluster until this process has joined one. Another cluster
@@ -490,7 +524,7 @@ static void receive_peer_update(struct gossip *gossip, nk_peer from, struct nk_b
         !gossip_membership_accepts_cluster(gossip->membership, identity->cluster_id)) {
         nk_bus_reject(bus, NK_BUS_WRONG_CLUSTER, identity);
     } else if (!gossip_peers_receive_update(gossip->peers, from, message, now_us(gossip))) {
-        drop(gossip);
+        count_dropped(gossip);
     }
 }
 
@@ -519,21 +553,21 @@ static void role_receive(void *role, nk_peer from, struct nk_bytes frame)
         break;
     case NK_FRAME_REGISTRY_REQUEST:
         if (!gossip_peers_receive_request(gossip->peers, from, message, now_us(gossip))) {
-            drop(gossip);
+            count_dropped(gossip);
         }
         break;
     case NK_FRAME_STATE_UPDATE:
         receive_peer_update(gossip, from, message);
         break;
     default:
-        drop(gossip);
+        count_dropped(gossip);
         break;
     }
     nk_arena_reset(&gossip->arena);
-    note_change(gossip, now_us(gossip));
+    record_change_time(gossip, now_us(gossip));
 }
 
-/* ---- The tick ---- */
+/* ---- Tick ---- */
 
 static void node_changed(void *ctx, const struct swim_member *member)
 {
@@ -541,11 +575,9 @@ static void node_changed(void *ctx, const struct swim_member *member)
     gossip_peers_changed(gossip->peers, member, now_us(gossip));
 }
 
-static void add_missing(struct nk_text *missing, const char *address, const char *why)
+static void add_missing(struct nk_text *missing, const char *address, const char *reason)
 {
-    nk_text_add(missing, missing->size > 0 ? ", " : "");
-    nk_text_add(missing, address);
-    nk_text_add(missing, why);
+    nk_text_printf(missing, "%s%s%s", missing->size > 0 ? ", " : "", address, reason);
 }
 
 static void add_store(struct nk_cluster_member *self, uint64_t store)
@@ -558,8 +590,9 @@ static void add_store(struct nk_cluster_member *self, uint64_t store)
     self->seed_stores[self->seed_count++] = store;
 }
 
-/* Tells all stores which ones are at the seeds of this node.  New stores wait for that. */
-static void tell_seeds(struct gossip *gossip)
+/* Publishes the IDs of the stores that run at this node's seeds. New stores need the list to
+ * bootstrap a cluster. */
+static void publish_seed_stores(struct gossip *gossip)
 {
     struct nk_cluster_member self = gossip->processes.self;
     struct nk_text missing;
@@ -574,17 +607,17 @@ static void tell_seeds(struct gossip *gossip)
                 ? gossip_registry_find(&gossip->processes.registry, seed.node_id, "shardhost")
                 : NULL;
         if (seed.node_id == NULL) {
-            add_missing(&missing, seed.address, " (no answer)");
+            add_missing(&missing, seed.address, " (no response)");
         } else if (shardhost == NULL || shardhost->member.store == 0) {
             add_missing(&missing, seed.address, " (no shardhost)");
-        } else if (seed.several || self.seed_count == NK_CLUSTER_SEEDS_MAX) {
+        } else if (seed.ambiguous || self.seed_count == NK_CLUSTER_SEEDS_MAX) {
             add_missing(&missing, seed.address, " (several nodes: set cluster.bootstrap_expect)");
         } else {
             add_store(&self, shardhost->member.store);
         }
     }
     if (memcmp(&self, &gossip->processes.self, sizeof self) != 0) {
-        gossip_processes_change_self(&gossip->processes, &self);
+        gossip_processes_set_self(&gossip->processes, &self);
     }
 }
 
@@ -597,11 +630,11 @@ static void describe_network(struct gossip *gossip, uint64_t now)
     self.fetching_cluster = gossip_membership_sees_unknown_cluster(
         gossip->membership, gossip_view_cluster(view_of(gossip)), now);
     if (memcmp(&self, &gossip->processes.self, sizeof self) != 0) {
-        gossip_processes_change_self(&gossip->processes, &self);
+        gossip_processes_set_self(&gossip->processes, &self);
     }
 }
 
-static bool holding_back(struct gossip *gossip, uint64_t now)
+static bool in_startup_hold(struct gossip *gossip, uint64_t now)
 {
     if (gossip->hold_until_us != 0 && (now >= gossip->hold_until_us ||
                                        !gossip_registry_incomplete(&gossip->processes.registry))) {
@@ -610,13 +643,13 @@ static bool holding_back(struct gossip *gossip, uint64_t now)
     return gossip->hold_until_us != 0;
 }
 
-/* Each update is a new view for every client that watches the cluster, and a view lists all shards.
- * So the first shard that changes is told at once, and what follows within SHARDS_INTERVAL_US with
- * one update: a thousand elections then produce only tens of views.  Members do
- * not wait, and neither does a process that has no state yet. */
+/* Returns whether pending changes should be published now. Every update sends a full view to each
+ * watching client, so shard changes are rate-limited. The first change is published immediately,
+ * and later changes within SHARDS_INTERVAL_US are batched. Membership changes and snapshot requests
+ * are never delayed. */
 static bool is_update_due(const struct gossip *gossip, uint64_t now)
 {
-    return gossip_view_member_changed(view_of(gossip)) || gossip->state_asked.count > 0 ||
+    return gossip_view_member_changed(view_of(gossip)) || gossip->snapshot_waiters.count > 0 ||
            now >= gossip->shards_due_us;
 }
 
@@ -645,55 +678,57 @@ static void publish_changes(struct gossip *gossip, uint64_t now)
     }
 }
 
-/* Each node tells a change in an epoch of its own.  Afterwards all take the highest one, so that
- * the same state has the same epoch whichever node a client asks. */
-static void catch_up(struct gossip *gossip, uint64_t now)
+/* Adopts the highest known epoch once the view is stable. Each node publishes a change under its
+ * own epoch, and this step makes all nodes report the same epoch for the same view. */
+static void adopt_highest_epoch(struct gossip *gossip, uint64_t now)
 {
     if (now >= gossip->catch_up_due_us &&
         gossip->epoch.last > nk_cluster_epoch(gossip_view_cluster(view_of(gossip)))) {
         touch_self(gossip);
-        publish_delta(gossip, gossip_epoch_reach(&gossip->epoch));
+        publish_delta(gossip, gossip_epoch_adopt(&gossip->epoch));
     }
 }
 
-/* Without changes there is no next epoch, which would try again to save the ceiling. */
-static void mend_epoch(struct gossip *gossip, uint64_t now)
+/* Retries a failed write of the epoch ceiling. Otherwise, the write would be retried only when the
+ * view changes. */
+static void retry_epoch_save(struct gossip *gossip, uint64_t now)
 {
-    if (gossip->epoch.unsafe != gossip->unsafe_shown) {
-        gossip->unsafe_shown = gossip->epoch.unsafe;
+    if (gossip->epoch.unsafe != gossip->unsafe_reported) {
+        gossip->unsafe_reported = gossip->epoch.unsafe;
         gossip->pages_stale = true;
         if (gossip->epoch.unsafe) {
-            nk_log_warn(&gossip->env->log, target, "cannot save the epoch",
+            nk_log_warn(&gossip->env->log, target, "failed to save the epoch",
                         NK_LOG_NUMBER("epoch", gossip->epoch.last));
         }
     }
-    if (now >= gossip->mend_due_us) {
-        gossip_epoch_mend(&gossip->epoch);
-        gossip->mend_due_us = now + MEND_INTERVAL_US;
+    if (now >= gossip->epoch_retry_due_us) {
+        gossip_epoch_retry(&gossip->epoch);
+        gossip->epoch_retry_due_us = now + EPOCH_RETRY_US;
     }
 }
 
-static void answer_state_requests(struct gossip *gossip)
+static void send_snapshots(struct gossip *gossip)
 {
     const struct nk_net *net = &gossip->env->net;
-    if (gossip->state_asked.count == 0) {
+    if (gossip->snapshot_waiters.count == 0) {
         return;
     }
     nk_buf_clear(&gossip->frame);
     size_t missing = gossip_view_snapshot(view_of(gossip), &gossip->frame);
     if (missing > 0) {
-        nk_log_warn(&gossip->env->log, target, "the state does not fit a frame: shards left out",
+        nk_log_warn(&gossip->env->log, target,
+                    "cluster view exceeds the frame size; omitting shards",
                     NK_LOG_NUMBER("shards", missing));
     }
     size_t position = 0;
     struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&gossip->state_asked, &position)) != NULL) {
+    while ((entry = nk_map_next(&gossip->snapshot_waiters, &position)) != NULL) {
         nk_peer peer;
         memcpy(&peer, entry->key, sizeof peer);
-        /* A process that does not get the state asks again. */
+        /* Send errors are ignored because the process repeats its request. */
         (void)net->ops->send(net->ctx, peer, nk_buf_bytes(&gossip->frame));
     }
-    nk_map_deinit(&gossip->state_asked);
+    nk_map_deinit(&gossip->snapshot_waiters);
 }
 
 static bool all_alive(const struct nk_cluster *cluster)
@@ -706,8 +741,8 @@ static bool all_alive(const struct nk_cluster *cluster)
     return true;
 }
 
-/* What HTTP threads read: the pages and the health. */
-static void show_pages(struct gossip *gossip, uint64_t now)
+/* Updates the JSON pages and the health status, which HTTP threads read. */
+static void render_pages(struct gossip *gossip, uint64_t now)
 {
     if (!gossip->pages_stale || now < gossip->pages_due_us) {
         return;
@@ -733,8 +768,8 @@ static void show_pages(struct gossip *gossip, uint64_t now)
     }
 }
 
-/* What is due by time; returns when something is again. */
-static uint64_t keep_time(struct gossip *gossip, uint64_t now)
+/* Runs all timers that are due and returns the next deadline. */
+static uint64_t run_timers(struct gossip *gossip, uint64_t now)
 {
     if (gossip->tick_due_us != 0 && now > gossip->tick_due_us + PAUSE_US) {
         gossip_registry_extend(&gossip->processes.registry, now - gossip->tick_due_us);
@@ -744,9 +779,9 @@ static uint64_t keep_time(struct gossip *gossip, uint64_t now)
     if (gossip_peers_connecting(gossip->peers, now)) {
         /* Connecting to a distant peer can take longer than the lease of its remembered
          * processes. */
-        gossip_registry_keep_remembered(&gossip->processes.registry, now + BEAT_US);
+        gossip_registry_extend_restored(&gossip->processes.registry, now + TICK_INTERVAL_MAX_US);
     }
-    gossip_processes_expire(&gossip->processes, now, forget_saved, gossip);
+    gossip_processes_expire(&gossip->processes, now, delete_saved, gossip);
     next_us = nk_min_u64(next_us, gossip_resolver_tick(gossip->resolver, now));
     if (gossip_resolver_take_change(gossip->resolver)) {
         /* The next tick contacts the senders that were waiting for the name. */
@@ -755,7 +790,7 @@ static uint64_t keep_time(struct gossip *gossip, uint64_t now)
     }
     next_us = nk_min_u64(next_us, gossip_peers_tick(gossip->peers, now));
     next_us = nk_min_u64(next_us, gossip_registry_next_us(&gossip->processes.registry));
-    return nk_min_u64(next_us, now + BEAT_US);
+    return nk_min_u64(next_us, now + TICK_INTERVAL_MAX_US);
 }
 
 static uint64_t role_tick(void *role)
@@ -763,26 +798,26 @@ static uint64_t role_tick(void *role)
     struct gossip *gossip = role;
     uint64_t now = now_us(gossip);
     nk_health_beat(gossip->context->health);
-    uint64_t next_us = keep_time(gossip, now);
-    tell_seeds(gossip);
+    uint64_t next_us = run_timers(gossip, now);
+    publish_seed_stores(gossip);
     describe_network(gossip, now);
     follow_cluster(gossip);
-    note_change(gossip, now);
-    if (holding_back(gossip, now)) {
+    record_change_time(gossip, now);
+    if (in_startup_hold(gossip, now)) {
         next_us = nk_min_u64(next_us, gossip->hold_until_us);
     } else if (gossip_epoch_awaits_ceiling(&gossip->epoch)) {
-        next_us = nk_min_u64(next_us, now + SHARDS_INTERVAL_US); /* or when the job ends */
+        next_us = nk_min_u64(next_us, now + SHARDS_INTERVAL_US);
     } else if (is_update_due(gossip, now)) {
         publish_changes(gossip, now);
-        catch_up(gossip, now);
-        answer_state_requests(gossip);
+        adopt_highest_epoch(gossip, now);
+        send_snapshots(gossip);
     } else {
         next_us = nk_min_u64(next_us, gossip->shards_due_us);
     }
     save_changed(gossip);
     nk_bus_tick(gossip->bus);
-    mend_epoch(gossip, now);
-    show_pages(gossip, now);
+    retry_epoch_save(gossip, now);
+    render_pages(gossip, now);
     if (gossip->pages_stale) {
         next_us = nk_min_u64(next_us, gossip->pages_due_us);
     }
@@ -790,7 +825,7 @@ static uint64_t role_tick(void *role)
     return next_us;
 }
 
-/* ---- The end ---- */
+/* ---- Shutdown ---- */
 
 static void role_stop(void *role)
 {
@@ -799,13 +834,13 @@ static void role_stop(void *role)
     nk_health_set_ready(gossip->context->health, false, "stopping");
 }
 
-/* A tick finishes all work, so a stop has nothing to wait for. */
+/* Shutdown completes immediately because each tick finishes all pending work. */
 static bool role_stopped(void *role)
 {
     return ((struct gossip *)role)->stopping;
 }
 
-/* No other error ends this process: an old view is better than none. */
+/* Only a node ID conflict is fatal. After any other error, a stale view is better than no view. */
 static enum nk_err role_fault(void *role, struct nk_text *reason)
 {
     return gossip_membership_fault(((struct gossip *)role)->membership, reason);

@@ -1,7 +1,7 @@
 #pragma once
 
-/* The gossip role: registers all other processes and publishes the cluster's state to them.
- * How: README.md. */
+/* The gossip role registers all other processes and publishes the cluster view to them. See
+ * README.md for the design. */
 
 #include "common/env/http.h"
 #include "common/service/cluster.h"
@@ -9,12 +9,14 @@
 
 extern const struct nk_role_ops gossip_role_ops;
 
-struct gossip; /* the role */
+struct gossip;
 
-/* Routes /meta/cluster and /meta/targets.  Valid while the role is; any thread. */
+/* Returns the handler for /meta/cluster and /meta/targets. The handler is thread-safe and valid for
+ * the lifetime of the role. */
 struct nk_http_handler gossip_http_handler(struct gossip *gossip);
 
-/* The bodies of the two, appended to `out`: as of at most a tenth of a second ago.  Any thread. */
+/* These functions append the body of /meta/cluster or /meta/targets to `out`. The data is at most
+ * 100 ms old. They are thread-safe. */
 void gossip_cluster_json(struct gossip *gossip, const struct nk_http_client *client,
                          struct nk_buf *out);
 void gossip_targets_json(struct gossip *gossip, const struct nk_http_client *client,

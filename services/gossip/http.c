@@ -1,9 +1,9 @@
-/* Two pages, copied from the values that the loop has published. */
+/* Serves /meta/cluster and /meta/targets from the pages that the event loop has rendered. */
 #include "common/service/cluster.h"
 
 #include "gossip.h"
 
-static void answer_page(struct gossip *gossip, struct nk_http_exchange *exchange, bool cluster)
+static void serve_page(struct gossip *gossip, struct nk_http_exchange *exchange, bool cluster)
 {
     struct nk_buf body;
     nk_buf_init(&body);
@@ -17,7 +17,7 @@ static void answer_page(struct gossip *gossip, struct nk_http_exchange *exchange
     nk_buf_deinit(&body);
 }
 
-static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     (void)out_body_max;
     bool cluster = strcmp(exchange->path, "/meta/cluster") == 0;
@@ -26,16 +26,16 @@ static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body
     }
     if (strcmp(exchange->method, "GET") != 0 && strcmp(exchange->method, "HEAD") != 0) {
         static const struct nk_http_field allow = {"Allow", "GET, HEAD"};
-        exchange->ops->answer_error(exchange, 405, "UNIMPLEMENTED", "only GET and HEAD are served",
-                                    &allow, 1);
+        exchange->ops->answer_error(exchange, 405, "UNIMPLEMENTED",
+                                    "only GET and HEAD are supported", &allow, 1);
     } else {
-        answer_page(ctx, exchange, cluster);
+        serve_page(ctx, exchange, cluster);
     }
     return true;
 }
 
-/* begin() has answered everything. */
-static void request(void *ctx, struct nk_http_exchange *exchange)
+/* This is not expected to run, because handle_headers responds to every request that it accepts. */
+static void handle_body(void *ctx, struct nk_http_exchange *exchange)
 {
     (void)ctx;
     exchange->ops->answer_error(exchange, 500, "INTERNAL", "unexpected body", NULL, 0);
@@ -43,6 +43,7 @@ static void request(void *ctx, struct nk_http_exchange *exchange)
 
 struct nk_http_handler gossip_http_handler(struct gossip *gossip)
 {
-    struct nk_http_handler handler = {.begin = begin, .request = request, .ctx = gossip};
+    struct nk_http_handler handler = {
+        .begin = handle_headers, .request = handle_body, .ctx = gossip};
     return handler;
 }

@@ -1,10 +1,10 @@
-/* norikv-gossip: services/gossip on ZeroMQ and LMDB. */
+/* The entry point of norikv-gossip, which runs the gossip role as a standalone process. */
 #include "services/gossip/gossip.h"
 #include "services/program/program.h"
 
-static struct nk_http_handler http_handler(void *front, void *role)
+static struct nk_http_handler http_handler(void *frontend, void *role)
 {
-    (void)front;
+    (void)frontend;
     return gossip_http_handler(role);
 }
 

@@ -5,15 +5,22 @@
 #include "common/service/refusal.h"
 #include "proto/locate.h"
 
-#define DATAGRAMS_PER_TICK   64 /* then frames have their turn */
+/* The limit keeps a flood of datagrams from starving the bus. */
+#define DATAGRAMS_PER_TICK   64
 
-/* Names are looked up one after the other, often until each has an address and another node
- * answers, then for changes. */
+/* Seed names are resolved one at a time. The short interval applies until every name has an address
+ * and another node has responded. */
 #define LOOKUP_FIRST_US      NK_US_PER_SEC
 #define LOOKUP_LATER_US      (30 * NK_US_PER_SEC)
-#define LOOKUP_POLL_US       (5 * NK_US_PER_MS)  /* for its end */
-#define ALONE_US             (5 * NK_US_PER_SEC) /* then a node of a cluster warns */
-#define PLACES_MAX           ((size_t)16)        /* addresses of one name */
+
+/* The polling interval while a lookup is in progress. */
+#define LOOKUP_POLL_US       (5 * NK_US_PER_MS)
+
+/* A cluster member logs a warning if it has found no peer after this time. */
+#define ISOLATION_WARNING_US (5 * NK_US_PER_SEC)
+
+/* The maximum number of addresses per seed name. */
+#define SEED_ADDRESSES_MAX   ((size_t)16)
 
 /* A seed with an external address of this machine is reachable from loopback, so the seeds get this
  * long to respond before a loopback listener is reported. */
@@ -25,8 +32,8 @@
 static const char target[] = "gossip";
 
 struct seed {
-    struct nk_endpoint places[PLACES_MAX]; /* where its name leads */
-    size_t place_count;
+    struct nk_endpoint addresses[SEED_ADDRESSES_MAX];
+    size_t address_count;
 };
 
 struct gossip_membership {
@@ -36,15 +43,27 @@ struct gossip_membership {
     struct gossip_resolver *resolver;
     struct swim *swim;
     uint64_t swim_due_us;
-    uint64_t lookup_due_us; /* UINT64_MAX: there are no seeds */
+
+    /* The time of the next lookup, or UINT64_MAX if there are no seeds. */
+    uint64_t lookup_due_us;
     bool looking_up;
-    struct seed *seeds; /* as configured */
-    size_t seed_next;   /* the name that is looked up now, or next */
+
+    /* One element per entry in cluster.seed_nodes. */
+    struct seed *seeds;
+
+    /* The index of the seed that is being resolved or will be resolved next. */
+    size_t seed_next;
     bool is_new;
-    bool was_member; /* it has had its name in a cluster */
-    bool namesake_told;
-    uint64_t alone_due_us; /* when it warns that it has found no other node; UINT64_MAX: never */
-    uint64_t cluster;      /* the first half of its id, which tells it from others */
+
+    /* Set once this process has held its node ID as a member of a cluster. */
+    bool was_member;
+    bool conflict_logged;
+
+    /* When to warn that no peer was found, or UINT64_MAX if no warning is due. */
+    uint64_t isolation_warning_us;
+
+    /* The first 64 bits of the cluster ID. */
+    uint64_t cluster;
     /* When known peers are probed next, and the number of the last probe. */
     uint64_t known_due_us;
     uint32_t known_probe;
@@ -59,10 +78,11 @@ struct gossip_membership {
     void *ctx;
 };
 
-/* A process whose seeds answer late takes its name unchecked, and the greater incarnation keeps it.
- * The process that started later must lose then, because it may be a clone or have a mistyped node
- * ID. It therefore begins below all incarnations that come from the clock, and below those of
- * processes that started earlier. It raises its incarnation if the holder does not respond. */
+/* Returns the initial SWIM incarnation of a process that has seeds. If the seeds respond late, the
+ * process claims its node ID without a conflict check, and the higher incarnation wins. The process
+ * that started later must lose, because it may be a clone or have a mistyped node ID. The result is
+ * therefore lower than all clock-based incarnations and decreases with the start time. SWIM raises
+ * it if the current holder of the node ID does not respond. */
 static uint64_t initial_incarnation(uint64_t incarnation)
 {
     return ((UINT64_MAX - incarnation) >> 8) + 1;
@@ -93,8 +113,8 @@ void gossip_membership_open(const struct nk_service_context *context, bool is_ne
     membership->udp = &context->env->udp;
     membership->metrics = metrics;
     membership->lookup_due_us = has_seeds && membership->udp->ops != NULL ? 0 : UINT64_MAX;
-    membership->alone_due_us =
-        has_seeds && !is_new ? nk_mono_us(&context->env->clock) + ALONE_US : UINT64_MAX;
+    membership->isolation_warning_us =
+        has_seeds && !is_new ? nk_mono_us(&context->env->clock) + ISOLATION_WARNING_US : UINT64_MAX;
     swim_open(&options, &membership->swim);
     *out_membership = membership;
 }
@@ -109,27 +129,26 @@ void gossip_membership_close(struct gossip_membership **membership)
     }
 }
 
-/* ---- What a step of SWIM asks for ---- */
-
 static void log_member(const struct gossip_membership *membership, const struct swim_member *member)
 {
     static const char *const texts[] = {
-        [SWIM_STATE_ALIVE] = "the gossip process of another node is alive",
-        [SWIM_STATE_SUSPECT] = "the gossip process of another node does not answer",
-        [SWIM_STATE_FAILED] = "the gossip process of another node has failed",
-        [SWIM_STATE_FORGOTTEN] = "the gossip process of another node is forgotten",
+        [SWIM_STATE_ALIVE] = "gossip peer is alive",
+        [SWIM_STATE_SUSPECT] = "gossip peer is suspect",
+        [SWIM_STATE_FAILED] = "gossip peer failed",
+        [SWIM_STATE_FORGOTTEN] = "gossip peer removed",
     };
     char memory[NK_ENDPOINT_TEXT_BYTES];
     struct nk_text address;
     nk_text_init(&address, memory, sizeof memory);
     nk_endpoint_add(&address, &member->address);
-    bool calm = member->state == SWIM_STATE_ALIVE || member->state == SWIM_STATE_FORGOTTEN;
-    NK_LOG_AT(&membership->context->env->log, calm ? NK_LOG_INFO : NK_LOG_WARN, target,
+    bool is_info = member->state == SWIM_STATE_ALIVE || member->state == SWIM_STATE_FORGOTTEN;
+    NK_LOG_AT(&membership->context->env->log, is_info ? NK_LOG_INFO : NK_LOG_WARN, target,
               texts[member->state], NK_LOG_TEXT("node_id", member->node_id),
               NK_LOG_TEXT("address", memory), NK_LOG_NUMBER("incarnation", member->incarnation));
 }
 
-static void carry_out(struct gossip_membership *membership, const struct swim_output *output)
+static void apply_swim_output(struct gossip_membership *membership,
+                              const struct swim_output *output)
 {
     membership->swim_due_us = output->next_tick_us;
     for (size_t i = 0; i < output->packet_count; i++) {
@@ -148,16 +167,17 @@ static void carry_out(struct gossip_membership *membership, const struct swim_ou
     }
 }
 
-/* A process that runs apart from gossip looks for it.  False: the datagram is something else. */
-static bool answer_question(const struct gossip_membership *membership,
-                            const struct nk_endpoint *from, struct nk_bytes datagram)
+/* Responds to a locate request, which standalone processes send to discover gossip. Returns false
+ * for any other datagram. */
+static bool handle_locate_request(const struct gossip_membership *membership,
+                                  const struct nk_endpoint *from, struct nk_bytes datagram)
 {
     const struct nk_net *net = &membership->context->env->net;
     struct nk_bus *bus = membership->context->bus;
     struct nk_locate_filter filter;
-    uint8_t answer[NK_LOCATE_BYTES];
+    uint8_t response[NK_LOCATE_BYTES];
     if (!nk_locate_read_filter(datagram, &filter) ||
-        !nk_locate_answer(datagram, from, net->ops->bus_port(net->ctx), answer)) {
+        !nk_locate_answer(datagram, from, net->ops->bus_port(net->ctx), response)) {
         return false;
     }
     bool foreign = nk_bus_is_foreign(bus, filter.cluster_id);
@@ -170,7 +190,8 @@ static bool answer_question(const struct gossip_membership *membership,
         memcpy(claimed.cluster_id, filter.cluster_id, sizeof claimed.cluster_id);
         nk_bus_reject(bus, foreign ? NK_BUS_WRONG_CLUSTER : NK_BUS_NOT_JOINED, &claimed);
     } else {
-        membership->udp->ops->send(membership->udp->ctx, from, nk_bytes_of(answer, sizeof answer));
+        membership->udp->ops->send(membership->udp->ctx, from,
+                                   nk_bytes_of(response, sizeof response));
     }
     return true;
 }
@@ -202,8 +223,7 @@ static void receive_swim_packet(struct gossip_membership *membership,
         membership->unresolved_cluster = sender.cluster;
         membership->unresolved_until_us = now_us + UNRESOLVED_SENDER_US;
     }
-    swim_receive_advertised(membership->swim, from, resolving ? NULL : &address, packet, now_us,
-                            out_output);
+    swim_receive(membership->swim, from, resolving ? NULL : &address, packet, now_us, out_output);
 }
 
 /* Contacts the senders whose names have just been resolved, so that they become members at once. */
@@ -213,13 +233,14 @@ static void contact_resolved_senders(struct gossip_membership *membership, uint6
     while (gossip_resolver_next_waiting(membership->resolver, &source)) {
         struct swim_output output;
         swim_contact(membership->swim, &source, now_us, &output);
-        carry_out(membership, &output);
+        apply_swim_output(membership, &output);
     }
 }
 
 static void receive_all(struct gossip_membership *membership, uint64_t now_us)
 {
-    uint8_t datagram[SWIM_PACKET_BYTES_MAX + 1]; /* a longer one is cut, and refused for that */
+    /* The extra byte makes an oversized datagram detectable, so that it is rejected. */
+    uint8_t datagram[SWIM_PACKET_BYTES_MAX + 1];
     struct nk_endpoint from;
     size_t size;
     for (size_t i = 0; membership->udp->ops != NULL && i < DATAGRAMS_PER_TICK; i++) {
@@ -227,7 +248,7 @@ static void receive_all(struct gossip_membership *membership, uint64_t now_us)
                                            &size)) {
             return;
         }
-        if (answer_question(membership, &from, nk_bytes_of(datagram, size)) ||
+        if (handle_locate_request(membership, &from, nk_bytes_of(datagram, size)) ||
             gossip_resolver_receive(membership->resolver, &from, nk_bytes_of(datagram, size))) {
             continue;
         }
@@ -241,7 +262,7 @@ static void receive_all(struct gossip_membership *membership, uint64_t now_us)
         } else {
             receive_swim_packet(membership, &from, nk_bytes_of(datagram, size), now_us, &output);
         }
-        carry_out(membership, &output);
+        apply_swim_output(membership, &output);
         if (swim_counts(membership->swim)->foreign != foreign_count) {
             report_foreign_packet(membership);
         }
@@ -261,8 +282,8 @@ static bool is_swim_member(const struct gossip_membership *membership, const cha
 }
 
 /* A SWIM packet would introduce this cluster to whichever process has the address now, and a new
- * node that is meant for another cluster would then join this one. The probe reveals no members,
- * and only a process of this cluster responds to it. */
+ * node that is meant for another cluster could then join the wrong cluster. The probe reveals no
+ * members, and only a process of this cluster responds to it. */
 void gossip_membership_probe_known(struct gossip_membership *membership,
                                    const struct nk_cluster *known, uint64_t now_us)
 {
@@ -274,20 +295,20 @@ void gossip_membership_probe_known(struct gossip_membership *membership,
     membership->known_due_us = now_us + SWIM_PERIOD_US;
     struct nk_locate_filter filter = {.members_only = true};
     memcpy(filter.cluster_id, nk_bus_cluster_id(bus), sizeof filter.cluster_id);
-    uint8_t question[NK_LOCATE_BYTES];
-    nk_locate_ask(++membership->known_probe, &filter, question);
+    uint8_t request[NK_LOCATE_BYTES];
+    nk_locate_ask(++membership->known_probe, &filter, request);
     for (size_t i = 0; i < nk_cluster_member_count(known); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(known, i);
         if (member->gossip_address.port != 0 && !is_swim_member(membership, member->node_id)) {
             membership->udp->ops->send(membership->udp->ctx, &member->gossip_address,
-                                       nk_bytes_of(question, sizeof question));
+                                       nk_bytes_of(request, sizeof request));
         }
     }
 }
 
 /* ---- Seeds ---- */
 
-/* This process included. */
+/* Returns the number of live members, including this process. */
 static size_t count_alive(const struct gossip_membership *membership)
 {
     size_t alive = 0;
@@ -297,20 +318,20 @@ static size_t count_alive(const struct gossip_membership *membership)
     return alive;
 }
 
-/* The places of all names; false: one has none. */
+/* Passes all resolved seed addresses to SWIM. Returns false if any seed has no address. */
 static bool set_seeds(struct gossip_membership *membership)
 {
-    struct nk_endpoint places[SWIM_SEEDS_MAX];
+    struct nk_endpoint addresses[SWIM_SEEDS_MAX];
     size_t count = 0;
     bool all = true;
     for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
         const struct seed *seed = &membership->seeds[i];
-        all &= seed->place_count > 0;
-        for (size_t j = 0; j < seed->place_count && count < SWIM_SEEDS_MAX; j++) {
-            places[count++] = seed->places[j];
+        all &= seed->address_count > 0;
+        for (size_t j = 0; j < seed->address_count && count < SWIM_SEEDS_MAX; j++) {
+            addresses[count++] = seed->addresses[j];
         }
     }
-    swim_set_seeds(membership->swim, places, count);
+    swim_set_seeds(membership->swim, addresses, count);
     membership->swim_due_us = 0;
     return all;
 }
@@ -321,7 +342,7 @@ static void look_up_seeds(struct gossip_membership *membership, uint64_t now_us)
     const struct nk_udp *udp = membership->udp;
     struct seed *seed = &membership->seeds[membership->seed_next];
     if (membership->looking_up &&
-        udp->ops->found(udp->ctx, seed->places, PLACES_MAX, &seed->place_count)) {
+        udp->ops->found(udp->ctx, seed->addresses, SEED_ADDRESSES_MAX, &seed->address_count)) {
         membership->looking_up = false;
         membership->seed_next++;
         membership->lookup_due_us = now_us;
@@ -346,31 +367,31 @@ static void look_up_seeds(struct gossip_membership *membership, uint64_t now_us)
 struct gossip_seed gossip_membership_seed(const struct gossip_membership *membership, size_t i)
 {
     const struct seed *seed = &membership->seeds[i];
-    struct gossip_seed answer = {.address =
-                                     membership->context->config->cluster.seed_nodes.items[i]};
-    for (size_t j = 0; j < seed->place_count; j++) {
-        const char *node_id = swim_seed_node(membership->swim, &seed->places[j]);
+    struct gossip_seed response = {.address =
+                                       membership->context->config->cluster.seed_nodes.items[i]};
+    for (size_t j = 0; j < seed->address_count; j++) {
+        const char *node_id = swim_seed_node(membership->swim, &seed->addresses[j]);
 
         /* Many NAT devices do not forward a node's packets to its own public address. */
         if (node_id == NULL &&
-            gossip_resolver_is_own(membership->resolver, &seed->places[j],
+            gossip_resolver_is_own(membership->resolver, &seed->addresses[j],
                                    nk_mono_us(&membership->context->env->clock))) {
             node_id = membership->context->config->node_id;
         }
-        answer.several |=
-            node_id != NULL && answer.node_id != NULL && strcmp(node_id, answer.node_id) != 0;
-        answer.node_id = node_id != NULL ? node_id : answer.node_id;
+        response.ambiguous |=
+            node_id != NULL && response.node_id != NULL && strcmp(node_id, response.node_id) != 0;
+        response.node_id = node_id != NULL ? node_id : response.node_id;
     }
-    return answer;
+    return response;
 }
 
-static bool has_silent_remote_seed(const struct gossip_membership *membership)
+static bool has_unreachable_remote_seed(const struct gossip_membership *membership)
 {
     for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
         const struct seed *seed = &membership->seeds[i];
-        bool remote = seed->place_count > 0;
-        for (size_t j = 0; j < seed->place_count; j++) {
-            remote &= !nk_endpoint_is_loopback(&seed->places[j]);
+        bool remote = seed->address_count > 0;
+        for (size_t j = 0; j < seed->address_count; j++) {
+            remote &= !nk_endpoint_is_loopback(&seed->addresses[j]);
         }
         if (remote && gossip_membership_seed(membership, i).node_id == NULL) {
             return true;
@@ -383,7 +404,7 @@ static void check_loopback_only(struct gossip_membership *membership, uint64_t n
 {
     bool loopback_only = membership->context->loopback_only &&
                          now_us >= membership->opened_us + LOOPBACK_GRACE_US &&
-                         count_alive(membership) <= 1 && has_silent_remote_seed(membership);
+                         count_alive(membership) <= 1 && has_unreachable_remote_seed(membership);
     if (loopback_only && !membership->loopback_only) {
         nk_service_log_loopback_only(membership->context, target);
     }
@@ -407,12 +428,12 @@ static bool is_own_seed(const struct gossip_membership *membership, size_t i)
     const struct seed *seed = &membership->seeds[i];
     struct nk_endpoint own_ip = swim_own_ip(membership->swim);
     bool is_local = false;
-    for (size_t j = 0; j < seed->place_count; j++) {
-        is_local |= nk_endpoint_same_host(&seed->places[j], &own_ip) ||
-                    nk_endpoint_is_loopback(&seed->places[j]);
+    for (size_t j = 0; j < seed->address_count; j++) {
+        is_local |= nk_endpoint_same_host(&seed->addresses[j], &own_ip) ||
+                    nk_endpoint_is_loopback(&seed->addresses[j]);
     }
     struct gossip_seed state = gossip_membership_seed(membership, i);
-    return is_local && nk_endpoint_has_ip(&own_ip) && !state.several && state.node_id != NULL &&
+    return is_local && nk_endpoint_has_ip(&own_ip) && !state.ambiguous && state.node_id != NULL &&
            strcmp(state.node_id, membership->context->config->node_id) == 0;
 }
 
@@ -433,26 +454,26 @@ void gossip_membership_seed_host(const struct gossip_membership *membership,
     }
 }
 
-/* Once after a start.  A new node is not concerned: its shardhost says for whom it waits. */
-static void tell_alone(struct gossip_membership *membership, uint64_t now_us)
+/* Warns once after startup if no peer has responded. New nodes do not warn, because their shardhost
+ * already logs which seeds it is waiting for. */
+static void warn_if_isolated(struct gossip_membership *membership, uint64_t now_us)
 {
-    if (now_us < membership->alone_due_us) {
+    if (now_us < membership->isolation_warning_us) {
         return;
     }
-    membership->alone_due_us = UINT64_MAX;
+    membership->isolation_warning_us = UINT64_MAX;
     char memory[512];
-    struct nk_text silent;
-    nk_text_init(&silent, memory, sizeof memory);
+    struct nk_text unreachable;
+    nk_text_init(&unreachable, memory, sizeof memory);
     for (size_t i = 0; i < membership->context->config->cluster.seed_nodes.count; i++) {
         struct gossip_seed seed = gossip_membership_seed(membership, i);
         if (seed.node_id == NULL) {
-            nk_text_add(&silent, silent.size > 0 ? ", " : "");
-            nk_text_add(&silent, seed.address);
+            nk_text_printf(&unreachable, "%s%s", unreachable.size > 0 ? ", " : "", seed.address);
         }
     }
-    if (silent.size > 0 && count_alive(membership) <= 1 && !membership->loopback_only) {
+    if (unreachable.size > 0 && count_alive(membership) <= 1 && !membership->loopback_only) {
         nk_log_warn(&membership->context->env->log, target,
-                    "no other node answers: start them, or correct cluster.seed_nodes or "
+                    "no seed is reachable; start the other nodes, or check cluster.seed_nodes and "
                     "cluster.secret_file",
                     NK_LOG_TEXT("seeds", memory));
     }
@@ -513,55 +534,56 @@ void gossip_membership_set_cluster(struct gossip_membership *membership,
     }
 }
 
-/* ---- Two nodes with one node_id ---- */
+/* ---- Node ID conflicts ---- */
 
-static void explain_namesake(const struct swim_member *namesake, struct nk_text *out)
+static void describe_conflict(const struct swim_member *holder, struct nk_text *out)
 {
-    nk_text_add(out, "another node of the cluster has this node_id and is alive (");
-    nk_text_add(out, namesake->node_id);
-    nk_text_add(out, " at ");
-    nk_endpoint_add(out, &namesake->address);
+    nk_text_printf(out, "node_id is already in use by a live node (%s at ", holder->node_id);
+    nk_endpoint_add(out, &holder->address);
     nk_text_add(out, ")");
 }
 
 enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
                                     struct nk_text *reason)
 {
-    const struct swim_member *namesake = swim_namesake(membership->swim);
-    if (namesake == NULL || membership->was_member) {
+    const struct swim_member *holder = swim_conflict(membership->swim);
+    if (holder == NULL || membership->was_member) {
         return NK_OK;
     }
-    explain_namesake(namesake, reason);
+    describe_conflict(holder, reason);
     if (membership->is_new) {
-        nk_text_add(reason, ": start this one with another node_id and an empty data directory");
+        nk_text_add(reason,
+                    "; start this node with a different node_id and an empty data directory");
         nk_refusal_record(membership->context);
     } else {
-        nk_text_add(reason, ": only one of the two may run; do not empty this data directory while "
-                            "a shard has no leader");
+        nk_text_add(reason,
+                    "; run only one of the two nodes, and do not empty this data directory while "
+                    "a shard has no leader");
     }
     return NK_CONFLICT;
 }
 
-/* A member that has lost its name goes on: it may have data, and the other node may be stopped. */
-static void tell_namesake(struct gossip_membership *membership)
+/* Logs an error if an established member has lost its node ID. The process keeps running, because
+ * it may hold data and the operator may stop the other node instead. */
+static void log_conflict(struct gossip_membership *membership)
 {
-    const struct swim_member *namesake = swim_namesake(membership->swim);
-    membership->was_member |= membership->cluster != 0 && swim_has_name(membership->swim);
-    if (namesake != NULL && membership->was_member && !membership->namesake_told) {
+    const struct swim_member *holder = swim_conflict(membership->swim);
+    membership->was_member |= membership->cluster != 0 && swim_holds_node_id(membership->swim);
+    if (holder != NULL && membership->was_member && !membership->conflict_logged) {
         char memory[256];
         struct nk_text reason;
         nk_text_init(&reason, memory, sizeof memory);
-        explain_namesake(namesake, &reason);
+        describe_conflict(holder, &reason);
         nk_log_error(&membership->context->env->log, target,
-                     "this node has lost its node_id: stop one of the two",
+                     "another node has taken over this node_id; stop one of the two nodes",
                      NK_LOG_TEXT("reason", memory));
     }
-    membership->namesake_told = namesake != NULL;
+    membership->conflict_logged = holder != NULL;
 }
 
-/* ---- The tick ---- */
+/* ---- Tick ---- */
 
-static void show_metrics(const struct gossip_membership *membership, uint64_t rtt_count)
+static void update_metrics(const struct gossip_membership *membership, uint64_t rtt_count)
 {
     const struct swim_counts *counts = swim_counts(membership->swim);
     struct gossip_metrics *metrics = membership->metrics;
@@ -589,11 +611,11 @@ uint64_t gossip_membership_tick(struct gossip_membership *membership, uint64_t n
     if (now_us >= membership->swim_due_us) {
         struct swim_output output;
         swim_tick(membership->swim, now_us, &output);
-        carry_out(membership, &output);
+        apply_swim_output(membership, &output);
     }
-    tell_namesake(membership);
+    log_conflict(membership);
     check_loopback_only(membership, now_us);
-    tell_alone(membership, now_us);
-    show_metrics(membership, rtt_count);
+    warn_if_isolated(membership, now_us);
+    update_metrics(membership, rtt_count);
     return nk_min_u64(membership->swim_due_us, membership->lookup_due_us);
 }

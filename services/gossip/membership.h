@@ -1,7 +1,8 @@
 #pragma once
 
-/* SWIM (swim/) with its socket: which other gossip processes are alive.  Finds the first ones at
- * the configured seeds, whose names are looked up again and again. */
+/* Connects the SWIM state machine (swim/) to the UDP socket to track which gossip processes are
+ * alive. The first peers are discovered through the configured seeds, whose names are resolved
+ * periodically. All functions must be called on the event loop thread. */
 
 #include "common/service/cluster.h"
 #include "common/service/service.h"
@@ -12,8 +13,8 @@
 
 struct gossip_membership;
 
-/* Without datagrams in `context->env` this process stays alone.  `is_new`: its data_dir knows no
- * cluster from an earlier start. */
+/* Creates the membership. If `context->env` has no UDP socket, the process never discovers peers.
+ * `is_new` is true if the data directory has no record of a cluster. */
 void gossip_membership_open(const struct nk_service_context *context, bool is_new,
                             struct gossip_resolver *resolver, struct gossip_metrics *metrics,
                             struct gossip_membership **out_membership);
@@ -24,15 +25,20 @@ void gossip_membership_close(struct gossip_membership **membership);
 bool gossip_membership_accepts_cluster(const struct gossip_membership *membership,
                                        const uint8_t cluster_id[16]);
 
-/* The cluster that the data of this node belongs to: its id; zero: none yet. */
+/* Sets the ID of the cluster that this node belongs to. An all-zero ID means no cluster. */
 void gossip_membership_set_cluster(struct gossip_membership *membership,
                                    const uint8_t cluster_id[16]);
 
-/* What is known of a seed, by its position in the configuration. */
+/* The status of one entry in cluster.seed_nodes. */
 struct gossip_seed {
-    const char *address; /* as configured */
-    const char *node_id; /* of the gossip process there; NULL: none has answered yet */
-    bool several;        /* its name leads to more than one node */
+    /* The address as it appears in the configuration. */
+    const char *address;
+
+    /* The node ID of the gossip process at the address, or NULL if no process has responded. */
+    const char *node_id;
+
+    /* Set if the name resolves to more than one node. */
+    bool ambiguous;
 };
 struct gossip_seed gossip_membership_seed(const struct gossip_membership *membership, size_t i);
 
@@ -57,12 +63,13 @@ bool gossip_membership_sees_unknown_cluster(const struct gossip_membership *memb
 void gossip_membership_probe_known(struct gossip_membership *membership,
                                    const struct nk_cluster *known, uint64_t now_us);
 
-/* Takes what has come and does what is due.  `changed` is called for each other gossip process that
- * is new or changed.  Returns when it wants to be called again. */
+/* Processes received datagrams and expired timers, and calls `changed` for each peer that is new or
+ * has changed. Returns the time of the next tick. */
 uint64_t gossip_membership_tick(struct gossip_membership *membership, uint64_t now_us,
                                 void (*changed)(void *ctx, const struct swim_member *member),
                                 void *ctx);
 
-/* NK_CONFLICT, with one line in `reason`: a live node has the node_id, so this process ends. */
+/* Returns NK_CONFLICT and writes a one-line explanation to `reason` if the process must exit
+ * because a live node already uses its node ID. */
 NK_MUST_CHECK enum nk_err gossip_membership_fault(const struct gossip_membership *membership,
                                                   struct nk_text *reason);

@@ -1,6 +1,6 @@
 #pragma once
 
-/* What gossip counts. */
+/* The Prometheus metrics of the gossip role. */
 
 #include "common/env/meter.h"
 #include "common/observe/observe.h"

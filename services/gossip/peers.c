@@ -5,10 +5,14 @@
 #include "common/service/bus.h"
 #include "proto/frame.h"
 
-#define ASK_INTERVAL_US   NK_US_PER_SEC
-#define RETRY_INTERVAL_US (50 * NK_US_PER_MS) /* while the link is not connected */
-#define FOLLOWED_US       (3 * ASK_INTERVAL_US)
-#define UPDATE_MEMORY_MAX ((size_t)(64 * NK_MIB)) /* what a received message may unpack to */
+#define REQUEST_INTERVAL_US     NK_US_PER_SEC
+
+/* The retry interval while a link is not connected. */
+#define RETRY_INTERVAL_US       (50 * NK_US_PER_MS)
+#define SUBSCRIPTION_TIMEOUT_US (3 * REQUEST_INTERVAL_US)
+
+/* The memory limit for decoding one message. */
+#define UPDATE_MEMORY_MAX       ((size_t)(64 * NK_MIB))
 
 /* The gossip process of another node. */
 struct peer {
@@ -16,22 +20,28 @@ struct peer {
     struct nk_endpoint address;
     uint16_t bus_port;
     enum nk_member_state state;
-    nk_peer link;               /* 0: none */
-    struct nk_cluster *cluster; /* what is registered there; NULL: there is no link */
-    uint64_t ask_due_us;
+
+    /* The bus connection, or 0 if there is no link. */
+    nk_peer link;
+
+    /* The peer's registrations, or NULL if there is no link. */
+    struct nk_cluster *cluster;
+    uint64_t request_due_us;
     uint64_t link_opened_us;
 
-    /* Set if a live process of the peer was ignored because another home still claimed its name.
-     * The peer sends only changes, so its whole state is requested again. */
+    /* Set if a live process of the peer was ignored because another owner still claimed its
+     * identity. The peer sends only changes, so a new snapshot must be requested. */
     bool has_conflict;
 };
 
-/* A process that wants to know what is registered here. */
-struct follower {
-    nk_peer number;
+/* A peer that subscribes to the local registrations. */
+struct subscriber {
+    nk_peer connection;
     uint64_t until_us;
-    uint64_t sequence; /* of the last change that was sent before its last request */
-    bool needs_all;
+
+    /* The sequence number of the last delta sent before the subscriber's last request. */
+    uint64_t sequence;
+    bool needs_snapshot;
 };
 
 struct gossip_peers {
@@ -40,8 +50,12 @@ struct gossip_peers {
     struct gossip_processes *processes;
     struct gossip_epoch *epoch;
     struct gossip_resolver *resolver;
-    struct nk_map peers;     /* node id -> struct peer */
-    struct nk_map followers; /* number -> struct follower */
+
+    /* Maps a node ID to a struct peer. */
+    struct nk_map peers;
+
+    /* Maps a connection to a struct subscriber. */
+    struct nk_map subscribers;
     struct nk_arena arena;
     struct nk_buf frame;
 };
@@ -57,7 +71,7 @@ void gossip_peers_open(const struct nk_service_context *context, struct gossip_p
     peers->epoch = epoch;
     peers->resolver = resolver;
     nk_map_init(&peers->peers);
-    nk_map_init(&peers->followers);
+    nk_map_init(&peers->subscribers);
     nk_arena_init(&peers->arena, 64 * NK_KIB, UPDATE_MEMORY_MAX);
     nk_buf_init(&peers->frame);
     *out_peers = peers;
@@ -73,12 +87,13 @@ static void free_all(struct nk_map *map)
     nk_map_deinit(map);
 }
 
-/* What was known is asked for anew over the next link. */
+/* Closes the link and discards the cached registrations, so that the next link fetches a
+ * snapshot. */
 static void close_link(struct gossip_peers *peers, struct peer *peer)
 {
     peers->env->net.ops->close(peers->env->net.ctx, peer->link);
     peer->link = 0;
-    peer->ask_due_us = 0;
+    peer->request_due_us = 0;
     nk_cluster_free(&peer->cluster);
 }
 
@@ -94,14 +109,14 @@ void gossip_peers_close(struct gossip_peers **peers_p)
         close_link(peers, entry->value);
     }
     free_all(&peers->peers);
-    free_all(&peers->followers);
+    free_all(&peers->subscribers);
     nk_arena_deinit(&peers->arena);
     nk_buf_deinit(&peers->frame);
     nk_free(peers);
     *peers_p = NULL;
 }
 
-/* ---- Who is there ---- */
+/* ---- Membership events ---- */
 
 static struct peer *peer_of(struct gossip_peers *peers, const struct swim_member *member)
 {
@@ -133,14 +148,14 @@ void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *
     if (moved || peer->state == NK_MEMBER_FAILED) {
         close_link(peers, peer);
     }
-    gossip_processes_home_changed(peers->processes, peer->node_id, peer->state, now_us);
+    gossip_processes_owner_changed(peers->processes, peer->node_id, peer->state, now_us);
     if (member->state == SWIM_STATE_FORGOTTEN) {
         (void)nk_map_remove(&peers->peers, nk_bytes_of_string(peer->node_id));
         nk_free(peer);
     }
 }
 
-/* ---- What others have ---- */
+/* ---- Fetching remote registrations ---- */
 
 static bool open_link(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
 {
@@ -159,10 +174,10 @@ static bool open_link(struct gossip_peers *peers, struct peer *peer, uint64_t no
     return true;
 }
 
-static void ask(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
+static void send_registry_request(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
 {
     const struct nk_net *net = &peers->env->net;
-    peer->ask_due_us = now_us + RETRY_INTERVAL_US;
+    peer->request_due_us = now_us + RETRY_INTERVAL_US;
     if (!open_link(peers, peer, now_us)) {
         return;
     }
@@ -179,7 +194,7 @@ static void ask(struct gossip_peers *peers, struct peer *peer, uint64_t now_us)
     nk_buf_clear(&peers->frame);
     nk_frame_pack(&peers->frame, NK_FRAME_REGISTRY_REQUEST, &message.base);
     if (net->ops->send(net->ctx, peer->link, nk_buf_bytes(&peers->frame)) == NK_OK) {
-        peer->ask_due_us = now_us + ASK_INTERVAL_US;
+        peer->request_due_us = now_us + REQUEST_INTERVAL_US;
     }
 }
 
@@ -192,7 +207,7 @@ void gossip_peers_refetch(struct gossip_peers *peers)
         if (peer->cluster != NULL) {
             nk_cluster_free(&peer->cluster);
             nk_cluster_new(&peer->cluster);
-            peer->ask_due_us = 0;
+            peer->request_due_us = 0;
         }
     }
 }
@@ -222,13 +237,16 @@ bool gossip_peers_reject_foreign(struct gossip_peers *peers, const struct nk_clu
     return foreign;
 }
 
-/* Other nodes reach a process at the address of its node; its own word is a socket file there. */
-static void learn_member(struct gossip_peers *peers, struct peer *peer,
-                         const Norikv__Internal__V1__Member *message, uint64_t now_us)
+/* Imports a remote registration. An ipc:// bus address is only valid on its own machine, so it is
+ * replaced with the peer's IP address. */
+static void import_member(struct gossip_peers *peers, struct peer *peer,
+                          const Norikv__Internal__V1__Member *message, uint64_t now_us)
 {
     struct nk_cluster_member member;
     enum nk_err err = nk_cluster_member_read(message, &member);
-    NK_ASSERT(err == NK_OK); /* the update has been checked */
+
+    /* nk_cluster_update has already validated the message. */
+    NK_ASSERT(err == NK_OK);
     if (gossip_peers_reject_foreign(peers, &member)) {
         return;
     }
@@ -250,17 +268,17 @@ static void learn_member(struct gossip_peers *peers, struct peer *peer,
     }
 }
 
-static void learn(struct gossip_peers *peers, struct peer *peer,
-                  const Norikv__Internal__V1__StateUpdate *update, uint64_t now_us)
+static void apply_update(struct gossip_peers *peers, struct peer *peer,
+                         const Norikv__Internal__V1__StateUpdate *update, uint64_t now_us)
 {
     for (size_t i = 0; i < update->n_members; i++) {
-        learn_member(peers, peer, update->members[i], now_us);
+        import_member(peers, peer, update->members[i], now_us);
     }
     if (update->snapshot || update->n_removed > 0) {
-        gossip_processes_learn_absent(peers->processes, peer->node_id, peer->cluster, now_us);
+        gossip_processes_orphan_missing(peers->processes, peer->node_id, peer->cluster, now_us);
     }
-    /* This process may still join another cluster than the peer's. The highest term of a shard
-     * wins, so the peer's shards could never be removed from the view again. */
+    /* This process may still join a different cluster than the peer's. The highest term of a shard
+     * wins, so the peer's shards could then never be removed from the view. */
     if (memcmp(nk_bus_last_identity(peers->bus)->cluster_id, nk_bus_cluster_id(peers->bus),
                NK_CLUSTER_ID_BYTES) != 0 &&
         !nk_bus_has_cluster(peers->bus)) {
@@ -299,89 +317,92 @@ bool gossip_peers_receive_update(struct gossip_peers *peers, nk_peer from, struc
             &norikv__internal__v1__state_update__descriptor, message, &peers->arena);
     if (update != NULL && update->snapshot &&
         update->publisher != nk_cluster_publisher(peer->cluster)) {
-        nk_cluster_free(&peer->cluster); /* it was started anew, and counts from 1 again */
+        /* The peer has restarted, so its sequence numbers start at 1 again. */
+        nk_cluster_free(&peer->cluster);
         nk_cluster_new(&peer->cluster);
     }
     enum nk_err err = update != NULL ? nk_cluster_update(peer->cluster, update) : NK_INVALID;
     if (err == NK_OK) {
-        learn(peers, peer, update, now_us);
+        apply_update(peers, peer, update, now_us);
     } else if (err == NK_NOT_FOUND) {
-        peer->ask_due_us = 0; /* one before it is missing */
+        /* An earlier delta was lost, so request a snapshot immediately. */
+        peer->request_due_us = 0;
     }
     nk_arena_reset(&peers->arena);
     return err != NK_INVALID;
 }
 
-/* ---- What others want ---- */
+/* ---- Serving local registrations ---- */
 
-/* A request that says less than the one before should have said: something got lost on the way. */
+/* If a request does not acknowledge the deltas sent before the previous request, a delta was lost
+ * and the subscriber needs a snapshot. */
 bool gossip_peers_receive_request(struct gossip_peers *peers, nk_peer from, struct nk_bytes message,
                                   uint64_t now_us)
 {
     const Norikv__Internal__V1__RegistryRequest *request =
         (const Norikv__Internal__V1__RegistryRequest *)nk_unpack(
             &norikv__internal__v1__registry_request__descriptor, message, &peers->arena);
-    struct follower *follower = nk_map_get(&peers->followers, nk_map_key_u64(&from));
-    bool taken = request != NULL && gossip_epoch_seen(peers->epoch, request->epoch_seen) &&
-                 (follower != NULL || peers->followers.count < NK_MEMBERS_MAX);
-    if (taken) {
+    struct subscriber *subscriber = nk_map_get(&peers->subscribers, nk_map_key_u64(&from));
+    bool accepted = request != NULL && gossip_epoch_observe(peers->epoch, request->epoch_seen) &&
+                    (subscriber != NULL || peers->subscribers.count < NK_MEMBERS_MAX);
+    if (accepted) {
         const struct nk_cluster *own = gossip_view_cluster(peers->processes->own);
-        if (follower == NULL) {
-            follower = nk_alloc_zero(1, sizeof *follower);
-            follower->number = from;
-            (void)nk_map_put(&peers->followers, nk_map_key_u64(&from), follower);
+        if (subscriber == NULL) {
+            subscriber = nk_alloc_zero(1, sizeof *subscriber);
+            subscriber->connection = from;
+            (void)nk_map_put(&peers->subscribers, nk_map_key_u64(&from), subscriber);
         }
-        follower->until_us = now_us + FOLLOWED_US;
-        follower->needs_all |= request->publisher != peers->processes->self.incarnation ||
-                               request->sequence < follower->sequence;
-        follower->sequence = nk_cluster_sequence(own);
+        subscriber->until_us = now_us + SUBSCRIPTION_TIMEOUT_US;
+        subscriber->needs_snapshot |= request->publisher != peers->processes->self.incarnation ||
+                                      request->sequence < subscriber->sequence;
+        subscriber->sequence = nk_cluster_sequence(own);
     }
     nk_arena_reset(&peers->arena);
-    return taken;
+    return accepted;
 }
 
-static void send_frame(struct gossip_peers *peers, bool all)
+static void send_frame(struct gossip_peers *peers, bool is_snapshot)
 {
     const struct nk_net *net = &peers->env->net;
     size_t position = 0;
     struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&peers->followers, &position)) != NULL) {
-        struct follower *follower = entry->value;
-        if (follower->needs_all == all) {
-            /* What does not leave is missing in the next request. */
-            (void)net->ops->send(net->ctx, follower->number, nk_buf_bytes(&peers->frame));
-            follower->needs_all = false;
+    while ((entry = nk_map_next(&peers->subscribers, &position)) != NULL) {
+        struct subscriber *subscriber = entry->value;
+        if (subscriber->needs_snapshot == is_snapshot) {
+            /* Send errors are ignored because the next request reveals the gap. */
+            (void)net->ops->send(net->ctx, subscriber->connection, nk_buf_bytes(&peers->frame));
+            subscriber->needs_snapshot = false;
         }
     }
 }
 
-static bool forget_silent(struct gossip_peers *peers, uint64_t now_us)
+static bool expire_subscribers(struct gossip_peers *peers, uint64_t now_us)
 {
-    bool all_wanted = false;
+    bool snapshot_needed = false;
     size_t position = 0;
     struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&peers->followers, &position)) != NULL) {
-        struct follower *follower = entry->value;
-        if (now_us >= follower->until_us) {
-            (void)nk_map_remove(&peers->followers, nk_map_key_u64(&follower->number));
-            nk_free(follower);
+    while ((entry = nk_map_next(&peers->subscribers, &position)) != NULL) {
+        struct subscriber *subscriber = entry->value;
+        if (now_us >= subscriber->until_us) {
+            (void)nk_map_remove(&peers->subscribers, nk_map_key_u64(&subscriber->connection));
+            nk_free(subscriber);
         } else {
-            all_wanted |= follower->needs_all;
+            snapshot_needed |= subscriber->needs_snapshot;
         }
     }
-    return all_wanted;
+    return snapshot_needed;
 }
 
-static void share(struct gossip_peers *peers, uint64_t now_us)
+static void replicate_changes(struct gossip_peers *peers, uint64_t now_us)
 {
     struct gossip_view *own = peers->processes->own;
-    bool all_wanted = forget_silent(peers, now_us);
+    bool snapshot_needed = expire_subscribers(peers, now_us);
     while (gossip_view_changed(own)) {
         nk_buf_clear(&peers->frame);
         gossip_view_delta(own, nk_cluster_epoch(gossip_view_cluster(own)) + 1, &peers->frame);
         send_frame(peers, false);
     }
-    if (all_wanted) {
+    if (snapshot_needed) {
         nk_buf_clear(&peers->frame);
         (void)gossip_view_snapshot(own, &peers->frame);
         send_frame(peers, true);
@@ -398,11 +419,11 @@ uint64_t gossip_peers_tick(struct gossip_peers *peers, uint64_t now_us)
         if (peer->state == NK_MEMBER_FAILED || peer->bus_port == 0) {
             continue;
         }
-        if (now_us >= peer->ask_due_us) {
-            ask(peers, peer, now_us);
+        if (now_us >= peer->request_due_us) {
+            send_registry_request(peers, peer, now_us);
         }
-        next_us = nk_min_u64(next_us, peer->ask_due_us);
+        next_us = nk_min_u64(next_us, peer->request_due_us);
     }
-    share(peers, now_us);
+    replicate_changes(peers, now_us);
     return next_us;
 }

@@ -1,12 +1,11 @@
 #pragma once
 
-/* What gossip processes of different nodes tell each other about the processes that are registered
- * with them.
+/* Replicates registrations between the gossip processes of different nodes.
  *
- * Each one has a link to each live other one, and asks over it once a second for what is registered
- * there.  The answer is the whole, once; from then on each change comes at once.  A request says
- * what has come, so a lost change is made up for with the next one.  SWIM says who is there and
- * where (swim/). */
+ * Each gossip process keeps a link to every live peer that SWIM reports, and sends a registry
+ * request over it once per second. The peer responds to the first request with a snapshot and then
+ * pushes each change as a delta. Every request carries the last sequence number received, so the
+ * peer can detect a lost delta and send a new snapshot. */
 
 #include "common/service/service.h"
 #include "services/gossip/swim/swim.h"
@@ -17,13 +16,13 @@
 
 struct gossip_peers;
 
-/* All are borrowed until close. */
+/* Creates the peer table. All arguments are borrowed until gossip_peers_close. */
 void gossip_peers_open(const struct nk_service_context *context, struct gossip_processes *processes,
                        struct gossip_epoch *epoch, struct gossip_resolver *resolver,
                        struct gossip_peers **out_peers);
 void gossip_peers_close(struct gossip_peers **peers);
 
-/* An event of SWIM about another gossip process. */
+/* Handles a SWIM membership event for another gossip process. */
 void gossip_peers_changed(struct gossip_peers *peers, const struct swim_member *member,
                           uint64_t now_us);
 
@@ -38,11 +37,13 @@ bool gossip_peers_connecting(const struct gossip_peers *peers, uint64_t now_us);
 bool gossip_peers_reject_foreign(struct gossip_peers *peers,
                                  const struct nk_cluster_member *member);
 
-/* False: not from the gossip process of another node, or senseless. */
+/* These functions handle a registry request or a state update from a peer. They return false if the
+ * message is invalid or does not come from a peer. */
 bool gossip_peers_receive_request(struct gossip_peers *peers, nk_peer from, struct nk_bytes message,
                                   uint64_t now_us);
 bool gossip_peers_receive_update(struct gossip_peers *peers, nk_peer from, struct nk_bytes message,
                                  uint64_t now_us);
 
-/* Sends requests, and what has changed here.  Returns when it wants to be called again. */
+/* Sends the requests that are due and pushes local changes to subscribers. Returns the time of the
+ * next tick. */
 uint64_t gossip_peers_tick(struct gossip_peers *peers, uint64_t now_us);

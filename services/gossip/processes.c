@@ -12,11 +12,11 @@ void gossip_processes_init(struct gossip_processes *processes, const struct nk_c
     gossip_registry_init(&processes->registry);
     gossip_view_new(self->incarnation, &processes->all);
     gossip_view_new(self->incarnation, &processes->own);
-    gossip_processes_change_self(processes, self);
+    gossip_processes_set_self(processes, self);
 }
 
-void gossip_processes_change_self(struct gossip_processes *processes,
-                                  const struct nk_cluster_member *self)
+void gossip_processes_set_self(struct gossip_processes *processes,
+                               const struct nk_cluster_member *self)
 {
     processes->self = *self;
     enum nk_err err = gossip_view_put_member(processes->all, self);
@@ -32,12 +32,12 @@ void gossip_processes_deinit(struct gossip_processes *processes)
     gossip_view_free(&processes->own);
 }
 
-/* ---- What a change means for the views ---- */
+/* ---- Updating the views ---- */
 
 static void log_member(const struct gossip_processes *processes, enum nk_log_level level,
-                       const char *what, const struct nk_cluster_member *member)
+                       const char *message, const struct nk_cluster_member *member)
 {
-    NK_LOG_AT(processes->log, level, target, what, NK_LOG_TEXT("node_id", member->node_id),
+    NK_LOG_AT(processes->log, level, target, message, NK_LOG_TEXT("node_id", member->node_id),
               NK_LOG_TEXT("role", member->role), NK_LOG_NUMBER("incarnation", member->incarnation),
               NK_LOG_TEXT("bus_address", member->bus_address));
 }
@@ -47,8 +47,9 @@ static bool is_shardhost(const struct nk_cluster_member *member)
     return strcmp(member->role, "shardhost") == 0;
 }
 
-/* Others no longer hear of it from here. */
-static void withdraw(struct gossip_processes *processes, const struct nk_cluster_member *member)
+/* Stops replicating a process to the peers. */
+static void stop_replicating(struct gossip_processes *processes,
+                             const struct nk_cluster_member *member)
 {
     const struct nk_cluster *own = gossip_view_cluster(processes->own);
     if (nk_cluster_member(own, member->node_id, member->role) != NULL) {
@@ -59,27 +60,29 @@ static void withdraw(struct gossip_processes *processes, const struct nk_cluster
     }
 }
 
-/* The registry is bounded below the views, so there is room. */
-static void show(struct gossip_processes *processes, const struct gossip_registration *registration)
+/* Copies a registration into the views. This cannot fail, because the registry has a lower size
+ * limit than the views. */
+static void update_views(struct gossip_processes *processes,
+                         const struct gossip_registration *registration)
 {
     const struct nk_cluster_member *member = &registration->member;
     enum nk_err err = gossip_view_put_member(processes->all, member);
     NK_ASSERT(err == NK_OK);
-    if (registration->home[0] == '\0') {
+    if (registration->owner[0] == '\0') {
         err = gossip_view_put_member(processes->own, member);
         NK_ASSERT(err == NK_OK);
     } else {
-        withdraw(processes, member);
+        stop_replicating(processes, member);
     }
 }
 
-static void show_failed(struct gossip_processes *processes,
+static void mark_failed(struct gossip_processes *processes,
                         const struct gossip_registration *registration)
 {
     const struct nk_cluster_member *member = &registration->member;
     log_member(processes, NK_LOG_WARN, "a process has failed", member);
     nk_counter_add(&processes->metrics->swim_failed_members, 1);
-    show(processes, registration);
+    update_views(processes, registration);
     if (is_shardhost(member)) {
         gossip_view_node_failed(processes->all, member->node_id);
         gossip_view_node_failed(processes->own, member->node_id);
@@ -123,15 +126,16 @@ static void log_changes(const struct gossip_processes *processes,
     }
 }
 
-static void changed(struct gossip_processes *processes,
-                    const struct gossip_registration *registration, enum gossip_registered what)
+static void apply_change(struct gossip_processes *processes,
+                         const struct gossip_registration *registration,
+                         enum gossip_registered change)
 {
     const struct nk_cluster_member *member = &registration->member;
-    switch (what) {
-    case GOSSIP_REGISTERED_SAME:
+    switch (change) {
+    case GOSSIP_REGISTERED_UNCHANGED:
         return;
     case GOSSIP_REGISTERED_NEW:
-        log_member(processes, NK_LOG_INFO, "a process has registered", member);
+        log_member(processes, NK_LOG_INFO, "process registered", member);
         break;
     case GOSSIP_REGISTERED_CHANGED:
         /* The view still has the previous record. */
@@ -140,47 +144,48 @@ static void changed(struct gossip_processes *processes,
             nk_cluster_member(gossip_view_cluster(processes->all), member->node_id, member->role),
             member);
         break;
-    case GOSSIP_REGISTERED_REBORN:
-        log_member(processes, NK_LOG_INFO, "a process was started anew", member);
+    case GOSSIP_REGISTERED_RESTARTED:
+        log_member(processes, NK_LOG_INFO, "process restarted", member);
         if (is_shardhost(member)) {
-            gossip_view_node_reborn(processes->all, member->node_id);
-            gossip_view_node_reborn(processes->own, member->node_id);
+            gossip_view_node_restarted(processes->all, member->node_id);
+            gossip_view_node_restarted(processes->own, member->node_id);
         }
         break;
-    case GOSSIP_REGISTERED_BACK:
-        log_member(processes, NK_LOG_INFO, "a failed process is back", member);
+    case GOSSIP_REGISTERED_RECOVERED:
+        log_member(processes, NK_LOG_INFO, "failed process recovered", member);
         nk_counter_add(&processes->metrics->membership_flaps, 1);
         break;
     }
-    show(processes, registration);
+    update_views(processes, registration);
 }
 
-/* ---- What is registered here ---- */
+/* ---- Local processes ---- */
 
 enum nk_err gossip_processes_register(struct gossip_processes *processes,
                                       const struct nk_cluster_member *member, uint64_t now_us)
 {
-    enum gossip_registered what;
-    enum nk_err err = gossip_registry_register(&processes->registry, member, now_us, &what);
+    enum gossip_registered change;
+    enum nk_err err = gossip_registry_register(&processes->registry, member, now_us, &change);
     if (err != NK_OK) {
-        log_member(processes, NK_LOG_WARN, "a registration was refused", member);
+        log_member(processes, NK_LOG_WARN, "registration rejected", member);
         return err;
     }
     const struct gossip_registration *registration =
         gossip_registry_find(&processes->registry, member->node_id, member->role);
     const struct nk_cluster *own = gossip_view_cluster(processes->own);
-    if (what == GOSSIP_REGISTERED_SAME &&
+    if (change == GOSSIP_REGISTERED_UNCHANGED &&
         nk_cluster_member(own, member->node_id, member->role) == NULL) {
-        show(processes, registration); /* it was only remembered, or registered elsewhere */
+        /* The process was previously restored from disk or registered with another owner. */
+        update_views(processes, registration);
     }
-    changed(processes, registration, what);
+    apply_change(processes, registration, change);
     return NK_OK;
 }
 
-enum nk_err gossip_processes_remember(struct gossip_processes *processes,
-                                      const struct nk_cluster_member *member, uint64_t now_us)
+enum nk_err gossip_processes_restore(struct gossip_processes *processes,
+                                     const struct nk_cluster_member *member, uint64_t now_us)
 {
-    enum nk_err err = gossip_registry_remember(&processes->registry, member, now_us);
+    enum nk_err err = gossip_registry_restore(&processes->registry, member, now_us);
     if (err == NK_OK) {
         err = gossip_view_put_member(processes->all, member);
     }
@@ -200,17 +205,17 @@ struct expiry {
     void *ctx;
 };
 
-static void expired(void *ctx, const struct gossip_registration *registration, bool forgotten)
+static void handle_expiry(void *ctx, const struct gossip_registration *registration, bool forgotten)
 {
     const struct expiry *expiry = ctx;
     const struct nk_cluster_member *member = &registration->member;
     if (!forgotten) {
-        show_failed(expiry->processes, registration);
+        mark_failed(expiry->processes, registration);
         return;
     }
-    log_member(expiry->processes, NK_LOG_INFO, "a failed process is forgotten", member);
+    log_member(expiry->processes, NK_LOG_INFO, "failed process removed", member);
     gossip_view_remove_member(expiry->processes->all, member->node_id, member->role);
-    withdraw(expiry->processes, member);
+    stop_replicating(expiry->processes, member);
     expiry->forget(expiry->ctx, member);
 }
 
@@ -219,8 +224,8 @@ void gossip_processes_expire(struct gossip_processes *processes, uint64_t now_us
                              void *ctx)
 {
     struct expiry expiry = {processes, forget, ctx};
-    gossip_registry_dismiss(&processes->registry, now_us);
-    gossip_registry_expire(&processes->registry, now_us, expired, &expiry);
+    gossip_registry_mark_removed(&processes->registry, now_us);
+    gossip_registry_expire(&processes->registry, now_us, handle_expiry, &expiry);
 }
 
 void gossip_processes_forget_foreign(struct gossip_processes *processes,
@@ -235,39 +240,40 @@ void gossip_processes_forget_foreign(struct gossip_processes *processes,
         const struct nk_cluster_member *member = &registration->member;
         if (nk_cluster_member_has_joined(member) &&
             memcmp(member->cluster_id, processes->self.cluster_id, NK_CLUSTER_ID_BYTES) != 0) {
-            expired(&expiry, registration, true);
+            handle_expiry(&expiry, registration, true);
             gossip_registry_remove(&processes->registry, registration);
         }
     }
 }
 
-/* ---- What others say ---- */
+/* ---- Remote processes ---- */
 
-bool gossip_processes_learn(struct gossip_processes *processes, const char *home,
+bool gossip_processes_learn(struct gossip_processes *processes, const char *owner,
                             const struct nk_cluster_member *member, uint64_t now_us)
 {
     if (strcmp(member->node_id, processes->self.node_id) == 0 &&
         strcmp(member->role, processes->self.role) == 0) {
-        return true; /* a namesake of this process; SWIM deals with it */
+        /* The record has the identity of this process. SWIM resolves such conflicts. */
+        return true;
     }
-    enum gossip_registered what;
-    enum nk_err err = gossip_registry_learn(&processes->registry, home, member, now_us, &what);
+    enum gossip_registered change;
+    enum nk_err err = gossip_registry_learn(&processes->registry, owner, member, now_us, &change);
     if (err != NK_OK) {
         return err != NK_CONFLICT;
     }
     const struct gossip_registration *registration =
         gossip_registry_find(&processes->registry, member->node_id, member->role);
-    if (member->state == NK_MEMBER_FAILED && what != GOSSIP_REGISTERED_SAME) {
-        show_failed(processes, registration);
+    if (member->state == NK_MEMBER_FAILED && change != GOSSIP_REGISTERED_UNCHANGED) {
+        mark_failed(processes, registration);
     } else {
-        changed(processes, registration, what);
+        apply_change(processes, registration, change);
     }
     return true;
 }
 
-/* The shared state does not say which process reported a shard.  It is the leader's word if the
- * leader is registered at that home. */
-void gossip_processes_learn_shard(struct gossip_processes *processes, const char *home,
+/* Replicated state does not record which process reported a shard. The report is attributed to the
+ * leader if the leader is registered with `owner`. */
+void gossip_processes_learn_shard(struct gossip_processes *processes, const char *owner,
                                   const struct nk_cluster_shard *shard)
 {
     const char *reporter = shard->leader_node;
@@ -276,39 +282,40 @@ void gossip_processes_learn_shard(struct gossip_processes *processes, const char
     if (reporter[0] == '\0' && known != NULL && known->leader_node[0] != '\0') {
         const struct gossip_registration *leader =
             gossip_registry_find(&processes->registry, known->leader_node, "shardhost");
-        reporter = leader != NULL && strcmp(leader->home, home) == 0 ? known->leader_node : "";
+        reporter = leader != NULL && strcmp(leader->owner, owner) == 0 ? known->leader_node : "";
     }
     gossip_view_report(processes->all, reporter, shard);
 }
 
-void gossip_processes_learn_absent(struct gossip_processes *processes, const char *home,
-                                   const struct nk_cluster *cluster, uint64_t now_us)
+void gossip_processes_orphan_missing(struct gossip_processes *processes, const char *owner,
+                                     const struct nk_cluster *cluster, uint64_t now_us)
 {
     size_t position = 0;
     struct gossip_registration *registration;
     while ((registration = gossip_registry_next(&processes->registry, &position)) != NULL) {
         const struct nk_cluster_member *member = &registration->member;
-        if (strcmp(registration->home, home) == 0 &&
+        if (strcmp(registration->owner, owner) == 0 &&
             nk_cluster_member(cluster, member->node_id, member->role) == NULL) {
-            gossip_registry_leave(registration, now_us);
+            gossip_registry_orphan(registration, now_us);
         }
     }
 }
 
-void gossip_processes_home_changed(struct gossip_processes *processes, const char *home,
-                                   enum nk_member_state state, uint64_t now_us)
+void gossip_processes_owner_changed(struct gossip_processes *processes, const char *owner,
+                                    enum nk_member_state state, uint64_t now_us)
 {
     size_t position = 0;
     struct gossip_registration *registration;
     while ((registration = gossip_registry_next(&processes->registry, &position)) != NULL) {
         struct nk_cluster_member member = registration->member;
-        if (strcmp(registration->home, home) == 0 && member.state != NK_MEMBER_FAILED &&
+        if (strcmp(registration->owner, owner) == 0 && member.state != NK_MEMBER_FAILED &&
             member.state != state) {
             uint64_t due_us = registration->due_us;
             member.state = state;
-            (void)gossip_processes_learn(processes, home, &member, now_us);
+            (void)gossip_processes_learn(processes, owner, &member, now_us);
             if (state != NK_MEMBER_FAILED) {
-                registration->due_us = due_us; /* its home may no longer have it */
+                /* Keep the deadline, because the owner may already have dropped the process. */
+                registration->due_us = due_us;
             }
         }
     }

@@ -1,11 +1,10 @@
 #pragma once
 
-/* The processes of the cluster: who has registered here or elsewhere, and what follows from that
- * for two views:
+/* Tracks local and remote processes and maintains two views of them.
  *
- *   all   what this gossip process knows; published to the processes that are registered here
- *   own   what it knows at first hand: itself, the processes that are registered here, and their
- *         shards; shared with the other gossip processes (peers.h) */
+ * The `all` view contains every known process and is published to the locally registered processes.
+ * The `own` view contains only this gossip process, the locally registered processes and their
+ * shards. It is replicated to the other gossip processes (see peers.h). */
 
 #include "common/env/log.h"
 
@@ -22,31 +21,31 @@ struct gossip_processes {
     struct gossip_view *own;
 };
 
-/* `self` is copied. */
+/* Initializes the registry and both views. `self` is copied. */
 void gossip_processes_init(struct gossip_processes *processes, const struct nk_cluster_member *self,
                            const struct nk_log *log, struct gossip_metrics *metrics);
 void gossip_processes_deinit(struct gossip_processes *processes);
 
-/* What this gossip process tells of itself. */
-void gossip_processes_change_self(struct gossip_processes *processes,
-                                  const struct nk_cluster_member *self);
+/* Replaces the record of this gossip process in both views. */
+void gossip_processes_set_self(struct gossip_processes *processes,
+                               const struct nk_cluster_member *self);
 
-/* ---- What is registered here ---- */
+/* ---- Local processes ---- */
 
-/* Errors as of gossip_registry_register. */
+/* Registers a local process. Returns the same errors as gossip_registry_register. */
 NK_MUST_CHECK enum nk_err gossip_processes_register(struct gossip_processes *processes,
                                                     const struct nk_cluster_member *member,
                                                     uint64_t now_us);
 
-/* From the catalogue of a former gossip process.  Errors as of gossip_registry_remember. */
-NK_MUST_CHECK enum nk_err gossip_processes_remember(struct gossip_processes *processes,
-                                                    const struct nk_cluster_member *member,
-                                                    uint64_t now_us);
+/* Restores a registration saved by a previous run. Returns NK_BUSY if the registry is full. */
+NK_MUST_CHECK enum nk_err gossip_processes_restore(struct gossip_processes *processes,
+                                                   const struct nk_cluster_member *member,
+                                                   uint64_t now_us);
 void gossip_processes_report(struct gossip_processes *processes, const char *node_id,
                              const struct nk_cluster_shard *shard);
 
-/* Lets leases end, and forgets nodes that were removed from the cluster.  `forget` is called for
- * each process that is no longer known. */
+/* Expires leases and drops nodes that were removed from the cluster. Calls `forget` for each
+ * process that is dropped. */
 void gossip_processes_expire(struct gossip_processes *processes, uint64_t now_us,
                              void (*forget)(void *ctx, const struct nk_cluster_member *member),
                              void *ctx);
@@ -58,18 +57,20 @@ void gossip_processes_forget_foreign(struct gossip_processes *processes,
                                                     const struct nk_cluster_member *member),
                                      void *ctx);
 
-/* ---- What the gossip process of another node says: `home`, its node id ---- */
+/* ---- Remote processes ---- */
 
-/* Returns false if the process is ignored because a live process at another home has its name. */
-bool gossip_processes_learn(struct gossip_processes *processes, const char *home,
+/* Imports a process from the gossip process on node `owner`. Returns false if the process is
+ * ignored because a live process with the same identity is registered with another owner. */
+bool gossip_processes_learn(struct gossip_processes *processes, const char *owner,
                             const struct nk_cluster_member *member, uint64_t now_us);
-void gossip_processes_learn_shard(struct gossip_processes *processes, const char *home,
+void gossip_processes_learn_shard(struct gossip_processes *processes, const char *owner,
                                   const struct nk_cluster_shard *shard);
 
-/* `cluster` has all that is registered there now. */
-void gossip_processes_learn_absent(struct gossip_processes *processes, const char *home,
-                                   const struct nk_cluster *cluster, uint64_t now_us);
+/* Starts a final lease for each process of `owner` that is missing from `cluster`, the owner's
+ * current set of registrations. */
+void gossip_processes_orphan_missing(struct gossip_processes *processes, const char *owner,
+                                     const struct nk_cluster *cluster, uint64_t now_us);
 
-/* The home is alive, suspected or has failed: so are the processes that only it vouches for. */
-void gossip_processes_home_changed(struct gossip_processes *processes, const char *home,
-                                   enum nk_member_state state, uint64_t now_us);
+/* Applies the SWIM state of `owner` to all processes that are registered with it. */
+void gossip_processes_owner_changed(struct gossip_processes *processes, const char *owner,
+                                    enum nk_member_state state, uint64_t now_us);

@@ -10,14 +10,12 @@
 #define NAME_BYTES_MAX                                                                             \
     (sizeof((struct nk_cluster_member *)0)->node_id + sizeof((struct nk_cluster_member *)0)->role)
 
-/* "node_id/role": neither part can hold a slash. */
-static struct nk_bytes name_of(const char *node_id, const char *role, char *memory)
+/* Formats the key "node_id/role", which is unambiguous because neither part can contain a slash. */
+static struct nk_bytes format_key(const char *node_id, const char *role, char *memory)
 {
     struct nk_text name;
     nk_text_init(&name, memory, NAME_BYTES_MAX);
-    nk_text_add(&name, node_id);
-    nk_text_add(&name, "/");
-    nk_text_add(&name, role);
+    nk_text_printf(&name, "%s/%s", node_id, role);
     return nk_bytes_of(name.data, name.size);
 }
 
@@ -40,7 +38,7 @@ struct gossip_registration *gossip_registry_find(struct gossip_registry *registr
                                                  const char *node_id, const char *role)
 {
     char memory[NAME_BYTES_MAX];
-    return nk_map_get(&registry->registrations, name_of(node_id, role, memory));
+    return nk_map_get(&registry->registrations, format_key(node_id, role, memory));
 }
 
 struct gossip_registration *gossip_registry_next(const struct gossip_registry *registry,
@@ -54,46 +52,48 @@ void gossip_registry_remove(struct gossip_registry *registry,
                             struct gossip_registration *registration)
 {
     char memory[NAME_BYTES_MAX];
-    (void)nk_map_remove(&registry->registrations,
-                        name_of(registration->member.node_id, registration->member.role, memory));
+    (void)nk_map_remove(&registry->registrations, format_key(registration->member.node_id,
+                                                             registration->member.role, memory));
     nk_free(registration);
 }
 
 /* ---- Registering ---- */
 
-/* NULL: too many. */
-static struct gossip_registration *add(struct gossip_registry *registry,
-                                       const struct nk_cluster_member *member)
+/* Adds a registration. Returns NULL if the registry is full. */
+static struct gossip_registration *add_registration(struct gossip_registry *registry,
+                                                    const struct nk_cluster_member *member)
 {
-    if (registry->registrations.count >= NK_MEMBERS_MAX - 1) { /* gossip itself is one more */
+    /* One slot in the view is reserved for this gossip process. */
+    if (registry->registrations.count >= NK_MEMBERS_MAX - 1) {
         return NULL;
     }
     struct gossip_registration *registration = nk_alloc_zero(1, sizeof *registration);
     registration->member = *member;
     char memory[NAME_BYTES_MAX];
-    (void)nk_map_put(&registry->registrations, name_of(member->node_id, member->role, memory),
+    (void)nk_map_put(&registry->registrations, format_key(member->node_id, member->role, memory),
                      registration);
     return registration;
 }
 
-/* What `member` means for a registration that is here, in the order of what matters most. */
-static enum gossip_registered compare(const struct gossip_registration *registration,
-                                      const struct nk_cluster_member *member)
+/* Returns the most significant difference between `member` and the existing registration. */
+static enum gossip_registered classify_change(const struct gossip_registration *registration,
+                                              const struct nk_cluster_member *member)
 {
     const struct nk_cluster_member *known = &registration->member;
     if (known->incarnation != member->incarnation) {
-        return GOSSIP_REGISTERED_REBORN;
+        return GOSSIP_REGISTERED_RESTARTED;
     }
     if (memcmp(known, member, sizeof *known) == 0) {
-        return GOSSIP_REGISTERED_SAME;
+        return GOSSIP_REGISTERED_UNCHANGED;
     }
-    bool back = known->state == NK_MEMBER_FAILED && member->state != NK_MEMBER_FAILED;
-    return back ? GOSSIP_REGISTERED_BACK : GOSSIP_REGISTERED_CHANGED;
+    bool recovered = known->state == NK_MEMBER_FAILED && member->state != NK_MEMBER_FAILED;
+    return recovered ? GOSSIP_REGISTERED_RECOVERED : GOSSIP_REGISTERED_CHANGED;
 }
 
-/* Whether a new process may replace one whose lease runs.  One process at a time can lock the same
- * data, so with the same data the new process is the later one.  With other data it is another
- * process, whatever its incarnation, and must not replace the one that serves. */
+/* Returns whether a new process may replace a process whose lease is still valid. Only one process
+ * can lock a data directory, so a newer process with the same store must be the successor. A
+ * process with a different store must not displace the live process, regardless of its
+ * incarnation. */
 static bool may_replace(const struct nk_cluster_member *known,
                         const struct nk_cluster_member *member)
 {
@@ -130,8 +130,9 @@ static bool may_be_clone(const struct nk_cluster_member *known,
             memcmp(known->bus_address, member->bus_address, length) != 0);
 }
 
-/* A gateway or admin has no store.  Its predecessor is known to be gone if it has the same HTTP
- * address, or if norikv-server has started it.  Any other one may belong to a second node. */
+/* A gateway or admin process has no store. Its predecessor is known to have exited if both have the
+ * same HTTP address or if norikv-server started the new process. Otherwise, the new process may
+ * belong to a different node. */
 static bool is_same_node(const struct nk_cluster_member *known,
                          const struct nk_cluster_member *member)
 {
@@ -141,86 +142,90 @@ static bool is_same_node(const struct nk_cluster_member *known,
 
 enum nk_err gossip_registry_register(struct gossip_registry *registry,
                                      const struct nk_cluster_member *member, uint64_t now_us,
-                                     enum gossip_registered *out_what)
+                                     enum gossip_registered *out_change)
 {
     NK_ASSERT(member->state == NK_MEMBER_ALIVE);
     struct gossip_registration *registration =
         gossip_registry_find(registry, member->node_id, member->role);
-    enum gossip_registered what = GOSSIP_REGISTERED_NEW;
+    enum gossip_registered change = GOSSIP_REGISTERED_NEW;
     if (registration == NULL) {
-        registration = add(registry, member);
+        registration = add_registration(registry, member);
         if (registration == NULL) {
             return NK_BUSY;
         }
     } else {
-        /* A process that is known only from meta may have ended long ago, so any claim replaces
-         * it. */
-        if (registration->here && registration->member.state == NK_MEMBER_ALIVE &&
+        /* A process that was only restored from disk may have exited long ago, so any registration
+         * replaces it. */
+        if (registration->seen_since_start && registration->member.state == NK_MEMBER_ALIVE &&
             !(may_replace(&registration->member, member) &&
               is_same_node(&registration->member, member) &&
               !may_be_clone(&registration->member, member))) {
             return NK_CONFLICT;
         }
-        what = compare(registration, member);
+        change = classify_change(registration, member);
     }
-    if (!registration->here || what == GOSSIP_REGISTERED_REBORN) {
+    if (!registration->seen_since_start || change == GOSSIP_REGISTERED_RESTARTED) {
         registration->reported = false;
         registration->reports = 0;
         registration->report_lost = false;
     }
-    registration->unsaved |= what != GOSSIP_REGISTERED_SAME && what != GOSSIP_REGISTERED_BACK;
+    registration->unsaved |=
+        change != GOSSIP_REGISTERED_UNCHANGED && change != GOSSIP_REGISTERED_RECOVERED;
     registration->member = *member;
     registration->removed = false;
-    registration->home[0] = '\0';
-    registration->here = true;
+    registration->owner[0] = '\0';
+    registration->seen_since_start = true;
     registration->due_us = now_us + LEASE_US;
-    *out_what = what;
+    *out_change = change;
     return NK_OK;
 }
 
-/* A process that lives has moved to a new home if that says that it lives, too. */
-static bool may_move(const struct gossip_registration *registration, const char *home,
+/* Returns whether the record from `owner` may replace the registration. A live process moves to a
+ * new owner only if that owner does not report it as failed. */
+static bool may_move(const struct gossip_registration *registration, const char *owner,
                      const struct nk_cluster_member *member)
 {
-    return strcmp(registration->home, home) == 0 || !registration->here ||
+    return strcmp(registration->owner, owner) == 0 || !registration->seen_since_start ||
            registration->member.state == NK_MEMBER_FAILED ||
            (member->state != NK_MEMBER_FAILED && may_replace(&registration->member, member));
 }
 
-enum nk_err gossip_registry_learn(struct gossip_registry *registry, const char *home,
+enum nk_err gossip_registry_learn(struct gossip_registry *registry, const char *owner,
                                   const struct nk_cluster_member *member, uint64_t now_us,
-                                  enum gossip_registered *out_what)
+                                  enum gossip_registered *out_change)
 {
     struct gossip_registration *registration =
         gossip_registry_find(registry, member->node_id, member->role);
-    *out_what = GOSSIP_REGISTERED_NEW;
+    *out_change = GOSSIP_REGISTERED_NEW;
     if (registration == NULL) {
-        registration = add(registry, member);
+        registration = add_registration(registry, member);
         if (registration == NULL) {
             return NK_BUSY;
         }
-    } else if (!may_move(registration, home, member)) {
+    } else if (!may_move(registration, owner, member)) {
         return NK_CONFLICT;
     } else {
-        *out_what = compare(registration, member);
+        *out_change = classify_change(registration, member);
     }
     registration->unsaved |=
-        *out_what != GOSSIP_REGISTERED_SAME && *out_what != GOSSIP_REGISTERED_BACK;
+        *out_change != GOSSIP_REGISTERED_UNCHANGED && *out_change != GOSSIP_REGISTERED_RECOVERED;
     registration->member = *member;
-    memcpy(registration->home, home, strlen(home) + 1);
-    registration->here = true;
-    registration->reported = true; /* its shards come with it */
+    memcpy(registration->owner, owner, strlen(owner) + 1);
+    registration->seen_since_start = true;
+
+    /* The owner sends the shards together with the registration. */
+    registration->reported = true;
     bool failed = member->state == NK_MEMBER_FAILED;
     if (!failed) {
         registration->due_us = UINT64_MAX;
         registration->removed = false;
-    } else if (*out_what != GOSSIP_REGISTERED_SAME) {
+    } else if (*out_change != GOSSIP_REGISTERED_UNCHANGED) {
         registration->due_us = now_us + FORGET_AFTER_US;
     }
     return NK_OK;
 }
 
-void gossip_registry_leave(struct gossip_registration *registration, uint64_t now_us)
+void gossip_registry_orphan(struct gossip_registration *registration, uint64_t now_us)
 {
     if (registration->member.state != NK_MEMBER_FAILED) {
         registration->due_us = nk_min_u64(registration->due_us, now_us + LEASE_US);
@@ -231,7 +236,7 @@ enum nk_err gossip_registry_heartbeat(struct gossip_registry *registry, const ch
                                       const char *role, uint64_t incarnation, uint64_t now_us)
 {
     struct gossip_registration *registration = gossip_registry_find(registry, node_id, role);
-    if (registration == NULL || !registration->here || registration->home[0] != '\0' ||
+    if (registration == NULL || !registration->seen_since_start || registration->owner[0] != '\0' ||
         registration->member.state != NK_MEMBER_ALIVE ||
         registration->member.incarnation < incarnation) {
         return NK_NOT_FOUND;
@@ -243,10 +248,10 @@ enum nk_err gossip_registry_heartbeat(struct gossip_registry *registry, const ch
     return NK_OK;
 }
 
-enum nk_err gossip_registry_remember(struct gossip_registry *registry,
-                                     const struct nk_cluster_member *member, uint64_t now_us)
+enum nk_err gossip_registry_restore(struct gossip_registry *registry,
+                                    const struct nk_cluster_member *member, uint64_t now_us)
 {
-    struct gossip_registration *registration = add(registry, member);
+    struct gossip_registration *registration = add_registration(registry, member);
     if (registration == NULL) {
         return NK_BUSY;
     }
@@ -254,7 +259,7 @@ enum nk_err gossip_registry_remember(struct gossip_registry *registry,
     return NK_OK;
 }
 
-/* ---- Nodes that are down ---- */
+/* ---- Offline nodes ---- */
 
 static bool is_shardhost(const struct gossip_registration *registration)
 {
@@ -275,21 +280,21 @@ static bool was_removed(const struct gossip_registry *registry, uint64_t store)
     return false;
 }
 
-void gossip_registry_dismiss(struct gossip_registry *registry, uint64_t now_us)
+void gossip_registry_mark_removed(struct gossip_registry *registry, uint64_t now_us)
 {
     size_t position = 0;
-    for (struct gossip_registration *owner = gossip_registry_next(registry, &position);
-         owner != NULL; owner = gossip_registry_next(registry, &position)) {
-        if (!is_shardhost(owner) || owner->member.state != NK_MEMBER_FAILED || owner->removed ||
-            !was_removed(registry, owner->member.store)) {
+    for (struct gossip_registration *shardhost = gossip_registry_next(registry, &position);
+         shardhost != NULL; shardhost = gossip_registry_next(registry, &position)) {
+        if (!is_shardhost(shardhost) || shardhost->member.state != NK_MEMBER_FAILED ||
+            shardhost->removed || !was_removed(registry, shardhost->member.store)) {
             continue;
         }
-        owner->removed = true;
+        shardhost->removed = true;
         size_t at = 0;
         for (struct gossip_registration *process = gossip_registry_next(registry, &at);
              process != NULL; process = gossip_registry_next(registry, &at)) {
             if (process->member.state == NK_MEMBER_FAILED &&
-                strcmp(process->member.node_id, owner->member.node_id) == 0) {
+                strcmp(process->member.node_id, shardhost->member.node_id) == 0) {
                 process->due_us = now_us;
             }
         }
@@ -298,13 +303,15 @@ void gossip_registry_dismiss(struct gossip_registry *registry, uint64_t now_us)
 
 static bool is_expected_back(struct gossip_registry *registry, const char *node_id)
 {
-    static const uint8_t none[sizeof((struct nk_cluster_member *)0)->cluster_id];
-    const struct gossip_registration *owner = gossip_registry_find(registry, node_id, "shardhost");
-    return owner != NULL && owner->member.state == NK_MEMBER_FAILED && !owner->removed &&
-           memcmp(owner->member.cluster_id, none, sizeof none) != 0;
+    static const uint8_t zero_id[sizeof((struct nk_cluster_member *)0)->cluster_id];
+    const struct gossip_registration *shardhost =
+        gossip_registry_find(registry, node_id, "shardhost");
+    return shardhost != NULL && shardhost->member.state == NK_MEMBER_FAILED &&
+           !shardhost->removed &&
+           memcmp(shardhost->member.cluster_id, zero_id, sizeof zero_id) != 0;
 }
 
-/* ---- Time ---- */
+/* ---- Lease expiry ---- */
 
 void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,
                             void (*changed)(void *ctx,
@@ -343,12 +350,12 @@ void gossip_registry_extend(struct gossip_registry *registry, uint64_t span_us)
     }
 }
 
-void gossip_registry_keep_remembered(struct gossip_registry *registry, uint64_t until_us)
+void gossip_registry_extend_restored(struct gossip_registry *registry, uint64_t until_us)
 {
     size_t position = 0;
     struct gossip_registration *registration;
     while ((registration = gossip_registry_next(registry, &position)) != NULL) {
-        if (!registration->here && registration->member.state != NK_MEMBER_FAILED) {
+        if (!registration->seen_since_start && registration->member.state != NK_MEMBER_FAILED) {
             registration->due_us = nk_max_u64(registration->due_us, until_us);
         }
     }

@@ -1,110 +1,140 @@
 #pragma once
 
-/* The registered processes with their incarnations and leases.  Pure: the caller passes the time,
- * and changes are reported through a function of the caller.
+/* The table of registered processes with their incarnations and leases. It performs no I/O. The
+ * caller supplies the time and receives changes through a callback.
  *
- * A process registers with one gossip process, its home, which keeps the lease; the others learn
- * from the home how it is.
+ * Each process registers with one gossip process, its owner, which tracks the lease and replicates
+ * the state of the process to the other gossip processes.
  *
- * A process is identified by (node_id, role).  If two claim the same identity, the higher
- * incarnation wins, as incarnations grow at each start.  A process whose lease ends has failed, and
- * is forgotten after GOSSIP_FORGET_AFTER_MS; but not while its node is expected back: one whose
- * shardhost belongs to a cluster and has failed, until it is removed from the cluster. */
+ * A process is identified by (node_id, role). If two processes claim the same identity, the higher
+ * incarnation wins, because the incarnation increases at every start. A process whose lease expires
+ * is marked failed and is dropped after GOSSIP_FORGET_AFTER_MS. However, if a failed shardhost
+ * belongs to a cluster, the processes of its node are retained until the node is removed from the
+ * cluster. */
 
 #include "common/base/map.h"
 #include "common/service/cluster.h"
 
 #define GOSSIP_LEASE_MS        ((uint32_t)3000)
-#define GOSSIP_FORGET_AFTER_MS ((uint64_t)300000) /* after the lease ended */
+
+/* How long a failed process is retained after its lease has expired. */
+#define GOSSIP_FORGET_AFTER_MS ((uint64_t)300000)
 
 struct gossip_registration {
-    struct nk_cluster_member
-        member; /* its state is ours: alive until the lease ends, then failed */
-    char home[NK_NODE_ID_BYTES_MAX + 1]; /* the node where it is registered; "": here */
-    uint64_t due_us;  /* alive: the end of the lease; failed: when it is forgotten */
-    bool removed;     /* a shardhost that has failed, and whose store has left the cluster */
-    bool here;        /* has registered since this gossip process started */
-    bool reported;    /* a shardhost that has reported its shards since it registered */
-    bool unsaved;     /* differs from what is in meta */
-    uint64_t reports; /* number of the last report that came */
-    bool report_lost; /* one before it did not, and not everything was reported since */
+    struct nk_cluster_member member;
+
+    /* The node ID of the owner, or "" if the process is registered locally. */
+    char owner[NK_NODE_ID_BYTES_MAX + 1];
+
+    /* When the lease of a live process expires, or when a failed process is dropped. */
+    uint64_t due_us;
+
+    /* Set for a failed shardhost whose store has been removed from the cluster. */
+    bool removed;
+
+    /* Set if the process has registered, locally or with a peer, since this gossip process
+     * started. */
+    bool seen_since_start;
+
+    /* Set if the shardhost has reported its shards since it registered. */
+    bool reported;
+
+    /* Set if the registration differs from its persisted copy. */
+    bool unsaved;
+
+    /* The sequence number of the last shard report received. */
+    uint64_t reports;
+
+    /* Set if a report was lost and no full report has arrived since. */
+    bool report_lost;
 };
 
 struct gossip_registry {
-    struct nk_map registrations; /* "node_id/role" -> struct gossip_registration */
+    /* Maps "node_id/role" to a struct gossip_registration. */
+    struct nk_map registrations;
 };
 
 void gossip_registry_init(struct gossip_registry *registry);
 void gossip_registry_deinit(struct gossip_registry *registry);
 
 enum gossip_registered {
-    GOSSIP_REGISTERED_SAME,    /* nothing new: a repetition */
-    GOSSIP_REGISTERED_NEW,     /* not known before */
-    GOSSIP_REGISTERED_CHANGED, /* the same process with other addresses, or another state */
-    GOSSIP_REGISTERED_REBORN,  /* another incarnation: the process was started anew */
-    GOSSIP_REGISTERED_BACK,    /* had failed, the same incarnation */
+    /* The registration is identical to the existing one. */
+    GOSSIP_REGISTERED_UNCHANGED,
+    /* The process was not known before. */
+    GOSSIP_REGISTERED_NEW,
+    /* The incarnation is the same, but the addresses or the state have changed. */
+    GOSSIP_REGISTERED_CHANGED,
+    /* The process has a new incarnation. */
+    GOSSIP_REGISTERED_RESTARTED,
+    /* The process was marked failed and has returned with the same incarnation. */
+    GOSSIP_REGISTERED_RECOVERED,
 };
 
-/* Registers or renews, and begins a lease.  NK_CONFLICT: a process with a higher incarnation lives,
- * or one of another node with this node_id; NK_BUSY: too many. */
+/* Adds or renews a registration and starts its lease. Returns NK_CONFLICT if a live process with a
+ * higher incarnation or on another node has the same identity, or NK_BUSY if the registry is
+ * full. */
 NK_MUST_CHECK enum nk_err gossip_registry_register(struct gossip_registry *registry,
                                                    const struct nk_cluster_member *member,
                                                    uint64_t now_us,
-                                                   enum gossip_registered *out_what);
+                                                   enum gossip_registered *out_change);
 
-/* Renews the lease.  NK_NOT_FOUND: the process must register; NK_CONFLICT: one with a higher
- * incarnation lives in its place. */
+/* Renews a lease. Returns NK_NOT_FOUND if the process must register first, or NK_CONFLICT if a
+ * higher incarnation has replaced it. */
 NK_MUST_CHECK enum nk_err gossip_registry_heartbeat(struct gossip_registry *registry,
                                                     const char *node_id, const char *role,
                                                     uint64_t incarnation, uint64_t now_us);
 
-/* `home` says how a process is that is registered there.  NK_CONFLICT: it lives here or at another
- * home, and this word is older; NK_BUSY: too many. */
-NK_MUST_CHECK enum nk_err gossip_registry_learn(struct gossip_registry *registry, const char *home,
+/* Imports the state of a process that is registered with `owner`. Returns NK_CONFLICT if the record
+ * is stale because the process is alive locally or with another owner, or NK_BUSY if the registry
+ * is full. */
+NK_MUST_CHECK enum nk_err gossip_registry_learn(struct gossip_registry *registry, const char *owner,
                                                 const struct nk_cluster_member *member,
-                                                uint64_t now_us, enum gossip_registered *out_what);
+                                                uint64_t now_us,
+                                                enum gossip_registered *out_change);
 
-/* Its home no longer vouches for it: it has a lease to register elsewhere. */
-void gossip_registry_leave(struct gossip_registration *registration, uint64_t now_us);
+/* Gives a process that its owner no longer lists one lease period to register elsewhere. */
+void gossip_registry_orphan(struct gossip_registration *registration, uint64_t now_us);
 
-/* What was known before this gossip process started: counts as alive for one lease. */
-NK_MUST_CHECK enum nk_err gossip_registry_remember(struct gossip_registry *registry,
-                                                   const struct nk_cluster_member *member,
-                                                   uint64_t now_us);
+/* Restores a registration from a previous run. The process counts as alive for one lease period.
+ * Returns NK_BUSY if the registry is full. */
+NK_MUST_CHECK enum nk_err gossip_registry_restore(struct gossip_registry *registry,
+                                                  const struct nk_cluster_member *member,
+                                                  uint64_t now_us);
 
-/* NULL: not known. */
+/* Returns the registration, or NULL if the process is unknown. */
 struct gossip_registration *gossip_registry_find(struct gossip_registry *registry,
                                                  const char *node_id, const char *role);
 
-/* Nodes that have failed and were removed from their cluster, as shardhosts say, are forgotten by
- * the next gossip_registry_expire. */
-void gossip_registry_dismiss(struct gossip_registry *registry, uint64_t now_us);
+/* Marks the failed nodes that shardhosts report as removed from the cluster, so that the next
+ * gossip_registry_expire drops them. */
+void gossip_registry_mark_removed(struct gossip_registry *registry, uint64_t now_us);
 
 /* Removes and frees a registration. It may be called while iterating over the registry. */
 void gossip_registry_remove(struct gossip_registry *registry,
                             struct gossip_registration *registration);
 
-/* Lets leases end.  `changed` is called for each registration that has failed, and for each that is
- * being forgotten, which is freed afterwards. */
+/* Expires leases. Calls `changed` for each registration that has just failed and for each
+ * registration that is about to be dropped and freed. */
 void gossip_registry_expire(struct gossip_registry *registry, uint64_t now_us,
                             void (*changed)(void *ctx,
                                             const struct gossip_registration *registration,
                                             bool forgotten),
                             void *ctx);
 
-/* This process stood still: heartbeats may have come meanwhile and wait to be read. */
+/* Extends all deadlines after this process was paused, because heartbeats may be waiting in the
+ * socket. */
 void gossip_registry_extend(struct gossip_registry *registry, uint64_t span_us);
 
-/* Keeps the processes that are only remembered from an earlier run alive until `until_us` at least.
+/* Extends the leases of the processes restored from a previous run to at least `until_us`.
  * Processes that have already failed are not affected. */
-void gossip_registry_keep_remembered(struct gossip_registry *registry, uint64_t until_us);
+void gossip_registry_extend_restored(struct gossip_registry *registry, uint64_t until_us);
 
-uint64_t gossip_registry_next_us(const struct gossip_registry *registry); /* UINT64_MAX: none */
+/* Returns the earliest deadline, or UINT64_MAX if there is no deadline. */
+uint64_t gossip_registry_next_us(const struct gossip_registry *registry);
 
-/* A shardhost that was known before this gossip process started has not come back yet, or has not
- * reported its shards. */
+/* Returns whether any known shardhost has yet to register and report its shards. */
 bool gossip_registry_incomplete(const struct gossip_registry *registry);
 
-/* `*position` starts at 0; NULL after the last. */
+/* Iterates over the registrations. `*position` must start at 0. Returns NULL at the end. */
 struct gossip_registration *gossip_registry_next(const struct gossip_registry *registry,
                                                  size_t *position);

@@ -6,10 +6,10 @@
  * container address on the machine that it belongs to. Only IP addresses are passed to the bus,
  * because ZeroMQ would block all links of a process during a name lookup.
  *
- * A SWIM packet has room for an IP address and a port. A process that advertises a name sends a tag
- * instead of the IP address: the bytes FF 00, six zeros, and the xxHash64 of the name. The receiver
- * requests the name with the following datagram, and the response has the same layout and size, so
- * that it cannot amplify forged traffic. Numbers are little-endian.
+ * A SWIM packet has space for an IP address and a port. A process that advertises a name sends a
+ * tag instead of the IP address: the bytes FF 00, six zeros, and the xxHash64 of the name. The
+ * receiver requests the name with the following datagram, and the response has the same layout and
+ * size, so that it cannot amplify forged traffic. Numbers are little-endian.
  *
  *     0  u16  magic 0x484E ("NH")
  *     2  u8   version: 1

@@ -7,11 +7,17 @@
 
 struct gossip_saver {
     const struct nk_env *env;
-    struct nk_map waiting; /* key -> struct nk_buf *; empty: remove it */
-    struct nk_map writing; /* the job's while it runs */
+
+    /* Maps a key to a struct nk_buf with its queued value. An empty value deletes the key. */
+    struct nk_map queued;
+
+    /* The batch being written. The worker owns it while the job runs. */
+    struct nk_map writing;
     struct nk_job job;
-    bool job_runs;
-    enum nk_err err; /* the job's: the last failure */
+    bool job_running;
+
+    /* The last error of the job. */
+    enum nk_err err;
 };
 
 static void free_value(void *value)
@@ -23,7 +29,7 @@ static void free_value(void *value)
     }
 }
 
-static void clear(struct nk_map *map)
+static void clear_batch(struct nk_map *map)
 {
     size_t position = 0;
     struct nk_map_entry *entry;
@@ -38,10 +44,10 @@ void gossip_saver_put(struct gossip_saver *saver, struct nk_bytes key, struct nk
 {
     struct nk_buf *buf = nk_alloc_zero(1, sizeof *buf);
     nk_buf_append(buf, value);
-    free_value(nk_map_put(&saver->waiting, key, buf));
+    free_value(nk_map_put(&saver->queued, key, buf));
 }
 
-static void run(struct nk_job *job)
+static void write_batch(struct nk_job *job)
 {
     struct gossip_saver *saver = NK_CONTAINER_OF(job, struct gossip_saver, job);
     const struct nk_meta *meta = &saver->env->meta;
@@ -57,31 +63,33 @@ static void run(struct nk_job *job)
     }
 }
 
-static void done(struct nk_job *job)
+static void finish_batch(struct nk_job *job)
 {
     struct gossip_saver *saver = NK_CONTAINER_OF(job, struct gossip_saver, job);
-    saver->job_runs = false;
-    clear(&saver->writing);
+    saver->job_running = false;
+    clear_batch(&saver->writing);
     if (saver->err != NK_OK) {
-        nk_log_warn(&saver->env->log, "gossip", "cannot save registrations",
+        nk_log_warn(&saver->env->log, "gossip", "failed to save registrations",
                     NK_LOG_TEXT("err", nk_err_name(saver->err)));
     }
 }
 
-void gossip_saver_begin(struct gossip_saver *saver)
+void gossip_saver_flush(struct gossip_saver *saver)
 {
-    if (saver->job_runs || saver->waiting.count == 0) {
+    if (saver->job_running || saver->queued.count == 0) {
         return;
     }
-    saver->job = (struct nk_job){.run = run, .done = done};
-    /* A worker may begin at once, so it needs its map before. */
+    saver->job = (struct nk_job){.run = write_batch, .done = finish_batch};
+    /* Swap the maps first, because the worker may start immediately. */
     struct nk_map empty = saver->writing;
-    saver->writing = saver->waiting;
-    saver->waiting = empty;
-    saver->job_runs =
+    saver->writing = saver->queued;
+    saver->queued = empty;
+    saver->job_running =
         nk_worker_submit(&saver->env->worker, NK_LANE_BACKGROUND, &saver->job) == NK_OK;
-    if (!saver->job_runs) { /* the next tick tries again */
-        saver->waiting = saver->writing;
+
+    /* If the worker queue is full, the next tick retries. */
+    if (!saver->job_running) {
+        saver->queued = saver->writing;
         saver->writing = empty;
     }
 }
@@ -90,7 +98,7 @@ void gossip_saver_open(const struct nk_env *env, struct gossip_saver **out_saver
 {
     struct gossip_saver *saver = nk_alloc_zero(1, sizeof *saver);
     saver->env = env;
-    nk_map_init(&saver->waiting);
+    nk_map_init(&saver->queued);
     nk_map_init(&saver->writing);
     *out_saver = saver;
 }
@@ -100,8 +108,8 @@ void gossip_saver_close(struct gossip_saver **saver)
     if (*saver == NULL) {
         return;
     }
-    clear(&(*saver)->waiting);
-    clear(&(*saver)->writing);
+    clear_batch(&(*saver)->queued);
+    clear_batch(&(*saver)->writing);
     nk_free(*saver);
     *saver = NULL;
 }

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Writes down what the next start should know.  A worker does it, so that a slow disk delays
- * neither heartbeats nor updates of the state.  For facts that the next start can do without: one
- * that cannot be written is logged and forgotten.  Loop thread. */
+/* Persists registrations on a worker thread, so that a slow disk delays neither heartbeats nor view
+ * updates. Writes are best effort. A failed write is logged and not retried. All functions must be
+ * called on the event loop thread. */
 
 #include "common/env/env.h"
 
@@ -10,11 +10,14 @@ struct gossip_saver;
 
 /* `env` is borrowed until gossip_saver_close. */
 void gossip_saver_open(const struct nk_env *env, struct gossip_saver **out_saver);
-void gossip_saver_close(struct gossip_saver **saver); /* its job has ended, or never will */
 
-/* Keeps `value` under `key`, or removes what is there if it is empty.  Of several calls with one
- * key the last one counts. */
+/* Frees the saver. Its job must have completed or been abandoned. */
+void gossip_saver_close(struct gossip_saver **saver);
+
+/* Queues a write of `value` under `key`. An empty value deletes the key. If a key is queued more
+ * than once, the last value wins. */
 void gossip_saver_put(struct gossip_saver *saver, struct nk_bytes key, struct nk_bytes value);
 
-/* Every tick: the worker gets what was put since it began. */
-void gossip_saver_begin(struct gossip_saver *saver);
+/* Submits the queued writes to the worker unless a job is already running. Call it on every
+ * tick. */
+void gossip_saver_flush(struct gossip_saver *saver);

@@ -1,6 +1,6 @@
-/* The state itself is a struct nk_cluster, the same table that every receiver keeps.  Besides there
- * is only what changed since the last delta: names of members, numbers of shards.  A changed member
- * that is no longer in the table was removed. */
+/* The view is a struct nk_cluster, the same table that receivers maintain, plus the sets of members
+ * and shards that have changed since the last delta. A changed member that is missing from the
+ * table has been removed. */
 #include "view.h"
 
 #include "common/base/alloc.h"
@@ -10,7 +10,7 @@
 
 #define SHARDS_PER_DELTA ((size_t)4096)
 
-/* Packed sizes at most: names with tags and lengths, and the rest. */
+/* Upper bounds on the encoded size of a shard and a member, including protobuf tags and lengths. */
 #define SHARD_BYTES_MAX  ((NK_CLUSTER_REPLICAS_MAX + 1) * (NK_NODE_ID_BYTES_MAX + 2) + 32)
 #define MEMBER_BYTES_MAX                                                                           \
     (5 * (NK_ADDRESS_BYTES_MAX + 4) + NK_NODE_ID_BYTES_MAX +                                       \
@@ -19,9 +19,9 @@
 
 static_assert(MEMBERS_BYTES_MAX * 2 + SHARDS_PER_DELTA * SHARD_BYTES_MAX <
                   NK_FRAME_BYTES_MAX - NK_FRAME_HEADER_BYTES - NK_FRAME_IDENTITY_BYTES_MAX - 64,
-              "a delta always fits a frame");
+              "a delta must fit in one frame");
 
-/* What a snapshot may spend on shards. */
+/* The number of bytes available for shards in a snapshot. */
 #define SNAPSHOT_SHARD_BYTES_MAX                                                                   \
     (NK_FRAME_BYTES_MAX - NK_FRAME_HEADER_BYTES - NK_FRAME_IDENTITY_BYTES_MAX - 64 -               \
      MEMBERS_BYTES_MAX)
@@ -34,8 +34,12 @@ struct changed_member {
 struct gossip_view {
     uint64_t publisher;
     struct nk_cluster *cluster;
-    struct nk_map changed_members; /* struct changed_member -> an owned copy of it */
-    struct nk_map changed_shards;  /* shard number -> anything */
+
+    /* The set of changed members. Each value is an owned copy of its key. */
+    struct nk_map changed_members;
+
+    /* The set of changed shard numbers. */
+    struct nk_map changed_shards;
 };
 
 void gossip_view_new(uint64_t publisher, struct gossip_view **out_view)
@@ -49,7 +53,7 @@ void gossip_view_new(uint64_t publisher, struct gossip_view **out_view)
     *out_view = view;
 }
 
-static void forget_changed_members(struct gossip_view *view)
+static void clear_changed_members(struct gossip_view *view)
 {
     size_t position = 0;
     for (struct nk_map_entry *entry = nk_map_next(&view->changed_members, &position); entry != NULL;
@@ -65,7 +69,7 @@ void gossip_view_free(struct gossip_view **view)
         return;
     }
     nk_cluster_free(&(*view)->cluster);
-    forget_changed_members(*view);
+    clear_changed_members(*view);
     nk_map_deinit(&(*view)->changed_shards);
     nk_free(*view);
     *view = NULL;
@@ -107,21 +111,22 @@ static void put_shard(struct gossip_view *view, const struct nk_cluster_shard *s
     (void)nk_map_put(&view->changed_shards, nk_bytes_of(&shard->shard, sizeof shard->shard), view);
 }
 
-/* A suspect may still lead. */
+/* A suspect counts as alive, because it may still be a leader. */
 static bool shardhost_alive(const struct gossip_view *view, const char *node_id)
 {
     const struct nk_cluster_member *member = nk_cluster_member(view->cluster, node_id, "shardhost");
     return member != NULL && member->state != NK_MEMBER_FAILED;
 }
 
-/* The state of a shard after a report of the same term.  A report of the leader replaces the state;
- * a report of another replica counts only while no leader is known. */
-static struct nk_cluster_shard merge(const struct nk_cluster_shard *known,
-                                     const struct nk_cluster_shard *report, const char *node_id)
+/* Merges a report into a known state with the same term. A report from the leader replaces the
+ * state. A report from another replica is used only while no leader is known. */
+static struct nk_cluster_shard merge_report(const struct nk_cluster_shard *known,
+                                            const struct nk_cluster_shard *report,
+                                            const char *node_id)
 {
-    bool leader_speaks = node_id[0] != '\0' && (strcmp(known->leader_node, node_id) == 0 ||
-                                                strcmp(report->leader_node, node_id) == 0);
-    return leader_speaks || known->leader_node[0] == '\0' ? *report : *known;
+    bool from_leader = node_id[0] != '\0' && (strcmp(known->leader_node, node_id) == 0 ||
+                                              strcmp(report->leader_node, node_id) == 0);
+    return from_leader || known->leader_node[0] == '\0' ? *report : *known;
 }
 
 void gossip_view_report(struct gossip_view *view, const char *node_id,
@@ -137,7 +142,7 @@ void gossip_view_report(struct gossip_view *view, const char *node_id,
             return;
         }
         if (report.term == known->term) {
-            report = merge(known, &report, node_id);
+            report = merge_report(known, &report, node_id);
         }
         if (memcmp(known, &report, sizeof report) == 0) {
             return;
@@ -151,7 +156,7 @@ static bool only_replica(const struct nk_cluster_shard *shard, const char *node_
     return shard->replica_count == 1 && strcmp(shard->replica_nodes[0], node_id) == 0;
 }
 
-static void leave_shards(struct gossip_view *view, const char *node_id, bool reborn)
+static void clear_leaders(struct gossip_view *view, const char *node_id, bool restarted)
 {
     for (size_t i = 0; i < nk_cluster_shard_count(view->cluster); i++) {
         const struct nk_cluster_shard *known = nk_cluster_shard_at(view->cluster, i);
@@ -159,7 +164,7 @@ static void leave_shards(struct gossip_view *view, const char *node_id, bool reb
         if (strcmp(known->leader_node, node_id) == 0) {
             memset(shard.leader_node, 0, sizeof shard.leader_node);
         }
-        if (reborn && only_replica(known, node_id)) {
+        if (restarted && only_replica(known, node_id)) {
             shard.term = 0;
         }
         if (memcmp(known, &shard, sizeof shard) != 0) {
@@ -170,12 +175,12 @@ static void leave_shards(struct gossip_view *view, const char *node_id, bool reb
 
 void gossip_view_node_failed(struct gossip_view *view, const char *node_id)
 {
-    leave_shards(view, node_id, false);
+    clear_leaders(view, node_id, false);
 }
 
-void gossip_view_node_reborn(struct gossip_view *view, const char *node_id)
+void gossip_view_node_restarted(struct gossip_view *view, const char *node_id)
 {
-    leave_shards(view, node_id, true);
+    clear_leaders(view, node_id, true);
 }
 
 /* ---- Updates ---- */
@@ -195,7 +200,7 @@ bool gossip_view_shard_changed(const struct gossip_view *view)
     return view->changed_shards.count > 0;
 }
 
-/* A message under construction: arrays of what it points at. */
+/* A StateUpdate under construction and the arrays that it points to. */
 struct update {
     Norikv__Internal__V1__StateUpdate message;
     Norikv__Internal__V1__Member *members;
@@ -203,7 +208,9 @@ struct update {
     Norikv__Internal__V1__Member **removed_list;
     Norikv__Internal__V1__ShardState *shards;
     Norikv__Internal__V1__ShardState **shard_list;
-    char **replicas; /* NK_CLUSTER_REPLICAS_MAX for each shard */
+
+    /* Holds NK_CLUSTER_REPLICAS_MAX entries per shard. */
+    char **replicas;
 };
 
 static void update_init(struct update *update, size_t member_capacity, size_t shard_capacity)
@@ -301,7 +308,7 @@ void gossip_view_delta(struct gossip_view *view, uint64_t epoch, struct nk_buf *
     nk_cluster_stamp(view->cluster, view->publisher, nk_cluster_sequence(view->cluster) + 1, epoch);
     update_pack(&update, view, out);
     update_deinit(&update);
-    forget_changed_members(view);
+    clear_changed_members(view);
 }
 
 size_t gossip_view_snapshot(const struct gossip_view *view, struct nk_buf *out)

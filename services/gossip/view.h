@@ -1,50 +1,52 @@
 #pragma once
 
-/* The cluster's state as gossip publishes it: registrations and shard reports go in, numbered
- * deltas and snapshots come out.  Pure.
+/* The cluster view that gossip publishes. It turns registrations and shard reports into numbered
+ * deltas and snapshots, and performs no I/O.
  *
- * Every delta has the next number and a higher epoch.  A process that applies all updates of a
- * publisher in order has exactly the state of gossip_view_cluster(). */
+ * Each delta has the next sequence number and a higher epoch. A process that applies all updates of
+ * a publisher in order reaches exactly the state of gossip_view_cluster(). */
 
 #include "common/base/buf.h"
 #include "common/service/cluster.h"
 
 struct gossip_view;
 
-/* `publisher`: the incarnation of this gossip process; != 0. */
+/* Creates an empty view. `publisher` is the incarnation of this gossip process and must not be
+ * 0. */
 void gossip_view_new(uint64_t publisher, struct gossip_view **out_view);
 void gossip_view_free(struct gossip_view **view);
 
 const struct nk_cluster *gossip_view_cluster(const struct gossip_view *view);
 
-/* NK_BUSY: too many members. */
+/* Adds or replaces a member. Returns NK_BUSY if the view is full. */
 NK_MUST_CHECK enum nk_err gossip_view_put_member(struct gossip_view *view,
                                                  const struct nk_cluster_member *member);
 void gossip_view_remove_member(struct gossip_view *view, const char *node_id, const char *role);
 
-/* A shardhost says what it knows of one of its shards.  The highest term wins; within a term the
- * leader's own word, and no leader is taken that is not a live shardhost.  `node_id`: "" if it is
- * not known whose word it is, but not the leader's. */
+/* Applies a shard report from the shardhost on `node_id`. The highest term wins, and within a term
+ * the leader's report takes precedence. A leader that is not a live shardhost is ignored. Pass ""
+ * as `node_id` for an unknown reporter that is not the leader. */
 void gossip_view_report(struct gossip_view *view, const char *node_id,
                         const struct nk_cluster_shard *shard);
 
-/* The shardhost of a node has failed: its shards have no leader. */
+/* Clears the leader of every shard that the failed shardhost led. */
 void gossip_view_node_failed(struct gossip_view *view, const char *node_id);
 
-/* It was started anew: besides, of shards that only it holds any term is believed again, as its
- * data may be another one. */
-void gossip_view_node_reborn(struct gossip_view *view, const char *node_id);
+/* Works like gossip_view_node_failed, and also resets the term of each shard whose only replica is
+ * on the node, because the node may have restarted with different data. */
+void gossip_view_node_restarted(struct gossip_view *view, const char *node_id);
 
-/* Something has changed since the last delta; a member among it; a shard among it. */
+/* These functions return whether anything, any member or any shard has changed since the last
+ * delta. */
 bool gossip_view_changed(const struct gossip_view *view);
 bool gossip_view_member_changed(const struct gossip_view *view);
 bool gossip_view_shard_changed(const struct gossip_view *view);
 
-/* Appends a delta (a whole frame of type NK_FRAME_STATE_UPDATE) of what has changed, in `epoch`,
- * which is above every one before.  Very many shards take several deltas: until
- * gossip_view_changed() is false. */
+/* Appends an NK_FRAME_STATE_UPDATE frame with the pending changes. `epoch` must exceed all previous
+ * epochs. A delta holds a limited number of shards, so the caller must repeat the call until
+ * gossip_view_changed() returns false. */
 void gossip_view_delta(struct gossip_view *view, uint64_t epoch, struct nk_buf *out);
 
-/* Appends a snapshot in the number and epoch of the last delta; nothing may have changed since
- * (asserted).  A state that does not fit a frame is cut: returns how many shards are missing. */
+/* Appends a snapshot with the sequence number and epoch of the last delta. There must be no pending
+ * changes. Returns the number of shards that were omitted because the frame was full. */
 size_t gossip_view_snapshot(const struct gossip_view *view, struct nk_buf *out);

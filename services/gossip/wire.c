@@ -14,7 +14,7 @@ enum nk_err gossip_wire_read_register(struct nk_bytes message, struct nk_arena *
     if (unpacked == NULL || unpacked->member == NULL) {
         return NK_INVALID;
     }
-    /* Gossip decides whether a process is alive, not the message. */
+    /* The state in the message is ignored, because gossip decides whether a process is alive. */
     unpacked->member->state = NORIKV__INTERNAL__V1__MEMBER_STATE__MEMBER_STATE_ALIVE;
     if (nk_cluster_member_read(unpacked->member, &out_register->member) != NK_OK ||
         strcmp(out_register->member.role, "gossip") == 0) {
@@ -64,8 +64,8 @@ enum nk_err gossip_wire_read_report(struct nk_bytes message, struct nk_arena *ar
     return NK_OK;
 }
 
-/* For people; the number says the same. */
-static const char *explanation(enum nk_err err)
+/* Returns the human-readable text that accompanies an error code. */
+static const char *error_message(enum nk_err err)
 {
     switch (err) {
     case NK_CONFLICT:
@@ -88,7 +88,7 @@ void gossip_wire_write_registered(const struct gossip_wire_registered *registere
     message.publisher = registered->publisher;
     message.sequence = registered->sequence;
     message.err = (uint32_t)registered->err;
-    message.message = (char *)explanation(registered->err);
+    message.message = (char *)error_message(registered->err);
     message.report_missing = registered->report_missing;
     message.revision = registered->revision;
     nk_frame_pack(out, NK_FRAME_REGISTERED, &message.base);

@@ -1,18 +1,20 @@
 #pragma once
 
-/* Frames of gossip, in and out.  Whatever is read has been checked: names, addresses and numbers
- * that come out of here can be kept and told to others. */
+/* Encodes and decodes gossip frames. The decoders validate all names, addresses and numbers, so
+ * their output is safe to store and to forward. */
 
 #include "common/base/arena.h"
 #include "common/service/cluster.h"
 
 struct gossip_wire_register {
-    struct nk_cluster_member member; /* alive; not a gossip process */
+    /* The state is always alive, and the role is never gossip. */
+    struct nk_cluster_member member;
     uint64_t epoch_seen;
 };
 
 struct gossip_wire_heartbeat {
-    const char *node_id; /* borrowed from the arena, as all below */
+    /* The pointers in this struct and the next one point into the arena. */
+    const char *node_id;
     const char *role;
     uint64_t incarnation;
     uint64_t epoch_seen;
@@ -29,7 +31,8 @@ struct gossip_wire_report {
     bool first_of_all;
 };
 
-/* NK_INVALID: not a message of that kind, or senseless. */
+/* These functions decode a message. They return NK_INVALID if it is malformed or has invalid
+ * fields. */
 NK_MUST_CHECK enum nk_err gossip_wire_read_register(struct nk_bytes message, struct nk_arena *arena,
                                                     struct gossip_wire_register *out_register);
 NK_MUST_CHECK enum nk_err gossip_wire_read_heartbeat(struct nk_bytes message,
@@ -38,22 +41,24 @@ NK_MUST_CHECK enum nk_err gossip_wire_read_heartbeat(struct nk_bytes message,
 NK_MUST_CHECK enum nk_err gossip_wire_read_report(struct nk_bytes message, struct nk_arena *arena,
                                                   struct gossip_wire_report *out_report);
 
-/* The answer to a registration or a heartbeat. */
+/* The response to a registration or a heartbeat. */
 struct gossip_wire_registered {
     uint64_t incarnation;
     const char *publish_address;
     uint64_t publisher;
     uint64_t sequence;
     enum nk_err err;
-    uint32_t revision; /* of the registration that is here */
+
+    /* The revision of the registration that gossip holds. */
+    uint32_t revision;
     bool report_missing;
 };
 
-/* Appends a whole frame. */
+/* Appends a complete NK_FRAME_REGISTERED frame. */
 void gossip_wire_write_registered(const struct gossip_wire_registered *registered,
                                   struct nk_buf *out);
 
-/* A member as it is kept in meta: a packed Member. */
+/* These functions encode and decode a persisted registration, which is a packed Member message. */
 void gossip_wire_write_member(const struct nk_cluster_member *member, struct nk_buf *out);
 NK_MUST_CHECK enum nk_err gossip_wire_read_member(struct nk_bytes bytes, struct nk_arena *arena,
                                                   struct nk_cluster_member *out_member);

@@ -41,8 +41,8 @@ static void deliver(struct pair *pair, size_t from, const struct swim_output *ou
         const struct swim_packet *packet = &output->packets[i];
         uint64_t malformed = swim_counts(pair->members[to])->malformed;
         struct swim_output answers;
-        swim_receive(pair->members[to], &addresses[from], nk_bytes_of(packet->bytes, packet->size),
-                     pair->now_us, &answers);
+        swim_receive(pair->members[to], &addresses[from], &addresses[from],
+                     nk_bytes_of(packet->bytes, packet->size), pair->now_us, &answers);
         require(swim_counts(pair->members[to])->malformed == malformed);
     }
 }
@@ -64,7 +64,8 @@ static void receive(struct pair *pair, uint8_t *packet, size_t size, bool mended
         nk_put_u32(packet + 4, nk_crc32c_extend(crc, nk_bytes_of(packet + 8, size - 8)));
     }
     struct swim_output output;
-    swim_receive(pair->members[0], &addresses[2], nk_bytes_of(packet, size), pair->now_us, &output);
+    swim_receive(pair->members[0], &addresses[2], &addresses[2], nk_bytes_of(packet, size),
+                 pair->now_us, &output);
     size_t answered = 0;
     for (size_t i = 0; i < output.packet_count; i++) {
         answered += output.packets[i].size;

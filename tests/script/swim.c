@@ -115,12 +115,12 @@ static void show(struct swim_script *script, size_t place)
         nk_text_add(&text, states[member->state]);
     }
     if (swim_foreign(swim) != NULL) {
-        nk_text_add(&text, "; refuses ");
+        nk_text_add(&text, "; rejects ");
         nk_text_add(&text, swim_foreign(swim)->node_id);
     }
-    if (swim_namesake(swim) != NULL) {
-        nk_text_add(&text, "; another process has its name, at ");
-        nk_endpoint_add(&text, &swim_namesake(swim)->address);
+    if (swim_conflict(swim) != NULL) {
+        nk_text_add(&text, "; node ID conflict with ");
+        nk_endpoint_add(&text, &swim_conflict(swim)->address);
     }
     trace(script, lan_now_ms(script->lan), memory);
 }
@@ -150,7 +150,7 @@ static bool command(void *ctx, char *const *words, size_t word_count, struct nk_
     if (count > PLACES_MAX || !parse_places(words + 1, count, places, problem)) {
         return refuse(problem, problem->size > 0 ? "" : "too many places", "");
     }
-    bool runs = lan_runs(script->lan, places[0]);
+    bool runs = lan_is_running(script->lan, places[0]);
     if (strcmp(verb, "seeds") == 0) {
         memcpy(script->seeds, places, sizeof script->seeds);
         script->seed_count = count;
@@ -159,7 +159,7 @@ static bool command(void *ctx, char *const *words, size_t word_count, struct nk_
     } else if (strcmp(verb, "heal") == 0 && count == 0) {
         partition(script, NULL, 0);
     } else if (strcmp(verb, "clock-back") == 0 && count == 0) {
-        lan_turn_clock_back(script->lan);
+        lan_rewind_clock(script->lan);
     } else if (strcmp(verb, "start") == 0 && count == 1 && !runs) {
         start(script, places[0], named ? words[2] : NULL);
     } else if (strcmp(verb, "kill") == 0 && count == 1 && runs) {

@@ -171,14 +171,14 @@ class Cluster(unittest.TestCase):
         impostor.start(harness.free_port())
         for process in impostor.processes:
             self.assertEqual(process.wait_ended(), 78, process.program)
-        self.assertIn("has this node_id", impostor.gossip.log_tail())
+        self.assertIn("node_id is already in use", impostor.gossip.log_tail())
         self.wait_for_all()
         for node in self.nodes:
             answer = node.gateway.http("gateway", "PUT", f"/kv/{node.name}", b"value")
             self.assertEqual(answer.status, 200, answer.body)
         for process in first.processes:
             process.must_run()
-        self.assertFalse(any("has this node_id" in line["message"] for line in first.gossip.log()))
+        self.assertFalse(any("node_id is already in use" in line["message"] for line in first.gossip.log()))
 
 
 class Apart(unittest.TestCase):

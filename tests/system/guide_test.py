@@ -26,8 +26,8 @@ ELSEWHERE = {  # sign: the test, and the words there
     "loopback-only": ("addresses_test.py", "loopback-only"),
     "joining": ("replication_test.py", "joining"),
     "disk-full": ("../unit/shardhost/lifecycle/readiness_test.c", "disk-full"),
-    "a node does not get ready": ("replication_test.py", "(no answer)"),
-    "missing: 10.0.0.3:7447 (no answer)": ("replication_test.py", "(no answer)"),
+    "a node does not get ready": ("replication_test.py", "(no response)"),
+    "missing: 10.0.0.3:7447 (no response)": ("replication_test.py", "(no response)"),
     "the cluster has 16 shards, the configuration says 32":
         ("replication_test.py", "the cluster has 16 shards"),
     "this node was removed from the cluster":
@@ -153,7 +153,7 @@ class Signs(unittest.TestCase):
         other.node_id = "n0"
         shutil.rmtree(other.data_dir)
         other.start(wait=False)
-        self.told(other, "another node of the cluster has this node_id and is alive")
+        self.told(other, "node_id is already in use by a live node")
         other.wait_ended()
         self.told(other.start(wait=False), "this data directory was refused")
         alone = self.node("seeds-n2")
@@ -191,7 +191,7 @@ class Signs(unittest.TestCase):
         self.assertEqual(other.http("gateway", "PUT", "/kv/key", "value").status, 200)
         other.stop()
         one.stop()
-        self.told(one.start(wait=False), "no other node answers", f"127.0.0.1:{other.rpc_port}")
+        self.told(one.start(wait=False), "no seed is reachable", f"127.0.0.1:{other.rpc_port}")
 
     def test_the_founder_dies(self):
         """Two of three are there, so one has promised to join the other's cluster."""

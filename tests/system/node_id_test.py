@@ -29,7 +29,7 @@ class SecondNode(members.Cluster):
         self.expect_values(self.first)
 
     def test_it_is_refused_until_it_replaces_a_dead_node(self):
-        self.expect_refused(self.second.start(wait=False), "has this node_id and is alive")
+        self.expect_refused(self.second.start(wait=False), "node_id is already in use by a live node")
         self.expect_refused_during_a_restart(self.second)
         shutil.rmtree(self.second.data_dir)
         self.first.kill()
@@ -43,7 +43,7 @@ class SecondNode(members.Cluster):
                 stack.enter_context(node.frozen("gossip"))
             self.second.start(wait=False)
             time.sleep(2.5)  # it takes the name after a second without an answer
-        self.expect_refused(self.second, "has this node_id and is alive")
+        self.expect_refused(self.second, "node_id is already in use by a live node")
         self.expect_refused_during_a_restart(self.second)
 
     def test_the_same_with_a_container_for_each_role(self):

@@ -223,7 +223,7 @@ class Strangers(unittest.TestCase):
             with contextlib.suppress(OSError, KeyError, ValueError):
                 return node.http("shardhost", "GET", "/readyz").body.decode()
             return ""
-        harness.wait_for(lambda: f"missing: 127.0.0.1:{later.rpc_port} (no answer)" in answer(),
+        harness.wait_for(lambda: f"missing: 127.0.0.1:{later.rpc_port} (no response)" in answer(),
                          "/readyz to name the missing seed")
         later.start()
         node.wait_ready()

@@ -1,10 +1,10 @@
-/* Members of other clusters are kept out, also where seeds name nodes of two: each process drops
- * their packets, and what others tell about them.
+/* Keeps members of other clusters out of the table, even if the seed list spans two clusters. Their
+ * packets are dropped, and reports about them are ignored.
  *
  * A process that has no cluster yet accepts the first cluster that it learns of, and every cluster
- * that responds at one of its seeds. It rejects any other cluster, because it may reach one through
- * the former address of a member and must not join it. */
-#include "group.h"
+ * that responds at one of its seeds. It rejects any other cluster, because it may have reached that
+ * cluster through the former address of a member and must not join it. */
+#include "internal.h"
 
 bool swim_accepts_cluster(const struct swim *swim, uint64_t cluster)
 {
@@ -26,16 +26,16 @@ static bool is_foreign(const struct swim *swim, const struct swim_member *member
     return !swim_accepts_cluster(swim, member->cluster);
 }
 
-void swim_cluster_note_seed(struct swim *swim, const struct swim_head *head)
+void swim_cluster_record_seed(struct swim *swim, const struct swim_header *header)
 {
     for (size_t i = 0; i < swim->seed_count; i++) {
-        if (swim->seeds[i].number == head->number && head->number != 0) {
-            swim->seeds[i].cluster = head->sender.cluster;
+        if (swim->seeds[i].sequence == header->sequence && header->sequence != 0) {
+            swim->seeds[i].cluster = header->sender.cluster;
         }
     }
 }
 
-bool swim_cluster_refuses(struct swim *swim, const struct swim_member *member, bool heard)
+bool swim_cluster_rejects(struct swim *swim, const struct swim_member *member, bool direct)
 {
     if (swim->first_cluster == 0) {
         swim->first_cluster = member->cluster;
@@ -43,12 +43,12 @@ bool swim_cluster_refuses(struct swim *swim, const struct swim_member *member, b
     if (!is_foreign(swim, member)) {
         return false;
     }
-    if (heard) {
+    if (direct) {
         swim->counts.foreign++;
         swim->foreign = *member;
         swim->foreign.state = SWIM_STATE_ALIVE;
     }
-    /* It was a member while it belonged to no cluster. */
+    /* The process may have been added before it joined a cluster. */
     struct swim_entry *known = swim_members_find(swim, member->node_id);
     if (known != NULL && known != swim->self && known->member.incarnation == member->incarnation) {
         swim_members_remove(swim, known);
@@ -62,7 +62,9 @@ void swim_cluster_join(struct swim *swim)
     if (swim->self != NULL) {
         struct swim_member self = swim->self->member;
         self.cluster = swim->cluster;
-        self.refutations++; /* newer than what others know */
+
+        /* The increment makes this record override the copies that other members hold. */
+        self.refutations++;
         (void)swim_members_put(swim, &self);
     }
     for (size_t i = swim->entry_count; i > 0; i--) {

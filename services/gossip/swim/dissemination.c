@@ -1,39 +1,41 @@
-/* News are told with every packet, each one about 3 log(n) times, those told least first: then
- * every member has heard them with high probability (paper, 4.1).
+/* Infection-style dissemination (SWIM, section 4.1). Each membership update is piggybacked on about
+ * 3 log(n) outgoing packets, so that it reaches every member with high probability. The updates
+ * with the fewest transmissions are sent first.
  *
- * Of itself a process tells in the head of each packet. */
-#include "group.h"
+ * A process does not queue its own state for transmission, because every packet header contains
+ * it. */
+#include "internal.h"
 
-#define TELLINGS_FACTOR 3
+#define RETRANSMIT_MULTIPLIER 3
 
-void swim_news_add(struct swim *swim, struct swim_entry *entry)
+void swim_broadcast_enqueue(struct swim *swim, struct swim_entry *entry)
 {
     uint32_t log = 1;
     while (swim->entry_count >> log != 0) {
         log++;
     }
-    entry->tellings_due = TELLINGS_FACTOR * log;
-    nk_list_remove(&entry->news);
-    nk_list_prepend(&swim->news, &entry->news);
+    entry->transmits_left = RETRANSMIT_MULTIPLIER * log;
+    nk_list_remove(&entry->broadcasts);
+    nk_list_prepend(&swim->broadcasts, &entry->broadcasts);
 }
 
-void swim_news_write(struct swim *swim, struct swim_writer *writer)
+void swim_broadcast_write(struct swim *swim, struct swim_writer *writer)
 {
-    struct nk_list told;
-    nk_list_init(&told);
-    while (!nk_list_empty(&swim->news)) {
-        struct swim_entry *entry = NK_CONTAINER_OF(swim->news.next, struct swim_entry, news);
+    struct nk_list sent;
+    nk_list_init(&sent);
+    while (!nk_list_empty(&swim->broadcasts)) {
+        struct swim_entry *entry = NK_LIST_FIRST(struct swim_entry, &swim->broadcasts, broadcasts);
         if (entry != swim->self && !swim_packet_add(writer, &entry->member)) {
             break;
         }
-        nk_list_remove(&entry->news);
-        if (entry != swim->self && --entry->tellings_due > 0) {
-            nk_list_append(&told, &entry->news);
+        nk_list_remove(&entry->broadcasts);
+        if (entry != swim->self && --entry->transmits_left > 0) {
+            nk_list_append(&sent, &entry->broadcasts);
         }
     }
-    while (!nk_list_empty(&told)) {
-        struct nk_list *entry = told.next;
+    while (!nk_list_empty(&sent)) {
+        struct nk_list *entry = sent.next;
         nk_list_remove(entry);
-        nk_list_append(&swim->news, entry);
+        nk_list_append(&swim->broadcasts, entry);
     }
 }

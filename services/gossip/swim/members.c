@@ -1,12 +1,12 @@
-/* The table.  Of two reports about a member the one with the greater incarnation counts, then the
- * one with more refutations, then the worse one (paper, 4.2).  A member that is reported to have
- * failed is only suspected here: see README.md, D3. */
-#include "group.h"
+/* The member table. Reports about a member are ordered by incarnation, then by refutation count,
+ * and then by the severity of the state (SWIM, section 4.2). A report that a member has failed only
+ * makes it a suspect. See "Failures are confirmed locally" in README.md. */
+#include "internal.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-size_t swim_members_behind(const struct swim *swim, const char *node_id)
+size_t swim_members_upper_bound(const struct swim *swim, const char *node_id)
 {
     size_t first = 0;
     size_t limit = swim->entry_count;
@@ -23,13 +23,13 @@ size_t swim_members_behind(const struct swim *swim, const char *node_id)
 
 struct swim_entry *swim_members_find(const struct swim *swim, const char *node_id)
 {
-    size_t behind = swim_members_behind(swim, node_id);
-    struct swim_entry *entry = behind > 0 ? swim->entries[behind - 1] : NULL;
+    size_t after = swim_members_upper_bound(swim, node_id);
+    struct swim_entry *entry = after > 0 ? swim->entries[after - 1] : NULL;
     return entry != NULL && strcmp(entry->member.node_id, node_id) == 0 ? entry : NULL;
 }
 
-/* One event for each member that a step changes. */
-static void tell_host(struct swim *swim, const struct swim_member *member)
+/* Emits an event for a member. A step produces at most one event per member. */
+static void emit_event(struct swim *swim, const struct swim_member *member)
 {
     size_t i = 0;
     while (i < swim->event_count && strcmp(swim->events[i].node_id, member->node_id) != 0) {
@@ -43,16 +43,16 @@ static void tell_host(struct swim *swim, const struct swim_member *member)
     swim->events[i] = *member;
 }
 
-static struct swim_entry *add(struct swim *swim, const char *node_id)
+static struct swim_entry *add_entry(struct swim *swim, const char *node_id)
 {
-    size_t position = swim_members_behind(swim, node_id);
+    size_t position = swim_members_upper_bound(swim, node_id);
     swim->entries =
         nk_grow(swim->entries, swim->entry_count, &swim->entry_capacity, sizeof *swim->entries);
     memmove(swim->entries + position + 1, swim->entries + position,
             (swim->entry_count - position) * sizeof *swim->entries);
     swim->entry_count++;
     struct swim_entry *entry = nk_alloc_zero(1, sizeof *entry);
-    nk_list_init(&entry->news);
+    nk_list_init(&entry->broadcasts);
     swim->entries[position] = entry;
     return entry;
 }
@@ -61,31 +61,31 @@ struct swim_entry *swim_members_put(struct swim *swim, const struct swim_member 
 {
     struct swim_entry *entry = swim_members_find(swim, member->node_id);
     if (entry == NULL) {
-        entry = add(swim, member->node_id);
+        entry = add_entry(swim, member->node_id);
     }
     if (!nk_endpoint_same_host(&entry->member.address, &member->address)) {
         entry->round_trip = (struct nk_round_trip){0};
     }
     entry->member = *member;
     entry->since_us = swim->now_us;
-    tell_host(swim, member);
-    swim_news_add(swim, entry);
+    emit_event(swim, member);
+    swim_broadcast_enqueue(swim, entry);
     return entry;
 }
 
 void swim_members_remove(struct swim *swim, struct swim_entry *entry)
 {
-    struct swim_member gone = entry->member;
-    gone.state = SWIM_STATE_FORGOTTEN;
-    tell_host(swim, &gone);
-    size_t behind = swim_members_behind(swim, gone.node_id);
-    memmove(swim->entries + behind - 1, swim->entries + behind,
-            (swim->entry_count - behind) * sizeof *swim->entries);
+    struct swim_member removed = entry->member;
+    removed.state = SWIM_STATE_FORGOTTEN;
+    emit_event(swim, &removed);
+    size_t after = swim_members_upper_bound(swim, removed.node_id);
+    memmove(swim->entries + after - 1, swim->entries + after,
+            (swim->entry_count - after) * sizeof *swim->entries);
     swim->entry_count--;
     if (swim->probe.target == entry) {
         swim->probe.target = NULL;
     }
-    nk_list_remove(&entry->news);
+    nk_list_remove(&entry->broadcasts);
     nk_free(entry);
 }
 
@@ -100,7 +100,7 @@ static bool is_newer(const struct swim_member *report, const struct swim_member 
     return report->state > known->state;
 }
 
-void swim_members_learn(struct swim *swim, const struct swim_member *report, bool heard)
+void swim_members_merge(struct swim *swim, const struct swim_member *report, bool direct)
 {
     struct swim_member member = *report;
     if (member.state == SWIM_STATE_FAILED) {
@@ -114,35 +114,38 @@ void swim_members_learn(struct swim *swim, const struct swim_member *report, boo
         if (swim->entry_count < NK_MEMBERS_MAX) {
             (void)swim_members_put(swim, &member);
         } else {
-            swim->counts.refused++;
+            swim->counts.rejected++;
         }
         return;
     }
     struct swim_member *known = &entry->member;
     bool same_process = member.incarnation == known->incarnation;
-    if (same_process && !heard) {
-        member.address = known->address; /* others may reach it by another one */
+    if (same_process && !direct) {
+        /* Keep the known address, because the reporter may reach the member at a different
+         * address. */
+        member.address = known->address;
     }
     if (is_newer(&member, known)) {
         (void)swim_members_put(swim, &member);
     } else if (same_process && !nk_endpoint_equal(&member.address, &known->address)) {
         known->address = member.address;
-        tell_host(swim, known);
+        emit_event(swim, known);
     }
 }
 
-/* Knuth, "The Art of Computer Programming", 3.4.2, algorithm S. */
+/* Uses selection sampling (Knuth, "The Art of Computer Programming", section 3.4.2, Algorithm
+ * S). */
 size_t swim_members_pick(struct swim *swim,
-                         bool (*fits)(const struct swim *swim, const struct swim_entry *entry),
+                         bool (*matches)(const struct swim *swim, const struct swim_entry *entry),
                          struct swim_entry **out_entries, size_t count)
 {
     size_t left = 0;
     for (size_t i = 0; i < swim->entry_count; i++) {
-        left += fits(swim, swim->entries[i]);
+        left += matches(swim, swim->entries[i]);
     }
     size_t picked = 0;
     for (size_t i = 0; picked < count && left > 0; i++) {
-        if (!fits(swim, swim->entries[i])) {
+        if (!matches(swim, swim->entries[i])) {
             continue;
         }
         if (nk_prng_below(&swim->prng, left) < count - picked) {

@@ -6,17 +6,17 @@
 #define MAGIC            0x534E
 #define VERSION          1
 #define CRC_OFFSET       4
-#define NUMBER_OFFSET    8
+#define SEQUENCE_OFFSET  8
 #define MORE_OFFSET      12
 #define SENDER_OFFSET    13
 
 #define NODE_ID_BYTES    (1 + NK_NODE_ID_BYTES_MAX)
 #define MEMBER_BYTES_MAX (1 + NODE_ID_BYTES + 8 + 4 + 16 + 2 + 2 + 8)
 
-/* Room for the head and a few members, whatever their names. */
+/* A packet must hold the header and several members with node IDs of maximum length. */
 static_assert(SENDER_OFFSET + MEMBER_BYTES_MAX + NODE_ID_BYTES + 4 * MEMBER_BYTES_MAX <
                   SWIM_PACKET_BYTES_MAX,
-              "each exchange tells at least one member");
+              "a push-pull packet must hold at least one member");
 
 /* ---- Reading ---- */
 
@@ -33,7 +33,7 @@ static bool node_id_valid(struct nk_bytes node_id)
     return node_id.size <= NK_NODE_ID_BYTES_MAX;
 }
 
-/* Fails for what is no node id; an empty one is for the caller to judge. */
+/* Reads a node ID and fails the reader if it is invalid. The caller must check for an empty ID. */
 static void read_node_id(struct nk_reader *reader, char *out_node_id)
 {
     struct nk_bytes node_id = nk_read_bytes(reader, nk_read_u8(reader));
@@ -47,7 +47,8 @@ static void read_node_id(struct nk_reader *reader, char *out_node_id)
     out_node_id[node_id.size] = '\0';
 }
 
-/* The greatest incarnation is refused, so that there is always one above. */
+/* Reads a member record. The maximum incarnation is rejected, so that incrementing cannot
+ * overflow. */
 static void read_member(struct nk_reader *reader, struct swim_member *out_member)
 {
     memset(out_member, 0, sizeof *out_member);
@@ -87,31 +88,32 @@ static bool members_valid(struct nk_reader members)
     return !members.failed;
 }
 
-static bool checksum_holds(struct nk_bytes packet)
+static bool checksum_valid(struct nk_bytes packet)
 {
-    struct nk_bytes rest = nk_bytes_of(packet.data + NUMBER_OFFSET, packet.size - NUMBER_OFFSET);
+    struct nk_bytes rest =
+        nk_bytes_of(packet.data + SEQUENCE_OFFSET, packet.size - SEQUENCE_OFFSET);
     uint32_t crc = nk_crc32c_extend(nk_crc32c(nk_bytes_of(packet.data, CRC_OFFSET)), rest);
     return nk_get_u32(packet.data + CRC_OFFSET) == crc;
 }
 
-bool swim_packet_open(struct nk_bytes packet, struct swim_head *out_head,
-                      struct nk_reader *out_members)
+bool swim_packet_decode(struct nk_bytes packet, struct swim_header *out_header,
+                        struct nk_reader *out_members)
 {
     if (packet.size < SENDER_OFFSET || packet.size > SWIM_PACKET_BYTES_MAX ||
         nk_get_u16(packet.data) != MAGIC || packet.data[2] != VERSION ||
-        packet.data[3] < SWIM_PING || packet.data[3] > SWIM_SYNC_ANSWER ||
-        !checksum_holds(packet) || packet.data[MORE_OFFSET] > 1) {
+        packet.data[3] < SWIM_PING || packet.data[3] > SWIM_SYNC_RESPONSE ||
+        !checksum_valid(packet) || packet.data[MORE_OFFSET] > 1) {
         return false;
     }
-    out_head->type = (enum swim_packet_type)packet.data[3];
-    out_head->number = nk_get_u32(packet.data + NUMBER_OFFSET);
-    out_head->more = packet.data[MORE_OFFSET] == 1;
+    out_header->type = (enum swim_packet_type)packet.data[3];
+    out_header->sequence = nk_get_u32(packet.data + SEQUENCE_OFFSET);
+    out_header->more = packet.data[MORE_OFFSET] == 1;
     struct nk_reader reader =
         nk_reader_of(nk_bytes_of(packet.data + SENDER_OFFSET, packet.size - SENDER_OFFSET));
-    read_member(&reader, &out_head->sender);
-    read_node_id(&reader, out_head->node_id);
+    read_member(&reader, &out_header->sender);
+    read_node_id(&reader, out_header->node_id);
     *out_members = reader;
-    return !reader.failed && out_head->sender.state <= SWIM_STATE_ALIVE && members_valid(reader);
+    return !reader.failed && out_header->sender.state <= SWIM_STATE_ALIVE && members_valid(reader);
 }
 
 /* ---- Writing ---- */
@@ -146,18 +148,19 @@ static void write_member(struct swim_packet *packet, const struct swim_member *m
     write_bytes(packet, rest, sizeof rest);
 }
 
-void swim_packet_begin(struct swim_writer *writer, const struct swim_head *head, size_t size_max)
+void swim_packet_begin(struct swim_writer *writer, const struct swim_header *header,
+                       size_t size_max)
 {
     struct swim_packet *packet = writer->packet;
     writer->size_max = nk_min_size(size_max, SWIM_PACKET_BYTES_MAX);
     nk_put_u16(packet->bytes, MAGIC);
     packet->bytes[2] = VERSION;
-    packet->bytes[3] = (uint8_t)head->type;
-    nk_put_u32(packet->bytes + NUMBER_OFFSET, head->number);
+    packet->bytes[3] = (uint8_t)header->type;
+    nk_put_u32(packet->bytes + SEQUENCE_OFFSET, header->sequence);
     packet->bytes[MORE_OFFSET] = 0;
     packet->size = SENDER_OFFSET;
-    write_member(packet, &head->sender);
-    write_node_id(packet, head->node_id);
+    write_member(packet, &header->sender);
+    write_node_id(packet, header->node_id);
 }
 
 bool swim_packet_add(struct swim_writer *writer, const struct swim_member *member)
@@ -173,19 +176,20 @@ bool swim_packet_add(struct swim_writer *writer, const struct swim_member *membe
     return true;
 }
 
-void swim_packet_say_more(struct swim_writer *writer)
+void swim_packet_set_more(struct swim_writer *writer)
 {
     writer->packet->bytes[MORE_OFFSET] = 1;
 }
 
-void swim_packet_end(struct swim_writer *writer, bool fill)
+void swim_packet_end(struct swim_writer *writer, bool pad)
 {
     struct swim_packet *packet = writer->packet;
-    if (fill) {
+    if (pad) {
         memset(packet->bytes + packet->size, 0, SWIM_PACKET_BYTES_MAX - packet->size);
         packet->size = SWIM_PACKET_BYTES_MAX;
     }
-    struct nk_bytes rest = nk_bytes_of(packet->bytes + NUMBER_OFFSET, packet->size - NUMBER_OFFSET);
+    struct nk_bytes rest =
+        nk_bytes_of(packet->bytes + SEQUENCE_OFFSET, packet->size - SEQUENCE_OFFSET);
     uint32_t crc = nk_crc32c_extend(nk_crc32c(nk_bytes_of(packet->bytes, CRC_OFFSET)), rest);
     nk_put_u32(packet->bytes + CRC_OFFSET, crc);
 }

@@ -1,20 +1,20 @@
 #pragma once
 
-/* The bytes of a packet.  Numbers are little-endian.
+/* The SWIM wire format. Integers are little-endian.
  *
  *    0  u16  magic 0x534E ("NS")
  *    2  u8   version: 1
- *    3  u8   type: enum swim_packet_type
- *    4  u32  crc32c of bytes 0..3 and everything behind byte 8
- *    8  u32  number: of the probe or exchange; an answer repeats it
- *   12  u8   1: the sender has members behind the last one here (exchanges)
- *   13       the sender, as a member; state 0 while it has no name
- *            u8 size and a node id: what the type says, else empty
- *            members, up to the end of the packet or up to zeros, which fill it
+ *    3  u8   enum swim_packet_type
+ *    4  u32  CRC-32C of all other bytes
+ *    8  u32  sequence number of the probe or exchange, echoed in the response
+ *   12  u8   1 if the sender has more members than fit (push-pull only)
+ *   13       the sender as a member record, with state 0 until it holds its node ID
+ *            u8 length and a node ID, whose meaning depends on the type
+ *            member records, optionally followed by zero padding
  *
- * A member is
+ * A member record has this layout:
  *
- *    u8 state, u8 size and node id, u64 incarnation, u32 refutations,
+ *    u8 state, u8 length and node ID, u64 incarnation, u32 refutations,
  *    16 bytes IP address, u16 port, u16 bus port, u64 cluster
  *
  * The sender's address is swim_options.advertised, which may be zeros. Versions before 0.7.0 write
@@ -25,16 +25,21 @@
 #include "swim.h"
 
 enum swim_packet_type {
-    SWIM_PING = 1,         /* node id: of the one who shall answer */
-    SWIM_PING_REQUEST = 2, /* node id: of the one to be probed */
-    SWIM_ACK = 3,          /* node id: of the one who was probed */
-    SWIM_SYNC = 4,         /* members behind this node id, and a wish for the receiver's */
-    SWIM_SYNC_ANSWER = 5,
+    /* The node ID names the member that must acknowledge the ping. */
+    SWIM_PING = 1,
+    /* The node ID names the member to probe. */
+    SWIM_PING_REQUEST = 2,
+    /* The node ID names the member that was probed. */
+    SWIM_ACK = 3,
+    /* Pushes the members that sort after the node ID and requests the same range from the
+     * receiver. */
+    SWIM_SYNC = 4,
+    SWIM_SYNC_RESPONSE = 5,
 };
 
-struct swim_head {
+struct swim_header {
     enum swim_packet_type type;
-    uint32_t number;
+    uint32_t sequence;
     bool more;
     struct swim_member sender;
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
@@ -42,24 +47,27 @@ struct swim_head {
 
 /* ---- Reading ---- */
 
-/* Checks the whole packet.  False: it is none.  `out_members` is then for swim_packet_next. */
-bool swim_packet_open(struct nk_bytes packet, struct swim_head *out_head,
-                      struct nk_reader *out_members);
+/* Validates the whole packet and decodes its header. Returns false if the packet is malformed.
+ * Otherwise, `out_members` can be passed to swim_packet_next. */
+bool swim_packet_decode(struct nk_bytes packet, struct swim_header *out_header,
+                        struct nk_reader *out_members);
 bool swim_packet_next(struct nk_reader *members, struct swim_member *out_member);
 
 /* ---- Writing ---- */
 
-/* A packet under construction has at most `size_max` bytes; the head always fits. */
+/* Builds a packet of at most `size_max` bytes. The header is always written. */
 struct swim_writer {
     struct swim_packet *packet;
     size_t size_max;
 };
 
-/* `to` is the address of the packet. */
-void swim_packet_begin(struct swim_writer *writer, const struct swim_head *head, size_t size_max);
+/* Writes the header. The caller must have set writer->packet and its destination. */
+void swim_packet_begin(struct swim_writer *writer, const struct swim_header *header,
+                       size_t size_max);
 
-/* False: it does not fit.  A member that is reached by the loopback address is told to no other
- * machine, for which that address is its own: then true, and nothing is written. */
+/* Appends a member. Returns false if it does not fit. A member with a loopback address is skipped
+ * if the destination is another machine, because the address is meaningless there. The function
+ * returns true in that case. */
 bool swim_packet_add(struct swim_writer *writer, const struct swim_member *member);
-void swim_packet_say_more(struct swim_writer *writer);
-void swim_packet_end(struct swim_writer *writer, bool fill);
+void swim_packet_set_more(struct swim_writer *writer);
+void swim_packet_end(struct swim_writer *writer, bool pad);

@@ -1,17 +1,18 @@
-/* In each period one member is probed: a ping; without an ack in time, a second one and pings by
- * other members (paper, 3.1).  Every member has its turn before one is probed again, in an order
- * that changes (4.3): so a crash is noticed within 2 n - 1 periods at most. */
-#include "group.h"
+/* The failure detector (SWIM, section 3.1). Each protocol period probes one member with a ping. If
+ * no ack arrives in time, the ping is repeated and other members are sent a ping-req. Targets are
+ * chosen in randomized round-robin order (section 4.3), so a crash is detected within 2n - 1
+ * periods. */
+#include "internal.h"
 
 #define ROUND_TRIP_PERIOD_US (5 * NK_US_PER_SEC)
 
-static bool is_next(const struct swim *swim, const struct swim_entry *entry)
+static bool is_unprobed(const struct swim *swim, const struct swim_entry *entry)
 {
     return entry != swim->self && entry->member.state != SWIM_STATE_FAILED &&
            entry->round != swim->round;
 }
 
-static bool is_helper(const struct swim *swim, const struct swim_entry *entry)
+static bool can_relay(const struct swim *swim, const struct swim_entry *entry)
 {
     return entry != swim->self && entry != swim->probe.target &&
            entry->member.state == SWIM_STATE_ALIVE;
@@ -19,46 +20,48 @@ static bool is_helper(const struct swim *swim, const struct swim_entry *entry)
 
 static struct swim_entry *next_target(struct swim *swim)
 {
-    struct swim_entry *target = swim_name_holder(swim);
-    if (target == NULL && swim->self != NULL && swim_members_pick(swim, is_next, &target, 1) == 0) {
+    struct swim_entry *target = swim_identity_holder(swim);
+    if (target == NULL && swim->self != NULL &&
+        swim_members_pick(swim, is_unprobed, &target, 1) == 0) {
         swim->round++;
-        (void)swim_members_pick(swim, is_next, &target, 1);
+        (void)swim_members_pick(swim, is_unprobed, &target, 1);
     }
     return target;
 }
 
-static void send_ping(struct swim *swim, const struct swim_member *target, uint32_t number)
+static void send_ping(struct swim *swim, const struct swim_member *target, uint32_t sequence)
 {
     struct swim_writer writer;
-    swim_send(swim, SWIM_PING, number, target->node_id, target, SWIM_PACKET_BYTES_MAX, &writer);
-    swim_news_write(swim, &writer);
+    swim_start_packet(swim, SWIM_PING, sequence, target->node_id, target, SWIM_PACKET_BYTES_MAX,
+                      &writer);
+    swim_broadcast_write(swim, &writer);
     swim_packet_end(&writer, false);
 }
 
 /* Starts a probe, unless the previous one is still waiting for a distant member. */
-void swim_probe_begin(struct swim *swim)
+void swim_probe_start(struct swim *swim)
 {
     struct swim_probe *probe = &swim->probe;
     if (probe->target != NULL) {
         probe->retry_us = probe->retry_us == UINT64_MAX ? swim->now_us : probe->retry_us;
-        swim_probe_ask_helpers(swim);
+        swim_probe_indirect(swim);
         return;
     }
     struct swim_entry *target = next_target(swim);
     *probe = (struct swim_probe){.target = target, .sent_us = swim->now_us};
     if (target != NULL) {
         target->round = swim->round;
-        probe->number = swim->number_last + 1;
-        swim->number_last += 2;
+        probe->sequence = swim->last_sequence + 1;
+        swim->last_sequence += 2;
         probe->retry_us = swim->now_us + swim_ack_timeout_us(target);
-        target->timed_ping = probe->number;
+        target->timed_ping = probe->sequence;
         target->timed_ping_us = swim->now_us;
         swim->counts.probes++;
-        send_ping(swim, &target->member, probe->number);
+        send_ping(swim, &target->member, probe->sequence);
     }
 }
 
-void swim_probe_ask_helpers(struct swim *swim)
+void swim_probe_indirect(struct swim *swim)
 {
     struct swim_probe *probe = &swim->probe;
     if (probe->target == NULL || swim->now_us < probe->retry_us) {
@@ -66,21 +69,21 @@ void swim_probe_ask_helpers(struct swim *swim)
     }
     probe->retry_us = UINT64_MAX;
     const struct swim_member *target = &probe->target->member;
-    send_ping(swim, target, probe->number + 1);
-    struct swim_entry *helpers[SWIM_HELPERS];
-    size_t count = swim_members_pick(swim, is_helper, helpers, SWIM_HELPERS);
+    send_ping(swim, target, probe->sequence + 1);
+    struct swim_entry *relays[SWIM_INDIRECT_PROBES];
+    size_t count = swim_members_pick(swim, can_relay, relays, SWIM_INDIRECT_PROBES);
     for (size_t i = 0; i < count; i++) {
         struct swim_writer writer;
-        swim_send(swim, SWIM_PING_REQUEST, probe->number + 1, target->node_id, &helpers[i]->member,
-                  SWIM_PACKET_BYTES_MAX, &writer);
-        swim_news_write(swim, &writer);
+        swim_start_packet(swim, SWIM_PING_REQUEST, probe->sequence + 1, target->node_id,
+                          &relays[i]->member, SWIM_PACKET_BYTES_MAX, &writer);
+        swim_broadcast_write(swim, &writer);
         swim_packet_end(&writer, false);
     }
 }
 
 /* Ends the probe if it has timed out. A probe can span several periods, because a member may be
  * distant and because a period ends early when, for example, the seeds become known. */
-void swim_probe_end(struct swim *swim)
+void swim_probe_expire(struct swim *swim)
 {
     struct swim_entry *target = swim->probe.target;
     if (target == NULL ||
@@ -88,55 +91,56 @@ void swim_probe_end(struct swim *swim)
         return;
     }
     swim->probe.target = NULL;
-    if (target == swim_name_holder(swim)) {
-        swim_name_take(swim);
+    if (target == swim_identity_holder(swim)) {
+        swim_identity_claim(swim);
     } else {
-        swim_suspicion_begin(swim, target);
+        swim_suspicion_start(swim, target);
     }
 }
 
 /* ---- Packets ---- */
 
-static void send_ack(struct swim *swim, const struct swim_member *to, uint32_t number,
+static void send_ack(struct swim *swim, const struct swim_member *to, uint32_t sequence,
                      const char *node_id, size_t size_max)
 {
     struct swim_writer writer;
-    swim_send(swim, SWIM_ACK, number, node_id, to, size_max, &writer);
-    swim_news_write(swim, &writer);
+    swim_start_packet(swim, SWIM_ACK, sequence, node_id, to, size_max, &writer);
+    swim_broadcast_write(swim, &writer);
     swim_packet_end(&writer, false);
 }
 
-/* A process without a name may have the address of a member that is gone, and does not answer for
- * it. */
-void swim_probe_receive_ping(struct swim *swim, const struct swim_head *head, size_t answer_max)
+/* A process that has not claimed its node ID does not acknowledge pings, because it may have
+ * inherited the address of a dead member. */
+void swim_probe_receive_ping(struct swim *swim, const struct swim_header *header,
+                             size_t response_max)
 {
-    if (swim->self != NULL && strcmp(head->node_id, swim->node_id) == 0) {
-        send_ack(swim, &head->sender, head->number, swim->node_id, answer_max);
+    if (swim->self != NULL && strcmp(header->node_id, swim->node_id) == 0) {
+        send_ack(swim, &header->sender, header->sequence, swim->node_id, response_max);
     }
 }
 
-/* Only members are probed for others, at the address that is known here: a packet cannot make this
- * process send to any other. */
-void swim_probe_receive_request(struct swim *swim, const struct swim_head *head)
+/* Only known members are probed, and only at their recorded address, so a forged ping-req cannot
+ * direct traffic to an arbitrary host. */
+void swim_probe_receive_request(struct swim *swim, const struct swim_header *header)
 {
-    const struct swim_entry *target = swim_members_find(swim, head->node_id);
+    const struct swim_entry *target = swim_members_find(swim, header->node_id);
     if (target == NULL || target == swim->self) {
         return;
     }
     struct swim_relay *relay = &swim->relays[swim->relay_next++ % SWIM_RELAYS];
-    relay->number = ++swim->number_last;
-    relay->number_asked = head->number;
-    relay->asked_by = head->sender;
-    send_ping(swim, &target->member, relay->number);
+    relay->sequence = ++swim->last_sequence;
+    relay->requester_sequence = header->sequence;
+    relay->requester = header->sender;
+    send_ping(swim, &target->member, relay->sequence);
 }
 
-static void pass_on(struct swim *swim, const struct swim_head *head)
+static void forward_ack(struct swim *swim, const struct swim_header *header)
 {
     for (size_t i = 0; i < SWIM_RELAYS; i++) {
         struct swim_relay *relay = &swim->relays[i];
-        if (relay->number != 0 && relay->number == head->number) {
-            relay->number = 0;
-            send_ack(swim, &relay->asked_by, relay->number_asked, head->node_id,
+        if (relay->sequence != 0 && relay->sequence == header->sequence) {
+            relay->sequence = 0;
+            send_ack(swim, &relay->requester, relay->requester_sequence, header->node_id,
                      SWIM_PACKET_BYTES_MAX);
             return;
         }
@@ -144,10 +148,10 @@ static void pass_on(struct swim *swim, const struct swim_head *head)
 }
 
 /* An ack counts even if its probe has ended, so that the timeout can follow a sudden increase. */
-static void measure_round_trip(struct swim *swim, const struct swim_head *head)
+static void measure_round_trip(struct swim *swim, const struct swim_header *header)
 {
-    struct swim_entry *entry = swim_members_find(swim, head->sender.node_id);
-    if (entry == NULL || entry->timed_ping == 0 || entry->timed_ping != head->number) {
+    struct swim_entry *entry = swim_members_find(swim, header->sender.node_id);
+    if (entry == NULL || entry->timed_ping == 0 || entry->timed_ping != header->sequence) {
         return;
     }
     entry->timed_ping = 0;
@@ -157,15 +161,15 @@ static void measure_round_trip(struct swim *swim, const struct swim_head *head)
                       ROUND_TRIP_PERIOD_US);
 }
 
-void swim_probe_receive_ack(struct swim *swim, const struct swim_head *head)
+void swim_probe_receive_ack(struct swim *swim, const struct swim_header *header)
 {
     struct swim_probe *probe = &swim->probe;
-    measure_round_trip(swim, head);
-    if (!swim_probe_has_number(probe, head->number) ||
-        strcmp(head->node_id, probe->target->member.node_id) != 0) {
-        pass_on(swim, head);
+    measure_round_trip(swim, header);
+    if (!swim_probe_has_sequence(probe, header->sequence) ||
+        strcmp(header->node_id, probe->target->member.node_id) != 0) {
+        forward_ack(swim, header);
         return;
     }
-    swim->namesake_answers = probe->target == swim_name_holder(swim);
+    swim->holder_acked = probe->target == swim_identity_holder(swim);
     probe->target = NULL;
 }

@@ -1,6 +1,6 @@
-/* A member that does not answer is suspected, and has SWIM_SUSPICION_US to refute that (paper,
- * 4.2). */
-#include "group.h"
+/* The suspicion mechanism (SWIM, section 4.2). A member that fails a probe becomes a suspect and is
+ * declared failed unless it refutes the suspicion before the timeout. */
+#include "internal.h"
 
 static void put_state(struct swim *swim, const struct swim_entry *entry, enum swim_state state)
 {
@@ -9,15 +9,15 @@ static void put_state(struct swim *swim, const struct swim_entry *entry, enum sw
     (void)swim_members_put(swim, &member);
 }
 
-void swim_suspicion_begin(struct swim *swim, struct swim_entry *entry)
+void swim_suspicion_start(struct swim *swim, struct swim_entry *entry)
 {
     if (entry->member.state == SWIM_STATE_ALIVE) {
         put_state(swim, entry, SWIM_STATE_SUSPECT);
     }
 }
 
-/* The report is about this process in this incarnation.  With more refutations than were made it is
- * a forgery, and has to be topped all the same. */
+/* Refutes a report about the current incarnation of this process. A refutation count above the
+ * local count must be forged, but it still has to be superseded. */
 void swim_suspicion_refute(struct swim *swim, const struct swim_member *report)
 {
     struct swim_member self = swim->self->member;
@@ -26,7 +26,9 @@ void swim_suspicion_refute(struct swim *swim, const struct swim_member *report)
         return;
     }
     self.refutations = report->refutations + 1;
-    if (self.refutations == 0) { /* there are no more */
+
+    /* If the counter has wrapped around, move to the next incarnation. */
+    if (self.refutations == 0) {
         self.incarnation = ++swim->incarnation;
     }
     (void)swim_members_put(swim, &self);

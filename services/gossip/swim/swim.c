@@ -1,18 +1,16 @@
-/* One step: what a packet or the time changes, and the packets and events that come of it.
- *
- * Everything that happens by time happens at the beginning of a period, but for the call for help
- * when an ack is late. */
-#include "group.h"
+/* The entry points of the state machine. All timers are evaluated at the start of a protocol
+ * period, except for the ack timeout that triggers indirect probes. */
+#include "internal.h"
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-/* A host that comes so late has been stopped or starved, and did not hear answers. */
-#define PAUSE_US      (300 * NK_US_PER_MS)
+/* If a step is this late, the host was paused or starved of CPU and may have missed acks. */
+#define PAUSE_US            (300 * NK_US_PER_MS)
 
-/* What an answer may have of the bytes of its question: the sender's address may be forged, and
- * nobody shall be flooded through this process (RFC 9000, 8.1). */
-#define ANSWER_FACTOR 3
+/* The maximum size of a response relative to its request. The source address may be spoofed, so the
+ * limit prevents amplification attacks (RFC 9000, section 8.1). */
+#define AMPLIFICATION_LIMIT 3
 
 void swim_open(const struct swim_options *options, struct swim **out_swim)
 {
@@ -27,12 +25,12 @@ void swim_open(const struct swim_options *options, struct swim **out_swim)
     swim->advertised = options->advertised;
     swim->first_response_us = nk_max_u64(options->first_response_us, SWIM_PERIOD_US);
     swim->incarnation = options->incarnation;
-    swim->ask_until_us = options->has_seeds ? UINT64_MAX : 0;
+    swim->claim_after_us = options->has_seeds ? UINT64_MAX : 0;
     swim->round = 1;
     swim->next_tick_us = UINT64_MAX;
     nk_prng_init(&swim->prng, options->seed);
-    swim->number_last = (uint32_t)nk_prng_next(&swim->prng);
-    nk_list_init(&swim->news);
+    swim->last_sequence = (uint32_t)nk_prng_next(&swim->prng);
+    nk_list_init(&swim->broadcasts);
     *out_swim = swim;
 }
 
@@ -132,21 +130,21 @@ static void end_step(struct swim *swim, struct swim_output *out_output)
 void swim_tick(struct swim *swim, uint64_t now_us, struct swim_output *out_output)
 {
     begin_step(swim, now_us);
-    if (swim->ask_until_us == UINT64_MAX) {
-        swim->ask_until_us = now_us + swim->first_response_us;
+    if (swim->claim_after_us == UINT64_MAX) {
+        swim->claim_after_us = now_us + swim->first_response_us;
     }
     if (swim->cluster_next != swim->cluster) {
         swim_cluster_join(swim);
     }
     if (now_us >= swim->period_due_us) {
-        swim_probe_end(swim);
+        swim_probe_expire(swim);
         swim_suspicion_expire(swim);
-        swim_name_settle(swim);
+        swim_identity_try_claim(swim);
         swim->period_due_us = now_us + SWIM_PERIOD_US;
-        swim_probe_begin(swim);
-        swim_sync_begin(swim);
+        swim_probe_start(swim);
+        swim_push_pull_start(swim);
     } else {
-        swim_probe_ask_helpers(swim);
+        swim_probe_indirect(swim);
     }
     end_step(swim, out_output);
 }
@@ -155,56 +153,57 @@ void swim_contact(struct swim *swim, const struct nk_endpoint *address, uint64_t
                   struct swim_output *out_output)
 {
     begin_step(swim, now_us);
-    swim_sync_call_address(swim, address);
+    swim_push_pull_contact(swim, address);
     end_step(swim, out_output);
 }
 
-static void learn(struct swim *swim, const struct swim_member *report, bool heard)
+static void apply_report(struct swim *swim, const struct swim_member *report, bool direct)
 {
-    if (swim_cluster_refuses(swim, report, false)) {
+    if (swim_cluster_rejects(swim, report, false)) {
         return;
     }
     if (strcmp(report->node_id, swim->node_id) == 0) {
-        swim_name_reported(swim, report, heard);
+        swim_identity_handle_report(swim, report, direct);
     } else {
-        swim_members_learn(swim, report, heard);
+        swim_members_merge(swim, report, direct);
     }
 }
 
-static void answer(struct swim *swim, const struct swim_head *head, const char *last,
-                   size_t answer_max)
+static void dispatch_packet(struct swim *swim, const struct swim_header *header, const char *last,
+                            size_t response_max)
 {
-    switch (head->type) {
+    switch (header->type) {
     case SWIM_PING:
-        swim_probe_receive_ping(swim, head, answer_max);
+        swim_probe_receive_ping(swim, header, response_max);
         break;
     case SWIM_PING_REQUEST:
-        swim_probe_receive_request(swim, head);
+        swim_probe_receive_request(swim, header);
         break;
     case SWIM_ACK:
-        swim_probe_receive_ack(swim, head);
+        swim_probe_receive_ack(swim, header);
         break;
     case SWIM_SYNC:
-        swim_sync_receive(swim, head, answer_max);
+        swim_push_pull_receive(swim, header, response_max);
         break;
-    case SWIM_SYNC_ANSWER:
-        swim_sync_note_seed(swim, head);
-        swim_sync_receive_answer(swim, head, last);
+    case SWIM_SYNC_RESPONSE:
+        swim_push_pull_record_seed(swim, header);
+        swim_push_pull_receive_response(swim, header, last);
         break;
     }
 }
 
-/* A process of another cluster has called: an answer without members lets it notice that, too. */
-static void tell_cluster(struct swim *swim, const struct swim_head *head)
+/* Sends an empty response to a process from another cluster, so that it also detects the
+ * mismatch. */
+static void send_cluster_mismatch(struct swim *swim, const struct swim_header *header)
 {
     struct swim_writer writer;
-    swim_send(swim, SWIM_SYNC_ANSWER, head->number, "", &head->sender, SWIM_PACKET_BYTES_MAX,
-              &writer);
+    swim_start_packet(swim, SWIM_SYNC_RESPONSE, header->sequence, "", &header->sender,
+                      SWIM_PACKET_BYTES_MAX, &writer);
     swim_packet_end(&writer, false);
 }
 
-static void learn_sender(struct swim *swim, struct swim_member sender,
-                         const struct nk_endpoint *address)
+static void record_sender(struct swim *swim, struct swim_member sender,
+                          const struct nk_endpoint *address)
 {
     const struct swim_entry *known = swim_members_find(swim, sender.node_id);
     if (address == NULL && known != NULL && known->member.incarnation == sender.incarnation) {
@@ -212,65 +211,59 @@ static void learn_sender(struct swim *swim, struct swim_member sender,
     }
     if (address != NULL && sender.state == SWIM_STATE_ALIVE) {
         sender.address = *address;
-        learn(swim, &sender, true);
+        apply_report(swim, &sender, true);
     }
 }
 
 bool swim_read_sender(struct nk_bytes packet, struct swim_member *out_sender)
 {
-    struct swim_head head;
+    struct swim_header header;
     struct nk_reader members;
-    if (!swim_packet_open(packet, &head, &members)) {
+    if (!swim_packet_decode(packet, &header, &members)) {
         return false;
     }
-    *out_sender = head.sender;
+    *out_sender = header.sender;
     return true;
 }
 
-void swim_receive(struct swim *swim, const struct nk_endpoint *from, struct nk_bytes packet,
-                  uint64_t now_us, struct swim_output *out_output)
-{
-    swim_receive_advertised(swim, from, from, packet, now_us, out_output);
-}
-
-void swim_receive_advertised(struct swim *swim, const struct nk_endpoint *from,
-                             const struct nk_endpoint *address, struct nk_bytes packet,
-                             uint64_t now_us, struct swim_output *out_output)
+void swim_receive(struct swim *swim, const struct nk_endpoint *from,
+                  const struct nk_endpoint *address, struct nk_bytes packet, uint64_t now_us,
+                  struct swim_output *out_output)
 {
     begin_step(swim, now_us);
-    struct swim_head head;
+    struct swim_header header;
     struct nk_reader members;
-    bool valid = from->port != 0 && swim_packet_open(packet, &head, &members);
-    head.sender.address = *from;
-    if (valid && head.type == SWIM_SYNC_ANSWER) {
-        swim_cluster_note_seed(swim, &head);
+    bool valid = from->port != 0 && swim_packet_decode(packet, &header, &members);
+    header.sender.address = *from;
+    if (valid && header.type == SWIM_SYNC_RESPONSE) {
+        swim_cluster_record_seed(swim, &header);
     }
     if (!valid) {
         swim->counts.malformed++;
-    } else if (strcmp(head.sender.node_id, swim->node_id) == 0 &&
-               head.sender.incarnation == swim->incarnation) {
-        swim_name_heard_self(swim, &head);
-        if (head.type == SWIM_SYNC) {
-            swim_sync_note_seed(swim, &head);
+    } else if (strcmp(header.sender.node_id, swim->node_id) == 0 &&
+               header.sender.incarnation == swim->incarnation) {
+        swim_identity_handle_own_packet(swim, &header);
+        if (header.type == SWIM_SYNC) {
+            swim_push_pull_record_seed(swim, &header);
         }
-    } else if (swim_cluster_refuses(swim, &head.sender, true)) {
-        if (head.type == SWIM_SYNC) {
-            tell_cluster(swim, &head);
+    } else if (swim_cluster_rejects(swim, &header.sender, true)) {
+        if (header.type == SWIM_SYNC) {
+            send_cluster_mismatch(swim, &header);
         }
     } else {
-        learn_sender(swim, head.sender, address);
+        record_sender(swim, header.sender, address);
         char last[NK_NODE_ID_BYTES_MAX + 1] = "";
         struct swim_member member;
         while (swim_packet_next(&members, &member)) {
-            learn(swim, &member, false);
+            apply_report(swim, &member, false);
             memcpy(last, member.node_id, sizeof last);
         }
-        answer(swim, &head, last, ANSWER_FACTOR * packet.size);
+        dispatch_packet(swim, &header, last, AMPLIFICATION_LIMIT * packet.size);
     }
     end_step(swim, out_output);
 }
 
-/* ---- What is known ---- */
+/* ---- Accessors ---- */
 
 size_t swim_member_count(const struct swim *swim)
 {
@@ -288,15 +281,15 @@ struct nk_endpoint swim_own_ip(const struct swim *swim)
     return swim->own_ip;
 }
 
-bool swim_has_name(const struct swim *swim)
+bool swim_holds_node_id(const struct swim *swim)
 {
     return swim->self != NULL;
 }
 
-const struct swim_member *swim_namesake(const struct swim *swim)
+const struct swim_member *swim_conflict(const struct swim *swim)
 {
-    const struct swim_entry *holder = swim_name_holder(swim);
-    return holder != NULL && swim->namesake_answers ? &holder->member : NULL;
+    const struct swim_entry *holder = swim_identity_holder(swim);
+    return holder != NULL && swim->holder_acked ? &holder->member : NULL;
 }
 
 const struct swim_counts *swim_counts(const struct swim *swim)

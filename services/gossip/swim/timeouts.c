@@ -1,5 +1,5 @@
 /* Derives the timeouts for a member from its round-trip time. README.md has examples. */
-#include "group.h"
+#include "internal.h"
 
 /* A sealed ping to a process that has restarted takes four round trips (common/secret/README.md).
  * The fifth is a reserve. */

@@ -1,4 +1,4 @@
-/* The epoch strictly grows, whatever happens to clocks, processes and disks. */
+/* Tests that the epoch increases strictly despite clock changes, restarts and disk errors. */
 
 #include <criterion/criterion.h>
 
@@ -19,7 +19,7 @@ static void put_ceiling(struct fake_env *fake, const void *data, size_t size)
                  NK_OK);
 }
 
-/* The next epoch, after which the worker has its turn. */
+/* Returns the next epoch and runs the pending worker jobs. */
 static uint64_t next_of(struct fake_env *fake, struct gossip_epoch *epoch, uint64_t wall_ms)
 {
     uint64_t next = gossip_epoch_next(epoch, wall_ms);
@@ -27,7 +27,7 @@ static uint64_t next_of(struct fake_env *fake, struct gossip_epoch *epoch, uint6
     return next;
 }
 
-Test(gossip_epoch, the_next_is_above_the_last_and_not_below_the_clock)
+Test(gossip_epoch, increases_and_follows_the_clock)
 {
     struct fake_env fake;
     fake_env_open(&fake);
@@ -40,9 +40,11 @@ Test(gossip_epoch, the_next_is_above_the_last_and_not_below_the_clock)
         {WALL_MS, WALL_MS << 12},
         {WALL_MS, (WALL_MS << 12) + 1},
         {WALL_MS + 1, (WALL_MS + 1) << 12},
-        {WALL_MS - 1000, ((WALL_MS + 1) << 12) + 1}, /* set back */
+        /* The clock moves backward. */
+        {WALL_MS - 1000, ((WALL_MS + 1) << 12) + 1},
         {0, ((WALL_MS + 1) << 12) + 2},
-        {UINT64_MAX, (EPOCH_MAX >> 13) << 12}, /* as far as it can be told */
+        /* The clock is clamped to its maximum. */
+        {UINT64_MAX, (EPOCH_MAX >> 13) << 12},
         {WALL_MS, ((EPOCH_MAX >> 13) << 12) + 1},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
@@ -52,7 +54,7 @@ Test(gossip_epoch, the_next_is_above_the_last_and_not_below_the_clock)
     fake_env_close(&fake);
 }
 
-Test(gossip_epoch, after_a_restart_it_is_above_all_that_were_given_out)
+Test(gossip_epoch, increases_across_restarts)
 {
     struct fake_env fake;
     fake_env_open(&fake);
@@ -69,7 +71,7 @@ Test(gossip_epoch, after_a_restart_it_is_above_all_that_were_given_out)
     fake_env_close(&fake);
 }
 
-Test(gossip_epoch, a_durable_write_serves_many_changes)
+Test(gossip_epoch, persists_the_ceiling_rarely)
 {
     struct fake_env fake;
     fake_env_open(&fake);
@@ -85,28 +87,28 @@ Test(gossip_epoch, a_durable_write_serves_many_changes)
     fake_env_close(&fake);
 }
 
-Test(gossip_epoch, the_next_epoch_is_above_any_that_was_seen)
+Test(gossip_epoch, exceeds_observed_epochs)
 {
     struct fake_env fake;
     fake_env_open(&fake);
     struct gossip_epoch epoch;
     cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK);
     uint64_t first = next_of(&fake, &epoch, WALL_MS);
-    cr_expect(gossip_epoch_seen(&epoch, first - 1));
+    cr_expect(gossip_epoch_observe(&epoch, first - 1));
     cr_expect_eq(next_of(&fake, &epoch, WALL_MS), first + 1);
-    cr_expect(gossip_epoch_seen(&epoch, first + 1000));
+    cr_expect(gossip_epoch_observe(&epoch, first + 1000));
     cr_expect_eq(next_of(&fake, &epoch, WALL_MS), first + 1001);
     fake_env_close(&fake);
 }
 
-Test(gossip_epoch, changes_wait_until_the_ceiling_is_above_an_epoch_that_was_seen)
+Test(gossip_epoch, delays_changes_until_the_ceiling_is_persisted)
 {
     struct fake_env fake;
     fake_env_open(&fake);
     struct gossip_epoch epoch;
     cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK);
     cr_expect_not(gossip_epoch_awaits_ceiling(&epoch));
-    cr_assert(gossip_epoch_seen(&epoch, epoch.ceiling + 1));
+    cr_assert(gossip_epoch_observe(&epoch, epoch.ceiling + 1));
     cr_expect(gossip_epoch_awaits_ceiling(&epoch));
     fake_env_run_jobs(&fake);
     cr_expect_not(gossip_epoch_awaits_ceiling(&epoch));
@@ -114,7 +116,7 @@ Test(gossip_epoch, changes_wait_until_the_ceiling_is_above_an_epoch_that_was_see
     fake_env_close(&fake);
 }
 
-Test(gossip_epoch, an_impossible_epoch_is_ignored)
+Test(gossip_epoch, ignores_out_of_range_epochs)
 {
     struct fake_env fake;
     fake_env_open(&fake);
@@ -122,18 +124,18 @@ Test(gossip_epoch, an_impossible_epoch_is_ignored)
     cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK);
     static const uint64_t impossible[] = {EPOCH_MAX - CEILING_STEP, EPOCH_MAX, UINT64_MAX};
     for (size_t i = 0; i < NK_COUNT_OF(impossible); i++) {
-        cr_expect(!gossip_epoch_seen(&epoch, impossible[i]), "case %zu", i);
+        cr_expect(!gossip_epoch_observe(&epoch, impossible[i]), "case %zu", i);
     }
     cr_expect_eq(next_of(&fake, &epoch, WALL_MS), WALL_MS << 12);
-    /* The highest that makes sense leaves something that can be opened again. */
-    cr_expect(gossip_epoch_seen(&epoch, EPOCH_MAX - CEILING_STEP - 1));
+    /* The highest valid epoch must leave a ceiling that can be loaded again. */
+    cr_expect(gossip_epoch_observe(&epoch, EPOCH_MAX - CEILING_STEP - 1));
     uint64_t last = next_of(&fake, &epoch, WALL_MS);
     cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK);
     cr_expect_gt(next_of(&fake, &epoch, WALL_MS), last);
     fake_env_close(&fake);
 }
 
-Test(gossip_epoch, what_is_stored_and_no_epoch_is_set_aside_for_one_above_the_clock)
+Test(gossip_epoch, recovers_from_a_corrupt_ceiling)
 {
     static const uint8_t bytes[9] = {0, 0, 0, 0, 0, 0, 0, 0xff, 0};
     uint8_t highest[8];
@@ -143,7 +145,7 @@ Test(gossip_epoch, what_is_stored_and_no_epoch_is_set_aside_for_one_above_the_cl
     const struct {
         const uint8_t *data;
         size_t size;
-        bool guessed;
+        bool estimated;
     } cases[] = {
         {bytes, 0, true}, {bytes, 7, true},    {bytes, 9, true},
         {bytes, 8, true}, {too_high, 8, true}, {highest, 8, false},
@@ -151,26 +153,28 @@ Test(gossip_epoch, what_is_stored_and_no_epoch_is_set_aside_for_one_above_the_cl
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct fake_env fake;
         fake_env_open(&fake);
-        /* An earlier process, as far ahead of the clock as its ceiling allowed. */
+        /* Simulate a previous run, whose epochs may have reached its ceiling. */
         struct gossip_epoch epoch;
         cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK);
         (void)next_of(&fake, &epoch, WALL_MS);
         uint64_t ceiling = epoch.ceiling;
         put_ceiling(&fake, cases[i].data, cases[i].size);
         cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, WALL_MS), NK_OK, "case %zu", i);
-        cr_expect_eq(epoch.guessed, cases[i].guessed, "case %zu", i);
+        cr_expect_eq(epoch.estimated, cases[i].estimated, "case %zu", i);
         uint64_t next = next_of(&fake, &epoch, WALL_MS);
         cr_expect_gt(next, ceiling, "case %zu", i);
-        if (cases[i].guessed) { /* what it gives from then on is kept again */
+
+        /* The corrupt value must have been replaced with a valid ceiling. */
+        if (cases[i].estimated) {
             cr_assert_eq(gossip_epoch_open(&epoch, &fake.env, 0), NK_OK, "case %zu", i);
-            cr_expect(!epoch.guessed, "case %zu", i);
+            cr_expect(!epoch.estimated, "case %zu", i);
             cr_expect_gt(next_of(&fake, &epoch, 0), next, "case %zu", i);
         }
         fake_env_close(&fake);
     }
 }
 
-Test(gossip_epoch, a_failed_read_is_passed_up)
+Test(gossip_epoch, returns_read_errors)
 {
     struct fake_env fake;
     fake_env_open(&fake);
@@ -180,7 +184,7 @@ Test(gossip_epoch, a_failed_read_is_passed_up)
     fake_env_close(&fake);
 }
 
-Test(gossip_epoch, a_failed_write_does_not_stop_it_and_is_tried_again)
+Test(gossip_epoch, retries_failed_writes)
 {
     struct fake_env fake;
     fake_env_open(&fake);

@@ -1,5 +1,4 @@
-/* The role: frames and time in; answers, deltas and snapshots out.  The other processes are played
- * by the test. */
+/* Tests the gossip role through its frames and timers. The test plays the other processes. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -19,13 +18,15 @@ static const struct nk_role_ops *const ops = &gossip_role_ops;
 typedef Norikv__Internal__V1__StateUpdate update_message;
 typedef Norikv__Internal__V1__Registered registered_message;
 
-struct telling_role {
+struct fixture {
     struct fake_env fake;
     void *role;
-    nk_peer peer; /* some other process */
+
+    /* The connection of the process that the test plays. */
+    nk_peer peer;
 };
 
-static void start(struct telling_role *gossip)
+static void start_role(struct fixture *gossip)
 {
     char memory[256];
     struct nk_text reason;
@@ -35,33 +36,33 @@ static void start(struct telling_role *gossip)
     gossip->peer = fake_env_partner(&gossip->fake);
 }
 
-static void open_gossip(struct telling_role *gossip)
+static void open_gossip(struct fixture *gossip)
 {
     fake_env_open(&gossip->fake);
-    start(gossip);
+    start_role(gossip);
 }
 
-static void close_gossip(struct telling_role *gossip)
+static void close_gossip(struct fixture *gossip)
 {
     ops->deinit(&gossip->role);
     fake_env_close(&gossip->fake);
 }
 
-static void restart(struct telling_role *gossip)
+static void restart(struct fixture *gossip)
 {
     ops->deinit(&gossip->role);
     fake_env_restart(&gossip->fake);
-    start(gossip);
+    start_role(gossip);
 }
 
-/* The worker has its turn, too. */
-static void tick(struct telling_role *gossip)
+/* Runs the role and its worker jobs until they are idle. */
+static void tick(struct fixture *gossip)
 {
     fake_env_settle(&gossip->fake, ops, gossip->role);
 }
 
-/* As the loop does while time passes. */
-static void tick_for(struct telling_role *gossip, uint64_t span_ms)
+/* Advances the clock in steps that are short enough not to be mistaken for a pause. */
+static void tick_for(struct fixture *gossip, uint64_t span_ms)
 {
     for (; span_ms > 500; span_ms -= 500) {
         fake_env_advance(&gossip->fake, 500);
@@ -72,19 +73,20 @@ static void tick_for(struct telling_role *gossip, uint64_t span_ms)
 
 static char *text(const char *constant)
 {
-    return (char *)(uintptr_t)constant; /* protobuf-c has no const texts */
+    /* protobuf-c declares its string fields without const. */
+    return (char *)(uintptr_t)constant;
 }
 
-static enum nk_err answered(struct telling_role *gossip)
+static enum nk_err last_response_error(struct fixture *gossip)
 {
-    const registered_message *answer =
+    const registered_message *response =
         (const registered_message *)fake_env_sent(&gossip->fake, NK_FRAME_REGISTERED);
-    cr_assert_not_null(answer);
-    return (enum nk_err)answer->err;
+    cr_assert_not_null(response);
+    return (enum nk_err)response->err;
 }
 
-static enum nk_err send_register(struct telling_role *gossip, const char *role,
-                                 uint64_t incarnation, uint64_t epoch_seen)
+static enum nk_err send_register(struct fixture *gossip, const char *role, uint64_t incarnation,
+                                 uint64_t epoch_seen)
 {
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     member.node_id = text("n1");
@@ -94,11 +96,10 @@ static enum nk_err send_register(struct telling_role *gossip, const char *role,
     message.member = &member;
     message.epoch_seen = epoch_seen;
     fake_env_deliver(ops, gossip->role, gossip->peer, NK_FRAME_REGISTER, &message.base);
-    return answered(gossip);
+    return last_response_error(gossip);
 }
 
-static enum nk_err send_heartbeat(struct telling_role *gossip, uint64_t publisher,
-                                  uint64_t epoch_seen)
+static enum nk_err send_heartbeat(struct fixture *gossip, uint64_t publisher, uint64_t epoch_seen)
 {
     Norikv__Internal__V1__Heartbeat message = NORIKV__INTERNAL__V1__HEARTBEAT__INIT;
     message.node_id = text("n1");
@@ -107,11 +108,11 @@ static enum nk_err send_heartbeat(struct telling_role *gossip, uint64_t publishe
     message.publisher = publisher;
     message.epoch_seen = epoch_seen;
     fake_env_deliver(ops, gossip->role, gossip->peer, NK_FRAME_HEARTBEAT, &message.base);
-    return answered(gossip);
+    return last_response_error(gossip);
 }
 
-/* n1 leads this shard. */
-static void send_report_of(struct telling_role *gossip, uint64_t incarnation, uint32_t number)
+/* Reports n1 as the leader of a shard. */
+static void send_report_of(struct fixture *gossip, uint64_t incarnation, uint32_t number)
 {
     Norikv__Internal__V1__ShardState shard = NORIKV__INTERNAL__V1__SHARD_STATE__INIT;
     Norikv__Internal__V1__ShardState *list[] = {&shard};
@@ -126,18 +127,18 @@ static void send_report_of(struct telling_role *gossip, uint64_t incarnation, ui
     fake_env_deliver(ops, gossip->role, gossip->peer, NK_FRAME_SHARD_REPORT, &message.base);
 }
 
-static void send_report(struct telling_role *gossip, uint64_t incarnation)
+static void send_report(struct fixture *gossip, uint64_t incarnation)
 {
     send_report_of(gossip, incarnation, 3);
 }
 
-static void ask_for_state(struct telling_role *gossip, nk_peer from)
+static void request_snapshot(struct fixture *gossip, nk_peer from)
 {
     Norikv__Internal__V1__StateRequest message = NORIKV__INTERNAL__V1__STATE_REQUEST__INIT;
     fake_env_deliver(ops, gossip->role, from, NK_FRAME_STATE_REQUEST, &message.base);
 }
 
-static const update_message *last_update(struct telling_role *gossip)
+static const update_message *last_update(struct fixture *gossip)
 {
     return (const update_message *)fake_env_sent(&gossip->fake, NK_FRAME_STATE_UPDATE);
 }
@@ -152,20 +153,20 @@ static const Norikv__Internal__V1__Member *member_in(const update_message *updat
     return NULL;
 }
 
-Test(gossip_role, a_process_that_registers_is_answered_at_once_and_told_with_the_tick)
+Test(gossip_role, acknowledges_a_registration_and_publishes_it_on_the_next_tick)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     tick(&gossip);
     uint64_t before = last_update(&gossip)->epoch;
     fake_env_forget_sent(&gossip.fake);
     cr_expect_eq(send_register(&gossip, "gateway", 9, 0), NK_OK);
-    const registered_message *answer =
+    const registered_message *response =
         (const registered_message *)fake_env_sent(&gossip.fake, NK_FRAME_REGISTERED);
-    cr_expect_eq(answer->incarnation, 9);
-    cr_expect_eq(answer->publisher, 1000);
-    cr_expect_eq(answer->lease_ms, GOSSIP_LEASE_MS);
-    cr_expect_str_eq(answer->publish_address, "fake://state");
+    cr_expect_eq(response->incarnation, 9);
+    cr_expect_eq(response->publisher, 1000);
+    cr_expect_eq(response->lease_ms, GOSSIP_LEASE_MS);
+    cr_expect_str_eq(response->publish_address, "fake://state");
     cr_expect_null(last_update(&gossip));
     tick(&gossip);
     const update_message *update = last_update(&gossip);
@@ -175,13 +176,15 @@ Test(gossip_role, a_process_that_registers_is_answered_at_once_and_told_with_the
     cr_expect_eq(update->publisher, 1000);
     cr_assert_not_null(member_in(update, "gateway"));
     cr_expect_eq(member_in(update, "gateway")->incarnation, 9);
-    cr_expect_eq(gossip.fake.frames[gossip.fake.frame_count - 1].to, 0); /* published */
+
+    /* A frame without a destination was published to all subscribers. */
+    cr_expect_eq(gossip.fake.frames[gossip.fake.frame_count - 1].to, 0);
     close_gossip(&gossip);
 }
 
-Test(gossip_role, a_repetition_is_answered_and_not_published)
+Test(gossip_role, does_not_publish_a_duplicate_registration)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     (void)send_register(&gossip, "gateway", 9, 0);
     tick(&gossip);
@@ -192,13 +195,15 @@ Test(gossip_role, a_repetition_is_answered_and_not_published)
     close_gossip(&gossip);
 }
 
-Test(gossip_role, who_asks_gets_the_whole_state_with_what_has_just_changed)
+Test(gossip_role, snapshot_includes_pending_changes)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     (void)send_register(&gossip, "shardhost", 9, 0);
-    ask_for_state(&gossip, gossip.peer);
-    ask_for_state(&gossip, gossip.peer); /* impatient: one answer is enough */
+    request_snapshot(&gossip, gossip.peer);
+
+    /* A repeated request must not produce a second snapshot. */
+    request_snapshot(&gossip, gossip.peer);
     send_report(&gossip, 9);
     tick(&gossip);
     cr_expect_eq(fake_env_sent_count(&gossip.fake, NK_FRAME_STATE_UPDATE), 2);
@@ -211,35 +216,36 @@ Test(gossip_role, who_asks_gets_the_whole_state_with_what_has_just_changed)
     close_gossip(&gossip);
 }
 
-/* 200 shards in 200 ms: the first is told at once, the others at most every 100 ms. */
-Test(gossip_role, many_shards_that_change_are_few_updates)
+/* Reports 200 shards in 200 ms. The first is published immediately, and the rest every 100 ms. */
+Test(gossip_role, batches_shard_changes)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     (void)send_register(&gossip, "shardhost", 9, 0);
     tick(&gossip);
     fake_env_forget_sent(&gossip.fake);
-    size_t told = 0;
+    size_t published = 0;
     for (uint32_t shard = 0; shard < 200; shard++) {
         send_report_of(&gossip, 9, shard);
         tick(&gossip);
         size_t updates = fake_env_sent_count(&gossip.fake, NK_FRAME_STATE_UPDATE);
         cr_expect_eq(updates, 1 + shard / 100, "shard %u", shard);
-        told += updates > 0 && shard % 100 == 0 ? last_update(&gossip)->n_shards : 0;
+        published += updates > 0 && shard % 100 == 0 ? last_update(&gossip)->n_shards : 0;
         fake_env_advance(&gossip.fake, 1);
     }
-    cr_expect_eq(told, 101);
-    (void)send_register(&gossip, "gateway", 9,
-                        0); /* a member does not wait, and takes them along */
+    cr_expect_eq(published, 101);
+
+    /* A membership change is published immediately, along with the pending shards. */
+    (void)send_register(&gossip, "gateway", 9, 0);
     tick(&gossip);
     cr_expect_eq(last_update(&gossip)->n_shards, 99);
     cr_expect_not_null(member_in(last_update(&gossip), "gateway"));
     close_gossip(&gossip);
 }
 
-Test(gossip_role, a_process_whose_lease_ends_has_failed_and_leads_nothing)
+Test(gossip_role, lease_expiry_fails_the_process_and_clears_its_leaders)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     (void)send_register(&gossip, "shardhost", 9, 0);
     send_report(&gossip, 9);
@@ -271,9 +277,9 @@ Test(gossip_role, a_process_whose_lease_ends_has_failed_and_leads_nothing)
     close_gossip(&gossip);
 }
 
-Test(gossip_role, after_a_pause_the_heartbeats_that_wait_are_read_first)
+Test(gossip_role, extends_leases_after_a_pause)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     (void)send_register(&gossip, "shardhost", 9, 0);
     tick(&gossip);
@@ -289,9 +295,9 @@ Test(gossip_role, after_a_pause_the_heartbeats_that_wait_are_read_first)
     close_gossip(&gossip);
 }
 
-Test(gossip_role, a_failed_process_is_forgotten_later_also_after_a_restart)
+Test(gossip_role, removed_process_stays_removed_after_a_restart)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     (void)send_register(&gossip, "gateway", 9, 0);
     tick(&gossip);
@@ -305,23 +311,23 @@ Test(gossip_role, a_failed_process_is_forgotten_later_also_after_a_restart)
     cr_assert_eq(update->n_removed, 1);
     cr_expect_str_eq(update->removed[0]->role, "gateway");
     restart(&gossip);
-    ask_for_state(&gossip, gossip.peer);
+    request_snapshot(&gossip, gossip.peer);
     tick(&gossip);
     cr_expect_null(member_in(last_update(&gossip), "gateway"));
     close_gossip(&gossip);
 }
 
-Test(gossip_role, only_who_is_registered_keeps_a_lease_and_may_report)
+Test(gossip_role, rejects_heartbeats_and_reports_from_unregistered_processes)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     cr_expect_eq(send_heartbeat(&gossip, 1000, 0), NK_NOT_FOUND);
     send_report(&gossip, 9);
     cr_expect_eq(fake_env_metric(&gossip.fake, DROPPED), 1);
     (void)send_register(&gossip, "shardhost", 9, 0);
     cr_expect_eq(send_heartbeat(&gossip, 1000, 0), NK_OK);
-    cr_expect_eq(send_heartbeat(&gossip, 999, 0),
-                 NK_NOT_FOUND); /* meant for an earlier incarnation */
+    /* This heartbeat is addressed to a previous incarnation of gossip. */
+    cr_expect_eq(send_heartbeat(&gossip, 999, 0), NK_NOT_FOUND);
     send_report(&gossip, 8);
     cr_expect_eq(fake_env_metric(&gossip.fake, DROPPED), 2);
     tick(&gossip);
@@ -329,20 +335,22 @@ Test(gossip_role, only_who_is_registered_keeps_a_lease_and_may_report)
     close_gossip(&gossip);
 }
 
-Test(gossip_role, the_older_of_two_processes_is_refused)
+Test(gossip_role, rejects_an_older_incarnation)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     cr_expect_eq(send_register(&gossip, "shardhost", 9, 0), NK_OK);
     cr_expect_eq(send_register(&gossip, "shardhost", 8, 0), NK_CONFLICT);
     cr_expect_eq(send_register(&gossip, "shardhost", 10, 0), NK_OK);
-    cr_expect_eq(send_heartbeat(&gossip, 1000, 0), NK_CONFLICT); /* of incarnation 9 */
+
+    /* The heartbeat carries incarnation 9, which has been replaced. */
+    cr_expect_eq(send_heartbeat(&gossip, 1000, 0), NK_CONFLICT);
     close_gossip(&gossip);
 }
 
-Test(gossip_role, the_epoch_grows_over_restarts_even_when_the_clock_goes_back)
+Test(gossip_role, epoch_increases_across_restarts_when_the_clock_moves_backward)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     uint64_t last = 0;
     for (size_t run = 0; run < 5; run++) {
@@ -356,10 +364,10 @@ Test(gossip_role, the_epoch_grows_over_restarts_even_when_the_clock_goes_back)
     close_gossip(&gossip);
 }
 
-Test(gossip_role, the_next_epoch_is_above_any_that_was_seen)
+Test(gossip_role, epoch_exceeds_observed_epochs)
 {
     for (size_t by_heartbeat = 0; by_heartbeat < 2; by_heartbeat++) {
-        struct telling_role gossip;
+        struct fixture gossip;
         open_gossip(&gossip);
         (void)send_register(&gossip, "shardhost", 9, 0);
         tick(&gossip);
@@ -374,7 +382,9 @@ Test(gossip_role, the_next_epoch_is_above_any_that_was_seen)
         cr_assert_not_null(last_update(&gossip), "case %zu", by_heartbeat);
         cr_expect_gt(last_update(&gossip)->epoch, seen, "case %zu", by_heartbeat);
         fake_env_forget_sent(&gossip.fake);
-        (void)send_heartbeat(&gossip, 1000, UINT64_MAX); /* impossible */
+
+        /* An out-of-range epoch is dropped. */
+        (void)send_heartbeat(&gossip, 1000, UINT64_MAX);
         tick(&gossip);
         cr_expect_null(last_update(&gossip), "case %zu", by_heartbeat);
         cr_expect_eq(fake_env_metric(&gossip.fake, DROPPED), 1);
@@ -382,20 +392,20 @@ Test(gossip_role, the_next_epoch_is_above_any_that_was_seen)
     }
 }
 
-/* A state without the leaders would remove them from the tables of all processes. */
-Test(gossip_role, after_a_restart_it_holds_back_until_the_shardhosts_have_reported)
+/* Publishing a view without leaders would remove them from every routing table. */
+Test(gossip_role, waits_for_shard_reports_after_a_restart)
 {
-    for (size_t comes = 0; comes < 2; comes++) {
-        struct telling_role gossip;
+    for (size_t reconnects = 0; reconnects < 2; reconnects++) {
+        struct fixture gossip;
         open_gossip(&gossip);
         (void)send_register(&gossip, "shardhost", 9, 0);
         send_report(&gossip, 9);
         tick(&gossip);
         restart(&gossip);
-        ask_for_state(&gossip, gossip.peer);
+        request_snapshot(&gossip, gossip.peer);
         tick(&gossip);
         cr_expect_null(last_update(&gossip));
-        if (comes == 1) {
+        if (reconnects == 1) {
             (void)send_register(&gossip, "shardhost", 9, 0);
             tick(&gossip);
             cr_expect_null(last_update(&gossip));
@@ -408,28 +418,28 @@ Test(gossip_role, after_a_restart_it_holds_back_until_the_shardhosts_have_report
         }
         tick(&gossip);
         const update_message *update = last_update(&gossip);
-        cr_assert_not_null(update, "case %zu", comes);
+        cr_assert_not_null(update, "case %zu", reconnects);
         cr_expect(update->snapshot);
-        cr_expect_eq(update->n_shards, comes, "case %zu", comes);
+        cr_expect_eq(update->n_shards, reconnects, "case %zu", reconnects);
         cr_expect_not_null(member_in(update, "shardhost"));
         close_gossip(&gossip);
     }
 }
 
-Test(gossip_role, it_publishes_at_once_if_it_knows_no_shardhost)
+Test(gossip_role, publishes_immediately_without_known_shardhosts)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
-    ask_for_state(&gossip, gossip.peer);
+    request_snapshot(&gossip, gossip.peer);
     tick(&gossip);
     cr_assert_not_null(last_update(&gossip));
     cr_expect(last_update(&gossip)->snapshot);
     close_gossip(&gossip);
 }
 
-Test(gossip_role, frames_that_make_no_sense_are_counted_and_change_nothing)
+Test(gossip_role, drops_and_counts_invalid_frames)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     tick(&gossip);
     fake_env_forget_sent(&gossip.fake);
@@ -450,25 +460,27 @@ Test(gossip_role, frames_that_make_no_sense_are_counted_and_change_nothing)
     close_gossip(&gossip);
 }
 
-Test(gossip_role, who_waits_for_the_state_is_bounded)
+Test(gossip_role, limits_pending_snapshot_requests)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     for (nk_peer peer = 1000; peer < 1000 + NK_PEERS_MAX; peer++) {
-        ask_for_state(&gossip, peer);
+        request_snapshot(&gossip, peer);
     }
     cr_expect_eq(fake_env_metric(&gossip.fake, DROPPED), 0);
-    ask_for_state(&gossip, 999);
+    request_snapshot(&gossip, 999);
     cr_expect_eq(fake_env_metric(&gossip.fake, DROPPED), 1);
-    tick(&gossip); /* none of them is there to receive it */
-    ask_for_state(&gossip, 999);
+
+    /* The tick empties the queue even though the peers are not connected. */
+    tick(&gossip);
+    request_snapshot(&gossip, 999);
     cr_expect_eq(fake_env_metric(&gossip.fake, DROPPED), 1);
     close_gossip(&gossip);
 }
 
-Test(gossip_role, the_pages_say_what_was_published)
+Test(gossip_role, json_pages_show_the_published_view)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     (void)send_register(&gossip, "shardhost", 9, 0);
     send_report(&gossip, 9);
@@ -487,7 +499,7 @@ Test(gossip_role, the_pages_say_what_was_published)
     close_gossip(&gossip);
 }
 
-Test(gossip_role, what_it_remembers_must_be_readable_to_start)
+Test(gossip_role, fails_to_start_if_metadata_is_unreadable)
 {
     static const struct {
         enum fake_env_call call;
@@ -506,14 +518,14 @@ Test(gossip_role, what_it_remembers_must_be_readable_to_start)
         void *role = &fake;
         cr_expect_eq(ops->init(&fake.context, &role, &reason), cases[i].err, "case %zu", i);
         cr_expect_null(role, "case %zu", i);
-        cr_expect_not_null(strstr(memory, "saved state cannot be read"), "case %zu", i);
+        cr_expect_not_null(strstr(memory, "failed to read the saved gossip state"), "case %zu", i);
         fake_env_close(&fake);
     }
 }
 
-Test(gossip_role, a_saved_registration_that_is_not_readable_is_skipped)
+Test(gossip_role, skips_a_corrupt_saved_registration)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     (void)send_register(&gossip, "gateway", 9, 0);
     tick(&gossip);
@@ -523,20 +535,20 @@ Test(gossip_role, a_saved_registration_that_is_not_readable_is_skipped)
                  NK_OK);
     restart(&gossip);
     cr_expect_eq(gossip.fake.log_counts[NK_LOG_WARN], 1);
-    ask_for_state(&gossip, gossip.peer);
+    request_snapshot(&gossip, gossip.peer);
     tick(&gossip);
     cr_expect_not_null(member_in(last_update(&gossip), "gateway"));
     cr_expect_null(member_in(last_update(&gossip), "admin"));
     close_gossip(&gossip);
 }
 
-Test(gossip_role, a_saved_epoch_that_is_not_readable_is_set_aside_for_a_higher_one)
+Test(gossip_role, replaces_a_corrupt_saved_epoch)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     (void)send_register(&gossip, "gateway", 9, 0);
     tick(&gossip);
-    ask_for_state(&gossip, gossip.peer);
+    request_snapshot(&gossip, gossip.peer);
     tick(&gossip);
     uint64_t before = last_update(&gossip)->epoch;
     const struct nk_meta *meta = &gossip.fake.env.meta;
@@ -548,22 +560,24 @@ Test(gossip_role, a_saved_epoch_that_is_not_readable_is_set_aside_for_a_higher_o
     cr_expect_not_null(strstr(gossip.fake.log_message, "epoch"), "%s", gossip.fake.log_message);
     (void)send_register(&gossip, "gateway", 9, 0);
     tick(&gossip);
-    ask_for_state(&gossip, gossip.peer);
+    request_snapshot(&gossip, gossip.peer);
     tick(&gossip);
     cr_expect_gt(last_update(&gossip)->epoch, before);
     close_gossip(&gossip);
 }
 
-Test(gossip_role, the_loop_does_not_wait_for_the_disk)
+Test(gossip_role, writes_metadata_off_the_event_loop)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     uint64_t by_loop = gossip.fake.loop_calls[FAKE_ENV_META_PUT];
     uint64_t puts = gossip.fake.calls[FAKE_ENV_META_PUT];
     for (uint64_t incarnation = 9; incarnation < 12; incarnation++) {
         cr_expect_eq(send_register(&gossip, "gateway", incarnation, 0), NK_OK);
         tick(&gossip);
-        tick_for(&gossip, 600000); /* past the promised epochs, and until it is forgotten */
+
+        /* Advance past the epoch ceiling and the retention time of the failed process. */
+        tick_for(&gossip, 600000);
         tick(&gossip);
     }
     cr_expect_geq(gossip.fake.calls[FAKE_ENV_META_PUT], puts + 6);
@@ -573,11 +587,11 @@ Test(gossip_role, the_loop_does_not_wait_for_the_disk)
     close_gossip(&gossip);
 }
 
-/* A view that stands still is worse than one that may have to be told again after a restart. */
-Test(gossip_role, whatever_write_fails_it_goes_on_telling)
+/* A stale view is worse than the risk of repeating an epoch after a restart. */
+Test(gossip_role, keeps_publishing_after_write_errors)
 {
     for (uint64_t nth = 1; nth <= 4; nth++) {
-        struct telling_role gossip;
+        struct fixture gossip;
         open_gossip(&gossip);
         fake_env_fail_from(&gossip.fake, FAKE_ENV_META_PUT, nth, NK_NO_SPACE);
         fake_env_fail(&gossip.fake, FAKE_ENV_META_REMOVE, 1, NK_IO);
@@ -587,7 +601,9 @@ Test(gossip_role, whatever_write_fails_it_goes_on_telling)
             tick(&gossip);
             cr_assert_not_null(member_in(last_update(&gossip), "gateway"));
             cr_expect_eq(member_in(last_update(&gossip), "gateway")->incarnation, incarnation);
-            fake_env_advance(&gossip.fake, 70000); /* past the promised epochs */
+
+            /* Advance past the epoch ceiling. */
+            fake_env_advance(&gossip.fake, 70000);
             tick(&gossip);
         }
         cr_expect_gt(gossip.fake.log_counts[NK_LOG_WARN], 0, "write %llu", (unsigned long long)nth);
@@ -600,10 +616,10 @@ Test(gossip_role, whatever_write_fails_it_goes_on_telling)
     }
 }
 
-/* Who does not get an answer or a snapshot asks again. */
-Test(gossip_role, a_frame_that_cannot_be_handed_over_harms_nothing)
+/* A process that receives no response or snapshot repeats its request. */
+Test(gossip_role, tolerates_send_errors)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     fake_env_fail(&gossip.fake, FAKE_ENV_NET_SEND, 1, NK_BUSY);
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
@@ -615,19 +631,19 @@ Test(gossip_role, a_frame_that_cannot_be_handed_over_harms_nothing)
     fake_env_deliver(ops, gossip.role, gossip.peer, NK_FRAME_REGISTER, &message.base);
     cr_expect_eq(fake_env_sent_count(&gossip.fake, NK_FRAME_REGISTERED), 0);
     cr_expect_eq(send_register(&gossip, "gateway", 9, 0), NK_OK);
-    ask_for_state(&gossip, gossip.peer);
+    request_snapshot(&gossip, gossip.peer);
     fake_env_fail(&gossip.fake, FAKE_ENV_NET_SEND, 1, NK_UNAVAILABLE);
     tick(&gossip);
     cr_expect(!last_update(&gossip)->snapshot);
-    ask_for_state(&gossip, gossip.peer);
+    request_snapshot(&gossip, gossip.peer);
     tick(&gossip);
     cr_expect(last_update(&gossip)->snapshot);
     close_gossip(&gossip);
 }
 
-Test(gossip_role, a_stop_is_done_at_once_and_shows)
+Test(gossip_role, stops_immediately_and_reports_not_ready)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     tick(&gossip);
     const char *reason;
@@ -640,20 +656,25 @@ Test(gossip_role, a_stop_is_done_at_once_and_shows)
     close_gossip(&gossip);
 }
 
-struct numbered {
+struct report_case {
     uint64_t sequence;
     bool first_of_all;
-    uint64_t told; /* by the heartbeat after it */
-    bool missing;  /* says the answer */
+
+    /* The number of reports according to the following heartbeat. */
+    uint64_t reports;
+
+    /* The expected value of report_missing in the response. */
+    bool missing;
 };
 
-Test(gossip_role, a_report_that_got_lost_is_missed_until_everything_was_reported)
+Test(gossip_role, flags_a_lost_report_until_a_full_report_arrives)
 {
-    static const struct numbered cases[] = {
-        {1, true, 1, false}, {2, false, 2, false}, {3, false, 4, true}, /* 4 has not come */
-        {5, false, 5, true}, {6, false, 6, true},  {7, true, 7, false}, {8, false, 8, false},
+    static const struct report_case cases[] = {
+        /* Report 4 is lost. */
+        {1, true, 1, false}, {2, false, 2, false}, {3, false, 4, true},  {5, false, 5, true},
+        {6, false, 6, true}, {7, true, 7, false},  {8, false, 8, false},
     };
-    struct telling_role gossip;
+    struct fixture gossip;
     open_gossip(&gossip);
     cr_assert_eq(send_register(&gossip, "shardhost", 9, 0), NK_OK);
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
@@ -668,34 +689,36 @@ Test(gossip_role, a_report_that_got_lost_is_missed_until_everything_was_reported
         beat.role = text("shardhost");
         beat.incarnation = 9;
         beat.publisher = gossip.fake.context.incarnation;
-        beat.reports = cases[i].told;
+        beat.reports = cases[i].reports;
         fake_env_deliver(ops, gossip.role, gossip.peer, NK_FRAME_HEARTBEAT, &beat.base);
-        cr_assert_eq(answered(&gossip), NK_OK, "case %zu", i);
-        const registered_message *answer =
+        cr_assert_eq(last_response_error(&gossip), NK_OK, "case %zu", i);
+        const registered_message *response =
             (const registered_message *)fake_env_sent(&gossip.fake, NK_FRAME_REGISTERED);
-        cr_expect_eq(answer->report_missing, cases[i].missing, "case %zu", i);
+        cr_expect_eq(response->report_missing, cases[i].missing, "case %zu", i);
     }
     close_gossip(&gossip);
 }
 
-static bool is_healthy(struct telling_role *gossip)
+static bool is_healthy(struct fixture *gossip)
 {
     return nk_health_status(gossip->fake.context.health) == NK_HEALTHY;
 }
 
-Test(gossip_role, an_epoch_that_could_not_be_saved_is_saved_when_it_can_be)
+Test(gossip_role, retries_saving_the_epoch)
 {
-    struct telling_role gossip;
+    struct fixture gossip;
     fake_env_open(&gossip.fake);
     fake_env_fail_from(&gossip.fake, FAKE_ENV_META_PUT, 1, NK_NO_SPACE);
-    start(&gossip);
+    start_role(&gossip);
     tick(&gossip);
     cr_expect(!is_healthy(&gossip));
     fake_env_advance(&gossip.fake, 1100);
     tick(&gossip);
     cr_expect(!is_healthy(&gossip));
     fake_env_mend(&gossip.fake, FAKE_ENV_META_PUT);
-    fake_env_advance(&gossip.fake, 1100); /* nothing changes meanwhile */
+
+    /* The write must be retried even though the view does not change. */
+    fake_env_advance(&gossip.fake, 1100);
     tick(&gossip);
     cr_expect(is_healthy(&gossip));
     close_gossip(&gossip);

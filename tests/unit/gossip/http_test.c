@@ -1,4 +1,4 @@
-/* The two pages of gossip, as its HTTP routes. */
+/* Tests the /meta/cluster and /meta/targets routes. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -8,10 +8,10 @@
 
 TestSuite(gossip_http, .timeout = 10);
 
-/* An exchange whose answer is kept. */
-struct asking {
+/* An HTTP exchange that records its response. */
+struct recorder {
     struct nk_http_exchange exchange;
-    size_t answered;
+    size_t response_count;
     unsigned status;
     char content_type[64];
     char allow[32];
@@ -29,11 +29,12 @@ static struct nk_bytes header(struct nk_http_exchange *exchange, const char *nam
 
 static void answer(struct nk_http_exchange *exchange, const struct nk_http_answer *answer)
 {
-    struct asking *asking = NK_CONTAINER_OF(exchange, struct asking, exchange);
-    asking->answered++;
-    asking->status = answer->status;
-    (void)snprintf(asking->content_type, sizeof asking->content_type, "%s", answer->content_type);
-    (void)snprintf(asking->body, sizeof asking->body, "%.*s", (int)answer->body.size,
+    struct recorder *recorder = NK_CONTAINER_OF(exchange, struct recorder, exchange);
+    recorder->response_count++;
+    recorder->status = answer->status;
+    (void)snprintf(recorder->content_type, sizeof recorder->content_type, "%s",
+                   answer->content_type);
+    (void)snprintf(recorder->body, sizeof recorder->body, "%.*s", (int)answer->body.size,
                    (const char *)answer->body.data);
 }
 
@@ -41,103 +42,106 @@ static void answer_error(struct nk_http_exchange *exchange, unsigned status, con
                          const char *message, const struct nk_http_field *fields,
                          size_t field_count)
 {
-    struct asking *asking = NK_CONTAINER_OF(exchange, struct asking, exchange);
+    struct recorder *recorder = NK_CONTAINER_OF(exchange, struct recorder, exchange);
     (void)message;
-    asking->answered++;
-    asking->status = status;
-    (void)snprintf(asking->body, sizeof asking->body, "%s", code);
+    recorder->response_count++;
+    recorder->status = status;
+    (void)snprintf(recorder->body, sizeof recorder->body, "%s", code);
     if (field_count == 1 && strcmp(fields[0].name, "Allow") == 0) {
-        (void)snprintf(asking->allow, sizeof asking->allow, "%s", fields[0].value);
+        (void)snprintf(recorder->allow, sizeof recorder->allow, "%s", fields[0].value);
     }
 }
 
 static const struct nk_http_exchange_ops exchange_ops = {
     .header = header, .answer = answer, .answer_error = answer_error};
 
-static struct asking ask(const char *method, const char *path)
+static struct recorder make_request(const char *method, const char *path)
 {
-    return (struct asking){
+    return (struct recorder){
         .exchange = {.ops = &exchange_ops, .method = method, .path = path, .query = ""}};
 }
 
-struct serving {
+struct server {
     struct fake_env fake;
     void *role;
     struct nk_http_handler handler;
 };
 
-static void open_serving(struct serving *serving)
+static void open_server(struct server *server)
 {
-    fake_env_open(&serving->fake);
+    fake_env_open(&server->fake);
     char memory[128];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    cr_assert_eq(gossip_role_ops.init(&serving->fake.context, &serving->role, &reason), NK_OK);
-    (void)gossip_role_ops.tick(serving->role);
-    serving->handler = gossip_http_handler(serving->role);
+    cr_assert_eq(gossip_role_ops.init(&server->fake.context, &server->role, &reason), NK_OK);
+    (void)gossip_role_ops.tick(server->role);
+    server->handler = gossip_http_handler(server->role);
 }
 
-static void close_serving(struct serving *serving)
+static void close_server(struct server *server)
 {
-    gossip_role_ops.deinit(&serving->role);
-    fake_env_close(&serving->fake);
+    gossip_role_ops.deinit(&server->role);
+    fake_env_close(&server->fake);
 }
 
-Test(gossip_http, each_page_is_answered_at_once_as_json)
+Test(gossip_http, serves_json_pages)
 {
     static const struct {
         const char *method;
         const char *path;
-        const char *body; /* begins with it */
+
+        /* The expected prefix of the body. */
+        const char *body;
     } cases[] = {
         {"GET", "/meta/cluster", "{\"epoch\":"},
-        {"HEAD", "/meta/cluster", "{\"epoch\":"}, /* its size is told */
+        /* The handler produces a body for HEAD too, because the response includes its size. */
+        {"HEAD", "/meta/cluster", "{\"epoch\":"},
         {"GET", "/meta/targets", "[{\"targets\":[\"localhost:8080\"]"},
     };
-    struct serving serving;
-    open_serving(&serving);
+    struct server server;
+    open_server(&server);
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct asking asking = ask(cases[i].method, cases[i].path);
+        struct recorder recorder = make_request(cases[i].method, cases[i].path);
         size_t body_max = 0;
-        cr_expect(serving.handler.begin(serving.handler.ctx, &asking.exchange, &body_max));
-        cr_expect_eq(asking.answered, 1, "case %zu", i);
-        cr_expect_eq(asking.status, 200, "case %zu", i);
-        cr_expect_str_eq(asking.content_type, "application/json", "case %zu", i);
-        cr_expect_eq(strncmp(asking.body, cases[i].body, strlen(cases[i].body)), 0, "case %zu: %s",
-                     i, asking.body);
+        cr_expect(server.handler.begin(server.handler.ctx, &recorder.exchange, &body_max));
+        cr_expect_eq(recorder.response_count, 1, "case %zu", i);
+        cr_expect_eq(recorder.status, 200, "case %zu", i);
+        cr_expect_str_eq(recorder.content_type, "application/json", "case %zu", i);
+        cr_expect_eq(strncmp(recorder.body, cases[i].body, strlen(cases[i].body)), 0,
+                     "case %zu: %s", i, recorder.body);
     }
-    close_serving(&serving);
+    close_server(&server);
 }
 
-Test(gossip_http, another_method_is_told_which_there_are)
+Test(gossip_http, rejects_unsupported_methods)
 {
     static const char *const methods[] = {"PUT", "POST", "DELETE", "get", ""};
-    struct serving serving;
-    open_serving(&serving);
+    struct server server;
+    open_server(&server);
     for (size_t i = 0; i < NK_COUNT_OF(methods); i++) {
-        struct asking asking = ask(methods[i], "/meta/targets");
+        struct recorder recorder = make_request(methods[i], "/meta/targets");
         size_t body_max = 0;
-        cr_expect(serving.handler.begin(serving.handler.ctx, &asking.exchange, &body_max));
-        cr_expect_eq(asking.answered, 1, "case %zu", i);
-        cr_expect_eq(asking.status, 405, "case %zu", i);
-        cr_expect_str_eq(asking.allow, "GET, HEAD", "case %zu", i);
+        cr_expect(server.handler.begin(server.handler.ctx, &recorder.exchange, &body_max));
+        cr_expect_eq(recorder.response_count, 1, "case %zu", i);
+        cr_expect_eq(recorder.status, 405, "case %zu", i);
+        cr_expect_str_eq(recorder.allow, "GET, HEAD", "case %zu", i);
         cr_expect_eq(body_max, 0, "case %zu", i);
     }
-    close_serving(&serving);
+    close_server(&server);
 }
 
-Test(gossip_http, other_paths_are_not_taken)
+Test(gossip_http, ignores_other_paths)
 {
     static const char *const paths[] = {
         "/", "/meta", "/meta/cluster/", "/meta/clusters", "/Meta/cluster", "/metrics"};
-    struct serving serving;
-    open_serving(&serving);
+    struct server server;
+    open_server(&server);
     for (size_t i = 0; i < NK_COUNT_OF(paths); i++) {
-        struct asking asking = ask("GET", paths[i]);
+        struct recorder recorder = make_request("GET", paths[i]);
         size_t body_max = 0;
-        cr_expect(!serving.handler.begin(serving.handler.ctx, &asking.exchange, &body_max),
+        cr_expect(!server.handler.begin(server.handler.ctx, &recorder.exchange, &body_max),
                   "case %zu", i);
-        cr_expect_eq(asking.answered, 0, "case %zu", i);
+        cr_expect_eq(recorder.response_count, 0, "case %zu", i);
     }
-    close_serving(&serving);
+    close_server(&server);
 }

@@ -1,5 +1,5 @@
-/* Gossip processes of several nodes: frames and datagrams pass between whole roles.  The shardhosts
- * that are registered with them are played by the test. */
+/* Tests several gossip roles that exchange frames and datagrams in memory. The test plays the
+ * shardhosts that register with them. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -34,14 +34,28 @@ struct node {
     size_t number;
     char node_id[8];
     struct fake_env fake;
-    void *role;               /* NULL: it does not run */
-    nk_peer partners[NODES];  /* a link of another node to this one; 0: none was used yet */
-    nk_peer asker;            /* a process of this node that wants the whole state */
-    uint64_t shardhost;       /* incarnation of the one that registers here; 0: none */
-    uint8_t data;             /* of that shardhost: its store id */
-    uint8_t cluster_id[16];   /* of that shardhost */
-    bool shardhost_elsewhere; /* it registers with the next node */
-    uint32_t led_shards;      /* [0, led_shards) lead, in term `term` */
+
+    /* NULL while the node is stopped. */
+    void *role;
+
+    /* The incoming link from each other node, or 0 if it has not been used yet. */
+    nk_peer incoming_links[NODES];
+
+    /* The connection of the local processes that the test plays. */
+    nk_peer client;
+
+    /* The incarnation of the node's shardhost, or 0 if it has no shardhost. */
+    uint64_t shardhost;
+
+    /* The store ID and the cluster ID of the shardhost. */
+    uint8_t data;
+    uint8_t cluster_id[16];
+
+    /* If set, the shardhost registers with the next node. */
+    bool shardhost_elsewhere;
+
+    /* The shardhost leads shards [0, led_shards) in `term`. */
+    uint32_t led_shards;
     uint64_t term;
     bool looking_up;
     struct datagram datagrams[DATAGRAMS_MAX];
@@ -50,10 +64,16 @@ struct node {
 
 struct cluster {
     struct node nodes[NODES];
-    bool cut;           /* nothing passes between node 0 and the others */
-    size_t frames_lost; /* of those that follow, so many updates between nodes are lost */
+
+    /* If set, node 0 is isolated from the other nodes. */
+    bool partitioned;
+
+    /* The number of upcoming state updates between nodes to drop. */
+    size_t frames_lost;
     const char *seed;
-    bool seed_known; /* its name has an address */
+
+    /* Whether the seed name resolves. */
+    bool seed_known;
 };
 
 /* ---- Datagrams ---- */
@@ -67,7 +87,7 @@ static struct nk_endpoint address_of(size_t node)
 
 static bool connected(const struct cluster *cluster, size_t a, size_t b)
 {
-    return !cluster->cut || (a == 0) == (b == 0);
+    return !cluster->partitioned || (a == 0) == (b == 0);
 }
 
 static void udp_send(void *ctx, const struct nk_endpoint *to, struct nk_bytes datagram)
@@ -110,7 +130,7 @@ static enum nk_err udp_look_up(void *ctx, const char *const *addresses, size_t c
     return NK_OK;
 }
 
-/* The seed is the first node. */
+/* Resolves the seed name to the first node. */
 static bool udp_found(void *ctx, struct nk_endpoint *out_endpoints, size_t capacity,
                       size_t *out_count)
 {
@@ -137,8 +157,8 @@ static void bus_of(size_t node, char *out_address)
     (void)sprintf(out_address, "tcp://10.0.0.%zu:%d", node + 1, BUS_PORT);
 }
 
-static void hand_over(struct cluster *cluster, size_t from, size_t to, nk_peer by,
-                      const struct fake_env_frame *frame)
+static void deliver_frame(struct cluster *cluster, size_t from, size_t to, nk_peer by,
+                          const struct fake_env_frame *frame)
 {
     const struct node *receiver = &cluster->nodes[to];
     if (frame->type == NK_FRAME_STATE_UPDATE && cluster->frames_lost > 0) {
@@ -148,23 +168,25 @@ static void hand_over(struct cluster *cluster, size_t from, size_t to, nk_peer b
     }
 }
 
-/* A frame goes to another node over a link of this one, or back over a link of that one. */
-static void pass_on(struct node *node, const struct fake_env_frame *frame)
+/* Routes a frame to another node, over either an outgoing or an incoming link. */
+static void route_frame(struct node *node, const struct fake_env_frame *frame)
 {
     struct cluster *cluster = node->cluster;
     for (size_t other = 0; other < NODES && frame->to != 0; other++) {
-        char there[32];
-        char here[32];
-        bus_of(other, there);
-        bus_of(node->number, here);
+        char remote_bus[32];
+        char local_bus[32];
+        bus_of(other, remote_bus);
+        bus_of(node->number, local_bus);
         struct node *receiver = &cluster->nodes[other];
-        if (strcmp(fake_env_address(&node->fake, frame->to), there) == 0) {
-            if (receiver->partners[node->number] == 0) {
-                receiver->partners[node->number] = fake_env_partner(&receiver->fake);
+        if (strcmp(fake_env_address(&node->fake, frame->to), remote_bus) == 0) {
+            if (receiver->incoming_links[node->number] == 0) {
+                receiver->incoming_links[node->number] = fake_env_partner(&receiver->fake);
             }
-            hand_over(cluster, node->number, other, receiver->partners[node->number], frame);
-        } else if (node->partners[other] == frame->to) {
-            hand_over(cluster, node->number, other, fake_env_link(&receiver->fake, here), frame);
+            deliver_frame(cluster, node->number, other, receiver->incoming_links[node->number],
+                          frame);
+        } else if (node->incoming_links[other] == frame->to) {
+            deliver_frame(cluster, node->number, other, fake_env_link(&receiver->fake, local_bus),
+                          frame);
         }
     }
 }
@@ -173,7 +195,7 @@ static void tick(struct node *node)
 {
     (void)ops->tick(node->role);
     for (size_t i = 0; i < node->fake.frame_count; i++) {
-        pass_on(node, &node->fake.frames[i]);
+        route_frame(node, &node->fake.frames[i]);
     }
     fake_env_forget_sent(&node->fake);
     (void)fake_env_run_jobs(&node->fake);
@@ -183,7 +205,8 @@ static void tick(struct node *node)
 
 static char *text(const char *constant)
 {
-    return (char *)(uintptr_t)constant; /* protobuf-c has no const texts */
+    /* protobuf-c declares its string fields without const. */
+    return (char *)(uintptr_t)constant;
 }
 
 /* The nodes may belong to different clusters, so the frame takes the receiver's cluster ID. */
@@ -193,11 +216,11 @@ static void deliver(const struct node *node, enum nk_frame_type type,
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, type, message);
     sim_net_add_identity(&node->fake.net, &frame);
-    ops->receive(node->role, node->asker, nk_buf_bytes(&frame));
+    ops->receive(node->role, node->client, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);
 }
 
-static void keep_shardhost(const struct node *owner, const struct node *home)
+static void register_shardhost(const struct node *owner, const struct node *registrar)
 {
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     member.node_id = text(owner->node_id);
@@ -210,10 +233,10 @@ static void keep_shardhost(const struct node *owner, const struct node *home)
         (ProtobufCBinaryData){sizeof owner->cluster_id, (uint8_t *)owner->cluster_id};
     Norikv__Internal__V1__Register message = NORIKV__INTERNAL__V1__REGISTER__INIT;
     message.member = &member;
-    deliver(home, NK_FRAME_REGISTER, &message.base);
+    deliver(registrar, NK_FRAME_REGISTER, &message.base);
 }
 
-static void report(const struct node *node)
+static void report_shards(const struct node *node)
 {
     Norikv__Internal__V1__ShardState shards[8];
     Norikv__Internal__V1__ShardState *list[8];
@@ -239,8 +262,8 @@ static void start(struct node *node)
     nk_text_init(&reason, memory, sizeof memory);
     enum nk_err err = ops->init(&node->fake.context, &node->role, &reason);
     cr_assert_eq(err, NK_OK, "%s", memory);
-    node->asker = fake_env_partner(&node->fake);
-    memset(node->partners, 0, sizeof node->partners);
+    node->client = fake_env_partner(&node->fake);
+    memset(node->incoming_links, 0, sizeof node->incoming_links);
 }
 
 static void stop(struct node *node)
@@ -249,7 +272,7 @@ static void stop(struct node *node)
     fake_env_restart(&node->fake);
 }
 
-/* Every node has a shardhost that leads nothing. */
+/* Starts a cluster in which every node has a shardhost that leads no shards. */
 static struct cluster *open_cluster(void)
 {
     static const char *const seed = "seed.example:7447";
@@ -288,11 +311,11 @@ static void advance(struct cluster *cluster, uint64_t span_ms)
     for (uint64_t passed_ms = 0; passed_ms < span_ms; passed_ms += STEP_MS) {
         for (size_t i = 0; i < NODES; i++) {
             struct node *node = &cluster->nodes[i];
-            const struct node *home =
+            const struct node *registrar =
                 node->shardhost_elsewhere ? &cluster->nodes[(i + 1) % NODES] : node;
             fake_env_advance(&node->fake, STEP_MS);
-            if (node->shardhost != 0 && home->role != NULL && passed_ms % 1000 == 0) {
-                keep_shardhost(node, home);
+            if (node->shardhost != 0 && registrar->role != NULL && passed_ms % 1000 == 0) {
+                register_shardhost(node, registrar);
             }
             if (node->role != NULL) {
                 tick(node);
@@ -301,7 +324,7 @@ static void advance(struct cluster *cluster, uint64_t span_ms)
     }
 }
 
-/* ---- What a node tells its processes ---- */
+/* ---- Inspecting the published view ---- */
 
 static const Norikv__Internal__V1__StateUpdate *state_of(struct node *node)
 {
@@ -347,7 +370,7 @@ static const char *leader_in(struct node *node, uint32_t shard)
 
 /* ---- Tests ---- */
 
-Test(gossip_nodes, every_node_tells_all_processes_at_addresses_that_reach_them)
+Test(gossip_nodes, publishes_reachable_addresses_on_every_node)
 {
     struct cluster *cluster = open_cluster();
     advance(cluster, 3000);
@@ -370,7 +393,7 @@ Test(gossip_nodes, every_node_tells_all_processes_at_addresses_that_reach_them)
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, a_seed_whose_name_is_unknown_at_first_is_found_later)
+Test(gossip_nodes, retries_an_unresolvable_seed)
 {
     struct cluster *cluster = open_cluster();
     cluster->seed_known = false;
@@ -382,7 +405,7 @@ Test(gossip_nodes, a_seed_whose_name_is_unknown_at_first_is_found_later)
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, a_new_leader_is_told_everywhere_also_if_an_update_gets_lost)
+Test(gossip_nodes, propagates_a_new_leader_despite_lost_updates)
 {
     for (size_t lost = 0; lost < 3; lost++) {
         struct cluster *cluster = open_cluster();
@@ -390,7 +413,7 @@ Test(gossip_nodes, a_new_leader_is_told_everywhere_also_if_an_update_gets_lost)
         struct node *leader = &cluster->nodes[1];
         leader->led_shards = 3;
         leader->term = 4;
-        report(leader);
+        report_shards(leader);
         cluster->frames_lost = lost;
         advance(cluster, lost == 0 ? 200 : 2500);
         for (size_t i = 0; i < NODES; i++) {
@@ -400,14 +423,14 @@ Test(gossip_nodes, a_new_leader_is_told_everywhere_also_if_an_update_gets_lost)
     }
 }
 
-Test(gossip_nodes, the_leader_of_a_higher_term_wins_whoever_reports_first)
+Test(gossip_nodes, highest_term_wins_regardless_of_report_order)
 {
     struct cluster *cluster = open_cluster();
     advance(cluster, 3000);
     for (size_t i = 0; i < 2; i++) {
         cluster->nodes[i].led_shards = 1;
         cluster->nodes[i].term = 9 - i;
-        report(&cluster->nodes[i]);
+        report_shards(&cluster->nodes[i]);
         advance(cluster, 500);
     }
     for (size_t i = 0; i < NODES; i++) {
@@ -416,7 +439,7 @@ Test(gossip_nodes, the_leader_of_a_higher_term_wins_whoever_reports_first)
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, the_processes_of_a_lost_node_are_suspected_then_fail_and_come_back)
+Test(gossip_nodes, processes_of_a_partitioned_node_fail_and_recover)
 {
     struct cluster *cluster = open_cluster();
     struct node *lost = &cluster->nodes[0];
@@ -424,9 +447,9 @@ Test(gossip_nodes, the_processes_of_a_lost_node_are_suspected_then_fail_and_come
     advance(cluster, 3000);
     lost->led_shards = 1;
     lost->term = 4;
-    report(lost);
+    report_shards(lost);
     advance(cluster, 200);
-    cluster->cut = true;
+    cluster->partitioned = true;
     for (size_t waited = 0; state_in(other, "n1") == NK_MEMBER_ALIVE; waited++) {
         cr_assert_lt(waited, 200);
         advance(cluster, STEP_MS);
@@ -438,7 +461,7 @@ Test(gossip_nodes, the_processes_of_a_lost_node_are_suspected_then_fail_and_come
     cr_expect_str_eq(leader_in(other, 0), "");
     cr_expect_eq(state_in(lost, "n2"), NK_MEMBER_FAILED);
     cr_expect_eq(state_in(lost, "n1"), NK_MEMBER_ALIVE);
-    cluster->cut = false;
+    cluster->partitioned = false;
     advance(cluster, 5000);
     for (size_t i = 0; i < NODES; i++) {
         cr_expect_eq(state_in(&cluster->nodes[i], "n1"), NK_MEMBER_ALIVE);
@@ -448,7 +471,7 @@ Test(gossip_nodes, the_processes_of_a_lost_node_are_suspected_then_fail_and_come
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, a_process_may_register_elsewhere_when_its_gossip_process_is_gone)
+Test(gossip_nodes, process_can_register_with_another_node)
 {
     struct cluster *cluster = open_cluster();
     advance(cluster, 3000);
@@ -466,9 +489,10 @@ Test(gossip_nodes, a_process_may_register_elsewhere_when_its_gossip_process_is_g
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, a_gossip_process_that_restarts_goes_on_sharing_its_processes)
+Test(gossip_nodes, restarted_gossip_resumes_replication)
 {
-    for (size_t which = 0; which < 2; which++) { /* the seed; one that finds the others at once */
+    /* Restart the seed first, and then a node that can reach the seed immediately. */
+    for (size_t which = 0; which < 2; which++) {
         struct cluster *cluster = open_cluster();
         struct node *node = &cluster->nodes[which];
         advance(cluster, 3000);
@@ -483,13 +507,13 @@ Test(gossip_nodes, a_gossip_process_that_restarts_goes_on_sharing_its_processes)
     }
 }
 
-Test(gossip_nodes, a_live_shardhost_is_not_replaced_by_one_with_its_name_and_other_data)
+Test(gossip_nodes, duplicate_with_another_store_does_not_replace_a_live_shardhost)
 {
     struct cluster *cluster = open_cluster();
     advance(cluster, 3000);
     struct node impostor = {.node_id = "n1", .shardhost = 99, .data = 2};
     for (size_t i = 0; i < 5; i++) {
-        keep_shardhost(&impostor, &cluster->nodes[2]);
+        register_shardhost(&impostor, &cluster->nodes[2]);
         advance(cluster, 1000);
     }
     for (size_t i = 0; i < NODES; i++) {
@@ -498,7 +522,7 @@ Test(gossip_nodes, a_live_shardhost_is_not_replaced_by_one_with_its_name_and_oth
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, a_second_after_the_last_change_all_have_the_highest_epoch)
+Test(gossip_nodes, nodes_converge_on_the_highest_epoch)
 {
     struct cluster *cluster = open_cluster();
     cluster->nodes[2].fake.wall_ms += 3600000;
@@ -558,9 +582,10 @@ Test(gossip_nodes, known_peers_serve_as_seeds_after_a_restart)
     close_cluster(cluster);
 }
 
-Test(gossip_nodes, a_new_node_at_a_remembered_address_is_not_drawn_into_the_cluster)
+Test(gossip_nodes, new_node_at_a_known_address_does_not_join)
 {
-    /* The new node first has no cluster, and then belongs to another one. */
+    /* The new node has no cluster in the first iteration and belongs to another cluster in the
+     * second. */
     for (uint8_t cluster_id = 0; cluster_id <= 2; cluster_id += 2) {
         struct cluster *cluster = open_stopped_cluster_without_seeds();
         struct node *other = &cluster->nodes[2];
@@ -579,13 +604,13 @@ Test(gossip_nodes, a_new_node_at_a_remembered_address_is_not_drawn_into_the_clus
     }
 }
 
-Test(gossip_nodes, the_log_names_what_changed_about_a_process)
+Test(gossip_nodes, logs_process_changes)
 {
     struct cluster *cluster = open_cluster();
     advance(cluster, 3000);
     struct node *node = &cluster->nodes[0];
     node->cluster_id[0] = 1;
-    keep_shardhost(node, node);
+    register_shardhost(node, node);
     cr_expect_str_eq(node->fake.log_message, "process joined the cluster");
     close_cluster(cluster);
 }
@@ -601,7 +626,7 @@ static bool is_fetching_cluster(struct node *node)
     return false;
 }
 
-Test(gossip_nodes, a_new_node_reports_a_cluster_before_it_has_fetched_its_processes)
+Test(gossip_nodes, new_node_reports_that_it_is_fetching_a_cluster)
 {
     struct cluster *cluster = open_cluster();
     struct node *new_node = &cluster->nodes[2];

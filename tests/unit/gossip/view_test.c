@@ -1,5 +1,4 @@
-/* Registrations and reports in, numbered updates out: a process that applies all of them has the
- * same state. */
+/* Tests that a receiver that applies all updates reaches the same state as the view. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -39,8 +38,8 @@ static struct nk_cluster_shard shard_of(uint32_t number, uint64_t term, const ch
     return shard;
 }
 
-/* Three live shardhosts and one dead. */
-static struct gossip_view *opened(void)
+/* Returns a view with three live shardhosts and one failed shardhost. */
+static struct gossip_view *open_view(void)
 {
     struct gossip_view *view;
     gossip_view_new(PUBLISHER, &view);
@@ -69,27 +68,27 @@ static enum nk_err apply(struct nk_cluster *cluster, struct nk_bytes frame)
     return err;
 }
 
-static void expect_same(const struct nk_cluster *is, const struct nk_cluster *ought)
+static void expect_same(const struct nk_cluster *actual, const struct nk_cluster *expected)
 {
-    cr_assert_eq(nk_cluster_publisher(is), nk_cluster_publisher(ought));
-    cr_assert_eq(nk_cluster_sequence(is), nk_cluster_sequence(ought));
-    cr_assert_eq(nk_cluster_epoch(is), nk_cluster_epoch(ought));
-    cr_assert_eq(nk_cluster_member_count(is), nk_cluster_member_count(ought));
-    for (size_t i = 0; i < nk_cluster_member_count(is); i++) {
-        cr_assert_eq(memcmp(nk_cluster_member_at(is, i), nk_cluster_member_at(ought, i),
+    cr_assert_eq(nk_cluster_publisher(actual), nk_cluster_publisher(expected));
+    cr_assert_eq(nk_cluster_sequence(actual), nk_cluster_sequence(expected));
+    cr_assert_eq(nk_cluster_epoch(actual), nk_cluster_epoch(expected));
+    cr_assert_eq(nk_cluster_member_count(actual), nk_cluster_member_count(expected));
+    for (size_t i = 0; i < nk_cluster_member_count(actual); i++) {
+        cr_assert_eq(memcmp(nk_cluster_member_at(actual, i), nk_cluster_member_at(expected, i),
                             sizeof(struct nk_cluster_member)),
                      0);
     }
-    cr_assert_eq(nk_cluster_shard_count(is), nk_cluster_shard_count(ought));
-    for (size_t i = 0; i < nk_cluster_shard_count(is); i++) {
-        cr_assert_eq(memcmp(nk_cluster_shard_at(is, i), nk_cluster_shard_at(ought, i),
+    cr_assert_eq(nk_cluster_shard_count(actual), nk_cluster_shard_count(expected));
+    for (size_t i = 0; i < nk_cluster_shard_count(actual); i++) {
+        cr_assert_eq(memcmp(nk_cluster_shard_at(actual, i), nk_cluster_shard_at(expected, i),
                             sizeof(struct nk_cluster_shard)),
                      0);
     }
 }
 
-/* Tells everything that is new; returns in how many deltas. */
-static size_t tell(struct gossip_view *view, uint64_t *epoch, struct nk_cluster *receiver)
+/* Applies all pending changes to `receiver` and returns the number of deltas. */
+static size_t apply_deltas(struct gossip_view *view, uint64_t *epoch, struct nk_cluster *receiver)
 {
     size_t count = 0;
     while (gossip_view_changed(view)) {
@@ -102,8 +101,8 @@ static size_t tell(struct gossip_view *view, uint64_t *epoch, struct nk_cluster 
     return count;
 }
 
-/* A receiver that has the first snapshot. */
-static struct nk_cluster *follow(struct gossip_view *view, uint64_t *epoch)
+/* Returns a receiver that has applied an initial snapshot. */
+static struct nk_cluster *new_receiver(struct gossip_view *view, uint64_t *epoch)
 {
     struct nk_buf frame = {0};
     gossip_view_delta(view, ++*epoch, &frame);
@@ -116,8 +115,8 @@ static struct nk_cluster *follow(struct gossip_view *view, uint64_t *epoch)
     return cluster;
 }
 
-/* Known: term 5, leader "n1" (or none), replica n1.  A report by `by`; then the term and leader. */
-Test(gossip_view, the_highest_term_wins_and_within_a_term_the_leaders_own_word)
+/* Each case starts at term 5 with `known_leader` and applies one report from the node `by`. */
+Test(gossip_view, prefers_the_highest_term_and_then_the_leader)
 {
     static const struct {
         const char *known_leader;
@@ -129,19 +128,26 @@ Test(gossip_view, the_highest_term_wins_and_within_a_term_the_leaders_own_word)
     } cases[] = {
         {"n1", 6, "n2", "n2", 6, "n2"},
         {"n1", 6, "n2", "n3", 6, "n2"},
-        {"n1", 6, "", "n2", 6, ""}, /* a newer term ends the leadership of the former */
+        /* A newer term deposes the previous leader. */
+        {"n1", 6, "", "n2", 6, ""},
         {"n1", 4, "n2", "n2", 5, "n1"},
-        {"n1", 5, "n2", "n3", 5, "n1"}, /* hearsay against the leader's own word */
-        {"n1", 5, "", "n1", 5, ""},     /* the leader itself steps down */
-        {"n1", 5, "", "n2", 5, "n1"},   /* others know less */
-        {"n1", 5, "n2", "n2", 5, "n2"}, /* a leader speaks for itself */
-        {"", 5, "n2", "n3", 5, "n2"},   /* better hearsay than nothing */
+        /* A follower cannot override the leader's own report. */
+        {"n1", 5, "n2", "n3", 5, "n1"},
+        /* The leader steps down. */
+        {"n1", 5, "", "n1", 5, ""},
+        /* A follower that knows no leader does not clear the leader. */
+        {"n1", 5, "", "n2", 5, "n1"},
+        /* A node that reports itself as the leader is trusted. */
+        {"n1", 5, "n2", "n2", 5, "n2"},
+        /* A follower's report is used while no leader is known. */
+        {"", 5, "n2", "n3", 5, "n2"},
         {"", 5, "n2", "n2", 5, "n2"},
-        {"n1", 6, "dead", "n2", 6, ""}, /* only who lives can lead */
+        /* A failed or unknown shardhost cannot be the leader. */
+        {"n1", 6, "dead", "n2", 6, ""},
         {"n1", 6, "absent", "n2", 6, ""},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        struct gossip_view *view = opened();
+        struct gossip_view *view = open_view();
         struct nk_cluster_shard known = shard_of(3, 5, cases[i].known_leader, "n1");
         gossip_view_report(view, "n1", &known);
         struct nk_cluster_shard report = shard_of(3, cases[i].term, cases[i].leader, "n1");
@@ -153,13 +159,13 @@ Test(gossip_view, the_highest_term_wins_and_within_a_term_the_leaders_own_word)
     }
 }
 
-Test(gossip_view, a_report_that_tells_nothing_new_is_no_change)
+Test(gossip_view, ignores_duplicate_and_stale_reports)
 {
-    struct gossip_view *view = opened();
+    struct gossip_view *view = open_view();
     struct nk_cluster_shard shard = shard_of(3, 5, "n1", "n1");
     gossip_view_report(view, "n1", &shard);
     uint64_t epoch = 0;
-    struct nk_cluster *receiver = follow(view, &epoch);
+    struct nk_cluster *receiver = new_receiver(view, &epoch);
     cr_expect(!gossip_view_changed(view));
     gossip_view_report(view, "n1", &shard);
     shard.term = 4;
@@ -169,9 +175,9 @@ Test(gossip_view, a_report_that_tells_nothing_new_is_no_change)
     gossip_view_free(&view);
 }
 
-Test(gossip_view, a_failed_node_leads_nothing_and_its_terms_stay)
+Test(gossip_view, node_failure_clears_leaders_and_keeps_terms)
 {
-    struct gossip_view *view = opened();
+    struct gossip_view *view = open_view();
     struct nk_cluster_shard own = shard_of(3, 5, "n1", "n1");
     struct nk_cluster_shard other = shard_of(4, 6, "n2", "n1");
     gossip_view_report(view, "n1", &own);
@@ -184,17 +190,17 @@ Test(gossip_view, a_failed_node_leads_nothing_and_its_terms_stay)
     gossip_view_free(&view);
 }
 
-/* Its data may be another one: a disk that was replaced, a backup that was restored. */
-Test(gossip_view, of_a_reborn_node_a_lower_term_is_believed_where_only_it_has_the_shard)
+/* A restarted node may have different data, for example after a disk replacement or a restore. */
+Test(gossip_view, restart_resets_terms_of_single_replica_shards)
 {
-    struct gossip_view *view = opened();
+    struct gossip_view *view = open_view();
     struct nk_cluster_shard alone = shard_of(3, 50, "n1", "n1");
     struct nk_cluster_shard shared = shard_of(4, 50, "n1", "n1");
     shared.replica_count = 2;
     memcpy(shared.replica_nodes[1], "n2", 3);
     gossip_view_report(view, "n1", &alone);
     gossip_view_report(view, "n1", &shared);
-    gossip_view_node_reborn(view, "n1");
+    gossip_view_node_restarted(view, "n1");
     alone.term = 2;
     shared.term = 2;
     gossip_view_report(view, "n1", &alone);
@@ -207,9 +213,9 @@ Test(gossip_view, of_a_reborn_node_a_lower_term_is_believed_where_only_it_has_th
     gossip_view_free(&view);
 }
 
-Test(gossip_view, a_delta_has_the_next_number_and_the_given_epoch)
+Test(gossip_view, delta_has_the_next_sequence_and_the_given_epoch)
 {
-    struct gossip_view *view = opened();
+    struct gossip_view *view = open_view();
     struct nk_buf frame = {0};
     gossip_view_delta(view, 77, &frame);
     const struct nk_cluster *cluster = gossip_view_cluster(view);
@@ -224,16 +230,16 @@ Test(gossip_view, a_delta_has_the_next_number_and_the_given_epoch)
     gossip_view_free(&view);
 }
 
-Test(gossip_view, a_member_that_came_and_went_between_two_deltas_is_told_as_removed)
+Test(gossip_view, coalesces_member_changes_between_deltas)
 {
-    struct gossip_view *view = opened();
+    struct gossip_view *view = open_view();
     uint64_t epoch = 0;
-    struct nk_cluster *receiver = follow(view, &epoch);
+    struct nk_cluster *receiver = new_receiver(view, &epoch);
     put(view, "n4", "admin", NK_MEMBER_ALIVE);
     gossip_view_remove_member(view, "n4", "admin");
     gossip_view_remove_member(view, "n3", "shardhost");
     put(view, "n3", "shardhost", NK_MEMBER_SUSPECT);
-    cr_expect_eq(tell(view, &epoch, receiver), 1);
+    cr_expect_eq(apply_deltas(view, &epoch, receiver), 1);
     cr_expect_null(nk_cluster_member(receiver, "n4", "admin"));
     cr_expect_eq(nk_cluster_member(receiver, "n3", "shardhost")->state, NK_MEMBER_SUSPECT);
     expect_same(receiver, gossip_view_cluster(view));
@@ -241,24 +247,24 @@ Test(gossip_view, a_member_that_came_and_went_between_two_deltas_is_told_as_remo
     gossip_view_free(&view);
 }
 
-Test(gossip_view, very_many_shards_take_several_deltas)
+Test(gossip_view, splits_large_changes_into_several_deltas)
 {
-    struct gossip_view *view = opened();
+    struct gossip_view *view = open_view();
     uint64_t epoch = 0;
-    struct nk_cluster *receiver = follow(view, &epoch);
+    struct nk_cluster *receiver = new_receiver(view, &epoch);
     for (uint32_t i = 0; i < 10000; i++) {
         struct nk_cluster_shard shard = shard_of(i, 1, "n1", "n1");
         gossip_view_report(view, "n1", &shard);
     }
-    cr_expect_eq(tell(view, &epoch, receiver), 3);
+    cr_expect_eq(apply_deltas(view, &epoch, receiver), 3);
     expect_same(receiver, gossip_view_cluster(view));
     nk_cluster_free(&receiver);
     gossip_view_free(&view);
 }
 
-Test(gossip_view, a_state_that_does_not_fit_a_frame_is_cut_and_says_by_how_much)
+Test(gossip_view, truncates_an_oversized_snapshot)
 {
-    struct gossip_view *view = opened();
+    struct gossip_view *view = open_view();
     char long_id[NK_NODE_ID_BYTES_MAX + 1];
     memset(long_id, 'a', NK_NODE_ID_BYTES_MAX);
     long_id[NK_NODE_ID_BYTES_MAX] = '\0';
@@ -293,17 +299,17 @@ Test(gossip_view, a_state_that_does_not_fit_a_frame_is_cut_and_says_by_how_much)
     gossip_view_free(&view);
 }
 
-/* Anything at all, in any order: after every delta the receiver has what the view has, and so has
- * one that begins with a snapshot. */
+/* Applies random changes and checks that the receiver matches the view after every delta. A
+ * receiver that starts from a final snapshot must match too. */
 Test(gossip_view, random_changes_reach_every_receiver)
 {
     static const char *const roles[] = {"shardhost", "gateway"};
     for (uint64_t seed = 1; seed <= 50; seed++) {
         struct nk_prng prng;
         nk_prng_init(&prng, seed);
-        struct gossip_view *view = opened();
+        struct gossip_view *view = open_view();
         uint64_t epoch = 0;
-        struct nk_cluster *receiver = follow(view, &epoch);
+        struct nk_cluster *receiver = new_receiver(view, &epoch);
         for (size_t step = 0; step < 300; step++) {
             char node_id[8];
             (void)snprintf(node_id, sizeof node_id, "n%u", (unsigned)nk_prng_below(&prng, 6));
@@ -322,18 +328,18 @@ Test(gossip_view, random_changes_reach_every_receiver)
                 gossip_view_node_failed(view, node_id);
                 break;
             case 3:
-                gossip_view_node_reborn(view, node_id);
+                gossip_view_node_restarted(view, node_id);
                 break;
             default:
                 gossip_view_report(view, nk_prng_below(&prng, 2) == 0 ? node_id : "n2", &shard);
                 break;
             }
             if (nk_prng_below(&prng, 4) == 0) {
-                (void)tell(view, &epoch, receiver);
+                (void)apply_deltas(view, &epoch, receiver);
                 expect_same(receiver, gossip_view_cluster(view));
             }
         }
-        (void)tell(view, &epoch, receiver);
+        (void)apply_deltas(view, &epoch, receiver);
         struct nk_buf frame = {0};
         cr_assert_eq(gossip_view_snapshot(view, &frame), 0);
         struct nk_cluster *late;
@@ -347,16 +353,16 @@ Test(gossip_view, random_changes_reach_every_receiver)
     }
 }
 
-Test(gossip_view, a_snapshot_of_what_was_not_told_is_a_programmer_error, .signal = SIGABRT)
+Test(gossip_view, aborts_on_a_snapshot_with_pending_changes, .signal = SIGABRT)
 {
-    struct gossip_view *view = opened();
+    struct gossip_view *view = open_view();
     struct nk_buf frame = {0};
     (void)gossip_view_snapshot(view, &frame);
 }
 
-Test(gossip_view, an_epoch_that_does_not_grow_is_a_programmer_error, .signal = SIGABRT)
+Test(gossip_view, aborts_on_a_non_increasing_epoch, .signal = SIGABRT)
 {
-    struct gossip_view *view = opened();
+    struct gossip_view *view = open_view();
     struct nk_buf frame = {0};
     gossip_view_delta(view, 5, &frame);
     put(view, "n4", "admin", NK_MEMBER_ALIVE);

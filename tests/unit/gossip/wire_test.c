@@ -1,4 +1,4 @@
-/* Frames of gossip: what is read has been checked. */
+/* Tests the encoding and validation of gossip frames. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -12,7 +12,8 @@ TestSuite(gossip_wire, .timeout = 10);
 
 static char *text(const char *constant)
 {
-    return (char *)(uintptr_t)constant; /* protobuf-c has no const texts */
+    /* protobuf-c declares its string fields without const. */
+    return (char *)(uintptr_t)constant;
 }
 
 static void pack(const ProtobufCMessage *message, struct nk_buf *out)
@@ -21,7 +22,7 @@ static void pack(const ProtobufCMessage *message, struct nk_buf *out)
     (void)protobuf_c_message_pack(message, nk_buf_extend(out, size));
 }
 
-Test(gossip_wire, a_registration_is_taken_as_alive_whatever_it_claims)
+Test(gossip_wire, ignores_the_state_in_a_registration)
 {
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     member.node_id = text("n1");
@@ -45,7 +46,7 @@ Test(gossip_wire, a_registration_is_taken_as_alive_whatever_it_claims)
     nk_buf_deinit(&packed);
 }
 
-Test(gossip_wire, an_invalid_registration_is_refused)
+Test(gossip_wire, rejects_invalid_registrations)
 {
     static const struct {
         bool member;
@@ -59,7 +60,8 @@ Test(gossip_wire, an_invalid_registration_is_refused)
         {true, "", "gateway", 1, NK_INVALID},
         {true, "n1", "", 1, NK_INVALID},
         {true, "n1", "gateway", 0, NK_INVALID},
-        {true, "n1", "gossip", 1, NK_INVALID}, /* they have swim */
+        /* Gossip processes join through SWIM and do not register. */
+        {true, "n1", "gossip", 1, NK_INVALID},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
@@ -80,7 +82,7 @@ Test(gossip_wire, an_invalid_registration_is_refused)
     }
 }
 
-Test(gossip_wire, a_heartbeat_needs_a_name)
+Test(gossip_wire, validates_heartbeat_identity)
 {
     static const struct {
         const char *node_id;
@@ -116,7 +118,7 @@ Test(gossip_wire, a_heartbeat_needs_a_name)
     }
 }
 
-Test(gossip_wire, a_report_is_taken_whole_or_not_at_all)
+Test(gossip_wire, rejects_a_partly_invalid_report)
 {
     static const struct {
         const char *node_id;
@@ -127,7 +129,8 @@ Test(gossip_wire, a_report_is_taken_whole_or_not_at_all)
         {"n1", 4, 0, NK_OK},
         {"", 4, 0, NK_INVALID},
         {"n1", NK_SHARDS_MAX, 0, NK_INVALID},
-        {"n1", 4, 512, NK_INVALID}, /* it would unpack to more than it may */
+        /* The decoded message exceeds the arena limit. */
+        {"n1", 4, 512, NK_INVALID},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         Norikv__Internal__V1__ShardState shards[2] = {NORIKV__INTERNAL__V1__SHARD_STATE__INIT,
@@ -162,7 +165,7 @@ Test(gossip_wire, a_report_is_taken_whole_or_not_at_all)
     }
 }
 
-Test(gossip_wire, what_is_no_message_is_refused)
+Test(gossip_wire, rejects_garbage)
 {
     static const uint8_t garbage[] = {0xff, 0xff, 0xff};
     struct nk_bytes bytes = nk_bytes_of(garbage, sizeof garbage);
@@ -179,7 +182,7 @@ Test(gossip_wire, what_is_no_message_is_refused)
     nk_arena_deinit(&arena);
 }
 
-Test(gossip_wire, an_answer_says_what_was_decided_and_for_how_long)
+Test(gossip_wire, encodes_registration_responses)
 {
     static const struct {
         enum nk_err err;
@@ -222,7 +225,7 @@ Test(gossip_wire, an_answer_says_what_was_decided_and_for_how_long)
     }
 }
 
-Test(gossip_wire, a_saved_member_comes_back_as_it_was)
+Test(gossip_wire, saved_member_round_trips)
 {
     struct nk_cluster_member member = {
         .node_id = "n1",
@@ -237,10 +240,10 @@ Test(gossip_wire, a_saved_member_comes_back_as_it_was)
     gossip_wire_write_member(&member, &saved);
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, 0);
-    struct nk_cluster_member back;
-    memset(&back, 0xff, sizeof back);
-    cr_assert_eq(gossip_wire_read_member(nk_buf_bytes(&saved), &arena, &back), NK_OK);
-    cr_expect_eq(memcmp(&back, &member, sizeof back), 0);
+    struct nk_cluster_member decoded;
+    memset(&decoded, 0xff, sizeof decoded);
+    cr_assert_eq(gossip_wire_read_member(nk_buf_bytes(&saved), &arena, &decoded), NK_OK);
+    cr_expect_eq(memcmp(&decoded, &member, sizeof decoded), 0);
     nk_arena_deinit(&arena);
     nk_buf_deinit(&saved);
 }

@@ -1,5 +1,5 @@
-/* The promise of the whole protocol, on many random runs: whatever was lost, late, doubled, cut
- * off, stopped, moved or started anew, after the faults all processes agree on who is alive. */
+/* Tests convergence with randomized faults. After any mix of lost, delayed and duplicated packets,
+ * partitions, pauses, address changes and restarts, all processes must agree on who is alive. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -11,16 +11,18 @@ TestSuite(swim_agreement, .timeout = 120);
 
 #define SEEDS        ((uint64_t)400)
 #define NODES_MAX    ((size_t)9)
-#define PLACES       (2 * NODES_MAX)
+#define MACHINES     (2 * NODES_MAX)
 
-/* A lost member is called once in each period by each side, and may be one of NODES_MAX. */
+/* The limit is generous because each process contacts only one failed member per period. */
 #define AGREE_MS_MAX ((uint64_t)60000)
 
 struct run {
     struct lan *lan;
     struct nk_prng prng;
     size_t node_count;
-    size_t places[NODES_MAX]; /* of each node */
+
+    /* The machine on which each node runs. */
+    size_t machines[NODES_MAX];
     bool paused[NODES_MAX];
 };
 
@@ -29,20 +31,20 @@ static void start(struct run *run, size_t node)
     static const size_t seeds[] = {0, 1};
     char node_id[16];
     (void)snprintf(node_id, sizeof node_id, "n%zu", node + 1);
-    lan_start(run->lan, run->places[node], node_id, seeds, 2);
+    lan_start(run->lan, run->machines[node], node_id, seeds, 2);
 }
 
-/* The first node stays at its address: somebody has to be where the seeds say. */
+/* Moves a node to a free machine. The first node never moves, so that one seed stays valid. */
 static void move(struct run *run, size_t node)
 {
-    size_t place = nk_prng_below(&run->prng, PLACES);
+    size_t machine = nk_prng_below(&run->prng, MACHINES);
     for (size_t i = 0; i < run->node_count; i++) {
-        if (run->places[i] == place) {
+        if (run->machines[i] == machine) {
             return;
         }
     }
     if (node > 0) {
-        run->places[node] = place;
+        run->machines[node] = machine;
     }
 }
 
@@ -50,40 +52,40 @@ static void resume(struct run *run, size_t node)
 {
     if (run->paused[node]) {
         run->paused[node] = false;
-        lan_resume(run->lan, run->places[node]);
+        lan_resume(run->lan, run->machines[node]);
     }
 }
 
-static void harm(struct run *run)
+static void inject_fault(struct run *run)
 {
     size_t node = nk_prng_below(&run->prng, run->node_count);
-    size_t place = run->places[node];
+    size_t machine = run->machines[node];
     switch (nk_prng_below(&run->prng, 6)) {
     case 0:
-        lan_kill(run->lan, place);
+        lan_kill(run->lan, machine);
         run->paused[node] = false;
         break;
     case 1:
-        if (!lan_runs(run->lan, place)) {
+        if (!lan_is_running(run->lan, machine)) {
             move(run, node);
             start(run, node);
         }
         break;
     case 2:
-        if (lan_runs(run->lan, place) && !run->paused[node]) {
+        if (lan_is_running(run->lan, machine) && !run->paused[node]) {
             run->paused[node] = true;
-            lan_pause(run->lan, place);
+            lan_pause(run->lan, machine);
         }
         break;
     case 3:
         resume(run, node);
         break;
     case 4:
-        lan_set_side(run->lan, place, (unsigned)nk_prng_below(&run->prng, 2));
+        lan_set_side(run->lan, machine, (unsigned)nk_prng_below(&run->prng, 2));
         break;
     case 5:
         if (nk_prng_chance(&run->prng, 200000)) {
-            lan_turn_clock_back(run->lan);
+            lan_rewind_clock(run->lan);
         }
         break;
     }
@@ -91,19 +93,19 @@ static void harm(struct run *run)
 
 static void end_faults(struct run *run)
 {
-    lan_calm(run->lan);
-    for (size_t place = 0; place < PLACES; place++) {
-        lan_set_side(run->lan, place, 0);
+    lan_stop_faults(run->lan);
+    for (size_t machine = 0; machine < MACHINES; machine++) {
+        lan_set_side(run->lan, machine, 0);
     }
     for (size_t node = 0; node < run->node_count; node++) {
         resume(run, node);
-        if (!lan_runs(run->lan, run->places[node])) {
+        if (!lan_is_running(run->lan, run->machines[node])) {
             start(run, node);
         }
     }
 }
 
-/* Returns how long it took to agree; UINT64_MAX: longer than allowed. */
+/* Returns the time to converge in milliseconds, or UINT64_MAX if the run failed. */
 static uint64_t run_seed(uint64_t seed, uint64_t *out_hash)
 {
     struct run run = {0};
@@ -118,30 +120,32 @@ static uint64_t run_seed(uint64_t seed, uint64_t *out_hash)
     run.lan = lan_open(&options);
     run.node_count = nk_prng_between(&run.prng, 2, NODES_MAX);
     for (size_t node = 0; node < run.node_count; node++) {
-        run.places[node] = node;
+        run.machines[node] = node;
         start(&run, node);
     }
     for (uint64_t faults = nk_prng_below(&run.prng, 60); faults > 0; faults--) {
         lan_advance(run.lan, nk_prng_below(&run.prng, 4000));
-        harm(&run);
+        inject_fault(&run);
     }
     end_faults(&run);
     uint64_t took_ms = 0;
-    while (took_ms <= AGREE_MS_MAX && !lan_agrees(run.lan)) {
+    while (took_ms <= AGREE_MS_MAX && !lan_has_converged(run.lan)) {
         lan_advance(run.lan, 100);
         took_ms += 100;
     }
-    /* And so it stays, with a ping, two exchanges and their answers from each in a period. */
+    /* The agreement must be stable. In each period, a process may send one ping and two push-pull
+     * requests, each of which gets a response. */
     uint64_t packets = lan_packet_count(run.lan);
     lan_advance(run.lan, 10000);
     packets = lan_packet_count(run.lan) - packets;
-    took_ms = lan_agrees(run.lan) && packets <= 6 * 11 * run.node_count ? took_ms : UINT64_MAX;
+    took_ms =
+        lan_has_converged(run.lan) && packets <= 6 * 11 * run.node_count ? took_ms : UINT64_MAX;
     *out_hash = lan_trace_hash(run.lan);
     lan_close(&run.lan);
     return took_ms <= AGREE_MS_MAX ? took_ms : UINT64_MAX;
 }
 
-Test(swim_agreement, after_the_faults_all_agree_on_who_is_alive)
+Test(swim_agreement, converges_after_random_faults)
 {
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         uint64_t hash;
@@ -149,7 +153,7 @@ Test(swim_agreement, after_the_faults_all_agree_on_who_is_alive)
     }
 }
 
-Test(swim_agreement, the_same_seed_is_the_same_run)
+Test(swim_agreement, runs_are_deterministic)
 {
     for (uint64_t seed = 1; seed <= 5; seed++) {
         uint64_t first;

@@ -1,6 +1,7 @@
 #pragma once
 
-/* Packets as services/gossip/swim/packet.h describes them, made by hand. */
+/* Builds SWIM packets in the format of services/gossip/swim/packet.h without using the encoder
+ * under test. */
 
 #include "services/gossip/swim/swim.h"
 
@@ -9,11 +10,15 @@ struct forged {
     uint8_t bytes[2 * SWIM_PACKET_BYTES_MAX];
 };
 
-enum { FORGE_PING = 1, FORGE_PING_REQUEST, FORGE_ACK, FORGE_SYNC, FORGE_SYNC_ANSWER };
+enum { FORGE_PING = 1, FORGE_PING_REQUEST, FORGE_ACK, FORGE_SYNC, FORGE_SYNC_RESPONSE };
 
-/* `sender` state 0: it has no name. */
+/* Writes the header. A sender with state 0 has not claimed its node ID. */
 void forge_begin(struct forged *packet, uint8_t type, uint32_t number,
                  const struct swim_member *sender, const char *node_id);
 void forge_add(struct forged *packet, const struct swim_member *member);
-void forge_fill(struct forged *packet, size_t size); /* with zeros */
-void forge_end(struct forged *packet);               /* the checksum */
+
+/* Pads the packet with zeros to `size` bytes. */
+void forge_fill(struct forged *packet, size_t size);
+
+/* Writes the checksum. */
+void forge_end(struct forged *packet);

@@ -9,18 +9,24 @@
 #include "common/base/prng.h"
 
 #define PORT     7447
-#define WAIT_MAX 64 /* datagrams that a socket keeps for a paused process */
 
-/* A packet on its way, or the tick of a place. */
+/* The number of datagrams that the socket of a paused process can buffer. */
+#define WAIT_MAX 64
+
+/* A packet in flight or a scheduled tick. */
 struct event {
-    struct nk_heap_node due; /* in microseconds */
-    size_t place;
+    /* Ordered by the due time in microseconds. */
+    struct nk_heap_node due;
+    size_t machine;
     size_t from;
-    struct nk_bytes packet; /* in the same block of memory; empty: a tick */
+
+    /* The packet is allocated together with the event. It is empty for a tick. */
+    struct nk_bytes packet;
 };
 
-struct place {
-    struct swim *swim; /* NULL: nothing runs here */
+struct machine {
+    /* NULL if no process is running. */
+    struct swim *swim;
     char node_id[NK_NODE_ID_BYTES_MAX + 1];
     struct event tick;
     unsigned side;
@@ -29,8 +35,8 @@ struct place {
     size_t waiting_count;
     uint64_t distance_us;
 
-    /* When the handshake with each other place completes, or 0 if it has not started. */
-    uint64_t handshake_done_us[LAN_PLACES_MAX];
+    /* When the handshake with each other machine completes, or 0 if it has not started. */
+    uint64_t handshake_done_us[LAN_MACHINES_MAX];
 };
 
 struct lan {
@@ -42,7 +48,7 @@ struct lan {
     uint64_t packet_count;
     uint64_t suspicion_count;
     struct nk_heap events;
-    struct place places[LAN_PLACES_MAX];
+    struct machine machines[LAN_MACHINES_MAX];
 };
 
 struct lan *lan_open(const struct lan_options *options)
@@ -52,8 +58,8 @@ struct lan *lan_open(const struct lan_options *options)
     lan->incarnation_last = 1000000;
     nk_prng_init(&lan->prng, options->seed);
     nk_heap_init(&lan->events);
-    for (size_t i = 0; i < LAN_PLACES_MAX; i++) {
-        lan->places[i].tick.place = i;
+    for (size_t i = 0; i < LAN_MACHINES_MAX; i++) {
+        lan->machines[i].tick.machine = i;
     }
     return lan;
 }
@@ -61,7 +67,7 @@ struct lan *lan_open(const struct lan_options *options)
 void lan_close(struct lan **lan_p)
 {
     struct lan *lan = *lan_p;
-    for (size_t i = 0; i < LAN_PLACES_MAX; i++) {
+    for (size_t i = 0; i < LAN_MACHINES_MAX; i++) {
         lan_kill(lan, i);
     }
     struct nk_heap_node *node;
@@ -79,27 +85,27 @@ uint64_t lan_now_ms(const struct lan *lan)
     return lan->now_us / NK_US_PER_MS;
 }
 
-void lan_calm(struct lan *lan)
+void lan_stop_faults(struct lan *lan)
 {
     lan->options.drop_per_million = 0;
     lan->options.duplicate_per_million = 0;
     lan->options.delay_ms_max = lan->options.delay_ms_min;
 }
 
-struct nk_endpoint lan_address(size_t place)
+struct nk_endpoint lan_address(size_t machine)
 {
     struct nk_endpoint address = {.ip = {[10] = 0xff, 0xff, 10, 0}, .port = PORT};
-    address.ip[14] = (uint8_t)((place + 1) >> 8);
-    address.ip[15] = (uint8_t)(place + 1);
+    address.ip[14] = (uint8_t)((machine + 1) >> 8);
+    address.ip[15] = (uint8_t)(machine + 1);
     return address;
 }
 
 /* ---- Trace ---- */
 
-static void say(struct lan *lan, size_t place, const char *what)
+static void trace_line(struct lan *lan, size_t machine, const char *message)
 {
     char line[256];
-    int size = snprintf(line, sizeof line, "%zu: %s", place + 1, what);
+    int size = snprintf(line, sizeof line, "%zu: %s", machine + 1, message);
     NK_ASSERT(size > 0);
     lan->hash = nk_xxh64(nk_bytes_of_string(line), lan->hash ^ lan->now_us);
     if (lan->options.trace != NULL) {
@@ -107,7 +113,7 @@ static void say(struct lan *lan, size_t place, const char *what)
     }
 }
 
-static void trace_event(struct lan *lan, size_t place, const struct swim_member *member)
+static void trace_event(struct lan *lan, size_t machine, const struct swim_member *member)
 {
     static const char *const states[] = {
         [SWIM_STATE_ALIVE] = "alive",
@@ -118,47 +124,44 @@ static void trace_event(struct lan *lan, size_t place, const struct swim_member 
     char memory[200];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    nk_text_add(&text, member->node_id);
-    nk_text_add(&text, " is ");
-    nk_text_add(&text, states[member->state]);
+    nk_text_printf(&text, "%s is %s", member->node_id, states[member->state]);
     if (member->state == SWIM_STATE_ALIVE && member->address.port != 0) {
         nk_text_add(&text, " at ");
         nk_endpoint_add(&text, &member->address);
     }
     if (member->refutations > 0) {
-        nk_text_add(&text, ", refutations ");
-        nk_text_add_u64(&text, member->refutations);
+        nk_text_printf(&text, ", refutations %" PRIu32, member->refutations);
     }
-    say(lan, place, memory);
+    trace_line(lan, machine, memory);
 }
 
 static void trace_packet(struct lan *lan, size_t from, const struct swim_packet *packet)
 {
-    static const char *const types[] = {"", "ping", "ping-req", "ack", "sync", "sync-answer"};
+    static const char *const types[] = {"", "ping", "ping-req", "ack", "sync", "sync-response"};
     uint8_t type = packet->bytes[3];
     if (!lan->options.trace_probes || type > 3) {
         return;
     }
     char memory[80];
     (void)snprintf(memory, sizeof memory, "%s to %u", types[type], packet->to.ip[15]);
-    say(lan, from, memory);
+    trace_line(lan, from, memory);
 }
 
 /* ---- The network ---- */
 
-static void put_on_wire(struct lan *lan, size_t from, size_t to, struct nk_bytes packet)
+static void send_packet(struct lan *lan, size_t from, size_t to, struct nk_bytes packet)
 {
     struct event *event = nk_alloc_zero(1, sizeof *event + packet.size);
-    event->place = to;
+    event->machine = to;
     event->from = from;
     event->packet = nk_bytes_of(event + 1, packet.size);
     memcpy(event + 1, packet.data, packet.size);
     uint64_t delay_us = nk_prng_between(&lan->prng, lan->options.delay_ms_min * NK_US_PER_MS,
                                         lan->options.delay_ms_max * NK_US_PER_MS);
     if (from != to) {
-        delay_us += nk_max_u64(lan->places[from].distance_us, lan->places[to].distance_us);
+        delay_us += nk_max_u64(lan->machines[from].distance_us, lan->machines[to].distance_us);
     }
-    uint64_t *handshake_done_us = &lan->places[from].handshake_done_us[to];
+    uint64_t *handshake_done_us = &lan->machines[from].handshake_done_us[to];
     if (*handshake_done_us == 0) {
         *handshake_done_us = lan->now_us + 2 * delay_us * lan->options.handshake_round_trips;
     }
@@ -166,28 +169,28 @@ static void put_on_wire(struct lan *lan, size_t from, size_t to, struct nk_bytes
     nk_heap_push(&lan->events, &event->due);
 }
 
-static void carry_out(struct lan *lan, size_t place, const struct swim_output *output)
+static void apply_output(struct lan *lan, size_t machine, const struct swim_output *output)
 {
     for (size_t i = 0; i < output->event_count; i++) {
-        trace_event(lan, place, &output->events[i]);
+        trace_event(lan, machine, &output->events[i]);
         lan->suspicion_count += output->events[i].state == SWIM_STATE_SUSPECT;
     }
     lan->packet_count += output->packet_count;
     for (size_t i = 0; i < output->packet_count; i++) {
         const struct swim_packet *packet = &output->packets[i];
         size_t to = ((size_t)packet->to.ip[14] << 8 | packet->to.ip[15]) - 1;
-        trace_packet(lan, place, packet);
-        if (to >= LAN_PLACES_MAX || packet->to.ip[12] != 10 ||
+        trace_packet(lan, machine, packet);
+        if (to >= LAN_MACHINES_MAX || packet->to.ip[12] != 10 ||
             nk_prng_chance(&lan->prng, lan->options.drop_per_million)) {
             continue;
         }
         struct nk_bytes bytes = nk_bytes_of(packet->bytes, packet->size);
-        put_on_wire(lan, place, to, bytes);
+        send_packet(lan, machine, to, bytes);
         if (nk_prng_chance(&lan->prng, lan->options.duplicate_per_million)) {
-            put_on_wire(lan, place, to, bytes);
+            send_packet(lan, machine, to, bytes);
         }
     }
-    struct event *tick = &lan->places[place].tick;
+    struct event *tick = &lan->machines[machine].tick;
     nk_heap_remove(&lan->events, &tick->due);
     tick->due.order = nk_max_u64(output->next_tick_us, lan->now_us + 1);
     nk_heap_push(&lan->events, &tick->due);
@@ -197,26 +200,27 @@ static void receive(struct lan *lan, const struct event *event)
 {
     struct nk_endpoint from = lan_address(event->from);
     struct swim_output output;
-    swim_receive(lan->places[event->place].swim, &from, event->packet, lan->now_us, &output);
-    carry_out(lan, event->place, &output);
+    swim_receive(lan->machines[event->machine].swim, &from, &from, event->packet, lan->now_us,
+                 &output);
+    apply_output(lan, event->machine, &output);
 }
 
-static void tick(struct lan *lan, size_t place)
+static void tick(struct lan *lan, size_t machine)
 {
     struct swim_output output;
-    swim_tick(lan->places[place].swim, lan->now_us, &output);
-    carry_out(lan, place, &output);
+    swim_tick(lan->machines[machine].swim, lan->now_us, &output);
+    apply_output(lan, machine, &output);
 }
 
 static void arrive(struct lan *lan, struct event *event)
 {
-    struct place *place = &lan->places[event->place];
-    bool passes = place->swim != NULL && place->side == lan->places[event->from].side;
-    if (passes && place->paused && place->waiting_count < WAIT_MAX) {
-        place->waiting[place->waiting_count++] = event;
+    struct machine *machine = &lan->machines[event->machine];
+    bool passes = machine->swim != NULL && machine->side == lan->machines[event->from].side;
+    if (passes && machine->paused && machine->waiting_count < WAIT_MAX) {
+        machine->waiting[machine->waiting_count++] = event;
         return;
     }
-    if (passes && !place->paused) {
+    if (passes && !machine->paused) {
         receive(lan, event);
     }
     nk_free(event);
@@ -233,7 +237,7 @@ void lan_advance(struct lan *lan, uint64_t span_ms)
         if (event->packet.size > 0) {
             arrive(lan, event);
         } else {
-            tick(lan, event->place);
+            tick(lan, event->machine);
         }
     }
     lan->now_us = end_us;
@@ -241,17 +245,17 @@ void lan_advance(struct lan *lan, uint64_t span_ms)
 
 void lan_inject(struct lan *lan, size_t from, size_t to, struct nk_bytes packet)
 {
-    put_on_wire(lan, from, to, packet);
+    send_packet(lan, from, to, packet);
 }
 
-void lan_set_side(struct lan *lan, size_t place, unsigned side)
+void lan_set_side(struct lan *lan, size_t machine, unsigned side)
 {
-    lan->places[place].side = side;
+    lan->machines[machine].side = side;
 }
 
-void lan_set_distance(struct lan *lan, size_t place, uint32_t delay_ms)
+void lan_set_distance(struct lan *lan, size_t machine, uint32_t delay_ms)
 {
-    lan->places[place].distance_us = delay_ms * NK_US_PER_MS;
+    lan->machines[machine].distance_us = delay_ms * NK_US_PER_MS;
 }
 
 uint64_t lan_suspicion_count(const struct lan *lan)
@@ -261,11 +265,11 @@ uint64_t lan_suspicion_count(const struct lan *lan)
 
 /* ---- Processes ---- */
 
-void lan_start(struct lan *lan, size_t place, const char *node_id, const size_t *seeds,
+void lan_start(struct lan *lan, size_t machine, const char *node_id, const size_t *seeds,
                size_t seed_count)
 {
-    struct place *here = &lan->places[place];
-    NK_ASSERT(here->swim == NULL);
+    struct machine *target = &lan->machines[machine];
+    NK_ASSERT(target->swim == NULL);
     lan->incarnation_last += 1000;
     struct swim_options options = {
         .node_id = node_id,
@@ -275,63 +279,63 @@ void lan_start(struct lan *lan, size_t place, const char *node_id, const size_t 
         .has_seeds = seed_count > 0,
         .first_response_us = lan->options.first_response_ms * NK_US_PER_MS,
     };
-    swim_open(&options, &here->swim);
-    (void)snprintf(here->node_id, sizeof here->node_id, "%s", node_id);
+    swim_open(&options, &target->swim);
+    (void)snprintf(target->node_id, sizeof target->node_id, "%s", node_id);
     struct nk_endpoint addresses[SWIM_SEEDS_MAX];
     for (size_t i = 0; i < seed_count; i++) {
         addresses[i] = lan_address(seeds[i]);
     }
-    swim_set_seeds(here->swim, addresses, seed_count);
-    tick(lan, place);
+    swim_set_seeds(target->swim, addresses, seed_count);
+    tick(lan, machine);
 }
 
-void lan_kill(struct lan *lan, size_t place)
+void lan_kill(struct lan *lan, size_t machine)
 {
-    struct place *here = &lan->places[place];
-    swim_close(&here->swim);
-    nk_heap_remove(&lan->events, &here->tick.due);
-    here->paused = false;
-    while (here->waiting_count > 0) {
-        nk_free(here->waiting[--here->waiting_count]);
+    struct machine *target = &lan->machines[machine];
+    swim_close(&target->swim);
+    nk_heap_remove(&lan->events, &target->tick.due);
+    target->paused = false;
+    while (target->waiting_count > 0) {
+        nk_free(target->waiting[--target->waiting_count]);
     }
 }
 
-bool lan_runs(const struct lan *lan, size_t place)
+bool lan_is_running(const struct lan *lan, size_t machine)
 {
-    return lan->places[place].swim != NULL;
+    return lan->machines[machine].swim != NULL;
 }
 
-void lan_turn_clock_back(struct lan *lan)
+void lan_rewind_clock(struct lan *lan)
 {
     lan->incarnation_last = 1000;
 }
 
-void lan_pause(struct lan *lan, size_t place)
+void lan_pause(struct lan *lan, size_t machine)
 {
-    lan->places[place].paused = true;
-    nk_heap_remove(&lan->events, &lan->places[place].tick.due);
+    lan->machines[machine].paused = true;
+    nk_heap_remove(&lan->events, &lan->machines[machine].tick.due);
 }
 
-void lan_resume(struct lan *lan, size_t place)
+void lan_resume(struct lan *lan, size_t machine)
 {
-    struct place *here = &lan->places[place];
-    here->paused = false;
-    for (size_t i = 0; i < here->waiting_count; i++) {
-        receive(lan, here->waiting[i]);
-        nk_free(here->waiting[i]);
+    struct machine *target = &lan->machines[machine];
+    target->paused = false;
+    for (size_t i = 0; i < target->waiting_count; i++) {
+        receive(lan, target->waiting[i]);
+        nk_free(target->waiting[i]);
     }
-    here->waiting_count = 0;
-    tick(lan, place);
+    target->waiting_count = 0;
+    tick(lan, machine);
 }
 
-void lan_set_cluster(struct lan *lan, size_t place, uint64_t cluster)
+void lan_set_cluster(struct lan *lan, size_t machine, uint64_t cluster)
 {
-    swim_set_cluster(lan->places[place].swim, cluster);
+    swim_set_cluster(lan->machines[machine].swim, cluster);
 }
 
-const struct swim *lan_swim(const struct lan *lan, size_t place)
+const struct swim *lan_swim(const struct lan *lan, size_t machine)
 {
-    return lan->places[place].swim;
+    return lan->machines[machine].swim;
 }
 
 /* ---- Agreement ---- */
@@ -346,35 +350,35 @@ static const struct swim_member *member_of(const struct swim *swim, const char *
     return NULL;
 }
 
-static bool knows_all(const struct lan *lan, const struct place *place)
+static bool has_current_view(const struct lan *lan, const struct machine *machine)
 {
     size_t running = 0;
     size_t alive = 0;
-    for (size_t i = 0; i < LAN_PLACES_MAX; i++) {
-        const struct place *other = &lan->places[i];
+    for (size_t i = 0; i < LAN_MACHINES_MAX; i++) {
+        const struct machine *other = &lan->machines[i];
         if (other->swim == NULL) {
             continue;
         }
         running++;
         struct nk_endpoint address = lan_address(i);
-        const struct swim_member *member = member_of(place->swim, other->node_id);
+        const struct swim_member *member = member_of(machine->swim, other->node_id);
         const struct swim_member *itself = member_of(other->swim, other->node_id);
         if (member == NULL || itself == NULL || member->incarnation != itself->incarnation ||
             member->refutations != itself->refutations ||
-            (other != place && !nk_endpoint_equal(&member->address, &address))) {
+            (other != machine && !nk_endpoint_equal(&member->address, &address))) {
             return false;
         }
     }
-    for (size_t i = 0; i < swim_member_count(place->swim); i++) {
-        alive += swim_member_at(place->swim, i)->state == SWIM_STATE_ALIVE;
+    for (size_t i = 0; i < swim_member_count(machine->swim); i++) {
+        alive += swim_member_at(machine->swim, i)->state == SWIM_STATE_ALIVE;
     }
     return alive == running;
 }
 
-bool lan_agrees(const struct lan *lan)
+bool lan_has_converged(const struct lan *lan)
 {
-    for (size_t i = 0; i < LAN_PLACES_MAX; i++) {
-        if (lan->places[i].swim != NULL && !knows_all(lan, &lan->places[i])) {
+    for (size_t i = 0; i < LAN_MACHINES_MAX; i++) {
+        if (lan->machines[i].swim != NULL && !has_current_view(lan, &lan->machines[i])) {
             return false;
         }
     }

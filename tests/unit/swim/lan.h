@@ -1,18 +1,20 @@
 #pragma once
 
-/* Gossip processes on a network in memory, all driven by one seed.
+/* A deterministic in-memory network of SWIM instances.
  *
- * A place is a machine with an address (10.0.0.1 and so on) on which one process runs at a time.  A
- * process has a name of its own, so a node may move to another place, and two places may run the
- * same one. */
+ * Each machine has a fixed address, starting at 10.0.0.1, and runs at most one process. Node IDs
+ * are independent of machines, so a test can move a node or run the same node ID on two
+ * machines. */
 
 #include "services/gossip/swim/swim.h"
 
-#define LAN_PLACES_MAX ((size_t)256)
+#define LAN_MACHINES_MAX ((size_t)256)
 
 struct lan_options {
     uint64_t seed;
-    uint32_t delay_ms_min; /* one way */
+
+    /* The range of the one-way delay. */
+    uint32_t delay_ms_min;
     uint32_t delay_ms_max;
     uint32_t drop_per_million;
     uint32_t duplicate_per_million;
@@ -20,14 +22,16 @@ struct lan_options {
     /* Passed on as swim_options.first_response_us. */
     uint32_t first_response_ms;
 
-    /* The number of extra round trips for the packets that a process sends to another one until
-     * their handshake has completed, as with sealed datagrams. */
+    /* The number of extra round trips that packets to a new destination wait for the handshake, as
+     * with sealed datagrams. */
     uint32_t handshake_round_trips;
 
-    /* Gets one line for each event; may be NULL. */
+    /* An optional callback that receives one line per event. */
     void (*trace)(void *trace_ctx, uint64_t now_ms, const char *line);
     void *trace_ctx;
-    bool trace_probes; /* also pings, requests for them and acks */
+
+    /* If set, the trace also includes pings, ping-reqs and acks. */
+    bool trace_probes;
 };
 
 struct lan;
@@ -38,47 +42,48 @@ void lan_close(struct lan **lan);
 uint64_t lan_now_ms(const struct lan *lan);
 void lan_advance(struct lan *lan, uint64_t span_ms);
 
-/* Nothing is lost, doubled or late any more. */
-void lan_calm(struct lan *lan);
+/* Stops dropping and duplicating packets, and reduces the delay to its minimum. */
+void lan_stop_faults(struct lan *lan);
 
-/* Places begin at 0.  `seeds`: places where the process looks for others. */
-void lan_start(struct lan *lan, size_t place, const char *node_id, const size_t *seeds,
+/* Starts a process. Machines are numbered from 0, and `seeds` contains machine numbers. */
+void lan_start(struct lan *lan, size_t machine, const char *node_id, const size_t *seeds,
                size_t seed_count);
-void lan_kill(struct lan *lan, size_t place);
-bool lan_runs(const struct lan *lan, size_t place);
+void lan_kill(struct lan *lan, size_t machine);
+bool lan_is_running(const struct lan *lan, size_t machine);
 
-/* The next process to start has an incarnation below all before: the clock went back. */
-void lan_turn_clock_back(struct lan *lan);
+/* Simulates a clock that moved backward, so that the next process starts with a low incarnation. */
+void lan_rewind_clock(struct lan *lan);
 
-/* The process stands still; what it is sent waits. */
-void lan_pause(struct lan *lan, size_t place);
-void lan_resume(struct lan *lan, size_t place);
+/* Pauses a process. Its incoming packets are queued until it resumes. */
+void lan_pause(struct lan *lan, size_t machine);
+void lan_resume(struct lan *lan, size_t machine);
 
-/* Packets pass only between places of the same side; all begin on side 0. */
-void lan_set_side(struct lan *lan, size_t place, unsigned side);
+/* Assigns a machine to one side of a partition. Packets are delivered only within a side, and all
+ * machines start on side 0. */
+void lan_set_side(struct lan *lan, size_t machine, unsigned side);
 
-/* Adds a one-way delay to all packets between this place and other places. */
-void lan_set_distance(struct lan *lan, size_t place, uint32_t delay_ms);
+/* Adds a one-way delay to all packets between this machine and other machines. */
+void lan_set_distance(struct lan *lan, size_t machine, uint32_t delay_ms);
 
 /* Returns how often any process has reported a member as suspect. */
 uint64_t lan_suspicion_count(const struct lan *lan);
 
-/* A datagram that no process has sent. */
+/* Delivers a forged packet. */
 void lan_inject(struct lan *lan, size_t from, size_t to, struct nk_bytes packet);
 
-/* NULL: no process runs there. */
-/* The data of this place belongs to a cluster from its next tick on. */
-void lan_set_cluster(struct lan *lan, size_t place, uint64_t cluster);
+/* Makes the process on a machine join a cluster at its next tick. */
+void lan_set_cluster(struct lan *lan, size_t machine, uint64_t cluster);
 
-const struct swim *lan_swim(const struct lan *lan, size_t place);
-struct nk_endpoint lan_address(size_t place);
+/* Returns the process on a machine, or NULL if it is not running. */
+const struct swim *lan_swim(const struct lan *lan, size_t machine);
+struct nk_endpoint lan_address(size_t machine);
 
-/* Each process that runs knows all that run, as alive, in their incarnations and at their
- * addresses, and takes nobody else for alive. */
-bool lan_agrees(const struct lan *lan);
+/* Returns whether every running process lists exactly the running processes as alive, with their
+ * current incarnations and addresses. */
+bool lan_has_converged(const struct lan *lan);
 
-/* Sent by all processes so far. */
+/* Returns the total number of packets sent. */
 uint64_t lan_packet_count(const struct lan *lan);
 
-/* Changes with everything that happened: the same seed must give the same number. */
+/* Returns a hash of the trace, for checking that a run is deterministic. */
 uint64_t lan_trace_hash(const struct lan *lan);

@@ -28,7 +28,7 @@ static struct lan *start_cluster(uint64_t seed, size_t distant_count, uint32_t d
         lan_start(lan, i, node_id, seeds, NK_COUNT_OF(seeds));
     }
     lan_advance(lan, 30000);
-    cr_assert(lan_agrees(lan), "seed %llu", (unsigned long long)seed);
+    cr_assert(lan_has_converged(lan), "seed %llu", (unsigned long long)seed);
     return lan;
 }
 
@@ -42,7 +42,7 @@ Test(swim_latency, distant_members_are_never_suspected)
     }
 }
 
-Test(swim_latency, the_timeout_follows_a_queue_that_builds_up)
+Test(swim_latency, timeouts_adapt_to_increasing_latency)
 {
     for (uint64_t seed = 1; seed <= RUNS; seed++) {
         struct lan *lan = start_cluster(seed, 0, 0);
@@ -55,15 +55,16 @@ Test(swim_latency, the_timeout_follows_a_queue_that_builds_up)
     }
 }
 
-Test(swim_latency, a_duplicate_does_not_take_the_name_of_a_distant_member)
+Test(swim_latency, duplicate_does_not_displace_a_distant_member)
 {
     for (uint64_t seed = 1; seed <= RUNS; seed++) {
         struct lan *lan = start_cluster(seed, 1, 0);
-        lan_turn_clock_back(lan);
+        lan_rewind_clock(lan);
         lan_start(lan, NODES, "n5", seeds, NK_COUNT_OF(seeds));
         lan_advance(lan, 20000);
-        cr_expect(swim_has_name(lan_swim(lan, NODES - 1)), "seed %llu", (unsigned long long)seed);
-        cr_expect_not_null(swim_namesake(lan_swim(lan, NODES)));
+        cr_expect(swim_holds_node_id(lan_swim(lan, NODES - 1)), "seed %llu",
+                  (unsigned long long)seed);
+        cr_expect_not_null(swim_conflict(lan_swim(lan, NODES)));
         lan_close(&lan);
     }
 }

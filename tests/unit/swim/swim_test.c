@@ -1,5 +1,5 @@
-/* One process: what it says to whom, and what it makes of packets that no member would send.  How
- * processes get along is in agreement_test.c and in tests/script/swim. */
+/* Tests the responses of a SWIM instance and its handling of malformed and forged packets.
+ * Convergence is tested in agreement_test.c and tests/script/swim. */
 
 #include <criterion/criterion.h>
 #include <signal.h>
@@ -13,10 +13,10 @@ TestSuite(swim, .timeout = 60);
 
 static const struct swim_options alone = {.node_id = "n1", .incarnation = 7, .bus_port = 900};
 
-static struct swim_member member_at(const char *node_id, size_t place)
+static struct swim_member member_at(const char *node_id, size_t machine)
 {
     struct swim_member member = {
-        .incarnation = 5, .state = SWIM_STATE_ALIVE, .address = lan_address(place)};
+        .incarnation = 5, .state = SWIM_STATE_ALIVE, .address = lan_address(machine)};
     (void)snprintf(member.node_id, sizeof member.node_id, "%s", node_id);
     return member;
 }
@@ -24,7 +24,7 @@ static struct swim_member member_at(const char *node_id, size_t place)
 static void receive(struct swim *swim, const struct forged *packet, struct swim_output *out_output)
 {
     struct nk_endpoint from = lan_address(1);
-    swim_receive(swim, &from, nk_bytes_of(packet->bytes, packet->size), 1000, out_output);
+    swim_receive(swim, &from, &from, nk_bytes_of(packet->bytes, packet->size), 1000, out_output);
 }
 
 static struct swim *open_alone(void)
@@ -36,7 +36,7 @@ static struct swim *open_alone(void)
     return swim;
 }
 
-Test(swim, without_seeds_it_is_a_member_at_once_and_silent)
+Test(swim, joins_immediately_without_seeds)
 {
     struct swim *swim;
     struct swim_output output;
@@ -53,14 +53,14 @@ Test(swim, without_seeds_it_is_a_member_at_once_and_silent)
     cr_expect_eq(output.event_count, 0);
     cr_expect_eq(output.packet_count, 0);
     cr_expect_eq(swim_member_count(swim), 1);
-    cr_expect_null(swim_namesake(swim));
+    cr_expect_null(swim_conflict(swim));
     swim_close(&swim);
     cr_expect_null(swim);
     swim_close(&swim);
     swim_close(NULL);
 }
 
-Test(swim, a_ping_is_answered_and_makes_its_sender_a_member)
+Test(swim, acks_a_ping_and_adds_the_sender)
 {
     struct swim *swim = open_alone();
     struct swim_member other = member_at("n2", 1);
@@ -75,7 +75,9 @@ Test(swim, a_ping_is_answered_and_makes_its_sender_a_member)
     struct forged ack;
     struct swim_member self = {.node_id = "n1", .incarnation = 7, .state = 1, .bus_port = 900};
     forge_begin(&ack, FORGE_ACK, 77, &self, "n1");
-    forge_add(&ack, &other); /* the news */
+
+    /* The ack piggybacks the update about the new member. */
+    forge_add(&ack, &other);
     forge_end(&ack);
     cr_expect_eq(output.packets[0].size, ack.size);
     cr_expect_eq(memcmp(output.packets[0].bytes, ack.bytes, ack.size), 0);
@@ -83,7 +85,7 @@ Test(swim, a_ping_is_answered_and_makes_its_sender_a_member)
     swim_close(&swim);
 }
 
-Test(swim, a_ping_for_another_member_is_not_answered)
+Test(swim, ignores_a_ping_for_another_member)
 {
     struct swim *swim = open_alone();
     struct swim_member other = member_at("n2", 1);
@@ -96,7 +98,7 @@ Test(swim, a_ping_for_another_member_is_not_answered)
     swim_close(&swim);
 }
 
-Test(swim, every_flipped_bit_and_every_lost_byte_makes_a_packet_malformed)
+Test(swim, rejects_bit_flips_and_truncation)
 {
     struct swim *swim = open_alone();
     struct swim_member other = member_at("n2", 1);
@@ -113,9 +115,10 @@ Test(swim, every_flipped_bit_and_every_lost_byte_makes_a_packet_malformed)
         packet.bytes[bit / 8] ^= (uint8_t)(1 << bit % 8);
     }
     for (size_t size = 0; size < packet.size; size++) {
-        uint8_t *exact = malloc(size > 0 ? size : 1); /* so that reading past it shows */
+        /* An exact-size allocation lets AddressSanitizer detect an out-of-bounds read. */
+        uint8_t *exact = malloc(size > 0 ? size : 1);
         memcpy(exact, packet.bytes, size);
-        swim_receive(swim, &other.address, nk_bytes_of(exact, size), 1000, &output);
+        swim_receive(swim, &other.address, &other.address, nk_bytes_of(exact, size), 1000, &output);
         cr_expect_eq(swim_counts(swim)->malformed, ++malformed, "size %zu", size);
         free(exact);
     }
@@ -123,7 +126,7 @@ Test(swim, every_flipped_bit_and_every_lost_byte_makes_a_packet_malformed)
     swim_close(&swim);
 }
 
-Test(swim, what_makes_no_sense_is_malformed_though_its_checksum_holds)
+Test(swim, rejects_invalid_fields_with_a_valid_checksum)
 {
     struct swim_member good = member_at("n2", 1);
     struct swim_member bad[7];
@@ -152,42 +155,42 @@ Test(swim, what_makes_no_sense_is_malformed_though_its_checksum_holds)
     swim_close(&swim);
 }
 
-/* ---- No tool against others ---- */
+/* ---- Amplification and reflection ---- */
 
-Test(swim, an_answer_has_at_most_three_times_the_bytes_of_its_question)
+Test(swim, limits_responses_to_three_times_the_request_size)
 {
     struct swim *swim = open_alone();
     struct swim_output output;
     struct forged packet;
-    struct swim_member stranger = member_at("nobody", 1);
-    stranger.state = 0;
+    struct swim_member unknown_sender = member_at("nobody", 1);
+    unknown_sender.state = 0;
     for (size_t i = 0; i < 50; i++) {
         char name[16];
         (void)snprintf(name, sizeof name, "m%zu", i);
         struct swim_member other = member_at(name, 2 + i);
-        forge_begin(&packet, FORGE_ACK, 1, &stranger, "n1");
+        forge_begin(&packet, FORGE_ACK, 1, &unknown_sender, "n1");
         forge_add(&packet, &other);
         forge_end(&packet);
         receive(swim, &packet, &output);
     }
-    for (uint8_t type = FORGE_PING; type <= FORGE_SYNC_ANSWER; type++) {
+    for (uint8_t type = FORGE_PING; type <= FORGE_SYNC_RESPONSE; type++) {
         for (size_t size = 70; size <= SWIM_PACKET_BYTES_MAX; size *= 2) {
-            forge_begin(&packet, type, 1, &stranger, type == FORGE_SYNC ? "" : "n1");
+            forge_begin(&packet, type, 1, &unknown_sender, type == FORGE_SYNC ? "" : "n1");
             forge_fill(&packet, size);
             forge_end(&packet);
             receive(swim, &packet, &output);
-            size_t answered = 0;
+            size_t response_bytes = 0;
             for (size_t i = 0; i < output.packet_count; i++) {
-                answered += output.packets[i].size;
+                response_bytes += output.packets[i].size;
             }
-            cr_expect_leq(answered, 3 * size, "type %u, %zu bytes", type, size);
+            cr_expect_leq(response_bytes, 3 * size, "type %u, %zu bytes", type, size);
         }
     }
     cr_expect_eq(swim_counts(swim)->malformed, 0);
     swim_close(&swim);
 }
 
-Test(swim, nobody_is_probed_for_others_but_members_at_their_addresses)
+Test(swim, probes_indirectly_only_known_members)
 {
     struct swim *swim = open_alone();
     struct swim_member other = member_at("n2", 1);
@@ -205,28 +208,31 @@ Test(swim, nobody_is_probed_for_others_but_members_at_their_addresses)
     swim_close(&swim);
 }
 
-Test(swim, who_is_reached_by_loopback_is_not_told_to_other_machines)
+Test(swim, does_not_send_loopback_members_to_other_machines)
 {
     struct swim *swim = open_alone();
-    struct swim_member neighbour = member_at("n2", 1);
-    neighbour.address = (struct nk_endpoint){.ip = {[10] = 0xff, 0xff, 127, 0, 0, 1}, .port = 8};
+    struct swim_member neighbor = member_at("n2", 1);
+    neighbor.address = (struct nk_endpoint){.ip = {[10] = 0xff, 0xff, 127, 0, 0, 1}, .port = 8};
     struct forged ping;
     struct swim_output output;
-    forge_begin(&ping, FORGE_PING, 1, &neighbour, "n1");
+    forge_begin(&ping, FORGE_PING, 1, &neighbor, "n1");
     forge_end(&ping);
-    swim_receive(swim, &neighbour.address, nk_bytes_of(ping.bytes, ping.size), 1000, &output);
+    swim_receive(swim, &neighbor.address, &neighbor.address, nk_bytes_of(ping.bytes, ping.size),
+                 1000, &output);
     cr_assert_eq(output.packet_count, 1);
-    size_t with_news = output.packets[0].size;
+    size_t size_with_update = output.packets[0].size;
     struct swim_member far = member_at("n3", 2);
     forge_begin(&ping, FORGE_PING, 1, &far, "n1");
     forge_end(&ping);
     receive(swim, &ping, &output);
     cr_assert_eq(output.packet_count, 1);
-    cr_expect_eq(output.packets[0].size, with_news); /* n3 alone */
+
+    /* The ack contains n3 but not n2. */
+    cr_expect_eq(output.packets[0].size, size_with_update);
     swim_close(&swim);
 }
 
-/* ---- Forgeries pass ---- */
+/* ---- Recovery from forged packets ---- */
 
 static void open_three(struct lan **out_lan)
 {
@@ -237,104 +243,104 @@ static void open_three(struct lan **out_lan)
     lan_start(*out_lan, 1, "n2", seeds, 1);
     lan_start(*out_lan, 2, "n3", seeds, 1);
     lan_advance(*out_lan, 5000);
-    cr_assert(lan_agrees(*out_lan));
+    cr_assert(lan_has_converged(*out_lan));
 }
 
-static void tell_all(struct lan *lan, const struct swim_member *lie)
+static void inject_report(struct lan *lan, const struct swim_member *forged)
 {
-    struct swim_member nobody = member_at("nobody", 9);
-    nobody.state = 0;
+    struct swim_member unknown_sender = member_at("nobody", 9);
+    unknown_sender.state = 0;
     struct forged packet;
-    forge_begin(&packet, FORGE_ACK, 1, &nobody, "n1");
-    forge_add(&packet, lie);
+    forge_begin(&packet, FORGE_ACK, 1, &unknown_sender, "n1");
+    forge_add(&packet, forged);
     forge_end(&packet);
-    for (size_t place = 0; place < 3; place++) {
-        lan_inject(lan, 9, place, nk_bytes_of(packet.bytes, packet.size));
+    for (size_t machine = 0; machine < 3; machine++) {
+        lan_inject(lan, 9, machine, nk_bytes_of(packet.bytes, packet.size));
     }
 }
 
-Test(swim, a_forged_suspicion_is_refuted_whatever_it_counts)
+Test(swim, refutes_a_forged_failure_with_the_maximum_count)
 {
     struct lan *lan;
     open_three(&lan);
-    struct swim_member lie = *swim_member_at(lan_swim(lan, 0), 1);
-    lie.state = SWIM_STATE_FAILED;
-    lie.refutations = UINT32_MAX;
-    tell_all(lan, &lie);
+    struct swim_member forged = *swim_member_at(lan_swim(lan, 0), 1);
+    forged.state = SWIM_STATE_FAILED;
+    forged.refutations = UINT32_MAX;
+    inject_report(lan, &forged);
     lan_advance(lan, 2000);
-    cr_expect(lan_agrees(lan));
+    cr_expect(lan_has_converged(lan));
     lan_close(&lan);
 }
 
-Test(swim, a_forged_incarnation_costs_a_probe)
+Test(swim, recovers_from_a_forged_incarnation)
 {
     struct lan *lan;
     open_three(&lan);
-    struct swim_member lie = *swim_member_at(lan_swim(lan, 0), 1);
-    lie.incarnation += 1000000;
-    lie.address = lan_address(8);
-    tell_all(lan, &lie);
+    struct swim_member forged = *swim_member_at(lan_swim(lan, 0), 1);
+    forged.incarnation += 1000000;
+    forged.address = lan_address(8);
+    inject_report(lan, &forged);
     lan_advance(lan, 5000);
-    cr_expect(lan_agrees(lan));
+    cr_expect(lan_has_converged(lan));
     lan_close(&lan);
 }
 
-Test(swim, a_forged_incarnation_that_nothing_is_above_is_forgotten)
+Test(swim, expires_a_forged_maximum_incarnation)
 {
     struct lan *lan;
     open_three(&lan);
-    struct swim_member lie = *swim_member_at(lan_swim(lan, 0), 1);
-    lie.incarnation = UINT64_MAX - 1;
-    lie.address = lan_address(8);
-    tell_all(lan, &lie);
+    struct swim_member forged = *swim_member_at(lan_swim(lan, 0), 1);
+    forged.incarnation = UINT64_MAX - 1;
+    forged.address = lan_address(8);
+    inject_report(lan, &forged);
     uint64_t before = lan_packet_count(lan);
     lan_advance(lan, SWIM_FORGET_US / NK_US_PER_MS + 60000);
-    cr_expect(lan_agrees(lan));
+    cr_expect(lan_has_converged(lan));
     uint64_t periods = (SWIM_FORGET_US + 60 * NK_US_PER_SEC) / SWIM_PERIOD_US;
     cr_expect_lt(lan_packet_count(lan) - before, 3 * 10 * periods);
     lan_close(&lan);
 }
 
-Test(swim, made_up_members_fill_the_table_only_for_a_while)
+Test(swim, limits_the_number_of_forged_members)
 {
     struct lan *lan;
     open_three(&lan);
     for (size_t i = 0; i < 2 * NK_MEMBERS_MAX; i++) {
         char name[16];
         (void)snprintf(name, sizeof name, "m%zu", i);
-        struct swim_member lie = member_at(name, 10);
-        tell_all(lan, &lie);
+        struct swim_member forged = member_at(name, 10);
+        inject_report(lan, &forged);
         lan_advance(lan, 1);
     }
     cr_expect_eq(swim_member_count(lan_swim(lan, 0)), NK_MEMBERS_MAX);
-    cr_expect_gt(swim_counts(lan_swim(lan, 0))->refused, 0);
+    cr_expect_gt(swim_counts(lan_swim(lan, 0))->rejected, 0);
     lan_close(&lan);
 }
 
-/* ---- Many ---- */
+/* ---- Large clusters ---- */
 
-Test(swim, a_process_learns_more_members_than_a_packet_holds)
+Test(swim, syncs_a_table_larger_than_one_packet)
 {
     static const size_t seeds[] = {0};
     struct lan_options options = {.seed = 1, .delay_ms_min = 1, .delay_ms_max = 1};
     struct lan *lan = lan_open(&options);
-    for (size_t place = 0; place < 150; place++) {
+    for (size_t machine = 0; machine < 150; machine++) {
         char name[40];
-        (void)snprintf(name, sizeof name, "a-name-of-some-length-%zu", place);
-        lan_start(lan, place, name, seeds, 1);
+        (void)snprintf(name, sizeof name, "a-name-of-some-length-%zu", machine);
+        lan_start(lan, machine, name, seeds, 1);
         lan_advance(lan, 10);
     }
     lan_advance(lan, 10000);
-    cr_expect(lan_agrees(lan));
+    cr_expect(lan_has_converged(lan));
     lan_start(lan, 150, "late", seeds, 1);
     lan_advance(lan, 100);
     cr_expect_eq(swim_member_count(lan_swim(lan, 150)), 151);
     lan_close(&lan);
 }
 
-/* ---- Programmer errors ---- */
+/* ---- Assertions ---- */
 
-Test(swim, an_empty_name_is_a_programmer_error, .signal = SIGABRT)
+Test(swim, aborts_on_an_empty_node_id, .signal = SIGABRT)
 {
     struct swim_options options = alone;
     struct swim *swim;
@@ -342,7 +348,7 @@ Test(swim, an_empty_name_is_a_programmer_error, .signal = SIGABRT)
     swim_open(&options, &swim);
 }
 
-Test(swim, incarnation_zero_is_a_programmer_error, .signal = SIGABRT)
+Test(swim, aborts_on_incarnation_zero, .signal = SIGABRT)
 {
     struct swim_options options = alone;
     struct swim *swim;
@@ -350,7 +356,7 @@ Test(swim, incarnation_zero_is_a_programmer_error, .signal = SIGABRT)
     swim_open(&options, &swim);
 }
 
-Test(swim, time_that_goes_back_is_a_programmer_error, .signal = SIGABRT)
+Test(swim, aborts_if_time_moves_backward, .signal = SIGABRT)
 {
     struct swim *swim = open_alone();
     struct swim_output output;

@@ -1,31 +1,32 @@
-/* Whether this process is the member of its name.
+/* Detects and resolves node ID conflicts.
  *
- * A name belongs to the greatest incarnation.  So that a live member does not lose its name to a
- * process that was given the same one by mistake, a new process asks before it takes the name: it
- * learns from a seed who has it, and probes that member.  Without an answer the name is free; so it
- * is if the probe comes back to this process, which then has the address of its predecessor. */
-#include "group.h"
+ * A node ID belongs to the highest incarnation. To keep a misconfigured process from displacing a
+ * live member, a new process first learns the current holder of its node ID from a seed and probes
+ * it. The process claims the ID if the probe times out. It also claims the ID if it receives its
+ * own probe, because it then has the address of its predecessor. */
+#include "internal.h"
 
 /* Members can know a machine under different addresses. To keep the address stable, it is replaced
  * only after no member has reported it for this long. */
 #define OWN_IP_EXPIRY_US (30 * NK_US_PER_SEC)
 
-struct swim_entry *swim_name_holder(const struct swim *swim)
+struct swim_entry *swim_identity_holder(const struct swim *swim)
 {
     struct swim_entry *holder = swim->self == NULL ? swim_members_find(swim, swim->node_id) : NULL;
     return holder != NULL && holder->member.state != SWIM_STATE_FAILED ? holder : NULL;
 }
 
-void swim_name_settle(struct swim *swim)
+void swim_identity_try_claim(struct swim *swim)
 {
-    if (swim->self == NULL && swim_name_holder(swim) == NULL &&
-        swim->now_us >= swim->ask_until_us) {
-        swim_name_take(swim);
+    if (swim->self == NULL && swim_identity_holder(swim) == NULL &&
+        swim->now_us >= swim->claim_after_us) {
+        swim_identity_claim(swim);
     }
 }
 
-/* An incarnation that nothing is above can only be a forgery: it is forgotten in time. */
-void swim_name_take(struct swim *swim)
+/* A holder with the maximum incarnation can only be forged. It cannot be superseded, so the claim
+ * waits until the entry expires. */
+void swim_identity_claim(struct swim *swim)
 {
     const struct swim_entry *holder = swim_members_find(swim, swim->node_id);
     if (holder != NULL && holder->member.incarnation >= swim->incarnation) {
@@ -41,10 +42,12 @@ void swim_name_take(struct swim *swim)
         .cluster = swim->cluster,
     };
     memcpy(self.node_id, swim->node_id, sizeof self.node_id);
-    swim->namesake_answers = false;
+    swim->holder_acked = false;
     swim->probe.target = NULL;
     swim->self = swim_members_put(swim, &self);
-    swim->period_due_us = swim->now_us; /* to tell the others */
+
+    /* Start a new period immediately to announce the claim. */
+    swim->period_due_us = swim->now_us;
 }
 
 static void record_own_ip(struct swim *swim, const struct nk_endpoint *reported)
@@ -57,11 +60,13 @@ static void record_own_ip(struct swim *swim, const struct nk_endpoint *reported)
     }
 }
 
-void swim_name_reported(struct swim *swim, const struct swim_member *report, bool heard)
+void swim_identity_handle_report(struct swim *swim, const struct swim_member *report, bool direct)
 {
     const struct swim_member *self = swim->self != NULL ? &swim->self->member : NULL;
     if (self != NULL && report->incarnation < self->incarnation) {
-        return; /* a predecessor, or a process that is about to learn that the name is ours */
+        /* The report is about a predecessor or about a process that is going to lose the
+         * conflict. */
+        return;
     }
     if (self != NULL && report->incarnation == self->incarnation) {
         record_own_ip(swim, &report->address);
@@ -71,19 +76,21 @@ void swim_name_reported(struct swim *swim, const struct swim_member *report, boo
     if (self != NULL) {
         swim->self = NULL;
         swim->probe.target = NULL;
-        swim->period_due_us = swim->now_us; /* to probe it */
+
+        /* Start a new period immediately to probe the new holder. */
+        swim->period_due_us = swim->now_us;
     }
-    swim_members_learn(swim, report, heard);
+    swim_members_merge(swim, report, direct);
 }
 
-/* A packet of this process has come back: one of the seeds is its own address, or the member that
- * has its name was probed there. */
-void swim_name_heard_self(struct swim *swim, const struct swim_head *head)
+/* Handles a packet that this process sent to itself. That happens if a seed or the recorded holder
+ * of the node ID has this process's address. */
+void swim_identity_handle_own_packet(struct swim *swim, const struct swim_header *header)
 {
     const struct swim_probe *probe = &swim->probe;
-    if (swim_probe_has_number(probe, head->number) && probe->target == swim_name_holder(swim) &&
-        head->type == SWIM_PING) {
+    if (swim_probe_has_sequence(probe, header->sequence) &&
+        probe->target == swim_identity_holder(swim) && header->type == SWIM_PING) {
         swim->probe.target = NULL;
-        swim_name_take(swim);
+        swim_identity_claim(swim);
     }
 }
