@@ -1,5 +1,6 @@
-# Each target is one <what>_fuzz.c with LLVMFuzzerTestOneInput.  The fuzz preset links libFuzzer;
-# every other preset links replay_main.c and runs the committed corpus as the CTest fuzz.<what>.
+# Defines a fuzz target from NAME_fuzz.c. The fuzz preset links it with libFuzzer. All other presets
+# link replay_main.c and run the committed corpus as the test fuzz.NAME.
+#
 #   nk_fuzz(frame SOURCES more.c DEPS nk_proto)
 function(nk_fuzz name)
   cmake_parse_arguments(F "" "" "SOURCES;DEPS" ${ARGN})
@@ -38,5 +39,5 @@ nk_fuzz(role DEPS gateway shardhost gossip sim_env)
 nk_fuzz(swim DEPS swim)
 nk_fuzz(table SOURCES ../unit/lsm/table_rig.c DEPS lsm_inspect lsm sim_fs)
 
-# Makes the seeds of block, filter, manifest and table anew, by hand.
+# Regenerates the seed inputs of the block, filter, manifest and table targets. It is run manually.
 nk_program(fuzz_seeds SOURCES seeds_main.c ../unit/lsm/table_rig.c DEPS lsm sim_fs)

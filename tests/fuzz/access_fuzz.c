@@ -1,7 +1,9 @@
-/* Bytes as each input of authentication: the file of a secret, an Authorization header, a sealed
- * packet, the journal with its users, and the frames of an HTTP/2 connection.  Nothing is taken
- * for a credential, no user gets more than its message says, and frames are judged alike however
- * they are cut. */
+/* Passes the input to every parser involved in authentication: the secret file, the Authorization
+ * header, sealed packets, the user records and HTTP/2 frames.
+ *
+ * No input may be accepted as a credential, and no user may gain permissions that its record does
+ * not grant. The HTTP/2 frame parser must produce the same result regardless of how the input is
+ * split. */
 
 #include "common/base/assert.h"
 #include "proto/frame.h"
@@ -41,7 +43,7 @@ static bool receive_once(void *ctx, struct nk_endpoint *out_from, uint8_t *out_d
     return *out_size > 0;
 }
 
-static void count_refusal(void *count, const struct nk_endpoint *from, const char *reason)
+static void count_rejection(void *count, const struct nk_endpoint *from, const char *reason)
 {
     (void)from, (void)reason;
     ++*(size_t *)count;
@@ -50,16 +52,16 @@ static void count_refusal(void *count, const struct nk_endpoint *from, const cha
 static void try_packet(struct nk_bytes bytes)
 {
     static const struct nk_udp_ops ops = {.receive = receive_once};
-    size_t refused = 0;
+    size_t rejected = 0;
     struct nk_seal *seal;
-    nk_seal_open(&(struct nk_seal_options){&secret, {&ops, &bytes}, count_refusal, &refused},
+    nk_seal_open(&(struct nk_seal_options){&secret, {&ops, &bytes}, count_rejection, &rejected},
                  &seal);
     struct nk_udp udp = nk_seal_udp(seal);
     struct nk_endpoint from;
     uint8_t datagram[64];
     size_t size;
     NK_ASSERT(!udp.ops->receive(udp.ctx, &from, datagram, sizeof datagram, &size));
-    NK_ASSERT(refused == 1);
+    NK_ASSERT(rejected == 1);
     nk_seal_close(&seal);
 }
 
@@ -98,8 +100,9 @@ static void try_users(struct nk_bytes bytes)
     nk_arena_deinit(&arena);
 }
 
-/* The second half is also what the server sends. */
-static void follow(struct frames *frames, struct nk_bytes bytes, size_t step)
+/* Feeds the bytes to the parser in chunks of `step`. The second half doubles as the server's
+ * output. */
+static void feed_frames(struct frames *frames, struct nk_bytes bytes, size_t step)
 {
     struct nk_buf copy = {0};
     nk_buf_append(&copy, bytes);
@@ -122,12 +125,12 @@ static void follow(struct frames *frames, struct nk_bytes bytes, size_t step)
 static void try_frames(struct nk_bytes bytes)
 {
     struct frames whole;
-    struct frames cut;
-    follow(&whole, bytes, bytes.size);
-    follow(&cut, bytes, 1 + bytes.data[0] % 16);
-    NK_ASSERT(whole.refusal == cut.refusal);
-    NK_ASSERT(whole.idle_count == cut.idle_count);
-    NK_ASSERT(whole.cost_bytes == cut.cost_bytes);
+    struct frames chunked;
+    feed_frames(&whole, bytes, bytes.size);
+    feed_frames(&chunked, bytes, 1 + bytes.data[0] % 16);
+    NK_ASSERT(whole.refusal == chunked.refusal);
+    NK_ASSERT(whole.idle_count == chunked.idle_count);
+    NK_ASSERT(whole.cost_bytes == chunked.cost_bytes);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)

@@ -1,6 +1,7 @@
-/* Bytes as the message in a manifest of a backup, with the right hash, and as a cron expression.  A
- * manifest that is taken encodes to one that is, and each of its objects has a name that tells its
- * operation.  An expression that is taken has a next time, which is later. */
+/* Parses the input as a backup manifest with a valid hash and as a cron expression.
+ *
+ * A manifest that decodes must survive re-encoding, and each object name must identify its
+ * operation. A valid cron expression must have a next occurrence in the future. */
 
 #include "common/base/assert.h"
 #include "services/admin/backup/archive/archive.h"

@@ -1,9 +1,8 @@
-/* One block of a table (services/shardhost/lsm/FORMAT.md, "Block").
+/* Fuzzes SSTable blocks (see "Block" in services/shardhost/lsm/FORMAT.md).
  *
- * First byte even: the rest are the bytes of a block.  Whatever they are, nothing outside of them
- * is read; and if its keys rise and its restarts stand at whole keys, then seek and walk agree.
- * First byte odd: the rest are entries, in order of their keys.  What a builder was given comes
- * back, and every key of it is found. */
+ * If the first byte is even, the rest is a raw block. The reader must stay within its bounds, and
+ * in a well-formed block, seeking must agree with a linear scan. If the first byte is odd, the rest
+ * is a list of entries. A block built from them must return every entry and find every key. */
 
 #include "common/base/assert.h"
 #include "common/base/codec.h"
@@ -13,19 +12,20 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-#define SOUGHT_MAX 64 /* keys that are looked for in one block */
+/* The approximate number of keys to seek in one block. */
+#define SEEKS_MAX 64
 
-/* --- Bytes. */
+/* ---- Raw blocks ---- */
 
-static bool shares_nothing(struct nk_bytes entries, size_t offset)
+static bool has_full_key(struct nk_bytes entries, size_t offset)
 {
     struct nk_reader reader =
         nk_reader_of(nk_bytes_of(entries.data + offset, entries.size - offset));
     return nk_read_varint(&reader) == 0 && !reader.failed;
 }
 
-/* Walks it all.  True if keys rise and every restart is the start of an entry with a whole key, in
- * their order: what a builder makes, and more. */
+/* Scans the block. Returns true if the keys are increasing and the restart points refer, in order,
+ * to entries with a full key. */
 static bool well_formed(struct nk_bytes raw, size_t *out_count)
 {
     static struct lsm_block_cursor cursor;
@@ -35,30 +35,30 @@ static bool well_formed(struct nk_bytes raw, size_t *out_count)
     if (lsm_block_open(&cursor, raw) != NK_OK) {
         return false;
     }
-    bool good = true;
+    bool valid = true;
     uint32_t restart = 0;
     for (;;) {
         size_t at = cursor.next_offset;
-        bool whole = at < cursor.entries.size && shares_nothing(cursor.entries, at);
+        bool whole = at < cursor.entries.size && has_full_key(cursor.entries, at);
         enum nk_err err = lsm_block_next(&cursor);
         if (err != NK_OK) {
             NK_ASSERT(err == NK_NOT_FOUND || err == NK_CORRUPT);
-            return good && err == NK_NOT_FOUND && restart == cursor.restart_count;
+            return valid && err == NK_NOT_FOUND && restart == cursor.restart_count;
         }
         NK_ASSERT(cursor.key_size <= LSM_KEY_BYTES_MAX);
         if (restart < cursor.restart_count && nk_get_u32(cursor.restarts + 4 * restart) == at) {
-            good &= whole;
+            valid &= whole;
             restart++;
         }
         struct nk_bytes key = lsm_block_key(&cursor);
-        good &= *out_count == 0 || nk_bytes_compare(nk_buf_bytes(&last), key) < 0;
+        valid &= *out_count == 0 || nk_bytes_compare(nk_buf_bytes(&last), key) < 0;
         nk_buf_clear(&last);
         nk_buf_append(&last, key);
         (*out_count)++;
     }
 }
 
-/* Where the entries of a good block are, in order. */
+/* The entry offsets of the current well-formed block. */
 static uint32_t offsets[1 << 16];
 
 static size_t find_offsets(struct nk_bytes raw)
@@ -75,9 +75,9 @@ static size_t find_offsets(struct nk_bytes raw)
     return count;
 }
 
-/* Back from the last entry: each step leads to an earlier one, in a good block to the one before.
- */
-static void walk_back(struct nk_bytes raw, bool good, size_t count)
+/* Scans backward. Every step must reach an earlier entry, which in a well-formed block must be the
+ * preceding entry. */
+static void scan_backward(struct nk_bytes raw, bool valid, size_t count)
 {
     static struct lsm_block_cursor cursor;
     enum nk_err err = lsm_block_open(&cursor, raw);
@@ -89,7 +89,7 @@ static void walk_back(struct nk_bytes raw, bool good, size_t count)
         size_t at = cursor.offset;
         NK_ASSERT(at < cursor.next_offset);
         NK_ASSERT(cursor.next_offset <= cursor.entries.size);
-        if (good) {
+        if (valid) {
             NK_ASSERT(left > 0);
             NK_ASSERT(at == offsets[--left]);
         }
@@ -99,13 +99,13 @@ static void walk_back(struct nk_bytes raw, bool good, size_t count)
         }
     }
     NK_ASSERT(err == NK_NOT_FOUND || err == NK_CORRUPT);
-    if (good) {
+    if (valid) {
         NK_ASSERT(err == NK_NOT_FOUND);
         NK_ASSERT(left == 0);
     }
 }
 
-/* How many entries are before `key`, or equal where `equal`, by walking. */
+/* Counts the entries with a key less than `key`, including an equal key if `equal` is set. */
 static size_t count_before(struct nk_bytes raw, struct nk_bytes key, bool equal)
 {
     static struct lsm_block_cursor cursor;
@@ -118,38 +118,40 @@ static size_t count_before(struct nk_bytes raw, struct nk_bytes key, bool equal)
     return count;
 }
 
-static void check_sought(struct nk_bytes raw, const struct lsm_block_cursor *sought,
-                         enum nk_err err, size_t expected, size_t count)
+static void check_seek_result(struct nk_bytes raw, const struct lsm_block_cursor *found,
+                              enum nk_err err, size_t expected, size_t count)
 {
     NK_ASSERT(err == (expected < count ? NK_OK : NK_NOT_FOUND));
     if (err == NK_OK) {
-        static struct lsm_block_cursor walked;
-        NK_ASSERT(sought->offset == offsets[expected]);
-        NK_ASSERT(lsm_block_open(&walked, raw) == NK_OK);
+        static struct lsm_block_cursor scanned;
+        NK_ASSERT(found->offset == offsets[expected]);
+        NK_ASSERT(lsm_block_open(&scanned, raw) == NK_OK);
         for (size_t i = 0; i <= expected; i++) {
-            NK_ASSERT(lsm_block_next(&walked) == NK_OK);
+            NK_ASSERT(lsm_block_next(&scanned) == NK_OK);
         }
-        NK_ASSERT(nk_bytes_equal(lsm_block_key(sought), lsm_block_key(&walked)));
-        NK_ASSERT(sought->value.data == walked.value.data);
-        NK_ASSERT(sought->value.size == walked.value.size);
+        NK_ASSERT(nk_bytes_equal(lsm_block_key(found), lsm_block_key(&scanned)));
+        NK_ASSERT(found->value.data == scanned.value.data);
+        NK_ASSERT(found->value.size == scanned.value.size);
     }
 }
 
-static void seek(struct nk_bytes raw, struct nk_bytes key, bool good, size_t count)
+static void check_seeks(struct nk_bytes raw, struct nk_bytes key, bool valid, size_t count)
 {
     static struct lsm_block_cursor cursor;
-    for (int how = 0; how < 3; how++) { /* at or after; before; before or equal */
-        bool equal = how == 2;
+
+    /* Seek to the first key >= `key`, the last key < `key`, and the last key <= `key`. */
+    for (int mode = 0; mode < 3; mode++) {
+        bool equal = mode == 2;
         enum nk_err err = lsm_block_open(&cursor, raw);
         if (err == NK_OK) {
             err =
-                how == 0 ? lsm_block_seek(&cursor, key) : lsm_block_seek_back(&cursor, key, equal);
+                mode == 0 ? lsm_block_seek(&cursor, key) : lsm_block_seek_back(&cursor, key, equal);
         }
         NK_ASSERT(err == NK_OK || err == NK_NOT_FOUND || err == NK_CORRUPT);
-        if (good) {
+        if (valid) {
             size_t before = count_before(raw, key, equal);
-            size_t expected = how == 0 ? before : before > 0 ? before - 1 : count;
-            check_sought(raw, &cursor, err, expected, count);
+            size_t expected = mode == 0 ? before : before > 0 ? before - 1 : count;
+            check_seek_result(raw, &cursor, err, expected, count);
         }
     }
 }
@@ -157,49 +159,52 @@ static void seek(struct nk_bytes raw, struct nk_bytes key, bool good, size_t cou
 static void fuzz_bytes(struct nk_bytes raw)
 {
     size_t count = 0;
-    bool good = well_formed(raw, &count);
-    if (good) {
+    bool valid = well_formed(raw, &count);
+    if (valid) {
         NK_ASSERT(find_offsets(raw) == count);
     }
-    walk_back(raw, good, count);
+    scan_backward(raw, valid, count);
     static struct lsm_block_cursor cursor;
-    size_t step = count / SOUGHT_MAX + 1;
+    size_t step = count / SEEKS_MAX + 1;
     if (lsm_block_open(&cursor, raw) == NK_OK) {
         for (size_t i = 0; lsm_block_next(&cursor) == NK_OK; i++) {
             if (i % step == 0) {
                 uint8_t key[LSM_KEY_BYTES_MAX + 1];
                 memcpy(key, cursor.key, cursor.key_size);
-                key[cursor.key_size] = 0; /* the next possible key */
-                seek(raw, nk_bytes_of(key, cursor.key_size), good, count);
-                seek(raw, nk_bytes_of(key, cursor.key_size + 1), good, count);
+
+                /* Appending a zero byte yields the immediate successor of the key. */
+                key[cursor.key_size] = 0;
+                check_seeks(raw, nk_bytes_of(key, cursor.key_size), valid, count);
+                check_seeks(raw, nk_bytes_of(key, cursor.key_size + 1), valid, count);
             }
         }
     }
-    seek(raw, nk_bytes_of(NULL, 0), good, count);
-    seek(raw, nk_bytes_of(raw.data, nk_min_size(raw.size, 16)), good, count);
+    check_seeks(raw, nk_bytes_of(NULL, 0), valid, count);
+    check_seeks(raw, nk_bytes_of(raw.data, nk_min_size(raw.size, 16)), valid, count);
 }
 
-/* --- Entries. */
+/* ---- Built blocks ---- */
 
-/* Each is (bytes kept of the last key, size of the rest, size of the value) and these bytes. */
-static struct nk_bytes build(struct nk_reader *input, struct lsm_block_builder *builder)
+/* Builds a block. Each input entry consists of the shared prefix length, the key suffix and the
+ * value, of which the last two are length-prefixed. */
+static struct nk_bytes build_block(struct nk_reader *input, struct lsm_block_builder *builder)
 {
     uint8_t key[512];
     uint8_t last[512];
     size_t last_size = 0;
     while (nk_reader_left(input) >= 3) {
-        size_t kept = nk_min_size(nk_read_u8(input), last_size);
+        size_t shared_size = nk_min_size(nk_read_u8(input), last_size);
         struct nk_bytes rest =
             nk_read_bytes(input, nk_min_size(nk_read_u8(input), nk_reader_left(input)));
         size_t value_size = nk_reader_left(input) > 0 ? nk_read_u8(input) : 0;
         struct nk_bytes value =
             nk_read_bytes(input, nk_min_size(value_size, nk_reader_left(input)));
-        rest.size = nk_min_size(rest.size, sizeof key - kept);
-        memcpy(key, last, kept);
+        rest.size = nk_min_size(rest.size, sizeof key - shared_size);
+        memcpy(key, last, shared_size);
         if (rest.size > 0) {
-            memcpy(key + kept, rest.data, rest.size);
+            memcpy(key + shared_size, rest.data, rest.size);
         }
-        struct nk_bytes whole = nk_bytes_of(key, kept + rest.size);
+        struct nk_bytes whole = nk_bytes_of(key, shared_size + rest.size);
         if (builder->count > 0 && nk_bytes_compare(nk_bytes_of(last, last_size), whole) >= 0) {
             continue;
         }
@@ -218,14 +223,14 @@ static void fuzz_entries(struct nk_reader *input)
     uint32_t interval = 1 + nk_read_u8(input) % 20;
     struct lsm_block_builder builder;
     lsm_block_builder_init(&builder, interval);
-    struct nk_bytes built = build(input, &builder);
+    struct nk_bytes built = build_block(input, &builder);
     if (built.size > 0) {
         size_t count = 0;
         NK_ASSERT(well_formed(built, &count));
         NK_ASSERT(count > 0);
         fuzz_bytes(built);
 
-        /* A block says all that its builder was told. */
+        /* Rebuilding the block from its own entries must produce identical bytes. */
         struct lsm_block_builder again;
         static struct lsm_block_cursor cursor;
         lsm_block_builder_init(&again, interval);

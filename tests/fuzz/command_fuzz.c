@@ -1,6 +1,6 @@
-/* Bytes as entries of a log: pieces of a two-byte length each, applied to a fresh state machine one
- * after the other.  Whatever they are, kv_apply ends with an outcome or says that no version of it
- * wrote this; and what kv_request_check lets through is carried out. */
+/* Splits the input into log entries with two-byte length prefixes and applies them to a new state
+ * machine. kv_apply must either produce a result or reject the entry as corrupt or too new. It must
+ * never reject a request that kv_request_check accepts. */
 
 #include "common/base/assert.h"
 #include "common/base/codec.h"
@@ -8,12 +8,12 @@
 #include "services/shardhost/kv/kv.h"
 #include "tests/sim/env/fs.h"
 
-/* Of a command, by version: services/shardhost/kv/FORMAT.md. */
+/* The size of the command header in each format version (see services/shardhost/kv/FORMAT.md). */
 static const size_t header_bytes[] = {SIZE_MAX, SIZE_MAX, 30};
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-static bool check(struct kv *kv, struct nk_bytes payload)
+static bool validate_request(struct kv *kv, struct nk_bytes payload)
 {
     size_t version = payload.size > 0 ? payload.data[0] : 0;
     if (version >= NK_COUNT_OF(header_bytes) || payload.size < header_bytes[version]) {
@@ -27,14 +27,16 @@ static bool check(struct kv *kv, struct nk_bytes payload)
     enum nk_err prefetched = kv_prefetch(kv, op, &stamp, request, &cold);
     nk_buf_deinit(&cold);
     enum nk_err checked = kv_request_check(kv, op, request);
-    NK_ASSERT(prefetched == checked); /* nothing has left the memtable, so nothing blocks */
+
+    /* All data is in the memtable, so the prefetch cannot block. */
+    NK_ASSERT(prefetched == checked);
     return checked == NK_OK;
 }
 
-/* False: the log ends here, as for the host of a shard. */
-static bool apply(struct kv *kv, uint64_t index, struct nk_bytes payload)
+/* Applies an entry. Returns false if the entry is rejected, which stops the replica. */
+static bool apply_entry(struct kv *kv, uint64_t index, struct nk_bytes payload)
 {
-    bool checked = check(kv, payload);
+    bool checked = validate_request(kv, payload);
     struct kv_result result = {0};
     enum nk_err err = kv_apply(kv, (struct lsm_sequence){1, index}, payload, NULL, &result);
     if (err != NK_OK) {
@@ -69,11 +71,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     NK_ASSERT(err == NK_OK);
 
     struct nk_reader reader = nk_reader_of(nk_bytes_of(data, size));
-    bool going = true;
-    for (uint64_t index = 1; going && nk_reader_left(&reader) >= 2; index++) {
+    bool running = true;
+    for (uint64_t index = 1; running && nk_reader_left(&reader) >= 2; index++) {
         size_t length = nk_read_u16(&reader);
         length = nk_min_size(length, nk_reader_left(&reader));
-        going = apply(kv, index, nk_read_bytes(&reader, length));
+        running = apply_entry(kv, index, nk_read_bytes(&reader, length));
     }
     kv_close(&kv);
     nk_arena_deinit(&arena);

@@ -1,5 +1,5 @@
-/* Bytes as the text of a configuration file: whatever they are, loading ends with settings or with
- * one printable line, and settings print to a text that loads to the same settings. */
+/* Loads the input as a configuration file. Loading must succeed or produce a printable one-line
+ * error. Printing and reloading valid settings must produce the same settings. */
 
 #include "common/config/config.h"
 
@@ -7,7 +7,7 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-/* The printed settings without their comments, which name other files and lines. */
+/* Prints the settings without comments, because the comments contain source locations. */
 static void print(const struct nk_settings *settings, struct nk_buf *out)
 {
     struct nk_buf text;

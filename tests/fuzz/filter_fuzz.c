@@ -1,9 +1,9 @@
-/* Filters of tables (services/shardhost/lsm/FORMAT.md, "Filter").
+/* Fuzzes SSTable Bloom filters (see "Filter" in services/shardhost/lsm/FORMAT.md).
  *
- * First byte even: a hash and then the bytes of a filter.  Nothing outside of them is read, and one
- * that makes no sense lets everything through.
- * First byte odd: bits per key and then hashes.  A filter lets everything through that it was made
- * of, has the size that it should, and leaves alone what stood in the buffer before it. */
+ * If the first byte is even, the rest is a hash followed by a raw filter. The reader must stay
+ * within its bounds, and a malformed filter must match every hash. If the first byte is odd, the
+ * rest is the number of bits per key followed by hashes. The built filter must have a valid size,
+ * match all those hashes and preserve the previous contents of the output buffer. */
 
 #include "common/base/assert.h"
 #include "common/base/codec.h"
@@ -15,11 +15,12 @@ static void fuzz_bytes(struct nk_reader *input)
 {
     uint64_t hash = nk_read_u64(input);
     struct nk_bytes filter = nk_bytes_of(input->next, nk_reader_left(input));
-    bool passes = lsm_filter_may_contain(filter, hash);
-    bool sensible = filter.size > LSM_FILTER_LINE_BYTES && filter.size % LSM_FILTER_LINE_BYTES == 1;
-    bool asks = sensible && filter.data[filter.size - 1] > 0;
-    if (!asks) {
-        NK_ASSERT(passes);
+    bool matches = lsm_filter_may_contain(filter, hash);
+    bool valid_size =
+        filter.size > LSM_FILTER_LINE_BYTES && filter.size % LSM_FILTER_LINE_BYTES == 1;
+    bool has_probes = valid_size && filter.data[filter.size - 1] > 0;
+    if (!has_probes) {
+        NK_ASSERT(matches);
     }
 }
 
@@ -52,11 +53,11 @@ static void fuzz_hashes(struct nk_reader *input)
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     struct nk_reader input = nk_reader_of(nk_bytes_of(data, size));
-    bool made = nk_read_u8(&input) % 2 != 0;
+    bool build = nk_read_u8(&input) % 2 != 0;
     if (input.failed) {
         return 0;
     }
-    if (made) {
+    if (build) {
         fuzz_hashes(&input);
     } else {
         fuzz_bytes(&input);

@@ -1,9 +1,8 @@
-/* Wire frames and the messages inside, as bytes.
+/* Fuzzes bus frames and the protobuf messages that they carry.
  *
- * The input is parsed as a frame, and its message decoded if it is one; then once more with length
- * and checksum put right.  Then the message type that its first byte picks is decoded from the
- * rest: what decodes re-encodes to bytes that decode to the same bytes, all within the arena's
- * limit. */
+ * The input is parsed as a frame, first unchanged and then with a valid length and checksum. It is
+ * also decoded as the message type that its first byte selects. Decoding must respect the arena
+ * limit, and a decoded message must have a stable encoding. */
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -44,10 +43,10 @@ static const ProtobufCMessageDescriptor *const types[] = {
     &norikv__v1__cluster_view__descriptor,
 };
 
-/* The first types are those of the frames, in the order of their numbers. */
+/* The first elements of `types` correspond to the frame types in numeric order. */
 static_assert(NK_FRAME_SHARD_REQUESTS == 1, "types[0]");
 static_assert(NK_FRAME_CHECKPOINT_PIECE == 12, "types[11]");
-static_assert(NK_FRAME_TYPE_LIMIT == 13, "a new frame type goes into types[]");
+static_assert(NK_FRAME_TYPE_LIMIT == 13, "add the new frame type to types[]");
 
 static void pack(const ProtobufCMessage *message, struct nk_buf *out)
 {
@@ -65,12 +64,14 @@ static void check_message(const ProtobufCMessageDescriptor *type, struct nk_byte
     if (message != NULL) {
         struct nk_buf first = {0};
         pack(message, &first);
-        /* Not bounded: what merging repeated fields made may need more than the input did. */
+        /* This arena has no limit, because a message with merged fields may need more memory than
+         * the input. */
         struct nk_arena second_arena;
         nk_arena_init(&second_arena, 4096, 0);
         ProtobufCMessage *again = nk_unpack(type, nk_buf_bytes(&first), &second_arena);
-        /* protobuf-c keeps an unknown field whose over-long tag says number 0, and refuses it when
-         * it reads its own output; nothing of ours packs what it received. */
+        /* protobuf-c preserves an unknown field whose overlong tag encodes field number 0, but
+         * rejects it when reading its own output. NoriKV never re-encodes a received message, so
+         * this is harmless. */
         if (again != NULL) {
             struct nk_buf second = {0};
             pack(again, &second);
@@ -148,7 +149,8 @@ static enum nk_err check_frame(struct nk_bytes bytes)
     return NK_OK;
 }
 
-/* With length and checksum right, magic, version, type and the identity decide alone. */
+/* With a valid length and checksum, the result must depend only on the magic number, version, type
+ * and identity. */
 static void check_sealed(struct nk_bytes bytes)
 {
     if (bytes.size < NK_FRAME_HEADER_BYTES) {

@@ -1,4 +1,4 @@
-/* The persistent values of services/shardhost/lineage. The input is given a valid checksum, so that
+/* Fuzzes the persistent values of the lineage module. The input is given a valid checksum, so that
  * it reaches the decoders. A history that decodes must encode to the same bytes. */
 
 #include "common/base/assert.h"

@@ -1,7 +1,8 @@
-/* Bytes as the headers of a request: one line each for If-Match, If-None-Match, Idempotency-Key,
- * the rest as the lines of a whole head.  What is taken as a condition is written as it was read;
- * what is taken as a request is a message that the gateway and protobuf-c understand in the same
- * way; a head that passes consists of names and values and nothing else. */
+/* Fuzzes HTTP request headers. The first three lines of the input are used as If-Match,
+ * If-None-Match and Idempotency-Key, and the whole input is also checked as a header block.
+ *
+ * An accepted ETag must round-trip. The gateway and protobuf-c must decode an accepted request
+ * identically. An accepted header block must contain only names and values. */
 
 #include "common/base/assert.h"
 #include "common/base/units.h"
@@ -12,7 +13,7 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-/* Up to the next line feed; how many there are of a header is the first byte's lowest bits. */
+/* Removes and returns the next line. */
 static struct nk_bytes take_line(struct nk_bytes *rest)
 {
     const uint8_t *end = rest->size > 0 ? memchr(rest->data, '\n', rest->size) : NULL;
@@ -22,6 +23,8 @@ static struct nk_bytes take_line(struct nk_bytes *rest)
     return line;
 }
 
+/* Reads a header from the next line. The two low bits of its first byte give the number of
+ * occurrences. */
 static struct http_header take_header(struct nk_bytes *rest)
 {
     struct nk_bytes line = take_line(rest);
@@ -58,7 +61,7 @@ static void check_message(const struct http_request *request, struct nk_bytes va
         NK_ASSERT(nk_bytes_equal(checked.key, nk_bytes_of(request->key, request->key_size)));
         NK_ASSERT((checked.idempotency_key.size > 0) == (request->idempotency_key[0] != '\0'));
     } else {
-        /* No UTF-8; all else is fine. */
+        /* The only possible error is an idempotency key that is not valid UTF-8. */
         NK_ASSERT(err == NK_INVALID);
         NK_ASSERT(nk_bytes_starts_with(nk_bytes_of_string(memory),
                                        nk_bytes_of_string("idempotency_key")));
@@ -97,7 +100,8 @@ static void check_request(enum gateway_op op, struct nk_bytes data)
     (void)http_message_read(op, data, &outcome);
 }
 
-/* As ops_http sees a head: CR, LF and the first colon of a line are NULs. */
+/* Checks a header block in the form that ops_http receives, with CR, LF and the first colon of each
+ * line replaced by NUL. */
 static void check_head(const char *version, struct nk_bytes lines)
 {
     struct nk_buf fields = {0};
@@ -116,7 +120,7 @@ static void check_head(const char *version, struct nk_bytes lines)
         .fields = nk_buf_bytes(&fields),
     };
     if (head_check(&head) == NULL) {
-        /* NUL NUL (name NUL value NUL NUL)* NUL NUL, counted by the NULs alone. */
+        /* The block must match NUL NUL (name NUL value NUL NUL)* NUL NUL. */
         size_t position = 2;
         while (fields.data[position] != 0) {
             position += strlen((const char *)fields.data + position) + 1;

@@ -1,6 +1,5 @@
-/* Bytes as the path and the query of a request to /kv/{key}, separated by the first '?': whatever
- * they are, they decode within their bounds or are refused, and what was decoded is decoded from
- * its plainest spelling too. */
+/* Splits the input at the first '?' into the key and the query of a /kv/{key} request. Each part
+ * must be rejected or decode within its bounds, and a decoded key must survive percent-encoding. */
 
 #include "common/base/assert.h"
 #include "common/base/buf.h"
@@ -11,7 +10,7 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-/* Every byte as "%XX". */
+/* Percent-encodes every byte. */
 static void encode(struct nk_bytes bytes, struct nk_buf *out)
 {
     static const char digits[] = "0123456789abcdef";
@@ -46,17 +45,17 @@ static void check_decoding(struct nk_bytes text)
     nk_buf_deinit(&encoded);
 }
 
-/* Parameters are pieces of the query, in order, with one '&' at least between two. */
+/* Checks that the parameters are ordered, non-overlapping slices of the query. */
 static void check_query(struct nk_bytes query)
 {
-    const uint8_t *behind = query.data;
+    const uint8_t *previous_end = query.data;
     struct nk_bytes rest = query;
     struct http_parameter parameter;
     while (http_query_next(&rest, &parameter)) {
-        NK_ASSERT(parameter.name.data >= behind);
+        NK_ASSERT(parameter.name.data >= previous_end);
         NK_ASSERT(parameter.value.data >= parameter.name.data + parameter.name.size);
-        behind = parameter.value.data + parameter.value.size;
-        NK_ASSERT(behind <= query.data + query.size);
+        previous_end = parameter.value.data + parameter.value.size;
+        NK_ASSERT(previous_end <= query.data + query.size);
         NK_ASSERT(parameter.name.size == 0 ||
                   memchr(parameter.name.data, '=', parameter.name.size) == NULL);
     }

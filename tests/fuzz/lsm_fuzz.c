@@ -1,6 +1,6 @@
-/* Operations on one database in the order that the input says (tests/unit/lsm/history.h): each is
- * two bytes, which operation it is and a seed for what it does.  The first byte draws the
- * options. */
+/* Runs the input as a sequence of operations against one database (see tests/unit/lsm/history.h).
+ * The first byte selects the options. Each following pair of bytes selects an operation and its
+ * random seed. */
 
 #include <string.h>
 

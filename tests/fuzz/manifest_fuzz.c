@@ -1,11 +1,13 @@
-/* Manifests (services/shardhost/lsm/FORMAT.md, "Manifest"), through lsm_open on files in memory.
+/* Fuzzes the manifest through lsm_open on an in-memory file system (see "Manifest" in
+ * services/shardhost/lsm/FORMAT.md). The first byte selects the mode.
  *
- * First byte 0: the rest are the bytes of a manifest.  First byte 1: the same with the checksums
- * put right, so that what lies behind them is reached.  Whatever they are, the open is refused and
- * has changed nothing, or the database works: what is written and flushed then is there after the
- * next open; what is refused an inspection tells as damage.  First byte 2: a history of writes and
- * flushes, and then changes of its manifest.  The open is refused, or shows what was there after
- * one of the flushes; after a single change, the last. */
+ * In mode 0, the rest is a raw manifest. Mode 1 also fixes the checksums, so that the input reaches
+ * the decoder. If the open fails, no file may have changed, and the inspector must report the
+ * corruption too. If it succeeds, a flushed write must survive a reopen.
+ *
+ * In mode 2, the rest is a sequence of writes and flushes, followed by mutations of the resulting
+ * manifest. The open must fail or recover the state of some flush. After a single mutation, only
+ * the last flush is acceptable. */
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -24,7 +26,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 #define MANIFEST    DIRECTORY "/" LSM_MANIFEST_NAME
 #define SLOT_STRIDE ((size_t)512)
 #define RECORDS_AT  ((size_t)1024)
-#define TABLES_MAX  64 /* files that are made for a hostile manifest */
+
+/* The maximum number of table files created for a raw manifest. */
+#define TABLES_MAX  64
 
 static const struct lsm_options options = {
     .memtable_bytes = NK_MIB,
@@ -68,7 +72,7 @@ static void put(struct rig *rig, const char *key, uint64_t index)
     lsm_write(rig->db, &record);
 }
 
-/* The state says again which index it belongs to. */
+/* Commits `index` with a state derived from it, so that recovery can be verified. */
 static void commit(struct rig *rig, uint64_t index)
 {
     uint8_t state[8];
@@ -99,7 +103,7 @@ static uint64_t applied_index(struct rig *rig)
     return applied.index;
 }
 
-/* Names and contents of all files. */
+/* Returns a hash of the names and contents of all files. */
 static uint64_t digest(const struct rig *rig)
 {
     if (!sim_fs_exists(rig->sim, DIRECTORY)) {
@@ -132,22 +136,22 @@ static void drop_text(void *ctx, struct nk_bytes text)
     NK_ASSERT(text.data[text.size - 1] == '\n');
 }
 
-/* Before the manifest is opened: an inspection, which changes nothing. */
-static enum nk_err inspect(struct rig *rig, uint64_t *out_damages)
+/* Runs the inspector and checks that it modifies no file. */
+static enum nk_err inspect(struct rig *rig, uint64_t *out_corruptions)
 {
-    struct lsm_inspect options_of_it = {
+    struct lsm_inspect inspect_options = {
         .fs = &rig->fs, .prefix = "", .write = drop_text, .full_keys = true};
     uint64_t before = digest(rig);
-    enum nk_err err = lsm_inspect_manifest(&options_of_it, MANIFEST, out_damages);
+    enum nk_err err = lsm_inspect_manifest(&inspect_options, MANIFEST, out_corruptions);
     NK_ASSERT(digest(rig) == before);
     return err;
 }
 
-/* A refused open says why and has changed nothing. */
+/* Opens the database. A failed open must report a fault and modify no file. */
 static bool open_database(struct rig *rig)
 {
-    uint64_t damages = 0;
-    enum nk_err inspected = inspect(rig, &damages);
+    uint64_t corruptions = 0;
+    enum nk_err inspected = inspect(rig, &corruptions);
     uint64_t before = digest(rig);
     struct lsm_fault fault = {0};
     enum nk_err err = lsm_open(rig->engine, DIRECTORY, &rig->db, &fault);
@@ -160,12 +164,12 @@ static bool open_database(struct rig *rig)
     NK_ASSERT(digest(rig) == before);
     if (strcmp(fault.file, MANIFEST) == 0) {
         NK_ASSERT(inspected == (err == NK_CORRUPT ? NK_OK : err));
-        NK_ASSERT(err != NK_CORRUPT || damages > 0);
+        NK_ASSERT(err != NK_CORRUPT || corruptions > 0);
     }
     return false;
 }
 
-/* What is written now is there after the next open. */
+/* Checks that a flushed write survives a reopen. */
 static void use_database(struct rig *rig)
 {
     uint64_t index = applied_index(rig);
@@ -182,13 +186,14 @@ static void use_database(struct rig *rig)
     NK_ASSERT(entry.sequence.index == index + 1);
 }
 
-/* --- Bytes. */
+/* ---- Raw manifests ---- */
 
-/* A file for each table that the manifest names: that they exist is asked at the open.  False: the
- * database, if it is one, has come to the end of its numbers, which no life is long enough for. */
+/* Creates a placeholder for each table in the manifest, because lsm_open checks that the files
+ * exist. Returns false if the manifest is invalid or has exhausted its log indexes or file numbers,
+ * which cannot happen in practice. */
 static bool make_tables(struct rig *rig, struct nk_bytes manifest)
 {
-    bool goes_on = false;
+    bool writable = false;
     struct lsm_manifest_state state;
     bool promised;
     uint64_t offset;
@@ -199,13 +204,13 @@ static bool make_tables(struct rig *rig, struct nk_bytes manifest)
             char path[NK_PATH_BYTES_MAX];
             lsm_table_name(state.tables[i].meta.number, name);
             lsm_path(DIRECTORY, name, path);
-            sim_fs_put(rig->sim, path, nk_bytes_of_string("no table"));
+            sim_fs_put(rig->sim, path, nk_bytes_of_string("placeholder"));
         }
-        goes_on = state.position.applied.index < UINT64_MAX &&
-                  state.number_next + TABLES_MAX < LSM_TABLE_NUMBER_LIMIT;
+        writable = state.position.applied.index < UINT64_MAX &&
+                   state.number_next + TABLES_MAX < LSM_TABLE_NUMBER_LIMIT;
     }
     lsm_manifest_state_deinit(&state);
-    return goes_on;
+    return writable;
 }
 
 static void fuzz_file(struct nk_bytes manifest)
@@ -213,21 +218,21 @@ static void fuzz_file(struct nk_bytes manifest)
     struct rig rig;
     rig_init(&rig);
     sim_fs_put(rig.sim, MANIFEST, manifest);
-    bool goes_on = make_tables(&rig, manifest);
+    bool writable = make_tables(&rig, manifest);
     if (open_database(&rig)) {
         struct lsm_shape shape;
         lsm_get_shape(rig.db, &shape);
         struct lsm_entry entry;
         enum nk_err err = lsm_get(rig.db, nk_bytes_of_string("k"), LSM_DISK, &entry, NULL);
         NK_ASSERT(err == NK_NOT_FOUND || (err == NK_CORRUPT && shape.table_count > 0));
-        if (goes_on) {
+        if (writable) {
             use_database(&rig);
         }
     }
     rig_deinit(&rig);
 }
 
-static void fuzz_sealed_file(struct nk_bytes bytes)
+static void fuzz_checksummed_file(struct nk_bytes bytes)
 {
     uint8_t *file = nk_alloc(bytes.size + 1);
     memcpy(file, bytes.data, bytes.size);
@@ -237,19 +242,20 @@ static void fuzz_sealed_file(struct nk_bytes bytes)
         nk_put_u32(slot + 12, nk_crc32c_extend(crc, nk_bytes_of(slot + 16, 16)));
     }
     for (size_t at = RECORDS_AT; bytes.size >= RECORDS_AT && bytes.size - at >= 8;) {
-        uint8_t place[8];
+        uint8_t encoded_offset[8];
         size_t size = nk_min_size(nk_get_u32(file + at + 4), bytes.size - at - 8);
         nk_put_u32(file + at + 4, (uint32_t)size);
-        nk_put_u64(place, at);
+        nk_put_u64(encoded_offset, at);
         uint32_t crc = nk_crc32c(nk_bytes_of(file + at + 4, 4 + size));
-        nk_put_u32(file + at, nk_crc32c_extend(crc, nk_bytes_of(place, sizeof place)));
+        nk_put_u32(file + at,
+                   nk_crc32c_extend(crc, nk_bytes_of(encoded_offset, sizeof encoded_offset)));
         at += 8 + size;
     }
     fuzz_file(nk_bytes_of(file, bytes.size));
     nk_free(file);
 }
 
-/* --- Histories. */
+/* ---- Operation sequences ---- */
 
 #define KEYS        8
 #define INDEX_MAX   512
@@ -260,12 +266,16 @@ static const char *const keys[KEYS] = {"a", "aa", "ab", "b", "long key with a ta
 struct history {
     struct rig rig;
     uint64_t index;
-    uint8_t written[INDEX_MAX + 1]; /* number of the key + 1, by index; 0: the entry wrote none */
-    uint64_t flushed[FLUSHES_MAX];  /* indexes */
+
+    /* For each log index, the number of the written key plus 1, or 0 if no key was written. */
+    uint8_t written[INDEX_MAX + 1];
+
+    /* The log index of each flush. */
+    uint64_t flushed[FLUSHES_MAX];
     size_t flush_count;
 };
 
-/* The database is what it was when `index` had been applied. */
+/* Checks that the database contains exactly the writes up to `index`. */
 static void check_state(struct history *history, uint64_t index)
 {
     struct rig *rig = &history->rig;
@@ -295,7 +305,7 @@ static void check_state(struct history *history, uint64_t index)
     nk_buf_deinit(&value);
 }
 
-static void operate(struct history *history, uint8_t operation)
+static void run_operation(struct history *history, uint8_t operation)
 {
     struct rig *rig = &history->rig;
     switch (operation % 8) {
@@ -305,14 +315,18 @@ static void operate(struct history *history, uint8_t operation)
             history->flushed[history->flush_count++] = history->index;
         }
         break;
-    case 1: /* what was not flushed is lost, as the owner's log is not read here */
+
+    /* Reopen the database. Unflushed writes are lost, because there is no Raft log to replay. */
+    case 1:
         history->index = history->flush_count > 0 ? history->flushed[history->flush_count - 1] : 0;
         memset(history->written + history->index + 1, 0, INDEX_MAX - (size_t)history->index);
         lsm_close(&rig->db);
         NK_ASSERT(open_database(rig));
         NK_ASSERT(applied_index(rig) == history->index);
         break;
-    case 2: /* only the position moves */
+
+    /* Advance the applied index without writing a key. */
+    case 2:
         if (history->index < INDEX_MAX) {
             commit(rig, ++history->index);
         }
@@ -328,7 +342,7 @@ static void operate(struct history *history, uint8_t operation)
     }
 }
 
-static void change(struct nk_buf *file, struct nk_reader *input)
+static void mutate(struct nk_buf *file, struct nk_reader *input)
 {
     uint8_t kind = nk_read_u8(input);
     size_t at = nk_read_u16(input) % file->size;
@@ -344,7 +358,9 @@ static void change(struct nk_buf *file, struct nk_reader *input)
         at -= at % 512;
         memset(file->data + at, 0, nk_min_size(512, file->size - at));
         break;
-    case 3: { /* a run of bytes in the wrong place, perhaps a whole record */
+
+    /* Copy a range of bytes, possibly a whole record, to the wrong offset. */
+    case 3: {
         size_t to = nk_min_size(at + byte, file->size - 1);
         memmove(file->data + to, file->data + at, nk_min_size(128, file->size - to));
         break;
@@ -355,7 +371,7 @@ static void change(struct nk_buf *file, struct nk_reader *input)
     }
 }
 
-static size_t change_file(struct rig *rig, struct nk_reader *input)
+static size_t mutate_file(struct rig *rig, struct nk_reader *input)
 {
     size_t changes = 0;
     struct nk_buf before = {0};
@@ -363,7 +379,7 @@ static size_t change_file(struct rig *rig, struct nk_reader *input)
     sim_fs_read(rig->sim, MANIFEST, &before);
     nk_buf_append(&file, nk_buf_bytes(&before));
     while (nk_reader_left(input) >= 4 && file.size > 0) {
-        change(&file, input);
+        mutate(&file, input);
         changes++;
     }
     if (nk_bytes_equal(nk_buf_bytes(&before), nk_buf_bytes(&file))) {
@@ -406,11 +422,11 @@ static void fuzz_history(struct nk_reader *input)
     NK_ASSERT(lsm_open(history.rig.engine, DIRECTORY, &history.rig.db, NULL) == NK_OK);
     size_t count = nk_read_u8(input);
     for (size_t i = 0; i < count && nk_reader_left(input) > 0; i++) {
-        operate(&history, nk_read_u8(input));
+        run_operation(&history, nk_read_u8(input));
     }
     if (history.flush_count > 0) {
         lsm_close(&history.rig.db);
-        check_after(&history, change_file(&history.rig, input));
+        check_after(&history, mutate_file(&history.rig, input));
     }
     rig_deinit(&history.rig);
 }
@@ -426,7 +442,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     if (mode == 0) {
         fuzz_file(rest);
     } else if (mode == 1) {
-        fuzz_sealed_file(rest);
+        fuzz_checksummed_file(rest);
     } else {
         fuzz_history(&input);
     }

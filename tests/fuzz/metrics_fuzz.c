@@ -1,5 +1,5 @@
-/* Bytes as the metrics pages of two processes, separated by a NUL, in both formats.  What is taken
- * for a page merges to a page; merging that page alone changes nothing. */
+/* Splits the input at a NUL into the metrics pages of two processes and checks both exposition
+ * formats. Valid pages must merge into a valid page, and merging must be idempotent. */
 
 #include "common/base/assert.h"
 #include "common/observe/observe.h"

@@ -1,12 +1,13 @@
-/* The raft log against hostile files and hostile histories.
+/* Fuzzes Raft log recovery. The first byte selects the mode.
  *
- * First byte 0: the rest is up to three segment files, each behind a two-byte length.  Opening them
- * succeeds or refuses with a fault and leaves them alone; what a successful open showed, the next
- * one shows again, with what was written in between.
- * First byte 1: the same with the checksums put right, so that what lies behind them is reached.
- * First byte 2: the rest is a list of operations, with crashes and failing calls among them.  Every
- * entry carries its number; what comes back after a crash must be an unbroken run of numbers in
- * order that reaches at least to the last one acknowledged and leaves out none that is needed. */
+ * In mode 0, the rest is up to three segment files with two-byte length prefixes. Mode 1 also fixes
+ * the checksums, so that the input reaches the decoder. A failed open must report a fault and
+ * modify no file. After a successful open and an append, the next open must return the same records
+ * plus the new record.
+ *
+ * In mode 2, the rest is a sequence of operations, including crashes and I/O errors. Entries are
+ * numbered. Recovery must return a contiguous range that includes the last acknowledged entry and
+ * every entry that is still needed. */
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -28,14 +29,14 @@ static const char *const names[FILES_MAX] = {
     "raft/0000000000000003.log",
 };
 
-/* --- Files. */
+/* ---- Raw segments ---- */
 
 struct seen {
     uint64_t digest;
     uint64_t count;
 };
 
-static void see(void *visitor, const struct raftlog_record *record)
+static void hash_record(void *visitor, const struct raftlog_record *record)
 {
     struct seen *seen = visitor;
     const struct raftlog_state *state = &record->state;
@@ -53,8 +54,8 @@ static void see(void *visitor, const struct raftlog_record *record)
     seen->count++;
 }
 
-/* From the last to the first, so that a batch is sealed after what lies inside it. */
-static void repair(uint8_t *file, size_t size)
+/* Fixes the checksums from back to front, because a batch may overlap the batches after it. */
+static void fix_checksums(uint8_t *file, size_t size)
 {
     size_t sectors = size / RAFTLOG_SECTOR_BYTES;
     for (size_t i = sectors; i-- > 1;) {
@@ -74,13 +75,13 @@ static struct sim_fs *make_files(struct nk_reader *input, bool sealed)
 {
     struct sim_fs *sim = sim_fs_new(1);
     for (size_t i = 0; i < FILES_MAX && nk_reader_left(input) >= 2; i++) {
-        size_t told = nk_read_u16(input);
-        size_t length = nk_min_size(told, nk_reader_left(input));
+        size_t declared_length = nk_read_u16(input);
+        size_t length = nk_min_size(declared_length, nk_reader_left(input));
         struct nk_bytes bytes = nk_read_bytes(input, length);
         uint8_t *file = nk_alloc(length);
         memcpy(file, bytes.data, length);
         if (sealed) {
-            repair(file, length);
+            fix_checksums(file, length);
         }
         sim_fs_put(sim, names[i], nk_bytes_of(file, length));
         nk_free(file);
@@ -112,7 +113,7 @@ static void fuzz_files(struct nk_reader *input, bool sealed)
     struct seen first = {0};
     struct raftlog *log = NULL;
     struct raftlog_fault fault = {0};
-    enum nk_err err = raftlog_open(&fs, "raft", &options, see, &first, &log, &fault);
+    enum nk_err err = raftlog_open(&fs, "raft", &options, hash_record, &first, &log, &fault);
     if (err != NK_OK) {
         NK_ASSERT(err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW || err == NK_UNSUPPORTED);
         NK_ASSERT(fault.err == err);
@@ -127,20 +128,20 @@ static void fuzz_files(struct nk_reader *input, bool sealed)
     NK_ASSERT(raftlog_write(log) == NK_OK);
     raftlog_end(log);
     raftlog_close(&log);
-    see(&first, &record);
+    hash_record(&first, &record);
 
     struct nk_prng prng;
     nk_prng_init(&prng, before);
     sim_fs_crash(sim, &prng);
     struct seen second = {0};
-    NK_ASSERT(raftlog_open(&fs, "raft", &options, see, &second, &log, NULL) == NK_OK);
+    NK_ASSERT(raftlog_open(&fs, "raft", &options, hash_record, &second, &log, NULL) == NK_OK);
     raftlog_close(&log);
     NK_ASSERT(second.count == first.count);
     NK_ASSERT(second.digest == first.digest);
     sim_fs_free(&sim);
 }
 
-/* --- Histories. */
+/* ---- Operation sequences ---- */
 
 #define SHARDS      4
 #define ENTRIES_MAX 4096
@@ -156,19 +157,24 @@ struct history {
     struct nk_prng prng;
     struct raftlog *log;
     bool running;
-    struct entry entries[ENTRIES_MAX]; /* the term of an entry is its number + 1 */
+
+    /* The term of each entry is its array index plus 1. */
+    struct entry entries[ENTRIES_MAX];
     size_t entry_count;
     size_t entries_begun;
     size_t entries_acknowledged;
     uint64_t last[SHARDS];
     uint64_t released[SHARDS];
-    size_t forgotten[SHARDS]; /* entries below this number are void */
 
-    size_t next; /* the visit: number expected next; SIZE_MAX before the first */
+    /* Entries with a lower number were discarded by raftlog_forget. */
+    size_t forgotten[SHARDS];
+
+    /* The next entry number expected during recovery, or SIZE_MAX before the first entry. */
+    size_t next;
     size_t first;
 };
 
-static void visit(void *visitor, const struct raftlog_record *record)
+static void check_recovered_record(void *visitor, const struct raftlog_record *record)
 {
     struct history *history = visitor;
     NK_ASSERT(record->shard < SHARDS);
@@ -193,20 +199,20 @@ static void visit(void *visitor, const struct raftlog_record *record)
     history->next++;
 }
 
-/* Nothing before `first` may be missed: it was released, forgotten or overwritten. */
+/* Checks that every entry before `first` was released, discarded or overwritten. */
 static void check_needed(const struct history *history)
 {
-    uint64_t void_from[SHARDS];
-    memset(void_from, 0xFF, sizeof void_from);
+    uint64_t overwritten_from[SHARDS];
+    memset(overwritten_from, 0xFF, sizeof overwritten_from);
     for (size_t i = history->entry_count; i-- > 0;) {
         const struct entry *entry = &history->entries[i];
-        bool needed = entry->index < void_from[entry->shard] &&
+        bool needed = entry->index < overwritten_from[entry->shard] &&
                       entry->index > history->released[entry->shard] &&
                       i >= history->forgotten[entry->shard];
         if (needed) {
             NK_ASSERT(i >= history->first);
         }
-        void_from[entry->shard] = nk_min_u64(void_from[entry->shard], entry->index);
+        overwritten_from[entry->shard] = nk_min_u64(overwritten_from[entry->shard], entry->index);
     }
 }
 
@@ -215,19 +221,22 @@ static void open_and_check(struct history *history)
     struct nk_fs fs = sim_fs_handle(history->sim);
     history->next = SIZE_MAX;
     history->first = history->entry_count;
-    enum nk_err err = raftlog_open(&fs, "raft", &options, visit, history, &history->log, NULL);
+    enum nk_err err =
+        raftlog_open(&fs, "raft", &options, check_recovered_record, history, &history->log, NULL);
     NK_ASSERT(err == NK_OK);
     if (history->next == SIZE_MAX) {
         history->next = history->entries_acknowledged;
     }
     NK_ASSERT(history->next >= history->entries_acknowledged);
-    history->entry_count = history->next; /* the others were staged and never were */
+
+    /* Later entries were staged but did not become durable. */
+    history->entry_count = history->next;
     history->entries_acknowledged = history->next;
     check_needed(history);
     history->running = false;
 }
 
-static void end_life(struct history *history, bool power_loss)
+static void crash_and_recover(struct history *history, bool power_loss)
 {
     raftlog_close(&history->log);
     if (power_loss) {
@@ -283,14 +292,14 @@ static void write_group_commit(struct history *history)
         history->running = false;
         history->entries_acknowledged = history->entries_begun;
     } else if (err != NK_NO_SPACE) {
-        end_life(history, nk_prng_chance(&history->prng, 500000));
+        crash_and_recover(history, nk_prng_chance(&history->prng, 500000));
     }
 }
 
-static void arm(struct history *history, uint8_t how)
+static void schedule_fault(struct history *history, uint8_t fault)
 {
-    uint64_t operation = 1 + how / 4;
-    switch (how % 4) {
+    uint64_t operation = 1 + fault / 4;
+    switch (fault % 4) {
     case 0:
         sim_fs_fail_at(history->sim, operation, NK_IO);
         break;
@@ -303,13 +312,14 @@ static void arm(struct history *history, uint8_t how)
     }
 }
 
-static void operate(struct history *history, uint8_t operation, uint8_t argument)
+static void run_operation(struct history *history, uint8_t operation, uint8_t argument)
 {
     uint32_t shard = operation / 16 % SHARDS;
     uint64_t last = history->last[shard];
     uint64_t released = history->released[shard];
     switch (operation % 16) {
-    case 0: /* a shard begins anew */
+    /* Discard the shard's log. */
+    case 0:
         raftlog_forget(history->log, shard);
         history->forgotten[shard] = history->entry_count;
         history->last[shard] = 0;
@@ -331,10 +341,10 @@ static void operate(struct history *history, uint8_t operation, uint8_t argument
         }
         break;
     case 4:
-        arm(history, argument);
+        schedule_fault(history, argument);
         break;
     case 5:
-        end_life(history, argument % 2 == 0);
+        crash_and_recover(history, argument % 2 == 0);
         break;
     case 6:
     case 7:
@@ -357,9 +367,9 @@ static void fuzz_history(struct nk_reader *input)
     open_and_check(&history);
     while (nk_reader_left(input) >= 2) {
         uint8_t operation = nk_read_u8(input);
-        operate(&history, operation, nk_read_u8(input));
+        run_operation(&history, operation, nk_read_u8(input));
     }
-    end_life(&history, true);
+    crash_and_recover(&history, true);
     raftlog_close(&history.log);
     sim_fs_free(&history.sim);
 }

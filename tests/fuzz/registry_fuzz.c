@@ -1,7 +1,5 @@
-/* The cluster registry, as it arrives from a peer or is read from the disk.
- *
- * Any registry that decodes must encode to bytes that decode again, and must still do so after each
- * of its state transitions. */
+/* Decodes the input as a cluster registry. A registry that decodes must survive re-encoding, both
+ * immediately and after each state transition. */
 
 #include "common/base/assert.h"
 #include "common/service/cluster_registry.h"

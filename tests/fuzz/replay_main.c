@@ -1,5 +1,7 @@
-/* Runs a fuzz target over the files of a corpus directory: what the fuzzer once found or needed
- * stays a test in every build.  Usage: fuzz_<what> DIRECTORY; an empty one is a failure. */
+/* Replays a corpus directory through a fuzz target, so that the corpus serves as a regression test
+ * in builds without libFuzzer. An empty directory is an error.
+ *
+ * Usage: fuzz_NAME DIRECTORY */
 
 #include <dirent.h>
 #include <stdint.h>
@@ -22,7 +24,7 @@ static int run_file(const char *directory, const char *name)
     (void)fclose(file);
     (void)printf("replay: %s (%zu bytes)\n", path, size);
     (void)fflush(stdout);
-    /* A copy of the exact size, so that the sanitizer sees reads past the end. */
+    /* An exact-size copy lets AddressSanitizer detect out-of-bounds reads. */
     uint8_t *exact = malloc(size > 0 ? size : 1);
     if (exact == NULL) {
         return 1;

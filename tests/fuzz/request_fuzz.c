@@ -1,9 +1,9 @@
-/* Public requests, as the gateway checks them and the shardhost then takes them apart.
+/* Checks that the gateway and the shardhost parse client requests consistently. The first byte
+ * selects put, get or delete, and the rest is the encoded message.
  *
- * The first byte picks put, get or delete; the rest is the packed message.  The gateway reads it
- * where it lies and routes by what it saw, the shardhost decodes it with another parser: what the
- * first lets through the second must take, see the same key in it, and find within the limits,
- * without more memory than it allows itself.  Packed again, the message is let through again. */
+ * The gateway validates and routes a request in place, whereas the shardhost uses a different
+ * parser. If the gateway accepts a request, the shardhost must decode the same key within its size
+ * and memory limits, and the gateway must also accept the re-encoded request. */
 
 #include "common/base/assert.h"
 #include "common/base/limits.h"
@@ -26,8 +26,9 @@ static const ProtobufCMessageDescriptor *const types[] = {
     [GATEWAY_OP_DELETE] = &norikv__v1__delete_request__descriptor,
 };
 
-/* A refusal has its reason, fit for a status message. */
-static bool checks(enum gateway_op op, struct nk_bytes message, struct gateway_checked *out_checked)
+/* Runs the gateway's validation. A rejection must include a valid UTF-8 error message. */
+static bool gateway_accepts(enum gateway_op op, struct nk_bytes message,
+                            struct gateway_checked *out_checked)
 {
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
@@ -79,7 +80,7 @@ static void check_repacked(enum gateway_op op, struct nk_bytes message,
     size_t size = protobuf_c_message_get_packed_size(decoded);
     (void)protobuf_c_message_pack(decoded, nk_buf_extend(&packed, size));
     struct gateway_checked again = {0};
-    bool passes = checks(op, nk_buf_bytes(&packed), &again);
+    bool passes = gateway_accepts(op, nk_buf_bytes(&packed), &again);
     NK_ASSERT(passes);
     NK_ASSERT(nk_bytes_equal(again.key, checked->key));
     NK_ASSERT(nk_bytes_equal(again.idempotency_key, checked->idempotency_key));
@@ -97,8 +98,8 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, KV_REQUEST_ARENA_BYTES_MAX);
     struct gateway_checked checked = {0};
-    if (!checks(op, message, &checked)) {
-        /* The shardhost does not count on the check: it must survive the message all the same. */
+    if (!gateway_accepts(op, message, &checked)) {
+        /* The shardhost must handle invalid messages safely without relying on the gateway. */
         (void)nk_unpack(types[op], message, &arena);
     } else if (op == GATEWAY_OP_GET) {
         check_get(message, &arena, &checked);

@@ -1,11 +1,10 @@
-/* Frames for whole roles: a gateway, a shardhost or a gossip process, as it is, with whatever
- * others may send it.
+/* Fuzzes a complete gateway, shardhost or gossip role. The first byte selects the role. The rest is
+ * a sequence of steps, each of which delivers a frame with a valid checksum, submits a request or
+ * advances the clock.
  *
- * The first byte picks the role; what follows are steps: a message in a frame with a good checksum,
- * a request, time passing.  Whatever they are, the role goes on or says that another process has
- * its name; what it sends are whole frames of known messages; a shardhost answers no request that
- * it was not asked and none twice, and what it answers makes sense; a gateway ends every request
- * and every watch exactly once.
+ * The role must keep running unless it detects a node ID conflict, and it must send only
+ * well-formed frames. A shardhost must send at most one valid reply per request and no unsolicited
+ * replies. A gateway must complete every request and watch exactly once.
  *
  * If the high bit of the first byte is set, the steps are preceded by a page of clock anchors,
  * which a shardhost finds in its metadata store. The page is given a valid checksum. */
@@ -42,15 +41,17 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 static const struct nk_role_ops *const roles[] = {&gateway_role_ops, &shardhost_role_ops,
                                                   &gossip_role_ops};
 
-/* Gossip, as the roles are configured, and two others. */
+/* The configured gossip address and two other peers. */
 static const char *const peers[] = {"ipc://memory/run/gossip.bus", SIM_CLUSTER_TEST "a",
                                     SIM_CLUSTER_TEST "b"};
 
-/* How often a shardhost may still answer an id. */
-struct asked {
+/* The outstanding requests with one ID. */
+struct outstanding {
     size_t count;
     Norikv__Internal__V1__ShardOp op;
-    bool several_ops; /* then it is open which one an answer is to */
+
+    /* Set if the ID was used for different operations, which makes the reply type ambiguous. */
+    bool several_ops;
 };
 
 struct request {
@@ -69,23 +70,29 @@ struct watch {
     size_t closed;
 };
 
-struct scene {
+struct fixture {
     const struct nk_role_ops *ops;
     void *role;
     struct sim_cluster *cluster;
     uint64_t now_us;
     struct nk_bytes clock_page;
-    struct nk_map asked; /* id -> struct asked *, all peers */
+
+    /* Maps a request ID from any peer to a struct outstanding. */
+    struct nk_map outstanding;
     struct request requests[REQUESTS_MAX];
     size_t request_count;
     struct watch watches[REQUESTS_MAX];
     size_t watch_count;
-    uint64_t dispatched[REQUESTS_MAX]; /* ids of the last ones that a gateway sent on, in a ring */
+
+    /* A ring buffer of the request IDs that the gateway has forwarded. */
+    uint64_t dispatched[REQUESTS_MAX];
     size_t dispatched_count;
-    uint64_t frame_numbers[NK_COUNT_OF(peers)]; /* of the last ones from shardhosts to a gateway */
+
+    /* The number of the last reply frame that each peer has sent to the gateway. */
+    uint64_t frame_numbers[NK_COUNT_OF(peers)];
 };
 
-/* ---- What the role says ---- */
+/* ---- Checking output ---- */
 
 static const ProtobufCMessageDescriptor *const frame_types[] = {
     [NK_FRAME_SHARD_REQUESTS] = &norikv__internal__v1__shard_requests__descriptor,
@@ -102,11 +109,13 @@ static const ProtobufCMessageDescriptor *const frame_types[] = {
     [NK_FRAME_CHECKPOINT_PIECE] = &norikv__internal__v1__checkpoint_piece__descriptor,
 };
 
-static_assert(NK_COUNT_OF(frame_types) == NK_FRAME_TYPE_LIMIT, "a descriptor for each type");
+static_assert(NK_COUNT_OF(frame_types) == NK_FRAME_TYPE_LIMIT,
+              "every frame type needs a descriptor");
 
-static void check_response(const Norikv__Internal__V1__ShardReply *reply, const struct asked *asked)
+static void check_response(const Norikv__Internal__V1__ShardReply *reply,
+                           const struct outstanding *outstanding)
 {
-    Norikv__Internal__V1__ShardOp op = asked->op;
+    Norikv__Internal__V1__ShardOp op = outstanding->op;
     static const ProtobufCMessageDescriptor *const types[] = {
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT] = &norikv__v1__put_response__descriptor,
         [NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET] = &norikv__v1__get_response__descriptor,
@@ -124,7 +133,7 @@ static void check_response(const Norikv__Internal__V1__ShardReply *reply, const 
     NK_ASSERT(!nk_err_is_fault((enum nk_err)reply->err));
     if (reply->err != NK_OK) {
         NK_ASSERT(reply->response.len == 0);
-    } else if (asked->several_ops) {
+    } else if (outstanding->several_ops) {
         return;
     } else if (op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PROBE) {
         NK_ASSERT(reply->response.len == 0);
@@ -141,39 +150,43 @@ static void check_response(const Norikv__Internal__V1__ShardReply *reply, const 
     }
 }
 
-static void check_replies(struct scene *scene, const Norikv__Internal__V1__ShardReplies *replies)
+static void check_replies(struct fixture *fixture,
+                          const Norikv__Internal__V1__ShardReplies *replies)
 {
     NK_ASSERT(replies->incarnation == SESSION);
     for (size_t i = 0; i < replies->n_replies; i++) {
         const Norikv__Internal__V1__ShardReply *reply = replies->replies[i];
-        struct asked *asked = nk_map_get(&scene->asked, nk_map_key_u64(&reply->id));
-        NK_ASSERT(asked != NULL);
-        NK_ASSERT(asked->count > 0);
-        asked->count--;
-        check_response(reply, asked);
+        struct outstanding *outstanding =
+            nk_map_get(&fixture->outstanding, nk_map_key_u64(&reply->id));
+        NK_ASSERT(outstanding != NULL);
+        NK_ASSERT(outstanding->count > 0);
+        outstanding->count--;
+        check_response(reply, outstanding);
     }
 }
 
-static void note_dispatched(struct scene *scene, const Norikv__Internal__V1__ShardRequests *batch)
+static void record_dispatched(struct fixture *fixture,
+                              const Norikv__Internal__V1__ShardRequests *batch)
 {
-    if (batch->incarnation == 0) { /* it greets */
-        memset(scene->frame_numbers, 0, sizeof scene->frame_numbers);
+    /* A batch without an incarnation starts a new session. */
+    if (batch->incarnation == 0) {
+        memset(fixture->frame_numbers, 0, sizeof fixture->frame_numbers);
     }
     for (size_t i = 0; i < batch->n_requests; i++) {
         NK_ASSERT(batch->incarnation == SESSION);
         NK_ASSERT(batch->requests[i]->timeout_ms > 0);
         NK_ASSERT(batch->requests[i]->shard < TOTAL_SHARDS);
-        scene->dispatched[scene->dispatched_count++ % REQUESTS_MAX] = batch->requests[i]->id;
+        fixture->dispatched[fixture->dispatched_count++ % REQUESTS_MAX] = batch->requests[i]->id;
     }
 }
 
 static void sent(void *ctx, const char *role, nk_peer to, struct nk_bytes frame)
 {
-    struct scene *scene = ctx;
+    struct fixture *fixture = ctx;
     enum nk_frame_type type;
     struct nk_bytes message;
     (void)to;
-    NK_ASSERT(strcmp(role, scene->ops->name) == 0);
+    NK_ASSERT(strcmp(role, fixture->ops->name) == 0);
     enum nk_err err = nk_frame_parse(frame, &type, &message);
     NK_ASSERT(err == NK_OK);
     struct nk_arena arena;
@@ -182,16 +195,16 @@ static void sent(void *ctx, const char *role, nk_peer to, struct nk_bytes frame)
     NK_ASSERT(decoded != NULL);
     NK_ASSERT(decoded->n_unknown_fields == 0);
     if (type == NK_FRAME_SHARD_REPLIES) {
-        check_replies(scene, (const Norikv__Internal__V1__ShardReplies *)decoded);
+        check_replies(fixture, (const Norikv__Internal__V1__ShardReplies *)decoded);
     } else if (type == NK_FRAME_SHARD_REQUESTS) {
-        note_dispatched(scene, (const Norikv__Internal__V1__ShardRequests *)decoded);
+        record_dispatched(fixture, (const Norikv__Internal__V1__ShardRequests *)decoded);
     }
     nk_arena_deinit(&arena);
 }
 
-/* ---- What others say to it ---- */
+/* ---- Injecting input ---- */
 
-static void note_asked(struct scene *scene, struct nk_bytes message)
+static void record_requests(struct fixture *fixture, struct nk_bytes message)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 4096, 0);
@@ -202,19 +215,19 @@ static void note_asked(struct scene *scene, struct nk_bytes message)
          i++) {
         const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
         struct nk_bytes key = nk_map_key_u64(&request->id);
-        struct asked *asked = nk_map_get(&scene->asked, key);
-        if (asked == NULL) {
-            asked = nk_alloc_zero(1, sizeof *asked);
-            asked->op = request->op;
-            (void)nk_map_put(&scene->asked, key, asked);
+        struct outstanding *outstanding = nk_map_get(&fixture->outstanding, key);
+        if (outstanding == NULL) {
+            outstanding = nk_alloc_zero(1, sizeof *outstanding);
+            outstanding->op = request->op;
+            (void)nk_map_put(&fixture->outstanding, key, outstanding);
         }
-        asked->count++;
-        asked->several_ops |= request->op != asked->op;
+        outstanding->count++;
+        outstanding->several_ops |= request->op != outstanding->op;
     }
     nk_arena_deinit(&arena);
 }
 
-static void inject(struct scene *scene, const char *peer, uint8_t type, struct nk_bytes message)
+static void inject(struct fixture *fixture, const char *peer, uint8_t type, struct nk_bytes message)
 {
     struct nk_buf frame = {0};
     uint8_t *header = nk_buf_extend(&frame, NK_FRAME_HEADER_BYTES);
@@ -228,22 +241,22 @@ static void inject(struct scene *scene, const char *peer, uint8_t type, struct n
     enum nk_frame_type parsed_type;
     if (nk_frame_parse(nk_buf_bytes(&frame), &parsed_type, &message) == NK_OK &&
         parsed_type == NK_FRAME_SHARD_REQUESTS) {
-        note_asked(scene, message);
+        record_requests(fixture, message);
     }
-    sim_cluster_inject(scene->cluster, scene->ops->name, peer, nk_buf_bytes(&frame));
+    sim_cluster_inject(fixture->cluster, fixture->ops->name, peer, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);
 }
 
-static struct nk_bytes read_piece(struct nk_reader *input)
+static struct nk_bytes read_chunk(struct nk_reader *input)
 {
     size_t size = nk_read_u16(input);
     return nk_read_bytes(input, nk_min_size(size, nk_reader_left(input)));
 }
 
 /* Sends a packed batch to a shardhost in two fragments. */
-static void inject_fragments(struct scene *scene, const char *peer, struct nk_bytes whole)
+static void inject_fragments(struct fixture *fixture, const char *peer, struct nk_bytes whole)
 {
-    note_asked(scene, whole);
+    record_requests(fixture, whole);
     size_t bounds[] = {0, whole.size / 2, whole.size};
     for (size_t i = 0; i < 2; i++) {
         Norikv__Internal__V1__ShardRequests batch = NORIKV__INTERNAL__V1__SHARD_REQUESTS__INIT;
@@ -255,13 +268,14 @@ static void inject_fragments(struct scene *scene, const char *peer, struct nk_by
         batch.more_fragments = i == 0;
         struct nk_buf packed = {0};
         nk_pack(&batch.base, &packed);
-        inject(scene, peer, NK_FRAME_SHARD_REQUESTS, nk_buf_bytes(&packed));
+        inject(fixture, peer, NK_FRAME_SHARD_REQUESTS, nk_buf_bytes(&packed));
         nk_buf_deinit(&packed);
     }
 }
 
-/* A batch of one request, for a shardhost: id, shard and time in a byte each. */
-static void inject_request(struct scene *scene, struct nk_reader *input, const char *peer)
+/* Sends a single request to a shardhost. The ID, shard, operation and timeout take one byte
+ * each. */
+static void inject_request(struct fixture *fixture, struct nk_reader *input, const char *peer)
 {
     Norikv__Internal__V1__ShardRequest request = NORIKV__INTERNAL__V1__SHARD_REQUEST__INIT;
     Norikv__Internal__V1__ShardRequest *list[] = {&request};
@@ -270,7 +284,7 @@ static void inject_request(struct scene *scene, struct nk_reader *input, const c
     request.shard = nk_read_u8(input) % (TOTAL_SHARDS + 1);
     request.op = (Norikv__Internal__V1__ShardOp)(nk_read_u8(input) % 8);
     request.timeout_ms = (uint32_t)nk_read_u8(input) * 16;
-    struct nk_bytes message = read_piece(input);
+    struct nk_bytes message = read_chunk(input);
     request.request.data = (uint8_t *)(uintptr_t)message.data;
     request.request.len = message.size;
     batch.incarnation = SESSION;
@@ -280,39 +294,39 @@ static void inject_request(struct scene *scene, struct nk_reader *input, const c
     size_t size = protobuf_c_message_get_packed_size(&batch.base);
     (void)protobuf_c_message_pack(&batch.base, nk_buf_extend(&packed, size));
     if (request.id % 4 == 3) {
-        inject_fragments(scene, peer, nk_buf_bytes(&packed));
+        inject_fragments(fixture, peer, nk_buf_bytes(&packed));
     } else {
-        inject(scene, peer, NK_FRAME_SHARD_REQUESTS, nk_buf_bytes(&packed));
+        inject(fixture, peer, NK_FRAME_SHARD_REQUESTS, nk_buf_bytes(&packed));
     }
     nk_buf_deinit(&packed);
 }
 
-/* An answer to one of the last requests that a gateway sent on, and who leads a shard. */
-static void inject_reply(struct scene *scene, struct nk_reader *input, size_t peer)
+/* Sends the gateway a reply to a recently forwarded request, along with a leader hint. */
+static void inject_reply(struct fixture *fixture, struct nk_reader *input, size_t peer)
 {
     Norikv__Internal__V1__ShardReply reply = NORIKV__INTERNAL__V1__SHARD_REPLY__INIT;
     Norikv__Internal__V1__ShardReply *list[] = {&reply};
     Norikv__Internal__V1__ShardReplies batch = NORIKV__INTERNAL__V1__SHARD_REPLIES__INIT;
     static char leaders[][8] = {"", "n1", "n2", "node0"};
     uint8_t selector = nk_read_u8(input);
-    uint64_t id = scene->dispatched[selector % REQUESTS_MAX];
-    uint8_t how = nk_read_u8(input);
-    struct nk_bytes response = read_piece(input);
+    uint64_t id = fixture->dispatched[selector % REQUESTS_MAX];
+    uint8_t flags = nk_read_u8(input);
+    struct nk_bytes response = read_chunk(input);
     reply.id = id;
-    reply.err = how % 32;
-    reply.leader_node = leaders[how / 32 % NK_COUNT_OF(leaders)];
+    reply.err = flags % 32;
+    reply.leader_node = leaders[flags / 32 % NK_COUNT_OF(leaders)];
     static char because[] = "because";
     reply.message = because + (reply.err != 0 ? 0 : strlen(because));
     reply.response.data = (uint8_t *)(uintptr_t)response.data;
     reply.response.len = response.size;
-    uint32_t led_shard = how % (TOTAL_SHARDS + 1);
-    uint64_t led_term = how / 16;
+    uint32_t led_shard = flags % (TOTAL_SHARDS + 1);
+    uint64_t led_term = flags / 16;
     batch.led_shard = &led_shard;
     batch.n_led_shard = 1;
     batch.led_term = &led_term;
     batch.n_led_term = 1;
     batch.incarnation = SESSION;
-    batch.number = ++scene->frame_numbers[peer];
+    batch.number = ++fixture->frame_numbers[peer];
     batch.n_replies = 1;
     batch.replies = list;
 
@@ -321,16 +335,16 @@ static void inject_reply(struct scene *scene, struct nk_reader *input, size_t pe
         batch.n_replies = 0;
         batch.fragment = reply.response;
         batch.more_fragments = selector >= 3 * REQUESTS_MAX;
-        batch.acknowledged = how;
+        batch.acknowledged = flags;
     }
     struct nk_buf packed = {0};
     size_t size = protobuf_c_message_get_packed_size(&batch.base);
     (void)protobuf_c_message_pack(&batch.base, nk_buf_extend(&packed, size));
-    inject(scene, peers[peer], NK_FRAME_SHARD_REPLIES, nk_buf_bytes(&packed));
+    inject(fixture, peers[peer], NK_FRAME_SHARD_REPLIES, nk_buf_bytes(&packed));
     nk_buf_deinit(&packed);
 }
 
-/* ---- Callers of a gateway ---- */
+/* ---- Gateway clients ---- */
 
 static void request_done(struct gateway_request *gateway_request)
 {
@@ -344,29 +358,29 @@ static void request_done(struct gateway_request *gateway_request)
     }
 }
 
-static void submit(struct scene *scene, struct nk_reader *input)
+static void submit(struct fixture *fixture, struct nk_reader *input)
 {
-    if (scene->request_count == REQUESTS_MAX) {
+    if (fixture->request_count == REQUESTS_MAX) {
         return;
     }
-    struct request *request = &scene->requests[scene->request_count++];
-    uint8_t how = nk_read_u8(input);
-    request->request.op = (enum gateway_op)(GATEWAY_OP_PUT + how % 3);
+    struct request *request = &fixture->requests[fixture->request_count++];
+    uint8_t flags = nk_read_u8(input);
+    request->request.op = (enum gateway_op)(GATEWAY_OP_PUT + flags % 3);
     request->request.deadline_us =
-        how & 0x80 ? UINT64_MAX : scene->now_us + (uint64_t)(how >> 2) * 100000;
+        flags & 0x80 ? UINT64_MAX : fixture->now_us + (uint64_t)(flags >> 2) * 100000;
     request->request.done = request_done;
-    nk_buf_append(&request->message, read_piece(input));
+    nk_buf_append(&request->message, read_chunk(input));
     request->request.message = nk_buf_bytes(&request->message);
     request->submitted = true;
-    gateway_submit(scene->role, &request->request);
+    gateway_submit(fixture->role, &request->request);
 }
 
-static void cancel(struct scene *scene, struct nk_reader *input)
+static void cancel(struct fixture *fixture, struct nk_reader *input)
 {
     size_t which = nk_read_u8(input);
-    if (which < scene->request_count && !scene->requests[which].cancelled) {
-        scene->requests[which].cancelled = true;
-        gateway_cancel(scene->role, &scene->requests[which].request);
+    if (which < fixture->request_count && !fixture->requests[which].cancelled) {
+        fixture->requests[which].cancelled = true;
+        gateway_cancel(fixture->role, &fixture->requests[which].request);
     }
 }
 
@@ -387,90 +401,90 @@ static void watch_closed(struct gateway_watch *gateway_watch, enum nk_err err)
     NK_ASSERT(err == NK_UNAVAILABLE || (err == NK_CANCELLED && watch->closing));
 }
 
-static void open_watch(struct scene *scene, struct nk_reader *input)
+static void open_watch(struct fixture *fixture, struct nk_reader *input)
 {
-    if (scene->watch_count == REQUESTS_MAX) {
+    if (fixture->watch_count == REQUESTS_MAX) {
         return;
     }
-    struct watch *watch = &scene->watches[scene->watch_count++];
+    struct watch *watch = &fixture->watches[fixture->watch_count++];
     watch->epoch = nk_read_u8(input);
     watch->watch.epoch = watch->epoch;
     watch->watch.changed = watch_changed;
     watch->watch.closed = watch_closed;
-    gateway_watch_open(scene->role, &watch->watch);
+    gateway_watch_open(fixture->role, &watch->watch);
 }
 
-static void close_watch(struct scene *scene, struct nk_reader *input)
+static void close_watch(struct fixture *fixture, struct nk_reader *input)
 {
     size_t which = nk_read_u8(input);
-    if (which < scene->watch_count && !scene->watches[which].closing) {
-        scene->watches[which].closing = true;
-        gateway_watch_close(scene->role, &scene->watches[which].watch);
+    if (which < fixture->watch_count && !fixture->watches[which].closing) {
+        fixture->watches[which].closing = true;
+        gateway_watch_close(fixture->role, &fixture->watches[which].watch);
     }
 }
 
 /* ---- Steps ---- */
 
-static void step_gateway(struct scene *scene, struct nk_reader *input, size_t peer)
+static void step_gateway(struct fixture *fixture, struct nk_reader *input, size_t peer)
 {
     switch (nk_read_u8(input) % 5) {
     case 0:
-        submit(scene, input);
+        submit(fixture, input);
         break;
     case 1:
-        cancel(scene, input);
+        cancel(fixture, input);
         break;
     case 2:
-        open_watch(scene, input);
+        open_watch(fixture, input);
         break;
     case 3:
-        close_watch(scene, input);
+        close_watch(fixture, input);
         break;
     default:
-        inject_reply(scene, input, peer);
+        inject_reply(fixture, input, peer);
         break;
     }
 }
 
-static void step(struct scene *scene, struct nk_reader *input)
+static void step(struct fixture *fixture, struct nk_reader *input)
 {
     uint8_t step = nk_read_u8(input);
     size_t peer = (step >> 4 & 7) % NK_COUNT_OF(peers);
     switch (step % 4) {
     case 0:
-        scene->now_us += (uint64_t)nk_read_u16(input) * NK_US_PER_MS;
-        (void)sim_cluster_turn(scene->cluster);
+        fixture->now_us += (uint64_t)nk_read_u16(input) * NK_US_PER_MS;
+        (void)sim_cluster_turn(fixture->cluster);
         break;
     case 1:
-        if (scene->ops == &gateway_role_ops) {
-            step_gateway(scene, input, peer);
-        } else if (scene->ops == &shardhost_role_ops) {
-            inject_request(scene, input, peers[peer]);
+        if (fixture->ops == &gateway_role_ops) {
+            step_gateway(fixture, input, peer);
+        } else if (fixture->ops == &shardhost_role_ops) {
+            inject_request(fixture, input, peers[peer]);
         }
         break;
     default: {
         uint8_t type = nk_read_u8(input);
-        inject(scene, peers[peer], type, read_piece(input));
+        inject(fixture, peers[peer], type, read_chunk(input));
         break;
     }
     }
     if (step & 0x80) {
-        (void)sim_cluster_turn(scene->cluster);
+        (void)sim_cluster_turn(fixture->cluster);
     }
 }
 
-/* ---- The scene ---- */
+/* ---- Setup and teardown ---- */
 
 static uint64_t clock_mono_us(void *ctx)
 {
-    const struct scene *scene = ctx;
-    return scene->now_us;
+    const struct fixture *fixture = ctx;
+    return fixture->now_us;
 }
 
 static uint64_t clock_wall_ms(void *ctx)
 {
-    const struct scene *scene = ctx;
-    return WALL_START_MS + scene->now_us / NK_US_PER_MS;
+    const struct fixture *fixture = ctx;
+    return WALL_START_MS + fixture->now_us / NK_US_PER_MS;
 }
 
 static const struct nk_clock_ops clock_ops = {clock_mono_us, clock_wall_ms};
@@ -492,14 +506,14 @@ static void configure(struct nk_config *config)
 /* Saves the clock page, and bootstraps a single-node cluster so that replicas use the page. */
 static void prepare_store(void *ctx, const struct nk_service_context *context)
 {
-    const struct scene *scene = ctx;
-    if (scene->ops != &shardhost_role_ops || scene->clock_page.size == 0) {
+    const struct fixture *fixture = ctx;
+    if (fixture->ops != &shardhost_role_ops || fixture->clock_page.size == 0) {
         return;
     }
     const struct nk_meta *meta = &context->env->meta;
     struct nk_buf page = {0};
-    nk_buf_append(&page, scene->clock_page);
-    nk_put_u32(nk_buf_extend(&page, sizeof(uint32_t)), nk_crc32c(scene->clock_page));
+    nk_buf_append(&page, fixture->clock_page);
+    nk_put_u32(nk_buf_extend(&page, sizeof(uint32_t)), nk_crc32c(fixture->clock_page));
     enum nk_err err =
         meta->ops->put(meta->ctx, nk_bytes_of_string("clock_anchors.0"), nk_buf_bytes(&page));
     NK_ASSERT(err == NK_OK || err == NK_TOO_LARGE);
@@ -516,77 +530,77 @@ static void prepare_store(void *ctx, const struct nk_service_context *context)
     NK_ASSERT(err == NK_OK);
 }
 
-static void end(struct scene *scene)
+static void tear_down(struct fixture *fixture)
 {
     struct nk_buf page = {0};
-    if (scene->ops == &gossip_role_ops) {
-        gossip_cluster_json(scene->role, &(struct nk_http_client){0}, &page);
-        gossip_targets_json(scene->role, &(struct nk_http_client){0}, &page);
+    if (fixture->ops == &gossip_role_ops) {
+        gossip_cluster_json(fixture->role, &(struct nk_http_client){0}, &page);
+        gossip_targets_json(fixture->role, &(struct nk_http_client){0}, &page);
         NK_ASSERT(page.size > 0);
-    } else if (scene->ops == &gateway_role_ops) {
-        gateway_view_json(scene->role, &(struct nk_http_client){0}, &page);
-        gateway_targets_json(scene->role, &(struct nk_http_client){0}, &page);
+    } else if (fixture->ops == &gateway_role_ops) {
+        gateway_view_json(fixture->role, &(struct nk_http_client){0}, &page);
+        gateway_targets_json(fixture->role, &(struct nk_http_client){0}, &page);
         NK_ASSERT(page.size > 0);
     }
     nk_buf_deinit(&page);
-    sim_cluster_stop(scene->cluster);
-    (void)sim_cluster_turn(scene->cluster);
-    if (scene->ops == &gateway_role_ops) {
-        gateway_end(scene->role);
+    sim_cluster_stop(fixture->cluster);
+    (void)sim_cluster_turn(fixture->cluster);
+    if (fixture->ops == &gateway_role_ops) {
+        gateway_end(fixture->role);
         struct request late = {.request = {.op = GATEWAY_OP_GET, .done = request_done}};
-        gateway_submit(scene->role, &late.request);
+        gateway_submit(fixture->role, &late.request);
         NK_ASSERT(late.done == 1);
         NK_ASSERT(late.request.err == NK_UNAVAILABLE);
     }
-    sim_cluster_free(&scene->cluster);
-    for (size_t i = 0; i < scene->request_count; i++) {
-        NK_ASSERT(scene->requests[i].done == 1);
-        nk_buf_deinit(&scene->requests[i].message);
+    sim_cluster_free(&fixture->cluster);
+    for (size_t i = 0; i < fixture->request_count; i++) {
+        NK_ASSERT(fixture->requests[i].done == 1);
+        nk_buf_deinit(&fixture->requests[i].message);
     }
-    for (size_t i = 0; i < scene->watch_count; i++) {
-        NK_ASSERT(scene->watches[i].closed == 1);
+    for (size_t i = 0; i < fixture->watch_count; i++) {
+        NK_ASSERT(fixture->watches[i].closed == 1);
     }
     size_t position = 0;
     struct nk_map_entry *entry;
-    while ((entry = nk_map_next(&scene->asked, &position)) != NULL) {
+    while ((entry = nk_map_next(&fixture->outstanding, &position)) != NULL) {
         nk_free(entry->value);
     }
-    nk_map_deinit(&scene->asked);
+    nk_map_deinit(&fixture->outstanding);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    static struct scene scene;
+    static struct fixture fixture;
     struct nk_reader input = nk_reader_of(nk_bytes_of(data, size));
     struct nk_config config;
     configure(&config);
-    memset(&scene, 0, sizeof scene);
+    memset(&fixture, 0, sizeof fixture);
     uint8_t selector = nk_read_u8(&input);
-    scene.ops = roles[(selector & 0x7f) % NK_COUNT_OF(roles)];
+    fixture.ops = roles[(selector & 0x7f) % NK_COUNT_OF(roles)];
     if (selector & 0x80) {
-        scene.clock_page = read_piece(&input);
+        fixture.clock_page = read_chunk(&input);
     }
-    scene.now_us = NK_US_PER_SEC;
-    nk_map_init(&scene.asked);
+    fixture.now_us = NK_US_PER_SEC;
+    nk_map_init(&fixture.outstanding);
     struct sim_fs *sim = sim_fs_new(1);
     struct sim_cluster_options options = {
         .config = &config,
-        .clock = {&clock_ops, &scene},
+        .clock = {&clock_ops, &fixture},
         .fs = sim_fs_handle(sim),
         .sent = sent,
         .prepare = prepare_store,
-        .ctx = &scene,
+        .ctx = &fixture,
     };
-    sim_cluster_new(&options, &scene.cluster);
-    scene.role = sim_cluster_add(scene.cluster, scene.ops, SESSION);
-    (void)sim_cluster_turn(scene.cluster);
+    sim_cluster_new(&options, &fixture.cluster);
+    fixture.role = sim_cluster_add(fixture.cluster, fixture.ops, SESSION);
+    (void)sim_cluster_turn(fixture.cluster);
     enum nk_err fault = NK_OK;
     for (size_t i = 0; i < STEPS_MAX && fault == NK_OK && nk_reader_left(&input) > 0; i++) {
-        step(&scene, &input);
-        fault = sim_cluster_fault(scene.cluster);
+        step(&fixture, &input);
+        fault = sim_cluster_fault(fixture.cluster);
         NK_ASSERT(fault == NK_OK || fault == NK_CONFLICT);
     }
-    end(&scene);
+    tear_down(&fixture);
     sim_fs_free(&sim);
     return 0;
 }

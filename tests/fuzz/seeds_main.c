@@ -1,6 +1,7 @@
-/* Writes the seeds of the fuzz targets that read files of the storage engine: real blocks, filters,
- * tables and manifests, made by the code that makes them.  Usage: fuzz_seeds CORPUS_DIRECTORY, by
- * hand, after a change of a format; the files are committed. */
+/* Generates the seed inputs for the block, filter, table and manifest fuzz targets with the real
+ * encoders. Run it after a format change and commit the files.
+ *
+ * Usage: fuzz_seeds CORPUS_DIRECTORY */
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -15,7 +16,7 @@
 
 static const char *corpus;
 
-/* `mode` is the first byte of an input; -1: none. */
+/* Writes a seed file that starts with the byte `mode`, unless `mode` is -1. */
 static void write_seed(const char *target, const char *name, int mode, struct nk_bytes bytes)
 {
     char path[4096];
@@ -25,10 +26,10 @@ static void write_seed(const char *target, const char *name, int mode, struct nk
         perror(path);
         exit(1);
     }
-    bool good = (mode < 0 || fputc(mode, file) == mode) &&
-                fwrite(bytes.data, 1, bytes.size, file) == bytes.size;
-    good = fclose(file) == 0 && good;
-    NK_ASSERT(good);
+    bool ok = (mode < 0 || fputc(mode, file) == mode) &&
+              fwrite(bytes.data, 1, bytes.size, file) == bytes.size;
+    ok = fclose(file) == 0 && ok;
+    NK_ASSERT(ok);
 }
 
 /* ---- Blocks and filters ---- */
@@ -50,7 +51,10 @@ static void block_seeds(void)
     for (size_t i = 0; i < 6; i++) {
         uint8_t key[LSM_KEY_BYTES_MAX];
         memset(key, 'k', sizeof key);
-        key[170 * (5 - i) + 160] = 'l'; /* the first differs last */
+
+        /* Each key differs from its predecessor at an earlier position, so the keys are
+         * increasing. */
+        key[170 * (5 - i) + 160] = 'l';
         size_t size = i % 2 == 0 ? sizeof key : 900;
         lsm_block_builder_add(&builder, nk_bytes_of(key, size), nk_bytes_of("v", 1),
                               nk_bytes_of("", 0));
@@ -80,7 +84,8 @@ static void filter_seeds(void)
 
 /* ---- Tables ---- */
 
-/* `count` records of long keys that compress well: so a small file has two levels of index. */
+/* Writes a table with `count` records. Long, compressible keys produce a two-level index in a small
+ * file. */
 static struct lsm_table *write_table(struct table_rig *rig, uint64_t number, int count,
                                      size_t key_size, const struct lsm_options *options)
 {
@@ -108,12 +113,12 @@ static struct lsm_table *write_table(struct table_rig *rig, uint64_t number, int
     return table;
 }
 
-static void table_seed(const char *name, int count, size_t key_size, enum lsm_compression way,
-                       uint32_t filter_bits_per_key)
+static void table_seed(const char *name, int count, size_t key_size,
+                       enum lsm_compression compression, uint32_t filter_bits_per_key)
 {
     struct table_rig rig;
     table_rig_init(&rig, "d", NK_MIB);
-    const struct lsm_options options = {.compression = way,
+    const struct lsm_options options = {.compression = compression,
                                         .filter_bits_per_key = filter_bits_per_key};
     struct lsm_table *table = write_table(&rig, 1, count, key_size, &options);
     lsm_table_release(&table);
@@ -212,7 +217,7 @@ static void manifest_seeds(void)
     NK_ASSERT(err == NK_OK);
     manifest_seed(&rig, "edits");
 
-    /* What is refused although every checksum is right. */
+    /* The following manifests are invalid even though their checksums match. */
     struct lsm_table_meta meta = *lsm_table_meta(levels->levels[1].tables[0]);
     meta.number = 7;
     nk_buf_clear(&edit);

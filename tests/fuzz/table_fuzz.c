@@ -1,11 +1,12 @@
-/* Tables (services/shardhost/lsm/FORMAT.md, "Table"), through files in memory.
+/* Fuzzes SSTables on an in-memory file system (see "Table" in services/shardhost/lsm/FORMAT.md).
+ * The first byte selects the mode.
  *
- * First byte 0: the rest are the bytes of a table file.  First byte 1: the same with the checksums
- * put right, so that what lies behind them is reached.  Whatever they are, opening, getting and
- * walking end with an answer or NK_CORRUPT, and an inspection tells damage wherever they met it.
- * First byte 2: records, from which a table is written, and then changes of its file.  Every record
- * that still can be read is the one that was written, and none is missing: it is that or
- * NK_CORRUPT. */
+ * In mode 0, the rest is a raw table file. Mode 1 also fixes the checksums, so that the input
+ * reaches the decoders. Lookups and scans must return a result or a format error, and the inspector
+ * must report any corruption that they encounter.
+ *
+ * In mode 2, the rest is a list of records, followed by mutations of the table built from them.
+ * Every read must return the original record or NK_CORRUPT. */
 
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
@@ -22,12 +23,18 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
 #define NUMBER            7
 #define FILE_NAME         "d/0000000007.sst"
-#define STEPS_MAX         5000 /* of one walk: a block may name another one for ever */
-#define BLOCKS_MAX        64   /* read from one hostile file: a few bytes may make megabytes */
 
-#define INSPECT_BYTES_MAX 1024 /* what a search for lost blocks costs grows with the square */
+/* Limits each scan, because the blocks of a corrupt table can form a cycle. */
+#define STEPS_MAX         5000
 
-/* What went wrong was written down. */
+/* Limits the blocks read from a raw file, because a few bytes can decompress to megabytes. */
+#define BLOCKS_MAX        64
+
+/* Larger files are not inspected, because the search for unreferenced blocks takes quadratic
+ * time. */
+#define INSPECT_BYTES_MAX 1024
+
+/* Checks that the error was recorded as a fault. */
 static void check_fault(struct table_rig *rig, enum nk_err err)
 {
     NK_ASSERT(err == NK_CORRUPT || err == NK_FORMAT_TOO_NEW);
@@ -37,20 +44,20 @@ static void check_fault(struct table_rig *rig, enum nk_err err)
     NK_ASSERT(strcmp(fault->file, FILE_NAME) == 0);
 }
 
-/* The answer without the disk is that from the disk, or none. */
-static enum nk_err get(struct table_rig *rig, struct lsm_table *table, struct nk_bytes key,
-                       struct lsm_entry *out_entry, struct nk_buf *out_value)
+/* Looks up a key. A cache-only lookup must return NK_WOULD_BLOCK or match the lookup from disk. */
+static enum nk_err checked_get(struct table_rig *rig, struct lsm_table *table, struct nk_bytes key,
+                               struct lsm_entry *out_entry, struct nk_buf *out_value)
 {
     uint64_t hash = lsm_filter_hash(key);
     struct lsm_entry entry = {0};
     struct nk_buf value = {0};
     struct lsm_lookup memory = {.reach = LSM_MEMORY};
     struct lsm_lookup disk = {.reach = LSM_DISK};
-    enum nk_err quick = lsm_table_get(table, key, hash, &memory, &entry, &value);
+    enum nk_err cached = lsm_table_get(table, key, hash, &memory, &entry, &value);
     enum nk_err err = lsm_table_get(table, key, hash, &disk, out_entry, out_value);
     NK_ASSERT(memory.misses == 0);
-    if (quick != NK_WOULD_BLOCK) {
-        NK_ASSERT(quick == err);
+    if (cached != NK_WOULD_BLOCK) {
+        NK_ASSERT(cached == err);
         if (err == NK_OK) {
             NK_ASSERT(entry.sequence.index == out_entry->sequence.index);
             NK_ASSERT(nk_bytes_equal(nk_buf_bytes(&value), nk_buf_bytes(out_value)));
@@ -63,9 +70,9 @@ static enum nk_err get(struct table_rig *rig, struct lsm_table *table, struct nk
     return err;
 }
 
-/* --- Bytes. */
+/* ---- Raw tables ---- */
 
-static void walk_hostile(struct table_rig *rig, struct lsm_table *table, bool forward)
+static void scan_raw_table(struct table_rig *rig, struct lsm_table *table, bool forward)
 {
     static struct lsm_table_cursor cursor;
     struct lsm_entry entry;
@@ -80,7 +87,7 @@ static void walk_hostile(struct table_rig *rig, struct lsm_table *table, bool fo
         struct nk_bytes key = lsm_table_cursor_key(&cursor);
         NK_ASSERT(key.size <= LSM_KEY_BYTES_MAX);
         if (i % 16 == 0) {
-            (void)get(rig, table, key, &entry, &value);
+            (void)checked_get(rig, table, key, &entry, &value);
         }
         err = forward ? lsm_table_cursor_next(&cursor) : lsm_table_cursor_prev(&cursor);
     }
@@ -91,14 +98,14 @@ static void walk_hostile(struct table_rig *rig, struct lsm_table *table, bool fo
     nk_buf_deinit(&value);
 }
 
-static void read_hostile(struct table_rig *rig, struct lsm_table *table)
+static void read_raw_table(struct table_rig *rig, struct lsm_table *table)
 {
     struct lsm_entry entry;
     struct nk_buf value = {0};
-    (void)get(rig, table, nk_bytes_of("k", 1), &entry, &value);
+    (void)checked_get(rig, table, nk_bytes_of("k", 1), &entry, &value);
     nk_buf_deinit(&value);
-    walk_hostile(rig, table, true);
-    walk_hostile(rig, table, false);
+    scan_raw_table(rig, table, true);
+    scan_raw_table(rig, table, false);
 }
 
 static void drop_text(void *ctx, struct nk_bytes text)
@@ -108,9 +115,9 @@ static void drop_text(void *ctx, struct nk_bytes text)
     NK_ASSERT(text.data[text.size - 1] == '\n');
 }
 
-static void inspect_hostile(struct table_rig *rig)
+static void inspect_raw_table(struct table_rig *rig)
 {
-    uint64_t damages = 0;
+    uint64_t corruptions = 0;
     uint64_t text_size = 0;
     struct lsm_inspect inspect = {
         .fs = &rig->fs,
@@ -120,12 +127,12 @@ static void inspect_hostile(struct table_rig *rig)
         .entries = true,
         .full_keys = true,
     };
-    enum nk_err err = lsm_inspect_table(&inspect, FILE_NAME, &damages);
+    enum nk_err err = lsm_inspect_table(&inspect, FILE_NAME, &corruptions);
     NK_ASSERT(err == NK_OK || err == NK_FORMAT_TOO_NEW);
     NK_ASSERT(text_size > 0);
     switch (lsm_fault_get(&rig->faults)->err) {
     case NK_CORRUPT:
-        NK_ASSERT(damages > 0);
+        NK_ASSERT(corruptions > 0);
         break;
     case NK_FORMAT_TOO_NEW:
         NK_ASSERT(err == NK_FORMAT_TOO_NEW);
@@ -135,7 +142,7 @@ static void inspect_hostile(struct table_rig *rig)
     }
 }
 
-/* What the manifest would have to say for the file to be read: its own word. */
+/* Returns the digest in the file's footer, which the manifest must match for the table to open. */
 static uint32_t digest_of(struct nk_bytes file)
 {
     struct lsm_footer footer;
@@ -163,20 +170,24 @@ static void fuzz_file(struct nk_bytes file)
     };
     struct lsm_table *table = NULL;
     lsm_table_new(&rig.io, "d", &rig.faults, &meta, &table);
-    read_hostile(&rig, table);
+    read_raw_table(&rig, table);
     if (file.size <= INSPECT_BYTES_MAX) {
-        inspect_hostile(&rig);
+        inspect_raw_table(&rig);
     }
     lsm_table_release(&table);
     table_rig_deinit(&rig);
 }
 
-/* --- Sealed bytes: checksums are put right from the footer down. */
+/* ---- Raw tables with valid checksums ---- */
 
 struct sealing {
     uint8_t *file;
-    uint64_t limit; /* where the footer starts */
-    size_t left;    /* blocks that may still be sealed */
+
+    /* The offset of the footer. */
+    uint64_t limit;
+
+    /* The number of blocks whose checksum may still be fixed. */
+    size_t left;
 };
 
 static bool seal(struct sealing *sealing, struct lsm_handle handle)
@@ -194,7 +205,7 @@ static bool seal(struct sealing *sealing, struct lsm_handle handle)
     return true;
 }
 
-/* Seals the blocks that an index block names, `depth` levels down. */
+/* Fixes the checksum of a block and of the blocks that it references, `depth` levels deep. */
 static void seal_below(struct sealing *sealing, struct lsm_handle handle, int depth)
 {
     if (!seal(sealing, handle) || depth == 0) {
@@ -245,7 +256,7 @@ static void fuzz_sealed_file(struct nk_bytes bytes)
     nk_free(file);
 }
 
-/* --- Records and changes. */
+/* ---- Built and mutated tables ---- */
 
 #define RECORDS_MAX 256
 
@@ -259,7 +270,8 @@ struct record {
 
 static struct record records[RECORDS_MAX];
 
-/* Four bytes make a record: how far its key is from the last one, how long key and value are. */
+/* Builds a record from four bytes: the distance to the previous key, the key size, the value size
+ * and flags. */
 static void make_record(struct nk_reader *input, uint32_t *counter, uint64_t index,
                         struct record *record)
 {
@@ -279,7 +291,8 @@ static void make_record(struct nk_reader *input, uint32_t *counter, uint64_t ind
     };
     record->value_size = record->entry.tombstone ? 0 : (size_t)value_class * 8;
     for (size_t i = 0; i < record->value_size; i++) {
-        record->value[i] = (uint8_t)(i % 16 < 8 ? flags : i * index); /* half of it compresses */
+        /* Half of the value is compressible. */
+        record->value[i] = (uint8_t)(i % 16 < 8 ? flags : i * index);
     }
 }
 
@@ -302,7 +315,7 @@ static struct lsm_table *write_table(struct table_rig *rig, const struct lsm_opt
     return table;
 }
 
-/* The properties in the file say what the manifest is told. */
+/* Checks that the properties block matches the metadata for the manifest. */
 static void check_properties(struct table_rig *rig, const struct lsm_table_meta *meta)
 {
     struct nk_buf file = {0};
@@ -328,8 +341,8 @@ static void check_properties(struct table_rig *rig, const struct lsm_table_meta 
     nk_buf_deinit(&file);
 }
 
-/* True if the file is another one now. */
-static bool change_file(struct table_rig *rig, struct nk_reader *input)
+/* Mutates the table file. Returns whether its contents have changed. */
+static bool mutate_file(struct table_rig *rig, struct nk_reader *input)
 {
     struct nk_buf before = {0};
     struct nk_buf file = {0};
@@ -340,24 +353,33 @@ static bool change_file(struct table_rig *rig, struct nk_reader *input)
         size_t at = nk_read_u32(input) % file.size;
         uint8_t byte = nk_read_u8(input);
         switch (kind % 8) {
-        case 0: /* the end is lost */
+        /* Truncate the file. */
+        case 0:
             file.size = at;
             break;
-        case 1: /* something is behind it */
+
+        /* Append garbage. */
+        case 1:
             nk_buf_append(&file, nk_bytes_of("behind", byte % 7));
             break;
-        case 2: /* a sector was never written */
+
+        /* Simulate a lost sector write. */
+        case 2:
             at -= at % 512;
             memset(file.data + at, 0, nk_min_size(512, file.size - at));
             break;
-        case 3: { /* a sector is in the wrong place */
+
+        /* Simulate a misdirected sector write. */
+        case 3: {
             size_t to = (size_t)byte * 512 % file.size;
             size_t from = at - at % 512;
             memmove(file.data + to, file.data + from,
                     nk_min_size(512, file.size - nk_max_size(to, from)));
             break;
         }
-        case 4: /* a run is turned over */
+
+        /* Invert a range of bytes. */
+        case 4:
             for (size_t i = at; i < nk_min_size(at + byte, file.size); i++) {
                 file.data[i] = (uint8_t)~file.data[i];
             }
@@ -386,7 +408,8 @@ static void check_same(const struct record *record, const struct lsm_entry *entr
     NK_ASSERT(nk_bytes_equal(value, nk_bytes_of(record->value, record->value_size)));
 }
 
-/* The bare next number after a record's: no record's key, or just the next one's. */
+/* A key without padding that directly follows a record. It is either absent or the next record's
+ * key. */
 struct probe {
     uint8_t key[3];
 };
@@ -405,14 +428,14 @@ static void check_gets(struct table_rig *rig, struct lsm_table *table, size_t co
         const struct record *record = &records[i];
         struct lsm_entry entry;
         enum nk_err err =
-            get(rig, table, nk_bytes_of(record->key, record->key_size), &entry, &value);
+            checked_get(rig, table, nk_bytes_of(record->key, record->key_size), &entry, &value);
         NK_ASSERT(err == NK_OK || (changed && err == NK_CORRUPT));
         if (err == NK_OK) {
             check_same(record, &entry, nk_buf_bytes(&value));
         }
         struct probe probe = probe_after(record);
         struct nk_bytes bare = nk_bytes_of(probe.key, sizeof probe.key);
-        err = get(rig, table, bare, &entry, &value);
+        err = checked_get(rig, table, bare, &entry, &value);
         bool is_next = i + 1 < count && nk_bytes_equal(bare, nk_bytes_of(records[i + 1].key,
                                                                          records[i + 1].key_size));
         NK_ASSERT(err == (is_next ? NK_OK : NK_NOT_FOUND) || (changed && err == NK_CORRUPT));
@@ -420,10 +443,11 @@ static void check_gets(struct table_rig *rig, struct lsm_table *table, size_t co
     nk_buf_deinit(&value);
 }
 
-/* Walks from where the cursor is to the end in its direction.  `left` records are to come, the next
- * of them number `at`. */
-static void check_way(struct table_rig *rig, struct lsm_table_cursor *cursor, enum nk_err err,
-                      bool forward, size_t at, size_t left, bool changed)
+/* Scans from the cursor to the end in one direction. Expects `left` records, starting with record
+ * `at`. */
+static void check_scan_direction(struct table_rig *rig, struct lsm_table_cursor *cursor,
+                                 enum nk_err err, bool forward, size_t at, size_t left,
+                                 bool changed)
 {
     for (; left > 0 && err == NK_OK; left--) {
         const struct record *record = &records[at];
@@ -433,38 +457,39 @@ static void check_way(struct table_rig *rig, struct lsm_table_cursor *cursor, en
         err = forward ? lsm_table_cursor_next(cursor) : lsm_table_cursor_prev(cursor);
         at += forward ? 1 : (size_t)-1;
     }
-    /* The end comes when it should, and nothing is left out silently. */
+    /* The scan must not stop early without reporting corruption. */
     NK_ASSERT(err == (left == 0 ? NK_NOT_FOUND : NK_CORRUPT) || (changed && err == NK_CORRUPT));
     if (err == NK_CORRUPT) {
         check_fault(rig, err);
     }
 }
 
-/* From `start` on and from it back, where record `first` is the first at or after it. */
-static void check_walk(struct table_rig *rig, struct lsm_table *table, struct nk_bytes start,
-                       size_t first, size_t count, bool changed)
+/* Scans forward and backward from `start`. Record `first` is the first record at or after
+ * `start`. */
+static void check_scans(struct table_rig *rig, struct lsm_table *table, struct nk_bytes start,
+                        size_t first, size_t count, bool changed)
 {
     static struct lsm_table_cursor cursor;
     lsm_table_cursor_init(&cursor, table);
     enum nk_err err = lsm_table_cursor_seek(&cursor, start);
-    check_way(rig, &cursor, err, true, first, count - first, changed);
+    check_scan_direction(rig, &cursor, err, true, first, count - first, changed);
     err = lsm_table_cursor_seek_back(&cursor, &start, false);
-    check_way(rig, &cursor, err, false, first - 1, first, changed);
+    check_scan_direction(rig, &cursor, err, false, first - 1, first, changed);
     bool is_first = first < count &&
                     nk_bytes_equal(start, nk_bytes_of(records[first].key, records[first].key_size));
     size_t before = first + is_first;
     err = lsm_table_cursor_seek_back(&cursor, &start, true);
-    check_way(rig, &cursor, err, false, before - 1, before, changed);
+    check_scan_direction(rig, &cursor, err, false, before - 1, before, changed);
     lsm_table_cursor_deinit(&cursor);
 }
 
 static void fuzz_records(struct nk_reader *input)
 {
-    uint8_t how = nk_read_u8(input);
+    uint8_t flags = nk_read_u8(input);
     size_t wanted = 1 + (size_t)nk_read_u8(input);
     struct lsm_options options = {
-        .compression = (enum lsm_compression)(how % 3),
-        .filter_bits_per_key = how & 0x10 ? 10 : 0,
+        .compression = (enum lsm_compression)(flags % 3),
+        .filter_bits_per_key = flags & 0x10 ? 10 : 0,
     };
     size_t count = 0;
     uint32_t counter = 0;
@@ -482,17 +507,17 @@ static void fuzz_records(struct nk_reader *input)
     check_properties(&rig, &meta);
     check_gets(&rig, table, count, false);
 
-    /* As after a restart: nothing of it is in memory. */
+    /* Reopen the table so that nothing is cached. */
     struct lsm_table *reread = NULL;
-    bool changed = change_file(&rig, input);
+    bool changed = mutate_file(&rig, input);
     lsm_table_new(&rig.io, "d", &rig.faults, &meta, &reread);
     lsm_table_release(&table);
-    check_walk(&rig, reread, nk_bytes_of(NULL, 0), 0, count, changed);
-    for (size_t i = how % 16; i < count; i += 16) {
+    check_scans(&rig, reread, nk_bytes_of(NULL, 0), 0, count, changed);
+    for (size_t i = flags % 16; i < count; i += 16) {
         struct probe probe = probe_after(&records[i]);
         struct nk_bytes key = nk_bytes_of(records[i].key, records[i].key_size);
-        check_walk(&rig, reread, key, i, count, changed);
-        check_walk(&rig, reread, nk_bytes_of(probe.key, sizeof probe.key), i + 1, count, changed);
+        check_scans(&rig, reread, key, i, count, changed);
+        check_scans(&rig, reread, nk_bytes_of(probe.key, sizeof probe.key), i + 1, count, changed);
     }
     check_gets(&rig, reread, count, changed);
     lsm_table_release(&reread);
