@@ -1,5 +1,6 @@
-# Threads under pressure: plain programs that end with 0 or abort; the preset tsan runs them under
-# ThreadSanitizer, with which Criterion does not work.
+# Defines a multithreaded stress test that exits with status 0 or aborts. These tests do not use
+# Criterion, because it does not work under ThreadSanitizer (the tsan preset).
+#
 #   nk_stress(worker DEPS nk_env_posix)
 function(nk_stress name)
   cmake_parse_arguments(S "" "" "DEPS;SYSTEM" ${ARGN})

@@ -1,10 +1,10 @@
-/* A gateway's callers: threads that put, get, delete, cancel, watch and look at the view, against
- * one loop thread that runs a real gateway, shardhost and gossip.  Run under TSan.
+/* Client threads put, get, delete, cancel, watch and read the cluster view while one event loop
+ * thread runs a gateway, a shardhost and gossip.
  *
- * What must hold: every request and every watch ends exactly once, also those that a stop finds or
- * that come after it; what a thread put it gets back, for its keys are its own; a cancelled write
- * has its effect or not, and never after a later one; the epochs of a watch grow; a page is one
- * page. */
+ * Every request and watch must complete exactly once, including during and after shutdown. Each
+ * thread has its own keys and must read its own writes. A canceled write may or may not take
+ * effect, but never after a later write. The epochs of a watch must increase, and JSON pages must
+ * not be torn. */
 
 #include <poll.h>
 #include <sched.h>
@@ -22,7 +22,7 @@
 #include "services/gossip/gossip.h"
 #include "services/shardhost/shardhost.h"
 #include "tests/sim/env/in_process_cluster.h"
-#include "tests/stress/place.h"
+#include "tests/stress/temp_dir.h"
 #include "tests/stress/thread.h"
 
 #define CALLERS       4
@@ -32,45 +32,57 @@
 #define TOTAL_SHARDS  4
 #define MESSAGE_BYTES 256
 
-/* One request with its memory. */
+/* A request and its buffers. */
 struct call {
     struct gateway_request request;
     uint8_t message[MESSAGE_BYTES];
-    sem_t ended;
+    sem_t completed;
     enum nk_err err;
-    uint64_t value; /* of a get that found something, else 0 */
+
+    /* The value that a get returned, or 0 if the key was not found. */
+    uint64_t value;
     _Atomic int done_count;
 };
 
-/* What a key of a caller may have; 0 is nothing. */
-struct belief {
+/* The possible values of a key, where 0 means that the key does not exist. */
+struct model {
     uint64_t value;
-    uint64_t other; /* of a cancelled write */
-    bool unsure;    /* it may be either */
-    bool unknown;   /* the stop came in between */
+
+    /* The value of a write with an unknown outcome. */
+    uint64_t other;
+
+    /* Set if the key may hold either `value` or `other`. */
+    bool unsure;
+
+    /* Set if several writes have an unknown outcome, which happens only during shutdown. */
+    bool unknown;
 };
 
 struct caller {
     size_t number;
     struct nk_prng prng;
-    struct belief beliefs[KEYS_EACH];
+    struct model models[KEYS_EACH];
     uint64_t value_next;
-    size_t answered;
+    size_t succeeded;
     size_t cancelled;
-    size_t refused;
+    size_t rejected;
 };
 
 struct watcher {
     struct gateway_watch watch;
-    sem_t ended;
-    uint64_t epoch; /* the loop's */
+    sem_t completed;
+
+    /* Accessed only by the event loop thread. */
+    uint64_t epoch;
     uint64_t changes;
     _Atomic int closed_count;
 };
 
 struct stress {
     struct gateway *gateway;
-    _Atomic bool stopping; /* refusals are right from here on */
+
+    /* Once this is set, requests may be rejected. */
+    _Atomic bool stopping;
     _Atomic size_t callers_left;
     _Atomic size_t pages;
 };
@@ -130,22 +142,22 @@ static void call_done(struct gateway_request *request)
     call->err = request->err;
     call->value =
         request->err == NK_OK && request->op == GATEWAY_OP_GET ? value_in(request->response) : 0;
-    int failed = sem_post(&call->ended);
+    int failed = sem_post(&call->completed);
     NK_ASSERT(failed == 0);
 }
 
-static void wait_for(sem_t *ended)
+static void wait_for(sem_t *completed)
 {
     int failed = 0;
     do {
-        failed = sem_wait(ended);
+        failed = sem_wait(completed);
     } while (failed != 0);
 }
 
-static void begin(struct call *call, enum gateway_op op, struct nk_bytes key, uint64_t value)
+static void start_call(struct call *call, enum gateway_op op, struct nk_bytes key, uint64_t value)
 {
     memset(call, 0, sizeof *call);
-    int failed = sem_init(&call->ended, 0, 0);
+    int failed = sem_init(&call->completed, 0, 0);
     NK_ASSERT(failed == 0);
     call->request.op = op;
     call->request.message = nk_bytes_of(call->message, pack_request(op, key, value, call->message));
@@ -154,66 +166,65 @@ static void begin(struct call *call, enum gateway_op op, struct nk_bytes key, ui
     gateway_submit(stress.gateway, &call->request);
 }
 
-static void end(struct call *call)
+static void finish_call(struct call *call)
 {
-    wait_for(&call->ended);
+    wait_for(&call->completed);
     NK_ASSERT(atomic_load(&call->done_count) == 1);
-    int failed = sem_destroy(&call->ended);
+    int failed = sem_destroy(&call->completed);
     NK_ASSERT(failed == 0);
 }
 
 /* ---- Callers ---- */
 
-static void learn_value(struct belief *belief, uint64_t value)
+static void check_read(struct model *model, uint64_t value)
 {
-    NK_ASSERT(belief->unknown || value == belief->value ||
-              (belief->unsure && value == belief->other));
+    NK_ASSERT(model->unknown || value == model->value || (model->unsure && value == model->other));
 }
 
-/* A write that was told settles what was unsure before it: one gateway sends a key's writes in
- * their order. */
-static void learn_write(struct belief *belief, enum nk_err err, uint64_t value)
+/* Updates the model after a write. An acknowledged write resolves any earlier uncertainty, because
+ * a gateway sends the writes to a key in order. */
+static void record_write(struct model *model, enum nk_err err, uint64_t value)
 {
     if (err == NK_OK) {
-        *belief = (struct belief){.value = value};
+        *model = (struct model){.value = value};
     } else if (err != NK_UNAVAILABLE) {
-        belief->unknown |= belief->unsure;
-        belief->unsure = true;
-        belief->other = value;
+        model->unknown |= model->unsure;
+        model->unsure = true;
+        model->other = value;
     }
 }
 
-static void one_call(struct caller *caller)
+static void run_random_call(struct caller *caller)
 {
     size_t key = (size_t)nk_prng_below(&caller->prng, KEYS_EACH);
-    struct belief *belief = &caller->beliefs[key];
+    struct model *model = &caller->models[key];
     uint8_t name[2] = {(uint8_t)('A' + caller->number), (uint8_t)('a' + key)};
     enum gateway_op op =
         (enum gateway_op)nk_prng_between(&caller->prng, GATEWAY_OP_PUT, GATEWAY_OP_DELETE);
     uint64_t value = op == GATEWAY_OP_DELETE ? 0 : ++caller->value_next;
-    bool cancelled = !belief->unsure && nk_prng_chance(&caller->prng, 150000);
+    bool cancelled = !model->unsure && nk_prng_chance(&caller->prng, 150000);
     struct call call;
-    begin(&call, op, nk_bytes_of(name, sizeof name), value);
+    start_call(&call, op, nk_bytes_of(name, sizeof name), value);
     if (cancelled) {
         for (uint64_t i = nk_prng_below(&caller->prng, 4); i > 0; i--) {
             (void)sched_yield();
         }
         gateway_cancel(stress.gateway, &call.request);
     }
-    end(&call);
+    finish_call(&call);
     if (call.err == NK_CANCELLED) {
         NK_ASSERT(cancelled);
     } else if (call.err != NK_OK) {
         NK_ASSERT(call.err == NK_UNAVAILABLE || call.err == NK_TIMEOUT);
         NK_ASSERT(atomic_load(&stress.stopping));
     }
-    caller->answered += call.err == NK_OK;
+    caller->succeeded += call.err == NK_OK;
     caller->cancelled += call.err == NK_CANCELLED;
-    caller->refused += call.err == NK_UNAVAILABLE;
+    caller->rejected += call.err == NK_UNAVAILABLE;
     if (op != GATEWAY_OP_GET) {
-        learn_write(belief, call.err, value);
+        record_write(model, call.err, value);
     } else if (call.err == NK_OK) {
-        learn_value(belief, call.value);
+        check_read(model, call.value);
     }
 }
 
@@ -221,11 +232,13 @@ static void *run_caller(void *argument)
 {
     struct caller *caller = argument;
     for (size_t i = 0; i < CALLS_EACH; i++) {
-        one_call(caller);
+        run_random_call(caller);
     }
     atomic_fetch_sub(&stress.callers_left, 1);
-    while (caller->refused < 3) { /* into the stop and beyond it */
-        one_call(caller);
+
+    /* Keep sending requests during and after shutdown. */
+    while (caller->rejected < 3) {
+        run_random_call(caller);
     }
     return NULL;
 }
@@ -247,7 +260,7 @@ static void watch_closed(struct gateway_watch *gateway_watch, enum nk_err err)
     struct watcher *watcher = NK_CONTAINER_OF(gateway_watch, struct watcher, watch);
     NK_ASSERT(err == NK_CANCELLED || err == NK_UNAVAILABLE);
     NK_ASSERT(atomic_fetch_add(&watcher->closed_count, 1) == 0);
-    int failed = sem_post(&watcher->ended);
+    int failed = sem_post(&watcher->completed);
     NK_ASSERT(failed == 0);
 }
 
@@ -272,7 +285,7 @@ static void *run_watcher(void *argument)
     while (!atomic_load(&stress.stopping)) {
         struct watcher watcher;
         memset(&watcher, 0, sizeof watcher);
-        int failed = sem_init(&watcher.ended, 0, 0);
+        int failed = sem_init(&watcher.completed, 0, 0);
         NK_ASSERT(failed == 0);
         watcher.watch.changed = watch_changed;
         watcher.watch.closed = watch_closed;
@@ -281,15 +294,15 @@ static void *run_watcher(void *argument)
             read_pages(&page);
         }
         gateway_watch_close(stress.gateway, &watcher.watch);
-        wait_for(&watcher.ended);
-        failed = sem_destroy(&watcher.ended);
+        wait_for(&watcher.completed);
+        failed = sem_destroy(&watcher.completed);
         NK_ASSERT(failed == 0);
     }
     nk_buf_deinit(&page);
     return NULL;
 }
 
-/* ---- The loop ---- */
+/* ---- Event loop ---- */
 
 struct loop {
     struct nk_clock clock;
@@ -297,8 +310,8 @@ struct loop {
     struct sim_cluster *cluster;
 };
 
-/* One turn, and a sleep until another thread wakes the loop or something is due. */
-static void turn(const struct loop *loop)
+/* Runs one event loop iteration, and then sleeps until a wakeup or the next deadline. */
+static void run_iteration(const struct loop *loop)
 {
     const struct nk_loop_source *source = &loop->source;
     uint64_t seen = source->ops->wakeups(source->ctx);
@@ -325,7 +338,9 @@ static void configure(struct nk_config *config)
     config->lsm.write_buffer_total_bytes = 256 * NK_KIB;
     config->lsm.block_cache_bytes = 64 * NK_KIB;
     config->raft.segment_bytes = 256 * NK_KIB;
-    config->limits.request_timeout_ms = 600000; /* a slow machine is no reason to give up */
+
+    /* Requests must not time out on a slow machine. */
+    config->limits.request_timeout_ms = 600000;
     config->disk.reserve_bytes = 0;
 }
 
@@ -344,39 +359,39 @@ static void run(const struct loop *loop)
         stress_start(&watcher_threads[i], run_watcher, (void *)(uintptr_t)(i + 1));
     }
     while (atomic_load(&stress.callers_left) > 0) {
-        turn(loop);
+        run_iteration(loop);
     }
     atomic_store(&stress.stopping, true);
     sim_cluster_stop(loop->cluster);
     for (int i = 0; i < 20; i++) {
-        turn(loop);
+        run_iteration(loop);
     }
     gateway_end(stress.gateway);
     struct caller sum = {0};
     for (size_t i = 0; i < CALLERS; i++) {
         stress_join(caller_threads[i]);
-        sum.answered += callers[i].answered;
+        sum.succeeded += callers[i].succeeded;
         sum.cancelled += callers[i].cancelled;
-        sum.refused += callers[i].refused;
+        sum.rejected += callers[i].rejected;
     }
     for (size_t i = 0; i < WATCHERS; i++) {
         stress_join(watcher_threads[i]);
     }
-    (void)printf("%zu answers, %zu cancelled, %zu refused by the stop, %zu pages\n", sum.answered,
-                 sum.cancelled, sum.refused, atomic_load(&stress.pages));
-    NK_ASSERT(sum.answered >= CALLERS * CALLS_EACH / 2);
+    (void)printf("%zu succeeded, %zu canceled, %zu rejected at shutdown, %zu pages\n",
+                 sum.succeeded, sum.cancelled, sum.rejected, atomic_load(&stress.pages));
+    NK_ASSERT(sum.succeeded >= CALLERS * CALLS_EACH / 2);
 }
 
 int main(void)
 {
-    struct stress_place place = stress_place_make();
+    struct stress_temp_dir dir = stress_temp_dir_create();
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     struct env_posix_fs *fs = NULL;
     struct env_posix_worker *posix = NULL;
     const struct env_posix_worker_options threads = {.read_threads = 2, .background_threads = 1};
-    enum nk_err err = env_posix_fs_open(place.root, &fs, &reason);
+    enum nk_err err = env_posix_fs_open(dir.root, &fs, &reason);
     NK_ASSERT(err == NK_OK);
     err = env_posix_worker_open(&threads, &posix, &reason);
     NK_ASSERT(err == NK_OK);
@@ -398,6 +413,6 @@ int main(void)
     sim_cluster_free(&loop.cluster);
     env_posix_worker_close(&posix);
     env_posix_fs_close(&fs);
-    stress_place_remove(&place);
+    stress_temp_dir_remove(&dir);
     return 0;
 }

@@ -1,9 +1,9 @@
-/* A published value and the health of a process: one loop writes, HTTP threads read.  For the
- * thread sanitizer.
+/* One thread updates a published value and the health state while other threads read them, as the
+ * event loop and the HTTP threads do.
  *
- * What must hold: a published value is read in one piece, and is never older than the same
- * reader saw before, and what a reader holds stays as it was; a health page is whole JSON whose
- * nodes are all of one list; a process that sends heartbeats is alive for all readers. */
+ * A reader must never see a torn value or go back to an older value, and a value that it references
+ * must not change. Each health page must be complete JSON with a consistent node list. The process
+ * must always be reported as live. */
 
 #include <sched.h>
 #include <stdio.h>
@@ -15,7 +15,9 @@
 #include "tests/stress/thread.h"
 
 #define READERS      3
-#define ROUNDS       1500u /* a millisecond each: no reader ever takes the loop for stalled */
+
+/* Each round advances the clock by 1 ms, so the loop is never considered stalled. */
+#define ROUNDS       1500u
 #define TOTAL_SHARDS 64
 #define NODES_MAX    8
 #define WORDS_MAX    400
@@ -23,7 +25,9 @@
 struct stress {
     struct nk_published published;
     struct nk_health *health;
-    _Atomic uint64_t now_us; /* moved by the loop: a slow machine is no stalled loop */
+
+    /* The writer advances this clock, so that a slow machine does not look like a stalled loop. */
+    _Atomic uint64_t now_us;
     _Atomic bool stop;
 };
 
@@ -42,10 +46,10 @@ static uint64_t clock_wall_ms(void *ctx)
 
 static const struct nk_clock_ops clock_ops = {clock_mono_us, clock_wall_ms};
 
-/* ---- The loop ---- */
+/* ---- Writer ---- */
 
-/* `round` again and again, more or fewer times. */
-static void show_block(uint64_t round)
+/* Publishes an array in which every element is `round` and whose length depends on `round`. */
+static void publish_block(uint64_t round)
 {
     uint64_t words[WORDS_MAX];
     size_t count = 1 + round % WORDS_MAX;
@@ -55,8 +59,8 @@ static void show_block(uint64_t round)
     nk_published_set(&stress.published, nk_bytes_of(words, count * sizeof words[0]));
 }
 
-/* As many nodes as the round says, all of which name it. */
-static void show_nodes(uint64_t round)
+/* Publishes a node list whose length and node IDs are derived from `round`. */
+static void publish_nodes(uint64_t round)
 {
     struct nk_health_node nodes[NODES_MAX];
     memset(nodes, 0, sizeof nodes);
@@ -69,7 +73,7 @@ static void show_nodes(uint64_t round)
     nk_health_set_nodes(stress.health, nodes, count);
 }
 
-static void show_shard(uint64_t round)
+static void publish_shard(uint64_t round)
 {
     struct nk_health_row *row = nk_health_row(stress.health, (uint32_t)(round % TOTAL_SHARDS));
     atomic_store_explicit(&row->status, NK_SHARD_HEALTHY, memory_order_relaxed);
@@ -84,9 +88,9 @@ static void run_loop(void)
     for (uint64_t round = 1; round <= ROUNDS; round++) {
         atomic_fetch_add_explicit(&stress.now_us, NK_US_PER_MS, memory_order_relaxed);
         nk_health_beat(stress.health);
-        show_block(round);
-        show_nodes(round);
-        show_shard(round);
+        publish_block(round);
+        publish_nodes(round);
+        publish_shard(round);
         nk_health_set(stress.health, round % 3 == 0 ? NK_DEGRADED : NK_HEALTHY,
                       round % 3 == 0 ? "disk-full" : "");
         nk_health_set_ready(stress.health, round % 5 != 0, round % 5 != 0 ? "" : "stopping");
@@ -95,7 +99,7 @@ static void run_loop(void)
     }
 }
 
-/* ---- The readers ---- */
+/* ---- Readers ---- */
 
 static uint64_t check_block(struct nk_bytes bytes)
 {
@@ -111,7 +115,7 @@ static uint64_t check_block(struct nk_bytes bytes)
     return first;
 }
 
-/* Everything that opens is closed, and the nodes are those of one round. */
+/* Checks that the brackets are balanced and that all nodes come from the same round. */
 static void check_json(const struct nk_buf *page)
 {
     const char *text = (const char *)page->data;
@@ -150,14 +154,14 @@ static void check_health(struct nk_buf *page)
     check_json(page);
 }
 
-static void *read_all(void *argument)
+static void *run_reader(void *argument)
 {
     size_t *out_pages = argument;
     struct nk_buf page = {0};
     uint64_t seen = 0;
-    struct nk_published_block *kept = NULL;
-    struct nk_bytes kept_bytes = {NULL, 0};
-    uint64_t kept_round = 0;
+    struct nk_published_block *held = NULL;
+    struct nk_bytes held_bytes = {NULL, 0};
+    uint64_t held_round = 0;
     while (!atomic_load_explicit(&stress.stop, memory_order_relaxed)) {
         struct nk_published_block *block = NULL;
         struct nk_bytes bytes = nk_published_ref(&stress.published, &block);
@@ -165,12 +169,14 @@ static void *read_all(void *argument)
         NK_ASSERT(round >= seen);
         seen = round;
         check_health(&page);
-        if (*out_pages % 16 == 0) { /* one is held while many others come and go */
-            NK_ASSERT(check_block(kept_bytes) == kept_round);
-            nk_published_release(kept);
-            kept = block;
-            kept_bytes = bytes;
-            kept_round = round;
+
+        /* Hold one reference across many updates. */
+        if (*out_pages % 16 == 0) {
+            NK_ASSERT(check_block(held_bytes) == held_round);
+            nk_published_release(held);
+            held = block;
+            held_bytes = bytes;
+            held_round = round;
         } else {
             nk_published_release(block);
         }
@@ -179,7 +185,7 @@ static void *read_all(void *argument)
         NK_ASSERT(check_block(nk_buf_bytes(&page)) >= round);
         (*out_pages)++;
     }
-    nk_published_release(kept);
+    nk_published_release(held);
     nk_buf_deinit(&page);
     return NULL;
 }
@@ -192,7 +198,7 @@ int main(void)
     pthread_t readers[READERS];
     static size_t pages[READERS];
     for (size_t i = 0; i < READERS; i++) {
-        stress_start(&readers[i], read_all, &pages[i]);
+        stress_start(&readers[i], run_reader, &pages[i]);
     }
     run_loop();
     atomic_store_explicit(&stress.stop, true, memory_order_relaxed);
@@ -204,6 +210,6 @@ int main(void)
     NK_ASSERT(nk_health_quick(stress.health));
     nk_health_close(&stress.health);
     nk_published_deinit(&stress.published);
-    (void)printf("%zu pages read beside %u rounds\n", sum, ROUNDS);
+    (void)printf("%zu pages read during %u rounds\n", sum, ROUNDS);
     return 0;
 }

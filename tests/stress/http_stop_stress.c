@@ -1,11 +1,10 @@
-/* The HTTP side of a process that lives and stops: clients on connections that stay, clients that
- * vanish in the middle of a body, a loop that changes what the pages show, a handler that answers
- * late and from another thread; then a stop while all of that goes on.  Run under TSan.  (Exchanges
- * and nothing else, harder: ops_http_stress.c.)
+/* Shuts down the HTTP server under load. Clients use persistent connections and sometimes
+ * disconnect in the middle of a body. Meanwhile, one thread updates the health state and another
+ * sends delayed responses. ops_http_stress.c tests the request handoff alone at a higher rate.
  *
- * What must hold: every answer belongs to its request and is whole, pages and bodies alike; every
- * exchange that the handler took is answered once, whether or not the client is still there; a
- * client loses its connection unasked only once the stop has begun. */
+ * Every response must be complete and match its request. Every accepted request must get exactly
+ * one response, even if the client has disconnected. The server must not close a connection
+ * unexpectedly before shutdown begins. */
 
 #include <arpa/inet.h>
 #include <netinet/in.h>
@@ -27,12 +26,14 @@
 #define CLIENTS       4
 #define REQUESTS_EACH 400u
 #define BODY_MAX      20000u
-#define ANSWER_MAX    (1u << 20)
+#define RESPONSE_MAX  (1u << 20)
 
-/* An exchange on its way to the answering thread. */
-struct late {
+/* An exchange that is queued for the responder thread. */
+struct deferred {
     struct nk_mpsc_node node;
-    struct nk_http_exchange *exchange; /* NULL: the end */
+
+    /* NULL makes the responder thread exit. */
+    struct nk_http_exchange *exchange;
 };
 
 struct stress {
@@ -41,24 +42,28 @@ struct stress {
     struct nk_registry *metrics;
     struct nk_counter counter;
     struct sockaddr_in address;
-    struct nk_mpsc lates;
-    sem_t late_ready;
-    pthread_mutex_t late_lock;
-    bool late_closed;      /* protected by late_lock: who comes now is answered at once */
-    _Atomic bool stopping; /* from here on a connection may end at any time */
+    struct nk_mpsc deferred_queue;
+    sem_t deferred_ready;
+    pthread_mutex_t deferred_lock;
+
+    /* Once this is set, the handler responds inline. It is protected by deferred_lock. */
+    bool deferred_closed;
+
+    /* Once this is set, the server may close a connection at any time. */
+    _Atomic bool stopping;
     _Atomic bool ended;
-    _Atomic size_t taken;
-    _Atomic size_t answered;
+    _Atomic size_t accepted;
+    _Atomic size_t responded;
     _Atomic size_t clients_left;
-    _Atomic size_t answers_seen;
-    _Atomic size_t vanished;
+    _Atomic size_t responses_received;
+    _Atomic size_t abandoned;
 };
 
 static struct stress stress;
 
 /* ---- The handler ---- */
 
-static void answer(struct nk_http_exchange *exchange)
+static void send_echo(struct nk_http_exchange *exchange)
 {
     const struct nk_http_field fields[] = {{"X-Path", exchange->path}};
     const struct nk_http_answer echo = {.status = 200,
@@ -66,7 +71,7 @@ static void answer(struct nk_http_exchange *exchange)
                                         .fields = fields,
                                         .field_count = 1,
                                         .body = exchange->body};
-    atomic_fetch_add(&stress.answered, 1);
+    atomic_fetch_add(&stress.responded, 1);
     exchange->ops->answer(exchange, &echo);
 }
 
@@ -80,53 +85,54 @@ static bool handler_begin(void *ctx, struct nk_http_exchange *exchange, size_t *
     return true;
 }
 
-/* False: the answering thread takes nothing any more.  NULL is the last that it takes. */
-static bool hand_over(struct nk_http_exchange *exchange)
+/* Queues an exchange for the responder thread, or closes the queue if `exchange` is NULL. Returns
+ * false if the queue is already closed. */
+static bool defer_response(struct nk_http_exchange *exchange)
 {
-    NK_ASSERT(pthread_mutex_lock(&stress.late_lock) == 0);
-    bool open = !stress.late_closed;
+    NK_ASSERT(pthread_mutex_lock(&stress.deferred_lock) == 0);
+    bool open = !stress.deferred_closed;
     if (open) {
-        struct late *late = nk_alloc_zero(1, sizeof *late);
-        late->exchange = exchange;
-        stress.late_closed = exchange == NULL;
-        (void)nk_mpsc_push(&stress.lates, &late->node);
-        NK_ASSERT(sem_post(&stress.late_ready) == 0);
+        struct deferred *deferred = nk_alloc_zero(1, sizeof *deferred);
+        deferred->exchange = exchange;
+        stress.deferred_closed = exchange == NULL;
+        (void)nk_mpsc_push(&stress.deferred_queue, &deferred->node);
+        NK_ASSERT(sem_post(&stress.deferred_ready) == 0);
     }
-    NK_ASSERT(pthread_mutex_unlock(&stress.late_lock) == 0);
+    NK_ASSERT(pthread_mutex_unlock(&stress.deferred_lock) == 0);
     return open;
 }
 
 static void handler_request(void *ctx, struct nk_http_exchange *exchange)
 {
     (void)ctx;
-    atomic_fetch_add(&stress.taken, 1);
-    if (exchange->body.size % 3 == 0 || !hand_over(exchange)) {
-        answer(exchange);
+    atomic_fetch_add(&stress.accepted, 1);
+    if (exchange->body.size % 3 == 0 || !defer_response(exchange)) {
+        send_echo(exchange);
     }
 }
 
-static void *answer_late(void *argument)
+static void *run_responder(void *argument)
 {
     (void)argument;
     for (bool end = false; !end;) {
-        while (sem_wait(&stress.late_ready) != 0) {
+        while (sem_wait(&stress.deferred_ready) != 0) {
         }
-        struct nk_mpsc_node *node = nk_mpsc_take_all(&stress.lates);
+        struct nk_mpsc_node *node = nk_mpsc_take_all(&stress.deferred_queue);
         while (node != NULL) {
-            struct late *late = NK_CONTAINER_OF(node, struct late, node);
+            struct deferred *deferred = NK_CONTAINER_OF(node, struct deferred, node);
             node = node->next;
-            if (late->exchange == NULL) {
+            if (deferred->exchange == NULL) {
                 end = true;
             } else {
-                answer(late->exchange);
+                send_echo(deferred->exchange);
             }
-            nk_free(late);
+            nk_free(deferred);
         }
     }
     return NULL;
 }
 
-/* ---- The loop ---- */
+/* ---- Event loop ---- */
 
 static void *run_loop(void *argument)
 {
@@ -147,9 +153,11 @@ static void *run_loop(void *argument)
 
 struct client {
     struct nk_prng prng;
-    int fd; /* -1: not connected */
-    char answer[ANSWER_MAX];
-    size_t answer_size;
+
+    /* The socket, or -1 if the client is not connected. */
+    int fd;
+    char response[RESPONSE_MAX];
+    size_t response_size;
 };
 
 static void disconnect(struct client *client)
@@ -190,38 +198,40 @@ static bool send_all(struct client *client, const void *data, size_t size)
     return true;
 }
 
-/* Reads until the head, or head and body, are there. */
+/* Reads until the buffer holds at least `wanted` bytes. Returns false if the connection is
+ * closed. */
 static bool receive(struct client *client, size_t wanted)
 {
-    while (client->answer_size < wanted) {
-        NK_ASSERT(wanted < ANSWER_MAX);
-        ssize_t got = recv(client->fd, client->answer + client->answer_size,
-                           ANSWER_MAX - 1 - client->answer_size, 0);
+    while (client->response_size < wanted) {
+        NK_ASSERT(wanted < RESPONSE_MAX);
+        ssize_t got = recv(client->fd, client->response + client->response_size,
+                           RESPONSE_MAX - 1 - client->response_size, 0);
         if (got <= 0) {
             return false;
         }
-        client->answer_size += (size_t)got;
-        client->answer[client->answer_size] = '\0';
+        client->response_size += (size_t)got;
+        client->response[client->response_size] = '\0';
     }
     return true;
 }
 
-/* A whole answer: its status, *out_body within client->answer.  0: the connection ended first. */
-static unsigned receive_answer(struct client *client, bool head_only, struct nk_bytes *out_body)
+/* Reads a response and returns its status, or 0 if the connection was closed. `*out_body` points
+ * into the client's buffer. */
+static unsigned receive_response(struct client *client, bool head_only, struct nk_bytes *out_body)
 {
-    client->answer_size = 0;
-    client->answer[0] = '\0';
+    client->response_size = 0;
+    client->response[0] = '\0';
     char *end = NULL;
-    while ((end = strstr(client->answer, "\r\n\r\n")) == NULL) {
-        if (!receive(client, client->answer_size + 1)) {
+    while ((end = strstr(client->response, "\r\n\r\n")) == NULL) {
+        if (!receive(client, client->response_size + 1)) {
             return 0;
         }
     }
-    size_t head_size = (size_t)(end - client->answer) + 4;
+    size_t head_size = (size_t)(end - client->response) + 4;
     unsigned status = 0;
-    int read = sscanf(client->answer, "HTTP/1.1 %u ", &status);
+    int read = sscanf(client->response, "HTTP/1.1 %u ", &status);
     NK_ASSERT(read == 1);
-    const char *length = strcasestr(client->answer, "\r\nContent-Length:");
+    const char *length = strcasestr(client->response, "\r\nContent-Length:");
     NK_ASSERT(length != NULL);
     NK_ASSERT(length < end);
     size_t body_size =
@@ -229,30 +239,30 @@ static unsigned receive_answer(struct client *client, bool head_only, struct nk_
     if (!receive(client, head_size + body_size)) {
         return 0;
     }
-    NK_ASSERT(client->answer_size == head_size + body_size);
-    *out_body = nk_bytes_of(client->answer + head_size, body_size);
+    NK_ASSERT(client->response_size == head_size + body_size);
+    *out_body = nk_bytes_of(client->response + head_size, body_size);
     return status;
 }
 
-/* A head that asks for the end of the connection is obeyed. */
-static void close_if_told(struct client *client, const struct nk_bytes *body)
+/* Disconnects if the response has a "Connection: close" header. */
+static void close_if_requested(struct client *client, const struct nk_bytes *body)
 {
     char *head_end = (char *)(uintptr_t)body->data;
-    char kept = *head_end;
+    char saved = *head_end;
     *head_end = '\0';
-    if (strcasestr(client->answer, "\r\nConnection: close") != NULL) {
+    if (strcasestr(client->response, "\r\nConnection: close") != NULL) {
         disconnect(client);
     }
-    *head_end = kept;
+    *head_end = saved;
 }
 
-static void lost(struct client *client, bool may_be)
+static void handle_disconnect(struct client *client, bool expected)
 {
-    NK_ASSERT(may_be || atomic_load(&stress.stopping));
+    NK_ASSERT(expected || atomic_load(&stress.stopping));
     disconnect(client);
 }
 
-static void get_own(struct client *client)
+static void get_builtin_route(struct client *client)
 {
     static const char *const paths[] = {"/health", "/health/quick", "/healthz",
                                         "/readyz", "/metrics",      "/nothing"};
@@ -263,12 +273,12 @@ static void get_own(struct client *client)
                         head_only ? "HEAD" : "GET", paths[which]);
     struct nk_bytes body = {NULL, 0};
     if (!send_all(client, head, (size_t)size)) {
-        lost(client, false);
+        handle_disconnect(client, false);
         return;
     }
-    unsigned status = receive_answer(client, head_only, &body);
+    unsigned status = receive_response(client, head_only, &body);
     if (status == 0) {
-        lost(client, false);
+        handle_disconnect(client, false);
         return;
     }
     NK_ASSERT(status == (which == 5 ? 404u : 200u));
@@ -278,8 +288,8 @@ static void get_own(struct client *client)
     } else if (which == 4 && !head_only) {
         NK_ASSERT(strstr((const char *)body.data, "stress_total ") != NULL);
     }
-    atomic_fetch_add(&stress.answers_seen, 1);
-    close_if_told(client, &body);
+    atomic_fetch_add(&stress.responses_received, 1);
+    close_if_requested(client, &body);
 }
 
 static void put_echo(struct client *client)
@@ -292,30 +302,32 @@ static void put_echo(struct client *client)
     int size = snprintf(head, sizeof head,
                         "PUT /echo/%s HTTP/1.1\r\nHost: h\r\nContent-Length: %zu\r\n\r\n", name,
                         body_size);
-    bool vanishes = nk_prng_chance(&client->prng, 100000);
-    size_t sent_size = vanishes ? (size_t)nk_prng_below(&client->prng, body_size + 1) : body_size;
+    bool abandons = nk_prng_chance(&client->prng, 100000);
+    size_t sent_size = abandons ? (size_t)nk_prng_below(&client->prng, body_size + 1) : body_size;
     struct nk_bytes body = {NULL, 0};
     if (!send_all(client, head, (size_t)size) || !send_all(client, pattern, sent_size)) {
-        lost(client, false);
+        handle_disconnect(client, false);
         return;
     }
-    if (vanishes) { /* within the body, or while the answer is being made */
-        atomic_fetch_add(&stress.vanished, 1);
+
+    /* Disconnect during the body or while the response is being prepared. */
+    if (abandons) {
+        atomic_fetch_add(&stress.abandoned, 1);
         disconnect(client);
         return;
     }
-    unsigned status = receive_answer(client, false, &body);
+    unsigned status = receive_response(client, false, &body);
     if (status == 0) {
-        lost(client, false);
+        handle_disconnect(client, false);
         return;
     }
     NK_ASSERT(status == 200);
     NK_ASSERT(nk_bytes_equal(body, nk_bytes_of(pattern, body_size)));
     char path[64];
     (void)snprintf(path, sizeof path, "X-Path: /echo/%s\r\n", name);
-    NK_ASSERT(strstr(client->answer, path) != NULL);
-    atomic_fetch_add(&stress.answers_seen, 1);
-    close_if_told(client, &body);
+    NK_ASSERT(strstr(client->response, path) != NULL);
+    atomic_fetch_add(&stress.responses_received, 1);
+    close_if_requested(client, &body);
 }
 
 static void one_request(struct client *client)
@@ -324,7 +336,7 @@ static void one_request(struct client *client)
         return;
     }
     if (nk_prng_chance(&client->prng, 500000)) {
-        get_own(client);
+        get_builtin_route(client);
     } else {
         put_echo(client);
     }
@@ -342,7 +354,9 @@ static void *run_client(void *argument)
         one_request(client);
     }
     atomic_fetch_sub(&stress.clients_left, 1);
-    while (!atomic_load(&stress.stopping)) { /* so that the stop finds requests under way */
+
+    /* Keep requests in flight until shutdown begins. */
+    while (!atomic_load(&stress.stopping)) {
         one_request(client);
     }
     for (int i = 0; i < 20; i++) {
@@ -353,7 +367,7 @@ static void *run_client(void *argument)
     return NULL;
 }
 
-/* ---- Around it ---- */
+/* ---- Setup ---- */
 
 static void log_event(void *ctx, enum nk_log_level level, const char *target, const char *message,
                       const struct nk_log_field *fields, size_t field_count)
@@ -404,17 +418,17 @@ static void open_http(const struct nk_clock *clock)
 int main(void)
 {
     const struct nk_clock clock = env_posix_clock();
-    nk_mpsc_init(&stress.lates);
-    int failed = sem_init(&stress.late_ready, 0, 0);
+    nk_mpsc_init(&stress.deferred_queue);
+    int failed = sem_init(&stress.deferred_ready, 0, 0);
     NK_ASSERT(failed == 0);
-    stress.late_lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
+    stress.deferred_lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
     open_http(&clock);
     pthread_t loop;
-    pthread_t answerer;
+    pthread_t responder;
     pthread_t clients[CLIENTS];
     atomic_store(&stress.clients_left, CLIENTS);
     stress_start(&loop, run_loop, NULL);
-    stress_start(&answerer, answer_late, NULL);
+    stress_start(&responder, run_responder, NULL);
     for (size_t i = 0; i < CLIENTS; i++) {
         stress_start(&clients[i], run_client, (void *)(uintptr_t)(i + 1));
     }
@@ -426,20 +440,20 @@ int main(void)
     for (size_t i = 0; i < CLIENTS; i++) {
         stress_join(clients[i]);
     }
-    bool open = hand_over(NULL);
+    bool open = defer_response(NULL);
     NK_ASSERT(open);
-    stress_join(answerer);
+    stress_join(responder);
     ops_http_close(&stress.http);
     atomic_store(&stress.ended, true);
     stress_join(loop);
-    NK_ASSERT(atomic_load(&stress.taken) == atomic_load(&stress.answered));
-    (void)printf("%zu answers seen, %zu clients vanished, %zu exchanges\n",
-                 atomic_load(&stress.answers_seen), atomic_load(&stress.vanished),
-                 atomic_load(&stress.taken));
-    NK_ASSERT(atomic_load(&stress.answers_seen) >= CLIENTS * REQUESTS_EACH / 2);
+    NK_ASSERT(atomic_load(&stress.accepted) == atomic_load(&stress.responded));
+    (void)printf("%zu responses received, %zu requests abandoned, %zu exchanges\n",
+                 atomic_load(&stress.responses_received), atomic_load(&stress.abandoned),
+                 atomic_load(&stress.accepted));
+    NK_ASSERT(atomic_load(&stress.responses_received) >= CLIENTS * REQUESTS_EACH / 2);
     nk_registry_close(&stress.metrics);
     nk_health_close(&stress.health);
-    failed = sem_destroy(&stress.late_ready);
+    failed = sem_destroy(&stress.deferred_ready);
     NK_ASSERT(failed == 0);
     return 0;
 }

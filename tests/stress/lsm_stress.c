@@ -1,12 +1,11 @@
-/* One database in use from all sides, on a real disk: the loop writes, commits, hands out work and
- * takes snapshots; workers flush, compact, write checkpoints, read and walk.  Run under TSan.
+/* Uses one database concurrently on a real disk. The event loop writes, commits and takes
+ * snapshots, while workers flush, compact, write checkpoints, read and scan.
  *
- * What must hold: a snapshot shows exactly what was committed when it was taken, however much was
- * written, flushed and thrown away since; so does a checkpoint; and everything is there after the
- * next open.
+ * Snapshots and checkpoints must show exactly the data that was committed when they were taken,
+ * regardless of later flushes and compactions. All data must survive a reopen.
  *
- * Log entry n writes key n * STRIDE % KEYS, so what a snapshot must show needs no bookkeeping: the
- * last n at or below its index that is that key's. */
+ * Log entry n writes key n * STRIDE % KEYS, so the expected contents of a snapshot can be computed
+ * from its index. */
 
 #include <poll.h>
 #include <stdio.h>
@@ -19,16 +18,24 @@
 #include "common/base/units.h"
 #include "common/env_posix/env_posix.h"
 #include "services/shardhost/lsm/lsm.h"
-#include "tests/stress/place.h"
+#include "tests/stress/temp_dir.h"
 
 #define ENTRIES       60000u
 #define READS         4000u
-#define AHEAD         2000u /* entries that writing is ahead of reading at most */
-#define KEYS          4001u /* prime, as STRIDE is: every key in turn */
+
+/* The maximum number of entries by which the writer may run ahead of the readers. */
+#define AHEAD         2000u
+
+/* KEYS and STRIDE are prime, so the entries cycle through all keys. */
+#define KEYS          4001u
 #define STRIDE        1009u
-#define READS_MAX     12 /* under way at once */
+
+/* The number of concurrent reads. */
+#define READS_MAX     12
 #define GETS_PER_READ 24
-#define SNAPSHOTS_MAX 4 /* kept for long */
+
+/* The number of long-lived snapshots. */
+#define SNAPSHOTS_MAX 4
 #define VALUE_BYTES   400
 #define DIRECTORY     "lsm/shard-3"
 #define CHECKPOINT    "lsm/checkpoint"
@@ -52,7 +59,9 @@ struct work {
 
 struct checkpoint {
     struct nk_job job;
-    struct lsm_checkpoint *checkpoint; /* NULL: none is under way */
+
+    /* NULL if no checkpoint is in progress. */
+    struct lsm_checkpoint *checkpoint;
     uint64_t index;
 };
 
@@ -65,22 +74,28 @@ struct stress {
     struct lsm_engine *engine;
     struct lsm_db *db;
     struct nk_prng prng;
-    uint64_t index;                 /* committed */
-    uint64_t position_of_key[KEYS]; /* the first n that writes it */
+
+    /* The last committed index. */
+    uint64_t index;
+
+    /* The first log index that writes each key. */
+    uint64_t position_of_key[KEYS];
     struct read reads[READS_MAX];
-    struct lsm_snapshot *kept[SNAPSHOTS_MAX];
-    uint64_t kept_index[SNAPSHOTS_MAX];
+    struct lsm_snapshot *pinned[SNAPSHOTS_MAX];
+    uint64_t pinned_index[SNAPSHOTS_MAX];
     size_t reads_done;
     struct checkpoint checkpoint;
     size_t checkpoints_done;
     size_t works_running;
-    _Atomic size_t walked; /* records */
+
+    /* The total number of records scanned. */
+    _Atomic size_t scanned;
     bool ending;
 };
 
 static struct stress stress;
 
-/* ---- What there should be ---- */
+/* ---- Model ---- */
 
 static size_t key_of(uint64_t n, uint8_t out[16])
 {
@@ -100,7 +115,7 @@ static size_t value_of(uint64_t n, uint8_t out[VALUE_BYTES])
     return size;
 }
 
-/* The last entry at or below `index` that writes `key`; 0: none does. */
+/* Returns the last entry at or below `index` that writes `key`, or 0 if there is no such entry. */
 static uint64_t last_of(uint64_t key, uint64_t index)
 {
     uint64_t first = stress.position_of_key[key];
@@ -116,13 +131,13 @@ static void check_record(uint64_t n, const struct lsm_entry *entry, struct nk_by
     NK_ASSERT(nk_bytes_equal(value, nk_bytes_of(expected, size)));
 }
 
-/* A tombstone may have been dropped once nothing was below it. */
+/* A deleted key may be absent, because compaction drops tombstones that shadow no data. */
 static bool may_be_missing(uint64_t n)
 {
     return n == 0 || is_delete(n);
 }
 
-/* ---- Reading: any thread ---- */
+/* ---- Readers ---- */
 
 static void check_gets(struct lsm_snapshot *snapshot, uint64_t index, struct nk_prng *prng)
 {
@@ -144,13 +159,15 @@ static void check_gets(struct lsm_snapshot *snapshot, uint64_t index, struct nk_
     nk_buf_deinit(&value);
 }
 
-static void check_walk(struct lsm_snapshot *snapshot, uint64_t index, uint64_t start, size_t count)
+static void check_scan(struct lsm_snapshot *snapshot, uint64_t index, uint64_t start, size_t count)
 {
     struct lsm_iter *iter = NULL;
     uint8_t name[16];
     struct nk_bytes from = nk_bytes_of(name, key_of(stress.position_of_key[start], name));
     lsm_iter_open(snapshot, from, nk_bytes_of(NULL, 0), &iter);
-    uint64_t expected = start; /* the next key that may come */
+
+    /* The smallest key that the iterator may return next. */
+    uint64_t expected = start;
     for (size_t i = 0; i < count; i++) {
         struct nk_bytes key;
         struct nk_bytes value;
@@ -173,7 +190,7 @@ static void check_walk(struct lsm_snapshot *snapshot, uint64_t index, uint64_t s
             break;
         }
         check_record(last_of(found, index), &entry, value);
-        atomic_fetch_add_explicit(&stress.walked, 1, memory_order_relaxed);
+        atomic_fetch_add_explicit(&stress.scanned, 1, memory_order_relaxed);
         expected = found + 1;
     }
     lsm_iter_close(&iter);
@@ -185,16 +202,16 @@ static void read_run(struct nk_job *job)
     struct nk_prng prng;
     nk_prng_init(&prng, read->seed);
     if (nk_prng_chance(&prng, 200000)) {
-        check_walk(read->snapshot, read->index, nk_prng_below(&prng, KEYS), 300);
+        check_scan(read->snapshot, read->index, nk_prng_below(&prng, KEYS), 300);
     } else {
         check_gets(read->snapshot, read->index, &prng);
     }
 }
 
-static bool is_kept(const struct lsm_snapshot *snapshot)
+static bool is_pinned(const struct lsm_snapshot *snapshot)
 {
     for (size_t i = 0; i < SNAPSHOTS_MAX; i++) {
-        if (stress.kept[i] == snapshot) {
+        if (stress.pinned[i] == snapshot) {
             return true;
         }
     }
@@ -204,14 +221,14 @@ static bool is_kept(const struct lsm_snapshot *snapshot)
 static void read_done(struct nk_job *job)
 {
     struct read *read = NK_CONTAINER_OF(job, struct read, job);
-    if (!is_kept(read->snapshot)) {
+    if (!is_pinned(read->snapshot)) {
         lsm_snapshot_release(&read->snapshot);
     }
     read->busy = false;
     stress.reads_done++;
 }
 
-/* ---- The loop ---- */
+/* ---- Event loop ---- */
 
 static void write_entry(void)
 {
@@ -249,7 +266,7 @@ static void work_done(struct nk_job *job)
     nk_free(work);
 }
 
-static void hand_out_work(void)
+static void submit_background_work(void)
 {
     struct lsm_db *db = NULL;
     while ((db = lsm_engine_pick(stress.engine, nk_mono_us(&stress.clock))) != NULL) {
@@ -262,21 +279,21 @@ static void hand_out_work(void)
     }
 }
 
-/* Most reads take a snapshot of now, some use an old one together with others. */
-static void hand_out_reads(void)
+/* Submits reads. Some use a new snapshot, and the others share a long-lived snapshot. */
+static void submit_reads(void)
 {
     for (size_t i = 0; i < READS_MAX; i++) {
         struct read *read = &stress.reads[i];
         if (read->busy) {
             continue;
         }
-        size_t place = (size_t)nk_prng_below(&stress.prng, 2 * SNAPSHOTS_MAX);
+        size_t slot = (size_t)nk_prng_below(&stress.prng, 2 * SNAPSHOTS_MAX);
         read->busy = true;
         read->seed = nk_prng_next(&stress.prng);
         read->index = stress.index;
-        if (place < SNAPSHOTS_MAX && stress.kept[place] != NULL) {
-            read->snapshot = stress.kept[place];
-            read->index = stress.kept_index[place];
+        if (slot < SNAPSHOTS_MAX && stress.pinned[slot] != NULL) {
+            read->snapshot = stress.pinned[slot];
+            read->index = stress.pinned_index[slot];
         } else {
             read->snapshot = lsm_snapshot_acquire(stress.db);
         }
@@ -292,7 +309,7 @@ static void checkpoint_run(struct nk_job *job)
     NK_ASSERT(err == NK_OK);
 }
 
-/* Opens it beside the database, reads some of it, and removes it. */
+/* Opens the checkpoint as a second database, scans part of it and removes it. */
 static void checkpoint_done(struct nk_job *job)
 {
     struct checkpoint *checkpoint = NK_CONTAINER_OF(job, struct checkpoint, job);
@@ -302,7 +319,7 @@ static void checkpoint_done(struct nk_job *job)
     NK_ASSERT(err == NK_OK);
     NK_ASSERT(lsm_durable(db).index == checkpoint->index);
     struct lsm_snapshot *snapshot = lsm_snapshot_acquire(db);
-    check_walk(snapshot, checkpoint->index, nk_prng_below(&stress.prng, KEYS), 200);
+    check_scan(snapshot, checkpoint->index, nk_prng_below(&stress.prng, KEYS), 200);
     lsm_snapshot_release(&snapshot);
     lsm_close(&db);
     err = lsm_remove(stress.engine, CHECKPOINT);
@@ -333,16 +350,16 @@ static bool in_use(const struct lsm_snapshot *snapshot)
     return false;
 }
 
-static void exchange_kept(void)
+static void replace_pinned_snapshot(void)
 {
-    size_t place = (size_t)nk_prng_below(&stress.prng, SNAPSHOTS_MAX);
-    if (stress.kept[place] != NULL && in_use(stress.kept[place])) {
+    size_t slot = (size_t)nk_prng_below(&stress.prng, SNAPSHOTS_MAX);
+    if (stress.pinned[slot] != NULL && in_use(stress.pinned[slot])) {
         return;
     }
-    lsm_snapshot_release(&stress.kept[place]);
+    lsm_snapshot_release(&stress.pinned[slot]);
     if (!stress.ending) {
-        stress.kept[place] = lsm_snapshot_acquire(stress.db);
-        stress.kept_index[place] = stress.index;
+        stress.pinned[slot] = lsm_snapshot_acquire(stress.db);
+        stress.pinned_index[slot] = stress.index;
     }
 }
 
@@ -366,7 +383,7 @@ static void wait_for_jobs(uint64_t seen)
     }
 }
 
-/* Writing and reading end together. */
+/* Paces the writes so that they finish at about the same time as the reads. */
 static bool may_write(void)
 {
     uint64_t now_us = nk_mono_us(&stress.clock);
@@ -389,36 +406,36 @@ static void run_loop(void)
         if (nk_prng_chance(&stress.prng, 2000)) {
             lsm_request_flush(stress.db);
         }
-        hand_out_work();
+        submit_background_work();
         if (!stress.ending) {
-            hand_out_reads();
+            submit_reads();
         }
         if (!stress.ending && nk_prng_chance(&stress.prng, 10000)) {
             begin_checkpoint();
         }
         if (nk_prng_chance(&stress.prng, 50000)) {
-            exchange_kept();
+            replace_pinned_snapshot();
         }
         if (!may_write() && !idle()) {
             wait_for_jobs(seen);
         }
     }
     for (size_t i = 0; i < SNAPSHOTS_MAX; i++) {
-        lsm_snapshot_release(&stress.kept[i]);
+        lsm_snapshot_release(&stress.pinned[i]);
     }
 }
 
-/* ---- Around it ---- */
+/* ---- Setup and final checks ---- */
 
 static void flush_rest(void)
 {
     lsm_request_flush(stress.db);
     const struct nk_loop_source *source = &stress.source;
-    hand_out_work();
+    submit_background_work();
     while (stress.works_running > 0) {
         uint64_t seen = source->ops->wakeups(source->ctx);
         source->ops->run_done(source->ctx);
-        hand_out_work();
+        submit_background_work();
         if (stress.works_running > 0) {
             wait_for_jobs(seen);
         }
@@ -440,7 +457,7 @@ static void check_reopened(void)
     lsm_applied(stress.db, &applied, &state);
     NK_ASSERT(applied.index == ENTRIES);
     struct lsm_snapshot *snapshot = lsm_snapshot_acquire(stress.db);
-    check_walk(snapshot, ENTRIES, 0, KEYS + 1);
+    check_scan(snapshot, ENTRIES, 0, KEYS + 1);
     lsm_snapshot_release(&snapshot);
 }
 
@@ -456,12 +473,12 @@ static void init_model(void)
 
 int main(void)
 {
-    struct stress_place place = stress_place_make();
+    struct stress_temp_dir dir = stress_temp_dir_create();
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
     struct env_posix_fs *posix_fs = NULL;
-    enum nk_err err = env_posix_fs_open(place.root, &posix_fs, &reason);
+    enum nk_err err = env_posix_fs_open(dir.root, &posix_fs, &reason);
     NK_ASSERT(err == NK_OK);
     const struct env_posix_worker_options threads = {.read_threads = 3, .background_threads = 4};
     err = env_posix_worker_open(&threads, &stress.posix, &reason);
@@ -475,11 +492,13 @@ int main(void)
     const struct lsm_options options = {
         .memtable_bytes = 256 * NK_KIB,
         .write_buffer_total_bytes = NK_MIB,
-        .block_cache_bytes = 256 * NK_KIB, /* so that blocks come and go */
-        .open_files_max = 8,               /* and files */
+        /* Small caches force the eviction of blocks and open files. */
+        .block_cache_bytes = 256 * NK_KIB,
+        .open_files_max = 8,
         .filter_bits_per_key = 10,
         .compression = LSM_COMPRESSION_LZ4,
-        .table_bytes = 8 * NK_KIB, /* so that compactions have parts */
+        /* Small tables cause compactions to be split into parts. */
+        .table_bytes = 8 * NK_KIB,
         .fanout = 4,
         .max_background_jobs = threads.background_threads,
     };
@@ -491,9 +510,9 @@ int main(void)
     struct lsm_shape shape;
     lsm_get_shape(stress.db, &shape);
     struct lsm_stats *stats = lsm_engine_stats(stress.engine);
-    (void)printf("%u entries, %zu reads, %zu records walked, %llu flushes, %zu tables at the end, "
+    (void)printf("%u entries, %zu reads, %zu records scanned, %llu flushes, %zu tables at the end, "
                  "%zu checkpoints, %llu cache hits, %llu misses\n",
-                 ENTRIES, stress.reads_done, atomic_load(&stress.walked),
+                 ENTRIES, stress.reads_done, atomic_load(&stress.scanned),
                  (unsigned long long)nk_counter_get(&stats->flushes), shape.table_count,
                  stress.checkpoints_done, (unsigned long long)nk_counter_get(&stats->cache_hits),
                  (unsigned long long)nk_counter_get(&stats->cache_misses));
@@ -501,6 +520,6 @@ int main(void)
     lsm_engine_close(&stress.engine);
     env_posix_worker_close(&stress.posix);
     env_posix_fs_close(&posix_fs);
-    stress_place_remove(&place);
+    stress_temp_dir_remove(&dir);
     return 0;
 }

@@ -1,8 +1,8 @@
-/* A registry in use from all sides: one thread adds series and hides or shows them, some count,
- * some render.  Run under TSan.
+/* Uses a metrics registry concurrently. One thread adds, hides and shows series, while other
+ * threads update metrics and render the page.
  *
- * What must hold in every rendering: lines are whole; a histogram's buckets rise and end in its
- * count; a counter that one thread reads twice has not gone back; the last line is "# EOF". */
+ * Every page must be complete and end with "# EOF". Histogram buckets must be cumulative and add up
+ * to the count, and a counter must never decrease. */
 
 #include <inttypes.h>
 #include <pthread.h>
@@ -15,7 +15,9 @@
 #include "common/observe/observe.h"
 
 #define SERIES          2000
-#define SERIES_MINIMUM  10 /* there before the threads start */
+
+/* The number of series that exist before the threads start. */
+#define SERIES_MINIMUM  10
 #define COUNTERS        2
 #define RENDERERS       2
 #define RENDERINGS_EACH 300
@@ -49,7 +51,9 @@ static void *add_and_hide(void *argument)
         add_gauge(i);
         nk_series_show(stress.series[i / 2], i % 3 == 0);
         nk_gauge_set(&stress.gauges[i], (int64_t)i);
-        (void)sched_yield(); /* so that renderings see many states */
+
+        /* Yield so that the renderers observe many intermediate states. */
+        (void)sched_yield();
     }
     for (size_t i = 0; !atomic_load_explicit(&stress.stop, memory_order_relaxed); i++) {
         nk_series_show(stress.series[i % SERIES], i % 3 == 0);
@@ -166,7 +170,7 @@ int main(void)
     NK_ASSERT(value_of((const char *)out.data, "\nc_total") == nk_counter_get(&stress.counter));
     NK_ASSERT(value_of((const char *)out.data, "\nh_count") == nk_counter_get(&stress.counter));
     nk_buf_deinit(&out);
-    (void)printf("%d renderings beside %d added series\n", RENDERERS * RENDERINGS_EACH, SERIES);
+    (void)printf("%d pages rendered while adding %d series\n", RENDERERS * RENDERINGS_EACH, SERIES);
     nk_registry_close(&stress.registry);
     return 0;
 }

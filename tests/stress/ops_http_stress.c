@@ -1,9 +1,8 @@
-/* Exchanges under pressure: clients on their own connections, a handler whose answers come from
- * other threads, sometimes before request() has returned and sometimes long after, and clients who
- * go away in between.  Run under TSan.
+/* Stresses the handoff of HTTP requests to other threads. A response may be sent before the handler
+ * returns or long afterward, and clients may disconnect in the meantime.
  *
- * What must hold: every request that is handed over is answered once, every waiting client gets
- * the bytes that it sent, in its order, and nothing is left at the end. */
+ * Every dispatched request must get exactly one response, and every connected client must receive
+ * its own bodies in order. */
 
 #include <netinet/in.h>
 #include <pthread.h>
@@ -19,7 +18,7 @@
 
 #define CLIENTS       6u
 #define REQUESTS_EACH 3000u
-#define ANSWERERS     3u
+#define RESPONDERS    3u
 #define QUEUE_MAX     64u
 
 struct stress {
@@ -29,36 +28,37 @@ struct stress {
     struct ops_http *http;
     uint16_t port;
 
-    pthread_mutex_t lock; /* of what follows */
+    /* Protects the queue and `ended`. */
+    pthread_mutex_t lock;
     pthread_cond_t changed;
     struct nk_http_exchange *queue[QUEUE_MAX];
     size_t queue_count;
     bool ended;
 
-    _Atomic uint64_t handed_over;
-    _Atomic uint64_t answered;
+    _Atomic uint64_t dispatched;
+    _Atomic uint64_t responded;
     _Atomic uint64_t received;
 };
 
-static void answer(struct stress *stress, struct nk_http_exchange *exchange)
+static void send_echo(struct stress *stress, struct nk_http_exchange *exchange)
 {
-    const struct nk_http_answer given = {.status = 200, .body = exchange->body};
-    atomic_fetch_add(&stress->answered, 1);
-    exchange->ops->answer(exchange, &given);
+    const struct nk_http_answer response = {.status = 200, .body = exchange->body};
+    atomic_fetch_add(&stress->responded, 1);
+    exchange->ops->answer(exchange, &response);
 }
 
-static bool begin(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
+static bool handle_headers(void *ctx, struct nk_http_exchange *exchange, size_t *out_body_max)
 {
     (void)ctx;
     *out_body_max = 64;
     return strcmp(exchange->path, "/echo") == 0;
 }
 
-/* The HTTP thread answers some itself, at once. */
-static void request(void *ctx, struct nk_http_exchange *exchange)
+/* Queues most requests for the responder threads and responds to the rest inline. */
+static void handle_body(void *ctx, struct nk_http_exchange *exchange)
 {
     struct stress *stress = ctx;
-    atomic_fetch_add(&stress->handed_over, 1);
+    atomic_fetch_add(&stress->dispatched, 1);
     (void)pthread_mutex_lock(&stress->lock);
     bool queued =
         !stress->ended && stress->queue_count < QUEUE_MAX && exchange->body.data[0] % 8 != 0;
@@ -68,11 +68,11 @@ static void request(void *ctx, struct nk_http_exchange *exchange)
     }
     (void)pthread_mutex_unlock(&stress->lock);
     if (!queued) {
-        answer(stress, exchange);
+        send_echo(stress, exchange);
     }
 }
 
-static void *answer_all(void *argument)
+static void *run_responder(void *argument)
 {
     struct stress *stress = argument;
     (void)pthread_mutex_lock(&stress->lock);
@@ -83,7 +83,7 @@ static void *answer_all(void *argument)
         }
         struct nk_http_exchange *exchange = stress->queue[--stress->queue_count];
         (void)pthread_mutex_unlock(&stress->lock);
-        answer(stress, exchange);
+        send_echo(stress, exchange);
         (void)pthread_mutex_lock(&stress->lock);
     }
     (void)pthread_mutex_unlock(&stress->lock);
@@ -92,19 +92,19 @@ static void *answer_all(void *argument)
 
 static int connect_to(const struct stress *stress)
 {
-    const struct sockaddr_in place = {
+    const struct sockaddr_in address = {
         .sin_family = AF_INET,
         .sin_port = htons(stress->port),
         .sin_addr.s_addr = htonl(INADDR_LOOPBACK),
     };
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
     NK_ASSERT(fd >= 0);
-    int failed = connect(fd, (const struct sockaddr *)&place, sizeof place);
+    int failed = connect(fd, (const struct sockaddr *)&address, sizeof address);
     NK_ASSERT(failed == 0);
     return fd;
 }
 
-/* Reads one answer and compares its body. */
+/* Reads one response and checks its body. */
 static void expect(int fd, const char *body)
 {
     char text[1024];
@@ -123,7 +123,7 @@ static void expect(int fd, const char *body)
     NK_ASSERT(strcmp(end + 4, body) == 0);
 }
 
-static void *ask(void *argument)
+static void *run_client(void *argument)
 {
     struct stress *stress = argument;
     int fd = -1;
@@ -139,7 +139,9 @@ static void *ask(void *argument)
                             body_size, body);
         ssize_t sent = send(fd, text, (size_t)size, MSG_NOSIGNAL);
         NK_ASSERT(sent == size);
-        if (i % 97 == 0) { /* gone before the answer */
+
+        /* Disconnect without reading the response. */
+        if (i % 97 == 0) {
             (void)close(fd);
             fd = -1;
             continue;
@@ -159,7 +161,7 @@ static void open_all(struct stress *stress)
     const struct env_posix_log_options log = {.fd = STDERR_FILENO, .level_min = NK_LOG_ERROR};
     env_posix_log_open(&log, &stress->posix_log);
     nk_health_open(&stress->clock, "stress", "n", 1, &stress->health);
-    const struct nk_http_handler handler = {begin, request, stress, NULL};
+    const struct nk_http_handler handler = {handle_headers, handle_body, stress, NULL};
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
@@ -187,14 +189,14 @@ int main(void)
 {
     static struct stress stress;
     open_all(&stress);
-    pthread_t answerers[ANSWERERS];
+    pthread_t responders[RESPONDERS];
     pthread_t clients[CLIENTS];
-    for (size_t i = 0; i < ANSWERERS; i++) {
-        int failed = pthread_create(&answerers[i], NULL, answer_all, &stress);
+    for (size_t i = 0; i < RESPONDERS; i++) {
+        int failed = pthread_create(&responders[i], NULL, run_responder, &stress);
         NK_ASSERT(failed == 0);
     }
     for (size_t i = 0; i < CLIENTS; i++) {
-        int failed = pthread_create(&clients[i], NULL, ask, &stress);
+        int failed = pthread_create(&clients[i], NULL, run_client, &stress);
         NK_ASSERT(failed == 0);
     }
     for (size_t i = 0; i < CLIENTS; i++) {
@@ -205,15 +207,15 @@ int main(void)
     stress.ended = true;
     (void)pthread_cond_broadcast(&stress.changed);
     (void)pthread_mutex_unlock(&stress.lock);
-    for (size_t i = 0; i < ANSWERERS; i++) {
-        (void)pthread_join(answerers[i], NULL);
+    for (size_t i = 0; i < RESPONDERS; i++) {
+        (void)pthread_join(responders[i], NULL);
     }
     ops_http_close(&stress.http);
     nk_health_close(&stress.health);
     env_posix_log_close(&stress.posix_log);
-    NK_ASSERT(stress.answered == stress.handed_over);
+    NK_ASSERT(stress.responded == stress.dispatched);
     NK_ASSERT(stress.received == CLIENTS * (REQUESTS_EACH - (REQUESTS_EACH + 96) / 97));
-    (void)printf("%llu requests answered, %llu answers received\n",
-                 (unsigned long long)stress.answered, (unsigned long long)stress.received);
+    (void)printf("%llu responses sent, %llu responses received\n",
+                 (unsigned long long)stress.responded, (unsigned long long)stress.received);
     return 0;
 }

@@ -1,7 +1,7 @@
-/* The two threads of a raft log on a real disk: the loop stages, releases and looks at the numbers
- * while a worker writes.  They meet only where a group commit is handed over.  Under
- * ThreadSanitizer (preset tsan) this shows that nothing else is shared; in every build it shows
- * that what was acknowledged is there afterwards. */
+/* Runs a Raft log on a real disk with two threads. The event loop stages records, releases entries
+ * and reads statistics while a worker writes. They synchronize only to hand off a group commit, so
+ * ThreadSanitizer reports any other shared state. The test also checks that all acknowledged
+ * entries survive a reopen. */
 
 #include <pthread.h>
 #include <stdio.h>
@@ -20,26 +20,30 @@
 
 static const struct raftlog_options options = {.segment_bytes = 256 * 1024, .recycled_max = 2};
 
-enum handover {
-    HANDOVER_LOOP,   /* the loop has the group commit, or there is none */
-    HANDOVER_WORKER, /* the worker has it */
-    HANDOVER_QUIT,
+enum handoff {
+    /* The loop owns the log, and no write is pending. */
+    HANDOFF_LOOP,
+    /* The worker owns the current group commit. */
+    HANDOFF_WORKER,
+    HANDOFF_QUIT,
 };
 
 struct stress {
     struct raftlog *log;
     pthread_mutex_t lock;
     pthread_cond_t changed;
-    enum handover handover; /* protected by lock */
+
+    /* Protected by `lock`. */
+    enum handoff handoff;
     uint64_t last[SHARDS];
     uint64_t acknowledged[SHARDS];
     uint64_t seen[SHARDS];
 };
 
-static void hand_over(struct stress *stress, enum handover to)
+static void hand_off(struct stress *stress, enum handoff to)
 {
     NK_ASSERT(pthread_mutex_lock(&stress->lock) == 0);
-    stress->handover = to;
+    stress->handoff = to;
     NK_ASSERT(pthread_cond_signal(&stress->changed) == 0);
     NK_ASSERT(pthread_mutex_unlock(&stress->lock) == 0);
 }
@@ -47,26 +51,26 @@ static void hand_over(struct stress *stress, enum handover to)
 static bool loop_has_commit(struct stress *stress)
 {
     NK_ASSERT(pthread_mutex_lock(&stress->lock) == 0);
-    bool has = stress->handover == HANDOVER_LOOP;
+    bool has = stress->handoff == HANDOFF_LOOP;
     NK_ASSERT(pthread_mutex_unlock(&stress->lock) == 0);
     return has;
 }
 
-static void *work(void *ctx)
+static void *run_worker(void *ctx)
 {
     struct stress *stress = ctx;
     for (;;) {
         NK_ASSERT(pthread_mutex_lock(&stress->lock) == 0);
-        while (stress->handover == HANDOVER_LOOP) {
+        while (stress->handoff == HANDOFF_LOOP) {
             NK_ASSERT(pthread_cond_wait(&stress->changed, &stress->lock) == 0);
         }
-        bool quit = stress->handover == HANDOVER_QUIT;
+        bool quit = stress->handoff == HANDOFF_QUIT;
         NK_ASSERT(pthread_mutex_unlock(&stress->lock) == 0);
         if (quit) {
             return NULL;
         }
         NK_ASSERT(raftlog_write(stress->log) == NK_OK);
-        hand_over(stress, HANDOVER_LOOP);
+        hand_off(stress, HANDOFF_LOOP);
     }
 }
 
@@ -97,7 +101,7 @@ static void release(struct stress *stress, uint64_t number)
     }
 }
 
-/* As many group commits as asked, each begun as soon as the one before is back. */
+/* Runs COMMITS group commits, starting each as soon as the previous commit has completed. */
 static void run_loop(struct stress *stress)
 {
     uint64_t begun[SHARDS] = {0};
@@ -114,7 +118,7 @@ static void run_loop(struct stress *stress)
         if (!running && commits < COMMITS && raftlog_begin(stress->log)) {
             memcpy(begun, stress->last, sizeof begun);
             running = true;
-            hand_over(stress, HANDOVER_WORKER);
+            hand_off(stress, HANDOFF_WORKER);
         }
         if (raftlog_staged_bytes(stress->log) < 64 * NK_KIB) {
             stage(stress, number++);
@@ -122,10 +126,10 @@ static void run_loop(struct stress *stress)
         release(stress, number);
         NK_ASSERT(nk_gauge_get(&raftlog_stats(stress->log)->segments) > 0);
     }
-    hand_over(stress, HANDOVER_QUIT);
+    hand_off(stress, HANDOFF_QUIT);
 }
 
-static void visit(void *visitor, const struct raftlog_record *record)
+static void check_record(void *visitor, const struct raftlog_record *record)
 {
     struct stress *stress = visitor;
     if (record->kind == RAFTLOG_ENTRY) {
@@ -171,9 +175,10 @@ int main(void)
     static struct stress stress;
     stress.lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
     stress.changed = (pthread_cond_t)PTHREAD_COND_INITIALIZER;
-    NK_ASSERT(raftlog_open(&fs, "raft", &options, visit, &stress, &stress.log, NULL) == NK_OK);
+    NK_ASSERT(raftlog_open(&fs, "raft", &options, check_record, &stress, &stress.log, NULL) ==
+              NK_OK);
     pthread_t worker;
-    NK_ASSERT(pthread_create(&worker, NULL, work, &stress) == 0);
+    NK_ASSERT(pthread_create(&worker, NULL, run_worker, &stress) == 0);
     run_loop(&stress);
     NK_ASSERT(pthread_join(worker, NULL) == 0);
     struct raftlog_stats *stats = raftlog_stats(stress.log);
@@ -184,7 +189,8 @@ int main(void)
                  (long long)nk_gauge_get(&stats->segments));
     raftlog_close(&stress.log);
 
-    NK_ASSERT(raftlog_open(&fs, "raft", &options, visit, &stress, &stress.log, NULL) == NK_OK);
+    NK_ASSERT(raftlog_open(&fs, "raft", &options, check_record, &stress, &stress.log, NULL) ==
+              NK_OK);
     raftlog_close(&stress.log);
     for (size_t i = 0; i < SHARDS; i++) {
         NK_ASSERT(stress.seen[i] == stress.acknowledged[i]);

@@ -1,6 +1,6 @@
 #pragma once
 
-/* A directory of a stress program's own. */
+/* A temporary directory for a stress test. */
 
 #include <ftw.h>
 #include <stdio.h>
@@ -8,19 +8,19 @@
 
 #include "common/base/assert.h"
 
-struct stress_place {
+struct stress_temp_dir {
     char root[64];
 };
 
-static inline struct stress_place stress_place_make(void)
+static inline struct stress_temp_dir stress_temp_dir_create(void)
 {
-    struct stress_place place = {"/tmp/norikv-stress-XXXXXX"};
-    NK_ASSERT(mkdtemp(place.root) != NULL);
-    return place;
+    struct stress_temp_dir dir = {"/tmp/norikv-stress-XXXXXX"};
+    NK_ASSERT(mkdtemp(dir.root) != NULL);
+    return dir;
 }
 
-static inline int stress_place_visit(const char *path, const struct stat *status, int kind,
-                                     struct FTW *where)
+static inline int stress_temp_dir_remove_entry(const char *path, const struct stat *status,
+                                               int kind, struct FTW *where)
 {
     (void)status;
     (void)kind;
@@ -28,8 +28,8 @@ static inline int stress_place_visit(const char *path, const struct stat *status
     return remove(path);
 }
 
-static inline void stress_place_remove(const struct stress_place *place)
+static inline void stress_temp_dir_remove(const struct stress_temp_dir *dir)
 {
-    int failed = nftw(place->root, stress_place_visit, 8, FTW_DEPTH | FTW_PHYS);
+    int failed = nftw(dir->root, stress_temp_dir_remove_entry, 8, FTW_DEPTH | FTW_PHYS);
     NK_ASSERT(failed == 0);
 }

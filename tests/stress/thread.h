@@ -1,6 +1,6 @@
 #pragma once
 
-/* Threads of a stress program.  What goes wrong with them ends it. */
+/* Thread helpers for the stress tests. They abort on any error. */
 
 #include <pthread.h>
 

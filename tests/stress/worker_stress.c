@@ -1,9 +1,9 @@
-/* Workers under pressure: a loop that submits to every lane and sleeps whenever it may, jobs that
- * wake the loop, and threads that only wake it.  Run under TSan.
+/* Stresses the worker pool. The event loop submits jobs to every lane and sleeps whenever it is
+ * idle, while jobs and other threads wake it.
  *
- * What must hold: every job runs once, is done once, on the loop thread, and sees what the loop
- * wrote before it was submitted; the log lane keeps its order; the loop never sleeps through a
- * wakeup: every wait is without a timeout, so a lost one shows as a test that hangs. */
+ * Every job must run once, see the data written before its submission, and complete once on the
+ * loop thread. The log lane must preserve submission order. The loop sleeps without a timeout, so a
+ * lost wakeup makes the test hang. */
 
 #include <poll.h>
 #include <pthread.h>
@@ -26,8 +26,12 @@ struct task {
     struct nk_job job;
     struct stress *stress;
     enum nk_lane lane;
-    uint64_t input;  /* written by the loop before submit */
-    uint64_t output; /* written by run, read by the loop in done */
+
+    /* The loop writes this before submitting the job. */
+    uint64_t input;
+
+    /* The worker writes this, and the loop reads it on completion. */
+    uint64_t output;
     uint64_t log_number;
     bool busy;
 };
@@ -42,9 +46,15 @@ struct stress {
     uint64_t submitted;
     uint64_t done;
     uint64_t log_submitted;
-    uint64_t log_ran;         /* by the log lane's one thread */
-    uint64_t log_done;        /* by the loop */
-    _Atomic uint64_t wakeups; /* by the wakers, before each wakeup */
+
+    /* Accessed only by the thread of the log lane. */
+    uint64_t log_ran;
+
+    /* Accessed only by the event loop. */
+    uint64_t log_done;
+
+    /* Incremented before each wakeup. */
+    _Atomic uint64_t wakeups;
 };
 
 static void task_run(struct nk_job *job)
@@ -88,7 +98,9 @@ static void submit_idle(struct stress *stress)
         task->log_number = stress->log_submitted;
         stress->log_submitted += task->lane == NK_LANE_LOG;
         enum nk_err err = nk_worker_submit(&stress->worker, task->lane, &task->job);
-        NK_ASSERT(err == NK_OK); /* so few jobs always fit */
+
+        /* The queues are large enough for all jobs. */
+        NK_ASSERT(err == NK_OK);
         stress->submitted++;
     }
 }
@@ -103,7 +115,8 @@ static void *wake_often(void *argument)
     return NULL;
 }
 
-/* Until all jobs are done and the last announced wakeup was seen. */
+/* Runs until all jobs have completed and all wakeups have been observed. Returns the number of
+ * sleeps. */
 static uint64_t run_loop(struct stress *stress)
 {
     const struct nk_loop_source *source = &stress->source;
@@ -160,8 +173,7 @@ int main(void)
     NK_ASSERT(stress.log_done == stress.log_submitted);
     NK_ASSERT(stress.log_ran == stress.log_submitted);
     NK_ASSERT(stress.done == stress.submitted);
-    (void)printf("%llu jobs, %llu of the log lane in order, %llu sleeps\n",
-                 (unsigned long long)stress.done, (unsigned long long)stress.log_done,
-                 (unsigned long long)sleeps);
+    (void)printf("%llu jobs, %llu in the log lane, %llu sleeps\n", (unsigned long long)stress.done,
+                 (unsigned long long)stress.log_done, (unsigned long long)sleeps);
     return 0;
 }
