@@ -1,5 +1,5 @@
-# Whole-system benchmark with its ceiling beside it: tests/bench/run (README.md).
-nk_program(bench_load SOURCES load.c SYSTEM grpc gpr) # system tests use it, too
+# The load generator, which system tests also use, and the echo server that provides a baseline.
+nk_program(bench_load SOURCES load.c SYSTEM grpc gpr)
 if(NOT NK_SANITIZE)
   nk_program(bench_echo_server SOURCES echo_server.c SYSTEM grpc gpr)
 endif()

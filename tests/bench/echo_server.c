@@ -1,8 +1,8 @@
-/* A bare gRPC server that answers every Put and Get at once with a fixed response: what the gRPC
- * library alone costs on this machine, the ceiling of a gateway.  One completion queue, one thread:
- * more of either is slower on two cores.
+/* A minimal gRPC server that returns a fixed response to every Put and Get. It measures the cost of
+ * the gRPC library alone, which is an upper bound on gateway throughput. It uses one completion
+ * queue and one thread, because more are slower on two cores.
  *
- * usage: echo_server ADDRESS VALUE_BYTES      (ends at SIGTERM) */
+ * Usage: echo_server ADDRESS VALUE_BYTES */
 
 #include <grpc/byte_buffer.h>
 #include <grpc/grpc.h>
@@ -21,20 +21,22 @@ struct call {
     grpc_call *call;
     grpc_metadata_array metadata;
     grpc_byte_buffer *request;
-    grpc_byte_buffer *response; /* a buffer is emptied by sending it; its slice is shared */
+
+    /* Sending consumes a buffer, so each call has its own buffer around the shared slice. */
+    grpc_byte_buffer *response;
     gpr_timespec deadline;
     void *method;
     int cancelled;
-    bool answered;
+    bool responded;
 };
 
 static grpc_server *server;
 static grpc_completion_queue *queue;
 static grpc_slice response;
 
-static void arm(struct call *call)
+static void request_call(struct call *call)
 {
-    call->answered = false;
+    call->responded = false;
     call->request = NULL;
     grpc_metadata_array_init(&call->metadata);
     if (grpc_server_request_registered_call(server, call->method, &call->call, &call->deadline,
@@ -44,7 +46,7 @@ static void arm(struct call *call)
     }
 }
 
-static void answer(struct call *call)
+static void send_response(struct call *call)
 {
     call->response = grpc_raw_byte_buffer_create(&response, 1);
     grpc_op ops[4];
@@ -56,7 +58,7 @@ static void answer(struct call *call)
     ops[2].data.send_status_from_server.status = GRPC_STATUS_OK;
     ops[3].op = GRPC_OP_RECV_CLOSE_ON_SERVER;
     ops[3].data.recv_close_on_server.cancelled = &call->cancelled;
-    call->answered = true;
+    call->responded = true;
     if (grpc_call_start_batch(call->call, ops, 4, call, NULL) != GRPC_CALL_OK) {
         abort();
     }
@@ -70,10 +72,10 @@ static void recycle(struct call *call)
     }
     grpc_byte_buffer_destroy(call->response);
     grpc_call_unref(call->call);
-    arm(call);
+    request_call(call);
 }
 
-/* Field 1, bytes: a GetResponse with a value. */
+/* Encodes a GetResponse with a value in field 1. */
 static grpc_slice make_response(size_t value_bytes)
 {
     uint8_t head[8] = {0x0a};
@@ -125,11 +127,11 @@ int main(int argc, char **argv)
     static struct call calls[2 * CALLS_WAITING];
     for (size_t i = 0; i < 2 * CALLS_WAITING; i++) {
         calls[i].method = methods[i % 2];
-        arm(&calls[i]);
+        request_call(&calls[i]);
     }
     (void)printf("listening %s\n", argv[1]);
     (void)fflush(stdout);
-    /* SIGTERM ends the process as it stands: there is nothing to keep. */
+    /* The server has no state, so it relies on the default action of SIGTERM to exit. */
     for (;;) {
         grpc_event event =
             grpc_completion_queue_next(queue, gpr_inf_future(GPR_CLOCK_MONOTONIC), NULL);
@@ -137,10 +139,10 @@ int main(int argc, char **argv)
         if (event.type != GRPC_OP_COMPLETE || call == NULL) {
             continue;
         }
-        if (call->answered) {
+        if (call->responded) {
             recycle(call);
         } else {
-            answer(call);
+            send_response(call);
         }
     }
 }

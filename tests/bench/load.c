@@ -1,12 +1,13 @@
-/* A closed-loop gRPC load generator: N callers on one thread, each sends its next request when the
- * last one was answered.  Prints one JSON object.
+/* A single-threaded, closed-loop gRPC load generator. Each caller sends its next request when the
+ * previous request completes. The result is printed as one JSON object.
  *
- * usage: load --target ADDRESS... [--etcd] [--callers 64] [--connections 4] [--put-percent 100]
- *             [--keys 100000] [--value-bytes 256] [--seconds 5] [--warmup 1] [--seed 1] [--fill]
- *             [--pid N]... [--ca-file FILE] [--token-file FILE]
- * Requests go to the targets in turn.  --etcd speaks etcd's API; --fill puts every key once, in
- * order, and ends; --pid adds a server process, whose CPU time is reported per request, by name.
- * SIGINT ends a timed run early, and the result is still printed. */
+ *   usage: load --target ADDRESS... [--etcd] [--callers 64] [--connections 4] [--put-percent 100]
+ *               [--keys 100000] [--value-bytes 256] [--seconds 5] [--warmup 1] [--seed 1] [--fill]
+ *               [--pid N]... [--ca-file FILE] [--token-file FILE]
+ *
+ * Requests are sent to the targets round-robin. --etcd uses the etcd API. --fill writes every key
+ * once, in order, and exits. --pid adds a server process whose CPU time per request is reported.
+ * SIGINT stops a timed run early, and the result is still printed. */
 
 #include <grpc/byte_buffer.h>
 #include <grpc/byte_buffer_reader.h>
@@ -29,7 +30,9 @@
 #define PIDS_MAX        16
 #define TARGETS_MAX     8
 #define KEY_BYTES       16
-#define BUCKETS         400000 /* of 10 us up to 4 s, then the last one */
+
+/* The latency histogram has 10 us buckets. The last bucket counts everything from 4 s upward. */
+#define BUCKETS         400000
 #define BUCKET_NS       UINT64_C(10000)
 
 struct caller {
@@ -61,8 +64,12 @@ static struct {
     const char *targets[TARGETS_MAX];
     size_t target_count;
     bool etcd;
-    char authority[8192];    /* PEM; "": no TLS */
-    char authorization[256]; /* "": none */
+
+    /* The CA certificate in PEM format, or "" to disable TLS. */
+    char ca_pem[8192];
+
+    /* The value of the authorization header, or "" to omit it. */
+    char authorization[256];
     size_t callers;
     size_t connections;
     unsigned put_percent;
@@ -100,7 +107,7 @@ static uint64_t now_ns(void)
     return (uint64_t)now.tv_sec * UINT64_C(1000000000) + (uint64_t)now.tv_nsec;
 }
 
-static uint64_t draw(uint64_t limit)
+static uint64_t random_below(uint64_t limit)
 {
     uint64_t z = (options.random += UINT64_C(0x9E3779B97F4A7C15));
     z = (z ^ (z >> 30)) * UINT64_C(0xBF58476D1CE4E5B9);
@@ -120,8 +127,8 @@ static size_t put_field(uint8_t *out, uint8_t tag, size_t size)
     return at;
 }
 
-/* PutRequest {key, value} or GetRequest {key}: field 1 bytes, field 2 bytes.  etcd's PutRequest and
- * RangeRequest have the same fields. */
+/* Encodes a PutRequest or GetRequest, with the key in field 1 and the value in field 2. etcd's
+ * PutRequest and RangeRequest use the same fields. */
 static grpc_byte_buffer *make_request(uint64_t key, bool is_put)
 {
     uint8_t head[8];
@@ -139,18 +146,19 @@ static grpc_byte_buffer *make_request(uint64_t key, bool is_put)
     out += KEY_BYTES;
     if (is_put) {
         memcpy(out, middle, middle_size);
-        memcpy(out + middle_size, value + draw(1 << 16), options.value_bytes);
+        memcpy(out + middle_size, value + random_below(1 << 16), options.value_bytes);
     }
     grpc_byte_buffer *buffer = grpc_raw_byte_buffer_create(&slice, 1);
     grpc_slice_unref(slice);
     return buffer;
 }
 
-static void start(struct caller *caller)
+static void start_call(struct caller *caller)
 {
     struct connection *connection = &connections[sent % options.connections];
-    caller->is_put = options.fill || draw(100) < options.put_percent;
-    caller->request = make_request(options.fill ? next_fill++ : draw(options.keys), caller->is_put);
+    caller->is_put = options.fill || random_below(100) < options.put_percent;
+    caller->request =
+        make_request(options.fill ? next_fill++ : random_below(options.keys), caller->is_put);
     caller->response = NULL;
     caller->started_ns = now_ns();
     gpr_timespec deadline =
@@ -184,7 +192,7 @@ static void start(struct caller *caller)
     sent++;
 }
 
-static void finish(struct caller *caller, bool measured)
+static void finish_call(struct caller *caller, bool measured)
 {
     uint64_t took_ns = now_ns() - caller->started_ns;
     if (measured) {
@@ -256,7 +264,7 @@ static double own_cpu_seconds(void)
            (double)(usage.ru_utime.tv_usec + usage.ru_stime.tv_usec) / 1e6;
 }
 
-/* Appends the file without its last newline. */
+/* Appends the contents of a file to `text`, without the trailing newline. */
 static void read_text(const char *path, char *text, size_t capacity)
 {
     size_t size = strlen(text);
@@ -278,8 +286,8 @@ static void connect_all(void)
         arg.value.integer = (int)i;
         grpc_channel_args args = {1, &arg};
         grpc_channel_credentials *credentials =
-            options.authority[0] != '\0'
-                ? grpc_ssl_credentials_create(options.authority, NULL, NULL, NULL)
+            options.ca_pem[0] != '\0'
+                ? grpc_ssl_credentials_create(options.ca_pem, NULL, NULL, NULL)
                 : grpc_insecure_credentials_create();
         connections[i].channel =
             grpc_channel_create(options.targets[i % options.target_count], credentials, &args);
@@ -293,7 +301,7 @@ static void connect_all(void)
     }
 }
 
-static void report(double elapsed, const double *cpu_before, double own_before)
+static void print_report(double elapsed, const double *cpu_before, double own_before)
 {
     (void)printf("{\"callers\":%zu,\"put_percent\":%u,\"requests\":%" PRIu64
                  ",\"per_second\":%.0f,\"hits\":%" PRIu64 ",\"p50_ms\":%.2f,\"p99_ms\":%.2f,"
@@ -304,7 +312,9 @@ static void report(double elapsed, const double *cpu_before, double own_before)
                  (own_cpu_seconds() - own_before) * 1e6 / (double)(latency.count + 1));
     char names[PIDS_MAX][64];
     double cpu[PIDS_MAX];
-    size_t name_count = 0; /* processes of the same name count together */
+
+    /* Processes with the same name are reported together. */
+    size_t name_count = 0;
     for (size_t i = 0; i < options.pid_count; i++) {
         char *name = names[name_count];
         (void)snprintf(name, sizeof names[0], "?");
@@ -356,7 +366,7 @@ static void run(void)
     }
     size_t running = 0;
     for (size_t i = 0; i < options.callers; i++) {
-        start(&callers[i]);
+        start_call(&callers[i]);
         running++;
     }
     while (running > 0) {
@@ -372,19 +382,19 @@ static void run(void)
             }
         }
         bool over = options.fill ? next_fill >= options.keys : now >= end_ns;
-        finish(event.tag, measuring && now < end_ns);
+        finish_call(event.tag, measuring && now < end_ns);
         if (over || interrupted) {
             running--;
             continue;
         }
-        start(event.tag);
+        start_call(event.tag);
     }
     uint64_t last_ns = now_ns();
-    report((double)((options.fill || last_ns < end_ns ? last_ns : end_ns) - first_ns) / 1e9,
-           cpu_before, own_before);
+    print_report((double)((options.fill || last_ns < end_ns ? last_ns : end_ns) - first_ns) / 1e9,
+                 cpu_before, own_before);
 }
 
-static void parse(int argc, char **argv)
+static void parse_options(int argc, char **argv)
 {
     for (int i = 1; i < argc; i++) {
         const char *flag = argv[i];
@@ -397,7 +407,7 @@ static void parse(int argc, char **argv)
             continue;
         }
         if (i + 1 == argc) {
-            (void)fprintf(stderr, "load: %s: unknown, or its value is missing\n", flag);
+            (void)fprintf(stderr, "load: unknown option or missing value: %s\n", flag);
             exit(2);
         }
         const char *text = argv[++i];
@@ -415,7 +425,7 @@ static void parse(int argc, char **argv)
         } else if (strcmp(flag, "--value-bytes") == 0 && number >= 0 && number <= 1 << 20) {
             options.value_bytes = (size_t)number;
         } else if (strcmp(flag, "--ca-file") == 0) {
-            read_text(text, options.authority, sizeof options.authority);
+            read_text(text, options.ca_pem, sizeof options.ca_pem);
         } else if (strcmp(flag, "--token-file") == 0) {
             strcpy(options.authorization, "Bearer ");
             read_text(text, options.authorization, sizeof options.authorization);
@@ -428,12 +438,12 @@ static void parse(int argc, char **argv)
         } else if (strcmp(flag, "--pid") == 0 && options.pid_count < PIDS_MAX) {
             options.pids[options.pid_count++] = (long)number;
         } else {
-            (void)fprintf(stderr, "load: %s %s makes no sense\n", flag, text);
+            (void)fprintf(stderr, "load: invalid option: %s %s\n", flag, text);
             exit(2);
         }
     }
     if (options.target_count == 0) {
-        (void)fprintf(stderr, "load: --target is missing\n");
+        (void)fprintf(stderr, "load: --target is required\n");
         exit(2);
     }
     options.connections =
@@ -445,14 +455,14 @@ static void parse(int argc, char **argv)
 
 int main(int argc, char **argv)
 {
-    parse(argc, argv);
+    parse_options(argc, argv);
     size_t pool = options.value_bytes + (1 << 16);
     value = malloc(pool);
     if (value == NULL) {
         return 1;
     }
     for (size_t i = 0; i < pool; i++) {
-        value[i] = (uint8_t)draw(256);
+        value[i] = (uint8_t)random_below(256);
     }
     (void)signal(SIGINT, handle_interrupt);
     grpc_init();

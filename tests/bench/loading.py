@@ -1,4 +1,4 @@
-"""What the benchmarks of nodes have in common: nodes and the load generator."""
+"""Helpers for starting nodes and running the load generator in the cluster benchmarks."""
 
 import json
 import pathlib
@@ -17,11 +17,11 @@ ROLES = ("gateway", "shardhost", "gossip", "admin")
 
 
 def wait_for(path, process, seconds=30):
-    """The contents of a run file, once it is there."""
+    """Waits for a run file to appear and returns its parsed contents."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         if process.poll() is not None:
-            sys.exit(f"the server ended with {process.returncode}")
+            sys.exit(f"the server exited with status {process.returncode}")
         try:
             return json.loads(path.read_text())
         except (FileNotFoundError, json.JSONDecodeError):
@@ -40,7 +40,7 @@ def free_ports(count):
 
 
 def start_nodes(build, directory, processes, *flags):
-    """Addresses of three nodes, and the pids of all their roles."""
+    """Starts three nodes. Returns their addresses and the PIDs of all their roles."""
     addresses = [f"127.0.0.1:{port}" for port in free_ports(NODES)]
     for i, address in enumerate(addresses):
         processes.append(subprocess.Popen(
@@ -55,10 +55,10 @@ def start_nodes(build, directory, processes, *flags):
     return addresses, pids
 
 
-def load(build, targets, pids, *words, **flags):
-    """What one run of the generator tells; `words` are flags without a value."""
+def load(build, targets, pids, *args, **flags):
+    """Runs the load generator and returns its result. `args` are passed through unchanged."""
     command = [str(build / "tests/bench/bench_load"), "--value-bytes", str(VALUE_BYTES),
-               "--keys", str(KEYS), *words]
+               "--keys", str(KEYS), *args]
     for target in targets:
         command += ["--target", target]
     for name, number in flags.items():
@@ -77,7 +77,7 @@ def spread(rows, key):
 
 
 def cpu_us(rows):
-    """CPU time per request, by the name of the process."""
+    """Returns the median CPU time per request for each process name."""
     return {name: statistics.median(row["server_cpu_us"][name] for row in rows)
             for name in rows[0]["server_cpu_us"]}
 
