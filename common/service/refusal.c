@@ -19,7 +19,7 @@ enum nk_err nk_refusal_check(const struct nk_service_context *context, struct nk
         err == NK_OK && nk_bytes_equal(nk_buf_bytes(&value), nk_bytes_of_string(node_id));
     nk_buf_deinit(&value);
     if (err != NK_OK && err != NK_NOT_FOUND) {
-        nk_text_add(reason, "data_dir/meta: the saved state cannot be read: ");
+        nk_text_add(reason, "failed to read the saved state from data_dir/meta: ");
         nk_text_add(reason, nk_err_name(err));
         return err;
     }

@@ -11,9 +11,9 @@ static void serve_page(struct gossip *gossip, struct nk_http_exchange *exchange,
     const struct nk_http_client client = {exchange->ops->header(exchange, "Host", &count),
                                           exchange->peer};
     (cluster ? gossip_cluster_json : gossip_targets_json)(gossip, &client, &body);
-    struct nk_http_answer answer = {
+    struct nk_http_answer response = {
         .status = 200, .content_type = "application/json", .body = nk_buf_bytes(&body)};
-    exchange->ops->answer(exchange, &answer);
+    exchange->ops->answer(exchange, &response);
     nk_buf_deinit(&body);
 }
 

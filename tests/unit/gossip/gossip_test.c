@@ -518,7 +518,7 @@ Test(gossip_role, fails_to_start_if_metadata_is_unreadable)
         void *role = &fake;
         cr_expect_eq(ops->init(&fake.context, &role, &reason), cases[i].err, "case %zu", i);
         cr_expect_null(role, "case %zu", i);
-        cr_expect_not_null(strstr(memory, "failed to read the saved gossip state"), "case %zu", i);
+        cr_expect_not_null(strstr(memory, "failed to read the saved state"), "case %zu", i);
         fake_env_close(&fake);
     }
 }

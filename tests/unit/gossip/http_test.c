@@ -27,18 +27,19 @@ static struct nk_bytes header(struct nk_http_exchange *exchange, const char *nam
     return nk_bytes_of(NULL, 0);
 }
 
-static void answer(struct nk_http_exchange *exchange, const struct nk_http_answer *answer)
+static void record_response(struct nk_http_exchange *exchange,
+                            const struct nk_http_answer *response)
 {
     struct recorder *recorder = NK_CONTAINER_OF(exchange, struct recorder, exchange);
     recorder->response_count++;
-    recorder->status = answer->status;
+    recorder->status = response->status;
     (void)snprintf(recorder->content_type, sizeof recorder->content_type, "%s",
-                   answer->content_type);
-    (void)snprintf(recorder->body, sizeof recorder->body, "%.*s", (int)answer->body.size,
-                   (const char *)answer->body.data);
+                   response->content_type);
+    (void)snprintf(recorder->body, sizeof recorder->body, "%.*s", (int)response->body.size,
+                   (const char *)response->body.data);
 }
 
-static void answer_error(struct nk_http_exchange *exchange, unsigned status, const char *code,
+static void record_error(struct nk_http_exchange *exchange, unsigned status, const char *code,
                          const char *message, const struct nk_http_field *fields,
                          size_t field_count)
 {
@@ -53,7 +54,7 @@ static void answer_error(struct nk_http_exchange *exchange, unsigned status, con
 }
 
 static const struct nk_http_exchange_ops exchange_ops = {
-    .header = header, .answer = answer, .answer_error = answer_error};
+    .header = header, .answer = record_response, .answer_error = record_error};
 
 static struct recorder make_request(const char *method, const char *path)
 {
