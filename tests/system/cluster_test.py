@@ -178,7 +178,8 @@ class Cluster(unittest.TestCase):
             self.assertEqual(answer.status, 200, answer.body)
         for process in first.processes:
             process.must_run()
-        self.assertFalse(any("node_id is already in use" in line["message"] for line in first.gossip.log()))
+        self.assertFalse(any("node_id is already in use" in line["message"]
+                             for line in first.gossip.log()))
 
 
 class Apart(unittest.TestCase):

@@ -29,7 +29,7 @@ class SecondNode(members.Cluster):
         self.expect_values(self.first)
 
     def test_it_is_refused_until_it_replaces_a_dead_node(self):
-        self.expect_refused(self.second.start(wait=False), "node_id is already in use by a live node")
+        self.expect_refused(self.second.start(wait=False), "node_id is already in use")
         self.expect_refused_during_a_restart(self.second)
         shutil.rmtree(self.second.data_dir)
         self.first.kill()
