@@ -53,7 +53,7 @@ void gateway_metrics_init(struct gateway_metrics *metrics, struct nk_registry *r
                       &metrics->inflight_requests);
     nk_registry_gauge(registry, "gateway_inflight_bytes",
                       "Total size of the requests in flight, in bytes.", &metrics->inflight_bytes);
-    nk_registry_gauge(registry, "cluster_watches", "Open watches of the cluster view.",
+    nk_registry_gauge(registry, "gateway_watches", "Number of open watches of the cluster view.",
                       &metrics->watches);
     nk_registry_gauge(registry, "gateway_shardhosts", "Number of reachable shardhosts.",
                       &metrics->shardhosts);
