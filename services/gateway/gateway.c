@@ -77,7 +77,10 @@ struct gateway {
     /* The generation of the router that was last passed to the health monitor. */
     uint64_t reported_generation;
     struct gateway_dispatcher dispatcher;
-    struct admin_proxy admin;
+
+    /* The RPC client that the admin proxy and the authorizer share. */
+    struct nk_calls *calls;
+    struct admin_proxy *admin;
 
     /* Any thread may check permissions. */
     struct gateway_authorizer access;
@@ -296,13 +299,17 @@ static enum nk_err gateway_init(const struct nk_service_context *context, void *
     };
     ok_to_stop_open(&checks, &gateway->ok_to_stop);
     open_member(gateway);
-    gateway->admin = (struct admin_proxy){.access = &gateway->access,
-                                          .timeout_us = ADMIN_TIMEOUT_US,
-                                          .ended = handle_request_completed,
-                                          .ctx = gateway};
-    nk_prng_init(&gateway->admin.prng, ~context->env->random_seed);
-    nk_calls_open(context->env, gateway->member, &gateway->admin.calls);
-    gateway_authorizer_init(&gateway->access, &gateway->context, gateway->admin.calls);
+    nk_calls_open(context->env, gateway->member, &gateway->calls);
+    struct admin_proxy_options proxy = {
+        .access = &gateway->access,
+        .calls = gateway->calls,
+        .timeout_us = ADMIN_TIMEOUT_US,
+        .random_seed = ~context->env->random_seed,
+        .ended = handle_request_completed,
+        .ctx = gateway,
+    };
+    admin_proxy_open(&proxy, &gateway->admin);
+    gateway_authorizer_init(&gateway->access, &gateway->context, gateway->calls);
     *out_role = gateway;
     return NK_OK;
 }
@@ -316,7 +323,7 @@ static void gateway_receive(void *role, nk_peer from, struct nk_bytes frame)
     if (err != NK_OK) {
         nk_counter_add(&gateway->metrics.invalid_frames, err != NK_CONFLICT);
     } else if (type == NK_FRAME_SHARD_REPLIES) {
-        if (!nk_calls_receive(gateway->admin.calls, from, message) &&
+        if (!nk_calls_receive(gateway->calls, from, message) &&
             !gateway_dispatcher_receive(&gateway->dispatcher, from, message, now_us(gateway))) {
             nk_counter_add(&gateway->metrics.invalid_frames, 1);
         }
@@ -341,7 +348,7 @@ static uint64_t gateway_tick(void *role)
         ok_to_stop_abort_all(gateway->ok_to_stop);
 
         /* Operations that these calls have started continue in the admin process. */
-        nk_calls_abandon(gateway->admin.calls);
+        nk_calls_abandon(gateway->calls);
     } else {
         next_us = nk_min_u64(next_us, gateway_authorizer_tick(&gateway->access, now));
     }
@@ -350,7 +357,7 @@ static uint64_t gateway_tick(void *role)
         health_monitor_set_users_current(gateway->monitor, gateway->access.current);
         reauthorize_watches(gateway);
     }
-    next_us = nk_min_u64(next_us, nk_calls_tick(gateway->admin.calls));
+    next_us = nk_min_u64(next_us, nk_calls_tick(gateway->calls));
     if (stopping && now >= gateway->drain_end_us) {
         gateway_dispatcher_abort_all(&gateway->dispatcher);
     } else if (!stopping && !gateway->probe_running && now >= gateway->probe_due_us) {
@@ -428,7 +435,7 @@ void gateway_end(struct gateway *gateway)
     while (!gateway_stopped(gateway)) {
         drain_request_queues(gateway);
         drain_watch_queues(gateway);
-        nk_calls_abandon(gateway->admin.calls);
+        nk_calls_abandon(gateway->calls);
         ok_to_stop_abort_all(gateway->ok_to_stop);
     }
 }
@@ -440,7 +447,8 @@ static void gateway_deinit(void **role)
     gateway_dispatcher_deinit(&gateway->dispatcher);
     ok_to_stop_close(&gateway->ok_to_stop);
     health_monitor_close(&gateway->monitor);
-    nk_calls_close(&gateway->admin.calls);
+    nk_calls_close(&gateway->calls);
+    admin_proxy_close(&gateway->admin);
     gateway_authorizer_deinit(&gateway->access);
     cluster_watches_deinit(&gateway->watches);
     nk_published_deinit(&gateway->processes);
@@ -548,7 +556,7 @@ static void accept_request(struct gateway *gateway, struct gateway_request *requ
         gateway_dispatcher_accept(&gateway->dispatcher, request, now);
         break;
     case GATEWAY_HANDLER_ADMIN_PROXY:
-        admin_proxy_accept(&gateway->admin, request, now);
+        admin_proxy_accept(gateway->admin, request, now);
         break;
     case GATEWAY_HANDLER_OK_TO_STOP:
         ok_to_stop_accept(gateway->ok_to_stop, request, now);

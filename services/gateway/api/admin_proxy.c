@@ -1,11 +1,19 @@
 #include "services/gateway/api/admin_proxy.h"
 
 #include "common/base/alloc.h"
+#include "common/base/assert.h"
+#include "common/base/prng.h"
 #include "proto/norikv/internal/v1/backup.pb-c.h"
 #include "services/gateway/request/utf8.h"
 
 #define CALLS_MAX         ((size_t)64)
 #define REQUEST_BYTES_MAX ((size_t)(16 * NK_KIB))
+
+struct admin_proxy {
+    struct admin_proxy_options options;
+    struct nk_prng prng;
+    size_t count;
+};
 
 struct admin_call {
     struct nk_call call;
@@ -13,6 +21,21 @@ struct admin_call {
     struct gateway_request *request;
     struct nk_buf message;
 };
+
+void admin_proxy_open(const struct admin_proxy_options *options, struct admin_proxy **out_admin)
+{
+    struct admin_proxy *admin = nk_alloc_zero(1, sizeof *admin);
+    admin->options = *options;
+    nk_prng_init(&admin->prng, options->random_seed);
+    *out_admin = admin;
+}
+
+void admin_proxy_close(struct admin_proxy **admin)
+{
+    NK_ASSERT((*admin)->count == 0);
+    nk_free(*admin);
+    *admin = NULL;
+}
 
 static void complete_request(struct admin_proxy *admin, struct gateway_request *request,
                              enum nk_err err, const char *message)
@@ -22,7 +45,7 @@ static void complete_request(struct admin_proxy *admin, struct gateway_request *
     nk_text_add(&text, message);
     gateway_utf8_sanitize(request->text);
     request->err = err;
-    admin->ended(admin->ctx, request);
+    admin->options.ended(admin->options.ctx, request);
 }
 
 static void free_admin_call(struct admin_call *call)
@@ -58,7 +81,7 @@ void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *reque
     char memory[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text text;
     nk_text_init(&text, memory, sizeof memory);
-    enum nk_err err = gateway_authorizer_admit_admin(admin->access, request, &text);
+    enum nk_err err = gateway_authorizer_admit_admin(admin->options.access, request, &text);
     if (err != NK_OK) {
         complete_request(admin, request, err, memory);
         return;
@@ -83,13 +106,13 @@ void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *reque
         .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_ADMIN,
         .request = nk_buf_bytes(&call->message),
         .patience_us = request->deadline_us == UINT64_MAX
-                           ? admin->timeout_us
+                           ? admin->options.timeout_us
                            : request->deadline_us - nk_min_u64(now_us, request->deadline_us),
         .done = handle_admin_response,
     };
     request->entry = call;
     admin->count++;
-    nk_call_begin(admin->calls, &call->call);
+    nk_call_begin(admin->options.calls, &call->call);
 }
 
 void admin_proxy_cancel(struct gateway_request *request)

@@ -1,28 +1,36 @@
 #pragma once
 
-/* Forwards Admin calls to the active admin process, which validates them. All
- * functions must be called on the event loop thread. */
+/* Forwards Admin calls to the active admin process, which validates them. All functions must be
+ * called on the event loop thread. */
 
-#include "common/base/prng.h"
 #include "common/service/calls.h"
 #include "services/gateway/auth/authorizer.h"
 
-struct admin_proxy {
-    struct gateway_authorizer *access;
+struct admin_proxy;
 
-    /* The owner delivers frames and ticks to this client, and closes it. */
+struct admin_proxy_options {
+    /* The authorizer and the RPC client are borrowed until admin_proxy_close. */
+    struct gateway_authorizer *access;
     struct nk_calls *calls;
 
     /* The timeout of requests that have no deadline. */
     uint64_t timeout_us;
-    struct nk_prng prng;
-    size_t count;
+
+    /* Seeds the tokens by which the admin process detects repeated calls. */
+    uint64_t random_seed;
 
     /* Called exactly once with the response to each request that is not canceled. */
     void (*ended)(void *ctx, struct gateway_request *request);
     void *ctx;
 };
 
+void admin_proxy_open(const struct admin_proxy_options *options, struct admin_proxy **out_admin);
+
+/* Frees the proxy and sets *admin to NULL. No call may be in progress. */
+void admin_proxy_close(struct admin_proxy **admin);
+
+/* Forwards a request. It fails immediately if it is unauthorized or too large, or with NK_BUSY if
+ * too many calls are in progress. */
 void admin_proxy_accept(struct admin_proxy *admin, struct gateway_request *request,
                         uint64_t now_us);
 
