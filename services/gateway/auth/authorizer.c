@@ -11,26 +11,31 @@
 #include "services/gateway/auth/users.h"
 #include "services/gateway/request/wire.h"
 
-#define RESTORE_RANGE_FIELD 4 /* without it a restore brings the users of the backup */
+/* The key range in a Restore request. A restore without a range also replaces the users. */
+#define RESTORE_RANGE_FIELD 4
 #define ACTION_SIZE         ((size_t)160)
 
 static const char *const actions[] = {
-    [GATEWAY_PERMISSION_VIEW] = "look at the cluster",
+    [GATEWAY_PERMISSION_VIEW] = "view the cluster",
     [GATEWAY_PERMISSION_READ] = "read this key",
     [GATEWAY_PERMISSION_WRITE] = "write this key",
     [GATEWAY_PERMISSION_ADMIN] = "administer the cluster",
     [GATEWAY_PERMISSION_MANAGE_USERS] = "administer users",
 };
 
-struct question {
+struct access_check {
     const struct gateway_caller *caller;
     enum gateway_permission need;
     struct nk_bytes key;
-    const char *action;                    /* for the audit */
-    char user[NK_USER_NAME_BYTES_MAX + 1]; /* out; "": not known */
+
+    /* The action to record in the audit log. */
+    const char *action;
+
+    /* Set to the name of the authenticated user. It stays empty if authentication fails. */
+    char user[NK_USER_NAME_BYTES_MAX + 1];
 };
 
-/* ---- The copy ---- */
+/* ---- User cache ---- */
 
 static void publish(struct gateway_authorizer *access, Norikv__V1__User *const *users, size_t count)
 {
@@ -38,9 +43,10 @@ static void publish(struct gateway_authorizer *access, Norikv__V1__User *const *
     struct nk_buf table = {0};
     gateway_users_build(users, count, context->config->auth.required, &table);
     nk_published_set(&access->table, nk_buf_bytes(&table));
-    const struct gateway_caller stranger = {.token = ""};
+    const struct gateway_caller anonymous_caller = {.token = ""};
     nk_audit_door(context->audit, NK_DOOR_ANONYMOUS,
-                  context->exposed && gateway_users_find(nk_buf_bytes(&table), &stranger)->admin);
+                  context->exposed &&
+                      gateway_users_find(nk_buf_bytes(&table), &anonymous_caller)->admin);
     nk_buf_deinit(&table);
     access->generation++;
 }
@@ -162,85 +168,90 @@ uint64_t gateway_authorizer_tick(struct gateway_authorizer *access, uint64_t now
     return access->calling ? UINT64_MAX : access->due_us;
 }
 
-/* ---- Judging ---- */
+/* ---- Access checks ---- */
 
-static enum nk_err refuse(const struct gateway_authorizer *access, const struct question *question,
-                          enum nk_err err, const char *reason, struct nk_text *text)
+static enum nk_err deny_access(const struct gateway_authorizer *access,
+                               const struct access_check *check, enum nk_err err,
+                               const char *reason, struct nk_text *text)
 {
     nk_text_add(text, reason);
     nk_audit(access->context->audit,
              &(struct nk_audit_event){
                  .check = err == NK_DENIED ? NK_AUDIT_AUTHORIZATION : NK_AUDIT_AUTHENTICATION,
-                 .user = question->user,
-                 .address = question->caller->address,
-                 .action = question->action,
+                 .user = check->user,
+                 .address = check->caller->address,
+                 .action = check->action,
                  .reason = reason,
              });
     return err;
 }
 
-static enum nk_err judge_user(const struct gateway_authorizer *access, struct question *question,
-                              const struct gateway_user *user, struct nk_text *text)
+static enum nk_err authorize_user(const struct gateway_authorizer *access,
+                                  struct access_check *check, const struct gateway_user *user,
+                                  struct nk_text *text)
 {
     if (user == NULL) {
-        return refuse(access, question, NK_UNAUTHENTICATED, "no user has this token", text);
+        return deny_access(access, check, NK_UNAUTHENTICATED, "unknown token", text);
     }
-    memcpy(question->user, user->name, sizeof question->user);
-    if (gateway_user_has_permission(user, question->need, question->key)) {
+    memcpy(check->user, user->name, sizeof check->user);
+    if (gateway_user_has_permission(user, check->need, check->key)) {
         return NK_OK;
     }
-    if (question->need == GATEWAY_PERMISSION_MANAGE_USERS && access->context->secret == NULL) {
-        return refuse(access, question, NK_CONFLICT,
-                      "this gateway has no cluster.secret_file, and so no users", text);
+    if (check->need == GATEWAY_PERMISSION_MANAGE_USERS && access->context->secret == NULL) {
+        return deny_access(access, check, NK_CONFLICT,
+                           "users are disabled because this gateway has no cluster.secret_file",
+                           text);
     }
     char reason[GATEWAY_TEXT_BYTES_MAX];
     struct nk_text line;
     nk_text_init(&line, reason, sizeof reason);
     nk_text_add(&line, user->name);
     nk_text_add(&line, " may not ");
-    nk_text_add(&line, actions[question->need]);
-    if (user->anonymous && question->caller->certificate_name[0] != '\0') {
+    nk_text_add(&line, actions[check->need]);
+    if (user->anonymous && check->caller->certificate_name[0] != '\0') {
         nk_text_add(&line, ", and no user has the certificate of ");
-        nk_text_add_escaped(&line, nk_bytes_of_string(question->caller->certificate_name));
+        nk_text_add_escaped(&line, nk_bytes_of_string(check->caller->certificate_name));
     } else if (user->anonymous) {
-        nk_text_add(&line, ": a token or the certificate of a user is needed");
+        nk_text_add(&line, "; provide a token or a client certificate");
     }
-    return refuse(access, question, user->anonymous ? NK_UNAUTHENTICATED : NK_DENIED, reason, text);
+    return deny_access(access, check, user->anonymous ? NK_UNAUTHENTICATED : NK_DENIED, reason,
+                       text);
 }
 
-static enum nk_err judge(struct gateway_authorizer *access, struct question *question,
-                         struct nk_text *text)
+static enum nk_err authenticate_and_authorize(struct gateway_authorizer *access,
+                                              struct access_check *check, struct nk_text *text)
 {
     static const struct gateway_user root = {.name = NK_USER_ROOT, .admin = true};
-    static const struct gateway_user holder = {.name = NK_USER_SECRET, .admin = true};
-    static const struct gateway_caller stranger;
+    static const struct gateway_user secret_user = {.name = NK_USER_SECRET, .admin = true};
+    static const struct gateway_caller anonymous_caller;
     const struct nk_service_context *context = access->context;
-    const struct gateway_caller *caller = context->secret != NULL ? question->caller : &stranger;
+    const struct gateway_caller *caller =
+        context->secret != NULL ? check->caller : &anonymous_caller;
     if (caller->token[0] != '\0') {
         if (context->admin_token != NULL && nk_token_equal(caller->token, context->admin_token)) {
-            return judge_user(access, question, &root, text);
+            return authorize_user(access, check, &root, text);
         }
         enum nk_err err =
             nk_proof_check(context->secret, nk_wall_ms(&context->env->clock), caller->token);
         if (err == NK_OK) {
-            return judge_user(access, question, &holder, text);
+            return authorize_user(access, check, &secret_user, text);
         }
         if (err != NK_NOT_FOUND) {
-            return refuse(access, question, NK_UNAUTHENTICATED,
-                          err == NK_EXPIRED
-                              ? "the proof of the secret is old, or the clocks are 5 minutes apart"
-                              : "this is not the secret of this cluster",
-                          text);
+            return deny_access(access, check, NK_UNAUTHENTICATED,
+                               err == NK_EXPIRED ? "the secret proof has expired; check that the "
+                                                   "clocks differ by less than 5 minutes"
+                                                 : "this is not the secret of this cluster",
+                               text);
         }
     }
     if (context->secret != NULL &&
         nk_mono_us(&context->env->clock) >= atomic_load(&access->good_until_us)) {
-        nk_text_add(text, "NOT_LEADER: this gateway has no current list of users");
+        nk_text_add(text, "NOT_LEADER: this gateway's user list is missing or stale");
         return NK_UNAVAILABLE;
     }
     struct nk_published_block *block;
     struct nk_bytes table = nk_published_ref(&access->table, &block);
-    enum nk_err err = judge_user(access, question, gateway_users_find(table, caller), text);
+    enum nk_err err = authorize_user(access, check, gateway_users_find(table, caller), text);
     nk_published_release(block);
     return err;
 }
@@ -250,14 +261,15 @@ enum nk_err gateway_authorizer_check(struct gateway_authorizer *access,
                                      enum gateway_permission need, struct nk_bytes key,
                                      struct nk_text *text)
 {
-    struct question question = {
+    struct access_check check = {
         .caller = caller, .need = need, .key = key, .action = actions[need]};
-    return judge(access, &question, text);
+    return authenticate_and_authorize(access, &check, text);
 }
 
 /* ---- Requests ---- */
 
-static void add_value(struct nk_text *text, const char *label, const struct wire_field *field)
+static void append_audit_field(struct nk_text *text, const char *label,
+                               const struct wire_field *field)
 {
     nk_text_add(text, label);
     if (field->type == WIRE_BYTES) {
@@ -268,8 +280,8 @@ static void add_value(struct nk_text *text, const char *label, const struct wire
     }
 }
 
-/* The fields of norikv.v1.User. */
-static void add_rights(struct nk_bytes message, struct nk_text *text)
+/* Appends the permission fields of a norikv.v1.User message. */
+static void append_user_permissions(struct nk_bytes message, struct nk_text *text)
 {
     static const char *const labels[] = {[2] = " admin=", [3] = " read=", [4] = " write="};
     for (uint32_t number = 2; number < NK_COUNT_OF(labels); number++) {
@@ -277,35 +289,38 @@ static void add_rights(struct nk_bytes message, struct nk_text *text)
         struct wire_field field;
         while (wire_next(message, &position, &field) == NK_OK) {
             if (field.number == number) {
-                add_value(text, labels[number], &field);
+                append_audit_field(text, labels[number], &field);
             }
         }
     }
 }
 
-/* Writes "AddUser alice admin=1", "FlushShard 3".  The last occurrence of a field counts.  False:
- * the message cannot be read to its end, so the admin process might see another subject. */
-static bool describe(const struct gateway_authorizer *access, const struct gateway_request *request,
-                     enum gateway_permission *out_need, struct nk_text *text)
+/* Formats a call for the audit log, such as "AddUser alice admin=1" or "FlushShard 3", and
+ * determines the permission that it requires. The last occurrence of a field wins. Returns false if
+ * the message is malformed, because the admin process might then decode a different subject than
+ * the one logged. */
+static bool describe_admin_call(const struct gateway_authorizer *access,
+                                const struct gateway_request *request,
+                                enum gateway_permission *out_need, struct nk_text *text)
 {
     const struct gateway_operation *operation = gateway_operation_of(request->op);
     size_t position = 0;
     struct wire_field field;
-    struct wire_field named = {.number = 0};
+    struct wire_field subject = {.number = 0};
     bool has_range = false;
     enum nk_err err;
     while ((err = wire_next(request->message, &position, &field)) == NK_OK) {
-        named = field.number == operation->audit_field ? field : named;
+        subject = field.number == operation->audit_field ? field : subject;
         has_range |= field.number == RESTORE_RANGE_FIELD;
     }
     nk_text_add(text, operation->name);
     /* Protobuf omits a field whose value is 0, so a call about shard 0 has no subject field. */
     bool names_shard = strstr(operation->name, "Shard") != NULL;
-    if (named.number != 0 || names_shard) {
-        add_value(text, " ", &named);
+    if (subject.number != 0 || names_shard) {
+        append_audit_field(text, " ", &subject);
     }
     if (operation->permission == GATEWAY_PERMISSION_MANAGE_USERS) {
-        add_rights(request->message, text);
+        append_user_permissions(request->message, text);
     }
     bool restores_users =
         request->op == GATEWAY_OP_RESTORE && !has_range && access->context->secret != NULL;
@@ -319,12 +334,12 @@ enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
     char action[ACTION_SIZE];
     struct nk_text line;
     nk_text_init(&line, action, sizeof action);
-    struct question question = {.caller = &request->caller,
-                                .action = gateway_operation_of(request->op)->name};
-    bool readable = describe(access, request, &question.need, &line);
-    enum nk_err err = judge(access, &question, text);
-    if (err == NK_OK && !readable) {
-        nk_text_add(text, "the request is no valid protobuf message of its type");
+    struct access_check question = {.caller = &request->caller,
+                                    .action = gateway_operation_of(request->op)->name};
+    bool well_formed = describe_admin_call(access, request, &question.need, &line);
+    enum nk_err err = authenticate_and_authorize(access, &question, text);
+    if (err == NK_OK && !well_formed) {
+        nk_text_add(text, "the request is malformed");
         return NK_INVALID;
     }
 
@@ -341,16 +356,18 @@ enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
     return err;
 }
 
-/* Appends the field once more: the last occurrence counts.  The new key is the byte 0xFF, which no
- * client can send since it is no UTF-8, and the hash of the user's name and key. */
+/* Overrides the idempotency key by appending the field again, because the last occurrence wins. The
+ * new key is the byte 0xFF followed by a hash of the user name and the original key. A client
+ * cannot forge such a key, because 0xFF is not valid UTF-8. */
 static void replace_idempotency_key(struct gateway_request *request, const char *user,
                                     struct nk_bytes key)
 {
-    char both[NK_USER_NAME_BYTES_MAX + 1 + NK_IDEMPOTENCY_KEY_BYTES_MAX + 1];
+    char scoped_key[NK_USER_NAME_BYTES_MAX + 1 + NK_IDEMPOTENCY_KEY_BYTES_MAX + 1];
     uint8_t hash[NK_TOKEN_HASH_BYTES];
     char field[2 + 1 + 2 * sizeof hash + 1];
-    (void)snprintf(both, sizeof both, "%s %.*s", user, (int)key.size, (const char *)key.data);
-    nk_token_hash(nk_bytes_of_string(both), hash);
+    (void)snprintf(scoped_key, sizeof scoped_key, "%s %.*s", user, (int)key.size,
+                   (const char *)key.data);
+    nk_token_hash(nk_bytes_of_string(scoped_key), hash);
     uint8_t number = gateway_operation_of(request->op)->fields.idempotency_key;
     /* The tag is encoded in a single byte. */
     NK_ASSERT(number > 0 && number < 16);
@@ -372,11 +389,11 @@ enum nk_err gateway_authorizer_admit(struct gateway_authorizer *access,
                                      struct nk_bytes idempotency_key, struct nk_text *text)
 {
     enum gateway_permission need = gateway_operation_of(request->op)->permission;
-    struct question question = {
+    struct access_check check = {
         .caller = &request->caller, .need = need, .key = key, .action = actions[need]};
-    enum nk_err err = judge(access, &question, text);
-    if (err == NK_OK && idempotency_key.size > 0 && strcmp(question.user, NK_USER_ANONYMOUS) != 0) {
-        replace_idempotency_key(request, question.user, idempotency_key);
+    enum nk_err err = authenticate_and_authorize(access, &check, text);
+    if (err == NK_OK && idempotency_key.size > 0 && strcmp(check.user, NK_USER_ANONYMOUS) != 0) {
+        replace_idempotency_key(request, check.user, idempotency_key);
     }
     return err;
 }

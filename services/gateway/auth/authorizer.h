@@ -1,13 +1,13 @@
 #pragma once
 
-/* Authentication and authorization of callers, from this gateway's copy of the users.
+/* Authenticates and authorizes clients against this gateway's cached user list.
  *
- * Without a secret there are no users: every caller is "anonymous", whatever it shows.  With one,
- * the gateway reads the journal of the admin processes twice a second.  It serves no user before
- * the first answer, or when the last one is older than auth.users_max_age_ms.  "root" and "secret"
- * need no copy.
+ * Without a cluster secret, credentials are ignored and every client is the anonymous user. With a
+ * secret, the gateway polls the system shard for the user list twice a second. Requests are
+ * rejected until the first poll succeeds, and whenever the list is older than
+ * auth.users_max_age_ms. The built-in users "root" and "secret" do not depend on the list.
  *
- * Loop thread, but for gateway_authorizer_check. */
+ * All functions except gateway_authorizer_check must be called on the event loop thread. */
 
 #include "common/service/calls.h"
 #include "common/service/published.h"
@@ -16,12 +16,21 @@
 struct gateway_authorizer {
     const struct nk_service_context *context;
     struct nk_calls *calls;
-    struct nk_published table;      /* users.h */
-    _Atomic uint64_t good_until_us; /* 0: it was never read */
-    uint64_t generation;            /* grows when a judgement may have changed */
-    bool current;                   /* as of the last tick */
 
-    uint64_t term; /* the version of the journal that the table is of */
+    /* The user table (users.h), which any thread may read. */
+    struct nk_published table;
+
+    /* The time at which the table becomes stale, or 0 if it has never been loaded. */
+    _Atomic uint64_t good_until_us;
+
+    /* Incremented whenever an authorization decision may have changed. */
+    uint64_t generation;
+
+    /* Whether the table was current at the last tick. */
+    bool current;
+
+    /* The version of the record from which the table was built. */
+    uint64_t term;
     uint64_t index;
     struct nk_call call;
     struct nk_buf request;
@@ -33,28 +42,31 @@ struct gateway_authorizer {
     uint64_t due_us;
 };
 
-/* Borrows both.  `calls` is closed before deinit. */
+/* Initializes the authorizer, which borrows `context` and `calls`. The caller must close `calls`
+ * before deinit. */
 void gateway_authorizer_init(struct gateway_authorizer *access,
                              const struct nk_service_context *context, struct nk_calls *calls);
 void gateway_authorizer_deinit(struct gateway_authorizer *access);
 
-/* Before nk_calls_tick.  Returns when it wants to be called again. */
+/* Starts a poll of the user list if one is due, and returns the time of the next tick. Must be
+ * called before nk_calls_tick. */
 uint64_t gateway_authorizer_tick(struct gateway_authorizer *access, uint64_t now_us);
 
-/* As gateway_authorize. */
+/* Checks a caller's permission. See gateway_authorize for the errors. Thread-safe. */
 NK_MUST_CHECK enum nk_err gateway_authorizer_check(struct gateway_authorizer *access,
                                                    const struct gateway_caller *caller,
                                                    enum gateway_permission need,
                                                    struct nk_bytes key, struct nk_text *text);
 
-/* The same for a call of Admin.  One that is let in goes to the audit, too.  NK_INVALID: its
- * message is none.  Sets request->user. */
+/* Authorizes an Admin call, records it in the audit log and sets request->user. Returns the errors
+ * of gateway_authorizer_check, or NK_INVALID if the message is malformed. */
 NK_MUST_CHECK enum nk_err gateway_authorizer_admit_admin(struct gateway_authorizer *access,
                                                          struct gateway_request *request,
                                                          struct nk_text *text);
 
-/* The same for a put, get or delete that has been checked, and has that key.  An idempotency key is
- * replaced by one that only this user can have. */
+/* Authorizes a validated key-value request for `key`. If an authenticated user sent an idempotency
+ * key, the message is rewritten with a key that is scoped to that user. Returns the errors of
+ * gateway_authorizer_check. */
 NK_MUST_CHECK enum nk_err gateway_authorizer_admit(struct gateway_authorizer *access,
                                                    struct gateway_request *request,
                                                    struct nk_bytes key,

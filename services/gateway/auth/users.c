@@ -22,7 +22,7 @@ static void hash_certificate(const char *name, uint8_t out_credential[NK_TOKEN_H
     nk_token_hash(nk_bytes_of_string(text), out_credential);
 }
 
-static int by_credential(const void *a, const void *b)
+static int compare_credentials(const void *a, const void *b)
 {
     return memcmp(a, b, NK_TOKEN_HASH_BYTES);
 }
@@ -39,8 +39,8 @@ static void add_grants(enum gateway_permission need, const ProtobufCBinaryData *
     }
 }
 
-static void set_rights(struct gateway_user *user, const Norikv__V1__User *message,
-                       struct nk_buf *grants)
+static void set_permissions(struct gateway_user *user, const Norikv__V1__User *message,
+                            struct nk_buf *grants)
 {
     user->admin = message->admin;
     user->grants_offset = (uint32_t)grants->size;
@@ -61,7 +61,7 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
         const Norikv__V1__User *message = users[i];
         if (strcmp(message->name, NK_USER_ANONYMOUS) == 0) {
             if (!required) {
-                set_rights(&table->users[0], message, &grants);
+                set_permissions(&table->users[0], message, &grants);
             }
         } else if (message->name[0] != '\0' && strlen(message->name) <= NK_USER_NAME_BYTES_MAX &&
                    (message->certificate || message->token_sha256.len == NK_TOKEN_HASH_BYTES)) {
@@ -72,10 +72,10 @@ void gateway_users_build(Norikv__V1__User *const *users, size_t count, bool requ
             } else {
                 memcpy(user->credential, message->token_sha256.data, NK_TOKEN_HASH_BYTES);
             }
-            set_rights(user, message, &grants);
+            set_permissions(user, message, &grants);
         }
     }
-    qsort(table->users + 1, table->count - 1, sizeof *table->users, by_credential);
+    qsort(table->users + 1, table->count - 1, sizeof *table->users, compare_credentials);
     for (size_t i = 0; i < table->count; i++) {
         table->users[i].grants_offset += (uint32_t)((count + 1 - i) * sizeof *table->users);
     }
@@ -96,7 +96,7 @@ const struct gateway_user *gateway_users_find(struct nk_bytes bytes,
         return &table->users[0];
     }
     const struct gateway_user *user =
-        bsearch(credential, table->users + 1, table->count - 1, sizeof *user, by_credential);
+        bsearch(credential, table->users + 1, table->count - 1, sizeof *user, compare_credentials);
     return user == NULL && caller->token[0] == '\0' ? &table->users[0] : user;
 }
 
