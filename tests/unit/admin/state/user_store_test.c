@@ -234,6 +234,9 @@ static bool run_scenario(uint64_t seed, uint32_t version)
         }
         process->version = with_faults ? process->version : version;
         rig.fake.now_us += NK_US_PER_SEC;
+        if (with_faults && one_in(3)) {
+            (void)system_record_refresh(process->admin.state);
+        }
         advance_removal(process, with_faults && one_in(3));
         (void)user_store_tick(process->admin.users, process->version);
         (void)system_record_tick(process->admin.state);
