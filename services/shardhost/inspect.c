@@ -6,7 +6,8 @@ static_assert(SHARDHOST_MEMBERS_MAX == RAFT_MEMBERS_MAX, "a place for each membe
 
 bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *out_replica)
 {
-    const struct host *host = role; /* the role begins with it */
+    /* The host is the first member of the role's struct. */
+    const struct host *host = role;
     const struct replica *replica = id < host->shard_count ? host->by_id[id] : NULL;
     if (replica == NULL || replica->state != REPLICA_RUNNING) {
         return false;

@@ -1,4 +1,5 @@
-/* norikv-shardhost: services/shardhost on ZeroMQ, LMDB and real disks. */
+/* The entry point of norikv-shardhost, which runs the shardhost role on ZeroMQ, LMDB and the local
+ * file system. */
 #include "services/program/program.h"
 #include "services/shardhost/shardhost.h"
 

@@ -1,8 +1,7 @@
-/* The shardhost role: receives frames, and on every tick lets each part do what is due.
+/* The shardhost role, which receives frames and drives all modules from its tick.
  *
- * The tick comes after every burst of frames and finished jobs.  Requests that could not be
- * finished in the burst are taken up again there, and the next group commit begins with all that
- * the burst has staged. */
+ * A tick runs after each batch of received frames and completed jobs. It resumes waiting requests
+ * and starts a group commit with everything that the batch has staged. */
 
 #include "services/shardhost/shardhost.h"
 
@@ -47,21 +46,35 @@
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/maintenance/scrub.h"
 
-#define PUT_OFF_US           (100 * NK_US_PER_MS) /* a campaign */
+/* The delay before retrying an election that is currently not allowed. */
+#define CAMPAIGN_RETRY_US    (100 * NK_US_PER_MS)
 #define SNAPSHOTS_US         (50 * NK_US_PER_MS)
 #define HOUSEKEEPING_US      NK_US_PER_SEC
-#define SLACK_US             (100 * NK_US_PER_MS) /* so long housekeeping waits for another event */
+
+/* How long housekeeping may be delayed so that it can share a wakeup with another event. */
+#define SLACK_US             (100 * NK_US_PER_MS)
 #define SHARDS_REST_US       (30 * NK_US_PER_SEC)
 #define CLOCK_SET_MS         ((uint64_t)500)
-#define STOP_US              (3 * NK_US_PER_SEC)  /* what an ordered stop gives the disk */
-#define LATE_US              (100 * NK_US_PER_MS) /* and gateways, to hear who leads now */
-#define TABLES_ON_DISK       64                   /* at least: a compaction needs room for some */
-#define MEMTABLES_ON_DISK    16                   /* likewise, for one that has become a table */
 
-/* Of the files that the role may have open, tables get half, or what the rest leaves. */
+/* How long a graceful shutdown waits for the disk. */
+#define STOP_US              (3 * NK_US_PER_SEC)
+
+/* How long a graceful shutdown keeps redirecting gateways to the new leaders. */
+#define LATE_US              (100 * NK_US_PER_MS)
+
+/* Table and memtable sizes are capped so that at least this many fit on the disk, because flushes
+ * and compactions need temporary space. */
+#define TABLES_ON_DISK       64
+#define MEMTABLES_ON_DISK    16
+
+/* Tables may use half of the file descriptors, or fewer if other uses need the rest. */
 #define TABLES_PART_OF_FILES 2
-#define FILES_OF_ROLE        40 /* bus, metadata, log, reads */
-#define FILES_OF_JOB         4  /* a flush or compaction */
+
+/* The descriptors reserved for the bus, the metadata, the log and reads. */
+#define FILES_OF_ROLE        40
+
+/* The descriptors reserved for each flush or compaction. */
+#define FILES_OF_JOB         4
 #define TABLES_OPEN_MIN      8
 
 struct shardhost {
@@ -71,14 +84,30 @@ struct shardhost {
     bool removed;
 
     uint64_t started_us;
-    uint64_t housekeeping_us;  /* when it last happened */
-    uint64_t shards_us;        /* the same of the shards */
-    uint64_t wall_ahead_ms;    /* of the monotonic clock, then */
-    uint64_t generation_shown; /* of the cluster's state in /health */
-    uint64_t stop_us;          /* when the stop began */
-    uint64_t busy_us;          /* when it last led a shard during the stop, or a request waited */
-    bool stop_over;            /* it waits no longer for reads and trees, only for the log */
-    enum nk_err stop_fault;    /* the log could not be written in time */
+
+    /* When housekeeping last ran. */
+    uint64_t housekeeping_us;
+
+    /* When per-shard housekeeping last ran. */
+    uint64_t shards_us;
+
+    /* The offset of the wall clock from the monotonic clock at that time. */
+    uint64_t wall_ahead_ms;
+
+    /* The generation of the cluster state that /health shows. */
+    uint64_t generation_shown;
+
+    /* When the shutdown started. */
+    uint64_t stop_us;
+
+    /* The last time during shutdown at which the host led a shard or had a waiting request. */
+    uint64_t busy_us;
+
+    /* Set once the shutdown waits only for the log, and no longer for table I/O. */
+    bool stop_over;
+
+    /* The error if the log could not be written before the shutdown timeout. */
+    enum nk_err stop_fault;
 };
 
 static_assert((int)NK_CONFIG_COMPRESSION_NONE == (int)LSM_COMPRESSION_NONE &&
@@ -104,15 +133,15 @@ static const struct host_hooks hooks = {
 static void shorten_support(struct host *host);
 static void run_timers(struct host *host, uint64_t now_us);
 static void run_snapshots(struct host *host);
-static uint64_t advance(struct host *host);
-static bool tell_durable(struct host *host);
+static uint64_t advance_replicas(struct host *host);
+static bool notify_durable_replicas(struct host *host);
 static void estimate_space(struct host *host);
 static void housekeeping(struct shardhost *shardhost, uint64_t now_us);
 static bool shards_due(struct shardhost *shardhost, uint64_t now_us, uint64_t wall_ms);
-static void look_after_shards(struct host *host, uint64_t now_us, uint64_t wall_ms);
-static void show_numbers(struct host *host);
-static void check_stop(struct shardhost *shardhost, uint64_t now_us);
-static void show_health(struct shardhost *shardhost);
+static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms);
+static void update_size_metrics(struct host *host);
+static void check_shutdown_timeout(struct shardhost *shardhost, uint64_t now_us);
+static void update_health(struct shardhost *shardhost);
 static bool has_failed(const struct shardhost *shardhost);
 static uint64_t next_tick_us(const struct shardhost *shardhost);
 static void open_engine(struct host *host);
@@ -157,7 +186,7 @@ static uint64_t role_tick(void *ctx)
         replica_repair_tick(host);
     }
     run_snapshots(host);
-    next_us = nk_min_u64(next_us, advance(host));
+    next_us = nk_min_u64(next_us, advance_replicas(host));
     next_us = nk_min_u64(next_us, membership_tick(host));
     destroy_tick(host);
     log_gc_flush(host);
@@ -165,15 +194,16 @@ static uint64_t role_tick(void *ctx)
     compaction_begin(host);
     scrub_tick(host);
     replication_flush(host);
-    check_stop(shardhost, now_us);
+    check_shutdown_timeout(shardhost, now_us);
     next_us =
         nk_min_u64(next_us, replies_flush(host->replies, now_us, peers_next_tick_us(host->peers)));
-    show_health(shardhost);
+    update_health(shardhost);
     next_us = nk_min_u64(next_us, nk_member_tick(host->member));
     return nk_min_u64(next_us, next_tick_us(shardhost));
 }
 
-/* A store without a cluster supports no peer, and bootstrap.c writes its identity. */
+/* Persists a lower support duration. A store without a cluster is skipped, because it supports no
+ * peers and bootstrap.c writes its identity. */
 static void shorten_support(struct host *host)
 {
     if (identity_has_cluster(&host->identity) &&
@@ -194,7 +224,7 @@ static void run_timers(struct host *host, uint64_t now_us)
         if (replica->may_lead || replication_may_campaign(host)) {
             replica_tick(replica);
         } else {
-            due->order = now_us + PUT_OFF_US;
+            due->order = now_us + CAMPAIGN_RETRY_US;
             nk_heap_push(&host->queues.timers, due);
         }
     }
@@ -215,24 +245,27 @@ static void run_snapshots(struct host *host)
     snapshot_receiver_flush(host);
 }
 
-/* Goes on with everything that the last group commit has finished, and begins the next one with
- * what that stages.  Returns when it must be called again at the latest. */
-static uint64_t advance(struct host *host)
+/* Processes the results of the last group commit, and starts the next one with the records that
+ * this stages. Returns the time at which it must be called again. */
+static uint64_t advance_replicas(struct host *host)
 {
     uint64_t next_us;
-    (void)tell_durable(host);
+    (void)notify_durable_replicas(host);
     do {
         apply_run(host);
         next_us = registry_leader_tick(host);
         dispatch_resume(host);
         (void)write_resume(host);
         group_commit_begin(host->commit);
-    } while (tell_durable(host) || write_resume(host)); /* the next group commit is empty again */
+
+        /* Starting a group commit frees capacity for deferred writes. */
+    } while (notify_durable_replicas(host) || write_resume(host));
     return next_us;
 }
 
-/* Tells the shards what has become durable: they commit, apply and answer.  False: nothing has. */
-static bool tell_durable(struct host *host)
+/* Notifies the replicas whose records have become durable. Returns whether any replica was
+ * notified. */
+static bool notify_durable_replicas(struct host *host)
 {
     uint32_t shard;
     uint64_t persist_id;
@@ -244,8 +277,8 @@ static bool tell_durable(struct host *host)
     return told;
 }
 
-/* Flushes and compactions write their output before the log segments and tables that it replaces
- * are removed. */
+/* Estimates the effect of pending flushes and compactions on free space. They write their output
+ * before the log segments and tables that it replaces are deleted. */
 static void estimate_space(struct host *host)
 {
     struct lsm_space space = lsm_engine_space(host->engine);
@@ -272,7 +305,7 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
     log_gc_check(host, now_us);
     if (shards_due(shardhost, now_us, wall_ms)) {
-        look_after_shards(host, now_us, wall_ms);
+        run_shard_housekeeping(host, now_us, wall_ms);
         clock_anchors_save(host);
         destroy_probe_leaders(host);
     }
@@ -286,8 +319,9 @@ static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
     nk_gauge_set(&host->metrics.retained_bytes, (int64_t)host->totals.retained_bytes);
 }
 
-/* Thousands of shards cost a percent of a core each second, so they wait while nothing happens to
- * them.  A wall clock that was set is an event, too: replica_keep_time. */
+/* Returns whether per-shard housekeeping is due. It is skipped while the host is idle, because
+ * scanning thousands of shards every second costs one percent of a core. A change of the wall clock
+ * also triggers it, for replica_keep_time. */
 static bool shards_due(struct shardhost *shardhost, uint64_t now_us, uint64_t wall_ms)
 {
     struct host *host = &shardhost->host;
@@ -304,7 +338,7 @@ static bool shards_due(struct shardhost *shardhost, uint64_t now_us, uint64_t wa
     return true;
 }
 
-static void look_after_shards(struct host *host, uint64_t now_us, uint64_t wall_ms)
+static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
 {
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
@@ -314,10 +348,10 @@ static void look_after_shards(struct host *host, uint64_t now_us, uint64_t wall_
         }
     }
     compaction_retry(host);
-    show_numbers(host);
+    update_size_metrics(host);
 }
 
-static void show_numbers(struct host *host)
+static void update_size_metrics(struct host *host)
 {
     uint64_t keys = 0;
     uint64_t data_bytes = 0;
@@ -328,7 +362,9 @@ static void show_numbers(struct host *host)
             struct lsm_shape shape;
             lsm_get_shape(replica->db, &shape);
             uint64_t session_records = kv_session_record_count(replica->kv);
-            if (replica->shard_id < host->total_shards) { /* not the system shard */
+
+            /* The keys of the system shard are not counted. */
+            if (replica->shard_id < host->total_shards) {
                 keys += shape.key_count - nk_min_u64(shape.key_count, session_records);
             }
             data_bytes += shape.table_bytes + shape.memtable_bytes;
@@ -339,9 +375,9 @@ static void show_numbers(struct host *host)
     nk_gauge_set(&host->metrics.data_bytes, (int64_t)data_bytes);
 }
 
-/* An ordered stop waits for the disk, but not for one that takes nothing.  Without the log the
- * process fails; what a read or a flush does not finish is not lost. */
-static void check_stop(struct shardhost *shardhost, uint64_t now_us)
+/* Enforces the shutdown timeout. An unwritten log is a fatal error, whereas unfinished reads and
+ * flushes can be abandoned without losing data. */
+static void check_shutdown_timeout(struct shardhost *shardhost, uint64_t now_us)
 {
     struct host *host = &shardhost->host;
     if (!host->stopping) {
@@ -370,7 +406,7 @@ static void check_stop(struct shardhost *shardhost, uint64_t now_us)
     }
 }
 
-static void show_health(struct shardhost *shardhost)
+static void update_health(struct shardhost *shardhost)
 {
     struct host *host = &shardhost->host;
     struct nk_health *health = host->context->health;
@@ -381,7 +417,8 @@ static void show_health(struct shardhost *shardhost)
         nk_health_set(health, NK_UNHEALTHY, "failed");
     } else if (fencing_is_fenced(host)) {
         nk_health_set(health, NK_DEGRADED, "store-fenced");
-    } else if (host->totals.quarantined_count > 0) { /* first: it does not end by itself */
+    } else if (host->totals.quarantined_count > 0) {
+        /* Quarantine takes precedence over disk conditions, because it does not clear by itself. */
         nk_health_set(health, NK_DEGRADED, "shard-quarantined");
     } else if (disk_stalled(&host->disk)) {
         nk_health_set(health, NK_DEGRADED, "disk-stalled");
@@ -417,7 +454,9 @@ static uint64_t next_tick_us(const struct shardhost *shardhost)
     if (!nk_list_empty(&host->queues.snapshots) || destroy_in_progress(host)) {
         next_us = nk_min_u64(next_us, host_now_us(host) + SNAPSHOTS_US);
     }
-    if (!host->stopping) { /* else no work of the trees is begun */
+
+    /* No flushes or compactions are started during shutdown. */
+    if (!host->stopping) {
         next_us = nk_min_u64(next_us, lsm_engine_next_us(host->engine));
     } else if (host_now_us(host) < shardhost->busy_us + LATE_US) {
         next_us = nk_min_u64(next_us, shardhost->busy_us + LATE_US);
@@ -430,7 +469,7 @@ static uint64_t next_tick_us(const struct shardhost *shardhost)
     return next_us;
 }
 
-/* ---- Other calls of the driver ---- */
+/* ---- Role callbacks ---- */
 
 static void role_receive(void *ctx, nk_peer from, struct nk_bytes frame)
 {
@@ -583,7 +622,9 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
         err = bootstrap_open_system_shard(host, reason);
     }
     *out_role = shardhost;
-    if (err == NK_NOT_FOUND || err == NK_CORRUPT) { /* log or identity */
+
+    /* The log or the identity is missing or corrupt. */
+    if (err == NK_NOT_FOUND || err == NK_CORRUPT) {
         peer_addresses_load(host);
         bool replaced = store_reset_set_aside(host, reason);
         err = err == NK_NOT_FOUND && !replaced ? NK_INVALID : NK_CORRUPT;
@@ -597,7 +638,8 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     return err;
 }
 
-/* Everything else must find a file descriptor.  0: the engine decides. */
+/* Returns the limit on open tables, which leaves enough descriptors for everything else. A result
+ * of 0 selects the engine's default. */
 static size_t tables_open_max(const struct nk_env *env)
 {
     uint64_t files = env->open_files_max;
@@ -607,7 +649,7 @@ static size_t tables_open_max(const struct nk_env *env)
     return files > 0 ? nk_max_size(most, TABLES_OPEN_MIN) : 0;
 }
 
-/* A size of the configuration; on a small disk less, so that it has room for `count` of them. */
+/* Returns `wanted`, reduced if necessary so that `count` files of that size fit on the disk. */
 static uint64_t bound_by_disk(const struct host *host, uint64_t wanted, uint64_t count)
 {
     uint64_t free_bytes;
@@ -672,8 +714,9 @@ static void role_stop(void *ctx)
     replication_stop(&shardhost->host);
 }
 
-/* Gateways go on asking this host until they have heard who leads instead.  It answers them for a
- * moment: else gateways would not know whether the writes that it has not read were applied. */
+/* Returns whether the graceful shutdown is complete. The host keeps responding briefly after its
+ * leaders have been transferred, because gateways send it requests until they learn the new
+ * leaders. Without a response, the outcome of those writes would be unknown. */
 static bool role_stopped(void *ctx)
 {
     const struct shardhost *shardhost = ctx;

@@ -1,36 +1,49 @@
 #pragma once
 
-/* The shardhost role: the replicas of this node. */
+/* The shardhost role, which hosts the replicas of a node. */
 
 #include "common/service/service.h"
 
 extern const struct nk_role_ops shardhost_role_ops;
 
-/* ---- For tests, which compare the replicas of several processes ---- */
+/* ---- Inspection, for tests that compare replicas across processes ---- */
 
 #define SHARDHOST_MEMBERS_MAX 16
 
 struct shardhost_replica {
-    uint64_t store; /* of this process */
+    /* The store ID of this process. */
+    uint64_t store;
     bool leads;
     bool lease_valid;
     uint64_t term;
-    uint64_t last; /* entry of its log */
+
+    /* The index of the last log entry. */
+    uint64_t last;
     uint64_t applied;
-    bool awaits_clock;     /* gets of expired keys wait for a CLOCK command */
-    uint64_t move_wait_us; /* so long a leader still keeps the copy of a move for its caller */
-    uint64_t digest_first; /* two that have applied as much and began at the same entry ... */
-    uint64_t digest;       /* ... have the same digest */
-    uint64_t stores[SHARDHOST_MEMBERS_MAX]; /* of all members of the group, as far as it knows */
+
+    /* Whether gets of expired keys are waiting for a CLOCK command. */
+    bool awaits_clock;
+
+    /* How much longer the leader keeps an incomplete move alive without a new request. */
+    uint64_t move_wait_us;
+
+    /* Two replicas with the same `applied` and `digest_first` must have the same `digest`. */
+    uint64_t digest_first;
+    uint64_t digest;
+
+    /* The stores of all group members known to this replica. */
+    uint64_t stores[SHARDHOST_MEMBERS_MAX];
     size_t store_count;
-    size_t voter_count; /* among them */
+
+    /* The number of voters among those members. */
+    size_t voter_count;
     uint64_t commit;
 
     /* The last configuration in the log. It is valid until the role runs again. */
     const struct raft_configuration *configuration;
 };
 
-/* False: no replica of the shard runs here. */
+/* Fills in *out_replica. Returns false if this host has no running replica of the shard. */
 bool shardhost_inspect(const void *role, uint32_t shard, struct shardhost_replica *out_replica);
 
 /* The identity of a shardhost. The pointers are valid until the role runs again. */
@@ -46,7 +59,7 @@ struct shardhost_store {
 
 void shardhost_inspect_store(const void *role, struct shardhost_store *out_store);
 
-/* Its part in the group, for people; nothing if there is no replica. */
+/* Appends a human-readable description of the replica's Raft state, if the replica exists. */
 void shardhost_describe(const void *role, uint32_t shard, struct nk_text *out);
 
 /* Whether other nodes have copies of this store's data, judged without its metadata. */

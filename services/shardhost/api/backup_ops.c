@@ -1,8 +1,8 @@
-/* A checkpoint for a backup is a reference to the tables of a moment.  It is in memory only: after
- * a restart the admin process takes another one.
+/* A backup checkpoint pins the current tables of a replica. It exists only in memory, so the admin
+ * process must take a new checkpoint after a restart.
  *
- * Nothing waits here.  A request whose entries are not in tables yet begins the flush and gets
- * NK_WOULD_BLOCK; the admin process repeats it. */
+ * The handlers never wait. If the requested entries are not in tables yet, the handler starts a
+ * flush and returns NK_WOULD_BLOCK, and the admin process retries. */
 
 #include "services/shardhost/api/backup_ops.h"
 
@@ -15,10 +15,10 @@
 #include "services/shardhost/replica/table_read.h"
 #include "services/shardhost/membership/cluster_version.h"
 
-#define SILENCE_US       (30 * NK_US_PER_SEC)
-#define PIECE_BYTES_MAX  ((size_t)NK_MIB)
-#define RESTORES_SINCE   "0.4.0"
-#define NEARLY_FULL_TEXT "its disk is nearly full, and a checkpoint would keep old tables there"
+#define CHECKPOINT_IDLE_US (30 * NK_US_PER_SEC)
+#define CHUNK_BYTES_MAX    ((size_t)NK_MIB)
+#define RESTORES_SINCE     "0.4.0"
+#define NEARLY_FULL_TEXT   "its disk is nearly full, and a checkpoint would keep old tables there"
 
 struct backup_ops {
     /* The checkpoints that are pinned for backups. */
@@ -26,14 +26,19 @@ struct backup_ops {
 };
 
 struct held {
-    struct nk_list link; /* host->held */
+    /* The node in the host's list of backup checkpoints. */
+    struct nk_list link;
     struct replica *replica;
     uint64_t operation;
     uint64_t id;
     uint64_t heard_us;
     struct lsm_checkpoint *tables;
-    size_t reads; /* pieces under way */
-    bool dropped; /* it ends when there are none */
+
+    /* The number of chunk reads in progress. */
+    size_t reads;
+
+    /* Set if the checkpoint must be released when those reads finish. */
+    bool dropped;
 };
 
 struct piece {
@@ -41,20 +46,22 @@ struct piece {
     struct held *held;
     struct caller caller;
     uint64_t received_us;
-    Norikv__Internal__V1__PieceRequest request; /* its file is the next field */
+
+    /* request.file points to `file`. */
+    Norikv__Internal__V1__PieceRequest request;
     char file[32];
     struct nk_buf data;
     enum nk_err err;
 };
 
-static ProtobufCMessage *unpack(struct host *host, const ProtobufCMessageDescriptor *type,
-                                struct nk_bytes bytes)
+static ProtobufCMessage *unpack_request(struct host *host, const ProtobufCMessageDescriptor *type,
+                                        struct nk_bytes bytes)
 {
     nk_arena_reset(&host->decode);
     return nk_unpack(type, bytes, &host->decode);
 }
 
-/* ---- Read points and restores: at the leader ---- */
+/* ---- Read indexes and restores, on the leader ---- */
 
 static void reply_read_point(const struct request *request, bool has_keys)
 {
@@ -97,7 +104,9 @@ static void find_keys_done(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     struct replica *replica = read->replica;
-    if (nk_err_is_fault(read->err)) { /* answers the request as well */
+
+    /* Quarantining the replica also fails the request. */
+    if (nk_err_is_fault(read->err)) {
         replica_quarantine(replica, read->err, "reading", lsm_last_fault(replica->db));
     }
     const struct request *request = table_read_request(read);
@@ -113,7 +122,7 @@ void backup_ops_answer_read_point(const struct request *request)
 {
     struct host *host = request->replica->host;
     const Norikv__Internal__V1__ReadPointRequest *asked =
-        (const Norikv__Internal__V1__ReadPointRequest *)unpack(
+        (const Norikv__Internal__V1__ReadPointRequest *)unpack_request(
             host, &norikv__internal__v1__read_point_request__descriptor, request->bytes);
     if (asked == NULL || !asked->find_keys || !replica_is_written(request->replica)) {
         reply_read_point(request, false);
@@ -128,7 +137,7 @@ bool backup_ops_admit_restore(const struct request *request)
     struct replica *replica = request->replica;
     struct host *host = replica->host;
     const Norikv__Internal__V1__RestoreCommand *command =
-        (const Norikv__Internal__V1__RestoreCommand *)unpack(
+        (const Norikv__Internal__V1__RestoreCommand *)unpack_request(
             host, &norikv__internal__v1__restore_command__descriptor, request->bytes);
     if (command == NULL || replica->shard_id == host->total_shards ||
         command->term_min > UINT32_MAX) {
@@ -162,7 +171,7 @@ bool backup_ops_refuse_clients(const struct host *host)
             return true;
         }
     }
-    /* A restore uses all shards. */
+    /* A restore writes to every shard, so checking one shard is enough. */
     return host->config->backup.await_restore &&
            nk_cluster_shard(nk_member_cluster(host->member), 0) == NULL;
 }
@@ -189,8 +198,8 @@ void backup_ops_report_latencies(struct host *host, struct caller caller)
 
 /* ---- Flushes and compactions ---- */
 
-/* NK_OK: the tables have all entries up to `index`. */
-static enum nk_err flush(struct replica *replica, uint64_t index)
+/* Returns NK_OK if the tables contain all entries up to `index`, and requests a flush otherwise. */
+static enum nk_err ensure_flushed(struct replica *replica, uint64_t index)
 {
     if (lsm_durable(replica->db).index >= index) {
         return NK_OK;
@@ -199,7 +208,8 @@ static enum nk_err flush(struct replica *replica, uint64_t index)
     struct nk_bytes state;
     lsm_applied(replica->db, &applied, &state);
     if (applied.index >= index && !replica_is_written(replica)) {
-        return NK_OK; /* There is nothing to flush, and a flush would create the directory. */
+        /* There is nothing to flush, and a flush would create the directory. */
+        return NK_OK;
     }
     if (applied.index >= index && !lsm_flush_pending(replica->db)) {
         lsm_request_flush(replica->db);
@@ -207,10 +217,10 @@ static enum nk_err flush(struct replica *replica, uint64_t index)
     return replica->tree_full ? NK_NO_SPACE : NK_WOULD_BLOCK;
 }
 
-static enum nk_err compact(struct replica *replica,
-                           const Norikv__Internal__V1__TreeRequest *request)
+static enum nk_err ensure_compacted(struct replica *replica,
+                                    const Norikv__Internal__V1__TreeRequest *request)
 {
-    enum nk_err err = flush(replica, request->index);
+    enum nk_err err = ensure_flushed(replica, request->index);
     if (err == NK_OK && replica_is_written(replica) &&
         replica->compacted_for != request->operation) {
         replica->compacted_for = request->operation;
@@ -224,7 +234,7 @@ static enum nk_err compact(struct replica *replica,
 
 /* ---- Checkpoints ---- */
 
-static void drop(struct held *held)
+static void release_checkpoint(struct held *held)
 {
     held->dropped = true;
     if (held->reads == 0) {
@@ -235,15 +245,16 @@ static void drop(struct held *held)
     }
 }
 
-/* Held tables that a compaction has replaced count as space that is about to be free, so
- * `nearly_full` alone would come too late. */
+/* Returns whether the disk is too full to hold checkpoints. `nearly_full` alone would trigger too
+ * late, because it counts compacted tables as free even while a checkpoint pins them. */
 static bool lacks_space(const struct host *host)
 {
     const struct disk *disk = &host->disk;
     return disk->nearly_full || disk->free_bytes < 2 * disk->reserve_bytes;
 }
 
-static enum nk_err take(struct replica *replica, const Norikv__Internal__V1__TreeRequest *request)
+static enum nk_err take_checkpoint(struct replica *replica,
+                                   const Norikv__Internal__V1__TreeRequest *request)
 {
     struct host *host = replica->host;
     if (lacks_space(host)) {
@@ -258,9 +269,10 @@ static enum nk_err take(struct replica *replica, const Norikv__Internal__V1__Tre
             applied.index >= request->index) {
             return NK_OK;
         }
-        drop(held);
+        release_checkpoint(held);
     }
-    enum nk_err err = NK_BUG_INJECTED(backup_before_flush) ? NK_OK : flush(replica, request->index);
+    enum nk_err err =
+        NK_BUG_INJECTED(backup_before_flush) ? NK_OK : ensure_flushed(replica, request->index);
     if (err != NK_OK || replica->held != NULL) {
         return err != NK_OK ? err : NK_WOULD_BLOCK;
     }
@@ -313,7 +325,7 @@ static void reply_checkpoint(const struct held *held, struct caller caller)
     nk_arena_deinit(&listing.arena);
 }
 
-static void piece_run(struct nk_job *job)
+static void read_chunk_run(struct nk_job *job)
 {
     struct piece *piece = NK_CONTAINER_OF(job, struct piece, job);
     const struct lsm_checkpoint *tables = piece->held->tables;
@@ -324,7 +336,7 @@ static void piece_run(struct nk_job *job)
                                            piece->request.size, &piece->data, &size);
 }
 
-static void piece_done(struct nk_job *job)
+static void read_chunk_done(struct nk_job *job)
 {
     struct piece *piece = NK_CONTAINER_OF(job, struct piece, job);
     struct held *held = piece->held;
@@ -341,21 +353,22 @@ static void piece_done(struct nk_job *job)
                 piece->err == NK_OK ? NULL : "a table cannot be read",
                 piece->err == NK_OK ? &message.base : NULL);
     if (held->dropped) {
-        drop(held);
+        release_checkpoint(held);
     }
     nk_buf_deinit(&piece->data);
     nk_free(piece);
 }
 
-/* NK_OK: a worker reads, and the answer follows. */
-static enum nk_err read_piece(struct replica *replica, struct caller caller, struct nk_bytes bytes)
+/* Submits a chunk read to a worker. On NK_OK, the response is sent when the read completes. */
+static enum nk_err start_chunk_read(struct replica *replica, struct caller caller,
+                                    struct nk_bytes bytes)
 {
     struct host *host = replica->host;
     const Norikv__Internal__V1__PieceRequest *request =
-        (const Norikv__Internal__V1__PieceRequest *)unpack(
+        (const Norikv__Internal__V1__PieceRequest *)unpack_request(
             host, &norikv__internal__v1__piece_request__descriptor, bytes);
     struct piece *piece;
-    if (request == NULL || request->size > PIECE_BYTES_MAX ||
+    if (request == NULL || request->size > CHUNK_BYTES_MAX ||
         strlen(request->file) >= sizeof piece->file) {
         return NK_INVALID;
     }
@@ -364,7 +377,7 @@ static enum nk_err read_piece(struct replica *replica, struct caller caller, str
         return lacks_space(host) ? NK_NO_SPACE : NK_NOT_FOUND;
     }
     piece = nk_alloc_zero(1, sizeof *piece);
-    piece->job = (struct nk_job){.run = piece_run, .done = piece_done};
+    piece->job = (struct nk_job){.run = read_chunk_run, .done = read_chunk_done};
     piece->held = held;
     piece->caller = caller;
     piece->received_us = host_now_us(host);
@@ -380,7 +393,7 @@ static enum nk_err read_piece(struct replica *replica, struct caller caller, str
     return NK_OK;
 }
 
-static void keep_or_drop_all(struct host *host, uint64_t operation, bool keep)
+static void renew_or_release_checkpoints(struct host *host, uint64_t operation, bool keep)
 {
     for (struct nk_list *at = host->backup_ops->held.next; at != &host->backup_ops->held;) {
         struct held *held = NK_CONTAINER_OF(at, struct held, link);
@@ -388,7 +401,7 @@ static void keep_or_drop_all(struct host *host, uint64_t operation, bool keep)
         if (held->operation == operation && keep) {
             held->heard_us = host_now_us(host);
         } else if (held->operation == operation) {
-            drop(held);
+            release_checkpoint(held);
         }
     }
 }
@@ -399,8 +412,8 @@ void backup_ops_tick(struct host *host)
         struct held *held = NK_CONTAINER_OF(at, struct held, link);
         at = at->next;
         if (lacks_space(host) || held->replica->state != REPLICA_RUNNING ||
-            host_now_us(host) - held->heard_us >= SILENCE_US) {
-            drop(held);
+            host_now_us(host) - held->heard_us >= CHECKPOINT_IDLE_US) {
+            release_checkpoint(held);
         }
     }
 }
@@ -408,7 +421,7 @@ void backup_ops_tick(struct host *host)
 void backup_ops_close(struct host *host)
 {
     while (!nk_list_empty(&host->backup_ops->held)) {
-        drop(NK_CONTAINER_OF(host->backup_ops->held.next, struct held, link));
+        release_checkpoint(NK_CONTAINER_OF(host->backup_ops->held.next, struct held, link));
     }
     nk_free(host->backup_ops);
     host->backup_ops = NULL;
@@ -416,7 +429,7 @@ void backup_ops_close(struct host *host)
 
 /* ---- Requests ---- */
 
-static const char *text_of(enum nk_err err)
+static const char *error_message(enum nk_err err)
 {
     switch (err) {
     case NK_NO_SPACE:
@@ -430,32 +443,33 @@ static const char *text_of(enum nk_err err)
     }
 }
 
-/* `shard` is NULL if there is no replica that runs. */
+/* `replica` is NULL if the shard has no running replica on this host. */
 static enum nk_err serve_tree(struct host *host, struct replica *replica,
                               Norikv__Internal__V1__ShardOp op, struct nk_bytes bytes)
 {
     const Norikv__Internal__V1__TreeRequest *request =
-        (const Norikv__Internal__V1__TreeRequest *)unpack(
+        (const Norikv__Internal__V1__TreeRequest *)unpack_request(
             host, &norikv__internal__v1__tree_request__descriptor, bytes);
     if (request == NULL) {
         return NK_INVALID;
     }
     switch (op) {
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_FLUSH:
-        return replica != NULL ? flush(replica, request->index) : NK_NOT_FOUND;
+        return replica != NULL ? ensure_flushed(replica, request->index) : NK_NOT_FOUND;
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_COMPACT:
-        return replica != NULL ? compact(replica, request) : NK_NOT_FOUND;
+        return replica != NULL ? ensure_compacted(replica, request) : NK_NOT_FOUND;
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TAKE_CHECKPOINT:
-        return replica != NULL ? take(replica, request) : NK_NOT_FOUND;
+        return replica != NULL ? take_checkpoint(replica, request) : NK_NOT_FOUND;
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DROP_CHECKPOINT:
         if (replica != NULL && replica->held != NULL &&
             replica->held->operation == request->operation) {
-            drop(replica->held);
+            release_checkpoint(replica->held);
         }
         return NK_OK;
     default:
-        keep_or_drop_all(host, request->operation,
-                         op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEEP_CHECKPOINTS);
+        renew_or_release_checkpoints(host, request->operation,
+                                     op ==
+                                         NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_KEEP_CHECKPOINTS);
         return NK_OK;
     }
 }
@@ -471,7 +485,7 @@ void backup_ops_serve(struct host *host, struct caller caller,
     }
     enum nk_err err;
     if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_READ_CHECKPOINT) {
-        err = replica != NULL ? read_piece(replica, caller, bytes) : NK_NOT_FOUND;
+        err = replica != NULL ? start_chunk_read(replica, caller, bytes) : NK_NOT_FOUND;
         if (err == NK_OK) {
             return;
         }
@@ -481,7 +495,7 @@ void backup_ops_serve(struct host *host, struct caller caller,
     if (err == NK_OK && request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TAKE_CHECKPOINT) {
         reply_checkpoint(replica->held, caller);
     } else {
-        replies_add(host->replies, caller, err, err != NK_OK ? text_of(err) : NULL, NULL);
+        replies_add(host->replies, caller, err, err != NK_OK ? error_message(err) : NULL, NULL);
     }
 }
 

@@ -1,32 +1,38 @@
 #pragma once
 
-/* What admin processes ask of replicas for backups, restores, flushes and compactions
- * (proto/norikv/internal/v1/backup.proto).  Loop thread. */
+/* Serves the requests that admin processes send for backups, restores, flushes and compactions
+ * (proto/norikv/internal/v1/backup.proto). All functions must be called on the event loop
+ * thread. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* Answers a request for the tables of a replica: SHARD_OP_FLUSH to SHARD_OP_DROP_CHECKPOINTS. */
+/* Handles a request that operates on the tables of a replica, from SHARD_OP_FLUSH to
+ * SHARD_OP_DROP_CHECKPOINTS. */
 void backup_ops_serve(struct host *host, struct caller caller,
                       const Norikv__Internal__V1__ShardRequest *request);
 
-/* Answers a SHARD_OP_READ_POINT whose read point has been applied. */
+/* Responds to a SHARD_OP_READ_POINT request whose read index has been applied. */
 void backup_ops_answer_read_point(const struct request *request);
 
-/* Whether the leader may propose a SHARD_OP_RESTORE now.  If not, it has been answered. */
+/* Returns whether the leader may propose a SHARD_OP_RESTORE now. If not, the response has already
+ * been sent. */
 bool backup_ops_admit_restore(const struct request *request);
 
-/* Records the latency of a request that has waited for a disk and has just been answered. Requests
- * that do not come from clients are ignored. */
+/* Records the latency of a request that waited for the disk and has just completed. Requests that
+ * do not come from clients are ignored. */
 void backup_ops_record_latency(const struct request *request);
 
 /* Responds to SHARD_OP_CLIENT_LATENCIES. */
 void backup_ops_report_latencies(struct host *host, struct caller caller);
 
-/* Once a second: drops checkpoints that are not wanted any more, or that the disk cannot afford. */
+/* Drops checkpoints that are no longer needed or that use too much disk space. Call it once per
+ * second. */
 void backup_ops_tick(struct host *host);
 
 void backup_ops_open(struct host *host);
-void backup_ops_close(struct host *host); /* no job is running */
 
-/* Whether a restore is under way or awaited, as far as this host knows. */
+/* Releases the module's state. No job may be running. */
+void backup_ops_close(struct host *host);
+
+/* Returns whether client requests must be rejected because a restore is pending or in progress. */
 bool backup_ops_refuse_clients(const struct host *host);

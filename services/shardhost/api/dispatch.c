@@ -1,4 +1,4 @@
-/* A write in ten files (/README.md): services/gateway/routing/links.c -> this file -> write.c. */
+/* Write path (see /README.md): services/gateway/routing/links.c -> this file -> write.c. */
 
 #include "services/shardhost/api/dispatch.h"
 
@@ -22,11 +22,11 @@
 #include "services/shardhost/api/write.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
 
-static void take(struct host *host, struct caller caller,
-                 const Norikv__Internal__V1__ShardRequest *request);
-static const char *other_leader(const struct host *host, uint32_t id);
-static bool has_others(const struct host *host, uint32_t id);
-static void serve(const struct request *request);
+static void dispatch_request(struct host *host, struct caller caller,
+                             const Norikv__Internal__V1__ShardRequest *request);
+static const char *gossiped_leader(const struct host *host, uint32_t id);
+static bool has_other_replicas(const struct host *host, uint32_t id);
+static void dispatch_to_replica(const struct request *request);
 static void await_leader(const struct request *request);
 
 /* Returns the batch that the fragment in `frame` completes, allocated in `arena`. Returns NULL if
@@ -74,8 +74,8 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
     if (type == NK_FRAME_SHARD_REPLIES && relay_forward_replies(host->relay, from, message)) {
         return;
     }
-    /* The requests stay decoded while they are carried out, and each get decodes its own inside: so
-     * the batch has an arena of its own. */
+    /* The batch needs its own arena, because it must stay valid while the handlers use the shared
+     * arena to decode individual requests. */
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 4 * NK_FRAME_BYTES_MAX);
     const Norikv__Internal__V1__ShardRequests *batch = NULL;
@@ -118,7 +118,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
             bool is_client = request->op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT &&
                              request->op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE &&
                              request->shard < host->total_shards;
-            take(host, (struct caller){from, request->id, is_client}, request);
+            dispatch_request(host, (struct caller){from, request->id, is_client}, request);
         }
     } else if (batch->n_requests > 0) {
         nk_bus_reject(bus, NK_BUS_STALE_INCARNATION, nk_bus_last_identity(bus));
@@ -129,7 +129,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
 /* Redirects the gateway if another node leads the shard. */
 static void reject_fenced(struct host *host, struct caller caller, uint32_t shard)
 {
-    const char *leader = other_leader(host, shard);
+    const char *leader = gossiped_leader(host, shard);
     if (leader[0] != '\0') {
         replies_not_leader(host->replies, caller, leader);
     } else {
@@ -137,8 +137,8 @@ static void reject_fenced(struct host *host, struct caller caller, uint32_t shar
     }
 }
 
-static void take(struct host *host, struct caller caller,
-                 const Norikv__Internal__V1__ShardRequest *request)
+static void dispatch_request(struct host *host, struct caller caller,
+                             const Norikv__Internal__V1__ShardRequest *request)
 {
     if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS) {
         health_report_serve(host, caller, nk_bytes_of(request->request.data, request->request.len));
@@ -148,7 +148,7 @@ static void take(struct host *host, struct caller caller,
         backup_ops_report_latencies(host, caller);
         return;
     }
-    if (host->stopping && !has_others(host, request->shard)) {
+    if (host->stopping && !has_other_replicas(host, request->shard)) {
         replies_add(host->replies, caller, NK_UNAVAILABLE, HOST_STOPPING_TEXT, NULL);
         return;
     }
@@ -181,7 +181,8 @@ static void take(struct host *host, struct caller caller,
         return;
     }
     if (request->timeout_ms == 0) {
-        return; /* too late already: the gateway answers by its own clock */
+        /* The request has already expired, and the gateway reports the timeout itself. */
+        return;
     }
     struct request taken = {
         .caller = caller,
@@ -191,35 +192,35 @@ static void take(struct host *host, struct caller caller,
         .bytes = nk_bytes_of(request->request.data, request->request.len),
     };
     const char *leader =
-        host->by_id[request->shard] == NULL ? other_leader(host, request->shard) : "";
+        host->by_id[request->shard] == NULL ? gossiped_leader(host, request->shard) : "";
     if (leader[0] == '\0') {
         initial_replicas_create(host, request->shard);
     }
     taken.replica = host->by_id[request->shard];
     if (taken.replica != NULL) {
-        serve(&taken);
+        dispatch_to_replica(&taken);
     } else {
         replies_not_leader(host->replies, caller, leader);
     }
 }
 
-/* The other node that leads the shard, as gossip says; "": none is known. */
-static const char *other_leader(const struct host *host, uint32_t id)
+/* Returns the shard's leader according to gossip, or "" if it is unknown or is this node. */
+static const char *gossiped_leader(const struct host *host, uint32_t id)
 {
     const struct nk_cluster_shard *told = nk_cluster_shard(nk_member_cluster(host->member), id);
     return told != NULL && strcmp(told->leader_node, host->config->node_id) != 0 ? told->leader_node
                                                                                  : "";
 }
 
-/* Whether other replicas of the shard can go on when this host stops. */
-static bool has_others(const struct host *host, uint32_t id)
+/* Returns whether the shard has other replicas that can take over when this host shuts down. */
+static bool has_other_replicas(const struct host *host, uint32_t id)
 {
     const struct replica *replica = id < host->shard_count ? host->by_id[id] : NULL;
     return replica != NULL && replica->state == REPLICA_RUNNING &&
            raft_current_configuration(replica->raft)->count > 1;
 }
 
-static void serve(const struct request *request)
+static void dispatch_to_replica(const struct request *request)
 {
     struct replica *replica = request->replica;
     struct host *host = replica->host;
@@ -239,13 +240,15 @@ static void serve(const struct request *request)
     }
 }
 
-/* The replica campaigns, or is about to. */
+/* Queues a request until the replica's current or imminent election has finished. */
 static void await_leader(const struct request *request)
 {
     struct replica *replica = request->replica;
     struct host *host = replica->host;
     const char *message;
-    enum nk_err err = group_commit_refusal(host->commit, &message); /* it needs the log for that */
+
+    /* An election requires a writable log. */
+    enum nk_err err = group_commit_refusal(host->commit, &message);
     if (err == NK_OK && replica_id_writer_lacks_space(replica)) {
         err = NK_NO_SPACE;
         message = disk_full_message(&host->disk);
@@ -264,7 +267,7 @@ void dispatch_resume(struct host *host)
     while ((pending = pending_first(&host->queues.ready)) != NULL) {
         pending_resume(pending);
         if (pending->request.deadline_us > host_now_us(host)) {
-            serve(&pending->request);
+            dispatch_to_replica(&pending->request);
         }
         pending_free(&host->pending, &pending);
     }

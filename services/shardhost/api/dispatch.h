@@ -1,11 +1,11 @@
 #pragma once
 
-/* Frames from gateways: batches of requests, each of which is answered exactly once, unless its
- * caller cancels it or its deadline passes first. */
+/* Decodes request batches from gateways and routes each request to its handler. Every request
+ * receives exactly one response, unless it is canceled or its deadline expires first. */
 
 #include "services/shardhost/replica/replica.h"
 
 void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame);
 
-/* Goes on with requests that waited and are in host->ready. */
+/* Resumes the requests in host->ready, which have finished waiting. */
 void dispatch_resume(struct host *host);

@@ -1,18 +1,19 @@
-/* A get needs a read point, then the value.
+/* A get first establishes a read index and then looks up the value.
  *
- * Read point (thesis 6.4).  "lease" reads at the commit index while the leader's lease is valid,
- * and otherwise like "linearizable", which always has the read point confirmed.  Any replica
- * answers "stale_ok" with what it has applied, and "bounded_staleness" if it knows that this is not
- * older than limits.max_staleness_ms; a leader takes it for "lease".
+ * The read index follows section 6.4 of the Raft thesis. A "linearizable" read always has it
+ * confirmed by a quorum. A "lease" read uses the commit index while the leader's lease is valid,
+ * and falls back to a linearizable read otherwise. Any replica serves "stale_ok" from its applied
+ * state. A follower serves "bounded_staleness" if its state is known to be no older than
+ * limits.max_staleness_ms, and a leader treats that mode as "lease".
  *
- * Value.  Memtables, filters and cached blocks are looked at on the loop; what is on disk only is
- * read by a worker.
+ * Memtables, filters and cached blocks are searched on the event loop thread. Blocks that are only
+ * on disk are read by a worker.
  *
- * Expiry.  Log time decides (kv.h).  The state machine is at the last stamp that it has applied.  A
- * get of a value that has expired since then waits for a CLOCK command that moves the state machine
- * on, and looks the key up again.  So no later reader can see the value, on any leader.  If the
- * leadership was lost after the read point, no CLOCK can be proposed, and the get has to ask the
- * next leader; only gets that may be stale are answered with the time of a follower. */
+ * Expiry is based on log time (kv.h), and the state machine's time is that of the last applied
+ * stamp. If a value has expired since then, the get waits for a CLOCK command to advance the state
+ * machine and repeats the lookup. This ensures that no later read sees the value, even on another
+ * leader. A replica that has lost leadership cannot propose the command and redirects the get. Only
+ * reads that may be stale use a follower's clock. */
 
 #include "services/shardhost/api/get.h"
 
@@ -34,12 +35,13 @@ enum read_mode {
 
 static bool is_fresh(const struct replica *replica);
 static bool may_be_stale(const struct request *get);
-static bool parse(const struct request *get, struct nk_bytes *out_key, enum read_mode *out_mode);
-static void look_up(const struct request *get, struct nk_bytes key);
-static void answer(const struct request *get, enum nk_err err, const struct kv_value *value,
-                   struct nk_bytes bytes);
+static bool parse_get(const struct request *get, struct nk_bytes *out_key,
+                      enum read_mode *out_mode);
+static void look_up_value(const struct request *get, struct nk_bytes key);
+static void complete_get(const struct request *get, enum nk_err err, const struct kv_value *value,
+                         struct nk_bytes bytes);
 
-static void refuse(const struct request *get, enum nk_err err, const char *message)
+static void reject_get(const struct request *get, enum nk_err err, const char *message)
 {
     replies_add(get->replica->host->replies, get->caller, err, message, NULL);
 }
@@ -49,16 +51,18 @@ void get_serve(const struct request *get)
     struct replica *replica = get->replica;
     struct nk_bytes key;
     enum read_mode mode;
-    if (!parse(get, &key, &mode)) {
-        refuse(get, NK_INVALID, "not a GetRequest that a gateway sends");
+    if (!parse_get(get, &key, &mode)) {
+        reject_get(get, NK_INVALID, "not a GetRequest that a gateway sends");
         return;
     }
     struct raft_status status;
     raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
-    bool is_new = status.applied == 0 && status.persisted == 0; /* it lacks all that there is */
+
+    /* A new replica has no data yet, so it cannot serve even stale reads. */
+    bool is_new = status.applied == 0 && status.persisted == 0;
     if (get->at_read_point || (mode == READ_LOCAL && !is_new) ||
         (mode == READ_BOUNDED && !replica->leads && is_fresh(replica))) {
-        look_up(get, key);
+        look_up_value(get, key);
         return;
     }
     if (mode == READ_CONFIRMED || !status.lease_valid) {
@@ -68,14 +72,14 @@ void get_serve(const struct request *get)
     } else if (status.applied < status.commit) {
         replica_await_applied(get, status.commit);
     } else {
-        look_up(get, key);
+        look_up_value(get, key);
     }
 }
 
-/* The log time for which a replica answers.  That of a follower is as old as what it has applied: a
- * key whose value was renewed in time must not be missing in between.  An entry that waits for its
- * commit may renew it, and was stamped after the last one that is applied. */
-static uint64_t answer_time_ms(const struct replica *replica, bool stale)
+/* Returns the log time against which expiry is checked. A follower uses the time of its applied
+ * state, so that a key whose TTL was renewed in time never appears to be missing. An unapplied
+ * entry may be such a renewal, and its stamp is later than the last applied stamp. */
+static uint64_t expiry_check_time_ms(const struct replica *replica, bool stale)
 {
     uint64_t now_ms = host_now_us(replica->host) / NK_US_PER_MS;
     uint64_t log_ms = replica_time_ms(replica);
@@ -89,7 +93,7 @@ static uint64_t answer_time_ms(const struct replica *replica, bool stale)
     return status.last > status.applied ? nk_min_u64(log_ms, kv_time(replica->kv).log_ms) : log_ms;
 }
 
-/* What this follower has applied is recent enough for "bounded_staleness". */
+/* Returns whether this follower's applied state is recent enough for "bounded_staleness". */
 static bool is_fresh(const struct replica *replica)
 {
     const struct host *host = replica->host;
@@ -98,18 +102,18 @@ static bool is_fresh(const struct replica *replica)
            host_now_us(host) / NK_US_PER_MS - fresh_ms <= host->config->limits.max_staleness_ms;
 }
 
-/* A follower may answer it from what it has applied. */
+/* Returns whether this replica is a follower that may serve the get from its applied state. */
 static bool may_be_stale(const struct request *get)
 {
     const struct replica *replica = get->replica;
     struct nk_bytes key;
     enum read_mode mode;
-    return !replica->leads && parse(get, &key, &mode) &&
+    return !replica->leads && parse_get(get, &key, &mode) &&
            (mode == READ_LOCAL || (mode == READ_BOUNDED && is_fresh(replica)));
 }
 
-/* The key is borrowed from host->decode. */
-static bool parse(const struct request *get, struct nk_bytes *out_key, enum read_mode *out_mode)
+/* Decodes the key and the read mode. The key is borrowed from host->decode. */
+static bool parse_get(const struct request *get, struct nk_bytes *out_key, enum read_mode *out_mode)
 {
     static const struct {
         const char *name;
@@ -126,7 +130,8 @@ static bool parse(const struct request *get, struct nk_bytes *out_key, enum read
     *out_key = nk_bytes_of(NULL, 0);
     *out_mode = READ_LEASE;
     if (get->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET) {
-        return true; /* it has no key */
+        /* Only gets have a key. */
+        return true;
     }
     struct nk_arena *arena = &get->replica->host->decode;
     nk_arena_reset(arena);
@@ -145,7 +150,7 @@ static bool parse(const struct request *get, struct nk_bytes *out_key, enum read
     return false;
 }
 
-/* ---- The value ---- */
+/* ---- Value lookup ---- */
 
 static void read_run(struct nk_job *job)
 {
@@ -159,13 +164,13 @@ static void read_done(struct nk_job *job)
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     const struct request *get = table_read_request(read);
     if (get != NULL) {
-        answer(get, read->err, &read->found, nk_buf_bytes(&read->value));
+        complete_get(get, read->err, &read->found, nk_buf_bytes(&read->value));
         backup_ops_record_latency(get);
     }
     table_read_end(read);
 }
 
-static void look_up(const struct request *get, struct nk_bytes key)
+static void look_up_value(const struct request *get, struct nk_bytes key)
 {
     struct replica *replica = get->replica;
     struct host *host = replica->host;
@@ -179,21 +184,21 @@ static void look_up(const struct request *get, struct nk_bytes key)
     }
     const char *closed = replica_closed_for_restore(replica);
     if (closed != NULL && !NK_BUG_INJECTED(restoring_shard_serves)) {
-        refuse(get, NK_RESTORING, closed);
+        reject_get(get, NK_RESTORING, closed);
         return;
     }
     struct kv_value value;
     enum nk_err err = kv_get(replica->kv, key, LSM_MEMORY, &value, &host->value);
     if (err != NK_WOULD_BLOCK) {
-        answer(get, err, &value, nk_buf_bytes(&host->value));
+        complete_get(get, err, &value, nk_buf_bytes(&host->value));
     } else if (table_read_begin(get, key, read_run, read_done) != NK_OK) {
-        refuse(get, NK_BUSY, "OVERLOADED: too many reads wait for the disk");
+        reject_get(get, NK_BUSY, "OVERLOADED: too many reads wait for the disk");
     }
 }
 
-/* `ttl_ms`: how long the value still lives; 0: for ever. */
-static void answer_value(const struct request *get, const struct kv_value *value,
-                         struct nk_bytes bytes, uint64_t ttl_ms)
+/* `ttl_ms` is the remaining lifetime of the value, or 0 if the value does not expire. */
+static void respond_with_value(const struct request *get, const struct kv_value *value,
+                               struct nk_bytes bytes, uint64_t ttl_ms)
 {
     Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
     version.term = value->version.term;
@@ -215,45 +220,49 @@ static void answer_value(const struct request *get, const struct kv_value *value
     replies_add(get->replica->host->replies, get->caller, NK_OK, NULL, &response.base);
 }
 
-static void answer_missing(const struct request *get)
+static void respond_not_found(const struct request *get)
 {
     Norikv__V1__GetResponse response = NORIKV__V1__GET_RESPONSE__INIT;
     replies_add(get->replica->host->replies, get->caller, NK_OK, NULL, &response.base);
 }
 
-/* The value has been looked up: answers, or waits until log time has passed its expiry. */
-static void answer(const struct request *get, enum nk_err err, const struct kv_value *value,
-                   struct nk_bytes bytes)
+/* Completes a get after the lookup. If the value has expired, the response may have to wait for a
+ * CLOCK command. */
+static void complete_get(const struct request *get, enum nk_err err, const struct kv_value *value,
+                         struct nk_bytes bytes)
 {
     struct replica *replica = get->replica;
     if (err == NK_NOT_FOUND) {
-        answer_missing(get);
+        respond_not_found(get);
         return;
     }
     if (err == NK_BUSY) {
-        refuse(get, err, HOST_SHORTAGE_TEXT);
+        reject_get(get, err, HOST_SHORTAGE_TEXT);
         disk_note_shortage(&replica->host->disk, "a read");
         return;
     }
     if (err != NK_OK) {
         struct caller caller = get->caller;
         replica_quarantine(replica, err, "reading", lsm_last_fault(replica->db));
-        replica_refuse_damaged(replica, caller); /* another replica may have the value */
+
+        /* Redirect the client if possible, because another replica may have the value. */
+        replica_refuse_damaged(replica, caller);
         return;
     }
     if (value->expire_at_ms == 0) {
-        answer_value(get, value, bytes, 0);
+        respond_with_value(get, value, bytes, 0);
         return;
     }
     bool stale = may_be_stale(get);
     uint64_t now_ms = NK_BUG_INJECTED(ttl_by_reader_clock) ? nk_wall_ms(&replica->host->env->clock)
-                                                           : answer_time_ms(replica, stale);
+                                                           : expiry_check_time_ms(replica, stale);
     if (value->expire_at_ms > now_ms) {
-        answer_value(get, value, bytes, value->expire_at_ms - now_ms);
+        respond_with_value(get, value, bytes, value->expire_at_ms - now_ms);
         return;
     }
     if (NK_BUG_INJECTED(ttl_by_reader_clock) || stale) {
-        answer_missing(get); /* a follower's answer may be older or newer than others */
+        /* A stale read does not have to be consistent with other reads. */
+        respond_not_found(get);
         return;
     }
     if (!replica->leads) {
@@ -263,6 +272,6 @@ static void answer(const struct request *get, enum nk_err err, const struct kv_v
     const char *message;
     err = replica_await_clock(get, &message);
     if (err != NK_OK) {
-        refuse(get, err, message);
+        reject_get(get, err, message);
     }
 }

@@ -1,8 +1,8 @@
 #pragma once
 
-/* Gets, and probes of whether a shard answers. */
+/* Serves gets, and the probes that check whether a shard is available. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* Carries out a get or a probe on a shard that leads, and answers it now or later. */
+/* Executes a get or a probe. The response may be sent after the function returns. */
 void get_serve(const struct request *get);

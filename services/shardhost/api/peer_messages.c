@@ -1,14 +1,15 @@
-/* How an entry reaches the other replicas:
+/* An entry is replicated as follows:
  *
- *     leader     propose, stage -> replication_flush: append          -> durable here and on one
- *     follower     peer_messages_receive -> stage -> group commit -> reply   more: committed
+ *     leader     propose -> stage -> replication_flush sends the append ... -> commit
+ *     follower   peer_messages_receive -> stage -> group commit -> response
  *
- * An append leaves at the end of the turn that proposed its entries, while the own disk writes
- * them.  A follower replies when its group commit has ended; raft makes the reply then.
+ * The append is sent at the end of the event loop iteration that proposed the entry, in parallel
+ * with the leader's own disk write. Raft generates the follower's response when its group commit
+ * completes.
  *
- * Events about a peer concern all shards that have a replica there.  They are rare, so they simply
- * go to every shard: a step of a shard that they do not concern takes less than a microsecond.
- * Heartbeats come and leave all the time, and have lists of their own. */
+ * Liveness events are broadcast to all shards, because they are rare and an irrelevant Raft step
+ * takes less than a microsecond. Heartbeats are frequent, so the shards that need them are tracked
+ * in lists. */
 
 #include "services/shardhost/api/peer_messages.h"
 
@@ -26,16 +27,19 @@
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/cluster/replica_repair.h"
 
-#define ID_LIMIT     ((raft_id)1 << 60)  /* above it room for new ones could run out */
-#define LOG_MS_LIMIT ((uint64_t)1 << 60) /* no clock gets there */
+/* Higher replica IDs are rejected, so that the ID space cannot be exhausted. */
+#define ID_LIMIT     ((raft_id)1 << 60)
 
-static void carry_out(struct host *host);
-static void take_message(struct host *host, const struct peers_event *event);
-static void step_all(struct host *host, enum raft_event_type type, uint64_t store);
-static void step_listed(struct host *host, uint64_t store);
-static void tell_followers(struct nk_list *list, uint64_t store);
-static void send_due(struct replica *replica, uint64_t store, size_t room);
-static void free_entries(struct host *host);
+/* No valid clock reaches this log time. */
+#define LOG_MS_LIMIT ((uint64_t)1 << 60)
+
+static void process_peer_events(struct host *host);
+static void receive_raft_message(struct host *host, const struct peers_event *event);
+static void step_all_replicas(struct host *host, enum raft_event_type type, uint64_t store);
+static void step_unconfirmed_leaders(struct host *host, uint64_t store);
+static void send_commit_indexes(struct nk_list *list, uint64_t store);
+static void send_appends(struct replica *replica, uint64_t store, size_t room);
+static void trim_entry_cache(struct host *host);
 
 void peer_messages_receive(struct host *host, nk_peer from, struct nk_bytes content)
 {
@@ -43,7 +47,7 @@ void peer_messages_receive(struct host *host, nk_peer from, struct nk_bytes cont
     if (!peers_receive(host->peers, from, content)) {
         nk_counter_add(&host->metrics.dropped_frames, 1);
     }
-    carry_out(host);
+    process_peer_events(host);
 }
 
 static void receive_membership_message(struct host *host, uint64_t store,
@@ -74,13 +78,13 @@ static void receive_membership_message(struct host *host, uint64_t store,
     nk_counter_add(&host->metrics.dropped_frames, !valid);
 }
 
-static void carry_out(struct host *host)
+static void process_peer_events(struct host *host)
 {
     struct peers_event event;
     while (peers_next(host->peers, &event)) {
         switch (event.type) {
         case PEERS_MESSAGE:
-            take_message(host, &event);
+            receive_raft_message(host, &event);
             break;
         case PEERS_MEMBERSHIP_MESSAGE:
             receive_membership_message(host, event.store, event.membership);
@@ -88,21 +92,21 @@ static void carry_out(struct host *host)
         case PEERS_STREAM_BEGAN:
             nk_counter_add(&host->metrics.peer_losses, 1);
             replica_repair_wake(host);
-            step_all(host, RAFT_EVENT_STREAM_BEGAN, event.store);
+            step_all_replicas(host, RAFT_EVENT_STREAM_BEGAN, event.store);
             break;
         case PEERS_SUPPORT_GIVEN_ENDED:
             log_gc_update_retention(host, host_now_us(host));
-            step_all(host, RAFT_EVENT_SUPPORT_GIVEN_ENDED, event.store);
+            step_all_replicas(host, RAFT_EVENT_SUPPORT_GIVEN_ENDED, event.store);
             break;
         case PEERS_SUPPORT_RECEIVED_ENDED:
-            step_all(host, RAFT_EVENT_SUPPORT_RECEIVED, event.store);
+            step_all_replicas(host, RAFT_EVENT_SUPPORT_RECEIVED, event.store);
             break;
         case PEERS_HEARTBEAT_ANSWERED:
-            step_listed(host, event.store);
+            step_unconfirmed_leaders(host, event.store);
             break;
         case PEERS_HEARTBEAT_LEAVES:
-            tell_followers(&host->queues.sending, event.store);
-            tell_followers(&host->queues.heartbeat, event.store);
+            send_commit_indexes(&host->queues.sending, event.store);
+            send_commit_indexes(&host->queues.heartbeat, event.store);
             break;
         }
     }
@@ -110,9 +114,9 @@ static void carry_out(struct host *host)
 
 /* ---- Messages ---- */
 
-/* Whether the message creates its replica: a candidate or a leader counts on one with an id that is
- * new here. */
-static bool creates(const struct host *host, const struct peers_event *event)
+/* Returns whether the message should create a replica. That is the case if a candidate or leader
+ * addresses a replica ID that this store has never had. */
+static bool should_create_replica(const struct host *host, const struct peers_event *event)
 {
     enum raft_message_type type = event->message->type;
     return host->by_id[event->shard] == NULL &&
@@ -122,10 +126,9 @@ static bool creates(const struct host *host, const struct peers_event *event)
             type == RAFT_MESSAGE_PRE_VOTE);
 }
 
-/* One step in which raft keeps to other bounds than those of its group: what all groups have
- * together is bounded here. */
-static void step_within(struct replica *replica, size_t unapplied_bytes, size_t retained_bytes,
-                        const struct raft_event *event)
+/* Performs one Raft step with temporary memory limits, which enforce the host-wide budget. */
+static void step_with_budget(struct replica *replica, size_t unapplied_bytes, size_t retained_bytes,
+                             const struct raft_event *event)
 {
     raft_set_budget(replica->raft, unapplied_bytes, retained_bytes);
     (void)replica_step(replica, event, NULL);
@@ -162,14 +165,14 @@ static void follow_leader_clock(struct replica *replica, const struct peers_even
     }
 }
 
-/* The message is for the next replica here, which comes when this one has been deleted: the leader
- * sends it again. */
-static bool is_for_next(const struct replica *replica, const struct raft_message *message)
+/* Returns whether the message is addressed to the successor of this replica, which can be created
+ * only after this replica has been destroyed. The leader will resend the message. */
+static bool is_for_successor(const struct replica *replica, const struct raft_message *message)
 {
     return replica != NULL && replica->replica_id != 0 && replica->replica_id < message->to;
 }
 
-static void take_message(struct host *host, const struct peers_event *event)
+static void receive_raft_message(struct host *host, const struct peers_event *event)
 {
     if (event->shard >= host->shard_count) {
         return;
@@ -178,28 +181,32 @@ static void take_message(struct host *host, const struct peers_event *event)
     struct raft_message copy = *event->message;
     const struct raft_message *message = &copy;
     if (copy.to == 0 && replica != NULL && replica->leads) {
-        copy.to = replica->replica_id; /* destroy_probe_leaders */
+        /* Probes from destroy_probe_leaders do not know the leader's replica ID. */
+        copy.to = replica->replica_id;
     }
-    if (creates(host, event) &&
+    if (should_create_replica(host, event) &&
         lifecycle_create_replica(host, event->shard, message->to, message->first_configuration,
                                  &replica) != NK_OK) {
-        return; /* the next stream or campaign tries again */
+        /* The sender retries on the next stream or election. */
+        return;
     }
-    /* One that could not be opened does not know its id, and may be whole at the next start. */
+    /* A replica that failed to open has no known ID, but may be intact after a restart. */
     bool exists =
         replica != NULL && (replica->replica_id == message->to || replica->replica_id == 0);
     struct raft_message reply;
     if (exists && replica_takes_part(replica)) {
         struct raft_event received = {.type = RAFT_EVENT_MESSAGE, .u.message = message};
         receive_log_time_report(replica, event);
-        /* A follower whose disk does not keep up takes no more than all requests may. */
+        /* Limit the unapplied entries of a follower with a slow disk to the host's request
+         * budget. */
         bool room = host_bytes(host) < NK_SHARDHOST_BYTES_MAX / 2;
-        step_within(replica, room ? REPLICA_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
+        step_with_budget(replica, room ? REPLICA_ENTRY_BYTES_MAX : 1, SIZE_MAX, &received);
         follow_leader_clock(replica, event);
         if (message->not_found) {
-            replica_repair_wake(host); /* a member may have to be replaced */
+            /* A member may have to be replaced. */
+            replica_repair_wake(host);
         }
-    } else if (raft_answer_absent(message, exists || is_for_next(replica, message), &reply)) {
+    } else if (raft_answer_absent(message, exists || is_for_successor(replica, message), &reply)) {
         peers_send(host->peers, event->shard, &reply, (struct peers_time){0});
     }
     if (replica != NULL && !replica->leads &&
@@ -208,9 +215,9 @@ static void take_message(struct host *host, const struct peers_event *event)
     }
 }
 
-/* ---- Events about a peer ---- */
+/* ---- Liveness events ---- */
 
-static void step_all(struct host *host, enum raft_event_type type, uint64_t store)
+static void step_all_replicas(struct host *host, enum raft_event_type type, uint64_t store)
 {
     struct raft_event event = {.type = type, .u.store = store};
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
@@ -221,8 +228,8 @@ static void step_all(struct host *host, enum raft_event_type type, uint64_t stor
     }
 }
 
-/* Steps may take shards out of these lists and put them back at the end; so the walk takes each out
- * of a list that only it knows. */
+/* Moves all elements to a private list. Iterating over the original list would be unsafe, because a
+ * Raft step may remove a replica and append it again. */
 static void move_list(struct nk_list *from, struct nk_list *to)
 {
     nk_list_init(to);
@@ -232,7 +239,7 @@ static void move_list(struct nk_list *from, struct nk_list *to)
     }
 }
 
-static void step_listed(struct host *host, uint64_t store)
+static void step_unconfirmed_leaders(struct host *host, uint64_t store)
 {
     struct raft_event event = {.type = RAFT_EVENT_SUPPORT_RECEIVED, .u.store = store};
     struct nk_list list;
@@ -246,9 +253,9 @@ static void step_listed(struct host *host, uint64_t store)
 
 /* ---- Appends ---- */
 
-/* G11: before a heartbeat or a reply leaves for the peer, followers there are told the commit
- * index. */
-static void tell_followers(struct nk_list *due, uint64_t store)
+/* Sends the commit index to the followers on `store`. This must precede every heartbeat or
+ * heartbeat response to that peer. */
+static void send_commit_indexes(struct nk_list *due, uint64_t store)
 {
     struct nk_list list;
     move_list(due, &list);
@@ -259,22 +266,23 @@ static void tell_followers(struct nk_list *due, uint64_t store)
         for (size_t i = 0; i < replica->due_count; i++) {
             if (replica->due[i].store == store) {
                 bool spared = admission_spares(replica, store);
-                send_due(replica, store, spared ? 0 : peers_room(replica->host->peers, store));
+                send_appends(replica, store, spared ? 0 : peers_room(replica->host->peers, store));
                 break;
             }
         }
     }
 }
 
-static void send_due(struct replica *replica, uint64_t store, size_t room)
+static void send_appends(struct replica *replica, uint64_t store, size_t room)
 {
     struct raft_event event = {.type = RAFT_EVENT_SEND, .u.send = {store, room}};
     (void)replica_step(replica, &event, NULL);
 }
 
-/* A peer without room gets nothing now: entries wait until it confirms frames, or has room on its
- * disk, and all else leaves with the next heartbeat.  False: no peer that is due now takes any. */
-static bool send_now(struct replica *replica)
+/* Sends the urgent appends of a replica. Entries for a peer with a full send window or disk are
+ * held back, and its other messages are sent with the next heartbeat. Returns false if no peer with
+ * an urgent append can receive it. */
+static bool send_urgent_appends(struct replica *replica)
 {
     uint64_t stores[2 * RAFT_MEMBERS_MAX];
     size_t count = 0;
@@ -291,7 +299,7 @@ static bool send_now(struct replica *replica)
         any |= peers_heard(replica->host->peers, stores[i]);
         size_t room = peers_room(replica->host->peers, stores[i]);
         if (room > 0) {
-            send_due(replica, stores[i], room);
+            send_appends(replica, stores[i], room);
         }
     }
     return any;
@@ -300,13 +308,15 @@ static bool send_now(struct replica *replica)
 void replication_flush(struct host *host)
 {
     struct nk_list list;
-    free_entries(host);
+    trim_entry_cache(host);
     move_list(&host->queues.sending, &list);
     while (!nk_list_empty(&list)) {
         struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, sending);
         nk_list_remove(&replica->sending);
         nk_list_append(&host->queues.sending, &replica->sending);
-        if (!send_now(replica)) { /* looked at again when a heartbeat leaves or a stream begins */
+
+        /* Retry when a heartbeat is sent or a new stream starts. */
+        if (!send_urgent_appends(replica)) {
             nk_list_remove(&replica->sending);
             nk_list_append(&host->queues.heartbeat, &replica->sending);
         }
@@ -318,11 +328,11 @@ void replication_flush(struct host *host)
     nk_counter_add(&host->metrics.unadmitted_frames, peers_take_unadmitted_frames(host->peers));
 }
 
-/* ---- Entries kept for other replicas ---- */
+/* ---- Entry cache ---- */
 
-/* How much the groups whose entries are awaited, or the others, keep if each keeps at most `level`
- * bytes. */
-static size_t sum_up_to(const struct host *host, bool awaited, size_t level)
+/* Returns the total cache size of the groups whose entries_awaited equals `awaited`, if each group
+ * were limited to `level` bytes. */
+static size_t cached_bytes_with_limit(const struct host *host, bool awaited, size_t level)
 {
     size_t sum = 0;
     for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
@@ -334,31 +344,31 @@ static size_t sum_up_to(const struct host *host, bool awaited, size_t level)
     return sum;
 }
 
-/* The highest level at which they keep at most `bytes`. */
-static size_t find_level(const struct host *host, bool awaited, size_t bytes)
+/* Returns the highest per-group limit at which those groups use at most `bytes` in total. */
+static size_t find_cache_limit(const struct host *host, bool awaited, size_t bytes)
 {
     size_t level = 0;
     for (size_t step = SIZE_MAX / 4 + 1; step > 0; step /= 2) {
-        if (step <= bytes + 1 && sum_up_to(host, awaited, level + step) <= bytes) {
+        if (step <= bytes + 1 && cached_bytes_with_limit(host, awaited, level + step) <= bytes) {
             level += step;
         }
     }
     return level;
 }
 
-static void cut(struct replica *replica, size_t level)
+static void trim_replica_cache(struct replica *replica, size_t level)
 {
     bool may_step = replica->may_lead || replication_may_campaign(replica->host);
     if (replica->retained_bytes > level && may_step) {
         const struct raft_event event = {.type = RAFT_EVENT_TICK};
-        step_within(replica, REPLICA_ENTRY_BYTES_MAX, level, &event);
+        step_with_budget(replica, REPLICA_ENTRY_BYTES_MAX, level, &event);
     }
 }
 
-/* Once raft.snapshot_log_bytes is used up, an eighth of it is freed.  Entries go first that no
- * replica is waiting for: those for replicas that are away, and those that followers keep for the
- * case that they lead.  Of equal groups the largest are cut. */
-static void free_entries(struct host *host)
+/* Evicts an eighth of the entry cache when it exceeds raft.snapshot_log_bytes. Entries that no
+ * replica is waiting for are evicted first. These are cached for offline replicas, or by followers
+ * in case they become leaders. Within each class, the largest groups are trimmed. */
+static void trim_entry_cache(struct host *host)
 {
     size_t wanted = (size_t)host->config->raft.snapshot_log_bytes;
     if (host->totals.retained_bytes <= wanted) {
@@ -370,27 +380,28 @@ static void free_entries(struct host *host)
         replica->entries_awaited =
             replica_takes_part(replica) && raft_entries_awaited(replica->raft);
     }
-    size_t awaited_level = find_level(host, true, wanted);
-    size_t awaited_bytes = sum_up_to(host, true, awaited_level);
-    size_t other_level = find_level(host, false, wanted - awaited_bytes);
+    size_t awaited_level = find_cache_limit(host, true, wanted);
+    size_t awaited_bytes = cached_bytes_with_limit(host, true, awaited_level);
+    size_t other_level = find_cache_limit(host, false, wanted - awaited_bytes);
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         if (replica_takes_part(replica)) {
-            cut(replica, replica->entries_awaited ? awaited_level : other_level);
+            trim_replica_cache(replica, replica->entries_awaited ? awaited_level : other_level);
         }
     }
 }
 
-/* ---- Handing over ---- */
+/* ---- Leader transfer at shutdown ---- */
 
 bool replication_may_campaign(const struct host *host)
 {
     return !host->stopping && !disk_log_is_slow(&host->disk, host_now_us(host));
 }
 
-static void hand_over(struct replica *replica)
+static void transfer_or_step_down(struct replica *replica)
 {
-    if (replica_transfer(replica, 0) == NK_INVALID) { /* no other voter follows */
+    /* Step down if no other voter can take over. */
+    if (replica_transfer(replica, 0) == NK_INVALID) {
         struct raft_event event = {.type = RAFT_EVENT_RESIGN};
         (void)replica_step(replica, &event, NULL);
     }
@@ -398,13 +409,13 @@ static void hand_over(struct replica *replica)
 
 void replication_stop(struct host *host)
 {
-    /* The others hear that this host gets none.  Else they spread theirs and give some back. */
+    /* Announce the shutdown first, so that peers do not rebalance leaders back to this host. */
     leader_balance_tick(host);
     peers_ask_all(host->peers);
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         if (replica->leads && replica_has_others(replica)) {
-            hand_over(replica);
+            transfer_or_step_down(replica);
         }
     }
 }
@@ -430,7 +441,7 @@ bool replication_stopped(const struct host *host)
     return true;
 }
 
-/* ---- Time ---- */
+/* ---- Timers ---- */
 
 void peer_messages_tick(struct host *host)
 {
@@ -440,7 +451,7 @@ void peer_messages_tick(struct host *host)
         replica_repair_wake(host);
     }
     peers_tick(host->peers);
-    carry_out(host);
+    process_peer_events(host);
 }
 
 uint64_t peer_messages_next_tick_us(const struct host *host)

@@ -1,30 +1,32 @@
 #pragma once
 
-/* Between the shards of this host and their replicas on others: carries out what the links say
- * (peers.h), and lets appends leave.  Loop thread. */
+/* Connects the local replicas to the peer transport (peers.h). It delivers incoming messages and
+ * liveness events to the Raft groups, and sends their appends. All functions must be called on the
+ * event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* A frame of another shardhost. */
+/* Processes a frame from another shardhost. */
 void peer_messages_receive(struct host *host, nk_peer from, struct nk_bytes content);
 
-/* Connects to the shardhosts of this cluster that the cluster's state names, if it has changed, and
- * lets support end and heartbeats leave.  After all frames that had come. */
+/* Connects to newly discovered shardhosts, expires support and sends the heartbeats that are due.
+ * Call it after processing the received frames. */
 void peer_messages_tick(struct host *host);
 uint64_t peer_messages_next_tick_us(const struct host *host);
 
-/* Whether replicas that do not lead get ticks, and so may campaign: not while the host stops, nor
- * while its log has waited for a sync for a second (P7). */
+/* Returns whether followers receive ticks and can therefore start elections. They do not during
+ * shutdown, or while a log sync has been in progress for a second or more. */
 bool replication_may_campaign(const struct host *host);
 
-/* An ordered stop: leaders hand over, so that no client waits for an election.  It is over when
- * another replica of each group leads, or after election_timeout_max_ms. */
+/* Starts transferring all leaders for a graceful shutdown, so that clients do not have to wait for
+ * elections. This phase is complete when every group has another leader, or after
+ * election_timeout_max_ms. */
 void replication_stop(struct host *host);
 bool replication_stopped(const struct host *host);
 
-/* Whether another host has a replica of a shard that is here. */
+/* Returns whether any local shard also has a replica on another host. */
 bool replication_has_others(const struct host *host);
 
-/* The end of a turn: the appends that are due leave, and with them all that was said to peers.
- * Entries in memory that are kept for other replicas shrink to raft.snapshot_log_bytes. */
+/* Sends the pending appends and all other queued peer messages, and trims the entries cached for
+ * followers to raft.snapshot_log_bytes. Call it at the end of each event loop iteration. */
 void replication_flush(struct host *host);

@@ -10,8 +10,8 @@
 
 #define ARENA_BYTES_MAX ((size_t)(16 * NK_KIB))
 
-/* Where the node is among those of the shard; replica_count: it is not. */
-static size_t place_of(const struct nk_cluster_shard *shard, const char *node_id)
+/* Returns the node's position among the shard's replicas, or replica_count if it is absent. */
+static size_t replica_position(const struct nk_cluster_shard *shard, const char *node_id)
 {
     size_t i = 0;
     while (i < shard->replica_count && strcmp(shard->replica_nodes[i], node_id) != 0) {
@@ -20,10 +20,11 @@ static size_t place_of(const struct nk_cluster_shard *shard, const char *node_id
     return i;
 }
 
-/* How many of gossip and this host hear the node.  Gossip notices a death only after seconds, and
- * this host may be the only one that does not hear a node.  So a node is dead at 0, and at 2 the
- * others can count on it: of two that died together, both are below 2 when one is at 0. */
-static unsigned heard_by(const struct host *host, const char *node_id)
+/* Returns how many of two failure detectors, gossip and this host's link, consider the node alive.
+ * Neither is sufficient alone, because gossip takes seconds to detect a failure and this host may
+ * be partitioned from the node. A node counts as dead at 0 and as available at 2. If two nodes fail
+ * together, both are below 2 by the time either reaches 0. */
+static unsigned count_liveness_signals(const struct host *host, const char *node_id)
 {
     const struct nk_cluster_member *member =
         nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost");
@@ -38,12 +39,12 @@ static unsigned heard_by(const struct host *host, const char *node_id)
  * There is no registry yet, and hosts that run 0.5 do not respond to surveys, so the checks rely on
  * gossip. A dead node must be removable at this stage, because it blocks the end of the upgrade. */
 
-/* Whether the others can decide without the node.  If one of two replicas is down, the other one
- * leads only if it votes alone. */
-static bool goes_on_without(const struct host *host, const struct nk_cluster_shard *shard,
-                            const char *node_id)
+/* Returns whether the shard has a quorum without the node. In a group of two, the other replica can
+ * be the leader only if it is the sole voter. */
+static bool has_quorum_without(const struct host *host, const struct nk_cluster_shard *shard,
+                               const char *node_id)
 {
-    size_t place = place_of(shard, node_id);
+    size_t place = replica_position(shard, node_id);
     if (place == shard->replica_count || (shard->lost >> place & 1) != 0) {
         return true;
     }
@@ -53,13 +54,13 @@ static bool goes_on_without(const struct host *host, const struct nk_cluster_sha
     size_t others = 0;
     for (size_t i = 0; i < shard->replica_count; i++) {
         bool whole = ((shard->lost | shard->copying) >> i & 1) == 0;
-        others += i != place && whole && heard_by(host, shard->replica_nodes[i]) == 2;
+        others += i != place && whole && count_liveness_signals(host, shard->replica_nodes[i]) == 2;
     }
     return others > shard->replica_count / 2;
 }
 
-/* False: `why` says what is in the way. */
-static bool may_leave(const struct host *host, const char *node_id, struct nk_text *why)
+/* Returns whether the node can be removed safely. If not, appends the reason to `why`. */
+static bool can_remove_node(const struct host *host, const char *node_id, struct nk_text *why)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
     size_t held = 0;
@@ -69,18 +70,19 @@ static bool may_leave(const struct host *host, const char *node_id, struct nk_te
         const struct nk_cluster_shard *shard = nk_cluster_shard(cluster, id);
         struct nk_cluster_shard own;
         if (shard == NULL && host->by_id[id] != NULL) {
-            /* Gossip has been started anew, and the shard has had no leader since. */
+            /* Gossip has restarted, and the shard has not had a leader since. */
             replica_describe(host->by_id[id], &own);
             shard = &own;
         }
         if (shard != NULL) {
-            held += id < host->total_shards && place_of(shard, node_id) < shard->replica_count;
-            if (!goes_on_without(host, shard, node_id)) {
+            held +=
+                id < host->total_shards && replica_position(shard, node_id) < shard->replica_count;
+            if (!has_quorum_without(host, shard, node_id)) {
                 first = needed++ == 0 ? id : first;
             }
         }
     }
-    if (heard_by(host, node_id) > 0 && held > 0) {
+    if (count_liveness_signals(host, node_id) > 0 && held > 0) {
         nk_text_add(why, node_id);
         nk_text_add(why, " is alive and has copies of ");
         nk_text_add_u64(why, held);
@@ -97,8 +99,8 @@ static bool may_leave(const struct host *host, const char *node_id, struct nk_te
     return why->size == 0;
 }
 
-/* Another node that can do it; "": there is none. */
-static const char *find_other(const struct host *host)
+/* Returns another node that can handle the request, or "". */
+static const char *find_other_live_node(const struct host *host)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
@@ -119,8 +121,8 @@ static void remove_without_registry(struct host *host, struct caller caller, con
     bool known = nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost") != NULL ||
                  peer_addresses_knows(host, node_id);
     bool own = strcmp(node_id, host->config->node_id) == 0;
-    if (own && find_other(host)[0] != '\0') {
-        replies_not_leader(host->replies, caller, find_other(host));
+    if (own && find_other_live_node(host)[0] != '\0') {
+        replies_not_leader(host->replies, caller, find_other_live_node(host));
         return;
     }
     if (own) {
@@ -128,7 +130,7 @@ static void remove_without_registry(struct host *host, struct caller caller, con
     } else if (!known) {
         nk_text_add(&why, "the cluster has no node of that name");
     }
-    if (why.size > 0 || !may_leave(host, node_id, &why)) {
+    if (why.size > 0 || !can_remove_node(host, node_id, &why)) {
         replies_add(host->replies, caller, NK_CONFLICT, memory, NULL);
         return;
     }
@@ -160,8 +162,8 @@ static void remove_through_registry(struct host *host, struct caller caller, con
     char memory[256];
     struct nk_text reason;
     nk_text_init(&reason, memory, sizeof memory);
-    enum nk_err err =
-        registry_leader_remove_node(host, node_id, heard_by(host, node_id) > 0, &reason);
+    enum nk_err err = registry_leader_remove_node(
+        host, node_id, count_liveness_signals(host, node_id) > 0, &reason);
     Norikv__V1__RemoveNodeResponse done = NORIKV__V1__REMOVE_NODE_RESPONSE__INIT;
     if (err == NK_OK) {
         replies_add(host->replies, caller, NK_OK, NULL, &done.base);
@@ -170,7 +172,7 @@ static void remove_through_registry(struct host *host, struct caller caller, con
     } else if (system_leader_node(host)[0] == '\0' && peers_missing(host->peers) > 0) {
         /* The request is rejected in any case. Gossip only selects the more specific reason. */
         nk_text_init(&reason, memory, sizeof memory);
-        if (may_leave(host, node_id, &reason)) {
+        if (can_remove_node(host, node_id, &reason)) {
             nk_text_add(&reason, "the system shard has no leader, so the removal cannot be "
                                  "recorded; start the nodes that are down until it has a majority");
         }
@@ -207,7 +209,7 @@ bool remove_node_is_complete(const struct host *host)
         const struct nk_cluster_shard *shard =
             nk_cluster_shard(cluster, NK_CONTAINER_OF(at, struct replica, link)->shard_id);
         if (shard == NULL || shard->leader_node[0] == '\0' ||
-            place_of(shard, host->config->node_id) < shard->replica_count) {
+            replica_position(shard, host->config->node_id) < shard->replica_count) {
             return false;
         }
     }

@@ -12,23 +12,31 @@ typedef Norikv__V1__ShardInfo shard_info;
 typedef Norikv__V1__ShardReplica shard_replica;
 
 #define ARENA_BYTES_MAX  ((size_t)(256 * NK_KIB))
-#define LEAVE_US         (10 * NK_US_PER_SEC) /* then a caller is told what is still led here */
+
+/* How long a drain may take before the response lists the shards that this host still leads. */
+#define DRAIN_TIMEOUT_US (10 * NK_US_PER_SEC)
 #define KEPT_REASONS_MAX ((size_t)8)
 
 struct wish {
-    const char *to;   /* the node that is to have a replica; "": none is named */
-    bool leads;       /* and to lead */
-    const char *from; /* whose replica gives its place to it; "": any */
+    /* The node that should have a replica, or "". */
+    const char *to;
+
+    /* Whether that node should also become the leader. */
+    bool leads;
+
+    /* The node whose replica is replaced, or "" for any node. */
+    const char *from;
 };
 
-static struct wish read_wish(const shard_info *wanted)
+static struct wish parse_transfer_target(const shard_info *wanted)
 {
     struct wish wish = {.to = "", .from = ""};
     for (size_t i = 0; wanted != NULL && i < wanted->n_replicas; i++) {
         const shard_replica *replica = wanted->replicas[i];
         if (replica->leaving) {
             wish.from = replica->node_id;
-        } else if (!wish.leads) { /* beside a leader the others mean nothing */
+        } else if (!wish.leads) {
+            /* Once a leader is named, the other replicas in the request are ignored. */
             wish.to = replica->node_id;
             wish.leads = replica->leader;
         }
@@ -36,20 +44,20 @@ static struct wish read_wish(const shard_info *wanted)
     return wish;
 }
 
-/* ---- Answers ---- */
+/* ---- Responses ---- */
 
-static void refuse(const struct request *request, const char *why)
+static void reject_transfer(const struct request *request, const char *why)
 {
     replies_add(request->replica->host->replies, request->caller, NK_CONFLICT, why, NULL);
 }
 
-/* The gateway asks again, here or there. */
-static void ask_again(const struct request *request, const char *node_id)
+/* Makes the gateway retry the request at `node_id`, which may be this node. */
+static void redirect_transfer(const struct request *request, const char *node_id)
 {
     replies_not_leader(request->replica->host->replies, request->caller, node_id);
 }
 
-/* This node leads. */
+/* Responds with the group's members. This replica must be the leader. */
 static void reply_members(const struct request *request)
 {
     struct replica *replica = request->replica;
@@ -73,10 +81,10 @@ static void reply_members(const struct request *request)
     replies_add(host->replies, request->caller, NK_OK, NULL, &info.base);
 }
 
-/* ---- The replica ---- */
+/* ---- Transferring a shard ---- */
 
-/* The live store of the node; 0: there is none. */
-static uint64_t store_of(const struct host *host, const char *node_id)
+/* Returns the node's store, or 0 if the node is not alive. */
+static uint64_t live_store_of(const struct host *host, const char *node_id)
 {
     const struct nk_cluster_member *member =
         nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost");
@@ -88,17 +96,17 @@ static uint64_t store_of(const struct host *host, const char *node_id)
                                                        : 0;
 }
 
-/* Why store_of finds none. */
-static const char *absence_of(const struct host *host, const char *node_id)
+/* Returns the error message for a node that has no live store. */
+static const char *missing_store_message(const struct host *host, const char *node_id)
 {
     return nk_cluster_member(nk_member_cluster(host->member), node_id, "shardhost") != NULL
                ? "the node is not alive"
                : "the cluster has no node of that name";
 }
 
-/* The member on the node, but not on the store `except`; NULL: there is none. */
-static const struct raft_member *find_on(const struct replica *replica, const char *node_id,
-                                         uint64_t except)
+/* Returns the group member on the node, ignoring the store `except`, or NULL. */
+static const struct raft_member *find_member_on_node(const struct replica *replica,
+                                                     const char *node_id, uint64_t except)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     for (size_t i = 0; i < members->count; i++) {
@@ -111,7 +119,7 @@ static const struct raft_member *find_on(const struct replica *replica, const ch
     return NULL;
 }
 
-static const struct raft_member *find_at(const struct replica *replica, uint64_t store)
+static const struct raft_member *find_member_on_store(const struct replica *replica, uint64_t store)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     for (size_t i = 0; i < members->count; i++) {
@@ -122,7 +130,8 @@ static const struct raft_member *find_at(const struct replica *replica, uint64_t
     return NULL;
 }
 
-/* A voter that does not answer goes first: the group is no weaker without it. */
+/* Selects the replica to remove. An unreachable voter is preferred, because removing it does not
+ * reduce availability. */
 static uint64_t choose_leaving(const struct replica *replica, uint64_t to,
                                const struct placement_plan *now)
 {
@@ -137,63 +146,69 @@ static uint64_t choose_leaving(const struct replica *replica, uint64_t to,
     return placement_displaced(replica->shard_id, to, now->replicas, now->count);
 }
 
-/* The store `to` gets a replica; `leaving`, or any, gives its place to it. */
-static void move(const struct request *request, uint64_t to, const struct raft_member *leaving)
+/* Moves a replica to the store `to`, replacing `leaving`, or any member if `leaving` is NULL. */
+static void move_replica(const struct request *request, uint64_t to,
+                         const struct raft_member *leaving)
 {
     struct replica *replica = request->replica;
     struct placement_plan now;
-    if (group_plan_current(replica->raft, &now)) { /* else a change is under way */
+
+    /* Do nothing while a configuration change is in progress. */
+    if (group_plan_current(replica->raft, &now)) {
         replica_repair_move(
             replica, leaving != NULL ? leaving->store : choose_leaving(replica, to, &now), to);
     }
-    ask_again(request, replica->host->config->node_id);
+    redirect_transfer(request, replica->host->config->node_id);
 }
 
-/* There is a replica on the store `to` that votes. */
-static void lead(const struct request *request, const struct wish *wish,
-                 const struct raft_member *there)
+/* Transfers leadership to the voter `there` if the request calls for it. */
+static void transfer_leadership(const struct request *request, const struct wish *wish,
+                                const struct raft_member *there)
 {
     if (!wish->leads || there->store == request->replica->host->identity.store) {
         reply_members(request);
     } else {
-        (void)!replica_transfer(request->replica, there->id); /* the next attempt tries again */
-        ask_again(request, wish->to);
+        /* If the transfer fails, the gateway's next attempt repeats it. */
+        (void)!replica_transfer(request->replica, there->id);
+        redirect_transfer(request, wish->to);
     }
 }
 
-static void serve(const struct request *request, const struct wish *wish)
+static void advance_transfer(const struct request *request, const struct wish *wish)
 {
     const struct replica *replica = request->replica;
     const struct host *host = replica->host;
-    uint64_t to = store_of(host, wish->to);
-    const struct raft_member *there = to != 0 ? find_at(replica, to) : NULL;
-    const struct raft_member *leaving = find_on(replica, wish->from, to);
+    uint64_t to = live_store_of(host, wish->to);
+    const struct raft_member *there = to != 0 ? find_member_on_store(replica, to) : NULL;
+    const struct raft_member *leaving = find_member_on_node(replica, wish->from, to);
     size_t count = raft_current_configuration(replica->raft)->count;
     bool is_copy = there != NULL && leaving == NULL &&
-                   count <= replica_replication_factor(replica); /* not of a move */
+                   /* The new replica is part of up-replication rather than a move. */
+                   count <= replica_replication_factor(replica);
     if (to == 0) {
-        refuse(request, absence_of(host, wish->to));
+        reject_transfer(request, missing_store_message(host, wish->to));
     } else if (there != NULL && there->before == RAFT_VOTER && there->after == RAFT_VOTER) {
         if (leaving != NULL) {
-            refuse(request, "the node has a replica of the shard already");
+            reject_transfer(request, "the node has a replica of the shard already");
         } else {
-            lead(request, wish, there);
+            transfer_leadership(request, wish, there);
         }
     } else if (is_copy && wish->leads && count == 2) {
-        refuse(request, "the node has no replica of the shard that votes");
+        reject_transfer(request, "the node has no replica of the shard that votes");
     } else if (is_copy) {
-        ask_again(request, host->config->node_id); /* it gets its vote when it has caught up */
+        /* The learner is promoted when it has caught up. */
+        redirect_transfer(request, host->config->node_id);
     } else if (there == NULL && membership_registry(host) != NULL &&
                membership_store_state(host, to) != NK_STORE_ACTIVE) {
-        refuse(request, "the node is not an active member of the cluster");
+        reject_transfer(request, "the node is not an active member of the cluster");
     } else if (there == NULL && leaving == NULL && wish->from[0] != '\0') {
-        refuse(request, "the node that is to leave has no replica of the shard");
+        reject_transfer(request, "the node that is to leave has no replica of the shard");
     } else if (there == NULL && leaving == NULL && count < replica_replication_factor(replica)) {
         /* The repair comes first. A move would evict a healthy voter from a group that is already
          * under-replicated. */
-        ask_again(request, host->config->node_id);
+        redirect_transfer(request, host->config->node_id);
     } else {
-        move(request, to, leaving);
+        move_replica(request, to, leaving);
     }
 }
 
@@ -202,28 +217,31 @@ void transfer_serve_shard(const struct request *request)
     const struct replica *replica = request->replica;
     struct nk_arena arena;
     nk_arena_init(&arena, ARENA_BYTES_MAX / 16, ARENA_BYTES_MAX);
-    struct wish wish = read_wish(
+    struct wish wish = parse_transfer_target(
         (const shard_info *)nk_unpack(&norikv__v1__shard_info__descriptor, request->bytes, &arena));
     if (wish.to[0] == '\0') {
         replies_add(replica->host->replies, request->caller, NK_INVALID, "no replica is named",
                     NULL);
     } else if (!replica->leads || replica->transferring) {
-        ask_again(request, replica_leader_node(replica));
+        redirect_transfer(request, replica_leader_node(replica));
     } else {
-        serve(request, &wish);
+        advance_transfer(request, &wish);
     }
     nk_arena_deinit(&arena);
 }
 
-/* ---- All leaderships of a node ---- */
+/* ---- Draining a node ---- */
 
-/* Shards that are led here for the same reason. */
+/* The shards whose leaders could not be transferred for one particular reason. */
 struct kept {
     const char *reason;
-    struct nk_buf shards; /* uint32_t, rising */
+
+    /* An array of uint32_t in ascending order. */
+    struct nk_buf shards;
 };
 
-static void keep(struct kept *kept, size_t *count, const char *reason, uint32_t shard)
+static void add_remaining_leader(struct kept *kept, size_t *count, const char *reason,
+                                 uint32_t shard)
 {
     size_t i = 0;
     while (i < *count && strcmp(kept[i].reason, reason) != 0) {
@@ -236,7 +254,7 @@ static void keep(struct kept *kept, size_t *count, const char *reason, uint32_t 
     nk_buf_append(&kept[i].shards, nk_bytes_of(&shard, sizeof shard));
 }
 
-static void reply_leads(const struct host *host, struct caller caller)
+static void reply_drain_status(const struct host *host, struct caller caller)
 {
     struct kept kept[KEPT_REASONS_MAX];
     Norikv__V1__KeptShards messages[KEPT_REASONS_MAX];
@@ -249,7 +267,8 @@ static void reply_leads(const struct host *host, struct caller caller)
     for (uint32_t id = 0; leader_balance_drain(host).since_us != 0 && id < host->total_shards;
          id++) {
         if (host->by_id[id] != NULL && host->by_id[id]->leads) {
-            keep(kept, &response.n_kept, leader_balance_obstacle(host->by_id[id]), id);
+            add_remaining_leader(kept, &response.n_kept, leader_balance_obstacle(host->by_id[id]),
+                                 id);
         }
     }
     for (size_t i = 0; i < response.n_kept; i++) {
@@ -265,15 +284,15 @@ static void reply_leads(const struct host *host, struct caller caller)
     }
 }
 
-/* The request is for this node. */
-static void leave(struct host *host, struct caller caller, bool may_lead)
+/* Starts or cancels the drain of this node. */
+static void drain_node(struct host *host, struct caller caller, bool may_lead)
 {
     uint64_t now_us = host_now_us(host);
     leader_balance_set_draining(host, !may_lead);
     bool over = may_lead || host->totals.leader_count == 0 ||
-                now_us >= leader_balance_drain(host).since_us + LEAVE_US;
+                now_us >= leader_balance_drain(host).since_us + DRAIN_TIMEOUT_US;
     if (over) {
-        reply_leads(host, caller);
+        reply_drain_status(host, caller);
     } else {
         replies_not_leader(host->replies, caller, host->config->node_id);
     }
@@ -288,12 +307,13 @@ void transfer_serve_node(struct host *host, struct caller caller, struct nk_byte
             &norikv__v1__transfer_node_request__descriptor, message, &arena);
     if (request == NULL) {
         replies_add(host->replies, caller, NK_INVALID, "no node is named", NULL);
-    } else if (store_of(host, request->node_id) == 0) {
-        replies_add(host->replies, caller, NK_CONFLICT, absence_of(host, request->node_id), NULL);
+    } else if (live_store_of(host, request->node_id) == 0) {
+        replies_add(host->replies, caller, NK_CONFLICT,
+                    missing_store_message(host, request->node_id), NULL);
     } else if (strcmp(request->node_id, host->config->node_id) != 0) {
         replies_not_leader(host->replies, caller, request->node_id);
     } else {
-        leave(host, caller, request->may_lead);
+        drain_node(host, caller, request->may_lead);
     }
     nk_arena_deinit(&arena);
 }

@@ -1,18 +1,19 @@
 #pragma once
 
-/* SHARD_OP_TRANSFER: a node gets a replica of the shard, or leads it, or both
- * (Admin.TransferShard).
+/* SHARD_OP_TRANSFER (Admin.TransferShard) moves a replica of a shard, its leadership, or both to a
+ * node.
  *
- * Nothing waits here.  As long as something is to be done, the leader does the next step and
- * answers NK_NOT_LEADER with the node to ask next, where the gateway goes on asking.  Each step
- * follows from the members of the group alone, so a request that is sent again changes nothing,
- * and any leader goes on with it. */
+ * The handler never waits. While work remains, the leader performs the next step and returns
+ * NK_NOT_LEADER with the node at which the gateway should retry. Each step is derived from the
+ * group's configuration alone, so the request is idempotent and any leader can continue the
+ * transfer. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* NK_INVALID, NK_CONFLICT: it cannot be done as the replicas are. */
+/* Handles SHARD_OP_TRANSFER. Responds with NK_INVALID or NK_CONFLICT if the group's current
+ * configuration does not allow the transfer. */
 void transfer_serve_shard(const struct request *request);
 
-/* SHARD_OP_TRANSFER_NODE: this host is to lead nothing, which leader_balance.c carries out, or may
- * lead again (Admin.TransferNode). */
+/* Handles SHARD_OP_TRANSFER_NODE (Admin.TransferNode), which drains the leaders from this host or
+ * allows it to lead again. leader_balance.c performs the transfers. */
 void transfer_serve_node(struct host *host, struct caller caller, struct nk_bytes message);

@@ -1,10 +1,10 @@
-/* A write in ten files (/README.md): dispatch.c -> this file -> replica.c.
+/* Write path (see /README.md): dispatch.c -> this file -> replica.c.
  *
- * Until a write is proposed it has no effect, and its deadline or its caller can drop it.
- * - It may have to wait until the store takes it: write.h.
- * - Its apply may look at records that are on disk only (precondition, delete, idempotency key).
- *   An apply runs on the loop, in the order of the log, so it would stop all shards for that time.
- *   So a read worker brings these blocks into the cache first. */
+ * A write has no effect until it is proposed, and can expire or be canceled until then. It may wait
+ * for two reasons. The first is backpressure, which write.h describes. The second is that applying
+ * the write may need records that are only on disk, for example to check a precondition or an
+ * idempotency key. Entries are applied on the event loop thread, where a disk read would block all
+ * shards, so a worker prefetches those blocks into the cache first. */
 
 #include "services/shardhost/api/write.h"
 
@@ -14,11 +14,11 @@
 #include "services/shardhost/replica/table_read.h"
 #include "common/base/alloc.h"
 
-/* How far writes may be ahead of the rate that the trees allow, so that a group commit gets
- * several. */
+/* How far writes may run ahead of the LSM rate limit, so that a group commit can batch several of
+ * them. */
 #define WRITE_AHEAD_US     (20 * NK_US_PER_MS)
 
-/* A write that waits so long, for a quorum or for a disk, shows that others would wait, too. */
+/* New writes are rejected once a proposal has waited this long for a quorum or a disk. */
 #define COMMIT_US          (5 * NK_US_PER_SEC)
 
 /* COMMIT_US grows by this many round trips, which a large entry needs to open the send window.
@@ -36,27 +36,27 @@ struct write {
     uint64_t throttled_until_us;
 };
 
-static enum nk_err refusal(const struct request *write, const char **out_message);
-static bool host_takes_write(struct host *host);
-static bool shard_takes_write(struct replica *replica);
-static enum nk_err defer(const struct request *write, const char **out_message);
-static void refuse_deferred(struct host *host);
-static void propose(const struct request *write);
-static enum nk_err fetch_blocks(const struct request *write, struct nk_bytes names,
-                                const char **out_message);
+static enum nk_err check_write_admission(const struct request *write, const char **out_message);
+static bool host_accepts_write(struct host *host);
+static bool shard_accepts_write(struct replica *replica);
+static enum nk_err defer_write(const struct request *write, const char **out_message);
+static void reject_deferred_writes(struct host *host);
+static void propose_write(const struct request *write);
+static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes names,
+                                   const char **out_message);
 
 void write_serve(const struct request *write)
 {
     struct host *host = write->replica->host;
     const char *message;
-    enum nk_err err = refusal(write, &message);
+    enum nk_err err = check_write_admission(write, &message);
     if (err == NK_OK && !host->write->backlogged && nk_list_empty(&write->replica->deferred) &&
-        host_takes_write(host) && shard_takes_write(write->replica)) {
-        propose(write);
+        host_accepts_write(host) && shard_accepts_write(write->replica)) {
+        propose_write(write);
         return;
     }
     if (err == NK_OK) {
-        err = defer(write, &message);
+        err = defer_write(write, &message);
     }
     if (err != NK_OK) {
         replies_add(host->replies, write->caller, err, message, NULL);
@@ -65,23 +65,26 @@ void write_serve(const struct request *write)
 
 bool write_resume(struct host *host)
 {
-    refuse_deferred(host);
+    reject_deferred_writes(host);
     host->write->throttled_until_us = UINT64_MAX;
     bool any = false;
-    struct nk_list *behind = &host->write->deferring; /* shards up to this one take nothing now */
-    while (behind->next != &host->write->deferring && host_takes_write(host)) {
+
+    /* The shards up to and including this list node cannot accept writes now. */
+    struct nk_list *behind = &host->write->deferring;
+    while (behind->next != &host->write->deferring && host_accepts_write(host)) {
         struct replica *replica = NK_CONTAINER_OF(behind->next, struct replica, deferring);
         struct pending *pending = pending_first(&replica->deferred);
-        if (pending != NULL && !shard_takes_write(replica)) {
+        if (pending != NULL && !shard_accepts_write(replica)) {
             behind = behind->next;
             continue;
         }
         nk_list_remove(&replica->deferring);
         if (pending != NULL) {
             nk_list_append(&host->write->deferring,
-                           &replica->deferring); /* the others come first */
+                           /* Move the shard to the end of the list for fairness. */
+                           &replica->deferring);
             pending_resume(pending);
-            propose(&pending->request);
+            propose_write(&pending->request);
             pending_free(&host->pending, &pending);
             any = true;
         }
@@ -117,15 +120,19 @@ static bool commit_is_overdue(const struct replica *replica)
     return now_us >= lan_deadline_us + COMMIT_ROUND_TRIPS * round_trip_us;
 }
 
-/* NK_OK; or why a write has no use in waiting. */
-static enum nk_err refusal(const struct request *write, const char **out_message)
+/* Returns NK_OK, or the error with which the write must be rejected immediately. */
+static enum nk_err check_write_admission(const struct request *write, const char **out_message)
 {
     struct host *host = write->replica->host;
-    if (host->stopping && !write->replica->transferring) { /* the stop waits for the log */
+
+    /* Accept no new writes, because the shutdown waits for the log to become idle. */
+    if (host->stopping && !write->replica->transferring) {
         *out_message = HOST_STOPPING_TEXT;
         return NK_UNAVAILABLE;
     }
-    if (!write->replica->leads) { /* since its blocks were asked for */
+
+    /* Leadership may have been lost while the blocks were being prefetched. */
+    if (!write->replica->leads) {
         *out_message = "NOT_LEADER";
         return NK_NOT_LEADER;
     }
@@ -133,7 +140,7 @@ static enum nk_err refusal(const struct request *write, const char **out_message
     if (*out_message != NULL && op_of(write) != KV_OP_RESTORE) {
         return NK_RESTORING;
     }
-    /* The system shard is written like a delete, because a repair may depend on it. */
+    /* Writes to the system shard are admitted like deletes, because a repair may depend on them. */
     bool is_put = op_of(write) != KV_OP_DELETE && write->replica->shard_id != host->total_shards;
     enum nk_err err = admission_refusal(write->replica, is_put, out_message);
     if (err == NK_OK) {
@@ -146,9 +153,9 @@ static enum nk_err refusal(const struct request *write, const char **out_message
     return err;
 }
 
-/* ---- Whether the store keeps up ---- */
+/* ---- Backpressure ---- */
 
-static bool trees_take(struct host *host, uint64_t wait_us, uint64_t now_us)
+static bool lsm_accepts_write(struct host *host, uint64_t wait_us, uint64_t now_us)
 {
     if (wait_us > WRITE_AHEAD_US) {
         host->write->throttled_until_us =
@@ -157,27 +164,27 @@ static bool trees_take(struct host *host, uint64_t wait_us, uint64_t now_us)
     return wait_us <= WRITE_AHEAD_US;
 }
 
-static bool host_takes_write(struct host *host)
+static bool host_accepts_write(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
     return !group_commit_full(host->commit) &&
-           trees_take(host,
-                      lsm_engine_write_wait_us(host->engine, host->totals.entry_bytes, now_us),
-                      now_us);
+           lsm_accepts_write(
+               host, lsm_engine_write_wait_us(host->engine, host->totals.entry_bytes, now_us),
+               now_us);
 }
 
-static bool shard_takes_write(struct replica *replica)
+static bool shard_accepts_write(struct replica *replica)
 {
     uint64_t now_us = host_now_us(replica->host);
     return !replica->transferring &&
            replica->entry_bytes + 2 * NK_REQUEST_BYTES_MAX <= REPLICA_ENTRY_BYTES_MAX &&
-           trees_take(replica->host, lsm_write_wait_us(replica->db, replica->entry_bytes, now_us),
-                      now_us);
+           lsm_accepts_write(replica->host,
+                             lsm_write_wait_us(replica->db, replica->entry_bytes, now_us), now_us);
 }
 
 /* ---- Deferred writes ---- */
 
-static enum nk_err defer(const struct request *write, const char **out_message)
+static enum nk_err defer_write(const struct request *write, const char **out_message)
 {
     struct replica *replica = write->replica;
     struct host *host = replica->host;
@@ -186,7 +193,7 @@ static enum nk_err defer(const struct request *write, const char **out_message)
         return NK_BUSY;
     }
     struct pending *pending = pending_new(&host->pending, write);
-    /* A write that comes back from the disk has had its turn: it is the next. */
+    /* A write that returns from prefetching has already waited, so it goes to the front. */
     pending_wait(&host->pending,
                  write->blocks_fetched ? replica->deferred.next : &replica->deferred, pending);
     uint64_t now_us = host_now_us(host);
@@ -198,14 +205,14 @@ static enum nk_err defer(const struct request *write, const char **out_message)
     return NK_OK;
 }
 
-static void refuse_all_of(struct replica *replica)
+static void reject_inadmissible_writes(struct replica *replica)
 {
     struct host *host = replica->host;
     for (struct nk_list *link = replica->deferred.next; link != &replica->deferred;) {
         struct pending *pending = NK_CONTAINER_OF(link, struct pending, link);
         link = link->next;
         const char *message;
-        enum nk_err err = refusal(&pending->request, &message);
+        enum nk_err err = check_write_admission(&pending->request, &message);
         if (err != NK_OK) {
             replies_add(host->replies, pending->request.caller, err, message, NULL);
             pending_free(&host->pending, &pending);
@@ -213,15 +220,15 @@ static void refuse_all_of(struct replica *replica)
     }
 }
 
-/* Answers the deferred writes that have no use in waiting any longer. */
-static void refuse_deferred(struct host *host)
+/* Rejects the deferred writes that can no longer succeed in time. */
+static void reject_deferred_writes(struct host *host)
 {
     const char *message;
     if (host->stopping || admission_is_short(host) ||
         group_commit_refusal(host->commit, &message) != NK_OK) {
         for (struct nk_list *at = host->write->deferring.next; at != &host->write->deferring;
              at = at->next) {
-            refuse_all_of(NK_CONTAINER_OF(at, struct replica, deferring));
+            reject_inadmissible_writes(NK_CONTAINER_OF(at, struct replica, deferring));
         }
     }
     struct nk_heap_node *first;
@@ -236,23 +243,26 @@ static void refuse_deferred(struct host *host)
 
 /* ---- Proposing ---- */
 
-static void propose(const struct request *write)
+static void propose_write(const struct request *write)
 {
     struct replica *replica = write->replica;
     struct host *host = replica->host;
     enum kv_op op = op_of(write);
     struct kv_stamp stamp = replica_stamp(replica);
     const char *message = "NOT_LEADER";
-    /* NK_WOULD_BLOCK: the apply looks at the blocks that host->value names. */
+    /* On NK_WOULD_BLOCK, host->value lists the keys whose blocks must be prefetched. */
     enum nk_err err = write->blocks_fetched
                           ? kv_request_check(replica->kv, op, write->bytes)
                           : kv_prefetch(replica->kv, op, &stamp, write->bytes, &host->value);
     if (err == NK_OK) {
         err = replica_propose(write, op, &stamp);
-        NK_ASSERT(err != NK_BUSY); /* shard_takes_write has seen room for it */
+
+        /* The caller has already checked that the shard has capacity for the entry. */
+        NK_ASSERT(err != NK_BUSY);
     } else if (err == NK_WOULD_BLOCK) {
-        err = fetch_blocks(write, nk_buf_bytes(&host->value), &message);
-    } else { /* gateways read more leniently than kv */
+        err = prefetch_blocks(write, nk_buf_bytes(&host->value), &message);
+    } else {
+        /* The state machine validates requests more strictly than the gateway does. */
         message = "the request is no valid protobuf message of its type, or beyond a limit";
     }
     if (err != NK_OK) {
@@ -260,22 +270,23 @@ static void propose(const struct request *write)
     }
 }
 
-/* ---- Blocks from the disk ---- */
+/* ---- Prefetching ---- */
 
-static void fetch_run(struct nk_job *job)
+static void prefetch_run(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     read->err = kv_reader_fetch(&read->reader, nk_buf_bytes(&read->names));
 }
 
-static void fetch_done(struct nk_job *job)
+static void prefetch_done(struct nk_job *job)
 {
     struct table_read *read = NK_CONTAINER_OF(job, struct table_read, job);
     struct replica *replica = read->replica;
     struct host *host = replica->host;
     if (read->err == NK_BUSY) {
         disk_note_shortage(&host->disk, "a read");
-    } else if (read->err != NK_OK) { /* answers the write as well */
+    } else if (read->err != NK_OK) {
+        /* Quarantining the replica also fails the write. */
         replica_quarantine(replica, read->err, "reading", lsm_last_fault(replica->db));
     }
     const struct request *fetched = table_read_request(read);
@@ -289,11 +300,11 @@ static void fetch_done(struct nk_job *job)
     table_read_end(read);
 }
 
-static enum nk_err fetch_blocks(const struct request *write, struct nk_bytes names,
-                                const char **out_message)
+static enum nk_err prefetch_blocks(const struct request *write, struct nk_bytes names,
+                                   const char **out_message)
 {
     *out_message = "OVERLOADED: too many reads wait for the disk";
-    return table_read_begin(write, names, fetch_run, fetch_done);
+    return table_read_begin(write, names, prefetch_run, prefetch_done);
 }
 
 void write_open(struct host *host)

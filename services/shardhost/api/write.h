@@ -1,36 +1,35 @@
 #pragma once
 
-/* Puts and deletes, until they are proposed.
+/* Handles puts and deletes up to the point where they are proposed.
  *
- * Writers that are faster than the store are slowed down: their writes are deferred while
+ * To apply backpressure, a write is deferred while any of the following is true:
  *
- *   - the next group commit is full,
- *   - memtables take nearly all of their memory, or level 0 of the shard's tree grows
- *     (lsm_engine_write_wait_us, lsm_write_wait_us),
- *   - REPLICA_ENTRY_BYTES_MAX of the shard's entries are not applied.
+ *   - The next group commit is full.
+ *   - The memtables are near their memory limit, or level 0 of the shard's tree is growing
+ *     (lsm_engine_write_wait_us, lsm_write_wait_us).
+ *   - The shard has REPLICA_ENTRY_BYTES_MAX of unapplied entries.
  *
- * Deferred writes of a shard are proposed in the order of their arrival.  Shards take turns, and a
- * shard that is behind delays no other.  Gets are never deferred.
+ * The deferred writes of a shard are proposed in arrival order. Shards are served round-robin, so a
+ * slow shard does not delay the others. Gets are never deferred.
  *
- * A deferred write has had no effect.  It is refused
+ * A deferred write has had no effect yet. It is rejected with NK_BUSY when only a quarter of its
+ * timeout remains, because committing also takes time. It is rejected immediately if the host shuts
+ * down, the replica is quarantined or loses leadership, or the log is not writable. A put is also
+ * rejected if the disk is full.
  *
- *   - with NK_BUSY when a quarter of its time is left: the commit needs some, too;
- *   - at once when the host stops, the shard is quarantined or leads no more, the log takes
- *     nothing, or, if it is a put, the disk is full.
- *
- * While NK_DEFER_REQUESTS_MAX or NK_DEFER_BYTES_MAX wait in the host, a write that would be
- * deferred is refused with NK_BUSY instead. */
+ * Once the host has NK_DEFER_REQUESTS_MAX waiting requests or NK_DEFER_BYTES_MAX waiting bytes,
+ * writes are rejected with NK_BUSY instead of being deferred. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* Carries out a write on a shard that leads, and answers it now or later. */
+/* Executes a write on the shard's leader. The response may be sent after the function returns. */
 void write_serve(const struct request *write);
 
-/* Goes on with deferred writes.  True: some were taken up, so there may be something for the next
- * group commit. */
+/* Resumes deferred writes. Returns true if any were resumed, in which case there may be new records
+ * for the next group commit. */
 bool write_resume(struct host *host);
 
-/* When write_resume is to be called again although nothing else happens. */
+/* Returns the monotonic time in microseconds at which write_resume must be called again. */
 uint64_t write_next_us(const struct host *host);
 
 void write_open(struct host *host);

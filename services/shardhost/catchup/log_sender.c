@@ -1,15 +1,17 @@
-/* A feed goes through the log in passes:
+/* A feed catches up the followers on one store. It scans the log in passes, repeating these steps:
  *
- *   join   the groups say from which entry on they need the log; a pass begins at the oldest
- *   read   a worker takes the next piece of the log, and of that the entries that they need
- *   send   each group appends its entries of the piece, as the peer has room for them
- *   wait   until they are on the follower's disk: what is lost or refused before is sent again
+ *   1. Join: each group reports the first entry that it needs. A pass starts at the oldest one.
+ *   2. Read: a worker reads the next chunk of the log and extracts the needed entries.
+ *   3. Send: each group sends its entries from the chunk, as the send window allows.
+ *   4. Wait: the chunk is retained until the entries are durable on the follower, so that lost or
+ *      rejected appends can be resent.
  *
- * and so on.  A group leaves the pass when it has come to the entries in memory.  If one needs
- * entries from before the piece, because it comes late or its follower was cut off, the next pass
- * begins at once: those that are further on join it there.
+ * A group leaves the pass when it reaches the entries that are cached in memory. If a group needs
+ * entries that precede the current chunk, because it joined late or its follower's log was
+ * truncated, a new pass starts immediately. The other groups rejoin when that pass reaches their
+ * positions.
  *
- * So a feed takes the memory of one piece, and a follower that is slow slows down the feed. */
+ * A feed therefore holds one chunk in memory, and advances at the speed of its slowest follower. */
 
 #include "services/shardhost/catchup/log_sender.h"
 
@@ -19,11 +21,18 @@
 #include "common/base/limits.h"
 #include "services/shardhost/replica/admission.h"
 
-#define PIECE_BYTES ((size_t)(4 * NK_MIB)) /* of the log */
-#define GATHER_US   (200 * NK_US_PER_MS) /* until the groups of a store that is back have spoken */
-#define LOOK_US     (5 * NK_US_PER_MS)
-#define PATIENCE_US (5 * NK_US_PER_SEC) /* then a piece does not wait for the last groups */
-#define PASSES_MAX  2                   /* in which nothing could be sent */
+/* The amount of log that is read at a time. */
+#define CHUNK_BYTES      ((size_t)(4 * NK_MIB))
+
+/* The delay before the first pass, during which the groups of a returning store can join. */
+#define GATHER_US        (200 * NK_US_PER_MS)
+#define POLL_INTERVAL_US (5 * NK_US_PER_MS)
+
+/* How long a chunk is retained for groups that make no progress. */
+#define STALL_TIMEOUT_US (5 * NK_US_PER_SEC)
+
+/* After this many passes without progress, the remaining followers receive snapshots. */
+#define PASSES_MAX       2
 
 struct log_sender {
     struct nk_list feeds;
@@ -32,40 +41,63 @@ struct log_sender {
     uint64_t scan_due_us;
 };
 
-/* What a group needs, and what the piece has of that. */
+/* The position of one group in the pass, and its entries in the current chunk. */
 struct part {
-    raft_index from; /* the pass has not come to this entry yet; 0: the group is not in the pass */
+    /* The next index that the group needs, or 0 if the group is not in the pass. */
+    raft_index from;
     bool wanted;
-    size_t room;  /* records of the shard in the piece, void ones too */
-    size_t first; /* in feed->entries; that is the entry `from` */
+
+    /* The number of the shard's records in the chunk, including overwritten entries. */
+    size_t room;
+
+    /* The position of the entry `from` in feed->entries. */
+    size_t first;
     size_t count;
 };
 
 struct feed {
     struct nk_job job;
     struct host *host;
-    struct nk_list link;       /* host->feeds */
-    uint64_t store;            /* where the followers are */
-    struct raftlog_reading at; /* where the pass is; segment 0: before its begin */
-    uint64_t piece_offset;     /* where in that segment the piece began */
-    bool leaves_some;          /* the pass does not wait for groups that take nothing */
-    size_t passes;             /* since something could be sent */
-    uint64_t look_us;
-    uint64_t moved_us; /* when the piece was read, or some of it was sent */
+    struct nk_list link;
 
-    /* Also the worker's, while it reads. */
+    /* The store of the followers. */
+    uint64_t store;
+
+    /* The read position. Its segment is 0 before a pass has started. */
+    struct raftlog_reading at;
+
+    /* The offset of the current chunk in that segment. */
+    uint64_t piece_offset;
+
+    /* Set if the pass no longer waits for stalled groups. */
+    bool leaves_some;
+
+    /* The number of passes since an entry was last sent. */
+    size_t passes;
+    uint64_t look_us;
+
+    /* When the chunk was read or an entry was last sent. */
+    uint64_t moved_us;
+
+    /* The worker owns the following fields while `reading` is set. */
     bool reading;
     enum nk_err err;
-    struct part *parts;  /* by shard */
-    struct nk_buf bytes; /* the records of the piece that are wanted */
+
+    /* Indexed by shard ID. */
+    struct part *parts;
+
+    /* The needed records of the current chunk. */
+    struct nk_buf bytes;
     struct raft_entry *entries;
-    uint32_t *shards; /* that the piece has entries of */
+
+    /* The shards that have entries in the current chunk. */
+    uint32_t *shards;
     size_t shard_count;
 };
 
 /* ---- Reading ---- */
 
-static void take_record(void *visitor, const struct raftlog_record *record)
+static void collect_record(void *visitor, const struct raftlog_record *record)
 {
     struct feed *feed = visitor;
     if (record->kind != RAFTLOG_ENTRY || record->shard >= feed->host->shard_count) {
@@ -80,8 +112,8 @@ static void take_record(void *visitor, const struct raftlog_record *record)
     }
 }
 
-/* An entry voids those before it with the same or a higher index.  Void ones of which the first is
- * missing are left out. */
+/* Groups the chunk's entries by shard. An entry overwrites earlier entries with the same or a
+ * higher index. Entries that follow a gap are skipped. */
 static void sort_records(struct feed *feed)
 {
     size_t total = 0;
@@ -113,7 +145,7 @@ static void sort_records(struct feed *feed)
 static void read_run(struct nk_job *job)
 {
     struct feed *feed = NK_CONTAINER_OF(job, struct feed, job);
-    feed->err = raftlog_read(feed->host->log, &feed->at, PIECE_BYTES, take_record, feed);
+    feed->err = raftlog_read(feed->host->log, &feed->at, CHUNK_BYTES, collect_record, feed);
     sort_records(feed);
 }
 
@@ -126,14 +158,16 @@ static void read_done(struct nk_job *job)
     feed->moved_us = host_now_us(host);
     feed->look_us = feed->moved_us;
     nk_counter_add(&host->metrics.feed_read_bytes, feed->at.place.offset - feed->piece_offset);
-    if (feed->err != NK_OK) { /* the segment is gone, or cannot be read now */
+
+    /* The segment was deleted or is temporarily unreadable, so restart the pass. */
+    if (feed->err != NK_OK) {
         feed->shard_count = 0;
         feed->at.place.segment = 0;
         feed->look_us += NK_US_PER_SEC;
     }
 }
 
-static void begin_read(struct feed *feed)
+static void start_chunk_read(struct feed *feed)
 {
     struct host *host = feed->host;
     nk_buf_clear(&feed->bytes);
@@ -147,8 +181,10 @@ static void begin_read(struct feed *feed)
 
 /* ---- Groups ---- */
 
-/* What the follower on the store lacks, and may get now. */
-static bool find_lack(const struct replica *replica, uint64_t store, struct raft_lack *out_lack)
+/* Finds the entries that the follower on `store` is missing. Returns false if it needs no entries
+ * from the log or may not receive any now. */
+static bool find_missing_entries(const struct replica *replica, uint64_t store,
+                                 struct raft_lack *out_lack)
 {
     size_t position = 0;
     if (!nk_list_linked(&replica->lacking) || admission_spares(replica, store)) {
@@ -162,16 +198,19 @@ static bool find_lack(const struct replica *replica, uint64_t store, struct raft
     return false;
 }
 
-/* Goes on with the groups that are in the pass, and takes in those whose entries are still to come.
- * Returns their number; *out_earliest: where a pass for the others begins. */
-static size_t join(struct feed *feed, struct raftlog_place *out_earliest)
+/* Selects the groups whose next entries are still ahead of the read position, and returns their
+ * number. Sets *out_earliest to the position at which a pass for the remaining groups must
+ * start. */
+static size_t join_groups_to_pass(struct feed *feed, struct raftlog_place *out_earliest)
 {
     struct host *host = feed->host;
     size_t count = 0;
     *out_earliest = (struct raftlog_place){0};
     for (uint32_t id = 0; id < host->shard_count; id++) {
         struct part *part = &feed->parts[id];
-        part->from = part->wanted ? part->from : 0; /* the last piece was read without it */
+
+        /* A group drops out of the pass if the previous chunk was read without it. */
+        part->from = part->wanted ? part->from : 0;
         part->wanted = false;
     }
     for (struct nk_list *at = host->queues.lacking.next; at != &host->queues.lacking;) {
@@ -180,13 +219,15 @@ static size_t join(struct feed *feed, struct raftlog_place *out_earliest)
         struct raftlog_place place;
         struct raft_lack lack;
         at = at->next;
-        if (!find_lack(replica, feed->store, &lack)) {
+        if (!find_missing_entries(replica, feed->store, &lack)) {
             continue;
         }
         if (feed->passes > PASSES_MAX ||
             !raftlog_find(host->log, replica->shard_id, lack.next, &place)) {
             struct raft_event none = {.type = RAFT_EVENT_OLDER, .u.catchup.store = feed->store};
-            (void)replica_step(replica, &none, NULL); /* it needs a checkpoint */
+
+            /* The follower needs a snapshot. */
+            (void)replica_step(replica, &none, NULL);
             continue;
         }
         const struct raftlog_place *now = &feed->at.place;
@@ -204,8 +245,8 @@ static size_t join(struct feed *feed, struct raftlog_place *out_earliest)
     return count;
 }
 
-/* Goes on to the next piece; false: no group needs one. */
-static bool go_on(struct feed *feed)
+/* Starts reading the next chunk. Returns false if no group needs it. */
+static bool advance_to_next_chunk(struct feed *feed)
 {
     struct host *host = feed->host;
     for (size_t i = 0; i < feed->shard_count; i++) {
@@ -217,7 +258,7 @@ static bool go_on(struct feed *feed)
         feed->parts[id].count = 0;
     }
     struct raftlog_place earliest;
-    size_t joined = join(feed, &earliest);
+    size_t joined = join_groups_to_pass(feed, &earliest);
     if (earliest.segment != 0 && (joined == 0 || !feed->leaves_some)) {
         for (uint32_t id = 0; id < host->shard_count; id++) {
             feed->parts[id].from = 0;
@@ -225,21 +266,23 @@ static bool go_on(struct feed *feed)
         feed->at.place = earliest;
         feed->leaves_some = false;
         feed->passes += joined == 0;
-        joined = join(feed, &earliest);
+        joined = join_groups_to_pass(feed, &earliest);
     }
     if (joined > 0 && raftlog_read_begin(host->log, feed->at.place, &feed->at)) {
-        begin_read(feed);
+        start_chunk_read(feed);
     } else {
-        feed->at.place.segment = 0; /* the log has come to its end without them */
+        /* No group needs the rest of the log, so the pass is complete. */
+        feed->at.place.segment = 0;
     }
     return joined > 0;
 }
 
 /* ---- Sending ---- */
 
-/* How many of the entries may leave now.  What a later leader has overwritten is void. */
-static size_t count_entries(const struct feed *feed, const struct replica *replica,
-                            const struct raft_entry *entries, size_t count)
+/* Returns how many of the entries can be sent now, excluding entries that a later leader has
+ * overwritten. */
+static size_t count_sendable_entries(const struct feed *feed, const struct replica *replica,
+                                     const struct raft_entry *entries, size_t count)
 {
     const struct host *host = feed->host;
     size_t room = peers_room(host->peers, feed->store);
@@ -264,11 +307,14 @@ static void send_entries(struct feed *feed, struct replica *replica, struct part
     struct host *host = feed->host;
     size_t passed = (size_t)(lack->next - part->from);
     const struct raft_entry *entries = feed->entries + part->first + passed;
-    size_t count = count_entries(feed, replica, entries, part->count - passed);
+    size_t count = count_sendable_entries(feed, replica, entries, part->count - passed);
     uint64_t previous_term = raftlog_term(host->log, replica->shard_id, lack->next - 1);
-    bool is_late = previous_term == 0 && lack->next > 1; /* their segment went meanwhile */
+
+    /* The segment with the preceding entry may have been deleted in the meantime. */
+    bool is_late = previous_term == 0 && lack->next > 1;
     if (count == 0 || is_late) {
-        part->count = passed; /* those that count come later, or with a checkpoint */
+        /* The valid entries are later in the log, or will arrive in a snapshot. */
+        part->count = passed;
         return;
     }
     struct raft_event event = {.type = RAFT_EVENT_OLDER};
@@ -288,19 +334,23 @@ static void send_entries(struct feed *feed, struct replica *replica, struct part
     (void)replica_step(replica, &event, NULL);
 }
 
-/* Whether the group has got all that the piece has for it. */
-static bool serve(struct feed *feed, uint32_t id)
+/* Sends a group's entries from the current chunk. Returns whether the group is finished with the
+ * chunk. */
+static bool send_chunk_to_group(struct feed *feed, uint32_t id)
 {
     struct replica *replica = feed->host->by_id[id];
     struct part *part = &feed->parts[id];
     struct raft_lack lack;
-    if (replica == NULL) { /* its replica here was deleted meanwhile */
+
+    /* The local replica may have been destroyed in the meantime. */
+    if (replica == NULL) {
         return true;
     }
-    while (find_lack(replica, feed->store, &lack) && lack.next >= part->from &&
+    while (find_missing_entries(replica, feed->store, &lack) && lack.next >= part->from &&
            lack.next < part->from + part->count) {
         if (!lack.open) {
-            feed->passes = 0; /* it waits for the follower */
+            /* Waiting for the follower's response does not count as a failed pass. */
+            feed->passes = 0;
             return false;
         }
         if (peers_room(feed->host->peers, feed->store) == 0) {
@@ -308,12 +358,12 @@ static bool serve(struct feed *feed, uint32_t id)
         }
         send_entries(feed, replica, part, &lack);
     }
-    return !find_lack(replica, feed->store, &lack) || lack.next < part->from ||
+    return !find_missing_entries(replica, feed->store, &lack) || lack.next < part->from ||
            lack.match + 1 >= part->from + part->count;
 }
 
-/* False: the feed is over. */
-static bool run(struct feed *feed)
+/* Advances a feed. Returns false if the feed is finished. */
+static bool advance_feed(struct feed *feed)
 {
     struct host *host = feed->host;
     uint64_t now_us = host_now_us(host);
@@ -323,19 +373,19 @@ static bool run(struct feed *feed)
     if (!peers_heard(host->peers, feed->store)) {
         return false;
     }
-    feed->look_us = now_us + LOOK_US;
+    feed->look_us = now_us + POLL_INTERVAL_US;
     bool served = true;
     for (size_t i = 0; i < feed->shard_count; i++) {
-        served &= serve(feed, feed->shards[i]);
+        served &= send_chunk_to_group(feed, feed->shards[i]);
     }
-    if (!served && now_us < feed->moved_us + PATIENCE_US) {
+    if (!served && now_us < feed->moved_us + STALL_TIMEOUT_US) {
         return true;
     }
     feed->leaves_some |= !served;
-    return go_on(feed);
+    return advance_to_next_chunk(feed);
 }
 
-/* ---- All feeds ---- */
+/* ---- Feed management ---- */
 
 static void feed_free(struct feed *feed)
 {
@@ -347,7 +397,7 @@ static void feed_free(struct feed *feed)
     nk_free(feed);
 }
 
-static void begin_feed(struct host *host, uint64_t store)
+static void start_feed(struct host *host, uint64_t store)
 {
     for (struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;
          at = at->next) {
@@ -364,7 +414,7 @@ static void begin_feed(struct host *host, uint64_t store)
     nk_list_append(&host->log_sender->feeds, &feed->link);
 }
 
-static void find_stores(struct host *host)
+static void start_needed_feeds(struct host *host)
 {
     for (const struct nk_list *at = host->queues.lacking.next; at != &host->queues.lacking;
          at = at->next) {
@@ -373,7 +423,7 @@ static void find_stores(struct host *host)
         struct raft_lack lack;
         while (raft_next_lack(replica->raft, &position, &lack)) {
             if (peers_heard(host->peers, lack.store) && !admission_spares(replica, lack.store)) {
-                begin_feed(host, lack.store);
+                start_feed(host, lack.store);
             }
         }
     }
@@ -387,12 +437,12 @@ void log_sender_run(struct host *host)
     }
     if (!nk_list_empty(&host->queues.lacking) && now_us >= host->log_sender->scan_due_us) {
         host->log_sender->scan_due_us = now_us + GATHER_US / 4;
-        find_stores(host);
+        start_needed_feeds(host);
     }
     for (struct nk_list *at = host->log_sender->feeds.next; at != &host->log_sender->feeds;) {
         struct feed *feed = NK_CONTAINER_OF(at, struct feed, link);
         at = at->next;
-        if (!run(feed)) {
+        if (!advance_feed(feed)) {
             feed_free(feed);
         }
     }

@@ -1,16 +1,21 @@
 #pragma once
 
-/* Entries for followers that were away, read from the log.
+/* Catches up lagging followers from the on-disk Raft log.
  *
- * A replica that was away for longer than its leader keeps entries in memory gets them from the
- * leader's log, as long as that has them (log_gc.h); else it gets a checkpoint.  Each store has
- * one feed: the log is read once and in order for all groups that have a replica there and a leader
- * here.  Appends leave over the link to the peer, whose bounds hold for them, too.  Loop
- * thread. */
+ * A follower that needs entries which the leader no longer has in memory receives them from the
+ * leader's log. If the log no longer has them either (log_gc.h), the follower receives a snapshot.
+ * There is one reader per destination store, which scans the log sequentially on behalf of all
+ * groups that this host leads. The appends use the regular peer link and are subject to its flow
+ * control. All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
-void log_sender_run(struct host *host); /* once a tick, before what is said to peers leaves */
-uint64_t log_sender_next_us(const struct host *host); /* when the next tick is due for them */
+/* Advances the catch-up of each store. Call it once per tick, before flushing peer messages. */
+void log_sender_run(struct host *host);
+
+/* Returns the monotonic time in microseconds at which log_sender_run must be called again. */
+uint64_t log_sender_next_us(const struct host *host);
 void log_sender_open(struct host *host);
-void log_sender_close(struct host *host); /* no job is running */
+
+/* Releases the module's state. No job may be running. */
+void log_sender_close(struct host *host);

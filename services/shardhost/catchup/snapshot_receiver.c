@@ -1,14 +1,15 @@
-/* A pull, from the name of a checkpoint to the state machine that has it:
+/* A snapshot transfer (struct pull) goes through these stages:
  *
- *   copy     one piece after the other, over a link that pulls share (snapshot_links.h)
- *   add      a worker adds the piece to the copy (lsm.h), which checks each file
- *   log      the log has to know the checkpoint before the tables change (raftlog/README.md)
- *   install  the engine replaces the tables; nothing is applied meanwhile
- *   keep     also if raft names the checkpoint no more: the next one may have some of the files
- *   remove   after a while
+ *   copy     Request the next chunk over the shared link (snapshot_links.h).
+ *   add      A worker appends the chunk to the local copy (lsm.h), which verifies each file.
+ *   log      Record the snapshot in the Raft log before the tables change (raftlog/README.md).
+ *   install  The engine replaces the tables. No entries are applied in the meantime.
+ *   keep     Retain the copy, because the next snapshot may share some of its files.
+ *   remove   Delete the copy after a timeout.
  *
- * Under load the entries behind a checkpoint may be gone when it is installed.  Then the next one
- * is due, but only the tables that have changed since are pulled (S3).
+ * Under load, the leader may have discarded the entries that follow a snapshot by the time it is
+ * installed. The follower then needs another snapshot, but fetches only the tables that have
+ * changed.
  *
  * If both the leader and this replica have never been written, there is nothing to copy. The
  * replica records the checkpoint's position in the log and continues from there, without a
@@ -48,7 +49,8 @@ enum stage {
     STAGE_LOG,
     STAGE_REPLACE,
     STAGE_INSTALL,
-    STAGE_SKIP, /* the position of a never-written checkpoint is being written to the log */
+    /* The position of a never-written checkpoint is being written to the log. */
+    STAGE_SKIP,
     STAGE_REMOVE,
 };
 
@@ -56,37 +58,50 @@ struct pull {
     struct nk_job job;
     struct replica *replica;
     enum stage stage;
-    uint64_t kept_us; /* since when */
+
+    /* When the transfer entered STAGE_KEEP. */
+    uint64_t kept_us;
     struct raft_checkpoint named;
     struct snapshot_link
-        *link;       /* to the leader; NULL unless files are being fetched or installed */
-    uint64_t charge; /* of host->pull_budget; 0 likewise */
+        /* The link to the leader. It is NULL unless files are being fetched or installed. */
+        *link;
 
-    uint64_t number;       /* names the directory of the copy; each copy has a higher one */
-    struct lsm_copy *copy; /* of the checkpoint `named`; kept: the last one */
+    /* The amount charged to the snapshot budget, which is 0 whenever `link` is NULL. */
+    uint64_t charge;
+
+    /* The sequence number in the name of the copy's directory. */
+    uint64_t number;
+
+    /* The local copy of `named`. In STAGE_KEEP, it is the most recent copy. */
+    struct lsm_copy *copy;
     struct chunk_request request;
 
     /* After an error, copying pauses until this time. */
     uint64_t retry_us;
 
-    /* The piece that has come. */
-    struct nk_buf data; /* empty: the worker only links */
-    uint64_t size;      /* of its file */
+    /* The received chunk. If it is empty, the worker only links files from the previous copy. */
+    struct nk_buf data;
+
+    /* The size of the file that the chunk belongs to. */
+    uint64_t size;
     enum nk_err err;
 
-    struct lsm_db *db; /* empty, in place of damaged tables */
-    uint64_t commit;   /* the group commit that has the base; 0: not staged */
+    /* A new, empty tree that replaces corrupt tables. */
+    struct lsm_db *db;
+
+    /* The group commit that contains the snapshot's log record, or 0 if it is not staged yet. */
+    uint64_t commit;
 };
 
-static void submit(struct pull *pull, enum stage stage, void (*run)(struct nk_job *job),
-                   void (*done)(struct nk_job *job));
+static void submit_stage_job(struct pull *pull, enum stage stage, void (*run)(struct nk_job *job),
+                             void (*done)(struct nk_job *job));
 
 static void directory_of(uint32_t shard, uint64_t number, char out[64])
 {
     (void)snprintf(out, 64, DIRECTORY "/%u-%" PRIu64, shard, number);
 }
 
-/* ---- Begin and end ---- */
+/* ---- Starting and finishing a transfer ---- */
 
 static struct pull *pull_new(struct replica *replica)
 {
@@ -106,21 +121,22 @@ static bool can_skip(const struct replica *replica)
            raft_may_install(replica->raft, replica->checkpoint_named->index);
 }
 
-static bool may_begin(const struct replica *replica)
+static bool can_start_fetch(const struct replica *replica)
 {
     const struct host *host = replica->host;
     if (replica->state == REPLICA_REMOVED) {
         return false;
     }
     bool leads =
-        replica->leads || replica->leader_store == host->identity.store; /* it hands over */
+        /* A corrupt leader must transfer leadership before it can fetch a snapshot. */
+        replica->leads || replica->leader_store == host->identity.store;
     return replica->checkpoint_named != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
            (can_skip(replica) ||
             snapshot_budget_admits(&host->snapshot_receiver->budget, BUDGET_BYTES));
 }
 
-static void begin(struct pull *pull)
+static void start_snapshot_fetch(struct pull *pull)
 {
     struct replica *replica = pull->replica;
     struct host *host = replica->host;
@@ -140,7 +156,7 @@ static void begin(struct pull *pull)
                 NK_LOG_NUMBER("index", pull->named.index));
 }
 
-static void keep(struct pull *pull)
+static void retain_copy(struct pull *pull)
 {
     struct host *host = pull->replica->host;
     snapshot_link_release(&pull->link, &pull->request);
@@ -151,7 +167,7 @@ static void keep(struct pull *pull)
 
 static void free_pull(struct pull *pull)
 {
-    keep(pull);
+    retain_copy(pull);
     pull->replica->pull = NULL;
     lsm_copy_free(&pull->copy);
     nk_buf_deinit(&pull->data);
@@ -161,7 +177,9 @@ static void free_pull(struct pull *pull)
 static void remove_run(struct nk_job *job)
 {
     const struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
-    lsm_copy_remove(pull->copy); /* what stays goes at the next start */
+
+    /* Files that cannot be deleted now are deleted at the next start. */
+    lsm_copy_remove(pull->copy);
 }
 
 static void remove_done(struct nk_job *job)
@@ -196,7 +214,7 @@ static void add_done(struct nk_job *job)
         pull->retry_us = 0;
         return;
     }
-    /* The disk is full, there is no descriptor, or the file is damaged: later again. */
+    /* The disk is full, file descriptors are exhausted, or the file is corrupt. Retry later. */
     const struct lsm_fault *fault = lsm_copy_fault(pull->copy);
     pull->retry_us = host_now_us(host) + RETRY_US;
     nk_log_warn(&host->env->log, "shardhost.pulls", "a piece of a checkpoint could not be taken",
@@ -216,7 +234,7 @@ static uint64_t next_chunk_bytes_max(const struct pull *pull, uint64_t offset)
     return file_size > offset ? file_size - offset : FIRST_MANIFEST_CHUNK_BYTES;
 }
 
-static void copy(struct pull *pull)
+static void request_next_chunk(struct pull *pull)
 {
     uint64_t offset;
     const char *file;
@@ -225,7 +243,7 @@ static void copy(struct pull *pull)
         return;
     }
     if (lsm_copy_links(pull->copy)) {
-        submit(pull, STAGE_ADD, add_run, add_done);
+        submit_stage_job(pull, STAGE_ADD, add_run, add_done);
     } else if ((file = lsm_copy_file(pull->copy, &offset)) != NULL) {
         pull->request = (struct chunk_request){
             .shard = pull->replica->shard_id,
@@ -241,7 +259,7 @@ static void copy(struct pull *pull)
     }
 }
 
-static void take(struct pull *pull, const Norikv__Internal__V1__CheckpointPiece *piece)
+static void receive_chunk(struct pull *pull, const Norikv__Internal__V1__CheckpointPiece *piece)
 {
     struct host *host = pull->replica->host;
     nk_counter_add(&host->metrics.pulled_bytes, piece->data.len);
@@ -254,7 +272,7 @@ static void take(struct pull *pull, const Norikv__Internal__V1__CheckpointPiece 
     if (piece->err == NK_OK && piece->data.len > 0) {
         pull->size = piece->size;
         nk_buf_append(&pull->data, nk_bytes_of(piece->data.data, piece->data.len));
-        submit(pull, STAGE_ADD, add_run, add_done);
+        submit_stage_job(pull, STAGE_ADD, add_run, add_done);
     }
 }
 
@@ -268,7 +286,7 @@ void snapshot_receiver_receive(struct host *host, struct nk_bytes content)
     const struct replica *replica =
         piece != NULL && piece->shard < host->shard_count ? host->by_id[piece->shard] : NULL;
     if (replica != NULL && replica->pull != NULL) {
-        take(replica->pull, piece);
+        receive_chunk(replica->pull, piece);
     }
     nk_arena_deinit(&arena);
 }
@@ -282,7 +300,7 @@ static bool still_needed(const struct pull *pull)
            named->id == pull->named.id && raft_may_install(pull->replica->raft, pull->named.index);
 }
 
-static void log_base(struct pull *pull)
+static void log_snapshot_position(struct pull *pull)
 {
     struct replica *replica = pull->replica;
     struct nk_buf configuration = {0};
@@ -316,27 +334,33 @@ static void replace_done(struct nk_job *job)
 {
     struct pull *pull = NK_CONTAINER_OF(job, struct pull, job);
     pull->replica->host->jobs_running--;
-    pull->stage = STAGE_LOG; /* after an error it is tried again */
+
+    /* After an error, STAGE_LOG submits the job again. */
+    pull->stage = STAGE_LOG;
     if (pull->err == NK_OK) {
         pull->replica->db = pull->db;
         lsm_set_user(pull->db, pull->replica);
     }
 }
 
-static void install(struct pull *pull)
+static void advance_install(struct pull *pull)
 {
     struct replica *replica = pull->replica;
-    if (replica->db == NULL) { /* its tables were damaged at the start */
-        submit(pull, STAGE_REPLACE, replace_run, replace_done);
+
+    /* The replica has no tree if its tables were corrupt at startup. */
+    if (replica->db == NULL) {
+        submit_stage_job(pull, STAGE_REPLACE, replace_run, replace_done);
     } else if (pull->commit == 0) {
-        log_base(pull);
+        log_snapshot_position(pull);
     } else if (group_commit_written(replica->host->commit, pull->commit) &&
                !replica->apply_fetching) {
         char directory[64];
         directory_of(replica->shard_id, pull->number, directory);
         replica->installing = true;
         nk_list_remove(&replica->applying);
-        lsm_resume_work(replica->db); /* it may be damaged */
+
+        /* Background work is paused if the replica is corrupt. */
+        lsm_resume_work(replica->db);
         lsm_ingest(replica->db, directory);
         pull->stage = STAGE_INSTALL;
     }
@@ -347,7 +371,8 @@ static void notify_installed(struct pull *pull)
     struct replica *replica = pull->replica;
     struct raft_event event = {.type = RAFT_EVENT_INSTALLED, .u.snapshot = &pull->named};
     if (!raft_may_install(replica->raft, pull->named.index)) {
-        struct raft_event resign = {.type = RAFT_EVENT_RESIGN}; /* it was elected meanwhile */
+        /* The replica was elected in the meantime and must step down. */
+        struct raft_event resign = {.type = RAFT_EVENT_RESIGN};
         (void)replica_step(replica, &resign, NULL);
     }
     (void)replica_step(replica, &event, NULL);
@@ -362,18 +387,24 @@ static void finish_install(struct pull *pull)
         return;
     }
     replica->installing = false;
-    keep(pull);
+    retain_copy(pull);
     if (replica->state == REPLICA_REMOVED) {
         return;
     }
     if (lsm_durable(replica->db).index != pull->named.index) {
         nk_log_warn(&host->env->log, "shardhost.pulls", "a checkpoint could not be installed",
                     NK_LOG_NUMBER("shard", replica->shard_id));
-        pull->stage = STAGE_REMOVE; /* its files may be the reason */
+
+        /* Discard the copy, because its files may have caused the failure. */
+        pull->stage = STAGE_REMOVE;
         if (replica->state == REPLICA_REPAIRING) {
-            replica_ask_repair(replica); /* a flush may have ended after the damage was found */
+            /* Renew the request, because a flush may have completed after the corruption was
+             * detected. */
+            replica_ask_repair(replica);
         }
-        replica_tick(replica); /* entries are applied again; raft still names a checkpoint */
+
+        /* Resume applying entries. Raft still requests a snapshot. */
+        replica_tick(replica);
         return;
     }
     if (replica_reopen(replica, pull->named.index) != NK_OK) {
@@ -388,7 +419,7 @@ static void finish_install(struct pull *pull)
 /* Starts to install a never-written checkpoint. The first record gives the log the checkpoint's
  * configuration, and the second record takes the place of the tables. If a crash leaves only the
  * first record, the checkpoint was not installed and the replica is unchanged. */
-static void begin_skip(struct pull *pull)
+static void start_skip(struct pull *pull)
 {
     struct replica *replica = pull->replica;
     struct raftlog *log = replica->host->log;
@@ -396,7 +427,7 @@ static void begin_skip(struct pull *pull)
     pull->named = *replica->checkpoint_named;
     replica->installing = true;
     nk_list_remove(&replica->applying);
-    log_base(pull);
+    log_snapshot_position(pull);
     raftlog_release_never_written(log, replica->shard_id, pull->named.index, pull->named.term);
     struct raftlog_record state = {
         .kind = RAFTLOG_STATE,
@@ -416,7 +447,7 @@ static void finish_skip(struct pull *pull)
         return;
     }
     replica->installing = false;
-    keep(pull);
+    retain_copy(pull);
     if (replica->state != REPLICA_RUNNING) {
         return;
     }
@@ -425,12 +456,12 @@ static void finish_skip(struct pull *pull)
     notify_installed(pull);
 }
 
-/* ---- The order ---- */
+/* ---- Stage transitions ---- */
 
-/* The worker does `run`, and the pull is in that stage meanwhile.  If all are busy, nothing
- * happens: it is tried again. */
-static void submit(struct pull *pull, enum stage stage, void (*run)(struct nk_job *job),
-                   void (*done)(struct nk_job *job))
+/* Submits a job and enters `stage`. If the workers are busy, the stage is unchanged and the step is
+ * retried later. */
+static void submit_stage_job(struct pull *pull, enum stage stage, void (*run)(struct nk_job *job),
+                             void (*done)(struct nk_job *job))
 {
     struct host *host = pull->replica->host;
     pull->job.run = run;
@@ -449,22 +480,22 @@ static void run_stage(struct pull *pull)
     struct replica *replica = pull->replica;
     const struct host *host = replica->host;
     if ((pull->stage == STAGE_COPY || pull->stage == STAGE_LOG) && !still_needed(pull)) {
-        keep(pull);
+        retain_copy(pull);
     }
     switch (pull->stage) {
     case STAGE_KEEP:
-        if (may_begin(replica)) {
-            (can_skip(replica) ? begin_skip : begin)(pull);
+        if (can_start_fetch(replica)) {
+            (can_skip(replica) ? start_skip : start_snapshot_fetch)(pull);
         } else if (host_now_us(host) - pull->kept_us >= KEEP_US || host->disk.nearly_full ||
                    replica->state == REPLICA_REMOVED) {
             pull->stage = STAGE_REMOVE;
         }
         break;
     case STAGE_COPY:
-        copy(pull);
+        request_next_chunk(pull);
         break;
     case STAGE_LOG:
-        install(pull);
+        advance_install(pull);
         break;
     case STAGE_INSTALL:
         finish_install(pull);
@@ -474,7 +505,7 @@ static void run_stage(struct pull *pull)
         break;
     case STAGE_REMOVE:
         if (pull->job.run != remove_run) {
-            submit(pull, STAGE_REMOVE, remove_run, remove_done);
+            submit_stage_job(pull, STAGE_REMOVE, remove_run, remove_done);
         }
         break;
     case STAGE_ADD:
@@ -487,7 +518,7 @@ void snapshot_receiver_run(struct replica *replica)
 {
     struct pull *pull = replica->pull;
     if (pull == NULL) {
-        if (!may_begin(replica)) {
+        if (!can_start_fetch(replica)) {
             return;
         }
         pull = pull_new(replica);
@@ -503,7 +534,7 @@ void snapshot_receiver_run(struct replica *replica)
     }
 }
 
-/* ---- Start and end of the process ---- */
+/* ---- Startup and shutdown ---- */
 
 struct found {
     struct left {
@@ -514,7 +545,7 @@ struct found {
     size_t capacity;
 };
 
-static void see_copy(void *visitor, const char *name)
+static void collect_copy_directory(void *visitor, const char *name)
 {
     struct found *found = visitor;
     struct left left;
@@ -532,8 +563,9 @@ static int newest_first(const void *a, const void *b)
     return (left->number < right->number) - (left->number > right->number);
 }
 
-/* The newest copy with a manifest has all that earlier ones have (lsm/copy.c). */
-static void take_up(struct host *host, const struct left *left)
+/* Adopts a copy left by a previous process, or deletes it. Only the newest copy with a manifest is
+ * needed, because it contains all files of the earlier copies (lsm/copy.c). */
+static void adopt_copy(struct host *host, const struct left *left)
 {
     char directory[64];
     directory_of(left->shard, left->number, directory);
@@ -541,7 +573,8 @@ static void take_up(struct host *host, const struct left *left)
     struct lsm_copy *copy = NULL;
     if (replica == NULL || replica->raft == NULL || replica->pull != NULL ||
         lsm_copy_open(host->engine, directory, &copy) != NK_OK) {
-        (void)!lsm_remove(host->engine, directory); /* what stays is tried at the next start */
+        /* If the deletion fails, it is retried at the next start. */
+        (void)!lsm_remove(host->engine, directory);
         return;
     }
     struct pull *pull = pull_new(replica);
@@ -555,10 +588,11 @@ static void take_up(struct host *host, const struct left *left)
 void snapshot_receiver_recover(struct host *host)
 {
     struct found found = {0};
-    if (nk_fs_list(&host->env->fs, DIRECTORY, see_copy, &found) == NK_OK && found.count > 0) {
+    if (nk_fs_list(&host->env->fs, DIRECTORY, collect_copy_directory, &found) == NK_OK &&
+        found.count > 0) {
         qsort(found.list, found.count, sizeof *found.list, newest_first);
         for (size_t i = 0; i < found.count; i++) {
-            take_up(host, &found.list[i]);
+            adopt_copy(host, &found.list[i]);
         }
     }
     nk_free(found.list);

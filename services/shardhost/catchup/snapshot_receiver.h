@@ -1,21 +1,23 @@
 #pragma once
 
-/* A follower that needs a checkpoint pulls it from its leader's host and installs it (S1, S2).
- * Loop thread. */
+/* Fetches a snapshot from the leader's host and installs it on a follower. All functions must be
+ * called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* Finds what an earlier process has pulled: pulls of the same shards go on with it.  After all
- * shards were opened.  May block. */
+/* Finds the partial snapshots left by a previous process, so that their transfers can resume. Call
+ * it after all shards have been opened. May block on the disk. */
 void snapshot_receiver_recover(struct host *host);
 
-/* Goes on with what raft has named: asks for pieces, installs, removes. */
+/* Advances the transfer of the snapshot that Raft has requested, by fetching chunks, installing the
+ * snapshot or cleaning up. */
 void snapshot_receiver_run(struct replica *replica);
 
-/* Takes a CheckpointPiece. */
+/* Processes a packed CheckpointPiece message. */
 void snapshot_receiver_receive(struct host *host, struct nk_bytes piece);
 
-void snapshot_receiver_close_replica(struct replica *replica); /* no job is running */
+/* Releases the replica's transfer state. No job may be running. */
+void snapshot_receiver_close_replica(struct replica *replica);
 
 void snapshot_receiver_open(struct host *host);
 void snapshot_receiver_close(struct host *host);

@@ -1,12 +1,11 @@
-/* A checkpoint, from the wish of a follower to its end:
+/* A checkpoint for a follower goes through three stages:
  *
- *   flush    the tables must have everything that was applied when raft asked for it
- *   serve    raft names the checkpoint to the follower, which pulls its files; a reference keeps
- *            them meanwhile
- *   end      raft names it no more, no follower asks for it, or the replica does not lead any more
+ *   flush    Wait until the tables contain everything that was applied when Raft requested it.
+ *   serve    Raft offers the checkpoint to the follower, which fetches the pinned files.
+ *   release  Raft withdraws the checkpoint, the follower goes idle, or leadership is lost.
  *
- * From the flush on the leader keeps the entries that the checkpoint may lack (S3).  That takes
- * memory, so a host limits how many it makes at a time (snapshot_budget.h).
+ * From the start of the flush, the leader retains the entries that follow the checkpoint. Because
+ * this uses memory, a host limits its concurrent checkpoints (snapshot_budget.h).
  *
  * A replica without records in its memtables is not flushed, because the checkpoint's manifest is
  * generated in memory and can carry the latest position. This includes never-written replicas. */
@@ -23,7 +22,9 @@
 #define FILE_NAME_SIZE ((size_t)64)
 #define BUDGET_BYTES   (8 * SNAPSHOT_CHARGE_BYTES_MAX)
 #define BUSY_US        (5 * NK_US_PER_SEC)
-#define IDLE_US        (60 * NK_US_PER_SEC) /* without a request: the follower is away */
+
+/* A checkpoint is released after this time without a request. */
+#define IDLE_US        (60 * NK_US_PER_SEC)
 
 /* The longest time for which a chunk yields to log replication. It must stay well below the
  * receiver's shortest timeout. */
@@ -35,13 +36,27 @@ struct snapshot_source {
 
 struct checkpoint {
     struct replica *replica;
-    raft_index target;             /* it has to reach this entry */
-    uint64_t active_us;            /* when it was begun, or last asked for */
-    struct lsm_checkpoint *tables; /* NULL: they are being flushed */
-    struct raft_checkpoint named;  /* as the followers are told */
-    uint64_t charge;               /* of host->checkpoint_budget; 0 while it is not charged */
-    size_t reads;                  /* pieces under way */
-    bool over;                     /* it ends when there are none */
+
+    /* The index that the checkpoint must include. */
+    raft_index target;
+
+    /* When the checkpoint was created or last requested. */
+    uint64_t active_us;
+
+    /* NULL until the flush has completed. */
+    struct lsm_checkpoint *tables;
+
+    /* The description that is sent to followers. */
+    struct raft_checkpoint named;
+
+    /* The amount charged to the checkpoint budget, or 0. */
+    uint64_t charge;
+
+    /* The number of chunk reads in progress. */
+    size_t reads;
+
+    /* Set if the checkpoint must be released when those reads finish. */
+    bool over;
 
     /* The requested chunks (struct piece) that no worker has yet, oldest first. */
     struct nk_list deferred;
@@ -57,18 +72,24 @@ struct piece {
     size_t max_bytes;
     uint64_t requested_us;
     bool deferred;
-    uint64_t size; /* of the file */
+
+    /* The size of the whole file. */
+    uint64_t size;
     struct nk_buf data;
     enum nk_err err;
-    bool came_damaged;     /* to the follower, the last time */
-    enum nk_err check_err; /* of the file here */
+
+    /* Set if the follower's previous copy of the file failed verification. */
+    bool came_damaged;
+
+    /* The result of verifying the local file. */
+    enum nk_err check_err;
 };
 
 static void read_deferred_chunks(struct checkpoint *checkpoint);
 
-/* ---- Making ---- */
+/* ---- Creating checkpoints ---- */
 
-static void end(struct checkpoint *checkpoint)
+static void release_checkpoint(struct checkpoint *checkpoint)
 {
     while (!nk_list_empty(&checkpoint->deferred)) {
         struct piece *piece = NK_CONTAINER_OF(checkpoint->deferred.next, struct piece, node);
@@ -104,7 +125,7 @@ static void add_file_size(void *visitor, const char *file, uint64_t size, uint32
     *(uint64_t *)visitor += size;
 }
 
-static void begin(struct replica *replica)
+static void start_checkpoint(struct replica *replica)
 {
     struct host *host = replica->host;
     struct raft_status status;
@@ -120,7 +141,7 @@ static void begin(struct replica *replica)
     (void)replica_step(replica, &event, NULL);
 }
 
-static void name_when_flushed(struct checkpoint *checkpoint)
+static void offer_when_flushed(struct checkpoint *checkpoint)
 {
     struct replica *replica = checkpoint->replica;
     if (lsm_has_unflushed_records(replica->db) &&
@@ -141,20 +162,22 @@ static void name_when_flushed(struct checkpoint *checkpoint)
     bool known = raft_configuration_decode(
         raftlog_configuration(replica->host->log, replica->shard_id, applied.index),
         &checkpoint->named.configuration);
-    NK_ASSERT(known); /* the log has had the group's first configuration */
+
+    /* The log always has a configuration, starting with the group's initial one. */
+    NK_ASSERT(known);
     mark_active(checkpoint);
     struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT, .u.snapshot = &checkpoint->named};
     (void)replica_step(replica, &event, NULL);
 }
 
-/* Raft names the checkpoint no more, and asks for another one if a follower needs it. */
-static void withdraw(struct replica *replica)
+/* Withdraws the checkpoint from Raft, which requests a new one if a follower still needs it. */
+static void withdraw_checkpoint(struct replica *replica)
 {
     struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT};
     (void)replica_step(replica, &event, NULL);
 }
 
-static void end_when_needless(struct checkpoint *checkpoint, bool serves)
+static void release_if_unneeded(struct checkpoint *checkpoint, bool serves)
 {
     struct replica *replica = checkpoint->replica;
     const struct raft_checkpoint *named = replica->checkpoint_named;
@@ -162,8 +185,9 @@ static void end_when_needless(struct checkpoint *checkpoint, bool serves)
         named->id != checkpoint->named.id) {
         checkpoint->over = true;
     } else if (host_now_us(replica->host) - checkpoint->active_us >= IDLE_US) {
-        checkpoint->over = true; /* else its tables would take space for as long */
-        withdraw(replica);
+        /* Release the idle checkpoint, because its pinned tables use disk space. */
+        checkpoint->over = true;
+        withdraw_checkpoint(replica);
     }
 }
 
@@ -174,25 +198,26 @@ void snapshot_source_run(struct replica *replica)
     if (checkpoint == NULL) {
         if (serves && replica->checkpoint_wanted && raft_checkpoint_awaited(replica->raft) &&
             snapshot_budget_admits(&replica->host->snapshot_source->budget, BUDGET_BYTES)) {
-            begin(replica);
-            name_when_flushed(replica->checkpoint);
+            start_checkpoint(replica);
+            offer_when_flushed(replica->checkpoint);
         } else if (serves && !replica->checkpoint_wanted && replica->checkpoint_named != NULL) {
-            withdraw(replica); /* it ended for a newer one, whose follower has gone since */
+            /* The checkpoint was released in favor of a newer one, which is no longer needed. */
+            withdraw_checkpoint(replica);
         }
         return;
     }
     if (checkpoint->tables == NULL && serves) {
-        name_when_flushed(checkpoint);
+        offer_when_flushed(checkpoint);
     } else if (checkpoint->tables == NULL) {
         checkpoint->over = true;
     } else if (!checkpoint->over) {
-        end_when_needless(checkpoint, serves);
+        release_if_unneeded(checkpoint, serves);
     }
     if (!checkpoint->over) {
         read_deferred_chunks(checkpoint);
     }
     if (checkpoint->over && checkpoint->reads == 0) {
-        end(checkpoint);
+        release_checkpoint(checkpoint);
     } else if (host_now_us(replica->host) - checkpoint->active_us >= BUSY_US) {
         snapshot_budget_release(&replica->host->snapshot_source->budget, &checkpoint->charge);
     }
@@ -200,7 +225,7 @@ void snapshot_source_run(struct replica *replica)
 
 /* ---- Serving ---- */
 
-static void piece_run(struct nk_job *job)
+static void read_chunk_run(struct nk_job *job)
 {
     struct piece *piece = NK_CONTAINER_OF(job, struct piece, job);
     const struct checkpoint *checkpoint = piece->checkpoint;
@@ -211,17 +236,17 @@ static void piece_run(struct nk_job *job)
     }
 }
 
-static void send_piece(struct host *host, nk_peer to,
+static void send_chunk(struct host *host, nk_peer to,
                        const Norikv__Internal__V1__CheckpointPiece *message)
 {
     struct nk_buf frame = {0};
     nk_frame_pack(&frame, NK_FRAME_CHECKPOINT_PIECE, &message->base);
-    /* The follower asks again for what is lost. */
+    /* If the chunk is lost, the follower requests it again. */
     (void)!host->env->net.ops->send(host->env->net.ctx, to, nk_buf_bytes(&frame));
     nk_buf_deinit(&frame);
 }
 
-static void piece_done(struct nk_job *job)
+static void read_chunk_done(struct nk_job *job)
 {
     struct piece *piece = NK_CONTAINER_OF(job, struct piece, job);
     struct checkpoint *checkpoint = piece->checkpoint;
@@ -246,7 +271,7 @@ static void piece_done(struct nk_job *job)
         message.data.data = piece->data.data;
         message.data.len = piece->data.size;
     }
-    send_piece(host, piece->to, &message);
+    send_chunk(host, piece->to, &message);
     nk_buf_deinit(&piece->data);
     nk_free(piece);
 }
@@ -268,14 +293,15 @@ static void read_deferred_chunks(struct checkpoint *checkpoint)
             checkpoint->reads++;
             host->jobs_running++;
         } else {
-            nk_free(piece); /* the follower asks again */
+            /* The follower repeats the request after a timeout. */
+            nk_free(piece);
         }
     }
 }
 
-/* The checkpoint that is asked for; NULL: it is not here. */
-static struct checkpoint *find(const struct host *host,
-                               const Norikv__Internal__V1__CheckpointRequest *request)
+/* Returns the requested checkpoint, or NULL if it is not available. */
+static struct checkpoint *find_checkpoint(const struct host *host,
+                                          const Norikv__Internal__V1__CheckpointRequest *request)
 {
     const struct replica *replica =
         request->shard < host->shard_count ? host->by_id[request->shard] : NULL;
@@ -305,11 +331,11 @@ void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes cont
         nk_arena_deinit(&arena);
         return;
     }
-    struct checkpoint *checkpoint = find(host, request);
+    struct checkpoint *checkpoint = find_checkpoint(host, request);
     if (checkpoint != NULL) {
         struct piece *piece = nk_alloc_zero(1, sizeof *piece);
-        piece->job.run = piece_run;
-        piece->job.done = piece_done;
+        piece->job.run = read_chunk_run;
+        piece->job.done = read_chunk_done;
         piece->checkpoint = checkpoint;
         piece->to = from;
         memcpy(piece->file, request->file, strlen(request->file));
@@ -329,7 +355,7 @@ void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes cont
         gone.file = request->file;
         gone.offset = request->offset;
         gone.err = NK_NOT_FOUND;
-        send_piece(host, from, &gone);
+        send_chunk(host, from, &gone);
     }
     nk_arena_deinit(&arena);
 }
@@ -337,7 +363,7 @@ void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes cont
 void snapshot_source_close_replica(struct replica *replica)
 {
     if (replica->checkpoint != NULL) {
-        end(replica->checkpoint);
+        release_checkpoint(replica->checkpoint);
     }
 }
 

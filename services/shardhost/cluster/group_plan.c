@@ -2,7 +2,8 @@
 
 #include "common/base/units.h"
 
-#define CAUGHT_UP_WITHIN ((raft_index)100) /* entries */
+/* A replica counts as caught up if it lags by at most this many entries. */
+#define CAUGHT_UP_WITHIN ((raft_index)100)
 
 static struct raft_member member_of(raft_id id, const struct placement_replica *replica)
 {
@@ -30,7 +31,9 @@ bool group_plan_current(const struct raft_node *raft, struct placement_plan *out
     }
     for (size_t i = 0; i < members->count; i++) {
         const struct raft_member *member = &members->members[i];
-        raft_index match = raft_match(raft, member->id); /* 0: it has not answered yet */
+
+        /* The match index is 0 until the member has responded. */
+        raft_index match = raft_match(raft, member->id);
         if (member->before != member->after) {
             return false;
         }

@@ -1,17 +1,18 @@
 #pragma once
 
-/* Plans of common/placement as configurations of raft groups, and the other way round. */
+/* Converts between placement plans (common/placement) and Raft configurations. */
 
 #include "common/placement/placement.h"
 #include "services/shardhost/raft/raft.h"
 
-/* The configuration that a group begins with.  Its replicas get the ids from `id` on. */
+/* Returns the initial configuration of a group. Replica IDs are assigned starting at `id`. */
 struct raft_configuration group_plan_initial(const struct placement_plan *plan, raft_id id);
 
-/* The replicas of a group that is led here.  False: a change is under way, or there are more than a
- * plan can have. */
+/* Converts the configuration of a group that this host leads into a plan. Returns false if a
+ * configuration change is in progress, or if the group has more members than a plan can hold. */
 bool group_plan_current(const struct raft_node *raft, struct placement_plan *out_now);
 
-/* The configuration that makes `plan` of `now`.  A new replica, at most one, gets the id `id`. */
+/* Returns the configuration that results from applying `plan` to `now`. The plan may add at most
+ * one replica, which receives the ID `id`. */
 struct raft_configuration group_plan_next(const struct placement_plan *plan,
                                           const struct raft_configuration *now, raft_id id);

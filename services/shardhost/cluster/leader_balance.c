@@ -9,9 +9,13 @@
 #include "services/shardhost/lifecycle/readiness.h"
 #include "common/base/alloc.h"
 
-#define LOOK_US  (100 * NK_US_PER_MS)
-#define WAIT_US  NK_US_PER_SEC       /* others may have the same trouble and not know it yet */
-#define RETRY_US (5 * NK_US_PER_SEC) /* writes wait while a shard is handed over */
+#define TRANSFER_INTERVAL_US (100 * NK_US_PER_MS)
+
+/* The delay before transferring leaders, during which other hosts may detect the same condition. */
+#define WAIT_US              NK_US_PER_SEC
+
+/* The minimum interval between transfers of one shard, because a transfer blocks its writes. */
+#define RETRY_US             (5 * NK_US_PER_SEC)
 
 struct leader_balance {
     struct condition late_loop;
@@ -28,12 +32,14 @@ struct leader_balance {
     uint64_t transfer_due_us;
 };
 
-/* The loop is late when heartbeats are. */
-static void note_loop(struct host *host, uint64_t now_us)
+/* Measures event loop lag as the delay in sending heartbeats. */
+static void measure_loop_lag(struct host *host, uint64_t now_us)
 {
     uint64_t due_us = peers_next_tick_us(host->peers);
     uint64_t slow_us = host->config->raft.lease_ms * NK_US_PER_MS / CONDITION_LEASE_SHARE;
-    if (host->leader_balance->late_loop.noted_us == 0) { /* the start took its time */
+
+    /* Skip the first sample, which includes the startup time. */
+    if (host->leader_balance->late_loop.noted_us == 0) {
         host->leader_balance->late_loop.noted_us = now_us;
     } else if (due_us != UINT64_MAX) {
         condition_observe_delay(&host->leader_balance->late_loop, now_us,
@@ -41,8 +47,8 @@ static void note_loop(struct host *host, uint64_t now_us)
     }
 }
 
-/* What is wrong with the host itself. */
-static uint32_t own_trouble(const struct host *host)
+/* Returns the part of the penalty that is caused by degraded conditions. */
+static uint32_t condition_penalty(const struct host *host)
 {
     bool full = condition_is_active(&host->disk.fullness) && !NK_BUG_INJECTED(full_disk_leads);
     bool hangs = condition_is_active(&host->disk.hanging_log) && !NK_BUG_INJECTED(slow_disk_leads);
@@ -54,9 +60,11 @@ static uint32_t own_trouble(const struct host *host)
            full * LEADER_BALANCE_FULL + hangs * LEADER_BALANCE_HANGS;
 }
 
-/* A slow link counts at both ends, also if the peer has not noticed it: else hosts would hand over
- * to the very peer that they find slow.  False: the peer is not heard. */
-static bool state_of(const struct host *host, uint64_t store, struct peers_state *out_state)
+/* Gets a peer's state, or returns false if the peer is unreachable. A slow link is charged to both
+ * ends, even if the peer has not detected it. Otherwise, a host could transfer leaders to the very
+ * peer that it considers slow. */
+static bool effective_peer_state(const struct host *host, uint64_t store,
+                                 struct peers_state *out_state)
 {
     bool heard = peers_state_of(host->peers, store, out_state);
     if (heard && out_state->penalty == 0 && peers_is_slow(host->peers, store)) {
@@ -65,9 +73,9 @@ static bool state_of(const struct host *host, uint64_t store, struct peers_state
     return heard;
 }
 
-/* The replica that leads better; of equal ones each shard takes another, so that the load spreads.
- * 0: there is none. */
-static raft_id find_better(const struct replica *replica)
+/* Returns the caught-up voter with the lowest penalty below this host's, or 0. Ties are broken by
+ * shard ID to spread the load. */
+static raft_id find_better_leader(const struct replica *replica)
 {
     const struct host *host = replica->host;
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
@@ -81,7 +89,7 @@ static raft_id find_better(const struct replica *replica)
         size_t at = (i + replica->shard_id) % now.count;
         struct peers_state state;
         if (now.replicas[at].voter && now.replicas[at].caught_up &&
-            state_of(host, now.replicas[at].store, &state) && state.penalty < lowest) {
+            effective_peer_state(host, now.replicas[at].store, &state) && state.penalty < lowest) {
             lowest = state.penalty;
             better = members->members[at].id;
         }
@@ -89,7 +97,7 @@ static raft_id find_better(const struct replica *replica)
     return better;
 }
 
-static void hand_over(struct host *host, uint64_t now_us)
+static void evacuate_leaders(struct host *host, uint64_t now_us)
 {
     /* On a slow link, a transfer would time out behind the backlog and admit new writes.
      * Repeating the request keeps the transfer open until the backlog has been sent. */
@@ -101,7 +109,7 @@ static void hand_over(struct host *host, uint64_t now_us)
         if (!replica->leads || (in_progress ? !congested : now_us < replica->hand_over_us)) {
             continue;
         }
-        raft_id better = find_better(replica);
+        raft_id better = find_better_leader(replica);
         if (better != 0 && replica_transfer(replica, better) == NK_OK) {
             replica->hand_over_us = now_us + RETRY_US;
             count += !in_progress;
@@ -133,8 +141,8 @@ static uint64_t transfer_delay_us(const struct host *host)
 void leader_balance_tick(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
-    note_loop(host, now_us);
-    uint32_t trouble = own_trouble(host);
+    measure_loop_lag(host, now_us);
+    uint32_t trouble = condition_penalty(host);
     uint32_t penalty =
         trouble + (host->leader_balance->drain.since_us != 0 ? LEADER_BALANCE_UNWANTED : 0);
     uint64_t changes = peers_penalty_changes(host->peers);
@@ -163,8 +171,8 @@ void leader_balance_tick(struct host *host)
         host->leader_balance->worse_since_us = now_us;
     } else if (now_us >= host->leader_balance->worse_since_us + transfer_delay_us(host) &&
                now_us >= host->leader_balance->transfer_due_us && !host->stopping) {
-        host->leader_balance->transfer_due_us = now_us + LOOK_US;
-        hand_over(host, now_us);
+        host->leader_balance->transfer_due_us = now_us + TRANSFER_INTERVAL_US;
+        evacuate_leaders(host, now_us);
     }
 }
 
@@ -175,7 +183,7 @@ bool leader_balance_may_go_to(const struct host *host, uint64_t store)
                                              state.penalty <= host->leader_balance->penalty);
 }
 
-/* ---- For people ---- */
+/* ---- Diagnostics ---- */
 
 const char *leader_balance_obstacle(const struct replica *replica)
 {
@@ -204,7 +212,8 @@ const char *leader_balance_obstacle(const struct replica *replica)
 
 void leader_balance_explain(const struct host *host, struct nk_text *out)
 {
-    uint32_t slow_links = peers_slow_count(host->peers); /* a peer that is down has none */
+    /* Links to peers that are down do not count as slow. */
+    uint32_t slow_links = peers_slow_count(host->peers);
     slow_links -= (uint32_t)nk_min_size(slow_links, peers_missing(host->peers));
     const struct {
         bool holds;

@@ -1,15 +1,16 @@
 #pragma once
 
-/* Leaderships leave hosts that are in trouble (condition.h) for hosts that are better off (P7), and
- * hosts that an operator wants to lead nothing (transfer.h).
+/* Transfers leaders away from hosts that are degraded (condition.h) or drained by an operator
+ * (transfer.h).
  *
- * Each host gives itself a penalty and tells it with its heartbeats.  A leader hands over to a
- * replica whose host has a lower one, is heard, and has nearly the whole log; without such a
- * replica it leads on.  As a trouble counts for a while after it has ended, leaderships do not go
- * back and forth.
+ * Each host computes its own penalty and reports it in its heartbeats. A leader transfers
+ * leadership to a replica that is nearly caught up and whose host is reachable and has a lower
+ * penalty. If there is no such replica, it remains the leader. To prevent flapping, a condition
+ * stays active for some time after its last symptom.
  *
- * A host that was away gets none back before it is ready.  Until then its log is busy, and a new
- * leader there would have to catch up before it can answer.  Loop thread. */
+ * A host that was offline receives no leaders until it is ready, because its log is busy and a new
+ * leader there would have to catch up before serving requests. All functions must be called on the
+ * event loop thread. */
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -20,30 +21,39 @@
 struct host;
 struct replica;
 
-/* What a penalty is the sum of.  All hosts are compared, so what troubles all of them moves
- * nothing. */
+/* The components of a host's penalty. Penalties are compared between hosts, so a condition that
+ * affects all hosts equally causes no transfers. */
 enum {
-    LEADER_BALANCE_SLOW_PEER = 1,      /* for each: the host with the worst links has the most */
-    LEADER_BALANCE_SATURATED = 500,    /* the network cannot carry what the leaders here send */
-    LEADER_BALANCE_SLOW = 1000,        /* the log or the loop */
-    LEADER_BALANCE_UNWANTED = 5000,    /* an operator wants other hosts to lead */
-    LEADER_BALANCE_FULL = 10000,       /* the disk */
-    LEADER_BALANCE_BEHIND = 50000,     /* not ready yet: only a log that hangs is worse */
-    LEADER_BALANCE_HANGS = 100000,     /* the log: a full disk at least takes deletes */
-    LEADER_BALANCE_STOPPING = 1000000, /* it would end as a leader */
+    /* Added once per slow peer, so that the host with the worst links has the highest penalty. */
+    LEADER_BALANCE_SLOW_PEER = 1,
+    /* The network cannot carry the traffic of this host's leaders. */
+    LEADER_BALANCE_SATURATED = 500,
+    /* The log or the event loop is slow. */
+    LEADER_BALANCE_SLOW = 1000,
+    /* An operator has drained the host. */
+    LEADER_BALANCE_UNWANTED = 5000,
+    /* The disk is full. */
+    LEADER_BALANCE_FULL = 10000,
+    /* The host is not ready yet. */
+    LEADER_BALANCE_BEHIND = 50000,
+    /* The log is stalled. This is worse than a full disk, which still accepts deletes. */
+    LEADER_BALANCE_HANGS = 100000,
+    /* The host is shutting down. */
+    LEADER_BALANCE_STOPPING = 1000000,
 };
 
-/* Every tick, before heartbeats leave. */
+/* Updates the penalty and starts leader transfers. Call it in every tick, before heartbeats are
+ * sent. */
 void leader_balance_tick(struct host *host);
 
-/* Why a shard is still led here although others should lead, for people. */
+/* Returns a human-readable reason why the shard's leadership has not been transferred yet. */
 const char *leader_balance_obstacle(const struct replica *replica);
 
-/* Why other hosts should lead, for people; adds nothing if there is no reason. */
+/* Appends a human-readable explanation of this host's penalty, if it has one. */
 void leader_balance_explain(const struct host *host, struct nk_text *out);
 
-/* Whether the store may get leaderships to spread the load: its host is heard, and no worse than
- * this one. */
+/* Returns whether leaders may be transferred to the store for load balancing. Its host must be
+ * reachable and must not have a higher penalty than this host. */
 bool leader_balance_may_go_to(const struct host *host, uint64_t store);
 
 /* An operator's request that this host lead no shard. Both fields are 0 if there is no request. */

@@ -1,6 +1,6 @@
-/* Each leader looks after its own group: it knows how far the replicas are, and no other process
- * has to be there for that.  A step is an entry of the group's log, so a new leader goes on where
- * the last one was.
+/* Each leader repairs its own group, because it knows the progress of the replicas and does not
+ * depend on another process. Every step is an entry in the group's log, so a new leader continues
+ * where its predecessor stopped.
  *
  * A new replica must copy all data of its shard, so the concurrent copies are limited by size. */
 
@@ -26,7 +26,8 @@
 /* The number of leader transfers per second. Each one delays the writes to its shard briefly. */
 #define TRANSFERS_MAX              ((size_t)256)
 
-/* 0.2.0 made ids of stores, up to 2^40.  A host takes only a higher id than it has had. */
+/* New replica IDs start above 2^40, which is the highest ID that release 0.2.0 assigned, because a
+ * store accepts only increasing IDs. */
 #define FIRST_IDS                  ((raft_id)1 << 41)
 #define IDS_PER_TERM               ((raft_id)1 << 24)
 
@@ -82,8 +83,9 @@ struct copies {
     uint64_t bytes;
 };
 
-/* A full disk takes no entries that the group can do without, so a copy there never gets whole. */
-static bool has_room(const struct host *host, uint64_t store)
+/* Returns whether the store's disk can hold a new replica. A replica on a full disk would never
+ * catch up, because leaders withhold entries from it. */
+static bool has_disk_space(const struct host *host, uint64_t store)
 {
     struct peers_state state;
     return !peers_state_of(host->peers, store, &state) || state.disk_room == DISK_ROOM;
@@ -109,7 +111,7 @@ static void list_stores(const struct host *host, struct stores *out_stores)
             (i == peer_count || peers_state_of(host->peers, store, &state))) {
             out_stores->loads[out_stores->count] =
                 (struct placement_load){store, state.leader_count};
-            out_stores->has_room[out_stores->count] = has_room(host, store);
+            out_stores->has_room[out_stores->count] = has_disk_space(host, store);
             out_stores->replicas[out_stores->count++] = 0;
         }
     }
@@ -158,7 +160,8 @@ static size_t plan_transfers(const struct host *host, struct stores *stores)
             total += stores->loads[i].leads;
             eligible++;
         } else {
-            stores->loads[i].leads = SIZE_MAX / 2; /* it gets none */
+            /* An artificially high load prevents the store from being chosen. */
+            stores->loads[i].leads = SIZE_MAX / 2;
         }
     }
     const struct placement_load *own = load_of(stores, host->identity.store);
@@ -171,21 +174,21 @@ static size_t plan_transfers(const struct host *host, struct stores *stores)
 
 /* ---- Replicas ---- */
 
-static bool is_growing(const struct host *host, const struct placement_plan *now,
-                       struct stores *stores)
+static bool has_learner_catching_up(const struct host *host, const struct placement_plan *now,
+                                    struct stores *stores)
 {
     for (size_t i = 0; i < now->count; i++) {
         uint64_t store = now->replicas[i].store;
         if (!now->replicas[i].voter && !now->replicas[i].caught_up && !now->replicas[i].lost &&
-            load_of(stores, store) != NULL && has_room(host, store)) {
+            load_of(stores, store) != NULL && has_disk_space(host, store)) {
             return true;
         }
     }
     return false;
 }
 
-/* A new leader does not know whether a move is under way.  So it waits for the request to be
- * repeated before it takes the copy for one that is not needed. */
+/* Returns whether a move may be in progress. A new leader cannot know this, so it waits for the
+ * request to be repeated before it removes a surplus replica. */
 static bool awaits_move(const struct replica *replica, const struct placement_plan *now)
 {
     const struct host *host = replica->host;
@@ -193,7 +196,7 @@ static bool awaits_move(const struct replica *replica, const struct placement_pl
            (replica->move.to != 0 || now->count > replica_replication_factor(replica));
 }
 
-static bool has_place_on(const struct placement_plan *plan, uint64_t store)
+static bool plan_includes_store(const struct placement_plan *plan, uint64_t store)
 {
     size_t i = 0;
     while (i < plan->count && plan->replicas[i].store != store) {
@@ -211,7 +214,7 @@ static size_t list_targets(const struct stores *stores, const struct placement_p
     size_t fewest = SIZE_MAX;
     for (size_t i = 0; i < stores->count; i++) {
         if (stores->has_room[i] && stores->replicas[i] <= fewest &&
-            !has_place_on(now, stores->loads[i].store)) {
+            !plan_includes_store(now, stores->loads[i].store)) {
             count = stores->replicas[i] < fewest ? 0 : count;
             fewest = stores->replicas[i];
             out_targets[count++] = stores->loads[i].store;
@@ -220,7 +223,7 @@ static size_t list_targets(const struct stores *stores, const struct placement_p
     return count;
 }
 
-/* What the group needs next. */
+/* Returns the group's next configuration change, if any. */
 static struct placement_plan plan_next(const struct replica *replica,
                                        const struct placement_plan *now,
                                        const struct stores *stores)
@@ -241,16 +244,17 @@ static struct placement_plan plan_next(const struct replica *replica,
     return plan;
 }
 
-/* Ids are given once: a term has one leader, which counts those that it gives. */
-static raft_id next_id(const struct replica *replica)
+/* Returns a new replica ID. It is unique because it combines the term, which has only one leader,
+ * with that leader's counter. */
+static raft_id next_replica_id(const struct replica *replica)
 {
     NK_ASSERT(replica->ids_given < IDS_PER_TERM);
     return FIRST_IDS + replica->term * IDS_PER_TERM + replica->ids_given;
 }
 
-/* Bit i: replica i does not have the whole shard yet, or not its vote.  Of two replicas one may
- * never vote. */
-static uint32_t copying(const struct placement_plan *now)
+/* Returns a mask in which bit i is set if replica i is still catching up or waiting for promotion.
+ * The second replica of a pair is a permanent learner. */
+static uint32_t copying_mask(const struct placement_plan *now)
 {
     uint32_t bits = 0;
     for (size_t i = 0; i < now->count; i++) {
@@ -260,9 +264,9 @@ static uint32_t copying(const struct placement_plan *now)
     return bits;
 }
 
-/* Whether the replica on a full disk is to be replaced.  Until the group has grown again it may
- * need all others, so none of them may be stopping, catching up or damaged. */
-static bool gives_way(const struct replica *replica, uint64_t store)
+/* Returns whether to replace the replica on a full disk. The group may need all its other voters
+ * until the replacement is complete, so they must not be shutting down, catching up or corrupt. */
+static bool should_replace_on_full_disk(const struct replica *replica, uint64_t store)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     bool may = admission_replaces(replica, store);
@@ -302,20 +306,26 @@ static void log_changes(struct host *host)
     memset(repair->unlogged, 0, sizeof repair->unlogged);
 }
 
-/* True: there is a step to be taken. */
-static bool change(struct replica *replica, const struct placement_plan *now, struct stores *stores)
+/* Proposes the group's next configuration change. Returns false if no change is needed. */
+static bool propose_next_change(struct replica *replica, const struct placement_plan *now,
+                                struct stores *stores)
 {
     struct host *host = replica->host;
     struct placement_plan plan = plan_next(replica, now, stores);
     if (plan.reason == NULL) {
         return false;
     }
-    if (!has_place_on(&plan, host->identity.store) && replica_transfer(replica, 0) == NK_OK) {
-        return true; /* the next leader goes on, so that no client waits for an election */
+    if (!plan_includes_store(&plan, host->identity.store) &&
+        replica_transfer(replica, 0) == NK_OK) {
+        /* Transfer leadership before removing this replica, so that clients do not wait for an
+         * election. */
+        return true;
     }
     struct raft_configuration wanted =
-        group_plan_next(&plan, raft_current_configuration(replica->raft), next_id(replica));
-    if (replica_configure(replica, &wanted) == NK_OK) { /* else the next tick tries again */
+        group_plan_next(&plan, raft_current_configuration(replica->raft), next_replica_id(replica));
+
+    /* If the proposal is rejected, the next review retries it. */
+    if (replica_configure(replica, &wanted) == NK_OK) {
         replica->ids_given++;
         record_change(host, plan.reason);
         if (plan.count > now->count) {
@@ -325,22 +335,24 @@ static bool change(struct replica *replica, const struct placement_plan *now, st
     return true;
 }
 
-/* The replica on the store `heir` gets the only vote of the group, which is here. */
-static void pass_vote(struct replica *replica, uint64_t heir, const char *reason)
+/* Makes the replica on the store `heir` the sole voter, in place of the local replica. */
+static void move_sole_vote(struct replica *replica, uint64_t heir, const char *reason)
 {
     struct raft_configuration wanted = *raft_current_configuration(replica->raft);
     for (size_t i = 0; i < wanted.count; i++) {
         wanted.members[i].after = wanted.members[i].store == heir ? RAFT_VOTER : RAFT_LEARNER;
     }
-    if (replica_configure(replica, &wanted) == NK_OK) { /* else the next tick tries again */
+
+    /* If the proposal is rejected, the next review retries it. */
+    if (replica_configure(replica, &wanted) == NK_OK) {
         record_change(replica->host, reason);
     }
 }
 
-/* Of a group with a single vote, here, whose tables are damaged: no other replica can lead and send
- * it tables.  But it still sends what its log has, so a replica that follows gets the vote, leads,
- * and then has the tables for this one.  True: that is to be done. */
-static bool give_vote_away(struct replica *replica)
+/* Handles a sole voter whose tables are corrupt. No other replica can become the leader and send it
+ * a snapshot, but it can still replicate its log. It therefore makes a caught-up learner the sole
+ * voter, which then repairs it. Returns true while this change is pending. */
+static bool move_vote_off_corrupt_replica(struct replica *replica)
 {
     struct placement_plan now;
     bool settled = group_plan_current(replica->raft, &now);
@@ -353,21 +365,22 @@ static bool give_vote_away(struct replica *replica)
         heir = !entry->voter && entry->caught_up ? entry->store : heir;
     }
     if (heir != 0) {
-        pass_vote(replica, heir, "another replica gets the vote of one with damaged tables");
+        move_sole_vote(replica, heir, "another replica gets the vote of one with damaged tables");
     }
     return now.count > 1;
 }
 
-/* The store with the only vote of a group of two; 0: the group is of another kind. */
+/* Returns the store of the sole voter in a group of two, or 0 for any other group. */
 static uint64_t only_voter(const struct placement_plan *now)
 {
     const struct placement_replica *pair = now->replicas;
     return now->count == 2 && pair[0].voter != pair[1].voter ? pair[pair[1].voter].store : 0;
 }
 
-/* Of two nodes one may die if all votes are on the other: the one that has the vote of the system
- * shard.  A vote that was given away returns when its replica is whole.  True: it is to return. */
-static bool give_vote_back(struct replica *replica, const struct placement_plan *now)
+/* Moves the vote back to the node that votes in the system shard, once its replica has been
+ * repaired. A two-node cluster tolerates the failure of one node only if all votes are on the other
+ * node. Returns true while this change is pending. */
+static bool restore_sole_vote(struct replica *replica, const struct placement_plan *now)
 {
     const struct host *host = replica->host;
     const struct replica *system = host->by_id[host->total_shards];
@@ -384,17 +397,17 @@ static bool give_vote_back(struct replica *replica, const struct placement_plan 
     raft_id id = raft_current_configuration(replica->raft)->members[other].id;
     if (heir->caught_up && !raft_needs_checkpoint(replica->raft, id) &&
         leader_balance_may_go_to(host, heir->store)) {
-        pass_vote(replica, heir->store,
-                  "the vote goes to the node that has the votes of other shards");
+        move_sole_vote(replica, heir->store,
+                       "the vote goes to the node that has the votes of other shards");
     }
     return true;
 }
 
-/* ---- Leaderships ---- */
+/* ---- Leader balancing ---- */
 
-/* True: another store should lead the shard. */
-static bool hand_over(struct replica *replica, const struct placement_plan *now,
-                      struct stores *stores)
+/* Transfers leadership if that evens out the load. Returns true if another store should lead. */
+static bool rebalance_leader(struct replica *replica, const struct placement_plan *now,
+                             struct stores *stores)
 {
     uint64_t from = replica->host->identity.store;
     uint64_t to =
@@ -406,7 +419,8 @@ static bool hand_over(struct replica *replica, const struct placement_plan *now,
     bool reachable = to != 0 && peers_room(replica->host->peers, to) > 0;
     for (size_t i = 0; reachable && i < members->count; i++) {
         if (members->members[i].store == to &&
-            replica_transfer(replica, members->members[i].id) == NK_OK) { /* else later again */
+            /* A failed transfer is retried in a later review. */
+            replica_transfer(replica, members->members[i].id) == NK_OK) {
             load_of(stores, from)->leads--;
             load_of(stores, to)->leads++;
         }
@@ -414,7 +428,7 @@ static bool hand_over(struct replica *replica, const struct placement_plan *now,
     return to != 0;
 }
 
-/* ---- The tick ---- */
+/* ---- Periodic review ---- */
 
 static void add_copy(struct copies *copies, const struct replica *replica)
 {
@@ -439,7 +453,7 @@ static struct copies count_copies(const struct host *host, struct stores *stores
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         struct placement_plan now;
         if (replica->leads && group_plan_current(replica->raft, &now) &&
-            is_growing(host, &now, stores)) {
+            has_learner_catching_up(host, &now, stores)) {
             add_copy(&copies, replica);
         }
     }
@@ -452,8 +466,7 @@ static bool awaits_new_store(const struct host *host, const struct stores *store
            stores->count < nk_cluster_registry_count(membership_registry(host), NK_STORE_ACTIVE);
 }
 
-/* Goes through the groups that are led here.  False: nothing is to be done and nothing is under
- * way. */
+/* Reviews the groups that this host leads. Returns whether any work is pending or in progress. */
 static bool review_groups(struct host *host, struct stores *stores, size_t hand_overs_max)
 {
     struct copies copies = count_copies(host, stores);
@@ -464,41 +477,48 @@ static bool review_groups(struct host *host, struct stores *stores, size_t hand_
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         struct placement_plan now;
         if (replica->state == REPLICA_REPAIRING) {
-            changing |= give_vote_away(replica);
+            changing |= move_vote_off_corrupt_replica(replica);
         }
         if (!replica->leads || replica->state == REPLICA_QUARANTINED) {
             continue;
         }
         bool settled = group_plan_current(replica->raft, &now);
-        replica_tell_repair(replica, settled ? copying(&now) : replica->copying_told);
+        replica_tell_repair(replica, settled ? copying_mask(&now) : replica->copying_told);
         if (!settled) {
             changing = true;
             continue;
         }
         for (size_t i = 0; i < now.count; i++) {
-            now.replicas[i].lost =
-                (replica->lost_told >> i & 1) != 0 || gives_way(replica, now.replicas[i].store);
+            now.replicas[i].lost = (replica->lost_told >> i & 1) != 0 ||
+                                   should_replace_on_full_disk(replica, now.replicas[i].store);
         }
         if (replica->lost_told != 0) {
-            replica->move = (struct replica_move){0}; /* the repair comes first */
+            /* Cancel the move, because repair takes priority. */
+            replica->move = (struct replica_move){0};
         }
-        if (is_growing(host, &now, stores)) {
+        if (has_learner_catching_up(host, &now, stores)) {
             if (now.count > replica_replication_factor(replica) && !awaits_move(replica, &now)) {
-                (void)change(replica, &now,
-                             stores); /* a copy that is not needed never gets whole */
+                (void)propose_next_change(
+                    replica, &now,
+                    /* Remove a surplus learner without waiting for it to catch up. */
+                    stores);
             }
-            continue; /* under another leader its learner would begin anew */
+
+            /* Keep the leadership, because the learner would have to start over under a new
+             * leader. */
+            continue;
         }
         changing = changing || awaits_move(replica, &now);
-        changing |= give_vote_back(replica, &now);
-        if (!waiting && may_start_copy(&copies) && change(replica, &now, stores)) {
+        changing |= restore_sole_vote(replica, &now);
+        if (!waiting && may_start_copy(&copies) && propose_next_change(replica, &now, stores)) {
             add_copy(&copies, replica);
             continue;
         }
-        /* The next leader of a group with a surplus replica would wait for a move anew. */
+        /* Skip groups with a surplus replica, because a new leader would restart the move
+         * timeout. */
         if (replica->shard_id < host->total_shards && handed_over < hand_overs_max &&
             now.count <= replica_replication_factor(replica)) {
-            handed_over += hand_over(replica, &now, stores);
+            handed_over += rebalance_leader(replica, &now, stores);
         }
     }
     return copies.count > 0 || handed_over > 0 || changing;

@@ -2,7 +2,7 @@
 
 #include "common/base/alloc.h"
 
-static void see_tree(void *visitor, const char *name)
+static void collect_tree_directory(void *visitor, const char *name)
 {
     static const char prefix[] = "shard-";
     struct data_trees *trees = visitor;
@@ -23,11 +23,12 @@ enum nk_err data_dir_list_trees(const struct host *host, struct data_trees *out_
         .shard_count = host->shard_count,
         .seen = nk_alloc_zero(host->shard_count, sizeof *out_trees->seen),
     };
-    enum nk_err err = nk_fs_list(&host->env->fs, DATA_TREES_DIRECTORY, see_tree, out_trees);
+    enum nk_err err =
+        nk_fs_list(&host->env->fs, DATA_TREES_DIRECTORY, collect_tree_directory, out_trees);
     return err == NK_NOT_FOUND ? NK_OK : err;
 }
 
-/* Whether there is a log, and whether there are trees. */
+/* Checks whether the data directory contains a Raft log and any LSM trees. */
 static enum nk_err find_data(const struct host *host, bool *out_log, bool *out_trees,
                              struct nk_text *reason)
 {

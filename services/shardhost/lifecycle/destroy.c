@@ -1,12 +1,12 @@
-/* The end of a replica:
+/* A replica is destroyed in three steps:
  *
- *     drain    jobs of workers that use it end, and so does the group commit that has its records
- *     delete   a worker removes its tables
- *     forget   the log voids its records; the host has no replica of the shard now
+ *   1. Wait for the jobs that use it and for the group commit that contains its last records.
+ *   2. Delete its tables on a worker.
+ *   3. Invalidate its records in the log, and free the replica.
  *
- * In this order, because a start on tables that the log does not know would take them for the rest
- * of a lost log.  After a crash between the last two steps the log has a replica without tables.
- * That one asks its leader for a checkpoint, learns that it is no member, and is deleted again. */
+ * The tables are deleted first, because recovery treats tables that are unknown to the log as
+ * evidence of a lost log. A crash between the last two steps leaves a replica without tables. That
+ * replica requests a snapshot, learns that it is not a member, and is destroyed again. */
 
 #include "services/shardhost/lifecycle/destroy.h"
 
@@ -29,12 +29,22 @@ struct destroy {
 struct removal {
     struct nk_job job;
     struct replica *replica;
-    struct nk_list link; /* host->removals */
-    uint64_t commit;     /* the group commit that has the last records of the replica */
-    uint64_t retry_us;   /* after an error */
-    bool deletes;        /* the job runs */
-    bool deleted;        /* there are no tables any more */
-    enum nk_err err;     /* of the job */
+    struct nk_list link;
+
+    /* The group commit that contains the replica's last records. */
+    uint64_t commit;
+
+    /* The earliest time at which a failed deletion is retried. */
+    uint64_t retry_us;
+
+    /* Set while the job is running. */
+    bool deletes;
+
+    /* Set once the tables have been deleted. */
+    bool deleted;
+
+    /* The result of the job. */
+    enum nk_err err;
 };
 
 void destroy_begin(struct replica *replica)
@@ -52,9 +62,12 @@ void destroy_begin(struct replica *replica)
         readiness_fall_behind(host);
     }
     if (replica->installing) {
-        lsm_resume_work(replica->db); /* the installation has to end */
+        /* Let the snapshot installation finish. */
+        lsm_resume_work(replica->db);
     }
-    replica_id_writer_cancel(replica); /* its id is not needed for a vote any more */
+
+    /* The replica will not vote again, so its ID does not have to be persisted. */
+    replica_id_writer_cancel(replica);
     struct removal *removal = nk_alloc_zero(1, sizeof *removal);
     removal->replica = replica;
     removal->commit = group_commit_next(host->commit);
@@ -79,7 +92,9 @@ static void delete_run(struct nk_job *job)
     removal->err = lsm_remove(host->engine, directory);
     if (removal->err == NK_OK && removal->replica->shard_id == host->total_shards) {
         removal->err =
-            bootstrap_record_remove(&host->env->meta); /* else a founder opens it again */
+            /* Otherwise, the store that bootstrapped the cluster would recreate the system
+             * shard. */
+            bootstrap_record_remove(&host->env->meta);
         removal->err = removal->err == NK_NOT_FOUND ? NK_OK : removal->err;
     }
 }
@@ -94,7 +109,7 @@ static void delete_done(struct nk_job *job)
     removal->retry_us = host_now_us(host) + RETRY_US;
 }
 
-static void begin_delete(struct removal *removal)
+static void start_table_deletion(struct removal *removal)
 {
     struct host *host = removal->replica->host;
     replica_close_tables(removal->replica);
@@ -122,7 +137,7 @@ void destroy_tick(struct host *host)
             free_removal(removal);
         } else if (!removal->deletes && !host->stopping && !is_used(removal) &&
                    host_now_us(host) >= removal->retry_us) {
-            begin_delete(removal);
+            start_table_deletion(removal);
         }
     }
 }
@@ -140,17 +155,20 @@ void destroy_log_summary(struct host *host)
 void destroy_close(struct host *host)
 {
     destroy_log_summary(host);
-    while (!nk_list_empty(&host->destroy->removals)) { /* the next start finds the replicas again */
+
+    /* Unfinished destructions are repeated after the next start. */
+    while (!nk_list_empty(&host->destroy->removals)) {
         free_removal(NK_CONTAINER_OF(host->destroy->removals.next, struct removal, link));
     }
     nk_free(host->destroy);
     host->destroy = NULL;
 }
 
-/* ---- Replicas that find no leader ---- */
+/* ---- Leaderless replicas ---- */
 
-/* The store that leads the shard, as gossip says; 0: not known, or this one. */
-static uint64_t told_leader(const struct host *host, uint32_t shard)
+/* Returns the store that leads the shard according to gossip, or 0 if it is unknown or is this
+ * store. */
+static uint64_t gossiped_leader_store(const struct host *host, uint32_t shard)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
     const struct nk_cluster_shard *told = nk_cluster_shard(cluster, shard);
@@ -166,13 +184,16 @@ void destroy_probe_leaders(struct host *host)
         if (!replica_takes_part(replica) || replica->leads || replica->leader_store != 0) {
             continue;
         }
-        host->queues.housekeeping_due = true; /* it asks again in a second */
-        /* G9: a leader answers with an append.  The id of its replica is not known here. */
+
+        /* Schedule another probe in a second. */
+        host->queues.housekeeping_due = true;
+        /* A leader responds to a pre-vote with an append. `to` stays 0 because the leader's replica
+         * ID is unknown. */
         const struct raft_message question = {
             .type = RAFT_MESSAGE_PRE_VOTE,
             .from = replica->replica_id,
             .from_store = host->identity.store,
-            .to_store = told_leader(host, replica->shard_id),
+            .to_store = gossiped_leader_store(host, replica->shard_id),
             .term = replica->term + 1,
         };
         if (question.to_store != 0) {

@@ -1,28 +1,30 @@
 #pragma once
 
-/* Replicas that their groups do not count on any more: they are deleted, and their place in log and
- * tables becomes free.
+/* Destroys replicas that have been removed from their groups, and frees their log and table space.
  *
- * A host deletes a replica only when an established leader of its group has told it the committed
- * members, and the replica is none of them (raft_removes).  Nothing older will do: the replica may
- * be a member since then, and its data the last copy.  Loop thread. */
+ * A host destroys a replica only after an established leader has sent a committed configuration
+ * that omits the replica (raft_removes). Older evidence is not sufficient, because the replica may
+ * have become a member since then and may hold the last copy of the data. All functions must be
+ * called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* Begins to delete the replica.  host->by_id has it until it is gone. */
+/* Starts destroying the replica. It remains in host->by_id until destruction is complete. */
 void destroy_begin(struct replica *replica);
 
-/* Goes on with the replicas that are being deleted.  After the group commit was looked at. */
+/* Advances the destruction of replicas. Call it after processing completed group commits. */
 void destroy_tick(struct host *host);
 
 /* Logs how many deletions have begun since the previous call, if any. Call it once per second. */
 void destroy_log_summary(struct host *host);
 
 void destroy_open(struct host *host);
-void destroy_close(struct host *host); /* no job is running */
 
-/* Once a second: replicas that have no leader ask the node that leads their shard as gossip says.
- * All members that they know may have gone. */
+/* Releases the module's state. No job may be running. */
+void destroy_close(struct host *host);
+
+/* Makes each leaderless replica contact the leader that gossip reports for its shard, because all
+ * members known to the replica may have left the group. Call it once per second. */
 void destroy_probe_leaders(struct host *host);
 
 /* Returns whether any replica is being deleted. */

@@ -33,8 +33,8 @@ static struct replica *add_shard(struct host *host, uint32_t id)
     return replica;
 }
 
-/* Tells the log of a replica that it does not know. */
-static void introduce(const struct replica *replica, const struct raft_restore *state)
+/* Stages the first log record of a new replica. */
+static void stage_initial_state(const struct replica *replica, const struct raft_restore *state)
 {
     struct nk_buf configuration = {0};
     if (state->configuration.count > 0) {
@@ -54,7 +54,7 @@ static void introduce(const struct replica *replica, const struct raft_restore *
 static void open_group(struct replica *replica, raft_id replica_id,
                        const struct raft_restore *state);
 
-/* `is_new`: the log does not know the replica. */
+/* `is_new` is set if the log has no record of the replica yet. */
 static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **db,
                                 raft_id replica_id, const struct raft_restore *state, bool is_new)
 {
@@ -74,7 +74,7 @@ static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **
     replica->kv = kv;
     open_group(replica, replica_id, state);
     if (is_new) {
-        introduce(replica, state);
+        stage_initial_state(replica, state);
     }
     replica_tick(replica);
     return NK_OK;
@@ -97,7 +97,8 @@ static void open_group(struct replica *replica, raft_id replica_id,
         .election_timeout_max_ms = config->raft.election_timeout_max_ms,
         .entries_per_append_max = config->raft.max_entries_per_append,
         .unapplied_bytes_max = REPLICA_ENTRY_BYTES_MAX,
-        .retained_bytes_max = SIZE_MAX, /* peer_messages.c bounds the sum */
+        /* peer_messages.c enforces a host-wide limit instead. */
+        .retained_bytes_max = SIZE_MAX,
         .retained_entries_max = config->raft.snapshot_entry_count,
         .older_entries = config->raft.retained_log_bytes > 0,
     };
@@ -122,7 +123,7 @@ enum nk_err lifecycle_create_replica(struct host *host, uint32_t id, raft_id rep
                                      struct replica **out_replica)
 {
     NK_ASSERT(host->by_id[id] == NULL && replica > host->replica_ids.highest[id]);
-    /* Its directory does not exist, so there is nothing to read. */
+    /* The directory does not exist yet, so this does not read the disk. */
     char directory[64];
     replica_directory(id, directory, sizeof directory);
     struct lsm_db *db;
@@ -146,13 +147,17 @@ enum nk_err lifecycle_open_replica(struct host *host, uint32_t id, struct lsm_db
 {
     struct raft_restore state = *restore;
     bool is_new = replica == 0;
-    if (is_new) { /* it voted for no other: it had none */
+
+    /* A replica without an ID was the only member, so any vote was for itself. */
+    if (is_new) {
         replica = host->replica_ids.highest[id] + 1;
         state.configuration = only_member(host, replica);
         state.voted_for = state.voted_for != 0 ? replica : 0;
     }
     enum nk_err err = open_replica(host, id, db, replica, &state, is_new);
-    if (err == NK_OK && host->by_id[id]->may_lead) { /* the only member does not wait */
+
+    /* A sole member campaigns without waiting for the election timeout. */
+    if (err == NK_OK && host->by_id[id]->may_lead) {
         replica_campaign(host->by_id[id]);
     }
     return err;

@@ -7,13 +7,17 @@
 #include "services/shardhost/replica/replica.h"
 #include "common/base/alloc.h"
 
-#define LOOK_FIRST_US (100 * NK_US_PER_MS)
-#define LOOK_LATER_US (1 * NK_US_PER_SEC)
-#define SAFE_COUNT    ((size_t)3)         /* so many replicas survive the stop of one */
-#define JOIN_US       (2 * NK_US_PER_SEC) /* until gossip has told which replicas were lost here */
+#define STARTUP_CHECK_INTERVAL_US (100 * NK_US_PER_MS)
+#define READY_CHECK_INTERVAL_US   (1 * NK_US_PER_SEC)
+
+/* The smallest group size that tolerates stopping one replica. */
+#define SAFE_COUNT                ((size_t)3)
+
+/* How long a new store waits for gossip to report the replicas that its node has lost. */
+#define JOIN_US                   (2 * NK_US_PER_SEC)
 
 /* How long a host may be isolated and still be ready. Gossip detects failed nodes sooner. */
-#define ISOLATED_US   (5 * NK_US_PER_SEC)
+#define ISOLATED_US               (5 * NK_US_PER_SEC)
 
 struct readiness {
     /* Whether the host has been ready at any time since it started. */
@@ -38,9 +42,10 @@ struct readiness {
     uint64_t links_due_us;
 };
 
-/* A replica that cannot serve although its group has others: they are one less until it is
- * repaired.  Without a group, because its log or its tables cannot be used, the log knows. */
-static bool is_damaged(const struct replica *replica)
+/* Returns whether a member of a replicated group is corrupt, which leaves the group
+ * under-replicated. If the Raft node could not be opened, the configuration is read from the
+ * log. */
+static bool is_corrupt_member(const struct replica *replica)
 {
     struct raft_configuration logged;
     return replica->state == REPLICA_REPAIRING ||
@@ -51,10 +56,10 @@ static bool is_damaged(const struct replica *replica)
             logged.count > 1);
 }
 
-/* Of two replicas one may never vote.  Of more, one without a vote is new, and the group goes on
- * without one of the others only when it votes.  In a joint configuration it does not count yet:
- * of two old voters both are needed. */
-static bool has_its_vote(const struct replica *replica)
+/* Returns whether the replica has been fully promoted. The second replica of a pair is a permanent
+ * learner. In a larger group, a new replica adds fault tolerance only after it has become a voter
+ * and the joint configuration has ended. */
+static bool is_fully_promoted(const struct replica *replica)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     for (size_t i = 0; i < members->count; i++) {
@@ -67,26 +72,29 @@ static bool has_its_vote(const struct replica *replica)
     return false;
 }
 
-/* A follower that knows how fresh its state is has applied what its leader told it (R3). */
-static bool is_current(const struct replica *replica)
+/* Returns whether the replica has caught up. A follower has a freshness time only after it has
+ * applied the commit index that its leader sent. */
+static bool is_caught_up(const struct replica *replica)
 {
     struct raft_status status;
     if (replica->state != REPLICA_RUNNING) {
-        return replica->state != REPLICA_REMOVED; /* its successor may come here */
+        /* A removed replica may be replaced by a new replica on this host. */
+        return replica->state != REPLICA_REMOVED;
     }
     if (!replica_has_others(replica)) {
-        return has_its_vote(replica); /* a new one knows no members, or only the first */
+        /* A new replica may know no members yet, or only the first one. */
+        return is_fully_promoted(replica);
     }
     raft_get_status(replica->raft, host_now_us(replica->host) / NK_US_PER_MS, &status);
     uint64_t fresh_ms = raft_fresh_ms(replica->raft);
     return (status.established || fresh_ms > replica->host->readiness->full_ms) &&
-           has_its_vote(replica);
+           is_fully_promoted(replica);
 }
 
-/* Whether a group counts on a replica of this node that is not here.  Its data was lost, if the
- * leader says so; then it is not replaced yet.  A node that has just started, or was left behind,
- * takes the leader's list for enough: the leader may not know of the loss yet. */
-static bool is_lacking(const struct host *host, const struct nk_cluster_shard *shard)
+/* Returns whether a group lists a replica on this node that does not exist. Normally, this requires
+ * the leader to report the replica as lost. A host that has just started or has fallen behind
+ * relies on the member list alone, because the leader may not have detected the loss yet. */
+static bool is_replica_missing(const struct host *host, const struct nk_cluster_shard *shard)
 {
     bool missing = !host->readiness->keeps_up && shard->shard < host->shard_count &&
                    host->by_id[shard->shard] == NULL;
@@ -102,8 +110,8 @@ static bool is_lacking(const struct host *host, const struct nk_cluster_shard *s
     return false;
 }
 
-/* Whether the group has too few replicas and none here, so that it is about to grow. */
-static bool is_to_come(const struct host *host, const struct nk_cluster_shard *shard)
+/* Returns whether the group is under-replicated and is about to add a replica on this host. */
+static bool expects_new_replica(const struct host *host, const struct nk_cluster_shard *shard)
 {
     /* Until the upgrade from 0.5 has finished, each leader applies its own replication factor. A
      * group with a single replica may therefore not grow before then, and waiting for it would
@@ -117,9 +125,9 @@ static bool is_to_come(const struct host *host, const struct nk_cluster_shard *s
                nk_min_size(membership_settings(host).replication_factor, SAFE_COUNT);
 }
 
-/* Only leaders tell which replicas their groups count on.  A store without any replica learns
- * nothing while not even the system shard has one. */
-static bool hears_no_leader(const struct host *host)
+/* Returns whether this empty store cannot yet know which groups list it. Only leaders report their
+ * members, and not even the system shard has a leader. */
+static bool knows_no_leader(const struct host *host)
 {
     const struct nk_cluster_shard *system =
         nk_cluster_shard(nk_member_cluster(host->member), host->total_shards);
@@ -127,15 +135,17 @@ static bool hears_no_leader(const struct host *host)
            (system == NULL || system->leader_node[0] == '\0');
 }
 
-/* Leaders send no entries to a disk that has used half of its reserve (admission.h). */
-static bool is_left_behind(const struct host *host)
+/* Returns whether leaders withhold entries from this host, because its disk has used half of the
+ * reserve (admission.h). */
+static bool entries_are_withheld(const struct host *host)
 {
     uint64_t others[2];
     return disk_room(&host->disk) >= DISK_SCARCE &&
            peer_addresses_stores(host, others, NK_COUNT_OF(others)) == NK_COUNT_OF(others);
 }
 
-/* A gossip process that has just started may not know yet what the other hosts lead. */
+/* Returns whether gossip lists every reachable peer. A gossip process that has just started may not
+ * know their shards yet. */
 static bool gossip_knows_peers(const struct host *host)
 {
     uint64_t stores[NK_MEMBERS_MAX];
@@ -149,7 +159,7 @@ static bool gossip_knows_peers(const struct host *host)
     return true;
 }
 
-static void explain(const struct host *host, size_t count, uint32_t first)
+static void explain_unusable_replicas(const struct host *host, size_t count, uint32_t first)
 {
     char memory[160];
     struct nk_text text;
@@ -164,7 +174,7 @@ static void explain(const struct host *host, size_t count, uint32_t first)
     nk_health_explain(host->context->health, memory);
 }
 
-static const char *look(const struct host *host)
+static const char *check_replicas(const struct host *host)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
     size_t damaged = 0;
@@ -175,37 +185,39 @@ static const char *look(const struct host *host)
     current = current && (host->readiness->was_ready || gossip_knows_peers(host));
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (host->totals.quarantined_count > 0 && is_damaged(replica)) {
+        if (host->totals.quarantined_count > 0 && is_corrupt_member(replica)) {
             damaged++;
             first = replica->shard_id < first ? replica->shard_id : first;
         }
-        current = current && (host->readiness->keeps_up || is_current(replica));
+        current = current && (host->readiness->keeps_up || is_caught_up(replica));
     }
     for (size_t i = 0; i < nk_cluster_shard_count(cluster); i++) {
         const struct nk_cluster_shard *replica = nk_cluster_shard_at(cluster, i);
-        if (is_lacking(host, replica)) {
+        if (is_replica_missing(host, replica)) {
             lacking++;
             first = replica->shard < first ? replica->shard : first;
         }
-        current = current && (host->readiness->keeps_up || !is_to_come(host, replica));
+        current = current && (host->readiness->keeps_up || !expects_new_replica(host, replica));
     }
-    explain(host, damaged + lacking, first);
-    bool awaits_room = is_left_behind(host) || (host->disk.full && (lacking > 0 || !current));
+    explain_unusable_replicas(host, damaged + lacking, first);
+    bool awaits_room = entries_are_withheld(host) || (host->disk.full && (lacking > 0 || !current));
     return damaged > 0             ? "replicas-corrupt"
            : awaits_room           ? "disk-full"
            : lacking > 0           ? "replicas-lost"
-           : hears_no_leader(host) ? "no-leaders"
+           : knows_no_leader(host) ? "no-leaders"
            : current               ? ""
                                    : "catching-up";
 }
 
-/* A look at thousands of shards takes a millisecond, so a host at rest does without it. */
+/* Returns whether the full check can be skipped because nothing has changed. The check takes a
+ * millisecond with thousands of shards. */
 static bool stays_ready(const struct host *host)
 {
     const struct readiness *readiness = host->readiness;
     return readiness->was_ready && readiness->obstacle[0] == '\0' &&
            host->totals.quarantined_count == 0 &&
-           readiness->generation == nk_member_generation(host->member) && !is_left_behind(host);
+           readiness->generation == nk_member_generation(host->member) &&
+           !entries_are_withheld(host);
 }
 
 static bool leads_any_shard(const struct host *host)
@@ -246,7 +258,7 @@ static const char *check_replication(struct host *host, uint64_t now_us)
 {
     struct readiness *readiness = host->readiness;
     if (now_us >= readiness->links_due_us) {
-        readiness->links_due_us = now_us + LOOK_FIRST_US;
+        readiness->links_due_us = now_us + STARTUP_CHECK_INTERVAL_US;
         if (!is_isolated(host)) {
             readiness->isolated_us = 0;
         } else if (readiness->isolated_us == 0) {
@@ -264,7 +276,7 @@ void readiness_fall_behind(struct host *host)
 {
     host->readiness->keeps_up = false;
     host->readiness->obstacle = "disk-full";
-    host->readiness->look_due_us = host_now_us(host) + LOOK_LATER_US;
+    host->readiness->look_due_us = host_now_us(host) + READY_CHECK_INTERVAL_US;
 }
 
 const char *readiness_obstacle(struct host *host)
@@ -282,7 +294,8 @@ const char *readiness_obstacle(struct host *host)
         return "not-registered";
     }
     if (!identity_has_cluster(&host->identity)) {
-        return "no-cluster"; /* bootstrap.c explains it */
+        /* bootstrap.c supplies the explanation. */
+        return "no-cluster";
     }
     char memory[256];
     struct nk_text explanation;
@@ -297,17 +310,20 @@ const char *readiness_obstacle(struct host *host)
     }
     if (now_us >= readiness->look_due_us && !stays_ready(host)) {
         readiness->generation = nk_member_generation(host->member);
-        if (host->readiness->joined_us != 0 && hears_no_leader(host)) {
-            host->readiness->joined_us = now_us; /* the other groups elect at about the same time */
+        if (host->readiness->joined_us != 0 && knows_no_leader(host)) {
+            /* Restart the wait, because the other groups elect their leaders at about the same
+             * time. */
+            host->readiness->joined_us = now_us;
         }
-        if (is_left_behind(host)) {
+        if (entries_are_withheld(host)) {
             readiness->full_ms = now_us / NK_US_PER_MS;
         }
-        readiness->obstacle = look(host);
+        readiness->obstacle = check_replicas(host);
         readiness->was_ready |= readiness->obstacle[0] == '\0';
         readiness->keeps_up =
-            readiness->obstacle[0] == '\0' || (readiness->keeps_up && !is_left_behind(host));
-        readiness->look_due_us = now_us + (readiness->was_ready ? LOOK_LATER_US : LOOK_FIRST_US);
+            readiness->obstacle[0] == '\0' || (readiness->keeps_up && !entries_are_withheld(host));
+        readiness->look_due_us =
+            now_us + (readiness->was_ready ? READY_CHECK_INTERVAL_US : STARTUP_CHECK_INTERVAL_US);
     }
     const char *replication_check = check_replication(host, now_us);
     return replication_check[0] != '\0' ? replication_check : readiness->obstacle;

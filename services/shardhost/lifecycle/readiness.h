@@ -1,6 +1,7 @@
 #pragma once
 
-/* Ready means that another host may be stopped: /readyz says 200 then.  Loop thread. */
+/* Computes the result of /readyz. A host is ready when it is safe to stop another host. All
+ * functions must be called on the event loop thread. */
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -8,18 +9,17 @@
 
 struct host;
 
-/* What keeps the host from being ready; "": nothing.
+/* Returns the reason why the host is not ready, or "" if it is ready.
  *
- * It becomes ready once its replicas have applied what was committed when the process started, and
- * no group with too few replicas has still to grow on to it.
- * After that neither gossip nor peers change it, only what this host lacks: replicas that are
- * damaged, those that groups still count on although their data is lost, and room for entries.
- * A host that cannot replicate, because its disk is stalled or because it has no working link to
- * any running host, is not ready either. */
+ * A host becomes ready when its replicas have applied everything that was committed at startup, and
+ * no under-replicated group still needs to add a replica here. After that, only local problems make
+ * it unready: a corrupt replica, a lost replica that its group still lists, or a lack of disk space
+ * for entries. A host that cannot replicate, because its disk is stalled or because it has no
+ * working link to any running host, is not ready either. */
 const char *readiness_obstacle(struct host *host);
 
-/* A replica here is deleted while the disk is full, so its group may have to grow again.  The host
- * is not ready until a look has shown that no group does. */
+/* Reports that a replica is being destroyed while the disk is full, so its group may need to add a
+ * replica here again. The host is not ready until a check shows that no group does. */
 void readiness_fall_behind(struct host *host);
 
 void readiness_open(struct host *host);

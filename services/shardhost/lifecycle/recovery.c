@@ -1,22 +1,21 @@
-/* Startup: read the identity of the data, replay the raft log, open the shards.
+/* Recovery reads the identity, replays the Raft log and opens the shards.
  *
- * Replay.  The log is read once, from its start.  The first record of a shard opens its tree, which
- * says up to which entry its tables have everything.  Later entries are collected for the raft
- * group of the shard (replay.c), which commits them anew.  The log always has the term and vote of
- * every replica of this store, so it is the list of shards.
+ * The log is read from its beginning. It always contains the term and vote of every replica, so it
+ * also serves as the list of shards. The first record of a shard opens its LSM tree, which reports
+ * the last entry in its tables. Later entries are collected (replay.c) and passed to Raft, which
+ * commits them again.
  *
- * Released entries.  The log also says up to which entry it has given up a shard's entries because
- * tables had them.  If the tables end before that, they are older ones, or are lost, as after a
- * crash while they were replaced (snapshot_receiver.c).  Then the log is read once more, for these
- * shards alone and as if they had no tables.
+ * The log also records up to which index it has released each shard's entries. Tables that end
+ * before that index are outdated or lost, for example after a crash during a snapshot installation.
+ * The log is then read again for those shards, as if they had no tables.
  *
- * Never-written replicas. A replica has released entries without having tables only if its last
- * STATE says that none of those entries was a command. That STATE may follow the entries that are
- * still needed, so the log is read again for such replicas, starting at their released positions.
+ * A replica has released entries without having tables only if its last STATE says that none of
+ * those entries was a command. That STATE may follow the entries that are still needed, so the log
+ * is read again for such never-written replicas, starting at their released positions.
  *
- * Damage of one shard quarantines that shard, as it does while the process runs; the log keeps its
- * records, since nothing of them is released.  If no other store has a replica, but the log still
- * has all entries, the tables are made again.  Damage of the log ends the start. */
+ * A corrupt shard is quarantined, and the log retains its records. If it has no other replica and
+ * the log still has all its entries, its tables are rebuilt instead. A corrupt log makes startup
+ * fail. */
 
 #include "services/shardhost/lifecycle/recovery.h"
 
@@ -33,20 +32,27 @@
 #define LOG_RESERVE_BYTES (1 * NK_MIB)
 #define LOG_AHEAD_BYTES   ((size_t)(64 * NK_KIB))
 
-/* What log and tables have of one shard. */
+/* The recovered state of one shard. */
 struct recovered {
-    struct lsm_db *db; /* NULL: damaged */
+    /* NULL if the tables are corrupt. */
+    struct lsm_db *db;
     struct lsm_fault fault;
     struct replay replay;
-    bool read_again; /* the log, for this shard */
+
+    /* Set if the current pass over the log replays this shard. */
+    bool read_again;
 };
 
 struct recovery {
     struct host *host;
     struct recovered **by_id;
-    bool again; /* the log has been read before */
+
+    /* Set after the first pass over the log. */
+    bool again;
     enum nk_err err;
-    uint32_t shard; /* where err happened */
+
+    /* The shard that caused `err`. */
+    uint32_t shard;
     struct lsm_fault fault;
 };
 
@@ -57,25 +63,26 @@ static enum nk_err reread_log(struct recovery *recovery,
                               bool (*restart_replay)(struct recovery *recovery, uint32_t id),
                               struct raftlog_fault *fault);
 static bool skip_never_written(struct recovery *recovery, uint32_t id);
-static bool give_up_tables(struct recovery *recovery, uint32_t id);
-static void warn_of_cut(const struct host *host);
+static bool discard_outdated_tables(struct recovery *recovery, uint32_t id);
+static void warn_about_truncated_log(const struct host *host);
 static void explain_log(const struct raftlog_fault *fault, struct nk_text *reason);
 static void explain_shard(const struct recovery *recovery, struct nk_text *reason);
 static void free_recovered(struct recovered **by_id, uint32_t total);
 static void recover_record(void *visitor, const struct raftlog_record *record);
 static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id);
-static bool is_damage(enum nk_err err);
-static void find_unnamed(struct recovery *recovery);
+static bool is_shard_corruption(enum nk_err err);
+static void find_orphaned_trees(struct recovery *recovery);
 static void drop_empty(struct recovery *recovery, uint32_t id);
 static enum nk_err start_recovered(struct host *host, uint32_t id, struct recovered *recovered);
-static void warn_of_contradiction(const struct host *host, uint32_t id, const struct replay *replay,
-                                  const char *what);
-static void set_damaged(struct recovered *shard, uint32_t id, enum nk_err err, const char *what);
+static void warn_about_inconsistency(const struct host *host, uint32_t id,
+                                     const struct replay *replay, const char *what);
+static void mark_corrupt(struct recovered *shard, uint32_t id, enum nk_err err, const char *what);
 static enum nk_err open_shard(struct host *host, uint32_t id, struct recovered *recovered);
 static bool open_without_tables(struct host *host, uint32_t id, const struct recovered *recovered);
 static bool needs_new_store(const struct host *host, uint32_t id,
                             const struct recovered *recovered);
-static struct raft_entry *restore_of(const struct replay *replay, struct raft_restore *restore);
+static struct raft_entry *build_raft_restore(const struct replay *replay,
+                                             struct raft_restore *restore);
 
 enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_ms,
                               struct nk_text *reason)
@@ -95,7 +102,7 @@ enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_
     }
     if (err == NK_OK) {
         *out_previous_support_ms = identity->support_ms;
-        /* From here on files may be written that an earlier release cannot read. */
+        /* From this point, files may be written in a format that an earlier release cannot read. */
         err = identity_start(host->context, identity, &host->prng, reason);
     }
     return err;
@@ -147,7 +154,7 @@ enum nk_err recovery_run(struct host *host, struct nk_text *reason)
     recovery.by_id = nk_alloc_zero(host->shard_count, sizeof *recovery.by_id);
     enum nk_err err = open_log(&recovery, reason);
     if (err == NK_OK && recovery.err == NK_OK) {
-        find_unnamed(&recovery);
+        find_orphaned_trees(&recovery);
     }
     if (err == NK_OK && recovery.err != NK_OK) {
         err = recovery.err;
@@ -189,7 +196,7 @@ static enum nk_err open_log(struct recovery *recovery, struct nk_text *reason)
         err = reread_log(recovery, skip_never_written, &fault);
     }
     if (err == NK_OK && recovery->err == NK_OK) {
-        err = reread_log(recovery, give_up_tables, &fault);
+        err = reread_log(recovery, discard_outdated_tables, &fault);
     }
     if (err != NK_OK) {
         explain_log(&fault, reason);
@@ -209,7 +216,8 @@ static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fau
     struct host *host = recovery->host;
     struct raftlog_options options = {
         .segment_bytes = host->config->raft.segment_bytes,
-        .recycled_max = 0, /* log_gc.c raises it with the load */
+        /* log_gc.c raises the limit under load. */
+        .recycled_max = 0,
         .reserve_bytes = LOG_RESERVE_BYTES,
         .ahead_bytes = LOG_AHEAD_BYTES,
         .sync_markers = true,
@@ -218,7 +226,7 @@ static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fau
                                    recovery, &host->log, fault);
     if (err == NK_OK) {
         raftlog_set_retained_max(host->log, host->config->raft.retained_log_bytes);
-        warn_of_cut(host);
+        warn_about_truncated_log(host);
     }
     return err;
 }
@@ -257,7 +265,7 @@ static bool skip_never_written(struct recovery *recovery, uint32_t id)
     return true;
 }
 
-static bool give_up_tables(struct recovery *recovery, uint32_t id)
+static bool discard_outdated_tables(struct recovery *recovery, uint32_t id)
 {
     struct host *host = recovery->host;
     struct recovered *shard = recovery->by_id[id];
@@ -265,16 +273,20 @@ static bool give_up_tables(struct recovery *recovery, uint32_t id)
     bool behind = shard->db != NULL && replay_tables_behind(&shard->replay) &&
                   replay_check(&shard->replay, &what) == NK_CORRUPT;
     if (behind) {
-        warn_of_contradiction(host, id, &shard->replay, what);
-        bool gone = lsm_durable(shard->db).index == 0; /* destroy.c may have deleted them */
-        set_damaged(shard, id, gone ? NK_NOT_FOUND : NK_CORRUPT, what);
+        warn_about_inconsistency(host, id, &shard->replay, what);
+
+        /* The tables may have been deleted by an interrupted destruction (destroy.c). */
+        bool gone = lsm_durable(shard->db).index == 0;
+        mark_corrupt(shard, id, gone ? NK_NOT_FOUND : NK_CORRUPT, what);
     }
     bool alone = shard->db == NULL && !lifecycle_has_other_replicas(host, id);
     if (behind || alone) {
         struct lsm_sequence empty = replay_empty_position(&shard->replay);
         replay_deinit(&shard->replay);
         if (alone) {
-            replay_init(&shard->replay, empty); /* replay_is_complete */
+            /* Replay from the start, so that replay_is_complete can decide whether to rebuild the
+             * tables. */
+            replay_init(&shard->replay, empty);
         } else {
             replay_init_lost(&shard->replay);
         }
@@ -282,7 +294,7 @@ static bool give_up_tables(struct recovery *recovery, uint32_t id)
     return behind || alone;
 }
 
-static void warn_of_cut(const struct host *host)
+static void warn_about_truncated_log(const struct host *host)
 {
     const struct raftlog_cut *cut = raftlog_cut(host->log);
     if (cut != NULL) {
@@ -330,7 +342,7 @@ static void free_recovered(struct recovered **by_id, uint32_t total)
     nk_free(by_id);
 }
 
-/* ---- The records of the log ---- */
+/* ---- Log records ---- */
 
 static void recover_record(void *visitor, const struct raftlog_record *record)
 {
@@ -360,7 +372,7 @@ static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id)
     struct lsm_db *db = NULL;
     struct lsm_fault fault = {0};
     enum nk_err err = lsm_open(recovery->host->engine, directory, &db, &fault);
-    if (err != NK_OK && !is_damage(err)) {
+    if (err != NK_OK && !is_shard_corruption(err)) {
         recovery->err = err;
         recovery->shard = id;
         recovery->fault = fault;
@@ -381,17 +393,18 @@ static struct recovered *recovered_shard(struct recovery *recovery, uint32_t id)
     return shard;
 }
 
-/* Whether the error is about files of this shard alone.  Files of a later version or a full disk
- * end the start of the process. */
-static bool is_damage(enum nk_err err)
+/* Returns whether the error affects only this shard. Other errors, such as a newer file format or a
+ * full disk, make startup fail. */
+static bool is_shard_corruption(enum nk_err err)
 {
     return err == NK_CORRUPT || err == NK_IO;
 }
 
 /* ---- Opening the shards ---- */
 
-/* Looks for trees of which the log says nothing.  If one has data, the log has lost its records. */
-static void find_unnamed(struct recovery *recovery)
+/* Finds trees that the log has no records for. If such a tree contains data, the log has lost
+ * records. */
+static void find_orphaned_trees(struct recovery *recovery)
 {
     struct data_trees trees;
     recovery->err = data_dir_list_trees(recovery->host, &trees);
@@ -402,13 +415,14 @@ static void find_unnamed(struct recovery *recovery)
             continue;
         }
         if (recovered_shard(recovery, id) != NULL) {
-            drop_empty(recovery, id); /* the replica is created again if it is needed */
+            /* The replica is recreated on demand. */
+            drop_empty(recovery, id);
         }
     }
     nk_free(trees.seen);
 }
 
-/* Unless it has tables with data, which the log must know. */
+/* Discards a recovered shard unless its tables contain data. */
 static void drop_empty(struct recovery *recovery, uint32_t id)
 {
     struct recovered *shard = recovery->by_id[id];
@@ -420,8 +434,9 @@ static void drop_empty(struct recovery *recovery, uint32_t id)
     }
 }
 
-/* A disk that cannot be read now may be well at the next start, so the tables stay. */
-static void make_tables_again(struct host *host, uint32_t id, struct recovered *recovered)
+/* Rebuilds the tables from the log if it is complete. The tables are preserved after an I/O error,
+ * because that error may be transient. */
+static void rebuild_tables(struct host *host, uint32_t id, struct recovered *recovered)
 {
     char directory[64];
     replica_directory(id, directory, sizeof directory);
@@ -440,19 +455,19 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
 {
     const struct replay *replay = &recovered->replay;
     if (recovered->db == NULL && !replay->tables_lost) {
-        make_tables_again(host, id, recovered);
+        rebuild_tables(host, id, recovered);
     }
     if (recovered->db != NULL) {
         const char *what;
         enum nk_err err = replay_check(replay, &what);
         if (err != NK_OK) {
-            warn_of_contradiction(host, id, replay, what);
+            warn_about_inconsistency(host, id, replay, what);
         }
         if (err == NK_FORMAT_TOO_NEW) {
             return err;
         }
         if (err != NK_OK) {
-            set_damaged(recovered, id, err, what);
+            mark_corrupt(recovered, id, err, what);
         }
     }
     if (recovered->db != NULL) {
@@ -467,12 +482,12 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
             }
             return NK_OK;
         }
-        if (!is_damage(err)) {
+        if (!is_shard_corruption(err)) {
             return err;
         }
-        set_damaged(recovered, id, err,
-                    err == NK_IO ? "the state of the shard cannot be read"
-                                 : "the state of the shard makes no sense");
+        mark_corrupt(recovered, id, err,
+                     err == NK_IO ? "the state of the shard cannot be read"
+                                  : "the state of the shard makes no sense");
     }
     if (replay->tables_lost && open_without_tables(host, id, recovered)) {
         return NK_OK;
@@ -484,27 +499,30 @@ static enum nk_err start_recovered(struct host *host, uint32_t id, struct recove
     return NK_OK;
 }
 
-/* Of a replica that cannot take part in its group: the log has lost records of it, such as those of
- * the oldest segment.  That is damage of the log, unless the replica is known to be alone. */
+/* Returns whether the store must be replaced because the log has lost records of a replica, for
+ * example with its oldest segment. This counts as log corruption unless the replica is known to be
+ * the only member. */
 static bool needs_new_store(const struct host *host, uint32_t id, const struct recovered *recovered)
 {
     const struct replay *replay = &recovered->replay;
-    bool has_gap = replay->missing != 0 && !replay_tables_behind(replay); /* it may hide changes */
+
+    /* A gap may hide configuration changes. */
+    bool has_gap = replay->missing != 0 && !replay_tables_behind(replay);
     bool members_known = !has_gap && raftlog_configuration(host->log, id, UINT64_MAX).size > 0;
     return recovered->fault.err != NK_IO && store_reset_has_copies(host) &&
            (!members_known || lifecycle_has_other_replicas(host, id)) &&
            !NK_BUG_INJECTED(incomplete_log_kept);
 }
 
-/* If the group has other replicas, this one goes on with its log and its vote, and gets the tables
- * from them.  False: it has none, or the log does not say enough. */
+/* Opens a replica with only its log and vote, so that another member can send it a snapshot.
+ * Returns false if there is no other member or the log is incomplete. */
 static bool open_without_tables(struct host *host, uint32_t id, const struct recovered *recovered)
 {
     const struct replay *replay = &recovered->replay;
     const char *what;
     struct raft_restore restore = {.corrupt = true};
     struct nk_bytes members = raftlog_configuration(host->log, id, replay->applied.index);
-    /* A replica that was added later begins without members, and learns them from its entries. */
+    /* A replica that was added to an existing group learns the configuration from its entries. */
     bool is_learner = members.size == 0 && replay->applied.index == 0;
     if (replay->replica == 0 || (replay->applied.index > 0 && replay->applied.term == 0) ||
         replay_check(replay, &what) != NK_OK ||
@@ -512,14 +530,15 @@ static bool open_without_tables(struct host *host, uint32_t id, const struct rec
         !lifecycle_has_other_replicas(host, id)) {
         return false;
     }
-    struct raft_entry *entries = restore_of(replay, &restore);
+    struct raft_entry *entries = build_raft_restore(replay, &restore);
     lifecycle_open_without_tables(host, id, replay->replica, &restore, &recovered->fault);
     nk_free(entries);
     return true;
 }
 
-/* The caller frees the entries. */
-static struct raft_entry *restore_of(const struct replay *replay, struct raft_restore *restore)
+/* Fills in `restore` and returns its entries, which the caller must free. */
+static struct raft_entry *build_raft_restore(const struct replay *replay,
+                                             struct raft_restore *restore)
 {
     struct raft_entry *entries = replay_entries(replay);
     restore->term = replay->term;
@@ -531,9 +550,9 @@ static struct raft_entry *restore_of(const struct replay *replay, struct raft_re
     return entries;
 }
 
-/* Logs the indexes; the line that says that the shard is quarantined follows. */
-static void warn_of_contradiction(const struct host *host, uint32_t id, const struct replay *replay,
-                                  const char *what)
+/* Logs the positions of the log and the tables, to help diagnose an inconsistency. */
+static void warn_about_inconsistency(const struct host *host, uint32_t id,
+                                     const struct replay *replay, const char *what)
 {
     nk_log_warn(&host->env->log, "shardhost", what, NK_LOG_NUMBER("shard", id),
                 NK_LOG_NUMBER("tables_index", replay->applied.index),
@@ -544,7 +563,7 @@ static void warn_of_contradiction(const struct host *host, uint32_t id, const st
                 NK_LOG_NUMBER("whole_up_to_index", replay_whole_up_to(replay)));
 }
 
-static void set_damaged(struct recovered *shard, uint32_t id, enum nk_err err, const char *what)
+static void mark_corrupt(struct recovered *shard, uint32_t id, enum nk_err err, const char *what)
 {
     lsm_close(&shard->db);
     shard->fault = (struct lsm_fault){.err = err, .what = what};
@@ -555,9 +574,9 @@ static enum nk_err open_shard(struct host *host, uint32_t id, struct recovered *
 {
     const struct replay *replay = &recovered->replay;
     struct raft_restore restore = {0};
-    struct raft_entry *entries = restore_of(replay, &restore);
-    /* After damage of a manifest's last edit the tables end before the released index.  The log may
-     * still have those entries, but it knows the members only from that index on. */
+    struct raft_entry *entries = build_raft_restore(replay, &restore);
+    /* If the last manifest edit is corrupt, the tables end before the released index. The log may
+     * still have those entries, but it has configurations only from the released index onward. */
     struct nk_bytes configuration = raftlog_configuration(
         host->log, id, nk_max_u64(replay->applied.index, replay->released.index));
     if (configuration.size > 0 &&

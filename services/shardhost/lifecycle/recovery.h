@@ -1,14 +1,15 @@
 #pragma once
 
-/* Startup on existing data. */
+/* Recovers the store from its data directory at startup. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* Reads host->identity; makes it at the first start.  Each start writes it.  NK_INVALID: the data
- * belongs to another node, has another total_shards, or has no identity or no raft log. */
+/* Loads host->identity, or creates it on the first start, and persists the new incarnation. Returns
+ * NK_INVALID if the data belongs to another node, has a different total_shards, or lacks its
+ * identity or Raft log. */
 NK_MUST_CHECK enum nk_err recovery_identify(struct host *host, uint32_t *out_previous_support_ms,
                                             struct nk_text *reason);
 
-/* Opens the raft log, the group commit, and every replica that the log has.  A shard whose data is
- * damaged is opened quarantined, and the log keeps its records. */
+/* Opens the Raft log, the group commit and every replica in the log. A corrupt shard is opened in
+ * quarantine, and its log records are retained. */
 NK_MUST_CHECK enum nk_err recovery_run(struct host *host, struct nk_text *reason);

@@ -4,12 +4,12 @@
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
 
-static void begin_behind(struct replay *replay, struct raftlog_position position);
+static void restart_after_position(struct replay *replay, struct raftlog_position position);
 static raft_term term_at(const struct replay *replay, raft_index index);
-static bool follows(const struct replay *replay, const struct raftlog_record *record);
-static void begin_with(struct replay *replay, const struct raftlog_record *record);
+static bool continues_log(const struct replay *replay, const struct raftlog_record *record);
+static void restart_at_record(struct replay *replay, const struct raftlog_record *record);
 static void add_entry(struct replay *replay, const struct raftlog_record *record);
-static void cut_entries(struct replay *replay, size_t count);
+static void truncate_entries(struct replay *replay, size_t count);
 static enum nk_err check_entries(const struct replay *replay, const char **out_what);
 static bool log_reaches_tables(const struct replay *replay);
 static bool known_kind(const struct replay *replay, const struct replay_entry *entry);
@@ -47,10 +47,10 @@ void replay_add(struct replay *replay, const struct raftlog_record *record)
         replay->base = record->state.base;
         replay->had_base |= replay->base.index > 0;
         if (replay->tables_lost && replay->released.index >= replay->applied.index) {
-            begin_behind(replay, replay->released);
+            restart_after_position(replay, replay->released);
         }
         if (replay->tables_lost && replay->base.index == replay->applied.index) {
-            begin_behind(replay, replay->base);
+            restart_after_position(replay, replay->base);
         }
         break;
     case RAFTLOG_ENTRY:
@@ -68,19 +68,20 @@ void replay_add(struct replay *replay, const struct raftlog_record *record)
     }
 }
 
-/* ---- Without tables ----
+/* ---- Replay without tables ----
  *
- * The log alone says where it begins.  Raft takes what is before that for committed, so it has to
- * be: released entries are, and those that a checkpoint had.  An entry that does not continue what
- * came before follows one of these, but the STATE that says so may come later. */
+ * The start of the log must be inferred from the log itself. Raft treats all earlier entries as
+ * committed, so the start must be a released position or a snapshot. An entry that does not
+ * continue the preceding entries follows such a position, but the STATE that records the position
+ * may come later. */
 
-static void begin_behind(struct replay *replay, struct raftlog_position position)
+static void restart_after_position(struct replay *replay, struct raftlog_position position)
 {
     raft_term term = term_at(replay, position.index);
     bool conflicts = position.term != 0 && term != 0 && term != position.term;
     size_t passed = (size_t)(position.index - replay->applied.index);
     if (conflicts || passed > replay->count) {
-        cut_entries(replay, 0);
+        truncate_entries(replay, 0);
     } else if (passed > 0) {
         replay->count -= passed;
         memmove(replay->entries, replay->entries + passed, replay->count * sizeof *replay->entries);
@@ -89,7 +90,7 @@ static void begin_behind(struct replay *replay, struct raftlog_position position
     replay->applied.term = position.term != 0 ? position.term : term;
 }
 
-/* 0: not known. */
+/* Returns the term of an entry, or 0 if it is unknown. */
 static raft_term term_at(const struct replay *replay, raft_index index)
 {
     if (index < replay->applied.index || index > replay_whole_up_to(replay)) {
@@ -99,40 +100,45 @@ static raft_term term_at(const struct replay *replay, raft_index index)
     return place > 0 ? replay->entries[place - 1].term : replay->applied.term;
 }
 
-/* False also for the first entry after a checkpoint that replaced what the log has. */
-static bool follows(const struct replay *replay, const struct raftlog_record *record)
+/* Returns whether the record continues the replayed entries. The first entry after a snapshot that
+ * replaced the log does not. */
+static bool continues_log(const struct replay *replay, const struct raftlog_record *record)
 {
     raft_index before = record->index - 1;
     return before >= replay->applied.index && before <= replay_whole_up_to(replay) &&
            (before != replay->base.index || term_at(replay, before) == replay->base.term);
 }
 
-static void begin_with(struct replay *replay, const struct raftlog_record *record)
+static void restart_at_record(struct replay *replay, const struct raftlog_record *record)
 {
     raft_index before = record->index - 1;
-    cut_entries(replay, 0);
+    truncate_entries(replay, 0);
     replay->applied = (struct lsm_sequence){
-        .term = before == replay->base.index ? replay->base.term : 0, /* 0: not known yet */
+        /* A later STATE supplies the term if it is not known yet. */
+        .term = before == replay->base.index ? replay->base.term : 0,
         .index = before,
     };
 }
 
 /* ---- Entries ---- */
 
-/* A gap between entries is no damage yet: a later record may void what is behind it.  So it is only
- * noted here, and judged after the whole log has been read. */
+/* Adds an entry. A gap is only recorded here and checked at the end, because a later record may
+ * overwrite the entries after the gap. */
 static void add_entry(struct replay *replay, const struct raftlog_record *record)
 {
-    if (replay->tables_lost && !follows(replay, record)) {
-        begin_with(replay, record);
+    if (replay->tables_lost && !continues_log(replay, record)) {
+        restart_at_record(replay, record);
     }
     if (record->index > replay->applied.index && record->term < replay->applied.term) {
-        return; /* it conflicts with the last entry of the tables: raftlog/FORMAT.md, 4 */
+        /* The entry conflicts with the last entry in the tables (raftlog/FORMAT.md, section 4). */
+        return;
     }
     replay->last = record->index;
     replay->missing = 0;
-    if (record->index <= replay->applied.index) { /* durable in tables */
-        cut_entries(replay, 0);
+
+    /* The tables already contain this entry. */
+    if (record->index <= replay->applied.index) {
+        truncate_entries(replay, 0);
         return;
     }
     raft_index next = replay_whole_up_to(replay) + 1;
@@ -140,7 +146,7 @@ static void add_entry(struct replay *replay, const struct raftlog_record *record
         replay->missing = next;
         return;
     }
-    cut_entries(replay, (size_t)(record->index - replay->applied.index - 1));
+    truncate_entries(replay, (size_t)(record->index - replay->applied.index - 1));
     replay->entries =
         nk_grow(replay->entries, replay->count, &replay->capacity, sizeof *replay->entries);
     struct replay_entry *entry = &replay->entries[replay->count];
@@ -153,9 +159,9 @@ static void add_entry(struct replay *replay, const struct raftlog_record *record
     replay->count++;
 }
 
-/* Keeps the first `count` entries: an entry in the log voids all with the same or a higher
- * index. */
-static void cut_entries(struct replay *replay, size_t count)
+/* Truncates the entries to the first `count`. A log entry overwrites all earlier entries with the
+ * same or a higher index. */
+static void truncate_entries(struct replay *replay, size_t count)
 {
     NK_ASSERT(count <= replay->count);
     replay->count = count;
@@ -168,7 +174,7 @@ raft_index replay_whole_up_to(const struct replay *replay)
     return replay->applied.index + replay->count;
 }
 
-/* Behind a gap the log goes on after a checkpoint, which the tables had. */
+/* If the log has a gap, it resumes after a snapshot, which the tables must contain. */
 bool replay_tables_behind(const struct replay *replay)
 {
     raft_index had =
@@ -182,7 +188,8 @@ struct lsm_sequence replay_empty_position(const struct replay *replay)
     return replay->never_written ? released : (struct lsm_sequence){0};
 }
 
-/* Entries from the first one on prove it: logs of 0.2.0 do not tell of what they have given up. */
+/* The log must contain the first entry, because logs written by 0.2.0 do not record released
+ * positions. */
 bool replay_is_complete(const struct replay *replay)
 {
     const char *what;
@@ -190,7 +197,7 @@ bool replay_is_complete(const struct replay *replay)
            !replay->had_base && replay_check(replay, &what) == NK_OK;
 }
 
-/* Raft asserts what is checked here. */
+/* These checks mirror the assertions that Raft makes on restored state. */
 enum nk_err replay_check(const struct replay *replay, const char **out_what)
 {
     if (replay->applied.index > 0 && replay->term == 0) {
@@ -209,8 +216,8 @@ enum nk_err replay_check(const struct replay *replay, const char **out_what)
     return NK_CORRUPT;
 }
 
-/* A replica applies nothing that its own log does not hold.  Its tables are ahead of the log only
- * if they came with a snapshot. */
+/* A replica applies only entries from its own log, so its tables can be ahead of the log only after
+ * a snapshot installation. */
 static bool log_reaches_tables(const struct replay *replay)
 {
     raft_index applied = replay->applied.index;

@@ -1,17 +1,17 @@
 #pragma once
 
-/* What the raft log has of one shard, put together at the start with what its tables have.
+/* Reconciles the Raft log records of one shard with its tables at startup.
  *
- * The log is read from its oldest record on, so it shows entries that were overwritten later, and
- * entries that tables have already.  A follower leaves more than a leader: entries that were never
- * committed, entries of a former leader behind a snapshot, tables that are ahead of an old log.
- * All of that is legal.  An example, with tables up to entry 4 of term 3:
+ * The log is read from its oldest record, so it includes entries that were later overwritten and
+ * entries that are already in the tables. On a follower, it is also valid to find uncommitted
+ * entries, entries of a former leader that a snapshot has superseded, and tables that are ahead of
+ * the log. In this example, 5.1 means index 5 in term 1, and the tables end at 4.3:
  *
  *     in the log      1.1 2.1 3.1 4.1 5.1   snapshot 4.3   5.3 6.3 7.3   6.4
- *     what counts                                          5.3           6.4
+ *     recovered                                            5.3           6.4
  *
- * (5.1 means index 5, term 1.)  Here 5.1 conflicts with 4.3, which is committed, and 6.4 of a later
- * leader voids 6.3 and 7.3. */
+ * Entry 5.1 is discarded because it conflicts with the committed entry 4.3. Entry 6.4, from a later
+ * leader, replaces 6.3 and 7.3. */
 
 #include "services/shardhost/lsm/lsm.h"
 #include "services/shardhost/raft/raft.h"
@@ -21,59 +21,82 @@ struct replay_entry {
     raft_term term;
     raft_index index;
     uint8_t kind;
-    size_t offset; /* of its payload in `payloads` */
+
+    /* The offset of the entry's payload in `payloads`. */
+    size_t offset;
     size_t size;
 };
 
 struct replay {
-    struct lsm_sequence applied; /* position of the tables */
-    bool tables_lost;            /* there are none: `applied` is the last entry before those of the
-                                  * log; its term is 0 if the log does not say it */
+    /* The last entry that the tables contain. */
+    struct lsm_sequence applied;
 
-    bool forgotten; /* the replica was deleted, and no other one came */
+    /* Set if there are no usable tables. `applied` is then the entry that precedes the log, and its
+     * term is 0 if the log does not record it. */
+    bool tables_lost;
 
-    /* The last STATE. */
+    /* Set if the replica was destroyed and has not been recreated. */
+    bool forgotten;
+
+    /* The contents of the last STATE record. */
     raft_term term;
     raft_id vote;
-    uint64_t replica; /* 0: the log knows none */
-    struct raftlog_position released;
-    bool never_written; /* no entry up to `released` was a command */
-    struct raftlog_position base;
-    bool had_base; /* or one before it: a checkpoint has replaced entries that the log still has */
 
-    raft_index last;              /* highest index that the log has; 0: none */
-    raft_index missing;           /* the log goes on behind a gap that starts here; 0: no gap */
-    struct replay_entry *entries; /* applied + 1 onward */
+    /* The replica ID, or 0 if the log has no ID. */
+    uint64_t replica;
+    struct raftlog_position released;
+
+    /* Set if no entry up to `released` was a command. */
+    bool never_written;
+    struct raftlog_position base;
+
+    /* Set if this or an earlier record shows that a snapshot replaced entries which are still in
+     * the log. */
+    bool had_base;
+
+    /* The highest index in the log, or 0. */
+    raft_index last;
+
+    /* The first index of a gap in the log, or 0 if there is no gap. */
+    raft_index missing;
+
+    /* The recovered entries, starting at index applied + 1. */
+    struct replay_entry *entries;
     size_t count;
     size_t capacity;
     struct nk_buf payloads;
 };
 
-/* `applied` is the position of the tables. */
+/* Starts the replay of a shard whose tables end at `applied`. */
 void replay_init(struct replay *replay, struct lsm_sequence applied);
-void replay_init_lost(struct replay *replay); /* the tables are damaged */
+
+/* Starts the replay of a shard whose tables are corrupt. */
+void replay_init_lost(struct replay *replay);
 void replay_deinit(struct replay *replay);
 
-/* Takes the next record of the shard. */
+/* Processes the shard's next log record. */
 void replay_add(struct replay *replay, const struct raftlog_record *record);
 
-/* After the last record.  NK_CORRUPT: log and tables contradict each other; NK_FORMAT_TOO_NEW: a
- * later version wrote an entry.  *out_what says how. */
+/* Validates the result after the last record. Returns NK_CORRUPT if the log and the tables are
+ * inconsistent, or NK_FORMAT_TOO_NEW if a newer version wrote an entry. *out_what then describes
+ * the problem. */
 NK_MUST_CHECK enum nk_err replay_check(const struct replay *replay, const char **out_what);
 
-/* The tables end before entries that only they can have had: they are lost, or older ones. */
+/* Returns whether the tables lack entries that the log has already released, which means that the
+ * tables are missing or outdated. */
 bool replay_tables_behind(const struct replay *replay);
 
 /* Returns the position at which a replica without tables may start with an empty state machine:
  * the released position if the last STATE says that the replica was never written, or else zero. */
 struct lsm_sequence replay_empty_position(const struct replay *replay);
 
-/* After replay_init with replay_empty_position: whether the log alone has every command of the
- * shard, so that new tables can be made of it. */
+/* Returns whether the log contains every command of the shard, so that the tables can be rebuilt
+ * from it. The replay must have been initialized with replay_empty_position. */
 bool replay_is_complete(const struct replay *replay);
 
-/* The highest index up to which tables and log together have every entry. */
+/* Returns the highest index up to which the tables and the log together contain every entry. */
 raft_index replay_whole_up_to(const struct replay *replay);
 
-/* The entries above the tables, for raft; the caller frees the array, payloads are borrowed. */
+/* Returns the entries that follow the tables. The caller must free the array. The payloads are
+ * borrowed from `replay`. */
 struct raft_entry *replay_entries(const struct replay *replay);

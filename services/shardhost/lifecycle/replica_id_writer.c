@@ -32,14 +32,15 @@ bool replica_id_writer_persisted(struct replica *replica, uint64_t persist_id)
     return false;
 }
 
-static void keep_run(struct nk_job *job)
+static void write_ids_run(struct nk_job *job)
 {
     struct host *host = NK_CONTAINER_OF(job, struct replica_id_writer, job)->host;
     host->replica_id_writer->job_err = replica_ids_write(&host->replica_ids);
 }
 
-/* Those that came after the job had begun are above the highest id, and wait for the next one. */
-static void tell_kept(struct host *host)
+/* Delivers the delayed durability notifications. Replicas created after the job started have higher
+ * IDs and wait for the next job. */
+static void notify_persisted_replicas(struct host *host)
 {
     for (struct nk_list *at = host->replica_id_writer->waiting.next;
          at != &host->replica_id_writer->waiting;) {
@@ -52,7 +53,7 @@ static void tell_kept(struct host *host)
     }
 }
 
-static void keep_done(struct nk_job *job)
+static void write_ids_done(struct nk_job *job)
 {
     struct host *host = NK_CONTAINER_OF(job, struct replica_id_writer, job)->host;
     host->jobs_running--;
@@ -61,7 +62,7 @@ static void keep_done(struct nk_job *job)
         host->replica_id_writer->retry_us = 0;
         host->replica_id_writer->fault = host->replica_id_writer->job_err;
         if (host->replica_id_writer->job_err == NK_OK) {
-            tell_kept(host);
+            notify_persisted_replicas(host);
         }
         return;
     }
@@ -73,7 +74,8 @@ static void keep_done(struct nk_job *job)
     host->replica_id_writer->retry_us = host_now_us(host) + NK_US_PER_SEC;
     for (struct nk_list *at = host->replica_id_writer->waiting.next;
          at != &host->replica_id_writer->waiting; at = at->next) {
-        replica_serve_waiting(NK_CONTAINER_OF(at, struct replica, unkept)); /* they are refused */
+        /* Resume the waiting requests, so that they are rejected with DISK_FULL. */
+        replica_serve_waiting(NK_CONTAINER_OF(at, struct replica, unkept));
     }
 }
 
@@ -89,8 +91,9 @@ void replica_id_writer_run(struct host *host)
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, unkept);
         replica_ids_raise(&host->replica_ids, replica->shard_id, replica->replica_id);
     }
-    host->replica_id_writer->job = (struct nk_job){.run = keep_run, .done = keep_done};
-    /* NK_BUSY: the next tick tries again.  Not the log's lane: group commits go on meanwhile. */
+    host->replica_id_writer->job = (struct nk_job){.run = write_ids_run, .done = write_ids_done};
+    /* Use the read lane, so that group commits are not blocked. On NK_BUSY, the next tick
+     * retries. */
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &host->replica_id_writer->job) ==
         NK_OK) {
         host->replica_id_writer->job_running = true;

@@ -6,15 +6,16 @@
 
 #include "services/shardhost/replica/replica.h"
 
-/* The log is durable up to raft's `persist_id`.  Raft is told so, but that of a new replica only
- * after replica_id_writer_run: false. */
+/* Reports to Raft that the log is durable up to `persist_id`. Returns false for a new replica,
+ * whose notification is delayed until replica_id_writer_run has persisted its ID. */
 bool replica_id_writer_persisted(struct replica *replica, uint64_t persist_id);
 
-/* Lets a worker write the ids of new replicas, if there are any and it does not write yet.  Then
- * their raft groups are told what is durable. */
+/* Starts a background write of the IDs of new replicas, unless one is in progress. When the write
+ * completes, their Raft nodes receive the delayed durability notifications. */
 void replica_id_writer_run(struct host *host);
 
-/* Whether the disk is too full for the id of this new replica, which cannot vote until then. */
+/* Returns whether the ID of this new replica cannot be persisted because the disk is full. The
+ * replica cannot vote until its ID is durable. */
 bool replica_id_writer_lacks_space(const struct replica *replica);
 
 void replica_id_writer_open(struct host *host);

@@ -11,10 +11,16 @@
 
 #define DIRECTORY     "lost"
 #define MARK_FILE     "replicated"
-#define DEPTH_MAX     ((size_t)4) /* lost/1/lsm/shard-7 */
-#define OTHERS_MIN    ((size_t)2) /* stores: with fewer, this one may have a group's only vote */
+
+/* The deepest directory has the form lost/1/lsm/shard-7. */
+#define DEPTH_MAX     ((size_t)4)
+
+/* With fewer other stores, this store may be the sole voter of a group. */
+#define OTHERS_MIN    ((size_t)2)
 #define FACTOR_MIN    ((uint32_t)3)
-#define NOBODY        ((uint64_t)1) /* no store has this id */
+
+/* A placeholder that is not the ID of any store. */
+#define NOBODY        ((uint64_t)1)
 #define INCIDENT_MAX  100
 #define METADATA_FILE "data.mdb"
 #define COPY_BYTES    ((size_t)(64 * NK_KIB))
@@ -107,7 +113,7 @@ void store_reset_keep_mark(struct host *host)
     }
 }
 
-/* Without its identity the store knows no other one. */
+/* A store that has lost its identity knows no peers and relies on the marker file. */
 bool store_reset_has_copies(const struct host *host)
 {
     return identity_has_cluster(&host->identity)
@@ -115,9 +121,9 @@ bool store_reset_has_copies(const struct host *host)
                : store_reset_is_replaceable(host->config, &host->env->fs);
 }
 
-/* ---- Setting aside ---- */
+/* ---- Moving data to lost/ ---- */
 
-static enum nk_err make_place(const struct nk_fs *fs, char out_path[64])
+static enum nk_err create_incident_directory(const struct nk_fs *fs, char out_path[64])
 {
     enum nk_err err = nk_fs_mkdir(fs, DIRECTORY);
     if (err == NK_OK || err == NK_CONFLICT) {
@@ -182,8 +188,9 @@ static enum nk_err move_files(const struct nk_fs *fs, const char *place)
     return err == NK_OK ? nk_fs_sync_dir(fs, "") : err;
 }
 
-/* A store that does not know its cluster must not found one: it has promised to join another. */
-static enum nk_err begin_anew(struct host *host, struct nk_text *reason)
+/* Writes the identity of the new store. If the cluster ID is unknown, the store gets a placeholder
+ * promise, which prevents it from bootstrapping a new cluster. */
+static enum nk_err write_new_identity(struct host *host, struct nk_text *reason)
 {
     struct identity next;
     identity_begin(&next, &host->prng);
@@ -196,14 +203,14 @@ static enum nk_err begin_anew(struct host *host, struct nk_text *reason)
     return err == NK_OK || err == NK_NOT_FOUND ? identity_write(host->context, &next, reason) : err;
 }
 
-/* If it ends in the middle, the next start finds that the log is missing, and goes on. */
+/* If the process crashes partway, the next start finds the log missing and repeats the reset. */
 bool store_reset_set_aside(struct host *host, struct nk_text *reason)
 {
     const struct nk_fs *fs = &host->env->fs;
     char place[64];
-    if (!store_reset_has_copies(host) || make_place(fs, place) != NK_OK ||
+    if (!store_reset_has_copies(host) || create_incident_directory(fs, place) != NK_OK ||
         copy_metadata(fs, place) != NK_OK || move_files(fs, place) != NK_OK ||
-        begin_anew(host, reason) != NK_OK) {
+        write_new_identity(host, reason) != NK_OK) {
         return false;
     }
     nk_text_add(reason, "; other nodes have copies, so the data was set aside in data_dir/");
@@ -212,7 +219,7 @@ bool store_reset_set_aside(struct host *host, struct nk_text *reason)
     return true;
 }
 
-/* ---- Removing ---- */
+/* ---- Deleting old data ---- */
 
 struct removal {
     struct nk_job job;
@@ -220,20 +227,20 @@ struct removal {
     enum nk_err err;
 };
 
-static void note_name(void *visitor, const char *name)
+static void collect_name(void *visitor, const char *name)
 {
     nk_buf_append(visitor, nk_bytes_of(name, strlen(name) + 1));
 }
 
-/* Removes the deepest first: a walk that begins anew at the top after each directory that was not
- * empty.  So it needs no recursion, and goes on where a crash has ended it. */
-static enum nk_err remove_one(const struct nk_fs *fs, bool *out_gone)
+/* Deletes the first leaf directory under lost/. Each call restarts at the top, so the deletion
+ * needs no recursion and can resume after a crash. */
+static enum nk_err remove_leaf_directory(const struct nk_fs *fs, bool *out_gone)
 {
     char path[256] = DIRECTORY;
     enum nk_err err = NK_CONFLICT;
     for (size_t depth = 0; depth <= DEPTH_MAX && err == NK_CONFLICT; depth++) {
         struct nk_buf names = {0};
-        err = nk_fs_list(fs, path, note_name, &names);
+        err = nk_fs_list(fs, path, collect_name, &names);
         size_t size = strlen(path);
         for (size_t at = 0; err == NK_OK && at < names.size;) {
             const char *name = (const char *)names.data + at;
@@ -256,7 +263,7 @@ static void remove_run(struct nk_job *job)
     struct removal *removal = NK_CONTAINER_OF(job, struct removal, job);
     bool gone = false;
     while (!gone && removal->err == NK_OK) {
-        removal->err = remove_one(&removal->host->env->fs, &gone);
+        removal->err = remove_leaf_directory(&removal->host->env->fs, &gone);
     }
 }
 
@@ -285,7 +292,8 @@ void store_reset_load(struct host *host)
     host->store_reset->lost_data_present =
         nk_fs_list(&host->env->fs, DIRECTORY, ignore_name, NULL) == NK_OK;
     if (host->store_reset->lost_data_present) {
-        readiness_record_join(host, true); /* this store takes the place of another one */
+        /* This store replaces a lost store, so it must catch up before it is ready. */
+        readiness_record_join(host, true);
     }
 }
 
@@ -334,7 +342,8 @@ void store_reset_tick(struct host *host)
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &removal->job) == NK_OK) {
         host->jobs_running++;
         host->store_reset->lost_data_present =
-            false; /* after a failure, the next start tries again */
+            /* If the deletion fails, it is retried after the next start. */
+            false;
     } else {
         nk_free(removal);
     }

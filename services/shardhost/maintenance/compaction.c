@@ -3,9 +3,11 @@
 #include "common/base/alloc.h"
 #include "common/base/assert.h"
 
-#define SLICES_PER_TABLE 4 /* so often another shard's flush can come in between */
+/* Work is divided into slices, so that a long compaction does not delay the flushes of other
+ * shards. */
+#define SLICES_PER_TABLE 4
 
-/* One slice of work on one shard's tree. */
+/* A job that performs one slice of work on a shard's tree. */
 struct work {
     struct nk_job job;
     struct replica *replica;
@@ -26,7 +28,9 @@ void compaction_begin(struct host *host)
         if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &work->job) != NK_OK) {
             lsm_work_ended(db, host_now_us(host));
             nk_free(work);
-            return; /* the next tick tries again */
+
+            /* The next tick retries. */
+            return;
         }
         work->replica->works++;
         host->jobs_running++;
@@ -59,7 +63,8 @@ static void work_done(struct nk_job *job)
     }
     lsm_work_ended(replica->db, host_now_us(host));
     bool cancelled =
-        replica->installing && !lsm_ingesting(replica->db); /* the checkpoint was bad */
+        /* A failed snapshot ingestion does not mean that the existing tables are corrupt. */
+        replica->installing && !lsm_ingesting(replica->db);
     if (err != NK_OK && !nk_err_is_shortage(err) && !cancelled) {
         replica_quarantine(replica, err, "flushing or compacting", lsm_last_fault(replica->db));
     }
@@ -76,7 +81,7 @@ void compaction_retry(struct host *host)
             replica->paused = false;
             lsm_resume_work(replica->db);
         } else if (replica->tree_full && replica->works == 0 && !lsm_flush_pending(replica->db)) {
-            /* Resumed a second ago, and there was nothing left to write. */
+            /* Work was resumed a second ago and had nothing left to write. */
             disk_set_tree_full(&host->disk, &replica->tree_full, false);
         }
     }

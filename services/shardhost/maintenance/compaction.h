@@ -1,14 +1,14 @@
 #pragma once
 
-/* Background work of the trees: flushes, compactions, removal of files, in slices on the background
- * workers. */
+/* Schedules flushes, compactions and file deletions of the LSM trees. They run in time slices on
+ * the background workers. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* Begins what is due and for which a worker is free. */
+/* Starts pending work on the idle workers. */
 void compaction_begin(struct host *host);
 
-/* Once a second: lets trees that found no room on the disk try again. */
+/* Retries work that failed because the disk was full. Call it once per second. */
 void compaction_retry(struct host *host);
 
 /* Stops counting a replica that no longer serves as a reason for the disk to be full. */

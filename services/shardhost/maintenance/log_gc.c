@@ -9,17 +9,30 @@
 #define SEGMENTS_CALM      ((int64_t)4)
 #define RECYCLED_MAX       2
 #define CHECK_US           (60 * NK_US_PER_SEC)
-#define CHECK_FULL_US      (5 * NK_US_PER_SEC) /* while the disk is nearly full */
-#define QUIET_SHARE        10 /* a minute that writes less than a tenth of the log is quiet */
-#define CLOSE_BYTES        ((uint64_t)(16 * NK_MIB)) /* a newest segment of that size is closed, */
-#define CLOSE_SHARE        8                         /* if it has an eighth of the tables' bytes */
+
+/* The check interval while the disk is nearly full. */
+#define CHECK_FULL_US      (5 * NK_US_PER_SEC)
+
+/* An interval is quiet if it writes less than a tenth of the log's size. */
+#define QUIET_SHARE        10
+
+/* The active segment is closed if it has at least CLOSE_BYTES and an eighth of the size of the
+ * tables. */
+#define CLOSE_BYTES        ((uint64_t)(16 * NK_MIB))
+#define CLOSE_SHARE        8
 #define CLOSE_BYTES_FULL   ((uint64_t)NK_MIB)
-#define LOG_SHARE          2  /* the log takes at most a half of what is free above the reserve */
-#define LOG_RESERVE_SHARE  8  /* or an eighth of the reserve */
-#define RECYCLED_ROOM      16 /* segments that must be free before old ones are kept for reuse */
+
+/* The log may use half of the free space above the reserve, or an eighth of the reserve. */
+#define LOG_SHARE          2
+#define LOG_RESERVE_SHARE  8
+
+/* Segments are recycled only if the disk has space for this many more. */
+#define RECYCLED_ROOM      16
 #define RETAIN_US          (60 * NK_US_PER_SEC)
 #define RETAIN_DISK_SHARE  10
-#define FLUSH_REQUESTS_MAX 16 /* in a tick */
+
+/* The maximum number of flushes requested per tick. */
+#define FLUSH_REQUESTS_MAX 16
 
 struct log_gc {
     /* The time of the last growth check, and the bytes written to the log until then. */
@@ -38,7 +51,7 @@ struct log_gc {
 
 /* ---- Flushes ---- */
 
-/* A quarantined shard keeps its records in the log. */
+/* The log retains the records of a quarantined shard. */
 static bool is_quarantined(void *ctx, uint32_t shard)
 {
     const struct host *host = ctx;
@@ -87,7 +100,8 @@ static bool flush_oldest(struct host *host, bool (*skip)(void *ctx, uint32_t rep
         released = release_never_written(replica);
     } while (released >= index);
     if (released > 0) {
-        return true; /* The remaining entries have not been applied yet. */
+        /* The remaining entries have not been applied yet. */
+        return true;
     }
     struct lsm_sequence durable = lsm_durable(replica->db);
     if (durable.index >= index) {
@@ -98,13 +112,13 @@ static bool flush_oldest(struct host *host, bool (*skip)(void *ctx, uint32_t rep
     return true;
 }
 
-/* Bytes that are free above the reserve. */
-static uint64_t room(const struct disk *disk)
+/* Returns the free space above the reserve. */
+static uint64_t bytes_above_reserve(const struct disk *disk)
 {
     return disk->free_bytes - nk_min_u64(disk->reserve_bytes, disk->free_bytes);
 }
 
-/* What this host needs of the log. */
+/* Returns the size of the log, excluding the segments retained for offline members. */
 static uint64_t needed_bytes(const struct host *host)
 {
     size_t segments;
@@ -118,12 +132,13 @@ static int64_t needed_segments(const struct host *host)
     return nk_gauge_get(&raftlog_stats(host->log)->segments) - (int64_t)retained;
 }
 
-/* Rule 3.  Only half, since a flush writes its table before it frees the log. */
-static void bound_by_room(struct host *host)
+/* Applies rule 3 of log_gc.h. The log may use only half of the space, because a flush writes its
+ * table before it frees any segment. */
+static void limit_log_to_free_space(struct host *host)
 {
     uint64_t least = nk_min_u64(host->disk.reserve_bytes / LOG_RESERVE_SHARE, CLOSE_BYTES);
     least = nk_max_u64(least, CLOSE_BYTES_FULL);
-    if (needed_bytes(host) > nk_max_u64(room(&host->disk) / LOG_SHARE, least)) {
+    if (needed_bytes(host) > nk_max_u64(bytes_above_reserve(&host->disk) / LOG_SHARE, least)) {
         if (raftlog_newest_bytes(host->log) >= least) {
             raftlog_close_segment(host->log);
         }
@@ -134,11 +149,11 @@ static void bound_by_room(struct host *host)
 void log_gc_flush(struct host *host)
 {
     if (!host->log_gc->flushing) {
-        bound_by_room(host);
+        limit_log_to_free_space(host);
     }
     if (host->log_gc->flushing && host->disk.free_bytes < 2 * host->disk.flush_bytes) {
-        /* One by one: flushes of many memtables could take the room that is left before they free a
-         * segment. */
+        /* Flush one memtable at a time, because concurrent flushes could fill the disk before they
+         * free a segment. */
         host->log_gc->flushing = flush_oldest(host, is_quarantined);
     } else if (host->log_gc->flushing) {
         size_t count = 0;
@@ -153,19 +168,22 @@ void log_gc_flush(struct host *host)
 
 uint64_t log_gc_returned(const struct host *host, uint64_t memtable_bytes)
 {
-    uint64_t kept = memtable_bytes + CLOSE_BYTES_FULL; /* a newest segment up to that size stays */
+    /* An active segment below CLOSE_BYTES_FULL is not closed. */
+    uint64_t kept = memtable_bytes + CLOSE_BYTES_FULL;
     uint64_t log_bytes = raftlog_bytes(host->log);
     return log_bytes - nk_min_u64(kept, log_bytes);
 }
 
-/* ---- Once a second ---- */
+/* ---- Periodic checks ---- */
 
-/* Raised at once, lowered at the end of a minute. */
+/* Adjusts the number of recycled segments. It rises immediately with the load, but falls only at
+ * the end of an interval or when space is low. */
 static void set_recycled(struct host *host, uint64_t written, bool minute_over)
 {
     struct log_gc *space = host->log_gc;
     uint64_t segments = written / (host->config->raft.segment_bytes / 2);
-    bool short_of_room = room(&host->disk) / RECYCLED_ROOM < host->config->raft.segment_bytes;
+    bool short_of_room =
+        bytes_above_reserve(&host->disk) / RECYCLED_ROOM < host->config->raft.segment_bytes;
     uint32_t wanted = short_of_room ? 0 : (uint32_t)nk_min_u64(segments, RECYCLED_MAX);
     if (wanted > space->recycled_max || minute_over || short_of_room) {
         space->recycled_max = wanted;
@@ -173,7 +191,7 @@ static void set_recycled(struct host *host, uint64_t written, bool minute_over)
     }
 }
 
-static bool has_member_away(const struct host *host, const struct replica *replica)
+static bool has_offline_member(const struct host *host, const struct replica *replica)
 {
     const struct raft_configuration *members =
         replica->raft != NULL ? raft_current_configuration(replica->raft) : NULL;
@@ -186,7 +204,7 @@ static bool has_member_away(const struct host *host, const struct replica *repli
     return false;
 }
 
-/* A member is away, or is back and still gets entries from the log of this host. */
+/* Returns whether any member is offline or is still catching up from this host's log. */
 static bool is_log_awaited(const struct host *host)
 {
     bool awaited = !nk_list_empty(&host->queues.lacking);
@@ -195,7 +213,7 @@ static bool is_log_awaited(const struct host *host)
     }
     for (const struct nk_list *at = host->shards.next; !awaited && at != &host->shards;
          at = at->next) {
-        awaited = has_member_away(host, NK_CONTAINER_OF(at, struct replica, link));
+        awaited = has_offline_member(host, NK_CONTAINER_OF(at, struct replica, link));
     }
     return awaited;
 }
@@ -209,7 +227,7 @@ void log_gc_update_retention(struct host *host, uint64_t now_us)
     if (now_us < host->log_gc->retain_us && !host->disk.nearly_full) {
         most = nk_min_u64(host->config->raft.retained_log_bytes,
                           host->disk.total_bytes / RETAIN_DISK_SHARE);
-        most = nk_min_u64(most, room(&host->disk));
+        most = nk_min_u64(most, bytes_above_reserve(&host->disk));
     }
     raftlog_set_retained_max(host->log, most);
 }

@@ -1,25 +1,23 @@
 #pragma once
 
-/* The space that the raft log takes.  Loop thread.
+/* Truncates the shared Raft log. All functions must be called on the event loop thread.
  *
- * A segment is dropped when its entries are durable in tables.  A memtable that never fills would
- * keep its segments for ever, so memtables are also flushed to free segments:
+ * A segment is deleted when its entries are durable in tables. A memtable that never fills up would
+ * pin its segments forever, so memtables are also flushed according to three rules:
  *
- *   1. While there are more than four segments: the memtables that keep the oldest one.
- *   2. After a minute with few writes: all memtables that keep a closed segment.  The newest
- *      segment is closed first if it is large compared with the tables.  Flushing a small one
- *      costs more, in compactions, than it frees.
- *   3. When the log takes more than half of the space that is free above the reserve: as in 2, but
- *      at once.  So the log is small when the disk is full.
+ *   1. While there are more than four segments, flush the memtables that pin the oldest segment.
+ *   2. After a minute with few writes, flush all memtables that pin a closed segment. The active
+ *      segment is closed first if it is large relative to the tables. Flushing a small segment
+ *      would cost more in compactions than it frees.
+ *   3. When the log uses more than half of the free space above the reserve, apply rule 2
+ *      immediately. This keeps the log small as the disk fills up.
  *
- * While the disk is nearly full, rule 2 applies every few seconds, whatever the load.
+ * While the disk is nearly full, rule 2 applies every few seconds regardless of load. Obsolete
+ * segments are recycled only under load, and only if the disk has space for many more.
  *
- * Dropped segments are kept for reuse only under load, and only if the disk has room for many
- * more.
- *
- * While a member of a group here is away, segments stay that only it needs (log_sender.h), and for
- * a minute longer.  They take at most raft.retained_log_bytes, a tenth of the disk, and as much as
- * stays free above the reserve; while the disk is nearly full there are none. */
+ * Segments that an offline member needs (log_sender.h) are retained while it is offline and for one
+ * more minute. They are limited to raft.retained_log_bytes, a tenth of the disk, and the space that
+ * remains free above the reserve. No segments are retained while the disk is nearly full. */
 
 #include <stdbool.h>
 #include <stdint.h>
@@ -30,14 +28,14 @@ struct host;
  * call it when a peer falls silent, because a busy log can delete segments within a second. */
 void log_gc_update_retention(struct host *host, uint64_t now_us);
 
-/* Once a second. */
+/* Evaluates the flush and retention rules. Call it once per second. */
 void log_gc_check(struct host *host, uint64_t now_us);
 
-/* Flushes memtables where a rule asks for it; once a tick. */
+/* Flushes the memtables that the rules select. Call it once per tick. */
 void log_gc_flush(struct host *host);
 
-/* By how much free space grows when all memtables are flushed: the log, less the `memtable_bytes`
- * that are then in tables. */
+/* Returns the number of bytes that flushing all memtables would free. This is the size of the log
+ * minus `memtable_bytes`, which would move into tables. */
 uint64_t log_gc_returned(const struct host *host, uint64_t memtable_bytes);
 
 void log_gc_open(struct host *host);

@@ -5,7 +5,9 @@
 #include "services/shardhost/lifecycle/readiness.h"
 
 #define BYTES_PER_S (8 * NK_MIB)
-#define PAUSE_US    (10 * NK_US_PER_MS) /* at least, between two tables */
+
+/* The minimum pause between two tables. */
+#define PAUSE_US    (10 * NK_US_PER_MS)
 #define REST_US     (24 * 3600 * NK_US_PER_SEC)
 
 struct scrub {
@@ -73,7 +75,8 @@ void scrub_tick(struct host *host)
         host->jobs_running++;
         replica->reads++;
     } else {
-        lsm_checkpoint_end(&scrub->tables); /* the next tick tries again */
+        /* The next tick retries. */
+        lsm_checkpoint_end(&scrub->tables);
     }
 }
 

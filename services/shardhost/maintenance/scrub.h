@@ -1,18 +1,19 @@
 #pragma once
 
-/* Finds damage in tables that no request reads, while other replicas can still repair it.
+/* Detects corruption in rarely read tables while other replicas can still repair it.
  *
- * A worker compares one table after the other with its checksums, at most 8 MiB a second.  The
- * first pass begins when the host is ready, each later one a day after the end of the last.  Shards
- * without another replica are left out: a quarantine would take their other keys, too.  Loop
- * thread. */
+ * A worker verifies the checksums of one table at a time, at up to 8 MiB per second. The first pass
+ * starts when the host is ready, and each later pass starts a day after the previous one finished.
+ * Shards with a single replica are skipped, because a quarantine would also make their intact keys
+ * unavailable. All functions must be called on the event loop thread. */
 
 #include "common/env/worker.h"
 #include "services/shardhost/lsm/lsm.h"
 
 struct host;
 
-/* At each tick.  It needs no timer: a host with peers ticks for their heartbeats. */
+/* Starts verifying the next table if one is due. Call it in every tick. No timer is needed, because
+ * a host with peers wakes up regularly to send heartbeats. */
 void scrub_tick(struct host *host);
 
 void scrub_open(struct host *host);

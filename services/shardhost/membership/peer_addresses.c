@@ -7,8 +7,11 @@
 #include "services/shardhost/membership/membership.h"
 #include "common/base/alloc.h"
 
-#define VALUE_BYTES_MAX     ((size_t)(60 * NK_KIB)) /* hundreds of peers; gossip has the rest */
-#define REMOVED_ENTRIES_MAX ((size_t)256)           /* leaves space for the stores in service */
+/* This is enough for hundreds of peers. Any further peers are known only through gossip. */
+#define VALUE_BYTES_MAX     ((size_t)(60 * NK_KIB))
+
+/* The limit leaves space for the stores in service. */
+#define REMOVED_ENTRIES_MAX ((size_t)256)
 #define REMOVED             "-"
 #define UNKNOWN             "?"
 
@@ -19,12 +22,14 @@ struct peer_addresses {
     uint64_t generation;
 };
 
-/* ---- The value ---- */
+/* ---- Encoding ---- */
 
 struct entry {
     uint64_t store;
-    const char *node;    /* ends with a NUL, which its length counts; so does the address */
-    const char *address; /* "": its node has another store now; REMOVED */
+
+    /* Both strings point into the encoded list. See peer_addresses.h for the special addresses. */
+    const char *node;
+    const char *address;
 };
 
 static bool is_removed(const struct entry *entry)
@@ -63,7 +68,7 @@ static bool next_entry(struct nk_reader *entries, struct entry *out_entry)
     return !entries->failed;
 }
 
-static struct entry find(const struct host *host, uint64_t store)
+static struct entry find_entry(const struct host *host, uint64_t store)
 {
     struct nk_reader entries = entries_of(host);
     struct entry entry;
@@ -134,7 +139,7 @@ void peer_addresses_connect(struct host *host)
     }
 }
 
-/* A shardhost of another node of this cluster. */
+/* Returns whether the member is another shardhost of this cluster. */
 static bool is_peer(const struct host *host, const struct nk_cluster_member *member)
 {
     return identity_has_cluster(&host->identity) && member->store != 0 &&
@@ -142,7 +147,7 @@ static bool is_peer(const struct host *host, const struct nk_cluster_member *mem
            memcmp(member->cluster_id, host->identity.cluster_id, sizeof member->cluster_id) == 0;
 }
 
-/* The store that the node has now; 0: not known. */
+/* Returns the node's current store, or 0 if it is unknown. */
 static uint64_t store_of(const struct host *host, const char *node)
 {
     const struct nk_cluster_member *member =
@@ -152,9 +157,9 @@ static uint64_t store_of(const struct host *host, const char *node)
                                                      : 0;
 }
 
-/* ---- What follows from the cluster's state ---- */
+/* ---- Updating the list ---- */
 
-static bool contains(const struct nk_buf *value, uint64_t store)
+static bool list_contains(const struct nk_buf *value, uint64_t store)
 {
     struct nk_reader entries = nk_reader_of(nk_bytes_of(value->data + 4, value->size - 4));
     struct entry entry;
@@ -169,11 +174,11 @@ static bool contains(const struct nk_buf *value, uint64_t store)
 static void add_removed(const struct host *host, struct nk_buf *value, uint64_t store)
 {
     const char *node =
-        store == host->identity.store ? host->config->node_id : find(host, store).node;
+        store == host->identity.store ? host->config->node_id : find_entry(host, store).node;
     if (node[0] == '\0') {
         node = nk_cluster_node_of(nk_member_cluster(host->member), store);
     }
-    if (store != 0 && !contains(value, store)) {
+    if (store != 0 && !list_contains(value, store)) {
         add_entry(value, store, node, REMOVED);
     }
 }
@@ -210,9 +215,9 @@ static void add_legacy_removals(const struct host *host, struct nk_buf *value)
     }
 }
 
-/* `removed`: stores that are removed now. */
-static void build(const struct host *host, const uint64_t *removed, size_t removed_count,
-                  struct nk_buf *value)
+/* Encodes the updated list. `removed` contains additional stores to mark as removed. */
+static void encode_list(const struct host *host, const uint64_t *removed, size_t removed_count,
+                        struct nk_buf *value)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
     struct entry entry;
@@ -227,13 +232,13 @@ static void build(const struct host *host, const uint64_t *removed, size_t remov
     }
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
         const struct nk_cluster_member *member = nk_cluster_member_at(cluster, i);
-        if (is_peer(host, member) && !contains(value, member->store)) {
+        if (is_peer(host, member) && !list_contains(value, member->store)) {
             add_entry(value, member->store, member->node_id, member->bus_address);
         }
     }
     struct nk_reader entries = entries_of(host);
     while (next_entry(&entries, &entry)) {
-        if (!contains(value, entry.store) && !is_removed(&entry)) {
+        if (!list_contains(value, entry.store) && !is_removed(&entry)) {
             add_entry(value, entry.store, entry.node,
                       store_of(host, entry.node) == 0 ? entry.address : "");
         }
@@ -249,7 +254,7 @@ static bool needs_link(const struct host *host, const struct nk_cluster_member *
            (member->state == NK_MEMBER_ALIVE || !peer_addresses_is_removed(host, member->store));
 }
 
-static void connect(struct host *host)
+static void update_connections(struct host *host)
 {
     const struct nk_cluster *cluster = nk_member_cluster(host->member);
     for (size_t i = 0; i < nk_cluster_member_count(cluster); i++) {
@@ -270,8 +275,9 @@ static void connect(struct host *host)
     }
 }
 
-/* Those that gossip still names come first: their processes have to be told, and forgotten. */
-static void tell_removals(struct host *host)
+/* Publishes the removed stores through gossip. Stores that gossip still lists take priority,
+ * because their processes have yet to be notified and forgotten. */
+static void publish_removals(struct host *host)
 {
     struct nk_cluster_member self = *nk_member_self(host->member);
     const struct nk_cluster_member *told = nk_member_self(host->member);
@@ -292,10 +298,10 @@ static void tell_removals(struct host *host)
     }
 }
 
-static void keep(struct host *host, const uint64_t *removed, size_t removed_count)
+static void save_list(struct host *host, const uint64_t *removed, size_t removed_count)
 {
     struct nk_buf value = {0};
-    build(host, removed, removed_count, &value);
+    encode_list(host, removed, removed_count, &value);
     if (value.size > 4) {
         kept_value_put(&host->peer_addresses->stored, nk_buf_bytes(&value));
     }
@@ -305,9 +311,9 @@ static void keep(struct host *host, const uint64_t *removed, size_t removed_coun
 void peer_addresses_follow(struct host *host)
 {
     host->peer_addresses->generation = nk_member_generation(host->member);
-    keep(host, NULL, 0);
-    connect(host);
-    tell_removals(host);
+    save_list(host, NULL, 0);
+    update_connections(host);
+    publish_removals(host);
 }
 
 void peer_addresses_remove(struct host *host, const char *node_id)
@@ -325,7 +331,7 @@ void peer_addresses_remove(struct host *host, const char *node_id)
             stores[count++] = entry.store;
         }
     }
-    keep(host, stores, count);
+    save_list(host, stores, count);
 }
 
 bool peer_addresses_knows(const struct host *host, const char *node_id)
@@ -357,7 +363,7 @@ size_t peer_addresses_stores(const struct host *host, uint64_t *out_stores, size
 
 const char *peer_addresses_node(const struct host *host, uint64_t store)
 {
-    return find(host, store).node;
+    return find_entry(host, store).node;
 }
 
 size_t peer_addresses_all_stores(const struct host *host, uint64_t *out_stores, size_t capacity)
@@ -376,7 +382,7 @@ bool peer_addresses_is_removed(const struct host *host, uint64_t store)
     if (membership_registry(host) != NULL) {
         return membership_store_state(host, store) == NK_STORE_REMOVED;
     }
-    struct entry entry = find(host, store);
+    struct entry entry = find_entry(host, store);
     return is_removed(&entry);
 }
 

@@ -55,5 +55,5 @@ bool peer_addresses_are_stale(const struct host *host);
 /* Marks the list as stale after a change that did not come from gossip. */
 void peer_addresses_invalidate(struct host *host);
 
-/* The node whose shardhost has that store, or had it; "": not known. */
+/* Returns the node that runs or ran the store, or "" if it is unknown. */
 const char *peer_addresses_resolve_node(const struct host *host, uint64_t store);

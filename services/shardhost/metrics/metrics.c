@@ -15,7 +15,9 @@ struct shard_metrics {
     struct nk_gauge memtable_bytes;
     struct nk_gauge table_count[LSM_LEVEL_COUNT];
     struct nk_counter leader_changes;
-    struct nk_health_row system; /* of the system shard, which /health leaves out */
+
+    /* The row for the system shard, which /health does not list. */
+    struct nk_health_row system;
     struct nk_series *series[SERIES_COUNT];
 };
 
@@ -178,7 +180,7 @@ void metrics_add_log(struct nk_registry *registry, struct raftlog_stats *log)
     nk_registry_gauge(registry, "wal_segment_count", "Segments of the raft log.", &log->segments);
 }
 
-static struct nk_metric of_shard(const char *name, const char *help, const char *id)
+static struct nk_metric shard_metric(const char *name, const char *help, const char *id)
 {
     struct nk_metric metric = {.name = name, .help = help, .labels = {{"shard_id", id}}};
     return metric;
@@ -203,19 +205,19 @@ static struct shard_metrics *add_shard(const struct nk_service_context *context,
     (void)snprintf(id, sizeof id, "%u", shard);
     bool of_users = shard < context->config->cluster.total_shards;
     metrics->health = of_users ? nk_health_row(context->health, shard) : &metrics->system;
-    struct nk_metric metric = of_shard("raft_commit_index", "Last committed entry.", id);
+    struct nk_metric metric = shard_metric("raft_commit_index", "Last committed entry.", id);
     metric.labels[1] = (struct nk_metric_label){"node_id", context->config->node_id};
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->commit_index);
-    metric = of_shard("raft_term", "Current term.", id);
+    metric = shard_metric("raft_term", "Current term.", id);
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->term);
-    metric = of_shard("raft_leader", "1 if this replica leads.", id);
+    metric = shard_metric("raft_leader", "1 if this replica leads.", id);
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->leader);
-    metric = of_shard("raft_leader_changes_total", "Leaders seen by this replica.", id);
+    metric = shard_metric("raft_leader_changes_total", "Leaders seen by this replica.", id);
     *series++ = nk_registry_add_counter(registry, &metric, &metrics->leader_changes);
-    metric = of_shard("lsm_memtable_size_bytes", "Memtables in memory.", id);
+    metric = shard_metric("lsm_memtable_size_bytes", "Memtables in memory.", id);
     *series++ = nk_registry_add_gauge(registry, &metric, &metrics->memtable_bytes);
     for (size_t i = 0; i < LSM_LEVEL_COUNT; i++) {
-        metric = of_shard("lsm_sstable_count", "Tables of a level.", id);
+        metric = shard_metric("lsm_sstable_count", "Tables of a level.", id);
         metric.labels[1] = metric.labels[0];
         metric.labels[0] = (struct nk_metric_label){"level", level_names[i]};
         *series++ = nk_registry_add_gauge(registry, &metric, &metrics->table_count[i]);
@@ -223,7 +225,7 @@ static struct shard_metrics *add_shard(const struct nk_service_context *context,
     return metrics;
 }
 
-static void show(struct shard_metrics *metrics, bool shown)
+static void set_series_visible(struct shard_metrics *metrics, bool shown)
 {
     for (size_t i = 0; i < SERIES_COUNT; i++) {
         nk_series_show(metrics->series[i], shown);
@@ -240,7 +242,7 @@ void metrics_shard_open(const struct nk_service_context *context, struct metrics
     if (metrics->shards[shard] == NULL) {
         metrics->shards[shard] = add_shard(context, shard);
     } else {
-        show(metrics->shards[shard], true);
+        set_series_visible(metrics->shards[shard], true);
     }
     *out_metrics = metrics->shards[shard];
 }
@@ -250,7 +252,7 @@ void metrics_shard_close(struct shard_metrics **metrics)
     if (*metrics == NULL) {
         return;
     }
-    show(*metrics, false);
+    set_series_visible(*metrics, false);
     atomic_store_explicit(&(*metrics)->health->status, NK_SHARD_UNUSED, memory_order_relaxed);
     atomic_store_explicit(&(*metrics)->health->is_leader, false, memory_order_relaxed);
     *metrics = NULL;

@@ -1,7 +1,8 @@
 #pragma once
 
-/* The counters of the role; names and labels are promised in deploy/README.md.  Each module adds to
- * the fields that it feeds; other threads read them until the role ends. */
+/* The shardhost's metrics. Their names and labels are a public interface, documented in
+ * deploy/README.md. Each module updates its own fields, and other threads may read them until the
+ * role is closed. */
 
 #include "common/service/service.h"
 #include "services/shardhost/lsm/lsm.h"
@@ -11,7 +12,8 @@
 struct shard_metrics;
 
 struct metrics {
-    struct shard_metrics **shards; /* by id; NULL: never written */
+    /* Indexed by shard ID. An element is NULL if the replica has never been written. */
+    struct shard_metrics **shards;
     uint32_t shard_count;
     struct nk_counter elections;
     struct nk_counter dropped_frames;
@@ -26,7 +28,9 @@ struct metrics {
     struct nk_gauge store_fenced;
     struct nk_counter pulled_bytes;
     struct nk_counter snapshot_chunk_timeouts;
-    struct nk_counter served_bytes; /* the same, of checkpoints that are here */
+
+    /* The bytes of local checkpoints that were sent to other hosts. */
+    struct nk_counter served_bytes;
     struct nk_counter scrubbed_bytes;
     struct nk_counter fed_bytes;
     struct nk_counter feed_read_bytes;
@@ -36,7 +40,9 @@ struct metrics {
     struct nk_gauge disk_stalled;
     struct nk_gauge penalty;
     struct nk_counter handed_over;
-    struct nk_gauge keys; /* estimated */
+
+    /* The estimated number of keys. */
+    struct nk_gauge keys;
     struct nk_gauge data_bytes;
     struct nk_gauge pending_requests;
     struct nk_gauge pending_bytes;
@@ -50,14 +56,15 @@ struct metrics {
 
 void metrics_open(struct metrics *metrics, struct nk_registry *registry, struct lsm_stats *lsm);
 
-/* The numbers of the raft log, once it is open. */
+/* Registers the metrics of the Raft log. Call it after the log has been opened. */
 void metrics_add_log(struct nk_registry *registry, struct raftlog_stats *log);
 
-void metrics_close(struct metrics *metrics); /* they are not rendered any more */
+/* Frees the metrics. The registry must not be rendered afterward. */
+void metrics_close(struct metrics *metrics);
 
-/* The series of one shard, and its row in /health.  They are shown while there is a written
- * replica. The memory stays until metrics_close, because the registry points to it. Closing NULL is
- * a no-op. */
+/* Registers the metrics of one shard and its row in /health, which are exported while the host has
+ * a written replica. Their memory is retained until metrics_close, because the registry points to
+ * it. Closing NULL is a no-op. */
 void metrics_shard_open(const struct nk_service_context *context, struct metrics *metrics,
                         uint32_t shard, struct shard_metrics **out_metrics);
 void metrics_shard_close(struct shard_metrics **metrics);

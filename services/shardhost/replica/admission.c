@@ -2,11 +2,13 @@
 
 #include "common/base/injected_bug.h"
 
-#define SPARE_SHARE 4 /* of the data: the trees of another host may be larger by so much */
+/* The same data may take up to a quarter more space on another host. */
+#define SPARE_SHARE 4
 
-/* How much room there is for entries where the member is.  DISK_HANGS: it acknowledges none soon,
- * because it is not heard, far behind, or its log hangs. */
-static enum disk_room room_of(const struct replica *replica, const struct raft_member *member)
+/* Returns the disk state of a member for the purpose of replication. A member that is unreachable
+ * or far behind counts as DISK_HANGS, because it will not acknowledge entries soon. */
+static enum disk_room disk_state_for_entries(const struct replica *replica,
+                                             const struct raft_member *member)
 {
     const struct host *host = replica->host;
     struct peers_state state;
@@ -18,9 +20,10 @@ static enum disk_room room_of(const struct replica *replica, const struct raft_m
     return follows ? (enum disk_room)state.disk_room : DISK_HANGS;
 }
 
-/* The same for votes.  A host that is not heard may be fine: another one may hear it. */
-static enum disk_room room_for_votes(const struct replica *replica,
-                                     const struct raft_member *member)
+/* Returns the disk state of a member for the purpose of elections. An unreachable member counts as
+ * healthy, because another candidate may be able to reach it. */
+static enum disk_room disk_state_for_votes(const struct replica *replica,
+                                           const struct raft_member *member)
 {
     const struct host *host = replica->host;
     struct peers_state state = {0};
@@ -44,10 +47,10 @@ static bool is_quorum(const struct replica *replica,
     return members->count > 0 && raft_has_quorum(members, counts);
 }
 
-/* Whether the members with at least that much room are a quorum. */
+/* Returns whether the members whose disk state is `worst` or better form a quorum. */
 static bool has_quorum(const struct replica *replica, enum disk_room worst)
 {
-    return is_quorum(replica, room_of, worst);
+    return is_quorum(replica, disk_state_for_entries, worst);
 }
 
 bool admission_is_short(const struct host *host)
@@ -55,13 +58,13 @@ bool admission_is_short(const struct host *host)
     return disk_room(&host->disk) != DISK_ROOM || peers_lack_room(host->peers);
 }
 
-/* Adds the nodes whose disks are that bad. */
+/* Appends the nodes whose disk states are between `best` and `worst`. */
 static void add_nodes(const struct replica *replica, enum disk_room best, enum disk_room worst,
                       const char *before, struct nk_text *text)
 {
     const struct raft_configuration *members = raft_current_configuration(replica->raft);
     for (size_t i = 0; i < members->count; i++) {
-        enum disk_room room = room_of(replica, &members->members[i]);
+        enum disk_room room = disk_state_for_entries(replica, &members->members[i]);
         if (room >= best && room <= worst) {
             nk_text_add(text, before);
             nk_text_add(text,
@@ -71,7 +74,7 @@ static void add_nodes(const struct replica *replica, enum disk_room best, enum d
     }
 }
 
-static const char *describe(const struct replica *replica)
+static const char *describe_full_disks(const struct replica *replica)
 {
     struct disk *disk = &replica->host->disk;
     struct nk_text text;
@@ -90,13 +93,15 @@ enum nk_err admission_refusal(const struct replica *replica, bool is_put, const 
     bool own_takes = disk_room(disk) < (is_put ? DISK_SCARCE : DISK_NONE);
     if (has_quorum(replica, is_put ? DISK_ROOM : DISK_SCARCE)) {
         *out_message = "NOT_LEADER";
-        return own_takes ? NK_OK : NK_NOT_LEADER; /* another host is about to lead */
+
+        /* If this disk cannot accept the write, leadership is about to be transferred. */
+        return own_takes ? NK_OK : NK_NOT_LEADER;
     }
-    /* Without a quorum that follows, it is not for want of room that nothing is committed. */
+    /* If no quorum is following at all, disk space is not the reason why writes fail to commit. */
     if (own_takes && (!has_quorum(replica, DISK_NONE) || NK_BUG_INJECTED(full_quorum_ignored))) {
         return NK_OK;
     }
-    *out_message = disk->full ? disk_full_message(disk) : describe(replica);
+    *out_message = disk->full ? disk_full_message(disk) : describe_full_disks(replica);
     return NK_NO_SPACE;
 }
 
@@ -133,5 +138,5 @@ bool admission_replaces(const struct replica *replica, uint64_t store)
 
 bool admission_may_elect(const struct replica *replica)
 {
-    return is_quorum(replica, room_for_votes, DISK_SCARCE);
+    return is_quorum(replica, disk_state_for_votes, DISK_SCARCE);
 }

@@ -1,40 +1,45 @@
 #pragma once
 
-/* Which entries a group takes, and which replicas get them, while disks are full or hang.  Each
- * host tells the others how its disk is (enum disk_room).  The leader decides, because only it
- * knows who follows it:
+/* Admission control for groups whose members have full or stalled disks.
  *
- *   - It takes puts if a quorum has DISK_ROOM, and deletes unless a quorum has DISK_NONE.
- *   - A follower whose disk is DISK_SCARCE gets entries only if there is no quorum without it.  So
- *     one full disk stops no puts, and keeps room for votes, for deletes and for compactions.
- *   - Such a follower gets no deletes either.  When the data have shrunk so that they would fit
- *     there, its replicas are replaced (replica_repair.c): their tables go, and make room for new
- * ones.
+ * Each host reports its disk state (enum disk_room) to its peers. The leader makes the decisions,
+ * because only the leader knows which followers are up to date:
  *
- * Loop thread. */
+ *   - Puts are accepted if a quorum has DISK_ROOM. Deletes are accepted unless a quorum has
+ *     DISK_NONE.
+ *   - A follower with DISK_SCARCE receives entries only if there is no quorum without it. A single
+ *     full disk therefore does not block puts, and retains space for votes, deletes and
+ *     compactions.
+ *   - Such a follower also misses deletes. Once the data has shrunk enough to fit on its disk, its
+ *     replicas are replaced (replica_repair.c), which frees the space of their old tables.
+ *
+ * All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* Whether the leader of the shard may take a put, or another write, now: NK_OK; or the error and
- * the message to answer, which is valid until the next call.  NK_NOT_LEADER: a quorum has room, but
- * this host has not, so it is about to hand over. */
+/* Returns NK_OK if the leader may accept the write now. Otherwise, returns the error for the client
+ * and sets *out_message, which is valid until the next call. NK_NOT_LEADER means that a quorum has
+ * disk space but this host does not, so leadership is about to be transferred. */
 NK_MUST_CHECK enum nk_err admission_refusal(const struct replica *replica, bool is_put,
                                             const char **out_message);
 
-/* Whether admission_refusal refuses anything: quick, for all shards. */
+/* Returns whether admission_refusal might reject a write to any shard. This check is cheap. */
 bool admission_is_short(const struct host *host);
 
-/* Of a shard that is led here: whether the replica on that store gets no entries now.  They leave
- * with a later heartbeat, once its disk has room or the group needs it. */
+/* Returns whether the leader is withholding entries from the replica on `store`. The entries are
+ * sent with a later heartbeat, once that disk has space or the quorum needs the replica. */
 bool admission_spares(const struct replica *replica, uint64_t store);
 
-/* Of a host whose disk is DISK_SCARCE or worse: with how many bytes of tables for each replica, on
- * average, it would have room.  0: it has room, or would have none even without tables. */
+/* Returns the average table size per replica at which this host's disk, which is DISK_SCARCE or
+ * worse, would have enough space again. Returns 0 if the disk has space, or if it would be full
+ * even without tables. */
 uint64_t admission_fitting_bytes(const struct host *host);
 
-/* Of a shard that is led here: whether the replica on that store is spared, and the replicas here
- * are so small that they would fit there.  Keys are spread by hash, so averages can be compared. */
+/* Returns whether the leader should replace the replica on `store`, because entries are being
+ * withheld from it and the local replicas are small enough to fit there. Average sizes are
+ * comparable because keys are distributed by hash. */
 bool admission_replaces(const struct replica *replica, uint64_t store);
 
-/* Whether another replica could be elected: a quorum does not say that its disks write no votes. */
+/* Returns whether another replica could win an election. That is impossible if a quorum reports
+ * that its disks cannot persist votes. */
 bool admission_may_elect(const struct replica *replica);

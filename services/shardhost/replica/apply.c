@@ -1,8 +1,8 @@
-/* A write in ten files: group_commit.c -> this file -> kv/apply.c.
+/* Write path (see /README.md): group_commit.c -> this file -> kv/apply.c.
  *
- * A waiting write is answered when exactly its entry (term and index) has been applied.  If an
- * entry of a later term comes first, it has not been applied and never will be, since the terms of
- * a log never fall: NK_NOT_LEADER. */
+ * A waiting write completes when the entry with its exact term and index is applied. If an entry of
+ * a later term is applied first, the write fails with NK_NOT_LEADER. Its entry can never be
+ * applied, because the terms in a log never decrease. */
 
 #include "services/shardhost/replica/apply.h"
 
@@ -15,17 +15,26 @@
 #include "proto/norikv/v1/kv.pb-c.h"
 
 #define SLICE_ENTRIES_MAX ((size_t)64)
-#define FETCHES_MAX       ((uint32_t)16)      /* for one entry: it looks at fewer records */
-#define TURN_US           (5 * NK_US_PER_MS)  /* then the loop looks at frames and timers again */
-#define RETRY_READ_US     (10 * NK_US_PER_MS) /* the read workers are busy, or the trees behind */
-#define RETRY_SHORTAGE_US (NK_US_PER_SEC / 2) /* no file descriptor or kernel memory */
+
+/* The maximum number of prefetches for one entry, which exceeds the number of records that an entry
+ * reads. */
+#define FETCHES_MAX       ((uint32_t)16)
+
+/* The time after which applying yields to frames and timers. */
+#define TIME_SLICE_US     (5 * NK_US_PER_MS)
+
+/* The retry delay when the read workers are busy or compaction is behind. */
+#define RETRY_READ_US     (10 * NK_US_PER_MS)
+
+/* The retry delay when file descriptors or kernel memory are exhausted. */
+#define RETRY_SHORTAGE_US (NK_US_PER_SEC / 2)
 
 struct apply {
     /* The time at which paused replicas resume, or UINT64_MAX if none is paused. */
     uint64_t retry_us;
 };
 
-/* A worker reads what the next entries of a shard look at. */
+/* A job that prefetches the blocks needed by a shard's next entries. */
 struct fetch {
     struct nk_job job;
     struct replica *replica;
@@ -36,30 +45,32 @@ struct fetch {
 
 static void apply_slice(struct replica *replica);
 static enum nk_err apply_entry(struct replica *replica, const struct raft_entry *entry);
-static void put_off(struct replica *replica, uint64_t retry_us);
-static void resume(struct replica *replica);
-static void fetch(struct replica *replica, const struct raft_entry *next, size_t count);
+static void pause_applying(struct replica *replica, uint64_t retry_us);
+static void resume_applying(struct replica *replica);
+static void start_prefetch(struct replica *replica, const struct raft_entry *next, size_t count);
 static void log_members(const struct replica *replica, const struct raft_entry *entry);
-static void answer_applied(struct replica *replica, const struct raft_entry *entry,
-                           const struct kv_result *result);
-static void answer_write(const struct request *request, const struct kv_result *result);
-static void answer_restore(const struct request *request, const struct kv_result *result);
+static void complete_waiting_requests(struct replica *replica, const struct raft_entry *entry,
+                                      const struct kv_result *result);
+static void respond_to_write(const struct request *request, const struct kv_result *result);
+static void respond_to_restore(const struct request *request, const struct kv_result *result);
 
 void apply_run(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
-    uint64_t end_us = now_us + TURN_US;
+    uint64_t end_us = now_us + TIME_SLICE_US;
     if (now_us >= host->apply->retry_us) {
         host->apply->retry_us = UINT64_MAX;
         for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-            resume(NK_CONTAINER_OF(at, struct replica, link));
+            resume_applying(NK_CONTAINER_OF(at, struct replica, link));
         }
     }
     while (!nk_list_empty(&host->queues.applying)) {
         struct replica *replica =
             NK_CONTAINER_OF(host->queues.applying.next, struct replica, applying);
         nk_list_remove(&replica->applying);
-        apply_slice(replica); /* puts it at the end of the list if there is more */
+
+        /* This requeues the replica if it has more entries to apply. */
+        apply_slice(replica);
         if (host_now_us(host) >= end_us) {
             return;
         }
@@ -71,8 +82,9 @@ uint64_t apply_next_us(const struct host *host)
     return nk_list_empty(&host->queues.applying) ? host->apply->retry_us : 0;
 }
 
-/* A leader slows writers down before it proposes.  A follower takes what others have committed, so
- * it slows down here; its leader notices when it has no room for more entries. */
+/* Returns whether a follower must pause applying. Leaders apply backpressure before proposing, but
+ * a follower can do so only here. Its leader slows down once the follower rejects further
+ * entries. */
 static bool trees_are_behind(struct replica *replica)
 {
     const struct host *host = replica->host;
@@ -85,7 +97,7 @@ static void apply_slice(struct replica *replica)
 {
     struct host *host = replica->host;
     if (!replica->leads && trees_are_behind(replica)) {
-        put_off(replica, RETRY_READ_US);
+        pause_applying(replica, RETRY_READ_US);
         return;
     }
     const struct raft_entry *entries;
@@ -101,9 +113,9 @@ static void apply_slice(struct replica *replica)
         done++;
     }
     if (err == NK_WOULD_BLOCK) {
-        fetch(replica, &entries[done + 1], count - done - 1);
+        start_prefetch(replica, &entries[done + 1], count - done - 1);
     } else if (err == NK_BUSY) {
-        put_off(replica, RETRY_SHORTAGE_US);
+        pause_applying(replica, RETRY_SHORTAGE_US);
         disk_note_shortage(&host->disk, "an apply");
     } else if (err != NK_OK) {
         replica_quarantine(replica, err, "applying an entry", lsm_last_fault(replica->db));
@@ -125,18 +137,18 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
     struct nk_bytes command =
         entry->kind == RAFT_ENTRY_COMMAND ? entry->payload : nk_bytes_of(NULL, 0);
     struct kv_result result = {0};
-    /* A cache that does not keep what was fetched is too small: then this reads from the disk. */
+    /* If the cache is too small to retain the prefetched blocks, fall back to a blocking read. */
     struct nk_buf *names = replica->apply_fetches < FETCHES_MAX ? &replica->host->value : NULL;
     nk_buf_clear(&replica->host->value);
     enum nk_err err = kv_apply(replica->kv, version, command, names, &result);
     if (err == NK_OK) {
         log_members(replica, entry);
-        answer_applied(replica, entry, &result);
+        complete_waiting_requests(replica, entry, &result);
     }
     return err;
 }
 
-/* A change of members is over.  The first entry of each group is no change. */
+/* Logs a completed configuration change. The first entry of a group is not a change. */
 static void log_members(const struct replica *replica, const struct raft_entry *entry)
 {
     struct raft_configuration now;
@@ -147,7 +159,8 @@ static void log_members(const struct replica *replica, const struct raft_entry *
     size_t voters = 0;
     for (size_t i = 0; i < now.count; i++) {
         if (now.members[i].before != now.members[i].after) {
-            return; /* a joint configuration: another one follows */
+            /* This is a joint configuration, so the change is not complete yet. */
+            return;
         }
         voters += now.members[i].after == RAFT_VOTER;
     }
@@ -156,20 +169,22 @@ static void log_members(const struct replica *replica, const struct raft_entry *
                  NK_LOG_NUMBER("learners", now.count - voters));
 }
 
-/* ---- Entries that wait ---- */
+/* ---- Prefetching and retries ---- */
 
-static void put_off(struct replica *replica, uint64_t retry_us)
+static void pause_applying(struct replica *replica, uint64_t retry_us)
 {
     struct host *host = replica->host;
     replica->apply_paused = true;
     host->apply->retry_us = nk_min_u64(host->apply->retry_us, host_now_us(host) + retry_us);
 }
 
-static void resume(struct replica *replica)
+static void resume_applying(struct replica *replica)
 {
     if (replica->apply_paused && !replica->apply_fetching && replica->state == REPLICA_RUNNING) {
         replica->apply_paused = false;
-        replica_tick(replica); /* lists it if there is something to apply */
+
+        /* The tick requeues the replica if it has entries to apply. */
+        replica_tick(replica);
     }
 }
 
@@ -195,18 +210,18 @@ static void fetch_done(struct nk_job *job)
     replica->host->jobs_running--;
     replica->apply_fetching = false;
     if (err == NK_BUSY) {
-        put_off(replica, RETRY_SHORTAGE_US);
+        pause_applying(replica, RETRY_SHORTAGE_US);
         disk_note_shortage(&replica->host->disk, "an apply");
     } else if (err != NK_OK) {
         replica_quarantine(replica, err, "applying an entry", lsm_last_fault(replica->db));
     } else {
-        resume(replica);
+        resume_applying(replica);
     }
 }
 
-/* host->value names what the next entry lacks.  What the `count` entries after it will look at is
- * fetched as well: a follower knows nothing of them before. */
-static void fetch(struct replica *replica, const struct raft_entry *next, size_t count)
+/* Prefetches the keys in host->value, which the next entry needs, and the keys of the following
+ * `count` entries. A follower has had no opportunity to prefetch them earlier. */
+static void start_prefetch(struct replica *replica, const struct raft_entry *next, size_t count)
 {
     struct host *host = replica->host;
     for (size_t i = 0; i < count; i++) {
@@ -222,7 +237,7 @@ static void fetch(struct replica *replica, const struct raft_entry *next, size_t
     kv_reader_acquire(replica->kv, &fetch->reader);
     if (nk_worker_submit(&host->env->worker, NK_LANE_READ, &fetch->job) != NK_OK) {
         free_fetch(fetch);
-        put_off(replica, RETRY_READ_US);
+        pause_applying(replica, RETRY_READ_US);
         return;
     }
     host->jobs_running++;
@@ -231,12 +246,12 @@ static void fetch(struct replica *replica, const struct raft_entry *next, size_t
     replica->apply_fetches++;
 }
 
-/* ---- Answers ---- */
+/* ---- Responses ---- */
 
-/* Answers the writes that waited for `entry` or an earlier one, and lets the gets go on.  `result`
- * is the outcome of `entry`. */
-static void answer_applied(struct replica *replica, const struct raft_entry *entry,
-                           const struct kv_result *result)
+/* Completes the writes and resumes the gets that were waiting for `entry` or an earlier entry.
+ * `result` is the outcome of `entry`. */
+static void complete_waiting_requests(struct replica *replica, const struct raft_entry *entry,
+                                      const struct kv_result *result)
 {
     struct host *host = replica->host;
     if (entry->index >= replica->clock_index &&
@@ -252,7 +267,7 @@ static void answer_applied(struct replica *replica, const struct raft_entry *ent
         }
         if (pending->index == entry->index && pending->term == entry->term) {
             bool restores = pending->request.op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
-            (restores ? answer_restore : answer_write)(&pending->request, result);
+            (restores ? respond_to_restore : respond_to_write)(&pending->request, result);
             replica->host->hooks->write_completed(&pending->request);
         } else {
             replies_not_leader(host->replies, pending->request.caller,
@@ -262,7 +277,7 @@ static void answer_applied(struct replica *replica, const struct raft_entry *ent
     }
 }
 
-static void answer_write(const struct request *request, const struct kv_result *result)
+static void respond_to_write(const struct request *request, const struct kv_result *result)
 {
     struct replies *replies = request->replica->host->replies;
     Norikv__V1__Version version = NORIKV__V1__VERSION__INIT;
@@ -304,7 +319,7 @@ static void answer_write(const struct request *request, const struct kv_result *
     replies_add(replies, request->caller, result->err, message, NULL);
 }
 
-static void answer_restore(const struct request *request, const struct kv_result *result)
+static void respond_to_restore(const struct request *request, const struct kv_result *result)
 {
     Norikv__Internal__V1__RestoreOutcome outcome = NORIKV__INTERNAL__V1__RESTORE_OUTCOME__INIT;
     outcome.written = result->written;

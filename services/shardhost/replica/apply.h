@@ -1,17 +1,17 @@
 #pragma once
 
-/* Applying: committed entries change the trees, and the requests that waited for them are answered.
- * An entry that needs a record from the disk waits until a worker has read it, and later entries of
- * its shard with it.  Loop thread. */
+/* Applies committed entries to the state machines and responds to the requests that were waiting
+ * for them. If an entry needs a record from the disk, it and all later entries of its shard wait
+ * until a worker has read the record. All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 
-/* Applies entries of the shards in host->applying, in slices, shard by shard, so that the backlog
- * of one does not stop the others.  Returns when there are none left, or after some milliseconds:
- * then the list is not empty. */
+/* Applies the entries of the shards in host->applying. Shards are served round-robin, so that one
+ * backlog does not block the others. Returns when the list is empty or after a few milliseconds. */
 void apply_run(struct host *host);
 
-/* When apply_run has to be called again; UINT64_MAX: not by time. */
+/* Returns the monotonic time in microseconds at which apply_run must be called again, or UINT64_MAX
+ * if no timer is needed. */
 uint64_t apply_next_us(const struct host *host);
 
 void apply_open(struct host *host);

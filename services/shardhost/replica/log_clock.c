@@ -151,7 +151,7 @@ void log_clock_estimate_from_stamp(struct log_clock *clock, uint64_t wall_ms, ui
     log_clock_set_estimate(clock, estimate, now_us);
 }
 
-/* A replica that has been running with a leader's clock needs no other member to tell the time. */
+/* A replica that has been following a leader's clock does not need reports from other members. */
 static bool uses_reports(const struct log_clock *clock, uint64_t now_us)
 {
     return now_us < clock->recovery_end_us ||

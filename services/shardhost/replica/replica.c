@@ -1,19 +1,15 @@
-/* A write in ten files (/README.md): write.c -> this file -> group_commit.c.
+/* Write path (see /README.md): write.c -> this file -> group_commit.c.
  *
- * The order of a write:
+ *   1. Propose: replica_propose appends the command to the Raft group.
+ *   2. Stage: Raft requests that the entry be persisted, and it is staged in the shared log.
+ *   3. Sync: group_commit.c writes and syncs the entries of all shards together.
+ *   4. Commit: replica_persisted reports that the entry is durable. Raft commits it once it is
+ *      durable on a majority (peer_messages.c).
+ *   5. Apply: apply.c applies the entry to the state machine and responds to the client.
  *
- *   1. propose   replica_propose     the command becomes an entry of the raft group
- *   2. log       stage             raft asks for the entry to be persisted: it is staged in the log
- *   3. sync      group_commit.c    one write and one sync for the entries of all shards
- *   4. commit    replica_persisted   raft learns that the entry is durable here, and commits it
- * once
- *                                  it is durable on a majority of the replicas (peer_messages.c)
- *   5. apply     apply.c           kv_apply changes the tree, in the order of the log
- *   6. reply     apply.c           the client gets the outcome
- *
- * Every event goes through replica_step, which carries out what raft asks for.  What is to be done
- * after it is left in the lists of the host: a raft_ready is void after the next step, so nothing
- * is begun from inside a step. */
+ * Every Raft event goes through replica_step, which processes the resulting raft_ready. Follow-up
+ * work is queued in the host's lists and never started from within a step, because the next step
+ * invalidates the raft_ready. */
 
 #include "services/shardhost/replica/replica.h"
 
@@ -29,14 +25,15 @@
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/membership/peer_addresses.h"
 
-static enum nk_err propose(struct replica *replica, enum kv_op op, const struct kv_stamp *stamp,
-                           struct nk_bytes request, raft_index *out_index);
+static enum nk_err propose_command(struct replica *replica, enum kv_op op,
+                                   const struct kv_stamp *stamp, struct nk_bytes request,
+                                   raft_index *out_index);
 static void update_clock(struct replica *replica, const struct raft_event *event,
                          const struct raft_ready *ready);
 static struct peers_time time_to_send(const struct replica *replica, enum raft_message_type type);
-static void stage(struct replica *replica, const struct raft_ready *ready);
-static void list_due(struct replica *replica, const struct raft_ready *ready);
-static void ask_voters(struct replica *replica);
+static void stage_records(struct replica *replica, const struct raft_ready *ready);
+static void queue_due_appends(struct replica *replica, const struct raft_ready *ready);
+static void request_heartbeats(struct replica *replica);
 static void confirm_read_points(struct replica *replica);
 static void end_wait_for_read_point(struct replica *replica, struct pending *get, enum nk_err err);
 static void await_applied(struct pending *pending, raft_index index);
@@ -44,7 +41,7 @@ static void set_timer(struct replica *replica, uint64_t next_tick_ms);
 static void update_status(struct replica *replica);
 static void set_listed(struct nk_list *list, struct nk_list *link, bool listed);
 static void change_leader(struct replica *replica, bool leads, raft_term term);
-static void refuse_gets(struct replica *replica);
+static void reject_waiting_gets(struct replica *replica);
 
 void replica_directory(uint32_t shard, char *out, size_t size)
 {
@@ -56,11 +53,14 @@ enum nk_err replica_propose(const struct request *write, enum kv_op op,
 {
     struct host *host = write->replica->host;
     raft_index index;
-    enum nk_err err = propose(write->replica, op, stamp, write->bytes, &index);
+    enum nk_err err = propose_command(write->replica, op, stamp, write->bytes, &index);
     if (err == NK_OK) {
-        /* The entry cannot be applied yet: the group commit that makes it durable comes first. */
+        /* The entry cannot have been applied yet, because it must first go through a group
+         * commit. */
         struct request proposed = *write;
-        proposed.bytes = nk_bytes_of(NULL, 0); /* raft has them */
+
+        /* Raft has its own copy of the payload. */
+        proposed.bytes = nk_bytes_of(NULL, 0);
         await_applied(pending_new(&host->pending, &proposed), index);
     }
     return err;
@@ -70,11 +70,12 @@ enum nk_err replica_propose_own(struct replica *replica, enum kv_op op, struct n
                                 raft_index *out_index)
 {
     struct kv_stamp stamp = replica_stamp(replica);
-    return propose(replica, op, &stamp, request, out_index);
+    return propose_command(replica, op, &stamp, request, out_index);
 }
 
-static enum nk_err propose(struct replica *replica, enum kv_op op, const struct kv_stamp *stamp,
-                           struct nk_bytes request, raft_index *out_index)
+static enum nk_err propose_command(struct replica *replica, enum kv_op op,
+                                   const struct kv_stamp *stamp, struct nk_bytes request,
+                                   raft_index *out_index)
 {
     struct host *host = replica->host;
     nk_buf_clear(&host->scratch);
@@ -144,10 +145,10 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
                    time_to_send(replica, ready.messages[i].type));
     }
     if (ready.persist_id != 0) {
-        stage(replica, &ready);
+        stage_records(replica, &ready);
     }
     set_timer(replica, ready.next_tick_ms);
-    list_due(replica, &ready);
+    queue_due_appends(replica, &ready);
     set_listed(&host->queues.lacking, &replica->lacking, ready.older_wanted);
     replica->checkpoint_wanted = ready.checkpoint_wanted;
     replica->checkpoint_named = ready.snapshot;
@@ -160,7 +161,7 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     return err;
 }
 
-static void stage(struct replica *replica, const struct raft_ready *ready)
+static void stage_records(struct replica *replica, const struct raft_ready *ready)
 {
     struct raftlog *log = replica->host->log;
     if (ready->term != replica->term_staged || ready->voted_for != replica->vote_staged) {
@@ -186,7 +187,7 @@ static void stage(struct replica *replica, const struct raft_ready *ready)
     group_commit_add(replica->host->commit, replica->shard_id, ready->persist_id);
 }
 
-static void list_due(struct replica *replica, const struct raft_ready *ready)
+static void queue_due_appends(struct replica *replica, const struct raft_ready *ready)
 {
     struct host *host = replica->host;
     bool now = false;
@@ -201,7 +202,7 @@ static void list_due(struct replica *replica, const struct raft_ready *ready)
     }
 }
 
-/* The request can go on: the tick of the role takes it up. */
+/* Queues a request to be resumed in the next tick. */
 static void set_ready(struct replica *replica, struct pending *pending)
 {
     nk_list_remove(&pending->link);
@@ -214,7 +215,7 @@ void replica_set_at_read_point(struct replica *replica, struct pending *get)
     set_ready(replica, get);
 }
 
-/* ---- What a get waits for ---- */
+/* ---- Waiting reads ---- */
 
 enum nk_err replica_await_read_point(const struct request *get)
 {
@@ -231,13 +232,14 @@ enum nk_err replica_await_read_point(const struct request *get)
     pending_wait(&host->pending, &replica->awaiting_read_point, pending);
     confirm_read_points(replica);
     if (!nk_list_empty(&replica->awaiting_read_point)) {
-        ask_voters(replica);
+        request_heartbeats(replica);
     }
     return NK_OK;
 }
 
-/* The gets wait until a quorum has answered a heartbeat that leaves from now on (R2). */
-static void ask_voters(struct replica *replica)
+/* Requests heartbeats to all members. A read index is confirmed when a quorum has responded to a
+ * heartbeat that was sent after the read arrived. */
+static void request_heartbeats(struct replica *replica)
 {
     struct host *host = replica->host;
     const struct raft_configuration *configuration = raft_current_configuration(replica->raft);
@@ -254,7 +256,7 @@ void replica_await_applied(const struct request *get, raft_index index)
     await_applied(pending_new(&get->replica->host->pending, get), index);
 }
 
-/* They are confirmed in the order in which the gets arrived. */
+/* Resumes the gets whose read indexes have been confirmed, in arrival order. */
 static void confirm_read_points(struct replica *replica)
 {
     struct pending *pending;
@@ -287,14 +289,16 @@ static void end_wait_for_read_point(struct replica *replica, struct pending *get
     }
 }
 
-/* Proposes a CLOCK command, unless one is under way. */
+/* Proposes a CLOCK command, unless one is already in progress. */
 static enum nk_err propose_clock(struct replica *replica, const char **out_message)
 {
-    /* Allowed when the group commit is full: a CLOCK is small, and each shard has at most one. */
+    /* The group commit's size limit is ignored, because a CLOCK is small and each shard has at most
+     * one pending. */
     enum nk_err err = group_commit_refusal(replica->host->commit, out_message);
     if (err == NK_OK && replica->clock_index == 0) {
         struct kv_stamp stamp = replica_stamp(replica);
-        err = propose(replica, KV_OP_CLOCK, &stamp, nk_bytes_of(NULL, 0), &replica->clock_index);
+        err = propose_command(replica, KV_OP_CLOCK, &stamp, nk_bytes_of(NULL, 0),
+                              &replica->clock_index);
         *out_message =
             err == NK_BUSY ? "OVERLOADED: too many writes wait in this shard" : "NOT_LEADER";
     }
@@ -312,7 +316,7 @@ enum nk_err replica_await_clock(const struct request *get, const char **out_mess
     return err;
 }
 
-/* Puts the request into replica->awaiting_apply.  Its caller cannot cancel it there. */
+/* Inserts the request into replica->awaiting_apply, after which it cannot be canceled. */
 static void await_applied(struct pending *pending, raft_index index)
 {
     struct replica *replica = pending->request.replica;
@@ -391,7 +395,8 @@ void replica_keep_time(struct replica *replica, uint64_t now_us, uint64_t wall_m
     const char *message;
     if (replica->state == REPLICA_RUNNING && replica->leads &&
         needs_clock(replica, now_us, wall_ms)) {
-        (void)propose_clock(replica, &message); /* refused: the next call tries again */
+        /* If the proposal is rejected, the next call retries. */
+        (void)propose_clock(replica, &message);
     }
 }
 
@@ -411,7 +416,7 @@ struct kv_stamp replica_stamp(const struct replica *replica)
     };
 }
 
-/* ---- After a step ---- */
+/* ---- Processing the result of a step ---- */
 
 static void set_timer(struct replica *replica, uint64_t next_tick_ms)
 {
@@ -429,8 +434,8 @@ static void set_timer(struct replica *replica, uint64_t next_tick_ms)
     }
 }
 
-/* The shard's entries that are not applied, and those that are kept for other replicas.  Both sums
- * over all shards are bounded. */
+/* Updates the host-wide totals of unapplied and cached entries with this replica's current
+ * sizes. */
 static void charge_entries(struct replica *replica, size_t unapplied_bytes, size_t retained_bytes)
 {
     struct host *host = replica->host;
@@ -485,13 +490,15 @@ const char *replica_leader_node(const struct replica *replica)
         return host->config->node_id;
     }
     if (replica->leader_store == host->identity.store) {
-        return ""; /* its tables are damaged: another one will lead */
+        /* The local replica is corrupt and is about to transfer leadership. */
+        return "";
     }
     return nk_cluster_node_of(nk_member_cluster(host->member), replica->leader_store);
 }
 
-/* They were not proposed, so they had no effect. */
-static void refuse_deferred(struct replica *replica)
+/* Rejects the deferred writes with NK_NOT_LEADER, which is safe because they were never
+ * proposed. */
+static void reject_deferred_writes(struct replica *replica)
 {
     struct host *host = replica->host;
     struct pending *pending;
@@ -559,7 +566,10 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
     out_info->written = replica_is_written(replica);
     for (size_t i = 0; members != NULL && i < members->count; i++) {
         const char *node = peer_addresses_resolve_node(host, members->members[i].store);
-        size_t at = 0; /* a node has two while a lost replica is being replaced */
+
+        /* A node can have two members while a lost replica is being replaced, but is listed
+         * once. */
+        size_t at = 0;
         while (at < out_info->replica_count && strcmp(out_info->replica_nodes[at], node) != 0) {
             at++;
         }
@@ -571,7 +581,10 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
             out_info->replica_count = nk_max_size(out_info->replica_count, at + 1);
         }
     }
-    if (members == NULL) { /* quarantined at the start, which gateways learn here */
+
+    /* The replica was quarantined at startup. List this node, so that gateways can find the
+     * shard. */
+    if (members == NULL) {
         (void)snprintf(out_info->replica_nodes[0], sizeof out_info->replica_nodes[0], "%s",
                        host->config->node_id);
         out_info->replica_count = 1;
@@ -594,8 +607,8 @@ static size_t count_named_members(const struct replica *replica)
     return count;
 }
 
-/* Tells gateways and gossip that this replica leads the shard, or does not any more, and gossip who
- * has the others. */
+/* Reports the replica's leadership to the gateways and to gossip, and the group's members to
+ * gossip. */
 static void report_leader(struct replica *replica)
 {
     replies_lead(replica->host->replies, replica->shard_id, replica->leads ? replica->term : 0);
@@ -628,8 +641,8 @@ static void open_metrics(struct replica *replica)
     }
 }
 
-/* After an event: passes on what raft says about the shard, to gossip and the metrics, and lets the
- * requests go on that waited for a leader. */
+/* Publishes the Raft status to gossip and the metrics after a step, and resumes the requests that
+ * were waiting for an election. */
 static void update_status(struct replica *replica)
 {
     struct host *host = replica->host;
@@ -642,7 +655,9 @@ static void update_status(struct replica *replica)
                    raft_committed(replica->raft, 1, &entry) > 0);
     bool leads = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
                  !fencing_is_fenced(host);
-    bool awaits_successor = replica->state == REPLICA_REPAIRING; /* which has to support it (P7) */
+
+    /* A corrupt leader needs heartbeat responses to find a successor that supports it. */
+    bool awaits_successor = replica->state == REPLICA_REPAIRING;
     set_listed(&host->queues.unconfirmed, &replica->unconfirmed,
                status.role == RAFT_ROLE_LEADER && (!status.established || awaits_successor ||
                                                    (!nk_list_empty(&replica->awaiting_read_point) &&
@@ -701,7 +716,9 @@ static void change_leader(struct replica *replica, bool leads, raft_term term)
     set_leads(replica, leads);
     bool new_term = term != replica->term;
     replica->term = term;
-    replica->copying_told = 0; /* replica_repair.c finds out */
+
+    /* replica_repair.c recomputes this in its next review. */
+    replica->copying_told = 0;
     replica->proposed_at_us = 0;
     host->hooks->leadership_changed(replica, new_term);
     if (leads) {
@@ -711,13 +728,14 @@ static void change_leader(struct replica *replica, bool leads, raft_term term)
         report_leader(replica);
     }
     if (led) {
-        refuse_gets(replica);
-        refuse_deferred(replica);
+        reject_waiting_gets(replica);
+        reject_deferred_writes(replica);
     }
 }
 
-/* The next leader may cut off the entries that they wait for. */
-static void refuse_gets(struct replica *replica)
+/* Rejects the waiting gets, because the next leader may truncate the entries that they are waiting
+ * for. */
+static void reject_waiting_gets(struct replica *replica)
 {
     struct host *host = replica->host;
     if (NK_BUG_INJECTED(cut_off_clock_awaited)) {
@@ -748,7 +766,7 @@ static void set_quarantined_count(struct host *host, size_t count)
     nk_gauge_set(&host->metrics.quarantined_shards, (int64_t)count);
 }
 
-/* ---- After a checkpoint ---- */
+/* ---- Snapshot installation ---- */
 
 enum nk_err replica_reopen(struct replica *replica, raft_index index)
 {
@@ -765,7 +783,8 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
     if (replica->state == REPLICA_REPAIRING) {
         replica->state = REPLICA_RUNNING;
         if (!NK_BUG_INJECTED(repaired_stays_paused)) {
-            replica->apply_paused = false; /* the fetch of an apply may have met the damage */
+            /* Applying is still paused if a prefetch detected the corruption. */
+            replica->apply_paused = false;
         }
         set_quarantined_count(host, host->totals.quarantined_count - 1);
         nk_log_info(&host->env->log, "shardhost.shard",
@@ -800,9 +819,9 @@ void replica_refuse_damaged(const struct replica *replica, struct caller caller)
     }
 }
 
-/* The outcome of a proposed write is unknown: it may be in the log and be applied after a repair,
- * or by other replicas.  All other requests had no effect. */
-static void refuse_all(struct replica *replica, struct nk_list *list)
+/* Fails all requests in a list. A proposed write fails with an unknown outcome, because its entry
+ * may still be applied by other replicas or after a repair. All other requests had no effect. */
+static void fail_requests(struct replica *replica, struct nk_list *list)
 {
     struct host *host = replica->host;
     struct pending *pending;
@@ -820,11 +839,11 @@ static void refuse_all(struct replica *replica, struct nk_list *list)
 
 static void stop_serving(struct replica *replica)
 {
-    refuse_all(replica, &replica->deferred);
-    refuse_all(replica, &replica->awaiting_leader);
-    refuse_all(replica, &replica->awaiting_read_point);
-    refuse_all(replica, &replica->awaiting_tables);
-    refuse_all(replica, &replica->awaiting_apply);
+    fail_requests(replica, &replica->deferred);
+    fail_requests(replica, &replica->awaiting_leader);
+    fail_requests(replica, &replica->awaiting_read_point);
+    fail_requests(replica, &replica->awaiting_tables);
+    fail_requests(replica, &replica->awaiting_apply);
     replica->host->hooks->stopped_serving(replica);
     if (replica->db != NULL) {
         lsm_pause_work(replica->db);
@@ -838,7 +857,10 @@ static void leave_group(struct replica *replica)
     nk_list_remove(&replica->sending);
     nk_list_remove(&replica->lacking);
     nk_list_remove(&replica->unconfirmed);
-    charge_entries(replica, 0, 0); /* they stay in memory but never grow, so other shards go on */
+
+    /* The entries stay in memory but no longer grow, so they must not count against other
+     * shards. */
+    charge_entries(replica, 0, 0);
 }
 
 void replica_quarantine(struct replica *replica, enum nk_err err, const char *while_doing,
@@ -871,8 +893,11 @@ void replica_quarantine(struct replica *replica, enum nk_err err, const char *wh
     metrics_shard_quarantined(replica->metrics);
     stop_serving(replica);
     if (replica->state == REPLICA_REPAIRING) {
-        host->hooks->repair_needed(host); /* it may have the only vote */
-        replica_ask_repair(replica);      /* a leader hands over */
+        /* If this replica is the sole voter, the vote must be moved. */
+        host->hooks->repair_needed(host);
+
+        /* This also makes a leader transfer its leadership. */
+        replica_ask_repair(replica);
     } else {
         leave_group(replica);
     }

@@ -1,29 +1,34 @@
 #pragma once
 
-/* A read worker reads tables for one request, with a snapshot.  Meanwhile a copy of the request
- * waits in replica->awaiting_tables, where its deadline or its caller can drop it. */
+/* Reads from a snapshot of the tables on a read worker, on behalf of one request. A copy of the
+ * request waits in replica->awaiting_tables, where it can expire or be canceled. */
 
 #include "services/shardhost/replica/replica.h"
 
 struct table_read {
     struct nk_job job;
     struct replica *replica;
-    struct pending *pending; /* NULL: it has been dropped */
+
+    /* NULL if the request has expired or was canceled. */
+    struct pending *pending;
     struct kv_reader reader;
-    struct nk_buf names; /* the key of a get, or what kv_prefetch named */
+
+    /* The key of a get, or the keys that kv_prefetch returned. */
+    struct nk_buf names;
     struct nk_buf value;
     struct kv_value found;
     enum nk_err err;
 };
 
-/* Submits the read: `run` happens on the worker, then `done` on the loop, which ends with
- * table_read_end.  NK_BUSY: all workers are busy and their queue is full; nothing has happened. */
+/* Submits the read. `run` is called on the worker. `done` is then called on the event loop thread
+ * and must call table_read_end. Returns NK_BUSY, with no effect, if the workers' queue is full. */
 NK_MUST_CHECK enum nk_err table_read_begin(const struct request *request, struct nk_bytes names,
                                            void (*run)(struct nk_job *job),
                                            void (*done)(struct nk_job *job));
 
-/* On the loop: takes the request out of replica->awaiting_tables, so that it can be served; it
- * lives until table_read_end.  NULL: it has been dropped. */
+/* Removes the request from replica->awaiting_tables and returns it, or returns NULL if it has
+ * expired or was canceled. The request is valid until table_read_end. Must be called on the event
+ * loop thread. */
 const struct request *table_read_request(struct table_read *read);
 
 void table_read_end(struct table_read *read);

@@ -8,7 +8,7 @@
 
 static const char key[] = "system-shard";
 
-static enum nk_err decode(struct nk_bytes image, struct bootstrap_record *out_record)
+static enum nk_err decode_record(struct nk_bytes image, struct bootstrap_record *out_record)
 {
     if (image.size < HEAD_BYTES + 4 || nk_get_u32(image.data + image.size - 4) !=
                                            nk_crc32c(nk_bytes_of(image.data, image.size - 4))) {
@@ -26,7 +26,7 @@ enum nk_err bootstrap_record_read(const struct nk_meta *meta, struct bootstrap_r
     struct nk_buf image = {0};
     enum nk_err err = meta->ops->get(meta->ctx, nk_bytes_of_string(key), &image);
     if (err == NK_OK) {
-        err = decode(nk_buf_bytes(&image), out_record);
+        err = decode_record(nk_buf_bytes(&image), out_record);
     }
     nk_buf_deinit(&image);
     return err;

@@ -1,14 +1,17 @@
 #pragma once
 
-/* The configuration that the system shard begins with, on the store that founds a cluster.  One
- * value in meta/shardhost, "system-shard", durable before the identity names the cluster.  A store
- * that dies in between has founded nothing, and removes the value if it joins another cluster.
+/* The initial configuration of the system shard, saved by the store that bootstraps a cluster.
  *
- * Little-endian:
+ * The record is the value "system-shard" in meta/shardhost, and is persisted before the cluster ID
+ * is written to the identity. A store that crashes between the two writes has not created a
+ * cluster, and deletes the record if it joins another cluster.
+ *
+ * The encoding is little-endian:
+ *
  *   0   4   version, 1
  *   4   1   unused
  *   5   n   the configuration (raft_configuration_encode)
- *  ..   4   crc32c of all before */
+ *   ..  4   CRC-32C of the preceding bytes */
 
 #include "common/service/service.h"
 #include "services/shardhost/raft/raft.h"
@@ -17,11 +20,11 @@ struct bootstrap_record {
     struct raft_configuration first;
 };
 
-/* NK_NOT_FOUND: this store has not founded its cluster, if it has one. */
+/* Reads the record. Returns NK_NOT_FOUND if this store did not bootstrap a cluster. */
 NK_MUST_CHECK enum nk_err bootstrap_record_read(const struct nk_meta *meta,
                                                 struct bootstrap_record *out_record);
 
-/* Durable when it returns. */
+/* Writes the record durably. */
 NK_MUST_CHECK enum nk_err bootstrap_record_write(const struct nk_meta *meta,
                                                  const struct bootstrap_record *record);
 NK_MUST_CHECK enum nk_err bootstrap_record_remove(const struct nk_meta *meta);

@@ -1,5 +1,5 @@
-/* Delays are added up like water in a leaking bucket: what slow calls take flows in, and half of
- * the time that passes flows out.  It is trouble when the bucket has CONDITION_US. */
+/* Delays are accumulated in a leaky bucket. The duration of each slow call is added, and the bucket
+ * drains at half the rate of real time. Reaching CONDITION_US counts as a symptom. */
 
 #include "services/shardhost/store/condition.h"
 

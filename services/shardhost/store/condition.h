@@ -1,21 +1,27 @@
 #pragma once
 
-/* Something that makes a host a bad leader and may come and go: a disk that is slow or full, a loop
- * that is late, a slow link.
+/* Tracks an intermittent condition that makes a host a poor leader, such as a slow or full disk, a
+ * delayed event loop or a slow link.
  *
- * It begins at once and ends only after RECOVERY_US without a sign of it, with a sign that all is
- * well: so leaderships do not go back and forth, and a disk that is not used stays slow.  Times are
- * nk_mono_us. */
+ * A condition becomes active at its first symptom. It is cleared by a healthy observation made at
+ * least RECOVERY_US after the last symptom. This prevents leader flapping, and ensures that a slow
+ * disk is not considered healthy merely because it is idle. Times come from nk_mono_us. */
 
 #include <stdbool.h>
 #include <stdint.h>
 
-#define CONDITION_LEASE_SHARE 4 /* what takes more than a quarter of raft.lease_ms is slow */
+/* An operation is slow if it takes longer than raft.lease_ms divided by this value. */
+#define CONDITION_LEASE_SHARE 4
 
 struct condition {
-    uint64_t seen_us;  /* the last sign of it; 0: there is none */
-    uint64_t delay_us; /* condition_observe_delay: what slow calls took lately, see condition.c */
-    uint64_t noted_us; /* when that was brought up to date */
+    /* The time of the last symptom, or 0 if the condition is inactive. */
+    uint64_t seen_us;
+
+    /* The time recently spent in slow calls, as computed by condition_observe_delay. */
+    uint64_t delay_us;
+
+    /* When delay_us was last updated. */
+    uint64_t noted_us;
 };
 
 static inline bool condition_is_active(const struct condition *condition)
@@ -23,10 +29,10 @@ static inline bool condition_is_active(const struct condition *condition)
     return condition->seen_us != 0;
 }
 
-/* A sign of it, or a sign that all is well. */
+/* Records a symptom if `bad` is set, or a healthy observation otherwise. */
 void condition_observe(struct condition *condition, uint64_t now_us, bool bad);
 
-/* A call has taken `took_us`.  One that takes a second is a sign of trouble, and so are shorter
- * ones above `slow_us` that take more than half of the time together. */
+/* Records a call that took `took_us`. A call of a second or more is a symptom. Calls longer than
+ * `slow_us` are also a symptom if together they take more than half of the elapsed time. */
 void condition_observe_delay(struct condition *condition, uint64_t now_us, uint64_t took_us,
                              uint64_t slow_us);

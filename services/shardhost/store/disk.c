@@ -3,17 +3,28 @@
 #include "common/base/text.h"
 #include "common/base/units.h"
 
-#define NEARLY_FULL_BYTES ((uint64_t)(64 * NK_MIB)) /* above the reserve, or a quarter of it */
-#define LOOK_BYTES        ((uint64_t)(4 * NK_MIB)) /* of group commits between two looks, at most */
-#define STALLED_US        (5 * NK_US_PER_SEC)      /* a disk that works never takes so long */
-#define SHORTAGE_LOG_US   (10 * NK_US_PER_SEC)
-#define SLOW_COMMIT_US    NK_US_PER_SEC  /* P7 */
-#define SCARCE_SHARE      2              /* of the reserve */
-#define MEAN_OF           ((uint64_t)32) /* group commits, about */
+/* The minimum margin above the reserve within which the disk counts as nearly full. */
+#define NEARLY_FULL_BYTES      ((uint64_t)(64 * NK_MIB))
 
-static void take_space(struct disk *disk);
+/* Free space is measured again after the log has grown by this much. */
+#define MEASURE_INTERVAL_BYTES ((uint64_t)(4 * NK_MIB))
+
+/* A call that takes this long counts as a stall. */
+#define STALLED_US             (5 * NK_US_PER_SEC)
+#define SHORTAGE_LOG_US        (10 * NK_US_PER_SEC)
+
+/* A group commit that takes this long triggers leader transfers and suppresses elections. */
+#define SLOW_COMMIT_US         NK_US_PER_SEC
+
+/* The disk is DISK_SCARCE when less than the reserve divided by this value is free. */
+#define SCARCE_SHARE           2
+
+/* The approximate number of group commits in the moving average. */
+#define MEAN_OF                ((uint64_t)32)
+
+static void apply_space_measurement(struct disk *disk);
 static void set_reserve(struct disk *disk, uint64_t total_bytes);
-static void judge_space(struct disk *disk);
+static void update_full_state(struct disk *disk);
 static bool is_nearly_full(const struct disk *disk);
 static void check_call(const struct disk *disk, const char *files, const char *call,
                        uint64_t since_us, uint64_t now_us, uint64_t *stalled_us);
@@ -32,19 +43,19 @@ void disk_close(struct disk *disk)
     disk_stall_close(&disk->stall);
 }
 
-static void look_run(struct nk_job *job)
+static void measure_space_run(struct nk_job *job)
 {
     struct disk *disk = NK_CONTAINER_OF(job, struct disk, space_job);
     disk->space_err =
         nk_fs_space(&disk->context->env->fs, &disk->space_free_bytes, &disk->space_total_bytes);
 }
 
-static void look_done(struct nk_job *job)
+static void measure_space_done(struct nk_job *job)
 {
     struct disk *disk = NK_CONTAINER_OF(job, struct disk, space_job);
     disk->space_job_runs = false;
     --*disk->jobs_running;
-    take_space(disk);
+    apply_space_measurement(disk);
 }
 
 void disk_check_space(struct disk *disk)
@@ -52,8 +63,8 @@ void disk_check_space(struct disk *disk)
     if (disk->space_job_runs) {
         return;
     }
-    disk->space_job = (struct nk_job){.run = look_run, .done = look_done};
-    /* NK_BUSY: the next call tries again. */
+    disk->space_job = (struct nk_job){.run = measure_space_run, .done = measure_space_done};
+    /* On NK_BUSY, the next call retries. */
     if (nk_worker_submit(&disk->context->env->worker, NK_LANE_READ, &disk->space_job) == NK_OK) {
         disk->unseen_bytes = 0;
         disk->space_job_runs = true;
@@ -63,11 +74,11 @@ void disk_check_space(struct disk *disk)
 
 void disk_look(struct disk *disk)
 {
-    look_run(&disk->space_job);
-    take_space(disk);
+    measure_space_run(&disk->space_job);
+    apply_space_measurement(disk);
 }
 
-static void take_space(struct disk *disk)
+static void apply_space_measurement(struct disk *disk)
 {
     if (disk->space_err != NK_OK) {
         return;
@@ -77,7 +88,7 @@ static void take_space(struct disk *disk)
     set_reserve(disk, disk->space_total_bytes);
     disk->below_reserve = disk->free_bytes + disk->returned_bytes < disk->reserve_bytes ||
                           disk->free_bytes < disk->flush_bytes + disk->reserve_bytes / 4;
-    judge_space(disk);
+    update_full_state(disk);
     disk->nearly_full = is_nearly_full(disk);
     nk_gauge_set(&disk->metrics->disk_free_bytes, (int64_t)disk->free_bytes);
 }
@@ -85,7 +96,7 @@ static void take_space(struct disk *disk)
 void disk_log_written(struct disk *disk, uint64_t bytes)
 {
     disk->unseen_bytes += bytes;
-    if (disk->unseen_bytes >= LOOK_BYTES) {
+    if (disk->unseen_bytes >= MEASURE_INTERVAL_BYTES) {
         disk_check_space(disk);
     }
 }
@@ -144,7 +155,7 @@ bool disk_log_is_slow(const struct disk *disk, uint64_t now_us)
 void disk_set_log_full(struct disk *disk, bool full)
 {
     disk->log_full = full;
-    judge_space(disk);
+    update_full_state(disk);
 }
 
 void disk_set_tree_full(struct disk *disk, bool *tree_full, bool full)
@@ -152,7 +163,7 @@ void disk_set_tree_full(struct disk *disk, bool *tree_full, bool full)
     if (*tree_full != full) {
         *tree_full = full;
         disk->trees_full += full ? 1 : SIZE_MAX;
-        judge_space(disk);
+        update_full_state(disk);
     }
 }
 
@@ -179,7 +190,7 @@ static const char *reason_of(const struct disk *disk)
     return disk->log_full ? "a group commit" : "a flush or compaction";
 }
 
-static void judge_space(struct disk *disk)
+static void update_full_state(struct disk *disk)
 {
     bool full = disk->below_reserve || disk->log_full || disk->trees_full > 0;
     if (full == disk->full) {
@@ -211,8 +222,8 @@ static bool is_nearly_full(const struct disk *disk)
     return disk->full || disk->free_bytes + disk->returned_bytes < disk->reserve_bytes + margin;
 }
 
-/* Of a flush, a compaction or a read each call is measured: the whole job may take long because it
- * has much to do. */
+/* Individual calls are timed rather than whole jobs, because a large compaction can legitimately
+ * take a long time. */
 void disk_check_calls(struct disk *disk, uint64_t now_us)
 {
     const char *call;

@@ -1,68 +1,107 @@
 #pragma once
 
-/* The state of the disk: whether it has room, and whether it hangs.
+/* Monitors the disk for low space and stalls.
  *
- * The disk is full for one of three reasons, see `full`.  After a write has found no room, only one
- * of the same kind shows that there is room again: a smaller one may succeed before.  Loop
- * thread. */
+ * After a write has failed for lack of space, only a successful write of the same kind clears the
+ * condition, because a smaller write may succeed while the disk is still full. All functions must
+ * be called on the event loop thread. */
 
 #include "services/shardhost/store/disk_stall.h"
 #include "services/shardhost/metrics/metrics.h"
 #include "services/shardhost/store/condition.h"
 
-/* How much room a disk has for what its groups want to write (admission.h), from good to bad.
- * Peers are told with each heartbeat: the numbers are those of the wire. */
+/* The ability of a disk to accept writes (admission.h), from best to worst. The values are sent in
+ * heartbeats and must not change. */
 enum disk_room {
-    DISK_ROOM = 0,   /* for everything */
-    DISK_FULL = 1,   /* `full`: for deletes, and for puts that the group takes without it */
-    DISK_SCARCE = 2, /* half of the reserve is used: only for what a group cannot do without it */
-    DISK_NONE = 3,   /* the last group commit found none */
-    DISK_HANGS = 4,  /* the running one has taken a second already: only disk_room_told says so */
+    /* The disk accepts all writes. */
+    DISK_ROOM = 0,
+    /* The disk is full. It still accepts deletes, and puts that the rest of the group has
+     * admitted. */
+    DISK_FULL = 1,
+    /* Half of the reserve is used. The disk accepts only entries for which the quorum needs it. */
+    DISK_SCARCE = 2,
+    /* The last group commit failed for lack of space. */
+    DISK_NONE = 3,
+    /* The current group commit has been running for a second. Only disk_room_told returns this
+     * value. */
+    DISK_HANGS = 4,
 };
 
 struct disk {
     const struct nk_service_context *context;
     struct metrics *metrics;
-    struct disk_stall *stall; /* the files of the trees */
-    size_t *jobs_running;     /* counts space_job; an ordered stop waits for it */
-    struct nk_job space_job;  /* looks at the free space */
+
+    /* Wraps the file system of the LSM trees. */
+    struct disk_stall *stall;
+
+    /* The host's job count, which includes space_job. A graceful shutdown waits for it to reach
+     * zero. */
+    size_t *jobs_running;
+
+    /* Measures the free space. */
+    struct nk_job space_job;
     bool space_job_runs;
-    enum nk_err space_err; /* the job's, like the next two */
+
+    /* This field and the next two are the results of space_job. */
+    enum nk_err space_err;
     uint64_t space_free_bytes;
     uint64_t space_total_bytes;
-    uint64_t free_bytes;   /* when last looked at */
-    uint64_t total_bytes;  /* likewise */
-    uint64_t unseen_bytes; /* that group commits have written since */
 
-    /* disk.reserve_bytes, but a quarter of the disk if the setting is more than half of it, and at
-     * least 64 MiB, or an eighth of a small disk. */
+    /* The free and total space at the last measurement. */
+    uint64_t free_bytes;
+    uint64_t total_bytes;
+
+    /* The bytes that group commits have written since the last measurement. */
+    uint64_t unseen_bytes;
+
+    /* The effective reserve. It is disk.reserve_bytes, or a quarter of the disk if that setting
+     * exceeds half of the disk. The minimum is 64 MiB, or an eighth of a small disk. */
     uint64_t reserve_bytes;
 
-    /* Set by the host: what flushes are going to write, and by how much free space grows when they
-     * and the compactions under way have ended. */
+    /* The bytes that pending flushes will write, and the bytes that will be freed when those
+     * flushes and the running compactions finish. The host sets both fields. */
     uint64_t flush_bytes;
     uint64_t returned_bytes;
 
-    bool full;          /* puts are refused, for one of these reasons: */
-    bool below_reserve; /*   less than the reserve will be free, or flushes need what is free */
-    bool log_full;      /*   the last group commit found no room */
-    size_t trees_full;  /*   shards whose last flush or compaction found none */
-    bool nearly_full;   /* full, or near to the reserve: space is given back sooner */
+    /* Set if puts are rejected for any of the following three reasons. */
+    bool full;
 
-    char full_message[128]; /* of disk_full_message */
+    /* Set if free space will drop below the reserve, or if flushes need all of it. */
+    bool below_reserve;
 
-    uint64_t commit_mean_us;  /* of the last ones */
-    uint64_t commit_since_us; /* when the running group commit began to be written; 0: none is */
+    /* Set if the last group commit failed for lack of space. */
+    bool log_full;
+
+    /* The number of shards whose last flush or compaction failed for lack of space. */
+    size_t trees_full;
+
+    /* Set if the disk is full or close to the reserve. Space is then reclaimed more
+     * aggressively. */
+    bool nearly_full;
+
+    /* The buffer that disk_full_message returns. */
+    char full_message[128];
+
+    /* The mean duration of recent group commits. */
+    uint64_t commit_mean_us;
+
+    /* When the current group commit started, or 0 if no group commit is running. */
+    uint64_t commit_since_us;
 
     struct condition slow_log;
-    struct condition hanging_log; /* disk_log_is_slow or `log_full`: it takes nothing */
-    struct condition fullness;    /* `full`, now or a while ago */
 
-    /* When the call began that hangs; 0: none does. */
+    /* Active while the log accepts no writes, because of disk_log_is_slow or `log_full`. */
+    struct condition hanging_log;
+
+    /* Active if the disk is full or was full recently. */
+    struct condition fullness;
+
+    /* The start times of the stalled calls, or 0 if no call is stalled. */
     uint64_t log_stalled_us;
     uint64_t trees_stalled_us;
 
-    uint64_t shortage_logged_us; /* 0: never */
+    /* When a resource shortage was last logged, or 0. */
+    uint64_t shortage_logged_us;
 };
 
 static inline bool disk_stalled(const struct disk *disk)
@@ -71,46 +110,51 @@ static inline bool disk_stalled(const struct disk *disk)
 }
 
 enum disk_room disk_room(const struct disk *disk);
-enum disk_room disk_room_told(const struct disk *disk, uint64_t now_us); /* what peers are told */
+
+/* Returns the disk state to report to peers. */
+enum disk_room disk_room_told(const struct disk *disk, uint64_t now_us);
 
 void disk_open(struct disk *disk, const struct nk_service_context *context, struct metrics *metrics,
                size_t *jobs_running);
-void disk_close(struct disk *disk); /* no call for the tables is under way */
 
-/* A group commit has taken so long. */
+/* Releases the monitor. No table I/O may be in progress. */
+void disk_close(struct disk *disk);
+
+/* Records the duration of a group commit. */
 void disk_note_commit(struct disk *disk, uint64_t now_us, uint64_t took_us);
 
-/* How long a group commit takes, on average; one that runs counts when it takes longer. */
+/* Returns the mean duration of a group commit. The current group commit is taken into account if it
+ * has already run for longer. */
 uint64_t disk_commit_us(const struct disk *disk, uint64_t now_us);
 
-/* The running group commit has taken a second already (P7). */
+/* Returns whether the current group commit has been running for a second or more. */
 bool disk_log_is_slow(const struct disk *disk, uint64_t now_us);
 
-/* Whether the last group commit found room. */
+/* Records whether the last group commit failed for lack of space. */
 void disk_set_log_full(struct disk *disk, bool full);
 
-/* Whether the last flush or compaction of a shard found room: *tree_full is what it was told
- * before, and is changed. */
+/* Records whether a shard's last flush or compaction failed for lack of space. *tree_full holds the
+ * shard's previous state and is updated. */
 void disk_set_tree_full(struct disk *disk, bool *tree_full, bool full);
 
-/* What a request is told that the full disk refuses: DISK_FULL, the free bytes and the reserve.  It
- * is valid until the next call. */
+/* Returns the DISK_FULL message for rejected requests, which includes the free space and the
+ * reserve. The message is valid until the next call. */
 const char *disk_full_message(struct disk *disk);
 
 #define HOST_SHORTAGE_TEXT "OVERLOADED: the shardhost has no free file descriptor or memory"
 
-/* Something was put off because there is no free file descriptor or kernel memory: logs it, at most
- * once in ten seconds. */
+/* Logs that an operation was postponed for lack of file descriptors or kernel memory. Logs at most
+ * once every ten seconds. */
 void disk_note_shortage(struct disk *disk, const char *put_off);
 
-/* Looks at the free space: before the loop starts. */
+/* Measures the free space synchronously. Call it before the event loop starts. */
 void disk_look(struct disk *disk);
 
-/* Lets a worker look: once a second, and by itself whenever the log has grown by a few MiB, so that
- * fast writers do not use up the reserve. */
+/* Measures the free space on a worker. Call it once per second. A measurement also starts whenever
+ * the log has grown by a few MiB, so that fast writers cannot exhaust the reserve. */
 void disk_check_space(struct disk *disk);
 void disk_log_written(struct disk *disk, uint64_t bytes);
 
-/* Checks for how long the group commit and the calls for tables have been running, and whether
- * there is room.  Every tick. */
+/* Checks the group commit and table I/O for stalls, and updates the disk-full state. Call it in
+ * every tick. */
 void disk_check_calls(struct disk *disk, uint64_t now_us);

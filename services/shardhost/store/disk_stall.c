@@ -6,11 +6,13 @@
 #include "common/base/assert.h"
 #include "common/base/units.h"
 
-/* Calls that are timed at once: more than threads that call, so that a slot is found at once. */
+/* The number of calls that can be timed concurrently. It exceeds the number of threads, so that a
+ * free slot is found quickly. */
 #define CALLS_MAX 64
 
 struct call {
-    _Atomic uint64_t since_us; /* 0: the slot is free */
+    /* The start time of the call, or 0 if the slot is free. */
+    _Atomic uint64_t since_us;
     _Atomic(const char *) what;
 };
 
@@ -21,8 +23,9 @@ struct disk_stall {
     struct call calls[CALLS_MAX];
 };
 
-/* NULL: so many are under way that this one is not timed. */
-static struct call *begin(struct disk_stall *stall, const char *what)
+/* Starts timing a call. Returns NULL if all slots are in use, in which case the call is not
+ * timed. */
+static struct call *start_call(struct disk_stall *stall, const char *what)
 {
     uint64_t now_us = nk_max_u64(nk_mono_us(stall->clock), 1);
     for (size_t i = 0; i < CALLS_MAX; i++) {
@@ -37,7 +40,7 @@ static struct call *begin(struct disk_stall *stall, const char *what)
     return NULL;
 }
 
-static enum nk_err end(struct call *call, enum nk_err err)
+static enum nk_err finish_call(struct call *call, enum nk_err err)
 {
     if (call != NULL) {
         atomic_store(&call->since_us, 0);
@@ -55,118 +58,120 @@ uint64_t disk_stall_oldest_us(const struct disk_stall *stall, const char **out_c
         if (since_us != 0 && (oldest_us == 0 || since_us < oldest_us)) {
             const char *what = atomic_load_explicit(&call->what, memory_order_relaxed);
             oldest_us = since_us;
-            *out_call = what != NULL ? what : ""; /* NULL: it has begun just now */
+
+            /* `what` can be NULL if the call has only just claimed its slot. */
+            *out_call = what != NULL ? what : "";
         }
     }
     return oldest_us;
 }
 
-/* ---- The calls ---- */
+/* ---- File system operations ---- */
 
 static enum nk_err stall_open_file(void *ctx, const char *name, enum nk_fs_open mode,
                                    struct nk_file **out_file)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "open");
-    return end(call, nk_fs_open(stall->inner, name, mode, out_file));
+    struct call *call = start_call(stall, "open");
+    return finish_call(call, nk_fs_open(stall->inner, name, mode, out_file));
 }
 
 static void stall_close_file(void *ctx, struct nk_file **file)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "close");
+    struct call *call = start_call(stall, "close");
     nk_fs_close(stall->inner, file);
-    (void)end(call, NK_OK);
+    (void)finish_call(call, NK_OK);
 }
 
 static enum nk_err stall_pread(void *ctx, struct nk_file *file, uint64_t offset, void *out_data,
                                size_t size, size_t *out_read)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "read");
-    return end(call, nk_fs_pread(stall->inner, file, offset, out_data, size, out_read));
+    struct call *call = start_call(stall, "read");
+    return finish_call(call, nk_fs_pread(stall->inner, file, offset, out_data, size, out_read));
 }
 
 static enum nk_err stall_pwrite(void *ctx, struct nk_file *file, uint64_t offset,
                                 struct nk_bytes data)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "write");
-    return end(call, nk_fs_pwrite(stall->inner, file, offset, data));
+    struct call *call = start_call(stall, "write");
+    return finish_call(call, nk_fs_pwrite(stall->inner, file, offset, data));
 }
 
 static enum nk_err stall_size(void *ctx, struct nk_file *file, uint64_t *out_size)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "size");
-    return end(call, nk_fs_size(stall->inner, file, out_size));
+    struct call *call = start_call(stall, "size");
+    return finish_call(call, nk_fs_size(stall->inner, file, out_size));
 }
 
 static enum nk_err stall_truncate(void *ctx, struct nk_file *file, uint64_t size)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "truncate");
-    return end(call, nk_fs_truncate(stall->inner, file, size));
+    struct call *call = start_call(stall, "truncate");
+    return finish_call(call, nk_fs_truncate(stall->inner, file, size));
 }
 
 static enum nk_err stall_sync(void *ctx, struct nk_file *file)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "sync");
-    return end(call, nk_fs_sync(stall->inner, file));
+    struct call *call = start_call(stall, "sync");
+    return finish_call(call, nk_fs_sync(stall->inner, file));
 }
 
 static enum nk_err stall_rename(void *ctx, const char *from, const char *to)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "rename");
-    return end(call, nk_fs_rename(stall->inner, from, to));
+    struct call *call = start_call(stall, "rename");
+    return finish_call(call, nk_fs_rename(stall->inner, from, to));
 }
 
 static enum nk_err stall_link(void *ctx, const char *from, const char *to)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "link");
-    return end(call, nk_fs_link(stall->inner, from, to));
+    struct call *call = start_call(stall, "link");
+    return finish_call(call, nk_fs_link(stall->inner, from, to));
 }
 
 static enum nk_err stall_remove(void *ctx, const char *name)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "remove");
-    return end(call, nk_fs_remove(stall->inner, name));
+    struct call *call = start_call(stall, "remove");
+    return finish_call(call, nk_fs_remove(stall->inner, name));
 }
 
 static enum nk_err stall_mkdir(void *ctx, const char *name)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "mkdir");
-    return end(call, nk_fs_mkdir(stall->inner, name));
+    struct call *call = start_call(stall, "mkdir");
+    return finish_call(call, nk_fs_mkdir(stall->inner, name));
 }
 
 static enum nk_err stall_sync_dir(void *ctx, const char *directory)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "sync of a directory");
-    return end(call, nk_fs_sync_dir(stall->inner, directory));
+    struct call *call = start_call(stall, "sync of a directory");
+    return finish_call(call, nk_fs_sync_dir(stall->inner, directory));
 }
 
 static enum nk_err stall_list(void *ctx, const char *directory,
                               void (*visit)(void *visitor, const char *name), void *visitor)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "list");
-    return end(call, nk_fs_list(stall->inner, directory, visit, visitor));
+    struct call *call = start_call(stall, "list");
+    return finish_call(call, nk_fs_list(stall->inner, directory, visit, visitor));
 }
 
 static enum nk_err stall_space(void *ctx, uint64_t *out_free, uint64_t *out_total)
 {
     struct disk_stall *stall = ctx;
-    struct call *call = begin(stall, "free space");
-    return end(call, nk_fs_space(stall->inner, out_free, out_total));
+    struct call *call = start_call(stall, "free space");
+    return finish_call(call, nk_fs_space(stall->inner, out_free, out_total));
 }
 
-/* ---- Life cycle ---- */
+/* ---- Lifecycle ---- */
 
 static const struct nk_fs_ops fs_ops = {
     .open = stall_open_file,

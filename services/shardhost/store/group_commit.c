@@ -1,7 +1,7 @@
-/* A write in ten files (/README.md): replica.c -> this file -> kv/apply.c.
+/* Write path (see /README.md): replica.c -> this file -> apply.c.
  *
- * raftlog/ writes the records; the tick of the role (shardhost.c) then tells each shard what is
- * durable, and the shard commits and applies. */
+ * raftlog/ writes the records. The tick in shardhost.c then notifies each replica, which commits
+ * and applies its entries. */
 
 #include "services/shardhost/store/group_commit.h"
 
@@ -11,9 +11,10 @@
 #include "common/base/limits.h"
 #include "common/base/units.h"
 
-#define RETRY_US NK_US_PER_SEC /* after a full disk, or a shortage of descriptors */
+/* The retry delay when disk space or file descriptors are exhausted. */
+#define RETRY_US NK_US_PER_SEC
 
-/* A shard that waits until everything up to raft's `persist_id` is durable. */
+/* A shard that is waiting for its records up to Raft's `persist_id` to become durable. */
 struct waiter {
     uint32_t shard;
     uint64_t persist_id;
@@ -30,25 +31,44 @@ struct group_commit {
     struct raftlog *log;
     struct disk *disk;
 
-    struct waiter_list next;    /* for the next group commit; each shard at most once */
-    size_t *next_position;      /* by shard: its place in `next`, from 1 on; 0: it is not there */
-    struct waiter_list current; /* for the running one */
-    struct waiter_list durable; /* for group_commit_take_durable */
-    size_t durable_taken;       /* how many of them it has returned */
+    /* The waiters of the next group commit, with at most one per shard. */
+    struct waiter_list next;
+
+    /* For each shard, its 1-based position in `next`, or 0. */
+    size_t *next_position;
+
+    /* The waiters of the running group commit. */
+    struct waiter_list current;
+
+    /* The completed waiters, and how many of them group_commit_take_durable has returned. */
+    struct waiter_list durable;
+    size_t durable_taken;
 
     struct nk_job job;
-    enum nk_err job_err; /* the worker's until the job is done */
+
+    /* Owned by the worker until the job completes. */
+    enum nk_err job_err;
     enum nk_err fault;
-    bool running;      /* also while it waits to be tried again */
-    uint64_t retry_us; /* when to try it again; 0: it is being written */
-    bool lacks_file;   /* it was put off for want of a file descriptor or kernel memory */
-    size_t bytes;      /* of the running one */
-    uint64_t begun;    /* group commits */
+
+    /* Remains set while a failed group commit waits for its retry. */
+    bool running;
+
+    /* The time of the retry, or 0 while the write is in progress. */
+    uint64_t retry_us;
+
+    /* Set if the last attempt failed for lack of file descriptors or kernel memory. */
+    bool lacks_file;
+
+    /* The size of the running group commit. */
+    size_t bytes;
+
+    /* The number of group commits started so far. */
+    uint64_t begun;
 };
 
-static void take_next(struct group_commit *commit, struct waiter_list *to);
+static void take_next_waiters(struct group_commit *commit, struct waiter_list *to);
 static void move_waiters(struct waiter_list *from, struct waiter_list *to);
-static void submit(struct group_commit *commit);
+static void submit_write(struct group_commit *commit);
 
 void group_commit_add(struct group_commit *commit, uint32_t shard, uint64_t persist_id)
 {
@@ -66,23 +86,25 @@ void group_commit_begin(struct group_commit *commit)
     NK_ASSERT(commit->durable.count == 0);
     if (commit->running) {
         if (commit->retry_us != 0 && nk_mono_us(&commit->env->clock) >= commit->retry_us) {
-            submit(commit);
+            submit_write(commit);
         }
         return;
     }
     size_t bytes = raftlog_staged_bytes(commit->log);
     if (!raftlog_begin(commit->log)) {
-        take_next(commit, &commit->durable); /* nothing to write: they are durable already */
+        /* Nothing is staged, so the waiters' records are already durable. */
+        take_next_waiters(commit, &commit->durable);
         return;
     }
     commit->bytes = bytes;
     commit->running = true;
     commit->begun++;
-    take_next(commit, NK_BUG_INJECTED(answer_before_fsync) ? &commit->durable : &commit->current);
-    submit(commit);
+    take_next_waiters(commit,
+                      NK_BUG_INJECTED(answer_before_fsync) ? &commit->durable : &commit->current);
+    submit_write(commit);
 }
 
-static void take_next(struct group_commit *commit, struct waiter_list *to)
+static void take_next_waiters(struct group_commit *commit, struct waiter_list *to)
 {
     for (size_t i = 0; i < commit->next.count; i++) {
         commit->next_position[commit->next.items[i].shard] = 0;
@@ -98,12 +120,14 @@ static void move_waiters(struct waiter_list *from, struct waiter_list *to)
     *to = moved;
 }
 
-static void submit(struct group_commit *commit)
+static void submit_write(struct group_commit *commit)
 {
     uint64_t now_us = nk_mono_us(&commit->env->clock);
     bool submitted = nk_worker_submit(&commit->env->worker, NK_LANE_LOG, &commit->job) == NK_OK;
     commit->disk->commit_since_us = submitted ? now_us : 0;
-    commit->retry_us = submitted ? 0 : now_us; /* one job: the lane is never full in practice */
+
+    /* Submission does not fail in practice, because this is the only job in the lane. */
+    commit->retry_us = submitted ? 0 : now_us;
 }
 
 static void write_log(struct nk_job *job)
@@ -169,7 +193,8 @@ bool group_commit_full(const struct group_commit *commit)
 
 enum nk_err group_commit_refusal(const struct group_commit *commit, const char **out_message)
 {
-    if (commit->disk->log_full) { /* also while it is tried again */
+    /* The flag remains set during a retry. */
+    if (commit->disk->log_full) {
         *out_message = disk_full_message(commit->disk);
         return NK_NO_SPACE;
     }

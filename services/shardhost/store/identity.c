@@ -9,20 +9,24 @@
 #define VERSION         ((uint32_t)5)
 #define LEGACY_VERSION  ((uint32_t)4)
 #define VERSION_1_BYTES ((size_t)20)
-#define HEAD_BYTES_3    ((size_t)26) /* of versions 2 and 3 */
+
+/* The header size in versions 2 and 3. */
+#define HEAD_BYTES_3    ((size_t)26)
 #define HEAD_BYTES      ((size_t)54)
 
-/* What the image says besides struct identity. */
+/* The stored fields that are validated against the configuration. */
 struct owner {
     uint32_t total_shards;
-    char node_id[NK_NODE_ID_BYTES_MAX + 1]; /* "": version 1, which did not say */
+
+    /* Empty in version 1, which did not store the node ID. */
+    char node_id[NK_NODE_ID_BYTES_MAX + 1];
 };
 
-static enum nk_err decode(struct nk_bytes image, struct identity *out_identity,
-                          struct owner *out_owner);
-static enum nk_err check(const struct nk_config *config, const struct owner *owner,
-                         struct nk_text *reason);
-static enum nk_err explain(enum nk_err err, struct nk_text *reason);
+static enum nk_err decode_identity(struct nk_bytes image, struct identity *out_identity,
+                                   struct owner *out_owner);
+static enum nk_err check_owner(const struct nk_config *config, const struct owner *owner,
+                               struct nk_text *reason);
+static enum nk_err explain_identity_error(enum nk_err err, struct nk_text *reason);
 
 void identity_begin(struct identity *out_identity, struct nk_prng *prng)
 {
@@ -50,13 +54,15 @@ enum nk_err identity_read(const struct nk_service_context *context, struct ident
     struct owner owner;
     enum nk_err err = meta->ops->get(meta->ctx, nk_bytes_of_string(IDENTITY_KEY), &value);
     if (err == NK_OK) {
-        err = decode(nk_buf_bytes(&value), out_identity, &owner);
+        err = decode_identity(nk_buf_bytes(&value), out_identity, &owner);
     }
     nk_buf_deinit(&value);
     if (err == NK_OK && !identity_has_cluster(out_identity)) {
-        owner.total_shards = context->config->cluster.total_shards; /* decided with the cluster */
+        /* The number of shards is not fixed until the store belongs to a cluster. */
+        owner.total_shards = context->config->cluster.total_shards;
     }
-    return err == NK_OK ? check(context->config, &owner, reason) : explain(err, reason);
+    return err == NK_OK ? check_owner(context->config, &owner, reason)
+                        : explain_identity_error(err, reason);
 }
 
 enum nk_err identity_start(const struct nk_service_context *context, struct identity *identity,
@@ -108,11 +114,11 @@ enum nk_err identity_write(const struct nk_service_context *context,
     enum nk_err err =
         meta->ops->put(meta->ctx, nk_bytes_of_string(IDENTITY_KEY), nk_buf_bytes(&image));
     nk_buf_deinit(&image);
-    return explain(err, reason);
+    return explain_identity_error(err, reason);
 }
 
-static enum nk_err decode(struct nk_bytes image, struct identity *out_identity,
-                          struct owner *out_owner)
+static enum nk_err decode_identity(struct nk_bytes image, struct identity *out_identity,
+                                   struct owner *out_owner)
 {
     *out_identity = (struct identity){0};
     *out_owner = (struct owner){0};
@@ -151,8 +157,8 @@ static enum nk_err decode(struct nk_bytes image, struct identity *out_identity,
     return NK_OK;
 }
 
-static enum nk_err check(const struct nk_config *config, const struct owner *owner,
-                         struct nk_text *reason)
+static enum nk_err check_owner(const struct nk_config *config, const struct owner *owner,
+                               struct nk_text *reason)
 {
     if (owner->node_id[0] != '\0' && strcmp(owner->node_id, config->node_id) != 0) {
         nk_text_add(reason, "node_id: the data belongs to node ");
@@ -173,7 +179,7 @@ static enum nk_err check(const struct nk_config *config, const struct owner *own
     return NK_OK;
 }
 
-static enum nk_err explain(enum nk_err err, struct nk_text *reason)
+static enum nk_err explain_identity_error(enum nk_err err, struct nk_text *reason)
 {
     if (err == NK_FORMAT_TOO_NEW) {
         nk_text_add(reason, "data_dir was written by a newer version of NoriKV, which its identity"

@@ -39,14 +39,14 @@ void kept_value_put(struct kept_value *value, struct nk_bytes bytes)
     write_newest(value);
 }
 
-static void run(struct nk_job *job)
+static void write_value_run(struct nk_job *job)
 {
     const struct kept_value *value = NK_CONTAINER_OF(job, struct kept_value, job);
     const struct nk_meta *meta = &value->env->meta;
     (void)!meta->ops->put(meta->ctx, nk_bytes_of_string(value->key), nk_buf_bytes(&value->written));
 }
 
-static void done(struct nk_job *job)
+static void write_value_done(struct nk_job *job)
 {
     struct kept_value *value = NK_CONTAINER_OF(job, struct kept_value, job);
     value->job_runs = false;
@@ -62,11 +62,12 @@ static void write_newest(struct kept_value *value)
     }
     nk_buf_clear(&value->written);
     nk_buf_append(&value->written, nk_buf_bytes(&value->newest));
-    value->job = (struct nk_job){.run = run, .done = done};
+    value->job = (struct nk_job){.run = write_value_run, .done = write_value_done};
     if (nk_worker_submit(&value->env->worker, NK_LANE_READ, &value->job) == NK_OK) {
         value->job_runs = true;
         ++*value->jobs_running;
     } else {
-        nk_buf_clear(&value->written); /* the next put tries again */
+        /* Clearing the buffer makes the next put retry. */
+        nk_buf_clear(&value->written);
     }
 }

@@ -1,38 +1,45 @@
 #pragma once
 
-/* The highest id that a replica of each shard has ever had in this data_dir.
+/* Records the highest replica ID that each shard has ever had in this data directory.
  *
- * A replica is created only with a higher one: neither a late message nor a lost raft log may bring
- * back a replica that has forgotten its vote.  So the id is kept outside of the raft log, in
- * meta/shardhost, and durable before the first vote or acknowledgement of the replica leaves.  But
- * the first record of the replica is durable in the log before that: if the log does not know an id
- * that is kept, it was lost.
+ * A new replica must have a higher ID, so that neither a delayed message nor a lost Raft log can
+ * recreate a replica that has forgotten its vote. The IDs are therefore stored outside the log, in
+ * meta/shardhost. An ID is persisted after the replica's first log record and before its first vote
+ * or acknowledgment is sent. A stored ID that is absent from the log thus proves that the log has
+ * lost data.
  *
- * 1,024 shards share one value, "replica-ids/<number>", little-endian:
- *   0   4   version, 1
- *   4  8n   the highest id of each shard, 0: none; the last value has fewer shards
- *  ..   4   crc32c of all before */
+ * Each value "replica-ids/<number>" covers 1,024 shards, except that the last may cover fewer. The
+ * encoding is little-endian:
+ *
+ *   0    4   version, 1
+ *   4   8n   the highest ID of each shard, or 0
+ *   ..   4   CRC-32C of the preceding bytes */
 
 #include "common/service/service.h"
 
 struct replica_ids {
     const struct nk_meta *meta;
     uint32_t shard_count;
-    uint64_t *highest; /* by shard */
-    bool *changed;     /* by value: not written yet */
+
+    /* Indexed by shard ID. */
+    uint64_t *highest;
+
+    /* One dirty flag for each metadata value. */
+    bool *changed;
 };
 
-/* Reads them.  On failure there is a reason, and nothing to close. */
+/* Loads the IDs. On failure, fills in `reason` and leaves nothing to close. */
 NK_MUST_CHECK enum nk_err replica_ids_open(const struct nk_service_context *context,
                                            struct replica_ids *out_ids, struct nk_text *reason);
 void replica_ids_close(struct replica_ids *ids);
 
-/* Forgets all of them, durably: for a new store, whose id no old message names. */
+/* Durably deletes all IDs. This is safe only for a new store, because no old message can be
+ * addressed to it. */
 NK_MUST_CHECK enum nk_err replica_ids_remove(const struct nk_service_context *context);
 
-/* Raises the id of a shard; replica_ids_write makes that durable. */
+/* Raises the ID of a shard in memory. Call replica_ids_write to persist it. */
 void replica_ids_raise(struct replica_ids *ids, uint32_t shard, uint64_t id);
 
-/* One transaction for each value that has changed.  What failed is tried again by the next call.
- * Waits for the disk, so a worker calls it; no id is raised meanwhile. */
+/* Writes each dirty value in its own transaction. Failed writes are retried by the next call.
+ * Blocks on the disk, so it must run on a worker, and no ID may be raised while it runs. */
 NK_MUST_CHECK enum nk_err replica_ids_write(struct replica_ids *ids);

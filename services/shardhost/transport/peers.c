@@ -12,8 +12,11 @@
 #include "services/shardhost/raftlog/raftlog.h"
 #include "services/shardhost/store/condition.h"
 
-#define FRAME_MEMORY_MAX      (4 * NK_FRAME_BYTES_MAX) /* what a received frame may unpack to */
-#define STOOD_HEARTBEATS      3 /* a host without a tick for so long stood still */
+/* The memory limit for decoding one frame. */
+#define FRAME_MEMORY_MAX      (4 * NK_FRAME_BYTES_MAX)
+
+/* The process counts as paused if it has not ticked for this many heartbeat intervals. */
+#define PAUSE_HEARTBEATS      3
 
 /* If this much waits for a peer that acknowledges nothing, it is discarded and counts as lost. */
 #define QUEUE_BYTES_MAX       NK_FRAME_BYTES_MAX
@@ -50,7 +53,7 @@ struct claimant {
     bool logged;
 };
 
-/* The second connection to a peer, on which copies of heartbeats bypass a backlog (L7). */
+/* The second connection to a peer, on which copies of heartbeats bypass a backlog. */
 struct express {
     struct peer_link link;
 
@@ -66,8 +69,12 @@ struct express {
 
 struct peer {
     uint64_t store;
-    char address[NK_ADDRESS_BYTES_MAX + 1]; /* "": peers_disconnect */
-    bool asked;                             /* peers_ask */
+
+    /* Empty after peers_disconnect. */
+    char address[NK_ADDRESS_BYTES_MAX + 1];
+
+    /* Set if peers_ask has requested a heartbeat. */
+    bool asked;
 
     /* False for release 0.5, and until the peer has sent a frame. */
     bool adaptive;
@@ -95,10 +102,15 @@ struct peer {
     char proven_address[NK_ADDRESS_BYTES_MAX + 1];
     struct claimant claimant;
 
-    struct peers_state state; /* as it said last */
+    /* The state that the peer last reported. */
+    struct peers_state state;
     bool state_known;
-    uint64_t incarnation;  /* that has sent the last frame */
-    struct condition late; /* its answers are */
+
+    /* The incarnation that sent the last frame. */
+    uint64_t incarnation;
+
+    /* Active while the peer's acknowledgments are slow. */
+    struct condition late;
 
     /* Whether that incarnation has replied to a heartbeat. */
     bool replied;
@@ -116,11 +128,17 @@ struct peers {
     const struct nk_env *env;
     const struct nk_config *config;
     struct nk_bus *bus;
-    uint64_t store; /* of this host */
+
+    /* The ID of the local store. */
+    uint64_t store;
     uint64_t sent_bytes;
-    struct peers_state state; /* of this host */
+
+    /* The state that this host reports. */
+    struct peers_state state;
     uint64_t penalty_changes;
-    uint64_t ticked_ms; /* the last peers_tick */
+
+    /* The time of the last peers_tick. */
+    uint64_t ticked_ms;
 
     /* See SATURATION_LIMIT_MS. The sum was last updated at `flushed_ms`. */
     uint64_t saturation_ms;
@@ -131,23 +149,35 @@ struct peers {
     struct liveness *liveness;
     struct lineage *lineage;
     uint64_t unadmitted_frames;
-    bool asked; /* one of the peers */
+
+    /* Set if `asked` is set for any peer. */
+    bool asked;
     struct peer **list;
     size_t count;
     size_t capacity;
 
-    /* What has come and was not taken yet. */
-    struct liveness_ready ready; /* of the last call of liveness */
+    /* The output of the last liveness call, and how much of it peers_next has consumed. */
+    struct liveness_ready ready;
     size_t events_taken;
     size_t messages_taken;
-    bool leaving_told;                      /* PEERS_HEARTBEAT_LEAVES for the next message */
-    uint64_t answered;                      /* this peer has answered a heartbeat; 0: none */
-    Norikv__Internal__V1__PeerFrame *frame; /* in `arena`; NULL: none */
-    nk_peer frame_link;                     /* over which it arrived */
-    size_t frame_taken;                     /* so many of its messages */
+
+    /* Set if PEERS_HEARTBEAT_LEAVES has been returned for the next liveness message. */
+    bool leaving_told;
+
+    /* The peer whose heartbeat response has yet to be reported, or 0. */
+    uint64_t answered;
+
+    /* The frame being processed, or NULL. It is allocated in `arena`. */
+    Norikv__Internal__V1__PeerFrame *frame;
+
+    /* The link on which that frame arrived. */
+    nk_peer frame_link;
+
+    /* The number of its messages that have been consumed. */
+    size_t frame_taken;
     struct nk_arena arena;
 
-    /* The message that peers_next has given, and what it points to. */
+    /* Storage for the message that peers_next last returned. */
     struct raft_message message;
     struct raft_configuration first_configuration;
     struct raft_configuration members;
@@ -164,17 +194,17 @@ struct peers {
     struct nk_buf outgoing;
 };
 
-static bool take_from_liveness(struct peers *peers, struct peers_event *out_event);
-static bool take_from_frame(struct peers *peers, struct peers_event *out_event);
-static bool ask_next(struct peers *peers);
-static void take_heartbeat(struct peers *peers, uint64_t from,
-                           const Norikv__Internal__V1__PeerHeartbeat *message);
-static void take_heartbeat_reply(struct peers *peers, uint64_t from,
-                                 const Norikv__Internal__V1__PeerHeartbeatReply *message);
+static bool next_liveness_event(struct peers *peers, struct peers_event *out_event);
+static bool next_frame_event(struct peers *peers, struct peers_event *out_event);
+static bool send_requested_heartbeat(struct peers *peers);
+static void receive_heartbeat(struct peers *peers, uint64_t from,
+                              const Norikv__Internal__V1__PeerHeartbeat *message);
+static void receive_heartbeat_reply(struct peers *peers, uint64_t from,
+                                    const Norikv__Internal__V1__PeerHeartbeatReply *message);
 static bool unpack_group(struct peers *peers, uint64_t store,
                          const Norikv__Internal__V1__PeerGroupMessage *from);
-static void queue(struct peers *peers, struct peer *peer,
-                  Norikv__Internal__V1__PeerMessage *message);
+static void queue_message(struct peers *peers, struct peer *peer,
+                          Norikv__Internal__V1__PeerMessage *message);
 static void queue_liveness(struct peers *peers, const struct liveness_message *message);
 static void flush_stream(struct peers *peers, struct peer *peer);
 
@@ -183,7 +213,7 @@ static uint64_t now_ms(const struct peers *peers)
     return nk_mono_us(&peers->env->clock) / NK_US_PER_MS;
 }
 
-static struct peer *find(const struct peers *peers, uint64_t store)
+static struct peer *find_peer(const struct peers *peers, uint64_t store)
 {
     for (size_t i = 0; i < peers->count; i++) {
         if (peers->list[i]->store == store) {
@@ -274,7 +304,7 @@ static void select_address(struct peers *peers, struct peer *peer)
 
 void peers_connect(struct peers *peers, uint64_t store, const char *bus_address)
 {
-    struct peer *peer = find(peers, store);
+    struct peer *peer = find_peer(peers, store);
     if (peer == NULL) {
         peers->list = nk_grow(peers->list, peers->count, &peers->capacity, sizeof *peers->list);
         peer = nk_alloc_zero(1, sizeof *peer);
@@ -290,7 +320,7 @@ void peers_connect(struct peers *peers, uint64_t store, const char *bus_address)
 
 void peers_disconnect(struct peers *peers, uint64_t store)
 {
-    struct peer *peer = find(peers, store);
+    struct peer *peer = find_peer(peers, store);
     if (peer != NULL && peer->address[0] != '\0') {
         peer_link_close(&peer->link, &peers->env->net);
         set_address(peers, peer, "");
@@ -301,7 +331,7 @@ void peers_disconnect(struct peers *peers, uint64_t store)
 
 /* Heartbeats are sent at fixed intervals, so a gap between acknowledgments means that frames were
  * delayed or lost. Neither a constant latency nor a backlog that keeps moving causes a gap. */
-static void note_gap(const struct peers *peers, struct peer *peer)
+static void record_acknowledgment_gap(const struct peers *peers, struct peer *peer)
 {
     /* A late frame of a disconnected peer must not count, because only timely frames end the
      * condition and that peer sends no more. */
@@ -316,8 +346,8 @@ static void note_gap(const struct peers *peers, struct peer *peer)
                             slow_ms * NK_US_PER_MS);
 }
 
-/* Replaces the links that have stopped responding (L6). Each host sends over links of its own, so
- * they can be broken even while the peer's frames keep arriving. */
+/* Replaces the links that have stopped responding. Each host sends over its own links, so they can
+ * be broken even while the peer's frames keep arriving. */
 static void check_links(struct peers *peers, struct peer *peer)
 {
     uint64_t now = now_ms(peers);
@@ -326,7 +356,7 @@ static void check_links(struct peers *peers, struct peer *peer)
      * take much longer than the late acknowledgment. */
     uint64_t timeout_ms = link_timeout_ms(peers, peer) * (peers_heard(peers, peer->store) ? 2 : 1);
     if (now - peer->alive_ms >= timeout_ms) {
-        note_gap(peers, peer);
+        record_acknowledgment_gap(peers, peer);
         peer->alive_ms = now;
         if (!peer_link_in_setup(&peer->link, now)) {
             select_address(peers, peer);
@@ -342,12 +372,13 @@ static void check_links(struct peers *peers, struct peer *peer)
     }
 }
 
-/* What did not come while this host stood still says nothing about the links. */
-static void excuse_standstill(struct peers *peers, uint64_t now)
+/* Extends the link timeouts after this process was paused, because silence during the pause does
+ * not indicate a broken link. */
+static void compensate_for_pause(struct peers *peers, uint64_t now)
 {
     uint64_t stood_ms = now - peers->ticked_ms;
     peers->ticked_ms = now;
-    if (stood_ms < (uint64_t)STOOD_HEARTBEATS * peers->config->raft.heartbeat_ms) {
+    if (stood_ms < (uint64_t)PAUSE_HEARTBEATS * peers->config->raft.heartbeat_ms) {
         return;
     }
     for (size_t i = 0; i < peers->count; i++) {
@@ -370,7 +401,7 @@ static void queue_probe(struct peers *peers, struct peer *peer, uint64_t sent_us
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_PROBE;
     packed.probe = &probe;
-    queue(peers, peer, &packed);
+    queue_message(peers, peer, &packed);
 }
 
 /* Sends a probe if the last one is older than `interval_us`, or was lost with its stream. */
@@ -391,7 +422,7 @@ static void probe_link(struct peers *peers, struct peer *peer, uint64_t interval
 static void receive_probe(struct peers *peers, uint64_t from,
                           const Norikv__Internal__V1__PeerProbe *probe)
 {
-    struct peer *peer = find(peers, from);
+    struct peer *peer = find_peer(peers, from);
     if (probe->padding.len < PROBE_BYTES) {
         return;
     }
@@ -406,7 +437,7 @@ static void receive_probe(struct peers *peers, uint64_t from,
 
 struct peers_clock_reading peers_clock_reading(const struct peers *peers, uint64_t store)
 {
-    const struct peer *peer = find(peers, store);
+    const struct peer *peer = find_peer(peers, store);
     return peer != NULL ? peer->clock_reading : (struct peers_clock_reading){0};
 }
 
@@ -555,7 +586,7 @@ static void reject_duplicate(struct peers *peers, struct peer *peer)
 static bool admit_frame(struct peers *peers, nk_peer link,
                         const Norikv__Internal__V1__PeerFrame *frame)
 {
-    struct peer *peer = find(peers, frame->from);
+    struct peer *peer = find_peer(peers, frame->from);
     if (peer == NULL || frame->to != peers->store) {
         /* The bus cannot check the receiver of a frame from 0.5.0, and it does not know which
          * stores are peers. */
@@ -602,20 +633,21 @@ uint64_t peers_take_unadmitted_frames(struct peers *peers)
     return count;
 }
 
-/* ---- What has come ---- */
+/* ---- Receiving ---- */
 
 bool peers_next(struct peers *peers, struct peers_event *out_event)
 {
     do {
-        if (take_from_liveness(peers, out_event) || take_from_frame(peers, out_event)) {
+        if (next_liveness_event(peers, out_event) || next_frame_event(peers, out_event)) {
             return true;
         }
-    } while (ask_next(peers));
+    } while (send_requested_heartbeat(peers));
     return false;
 }
 
-/* Events come first, and what leaves comes last: liveness.h. */
-static bool take_from_liveness(struct peers *peers, struct peers_event *out_event)
+/* Returns the next liveness event. Events are delivered before messages are queued, as liveness.h
+ * requires. */
+static bool next_liveness_event(struct peers *peers, struct peers_event *out_event)
 {
     static const enum peers_event_type types[] = {
         [LIVENESS_SUPPORT_GIVEN_ENDED] = PEERS_SUPPORT_GIVEN_ENDED,
@@ -651,7 +683,7 @@ static bool take_from_liveness(struct peers *peers, struct peers_event *out_even
     return false;
 }
 
-/* The caller takes what the last call of liveness has left before the next one. */
+/* Prepares for a liveness call. The output of the previous call must have been consumed. */
 static void expect_ready(struct peers *peers)
 {
     NK_ASSERT(peers->events_taken == peers->ready.event_count);
@@ -666,8 +698,9 @@ static bool is_heartbeat_or_reply(const Norikv__Internal__V1__PeerMessage *messa
            message->body_case == NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT_REPLY;
 }
 
-/* Each message of a frame is taken after all that the one before has caused. */
-static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
+/* Returns the next event from the current frame. All events caused by one message are delivered
+ * before the next message is processed. */
+static bool next_frame_event(struct peers *peers, struct peers_event *out_event)
 {
     while (peers->frame != NULL && peers->frame_taken < peers->frame->n_messages) {
         const Norikv__Internal__V1__PeerMessage *message =
@@ -678,10 +711,10 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
         }
         switch (message->body_case) {
         case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT:
-            take_heartbeat(peers, from, message->heartbeat);
+            receive_heartbeat(peers, from, message->heartbeat);
             break;
         case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_HEARTBEAT_REPLY:
-            take_heartbeat_reply(peers, from, message->heartbeat_reply);
+            receive_heartbeat_reply(peers, from, message->heartbeat_reply);
             break;
         case NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_PROBE:
             receive_probe(peers, from, message->probe);
@@ -702,10 +735,12 @@ static bool take_from_frame(struct peers *peers, struct peers_event *out_event)
             *out_event = (struct peers_event){
                 .type = PEERS_MEMBERSHIP_MESSAGE, .store = from, .membership = message->membership};
             return true;
-        default: /* of a later version */
+
+        /* Ignore message types from newer versions. */
+        default:
             break;
         }
-        if (take_from_liveness(peers, out_event)) {
+        if (next_liveness_event(peers, out_event)) {
             return true;
         }
     }
@@ -749,7 +784,7 @@ static void receive_acknowledgment(struct peers *peers, struct peer *peer,
 {
     if (frame->stream == liveness_stream(peers->liveness, peer->store) &&
         peer_stream_acknowledge(peer->stream, frame->received, nk_mono_us(&peers->env->clock))) {
-        note_gap(peers, peer);
+        record_acknowledgment_gap(peers, peer);
         peer->alive_ms = now_ms(peers);
         peer->link.established = true;
     }
@@ -785,7 +820,7 @@ bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
     if (!admit_frame(peers, link, frame)) {
         return true;
     }
-    struct peer *peer = find(peers, frame->from);
+    struct peer *peer = find_peer(peers, frame->from);
     peer->adaptive = frame->adaptive;
     peer_stream_set_flow_control(peer->stream, frame->adaptive);
     if (!accept_header(peers, peer, frame)) {
@@ -807,10 +842,10 @@ bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content)
     return true;
 }
 
-static void take_heartbeat(struct peers *peers, uint64_t from,
-                           const Norikv__Internal__V1__PeerHeartbeat *message)
+static void receive_heartbeat(struct peers *peers, uint64_t from,
+                              const Norikv__Internal__V1__PeerHeartbeat *message)
 {
-    struct peer *peer = find(peers, from);
+    struct peer *peer = find_peer(peers, from);
 
     /* Only the stream carries the state, so that an older state never replaces a newer one. */
     if (!peers->frame->express) {
@@ -833,8 +868,8 @@ static void take_heartbeat(struct peers *peers, uint64_t from,
     liveness_receive_heartbeat(peers->liveness, from, &heartbeat, now_ms(peers), &peers->ready);
 }
 
-static void take_heartbeat_reply(struct peers *peers, uint64_t from,
-                                 const Norikv__Internal__V1__PeerHeartbeatReply *message)
+static void receive_heartbeat_reply(struct peers *peers, uint64_t from,
+                                    const Norikv__Internal__V1__PeerHeartbeatReply *message)
 {
     struct liveness_heartbeat_reply reply = {
         .number = message->number,
@@ -847,7 +882,7 @@ static void take_heartbeat_reply(struct peers *peers, uint64_t from,
     expect_ready(peers);
     liveness_receive_heartbeat_reply(peers->liveness, from, &reply, now_ms(peers), &peers->ready);
     peers->answered = from;
-    struct peer *peer = find(peers, from);
+    struct peer *peer = find_peer(peers, from);
     if (reply.express) {
         peer->express.waiting_since_ms = 0;
         peer->express.link.established = true;
@@ -863,8 +898,8 @@ static void take_heartbeat_reply(struct peers *peers, uint64_t from,
     reject_duplicate(peers, peer);
 }
 
-/* For the reads that wait. */
-static bool ask_next(struct peers *peers)
+/* Sends one of the heartbeats that peers_ask has requested. Returns false if there are no more. */
+static bool send_requested_heartbeat(struct peers *peers)
 {
     for (size_t i = 0; peers->asked && i < peers->count; i++) {
         struct peer *peer = peers->list[i];
@@ -888,7 +923,7 @@ void peers_ask_all(struct peers *peers)
 
 void peers_ask(struct peers *peers, uint64_t store)
 {
-    struct peer *peer = find(peers, store);
+    struct peer *peer = find_peer(peers, store);
     if (peer != NULL) {
         peer->asked = true;
         peers->asked = true;
@@ -898,7 +933,7 @@ void peers_ask(struct peers *peers, uint64_t store)
 void peers_tick(struct peers *peers)
 {
     uint64_t now = now_ms(peers);
-    excuse_standstill(peers, now);
+    compensate_for_pause(peers, now);
     if (peers->count > 0 && now >= liveness_next_tick_ms(peers->liveness)) {
         expect_ready(peers);
         const struct nk_net *net = &peers->env->net;
@@ -917,9 +952,9 @@ uint64_t peers_next_tick_us(const struct peers *peers)
     return peers->count > 0 ? liveness_next_tick_ms(peers->liveness) * NK_US_PER_MS : UINT64_MAX;
 }
 
-/* ---- Messages of groups ---- */
+/* ---- Raft messages ---- */
 
-/* False: it makes no sense. */
+/* Decodes the entries of an append. Returns false if they are malformed. */
 static bool unpack_entries(struct peers *peers, const Norikv__Internal__V1__PeerGroupMessage *from)
 {
     struct nk_bytes left = nk_bytes_of(from->entries.data, from->entries.len);
@@ -1027,7 +1062,7 @@ static ProtobufCBinaryData binary(const struct nk_buf *buf)
 void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *message,
                 struct peers_time time)
 {
-    struct peer *peer = find(peers, message->to_store);
+    struct peer *peer = find_peer(peers, message->to_store);
     if (peer == NULL) {
         return;
     }
@@ -1078,20 +1113,20 @@ void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *
     Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
     packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_GROUP;
     packed.group = &group;
-    queue(peers, peer, &packed);
+    queue_message(peers, peer, &packed);
 }
 
-/* ---- What leaves ---- */
+/* ---- Sending ---- */
 
 void peers_send_membership(struct peers *peers, uint64_t store,
                            const Norikv__Internal__V1__MembershipMessage *message)
 {
-    struct peer *peer = find(peers, store);
+    struct peer *peer = find_peer(peers, store);
     if (peer != NULL) {
         Norikv__Internal__V1__PeerMessage packed = NORIKV__INTERNAL__V1__PEER_MESSAGE__INIT;
         packed.body_case = NORIKV__INTERNAL__V1__PEER_MESSAGE__BODY_MEMBERSHIP;
         packed.membership = (Norikv__Internal__V1__MembershipMessage *)message;
-        queue(peers, peer, &packed);
+        queue_message(peers, peer, &packed);
     }
 }
 
@@ -1105,14 +1140,14 @@ void peers_broadcast_membership(struct peers *peers,
     }
 }
 
-static void queue(struct peers *peers, struct peer *peer,
-                  Norikv__Internal__V1__PeerMessage *message)
+static void queue_message(struct peers *peers, struct peer *peer,
+                          Norikv__Internal__V1__PeerMessage *message)
 {
     if (peer_stream_queued_bytes(peer->stream) >= NK_FRAME_BYTES_MAX / 2) {
         flush_stream(peers, peer);
     }
     if (peer_stream_queued_bytes(peer->stream) >= QUEUE_BYTES_MAX) {
-        /* Skipping a frame number makes the peer detect the loss (L4). */
+        /* Skipping a frame number makes the peer detect the loss. */
         struct liveness_header skipped;
         (void)liveness_send(peers->liveness, peer->store, &skipped);
         peer_stream_discard_queue(peer->stream);
@@ -1195,7 +1230,7 @@ static void send_heartbeat(struct peers *peers, struct peer *peer,
     if (express) {
         send_express(peers, peer, peer->express.link.number, &packed);
     } else {
-        queue(peers, peer, &packed);
+        queue_message(peers, peer, &packed);
     }
 }
 
@@ -1215,13 +1250,13 @@ static void send_heartbeat_reply(struct peers *peers, struct peer *peer,
     if (from->express) {
         send_express(peers, peer, peers->frame_link, &packed);
     } else {
-        queue(peers, peer, &packed);
+        queue_message(peers, peer, &packed);
     }
 }
 
 static void queue_liveness(struct peers *peers, const struct liveness_message *message)
 {
-    struct peer *peer = find(peers, message->store);
+    struct peer *peer = find_peer(peers, message->store);
     struct express *express = &peer->express;
     switch (message->type) {
     case LIVENESS_MESSAGE_EMPTY:
@@ -1230,7 +1265,7 @@ static void queue_liveness(struct peers *peers, const struct liveness_message *m
     case LIVENESS_MESSAGE_HEARTBEAT:
         send_heartbeat(peers, peer, &message->u.heartbeat, false);
 
-        /* If the window is full, an empty frame still reveals a loss to the peer (L4). */
+        /* If the window is full, an empty frame still reveals a loss to the peer. */
         peer->frame_due = true;
         express->replies_late =
             liveness_received_support(peers->liveness, peer->store).ordered_heartbeat <
@@ -1244,7 +1279,7 @@ static void queue_liveness(struct peers *peers, const struct liveness_message *m
     }
 }
 
-/* Sends a copy of a new heartbeat, or an acknowledgment, if the stream might delay it (L7).
+/* Sends a copy of a new heartbeat, or an acknowledgment, if the stream might delay it.
  *
  * Nothing bypasses a link that has not been shown to carry data. Otherwise, the leaders on this
  * host would keep their followers while no entry can reach them. */
@@ -1285,7 +1320,8 @@ static void flush_stream(struct peers *peers, struct peer *peer)
             part.acknowledge = peer_stream_track(peer->stream, header.number, peers->outgoing.size,
                                                  nk_mono_us(&peers->env->clock));
         } else {
-            nk_buf_clear(&peers->outgoing); /* L2 */
+            /* The incarnation of the peer is unknown, so only the header may be sent. */
+            nk_buf_clear(&peers->outgoing);
         }
         seal_frame(peers, peer, &header, &part);
         if (!transmit(peers, peer->link.number, &peers->outgoing)) {
@@ -1373,7 +1409,7 @@ void peers_tell_state(struct peers *peers, struct peers_state state)
 
 bool peers_state_of(const struct peers *peers, uint64_t store, struct peers_state *out_state)
 {
-    const struct peer *peer = find(peers, store);
+    const struct peer *peer = find_peer(peers, store);
     if (peer == NULL || !peer->state_known || !peers_heard(peers, store)) {
         return false;
     }
@@ -1410,7 +1446,7 @@ bool peers_lack_room(const struct peers *peers)
 
 bool peers_is_slow(const struct peers *peers, uint64_t store)
 {
-    const struct peer *peer = find(peers, store);
+    const struct peer *peer = find_peer(peers, store);
     return peer != NULL && condition_is_active(&peer->late);
 }
 
@@ -1435,7 +1471,7 @@ size_t peers_missing(const struct peers *peers)
 
 size_t peers_room(const struct peers *peers, uint64_t store)
 {
-    const struct peer *peer = find(peers, store);
+    const struct peer *peer = find_peer(peers, store);
     if (peer == NULL || !peers_heard(peers, store)) {
         return 0;
     }
@@ -1453,7 +1489,7 @@ bool peers_are_congested(const struct peers *peers)
     return false;
 }
 
-/* ---- Open, close ---- */
+/* ---- Lifecycle ---- */
 
 void peers_open(const struct nk_service_context *context, const struct identity *identity,
                 uint32_t support_ms_last, struct peers **out_peers)

@@ -1,15 +1,14 @@
 #pragma once
 
-/* Links to the shardhosts of other nodes: the peers.
+/* The transport between this shardhost and its peers on other nodes.
  *
- * All that this host has to say to a peer in one turn of the loop leaves as one frame, in the order
- * in which it was said: heartbeats and messages of the Raft groups.  The entries of an append are
- * records of the raft log.  liveness/ numbers the frames and says what was lost, so a frame that
- * the network loses is not sent again. A backlog is sent in fragments (peer_stream.h), and
- * copies of the heartbeats bypass it on a second connection.
+ * The heartbeats and Raft messages queued for a peer during one event loop iteration are sent in
+ * order, as a single frame. The entries of an append are encoded as Raft log records. Lost frames
+ * are not retransmitted. Instead, liveness/ numbers the frames and reports losses. A backlog is
+ * sent in fragments (peer_stream.h), and copies of the heartbeats bypass it on a second connection.
  *
- * What has come is taken with peers_next, one thing after the other, since each may change what
- * becomes of the next.  Loop thread. */
+ * Incoming events are consumed one at a time with peers_next, because handling one event may affect
+ * the next. All functions must be called on the event loop thread. */
 
 #include "common/service/cluster_registry.h"
 #include "proto/norikv/internal/v1/membership.pb-c.h"
@@ -20,8 +19,9 @@
 
 struct peers;
 
-/* `identity` is that of this start; `support_ms_last`: how long peers may count on what earlier
- * starts promised, 0: there were none.  The context is borrowed until peers_close. */
+/* Creates the transport for the current `identity`. `support_ms_last` is how long peers may rely on
+ * support granted by previous incarnations, or 0 on the first start. The context is borrowed until
+ * peers_close. */
 void peers_open(const struct nk_service_context *context, const struct identity *identity,
                 uint32_t support_ms_last, struct peers **out_peers);
 void peers_close(struct peers **peers);
@@ -30,27 +30,32 @@ void peers_close(struct peers **peers);
  * peers_close, and must be set before any frame is sent or received. */
 void peers_set_lineage(struct peers *peers, struct lineage *lineage);
 
-/* For the replicas of this host; lives as long as the peers. */
+/* Returns the liveness tracker that the local replicas share. It is valid until peers_close. */
 struct liveness *peers_liveness(const struct peers *peers);
 
-/* The shardhost with that data directory is reached at `bus_address`.  It is a peer from now on;
- * one that has moved gets a new link. While the admitted process of the store still responds at the
- * previous address, the link stays there, because the new address may belong to a clone. */
+/* Adds `store` as a peer at `bus_address`, or reconnects if its address has changed. While the
+ * admitted process of the store still responds at the previous address, the link stays there,
+ * because the new address may belong to a clone. */
 void peers_connect(struct peers *peers, uint64_t store, const char *bus_address);
 
-/* The peer is gone for good, and its link is closed; peers_connect brings it back. */
+/* Closes the link to a peer. It is not reopened until peers_connect is called again. */
 void peers_disconnect(struct peers *peers, uint64_t store);
 
 /* Enumerate the store IDs of the peers, including those that are disconnected. */
 size_t peers_count(const struct peers *peers);
 uint64_t peers_store_at(const struct peers *peers, size_t position);
 
-/* ---- How the hosts are: each heartbeat says it ---- */
+/* ---- Host state, which is carried in every heartbeat ---- */
 
 struct peers_state {
-    uint32_t disk_room;     /* enum disk_room */
-    uint32_t penalty;       /* how bad a leader the host is (leader_balance.h); 0: it is well */
-    uint64_t fitting_bytes; /* admission_fitting_bytes */
+    /* A value of enum disk_room. */
+    uint32_t disk_room;
+
+    /* The leader penalty (leader_balance.h), which is 0 for a healthy host. */
+    uint32_t penalty;
+
+    /* The result of admission_fitting_bytes. */
+    uint64_t fitting_bytes;
 
     /* The version of the host's copy of the cluster registry. */
     struct nk_registry_version registry;
@@ -59,24 +64,26 @@ struct peers_state {
     uint32_t leader_count;
 };
 
-/* What this host says from now on. */
+/* Sets the state that this host reports in its heartbeats. */
 void peers_tell_state(struct peers *peers, struct peers_state state);
 
-/* What the peer has said last.  False: it is not heard, or has not said anything yet. */
+/* Gets the state that the peer last reported. Returns false if the peer is unreachable or has not
+ * reported its state yet. */
 bool peers_state_of(const struct peers *peers, uint64_t store, struct peers_state *out_state);
 
-/* Of those that are heard; UINT32_MAX: there are none. */
+/* Returns the lowest penalty of any reachable peer, or UINT32_MAX if no peer is reachable. */
 uint32_t peers_lowest_penalty(const struct peers *peers);
 
-/* How often the penalty of a peer has changed. */
+/* Returns a counter that increases whenever the penalty of a peer changes. */
 uint64_t peers_penalty_changes(const struct peers *peers);
 
-/* Whether the disk of any peer that is heard is not DISK_ROOM. */
+/* Returns whether any reachable peer reports a disk state other than DISK_ROOM. */
 bool peers_lack_room(const struct peers *peers);
 
-/* How many peers answer heartbeats late (condition.h): they, their links or this host are slow. */
+/* Returns the number of peers whose heartbeat responses are slow (condition.h). The cause may be
+ * the peer, the link or this host. */
 uint32_t peers_slow_count(const struct peers *peers);
-bool peers_is_slow(const struct peers *peers, uint64_t store); /* it is one of them */
+bool peers_is_slow(const struct peers *peers, uint64_t store);
 
 /* ---- Link probes ----
  *
@@ -114,8 +121,6 @@ struct peers_clock_reading {
  * such probe, or if the peer runs version 0.5. */
 struct peers_clock_reading peers_clock_reading(const struct peers *peers, uint64_t store);
 
-/* ---- */
-
 /* Log time at the sender of a message: the fields log_ms, log_ms_term and log_ms_known of
  * PeerGroupMessage in peer.proto. */
 struct peers_time {
@@ -124,76 +129,88 @@ struct peers_time {
     bool known;
 };
 
-/* ---- What has come ---- */
+/* ---- Receiving ---- */
 
 enum peers_event_type {
-    PEERS_MESSAGE, /* for a replica of `shard` */
+    /* A Raft message for the replica of `shard`. */
+    PEERS_MESSAGE,
     PEERS_MEMBERSHIP_MESSAGE,
 
-    /* About the peer: liveness.h. */
+    /* Liveness events for the peer, as described in liveness.h. */
     PEERS_STREAM_BEGAN,
     PEERS_SUPPORT_GIVEN_ENDED,
     PEERS_SUPPORT_RECEIVED_ENDED,
     PEERS_HEARTBEAT_ANSWERED,
 
-    /* A heartbeat or a reply is about to leave for the peer.  What leaders here have to tell their
-     * followers there leaves before it (G11). */
+    /* A heartbeat or heartbeat response is about to be sent to the peer. Local leaders must queue
+     * their pending messages for that peer now, so that the messages precede the heartbeat. */
     PEERS_HEARTBEAT_LEAVES,
 };
 
 struct peers_event {
     enum peers_event_type type;
-    uint64_t store; /* the peer */
+
+    /* The store ID of the peer. */
+    uint64_t store;
     uint32_t shard;
-    const struct raft_message *message; /* borrowed until the next peers_next */
+
+    /* Valid until the next call of peers_next. */
+    const struct raft_message *message;
     struct peers_time time;
 
     /* For PEERS_MEMBERSHIP_MESSAGE. It is valid until the next peers_receive. */
     const Norikv__Internal__V1__MembershipMessage *membership;
 };
 
-/* Takes the content of a frame; false: it is none that a shardhost sends.  The caller then takes
- * all events. */
+/* Processes a received frame. Returns false if it is not a valid peer frame. The caller must then
+ * drain the events with peers_next. */
 bool peers_receive(struct peers *peers, nk_peer link, struct nk_bytes content);
 
-/* Lets support end and heartbeats leave, if that is due, and opens silent links anew (L6).  After
- * the frames that had come; the net says if some still wait (P3).  The caller then takes all
- * events. */
+/* Expires support, schedules the heartbeats that are due and reconnects unresponsive links. Call it
+ * after processing the received frames. It checks with the network layer whether more frames are
+ * waiting. The caller must then drain the events with peers_next. */
 void peers_tick(struct peers *peers);
-uint64_t peers_next_tick_us(const struct peers *peers); /* nk_mono_us clock; UINT64_MAX: never */
 
-/* The next event; the caller carries it out before it does anything else.  False: there is none. */
+/* Returns the time (nk_mono_us) at which peers_tick is next due, or UINT64_MAX. */
+uint64_t peers_next_tick_us(const struct peers *peers);
+
+/* Pops the next event, which the caller must handle before doing anything else. Returns false if
+ * there are no more events. */
 bool peers_next(struct peers *peers, struct peers_event *out_event);
 
-/* ---- What leaves ---- */
+/* ---- Sending ---- */
 
-/* A message of a group of `shard`, to message->to_store, which is a peer or else forgotten.  It is
- * copied. */
+/* Queues a copy of a Raft message for message->to_store. The message is dropped if that store is
+ * not a peer. */
 void peers_send(struct peers *peers, uint32_t shard, const struct raft_message *message,
                 struct peers_time time);
 
-/* Queue a copy of the message for one peer, or for every peer that is heard. It may be lost. */
+/* Queue a copy of the message for one peer, or for every reachable peer. Delivery is not
+ * guaranteed. */
 void peers_send_membership(struct peers *peers, uint64_t store,
                            const Norikv__Internal__V1__MembershipMessage *message);
 void peers_broadcast_membership(struct peers *peers,
                                 const Norikv__Internal__V1__MembershipMessage *message);
 
-/* A read waits until the peer has answered a heartbeat that is sent from now on (R2).  The next
- * peers_next sends one. */
+/* Requests an immediate heartbeat to the peer, which the next peers_next sends. A linearizable read
+ * needs the response to a heartbeat that was sent after the read arrived. */
 void peers_ask(struct peers *peers, uint64_t store);
-void peers_ask_all(struct peers *peers); /* and they hear how this host is */
 
-/* Whether the peer was heard a moment ago, whatever gossip says. */
+/* Requests an immediate heartbeat to every peer, which also publishes this host's state. */
+void peers_ask_all(struct peers *peers);
+
+/* Returns whether a frame has recently arrived from the peer, regardless of its status in
+ * gossip. */
 bool peers_heard(const struct peers *peers, uint64_t store);
 
-/* How many peers are not, and should be. */
+/* Returns the number of peers that should be reachable but are not. */
 size_t peers_missing(const struct peers *peers);
 
 /* Returns how many bytes of entries fit into the send window to the peer. The window adapts to the
- * link, and frees up as the peer acknowledges frames. Returns 0 if the peer is not heard. */
+ * link, and frees up as the peer acknowledges frames. Returns 0 if the peer is unreachable. */
 size_t peers_room(const struct peers *peers, uint64_t store);
 
-/* Returns whether messages to any peer that is heard are waiting for a slow network path. */
+/* Returns whether messages to any reachable peer are waiting for a slow network path. */
 bool peers_are_congested(const struct peers *peers);
 
 /* Whether this host sends more than its network can carry. */
@@ -209,16 +226,17 @@ enum peers_saturation {
 
 enum peers_saturation peers_saturation(const struct peers *peers);
 
-/* The end of a turn: sends what it has gathered. */
+/* Sends the queued messages. Call it at the end of each event loop iteration. */
 void peers_flush(struct peers *peers);
 
-uint64_t peers_sent_bytes(const struct peers *peers); /* since the open */
+/* Returns the total number of bytes sent since peers_open. */
+uint64_t peers_sent_bytes(const struct peers *peers);
 
 /* Returns the number of frames that were dropped since the last call because their sender was not
  * admitted or was fenced. */
 uint64_t peers_take_unadmitted_frames(struct peers *peers);
 
-/* The state of the network between this host and the peers that it hears. */
+/* The state of the network between this host and its reachable peers. */
 struct peers_network {
     /* The round-trip time to the most distant peer, without temporary delays. */
     uint64_t round_trip_ms;

@@ -58,7 +58,7 @@ void pending_free(struct pending_table *table, struct pending **pending)
     *pending = NULL;
 }
 
-/* A gateway numbers its requests one by one, so their low bits spread by themselves. */
+/* Gateways assign sequential request IDs, so the low bits are already evenly distributed. */
 static struct nk_list *bucket_of(struct pending_table *table, struct caller caller)
 {
     uint64_t hash = caller.id + caller.peer * UINT64_C(0x9E3779B97F4A7C15);

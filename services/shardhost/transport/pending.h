@@ -1,7 +1,7 @@
 #pragma once
 
-/* The table of waiting requests: counts what they take, and finds one by its caller, who may cancel
- * it.  Loop thread. */
+/* Tracks waiting requests. The table accounts for their memory and indexes them by caller, so that
+ * they can be canceled. All functions must be called on the event loop thread. */
 
 #include "common/base/heap.h"
 #include "common/base/list.h"
@@ -10,16 +10,23 @@
 
 struct replica;
 
-/* A get, a write or a probe, as a gateway has sent it. */
+/* A get, write or probe received from a gateway. */
 struct request {
     struct caller caller;
     struct replica *replica;
     Norikv__Internal__V1__ShardOp op;
     uint64_t received_us;
     uint64_t deadline_us;
-    struct nk_bytes bytes; /* the packed public request; empty for a write that has been proposed */
-    bool at_read_point;    /* a get: it has its read point and needs only the value */
-    bool blocks_fetched;   /* a write: the blocks that its apply looks at have been read */
+
+    /* The packed client request. It is empty once a write has been proposed. */
+    struct nk_bytes bytes;
+
+    /* Set for a get whose read index has been applied, so that only the value remains to be
+     * read. */
+    bool at_read_point;
+
+    /* Set for a write once the blocks needed to apply it have been prefetched. */
+    bool blocks_fetched;
 };
 
 static inline bool request_is_write(const struct request *request)
@@ -29,29 +36,46 @@ static inline bool request_is_write(const struct request *request)
            request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE;
 }
 
-/* A request that waits: in one list at a time, by `link`. */
+/* A waiting request. It is in at most one wait list at a time, through `link`. */
 struct pending {
-    struct request request; /* with its own copy of the bytes */
+    /* The request's bytes point into `copy`. */
+    struct request request;
     struct nk_list link;
-    struct nk_list same_bucket; /* in the table, while it may be cancelled: see pending_wait */
 
-    /* What it waits for. */
-    raft_index index;           /* the entry to be applied */
-    raft_term term;             /* a write: of that entry */
-    struct raft_read read;      /* a get: the read point that raft confirms */
-    uint64_t asked_us;          /* when it was asked for */
-    struct pending **read_slot; /* the pointer of the table read, nulled by pending_free */
-    struct nk_heap_node defer;  /* a deferred write: table->deferred */
+    /* Links the request into the hash table while it can be canceled (pending_wait). */
+    struct nk_list same_bucket;
+
+    /* The index of the entry that must be applied before the request completes. */
+    raft_index index;
+
+    /* For a write, the term of that entry. */
+    raft_term term;
+
+    /* For a get, the read index that Raft is confirming. */
+    struct raft_read read;
+
+    /* When the read index was requested. */
+    uint64_t asked_us;
+
+    /* Points to the table read's reference to this request, which pending_free clears. */
+    struct pending **read_slot;
+
+    /* For a deferred write, its node in table->deferred. */
+    struct nk_heap_node defer;
 
     uint8_t copy[];
 };
 
-#define PENDING_BUCKETS ((size_t)8192) /* a power of two */
+/* Must be a power of two. */
+#define PENDING_BUCKETS ((size_t)8192)
 
 struct pending_table {
-    size_t count;            /* requests that wait */
-    size_t bytes;            /* of their copies */
-    struct nk_heap deferred; /* deferred writes, by the time at which they are refused */
+    /* The number of waiting requests and the total size of their copies. */
+    size_t count;
+    size_t bytes;
+
+    /* The deferred writes, ordered by the time at which they will be rejected. */
+    struct nk_heap deferred;
     struct nk_list buckets[PENDING_BUCKETS];
 
     /* How many of the waiting requests come from clients. */
@@ -59,22 +83,25 @@ struct pending_table {
 };
 
 void pending_open(struct pending_table *table);
-void pending_close(struct pending_table *table); /* it is empty */
+
+/* Releases the table, which must be empty. */
+void pending_close(struct pending_table *table);
 
 /* Copies the request with its bytes. */
 struct pending *pending_new(struct pending_table *table, const struct request *request);
 void pending_free(struct pending_table *table, struct pending **pending);
 
-/* Puts a request into a list, before `next` (the list itself: at its end), where its caller may
- * cancel it; and takes it out again. */
+/* Inserts a request into a wait list before `next`, and makes it cancelable. Pass the list head to
+ * append. pending_resume reverses both steps. */
 void pending_wait(struct pending_table *table, struct nk_list *next, struct pending *pending);
 void pending_resume(struct pending *pending);
 
-/* The request of `caller` that may be cancelled; NULL: there is none. */
+/* Returns the cancelable request of `caller`, or NULL. */
 struct pending *pending_find(struct pending_table *table, struct caller caller);
 
-/* The first request of a list; NULL: the list is empty. */
+/* Returns the first request in a list, or NULL if the list is empty. */
 struct pending *pending_first(const struct nk_list *list);
 
-/* Drops what has waited past its deadline: the gateway has answered by its own clock. */
+/* Drops the requests whose deadlines have passed. No response is sent, because the gateway enforces
+ * the deadline itself. */
 void pending_expire(struct pending_table *table, struct nk_list *list, uint64_t now_us);

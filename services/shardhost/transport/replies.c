@@ -5,12 +5,15 @@
 #include "common/base/map.h"
 #include "proto/frame.h"
 
-#define REPLY_OVERHEAD_BYTES ((size_t)64) /* of a ShardReply around its response and message */
+/* The approximate size of a ShardReply, excluding its response and message. */
+#define REPLY_OVERHEAD_BYTES ((size_t)64)
 
-/* One gateway, and its answers of this tick. */
+/* The responses queued for one gateway in the current tick. */
 struct outbox {
     nk_peer peer;
-    uint64_t number; /* of the last frame to it; 0: none yet */
+
+    /* The number of the last frame sent to the gateway, or 0. */
+    uint64_t number;
     uint64_t acknowledged;
     bool accepts_fragments;
     Norikv__Internal__V1__ShardReply **replies;
@@ -23,19 +26,32 @@ struct outbox {
 };
 
 struct led {
-    uint64_t term; /* in which this process leads the shard; 0: it does not */
-    bool changed;  /* since the last flush */
+    /* The term in which this process leads the shard, or 0. */
+    uint64_t term;
+
+    /* Whether the term has changed since the last flush. */
+    bool changed;
 };
 
 struct replies {
     const struct nk_service_context *context;
     struct metrics *metrics;
     uint64_t rejected_count;
-    struct nk_map outboxes; /* peer -> outbox */
-    uint64_t beat_us;       /* when the next heartbeats are due */
-    struct led *led;        /* for each shard, the system shard included */
-    bool led_changed;       /* one of them at least */
-    struct nk_arena arena;  /* the answers of this tick */
+
+    /* Maps each gateway's nk_peer to its outbox. */
+    struct nk_map outboxes;
+
+    /* When the next heartbeats are due. */
+    uint64_t beat_us;
+
+    /* Indexed by shard ID, including the system shard. */
+    struct led *led;
+
+    /* Set if any element of `led` has changed. */
+    bool led_changed;
+
+    /* Holds the responses of the current tick. */
+    struct nk_arena arena;
     struct nk_buf frame;
     struct nk_buf fragmented;
 };
@@ -160,7 +176,9 @@ static enum nk_err send_numbered(struct replies *replies, struct outbox *outbox,
 {
     message->incarnation = replies->context->incarnation;
     message->acknowledged = outbox->acknowledged;
-    message->number = ++outbox->number; /* also if the frame cannot be sent: it is lost then */
+
+    /* The number is consumed even if the send fails, so that the gateway detects the loss. */
+    message->number = ++outbox->number;
     if (outbox->number == 1 || replies->led_changed) {
         add_led(replies, outbox->number == 1, message);
     }
@@ -237,7 +255,8 @@ uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_u
         struct outbox *outbox = entry->value;
         if ((beat || replies->led_changed || outbox->count > 0 || outbox->number == 0) &&
             send_outbox(replies, outbox) == NK_UNAVAILABLE) {
-            free_outbox(replies, outbox); /* if it comes back, its frames begin with 1 again */
+            /* If the gateway reconnects, its frame numbers restart at 1. */
+            free_outbox(replies, outbox);
         }
     }
     if (replies->led_changed) {

@@ -1,17 +1,20 @@
 #pragma once
 
-/* What gateways are told: answers, which shards this process leads, and heartbeats.  All that one
- * tick has for one gateway leaves as one frame, earlier only when answers reach
- * NK_FRAME_BYTES_SOFT.  A frame that a gateway does not get shows as a gap in the numbers of its
- * frames.  Loop thread. */
+/* Sends responses, leader changes and heartbeats to gateways.
+ *
+ * All output for a gateway is batched into one frame per tick, unless the responses reach
+ * NK_FRAME_BYTES_SOFT earlier. Frames are numbered, so that a gateway can detect losses. All
+ * functions must be called on the event loop thread. */
 
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "services/shardhost/metrics/metrics.h"
 
-/* Where an answer goes. */
+/* The destination of a response. */
 struct caller {
     nk_peer peer;
-    uint64_t id; /* the gateway's number for the request */
+
+    /* The request ID that the gateway assigned. */
+    uint64_t id;
 
     /* Set if the request is a client's put, get or delete. */
     bool is_client;
@@ -27,15 +30,15 @@ void replies_open(const struct nk_service_context *context, struct metrics *metr
                   struct replies **out_replies);
 void replies_close(struct replies **replies);
 
-/* `response` is packed now; NULL: none.  `message` is copied and may be NULL. */
+/* Queues a response. `response` is packed immediately and `message` is copied. Both may be NULL. */
 void replies_add(struct replies *replies, struct caller caller, enum nk_err err,
                  const char *message, const ProtobufCMessage *response);
 
 /* Returns how many client requests have received NK_BUSY since the process started. */
 uint64_t replies_rejected_count(const struct replies *replies);
 
-/* Answers NK_NOT_LEADER: the request had no effect and will have none.  `leader_node` leads, as far
- * as this node knows; "": it knows none. */
+/* Responds with NK_NOT_LEADER, which guarantees that the request will never take effect.
+ * `leader_node` is the node of the last known leader, or "" if the leader is unknown. */
 void replies_not_leader(struct replies *replies, struct caller caller, const char *leader_node);
 
 /* Registers the gateway that sent `batch`, so that it receives leader changes and heartbeats.
@@ -54,10 +57,11 @@ bool replies_collect_fragment(struct replies *replies, nk_peer gateway,
                               const Norikv__Internal__V1__ShardRequests *batch,
                               struct nk_buf *out_packed);
 
-/* This process leads `shard` in `term`; 0: it does not lead it. */
+/* Announces that this process leads `shard` in `term`, or that it does not lead the shard if `term`
+ * is 0. */
 void replies_lead(struct replies *replies, uint32_t shard, uint64_t term);
 
-/* Sends what the tick has gathered, and heartbeats when they are due.  Returns when the next ones
- * are; UINT64_MAX: no gateway is there.  They leave early if the host wakes at `wake_us` anyway:
- * so they fall in step with the heartbeats to peers, and an idle host wakes once for both. */
+/* Sends the queued output and the heartbeats that are due. Returns the time of the next heartbeat,
+ * or UINT64_MAX if no gateway is connected. Heartbeats are sent early if the host will wake up at
+ * `wake_us` anyway, so that an idle host wakes up only once for gateway and peer heartbeats. */
 uint64_t replies_flush(struct replies *replies, uint64_t now_us, uint64_t wake_us);

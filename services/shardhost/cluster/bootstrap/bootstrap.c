@@ -1,12 +1,13 @@
-/* Each decision is durable before the next registration tells it to others:
+/* Each decision is persisted before it is published through gossip:
  *
- *     promise   identity                           -> gossip
- *     found     system-shard, then identity        -> gossip, then the system shard campaigns
- *     join      removes system-shard, identity     -> gossip
+ *   promise     Write the identity.
+ *   bootstrap   Write the bootstrap record, then the identity. The system shard then campaigns.
+ *   join        Delete the bootstrap record, then write the identity.
  *
- * A founder that dies after the first write has founded nothing, and its next decision may be
- * another one.  If it joins then, the value of the first write would make it open a second system
- * shard.  After the second write, its next start opens the system shard. */
+ * A store that crashes between the two bootstrap writes has not created a cluster, and may decide
+ * differently after its restart. If it joins a cluster, the leftover record must be deleted,
+ * because the store would otherwise create a second system shard. After a crash that follows both
+ * writes, the next start creates the system shard. */
 
 #include "services/shardhost/cluster/bootstrap/bootstrap.h"
 
@@ -43,21 +44,22 @@ struct bootstrap {
 
 static const char target[] = "shardhost";
 
-#define TELL_US                (10 * NK_US_PER_SEC)
+#define WARN_AFTER_US          (10 * NK_US_PER_SEC)
 
 /* Every shard has a Raft group from bootstrap. With many more groups than this, their simultaneous
  * elections can delay heartbeats so much that no election completes. */
 #define NEW_CLUSTER_SHARDS_MAX 8192
 
-/* ---- What gossip tells ---- */
+/* ---- Input from gossip ---- */
 
 struct view {
-    struct discovery_store *stores; /* this one first */
+    /* The local store is the first element. */
+    struct discovery_store *stores;
     size_t count;
 };
 
-/* Its gossip process tells what is at the seeds of the node. */
-static void take_seeds(const struct nk_cluster *cluster, struct discovery_store *store)
+/* Copies the seed information that the node's gossip process has reported. */
+static void copy_seeds(const struct nk_cluster *cluster, struct discovery_store *store)
 {
     const struct nk_cluster_member *gossip = nk_cluster_member(cluster, store->node_id, "gossip");
     store->seeds_known = gossip != NULL;
@@ -103,14 +105,14 @@ static void view_open(const struct host *host, struct view *out_view)
         }
     }
     for (size_t i = 0; i < view.count; i++) {
-        take_seeds(cluster, &view.stores[i]);
+        copy_seeds(cluster, &view.stores[i]);
     }
     *out_view = view;
 }
 
 /* ---- Decisions ---- */
 
-static void register_again(struct host *host)
+static void publish_identity(struct host *host)
 {
     struct nk_cluster_member self = *nk_member_self(host->member);
     memcpy(self.cluster_id, host->identity.cluster_id, sizeof self.cluster_id);
@@ -118,8 +120,8 @@ static void register_again(struct host *host)
     nk_member_change(host->member, &self);
 }
 
-static enum nk_err promise(struct host *host, const struct discovery_store *store,
-                           struct nk_text *reason)
+static enum nk_err promise_to_join(struct host *host, const struct discovery_store *store,
+                                   struct nk_text *reason)
 {
     host->identity.promised_to = store->id;
     enum nk_err err = identity_write(host->context, &host->identity, reason);
@@ -157,13 +159,15 @@ static void log_cluster(const struct host *host, const char *message, const char
     struct nk_text text;
     nk_text_init(&text, id, sizeof id);
     discovery_add_cluster(host->identity.cluster_id, &text);
-    /* Where data was expected, this line tells that its disk is not mounted. */
+    /* Log data_dir, because an unexpectedly empty store usually means that a disk is not
+     * mounted. */
     nk_log_info(&host->env->log, target, message, NK_LOG_TEXT("cluster", id),
                 NK_LOG_TEXT("found_through", node),
                 NK_LOG_TEXT("data_dir", host->config->data_dir));
 }
 
-static enum nk_err found(struct host *host, const struct view *view, struct nk_text *reason)
+static enum nk_err bootstrap_cluster(struct host *host, const struct view *view,
+                                     struct nk_text *reason)
 {
     if (host->total_shards > NEW_CLUSTER_SHARDS_MAX) {
         nk_text_add(reason, "cluster.total_shards: a new cluster can have at most ");
@@ -183,8 +187,8 @@ static enum nk_err found(struct host *host, const struct view *view, struct nk_t
     return err;
 }
 
-static enum nk_err join(struct host *host, const struct discovery_store *store,
-                        struct nk_text *reason)
+static enum nk_err join_cluster(struct host *host, const struct discovery_store *store,
+                                struct nk_text *reason)
 {
     if (cluster_version_current(host) > cluster_version_of_build()) {
         nk_text_add(reason, "the cluster runs version ");
@@ -210,7 +214,8 @@ static enum nk_err join(struct host *host, const struct discovery_store *store,
     memcpy(host->identity.cluster_id, store->cluster_id, sizeof host->identity.cluster_id);
     err = identity_write(host->context, &host->identity, reason);
     if (err == NK_OK) {
-        /* A founder has missed nothing; store_reset_load marks a store that replaces a lost one. */
+        /* A store that took part in the bootstrap has nothing to catch up on, unless
+         * store_reset_load has marked it as the replacement of a lost store. */
         readiness_record_join(host, host->identity.promised_to == 0);
         log_cluster(host, "joined a cluster: data_dir was empty", store->node_id);
     }
@@ -242,7 +247,7 @@ enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reaso
     return err;
 }
 
-/* ---- The tick ---- */
+/* ---- Periodic evaluation ---- */
 
 /* Returns true if the gossip process of this shardhost has already joined a cluster. An empty store
  * must not bootstrap another cluster then, because gossip would reject the store permanently, and
@@ -268,9 +273,9 @@ static bool gossip_is_fetching_cluster(const struct host *host)
     return false;
 }
 
-/* Until nothing is left to do now. */
-static void decide(struct host *host, const struct view *view,
-                   const struct discovery_options *options, struct nk_text *reason)
+/* Computes the next discovery decision and executes it. */
+static void execute_decision(struct host *host, const struct view *view,
+                             const struct discovery_options *options, struct nk_text *reason)
 {
     struct bootstrap *bootstrap = host->bootstrap;
     struct discovery_decision decision =
@@ -280,20 +285,22 @@ static void decide(struct host *host, const struct view *view,
     case DISCOVERY_WAIT:
         return;
     case DISCOVERY_PROMISE:
-        bootstrap->fault = promise(host, decision.store, reason);
+        bootstrap->fault = promise_to_join(host, decision.store, reason);
         break;
     case DISCOVERY_BOOTSTRAP:
         if (gossip_has_cluster(host)) {
             return;
         }
-        bootstrap->fault = found(host, view, reason);
+        bootstrap->fault = bootstrap_cluster(host, view, reason);
         break;
     case DISCOVERY_JOIN:
-        bootstrap->fault = join(host, decision.store, reason);
+        bootstrap->fault = join_cluster(host, decision.store, reason);
         break;
     }
-    if (bootstrap->fault == NK_OK) { /* else it is not durable */
-        register_again(host);
+
+    /* Publish the decision only if it was persisted. */
+    if (bootstrap->fault == NK_OK) {
+        publish_identity(host);
     }
 }
 
@@ -324,9 +331,9 @@ static bool explain_settings(const struct host *host, struct nk_text *out)
     return false;
 }
 
-/* To /readyz; and to the log once, if it takes long. */
-static void explain(struct host *host, const struct view *view,
-                    const struct discovery_options *options)
+/* Reports the reason for waiting in /readyz, and logs it once if the wait is long. */
+static void report_wait_reason(struct host *host, const struct view *view,
+                               const struct discovery_options *options)
 {
     struct bootstrap *bootstrap = host->bootstrap;
     char memory[512];
@@ -345,7 +352,7 @@ static void explain(struct host *host, const struct view *view,
                                "To create a new cluster, stop all processes and empty their data "
                                "directories");
         }
-        uint64_t tell_us = bootstrap->listening_since_us + TELL_US;
+        uint64_t tell_us = bootstrap->listening_since_us + WARN_AFTER_US;
         if (!bootstrap->wait_logged && host_now_us(host) >= tell_us) {
             bootstrap->wait_logged = true;
             nk_log_warn(&host->env->log, target, "no cluster yet", NK_LOG_TEXT("reason", memory));
@@ -384,8 +391,8 @@ uint64_t bootstrap_tick(struct host *host)
     };
     struct nk_text reason;
     nk_text_init(&reason, bootstrap->reason, sizeof bootstrap->reason);
-    decide(host, &view, &options, &reason);
-    explain(host, &view, &options);
+    execute_decision(host, &view, &options, &reason);
+    report_wait_reason(host, &view, &options);
     nk_free(view.stores);
     return bootstrap->due_us;
 }

@@ -1,22 +1,25 @@
 #pragma once
 
-/* Makes a new store a member of a cluster: founds one, or joins one.  discovery/ decides; this file
- * lets it look at the cluster's state, makes its decisions durable, and tells gossip.  Until then
- * the store serves no shard.  Loop thread. */
+/* Bootstraps a new cluster, or joins an existing one, when the store does not belong to a cluster
+ * yet. discovery/ makes the decisions. This module supplies the cluster state, persists each
+ * decision and publishes it through gossip. The store serves no shards until it has a cluster. All
+ * functions must be called on the event loop thread. */
 
 #include "common/service/service.h"
 #include "services/shardhost/store/identity.h"
 
 struct host;
 
-/* Looks at what has changed; returns when it wants to be called again. */
+/* Evaluates the cluster state if it has changed. Returns the monotonic time in microseconds at
+ * which it must be called again. */
 uint64_t bootstrap_tick(struct host *host);
 
-/* Opens the system shard on the store that has founded the cluster, unless the log knows it. */
+/* Creates the system shard on the store that bootstrapped the cluster, unless the shard is already
+ * in the log. */
 NK_MUST_CHECK enum nk_err bootstrap_open_system_shard(struct host *host, struct nk_text *reason);
 
-/* Makes `identity` the founder of a new cluster, whose system shard begins on `stores`, itself
- * first.  Durable when it returns. */
+/* Makes `identity` the first store of a new cluster and persists it. `stores` lists the initial
+ * members of the system shard, starting with this store. */
 NK_MUST_CHECK enum nk_err bootstrap_new_cluster(const struct nk_service_context *context,
                                                 struct identity *identity, const uint64_t *stores,
                                                 size_t store_count, struct nk_prng *prng,

@@ -1,10 +1,10 @@
-/* A store promises to join the cluster of a lower store (by node_id), and does so once.  So
- * promises form trees, each with its lowest store at the root.  A root founds a cluster when its
- * tree contains the stores at all seeds of all stores in it.
+/* A store promises at most once to join the cluster of a lower store, ordered by node_id. The
+ * promises therefore form trees, each rooted at its lowest store. A root bootstraps a cluster when
+ * its tree contains the stores at all seeds of all its members.
  *
- * Among stores whose seeds lead to each other there is only one founder.  Two founders would have
- * two trees without a common store, since each store is in one tree.  No seed leads out of the tree
- * of a founder, so no seed leads from one tree to the other. */
+ * Stores that are connected through their seeds cannot bootstrap two clusters. Two roots would have
+ * disjoint trees, because each store is in exactly one tree. Since no seed points out of a complete
+ * tree, no seed could connect the two trees. */
 
 #include "services/shardhost/cluster/bootstrap/discovery/discovery.h"
 
@@ -17,8 +17,8 @@ static bool is_new(const struct discovery_store *store)
     return memcmp(store->cluster_id, no_cluster, sizeof no_cluster) == 0;
 }
 
-static const struct discovery_store *find(const struct discovery_store *stores, size_t count,
-                                          uint64_t id)
+static const struct discovery_store *find_store(const struct discovery_store *stores, size_t count,
+                                                uint64_t id)
 {
     for (size_t i = 0; i < count; i++) {
         if (stores[i].id == id) {
@@ -28,16 +28,17 @@ static const struct discovery_store *find(const struct discovery_store *stores, 
     return NULL;
 }
 
-/* The order of all stores.  A store never changes its node_id. */
+/* Defines a total order on stores. The order is stable because a store's node_id never changes. */
 static bool is_lower(const struct discovery_store *a, const struct discovery_store *b)
 {
     int order = nk_bytes_compare(nk_bytes_of_string(a->node_id), nk_bytes_of_string(b->node_id));
     return order != 0 ? order < 0 : a->id < b->id;
 }
 
-/* A store with another number of shards than its founder could not join, and would be a voter of
- * the system shard that never comes.  The other cluster-wide settings must match as well, because
- * otherwise the choice of the founder would decide which values the cluster gets. */
+/* Returns whether `store` may promise to join `to`. A store with a different number of shards could
+ * not join, and would be a permanently missing voter of the system shard. The other cluster-wide
+ * settings must match as well, because otherwise the choice of the bootstrapping store would
+ * determine the cluster's settings. */
 static bool may_promise(const struct discovery_store *store, const struct discovery_store *to)
 {
     return is_lower(to, store) && to->total_shards == store->total_shards &&
@@ -46,13 +47,13 @@ static bool may_promise(const struct discovery_store *store, const struct discov
 
 /* ---- Trees ---- */
 
-/* The root of the tree that `id` is in.  Promises come from the network.  Only one to a lower store
- * counts, so there is no loop without an end. */
+/* Returns the root of the tree that contains `id`. Promises are untrusted input, so only promises
+ * to lower stores are followed, which rules out cycles. */
 static uint64_t root_of(const struct discovery_store *stores, size_t count, uint64_t id)
 {
-    const struct discovery_store *store = find(stores, count, id);
+    const struct discovery_store *store = find_store(stores, count, id);
     while (store != NULL && store->promised_to != 0) {
-        const struct discovery_store *promised = find(stores, count, store->promised_to);
+        const struct discovery_store *promised = find_store(stores, count, store->promised_to);
         if (promised != NULL && !may_promise(store, promised)) {
             break;
         }
@@ -71,7 +72,7 @@ static size_t tree_size(const struct discovery_store *stores, size_t count, uint
     return size;
 }
 
-/* A store in the tree one of whose seeds is not; NULL: there is none. */
+/* Returns a store in the tree that has a seed outside the tree, or NULL. */
 static const struct discovery_store *find_incomplete(const struct discovery_store *stores,
                                                      size_t count, uint64_t root)
 {
@@ -106,7 +107,8 @@ size_t discovery_followers(const struct discovery_store *stores, size_t count, u
 
 /* ---- The decision ---- */
 
-/* A live store of a cluster; NULL: there is none.  `*out_other` is one of another cluster. */
+/* Returns a live store that belongs to a cluster, or NULL. Sets *out_other to a live store of a
+ * different cluster, or NULL. */
 static const struct discovery_store *find_cluster(const struct discovery_store *stores,
                                                   size_t count,
                                                   const struct discovery_store **out_other)
@@ -133,7 +135,7 @@ static const struct discovery_store *find_cluster_at_seeds(const struct discover
 {
     const struct discovery_store *found = NULL;
     for (size_t i = 0; i < stores[0].seed_count; i++) {
-        const struct discovery_store *store = find(stores, count, stores[0].seeds[i]);
+        const struct discovery_store *store = find_store(stores, count, stores[0].seeds[i]);
         if (store == NULL || !store->alive || is_new(store)) {
             continue;
         }
@@ -145,9 +147,9 @@ static const struct discovery_store *find_cluster_at_seeds(const struct discover
     return found;
 }
 
-/* A store of a cluster that does not live now; NULL: there is none. */
-static const struct discovery_store *find_silent_cluster(const struct discovery_store *stores,
-                                                         size_t count)
+/* Returns a store that belongs to a cluster but is down, or NULL. */
+static const struct discovery_store *find_offline_cluster(const struct discovery_store *stores,
+                                                          size_t count)
 {
     for (size_t i = 1; i < count; i++) {
         if (!stores[i].alive && !is_new(&stores[i])) {
@@ -157,13 +159,13 @@ static const struct discovery_store *find_silent_cluster(const struct discovery_
     return NULL;
 }
 
-/* It needs no other store, and promises nothing to one that happens to be there. */
+/* Returns whether the node is configured to bootstrap alone. Such a node makes no promises. */
 static bool is_single(const struct discovery_options *options)
 {
     return !options->has_seeds && options->bootstrap_expect == 0;
 }
 
-/* The lowest live store below stores[0]; NULL: there is none. */
+/* Returns the lowest live store below stores[0], or NULL. */
 static const struct discovery_store *find_lower(const struct discovery_store *stores, size_t count)
 {
     const struct discovery_store *lowest = &stores[0];
@@ -211,7 +213,7 @@ struct discovery_decision discovery_decide(const struct discovery_options *optio
         }
         return decision;
     }
-    if (stores[0].promised_to != 0 || find_silent_cluster(stores, count) != NULL) {
+    if (stores[0].promised_to != 0 || find_offline_cluster(stores, count) != NULL) {
         return decision;
     }
     if (is_complete(options, stores, count)) {
@@ -232,7 +234,7 @@ struct discovery_decision discovery_decide(const struct discovery_options *optio
     return decision;
 }
 
-/* ---- For people ---- */
+/* ---- Diagnostics ---- */
 
 static void add_store(const struct discovery_store *store, uint64_t id, struct nk_text *out)
 {
@@ -281,13 +283,13 @@ static void explain_seeds(const struct discovery_store *stores, size_t count, ui
     for (size_t i = 0; i < store->seed_count; i++) {
         if (root_of(stores, count, store->seeds[i]) != root) {
             nk_text_add(out, separator);
-            add_store(find(stores, count, store->seeds[i]), store->seeds[i], out);
+            add_store(find_store(stores, count, store->seeds[i]), store->seeds[i], out);
             separator = ", ";
         }
     }
 }
 
-/* False: all live stores have the same number of shards. */
+/* Describes a total_shards mismatch. Returns false if all live stores agree. */
 static bool explain_shards(const struct discovery_store *stores, size_t count, struct nk_text *out)
 {
     for (size_t i = 1; i < count; i++) {
@@ -304,7 +306,7 @@ static bool explain_shards(const struct discovery_store *stores, size_t count, s
     return false;
 }
 
-/* The stores that wait together. */
+/* Lists the nodes in the tree of `root`. */
 static void explain_tree(const struct discovery_store *stores, size_t count, uint64_t root,
                          struct nk_text *out)
 {
@@ -335,7 +337,7 @@ void discovery_explain(const struct discovery_options *options,
                          "persists, check that the TCP ports between the nodes are reachable");
         return;
     }
-    member = find_silent_cluster(stores, count);
+    member = find_offline_cluster(stores, count);
     if (member != NULL) {
         nk_text_add(out, "waiting for a cluster whose processes do not answer: ");
         add_cluster(member, out);
@@ -345,7 +347,7 @@ void discovery_explain(const struct discovery_options *options,
         return;
     }
     uint64_t root = root_of(stores, count, stores[0].id);
-    const struct discovery_store *founder = find(stores, count, root);
+    const struct discovery_store *founder = find_store(stores, count, root);
     explain_tree(stores, count, root, out);
     nk_text_add(out, "; missing: ");
     if (founder == NULL || !founder->alive) {

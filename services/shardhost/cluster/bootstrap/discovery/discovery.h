@@ -1,10 +1,11 @@
 #pragma once
 
-/* How stores without a cluster become one cluster, as a function: (what is known of all stores,
- * time) -> what this store does next.  One store founds the cluster, the others join it.
+/* Decides how a set of empty stores forms a single cluster. One store bootstraps the cluster, and
+ * the others join it.
  *
- * No I/O, clock or thread.  The host makes each decision durable before it tells other nodes, and
- * asks again when something has changed.  README.md has the rules. */
+ * The decision is a pure function of the known stores and the current time. The caller must persist
+ * each decision before publishing it, and call the function again when its input changes. See
+ * README.md for the protocol. */
 
 #include "common/base/text.h"
 #include "common/base/units.h"
@@ -15,25 +16,43 @@
 #define DISCOVERY_LISTEN_US       (1 * NK_US_PER_SEC)
 #define DISCOVERY_GROUP_LISTEN_US (2 * NK_US_PER_SEC)
 
-/* A store as its shardhost has registered it, and the seeds of its node. */
+/* Describes a store, as registered by its shardhost, and the seeds of its node. */
 struct discovery_store {
-    uint64_t id; /* never 0 */
+    /* The store ID, which is never 0. */
+    uint64_t id;
     const char *node_id;
     bool alive;
-    uint32_t total_shards;  /* as configured there */
-    uint64_t settings_hash; /* of all configured settings on which the founders must agree */
-    uint8_t cluster_id[16]; /* zero: it belongs to no cluster yet */
-    uint64_t promised_to;   /* 0: none; it joins the cluster of that store, which is lower */
 
-    bool seeds_known;      /* the gossip process of its node has told the next three */
-    const uint64_t *seeds; /* the stores at the seeds of its node */
+    /* The number of shards in the store's configuration. */
+    uint32_t total_shards;
+
+    /* A hash of the settings on which all bootstrapping stores must agree. */
+    uint64_t settings_hash;
+
+    /* All zero if the store does not belong to a cluster yet. */
+    uint8_t cluster_id[16];
+
+    /* The store whose cluster this store has promised to join, or 0. That store always has a lower
+     * ID. */
+    uint64_t promised_to;
+
+    /* Whether the node's gossip process has reported the next three fields. */
+    bool seeds_known;
+
+    /* The IDs of the stores at the node's seed addresses. */
+    const uint64_t *seeds;
     size_t seed_count;
-    const char *seeds_missing; /* the seeds at which no store is known, for people; "": none */
+
+    /* A human-readable list of the seeds at which no store is known, or "". */
+    const char *seeds_missing;
 };
 
 struct discovery_options {
-    bool has_seeds;            /* cluster.seed_nodes is not empty */
-    uint32_t bootstrap_expect; /* cluster.bootstrap_expect; 0: the stores at all seeds */
+    /* Whether cluster.seed_nodes is set. */
+    bool has_seeds;
+
+    /* The value of cluster.bootstrap_expect. If it is 0, the stores at all seeds are expected. */
+    uint32_t bootstrap_expect;
     uint64_t listening_since_us;
 
     /* The time that the first packet of a distant node can take. It extends the listening
@@ -45,32 +64,41 @@ struct discovery_options {
 };
 
 enum discovery_action {
-    DISCOVERY_WAIT,      /* until something changes, or until `until_us` */
-    DISCOVERY_PROMISE,   /* to join the cluster of `store`, and never to found one */
-    DISCOVERY_BOOTSTRAP, /* a new cluster */
-    DISCOVERY_JOIN,      /* the cluster of `store` */
+    /* Wait until the input changes or `until_us` is reached. */
+    DISCOVERY_WAIT,
+    /* Promise to join the cluster of `store` and never to bootstrap a cluster. */
+    DISCOVERY_PROMISE,
+    /* Bootstrap a new cluster. */
+    DISCOVERY_BOOTSTRAP,
+    /* Join the cluster of `store`. */
+    DISCOVERY_JOIN,
 };
 
 struct discovery_decision {
     enum discovery_action action;
-    const struct discovery_store *store; /* of `stores`; NULL: the action has none */
-    uint64_t until_us;                   /* UINT64_MAX: not by time */
+
+    /* Points into `stores`, or is NULL if the action does not refer to a store. */
+    const struct discovery_store *store;
+
+    /* UINT64_MAX if there is no timeout. */
+    uint64_t until_us;
 };
 
-/* stores[0] is this one, as it is durable here; it belongs to no cluster.  The others are as their
- * registrations say: anything may be wrong with them, but then there may be two clusters. */
+/* Returns the next action of stores[0], which must be the persisted state of the local store and
+ * must not belong to a cluster. The other elements come from gossip. Arbitrary values are tolerated
+ * there, but incorrect values can result in two clusters. */
 struct discovery_decision discovery_decide(const struct discovery_options *options,
                                            const struct discovery_store *stores, size_t count,
                                            uint64_t now_us);
 
-/* The stores that have promised themselves to stores[0], directly or through others, and itself
- * first.  Returns how many were written. */
+/* Lists stores[0], followed by the stores that have directly or transitively promised to join it.
+ * Returns the number of IDs written. */
 size_t discovery_followers(const struct discovery_store *stores, size_t count, uint64_t *out_stores,
                            size_t capacity);
 
-/* Adds for people what a store waits for that does not know what else to do. */
+/* Appends a human-readable explanation of why the store is waiting. */
 void discovery_explain(const struct discovery_options *options,
                        const struct discovery_store *stores, size_t count, struct nk_text *out);
 
-/* Adds the id as it is written in logs: 32 digits. */
+/* Appends the cluster ID as 32 hexadecimal digits, which is the format used in logs. */
 void discovery_add_cluster(const uint8_t cluster_id[16], struct nk_text *out);
