@@ -45,8 +45,8 @@ void hosting_meet(struct hosting *hosting)
     hosting->incarnation = hosting->fake.context.incarnation;
 }
 
-/* The store of a cluster of one: it need not wait for gossip. */
-static void found(struct hosting *hosting)
+/* Bootstraps a single-node cluster directly, so that the test does not have to wait for gossip. */
+static void bootstrap_store(struct hosting *hosting)
 {
     struct nk_prng prng;
     struct identity identity;
@@ -67,7 +67,7 @@ static void prepare(struct hosting *hosting)
     hosting->fake.config.raft.segment_bytes = 4 * NK_MIB;
     hosting->fake.config.disk.reserve_bytes = 0;
     hosting->fake.config.lsm.memtable_bytes = 8 * NK_KIB;
-    found(hosting);
+    bootstrap_store(hosting);
 }
 
 void hosting_open_unformed(struct hosting *hosting)
@@ -93,7 +93,7 @@ void hosting_open_leading(struct hosting *hosting)
     }
 }
 
-/* ---- Calls that read tables ---- */
+/* ---- Table read interception ---- */
 
 static struct hosting *watched;
 
@@ -157,7 +157,7 @@ void hosting_open_cold(struct hosting *hosting)
     hosting_restart_cold(hosting);
 }
 
-/* ---- The end, and another start ---- */
+/* ---- Shutdown and restart ---- */
 
 void hosting_close(struct hosting *hosting)
 {

@@ -1,7 +1,7 @@
 #pragma once
 
-/* A shardhost role in a fake environment, and short ways to ask it.  The asking gateway is one
- * partner. */
+/* A test fixture that runs one shardhost in a fake environment and sends it requests as a gateway
+ * would. */
 
 #include "proto/norikv/internal/v1/shard.pb-c.h"
 #include "proto/norikv/v1/kv.pb-c.h"
@@ -9,20 +9,26 @@
 
 struct hosting;
 
-#define HOSTING_SHARD ((uint32_t)3) /* whom requests ask unless a test says otherwise */
+/* The default shard for requests. */
+#define HOSTING_SHARD ((uint32_t)3)
 
-/* Of 3999 bytes: two of them fill a memtable of hosting_open. */
+/* Returns a 3,999-byte value. Two of them fill a memtable of hosting_open. */
 const char *hosting_long_value(void);
 
-/* Of NK_VALUE_BYTES_MAX - 1 bytes. */
+/* Returns a value of NK_VALUE_BYTES_MAX - 1 bytes. */
 const char *hosting_large_value(void);
 
-/* Calls that read tables, of a hosting that was opened with hosting_open_tables. */
+/* Counts table reads and injects faults into them. Requires hosting_open_tables. */
 struct hosting_tables {
-    size_t by_loop; /* how many the loop has made */
+    /* The number of calls made on the event loop thread. */
+    size_t by_loop;
     size_t by_workers;
-    enum nk_err failure;                        /* NK_IO: they fail; NK_CORRUPT: wrong bytes */
-    void (*meanwhile)(struct hosting *hosting); /* happens in the middle of each; may be NULL */
+
+    /* NK_IO makes reads fail, and NK_CORRUPT makes them return corrupt data. */
+    enum nk_err failure;
+
+    /* An optional callback that runs during each call. */
+    void (*meanwhile)(struct hosting *hosting);
     const struct nk_fs_ops *inner;
     struct nk_fs_ops ops;
 };
@@ -32,41 +38,49 @@ struct hosting {
     struct hosting_tables tables;
     void *role;
     nk_peer gateway;
-    uint32_t shard;       /* whom requests ask */
-    uint64_t incarnation; /* the incarnation that requests are meant for */
+
+    /* The shard to which requests are sent. */
+    uint32_t shard;
+
+    /* The incarnation to which requests are addressed. */
+    uint64_t incarnation;
     uint64_t id_next;
 };
 
 /* Starts a single-node cluster. hosting_open also runs it until all of its groups have formed. */
 void hosting_open_unformed(struct hosting *hosting);
 void hosting_open(struct hosting *hosting);
-void hosting_open_leading(struct hosting *hosting); /* every shard has a leader and "first" = "1" */
+
+/* Opens a host on which every shard has a leader and the key "first" with the value "1". */
+void hosting_open_leading(struct hosting *hosting);
 void hosting_open_tables(struct hosting *hosting);
 void hosting_close(struct hosting *hosting);
 
-/* "k0" to "k7" are long values, most of them in tables and not in memory. */
+/* Opens a host with long values under "k0" to "k7", most of which are only on disk. */
 void hosting_open_cold(struct hosting *hosting);
 
-/* kill -9 and a new start on the same files; nothing has run yet. */
+/* Kills the process and restarts it on the same files, without running a tick. */
 void hosting_restart(struct hosting *hosting);
 
-/* The same; then HOSTING_SHARD leads and has applied its log, and no table is in memory. */
+/* Restarts the process and waits until HOSTING_SHARD has applied its log. No table is cached
+ * afterward. */
 void hosting_restart_cold(struct hosting *hosting);
 
-/* kill -9, and a start that may fail, and can be tried again then; else hosting_meet follows. */
+/* Kills the process. Restart it with hosting_try_start, which may be repeated after a failure, and
+ * then call hosting_meet. */
 void hosting_kill(struct hosting *hosting);
 enum nk_err hosting_try_start(struct hosting *hosting, const char **out_reason);
 
-/* Whether the role has failed, and why. */
+/* Returns the role's fatal error, if any, and its description. */
 enum nk_err hosting_fault(struct hosting *hosting, const char **out_reason);
 
-/* After a start of the test's own: the gateway opens its link. */
+/* Connects the fake gateway after hosting_try_start. */
 void hosting_meet(struct hosting *hosting);
 
-/* Gossip accepts the role, so that its reports are sent. */
+/* Makes gossip accept the role's registration, so that it starts sending reports. */
 void hosting_register(struct hosting *hosting);
 
-/* Sends one request; returns its id. */
+/* Sends a request and returns its ID. */
 uint64_t hosting_send(struct hosting *hosting, Norikv__Internal__V1__ShardOp op,
                       struct nk_bytes request);
 uint64_t hosting_send_message(struct hosting *hosting, Norikv__Internal__V1__ShardOp op,
@@ -76,31 +90,31 @@ uint64_t hosting_send_put_for(struct hosting *hosting, const char *key, uint64_t
 uint64_t hosting_send_delete(struct hosting *hosting, const char *key);
 uint64_t hosting_send_get(struct hosting *hosting, const char *key, const char *consistency);
 
-/* Says that the callers of `ids` have gone. */
+/* Cancels the requests with the given IDs. */
 void hosting_cancel(struct hosting *hosting, uint64_t *ids, size_t count);
 
-/* One tick: what it began, and answers, but no job. */
+/* Runs one tick, but none of the jobs that it submits. */
 void hosting_tick(struct hosting *hosting);
 
-/* Runs the jobs while no file can grow, and no space that the log gives up comes back; returns how
- * many. */
+/* Runs the queued jobs on a disk that stays completely full, and returns their number. */
 size_t hosting_run_jobs_without_room(struct hosting *hosting);
 
-/* Until nothing is under way. */
+/* Runs ticks and jobs until the host is idle. */
 void hosting_settle(struct hosting *hosting);
 
-/* The answer to a request; NULL: none yet. */
+/* Returns the response to a request, or NULL if it has not arrived. */
 const Norikv__Internal__V1__ShardReply *hosting_reply(struct hosting *hosting, uint64_t id);
 
-/* The answer's `err`; asserts that there is one. */
+/* Returns the error code of a response. Asserts that the response has arrived. */
 enum nk_err hosting_err(struct hosting *hosting, uint64_t id);
 
-/* Puts long values under "k0", "k1", ... one after the other, until one is not answered with NK_OK;
- * memtables are flushed on the way.  Returns how many were. */
+/* Writes long values to "k0", "k1" and so on, which causes flushes. Stops at the first failure and
+ * returns the number of successful puts. */
 size_t hosting_put_many(struct hosting *hosting, size_t count);
 
-/* What a get was answered with.  Lives until hosting_close. */
+/* Returns the response to a get. It is valid until hosting_close. */
 const Norikv__V1__GetResponse *hosting_get_response(struct hosting *hosting, uint64_t id);
 
-/* The value that a get was answered with: "" for a missing key.  Lives until hosting_close. */
+/* Returns the value from a get's response, or "" for a missing key. It is valid until
+ * hosting_close. */
 const char *hosting_value(struct hosting *hosting, uint64_t id);

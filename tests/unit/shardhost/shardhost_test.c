@@ -1,4 +1,4 @@
-/* Start and stop, and a disk that fails at any call. */
+/* Tests startup, shutdown and I/O errors at every disk operation. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -11,7 +11,7 @@ TestSuite(shardhost_role, .timeout = 120);
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;
 
-Test(shardhost_role, data_of_another_number_of_shards_is_refused_with_both_numbers)
+Test(shardhost_role, rejects_data_with_a_different_shard_count)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -27,7 +27,7 @@ Test(shardhost_role, data_of_another_number_of_shards_is_refused_with_both_numbe
     fake_env_close(&hosting.fake);
 }
 
-Test(shardhost_role, an_identity_that_cannot_be_read_or_kept_stops_the_start)
+Test(shardhost_role, identity_io_error_fails_startup)
 {
     static const struct {
         enum fake_env_call call;
@@ -86,10 +86,9 @@ static bool is_quarantined(struct hosting *hosting)
     return hosting_reply(hosting, get) != NULL && hosting_err(hosting, get) == NK_QUARANTINED;
 }
 
-/* The 1st, 2nd, 3rd ... call to the disk fails while puts are served: what was answered is there
- * after the next start, and the process has said that it must end, or the shard is quarantined, or
- * all went on. */
-Test(shardhost_role, whatever_disk_call_fails_no_answered_write_is_lost)
+/* Fails each disk operation in turn while puts are being served. The process may fail, quarantine
+ * the shard or continue, but every acknowledged write must survive a restart. */
+Test(shardhost_role, io_errors_lose_no_acknowledged_write)
 {
     bool met = true;
     uint64_t calls = 0;
@@ -100,10 +99,12 @@ Test(shardhost_role, whatever_disk_call_fails_no_answered_write_is_lost)
         sim_fs_fail_at(hosting.fake.fs, nth, NK_IO);
         size_t answered = hosting_put_many(&hosting, 6);
         met = sim_fs_operations(hosting.fake.fs) >= before + nth;
-        cr_expect(met || has_table(&hosting)); /* else no flush was among the calls */
+
+        /* The operations must have included a flush. */
+        cr_expect(met || has_table(&hosting));
         const char *reason;
         enum nk_err fault = hosting_fault(&hosting, &reason);
-        /* A shard that could not be opened is tried again. */
+        /* A shard that failed to open is retried. */
         if (answered < 6 && fault == NK_OK && !is_quarantined(&hosting)) {
             answered = hosting_put_many(&hosting, 6);
             cr_expect_eq(answered, 6, "operation %llu: %zu answered", (unsigned long long)nth,
@@ -121,11 +122,14 @@ Test(shardhost_role, whatever_disk_call_fails_no_answered_write_is_lost)
         hosting_close(&hosting);
         calls = nth;
     }
-    cr_expect_gt(calls, 30); /* opening, group commits, a flush with its manifest */
+
+    /* The operations cover opening the shard, group commits, and a flush with its manifest
+     * update. */
+    cr_expect_gt(calls, 30);
 }
 
-/* The same for the calls of a start. */
-Test(shardhost_role, whatever_disk_call_of_a_start_fails_the_next_start_has_everything)
+/* Fails each disk operation of the startup in turn. */
+Test(shardhost_role, io_errors_during_startup_lose_no_data)
 {
     bool met = true;
     for (uint64_t nth = 1; met; nth++) {
@@ -154,7 +158,7 @@ Test(shardhost_role, whatever_disk_call_of_a_start_fails_the_next_start_has_ever
     }
 }
 
-Test(shardhost_role, a_stop_gives_up_on_a_group_commit_that_cannot_be_written)
+Test(shardhost_role, shutdown_times_out_on_an_unwritable_log)
 {
     static const struct {
         enum nk_err err;
@@ -170,7 +174,9 @@ Test(shardhost_role, a_stop_gives_up_on_a_group_commit_that_cannot_be_written)
         hosting_open(&hosting);
         cr_assert_eq(hosting_put_many(&hosting, 1), 1);
         sim_fs_refuse_files(hosting.fake.fs, obstacle == NK_BUSY);
-        for (size_t mib = 0; mib < 5; mib++) { /* a segment of the log has four */
+
+        /* Write more than one 4 MiB log segment. */
+        for (size_t mib = 0; mib < 5; mib++) {
             (void)hosting_send_put(&hosting, "a", hosting_large_value());
         }
         hosting_tick(&hosting);
@@ -207,7 +213,7 @@ static void stop_meanwhile(struct hosting *hosting)
                      "the stop waits no longer for reads, flushes and compactions");
 }
 
-Test(shardhost_role, a_stop_does_not_wait_for_a_read_that_hangs)
+Test(shardhost_role, shutdown_does_not_wait_for_a_stalled_read)
 {
     struct hosting hosting;
     hosting_open_cold(&hosting);
@@ -220,7 +226,7 @@ Test(shardhost_role, a_stop_does_not_wait_for_a_read_that_hangs)
     hosting_close(&hosting);
 }
 
-Test(shardhost_role, a_stop_refuses_what_is_new_and_finishes_what_is_under_way)
+Test(shardhost_role, shutdown_rejects_new_requests_and_finishes_pending_ones)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -240,9 +246,9 @@ Test(shardhost_role, a_stop_refuses_what_is_new_and_finishes_what_is_under_way)
     hosting_close(&hosting);
 }
 
-/* The flush leaves memory to give back bit by bit, for which tables want to be asked; but a host
- * that stops asks them no more, and a time in the past would stay one. */
-Test(shardhost_role, a_stop_that_waits_sleeps_meanwhile)
+/* After a flush, the engine requests timer wakeups to release memory gradually. A stopping host no
+ * longer runs the engine, so it must ignore that deadline or it would spin. */
+Test(shardhost_role, shutdown_does_not_busy_wait)
 {
     struct hosting hosting;
     hosting_open(&hosting);

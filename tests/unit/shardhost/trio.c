@@ -174,7 +174,7 @@ static void create_store(struct trio *trio, size_t at, uint64_t retained_log_byt
 
 static void create_group(struct hosting *hosting)
 {
-    struct host *host = hosting->role; /* the role begins with it */
+    struct host *host = hosting->role;
     struct raft_configuration first = {.count = TRIO_HOSTS};
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
         first.members[at] = (struct raft_member){at + 1, store_of(at), RAFT_VOTER, RAFT_VOTER};
@@ -303,9 +303,10 @@ void trio_change_registry(struct trio *trio, void (*change)(struct nk_cluster_re
     }
 }
 
-/* ---- Turns ---- */
+/* ---- Simulation ---- */
 
-/* The host that a frame goes to: by a link that its sender opened, or by one that it answers. */
+/* Returns the destination host of a frame, which is sent on either an inbound or an outbound
+ * link. */
 static size_t receiver_of(const struct trio *trio, size_t from, const struct fake_env_frame *frame)
 {
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
@@ -357,7 +358,7 @@ void trio_run(struct trio *trio, uint64_t span_ms)
     }
 }
 
-/* ---- What clients see ---- */
+/* ---- Client operations ---- */
 
 static const struct replica *shard_of(const struct trio *trio, size_t at)
 {
@@ -384,7 +385,7 @@ size_t trio_leader(struct trio *trio, uint64_t span_ms)
     return TRIO_HOSTS;
 }
 
-static void await_answer(struct trio *trio, size_t at, uint64_t id)
+static void await_response(struct trio *trio, size_t at, uint64_t id)
 {
     for (size_t ms = 0; ms < 1000 && hosting_reply(&trio->hosts[at], id) == NULL; ms++) {
         trio_run(trio, 1);
@@ -394,13 +395,13 @@ static void await_answer(struct trio *trio, size_t at, uint64_t id)
 enum nk_err trio_put(struct trio *trio, size_t at, const char *key, const char *value)
 {
     uint64_t put = hosting_send_put(&trio->hosts[at], key, value);
-    await_answer(trio, at, put);
+    await_response(trio, at, put);
     return hosting_err(&trio->hosts[at], put);
 }
 
 const char *trio_get(struct trio *trio, size_t at, const char *key, const char *consistency)
 {
     uint64_t get = hosting_send_get(&trio->hosts[at], key, consistency);
-    await_answer(trio, at, get);
+    await_response(trio, at, get);
     return hosting_err(&trio->hosts[at], get) == NK_OK ? hosting_value(&trio->hosts[at], get) : "";
 }

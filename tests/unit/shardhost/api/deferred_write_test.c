@@ -1,4 +1,5 @@
-/* Writes that come faster than the trees take them: they wait, and gets and other shards do not. */
+/* Tests backpressure. Writes that outpace the LSM trees are deferred without delaying gets or other
+ * shards. */
 
 #include <criterion/criterion.h>
 
@@ -11,7 +12,7 @@ TestSuite(shardhost_deferred, .timeout = 60);
 
 static const struct nk_role_ops *const ops = &shardhost_role_ops;
 
-/* Memtables have all the memory that they may take, until the next jobs run. */
+/* Opens a host whose memtables are at their memory limit until the next jobs run. */
 static void open_full(struct hosting *hosting)
 {
     hosting_open(hosting);
@@ -25,11 +26,13 @@ static void open_full(struct hosting *hosting)
     } while (hosting_reply(hosting, hosting->id_next - 1) == NULL);
 }
 
-/* A worker sees it while the others are still busy. */
+/* Makes the disk fall below its reserve without running any queued jobs. */
 static void fall_below_reserve(struct hosting *hosting)
 {
     uint64_t used = sim_fs_used(hosting->fake.fs);
-    hosting->fake.config.disk.reserve_bytes = used - used / 16; /* less than half of the disk */
+
+    /* The reserve must be less than half of the disk to take effect. */
+    hosting->fake.config.disk.reserve_bytes = used - used / 16;
     sim_fs_limit_space(hosting->fake.fs, 2 * used - used / 10);
     disk_look(&((struct host *)hosting->role)->disk);
 }
@@ -41,7 +44,7 @@ static void expect_value(struct hosting *hosting, const char *key, const char *v
     cr_expect_str_eq(hosting_value(hosting, get), value);
 }
 
-Test(shardhost_deferred, writes_wait_for_memory_in_their_order)
+Test(shardhost_deferred, defers_writes_in_order_until_memory_is_available)
 {
     struct hosting hosting;
     open_full(&hosting);
@@ -66,8 +69,8 @@ Test(shardhost_deferred, writes_wait_for_memory_in_their_order)
     hosting_close(&hosting);
 }
 
-/* Its second memtable is full before the first one is flushed. */
-Test(shardhost_deferred, a_shard_whose_tree_is_behind_delays_no_other)
+/* The shard's second memtable fills up before the first one has been flushed. */
+Test(shardhost_deferred, slow_shard_does_not_delay_other_shards)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -84,7 +87,9 @@ Test(shardhost_deferred, a_shard_whose_tree_is_behind_delays_no_other)
     }
     hosting_tick(&hosting);
     (void)fake_env_run_jobs(&hosting.fake);
-    hosting_tick(&hosting); /* they are applied */
+
+    /* Apply the writes. */
+    hosting_tick(&hosting);
     uint64_t behind = hosting_send_put(&hosting, "a", "1");
     hosting.shard = HOSTING_SHARD + 1;
     uint64_t other = hosting_send_put(&hosting, "a", "1");
@@ -98,8 +103,8 @@ Test(shardhost_deferred, a_shard_whose_tree_is_behind_delays_no_other)
     hosting_close(&hosting);
 }
 
-/* More than the group may have in memory at once. */
-Test(shardhost_deferred, one_shard_takes_any_number_of_large_values)
+/* The values together exceed the shard's limit on unapplied entries. */
+Test(shardhost_deferred, accepts_more_large_values_than_the_shard_limit)
 {
     struct hosting hosting;
     hosting_open_leading(&hosting);
@@ -114,12 +119,14 @@ Test(shardhost_deferred, one_shard_takes_any_number_of_large_values)
     hosting_close(&hosting);
 }
 
-/* Requests of a hosting have a second. */
-Test(shardhost_deferred, a_write_is_refused_while_its_caller_still_waits)
+/* Requests sent by the fixture have a timeout of one second. */
+Test(shardhost_deferred, rejects_deferred_write_before_its_deadline)
 {
     struct hosting hosting;
     open_full(&hosting);
-    fake_env_advance(&hosting.fake, 900); /* the metrics are set once a second */
+
+    /* Align the test with the once-per-second update of the metrics. */
+    fake_env_advance(&hosting.fake, 900);
     uint64_t put = hosting_send_put(&hosting, "old", "1");
     uint64_t refused_us = hosting.fake.now_us + 750 * NK_US_PER_MS;
     fake_env_advance(&hosting.fake, 749);
@@ -133,7 +140,7 @@ Test(shardhost_deferred, a_write_is_refused_while_its_caller_still_waits)
     hosting_close(&hosting);
 }
 
-Test(shardhost_deferred, what_has_no_use_in_waiting_is_answered_at_once)
+Test(shardhost_deferred, fails_deferred_writes_that_cannot_succeed)
 {
     enum { CANCELLED, STOPPED, NO_ROOM, QUARANTINED, COUNT };
     static const enum nk_err errors[COUNT] = {NK_OK, NK_UNAVAILABLE, NK_NO_SPACE, NK_QUARANTINED};

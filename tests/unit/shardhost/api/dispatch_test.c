@@ -1,4 +1,4 @@
-/* Requests that are cancelled, late or invalid. */
+/* Tests the handling of canceled, expired and invalid requests. */
 
 #include <criterion/criterion.h>
 
@@ -11,12 +11,14 @@
 
 TestSuite(shardhost_requests, .timeout = 60);
 
-/* Its caller has gone: a request that has not been proposed has no effect. */
-Test(shardhost_requests, a_cancelled_request_is_dropped_wherever_it_waits)
+/* A request that is canceled before it is proposed must have no effect. */
+Test(shardhost_requests, drops_canceled_requests_from_every_queue)
 {
     struct hosting hosting;
     hosting_open_leading(&hosting);
-    hosting_restart(&hosting); /* no shard has a leader: all wait */
+
+    /* After the restart, all requests wait for an election. */
+    hosting_restart(&hosting);
     enum { COUNT = 100 };
     uint64_t gone[COUNT];
     uint64_t stay[COUNT];
@@ -26,13 +28,15 @@ Test(shardhost_requests, a_cancelled_request_is_dropped_wherever_it_waits)
         stay[i] = hosting_send_get(&hosting, "first", "");
     }
     hosting_cancel(&hosting, gone, COUNT);
-    hosting_cancel(&hosting, gone, COUNT); /* unknown by now */
+
+    /* Canceling unknown requests is a no-op. */
+    hosting_cancel(&hosting, gone, COUNT);
     hosting_settle(&hosting);
     for (uint32_t i = 0; i < COUNT; i++) {
         cr_expect_null(hosting_reply(&hosting, gone[i]));
         cr_expect_str_eq(hosting_value(&hosting, stay[i]), "1");
     }
-    /* Deferred. */
+    /* Cancel a deferred write. */
     (void)hosting_send_put(&hosting, "a", "1");
     hosting_tick(&hosting);
     for (uint32_t i = 0; i < NK_GROUP_COMMIT_BYTES_MAX / NK_MIB; i++) {
@@ -43,7 +47,7 @@ Test(shardhost_requests, a_cancelled_request_is_dropped_wherever_it_waits)
     hosting_cancel(&hosting, &deferred, 1);
     hosting_settle(&hosting);
     cr_expect_null(hosting_reply(&hosting, deferred));
-    /* A proposed one cannot be cancelled. */
+    /* A proposed write cannot be canceled. */
     uint64_t proposed = hosting_send_put(&hosting, "proposed", "1");
     hosting_cancel(&hosting, &proposed, 1);
     hosting_settle(&hosting);
@@ -57,7 +61,7 @@ Test(shardhost_requests, a_cancelled_request_is_dropped_wherever_it_waits)
     hosting_close(&hosting);
 }
 
-Test(shardhost_requests, invalid_requests_and_those_for_another_incarnation_have_no_effect)
+Test(shardhost_requests, invalid_and_stale_requests_have_no_effect)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -66,7 +70,7 @@ Test(shardhost_requests, invalid_requests_and_those_for_another_incarnation_have
     cr_expect_eq(fake_env_metric(&hosting.fake, "shardhost_dropped_frames_total"), 1);
     uint64_t unknown =
         hosting_send(&hosting, (Norikv__Internal__V1__ShardOp)77, nk_bytes_of(NULL, 0));
-    /* Meant for an earlier incarnation: not answered either. */
+    /* A request addressed to an earlier incarnation receives no response. */
     hosting.incarnation--;
     uint64_t former = hosting_send_put(&hosting, "k0", "stale");
     hosting.incarnation++;
@@ -79,13 +83,16 @@ Test(shardhost_requests, invalid_requests_and_those_for_another_incarnation_have
     hosting_close(&hosting);
 }
 
-/* Once a second what has waited past its deadline is dropped: the gateway has answered. */
-Test(shardhost_requests, what_waits_past_its_deadline_is_dropped)
+/* Expired requests are dropped without a response, because the gateway has already reported the
+ * timeout. */
+Test(shardhost_requests, drops_expired_requests)
 {
     struct hosting hosting;
     hosting_open(&hosting);
     hosting_restart(&hosting);
-    uint64_t put = hosting_send_put(&hosting, "a", "1"); /* waits for a leader */
+
+    /* The put waits for an election. */
+    uint64_t put = hosting_send_put(&hosting, "a", "1");
     fake_env_advance(&hosting.fake, 1000);
     hosting_settle(&hosting);
     cr_expect_null(hosting_reply(&hosting, put));
@@ -95,7 +102,7 @@ Test(shardhost_requests, what_waits_past_its_deadline_is_dropped)
     hosting_close(&hosting);
 }
 
-/* The last frame to `gateway`; NULL: none since the last call of fake_env_forget_sent. */
+/* Returns the last frame sent to `gateway` since fake_env_forget_sent, or NULL. */
 static const Norikv__Internal__V1__ShardReplies *frame_to(struct hosting *hosting, nk_peer gateway)
 {
     const struct fake_env *fake = &hosting->fake;
@@ -108,7 +115,7 @@ static const Norikv__Internal__V1__ShardReplies *frame_to(struct hosting *hostin
     return NULL;
 }
 
-Test(shardhost_requests, a_gateway_that_greets_is_told_who_leads_and_gets_heartbeats)
+Test(shardhost_requests, sends_leaders_and_heartbeats_to_a_new_gateway)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -124,7 +131,9 @@ Test(shardhost_requests, a_gateway_that_greets_is_told_who_leads_and_gets_heartb
     cr_assert_not_null(frame);
     cr_expect_eq(frame->number, 1);
     cr_expect_eq(frame->incarnation, hosting.incarnation);
-    cr_assert_eq(frame->n_led_shard, 17); /* including the system shard */
+
+    /* The count includes the system shard. */
+    cr_assert_eq(frame->n_led_shard, 17);
     cr_assert_eq(frame->n_led_term, 17);
     cr_expect_eq(frame->led_shard[HOSTING_SHARD], HOSTING_SHARD);
     cr_expect_gt(frame->led_term[HOSTING_SHARD], 0);
@@ -138,7 +147,9 @@ Test(shardhost_requests, a_gateway_that_greets_is_told_who_leads_and_gets_heartb
     frame = frame_to(&hosting, gateway);
     cr_assert_not_null(frame);
     cr_expect_eq(frame->number, 2);
-    cr_expect_eq(frame->n_led_shard, 0); /* nothing has changed */
+
+    /* Only leader changes are sent after the first frame. */
+    cr_expect_eq(frame->n_led_shard, 0);
 
     const struct raft_event resign = {.type = RAFT_EVENT_RESIGN};
     cr_assert_eq(replica_step(((struct host *)hosting.role)->by_id[5], &resign, NULL), NK_OK);
@@ -151,7 +162,7 @@ Test(shardhost_requests, a_gateway_that_greets_is_told_who_leads_and_gets_heartb
     hosting_close(&hosting);
 }
 
-Test(shardhost_requests, a_frame_that_cannot_be_sent_shows_as_a_gap)
+Test(shardhost_requests, failed_send_leaves_a_gap_in_frame_numbers)
 {
     struct hosting hosting;
     hosting_open_leading(&hosting);
@@ -162,13 +173,17 @@ Test(shardhost_requests, a_frame_that_cannot_be_sent_shows_as_a_gap)
     (void)hosting_send_get(&hosting, "first", "");
     hosting_settle(&hosting);
     cr_expect_eq(frame_to(&hosting, hosting.gateway)->number, number + 2);
-    fake_env_fail(&hosting.fake, FAKE_ENV_NET_SEND, 1, NK_UNAVAILABLE); /* it has gone */
+
+    /* Simulate a disconnected gateway. */
+    fake_env_fail(&hosting.fake, FAKE_ENV_NET_SEND, 1, NK_UNAVAILABLE);
     (void)hosting_send_get(&hosting, "first", "");
     hosting_settle(&hosting);
     (void)hosting_send_get(&hosting, "first", "");
     hosting_settle(&hosting);
     cr_expect_eq(frame_to(&hosting, hosting.gateway)->number, 1);
-    cr_expect_eq(frame_to(&hosting, hosting.gateway)->n_led_shard, 17); /* with the system shard */
+
+    /* The first frame lists all shards again, including the system shard. */
+    cr_expect_eq(frame_to(&hosting, hosting.gateway)->n_led_shard, 17);
     hosting_close(&hosting);
 }
 

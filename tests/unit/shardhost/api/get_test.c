@@ -1,4 +1,4 @@
-/* Where a get may read. */
+/* Tests read consistency levels and the expiry of keys on reads. */
 
 #include <criterion/criterion.h>
 
@@ -6,9 +6,8 @@
 
 TestSuite(shardhost_reads, .timeout = 20);
 
-/* A leader that has just started has not applied yet what its log holds: minutes may lie between
- * that and what its tables say. */
-Test(shardhost_reads, only_stale_ok_is_answered_before_a_new_leader_has_applied_its_log)
+/* A restarted leader has not applied its log yet, so its tables may be minutes out of date. */
+Test(shardhost_reads, serves_only_stale_reads_before_the_log_is_applied)
 {
     static const struct {
         const char *consistency;
@@ -30,7 +29,9 @@ Test(shardhost_reads, only_stale_ok_is_answered_before_a_new_leader_has_applied_
         hosting_restart(&hosting);
         fake_env_advance(&hosting.fake, 600000);
         hosting_tick(&hosting);
-        (void)fake_env_run_jobs(&hosting.fake); /* its vote is durable: it leads */
+
+        /* Persist the vote, which makes the replica the leader. */
+        (void)fake_env_run_jobs(&hosting.fake);
         uint64_t get = hosting_send_get(&hosting, "a", cases[i].consistency);
         hosting_tick(&hosting);
         cr_expect_eq(hosting_reply(&hosting, get) == NULL, cases[i].waits, "case %zu", i);
@@ -40,7 +41,7 @@ Test(shardhost_reads, only_stale_ok_is_answered_before_a_new_leader_has_applied_
     }
 }
 
-Test(shardhost_reads, a_get_that_no_gateway_sends_is_refused)
+Test(shardhost_reads, rejects_malformed_get)
 {
     static const struct nk_bytes requests[] = {
         {(const uint8_t *)"\x0a\x02"
@@ -62,9 +63,9 @@ Test(shardhost_reads, a_get_that_no_gateway_sends_is_refused)
     hosting_close(&hosting);
 }
 
-/* ---- Keys past their time by the leader's clock ---- */
+/* ---- Expired keys ---- */
 
-/* Two keys that a shard has, of which neither is known to be past its time, and 600 ms later. */
+/* Writes two keys with TTLs of 500 ms and 900 ms, and advances the clock by 600 ms. */
 static void open_with_expiring_keys(struct hosting *hosting)
 {
     hosting_open(hosting);
@@ -75,7 +76,7 @@ static void open_with_expiring_keys(struct hosting *hosting)
     hosting_settle(hosting);
 }
 
-Test(shardhost_reads, gets_of_keys_past_their_time_share_one_entry_of_the_log)
+Test(shardhost_reads, gets_of_expired_keys_share_one_clock_entry)
 {
     struct hosting hosting;
     open_with_expiring_keys(&hosting);
@@ -97,15 +98,17 @@ Test(shardhost_reads, gets_of_keys_past_their_time_share_one_entry_of_the_log)
     hosting_close(&hosting);
 }
 
-/* The entry under way may be too old for a key that has run out since: then one more is needed, and
- * it comes after the first. */
-Test(shardhost_reads, a_key_that_ran_out_after_the_entry_was_made_waits_for_the_next_one)
+/* The pending CLOCK entry is too old for a key that expires after it was proposed, so a second
+ * entry is needed. */
+Test(shardhost_reads, key_expiring_after_a_clock_entry_waits_for_the_next)
 {
     struct hosting hosting;
     open_with_expiring_keys(&hosting);
     uint64_t before = fake_env_metric(&hosting.fake, "wal_records_total");
     uint64_t early = hosting_send_get(&hosting, "early", "");
-    hosting_tick(&hosting); /* its entry is on the way to the disk */
+
+    /* Start the group commit of the first CLOCK entry. */
+    hosting_tick(&hosting);
     fake_env_advance(&hosting.fake, 350);
     uint64_t late[20];
     for (size_t i = 0; i < NK_COUNT_OF(late); i++) {

@@ -1,4 +1,4 @@
-/* Writes whose apply looks at records that are not in memory. */
+/* Tests writes that depend on records which are not in memory. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -25,7 +25,9 @@ struct write {
     const char *value;
     const char *idempotency_key;
     bool has_if_match;
-    uint64_t if_match_index; /* 0: must not exist; else of the term `first` */
+
+    /* The expected index, in the term of `first`. 0 means that the key must not exist. */
+    uint64_t if_match_index;
 };
 
 static ProtobufCBinaryData data_of(const char *text)
@@ -33,7 +35,7 @@ static ProtobufCBinaryData data_of(const char *text)
     return (ProtobufCBinaryData){strlen(text), (uint8_t *)(uintptr_t)text};
 }
 
-/* The version of the first write of open_cold. */
+/* The version of the first write made by open_cold. */
 static Norikv__V1__Version first;
 
 static uint64_t send_write(struct hosting *hosting, const struct write *write)
@@ -75,7 +77,7 @@ static Norikv__V1__Version version_of(struct hosting *hosting, uint64_t put)
 static const struct write once = {PUT, "cold", "1", .idempotency_key = "once"};
 static const struct write removal = {DELETE, "cold", .idempotency_key = NULL};
 
-/* A shard that has "cold", and the session of its put, in tables only. */
+/* Opens a shard in which the key "cold" and its idempotency record exist only on disk. */
 static void open_cold(struct hosting *hosting)
 {
     hosting_open_tables(hosting);
@@ -94,12 +96,14 @@ static void expect_cold(struct hosting *hosting, const char *value)
     cr_expect_str_eq(hosting_value(hosting, get), value);
 }
 
-Test(shardhost_writes, the_loop_reads_no_table_for_a_write)
+Test(shardhost_writes, writes_do_not_read_tables_on_the_event_loop)
 {
     static const struct {
         struct write write;
         enum nk_err err;
-        const char *value; /* afterwards */
+
+        /* The expected value after the write. */
+        const char *value;
     } cases[] = {
         {{PUT, "cold", "2", .has_if_match = true, .if_match_index = 1}, NK_CONFLICT, "1"},
         {{PUT, "cold", "2", .has_if_match = true}, NK_EXISTS, "1"},
@@ -108,7 +112,8 @@ Test(shardhost_writes, the_loop_reads_no_table_for_a_write)
         {{PUT, "cold", "1", .idempotency_key = "once"}, NK_OK, "1"},
         {{PUT, "cold", "2", .idempotency_key = "once"}, NK_INVALID, "1"},
         {{DELETE, "cold", .idempotency_key = "twice"}, NK_OK, ""},
-        {{PUT, "cold", "2", .idempotency_key = "twice"}, NK_OK, "2"}, /* the queue's head */
+        /* This write reads the oldest idempotency record. */
+        {{PUT, "cold", "2", .idempotency_key = "twice"}, NK_OK, "2"},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct hosting hosting;
@@ -124,8 +129,8 @@ Test(shardhost_writes, the_loop_reads_no_table_for_a_write)
     }
 }
 
-/* Both ask for the disk, and the session decides when they are applied. */
-Test(shardhost_writes, a_retry_beside_the_first_attempt_is_applied_once)
+/* Both attempts are prefetched and proposed. The duplicate is detected when it is applied. */
+Test(shardhost_writes, concurrent_retry_is_applied_once)
 {
     struct hosting hosting;
     open_cold(&hosting);
@@ -143,13 +148,15 @@ Test(shardhost_writes, a_retry_beside_the_first_attempt_is_applied_once)
     hosting_close(&hosting);
 }
 
-Test(shardhost_writes, nothing_that_is_in_memory_is_fetched)
+Test(shardhost_writes, does_not_prefetch_cached_blocks)
 {
     struct hosting hosting;
     open_cold(&hosting);
     expect_cold(&hosting, "1");
     uint64_t write = send_write(&hosting, &removal);
-    (void)hosting_send_put(&hosting, "k0", "2"); /* cold, and a put does not ask what is there */
+
+    /* An unconditional put does not read the old value, even though it is on disk. */
+    (void)hosting_send_put(&hosting, "k0", "2");
     cr_expect(nk_list_empty(&hosting.fake.jobs));
     hosting_settle(&hosting);
     cr_expect_eq(hosting_err(&hosting, write), NK_OK);
@@ -158,7 +165,7 @@ Test(shardhost_writes, nothing_that_is_in_memory_is_fetched)
     hosting_close(&hosting);
 }
 
-Test(shardhost_writes, a_write_whose_caller_has_gone_is_dropped)
+Test(shardhost_writes, drops_canceled_or_expired_write)
 {
     enum { CANCELLED, SWEPT, LATE, COUNT };
     for (size_t i = 0; i < COUNT; i++) {
@@ -181,7 +188,7 @@ Test(shardhost_writes, a_write_whose_caller_has_gone_is_dropped)
     }
 }
 
-Test(shardhost_writes, a_read_that_fails_quarantines_the_shard)
+Test(shardhost_writes, failed_prefetch_quarantines_the_shard)
 {
     static const enum nk_err failures[] = {NK_IO, NK_CORRUPT};
     for (size_t i = 0; i < 2 * NK_COUNT_OF(failures); i++) {
@@ -202,12 +209,14 @@ Test(shardhost_writes, a_read_that_fails_quarantines_the_shard)
         cr_expect_eq(hosting.tables.by_loop, 0, "case %zu", i);
         hosting.tables.failure = NK_OK;
         hosting_restart(&hosting);
-        expect_cold(&hosting, "1"); /* refused is without effect */
+
+        /* The rejected writes had no effect. */
+        expect_cold(&hosting, "1");
         hosting_close(&hosting);
     }
 }
 
-Test(shardhost_writes, a_stop_does_not_wait_for_the_read_of_a_write)
+Test(shardhost_writes, shutdown_does_not_wait_for_a_prefetch)
 {
     for (size_t i = 0; i < 2; i++) {
         bool hangs = i == 1;
@@ -218,7 +227,7 @@ Test(shardhost_writes, a_stop_does_not_wait_for_the_read_of_a_write)
         ops->stop(hosting.role);
         cr_expect(!ops->stopped(hosting.role));
         if (hangs) {
-            /* Until housekeeping drops what has waited for more than its second. */
+            /* Wait until housekeeping drops the expired request. */
             fake_env_advance(&hosting.fake, 3000);
             hosting_tick(&hosting);
             cr_expect(ops->stopped(hosting.role));
@@ -235,7 +244,7 @@ Test(shardhost_writes, a_stop_does_not_wait_for_the_read_of_a_write)
     }
 }
 
-Test(shardhost_writes, a_write_for_which_no_worker_has_room_is_refused)
+Test(shardhost_writes, rejects_write_when_the_worker_queue_is_full)
 {
     struct hosting hosting;
     open_cold(&hosting);
@@ -278,8 +287,8 @@ Test(shardhost_writes, pending_and_rejected_writes_are_reported_for_backup_pacin
     hosting_close(&hosting);
 }
 
-/* Until it is back a write takes its bytes, as one that waits for anything else. */
-Test(shardhost_writes, what_waits_for_the_disk_counts)
+/* A write counts against the memory limit while its blocks are being prefetched. */
+Test(shardhost_writes, prefetching_writes_count_against_the_memory_limit)
 {
     struct hosting hosting;
     open_cold(&hosting);
@@ -294,11 +303,14 @@ Test(shardhost_writes, what_waits_for_the_disk_counts)
     hosting_settle(&hosting);
     write = send_write(&hosting, &removal);
     hosting_settle(&hosting);
-    cr_expect_eq(hosting_err(&hosting, write), NK_OK); /* all is given back */
+
+    /* The memory has been released. */
+    cr_expect_eq(hosting_err(&hosting, write), NK_OK);
     hosting_close(&hosting);
 }
 
-#define OTHERS 4 /* shards, after HOSTING_SHARD */
+/* The number of additional shards, which follow HOSTING_SHARD. */
+#define OTHERS 4
 
 static void lead_others(struct hosting *hosting)
 {
@@ -310,7 +322,7 @@ static void lead_others(struct hosting *hosting)
     hosting->shard = HOSTING_SHARD;
 }
 
-/* Fills a group commit with writes to the others. */
+/* Fills a group commit with writes to the additional shards. */
 static void fill_group_commit(struct hosting *hosting)
 {
     for (size_t i = 0; i < NK_GROUP_COMMIT_BYTES_MAX / NK_MIB + 1; i++) {
@@ -320,7 +332,7 @@ static void fill_group_commit(struct hosting *hosting)
     hosting->shard = HOSTING_SHARD;
 }
 
-/* A removal whose read has ended while the group commit is full. */
+/* Sends a delete whose prefetch completes while the group commit is full. */
 static uint64_t fetch_into_a_full_group_commit(struct hosting *hosting)
 {
     lead_others(hosting);
@@ -330,8 +342,8 @@ static uint64_t fetch_into_a_full_group_commit(struct hosting *hosting)
     return write;
 }
 
-/* It is deferred like any other, and its blocks are not read again. */
-Test(shardhost_writes, a_write_that_comes_back_to_a_full_group_commit_is_deferred)
+/* The write is deferred, and its blocks are not read again. */
+Test(shardhost_writes, defers_prefetched_write_if_the_group_commit_is_full)
 {
     for (size_t i = 0; i < 2; i++) {
         bool cancelled = i == 1;
@@ -343,7 +355,9 @@ Test(shardhost_writes, a_write_that_comes_back_to_a_full_group_commit_is_deferre
             hosting_cancel(&hosting, &write, 1);
         }
         uint64_t submitted = hosting.fake.calls[FAKE_ENV_WORKER_SUBMIT];
-        hosting_tick(&hosting); /* the group commit begins */
+
+        /* Start the group commit. */
+        hosting_tick(&hosting);
         cr_expect_eq(hosting.fake.calls[FAKE_ENV_WORKER_SUBMIT], submitted + 1);
         cr_expect_eq(hosting.tables.by_workers, reads);
         hosting_settle(&hosting);
@@ -354,7 +368,7 @@ Test(shardhost_writes, a_write_that_comes_back_to_a_full_group_commit_is_deferre
     }
 }
 
-Test(shardhost_writes, blocks_for_a_deferred_write_are_read_afterwards)
+Test(shardhost_writes, prefetches_after_a_deferred_write_resumes)
 {
     struct hosting hosting;
     open_cold(&hosting);
@@ -377,8 +391,8 @@ static uint64_t send_named(struct hosting *hosting, const char *name, size_t num
     return send_write(hosting, &write);
 }
 
-/* Each of them makes an old session leave, and together they go through several blocks of those. */
-Test(shardhost_writes, blocks_for_a_burst_of_idempotency_keys_are_read_before)
+/* Each write evicts an old idempotency record, and those records span several blocks. */
+Test(shardhost_writes, prefetches_for_a_burst_of_idempotency_keys)
 {
     struct hosting hosting;
     hosting_open_tables(&hosting);
@@ -409,11 +423,13 @@ Test(shardhost_writes, blocks_for_a_burst_of_idempotency_keys_are_read_before)
     hosting_close(&hosting);
 }
 
-Test(shardhost_writes, a_table_that_a_compaction_cannot_read_quarantines_its_shard)
+Test(shardhost_writes, compaction_read_error_quarantines_the_shard)
 {
     struct hosting hosting;
     hosting_open_tables(&hosting);
-    hosting.tables.failure = NK_IO; /* nothing but a compaction reads here */
+
+    /* Only compactions read tables in this test. */
+    hosting.tables.failure = NK_IO;
     enum nk_err err = NK_OK;
     for (size_t i = 0; i < 40 && err == NK_OK; i++) {
         uint64_t put = hosting_send_put(&hosting, "k", hosting_long_value());
@@ -430,14 +446,16 @@ Test(shardhost_writes, a_table_that_a_compaction_cannot_read_quarantines_its_sha
     hosting_close(&hosting);
 }
 
-/* The cache may evict the blocks while the write is deferred; then they are fetched again for its
- * apply.  A cache that keeps nothing at all makes the loop read them. */
-Test(shardhost_writes, a_deferred_write_is_applied_whatever_the_cache_keeps)
+/* Blocks that are evicted while the write is deferred are prefetched again when it is applied. If
+ * the cache retains nothing, the event loop falls back to a blocking read. */
+Test(shardhost_writes, applies_deferred_write_without_a_block_cache)
 {
     struct hosting hosting;
     open_cold(&hosting);
     hosting.fake.config.lsm.block_cache_bytes = 0;
-    hosting.fake.config.lsm.memtable_bytes = 64 * NK_MIB; /* nothing is flushed or compacted */
+
+    /* Prevent flushes and compactions. */
+    hosting.fake.config.lsm.memtable_bytes = 64 * NK_MIB;
     hosting.fake.config.raft.segment_bytes = 64 * NK_MIB;
     hosting_restart_cold(&hosting);
     uint64_t write = fetch_into_a_full_group_commit(&hosting);
@@ -451,7 +469,7 @@ Test(shardhost_writes, a_deferred_write_is_applied_whatever_the_cache_keeps)
     hosting_close(&hosting);
 }
 
-Test(shardhost_writes, the_wait_for_a_commit_that_rejects_writes_grows_with_the_round_trip)
+Test(shardhost_writes, commit_timeout_grows_with_the_round_trip_time)
 {
     static const struct {
         uint64_t round_trip_ms;

@@ -1,4 +1,5 @@
-/* A follower that was away for longer than entries are kept, while writes go on. */
+/* Tests the catch-up of a follower that needs entries which are no longer cached, under write
+ * load. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -9,12 +10,14 @@
 #include "tests/unit/shardhost/trio.h"
 #include "services/shardhost/cluster/replica_repair.h"
 
-TestSuite(shardhost_catching_up, .timeout = 60);
+TestSuite(shardhost_catchup, .timeout = 60);
 
 #define COLD_KEYS    600
 #define HOT_KEYS     30
 #define VALUE_BYTES  4000
-#define LOG_BYTES    (600 * NK_KIB) /* raft.snapshot_log_bytes */
+
+/* The value of raft.snapshot_log_bytes. */
+#define LOG_BYTES    (600 * NK_KIB)
 #define OTHER_SHARDS 12
 
 static struct raft_status status_of(const struct trio *trio, size_t at)
@@ -25,7 +28,8 @@ static struct raft_status status_of(const struct trio *trio, size_t at)
     return status;
 }
 
-/* Shards that the first host leads, and of which all hosts keep entries. */
+/* Creates additional shards, led by the first host, that compete for the entry cache on all
+ * hosts. */
 static void fill_others(struct trio *trio, size_t puts)
 {
     struct raft_configuration first = {.count = TRIO_HOSTS};
@@ -49,7 +53,7 @@ static void fill_others(struct trio *trio, size_t puts)
     trio->hosts[0].shard = HOSTING_SHARD;
 }
 
-/* Nothing to compress. */
+/* Returns an incompressible value. */
 static const char *random_value(void)
 {
     static struct nk_prng prng = {{1, 2, 3, 4}};
@@ -60,7 +64,7 @@ static const char *random_value(void)
     return value;
 }
 
-/* Overwrites keys, one in each millisecond; few wait. */
+/* Overwrites one key per millisecond without waiting for the responses. */
 static void write_for(struct trio *trio, const char *name, size_t key_count, uint64_t span_ms)
 {
     static size_t written;
@@ -90,9 +94,9 @@ static void open_with_cold_keys(struct trio *trio, uint64_t retained_log_bytes)
     write_for(trio, "cold", COLD_KEYS, COLD_KEYS);
 }
 
-/* It needs nearly all of the memory for entries.  And that holds less than is written while the
- * whole shard is copied: only tables that have changed since may be copied again (S3). */
-Test(shardhost_catching_up, a_follower_of_a_shard_that_is_written_at_full_speed_does)
+/* More data is written during a full snapshot transfer than the entry cache holds. The follower can
+ * therefore catch up only if later snapshots copy just the tables that have changed. */
+Test(shardhost_catchup, follower_catches_up_under_write_load)
 {
     struct trio trio;
     open_with_cold_keys(&trio, 0);
@@ -110,7 +114,7 @@ Test(shardhost_catching_up, a_follower_of_a_shard_that_is_written_at_full_speed_
     trio_close(&trio);
 }
 
-Test(shardhost_catching_up, a_pull_goes_on_where_it_was_when_its_host_is_killed)
+Test(shardhost_catchup, snapshot_fetch_resumes_after_a_crash)
 {
     struct trio trio;
     open_with_cold_keys(&trio, 0);
@@ -131,7 +135,7 @@ Test(shardhost_catching_up, a_pull_goes_on_where_it_was_when_its_host_is_killed)
     trio_close(&trio);
 }
 
-/* ---- From the log ---- */
+/* ---- Catch-up from the log ---- */
 
 static uint64_t fed_bytes(const struct trio *trio)
 {
@@ -154,7 +158,7 @@ static void expect_caught_up(struct trio *trio)
     cr_expect_eq(pulled_bytes(trio), 0);
 }
 
-Test(shardhost_catching_up, entries_that_are_no_longer_in_memory_come_from_the_log_once)
+Test(shardhost_catchup, sends_evicted_entries_from_the_log_once)
 {
     struct trio trio;
     open_with_cold_keys(&trio, NK_GIB);
@@ -172,8 +176,8 @@ Test(shardhost_catching_up, entries_that_are_no_longer_in_memory_come_from_the_l
     trio_close(&trio);
 }
 
-/* Also those of its former leader, whose memory has nothing now. */
-Test(shardhost_catching_up, the_log_serves_after_a_restart_of_the_leader)
+/* After the restarts, the entries exist only in the log on disk. */
+Test(shardhost_catchup, catches_up_from_the_log_after_a_leader_restart)
 {
     struct trio trio;
     open_with_cold_keys(&trio, NK_GIB);
@@ -187,7 +191,7 @@ Test(shardhost_catching_up, the_log_serves_after_a_restart_of_the_leader)
     trio_close(&trio);
 }
 
-Test(shardhost_catching_up, a_follower_whose_disk_hangs_meanwhile_gets_the_rest_later)
+Test(shardhost_catchup, catch_up_resumes_after_a_follower_disk_stall)
 {
     struct trio trio;
     open_with_cold_keys(&trio, NK_GIB);
@@ -200,7 +204,7 @@ Test(shardhost_catching_up, a_follower_whose_disk_hangs_meanwhile_gets_the_rest_
     trio_close(&trio);
 }
 
-Test(shardhost_catching_up, the_log_goes_when_all_are_back)
+Test(shardhost_catchup, releases_retained_log_when_all_members_return)
 {
     struct trio trio;
     open_with_cold_keys(&trio, NK_GIB);

@@ -1,4 +1,4 @@
-/* Hosts whose disks are full or slow: who leads, and which writes are taken. */
+/* Tests leader transfers and write admission when disks are full or slow. */
 
 #include <criterion/criterion.h>
 
@@ -9,7 +9,7 @@
 
 #include "tests/unit/shardhost/trio.h"
 
-TestSuite(shardhost_leaderships, .timeout = 60);
+TestSuite(shardhost_leader_balance, .timeout = 60);
 
 static enum nk_err delete (struct trio *trio, size_t at, const char *key) {
     uint64_t id = hosting_send_delete(&trio->hosts[at], key); trio_run(trio, 50);
@@ -24,13 +24,15 @@ static uint64_t last_of(const struct trio *trio, size_t at)
     return status.last;
 }
 
-Test(shardhost_leaderships, a_host_with_a_full_disk_hands_over_and_puts_go_on)
+Test(shardhost_leader_balance, full_disk_transfers_leadership_without_failing_puts)
 {
     struct trio trio;
     trio_open(&trio);
     cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
     trio_limit_disk(&trio, 0, 75);
-    for (size_t i = 0; i < 25; i++) { /* meanwhile, too */
+
+    /* Puts must also succeed during the transfer. */
+    for (size_t i = 0; i < 25; i++) {
         cr_expect_eq(trio_put(&trio, trio_leader(&trio, 700), "a", "2"), NK_OK);
         trio_run(&trio, 100);
     }
@@ -42,7 +44,7 @@ Test(shardhost_leaderships, a_host_with_a_full_disk_hands_over_and_puts_go_on)
     trio_close(&trio);
 }
 
-Test(shardhost_leaderships, while_a_quorum_is_full_puts_are_refused_and_deletes_are_taken)
+Test(shardhost_leader_balance, full_quorum_rejects_puts_and_accepts_deletes)
 {
     struct trio trio;
     trio_open(&trio);
@@ -68,7 +70,7 @@ Test(shardhost_leaderships, while_a_quorum_is_full_puts_are_refused_and_deletes_
     trio_close(&trio);
 }
 
-Test(shardhost_leaderships, a_host_whose_log_finds_no_room_leaves_deletes_to_one_with_some)
+Test(shardhost_leader_balance, deletes_succeed_when_the_leader_log_is_full)
 {
     struct trio trio;
     trio_open(&trio);
@@ -84,7 +86,7 @@ Test(shardhost_leaderships, a_host_whose_log_finds_no_room_leaves_deletes_to_one
     trio_close(&trio);
 }
 
-Test(shardhost_leaderships, a_follower_without_room_takes_nothing_that_its_group_can_do_without_it)
+Test(shardhost_leader_balance, withholds_entries_from_a_full_follower_unless_needed)
 {
     struct trio trio;
     trio_open(&trio);
@@ -114,8 +116,8 @@ Test(shardhost_leaderships, a_follower_without_room_takes_nothing_that_its_group
     trio_close(&trio);
 }
 
-/* It would take nothing, and its group would wait for it and keep others from growing. */
-Test(shardhost_leaderships, a_full_disk_gets_no_new_replica)
+/* The new replica could never catch up, and would prevent other groups from adding replicas. */
+Test(shardhost_leader_balance, a_full_disk_gets_no_new_replica)
 {
     struct trio trio;
     trio_open(&trio);
@@ -136,7 +138,7 @@ Test(shardhost_leaderships, a_full_disk_gets_no_new_replica)
     trio_close(&trio);
 }
 
-Test(shardhost_leaderships, a_host_that_was_away_gets_none_before_it_has_caught_up)
+Test(shardhost_leader_balance, restarted_host_gets_no_leaders_until_caught_up)
 {
     struct trio trio;
     trio_open(&trio);
@@ -147,7 +149,9 @@ Test(shardhost_leaderships, a_host_that_was_away_gets_none_before_it_has_caught_
     trio_kill(&trio, 2);
     cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
     trio_start(&trio, 2);
-    trio.disk_hangs[2] = true; /* it cannot write what it has missed */
+
+    /* The host cannot persist the entries that it has missed. */
+    trio.disk_hangs[2] = true;
     trio_run(&trio, 700);
     cr_expect_not(leader_balance_may_go_to(host, away));
 
@@ -162,7 +166,7 @@ Test(shardhost_leaderships, a_host_that_was_away_gets_none_before_it_has_caught_
     trio_close(&trio);
 }
 
-/* Shard 5 has two replicas, of which that of host 0 votes; "a" is "1". */
+/* Creates shard 5 with a voter on host 0 and a learner on host 1, and sets "a" to "1". */
 static void open_pair(struct trio *trio)
 {
     trio_open(trio);
@@ -177,13 +181,15 @@ static void open_pair(struct trio *trio)
     cr_assert_eq(lifecycle_create_replica(trio->hosts[0].role, 5, 1, &first, &replica), NK_OK);
     replica_campaign(replica);
     trio_run(trio, 500);
-    for (size_t i = 0; i < 6; i++) { /* so that there are tables */
+
+    /* Write enough data to create tables. */
+    for (size_t i = 0; i < 6; i++) {
         cr_assert_eq(trio_put(trio, 0, "long", hosting_long_value()), NK_OK);
     }
     cr_assert_eq(trio_put(trio, 0, "a", "1"), NK_OK);
 }
 
-/* The other replica votes and leads, and the first one has got tables from it. */
+/* Checks that host 1 has become the voter and leader, and has repaired the replica on host 0. */
 static void expect_replaced(struct trio *trio)
 {
     trio_run(trio, 8000);
@@ -197,7 +203,7 @@ static void expect_replaced(struct trio *trio)
     trio_close(trio);
 }
 
-Test(shardhost_leaderships, the_only_vote_leaves_a_replica_with_damaged_tables)
+Test(shardhost_leader_balance, moves_sole_vote_off_a_corrupt_replica)
 {
     struct trio trio;
     open_pair(&trio);
@@ -207,7 +213,7 @@ Test(shardhost_leaderships, the_only_vote_leaves_a_replica_with_damaged_tables)
     expect_replaced(&trio);
 }
 
-Test(shardhost_leaderships, the_only_vote_leaves_a_replica_that_finds_damage_when_it_starts)
+Test(shardhost_leader_balance, moves_sole_vote_off_a_replica_corrupt_at_startup)
 {
     struct trio trio;
     open_pair(&trio);
@@ -220,7 +226,7 @@ Test(shardhost_leaderships, the_only_vote_leaves_a_replica_that_finds_damage_whe
     expect_replaced(&trio);
 }
 
-/* Every sync takes half a second. */
+/* Runs the cluster while every sync on host `at` takes half a second. */
 static void run_slowly(struct trio *trio, size_t at, size_t seconds)
 {
     for (size_t i = 0; i < 2 * seconds; i++) {
@@ -233,7 +239,7 @@ static void run_slowly(struct trio *trio, size_t at, size_t seconds)
     }
 }
 
-Test(shardhost_leaderships, a_host_with_a_slow_disk_hands_over_and_does_not_lead_before_it_is_well)
+Test(shardhost_leader_balance, slow_host_loses_leaders_until_it_recovers)
 {
     struct trio trio;
     trio_open(&trio);
@@ -255,8 +261,8 @@ Test(shardhost_leaderships, a_host_with_a_slow_disk_hands_over_and_does_not_lead
     trio_close(&trio);
 }
 
-/* No other replica could be elected, and this one can still answer reads. */
-Test(shardhost_leaderships, a_host_whose_disk_hangs_leads_on_while_that_of_another_one_hangs)
+/* No other replica could be elected, and the current leader can still serve reads. */
+Test(shardhost_leader_balance, stalled_leader_stays_if_no_successor_can_be_elected)
 {
     struct trio trio;
     trio_open(&trio);
@@ -272,7 +278,7 @@ Test(shardhost_leaderships, a_host_whose_disk_hangs_leads_on_while_that_of_anoth
     trio_close(&trio);
 }
 
-Test(shardhost_leaderships, disks_that_are_all_slow_move_nothing)
+Test(shardhost_leader_balance, uniformly_slow_disks_cause_no_transfers)
 {
     struct trio trio;
     trio_open(&trio);
@@ -291,8 +297,8 @@ Test(shardhost_leaderships, disks_that_are_all_slow_move_nothing)
     trio_close(&trio);
 }
 
-/* It is slow between two hosts only: the third one leads. */
-Test(shardhost_leaderships, leaderships_leave_a_slow_link)
+/* Only the link between hosts 0 and 1 is slow, so host 2 should become the leader. */
+Test(shardhost_leader_balance, moves_leaders_away_from_a_slow_link)
 {
     struct trio trio;
     trio_open(&trio);
@@ -308,7 +314,7 @@ Test(shardhost_leaderships, leaderships_leave_a_slow_link)
 
 /* ---- Admin.TransferNode ---- */
 
-static uint64_t ask_node(struct trio *trio, size_t at, const char *node_id, bool may_lead)
+static uint64_t send_transfer_node(struct trio *trio, size_t at, const char *node_id, bool may_lead)
 {
     Norikv__V1__TransferNodeRequest request = NORIKV__V1__TRANSFER_NODE_REQUEST__INIT;
     request.node_id = (char *)(uintptr_t)node_id;
@@ -328,22 +334,23 @@ static Norikv__V1__TransferNodeResponse *node_response(struct trio *trio, size_t
                                                       reply->response.data);
 }
 
-Test(shardhost_leaderships, a_host_leads_nothing_while_an_operator_wants_so)
+Test(shardhost_leader_balance, drained_host_leads_no_shards)
 {
     struct trio trio;
     trio_open(&trio);
     cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
     trio_run(&trio, 250);
-    uint64_t elsewhere = ask_node(&trio, 1, "n0", false);
+    uint64_t elsewhere = send_transfer_node(&trio, 1, "n0", false);
     cr_expect_str_eq(hosting_reply(&trio.hosts[1], elsewhere)->leader_node, "n0");
-    cr_expect_eq(hosting_err(&trio.hosts[1], ask_node(&trio, 1, "n7", false)), NK_CONFLICT);
-    uint64_t early = ask_node(&trio, 0, "n0", false);
+    cr_expect_eq(hosting_err(&trio.hosts[1], send_transfer_node(&trio, 1, "n7", false)),
+                 NK_CONFLICT);
+    uint64_t early = send_transfer_node(&trio, 0, "n0", false);
     cr_expect_str_eq(hosting_reply(&trio.hosts[0], early)->leader_node, "n0", "ask again");
     trio_run(&trio, 1500);
     size_t leader = trio_leader(&trio, 0);
     cr_expect_neq(leader, 0);
     Norikv__V1__TransferNodeResponse *response =
-        node_response(&trio, 0, ask_node(&trio, 0, "n0", false));
+        node_response(&trio, 0, send_transfer_node(&trio, 0, "n0", false));
     cr_expect_eq(response->handed_over, 1);
     cr_expect_eq(response->n_kept, 0);
     norikv__v1__transfer_node_response__free_unpacked(response, NULL);
@@ -352,13 +359,13 @@ Test(shardhost_leaderships, a_host_leads_nothing_while_an_operator_wants_so)
     cr_expect_eq(fake_env_metric(&trio.hosts[0].fake, "shardhost_leader_penalty"), 0,
                  "nothing is wrong with it");
     norikv__v1__transfer_node_response__free_unpacked(
-        node_response(&trio, 0, ask_node(&trio, 0, "n0", true)), NULL);
+        node_response(&trio, 0, send_transfer_node(&trio, 0, "n0", true)), NULL);
     trio_run(&trio, 250);
     cr_expect(leader_balance_may_go_to(trio.hosts[leader].role, host->identity.store));
     trio_close(&trio);
 }
 
-Test(shardhost_leaderships, a_host_that_stops_gets_none_from_a_host_in_trouble)
+Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_stopping_host)
 {
     struct trio trio;
     trio_open(&trio);
@@ -373,19 +380,19 @@ Test(shardhost_leaderships, a_host_that_stops_gets_none_from_a_host_in_trouble)
     trio_close(&trio);
 }
 
-Test(shardhost_leaderships, it_says_what_no_other_host_can_lead)
+Test(shardhost_leader_balance, drain_reports_shards_that_cannot_be_transferred)
 {
     struct trio trio;
     trio_open(&trio);
     cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
     trio_limit_disk(&trio, 1, 75);
     trio_run(&trio, 1200);
-    (void)ask_node(&trio, 2, "n2", false);
-    (void)ask_node(&trio, 0, "n0", false);
+    (void)send_transfer_node(&trio, 2, "n2", false);
+    (void)send_transfer_node(&trio, 0, "n0", false);
     trio_run(&trio, 10000);
     cr_expect_eq(trio_leader(&trio, 0), 0);
     Norikv__V1__TransferNodeResponse *response =
-        node_response(&trio, 0, ask_node(&trio, 0, "n0", false));
+        node_response(&trio, 0, send_transfer_node(&trio, 0, "n0", false));
     cr_expect_eq(response->handed_over, 0);
     cr_assert_eq(response->n_kept, 1);
     cr_expect_eq(response->kept[0]->n_shards, 1);
@@ -397,8 +404,9 @@ Test(shardhost_leaderships, it_says_what_no_other_host_can_lead)
     trio_close(&trio);
 }
 
-/* The others have found the peer slow while it was down; its new process knows of no trouble. */
-Test(shardhost_leaderships, none_goes_to_a_peer_because_that_peer_is_slow)
+/* The other hosts considered the peer slow while it was down, but its new process reports no
+ * penalty. */
+Test(shardhost_leader_balance, does_not_transfer_leaders_to_a_slow_peer)
 {
     struct trio trio;
     trio_open(&trio);

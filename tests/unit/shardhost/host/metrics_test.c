@@ -1,4 +1,4 @@
-/* The series of the storage engine: each says what was done. */
+/* Checks the storage engine's metrics against the work that was actually done. */
 
 #include <criterion/criterion.h>
 #include <criterion/new/assert.h>
@@ -9,8 +9,12 @@
 TestSuite(shardhost_metrics, .timeout = 20);
 
 #define VALUE_BYTES  ((uint64_t)3999)
-#define FLUSHES_DUE  4              /* tables in level 0 that make a compaction due */
-#define LEVEL_BOTTOM "level=\"L6\"" /* where it goes to */
+
+/* The number of level-0 tables that triggers a compaction. */
+#define FLUSHES_DUE  4
+
+/* The output level of that compaction. */
+#define LEVEL_BOTTOM "level=\"L6\""
 #define SERIES_MAX   96
 #define DIRECTORY    "lsm/shard-3"
 #define HITS         "lsm_block_cache_hits_total"
@@ -36,7 +40,7 @@ static uint64_t metric(const char *series)
     return fake_env_metric(&hosting.fake, series);
 }
 
-/* What is looked up once a second is up to date afterwards. */
+/* Advances the clock so that the once-per-second metrics are updated. */
 static void pass_a_second(void)
 {
     fake_env_advance(&hosting.fake, 1000);
@@ -74,7 +78,7 @@ static void get(const char *key, uint64_t value_bytes)
     cr_assert_eq(strlen(hosting_value(&hosting, id)), value_bytes);
 }
 
-/* The tables that lie in the directory of the shard. */
+/* Returns the number of tables in the shard's directory, and their total size in *out_bytes. */
 static size_t tables(uint64_t *out_bytes)
 {
     struct nk_buf names = {0};
@@ -105,8 +109,7 @@ static uint64_t sstable_count(uint32_t shard, size_t level)
     return metric(series);
 }
 
-Test(shardhost_metrics, a_memtable_grows_with_puts_and_goes_with_a_flush, .init = setup,
-     .fini = teardown)
+Test(shardhost_metrics, memtable_size_tracks_puts_and_flushes, .init = setup, .fini = teardown)
 {
     hosting.fake.config.lsm.memtable_bytes = 64 * NK_KIB;
     hosting_restart(&hosting);
@@ -135,7 +138,7 @@ Test(shardhost_metrics, a_memtable_grows_with_puts_and_goes_with_a_flush, .init 
     cr_expect_eq(sstable_count(5, 0), 0);
 }
 
-/* Flushes and looks after each at what it should have counted. */
+/* Writes until `flushes` flushes have completed, and checks the metrics. */
 static void flush_and_check(uint64_t flushes)
 {
     uint64_t bytes;
@@ -149,7 +152,7 @@ static void flush_and_check(uint64_t flushes)
     cr_expect_eq(metric("lsm_compactions_total"), 0);
 }
 
-/* Up to where a compaction is due and not yet begun. */
+/* Flushes until a compaction is due but has not started. */
 static void flush_until_due(void)
 {
     uint64_t bytes;
@@ -170,7 +173,7 @@ static void flush_until_due(void)
     cr_expect_eq(metric("lsm_compactions_total"), 0);
 }
 
-/* What is due begins, takes `took_ms`, and ends. */
+/* Runs the pending compaction so that it takes `took_ms`. */
 static void compact(uint64_t took_ms)
 {
     hosting_tick(&hosting);
@@ -192,8 +195,7 @@ static void check_all_compacted(void)
     cr_expect_eq(metric(DURATION_OF("count", "success")), 1);
 }
 
-Test(shardhost_metrics, flushes_make_tables_and_a_compaction_makes_them_one, .init = setup,
-     .fini = teardown)
+Test(shardhost_metrics, counts_flushes_and_compactions, .init = setup, .fini = teardown)
 {
     uint64_t bytes;
     flush_until_due();
@@ -205,8 +207,7 @@ Test(shardhost_metrics, flushes_make_tables_and_a_compaction_makes_them_one, .in
     cr_expect_eq(metric(DURATION_OF("count", "error")), 0);
 }
 
-Test(shardhost_metrics, a_compaction_that_finds_no_room_is_an_error, .init = setup,
-     .fini = teardown)
+Test(shardhost_metrics, counts_out_of_space_compaction_as_an_error, .init = setup, .fini = teardown)
 {
     uint64_t bytes;
     flush_until_due();
@@ -218,14 +219,16 @@ Test(shardhost_metrics, a_compaction_that_finds_no_room_is_an_error, .init = set
     cr_expect_eq(metric("lsm_compactions_total"), 0);
     cr_expect_eq(metric("lsm_compaction_debt_bytes"), metric("lsm_flushed_bytes_total"));
     sim_fs_limit_space(hosting.fake.fs, UINT64_MAX);
-    pass_a_second(); /* it is tried again */
+
+    /* The compaction is retried. */
+    pass_a_second();
     check_all_compacted();
     cr_expect_eq(metric(DURATION_OF("count", "error")), 1);
     (void)tables(&bytes);
     cr_expect_geq(metric("lsm_compacted_bytes_total"), bytes);
 }
 
-/* A get, and how many blocks it found in memory and how many it read. */
+/* Performs a get and checks its block cache hits and misses. */
 static void check_get(const char *key, uint64_t value_bytes, uint64_t hits, uint64_t misses)
 {
     uint64_t hits_before = metric(HITS);
@@ -237,8 +240,9 @@ static void check_get(const char *key, uint64_t value_bytes, uint64_t hits, uint
                  (unsigned)(metric(MISSES) - misses_before));
 }
 
-/* Of a table with two data blocks: filter, top index, index block and data block. */
-Test(shardhost_metrics, each_block_of_a_get_is_a_hit_or_a_miss, .init = setup, .fini = teardown)
+/* A get reads four blocks: the filter, the top-level index, an index block and a data block. The
+ * table has two data blocks. */
+Test(shardhost_metrics, counts_block_cache_hits_and_misses, .init = setup, .fini = teardown)
 {
     hosting.fake.config.lsm.memtable_bytes = 16 * NK_KIB;
     hosting_restart(&hosting);
@@ -255,8 +259,14 @@ Test(shardhost_metrics, each_block_of_a_get_is_a_hit_or_a_miss, .init = setup, .
     cr_expect_eq(metric("lsm_block_cache_bytes"), bytes);
     check_get("k2", VALUE_BYTES, 3, 1);
     cr_expect_geq(metric("lsm_block_cache_bytes"), bytes + VALUE_BYTES);
-    check_get("k00", 0, 1, 0); /* the filter knows */
-    check_get("a", 0, 0, 0);   /* before its first key */
+
+    /* The filter rules out this key. */
+    check_get("k00", 0, 1, 0);
+
+    /* This key sorts before the table's first key. */
+    check_get("a", 0, 0, 0);
     put(0);
-    check_get("k0", VALUE_BYTES, 0, 0); /* from the memtable */
+
+    /* This key is now in the memtable. */
+    check_get("k0", VALUE_BYTES, 0, 0);
 }

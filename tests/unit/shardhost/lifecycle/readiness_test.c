@@ -1,4 +1,4 @@
-/* When a host says that another one may be stopped. */
+/* Tests the readiness check, which indicates that it is safe to stop another host. */
 
 #include <criterion/criterion.h>
 
@@ -39,8 +39,8 @@ static void log_entry_behind_a_gap(const struct nk_fs *fs)
     raftlog_close(&log);
 }
 
-/* What people are told of shards whose only copy is damaged. */
-static void expect_only_copies_damaged(struct hosting *hosting, const char *shards)
+/* Checks the reported list of shards whose only copy is corrupt. */
+static void expect_corrupt_only_copies(struct hosting *hosting, const char *shards)
 {
     uint64_t id = hosting_send(hosting, NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS,
                                nk_bytes_of(NULL, 0));
@@ -59,8 +59,8 @@ static void keep_two_copies(struct nk_cluster_registry *registry)
     registry->settings.replication_factor = 2;
 }
 
-/* Two replicas are left: the next host must not be stopped. */
-Test(shardhost_readiness, a_host_whose_replica_cannot_be_used_is_not_ready)
+/* Only two usable replicas remain, so stopping another host would be unsafe. */
+Test(shardhost_readiness, not_ready_with_a_corrupt_replica)
 {
     struct trio trio;
     trio_open(&trio);
@@ -70,7 +70,9 @@ Test(shardhost_readiness, a_host_whose_replica_cannot_be_used_is_not_ready)
     trio_start(&trio, 2);
     trio_run(&trio, 1000);
     cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "");
-    trio_change_registry(&trio, keep_two_copies); /* so the store is not given up */
+
+    /* With a replication factor of two, the store is not reset automatically. */
+    trio_change_registry(&trio, keep_two_copies);
     trio_run(&trio, 1);
     trio_kill(&trio, 2);
     log_entry_behind_a_gap(&trio.hosts[2].fake.env.fs);
@@ -79,11 +81,11 @@ Test(shardhost_readiness, a_host_whose_replica_cannot_be_used_is_not_ready)
     struct host *host = trio.hosts[2].role;
     cr_assert_null(host->by_id[HOSTING_SHARD]->raft);
     cr_expect_str_eq(readiness_obstacle(host), "replicas-corrupt");
-    expect_only_copies_damaged(&trio.hosts[2], "");
+    expect_corrupt_only_copies(&trio.hosts[2], "");
     trio_close(&trio);
 }
 
-Test(shardhost_readiness, a_store_whose_log_lacks_entries_gives_way_to_a_new_one)
+Test(shardhost_readiness, resets_store_whose_log_has_a_gap)
 {
     struct trio trio;
     trio_open(&trio);
@@ -98,8 +100,8 @@ Test(shardhost_readiness, a_store_whose_log_lacks_entries_gives_way_to_a_new_one
     trio_close(&trio);
 }
 
-static void tell(struct hosting *hosting, uint64_t number,
-                 Norikv__Internal__V1__StateUpdate *update)
+static void send_gossip_update(struct hosting *hosting, uint64_t number,
+                               Norikv__Internal__V1__StateUpdate *update)
 {
     update->publisher = 50;
     update->sequence = number;
@@ -109,8 +111,8 @@ static void tell(struct hosting *hosting, uint64_t number,
                      NK_FRAME_STATE_UPDATE, &update->base);
 }
 
-/* What gossip says of a shard that has no replica on any host here. */
-static void tell_shard(struct hosting *hosting, uint64_t number, uint32_t lost)
+/* Makes gossip report a shard that has no replica on any of the test's hosts. */
+static void gossip_shard(struct hosting *hosting, uint64_t number, uint32_t lost)
 {
     char names[][4] = {"n0", "n1", "n2"};
     char *nodes[] = {names[0], names[1], names[2]};
@@ -124,11 +126,11 @@ static void tell_shard(struct hosting *hosting, uint64_t number, uint32_t lost)
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
     update.shards = shards;
     update.n_shards = 1;
-    tell(hosting, number, &update);
+    send_gossip_update(hosting, number, &update);
 }
 
-/* Node n2 is back with an empty data directory. */
-static void tell_new_store(struct hosting *hosting, uint64_t number)
+/* Makes gossip report that node n2 has restarted with an empty data directory. */
+static void gossip_new_store(struct hosting *hosting, uint64_t number)
 {
     Norikv__Internal__V1__Member member = NORIKV__INTERNAL__V1__MEMBER__INIT;
     Norikv__Internal__V1__Member *members[] = {&member};
@@ -145,38 +147,38 @@ static void tell_new_store(struct hosting *hosting, uint64_t number)
     Norikv__Internal__V1__StateUpdate update = NORIKV__INTERNAL__V1__STATE_UPDATE__INIT;
     update.members = members;
     update.n_members = 1;
-    tell(hosting, number, &update);
+    send_gossip_update(hosting, number, &update);
 }
 
-/* Its data directory was emptied, and the leader of the shard may not know that yet. */
-Test(shardhost_readiness, a_host_that_starts_without_a_replica_that_a_group_counts_on_is_not_ready)
+/* The host's data directory was wiped, and the shard's leader may not have detected that yet. */
+Test(shardhost_readiness, not_ready_if_a_listed_replica_is_missing_at_startup)
 {
     struct trio trio;
     trio_open(&trio);
     trio_run(&trio, 200);
     trio_kill(&trio, 2);
     trio_start(&trio, 2);
-    tell_shard(&trio.hosts[2], 2, 0);
+    gossip_shard(&trio.hosts[2], 2, 0);
     trio_run(&trio, 1000);
     cr_expect_str_eq(readiness_obstacle(trio.hosts[2].role), "replicas-lost");
     trio_close(&trio);
 }
 
-/* The first message of a new group comes a moment after gossip has told of it. */
-Test(shardhost_readiness, a_ready_host_is_not_ready_again_only_if_its_replica_is_lost)
+/* Gossip may report a new group shortly before the group's first message arrives. */
+Test(shardhost_readiness, stays_ready_unless_its_own_replica_is_lost)
 {
     struct trio trio;
     trio_open(&trio);
     trio_run(&trio, 1000);
     struct host *host = trio.hosts[2].role;
     cr_expect_str_eq(readiness_obstacle(host), "");
-    tell_shard(&trio.hosts[2], 2, 0);
+    gossip_shard(&trio.hosts[2], 2, 0);
     trio_run(&trio, 1500);
     cr_expect_str_eq(readiness_obstacle(host), "");
-    tell_shard(&trio.hosts[2], 3, 1 << 0);
+    gossip_shard(&trio.hosts[2], 3, 1 << 0);
     trio_run(&trio, 1500);
     cr_expect_str_eq(readiness_obstacle(host), "");
-    tell_shard(&trio.hosts[2], 4, 1 << 2);
+    gossip_shard(&trio.hosts[2], 4, 1 << 2);
     trio_run(&trio, 1500);
     cr_expect_str_eq(readiness_obstacle(host), "replicas-lost");
     const char *reason;
@@ -204,7 +206,7 @@ static void replace_third_store(struct nk_cluster_registry *registry)
     cr_assert_eq(nk_cluster_registry_join(registry, 999, "n2"), NK_OK);
 }
 
-Test(shardhost_readiness, a_leader_tells_whose_replica_is_lost)
+Test(shardhost_readiness, leader_reports_lost_replicas)
 {
     struct trio trio;
     trio_open(&trio);
@@ -212,7 +214,7 @@ Test(shardhost_readiness, a_leader_tells_whose_replica_is_lost)
     cr_expect_eq(lost_as_reported(&trio.hosts[0]), 0);
     trio_kill(&trio, 2);
     for (size_t at = 0; at < 2; at++) {
-        tell_new_store(&trio.hosts[at], 2);
+        gossip_new_store(&trio.hosts[at], 2);
     }
     trio_run(&trio, 2500);
     cr_expect_eq(lost_as_reported(&trio.hosts[0]), 0, "gossip is not evidence");
@@ -222,7 +224,7 @@ Test(shardhost_readiness, a_leader_tells_whose_replica_is_lost)
     trio_close(&trio);
 }
 
-Test(shardhost_readiness, a_host_that_gets_no_entries_for_want_of_room_is_not_ready)
+Test(shardhost_readiness, not_ready_while_entries_are_withheld)
 {
     struct trio trio;
     trio_open(&trio);
@@ -236,8 +238,9 @@ Test(shardhost_readiness, a_host_that_gets_no_entries_for_want_of_room_is_not_re
     trio_close(&trio);
 }
 
-/* Its look at the shards comes once a second, and the deletion makes room sooner. */
-Test(shardhost_readiness, a_host_whose_replica_gives_way_on_a_full_disk_is_not_ready)
+/* Readiness is checked only once per second, and the deletion may free space before the next
+ * check. */
+Test(shardhost_readiness, not_ready_after_destroying_a_replica_on_a_full_disk)
 {
     struct trio trio;
     trio_open(&trio);
@@ -251,7 +254,7 @@ Test(shardhost_readiness, a_host_whose_replica_gives_way_on_a_full_disk_is_not_r
     trio_close(&trio);
 }
 
-Test(shardhost_readiness, a_host_whose_new_replica_knows_no_members_is_not_ready)
+Test(shardhost_readiness, not_ready_until_a_new_replica_has_a_configuration)
 {
     struct trio trio;
     trio_open(&trio);
@@ -276,7 +279,7 @@ static void set_third_member(struct trio *trio, enum raft_membership membership)
 }
 
 /* Until the joint configuration ends, the group needs both old voters. */
-Test(shardhost_readiness, a_host_whose_replica_is_getting_its_vote_is_not_ready)
+Test(shardhost_readiness, not_ready_until_promotion_completes)
 {
     struct trio trio;
     trio_open(&trio);
@@ -284,7 +287,9 @@ Test(shardhost_readiness, a_host_whose_replica_is_getting_its_vote_is_not_ready)
     trio_kill(&trio, 2);
     set_third_member(&trio, RAFT_LEARNER);
     replica_repair_schedule(trio.hosts[0].role, UINT64_MAX,
-                            UINT64_MAX); /* the test gives the vote */
+                            /* Disable automatic promotion, because the test promotes the learner
+                             * itself. */
+                            UINT64_MAX);
     trio_start(&trio, 2);
     trio_run(&trio, 1000);
     struct host *host = trio.hosts[2].role;

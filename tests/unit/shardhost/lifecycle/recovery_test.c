@@ -1,4 +1,4 @@
-/* The start: whose the data is, what is gone, what is damaged. */
+/* Tests startup with data that is missing, corrupt or owned by another node. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -30,7 +30,7 @@ static void open_with_data(struct hosting *hosting)
     hosting_kill(hosting);
 }
 
-/* The first name in `directory` that contains `part`, with the directory before it. */
+/* Finds the path of the first file in `directory` whose name contains `part`. */
 static bool find_file(const struct hosting *hosting, const char *directory, const char *part,
                       char *out_name, size_t size)
 {
@@ -69,7 +69,7 @@ static void get_identity(struct hosting *hosting, struct nk_buf *image)
     cr_assert_eq(meta->ops->get(meta->ctx, nk_bytes_of_string("identity"), image), NK_OK);
 }
 
-static void expect_refused(struct hosting *hosting, enum nk_err expected, const char *words)
+static void expect_start_fails(struct hosting *hosting, enum nk_err expected, const char *words)
 {
     const char *reason;
     enum nk_err err = hosting_try_start(hosting, &reason);
@@ -117,52 +117,57 @@ static void must_start(struct hosting *hosting)
     hosting_meet(hosting);
 }
 
-Test(shardhost_recovery, data_whose_log_is_gone_is_refused)
+Test(shardhost_recovery, rejects_data_without_its_log)
 {
     struct hosting hosting;
     open_with_data(&hosting);
     remove_log(&hosting);
-    expect_refused(&hosting, NK_INVALID, "raft log");
+    expect_start_fails(&hosting, NK_INVALID, "raft log");
     char name[128];
     cr_expect(!find_file(&hosting, "raft", ".", name, sizeof name), "no new log was made");
-    expect_refused(&hosting, NK_INVALID, "raft log"); /* the next start too */
+
+    /* The failed start must not change the outcome of the next one. */
+    expect_start_fails(&hosting, NK_INVALID, "raft log");
     fake_env_close(&hosting.fake);
 }
 
-Test(shardhost_recovery, a_log_that_never_held_a_shard_may_not_be_gone_either)
+Test(shardhost_recovery, rejects_missing_log_even_without_tables)
 {
     struct hosting hosting;
     hosting_open(&hosting);
     hosting_kill(&hosting);
     remove_log(&hosting);
-    expect_refused(&hosting, NK_INVALID, "raft log");
+    expect_start_fails(&hosting, NK_INVALID, "raft log");
     fake_env_close(&hosting.fake);
 }
 
-Test(shardhost_recovery, data_without_its_identity_is_refused)
+Test(shardhost_recovery, rejects_data_without_its_identity)
 {
     struct hosting hosting;
     open_with_data(&hosting);
     const struct nk_meta *meta = &hosting.fake.env.meta;
     cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("identity")), NK_OK);
-    expect_refused(&hosting, NK_INVALID, "identity");
-    remove_log(&hosting); /* tables alone are data, too */
-    expect_refused(&hosting, NK_INVALID, "identity");
+    expect_start_fails(&hosting, NK_INVALID, "identity");
+
+    /* The tables alone must also prevent the start. */
+    remove_log(&hosting);
+    expect_start_fails(&hosting, NK_INVALID, "identity");
     fake_env_close(&hosting.fake);
 }
 
-Test(shardhost_recovery, data_of_another_node_is_refused_with_both_names)
+Test(shardhost_recovery, rejects_data_of_another_node)
 {
     struct hosting hosting;
     open_with_data(&hosting);
     hosting.fake.config.node_id = "n2";
-    expect_refused(&hosting, NK_INVALID, "the data belongs to node n1, the configuration says n2");
+    expect_start_fails(&hosting, NK_INVALID,
+                       "the data belongs to node n1, the configuration says n2");
     hosting.fake.config.node_id = "n1";
     must_start(&hosting);
     hosting_close(&hosting);
 }
 
-Test(shardhost_recovery, an_identity_with_a_flipped_byte_or_of_a_wrong_size_is_corrupt)
+Test(shardhost_recovery, rejects_corrupt_or_truncated_identity)
 {
     struct hosting hosting;
     open_with_data(&hosting);
@@ -171,11 +176,11 @@ Test(shardhost_recovery, an_identity_with_a_flipped_byte_or_of_a_wrong_size_is_c
     for (size_t i = 0; i < image.size; i++) {
         image.data[i] ^= 1;
         set_identity(&hosting, nk_buf_bytes(&image));
-        expect_refused(&hosting, NK_CORRUPT, "identity");
+        expect_start_fails(&hosting, NK_CORRUPT, "identity");
         image.data[i] ^= 1;
         if (i != 20) {
             set_identity(&hosting, nk_bytes_of(image.data, i));
-            expect_refused(&hosting, NK_CORRUPT, "identity");
+            expect_start_fails(&hosting, NK_CORRUPT, "identity");
         }
     }
     nk_buf_deinit(&image);
@@ -187,20 +192,22 @@ static void seal(struct nk_buf *image)
     nk_put_u32(image->data + image->size - 4, nk_crc32c(nk_bytes_of(image->data, image->size - 4)));
 }
 
-/* As releases 0.1.0 (version 2) and 0.2.0 (version 3) wrote it. */
+/* Rewrites the identity in the format of release 0.1.0 (version 2) or 0.2.0 (version 3). */
 static void set_earlier_identity(struct hosting *hosting, uint32_t version)
 {
     struct nk_buf image = {0};
     get_identity(hosting, &image);
     nk_put_u32(image.data, version);
-    memmove(image.data + 26, image.data + 54, image.size - 54); /* they had no store */
+
+    /* These versions had no store ID. */
+    memmove(image.data + 26, image.data + 54, image.size - 54);
     image.size -= 28;
     seal(&image);
     set_identity(hosting, nk_buf_bytes(&image));
     nk_buf_deinit(&image);
 }
 
-Test(shardhost_recovery, an_identity_of_a_later_version_stops_the_node)
+Test(shardhost_recovery, rejects_identity_from_a_newer_version)
 {
     struct hosting hosting;
     open_with_data(&hosting);
@@ -210,7 +217,7 @@ Test(shardhost_recovery, an_identity_of_a_later_version_stops_the_node)
     seal(&image);
     set_identity(&hosting, nk_buf_bytes(&image));
     nk_buf_deinit(&image);
-    expect_refused(&hosting, NK_FORMAT_TOO_NEW, "written by a newer version");
+    expect_start_fails(&hosting, NK_FORMAT_TOO_NEW, "written by a newer version");
     fake_env_close(&hosting.fake);
 }
 
@@ -224,7 +231,7 @@ static struct identity stored_identity(struct hosting *hosting)
     return identity;
 }
 
-/* The earlier release refuses the data from then on. */
+/* The earlier release rejects the data afterward. */
 Test(shardhost_recovery, an_identity_of_an_earlier_version_gets_a_store_and_keeps_its_cluster)
 {
     for (uint32_t version = 1; version <= 3; version++) {
@@ -252,7 +259,7 @@ Test(shardhost_recovery, an_identity_of_an_earlier_version_gets_a_store_and_keep
     }
 }
 
-/* It cannot say that there was a log, but the tables can. */
+/* Version 1 does not record that a log existed, but the tables prove it. */
 Test(shardhost_recovery, data_of_version_1_whose_log_is_gone_is_refused)
 {
     struct hosting hosting;
@@ -262,11 +269,11 @@ Test(shardhost_recovery, data_of_version_1_whose_log_is_gone_is_refused)
     set_identity(&hosting, nk_bytes_of(image.data + 4, 20));
     nk_buf_deinit(&image);
     remove_log(&hosting);
-    expect_refused(&hosting, NK_INVALID, "raft log");
+    expect_start_fails(&hosting, NK_INVALID, "raft log");
     fake_env_close(&hosting.fake);
 }
 
-Test(shardhost_recovery, each_start_is_another_incarnation_of_the_same_store)
+Test(shardhost_recovery, restart_increments_the_incarnation)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -280,8 +287,8 @@ Test(shardhost_recovery, each_start_is_another_incarnation_of_the_same_store)
     hosting_close(&hosting);
 }
 
-/* A peer may still count on what an earlier start promised with another setting. */
-Test(shardhost_recovery, the_longest_support_counts_until_it_has_passed)
+/* A peer may still rely on support that an earlier incarnation granted with a longer timeout. */
+Test(shardhost_recovery, keeps_the_longer_support_duration_until_it_expires)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -311,8 +318,8 @@ static void remove_tree(struct hosting *hosting, const char *directory)
     cr_assert_eq(nk_fs_remove(&hosting->fake.env.fs, directory), NK_OK);
 }
 
-/* A tree that was flushed long ago: of its shard the log has nothing but term and vote, and that
- * there was more. */
+/* Creates a shard that was flushed long ago, so that the log has only its term, vote and released
+ * position. */
 static void open_with_cold_data(struct hosting *hosting)
 {
     hosting_open(hosting);
@@ -323,7 +330,9 @@ static void open_with_cold_data(struct hosting *hosting)
     expect_served(hosting, 5);
     hosting->shard = 7;
     put_many(hosting, 100);
-    for (size_t i = 0; i < 10; i++) { /* the log asks for cold shards to be flushed, one by one */
+
+    /* Log truncation flushes the cold shards one at a time. */
+    for (size_t i = 0; i < 10; i++) {
         fake_env_advance(&hosting->fake, 1000);
         hosting_settle(hosting);
         put_many(hosting, 20);
@@ -332,9 +341,10 @@ static void open_with_cold_data(struct hosting *hosting)
     hosting_kill(hosting);
 }
 
-/* Damages the manifest of shard 3, or removes a table; *out_whole is what `name` had. */
-static void damage_tree(struct hosting *hosting, const char *file, char *name, size_t size,
-                        struct nk_buf *out_whole)
+/* Corrupts the manifest of shard 3 or deletes one of its tables. Saves the file's original contents
+ * in *out_whole. */
+static void corrupt_tree(struct hosting *hosting, const char *file, char *name, size_t size,
+                         struct nk_buf *out_whole)
 {
     cr_assert(find_file(hosting, "lsm/shard-3", file, name, size));
     sim_fs_read(hosting->fake.fs, name, out_whole);
@@ -342,16 +352,18 @@ static void damage_tree(struct hosting *hosting, const char *file, char *name, s
         cr_assert_eq(nk_fs_remove(&hosting->fake.env.fs, name), NK_OK);
         return;
     }
-    for (size_t at = 0; at < out_whole->size; at++) { /* one byte alone may be of no account */
+
+    /* Flip every byte, because a single byte might be unused. */
+    for (size_t at = 0; at < out_whole->size; at++) {
         sim_fs_flip(hosting->fake.fs, name, at, 1);
     }
 }
 
 static const char *const tree_files[] = {"manifest", ".sst"};
 
-/* A damaged manifest or a missing table is one shard's: the others are served, and when the file is
- * whole again nothing is lost, since the log has kept what it had. */
-Test(shardhost_recovery, damage_of_one_shards_files_quarantines_it_and_no_other)
+/* The other shards must keep serving. Restoring the file recovers all data, because the log has
+ * retained the shard's entries. */
+Test(shardhost_recovery, corruption_quarantines_only_the_affected_shard)
 {
     for (size_t i = 0; i < NK_COUNT_OF(tree_files); i++) {
         struct hosting hosting;
@@ -364,16 +376,20 @@ Test(shardhost_recovery, damage_of_one_shards_files_quarantines_it_and_no_other)
         hosting_kill(&hosting);
         char name[128];
         struct nk_buf whole = {0};
-        damage_tree(&hosting, tree_files[i], name, sizeof name, &whole);
+        corrupt_tree(&hosting, tree_files[i], name, sizeof name, &whole);
         uint64_t errors = hosting.fake.log_counts[NK_LOG_ERROR];
         must_start(&hosting);
         cr_expect_eq(hosting.fake.log_counts[NK_LOG_ERROR], errors + 1);
         expect_quarantined(&hosting, 3);
         expect_served(&hosting, 5);
         hosting.shard = 7;
-        put_many(&hosting, 1500); /* segments are filled and would be dropped */
+
+        /* Write enough that segments would normally be deleted. */
+        put_many(&hosting, 1500);
         fake_env_advance(&hosting.fake, 1000);
-        hosting_settle(&hosting); /* housekeeping passes it over */
+
+        /* Housekeeping must skip the quarantined shard. */
+        hosting_settle(&hosting);
         expect_quarantined(&hosting, 3);
         hosting_kill(&hosting);
         sim_fs_put(hosting.fake.fs, name, nk_buf_bytes(&whole));
@@ -387,8 +403,8 @@ Test(shardhost_recovery, damage_of_one_shards_files_quarantines_it_and_no_other)
     }
 }
 
-/* As long as the log has every entry, no backup is needed. */
-Test(shardhost_recovery, damaged_tables_are_made_again_from_a_log_that_has_every_entry)
+/* No backup is needed as long as the log has every entry. */
+Test(shardhost_recovery, rebuilds_corrupt_tables_from_a_complete_log)
 {
     for (size_t i = 0; i < NK_COUNT_OF(tree_files); i++) {
         struct hosting hosting;
@@ -400,7 +416,7 @@ Test(shardhost_recovery, damaged_tables_are_made_again_from_a_log_that_has_every
         hosting_kill(&hosting);
         char name[128];
         struct nk_buf whole = {0};
-        damage_tree(&hosting, tree_files[i], name, sizeof name, &whole);
+        corrupt_tree(&hosting, tree_files[i], name, sizeof name, &whole);
         nk_buf_deinit(&whole);
         for (size_t start = 0; start < 3; start++) {
             must_start(&hosting);
@@ -410,7 +426,9 @@ Test(shardhost_recovery, damaged_tables_are_made_again_from_a_log_that_has_every
             hosting_settle(&hosting);
             cr_expect_eq(strlen(hosting_value(&hosting, first)), 3999, "start %zu", start);
             cr_expect_str_eq(hosting_value(&hosting, last), "1", "start %zu", start);
-            put_many(&hosting, 4); /* tables are flushed, and the log gives entries up */
+
+            /* Cause a flush, so that the log releases entries. */
+            put_many(&hosting, 4);
             hosting_kill(&hosting);
         }
         cr_expect_eq(hosting.fake.log_counts[NK_LOG_ERROR], 0);
@@ -418,7 +436,8 @@ Test(shardhost_recovery, damaged_tables_are_made_again_from_a_log_that_has_every
     }
 }
 
-/* Gateways ask the replicas that gossip knows, so they learn of the damage. */
+/* Checks that the replica is reported to gossip, because gateways contact only the replicas that
+ * gossip lists. */
 static void expect_replica_reported(struct hosting *hosting, uint32_t shard)
 {
     hosting_register(hosting);
@@ -435,12 +454,14 @@ static void expect_replica_reported(struct hosting *hosting, uint32_t shard)
     cr_expect_str_eq(report->shards[i]->replica_nodes[0], "n1");
 }
 
-Test(shardhost_recovery, a_tree_that_is_gone_with_what_the_log_gave_up_quarantines_its_shard)
+Test(shardhost_recovery, quarantines_missing_tree_if_the_log_is_truncated)
 {
     struct hosting hosting;
     open_with_cold_data(&hosting);
     remove_tree(&hosting, "lsm/shard-3");
-    for (size_t start = 0; start < 2; start++) { /* the first one leaves an empty tree */
+
+    /* The first start leaves an empty tree behind. */
+    for (size_t start = 0; start < 2; start++) {
         must_start(&hosting);
         cr_expect_str_eq(hosting.fake.log_message,
                          "the shard is quarantined: its data cannot be trusted");
@@ -448,15 +469,17 @@ Test(shardhost_recovery, a_tree_that_is_gone_with_what_the_log_gave_up_quarantin
         expect_replica_reported(&hosting, 3);
         expect_served(&hosting, 5);
         expect_served(&hosting, 7);
-        put_many(&hosting, 100); /* its records are carried over again */
+
+        /* Force the shard's records to be carried over to a new segment. */
+        put_many(&hosting, 100);
         expect_quarantined(&hosting, 3);
         hosting_kill(&hosting);
     }
     fake_env_close(&hosting.fake);
 }
 
-/* Nothing is gone as long as the log has it all. */
-Test(shardhost_recovery, a_tree_that_is_gone_is_made_again_from_a_log_that_gave_up_nothing)
+/* No data is lost as long as the log has every entry. */
+Test(shardhost_recovery, rebuilds_missing_tree_from_a_complete_log)
 {
     struct hosting hosting;
     open_with_data(&hosting);
@@ -468,9 +491,9 @@ Test(shardhost_recovery, a_tree_that_is_gone_is_made_again_from_a_log_that_gave_
     hosting_close(&hosting);
 }
 
-/* Each call of the start fails in turn: a fault of the log ends the start, one of the shard
- * quarantines the shard, and the next start finds everything as it was. */
-Test(shardhost_recovery, a_tree_that_cannot_be_read_quarantines_its_shard_and_no_other)
+/* Fails each I/O call of the startup in turn. A log error aborts the startup, and a table error
+ * quarantines the shard. In both cases, the next start finds all data intact. */
+Test(shardhost_recovery, read_error_quarantines_only_the_affected_shard)
 {
     struct hosting hosting;
     open_with_data(&hosting);
@@ -493,7 +516,7 @@ Test(shardhost_recovery, a_tree_that_cannot_be_read_quarantines_its_shard_and_no
         }
         size_t told = hosting.fake.log_counts[NK_LOG_ERROR] - errors;
         hosting_meet(&hosting);
-        const struct host *host = hosting.role; /* the role begins with it */
+        const struct host *host = hosting.role;
         size_t found = host->by_id[host->total_shards]->state == REPLICA_QUARANTINED;
         for (uint32_t id = 0; id < host->total_shards; id++) {
             found += (size_t)is_quarantined(&hosting, id);
@@ -511,29 +534,33 @@ Test(shardhost_recovery, a_tree_that_cannot_be_read_quarantines_its_shard_and_no
     hosting_close(&hosting);
 }
 
-/* A program of an earlier version must leave the data alone. */
-Test(shardhost_recovery, a_tree_of_a_later_version_stops_the_node)
+/* An older program must not modify the data. */
+Test(shardhost_recovery, rejects_tree_from_a_newer_version)
 {
     struct hosting hosting;
     open_with_data(&hosting);
     struct nk_buf manifest = {0};
     sim_fs_read(hosting.fake.fs, "lsm/shard-3/manifest", &manifest);
-    nk_put_u32(manifest.data + 8, 99); /* version and checksum of the first slot */
+
+    /* Change the version in the first slot and update its checksum. */
+    nk_put_u32(manifest.data + 8, 99);
     uint32_t crc = nk_crc32c(nk_bytes_of(manifest.data, 12));
     nk_put_u32(manifest.data + 12, nk_crc32c_extend(crc, nk_bytes_of(manifest.data + 16, 16)));
     cr_assert_eq(nk_fs_remove(&hosting.fake.env.fs, "lsm/shard-3/manifest"), NK_OK);
     sim_fs_put(hosting.fake.fs, "lsm/shard-3/manifest", nk_buf_bytes(&manifest));
     nk_buf_deinit(&manifest);
-    expect_refused(&hosting, NK_FORMAT_TOO_NEW, "shard 3 cannot be opened");
-    expect_refused(&hosting, NK_FORMAT_TOO_NEW, "written by a newer version");
+    expect_start_fails(&hosting, NK_FORMAT_TOO_NEW, "shard 3 cannot be opened");
+    expect_start_fails(&hosting, NK_FORMAT_TOO_NEW, "written by a newer version");
     fake_env_close(&hosting.fake);
 }
 
-Test(shardhost_recovery, a_log_whose_newest_segment_is_gone_is_refused)
+Test(shardhost_recovery, rejects_log_without_its_newest_segment)
 {
     struct hosting hosting;
     hosting_open(&hosting);
-    expect_served(&hosting, 5); /* its entries hold the oldest one */
+
+    /* The entries of this shard pin the oldest segment. */
+    expect_served(&hosting, 5);
     hosting.shard = 3;
     put_many(&hosting, 1500);
     hosting_kill(&hosting);
@@ -541,8 +568,8 @@ Test(shardhost_recovery, a_log_whose_newest_segment_is_gone_is_refused)
     cr_assert(find_file(&hosting, "raft", ".top", name, sizeof name));
     (void)memcpy(strrchr(name, '.'), ".log", 4);
     cr_assert_eq(nk_fs_remove(&hosting.fake.env.fs, name), NK_OK);
-    expect_refused(&hosting, NK_CORRUPT, "the newest segment is missing");
-    expect_refused(&hosting, NK_CORRUPT, name);
+    expect_start_fails(&hosting, NK_CORRUPT, "the newest segment is missing");
+    expect_start_fails(&hosting, NK_CORRUPT, name);
     fake_env_close(&hosting.fake);
 }
 
@@ -552,7 +579,7 @@ static void ignore(void *visitor, const struct raftlog_record *record)
     (void)record;
 }
 
-/* Another log stands in the place of the one that belongs to the tables. */
+/* Replaces the log with one that contains only `records`. */
 static void replace_log(struct hosting *hosting, const struct raftlog_record *records, size_t count)
 {
     remove_log(hosting);
@@ -588,7 +615,7 @@ static void replace_log(struct hosting *hosting, const struct raftlog_record *re
     nk_buf_deinit(&ids);
 }
 
-Test(shardhost_recovery, a_log_that_contradicts_the_tables_quarantines_the_shard)
+Test(shardhost_recovery, quarantines_shard_if_log_and_tables_disagree)
 {
     const struct raftlog_record state_0 = {.kind = RAFTLOG_STATE, .shard = 3, .term = 0};
     const struct raftlog_record state = {.kind = RAFTLOG_STATE, .shard = 3, .term = 9};
@@ -600,11 +627,16 @@ Test(shardhost_recovery, a_log_that_contradicts_the_tables_quarantines_the_shard
         struct raftlog_record records[3];
         size_t count;
     } cases[] = {
-        {{{0}}, 0},                                    /* it knows nothing of the shard */
-        {{state_0}, 1},                                /* a term behind that of the tables */
-        {{state, ENTRY(1, 1, RAFT_ENTRY_NOOP)}, 2},    /* it ends before the tables do */
-        {{state, ENTRY(9, 1000, RAFT_ENTRY_NOOP)}, 2}, /* a gap */
-        {{ENTRY(1, 1, RAFT_ENTRY_NOOP)}, 1},           /* an entry without a term */
+        /* The log has no record of the shard. */
+        {{{0}}, 0},
+        /* The log's term is lower than that of the tables. */
+        {{state_0}, 1},
+        /* The log ends before the tables. */
+        {{state, ENTRY(1, 1, RAFT_ENTRY_NOOP)}, 2},
+        /* The log has a gap. */
+        {{state, ENTRY(9, 1000, RAFT_ENTRY_NOOP)}, 2},
+        /* The log has an entry but no STATE. */
+        {{ENTRY(1, 1, RAFT_ENTRY_NOOP)}, 1},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct hosting hosting;
@@ -617,7 +649,7 @@ Test(shardhost_recovery, a_log_that_contradicts_the_tables_quarantines_the_shard
     }
 }
 
-Test(shardhost_recovery, entries_that_raft_cannot_take_quarantine_the_shard)
+Test(shardhost_recovery, quarantines_shard_with_invalid_entries)
 {
     const struct raftlog_record state = {.kind = RAFTLOG_STATE, .shard = 3, .term = 4};
     const struct {
@@ -638,7 +670,7 @@ Test(shardhost_recovery, entries_that_raft_cannot_take_quarantine_the_shard)
     }
 }
 
-Test(shardhost_recovery, an_entry_of_a_later_version_stops_the_node)
+Test(shardhost_recovery, rejects_entry_from_a_newer_version)
 {
     const struct raftlog_record records[] = {{.kind = RAFTLOG_STATE, .shard = 3, .term = 4},
                                              ENTRY(2, 1, 77)};
@@ -646,7 +678,7 @@ Test(shardhost_recovery, an_entry_of_a_later_version_stops_the_node)
     hosting_open(&hosting);
     hosting_kill(&hosting);
     replace_log(&hosting, records, NK_COUNT_OF(records));
-    expect_refused(&hosting, NK_FORMAT_TOO_NEW, "a shard's state cannot be read");
+    expect_start_fails(&hosting, NK_FORMAT_TOO_NEW, "a shard's state cannot be read");
     fake_env_close(&hosting.fake);
 }
 #undef ENTRY
@@ -658,7 +690,7 @@ static void take_state(void *visitor, const struct raftlog_record *record)
     }
 }
 
-/* Up to release 0.2.0 all replicas of a node had one id, which the log did not say. */
+/* Up to release 0.2.0, all replicas of a node shared one ID, which the log did not record. */
 Test(shardhost_recovery, replicas_of_earlier_versions_get_an_id)
 {
     const struct raftlog_record states[] = {
@@ -688,8 +720,9 @@ Test(shardhost_recovery, replicas_of_earlier_versions_get_an_id)
     fake_env_close(&hosting.fake);
 }
 
-/* Its shard has moved to other nodes, so a group that begins anew here would be a second one. */
-Test(shardhost_recovery, a_replica_that_was_deleted_does_not_begin_anew)
+/* The shard has moved to other nodes, so recreating the replica here would create a second
+ * group. */
+Test(shardhost_recovery, does_not_recreate_a_destroyed_replica)
 {
     const struct raftlog_record records[] = {
         {.kind = RAFTLOG_STATE, .shard = 3, .term = 4, .state = {.replica = 1}},
@@ -729,8 +762,8 @@ static void open_before_shard_exists(struct hosting *hosting)
     }
 }
 
-/* Its vote makes it the leader, so it waits for that. */
-Test(shardhost_recovery, a_new_replica_votes_once_its_id_is_written)
+/* The replica cannot become the leader before its vote counts, so requests fail until then. */
+Test(shardhost_recovery, new_replica_votes_only_after_its_id_is_durable)
 {
     struct hosting hosting;
     open_before_shard_exists(&hosting);
@@ -751,7 +784,7 @@ Test(shardhost_recovery, a_new_replica_votes_once_its_id_is_written)
     hosting_close(&hosting);
 }
 
-Test(shardhost_recovery, the_loop_does_not_write_the_ids_of_new_replicas)
+Test(shardhost_recovery, writes_replica_ids_off_the_event_loop)
 {
     struct hosting hosting;
     open_before_shard_exists(&hosting);
@@ -762,8 +795,8 @@ Test(shardhost_recovery, the_loop_does_not_write_the_ids_of_new_replicas)
     hosting_close(&hosting);
 }
 
-/* A log that does not know the shard was lost, and the vote of the old replica with it. */
-Test(shardhost_recovery, a_replica_never_gets_the_id_of_one_before_it)
+/* If the log has no record of the shard, the old replica's vote has been lost. */
+Test(shardhost_recovery, never_reuses_a_replica_id)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -778,7 +811,7 @@ Test(shardhost_recovery, a_replica_never_gets_the_id_of_one_before_it)
     hosting_close(&hosting);
 }
 
-Test(shardhost_recovery, a_node_that_cannot_write_the_id_of_a_replica_ends)
+Test(shardhost_recovery, replica_id_write_error_is_fatal)
 {
     struct hosting hosting;
     open_before_shard_exists(&hosting);
@@ -791,7 +824,7 @@ Test(shardhost_recovery, a_node_that_cannot_write_the_id_of_a_replica_ends)
     hosting_close(&hosting);
 }
 
-Test(shardhost_recovery, a_cut_end_of_the_log_is_told)
+Test(shardhost_recovery, logs_a_truncated_log_tail)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -810,7 +843,9 @@ Test(shardhost_recovery, a_cut_end_of_the_log_is_told)
         end--;
     }
     nk_buf_deinit(&log);
-    end = (end + 511) / 512 * 512; /* where the next group commit would begin */
+
+    /* Round up to the offset at which the next group commit would start. */
+    end = (end + 511) / 512 * 512;
     sim_fs_flip(hosting.fake.fs, "raft/0000000000000001.log", end, 1);
     warnings = hosting.fake.log_counts[NK_LOG_WARN];
     must_start(&hosting);

@@ -1,9 +1,9 @@
-/* What counts of a log, also of a follower's: entries that were overwritten, never committed, or
- * replaced by a snapshot.
+/* Tests log replay, including entries that were overwritten, never committed or superseded by a
+ * snapshot.
  *
- * Logs are texts: "3.2" is entry 3 of term 2, "t2" a STATE of term 2, "t2r5" one that says that
- * entries up to 5 were released, "t2b9" one with a snapshot up to 9, "t2b9.1" the same with the
- * term of entry 9. */
+ * Logs are written as strings. "3.2" is entry 3 of term 2, and "t2" is a STATE of term 2. "t2r5" is
+ * a STATE that has released the entries up to 5. "t2b9" is a STATE with a snapshot at index 9, and
+ * "t2b9.1" also gives the snapshot's term. */
 
 #include <criterion/criterion.h>
 #include <stdlib.h>
@@ -17,9 +17,11 @@ TestSuite(shardhost_replay, .timeout = 10);
 
 struct replay_case {
     const char *what;
-    struct lsm_sequence tables; /* term, index */
+    struct lsm_sequence tables;
     const char *log;
-    const char *expected; /* the entries that count; or the contradiction */
+
+    /* The recovered entries, or the expected error message. */
+    const char *expected;
 };
 
 static uint64_t number_after(const char **text)
@@ -105,7 +107,7 @@ static void expect_outcome(const struct replay_case *tried)
     replay_deinit(&replay);
 }
 
-Test(shardhost_replay, what_a_follower_may_leave_is_no_damage)
+Test(shardhost_replay, accepts_valid_follower_logs)
 {
     static const struct replay_case cases[] = {
         {"entries above the tables", {1, 2}, "t1 1.1 2.1 3.1 4.1", "3.1 4.1"},
@@ -124,11 +126,11 @@ Test(shardhost_replay, what_a_follower_may_leave_is_no_damage)
     }
 }
 
-Test(shardhost_replay, without_tables_the_log_says_where_it_begins)
+Test(shardhost_replay, infers_the_log_start_without_tables)
 {
     static const struct {
         const char *log;
-        struct lsm_sequence begin; /* term, index */
+        struct lsm_sequence begin;
         raft_index last;
         raft_term last_term;
     } cases[] = {
@@ -137,7 +139,7 @@ Test(shardhost_replay, without_tables_the_log_says_where_it_begins)
         {"t1 1.1 2.1 3.1 t1r2", {1, 2}, 3, 1},
         {"t1 5.1 6.1 7.1 t2 6.2 t2r5.1", {1, 5}, 6, 2},
         {"t1 5.1 6.1 t2 4.2 5.2 6.2 t2r3.1", {1, 3}, 6, 2},
-        /* Behind a checkpoint: its last entry was committed, and the next one may not be. */
+        /* The last entry of a snapshot is committed, but the next entry may not be. */
         {"t1 1.1 2.1 t5b15.3 16.5", {3, 15}, 16, 5},
         {"t5 16.5 17.5 t5b15.3", {3, 15}, 17, 5},
         {"t1 1.1 2.1 3.1 t3b2.3 3.3", {3, 2}, 3, 3},
@@ -160,7 +162,7 @@ Test(shardhost_replay, without_tables_the_log_says_where_it_begins)
     }
 }
 
-Test(shardhost_replay, what_no_replica_leaves_is_damage)
+Test(shardhost_replay, rejects_inconsistent_logs)
 {
     static const struct replay_case cases[] = {
         {"no log", {1, 1}, "", "the tables have data, the log knows nothing of the shard"},
@@ -180,7 +182,7 @@ Test(shardhost_replay, what_no_replica_leaves_is_damage)
     }
 }
 
-Test(shardhost_replay, a_forgotten_replica_leaves_nothing)
+Test(shardhost_replay, forget_record_clears_the_replica)
 {
     struct replay replay;
     replay_log(&replay, (struct lsm_sequence){0, 0}, "t4b9 1.4 2.4");
@@ -197,7 +199,7 @@ Test(shardhost_replay, a_forgotten_replica_leaves_nothing)
     replay_deinit(&replay);
 }
 
-Test(shardhost_replay, a_log_is_complete_only_if_it_has_the_first_entry_and_no_checkpoint_came)
+Test(shardhost_replay, complete_log_needs_the_first_entry_and_no_snapshot)
 {
     static const struct {
         const char *log;
@@ -205,10 +207,12 @@ Test(shardhost_replay, a_log_is_complete_only_if_it_has_the_first_entry_and_no_c
     } cases[] = {
         {"t1 1.1 2.1 3.1", true},
         {"t1 1.1 2.1 t2r2 2.2 3.2", true},
-        {"t1", false}, /* one of 0.2.0 does not say what it has given up */
+        /* A log written by 0.2.0 does not record its released position. */
+        {"t1", false},
         {"t1r2 3.1", false},
         {"t1 1.1 2.1 t1r3", false},
-        {"t1 1.1 2.1 t3b2 3.3 t3r2", false}, /* entries 1 and 2 may never have been committed */
+        /* Entries 1 and 2 may never have been committed. */
+        {"t1 1.1 2.1 t3b2 3.3 t3r2", false},
     };
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
         struct replay replay;

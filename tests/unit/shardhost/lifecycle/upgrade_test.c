@@ -1,4 +1,4 @@
-/* The first start on data of release 0.2.0, which knew neither stores nor ids of replicas. */
+/* Tests the first start on data from release 0.2.0, which had neither store IDs nor replica IDs. */
 
 #include <criterion/criterion.h>
 
@@ -19,8 +19,8 @@ struct log_copy {
     struct nk_arena payloads;
 };
 
-/* As that release had written it: a STATE has term and vote, and all replicas of the node the same
- * id. */
+/* Converts a record to the old format, in which a STATE has only a term and a vote, and all
+ * replicas of a node share one ID. */
 static void copy_old(void *visitor, const struct raftlog_record *record)
 {
     struct log_copy *copy = visitor;

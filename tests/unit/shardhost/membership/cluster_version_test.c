@@ -1,4 +1,4 @@
-/* The lowest release that all hosts run, as the system shard has it. */
+/* Tests the cluster version, which is the oldest release that may run in the cluster. */
 
 #include <criterion/criterion.h>
 
@@ -10,13 +10,13 @@
 
 TestSuite(shardhost_versions, .timeout = 60);
 
-static uint32_t told(const struct hosting *hosting)
+static uint32_t announced_version(const struct hosting *hosting)
 {
     const struct host *host = hosting->role;
     return nk_member_self(host->member)->cluster_version;
 }
 
-Test(shardhost_versions, a_host_alone_runs_what_the_cluster_runs)
+Test(shardhost_versions, single_node_cluster_uses_its_build_version)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -24,6 +24,6 @@ Test(shardhost_versions, a_host_alone_runs_what_the_cluster_runs)
     fake_env_advance(&hosting.fake, 1000);
     hosting_tick(&hosting);
     cr_expect_gt(cluster_version_of_build(), 0);
-    cr_expect_eq(told(&hosting), cluster_version_of_build());
+    cr_expect_eq(announced_version(&hosting), cluster_version_of_build());
     hosting_close(&hosting);
 }

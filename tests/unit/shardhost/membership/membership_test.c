@@ -111,7 +111,7 @@ Test(shardhost_membership, every_group_forms_at_bootstrap_without_a_request)
     trio_close(&trio);
 }
 
-Test(shardhost_membership, a_founder_that_is_unreachable_at_bootstrap_still_gets_its_votes)
+Test(shardhost_membership, unreachable_initial_member_remains_a_voter)
 {
     struct trio trio;
     trio_found(&trio);
@@ -139,7 +139,7 @@ Test(shardhost_membership, a_restart_needs_neither_gossip_nor_the_system_shard)
     trio_close(&trio);
 }
 
-Test(shardhost_membership, a_corrupt_copy_is_replaced_by_that_of_a_peer)
+Test(shardhost_membership, replaces_corrupt_registry_copy_from_a_peer)
 {
     struct trio trio;
     trio_open_bootstrapped(&trio);
@@ -186,7 +186,7 @@ Test(shardhost_membership, a_new_store_takes_over_and_the_old_one_is_then_remove
     trio_close(&trio);
 }
 
-Test(shardhost_membership, data_that_was_set_aside_stays_until_all_groups_are_fully_replicated)
+Test(shardhost_membership, keeps_lost_data_until_all_groups_are_replicated)
 {
     struct trio trio;
     trio_open_bootstrapped(&trio);
@@ -207,7 +207,7 @@ Test(shardhost_membership, data_that_was_set_aside_stays_until_all_groups_are_fu
     trio_close(&trio);
 }
 
-/* A power failure has destroyed two of three logs, so what was set aside may be the last copy. */
+/* A power failure has destroyed two of three logs, so the data in lost/ may be the last copy. */
 Test(shardhost_membership, joins_wait_and_data_is_kept_while_the_system_shard_has_no_quorum)
 {
     struct trio trio;

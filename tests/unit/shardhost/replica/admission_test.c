@@ -1,4 +1,5 @@
-/* Writes while disks are full or hang and links are cut: each ends. */
+/* Checks that every write completes or fails under each combination of full disks, stalled disks
+ * and broken links. */
 
 #include <criterion/criterion.h>
 
@@ -8,28 +9,32 @@
 
 TestSuite(shardhost_disk_quorum, .timeout = 400);
 
-enum illness {
-    WELL,
-    FULL,        /* below the reserve */
-    NEARLY_FULL, /* half of the reserve is used */
+enum disk_fault {
+    HEALTHY,
+    /* Free space is below the reserve. */
+    FULL,
+    /* More than half of the reserve is used. */
+    NEARLY_FULL,
     HANGS,
-    ILLNESSES,
+    DISK_FAULT_COUNT,
 };
 
-static const char *const names[ILLNESSES] = {"well", "full", "nearly full", "hangs"};
+static const char *const names[DISK_FAULT_COUNT] = {"well", "full", "nearly full", "hangs"};
 
 struct situation {
-    enum illness disks[TRIO_HOSTS];
-    size_t cut; /* the host whose two peers do not reach each other; TRIO_HOSTS: none */
+    enum disk_fault disks[TRIO_HOSTS];
+
+    /* The host whose two peers cannot reach each other, or TRIO_HOSTS if all links work. */
+    size_t cut;
 };
 
-static void fall_ill(struct trio *trio, const struct situation *situation)
+static void inject_faults(struct trio *trio, const struct situation *situation)
 {
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
-        enum illness illness = situation->disks[at];
-        trio->disk_hangs[at] = illness == HANGS;
-        if (illness == FULL || illness == NEARLY_FULL) {
-            trio_limit_disk(trio, at, illness == FULL ? 75 : 25);
+        enum disk_fault fault = situation->disks[at];
+        trio->disk_hangs[at] = fault == HANGS;
+        if (fault == FULL || fault == NEARLY_FULL) {
+            trio_limit_disk(trio, at, fault == FULL ? 75 : 25);
         }
     }
     if (situation->cut < TRIO_HOSTS) {
@@ -39,8 +44,8 @@ static void fall_ill(struct trio *trio, const struct situation *situation)
     }
 }
 
-/* Whether two hosts that reach each other have disks that are no worse. */
-static bool has_quorum(const struct situation *situation, enum illness worst)
+/* Returns whether two connected hosts both have disks no worse than `worst`. */
+static bool has_quorum(const struct situation *situation, enum disk_fault worst)
 {
     for (size_t i = 0; i < TRIO_HOSTS; i++) {
         size_t one = (i + 1) % TRIO_HOSTS;
@@ -53,7 +58,7 @@ static bool has_quorum(const struct situation *situation, enum illness worst)
     return false;
 }
 
-/* The host that leads, as a gateway knows it; TRIO_HOSTS: none. */
+/* Returns the host that considers itself the leader, or TRIO_HOSTS. */
 static size_t leader_of(const struct trio *trio)
 {
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
@@ -65,8 +70,8 @@ static size_t leader_of(const struct trio *trio)
     return TRIO_HOSTS;
 }
 
-/* What a client is told within its five seconds; like a gateway this asks the next leader when the
- * last one does not lead any more.  NK_NOT_LEADER: there is none; NK_TIMEOUT: nothing. */
+/* Sends a write with a five-second deadline and follows leader changes as a gateway does. Returns
+ * NK_NOT_LEADER if there is no leader, or NK_TIMEOUT if no response arrives. */
 static enum nk_err write_within_deadline(struct trio *trio, bool is_put)
 {
     size_t asked = TRIO_HOSTS;
@@ -90,34 +95,38 @@ static enum nk_err write_within_deadline(struct trio *trio, bool is_put)
     return asked == TRIO_HOSTS ? NK_NOT_LEADER : NK_TIMEOUT;
 }
 
-static void try_situation(const struct situation *situation)
+static void check_situation(const struct situation *situation)
 {
     struct trio trio;
     trio_open(&trio);
-    fall_ill(&trio, situation);
-    (void)write_within_deadline(&trio, false); /* a disk hangs only when it is written to */
+    inject_faults(&trio, situation);
+
+    /* A stall is detected only after a write to the disk. */
+    (void)write_within_deadline(&trio, false);
     enum nk_err put = write_within_deadline(&trio, true);
     enum nk_err deletion = write_within_deadline(&trio, false);
     bool as_wanted = put != NK_TIMEOUT && put != NK_INVALID &&
                      (deletion == NK_OK) == has_quorum(situation, NEARLY_FULL) &&
-                     deletion != NK_TIMEOUT && (put == NK_OK || !has_quorum(situation, WELL));
+                     deletion != NK_TIMEOUT && (put == NK_OK || !has_quorum(situation, HEALTHY));
     cr_expect(as_wanted, "disks: %s, %s, %s; cut %zu: put %s, delete %s",
               names[situation->disks[0]], names[situation->disks[1]], names[situation->disks[2]],
               situation->cut, nk_err_name(put), nk_err_name(deletion));
     trio_close(&trio);
 }
 
-Test(shardhost_disk_quorum, a_write_ends_whichever_disks_are_full_or_hang_and_whichever_link_is_cut)
+Test(shardhost_disk_quorum, writes_complete_under_all_disk_and_link_faults)
 {
-    for (size_t i = 0; i < (size_t)ILLNESSES * ILLNESSES * ILLNESSES; i++) {
+    for (size_t i = 0; i < (size_t)DISK_FAULT_COUNT * DISK_FAULT_COUNT * DISK_FAULT_COUNT; i++) {
         struct situation situation = {
-            .disks = {i % ILLNESSES, i / ILLNESSES % ILLNESSES, i / ILLNESSES / ILLNESSES},
+            .disks = {i % DISK_FAULT_COUNT, i / DISK_FAULT_COUNT % DISK_FAULT_COUNT,
+                      i / DISK_FAULT_COUNT / DISK_FAULT_COUNT},
         };
         if (situation.disks[1] > situation.disks[2]) {
-            continue; /* the same with other names */
+            /* Skip the case, because it is symmetric to another one. */
+            continue;
         }
         for (situation.cut = 0; situation.cut <= TRIO_HOSTS; situation.cut++) {
-            try_situation(&situation);
+            check_situation(&situation);
         }
     }
 }

@@ -220,8 +220,8 @@ Test(shardhost_never_written, admin_requests_create_no_directory)
     hosting_close(&hosting);
 }
 
-/* Stops host 2, lets the group append entries that are no commands, and removes those entries from
- * the memory and the logs of the other hosts, so that host 2 needs a snapshot. */
+/* Stops host 2, appends entries that are not commands, and removes those entries from the memory
+ * and the logs of the other hosts, so that host 2 needs a snapshot. */
 static void open_with_lagging_follower(struct trio *trio, uint32_t version)
 {
     trio_open(trio);

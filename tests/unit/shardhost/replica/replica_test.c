@@ -1,4 +1,4 @@
-/* Writes on their way into the log. */
+/* Tests the write path and quarantine of a single replica. */
 
 #include <criterion/criterion.h>
 
@@ -13,7 +13,7 @@ TestSuite(shardhost_shard, .timeout = 20);
 #define PUT    NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT
 #define DELETE NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE
 
-Test(shardhost_shard, a_write_is_answered_after_it_is_durable_and_not_before)
+Test(shardhost_shard, acknowledges_write_only_after_it_is_durable)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -29,7 +29,7 @@ Test(shardhost_shard, a_write_is_answered_after_it_is_durable_and_not_before)
     hosting_close(&hosting);
 }
 
-Test(shardhost_shard, an_answered_write_is_there_after_a_restart)
+Test(shardhost_shard, acknowledged_write_survives_restart)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -43,10 +43,10 @@ Test(shardhost_shard, an_answered_write_is_there_after_a_restart)
     hosting_close(&hosting);
 }
 
-/* What cannot be carried out must not get into the log: from there it would stop the shard on every
- * replica, at once and after each restart.  A gateway reads requests more leniently than the
- * library that carries them out, as with tags that are longer than needed. */
-Test(shardhost_shard, a_request_that_cannot_be_carried_out_is_refused_and_leaves_no_trace)
+/* An invalid request must never enter the log, because it would stop the shard on every replica,
+ * even after a restart. The gateway's parser is more lenient than the state machine's, and accepts
+ * overlong tags, for example. */
+Test(shardhost_shard, rejects_invalid_request_without_logging_it)
 {
     static uint8_t long_key[NK_KEY_BYTES_MAX + 4] = {0x0a, 0x81, 0x08};
     static uint8_t long_value[NK_VALUE_BYTES_MAX + 8] = {0x0a, 0x01, 'a', 0x12, 0x81, 0x80, 0x40};
@@ -59,20 +59,24 @@ Test(shardhost_shard, a_request_that_cannot_be_carried_out_is_refused_and_leaves
         {PUT,
          {(const uint8_t *)"\x0a\x02"
                            "a",
-          3}}, /* ends inside the key */
+          /* The message is truncated inside the key. */
+          3}},
         {PUT,
          {(const uint8_t *)"\x0a\x01"
                            "a\x18",
-          4}}, /* ends inside ttl_ms */
+          /* The message is truncated inside ttl_ms. */
+          4}},
         {PUT,
          {(const uint8_t *)"\x8a\x80\x80\x80\x80\x00\x01"
                            "a",
-          8}}, /* a tag of six bytes */
+          /* The tag is six bytes long. */
+          8}},
         {DELETE,
          {(const uint8_t *)"\x8a\x80\x80\x80\x80\x00\x01"
                            "a",
           8}},
-        {PUT, {(const uint8_t *)"\x0b", 1}}, /* a group */
+        /* Protobuf groups are not supported. */
+        {PUT, {(const uint8_t *)"\x0b", 1}},
         {PUT, {long_key, sizeof long_key}},
         {DELETE, {long_key, sizeof long_key}},
         {PUT, {long_value, sizeof long_value}},
@@ -80,7 +84,7 @@ Test(shardhost_shard, a_request_that_cannot_be_carried_out_is_refused_and_leaves
     struct hosting hosting;
     hosting_open(&hosting);
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {
-        /* The first one comes before there is a leader and waits for it. */
+        /* The first request arrives before the election and waits for it. */
         uint64_t bad = hosting_send(&hosting, cases[i].op, cases[i].request);
         hosting_settle(&hosting);
         cr_expect_eq(hosting_err(&hosting, bad), NK_INVALID, "case %zu: %s", i,
@@ -107,7 +111,7 @@ static uint64_t send_put_with_ttl(struct hosting *hosting, const char *key, uint
     return hosting_send(hosting, PUT, nk_bytes_of(packed, size));
 }
 
-/* Makes "old" lie in a table, out of every cache, and "short" in the memtable, past its time. */
+/* Leaves "old" in an uncached table and the expired key "short" in the memtable. */
 static void fill(struct hosting *hosting)
 {
     static char value[3000];
@@ -125,13 +129,15 @@ static void fill(struct hosting *hosting)
     fake_env_advance(&hosting->fake, 1000);
 }
 
-Test(shardhost_shard, a_quarantine_leaves_writes_unknown_and_gets_undone)
+Test(shardhost_shard, quarantine_fails_gets_and_times_out_proposed_writes)
 {
     struct hosting hosting;
     hosting_open(&hosting);
     fill(&hosting);
     uint64_t fails = hosting_send_get(&hosting, "old", "");
-    uint64_t waits = hosting_send_get(&hosting, "short", ""); /* for log time to move on */
+
+    /* This get waits for a CLOCK command. */
+    uint64_t waits = hosting_send_get(&hosting, "short", "");
     uint64_t put = hosting_send_put(&hosting, "a", "1");
     hosting_tick(&hosting);
     cr_assert_null(hosting_reply(&hosting, waits));
@@ -149,7 +155,9 @@ static const char *leader_reported(struct hosting *hosting)
         (const Norikv__Internal__V1__ShardReport *)fake_env_sent(&hosting->fake,
                                                                  NK_FRAME_SHARD_REPORT);
     cr_assert_not_null(report);
-    for (size_t i = 0; i < report->n_shards; i++) { /* the system shard may be there, too */
+
+    /* The report may also include the system shard. */
+    for (size_t i = 0; i < report->n_shards; i++) {
         if (report->shards[i]->shard == HOSTING_SHARD) {
             return report->shards[i]->leader_node;
         }
@@ -176,7 +184,7 @@ Test(shardhost_shard, a_new_shard_is_reported_when_it_has_a_leader_and_when_it_i
     hosting_close(&hosting);
 }
 
-Test(shardhost_shard, a_quarantined_shard_says_so_everywhere)
+Test(shardhost_shard, quarantine_is_reported_in_gossip_metrics_and_health)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -198,7 +206,9 @@ Test(shardhost_shard, a_quarantined_shard_says_so_everywhere)
     cr_expect_eq(nk_health_status(fake->context.health), NK_DEGRADED);
     cr_expect_eq(atomic_load(&row->status), NK_SHARD_UNAVAILABLE);
     cr_expect_not(atomic_load(&row->is_leader));
-    uint64_t put = hosting_send_put(&hosting, "a", "1"); /* answered, not left to wait */
+
+    /* New requests must fail instead of waiting. */
+    uint64_t put = hosting_send_put(&hosting, "a", "1");
     hosting_settle(&hosting);
     cr_expect_eq(hosting_err(&hosting, put), NK_QUARANTINED);
     hosting_close(&hosting);

@@ -1,4 +1,4 @@
-/* One shard on three hosts: what is acknowledged, who leads, and how a replica catches up. */
+/* Tests replication, elections and catch-up of one shard on three hosts. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -19,7 +19,7 @@
 
 TestSuite(shardhost_replication, .timeout = 60);
 
-Test(shardhost_replication, a_put_is_acknowledged_when_two_disks_have_it)
+Test(shardhost_replication, acknowledges_put_when_durable_on_a_majority)
 {
     struct trio trio;
     trio_open(&trio);
@@ -38,7 +38,7 @@ Test(shardhost_replication, a_put_is_acknowledged_when_two_disks_have_it)
     trio_close(&trio);
 }
 
-Test(shardhost_replication, another_replica_leads_when_the_leader_dies_and_it_catches_up)
+Test(shardhost_replication, fails_over_and_the_old_leader_catches_up)
 {
     struct trio trio;
     trio_open(&trio);
@@ -57,7 +57,7 @@ Test(shardhost_replication, another_replica_leads_when_the_leader_dies_and_it_ca
     trio_close(&trio);
 }
 
-Test(shardhost_replication, a_leader_without_its_followers_gives_up_and_follows)
+Test(shardhost_replication, isolated_leader_steps_down)
 {
     struct trio trio;
     trio_open(&trio);
@@ -79,7 +79,7 @@ Test(shardhost_replication, a_leader_without_its_followers_gives_up_and_follows)
     trio_close(&trio);
 }
 
-Test(shardhost_replication, a_follower_names_the_leader_and_answers_stale_reads)
+Test(shardhost_replication, follower_redirects_and_serves_stale_reads)
 {
     struct trio trio;
     trio_open(&trio);
@@ -90,7 +90,9 @@ Test(shardhost_replication, a_follower_names_the_leader_and_answers_stale_reads)
     cr_expect_eq(hosting_err(&trio.hosts[1], put), NK_NOT_LEADER);
     cr_expect_str_eq(hosting_reply(&trio.hosts[1], put)->leader_node, "n0");
     cr_expect_eq(hosting_err(&trio.hosts[1], get), NK_NOT_LEADER);
-    trio_run(&trio, 210); /* two heartbeats: it has been told the commit index, and since when */
+
+    /* After two heartbeats, the follower knows the commit index and how fresh it is. */
+    trio_run(&trio, 210);
     cr_expect_str_eq(trio_get(&trio, 1, "a", "stale_ok"), "1");
     cr_expect_str_eq(trio_get(&trio, 1, "a", "bounded_staleness"), "1");
     trio_cut_off(&trio, 1, true);
@@ -116,7 +118,7 @@ static uint64_t send_transfer(struct trio *trio, size_t at, const char *node_id)
                                 &info.base);
 }
 
-Test(shardhost_replication, a_leader_hands_over_to_the_node_that_is_named)
+Test(shardhost_replication, transfers_leadership_to_the_requested_node)
 {
     struct trio trio;
     trio_open(&trio);
@@ -136,8 +138,8 @@ Test(shardhost_replication, a_leader_hands_over_to_the_node_that_is_named)
     trio_close(&trio);
 }
 
-/* A heartbeat that left after the get had arrived is answered by a quorum. */
-Test(shardhost_replication, a_linearizable_get_has_the_leadership_confirmed)
+/* A quorum must respond to a heartbeat that was sent after the get arrived. */
+Test(shardhost_replication, linearizable_get_confirms_leadership)
 {
     struct trio trio;
     trio_open(&trio);
@@ -154,7 +156,7 @@ Test(shardhost_replication, a_linearizable_get_has_the_leadership_confirmed)
     trio_close(&trio);
 }
 
-Test(shardhost_replication, lost_frames_are_made_up_for)
+Test(shardhost_replication, recovers_from_lost_frames)
 {
     struct trio trio;
     trio_open(&trio);
@@ -172,7 +174,7 @@ Test(shardhost_replication, lost_frames_are_made_up_for)
     trio_close(&trio);
 }
 
-/* Its disk hangs while much is written, and it does not lose what was sent meanwhile. */
+/* The follower's disk stalls under heavy load, and no entry sent in the meantime may be lost. */
 Test(shardhost_replication, a_slow_follower_catches_up)
 {
     struct trio trio;
@@ -189,7 +191,7 @@ Test(shardhost_replication, a_slow_follower_catches_up)
     trio_close(&trio);
 }
 
-Test(shardhost_replication, all_start_again_at_once)
+Test(shardhost_replication, recovers_from_a_full_cluster_restart)
 {
     struct trio trio;
     trio_open(&trio);
@@ -206,8 +208,8 @@ Test(shardhost_replication, all_start_again_at_once)
     trio_close(&trio);
 }
 
-/* Without a CLOCK the next leader might still find the value. */
-Test(shardhost_replication, an_expired_value_is_not_missing_once_the_leadership_is_lost)
+/* Without a CLOCK command, the next leader might still return the value. */
+Test(shardhost_replication, former_leader_redirects_get_of_an_expired_key)
 {
     static const struct {
         const char *consistency;
@@ -230,7 +232,8 @@ Test(shardhost_replication, an_expired_value_is_not_missing_once_the_leadership_
             .replica = host->by_id[HOSTING_SHARD],
             .op = NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_GET,
             .bytes = nk_bytes_of(packed, protobuf_c_message_pack(&message.base, packed)),
-            .at_read_point = true, /* it led until now */
+            /* Simulate a replica that lost leadership after confirming the read index. */
+            .at_read_point = true,
         };
         get_serve(&get);
         trio_run(&trio, 1);
@@ -239,8 +242,9 @@ Test(shardhost_replication, an_expired_value_is_not_missing_once_the_leadership_
     trio_close(&trio);
 }
 
-/* Its wall clock is an hour ahead, and it was restarted: the others tell it log time. */
-Test(shardhost_replication, log_time_goes_on_at_the_next_leader)
+/* The followers restart with wall clocks that are an hour ahead, and must take log time from the
+ * leader. */
+Test(shardhost_replication, log_time_continues_across_failover)
 {
     struct trio trio;
     trio_open(&trio);
@@ -261,8 +265,8 @@ Test(shardhost_replication, log_time_goes_on_at_the_next_leader)
     trio_close(&trio);
 }
 
-/* Clients wait for two messages and a sync, not for an election. */
-Test(shardhost_replication, an_ordered_stop_hands_the_leadership_over)
+/* A transfer costs clients two messages and a sync instead of an election timeout. */
+Test(shardhost_replication, graceful_shutdown_transfers_leadership)
 {
     struct trio trio;
     trio_open(&trio);
@@ -287,8 +291,9 @@ Test(shardhost_replication, an_ordered_stop_hands_the_leadership_over)
     trio_close(&trio);
 }
 
-/* The two others commit the put, but it cannot apply and answer what its own log does not have. */
-Test(shardhost_replication, a_leader_whose_disk_hangs_hands_over)
+/* The followers commit the put, but the old leader cannot apply it until its own log has the
+ * entry. */
+Test(shardhost_replication, stalled_leader_transfers_leadership)
 {
     struct trio trio;
     trio_open(&trio);
@@ -306,8 +311,8 @@ Test(shardhost_replication, a_leader_whose_disk_hangs_hands_over)
     trio_close(&trio);
 }
 
-/* Its log and its vote are whole, so it remains a member, and gets a checkpoint. */
-Test(shardhost_replication, a_leader_with_damaged_tables_hands_over_and_is_repaired)
+/* The replica's log and vote are intact, so it remains a member and receives a snapshot. */
+Test(shardhost_replication, corrupt_leader_steps_down_and_is_repaired)
 {
     struct trio trio;
     trio_open(&trio);
@@ -330,8 +335,8 @@ Test(shardhost_replication, a_leader_with_damaged_tables_hands_over_and_is_repai
     trio_close(&trio);
 }
 
-/* A leader that was restarted has in memory only what its tables lack. */
-Test(shardhost_replication, a_follower_that_needs_older_entries_gets_a_checkpoint)
+/* A restarted leader caches only the entries that its tables do not contain. */
+Test(shardhost_replication, lagging_follower_receives_a_snapshot)
 {
     struct trio trio;
     trio_open(&trio);
@@ -359,7 +364,8 @@ Test(shardhost_replication, a_follower_that_needs_older_entries_gets_a_checkpoin
     trio_close(&trio);
 }
 
-/* Host 2 is down, and needs a checkpoint when it starts.  `out_key`: the last one that it lacks. */
+/* Stops host 2 and writes enough that it needs a snapshot. Sets `out_key` to the last key
+ * written. */
 static void leave_behind(struct trio *trio, char out_key[24])
 {
     trio_kill(trio, 2);
@@ -367,16 +373,18 @@ static void leave_behind(struct trio *trio, char out_key[24])
         (void)snprintf(out_key, 24, "k%zu", i);
         cr_assert_eq(trio_put(trio, 0, out_key, hosting_long_value()), NK_OK);
     }
-    for (size_t at = 0; at < 2; at++) { /* their memory has nothing for a follower */
+
+    /* Restart the other hosts to clear their entry caches. */
+    for (size_t at = 0; at < 2; at++) {
         trio_kill(trio, at);
         trio_start(trio, at);
         trio_run(trio, 1500);
     }
 }
 
-/* A leader ends a checkpoint when another follower needs a newer one.  That follower may be gone
- * before the newer one is begun. */
-Test(shardhost_replication, a_checkpoint_that_has_ended_is_not_named_for_ever)
+/* A leader releases a checkpoint when another follower needs a newer one. That follower may
+ * disappear before the new checkpoint is created. */
+Test(shardhost_replication, withdraws_a_released_checkpoint)
 {
     struct trio trio;
     trio_open(&trio);
@@ -395,7 +403,7 @@ Test(shardhost_replication, a_checkpoint_that_has_ended_is_not_named_for_ever)
     trio_close(&trio);
 }
 
-static void damage(struct trio *trio, size_t at, const char *path)
+static void corrupt_file(struct trio *trio, size_t at, const char *path)
 {
     struct nk_buf bytes = {0};
     sim_fs_read(trio->hosts[at].fake.fs, path, &bytes);
@@ -406,7 +414,7 @@ static void damage(struct trio *trio, size_t at, const char *path)
     nk_buf_deinit(&bytes);
 }
 
-Test(shardhost_replication, tables_that_are_damaged_at_the_start_come_back_from_the_others)
+Test(shardhost_replication, repairs_tables_that_are_corrupt_at_startup)
 {
     struct trio trio;
     trio_open(&trio);
@@ -416,7 +424,7 @@ Test(shardhost_replication, tables_that_are_damaged_at_the_start_come_back_from_
         cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
     }
     trio_kill(&trio, 2);
-    damage(&trio, 2, "lsm/shard-3/manifest");
+    corrupt_file(&trio, 2, "lsm/shard-3/manifest");
     trio_start(&trio, 2);
     const struct host *host = trio.hosts[2].role;
     cr_expect_eq(host->totals.quarantined_count, 1);
@@ -430,17 +438,19 @@ Test(shardhost_replication, tables_that_are_damaged_at_the_start_come_back_from_
     trio_close(&trio);
 }
 
-Test(shardhost_replication, a_leader_whose_table_arrives_damaged_finds_the_damage_in_its_own)
+Test(shardhost_replication, leader_verifies_a_table_that_arrived_corrupt)
 {
     struct trio trio;
     trio_open(&trio);
-    trio_run(&trio, 1000); /* the first scrub is over */
+
+    /* Wait for the first scrub to finish. */
+    trio_run(&trio, 1000);
     cr_assert_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
     const struct host *leader = trio.hosts[0].role;
     const struct host *follower = trio.hosts[2].role;
     lsm_request_flush(leader->by_id[HOSTING_SHARD]->db);
     trio_run(&trio, 200);
-    damage(&trio, 0, "lsm/shard-3/0000000001.sst");
+    corrupt_file(&trio, 0, "lsm/shard-3/0000000001.sst");
     struct lsm_fault fault = {.err = NK_CORRUPT, .file = "x.sst", .what = "checksum"};
     replica_quarantine(follower->by_id[HOSTING_SHARD], NK_CORRUPT, "reading", &fault);
     trio_run(&trio, 6000);
@@ -449,7 +459,7 @@ Test(shardhost_replication, a_leader_whose_table_arrives_damaged_finds_the_damag
     trio_close(&trio);
 }
 
-Test(shardhost_replication, two_damaged_replicas_do_not_hand_the_leadership_back_and_forth)
+Test(shardhost_replication, leadership_does_not_flap_between_corrupt_replicas)
 {
     struct trio trio;
     trio_open(&trio);
@@ -470,8 +480,8 @@ Test(shardhost_replication, two_damaged_replicas_do_not_hand_the_leadership_back
     trio_close(&trio);
 }
 
-/* As if all its records had been in the oldest segment, and that was gone. */
-Test(shardhost_replication, a_member_that_its_host_has_forgotten_is_replaced)
+/* Simulates the loss of the segment that held all records of the replica. */
+Test(shardhost_replication, replaces_a_member_whose_replica_is_missing)
 {
     struct trio trio;
     trio_open(&trio);
@@ -500,8 +510,8 @@ static void remove_tables(const struct fake_env *fake)
     nk_buf_deinit(&names);
 }
 
-/* A crash during the repair of damaged tables leaves an empty tree, at any start from then on. */
-Test(shardhost_replication, a_repair_that_was_interrupted_goes_on_after_the_next_start)
+/* A crash during a repair leaves an empty tree, which every later start must recognize. */
+Test(shardhost_replication, interrupted_repair_resumes_after_restart)
 {
     struct trio trio;
     trio_open(&trio);
@@ -536,7 +546,9 @@ Test(shardhost_replication, a_repair_that_was_interrupted_goes_on_after_the_next
     }
     cr_assert_not_null(replica->db);
     cr_assert_null(replica->kv);
-    trio_run(&trio, 1100); /* metrics are updated once a second, also between the two */
+
+    /* Run a metrics update while the replica has a tree but no state machine. */
+    trio_run(&trio, 1100);
     trio.disk_hangs[2] = false;
     trio_run(&trio, 1500);
     cr_expect_eq(host->totals.quarantined_count, 0);
@@ -558,8 +570,8 @@ static enum nk_err configure(struct trio *trio, enum raft_membership others)
     return replica_configure(host->by_id[trio->hosts[0].shard], &wanted);
 }
 
-/* As formation does it when nodes join: learners, which get a checkpoint, and then voters. */
-Test(shardhost_replication, a_group_of_one_grows)
+/* The new replicas are added as learners, receive a snapshot, and are then promoted. */
+Test(shardhost_replication, up_replicates_a_single_member_group)
 {
     struct trio trio;
     trio_open(&trio);
@@ -577,7 +589,9 @@ Test(shardhost_replication, a_group_of_one_grows)
         (void)snprintf(key, sizeof key, "k%zu", i);
         cr_assert_eq(trio_put(&trio, 0, key, hosting_long_value()), NK_OK);
     }
-    trio_run(&trio, 300); /* its tables have most of it, and its memory nothing */
+
+    /* Let the leader flush most entries and drop them from its cache. */
+    trio_run(&trio, 300);
     cr_assert_eq(configure(&trio, RAFT_LEARNER), NK_OK);
     trio_run(&trio, 500);
     cr_expect_str_eq(trio_get(&trio, 1, key, "stale_ok"), hosting_long_value());
@@ -589,7 +603,9 @@ Test(shardhost_replication, a_group_of_one_grows)
     size_t leader = trio_leader(&trio, 1000);
     cr_expect_str_eq(trio_get(&trio, leader, "last", ""), "1");
     cr_expect_eq(trio_put(&trio, leader, "last", "2"), NK_OK);
-    damage(&trio, 0, "lsm/shard-5/manifest"); /* its log begins when it was alone */
+
+    /* This replica's log starts with a single-member configuration. */
+    corrupt_file(&trio, 0, "lsm/shard-5/manifest");
     trio_start(&trio, 0);
     trio_run(&trio, 1500);
     const struct host *host = trio.hosts[0].role;
@@ -599,7 +615,7 @@ Test(shardhost_replication, a_group_of_one_grows)
     trio_close(&trio);
 }
 
-static void see_name(void *visitor, const char *name)
+static void note_any_name(void *visitor, const char *name)
 {
     *(bool *)visitor |= name[0] != '\0';
 }
@@ -607,11 +623,11 @@ static void see_name(void *visitor, const char *name)
 static bool has_tables(const struct hosting *hosting, const char *directory)
 {
     bool any = false;
-    enum nk_err err = nk_fs_list(&hosting->fake.env.fs, directory, see_name, &any);
+    enum nk_err err = nk_fs_list(&hosting->fake.env.fs, directory, note_any_name, &any);
     return err == NK_OK && any;
 }
 
-/* It is away while it is removed, and learns it from the leader that it finds. */
+/* The replica is removed while its host is down, and learns of the removal from the leader. */
 Test(shardhost_replication, a_removed_replica_is_deleted_and_the_next_one_has_a_new_id)
 {
     struct trio trio;
@@ -638,14 +654,16 @@ Test(shardhost_replication, a_removed_replica_is_deleted_and_the_next_one_has_a_
     }
     cr_assert_null(host->by_id[HOSTING_SHARD]);
     cr_expect_not(has_tables(&trio.hosts[2], "lsm/shard-3"));
-    trio_run(&trio, 2000); /* the leader gives the group a third replica again */
+
+    /* The leader adds a third replica again. */
+    trio_run(&trio, 2000);
     cr_assert_not_null(host->by_id[HOSTING_SHARD]);
     cr_expect_gt(host->by_id[HOSTING_SHARD]->replica_id, removed);
     cr_expect_str_eq(trio_get(&trio, 2, "k9", "stale_ok"), hosting_long_value());
     trio_close(&trio);
 }
 
-/* The next leader would make a checkpoint of its own, and the learner pull that from the start. */
+/* A new leader would create its own checkpoint, and the learner would have to start over. */
 Test(shardhost_replication, a_group_with_a_learner_that_is_behind_keeps_its_leader)
 {
     struct trio trio;
@@ -688,7 +706,7 @@ static struct replica *begin_with_a_learner(struct trio *trio, uint32_t number, 
     return replica;
 }
 
-Test(shardhost_replication, a_replica_that_has_nothing_yet_answers_no_stale_get)
+Test(shardhost_replication, empty_replica_rejects_stale_reads)
 {
     struct trio trio;
     trio_open(&trio);
@@ -704,7 +722,7 @@ Test(shardhost_replication, a_replica_that_has_nothing_yet_answers_no_stale_get)
     trio_close(&trio);
 }
 
-Test(shardhost_replication, a_lost_learner_keeps_no_other_replica_out)
+Test(shardhost_replication, lost_learner_does_not_block_up_replication)
 {
     struct trio trio;
     trio_open(&trio);
@@ -723,7 +741,7 @@ static void keep_one_copy(struct nk_cluster_registry *registry)
     registry->settings.replication_factor = 1;
 }
 
-Test(shardhost_replication, a_copy_that_nobody_waits_for_goes_although_it_is_not_whole)
+Test(shardhost_replication, removes_surplus_learner_before_it_catches_up)
 {
     struct trio trio;
     trio_open(&trio);
@@ -739,8 +757,9 @@ Test(shardhost_replication, a_copy_that_nobody_waits_for_goes_although_it_is_not
     trio_close(&trio);
 }
 
-/* 0.2.0 made ids of stores: most are above those that follow from a term alone. */
-Test(shardhost_replication, a_store_gets_a_replica_again_after_one_of_an_earlier_release)
+/* Release 0.2.0 derived replica IDs from store IDs, so most are higher than an ID based only on the
+ * term. */
+Test(shardhost_replication, new_replica_id_exceeds_ids_from_earlier_releases)
 {
     struct trio trio;
     trio_open(&trio);
@@ -764,7 +783,9 @@ Test(shardhost_replication, a_store_gets_a_replica_again_after_one_of_an_earlier
     wanted.count = 2;
     cr_assert_eq(replica_configure(replica, &wanted), NK_OK);
     trio_run(&trio, 300);
-    replica_repair_wake_now(host); /* as after news of gossip */
+
+    /* Trigger a review, as a gossip update would. */
+    replica_repair_wake_now(host);
     trio_run(&trio, 3000);
     const struct host *other = trio.hosts[2].role;
     cr_assert_not_null(other->by_id[5]);
@@ -773,8 +794,8 @@ Test(shardhost_replication, a_store_gets_a_replica_again_after_one_of_an_earlier
     trio_close(&trio);
 }
 
-/* As if other groups of the host had so many entries. */
-static void burden(struct trio *trio, size_t at, int64_t bytes)
+/* Simulates unapplied entries in the host's other groups. */
+static void add_unapplied_bytes(struct trio *trio, size_t at, int64_t bytes)
 {
     struct host *host = trio->hosts[at].role;
     host->totals.entry_bytes = (size_t)((int64_t)host->totals.entry_bytes + bytes);
@@ -788,44 +809,46 @@ static raft_index last_of(struct trio *trio, size_t at)
     return status.last;
 }
 
-Test(shardhost_replication, a_follower_takes_entries_up_to_a_bound_of_its_host)
+Test(shardhost_replication, follower_respects_the_host_memory_limit)
 {
     struct trio trio;
     trio_open(&trio);
     cr_expect_eq(trio_put(&trio, 0, "a", "0"), NK_OK);
     trio.disk_hangs[2] = true;
-    burden(&trio, 2, NK_SHARDHOST_BYTES_MAX / 2);
+    add_unapplied_bytes(&trio, 2, NK_SHARDHOST_BYTES_MAX / 2);
     raft_index before = last_of(&trio, 2);
     for (size_t i = 0; i < 50; i++) {
         cr_expect_eq(trio_put(&trio, 0, "a", "1"), NK_OK);
     }
     cr_expect_lt(last_of(&trio, 2), before + 10);
     trio.disk_hangs[2] = false;
-    burden(&trio, 2, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
+    add_unapplied_bytes(&trio, 2, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
     trio_run(&trio, 500);
     cr_expect_eq(last_of(&trio, 2), last_of(&trio, 0));
     trio_close(&trio);
 }
 
-Test(shardhost_replication, that_bound_is_none_for_what_a_leader_proposes)
+Test(shardhost_replication, follower_memory_limit_does_not_block_proposals)
 {
     struct trio trio;
     trio_open(&trio);
     trio.disk_hangs[0] = true;
     uint64_t first = hosting_send_put(&trio.hosts[0], "a", "1");
-    burden(&trio, 0, NK_SHARDHOST_BYTES_MAX / 2);
-    trio_run(&trio, 10); /* the followers have answered */
+    add_unapplied_bytes(&trio, 0, NK_SHARDHOST_BYTES_MAX / 2);
+
+    /* Wait for the followers' responses. */
+    trio_run(&trio, 10);
     uint64_t second = hosting_send_put(&trio.hosts[0], "a", "2");
     trio_run(&trio, 10);
     trio.disk_hangs[0] = false;
     trio_run(&trio, 50);
     cr_expect_eq(hosting_err(&trio.hosts[0], first), NK_OK);
     cr_expect_eq(hosting_err(&trio.hosts[0], second), NK_OK);
-    burden(&trio, 0, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
+    add_unapplied_bytes(&trio, 0, -(int64_t)(NK_SHARDHOST_BYTES_MAX / 2));
     trio_close(&trio);
 }
 
-Test(shardhost_replication, what_a_dead_node_lacks_is_not_looked_at_in_each_turn)
+Test(shardhost_replication, does_not_poll_appends_for_a_dead_node)
 {
     struct trio trio;
     trio_open(&trio);
@@ -870,8 +893,8 @@ Test(shardhost_replication, leaders_are_balanced_again_after_a_partition)
     trio_close(&trio);
 }
 
-/* The first link cannot be opened, and the second one loses what it carries for a while. */
-Test(shardhost_replication, a_pull_survives_links_that_fail)
+/* The first connection cannot be opened, and the second one drops frames for a while. */
+Test(shardhost_replication, snapshot_fetch_survives_link_failures)
 {
     struct trio trio;
     trio_open(&trio);
@@ -892,14 +915,16 @@ Test(shardhost_replication, a_pull_survives_links_that_fail)
     trio_close(&trio);
 }
 
-Test(shardhost_replication, the_loop_does_not_write_the_addresses_of_peers)
+Test(shardhost_replication, writes_peer_addresses_off_the_event_loop)
 {
     struct trio trio;
     trio_open(&trio);
     const struct fake_env *fake = &trio.hosts[0].fake;
     const struct nk_meta *meta = &fake->env.meta;
     trio.gossip_is_down = true;
-    trio_cut_off(&trio, 0, true); /* Frames from peers would cause writes of their history. */
+
+    /* Isolate the host, because frames from peers would cause writes of their history. */
+    trio_cut_off(&trio, 0, true);
     trio_kill(&trio, 0);
     cr_assert_eq(meta->ops->remove(meta->ctx, nk_bytes_of_string("stores")), NK_OK);
     trio_start(&trio, 0);
@@ -937,7 +962,7 @@ static size_t frames_in_a_second(struct trio *trio)
     return trio->frame_count - before;
 }
 
-/* Heartbeats are between hosts, not in groups. */
+/* Heartbeats are exchanged per host, not per group. */
 Test(shardhost_replication, idle_groups_send_nothing)
 {
     struct trio trio;
@@ -962,18 +987,20 @@ Test(shardhost_replication, idle_groups_send_nothing)
     trio_close(&trio);
 }
 
-/* ---- Faults at random ---- */
+/* ---- Randomized faults ---- */
 
 #define KEYS 60
 
 struct written {
     uint64_t put;
-    size_t at; /* host */
+
+    /* The host that received the put. */
+    size_t at;
     uint64_t incarnation;
     bool acknowledged;
 };
 
-static void disturb(struct trio *trio, struct nk_prng *prng)
+static void inject_random_fault(struct trio *trio, struct nk_prng *prng)
 {
     size_t at = nk_prng_below(prng, TRIO_HOSTS);
     size_t other = nk_prng_below(prng, TRIO_HOSTS);
@@ -1008,7 +1035,7 @@ static void disturb(struct trio *trio, struct nk_prng *prng)
     }
 }
 
-static void take_answers(struct trio *trio, struct written *written, size_t count)
+static void collect_acknowledgments(struct trio *trio, struct written *written, size_t count)
 {
     for (size_t i = 0; i < count; i++) {
         struct hosting *hosting = &trio->hosts[written[i].at];
@@ -1020,7 +1047,7 @@ static void take_answers(struct trio *trio, struct written *written, size_t coun
     }
 }
 
-/* Mostly one that thinks that it leads. */
+/* Returns a host that considers itself the leader, or a random host if there is no such host. */
 static size_t choose_host(const struct trio *trio, struct nk_prng *prng)
 {
     size_t chosen = nk_prng_below(prng, TRIO_HOSTS);
@@ -1045,7 +1072,7 @@ static void run_seed(uint64_t seed)
     char key[24];
     for (size_t i = 0; i < KEYS; i++) {
         if (nk_prng_below(&prng, 3) == 0) {
-            disturb(&trio, &prng);
+            inject_random_fault(&trio, &prng);
         }
         written[i].at = choose_host(&trio, &prng);
         struct hosting *hosting = &trio.hosts[written[i].at];
@@ -1056,7 +1083,7 @@ static void run_seed(uint64_t seed)
                 hosting_send_put(hosting, key, i % 8 == 0 ? hosting_long_value() : key);
         }
         trio_run(&trio, nk_prng_below(&prng, 100));
-        take_answers(&trio, written, KEYS);
+        collect_acknowledgments(&trio, written, KEYS);
     }
     for (size_t at = 0; at < TRIO_HOSTS; at++) {
         trio_cut_off(&trio, at, false);
@@ -1066,7 +1093,7 @@ static void run_seed(uint64_t seed)
         }
     }
     trio_run(&trio, 3000);
-    take_answers(&trio, written, KEYS);
+    collect_acknowledgments(&trio, written, KEYS);
     size_t leader = trio_leader(&trio, 0);
     cr_assert_eq(trio_put(&trio, leader, "last", "1"), NK_OK, "seed %llu",
                  (unsigned long long)seed);

@@ -1,4 +1,4 @@
-/* A time to live lasts as long as it says, whatever the wall clock does. */
+/* Checks that TTLs are unaffected by changes of the wall clock. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -31,7 +31,7 @@ static void pass(struct hosting *hosting, uint64_t span_ms)
     hosting_settle(hosting);
 }
 
-Test(shardhost_time, a_clock_that_was_wrong_for_an_earlier_write_changes_no_ttl)
+Test(shardhost_time, wall_clock_error_does_not_change_ttls)
 {
     static const int64_t errors_ms[] = {
         (int64_t)HOUR_MS,         -(int64_t)HOUR_MS, (int64_t)YEAR_MS,
@@ -55,9 +55,9 @@ Test(shardhost_time, a_clock_that_was_wrong_for_an_earlier_write_changes_no_ttl)
     }
 }
 
-/* A machine without a battery: the first key is written in 1970, then NTP sets the clock, nothing
- * more is written, and the process is killed. */
-Test(shardhost_time, a_clock_that_was_set_is_in_the_log_before_the_next_start)
+/* Simulates a machine without a real-time clock. The key is written in 1970, NTP then sets the
+ * clock, and the process is killed without another write. */
+Test(shardhost_time, logs_a_clock_change_before_restart)
 {
     static const int64_t errors_ms[] = {-(int64_t)(50 * YEAR_MS), (int64_t)(50 * YEAR_MS)};
     for (size_t i = 0; i < NK_COUNT_OF(errors_ms); i++) {
@@ -77,8 +77,8 @@ Test(shardhost_time, a_clock_that_was_set_is_in_the_log_before_the_next_start)
     }
 }
 
-/* No key lives any more when the shard notices that the clock was set.  Without a new stamp the
- * next start would go on from the put, at which the key still lived. */
+/* The key has already expired when the shard detects the clock change. Without a new stamp, the
+ * next start would resume from the time of the put and revive the key. */
 Test(shardhost_time, a_key_that_expired_while_the_clock_was_set_back_is_missing_after_a_restart)
 {
     struct hosting hosting;
@@ -93,7 +93,7 @@ Test(shardhost_time, a_key_that_expired_while_the_clock_was_set_back_is_missing_
     hosting_close(&hosting);
 }
 
-Test(shardhost_time, a_stop_counts_by_the_wall_clock_and_never_backwards)
+Test(shardhost_time, downtime_counts_by_the_wall_clock_but_never_backward)
 {
     static const struct {
         int64_t set_by_ms;
@@ -108,7 +108,9 @@ Test(shardhost_time, a_stop_counts_by_the_wall_clock_and_never_backwards)
         hosting_open(&hosting);
         put_for(&hosting, "short", 20 * SECOND_MS);
         put_for(&hosting, "long", 60 * SECOND_MS);
-        hosting.fake.wall_ms += 30 * SECOND_MS; /* it is down for so long */
+
+        /* Simulate 30 seconds of downtime. */
+        hosting.fake.wall_ms += 30 * SECOND_MS;
         hosting.fake.wall_ms = (uint64_t)((int64_t)hosting.fake.wall_ms + cases[i].set_by_ms);
         hosting_restart(&hosting);
         hosting_settle(&hosting);
@@ -118,7 +120,7 @@ Test(shardhost_time, a_stop_counts_by_the_wall_clock_and_never_backwards)
     }
 }
 
-Test(shardhost_time, only_shards_in_which_something_expires_log_a_clock_that_was_set)
+Test(shardhost_time, only_shards_with_ttls_log_a_clock_change)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -151,8 +153,9 @@ static size_t table_count(struct hosting *hosting)
     return count;
 }
 
-/* Compaction drops what has expired by log time, so that must not wait for the next write. */
-Test(shardhost_time, what_has_expired_leaves_the_disk_without_a_write)
+/* Compaction drops expired records based on log time, so log time must advance even without
+ * writes. */
+Test(shardhost_time, reclaims_expired_records_without_writes)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -177,7 +180,7 @@ Test(shardhost_time, what_has_expired_leaves_the_disk_without_a_write)
     hosting_close(&hosting);
 }
 
-Test(shardhost_time, a_get_tells_how_long_the_key_still_lives)
+Test(shardhost_time, get_returns_the_remaining_ttl)
 {
     struct hosting hosting;
     hosting_open(&hosting);

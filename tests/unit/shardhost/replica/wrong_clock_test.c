@@ -171,7 +171,7 @@ Test(shardhost_wrong_clock, an_offset_is_exported_and_logged_and_does_not_move_t
     trio_close(&trio);
 }
 
-/* Each turn takes 40 ms here, so a probe takes 80 ms to return. */
+/* Each iteration takes 40 ms here, so a probe takes 80 ms to return. */
 Test(shardhost_wrong_clock, network_delay_is_not_an_offset)
 {
     struct trio trio;

@@ -4,12 +4,13 @@
 
 #include "common/base/units.h"
 
-TestSuite(shardhost_trouble, .timeout = 5);
+TestSuite(shardhost_condition, .timeout = 5);
 
 #define SLOW_US (90 * NK_US_PER_MS)
 
-/* Calls that take `took_ms` each, one every `every_ms`; true: they are trouble. */
-static bool is_trouble(uint64_t took_ms, uint64_t every_ms, size_t count)
+/* Returns whether the condition is active after `count` calls that take `took_ms` each and occur
+ * every `every_ms`. */
+static bool activates_condition(uint64_t took_ms, uint64_t every_ms, size_t count)
 {
     struct condition condition = {0};
     uint64_t now_us = 100 * NK_US_PER_SEC;
@@ -20,7 +21,7 @@ static bool is_trouble(uint64_t took_ms, uint64_t every_ms, size_t count)
     return condition_is_active(&condition);
 }
 
-Test(shardhost_trouble, slow_calls_are_trouble_if_they_take_most_of_the_time)
+Test(shardhost_condition, activates_when_slow_calls_take_most_of_the_time)
 {
     static const struct {
         uint64_t took_ms;
@@ -28,17 +29,22 @@ Test(shardhost_trouble, slow_calls_are_trouble_if_they_take_most_of_the_time)
         size_t count;
         bool condition;
     } cases[] = {
-        {1000, 1000, 1, true},   {900, 900, 1, false},    {500, 500, 4, true},
-        {100, 100, 25, true},    {80, 80, 1000, false}, /* the disk is like that */
-        {300, 1000, 100, false}, {900, 2000, 100, false},
+        {1000, 1000, 1, true},
+        {900, 900, 1, false},
+        {500, 500, 4, true},
+        /* Calls below the threshold never count, even if the disk is always busy. */
+        {100, 100, 25, true},
+        {80, 80, 1000, false},
+        {300, 1000, 100, false},
+        {900, 2000, 100, false},
     };
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
-        cr_expect_eq(is_trouble(cases[i].took_ms, cases[i].every_ms, cases[i].count),
+        cr_expect_eq(activates_condition(cases[i].took_ms, cases[i].every_ms, cases[i].count),
                      cases[i].condition, "case %zu", i);
     }
 }
 
-Test(shardhost_trouble, it_ends_with_a_quick_call_half_a_minute_after_the_last_slow_one)
+Test(shardhost_condition, clears_on_a_fast_call_after_30_seconds)
 {
     struct condition condition = {0};
     uint64_t now_us = 100 * NK_US_PER_SEC;

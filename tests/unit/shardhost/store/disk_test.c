@@ -1,4 +1,4 @@
-/* A disk that is full, or hangs. */
+/* Tests full disks, stalled disks and file descriptor exhaustion. */
 
 #include <criterion/criterion.h>
 #include <stdio.h>
@@ -12,7 +12,7 @@ TestSuite(shardhost_disk, .timeout = 60);
 
 #define WARNINGS(hosting) ((hosting)->fake.log_counts[NK_LOG_WARN])
 
-Test(shardhost_disk, a_disk_smaller_than_the_reserve_takes_puts)
+Test(shardhost_disk, accepts_puts_on_a_disk_smaller_than_the_reserve)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -30,7 +30,7 @@ Test(shardhost_disk, a_disk_smaller_than_the_reserve_takes_puts)
     hosting_close(&hosting);
 }
 
-Test(shardhost_disk, below_the_reserve_puts_are_refused_and_reads_and_deletes_go_on)
+Test(shardhost_disk, rejects_only_puts_below_the_reserve)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -49,7 +49,9 @@ Test(shardhost_disk, below_the_reserve_puts_are_refused_and_reads_and_deletes_go
     cr_expect_eq(hosting_err(&hosting, put), NK_NO_SPACE);
     cr_expect_str_eq(hosting_value(&hosting, get), hosting_long_value());
     cr_expect_eq(hosting_err(&hosting, deleted), NK_OK);
-    hosting.fake.config.disk.reserve_bytes = 0; /* by itself, within a second */
+
+    /* The host must recover by itself within a second. */
+    hosting.fake.config.disk.reserve_bytes = 0;
     fake_env_advance(&hosting.fake, 1000);
     hosting_settle(&hosting);
     put = hosting_send_put(&hosting, "k0", "other");
@@ -59,7 +61,8 @@ Test(shardhost_disk, below_the_reserve_puts_are_refused_and_reads_and_deletes_go
     hosting_close(&hosting);
 }
 
-/* Has room for 40 MiB more, and memtables that keep most of what is written in the log. */
+/* Opens a host with 40 MiB of free space and large memtables, so that most data stays in the
+ * log. */
 static void open_small_disk(struct hosting *hosting, uint64_t reserve_bytes)
 {
     hosting_open_leading(hosting);
@@ -72,7 +75,7 @@ static void open_small_disk(struct hosting *hosting, uint64_t reserve_bytes)
     hosting_settle(hosting);
 }
 
-/* The `i`th of many keys, which are spread over the shards. */
+/* Returns key number `i` and selects its shard, round-robin. */
 static const char *choose_key(struct hosting *hosting, size_t i)
 {
     static char key[32];
@@ -81,7 +84,7 @@ static const char *choose_key(struct hosting *hosting, size_t i)
     return key;
 }
 
-/* Of a MiB, and no compression makes it smaller. */
+/* Returns an incompressible value of 1 MiB. */
 static const char *random_value(void)
 {
     static char value[NK_MIB];
@@ -93,8 +96,8 @@ static const char *random_value(void)
     return value;
 }
 
-/* Puts this value under these keys until one is refused, while no time passes; returns how many
- * were taken. */
+/* Writes large values without advancing the clock until a put is rejected. Returns the number of
+ * successful puts. */
 static size_t fill(struct hosting *hosting)
 {
     const char *value = random_value();
@@ -110,7 +113,7 @@ static size_t fill(struct hosting *hosting)
     }
 }
 
-Test(shardhost_disk, a_refusal_says_why_the_free_space_is_not_enough)
+Test(shardhost_disk, disk_full_message_explains_the_shortage)
 {
     struct disk disk = {
         .free_bytes = 20, .reserve_bytes = 30, .flush_bytes = 50, .below_reserve = true};
@@ -120,8 +123,8 @@ Test(shardhost_disk, a_refusal_says_why_the_free_space_is_not_enough)
                      "DISK_FULL: 40 bytes are free, the reserve is 30, flushes need 50");
 }
 
-/* No second passes after which the free space would be looked at, and the log gives its space back
- * in time. */
+/* The clock does not advance, so the periodic space check never runs. The log must still free its
+ * space in time. */
 Test(shardhost_disk, a_fast_writer_fills_the_disk_up_to_the_reserve)
 {
     struct hosting hosting;
@@ -132,7 +135,7 @@ Test(shardhost_disk, a_fast_writer_fills_the_disk_up_to_the_reserve)
     hosting_close(&hosting);
 }
 
-Test(shardhost_disk, a_store_that_filled_its_disk_takes_deletes_also_without_a_reserve)
+Test(shardhost_disk, accepts_deletes_on_a_full_disk_without_a_reserve)
 {
     struct hosting hosting;
     open_small_disk(&hosting, 0);
@@ -150,7 +153,7 @@ Test(shardhost_disk, a_store_that_filled_its_disk_takes_deletes_also_without_a_r
     hosting_close(&hosting);
 }
 
-/* A put that makes the log's file longer, whatever the group commit before has written ahead. */
+/* Sends a put that is large enough to extend the log file beyond its preallocated space. */
 static uint64_t send_large_put(struct hosting *hosting, const char *key)
 {
     static char value[100 * 1000 + 1];
@@ -158,16 +161,17 @@ static uint64_t send_large_put(struct hosting *hosting, const char *key)
     return hosting_send_put(hosting, key, value);
 }
 
-/* No reserve is asked for, but the log finds no room: what a look at the free space says does not
- * end that, only a group commit that is written does. */
-Test(shardhost_disk, a_group_commit_without_room_refuses_puts_until_it_is_written)
+/* No reserve is configured, but the log write fails for lack of space. Only a successful group
+ * commit may clear the condition, whatever the measured free space is. */
+Test(shardhost_disk, rejects_puts_until_a_failed_group_commit_succeeds)
 {
     struct hosting hosting;
     hosting_open(&hosting);
     cr_assert_eq(hosting_put_many(&hosting, 1), 1);
     uint64_t put = send_large_put(&hosting, "a");
     for (size_t i = 0; i < 3; i++) {
-        hosting_tick(&hosting); /* begins the group commit, or tries it again */
+        /* Start or retry the group commit. */
+        hosting_tick(&hosting);
         cr_assert_geq(hosting_run_jobs_without_room(&hosting), 1, "try %zu", i);
         fake_env_advance(&hosting.fake, 999);
         hosting_tick(&hosting);
@@ -189,9 +193,9 @@ Test(shardhost_disk, a_group_commit_without_room_refuses_puts_until_it_is_writte
     hosting_close(&hosting);
 }
 
-/* Whichever call finds no room, of a group commit, a flush or a compaction: each episode has a
- * beginning and an end in the log, and puts go on afterwards. */
-Test(shardhost_disk, a_full_disk_is_logged_once_and_its_end_once)
+/* Fails each disk operation in turn with NK_NO_SPACE. Each episode must log its start and its end,
+ * and puts must succeed afterward. */
+Test(shardhost_disk, logs_disk_full_and_recovery_once)
 {
     bool met = true;
     size_t episodes = 0;
@@ -219,8 +223,8 @@ Test(shardhost_disk, a_full_disk_is_logged_once_and_its_end_once)
     cr_expect_gt(episodes, 3);
 }
 
-/* Flushes, group commits and reads wait for a descriptor; no shard is quarantined for it. */
-Test(shardhost_disk, without_descriptors_work_is_put_off_and_nothing_counts_as_damaged)
+/* Flushes, group commits and reads are postponed, and no shard is quarantined. */
+Test(shardhost_disk, descriptor_exhaustion_postpones_work_without_quarantine)
 {
     struct hosting hosting;
     const char *reason;
@@ -251,8 +255,8 @@ Test(shardhost_disk, without_descriptors_work_is_put_off_and_nothing_counts_as_d
     hosting_close(&hosting);
 }
 
-/* After a start the records that an apply looks at are on the disk. */
-Test(shardhost_disk, a_committed_entry_waits_for_a_descriptor_and_later_requests_behind_it)
+/* After a restart, applying the delete requires a disk read. */
+Test(shardhost_disk, apply_waits_for_a_file_descriptor)
 {
     struct hosting hosting;
     const char *reason;
@@ -282,8 +286,8 @@ Test(shardhost_disk, a_committed_entry_waits_for_a_descriptor_and_later_requests
     hosting_close(&hosting);
 }
 
-/* Whichever call gets none. */
-Test(shardhost_disk, a_moment_without_descriptors_costs_a_second_at_most)
+/* Fails each disk operation in turn with NK_BUSY. */
+Test(shardhost_disk, recovers_from_brief_descriptor_exhaustion)
 {
     bool met = true;
     for (uint64_t nth = 1; met; nth++) {
@@ -306,7 +310,7 @@ Test(shardhost_disk, a_moment_without_descriptors_costs_a_second_at_most)
     }
 }
 
-Test(shardhost_disk, a_group_commit_of_seconds_degrades_the_health_and_refuses_writes_until_it_ends)
+Test(shardhost_disk, stalled_group_commit_degrades_health_and_rejects_writes)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -337,8 +341,8 @@ Test(shardhost_disk, a_group_commit_of_seconds_degrades_the_health_and_refuses_w
     hosting_close(&hosting);
 }
 
-/* Time passes within a tick: what begins in it is younger than its start. */
-Test(shardhost_disk, a_group_commit_that_has_just_begun_is_not_stalled)
+/* The clock advances during a tick, so a group commit can start later than the tick's timestamp. */
+Test(shardhost_disk, new_group_commit_is_not_a_stall)
 {
     struct hosting hosting;
     hosting_open(&hosting);
@@ -349,11 +353,13 @@ Test(shardhost_disk, a_group_commit_that_has_just_begun_is_not_stalled)
     hosting_close(&hosting);
 }
 
-/* What needs the log is refused at once while it takes nothing, also in the middle of a try. */
-Test(shardhost_disk, a_log_that_takes_nothing_refuses_at_once_whatever_needs_it)
+/* Requests that need the log are rejected immediately while it is not writable, even during a
+ * retry. */
+Test(shardhost_disk, unwritable_log_rejects_requests_immediately)
 {
     for (size_t i = 0; i < 2; i++) {
-        bool full = i == 1; /* else the disk hangs */
+        /* The disk is stalled in the first round and full in the second. */
+        bool full = i == 1;
         struct hosting hosting;
         hosting_open(&hosting);
         (void)hosting_send_put(&hosting, "small", "1");
@@ -361,7 +367,9 @@ Test(shardhost_disk, a_log_that_takes_nothing_refuses_at_once_whatever_needs_it)
         hosting_settle(&hosting);
         (void)send_large_put(&hosting, "a");
         hosting_tick(&hosting);
-        for (size_t second = 0; second < 6; second++) { /* it fails, or stays where it is */
+
+        /* The group commit keeps failing or remains stalled. */
+        for (size_t second = 0; second < 6; second++) {
             if (full) {
                 (void)hosting_run_jobs_without_room(&hosting);
             }
@@ -400,7 +408,8 @@ Test(shardhost_disk, a_log_that_takes_nothing_refuses_at_once_whatever_needs_it)
 
 static void hang(struct hosting *hosting)
 {
-    hosting->tables.meanwhile = NULL; /* once */
+    /* Stall only once. */
+    hosting->tables.meanwhile = NULL;
     for (size_t i = 0; i < 8; i++) {
         fake_env_advance(&hosting->fake, 1000);
         hosting_tick(hosting);
@@ -425,7 +434,7 @@ static void expect_recovered(struct hosting *hosting)
     cr_expect_str_eq(hosting->fake.log_message, "disk answers again");
 }
 
-Test(shardhost_disk, a_flush_that_hangs_is_logged_and_so_is_its_end)
+Test(shardhost_disk, logs_flush_stall_and_recovery)
 {
     struct hosting hosting;
     hosting_open_tables(&hosting);
@@ -439,7 +448,7 @@ Test(shardhost_disk, a_flush_that_hangs_is_logged_and_so_is_its_end)
     hosting_close(&hosting);
 }
 
-Test(shardhost_disk, a_read_that_hangs_is_logged_and_so_is_its_end)
+Test(shardhost_disk, logs_read_stall_and_recovery)
 {
     struct hosting hosting;
     hosting_open_cold(&hosting);
@@ -459,13 +468,15 @@ static void two_seconds(struct hosting *hosting)
     cr_expect_eq(fake_env_metric(&hosting->fake, "shardhost_disk_stalled"), 0);
 }
 
-/* What takes long because it is much is no stall. */
-Test(shardhost_disk, a_job_of_many_calls_that_all_end_is_no_stall)
+/* A long job is not a stall as long as each of its calls completes. */
+Test(shardhost_disk, long_job_with_short_calls_is_not_a_stall)
 {
     struct hosting hosting;
     hosting_open_cold(&hosting);
     hosting.tables.meanwhile = two_seconds;
-    (void)hosting_put_many(&hosting, 40); /* flushes and compactions */
+
+    /* Cause flushes and compactions. */
+    (void)hosting_put_many(&hosting, 40);
     cr_expect_gt(hosting.tables.by_workers, 10);
     hosting.tables.meanwhile = NULL;
     hosting_settle(&hosting);

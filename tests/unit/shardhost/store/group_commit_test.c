@@ -1,4 +1,4 @@
-/* What a group commit takes, and what waits for the next one. */
+/* Tests the size limit of a group commit and the writes that wait for the next one. */
 
 #include <criterion/criterion.h>
 
@@ -8,7 +8,7 @@
 
 TestSuite(shardhost_group_commit, .timeout = 60);
 
-/* A put of a value of about `NK_VALUE_BYTES_MAX`, to one shard after the other. */
+/* Sends a put of nearly NK_VALUE_BYTES_MAX bytes to the next shard, round-robin. */
 static uint64_t send_large_put(struct hosting *hosting)
 {
     hosting->shard = (hosting->shard + 1) % hosting->fake.config.cluster.total_shards;
@@ -17,26 +17,31 @@ static uint64_t send_large_put(struct hosting *hosting)
 
 static uint64_t pending_bytes(struct hosting *hosting)
 {
-    fake_env_advance(&hosting->fake, 1000); /* the housekeeping sets the gauge */
+    /* Let housekeeping update the gauge. */
+    fake_env_advance(&hosting->fake, 1000);
     hosting_tick(hosting);
     return fake_env_metric(&hosting->fake, "shardhost_pending_bytes");
 }
 
-/* A group commit that never ends, as on a disk that hangs: jobs do not run. */
-Test(shardhost_group_commit, a_hanging_disk_takes_two_group_commits_however_long_callers_go_on)
+/* Simulates a stalled disk by not running any jobs. */
+Test(shardhost_group_commit, stalled_disk_buffers_at_most_two_group_commits)
 {
     struct hosting hosting;
     hosting_open_leading(&hosting);
     (void)hosting_send_put(&hosting, "a", "1");
-    hosting_tick(&hosting); /* its group commit hangs */
+
+    /* Start a group commit that never completes. */
+    hosting_tick(&hosting);
     uint64_t bytes[4];
     for (size_t i = 0; i < NK_COUNT_OF(bytes); i++) {
         for (size_t j = 0; j < 48; j++) {
             (void)send_large_put(&hosting);
         }
-        bytes[i] = pending_bytes(&hosting); /* a second later: all callers have given up */
+
+        /* This advances the clock by a second, so all requests expire. */
+        bytes[i] = pending_bytes(&hosting);
     }
-    /* Entries that are proposed, and their copies on the way to the log. */
+    /* Each proposed entry counts twice, because the log stages a copy. */
     cr_expect_leq(bytes[0], 2 * (NK_GROUP_COMMIT_BYTES_MAX + 2 * NK_MIB));
     cr_expect_geq(bytes[0], 2 * NK_GROUP_COMMIT_BYTES_MAX);
     cr_expect_eq(bytes[3], bytes[0]);
@@ -49,7 +54,7 @@ Test(shardhost_group_commit, a_hanging_disk_takes_two_group_commits_however_long
     hosting_close(&hosting);
 }
 
-Test(shardhost_group_commit, deferred_writes_go_with_the_next_group_commits)
+Test(shardhost_group_commit, deferred_writes_use_later_group_commits)
 {
     struct hosting hosting;
     hosting_open_leading(&hosting);
@@ -66,7 +71,9 @@ Test(shardhost_group_commit, deferred_writes_go_with_the_next_group_commits)
         hosting_tick(&hosting);
         uint64_t now = fake_env_metric(&hosting.fake, "wal_bytes_total");
         cr_expect_leq(now - written, NK_GROUP_COMMIT_BYTES_MAX + 2 * NK_MIB);
-        commits += now - written > NK_MIB; /* else what it says about released segments */
+
+        /* Ignore the small commits that only record released positions. */
+        commits += now - written > NK_MIB;
         written = now;
     }
     cr_expect_eq(commits, 3);
@@ -76,7 +83,7 @@ Test(shardhost_group_commit, deferred_writes_go_with_the_next_group_commits)
     hosting_close(&hosting);
 }
 
-Test(shardhost_group_commit, all_that_waits_has_one_budget_and_more_is_refused)
+Test(shardhost_group_commit, rejects_writes_beyond_the_memory_budget)
 {
     struct hosting hosting;
     hosting_open_leading(&hosting);
@@ -94,17 +101,19 @@ Test(shardhost_group_commit, all_that_waits_has_one_budget_and_more_is_refused)
             refused++;
         }
     }
-    /* What is proposed counts twice: in raft and on its way to the log. */
+    /* Each proposed entry counts twice, because the log stages a copy. */
     size_t taken_max = (NK_DEFER_BYTES_MAX - NK_GROUP_COMMIT_BYTES_MAX) / NK_MIB;
     cr_expect_geq(refused, NK_COUNT_OF(puts) - taken_max - 1);
     cr_expect_leq(refused, NK_COUNT_OF(puts) - taken_max + 4);
-    uint64_t get = hosting_send_get(&hosting, "first", ""); /* the rest of the memory is for it */
+
+    /* The remaining budget is reserved for gets. */
+    uint64_t get = hosting_send_get(&hosting, "first", "");
     hosting_tick(&hosting);
     cr_expect_str_eq(hosting_value(&hosting, get), "1");
     hosting_close(&hosting);
 }
 
-Test(shardhost_group_commit, a_full_worker_only_delays_a_group_commit)
+Test(shardhost_group_commit, retries_when_the_worker_queue_is_full)
 {
     struct hosting hosting;
     hosting_open(&hosting);

@@ -1,4 +1,4 @@
-/* Three hosts on a network that the test cuts, with a clock that it moves. */
+/* Tests the peer transport with three hosts on a simulated network and clock. */
 
 #include <criterion/criterion.h>
 
@@ -34,8 +34,12 @@ struct host_of {
     struct peers *peers;
     struct history history;
     struct lineage *lineage;
-    size_t seen[PEERS_HEARTBEAT_LEAVES + 1]; /* events by type */
-    struct nk_text log;                      /* the messages that came, by term */
+
+    /* The number of events of each type. */
+    size_t seen[PEERS_HEARTBEAT_LEAVES + 1];
+
+    /* The terms of the received messages, in order. */
+    struct nk_text log;
     char log_memory[256];
     size_t links_opened;
     size_t frames_this_ms;
@@ -44,7 +48,9 @@ struct host_of {
 struct frame {
     struct nk_list link;
     struct host_of *to;
-    nk_peer inbound; /* the link as the receiver knows it */
+
+    /* The receiver's handle for the link. */
+    nk_peer inbound;
     uint64_t due_us;
     struct nk_buf bytes;
 };
@@ -52,7 +58,9 @@ struct frame {
 struct mesh {
     struct nk_config config;
     uint64_t now_us;
-    uint64_t way_ms; /* of a frame; only grows */
+
+    /* The one-way latency, which a test may only increase. */
+    uint64_t way_ms;
     struct host_of hosts[HOSTS];
     struct nk_list frames;
     bool cut[HOSTS][HOSTS];
@@ -227,7 +235,7 @@ static void deliver(struct mesh *mesh)
     }
 }
 
-/* Turns of all hosts, a millisecond apart. */
+/* Runs one event loop iteration on every host per millisecond. */
 static void run(struct mesh *mesh, uint64_t span_ms)
 {
     for (uint64_t ms = 0; ms < span_ms; ms++) {
@@ -277,7 +285,7 @@ static void expect_undisturbed(const struct mesh *mesh)
 
 /* ---- Tests ---- */
 
-Test(shardhost_peers, hosts_that_meet_support_each_other)
+Test(shardhost_peers, connected_hosts_support_each_other)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -305,7 +313,7 @@ static void expect_same_configuration(const struct raft_configuration *got,
     }
 }
 
-Test(shardhost_peers, a_message_arrives_as_it_was_sent)
+Test(shardhost_peers, messages_survive_a_round_trip)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -400,7 +408,7 @@ Test(shardhost_peers, a_message_arrives_as_it_was_sent)
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, a_lost_frame_begins_a_stream_on_both_sides)
+Test(shardhost_peers, lost_frame_restarts_the_stream_on_both_sides)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -423,7 +431,7 @@ Test(shardhost_peers, a_lost_frame_begins_a_stream_on_both_sides)
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, followers_are_told_before_a_heartbeat_leaves)
+Test(shardhost_peers, raft_messages_precede_the_heartbeat)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -453,13 +461,15 @@ Test(shardhost_peers, followers_are_told_before_a_heartbeat_leaves)
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, what_is_under_way_is_bounded_until_the_peer_confirms_it)
+Test(shardhost_peers, limits_unacknowledged_bytes)
 {
     struct mesh mesh;
     mesh_open(&mesh);
     struct peers *peers = mesh.hosts[0].peers;
     cr_expect_eq(peers_room(peers, 77), 0, "no peer");
-    run(&mesh, 500); /* The first probes have been confirmed by then. */
+
+    /* Wait until the first probes have been acknowledged. */
+    run(&mesh, 500);
     size_t whole = peers_room(peers, 101);
     cr_expect_leq(whole, 2 * NK_SEND_WINDOW_BYTES_MIN);
     send_value(&mesh, 0, 1, 1, 20 * NK_KIB);
@@ -595,8 +605,9 @@ Test(shardhost_peers, a_link_recovers_when_the_latency_has_grown_during_an_outag
     mesh_close(&mesh);
 }
 
-/* Here from 0 to 1 nothing comes through: both ask for answers in vain, and both open anew. */
-Test(shardhost_peers, a_link_over_which_nothing_is_answered_is_opened_anew)
+/* Frames from host 0 to host 1 are dropped, so neither host receives responses and both
+ * reconnect. */
+Test(shardhost_peers, reconnects_an_unresponsive_link)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -615,7 +626,7 @@ Test(shardhost_peers, a_link_over_which_nothing_is_answered_is_opened_anew)
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, a_link_with_late_answers_stays_open)
+Test(shardhost_peers, keeps_a_link_with_slow_responses)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -634,7 +645,7 @@ Test(shardhost_peers, a_link_with_late_answers_stays_open)
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, a_host_that_stood_still_keeps_its_links)
+Test(shardhost_peers, keeps_links_after_a_process_pause)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -647,7 +658,7 @@ Test(shardhost_peers, a_host_that_stood_still_keeps_its_links)
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, support_does_not_end_while_frames_wait)
+Test(shardhost_peers, support_does_not_expire_while_frames_are_queued)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -665,7 +676,7 @@ Test(shardhost_peers, support_does_not_end_while_frames_wait)
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, links_that_are_never_established_are_opened_ever_more_rarely)
+Test(shardhost_peers, backs_off_when_connections_fail)
 {
     struct mesh mesh;
     mesh_open(&mesh);
@@ -680,11 +691,13 @@ Test(shardhost_peers, links_that_are_never_established_are_opened_ever_more_rare
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, a_restarted_peer_ends_support_and_is_heard_again)
+Test(shardhost_peers, restarted_peer_loses_support_and_reconnects)
 {
     struct mesh mesh;
     mesh_open(&mesh);
-    run(&mesh, 150); /* the second heartbeat is the first that counts */
+
+    /* Support is first granted with the second heartbeat. */
+    run(&mesh, 150);
     cr_expect_eq(mesh.hosts[0].seen[PEERS_SUPPORT_GIVEN_ENDED], 0);
     start(&mesh, 1, 2);
 
@@ -735,7 +748,7 @@ Test(shardhost_peers, a_peer_that_moved_gets_a_new_link)
     mesh_close(&mesh);
 }
 
-Test(shardhost_peers, what_makes_no_sense_is_refused_or_left_out)
+Test(shardhost_peers, ignores_malformed_frames)
 {
     struct mesh mesh;
     mesh_open(&mesh);

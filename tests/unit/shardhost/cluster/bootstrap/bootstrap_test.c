@@ -1,4 +1,4 @@
-/* How a store without a cluster gets one, and what is left when it dies on the way. */
+/* Tests how a new store bootstraps or joins a cluster, including crashes along the way. */
 
 #include <criterion/criterion.h>
 
@@ -8,10 +8,11 @@
 
 #include "tests/unit/shardhost/trio.h"
 
-TestSuite(shardhost_forming, .timeout = 60);
+TestSuite(shardhost_bootstrap, .timeout = 60);
 
-/* It dies between the two writes of its founding; meanwhile others found a cluster. */
-Test(shardhost_forming, a_founding_that_was_given_up_leaves_no_system_shard)
+/* The store crashes between the two bootstrap writes, and other nodes create a cluster in the
+ * meantime. */
+Test(shardhost_bootstrap, aborted_bootstrap_leaves_no_system_shard)
 {
     struct hosting hosting = {.id_next = 1, .shard = HOSTING_SHARD};
     fake_env_open(&hosting.fake);
@@ -43,8 +44,8 @@ Test(shardhost_forming, a_founding_that_was_given_up_leaves_no_system_shard)
     hosting_close(&hosting);
 }
 
-/* The founder waits for the promises of all; without this one no cluster would ever begin. */
-Test(shardhost_forming, a_promise_is_told_again_after_a_restart)
+/* The bootstrapping store waits for all promises, so a lost promise would block it forever. */
+Test(shardhost_bootstrap, republishes_promise_after_restart)
 {
     struct hosting hosting = {.id_next = 1, .shard = HOSTING_SHARD};
     fake_env_open(&hosting.fake);
@@ -72,7 +73,7 @@ Test(shardhost_forming, a_promise_is_told_again_after_a_restart)
     hosting_close(&hosting);
 }
 
-Test(shardhost_forming, an_empty_store_does_not_bootstrap_while_gossip_belongs_to_a_cluster)
+Test(shardhost_bootstrap, an_empty_store_does_not_bootstrap_while_gossip_belongs_to_a_cluster)
 {
     for (size_t gossip_has_joined = 0; gossip_has_joined <= 1; gossip_has_joined++) {
         struct hosting hosting = {.id_next = 1, .shard = HOSTING_SHARD};

@@ -2,7 +2,7 @@
 
 #include <criterion/criterion.h>
 
-TestSuite(formation, .timeout = 10);
+TestSuite(discovery, .timeout = 10);
 
 #define LISTENED_US (DISCOVERY_GROUP_LISTEN_US + 1)
 
@@ -10,7 +10,7 @@ static const struct discovery_options seeded = {.has_seeds = true};
 static const struct discovery_options single = {.has_seeds = false};
 static const uint64_t none[] = {0};
 
-/* A live new store whose seeds are all known. */
+/* Returns a live, empty store whose seeds are all known. */
 static struct discovery_store store_of(uint64_t id, const char *node_id, const uint64_t *seeds,
                                        size_t seed_count)
 {
@@ -44,7 +44,7 @@ static void expect_text(const struct discovery_options *options,
     cr_expect_str_eq(memory, expected);
 }
 
-Test(discovery, stores_with_different_numbers_of_shards_found_no_cluster)
+Test(discovery, mismatched_shard_counts_prevent_bootstrap)
 {
     const uint64_t both[] = {1, 2};
     struct discovery_store stores[] = {store_of(2, "n2", both, 2), store_of(1, "n1", both, 2)};
@@ -53,14 +53,15 @@ Test(discovery, stores_with_different_numbers_of_shards_found_no_cluster)
     expect_action(&seeded, stores, 2, DISCOVERY_WAIT, 0);
     expect_text(&seeded, stores, 2, "cluster.total_shards differs: 1024 here, 8 on n1");
 
-    stores[0].promised_to = 1; /* before its setting was changed */
+    /* The promise was made before the setting was changed. */
+    stores[0].promised_to = 1;
     struct discovery_store at_root[] = {stores[1], stores[0]};
     expect_action(&seeded, at_root, 2, DISCOVERY_WAIT, 0);
     at_root[1].total_shards = 8;
     expect_action(&seeded, at_root, 2, DISCOVERY_BOOTSTRAP, 0);
 }
 
-Test(discovery, a_store_without_seeds_listens_for_a_second_and_founds)
+Test(discovery, store_without_seeds_bootstraps_after_one_second)
 {
     struct discovery_store stores[] = {store_of(5, "n5", none, 0)};
     struct discovery_decision decision = discovery_decide(&single, stores, 1, 7);
@@ -102,7 +103,7 @@ Test(discovery, a_store_without_seeds_makes_no_promise)
     expect_action(&single, stores, 2, DISCOVERY_BOOTSTRAP, 0);
 }
 
-Test(discovery, the_lowest_store_founds_when_the_stores_at_its_seeds_have_promised)
+Test(discovery, lowest_store_bootstraps_once_all_seeds_have_promised)
 {
     const uint64_t seeds[] = {1, 2, 3};
     struct discovery_store stores[] = {store_of(1, "n1", seeds, 3), store_of(2, "n2", seeds, 3),
@@ -117,7 +118,7 @@ Test(discovery, the_lowest_store_founds_when_the_stores_at_its_seeds_have_promis
                 "here: n1, n2, n3; missing: nothing, the cluster is being founded");
 }
 
-Test(discovery, a_store_promises_to_the_lowest_live_one_and_only_once)
+Test(discovery, promises_once_to_the_lowest_live_store)
 {
     const uint64_t seeds[] = {1, 2, 3};
     struct discovery_store stores[] = {store_of(3, "n3", seeds, 3), store_of(2, "n2", seeds, 3),
@@ -130,7 +131,7 @@ Test(discovery, a_store_promises_to_the_lowest_live_one_and_only_once)
     expect_action(&seeded, stores, 3, DISCOVERY_WAIT, 0);
 }
 
-Test(discovery, the_seeds_of_those_who_promised_count_too)
+Test(discovery, waits_for_the_seeds_of_promising_stores)
 {
     const uint64_t seeds_of_1[] = {2};
     const uint64_t seeds_of_2[] = {3};
@@ -148,7 +149,7 @@ Test(discovery, the_seeds_of_those_who_promised_count_too)
     expect_text(&seeded, stores, 2, "here: n1, n2; missing: the gossip process of n2");
 }
 
-Test(discovery, seeds_that_name_only_the_own_node_need_another_store)
+Test(discovery, waits_for_another_store_if_it_is_its_own_only_seed)
 {
     const uint64_t seeds[] = {1};
     struct discovery_store stores[] = {store_of(1, "n1", seeds, 1), store_of(2, "n2", seeds, 1)};
@@ -173,7 +174,7 @@ Test(discovery, bootstrap_expect_replaces_the_seeds)
     expect_action(&three, stores, 3, DISCOVERY_BOOTSTRAP, 0);
 }
 
-Test(discovery, a_new_store_joins_the_cluster_that_it_sees)
+Test(discovery, new_store_joins_an_existing_cluster)
 {
     const uint64_t seeds[] = {1, 2};
     struct discovery_store stores[] = {store_of(1, "n1", seeds, 2), store_of(2, "n2", seeds, 2),
@@ -205,7 +206,7 @@ Test(discovery, a_new_store_does_not_choose_between_two_clusters)
                 "000000000000000000000000000000cd");
 }
 
-Test(discovery, a_founder_that_is_gone_is_named)
+Test(discovery, reports_a_failed_bootstrap_node)
 {
     struct discovery_store stores[] = {store_of(2, "n2", none, 0), store_of(1, "n1", none, 0)};
     stores[0].promised_to = 1;
@@ -216,7 +217,7 @@ Test(discovery, a_founder_that_is_gone_is_named)
                 "cluster; if it never comes back, start the others with empty data directories");
 }
 
-Test(discovery, promises_in_a_loop_lead_nowhere)
+Test(discovery, ignores_cyclic_promises)
 {
     const uint64_t seeds[] = {2, 3};
     struct discovery_store stores[] = {store_of(1, "n1", seeds, 2), store_of(2, "n2", seeds, 2),

@@ -1,5 +1,5 @@
-/* Random runs: stores that learn of each other in any order, and crash between any two steps, never
- * make two clusters, and end as one. */
+/* A randomized test in which stores discover each other in any order and crash between any two
+ * steps. They must always form exactly one cluster. */
 
 #include <criterion/criterion.h>
 #include <string.h>
@@ -7,13 +7,14 @@
 #include "common/base/prng.h"
 #include "services/shardhost/cluster/bootstrap/discovery/discovery.h"
 
-TestSuite(formation_run, .timeout = 60);
+TestSuite(discovery_random, .timeout = 60);
 
 #define NODES_MAX 7
 
-/* What one node knows of another: its registration at some time. */
+/* One node's copy of another node's registration, which may be outdated. */
 struct known {
-    uint64_t number; /* a higher one is newer; 0: nothing is known */
+    /* The version of the registration, or 0 if the node is unknown. */
+    uint64_t number;
     struct discovery_store store;
     uint64_t seeds[NODES_MAX];
 };
@@ -21,12 +22,16 @@ struct known {
 struct node {
     char node_id[4];
     uint64_t id;
-    uint64_t promised_to; /* durable, like the next */
+
+    /* This field and the next survive a crash. */
+    uint64_t promised_to;
     uint8_t cluster_id[16];
     bool seed[NODES_MAX];
     bool has_seeds;
     uint64_t started_us;
-    struct known view[NODES_MAX]; /* view[i] of node i: what it last told others */
+
+    /* The node's own element holds its last published registration. */
+    struct known view[NODES_MAX];
 };
 
 struct run {
@@ -57,7 +62,7 @@ static void begin(struct run *run, uint64_t seed)
     }
 }
 
-/* Registers anew: what it knows of itself and of its seeds. */
+/* Publishes a new registration with the node's current state and seeds. */
 static void publish(struct run *run, size_t self)
 {
     struct node *node = &run->nodes[self];
@@ -81,7 +86,7 @@ static void publish(struct run *run, size_t self)
     }
 }
 
-/* `self` learns of `other` what `teller` has heard. */
+/* Copies the registration of `other` from `teller` to `self` if it is newer. */
 static void learn(struct run *run, size_t self, size_t teller, size_t other)
 {
     const struct known *news = &run->nodes[teller].view[other];
@@ -127,7 +132,7 @@ static void decide(struct run *run, size_t self)
     }
 }
 
-/* Forgets everything but what is durable, and what others know of it. */
+/* Discards the node's volatile state. */
 static void crash(struct run *run, size_t self)
 {
     struct node *node = &run->nodes[self];
@@ -135,7 +140,8 @@ static void crash(struct run *run, size_t self)
     node->started_us = run->now_us;
 }
 
-/* Whether seeds lead from every node to one and the same: then there may be one cluster only. */
+/* Returns whether some node is reachable from every node through seeds, in which case only one
+ * cluster may form. */
 static bool is_one(const struct run *run)
 {
     bool reached[NODES_MAX][NODES_MAX] = {{false}};
@@ -162,7 +168,7 @@ static bool is_one(const struct run *run)
     return false;
 }
 
-/* Nodes that have met know of each other; they meet through seeds, in both directions. */
+/* Returns whether two nodes can exchange gossip. A seed connects them in both directions. */
 static bool have_met(const struct run *run, size_t a, size_t b)
 {
     return run->nodes[a].seed[b] || run->nodes[b].seed[a] || run->nodes[a].view[b].number > 0;
@@ -213,7 +219,7 @@ static void settle(struct run *run)
     }
 }
 
-Test(formation_run, seeds_that_lead_to_each_other_make_one_cluster)
+Test(discovery_random, connected_seeds_form_exactly_one_cluster)
 {
     size_t checked = 0;
     for (uint64_t seed = 1; seed <= 20000; seed++) {
