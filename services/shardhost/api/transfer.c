@@ -182,9 +182,8 @@ static void advance_transfer(const struct request *request, const struct wish *w
     const struct raft_member *there = to != 0 ? find_member_on_store(replica, to) : NULL;
     const struct raft_member *leaving = find_member_on_node(replica, wish->from, to);
     size_t count = raft_current_configuration(replica->raft)->count;
-    bool is_copy = there != NULL && leaving == NULL &&
-                   /* The new replica is part of up-replication rather than a move. */
-                   count <= replica_replication_factor(replica);
+    /* The new replica is part of up-replication rather than a move. */
+    bool is_copy = there != NULL && leaving == NULL && count <= replica_replication_factor(replica);
     if (to == 0) {
         reject_transfer(request, missing_store_message(host, wish->to));
     } else if (there != NULL && there->before == RAFT_VOTER && there->after == RAFT_VOTER) {

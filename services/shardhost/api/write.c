@@ -80,9 +80,8 @@ bool write_resume(struct host *host)
         }
         nk_list_remove(&replica->deferring);
         if (pending != NULL) {
-            nk_list_append(&host->write->deferring,
-                           /* Move the shard to the end of the list for fairness. */
-                           &replica->deferring);
+            /* Move the shard to the end of the list for fairness. */
+            nk_list_append(&host->write->deferring, &replica->deferring);
             pending_resume(pending);
             propose_write(&pending->request);
             pending_free(&host->pending, &pending);

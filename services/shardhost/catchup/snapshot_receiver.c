@@ -62,9 +62,8 @@ struct pull {
     /* When the transfer entered STAGE_KEEP. */
     uint64_t kept_us;
     struct raft_checkpoint named;
-    struct snapshot_link
-        /* The link to the leader. It is NULL unless files are being fetched or installed. */
-        *link;
+    /* The link to the leader. It is NULL unless files are being fetched or installed. */
+    struct snapshot_link *link;
 
     /* The amount charged to the snapshot budget, which is 0 whenever `link` is NULL. */
     uint64_t charge;
@@ -127,9 +126,8 @@ static bool can_start_fetch(const struct replica *replica)
     if (replica->state == REPLICA_REMOVED) {
         return false;
     }
-    bool leads =
-        /* A corrupt leader must transfer leadership before it can fetch a snapshot. */
-        replica->leads || replica->leader_store == host->identity.store;
+    /* A corrupt leader must transfer leadership before it can fetch a snapshot. */
+    bool leads = replica->leads || replica->leader_store == host->identity.store;
     return replica->checkpoint_named != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
            (can_skip(replica) ||

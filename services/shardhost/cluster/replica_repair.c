@@ -418,8 +418,8 @@ static bool rebalance_leader(struct replica *replica, const struct placement_pla
      * after another replica has started an election. */
     bool reachable = to != 0 && peers_room(replica->host->peers, to) > 0;
     for (size_t i = 0; reachable && i < members->count; i++) {
+        /* A failed transfer is retried in a later review. */
         if (members->members[i].store == to &&
-            /* A failed transfer is retried in a later review. */
             replica_transfer(replica, members->members[i].id) == NK_OK) {
             load_of(stores, from)->leads--;
             load_of(stores, to)->leads++;
@@ -498,10 +498,8 @@ static bool review_groups(struct host *host, struct stores *stores, size_t hand_
         }
         if (has_learner_catching_up(host, &now, stores)) {
             if (now.count > replica_replication_factor(replica) && !awaits_move(replica, &now)) {
-                (void)propose_next_change(
-                    replica, &now,
-                    /* Remove a surplus learner without waiting for it to catch up. */
-                    stores);
+                /* Remove a surplus learner without waiting for it to catch up. */
+                (void)propose_next_change(replica, &now, stores);
             }
 
             /* Keep the leadership, because the learner would have to start over under a new

@@ -91,10 +91,8 @@ static void delete_run(struct nk_job *job)
     replica_directory(removal->replica->shard_id, directory, sizeof directory);
     removal->err = lsm_remove(host->engine, directory);
     if (removal->err == NK_OK && removal->replica->shard_id == host->total_shards) {
-        removal->err =
-            /* Otherwise, the store that bootstrapped the cluster would recreate the system
-             * shard. */
-            bootstrap_record_remove(&host->env->meta);
+        /* Otherwise, the store that bootstrapped the cluster would recreate the system shard. */
+        removal->err = bootstrap_record_remove(&host->env->meta);
         removal->err = removal->err == NK_NOT_FOUND ? NK_OK : removal->err;
     }
 }

@@ -341,9 +341,8 @@ void store_reset_tick(struct host *host)
     removal->job = (struct nk_job){.run = remove_run, .done = remove_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &removal->job) == NK_OK) {
         host->jobs_running++;
-        host->store_reset->lost_data_present =
-            /* If the deletion fails, it is retried after the next start. */
-            false;
+        /* If the deletion fails, it is retried after the next start. */
+        host->store_reset->lost_data_present = false;
     } else {
         nk_free(removal);
     }

@@ -62,9 +62,8 @@ static void work_done(struct nk_job *job)
         replica->paused = replica->paused || err == NK_NO_SPACE;
     }
     lsm_work_ended(replica->db, host_now_us(host));
-    bool cancelled =
-        /* A failed snapshot ingestion does not mean that the existing tables are corrupt. */
-        replica->installing && !lsm_ingesting(replica->db);
+    /* A failed snapshot ingestion does not mean that the existing tables are corrupt. */
+    bool cancelled = replica->installing && !lsm_ingesting(replica->db);
     if (err != NK_OK && !nk_err_is_shortage(err) && !cancelled) {
         replica_quarantine(replica, err, "flushing or compacting", lsm_last_fault(replica->db));
     }

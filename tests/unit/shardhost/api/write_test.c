@@ -478,7 +478,8 @@ Test(shardhost_writes, commit_timeout_grows_with_the_round_trip_time)
     } cases[] = {{0, 4999, false}, {0, 5000, true}, {510, 12999, false}, {510, 13000, true}};
     static struct trio trio;
     trio_open(&trio);
-    trio_run(&trio, 13000); /* The clock must be older than the oldest proposal. */
+    /* The clock must be older than the oldest proposal. */
+    trio_run(&trio, 13000);
     struct hosting *leader = &trio.hosts[0];
     struct host *host = leader->role;
     for (size_t i = 0; i < NK_COUNT_OF(cases); i++) {

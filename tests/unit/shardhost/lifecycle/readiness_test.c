@@ -286,10 +286,8 @@ Test(shardhost_readiness, not_ready_until_promotion_completes)
     trio_run(&trio, 200);
     trio_kill(&trio, 2);
     set_third_member(&trio, RAFT_LEARNER);
-    replica_repair_schedule(trio.hosts[0].role, UINT64_MAX,
-                            /* Disable automatic promotion, because the test promotes the learner
-                             * itself. */
-                            UINT64_MAX);
+    /* Disable automatic promotion, because the test promotes the learner itself. */
+    replica_repair_schedule(trio.hosts[0].role, UINT64_MAX, UINT64_MAX);
     trio_start(&trio, 2);
     trio_run(&trio, 1000);
     struct host *host = trio.hosts[2].role;

@@ -56,20 +56,20 @@ Test(shardhost_shard, rejects_invalid_request_without_logging_it)
     } cases[] = {
         {PUT, {NULL, 0}},
         {DELETE, {NULL, 0}},
+        /* The message is truncated inside the key. */
         {PUT,
          {(const uint8_t *)"\x0a\x02"
                            "a",
-          /* The message is truncated inside the key. */
           3}},
+        /* The message is truncated inside ttl_ms. */
         {PUT,
          {(const uint8_t *)"\x0a\x01"
                            "a\x18",
-          /* The message is truncated inside ttl_ms. */
           4}},
+        /* The tag is six bytes long. */
         {PUT,
          {(const uint8_t *)"\x8a\x80\x80\x80\x80\x00\x01"
                            "a",
-          /* The tag is six bytes long. */
           8}},
         {DELETE,
          {(const uint8_t *)"\x8a\x80\x80\x80\x80\x00\x01"
