@@ -22,7 +22,7 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
         .term = status.term,
         .last = status.last,
         .applied = status.applied,
-        .awaits_clock = replica->clock_index != 0,
+        .awaits_clock = replica->log.clock_index != 0,
         .digest_first = digest.first,
         .digest = digest.hash,
         .commit = status.commit,
@@ -35,7 +35,7 @@ bool shardhost_inspect(const void *role, uint32_t id, struct shardhost_replica *
     }
     uint64_t now_us = host_now_us(host);
     if (replica->leads && members->count > replica_replication_factor(replica)) {
-        out_replica->move_wait_us = nk_max_u64(replica->move.until_us, now_us) - now_us;
+        out_replica->move_wait_us = nk_max_u64(replica->repair.move.until_us, now_us) - now_us;
     }
     return true;
 }

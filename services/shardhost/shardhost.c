@@ -219,7 +219,7 @@ static void run_timers(struct host *host, uint64_t now_us)
 {
     struct nk_heap_node *due;
     while ((due = nk_heap_peek(&host->queues.timers)) != NULL && due->order <= now_us) {
-        struct replica *replica = NK_CONTAINER_OF(due, struct replica, timer);
+        struct replica *replica = NK_CONTAINER_OF(due, struct replica, queued.timer);
         nk_heap_remove(&host->queues.timers, due);
         if (replica->may_lead || replication_may_campaign(host)) {
             replica_tick(replica);
@@ -233,13 +233,13 @@ static void run_timers(struct host *host, uint64_t now_us)
 static void run_snapshots(struct host *host)
 {
     for (struct nk_list *at = host->queues.snapshots.next; at != &host->queues.snapshots;) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, snapshots);
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.snapshots);
         at = at->next;
         snapshot_source_run(replica);
         snapshot_receiver_run(replica);
-        if (!replica->checkpoint_wanted && replica->checkpoint_named == NULL &&
-            replica->checkpoint == NULL && replica->pull == NULL) {
-            nk_list_remove(&replica->snapshots);
+        if (!replica->last_step.checkpoint_wanted && replica->last_step.checkpoint_named == NULL &&
+            replica->source.checkpoint == NULL && replica->installer.pull == NULL) {
+            nk_list_remove(&replica->queued.snapshots);
         }
     }
     snapshot_receiver_flush(host);

@@ -214,7 +214,7 @@ static enum nk_err ensure_flushed(struct replica *replica, uint64_t index)
     if (applied.index >= index && !lsm_flush_pending(replica->db)) {
         lsm_request_flush(replica->db);
     }
-    return replica->tree_full ? NK_NO_SPACE : NK_WOULD_BLOCK;
+    return replica->compaction.tree_full ? NK_NO_SPACE : NK_WOULD_BLOCK;
 }
 
 static enum nk_err ensure_compacted(struct replica *replica,
@@ -222,12 +222,12 @@ static enum nk_err ensure_compacted(struct replica *replica,
 {
     enum nk_err err = ensure_flushed(replica, request->index);
     if (err == NK_OK && replica_is_written(replica) &&
-        replica->compacted_for != request->operation) {
-        replica->compacted_for = request->operation;
+        replica->backup.compacted_for != request->operation) {
+        replica->backup.compacted_for = request->operation;
         lsm_request_compaction(replica->db);
     }
     if (err == NK_OK && lsm_compaction_pending(replica->db)) {
-        return replica->tree_full ? NK_NO_SPACE : NK_WOULD_BLOCK;
+        return replica->compaction.tree_full ? NK_NO_SPACE : NK_WOULD_BLOCK;
     }
     return err;
 }
@@ -239,7 +239,7 @@ static void release_checkpoint(struct held *held)
     held->dropped = true;
     if (held->reads == 0) {
         lsm_checkpoint_end(&held->tables);
-        held->replica->held = NULL;
+        held->replica->backup.held = NULL;
         nk_list_remove(&held->link);
         nk_free(held);
     }
@@ -260,7 +260,7 @@ static enum nk_err take_checkpoint(struct replica *replica,
     if (lacks_space(host)) {
         return NK_NO_SPACE;
     }
-    struct held *held = replica->held;
+    struct held *held = replica->backup.held;
     if (held != NULL) {
         struct lsm_sequence applied;
         struct nk_bytes state;
@@ -273,7 +273,7 @@ static enum nk_err take_checkpoint(struct replica *replica,
     }
     enum nk_err err =
         NK_BUG_INJECTED(backup_before_flush) ? NK_OK : ensure_flushed(replica, request->index);
-    if (err != NK_OK || replica->held != NULL) {
+    if (err != NK_OK || replica->backup.held != NULL) {
         return err != NK_OK ? err : NK_WOULD_BLOCK;
     }
     held = nk_alloc(sizeof *held);
@@ -285,7 +285,7 @@ static enum nk_err take_checkpoint(struct replica *replica,
         .tables = replica_begin_checkpoint(replica),
     };
     nk_list_append(&host->backup_ops->held, &held->link);
-    replica->held = held;
+    replica->backup.held = held;
     return NK_OK;
 }
 
@@ -372,7 +372,7 @@ static enum nk_err start_chunk_read(struct replica *replica, struct caller calle
         strlen(request->file) >= sizeof piece->file) {
         return NK_INVALID;
     }
-    struct held *held = replica->held;
+    struct held *held = replica->backup.held;
     if (held == NULL || held->dropped || held->id != request->checkpoint) {
         return lacks_space(host) ? NK_NO_SPACE : NK_NOT_FOUND;
     }
@@ -461,9 +461,9 @@ static enum nk_err serve_tree(struct host *host, struct replica *replica,
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TAKE_CHECKPOINT:
         return replica != NULL ? take_checkpoint(replica, request) : NK_NOT_FOUND;
     case NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DROP_CHECKPOINT:
-        if (replica != NULL && replica->held != NULL &&
-            replica->held->operation == request->operation) {
-            release_checkpoint(replica->held);
+        if (replica != NULL && replica->backup.held != NULL &&
+            replica->backup.held->operation == request->operation) {
+            release_checkpoint(replica->backup.held);
         }
         return NK_OK;
     default:
@@ -480,7 +480,7 @@ void backup_ops_serve(struct host *host, struct caller caller,
     struct nk_bytes bytes = nk_bytes_of(request->request.data, request->request.len);
     struct replica *replica =
         request->shard < host->total_shards ? host->by_id[request->shard] : NULL;
-    if (replica != NULL && (replica->state != REPLICA_RUNNING || replica->installing)) {
+    if (replica != NULL && (replica->state != REPLICA_RUNNING || replica->installer.installing)) {
         replica = NULL;
     }
     enum nk_err err;
@@ -493,7 +493,7 @@ void backup_ops_serve(struct host *host, struct caller caller,
         err = serve_tree(host, replica, request->op, bytes);
     }
     if (err == NK_OK && request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TAKE_CHECKPOINT) {
-        reply_checkpoint(replica->held, caller);
+        reply_checkpoint(replica->backup.held, caller);
     } else {
         replies_add(host->replies, caller, err, err != NK_OK ? error_message(err) : NULL, NULL);
     }

@@ -254,7 +254,7 @@ static void await_leader(const struct request *request)
         message = disk_full_message(&host->disk);
     }
     if (err == NK_OK) {
-        pending_wait(&host->pending, &replica->awaiting_leader,
+        pending_wait(&host->pending, &replica->requests.awaiting_leader,
                      pending_new(&host->pending, request));
     } else {
         replies_add(host->replies, request->caller, err, message, NULL);

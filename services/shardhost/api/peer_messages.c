@@ -245,8 +245,8 @@ static void step_unconfirmed_leaders(struct host *host, uint64_t store)
     struct nk_list list;
     move_list(&host->queues.unconfirmed, &list);
     while (!nk_list_empty(&list)) {
-        struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, unconfirmed);
-        nk_list_remove(&replica->unconfirmed);
+        struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, queued.unconfirmed);
+        nk_list_remove(&replica->queued.unconfirmed);
         (void)replica_step(replica, &event, NULL);
     }
 }
@@ -260,11 +260,11 @@ static void send_commit_indexes(struct nk_list *due, uint64_t store)
     struct nk_list list;
     move_list(due, &list);
     while (!nk_list_empty(&list)) {
-        struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, sending);
-        nk_list_remove(&replica->sending);
-        nk_list_append(due, &replica->sending);
-        for (size_t i = 0; i < replica->due_count; i++) {
-            if (replica->due[i].store == store) {
+        struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, queued.sending);
+        nk_list_remove(&replica->queued.sending);
+        nk_list_append(due, &replica->queued.sending);
+        for (size_t i = 0; i < replica->last_step.due_count; i++) {
+            if (replica->last_step.due[i].store == store) {
                 bool spared = admission_spares(replica, store);
                 send_appends(replica, store, spared ? 0 : peers_room(replica->host->peers, store));
                 break;
@@ -286,9 +286,9 @@ static bool send_urgent_appends(struct replica *replica)
 {
     uint64_t stores[2 * RAFT_MEMBERS_MAX];
     size_t count = 0;
-    for (size_t i = 0; i < replica->due_count && count < NK_COUNT_OF(stores); i++) {
-        if (replica->due[i].now) {
-            stores[count++] = replica->due[i].store;
+    for (size_t i = 0; i < replica->last_step.due_count && count < NK_COUNT_OF(stores); i++) {
+        if (replica->last_step.due[i].now) {
+            stores[count++] = replica->last_step.due[i].store;
         }
     }
     bool any = false;
@@ -311,14 +311,14 @@ void replication_flush(struct host *host)
     trim_entry_cache(host);
     move_list(&host->queues.sending, &list);
     while (!nk_list_empty(&list)) {
-        struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, sending);
-        nk_list_remove(&replica->sending);
-        nk_list_append(&host->queues.sending, &replica->sending);
+        struct replica *replica = NK_CONTAINER_OF(list.next, struct replica, queued.sending);
+        nk_list_remove(&replica->queued.sending);
+        nk_list_append(&host->queues.sending, &replica->queued.sending);
 
         /* Retry when a heartbeat is sent or a new stream starts. */
         if (!send_urgent_appends(replica)) {
-            nk_list_remove(&replica->sending);
-            nk_list_append(&host->queues.heartbeat, &replica->sending);
+            nk_list_remove(&replica->queued.sending);
+            nk_list_append(&host->queues.heartbeat, &replica->queued.sending);
         }
     }
     peers_flush(host->peers);
@@ -337,8 +337,8 @@ static size_t cached_bytes_with_limit(const struct host *host, bool awaited, siz
     size_t sum = 0;
     for (const struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         const struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (replica_takes_part(replica) && replica->entries_awaited == awaited) {
-            sum += nk_min_size(replica->retained_bytes, level);
+        if (replica_takes_part(replica) && replica->retention.entries_awaited == awaited) {
+            sum += nk_min_size(replica->log.retained_bytes, level);
         }
     }
     return sum;
@@ -359,7 +359,7 @@ static size_t find_cache_limit(const struct host *host, bool awaited, size_t byt
 static void trim_replica_cache(struct replica *replica, size_t level)
 {
     bool may_step = replica->may_lead || replication_may_campaign(replica->host);
-    if (replica->retained_bytes > level && may_step) {
+    if (replica->log.retained_bytes > level && may_step) {
         const struct raft_event event = {.type = RAFT_EVENT_TICK};
         step_with_budget(replica, REPLICA_ENTRY_BYTES_MAX, level, &event);
     }
@@ -377,7 +377,7 @@ static void trim_entry_cache(struct host *host)
     wanted -= wanted / 8;
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        replica->entries_awaited =
+        replica->retention.entries_awaited =
             replica_takes_part(replica) && raft_entries_awaited(replica->raft);
     }
     size_t awaited_level = find_cache_limit(host, true, wanted);
@@ -386,7 +386,8 @@ static void trim_entry_cache(struct host *host)
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         if (replica_takes_part(replica)) {
-            trim_replica_cache(replica, replica->entries_awaited ? awaited_level : other_level);
+            trim_replica_cache(replica,
+                               replica->retention.entries_awaited ? awaited_level : other_level);
         }
     }
 }

@@ -50,8 +50,9 @@ void write_serve(const struct request *write)
     struct host *host = write->replica->host;
     const char *message;
     enum nk_err err = check_write_admission(write, &message);
-    if (err == NK_OK && !host->write->backlogged && nk_list_empty(&write->replica->deferred) &&
-        host_accepts_write(host) && shard_accepts_write(write->replica)) {
+    if (err == NK_OK && !host->write->backlogged &&
+        nk_list_empty(&write->replica->requests.deferred) && host_accepts_write(host) &&
+        shard_accepts_write(write->replica)) {
         propose_write(write);
         return;
     }
@@ -72,16 +73,16 @@ bool write_resume(struct host *host)
     /* The shards up to and including this list node cannot accept writes now. */
     struct nk_list *behind = &host->write->deferring;
     while (behind->next != &host->write->deferring && host_accepts_write(host)) {
-        struct replica *replica = NK_CONTAINER_OF(behind->next, struct replica, deferring);
-        struct pending *pending = pending_first(&replica->deferred);
+        struct replica *replica = NK_CONTAINER_OF(behind->next, struct replica, write.link);
+        struct pending *pending = pending_first(&replica->requests.deferred);
         if (pending != NULL && !shard_accepts_write(replica)) {
             behind = behind->next;
             continue;
         }
-        nk_list_remove(&replica->deferring);
+        nk_list_remove(&replica->write.link);
         if (pending != NULL) {
             /* Move the shard to the end of the list for fairness. */
-            nk_list_append(&host->write->deferring, &replica->deferring);
+            nk_list_append(&host->write->deferring, &replica->write.link);
             pending_resume(pending);
             propose_write(&pending->request);
             pending_free(&host->pending, &pending);
@@ -109,8 +110,8 @@ static enum kv_op op_of(const struct request *write)
 static bool commit_is_overdue(const struct replica *replica)
 {
     uint64_t now_us = host_now_us(replica->host);
-    uint64_t lan_deadline_us = replica->proposed_at_us + COMMIT_US;
-    if (replica->proposed_at_us == 0 || now_us < lan_deadline_us) {
+    uint64_t lan_deadline_us = replica->log.proposed_at_us + COMMIT_US;
+    if (replica->log.proposed_at_us == 0 || now_us < lan_deadline_us) {
         return false;
     }
     uint64_t round_trip_us =
@@ -176,9 +177,10 @@ static bool shard_accepts_write(struct replica *replica)
 {
     uint64_t now_us = host_now_us(replica->host);
     return !replica->transferring &&
-           replica->entry_bytes + 2 * NK_REQUEST_BYTES_MAX <= REPLICA_ENTRY_BYTES_MAX &&
+           replica->log.entry_bytes + 2 * NK_REQUEST_BYTES_MAX <= REPLICA_ENTRY_BYTES_MAX &&
            lsm_accepts_write(replica->host,
-                             lsm_write_wait_us(replica->db, replica->entry_bytes, now_us), now_us);
+                             lsm_write_wait_us(replica->db, replica->log.entry_bytes, now_us),
+                             now_us);
 }
 
 /* ---- Deferred writes ---- */
@@ -194,12 +196,14 @@ static enum nk_err defer_write(const struct request *write, const char **out_mes
     struct pending *pending = pending_new(&host->pending, write);
     /* A write that returns from prefetching has already waited, so it goes to the front. */
     pending_wait(&host->pending,
-                 write->blocks_fetched ? replica->deferred.next : &replica->deferred, pending);
+                 write->blocks_fetched ? replica->requests.deferred.next
+                                       : &replica->requests.deferred,
+                 pending);
     uint64_t now_us = host_now_us(host);
     pending->defer.order = write->deadline_us - (write->deadline_us - now_us) / 4;
     nk_heap_push(&host->pending.deferred, &pending->defer);
-    if (!nk_list_linked(&replica->deferring)) {
-        nk_list_append(&host->write->deferring, &replica->deferring);
+    if (!nk_list_linked(&replica->write.link)) {
+        nk_list_append(&host->write->deferring, &replica->write.link);
     }
     return NK_OK;
 }
@@ -207,7 +211,8 @@ static enum nk_err defer_write(const struct request *write, const char **out_mes
 static void reject_inadmissible_writes(struct replica *replica)
 {
     struct host *host = replica->host;
-    for (struct nk_list *link = replica->deferred.next; link != &replica->deferred;) {
+    for (struct nk_list *link = replica->requests.deferred.next;
+         link != &replica->requests.deferred;) {
         struct pending *pending = NK_CONTAINER_OF(link, struct pending, link);
         link = link->next;
         const char *message;
@@ -227,7 +232,7 @@ static void reject_deferred_writes(struct host *host)
         group_commit_refusal(host->commit, &message) != NK_OK) {
         for (struct nk_list *at = host->write->deferring.next; at != &host->write->deferring;
              at = at->next) {
-            reject_inadmissible_writes(NK_CONTAINER_OF(at, struct replica, deferring));
+            reject_inadmissible_writes(NK_CONTAINER_OF(at, struct replica, write.link));
         }
     }
     struct nk_heap_node *first;

@@ -187,7 +187,7 @@ static bool find_missing_entries(const struct replica *replica, uint64_t store,
                                  struct raft_lack *out_lack)
 {
     size_t position = 0;
-    if (!nk_list_linked(&replica->lacking) || admission_spares(replica, store)) {
+    if (!nk_list_linked(&replica->queued.lacking) || admission_spares(replica, store)) {
         return false;
     }
     while (raft_next_lack(replica->raft, &position, out_lack)) {
@@ -214,7 +214,7 @@ static size_t join_groups_to_pass(struct feed *feed, struct raftlog_place *out_e
         part->wanted = false;
     }
     for (struct nk_list *at = host->queues.lacking.next; at != &host->queues.lacking;) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, lacking);
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.lacking);
         struct part *part = &feed->parts[replica->shard_id];
         struct raftlog_place place;
         struct raft_lack lack;
@@ -418,7 +418,7 @@ static void start_needed_feeds(struct host *host)
 {
     for (const struct nk_list *at = host->queues.lacking.next; at != &host->queues.lacking;
          at = at->next) {
-        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, lacking);
+        const struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.lacking);
         size_t position = 0;
         struct raft_lack lack;
         while (raft_next_lack(replica->raft, &position, &lack)) {

@@ -108,16 +108,17 @@ static struct pull *pull_new(struct replica *replica)
     pull->replica = replica;
     pull->stage = STAGE_KEEP;
     pull->kept_us = host_now_us(replica->host);
-    replica->pull = pull;
+    replica->installer.pull = pull;
     return pull;
 }
 
 /* Returns whether the checkpoint that the leader offers can be installed without any file. */
 static bool can_skip(const struct replica *replica)
 {
-    return replica->checkpoint_named->never_written && replica->state == REPLICA_RUNNING &&
-           !replica_is_written(replica) && cluster_version_allow_never_written(replica->host) &&
-           raft_may_install(replica->raft, replica->checkpoint_named->index);
+    return replica->last_step.checkpoint_named->never_written &&
+           replica->state == REPLICA_RUNNING && !replica_is_written(replica) &&
+           cluster_version_allow_never_written(replica->host) &&
+           raft_may_install(replica->raft, replica->last_step.checkpoint_named->index);
 }
 
 static bool can_start_fetch(const struct replica *replica)
@@ -128,7 +129,7 @@ static bool can_start_fetch(const struct replica *replica)
     }
     /* A corrupt leader must transfer leadership before it can fetch a snapshot. */
     bool leads = replica->leads || replica->leader_store == host->identity.store;
-    return replica->checkpoint_named != NULL && !leads && replica->leader_store != 0 &&
+    return replica->last_step.checkpoint_named != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
            (can_skip(replica) ||
             snapshot_budget_admits(&host->snapshot_receiver->budget, BUDGET_BYTES));
@@ -140,7 +141,7 @@ static void start_snapshot_fetch(struct pull *pull)
     struct host *host = replica->host;
     char directory[64];
     pull->stage = STAGE_COPY;
-    pull->named = *replica->checkpoint_named;
+    pull->named = *replica->last_step.checkpoint_named;
     pull->link = snapshot_link_acquire(host->snapshot_receiver->links, replica->leader_store);
     pull->charge =
         snapshot_budget_acquire(&host->snapshot_receiver->budget, pull->named.size_bytes);
@@ -166,7 +167,7 @@ static void retain_copy(struct pull *pull)
 static void free_pull(struct pull *pull)
 {
     retain_copy(pull);
-    pull->replica->pull = NULL;
+    pull->replica->installer.pull = NULL;
     lsm_copy_free(&pull->copy);
     nk_buf_deinit(&pull->data);
     nk_free(pull);
@@ -283,8 +284,8 @@ void snapshot_receiver_receive(struct host *host, struct nk_bytes content)
             &norikv__internal__v1__checkpoint_piece__descriptor, content, &arena);
     const struct replica *replica =
         piece != NULL && piece->shard < host->shard_count ? host->by_id[piece->shard] : NULL;
-    if (replica != NULL && replica->pull != NULL) {
-        receive_chunk(replica->pull, piece);
+    if (replica != NULL && replica->installer.pull != NULL) {
+        receive_chunk(replica->installer.pull, piece);
     }
     nk_arena_deinit(&arena);
 }
@@ -293,7 +294,7 @@ void snapshot_receiver_receive(struct host *host, struct nk_bytes content)
 
 static bool still_needed(const struct pull *pull)
 {
-    const struct raft_checkpoint *named = pull->replica->checkpoint_named;
+    const struct raft_checkpoint *named = pull->replica->last_step.checkpoint_named;
     return pull->replica->state != REPLICA_REMOVED && named != NULL &&
            named->id == pull->named.id && raft_may_install(pull->replica->raft, pull->named.index);
 }
@@ -306,8 +307,8 @@ static void log_snapshot_position(struct pull *pull)
     struct raftlog_record state = {
         .kind = RAFTLOG_STATE,
         .shard = replica->shard_id,
-        .term = replica->term_staged,
-        .index = replica->vote_staged,
+        .term = replica->log.term_staged,
+        .index = replica->log.vote_staged,
         .state.base = {pull->named.index, pull->named.term},
         .state.base_configuration = nk_buf_bytes(&configuration),
     };
@@ -336,8 +337,7 @@ static void replace_done(struct nk_job *job)
     /* After an error, STAGE_LOG submits the job again. */
     pull->stage = STAGE_LOG;
     if (pull->err == NK_OK) {
-        pull->replica->db = pull->db;
-        lsm_set_user(pull->db, pull->replica);
+        replica_attach_tables(pull->replica, pull->db);
     }
 }
 
@@ -351,11 +351,11 @@ static void advance_install(struct pull *pull)
     } else if (pull->commit == 0) {
         log_snapshot_position(pull);
     } else if (group_commit_written(replica->host->commit, pull->commit) &&
-               !replica->apply_fetching) {
+               !replica->apply.fetching) {
         char directory[64];
         directory_of(replica->shard_id, pull->number, directory);
-        replica->installing = true;
-        nk_list_remove(&replica->applying);
+        replica->installer.installing = true;
+        nk_list_remove(&replica->queued.applying);
 
         /* Background work is paused if the replica is corrupt. */
         lsm_resume_work(replica->db);
@@ -384,7 +384,7 @@ static void finish_install(struct pull *pull)
     if (lsm_ingesting(replica->db)) {
         return;
     }
-    replica->installing = false;
+    replica->installer.installing = false;
     retain_copy(pull);
     if (replica->state == REPLICA_REMOVED) {
         return;
@@ -422,16 +422,16 @@ static void start_skip(struct pull *pull)
     struct replica *replica = pull->replica;
     struct raftlog *log = replica->host->log;
     pull->stage = STAGE_SKIP;
-    pull->named = *replica->checkpoint_named;
-    replica->installing = true;
-    nk_list_remove(&replica->applying);
+    pull->named = *replica->last_step.checkpoint_named;
+    replica->installer.installing = true;
+    nk_list_remove(&replica->queued.applying);
     log_snapshot_position(pull);
     raftlog_release_never_written(log, replica->shard_id, pull->named.index, pull->named.term);
     struct raftlog_record state = {
         .kind = RAFTLOG_STATE,
         .shard = replica->shard_id,
-        .term = replica->term_staged,
-        .index = replica->vote_staged,
+        .term = replica->log.term_staged,
+        .index = replica->log.vote_staged,
     };
     raftlog_stage(log, &state);
 }
@@ -444,7 +444,7 @@ static void finish_skip(struct pull *pull)
     if (!group_commit_written(replica->host->commit, pull->commit)) {
         return;
     }
-    replica->installing = false;
+    replica->installer.installing = false;
     retain_copy(pull);
     if (replica->state != REPLICA_RUNNING) {
         return;
@@ -514,7 +514,7 @@ static void run_stage(struct pull *pull)
 
 void snapshot_receiver_run(struct replica *replica)
 {
-    struct pull *pull = replica->pull;
+    struct pull *pull = replica->installer.pull;
     if (pull == NULL) {
         if (!can_start_fetch(replica)) {
             return;
@@ -569,7 +569,7 @@ static void adopt_copy(struct host *host, const struct left *left)
     directory_of(left->shard, left->number, directory);
     struct replica *replica = left->shard < host->shard_count ? host->by_id[left->shard] : NULL;
     struct lsm_copy *copy = NULL;
-    if (replica == NULL || replica->raft == NULL || replica->pull != NULL ||
+    if (replica == NULL || replica->raft == NULL || replica->installer.pull != NULL ||
         lsm_copy_open(host->engine, directory, &copy) != NK_OK) {
         /* If the deletion fails, it is retried at the next start. */
         (void)!lsm_remove(host->engine, directory);
@@ -578,8 +578,8 @@ static void adopt_copy(struct host *host, const struct left *left)
     struct pull *pull = pull_new(replica);
     pull->copy = copy;
     pull->number = left->number;
-    if (!nk_list_linked(&replica->snapshots)) {
-        nk_list_append(&host->queues.snapshots, &replica->snapshots);
+    if (!nk_list_linked(&replica->queued.snapshots)) {
+        nk_list_append(&host->queues.snapshots, &replica->queued.snapshots);
     }
 }
 
@@ -598,8 +598,8 @@ void snapshot_receiver_recover(struct host *host)
 
 void snapshot_receiver_close_replica(struct replica *replica)
 {
-    if (replica->pull != NULL) {
-        free_pull(replica->pull);
+    if (replica->installer.pull != NULL) {
+        free_pull(replica->installer.pull);
     }
 }
 

@@ -99,7 +99,7 @@ static void release_checkpoint(struct checkpoint *checkpoint)
     snapshot_budget_release(&checkpoint->replica->host->snapshot_source->budget,
                             &checkpoint->charge);
     lsm_checkpoint_end(&checkpoint->tables);
-    checkpoint->replica->checkpoint = NULL;
+    checkpoint->replica->source.checkpoint = NULL;
     nk_free(checkpoint);
 }
 
@@ -136,7 +136,7 @@ static void start_checkpoint(struct replica *replica)
     checkpoint->target = status.applied;
     mark_active(checkpoint);
     checkpoint->named.id = nk_prng_next(&host->prng) | 1;
-    replica->checkpoint = checkpoint;
+    replica->source.checkpoint = checkpoint;
     struct raft_event event = {.type = RAFT_EVENT_CHECKPOINT_BEGUN};
     (void)replica_step(replica, &event, NULL);
 }
@@ -180,8 +180,8 @@ static void withdraw_checkpoint(struct replica *replica)
 static void release_if_unneeded(struct checkpoint *checkpoint, bool serves)
 {
     struct replica *replica = checkpoint->replica;
-    const struct raft_checkpoint *named = replica->checkpoint_named;
-    if (!serves || replica->checkpoint_wanted || named == NULL ||
+    const struct raft_checkpoint *named = replica->last_step.checkpoint_named;
+    if (!serves || replica->last_step.checkpoint_wanted || named == NULL ||
         named->id != checkpoint->named.id) {
         checkpoint->over = true;
     } else if (host_now_us(replica->host) - checkpoint->active_us >= IDLE_US) {
@@ -193,14 +193,16 @@ static void release_if_unneeded(struct checkpoint *checkpoint, bool serves)
 
 void snapshot_source_run(struct replica *replica)
 {
-    struct checkpoint *checkpoint = replica->checkpoint;
+    struct checkpoint *checkpoint = replica->source.checkpoint;
     bool serves = replica->state == REPLICA_RUNNING && replica->leads && !replica->host->stopping;
     if (checkpoint == NULL) {
-        if (serves && replica->checkpoint_wanted && raft_checkpoint_awaited(replica->raft) &&
+        if (serves && replica->last_step.checkpoint_wanted &&
+            raft_checkpoint_awaited(replica->raft) &&
             snapshot_budget_admits(&replica->host->snapshot_source->budget, BUDGET_BYTES)) {
             start_checkpoint(replica);
-            offer_when_flushed(replica->checkpoint);
-        } else if (serves && !replica->checkpoint_wanted && replica->checkpoint_named != NULL) {
+            offer_when_flushed(replica->source.checkpoint);
+        } else if (serves && !replica->last_step.checkpoint_wanted &&
+                   replica->last_step.checkpoint_named != NULL) {
             /* The checkpoint was released in favor of a newer one, which is no longer needed. */
             withdraw_checkpoint(replica);
         }
@@ -305,7 +307,7 @@ static struct checkpoint *find_checkpoint(const struct host *host,
 {
     const struct replica *replica =
         request->shard < host->shard_count ? host->by_id[request->shard] : NULL;
-    struct checkpoint *checkpoint = replica != NULL ? replica->checkpoint : NULL;
+    struct checkpoint *checkpoint = replica != NULL ? replica->source.checkpoint : NULL;
     bool found = checkpoint != NULL && checkpoint->tables != NULL && !checkpoint->over &&
                  checkpoint->named.id == request->checkpoint &&
                  strlen(request->file) < FILE_NAME_SIZE;
@@ -362,8 +364,8 @@ void snapshot_source_serve(struct host *host, nk_peer from, struct nk_bytes cont
 
 void snapshot_source_close_replica(struct replica *replica)
 {
-    if (replica->checkpoint != NULL) {
-        release_checkpoint(replica->checkpoint);
+    if (replica->source.checkpoint != NULL) {
+        release_checkpoint(replica->source.checkpoint);
     }
 }
 

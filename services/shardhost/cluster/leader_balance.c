@@ -106,12 +106,12 @@ static void evacuate_leaders(struct host *host, uint64_t now_us)
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
         bool in_progress = replica->transferring;
-        if (!replica->leads || (in_progress ? !congested : now_us < replica->hand_over_us)) {
+        if (!replica->leads || (in_progress ? !congested : now_us < replica->balance.retry_us)) {
             continue;
         }
         raft_id better = find_better_leader(replica);
         if (better != 0 && replica_transfer(replica, better) == NK_OK) {
-            replica->hand_over_us = now_us + RETRY_US;
+            replica->balance.retry_us = now_us + RETRY_US;
             count += !in_progress;
         }
     }

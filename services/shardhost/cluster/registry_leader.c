@@ -133,7 +133,7 @@ static void read_done(struct nk_job *job)
     struct host *host = system->host;
     struct registry_leader *leader = host->registry_leader;
     host->jobs_running--;
-    system->reads--;
+    replica_unpin_tables(system);
     leader->reading = false;
     enum nk_err err = read->err;
     if (err != NK_OK && err != NK_BUSY) {
@@ -166,7 +166,7 @@ static void start_read(struct replica *system, raft_index applied)
         return;
     }
     host->jobs_running++;
-    system->reads++;
+    replica_pin_tables(system);
     host->registry_leader->reading = true;
 }
 

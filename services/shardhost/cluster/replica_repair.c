@@ -192,8 +192,8 @@ static bool has_learner_catching_up(const struct host *host, const struct placem
 static bool awaits_move(const struct replica *replica, const struct placement_plan *now)
 {
     const struct host *host = replica->host;
-    return host_now_us(host) < replica->move.until_us &&
-           (replica->move.to != 0 || now->count > replica_replication_factor(replica));
+    return host_now_us(host) < replica->repair.move.until_us &&
+           (replica->repair.move.to != 0 || now->count > replica_replication_factor(replica));
 }
 
 static bool plan_includes_store(const struct placement_plan *plan, uint64_t store)
@@ -228,7 +228,7 @@ static struct placement_plan plan_next(const struct replica *replica,
                                        const struct placement_plan *now,
                                        const struct stores *stores)
 {
-    const struct replica_move *move = &replica->move;
+    const struct replica_move *move = &replica->repair.move;
     const struct host *host = replica->host;
     uint32_t factor = replica_replication_factor(replica);
     struct placement_plan plan = {0};
@@ -248,8 +248,8 @@ static struct placement_plan plan_next(const struct replica *replica,
  * with that leader's counter. */
 static raft_id next_replica_id(const struct replica *replica)
 {
-    NK_ASSERT(replica->ids_given < IDS_PER_TERM);
-    return FIRST_IDS + replica->term * IDS_PER_TERM + replica->ids_given;
+    NK_ASSERT(replica->repair.assigned_ids < IDS_PER_TERM);
+    return FIRST_IDS + replica->term * IDS_PER_TERM + replica->repair.assigned_ids;
 }
 
 /* Returns a mask in which bit i is set if replica i is still catching up or waiting for promotion.
@@ -326,7 +326,7 @@ static bool propose_next_change(struct replica *replica, const struct placement_
 
     /* If the proposal is rejected, the next review retries it. */
     if (replica_configure(replica, &wanted) == NK_OK) {
-        replica->ids_given++;
+        replica->repair.assigned_ids++;
         record_change(host, plan.reason);
         if (plan.count > now->count) {
             count_replica(stores, plan.replicas[plan.count - 1].store);
@@ -483,18 +483,18 @@ static bool review_groups(struct host *host, struct stores *stores, size_t hand_
             continue;
         }
         bool settled = group_plan_current(replica->raft, &now);
-        replica_tell_repair(replica, settled ? copying_mask(&now) : replica->copying_told);
+        replica_tell_repair(replica, settled ? copying_mask(&now) : replica->reported.copying);
         if (!settled) {
             changing = true;
             continue;
         }
         for (size_t i = 0; i < now.count; i++) {
-            now.replicas[i].lost = (replica->lost_told >> i & 1) != 0 ||
+            now.replicas[i].lost = (replica->reported.lost >> i & 1) != 0 ||
                                    should_replace_on_full_disk(replica, now.replicas[i].store);
         }
-        if (replica->lost_told != 0) {
+        if (replica->reported.lost != 0) {
             /* Cancel the move, because repair takes priority. */
-            replica->move = (struct replica_move){0};
+            replica->repair.move = (struct replica_move){0};
         }
         if (has_learner_catching_up(host, &now, stores)) {
             if (now.count > replica_replication_factor(replica) && !awaits_move(replica, &now)) {
@@ -525,7 +525,7 @@ static bool review_groups(struct host *host, struct stores *stores, size_t hand_
 void replica_repair_move(struct replica *replica, uint64_t from, uint64_t to)
 {
     struct host *host = replica->host;
-    replica->move = (struct replica_move){from, to, host_now_us(host) + REPLICA_MOVE_US};
+    replica->repair.move = (struct replica_move){from, to, host_now_us(host) + REPLICA_MOVE_US};
     host->replica_repair->due_us =
         nk_min_u64(host->replica_repair->due_us, host_now_us(host) + STEP_US);
 }
@@ -612,10 +612,10 @@ uint64_t replica_repair_next_us(const struct host *host)
 void replica_repair_leadership_changed(struct replica *replica, bool new_term)
 {
     if (new_term) {
-        replica->ids_given = 0;
+        replica->repair.assigned_ids = 0;
     }
     if (replica->leads) {
-        replica->move =
+        replica->repair.move =
             (struct replica_move){.until_us = host_now_us(replica->host) + REPLICA_MOVE_US};
         replica_repair_wake(replica->host);
     }

@@ -61,7 +61,7 @@ void destroy_begin(struct replica *replica)
     if (host->disk.full) {
         readiness_fall_behind(host);
     }
-    if (replica->installing) {
+    if (replica->installer.installing) {
         /* Let the snapshot installation finish. */
         lsm_resume_work(replica->db);
     }
@@ -78,8 +78,9 @@ static bool is_used(const struct removal *removal)
 {
     const struct replica *replica = removal->replica;
     const struct group_commit *commit = replica->host->commit;
-    return replica->works > 0 || replica->reads > 0 || replica->apply_fetching ||
-           replica->pull != NULL || replica->checkpoint != NULL || replica->held != NULL ||
+    return replica->compaction.running_count > 0 || replica->readers.count > 0 ||
+           replica->apply.fetching || replica->installer.pull != NULL ||
+           replica->source.checkpoint != NULL || replica->backup.held != NULL ||
            (!group_commit_written(commit, removal->commit) && !group_commit_idle(commit));
 }
 

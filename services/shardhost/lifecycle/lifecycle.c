@@ -14,19 +14,19 @@ static struct replica *add_shard(struct host *host, uint32_t id)
     struct replica *replica = nk_alloc_zero(1, sizeof *replica);
     replica->host = host;
     replica->shard_id = id;
-    nk_list_init(&replica->deferring);
-    nk_list_init(&replica->deferred);
-    nk_list_init(&replica->awaiting_leader);
-    nk_list_init(&replica->awaiting_apply);
-    nk_list_init(&replica->awaiting_read_point);
-    nk_list_init(&replica->awaiting_tables);
+    nk_list_init(&replica->write.link);
+    nk_list_init(&replica->requests.deferred);
+    nk_list_init(&replica->requests.awaiting_leader);
+    nk_list_init(&replica->requests.awaiting_apply);
+    nk_list_init(&replica->requests.awaiting_read_point);
+    nk_list_init(&replica->requests.awaiting_tables);
     nk_list_init(&replica->link);
-    nk_list_init(&replica->unkept);
-    nk_list_init(&replica->applying);
-    nk_list_init(&replica->sending);
-    nk_list_init(&replica->unconfirmed);
-    nk_list_init(&replica->snapshots);
-    nk_list_init(&replica->lacking);
+    nk_list_init(&replica->id_writer.link);
+    nk_list_init(&replica->queued.applying);
+    nk_list_init(&replica->queued.sending);
+    nk_list_init(&replica->queued.unconfirmed);
+    nk_list_init(&replica->queued.snapshots);
+    nk_list_init(&replica->queued.lacking);
     host->by_id[id] = replica;
     nk_list_append(&host->shards, &replica->link);
     host->replica_count++;
@@ -68,9 +68,8 @@ static enum nk_err open_replica(struct host *host, uint32_t id, struct lsm_db **
         kv_skip_to(kv, (struct lsm_sequence){state->applied_term, state->applied});
     }
     struct replica *replica = add_shard(host, id);
-    replica->db = *db;
+    replica_attach_tables(replica, *db);
     *db = NULL;
-    lsm_set_user(replica->db, replica);
     replica->kv = kv;
     open_group(replica, replica_id, state);
     if (is_new) {
@@ -106,8 +105,8 @@ static void open_group(struct replica *replica, raft_id replica_id,
     log_clock_init(&replica->clock,
                    replica->kv != NULL ? kv_time(replica->kv) : (struct kv_time){0}, state);
     clock_anchors_restore(replica);
-    replica->term_staged = state->term;
-    replica->vote_staged = state->voted_for;
+    replica->log.term_staged = state->term;
+    replica->log.vote_staged = state->voted_for;
 }
 
 static struct raft_configuration only_member(const struct host *host, raft_id replica)
@@ -200,17 +199,17 @@ void replica_close_tables(struct replica *replica)
 void lifecycle_free_replica(struct replica *replica)
 {
     struct host *host = replica->host;
-    NK_ASSERT(replica->works == 0 && replica->reads == 0);
+    NK_ASSERT(replica->compaction.running_count == 0 && replica->readers.count == 0);
     replica_expire(replica, UINT64_MAX);
-    nk_heap_remove(&host->queues.timers, &replica->timer);
-    nk_list_remove(&replica->deferring);
+    nk_heap_remove(&host->queues.timers, &replica->queued.timer);
+    nk_list_remove(&replica->write.link);
     nk_list_remove(&replica->link);
-    nk_list_remove(&replica->unkept);
-    nk_list_remove(&replica->applying);
-    nk_list_remove(&replica->sending);
-    nk_list_remove(&replica->unconfirmed);
-    nk_list_remove(&replica->snapshots);
-    nk_list_remove(&replica->lacking);
+    nk_list_remove(&replica->id_writer.link);
+    nk_list_remove(&replica->queued.applying);
+    nk_list_remove(&replica->queued.sending);
+    nk_list_remove(&replica->queued.unconfirmed);
+    nk_list_remove(&replica->queued.snapshots);
+    nk_list_remove(&replica->queued.lacking);
     snapshot_source_close_replica(replica);
     snapshot_receiver_close_replica(replica);
     metrics_shard_close(&replica->metrics);

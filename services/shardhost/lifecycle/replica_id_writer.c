@@ -21,13 +21,13 @@ bool replica_id_writer_persisted(struct replica *replica, uint64_t persist_id)
 {
     struct host *host = replica->host;
     if (replica->replica_id <= host->replica_ids.highest[replica->shard_id] &&
-        !nk_list_linked(&replica->unkept)) {
+        !nk_list_linked(&replica->id_writer.link)) {
         replica_persisted(replica, persist_id);
         return true;
     }
-    replica->unkept_persist_id = persist_id;
-    if (!nk_list_linked(&replica->unkept)) {
-        nk_list_append(&host->replica_id_writer->waiting, &replica->unkept);
+    replica->id_writer.persist_id = persist_id;
+    if (!nk_list_linked(&replica->id_writer.link)) {
+        nk_list_append(&host->replica_id_writer->waiting, &replica->id_writer.link);
     }
     return false;
 }
@@ -44,11 +44,11 @@ static void notify_persisted_replicas(struct host *host)
 {
     for (struct nk_list *at = host->replica_id_writer->waiting.next;
          at != &host->replica_id_writer->waiting;) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, unkept);
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, id_writer.link);
         at = at->next;
         if (replica->replica_id <= host->replica_ids.highest[replica->shard_id]) {
-            nk_list_remove(&replica->unkept);
-            replica_persisted(replica, replica->unkept_persist_id);
+            nk_list_remove(&replica->id_writer.link);
+            replica_persisted(replica, replica->id_writer.persist_id);
         }
     }
 }
@@ -75,7 +75,7 @@ static void write_ids_done(struct nk_job *job)
     for (struct nk_list *at = host->replica_id_writer->waiting.next;
          at != &host->replica_id_writer->waiting; at = at->next) {
         /* Resume the waiting requests, so that they are rejected with DISK_FULL. */
-        replica_serve_waiting(NK_CONTAINER_OF(at, struct replica, unkept));
+        replica_serve_waiting(NK_CONTAINER_OF(at, struct replica, id_writer.link));
     }
 }
 
@@ -88,7 +88,7 @@ void replica_id_writer_run(struct host *host)
     }
     for (struct nk_list *at = host->replica_id_writer->waiting.next;
          at != &host->replica_id_writer->waiting; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, unkept);
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, id_writer.link);
         replica_ids_raise(&host->replica_ids, replica->shard_id, replica->replica_id);
     }
     host->replica_id_writer->job = (struct nk_job){.run = write_ids_run, .done = write_ids_done};
@@ -103,7 +103,8 @@ void replica_id_writer_run(struct host *host)
 
 bool replica_id_writer_lacks_space(const struct replica *replica)
 {
-    return replica->host->replica_id_writer->retry_us != 0 && nk_list_linked(&replica->unkept);
+    return replica->host->replica_id_writer->retry_us != 0 &&
+           nk_list_linked(&replica->id_writer.link);
 }
 
 void replica_id_writer_open(struct host *host)
@@ -126,5 +127,5 @@ enum nk_err replica_id_writer_fault(const struct host *host)
 
 void replica_id_writer_cancel(struct replica *replica)
 {
-    nk_list_remove(&replica->unkept);
+    nk_list_remove(&replica->id_writer.link);
 }

@@ -32,7 +32,7 @@ void compaction_begin(struct host *host)
             /* The next tick retries. */
             return;
         }
-        work->replica->works++;
+        work->replica->compaction.running_count++;
         host->jobs_running++;
     }
 }
@@ -53,17 +53,17 @@ static void work_done(struct nk_job *job)
     enum nk_err err = work->err;
     nk_free(work);
     host->jobs_running--;
-    replica->works--;
+    replica->compaction.running_count--;
     if (err == NK_BUSY) {
-        replica->paused = true;
+        replica->compaction.paused = true;
         disk_note_shortage(&host->disk, "a flush or compaction");
     } else if (err == NK_OK || err == NK_NO_SPACE) {
-        disk_set_tree_full(&host->disk, &replica->tree_full, err == NK_NO_SPACE);
-        replica->paused = replica->paused || err == NK_NO_SPACE;
+        disk_set_tree_full(&host->disk, &replica->compaction.tree_full, err == NK_NO_SPACE);
+        replica->compaction.paused = replica->compaction.paused || err == NK_NO_SPACE;
     }
     lsm_work_ended(replica->db, host_now_us(host));
     /* A failed snapshot ingestion does not mean that the existing tables are corrupt. */
-    bool cancelled = replica->installing && !lsm_ingesting(replica->db);
+    bool cancelled = replica->installer.installing && !lsm_ingesting(replica->db);
     if (err != NK_OK && !nk_err_is_shortage(err) && !cancelled) {
         replica_quarantine(replica, err, "flushing or compacting", lsm_last_fault(replica->db));
     }
@@ -76,17 +76,19 @@ void compaction_retry(struct host *host)
 {
     for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        if (replica->paused && (replica->state == REPLICA_RUNNING || replica->installing)) {
-            replica->paused = false;
+        if (replica->compaction.paused &&
+            (replica->state == REPLICA_RUNNING || replica->installer.installing)) {
+            replica->compaction.paused = false;
             lsm_resume_work(replica->db);
-        } else if (replica->tree_full && replica->works == 0 && !lsm_flush_pending(replica->db)) {
+        } else if (replica->compaction.tree_full && replica->compaction.running_count == 0 &&
+                   !lsm_flush_pending(replica->db)) {
             /* Work was resumed a second ago and had nothing left to write. */
-            disk_set_tree_full(&host->disk, &replica->tree_full, false);
+            disk_set_tree_full(&host->disk, &replica->compaction.tree_full, false);
         }
     }
 }
 
 void compaction_clear_disk_full(struct replica *replica)
 {
-    disk_set_tree_full(&replica->host->disk, &replica->tree_full, false);
+    disk_set_tree_full(&replica->host->disk, &replica->compaction.tree_full, false);
 }

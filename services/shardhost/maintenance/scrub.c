@@ -37,7 +37,7 @@ static void check_done(struct nk_job *job)
     struct scrub *scrub = host->scrub;
     struct replica *replica = host->by_id[scrub->shard];
     host->jobs_running--;
-    replica->reads--;
+    replica_unpin_tables(replica);
     lsm_checkpoint_end(&scrub->tables);
     nk_counter_add(&host->metrics.scrubbed_bytes, scrub->bytes);
     scrub->due_us = host_now_us(host) + PAUSE_US + scrub->bytes * NK_US_PER_SEC / BYTES_PER_S;
@@ -49,7 +49,7 @@ static void check_done(struct nk_job *job)
 
 static bool has_tables_to_check(const struct replica *replica)
 {
-    return replica != NULL && replica_has_others(replica) && !replica->installing &&
+    return replica != NULL && replica_has_others(replica) && !replica->installer.installing &&
            lsm_durable(replica->db).index > 0;
 }
 
@@ -73,7 +73,7 @@ void scrub_tick(struct host *host)
     scrub->job = (struct nk_job){.run = check_run, .done = check_done};
     if (nk_worker_submit(&host->env->worker, NK_LANE_BACKGROUND, &scrub->job) == NK_OK) {
         host->jobs_running++;
-        replica->reads++;
+        replica_pin_tables(replica);
     } else {
         /* The next tick retries. */
         lsm_checkpoint_end(&scrub->tables);

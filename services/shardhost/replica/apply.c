@@ -66,8 +66,8 @@ void apply_run(struct host *host)
     }
     while (!nk_list_empty(&host->queues.applying)) {
         struct replica *replica =
-            NK_CONTAINER_OF(host->queues.applying.next, struct replica, applying);
-        nk_list_remove(&replica->applying);
+            NK_CONTAINER_OF(host->queues.applying.next, struct replica, queued.applying);
+        nk_list_remove(&replica->queued.applying);
 
         /* This requeues the replica if it has more entries to apply. */
         apply_slice(replica);
@@ -103,10 +103,7 @@ static void apply_slice(struct replica *replica)
     const struct raft_entry *entries;
     size_t count = raft_committed(replica->raft, SLICE_ENTRIES_MAX, &entries);
     uint64_t started_us = host_now_us(host);
-    if (replica->proposed_at_us != 0) {
-        nk_histogram_observe(&host->metrics.commit, started_us - replica->proposed_at_us);
-        replica->proposed_at_us = 0;
-    }
+    replica_record_commit(replica, started_us);
     size_t done = 0;
     enum nk_err err = NK_OK;
     while (done < count && (err = apply_entry(replica, &entries[done])) == NK_OK) {
@@ -124,7 +121,7 @@ static void apply_slice(struct replica *replica)
     nk_histogram_observe(&host->metrics.apply, host_now_us(host) - started_us);
     log_clock_set_applied(&replica->clock, kv_time(replica->kv));
     if (done > 0) {
-        replica->apply_fetches = err == NK_WOULD_BLOCK ? 1 : 0;
+        replica->apply.fetch_count = err == NK_WOULD_BLOCK ? 1 : 0;
         struct raft_event applied = {.type = RAFT_EVENT_APPLIED,
                                      .u.applied = entries[done - 1].index};
         (void)replica_step(replica, &applied, NULL);
@@ -138,7 +135,7 @@ static enum nk_err apply_entry(struct replica *replica, const struct raft_entry 
         entry->kind == RAFT_ENTRY_COMMAND ? entry->payload : nk_bytes_of(NULL, 0);
     struct kv_result result = {0};
     /* If the cache is too small to retain the prefetched blocks, fall back to a blocking read. */
-    struct nk_buf *names = replica->apply_fetches < FETCHES_MAX ? &replica->host->value : NULL;
+    struct nk_buf *names = replica->apply.fetch_count < FETCHES_MAX ? &replica->host->value : NULL;
     nk_buf_clear(&replica->host->value);
     enum nk_err err = kv_apply(replica->kv, version, command, names, &result);
     if (err == NK_OK) {
@@ -174,14 +171,14 @@ static void log_members(const struct replica *replica, const struct raft_entry *
 static void pause_applying(struct replica *replica, uint64_t retry_us)
 {
     struct host *host = replica->host;
-    replica->apply_paused = true;
+    replica->apply.paused = true;
     host->apply->retry_us = nk_min_u64(host->apply->retry_us, host_now_us(host) + retry_us);
 }
 
 static void resume_applying(struct replica *replica)
 {
-    if (replica->apply_paused && !replica->apply_fetching && replica->state == REPLICA_RUNNING) {
-        replica->apply_paused = false;
+    if (replica->apply.paused && !replica->apply.fetching && replica->state == REPLICA_RUNNING) {
+        replica->apply.paused = false;
 
         /* The tick requeues the replica if it has entries to apply. */
         replica_tick(replica);
@@ -208,7 +205,7 @@ static void fetch_done(struct nk_job *job)
     enum nk_err err = fetch->err;
     free_fetch(fetch);
     replica->host->jobs_running--;
-    replica->apply_fetching = false;
+    replica->apply.fetching = false;
     if (err == NK_BUSY) {
         pause_applying(replica, RETRY_SHORTAGE_US);
         disk_note_shortage(&replica->host->disk, "an apply");
@@ -241,9 +238,9 @@ static void start_prefetch(struct replica *replica, const struct raft_entry *nex
         return;
     }
     host->jobs_running++;
-    replica->apply_paused = true;
-    replica->apply_fetching = true;
-    replica->apply_fetches++;
+    replica->apply.paused = true;
+    replica->apply.fetching = true;
+    replica->apply.fetch_count++;
 }
 
 /* ---- Responses ---- */
@@ -254,12 +251,9 @@ static void complete_waiting_requests(struct replica *replica, const struct raft
                                       const struct kv_result *result)
 {
     struct host *host = replica->host;
-    if (entry->index >= replica->clock_index &&
-        (replica->leads || !NK_BUG_INJECTED(cut_off_clock_awaited))) {
-        replica->clock_index = 0;
-    }
+    replica_record_applied(replica, entry->index);
     struct pending *pending;
-    while ((pending = pending_first(&replica->awaiting_apply)) != NULL &&
+    while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
            (pending->index <= entry->index || pending->term < entry->term)) {
         if (!request_is_write(&pending->request)) {
             replica_set_at_read_point(replica, pending);

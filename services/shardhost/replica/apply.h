@@ -16,3 +16,9 @@ uint64_t apply_next_us(const struct host *host);
 
 void apply_open(struct host *host);
 void apply_close(struct host *host);
+
+/* Lets a paused replica apply entries again from its next Raft step on. */
+static inline void apply_unpause(struct replica *replica)
+{
+    replica->apply.paused = false;
+}

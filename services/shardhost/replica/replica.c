@@ -24,6 +24,7 @@
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/membership/peer_addresses.h"
+#include "services/shardhost/replica/apply.h"
 
 static enum nk_err propose_command(struct replica *replica, enum kv_op op,
                                    const struct kv_stamp *stamp, struct nk_bytes request,
@@ -88,8 +89,8 @@ static enum nk_err propose_command(struct replica *replica, enum kv_op op,
     if (err != NK_OK) {
         return err;
     }
-    if (replica->proposed_at_us == 0) {
-        replica->proposed_at_us = host_now_us(host);
+    if (replica->log.proposed_at_us == 0) {
+        replica->log.proposed_at_us = host_now_us(host);
     }
     return NK_OK;
 }
@@ -149,11 +150,11 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
     }
     set_timer(replica, ready.next_tick_ms);
     queue_due_appends(replica, &ready);
-    set_listed(&host->queues.lacking, &replica->lacking, ready.older_wanted);
-    replica->checkpoint_wanted = ready.checkpoint_wanted;
-    replica->checkpoint_named = ready.snapshot;
+    set_listed(&host->queues.lacking, &replica->queued.lacking, ready.older_wanted);
+    replica->last_step.checkpoint_wanted = ready.checkpoint_wanted;
+    replica->last_step.checkpoint_named = ready.snapshot;
     if (ready.checkpoint_wanted || ready.snapshot != NULL) {
-        set_listed(&host->queues.snapshots, &replica->snapshots, true);
+        set_listed(&host->queues.snapshots, &replica->queued.snapshots, true);
     }
     confirm_read_points(replica);
     update_status(replica);
@@ -164,15 +165,15 @@ enum nk_err replica_step(struct replica *replica, const struct raft_event *event
 static void stage_records(struct replica *replica, const struct raft_ready *ready)
 {
     struct raftlog *log = replica->host->log;
-    if (ready->term != replica->term_staged || ready->voted_for != replica->vote_staged) {
+    if (ready->term != replica->log.term_staged || ready->voted_for != replica->log.vote_staged) {
         struct raftlog_record state = {0};
         state.kind = RAFTLOG_STATE;
         state.shard = replica->shard_id;
         state.term = ready->term;
         state.index = ready->voted_for;
         raftlog_stage(log, &state);
-        replica->term_staged = ready->term;
-        replica->vote_staged = ready->voted_for;
+        replica->log.term_staged = ready->term;
+        replica->log.vote_staged = ready->voted_for;
     }
     for (size_t i = 0; i < ready->entry_count; i++) {
         struct raftlog_record record = {0};
@@ -194,11 +195,12 @@ static void queue_due_appends(struct replica *replica, const struct raft_ready *
     for (size_t i = 0; i < ready->due_count; i++) {
         now |= ready->due[i].now;
     }
-    replica->due = ready->due;
-    replica->due_count = ready->due_count;
-    nk_list_remove(&replica->sending);
+    replica->last_step.due = ready->due;
+    replica->last_step.due_count = ready->due_count;
+    nk_list_remove(&replica->queued.sending);
     if (ready->due_count > 0) {
-        nk_list_append(now ? &host->queues.sending : &host->queues.heartbeat, &replica->sending);
+        nk_list_append(now ? &host->queues.sending : &host->queues.heartbeat,
+                       &replica->queued.sending);
     }
 }
 
@@ -229,9 +231,9 @@ enum nk_err replica_await_read_point(const struct request *get)
     struct pending *pending = pending_new(&host->pending, get);
     pending->read = read;
     pending->asked_us = host_now_us(host);
-    pending_wait(&host->pending, &replica->awaiting_read_point, pending);
+    pending_wait(&host->pending, &replica->requests.awaiting_read_point, pending);
     confirm_read_points(replica);
-    if (!nk_list_empty(&replica->awaiting_read_point)) {
+    if (!nk_list_empty(&replica->requests.awaiting_read_point)) {
         request_heartbeats(replica);
     }
     return NK_OK;
@@ -246,8 +248,8 @@ static void request_heartbeats(struct replica *replica)
     for (size_t i = 0; i < configuration->count; i++) {
         peers_ask(host->peers, configuration->members[i].store);
     }
-    if (!nk_list_linked(&replica->unconfirmed)) {
-        nk_list_append(&host->queues.unconfirmed, &replica->unconfirmed);
+    if (!nk_list_linked(&replica->queued.unconfirmed)) {
+        nk_list_append(&host->queues.unconfirmed, &replica->queued.unconfirmed);
     }
 }
 
@@ -260,7 +262,7 @@ void replica_await_applied(const struct request *get, raft_index index)
 static void confirm_read_points(struct replica *replica)
 {
     struct pending *pending;
-    while ((pending = pending_first(&replica->awaiting_read_point)) != NULL) {
+    while ((pending = pending_first(&replica->requests.awaiting_read_point)) != NULL) {
         enum nk_err err = raft_read_check(replica->raft, &pending->read);
         if (err == NK_WOULD_BLOCK) {
             return;
@@ -295,10 +297,10 @@ static enum nk_err propose_clock(struct replica *replica, const char **out_messa
     /* The group commit's size limit is ignored, because a CLOCK is small and each shard has at most
      * one pending. */
     enum nk_err err = group_commit_refusal(replica->host->commit, out_message);
-    if (err == NK_OK && replica->clock_index == 0) {
+    if (err == NK_OK && replica->log.clock_index == 0) {
         struct kv_stamp stamp = replica_stamp(replica);
         err = propose_command(replica, KV_OP_CLOCK, &stamp, nk_bytes_of(NULL, 0),
-                              &replica->clock_index);
+                              &replica->log.clock_index);
         *out_message =
             err == NK_BUSY ? "OVERLOADED: too many writes wait in this shard" : "NOT_LEADER";
     }
@@ -311,7 +313,7 @@ enum nk_err replica_await_clock(const struct request *get, const char **out_mess
     struct host *host = replica->host;
     enum nk_err err = propose_clock(replica, out_message);
     if (err == NK_OK) {
-        await_applied(pending_new(&host->pending, get), replica->clock_index);
+        await_applied(pending_new(&host->pending, get), replica->log.clock_index);
     }
     return err;
 }
@@ -323,8 +325,8 @@ static void await_applied(struct pending *pending, raft_index index)
     NK_ASSERT(index > 0);
     pending->index = index;
     pending->term = replica->term;
-    struct nk_list *after = replica->awaiting_apply.prev;
-    while (after != &replica->awaiting_apply &&
+    struct nk_list *after = replica->requests.awaiting_apply.prev;
+    while (after != &replica->requests.awaiting_apply &&
            NK_CONTAINER_OF(after, struct pending, link)->index > index) {
         after = after->prev;
     }
@@ -422,15 +424,15 @@ static void set_timer(struct replica *replica, uint64_t next_tick_ms)
 {
     struct nk_heap *timers = &replica->host->queues.timers;
     uint64_t due_us = next_tick_ms == UINT64_MAX ? UINT64_MAX : next_tick_ms * NK_US_PER_MS;
-    if (nk_heap_contains(&replica->timer)) {
-        if (replica->timer.order == due_us) {
+    if (nk_heap_contains(&replica->queued.timer)) {
+        if (replica->queued.timer.order == due_us) {
             return;
         }
-        nk_heap_remove(timers, &replica->timer);
+        nk_heap_remove(timers, &replica->queued.timer);
     }
     if (due_us != UINT64_MAX) {
-        replica->timer.order = due_us;
-        nk_heap_push(timers, &replica->timer);
+        replica->queued.timer.order = due_us;
+        nk_heap_push(timers, &replica->queued.timer);
     }
 }
 
@@ -439,13 +441,14 @@ static void set_timer(struct replica *replica, uint64_t next_tick_ms)
 static void charge_entries(struct replica *replica, size_t unapplied_bytes, size_t retained_bytes)
 {
     struct host *host = replica->host;
-    NK_ASSERT(host->totals.entry_bytes >= replica->entry_bytes);
-    NK_ASSERT(host->totals.retained_bytes >= replica->retained_bytes);
-    host->totals.entry_bytes = host->totals.entry_bytes - replica->entry_bytes + unapplied_bytes;
-    replica->entry_bytes = unapplied_bytes;
+    NK_ASSERT(host->totals.entry_bytes >= replica->log.entry_bytes);
+    NK_ASSERT(host->totals.retained_bytes >= replica->log.retained_bytes);
+    host->totals.entry_bytes =
+        host->totals.entry_bytes - replica->log.entry_bytes + unapplied_bytes;
+    replica->log.entry_bytes = unapplied_bytes;
     host->totals.retained_bytes =
-        host->totals.retained_bytes - replica->retained_bytes + retained_bytes;
-    replica->retained_bytes = retained_bytes;
+        host->totals.retained_bytes - replica->log.retained_bytes + retained_bytes;
+    replica->log.retained_bytes = retained_bytes;
 }
 
 const char *replica_closed_for_restore(const struct replica *replica)
@@ -502,7 +505,7 @@ static void reject_deferred_writes(struct replica *replica)
 {
     struct host *host = replica->host;
     struct pending *pending;
-    while ((pending = pending_first(&replica->deferred)) != NULL) {
+    while ((pending = pending_first(&replica->requests.deferred)) != NULL) {
         replies_not_leader(host->replies, pending->request.caller, replica_leader_node(replica));
         pending_free(&host->pending, &pending);
     }
@@ -575,7 +578,7 @@ void replica_describe(const struct replica *replica, struct nk_cluster_shard *ou
         }
         if (node[0] != '\0' && at < NK_CLUSTER_REPLICAS_MAX) {
             out_info->lost |= (lost >> i & 1) << at;
-            out_info->copying |= (replica->copying_told >> i & 1) << at;
+            out_info->copying |= (replica->reported.copying >> i & 1) << at;
             (void)snprintf(out_info->replica_nodes[at], sizeof out_info->replica_nodes[0], "%s",
                            node);
             out_info->replica_count = nk_max_size(out_info->replica_count, at + 1);
@@ -615,20 +618,20 @@ static void report_leader(struct replica *replica)
     leader_events_record(replica->host->leader_events, replica->shard_id, replica->leads);
     const struct raft_configuration *members = members_of(replica);
     struct nk_cluster_shard info;
-    replica->members_told = members != NULL ? members->count : 0;
-    replica->named_members_reported = count_named_members(replica);
-    replica->lost_told = members != NULL ? lost_members(replica) : 0;
+    replica->reported.member_count = members != NULL ? members->count : 0;
+    replica->reported.named_member_count = count_named_members(replica);
+    replica->reported.lost = members != NULL ? lost_members(replica) : 0;
     replica_describe(replica, &info);
-    replica->written_reported = info.written;
+    replica->reported.written = info.written;
     nk_member_report_shard(replica->host->member, &info);
 }
 
 void replica_tell_repair(struct replica *replica, uint32_t copying)
 {
     uint32_t lost = lost_members(replica);
-    if (replica->leads && (lost != replica->lost_told || copying != replica->copying_told ||
-                           count_named_members(replica) != replica->named_members_reported)) {
-        replica->copying_told = copying;
+    if (replica->leads && (lost != replica->reported.lost || copying != replica->reported.copying ||
+                           count_named_members(replica) != replica->reported.named_member_count)) {
+        replica->reported.copying = copying;
         report_leader(replica);
     }
 }
@@ -650,18 +653,19 @@ static void update_status(struct replica *replica)
     raft_get_status(replica->raft, host_now_us(host) / NK_US_PER_MS, &status);
     charge_entries(replica, status.unapplied_bytes, status.retained_bytes);
     const struct raft_entry *entry;
-    set_listed(&host->queues.applying, &replica->applying,
-               !replica->apply_paused && !replica->installing &&
+    set_listed(&host->queues.applying, &replica->queued.applying,
+               !replica->apply.paused && !replica->installer.installing &&
                    raft_committed(replica->raft, 1, &entry) > 0);
     bool leads = status.role == RAFT_ROLE_LEADER && replica->state == REPLICA_RUNNING &&
                  !fencing_is_fenced(host);
 
     /* A corrupt leader needs heartbeat responses to find a successor that supports it. */
     bool awaits_successor = replica->state == REPLICA_REPAIRING;
-    set_listed(&host->queues.unconfirmed, &replica->unconfirmed,
-               status.role == RAFT_ROLE_LEADER && (!status.established || awaits_successor ||
-                                                   (!nk_list_empty(&replica->awaiting_read_point) &&
-                                                    !NK_BUG_INJECTED(waiting_reads_forgotten))));
+    set_listed(&host->queues.unconfirmed, &replica->queued.unconfirmed,
+               status.role == RAFT_ROLE_LEADER &&
+                   (!status.established || awaits_successor ||
+                    (!nk_list_empty(&replica->requests.awaiting_read_point) &&
+                     !NK_BUG_INJECTED(waiting_reads_forgotten))));
     replica->transferring = status.transferring;
     replica->leader_store = status.leader_store;
     replica->may_lead = leads || raft_current_configuration(replica->raft)->count == 1 ||
@@ -669,15 +673,16 @@ static void update_status(struct replica *replica)
     if (replica_is_written(replica)) {
         open_metrics(replica);
     }
-    if (replica->metrics != NULL && status.leader != 0 && status.term != replica->leader_term) {
-        replica->leader_term = status.term;
+    if (replica->metrics != NULL && status.leader != 0 &&
+        status.term != replica->reported.leader_term) {
+        replica->reported.leader_term = status.term;
         metrics_shard_elected(replica->metrics);
     }
     if (leads != replica->leads || status.term != replica->term) {
         change_leader(replica, leads, status.term);
-    } else if (leads &&
-               (raft_current_configuration(replica->raft)->count != replica->members_told ||
-                replica_is_written(replica) != replica->written_reported)) {
+    } else if (leads && (raft_current_configuration(replica->raft)->count !=
+                             replica->reported.member_count ||
+                         replica_is_written(replica) != replica->reported.written)) {
         report_leader(replica);
     }
     if (replica->state == REPLICA_REPAIRING) {
@@ -718,8 +723,8 @@ static void change_leader(struct replica *replica, bool leads, raft_term term)
     replica->term = term;
 
     /* replica_repair.c recomputes this in its next review. */
-    replica->copying_told = 0;
-    replica->proposed_at_us = 0;
+    replica->reported.copying = 0;
+    replica->log.proposed_at_us = 0;
     host->hooks->leadership_changed(replica, new_term);
     if (leads) {
         nk_counter_add(&host->metrics.elections, 1);
@@ -741,8 +746,9 @@ static void reject_waiting_gets(struct replica *replica)
     if (NK_BUG_INJECTED(cut_off_clock_awaited)) {
         return;
     }
-    replica->clock_index = 0;
-    for (struct nk_list *link = replica->awaiting_apply.next; link != &replica->awaiting_apply;) {
+    replica->log.clock_index = 0;
+    for (struct nk_list *link = replica->requests.awaiting_apply.next;
+         link != &replica->requests.awaiting_apply;) {
         struct pending *pending = NK_CONTAINER_OF(link, struct pending, link);
         link = link->next;
         if (!request_is_write(&pending->request)) {
@@ -755,8 +761,8 @@ static void reject_waiting_gets(struct replica *replica)
 
 void replica_serve_waiting(struct replica *replica)
 {
-    while (!nk_list_empty(&replica->awaiting_leader)) {
-        set_ready(replica, pending_first(&replica->awaiting_leader));
+    while (!nk_list_empty(&replica->requests.awaiting_leader)) {
+        set_ready(replica, pending_first(&replica->requests.awaiting_leader));
     }
 }
 
@@ -784,7 +790,7 @@ enum nk_err replica_reopen(struct replica *replica, raft_index index)
         replica->state = REPLICA_RUNNING;
         if (!NK_BUG_INJECTED(repaired_stays_paused)) {
             /* Applying is still paused if a prefetch detected the corruption. */
-            replica->apply_paused = false;
+            apply_unpause(replica);
         }
         set_quarantined_count(host, host->totals.quarantined_count - 1);
         nk_log_info(&host->env->log, "shardhost.shard",
@@ -800,7 +806,8 @@ void replica_fail_skipped(struct replica *replica, raft_index index)
     struct host *host = replica->host;
     enum nk_err outcome = NK_BUG_INJECTED(skipped_write_refused) ? NK_NOT_LEADER : NK_TIMEOUT;
     struct pending *pending;
-    while ((pending = pending_first(&replica->awaiting_apply)) != NULL && pending->index <= index) {
+    while ((pending = pending_first(&replica->requests.awaiting_apply)) != NULL &&
+           pending->index <= index) {
         replies_add(host->replies, pending->request.caller, outcome,
                     "COMMIT_TIMEOUT: the outcome is not known after a checkpoint", NULL);
         pending_free(&host->pending, &pending);
@@ -827,7 +834,7 @@ static void fail_requests(struct replica *replica, struct nk_list *list)
     struct pending *pending;
     while ((pending = pending_first(list)) != NULL) {
         struct caller caller = pending->request.caller;
-        if (list == &replica->awaiting_apply && request_is_write(&pending->request)) {
+        if (list == &replica->requests.awaiting_apply && request_is_write(&pending->request)) {
             replies_add(host->replies, caller, NK_TIMEOUT,
                         "COMMIT_TIMEOUT: the replica was quarantined or removed", NULL);
         } else {
@@ -839,24 +846,24 @@ static void fail_requests(struct replica *replica, struct nk_list *list)
 
 static void stop_serving(struct replica *replica)
 {
-    fail_requests(replica, &replica->deferred);
-    fail_requests(replica, &replica->awaiting_leader);
-    fail_requests(replica, &replica->awaiting_read_point);
-    fail_requests(replica, &replica->awaiting_tables);
-    fail_requests(replica, &replica->awaiting_apply);
+    fail_requests(replica, &replica->requests.deferred);
+    fail_requests(replica, &replica->requests.awaiting_leader);
+    fail_requests(replica, &replica->requests.awaiting_read_point);
+    fail_requests(replica, &replica->requests.awaiting_tables);
+    fail_requests(replica, &replica->requests.awaiting_apply);
     replica->host->hooks->stopped_serving(replica);
     if (replica->db != NULL) {
         lsm_pause_work(replica->db);
     }
-    nk_list_remove(&replica->applying);
+    nk_list_remove(&replica->queued.applying);
 }
 
 static void leave_group(struct replica *replica)
 {
-    nk_heap_remove(&replica->host->queues.timers, &replica->timer);
-    nk_list_remove(&replica->sending);
-    nk_list_remove(&replica->lacking);
-    nk_list_remove(&replica->unconfirmed);
+    nk_heap_remove(&replica->host->queues.timers, &replica->queued.timer);
+    nk_list_remove(&replica->queued.sending);
+    nk_list_remove(&replica->queued.lacking);
+    nk_list_remove(&replica->queued.unconfirmed);
 
     /* The entries stay in memory but no longer grow, so they must not count against other
      * shards. */
@@ -924,10 +931,43 @@ void replica_ask_repair(struct replica *replica)
 
 void replica_expire(struct replica *replica, uint64_t now_us)
 {
-    struct nk_list *lists[] = {&replica->deferred, &replica->awaiting_leader,
-                               &replica->awaiting_apply, &replica->awaiting_read_point,
-                               &replica->awaiting_tables};
+    struct nk_list *lists[] = {&replica->requests.deferred, &replica->requests.awaiting_leader,
+                               &replica->requests.awaiting_apply,
+                               &replica->requests.awaiting_read_point,
+                               &replica->requests.awaiting_tables};
     for (size_t i = 0; i < NK_COUNT_OF(lists); i++) {
         pending_expire(&replica->host->pending, lists[i], now_us);
     }
+}
+
+void replica_record_commit(struct replica *replica, uint64_t now_us)
+{
+    if (replica->log.proposed_at_us != 0) {
+        nk_histogram_observe(&replica->host->metrics.commit, now_us - replica->log.proposed_at_us);
+        replica->log.proposed_at_us = 0;
+    }
+}
+
+void replica_record_applied(struct replica *replica, raft_index index)
+{
+    if (index >= replica->log.clock_index &&
+        (replica->leads || !NK_BUG_INJECTED(cut_off_clock_awaited))) {
+        replica->log.clock_index = 0;
+    }
+}
+
+void replica_attach_tables(struct replica *replica, struct lsm_db *db)
+{
+    replica->db = db;
+    lsm_set_user(db, replica);
+}
+
+void replica_pin_tables(struct replica *replica)
+{
+    replica->readers.count++;
+}
+
+void replica_unpin_tables(struct replica *replica)
+{
+    replica->readers.count--;
 }

@@ -1,7 +1,9 @@
 #pragma once
 
-/* One shard: a raft group, and the key-value state machine that its entries are applied to.  Loop
- * thread. */
+/* This host's replica of one shard: a Raft node and the key-value state machine to which its
+ * entries are applied. Each feature keeps its part of the replica in a struct that other modules
+ * may read but not write, except that lifecycle.c initializes and releases it. All functions must
+ * be called on the event loop thread. */
 
 #include "services/shardhost/host/host.h"
 #include "services/shardhost/kv/kv.h"
@@ -10,157 +12,297 @@
 
 enum replica_state {
     REPLICA_RUNNING,
-    REPLICA_QUARANTINED, /* its tables or its log are damaged: it answers nothing until they are
-                        * repaired */
-    REPLICA_REPAIRING,   /* the same, but its group has other replicas: it votes and takes entries,
-                        * and raft asks for a checkpoint */
-    REPLICA_REMOVED, /* the group does not count on it any more: it is being deleted (destroy.c) */
+
+    /* The tables or the log are corrupt, and the replica takes no part in its group. */
+    REPLICA_QUARANTINED,
+
+    /* The tables are corrupt, but the group has other replicas. The replica votes and accepts
+     * entries while it waits for a snapshot. */
+    REPLICA_REPAIRING,
+
+    /* The group no longer lists the replica, and it is being deleted. */
+    REPLICA_REMOVED,
 };
 
-/* A move that was asked for (replica_repair.h).  A new leader cannot know of one: `to` is 0. */
+/* A request to move a replica between two stores, which expires at `until_us`. `to` is 0 on a new
+ * leader, which cannot know whether a move is in progress. */
 struct replica_move {
-    uint64_t from; /* stores */
+    uint64_t from;
     uint64_t to;
-    uint64_t until_us; /* it is forgotten then */
+    uint64_t until_us;
 };
 #define REPLICA_MOVE_US (10 * NK_US_PER_SEC)
+
+/* The links into host->queues. */
+struct replica_queued {
+    struct nk_heap_node timer;
+    struct nk_list applying;
+    struct nk_list sending;
+    struct nk_list unconfirmed;
+    struct nk_list snapshots;
+    struct nk_list lacking;
+};
+
+/* The pending requests, by what they are waiting for. */
+struct replica_requests {
+    /* Writes that have not been proposed yet. */
+    struct nk_list deferred;
+
+    /* Any requests, in order of arrival. */
+    struct nk_list awaiting_leader;
+
+    /* Writes and reads, ordered by log index. */
+    struct nk_list awaiting_apply;
+
+    /* Reads whose read index is not confirmed yet. */
+    struct nk_list awaiting_read_point;
+
+    /* Requests for which a worker is reading tables. */
+    struct nk_list awaiting_tables;
+};
+
+/* What the last Raft step requested (replica.c). The pointers belong to Raft and are valid until
+ * the next step. */
+struct replica_last_step {
+    /* The appends that have to be sent. */
+    const struct raft_due *due;
+    size_t due_count;
+
+    /* Whether a follower needs a new snapshot, and the snapshot on offer, or NULL. */
+    bool checkpoint_wanted;
+    const struct raft_checkpoint *checkpoint_named;
+};
+
+/* The progress of the log (replica.c). */
+struct replica_log {
+    /* The term and vote that were last staged for the disk. */
+    raft_term term_staged;
+    raft_id vote_staged;
+
+    /* This replica's share of host->totals. */
+    size_t entry_bytes;
+    size_t retained_bytes;
+
+    /* The index of the CLOCK command in progress, or 0. */
+    raft_index clock_index;
+
+    /* The time of the oldest uncommitted proposal, or 0. */
+    uint64_t proposed_at_us;
+};
+
+/* What was last reported to gossip and in the metrics (replica.c). */
+struct replica_reported {
+    /* The number of members, and how many of them had a known node ID. */
+    size_t member_count;
+    size_t named_member_count;
+
+    /* Bit i is set if member i had lost its data, or was receiving a copy. */
+    uint32_t lost;
+    uint32_t copying;
+
+    /* The result of replica_is_written. */
+    bool written;
+
+    /* The last term with a known leader. */
+    raft_term leader_term;
+};
+
+/* The state of apply.c. */
+struct replica_apply {
+    /* Whether the next entry has to wait, and whether a worker is reading blocks for it. */
+    bool paused;
+    bool fetching;
+
+    /* The number of reads so far for the next entry. */
+    uint32_t fetch_count;
+};
+
+/* The workers that are reading the tables (replica_pin_tables). */
+struct replica_readers {
+    size_t count;
+};
+
+/* The state of write.c. */
+struct replica_write {
+    /* The link into the list of replicas with deferred writes. */
+    struct nk_list link;
+};
+
+/* The state of peer_messages.c. */
+struct replica_retention {
+    /* Whether a follower is waiting for the entries that are retained in memory. */
+    bool entries_awaited;
+};
+
+/* The state of backup_ops.c. */
+struct replica_backup {
+    /* The checkpoint that is pinned for a backup, or NULL. */
+    struct held *held;
+
+    /* The last admin operation that requested a compaction. */
+    uint64_t compacted_for;
+};
+
+/* The state of replica_repair.c. */
+struct replica_repair_state {
+    struct replica_move move;
+
+    /* The number of replica IDs that were assigned in this term. */
+    uint32_t assigned_ids;
+};
+
+/* The state of leader_balance.c. */
+struct replica_balance {
+    /* The earliest time of the next leader transfer. */
+    uint64_t retry_us;
+};
+
+/* The state of compaction.c. */
+struct replica_compaction {
+    /* The number of flushes and compactions in progress. */
+    size_t running_count;
+
+    /* Whether the last one found the disk full. */
+    bool tree_full;
+
+    /* Whether work is suspended until the next retry, for lack of space, files or memory. */
+    bool paused;
+};
+
+/* The state of replica_id_writer.c. */
+struct replica_id_writer_state {
+    struct nk_list link;
+
+    /* The value to report to Raft once the replica ID is durable. */
+    uint64_t persist_id;
+};
+
+/* The state of snapshot_source.c. */
+struct replica_source {
+    /* The snapshot that this leader offers, or NULL. */
+    struct checkpoint *checkpoint;
+};
+
+/* The state of snapshot_receiver.c. */
+struct replica_installer {
+    /* The snapshot that this follower is fetching or has fetched, or NULL. */
+    struct pull *pull;
+
+    /* No entry is applied while this is set. */
+    bool installing;
+};
 
 struct replica {
     struct host *host;
     uint32_t shard_id;
-    enum replica_state state;
-    struct lsm_db *db; /* NULL, like the next two: quarantined at the start */
+    raft_id replica_id;
+
+    /* The link into host->shards. */
+    struct nk_list link;
+
+    /* The engines. They may be NULL if the replica was quarantined at startup. */
+    struct lsm_db *db;
     struct kv *kv;
     struct raft_node *raft;
-    struct shard_metrics *metrics; /* NULL until the replica is written or quarantined */
-    struct nk_list link;           /* host->shards */
-    struct nk_list deferring;      /* host->deferring */
-    struct nk_heap_node timer;     /* next raft tick; order in us */
+    struct log_clock clock;
 
-    raft_id replica_id;
-    struct nk_list unkept;      /* host->unkept */
-    uint64_t unkept_persist_id; /* what raft is told then */
+    /* This is NULL until the replica is written or quarantined. */
+    struct shard_metrics *metrics;
 
-    struct nk_list applying;    /* host->applying */
-    struct nk_list sending;     /* host->sending or host->telling */
-    struct nk_list unconfirmed; /* host->unconfirmed */
-    struct nk_list snapshots;   /* host->snapshots */
-    struct nk_list lacking;     /* host->lacking */
-    const struct raft_due *due; /* the appends that have to leave; raft's, until its next step */
-    size_t due_count;
-
-    /* Snapshots: what raft said last, until its next step, and what is done about it. */
-    bool checkpoint_wanted;
-    const struct raft_checkpoint *checkpoint_named;
-    struct checkpoint *checkpoint; /* of a leader (snapshot_source.c) */
-    struct pull *pull;             /* of a follower (snapshot_receiver.c) */
-    struct held *held;             /* for a backup (backup_ops.c) */
-    uint64_t compacted_for;        /* the last operation that asked for a compaction */
-    bool installing;               /* nothing is applied meanwhile */
-
-    bool leads;
-    size_t members_told;   /* how many the group had when gossip was last told */
-    uint32_t lost_told;    /* which of them had lost their data */
-    uint32_t copying_told; /* which of them were getting it */
-    bool written_reported; /* replica_is_written at the time of the last report to gossip */
-
-    /* The number of members whose node ID was known at the last report to gossip. */
-    size_t named_members_reported;
-
-    struct replica_move move;
-    uint32_t ids_given;    /* to new replicas, in this term */
-    bool transferring;     /* it leads, but hands over: writes wait for the next leader */
-    bool may_lead;         /* it leads, is the only member, or the first candidate of a new group:
-                            * requests wait for it */
-    uint64_t leader_store; /* 0: no leader is known */
+    /* The status after the last Raft step, which only replica.c writes. `leader_store` is 0 if no
+     * leader is known. */
+    enum replica_state state;
     raft_term term;
-    raft_term leader_term; /* the last one with a known leader */
-    raft_term term_staged; /* term and vote as last staged in the log */
-    raft_id vote_staged;
-    size_t entry_bytes;      /* its part of host->entry_bytes */
-    uint64_t hand_over_us;   /* before that it does not look for a better leader again */
-    size_t retained_bytes;   /* its part of host->retained_bytes ... */
-    bool entries_awaited;    /* ... and whether a replica waits for them (peer_messages.c) */
-    struct log_clock clock;  /* log time */
-    raft_index clock_index;  /* the CLOCK under way; 0: none */
-    uint64_t proposed_at_us; /* the oldest proposal that is not committed; 0: none */
-    bool apply_paused;       /* the next entry needs something that is not there yet (apply.c) */
-    bool apply_fetching;     /* a worker reads it */
-    uint32_t apply_fetches;  /* so often has one done so for the next entry */
+    uint64_t leader_store;
+    bool leads;
 
-    /* Requests that wait. */
-    struct nk_list deferred;            /* writes that are not proposed yet (write.c) */
-    struct nk_list awaiting_leader;     /* in order of arrival */
-    struct nk_list awaiting_apply;      /* writes and gets, by the index of the entry */
-    struct nk_list awaiting_read_point; /* gets */
-    struct nk_list awaiting_tables;     /* a read worker reads tables for them */
+    /* Whether a leader transfer is in progress. Writes then wait for the next leader. */
+    bool transferring;
 
-    size_t reads;   /* of tables under way (table_read.c, scrub.c) */
-    size_t works;   /* flushes and compactions under way */
-    bool tree_full; /* the last one found no room on the disk */
-    bool paused;    /* it lacked space, files or memory: none begins until the next retry */
+    /* Whether the replica leads, is the only member, or is the first candidate of a new group.
+     * Requests then wait here instead of being redirected. */
+    bool may_lead;
+
+    struct replica_queued queued;
+    struct replica_requests requests;
+    struct replica_last_step last_step;
+    struct replica_log log;
+    struct replica_reported reported;
+    struct replica_apply apply;
+    struct replica_readers readers;
+    struct replica_write write;
+    struct replica_retention retention;
+    struct replica_backup backup;
+    struct replica_repair_state repair;
+    struct replica_balance balance;
+    struct replica_compaction compaction;
+    struct replica_id_writer_state id_writer;
+    struct replica_source source;
+    struct replica_installer installer;
 };
 
-/* Of entries that are not applied; more cannot be proposed. */
+/* Proposals are rejected while a replica has this many bytes of unapplied entries. */
 #define REPLICA_ENTRY_BYTES_MAX ((size_t)(16 * NK_MIB))
 
 #define SHARD_QUARANTINED_TEXT  "SHARD_QUARANTINED: the shard's data on its node is damaged"
 #define SHARD_RESTORING_TEXT    "RESTORING: a restore of a backup into this cluster has not ended"
 
-/* Where the tree of a shard is, below the root of the fs. */
+/* Writes the path of a shard's LSM tree, relative to the data directory. */
 void replica_directory(uint32_t shard, char *out, size_t size);
 
-/* Proposes a write, which is answered when it has been applied.  On failure nothing has happened:
- * NK_NOT_LEADER; NK_BUSY: too many entries of the shard are not applied. */
+/* Proposes a write. The response is sent when the entry has been applied. Returns NK_NOT_LEADER, or
+ * NK_BUSY if the shard has too many unapplied entries. A failed call has no effect. */
 NK_MUST_CHECK enum nk_err replica_propose(const struct request *write, enum kv_op op,
                                           const struct kv_stamp *stamp);
 
-/* Proposes a command of this host, for whose outcome no client waits.  Errors as above. */
+/* Proposes a command for which no client is waiting. Fails like replica_propose. */
 NK_MUST_CHECK enum nk_err replica_propose_own(struct replica *replica, enum kv_op op,
                                               struct nk_bytes request, raft_index *out_index);
 
-/* The stamp of a command that is proposed now: log time, and the limits of idempotency keys. */
+/* Returns the stamp for a command that is proposed now, which consists of the log time and the
+ * limits on idempotency keys. */
 struct kv_stamp replica_stamp(const struct replica *replica);
 
-/* Log time now.  The state machine is behind: its time is the last stamp that it has applied. */
+/* Returns the current log time. The time of the state machine lags behind it, because that is the
+ * last applied stamp. */
 uint64_t replica_time_ms(const struct replica *replica);
 
-/* Proposes a CLOCK command if the log needs a new stamp although nothing is written:
- *   - Log time would otherwise be wrong after a restart or a failover (log_clock_needs_stamp).
- *   - So much has expired that a compaction would free space.
- * Called once a second for each shard, with the monotonic and the wall clock; costs a few
- * comparisons for each table. */
+/* Proposes a CLOCK command if an idle log needs a new stamp, either because log time would be wrong
+ * after a restart or failover (log_clock_needs_stamp), or because so much data has expired that a
+ * compaction would free space. Call it once per second with the monotonic and the wall clock. It
+ * costs a few comparisons per table. */
 void replica_keep_time(struct replica *replica, uint64_t now_us, uint64_t wall_ms);
 
-/* Feeds one event to raft and carries out what it asks for; the errors of raft_step.
- * *out_proposed (may be NULL): the index of the first payload that was proposed. */
+/* Passes one event to Raft and carries out the resulting actions. Returns the errors of raft_step.
+ * Unless `out_proposed` is NULL, it receives the index of the first proposed entry. */
 enum nk_err replica_step(struct replica *replica, const struct raft_event *event,
                          raft_index *out_proposed);
 
-/* The log is durable up to raft's `persist_id`. */
+/* Reports to Raft that the log is durable up to `persist_id`. */
 void replica_persisted(struct replica *replica, uint64_t persist_id);
 
-void replica_tick(struct replica *replica); /* replica->timer is due */
+/* Advances the Raft timers. */
+void replica_tick(struct replica *replica);
 
-/* Changes the members of the group to those of `wanted` (their `after`), one change at a time:
- * RAFT_EVENT_CONFIGURE.  NK_NOT_LEADER; NK_BUSY: try again later; NK_INVALID. */
+/* Proposes a change to the `after` roles in `wanted`. Returns NK_NOT_LEADER, NK_INVALID, or NK_BUSY
+ * if the caller must retry later. Only one change can be in progress. */
 NK_MUST_CHECK enum nk_err replica_configure(struct replica *replica,
                                             const struct raft_configuration *wanted);
 
-/* Hands the leadership to the replica `successor`; 0: to the one that has most of the log.
- * NK_NOT_LEADER; NK_INVALID: it is no other voter. */
+/* Transfers the leadership to `successor`, or to the replica with the longest log if it is 0.
+ * Returns NK_NOT_LEADER, or NK_INVALID if the successor is not another voter. */
 NK_MUST_CHECK enum nk_err replica_transfer(struct replica *replica, raft_id successor);
 
 void replica_campaign(struct replica *replica);
 
-/* Of a shard that is led here: tells gossip if a node has lost the data of its replica, and which
- * get it now; `copying` has bit i for member i. */
+/* Reports to gossip, if this replica leads, which members have lost their data and which are
+ * receiving a copy. Bit i of `copying` stands for member i. */
 void replica_tell_repair(struct replica *replica, uint32_t copying);
 
-/* The requests that wait for a leader are looked at again: there is one, or there will be none. */
+/* Resumes the requests that are waiting for a leader, so that they are served or rejected. */
 void replica_serve_waiting(struct replica *replica);
 
-/* Why the shard serves no clients: a restore is under way or awaited.  NULL: it does serve. */
+/* Returns the error message for clients if a restore is in progress or expected, or else NULL. */
 const char *replica_closed_for_restore(const struct replica *replica);
 
 /* Returns false only if this replica is known never to have applied a command. Such a replica has
@@ -172,13 +314,14 @@ bool replica_is_written(const struct replica *replica);
  * for a flush, and otherwise the flushed entries. The caller ends it with lsm_checkpoint_end. */
 struct lsm_checkpoint *replica_begin_checkpoint(struct replica *replica);
 
-/* Whether it runs, and its group has more replicas. */
+/* Returns whether the replica is running and its group has other members. */
 bool replica_has_others(const struct replica *replica);
 
 /* Returns whether the replica forms a quorum by itself. It must take part in its group. */
 bool replica_is_sole_voter(const struct replica *replica);
 
-/* Whether it takes part in its group: REPLICA_RUNNING or REPLICA_REPAIRING. */
+/* Returns whether the replica takes part in its group, which means that it is running or
+ * repairing. */
 bool replica_takes_part(const struct replica *replica);
 
 /* Returns whether a leader may evict the member. That requires positive evidence: the cluster
@@ -189,49 +332,68 @@ bool replica_member_is_lost(const struct replica *replica, const struct raft_mem
 /* Returns the number of replicas that the group should have if there are enough stores. */
 uint32_t replica_replication_factor(const struct replica *replica);
 
-/* The node that leads the shard, as far as this one knows; "": none. */
+/* Returns the node ID of the leader, or "" if it is unknown. */
 const char *replica_leader_node(const struct replica *replica);
 
-/* What gossip is told of the shard when this replica begins or ceases to lead it. */
+/* Fills in the description of the shard that is reported to gossip. */
 void replica_describe(const struct replica *replica, struct nk_cluster_shard *out_info);
 
-/* A copy of the get waits until raft has confirmed a read point and everything up to it has been
- * applied; then it is in host->ready.  On failure it does not wait: NK_NOT_LEADER. */
+/* Queues a copy of the request until Raft has confirmed a read index and that index has been
+ * applied. The copy then moves to host->queues.ready. Returns NK_NOT_LEADER without queuing it if
+ * this replica does not lead. */
 NK_MUST_CHECK enum nk_err replica_await_read_point(const struct request *get);
 
-/* A copy of the get waits until the entry `index` has been applied; then it is in host->ready. */
+/* Queues a copy of the request until the entry at `index` has been applied. The copy then moves to
+ * host->queues.ready. */
 void replica_await_applied(const struct request *get, raft_index index);
 
-/* What the get waited for has been applied: it goes on, and reads what is there. */
+/* Resumes a read whose read index has been applied. */
 void replica_set_at_read_point(struct replica *replica, struct pending *get);
 
-/* A copy of the get waits until a CLOCK command has moved log time; then it is in host->ready.  One
- * CLOCK at a time is under way and all gets share it.  It may be older than this call: a get that
- * finds log time still behind waits again.  On failure it does not wait, and *out_message is what
- * to answer: NK_NO_SPACE, NK_BUSY, NK_NOT_LEADER. */
+/* Queues a copy of the request until a CLOCK command has advanced log time. All reads share one
+ * such command, which may predate this call, so a resumed read may have to wait again. On
+ * NK_NO_SPACE, NK_BUSY or NK_NOT_LEADER, nothing is queued and *out_message is the error message
+ * for the client. */
 NK_MUST_CHECK enum nk_err replica_await_clock(const struct request *get, const char **out_message);
 
-/* Damage was found: answers what waits, refuses everything from now on, and says so to gossip, in
- * health and metrics.  `fault` is where it was found, as a rule lsm_last_fault. */
+/* Quarantines a corrupt replica. Fails its pending requests, rejects new ones, and reports the
+ * state to gossip, in the health status and in the metrics. `fault` locates the corruption and is
+ * usually lsm_last_fault. */
 void replica_quarantine(struct replica *replica, enum nk_err err, const char *while_doing,
                         const struct lsm_fault *fault);
 
-/* The replica is no member any more: answers what waits, and takes part in nothing.  It does not
- * lead. */
+/* Fails the pending requests of a replica that is no longer a member, and stops its participation
+ * in the group. The replica must not be the leader. */
 void replica_end(struct replica *replica);
 
-/* Tells raft which checkpoints a REPLICA_REPAIRING can take: tables never go back. */
+/* Requests a snapshot for a repairing replica. The snapshot must not be older than its tables. */
 void replica_ask_repair(struct replica *replica);
 
-/* Answers a request to a shard that is not REPLICA_RUNNING: other replicas may serve it. */
+/* Rejects a request to a replica that is not running, with a redirect if other replicas can serve
+ * it. */
 void replica_refuse_damaged(const struct replica *replica, struct caller caller);
 
-/* Opens the state machine anew, after the tables were replaced by a checkpoint that ends at
- * `index`.  Fails like kv_open; then the shard is quarantined. */
+/* Reopens the state machine after a snapshot that ends at `index` has replaced the tables. Fails
+ * like kv_open, and quarantines the replica in that case. */
 NK_MUST_CHECK enum nk_err replica_reopen(struct replica *replica, raft_index index);
 
-/* Fails the requests that wait for entries up to `index`, which a checkpoint has replaced. */
+/* Fails the requests that are waiting for entries up to `index`, which a snapshot has replaced. */
 void replica_fail_skipped(struct replica *replica, raft_index index);
 
-/* Drops requests whose deadline has passed. */
+/* Drops the requests whose deadline has passed. */
 void replica_expire(struct replica *replica, uint64_t now_us);
+
+/* Records the commit latency of the oldest proposal, if one was waiting. */
+void replica_record_commit(struct replica *replica, uint64_t now_us);
+
+/* Records that the entry at `index` was applied, which may complete the CLOCK command. */
+void replica_record_applied(struct replica *replica, raft_index index);
+
+/* Gives an LSM tree to a replica that has none. The replica takes ownership of `db`. */
+void replica_attach_tables(struct replica *replica, struct lsm_db *db);
+
+/* Counts a worker that reads the tables. The replica is not deleted before the matching
+ * replica_unpin_tables. */
+void replica_pin_tables(struct replica *replica);
+
+void replica_unpin_tables(struct replica *replica);

@@ -28,10 +28,10 @@ enum nk_err table_read_begin(const struct request *request, struct nk_bytes name
         return err;
     }
     host->jobs_running++;
-    replica->reads++;
+    replica_pin_tables(replica);
     read->pending = pending_new(&host->pending, request);
     read->pending->read_slot = &read->pending;
-    pending_wait(&host->pending, &replica->awaiting_tables, read->pending);
+    pending_wait(&host->pending, &replica->requests.awaiting_tables, read->pending);
     return NK_OK;
 }
 
@@ -47,9 +47,9 @@ const struct request *table_read_request(struct table_read *read)
 void table_read_end(struct table_read *read)
 {
     struct host *host = read->replica->host;
-    NK_ASSERT(host->jobs_running > 0 && read->replica->reads > 0);
+    NK_ASSERT(host->jobs_running > 0 && read->replica->readers.count > 0);
     host->jobs_running--;
-    read->replica->reads--;
+    replica_unpin_tables(read->replica);
     pending_free(&host->pending, &read->pending);
     free_read(read);
 }

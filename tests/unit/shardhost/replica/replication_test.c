@@ -393,7 +393,7 @@ Test(shardhost_replication, withdraws_a_released_checkpoint)
     struct host *leader = trio.hosts[trio_leader(&trio, 0)].role;
     struct replica *replica = leader->by_id[HOSTING_SHARD];
     trio_start(&trio, 2);
-    for (size_t ms = 0; replica->checkpoint_named == NULL; ms++) {
+    for (size_t ms = 0; replica->last_step.checkpoint_named == NULL; ms++) {
         cr_assert_lt(ms, 2000);
         trio_run(&trio, 1);
     }
