@@ -10,6 +10,7 @@ add_subdirectory(cluster/bootstrap/discovery)
 nk_library(shardhost FLOOR 4
   SOURCES
     inspect.c shardhost.c
+    role/housekeeping.c role/shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/health_report.c api/peer_messages.c
       api/remove_node.c api/transfer.c api/write.c
     cluster/bootstrap/bootstrap.c cluster/bootstrap/initial_replicas.c cluster/group_plan.c
@@ -32,5 +33,5 @@ nk_library(shardhost FLOOR 4
   DEPS kv lsm raft lineage liveness discovery placement raftlog nk_service nk_proto nk_config nk_observe
        nk_env nk_base)
 
-nk_layers(shardhost . api cluster maintenance lifecycle catchup replica membership host transport
-  store metrics kv lsm raft raftlog liveness lineage)
+nk_layers(shardhost . role api cluster maintenance lifecycle catchup replica membership host
+  transport store metrics kv lsm raft raftlog liveness lineage)

@@ -17,7 +17,6 @@
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/replica/clock_anchors.h"
 #include "services/shardhost/membership/clock_offsets.h"
-#include "services/shardhost/api/remove_node.h"
 #include "services/shardhost/catchup/log_sender.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/cluster/replica_repair.h"
@@ -45,22 +44,12 @@
 #include "services/shardhost/cluster/bootstrap/initial_replicas.h"
 #include "services/shardhost/lifecycle/readiness.h"
 #include "services/shardhost/maintenance/scrub.h"
+#include "services/shardhost/role/housekeeping.h"
+#include "services/shardhost/role/shutdown.h"
 
 /* The delay before retrying an election that is currently not allowed. */
 #define CAMPAIGN_RETRY_US    (100 * NK_US_PER_MS)
 #define SNAPSHOTS_US         (50 * NK_US_PER_MS)
-#define HOUSEKEEPING_US      NK_US_PER_SEC
-
-/* How long housekeeping may be delayed so that it can share a wakeup with another event. */
-#define SLACK_US             (100 * NK_US_PER_MS)
-#define SHARDS_REST_US       (30 * NK_US_PER_SEC)
-#define CLOCK_SET_MS         ((uint64_t)500)
-
-/* How long a graceful shutdown waits for the disk. */
-#define STOP_US              (3 * NK_US_PER_SEC)
-
-/* How long a graceful shutdown keeps redirecting gateways to the new leaders. */
-#define LATE_US              (100 * NK_US_PER_MS)
 
 /* Table and memtable sizes are capped so that at least this many fit on the disk, because flushes
  * and compactions need temporary space. */
@@ -80,34 +69,8 @@
 struct shardhost {
     struct host host;
 
-    /* Whether this store was removed from the cluster, so that the process must exit. */
-    bool removed;
-
-    uint64_t started_us;
-
-    /* When housekeeping last ran. */
-    uint64_t housekeeping_us;
-
-    /* When per-shard housekeeping last ran. */
-    uint64_t shards_us;
-
-    /* The offset of the wall clock from the monotonic clock at that time. */
-    uint64_t wall_ahead_ms;
-
-    /* The generation of the cluster state that /health shows. */
+    /* The cluster generation that /health shows. */
     uint64_t generation_shown;
-
-    /* When the shutdown started. */
-    uint64_t stop_us;
-
-    /* The last time during shutdown at which the host led a shard or had a waiting request. */
-    uint64_t busy_us;
-
-    /* Set once the shutdown waits only for the log, and no longer for table I/O. */
-    bool stop_over;
-
-    /* The error if the log could not be written before the shutdown timeout. */
-    enum nk_err stop_fault;
 };
 
 static_assert((int)NK_CONFIG_COMPRESSION_NONE == (int)LSM_COMPRESSION_NONE &&
@@ -130,20 +93,8 @@ static const struct host_hooks hooks = {
     .registry_changed = handle_registry_change,
 };
 
-static void shorten_support(struct host *host);
-static void run_timers(struct host *host, uint64_t now_us);
-static void run_snapshots(struct host *host);
-static uint64_t advance_replicas(struct host *host);
 static bool notify_durable_replicas(struct host *host);
-static void estimate_space(struct host *host);
-static void housekeeping(struct shardhost *shardhost, uint64_t now_us);
-static bool shards_due(struct shardhost *shardhost, uint64_t now_us, uint64_t wall_ms);
-static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms);
-static void update_size_metrics(struct host *host);
-static void check_shutdown_timeout(struct shardhost *shardhost, uint64_t now_us);
-static void update_health(struct shardhost *shardhost);
 static bool has_failed(const struct shardhost *shardhost);
-static uint64_t next_tick_us(const struct shardhost *shardhost);
 static void open_engine(struct host *host);
 static void open_member(struct shardhost *shardhost);
 static void role_deinit(void **ctx);
@@ -159,64 +110,9 @@ static void withdraw_leaders(struct host *host)
     }
 }
 
-static uint64_t role_tick(void *ctx)
+static uint64_t run_timers(struct host *host)
 {
-    struct shardhost *shardhost = ctx;
-    struct host *host = &shardhost->host;
-    uint64_t now_us = host_now_us(host);
-    if (fencing_tick(host)) {
-        withdraw_leaders(host);
-    }
-    disk_check_calls(&host->disk, now_us);
-    estimate_space(host);
-    leader_balance_tick(host);
-    peer_messages_tick(host);
-    run_timers(host, now_us);
-    if (now_us - shardhost->housekeeping_us >= HOUSEKEEPING_US) {
-        shardhost->housekeeping_us = now_us;
-        housekeeping(shardhost, now_us);
-        if (now_us - shardhost->started_us >= host->identity.support_ms * NK_US_PER_MS) {
-            shorten_support(host);
-        }
-    }
-    uint64_t next_us = bootstrap_tick(host);
-    next_us = nk_min_u64(next_us, joins_tick(host));
-    next_us = nk_min_u64(next_us, initial_replicas_tick(host));
-    if (now_us >= replica_repair_next_us(host)) {
-        replica_repair_tick(host);
-    }
-    run_snapshots(host);
-    next_us = nk_min_u64(next_us, advance_replicas(host));
-    next_us = nk_min_u64(next_us, membership_tick(host));
-    destroy_tick(host);
-    log_gc_flush(host);
-    log_sender_run(host);
-    compaction_begin(host);
-    scrub_tick(host);
-    replication_flush(host);
-    check_shutdown_timeout(shardhost, now_us);
-    next_us =
-        nk_min_u64(next_us, replies_flush(host->replies, now_us, peers_next_tick_us(host->peers)));
-    update_health(shardhost);
-    next_us = nk_min_u64(next_us, nk_member_tick(host->member));
-    return nk_min_u64(next_us, next_tick_us(shardhost));
-}
-
-/* Persists a lower support duration. A store without a cluster is skipped, because it supports no
- * peers and bootstrap.c writes its identity. */
-static void shorten_support(struct host *host)
-{
-    if (identity_has_cluster(&host->identity) &&
-        identity_shorten_support(host->config, &host->identity)) {
-        struct nk_buf image = {0};
-        identity_encode(host->config, &host->identity, &image);
-        kept_value_put(&host->kept_identity, nk_buf_bytes(&image));
-        nk_buf_deinit(&image);
-    }
-}
-
-static void run_timers(struct host *host, uint64_t now_us)
-{
+    uint64_t now_us = host->tick_us;
     struct nk_heap_node *due;
     while ((due = nk_heap_peek(&host->queues.timers)) != NULL && due->order <= now_us) {
         struct replica *replica = NK_CONTAINER_OF(due, struct replica, queued.timer);
@@ -228,9 +124,10 @@ static void run_timers(struct host *host, uint64_t now_us)
             nk_heap_push(&host->queues.timers, due);
         }
     }
+    return UINT64_MAX;
 }
 
-static void run_snapshots(struct host *host)
+static uint64_t run_snapshots(struct host *host)
 {
     for (struct nk_list *at = host->queues.snapshots.next; at != &host->queues.snapshots;) {
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.snapshots);
@@ -243,6 +140,7 @@ static void run_snapshots(struct host *host)
         }
     }
     snapshot_receiver_flush(host);
+    return UINT64_MAX;
 }
 
 /* Processes the results of the last group commit, and starts the next one with the records that
@@ -287,128 +185,9 @@ static void estimate_space(struct host *host)
                                 nk_min_u64(space.table_bytes, space.file_bytes);
 }
 
-static void housekeeping(struct shardhost *shardhost, uint64_t now_us)
+static uint64_t update_health(struct host *host)
 {
-    struct host *host = &shardhost->host;
-    uint64_t wall_ms = nk_wall_ms(&host->env->clock);
-    disk_check_space(&host->disk);
-    backup_ops_tick(host);
-    if (!fencing_is_fenced(host)) {
-        store_reset_tick(host);
-    }
-    shardhost->removed = shardhost->removed || remove_node_is_complete(host);
-    leader_events_tick(host->leader_events);
-    relay_tick(host->relay);
-    clock_offsets_tick(host);
-    destroy_log_summary(host);
-    lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
-    lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
-    log_gc_check(host, now_us);
-    if (shards_due(shardhost, now_us, wall_ms)) {
-        run_shard_housekeeping(host, now_us, wall_ms);
-        clock_anchors_save(host);
-        destroy_probe_leaders(host);
-    }
-    nk_gauge_set(&host->metrics.missing_peers, (int64_t)peers_missing(host->peers));
-    struct peers_network network = peers_measure_network(host->peers);
-    nk_gauge_set(&host->metrics.peer_round_trip, (int64_t)(network.round_trip_ms * NK_US_PER_MS));
-    nk_gauge_set(&host->metrics.peer_queued_bytes, (int64_t)network.queued_bytes);
-    nk_gauge_set(&host->metrics.pending_requests, (int64_t)host->pending.count);
-    nk_gauge_set(&host->metrics.pending_bytes, (int64_t)host_bytes(host));
-    nk_gauge_set(&host->metrics.deferred_writes, (int64_t)host->pending.deferred.count);
-    nk_gauge_set(&host->metrics.retained_bytes, (int64_t)host->totals.retained_bytes);
-}
-
-/* Returns whether per-shard housekeeping is due. It is skipped while the host is idle, because
- * scanning thousands of shards every second costs one percent of a core. A change of the wall clock
- * also triggers it, for replica_keep_time. */
-static bool shards_due(struct shardhost *shardhost, uint64_t now_us, uint64_t wall_ms)
-{
-    struct host *host = &shardhost->host;
-    uint64_t ahead_ms = wall_ms - now_us / NK_US_PER_MS;
-    uint64_t set_by_ms = nk_max_u64(ahead_ms, shardhost->wall_ahead_ms) -
-                         nk_min_u64(ahead_ms, shardhost->wall_ahead_ms);
-    if (!host->queues.housekeeping_due && host->pending.count == 0 && !host->disk.full &&
-        set_by_ms < CLOCK_SET_MS && now_us - shardhost->shards_us < SHARDS_REST_US) {
-        return false;
-    }
-    host->queues.housekeeping_due = false;
-    shardhost->wall_ahead_ms = ahead_ms;
-    shardhost->shards_us = now_us;
-    return true;
-}
-
-static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
-{
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        replica_expire(replica, now_us);
-        if (!host->stopping) {
-            replica_keep_time(replica, now_us, wall_ms);
-        }
-    }
-    compaction_retry(host);
-    update_size_metrics(host);
-}
-
-static void update_size_metrics(struct host *host)
-{
-    uint64_t keys = 0;
-    uint64_t data_bytes = 0;
-    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
-        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
-        /* A replica that was quarantined at startup has no state machine until it is repaired. */
-        if (replica->kv != NULL && replica->metrics != NULL) {
-            struct lsm_shape shape;
-            lsm_get_shape(replica->db, &shape);
-            uint64_t session_records = kv_session_record_count(replica->kv);
-
-            /* The keys of the system shard are not counted. */
-            if (replica->shard_id < host->total_shards) {
-                keys += shape.key_count - nk_min_u64(shape.key_count, session_records);
-            }
-            data_bytes += shape.table_bytes + shape.memtable_bytes;
-            metrics_shard_tree(replica->metrics, &shape);
-        }
-    }
-    nk_gauge_set(&host->metrics.keys, (int64_t)keys);
-    nk_gauge_set(&host->metrics.data_bytes, (int64_t)data_bytes);
-}
-
-/* Enforces the shutdown timeout. An unwritten log is a fatal error, whereas unfinished reads and
- * flushes can be abandoned without losing data. */
-static void check_shutdown_timeout(struct shardhost *shardhost, uint64_t now_us)
-{
-    struct host *host = &shardhost->host;
-    if (!host->stopping) {
-        return;
-    }
-    if (!shardhost->stop_over) {
-        clock_anchors_save(host);
-    }
-    if (!replication_stopped(host) || host->pending.count > 0) {
-        shardhost->busy_us = now_us;
-    }
-    if (shardhost->stop_over || now_us < shardhost->stop_us + STOP_US) {
-        return;
-    }
-    shardhost->stop_over = true;
-    if (!group_commit_idle(host->commit)) {
-        shardhost->stop_fault = group_commit_obstacle(host->commit);
-    } else if (host->jobs_running > 0) {
-        const char *call;
-        uint64_t since_us = disk_stall_oldest_us(host->disk.stall, &call);
-        uint64_t running_us = since_us != 0 && since_us < now_us ? now_us - since_us : 0;
-        nk_log_warn(&host->env->log, "shardhost",
-                    "the stop waits no longer for reads, flushes and compactions",
-                    NK_LOG_NUMBER("jobs", host->jobs_running), NK_LOG_TEXT("call", call),
-                    NK_LOG_NUMBER("running_ms", running_us / NK_US_PER_MS));
-    }
-}
-
-static void update_health(struct shardhost *shardhost)
-{
-    struct host *host = &shardhost->host;
+    struct shardhost *shardhost = NK_CONTAINER_OF(host, struct shardhost, host);
     struct nk_health *health = host->context->health;
     nk_health_beat(health);
     const char *obstacle = readiness_obstacle(host);
@@ -432,44 +211,204 @@ static void update_health(struct shardhost *shardhost)
         shardhost->generation_shown = generation;
         nk_cluster_show_nodes(nk_member_cluster(host->member), health);
     }
+    return UINT64_MAX;
 }
 
 static bool has_failed(const struct shardhost *shardhost)
 {
     const char *reason;
-    return shardhost->stop_fault != NK_OK || bootstrap_fault(&shardhost->host, &reason) != NK_OK ||
+    return shutdown_fault(&shardhost->host) != NK_OK ||
+           bootstrap_fault(&shardhost->host, &reason) != NK_OK ||
            replica_id_writer_fault(&shardhost->host) != NK_OK ||
            group_commit_fault(shardhost->host.commit) != NK_OK;
 }
 
-static uint64_t next_tick_us(const struct shardhost *shardhost)
+static uint64_t check_fencing(struct host *host)
 {
-    const struct host *host = &shardhost->host;
-    uint64_t next_us =
-        nk_min_u64(shardhost->housekeeping_us + HOUSEKEEPING_US + SLACK_US,
-                   nk_min_u64(write_next_us(host), peer_messages_next_tick_us(host)));
-    next_us = nk_min_u64(next_us, apply_next_us(host));
-    next_us = nk_min_u64(next_us, log_sender_next_us(host));
-    next_us = nk_min_u64(next_us, replica_repair_next_us(host));
-    if (!nk_list_empty(&host->queues.snapshots) || destroy_in_progress(host)) {
-        next_us = nk_min_u64(next_us, host_now_us(host) + SNAPSHOTS_US);
+    if (fencing_tick(host)) {
+        withdraw_leaders(host);
     }
+    return UINT64_MAX;
+}
 
-    /* No flushes or compactions are started during shutdown. */
-    if (!host->stopping) {
-        next_us = nk_min_u64(next_us, lsm_engine_next_us(host->engine));
-    } else if (host_now_us(host) < shardhost->busy_us + LATE_US) {
-        next_us = nk_min_u64(next_us, shardhost->busy_us + LATE_US);
-    } else if (!shardhost->stop_over) {
-        next_us = nk_min_u64(next_us, shardhost->stop_us + STOP_US);
+static uint64_t check_disk(struct host *host)
+{
+    disk_check_calls(&host->disk, host->tick_us);
+    estimate_space(host);
+    return UINT64_MAX;
+}
+
+static uint64_t review_groups(struct host *host)
+{
+    if (host->tick_us >= replica_repair_next_us(host)) {
+        replica_repair_tick(host);
     }
-    if (nk_heap_peek(&host->queues.timers) != NULL) {
-        next_us = nk_min_u64(next_us, nk_heap_peek(&host->queues.timers)->order);
+    return UINT64_MAX;
+}
+
+static uint64_t flush_replies(struct host *host)
+{
+    return replies_flush(host->replies, host->tick_us, peers_next_tick_us(host->peers));
+}
+
+static uint64_t report_to_gossip(struct host *host)
+{
+    return nk_member_tick(host->member);
+}
+
+static uint64_t timers_next_us(const struct host *host)
+{
+    const struct nk_heap_node *first = nk_heap_peek(&host->queues.timers);
+    return first != NULL ? first->order : UINT64_MAX;
+}
+
+static uint64_t snapshots_next_us(const struct host *host)
+{
+    return nk_list_empty(&host->queues.snapshots) ? UINT64_MAX : host_now_us(host) + SNAPSHOTS_US;
+}
+
+static uint64_t destroy_next_us(const struct host *host)
+{
+    return destroy_in_progress(host) ? host_now_us(host) + SNAPSHOTS_US : UINT64_MAX;
+}
+
+/* No flush or compaction starts during a shutdown. */
+static uint64_t compaction_next_us(const struct host *host)
+{
+    return host->stopping ? UINT64_MAX : lsm_engine_next_us(host->engine);
+}
+
+/* ---- The module table ---- */
+
+/* Every callback is optional. Deadlines are monotonic times in microseconds, and UINT64_MAX means
+ * that there is no deadline. */
+struct module {
+    /* Allocates the state of the module. It runs before the data directory is read, and cannot
+     * fail. Startup steps that read the disk are in role_init, because they depend on each
+     * other. */
+    void (*open)(struct host *host);
+
+    /* Does the work that is due, and returns the deadline for the next tick. */
+    uint64_t (*tick)(struct host *host);
+
+    /* Returns a deadline that other modules can move. It is called after all ticks. */
+    uint64_t (*deadline)(const struct host *host);
+
+    /* Releases the state. No job is running, and the shared services are still open. */
+    void (*close)(struct host *host);
+};
+
+/* The modules are opened, ticked and closed in this order. */
+static const struct module modules[] = {
+    /* Backups pin the tables of replicas, so this module is closed before the replicas are. */
+    {.open = backup_ops_open, .close = backup_ops_close},
+
+    /* Update the state of this host before heartbeats report it and Raft timers fire. */
+    {.tick = check_fencing},
+    {.tick = check_disk},
+    {.open = leader_balance_open, .tick = leader_balance_tick, .close = leader_balance_close},
+    {.tick = peer_messages_tick, .deadline = peer_messages_next_tick_us},
+    {.tick = run_timers, .deadline = timers_next_us, .close = lifecycle_close},
+    {.open = housekeeping_open, .tick = housekeeping_tick, .close = housekeeping_close},
+
+    /* Join the cluster, and create and repair replicas. */
+    {.open = bootstrap_open, .tick = bootstrap_tick, .close = bootstrap_close},
+    {.open = joins_open, .tick = joins_tick, .close = joins_close},
+    {.open = initial_replicas_open, .tick = initial_replicas_tick, .close = initial_replicas_close},
+    {.open = replica_repair_open,
+     .tick = review_groups,
+     .deadline = replica_repair_next_us,
+     .close = replica_repair_close},
+    {.open = snapshot_source_open, .close = snapshot_source_close},
+    {.open = snapshot_receiver_open, .close = snapshot_receiver_close},
+    {.tick = run_snapshots, .deadline = snapshots_next_us},
+
+    /* Commit, apply and propose. `advance_replicas` runs these modules in a loop, because each can
+     * create work for the others. */
+    {.open = replica_id_writer_open, .close = replica_id_writer_close},
+    {.open = apply_open, .deadline = apply_next_us, .close = apply_close},
+    {.open = registry_leader_open, .close = registry_leader_close},
+    {.open = write_open, .deadline = write_next_us, .close = write_close},
+    {.tick = advance_replicas},
+
+    /* Start background work. */
+    {.tick = membership_tick, .close = membership_close},
+    {.open = destroy_open,
+     .tick = destroy_tick,
+     .deadline = destroy_next_us,
+     .close = destroy_close},
+    {.open = log_gc_open, .tick = log_gc_flush, .close = log_gc_close},
+    {.open = log_sender_open,
+     .tick = log_sender_run,
+     .deadline = log_sender_next_us,
+     .close = log_sender_close},
+    {.tick = compaction_begin, .deadline = compaction_next_us},
+    {.open = scrub_open, .tick = scrub_tick, .close = scrub_close},
+
+    /* Send the messages that this tick has produced, and publish the state. */
+    {.tick = replication_flush},
+    {.open = shutdown_open,
+     .tick = shutdown_tick,
+     .deadline = shutdown_next_us,
+     .close = shutdown_close},
+    {.tick = flush_replies},
+    {.open = readiness_open, .tick = update_health, .close = readiness_close},
+    {.tick = report_to_gossip},
+
+    /* These modules run only when other modules call them. */
+    {.open = peer_addresses_open, .close = peer_addresses_close},
+    {.open = store_reset_open, .close = store_reset_close},
+    {.close = clock_anchors_close},
+    {.close = clock_offsets_close},
+};
+
+static void open_modules(struct host *host)
+{
+    for (size_t i = 0; i < NK_COUNT_OF(modules); i++) {
+        if (modules[i].open != NULL) {
+            modules[i].open(host);
+        }
+    }
+}
+
+static void close_modules(struct host *host)
+{
+    for (size_t i = 0; i < NK_COUNT_OF(modules); i++) {
+        if (modules[i].close != NULL) {
+            modules[i].close(host);
+        }
+    }
+}
+
+static uint64_t role_tick(void *ctx)
+{
+    struct host *host = &((struct shardhost *)ctx)->host;
+    uint64_t next_us = UINT64_MAX;
+    host->tick_us = host_now_us(host);
+    for (size_t i = 0; i < NK_COUNT_OF(modules); i++) {
+        if (modules[i].tick != NULL) {
+            next_us = nk_min_u64(next_us, modules[i].tick(host));
+        }
+    }
+    for (size_t i = 0; i < NK_COUNT_OF(modules); i++) {
+        if (modules[i].deadline != NULL) {
+            next_us = nk_min_u64(next_us, modules[i].deadline(host));
+        }
     }
     return next_us;
 }
 
 /* ---- Role callbacks ---- */
+
+static void role_stop(void *ctx)
+{
+    shutdown_start(&((struct shardhost *)ctx)->host);
+}
+
+static bool role_stopped(void *ctx)
+{
+    return shutdown_is_complete(&((struct shardhost *)ctx)->host);
+}
 
 static void role_receive(void *ctx, nk_peer from, struct nk_bytes frame)
 {
@@ -497,21 +436,14 @@ static enum nk_err role_fault(void *ctx, struct nk_text *reason)
         nk_text_add(reason, nk_err_name(replica_id_writer_fault(host)));
         return replica_id_writer_fault(host);
     }
-    if (shardhost->stop_fault != NK_OK) {
-        nk_text_add(reason, "the raft log could not be written within ");
-        nk_text_add_u64(reason, STOP_US / NK_US_PER_SEC);
-        nk_text_add(reason, " s of the stop: ");
-        nk_text_add(reason, shardhost->stop_fault == NK_NO_SPACE ? "the disk is full"
-                            : shardhost->stop_fault == NK_BUSY
-                                ? "there is no free file descriptor or kernel memory"
-                                : "the disk hangs");
-        nk_text_add(reason, "; writes that were not answered may be lost");
-        return shardhost->stop_fault;
+    if (shutdown_fault(host) != NK_OK) {
+        shutdown_explain_fault(host, reason);
+        return shutdown_fault(host);
     }
     if (fencing_fault(host, reason) != NK_OK) {
         return NK_CONFLICT;
     }
-    if (shardhost->removed) {
+    if (housekeeping_store_is_removed(host)) {
         nk_text_add(reason,
                     "this node was removed from the cluster: to join as a new one, start it "
                     "with an empty data directory");
@@ -555,44 +487,22 @@ static enum nk_err role_init(const struct nk_service_context *context, void **ou
     nk_list_init(&host->shards);
     nk_list_init(&host->queues.ready);
     nk_list_init(&host->queues.applying);
-
     nk_list_init(&host->queues.sending);
     nk_list_init(&host->queues.heartbeat);
     nk_list_init(&host->queues.unconfirmed);
     nk_list_init(&host->queues.snapshots);
     nk_list_init(&host->queues.lacking);
-
     nk_heap_init(&host->queues.timers);
     kv_arena_init(&host->commands);
     nk_arena_init(&host->decode, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
     pending_open(&host->pending);
     leader_events_open(host->env, host->shard_count, &host->leader_events);
     kept_value_init(&host->kept_identity, host->env, IDENTITY_KEY, &host->jobs_running);
-    shardhost->started_us = host_now_us(host);
-    shardhost->housekeeping_us = shardhost->started_us;
-    apply_open(host);
-    backup_ops_open(host);
-    bootstrap_open(host);
-    destroy_open(host);
-    initial_replicas_open(host);
-    leader_balance_open(host);
-    log_gc_open(host);
-    log_sender_open(host);
-    peer_addresses_open(host);
-    readiness_open(host);
-    replica_id_writer_open(host);
-    replica_repair_open(host);
-    scrub_open(host);
-    snapshot_receiver_open(host);
-    snapshot_source_open(host);
-    store_reset_open(host);
-    write_open(host);
+    open_modules(host);
 
     uint32_t previous_support_ms = 0;
     err = recovery_identify(host, &previous_support_ms, reason);
     membership_open(host);
-    joins_open(host);
-    registry_leader_open(host);
     if (err == NK_OK) {
         err = nk_refusal_check(context, reason);
     }
@@ -704,36 +614,6 @@ static void open_member(struct shardhost *shardhost)
     nk_member_open(host->context, &self, &host->member);
 }
 
-static void role_stop(void *ctx)
-{
-    struct shardhost *shardhost = ctx;
-    shardhost->host.stopping = true;
-    shardhost->stop_us = host_now_us(&shardhost->host);
-    shardhost->busy_us = shardhost->stop_us;
-    fencing_stop(&shardhost->host);
-    replication_stop(&shardhost->host);
-}
-
-/* Returns whether the graceful shutdown is complete. The host keeps responding briefly after its
- * leaders have been transferred, because gateways send it requests until they learn the new
- * leaders. Without a response, the outcome of those writes would be unknown. */
-static bool role_stopped(void *ctx)
-{
-    const struct shardhost *shardhost = ctx;
-    const struct host *host = &shardhost->host;
-    uint64_t now_us = host_now_us(host);
-
-    /* A transfer takes one round trip to complete the log and two to elect the successor. */
-    uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
-                           3 * peers_measure_network(host->peers).round_trip_ms) *
-                          NK_US_PER_MS;
-    uint64_t late_us = replication_has_others(host) ? LATE_US : 0;
-    bool handed_over = now_us - shardhost->stop_us >= timeout_us ||
-                       (replication_stopped(host) && now_us - shardhost->busy_us >= late_us);
-    return handed_over && group_commit_idle(host->commit) &&
-           (host->jobs_running == 0 || shardhost->stop_over);
-}
-
 static void role_deinit(void **ctx)
 {
     struct shardhost *shardhost = *ctx;
@@ -743,31 +623,9 @@ static void role_deinit(void **ctx)
     struct host *host = &shardhost->host;
     NK_ASSERT(host->jobs_running == 0);
     pending_expire(&host->pending, &host->queues.ready, UINT64_MAX);
-    destroy_close(host);
-    log_sender_close(host);
-    backup_ops_close(host);
-    lifecycle_close(host);
-    apply_close(host);
-    bootstrap_close(host);
-    initial_replicas_close(host);
-    leader_balance_close(host);
-    log_gc_close(host);
-    peer_addresses_close(host);
-    readiness_close(host);
-    replica_id_writer_close(host);
-    replica_repair_close(host);
-    scrub_close(host);
-    snapshot_receiver_close(host);
-    snapshot_source_close(host);
-    store_reset_close(host);
-    write_close(host);
-
+    close_modules(host);
     metrics_close(&host->metrics);
-    registry_leader_close(host);
-    joins_close(host);
-    membership_close(host);
     pending_close(&host->pending);
-
     leader_events_close(&host->leader_events);
     nk_heap_deinit(&host->queues.timers);
     group_commit_close(&host->commit);
@@ -778,9 +636,6 @@ static void role_deinit(void **ctx)
     disk_close(&host->disk);
     peers_close(&host->peers);
     fencing_close(host);
-    clock_anchors_close(host);
-    clock_offsets_close(host);
-
     kept_value_deinit(&host->kept_identity);
     relay_close(&host->relay);
     nk_member_close(&host->member);

@@ -305,7 +305,7 @@ static bool send_urgent_appends(struct replica *replica)
     return any;
 }
 
-void replication_flush(struct host *host)
+uint64_t replication_flush(struct host *host)
 {
     struct nk_list list;
     trim_entry_cache(host);
@@ -326,6 +326,7 @@ void replication_flush(struct host *host)
     nk_counter_add(&host->metrics.peer_sent_bytes,
                    sent_bytes - nk_counter_get(&host->metrics.peer_sent_bytes));
     nk_counter_add(&host->metrics.unadmitted_frames, peers_take_unadmitted_frames(host->peers));
+    return UINT64_MAX;
 }
 
 /* ---- Entry cache ---- */
@@ -444,7 +445,7 @@ bool replication_stopped(const struct host *host)
 
 /* ---- Timers ---- */
 
-void peer_messages_tick(struct host *host)
+uint64_t peer_messages_tick(struct host *host)
 {
     if (peer_addresses_are_stale(host)) {
         peer_addresses_follow(host);
@@ -453,6 +454,7 @@ void peer_messages_tick(struct host *host)
     }
     peers_tick(host->peers);
     process_peer_events(host);
+    return UINT64_MAX;
 }
 
 uint64_t peer_messages_next_tick_us(const struct host *host)

@@ -11,7 +11,7 @@ void peer_messages_receive(struct host *host, nk_peer from, struct nk_bytes cont
 
 /* Connects to newly discovered shardhosts, expires support and sends the heartbeats that are due.
  * Call it after processing the received frames. */
-void peer_messages_tick(struct host *host);
+uint64_t peer_messages_tick(struct host *host);
 uint64_t peer_messages_next_tick_us(const struct host *host);
 
 /* Returns whether followers receive ticks and can therefore start elections. They do not during
@@ -29,4 +29,4 @@ bool replication_has_others(const struct host *host);
 
 /* Sends the pending appends and all other queued peer messages, and trims the entries cached for
  * followers to raft.snapshot_log_bytes. Call it at the end of each event loop iteration. */
-void replication_flush(struct host *host);
+uint64_t replication_flush(struct host *host);

@@ -429,11 +429,11 @@ static void start_needed_feeds(struct host *host)
     }
 }
 
-void log_sender_run(struct host *host)
+uint64_t log_sender_run(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
     if (host->stopping) {
-        return;
+        return UINT64_MAX;
     }
     if (!nk_list_empty(&host->queues.lacking) && now_us >= host->log_sender->scan_due_us) {
         host->log_sender->scan_due_us = now_us + GATHER_US / 4;
@@ -446,6 +446,7 @@ void log_sender_run(struct host *host)
             feed_free(feed);
         }
     }
+    return UINT64_MAX;
 }
 
 uint64_t log_sender_next_us(const struct host *host)

@@ -11,7 +11,7 @@
 #include "services/shardhost/replica/replica.h"
 
 /* Advances the catch-up of each store. Call it once per tick, before flushing peer messages. */
-void log_sender_run(struct host *host);
+uint64_t log_sender_run(struct host *host);
 
 /* Returns the monotonic time in microseconds at which log_sender_run must be called again. */
 uint64_t log_sender_next_us(const struct host *host);

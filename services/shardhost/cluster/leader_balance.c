@@ -138,7 +138,7 @@ static uint64_t transfer_delay_us(const struct host *host)
     return WAIT_US + 6 * peers_measure_network(host->peers).round_trip_ms * NK_US_PER_MS;
 }
 
-void leader_balance_tick(struct host *host)
+uint64_t leader_balance_tick(struct host *host)
 {
     uint64_t now_us = host_now_us(host);
     measure_loop_lag(host, now_us);
@@ -174,6 +174,7 @@ void leader_balance_tick(struct host *host)
         host->leader_balance->transfer_due_us = now_us + TRANSFER_INTERVAL_US;
         evacuate_leaders(host, now_us);
     }
+    return UINT64_MAX;
 }
 
 bool leader_balance_may_go_to(const struct host *host, uint64_t store)

@@ -44,7 +44,7 @@ enum {
 
 /* Updates the penalty and starts leader transfers. Call it in every tick, before heartbeats are
  * sent. */
-void leader_balance_tick(struct host *host);
+uint64_t leader_balance_tick(struct host *host);
 
 /* Returns a human-readable reason why the shard's leadership has not been transferred yet. */
 const char *leader_balance_obstacle(const struct replica *replica);

@@ -143,6 +143,7 @@ struct host {
     struct clock_offsets *clock_offsets;
     struct destroy *destroy;
     struct fencing *fencing;
+    struct housekeeping *housekeeping;
     struct initial_replicas *initial_replicas;
     struct joins *joins;
     struct leader_balance *leader_balance;
@@ -156,6 +157,7 @@ struct host {
     struct replica_id_writer *replica_id_writer;
     struct replica_repair *replica_repair;
     struct scrub *scrub;
+    struct shutdown *shutdown;
     struct snapshot_receiver *snapshot_receiver;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;

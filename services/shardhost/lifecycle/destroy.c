@@ -125,7 +125,7 @@ static void free_removal(struct removal *removal)
     nk_free(removal);
 }
 
-void destroy_tick(struct host *host)
+uint64_t destroy_tick(struct host *host)
 {
     for (struct nk_list *at = host->destroy->removals.next; at != &host->destroy->removals;) {
         struct removal *removal = NK_CONTAINER_OF(at, struct removal, link);
@@ -139,6 +139,7 @@ void destroy_tick(struct host *host)
             start_table_deletion(removal);
         }
     }
+    return UINT64_MAX;
 }
 
 void destroy_log_summary(struct host *host)

@@ -13,7 +13,7 @@
 void destroy_begin(struct replica *replica);
 
 /* Advances the destruction of replicas. Call it after processing completed group commits. */
-void destroy_tick(struct host *host);
+uint64_t destroy_tick(struct host *host);
 
 /* Logs how many deletions have begun since the previous call, if any. Call it once per second. */
 void destroy_log_summary(struct host *host);

@@ -17,7 +17,7 @@ struct work {
 static void work_run(struct nk_job *job);
 static void work_done(struct nk_job *job);
 
-void compaction_begin(struct host *host)
+uint64_t compaction_begin(struct host *host)
 {
     struct lsm_db *db;
     while (!host->stopping && (db = lsm_engine_pick(host->engine, host_now_us(host))) != NULL) {
@@ -30,11 +30,12 @@ void compaction_begin(struct host *host)
             nk_free(work);
 
             /* The next tick retries. */
-            return;
+            return UINT64_MAX;
         }
         work->replica->compaction.running_count++;
         host->jobs_running++;
     }
+    return UINT64_MAX;
 }
 
 static void work_run(struct nk_job *job)

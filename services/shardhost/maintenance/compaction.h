@@ -6,7 +6,7 @@
 #include "services/shardhost/replica/replica.h"
 
 /* Starts pending work on the idle workers. */
-void compaction_begin(struct host *host);
+uint64_t compaction_begin(struct host *host);
 
 /* Retries work that failed because the disk was full. Call it once per second. */
 void compaction_retry(struct host *host);

@@ -146,7 +146,7 @@ static void limit_log_to_free_space(struct host *host)
     }
 }
 
-void log_gc_flush(struct host *host)
+uint64_t log_gc_flush(struct host *host)
 {
     if (!host->log_gc->flushing) {
         limit_log_to_free_space(host);
@@ -164,6 +164,7 @@ void log_gc_flush(struct host *host)
     } else if (needed_segments(host) > SEGMENTS_CALM) {
         (void)flush_oldest(host, is_quarantined);
     }
+    return UINT64_MAX;
 }
 
 uint64_t log_gc_returned(const struct host *host, uint64_t memtable_bytes)

@@ -32,7 +32,7 @@ void log_gc_update_retention(struct host *host, uint64_t now_us);
 void log_gc_check(struct host *host, uint64_t now_us);
 
 /* Flushes the memtables that the rules select. Call it once per tick. */
-void log_gc_flush(struct host *host);
+uint64_t log_gc_flush(struct host *host);
 
 /* Returns the number of bytes that flushing all memtables would free. This is the size of the log
  * minus `memtable_bytes`, which would move into tables. */

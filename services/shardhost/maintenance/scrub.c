@@ -53,12 +53,12 @@ static bool has_tables_to_check(const struct replica *replica)
            lsm_durable(replica->db).index > 0;
 }
 
-void scrub_tick(struct host *host)
+uint64_t scrub_tick(struct host *host)
 {
     struct scrub *scrub = host->scrub;
     if (scrub->tables != NULL || host->stopping || !readiness_was_ready(host) ||
         host_now_us(host) < scrub->due_us) {
-        return;
+        return UINT64_MAX;
     }
     while (scrub->shard < host->shard_count && !has_tables_to_check(host->by_id[scrub->shard])) {
         scrub->shard++;
@@ -66,7 +66,7 @@ void scrub_tick(struct host *host)
     }
     if (scrub->shard == host->shard_count) {
         *scrub = (struct scrub){.host = host, .due_us = host_now_us(host) + REST_US};
-        return;
+        return UINT64_MAX;
     }
     struct replica *replica = host->by_id[scrub->shard];
     scrub->tables = lsm_checkpoint_begin(replica->db);
@@ -78,6 +78,7 @@ void scrub_tick(struct host *host)
         /* The next tick retries. */
         lsm_checkpoint_end(&scrub->tables);
     }
+    return UINT64_MAX;
 }
 
 void scrub_open(struct host *host)

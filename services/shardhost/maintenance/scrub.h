@@ -14,7 +14,7 @@ struct host;
 
 /* Starts verifying the next table if one is due. Call it in every tick. No timer is needed, because
  * a host with peers wakes up regularly to send heartbeats. */
-void scrub_tick(struct host *host);
+uint64_t scrub_tick(struct host *host);
 
 void scrub_open(struct host *host);
 void scrub_close(struct host *host);

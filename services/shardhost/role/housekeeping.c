@@ -1,0 +1,165 @@
+#include "services/shardhost/role/housekeeping.h"
+
+#include "common/base/alloc.h"
+#include "services/shardhost/api/backup_ops.h"
+#include "services/shardhost/api/remove_node.h"
+#include "services/shardhost/lifecycle/destroy.h"
+#include "services/shardhost/lifecycle/store_reset.h"
+#include "services/shardhost/maintenance/compaction.h"
+#include "services/shardhost/maintenance/log_gc.h"
+#include "services/shardhost/membership/clock_offsets.h"
+#include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/replica/clock_anchors.h"
+#include "services/shardhost/replica/leader_events.h"
+#include "services/shardhost/transport/relay.h"
+
+#define HOUSEKEEPING_US NK_US_PER_SEC
+
+/* How long housekeeping may be delayed so that it can share a wakeup with another event. */
+#define SLACK_US        (100 * NK_US_PER_MS)
+#define SHARDS_REST_US  (30 * NK_US_PER_SEC)
+#define CLOCK_SET_MS    ((uint64_t)500)
+
+struct housekeeping {
+    uint64_t started_us;
+
+    /* The times of the last run, and of the last run that visited the replicas. */
+    uint64_t last_run_us;
+    uint64_t shards_us;
+
+    /* The offset of the wall clock from the monotonic clock at `shards_us`. */
+    uint64_t wall_ahead_ms;
+
+    bool removed;
+};
+
+/* Persists a lower support duration. A store without a cluster is skipped, because it supports no
+ * peers and bootstrap.c writes its identity. */
+static void shorten_support(struct host *host)
+{
+    if (identity_has_cluster(&host->identity) &&
+        identity_shorten_support(host->config, &host->identity)) {
+        struct nk_buf image = {0};
+        identity_encode(host->config, &host->identity, &image);
+        kept_value_put(&host->kept_identity, nk_buf_bytes(&image));
+        nk_buf_deinit(&image);
+    }
+}
+
+static void update_size_metrics(struct host *host)
+{
+    uint64_t keys = 0;
+    uint64_t data_bytes = 0;
+    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        /* A replica that was quarantined at startup has no state machine until it is repaired. */
+        if (replica->kv != NULL && replica->metrics != NULL) {
+            struct lsm_shape shape;
+            lsm_get_shape(replica->db, &shape);
+            uint64_t session_records = kv_session_record_count(replica->kv);
+
+            /* The keys of the system shard are not counted. */
+            if (replica->shard_id < host->total_shards) {
+                keys += shape.key_count - nk_min_u64(shape.key_count, session_records);
+            }
+            data_bytes += shape.table_bytes + shape.memtable_bytes;
+            metrics_shard_tree(replica->metrics, &shape);
+        }
+    }
+    nk_gauge_set(&host->metrics.keys, (int64_t)keys);
+    nk_gauge_set(&host->metrics.data_bytes, (int64_t)data_bytes);
+}
+
+static void run_shard_housekeeping(struct host *host, uint64_t now_us, uint64_t wall_ms)
+{
+    for (struct nk_list *at = host->shards.next; at != &host->shards; at = at->next) {
+        struct replica *replica = NK_CONTAINER_OF(at, struct replica, link);
+        replica_expire(replica, now_us);
+        if (!host->stopping) {
+            replica_keep_time(replica, now_us, wall_ms);
+        }
+    }
+    compaction_retry(host);
+    update_size_metrics(host);
+}
+
+/* Returns whether per-shard housekeeping is due. It is skipped while the host is idle, because
+ * scanning thousands of shards every second costs one percent of a core. A change of the wall clock
+ * also triggers it, for replica_keep_time. */
+static bool shards_due(struct host *host, uint64_t now_us, uint64_t wall_ms)
+{
+    uint64_t ahead_ms = wall_ms - now_us / NK_US_PER_MS;
+    uint64_t set_by_ms = nk_max_u64(ahead_ms, host->housekeeping->wall_ahead_ms) -
+                         nk_min_u64(ahead_ms, host->housekeeping->wall_ahead_ms);
+    if (!host->queues.housekeeping_due && host->pending.count == 0 && !host->disk.full &&
+        set_by_ms < CLOCK_SET_MS && now_us - host->housekeeping->shards_us < SHARDS_REST_US) {
+        return false;
+    }
+    host->queues.housekeeping_due = false;
+    host->housekeeping->wall_ahead_ms = ahead_ms;
+    host->housekeeping->shards_us = now_us;
+    return true;
+}
+
+static void run_periodic_tasks(struct host *host, uint64_t now_us)
+{
+    uint64_t wall_ms = nk_wall_ms(&host->env->clock);
+    disk_check_space(&host->disk);
+    backup_ops_tick(host);
+    if (!fencing_is_fenced(host)) {
+        store_reset_tick(host);
+    }
+    host->housekeeping->removed = host->housekeeping->removed || remove_node_is_complete(host);
+    leader_events_tick(host->leader_events);
+    relay_tick(host->relay);
+    clock_offsets_tick(host);
+    destroy_log_summary(host);
+    lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
+    lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
+    log_gc_check(host, now_us);
+    if (shards_due(host, now_us, wall_ms)) {
+        run_shard_housekeeping(host, now_us, wall_ms);
+        clock_anchors_save(host);
+        destroy_probe_leaders(host);
+    }
+    nk_gauge_set(&host->metrics.missing_peers, (int64_t)peers_missing(host->peers));
+    struct peers_network network = peers_measure_network(host->peers);
+    nk_gauge_set(&host->metrics.peer_round_trip, (int64_t)(network.round_trip_ms * NK_US_PER_MS));
+    nk_gauge_set(&host->metrics.peer_queued_bytes, (int64_t)network.queued_bytes);
+    nk_gauge_set(&host->metrics.pending_requests, (int64_t)host->pending.count);
+    nk_gauge_set(&host->metrics.pending_bytes, (int64_t)host_bytes(host));
+    nk_gauge_set(&host->metrics.deferred_writes, (int64_t)host->pending.deferred.count);
+    nk_gauge_set(&host->metrics.retained_bytes, (int64_t)host->totals.retained_bytes);
+}
+
+void housekeeping_open(struct host *host)
+{
+    host->housekeeping = nk_alloc_zero(1, sizeof *host->housekeeping);
+    host->housekeeping->started_us = host_now_us(host);
+    host->housekeeping->last_run_us = host->housekeeping->started_us;
+}
+
+void housekeeping_close(struct host *host)
+{
+    nk_free(host->housekeeping);
+    host->housekeeping = NULL;
+}
+
+uint64_t housekeeping_tick(struct host *host)
+{
+    struct housekeeping *housekeeping = host->housekeeping;
+    uint64_t now_us = host->tick_us;
+    if (now_us - housekeeping->last_run_us >= HOUSEKEEPING_US) {
+        housekeeping->last_run_us = now_us;
+        run_periodic_tasks(host, now_us);
+        if (now_us - housekeeping->started_us >= host->identity.support_ms * NK_US_PER_MS) {
+            shorten_support(host);
+        }
+    }
+    return housekeeping->last_run_us + HOUSEKEEPING_US + SLACK_US;
+}
+
+bool housekeeping_store_is_removed(const struct host *host)
+{
+    return host->housekeeping->removed;
+}

@@ -1,0 +1,123 @@
+#include "services/shardhost/role/shutdown.h"
+
+#include "common/base/alloc.h"
+#include "services/shardhost/api/peer_messages.h"
+#include "services/shardhost/membership/fencing.h"
+#include "services/shardhost/replica/clock_anchors.h"
+
+/* How long a graceful shutdown waits for the disk. */
+#define STOP_US (3 * NK_US_PER_SEC)
+
+/* How long a graceful shutdown keeps redirecting gateways to the new leaders. */
+#define LATE_US (100 * NK_US_PER_MS)
+
+struct shutdown {
+    uint64_t started_us;
+
+    /* The last time during the shutdown at which the host led a shard or had a pending request. */
+    uint64_t busy_us;
+
+    /* Whether STOP_US has passed. The shutdown then waits only for the log. */
+    bool timed_out;
+
+    enum nk_err fault;
+};
+
+/* Enforces the shutdown timeout. An unwritten log is a fatal error, whereas unfinished reads and
+ * flushes can be abandoned without losing data. */
+uint64_t shutdown_tick(struct host *host)
+{
+    uint64_t now_us = host->tick_us;
+    if (!host->stopping) {
+        return UINT64_MAX;
+    }
+    if (!host->shutdown->timed_out) {
+        clock_anchors_save(host);
+    }
+    if (!replication_stopped(host) || host->pending.count > 0) {
+        host->shutdown->busy_us = now_us;
+    }
+    if (host->shutdown->timed_out || now_us < host->shutdown->started_us + STOP_US) {
+        return UINT64_MAX;
+    }
+    host->shutdown->timed_out = true;
+    if (!group_commit_idle(host->commit)) {
+        host->shutdown->fault = group_commit_obstacle(host->commit);
+    } else if (host->jobs_running > 0) {
+        const char *call;
+        uint64_t since_us = disk_stall_oldest_us(host->disk.stall, &call);
+        uint64_t running_us = since_us != 0 && since_us < now_us ? now_us - since_us : 0;
+        nk_log_warn(&host->env->log, "shardhost",
+                    "the stop waits no longer for reads, flushes and compactions",
+                    NK_LOG_NUMBER("jobs", host->jobs_running), NK_LOG_TEXT("call", call),
+                    NK_LOG_NUMBER("running_ms", running_us / NK_US_PER_MS));
+    }
+    return UINT64_MAX;
+}
+
+/* Returns whether the graceful shutdown is complete. The host keeps responding briefly after its
+ * leaders have been transferred, because gateways send it requests until they learn the new
+ * leaders. Without a response, the outcome of those writes would be unknown. */
+bool shutdown_is_complete(const struct host *host)
+{
+    uint64_t now_us = host_now_us(host);
+
+    /* A transfer takes one round trip to complete the log and two to elect the successor. */
+    uint64_t timeout_us = (host->config->raft.election_timeout_max_ms +
+                           3 * peers_measure_network(host->peers).round_trip_ms) *
+                          NK_US_PER_MS;
+    uint64_t late_us = replication_has_others(host) ? LATE_US : 0;
+    bool handed_over = now_us - host->shutdown->started_us >= timeout_us ||
+                       (replication_stopped(host) && now_us - host->shutdown->busy_us >= late_us);
+    return handed_over && group_commit_idle(host->commit) &&
+           (host->jobs_running == 0 || host->shutdown->timed_out);
+}
+
+void shutdown_open(struct host *host)
+{
+    host->shutdown = nk_alloc_zero(1, sizeof *host->shutdown);
+}
+
+void shutdown_close(struct host *host)
+{
+    nk_free(host->shutdown);
+    host->shutdown = NULL;
+}
+
+void shutdown_start(struct host *host)
+{
+    host->stopping = true;
+    host->shutdown->started_us = host_now_us(host);
+    host->shutdown->busy_us = host->shutdown->started_us;
+    fencing_stop(host);
+    replication_stop(host);
+}
+
+uint64_t shutdown_next_us(const struct host *host)
+{
+    const struct shutdown *shutdown = host->shutdown;
+    if (!host->stopping) {
+        return UINT64_MAX;
+    }
+    if (host_now_us(host) < shutdown->busy_us + LATE_US) {
+        return shutdown->busy_us + LATE_US;
+    }
+    return shutdown->timed_out ? UINT64_MAX : shutdown->started_us + STOP_US;
+}
+
+enum nk_err shutdown_fault(const struct host *host)
+{
+    return host->shutdown->fault;
+}
+
+void shutdown_explain_fault(const struct host *host, struct nk_text *reason)
+{
+    nk_text_add(reason, "the raft log could not be written within ");
+    nk_text_add_u64(reason, STOP_US / NK_US_PER_SEC);
+    nk_text_add(reason, " s of the stop: ");
+    nk_text_add(reason, host->shutdown->fault == NK_NO_SPACE ? "the disk is full"
+                        : host->shutdown->fault == NK_BUSY
+                            ? "there is no free file descriptor or kernel memory"
+                            : "the disk hangs");
+    nk_text_add(reason, "; writes that were not answered may be lost");
+}
