@@ -7,20 +7,15 @@
 #include "common/base/limits.h"
 #include "common/service/bus.h"
 #include "proto/frame.h"
-#include "services/shardhost/api/backup_ops.h"
 #include "services/shardhost/catchup/snapshot_source.h"
-#include "services/shardhost/api/remove_node.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/cluster/bootstrap/initial_replicas.h"
-#include "services/shardhost/api/health_report.h"
 #include "services/shardhost/catchup/snapshot_receiver.h"
-#include "services/shardhost/api/get.h"
 #include "services/shardhost/transport/relay.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/api/peer_messages.h"
-#include "services/shardhost/api/transfer.h"
-#include "services/shardhost/api/write.h"
 #include "services/shardhost/lifecycle/replica_id_writer.h"
+#include "services/shardhost/api/operations.h"
 
 static void dispatch_request(struct host *host, struct caller caller,
                              const Norikv__Internal__V1__ShardRequest *request);
@@ -115,9 +110,8 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
         }
         for (size_t i = 0; i < batch->n_requests; i++) {
             const Norikv__Internal__V1__ShardRequest *request = batch->requests[i];
-            bool is_client = request->op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT &&
-                             request->op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DELETE &&
-                             request->shard < host->total_shards;
+            bool is_client =
+                operation_of(request->op)->from_client && request->shard < host->total_shards;
             dispatch_request(host, (struct caller){from, request->id, is_client}, request);
         }
     } else if (batch->n_requests > 0) {
@@ -140,12 +134,9 @@ static void reject_fenced(struct host *host, struct caller caller, uint32_t shar
 static void dispatch_request(struct host *host, struct caller caller,
                              const Norikv__Internal__V1__ShardRequest *request)
 {
-    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_POSITIONS) {
-        health_report_serve(host, caller, nk_bytes_of(request->request.data, request->request.len));
-        return;
-    }
-    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_CLIENT_LATENCIES) {
-        backup_ops_report_latencies(host, caller);
+    const struct operation *operation = operation_of(request->op);
+    if (operation->always_served) {
+        operation->serve_host(host, caller, request);
         return;
     }
     if (host->stopping && !has_other_replicas(host, request->shard)) {
@@ -156,22 +147,11 @@ static void dispatch_request(struct host *host, struct caller caller,
         reject_fenced(host, caller, request->shard);
         return;
     }
-    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_REMOVE_NODE) {
-        remove_node_serve(host, caller, nk_bytes_of(request->request.data, request->request.len));
+    if (operation->serve_host != NULL) {
+        operation->serve_host(host, caller, request);
         return;
     }
-    if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER_NODE) {
-        transfer_serve_node(host, caller, nk_bytes_of(request->request.data, request->request.len));
-        return;
-    }
-    if (request->op >= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_FLUSH &&
-        request->op <= NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_DROP_CHECKPOINTS) {
-        backup_ops_serve(host, caller, request);
-        return;
-    }
-    if (request->op < NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_PUT ||
-        request->op > NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE ||
-        request->shard >= host->shard_count) {
+    if (operation->serve_replica == NULL || request->shard >= host->shard_count) {
         replies_add(host->replies, caller, NK_INVALID, "unknown operation or shard", NULL);
         return;
     }
@@ -228,15 +208,10 @@ static void dispatch_to_replica(const struct request *request)
         replica_refuse_damaged(replica, request->caller);
     } else if (!replica->leads && replica->may_lead && !request->at_read_point) {
         await_leader(request);
-    } else if (request->op == NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_TRANSFER) {
-        transfer_serve_shard(request);
-    } else if (!request_is_write(request)) {
-        get_serve(request);
-    } else if (!replica->leads) {
+    } else if (request_is_write(request) && !replica->leads) {
         replies_not_leader(host->replies, request->caller, replica_leader_node(replica));
-    } else if (request->op != NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_RESTORE ||
-               backup_ops_admit_restore(request)) {
-        write_serve(request);
+    } else {
+        operation_of(request->op)->serve_replica(request);
     }
 }
 

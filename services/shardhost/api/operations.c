@@ -1,0 +1,74 @@
+#include "services/shardhost/api/operations.h"
+
+#include "services/shardhost/api/backup_ops.h"
+#include "services/shardhost/api/get.h"
+#include "services/shardhost/api/health_report.h"
+#include "services/shardhost/api/remove_node.h"
+#include "services/shardhost/api/transfer.h"
+#include "services/shardhost/api/write.h"
+
+#define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name
+
+static struct nk_bytes body_of(const Norikv__Internal__V1__ShardRequest *request)
+{
+    return nk_bytes_of(request->request.data, request->request.len);
+}
+
+static void serve_positions(struct host *host, struct caller caller,
+                            const Norikv__Internal__V1__ShardRequest *request)
+{
+    health_report_serve(host, caller, body_of(request));
+}
+
+static void serve_latencies(struct host *host, struct caller caller,
+                            const Norikv__Internal__V1__ShardRequest *request)
+{
+    (void)request;
+    backup_ops_report_latencies(host, caller);
+}
+
+static void serve_remove_node(struct host *host, struct caller caller,
+                              const Norikv__Internal__V1__ShardRequest *request)
+{
+    remove_node_serve(host, caller, body_of(request));
+}
+
+static void serve_transfer_node(struct host *host, struct caller caller,
+                                const Norikv__Internal__V1__ShardRequest *request)
+{
+    transfer_serve_node(host, caller, body_of(request));
+}
+
+static void serve_restore(const struct request *request)
+{
+    if (backup_ops_admit_restore(request)) {
+        write_serve(request);
+    }
+}
+
+static const struct operation operations[] = {
+    [OP(NONE)] = {0},
+    [OP(PUT)] = {.serve_replica = write_serve, .from_client = true},
+    [OP(GET)] = {.serve_replica = get_serve, .from_client = true},
+    [OP(DELETE)] = {.serve_replica = write_serve, .from_client = true},
+    [OP(PROBE)] = {.serve_replica = get_serve},
+    [OP(READ_POINT)] = {.serve_replica = get_serve},
+    [OP(RESTORE)] = {.serve_replica = serve_restore},
+    [OP(TRANSFER)] = {.serve_replica = transfer_serve_shard},
+    [OP(TRANSFER_NODE)] = {.serve_host = serve_transfer_node},
+    [OP(REMOVE_NODE)] = {.serve_host = serve_remove_node},
+    [OP(FLUSH)] = {.serve_host = backup_ops_serve},
+    [OP(COMPACT)] = {.serve_host = backup_ops_serve},
+    [OP(TAKE_CHECKPOINT)] = {.serve_host = backup_ops_serve},
+    [OP(READ_CHECKPOINT)] = {.serve_host = backup_ops_serve},
+    [OP(DROP_CHECKPOINT)] = {.serve_host = backup_ops_serve},
+    [OP(KEEP_CHECKPOINTS)] = {.serve_host = backup_ops_serve},
+    [OP(DROP_CHECKPOINTS)] = {.serve_host = backup_ops_serve},
+    [OP(POSITIONS)] = {.serve_host = serve_positions, .always_served = true},
+    [OP(CLIENT_LATENCIES)] = {.serve_host = serve_latencies, .always_served = true},
+};
+
+const struct operation *operation_of(Norikv__Internal__V1__ShardOp op)
+{
+    return &operations[(size_t)op < NK_COUNT_OF(operations) ? op : OP(NONE)];
+}
