@@ -12,14 +12,14 @@ nk_library(shardhost FLOOR 4
     inspect.c shardhost.c
     role/housekeeping.c role/shutdown.c
     api/backup_ops.c api/dispatch.c api/get.c api/health_report.c api/peer_messages.c
-      api/operations.c api/remove_node.c api/transfer.c api/write.c
+      api/operations.c api/remove_node.c api/leader_transfer.c api/write.c
     cluster/bootstrap/bootstrap.c cluster/bootstrap/initial_replicas.c cluster/group_plan.c
       cluster/joins.c cluster/leader_balance.c cluster/registry_leader.c cluster/registry_seed.c
       cluster/replica_repair.c cluster/survey.c
-    maintenance/compaction.c maintenance/log_gc.c maintenance/scrub.c
+    maintenance/compaction.c maintenance/log_truncation.c maintenance/scrub.c
     lifecycle/destroy.c lifecycle/lifecycle.c lifecycle/readiness.c lifecycle/recovery.c
       lifecycle/data_dir.c lifecycle/replay.c lifecycle/replica_id_writer.c lifecycle/store_reset.c
-    catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_receiver.c
+    catchup/log_sender.c catchup/snapshot_links.c catchup/snapshot_installer.c
       catchup/snapshot_source.c
     replica/admission.c replica/apply.c replica/clock_anchors.c replica/leader_events.c
       replica/log_clock.c replica/replica.c replica/table_read.c

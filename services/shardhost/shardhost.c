@@ -23,11 +23,11 @@
 #include "services/shardhost/cluster/joins.h"
 #include "services/shardhost/replica/leader_events.h"
 #include "services/shardhost/cluster/leader_balance.h"
-#include "services/shardhost/maintenance/log_gc.h"
+#include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
-#include "services/shardhost/catchup/snapshot_receiver.h"
+#include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/lifecycle/recovery.h"
 #include "services/shardhost/cluster/registry_leader.h"
 #include "services/shardhost/transport/relay.h"
@@ -133,13 +133,13 @@ static uint64_t run_snapshots(struct host *host)
         struct replica *replica = NK_CONTAINER_OF(at, struct replica, queued.snapshots);
         at = at->next;
         snapshot_source_run(replica);
-        snapshot_receiver_run(replica);
+        snapshot_installer_run(replica);
         if (!replica->last_step.checkpoint_wanted && replica->last_step.checkpoint_named == NULL &&
             replica->source.checkpoint == NULL && replica->installer.pull == NULL) {
             nk_list_remove(&replica->queued.snapshots);
         }
     }
-    snapshot_receiver_flush(host);
+    snapshot_installer_flush(host);
     return UINT64_MAX;
 }
 
@@ -181,8 +181,8 @@ static void estimate_space(struct host *host)
 {
     struct lsm_space space = lsm_engine_space(host->engine);
     host->disk.flush_bytes = space.memtable_bytes;
-    host->disk.returned_bytes = log_gc_returned(host, space.memtable_bytes) + space.file_bytes -
-                                nk_min_u64(space.table_bytes, space.file_bytes);
+    host->disk.returned_bytes = log_truncation_returned(host, space.memtable_bytes) +
+                                space.file_bytes - nk_min_u64(space.table_bytes, space.file_bytes);
 }
 
 static uint64_t update_health(struct host *host)
@@ -320,7 +320,7 @@ static const struct module modules[] = {
      .deadline = replica_repair_next_us,
      .close = replica_repair_close},
     {.open = snapshot_source_open, .close = snapshot_source_close},
-    {.open = snapshot_receiver_open, .close = snapshot_receiver_close},
+    {.open = snapshot_installer_open, .close = snapshot_installer_close},
     {.tick = run_snapshots, .deadline = snapshots_next_us},
 
     /* Commit, apply and propose. `advance_replicas` runs these modules in a loop, because each can
@@ -337,7 +337,7 @@ static const struct module modules[] = {
      .tick = destroy_tick,
      .deadline = destroy_next_us,
      .close = destroy_close},
-    {.open = log_gc_open, .tick = log_gc_flush, .close = log_gc_close},
+    {.open = log_truncation_open, .tick = log_truncation_flush, .close = log_truncation_close},
     {.open = log_sender_open,
      .tick = log_sender_run,
      .deadline = log_sender_next_us,

@@ -10,7 +10,7 @@
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/cluster/bootstrap/initial_replicas.h"
-#include "services/shardhost/catchup/snapshot_receiver.h"
+#include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/transport/relay.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 #include "services/shardhost/api/peer_messages.h"
@@ -63,7 +63,7 @@ void dispatch_frame(struct host *host, nk_peer from, struct nk_bytes frame)
         return;
     }
     if (type == NK_FRAME_CHECKPOINT_PIECE) {
-        snapshot_receiver_receive(host, message);
+        snapshot_installer_receive(host, message);
         return;
     }
     if (type == NK_FRAME_SHARD_REPLIES && relay_forward_replies(host->relay, from, message)) {

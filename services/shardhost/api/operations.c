@@ -4,7 +4,7 @@
 #include "services/shardhost/api/get.h"
 #include "services/shardhost/api/health_report.h"
 #include "services/shardhost/api/remove_node.h"
-#include "services/shardhost/api/transfer.h"
+#include "services/shardhost/api/leader_transfer.h"
 #include "services/shardhost/api/write.h"
 
 #define OP(name) NORIKV__INTERNAL__V1__SHARD_OP__SHARD_OP_##name

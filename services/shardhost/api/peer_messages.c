@@ -18,7 +18,7 @@
 #include "services/shardhost/replica/admission.h"
 #include "services/shardhost/cluster/joins.h"
 #include "services/shardhost/cluster/leader_balance.h"
-#include "services/shardhost/maintenance/log_gc.h"
+#include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/membership/membership.h"
 #include "services/shardhost/membership/peer_addresses.h"
@@ -95,7 +95,7 @@ static void process_peer_events(struct host *host)
             step_all_replicas(host, RAFT_EVENT_STREAM_BEGAN, event.store);
             break;
         case PEERS_SUPPORT_GIVEN_ENDED:
-            log_gc_update_retention(host, host_now_us(host));
+            log_truncation_update_retention(host, host_now_us(host));
             step_all_replicas(host, RAFT_EVENT_SUPPORT_GIVEN_ENDED, event.store);
             break;
         case PEERS_SUPPORT_RECEIVED_ENDED:

@@ -3,10 +3,10 @@
 /* Catches up lagging followers from the on-disk Raft log.
  *
  * A follower that needs entries which the leader no longer has in memory receives them from the
- * leader's log. If the log no longer has them either (log_gc.h), the follower receives a snapshot.
- * There is one reader per destination store, which scans the log sequentially on behalf of all
- * groups that this host leads. The appends use the regular peer link and are subject to its flow
- * control. All functions must be called on the event loop thread. */
+ * leader's log. If the log no longer has them either (log_truncation.h), the follower receives a
+ * snapshot. There is one reader per destination store, which scans the log sequentially on behalf
+ * of all groups that this host leads. The appends use the regular peer link and are subject to its
+ * flow control. All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 

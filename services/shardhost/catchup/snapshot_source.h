@@ -2,7 +2,7 @@
 
 /* Creates and serves snapshots for followers that need entries which have been truncated. A
  * snapshot is an LSM checkpoint, which pins the current set of tables while the follower fetches
- * them (snapshot_receiver.h). All functions must be called on the event loop thread. */
+ * them (snapshot_installer.h). All functions must be called on the event loop thread. */
 
 #include "services/shardhost/replica/replica.h"
 

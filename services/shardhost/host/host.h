@@ -148,7 +148,7 @@ struct host {
     struct joins *joins;
     struct leader_balance *leader_balance;
     struct leader_events *leader_events;
-    struct log_gc *log_gc;
+    struct log_truncation *log_truncation;
     struct log_sender *log_sender;
     struct membership *membership;
     struct peer_addresses *peer_addresses;
@@ -158,7 +158,7 @@ struct host {
     struct replica_repair *replica_repair;
     struct scrub *scrub;
     struct shutdown *shutdown;
-    struct snapshot_receiver *snapshot_receiver;
+    struct snapshot_installer *snapshot_installer;
     struct snapshot_source *snapshot_source;
     struct store_reset *store_reset;
     struct write *write;

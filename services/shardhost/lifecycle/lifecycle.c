@@ -7,7 +7,7 @@
 #include "common/base/limits.h"
 #include "services/shardhost/catchup/snapshot_source.h"
 #include "services/shardhost/replica/clock_anchors.h"
-#include "services/shardhost/catchup/snapshot_receiver.h"
+#include "services/shardhost/catchup/snapshot_installer.h"
 
 static struct replica *add_shard(struct host *host, uint32_t id)
 {
@@ -211,7 +211,7 @@ void lifecycle_free_replica(struct replica *replica)
     nk_list_remove(&replica->queued.snapshots);
     nk_list_remove(&replica->queued.lacking);
     snapshot_source_close_replica(replica);
-    snapshot_receiver_close_replica(replica);
+    snapshot_installer_close_replica(replica);
     metrics_shard_close(&replica->metrics);
     raft_close(&replica->raft);
     log_clock_deinit(&replica->clock);

@@ -25,7 +25,7 @@
 #include "services/shardhost/lifecycle/data_dir.h"
 #include "services/shardhost/store/bootstrap_record.h"
 #include "services/shardhost/lifecycle/store_reset.h"
-#include "services/shardhost/catchup/snapshot_receiver.h"
+#include "services/shardhost/catchup/snapshot_installer.h"
 #include "services/shardhost/lifecycle/replay.h"
 #include "services/shardhost/lifecycle/lifecycle.h"
 
@@ -182,7 +182,7 @@ enum nk_err recovery_run(struct host *host, struct nk_text *reason)
         err = check_log_owner(host, reason);
     }
     if (err == NK_OK) {
-        snapshot_receiver_recover(host);
+        snapshot_installer_recover(host);
     }
     return err;
 }
@@ -216,7 +216,7 @@ static enum nk_err read_log(struct recovery *recovery, struct raftlog_fault *fau
     struct host *host = recovery->host;
     struct raftlog_options options = {
         .segment_bytes = host->config->raft.segment_bytes,
-        /* log_gc.c raises the limit under load. */
+        /* log_truncation.c raises the limit under load. */
         .recycled_max = 0,
         .reserve_bytes = LOG_RESERVE_BYTES,
         .ahead_bytes = LOG_AHEAD_BYTES,

@@ -6,8 +6,9 @@
 
 #include "services/shardhost/replica/replica.h"
 
-/* Applies the entries of the shards in host->applying. Shards are served round-robin, so that one
- * backlog does not block the others. Returns when the list is empty or after a few milliseconds. */
+/* Applies the entries of the shards in host->queues.applying. Shards are served round-robin, so
+ * that one backlog does not block the others. Returns when the list is empty or after a few
+ * milliseconds. */
 void apply_run(struct host *host);
 
 /* Returns the monotonic time in microseconds at which apply_run must be called again, or UINT64_MAX

@@ -318,7 +318,7 @@ enum nk_err replica_await_clock(const struct request *get, const char **out_mess
     return err;
 }
 
-/* Inserts the request into replica->awaiting_apply, after which it cannot be canceled. */
+/* Inserts the request into replica->requests.awaiting_apply, after which it cannot be canceled. */
 static void await_applied(struct pending *pending, raft_index index)
 {
     struct replica *replica = pending->request.replica;

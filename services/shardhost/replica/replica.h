@@ -183,7 +183,7 @@ struct replica_source {
     struct checkpoint *checkpoint;
 };
 
-/* The state of snapshot_receiver.c. */
+/* The state of snapshot_installer.c. */
 struct replica_installer {
     /* The snapshot that this follower is fetching or has fetched, or NULL. */
     struct pull *pull;

@@ -1,7 +1,7 @@
 #pragma once
 
 /* Reads from a snapshot of the tables on a read worker, on behalf of one request. A copy of the
- * request waits in replica->awaiting_tables, where it can expire or be canceled. */
+ * request waits in replica->requests.awaiting_tables, where it can expire or be canceled. */
 
 #include "services/shardhost/replica/replica.h"
 
@@ -26,9 +26,9 @@ NK_MUST_CHECK enum nk_err table_read_begin(const struct request *request, struct
                                            void (*run)(struct nk_job *job),
                                            void (*done)(struct nk_job *job));
 
-/* Removes the request from replica->awaiting_tables and returns it, or returns NULL if it has
- * expired or was canceled. The request is valid until table_read_end. Must be called on the event
- * loop thread. */
+/* Removes the request from replica->requests.awaiting_tables and returns it, or returns NULL if it
+ * has expired or was canceled. The request is valid until table_read_end. Must be called on the
+ * event loop thread. */
 const struct request *table_read_request(struct table_read *read);
 
 void table_read_end(struct table_read *read);

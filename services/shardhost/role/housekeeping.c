@@ -6,7 +6,7 @@
 #include "services/shardhost/lifecycle/destroy.h"
 #include "services/shardhost/lifecycle/store_reset.h"
 #include "services/shardhost/maintenance/compaction.h"
-#include "services/shardhost/maintenance/log_gc.h"
+#include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/membership/clock_offsets.h"
 #include "services/shardhost/membership/fencing.h"
 #include "services/shardhost/replica/clock_anchors.h"
@@ -116,7 +116,7 @@ static void run_periodic_tasks(struct host *host, uint64_t now_us)
     destroy_log_summary(host);
     lsm_engine_set_space_short(host->engine, host->disk.nearly_full);
     lsm_engine_set_free_bytes(host->engine, nk_max_u64(host->disk.free_bytes, 1));
-    log_gc_check(host, now_us);
+    log_truncation_check(host, now_us);
     if (shards_due(host, now_us, wall_ms)) {
         run_shard_housekeeping(host, now_us, wall_ms);
         clock_anchors_save(host);

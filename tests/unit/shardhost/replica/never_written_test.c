@@ -8,7 +8,7 @@
 #include "services/shardhost/shardhost.h"
 
 #include "tests/unit/shardhost/trio.h"
-#include "services/shardhost/maintenance/log_gc.h"
+#include "services/shardhost/maintenance/log_truncation.h"
 #include "services/shardhost/catchup/snapshot_budget.h"
 
 TestSuite(shardhost_never_written, .timeout = 60);
@@ -45,7 +45,7 @@ static void truncate_log(struct hosting *hosting)
     raftlog_set_retained_max(host->log, 0);
     raftlog_close_segment(host->log);
     for (size_t i = 0; i < 4; i++) {
-        log_gc_request_flush(host);
+        log_truncation_request_flush(host);
         hosting_settle(hosting);
     }
     struct raftlog_place place;
@@ -146,7 +146,7 @@ Test(shardhost_never_written, a_power_loss_during_the_first_flush_loses_nothing)
         put(&hosting, "key", "value");
         struct host *host = hosting.role;
         raftlog_close_segment(host->log);
-        log_gc_request_flush(host);
+        log_truncation_request_flush(host);
         sim_fs_cut_power_after(hosting.fake.fs, operations);
         for (size_t i = 0; i < 4; i++) {
             hosting_tick(&hosting);

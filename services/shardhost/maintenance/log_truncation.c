@@ -1,4 +1,4 @@
-#include "services/shardhost/maintenance/log_gc.h"
+#include "services/shardhost/maintenance/log_truncation.h"
 
 #include "common/base/assert.h"
 #include "common/base/injected_bug.h"
@@ -34,7 +34,7 @@
 /* The maximum number of flushes requested per tick. */
 #define FLUSH_REQUESTS_MAX 16
 
-struct log_gc {
+struct log_truncation {
     /* The time of the last growth check, and the bytes written to the log until then. */
     uint64_t checked_us;
     uint64_t checked_bytes;
@@ -132,8 +132,8 @@ static int64_t needed_segments(const struct host *host)
     return nk_gauge_get(&raftlog_stats(host->log)->segments) - (int64_t)retained;
 }
 
-/* Applies rule 3 of log_gc.h. The log may use only half of the space, because a flush writes its
- * table before it frees any segment. */
+/* Applies rule 3 of log_truncation.h. The log may use only half of the space, because a flush
+ * writes its table before it frees any segment. */
 static void limit_log_to_free_space(struct host *host)
 {
     uint64_t least = nk_min_u64(host->disk.reserve_bytes / LOG_RESERVE_SHARE, CLOSE_BYTES);
@@ -142,32 +142,32 @@ static void limit_log_to_free_space(struct host *host)
         if (raftlog_newest_bytes(host->log) >= least) {
             raftlog_close_segment(host->log);
         }
-        log_gc_request_flush(host);
+        log_truncation_request_flush(host);
     }
 }
 
-uint64_t log_gc_flush(struct host *host)
+uint64_t log_truncation_flush(struct host *host)
 {
-    if (!host->log_gc->flushing) {
+    if (!host->log_truncation->flushing) {
         limit_log_to_free_space(host);
     }
-    if (host->log_gc->flushing && host->disk.free_bytes < 2 * host->disk.flush_bytes) {
+    if (host->log_truncation->flushing && host->disk.free_bytes < 2 * host->disk.flush_bytes) {
         /* Flush one memtable at a time, because concurrent flushes could fill the disk before they
          * free a segment. */
-        host->log_gc->flushing = flush_oldest(host, is_quarantined);
-    } else if (host->log_gc->flushing) {
+        host->log_truncation->flushing = flush_oldest(host, is_quarantined);
+    } else if (host->log_truncation->flushing) {
         size_t count = 0;
         while (count < FLUSH_REQUESTS_MAX && flush_oldest(host, is_quarantined_or_flushing)) {
             count++;
         }
-        host->log_gc->flushing = count > 0;
+        host->log_truncation->flushing = count > 0;
     } else if (needed_segments(host) > SEGMENTS_CALM) {
         (void)flush_oldest(host, is_quarantined);
     }
     return UINT64_MAX;
 }
 
-uint64_t log_gc_returned(const struct host *host, uint64_t memtable_bytes)
+uint64_t log_truncation_returned(const struct host *host, uint64_t memtable_bytes)
 {
     /* An active segment below CLOSE_BYTES_FULL is not closed. */
     uint64_t kept = memtable_bytes + CLOSE_BYTES_FULL;
@@ -181,7 +181,7 @@ uint64_t log_gc_returned(const struct host *host, uint64_t memtable_bytes)
  * the end of an interval or when space is low. */
 static void set_recycled(struct host *host, uint64_t written, bool minute_over)
 {
-    struct log_gc *space = host->log_gc;
+    struct log_truncation *space = host->log_truncation;
     uint64_t segments = written / (host->config->raft.segment_bytes / 2);
     bool short_of_room =
         bytes_above_reserve(&host->disk) / RECYCLED_ROOM < host->config->raft.segment_bytes;
@@ -219,13 +219,13 @@ static bool is_log_awaited(const struct host *host)
     return awaited;
 }
 
-void log_gc_update_retention(struct host *host, uint64_t now_us)
+void log_truncation_update_retention(struct host *host, uint64_t now_us)
 {
     if (is_log_awaited(host)) {
-        host->log_gc->retain_us = now_us + RETAIN_US;
+        host->log_truncation->retain_us = now_us + RETAIN_US;
     }
     uint64_t most = 0;
-    if (now_us < host->log_gc->retain_us && !host->disk.nearly_full) {
+    if (now_us < host->log_truncation->retain_us && !host->disk.nearly_full) {
         most = nk_min_u64(host->config->raft.retained_log_bytes,
                           host->disk.total_bytes / RETAIN_DISK_SHARE);
         most = nk_min_u64(most, bytes_above_reserve(&host->disk));
@@ -233,10 +233,10 @@ void log_gc_update_retention(struct host *host, uint64_t now_us)
     raftlog_set_retained_max(host->log, most);
 }
 
-void log_gc_check(struct host *host, uint64_t now_us)
+void log_truncation_check(struct host *host, uint64_t now_us)
 {
-    struct log_gc *space = host->log_gc;
-    log_gc_update_retention(host, now_us);
+    struct log_truncation *space = host->log_truncation;
+    log_truncation_update_retention(host, now_us);
     struct raftlog_stats *stats = raftlog_stats(host->log);
     bool full = host->disk.nearly_full;
     bool over = now_us - space->checked_us >= (full ? CHECK_FULL_US : CHECK_US);
@@ -256,22 +256,22 @@ void log_gc_check(struct host *host, uint64_t now_us)
         (full ? CLOSE_BYTES_FULL : nk_max_u64(CLOSE_BYTES, table_bytes / CLOSE_SHARE))) {
         raftlog_close_segment(host->log);
     }
-    log_gc_request_flush(host);
+    log_truncation_request_flush(host);
 }
 
-void log_gc_open(struct host *host)
+void log_truncation_open(struct host *host)
 {
-    host->log_gc = nk_alloc_zero(1, sizeof *host->log_gc);
-    host->log_gc->checked_us = host_now_us(host);
+    host->log_truncation = nk_alloc_zero(1, sizeof *host->log_truncation);
+    host->log_truncation->checked_us = host_now_us(host);
 }
 
-void log_gc_close(struct host *host)
+void log_truncation_close(struct host *host)
 {
-    nk_free(host->log_gc);
-    host->log_gc = NULL;
+    nk_free(host->log_truncation);
+    host->log_truncation = NULL;
 }
 
-void log_gc_request_flush(struct host *host)
+void log_truncation_request_flush(struct host *host)
 {
-    host->log_gc->flushing = true;
+    host->log_truncation->flushing = true;
 }

@@ -7,20 +7,20 @@
 
 /* Finds the partial snapshots left by a previous process, so that their transfers can resume. Call
  * it after all shards have been opened. May block on the disk. */
-void snapshot_receiver_recover(struct host *host);
+void snapshot_installer_recover(struct host *host);
 
 /* Advances the transfer of the snapshot that Raft has requested, by fetching chunks, installing the
  * snapshot or cleaning up. */
-void snapshot_receiver_run(struct replica *replica);
+void snapshot_installer_run(struct replica *replica);
 
 /* Processes a packed CheckpointPiece message. */
-void snapshot_receiver_receive(struct host *host, struct nk_bytes piece);
+void snapshot_installer_receive(struct host *host, struct nk_bytes piece);
 
 /* Releases the replica's transfer state. No job may be running. */
-void snapshot_receiver_close_replica(struct replica *replica);
+void snapshot_installer_close_replica(struct replica *replica);
 
-void snapshot_receiver_open(struct host *host);
-void snapshot_receiver_close(struct host *host);
+void snapshot_installer_open(struct host *host);
+void snapshot_installer_close(struct host *host);
 
-/* Sends the queued chunk requests. Call it in every tick, after snapshot_receiver_run. */
-void snapshot_receiver_flush(struct host *host);
+/* Sends the queued chunk requests. Call it in every tick, after snapshot_installer_run. */
+void snapshot_installer_flush(struct host *host);

@@ -15,7 +15,7 @@
  * replica records the checkpoint's position in the log and continues from there, without a
  * directory. */
 
-#include "services/shardhost/catchup/snapshot_receiver.h"
+#include "services/shardhost/catchup/snapshot_installer.h"
 
 #include <inttypes.h>
 #include <stdio.h>
@@ -37,7 +37,7 @@
 /* This is enough for the manifest of a small shard. */
 #define FIRST_MANIFEST_CHUNK_BYTES NK_KIB
 
-struct snapshot_receiver {
+struct snapshot_installer {
     struct snapshot_budget budget;
     struct snapshot_links *links;
 };
@@ -132,7 +132,7 @@ static bool can_start_fetch(const struct replica *replica)
     return replica->last_step.checkpoint_named != NULL && !leads && replica->leader_store != 0 &&
            !host->stopping &&
            (can_skip(replica) ||
-            snapshot_budget_admits(&host->snapshot_receiver->budget, BUDGET_BYTES));
+            snapshot_budget_admits(&host->snapshot_installer->budget, BUDGET_BYTES));
 }
 
 static void start_snapshot_fetch(struct pull *pull)
@@ -142,9 +142,9 @@ static void start_snapshot_fetch(struct pull *pull)
     char directory[64];
     pull->stage = STAGE_COPY;
     pull->named = *replica->last_step.checkpoint_named;
-    pull->link = snapshot_link_acquire(host->snapshot_receiver->links, replica->leader_store);
+    pull->link = snapshot_link_acquire(host->snapshot_installer->links, replica->leader_store);
     pull->charge =
-        snapshot_budget_acquire(&host->snapshot_receiver->budget, pull->named.size_bytes);
+        snapshot_budget_acquire(&host->snapshot_installer->budget, pull->named.size_bytes);
     pull->retry_us = 0;
     pull->commit = 0;
     directory_of(replica->shard_id, ++pull->number, directory);
@@ -159,7 +159,7 @@ static void retain_copy(struct pull *pull)
 {
     struct host *host = pull->replica->host;
     snapshot_link_release(&pull->link, &pull->request);
-    snapshot_budget_release(&host->snapshot_receiver->budget, &pull->charge);
+    snapshot_budget_release(&host->snapshot_installer->budget, &pull->charge);
     pull->stage = STAGE_KEEP;
     pull->kept_us = host_now_us(host);
 }
@@ -275,7 +275,7 @@ static void receive_chunk(struct pull *pull, const Norikv__Internal__V1__Checkpo
     }
 }
 
-void snapshot_receiver_receive(struct host *host, struct nk_bytes content)
+void snapshot_installer_receive(struct host *host, struct nk_bytes content)
 {
     struct nk_arena arena;
     nk_arena_init(&arena, 16 * NK_KIB, 2 * NK_FRAME_BYTES_MAX);
@@ -512,7 +512,7 @@ static void run_stage(struct pull *pull)
     }
 }
 
-void snapshot_receiver_run(struct replica *replica)
+void snapshot_installer_run(struct replica *replica)
 {
     struct pull *pull = replica->installer.pull;
     if (pull == NULL) {
@@ -583,7 +583,7 @@ static void adopt_copy(struct host *host, const struct left *left)
     }
 }
 
-void snapshot_receiver_recover(struct host *host)
+void snapshot_installer_recover(struct host *host)
 {
     struct found found = {0};
     if (nk_fs_list(&host->env->fs, DIRECTORY, collect_copy_directory, &found) == NK_OK &&
@@ -596,27 +596,27 @@ void snapshot_receiver_recover(struct host *host)
     nk_free(found.list);
 }
 
-void snapshot_receiver_close_replica(struct replica *replica)
+void snapshot_installer_close_replica(struct replica *replica)
 {
     if (replica->installer.pull != NULL) {
         free_pull(replica->installer.pull);
     }
 }
 
-void snapshot_receiver_open(struct host *host)
+void snapshot_installer_open(struct host *host)
 {
-    host->snapshot_receiver = nk_alloc_zero(1, sizeof *host->snapshot_receiver);
-    snapshot_links_open(host, &host->snapshot_receiver->links);
+    host->snapshot_installer = nk_alloc_zero(1, sizeof *host->snapshot_installer);
+    snapshot_links_open(host, &host->snapshot_installer->links);
 }
 
-void snapshot_receiver_close(struct host *host)
+void snapshot_installer_close(struct host *host)
 {
-    snapshot_links_close(&host->snapshot_receiver->links);
-    nk_free(host->snapshot_receiver);
-    host->snapshot_receiver = NULL;
+    snapshot_links_close(&host->snapshot_installer->links);
+    nk_free(host->snapshot_installer);
+    host->snapshot_installer = NULL;
 }
 
-void snapshot_receiver_flush(struct host *host)
+void snapshot_installer_flush(struct host *host)
 {
-    snapshot_links_flush(host->snapshot_receiver->links);
+    snapshot_links_flush(host->snapshot_installer->links);
 }

@@ -24,22 +24,22 @@
 
 struct host;
 
-/* Starts or stops retaining the log for members that are offline. log_gc_check calls it. Also
- * call it when a peer falls silent, because a busy log can delete segments within a second. */
-void log_gc_update_retention(struct host *host, uint64_t now_us);
+/* Starts or stops retaining the log for members that are offline. log_truncation_check calls it.
+ * Also call it when a peer falls silent, because a busy log can delete segments within a second. */
+void log_truncation_update_retention(struct host *host, uint64_t now_us);
 
 /* Evaluates the flush and retention rules. Call it once per second. */
-void log_gc_check(struct host *host, uint64_t now_us);
+void log_truncation_check(struct host *host, uint64_t now_us);
 
 /* Flushes the memtables that the rules select. Call it once per tick. */
-uint64_t log_gc_flush(struct host *host);
+uint64_t log_truncation_flush(struct host *host);
 
 /* Returns the number of bytes that flushing all memtables would free. This is the size of the log
  * minus `memtable_bytes`, which would move into tables. */
-uint64_t log_gc_returned(const struct host *host, uint64_t memtable_bytes);
+uint64_t log_truncation_returned(const struct host *host, uint64_t memtable_bytes);
 
-void log_gc_open(struct host *host);
-void log_gc_close(struct host *host);
+void log_truncation_open(struct host *host);
+void log_truncation_close(struct host *host);
 
 /* Starts flushing memtables until none of them needs a closed segment. */
-void log_gc_request_flush(struct host *host);
+void log_truncation_request_flush(struct host *host);

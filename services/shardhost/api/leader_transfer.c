@@ -1,4 +1,4 @@
-#include "services/shardhost/api/transfer.h"
+#include "services/shardhost/api/leader_transfer.h"
 
 #include "common/base/assert.h"
 #include "proto/frame.h"
